@@ -19,11 +19,12 @@ impl DataProbe {
         Self(node)
     }
 
-    /// Whether the directory has a record of every region, what the node signs counts, and it does not stop.
+    /// Whether the TLS certificate is valid, the directory has a record of every region, what the node signs counts, and it does not stop.
     ///
     /// # Errors
     /// What is missing, as a sentence.
     pub fn ready(&self) -> Result<(), String> {
+        self.0.trust.check_validity()?;
         let standing = self.0.standing.borrow();
         if let Some(forgotten) = standing.forgotten() {
             return Err(forgotten.to_owned());
@@ -49,6 +50,7 @@ impl DataProbe {
 
     /// Sets the gauges that tell where the node stands. To be called before its metrics are shown.
     pub fn record_metrics(&self) {
+        self.0.trust.record_metrics();
         metrics::stand(&self.0);
     }
 }

@@ -253,6 +253,8 @@ pub(crate) fn check_why(why: &str) -> Result<(), Refusal> {
 
 /// What the node says of itself.
 pub(crate) fn status(node: &Node) -> v1::NodeStatusReply {
+    // This may read a file, so it precedes the lock.
+    let credentials = node.trust.status();
     let holdings = node.holdings.lock();
     let regions = holdings.lives().into_iter();
     v1::NodeStatusReply {
@@ -264,6 +266,7 @@ pub(crate) fn status(node: &Node) -> v1::NodeStatusReply {
         lanes: holdings.open_lanes() as u64,
         claims_open: holdings.open_claims() as u64,
         counters: node.counters.read(),
+        credentials,
         records: holdings.records().into_iter().map(Into::into).collect(),
         admin_address: node.admin_address.clone().unwrap_or_default(),
     }

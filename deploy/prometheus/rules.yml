@@ -172,6 +172,21 @@ groups:
           summary: "Somebody calls {{ $labels.instance }} with a certificate that does not hold"
           description: "Revoked, expired or of another root: a node that was not given its new key, or an intruder."
           runbook_url: docs/operations.md#quarryuntrustedcallers
+      - alert: QuarryCertificateExpires
+        expr: "quarry_tls_certificate_expiry_time_seconds - time() < 14 * 86400"
+        labels: { severity: warning }
+        annotations:
+          summary: "The TLS certificate of {{ $labels.instance }} expires within 14 days, or has expired"
+          description: "After the expiry, new connections to and from this node fail."
+          runbook_url: docs/operations.md#quarrycertificateexpires
+      - alert: QuarryCredentialsRejected
+        expr: "quarry_tls_credentials_rejected == 1"
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} cannot use its credentials file"
+          description: "The node keeps its old credentials and would not start again."
+          runbook_url: docs/operations.md#quarrycredentialsrejected
       - alert: QuarryDamagedCopies
         expr: "sum by (cluster, shard) (increase(quarry_meta_damaged_copies_total[1h])) > 0"
         labels: { severity: critical }

@@ -288,3 +288,33 @@ tests:
           - { labels: '{alertname="QuarryRestarts", cluster="a"}', value: 1 }
           - { labels: '{alertname="QuarryLeadersSkewed", cluster="a"}', value: 1 }
           - { labels: '{alertname="QuarryEvictionsHigh", cluster="a"}', value: 1 }
+
+  - name: a certificate alerts from 14 days before its expiry until it is renewed, a rejected file until it is replaced
+    interval: 1m
+    input_series:
+      # Expires at 14 days and 5 minutes; renewed after 10 minutes.
+      - series: 'quarry_tls_certificate_expiry_time_seconds{cluster="a", instance="m1"}'
+        values: "1209900x10 31536000x5"
+      - series: 'quarry_tls_credentials_rejected{cluster="a", instance="m1"}'
+        values: "1x10 0x5"
+    alert_rule_test:
+      - { eval_time: 4m, alertname: QuarryCertificateExpires }
+      - { eval_time: 4m, alertname: QuarryCredentialsRejected }
+      - eval_time: 6m
+        alertname: QuarryCertificateExpires
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: a, instance: m1 }
+            exp_annotations:
+              summary: The TLS certificate of m1 expires within 14 days, or has expired
+              description: After the expiry, new connections to and from this node fail.
+              runbook_url: docs/operations.md#quarrycertificateexpires
+      - eval_time: 6m
+        alertname: QuarryCredentialsRejected
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: a, instance: m1 }
+            exp_annotations:
+              summary: m1 cannot use its credentials file
+              description: The node keeps its old credentials and would not start again.
+              runbook_url: docs/operations.md#quarrycredentialsrejected
+      - { eval_time: 12m, alertname: QuarryCertificateExpires }
+      - { eval_time: 12m, alertname: QuarryCredentialsRejected }

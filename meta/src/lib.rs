@@ -23,6 +23,7 @@ pub mod backup;
 mod clock;
 mod config;
 mod core;
+mod credentials;
 mod disk;
 mod door;
 mod error;

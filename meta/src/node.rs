@@ -3,7 +3,7 @@
 use crate::{
     config::MetaConfig,
     core::{Core, HostedShard},
-    disk,
+    credentials, disk,
     error::MetaError,
     eviction::{self, Eviction},
     feed, health,
@@ -54,7 +54,7 @@ pub struct MetaNode {
     address: SocketAddr,
     advertised: String,
     health: HealthReporter,
-    /// The task that tells the health of this node.
+    /// The tasks that watch the health of this node. They end first at shutdown, so that they cannot undo its drain.
     looking: JoinSet<()>,
     stop: CancellationToken,
     server: JoinSet<Result<(), tonic::transport::Error>>,
@@ -134,6 +134,7 @@ impl MetaNode {
         let mut looking = JoinSet::new();
         work.spawn(offices::keep(Arc::clone(&core)));
         looking.spawn(health::report(Arc::clone(&core), health.clone()));
+        looking.spawn(credentials::drain_while_invalid(Arc::clone(&core)));
         let stop = CancellationToken::new();
         let service = Service::new(Arc::clone(&core));
         let door = core.config.trust.door(core.config.limits);

@@ -31,7 +31,7 @@ impl MetaProbe {
         Self { core, counted: Arc::default() }
     }
 
-    /// Whether every group is formed, recovered, and led by somebody who still leads.
+    /// Whether the TLS certificate is valid and every group is formed, recovered, and led by somebody who still leads.
     ///
     /// # Errors
     /// What is missing, as a sentence.
@@ -39,6 +39,7 @@ impl MetaProbe {
         if let Some(why) = self.failed() {
             return Err(why);
         }
+        self.core.config.trust.check_validity()?;
         self.core.served.lock().clone()
     }
 
@@ -82,6 +83,7 @@ impl MetaProbe {
 
     /// Sets the gauges that tell where the node stands. To be called before its metrics are shown. Walks over all slots, once a second at most.
     pub fn record_metrics(&self) {
+        self.core.config.trust.record_metrics();
         let patience = self.core.config.timing.election_max;
         self.core.directory.group.record_metrics(patience);
         for shard in self.core.shards.iter() {

@@ -365,6 +365,7 @@ pub(crate) fn status(core: &Core) -> v1::StatusReply {
             .chain(core.shards.iter().flat_map(|shard| space(&shard.hosted.frozen())))
             .collect(),
         admin_address: core.config.admin_address.clone().unwrap_or_default(),
+        credentials: core.config.trust.status(),
         certificate: core.config.certificate.encode().into(),
         metas,
         change_under_way: under_way.map(|held| message(&held, &steps(core, &held.change))),

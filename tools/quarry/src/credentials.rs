@@ -267,13 +267,16 @@ mod tests {
     async fn credentials_are_read_again_when_their_file_changed_and_open_connections_go_on() {
         let world = World::new();
         let client = world.trust("client", &world.writer());
-        let server = serve(&world.trust("node", &world.node(Role::DataNode, 101))).await;
+        let trust = world.trust("node", &world.node(Role::DataNode, 101));
+        let server = serve(&trust).await;
         let open = meet(&client, &server, Expect::data_node(NodeId(101))).await.unwrap();
-        // Another identity, so that it shows which are in use.
-        let (path, valid) = (world.path("node"), Validity::lasting(SystemClock.wall_ms(), DAY));
-        write(&path, &world.root, &world.node(Role::DataNode, 102), &[], valid).unwrap();
-        until("the new ones", async || meet(&client, &server, Expect::data_node(NodeId(102))).await.ok()).await;
-        assert!(meet(&client, &server, Expect::data_node(NodeId(101))).await.is_err());
+        // The new certificate has not begun when the first reload reads it.
+        let now = SystemClock.wall_ms();
+        let valid = Validity { from_ms: now + 3_000, ..Validity::lasting(now, 3 * DAY) };
+        write(&world.path("node"), &world.root, &world.node(Role::DataNode, 101), &[], valid).unwrap();
+        let renewed = |it: &quarry_proto::v1::CredentialsStatus| it.expires_at_ms / 1_000 == valid.to_ms / 1_000;
+        assert_eq!(until("the new ones", async || trust.status().filter(renewed)).await.reload_error, "");
+        assert!(meet(&client, &server, Expect::data_node(NodeId(101))).await.is_ok());
         let mut health = tonic_health::pb::health_client::HealthClient::new(open);
         let still: Result<_, Status> = health.check(tonic_health::pb::HealthCheckRequest::default()).await;
         assert!(still.is_ok(), "open connections go on: {still:?}");
@@ -287,23 +290,23 @@ mod tests {
         let world = World::new();
         // Only root can make files of root's.
         let mode = if rustix::process::geteuid().is_root() { 0o440 } else { 0o400 };
-        let put = |version: &str, node| {
+        let put = |version: &str, span| {
             std::fs::create_dir(world.path(version)).unwrap();
-            let (file, valid) = (world.path(version).join("tls.pem"), Validity::lasting(SystemClock.wall_ms(), DAY));
-            write(&file, &world.root, &world.node(Role::DataNode, node), &[], valid).unwrap();
+            let (file, valid) = (world.path(version).join("tls.pem"), Validity::lasting(SystemClock.wall_ms(), span));
+            write(&file, &world.root, &world.node(Role::DataNode, 101), &[], valid).unwrap();
             std::fs::set_permissions(&file, std::fs::Permissions::from_mode(mode)).unwrap();
             symlink(version, world.path("..next")).unwrap();
             std::fs::rename(world.path("..next"), world.path("..data")).unwrap();
         };
-        put("..1", 101);
+        put("..1", DAY);
         symlink("..data/tls.pem", world.path("tls.pem")).unwrap();
         let trust = Trust::mutual(&world.path("tls.pem"), world.root.cluster, world.root.public()).unwrap();
         let server = serve(&trust).await;
         let client = world.trust("client", &world.writer());
         assert!(meet(&client, &server, Expect::data_node(NodeId(101))).await.is_ok());
-        put("..2", 102);
+        put("..2", 3 * DAY);
         std::fs::remove_dir_all(world.path("..1")).unwrap();
-        until("the new ones", async || meet(&client, &server, Expect::data_node(NodeId(102))).await.ok()).await;
+        until("the new ones", async || trust.ends_within(2 * DAY).is_none().then_some(())).await;
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //!
 //! Both lie in one file so that one rename replaces both. Whether it changed is looked at when a connection begins, at most once a second:
 //! connections that begin later use what is there then, open ones stay as they are. A new file that cannot be used changes nothing: the old
-//! credentials stay in use and the log says why.
+//! credentials stay in use and the log says why. A reload makes the checks of a start, so a node accepts only credentials of its own identity.
 
 use crate::{
     anchor::{Clients, Servers, identity_of, provider, roots},
@@ -11,7 +11,7 @@ use crate::{
     secret::{self, SecretError},
 };
 use parking_lot::Mutex;
-use quarry_wire::{ids::ClusterUuid, signed::PublicKey};
+use quarry_wire::{certificate::Role, ids::ClusterUuid, signed::PublicKey};
 use rustls::{
     ClientConfig, ServerConfig,
     client::Resumption,
@@ -104,6 +104,8 @@ struct Held {
     looked: Instant,
     seen: Option<Seen>,
     loaded: Arc<Loaded>,
+    /// Why the file's present content is not in use.
+    reload_error: Option<String>,
 }
 
 /// What tells one state of the file from another. A file that was renamed into place has another inode.
@@ -111,13 +113,14 @@ struct Held {
 struct Seen {
     inode: u64,
     length: u64,
+    mode: u32,
     modified: (i64, i64),
 }
 
 impl Seen {
     fn of(path: &Path) -> Option<Self> {
         let it = fs::metadata(path).ok()?;
-        Some(Self { inode: it.ino(), length: it.len(), modified: (it.mtime(), it.mtime_nsec()) })
+        Some(Self { inode: it.ino(), length: it.len(), mode: it.mode(), modified: (it.mtime(), it.mtime_nsec()) })
     }
 }
 
@@ -127,6 +130,7 @@ pub(crate) struct Loaded {
     pub(crate) identity: Arc<Identity>,
     pub(crate) client: Arc<ClientConfig>,
     pub(crate) server: Arc<ServerConfig>,
+    pub(crate) not_after: UnixTime,
     certificate: CertificateDer<'static>,
 }
 
@@ -138,7 +142,7 @@ impl Credentials {
             path: path.to_owned(),
             cluster,
             root,
-            held: Mutex::new(Held { looked: Instant::now(), seen, loaded }),
+            held: Mutex::new(Held { looked: Instant::now(), seen, loaded, reload_error: None }),
         })
     }
 
@@ -158,21 +162,44 @@ impl Credentials {
         }
         held.looked = Instant::now();
         let seen = Seen::of(&self.path);
-        if seen == held.seen {
+        let changed = seen != held.seen;
+        // A rejected file is retried: it can become usable unchanged, for example when its certificate begins.
+        if !changed && held.reload_error.is_none() {
             return Arc::clone(&held.loaded);
         }
-        // Remembered whatever it holds: a file that cannot be used is complained of once.
         held.seen = seen;
-        match Loaded::read(&self.path, self.cluster, self.root) {
+        match self.reload(&held.loaded.identity) {
             Ok(loaded) => {
                 tracing::info!(identity = %loaded.identity, path = %self.path.display(), "new credentials are in use");
                 held.loaded = Arc::new(loaded);
+                held.reload_error = None;
             }
             Err(error) => {
-                tracing::warn!(%error, "the credentials changed and cannot be used: the old ones stay in use")
+                if changed {
+                    tracing::warn!(%error, "the credentials changed and cannot be used: the old ones stay in use");
+                }
+                held.reload_error = Some(error.to_string());
             }
         }
         Arc::clone(&held.loaded)
+    }
+
+    /// Reads the file again. A client may change its name and roles; a node may not, since its peers expect its identity.
+    fn reload(&self, in_use: &Identity) -> Result<Loaded, CredentialsError> {
+        let loaded = Loaded::read(&self.path, self.cluster, self.root)?;
+        if (in_use.is(Role::Meta) || in_use.is(Role::DataNode)) && *loaded.identity != *in_use {
+            let why = format!(
+                "they must be those of {in_use}, found {}; make new ones with quarry keys node",
+                loaded.identity
+            );
+            return Err(CredentialsError::Unfit { path: self.path.clone(), cluster: self.cluster, why });
+        }
+        Ok(loaded)
+    }
+
+    /// Why the last reload failed, if it did.
+    pub(crate) fn reload_error(&self) -> Option<String> {
+        self.held.lock().reload_error.clone()
     }
 
     /// Why the certificate in use will not be believed any more in `ahead` from now; none if it will.
@@ -207,7 +234,17 @@ impl Loaded {
             return Err(make_others(format!("they are {identity}")));
         }
         let (client, server) = configs(cluster, root, &Arc::new(SingleCertAndKey::from(key)));
-        Ok(Self { identity: Arc::new(identity), client, server, certificate })
+        let not_after = not_after(&certificate, cluster, root);
+        Ok(Self { identity: Arc::new(identity), client, server, not_after, certificate })
+    }
+}
+
+/// The expiry of a valid certificate. webpki exposes it only in the error of a verification at a later time.
+fn not_after(certificate: &CertificateDer<'_>, cluster: ClusterUuid, root: PublicKey) -> UnixTime {
+    let never = UnixTime::since_unix_epoch(Duration::MAX);
+    match verify(certificate, cluster, root, never) {
+        Err(Unbelieved::Dates(Dates::Ended { not_after, .. })) => not_after,
+        Ok(()) | Err(_) => never,
     }
 }
 

@@ -20,6 +20,7 @@ mod limits;
 mod room;
 mod seats;
 pub mod secret;
+mod status;
 mod stream;
 pub mod table;
 
@@ -48,6 +49,7 @@ use tonic::Status;
 /// Says what the metrics of this crate mean, to the recorder that is installed.
 pub fn describe_metrics() {
     door::describe_metrics();
+    status::describe_metrics();
 }
 
 /// How a process proves who it is and whom it believes. Cheap to clone; clones share it.
