@@ -78,6 +78,9 @@ async fn once(node: &Node, address: &str) -> Result<(), Status> {
             Some(Refusal::NodeRefused(it)) if it.reason() == Reason::Retired => Some(Some(it.why)),
             _ => None,
         };
+        if said.is_some() {
+            learn_members(node, address).await;
+        }
         note(node, address, said);
     }
     let reply = reply?.into_inner();
@@ -99,9 +102,20 @@ async fn once(node: &Node, address: &str) -> Result<(), Status> {
     Ok(())
 }
 
+/// A refusal does not list the meta nodes, and a node that starts after it was forgotten needs them to count a majority.
+async fn learn_members(node: &Node, address: &str) {
+    let deadline = Instant::now() + REPLY_MAX;
+    let request = with_timeout(v1::DescribeRequest { seen: node.membership.seen().map(Into::into) }, deadline);
+    let call = async { node.metas.control(address)?.describe(request).await };
+    // After a failure the next heartbeat tries again.
+    if let Ok(Ok(reply)) = timeout_at(deadline, call).await {
+        node.apply_description(reply.into_inner());
+    }
+}
+
 /// A node whose number is used up serves nobody, whatever it holds; it may have missed its own death. `said`: none if the meta node says nothing.
 fn note(node: &Node, address: &str, said: Option<Option<String>>) {
-    let listeners = node.metas.listeners();
+    let (listeners, members) = (node.metas.listeners(), node.metas.members());
     node.standing.send_if_modified(|standing| {
         let before = standing.forgotten().map(str::to_owned);
         standing.told.retain(|address, _| listeners.contains(address));
@@ -110,6 +124,7 @@ fn note(node: &Node, address: &str, said: Option<Option<String>>) {
             None => standing.told.remove(address),
         };
         standing.asked = listeners.len();
+        standing.members = members;
         before.as_deref() != standing.forgotten()
     });
 }

@@ -198,6 +198,11 @@ impl Metas {
         configured.chain(present.addresses.values()).cloned().collect()
     }
 
+    /// Addresses of the meta nodes of the newest known generation; empty before the first reply.
+    pub(crate) fn members(&self) -> BTreeSet<String> {
+        self.present.borrow().addresses.values().cloned().collect()
+    }
+
     /// Tells when [`Metas::listeners`] changes.
     pub(crate) fn watch(&self) -> watch::Receiver<Present> {
         self.present.subscribe()

@@ -5,7 +5,7 @@ use crate::{
     claims::Claims,
     clock::Clock,
     disk::DataDir,
-    heartbeat,
+    entropy, heartbeat,
     holdings::Holdings,
     membership::Membership,
     metas::{Channels, Metas},
@@ -19,7 +19,7 @@ use crate::{
 };
 use parking_lot::Mutex;
 use quarry_fabric::{EndpointConfig, Memory, Provider};
-use quarry_proto::counters::Counters;
+use quarry_proto::{counters::Counters, v1};
 use quarry_trust::{Limits, Trust};
 use quarry_wire::{
     ids::{FeedNumber, Generation, Incarnation, NodeId, RegionId, RegionIndex},
@@ -56,6 +56,8 @@ const REFRESH_MAX: Duration = Duration::from_secs(2);
 /// What the parts of a running node share.
 pub(crate) struct Node {
     pub(crate) id: NodeId,
+    /// Tells this process from others with the same number. Random, never 0, and not stored: a folder can be copied.
+    pub(crate) instance: u64,
     /// `host:port` that others reach it at.
     pub(crate) address: String,
     pub(crate) labels: Labels,
@@ -107,6 +109,8 @@ pub(crate) struct Standing {
     pub(crate) told: BTreeMap<String, Option<String>>,
     /// How many meta nodes are asked.
     pub(crate) asked: usize,
+    /// Addresses of the meta nodes of the newest known generation.
+    pub(crate) members: BTreeSet<String>,
 }
 
 impl Standing {
@@ -118,13 +122,18 @@ impl Standing {
     /// Why this node's number is used up, if a majority of the meta nodes say so, and none takes it as it is. Some may be left over from a
     /// history that was given up, and be the only ones that answer.
     pub(crate) fn forgotten(&self) -> Option<&str> {
-        if self.told.values().any(Option::is_none) {
-            return None;
-        }
-        let mut against = self.told.values().flatten();
-        let why = against.next()?;
-        (2 * (1 + against.count()) > self.asked).then_some(why)
+        // The configuration may name meta nodes that are lost for good, so the members suffice. A member that moved replies only at
+        // its configured address, so a majority of all addresses suffices too.
+        let of_members = self.members.iter().filter_map(|address| self.told.get(address));
+        unopposed_majority(of_members, self.members.len())
+            .or_else(|| unopposed_majority(self.told.values(), self.asked))
     }
+}
+
+/// The reason of a refusal, if all `replies` are refusals and come from a majority of `total` meta nodes.
+fn unopposed_majority<'a>(replies: impl Iterator<Item = &'a Option<String>>, total: usize) -> Option<&'a str> {
+    let reasons: Vec<&str> = replies.map(Option::as_deref).collect::<Option<_>>()?;
+    reasons.first().copied().filter(|_| 2 * reasons.len() > total)
 }
 
 impl Node {
@@ -194,19 +203,27 @@ impl Node {
         }
         match self.metas.describe(deadline.min(Instant::now() + REFRESH_MAX)).await {
             Ok(reply) => {
-                if !self.see_generation(Generation(reply.generation)) {
-                    tracing::debug!(generation = reply.generation, "a meta node of a generation that is over answered");
+                if !self.apply_description(reply) {
                     return;
-                }
-                self.metas.heard(&reply.groups);
-                self.metas.learn(Generation(reply.generation), &reply.metas, reply.changes.as_ref());
-                if let Some(changes) = reply.changes {
-                    self.membership.apply(changes);
                 }
             }
             Err(error) => tracing::debug!(%error, "no meta node describes the cluster"),
         }
         *refreshed = Some(Instant::now());
+    }
+
+    /// Updates the view of the cluster. Returns false, and ignores the reply, if it is of an old generation.
+    pub(crate) fn apply_description(&self, reply: v1::DescribeReply) -> bool {
+        if !self.see_generation(Generation(reply.generation)) {
+            tracing::debug!(generation = reply.generation, "a meta node of a generation that is over answered");
+            return false;
+        }
+        self.metas.heard(&reply.groups);
+        self.metas.learn(Generation(reply.generation), &reply.metas, reply.changes.as_ref());
+        if let Some(changes) = reply.changes {
+            self.membership.apply(changes);
+        }
+        true
     }
 }
 
@@ -260,6 +277,7 @@ impl DataNode {
         let metas = Arc::new(Metas::new(config.metas, config.trust.clone()));
         let node = Arc::new(Node {
             id: config.node,
+            instance: entropy::key().max(1),
             address: config.advertise.unwrap_or_else(|| address.to_string()),
             labels: config.labels,
             provider: provider.name().to_owned(),
@@ -409,6 +427,18 @@ async fn expire(node: Arc<Node>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn configured_meta_nodes_that_are_not_members_do_not_keep_a_forgotten_node_running() {
+        let told = [("h:2".to_owned(), Some("forgotten".to_owned()))].into();
+        let members = ["h:1", "h:2", "h:3"].map(str::to_owned).into();
+        let mut standing = Standing { asked: 3, told, members, ..Standing::default() };
+        assert_eq!(standing.forgotten(), None);
+        standing.members = ["h:2".to_owned()].into();
+        assert_eq!(standing.forgotten(), Some("forgotten"));
+        standing.told.insert("h:1".to_owned(), None);
+        assert_eq!(standing.forgotten(), Some("forgotten"), "a removed meta node has no veto");
+    }
 
     #[test]
     fn a_node_takes_itself_for_forgotten_only_when_a_majority_of_all_meta_nodes_says_so() {

@@ -39,7 +39,9 @@ pub(crate) async fn keep(node: Arc<Node>, seat: usize) {
     let mut waiting = Vec::new();
     loop {
         waiting.append(&mut region.rotations.take());
-        let boot = entropy::bytes::<16>();
+        // The directory stores the boot id, so every leader can tell from it which process holds the region.
+        let mut boot = entropy::bytes::<16>();
+        boot[..8].copy_from_slice(&node.instance.to_le_bytes());
         let mut record = loop {
             match open(&node, region, boot).await {
                 Ok(record) => break record,
@@ -142,6 +144,7 @@ async fn open(node: &Arc<Node>, region: &RegionSeat, boot: [u8; 16]) -> Result<S
         address: node.address.clone(),
         host: node.labels.host.clone(),
         zone: node.labels.zone.clone(),
+        instance: node.instance,
     };
     let caller = Arc::clone(node);
     let call = node.metas.at_leader(DIRECTORY, Instant::now() + ROUND, move |address, deadline| {

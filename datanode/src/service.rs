@@ -259,6 +259,7 @@ pub(crate) fn status(node: &Node) -> v1::NodeStatusReply {
     let regions = holdings.lives().into_iter();
     v1::NodeStatusReply {
         node: node.id.0,
+        instance: node.instance,
         build: env!("CARGO_PKG_VERSION").to_owned(),
         regions: regions
             .map(|(region, life)| v1::RegionLife { region: Some(region.into()), incarnation: Some(life.into()) })

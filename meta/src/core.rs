@@ -1,8 +1,8 @@
 //! What all services of a node share.
 
 use crate::{
-    config::MetaConfig, door, eviction::Eviction, hosted::Hosted, leases::Horizon, lending::Lending,
-    membership::Membership, moves::Moving, offices::Office, tree::Trees,
+    config::MetaConfig, door, duplicates::Registrations, eviction::Eviction, hosted::Hosted, leases::Horizon,
+    lending::Lending, membership::Membership, moves::Moving, offices::Office, tree::Trees,
 };
 use parking_lot::{Mutex, RwLock};
 use quarry_meta_state::{Directory, Shard, directory, lending::LentTo, shard::plan::Bounds};
@@ -44,6 +44,7 @@ pub(crate) struct Core {
     /// In the order of their numbers, from 1.
     pub(crate) shards: Arc<[HostedShard]>,
     pub(crate) membership: Arc<Membership>,
+    pub(crate) registrations: Registrations,
     pub(crate) counters: Counters,
     pub(crate) gate: Gate,
     /// Held while leaderships of this node are handed over: two heirs at once would only stand against each other.
@@ -85,6 +86,7 @@ impl Core {
             directory,
             shards,
             membership,
+            registrations: Registrations::default(),
             counters,
             gate,
             handing_over,

@@ -26,6 +26,7 @@ mod core;
 mod credentials;
 mod disk;
 mod door;
+mod duplicates;
 mod error;
 mod eviction;
 mod feed;

@@ -335,7 +335,8 @@ async fn no_mutant_of_a_certificate_or_region_record_is_taken_and_none_of_a_regi
         region: Some(v1::RegionId { node: 177, index: 0 }),
         length: 64 << 20,
         boot: Bytes::from_static(&[9; 16]),
-        address: "127.0.0.1:1".to_owned(),
+        // The leader probes a registered address, so no mutation of this one may name a host.
+        address: " ".repeat(11),
         ..Default::default()
     };
     let answers = abuse(&directory, "/quarry.v1.Registry/RegisterRegion", &register, &mut seed).await;

@@ -5,9 +5,12 @@
 #![expect(clippy::unwrap_used, reason = "tests may fail by panicking, helpers of tests too")]
 
 mod damage;
+mod duplicates;
 mod fences;
 mod forged;
+mod forgotten;
 mod nodes;
+mod rolling;
 mod writers;
 
 /// A cluster of one data node whose regions have full extents: the space that one grant leaves is where the next one is placed.

@@ -4,6 +4,7 @@ use super::{Service, damage, resign, strange};
 use crate::{
     core::{Core, not_made},
     door,
+    duplicates::Applicant,
 };
 use quarry_meta_state::directory::{
     DirectoryCommand, DirectoryOutcome, Labels, nodes::NodeRefusal, regions::RegionRefusal,
@@ -20,6 +21,7 @@ use quarry_wire::{
     limits::{REGION_BYTES_MAX, REGION_BYTES_MIN},
     signed::Signed,
 };
+use std::num::NonZeroU64;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
@@ -105,6 +107,9 @@ async fn register(
     core.keyring()?.as_ref().clone().admit(&certificate).map_err(untrusted)?;
     let life = u128::from_le_bytes(convert::array("boot", &asked.boot)?);
     let (node, index, bytes) = (region.node, region.index, asked.length);
+    let applicant = Applicant { node, address: &asked.address, instance: NonZeroU64::new(asked.instance) };
+    let _exclusive =
+        core.registrations.admit(&applicant, &core.directory, &core.membership, &core.config.trust, deadline).await?;
     let admit = DirectoryCommand::AdmitCertificate(certificate.clone());
     let announce = DirectoryCommand::AnnounceNode { node, address: asked.address };
     let label = DirectoryCommand::LabelNode { node, labels: Labels { host: asked.host, zone: asked.zone } };
@@ -172,7 +177,8 @@ fn heartbeat(core: &Core, asked: v1::HeartbeatRequest) -> Result<v1::HeartbeatRe
         return Err(forgotten(node));
     }
     let mut void = Vec::new();
-    let known = core.directory.read(|directory| {
+    let reported = asked.regions.len();
+    let counts = core.directory.read(|directory| {
         for life in asked.regions {
             let region: RegionId = required("region", life.region)?.into();
             let incarnation: Incarnation = required("incarnation", life.incarnation)?.into();
@@ -187,9 +193,11 @@ fn heartbeat(core: &Core, asked: v1::HeartbeatRequest) -> Result<v1::HeartbeatRe
                 void.push(v1::RegionLife { region: Some(region.into()), incarnation: Some(incarnation.into()) });
             }
         }
-        Ok(directory.regions_of(node).next().is_some())
+        // A process without a current incarnation may be a refused duplicate: it must not keep the incumbent's regions up.
+        let is_duplicate = void.len() == reported && directory.regions_of(node).any(|region| region.state.up);
+        Ok(!is_duplicate && directory.regions_of(node).next().is_some())
     })?;
-    if known {
+    if counts {
         core.membership.hear(node, Instant::now());
     }
     Ok(v1::HeartbeatReply {

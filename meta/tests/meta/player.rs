@@ -85,6 +85,7 @@ impl DataNode {
             address: self.address.clone(),
             host: format!("host-{}", self.id.0),
             zone: self.zone.clone(),
+            instance: 0,
         }
     }
 

@@ -49,7 +49,8 @@ const CALLS: &[(&str, &[Role])] = &[
     ("/quarry.v1.DataNode/ReportDamage", &[Reader, Writer]),
     ("/quarry.v1.DataNode/RotateRegion", &[Admin]),
     ("/quarry.v1.DataNode/RotateKey", &[Admin]),
-    ("/quarry.v1.DataNode/NodeStatus", &[Admin]),
+    // The directory's leader probes a data node before another process takes its number.
+    ("/quarry.v1.DataNode/NodeStatus", &[Admin, Meta]),
     ("/quarry.raft.v1.Peer/Link", &[Meta]),
     ("/quarry.raft.v1.Peer/AskSnapshot", &[Meta]),
     ("/quarry.raft.v1.Peer/SendSnapshot", &[Meta]),

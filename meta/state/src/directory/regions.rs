@@ -300,6 +300,12 @@ impl Directory {
         self.regions.range(all).map(|(_, held)| held.view())
     }
 
+    /// The boot ids that registered those regions of `node` that are up.
+    pub fn boot_ids(&self, node: NodeId) -> impl Iterator<Item = u128> {
+        let up = self.regions_of(node).filter(|region| region.state.up);
+        up.filter_map(|region| self.regions.get(&region.state.region)).map(|held| held.life)
+    }
+
     /// The region of this name.
     #[must_use]
     pub fn region(&self, region: RegionId) -> Option<Region<'_>> {
