@@ -11,6 +11,7 @@ mod commits;
 mod doors;
 mod drops;
 mod eviction;
+mod health;
 mod leases;
 mod library;
 mod members;

@@ -80,8 +80,9 @@ async fn what_a_revoked_data_node_signed_is_read_no_more_and_the_other_copies_ar
     tool("quarry", &new_key).await;
     let told = tool("raft-admin", &["node", "rotate-key", &id, "--why", "a test", "--cluster", file]).await;
     assert_eq!((&told["resigned"], &told["older"]), (&0.into(), &serde_json::json!([])));
-    let health = tool("raft-admin", &["health", "--cluster", file]).await;
-    assert_eq!(health["problems"], serde_json::json!([]));
+    let (_, health) = ran("raft-admin", &["health", "--cluster", file]).await;
+    let problems = health["problems"].as_array().unwrap();
+    assert!(problems.iter().all(|it| it.as_str().unwrap().starts_with("with 1 voter")), "{health}");
     pairs.put("both", "again").await.unwrap();
     assert_eq!(raw.copies(pairs.info().id, "both").await.len(), 2);
     client.close().await.unwrap();

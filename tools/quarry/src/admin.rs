@@ -2,10 +2,13 @@
 //!
 //! Every call has a deadline. What the answers mean together ([`leader_of`], [`Health::judge`]) is decided by pure functions.
 
+mod checkup;
 mod health;
 mod plan;
+pub mod replicas;
 
-pub use health::{Health, State, late_after_ms};
+pub use checkup::Checkup;
+pub use health::{Health, State, Support, late_after_ms};
 pub use plan::{BootstrapPlan, PLAN_VERSION, PlanError, PlannedMeta};
 
 use crate::exit::{Code as Exit, Failure};
@@ -217,7 +220,7 @@ pub async fn state_hash(
     deadline: Duration,
 ) -> Result<v1::StateHashReply, CallError> {
     call(trust, Expect::META, address, deadline, |calls| async {
-        v1::admin_client::AdminClient::new(calls).state_hash(v1::StateHashRequest { at }).await
+        v1::admin_client::AdminClient::new(calls).state_hash(asked_within(v1::StateHashRequest { at }, deadline)).await
     })
     .await
 }
@@ -553,6 +556,12 @@ mod tests {
             node,
             cluster: Bytes::from_static(&[1; 16]),
             groups: vec![group(0), group(1)],
+            data_nodes: vec![v1::DataNodeStatus {
+                node: 101,
+                alive: true,
+                standing: v1::Standing::Serving.into(),
+                ..Default::default()
+            }],
             ..Default::default()
         }
     }

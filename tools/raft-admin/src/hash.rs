@@ -7,12 +7,14 @@ use crate::Ask;
 use clap::Args;
 use comfy_table::{Table, presets};
 use quarry::{
-    admin::{self, CallError},
+    admin::{
+        self,
+        replicas::{Seen, Verdict, compare, hash_all, outliers},
+    },
     exit::{Code, Failure, Format},
     stdout::line,
 };
 use quarry_proto::v1;
-use quarry_trust::Trust;
 use serde_json::{Value, json};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -37,52 +39,6 @@ pub(crate) struct Hash {
     ask: Ask,
 }
 
-/// What one node said of one group.
-#[derive(Clone, PartialEq, Eq, Debug)]
-struct Seen {
-    node: u64,
-    applied: u64,
-    hash: Vec<u8>,
-}
-
-/// What the answers for one group mean together.
-#[derive(Clone, PartialEq, Eq, Debug)]
-enum Verdict {
-    /// All have this state at this index.
-    Same { applied: u64, hash: Vec<u8> },
-    /// At this index there are two states or more; the nodes that have each, most of them first.
-    Differs { applied: u64, states: Vec<(Vec<u8>, BTreeSet<u64>)> },
-    /// The nodes were at different indices, the furthest at this one.
-    Apart { furthest: u64 },
-}
-
-/// One difference at one index is enough, wherever the others are.
-fn compare(seen: &[Seen]) -> Verdict {
-    let mut places: BTreeMap<u64, BTreeMap<&[u8], BTreeSet<u64>>> = BTreeMap::new();
-    for it in seen {
-        places.entry(it.applied).or_default().entry(&it.hash).or_default().insert(it.node);
-    }
-    if let Some((applied, states)) = places.iter().find(|(_, states)| states.len() > 1) {
-        let mut states: Vec<_> = states.iter().map(|(hash, nodes)| (hash.to_vec(), nodes.clone())).collect();
-        states.sort_by_key(|(_, nodes)| std::cmp::Reverse(nodes.len()));
-        return Verdict::Differs { applied: *applied, states };
-    }
-    match places.pop_last() {
-        Some((applied, states)) if places.is_empty() => {
-            let hash = states.keys().next().map(|hash| hash.to_vec()).unwrap_or_default();
-            Verdict::Same { applied, hash }
-        }
-        last => Verdict::Apart { furthest: last.map_or(0, |(applied, _)| applied) },
-    }
-}
-
-/// The nodes to look at: all but those of the one state that most have.
-fn strangers(states: &[(Vec<u8>, BTreeSet<u64>)]) -> BTreeSet<u64> {
-    let most = states.first().map_or(0, |(_, nodes)| nodes.len());
-    let clear = states.get(1).is_none_or(|(_, nodes)| nodes.len() < most);
-    states.iter().skip(usize::from(clear)).flat_map(|(_, nodes)| nodes.iter().copied()).collect()
-}
-
 pub(crate) async fn run(asked: Hash, format: Format) -> Result<ExitCode, Failure> {
     let (metas, trust) = crate::present(&asked.ask).await?;
     let limit = asked.ask.timeout.max(WAIT);
@@ -100,7 +56,7 @@ pub(crate) async fn run(asked: Hash, format: Format) -> Result<ExitCode, Failure
     for _ in 0..ROUNDS {
         let mut seen: BTreeMap<u32, Vec<Seen>> = BTreeMap::new();
         missing.clear();
-        let answers = ask_all(&trust, &metas, &at, limit).await;
+        let answers = hash_all(&trust, &metas, &at, limit).await;
         if let Some(Err(wrong)) = answers.iter().find(|it| matches!(it, Err(wrong) if !wrong.is_passing())) {
             return Err(wrong.clone().into());
         }
@@ -127,26 +83,6 @@ pub(crate) async fn run(asked: Hash, format: Format) -> Result<ExitCode, Failure
         ahead *= FURTHER;
     }
     tell(&verdicts, &missing, format)
-}
-
-async fn ask_all(
-    trust: &Trust,
-    metas: &[String],
-    at: &[v1::GroupIndex],
-    limit: Duration,
-) -> Vec<Result<v1::StateHashReply, CallError>> {
-    let asked: Vec<_> = metas
-        .iter()
-        .map(|address| {
-            let (trust, address, at) = (trust.clone(), address.clone(), at.to_vec());
-            tokio::spawn(async move { admin::state_hash(&trust, &address, at, limit).await })
-        })
-        .collect();
-    let mut answers = Vec::with_capacity(asked.len());
-    for task in asked {
-        answers.push(task.await.expect("asking for hashes does not panic"));
-    }
-    answers
 }
 
 fn tell(verdicts: &BTreeMap<u32, Verdict>, missing: &[String], format: Format) -> Result<ExitCode, Failure> {
@@ -181,7 +117,7 @@ fn words(verdict: &Verdict) -> [String; 3] {
         Verdict::Differs { applied, states } => {
             let of = |(hash, nodes): &(Vec<u8>, BTreeSet<u64>)| format!("{} on {nodes:?}", short(hash));
             let states_said = states.iter().map(of).collect::<Vec<_>>().join(", ");
-            [applied.to_string(), states_said, format!("DIFFERS: look at {:?}", strangers(states))]
+            [applied.to_string(), states_said, format!("DIFFERS: look at {:?}", outliers(states))]
         }
         Verdict::Apart { furthest } => {
             [furthest.to_string(), "-".to_owned(), "not compared: the log moves on too fast, ask again".to_owned()]
@@ -199,7 +135,7 @@ fn of_verdict(group: u32, verdict: &Verdict) -> Value {
             "verdict": "differs",
             "applied": applied,
             "states": states.iter().map(|(hash, nodes)| json!({ "hash": hex::encode(hash), "nodes": nodes })).collect::<Value>(),
-            "look_at": strangers(states),
+            "look_at": outliers(states),
         }),
         Verdict::Apart { furthest } => json!({ "group": group, "verdict": "apart", "applied": furthest }),
     }
@@ -241,13 +177,13 @@ mod tests {
         // The second applied another command at the same place.
         let seen = [replica(1, &[5, 6]), replica(2, &[5, 9]), replica(3, &[5, 6])];
         let Verdict::Differs { applied, states } = compare(&seen) else { panic!("they differ") };
-        assert_eq!((applied, strangers(&states)), (2, BTreeSet::from([2])));
+        assert_eq!((applied, outliers(&states)), (2, BTreeSet::from([2])));
         let said = words(&Verdict::Differs { applied, states });
         assert_eq!(said[2], "DIFFERS: look at {2}");
         // It is found also while another node is elsewhere; of two alone, nobody knows which one is wrong.
         let seen = [replica(1, &[5]), replica(2, &[5, 9]), replica(3, &[5, 6])];
         let Verdict::Differs { states, .. } = compare(&seen) else { panic!("they differ") };
-        assert_eq!(strangers(&states), BTreeSet::from([2, 3]));
+        assert_eq!(outliers(&states), BTreeSet::from([2, 3]));
     }
 
     #[test]

@@ -16,7 +16,7 @@ mod trust;
 
 use clap::{Args, Parser, Subcommand};
 use quarry::{
-    admin::{self, BootstrapPlan, Health, State},
+    admin::{self, BootstrapPlan, Checkup, State},
     build::VERSION,
     exit::{self, CODES_HELP, Code, Failure, Format},
     named,
@@ -31,7 +31,7 @@ const PROGRAM: &str = "raft-admin";
 
 fn after_help() -> String {
     format!(
-        "{CODES_HELP}\n\nhealth: 0 all is well, 1 it works but something is missing, 6 a group has no leader or a namespace too few data nodes in use"
+        "{CODES_HELP}\n\nhealth: 0 all is well, 1 it works but something is missing or wrong (also: fewer than 3 voters), 6 a group has no leader or a namespace too few data nodes in use"
     )
 }
 
@@ -217,13 +217,21 @@ async fn health(ask: &Ask, format: Format) -> Result<ExitCode, Failure> {
     let (metas, trust) = whom(ask)?;
     let (metas, answers) = admin::status_of_present(&trust, &metas, ask.timeout).await;
     admin::unless_forbidden(&answers)?;
-    let health = Health::judge(&metas, &answers);
+    let checkup = Checkup::run(&trust, &metas, &answers, ask.timeout).await;
+    let health = &checkup.health;
     match format {
-        Format::Json => line(serde_json::to_string(&health).map_err(Failure::error)?)?,
+        Format::Json => line(serde_json::to_string(&checkup).map_err(Failure::error)?)?,
         Format::Text => {
             line(format!("{:?}", health.state).to_lowercase())?;
             for problem in &health.problems {
                 line(format_args!("  {problem}"))?;
+            }
+            for warning in &checkup.expiring {
+                line(format_args!("  {warning}: renew it with quarry keys"))?;
+            }
+            // Scripts compare standard output with "healthy".
+            for check in &checkup.unchecked {
+                quarry::stderr::line(format_args!("not checked: {check}"));
             }
         }
     }

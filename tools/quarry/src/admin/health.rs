@@ -9,6 +9,9 @@ use std::collections::BTreeSet;
 /// The role of a group whose disk or log failed on a node.
 const STOPPED: &str = "stopped";
 
+/// The fewest voters that keep a majority when one fails.
+const VOTERS_MIN: usize = 3;
+
 /// Part of the silence after which a data node is declared dead: longer, and it is late. By default three heartbeats and three seconds of ten, so
 /// that one that is lost changes nothing.
 const LATE_TENTHS: u64 = 3;
@@ -29,7 +32,7 @@ pub fn late_after_ms(judge: &v1::StatusReply) -> u64 {
 pub enum State {
     /// All is well.
     Healthy,
-    /// It works, but something is missing that it was made with.
+    /// It works, but something is missing or wrong, or it tolerates no failure.
     Degraded,
     /// Some group has no leader, so that nothing can be written there; or too few data nodes are in use for the values of a namespace.
     Unavailable,
@@ -77,26 +80,26 @@ impl Health {
                 health.add(State::Degraded, problem);
             }
         }
+        let mut fewest_voters = usize::MAX;
         for group in groups {
             let Some(leader) = leader_of(heard.iter().copied(), group) else {
                 health.add(State::Unavailable, format!("group {group} has no leader"));
                 continue;
             };
-            let voters = |reply: &&v1::StatusReply| {
-                let it = reply.groups.iter().find(|it| it.group == group && reply.node == leader.0)?;
-                Some(it.members.iter().copied().filter(|node| !it.learners.contains(node)).collect::<BTreeSet<u64>>())
-            };
-            let voters = heard.iter().find_map(voters).unwrap_or_default();
-            let follow = |reply: &&&v1::StatusReply| {
-                let follows = |it: &v1::GroupStatus| it.group == group && it.leader == leader.0 && it.role != STOPPED;
-                voters.contains(&reply.node) && reply.groups.iter().any(follows)
-            };
-            let size = voters.len();
-            let following = heard.iter().filter(follow).count();
-            if following * 2 <= size {
-                let problem = format!("only {following} of {size} voters of group {group} follow {leader}");
+            let support = Support::of(&heard, group, leader);
+            let Support { voters, following } = support;
+            if !support.is_majority() {
+                let problem = format!("only {following} of {voters} voters of group {group} follow {leader}");
                 health.add(State::Unavailable, problem);
             }
+            fewest_voters = fewest_voters.min(voters);
+        }
+        if fewest_voters < VOTERS_MIN {
+            let voters = if fewest_voters == 1 { "1 voter".to_owned() } else { format!("{fewest_voters} voters") };
+            let problem = format!(
+                "with {voters} the cluster tolerates no meta node failure: it needs {VOTERS_MIN}; use raft-admin member add"
+            );
+            health.add(State::Degraded, problem);
         }
         for change in heard.iter().filter_map(|reply| reply.change_under_way.as_ref()).take(1) {
             health.note(format!("a change of members is under way: {}", change.what));
@@ -106,6 +109,9 @@ impl Health {
         let Some(judge) = heard.iter().find(|reply| Some(NodeId(reply.node)) == judge) else { return health };
         if let Some(problem) = judge.neediest.as_ref().and_then(|needy| lacks_nodes(needy, &judge.data_nodes)) {
             health.add(State::Unavailable, problem);
+        }
+        if judge.neediest.is_none() && !judge.data_nodes.iter().any(|it| it.standing() == v1::Standing::Serving) {
+            health.add(State::Degraded, "no data node is in use, so no value can be stored: start one".to_owned());
         }
         let is_out = |node: &&v1::DataNodeStatus| node.standing() == v1::Standing::Decommissioned;
         for node in judge.data_nodes.iter().filter(|node| !node.alive && !is_out(node)) {
@@ -155,9 +161,40 @@ impl Health {
         self.problems.push(note);
     }
 
-    fn add(&mut self, state: State, problem: String) {
+    pub(super) fn add(&mut self, state: State, problem: String) {
         self.state = self.state.max(state);
         self.problems.push(problem);
+    }
+}
+
+/// How many voters of a group confirm a leader. A leader that lost its majority still reports itself as leader.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Support {
+    /// The voters, as the leader knows them; 0 if it did not reply.
+    pub voters: usize,
+    /// The voters that replied and name it as their leader, itself included.
+    pub following: usize,
+}
+
+impl Support {
+    /// Counts the support for `leader` in `group` among these replies.
+    #[must_use]
+    pub fn of(replies: &[&v1::StatusReply], group: u32, leader: NodeId) -> Self {
+        let replicas =
+            || replies.iter().filter_map(|reply| Some((reply.node, reply.groups.iter().find(|it| it.group == group)?)));
+        let voters: BTreeSet<u64> = replicas()
+            .filter(|(node, _)| *node == leader.0)
+            .flat_map(|(_, it)| it.members.iter().copied().filter(|node| !it.learners.contains(node)))
+            .collect();
+        let following =
+            replicas().filter(|(node, it)| voters.contains(node) && it.leader == leader.0 && it.role != STOPPED);
+        Self { voters: voters.len(), following: following.count() }
+    }
+
+    /// Whether the leader can commit.
+    #[must_use]
+    pub const fn is_majority(self) -> bool {
+        self.following * 2 > self.voters
     }
 }
 

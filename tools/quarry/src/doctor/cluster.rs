@@ -2,12 +2,13 @@
 
 use super::finding::Finding;
 use quarry::{
-    admin::{self, CallError, DIRECTORY, Health, State},
+    admin::{self, CallError, Checkup, DIRECTORY, Health, State, Support},
     scrape,
 };
 use quarry_client::{Clock as _, Cluster, SystemClock};
-use quarry_proto::v1;
+use quarry_proto::{refusal::Refusal, v1};
 use quarry_trust::Trust;
+use quarry_wire::ids::NodeId;
 use std::{
     collections::BTreeMap,
     path::Path,
@@ -46,9 +47,10 @@ pub(super) async fn check(named: &str, credentials: Option<&Path>, timeout: Dura
         findings.push(Finding::warn("cluster", wrong, admin::ADMINISTRATOR));
         return;
     }
+    let replies: Vec<_> = answers.iter().flatten().collect();
     let mut data: BTreeMap<u64, String> = BTreeMap::new();
     for (address, answer) in metas.iter().zip(&answers) {
-        findings.push(meta(&cluster, address, answer.as_ref()));
+        findings.push(meta(&cluster, address, answer.as_ref(), &replies));
         let Ok(reply) = answer else { continue };
         if reply.cluster[..] != cluster.uuid.0 {
             continue;
@@ -61,10 +63,13 @@ pub(super) async fn check(named: &str, credentials: Option<&Path>, timeout: Dura
     for (node, address) in data {
         findings.push(data_node(node, &address, admin::node_status(&trust, &address, timeout).await.as_ref()));
     }
-    findings.push(together(&Health::judge(&metas, &answers)));
+    let checkup = Checkup::run(&trust, &metas, &answers, timeout).await;
+    findings.extend(checkup.expiring.iter().map(|found| Finding::warn(CREDENTIALS, found, RENEW)));
+    findings.push(together(&checkup.health));
 }
 
 const CREDENTIALS: &str = "credentials";
+const RENEW: &str = "make new credentials with quarry keys; they are taken up without a restart";
 
 /// Whether connections are safe, and for how long.
 fn of_trust(trust: &Trust, cluster_file: &Path) -> Finding {
@@ -74,11 +79,7 @@ fn of_trust(trust: &Trust, cluster_file: &Path) -> Finding {
     };
     if let Some(why) = trust.ends_within(ENDS_SOON) {
         let found = format!("{identity}: in {} days {why}", ENDS_SOON.as_secs() / (24 * 60 * 60));
-        return Finding::warn(
-            CREDENTIALS,
-            found,
-            "make new ones with quarry keys; they are taken up without a restart",
-        );
+        return Finding::warn(CREDENTIALS, found, RENEW);
     }
     if cluster_file.with_file_name("root.key").is_file() {
         let found = format!("{identity}, of a development cluster: its root key lies beside the cluster file");
@@ -91,17 +92,16 @@ fn of_trust(trust: &Trust, cluster_file: &Path) -> Finding {
     Finding::ok(CREDENTIALS, identity)
 }
 
-fn meta(cluster: &Cluster, address: &str, answer: Result<&v1::StatusReply, &CallError>) -> Finding {
+fn meta(
+    cluster: &Cluster,
+    address: &str,
+    answer: Result<&v1::StatusReply, &CallError>,
+    replies: &[&v1::StatusReply],
+) -> Finding {
     const CHECK: &str = "meta node";
     let reply = match answer {
         Ok(reply) => reply,
-        Err(wrong) => {
-            return Finding::fail(
-                CHECK,
-                wrong,
-                format!("see that it runs and that {address} can be reached from here"),
-            );
-        }
+        Err(wrong) => return Finding::fail(CHECK, wrong, call_remedy(address, wrong)),
     };
     if reply.cluster.is_empty() {
         return Finding::fail(
@@ -115,12 +115,25 @@ fn meta(cluster: &Cluster, address: &str, answer: Result<&v1::StatusReply, &Call
         return Finding::fail(CHECK, found, "use the cluster file of the cluster that is meant");
     }
     let directory = reply.groups.iter().find(|it| it.group == DIRECTORY);
-    let leader = match directory.map_or(0, |it| it.leader) {
-        0 => "knows no leader of the directory".to_owned(),
+    let name = format!("{} at {address}", reply.node);
+    let remedy = "see that a majority of the meta nodes run and reach each other";
+    let role = match directory.map_or(0, |it| it.leader) {
+        0 => return Finding::warn(CHECK, format!("{name} knows no leader of the directory"), remedy),
+        node if !Support::of(replies, DIRECTORY, NodeId(node)).is_majority() => {
+            let found = format!("{name} last knew {node} as the directory's leader, but no majority confirms it");
+            return Finding::warn(CHECK, found, remedy);
+        }
         node if node == reply.node => "leads the directory".to_owned(),
         node => format!("follows {node}"),
     };
-    of_release(CHECK, format!("{} at {address} {leader}", reply.node), &reply.build)
+    of_release(CHECK, format!("{name} {role}"), &reply.build)
+}
+
+fn call_remedy(address: &str, error: &CallError) -> String {
+    match error.refusal() {
+        Some(Refusal::Untrusted(_)) => format!("check the cluster file and the clocks, or {RENEW}"),
+        _ => format!("see that it runs and that {address} can be reached from here"),
+    }
 }
 
 fn data_node(node: u64, address: &str, answer: Result<&v1::NodeStatusReply, &CallError>) -> Finding {
@@ -133,10 +146,7 @@ fn data_node(node: u64, address: &str, answer: Result<&v1::NodeStatusReply, &Cal
         Ok(reply) => {
             of_release(CHECK, format!("{node} at {address}, regions lent: {}", reply.regions.len()), &reply.build)
         }
-        Err(wrong) => {
-            let remedy = format!("see that it runs and that {address} can be reached from here");
-            Finding::fail(CHECK, format!("{node}: {wrong}"), remedy)
-        }
+        Err(wrong) => Finding::fail(CHECK, format!("{node}: {wrong}"), call_remedy(address, wrong)),
     }
 }
 
@@ -174,9 +184,11 @@ fn together(health: &Health) -> Finding {
     match health.state {
         State::Healthy => Finding::ok(CHECK, "every group has a leader, every node is heard"),
         State::Degraded => {
-            Finding::warn(CHECK, problems, "start what is missing; raft-admin health tells when all is well")
+            Finding::warn(CHECK, problems, "fix each of these; raft-admin health tells when all is well")
         }
-        State::Unavailable => Finding::fail(CHECK, problems, "start meta nodes until most of them run"),
+        State::Unavailable => {
+            Finding::fail(CHECK, problems, "restore a majority of the meta nodes first, then enough data nodes")
+        }
     }
 }
 
@@ -198,15 +210,16 @@ mod tests {
             node: 1,
             cluster: bytes::Bytes::copy_from_slice(uuid),
             build: build.to_owned(),
+            groups: vec![v1::GroupStatus { leader: 1, members: vec![1], ..Default::default() }],
             ..Default::default()
         };
-        let state = |reply: &v1::StatusReply| meta(&cluster, "m:1", Ok(reply)).state;
+        let state = |reply: &v1::StatusReply| meta(&cluster, "m:1", Ok(reply), &[reply]).state;
         assert_eq!(state(&reply(&cluster.uuid.0, RELEASE)), Found::Ok);
         assert_eq!(state(&reply(&cluster.uuid.0, "other")), Found::Warn);
         assert_eq!(state(&reply(&[9; 16], RELEASE)), Found::Fail);
         assert_eq!(state(&reply(&[], RELEASE)), Found::Fail);
         let gone = CallError::Unreachable { address: "m:1".into(), why: "refused".into() };
-        assert_eq!(meta(&cluster, "m:1", Err(&gone)).state, Found::Fail);
+        assert_eq!(meta(&cluster, "m:1", Err(&gone), &[]).state, Found::Fail);
         assert_eq!(data_node(101, "d:1", Err(&gone)).state, Found::Fail);
         let other = v1::NodeStatusReply { node: 102, build: RELEASE.to_owned(), ..Default::default() };
         assert_eq!(data_node(101, "d:1", Ok(&other)).state, Found::Fail);

@@ -221,6 +221,9 @@ function problems(cluster) {
   for (const meta of cluster.metas) if (meta.error) found.push("Meta node " + meta.node + " does not answer: " + meta.error);
   for (const node of cluster.data_nodes) if (!node.alive) found.push("Data node " + node.node + " is dead: its copies are gone.");
   for (const node of cluster.data_nodes) if (node.revoked) found.push("Data node " + node.node + " signs with a key that was revoked.");
+  const voters = Math.min(...cluster.groups.map((group) => group.members.filter((it) => it.role !== "learner").length));
+  if (voters < 3) found.push("With fewer than 3 voters the cluster tolerates no meta node failure.");
+  if (!cluster.data_nodes.length) found.push("There is no data node, so no value can be stored.");
   const change = cluster.change;
   if (change) found.push("A change of the meta nodes is under way (" + change.what + "): " + change.done + " of " + change.groups + " groups done" + (change.next ? ", " + change.next : "") + ".");
   for (const group of cluster.groups) {

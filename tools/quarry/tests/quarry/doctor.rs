@@ -55,10 +55,12 @@ async fn the_doctor_asks_every_process_of_a_cluster_and_names_the_one_that_is_go
     let named = ["--cluster", cluster.to_str().unwrap()];
     let (output, report) = doctor(&named, dir.path());
     assert_eq!(code(&output), 0, "{report}");
-    for check in ["meta node", "data node", "clock skew", "cluster"] {
+    for check in ["meta node", "data node", "clock skew"] {
         let found = of(&report, check);
         assert_eq!((found.len(), &found[0]["state"]), (1, &"ok".into()), "{check}: {report}");
     }
+    let whole = of(&report, "cluster")[0];
+    assert!(whole["state"] == "warn" && whole["found"].as_str().unwrap().starts_with("with 1 voter"), "{report}");
     let credentials = of(&report, "credentials")[0];
     assert_eq!(credentials["state"], "warn", "it says that they are for development: {report}");
     assert!(of(&report, "meta node")[0]["found"].as_str().unwrap().contains("leads the directory"), "{report}");

@@ -1,0 +1,184 @@
+//! The full health check: the meta nodes' status replies, a new connection to each data node, and a comparison of replicas.
+//!
+//! Heartbeats use old connections, which outlive a certificate. Only a new connection shows whether clients can still call a node.
+
+use super::{
+    CallError, DIRECTORY, Health, State, leader_of, node_status,
+    replicas::{self, Verdict},
+};
+use quarry_client::{Clock as _, SystemClock};
+use quarry_proto::{refusal::Refusal, v1};
+use quarry_trust::Trust;
+use quarry_wire::ids::NodeId;
+use serde::Serialize;
+use std::{
+    collections::BTreeMap,
+    time::{Duration, UNIX_EPOCH},
+};
+use tokio::task::JoinSet;
+
+/// Certificates that expire within this time get a warning. The alert `QuarryCertificateExpires` uses the same span.
+const EXPIRY_WARNING_MS: u64 = 14 * 24 * 60 * 60 * 1_000;
+
+/// A data node as the directory knows it, and its own reply.
+type DataReply = (v1::DataNodeStatus, Result<v1::NodeStatusReply, CallError>);
+
+/// The result of a full health check.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+#[non_exhaustive]
+pub struct Checkup {
+    /// The state and its reasons.
+    #[serde(flatten)]
+    pub health: Health,
+    /// Certificates that expire within 14 days. They do not change the state: short-lived certificates are legitimate.
+    pub expiring: Vec<String>,
+    /// Checks that could not be made. They do not change the state.
+    pub unchecked: Vec<String>,
+}
+
+impl Checkup {
+    /// Completes [`Health::judge`] of these answers with further calls, which take `deadline` at most.
+    pub async fn run(
+        trust: &Trust,
+        addresses: &[String],
+        answers: &[Result<v1::StatusReply, CallError>],
+        deadline: Duration,
+    ) -> Self {
+        let mut checkup = Self::new(Health::judge(addresses, answers));
+        let replies = addresses.iter().zip(answers).filter_map(|(address, it)| Some((address, it.as_ref().ok()?)));
+        let metas: Vec<_> = replies.collect();
+        let leader = leader_of(metas.iter().map(|(_, reply)| *reply), DIRECTORY);
+        let leader = metas.iter().map(|(_, reply)| *reply).find(|reply| Some(NodeId(reply.node)) == leader);
+        let data_nodes = leader.map_or(&[][..], |reply| &reply.data_nodes);
+        let (data_nodes, verdicts) =
+            tokio::join!(call_data_nodes(trust, data_nodes, deadline), replicas::sample(trust, &metas, deadline));
+        let now_ms = SystemClock.wall_ms();
+        for (address, reply) in metas {
+            checkup.credentials(now_ms, &format!("meta node {} at {address}", reply.node), reply.credentials.as_ref());
+        }
+        checkup.data_nodes(now_ms, &data_nodes, leader.and_then(|reply| reply.neediest.as_ref()));
+        checkup.credentials(now_ms, "this client", trust.status().as_ref());
+        checkup.replicas(&verdicts);
+        checkup
+    }
+
+    const fn new(health: Health) -> Self {
+        Self { health, expiring: Vec::new(), unchecked: Vec::new() }
+    }
+
+    fn credentials(&mut self, now_ms: u64, owner: &str, status: Option<&v1::CredentialsStatus>) {
+        let Some(v1::CredentialsStatus { expires_at_ms, reload_error }) = status else { return };
+        if !reload_error.is_empty() {
+            let problem = format!("{owner} keeps its old credentials and would not start again: {reload_error}");
+            self.health.add(State::Degraded, problem);
+        }
+        if expires_at_ms.saturating_sub(now_ms) < EXPIRY_WARNING_MS {
+            let date = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(*expires_at_ms));
+            self.expiring.push(format!("the certificate of {owner} expires at {date}"));
+        }
+    }
+
+    fn data_nodes(&mut self, now_ms: u64, replies: &[DataReply], neediest: Option<&v1::Namespace>) {
+        let (mut in_use, mut untrusted) = (0, 0);
+        for (node, reply) in replies {
+            let serves = u32::from(node.alive && node.standing() == v1::Standing::Serving);
+            in_use += serves;
+            let name = format!("data node {}", node.node);
+            match reply {
+                Ok(reply) if reply.node == node.node => {
+                    self.credentials(now_ms, &format!("{name} at {}", node.address), reply.credentials.as_ref());
+                }
+                Ok(reply) => {
+                    untrusted += serves;
+                    let problem =
+                        format!("{name} cannot be called: data node {} answers at {}", reply.node, node.address);
+                    self.health.add(State::Degraded, problem);
+                }
+                Err(error) if matches!(error.refusal(), Some(Refusal::Untrusted(_))) => {
+                    untrusted += serves;
+                    self.health.add(State::Degraded, format!("{name} cannot be called: {error}"));
+                }
+                // Heartbeats decide whether it runs: an operator's machine may have no route to data nodes.
+                Err(error) if node.alive => self.unchecked.push(format!("the credentials of {name}: {error}")),
+                Err(_) => {}
+            }
+        }
+        let Some(namespace) = neediest else { return };
+        let (name, needed, usable) = (&namespace.name, namespace.least.max(1), in_use - untrusted);
+        // `Health::judge` reports that too few are in use at all.
+        if usable < needed && needed <= in_use {
+            let problem = format!(
+                "no value can be put into namespace {name}: it needs {needed} data nodes, {usable} can be called"
+            );
+            self.health.add(State::Unavailable, problem);
+        }
+    }
+
+    fn replicas(&mut self, verdicts: &BTreeMap<u32, Option<Verdict>>) {
+        let mut skipped = Vec::new();
+        for (group, verdict) in verdicts {
+            match verdict {
+                Some(Verdict::Same { .. }) => {}
+                Some(Verdict::Differs { applied, states }) => {
+                    let nodes = replicas::outliers(states);
+                    let problem = format!(
+                        "the replicas of group {group} differ at index {applied}: look at meta nodes {nodes:?}; raft-admin hash shows the states"
+                    );
+                    self.health.add(State::Degraded, problem);
+                }
+                Some(Verdict::Apart { .. }) | None => skipped.push(group),
+            }
+        }
+        if !skipped.is_empty() {
+            self.unchecked
+                .push(format!("the replicas of groups {skipped:?}: too large, busy or lagging; run raft-admin hash"));
+        }
+    }
+}
+
+/// Calls all data nodes that are not decommissioned, concurrently. The replies are ordered by node.
+async fn call_data_nodes(trust: &Trust, nodes: &[v1::DataNodeStatus], deadline: Duration) -> Vec<DataReply> {
+    let mut calls = JoinSet::new();
+    for node in nodes.iter().filter(|node| node.standing() != v1::Standing::Decommissioned) {
+        let (trust, node) = (trust.clone(), node.clone());
+        calls.spawn(async move {
+            let reply = node_status(&trust, &node.address, deadline).await;
+            (node, reply)
+        });
+    }
+    let mut replies = calls.join_all().await;
+    replies.sort_by_key(|(node, _)| node.node);
+    replies
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn healthy() -> Checkup {
+        Checkup::new(Health { state: State::Healthy, problems: Vec::new() })
+    }
+
+    #[test]
+    fn the_expiry_warning_starts_14_days_ahead_and_keeps_the_state() {
+        let status = v1::CredentialsStatus { expires_at_ms: EXPIRY_WARNING_MS, ..Default::default() };
+        let mut checkup = healthy();
+        checkup.credentials(0, "node 1", Some(&status));
+        checkup.credentials(1, "a node of an older release", None);
+        assert_eq!(checkup, healthy());
+        checkup.credentials(1, "node 1", Some(&status));
+        assert_eq!(checkup.expiring, ["the certificate of node 1 expires at 1970-01-15T00:00:00Z"]);
+        assert_eq!(checkup.health, healthy().health);
+    }
+
+    #[test]
+    fn checks_that_could_not_be_made_are_listed_and_keep_the_state() {
+        let mut checkup = healthy();
+        let node = v1::DataNodeStatus { node: 101, alive: true, ..Default::default() };
+        let error = CallError::Unreachable { address: "d:1".into(), why: "no route".into() };
+        checkup.data_nodes(0, &[(node, Err(error))], Some(&v1::Namespace::default()));
+        checkup.replicas(&BTreeMap::from([(0, Some(Verdict::Apart { furthest: 7 })), (1, None)]));
+        assert_eq!(checkup.health, healthy().health);
+        assert!(checkup.unchecked[0].contains("101") && checkup.unchecked[1].contains("[0, 1]"), "{checkup:?}");
+    }
+}
