@@ -11,6 +11,7 @@ use crate::{
     namespace::Namespace,
     options::Options,
     provider::LazyProvider,
+    request_ids::Duplicate,
     stats::{Counters, Stats},
     view::NamespaceInfo,
 };
@@ -146,7 +147,7 @@ impl Client {
         };
         let made = core
             .control
-            .command(DIRECTORY, "CreateNamespace", make, deadline, |mut meta, request| async move {
+            .command(DIRECTORY, "CreateNamespace", Duplicate::Harmful, make, deadline, |mut meta, request| async move {
                 meta.create_namespace(request).await
             })
             .await;

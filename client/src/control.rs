@@ -9,7 +9,7 @@ use crate::{
     host::{Clock, Entropy},
     options::Options,
     reached::Reached,
-    request_ids::{self, Attempts, IdStep},
+    request_ids::{self, Attempts, Duplicate, IdStep},
     retry::{self, CallStep, Fault},
     stats::Counters,
     view::View,
@@ -368,11 +368,12 @@ impl Control {
     }
 
     /// Asks the leader of `group` to execute a command that carries a request ID. A group that was silent refuses the stamps that it reported:
-    /// the command is sent again under a new ID until the deadline, unless it may have been executed under an old one.
+    /// the command is sent again under a new ID until the deadline, unless it may have been executed under an old one and a duplicate is harmful.
     pub(crate) async fn command<Q, R, F>(
         &self,
         group: u32,
         method: &'static str,
+        duplicate: Duplicate,
         make: impl Fn(v1::RequestId) -> Q,
         deadline: Instant,
         send: impl Fn(Meta, Request<Q>) -> F,
@@ -397,15 +398,20 @@ impl Control {
                 }
                 other => return Err(other),
             };
+            let is_ambiguous = is_ambiguous && duplicate == Duplicate::Harmful;
             let attempts = Attempts { is_ambiguous, elapsed: self.clock.boot().saturating_sub(sent) };
             // The first new ID goes out at once: it is all that a command after a silence needs.
             let after = if refused == 0 { Duration::ZERO } else { retry::pause(refused) };
             match request_ids::after_refusal(&refusal, attempts, restamps) {
                 IdStep::Unknown => {
-                    let why = format!("an attempt may have been executed, and its outcome is forgotten ({refusal})");
+                    let cause = request_ids::explain(&refusal);
+                    let why = format!("an attempt may have been executed, and its outcome is forgotten ({cause})");
                     return Err(CallError::Indeterminate { why });
                 }
-                IdStep::Restamp(_) | IdStep::Relearn if Instant::now() + after >= deadline => {
+                IdStep::Relearn if Instant::now() + after >= deadline => {
+                    return Err(CallError::Deadline { last: request_ids::explain(&refusal) });
+                }
+                IdStep::Restamp(_) if Instant::now() + after >= deadline => {
                     return Err(CallError::Refused(refusal));
                 }
                 IdStep::Restamp(stamp) => {

@@ -12,6 +12,7 @@ use crate::{
     error::{CallError, GetError, PinError},
     namespace::{Got, Value},
     read::{self, cache::Found, resolve::Resolved},
+    request_ids::Duplicate,
 };
 use bytes::Bytes;
 use futures::future::join_all;
@@ -64,7 +65,7 @@ struct Part {
 /// What of a shard's answer is believed.
 #[derive(Clone, Debug)]
 struct Proven {
-    /// Number of the newest revocation list then.
+    /// The revocation epoch at that time.
     revocations: u64,
     /// One for each key.
     values: Arc<[Resolved]>,
@@ -165,7 +166,9 @@ async fn call(
     let sent = core.options.clock.boot();
     let reply = core
         .control
-        .command(shard.0, "Pin", make, deadline, |mut meta, request| async move { meta.pin(request).await })
+        .command(shard.0, "Pin", Duplicate::Harmful, make, deadline, |mut meta, request| async move {
+            meta.pin(request).await
+        })
         .await?;
     let mut said = reply.values.unwrap_or_default();
     core.control.heard(shard.0, said.applied_ms, said.changes.take());
@@ -329,7 +332,7 @@ impl Part {
         namespace: NamespaceId,
         deadline: Instant,
     ) -> Result<Arc<[Resolved]>, CallError> {
-        let revocations = core.control.view().read().revocations();
+        let revocations = core.control.view().read().revocation_epoch();
         if let Some(proven) = self.proven.lock().as_ref().filter(|proven| proven.revocations >= revocations) {
             return Ok(Arc::clone(&proven.values));
         }
@@ -354,7 +357,7 @@ impl Part {
         };
         let sent = core.options.clock.boot();
         let send = |mut meta: crate::control::Meta, request| async move { meta.renew_pin(request).await };
-        let reply = core.control.command(shard, "RenewPin", make, deadline, send).await?;
+        let reply = core.control.command(shard, "RenewPin", Duplicate::Harmful, make, deadline, send).await?;
         core.control.heard(shard, reply.applied_ms, None);
         let renewed = end(sent, ms.min(reply.duration_ms));
         let mut end = self.end.lock();

@@ -1,6 +1,6 @@
 //! Deletes. Decides how keys are grouped into calls; a delete of unknown fate is reported as such, never repeated under another name.
 
-use crate::{core::Core, error::DeleteError};
+use crate::{core::Core, error::DeleteError, request_ids::Duplicate};
 use bytes::Bytes;
 use futures::future::join_all;
 use quarry_proto::v1::{self, delete_outcome::Code};
@@ -81,7 +81,9 @@ impl Call {
             |request| v1::DeleteRequest { shard, request: Some(request), namespace: namespace.0, items: items.clone() };
         let reply = core
             .control
-            .command(shard, "Delete", make, deadline, |mut meta, request| async move { meta.delete(request).await })
+            .command(shard, "Delete", Duplicate::Harmful, make, deadline, |mut meta, request| async move {
+                meta.delete(request).await
+            })
             .await;
         let outcomes = match reply {
             Ok(reply) => {

@@ -1,6 +1,7 @@
 //! Request IDs that the cluster refused: whether the command may be sent again under a new ID, and with which stamp.
 //!
-//! Decides only; `control.rs` sends. Keeps *Idempotent commits*: a command gets a new ID only if no attempt under the old one was executed.
+//! Decides only; `control.rs` sends. Keeps *Idempotent commits*: a command gets a new ID only if no attempt under the old one was executed, or
+//! a duplicate is harmless.
 
 use quarry_proto::{refusal::Refusal, v1};
 use quarry_wire::{limits::OUTCOME_KEPT, units::millis};
@@ -13,6 +14,15 @@ pub(crate) struct Attempts {
     pub(crate) is_ambiguous: bool,
     /// Time since the first one was sent, time asleep included.
     pub(crate) elapsed: Duration,
+}
+
+/// Whether a command may be executed twice.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Duplicate {
+    /// A second execution could change the result, as for a delete.
+    Harmful,
+    /// The first execution expires unused, as a grant does.
+    Harmless,
 }
 
 /// What to do after a command was refused.
@@ -40,6 +50,16 @@ pub(crate) fn after_refusal(refusal: &Refusal, attempts: Attempts, restamps: u32
         // The group was restored from a backup and counts from an earlier log time.
         Refusal::Malformed(it) if is_about_id(it) => IdStep::Relearn,
         _ => IdStep::Report,
+    }
+}
+
+/// Why an ID was refused, for the user, who never sees request IDs.
+pub(crate) fn explain(refusal: &Refusal) -> String {
+    match refusal {
+        Refusal::Malformed(it) if it.field == "request.applied_ms" => {
+            "the cluster was restored or recovered to an earlier state; try again".to_owned()
+        }
+        other => other.to_string(),
     }
 }
 

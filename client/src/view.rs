@@ -123,6 +123,11 @@ impl View {
         self.records.get(&region).map(Verified::get).filter(|record| record.incarnation == incarnation)
     }
 
+    /// Grows whenever a revocation invalidates earlier verifications.
+    pub(crate) fn revocation_epoch(&self) -> u64 {
+        self.keyring.revocation_epoch()
+    }
+
     /// Number of the newest revocation list.
     pub(crate) fn revocations(&self) -> u64 {
         self.keyring.revocation_number()
@@ -238,13 +243,13 @@ impl View {
     }
 
     fn revoked(&mut self, bytes: &[u8]) {
-        let before = self.keyring.revocation_number();
+        let before = self.revocation_epoch();
         let list =
             decode::<Revocations>(bytes).and_then(|list| self.keyring.revoke(&list).map_err(|error| error.to_string()));
         if let Err(why) = list {
-            tracing::warn!(%why, "a revocation list is not taken");
+            tracing::warn!(%why, "invalid or outdated revocation list");
         }
-        if self.keyring.revocation_number() != before {
+        if self.revocation_epoch() != before {
             // Whatever a revoked key signed is void: what remains is checked again.
             self.batches.clear();
             let records = std::mem::take(&mut self.records);

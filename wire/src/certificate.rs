@@ -105,7 +105,7 @@ impl Statement for Certificate {
     }
 }
 
-/// The root says which certificates are void. Of two lists the one with the greater number holds.
+/// The root says which certificates are void. Each list has a greater number than the last, and all its serials.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Revocations {
     /// Which list; 0 is the empty list before the first.

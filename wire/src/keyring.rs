@@ -1,7 +1,7 @@
 //! The keyring: whom to believe (*Nothing unsigned*).
 //!
 //! Holds the cluster's name, the public half of its root key, the highest generation seen, the certificates that the root signed and the
-//! newest revocation list. A statement is believed if its certificate is known, not revoked, has the role that may make such statements, is
+//! revoked serials. A statement is believed if its certificate is known, not revoked, has the role that may make such statements, is
 //! the certificate of the node that the statement is about, and its key made the signature, for this cluster and the present generation.
 
 use crate::{
@@ -11,7 +11,7 @@ use crate::{
     together::{self, Claim},
 };
 use ed25519_dalek::VerifyingKey;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Why a statement is not believed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -111,7 +111,10 @@ pub struct Keyring {
     root: VerifyingKey,
     generation: Generation,
     certificates: BTreeMap<CertificateSerial, (Signed<Certificate>, VerifyingKey)>,
+    /// The newest list.
     revocations: Revocations,
+    /// The serials of all lists seen.
+    revoked: BTreeSet<CertificateSerial>,
 }
 
 impl Keyring {
@@ -127,6 +130,7 @@ impl Keyring {
             generation: Generation(0),
             certificates: BTreeMap::new(),
             revocations: Revocations::default(),
+            revoked: BTreeSet::new(),
         })
     }
 
@@ -149,6 +153,11 @@ impl Keyring {
     #[must_use]
     pub const fn revocation_number(&self) -> u64 {
         self.revocations.number
+    }
+    /// A local counter that grows with each newer list and each further revoked serial. A cached verification is valid in one epoch only.
+    #[must_use]
+    pub fn revocation_epoch(&self) -> u64 {
+        self.revocations.number.saturating_add(self.revoked.len() as u64)
     }
     /// The certificates held, revoked ones included.
     pub fn certificates(&self) -> impl Iterator<Item = &Signed<Certificate>> {
@@ -179,18 +188,36 @@ impl Keyring {
         }
     }
 
-    /// Whether the newest revocation list names this certificate.
+    /// Whether a revocation list named this certificate.
     #[must_use]
     pub fn is_revoked(&self, serial: CertificateSerial) -> bool {
-        self.revocations.serials.contains(&serial)
+        self.revoked.contains(&serial)
     }
 
-    /// Takes a newer revocation list that the root signed. The same list again changes nothing.
+    /// Adds the serials of a list that the root signed. Serials of earlier lists stay revoked.
     ///
     /// # Errors
-    /// [`TrustError`] if the root did not sign it, or a newer one is held, or another one of its number.
+    /// [`TrustError`] if the root did not sign it. Also if a newer list is held, or another one of its number; its serials are added even then,
+    /// because a cluster that was restored from a backup may use a number again.
     pub fn revoke(&mut self, list: &Signed<Revocations>) -> Result<(), TrustError> {
         self.signed_by_root(list)?;
+        self.revoked.extend(&list.statement.serials);
+        self.set_newest(list)
+    }
+
+    /// Replaces the revoked serials with those of a newer list. Only for the directory's state machine: its snapshots hold one list, and replicas
+    /// must agree whether they started from a snapshot or from the log. Its leader proposes only lists that keep all serials.
+    ///
+    /// # Errors
+    /// Those of [`Self::revoke`]; the keyring is unchanged.
+    pub fn replace_revocations(&mut self, list: &Signed<Revocations>) -> Result<(), TrustError> {
+        self.signed_by_root(list)?;
+        self.set_newest(list)?;
+        self.revoked.clone_from(&list.statement.serials);
+        Ok(())
+    }
+
+    fn set_newest(&mut self, list: &Signed<Revocations>) -> Result<(), TrustError> {
         if list.statement.number < self.revocations.number {
             return Err(TrustError::OldRevocations { held: self.revocations.number, found: list.statement.number });
         }
@@ -243,7 +270,7 @@ impl Keyring {
         }
         let serial = signed.serial;
         let (certificate, key) = self.certificates.get(&serial).ok_or(TrustError::UnknownCertificate { serial })?;
-        if self.revocations.serials.contains(&serial) {
+        if self.is_revoked(serial) {
             return Err(TrustError::Revoked { serial });
         }
         let certified = &certificate.statement;

@@ -21,7 +21,7 @@ pub(crate) struct Found {
     pub(crate) sent: Duration,
     /// From here on it may not be used.
     pub(crate) lease_end: Duration,
-    /// Number of the revocation list under which it was proven: under a later one it may not be used.
+    /// The revocation epoch under which it was proven: under a later one it may not be used.
     pub(crate) revocations: u64,
 }
 
@@ -55,7 +55,7 @@ impl Cache {
         Self { capacity, known: HashMap::new(), floor: None }
     }
 
-    /// What may be used now, if revocation list `revocations` is the newest.
+    /// What may be used now, in revocation epoch `revocations`.
     pub(crate) fn get(&self, namespace: NamespaceId, key: &Key, now: Duration, revocations: u64) -> Option<Arc<Found>> {
         match self.known.get(&(namespace, key.clone())) {
             Some(Known::Found(found)) if now < found.lease_end && found.revocations >= revocations => {

@@ -88,7 +88,7 @@ pub(super) struct Proof<'a> {
     pub(super) hashes: &'a [Hash],
     pub(super) sent: Duration,
     pub(super) lease_end: Duration,
-    /// Number of the revocation list under which the batches were verified.
+    /// The revocation epoch under which the batches were verified.
     pub(super) revocations: u64,
 }
 

@@ -151,7 +151,7 @@ pub(crate) async fn believe(
         return Err(untrusted(&format!("expected {} answers, found {}", keys.len(), reply.items.len())));
     }
     core.control.revoked_up_to(reply.revocations, deadline).await?;
-    let revocations = core.control.view().read().revocations();
+    let revocations = core.control.view().read().revocation_epoch();
     let batches = batches(core, &reply.batches, deadline).await?;
     let mut proof = Proof { namespace, batches, hashes: reply.hashes.as_chunks().0, sent, lease_end, revocations };
     Ok(keys.iter().zip(&reply.items).map(|(key, item)| proof.found(key, item)).collect())

@@ -8,6 +8,7 @@ use crate::{
     core::Core,
     endpoints::Direction,
     error::{CallError, PutError},
+    request_ids::Duplicate,
     retry::{self, Fault},
     view::Doubt,
     write::{
@@ -114,7 +115,9 @@ async fn ask_grant(
     };
     let reply = core
         .control
-        .command(shard, "Grant", make, deadline, |mut meta, request| async move { meta.grant(request).await })
+        .command(shard, "Grant", Duplicate::Harmless, make, deadline, |mut meta, request| async move {
+            meta.grant(request).await
+        })
         .await?;
     core.control.heard(shard, reply.applied_ms, reply.changes);
     let statement = core

@@ -163,6 +163,21 @@ fn a_node_cannot_speak_about_another_node() {
 }
 
 #[test]
+fn a_keyring_keeps_the_serials_of_all_lists_in_any_order() {
+    let list = |number, serial| Revocations { number, serials: [CertificateSerial(serial)].into() };
+    for second in [1, 2, 3] {
+        let mut ring = Keyring::new(CLUSTER, root().public()).unwrap();
+        ring.revoke(&root().sign_as_root(CLUSTER, list(2, 7))).unwrap();
+        let epoch = ring.revocation_epoch();
+        assert_eq!(ring.revoke(&root().sign_as_root(CLUSTER, list(second, 8))).is_ok(), second == 3);
+        assert!(ring.is_revoked(CertificateSerial(7)) && ring.is_revoked(CertificateSerial(8)));
+        assert!(ring.revocation_epoch() > epoch);
+        let unsigned = Signed { statement: list(4, 9), ..root().sign_as_root(CLUSTER, list(4, 7)) };
+        assert!(ring.revoke(&unsigned).is_err() && !ring.is_revoked(CertificateSerial(9)));
+    }
+}
+
+#[test]
 fn a_revoked_certificate_is_refused_and_an_older_list_does_not_bring_it_back() {
     let mut ring = keyring();
     let statement = key(3).sign(CLUSTER, GENERATION, DATA_SERIAL, record());

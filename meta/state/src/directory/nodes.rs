@@ -127,7 +127,7 @@ impl Directory {
     pub(super) fn revoke(&mut self, list: &Signed<Revocations>) -> Result<FeedNumber, NodeRefusal> {
         let keyring = self.keyring.as_mut().ok_or(NodeRefusal::NotInitialised)?;
         let again = self.revocations.as_ref().filter(|held| held.signed.statement == list.statement);
-        keyring.revoke(list).map_err(|why| NodeRefusal::Untrusted { why: why.to_string() })?;
+        keyring.replace_revocations(list).map_err(|why| NodeRefusal::Untrusted { why: why.to_string() })?;
         if let Some(held) = again {
             return Ok(held.changed);
         }
