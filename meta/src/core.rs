@@ -211,11 +211,17 @@ impl Core {
         members.into_iter().map(|(node, it)| v1::MetaInfo { node: node.0, address: it.addr }).collect()
     }
 
-    /// Data nodes that have been silent to this node for a while, and those that the caller cannot reach.
+    /// Data nodes that have been silent to this node for a while, those whose keys are revoked, and those that the caller cannot reach.
     pub(crate) fn avoided(&self, unreachable: &[u64]) -> BTreeSet<NodeId> {
         let mut avoided = self.directory.read(|directory| {
             let up = directory.regions().filter(|it| it.state.up).map(|it| it.state.region.node);
-            self.membership.avoided(up, Instant::now())
+            let mut avoided = self.membership.avoided(up, Instant::now());
+            if directory.revocations().is_some() {
+                // A node without a valid certificate cannot attest a commit.
+                let nodes = directory.regions().filter(|it| it.state.up).map(|it| it.state.region.node);
+                avoided.extend(nodes.filter(|node| !directory.is_certified(*node, Role::DataNode)));
+            }
+            avoided
         });
         avoided.extend(unreachable.iter().copied().map(NodeId));
         avoided

@@ -45,8 +45,10 @@ mod node;
 mod offices;
 mod probe;
 mod proposer;
+mod purge;
 mod recent;
 pub mod rescue;
+mod revocations;
 mod service;
 #[cfg(feature = "sim")]
 pub mod sim;
@@ -61,3 +63,4 @@ pub use node::MetaNode;
 pub use probe::MetaProbe;
 pub use quarry_meta_state::map::RegionMap;
 pub use quarry_raft::{Fault, FaultCause};
+pub use revocations::ListConflict;

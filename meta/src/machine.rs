@@ -1,6 +1,9 @@
 //! The pure machines under consensus: entries in, outcomes out, snapshots as the state's canonical bytes.
 
-use crate::grants::{self, GrantWish};
+use crate::{
+    grants::{self, GrantWish},
+    revocations,
+};
 use quarry_meta_state::{
     Directory, Entry, Shard,
     directory::{DirectoryCommand, DirectoryOutcome},
@@ -8,9 +11,9 @@ use quarry_meta_state::{
 };
 use quarry_proto::refusal::Refusal;
 use quarry_raft::{LogIndex, Machine, SnapshotWriter};
-use quarry_wire::{ids::FeedNumber, units::LogTime};
+use quarry_wire::{certificate::Revocations, ids::FeedNumber, signed::Signed, units::LogTime};
 use serde::{Serialize, de::DeserializeOwned};
-use std::{convert::Infallible, io};
+use std::io;
 
 /// A pure state machine that entries of commands drive.
 pub(crate) trait Replicated: Clone + Send + Sync + 'static {
@@ -40,8 +43,8 @@ pub(crate) trait Replicated: Clone + Send + Sync + 'static {
 impl Replicated for Directory {
     type Command = DirectoryCommand;
     type Outcome = DirectoryOutcome;
-    /// Commands of the directory are not planned.
-    type Wish = Infallible;
+    /// A revocation list, which must extend the one before it.
+    type Wish = Signed<Revocations>;
 
     fn apply(&mut self, at: LogTime, command: DirectoryCommand) -> DirectoryOutcome {
         Self::apply(self, at, command)
@@ -58,8 +61,8 @@ impl Replicated for Directory {
     fn tick() -> DirectoryCommand {
         DirectoryCommand::Tick
     }
-    fn plan(&self, _: LogTime, wishes: &[Infallible]) -> Vec<Result<DirectoryCommand, Refusal>> {
-        wishes.iter().map(|wish| match *wish {}).collect()
+    fn plan(&self, _: LogTime, wishes: &[Self::Wish]) -> Vec<Result<DirectoryCommand, Refusal>> {
+        revocations::plan(self.revocations(), wishes)
     }
     fn encode_to(&self, out: &mut dyn io::Write) -> io::Result<()> {
         Self::encode_to(self, out)

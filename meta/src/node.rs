@@ -113,6 +113,7 @@ impl MetaNode {
             let state = Shard::new(id, Settings::new(FIRST_GENERATION, config.shards));
             let hosted = start_group(&host, GroupId(id.0), state, &mut work).await?;
             work.spawn(feed::follow(Arc::clone(&directory), Arc::clone(&hosted)));
+            work.spawn(crate::purge::run(Arc::clone(&directory), Arc::clone(&hosted)));
             let (horizon, trees) = (Horizon::default(), Trees::default());
             let (eviction, moving, lending) = (Eviction::default(), Moving::default(), Lending::default());
             shards.push(HostedShard { id, hosted, horizon, trees, eviction, moving, lending });

@@ -45,6 +45,9 @@ pub enum RescueError {
     /// The log.
     #[error(transparent)]
     Raft(#[from] RaftError),
+    /// The revocation list cannot follow the one in the backup.
+    #[error(transparent)]
+    Revocations(#[from] crate::ListConflict),
     /// There is something in the folder.
     #[error("{} is not empty: name a new folder, or empty it", dir.display())]
     NotEmpty {
@@ -250,6 +253,7 @@ impl Whole {
         let is_given_up = |node: &NodeId| !stay.contains(node) && directory.regions_of(*node).next().is_none();
         let given_up: Vec<NodeId> = directory.metas().map(|meta| meta.id).filter(is_given_up).collect();
         if let Some(list) = revocations {
+            crate::revocations::check_successor(directory.revocations(), &list.statement)?;
             tell(directory, DirectoryCommand::Revoke(list))?;
         }
         for NewMeta { node, address, certificate } in metas {

@@ -1,7 +1,6 @@
 //! Certificates that are declared void, and keys that others follow: by the root's tool, by the operator's, at the readers.
 
 use quarry::local::Member;
-use quarry_client::{CallError, GetError};
 use quarry_tests::{TestCluster, cluster::create_namespace, soon, tools};
 
 /// What a tool with these words printed, as JSON, and whether it ended well.
@@ -65,8 +64,7 @@ async fn what_a_revoked_data_node_signed_is_read_no_more_and_the_other_copies_ar
         let value = pairs.clone().fresh().get(format!("key-{number}")).await.unwrap().unwrap();
         assert_eq!(value.bytes, format!("value-{number}"));
     }
-    let read = lone.get("only").await;
-    assert!(matches!(read, Err(GetError::Call(CallError::Untrusted { .. }))), "{read:?}");
+    soon("the value is gone", async || matches!(lone.get("only").await, Ok(None)).then_some(())).await;
     // A further list has the serials of the first.
     let made = tool("quarry", &["keys", "revoke", "--root", root, "--list", path, "4000"]).await;
     assert_eq!((&made["number"], &made["serials"]), (&2.into(), &serde_json::json!([number, 4000])));
@@ -83,6 +81,7 @@ async fn what_a_revoked_data_node_signed_is_read_no_more_and_the_other_copies_ar
     let (_, health) = ran("raft-admin", &["health", "--cluster", file]).await;
     let problems = health["problems"].as_array().unwrap();
     assert!(problems.iter().all(|it| it.as_str().unwrap().starts_with("with 1 voter")), "{health}");
+    lone.put("only", "again").await.unwrap();
     pairs.put("both", "again").await.unwrap();
     assert_eq!(raw.copies(pairs.info().id, "both").await.len(), 2);
     client.close().await.unwrap();

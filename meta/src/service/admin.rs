@@ -24,7 +24,7 @@ use quarry_proto::{
 use quarry_raft::{RaftError, RaftNodeId, Role as RaftRole};
 use quarry_trust::Expect;
 use quarry_wire::{
-    certificate::{Certificate, Revocations, Role},
+    certificate::{Certificate, Role},
     ids::{ClusterUuid, Generation, NodeId},
     keyring::Keyring,
     limits::MESSAGE_BYTES_MAX,
@@ -80,7 +80,7 @@ impl Admin for Service {
         request: Request<v1::ApplyRevocationsRequest>,
     ) -> Result<Response<v1::ApplyRevocationsReply>, Status> {
         let deadline = door::deadline(&request, self.core().config.call_deadline);
-        self.call(revoke(self.core(), request.into_inner(), deadline)).await
+        self.call(super::revoke::apply(self.core(), request.into_inner(), deadline)).await
     }
 
     async fn change_members(
@@ -437,28 +437,6 @@ fn space(state: &Shard) -> Vec<v1::SpaceStatus> {
     rows[0].keys = state.values() as u64;
     rows[0].pins = state.pins() as u64;
     rows
-}
-
-async fn revoke(
-    core: &Core,
-    asked: v1::ApplyRevocationsRequest,
-    deadline: Instant,
-) -> Result<v1::ApplyRevocationsReply, Refusal> {
-    core.directory.leads()?;
-    core.made()?;
-    let list: Signed<Revocations> = convert::signed(&asked.list)?;
-    let number = list.statement.number;
-    // The machine checks it too; here it costs no entry.
-    core.keyring()?
-        .as_ref()
-        .clone()
-        .revoke(&list)
-        .map_err(|error| Refusal::Untrusted(v1::Untrusted { why: format!("revocation list {number}: {error}") }))?;
-    match core.directory.propose(DirectoryCommand::Revoke(list), deadline).await?.outcome {
-        DirectoryOutcome::Node(Ok(feed)) => Ok(v1::ApplyRevocationsReply { number, feed: Some(feed.into()) }),
-        DirectoryOutcome::Node(Err(refusal)) => Err(node_refused(refusal)),
-        other => Err(strange(&other)),
-    }
 }
 
 async fn transfer(

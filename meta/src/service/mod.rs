@@ -12,6 +12,7 @@ mod publish;
 mod registry;
 mod resign;
 mod resolve;
+mod revoke;
 
 pub(crate) use admin::{ask_status, status};
 pub(crate) use publish::believe;

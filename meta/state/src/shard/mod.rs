@@ -16,6 +16,7 @@
 //! | `deletes` | removal of keys | *Linearizable* |
 //! | `damage` | copies that are not what was committed | *No half-truth* |
 //! | `resign` | a node's new signatures in place of its old ones | *Nothing unsigned* |
+//! | `revoked` | which commands remove copies that a revoked key signed | *Nothing unsigned* |
 //! | `leases` | the horizon | *Leases hold* |
 //! | `pins` | values that are kept where they are for long reads | *Leases hold*, *Nothing leaks* |
 //! | `quarantine` | the rest of freed memory, and every other deadline | *Leases hold*, *Nothing leaks* |
@@ -39,6 +40,7 @@ mod read;
 mod records;
 mod refusal;
 mod resign;
+mod revoked;
 mod space;
 mod unused;
 mod victims;
@@ -79,6 +81,7 @@ pub use refusal::{
     PinRefusal, RenewRefusal, SealRefusal,
 };
 pub use resign::Resigned;
+pub use revoked::RevokedValue;
 use serde::{Deserialize, Serialize};
 use space::Extent;
 pub use space::{Space, SpaceOf};

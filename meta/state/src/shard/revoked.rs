@@ -1,0 +1,71 @@
+//! Copies that a revoked key signed: readers reject them, so they must not keep their keys occupied.
+//!
+//! Plans only. A shard does not hold the revocation list: its leader passes the list in and proposes ordinary commands.
+
+use super::{BatchRef, CheckedCopy, DeleteKey, Resolved, ResolvedCopy, Shard, ShardCommand, ValueRef};
+use crate::requests::RequestId;
+use quarry_wire::{ids::CertificateSerial, units::LogTime};
+use std::collections::BTreeSet;
+
+/// A current value with at least one copy that a revoked key signed.
+#[derive(Clone, Debug)]
+pub struct RevokedValue {
+    place: ValueRef,
+    /// The value with its revoked copies only.
+    revoked: Resolved,
+    has_valid_copy: bool,
+    is_pinned: bool,
+}
+
+impl RevokedValue {
+    /// Whether the removal waits for a pin to end. The value is readable meanwhile.
+    #[must_use]
+    pub const fn is_deferred(&self) -> bool {
+        self.is_pinned && self.has_valid_copy
+    }
+
+    /// The commands that remove the revoked copies, for an entry stamped `at` or later. They name the version, so they spare a newer value.
+    #[must_use]
+    pub fn removal(&self, at: LogTime) -> Vec<ShardCommand> {
+        let Resolved { namespace, ref key, version, ref copies, .. } = self.revoked;
+        if self.is_deferred() {
+            return Vec::new();
+        }
+        if self.is_pinned {
+            // A pinned copy cannot be dropped. A delete frees the key and leaves the memory to the pin.
+            let request = RequestId { at, random: self.place.number.rotate_left(32) ^ u64::from(self.place.slot.0) };
+            let keys = vec![DeleteKey { key: key.clone(), expected: Some(version) }];
+            return vec![ShardCommand::Delete { request, namespace, keys }];
+        }
+        let drop_copy = |&ResolvedCopy { region, incarnation, offset, .. }: &ResolvedCopy| {
+            let key = key.clone();
+            ShardCommand::DropCopy(CheckedCopy { namespace, key, version, region, incarnation, offset, found: None })
+        };
+        copies.iter().map(drop_copy).collect()
+    }
+}
+
+impl Shard {
+    /// The current values with a copy that was signed under one of `serials`. Scans all batches, and all values if a batch is affected.
+    #[must_use]
+    pub fn revoked_values(&self, serials: &BTreeSet<CertificateSerial>) -> Vec<RevokedValue> {
+        let batches: BTreeSet<BatchRef> =
+            self.batches.iter().filter(|(_, batch)| serials.contains(&batch.serial)).map(|(id, _)| *id).collect();
+        if batches.is_empty() {
+            return Vec::new();
+        }
+        let affected = |&place: &ValueRef| {
+            let mut revoked = self.resolved(place)?;
+            let copies = revoked.copies.len();
+            revoked.copies.retain(|copy| batches.contains(&copy.batch));
+            let has_valid_copy = revoked.copies.len() < copies;
+            (!revoked.copies.is_empty()).then(|| RevokedValue {
+                place,
+                revoked,
+                has_valid_copy,
+                is_pinned: self.is_pinned(place),
+            })
+        };
+        self.values.values().filter_map(affected).collect()
+    }
+}
