@@ -98,8 +98,11 @@ pub(crate) struct RevokeArgs {
     /// The revocation list; made if it is not there. Keep it: the next list must have all serials of this one.
     #[arg(long, value_name = "FILE")]
     pub(crate) list: PathBuf,
+    /// Number the list above NUMBER, that of the cluster's list: for a file that was lost or is behind.
+    #[arg(long, value_name = "NUMBER")]
+    pub(crate) after: Option<u32>,
     /// Serials of the certificates, as raft-admin certificate list shows them.
-    #[arg(value_name = "SERIAL", required = true, value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(value_name = "SERIAL", required_unless_present = "after", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) serials: Vec<u64>,
 }
 

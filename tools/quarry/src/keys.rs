@@ -25,6 +25,8 @@ use std::{fs, io, path::Path, time::Duration};
 
 /// File of a node's signing key, in its folder.
 const NODE_KEY: &str = "node.key";
+const LOCK_ATTEMPTS: u32 = 500;
+const LOCK_PAUSE: Duration = Duration::from_millis(20);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 pub(crate) fn run(command: KeysCommand, format: Format) -> Result<(), Failure> {
@@ -98,18 +100,42 @@ fn signer(root: &Root, role: Role, id: NodeId, out: &Path, new: bool) -> Result<
 /// Adds serials to the list in its file, under the next number.
 fn revoke(args: &RevokeArgs, format: Format) -> Result<(), Failure> {
     let root = read(&args.root)?;
+    let _lock = lock_folder_of(&args.list)?;
     let before = List::read(&args.list, root.cluster, root.public()).map_err(Failure::of)?;
-    let list = List::after(before.as_ref(), &root, args.serials.iter().copied().map(CertificateSerial));
+    let floor = args.after.map_or(0, u64::from);
+    let list = List::after_number(before.as_ref(), floor, &root, args.serials.iter().copied().map(CertificateSerial));
     list.write(&args.list).map_err(Failure::of)?;
     let said = &list.signed.statement;
     let serials: Vec<u64> = said.serials.iter().map(|serial| serial.0).collect();
     let (number, count, path) = (said.number, serials.len(), args.list.display());
+    let created = before.is_none();
+    let note =
+        if created { "\nthe file is new: the cluster refuses it if it lacks a serial revoked earlier" } else { "" };
     Ok(line(match format {
-        Format::Json => json!({ "list": args.list, "number": number, "serials": serials }).to_string(),
-        Format::Text => format!(
-            "revocation list {number} with {count} serials is in {path}; tell the cluster: raft-admin revocation apply {path}"
-        ),
+        Format::Json => {
+            json!({ "list": args.list, "number": number, "serials": serials, "created": created }).to_string()
+        }
+        Format::Text => {
+            format!(
+                "revocation list {number} with {count} serials is in {path}; tell the cluster: raft-admin revocation apply {path}"
+            ) + note
+        }
     })?)
+}
+
+/// Serializes updates of a list, so that concurrent commands lose no serial. The folder is locked because an update replaces the file.
+#[expect(clippy::disallowed_methods, reason = "a file lock has no timed wait, and no other task runs")]
+fn lock_folder_of(list: &Path) -> Result<fs::File, Failure> {
+    let path = list.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."));
+    let folder = fs::File::open(path).map_err(|error| Failure::of_file(path, &error))?;
+    for _ in 0..LOCK_ATTEMPTS {
+        match folder.try_lock() {
+            Err(fs::TryLockError::WouldBlock) => std::thread::sleep(LOCK_PAUSE),
+            // A file system without locks must not prevent a revocation.
+            Ok(()) | Err(fs::TryLockError::Error(_)) => return Ok(folder),
+        }
+    }
+    Err(Failure::new(Code::Conflict, format!("{} is locked by another process; try again", path.display())))
 }
 
 fn read(root: &Path) -> Result<Root, Failure> {

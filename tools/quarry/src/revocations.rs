@@ -1,7 +1,7 @@
 //! The revocation list: the file in which the root keeps it, and how a cluster is told.
 //!
-//! There is one list, which only grows: of two the one with the greater number holds, so a list that left out a serial would make it valid
-//! again. The file can be read by anybody: it is signed, not secret.
+//! There is one list, which only grows: the cluster refuses a list that lacks a serial of the one that it holds.
+//! The file can be read by anybody: it is signed, not secret.
 
 use crate::{
     admin::CallError,
@@ -79,12 +79,23 @@ impl List {
     /// The list that follows `before`, with further serials. The first one has number 1.
     #[must_use]
     pub fn after(before: Option<&Self>, root: &Root, serials: impl IntoIterator<Item = CertificateSerial>) -> Self {
+        Self::after_number(before, 0, root, serials)
+    }
+
+    /// The same with a number above `floor` too, for a file that is behind the cluster's list.
+    #[must_use]
+    pub fn after_number(
+        before: Option<&Self>,
+        floor: u64,
+        root: &Root,
+        serials: impl IntoIterator<Item = CertificateSerial>,
+    ) -> Self {
         let (number, mut all) = match before {
             Some(list) => (list.signed.statement.number, list.signed.statement.serials.clone()),
             None => (0, BTreeSet::new()),
         };
         all.extend(serials);
-        let signed = root.key.sign_as_root(root.cluster, Revocations { number: number + 1, serials: all });
+        let signed = root.key.sign_as_root(root.cluster, Revocations { number: number.max(floor) + 1, serials: all });
         Self { cluster: root.cluster, signed }
     }
 
@@ -201,6 +212,21 @@ pub fn certificates(changes: &v1::Changes) -> (Vec<Admitted>, u64) {
     let mut all: Vec<Admitted> = changes.certificates.iter().filter_map(decode).map(admitted).collect();
     all.sort_by_key(|it| it.certificate.serial);
     (all, list.number)
+}
+
+/// The serials of `list` that belong to no certificate of the directory.
+#[must_use]
+pub fn unknown(changes: &v1::Changes, list: &Revocations) -> Vec<u64> {
+    let known: BTreeSet<_> = certificates(changes).0.iter().map(|it| it.certificate.serial).collect();
+    list.serials.difference(&known).map(|serial| serial.0).collect()
+}
+
+/// The commands that give a data node a new signing key.
+#[must_use]
+pub fn new_key_hint(node: u64) -> String {
+    format!(
+        "quarry keys node --new-key --root ROOT.KEY --role datanode --id {node} --out DIR, then raft-admin node rotate-key {node}"
+    )
 }
 
 /// Data nodes that announced themselves and have no certificate that `list` does not name.

@@ -165,7 +165,7 @@ pub(crate) async fn datanode(args: &DaemonArgs, log_format: Option<LogFormat>) -
     tracing::error!(%node, why, "the data node was forgotten and stops: nobody can use what it holds");
     data_node.shutdown().await;
     // A code that the unit does not start it again for: it would be told the same.
-    let hint = "quarry keys node --role datanode --id NEW makes the keys of another number";
+    let hint = "quarry keys node --root ROOT.KEY --role datanode --id NEW --out DIR makes the keys of another number";
     Err(Failure::new(Code::Conflict, format!("the data node stops: {why}")).hint(hint))
 }
 
@@ -215,7 +215,7 @@ fn trust(tls: &TlsSection, node: NodeId, role: Role, cluster: &Cluster) -> Resul
     let make = format!(
         "quarry keys node --root ROOT.KEY --role {role} --id {} --out {} makes them; tls.mode = \"off\" does without, and lets everyone in",
         node.0,
-        file.parent().unwrap_or_else(|| Path::new(".")).display()
+        file.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or_else(|| Path::new(".")).display()
     );
     Trust::mutual(file, cluster.uuid, cluster.root).map_err(|wrong| match &wrong {
         CredentialsError::Io { source, .. } if source.kind() == io::ErrorKind::NotFound => {

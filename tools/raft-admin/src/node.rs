@@ -247,7 +247,9 @@ async fn rotate_key(node: u64, why: &str, wait: Duration, ask: &Ask, format: For
             } else {
                 let older: Vec<String> = older.iter().map(u64::to_string).collect();
                 let older = older.join(" ");
-                format!("{signs}; nothing depends on its older ones any more, quarry keys revoke ends them: {older}")
+                format!(
+                    "{signs}; nothing depends on its older ones any more; to end them: quarry keys revoke --root ROOT.KEY --list FILE {older}"
+                )
             }
         }
     })?;

@@ -78,17 +78,35 @@ pub(crate) async fn revocation(command: RevocationCommand, format: Format) -> Re
     let reply = answer?;
     let serials = list.signed.statement.serials.len();
     // The list holds, whatever can be found out about its consequences.
-    let silenced = regions::newest(&trust, &cluster.metas, ask.timeout)
-        .await
-        .map(|newest| revocations::silenced(&newest, &list.signed.statement))
-        .unwrap_or_default();
+    let newest = regions::newest(&trust, &cluster.metas, ask.timeout).await.ok();
+    let silenced = newest.as_ref().map(|it| revocations::silenced(it, &list.signed.statement)).unwrap_or_default();
+    let unknown = newest.as_ref().map(|it| revocations::unknown(it, &list.signed.statement));
+    let certificates = unknown.as_ref().map(|unknown| serials - unknown.len());
     line(match format {
-        Format::Json => json!({ "number": reply.number, "serials": serials, "silenced": silenced }).to_string(),
+        Format::Json => json!({
+            "number": reply.number,
+            "serials": serials,
+            "certificates": certificates,
+            "unknown": unknown,
+            "silenced": silenced,
+        })
+        .to_string(),
         Format::Text => {
-            let mut text = format!("revocation list {} holds, {serials} certificates are void", reply.number);
+            let count = match certificates {
+                Some(1) => "1 certificate is void".to_owned(),
+                Some(count) => format!("{count} certificates are void"),
+                None => "raft-admin certificate list shows which certificates are void".to_owned(),
+            };
+            let mut text = format!("revocation list {} holds, {count}", reply.number);
+            let unknown: Vec<String> = unknown.iter().flatten().map(u64::to_string).collect();
+            if !unknown.is_empty() {
+                let unknown = unknown.join(" ");
+                text += &format!("\nserials of no known certificate: {unknown}; see raft-admin certificate list");
+            }
             for node in &silenced {
+                let hint = revocations::new_key_hint(*node);
                 text += &format!(
-                    "\ndata node {node} has no other certificate: what it holds cannot be read, it takes no writes until it has another key (quarry keys node --new-key, raft-admin node rotate-key {node})"
+                    "\ndata node {node} has no other certificate: its copies are dropped, and it takes no writes until it has another key ({hint})"
                 );
             }
             text

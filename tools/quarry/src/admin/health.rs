@@ -118,8 +118,8 @@ impl Health {
             let at = format!("data node {} at {}", node.node, node.address);
             let problem = if node.revoked {
                 format!(
-                    "{at}: its certificate is revoked, nothing that it holds can be read; make another with quarry keys node --new-key {}, then raft-admin node rotate-key {}",
-                    node.node, node.node
+                    "{at}: its certificate is revoked, nothing that it holds can be read; make another with {}",
+                    crate::revocations::new_key_hint(node.node)
                 )
             } else {
                 format!("{at} is silent for {} ms and declared dead", node.silent_ms)
