@@ -152,7 +152,7 @@ impl View {
         if reply.cluster[..] != expected.0 {
             let found: String = reply.cluster.iter().map(|byte| format!("{byte:02x}")).collect();
             let why = if found.is_empty() {
-                "the node belongs to no cluster yet: bootstrap it".to_owned()
+                "the node belongs to no cluster yet: see raft-admin health".to_owned()
             } else {
                 format!("expected cluster {expected}, found {found}")
             };

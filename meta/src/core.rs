@@ -231,7 +231,7 @@ impl Core {
 /// The refusal of a node that belongs to no cluster yet.
 pub(crate) fn not_made() -> Refusal {
     door::not_ready(
-        "the cluster is not made yet, or this node has not heard of it: bootstrap it",
+        "this meta node belongs to no cluster yet: it waits for a bootstrap or has lost its data folder; see raft-admin health",
         Duration::from_secs(1),
     )
 }

@@ -3,7 +3,7 @@
 //! A group is served while its leader is known and *still leads*: by what a majority answers if it is this node, by its own word if it is
 //! another. To remember a leader is not enough: a node that was cut off remembers one for ever.
 
-use crate::{core::Core, door, hosted::Hosted, machine::Replicated, members::REMOVED};
+use crate::{core::Core, door, hosted::Hosted, machine::Replicated, marks, members::REMOVED};
 use futures::future::join_all;
 use quarry_proto::{
     protocol::Announce,
@@ -32,7 +32,13 @@ type Link = ControlClient<InterceptedService<Channel, Announce>>;
 /// Looks and tells until it is dropped.
 pub(crate) async fn report(core: Arc<Core>, health: HealthReporter) {
     let mut links = BTreeMap::new();
+    let mut logged = None;
     loop {
+        let waiting = marks::waiting_reason(core.config.node, core.host.mark_status());
+        if let Some(reason) = waiting.as_ref().filter(|_| waiting != logged) {
+            tracing::warn!(reason, "data folder has no mark, the node waits");
+        }
+        logged = waiting;
         let groups = look(&core, &mut links).await;
         for (group, serves) in (0..).zip(&groups) {
             health.set_service_status(group_name(group), status(*serves)).await;
@@ -66,11 +72,8 @@ const fn status(serves: bool) -> ServingStatus {
 }
 
 fn not_served(core: &Core, group: u32) -> String {
-    if core.directory.group.is_initialized() {
-        format!("nobody is known to lead group {group} now")
-    } else {
-        "this node belongs to no cluster yet: bootstrap it, or add it to one".to_owned()
-    }
+    marks::waiting_reason(core.config.node, core.host.mark_status())
+        .unwrap_or_else(|| format!("group {group} has no known leader"))
 }
 
 /// Who this node takes for the leader of a group.
@@ -83,8 +86,9 @@ enum Leader {
 
 /// Which groups are served, in the order of their numbers.
 async fn look(core: &Core, links: &mut BTreeMap<String, Link>) -> Vec<bool> {
-    let shards = join_all(core.shards.iter().map(|shard| leader(&shard.hosted)));
-    let (first, mut rest) = tokio::join!(leader(&core.directory), shards);
+    let silence_max = 2 * core.config.timing.election_max;
+    let shards = join_all(core.shards.iter().map(|shard| leader(&shard.hosted, silence_max)));
+    let (first, mut rest) = tokio::join!(leader(&core.directory, silence_max), shards);
     rest.insert(0, first);
     let addresses: BTreeSet<&String> = rest
         .iter()
@@ -125,7 +129,7 @@ async fn look(core: &Core, links: &mut BTreeMap<String, Link>) -> Vec<bool> {
     (0..).zip(&rest).map(serves).collect()
 }
 
-async fn leader<S: Replicated>(hosted: &Hosted<S>) -> Leader {
+async fn leader<S: Replicated>(hosted: &Hosted<S>, silence_max: Duration) -> Leader {
     let status = hosted.group.status();
     match status.leader {
         _ if status.fault.is_some() => Leader::Nobody,
@@ -139,6 +143,8 @@ async fn leader<S: Replicated>(hosted: &Hosted<S>) -> Leader {
             }
             Leader::This(confirmed.is_ok())
         }
-        Some((node, address)) => Leader::Other(node.0, address),
+        Some((node, address)) if hosted.group.has_leader_contact(silence_max) => Leader::Other(node.0, address),
+        // A node that was removed while it was down remembers a leader that sends it nothing.
+        Some(_) => Leader::Nobody,
     }
 }

@@ -10,6 +10,7 @@ use crate::{
     door::{RETRY, not_ready},
     hosted::{Hosted, OWN_PROPOSAL},
     machine::Replicated,
+    marks,
     service::ask_status,
 };
 use futures::{
@@ -319,7 +320,8 @@ pub(crate) async fn ask_until(
     while heard.len() < enough
         && let Some(answer) = asked.next().await
     {
-        heard.extend(answer);
+        // A node that lost its folder replies too, but is no part of any majority.
+        heard.extend(answer.ok().filter(|status| marks::unmarked(status).is_none()));
     }
     heard
 }
@@ -395,7 +397,9 @@ pub(crate) async fn ask_whether_removed(core: Arc<Core>) {
         let says_so = |reply: &v1::StatusReply| {
             reply.retired.contains(&own.0) && reply.change_under_way.as_ref().is_none_or(|it| it.leaves != own.0)
         };
-        if join_all(asked).await.iter().flatten().any(says_so) {
+        if !core.directory.read(|directory| may_speak(directory, own))
+            || join_all(asked).await.iter().flatten().any(says_so)
+        {
             core.removed.store(true, Ordering::SeqCst);
             tracing::error!(node = %own, "this node was removed from the cluster: stop it, its number is never used again");
             return;

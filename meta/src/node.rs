@@ -26,7 +26,7 @@ use quarry_proto::{
     telemetry::Telemetry,
     v1::{admin_server::AdminServer, control_server::ControlServer, registry_server::RegistryServer},
 };
-use quarry_raft::{Fault, GroupId, Host, HostConfig, ProvedPeer, RaftNodeId, StateVersions};
+use quarry_raft::{Fault, FolderId, GroupId, Host, HostConfig, ProvedPeer, RaftNodeId, StateVersions};
 use quarry_trust::{Caller, Expect};
 use quarry_wire::{
     certificate,
@@ -98,6 +98,7 @@ impl MetaNode {
             ..HostConfig::new(RaftNodeId(node.0), raft_dir)
         })
         .await?;
+        host.require_mark(FolderId(rand::random())).await?;
         let mut work = JoinSet::new();
         let directory = start_group(&host, GroupId(0), Directory::new(), &mut work).await?;
         same_generation(&config.data_dir, &host, &directory)?;

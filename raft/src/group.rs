@@ -575,6 +575,11 @@ impl<M: Machine> Group<M> {
         self.inner.heard.silence()
     }
 
+    /// Whether a leader has sent this node entries or a heartbeat within this time.
+    pub fn has_leader_contact(&self, within: Duration) -> bool {
+        self.inner.heard.last().is_some_and(|silence| silence <= within)
+    }
+
     /// Whether this node stands for election when it hears of no leader for long enough; it does from the start. It votes in any case,
     /// and takes a leadership that is handed to it.
     pub fn stand_for_election(&self, stand: bool) {

@@ -15,6 +15,7 @@ use crate::error::{Doing, RaftError};
 use crate::group::Group;
 use crate::ids::{GroupId, RaftNodeId};
 use crate::machine::{MAX_COMMAND_BYTES, Machine};
+use crate::mark::{FolderId, MarkStatus, Roster};
 use crate::port::{GroupPort, Heard};
 use crate::replica::{Cell, Replica, blocking};
 use crate::store::Store;
@@ -70,10 +71,9 @@ impl Host {
             .await
             .map_err(std::io::Error::other)
             .doing(|| "open the log".to_owned())??;
-        let generation = store.generation();
-        let links =
-            Links::new(config.node, Arc::clone(&config.connect), Arc::clone(&generation), config.state_versions);
-        let ports = Ports::new(config.node, generation, config.state_versions);
+        let ports = Ports::new(config.node, store.generation(), config.state_versions);
+        let (connect, mark) = (Arc::clone(&config.connect), Arc::clone(&ports.mark));
+        let links = Links::new(config.node, connect, store.generation(), mark, config.state_versions);
         Ok(Self::of(config, Arc::new(store), links, ports))
     }
 
@@ -118,6 +118,45 @@ impl Host {
     /// different generations refuse each other; one whose groups were never formed takes the generation of the first that calls.
     pub fn generation(&self) -> u32 {
         self.inner.store.generation().get()
+    }
+
+    /// Makes this host refuse all peers until its folder is marked. Call it before the first group starts. A new folder takes `new_id`, which
+    /// must be random; a folder that holds a log is marked at once.
+    ///
+    /// # Errors
+    /// [`RaftError::Storage`].
+    pub async fn require_mark(&self, new_id: FolderId) -> Result<(), RaftError> {
+        let inner = Arc::clone(&self.inner);
+        blocking(move || {
+            inner.ports.mark.require(&inner.config.dir, inner.config.node, new_id, inner.store.holds_log()?)
+        })
+        .await
+        .doing(|| format!("open the mark of {}", self.inner.config.dir.display()))
+    }
+
+    /// Whether this node may vote and acknowledge entries.
+    pub fn mark_status(&self) -> MarkStatus {
+        self.inner.ports.mark.status()
+    }
+
+    /// Marks this node's folder as a founder's; its links pass the roster on to the other founders. All folders of `founders` must have been
+    /// unmarked at one instant. A marked folder keeps its roster.
+    ///
+    /// # Errors
+    /// [`RaftError::NotAMember`] if the roster does not name this folder; [`RaftError::Storage`].
+    pub async fn mark(&self, founders: Roster) -> Result<(), RaftError> {
+        let (mark, members) = (Arc::clone(&self.inner.ports.mark), founders.keys().copied().collect());
+        let marked = blocking(move || mark.offer(&founders)).await.doing(|| "write the mark".to_owned())?;
+        if marked { Ok(()) } else { Err(RaftError::NotAMember { node: self.node(), members }) }
+    }
+
+    /// Marks the folder of a node that is about to join. `folder` must have existed at a time when `node` had never been a member.
+    ///
+    /// # Errors
+    /// [`RaftError::Membership`] if the node does not reply within three seconds, or has another folder.
+    pub async fn invite(&self, node: RaftNodeId, addr: &str, folder: FolderId) -> Result<(), RaftError> {
+        let invited = self.inner.links.invite(node, addr, folder).await;
+        invited.map_err(|error| RaftError::Membership { why: format!("node {node} at {addr}: {error}") })
     }
 
     /// Starts a group with an empty machine and recovers it: the newest snapshot is restored and the log is applied up

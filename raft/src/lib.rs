@@ -10,6 +10,7 @@
 //!   ([`ProposeError`]).
 //! - *Whole or absent*: a snapshot file has its name only once it is complete and synced (`store/snapshot`).
 //! - *State and index together*: a reader sees a machine and the index that it has applied ([`Group::with`]).
+//! - *No vote without its log*: a node that lost its folder answers no peer ([`Host::require_mark`]).
 //! - A restarted leader does not lead again without an election; a group serves only after it was recovered.
 //!
 //! Left to others: what commands mean, time, who may call, TLS (through [`Connect`] and the caller's server).
@@ -22,6 +23,7 @@ mod group;
 mod host;
 mod ids;
 mod machine;
+mod mark;
 mod metrics;
 mod offline;
 mod port;
@@ -43,6 +45,7 @@ pub use group::{Applied, Frozen, Group};
 pub use host::Host;
 pub use ids::{GroupId, LogIndex, RaftNodeId, Term};
 pub use machine::{MAX_COMMAND_BYTES, Machine, SnapshotWriter};
+pub use mark::{FolderId, MarkStatus, Roster};
 pub use metrics::describe_metrics;
 pub use offline::{FoundEntry, FoundGroup, FoundKind, FoundVote, Offline, Place, Seed, found};
 pub use status::{GroupStatus, Member, Role};

@@ -45,7 +45,7 @@ impl Heard {
     }
 
     /// How long ago a leader spoke, if one did since the group was started.
-    fn last(&self) -> Option<Duration> {
+    pub(crate) fn last(&self) -> Option<Duration> {
         self.times.lock().1.map(|last| last.elapsed())
     }
 }

@@ -6,6 +6,7 @@
 
 mod leaders;
 mod load;
+mod lost_folders;
 mod rescues;
 mod restarts;
 mod snapshots;

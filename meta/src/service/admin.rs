@@ -1,19 +1,19 @@
 //! Admin: making the cluster, and what an operator asks a node, with or without a leader.
 
-use super::{Service, backup, members, registry::node_refused, strange};
+use super::{Service, backup, bootstrap::bootstrap, members, registry::node_refused, strange};
 use crate::{
     core::{Core, data_node, namespace},
     door,
     hosted::Hosted,
     leaders::Move,
     machine::Replicated,
+    marks,
     members::{message, steps},
     offices,
 };
-use futures::future::{join_all, try_join_all};
 use quarry_meta_state::{
     Directory, Shard,
-    directory::{Cluster, DirectoryCommand, DirectoryOutcome, InitRefusal, RegionState},
+    directory::{DirectoryCommand, DirectoryOutcome, RegionState},
 };
 use quarry_proto::{
     convert::{self, required},
@@ -21,25 +21,13 @@ use quarry_proto::{
     refusal::Refusal,
     v1::{self, admin_client::AdminClient, admin_server::Admin},
 };
-use quarry_raft::{RaftError, RaftNodeId, Role as RaftRole};
+use quarry_raft::{RaftNodeId, Role as RaftRole};
 use quarry_trust::Expect;
-use quarry_wire::{
-    certificate::{Certificate, Role},
-    ids::{ClusterUuid, Generation, NodeId},
-    keyring::Keyring,
-    limits::MESSAGE_BYTES_MAX,
-    signed::{PublicKey, Signed},
-    units::millis,
-};
-use std::{collections::BTreeMap, sync::Arc};
+use quarry_wire::{ids::NodeId, limits::MESSAGE_BYTES_MAX, units::millis};
+use std::sync::{Arc, atomic::Ordering};
 use tokio::time::{Instant, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, transport::Endpoint};
-
-/// Meta nodes of a cluster, at most.
-const METAS_MAX: usize = 9;
-/// The first generation of a cluster; 0 is the root's.
-const FIRST_GENERATION: Generation = Generation(1);
 
 #[tonic::async_trait]
 impl Admin for Service {
@@ -129,136 +117,6 @@ impl Admin for Service {
     }
 }
 
-/// What a bootstrap is asked to make, checked.
-struct Plan {
-    cluster: Cluster,
-    metas: BTreeMap<NodeId, (String, Signed<Certificate>)>,
-}
-
-impl Plan {
-    fn of(core: &Core, asked: v1::BootstrapRequest) -> Result<Self, Refusal> {
-        let config = &core.config;
-        let uuid = ClusterUuid(convert::array("cluster", &asked.cluster)?);
-        if uuid != config.cluster {
-            return Err(Refusal::WrongCluster(v1::WrongCluster {
-                expected: config.cluster.0.to_vec().into(),
-                found: asked.cluster,
-            }));
-        }
-        let root = PublicKey(convert::array("root", &asked.root)?);
-        if root != config.root {
-            return Err(Refusal::malformed("root", config.root, root));
-        }
-        if asked.shards != config.shards {
-            return Err(Refusal::malformed("shards", format_args!("{} as configured", config.shards), asked.shards));
-        }
-        if asked.metas.is_empty() || asked.metas.len() > METAS_MAX {
-            return Err(Refusal::malformed("metas", format_args!("1 to {METAS_MAX} nodes"), asked.metas.len()));
-        }
-        let mut keyring =
-            Keyring::new(uuid, root).map_err(|error| Refusal::malformed("root", "a usable key", error))?;
-        let mut metas = BTreeMap::new();
-        for member in asked.metas {
-            let certificate: Signed<Certificate> = convert::signed(&member.certificate)?;
-            let (node, said) = (NodeId(member.node), &certificate.statement);
-            keyring.admit(&certificate).map_err(|error| {
-                Refusal::Untrusted(v1::Untrusted { why: format!("certificate {} of {node}: {error}", said.serial) })
-            })?;
-            if said.node != node || said.role != Role::Meta {
-                let found = format!("{} as {}", said.node, said.role);
-                return Err(Refusal::malformed("metas.certificate", format_args!("{node} as meta"), found));
-            }
-            if member.address.is_empty() {
-                return Err(Refusal::malformed("metas.address", "host:port", "nothing"));
-            }
-            if metas.insert(node, (member.address, certificate)).is_some() {
-                return Err(Refusal::malformed("metas", "each node once", format_args!("{node} twice")));
-            }
-        }
-        if !metas.contains_key(&config.node) {
-            let found = metas.keys().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-            return Err(Refusal::malformed("metas", format_args!("{} among others", config.node), found));
-        }
-        let cluster = Cluster { uuid, generation: FIRST_GENERATION, shards: asked.shards, root };
-        Ok(Self { cluster, metas })
-    }
-
-    fn members(&self) -> BTreeMap<RaftNodeId, String> {
-        self.metas.iter().map(|(node, (address, _))| (RaftNodeId(node.0), address.clone())).collect()
-    }
-}
-
-/// Every step can be taken again, so a bootstrap that was cut short is finished by sending it once more, to any of its nodes.
-async fn bootstrap(core: &Core, asked: v1::BootstrapRequest, deadline: Instant) -> Result<v1::BootstrapReply, Refusal> {
-    let plan = Plan::of(core, asked)?;
-    if core.directory.group.is_initialized() {
-        same_members(core, &plan)?;
-    } else {
-        let others = plan.metas.iter().filter(|(node, _)| **node != core.config.node);
-        try_join_all(others.map(|(node, (address, _))| is_blank(core, *node, address, deadline))).await?;
-    }
-    form(&core.directory, &plan, deadline).await?;
-    for shard in core.shards.iter() {
-        form(&shard.hosted, &plan, deadline).await?;
-    }
-    // Whoever leads the directory now does the rest; its hint says where to go.
-    wait_for_leader(&core.directory, deadline).await?;
-    match core.directory.propose(DirectoryCommand::InitCluster(plan.cluster), deadline).await?.outcome {
-        DirectoryOutcome::Init(Ok(())) => {}
-        DirectoryOutcome::Init(Err(InitRefusal::AlreadyInitialised { as_it_is })) => {
-            return Err(already(as_it_is.uuid));
-        }
-        DirectoryOutcome::Init(Err(refusal)) => return Err(Refusal::malformed("cluster", "one that can be", refusal)),
-        other => return Err(strange(&other)),
-    }
-    let admit = |certificate: &Signed<Certificate>| DirectoryCommand::AdmitCertificate(certificate.clone());
-    let admitting = plan.metas.values().map(|(_, certificate)| core.directory.propose(admit(certificate), deadline));
-    taken(join_all(admitting).await)?;
-    let announce = |(node, (address, _)): (&NodeId, &(String, _))| DirectoryCommand::AnnounceNode {
-        node: *node,
-        address: address.clone(),
-    };
-    let announcing = plan.metas.iter().map(|meta| core.directory.propose(announce(meta), deadline));
-    taken(join_all(announcing).await)?;
-    for shard in core.shards.iter() {
-        wait_for_leader(&shard.hosted, deadline).await?;
-    }
-    offices::spread_anew(core, deadline.min(Instant::now() + 2 * core.config.timing.election_max)).await;
-    Ok(v1::BootstrapReply {})
-}
-
-fn taken(results: Vec<Result<crate::proposer::Done<DirectoryOutcome>, Refusal>>) -> Result<(), Refusal> {
-    for result in results {
-        match result?.outcome {
-            DirectoryOutcome::Node(Ok(_)) => {}
-            DirectoryOutcome::Node(Err(refusal)) => return Err(node_refused(refusal)),
-            other => return Err(strange(&other)),
-        }
-    }
-    Ok(())
-}
-
-fn already(cluster: ClusterUuid) -> Refusal {
-    Refusal::AlreadyBootstrapped(v1::AlreadyBootstrapped { cluster: cluster.0.to_vec().into() })
-}
-
-/// The node was formed before: only with the same members is this the same bootstrap.
-fn same_members(core: &Core, plan: &Plan) -> Result<(), Refusal> {
-    let status = core.directory.group.status();
-    let as_it_is: BTreeMap<RaftNodeId, String> =
-        status.members.into_iter().map(|(node, member)| (node, member.addr)).collect();
-    if as_it_is == plan.members() { Ok(()) } else { Err(already(core.config.cluster)) }
-}
-
-/// Makes sure that another meta node answers, is the one that is meant, hosts as many groups and belongs to no cluster yet.
-async fn is_blank(core: &Core, node: NodeId, address: &str, deadline: Instant) -> Result<(), Refusal> {
-    let status = ask_status(core, node, address, deadline).await?;
-    if !status.cluster.is_empty() {
-        return Err(Refusal::AlreadyBootstrapped(v1::AlreadyBootstrapped { cluster: status.cluster }));
-    }
-    hosts_as_many(core, &status)
-}
-
 /// Makes sure that a node hosts as many groups as this one.
 pub(super) fn hosts_as_many(core: &Core, status: &v1::StatusReply) -> Result<(), Refusal> {
     let groups = 1 + core.shards.len();
@@ -298,26 +156,6 @@ pub(crate) async fn ask_status(
         return Err(Refusal::malformed("metas.node", format_args!("{} at {address}", status.node), node));
     }
     Ok(status)
-}
-
-async fn form<S: Replicated>(hosted: &Hosted<S>, plan: &Plan, deadline: Instant) -> Result<(), Refusal> {
-    if hosted.group.is_initialized() {
-        return Ok(());
-    }
-    match timeout_at(deadline, hosted.group.initialize(plan.members())).await {
-        Ok(Ok(()) | Err(RaftError::AlreadyInitialized { .. })) => Ok(()),
-        Ok(Err(error)) => Err(door::indeterminate(format!("group {} was not formed: {error}", hosted.id()))),
-        Err(_) => Err(door::indeterminate(format!("group {} was not formed in time", hosted.id()))),
-    }
-}
-
-/// Waits until somebody leads the group, as far as this node knows.
-async fn wait_for_leader<S: Replicated>(hosted: &Hosted<S>, deadline: Instant) -> Result<(), Refusal> {
-    let mut watch = hosted.watch();
-    match timeout_at(deadline, watch.wait_for(|status| status.leader.is_some())).await {
-        Ok(Ok(_)) => Ok(()),
-        _ => Err(door::not_ready(format!("group {} has no leader yet", hosted.id()), door::RETRY)),
-    }
 }
 
 /// What this node knows.
@@ -367,6 +205,10 @@ pub(crate) fn status(core: &Core) -> v1::StatusReply {
         admin_address: core.config.admin_address.clone().unwrap_or_default(),
         credentials: core.config.trust.status(),
         certificate: core.config.certificate.encode().into(),
+        unmarked_folder: marks::own_unmarked(core.host.mark_status())
+            .map(|id| id.0.to_vec().into())
+            .unwrap_or_default(),
+        removed: core.removed.load(Ordering::SeqCst),
         metas,
         change_under_way: under_way.map(|held| message(&held, &steps(core, &held.change))),
         change_done: done.map(|held| message(&held, &[])),

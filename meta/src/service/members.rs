@@ -10,17 +10,19 @@ use super::{
 };
 use crate::{
     core::Core,
+    marks,
     members::{LAG_MAX, PATIENCE, ask_until, removed, voters_with},
 };
-use quarry_meta_state::directory::{
-    DirectoryCommand, DirectoryOutcome, MemberChange, Standing, members::MemberRefusal,
+use quarry_meta_state::{
+    Directory,
+    directory::{DirectoryCommand, DirectoryOutcome, MemberChange, Standing, members::MemberRefusal},
 };
 use quarry_proto::{
     convert::{self, required},
     refusal::Refusal,
     v1::{self, change_members_request::Kind, node_refused::Reason},
 };
-use quarry_raft::RaftNodeId;
+use quarry_raft::{FolderId, RaftNodeId};
 use quarry_wire::{
     certificate::{Certificate, Role},
     ids::{NodeId, Ordinal},
@@ -65,7 +67,10 @@ pub(super) async fn change(
     }
     match &change {
         MemberChange::Add { node, address } | MemberChange::Replace { new: node, address, .. } => {
-            comes(core, *node, address, &asked.certificate, deadline).await?;
+            let folder = comes(core, *node, address, &asked.certificate, deadline).await?;
+            if let Some(folder) = folder {
+                mark_joining(core, *node, address, folder, deadline).await?;
+            }
         }
         MemberChange::Promote { node } => is_caught_up(core, *node, deadline).await?,
         MemberChange::Remove { .. } => {}
@@ -118,7 +123,14 @@ async fn cancel(core: &Core, deadline: Instant) -> Result<v1::ChangeMembersReply
 }
 
 /// Makes sure that the node which is to come answers, is what it should be, and has no past; and has its certificate admitted.
-async fn comes(core: &Core, node: NodeId, address: &str, certificate: &[u8], deadline: Instant) -> Result<(), Refusal> {
+/// Returns the id of its folder if that is unmarked.
+async fn comes(
+    core: &Core,
+    node: NodeId,
+    address: &str,
+    certificate: &[u8],
+    deadline: Instant,
+) -> Result<Option<FolderId>, Refusal> {
     let members = core.directory.group.status().members;
     let held = members.get(&RaftNodeId(node.0));
     if let Some(held) = held.filter(|held| held.addr != address) {
@@ -149,10 +161,32 @@ async fn comes(core: &Core, node: NodeId, address: &str, certificate: &[u8], dea
     core.keyring()?.as_ref().clone().admit(&certificate).map_err(untrusted)?;
     let admit = DirectoryCommand::AdmitCertificate(certificate.clone());
     match core.directory.propose(admit, deadline).await?.outcome {
-        DirectoryOutcome::Node(Ok(_)) => Ok(()),
+        DirectoryOutcome::Node(Ok(_)) => Ok(marks::unmarked(&status)),
         DirectoryOutcome::Node(Err(refusal)) => Err(node_refused(refusal)),
         other => Err(strange(&other)),
     }
+}
+
+/// Marks the empty folder of a joining node, unless its number was a member's before.
+async fn mark_joining(
+    core: &Core,
+    node: NodeId,
+    address: &str,
+    folder: FolderId,
+    deadline: Instant,
+) -> Result<(), Refusal> {
+    // This read follows the reply that named the folder, so no earlier folder of an unused number can have voted.
+    let is_used = |directory: &Directory, _| directory.node(node).is_some() || directory.is_retired(node);
+    let used = core.directory.read_linearized(deadline, is_used).await?;
+    if used || core.directory.group.status().members.contains_key(&RaftNodeId(node.0)) {
+        return Err(lost_folder(node));
+    }
+    let invited = core.host.invite(RaftNodeId(node.0), address, folder).await;
+    invited.map_err(|error| Refusal::node_refused(Reason::Silent, node.0, error))
+}
+
+fn lost_folder(node: NodeId) -> Refusal {
+    Refusal::node_refused(Reason::AlreadyMember, node.0, marks::lost_folder_advice(node))
 }
 
 /// When another node must have answered, so that its silence can be told in time.
@@ -178,6 +212,9 @@ async fn is_caught_up(core: &Core, node: NodeId, deadline: Instant) -> Result<()
     };
     let status = ask_status(core, node, &held.addr, soon(deadline)).await;
     let status = status.map_err(|refusal| Refusal::node_refused(Reason::Silent, node.0, refusal))?;
+    if marks::unmarked(&status).is_some() {
+        return Err(lost_folder(node));
+    }
     let shards = core.shards.iter().map(|shard| shard.hosted.group.status());
     for own in std::iter::once(core.directory.group.status()).chain(shards) {
         let committed = own.committed.map_or(0, |index| index.0);

@@ -3,6 +3,7 @@
 
 mod admin;
 mod backup;
+mod bootstrap;
 mod control;
 mod damage;
 mod members;

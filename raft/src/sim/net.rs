@@ -95,6 +95,11 @@ impl Net {
         self.0.lock().hosts.get(&node).cloned()
     }
 
+    /// The host of `node`, if it would accept a link from `caller`.
+    fn callee(&self, caller: &Ports, node: RaftNodeId) -> Option<Arc<Ports>> {
+        self.host(node).filter(|host| host.mark.admits(&caller.mark.roster()))
+    }
+
     /// Whether `own` is still the life of its host that the others talk to.
     fn is_alive(&self, own: &Arc<Ports>) -> bool {
         self.host(own.node).is_some_and(|current| Arc::ptr_eq(&current, own))
@@ -116,7 +121,7 @@ impl Net {
         if !self.is_alive(own) || !self.passes(from, to) {
             return Err(lost());
         }
-        let port = self.host(to).and_then(|ports| ports.get(group));
+        let port = self.callee(own, to).and_then(|ports| ports.get(group));
         let port = port.ok_or_else(|| LinkError::Unreachable("no such host".to_owned()))?;
         let aside = port.snapshots().aside();
         let copied = std::fs::copy(snapshot.path(), &aside).and_then(|_| SnapshotFile::open(&aside, group));
@@ -146,7 +151,7 @@ impl Net {
                 () = due(there.front().map(|(at, _)| *at)) => {
                     let Some((_, call)) = there.pop_front() else { continue };
                     // What was on its way when the wire was cut is lost too.
-                    let host = self.host(to).filter(|_| self.passes(from, to) && self.is_alive(&own));
+                    let host = (self.passes(from, to) && self.is_alive(&own)).then(|| self.callee(&own, to)).flatten();
                     note(format_args!("{from}>{to} {call} {}", if host.is_some() { "arrives" } else { "is lost" }, call = told(&call)));
                     if let Some(host) = host {
                         dispatch(&host, call, &answers);

@@ -3,6 +3,7 @@
 //! ```text
 //! <dir>/FORMAT                    "quarry-raft 2\nnode 3\n", and "generation 2\n" if it is not the first
 //! <dir>/LOCK                      locked while a process uses the folder
+//! <dir>/MARK                      the folder's id, and whether it is a member's (mark.rs)
 //! <dir>/log/                      sled database (keys.rs); what a crash left unfinished in it goes first (unfinished.rs)
 //! <dir>/journal-{0,1}             its latest writes, synced before anyone is told (journal.rs)
 //! <dir>/snapshots/group-<g>/      snapshot files (snapshot.rs), and one that arrives (arrival.rs)
@@ -140,6 +141,12 @@ impl Store {
         Arc::clone(&self.generation)
     }
 
+    /// Whether any group has a vote or an entry here.
+    pub(crate) fn holds_log(&self) -> io::Result<bool> {
+        let all = || [0]..=[u8::MAX];
+        self.with(|open| Ok(open.meta.keys(all()).chain(open.log.keys(all())).next().transpose()?.is_some()))
+    }
+
     pub(crate) fn committer(&self) -> &Committer {
         &self.committer
     }
@@ -261,14 +268,14 @@ pub(crate) fn write_format(dir: &Path, node: RaftNodeId, generation: u32) -> Res
 }
 
 /// What a folder says about itself.
-pub(crate) struct Mark {
+pub(crate) struct FormatRecord {
     pub(crate) format: &'static str,
     pub(crate) node: RaftNodeId,
     pub(crate) generation: u32,
 }
 
 /// Whose folder it is; none if nobody used it yet.
-pub(crate) fn read_format(dir: &Path) -> Result<Option<Mark>, RaftError> {
+pub(crate) fn read_format(dir: &Path) -> Result<Option<FormatRecord>, RaftError> {
     let path = dir.join("FORMAT");
     let lost = |found: &str| RaftError::Storage {
         doing: "read whose folder this is".to_owned(),
@@ -295,7 +302,9 @@ pub(crate) fn read_format(dir: &Path) -> Result<Option<Mark>, RaftError> {
         Some(line) => line.strip_prefix("generation ").and_then(|number| number.parse().ok()),
     };
     match (known, node, generation) {
-        (Some(format), Some(node), Some(generation)) => Ok(Some(Mark { format, node: RaftNodeId(node), generation })),
+        (Some(format), Some(node), Some(generation)) => {
+            Ok(Some(FormatRecord { format, node: RaftNodeId(node), generation }))
+        }
         (Some(_), ..) => Err(lost("is cut short")),
         (None, ..) if FORMAT.starts_with(first) => Err(lost("is empty or cut short")),
         _ => Err(wrong(first)),

@@ -34,6 +34,12 @@ pub(crate) fn clear(dir: &Path) -> io::Result<()> {
     if has_started && fs::metadata(&db).map_or(0, |found| found.len()) == 0 {
         return Err(lost(&db, "is absent or empty"));
     }
+    let mark = dir.join(crate::mark::FILE);
+    if !has_started && mark.exists() {
+        // The log that the mark vouches for is gone.
+        fs::remove_file(mark)?;
+        disk::sync_dir(dir)?;
+    }
     if !log.is_dir() {
         return Ok(());
     }
@@ -62,7 +68,7 @@ pub(crate) fn journals(dir: &Path) -> [PathBuf; 2] {
 /// A file that the node cannot do without is gone or damaged.
 pub(crate) fn lost(file: &Path, found: &str) -> io::Error {
     let why = format!(
-        "{} {found}: restore it from a copy of the folder, or replace this node by one with a new id and an empty folder",
+        "{} {found}: replace this node by one with a new id and an empty folder (raft-admin member replace); do not put back an older copy",
         file.display()
     );
     io::Error::new(io::ErrorKind::InvalidData, why)

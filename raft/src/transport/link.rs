@@ -20,6 +20,7 @@ use crate::config::Connect;
 use crate::generation::FIRST;
 use crate::generation::Generation;
 use crate::ids::{GroupId, RaftNodeId};
+use crate::mark::{FolderId, Mark, Roster};
 use crate::versions::{Span, StateVersions};
 
 /// How long dialling and saying hello may take.
@@ -94,10 +95,7 @@ impl Link {
 
 /// All links of a node.
 pub(crate) struct Links {
-    node: RaftNodeId,
-    generation: Arc<Generation>,
-    state: StateVersions,
-    connect: Connect,
+    dialer: Dialer,
     links: Mutex<HashMap<RaftNodeId, Link>>,
     closed: watch::Sender<bool>,
     /// Peers that said in their last message that they want no leadership.
@@ -112,13 +110,11 @@ impl Links {
         node: RaftNodeId,
         connect: Connect,
         generation: Arc<Generation>,
+        mark: Arc<Mark>,
         state: StateVersions,
     ) -> Arc<Self> {
         Arc::new(Self {
-            node,
-            generation,
-            state,
-            connect,
+            dialer: Dialer { node, generation, mark, state, connect },
             links: Mutex::new(HashMap::new()),
             closed: watch::Sender::new(false),
             draining: Arc::default(),
@@ -130,10 +126,13 @@ impl Links {
     #[cfg(feature = "sim")]
     pub(crate) fn simulated(connect: Connect, net: crate::sim::Net, own: Arc<super::service::Ports>) -> Arc<Self> {
         Arc::new(Self {
-            node: own.node,
-            generation: Generation::of_memory(FIRST),
-            state: StateVersions::only(1),
-            connect,
+            dialer: Dialer {
+                node: own.node,
+                generation: Generation::of_memory(FIRST),
+                mark: Arc::clone(&own.mark),
+                state: StateVersions::only(1),
+                connect,
+            },
             links: Mutex::new(HashMap::new()),
             closed: watch::Sender::new(false),
             draining: Arc::default(),
@@ -147,7 +146,7 @@ impl Links {
     }
 
     pub(crate) fn node(&self) -> RaftNodeId {
-        self.node
+        self.dialer.node
     }
 
     /// Peers that said lately that they want no leadership.
@@ -173,12 +172,9 @@ impl Links {
             return link;
         }
         let driver = Driver {
-            node: self.node,
-            generation: Arc::clone(&self.generation),
-            state: self.state,
+            dialer: self.dialer.clone(),
             peer,
             addr: addr.to_owned(),
-            connect: Arc::clone(&self.connect),
             calls,
             next_id: 1,
             draining: Arc::clone(&self.draining),
@@ -200,19 +196,26 @@ impl Links {
         pb::SnapshotStart {
             protocol: PROTOCOL.until - 1,
             protocol_since: PROTOCOL.since,
-            state: Some(self.state.reads.into()),
-            state_proposed: self.state.proposes,
-            from: self.node.0,
+            state: Some(self.dialer.state.reads.into()),
+            state_proposed: self.dialer.state.proposes,
+            from: self.dialer.node.0,
             to: peer.0,
-            generation: self.generation.get(),
+            generation: self.dialer.generation.get(),
             ..Default::default()
         }
     }
 
     /// A connection of its own to a peer.
     pub(crate) async fn dial(&self, peer: RaftNodeId, addr: &str) -> Result<PeerClient<Channel>, transport::Error> {
-        let channel = (self.connect)(peer, endpoint(addr)?).await?;
+        let channel = (self.dialer.connect)(peer, endpoint(addr)?).await?;
         Ok(PeerClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX))
+    }
+
+    /// Marks the folder of a joining peer, by a link whose roster names it.
+    pub(crate) async fn invite(&self, peer: RaftNodeId, addr: &str, folder: FolderId) -> Result<(), LinkError> {
+        let mut roster = self.dialer.mark.roster();
+        roster.insert(peer, folder);
+        self.dialer.open(peer, addr, roster).await.map(drop)
     }
 
     pub(crate) fn close(&self) {
@@ -240,14 +243,73 @@ fn endpoint(addr: &str) -> Result<transport::Endpoint, transport::Error> {
         .keep_alive_while_idle(true))
 }
 
-/// The task behind one link.
-struct Driver {
+/// Opens links in the name of this node.
+#[derive(Clone)]
+struct Dialer {
     node: RaftNodeId,
     generation: Arc<Generation>,
+    mark: Arc<Mark>,
     state: StateVersions,
+    connect: Connect,
+}
+
+/// A link that the peer has accepted.
+struct OpenLink {
+    out: mpsc::Sender<pb::ToPeer>,
+    answers: Streaming<pb::FromPeer>,
+    draining: bool,
+}
+
+impl Dialer {
+    /// Opens a link: connects, sends the hello with `roster`, and waits for the welcome.
+    async fn open(&self, peer: RaftNodeId, addr: &str, roster: Roster) -> Result<OpenLink, LinkError> {
+        let unreachable = |error: &dyn std::fmt::Display| LinkError::Unreachable(error.to_string());
+        let hello = pb::Hello {
+            protocol: PROTOCOL.until - 1,
+            protocol_since: PROTOCOL.since,
+            state: Some(self.state.reads.into()),
+            state_proposed: self.state.proposes,
+            from: self.node.0,
+            to: peer.0,
+            generation: self.generation.get(),
+            roster: roster
+                .into_iter()
+                .map(|(node, id)| pb::MemberFolder { node: node.0, folder: id.0.to_vec().into() })
+                .collect(),
+        };
+        let (out, messages) = mpsc::channel(8);
+        out.try_send(pb::ToPeer { hello: Some(hello), calls: Vec::new() }).map_err(|error| unreachable(&error))?;
+        let opened = async {
+            let endpoint = endpoint(addr).map_err(|error| unreachable(&error))?;
+            let channel = (self.connect)(peer, endpoint).await.map_err(|error| unreachable(&deepest(&error)))?;
+            let mut client = PeerClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
+            let answers = client.link(ReceiverStream::new(messages)).await.map_err(|status| unreachable(&status))?;
+            let mut answers = answers.into_inner();
+            let first = answers.message().await.map_err(|status| unreachable(&status))?;
+            match first {
+                Some(pb::FromPeer { welcome: Some(welcome), draining, .. })
+                    if PROTOCOL.common(Span::only(welcome.protocol)).is_some() && welcome.node == peer.0 =>
+                {
+                    Ok(OpenLink { out, answers, draining })
+                }
+                Some(pb::FromPeer { refusal: Some(refusal), .. }) => {
+                    tracing::warn!(%peer, %addr, "link refused: {}", refusal.explain());
+                    Err(LinkError::Refused(refusal.explain()))
+                }
+                _ => Err(LinkError::Unreachable("the peer did not answer the hello".to_owned())),
+            }
+        };
+        timeout(HELLO_DEADLINE, opened)
+            .await
+            .unwrap_or_else(|_| Err(LinkError::Unreachable(format!("no hello within {HELLO_DEADLINE:?}"))))
+    }
+}
+
+/// The task behind one link.
+struct Driver {
+    dialer: Dialer,
     peer: RaftNodeId,
     addr: String,
-    connect: Connect,
     calls: mpsc::Receiver<Outgoing>,
     next_id: u64,
     /// All peers that drain; this link moves its own in and out.
@@ -259,8 +321,9 @@ impl Driver {
         let mut backoff = BACKOFF_MIN;
         // Dials only when there is something to say.
         while let Some(first) = self.calls.recv().await {
-            match self.dial().await {
-                Ok((out, answers)) => {
+            match self.dialer.open(self.peer, &self.addr, self.dialer.mark.roster()).await {
+                Ok(OpenLink { out, answers, draining }) => {
+                    self.hear(draining);
                     backoff = BACKOFF_MIN;
                     let error = self.serve(first, out, answers).await;
                     self.hear(false);
@@ -292,46 +355,6 @@ impl Driver {
             drop(call.answer.send(Err(error.clone())));
             next = tokio::time::timeout_at(until, self.calls.recv()).await.unwrap_or_default();
         }
-    }
-
-    async fn dial(&self) -> Result<(mpsc::Sender<pb::ToPeer>, Streaming<pb::FromPeer>), LinkError> {
-        let unreachable = |error: &dyn std::fmt::Display| LinkError::Unreachable(error.to_string());
-        let hello = pb::Hello {
-            protocol: PROTOCOL.until - 1,
-            protocol_since: PROTOCOL.since,
-            state: Some(self.state.reads.into()),
-            state_proposed: self.state.proposes,
-            from: self.node.0,
-            to: self.peer.0,
-            generation: self.generation.get(),
-        };
-        let (out, messages) = mpsc::channel(8);
-        out.try_send(pb::ToPeer { hello: Some(hello), calls: Vec::new() }).map_err(|error| unreachable(&error))?;
-        let opened = async {
-            let endpoint = endpoint(&self.addr).map_err(|error| unreachable(&error))?;
-            let channel = (self.connect)(self.peer, endpoint).await.map_err(|error| unreachable(&deepest(&error)))?;
-            let mut client = PeerClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
-            let answers = client.link(ReceiverStream::new(messages)).await.map_err(|status| unreachable(&status))?;
-            let mut answers = answers.into_inner();
-            let first = answers.message().await.map_err(|status| unreachable(&status))?;
-            match first {
-                Some(pb::FromPeer { welcome: Some(welcome), draining, .. })
-                    if PROTOCOL.common(Span::only(welcome.protocol)).is_some() && welcome.node == self.peer.0 =>
-                {
-                    self.hear(draining);
-                    Ok(answers)
-                }
-                Some(pb::FromPeer { refusal: Some(refusal), .. }) => {
-                    tracing::warn!(peer = %self.peer, addr = %self.addr, "link refused: {}", refusal.explain());
-                    Err(LinkError::Refused(refusal.explain()))
-                }
-                _ => Err(LinkError::Unreachable("the peer did not answer the hello".to_owned())),
-            }
-        };
-        let answers = timeout(HELLO_DEADLINE, opened)
-            .await
-            .unwrap_or_else(|_| Err(LinkError::Unreachable(format!("no hello within {HELLO_DEADLINE:?}"))))?;
-        Ok((out, answers))
     }
 
     /// Sends and receives until the link breaks; what was waiting then fails.
@@ -426,7 +449,7 @@ mod tests {
         let service = RaftService::new(PeerService::new(ports));
         let server = tokio::spawn(transport::Server::builder().add_service(service).serve_with_incoming(incoming));
         let connect = HostConfig::new(RaftNodeId(1), "").connect;
-        let links = Links::new(RaftNodeId(1), connect, Generation::of_memory(1), ours);
+        let links = Links::new(RaftNodeId(1), connect, Generation::of_memory(1), Arc::default(), ours);
         let link = links.to(RaftNodeId(2), &addr);
         let call = link.call(GroupId(7), pb::Kind::Append, Bytes::new(), HELLO_DEADLINE);
         let Err(LinkError::Refused(said)) = call.await else { panic!("the group is not hosted there") };

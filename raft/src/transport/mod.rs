@@ -16,6 +16,8 @@ use futures::FutureExt;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::ids::RaftNodeId;
+use crate::mark::{FolderId, Roster};
 use crate::store::snapshot::{SnapshotFile, Snapshots};
 use crate::types::Vote;
 use crate::versions::{Span, StateVersions};
@@ -128,6 +130,9 @@ impl pb::Refusal {
             pb::Reason::Generation => format!(
                 "the peer is of generation {expected}, this node of {found}: the older one's history was given up, it must begin with an empty folder"
             ),
+            pb::Reason::Unmarked => {
+                "the peer has lost its data folder: replace it with raft-admin member replace".to_owned()
+            }
             pb::Reason::NoSuchGroup => "the peer does not host the group".to_owned(),
             pb::Reason::Malformed => "the peer could not decode the message".to_owned(),
             pb::Reason::Stopped => "the group has stopped on the peer".to_owned(),
@@ -161,9 +166,18 @@ fn state(reads: Option<pb::Span>, proposed: u32) -> Option<StateVersions> {
     Some(StateVersions { reads, proposes })
 }
 
+impl pb::Hello {
+    /// The caller's roster. An id of the wrong length names no folder and is left out.
+    fn roster(&self) -> Roster {
+        let entry = |it: &pb::MemberFolder| Some((RaftNodeId(it.node), FolderId(it.folder[..].try_into().ok()?)));
+        self.roster.iter().filter_map(entry).collect()
+    }
+}
+
 impl From<&pb::Hello> for Caller {
     fn from(hello: &pb::Hello) -> Self {
-        let pb::Hello { protocol: newest, from, to, protocol_since, state: reads, state_proposed, generation } = *hello;
+        let pb::Hello { protocol: newest, from, to, protocol_since, state: reads, state_proposed, generation, .. } =
+            *hello;
         let (protocol, state) = (protocol(protocol_since, newest), state(reads, state_proposed));
         Self { protocol, state, from, to, generation }
     }

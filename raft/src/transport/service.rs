@@ -20,6 +20,7 @@ use super::pb::peer_server::{Peer, PeerServer};
 use super::{BATCH, Caller, MESSAGE_BYTES_AIM, MESSAGE_BYTES_MAX, PROTOCOL, Port, at_once, gather, pb, snapshots};
 use crate::generation::Generation;
 use crate::ids::{GroupId, RaftNodeId};
+use crate::mark::{Mark, Roster};
 use crate::versions::{Span, StateVersions};
 
 /// How long a caller may take to say who it is.
@@ -30,6 +31,7 @@ const SLOT_DEADLINE: Duration = Duration::from_secs(5);
 /// The groups of this node, as peers reach them.
 pub(crate) struct Ports {
     pub(crate) node: RaftNodeId,
+    pub(crate) mark: Arc<Mark>,
     generation: Arc<Generation>,
     /// What this build does with states and entries.
     state: StateVersions,
@@ -42,7 +44,15 @@ pub(crate) struct Ports {
 impl Ports {
     pub(crate) fn new(node: RaftNodeId, generation: Arc<Generation>, state: StateVersions) -> Arc<Self> {
         let (groups, closed) = (RwLock::new(BTreeMap::new()), watch::Sender::new(false));
-        Arc::new(Self { node, generation, state, groups, closed, draining: AtomicBool::new(false) })
+        Arc::new(Self {
+            node,
+            mark: Arc::default(),
+            generation,
+            state,
+            groups,
+            closed,
+            draining: AtomicBool::new(false),
+        })
     }
 
     pub(crate) fn set_draining(&self, draining: bool) {
@@ -119,6 +129,12 @@ impl Ports {
         Ok(spoken)
     }
 
+    /// Like [`Ports::check`], and refuses the caller while this node's folder is unmarked.
+    fn admit(&self, caller: Caller, proved: Option<ProvedPeer>, roster: &Roster) -> Result<u32, pb::Refusal> {
+        let protocol = self.check(caller, proved)?;
+        if self.mark.admits(roster) { Ok(protocol) } else { Err(pb::Refusal::new(pb::Reason::Unmarked)) }
+    }
+
     /// Whether this node hosts groups, and none of them was ever formed.
     fn is_blank(&self) -> bool {
         let groups = self.groups.read();
@@ -184,7 +200,7 @@ impl PeerService {
 
     /// The group that a snapshot is for.
     fn port(&self, start: &pb::SnapshotStart, proved: Option<ProvedPeer>) -> Result<Arc<dyn Port>, pb::Refusal> {
-        self.ports.check(start.into(), proved)?;
+        self.ports.admit(start.into(), proved, &Roster::new())?;
         self.ports.get(GroupId(start.group)).ok_or_else(|| pb::Refusal::new(pb::Reason::NoSuchGroup))
     }
 }
@@ -257,7 +273,7 @@ async fn serve(
     let Ok(Ok(Some(pb::ToPeer { hello: Some(hello), .. }))) = timeout(HELLO_DEADLINE, inbound.message()).await else {
         return;
     };
-    let greeting = match ports.check((&hello).into(), proved) {
+    let greeting = match ports.admit((&hello).into(), proved, &hello.roster()) {
         Ok(protocol) => {
             let welcome = pb::Welcome { protocol, node: ports.node.0 };
             pb::FromPeer { welcome: Some(welcome), draining: ports.is_draining(), ..Default::default() }

@@ -1,9 +1,9 @@
 //! What goes wrong, and when: all of it drawn from the seed.
 
-use crate::world::{SHARDS, World};
+use crate::world::{SHARDS, Volume, World};
 use quarry_raft::{
     RaftNodeId,
-    sim::{self, Weather},
+    sim::{self, Pace, Weather},
 };
 use std::{rc::Rc, time::Duration};
 use tokio::time::{Instant, sleep};
@@ -36,12 +36,20 @@ pub(crate) enum Climate {
     Power,
     /// Something happens now and then.
     Calm,
+    /// A node starts with an empty folder, beside one that lacks committed entries.
+    LostFolder,
 }
 
 impl Climate {
     /// The first thing that is drawn from a seed, so that a seed keeps it whatever else becomes of the world.
     pub(crate) fn drawn() -> Self {
-        [Self::Mixed, Self::Deposed, Self::Power, Self::Calm][usize::try_from(sim::roll(4)).expect("below four")]
+        match sim::roll(8) {
+            0 => Self::LostFolder,
+            4 => Self::Mixed,
+            1 | 5 => Self::Deposed,
+            2 | 6 => Self::Power,
+            _ => Self::Calm,
+        }
     }
 
     /// How long nothing goes wrong.
@@ -49,7 +57,7 @@ impl Climate {
         let (least, most) = match self {
             Self::Mixed => (100, 1_500),
             Self::Deposed => (500, 2_000),
-            Self::Power => (500, 4_000),
+            Self::Power | Self::LostFolder => (500, 4_000),
             Self::Calm => (3_000, 9_000),
         };
         sim::between(Duration::from_millis(least), Duration::from_millis(most))
@@ -69,6 +77,7 @@ pub(crate) async fn disturb(world: &Rc<World>, climate: Climate, end: Instant) {
             }
             Climate::Deposed => depose(world).await,
             Climate::Power => power(world).await,
+            Climate::LostFolder => lose_folder(world).await,
         }
     }
     sim::note(format_args!("the world is mended"));
@@ -135,6 +144,24 @@ async fn power(world: &Rc<World>) {
     let spared = sim::chance(500).then(pick);
     World::ids().filter(|node| Some(*node) != spared).for_each(|node| world.crash(node));
     sleep(sim::between(Duration::from_millis(10), Duration::from_secs(1))).await;
+    start_all(world, false).await;
+}
+
+/// Two nodes commit without the third. Then one of the two is cut off, and the other restarts without its disk, which is mounted again later.
+async fn lose_folder(world: &Rc<World>) {
+    let a_while = || sleep(sim::between(Duration::from_secs(2), Duration::from_secs(4)));
+    let mut nodes: Vec<RaftNodeId> = World::ids().collect();
+    nodes.rotate_left(usize::try_from(sim::roll(3)).expect("below three"));
+    let (lagging, intact, emptied) = (nodes[0], nodes[1], nodes[2]);
+    world.crash(lagging);
+    a_while().await;
+    cut_off(world, intact);
+    let volume = world.swap_volume(emptied, Volume::empty(Pace::default()));
+    start_all(world, false).await;
+    a_while().await;
+    world.net.heal();
+    a_while().await;
+    world.swap_volume(emptied, volume);
     start_all(world, false).await;
 }
 

@@ -33,6 +33,7 @@ enum Fault {
     AcknowledgedEarly,
     UnconfirmedReads,
     NoQuarantine,
+    UnmarkedVoter,
 }
 
 impl From<Fault> for Mutant {
@@ -41,6 +42,7 @@ impl From<Fault> for Mutant {
             Fault::AcknowledgedEarly => Self::AcknowledgedEarly,
             Fault::UnconfirmedReads => Self::UnconfirmedReads,
             Fault::NoQuarantine => Self::NoQuarantine,
+            Fault::UnmarkedVoter => Self::UnmarkedVoter,
         }
     }
 }

@@ -57,6 +57,8 @@ pub enum Mutant {
     UnconfirmedReads,
     /// Freed memory does not rest after its last lease.
     NoQuarantine,
+    /// A node votes with an empty folder under its old number.
+    UnmarkedVoter,
 }
 
 /// What came of one seed.
@@ -195,6 +197,7 @@ pub(crate) async fn make(world: &World) -> Result<(), String> {
         world.start(node).await?;
     }
     let first = world.meta(quarry_raft::RaftNodeId(1)).ok_or("node 1 is down")?;
+    world.mark_founders(quarry_raft::RaftNodeId(1)).await?;
     first.form(&World::members()).await.map_err(|error| error.to_string())?;
     let (root, uuid) = (SecretKey::from_seed(&[1; 32]), ClusterUuid([3; 16]));
     let cluster = Cluster { uuid, generation: Generation(1), shards: SHARDS, root: root.public() };

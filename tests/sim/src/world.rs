@@ -5,7 +5,7 @@ use quarry_meta::sim::SimMeta;
 use quarry_meta_state::shard::Settings;
 use quarry_proto::refusal::Refusal;
 use quarry_raft::{
-    Host, HostConfig, RaftNodeId, Role, Timing,
+    FolderId, Host, HostConfig, RaftNodeId, Role, Timing,
     sim::{self, Disk, Net, Pace},
 };
 use quarry_wire::ids::Generation;
@@ -45,8 +45,21 @@ struct Up {
     down: CancellationToken,
 }
 
-struct Node {
+/// What a node finds at its start.
+pub(crate) struct Volume {
     disk: Disk,
+    /// The snapshots and the mark of the last run; none before the first.
+    files: Option<PathBuf>,
+}
+
+impl Volume {
+    pub(crate) fn empty(pace: Pace) -> Self {
+        Self { disk: Disk::new(pace), files: None }
+    }
+}
+
+struct Node {
+    volume: Volume,
     /// How often it was started.
     lives: u32,
     up: Option<Up>,
@@ -71,7 +84,7 @@ impl World {
             let (least, most) = (Duration::from_millis(200), Duration::from_millis(800));
             pace = Pace { least, most, acknowledged_early: true };
         }
-        let node = |id| (RaftNodeId(id), Node { disk: Disk::new(pace), lives: 0, up: None });
+        let node = |id| (RaftNodeId(id), Node { volume: Volume::empty(pace), lives: 0, up: None });
         // Snapshots are synced files: in memory, if there is such a place, so that thousands of worlds are fast.
         let memory = Path::new("/dev/shm");
         let folder = if memory.is_dir() { TempDir::with_prefix_in("quarry-sim-", memory)? } else { TempDir::new()? };
@@ -112,19 +125,21 @@ impl World {
 
     /// Starts a node that is down, with what its last life left on its disk.
     pub(crate) async fn start(&self, node: RaftNodeId) -> Result<(), String> {
-        let (disk, life) = {
+        let (disk, files, life) = {
             let mut nodes = self.nodes.borrow_mut();
             let held = nodes.get_mut(&node).expect("all nodes were made with the world");
             if held.up.is_some() {
                 return Ok(());
             }
             held.lives += 1;
-            (held.disk.clone(), held.lives)
+            let files = held.volume.files.replace(self.life_folder(node, held.lives));
+            (held.volume.disk.clone(), files, held.lives)
         };
         sim::note(format_args!("node {node} starts life {life}"));
         let folder = self.life_folder(node, life);
-        copy_snapshots(&self.life_folder(node, life - 1), &folder)
-            .map_err(|error| format!("copy snapshots: {error}"))?;
+        if let Some(files) = files {
+            copy_files(&files, &folder).map_err(|error| format!("copy files: {error}"))?;
+        }
         let config = HostConfig {
             timing: Timing {
                 heartbeat: Duration::from_millis(100),
@@ -136,6 +151,9 @@ impl World {
             ..HostConfig::new(node, folder)
         };
         let host = Host::simulated(config, &disk, &self.net).map_err(|error| error.to_string())?;
+        if self.mutant != Some(Mutant::UnmarkedVoter) {
+            host.require_mark(folder_id(life)).await.map_err(|error| error.to_string())?;
+        }
         let observer = Arc::clone(&self.checks) as Arc<dyn quarry_meta::sim::Observer>;
         let starting = timeout(Duration::from_secs(20), SimMeta::start(&host, self.settings(), observer));
         let meta =
@@ -145,6 +163,20 @@ impl World {
         Ok(())
     }
 
+    /// Gives one running node the roster of the folders that all nodes first started with.
+    pub(crate) async fn mark_founders(&self, node: RaftNodeId) -> Result<(), String> {
+        let host = self.nodes.borrow()[&node].up.as_ref().ok_or("the node is down")?.host.clone();
+        host.mark(Self::ids().map(|node| (node, folder_id(1))).collect()).await.map_err(|error| error.to_string())
+    }
+
+    /// Crashes a node and mounts `volume` for its next start. Returns the volume that it had.
+    pub(crate) fn swap_volume(&self, node: RaftNodeId, volume: Volume) -> Volume {
+        self.crash(node);
+        sim::note(format_args!("node {node} gets another volume"));
+        let mut nodes = self.nodes.borrow_mut();
+        std::mem::replace(&mut nodes.get_mut(&node).expect("all nodes were made with the world").volume, volume)
+    }
+
     /// The process of a node ends, and the power of its machine.
     pub(crate) fn crash(&self, node: RaftNodeId) {
         let mut nodes = self.nodes.borrow_mut();
@@ -152,7 +184,7 @@ impl World {
         let Some(Up { host, meta, down }) = held.up.take() else { return };
         sim::note(format_args!("node {node} crashes"));
         self.net.leave(node);
-        held.disk.crash();
+        held.volume.disk.crash();
         down.cancel();
         drop(meta);
         // What is left of it can do nothing any more; it is only cleared away.
@@ -226,8 +258,17 @@ impl World {
     }
 }
 
-/// Snapshots were synced before they counted: a crash leaves them whole.
-fn copy_snapshots(from: &Path, to: &Path) -> io::Result<()> {
+/// The id of a folder that is new at a node's start number `life`.
+fn folder_id(life: u32) -> FolderId {
+    FolderId(u128::from(life).to_le_bytes())
+}
+
+/// Copies the mark and the snapshots. They are synced before they count, so a crash leaves them whole.
+fn copy_files(from: &Path, to: &Path) -> io::Result<()> {
+    if from.join("MARK").exists() {
+        fs::create_dir_all(to)?;
+        fs::copy(from.join("MARK"), to.join("MARK"))?;
+    }
     let from = from.join("snapshots");
     if !from.is_dir() {
         return Ok(());

@@ -4,8 +4,8 @@
 use quarry_sim::{Mutant, Report, run};
 use std::process::Command;
 
-/// Seeds of the gate: calm, power, mixed, deposed.
-const GATE: [u64; 4] = [0, 1, 4, 11];
+/// Seeds of the gate: calm, power, mixed, deposed, lost folder.
+const GATE: [u64; 5] = [0, 1, 4, 11, 30];
 /// Seeds that failed once, with what it was.
 const KEPT: [(u64, &str); 0] = [];
 
@@ -47,7 +47,7 @@ fn the_same_seed_is_the_same_history_here_and_in_another_process() {
 
 /// One of these seeds finds the mutant. All of them have the climate that shows it, and a seed keeps its climate; which of them find it
 /// changes with the code.
-fn found(mutant: Mutant, seeds: [u64; 8], named: &str) {
+fn found<const N: usize>(mutant: Mutant, seeds: [u64; N], named: &str) {
     let report = seeds.into_iter().map(|seed| run(seed, Some(mutant), false)).find(|it| !it.violations.is_empty());
     let Report { seed, violations, simulated, .. } =
         report.unwrap_or_else(|| panic!("{mutant:?} lived through {seeds:?}"));
@@ -70,4 +70,9 @@ fn a_leader_that_answers_reads_without_a_majority_is_found() {
 #[test]
 fn memory_that_does_not_rest_after_its_last_lease_is_found() {
     found(Mutant::NoQuarantine, [0, 5, 7, 10, 43, 59, 20, 21], "Leases hold");
+}
+
+#[test]
+fn a_node_that_votes_with_an_empty_folder_is_found() {
+    found(Mutant::UnmarkedVoter, [30, 37, 41, 66, 69, 79, 86], "equal states");
 }

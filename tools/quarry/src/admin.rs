@@ -4,11 +4,13 @@
 
 mod checkup;
 mod health;
+mod outsiders;
 mod plan;
 pub mod replicas;
 
 pub use checkup::Checkup;
 pub use health::{Health, State, Support, late_after_ms};
+pub use outsiders::outsider_advice;
 pub use plan::{BootstrapPlan, PLAN_VERSION, PlanError, PlannedMeta};
 
 use crate::exit::{Code as Exit, Failure};

@@ -12,7 +12,7 @@ use std::{
 };
 
 /// Who may use whom. A crate that is not listed is an error: it gets its line when it is made.
-const ARROWS: [(&str, &[&str]); 15] = [
+const ARROWS: [(&str, &[&str]); 16] = [
     ("quarry-wire", &[]),
     ("quarry-proto", &["quarry-wire"]),
     ("quarry-trust", &["quarry-proto", "quarry-wire"]),
@@ -27,6 +27,7 @@ const ARROWS: [(&str, &[&str]); 15] = [
     ("raft-admin", ALL),
     ("xtask", &[]),
     ("quarry-tests", ALL),
+    ("quarry-models", &[]),
     ("quarry-sim", ALL),
 ];
 

@@ -56,8 +56,8 @@ impl Health {
         for (address, answer) in addresses.iter().zip(answers) {
             match answer {
                 Err(wrong) => health.add(State::Degraded, format!("meta node {wrong}")),
-                Ok(reply) if reply.cluster.is_empty() => {
-                    health.add(State::Degraded, format!("meta node {address} belongs to no cluster yet: bootstrap it"));
+                Ok(reply) if let Some(advice) = super::outsider_advice(reply, &heard) => {
+                    health.add(State::Degraded, format!("meta node {address}: {advice}"));
                 }
                 Ok(reply) if reply.draining => {
                     let led = reply.groups.iter().filter(|it| it.role == "leader").count();

@@ -103,12 +103,8 @@ fn meta(
         Ok(reply) => reply,
         Err(wrong) => return Finding::fail(CHECK, wrong, call_remedy(address, wrong)),
     };
-    if reply.cluster.is_empty() {
-        return Finding::fail(
-            CHECK,
-            format!("{address} belongs to no cluster yet"),
-            "raft-admin bootstrap --plan FILE",
-        );
+    if let Some(advice) = admin::outsider_advice(reply, replies) {
+        return Finding::fail(CHECK, format!("{address} takes no part in the cluster"), advice);
     }
     if reply.cluster[..] != cluster.uuid.0 {
         let found = format!("{address} belongs to cluster {}, not {}", hex::encode(&reply.cluster), cluster.uuid);

@@ -1,0 +1,40 @@
+//! What a meta node reports about the mark of its data folder, and reads in the reports of others. `quarry_raft` enforces the mark.
+
+use quarry_proto::v1;
+use quarry_raft::{FolderId, MarkStatus};
+use quarry_wire::ids::NodeId;
+
+/// The id of this node's folder, while it is unmarked.
+pub(crate) const fn own_unmarked(status: MarkStatus) -> Option<FolderId> {
+    match status {
+        MarkStatus::Marked => None,
+        MarkStatus::Unmarked(folder) | MarkStatus::Lost(folder) => Some(folder),
+    }
+}
+
+/// The id of another node's folder, while it is unmarked. A build without marks reports none.
+pub(crate) fn unmarked(status: &v1::StatusReply) -> Option<FolderId> {
+    status.unmarked_folder[..].try_into().ok().map(FolderId)
+}
+
+/// Why `node` waits, and what the operator can do; none if its folder is marked.
+pub(crate) fn waiting_reason(node: NodeId, status: MarkStatus) -> Option<String> {
+    match status {
+        MarkStatus::Marked => None,
+        MarkStatus::Unmarked(_) => Some(format!(
+            "{node} has an empty data folder and belongs to no cluster yet: a new node needs raft-admin bootstrap or raft-admin member add, \
+             one that lost its folder needs raft-admin member replace"
+        )),
+        MarkStatus::Lost(_) => Some(lost_folder_advice(node)),
+    }
+}
+
+/// The message for a member that runs on an empty data folder.
+#[must_use]
+pub fn lost_folder_advice(node: NodeId) -> String {
+    format!(
+        "{node} has lost its data folder and does not vote: mount its disk and restart it, \
+         or start a node with a new number and run raft-admin member replace {} NEW HOST:PORT",
+        node.0
+    )
+}

@@ -1,0 +1,209 @@
+//! Bootstrap: checks the plan, marks the founders' folders, forms the groups and writes the directory's first entries.
+
+use super::{
+    admin::{ask_status, hosts_as_many},
+    registry::node_refused,
+    strange,
+};
+use crate::{core::Core, door, hosted::Hosted, machine::Replicated, marks, offices};
+use futures::future::{join_all, try_join_all};
+use quarry_meta_state::directory::{Cluster, DirectoryCommand, DirectoryOutcome, InitRefusal};
+use quarry_proto::{convert, refusal::Refusal, v1};
+use quarry_raft::{RaftError, RaftNodeId, Roster};
+use quarry_wire::{
+    certificate::{Certificate, Role},
+    ids::{ClusterUuid, Generation, NodeId},
+    keyring::Keyring,
+    signed::{PublicKey, Signed},
+};
+use std::collections::BTreeMap;
+use tokio::time::{Instant, timeout_at};
+
+/// Meta nodes of a cluster, at most.
+const METAS_MAX: usize = 9;
+/// The first generation of a cluster; 0 is the root's.
+const FIRST_GENERATION: Generation = Generation(1);
+
+/// What a bootstrap is asked to make, checked.
+struct Plan {
+    cluster: Cluster,
+    metas: BTreeMap<NodeId, (String, Signed<Certificate>)>,
+}
+
+impl Plan {
+    fn of(core: &Core, asked: v1::BootstrapRequest) -> Result<Self, Refusal> {
+        let config = &core.config;
+        let uuid = ClusterUuid(convert::array("cluster", &asked.cluster)?);
+        if uuid != config.cluster {
+            return Err(Refusal::WrongCluster(v1::WrongCluster {
+                expected: config.cluster.0.to_vec().into(),
+                found: asked.cluster,
+            }));
+        }
+        let root = PublicKey(convert::array("root", &asked.root)?);
+        if root != config.root {
+            return Err(Refusal::malformed("root", config.root, root));
+        }
+        if asked.shards != config.shards {
+            return Err(Refusal::malformed("shards", format_args!("{} as configured", config.shards), asked.shards));
+        }
+        if asked.metas.is_empty() || asked.metas.len() > METAS_MAX {
+            return Err(Refusal::malformed("metas", format_args!("1 to {METAS_MAX} nodes"), asked.metas.len()));
+        }
+        let mut keyring =
+            Keyring::new(uuid, root).map_err(|error| Refusal::malformed("root", "a usable key", error))?;
+        let mut metas = BTreeMap::new();
+        for member in asked.metas {
+            let certificate: Signed<Certificate> = convert::signed(&member.certificate)?;
+            let (node, said) = (NodeId(member.node), &certificate.statement);
+            keyring.admit(&certificate).map_err(|error| {
+                Refusal::Untrusted(v1::Untrusted { why: format!("certificate {} of {node}: {error}", said.serial) })
+            })?;
+            if said.node != node || said.role != Role::Meta {
+                let found = format!("{} as {}", said.node, said.role);
+                return Err(Refusal::malformed("metas.certificate", format_args!("{node} as meta"), found));
+            }
+            if member.address.is_empty() {
+                return Err(Refusal::malformed("metas.address", "host:port", "nothing"));
+            }
+            if metas.insert(node, (member.address, certificate)).is_some() {
+                return Err(Refusal::malformed("metas", "each node once", format_args!("{node} twice")));
+            }
+        }
+        if !metas.contains_key(&config.node) {
+            let found = metas.keys().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+            return Err(Refusal::malformed("metas", format_args!("{} among others", config.node), found));
+        }
+        let cluster = Cluster { uuid, generation: FIRST_GENERATION, shards: asked.shards, root };
+        Ok(Self { cluster, metas })
+    }
+
+    fn members(&self) -> BTreeMap<RaftNodeId, String> {
+        self.metas.iter().map(|(node, (address, _))| (RaftNodeId(node.0), address.clone())).collect()
+    }
+}
+
+/// Every step can be taken again, so a bootstrap that was cut short is finished by sending it once more, to any of its nodes.
+pub(super) async fn bootstrap(
+    core: &Core,
+    asked: v1::BootstrapRequest,
+    deadline: Instant,
+) -> Result<v1::BootstrapReply, Refusal> {
+    let plan = Plan::of(core, asked)?;
+    if core.directory.group.is_initialized() {
+        same_members(core, &plan)?;
+    } else {
+        mark_founders(core, &plan, deadline).await?;
+    }
+    form(&core.directory, &plan, deadline).await?;
+    for shard in core.shards.iter() {
+        form(&shard.hosted, &plan, deadline).await?;
+    }
+    // Whoever leads the directory now does the rest; its hint says where to go.
+    wait_for_leader(&core.directory, deadline).await?;
+    match core.directory.propose(DirectoryCommand::InitCluster(plan.cluster), deadline).await?.outcome {
+        DirectoryOutcome::Init(Ok(())) => {}
+        DirectoryOutcome::Init(Err(InitRefusal::AlreadyInitialised { as_it_is })) => {
+            return Err(already(as_it_is.uuid));
+        }
+        DirectoryOutcome::Init(Err(refusal)) => return Err(Refusal::malformed("cluster", "one that can be", refusal)),
+        other => return Err(strange(&other)),
+    }
+    let admit = |certificate: &Signed<Certificate>| DirectoryCommand::AdmitCertificate(certificate.clone());
+    let admitting = plan.metas.values().map(|(_, certificate)| core.directory.propose(admit(certificate), deadline));
+    taken(join_all(admitting).await)?;
+    let announce = |(node, (address, _)): (&NodeId, &(String, _))| DirectoryCommand::AnnounceNode {
+        node: *node,
+        address: address.clone(),
+    };
+    let announcing = plan.metas.iter().map(|meta| core.directory.propose(announce(meta), deadline));
+    taken(join_all(announcing).await)?;
+    for shard in core.shards.iter() {
+        wait_for_leader(&shard.hosted, deadline).await?;
+    }
+    offices::spread_anew(core, deadline.min(Instant::now() + 2 * core.config.timing.election_max)).await;
+    Ok(v1::BootstrapReply {})
+}
+
+fn taken(results: Vec<Result<crate::proposer::Done<DirectoryOutcome>, Refusal>>) -> Result<(), Refusal> {
+    for result in results {
+        match result?.outcome {
+            DirectoryOutcome::Node(Ok(_)) => {}
+            DirectoryOutcome::Node(Err(refusal)) => return Err(node_refused(refusal)),
+            other => return Err(strange(&other)),
+        }
+    }
+    Ok(())
+}
+
+fn already(cluster: ClusterUuid) -> Refusal {
+    Refusal::AlreadyBootstrapped(v1::AlreadyBootstrapped { cluster: cluster.0.to_vec().into() })
+}
+
+/// The node was formed before: only with the same members is this the same bootstrap.
+fn same_members(core: &Core, plan: &Plan) -> Result<(), Refusal> {
+    let status = core.directory.group.status();
+    let as_it_is: BTreeMap<RaftNodeId, String> =
+        status.members.into_iter().map(|(node, member)| (node, member.addr)).collect();
+    if as_it_is == plan.members() { Ok(()) } else { Err(already(core.config.cluster)) }
+}
+
+/// Marks this node's folder with the roster of all founders, unless an earlier bootstrap did.
+///
+/// A roster is drawn up only if all founders were unmarked at one instant: otherwise it could name the empty folder of a node that has voted.
+/// The replies of one survey come from different instants, so two surveys must agree.
+async fn mark_founders(core: &Core, plan: &Plan, deadline: Instant) -> Result<(), Refusal> {
+    let first = survey(core, plan, deadline).await?;
+    let Some(own) = marks::own_unmarked(core.host.mark_status()) else { return Ok(()) };
+    let mut roster = roster_of(&first)?;
+    if roster != roster_of(&survey(core, plan, deadline).await?)? {
+        return Err(door::not_ready("a meta node changed its data folder during the bootstrap", door::RETRY));
+    }
+    roster.insert(core.host.node(), own);
+    core.host.mark(roster).await.map_err(|error| door::indeterminate(error.to_string()))
+}
+
+/// The status of every other founder. Each must reply, host as many groups as this node and belong to no cluster.
+async fn survey(core: &Core, plan: &Plan, deadline: Instant) -> Result<Vec<v1::StatusReply>, Refusal> {
+    let others = plan.metas.iter().filter(|(node, _)| **node != core.config.node);
+    try_join_all(others.map(|(node, (address, _))| async move {
+        let status = ask_status(core, *node, address, deadline).await?;
+        if !status.cluster.is_empty() {
+            return Err(Refusal::AlreadyBootstrapped(v1::AlreadyBootstrapped { cluster: status.cluster }));
+        }
+        hosts_as_many(core, &status).map(|()| status)
+    }))
+    .await
+}
+
+/// The folders of these founders, if none of them is marked.
+fn roster_of(founders: &[v1::StatusReply]) -> Result<Roster, Refusal> {
+    let entry = |status: &v1::StatusReply| {
+        let folder = marks::unmarked(status).ok_or_else(|| {
+            let node = NodeId(status.node);
+            door::not_ready(format!("{node} has begun a bootstrap, or runs an older build"), door::RETRY)
+        })?;
+        Ok((RaftNodeId(status.node), folder))
+    };
+    founders.iter().map(entry).collect()
+}
+
+async fn form<S: Replicated>(hosted: &Hosted<S>, plan: &Plan, deadline: Instant) -> Result<(), Refusal> {
+    if hosted.group.is_initialized() {
+        return Ok(());
+    }
+    match timeout_at(deadline, hosted.group.initialize(plan.members())).await {
+        Ok(Ok(()) | Err(RaftError::AlreadyInitialized { .. })) => Ok(()),
+        Ok(Err(error)) => Err(door::indeterminate(format!("group {} was not formed: {error}", hosted.id()))),
+        Err(_) => Err(door::indeterminate(format!("group {} was not formed in time", hosted.id()))),
+    }
+}
+
+/// Waits until somebody leads the group, as far as this node knows.
+async fn wait_for_leader<S: Replicated>(hosted: &Hosted<S>, deadline: Instant) -> Result<(), Refusal> {
+    let mut watch = hosted.watch();
+    match timeout_at(deadline, watch.wait_for(|status| status.leader.is_some())).await {
+        Ok(Ok(_)) => Ok(()),
+        _ => Err(door::not_ready(format!("group {} has no leader yet", hosted.id()), door::RETRY)),
+    }
+}

@@ -1,0 +1,139 @@
+//! Meta nodes that return with an empty folder, or after their removal: they do not vote, and every report says why.
+
+use quarry::scrape::get;
+use quarry_tests::{
+    Member, Signal, TestCluster,
+    cluster::{DIRECTORY, SHARD, create_namespace},
+    soon,
+    tools::run,
+    wait::PATIENCE,
+};
+use std::fs;
+
+const METAS: [Member; 3] = [Member::Meta(1), Member::Meta(2), Member::Meta(3)];
+const ADVICE: &str = "raft-admin member replace 3 NEW";
+
+/// Kills a node and moves its data folder away, as if its disk were not mounted.
+async fn unmount(cluster: &mut TestCluster, node: Member) {
+    cluster.kill(node, Signal::KILL).await.unwrap();
+    let dir = cluster.member_dir(node);
+    fs::rename(dir.join("data"), dir.join("unmounted")).unwrap();
+}
+
+/// Waits until `/readyz` and the log of a node contain `text`. The node must not report ready meanwhile.
+async fn reports(cluster: &TestCluster, node: Member, text: &str) {
+    soon(format!("{node} reports {text:?}"), async || {
+        let page = get(&cluster.status(node).await.ok()?.admin_address, "/readyz", PATIENCE).await.ok()?;
+        assert_eq!(page.status, 503, "{}", page.body);
+        (page.body.contains(text) && fs::read_to_string(cluster.log_file(node)).unwrap().contains(text)).then_some(())
+    })
+    .await;
+}
+
+async fn becomes_healthy(cluster: &TestCluster) {
+    soon("the cluster is healthy", async || cluster.raft_admin(&["health"]).await.is_well().then_some(())).await;
+}
+
+/// Starts one more meta node and returns its address once it listens.
+async fn spare(cluster: &mut TestCluster) -> String {
+    let (node, address) = cluster.add_meta().unwrap();
+    let address = address.to_string();
+    quarry_tests::calls::know([address.clone()], cluster.trust());
+    reports(cluster, node, "raft-admin member add").await;
+    address
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_empty_folder_elects_no_leader_that_lacks_a_namespace_and_its_node_is_replaced() {
+    let mut cluster = TestCluster::start().await;
+    let [intact, lagging, emptied] = METAS;
+    cluster.kill(lagging, Signal::TERM).await.unwrap();
+    let name = create_namespace(&cluster.client().await, 2, None).await.info().name.clone();
+    cluster.kill(intact, Signal::KILL).await.unwrap();
+    unmount(&mut cluster, emptied).await;
+    cluster.restart(lagging).unwrap();
+    cluster.restart(emptied).unwrap();
+
+    // The advice appears when the lagging node has asked for a vote.
+    reports(&cluster, emptied, ADVICE).await;
+    let health = cluster.raft_admin(&["health"]).await;
+    assert!(health.code == Some(6) && health.text.contains(ADVICE), "{health:?}");
+    assert!(!health.text.contains("bootstrap"), "{health:?}");
+
+    cluster.restart(intact).unwrap();
+    cluster.leader(DIRECTORY, PATIENCE).await.unwrap();
+    cluster.client().await.namespace(&name).await.expect("the namespace was acknowledged");
+    let address = spare(&mut cluster).await;
+    cluster.raft_admin(&["member", "replace", "3", "4", &address]).await.done();
+    cluster.kill(emptied, Signal::KILL).await.unwrap();
+    becomes_healthy(&cluster).await;
+    soon("replicas agree", async || cluster.raft_admin(&["hash"]).await.is_well().then_some(())).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn puts_continue_beside_an_emptied_node_and_only_its_own_folder_makes_it_a_voter_again() {
+    let mut cluster = TestCluster::start().await;
+    let (_client, blocks) = cluster.namespace().await;
+    let emptied = METAS[2];
+    cluster.raft_admin(&["leader", "transfer", "--group", &SHARD.to_string(), "--to", "3"]).await.done();
+    unmount(&mut cluster, emptied).await;
+    cluster.restart(emptied).unwrap();
+    blocks.put("at once", "value").await.unwrap();
+    reports(&cluster, emptied, ADVICE).await;
+    let file = cluster.cluster_file();
+    let doctor = run("quarry", &["doctor", "--cluster", file.to_str().unwrap()]).await;
+    assert!(doctor.text.contains(ADVICE) && !doctor.text.contains("bootstrap"), "{doctor:?}");
+
+    let mut plan = quarry::admin::BootstrapPlan::read(&cluster.dir().join("bootstrap.toml")).unwrap();
+    plan.metas.reverse();
+    quarry::admin::bootstrap(&plan, cluster.trust(), PATIENCE).await.unwrap();
+    for command in [&["member", "add", "3", &cluster.address(emptied)][..], &["member", "promote", "3"]] {
+        let ran = cluster.raft_admin(command).await;
+        assert!(ran.code == Some(4) && ran.said.contains(ADVICE), "{ran:?}");
+    }
+    let removal = cluster.raft_admin(&["member", "remove", "1"]).await.refused();
+    assert!(removal.contains("node-3"), "nodes 2 and 3 are no majority: {removal}");
+    let groups = cluster.status(emptied).await.unwrap().groups;
+    assert!(groups.iter().all(|group| group.term == 0 && group.last_log == 0), "{groups:?}");
+    blocks.put("later", "value").await.unwrap();
+
+    cluster.kill(emptied, Signal::TERM).await.unwrap();
+    let dir = cluster.member_dir(emptied);
+    fs::remove_dir_all(dir.join("data")).unwrap();
+    fs::rename(dir.join("unmounted"), dir.join("data")).unwrap();
+    cluster.restart(emptied).unwrap();
+    becomes_healthy(&cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn folders_without_a_mark_that_hold_a_log_are_marked_and_an_empty_one_beside_them_is_not() {
+    let mut cluster = TestCluster::start().await;
+    cluster.agree().await;
+    unmount(&mut cluster, METAS[2]).await;
+    for &node in &METAS[..2] {
+        cluster.kill(node, Signal::KILL).await.unwrap();
+        fs::remove_file(cluster.member_dir(node).join("data/raft/MARK")).unwrap();
+    }
+    for node in METAS {
+        cluster.restart(node).unwrap();
+    }
+    reports(&cluster, METAS[2], ADVICE).await;
+    let (_client, blocks) = cluster.namespace().await;
+    blocks.put("key", "value").await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_was_removed_while_it_was_down_never_reports_ready() {
+    let mut cluster = TestCluster::start_with(|spec| spec.raft.balance = false).await;
+    let removed = METAS[2];
+    cluster.kill(removed, Signal::TERM).await.unwrap();
+    cluster.raft_admin(&["member", "remove", "3"]).await.done();
+    cluster.restart(removed).unwrap();
+    reports(&cluster, removed, "was removed from the cluster").await;
+
+    for &node in &METAS[..2] {
+        cluster.kill(node, Signal::KILL).await.unwrap();
+    }
+    let health = cluster.raft_admin(&["health"]).await;
+    assert!(health.code == Some(6) && health.text.contains("was removed"), "{health:?}");
+}

@@ -1,0 +1,61 @@
+//! Small models of the protocol, and a breadth-first checker that visits all their states.
+//!
+//! Try a change of the protocol here first. Each model has mutants without one guard, and a test that the checker finds each.
+
+#[cfg(test)]
+mod voter;
+
+use std::{collections::HashSet, hash::Hash};
+
+/// A state machine with an invariant.
+pub trait Model {
+    /// Everything that decides the next steps.
+    type State: Clone + Eq + Hash;
+    /// One atomic step.
+    type Action: Copy;
+
+    /// The state before any step.
+    fn initial(&self) -> Self::State;
+    /// All actions, enabled or not.
+    fn actions(&self) -> Vec<Self::Action>;
+    /// The next state; none if `action` is not enabled.
+    fn step(&self, state: &Self::State, action: Self::Action) -> Option<Self::State>;
+    /// The invariant that `state` violates, if any.
+    fn violation(&self, state: &Self::State) -> Option<&'static str>;
+}
+
+/// A violated invariant with a shortest trace that leads to it.
+#[derive(Debug)]
+pub struct Counterexample<A> {
+    /// The result of [`Model::violation`].
+    pub violation: &'static str,
+    /// The steps from the initial state.
+    pub trace: Vec<A>,
+}
+
+/// Visits every reachable state and returns their number.
+///
+/// # Errors
+/// The first violation.
+pub fn check<M: Model>(model: &M) -> Result<usize, Counterexample<M::Action>> {
+    let actions = model.actions();
+    let mut seen = HashSet::from([model.initial()]);
+    // Each state with the index of its predecessor and the step from there.
+    let mut queue = vec![(model.initial(), None::<(usize, M::Action)>)];
+    let mut index = 0;
+    while let Some((state, origin)) = queue.get(index).cloned() {
+        if let Some(violation) = model.violation(&state) {
+            let steps = std::iter::successors(origin, |(previous, _)| queue[*previous].1);
+            let mut trace: Vec<_> = steps.map(|(_, action)| action).collect();
+            trace.reverse();
+            return Err(Counterexample { violation, trace });
+        }
+        for &action in &actions {
+            if let Some(next) = model.step(&state, action).filter(|next| seen.insert(next.clone())) {
+                queue.push((next, Some((index, action))));
+            }
+        }
+        index += 1;
+    }
+    Ok(seen.len())
+}
