@@ -98,7 +98,9 @@ impl MetaNode {
             ..HostConfig::new(RaftNodeId(node.0), raft_dir)
         })
         .await?;
-        host.require_mark(FolderId(rand::random())).await?;
+        #[expect(clippy::disallowed_methods, reason = "a seeded id would repeat after the folder is lost")]
+        let new_folder = FolderId(rand::random());
+        host.require_mark(new_folder).await?;
         let mut work = JoinSet::new();
         let directory = start_group(&host, GroupId(0), Directory::new(), &mut work).await?;
         same_generation(&config.data_dir, &host, &directory)?;

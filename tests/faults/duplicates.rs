@@ -9,7 +9,7 @@ use quarry_tests::{
     soon,
     wait::PATIENCE,
 };
-use std::{fs, process::Stdio, time::Instant};
+use std::{fs, process::Stdio};
 use tempfile::TempDir;
 use tokio::process::{Child, Command};
 
@@ -106,7 +106,7 @@ async fn a_duplicate_is_refused_across_a_leader_change_and_a_short_freeze() {
     let (values, before) = (fill(&cluster).await, incarnations(&first).await);
     let second = Duplicate::start(&cluster, &[]).await;
     let message = refused(&second.address, &first, "is running").await;
-    println!("{message}");
+    eprintln!("{message}");
     assert!(message.contains(&second.address));
     assert!(second.log().lines().any(|line| line.contains(&first) && line.contains(&second.address)));
 
@@ -149,17 +149,17 @@ async fn a_frozen_node_that_was_declared_dead_and_replaced_is_refused_when_it_re
 async fn a_restart_after_a_kill_is_not_refused_on_the_same_or_another_address() {
     let mut cluster = start_cluster(1, 120_000).await;
     cluster.kill(FIRST, Signal::KILL).await.unwrap();
-    let killed = Instant::now();
+    let killed = tokio::time::Instant::now();
     cluster.restart(FIRST).unwrap();
     ready(&cluster.address(FIRST)).await;
-    println!("ready on the same address after {:?}", killed.elapsed());
+    eprintln!("ready on the same address after {:?}", killed.elapsed());
     assert!(!fs::read_to_string(cluster.log_file(FIRST)).unwrap().contains("already in use"));
 
     cluster.kill(FIRST, Signal::KILL).await.unwrap();
-    let killed = Instant::now();
+    let killed = tokio::time::Instant::now();
     let mut moved = Duplicate::start(&cluster, &[]).await;
     ready(&moved.address).await;
-    println!("ready on another address after {:?}", killed.elapsed());
+    eprintln!("ready on another address after {:?}", killed.elapsed());
     assert!(!moved.log().contains("already in use"), "{}", moved.log());
     assert_intact(&fill(&cluster).await).await;
     moved.process.kill().await.unwrap();

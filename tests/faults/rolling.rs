@@ -43,7 +43,7 @@ impl Cache {
             results.into_iter().map(|result| Some(usize::from(result.ok()?.is_some()))).sum::<Option<usize>>()
         })
         .await;
-        println!("{} data nodes, {set}: {count} of {VALUES}", self.cluster.data_nodes().len());
+        eprintln!("{} data nodes, {set}: {count} of {VALUES}", self.cluster.data_nodes().len());
         count
     }
 

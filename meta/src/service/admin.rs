@@ -1,6 +1,6 @@
 //! Admin: making the cluster, and what an operator asks a node, with or without a leader.
 
-use super::{Service, backup, bootstrap::bootstrap, members, registry::node_refused, strange};
+use super::{Service, backup, bootstrap::bootstrap, members};
 use crate::{
     core::{Core, data_node, namespace},
     door,
@@ -11,12 +11,9 @@ use crate::{
     members::{message, steps},
     offices,
 };
-use quarry_meta_state::{
-    Directory, Shard,
-    directory::{DirectoryCommand, DirectoryOutcome, RegionState},
-};
+use quarry_meta_state::{Directory, Shard, directory::RegionState};
 use quarry_proto::{
-    convert::{self, required},
+    convert::required,
     protocol::Announce,
     refusal::Refusal,
     v1::{self, admin_client::AdminClient, admin_server::Admin},
