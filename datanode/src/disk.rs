@@ -11,7 +11,7 @@ use quarry_wire::ids::{ClusterUuid, NodeId};
 use rustix::fs::{FlockOperation, flock};
 use std::{
     fs::{self, File, OpenOptions},
-    io::{self, Write as _},
+    io,
     path::{Path, PathBuf},
 };
 
@@ -40,7 +40,7 @@ impl DataDir {
         let lock = lock(&folder.join("lock"))?;
         let path = folder.join("node");
         match read(&path)? {
-            None => write_whole(folder, &path, &encode(cluster, node))?,
+            None => replace(&path, &encode(cluster, node))?,
             Some(bytes) => {
                 let (found_cluster, found_node) = decode(&path, &bytes)?;
                 if (found_cluster, found_node) != (cluster, node) {
@@ -119,17 +119,10 @@ fn read(path: &Path) -> Result<Option<Vec<u8>>, DataNodeError> {
     }
 }
 
-/// Writes aside, fsyncs, renames, fsyncs the folder.
 #[expect(clippy::disallowed_methods, reason = "this module owns the disk")]
-fn write_whole(folder: &Path, path: &Path, bytes: &[u8]) -> Result<(), DataNodeError> {
-    let aside = path.with_extension("aside");
-    let mut file = File::create(&aside).map_err(failed("cannot create", &aside))?;
-    file.write_all(bytes).map_err(failed("cannot write", &aside))?;
-    file.sync_all().map_err(failed("cannot fsync", &aside))?;
-    drop(file);
-    fs::rename(&aside, path).map_err(failed("cannot rename to", path))?;
-    let folder_file = File::open(folder).map_err(failed("cannot open", folder))?;
-    folder_file.sync_all().map_err(failed("cannot fsync", folder))
+fn replace(path: &Path, bytes: &[u8]) -> Result<(), DataNodeError> {
+    quarry_crashsafe::replace_via(path, &path.with_extension("aside"), bytes)
+        .map_err(|error| failed(error.operation, &error.path)(error.source))
 }
 
 fn failed(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DataNodeError {

@@ -325,9 +325,8 @@ impl BackupWriter {
             }
             done => done.map_err(disk("name", &self.place))?,
         }
-        let folder = self.place.parent().filter(|parent| !parent.as_os_str().is_empty());
-        let folder = folder.unwrap_or_else(|| Path::new("."));
-        File::open(folder).and_then(|folder| folder.sync_all()).map_err(disk("sync", folder))?;
+        let folder = quarry_crashsafe::parent_dir(&self.place);
+        quarry_crashsafe::sync_dir(folder).map_err(disk("sync", folder))?;
         Ok(manifest)
     }
 }

@@ -8,8 +8,7 @@
 use crate::error::MetaError;
 use quarry_wire::ids::{ClusterUuid, NodeId};
 use std::{
-    fs::{self, File},
-    io::{self, Write as _},
+    fs, io,
     path::{Path, PathBuf},
 };
 
@@ -41,11 +40,11 @@ pub(crate) fn mark(dir: &Path, cluster: ClusterUuid, node: NodeId) -> Result<(),
     match fs::read(&file) {
         // Empty or cut short: the log's own folder still says whose it is.
         Ok(bytes) if bytes.len() < BYTES && whole.starts_with(&bytes) => {
-            write_whole(dir, &file, &whole).map_err(|source| disk("mark", source))
+            write_node_file(dir, &file, &whole).map_err(|source| disk("mark", source))
         }
         Ok(bytes) => check(dir, &file, &bytes, cluster, node),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            write_whole(dir, &file, &whole).map_err(|source| disk("mark", source))
+            write_node_file(dir, &file, &whole).map_err(|source| disk("mark", source))
         }
         Err(source) => Err(disk("read", source)),
     }
@@ -73,12 +72,11 @@ pub(crate) fn next(dir: &Path) -> PathBuf {
 pub(crate) fn put_next(dir: &Path, kept: Option<&Path>) -> io::Result<()> {
     if let Some(kept) = kept {
         fs::rename(raft(dir), kept)?;
-        File::open(dir)?.sync_all()?;
+        quarry_crashsafe::sync_dir(dir)?;
     } else if raft(dir).exists() {
         return Err(io::ErrorKind::AlreadyExists.into());
     }
-    fs::rename(next(dir), raft(dir))?;
-    File::open(dir)?.sync_all()
+    quarry_crashsafe::rename(&next(dir), &raft(dir))
 }
 
 fn encode(cluster: ClusterUuid, node: NodeId) -> Vec<u8> {
@@ -124,13 +122,8 @@ fn read(file: &Path, bytes: &[u8]) -> Result<(ClusterUuid, NodeId), MetaError> {
     Ok((owner, owning))
 }
 
-fn write_whole(dir: &Path, file: &Path, bytes: &[u8]) -> io::Result<()> {
-    let aside = dir.join("node.new");
-    let mut out = File::create(&aside)?;
-    out.write_all(bytes)?;
-    out.sync_all()?;
-    fs::rename(&aside, file)?;
-    File::open(dir)?.sync_all()
+fn write_node_file(dir: &Path, file: &Path, bytes: &[u8]) -> io::Result<()> {
+    Ok(quarry_crashsafe::replace_via(file, &dir.join("node.new"), bytes)?)
 }
 
 #[cfg(test)]

@@ -73,7 +73,7 @@ impl Mark {
             record.roster.insert(node.0, record.folder);
         }
         if is_new || adopts_log {
-            disk::create_dir(dir)?;
+            disk::create_dir_all(dir)?;
             write(&file, &record)?;
         }
         *self.0.lock() = Some(Folder { file, node, record, refused: false });

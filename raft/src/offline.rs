@@ -300,7 +300,7 @@ pub fn found(
     let Some((first, _)) = members.first_key_value().filter(|_| members.contains_key(&node)) else {
         return Err(RaftError::NotAMember { node, members: members.keys().copied().collect() });
     };
-    disk::create_dir(dir).doing(|| format!("make {}", dir.display()))?;
+    disk::create_dir_all(dir).doing(|| format!("make {}", dir.display()))?;
     write_format(dir, node, generation)?;
     let store = Store::open(&HostConfig::new(node, dir))?;
     for seed in seeds {

@@ -80,13 +80,13 @@ pub(crate) struct Store {
 impl Store {
     pub(crate) fn open(config: &HostConfig) -> Result<Self, RaftError> {
         let dir = config.dir.clone();
-        disk::create_dir(&dir).doing(|| format!("make {}", dir.display()))?;
+        disk::create_dir_all(&dir).doing(|| format!("make {}", dir.display()))?;
         let lock = lock(&dir)?;
         let (found, generation) = check_format(&dir, config.node)?;
         let path = dir.join("log");
         let open = || -> io::Result<Open> {
             unfinished::clear(&dir)?;
-            disk::create_dir(&path)?;
+            disk::create_dir_all(&path)?;
             // The database takes `sync_file_range` for a sync: it reuses places, and recovers, as if all that it wrote before were on the medium.
             if !disk::sync_each_write(&path.join("db"))? {
                 tracing::warn!(

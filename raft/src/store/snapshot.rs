@@ -178,7 +178,7 @@ pub(crate) struct Snapshots {
 impl Snapshots {
     /// Finds the newest whole snapshot and removes what was left half written. Blocks: it reads the whole file.
     pub(crate) fn open(dir: PathBuf, group: GroupId) -> io::Result<Arc<Self>> {
-        disk::create_dir(&dir)?;
+        disk::create_dir_all(&dir)?;
         let mut current = None;
         for path in listed(&dir, "tmp")? {
             fs::remove_file(path)?;
@@ -270,7 +270,7 @@ impl Snapshots {
         let place = self.dir.join(format!("{index:020}-{term:020}.snap"));
         let mut current = self.current.lock();
         if snapshot.path != place {
-            disk::put_in_place(&snapshot.path, &place)?;
+            disk::rename(&snapshot.path, &place)?;
         }
         snapshot.path.clone_from(&place);
         // A snapshot that was being written while a newer one arrived stays behind it.

@@ -3,7 +3,7 @@
 //! Decides the layout of key files and refuses files that other users can reach (`quarry_trust::secret`). What a certificate means is the business of `quarry-wire`.
 //! Every file says its kind and the version of its layout.
 
-use crate::whole;
+use quarry_crashsafe as crashsafe;
 use quarry_trust::secret::{self, SecretError};
 use quarry_wire::{
     certificate::{Certificate, Role},
@@ -239,12 +239,14 @@ pub fn random<const N: usize>() -> Result<[u8; N], IdentityError> {
 }
 
 fn write_secret(path: &Path, text: &str) -> Result<(), IdentityError> {
-    whole::create(path, whole::SECRET, text).map_err(|source| IdentityError::Io { path: path.to_owned(), source })
+    crashsafe::create(path, crashsafe::SECRET, text)
+        .map_err(|source| IdentityError::Io { path: path.to_owned(), source })
 }
 
 /// Replaces the file at `path`, or makes it, readable by its owner alone; a crash leaves the old one or the new one.
 pub(crate) fn write_secret_over(path: &Path, text: &str) -> Result<(), IdentityError> {
-    whole::replace(path, whole::SECRET, text).map_err(|source| IdentityError::Io { path: path.to_owned(), source })
+    crashsafe::replace(path, crashsafe::SECRET, text)
+        .map_err(|source| IdentityError::Io { path: path.to_owned(), source })
 }
 
 fn read_secret<T: for<'de> Deserialize<'de>>(path: &Path) -> Result<T, IdentityError> {

@@ -21,4 +21,3 @@ pub mod scrape;
 pub mod span;
 pub mod stderr;
 pub mod stdout;
-mod whole;

@@ -18,8 +18,7 @@ use quarry_wire::{
 use serde::{Deserialize, Serialize};
 use std::{
     collections::BTreeSet,
-    fs,
-    io::{self, Write as _},
+    fs, io,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -157,13 +156,9 @@ impl List {
             signed: hex::encode(self.signed.encode()),
         };
         let text = toml::to_string(&file).expect("texts and small numbers are always TOML");
-        let aside = path.with_added_extension("new");
-        let mut out = fs::File::create(&aside).map_err(io)?;
-        out.write_all(text.as_bytes()).and_then(|()| out.sync_all()).map_err(io)?;
-        fs::rename(&aside, path).map_err(io)?;
-        // A number that was given to a cluster must not be given again.
-        let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."));
-        fs::File::open(folder).and_then(|folder| folder.sync_all()).map_err(io)
+        // The list must be durable: a list number that a cluster has seen must never be reused.
+        quarry_crashsafe::replace_via(path, &path.with_added_extension("new"), text.as_bytes())
+            .map_err(|error| io(error.source))
     }
 }
 

@@ -1,6 +1,6 @@
 //! The arrows between our crates, and the places where unsafe code may be.
 //!
-//! `raft` knows nothing of ours, `meta-state` is pure, data nodes and clients know nothing of meta nodes: each holds because the crate could
+//! `raft` uses only `crashsafe`, `meta-state` is pure, data nodes and clients know nothing of meta nodes: each holds because the crate could
 //! not name the other. Tests of a crate may use more than the crate itself.
 
 use serde::Deserialize;
@@ -12,16 +12,20 @@ use std::{
 };
 
 /// Who may use whom. A crate that is not listed is an error: it gets its line when it is made.
-const ARROWS: [(&str, &[&str]); 16] = [
+const ARROWS: &[(&str, &[&str])] = &[
+    ("quarry-crashsafe", &[]),
     ("quarry-wire", &[]),
     ("quarry-proto", &["quarry-wire"]),
     ("quarry-trust", &["quarry-proto", "quarry-wire"]),
     ("libfabric-sys", &[]),
     ("quarry-fabric", &["libfabric-sys"]),
-    ("quarry-raft", &[]),
+    ("quarry-raft", &["quarry-crashsafe"]),
     ("quarry-meta-state", &["quarry-wire"]),
-    ("quarry-meta", &["quarry-raft", "quarry-meta-state", "quarry-proto", "quarry-trust", "quarry-wire"]),
-    ("quarry-datanode", &["quarry-fabric", "quarry-proto", "quarry-trust", "quarry-wire"]),
+    (
+        "quarry-meta",
+        &["quarry-crashsafe", "quarry-raft", "quarry-meta-state", "quarry-proto", "quarry-trust", "quarry-wire"],
+    ),
+    ("quarry-datanode", &["quarry-crashsafe", "quarry-fabric", "quarry-proto", "quarry-trust", "quarry-wire"]),
     ("quarry-client", &["quarry-fabric", "quarry-proto", "quarry-trust", "quarry-wire"]),
     ("quarry", ALL),
     ("raft-admin", ALL),
@@ -32,6 +36,7 @@ const ARROWS: [(&str, &[&str]); 16] = [
 ];
 
 const ALL: &[&str] = &[
+    "quarry-crashsafe",
     "quarry-wire",
     "quarry-proto",
     "quarry-trust",
@@ -123,7 +128,7 @@ fn metadata(root: &Path) -> Result<Metadata, ArrowError> {
 }
 
 fn wrong_arrows(packages: &[Package]) -> Vec<String> {
-    let allowed: BTreeMap<&str, &[&str]> = ARROWS.into_iter().collect();
+    let allowed: BTreeMap<&str, &[&str]> = ARROWS.iter().copied().collect();
     let mut problems = Vec::new();
     for package in packages {
         let Some(may_use) = allowed.get(package.name.as_str()) else {

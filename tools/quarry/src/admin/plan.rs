@@ -1,6 +1,6 @@
 //! What a new cluster is made of, and the file that says so.
 
-use crate::whole;
+use quarry_crashsafe as crashsafe;
 use quarry_wire::{
     certificate::Certificate,
     ids::ClusterUuid,
@@ -109,7 +109,8 @@ impl BootstrapPlan {
             metas: self.metas.iter().map(meta).collect(),
         };
         let text = toml::to_string(&file).expect("strings and numbers are always TOML");
-        whole::replace(path, whole::PUBLIC, text).map_err(|source| PlanError::Io { path: path.to_owned(), source })
+        crashsafe::replace(path, crashsafe::PUBLIC, text)
+            .map_err(|source| PlanError::Io { path: path.to_owned(), source })
     }
 
     /// Reads a plan.

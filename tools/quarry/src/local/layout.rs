@@ -11,8 +11,8 @@ use crate::{
     },
     credentials::{self, Validity},
     identity::{IdentityError, Root},
-    whole,
 };
+use quarry_crashsafe as crashsafe;
 use quarry_client::{Clock as _, Cluster, ClusterError, SystemClock, Tls};
 use quarry_meta::rescue::is_vacant;
 use quarry_trust::{CredentialsError, Identity, Limits, Trust};
@@ -343,7 +343,7 @@ impl Layout {
         if !is_vacant(&dir).map_err(io(&dir))? {
             return Err(LocalError::NotEmpty { dir });
         }
-        whole::create(&unfinished, whole::PUBLIC, "").map_err(io(&unfinished))?;
+        crashsafe::create(&unfinished, crashsafe::PUBLIC, "").map_err(io(&unfinished))?;
         match Self::fill(&dir, spec, addresses) {
             Ok(layout) => {
                 fs::remove_file(&unfinished).map_err(io(&unfinished))?;
@@ -384,14 +384,14 @@ impl Layout {
                 plan.metas.push(PlannedMeta { node, address: address.to_string(), certificate });
             }
             let path = folder.join("config.toml");
-            whole::replace(&path, whole::PUBLIC, layout.config(member, address, spec)).map_err(io(&path))?;
+            crashsafe::replace(&path, crashsafe::PUBLIC, layout.config(member, address, spec)).map_err(io(&path))?;
         }
         plan.write(&layout.plan_file())?;
         let metas = plan.metas.iter().map(|meta| meta.address.clone()).collect();
         let cluster = Cluster::new(plan.cluster, plan.root, metas)?;
         let cluster = if spec.plaintext { cluster.without_tls() } else { cluster.with_credentials(CLIENT_CREDENTIALS) };
         let path = layout.cluster_file();
-        whole::replace(&path, whole::PUBLIC, cluster.to_toml()).map_err(io(&path))?;
+        crashsafe::replace(&path, crashsafe::PUBLIC, cluster.to_toml()).map_err(io(&path))?;
         layout.renew()?;
         // Last: a folder with this file is whole.
         layout.write()?;
@@ -412,7 +412,7 @@ impl Layout {
         root.certify(serial, member.node(), Role::Meta)?.write(&folder.join("node.key"))?;
         let path = folder.join("config.toml");
         let config = self.config(member, address, spec);
-        whole::replace(&path, whole::PUBLIC, config).map_err(|source| LocalError::Io { path, source })?;
+        crashsafe::replace(&path, crashsafe::PUBLIC, config).map_err(|source| LocalError::Io { path, source })?;
         self.members.push((member, address));
         self.renew()?;
         self.write()?;
@@ -428,7 +428,7 @@ impl Layout {
         }
         if cluster.tls == Tls::Unset {
             let named = cluster.clone().with_credentials(CLIENT_CREDENTIALS).to_toml();
-            whole::replace(&file, whole::PUBLIC, named).map_err(|source| LocalError::Io { path: file, source })?;
+            crashsafe::replace(&file, crashsafe::PUBLIC, named).map_err(|source| LocalError::Io { path: file, source })?;
         }
         let root = Root::read(&self.dir.join("root.key"))?;
         let validity = Validity::lasting(SystemClock.wall_ms(), VALID_FOR);
@@ -463,7 +463,7 @@ impl Layout {
             }
             let mut text = text;
             text.replace_range(node.cluster.span(), &format!("{CLUSTER_OF_MEMBER:?}"));
-            whole::replace(&path, whole::PUBLIC, text).map_err(io)?;
+            crashsafe::replace(&path, crashsafe::PUBLIC, text).map_err(io)?;
         }
         Ok(())
     }
@@ -535,7 +535,7 @@ impl Layout {
         };
         let file = LayoutFile { version: LAYOUT_VERSION, members: self.members.iter().map(member).collect() };
         let path = self.dir.join("local.toml");
-        whole::replace(&path, whole::PUBLIC, text(&file)).map_err(|source| LocalError::Io { path, source })
+        crashsafe::replace(&path, crashsafe::PUBLIC, text(&file)).map_err(|source| LocalError::Io { path, source })
     }
 
     pub(super) fn open(dir: &Path) -> Result<Self, LocalError> {
