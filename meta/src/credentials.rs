@@ -3,7 +3,7 @@
 //! Raft links outlive a certificate, so its owner would keep leading although no client can connect to it. This task only starts and ends the
 //! drain; `offices.rs` transfers the leaderships. A drain that an operator started earlier stays after the renewal.
 
-use crate::{core::Core, offices};
+use crate::{config::MetaConfig, offices::Leaderships};
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
 
@@ -11,21 +11,21 @@ use tokio::time::{Instant, sleep};
 const PERIOD: Duration = Duration::from_secs(1);
 
 /// Runs until dropped.
-pub(crate) async fn drain_while_invalid(core: Arc<Core>) {
+pub(crate) async fn drain_while_invalid(config: Arc<MetaConfig>, leaderships: Arc<Leaderships>) {
     let mut started_drain = false;
     loop {
         sleep(PERIOD).await;
-        match core.config.trust.check_validity() {
-            Err(reason) if !core.host.is_draining() => {
+        match config.trust.check_validity() {
+            Err(reason) if !leaderships.is_draining() => {
                 tracing::error!(reason, "certificate is invalid: transferring all leaderships");
                 started_drain = true;
-                // `offices::keep` retries the transfers that fail here.
-                offices::drain(&core, Instant::now() + core.config.timing.election_max).await;
+                // `Leaderships::keep` retries the transfers that fail here.
+                leaderships.drain(Instant::now() + config.timing.election_max).await;
             }
             Ok(()) if started_drain => {
                 tracing::info!("certificate is valid again: accepting leaderships");
                 started_drain = false;
-                offices::undo_drain(&core);
+                leaderships.undo_drain();
             }
             Ok(()) | Err(_) => {}
         }

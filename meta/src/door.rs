@@ -33,6 +33,20 @@ pub(crate) fn indeterminate(why: impl Into<String>) -> Refusal {
     Refusal::Indeterminate(v1::Indeterminate { why: why.into() })
 }
 
+/// The refusal of a node that belongs to no cluster yet.
+pub(crate) fn not_made() -> Refusal {
+    not_ready(
+        "this meta node belongs to no cluster yet: it waits for a bootstrap or has lost its data folder; see raft-admin health",
+        Duration::from_secs(1),
+    )
+}
+
+/// The machine answered a command with the outcome of another: a fault of this process, never of the caller.
+pub(crate) fn strange(outcome: &impl std::fmt::Debug) -> Refusal {
+    tracing::error!(?outcome, "an outcome does not fit its command");
+    indeterminate("this node answered with the outcome of another command")
+}
+
 /// Something is longer than allowed.
 pub(crate) fn too_large(what: &str, limit: usize, found: usize) -> Refusal {
     Refusal::TooLarge(v1::TooLarge { what: what.to_owned(), limit: limit as u64, found: found as u64 })

@@ -15,37 +15,34 @@
 //! another slab first, if they are the lesser part of it, and if nobody waits for room.
 
 use crate::{
-    core::{Core, HostedShard},
+    config::Marks,
     door,
-    hosted::OWN_PROPOSAL,
-    lending, metrics, moves,
+    groups::Groups,
+    lending,
+    moves::Mover,
     recent::Recent,
+    shard::{
+        HostedShard, VICTIMS_MAX,
+        eviction::{Lacks, Uses},
+    },
 };
-use parking_lot::{Mutex, RwLock};
 use quarry_meta_state::{
     Shard,
     lending::Coming,
-    shard::{Lack, Need, ShardCommand, ShardOutcome, ValuePlace, Victim},
+    shard::{Lack, Need, ValuePlace, Victim},
 };
 use quarry_raft::Term;
 use quarry_wire::{
-    ids::{GrantId, NamespaceId, NodeId, Ordinal},
+    ids::{GrantId, NamespaceId, NodeId},
     limits::{COMMAND_BYTES_MAX, LEASE_MAX, QUARANTINE},
     units::{LogTime, SlotSize},
 };
 use std::{
-    collections::{BTreeMap, BTreeSet, HashMap},
-    mem,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
     time::Duration,
 };
-use tokio::{
-    sync::Notify,
-    time::{Instant, sleep},
-};
+use tokio::time::{Instant, sleep};
 
 /// Between two looks at a shard that changes all the time.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -53,8 +50,6 @@ const PAUSE: Duration = Duration::from_millis(20);
 const PAUSE_TIMES: u32 = 20;
 /// Slabs that are gone are forgotten this often.
 const TIDY: Duration = Duration::from_secs(60);
-/// Victims of one command.
-const VICTIMS_MAX: usize = 256;
 /// Slots of the victims of one command: an entry is applied in a few milliseconds.
 const SLOTS_MAX: u32 = 16_384;
 /// A value that was leased within this time is likely to be read again.
@@ -69,79 +64,11 @@ const WANTED_FOR: Duration = Duration::from_secs(60);
 const LOOSE_WITHIN: Duration = Duration::from_secs(15);
 /// How long an extent of another shard is waited for that is made empty by moving values.
 const COMPACTED_WITHIN: Duration = Duration::from_secs(5);
-/// Parts of the memory of uses, so that callers seldom meet.
-const PARTS: usize = 16;
 
 // Whoever has an extent empty gives it when all of it has rested.
 const _: () = assert!(LOOSE_WITHIN.as_secs() > LEASE_MAX.as_secs() + QUARANTINE.as_secs());
 // A victim is named in less than 32 bytes.
 const _: () = assert!(VICTIMS_MAX * 32 <= COMMAND_BYTES_MAX / 2);
-
-/// What a leader knows about eviction in one shard.
-#[derive(Default)]
-pub(crate) struct Eviction {
-    pub(crate) uses: Uses,
-    lacks: Mutex<Lacks>,
-    wake: Notify,
-}
-
-/// Who found no room since the last look.
-#[derive(Default)]
-struct Lacks {
-    /// No place for a slot.
-    memory: BTreeSet<Lack>,
-    /// Not enough left of a quota.
-    quota: BTreeSet<Lack>,
-}
-
-impl Eviction {
-    /// Somebody found no place for this.
-    pub(crate) fn lacks_memory(&self, lack: Lack) {
-        self.lacks.lock().memory.insert(lack);
-        self.wake.notify_one();
-    }
-
-    /// Somebody found the quota used up for this, and values of the namespace can make room in it.
-    pub(crate) fn lacks_quota(&self, lack: Lack) {
-        self.lacks.lock().quota.insert(lack);
-        self.wake.notify_one();
-    }
-}
-
-/// When a descriptor of a slab was last given with a lease, by slab.
-#[derive(Default)]
-pub(crate) struct Uses {
-    /// Which values were leased lately.
-    pub(crate) values: Recent,
-    parts: [RwLock<HashMap<Ordinal, AtomicU64>>; PARTS],
-}
-
-impl Uses {
-    fn part(&self, slab: Ordinal) -> &RwLock<HashMap<Ordinal, AtomicU64>> {
-        &self.parts[usize::try_from(slab.number % PARTS as u64).expect("less than the parts")]
-    }
-
-    /// A descriptor of this slab is given with a lease at `at`. Called once per slab and reply: one lock that nobody waits for, one store.
-    pub(crate) fn touch(&self, slab: Ordinal, at: LogTime) {
-        let part = self.part(slab);
-        if let Some(last) = part.read().get(&slab) {
-            last.fetch_max(at.0, Ordering::Relaxed);
-            return;
-        }
-        part.write().entry(slab).or_default().fetch_max(at.0, Ordering::Relaxed);
-    }
-
-    /// When it was last touched; the beginning of time if it was not.
-    pub(crate) fn last(&self, slab: Ordinal) -> LogTime {
-        self.part(slab).read().get(&slab).map_or(LogTime(0), |last| LogTime(last.load(Ordering::Relaxed)))
-    }
-
-    fn keep(&self, is_there: impl Fn(Ordinal) -> bool) {
-        for part in &self.parts {
-            part.write().retain(|slab, _| is_there(*slab));
-        }
-    }
-}
 
 /// Since when other shards are waited for at each node, with the extents that there were.
 #[derive(Default)]
@@ -200,124 +127,113 @@ struct Office {
     since: LogTime,
 }
 
-/// Makes room in one shard while this node leads it. Ends with the group.
-pub(crate) async fn run(core: Arc<Core>, index: usize) {
-    let shard = &core.shards[index];
-    let mut watch = shard.hosted.watch();
-    let mut office: Option<Office> = None;
-    let mut tidy_at = Instant::now() + TIDY;
-    let mut lately = Lately::default();
-    let mut waits = Waits::default();
-    loop {
-        tokio::select! {
-            () = shard.eviction.wake.notified() => {}
-            changed = watch.changed() => if changed.is_err() { return },
+/// Evicts slabs in the shards that this node leads.
+pub(crate) struct Evictor {
+    marks: Marks,
+    groups: Arc<Groups>,
+    mover: Arc<Mover>,
+}
+
+impl Evictor {
+    pub(crate) const fn new(marks: Marks, groups: Arc<Groups>, mover: Arc<Mover>) -> Self {
+        Self { marks, groups, mover }
+    }
+
+    /// Makes room in one shard while this node leads it. Ends with the group.
+    pub(crate) async fn run(self: Arc<Self>, index: usize) {
+        let shard = &self.groups.shards[index];
+        let mut watch = shard.hosted.watch();
+        let mut office: Option<Office> = None;
+        let mut tidy_at = Instant::now() + TIDY;
+        let mut lately = Lately::default();
+        let mut waits = Waits::default();
+        loop {
+            tokio::select! {
+                () = shard.eviction.reported() => {}
+                changed = watch.changed() => if changed.is_err() { return },
+            }
+            let Ok(term) = shard.hosted.leads() else {
+                // Whoever lacks something asks the new leader.
+                shard.eviction.take_shortages();
+                office = None;
+                continue;
+            };
+            let now = shard.hosted.running().unwrap_or(LogTime(0));
+            let since = office.filter(|office| office.term == term).map_or(now, |office| office.since);
+            office = Some(Office { term, since });
+            let lacks = shard.eviction.take_shortages();
+            lately.note(&lacks, Instant::now());
+            let lacks = &lacks.memory | &lacks.quota;
+            let looked = self.make_room(shard, &lacks, &lately, since, &mut waits).await;
+            if tidy_at <= Instant::now() {
+                shard.hosted.read(|state| shard.eviction.uses.keep(|slab| state.has_slab(slab)));
+                tidy_at = Instant::now() + TIDY;
+            }
+            sleep(PAUSE.max(looked * PAUSE_TIMES)).await;
         }
-        let Ok(term) = shard.hosted.leads() else {
-            // Whoever lacks something asks the new leader.
-            *shard.eviction.lacks.lock() = Lacks::default();
-            office = None;
-            continue;
+    }
+
+    /// Lets slabs go if there is too little room. Answers how long it took to see which.
+    async fn make_room(
+        &self,
+        shard: &HostedShard,
+        lacks: &BTreeSet<Lack>,
+        lately: &Lately,
+        since: LogTime,
+        waits: &mut Waits,
+    ) -> Duration {
+        let (marks, lendable) = (self.marks, self.groups.lendable());
+        let began = Instant::now();
+        // It may walk over all slots: entries do not wait for that.
+        let state: Shard = shard.hosted.frozen();
+        let wanted = lately.wanted.map(|(size, _)| size);
+        let pressed = lately.pressed.keys().copied().collect();
+        let look = |coming: &BTreeMap<NodeId, u64>| {
+            victims(&state, &shard.eviction.uses, Need { marks, lacks, wanted, pressed: &pressed, coming }, since)
         };
-        let now = shard.hosted.running().unwrap_or(LogTime(0));
-        let since = office.filter(|office| office.term == term).map_or(now, |office| office.since);
-        office = Some(Office { term, since });
-        let lacks = mem::take(&mut *shard.eviction.lacks.lock());
-        lately.note(&lacks, Instant::now());
-        let lacks = &lacks.memory | &lacks.quota;
-        let looked = make_room(&core, shard, &lacks, &lately, since, &mut waits).await;
-        if tidy_at <= Instant::now() {
-            shard.hosted.read(|state| shard.eviction.uses.keep(|slab| state.has_slab(slab)));
-            tidy_at = Instant::now() + TIDY;
+        let mut victims = look(&lendable);
+        if victims.is_empty() {
+            waits.end(began);
+            return began.elapsed();
         }
-        sleep(PAUSE.max(looked * PAUSE_TIMES)).await;
-    }
-}
-
-/// Lets slabs go if there is too little room. Answers how long it took to see which.
-async fn make_room(
-    core: &Core,
-    shard: &HostedShard,
-    lacks: &BTreeSet<Lack>,
-    lately: &Lately,
-    since: LogTime,
-    waits: &mut Waits,
-) -> Duration {
-    let (marks, lendable) = (core.config.eviction, core.lendable());
-    let began = Instant::now();
-    // It may walk over all slots: entries do not wait for that.
-    let state: Shard = shard.hosted.frozen();
-    let wanted = lately.wanted.map(|(size, _)| size);
-    let pressed = lately.pressed.keys().copied().collect();
-    let look = |coming: &BTreeMap<NodeId, u64>| {
-        victims(&state, &shard.eviction.uses, Need { marks, lacks, wanted, pressed: &pressed, coming }, since)
-    };
-    let mut victims = look(&lendable);
-    if victims.is_empty() {
-        waits.end(began);
-        return began.elapsed();
-    }
-    let mut awaited = lending::awaited(core, shard);
-    if lacks.is_empty() && wanted.is_none() {
-        let own = state.holdings();
-        awaited.retain(|node, _| own.needs(*node));
-    }
-    let mut coming = waits.look(&awaited, began);
-    if !coming.is_empty() {
-        for (node, largest) in &*lendable {
-            let most = coming.entry(*node).or_default();
-            *most = (*most).max(*largest);
+        let mut awaited = lending::awaited(&self.groups, shard);
+        if lacks.is_empty() && wanted.is_none() {
+            let own = state.holdings();
+            awaited.retain(|node, _| own.needs(*node));
         }
-        victims = look(&coming);
-    }
-    let looked = began.elapsed();
-    if lacks.is_empty() && !victims.is_empty() {
-        save_leased(core, shard, &victims).await;
-    }
-    for batch in batches(&victims) {
-        if !evict(shard, batch).await {
-            sleep(door::RETRY).await;
-            break;
-        }
-    }
-    looked
-}
-
-/// Lets these slabs go. False if that could not be proposed.
-pub(crate) async fn evict(shard: &HostedShard, victims: Vec<GrantId>) -> bool {
-    for victims in victims.chunks(VICTIMS_MAX) {
-        let command = ShardCommand::Evict { victims: victims.to_vec() };
-        match shard.hosted.propose(command, Instant::now() + OWN_PROPOSAL).await.map(|done| done.outcome) {
-            Ok(ShardOutcome::Evict(outcomes)) => {
-                for outcome in outcomes {
-                    match outcome {
-                        Ok(evicted) => metrics::evicted(shard.id, evicted),
-                        // Something applied in between changed it; the next look sees that.
-                        Err(refusal) => tracing::debug!(shard = shard.id.0, %refusal, "a slab stays"),
-                    }
-                }
+        let mut coming = waits.look(&awaited, began);
+        if !coming.is_empty() {
+            for (node, largest) in &*lendable {
+                let most = coming.entry(*node).or_default();
+                *most = (*most).max(*largest);
             }
-            Ok(other) => tracing::warn!(shard = shard.id.0, outcome = ?other, "nothing was evicted"),
-            Err(refusal) => {
-                tracing::debug!(shard = shard.id.0, %refusal, "nothing was evicted");
-                return false;
+            victims = look(&coming);
+        }
+        let looked = began.elapsed();
+        if lacks.is_empty() && !victims.is_empty() {
+            self.save_leased(shard, &victims).await;
+        }
+        for batch in batches(&victims) {
+            if !shard.evict(batch).await {
+                sleep(door::RETRY).await;
+                break;
             }
         }
+        looked
     }
-    true
-}
 
-/// Moves values that were leased lately out of slabs that are to go.
-async fn save_leased(core: &Core, shard: &HostedShard, victims: &[Victim]) {
-    let Ok(now) = shard.hosted.running() else { return };
-    let values = shard.hosted.read(|state| leased_lately(state, &shard.eviction.uses.values, victims, now));
-    if values.is_empty() {
-        return;
-    }
-    let until = Instant::now() + MOVED_FIRST_WITHIN;
-    match moves::move_values(core, shard, values, &BTreeSet::new(), MOVED_FIRST_BYTES, until).await {
-        Ok(moved) => tracing::debug!(shard = shard.id.0, values = moved.values, "moved out of slabs that go"),
-        Err(refusal) => tracing::debug!(shard = shard.id.0, %refusal, "nothing is moved out of slabs that go"),
+    /// Moves values that were leased lately out of slabs that are to go.
+    async fn save_leased(&self, shard: &HostedShard, victims: &[Victim]) {
+        let Ok(now) = shard.hosted.running() else { return };
+        let values = shard.hosted.read(|state| leased_lately(state, &shard.eviction.uses.values, victims, now));
+        if values.is_empty() {
+            return;
+        }
+        let until = Instant::now() + MOVED_FIRST_WITHIN;
+        match self.mover.move_values(shard, values, &BTreeSet::new(), MOVED_FIRST_BYTES, until).await {
+            Ok(moved) => tracing::debug!(shard = shard.id.0, values = moved.values, "moved out of slabs that go"),
+            Err(refusal) => tracing::debug!(shard = shard.id.0, %refusal, "nothing is moved out of slabs that go"),
+        }
     }
 }
 
@@ -362,7 +278,7 @@ fn batches(victims: &[Victim]) -> Vec<Vec<GrantId>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quarry_wire::ids::{Generation, ShardId};
+    use quarry_wire::ids::{Generation, Ordinal, ShardId};
 
     fn slab(number: u64) -> Ordinal {
         Ordinal { generation: Generation(1), number }
@@ -370,19 +286,6 @@ mod tests {
 
     fn victim(number: u64, slots: u32) -> Victim {
         Victim { grant: GrantId { shard: ShardId(1), sequence: slab(number) }, last_used: LogTime(0), slots, bytes: 1 }
-    }
-
-    #[test]
-    fn the_last_use_of_a_slab_never_goes_back() {
-        let uses = Uses::default();
-        assert_eq!(uses.last(slab(5)), LogTime(0));
-        for at in [7, 3, 9, 8] {
-            uses.touch(slab(5), LogTime(at));
-            uses.touch(slab(5 + PARTS as u64), LogTime(1));
-        }
-        assert_eq!((uses.last(slab(5)), uses.last(slab(5 + PARTS as u64))), (LogTime(9), LogTime(1)));
-        uses.keep(|kept| kept != slab(5));
-        assert_eq!((uses.last(slab(5)), uses.last(slab(5 + PARTS as u64))), (LogTime(0), LogTime(1)));
     }
 
     #[test]

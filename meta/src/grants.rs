@@ -3,12 +3,12 @@
 //! Grants that share an entry are planned together, so that none takes the place of another; while such an entry is on its way no further grant
 //! is planned. Whoever answers signs.
 
-use crate::{core::Core, door};
+use crate::{config::MetaConfig, door};
 use quarry_meta_state::{
     RequestRefusal, Shard,
     shard::{GrantRefusal, GrantRequest, ShardCommand, plan::Bounds},
 };
-use quarry_proto::{refusal::Refusal, v1};
+use quarry_proto::{refusal::Refusal, request_id::InvalidRequestId, v1};
 use quarry_wire::{
     grant::Grant,
     ids::{NodeId, ShardId},
@@ -39,10 +39,10 @@ pub(crate) fn plan(state: &Shard, at: LogTime, wishes: &[GrantWish]) -> Vec<Resu
 }
 
 /// The grant with this node's signature. Whoever answers signs: the grant may have been proposed by an earlier leader.
-pub(crate) fn sign(core: &Core, mut grant: Grant) -> Vec<u8> {
-    grant.meta = core.config.node;
-    let (generation, serial) = (grant.id.sequence.generation, core.config.certificate.statement.serial);
-    core.config.key.sign(core.config.cluster, generation, serial, grant).encode()
+pub(crate) fn sign(config: &MetaConfig, mut grant: Grant) -> Vec<u8> {
+    grant.meta = config.node;
+    let (generation, serial) = (grant.id.sequence.generation, config.certificate.statement.serial);
+    config.key.sign(config.cluster, generation, serial, grant).encode()
 }
 
 /// Whether the place that was planned is gone, so that a new plan may find another.
@@ -170,12 +170,13 @@ pub(crate) fn request_refused(refusal: RequestRefusal, at: LogTime) -> Refusal {
             Refusal::StaleRequest(v1::StaleRequest { floor_ms: at.0.saturating_sub(1), found_ms: found.0 })
         }
         RequestRefusal::Ahead { at, found } => Refusal::malformed(
-            "request.applied_ms",
+            InvalidRequestId::StampAhead.field(),
             format_args!("a log time of this group, at most {} ms", at.0),
             format_args!("{} ms", found.0),
         ),
         RequestRefusal::Taken => {
-            Refusal::malformed("request", "a name of its own", "the name of a request of another kind")
+            let field = InvalidRequestId::Unusable.field();
+            Refusal::malformed(field, "a name of its own", "the name of a request of another kind")
         }
     }
 }

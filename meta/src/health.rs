@@ -3,16 +3,21 @@
 //! A group is served while its leader is known and *still leads*: by what a majority answers if it is this node, by its own word if it is
 //! another. To remember a leader is not enough: a node that was cut off remembers one for ever.
 
-use crate::{core::Core, door, hosted::Hosted, machine::Replicated, marks, members::REMOVED};
+use crate::{config::MetaConfig, door, groups::Groups, hosted::Hosted, machine::Replicated, marks};
 use futures::future::join_all;
+use parking_lot::Mutex;
 use quarry_proto::{
     protocol::Announce,
     v1::{self, control_client::ControlClient},
 };
+use quarry_raft::Host;
 use quarry_trust::Expect;
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, atomic::Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 use tokio::time::{Instant, sleep, timeout};
@@ -26,39 +31,76 @@ use tonic_health::{ServingStatus, server::HealthReporter};
 const PERIOD: Duration = Duration::from_secs(1);
 /// A leader that takes longer to answer is not there.
 const PATIENCE: Duration = Duration::from_secs(1);
+/// What a node says of itself that was removed.
+const REMOVED: &str = "this node was removed from the cluster: stop it";
 
 type Link = ControlClient<InterceptedService<Channel, Announce>>;
 
+/// The result of the latest health check.
+pub(crate) struct Health {
+    served: Mutex<Result<(), String>>,
+    removed: AtomicBool,
+}
+
+impl Health {
+    pub(crate) fn new() -> Self {
+        Self {
+            served: Mutex::new(Err("the groups were not looked at yet".to_owned())),
+            removed: AtomicBool::new(false),
+        }
+    }
+
+    /// Whether every group was served at the latest check; if not, why.
+    pub(crate) fn served(&self) -> Result<(), String> {
+        self.served.lock().clone()
+    }
+
+    /// Whether this node has learned that it was removed from the cluster.
+    pub(crate) fn is_removed(&self) -> bool {
+        self.removed.load(Ordering::SeqCst)
+    }
+
+    pub(crate) fn mark_removed(&self) {
+        self.removed.store(true, Ordering::SeqCst);
+    }
+}
+
 /// Looks and tells until it is dropped.
-pub(crate) async fn report(core: Arc<Core>, health: HealthReporter) {
+pub(crate) async fn report(
+    config: Arc<MetaConfig>,
+    host: Host,
+    groups: Arc<Groups>,
+    health: Arc<Health>,
+    reporter: HealthReporter,
+) {
     let mut links = BTreeMap::new();
     let mut logged = None;
     loop {
-        let waiting = marks::waiting_reason(core.config.node, core.host.mark_status());
+        let waiting = marks::waiting_reason(config.node, host.mark_status());
         if let Some(reason) = waiting.as_ref().filter(|_| waiting != logged) {
             tracing::warn!(reason, "data folder has no mark, the node waits");
         }
         logged = waiting;
-        let groups = look(&core, &mut links).await;
-        for (group, serves) in (0..).zip(&groups) {
-            health.set_service_status(group_name(group), status(*serves)).await;
+        let served = look(&config, &groups, &mut links).await;
+        for (group, serves) in (0..).zip(&served) {
+            reporter.set_service_status(group_name(group), status(*serves)).await;
         }
-        let well = groups.iter().all(|serves| *serves) && !core.removed.load(Ordering::SeqCst);
-        health.set_service_status("", status(well)).await;
-        let missing = (0..).zip(&groups).find(|(_, serves)| !**serves);
-        let removed = core.removed.load(Ordering::SeqCst).then(|| Err(REMOVED.to_owned()));
-        *core.served.lock() =
-            removed.unwrap_or_else(|| missing.map_or(Ok(()), |(group, _): (u32, _)| Err(not_served(&core, group))));
+        let well = served.iter().all(|serves| *serves) && !health.is_removed();
+        reporter.set_service_status("", status(well)).await;
+        let missing = (0..).zip(&served).find(|(_, serves)| !**serves);
+        let removed = health.is_removed().then(|| Err(REMOVED.to_owned()));
+        *health.served.lock() = removed
+            .unwrap_or_else(|| missing.map_or(Ok(()), |(group, _): (u32, _)| Err(not_served(&config, &host, group))));
         sleep(PERIOD).await;
     }
 }
 
 /// Says of everything that it is not served any more.
-pub(crate) async fn close(core: &Core, health: &HealthReporter) {
-    *core.served.lock() = Err("the node drains".to_owned());
-    health.set_service_status("", ServingStatus::NotServing).await;
-    for group in 0..=core.config.shards {
-        health.set_service_status(group_name(group), ServingStatus::NotServing).await;
+pub(crate) async fn close(config: &MetaConfig, health: &Health, reporter: &HealthReporter) {
+    *health.served.lock() = Err("the node drains".to_owned());
+    reporter.set_service_status("", ServingStatus::NotServing).await;
+    for group in 0..=config.shards {
+        reporter.set_service_status(group_name(group), ServingStatus::NotServing).await;
     }
 }
 
@@ -71,8 +113,8 @@ const fn status(serves: bool) -> ServingStatus {
     if serves { ServingStatus::Serving } else { ServingStatus::NotServing }
 }
 
-fn not_served(core: &Core, group: u32) -> String {
-    marks::waiting_reason(core.config.node, core.host.mark_status())
+fn not_served(config: &MetaConfig, host: &Host, group: u32) -> String {
+    marks::waiting_reason(config.node, host.mark_status())
         .unwrap_or_else(|| format!("group {group} has no known leader"))
 }
 
@@ -85,10 +127,10 @@ enum Leader {
 }
 
 /// Which groups are served, in the order of their numbers.
-async fn look(core: &Core, links: &mut BTreeMap<String, Link>) -> Vec<bool> {
-    let silence_max = 2 * core.config.timing.election_max;
-    let shards = join_all(core.shards.iter().map(|shard| leader(&shard.hosted, silence_max)));
-    let (first, mut rest) = tokio::join!(leader(&core.directory, silence_max), shards);
+async fn look(config: &MetaConfig, groups: &Groups, links: &mut BTreeMap<String, Link>) -> Vec<bool> {
+    let silence_max = 2 * config.timing.election_max;
+    let shards = join_all(groups.shards.iter().map(|shard| leader(&shard.hosted, silence_max)));
+    let (first, mut rest) = tokio::join!(leader(&groups.directory, silence_max), shards);
     rest.insert(0, first);
     let addresses: BTreeSet<&String> = rest
         .iter()
@@ -102,13 +144,13 @@ async fn look(core: &Core, links: &mut BTreeMap<String, Link>) -> Vec<bool> {
         if !links.contains_key(*address)
             && let Ok(endpoint) = Endpoint::from_shared(format!("http://{address}"))
         {
-            let connector = core.config.trust.connector(Expect::META);
+            let connector = config.trust.connector(Expect::META);
             let channel = endpoint.connect_timeout(PATIENCE).connect_with_connector_lazy(connector);
             links.insert((*address).clone(), ControlClient::with_interceptor(channel, Announce));
         }
     }
     // Nothing newer than what this node has seen is asked for: the answer is small.
-    let seen = core.directory.read(|directory| directory.feed_position());
+    let seen = groups.directory.read(|directory| directory.feed_position());
     let asking = links.iter().map(|(address, link)| {
         let (address, mut link) = (address.clone(), link.clone());
         let request = v1::DescribeRequest { seen: Some(seen.into()) };

@@ -111,6 +111,29 @@ impl Settling {
     }
 }
 
+/// Why a leadership was handed over.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Reason {
+    /// This node led more than its share.
+    Balance,
+    /// This node drains, or stops.
+    Drain,
+    /// An administrator named the group and the node.
+    Operator,
+}
+
+impl Reason {
+    pub(crate) const ALL: [Self; 3] = [Self::Balance, Self::Drain, Self::Operator];
+
+    pub(crate) const fn name(self) -> &'static str {
+        match self {
+            Self::Balance => "balance",
+            Self::Drain => "drain",
+            Self::Operator => "operator",
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

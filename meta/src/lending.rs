@@ -5,16 +5,16 @@
 //! how long an extent has been empty, and which one is being emptied; a new leader begins that anew.
 
 use crate::{
-    core::{Core, HostedShard},
     door,
+    groups::Groups,
     hosted::{Hosted, OWN_PROPOSAL},
     metrics,
+    shard::{HostedShard, reclaim::Aside},
 };
 use futures::{
     future::{join_all, select_all},
     stream::{FuturesUnordered, StreamExt as _},
 };
-use parking_lot::Mutex;
 use quarry_meta_state::{
     Directory, Shard,
     directory::{DirectoryCommand, DirectoryOutcome},
@@ -22,7 +22,6 @@ use quarry_meta_state::{
     shard::{DropRefusal, ShardCommand, ShardOutcome},
 };
 use quarry_proto::refusal::Refusal;
-use quarry_raft::LogIndex;
 use quarry_wire::ids::{ExtentId, LendNumber, NodeId, ShardId};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -43,8 +42,6 @@ const PAUSE_TIMES: u32 = 20;
 const EMPTY_FOR: Duration = Duration::from_secs(2);
 /// An extent goes back by itself when it has been empty for so long.
 const IDLE_FOR: Duration = Duration::from_secs(60);
-/// A shard that was to empty an extent and could not looks for another one after so long.
-const EMPTYING_MAX: Duration = Duration::from_secs(60);
 /// A shard that is not the first to empty an extent for another one waits for each that comes before it.
 const TURN: Duration = Duration::from_secs(3);
 /// A shard that was to make an extent empty by moving values, and has not after so long, lets values go for somebody who found no place.
@@ -53,65 +50,6 @@ const COMPACTING_MAX: Duration = Duration::from_secs(10);
 const LENT_WITHIN: Duration = Duration::from_secs(2);
 /// How long a shard's own proposals about extents may take; others wait behind them.
 const GIVE_WITHIN: Duration = Duration::from_secs(2);
-
-/// An extent that nothing new is to be planned in.
-#[derive(Clone, Copy)]
-struct Aside {
-    /// Until when that is tried.
-    until: Instant,
-    /// Whether it is for a shard that has less and found no place: own writers do not get it back, and no other one is emptied meanwhile.
-    for_poorer: bool,
-}
-
-/// What a shard's leader knows about extents that it gives back.
-#[derive(Default)]
-pub(crate) struct Lending {
-    /// Extents that are being emptied for other shards: nothing new goes there. It is taken while the shard's state is read, so the state is never
-    /// read while it is held.
-    aside: Mutex<BTreeMap<ExtentId, Aside>>,
-    /// Nodes of which an extent is to be made empty for other shards by moving its values.
-    compacting: Mutex<BTreeSet<NodeId>>,
-    /// What the shard has, as of the last entry that was applied here when somebody looked.
-    seen: Mutex<Option<(LogIndex, Holdings)>>,
-}
-
-impl Lending {
-    /// Extents that nothing new is to be planned in.
-    pub(crate) fn aside(&self) -> BTreeSet<ExtentId> {
-        self.aside.lock().keys().copied().collect()
-    }
-    /// Nodes of which an extent is to be made empty for other shards by moving its values.
-    pub(crate) fn compacting(&self) -> BTreeSet<NodeId> {
-        self.compacting.lock().clone()
-    }
-    /// What the shard has now. Made anew when an entry was applied: many ask, and most shards are as they were.
-    fn holdings(&self, hosted: &Hosted<Shard>) -> Holdings {
-        let mut seen = self.seen.lock();
-        hosted.group.with(|machine, at| match &*seen {
-            Some((when, holdings)) if *when == at => holdings.clone(),
-            _ => seen.insert((at, machine.state().holdings())).1.clone(),
-        })
-    }
-    /// Lets nothing new into an extent that is being emptied.
-    pub(crate) fn put_aside(&self, extent: ExtentId) {
-        self.put(extent, false);
-    }
-    fn put(&self, extent: ExtentId, for_poorer: bool) {
-        self.aside.lock().insert(extent, Aside { until: Instant::now() + EMPTYING_MAX, for_poorer });
-    }
-    /// Takes back for own writers what of `extents` is not for a poorer shard. Whether there was any.
-    pub(crate) fn own_first(&self, extents: impl IntoIterator<Item = ExtentId>) -> bool {
-        let mut aside = self.aside.lock();
-        let yields = |extent: ExtentId| aside.get(&extent).is_some_and(|aside| !aside.for_poorer);
-        let extents: Vec<ExtentId> = extents.into_iter().filter(|extent| yields(*extent)).collect();
-        aside.retain(|extent, _| !extents.contains(extent));
-        !extents.is_empty()
-    }
-    /// The extent is as good as any other again.
-    pub(crate) fn take_back(&self, extent: ExtentId) {
-        self.aside.lock().remove(&extent);
-    }
-}
 
 /// What each shard has, as this node's replicas show it.
 fn holdings(shards: &[HostedShard]) -> Vec<Holdings> {
@@ -378,14 +316,14 @@ async fn empty_one(shard: &HostedShard, node: NodeId, least: u64) {
     // Before anything goes, so that nobody takes what becomes free of it.
     shard.lending.put(extent, true);
     tracing::debug!(shard = shard.id.0, %extent, slabs = victims.len(), "emptied for another shard");
-    crate::eviction::evict(shard, victims).await;
+    shard.evict(victims).await;
 }
 
 /// What `shard` will have without a value going, by node, as soon as it needs it: what other shards give, and what is on its way from one to
 /// another. With the extents that it has there.
-pub(crate) fn awaited(core: &Core, shard: &HostedShard) -> BTreeMap<NodeId, (Coming, u32)> {
-    let all = holdings(&core.shards);
-    awaited_by(shard.id, &all, &core.lent_to().in_transit(&all))
+pub(crate) fn awaited(groups: &Groups, shard: &HostedShard) -> BTreeMap<NodeId, (Coming, u32)> {
+    let all = holdings(&groups.shards);
+    awaited_by(shard.id, &all, &groups.lent_to().in_transit(&all))
 }
 
 /// The same, of what all shards have and of the largest extents that are on their way.
@@ -398,12 +336,11 @@ fn awaited_by(shard: ShardId, all: &[Holdings], in_transit: &BTreeMap<NodeId, u6
 }
 
 /// Nodes with memory that could come to `shard` from others, for a slot of `bytes`: it is not the end if there is none now.
-pub(crate) fn may_come(core: &Core, shard: &HostedShard, nodes: &BTreeSet<NodeId>) -> bool {
+pub(crate) fn may_come(groups: &Groups, shard: &HostedShard, nodes: &BTreeSet<NodeId>, evicts: bool) -> bool {
     if nodes.is_empty() {
         return false;
     }
-    let all = holdings(&core.shards);
-    let evicts = core.config.eviction.low > 0;
+    let all = holdings(&groups.shards);
     let Some(own) = all.iter().find(|it| it.shard == shard.id) else { return false };
     let has = |it: &Holdings, node: &NodeId| it.nodes.get(node).copied().unwrap_or_default();
     nodes.iter().any(|node| {
@@ -450,6 +387,7 @@ pub(crate) async fn lent(shard: &HostedShard, nodes: &BTreeSet<NodeId>, bytes: u
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::shard::reclaim::Lending;
     use quarry_meta_state::lending::Held;
     use quarry_wire::ids::{ExtentIndex, Generation, RegionId, RegionIndex};
 

@@ -17,12 +17,23 @@
 //! | `service/publish` | whom to believe | *Nothing unsigned* |
 //! | `service/resolve` | what a descriptor is sent with | *No half-truth* |
 //!
+//! `node` builds the components and passes each one its dependencies:
+//!
+//! | component | owns |
+//! | --- | --- |
+//! | `Groups` | the replicas of the directory and of the shards |
+//! | `Membership` | the time of each data node's last heartbeat |
+//! | `Health` | the result of the latest health check |
+//! | `Leaderships` | leadership transfers: balancing and draining |
+//! | `Allocator`, `Evictor`, `Mover` | allocation, eviction and compaction of slabs |
+//! | `Gate` | the calls in progress in the three gRPC services |
+//!
 //! Every wait has a deadline: the caller's (`grpc-timeout`), or the configured one.
 
+mod attestations;
 pub mod backup;
 mod clock;
 mod config;
-mod core;
 mod credentials;
 mod disk;
 mod door;
@@ -31,6 +42,7 @@ mod error;
 mod eviction;
 mod feed;
 mod grants;
+mod groups;
 mod health;
 mod hosted;
 mod leaders;
@@ -40,10 +52,12 @@ mod machine;
 mod marks;
 mod members;
 mod membership;
+mod messages;
 mod metrics;
 mod moves;
 mod node;
 mod offices;
+mod peers;
 mod probe;
 mod proposer;
 mod purge;
@@ -51,8 +65,10 @@ mod recent;
 pub mod rescue;
 mod revocations;
 mod service;
+mod shard;
 #[cfg(feature = "sim")]
 pub mod sim;
+mod status;
 mod timekeeper;
 mod tree;
 

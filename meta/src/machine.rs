@@ -113,12 +113,18 @@ fn invalid(error: impl std::error::Error + Send + Sync + 'static) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, error)
 }
 
+/// Called by a machine after each entry: index, entry, the state before and after, outcomes.
+#[cfg(feature = "sim")]
+pub(crate) type Watched<S> = std::sync::Arc<
+    dyn Fn(LogIndex, &Entry<<S as Replicated>::Command>, &S, &S, &[<S as Replicated>::Outcome]) + Send + Sync + 'static,
+>;
+
 /// A pure machine as consensus sees it.
 #[derive(Clone)]
 pub(crate) struct StateMachine<S: Replicated> {
     state: S,
     #[cfg(feature = "sim")]
-    watched: Option<crate::sim::Watched<S>>,
+    watched: Option<Watched<S>>,
 }
 
 impl<S: Replicated> StateMachine<S> {
@@ -131,7 +137,7 @@ impl<S: Replicated> StateMachine<S> {
     }
     /// One whose every step is seen.
     #[cfg(feature = "sim")]
-    pub(crate) const fn watched(state: S, watched: crate::sim::Watched<S>) -> Self {
+    pub(crate) const fn watched(state: S, watched: Watched<S>) -> Self {
         Self { state, watched: Some(watched) }
     }
     pub(crate) const fn state(&self) -> &S {

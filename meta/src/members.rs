@@ -6,17 +6,15 @@
 //! begin. The directory's own group is the last that a node leaves, so that the node hears of it as long as it can.
 
 use crate::{
-    core::Core,
+    config::MetaConfig,
     door::{RETRY, not_ready},
+    groups::Groups,
+    health::Health,
     hosted::{Hosted, OWN_PROPOSAL},
     machine::Replicated,
-    marks,
-    service::ask_status,
+    peers::{ask_status, ask_until},
 };
-use futures::{
-    future::join_all,
-    stream::{FuturesUnordered, StreamExt as _},
-};
+use futures::future::join_all;
 use quarry_meta_state::{
     Directory,
     directory::{DirectoryCommand, DirectoryOutcome, MemberChange, NumberedChange},
@@ -27,7 +25,7 @@ use quarry_wire::ids::NodeId;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
-    sync::{Arc, atomic::Ordering},
+    sync::Arc,
     time::Duration,
 };
 use tokio::time::{Instant, sleep};
@@ -199,35 +197,36 @@ fn view(status: &GroupStatus, comes: Option<RaftNodeId>, may_leave: bool) -> Vie
 }
 
 /// The next step of every group, in the order of their numbers, as this node sees them.
-pub(crate) fn steps(core: &Core, change: &MemberChange) -> Vec<Step> {
-    let shards: Vec<Step> = core.shards.iter().map(|shard| step(change, &shard.hosted.group.status(), true)).collect();
+pub(crate) fn steps(groups: &Groups, change: &MemberChange) -> Vec<Step> {
+    let shards: Vec<Step> =
+        groups.shards.iter().map(|shard| step(change, &shard.hosted.group.status(), true)).collect();
     let may_leave = shards.iter().all(|step| *step == Step::Done);
-    std::iter::once(step(change, &core.directory.group.status(), may_leave)).chain(shards).collect()
+    std::iter::once(step(change, &groups.directory.group.status(), may_leave)).chain(shards).collect()
 }
 
 /// Takes steps as long as this node lives.
-pub(crate) async fn run(core: Arc<Core>) {
-    let mut watch = core.directory.watch();
+pub(crate) async fn run(config: Arc<MetaConfig>, groups: Arc<Groups>) {
+    let mut watch = groups.directory.watch();
     loop {
         watch.mark_unchanged();
-        let under_way = core.directory.read(|directory| directory.change_under_way().cloned());
+        let under_way = groups.directory.read(|directory| directory.change_under_way().cloned());
         let Some(change) = under_way else {
-            if remove_strays(&core).await {
+            if remove_strays(&groups).await {
                 sleep(PAUSE).await;
             } else if watch.changed().await.is_err() {
                 return;
             }
             continue;
         };
-        let steps = steps(&core, &change.change);
+        let steps = steps(&groups, &change.change);
         if steps.iter().all(|step| *step == Step::Done) {
-            conclude(&core, &change).await;
+            conclude(&config, &groups, &change).await;
         } else {
             let (first, rest) = steps.split_first().expect("there is a directory");
-            let shards = core.shards.iter().zip(rest).map(|(shard, step)| take(&shard.hosted, step));
-            tokio::join!(take(&core.directory, first), join_all(shards));
+            let shards = groups.shards.iter().zip(rest).map(|(shard, step)| take(&shard.hosted, step));
+            tokio::join!(take(&groups.directory, first), join_all(shards));
         }
-        if core.directory.group.status().role == Role::Stopped {
+        if groups.directory.group.status().role == Role::Stopped {
             return;
         }
         sleep(PAUSE).await;
@@ -235,9 +234,9 @@ pub(crate) async fn run(core: Arc<Core>) {
 }
 
 /// Has those leave the groups that this node leads whose numbers are used up. False if there are none.
-async fn remove_strays(core: &Core) -> bool {
+async fn remove_strays(groups: &Groups) -> bool {
     let retired: BTreeSet<RaftNodeId> =
-        core.directory.read(|directory| directory.retired().map(|node| RaftNodeId(node.0)).collect());
+        groups.directory.read(|directory| directory.retired().map(|node| RaftNodeId(node.0)).collect());
     if retired.is_empty() {
         return false;
     }
@@ -245,13 +244,13 @@ async fn remove_strays(core: &Core) -> bool {
         let leads = status.role == Role::Leader;
         if leads { stray_step(&retired, view(&status, None, true)) } else { Step::Done }
     };
-    let first = next(core.directory.group.status());
-    let rest: Vec<Step> = core.shards.iter().map(|shard| next(shard.hosted.group.status())).collect();
+    let first = next(groups.directory.group.status());
+    let rest: Vec<Step> = groups.shards.iter().map(|shard| next(shard.hosted.group.status())).collect();
     if first == Step::Done && rest.iter().all(|step| *step == Step::Done) {
         return false;
     }
-    let shards = core.shards.iter().zip(&rest).map(|(shard, step)| take(&shard.hosted, step));
-    tokio::join!(take(&core.directory, &first), join_all(shards));
+    let shards = groups.shards.iter().zip(&rest).map(|(shard, step)| take(&shard.hosted, step));
+    tokio::join!(take(&groups.directory, &first), join_all(shards));
     true
 }
 
@@ -286,19 +285,19 @@ async fn take<S: Replicated>(hosted: &Hosted<S>, step: &Step) {
 }
 
 /// Notes in the directory, if this node leads it, that the change has come to its end.
-async fn conclude(core: &Core, change: &NumberedChange) {
-    if core.directory.leads().is_err() {
+async fn conclude(config: &MetaConfig, groups: &Groups, change: &NumberedChange) {
+    if groups.directory.leads().is_err() {
         return;
     }
     // To have seen a node come is lasting. But a replica that is behind may not have seen yet that the node which leaves had come at all.
-    if change.change.leaves().is_some() && !has_caught_up(core).await {
+    if change.change.leaves().is_some() && !has_caught_up(config, groups).await {
         return;
     }
-    if !steps(core, &change.change).iter().all(|step| *step == Step::Done) {
+    if !steps(groups, &change.change).iter().all(|step| *step == Step::Done) {
         return;
     }
     let command = DirectoryCommand::EndChange { number: change.number, cancelled: false };
-    match core.directory.propose(command, Instant::now() + OWN_PROPOSAL).await.map(|done| done.outcome) {
+    match groups.directory.propose(command, Instant::now() + OWN_PROPOSAL).await.map(|done| done.outcome) {
         Ok(DirectoryOutcome::Member(Ok(number))) => {
             tracing::info!(%number, what = %change.change, "members were changed")
         }
@@ -307,35 +306,16 @@ async fn conclude(core: &Core, change: &NumberedChange) {
     }
 }
 
-/// Asks meta nodes for their status, all at once, until `enough` have answered or the deadline is over: one that hangs holds nobody up.
-pub(crate) async fn ask_until(
-    core: &Core,
-    others: &[(NodeId, String)],
-    enough: usize,
-    deadline: Instant,
-) -> Vec<v1::StatusReply> {
-    let mut asked: FuturesUnordered<_> =
-        others.iter().map(|(node, address)| ask_status(core, *node, address, deadline)).collect();
-    let mut heard = Vec::new();
-    while heard.len() < enough
-        && let Some(answer) = asked.next().await
-    {
-        // A node that lost its folder replies too, but is no part of any majority.
-        heard.extend(answer.ok().filter(|status| marks::unmarked(status).is_none()));
-    }
-    heard
-}
-
 /// Waits until this node knows to be committed, in every group, all that a majority of the directory's voters had in their logs when they were
 /// asked: so all that was committed before. False if no majority answers, or it takes too long.
-async fn has_caught_up(core: &Core) -> bool {
-    let status = core.directory.group.status();
+async fn has_caught_up(config: &MetaConfig, groups: &Groups) -> bool {
+    let status = groups.directory.group.status();
     let voters: Vec<_> = status.members.iter().filter(|(_, member)| member.voter).collect();
-    let own = RaftNodeId(core.config.node.0);
+    let own = RaftNodeId(config.node.0);
     let others = voters.iter().filter(|(node, _)| **node != own);
     let others: Vec<_> = others.map(|(node, member)| (NodeId(node.0), member.addr.clone())).collect();
     let needed = (voters.len() / 2 + 1).saturating_sub(voters.len() - others.len());
-    let heard = ask_until(core, &others, needed, Instant::now() + PATIENCE).await;
+    let heard = ask_until(&config.trust, &others, needed, Instant::now() + PATIENCE).await;
     if heard.len() < needed {
         return false;
     }
@@ -347,8 +327,8 @@ async fn has_caught_up(core: &Core) -> bool {
     };
     let deadline = Instant::now() + OWN_PROPOSAL;
     loop {
-        let shards = core.shards.iter().map(|shard| shard.hosted.group.status());
-        if std::iter::once(core.directory.group.status()).chain(shards).all(has) {
+        let shards = groups.shards.iter().map(|shard| shard.hosted.group.status());
+        if std::iter::once(groups.directory.group.status()).chain(shards).all(has) {
             return true;
         }
         if Instant::now() >= deadline {
@@ -359,14 +339,14 @@ async fn has_caught_up(core: &Core) -> bool {
 }
 
 /// Waits until this node has applied, in every group, all that was committed before, and every shard has heard all that the directory says.
-pub(crate) async fn has_applied_all(core: &Core, deadline: Instant) -> Result<(), Refusal> {
+pub(crate) async fn has_applied_all(config: &MetaConfig, groups: &Groups, deadline: Instant) -> Result<(), Refusal> {
     let behind = |what: &str| not_ready(format!("this node does not know yet {what}: ask again"), RETRY);
-    if !has_caught_up(core).await {
+    if !has_caught_up(config, groups).await {
         return Err(behind("all that is committed"));
     }
-    let seen = core.directory.read(Directory::feed_position).into();
-    for shard in core.shards.iter() {
-        core.catch_up(shard, Some(seen), deadline).await?;
+    let seen = groups.directory.read(Directory::feed_position).into();
+    for shard in groups.shards.iter() {
+        shard.catch_up(Some(seen), deadline).await?;
         let committed = shard.hosted.group.status().committed;
         while shard.hosted.group.status().applied < committed {
             if Instant::now() >= deadline {
@@ -379,28 +359,28 @@ pub(crate) async fn has_applied_all(core: &Core, deadline: Instant) -> Result<()
 }
 
 /// Finds out whether this node was removed: it may have slept through that, and nobody calls on it any more. Ends when it knows.
-pub(crate) async fn ask_whether_removed(core: Arc<Core>) {
+pub(crate) async fn ask_whether_removed(config: Arc<MetaConfig>, groups: Arc<Groups>, health: Arc<Health>) {
     loop {
         sleep(ASK_EVERY).await;
-        let own = core.config.node;
-        let suspects = core.directory.read(|directory| directory.is_retired(own)) || core.served.lock().is_err();
-        if !core.directory.group.is_initialized() || !suspects {
+        let own = config.node;
+        let suspects = groups.directory.read(|directory| directory.is_retired(own)) || health.served().is_err();
+        if !groups.directory.group.is_initialized() || !suspects {
             continue;
         }
         let mut others: BTreeMap<NodeId, String> =
-            core.directory.read(|directory| directory.metas().map(|meta| (meta.id, meta.address.clone())).collect());
-        let members = core.directory.group.status().members;
+            groups.directory.read(|directory| directory.metas().map(|meta| (meta.id, meta.address.clone())).collect());
+        let members = groups.directory.group.status().members;
         others.extend(members.into_iter().map(|(node, member)| (NodeId(node.0), member.addr)));
         others.remove(&own);
         let deadline = Instant::now() + PATIENCE;
-        let asked = others.iter().map(|(node, address)| ask_status(&core, *node, address, deadline));
+        let asked = others.iter().map(|(node, address)| ask_status(&config.trust, *node, address, deadline));
         let says_so = |reply: &v1::StatusReply| {
             reply.retired.contains(&own.0) && reply.change_under_way.as_ref().is_none_or(|it| it.leaves != own.0)
         };
-        if !core.directory.read(|directory| may_speak(directory, own))
+        if !groups.directory.read(|directory| may_speak(directory, own))
             || join_all(asked).await.iter().flatten().any(says_so)
         {
-            core.removed.store(true, Ordering::SeqCst);
+            health.mark_removed();
             tracing::error!(node = %own, "this node was removed from the cluster: stop it, its number is never used again");
             return;
         }
@@ -425,9 +405,6 @@ pub(crate) fn message(change: &NumberedChange, steps: &[Step]) -> v1::MemberChan
         groups: (0..).zip(steps).map(progress).collect(),
     }
 }
-
-/// What a node says of itself that was removed.
-pub(crate) const REMOVED: &str = "this node was removed from the cluster: stop it";
 
 /// The refusal of a node that was removed.
 pub(crate) fn removed(node: NodeId) -> Refusal {

@@ -11,7 +11,7 @@ use quarry_meta_state::{
     directory::{DirectoryCommand, DirectoryOutcome},
 };
 use quarry_raft::Term;
-use quarry_wire::ids::NodeId;
+use quarry_wire::{certificate::Role, ids::NodeId};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -41,8 +41,24 @@ impl Membership {
         now.saturating_duration_since(self.heard.lock().get(&node).copied().unwrap_or(self.started))
     }
 
+    /// Data nodes that have been silent to this node for a while, those whose keys are revoked, and those that the caller cannot reach.
+    pub(crate) fn unusable_nodes(&self, directory: &Hosted<Directory>, unreachable: &[u64]) -> BTreeSet<NodeId> {
+        let mut avoided = directory.read(|directory| {
+            let up = directory.regions().filter(|it| it.state.up).map(|it| it.state.region.node);
+            let mut avoided = self.avoided(up, Instant::now());
+            if directory.revocations().is_some() {
+                // A node without a valid certificate cannot attest a commit.
+                let nodes = directory.regions().filter(|it| it.state.up).map(|it| it.state.region.node);
+                avoided.extend(nodes.filter(|node| !directory.is_certified(*node, Role::DataNode)));
+            }
+            avoided
+        });
+        avoided.extend(unreachable.iter().copied().map(NodeId));
+        avoided
+    }
+
     /// Of `nodes`, those that new grants should avoid.
-    pub(crate) fn avoided(&self, nodes: impl Iterator<Item = NodeId>, now: Instant) -> BTreeSet<NodeId> {
+    fn avoided(&self, nodes: impl Iterator<Item = NodeId>, now: Instant) -> BTreeSet<NodeId> {
         let mut heard = self.heard.lock();
         // A node that was never heard may have come a moment ago, however long this process listens already.
         let mut silent = |node: &NodeId| now.saturating_duration_since(*heard.entry(*node).or_insert(now));

@@ -2,7 +2,7 @@
 //!
 //! Space is told by the shard's leader alone, so that sums over all nodes are right; a node that leads no more tells zeros.
 
-use crate::{core::HostedShard, moves::Moved, offices::Reason};
+use crate::leaders::Reason;
 use ::metrics::{Histogram, Unit, counter, describe_counter, describe_gauge, describe_histogram, gauge, histogram};
 use quarry_meta_state::{
     Shard,
@@ -11,7 +11,7 @@ use quarry_meta_state::{
 };
 use quarry_proto::{telemetry::outcome_name, v1};
 use quarry_raft::{GroupId, Member, RaftNodeId};
-use quarry_wire::ids::ShardId;
+use quarry_wire::{ids::ShardId, units::LogTime};
 use std::{collections::BTreeMap, time::Duration};
 
 const PROPOSAL_COMMANDS: &str = "quarry_meta_proposal_commands";
@@ -155,9 +155,9 @@ pub(crate) fn given_back(shard: ShardId) {
 }
 
 /// Values were moved.
-pub(crate) fn moved(shard: ShardId, moved: Moved) {
-    counter!(MOVED_VALUES, "shard" => shard.0.to_string()).increment(moved.values as u64);
-    counter!(MOVED_BYTES, "shard" => shard.0.to_string()).increment(moved.bytes);
+pub(crate) fn moved(shard: ShardId, values: usize, bytes: u64) {
+    counter!(MOVED_VALUES, "shard" => shard.0.to_string()).increment(values as u64);
+    counter!(MOVED_BYTES, "shard" => shard.0.to_string()).increment(bytes);
 }
 
 /// A leadership was handed over.
@@ -177,7 +177,7 @@ pub(crate) fn groups_led(count: usize) {
 
 /// Where a shard stands, as its leader sees it.
 #[derive(Default)]
-struct Standing {
+pub(crate) struct ShardGauges {
     space: Space,
     grants: usize,
     pins: usize,
@@ -185,25 +185,24 @@ struct Standing {
     horizon: Duration,
 }
 
-/// Sets the gauges of a shard. Walks over all slots, if this node leads it: not to be called all the time.
+impl ShardGauges {
+    /// Measures `state` at the leader's clock `now`. Visits every slot.
+    pub(crate) fn measure(state: &Shard, now: LogTime) -> Self {
+        Self {
+            space: state.space().total,
+            grants: state.live_grants(),
+            pins: state.pins(),
+            keys: state.values(),
+            horizon: state.horizon().since(now),
+        }
+    }
+}
+
+/// Sets the gauges of a shard.
 #[expect(clippy::cast_precision_loss, reason = "gauges are floating point; bytes and counts stay far below 2^53")]
-pub(crate) fn stand(shard: &HostedShard) {
-    let running = shard.hosted.running();
-    let standing = running.map_or_else(
-        |_| Standing::default(),
-        |running| {
-            let state: Shard = shard.hosted.frozen();
-            Standing {
-                space: state.space().total,
-                grants: state.live_grants(),
-                pins: state.pins(),
-                keys: state.values(),
-                horizon: state.horizon().since(running),
-            }
-        },
-    );
-    let id = shard.id.0.to_string();
-    let space = &standing.space;
+pub(crate) fn set_shard_gauges(shard: ShardId, gauges: &ShardGauges) {
+    let id = shard.0.to_string();
+    let space = &gauges.space;
     for (state, bytes) in [
         ("free", space.free_bytes),
         ("granted", space.granted_bytes),
@@ -225,10 +224,10 @@ pub(crate) fn stand(shard: &HostedShard) {
     for shared in ["zone", "host"] {
         counter!(GRANTS_NEAR, "shard" => id.clone(), "shared" => shared).increment(0);
     }
-    gauge!(GRANTS_LIVE, "shard" => id.clone()).set(standing.grants as f64);
-    gauge!(PINS, "shard" => id.clone()).set(standing.pins as f64);
-    gauge!(KEYS, "shard" => id.clone()).set(standing.keys as f64);
-    gauge!(HORIZON, "shard" => id).set(standing.horizon.as_secs_f64());
+    gauge!(GRANTS_LIVE, "shard" => id.clone()).set(gauges.grants as f64);
+    gauge!(PINS, "shard" => id.clone()).set(gauges.pins as f64);
+    gauge!(KEYS, "shard" => id.clone()).set(gauges.keys as f64);
+    gauge!(HORIZON, "shard" => id).set(gauges.horizon.as_secs_f64());
 }
 
 /// Sets the number of voters that the members of the directory's group are, as a node that is `own` knows them.

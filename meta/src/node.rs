@@ -2,26 +2,28 @@
 
 use crate::{
     config::MetaConfig,
-    core::{Core, HostedShard},
     credentials, disk,
     error::MetaError,
-    eviction::{self, Eviction},
-    feed, health,
+    eviction::Evictor,
+    feed,
+    groups::Groups,
+    health::{self, Health},
     hosted::Hosted,
-    leases::Horizon,
-    lending::{self, Lending},
+    lending,
     machine::{Replicated, StateMachine},
     members,
     membership::Membership,
-    moves::{self, Moving},
-    offices,
+    moves::Mover,
+    offices::Leaderships,
     probe::MetaProbe,
-    service::Service,
-    tree::Trees,
+    service::{AdminService, Allocator, ControlService, Gate, RegistryService},
+    shard::HostedShard,
+    status::StatusReporter,
 };
 use futures::future::select_all;
 use quarry_meta_state::{Directory, SNAPSHOT_VERSION, Shard, shard::Settings};
 use quarry_proto::{
+    counters::Counters,
     protocol::Check,
     telemetry::Telemetry,
     v1::{admin_server::AdminServer, control_server::ControlServer, registry_server::RegistryServer},
@@ -50,10 +52,16 @@ const FIRST_GENERATION: Generation = Generation(1);
 /// A running meta node. It serves until [`MetaNode::shutdown`]; dropping it instead stops the work of this node at once and leaves open
 /// connections to the end of the process.
 pub struct MetaNode {
-    core: Arc<Core>,
+    config: Arc<MetaConfig>,
+    host: Host,
+    groups: Arc<Groups>,
+    leaderships: Arc<Leaderships>,
+    health: Arc<Health>,
+    status: Arc<StatusReporter>,
+    gate: Arc<Gate>,
     address: SocketAddr,
     advertised: String,
-    health: HealthReporter,
+    reporter: HealthReporter,
     /// The tasks that watch the health of this node. They end first at shutdown, so that they cannot undo its drain.
     looking: JoinSet<()>,
     stop: CancellationToken,
@@ -63,7 +71,7 @@ pub struct MetaNode {
 
 impl std::fmt::Debug for MetaNode {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("MetaNode").field("node", &self.core.config.node).field("address", &self.address).finish()
+        f.debug_struct("MetaNode").field("node", &self.config.node).field("address", &self.address).finish()
     }
 }
 
@@ -117,56 +125,95 @@ impl MetaNode {
             let hosted = start_group(&host, GroupId(id.0), state, &mut work).await?;
             work.spawn(feed::follow(Arc::clone(&directory), Arc::clone(&hosted)));
             work.spawn(crate::purge::run(Arc::clone(&directory), Arc::clone(&hosted)));
-            let (horizon, trees) = (Horizon::default(), Trees::default());
-            let (eviction, moving, lending) = (Eviction::default(), Moving::default(), Lending::default());
-            shards.push(HostedShard { id, hosted, horizon, trees, eviction, moving, lending });
+            shards.push(HostedShard::new(id, hosted));
         }
         let membership = Arc::new(Membership::new(config.node_silence, Instant::now()));
         work.spawn(Arc::clone(&membership).judge(Arc::clone(&directory)));
 
-        let (health, health_service) = tonic_health::server::health_reporter();
-        let core = Arc::new(Core::new(config, host, directory, shards.into(), membership));
-        work.spawn(lending::lend(Arc::clone(&core.directory), Arc::clone(&core.shards)));
-        let evicts = core.config.eviction.low > 0;
-        work.spawn(lending::give(Arc::clone(&core.directory), Arc::clone(&core.shards), evicts));
-        for index in 0..core.shards.len() {
-            work.spawn(eviction::run(Arc::clone(&core), index));
-            work.spawn(moves::compact(Arc::clone(&core), index));
-        }
-        work.spawn(members::run(Arc::clone(&core)));
-        work.spawn(members::ask_whether_removed(Arc::clone(&core)));
+        let config = Arc::new(config);
+        let groups = Arc::new(Groups::new(directory, shards.into()));
+        spawn_memory_tasks(&config, &groups, &membership, &mut work);
+
+        let health = Arc::new(Health::new());
+        let leaderships = Arc::new(Leaderships::new(Arc::clone(&config), host.clone(), Arc::clone(&groups)));
+        work.spawn(members::run(Arc::clone(&config), Arc::clone(&groups)));
+        work.spawn(members::ask_whether_removed(Arc::clone(&config), Arc::clone(&groups), Arc::clone(&health)));
+        work.spawn(Arc::clone(&leaderships).keep());
+        let (reporter, health_service) = tonic_health::server::health_reporter();
         let mut looking = JoinSet::new();
-        work.spawn(offices::keep(Arc::clone(&core)));
-        looking.spawn(health::report(Arc::clone(&core), health.clone()));
-        looking.spawn(credentials::drain_while_invalid(Arc::clone(&core)));
+        looking.spawn(health::report(
+            Arc::clone(&config),
+            host.clone(),
+            Arc::clone(&groups),
+            Arc::clone(&health),
+            reporter.clone(),
+        ));
+        looking.spawn(credentials::drain_while_invalid(Arc::clone(&config), Arc::clone(&leaderships)));
+
+        let counters = Counters::default();
+        let status = Arc::new(StatusReporter::new(
+            Arc::clone(&config),
+            host.clone(),
+            Arc::clone(&groups),
+            Arc::clone(&membership),
+            Arc::clone(&health),
+            counters.clone(),
+        ));
+        let gate = Arc::new(Gate::new(config.call_deadline));
+        let allocator = Allocator::new(Arc::clone(&config), Arc::clone(&groups), Arc::clone(&membership));
+        let control = ControlService::new(Arc::clone(&gate), Arc::clone(&config), Arc::clone(&groups), allocator);
+        let registry = RegistryService::new(Arc::clone(&gate), Arc::clone(&config), Arc::clone(&groups), membership);
+        let admin = AdminService::new(
+            Arc::clone(&gate),
+            Arc::clone(&config),
+            host.clone(),
+            Arc::clone(&groups),
+            Arc::clone(&leaderships),
+            Arc::clone(&status),
+        );
+
         let stop = CancellationToken::new();
-        let service = Service::new(Arc::clone(&core));
-        let door = core.config.trust.door(core.config.limits);
+        let door = config.trust.door(config.limits);
         let router = door
             .server()
-            .layer(Telemetry::new(core.config.wall.now_ms() << 20))
-            .layer(core.counters.clone())
+            .layer(Telemetry::new(config.wall.now_ms() << 20))
+            .layer(counters.clone())
             .layer(door.guard())
             .layer(door.admission())
             .add_service(health_service)
-            .add_service(InterceptedService::new(core.host.service(), prove(Arc::clone(&core.directory))))
+            .add_service(InterceptedService::new(host.service(), prove(Arc::clone(&groups.directory))))
             .add_service(InterceptedService::new(
-                ControlServer::new(service.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX),
+                ControlServer::new(control).max_decoding_message_size(MESSAGE_BYTES_MAX),
                 Check,
             ))
             .add_service(InterceptedService::new(
-                RegistryServer::new(service.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX),
+                RegistryServer::new(registry).max_decoding_message_size(MESSAGE_BYTES_MAX),
                 Check,
             ))
             .add_service(InterceptedService::new(
-                AdminServer::new(service).max_decoding_message_size(MESSAGE_BYTES_MAX),
+                AdminServer::new(admin).max_decoding_message_size(MESSAGE_BYTES_MAX),
                 Check,
             ));
         let incoming = door.incoming(TcpIncoming::from(listener).with_nodelay(Some(true)));
         let mut server = JoinSet::new();
         server.spawn(router.serve_with_incoming_shutdown(incoming, stop.clone().cancelled_owned()));
-        tracing::info!(node = %core.config.node, %address, "serving");
-        Ok(Self { core, address, advertised, health, looking, stop, server, work })
+        tracing::info!(node = %config.node, %address, "serving");
+        Ok(Self {
+            config,
+            host,
+            groups,
+            leaderships,
+            health,
+            status,
+            gate,
+            address,
+            advertised,
+            reporter,
+            looking,
+            stop,
+            server,
+            work,
+        })
     }
 
     /// The address that it listens on.
@@ -184,14 +231,20 @@ impl MetaNode {
     /// A handle for asking how the node is.
     #[must_use]
     pub fn probe(&self) -> MetaProbe {
-        MetaProbe::new(Arc::clone(&self.core))
+        MetaProbe::new(
+            Arc::clone(&self.config),
+            self.host.clone(),
+            Arc::clone(&self.groups),
+            Arc::clone(&self.health),
+            Arc::clone(&self.status),
+        )
     }
 
     /// Waits until this node has failed for good: its disk did, which ends all its groups, or one of them cannot go on. The process should end
     /// then: nothing is acknowledged any more.
     pub async fn fault(&self) -> Fault {
-        let shards = self.core.shards.iter().map(|shard| shard.hosted.watch());
-        let failing = std::iter::once(self.core.directory.watch()).chain(shards).map(|mut watch| {
+        let shards = self.groups.shards.iter().map(|shard| shard.hosted.watch());
+        let failing = std::iter::once(self.groups.directory.watch()).chain(shards).map(|mut watch| {
             Box::pin(async move {
                 // One that was shut down in good order has not failed.
                 if watch.wait_for(|status| status.fault.is_some()).await.is_err() {
@@ -200,39 +253,57 @@ impl MetaNode {
             })
         });
         tokio::select! {
-            _ = self.core.host.failed() => {}
+            _ = self.host.failed() => {}
             _ = select_all(failing) => {}
         }
-        let shards = self.core.shards.iter().map(|shard| shard.hosted.group.fault());
-        let first = std::iter::once(self.core.directory.group.fault()).chain(shards).flatten().next();
+        let shards = self.groups.shards.iter().map(|shard| shard.hosted.group.fault());
+        let first = std::iter::once(self.groups.directory.group.fault()).chain(shards).flatten().next();
         first.expect("a fault stays, and the disk's is every group's")
     }
 
     /// [`MetaNode::fault`] as a sentence that names the node's folder.
     pub async fn failed(&self) -> String {
-        format!("{} (folder {})", self.fault().await, self.core.config.data_dir.display())
+        format!("{} (folder {})", self.fault().await, self.config.data_dir.display())
     }
 
     /// Leaves in good order: hands its leaderships to others, lets nobody in any more, finishes the calls inside, stops its groups. Takes at
     /// most the configured drain and a moment.
     pub async fn shutdown(mut self) {
-        let deadline = Instant::now() + self.core.config.drain;
+        let deadline = Instant::now() + self.config.drain;
         self.looking.shutdown().await;
-        health::close(&self.core, &self.health).await;
-        for kept in offices::drain(&self.core, deadline).await {
+        health::close(&self.config, &self.health, &self.reporter).await;
+        for kept in self.leaderships.drain(deadline).await {
             tracing::info!(group = %kept.group, why = kept.why, "the leadership is not handed over");
         }
         self.stop.cancel();
-        if !self.core.gate.close(deadline).await {
+        if !self.gate.close(deadline).await {
             tracing::warn!("some calls had not ended by the end of the drain");
         }
-        self.core.host.shutdown().await;
+        self.host.shutdown().await;
         self.work.shutdown().await;
         // All links between nodes have ended with the host; what is left are idle connections of clients.
         if timeout(CLOSING, self.server.join_next()).await.is_err() {
             self.server.shutdown().await;
         }
-        tracing::info!(node = %self.core.config.node, "stopped");
+        tracing::info!(node = %self.config.node, "stopped");
+    }
+}
+
+/// Starts extent lending, and eviction and compaction for every shard.
+fn spawn_memory_tasks(
+    config: &Arc<MetaConfig>,
+    groups: &Arc<Groups>,
+    membership: &Arc<Membership>,
+    work: &mut JoinSet<()>,
+) {
+    work.spawn(lending::lend(Arc::clone(&groups.directory), Arc::clone(&groups.shards)));
+    let evicts = config.eviction.low > 0;
+    work.spawn(lending::give(Arc::clone(&groups.directory), Arc::clone(&groups.shards), evicts));
+    let mover = Arc::new(Mover::new(Arc::clone(config), Arc::clone(groups), Arc::clone(membership)));
+    let evictor = Arc::new(Evictor::new(config.eviction, Arc::clone(groups), Arc::clone(&mover)));
+    for index in 0..groups.shards.len() {
+        work.spawn(Arc::clone(&evictor).run(index));
+        work.spawn(Arc::clone(&mover).compact(index));
     }
 }
 

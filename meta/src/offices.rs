@@ -7,17 +7,18 @@
 //! Keeps: of one node, one hand over (or one drain) at a time; the log has the leader's last stamp before another leads.
 
 use crate::{
-    core::Core,
+    config::MetaConfig,
     door,
+    groups::Groups,
     hosted::Hosted,
-    leaders::{Move, Seat, Settling, View, next_move},
+    leaders::{Move, Reason, Seat, Settling, View, next_move},
     machine::Replicated,
     metrics,
 };
 use futures::future::{BoxFuture, join_all};
 use quarry_meta_state::Directory;
 use quarry_proto::refusal::Refusal;
-use quarry_raft::{GroupId, GroupStatus, RaftError, RaftNodeId, Role, Timing};
+use quarry_raft::{GroupId, GroupStatus, Host, RaftError, RaftNodeId, Role, Timing};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -31,29 +32,6 @@ const LAG_MAX: u64 = 2_000;
 const IDLE: Duration = Duration::from_secs(1);
 /// Between two looks at a new cluster whose followers have not answered yet.
 const SPREAD_PAUSE: Duration = Duration::from_millis(20);
-
-/// Why a leadership was handed over.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Reason {
-    /// This node led more than its share.
-    Balance,
-    /// This node drains, or stops.
-    Drain,
-    /// An administrator named the group and the node.
-    Operator,
-}
-
-impl Reason {
-    pub(crate) const ALL: [Self; 3] = [Self::Balance, Self::Drain, Self::Operator];
-
-    pub(crate) const fn name(self) -> &'static str {
-        match self {
-            Self::Balance => "balance",
-            Self::Drain => "drain",
-            Self::Operator => "operator",
-        }
-    }
-}
 
 /// One group's leadership, whatever the group replicates.
 pub(crate) trait Office: Send + Sync {
@@ -109,69 +87,217 @@ pub(crate) struct Kept {
     pub(crate) why: String,
 }
 
-/// Looks after this node's offices until it is dropped: gives away what is more than its share, or all while it drains.
-pub(crate) async fn keep(core: Arc<Core>) {
-    let timing = core.config.timing;
-    let mut settling = Settling::default();
-    loop {
-        sleep(core.config.balance_every.unwrap_or(IDLE)).await;
-        if core.host.is_draining() {
-            stand_only_if_nobody_else(&core);
-            for kept in leave_all(&core, Instant::now() + timing.election_max).await {
-                tracing::debug!(group = %kept.group, why = kept.why, "this node drains and still leads");
+/// Transfers this node's Raft leaderships to other nodes.
+pub(crate) struct Leaderships {
+    config: Arc<MetaConfig>,
+    host: Host,
+    groups: Arc<Groups>,
+    /// Held during a transfer: concurrent transfers would make their targets campaign against each other.
+    handing_over: tokio::sync::Mutex<()>,
+}
+
+impl Leaderships {
+    pub(crate) fn new(config: Arc<MetaConfig>, host: Host, groups: Arc<Groups>) -> Self {
+        Self { config, host, groups, handing_over: tokio::sync::Mutex::new(()) }
+    }
+
+    /// Whether this node is draining and so accepts no leadership.
+    pub(crate) fn is_draining(&self) -> bool {
+        self.host.is_draining()
+    }
+
+    /// Looks after this node's offices until it is dropped: gives away what is more than its share, or all while it drains.
+    pub(crate) async fn keep(self: Arc<Self>) {
+        let timing = self.config.timing;
+        let mut settling = Settling::default();
+        loop {
+            sleep(self.config.balance_every.unwrap_or(IDLE)).await;
+            if self.host.is_draining() {
+                self.stand_only_if_nobody_else();
+                for kept in self.leave_all(Instant::now() + timing.election_max).await {
+                    tracing::debug!(group = %kept.group, why = kept.why, "this node drains and still leads");
+                }
+                continue;
             }
-            continue;
+            // A turn of before may have said otherwise just after the drain was undone.
+            self.stand(true);
+            if self.config.balance_every.is_some() && !self.members_change() {
+                // Whoever won an election, or came back, keeps still for as long as another election could take.
+                let view = self.look(Some((&mut settling, 2 * timing.election_max)));
+                if let Some(it) = next_move(&view) {
+                    // It told how it went; what did not happen is looked at again.
+                    drop(self.make(it, Instant::now() + timing.election_max).await);
+                }
+            }
         }
-        // A turn of before may have said otherwise just after the drain was undone.
-        stand(&core, true);
-        if core.config.balance_every.is_some() && !members_change(&core) {
-            // Whoever won an election, or came back, keeps still for as long as another election could take.
-            let view = look(&core, Some((&mut settling, 2 * timing.election_max)));
-            if let Some(it) = next_move(&view) {
-                // It told how it went; what did not happen is looked at again.
-                drop(make(&core, it, Instant::now() + timing.election_max).await);
+    }
+
+    /// While members change, whoever leaves gives his offices away: nothing else moves meanwhile.
+    fn members_change(&self) -> bool {
+        self.groups.directory.read(|directory| directory.change_under_way().is_some())
+    }
+
+    /// What this node sees; with `settling`, only what has been so for a while is fit to move.
+    fn look(&self, mut settling: Option<(&mut Settling, Duration)>) -> View {
+        let (timing, now, mut draining) = (self.config.timing, Instant::now(), self.host.draining_peers());
+        // A member that is about to leave has just handed its offices on.
+        let leaves = |directory: &Directory| directory.change_under_way()?.change.leaves();
+        draining.extend(self.groups.directory.read(leaves).map(|node| RaftNodeId(node.0)));
+        let seat = |office: &dyn Office| {
+            let status = office.status();
+            let voters: BTreeSet<_> =
+                status.members.iter().filter(|(_, member)| member.voter).map(|(node, _)| *node).collect();
+            // A leader that has just begun has nothing to give yet.
+            let leads = status.leader_since.map(|_| status.term);
+            let mut heirs: BTreeSet<_> = leads.map(|_| office.heirs(timing).into_keys().collect()).unwrap_or_default();
+            if let Some((settling, quiet)) = &mut settling {
+                heirs = settling.observe(now, status.group, leads, &heirs, *quiet);
             }
+            let leader = status.leader.map(|(node, _)| node);
+            (!voters.is_empty()).then_some(Seat { group: status.group, leader, voters, heirs })
+        };
+        let groups = all(&self.groups).filter_map(seat).collect();
+        View { me: RaftNodeId(self.config.node.0), groups, draining }
+    }
+
+    /// Makes one move; whether it happened.
+    async fn make(&self, it: Move, deadline: Instant) -> Result<(), String> {
+        let Ok(_turn) = timeout_at(deadline, self.handing_over.lock()).await else {
+            return Err("this node is handing over others".to_owned());
+        };
+        let office =
+            all(&self.groups).find(|office| office.status().group == it.group).ok_or("there is no such group")?;
+        let result = office.hand_over(it.to, deadline).await;
+        tell(&result, it, Reason::Balance);
+        result.map_err(|error| error.to_string())
+    }
+
+    /// Gives away all that is more than this node's share, one after the other without a pause, until the deadline. Says what was tried.
+    pub(crate) async fn spread(&self, deadline: Instant) -> Vec<(Move, Result<(), String>)> {
+        let mut tried: Vec<(Move, Result<(), String>)> = Vec::new();
+        let refused = |tried: &[(Move, Result<(), String>)]| tried.iter().any(|(_, result)| result.is_err());
+        while !self.host.is_draining() && !refused(&tried) {
+            let view = self.look(None);
+            let Some(it) = next_move(&view) else { break };
+            tried.push((it, self.make(it, deadline.min(Instant::now() + self.config.timing.election_max)).await));
+        }
+        tried
+    }
+
+    /// Spreads the leaderships of a cluster that was just made, as far as its nodes take them by the deadline: what is left over moves later.
+    pub(crate) async fn spread_anew(&self, deadline: Instant) {
+        while self.config.balance_every.is_some() && Instant::now() < deadline {
+            if next_move(&self.look(None).if_all_could()).is_none() {
+                return;
+            }
+            if self.spread(deadline).await.iter().any(|(_, result)| result.is_err()) {
+                return;
+            }
+            // The followers have not answered yet.
+            sleep(SPREAD_PAUSE).await;
+        }
+    }
+
+    /// Hands the leadership of one group to the node that was named.
+    pub(crate) async fn transfer<S: Replicated>(
+        &self,
+        hosted: &Hosted<S>,
+        to: RaftNodeId,
+        deadline: Instant,
+    ) -> Result<(), Refusal> {
+        if self.host.draining_peers().contains(&to) {
+            return Err(door::not_ready(format!("node {to} drains: it takes no leadership"), IDLE));
+        }
+        let Ok(_turn) = timeout_at(deadline, self.handing_over.lock()).await else {
+            return Err(door::not_ready("this node is handing over other leaderships", door::RETRY));
+        };
+        let led = hosted.group.leads().is_some();
+        let result = hosted.hand_over(to, deadline).await;
+        if led {
+            tell(&result, Move { group: hosted.id(), to }, Reason::Operator);
+        }
+        result.map_err(|error| match error {
+            RaftError::NotLeader { leader } => door::not_leader(hosted.id(), leader),
+            RaftError::Membership { why } => Refusal::malformed("to", "a voter of the group", why),
+            RaftError::ShuttingDown => door::not_ready("this node is shutting down", IDLE),
+            error => door::indeterminate(error.to_string()),
+        })
+    }
+
+    /// Begins to drain, or goes on: gives all leaderships away and wants none. Says what this node still leads at the deadline.
+    pub(crate) async fn drain(&self, deadline: Instant) -> Vec<Kept> {
+        self.host.set_draining(true);
+        self.stand(false);
+        self.leave_all(deadline).await
+    }
+
+    /// Takes part again.
+    pub(crate) fn undo_drain(&self) {
+        self.host.set_draining(false);
+        self.stand(true);
+    }
+
+    fn stand(&self, stand: bool) {
+        for office in all(&self.groups) {
+            office.stand_for_election(stand);
+        }
+    }
+
+    /// While this node drains, others lead; but a group must not stay without a leader because all that are left drain.
+    fn stand_only_if_nobody_else(&self) {
+        for office in all(&self.groups) {
+            office.stand_for_election(office.silence() >= 2 * self.config.timing.election_max);
+        }
+    }
+
+    /// Gives all leaderships away, all groups at once. Says what this node still leads.
+    async fn leave_all(&self, deadline: Instant) -> Vec<Kept> {
+        let busy = "this node was handing over other leaderships";
+        let Ok(_turn) = timeout_at(deadline, self.handing_over.lock()).await else {
+            let led = all(&self.groups).filter(|office| office.status().role == Role::Leader);
+            return led.map(|office| Kept { group: office.status().group, why: busy.to_owned() }).collect();
+        };
+        join_all(all(&self.groups).map(|office| self.leave(office, deadline))).await.into_iter().flatten().collect()
+    }
+
+    /// Hands one leadership to the voter that holds most of the log, if this node leads. Only those that answered lately and do not drain
+    /// themselves are tried, each for no longer than an election takes: when the others leave at the same time, nobody is left to lead, and
+    /// nothing is gained by waiting.
+    async fn leave(&self, office: &dyn Office, deadline: Instant) -> Option<Kept> {
+        let timing = self.config.timing;
+        let mut tried = BTreeSet::new();
+        let mut why = "no other voter answers, holds the log and does not drain".to_owned();
+        loop {
+            let status = office.status();
+            if status.role != Role::Leader {
+                return None;
+            }
+            let draining = self.host.draining_peers();
+            let heirs = office.heirs(timing);
+            let fit = heirs.iter().filter(|(node, _)| !tried.contains(*node) && !draining.contains(*node));
+            let heir = fit.max_by_key(|(node, matched)| (**matched, **node)).map(|(node, _)| *node);
+            let Some(to) = heir.filter(|_| Instant::now() < deadline) else {
+                return Some(Kept { group: status.group, why });
+            };
+            let result = office.hand_over(to, deadline.min(Instant::now() + timing.election_max)).await;
+            tell(&result, Move { group: status.group, to }, Reason::Drain);
+            if let Err(error) = result {
+                why = format!("node {to} did not take it: {error}");
+            }
+            tried.insert(to);
         }
     }
 }
 
-/// While members change, whoever leaves gives his offices away: nothing else moves meanwhile.
-fn members_change(core: &Core) -> bool {
-    core.directory.read(|directory| directory.change_under_way().is_some())
+/// The number of groups that this node leads.
+pub(crate) fn count_led(groups: &Groups) -> usize {
+    all(groups).filter(|group| group.status().role == Role::Leader).count()
 }
 
-/// What this node sees; with `settling`, only what has been so for a while is fit to move.
-fn look(core: &Core, mut settling: Option<(&mut Settling, Duration)>) -> View {
-    let (timing, now, mut draining) = (core.config.timing, Instant::now(), core.host.draining_peers());
-    // A member that is about to leave has just handed its offices on.
-    let leaves = |directory: &Directory| directory.change_under_way()?.change.leaves();
-    draining.extend(core.directory.read(leaves).map(|node| RaftNodeId(node.0)));
-    let seat = |office: &dyn Office| {
-        let status = office.status();
-        let voters: BTreeSet<_> =
-            status.members.iter().filter(|(_, member)| member.voter).map(|(node, _)| *node).collect();
-        // A leader that has just begun has nothing to give yet.
-        let leads = status.leader_since.map(|_| status.term);
-        let mut heirs: BTreeSet<_> = leads.map(|_| office.heirs(timing).into_keys().collect()).unwrap_or_default();
-        if let Some((settling, quiet)) = &mut settling {
-            heirs = settling.observe(now, status.group, leads, &heirs, *quiet);
-        }
-        let leader = status.leader.map(|(node, _)| node);
-        (!voters.is_empty()).then_some(Seat { group: status.group, leader, voters, heirs })
-    };
-    let groups = core.offices().filter_map(seat).collect();
-    View { me: RaftNodeId(core.config.node.0), groups, draining }
-}
-
-/// Makes one move; whether it happened.
-async fn make(core: &Core, it: Move, deadline: Instant) -> Result<(), String> {
-    let Ok(_turn) = timeout_at(deadline, core.handing_over.lock()).await else {
-        return Err("this node is handing over others".to_owned());
-    };
-    let office = core.offices().find(|office| office.status().group == it.group).ok_or("there is no such group")?;
-    let result = office.hand_over(it.to, deadline).await;
-    tell(&result, it, Reason::Balance);
-    result.map_err(|error| error.to_string())
+/// The leaderships of all groups, the directory's first.
+fn all(groups: &Groups) -> impl Iterator<Item = &dyn Office> + Send {
+    let shards = groups.shards.iter().map(|shard| &*shard.hosted as &dyn Office);
+    std::iter::once(&*groups.directory as &dyn Office).chain(shards)
 }
 
 fn tell(result: &Result<(), RaftError>, it: Move, reason: Reason) {
@@ -184,121 +310,5 @@ fn tell(result: &Result<(), RaftError>, it: Move, reason: Reason) {
         Err(error) => {
             tracing::warn!(%group, %to, reason = reason_name, %error, "the leadership was not handed over");
         }
-    }
-}
-
-/// Gives away all that is more than this node's share, one after the other without a pause, until the deadline. Says what was tried.
-pub(crate) async fn spread(core: &Core, deadline: Instant) -> Vec<(Move, Result<(), String>)> {
-    let mut tried: Vec<(Move, Result<(), String>)> = Vec::new();
-    let refused = |tried: &[(Move, Result<(), String>)]| tried.iter().any(|(_, result)| result.is_err());
-    while !core.host.is_draining() && !refused(&tried) {
-        let view = look(core, None);
-        let Some(it) = next_move(&view) else { break };
-        tried.push((it, make(core, it, deadline.min(Instant::now() + core.config.timing.election_max)).await));
-    }
-    tried
-}
-
-/// Spreads the leaderships of a cluster that was just made, as far as its nodes take them by the deadline: what is left over moves later.
-pub(crate) async fn spread_anew(core: &Core, deadline: Instant) {
-    while core.config.balance_every.is_some() && Instant::now() < deadline {
-        if next_move(&look(core, None).if_all_could()).is_none() {
-            return;
-        }
-        if spread(core, deadline).await.iter().any(|(_, result)| result.is_err()) {
-            return;
-        }
-        // The followers have not answered yet.
-        sleep(SPREAD_PAUSE).await;
-    }
-}
-
-/// Hands the leadership of one group to the node that was named.
-pub(crate) async fn transfer<S: Replicated>(
-    core: &Core,
-    hosted: &Hosted<S>,
-    to: RaftNodeId,
-    deadline: Instant,
-) -> Result<(), Refusal> {
-    if core.host.draining_peers().contains(&to) {
-        return Err(door::not_ready(format!("node {to} drains: it takes no leadership"), IDLE));
-    }
-    let Ok(_turn) = timeout_at(deadline, core.handing_over.lock()).await else {
-        return Err(door::not_ready("this node is handing over other leaderships", door::RETRY));
-    };
-    let led = hosted.group.leads().is_some();
-    let result = hosted.hand_over(to, deadline).await;
-    if led {
-        tell(&result, Move { group: hosted.id(), to }, Reason::Operator);
-    }
-    result.map_err(|error| match error {
-        RaftError::NotLeader { leader } => door::not_leader(hosted.id(), leader),
-        RaftError::Membership { why } => Refusal::malformed("to", "a voter of the group", why),
-        RaftError::ShuttingDown => door::not_ready("this node is shutting down", IDLE),
-        error => door::indeterminate(error.to_string()),
-    })
-}
-
-/// Begins to drain, or goes on: gives all leaderships away and wants none. Says what this node still leads at the deadline.
-pub(crate) async fn drain(core: &Core, deadline: Instant) -> Vec<Kept> {
-    core.host.set_draining(true);
-    stand(core, false);
-    leave_all(core, deadline).await
-}
-
-/// Takes part again.
-pub(crate) fn undo_drain(core: &Core) {
-    core.host.set_draining(false);
-    stand(core, true);
-}
-
-fn stand(core: &Core, stand: bool) {
-    for office in core.offices() {
-        office.stand_for_election(stand);
-    }
-}
-
-/// While this node drains, others lead; but a group must not stay without a leader because all that are left drain.
-fn stand_only_if_nobody_else(core: &Core) {
-    for office in core.offices() {
-        office.stand_for_election(office.silence() >= 2 * core.config.timing.election_max);
-    }
-}
-
-/// Gives all leaderships away, all groups at once. Says what this node still leads.
-async fn leave_all(core: &Core, deadline: Instant) -> Vec<Kept> {
-    let busy = "this node was handing over other leaderships";
-    let Ok(_turn) = timeout_at(deadline, core.handing_over.lock()).await else {
-        let led = core.offices().filter(|office| office.status().role == Role::Leader);
-        return led.map(|office| Kept { group: office.status().group, why: busy.to_owned() }).collect();
-    };
-    join_all(core.offices().map(|office| leave(core, office, deadline))).await.into_iter().flatten().collect()
-}
-
-/// Hands one leadership to the voter that holds most of the log, if this node leads. Only those that answered lately and do not drain
-/// themselves are tried, each for no longer than an election takes: when the others leave at the same time, nobody is left to lead, and
-/// nothing is gained by waiting.
-async fn leave(core: &Core, office: &dyn Office, deadline: Instant) -> Option<Kept> {
-    let timing = core.config.timing;
-    let mut tried = BTreeSet::new();
-    let mut why = "no other voter answers, holds the log and does not drain".to_owned();
-    loop {
-        let status = office.status();
-        if status.role != Role::Leader {
-            return None;
-        }
-        let draining = core.host.draining_peers();
-        let heirs = office.heirs(timing);
-        let fit = heirs.iter().filter(|(node, _)| !tried.contains(*node) && !draining.contains(*node));
-        let heir = fit.max_by_key(|(node, matched)| (**matched, **node)).map(|(node, _)| *node);
-        let Some(to) = heir.filter(|_| Instant::now() < deadline) else {
-            return Some(Kept { group: status.group, why });
-        };
-        let result = office.hand_over(to, deadline.min(Instant::now() + timing.election_max)).await;
-        tell(&result, Move { group: status.group, to }, Reason::Drain);
-        if let Err(error) = result {
-            why = format!("node {to} did not take it: {error}");
-        }
-        tried.insert(to);
     }
 }

@@ -1,10 +1,10 @@
 //! What a process that runs a meta node asks it: is it ready, has it failed, what does it say of itself.
 
-use crate::{core::Core, metrics, service::status};
+use crate::{config::MetaConfig, groups::Groups, health::Health, metrics, offices, status::StatusReporter};
 use parking_lot::Mutex;
 use quarry_meta_state::map::{Maps, RegionMap};
 use quarry_proto::v1;
-use quarry_raft::Role;
+use quarry_raft::Host;
 use quarry_wire::ids::{NodeId, RegionId};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::Instant;
@@ -16,19 +16,29 @@ const SPACE_EVERY: Duration = Duration::from_secs(1);
 /// again in the same process.
 #[derive(Clone)]
 pub struct MetaProbe {
-    core: Arc<Core>,
+    config: Arc<MetaConfig>,
+    host: Host,
+    groups: Arc<Groups>,
+    health: Arc<Health>,
+    status: Arc<StatusReporter>,
     counted: Arc<Mutex<Option<Instant>>>,
 }
 
 impl std::fmt::Debug for MetaProbe {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("MetaProbe").field("node", &self.core.config.node).finish_non_exhaustive()
+        f.debug_struct("MetaProbe").field("node", &self.config.node).finish_non_exhaustive()
     }
 }
 
 impl MetaProbe {
-    pub(crate) fn new(core: Arc<Core>) -> Self {
-        Self { core, counted: Arc::default() }
+    pub(crate) fn new(
+        config: Arc<MetaConfig>,
+        host: Host,
+        groups: Arc<Groups>,
+        health: Arc<Health>,
+        status: Arc<StatusReporter>,
+    ) -> Self {
+        Self { config, host, groups, health, status, counted: Arc::default() }
     }
 
     /// Whether the TLS certificate is valid and every group is formed, recovered, and led by somebody who still leads.
@@ -39,43 +49,43 @@ impl MetaProbe {
         if let Some(why) = self.failed() {
             return Err(why);
         }
-        self.core.config.trust.check_validity()?;
-        self.core.served.lock().clone()
+        self.config.trust.check_validity()?;
+        self.health.served()
     }
 
     /// Why this node can never serve again, if so.
     #[must_use]
     pub fn failed(&self) -> Option<String> {
-        let shards = self.core.shards.iter().map(|shard| shard.hosted.group.status().fault);
-        let groups = std::iter::once(self.core.directory.group.status().fault).chain(shards);
-        self.core.host.fault().or_else(|| groups.flatten().next())
+        let shards = self.groups.shards.iter().map(|shard| shard.hosted.group.status().fault);
+        let groups = std::iter::once(self.groups.directory.group.status().fault).chain(shards);
+        self.host.fault().or_else(|| groups.flatten().next())
     }
 
     /// Whether this node is part of a cluster, as far as it has recovered.
     #[must_use]
     pub fn belongs(&self) -> bool {
-        self.core.directory.read(|directory| directory.cluster().is_some())
+        self.groups.directory.read(|directory| directory.cluster().is_some())
     }
 
     /// The meta nodes and where they listen, as this node knows the members of the directory's group; none before the cluster is made.
     #[must_use]
     pub fn metas(&self) -> BTreeMap<NodeId, String> {
-        let members = self.core.directory.group.status().members;
+        let members = self.groups.directory.group.status().members;
         members.into_iter().map(|(node, member)| (NodeId(node.0), member.addr)).collect()
     }
 
     /// What the node answers to a call of `Status`. Walks over all slots: not for a thread that others wait for.
     #[must_use]
     pub fn status(&self) -> v1::StatusReply {
-        status(&self.core)
+        self.status.status()
     }
 
     /// What the memory of data nodes is used for, in at most `cells` cells each, as far as this node has applied. Walks over
     /// all slots.
     #[must_use]
     pub fn maps(&self, cells: u32) -> BTreeMap<RegionId, RegionMap> {
-        let mut maps = self.core.directory.read(|directory| Maps::new(directory, cells));
-        for shard in self.core.shards.iter() {
+        let mut maps = self.groups.directory.read(|directory| Maps::new(directory, cells));
+        for shard in self.groups.shards.iter() {
             maps.add(&shard.hosted.frozen());
         }
         maps.finish()
@@ -83,23 +93,24 @@ impl MetaProbe {
 
     /// Sets the gauges that tell where the node stands. To be called before its metrics are shown. Walks over all slots, once a second at most.
     pub fn record_metrics(&self) {
-        self.core.config.trust.record_metrics();
-        let patience = self.core.config.timing.election_max;
-        self.core.directory.group.record_metrics(patience);
-        for shard in self.core.shards.iter() {
+        self.config.trust.record_metrics();
+        let patience = self.config.timing.election_max;
+        self.groups.directory.group.record_metrics(patience);
+        for shard in self.groups.shards.iter() {
             shard.hosted.group.record_metrics(patience);
         }
-        metrics::groups_led(self.core.offices().filter(|office| office.status().role == Role::Leader).count());
-        let status = self.core.directory.group.status();
+        metrics::groups_led(offices::count_led(&self.groups));
+        let status = self.groups.directory.group.status();
         metrics::voters(status.node, &status.members);
         let mut counted = self.counted.lock();
         if counted.is_some_and(|at| at.elapsed() < SPACE_EVERY) {
             return;
         }
-        for shard in self.core.shards.iter() {
-            metrics::stand(shard);
+        for shard in self.groups.shards.iter() {
+            let gauges = shard.hosted.running().map(|now| metrics::ShardGauges::measure(&shard.hosted.frozen(), now));
+            metrics::set_shard_gauges(shard.id, &gauges.unwrap_or_default());
         }
-        let (alive, all) = self.core.directory.read(|directory| {
+        let (alive, all) = self.groups.directory.read(|directory| {
             let up = |node: NodeId| directory.regions_of(node).any(|region| region.state.up);
             let nodes = || directory.nodes().filter(|node| directory.regions_of(node.id).next().is_some());
             (nodes().filter(|node| up(node.id)).count(), nodes().count())

@@ -4,16 +4,12 @@
 //! Only here for tests: behind the feature `sim`.
 
 use crate::{
-    core::HostedShard,
-    eviction::Eviction,
     feed,
     grants::{self, GrantWish},
     hosted::Hosted,
-    leases::{self, Horizon},
-    lending::{self, Lending},
-    machine::{Replicated, StateMachine},
-    moves::Moving,
-    tree::Trees,
+    leases, lending,
+    machine::{Replicated, StateMachine, Watched},
+    shard::HostedShard,
 };
 use quarry_meta_state::{
     Directory, Entry, RequestRefusal, Shard,
@@ -62,11 +58,6 @@ pub trait Observer: Send + Sync + 'static {
     /// Of a shard.
     fn shard(&self, step: Step<'_, Shard, ShardCommand, ShardOutcome>);
 }
-
-/// Called by a machine after each entry: index, entry, the state before and after, outcomes.
-pub(crate) type Watched<S> = Arc<
-    dyn Fn(LogIndex, &Entry<<S as Replicated>::Command>, &S, &S, &[<S as Replicated>::Outcome]) + Send + Sync + 'static,
->;
 
 /// What a command led to.
 #[derive(Debug, Clone)]
@@ -120,9 +111,7 @@ impl SimMeta {
             let machine = StateMachine::watched(Shard::new(id, settings), watched);
             let hosted = host_group(host.start_group(group, machine).await?, &mut work);
             work.spawn(feed::follow(Arc::clone(&directory), Arc::clone(&hosted)));
-            let (horizon, trees) = (Horizon::default(), Trees::default());
-            let (eviction, moving, lending) = (Eviction::default(), Moving::default(), Lending::default());
-            shards.push(HostedShard { id, hosted, horizon, trees, eviction, moving, lending });
+            shards.push(HostedShard::new(id, hosted));
         }
         let shards: Arc<[HostedShard]> = shards.into();
         work.spawn(lending::lend(Arc::clone(&directory), Arc::clone(&shards)));

@@ -3,7 +3,8 @@
 //! A state is frozen, as for a snapshot, and encoded chunk by chunk beside the commands that go on. It is told with the entry that it is of;
 //! which states belong together is decided by who asks.
 
-use crate::{core::Core, door, hosted::Hosted, machine::Replicated};
+use super::gate::Gate;
+use crate::{config::MetaConfig, door, groups::Groups, hosted::Hosted, machine::Replicated};
 use bytes::Bytes;
 use futures::future::join_all;
 use quarry_meta_state::hash_written;
@@ -14,7 +15,7 @@ use sha2::{Digest as _, Sha256};
 use std::{io, sync::Arc, time::Duration};
 use tokio::{
     runtime::Handle,
-    sync::{OwnedSemaphorePermit, mpsc},
+    sync::{OwnedSemaphorePermit, Semaphore, mpsc},
     time::{Instant, timeout},
 };
 use tokio_stream::wrappers::ReceiverStream;
@@ -34,24 +35,28 @@ type Parts = mpsc::Sender<Result<v1::SavedPart, Status>>;
 
 /// Streams the whole state of one group.
 pub(super) async fn save(
-    core: Arc<Core>,
+    config: &MetaConfig,
+    groups: &Groups,
+    gate: &Gate,
+    saving: &Arc<Semaphore>,
     asked: v1::SaveGroupRequest,
     deadline: Instant,
 ) -> Result<ReceiverStream<Result<v1::SavedPart, Status>>, Refusal> {
-    core.made()?;
+    groups.made()?;
     let busy = |_| door::not_ready("this node is saving a state for somebody else", BUSY);
-    let slot = Arc::clone(&core.saving).try_acquire_owned().map_err(busy)?;
-    let inside = core.gate.enter()?;
+    let slot = Arc::clone(saving).try_acquire_owned().map_err(busy)?;
+    let inside = gate.enter()?;
     let hold = (slot, inside);
     if asked.group == 0 {
-        stream(&core, &core.directory, asked.stale, deadline, hold).await
+        stream(config, groups, &groups.directory, asked.stale, deadline, hold).await
     } else {
-        stream(&core, &core.shard(ShardId(asked.group))?.hosted, asked.stale, deadline, hold).await
+        stream(config, groups, &groups.shard(ShardId(asked.group))?.hosted, asked.stale, deadline, hold).await
     }
 }
 
 async fn stream<S: Replicated>(
-    core: &Core,
+    config: &MetaConfig,
+    groups: &Groups,
     hosted: &Hosted<S>,
     stale: bool,
     deadline: Instant,
@@ -61,10 +66,10 @@ async fn stream<S: Replicated>(
         hosted.group.read_index(deadline).await.map_err(|error| door::read_refused(hosted.id(), error))?;
     }
     let (state, applied) = hosted.group.with(|machine, applied| (machine.state().clone(), applied));
-    let (generation, shards) = core.directory.read(|directory| (directory.generation(), directory.shards()));
+    let (generation, shards) = groups.directory.read(|directory| (directory.generation(), directory.shards()));
     let head = v1::SavedHead {
-        cluster: core.config.cluster.0.to_vec().into(),
-        root: core.config.root.0.to_vec().into(),
+        cluster: config.cluster.0.to_vec().into(),
+        root: config.root.0.to_vec().into(),
         generation: generation.0,
         shards,
         build: env!("CARGO_PKG_VERSION").to_owned(),
@@ -169,24 +174,25 @@ impl io::Write for Chunks<'_> {
 
 /// The hashes of the states asked for, each with the index that it is of.
 pub(super) async fn hashes(
-    core: &Core,
+    config: &MetaConfig,
+    groups: &Groups,
     asked: v1::StateHashRequest,
     deadline: Instant,
 ) -> Result<v1::StateHashReply, Refusal> {
     let now = |group: u32| v1::GroupIndex { group, index: 0 };
     let at = match asked.at {
-        none if none.is_empty() => (0..=core.config.shards).map(now).collect(),
+        none if none.is_empty() => (0..=groups.shard_count()).map(now).collect(),
         some => some,
     };
     let hashing = at.into_iter().map(|at| async move {
         if at.group == 0 {
-            hash(&core.directory, at.index, deadline).await
+            hash(&groups.directory, at.index, deadline).await
         } else {
-            hash(&core.shard(ShardId(at.group))?.hosted, at.index, deadline).await
+            hash(&groups.shard(ShardId(at.group))?.hosted, at.index, deadline).await
         }
     });
     let groups = join_all(hashing).await.into_iter().collect::<Result<Vec<_>, Refusal>>()?;
-    Ok(v1::StateHashReply { groups, node: core.config.node.0 })
+    Ok(v1::StateHashReply { groups, node: config.node.0 })
 }
 
 async fn hash<S: Replicated>(hosted: &Hosted<S>, index: u64, deadline: Instant) -> Result<v1::GroupHash, Refusal> {
@@ -198,17 +204,21 @@ async fn hash<S: Replicated>(hosted: &Hosted<S>, index: u64, deadline: Instant) 
 }
 
 /// One entry through the log of a group.
-pub(super) async fn stamp(core: &Core, asked: v1::StampRequest, deadline: Instant) -> Result<v1::StampReply, Refusal> {
+pub(super) async fn stamp(
+    groups: &Groups,
+    asked: v1::StampRequest,
+    deadline: Instant,
+) -> Result<v1::StampReply, Refusal> {
     async fn tick<S: Replicated>(hosted: &Hosted<S>, deadline: Instant) -> Result<v1::StampReply, Refusal> {
         hosted.leads()?;
         hosted.propose(S::tick(), deadline).await?;
         Ok(v1::StampReply { applied_ms: hosted.read(S::log_time).0 })
     }
-    core.made()?;
+    groups.made()?;
     if asked.group == 0 {
-        tick(&core.directory, deadline).await
+        tick(&groups.directory, deadline).await
     } else {
-        tick(&core.shard(ShardId(asked.group))?.hosted, deadline).await
+        tick(&groups.shard(ShardId(asked.group))?.hosted, deadline).await
     }
 }
 

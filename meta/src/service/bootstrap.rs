@@ -1,15 +1,20 @@
 //! Bootstrap: checks the plan, marks the founders' folders, forms the groups and writes the directory's first entries.
 
-use super::{
-    admin::{ask_status, hosts_as_many},
-    registry::node_refused,
-    strange,
+use super::validate::node_refused;
+use crate::{
+    config::MetaConfig,
+    door::{self, strange},
+    groups::Groups,
+    hosted::Hosted,
+    machine::Replicated,
+    marks,
+    offices::Leaderships,
+    peers::{ask_status, hosts_as_many},
 };
-use crate::{core::Core, door, hosted::Hosted, machine::Replicated, marks, offices};
 use futures::future::{join_all, try_join_all};
 use quarry_meta_state::directory::{Cluster, DirectoryCommand, DirectoryOutcome, InitRefusal};
 use quarry_proto::{convert, refusal::Refusal, v1};
-use quarry_raft::{RaftError, RaftNodeId, Roster};
+use quarry_raft::{Host, RaftError, RaftNodeId, Roster};
 use quarry_wire::{
     certificate::{Certificate, Role},
     ids::{ClusterUuid, Generation, NodeId},
@@ -31,8 +36,7 @@ struct Plan {
 }
 
 impl Plan {
-    fn of(core: &Core, asked: v1::BootstrapRequest) -> Result<Self, Refusal> {
-        let config = &core.config;
+    fn of(config: &MetaConfig, asked: v1::BootstrapRequest) -> Result<Self, Refusal> {
         let uuid = ClusterUuid(convert::array("cluster", &asked.cluster)?);
         if uuid != config.cluster {
             return Err(Refusal::WrongCluster(v1::WrongCluster {
@@ -85,23 +89,26 @@ impl Plan {
 
 /// Every step can be taken again, so a bootstrap that was cut short is finished by sending it once more, to any of its nodes.
 pub(super) async fn bootstrap(
-    core: &Core,
+    config: &MetaConfig,
+    host: &Host,
+    groups: &Groups,
+    leaderships: &Leaderships,
     asked: v1::BootstrapRequest,
     deadline: Instant,
 ) -> Result<v1::BootstrapReply, Refusal> {
-    let plan = Plan::of(core, asked)?;
-    if core.directory.group.is_initialized() {
-        same_members(core, &plan)?;
+    let plan = Plan::of(config, asked)?;
+    if groups.directory.group.is_initialized() {
+        same_members(config, groups, &plan)?;
     } else {
-        mark_founders(core, &plan, deadline).await?;
+        mark_founders(config, host, groups, &plan, deadline).await?;
     }
-    form(&core.directory, &plan, deadline).await?;
-    for shard in core.shards.iter() {
+    form(&groups.directory, &plan, deadline).await?;
+    for shard in groups.shards.iter() {
         form(&shard.hosted, &plan, deadline).await?;
     }
     // Whoever leads the directory now does the rest; its hint says where to go.
-    wait_for_leader(&core.directory, deadline).await?;
-    match core.directory.propose(DirectoryCommand::InitCluster(plan.cluster), deadline).await?.outcome {
+    wait_for_leader(&groups.directory, deadline).await?;
+    match groups.directory.propose(DirectoryCommand::InitCluster(plan.cluster), deadline).await?.outcome {
         DirectoryOutcome::Init(Ok(())) => {}
         DirectoryOutcome::Init(Err(InitRefusal::AlreadyInitialised { as_it_is })) => {
             return Err(already(as_it_is.uuid));
@@ -110,18 +117,18 @@ pub(super) async fn bootstrap(
         other => return Err(strange(&other)),
     }
     let admit = |certificate: &Signed<Certificate>| DirectoryCommand::AdmitCertificate(certificate.clone());
-    let admitting = plan.metas.values().map(|(_, certificate)| core.directory.propose(admit(certificate), deadline));
+    let admitting = plan.metas.values().map(|(_, certificate)| groups.directory.propose(admit(certificate), deadline));
     taken(join_all(admitting).await)?;
     let announce = |(node, (address, _)): (&NodeId, &(String, _))| DirectoryCommand::AnnounceNode {
         node: *node,
         address: address.clone(),
     };
-    let announcing = plan.metas.iter().map(|meta| core.directory.propose(announce(meta), deadline));
+    let announcing = plan.metas.iter().map(|meta| groups.directory.propose(announce(meta), deadline));
     taken(join_all(announcing).await)?;
-    for shard in core.shards.iter() {
+    for shard in groups.shards.iter() {
         wait_for_leader(&shard.hosted, deadline).await?;
     }
-    offices::spread_anew(core, deadline.min(Instant::now() + 2 * core.config.timing.election_max)).await;
+    leaderships.spread_anew(deadline.min(Instant::now() + 2 * config.timing.election_max)).await;
     Ok(v1::BootstrapReply {})
 }
 
@@ -141,37 +148,48 @@ fn already(cluster: ClusterUuid) -> Refusal {
 }
 
 /// The node was formed before: only with the same members is this the same bootstrap.
-fn same_members(core: &Core, plan: &Plan) -> Result<(), Refusal> {
-    let status = core.directory.group.status();
+fn same_members(config: &MetaConfig, groups: &Groups, plan: &Plan) -> Result<(), Refusal> {
+    let status = groups.directory.group.status();
     let as_it_is: BTreeMap<RaftNodeId, String> =
         status.members.into_iter().map(|(node, member)| (node, member.addr)).collect();
-    if as_it_is == plan.members() { Ok(()) } else { Err(already(core.config.cluster)) }
+    if as_it_is == plan.members() { Ok(()) } else { Err(already(config.cluster)) }
 }
 
 /// Marks this node's folder with the roster of all founders, unless an earlier bootstrap did.
 ///
 /// A roster is drawn up only if all founders were unmarked at one instant: otherwise it could name the empty folder of a node that has voted.
 /// The replies of one survey come from different instants, so two surveys must agree.
-async fn mark_founders(core: &Core, plan: &Plan, deadline: Instant) -> Result<(), Refusal> {
-    let first = survey(core, plan, deadline).await?;
-    let Some(own) = marks::own_unmarked(core.host.mark_status()) else { return Ok(()) };
+async fn mark_founders(
+    config: &MetaConfig,
+    host: &Host,
+    groups: &Groups,
+    plan: &Plan,
+    deadline: Instant,
+) -> Result<(), Refusal> {
+    let first = survey(config, groups, plan, deadline).await?;
+    let Some(own) = marks::own_unmarked(host.mark_status()) else { return Ok(()) };
     let mut roster = roster_of(&first)?;
-    if roster != roster_of(&survey(core, plan, deadline).await?)? {
+    if roster != roster_of(&survey(config, groups, plan, deadline).await?)? {
         return Err(door::not_ready("a meta node changed its data folder during the bootstrap", door::RETRY));
     }
-    roster.insert(core.host.node(), own);
-    core.host.mark(roster).await.map_err(|error| door::indeterminate(error.to_string()))
+    roster.insert(host.node(), own);
+    host.mark(roster).await.map_err(|error| door::indeterminate(error.to_string()))
 }
 
 /// The status of every other founder. Each must reply, host as many groups as this node and belong to no cluster.
-async fn survey(core: &Core, plan: &Plan, deadline: Instant) -> Result<Vec<v1::StatusReply>, Refusal> {
-    let others = plan.metas.iter().filter(|(node, _)| **node != core.config.node);
+async fn survey(
+    config: &MetaConfig,
+    groups: &Groups,
+    plan: &Plan,
+    deadline: Instant,
+) -> Result<Vec<v1::StatusReply>, Refusal> {
+    let others = plan.metas.iter().filter(|(node, _)| **node != config.node);
     try_join_all(others.map(|(node, (address, _))| async move {
-        let status = ask_status(core, *node, address, deadline).await?;
+        let status = ask_status(&config.trust, *node, address, deadline).await?;
         if !status.cluster.is_empty() {
             return Err(Refusal::AlreadyBootstrapped(v1::AlreadyBootstrapped { cluster: status.cluster }));
         }
-        hosts_as_many(core, &status).map(|()| status)
+        hosts_as_many(groups, &status).map(|()| status)
     }))
     .await
 }

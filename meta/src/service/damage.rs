@@ -3,8 +3,8 @@
 //! The leader checks that the caller is the node that it speaks about; what should lie there is the machine's to know. A copy that is intact costs no
 //! entry of the log.
 
-use super::{control::key_of_shard, strange};
-use crate::{core::Core, metrics};
+use super::validate::key_of_shard;
+use crate::{door::strange, groups::Groups, metrics};
 use quarry_meta_state::shard::{CheckedCopy, ShardCommand, ShardOutcome};
 use quarry_proto::{
     convert::{self, required},
@@ -21,19 +21,19 @@ use quarry_wire::{
 use tokio::time::Instant;
 
 pub(super) async fn check_copy(
-    core: &Core,
+    groups: &Groups,
     asked: v1::CheckCopyRequest,
     caller: &Caller,
     deadline: Instant,
 ) -> Result<v1::CheckCopyReply, Refusal> {
     let region: RegionId = required("region", asked.region)?.into();
     caller.is_node(Role::DataNode, region.node, "CheckCopy")?;
-    let shard = core.shard(ShardId(asked.shard))?;
+    let shard = groups.shard(ShardId(asked.shard))?;
     shard.hosted.leads()?;
     let namespace = NamespaceId(asked.namespace);
     let copy = CheckedCopy {
         namespace,
-        key: key_of_shard(core, shard, namespace, &asked.key)?,
+        key: key_of_shard(groups, shard, namespace, &asked.key)?,
         version: required("version", asked.version)?.try_into()?,
         region,
         incarnation: required("incarnation", asked.incarnation)?.into(),

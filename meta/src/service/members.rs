@@ -3,15 +3,14 @@
 //! A change is refused here if it were unwise now: a node that is silent, has a past, or lags; voters of whom no majority answers. The steps of
 //! a change that has begun are taken by [`crate::members`].
 
-use super::{
-    admin::{ask_status, hosts_as_many},
-    registry::node_refused,
-    strange,
-};
+use super::validate::node_refused;
 use crate::{
-    core::Core,
+    config::MetaConfig,
+    door::{not_made, strange},
+    groups::Groups,
     marks,
-    members::{LAG_MAX, PATIENCE, ask_until, removed, voters_with},
+    members::{LAG_MAX, PATIENCE, removed, voters_with},
+    peers::{ask_status, ask_until, hosts_as_many},
 };
 use quarry_meta_state::{
     Directory,
@@ -22,7 +21,7 @@ use quarry_proto::{
     refusal::Refusal,
     v1::{self, change_members_request::Kind, node_refused::Reason},
 };
-use quarry_raft::{FolderId, RaftNodeId};
+use quarry_raft::{FolderId, Host, RaftNodeId};
 use quarry_wire::{
     certificate::{Certificate, Role},
     ids::{NodeId, Ordinal},
@@ -33,20 +32,22 @@ use tokio::time::Instant;
 
 /// Begins a change of the meta nodes, or cancels one. Only at the directory's leader.
 pub(super) async fn change(
-    core: &Core,
+    config: &MetaConfig,
+    host: &Host,
+    groups: &Groups,
     asked: v1::ChangeMembersRequest,
     deadline: Instant,
 ) -> Result<v1::ChangeMembersReply, Refusal> {
     // What was acknowledged before is seen.
-    core.directory.read_linearized(deadline, |_, _| ()).await?;
-    core.made()?;
+    groups.directory.read_linearized(deadline, |_, _| ()).await?;
+    groups.made()?;
     let kind = asked.kind();
     if kind == Kind::Cancel {
-        return cancel(core, deadline).await;
+        return cancel(groups, deadline).await;
     }
     let change = wanted(kind, &asked)?;
     let known = |held: &&quarry_meta_state::directory::NumberedChange| held.change == change;
-    let same = core.directory.read(|directory| {
+    let same = groups.directory.read(|directory| {
         let held = [directory.change_under_way(), directory.change_done()];
         held.into_iter().flatten().find(known).map(|held| held.number)
     });
@@ -54,7 +55,7 @@ pub(super) async fn change(
         return Ok(v1::ChangeMembersReply { number: Some(number.into()) });
     }
     // The machine judges this too; but it is to be said before anything else is looked at.
-    let (under_way, retired) = core.directory.read(|directory| {
+    let (under_way, retired) = groups.directory.read(|directory| {
         let nodes = [change.comes(), change.leaves()];
         let retired = nodes.into_iter().flatten().find(|node| directory.is_retired(*node));
         (directory.change_under_way().cloned(), retired)
@@ -67,16 +68,16 @@ pub(super) async fn change(
     }
     match &change {
         MemberChange::Add { node, address } | MemberChange::Replace { new: node, address, .. } => {
-            let folder = comes(core, *node, address, &asked.certificate, deadline).await?;
+            let folder = comes(config, groups, *node, address, &asked.certificate, deadline).await?;
             if let Some(folder) = folder {
-                mark_joining(core, *node, address, folder, deadline).await?;
+                mark_joining(host, groups, *node, address, folder, deadline).await?;
             }
         }
-        MemberChange::Promote { node } => is_caught_up(core, *node, deadline).await?,
+        MemberChange::Promote { node } => is_caught_up(config, groups, *node, deadline).await?,
         MemberChange::Remove { .. } => {}
     }
-    keeps_a_quorum(core, &change, deadline).await?;
-    begin(core, change, deadline).await
+    keeps_a_quorum(config, groups, &change, deadline).await?;
+    begin(groups, change, deadline).await
 }
 
 fn wanted(kind: Kind, asked: &v1::ChangeMembersRequest) -> Result<MemberChange, Refusal> {
@@ -97,9 +98,9 @@ fn wanted(kind: Kind, asked: &v1::ChangeMembersRequest) -> Result<MemberChange, 
     })
 }
 
-async fn begin(core: &Core, change: MemberChange, deadline: Instant) -> Result<v1::ChangeMembersReply, Refusal> {
+async fn begin(groups: &Groups, change: MemberChange, deadline: Instant) -> Result<v1::ChangeMembersReply, Refusal> {
     let what = change.to_string();
-    match core.directory.propose(DirectoryCommand::BeginChange(change), deadline).await?.outcome {
+    match groups.directory.propose(DirectoryCommand::BeginChange(change), deadline).await?.outcome {
         DirectoryOutcome::Member(Ok(number)) => {
             tracing::info!(%number, what, "a change of members begins");
             Ok(v1::ChangeMembersReply { number: Some(number.into()) })
@@ -109,13 +110,13 @@ async fn begin(core: &Core, change: MemberChange, deadline: Instant) -> Result<v
     }
 }
 
-async fn cancel(core: &Core, deadline: Instant) -> Result<v1::ChangeMembersReply, Refusal> {
-    let number = core.directory.read(|directory| directory.change_under_way().map(|held| held.number));
+async fn cancel(groups: &Groups, deadline: Instant) -> Result<v1::ChangeMembersReply, Refusal> {
+    let number = groups.directory.read(|directory| directory.change_under_way().map(|held| held.number));
     let Some(number) = number else {
         return Err(refused(&MemberRefusal::NotUnderWay { found: Ordinal::default() }));
     };
     let end = DirectoryCommand::EndChange { number, cancelled: true };
-    match core.directory.propose(end, deadline).await?.outcome {
+    match groups.directory.propose(end, deadline).await?.outcome {
         DirectoryOutcome::Member(Ok(number)) => Ok(v1::ChangeMembersReply { number: Some(number.into()) }),
         DirectoryOutcome::Member(Err(refusal)) => Err(refused(&refusal)),
         other => Err(strange(&other)),
@@ -125,26 +126,27 @@ async fn cancel(core: &Core, deadline: Instant) -> Result<v1::ChangeMembersReply
 /// Makes sure that the node which is to come answers, is what it should be, and has no past; and has its certificate admitted.
 /// Returns the id of its folder if that is unmarked.
 async fn comes(
-    core: &Core,
+    config: &MetaConfig,
+    groups: &Groups,
     node: NodeId,
     address: &str,
     certificate: &[u8],
     deadline: Instant,
 ) -> Result<Option<FolderId>, Refusal> {
-    let members = core.directory.group.status().members;
+    let members = groups.directory.group.status().members;
     let held = members.get(&RaftNodeId(node.0));
     if let Some(held) = held.filter(|held| held.addr != address) {
         let why = format!("{node} is a member already, at {}: remove it, and add one with another number", held.addr);
         return Err(Refusal::node_refused(Reason::AlreadyMember, node.0, why));
     }
-    let status = ask_status(core, node, address, soon(deadline)).await;
+    let status = ask_status(&config.trust, node, address, soon(deadline)).await;
     let status = status.map_err(|refusal| match refusal {
         Refusal::NotReady(it) => Refusal::node_refused(Reason::Silent, node.0, it.why),
         other => other,
     })?;
-    hosts_as_many(core, &status)?;
+    hosts_as_many(groups, &status)?;
     let has_a_past = status.groups.iter().any(|group| group.last_log > 0);
-    if held.is_none() && has_a_past && !is_ours(core, &status) {
+    if held.is_none() && has_a_past && !is_ours(config, groups, &status) {
         let why = format!("{node} at {address} has a past of its own: start it with an empty folder, and a new number");
         return Err(Refusal::node_refused(Reason::NotBlank, node.0, why));
     }
@@ -158,9 +160,9 @@ async fn comes(
     let untrusted = |error: quarry_wire::keyring::TrustError| {
         Refusal::Untrusted(v1::Untrusted { why: format!("certificate {} of {node}: {error}", said.serial) })
     };
-    core.keyring()?.as_ref().clone().admit(&certificate).map_err(untrusted)?;
+    groups.keyring()?.as_ref().clone().admit(&certificate).map_err(untrusted)?;
     let admit = DirectoryCommand::AdmitCertificate(certificate.clone());
-    match core.directory.propose(admit, deadline).await?.outcome {
+    match groups.directory.propose(admit, deadline).await?.outcome {
         DirectoryOutcome::Node(Ok(_)) => Ok(marks::unmarked(&status)),
         DirectoryOutcome::Node(Err(refusal)) => Err(node_refused(refusal)),
         other => Err(strange(&other)),
@@ -169,7 +171,8 @@ async fn comes(
 
 /// Marks the empty folder of a joining node, unless its number was a member's before.
 async fn mark_joining(
-    core: &Core,
+    host: &Host,
+    groups: &Groups,
     node: NodeId,
     address: &str,
     folder: FolderId,
@@ -177,11 +180,11 @@ async fn mark_joining(
 ) -> Result<(), Refusal> {
     // This read follows the reply that named the folder, so no earlier folder of an unused number can have voted.
     let is_used = |directory: &Directory, _| directory.node(node).is_some() || directory.is_retired(node);
-    let used = core.directory.read_linearized(deadline, is_used).await?;
-    if used || core.directory.group.status().members.contains_key(&RaftNodeId(node.0)) {
+    let used = groups.directory.read_linearized(deadline, is_used).await?;
+    if used || groups.directory.group.status().members.contains_key(&RaftNodeId(node.0)) {
         return Err(lost_folder(node));
     }
-    let invited = core.host.invite(RaftNodeId(node.0), address, folder).await;
+    let invited = host.invite(RaftNodeId(node.0), address, folder).await;
     invited.map_err(|error| Refusal::node_refused(Reason::Silent, node.0, error))
 }
 
@@ -197,26 +200,26 @@ fn soon(deadline: Instant) -> Instant {
 
 /// Whether the node's past is that of this cluster in its present generation: an earlier addition was cut short, or cancelled. One that has a log
 /// and does not know the cluster yet cannot tell.
-fn is_ours(core: &Core, status: &v1::StatusReply) -> bool {
+fn is_ours(config: &MetaConfig, groups: &Groups, status: &v1::StatusReply) -> bool {
     let listed = |group: &v1::GroupStatus| group.last_log == 0 || group.members.contains(&status.node);
-    let generation = core.directory.read(|directory| directory.generation().0);
-    status.cluster[..] == core.config.cluster.0 && status.generation == generation && status.groups.iter().all(listed)
+    let generation = groups.directory.read(|directory| directory.generation().0);
+    status.cluster[..] == config.cluster.0 && status.generation == generation && status.groups.iter().all(listed)
 }
 
 /// Makes sure that a node which is to vote is a member and lacks little in every group.
-async fn is_caught_up(core: &Core, node: NodeId, deadline: Instant) -> Result<(), Refusal> {
-    let members = core.directory.group.status().members;
+async fn is_caught_up(config: &MetaConfig, groups: &Groups, node: NodeId, deadline: Instant) -> Result<(), Refusal> {
+    let members = groups.directory.group.status().members;
     let Some(held) = members.get(&RaftNodeId(node.0)) else {
         let why = format!("{node} is no member: add it first");
         return Err(Refusal::node_refused(Reason::NotAMember, node.0, why));
     };
-    let status = ask_status(core, node, &held.addr, soon(deadline)).await;
+    let status = ask_status(&config.trust, node, &held.addr, soon(deadline)).await;
     let status = status.map_err(|refusal| Refusal::node_refused(Reason::Silent, node.0, refusal))?;
     if marks::unmarked(&status).is_some() {
         return Err(lost_folder(node));
     }
-    let shards = core.shards.iter().map(|shard| shard.hosted.group.status());
-    for own in std::iter::once(core.directory.group.status()).chain(shards) {
+    let shards = groups.shards.iter().map(|shard| shard.hosted.group.status());
+    for own in std::iter::once(groups.directory.group.status()).chain(shards) {
         let committed = own.committed.map_or(0, |index| index.0);
         let it = status.groups.iter().find(|it| it.group == own.group.0);
         let lag = committed.saturating_sub(it.map_or(0, |it| it.last_log));
@@ -230,11 +233,16 @@ async fn is_caught_up(core: &Core, node: NodeId, deadline: Instant) -> Result<()
 }
 
 /// Makes sure that a majority of those who will vote answers now.
-async fn keeps_a_quorum(core: &Core, change: &MemberChange, deadline: Instant) -> Result<(), Refusal> {
+async fn keeps_a_quorum(
+    config: &MetaConfig,
+    groups: &Groups,
+    change: &MemberChange,
+    deadline: Instant,
+) -> Result<(), Refusal> {
     if matches!(change, MemberChange::Add { .. }) {
         return Ok(());
     }
-    let members = core.directory.group.status().members;
+    let members = groups.directory.group.status().members;
     let (comes, leaves) = (change.comes().map(|it| RaftNodeId(it.0)), change.leaves().map(|it| RaftNodeId(it.0)));
     if let Some(node) = leaves
         && !members.contains_key(&node)
@@ -249,11 +257,11 @@ async fn keeps_a_quorum(core: &Core, change: &MemberChange, deadline: Instant) -
         return Err(Refusal::node_refused(Reason::LastVoter, node, why));
     }
     // Whoever comes was heard just now, and need not have an address here yet.
-    let asked = voters.iter().filter(|it| it.0 != core.config.node.0 && Some(**it) != comes);
+    let asked = voters.iter().filter(|it| it.0 != config.node.0 && Some(**it) != comes);
     let asked: Vec<_> = asked.filter_map(|it| Some((NodeId(it.0), members.get(it)?.addr.clone()))).collect();
     let needed = voters.len() / 2 + 1;
     let others = needed.saturating_sub(voters.len() - asked.len());
-    let heard = ask_until(core, &asked, others, soon(deadline)).await;
+    let heard = ask_until(&config.trust, &asked, others, soon(deadline)).await;
     if heard.len() >= others {
         return Ok(());
     }
@@ -271,7 +279,7 @@ async fn keeps_a_quorum(core: &Core, change: &MemberChange, deadline: Instant) -
 
 fn refused(refusal: &MemberRefusal) -> Refusal {
     let (reason, node) = match refusal {
-        MemberRefusal::NotInitialised => return crate::core::not_made(),
+        MemberRefusal::NotInitialised => return not_made(),
         MemberRefusal::Address { found } => {
             return Refusal::malformed("address", "1 to 256 bytes", format_args!("{found} bytes"));
         }
@@ -288,33 +296,25 @@ fn refused(refusal: &MemberRefusal) -> Refusal {
     Refusal::node_refused(reason, node.map_or(0, |node| node.0), refusal)
 }
 
-/// The message for a standing.
-pub(super) fn standing(it: Option<Standing>) -> v1::Standing {
-    match it.unwrap_or_default() {
-        Standing::Serving => v1::Standing::Serving,
-        Standing::Draining => v1::Standing::Draining,
-        Standing::Decommissioned => v1::Standing::Decommissioned,
-    }
-}
-
 /// Says what a data node may be used for, and counts what it holds. Decommissioning is refused without `force` while it holds last copies. They are
 /// counted once the replicas here hold all that was committed when this was asked; a copy elsewhere that is lost between the count and the standing's
 /// entry is not seen.
 pub(super) async fn set_standing(
-    core: &Core,
+    config: &MetaConfig,
+    groups: &Groups,
     asked: v1::SetStandingRequest,
     deadline: Instant,
 ) -> Result<v1::SetStandingReply, Refusal> {
-    core.directory.read_linearized(deadline, |_, _| ()).await?;
-    core.made()?;
+    groups.directory.read_linearized(deadline, |_, _| ()).await?;
+    groups.made()?;
     let node = NodeId(asked.node);
-    known(core, node)?;
+    known(groups, node)?;
     let voids = asked.standing() == v1::Standing::Decommissioned && !asked.look_only && !asked.force;
     if voids {
-        crate::members::has_applied_all(core, deadline).await?;
+        crate::members::has_applied_all(config, groups, deadline).await?;
     }
     let (mut copies, mut last_copies) = (0, 0);
-    for shard in core.shards.iter() {
+    for shard in groups.shards.iter() {
         let (all, last) = shard.hosted.frozen().copies_on(node);
         (copies, last_copies) = (copies + all, last_copies + last);
     }
@@ -322,7 +322,7 @@ pub(super) async fn set_standing(
     if asked.look_only {
         return Ok(reply);
     }
-    let already = core.directory.read(|directory| directory.node(node).map(|it| it.standing));
+    let already = groups.directory.read(|directory| directory.node(node).map(|it| it.standing));
     if voids && last_copies > 0 && already != Some(Standing::Decommissioned) {
         let why = format!("{last_copies} values have their last copy on {node}: drain it and wait, or force it");
         return Err(Refusal::node_refused(Reason::LastCopies, node.0, why));
@@ -332,7 +332,7 @@ pub(super) async fn set_standing(
         v1::Standing::Draining => Standing::Draining,
         v1::Standing::Decommissioned => Standing::Decommissioned,
     };
-    match core.directory.propose(DirectoryCommand::SetStanding { node, standing }, deadline).await?.outcome {
+    match groups.directory.propose(DirectoryCommand::SetStanding { node, standing }, deadline).await?.outcome {
         DirectoryOutcome::Node(Ok(_)) => {
             tracing::info!(%node, standing = standing.name(), "a data node's standing was set");
             Ok(reply)
@@ -342,8 +342,8 @@ pub(super) async fn set_standing(
     }
 }
 
-fn known(core: &Core, node: NodeId) -> Result<(), Refusal> {
-    core.directory.read(|directory| {
+fn known(groups: &Groups, node: NodeId) -> Result<(), Refusal> {
+    groups.directory.read(|directory| {
         if directory.is_retired(node) {
             return Err(removed(node));
         }
@@ -356,20 +356,20 @@ fn known(core: &Core, node: NodeId) -> Result<(), Refusal> {
 
 /// Forgets a data node.
 pub(super) async fn forget(
-    core: &Core,
+    groups: &Groups,
     asked: v1::ForgetNodeRequest,
     deadline: Instant,
 ) -> Result<v1::ForgetNodeReply, Refusal> {
-    core.directory.read_linearized(deadline, |_, _| ()).await?;
-    core.made()?;
+    groups.directory.read_linearized(deadline, |_, _| ()).await?;
+    groups.made()?;
     let node = NodeId(asked.node);
     // Forgotten before: the same again changes nothing. But a meta node that was removed was never to be forgotten here.
     let forgotten =
-        core.directory.read(|directory| directory.is_retired(node) && directory.was_certified(node, Role::DataNode));
+        groups.directory.read(|directory| directory.is_retired(node) && directory.was_certified(node, Role::DataNode));
     if !forgotten {
-        known(core, node)?;
+        known(groups, node)?;
     }
-    match core.directory.propose(DirectoryCommand::ForgetNode { node }, deadline).await?.outcome {
+    match groups.directory.propose(DirectoryCommand::ForgetNode { node }, deadline).await?.outcome {
         DirectoryOutcome::Node(Ok(_)) => Ok(v1::ForgetNodeReply {}),
         DirectoryOutcome::Node(Err(refusal)) => Err(node_refused(refusal)),
         other => Err(strange(&other)),

@@ -4,15 +4,14 @@
 //! ends. The commands are idempotent by their request; a release is so by itself, since no pin's name is used again.
 
 use super::{
-    control::{key_of_shard, known_namespace},
-    request_id,
     resolve::{add_news, show},
-    strange,
+    validate::{key_of_shard, known_namespace, request_id},
 };
 use crate::{
-    core::{Core, millis_u32},
-    door,
+    door::{self, strange},
     grants::request_refused,
+    groups::Groups,
+    messages::millis_u32,
 };
 use quarry_meta_state::shard::{
     PinMiss, PinRefusal, PinRequest, Pinned, RenewRefusal, Resolved, ShardCommand, ShardOutcome,
@@ -32,21 +31,21 @@ use quarry_wire::{
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;
 
-pub(super) async fn pin(core: &Core, asked: v1::PinRequest, deadline: Instant) -> Result<v1::PinReply, Refusal> {
-    let shard = core.shard(ShardId(asked.shard))?;
+pub(super) async fn pin(groups: &Groups, asked: v1::PinRequest, deadline: Instant) -> Result<v1::PinReply, Refusal> {
+    let shard = groups.shard(ShardId(asked.shard))?;
     shard.hosted.leads()?;
     let (owner, namespace) = (convert::writer_id(&asked.owner)?, NamespaceId(asked.namespace));
     if asked.keys.len() > KEYS_PER_PIN_MAX {
         return Err(door::too_large("keys", KEYS_PER_PIN_MAX, asked.keys.len()));
     }
     let keys: Result<Vec<Key>, Refusal> =
-        asked.keys.iter().map(|key| key_of_shard(core, shard, namespace, key)).collect();
+        asked.keys.iter().map(|key| key_of_shard(groups, shard, namespace, key)).collect();
     let keys = keys?;
     let bytes = keys.iter().map(|key| key.as_bytes().len()).sum();
     if bytes > PIN_KEY_BYTES_MAX {
         return Err(door::too_large("the keys of a pin", PIN_KEY_BYTES_MAX, bytes));
     }
-    core.catch_up(shard, asked.seen, deadline).await?;
+    shard.catch_up(asked.seen, deadline).await?;
     let duration = Duration::from_millis(asked.duration_ms.into());
     let request = PinRequest { request: request_id(asked.request, 0)?, owner, namespace, keys: keys.clone(), duration };
     let done = shard.hosted.propose(ShardCommand::Pin(request), deadline).await?;
@@ -61,7 +60,7 @@ pub(super) async fn pin(core: &Core, asked: v1::PinRequest, deadline: Instant) -
         }
     }
     if pinned.pin.is_none() {
-        core.directory.read(|directory| known_namespace(directory, namespace))?;
+        groups.directory.read(|directory| known_namespace(directory, namespace))?;
     }
     let values = shard.hosted.read(|state| {
         let kept = match pinned.pin {
@@ -74,7 +73,7 @@ pub(super) async fn pin(core: &Core, asked: v1::PinRequest, deadline: Instant) -
     let mut values: v1::ResolveReply = values?;
     values.lease_ms = millis_u32(pinned.term.duration);
     values.applied_ms = done.at.0;
-    add_news(core, &mut values, asked.seen);
+    add_news(groups, &mut values, asked.seen);
     let (pin, until_ms) = (pinned.pin.map(Into::into), pinned.term.until.0);
     Ok(v1::PinReply { pin, values: Some(values), until_ms })
 }
@@ -92,11 +91,11 @@ fn in_order(keys: &[Key], pinned: &Pinned, kept: Vec<Resolved>) -> Vec<Option<Re
 }
 
 pub(super) async fn renew(
-    core: &Core,
+    groups: &Groups,
     asked: v1::RenewPinRequest,
     deadline: Instant,
 ) -> Result<v1::RenewPinReply, Refusal> {
-    let shard = core.shard(ShardId(asked.shard))?;
+    let shard = groups.shard(ShardId(asked.shard))?;
     shard.hosted.leads()?;
     let (owner, pin): (_, PinId) = (convert::writer_id(&asked.owner)?, required("pin", asked.pin)?.into());
     let duration = Duration::from_millis(asked.duration_ms.into());
@@ -114,11 +113,11 @@ pub(super) async fn renew(
 }
 
 pub(super) async fn release(
-    core: &Core,
+    groups: &Groups,
     asked: v1::ReleasePinRequest,
     deadline: Instant,
 ) -> Result<v1::ReleasePinReply, Refusal> {
-    let shard = core.shard(ShardId(asked.shard))?;
+    let shard = groups.shard(ShardId(asked.shard))?;
     shard.hosted.leads()?;
     let (owner, pin) = (convert::writer_id(&asked.owner)?, required("pin", asked.pin)?.into());
     let done = shard.hosted.propose(ShardCommand::Release { owner, pin }, deadline).await?;

@@ -2,11 +2,8 @@
 //!
 //! They are as fresh as a resolve and share its read-index rounds; one call is answered at one applied index.
 
-use super::control::{key_of_shard, known_namespace};
-use crate::{
-    core::{Core, HostedShard},
-    door,
-};
+use super::validate::{key_of_shard, known_namespace};
+use crate::{door, groups::Groups, shard::HostedShard};
 use quarry_meta_state::{Shard, shard::Listed};
 use quarry_proto::{convert, refusal::Refusal, v1};
 use quarry_wire::{
@@ -22,18 +19,18 @@ const LISTED_OVERHEAD: usize = 96;
 const _: () = assert!(KEYS_PER_CALL_MAX * (KEY_BYTES_MAX + LISTED_OVERHEAD) < MESSAGE_BYTES_MAX);
 
 pub(super) async fn exists(
-    core: &Core,
+    groups: &Groups,
     asked: v1::ExistsRequest,
     deadline: Instant,
 ) -> Result<v1::ExistsReply, Refusal> {
-    let shard = core.shard(ShardId(asked.shard))?;
+    let shard = groups.shard(ShardId(asked.shard))?;
     let namespace = NamespaceId(asked.namespace);
     if asked.keys.len() > KEYS_PER_CALL_MAX {
         return Err(door::too_large("keys", KEYS_PER_CALL_MAX, asked.keys.len()));
     }
     let mut keys = Vec::with_capacity(asked.keys.len());
     for bytes in &asked.keys {
-        keys.push(key_of_shard(core, shard, namespace, bytes)?);
+        keys.push(key_of_shard(groups, shard, namespace, bytes)?);
     }
     let read = |state: &Shard| {
         let mut present = vec![0_u8; keys.len().div_ceil(8)];
@@ -42,16 +39,16 @@ pub(super) async fn exists(
         }
         v1::ExistsReply { present: present.into(), applied_ms: state.log_time().0 }
     };
-    let reply = at_one_index(core, shard, asked.seen, deadline, read).await?;
+    let reply = at_one_index(groups, shard, asked.seen, deadline, read).await?;
     if reply.present.iter().all(|bits| *bits == 0) {
         // Only now: a key that is there proves its namespace.
-        core.directory.read(|directory| known_namespace(directory, namespace))?;
+        groups.directory.read(|directory| known_namespace(directory, namespace))?;
     }
     Ok(reply)
 }
 
-pub(super) async fn list(core: &Core, asked: v1::ListRequest, deadline: Instant) -> Result<v1::ListReply, Refusal> {
-    let shard = core.shard(ShardId(asked.shard))?;
+pub(super) async fn list(groups: &Groups, asked: v1::ListRequest, deadline: Instant) -> Result<v1::ListReply, Refusal> {
+    let shard = groups.shard(ShardId(asked.shard))?;
     let namespace = NamespaceId(asked.namespace);
     if asked.prefix.len() > KEY_BYTES_MAX {
         return Err(door::too_large("prefix", KEY_BYTES_MAX, asked.prefix.len()));
@@ -67,23 +64,23 @@ pub(super) async fn list(core: &Core, asked: v1::ListRequest, deadline: Instant)
         let more = entries.len() == limit && found.next().is_some();
         v1::ListReply { entries, more, applied_ms: state.log_time().0 }
     };
-    let reply = at_one_index(core, shard, asked.seen, deadline, read).await?;
+    let reply = at_one_index(groups, shard, asked.seen, deadline, read).await?;
     if reply.entries.is_empty() {
-        core.directory.read(|directory| known_namespace(directory, namespace))?;
+        groups.directory.read(|directory| known_namespace(directory, namespace))?;
     }
     Ok(reply)
 }
 
 async fn at_one_index<R>(
-    core: &Core,
+    groups: &Groups,
     shard: &HostedShard,
     seen: Option<v1::Ordinal>,
     deadline: Instant,
     read: impl FnOnce(&Shard) -> R,
 ) -> Result<R, Refusal> {
-    core.made()?;
+    groups.made()?;
     shard.hosted.leads()?;
-    core.catch_up(shard, seen, deadline).await?;
+    shard.catch_up(seen, deadline).await?;
     shard.hosted.read_linearized(deadline, |state, _| read(state)).await
 }
 

@@ -4,17 +4,18 @@
 //! attestation is proposed only if its signature chains to the root, for this generation, by the holder that it is about, over exactly the
 //! leaves that follow from the entries and the grant.
 
-use super::{control::key_of_shard, strange};
+use super::validate::key_of_shard;
 use crate::{
-    core::{Core, HostedShard},
-    door, metrics,
+    attestations,
+    config::MetaConfig,
+    door::{self, strange},
+    groups::Groups,
+    metrics,
+    shard::HostedShard,
 };
 use futures::future::{Either, join_all};
-use quarry_meta_state::{
-    Directory,
-    shard::{
-        self, Attested, CommitEntry, CommitOutcome, CommitRefusal, Covers, Mode, Publish, ShardCommand, ShardOutcome,
-    },
+use quarry_meta_state::shard::{
+    CommitEntry, CommitOutcome, CommitRefusal, Covers, Mode, Publish, ShardCommand, ShardOutcome,
 };
 use quarry_proto::{
     call_id::CallId,
@@ -29,27 +30,23 @@ use quarry_wire::{
     ids::{NamespaceId, SlotIndex, WriterId},
     keyring::TrustError,
     limits::{COMMIT_ENTRIES_MAX, COPIES_MAX, PUBLISHES_TOGETHER_MAX, VERSION_AHEAD_MAX},
-    merkle::Hash,
     signed::Signed,
     units::millis,
     version::{HybridClock, Version},
 };
-use std::time::Duration;
 use tokio::time::Instant;
 use tracing::{Instrument as _, error_span};
 
-/// How long a certificate that is not known yet may take to arrive: the directory replica of this node may be a moment behind its leader.
-const CERTIFICATE_LAG: Duration = Duration::from_secs(1);
-
 /// Publishes what is asked for: one batch, or several that share the call.
 pub(super) async fn publish(
-    core: &Core,
+    config: &MetaConfig,
+    groups: &Groups,
     mut asked: v1::PublishRequest,
     deadline: Instant,
 ) -> Result<v1::PublishReply, Refusal> {
     let together = std::mem::take(&mut asked.together);
     if together.is_empty() {
-        let answer = publish_all(core, vec![asked], deadline).await?.pop();
+        let answer = publish_all(config, groups, vec![asked], deadline).await?.pop();
         return answer.expect("one is asked for and one answered");
     }
     if asked != v1::PublishRequest::default() {
@@ -63,7 +60,7 @@ pub(super) async fn publish(
     if entries > COMMIT_ENTRIES_MAX {
         return Err(door::too_large("entries of publishes in one call", COMMIT_ENTRIES_MAX, entries));
     }
-    let answers = publish_all(core, together, deadline).await?;
+    let answers = publish_all(config, groups, together, deadline).await?;
     let together = answers.into_iter().map(|answer| v1::PublishAnswer {
         answer: Some(match answer {
             Ok(reply) => Answer::Reply(reply),
@@ -76,19 +73,20 @@ pub(super) async fn publish(
 /// Publishes batches that came together. Their signatures are checked together; each then goes its own way, and one that is refused or has to
 /// wait changes nothing for the others but when they are answered.
 async fn publish_all(
-    core: &Core,
+    config: &MetaConfig,
+    groups: &Groups,
     asked: Vec<v1::PublishRequest>,
     deadline: Instant,
 ) -> Result<Vec<Result<v1::PublishReply, Refusal>>, Refusal> {
     let alone = asked.len() == 1;
     let ids: Vec<_> = asked.iter().map(|asked| CallId::parse(asked.request_id.as_bytes())).collect();
-    let batches: Vec<_> = asked.into_iter().map(|asked| Batch::of(core, asked)).collect();
+    let batches: Vec<_> = asked.into_iter().map(|asked| Batch::of(config, groups, asked)).collect();
     let statements: Vec<_> = batches.iter().flatten().flat_map(|batch| &batch.statements).collect();
-    let mut believed = core.keyring()?.verify_all(&statements).into_iter();
+    let mut believed = groups.keyring()?.verify_all(&statements).into_iter();
     let mut answers = Vec::with_capacity(batches.len());
     for (batch, id) in batches.into_iter().zip(ids) {
         let verdicts = believed.by_ref().take(batch.as_ref().map_or(0, |batch| batch.statements.len())).collect();
-        let work = async move { batch?.publish(core, verdicts, deadline).await };
+        let work = async move { batch?.publish(groups, verdicts, deadline).await };
         answers.push(if alone { Either::Left(work) } else { Either::Right(in_its_name(id, work)) });
     }
     Ok(join_all(answers).await)
@@ -119,12 +117,12 @@ struct Batch<'a> {
 }
 
 impl<'a> Batch<'a> {
-    fn of(core: &'a Core, asked: v1::PublishRequest) -> Result<Self, Refusal> {
+    fn of(config: &MetaConfig, groups: &'a Groups, asked: v1::PublishRequest) -> Result<Self, Refusal> {
         if !asked.together.is_empty() {
             return Err(Refusal::malformed("together", "publishes", "further calls of several"));
         }
         let grant_id = convert::grant_id(asked.grant)?;
-        let shard = core.shard(grant_id.shard)?;
+        let shard = groups.shard(grant_id.shard)?;
         shard.hosted.leads()?;
         let writer = convert::writer_id(&asked.writer)?;
         let statements = statements(&asked.attested)?;
@@ -139,11 +137,11 @@ impl<'a> Batch<'a> {
             return Err(Refusal::Untrusted(v1::Untrusted { why: format!("{grant_id} belongs to another writer") }));
         }
         let namespace = grant.as_ref().map(|grant| grant.namespace);
-        let entries = entries(core, shard, namespace, writer, asked.entries)?;
+        let entries = entries(config, groups, shard, namespace, writer, asked.entries)?;
         let publish = Publish { grant: grant_id, entries, attested: Vec::new() };
         let Some(grant) = grant else { return Ok(Self { shard, publish, statements: Vec::new() }) };
         for statement in &statements {
-            fits(&grant, &publish, &Covers::All, &statement.statement)?;
+            attestations::fits(&grant, &publish, &Covers::All, &statement.statement)?;
         }
         Ok(Self { shard, publish, statements })
     }
@@ -151,16 +149,16 @@ impl<'a> Batch<'a> {
     /// Proposes it if its signatures are to be believed. `verdicts` has what the keyring said of them; whether it knew enough is seen here.
     async fn publish(
         self,
-        core: &Core,
+        groups: &Groups,
         verdicts: Vec<Result<(), TrustError>>,
         deadline: Instant,
     ) -> Result<v1::PublishReply, Refusal> {
         let Self { shard, mut publish, statements } = self;
         for (statement, verdict) in statements.into_iter().zip(verdicts) {
             if verdict.is_err() {
-                verify(core, &statement, deadline).await?;
+                attestations::verify(groups, &statement, deadline).await?;
             }
-            publish.attested.push(attested(Covers::All, &statement));
+            publish.attested.push(attestations::attested(Covers::All, &statement));
         }
         let count = publish.entries.len();
         let done = shard.hosted.propose(ShardCommand::Publish(publish), deadline).await?;
@@ -183,17 +181,18 @@ fn statements(attested: &[bytes::Bytes]) -> Result<Vec<Signed<AttestationBatch>>
 }
 
 fn entries(
-    core: &Core,
+    config: &MetaConfig,
+    groups: &Groups,
     shard: &HostedShard,
     namespace: Option<NamespaceId>,
     writer: WriterId,
     messages: Vec<v1::CommitEntry>,
 ) -> Result<Vec<CommitEntry>, Refusal> {
-    let wall_ms = core.config.wall.now_ms();
+    let wall_ms = config.wall.now_ms();
     let mut entries = Vec::with_capacity(messages.len());
     for message in messages {
         let key = match namespace {
-            Some(namespace) => key_of_shard(core, shard, namespace, &message.key)?,
+            Some(namespace) => key_of_shard(groups, shard, namespace, &message.key)?,
             None => convert::key(&message.key)?,
         };
         let clock = HybridClock(message.clock);
@@ -226,63 +225,6 @@ fn mode(message: Option<v1::PutMode>) -> Result<Mode, Refusal> {
         Ok(Kind::Replace) => Ok(Mode::Replace),
         Ok(Kind::Compare) => Ok(Mode::Compare { expected: message.expected.map(Version::try_from).transpose()? }),
         Err(_) => Err(Refusal::malformed("mode.kind", "create (0), replace (1) or compare (2)", message.kind)),
-    }
-}
-
-/// The machine's form of a statement about those entries that it covers, if it is to be believed.
-pub(crate) async fn believe(
-    core: &Core,
-    grant: &Grant,
-    publish: &Publish,
-    covers: Covers,
-    statement: Signed<AttestationBatch>,
-    deadline: Instant,
-) -> Result<Attested, Refusal> {
-    fits(grant, publish, &covers, &statement.statement)?;
-    verify(core, &statement, deadline).await?;
-    Ok(attested(covers, &statement))
-}
-
-/// Refuses a batch that is not a holder's and over exactly those entries that it covers.
-fn fits(grant: &Grant, publish: &Publish, covers: &Covers, said: &AttestationBatch) -> Result<(), Refusal> {
-    let untrusted = |why: String| Refusal::Untrusted(v1::Untrusted { why });
-    let node = said.node;
-    let Some(holder) = grant.holder(node) else {
-        return Err(untrusted(format!("{node} is not a holder of {}", grant.id)));
-    };
-    let leaves = shard::leaves(grant, holder, &publish.entries, covers).unwrap_or_default();
-    let leaves: Vec<Hash> = leaves.into_iter().map(|(_, leaf)| leaf).collect();
-    if leaves.is_empty() || AttestationBatch::of(node, &leaves) != *said {
-        return Err(untrusted(format!("{node} attests other copies than these entries under {}", grant.id)));
-    }
-    Ok(())
-}
-
-fn attested(covers: Covers, statement: &Signed<AttestationBatch>) -> Attested {
-    let Signed { generation, serial, signature, .. } = *statement;
-    Attested { node: statement.statement.node, covers, generation, serial, signature }
-}
-
-/// Refuses a batch whose signature is not to be believed.
-pub(super) async fn verify(
-    core: &Core,
-    statement: &Signed<AttestationBatch>,
-    deadline: Instant,
-) -> Result<(), Refusal> {
-    let untrusted = |error: TrustError| Refusal::Untrusted(v1::Untrusted { why: error.to_string() });
-    let patience = deadline.min(Instant::now() + CERTIFICATE_LAG);
-    let mut seen = core.directory.read(Directory::feed_position);
-    loop {
-        match core.keyring()?.verify(statement.clone()) {
-            Ok(_) => return Ok(()),
-            Err(error @ (TrustError::UnknownCertificate { .. } | TrustError::Generation { .. })) => {
-                if !core.directory.wait_for(patience, |directory| directory.feed_position() > seen).await {
-                    return Err(untrusted(error));
-                }
-                seen = core.directory.read(Directory::feed_position);
-            }
-            Err(error) => return Err(untrusted(error)),
-        }
     }
 }
 

@@ -1,14 +1,20 @@
 //! Registry: data nodes register their regions, say where these can be read, and show that they are alive; `resign` is what follows a new key.
 
-use super::{Service, damage, resign, strange};
+use super::{
+    damage,
+    gate::Gate,
+    resign,
+    validate::{forgotten, node_refused},
+};
 use crate::{
-    core::{Core, not_made},
-    door,
-    duplicates::Applicant,
+    config::MetaConfig,
+    door::{self, not_made, strange},
+    duplicates::{Applicant, Registrations},
+    groups::Groups,
+    membership::Membership,
+    messages,
 };
-use quarry_meta_state::directory::{
-    DirectoryCommand, DirectoryOutcome, Labels, nodes::NodeRefusal, regions::RegionRefusal,
-};
+use quarry_meta_state::directory::{DirectoryCommand, DirectoryOutcome, Labels, regions::RegionRefusal};
 use quarry_proto::{
     convert::{self, required},
     refusal::Refusal,
@@ -21,130 +27,153 @@ use quarry_wire::{
     limits::{REGION_BYTES_MAX, REGION_BYTES_MIN},
     signed::Signed,
 };
-use std::num::NonZeroU64;
+use std::{num::NonZeroU64, sync::Arc};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 /// Most regions in one heartbeat.
 const REGIONS_MAX: usize = 4096;
 
+/// The gRPC service for data nodes and their regions.
+pub(crate) struct RegistryService {
+    gate: Arc<Gate>,
+    config: Arc<MetaConfig>,
+    groups: Arc<Groups>,
+    membership: Arc<Membership>,
+    registrations: Registrations,
+}
+
+impl RegistryService {
+    pub(crate) fn new(
+        gate: Arc<Gate>,
+        config: Arc<MetaConfig>,
+        groups: Arc<Groups>,
+        membership: Arc<Membership>,
+    ) -> Self {
+        Self { gate, config, groups, membership, registrations: Registrations::default() }
+    }
+
+    async fn register(
+        &self,
+        asked: v1::RegisterRegionRequest,
+        caller: &Caller,
+        deadline: Instant,
+    ) -> Result<v1::RegisterRegionReply, Refusal> {
+        let region: RegionId = required("region", asked.region)?.into();
+        caller.is_node(Role::DataNode, region.node, "RegisterRegion")?;
+        self.groups.directory.leads()?;
+        self.groups.made()?;
+        let certificate: Signed<Certificate> = convert::signed(&asked.certificate)?;
+        let said = &certificate.statement;
+        if said.node != region.node || said.role != Role::DataNode {
+            let why = format!("the certificate is of {} as {}, the region is of {}", said.node, said.role, region.node);
+            return Err(Refusal::Untrusted(v1::Untrusted { why }));
+        }
+        let untrusted = |error: quarry_wire::keyring::TrustError| {
+            Refusal::Untrusted(v1::Untrusted { why: format!("certificate {}: {error}", said.serial) })
+        };
+        self.groups.keyring()?.as_ref().clone().admit(&certificate).map_err(untrusted)?;
+        let life = u128::from_le_bytes(convert::array("boot", &asked.boot)?);
+        let (node, index, bytes) = (region.node, region.index, asked.length);
+        let applicant = Applicant { node, address: &asked.address, instance: NonZeroU64::new(asked.instance) };
+        let _exclusive = self
+            .registrations
+            .admit(&applicant, &self.groups.directory, &self.membership, &self.config.trust, deadline)
+            .await?;
+        let admit = DirectoryCommand::AdmitCertificate(certificate.clone());
+        let announce = DirectoryCommand::AnnounceNode { node, address: asked.address };
+        let label = DirectoryCommand::LabelNode { node, labels: Labels { host: asked.host, zone: asked.zone } };
+        let register = DirectoryCommand::RegisterRegion { node, index, bytes, life };
+        // Asked for together and in this order, so they share an entry.
+        let (admitted, announced, labelled, registered) = tokio::join!(
+            biased;
+            self.groups.directory.propose(admit, deadline),
+            self.groups.directory.propose(announce, deadline),
+            self.groups.directory.propose(label, deadline),
+            self.groups.directory.propose(register, deadline),
+        );
+        for done in [admitted?, announced?, labelled?] {
+            match done.outcome {
+                DirectoryOutcome::Node(Ok(_)) => {}
+                DirectoryOutcome::Node(Err(refusal)) => return Err(node_refused(refusal)),
+                other => return Err(strange(&other)),
+            }
+        }
+        let incarnation = match registered?.outcome {
+            DirectoryOutcome::Region(Ok(incarnation)) => incarnation,
+            DirectoryOutcome::Region(Err(refusal)) => return Err(region_refused(refusal, region, None)),
+            other => return Err(strange(&other)),
+        };
+        // It registered just now: that is as good as a heartbeat.
+        self.membership.hear(node, Instant::now());
+        Ok(v1::RegisterRegionReply {
+            incarnation: Some(incarnation.into()),
+            cluster: self.config.cluster.0.to_vec().into(),
+            generation: self.groups.directory.read(|directory| directory.generation().0),
+        })
+    }
+}
+
 #[tonic::async_trait]
-impl Registry for Service {
+impl Registry for RegistryService {
     async fn register_region(
         &self,
         request: Request<v1::RegisterRegionRequest>,
     ) -> Result<Response<v1::RegisterRegionReply>, Status> {
-        let deadline = door::deadline(&request, self.core().config.call_deadline);
+        let deadline = self.gate.deadline(&request);
         let caller = Caller::of(request.extensions());
-        self.call(register(self.core(), request.into_inner(), &caller, deadline)).await
+        self.gate.call(self.register(request.into_inner(), &caller, deadline)).await
     }
 
     async fn record_region(
         &self,
         request: Request<v1::RecordRegionRequest>,
     ) -> Result<Response<v1::RecordRegionReply>, Status> {
-        let deadline = door::deadline(&request, self.core().config.call_deadline);
+        let deadline = self.gate.deadline(&request);
         let caller = Caller::of(request.extensions());
-        self.call(record(self.core(), request.into_inner(), &caller, deadline)).await
+        self.gate.call(record(&self.groups, request.into_inner(), &caller, deadline)).await
     }
 
     async fn heartbeat(&self, request: Request<v1::HeartbeatRequest>) -> Result<Response<v1::HeartbeatReply>, Status> {
         let caller = Caller::of(request.extensions());
-        self.call(async {
-            caller.is_node(Role::DataNode, NodeId(request.get_ref().node), "Heartbeat")?;
-            heartbeat(self.core(), request.into_inner())
-        })
-        .await
+        self.gate
+            .call(async {
+                caller.is_node(Role::DataNode, NodeId(request.get_ref().node), "Heartbeat")?;
+                heartbeat(&self.groups, &self.membership, request.into_inner())
+            })
+            .await
     }
 
     async fn admit_certificate(
         &self,
         request: Request<v1::AdmitCertificateRequest>,
     ) -> Result<Response<v1::AdmitCertificateReply>, Status> {
-        let deadline = door::deadline(&request, self.core().config.call_deadline);
+        let deadline = self.gate.deadline(&request);
         let caller = Caller::of(request.extensions());
-        self.call(resign::admit(self.core(), request.into_inner(), &caller, deadline)).await
+        self.gate.call(resign::admit(&self.groups, request.into_inner(), &caller, deadline)).await
     }
 
     async fn batches(&self, request: Request<v1::BatchesRequest>) -> Result<Response<v1::BatchesReply>, Status> {
-        let deadline = door::deadline(&request, self.core().config.call_deadline);
+        let deadline = self.gate.deadline(&request);
         let caller = Caller::of(request.extensions());
-        self.call(resign::batches(self.core(), request.into_inner(), &caller, deadline)).await
+        self.gate.call(resign::batches(&self.groups, request.into_inner(), &caller, deadline)).await
     }
 
     async fn resign(&self, request: Request<v1::ResignRequest>) -> Result<Response<v1::ResignReply>, Status> {
-        let deadline = door::deadline(&request, self.core().config.call_deadline);
+        let deadline = self.gate.deadline(&request);
         let caller = Caller::of(request.extensions());
-        self.call(resign::resign(self.core(), request.into_inner(), &caller, deadline)).await
+        self.gate.call(resign::resign(&self.groups, request.into_inner(), &caller, deadline)).await
     }
 
     async fn check_copy(&self, request: Request<v1::CheckCopyRequest>) -> Result<Response<v1::CheckCopyReply>, Status> {
-        let deadline = door::deadline(&request, self.core().config.call_deadline);
+        let deadline = self.gate.deadline(&request);
         let caller = Caller::of(request.extensions());
-        self.call(damage::check_copy(self.core(), request.into_inner(), &caller, deadline)).await
+        self.gate.call(damage::check_copy(&self.groups, request.into_inner(), &caller, deadline)).await
     }
-}
-
-async fn register(
-    core: &Core,
-    asked: v1::RegisterRegionRequest,
-    caller: &Caller,
-    deadline: Instant,
-) -> Result<v1::RegisterRegionReply, Refusal> {
-    let region: RegionId = required("region", asked.region)?.into();
-    caller.is_node(Role::DataNode, region.node, "RegisterRegion")?;
-    core.directory.leads()?;
-    core.made()?;
-    let certificate: Signed<Certificate> = convert::signed(&asked.certificate)?;
-    let said = &certificate.statement;
-    if said.node != region.node || said.role != Role::DataNode {
-        let why = format!("the certificate is of {} as {}, the region is of {}", said.node, said.role, region.node);
-        return Err(Refusal::Untrusted(v1::Untrusted { why }));
-    }
-    let untrusted = |error: quarry_wire::keyring::TrustError| {
-        Refusal::Untrusted(v1::Untrusted { why: format!("certificate {}: {error}", said.serial) })
-    };
-    core.keyring()?.as_ref().clone().admit(&certificate).map_err(untrusted)?;
-    let life = u128::from_le_bytes(convert::array("boot", &asked.boot)?);
-    let (node, index, bytes) = (region.node, region.index, asked.length);
-    let applicant = Applicant { node, address: &asked.address, instance: NonZeroU64::new(asked.instance) };
-    let _exclusive =
-        core.registrations.admit(&applicant, &core.directory, &core.membership, &core.config.trust, deadline).await?;
-    let admit = DirectoryCommand::AdmitCertificate(certificate.clone());
-    let announce = DirectoryCommand::AnnounceNode { node, address: asked.address };
-    let label = DirectoryCommand::LabelNode { node, labels: Labels { host: asked.host, zone: asked.zone } };
-    let register = DirectoryCommand::RegisterRegion { node, index, bytes, life };
-    // Asked for together and in this order, so they share an entry.
-    let (admitted, announced, labelled, registered) = tokio::join!(
-        biased;
-        core.directory.propose(admit, deadline),
-        core.directory.propose(announce, deadline),
-        core.directory.propose(label, deadline),
-        core.directory.propose(register, deadline),
-    );
-    for done in [admitted?, announced?, labelled?] {
-        match done.outcome {
-            DirectoryOutcome::Node(Ok(_)) => {}
-            DirectoryOutcome::Node(Err(refusal)) => return Err(node_refused(refusal)),
-            other => return Err(strange(&other)),
-        }
-    }
-    let incarnation = match registered?.outcome {
-        DirectoryOutcome::Region(Ok(incarnation)) => incarnation,
-        DirectoryOutcome::Region(Err(refusal)) => return Err(region_refused(refusal, region, None)),
-        other => return Err(strange(&other)),
-    };
-    // It registered just now: that is as good as a heartbeat.
-    core.membership.hear(node, Instant::now());
-    Ok(v1::RegisterRegionReply {
-        incarnation: Some(incarnation.into()),
-        cluster: core.config.cluster.0.to_vec().into(),
-        generation: core.directory.read(|directory| directory.generation().0),
-    })
 }
 
 async fn record(
-    core: &Core,
+    groups: &Groups,
     asked: v1::RecordRegionRequest,
     caller: &Caller,
     deadline: Instant,
@@ -152,25 +181,30 @@ async fn record(
     let record: Signed<quarry_wire::region::RegionRecord> = convert::signed(&asked.record)?;
     let (region, named) = (record.statement.region, record.statement.incarnation);
     caller.is_node(Role::DataNode, region.node, "RecordRegion")?;
-    core.directory.leads()?;
+    groups.directory.leads()?;
     // The machine checks the signature too; here it costs no entry.
-    core.keyring()?
+    groups
+        .keyring()?
         .verify(record.clone())
         .map_err(|error| Refusal::Untrusted(v1::Untrusted { why: format!("the record of {region}: {error}") }))?;
-    match core.directory.propose(DirectoryCommand::RecordRegion(record), deadline).await?.outcome {
+    match groups.directory.propose(DirectoryCommand::RecordRegion(record), deadline).await?.outcome {
         DirectoryOutcome::Record(Ok(feed)) => Ok(v1::RecordRegionReply { feed: Some(feed.into()) }),
         DirectoryOutcome::Record(Err(refusal)) => Err(region_refused(refusal, region, Some(named))),
         other => Err(strange(&other)),
     }
 }
 
-fn heartbeat(core: &Core, asked: v1::HeartbeatRequest) -> Result<v1::HeartbeatReply, Refusal> {
-    core.made()?;
+fn heartbeat(
+    groups: &Groups,
+    membership: &Membership,
+    asked: v1::HeartbeatRequest,
+) -> Result<v1::HeartbeatReply, Refusal> {
+    groups.made()?;
     if asked.regions.len() > REGIONS_MAX {
         return Err(door::too_large("regions", REGIONS_MAX, asked.regions.len()));
     }
     let node = NodeId(asked.node);
-    let (own, is_retired) = core.directory.read(|directory| (directory.generation(), directory.is_retired(node)));
+    let (own, is_retired) = groups.directory.read(|directory| (directory.generation(), directory.is_retired(node)));
     // What this node knows belongs to a history that was given up, if the caller has seen a later one.
     let is_old = asked.seen.is_some_and(|seen| seen.generation > own.0);
     if is_retired && !is_old {
@@ -178,7 +212,7 @@ fn heartbeat(core: &Core, asked: v1::HeartbeatRequest) -> Result<v1::HeartbeatRe
     }
     let mut void = Vec::new();
     let reported = asked.regions.len();
-    let counts = core.directory.read(|directory| {
+    let counts = groups.directory.read(|directory| {
         for life in asked.regions {
             let region: RegionId = required("region", life.region)?.into();
             let incarnation: Incarnation = required("incarnation", life.incarnation)?.into();
@@ -198,41 +232,15 @@ fn heartbeat(core: &Core, asked: v1::HeartbeatRequest) -> Result<v1::HeartbeatRe
         Ok(!is_duplicate && directory.regions_of(node).next().is_some())
     })?;
     if counts {
-        core.membership.hear(node, Instant::now());
+        membership.hear(node, Instant::now());
     }
     Ok(v1::HeartbeatReply {
         void,
-        changes: core.changes(asked.seen),
-        generation: core.directory.read(|directory| directory.generation().0),
-        groups: core.groups(),
-        metas: core.metas(),
+        changes: messages::changes_since(groups, asked.seen),
+        generation: groups.directory.read(|directory| directory.generation().0),
+        groups: messages::group_infos(groups),
+        metas: messages::metas(groups),
     })
-}
-
-fn forgotten(node: NodeId) -> Refusal {
-    let why =
-        format!("{node} was forgotten, its number is never used again: give it another number, with a key of its own");
-    Refusal::node_refused(v1::node_refused::Reason::Retired, node.0, why)
-}
-
-/// A certificate or an announcement that was not taken.
-pub(super) fn node_refused(refusal: NodeRefusal) -> Refusal {
-    match refusal {
-        NodeRefusal::NotInitialised => not_made(),
-        NodeRefusal::Untrusted { why } => Refusal::Untrusted(v1::Untrusted { why }),
-        NodeRefusal::UnknownNode { .. } => Refusal::Untrusted(v1::Untrusted { why: refusal.to_string() }),
-        NodeRefusal::Retired { node } => forgotten(node),
-        NodeRefusal::Decommissioned { node } => {
-            Refusal::node_refused(v1::node_refused::Reason::Decommissioned, node.0, &refusal)
-        }
-        NodeRefusal::Alive { node, .. } => Refusal::node_refused(v1::node_refused::Reason::Alive, node.0, &refusal),
-        NodeRefusal::Label { found } => {
-            Refusal::malformed("labels", "at most 64 bytes each", format_args!("{found} bytes"))
-        }
-        NodeRefusal::Address { found } => {
-            Refusal::malformed("address", "1 to 256 bytes", format_args!("{found} bytes"))
-        }
-    }
 }
 
 fn region_refused(refusal: RegionRefusal, region: RegionId, named: Option<Incarnation>) -> Refusal {

@@ -2,8 +2,12 @@
 //!
 //! The leader checks what the machine cannot: that the caller is the node, and the signatures. Keeps *Nothing unsigned*.
 
-use super::{publish, registry::node_refused, strange};
-use crate::{core::Core, door};
+use super::validate::node_refused;
+use crate::{
+    attestations,
+    door::{self, strange},
+    groups::Groups,
+};
 use quarry_meta_state::{
     directory::{DirectoryCommand, DirectoryOutcome},
     shard::{BatchRef, Resigned, ShardCommand, ShardOutcome},
@@ -20,7 +24,7 @@ use quarry_wire::{
 use tokio::time::Instant;
 
 pub(super) async fn admit(
-    core: &Core,
+    groups: &Groups,
     asked: v1::AdmitCertificateRequest,
     caller: &Caller,
     deadline: Instant,
@@ -28,19 +32,19 @@ pub(super) async fn admit(
     let certificate: Signed<Certificate> = convert::signed(&asked.certificate)?;
     let said = certificate.statement;
     caller.is_node(Role::DataNode, said.node, "AdmitCertificate")?;
-    core.directory.leads()?;
-    core.made()?;
+    groups.directory.leads()?;
+    groups.made()?;
     let untrusted = |why: String| Refusal::Untrusted(v1::Untrusted { why });
     if said.role != Role::DataNode {
         return Err(untrusted(format!("the certificate is of {} as {}", said.node, said.role)));
     }
-    if core.directory.read(|directory| directory.is_revoked(said.serial)) {
+    if groups.directory.read(|directory| directory.is_revoked(said.serial)) {
         return Err(untrusted(format!("certificate {} was revoked", said.serial)));
     }
     // The machine checks the signature too; here it costs no entry.
-    let admitted = core.keyring()?.as_ref().clone().admit(&certificate);
+    let admitted = groups.keyring()?.as_ref().clone().admit(&certificate);
     admitted.map_err(|error| untrusted(format!("certificate {}: {error}", said.serial)))?;
-    match core.directory.propose(DirectoryCommand::AdmitCertificate(certificate), deadline).await?.outcome {
+    match groups.directory.propose(DirectoryCommand::AdmitCertificate(certificate), deadline).await?.outcome {
         DirectoryOutcome::Node(Ok(feed)) => Ok(v1::AdmitCertificateReply { feed: Some(feed.into()) }),
         DirectoryOutcome::Node(Err(refusal)) => Err(node_refused(refusal)),
         other => Err(strange(&other)),
@@ -48,14 +52,14 @@ pub(super) async fn admit(
 }
 
 pub(super) async fn batches(
-    core: &Core,
+    groups: &Groups,
     asked: v1::BatchesRequest,
     caller: &Caller,
     deadline: Instant,
 ) -> Result<v1::BatchesReply, Refusal> {
     let (node, serial) = (NodeId(asked.node), CertificateSerial(asked.serial));
     caller.is_node(Role::DataNode, node, "Batches")?;
-    let shard = core.shard(ShardId(asked.shard))?;
+    let shard = groups.shard(ShardId(asked.shard))?;
     shard.hosted.leads()?;
     shard
         .hosted
@@ -79,14 +83,14 @@ pub(super) async fn batches(
 }
 
 pub(super) async fn resign(
-    core: &Core,
+    groups: &Groups,
     asked: v1::ResignRequest,
     caller: &Caller,
     deadline: Instant,
 ) -> Result<v1::ResignReply, Refusal> {
     let node = NodeId(asked.node);
     caller.is_node(Role::DataNode, node, "Resign")?;
-    let shard = core.shard(ShardId(asked.shard))?;
+    let shard = groups.shard(ShardId(asked.shard))?;
     shard.hosted.leads()?;
     if asked.batches.len() > RESIGNED_PER_CALL_MAX {
         return Err(door::too_large("batches", RESIGNED_PER_CALL_MAX, asked.batches.len()));
@@ -99,7 +103,7 @@ pub(super) async fn resign(
             let why = format!("a batch of {} is signed again by itself alone, the caller is {node}", said.node);
             return Err(Refusal::Untrusted(v1::Untrusted { why }));
         }
-        publish::verify(core, &signed, deadline).await?;
+        attestations::verify(groups, &signed, deadline).await?;
         let Signed { generation, serial, signature, .. } = signed;
         batches.push(Resigned { batch: BatchRef(named.batch), root: said.root, generation, serial, signature });
     }

@@ -3,12 +3,13 @@
 //! One shared read-index round for all who arrived before it began; descriptors and horizon are read at one applied index. What the copies of
 //! one batch share travels once, and so does every hash of their paths; and what is given with a lease counts once per slab as its use.
 
-use super::control::{key_of_shard, known_namespace};
+use super::validate::{key_of_shard, known_namespace};
 use crate::{
-    core::{Core, millis_u32},
     door,
-    eviction::Uses,
+    groups::Groups,
     leases,
+    messages::{self, millis_u32},
+    shard::eviction::Uses,
     tree::{Tree, Trees},
 };
 use quarry_meta_state::{
@@ -31,25 +32,25 @@ use std::{
 use tokio::time::Instant;
 
 pub(super) async fn resolve(
-    core: &Core,
+    groups: &Groups,
     asked: v1::ResolveRequest,
     deadline: Instant,
 ) -> Result<v1::ResolveReply, Refusal> {
-    let shard = core.shard(ShardId(asked.shard))?;
+    let shard = groups.shard(ShardId(asked.shard))?;
     let namespace = NamespaceId(asked.namespace);
     if asked.keys.len() > KEYS_PER_CALL_MAX {
         return Err(door::too_large("keys", KEYS_PER_CALL_MAX, asked.keys.len()));
     }
     let mut keys = Vec::with_capacity(asked.keys.len());
     for bytes in &asked.keys {
-        keys.push(key_of_shard(core, shard, namespace, bytes)?);
+        keys.push(key_of_shard(groups, shard, namespace, bytes)?);
     }
-    core.made()?;
+    groups.made()?;
     let mut reply = if asked.stale {
         shard.hosted.read(|state| answer(state, &shard.trees, namespace, &keys, None))
     } else {
         shard.hosted.leads()?;
-        core.catch_up(shard, asked.seen, deadline).await?;
+        shard.catch_up(asked.seen, deadline).await?;
         let wanted = Duration::from_millis(asked.lease_ms.into());
         if !wanted.is_zero() {
             shard.horizon.reach(&shard.hosted, wanted, deadline).await?;
@@ -64,17 +65,17 @@ pub(super) async fn resolve(
     };
     if reply.items.iter().all(|item| !item.found) {
         // Only now: a key that is there proves its namespace.
-        core.directory.read(|directory| known_namespace(directory, namespace))?;
+        groups.directory.read(|directory| known_namespace(directory, namespace))?;
     }
-    add_news(core, &mut reply, asked.seen);
+    add_news(groups, &mut reply, asked.seen);
     Ok(reply)
 }
 
 /// What of the directory goes with an answer to a caller who knows it up to `seen`.
-pub(super) fn add_news(core: &Core, reply: &mut v1::ResolveReply, seen: Option<v1::Ordinal>) {
+pub(super) fn add_news(groups: &Groups, reply: &mut v1::ResolveReply, seen: Option<v1::Ordinal>) {
     // Read before the changes, which have the list if the caller lacks it.
-    reply.revocations = core.directory.read(|directory| directory.keyring().map_or(0, Keyring::revocation_number));
-    reply.changes = core.changes(seen);
+    reply.revocations = groups.directory.read(|directory| directory.keyring().map_or(0, Keyring::revocation_number));
+    reply.changes = messages::changes_since(groups, seen);
 }
 
 fn answer(

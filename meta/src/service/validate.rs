@@ -1,0 +1,75 @@
+//! Request validation and refusals that several handlers share.
+
+use crate::{door::not_made, groups::Groups, shard::HostedShard};
+use quarry_meta_state::{Directory, RequestId, directory::nodes::NodeRefusal};
+use quarry_proto::{
+    convert::{self, required},
+    refusal::Refusal,
+    v1,
+};
+use quarry_wire::{
+    ids::{NamespaceId, NodeId},
+    key::Key,
+    units::LogTime,
+};
+
+/// The request named by a message; `part` tells the commands apart that one request was split into.
+pub(super) fn request_id(message: Option<v1::RequestId>, part: u64) -> Result<RequestId, Refusal> {
+    let it = required("request", message)?;
+    // An odd constant keeps the parts of one request apart and, being random to others' bits, apart from theirs.
+    let random = it.random.wrapping_add(part.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+    Ok(RequestId { at: LogTime(it.applied_ms), random })
+}
+
+pub(super) fn unsigned(field: &str, number: u32) -> Result<u8, Refusal> {
+    u8::try_from(number).map_err(|_| Refusal::malformed(field, "at most 255", number))
+}
+
+/// A key that belongs to this shard.
+pub(super) fn key_of_shard(
+    groups: &Groups,
+    shard: &HostedShard,
+    namespace: NamespaceId,
+    bytes: &[u8],
+) -> Result<Key, Refusal> {
+    let key = convert::key(bytes)?;
+    let expected = key.shard(namespace, groups.shard_count());
+    if expected != shard.id {
+        return Err(Refusal::WrongShard(v1::WrongShard { expected: expected.0, found: shard.id.0 }));
+    }
+    Ok(key)
+}
+
+/// The class of errors for a namespace that this cluster does not have.
+pub(super) fn known_namespace(directory: &Directory, namespace: NamespaceId) -> Result<(), Refusal> {
+    match directory.namespace(namespace) {
+        Some(_) => Ok(()),
+        None => Err(Refusal::UnknownNamespace(v1::UnknownNamespace { id: namespace.0, name: String::new() })),
+    }
+}
+
+pub(super) fn forgotten(node: NodeId) -> Refusal {
+    let why =
+        format!("{node} was forgotten, its number is never used again: give it another number, with a key of its own");
+    Refusal::node_refused(v1::node_refused::Reason::Retired, node.0, why)
+}
+
+/// A certificate or an announcement that was not taken.
+pub(super) fn node_refused(refusal: NodeRefusal) -> Refusal {
+    match refusal {
+        NodeRefusal::NotInitialised => not_made(),
+        NodeRefusal::Untrusted { why } => Refusal::Untrusted(v1::Untrusted { why }),
+        NodeRefusal::UnknownNode { .. } => Refusal::Untrusted(v1::Untrusted { why: refusal.to_string() }),
+        NodeRefusal::Retired { node } => forgotten(node),
+        NodeRefusal::Decommissioned { node } => {
+            Refusal::node_refused(v1::node_refused::Reason::Decommissioned, node.0, &refusal)
+        }
+        NodeRefusal::Alive { node, .. } => Refusal::node_refused(v1::node_refused::Reason::Alive, node.0, &refusal),
+        NodeRefusal::Label { found } => {
+            Refusal::malformed("labels", "at most 64 bytes each", format_args!("{found} bytes"))
+        }
+        NodeRefusal::Address { found } => {
+            Refusal::malformed("address", "1 to 256 bytes", format_args!("{found} bytes"))
+        }
+    }
+}
