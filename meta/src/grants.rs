@@ -25,9 +25,45 @@ pub(crate) struct GrantWish {
     pub(crate) bounds: Bounds,
 }
 
+/// Why a grant failed. The variant selects the remedy; the client receives the payload.
+#[derive(Debug)]
+pub(crate) enum GrantError {
+    /// The data nodes have no room in this shard's extents. Lending or eviction may help.
+    Memory(v1::NoSpace),
+    /// The namespace has used up its quota. Only eviction within the namespace helps.
+    Quota(v1::NoSpace),
+    /// Too few data nodes are usable. Lending may add some.
+    TooFewNodes(v1::TooFewNodes),
+    /// A failure that more room does not fix.
+    Other(Refusal),
+}
+
+impl GrantError {
+    /// Whether the quota is used up and eviction can free enough of it.
+    pub(crate) const fn is_reclaimable_quota(&self) -> bool {
+        matches!(self, Self::Quota(shortage) if !shortage.terminal)
+    }
+}
+
+impl From<Refusal> for GrantError {
+    fn from(refusal: Refusal) -> Self {
+        Self::Other(refusal)
+    }
+}
+
+impl From<GrantError> for Refusal {
+    fn from(error: GrantError) -> Self {
+        match error {
+            GrantError::Memory(shortage) | GrantError::Quota(shortage) => Self::NoSpace(shortage),
+            GrantError::TooFewNodes(nodes) => Self::TooFewNodes(nodes),
+            GrantError::Other(refusal) => refusal,
+        }
+    }
+}
+
 /// Plans in the order of the wishes. Wishes within the same bounds, as nearly all are, see each other's places; others may meet in one place,
 /// then the second is refused when it is applied and planned again.
-pub(crate) fn plan(state: &Shard, at: LogTime, wishes: &[GrantWish]) -> Vec<Result<ShardCommand, Refusal>> {
+pub(crate) fn plan(state: &Shard, at: LogTime, wishes: &[GrantWish]) -> Vec<Result<ShardCommand, GrantError>> {
     let mut planners = BTreeMap::new();
     wishes
         .iter()
@@ -64,64 +100,50 @@ const MEMORY: &str = "memory of data nodes";
 /// The resource that is lacking when a namespace may have no more, before the details.
 const QUOTA: &str = "quota of namespace";
 
-/// Whether more memory in the shard would help: not if a quota is used up.
-pub(crate) fn lacks_memory(refusal: &Refusal) -> bool {
-    match refusal {
-        Refusal::NoSpace(lack) => lack.resource.starts_with(MEMORY),
-        Refusal::TooFewNodes(_) => true,
-        _ => false,
-    }
-}
-
 /// The resource that a shard lacks, with what it waits for: memory that other shards give.
 pub(crate) fn given_by_others(shard: ShardId) -> String {
     format!("{MEMORY} ({shard} has no place for the slab on as many nodes as are needed; other shards give it some)")
 }
 
-/// Whether a quota is used up that values of the namespace itself will make room in.
-pub(crate) fn lacks_quota(refusal: &Refusal) -> bool {
-    matches!(refusal, Refusal::NoSpace(lack) if lack.resource.starts_with(QUOTA) && !lack.terminal)
-}
-
-/// The refusal in the words of the protocol; `state` knows the names, `at` is the stamp of the entry that was refused.
-pub(crate) fn refused(refusal: GrantRefusal, wanted: &GrantRequest, state: &Shard, at: LogTime) -> Refusal {
+/// Classifies a refusal of the shard. `state` supplies names; `at` is the stamp of the entry that was refused.
+pub(crate) fn refused(refusal: GrantRefusal, wanted: &GrantRequest, state: &Shard, at: LogTime) -> GrantError {
     match refusal {
-        GrantRefusal::Request(refusal) => request_refused(refusal, at),
+        GrantRefusal::Request(refusal) => request_refused(refusal, at).into(),
         GrantRefusal::UnknownNamespace { namespace, .. } => {
-            Refusal::UnknownNamespace(v1::UnknownNamespace { id: namespace.0, name: String::new() })
+            Refusal::UnknownNamespace(v1::UnknownNamespace { id: namespace.0, name: String::new() }).into()
         }
         GrantRefusal::SlotSize { most, found, .. } if u64::from(found.0) > most => {
-            Refusal::TooLarge(v1::TooLarge { what: "slot".to_owned(), limit: most, found: u64::from(found.0) })
+            Refusal::TooLarge(v1::TooLarge { what: "slot".to_owned(), limit: most, found: u64::from(found.0) }).into()
         }
         GrantRefusal::SlotSize { least, most, found } => {
-            Refusal::malformed("slot_size", format_args!("a multiple of 64 from {least} to {most}"), found.0)
+            Refusal::malformed("slot_size", format_args!("a multiple of 64 from {least} to {most}"), found.0).into()
         }
-        GrantRefusal::Slots { most, found } => Refusal::malformed("slots", format_args!("1 to {most}"), found.0),
+        GrantRefusal::Slots { most, found } => Refusal::malformed("slots", format_args!("1 to {most}"), found.0).into(),
         GrantRefusal::Ttl { most, found } => {
-            Refusal::malformed("ttl_ms", format_args!("1 to {}", millis(most)), millis(found))
+            Refusal::malformed("ttl_ms", format_args!("1 to {}", millis(most)), millis(found)).into()
         }
-        GrantRefusal::TooFewNodes { needed, found, silent } => Refusal::TooFewNodes(v1::TooFewNodes {
+        GrantRefusal::TooFewNodes { needed, found, silent } => GrantError::TooFewNodes(v1::TooFewNodes {
             needed: u32::from(needed),
             found: u32::from(found),
             silent: u32::from(silent),
             retry_after_ms: millis(door::RETRY),
             drained: state.drained().map(|node| node.0).collect(),
         }),
-        GrantRefusal::NoSpace { retry_after, .. } => Refusal::NoSpace(v1::NoSpace {
+        GrantRefusal::NoSpace { retry_after, .. } => GrantError::Memory(v1::NoSpace {
             resource: format!("{MEMORY} ({refusal})"),
             retry_after_ms: retry_after.map_or(0, millis),
             needed_bytes: u64::from(wanted.slot_size.0),
             free_bytes: state.room().values().map(|room| room.free).sum(),
             terminal: retry_after.is_none(),
         }),
-        GrantRefusal::NotLentYet { .. } => Refusal::NoSpace(v1::NoSpace {
+        GrantRefusal::NotLentYet { .. } => GrantError::Memory(v1::NoSpace {
             resource: format!("{MEMORY} ({refusal})"),
             retry_after_ms: millis(door::RETRY),
             needed_bytes: u64::from(wanted.slot_size.0),
             free_bytes: state.room().values().map(|room| room.free).sum(),
             terminal: false,
         }),
-        GrantRefusal::Quota { limit, used, asked, comes_back } => Refusal::NoSpace(v1::NoSpace {
+        GrantRefusal::Quota { limit, used, asked, comes_back } => GrantError::Quota(v1::NoSpace {
             resource: quota(wanted, state, limit, used, asked, comes_back),
             retry_after_ms: if comes_back { millis(door::RETRY) } else { 0 },
             needed_bytes: asked,
@@ -135,6 +157,7 @@ pub(crate) fn refused(refusal: GrantRefusal, wanted: &GrantRequest, state: &Shar
         | GrantRefusal::OutsideExtent { .. }
         | GrantRefusal::NotFree { .. } => {
             door::not_ready(format!("the place chosen for the slab is not to be had any more: {refusal}"), door::RETRY)
+                .into()
         }
     }
 }

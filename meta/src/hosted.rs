@@ -87,7 +87,7 @@ impl<S: Replicated> Hosted<S> {
     }
 
     /// Plans a command when its turn comes, proposes it and waits until it was applied.
-    pub(crate) async fn plan(&self, wish: S::Wish, deadline: Instant) -> Result<Done<S::Outcome>, Refusal> {
+    pub(crate) async fn plan(&self, wish: S::Wish, deadline: Instant) -> Result<Done<S::Outcome>, S::Error> {
         self.proposer.plan(wish, deadline).await
     }
 

@@ -1,7 +1,7 @@
 //! The pure machines under consensus: entries in, outcomes out, snapshots as the state's canonical bytes.
 
 use crate::{
-    grants::{self, GrantWish},
+    grants::{self, GrantError, GrantWish},
     revocations,
 };
 use quarry_meta_state::{
@@ -23,6 +23,8 @@ pub(crate) trait Replicated: Clone + Send + Sync + 'static {
     type Outcome: Send + 'static;
     /// A wish from which a command is planned when its turn comes, against the state of that moment.
     type Wish: Send + 'static;
+    /// Why a command was not planned or not proposed. It may carry a cause that the wire refusal omits.
+    type Error: From<Refusal> + Into<Refusal> + Send + 'static;
 
     fn apply(&mut self, at: LogTime, command: Self::Command) -> Self::Outcome;
     fn log_time(&self) -> LogTime;
@@ -32,7 +34,7 @@ pub(crate) trait Replicated: Clone + Send + Sync + 'static {
     /// The command that only passes time.
     fn tick() -> Self::Command;
     /// The commands that meet these wishes in one entry stamped `at`, or why not, one by one.
-    fn plan(&self, at: LogTime, wishes: &[Self::Wish]) -> Vec<Result<Self::Command, Refusal>>;
+    fn plan(&self, at: LogTime, wishes: &[Self::Wish]) -> Vec<Result<Self::Command, Self::Error>>;
     /// Writes its canonical bytes.
     fn encode_to(&self, out: &mut dyn io::Write) -> io::Result<()>;
     /// Reads what [`Replicated::encode_to`] wrote, to the end of `input`.
@@ -45,6 +47,7 @@ impl Replicated for Directory {
     type Outcome = DirectoryOutcome;
     /// A revocation list, which must extend the one before it.
     type Wish = Signed<Revocations>;
+    type Error = Refusal;
 
     fn apply(&mut self, at: LogTime, command: DirectoryCommand) -> DirectoryOutcome {
         Self::apply(self, at, command)
@@ -79,6 +82,7 @@ impl Replicated for Shard {
     type Command = ShardCommand;
     type Outcome = ShardOutcome;
     type Wish = GrantWish;
+    type Error = GrantError;
 
     fn apply(&mut self, at: LogTime, command: ShardCommand) -> ShardOutcome {
         Self::apply(self, at, command)
@@ -95,7 +99,7 @@ impl Replicated for Shard {
     fn tick() -> ShardCommand {
         ShardCommand::Tick { horizon: None }
     }
-    fn plan(&self, at: LogTime, wishes: &[GrantWish]) -> Vec<Result<ShardCommand, Refusal>> {
+    fn plan(&self, at: LogTime, wishes: &[GrantWish]) -> Vec<Result<ShardCommand, GrantError>> {
         grants::plan(self, at, wishes)
     }
     fn encode_to(&self, out: &mut dyn io::Write) -> io::Result<()> {

@@ -50,7 +50,7 @@ pub(crate) struct Done<O> {
     pub(crate) outcome: O,
 }
 
-type Answer<S> = oneshot::Sender<Result<Done<<S as Replicated>::Outcome>, Refusal>>;
+type Answer<S> = oneshot::Sender<Result<Done<<S as Replicated>::Outcome>, <S as Replicated>::Error>>;
 
 enum What<S: Replicated> {
     Command(S::Command),
@@ -110,27 +110,29 @@ impl<S: Replicated> Proposer<S> {
 
     /// Proposes one command and waits until it was applied.
     pub(crate) async fn propose(&self, command: S::Command, deadline: Instant) -> Result<Done<S::Outcome>, Refusal> {
-        self.ask(What::Command(command), deadline).await
+        self.ask(What::Command(command), deadline).await.map_err(Into::into)
     }
 
     /// Plans a command when its turn comes, and proposes it.
-    pub(crate) async fn plan(&self, wish: S::Wish, deadline: Instant) -> Result<Done<S::Outcome>, Refusal> {
+    pub(crate) async fn plan(&self, wish: S::Wish, deadline: Instant) -> Result<Done<S::Outcome>, S::Error> {
         self.ask(What::Wish(wish), deadline).await
     }
 
-    async fn ask(&self, what: What<S>, deadline: Instant) -> Result<Done<S::Outcome>, Refusal> {
+    async fn ask(&self, what: What<S>, deadline: Instant) -> Result<Done<S::Outcome>, S::Error> {
         let (answer, waiting) = oneshot::channel();
         let stopped = || door::not_ready("this node is shutting down", Duration::from_secs(1));
         match timeout_at(deadline, self.asks.send(Ask { what, answer, deadline })).await {
             Ok(Ok(())) => {}
-            Ok(Err(_)) => return Err(stopped()),
-            Err(_) => return Err(door::not_ready(format!("group {} is overloaded", self.group.id()), door::RETRY)),
+            Ok(Err(_)) => return Err(stopped().into()),
+            Err(_) => {
+                return Err(door::not_ready(format!("group {} is overloaded", self.group.id()), door::RETRY).into());
+            }
         }
         match timeout_at(deadline, waiting).await {
             Ok(Ok(answer)) => answer,
             // The work ended with this command somewhere in it.
-            Ok(Err(_)) => Err(door::indeterminate("this node is shutting down")),
-            Err(_) => Err(door::indeterminate("not applied by the deadline")),
+            Ok(Err(_)) => Err(door::indeterminate("this node is shutting down").into()),
+            Err(_) => Err(door::indeterminate("not applied by the deadline").into()),
         }
     }
 }
@@ -258,7 +260,7 @@ impl<S: Replicated> Driver<S> {
         for (plan, answer) in plans.into_iter().zip(answers) {
             match plan {
                 Ok(command) => planned.extend(encoded(&command, answer)),
-                Err(refusal) => refuse(answer, refusal),
+                Err(error) => drop(answer.send(Err(error))),
             }
         }
         (at, planned)
@@ -343,12 +345,15 @@ fn encoded<S: Replicated>(command: &S::Command, answer: Answer<S>) -> Option<Rea
     Some(Ready { command, answer })
 }
 
-fn refuse<T>(answer: oneshot::Sender<Result<T, Refusal>>, refusal: Refusal) {
+fn refuse<T, E: From<Refusal>>(answer: oneshot::Sender<Result<T, E>>, refusal: Refusal) {
     // A caller that gave up is gone.
-    drop(answer.send(Err(refusal)));
+    drop(answer.send(Err(refusal.into())));
 }
 
-fn refuse_all<T>(answers: impl IntoIterator<Item = oneshot::Sender<Result<T, Refusal>>>, refusal: &Refusal) {
+fn refuse_all<T, E: From<Refusal>>(
+    answers: impl IntoIterator<Item = oneshot::Sender<Result<T, E>>>,
+    refusal: &Refusal,
+) {
     for answer in answers {
         refuse(answer, refusal.clone());
     }

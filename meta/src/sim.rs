@@ -188,7 +188,7 @@ impl SimMeta {
                 in_parts: true,
             };
             let wish = GrantWish { meta: self.node, asked: asked.clone(), bounds };
-            let done = match shard.hosted.plan(wish, deadline).await {
+            let done = match shard.hosted.plan(wish, deadline).await.map_err(Refusal::from) {
                 Err(Refusal::NoSpace(lack)) => {
                     let bytes = u64::from(asked.slot_size.0);
                     let nodes = shard.hosted.read(|state| state.lacks_place(bytes, &BTreeSet::new()));

@@ -4,7 +4,7 @@ use super::validate::request_id;
 use crate::{
     config::MetaConfig,
     door::{self, strange},
-    grants::{self, GrantWish, sign},
+    grants::{self, GrantError, GrantWish, sign},
     groups::Groups,
     lending,
     membership::Membership,
@@ -53,16 +53,16 @@ impl Allocator {
             ttl,
         };
         let granted = self.plan_grant(shard, &wanted, &asked.avoid, deadline).await;
-        if let Err(Refusal::NoSpace(_)) = &granted {
+        if let Err(GrantError::Memory(_) | GrantError::Quota(_)) = &granted {
             shard.moving.wants(wanted.slot_size);
         }
         let lack = Lack { namespace: wanted.namespace, slot_size: wanted.slot_size };
         match &granted {
-            Err(refusal) if grants::lacks_quota(refusal) => shard.eviction.lacks_quota(lack),
+            Err(error) if error.is_reclaimable_quota() => shard.eviction.lacks_quota(lack),
             // Nothing that goes would help.
-            Err(Refusal::NoSpace(it)) if it.terminal => {}
+            Err(GrantError::Memory(shortage)) if shortage.terminal => {}
             // Nodes that answer may be full as well as too few.
-            Err(Refusal::NoSpace(_) | Refusal::TooFewNodes(_)) => shard.eviction.lacks_memory(lack),
+            Err(GrantError::Memory(_) | GrantError::TooFewNodes(_)) => shard.eviction.lacks_memory(lack),
             _ => {}
         }
         let (grant, applied_ms) = granted?;
@@ -83,14 +83,14 @@ impl Allocator {
         wanted: &GrantRequest,
         unreachable: &[u64],
         deadline: Instant,
-    ) -> Result<(Grant, u64), Refusal> {
+    ) -> Result<(Grant, u64), GrantError> {
         let lack = Lack { namespace: wanted.namespace, slot_size: wanted.slot_size };
         let quota_by = deadline.min(Instant::now() + QUOTA_WITHIN);
         loop {
             let bounds = self.bounds(shard, unreachable);
             let wish = GrantWish { meta: self.config.node, asked: wanted.clone(), bounds: bounds.clone() };
             let done = match shard.hosted.plan(wish, deadline).await {
-                Err(refusal) if grants::lacks_quota(&refusal) => {
+                Err(refusal) if refusal.is_reclaimable_quota() => {
                     if room_in_quota(shard, lack, quota_by).await {
                         // Others may take it first.
                         sleep(REPLAN_PAUSE).await;
@@ -98,13 +98,13 @@ impl Allocator {
                     }
                     return Err(refusal);
                 }
-                Err(refusal) if grants::lacks_memory(&refusal) => {
+                Err(refusal @ (GrantError::Memory(_) | GrantError::TooFewNodes(_))) => {
                     if self.lent_more(shard, wanted, &bounds, deadline).await? {
                         continue;
                     }
                     return Err(match refusal {
-                        Refusal::NoSpace(lack) => {
-                            Refusal::NoSpace(self.not_final_yet(shard, wanted, &bounds.avoid, lack))
+                        GrantError::Memory(lack) => {
+                            GrantError::Memory(self.not_final_yet(shard, wanted, &bounds.avoid, lack))
                         }
                         other => other,
                     });
@@ -122,11 +122,11 @@ impl Allocator {
                 ShardOutcome::Grant(Err(refusal)) => {
                     let refusal = shard.hosted.read(|state| grants::refused(refusal, wanted, state, done.at));
                     // Others took the rest of the quota in between.
-                    if !(grants::lacks_quota(&refusal) && room_in_quota(shard, lack, quota_by).await) {
+                    if !(refusal.is_reclaimable_quota() && room_in_quota(shard, lack, quota_by).await) {
                         return Err(refusal);
                     }
                 }
-                other => return Err(strange(&other)),
+                other => return Err(strange(&other).into()),
             }
         }
     }
