@@ -1,6 +1,6 @@
 //! Registered memory of a reader's own: values are read straight into it.
 
-use crate::core::Core;
+use crate::endpoints::Endpoints;
 use quarry_fabric::{FabricError, Pool, Span};
 use std::{
     fmt,
@@ -23,22 +23,22 @@ pub struct Buffer {
 /// Keeps the memory registered.
 struct Kept {
     pool: Arc<Pool>,
-    core: Weak<Core>,
+    endpoints: Weak<Endpoints>,
 }
 
 impl Drop for Kept {
     fn drop(&mut self) {
-        if let Some(core) = self.core.upgrade() {
-            core.endpoints.forget_pool(&self.pool);
+        if let Some(endpoints) = self.endpoints.upgrade() {
+            endpoints.forget_pool(&self.pool);
         }
     }
 }
 
 impl Buffers {
-    pub(crate) fn new(core: &Arc<Core>, bytes: usize) -> Result<Self, FabricError> {
+    pub(crate) fn new(endpoints: &Arc<Endpoints>, bytes: usize) -> Result<Self, FabricError> {
         let pool = Pool::new(bytes)?;
-        core.endpoints.keep_pool(&pool);
-        Ok(Self { kept: Arc::new(Kept { pool, core: Arc::downgrade(core) }) })
+        endpoints.keep_pool(&pool);
+        Ok(Self { kept: Arc::new(Kept { pool, endpoints: Arc::downgrade(endpoints) }) })
     }
 
     /// Waits for `bytes` contiguous bytes (at least one), first come, first served. The caller bounds the wait. What they hold is what their

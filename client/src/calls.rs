@@ -2,14 +2,14 @@
 //!
 //! A task that is spawned for a call is given its [`Scope`]; work that serves several calls at once goes on under the id of the first.
 
-use crate::core::Core;
+use crate::session::Session;
 use quarry_proto::call_id::CallId;
 use tokio::time::Instant;
 use tracing::{Instrument as _, Span, error_span};
 
 /// Runs one public call, named `name`, under a request id of its own.
-pub(crate) async fn call<T>(core: &Core, name: &'static str, work: impl Future<Output = T>) -> T {
-    let id = CallId::new(core.options.entropy.bits());
+pub(crate) async fn call<T>(session: &Session, name: &'static str, work: impl Future<Output = T>) -> T {
+    let id = CallId::new(session.options.entropy.bits());
     // At the level of errors, so that no filter that lets lines through takes the id from them.
     let span = error_span!("client", request = %id, call = name);
     let began = Instant::now();

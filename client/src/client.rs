@@ -5,24 +5,19 @@ use crate::{
     calls,
     cluster::Cluster,
     control::{Control, DIRECTORY},
-    core::{Core, Parts},
-    endpoints::Endpoints,
     error::{CallError, CloseError, ConnectError, NamespaceError},
     namespace::Namespace,
     options::Options,
-    provider::LazyProvider,
     request_ids::Duplicate,
+    session::Session,
+    shared::Shared,
     stats::{Counters, Stats},
     view::NamespaceInfo,
 };
-use quarry_fabric::{FabricError, Pool};
+use quarry_fabric::FabricError;
 use quarry_proto::{refusal::Refusal, v1};
 use quarry_wire::{grant::Class, ids::WriterId};
-use std::{sync::Arc, time::Duration};
-use tokio::{runtime::Handle, time::Instant};
-
-/// Time for background work to end in good order when the last clone was dropped without [`Client::close`], or was closed at the end of its time.
-const CLOSES_WITHIN: Duration = Duration::from_secs(2);
+use std::sync::Arc;
 
 /// A connection to a cluster. Cloning is cheap; clones share everything.
 ///
@@ -32,34 +27,6 @@ const CLOSES_WITHIN: Duration = Duration::from_secs(2);
 #[derive(Clone, Debug)]
 pub struct Client {
     shared: Arc<Shared>,
-}
-
-/// Held by every clone; its end is the client's.
-#[derive(Debug)]
-pub(crate) struct Shared {
-    core: Arc<Core>,
-    runtime: Handle,
-}
-
-impl Shared {
-    pub(crate) fn core(&self) -> &Arc<Core> {
-        &self.core
-    }
-
-    /// The runtime that the client was made in.
-    pub(crate) const fn runtime(&self) -> &Handle {
-        &self.runtime
-    }
-}
-
-impl Drop for Shared {
-    fn drop(&mut self) {
-        if self.core.closing.is_cancelled() {
-            return;
-        }
-        let core = Arc::clone(&self.core);
-        self.runtime.spawn(async move { core.shut_down(Instant::now() + CLOSES_WITHIN).await });
-    }
 }
 
 /// A namespace to be made.
@@ -99,17 +66,8 @@ impl Client {
         let counters = Arc::new(Counters::default());
         let control = Control::new(cluster, trust, &options, Arc::clone(&counters))?;
         control.describe(deadline).await?;
-        let pool = || Pool::new(options.window_bytes);
-        let (write_window, read_window, values) = (pool()?, pool()?, pool()?);
-        let endpoints = Endpoints::new(
-            LazyProvider::new(options.provider.clone()),
-            options.fabric_bind,
-            Arc::clone(&write_window),
-            [&read_window, &values].map(Arc::clone),
-            Arc::clone(&counters),
-        );
-        let core = Core::new(Parts { options, control, endpoints, write_window, read_window, values, counters });
-        Ok(Self { shared: Arc::new(Shared { core, runtime: Handle::current() }) })
+        let shared = Shared::new(Session::new(options, control, counters))?;
+        Ok(Self { shared: Arc::new(shared) })
     }
 
     /// A namespace by its name.
@@ -117,11 +75,11 @@ impl Client {
     /// # Errors
     /// [`CallError::UnknownNamespace`] inside [`NamespaceError::Call`] if there is none.
     pub async fn namespace(&self, name: &str) -> Result<Namespace, NamespaceError> {
-        let deadline = self.core().deadline()?;
+        let deadline = self.session().deadline()?;
         if let Some(found) = self.known(name) {
             return Ok(found);
         }
-        calls::call(self.core(), "namespace", self.core().control.describe(deadline)).await?;
+        calls::call(self.session(), "namespace", self.session().control.describe(deadline)).await?;
         let unknown = || CallError::UnknownNamespace { what: name.to_owned() };
         self.known(name).ok_or_else(|| unknown().into())
     }
@@ -131,12 +89,12 @@ impl Client {
     /// # Errors
     /// [`NamespaceError::Exists`] if there is one with this name.
     pub async fn create_namespace(&self, spec: NamespaceSpec) -> Result<Namespace, NamespaceError> {
-        calls::call(self.core(), "create_namespace", Box::pin(self.make_namespace(spec))).await
+        calls::call(self.session(), "create_namespace", Box::pin(self.make_namespace(spec))).await
     }
 
     async fn make_namespace(&self, spec: NamespaceSpec) -> Result<Namespace, NamespaceError> {
-        let core = self.core();
-        let deadline = core.deadline()?;
+        let session = self.session();
+        let deadline = session.deadline()?;
         let make = |request| v1::CreateNamespaceRequest {
             request: Some(request),
             name: spec.name.clone(),
@@ -145,7 +103,7 @@ impl Client {
             least: u32::from(spec.least.unwrap_or(0)),
             quota_bytes: spec.quota_bytes.unwrap_or(0),
         };
-        let made = core
+        let made = session
             .control
             .command(DIRECTORY, "CreateNamespace", Duplicate::Harmful, make, deadline, |mut meta, request| async move {
                 meta.create_namespace(request).await
@@ -164,13 +122,13 @@ impl Client {
             }
             Err(error) => return Err(error.into()),
         };
-        core.control.heard(DIRECTORY, reply.applied_ms, None);
+        session.control.heard(DIRECTORY, reply.applied_ms, None);
         let message =
             reply.namespace.ok_or_else(|| CallError::Untrusted { why: "no namespace in the reply".to_owned() })?;
         let info = NamespaceInfo::try_from(message).map_err(|wrong| CallError::Untrusted { why: wrong.to_string() })?;
-        core.control.view().write().note_namespace(info.clone());
+        session.control.view().write().note_namespace(info.clone());
         // Learns the feed number: requests that name it find a shard that has heard of the namespace.
-        core.control.describe(deadline).await?;
+        session.control.describe(deadline).await?;
         Ok(Namespace::new(Arc::clone(&self.shared), info))
     }
 
@@ -179,9 +137,9 @@ impl Client {
     /// # Errors
     /// [`NamespaceError::Call`] if the cluster does not answer.
     pub async fn list_namespaces(&self) -> Result<Vec<NamespaceInfo>, NamespaceError> {
-        let core = self.core();
-        calls::call(core, "list_namespaces", core.control.describe(core.deadline()?)).await?;
-        Ok(core.control.view().read().namespaces().cloned().collect())
+        let session = self.session();
+        calls::call(session, "list_namespaces", session.control.describe(session.deadline()?)).await?;
+        Ok(session.control.view().read().namespaces().cloned().collect())
     }
 
     /// Memory of `bytes` bytes that is registered with the fabric once, for [`Namespace::get_into`]. Pages come when they are first touched.
@@ -189,25 +147,25 @@ impl Client {
     /// # Errors
     /// [`FabricError`] if there is not so much memory.
     pub fn buffers(&self, bytes: usize) -> Result<Buffers, FabricError> {
-        Buffers::new(self.core(), bytes)
+        Buffers::new(&self.shared.endpoints, bytes)
     }
 
     /// What was done so far.
     #[must_use]
     pub fn stats(&self) -> Stats {
-        self.core().counters.read()
+        self.session().counters.read()
     }
 
     /// The name under which this connection writes.
     #[must_use]
     pub fn writer(&self) -> WriterId {
-        self.core().writer
+        self.session().writer
     }
 
     /// Background tasks that are running now: openers, committers and keepers of slabs.
     #[must_use]
     pub fn background_tasks(&self) -> usize {
-        self.core().tasks.len()
+        self.session().tasks.len()
     }
 
     /// Ends the client in good order, for all clones: open slabs are sealed and background work ends. Calls that begin later fail with
@@ -216,20 +174,18 @@ impl Client {
     /// # Errors
     /// [`CloseError`] if that was not done by the deadline; it is ended all the same.
     pub async fn close(self) -> Result<(), CloseError> {
-        let core = self.core();
-        let until = core.options.deadline().max(Instant::now() + CLOSES_WITHIN.min(core.options.timeout));
-        match core.shut_down(until).await {
+        match self.shared.close().await {
             0 => Ok(()),
             unfinished => Err(CloseError { unfinished }),
         }
     }
 
-    fn core(&self) -> &Arc<Core> {
-        self.shared.core()
+    fn session(&self) -> &Session {
+        &self.shared.session
     }
 
     fn known(&self, name: &str) -> Option<Namespace> {
-        let info = self.core().control.view().read().namespace(name).cloned()?;
+        let info = self.session().control.view().read().namespace(name).cloned()?;
         Some(Namespace::new(Arc::clone(&self.shared), info))
     }
 }

@@ -302,3 +302,11 @@ fn local_address_towards(peer: IpAddr) -> Option<IpAddr> {
     socket.connect((peer, 9)).ok()?;
     Some(socket.local_addr().ok()?.ip())
 }
+
+/// Slowest fabric for which an operation's deadline still gives its bytes enough time, in bytes per second.
+const SLOWEST_BYTES_PER_SECOND: u64 = 32 << 20;
+
+/// How long `bytes` may take on the slowest fabric.
+pub(crate) fn transfer_time(bytes: usize) -> Duration {
+    Duration::from_millis(bytes as u64 * 1000 / SLOWEST_BYTES_PER_SECOND)
+}

@@ -363,3 +363,7 @@ impl From<CallError> for DeleteError {
         }
     }
 }
+
+pub(crate) fn untrusted(why: &str) -> CallError {
+    CallError::Untrusted { why: why.to_owned() }
+}

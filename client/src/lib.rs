@@ -18,8 +18,15 @@
 //! slabs, to commit what was written, and to learn where values are. What those calls answer is used only as far as its signatures chain to
 //! the cluster's root key (*Nothing unsigned*), and bytes are shown only if they are the ones that were asked for (*No wrong value*).
 //!
-//! Where things are decided: `retry` (what to do after a failure; pure), `write` (slabs, frames, commits), `read` (descriptors, leases,
-//! checks), `view` (what is believed), `control` (whom to call). Absent on purpose: objects larger than a slot, journaled copies, encryption.
+//! The crate has three layers, and imports point downwards only:
+//!
+//! | layer | modules | role |
+//! | --- | --- | --- |
+//! | handles | `client`, `namespace`, `pins`, `reserve` | the public API; `shared` owns the components below |
+//! | data paths | `read`, `write`, `remove` | descriptors, leases and checks; slabs, frames and commits; deletes |
+//! | transports | `session`, `endpoints` | requests to the cluster; one-sided operations on the fabric |
+//!
+//! The client does not support objects larger than a slot, journaled copies or encryption.
 #![warn(missing_docs)]
 
 mod buffers;
@@ -28,7 +35,6 @@ mod checksum;
 mod client;
 mod cluster;
 mod control;
-mod core;
 mod endpoints;
 mod error;
 mod host;
@@ -41,8 +47,12 @@ mod reached;
 mod read;
 mod remove;
 mod request_ids;
+mod reserve;
 mod retry;
+mod session;
+mod shared;
 mod stats;
+mod types;
 mod view;
 mod write;
 
@@ -52,7 +62,7 @@ pub use cluster::{Cluster, ClusterError, Tls};
 pub use error::{CallError, CloseError, ConnectError, DeleteError, GetError, NamespaceError, PinError, PutError};
 pub use host::{Clock, Entropy, SystemClock, SystemEntropy};
 pub use metrics::describe_metrics;
-pub use namespace::{CopyStat, Got, Listed, Namespace, Page, PutItem, PutMode, Stat, Value};
+pub use namespace::Namespace;
 pub use options::Options;
 pub use pins::Pin;
 pub use quarry_fabric::FabricError;
@@ -64,6 +74,7 @@ pub use quarry_wire::{
     signed::PublicKey,
     version::{HybridClock, Version},
 };
+pub use reserve::{Reserved, ReservedMany};
 pub use stats::{PutTime, Stats};
+pub use types::{CopyStat, Got, Listed, Page, PutItem, PutMode, Stat, Value};
 pub use view::NamespaceInfo;
-pub use write::{Reserved, ReservedMany};

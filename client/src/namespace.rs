@@ -5,136 +5,18 @@
 use crate::{
     buffers::Buffer,
     calls,
-    client::Shared,
     error::{CallError, DeleteError, GetError, PinError, PutError},
     pins::{self, Pin},
     read, remove,
+    reserve::{self, Reserved, ReservedMany},
+    shared::Shared,
+    types::{Got, Page, PutItem, PutMode, Stat, Value},
     view::NamespaceInfo,
-    write::{self, Reserved, ReservedMany},
 };
 use bytes::Bytes;
-use quarry_proto::v1;
-use quarry_wire::{
-    ids::{Incarnation, NodeId},
-    key::Key,
-    version::Version,
-};
+use quarry_wire::{key::Key, version::Version};
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
-
-/// How a put takes effect on its key.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum PutMode {
-    /// Only if the key does not exist.
-    #[default]
-    Create,
-    /// Whatever is there, if it is older.
-    Replace,
-    /// Only if the key is in this version, or absent for `None`.
-    Compare(Option<Version>),
-}
-
-impl From<PutMode> for v1::PutMode {
-    fn from(mode: PutMode) -> Self {
-        use v1::put_mode::Kind;
-        let (kind, expected) = match mode {
-            PutMode::Create => (Kind::Create, None),
-            PutMode::Replace => (Kind::Replace, None),
-            PutMode::Compare(expected) => (Kind::Compare, expected),
-        };
-        Self { kind: kind.into(), expected: expected.map(Into::into) }
-    }
-}
-
-/// One value to write.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct PutItem {
-    /// Its key.
-    pub key: Key,
-    /// The value.
-    pub bytes: Bytes,
-    /// How it takes effect.
-    pub mode: PutMode,
-}
-
-impl PutItem {
-    /// Writes a key that does not exist yet.
-    pub fn create(key: Key, bytes: impl Into<Bytes>) -> Self {
-        Self { key, bytes: bytes.into(), mode: PutMode::Create }
-    }
-    /// Writes a key whatever is there.
-    pub fn replace(key: Key, bytes: impl Into<Bytes>) -> Self {
-        Self { key, bytes: bytes.into(), mode: PutMode::Replace }
-    }
-}
-
-/// A value that was read and passed every check.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Value {
-    /// Its bytes.
-    pub bytes: Bytes,
-    /// Which write it is.
-    pub version: Version,
-}
-
-/// A value that was read into a buffer and passed every check.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Got {
-    /// Its bytes, at the start of the buffer.
-    pub len: usize,
-    /// Which write it is.
-    pub version: Version,
-}
-
-/// What is known of a value without reading it.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Stat {
-    /// Which write it is.
-    pub version: Version,
-    /// Its bytes.
-    pub payload_bytes: u64,
-    /// CRC-32C of its bytes.
-    pub payload_crc: u32,
-    /// Its copies, at least one; each is there by its holder's signed word.
-    pub copies: Vec<CopyStat>,
-}
-
-/// Where a copy is.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct CopyStat {
-    /// Its holder.
-    pub node: NodeId,
-    /// Which region of the holder, counted from 0.
-    pub region: u32,
-    /// The region's life: it is raised when the region's contents were lost.
-    pub incarnation: Incarnation,
-    /// Where its frame begins in the region, in bytes.
-    pub offset: u64,
-}
-
-/// An entry of a list.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Listed {
-    /// The key.
-    pub key: Key,
-    /// The version that was current.
-    pub version: Version,
-    /// Bytes of its value.
-    pub payload_bytes: u64,
-    /// CRC-32C of its value.
-    pub payload_crc: u32,
-    /// How many copies there are.
-    pub copies: u32,
-}
-
-/// Some keys in order.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Page {
-    /// The entries, by the order of their keys' bytes.
-    pub entries: Vec<Listed>,
-    /// Where the next page begins, if there is one: behind this key.
-    pub after: Option<Key>,
-}
 
 /// A namespace of a cluster. Cloning is cheap; clones share everything, with each other and with their [`Client`](crate::Client).
 ///
@@ -199,11 +81,11 @@ impl Namespace {
 
     /// Writes many values. One result per item, in their order; one item's failure does not touch the others.
     pub async fn put_many(&self, items: Vec<PutItem>) -> Vec<Result<Version, PutError>> {
-        let (core, began) = (self.shared.core(), Instant::now());
+        let (session, began) = (&self.shared.session, Instant::now());
         let lengths: Vec<usize> = items.iter().map(|item| item.bytes.len()).collect();
-        calls::call(core, "put", async {
-            let results = Box::pin(write::put_many(core, self.info.id, items)).await;
-            core.counters.meters.put(began.elapsed(), &lengths, &results);
+        calls::call(session, "put", async {
+            let results = Box::pin(self.shared.writer.put_many(self.info.id, items)).await;
+            session.counters.meters.put(began.elapsed(), &lengths, &results);
             results
         })
         .await
@@ -216,7 +98,7 @@ impl Namespace {
     /// [`PutError::TooLarge`], [`PutError::Deadline`] if there was no room in the window in time, [`PutError::InvalidKey`].
     pub async fn reserve(&self, key: impl AsRef<[u8]>, payload_bytes: usize) -> Result<Reserved, PutError> {
         let wanted = [(Key::new(key)?, payload_bytes)];
-        let one = write::reserve_many(&self.shared, self.info.id, &wanted).await?;
+        let one = reserve::reserve_many(&self.shared, self.info.id, &wanted).await?;
         Ok(Reserved::try_from(one).expect("one frame was asked for"))
     }
 
@@ -226,7 +108,7 @@ impl Namespace {
     /// # Errors
     /// As [`reserve`](Self::reserve), and [`PutError::WindowExceeded`] if they are more than the window can ever hold.
     pub async fn reserve_many(&self, wanted: &[(Key, usize)]) -> Result<ReservedMany, PutError> {
-        write::reserve_many(&self.shared, self.info.id, wanted).await
+        reserve::reserve_many(&self.shared, self.info.id, wanted).await
     }
 
     /// Reads a value; `None` if the key does not exist.
@@ -241,11 +123,11 @@ impl Namespace {
 
     /// Reads many values. One result per key, in their order.
     pub async fn get_many(&self, keys: &[Key]) -> Vec<Result<Option<Value>, GetError>> {
-        let (core, began) = (self.shared.core(), Instant::now());
-        calls::call(core, "get", async {
-            let results = Box::pin(read::get_many(core, self.info.id, keys, self.fresh)).await;
+        let (session, began) = (&self.shared.session, Instant::now());
+        calls::call(session, "get", async {
+            let results = Box::pin(self.shared.reader.get_many(self.info.id, keys, self.fresh)).await;
             let length = |value: &Option<Value>| value.as_ref().map(|value| value.bytes.len());
-            core.counters.meters.got(began.elapsed(), results.iter().map(|it| it.as_ref().map(length)));
+            session.counters.meters.got(began.elapsed(), results.iter().map(|it| it.as_ref().map(length)));
             results
         })
         .await
@@ -285,11 +167,11 @@ impl Namespace {
     /// The same for many values, several of them on their way at once. One result per item, in their order. Small values that lie next to
     /// each other arrive together and are copied once.
     pub async fn get_into_many(&self, items: Vec<(Key, Buffer)>) -> Vec<(Buffer, Result<Option<Got>, GetError>)> {
-        let (core, began) = (self.shared.core(), Instant::now());
-        calls::call(core, "get_into", async {
-            let results = Box::pin(read::get_into_many(core, self.info.id, items, self.fresh)).await;
+        let (session, began) = (&self.shared.session, Instant::now());
+        calls::call(session, "get_into", async {
+            let results = Box::pin(self.shared.reader.get_into_many(self.info.id, items, self.fresh)).await;
             let length = |got: &Option<Got>| got.map(|got| got.len);
-            core.counters.meters.got(began.elapsed(), results.iter().map(|(_, it)| it.as_ref().map(length)));
+            session.counters.meters.got(began.elapsed(), results.iter().map(|(_, it)| it.as_ref().map(length)));
             results
         })
         .await
@@ -309,9 +191,9 @@ impl Namespace {
     /// # Errors
     /// [`GetError::Call`] if a shard did not answer that has the next key of the run.
     pub async fn exists_many(&self, keys: &[Key]) -> Result<usize, GetError> {
-        let core = self.shared.core();
-        let run = Box::pin(read::probe::leading_run(core, self.info.id, keys));
-        Ok(calls::call(core, "exists", run).await?)
+        let session = &self.shared.session;
+        let run = Box::pin(read::probe::leading_run(session, self.info.id, keys));
+        Ok(calls::call(session, "exists", run).await?)
     }
 
     /// What is known of a value without reading it; `None` if the key does not exist. As fresh as a [`fresh`](Self::fresh) get.
@@ -325,8 +207,8 @@ impl Namespace {
 
     /// The same for many keys, one call per shard. One result per key, in their order.
     pub async fn stat_many(&self, keys: &[Key]) -> Vec<Result<Option<Stat>, GetError>> {
-        let core = self.shared.core();
-        calls::call(core, "stat", Box::pin(read::probe::stat_many(core, self.info.id, keys))).await
+        let session = &self.shared.session;
+        calls::call(session, "stat", Box::pin(read::probe::stat_many(session, self.info.id, keys))).await
     }
 
     /// Up to `limit` keys (1 to 4,096; what lies outside is taken as the nearest) that begin with `prefix`, in the order of their bytes,
@@ -338,8 +220,9 @@ impl Namespace {
     /// # Errors
     /// [`GetError::InvalidKey`] if the prefix is longer than any key; [`GetError::Call`] if a shard does not answer.
     pub async fn list(&self, prefix: impl AsRef<[u8]>, after: Option<&Key>, limit: usize) -> Result<Page, GetError> {
-        let core = self.shared.core();
-        calls::call(core, "list", Box::pin(read::probe::list(core, self.info.id, prefix.as_ref(), after, limit))).await
+        let session = &self.shared.session;
+        calls::call(session, "list", Box::pin(read::probe::list(session, self.info.id, prefix.as_ref(), after, limit)))
+            .await
     }
 
     /// Pins the current values of `keys` for `duration` (at most ten minutes at a time): until then they can be read through the pin as they
@@ -368,7 +251,7 @@ impl Namespace {
     /// [`PinError::TooMany`] if the shard or this client holds too many pins already; otherwise see [`PinError`]. Then nothing is pinned.
     pub async fn pin(&self, keys: &[Key], duration: Duration) -> Result<Pin, PinError> {
         let work = Box::pin(pins::pin(&self.shared, self.info.id, keys, duration));
-        calls::call(self.shared.core(), "pin", work).await
+        calls::call(&self.shared.session, "pin", work).await
     }
 
     /// Deletes a key. Answers the version that was deleted, or `None` if there was none.
@@ -400,7 +283,8 @@ impl Namespace {
     }
 
     async fn delete_items(&self, items: Vec<(Key, Option<Version>)>) -> Vec<Result<Option<Version>, DeleteError>> {
-        let core = self.shared.core();
-        calls::call(core, "delete", Box::pin(remove::delete_many(core, self.info.id, items))).await
+        let session = &self.shared.session;
+        calls::call(session, "delete", Box::pin(remove::delete_many(session, &self.shared.cache, self.info.id, items)))
+            .await
     }
 }

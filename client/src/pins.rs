@@ -7,12 +7,15 @@
 use crate::{
     buffers::Buffer,
     calls,
-    client::Shared,
-    core::Core,
     error::{CallError, GetError, PinError},
-    namespace::{Got, Value},
-    read::{self, cache::Found, resolve::Resolved},
+    read::{
+        self,
+        cache::{Found, Resolved},
+    },
     request_ids::Duplicate,
+    session::Session,
+    shared::Shared,
+    types::{Got, Value},
 };
 use bytes::Bytes;
 use futures::future::join_all;
@@ -99,10 +102,10 @@ pub(crate) async fn pin(
     keys: &[Key],
     duration: Duration,
 ) -> Result<Pin, PinError> {
-    let core = shared.core();
-    let (ms, deadline) = (term(duration)?, core.deadline()?);
-    let calls = group(core, namespace, keys);
-    let sent = calls.into_iter().map(|asked| call(core, namespace, asked, ms, deadline));
+    let session = &shared.session;
+    let (ms, deadline) = (term(duration)?, session.deadline()?);
+    let calls = group(session, namespace, keys);
+    let sent = calls.into_iter().map(|asked| call(session, namespace, asked, ms, deadline));
     let mut pin = Pin { shared: Arc::clone(shared), namespace, parts: Vec::new(), places: HashMap::new() };
     let mut refused = None;
     for answer in join_all(sent).await {
@@ -110,7 +113,7 @@ pub(crate) async fn pin(
             Ok(part) => {
                 let place = pin.parts.len();
                 pin.places.extend(part.keys.iter().cloned().zip((0..).map(|index| (place, index))));
-                refused = part.prove(core, namespace, deadline).await.err().or(refused);
+                refused = part.prove(session, namespace, deadline).await.err().or(refused);
                 pin.parts.push(part);
             }
             Err(error) => refused = Some(error),
@@ -124,9 +127,9 @@ pub(crate) async fn pin(
 }
 
 /// The keys by shard, as many in one call as one pin takes.
-fn group(core: &Core, namespace: NamespaceId, keys: &[Key]) -> Vec<Asked> {
+fn group(session: &Session, namespace: NamespaceId, keys: &[Key]) -> Vec<Asked> {
     let mut calls: Vec<Asked> = Vec::new();
-    for (shard, places) in read::resolve::by_shard(core, namespace, keys) {
+    for (shard, places) in read::resolve::by_shard(&session.control, namespace, keys) {
         let first = calls.len();
         for key in places.into_iter().map(|place| &keys[place]) {
             let length = key.as_bytes().len();
@@ -145,33 +148,33 @@ fn group(core: &Core, namespace: NamespaceId, keys: &[Key]) -> Vec<Asked> {
 }
 
 async fn call(
-    core: &Core,
+    session: &Session,
     namespace: NamespaceId,
     asked: Asked,
     ms: u32,
     deadline: Instant,
 ) -> Result<Part, CallError> {
     let Asked { shard, keys, .. } = asked;
-    let seen = core.control.view().read().seen();
+    let seen = session.control.view().read().seen();
     let make = |request| v1::PinRequest {
         shard: shard.0,
         request: Some(request),
-        owner: core.writer_bytes.clone(),
+        owner: session.writer_bytes.clone(),
         namespace: namespace.0,
         keys: keys.iter().map(|key| Bytes::copy_from_slice(key.as_bytes())).collect(),
         duration_ms: ms,
         seen,
     };
     // Before the first attempt: whichever was executed, it was sent later.
-    let sent = core.options.clock.boot();
-    let reply = core
+    let sent = session.options.clock.boot();
+    let reply = session
         .control
         .command(shard.0, "Pin", Duplicate::Harmful, make, deadline, |mut meta, request| async move {
             meta.pin(request).await
         })
         .await?;
     let mut said = reply.values.unwrap_or_default();
-    core.control.heard(shard.0, said.applied_ms, said.changes.take());
+    session.control.heard(shard.0, said.applied_ms, said.changes.take());
     let end = Mutex::new(end(sent, ms.min(said.lease_ms)));
     let nothing = Mutex::new(None);
     Ok(Part { shard, pin: reply.pin, sent, end, keys, said, proven: nothing })
@@ -194,7 +197,7 @@ impl Pin {
     #[must_use]
     pub fn remaining(&self) -> Duration {
         let ends = self.parts.iter().filter(|part| part.pin.is_some()).map(|part| *part.end.lock());
-        ends.min().map_or(Duration::ZERO, |end| end.saturating_sub(self.core().options.clock.boot()))
+        ends.min().map_or(Duration::ZERO, |end| end.saturating_sub(self.session().options.clock.boot()))
     }
 
     /// Reads a pinned value; `None` if its key had none when the pin was made, or was not named.
@@ -209,13 +212,13 @@ impl Pin {
 
     /// Reads many pinned values. One result per key, in their order.
     pub async fn get_many(&self, keys: &[Key]) -> Vec<Result<Option<Value>, GetError>> {
-        let (core, began) = (self.core(), Instant::now());
-        calls::call(core, "get_pinned", async {
+        let (session, began) = (self.session(), Instant::now());
+        calls::call(session, "get_pinned", async {
             let found = self.find(keys.iter()).await;
             let items = keys.iter().cloned().zip(found).collect();
-            let results = Box::pin(read::get_known(core, self.namespace, items)).await;
+            let results = Box::pin(self.shared.reader.get_known(self.namespace, items)).await;
             let length = |value: &Option<Value>| value.as_ref().map(|value| value.bytes.len());
-            core.counters.meters.got(began.elapsed(), results.iter().map(|it| it.as_ref().map(length)));
+            session.counters.meters.got(began.elapsed(), results.iter().map(|it| it.as_ref().map(length)));
             results
         })
         .await
@@ -236,13 +239,13 @@ impl Pin {
 
     /// The same for many values. One result per item, in their order.
     pub async fn get_into_many(&self, items: Vec<(Key, Buffer)>) -> Vec<(Buffer, Result<Option<Got>, GetError>)> {
-        let (core, began) = (self.core(), Instant::now());
-        calls::call(core, "get_pinned", async {
+        let (session, began) = (self.session(), Instant::now());
+        calls::call(session, "get_pinned", async {
             let found = self.find(items.iter().map(|(key, _)| key)).await;
             let items = items.into_iter().zip(found).map(|((key, buffer), found)| (key, buffer, found)).collect();
-            let results = Box::pin(read::get_known_into(core, self.namespace, items)).await;
+            let results = Box::pin(self.shared.reader.get_known_into(self.namespace, items)).await;
             let length = |got: &Option<Got>| got.map(|got| got.len);
-            core.counters.meters.got(began.elapsed(), results.iter().map(|(_, it)| it.as_ref().map(length)));
+            session.counters.meters.got(began.elapsed(), results.iter().map(|(_, it)| it.as_ref().map(length)));
             results
         })
         .await
@@ -254,10 +257,10 @@ impl Pin {
     /// [`PinError::Over`] if some of it has ended: what was read through it so far was right, what is kept of the rest goes on.
     /// Otherwise see [`PinError`]; then it is renewed in part.
     pub async fn renew(&self, duration: Duration) -> Result<(), PinError> {
-        let core = self.core();
-        let (ms, deadline) = (term(duration)?, core.deadline()?);
-        let work = join_all(self.parts.iter().map(|part| part.renew(core, ms, deadline)));
-        calls::call(core, "renew_pin", work).await.into_iter().collect()
+        let session = self.session();
+        let (ms, deadline) = (term(duration)?, session.deadline()?);
+        let work = join_all(self.parts.iter().map(|part| part.renew(session, ms, deadline)));
+        calls::call(session, "renew_pin", work).await.into_iter().collect()
     }
 
     /// Gives up the pin and waits until the shards have let go of it.
@@ -265,17 +268,17 @@ impl Pin {
     /// # Errors
     /// [`PinError::Call`] if a shard did not answer: its part ends by itself.
     pub async fn release(mut self) -> Result<(), PinError> {
-        let core = self.core();
-        let deadline = core.deadline()?;
-        let work = join_all(self.parts.iter().map(|part| part.release(core, deadline)));
-        let released: Result<(), CallError> = calls::call(core, "release_pin", work).await.into_iter().collect();
+        let session = self.session();
+        let deadline = session.deadline()?;
+        let work = join_all(self.parts.iter().map(|part| part.release(session, deadline)));
+        let released: Result<(), CallError> = calls::call(session, "release_pin", work).await.into_iter().collect();
         // Nothing is left to be done when it drops.
         self.parts.clear();
         Ok(released?)
     }
 
-    fn core(&self) -> &Arc<Core> {
-        self.shared.core()
+    fn session(&self) -> &Arc<Session> {
+        &self.shared.session
     }
 
     /// What was pinned of `key`.
@@ -289,9 +292,9 @@ impl Pin {
 
     /// Where the values of these keys are, each to be read until its part is over.
     async fn find(&self, keys: impl Iterator<Item = &Key>) -> Vec<Resolved> {
-        let core = self.core();
-        let proven = match core.deadline() {
-            Ok(deadline) => join_all(self.parts.iter().map(|part| part.prove(core, self.namespace, deadline))).await,
+        let session = self.session();
+        let proven = match session.deadline() {
+            Ok(deadline) => join_all(self.parts.iter().map(|part| part.prove(session, self.namespace, deadline))).await,
             Err(error) => vec![Err(error); self.parts.len()],
         };
         let find = |key: &Key| {
@@ -311,11 +314,11 @@ impl Drop for Pin {
         if parts.is_empty() {
             return;
         }
-        let core = Arc::clone(self.core());
-        let deadline = Instant::now() + core.options.timeout;
-        let tasks = core.tasks.clone();
-        self.shared.runtime().spawn(tasks.track_future(async move {
-            for outcome in join_all(parts.iter().map(|part| part.release(&core, deadline))).await {
+        let session = Arc::clone(self.session());
+        let deadline = Instant::now() + session.options.timeout;
+        let tasks = session.tasks.clone();
+        self.shared.runtime.spawn(tasks.track_future(async move {
+            for outcome in join_all(parts.iter().map(|part| part.release(&session, deadline))).await {
                 if let Err(error) = outcome {
                     tracing::debug!(%error, "a pin was not released: it ends by itself");
                 }
@@ -328,22 +331,23 @@ impl Part {
     /// What is believed of the shard's answer under the newest revocation list, one for each key.
     async fn prove(
         &self,
-        core: &Core,
+        session: &Session,
         namespace: NamespaceId,
         deadline: Instant,
     ) -> Result<Arc<[Resolved]>, CallError> {
-        let revocations = core.control.view().read().revocation_epoch();
+        let revocations = session.control.view().read().revocation_epoch();
         if let Some(proven) = self.proven.lock().as_ref().filter(|proven| proven.revocations >= revocations) {
             return Ok(Arc::clone(&proven.values));
         }
         let (keys, end): (Vec<&Key>, _) = (self.keys.iter().collect(), *self.end.lock());
-        let values = read::resolve::believe(core, namespace, &keys, &self.said, (self.sent, end), deadline).await?;
+        let values =
+            read::resolve::believe(&session.control, namespace, &keys, &self.said, (self.sent, end), deadline).await?;
         let values: Arc<[Resolved]> = values.into();
         *self.proven.lock() = Some(Proven { revocations, values: Arc::clone(&values) });
         Ok(values)
     }
 
-    async fn renew(&self, core: &Core, ms: u32, deadline: Instant) -> Result<(), PinError> {
+    async fn renew(&self, session: &Session, ms: u32, deadline: Instant) -> Result<(), PinError> {
         if self.pin.is_none() {
             return Ok(());
         }
@@ -351,29 +355,29 @@ impl Part {
         let make = |request| v1::RenewPinRequest {
             shard,
             request: Some(request),
-            owner: core.writer_bytes.clone(),
+            owner: session.writer_bytes.clone(),
             pin: self.pin,
             duration_ms: ms,
         };
-        let sent = core.options.clock.boot();
+        let sent = session.options.clock.boot();
         let send = |mut meta: crate::control::Meta, request| async move { meta.renew_pin(request).await };
-        let reply = core.control.command(shard, "RenewPin", Duplicate::Harmful, make, deadline, send).await?;
-        core.control.heard(shard, reply.applied_ms, None);
+        let reply = session.control.command(shard, "RenewPin", Duplicate::Harmful, make, deadline, send).await?;
+        session.control.heard(shard, reply.applied_ms, None);
         let renewed = end(sent, ms.min(reply.duration_ms));
         let mut end = self.end.lock();
         *end = renewed.max(*end);
         Ok(())
     }
 
-    async fn release(&self, core: &Core, deadline: Instant) -> Result<(), CallError> {
+    async fn release(&self, session: &Session, deadline: Instant) -> Result<(), CallError> {
         if self.pin.is_none() {
             return Ok(());
         }
         let shard = self.shard.0;
-        let request = v1::ReleasePinRequest { shard, owner: core.writer_bytes.clone(), pin: self.pin };
+        let request = v1::ReleasePinRequest { shard, owner: session.writer_bytes.clone(), pin: self.pin };
         let send = |mut meta: crate::control::Meta, request| async move { meta.release_pin(request).await };
-        let reply = core.control.ask(shard, "ReleasePin", &request, deadline, send).await?;
-        core.control.heard(shard, reply.applied_ms, None);
+        let reply = session.control.ask(shard, "ReleasePin", &request, deadline, send).await?;
+        session.control.heard(shard, reply.applied_ms, None);
         Ok(())
     }
 }

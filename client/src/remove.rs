@@ -1,8 +1,9 @@
 //! Deletes. Decides how keys are grouped into calls; a delete of unknown fate is reported as such, never repeated under another name.
 
-use crate::{core::Core, error::DeleteError, request_ids::Duplicate};
+use crate::{error::DeleteError, read::cache::Cache, request_ids::Duplicate, session::Session};
 use bytes::Bytes;
 use futures::future::join_all;
+use parking_lot::Mutex;
 use quarry_proto::v1::{self, delete_outcome::Code};
 use quarry_wire::{
     ids::NamespaceId,
@@ -10,7 +11,7 @@ use quarry_wire::{
     limits::{COMMAND_BYTES_MAX, KEYS_PER_CALL_MAX},
     version::Version,
 };
-use std::{collections::BTreeMap, sync::Arc};
+use std::collections::BTreeMap;
 use tokio::time::Instant;
 
 /// Bytes of one call's items: a delete is one command, which must fit in a log entry with room to spare.
@@ -21,15 +22,16 @@ const ITEM_BYTES: usize = 40;
 type Deleted = Result<Option<Version>, DeleteError>;
 
 pub(crate) async fn delete_many(
-    core: &Arc<Core>,
+    session: &Session,
+    cache: &Mutex<Cache>,
     namespace: NamespaceId,
     items: Vec<(Key, Option<Version>)>,
 ) -> Vec<Deleted> {
-    let deadline = match core.deadline() {
+    let deadline = match session.deadline() {
         Ok(deadline) => deadline,
         Err(error) => return items.iter().map(|_| Err(DeleteError::from(error.clone()))).collect(),
     };
-    let shards = core.control.view().read().shards();
+    let shards = session.control.view().read().shards();
     let mut calls: Vec<Call> = Vec::new();
     let mut filling: BTreeMap<u32, usize> = BTreeMap::new();
     for (index, (key, expected)) in items.iter().enumerate() {
@@ -54,15 +56,15 @@ pub(crate) async fn delete_many(
             .push(v1::DeleteItem { key: Bytes::copy_from_slice(key.as_bytes()), expected: expected.map(Into::into) });
     }
     let keys: Vec<Key> = items.into_iter().map(|(key, _)| key).collect();
-    core.cache.lock().invalidate(namespace, &keys, core.options.clock.boot());
-    let sent = calls.into_iter().map(|call| call.send(core, namespace, deadline));
+    cache.lock().invalidate(namespace, &keys, session.options.clock.boot());
+    let sent = calls.into_iter().map(|call| call.send(session, namespace, deadline));
     let mut results: Vec<Option<Deleted>> = keys.iter().map(|_| None).collect();
     for (indexes, outcomes) in join_all(sent).await {
         for (index, outcome) in indexes.into_iter().zip(outcomes) {
             results[index] = Some(outcome);
         }
     }
-    core.cache.lock().invalidate(namespace, &keys, core.options.clock.boot());
+    cache.lock().invalidate(namespace, &keys, session.options.clock.boot());
     let nothing = || DeleteError::Indeterminate { why: "the reply said nothing about this key".to_owned() };
     results.into_iter().map(|result| result.unwrap_or_else(|| Err(nothing()))).collect()
 }
@@ -75,11 +77,11 @@ struct Call {
 }
 
 impl Call {
-    async fn send(self, core: &Core, namespace: NamespaceId, deadline: Instant) -> (Vec<usize>, Vec<Deleted>) {
+    async fn send(self, session: &Session, namespace: NamespaceId, deadline: Instant) -> (Vec<usize>, Vec<Deleted>) {
         let Self { shard, indexes, items, .. } = self;
         let make =
             |request| v1::DeleteRequest { shard, request: Some(request), namespace: namespace.0, items: items.clone() };
-        let reply = core
+        let reply = session
             .control
             .command(shard, "Delete", Duplicate::Harmful, make, deadline, |mut meta, request| async move {
                 meta.delete(request).await
@@ -87,7 +89,7 @@ impl Call {
             .await;
         let outcomes = match reply {
             Ok(reply) => {
-                core.control.heard(shard, reply.applied_ms, None);
+                session.control.heard(shard, reply.applied_ms, None);
                 reply.outcomes.into_iter().map(outcome).collect()
             }
             Err(error) => indexes.iter().map(|_| Err(DeleteError::from(error.clone()))).collect(),

@@ -3,12 +3,16 @@
 //! Decides what may be used from memory: only within the lease, nothing that was resolved before one of our own writes to the key
 //! answered, and nothing that was proven before the newest revocation list. Time is an argument (the boot-time clock).
 
+use crate::error::GetError;
 use quarry_wire::{
     ids::{Incarnation, NamespaceId, RegionId},
     key::Key,
     version::Version,
 };
 use std::{collections::HashMap, sync::Arc, time::Duration};
+
+/// The result of resolving a key: its location, or `None` if the key has no value.
+pub(crate) type Resolved = Result<Option<Arc<Found>>, GetError>;
 
 /// Where a key's value is, proven by the signatures of its holders.
 #[derive(Clone, PartialEq, Eq, Debug)]

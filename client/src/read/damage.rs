@@ -3,7 +3,11 @@
 //! In the background, one at a time per node: a reader has the value from another copy and waits for nobody. What is not reported for that
 //! reason is met again.
 
-use crate::{control::Node, core::Core, read::cache::Found};
+use crate::{
+    control::Node,
+    read::cache::{Cache, Found},
+    session::Session,
+};
 use parking_lot::Mutex;
 use quarry_proto::v1;
 use quarry_wire::{
@@ -13,44 +17,52 @@ use quarry_wire::{
 use std::{collections::BTreeSet, sync::Arc};
 use tokio::time::Instant;
 
-/// The nodes that are being told.
-#[derive(Debug, Default)]
-pub(crate) struct Reports(Mutex<BTreeSet<NodeId>>);
+#[derive(Debug)]
+pub(super) struct DamageReporter {
+    session: Arc<Session>,
+    cache: Arc<Mutex<Cache>>,
+    /// Nodes with a report in flight.
+    in_flight: Arc<Mutex<BTreeSet<NodeId>>>,
+}
 
-/// Tells the holder of a copy that it is damaged. What is known of the key is forgotten: the next reader asks where it is.
-pub(super) fn report(
-    core: &Core,
-    namespace: NamespaceId,
-    key: &Key,
-    found: &Arc<Found>,
-    (region, incarnation): (RegionId, Incarnation),
-    offset: u64,
-) {
-    core.cache.lock().forget(namespace, key, found);
-    let node = region.node;
-    // The last clone of a client may be gone already; then nobody tells.
-    let Some(core) = core.me.upgrade().filter(|core| !core.closing.is_cancelled()) else { return };
-    if !core.reports.0.lock().insert(node) {
-        return;
+impl DamageReporter {
+    pub(super) fn new(session: Arc<Session>, cache: Arc<Mutex<Cache>>) -> Self {
+        Self { session, cache, in_flight: Arc::default() }
     }
-    let request = v1::ReportDamageRequest {
-        shard: key.shard(namespace, core.control.view().read().shards()).0,
-        namespace: namespace.0,
-        key: key.as_bytes().to_vec().into(),
-        version: Some(found.version.into()),
-        region: region.index.0,
-        incarnation: Some(incarnation.into()),
-        offset,
-    };
-    let told = Arc::clone(&core);
-    core.tasks.spawn(async move {
-        let until = Instant::now() + told.options.attempt_timeout;
-        let send = |mut node: Node, request| async move { node.report_damage(request).await };
-        match told.control.try_node(node, "ReportDamage", request, until, send).await {
-            Ok(reply) if reply.dropped => told.counters.dropped.add(1),
-            Ok(_) => tracing::debug!(%node, "the holder finds the copy intact"),
-            Err(error) => tracing::debug!(%node, ?error, "the holder was not told of a damaged copy"),
+
+    /// Reports a damaged copy to its holder and drops the cached location, so that the next get resolves the key.
+    pub(super) fn report(
+        &self,
+        namespace: NamespaceId,
+        key: &Key,
+        found: &Arc<Found>,
+        (region, incarnation): (RegionId, Incarnation),
+        offset: u64,
+    ) {
+        self.cache.lock().forget(namespace, key, found);
+        let node = region.node;
+        if self.session.is_closing() || !self.in_flight.lock().insert(node) {
+            return;
         }
-        told.reports.0.lock().remove(&node);
-    });
+        let request = v1::ReportDamageRequest {
+            shard: key.shard(namespace, self.session.control.view().read().shards()).0,
+            namespace: namespace.0,
+            key: key.as_bytes().to_vec().into(),
+            version: Some(found.version.into()),
+            region: region.index.0,
+            incarnation: Some(incarnation.into()),
+            offset,
+        };
+        let (session, in_flight) = (Arc::clone(&self.session), Arc::clone(&self.in_flight));
+        self.session.tasks.spawn(async move {
+            let until = Instant::now() + session.options.attempt_timeout;
+            let send = |mut node: Node, request| async move { node.report_damage(request).await };
+            match session.control.try_node(node, "ReportDamage", request, until, send).await {
+                Ok(reply) if reply.dropped => session.counters.dropped.add(1),
+                Ok(_) => tracing::debug!(%node, "the holder finds the copy intact"),
+                Err(error) => tracing::debug!(%node, ?error, "the holder was not told of a damaged copy"),
+            }
+            in_flight.lock().remove(&node);
+        });
+    }
 }

@@ -6,22 +6,21 @@
 //! the network has let go of it.
 
 use crate::{
-    core::Core,
-    endpoints::{Direction, Source},
+    endpoints::{Direction, Endpoints, Source, transfer_time},
     read::{
-        State, Want,
         check::{Expected, Miss},
-        damage,
+        damage::DamageReporter,
         landing::Landing,
+        pending::{State, Want},
         plan::{Plan, RUN_BYTES, Run, plan},
         records::Refused,
     },
-    write::transfer_time,
+    session::Session,
 };
 use bytes::Bytes;
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use parking_lot::Mutex;
-use quarry_fabric::{LocalBuffer, Pieces, Span, Wait};
+use quarry_fabric::{LocalBuffer, Pieces, Pool, Span, Wait};
 use quarry_wire::{frame::HEADER_BYTES_MAX, ids::NamespaceId};
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout_at};
@@ -31,53 +30,80 @@ const DEPTH: usize = 8;
 /// A copy is waited for so long while there is another one to try (plus the time its bytes take).
 const PATIENCE: Duration = Duration::from_millis(750);
 
-/// Fetches all that were found, each from one copy after the other. Afterwards each is done or unknown. Answers which regions were not read
-/// although their records said how.
-pub(crate) async fn fetch(core: &Core, namespace: NamespaceId, wants: &mut [Want], deadline: Instant) -> Refused {
-    let mut refused = Refused::new();
-    let is_found = |want: &&mut Want| matches!(want.state, State::Found { .. });
-    if wants.iter_mut().any(|want| is_found(&want))
-        && let Err(error) = core.endpoints.ready(deadline).await
-    {
-        for want in wants.iter_mut().filter(is_found) {
-            want.state = State::Done(Err(error.clone().into()));
-        }
-        return refused;
+/// Reads copies over the fabric and verifies them.
+#[derive(Debug)]
+pub(super) struct Fetcher {
+    session: Arc<Session>,
+    endpoints: Arc<Endpoints>,
+    /// Registered memory for frames in flight.
+    window: Arc<Pool>,
+    /// Registered memory for large values. Callers may keep these indefinitely, so a read never waits for this pool.
+    values: Arc<Pool>,
+    damage: DamageReporter,
+    /// Makes different clients prefer different holders.
+    salt: u64,
+}
+
+impl Fetcher {
+    pub(super) fn new(
+        session: Arc<Session>,
+        endpoints: Arc<Endpoints>,
+        window: Arc<Pool>,
+        values: Arc<Pool>,
+        damage: DamageReporter,
+    ) -> Self {
+        let salt = session.options.entropy.bits();
+        Self { session, endpoints, window, values, damage, salt }
     }
-    let mut again = false;
-    loop {
-        let plan = {
-            let avoided = core.endpoints.avoided(Direction::Read);
-            let (now, late) = (core.options.clock.boot(), Instant::now() >= deadline);
-            plan(wants, &core.control.view().read(), &avoided, core.salt, now, late)
-        };
-        if again {
-            core.counters.retries.add(plan.frames.len() as u64);
-        }
-        again = true;
-        if plan.runs.is_empty() {
-            // What could not even be planned for one copy has another one to try.
-            if wants.iter().any(|want| matches!(want.state, State::Found { .. })) {
-                continue;
+
+    /// Reads every located value, trying its copies in turn. Afterwards each get is done or unknown again.
+    /// Returns the regions in which a read failed.
+    pub(super) async fn fetch(&self, namespace: NamespaceId, wants: &mut [Want], deadline: Instant) -> Refused {
+        let mut refused = Refused::new();
+        let is_found = |want: &&mut Want| matches!(want.state, State::Found { .. });
+        if wants.iter_mut().any(|want| is_found(&want))
+            && let Err(error) = self.endpoints.ready(deadline).await
+        {
+            for want in wants.iter_mut().filter(is_found) {
+                want.state = State::Done(Err(error.clone().into()));
             }
             return refused;
         }
-        let sources = {
-            let view = core.control.view().read();
-            let source = |(region, incarnation)| {
-                let record = view.record(region, incarnation).ok_or("its memory of that time is gone")?;
-                core.endpoints.source(record).map_err(|error| error.to_string())
+        let mut again = false;
+        loop {
+            let plan = {
+                let avoided = self.endpoints.avoided(Direction::Read);
+                let (now, late) = (self.session.options.clock.boot(), Instant::now() >= deadline);
+                plan(wants, &self.session.control.view().read(), &avoided, self.salt, now, late)
             };
-            plan.regions.iter().map(|region| source(*region)).collect()
-        };
-        let (state, failed) = (Mutex::new((0, &mut *wants)), Mutex::new(&mut refused));
-        let reading = Reading { core, namespace, deadline, plan: &plan, sources, state, failed };
-        match plan.runs.len() {
-            1 => reading.work(Wait::spinning_until).await,
-            runs => {
-                let mut workers: FuturesUnordered<_> =
-                    (0..runs.min(DEPTH)).map(|_| reading.work(Wait::until)).collect();
-                while workers.next().await.is_some() {}
+            if again {
+                self.session.counters.retries.add(plan.frames.len() as u64);
+            }
+            again = true;
+            if plan.runs.is_empty() {
+                // What could not even be planned for one copy has another one to try.
+                if wants.iter().any(|want| matches!(want.state, State::Found { .. })) {
+                    continue;
+                }
+                return refused;
+            }
+            let sources = {
+                let view = self.session.control.view().read();
+                let source = |(region, incarnation)| {
+                    let record = view.record(region, incarnation).ok_or("its memory of that time is gone")?;
+                    self.endpoints.source(record).map_err(|error| error.to_string())
+                };
+                plan.regions.iter().map(|region| source(*region)).collect()
+            };
+            let (state, failed) = (Mutex::new((0, &mut *wants)), Mutex::new(&mut refused));
+            let reading = Reading { fetcher: self, namespace, deadline, plan: &plan, sources, state, failed };
+            match plan.runs.len() {
+                1 => reading.work(Wait::spinning_until).await,
+                runs => {
+                    let mut workers: FuturesUnordered<_> =
+                        (0..runs.min(DEPTH)).map(|_| reading.work(Wait::until)).collect();
+                    while workers.next().await.is_some() {}
+                }
             }
         }
     }
@@ -85,7 +111,7 @@ pub(crate) async fn fetch(core: &Core, namespace: NamespaceId, wants: &mut [Want
 
 /// One plan being carried out.
 struct Reading<'a> {
-    core: &'a Core,
+    fetcher: &'a Fetcher,
     namespace: NamespaceId,
     deadline: Instant,
     plan: &'a Plan,
@@ -131,7 +157,7 @@ impl Reading<'_> {
 
     /// Whether the leases of all its values are over.
     fn is_over(&self, run: &Run) -> bool {
-        let now = self.core.options.clock.boot();
+        let now = self.fetcher.session.options.clock.boot();
         let wants = &self.state.lock().1;
         self.plan.frames[run.frames.clone()].iter().all(|frame| wants[frame.want].is_over(now))
     }
@@ -192,7 +218,7 @@ impl Reading<'_> {
         let frame = self.plan.frames[run.frames.start];
         let (header, payload) = (length(frame.header), length(frame.payload));
         let buffered = self.state.lock().1[frame.want].into.is_some();
-        let kept = if buffered { None } else { self.core.values.try_take(payload) };
+        let kept = if buffered { None } else { self.fetcher.values.try_take(payload) };
         if !buffered && kept.is_none() {
             return self.read_window(run, window, wait).await;
         }
@@ -225,10 +251,10 @@ impl Reading<'_> {
         wait: &impl Fn(Instant) -> Wait,
     ) -> Result<(), Miss> {
         let source = self.sources[run.region].as_ref().map_err(|why| self.unreachable(run, why))?;
-        let attempt = self.core.options.attempt_timeout;
+        let attempt = self.fetcher.session.options.attempt_timeout;
         let patience = if run.spare { attempt.min(PATIENCE) } else { attempt };
         let until = self.deadline.min(Instant::now() + patience + transfer_time(length(run.bytes)));
-        let read = self.core.endpoints.read(source, run.offset, run.bytes, local, wait(until)).await;
+        let read = self.fetcher.endpoints.read(source, run.offset, run.bytes, local, wait(until)).await;
         read.map_err(|error| {
             self.failed.lock().insert(self.plan.regions[run.region], source.epoch);
             self.unreachable(run, &error)
@@ -240,10 +266,10 @@ impl Reading<'_> {
         let State::Found { found, .. } = &want.state else { return false };
         let node = self.plan.regions[run.region].0.node;
         let expected = Expected { namespace: self.namespace, key: &want.key, found, node };
-        let Err(miss) = expected.check(head, payload, &*self.core.options.clock) else { return true };
+        let Err(miss) = expected.check(head, payload, &*self.fetcher.session.options.clock) else { return true };
         if matches!(miss, Miss::Corrupt { .. }) {
-            self.core.counters.damaged.add(1);
-            damage::report(self.core, self.namespace, &want.key, found, self.plan.regions[run.region], offset);
+            self.fetcher.session.counters.damaged.add(1);
+            self.fetcher.damage.report(self.namespace, &want.key, found, self.plan.regions[run.region], offset);
         }
         tracing::debug!(key = %want.key, ?miss, "a copy did not yield the value");
         want.failed(miss);
@@ -256,9 +282,9 @@ impl Reading<'_> {
         let span = match held {
             Some(held) => held,
             // Nothing is in hand while we wait.
-            None => Arc::new(match self.core.read_window.try_take(bytes) {
+            None => Arc::new(match self.fetcher.window.try_take(bytes) {
                 Some(span) => span,
-                None => match timeout_at(self.deadline, self.core.read_window.take(bytes)).await {
+                None => match timeout_at(self.deadline, self.fetcher.window.take(bytes)).await {
                     Ok(Ok(span)) => span,
                     Ok(Err(_)) | Err(_) => return Err(Miss::NoRoom),
                 },

@@ -5,9 +5,9 @@
 use crate::{
     error::GetError,
     read::{
-        State, Want,
         cache::{Found, Place},
         check::Miss,
+        pending::{State, Want},
     },
     view::View,
 };

@@ -4,10 +4,11 @@
 //! of one moment, not before the call began (*Linearizable*); there is no such moment for all shards together.
 
 use crate::{
-    core::Core,
-    error::{CallError, GetError},
-    namespace::{CopyStat, Listed, Page, Stat},
-    read::resolve::{self, Resolved, untrusted},
+    control::Control,
+    error::{CallError, GetError, untrusted},
+    read::{cache::Resolved, resolve},
+    session::Session,
+    types::{CopyStat, Listed, Page, Stat},
 };
 use bytes::Bytes;
 use futures::future::join_all;
@@ -22,12 +23,12 @@ use std::collections::BTreeMap;
 use tokio::time::Instant;
 
 /// How many of `keys` are there before the first that is not.
-pub(crate) async fn leading_run(core: &Core, namespace: NamespaceId, keys: &[Key]) -> Result<usize, CallError> {
-    let deadline = core.deadline()?;
-    let by_shard = resolve::by_shard(core, namespace, keys);
+pub(crate) async fn leading_run(session: &Session, namespace: NamespaceId, keys: &[Key]) -> Result<usize, CallError> {
+    let deadline = session.deadline()?;
+    let by_shard = resolve::by_shard(&session.control, namespace, keys);
     let calls = by_shard.iter().flat_map(|(shard, indexes)| {
         indexes.chunks(KEYS_PER_CALL_MAX).map(move |indexes| async move {
-            (indexes, present(core, namespace, *shard, keys, indexes, deadline).await)
+            (indexes, present(&session.control, namespace, *shard, keys, indexes, deadline).await)
         })
     });
     // What stopped the run so far: the first key that is not there, or that nothing is known of.
@@ -55,7 +56,7 @@ fn bit(bits: &[u8], place: usize) -> bool {
 
 /// One bit for each key at `indexes`, which all belong to `shard`.
 async fn present(
-    core: &Core,
+    control: &Control,
     namespace: NamespaceId,
     shard: ShardId,
     keys: &[Key],
@@ -66,13 +67,12 @@ async fn present(
         shard: shard.0,
         namespace: namespace.0,
         keys: indexes.iter().map(|index| Bytes::copy_from_slice(keys[*index].as_bytes())).collect(),
-        seen: core.control.view().read().seen(),
+        seen: control.view().read().seen(),
     };
-    let reply = core
-        .control
+    let reply = control
         .ask(shard.0, "Exists", &request, deadline, |mut meta, request| async move { meta.exists(request).await })
         .await?;
-    core.control.heard(shard.0, reply.applied_ms, None);
+    control.heard(shard.0, reply.applied_ms, None);
     let expected = indexes.len().div_ceil(8);
     if reply.present.len() != expected {
         return Err(untrusted(&format!("expected {expected} bytes of answers, found {}", reply.present.len())));
@@ -82,12 +82,12 @@ async fn present(
 
 /// What is known of each key, its copies proven by their holders' signatures.
 pub(crate) async fn stat_many(
-    core: &Core,
+    session: &Session,
     namespace: NamespaceId,
     keys: &[Key],
 ) -> Vec<Result<Option<Stat>, GetError>> {
-    let resolved = match core.deadline() {
-        Ok(deadline) => resolve::probe(core, namespace, keys, deadline).await,
+    let resolved = match session.deadline() {
+        Ok(deadline) => resolve::probe(session, namespace, keys, deadline).await,
         Err(error) => keys.iter().map(|_| Err(error.clone().into())).collect(),
     };
     resolved.into_iter().map(stat).collect()
@@ -112,18 +112,18 @@ fn stat(resolved: Resolved) -> Result<Option<Stat>, GetError> {
 /// The first keys behind `after` that begin with `prefix`, over all shards. Each shard is asked for its share of the page, and for more only if
 /// the page would end early. What is known of a shard is then replaced: it is as of one moment.
 pub(crate) async fn list(
-    core: &Core,
+    session: &Session,
     namespace: NamespaceId,
     prefix: &[u8],
     after: Option<&Key>,
     limit: usize,
 ) -> Result<Page, GetError> {
-    let deadline = core.deadline()?;
+    let deadline = session.deadline()?;
     if prefix.len() > KEY_BYTES_MAX {
         return Err(KeyLengthError { found: prefix.len() }.into());
     }
     let limit = limit.clamp(1, KEYS_PER_CALL_MAX);
-    let shards = core.control.view().read().shards();
+    let shards = session.control.view().read().shards();
     let mut parts: Vec<Part> = (0..shards).map(|_| (Vec::new(), true)).collect();
     for _ in 0..ROUNDS_MAX {
         let dry = dry(&parts, limit);
@@ -132,7 +132,7 @@ pub(crate) async fn list(
         }
         let calls = dry.into_iter().map(|(index, ask)| async move {
             let shard = ShardId(u32::try_from(index).expect("shards are counted in a u32") + 1);
-            (index, part(core, namespace, shard, prefix, after, ask, deadline).await)
+            (index, part(&session.control, namespace, shard, prefix, after, ask, deadline).await)
         });
         for (index, part) in join_all(calls).await {
             parts[index] = part?;
@@ -186,7 +186,7 @@ fn share(wanted: usize, parts: usize) -> usize {
 }
 
 async fn part(
-    core: &Core,
+    control: &Control,
     namespace: NamespaceId,
     shard: ShardId,
     prefix: &[u8],
@@ -200,13 +200,12 @@ async fn part(
         prefix: Bytes::copy_from_slice(prefix),
         after: after.map(|key| Bytes::copy_from_slice(key.as_bytes())).unwrap_or_default(),
         limit: u32::try_from(limit).expect("at most KEYS_PER_CALL_MAX"),
-        seen: core.control.view().read().seen(),
+        seen: control.view().read().seen(),
     };
-    let reply = core
-        .control
+    let reply = control
         .ask(shard.0, "List", &request, deadline, |mut meta, request| async move { meta.list(request).await })
         .await?;
-    core.control.heard(shard.0, reply.applied_ms, None);
+    control.heard(shard.0, reply.applied_ms, None);
     let mut entries: Vec<Listed> = Vec::with_capacity(reply.entries.len());
     let mut last = after.cloned();
     for entry in reply.entries {

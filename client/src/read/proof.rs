@@ -4,12 +4,9 @@
 //! (*Nothing unsigned*). Of many copies of one batch each node of its tree is hashed once.
 
 use crate::{
-    core::Core,
-    error::{CallError, GetError},
-    read::{
-        cache::{Found, Place},
-        resolve::{Resolved, untrusted},
-    },
+    control::Control,
+    error::{CallError, GetError, untrusted},
+    read::cache::{Found, Place, Resolved},
     view::Doubt,
 };
 use quarry_proto::{convert, refusal::Refusal, v1};
@@ -50,7 +47,7 @@ pub(super) struct Shared {
 /// Checks the signatures of the batches. If one fails for what we may merely not know yet, the cluster is described anew and all are
 /// checked once more; one that fails then spoils only its own copies.
 pub(super) async fn batches(
-    core: &Core,
+    control: &Control,
     messages: &[v1::ResolvedBatch],
     deadline: Instant,
 ) -> Result<Vec<Batch>, CallError> {
@@ -64,7 +61,7 @@ pub(super) async fn batches(
         });
         checked.collect::<Result<Vec<Batch>, Doubt>>()
     };
-    core.control.believing(deadline, check).await
+    control.believing(deadline, check).await
 }
 
 fn shared(message: &v1::ResolvedBatch, signed: Signed<AttestationBatch>) -> Result<Shared, Refusal> {

@@ -5,7 +5,11 @@
 //! and says if there is none yet. So a reader waits for a key that is being changed, until its deadline, and does not wait for a node that is
 //! gone. All who were refused by one region share one question.
 
-use crate::{control::Node, core::Core, retry};
+use crate::{
+    control::{Control, Node},
+    endpoints::Endpoints,
+    retry,
+};
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use parking_lot::Mutex;
 use quarry_proto::v1;
@@ -28,9 +32,12 @@ const SETTLING: Duration = Duration::from_secs(1);
 /// Pause before such a read is tried again.
 const SETTLING_PAUSE: Duration = Duration::from_millis(5);
 
-/// The questions under way, by region: each has its turn.
-#[derive(Debug, Default)]
-pub(crate) struct Renewals(Mutex<HashMap<RegionId, Arc<tokio::sync::Mutex<LastChange>>>>);
+/// Looks up newer region records, with at most one lookup in flight per region.
+#[derive(Debug)]
+pub(crate) struct Renewals {
+    endpoints: Arc<Endpoints>,
+    regions: Mutex<HashMap<RegionId, Arc<tokio::sync::Mutex<LastChange>>>>,
+}
 
 /// The newest epoch of a region's newest life that was noticed after a failed read, and when, if that life had another one before.
 #[derive(Debug, Default)]
@@ -51,59 +58,67 @@ impl LastChange {
 /// Regions that refused a read, and the epoch of the record that was used.
 pub(crate) type Refused = BTreeMap<(RegionId, Incarnation), RegionEpoch>;
 
-/// Looks for newer records of all these regions at once, and answers as soon as there is one.
-pub(super) async fn any_is_newer(core: &Core, refused: &Refused, deadline: Instant) -> bool {
-    let looks =
-        refused.iter().map(|((region, incarnation), epoch)| is_newer(core, *region, *incarnation, *epoch, deadline));
-    let mut looks: FuturesUnordered<_> = looks.collect();
-    while let Some(newer) = looks.next().await {
-        if newer {
-            return true;
-        }
+impl Renewals {
+    pub(super) fn new(endpoints: Arc<Endpoints>) -> Self {
+        Self { endpoints, regions: Mutex::default() }
     }
-    false
-}
 
-/// Whether another try makes sense: there is a newer record than of `epoch` in this life of the region, or will be by the deadline, or there was
-/// one a moment ago.
-async fn is_newer(
-    core: &Core,
-    region: RegionId,
-    incarnation: Incarnation,
-    epoch: RegionEpoch,
-    deadline: Instant,
-) -> bool {
-    let turn = Arc::clone(core.renewals.0.lock().entry(region).or_default());
-    let Ok(mut last) = timeout_at(deadline, turn.lock()).await else { return false };
-    let newest = || core.control.view().read().record(region, incarnation).map(|record| record.epoch);
-    let mut attempt = 0;
-    let mut shown = None;
-    loop {
-        let Some(known) = newest() else { return false };
-        last.note(incarnation, known);
-        if known > epoch {
-            core.endpoints.forgive(region.node);
-            return true;
-        }
-        match shown {
-            Some(Shown::Record) if last.settles() => break,
-            Some(Shown::Record | Shown::Gone | Shown::Nothing) => return false,
-            Some(Shown::Changing) => {
-                let pause = retry::pause(attempt).min(PAUSE_MAX);
-                if Instant::now() + pause >= deadline {
-                    return false;
-                }
-                core.control.pause(pause).await;
-                attempt += 1;
+    /// Looks for newer records of all these regions at once, and answers as soon as there is one.
+    pub(super) async fn any_is_newer(&self, control: &Control, refused: &Refused, deadline: Instant) -> bool {
+        let looks = refused
+            .iter()
+            .map(|((region, incarnation), epoch)| self.is_newer(control, *region, *incarnation, *epoch, deadline));
+        let mut looks: FuturesUnordered<_> = looks.collect();
+        while let Some(newer) = looks.next().await {
+            if newer {
+                return true;
             }
-            None => {}
         }
-        shown = Some(ask(core, region, incarnation, deadline).await);
+        false
     }
-    drop(last);
-    sleep(SETTLING_PAUSE).await;
-    core.endpoints.forgive(region.node);
-    true
+
+    /// Whether another try makes sense: there is a newer record than of `epoch` in this life of the region, or will be by the deadline, or there was
+    /// one a moment ago.
+    async fn is_newer(
+        &self,
+        control: &Control,
+        region: RegionId,
+        incarnation: Incarnation,
+        epoch: RegionEpoch,
+        deadline: Instant,
+    ) -> bool {
+        let turn = Arc::clone(self.regions.lock().entry(region).or_default());
+        let Ok(mut last) = timeout_at(deadline, turn.lock()).await else { return false };
+        let newest = || control.view().read().record(region, incarnation).map(|record| record.epoch);
+        let mut attempt = 0;
+        let mut shown = None;
+        loop {
+            let Some(known) = newest() else { return false };
+            last.note(incarnation, known);
+            if known > epoch {
+                self.endpoints.forgive(region.node);
+                return true;
+            }
+            match shown {
+                Some(Shown::Record) if last.settles() => break,
+                Some(Shown::Record | Shown::Gone | Shown::Nothing) => return false,
+                Some(Shown::Changing) => {
+                    let pause = retry::pause(attempt).min(PAUSE_MAX);
+                    if Instant::now() + pause >= deadline {
+                        return false;
+                    }
+                    control.pause(pause).await;
+                    attempt += 1;
+                }
+                None => {}
+            }
+            shown = Some(ask(control, region, incarnation, deadline).await);
+        }
+        drop(last);
+        sleep(SETTLING_PAUSE).await;
+        self.endpoints.forgive(region.node);
+        true
+    }
 }
 
 /// What a region's data node says of it.
@@ -120,12 +135,12 @@ enum Shown {
 }
 
 /// Asks the region's data node; if it does not answer, a meta node.
-async fn ask(core: &Core, region: RegionId, incarnation: Incarnation, deadline: Instant) -> Shown {
+async fn ask(control: &Control, region: RegionId, incarnation: Incarnation, deadline: Instant) -> Shown {
     let request = v1::RegionRecordRequest { region: region.index.0 };
     let until = deadline.min(Instant::now() + ANSWER_MAX);
     let send = |mut node: Node, request| async move { node.region_record(request).await };
-    let Ok(reply) = core.control.try_node(region.node, "RegionRecord", request, until, send).await else {
-        if let Err(error) = core.control.describe(until).await {
+    let Ok(reply) = control.try_node(region.node, "RegionRecord", request, until, send).await else {
+        if let Err(error) = control.describe(until).await {
             tracing::debug!(%region, %error, "nobody tells how the region can be read");
         }
         return Shown::Nothing;
@@ -136,7 +151,7 @@ async fn ask(core: &Core, region: RegionId, incarnation: Incarnation, deadline: 
     if reply.record.is_empty() {
         return Shown::Changing;
     }
-    if let Err(error) = core.control.believing(deadline, |view| view.shown(&reply.record)).await {
+    if let Err(error) = control.believing(deadline, |view| view.shown(&reply.record)).await {
         tracing::warn!(%region, %error, "a data node's record of its own region is not believed");
         return Shown::Nothing;
     }

@@ -4,12 +4,13 @@
 //! the request was sent, on the boot-time clock, and is taken one percent shorter (*Leases hold*).
 
 use crate::{
-    core::Core,
-    error::{CallError, GetError},
+    control::Control,
+    error::{CallError, GetError, untrusted},
     read::{
-        cache::Found,
+        cache::Resolved,
         proof::{Proof, batches},
     },
+    session::Session,
 };
 use bytes::Bytes;
 use futures::future::join_all;
@@ -21,15 +22,12 @@ use quarry_wire::{
     units::millis,
     version::Version,
 };
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;
 
-/// What is known of a key: where it is, or that it is not there.
-pub(crate) type Resolved = Result<Option<Arc<Found>>, GetError>;
-
 /// Which of `keys` belong to which shard, by their places.
-pub(crate) fn by_shard(core: &Core, namespace: NamespaceId, keys: &[Key]) -> BTreeMap<ShardId, Vec<usize>> {
-    let shards = core.control.view().read().shards();
+pub(crate) fn by_shard(control: &Control, namespace: NamespaceId, keys: &[Key]) -> BTreeMap<ShardId, Vec<usize>> {
+    let shards = control.view().read().shards();
     let mut by_shard: BTreeMap<ShardId, Vec<usize>> = BTreeMap::new();
     for (index, key) in keys.iter().enumerate() {
         by_shard.entry(key.shard(namespace, shards)).or_default().push(index);
@@ -37,32 +35,26 @@ pub(crate) fn by_shard(core: &Core, namespace: NamespaceId, keys: &[Key]) -> BTr
     by_shard
 }
 
-/// Resolves all `keys` with a lease; callers at the same time share their calls. One answer per key, in their order.
-pub(crate) async fn resolve(core: &Core, namespace: NamespaceId, keys: &[Key], deadline: Instant) -> Vec<Resolved> {
-    let ask = |shard, keys| core.sharing.resolve(core, namespace, shard, keys, deadline);
-    each_shard(core, namespace, keys, ask).await
-}
-
-/// The same without a lease: nothing may be read through what is found.
-pub(crate) async fn probe(core: &Core, namespace: NamespaceId, keys: &[Key], deadline: Instant) -> Vec<Resolved> {
+/// Resolves `keys` without a lease, so the locations must not be read. One result per key, in order.
+pub(crate) async fn probe(session: &Session, namespace: NamespaceId, keys: &[Key], deadline: Instant) -> Vec<Resolved> {
     let ask = |shard, keys: Vec<Key>| async move {
         let asked: Vec<&Key> = keys.iter().collect();
-        match call(core, namespace, shard, &asked, Duration::ZERO, deadline).await {
+        match call(session, namespace, shard, &asked, Duration::ZERO, deadline).await {
             Ok(resolved) => resolved,
             Err(error) => keys.iter().map(|_| Err(error.clone().into())).collect(),
         }
     };
-    each_shard(core, namespace, keys, ask).await
+    each_shard(&session.control, namespace, keys, ask).await
 }
 
 /// Asks all shards that have some of the keys, at once, and puts their answers in order.
-async fn each_shard<F: Future<Output = Vec<Resolved>>>(
-    core: &Core,
+pub(super) async fn each_shard<F: Future<Output = Vec<Resolved>>>(
+    control: &Control,
     namespace: NamespaceId,
     keys: &[Key],
     ask: impl Fn(ShardId, Vec<Key>) -> F,
 ) -> Vec<Resolved> {
-    let by_shard = by_shard(core, namespace, keys);
+    let by_shard = by_shard(control, namespace, keys);
     let calls = by_shard.iter().flat_map(|(shard, indexes)| {
         let ask = &ask;
         indexes.chunks(KEYS_PER_CALL_MAX).map(move |indexes| {
@@ -82,13 +74,13 @@ async fn each_shard<F: Future<Output = Vec<Resolved>>>(
 
 /// The version that is current now, by a shared read-index round and without a lease.
 pub(crate) async fn current_version(
-    core: &Core,
+    control: &Control,
     namespace: NamespaceId,
     shard: ShardId,
     key: &Key,
     deadline: Instant,
 ) -> Result<Option<Version>, CallError> {
-    let reply = ask(core, namespace, shard, &[key], Duration::ZERO, deadline).await?;
+    let reply = ask(control, namespace, shard, &[key], Duration::ZERO, deadline).await?;
     match reply.items.into_iter().next() {
         Some(item) if item.found => {
             let version = item.version.ok_or_else(|| untrusted("a key without a version"))?;
@@ -100,7 +92,7 @@ pub(crate) async fn current_version(
 }
 
 async fn ask(
-    core: &Core,
+    control: &Control,
     namespace: NamespaceId,
     shard: ShardId,
     keys: &[&Key],
@@ -113,34 +105,33 @@ async fn ask(
         keys: keys.iter().map(|key| Bytes::copy_from_slice(key.as_bytes())).collect(),
         lease_ms: u32::try_from(millis(lease)).unwrap_or(0),
         stale: false,
-        seen: core.control.view().read().seen(),
+        seen: control.view().read().seen(),
     };
-    let mut reply = core
-        .control
+    let mut reply = control
         .ask(shard.0, "Resolve", &request, deadline, |mut meta, request| async move { meta.resolve(request).await })
         .await?;
-    core.control.heard(shard.0, reply.applied_ms, reply.changes.take());
+    control.heard(shard.0, reply.applied_ms, reply.changes.take());
     Ok(reply)
 }
 
 /// One call to one shard. One answer per key, in their order.
 pub(super) async fn call(
-    core: &Core,
+    session: &Session,
     namespace: NamespaceId,
     shard: ShardId,
     keys: &[&Key],
     lease: Duration,
     deadline: Instant,
 ) -> Result<Vec<Resolved>, CallError> {
-    let sent = core.options.clock.boot();
-    let reply = ask(core, namespace, shard, keys, lease, deadline).await?;
+    let sent = session.options.clock.boot();
+    let reply = ask(&session.control, namespace, shard, keys, lease, deadline).await?;
     let lease = Duration::from_millis(u64::from(reply.lease_ms)).min(lease);
-    believe(core, namespace, keys, &reply, (sent, sent + lease - lease / 100), deadline).await
+    believe(&session.control, namespace, keys, &reply, (sent, sent + lease - lease / 100), deadline).await
 }
 
 /// What of a shard's answer is believed: one answer per key, in their order. It may be used from when it was asked for until its lease ends.
 pub(crate) async fn believe(
-    core: &Core,
+    control: &Control,
     namespace: NamespaceId,
     keys: &[&Key],
     reply: &v1::ResolveReply,
@@ -150,13 +141,9 @@ pub(crate) async fn believe(
     if reply.items.len() != keys.len() {
         return Err(untrusted(&format!("expected {} answers, found {}", keys.len(), reply.items.len())));
     }
-    core.control.revoked_up_to(reply.revocations, deadline).await?;
-    let revocations = core.control.view().read().revocation_epoch();
-    let batches = batches(core, &reply.batches, deadline).await?;
+    control.revoked_up_to(reply.revocations, deadline).await?;
+    let revocations = control.view().read().revocation_epoch();
+    let batches = batches(control, &reply.batches, deadline).await?;
     let mut proof = Proof { namespace, batches, hashes: reply.hashes.as_chunks().0, sent, lease_end, revocations };
     Ok(keys.iter().zip(&reply.items).map(|(key, item)| proof.found(key, item)).collect())
-}
-
-pub(crate) fn untrusted(why: &str) -> CallError {
-    CallError::Untrusted { why: why.to_owned() }
 }

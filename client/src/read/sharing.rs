@@ -5,9 +5,9 @@
 //! (*Linearizable*). A caller that gives up, or is dropped while it has the turn, leaves the others where they were.
 
 use crate::{
-    core::Core,
     error::{CallError, GetError},
-    read::resolve::{self, Resolved},
+    read::{cache::Resolved, resolve},
+    session::Session,
 };
 use parking_lot::Mutex;
 use quarry_wire::{
@@ -49,10 +49,22 @@ struct Taken<'q> {
 }
 
 impl Sharing {
-    /// Resolves keys of one shard with a lease, at most [`KEYS_PER_CALL_MAX`]. One answer per key, in their order.
+    /// Resolves `keys` with a lease. One result per key, in order.
     pub(crate) async fn resolve(
         &self,
-        core: &Core,
+        session: &Session,
+        namespace: NamespaceId,
+        keys: &[Key],
+        deadline: Instant,
+    ) -> Vec<Resolved> {
+        let request = |shard, keys| self.resolve_in_shard(session, namespace, shard, keys, deadline);
+        resolve::each_shard(&session.control, namespace, keys, request).await
+    }
+
+    /// Resolves keys of one shard with a lease, at most [`KEYS_PER_CALL_MAX`]. One answer per key, in their order.
+    async fn resolve_in_shard(
+        &self,
+        session: &Session,
         namespace: NamespaceId,
         shard: ShardId,
         keys: Vec<Key>,
@@ -73,7 +85,7 @@ impl Sharing {
             }
             let taken = queue.take();
             let (keys, places) = taken.keys();
-            match resolve::call(core, namespace, shard, &keys, core.options.lease, deadline).await {
+            match resolve::call(session, namespace, shard, &keys, session.options.lease, deadline).await {
                 Ok(resolved) => taken.answer(&resolved, &places),
                 Err(error) => taken.fail(&error, &ticket),
             }

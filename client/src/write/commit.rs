@@ -6,51 +6,22 @@
 
 use crate::{
     calls::Scope,
-    core::Core,
     retry::{self, CommitStep, Fault, Happened, Outcome},
+    session::Session,
     write::{
-        Value,
+        commit_queue::Job,
+        pending::Value,
         slab::{Reservation, Slab},
     },
 };
 use bytes::BytesMut;
-use parking_lot::Mutex;
 use quarry_proto::v1;
 use quarry_wire::ids::NodeId;
-use std::{collections::VecDeque, sync::Arc};
+use std::sync::Arc;
 use tokio::{
     sync::oneshot,
     time::{Instant, timeout_at},
 };
-
-/// Entries in one call at most: with the longest keys it stays well below the largest message.
-const ENTRIES_MAX: usize = 2048;
-
-/// Entries that wait for the slab's next Commit.
-#[derive(Debug, Default)]
-pub(crate) struct Queue {
-    waiting: Mutex<Waiting>,
-}
-
-#[derive(Debug, Default)]
-struct Waiting {
-    jobs: VecDeque<Job>,
-    /// A task is committing.
-    busy: bool,
-}
-
-#[derive(Debug)]
-struct Job {
-    entries: Vec<v1::CommitEntry>,
-    /// Holders on which every entry's write completed, ascending.
-    written: Vec<NodeId>,
-    deadline: Instant,
-    /// The call that waits.
-    scope: Scope,
-    answer: oneshot::Sender<Vec<Happened>>,
-    /// Keeps the slab from being sealed.
-    _reservation: Arc<Reservation>,
-}
 
 /// The entries for values that were written to these slots. Their keys share one allocation.
 pub(crate) fn entries<'a>(written: impl Iterator<Item = (u32, &'a Value)> + Clone) -> Vec<v1::CommitEntry> {
@@ -75,7 +46,7 @@ pub(crate) fn entries<'a>(written: impl Iterator<Item = (u32, &'a Value)> + Clon
 
 /// Commits `entries`, whose frames are complete on `written`. One answer per entry.
 pub(crate) async fn commit(
-    core: &Arc<Core>,
+    session: &Arc<Session>,
     reservation: Arc<Reservation>,
     entries: Vec<v1::CommitEntry>,
     written: Vec<NodeId>,
@@ -85,13 +56,8 @@ pub(crate) async fn commit(
     let count = entries.len();
     let (answer, answered) = oneshot::channel();
     let job = Job { entries, written, deadline, scope: Scope::current(), answer, _reservation: reservation };
-    let start = {
-        let mut waiting = slab.queue.waiting.lock();
-        waiting.jobs.push_back(job);
-        !std::mem::replace(&mut waiting.busy, true)
-    };
-    if start {
-        core.tasks.spawn(run(Arc::clone(core), Arc::clone(&slab)));
+    if slab.queue.push(job) {
+        session.tasks.spawn(run(Arc::clone(session), Arc::clone(&slab)));
     }
     match timeout_at(deadline, answered).await {
         Ok(Ok(answers)) => answers,
@@ -101,25 +67,16 @@ pub(crate) async fn commit(
 }
 
 /// Commits what waits until nothing does.
-async fn run(core: Arc<Core>, slab: Arc<Slab>) {
-    loop {
-        let mut jobs = {
-            let mut waiting = slab.queue.waiting.lock();
-            let jobs = next_batch(&mut waiting.jobs);
-            if jobs.is_empty() {
-                waiting.busy = false;
-                return;
-            }
-            jobs
-        };
+async fn run(session: Arc<Session>, slab: Arc<Slab>) {
+    while let Some(mut jobs) = slab.queue.take_batch() {
         let deadline = jobs.iter().map(|job| job.deadline).max().expect("there is a job");
         let written = std::mem::take(&mut jobs[0].written);
         let mut entries = Vec::new();
         let shares: Vec<usize> = jobs.iter_mut().map(|job| take_in(&mut entries, &mut job.entries)).collect();
         let scope = shared_scope(&jobs);
         let began = Instant::now();
-        let mut answers = scope.run(send(&core, &slab, entries, &written, deadline)).await;
-        core.counters.committing.add(began.elapsed());
+        let mut answers = scope.run(send(&session, &slab, entries, &written, deadline)).await;
+        session.counters.committing.add(began.elapsed());
         // The last share first: it is cut off the end.
         for (job, share) in jobs.into_iter().zip(shares).rev() {
             let own = answers.split_off(answers.len() - share);
@@ -130,7 +87,7 @@ async fn run(core: Arc<Core>, slab: Arc<Slab>) {
 }
 
 /// The call under whose id a batch is sent: the first one's, whose lines name the others.
-fn shared_scope(jobs: &[Job]) -> Scope {
+fn shared_scope(jobs: &[Job<Arc<Reservation>>]) -> Scope {
     let scope = jobs[0].scope.clone();
     if jobs.len() > 1 && tracing::enabled!(tracing::Level::DEBUG) {
         let others: Vec<_> = jobs[1..].iter().filter_map(|job| job.scope.id()).collect();
@@ -150,23 +107,9 @@ fn take_in(all: &mut Vec<v1::CommitEntry>, more: &mut Vec<v1::CommitEntry>) -> u
     count
 }
 
-/// The first job and those behind it that name the same holders, up to the limit.
-fn next_batch(jobs: &mut VecDeque<Job>) -> Vec<Job> {
-    let mut batch: Vec<Job> = Vec::new();
-    let mut entries = 0;
-    while let Some(job) = jobs.front() {
-        entries += job.entries.len();
-        if batch.first().is_some_and(|first| first.written != job.written || entries > ENTRIES_MAX) {
-            break;
-        }
-        batch.extend(jobs.pop_front());
-    }
-    batch
-}
-
 /// Sends one Commit, to one holder after the other, until there are outcomes.
 async fn send(
-    core: &Core,
+    session: &Session,
     slab: &Slab,
     entries: Vec<v1::CommitEntry>,
     written: &[NodeId],
@@ -175,7 +118,7 @@ async fn send(
     let count = entries.len();
     let request = v1::CommitRequest {
         grant: Some(slab.grant().id.into()),
-        writer: core.writer_bytes.clone(),
+        writer: session.writer_bytes.clone(),
         written: written.iter().map(|node| node.0).collect(),
         entries,
     };
@@ -187,9 +130,9 @@ async fn send(
     loop {
         let turn = first + usize::try_from(attempt).unwrap_or(0);
         let node = written[turn % written.len()];
-        let until = deadline.min(Instant::now() + core.options.attempt_timeout);
+        let until = deadline.min(Instant::now() + session.options.attempt_timeout);
         let fault =
-            match core
+            match session
                 .control
                 .try_node(node, "Commit", request.clone(), until, |mut node, request| async move {
                     node.commit(request).await
@@ -197,7 +140,7 @@ async fn send(
                 .await
             {
                 Ok(reply) if reply.outcomes.len() == count => {
-                    core.control.heard(shard, reply.applied_ms, None);
+                    session.control.heard(shard, reply.applied_ms, None);
                     let outcome = |it| Happened::Outcome { outcome: Outcome::of(it), maybe_logged };
                     return reply.outcomes.into_iter().map(outcome).collect();
                 }
@@ -212,9 +155,9 @@ async fn send(
         match step {
             CommitStep::SameSlot { after } if Instant::now() + after < deadline => {
                 if after.is_zero() {
-                    core.counters.retries.add(1);
+                    session.counters.retries.add(1);
                 } else {
-                    core.control.pause(after).await;
+                    session.control.pause(after).await;
                 }
                 attempt += 1;
             }

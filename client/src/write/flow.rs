@@ -6,22 +6,24 @@
 //! `frames.rs`, one write to `post.rs`, and what an outcome means to `retry.rs`.
 
 use crate::{
-    core::Core,
+    endpoints::{Endpoints, transfer_time},
     error::PutError,
     read::resolve,
     retry::{self, Happened, How, PutStep, Standing},
+    session::Session,
     write::{
-        Outcomes, Value, commit,
+        commit,
         frames::{self, Frames},
-        line::{Demand, Line},
-        post,
+        line::{Demand, Line, SlabPools},
+        pending::Value,
+        post::{HolderWriter, NotWritten},
         slab::{Armed, Reservation},
         slots::payload_in,
-        transfer_time,
+        versions::VersionClock,
     },
 };
 use futures::{StreamExt as _, future::join_all, stream::FuturesUnordered};
-use quarry_fabric::Span;
+use quarry_fabric::{Pool, Span};
 use quarry_wire::{ids::NodeId, version::Version};
 use std::{collections::BTreeMap, ops::Range, pin::pin, sync::Arc, time::Duration};
 use tokio::{
@@ -29,9 +31,6 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-/// Bytes that one operation writes at most, unless a single frame has more. Small enough that a part is still in the processor's cache when the
-/// provider reads what was just checksummed.
-pub(crate) const PART_BYTES: usize = 2 << 20;
 /// Bytes of one flow that are on their way at once, unless a single part has more: more would only wait in the provider's queues.
 const IN_FLIGHT_BYTES: usize = 16 << 20;
 /// The unit in which they are counted.
@@ -50,46 +49,16 @@ pub(crate) struct Lot {
     pub(crate) demand: Demand,
 }
 
-/// Writes all of `lot`: all are put down and committed; those that have to be written again form the next round.
-pub(crate) async fn run(core: Arc<Core>, lot: Lot, deadline: Instant) -> Outcomes {
-    let Lot { line, mut values, mut placed, mut demand } = lot;
-    let mut outcomes = Outcomes::with_capacity(values.len());
-    let flow = Flow { core: &core, line: &line, deadline, room: Arc::new(Semaphore::new(UNITS)) };
-    while !values.is_empty() {
-        let failed = flow.round(&mut values, placed.take(), &mut demand).await;
-        let mut again = Vec::new();
-        let mut longest = Duration::ZERO;
-        for mut value in values {
-            let happened = match (value.fate.take(), &failed) {
-                (Some(Ok(happened)), _) => happened,
-                // Nothing was sent for it.
-                (Some(Err(error)), _) => {
-                    outcomes.push((value.index, Err(error)));
-                    continue;
-                }
-                (None, failed) => {
-                    let error = failed.as_ref().expect("the round went on to the last value unless it failed");
-                    outcomes.push((value.index, Err(of_value(error, &value))));
-                    continue;
-                }
-            };
-            match flow.decide(value, happened).await {
-                Next::Done(index, result) => outcomes.push((index, result)),
-                Next::Again(value, after) => {
-                    longest = longest.max(after);
-                    again.push(value);
-                }
-            }
-        }
-        if !again.is_empty() {
-            core.counters.retries.add(again.len() as u64);
-            core.control.pause(longest).await;
-            demand = Demand::new(&line, again.len());
-        }
-        values = again;
+impl Lot {
+    /// Also registers the demand, so that the pool can size its next slab.
+    pub(crate) fn new(line: Arc<Line>, values: Vec<Value>, placed: Option<Span>) -> Self {
+        let demand = Demand::new(&line, values.len());
+        Self { line, values, placed, demand }
     }
-    outcomes
 }
+
+/// The result of each value, with its index in the caller's list.
+pub(crate) type Outcomes = Vec<(usize, Result<Version, PutError>)>;
 
 /// What a slab's error means for one value: the cluster counts slots, callers count payload.
 fn of_value(error: &PutError, value: &Value) -> PutError {
@@ -106,12 +75,15 @@ enum Next {
     Again(Value, Duration),
 }
 
-struct Flow<'a> {
-    core: &'a Arc<Core>,
-    line: &'a Arc<Line>,
-    deadline: Instant,
-    /// Room for what is on its way, in [`UNIT`]s.
-    room: Arc<Semaphore>,
+/// Writes the values of one call that share a slab pool.
+pub(crate) struct Flow<'a> {
+    pub(crate) session: &'a Arc<Session>,
+    pub(crate) endpoints: &'a Endpoints,
+    pub(crate) window: &'a Arc<Pool>,
+    pub(crate) versions: &'a VersionClock,
+    pub(crate) pools: &'a Arc<SlabPools>,
+    pub(crate) line: &'a Arc<Line>,
+    pub(crate) deadline: Instant,
 }
 
 /// The right to build parts, which goes from batch to batch, with the slots of the placed values that were not built yet.
@@ -122,8 +94,55 @@ type Turn = OwnedMutexGuard<Option<Span>>;
 type Written = (Range<usize>, Result<Vec<NodeId>, Happened>);
 
 impl Flow<'_> {
+    /// Writes and commits `values`. Those that need another attempt form the next round.
+    pub(crate) async fn run(&self, mut values: Vec<Value>, mut placed: Option<Span>, mut demand: Demand) -> Outcomes {
+        let mut outcomes = Outcomes::with_capacity(values.len());
+        // Limits the bytes in flight; one permit is one `UNIT`.
+        let room = Arc::new(Semaphore::new(UNITS));
+        while !values.is_empty() {
+            let failed = self.round(&room, &mut values, placed.take(), &mut demand).await;
+            let mut again = Vec::new();
+            let mut longest = Duration::ZERO;
+            for mut value in values {
+                let happened = match (value.fate.take(), &failed) {
+                    (Some(Ok(happened)), _) => happened,
+                    // Nothing was sent for it.
+                    (Some(Err(error)), _) => {
+                        outcomes.push((value.index, Err(error)));
+                        continue;
+                    }
+                    (None, failed) => {
+                        let error = failed.as_ref().expect("the round went on to the last value unless it failed");
+                        outcomes.push((value.index, Err(of_value(error, &value))));
+                        continue;
+                    }
+                };
+                match self.decide(value, happened).await {
+                    Next::Done(index, result) => outcomes.push((index, result)),
+                    Next::Again(value, after) => {
+                        longest = longest.max(after);
+                        again.push(value);
+                    }
+                }
+            }
+            if !again.is_empty() {
+                self.session.counters.retries.add(again.len() as u64);
+                self.session.control.pause(longest).await;
+                demand = Demand::new(self.line, again.len());
+            }
+            values = again;
+        }
+        outcomes
+    }
+
     /// Puts the values into slots, in order, and commits them; what happened is noted in each. Answers why the rest got no slot.
-    async fn round(&self, values: &mut [Value], placed: Option<Span>, demand: &mut Demand) -> Option<PutError> {
+    async fn round(
+        &self,
+        room: &Arc<Semaphore>,
+        values: &mut [Value],
+        placed: Option<Span>,
+        demand: &mut Demand,
+    ) -> Option<PutError> {
         let turn = Arc::new(Mutex::new(placed));
         let mut batches = FuturesUnordered::new();
         let mut rest = values;
@@ -131,8 +150,8 @@ impl Flow<'_> {
         while !rest.is_empty() {
             let turn = meanwhile(Arc::clone(&turn).lock_owned(), &mut batches, drop).await;
             let began = Instant::now();
-            let reserved = meanwhile(self.line.reserve(self.core, demand, self.deadline), &mut batches, drop).await;
-            self.core.counters.awaiting_slab.add(began.elapsed());
+            let reserved = meanwhile(self.line.reserve(self.pools, demand, self.deadline), &mut batches, drop).await;
+            self.session.counters.awaiting_slab.add(began.elapsed());
             let reservation = match reserved {
                 Ok(reservation) => reservation,
                 Err(error) => {
@@ -142,14 +161,14 @@ impl Flow<'_> {
             };
             let (batch, others) = rest.split_at_mut(reservation.slots.len());
             rest = others;
-            batches.push(self.batch(turn, reservation, batch));
+            batches.push(self.batch(room, turn, reservation, batch));
         }
         while batches.next().await.is_some() {}
         failed
     }
 
     /// Writes and commits what goes into one slab.
-    async fn batch(&self, mut turn: Turn, reservation: Reservation, values: &mut [Value]) {
+    async fn batch(&self, room: &Arc<Semaphore>, mut turn: Turn, reservation: Reservation, values: &mut [Value]) {
         let mut written: Vec<Written> = Vec::new();
         let mut parts = FuturesUnordered::new();
         let mut done = 0;
@@ -157,7 +176,7 @@ impl Flow<'_> {
             let count = frames::of_one_part(&values[done..], self.line.id.slot_size);
             let part = done..done + count;
             let slot = reservation.slots.start + u32::try_from(done).expect("a slab's slots are counted in a u32");
-            let built = self.build(&mut values[part.clone()], &mut turn);
+            let built = self.build(room, &mut values[part.clone()], &mut turn);
             match meanwhile(built, &mut parts, |part| written.push(part)).await {
                 Ok((frames, room)) => parts.push(self.write(&reservation, slot, part, frames, room)),
                 Err(error) => {
@@ -181,6 +200,7 @@ impl Flow<'_> {
     /// Waits for room and makes the frames of one part.
     async fn build(
         &self,
+        room: &Arc<Semaphore>,
         values: &mut [Value],
         placed: &mut Option<Span>,
     ) -> Result<(Frames, OwnedSemaphorePermit), PutError> {
@@ -188,12 +208,12 @@ impl Flow<'_> {
         let slot_size = self.line.id.slot_size as usize;
         let late = || PutError::Deadline { last: "waiting for room in the window".to_owned() };
         let units = u32::try_from((values.len() * slot_size / UNIT).min(UNITS)).expect("the room is counted in a u32");
-        let room = timeout_at(self.deadline, Arc::clone(&self.room).acquire_many_owned(units));
+        let room = timeout_at(self.deadline, Arc::clone(room).acquire_many_owned(units));
         let room = room.await.map_err(|_| late())?.expect("the room of a flow is never closed");
-        let memory = timeout_at(self.deadline, frames::memory(self.core, values, slot_size, placed));
+        let memory = timeout_at(self.deadline, frames::memory(self.window, values, slot_size, placed));
         let memory = memory.await.map_err(|_| late())??;
-        self.core.counters.awaiting_window.add(began.elapsed());
-        Ok((frames::build(self.core, self.line.id, values, memory)?, room))
+        self.session.counters.awaiting_window.add(began.elapsed());
+        Ok((frames::build(&self.session.counters, self.line.id, values, memory)?, room))
     }
 
     /// Writes frames to `slot` and those behind it on every holder that is left.
@@ -211,13 +231,17 @@ impl Flow<'_> {
             return (values, Err(Happened::TooFewWritten { written: 0, needed: slab.needed(), last }));
         }
         let began = Instant::now();
-        let until = self.deadline.min(began + self.core.options.attempt_timeout + transfer_time(frames.bytes()));
+        let until = self.deadline.min(began + self.session.options.attempt_timeout + transfer_time(frames.bytes()));
         let holders = slab.holders();
         // Nothing is built or posted meanwhile that would wait for us.
         let alone = holders.len() == 1 && values.len() == reservation.slots.len();
         let write = async |holder: &Armed| {
-            let target = slab.target(holder, slot);
-            post::write(self.core, slab, holder, &target, &frames, until, alone).await
+            let writer = HolderWriter { session: self.session, endpoints: self.endpoints, slab, holder };
+            let outcome = writer.write(slot, &frames, until, alone).await;
+            if matches!(outcome, Err(NotWritten::LaneLost(_))) {
+                self.pools.lane_lost(holder.node, &holder.lane);
+            }
+            outcome
         };
         let outcomes = match &holders[..] {
             // Nothing to join, nothing to allocate for it.
@@ -235,7 +259,7 @@ impl Flow<'_> {
                 }
             }
         }
-        self.core.counters.writing.add(began.elapsed());
+        self.session.counters.writing.add(began.elapsed());
         written.sort_unstable();
         if written.len() < slab.needed() {
             slab.retire();
@@ -266,7 +290,7 @@ impl Flow<'_> {
                 let slot = first + u32::try_from(place).expect("a slab's slots are counted in a u32");
                 (slot, &values[place])
             }));
-            let job = commit::commit(self.core, Arc::clone(&reservation), entries, holders, until);
+            let job = commit::commit(self.session, Arc::clone(&reservation), entries, holders, until);
             async move { (parts, job.await) }
         });
         for (parts, happened) in join_all(commits).await {
@@ -287,13 +311,18 @@ impl Flow<'_> {
                 PutStep::GiveUp(error) => return Next::Done(value.index, Err(error)),
                 PutStep::Retry { after, how: How::NewGrant } => return Next::Again(value, after),
                 PutStep::Retry { after, how: How::NewVersion(current) } => {
-                    value.version = self.core.version_above(current);
+                    value.version = self.versions.above(current);
                     value.stale += 1;
                     return Next::Again(value, after);
                 }
                 PutStep::Retry { how: How::Resolve, .. } => {
-                    let current =
-                        resolve::current_version(self.core, line.namespace, line.shard, &value.key, self.deadline);
+                    let current = resolve::current_version(
+                        &self.session.control,
+                        line.namespace,
+                        line.shard,
+                        &value.key,
+                        self.deadline,
+                    );
                     happened = match current.await {
                         Ok(current) => Happened::Resolved(current),
                         Err(error) => {

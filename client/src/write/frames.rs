@@ -6,29 +6,24 @@
 
 use crate::{
     checksum,
-    core::Core,
     error::PutError,
-    write::{Value, flow::PART_BYTES, line::LineId},
+    stats::Counters,
+    write::{
+        pending::{Payload, Value},
+        pool_key::LineId,
+    },
 };
-use bytes::Bytes;
-use quarry_fabric::{FabricError, LocalBuffer, Pieces, Span};
+use quarry_fabric::{FabricError, LocalBuffer, Pieces, Pool, Span};
 use quarry_wire::{
-    frame::{FrameHeader, FrameKind, HEADER_BYTES_MAX, header_bytes},
+    frame::{FrameHeader, FrameKind, HEADER_BYTES_MAX},
     ids::NamespaceId,
 };
-use std::{ops::Range, sync::Arc};
+use std::sync::Arc;
 use tokio::time::Instant;
 
-/// Where a value's payload is.
-#[derive(Clone, Debug)]
-pub(crate) enum Payload {
-    /// In the caller's memory.
-    Given(Bytes),
-    /// In its slot's place in registered memory, next in the flow's line.
-    Placed,
-    /// In registered memory, where it was written from before.
-    Kept { span: Arc<Span>, at: usize },
-}
+/// Bytes that one operation writes at most, unless a single frame has more. Small enough that a part is still in the processor's cache when the
+/// provider reads what was just checksummed.
+const PART_BYTES: usize = 2 << 20;
 
 /// What one operation writes.
 #[derive(Clone, Debug)]
@@ -60,15 +55,15 @@ pub(crate) fn of_one_part(values: &[Value], slot_size: u32) -> usize {
 
 /// The registered memory for the frames of one part.
 pub(crate) async fn memory(
-    core: &Core,
+    window: &Arc<Pool>,
     values: &[Value],
     slot_size: usize,
     placed: &mut Option<Span>,
 ) -> Result<Span, FabricError> {
     let slots = values.len() * slot_size;
     match values[0].payload {
-        Payload::Given(_) => core.write_window.take(slots).await,
-        Payload::Kept { .. } => core.write_window.take(HEADER_BYTES_MAX).await,
+        Payload::Given(_) => window.take(slots).await,
+        Payload::Kept { .. } => window.take(HEADER_BYTES_MAX).await,
         Payload::Placed => {
             let rest = placed.take().expect("placed values come with their slots");
             match rest.split(slots) {
@@ -83,7 +78,12 @@ pub(crate) async fn memory(
 }
 
 /// Makes the frames of one part in the memory that it got from [`memory`].
-pub(crate) fn build(core: &Core, line: LineId, values: &mut [Value], mut memory: Span) -> Result<Frames, PutError> {
+pub(crate) fn build(
+    counters: &Counters,
+    line: LineId,
+    values: &mut [Value],
+    mut memory: Span,
+) -> Result<Frames, PutError> {
     let slot_size = line.slot_size as usize;
     let bytes = memory.bytes();
     let began = Instant::now();
@@ -102,7 +102,7 @@ pub(crate) fn build(core: &Core, line: LineId, values: &mut [Value], mut memory:
         value.crc = Some(crc);
     }
     let checked = Instant::now();
-    core.counters.checksumming.add(checked - began);
+    counters.checksumming.add(checked - began);
     for (place, value) in values.iter().enumerate() {
         let at = place * slot_size;
         let payload = value.payload_range(at);
@@ -112,7 +112,7 @@ pub(crate) fn build(core: &Core, line: LineId, values: &mut [Value], mut memory:
             bytes[payload.end..at + slot_size].fill(0);
         }
     }
-    core.counters.building.add(checked.elapsed());
+    counters.building.add(checked.elapsed());
     let last = values.last().expect("a part has a value");
     let span = Arc::new(memory);
     if let Payload::Kept { span: kept, at } = &last.payload {
@@ -139,17 +139,5 @@ fn header(namespace: NamespaceId, value: &Value) -> FrameHeader {
         kind: FrameKind::Value,
         payload_bytes: value.payload_bytes,
         payload_crc: value.crc.expect("checksummed before its header is made"),
-    }
-}
-
-impl Value {
-    fn header_bytes(&self) -> usize {
-        header_bytes(self.key.as_bytes().len())
-    }
-
-    /// Where the payload lies if the slot begins at `at`.
-    fn payload_range(&self, at: usize) -> Range<usize> {
-        let start = at + self.header_bytes();
-        start..start + usize::try_from(self.payload_bytes).expect("payloads are smaller than slots")
     }
 }

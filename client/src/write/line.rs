@@ -5,22 +5,25 @@
 
 use crate::{
     calls::Scope,
-    core::Core,
+    endpoints::Endpoints,
     error::PutError,
+    session::Session,
     write::{
         open,
+        pool_key::LineId,
         slab::{Reservation, Slab},
-        slots::{Ahead, Written, slot_size_for, slots_to_ask},
+        slots::{Ahead, Written, slots_to_ask},
     },
 };
 use futures::{FutureExt as _, future::Shared};
 use parking_lot::Mutex;
 use quarry_fabric::FabricAddress;
-use quarry_wire::{
-    ids::{NamespaceId, NodeId, ShardId},
-    key::Key,
+use quarry_wire::ids::NodeId;
+use std::{
+    collections::{HashMap, VecDeque},
+    sync::Arc,
+    time::Duration,
 };
-use std::{collections::VecDeque, sync::Arc, time::Duration};
 use tokio::{
     sync::oneshot,
     time::{Instant, timeout_at},
@@ -29,20 +32,50 @@ use tokio::{
 /// A line that was used within this time is likely to be used again at once.
 const IN_USE: Duration = Duration::from_millis(100);
 
-/// What the frames of a line have in common.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub(crate) struct LineId {
-    pub(crate) namespace: NamespaceId,
-    pub(crate) shard: ShardId,
-    pub(crate) slot_size: u32,
+/// Unused pools are dropped when a client has this many pools.
+const LINES_MAX: usize = 512;
+
+/// All slab pools of a client. Handles the events that affect every pool: a memory shortage and a lost lane.
+#[derive(Debug)]
+pub(crate) struct SlabPools {
+    session: Arc<Session>,
+    endpoints: Arc<Endpoints>,
+    lines: Mutex<HashMap<LineId, Arc<Line>>>,
 }
 
-impl LineId {
-    /// The line of such a frame.
-    pub(crate) fn of(namespace: NamespaceId, key: &Key, payload_bytes: u64, shards: u32) -> Result<Self, PutError> {
-        let slot_size = slot_size_for(key.as_bytes().len(), payload_bytes)
-            .map_err(|limit| PutError::TooLarge { limit, found: payload_bytes })?;
-        Ok(Self { namespace, shard: key.shard(namespace, shards), slot_size })
+impl SlabPools {
+    pub(crate) fn new(session: Arc<Session>, endpoints: Arc<Endpoints>) -> Self {
+        Self { session, endpoints, lines: Mutex::default() }
+    }
+
+    /// The pool for `id`, created on first use.
+    pub(crate) fn get(&self, id: LineId) -> Arc<Line> {
+        let mut lines = self.lines.lock();
+        if lines.len() >= LINES_MAX {
+            lines.retain(|_, line| Arc::strong_count(line) > 1 || line.has_slabs());
+        }
+        Arc::clone(lines.entry(id).or_insert_with(|| Arc::new(Line::new(id))))
+    }
+
+    /// Returns unused slabs before their idle timeout, because the cluster is short of memory.
+    fn give_back_unused(&self) {
+        let lines: Vec<_> = self.lines.lock().values().cloned().collect();
+        for line in lines {
+            line.give_back_unused();
+        }
+    }
+
+    /// Retires every slab armed through a lane that its data node closed. The node does not count as failed.
+    pub(crate) fn lane_lost(&self, node: NodeId, lane: &FabricAddress) {
+        let lines: Vec<_> = self.lines.lock().values().cloned().collect();
+        for line in lines {
+            line.lane_lost(node, lane);
+        }
+        self.endpoints.forget_lane(node, lane);
+    }
+
+    pub(crate) fn clear(&self) {
+        self.lines.lock().clear();
     }
 }
 
@@ -97,7 +130,7 @@ impl Drop for Demand {
 }
 
 impl Line {
-    pub(crate) fn new(id: LineId) -> Self {
+    fn new(id: LineId) -> Self {
         let state = State {
             slabs: VecDeque::new(),
             written: Written::default(),
@@ -110,15 +143,15 @@ impl Line {
         Self { id, state: Mutex::new(state) }
     }
 
-    pub(crate) fn last_used(&self) -> Instant {
+    fn last_used(&self) -> Instant {
         self.state.lock().used
     }
-    pub(crate) fn has_slabs(&self) -> bool {
+    fn has_slabs(&self) -> bool {
         !self.state.lock().slabs.is_empty()
     }
 
     /// A lane was closed at its node: all slabs that are armed through it are over.
-    pub(crate) fn lane_lost(&self, node: NodeId, lane: &FabricAddress) {
+    fn lane_lost(&self, node: NodeId, lane: &FabricAddress) {
         let slabs: Vec<_> = self.state.lock().slabs.iter().cloned().collect();
         for slab in slabs {
             slab.lane_lost(node, lane);
@@ -126,7 +159,7 @@ impl Line {
     }
 
     /// Gives slabs back that no caller needs or used a moment ago: a caller of another line finds no memory.
-    pub(crate) fn give_back_unused(&self) {
+    fn give_back_unused(&self) {
         let state = self.state.lock();
         if state.demand > 0 || state.used.elapsed() < IN_USE {
             return;
@@ -139,14 +172,14 @@ impl Line {
     }
 
     /// Takes a slab out that is over.
-    pub(crate) fn forget(&self, slab: &Arc<Slab>) {
+    fn forget(&self, slab: &Arc<Slab>) {
         self.state.lock().slabs.retain(|held| !Arc::ptr_eq(held, slab));
     }
 
     /// Contiguous slots for as much of the demand as fits, of the slab in use or of a new one; the demand is less by them.
     pub(crate) async fn reserve(
         self: &Arc<Self>,
-        core: &Arc<Core>,
+        pools: &Arc<SlabPools>,
         demand: &mut Demand,
         deadline: Instant,
     ) -> Result<Reservation, PutError> {
@@ -154,15 +187,15 @@ impl Line {
         let late = || {
             let lacking = self.state.lock().lacking.clone();
             lacking.unwrap_or_else(|| {
-                let leader = core.control.of_leader(self.id.shard.0);
+                let leader = pools.session.control.of_leader(self.id.shard.0);
                 PutError::Deadline { last: format!("waiting for a slab: {leader}") }
             })
         };
         loop {
-            if let Some(reservation) = self.reserve_now(core, demand) {
+            if let Some(reservation) = self.reserve_now(pools, demand) {
                 return Ok(reservation);
             }
-            let (opening, begun_for_us) = self.opening(core);
+            let (opening, begun_for_us) = self.opening(pools);
             match timeout_at(deadline, opening).await {
                 Ok(Ok(Ok(()))) => {}
                 Ok(Ok(Err(error))) if begun_for_us || is_final(&error) => return Err(error),
@@ -174,10 +207,10 @@ impl Line {
     }
 
     /// Of the slab in use; the next one is sent for if what is left will not do.
-    fn reserve_now(self: &Arc<Self>, core: &Arc<Core>, demand: &mut Demand) -> Option<Reservation> {
+    fn reserve_now(self: &Arc<Self>, pools: &Arc<SlabPools>, demand: &mut Demand) -> Option<Reservation> {
         let mut state = self.state.lock();
         let now = Instant::now();
-        if now.saturating_duration_since(state.used) >= core.options.idle {
+        if now.saturating_duration_since(state.used) >= pools.session.options.idle {
             // What was once written in haste says nothing of what comes.
             (state.written, state.reservations) = (Written::default(), 0);
         }
@@ -210,28 +243,28 @@ impl Line {
             reservation.slab.retire();
         }
         if fetch {
-            drop(self.opening(core));
+            drop(self.opening(pools));
         }
         Some(reservation)
     }
 
     /// The opening that is under way, or a new one; true if it is new.
-    fn opening(self: &Arc<Self>, core: &Arc<Core>) -> (Opening, bool) {
-        let shards = core.control.view().read().shards();
+    fn opening(self: &Arc<Self>, pools: &Arc<SlabPools>) -> (Opening, bool) {
+        let shards = pools.session.control.view().read().shards();
         let mut state = self.state.lock();
         if let Some(opening) = &state.opening {
             return (opening.clone(), false);
         }
-        let (size, most) = (self.id.slot_size, core.options.slab_bytes_max);
+        let (size, most) = (self.id.slot_size, pools.session.options.slab_bytes_max);
         let slots = slots_to_ask(state.written, state.demand, size, most, shards);
         let (tell, told) = oneshot::channel();
         let opening = told.shared();
         state.opening = Some(opening.clone());
         drop(state);
-        let (line, opener) = (Arc::clone(self), Arc::clone(core));
-        core.tasks.spawn(Scope::current().run(async move {
+        let (line, opener) = (Arc::clone(self), Arc::clone(pools));
+        pools.session.tasks.spawn(Scope::current().run(async move {
             // As long as any caller that begins now may wait.
-            let deadline = Instant::now() + opener.options.timeout;
+            let deadline = Instant::now() + opener.session.options.timeout;
             let lacks = |error: &PutError| {
                 let mut state = line.state.lock();
                 state.lacking = Some(error.clone());
@@ -241,8 +274,9 @@ impl Line {
                     opener.give_back_unused();
                 }
             };
-            let outcome =
-                open::open(&opener, line.id, slots, deadline, lacks).await.map(|slab| line.add(&opener, slab));
+            let outcome = open::open(&opener.session, &opener.endpoints, line.id, slots, deadline, lacks)
+                .await
+                .map(|slab| line.add(&opener, slab));
             if let Err(error) = &outcome {
                 tracing::debug!(%error, "a slab could not be opened");
             }
@@ -259,13 +293,21 @@ impl Line {
         (opening, true)
     }
 
-    fn add(self: &Arc<Self>, core: &Arc<Core>, slab: Arc<Slab>) {
+    fn add(self: &Arc<Self>, pools: &Arc<SlabPools>, slab: Arc<Slab>) {
         let mut state = self.state.lock();
         state.written.last = Some(slab.grant().slots.0);
         state.used = Instant::now();
         state.slabs.push_back(Arc::clone(&slab));
         drop(state);
-        core.tasks.spawn(slab.keep(Arc::clone(core), Arc::clone(self)));
+        pools.session.tasks.spawn(Arc::clone(self).keep(Arc::clone(pools), slab));
+    }
+
+    /// The keeper task of one slab: waits until the slab is finished, removes it from the pool and seals it.
+    async fn keep(self: Arc<Self>, pools: Arc<SlabPools>, slab: Arc<Slab>) {
+        slab.finished(&pools.session, || self.last_used()).await;
+        slab.retire();
+        self.forget(&slab);
+        slab.seal(&pools.session, &pools.endpoints).await;
     }
 }
 

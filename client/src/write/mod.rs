@@ -3,143 +3,198 @@
 //! Decides which values go together: those of one kind of frame (namespace, shard, slot size), which share a line. Leaves how they flow to
 //! `flow.rs`, slabs to `line.rs` and `slab.rs`, filling frames in place to `reserve.rs`, and what an outcome means to `retry.rs`.
 
-pub(crate) mod commit;
-pub(crate) mod flow;
+mod commit;
+mod commit_queue;
+mod flow;
 mod frames;
-pub(crate) mod line;
-pub(crate) mod open;
+mod line;
+mod open;
+mod pending;
+pub(crate) mod pool_key;
 mod post;
-mod reserve;
-pub(crate) mod slab;
-pub(crate) mod slots;
-
-pub(crate) use reserve::reserve_many;
-pub use reserve::{Reserved, ReservedMany};
+mod slab;
+mod slots;
+mod versions;
 
 use crate::{
     calls::Scope,
-    core::Core,
+    endpoints::Endpoints,
     error::PutError,
-    namespace::{PutItem, PutMode},
-    retry::Happened,
+    read::cache::Cache,
+    session::Session,
+    types::{PutItem, PutMode},
 };
-use flow::Lot;
-use frames::Payload;
-use line::{Demand, LineId};
+use flow::{Flow, Lot, Outcomes};
+use line::SlabPools;
+use parking_lot::Mutex;
+use pending::{Payload, Value};
+use pool_key::LineId;
+use quarry_fabric::{Pool, SoleSpan, Span};
 use quarry_wire::{ids::NamespaceId, key::Key, version::Version};
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, ops::Range, sync::Arc};
 use tokio::{task::JoinSet, time::Instant};
+use versions::VersionClock;
 
-/// Slowest fabric for which an operation's deadline still gives its bytes enough time, in bytes per second.
-const SLOWEST_BYTES_PER_SECOND: u64 = 32 << 20;
-
-/// One value on its way.
+/// The write path: assigns versions, groups values by slab pool and runs one pipeline per group.
 #[derive(Debug)]
-pub(crate) struct Value {
-    /// Its place among the caller's values.
-    index: usize,
-    key: Key,
-    payload: Payload,
-    payload_bytes: u64,
-    /// Of the payload, once it was computed.
-    crc: Option<u32>,
-    mode: PutMode,
-    version: Version,
-    /// Slots used so far.
-    slots: u32,
-    /// Rewrites after a stale version so far.
-    stale: u32,
-    /// What became of the present attempt; an error if nothing was sent.
-    fate: Option<Result<Happened, PutError>>,
+pub(crate) struct Writer {
+    session: Arc<Session>,
+    endpoints: Arc<Endpoints>,
+    cache: Arc<Mutex<Cache>>,
+    window: Arc<Pool>,
+    versions: VersionClock,
+    pools: Arc<SlabPools>,
 }
 
-impl Value {
-    fn new(core: &Core, index: usize, key: Key, payload: Payload, payload_bytes: u64, mode: PutMode) -> Self {
-        let version = core.new_version();
-        Self { index, key, payload, payload_bytes, crc: None, mode, version, slots: 0, stale: 0, fate: None }
-    }
-}
-
-/// Writes all of `items`. One result per item, in their order.
-pub(crate) async fn put_many(
-    core: &Arc<Core>,
-    namespace: NamespaceId,
-    items: Vec<PutItem>,
-) -> Vec<Result<Version, PutError>> {
-    let count = items.len();
-    let deadline = match core.deadline() {
-        Ok(deadline) => deadline,
-        Err(error) => return (0..count).map(|_| Err(PutError::from(error.clone()))).collect(),
-    };
-    let mut results: Vec<Option<Result<Version, PutError>>> = (0..count).map(|_| None).collect();
-    let shards = core.control.view().read().shards();
-    let keys: Vec<Key> = items.iter().map(|item| item.key.clone()).collect();
-    let mut by_line: BTreeMap<LineId, Vec<Value>> = BTreeMap::new();
-    for (index, PutItem { key, bytes, mode }) in items.into_iter().enumerate() {
-        let found = bytes.len() as u64;
-        match LineId::of(namespace, &key, found, shards) {
-            Ok(line) => {
-                let values = by_line.entry(line).or_insert_with(|| Vec::with_capacity(count - index));
-                values.push(Value::new(core, index, key, Payload::Given(bytes), found, mode));
-            }
-            Err(error) => results[index] = Some(Err(error)),
+impl Writer {
+    pub(crate) fn new(
+        session: &Arc<Session>,
+        endpoints: &Arc<Endpoints>,
+        cache: &Arc<Mutex<Cache>>,
+        window: Arc<Pool>,
+    ) -> Self {
+        Self {
+            session: Arc::clone(session),
+            endpoints: Arc::clone(endpoints),
+            cache: Arc::clone(cache),
+            window,
+            versions: VersionClock::new(session.writer, Arc::clone(&session.options.clock)),
+            pools: Arc::new(SlabPools::new(Arc::clone(session), Arc::clone(endpoints))),
         }
     }
-    let lots = by_line.into_iter().map(|(id, values)| {
-        let line = core.line(id);
-        let demand = Demand::new(&line, values.len());
-        Lot { line, values, placed: None, demand }
-    });
-    for (index, result) in run(core, namespace, &keys, lots.collect(), deadline).await {
-        results[index] = Some(result);
+
+    /// The registered memory in which frames are built.
+    pub(crate) fn window(&self) -> &Arc<Pool> {
+        &self.window
     }
-    in_order(results)
+
+    pub(crate) fn clear_slab_pools(&self) {
+        self.pools.clear();
+    }
+
+    /// Writes all of `items`. One result per item, in their order.
+    pub(crate) async fn put_many(
+        self: &Arc<Self>,
+        namespace: NamespaceId,
+        items: Vec<PutItem>,
+    ) -> Vec<Result<Version, PutError>> {
+        let count = items.len();
+        let deadline = match self.session.deadline() {
+            Ok(deadline) => deadline,
+            Err(error) => return (0..count).map(|_| Err(PutError::from(error.clone()))).collect(),
+        };
+        let mut results: Vec<Option<Result<Version, PutError>>> = (0..count).map(|_| None).collect();
+        let shards = self.session.control.view().read().shards();
+        let keys: Vec<Key> = items.iter().map(|item| item.key.clone()).collect();
+        let mut by_line: BTreeMap<LineId, Vec<Value>> = BTreeMap::new();
+        for (index, PutItem { key, bytes, mode }) in items.into_iter().enumerate() {
+            let found = bytes.len() as u64;
+            match LineId::of(namespace, &key, found, shards) {
+                Ok(line) => {
+                    let values = by_line.entry(line).or_insert_with(|| Vec::with_capacity(count - index));
+                    values.push(Value::new(self.versions.next(), index, key, Payload::Given(bytes), found, mode));
+                }
+                Err(error) => results[index] = Some(Err(error)),
+            }
+        }
+        let lots = by_line.into_iter().map(|(id, values)| Lot::new(self.pools.get(id), values, None));
+        for (index, result) in self.run(namespace, &keys, lots.collect(), deadline).await {
+            results[index] = Some(result);
+        }
+        in_order(results)
+    }
+
+    /// Writes frames whose payloads the caller filled in place. One result per frame, in order.
+    ///
+    /// `memory` holds the slots in the order of `lines`, which lists the indices into `frames` for each pool.
+    pub(crate) async fn put_placed(
+        self: &Arc<Self>,
+        namespace: NamespaceId,
+        memory: Option<SoleSpan>,
+        lines: Vec<(LineId, Vec<usize>)>,
+        frames: Vec<(Key, Range<usize>)>,
+        mode: PutMode,
+    ) -> Vec<Result<Version, PutError>> {
+        let deadline = match self.session.deadline() {
+            Ok(deadline) => deadline,
+            Err(error) => return frames.iter().map(|_| Err(PutError::from(error.clone()))).collect(),
+        };
+        let mut rest = memory.map(Span::from);
+        let lots = lines.into_iter().map(|(id, indices)| {
+            let whole = rest.take().expect("each line has its slots");
+            let placed = match whole.split(indices.len() * id.slot_size as usize) {
+                Ok((placed, others)) => {
+                    rest = Some(others);
+                    placed
+                }
+                Err(last) => last,
+            };
+            let values = indices.into_iter().map(|index| {
+                let (key, place) = &frames[index];
+                Value::new(self.versions.next(), index, key.clone(), Payload::Placed, place.len() as u64, mode)
+            });
+            Lot::new(self.pools.get(id), values.collect(), Some(placed))
+        });
+        let lots = lots.collect();
+        let keys: Vec<Key> = frames.iter().map(|(key, _)| key.clone()).collect();
+        let mut results: Vec<Option<Result<Version, PutError>>> = keys.iter().map(|_| None).collect();
+        for (index, result) in self.run(namespace, &keys, lots, deadline).await {
+            results[index] = Some(result);
+        }
+        in_order(results)
+    }
+
+    /// Writes `lots`, which hold `keys`.
+    async fn run(
+        self: &Arc<Self>,
+        namespace: NamespaceId,
+        keys: &[Key],
+        lots: Vec<Lot>,
+        deadline: Instant,
+    ) -> Outcomes {
+        if let Err(error) = self.endpoints.ready(deadline).await {
+            let error = PutError::from(error);
+            let values = lots.iter().flat_map(|lot| &lot.values);
+            return values.map(|value| (value.index, Err(error.clone()))).collect();
+        }
+        // A get that begins from now on must not be answered from before.
+        self.cache.lock().invalidate(namespace, keys, self.session.options.clock.boot());
+        let outcomes = self.run_lots(lots, deadline).await;
+        // Again: what was resolved meanwhile may be from before.
+        self.cache.lock().invalidate(namespace, keys, self.session.options.clock.boot());
+        outcomes
+    }
+
+    /// Runs each lot in a task of its own, so that they use all processors; a single one runs right here. Dropping the caller drops them all.
+    async fn run_lots(self: &Arc<Self>, mut lots: Vec<Lot>, deadline: Instant) -> Outcomes {
+        if lots.len() == 1 {
+            let lot = lots.pop().expect("there is one");
+            return Box::pin(Arc::clone(self).run_lot(lot, deadline)).await;
+        }
+        let mut tasks = JoinSet::new();
+        for lot in lots {
+            tasks.spawn(Scope::current().run(Arc::clone(self).run_lot(lot, deadline)));
+        }
+        let mut outcomes = Vec::new();
+        while let Some(lot) = tasks.join_next().await {
+            match lot {
+                Ok(lot) => outcomes.extend(lot),
+                Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+                Err(_) => {}
+            }
+        }
+        outcomes
+    }
+
+    async fn run_lot(self: Arc<Self>, lot: Lot, deadline: Instant) -> Outcomes {
+        let Self { session, endpoints, window, versions, pools, .. } = &*self;
+        let Lot { line, values, placed, demand } = lot;
+        let flow = Flow { session, endpoints, window, versions, pools, line: &line, deadline };
+        flow.run(values, placed, demand).await
+    }
 }
 
 fn in_order(results: Vec<Option<Result<Version, PutError>>>) -> Vec<Result<Version, PutError>> {
     let missing = || PutError::Deadline { last: "its task ended early".to_owned() };
     results.into_iter().map(|result| result.unwrap_or_else(|| Err(missing()))).collect()
-}
-
-/// Writes `lots`, which hold `keys`.
-async fn run(core: &Arc<Core>, namespace: NamespaceId, keys: &[Key], lots: Vec<Lot>, deadline: Instant) -> Outcomes {
-    if let Err(error) = core.endpoints.ready(deadline).await {
-        let error = PutError::from(error);
-        let values = lots.iter().flat_map(|lot| &lot.values);
-        return values.map(|value| (value.index, Err(error.clone()))).collect();
-    }
-    // A get that begins from now on must not be answered from before.
-    core.cache.lock().invalidate(namespace, keys, core.options.clock.boot());
-    let outcomes = run_lots(core, lots, deadline).await;
-    // Again: what was resolved meanwhile may be from before.
-    core.cache.lock().invalidate(namespace, keys, core.options.clock.boot());
-    outcomes
-}
-
-type Outcomes = Vec<(usize, Result<Version, PutError>)>;
-
-/// Runs each lot in a task of its own, so that they use all processors; a single one runs right here. Dropping the caller drops them all.
-async fn run_lots(core: &Arc<Core>, mut lots: Vec<Lot>, deadline: Instant) -> Outcomes {
-    if lots.len() == 1 {
-        let lot = lots.pop().expect("there is one");
-        return Box::pin(flow::run(Arc::clone(core), lot, deadline)).await;
-    }
-    let mut tasks = JoinSet::new();
-    for lot in lots {
-        tasks.spawn(Scope::current().run(flow::run(Arc::clone(core), lot, deadline)));
-    }
-    let mut outcomes = Vec::new();
-    while let Some(lot) = tasks.join_next().await {
-        match lot {
-            Ok(lot) => outcomes.extend(lot),
-            Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-            Err(_) => {}
-        }
-    }
-    outcomes
-}
-
-/// How long `bytes` may take on the slowest fabric.
-pub(crate) fn transfer_time(bytes: usize) -> Duration {
-    Duration::from_millis(bytes as u64 * 1000 / SLOWEST_BYTES_PER_SECOND)
 }

@@ -8,19 +8,18 @@
 //! *Fresh space* holds: a write that is given up leaves its slot for good, and one that is repeated brings the same frame to the same slot.
 
 use crate::{
-    core::Core,
-    endpoints::Target,
+    endpoints::{Endpoints, transfer_time},
     retry::Fault,
+    session::Session,
     write::{
         frames::Frames,
         open,
         slab::{Armed, Slab},
-        transfer_time,
     },
 };
 use quarry_fabric::{OperationError, Wait};
 use quarry_proto::refusal::Refusal;
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
 /// A write that is not complete after this and the time of its bytes makes us ask; doubled with each time, up to the other.
@@ -54,58 +53,61 @@ enum Standing {
     Unknown,
 }
 
-/// Writes `frames` to `target`, which lies at `holder`. The node is avoided for a while if it is at fault. What is written alone is waited for by
-/// looking, see [`Wait::spinning_until`].
-pub(crate) async fn write(
-    core: &Core,
-    slab: &Arc<Slab>,
-    holder: &Armed,
-    target: &Target<'_>,
-    frames: &Frames,
-    until: Instant,
-    alone: bool,
-) -> Result<(), NotWritten> {
-    let wait = if alone { Wait::spinning_until(until) } else { Wait::until(until) };
-    let mut repeated = false;
-    loop {
-        let quick = transfer_time(frames.bytes());
-        let outcome = tokio::select! {
-            biased;
-            () = slab.lost(holder.node) => Err(NotWritten::LaneLost("another write found it".to_owned())),
-            why = watch(core, slab, holder, quick, until) => Err(why),
-            // Last: a write that is tried again and again uses up its task's turn.
-            written = core.endpoints.write(target, frames.pieces(), frames.bytes(), wait) => written.map_err(NotWritten::from),
-        };
-        let error = match outcome {
-            Ok(()) => {
-                slab.heard_of(holder.node);
-                return Ok(());
-            }
-            Err(error) => error,
-        };
-        core.counters.failures.add(1);
-        let asks = matches!(error, NotWritten::Operation(OperationError::Failed { .. } | OperationError::Closed));
-        let standing =
-            if asks { Some(ask(core, slab, holder, until.min(Instant::now() + ASKING)).await) } else { None };
-        match (error, standing) {
-            (NotWritten::LaneLost(why), _) | (_, Some(Standing::Lost(why))) => {
-                core.counters.lost_lane_writes.add(1);
-                slab.lane_lost(holder.node, &holder.lane);
-                core.lane_lost(holder.node, &holder.lane);
-                return Err(NotWritten::LaneLost(why));
-            }
-            // A neighbour's write that was refused tears down the connection of all.
-            (_, Some(Standing::Armed)) if !repeated => repeated = true,
-            (error, _) => {
-                core.endpoints.has_failed(holder.node);
-                return Err(error);
+/// Writes to one holder of a slab.
+pub(crate) struct HolderWriter<'a> {
+    pub(crate) session: &'a Session,
+    pub(crate) endpoints: &'a Endpoints,
+    pub(crate) slab: &'a Slab,
+    pub(crate) holder: &'a Armed,
+}
+
+impl HolderWriter<'_> {
+    /// Writes `frames`, starting at `slot`, and marks the node as failed if it is at fault. A write that runs `alone`
+    /// polls for its completion, see [`Wait::spinning_until`].
+    pub(crate) async fn write(self, slot: u32, frames: &Frames, until: Instant, alone: bool) -> Result<(), NotWritten> {
+        let Self { session, endpoints, slab, holder } = self;
+        let target = slab.target(holder, slot);
+        let wait = if alone { Wait::spinning_until(until) } else { Wait::until(until) };
+        let mut repeated = false;
+        loop {
+            let quick = transfer_time(frames.bytes());
+            let outcome = tokio::select! {
+                biased;
+                () = slab.lost(holder.node) => Err(NotWritten::LaneLost("another write found it".to_owned())),
+                why = watch(session, slab, holder, quick, until) => Err(why),
+                // Last: a write that is tried again and again uses up its task's turn.
+                written = endpoints.write(&target, frames.pieces(), frames.bytes(), wait) => written.map_err(NotWritten::from),
+            };
+            let error = match outcome {
+                Ok(()) => {
+                    slab.heard_of(holder.node);
+                    return Ok(());
+                }
+                Err(error) => error,
+            };
+            session.counters.failures.add(1);
+            let asks = matches!(error, NotWritten::Operation(OperationError::Failed { .. } | OperationError::Closed));
+            let standing =
+                if asks { Some(ask(session, slab, holder, until.min(Instant::now() + ASKING)).await) } else { None };
+            match (error, standing) {
+                (NotWritten::LaneLost(why), _) | (_, Some(Standing::Lost(why))) => {
+                    session.counters.lost_lane_writes.add(1);
+                    slab.lane_lost(holder.node, &holder.lane);
+                    return Err(NotWritten::LaneLost(why));
+                }
+                // A neighbour's write that was refused tears down the connection of all.
+                (_, Some(Standing::Armed)) if !repeated => repeated = true,
+                (error, _) => {
+                    endpoints.has_failed(holder.node);
+                    return Err(error);
+                }
             }
         }
     }
 }
 
 /// Asks the holder each time that nothing was heard of it for a while, and ends with the reason to give a write to it up, if there is one.
-async fn watch(core: &Core, slab: &Slab, holder: &Armed, quick: Duration, until: Instant) -> NotWritten {
+async fn watch(session: &Session, slab: &Slab, holder: &Armed, quick: Duration, until: Instant) -> NotWritten {
     let begun = Instant::now();
     let (mut patience, mut absent) = (PATIENCE_FIRST, 0);
     loop {
@@ -116,7 +118,7 @@ async fn watch(core: &Core, slab: &Slab, holder: &Armed, quick: Duration, until:
             continue;
         }
         slab.heard_of(holder.node);
-        match ask(core, slab, holder, until).await {
+        match ask(session, slab, holder, until).await {
             Standing::Lost(why) => return NotWritten::LaneLost(why),
             Standing::Absent(why) => {
                 absent += 1;
@@ -131,9 +133,9 @@ async fn watch(core: &Core, slab: &Slab, holder: &Armed, quick: Duration, until:
 }
 
 /// Whether the slab's grant is still armed at the holder as it was.
-async fn ask(core: &Core, slab: &Slab, holder: &Armed, until: Instant) -> Standing {
-    let until = until.min(Instant::now() + core.options.attempt_timeout);
-    match open::arm(core, &slab.granted, holder.node, until).await {
+async fn ask(session: &Session, slab: &Slab, holder: &Armed, until: Instant) -> Standing {
+    let until = until.min(Instant::now() + session.options.attempt_timeout);
+    match open::arm(session, &slab.granted, holder.node, until).await {
         Ok(armed) if armed == *holder => Standing::Armed,
         Ok(_) => Standing::Lost("it was armed anew".to_owned()),
         Err(Fault::Refused(refusal)) if matches!(*refusal, Refusal::ArmRefused(_)) => {

@@ -5,9 +5,9 @@
 //! (*Fresh space*: a slot that was posted to is never used for another frame of the same grant).
 
 use crate::{
-    core::Core,
-    endpoints::Target,
-    write::{commit::Queue, line::Line, open::Granted, slots::Fill},
+    endpoints::{Endpoints, Target},
+    session::Session,
+    write::{commit_queue::CommitQueue, slots::Fill},
 };
 use futures::future::join_all;
 use parking_lot::Mutex;
@@ -27,6 +27,13 @@ use tokio::{
 
 /// Longest time for telling everyone that a slab is done.
 const SEALING: Duration = Duration::from_secs(3);
+
+/// A grant with the bytes that prove it.
+#[derive(Debug)]
+pub(crate) struct Granted {
+    pub(crate) statement: Grant,
+    pub(crate) signed: bytes::Bytes,
+}
 
 /// One holder on which the grant is armed.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -48,7 +55,7 @@ pub(crate) struct Slab {
     state: Mutex<State>,
     /// Told when it was retired and when a reservation ended.
     changed: Notify,
-    pub(crate) queue: Queue,
+    pub(crate) queue: CommitQueue<Arc<Reservation>>,
 }
 
 #[derive(Debug)]
@@ -101,7 +108,7 @@ impl Slab {
             write_until,
             state: Mutex::new(state),
             changed: Notify::new(),
-            queue: Queue::default(),
+            queue: CommitQueue::new(),
         })
     }
 
@@ -210,33 +217,28 @@ impl Slab {
         }
     }
 
-    /// Watches over the slab to its end. One task per slab.
-    pub(crate) async fn keep(self: Arc<Self>, core: Arc<Core>, line: Arc<Line>) {
+    /// Waits until the slab is retired, full, expiring or idle since `last_used`, or the session is closing.
+    pub(crate) async fn finished(&self, session: &Session, last_used: impl Fn() -> Instant) {
         loop {
             let changed = self.changed.notified();
             tokio::pin!(changed);
             changed.as_mut().enable();
             let now = Instant::now();
-            let idle_at = line.last_used() + core.options.idle;
+            let idle_at = last_used() + session.options.idle;
             let over = {
                 let state = self.state.lock();
                 state.retired || state.fill.is_full() || now >= self.write_until
             };
             let idle = now >= idle_at && self.state.lock().outstanding == 0;
-            if over || idle || core.closing.is_cancelled() {
+            if over || idle || session.is_closing() {
                 break;
             }
             tokio::select! {
                 () = &mut changed => {}
-                () = core.closing.cancelled() => {}
+                () = session.closing() => {}
                 () = sleep_until(idle_at.max(now + Duration::from_millis(10)).min(self.write_until)) => {}
             }
         }
-        self.retire();
-        line.forget(&self);
-        // What was reserved ends by the deadlines of its callers. If one outlives the grant, sealing cannot harm it any more.
-        let _ = timeout_at(self.write_until + core.options.timeout, self.settled()).await;
-        self.seal(&core).await;
     }
 
     async fn settled(&self) {
@@ -251,25 +253,28 @@ impl Slab {
         }
     }
 
-    async fn seal(&self, core: &Core) {
+    /// Waits for the reservations of a retired slab, then releases its grant and lanes.
+    pub(crate) async fn seal(&self, session: &Session, endpoints: &Endpoints) {
+        // Reservations end by their callers' deadlines. Sealing cannot harm one that outlives the grant.
+        let _ = timeout_at(self.write_until + session.options.timeout, self.settled()).await;
         let fill = self.state.lock().fill.mark();
-        give_up(core, self.grant(), self.armed.iter().map(|holder| holder.node), fill).await;
+        give_up(session, self.grant(), self.armed.iter().map(|holder| holder.node), fill).await;
         for holder in &self.armed {
-            core.endpoints.leave_lane(holder.node, &holder.lane);
+            endpoints.leave_lane(holder.node, &holder.lane);
         }
     }
 }
 
 /// Tells holders and shard that a grant is done with. A slab that is full needs no seal: its grant closes with the commit of its last slot. Best
 /// effort: what is not reached learns it from the grant's time limit.
-pub(crate) async fn give_up(core: &Core, grant: &Grant, armed: impl Iterator<Item = NodeId>, fill: u32) {
-    let deadline = Instant::now() + SEALING.min(core.options.timeout);
+pub(crate) async fn give_up(session: &Session, grant: &Grant, armed: impl Iterator<Item = NodeId>, fill: u32) {
+    let deadline = Instant::now() + SEALING.min(session.options.timeout);
     let id = v1::GrantId::from(grant.id);
-    let writer = core.writer_bytes.clone();
+    let writer = session.writer_bytes.clone();
     let closes = armed.map(|node| {
         let request = v1::CloseRequest { grant: Some(id), writer: writer.clone() };
         async move {
-            let closed = core.control.try_node(node, "Close", request, deadline, |mut node, request| async move {
+            let closed = session.control.try_node(node, "Close", request, deadline, |mut node, request| async move {
                 node.close(request).await
             });
             if let Err(fault) = closed.await {
@@ -283,12 +288,12 @@ pub(crate) async fn give_up(core: &Core, grant: &Grant, armed: impl Iterator<Ite
         }
         let request = v1::SealRequest { grant: Some(id), fill, writer: writer.clone() };
         let shard = grant.id.shard.0;
-        let sealed = core
+        let sealed = session
             .control
             .ask(shard, "Seal", &request, deadline, |mut meta, request| async move { meta.seal(request).await })
             .await;
         match sealed {
-            Ok(reply) => core.control.heard(shard, reply.applied_ms, None),
+            Ok(reply) => session.control.heard(shard, reply.applied_ms, None),
             Err(error) => tracing::debug!(%error, "a slab was not sealed, its time limit will"),
         }
     };

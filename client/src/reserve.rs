@@ -3,19 +3,8 @@
 //! Decides how reserved frames lie: those of one line side by side, so that they leave in one operation. Takes all memory of a call at once, so
 //! that two calls never wait for each other with half of theirs. Slots are taken when the frames are put, so filling has no time limit.
 
-use crate::{
-    calls,
-    client::Shared,
-    error::PutError,
-    namespace::PutMode,
-    write::{
-        self, Value,
-        flow::Lot,
-        frames::Payload,
-        line::{Demand, LineId},
-    },
-};
-use quarry_fabric::{SoleSpan, Span};
+use crate::{calls, error::PutError, shared::Shared, types::PutMode, write::pool_key::LineId};
+use quarry_fabric::SoleSpan;
 use quarry_wire::{frame::header_bytes, ids::NamespaceId, key::Key, version::Version};
 use std::{
     collections::BTreeMap,
@@ -110,9 +99,9 @@ pub(crate) async fn reserve_many(
     namespace: NamespaceId,
     wanted: &[(Key, usize)],
 ) -> Result<ReservedMany, PutError> {
-    let core = shared.core();
-    let deadline = core.deadline().map_err(PutError::from)?;
-    let shards = core.control.view().read().shards();
+    let (session, window) = (&shared.session, shared.writer.window());
+    let deadline = session.deadline().map_err(PutError::from)?;
+    let shards = session.control.view().read().shards();
     let mut by_line: BTreeMap<LineId, Vec<usize>> = BTreeMap::new();
     for (index, (key, length)) in wanted.iter().enumerate() {
         let line = LineId::of(namespace, key, *length as u64, shards)?;
@@ -128,7 +117,7 @@ pub(crate) async fn reserve_many(
             end += line.slot_size as usize;
         }
     }
-    let limit = core.write_window.capacity();
+    let limit = window.capacity();
     if end > limit {
         return Err(PutError::WindowExceeded { limit, found: end });
     }
@@ -136,7 +125,7 @@ pub(crate) async fn reserve_many(
         None
     } else {
         let late = |_| PutError::Deadline { last: "waiting for room in the window".to_owned() };
-        let span = timeout_at(deadline, core.write_window.take(end)).await.map_err(late)??;
+        let span = timeout_at(deadline, window.take(end)).await.map_err(late)??;
         Some(SoleSpan::from(span))
     };
     let lines = by_line.into_iter().collect();
@@ -186,49 +175,15 @@ impl ReservedMany {
 
     /// Writes them all. One result per frame, in the order in which they were asked for.
     pub async fn put(self, mode: PutMode) -> Vec<Result<Version, PutError>> {
-        let (shared, began) = (Arc::clone(&self.shared), Instant::now());
-        let lengths: Vec<usize> = self.frames.iter().map(|(_, place)| place.len()).collect();
-        calls::call(shared.core(), "put", async {
-            let results = Box::pin(self.write(mode)).await;
-            shared.core().counters.meters.put(began.elapsed(), &lengths, &results);
+        let Self { shared, namespace, memory, lines, frames } = self;
+        let began = Instant::now();
+        let lengths: Vec<usize> = frames.iter().map(|(_, place)| place.len()).collect();
+        calls::call(&shared.session, "put", async {
+            let results = Box::pin(shared.writer.put_placed(namespace, memory, lines, frames, mode)).await;
+            shared.session.counters.meters.put(began.elapsed(), &lengths, &results);
             results
         })
         .await
-    }
-
-    async fn write(self, mode: PutMode) -> Vec<Result<Version, PutError>> {
-        let Self { shared, namespace, memory, lines, frames } = self;
-        let core = shared.core();
-        let deadline = match core.deadline() {
-            Ok(deadline) => deadline,
-            Err(error) => return frames.iter().map(|_| Err(PutError::from(error.clone()))).collect(),
-        };
-        let mut rest = memory.map(Span::from);
-        let lots = lines.into_iter().map(|(id, indices)| {
-            let whole = rest.take().expect("each line has its slots");
-            let placed = match whole.split(indices.len() * id.slot_size as usize) {
-                Ok((placed, others)) => {
-                    rest = Some(others);
-                    placed
-                }
-                Err(last) => last,
-            };
-            let values = indices.into_iter().map(|index| {
-                let (key, place) = &frames[index];
-                Value::new(core, index, key.clone(), Payload::Placed, place.len() as u64, mode)
-            });
-            let line = core.line(id);
-            let (values, placed) = (values.collect::<Vec<_>>(), Some(placed));
-            let demand = Demand::new(&line, values.len());
-            Lot { line, values, placed, demand }
-        });
-        let lots = lots.collect();
-        let keys: Vec<Key> = frames.iter().map(|(key, _)| key.clone()).collect();
-        let mut results: Vec<Option<Result<Version, PutError>>> = keys.iter().map(|_| None).collect();
-        for (index, result) in write::run(core, namespace, &keys, lots, deadline).await {
-            results[index] = Some(result);
-        }
-        write::in_order(results)
     }
 }
 

@@ -1,0 +1,24 @@
+//! Maps a value to its slab pool.
+
+use crate::{error::PutError, write::slots::slot_size_for};
+use quarry_wire::{
+    ids::{NamespaceId, ShardId},
+    key::Key,
+};
+
+/// What the frames of a line have in common.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub(crate) struct LineId {
+    pub(crate) namespace: NamespaceId,
+    pub(crate) shard: ShardId,
+    pub(crate) slot_size: u32,
+}
+
+impl LineId {
+    /// The line of such a frame.
+    pub(crate) fn of(namespace: NamespaceId, key: &Key, payload_bytes: u64, shards: u32) -> Result<Self, PutError> {
+        let slot_size = slot_size_for(key.as_bytes().len(), payload_bytes)
+            .map_err(|limit| PutError::TooLarge { limit, found: payload_bytes })?;
+        Ok(Self { namespace, shard: key.shard(namespace, shards), slot_size })
+    }
+}
