@@ -7,9 +7,13 @@
 //! deadline; after that the answer is `Indeterminate`.
 
 use crate::{
-    confirm::{self, EntryRefusal},
-    metas::{self, LeaderCallError, with_timeout},
-    node::Node,
+    claims::ConfirmRefusal,
+    cluster_sync::ClusterSync,
+    confirm::{Attestor, EntryRefusal},
+    metas::{self, Channels, LeaderCallError, Metas, with_timeout},
+    metrics::Meters,
+    refusals,
+    sharing::{ENTRY_BYTES, Sharing},
 };
 use bytes::Bytes;
 use futures::{StreamExt as _, future::join_all, stream};
@@ -22,7 +26,7 @@ use quarry_wire::{
     attestation::AttestationBatch,
     ids::{GrantId, NodeId, WriterId},
     keyring::TrustError,
-    limits::{COMMIT_ENTRIES_MAX, COPIES_MAX},
+    limits::COPIES_MAX,
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -37,8 +41,6 @@ use tonic::Status;
 
 /// Bytes of entries in one part. Below a Raft command's limit by what the leader adds: batch signatures and the command's frame.
 const PART_BYTES_MAX: usize = 24 << 10;
-/// What an entry takes beside its key: slot, clock, length, CRC, kind, mode with an expected version.
-pub(crate) const ENTRY_BYTES: usize = 72;
 /// Parts under way at once.
 const PARTS_AT_ONCE: usize = 4;
 /// Longest wait for a holder's confirmation, and the part of the time left that it may take.
@@ -48,8 +50,8 @@ const CONFIRM_SHARE: u32 = 2;
 const _: () = assert!(PART_BYTES_MAX + (4 << 10) <= quarry_wire::limits::COMMAND_BYTES_MAX);
 
 /// One commit, checked at the door.
-struct Commit {
-    node: Arc<Node>,
+struct Commit<'a> {
+    coordinator: &'a Coordinator,
     grant: GrantId,
     writer: WriterId,
     holders: BTreeSet<NodeId>,
@@ -71,57 +73,70 @@ enum Answer {
     Silent(String),
 }
 
-/// Coordinates a commit.
-///
-/// # Errors
-/// A refusal of the whole: nothing of it was applied, except for `Indeterminate`.
-pub(crate) async fn commit(
-    node: Arc<Node>,
-    request: v1::CommitRequest,
-    deadline: Instant,
-) -> Result<v1::CommitReply, Refusal> {
-    let grant = convert::grant_id(request.grant)?;
-    tracing::Span::current().record("shard", grant.shard.0);
-    let writer = convert::writer_id(&request.writer)?;
-    let holders: BTreeSet<NodeId> = request.written.iter().map(|node| NodeId(*node)).collect();
-    if holders.is_empty() || holders.len() > COPIES_MAX {
-        return Err(Refusal::malformed("written", format_args!("1 to {COPIES_MAX} holders"), holders.len()));
-    }
-    check_count(request.entries.len())?;
-    let commit = Commit { node, grant, writer, holders, deadline };
-    commit.check_owner()?;
-
-    let mut fates: Fates = Vec::with_capacity(request.entries.len());
-    let mut sound = Vec::with_capacity(request.entries.len());
-    for (place, entry) in request.entries.into_iter().enumerate() {
-        match convert::key(&entry.key).and_then(|_| convert::frame_kind(entry.kind)) {
-            Ok(_) => sound.push((place, entry)),
-            Err(refusal) => fates.push((place, Ok(malformed(refusal)))),
-        }
-    }
-    let mut applied_ms = 0;
-    let mut parts = stream::iter(split(sound)).map(|part| commit.part(part)).buffer_unordered(PARTS_AT_ONCE);
-    while let Some((part, applied)) = parts.next().await {
-        fates.extend(part);
-        applied_ms = applied_ms.max(applied);
-    }
-    drop(parts);
-    settle(fates).map(|outcomes| v1::CommitReply { outcomes, applied_ms })
+/// Coordinates the commits that writers send to this node.
+pub(crate) struct Coordinator {
+    attestor: Arc<Attestor>,
+    cluster: Arc<ClusterSync>,
+    peers: Channels,
+    meters: Arc<Meters>,
+    batcher: Arc<Sharing<Metas>>,
 }
 
-/// Refuses batches of no entries or too many.
-pub(crate) fn check_count(entries: usize) -> Result<(), Refusal> {
-    if entries == 0 {
-        return Err(Refusal::malformed("entries", "at least one", "none"));
+impl Coordinator {
+    pub(crate) fn new(
+        attestor: Arc<Attestor>,
+        cluster: Arc<ClusterSync>,
+        peers: Channels,
+        meters: Arc<Meters>,
+    ) -> Self {
+        let batcher = Sharing::new(Arc::clone(cluster.metas()));
+        Self { attestor, cluster, peers, meters, batcher }
     }
-    if entries > COMMIT_ENTRIES_MAX {
-        return Err(Refusal::TooLarge(v1::TooLarge {
-            what: "commit batch".to_owned(),
-            limit: COMMIT_ENTRIES_MAX as u64,
-            found: entries as u64,
-        }));
+
+    /// Coordinates a commit.
+    ///
+    /// # Errors
+    /// A refusal of the whole: nothing of it was applied, except for `Indeterminate`.
+    pub(crate) async fn commit(
+        &self,
+        request: v1::CommitRequest,
+        deadline: Instant,
+    ) -> Result<v1::CommitReply, Refusal> {
+        let entries = request.entries.len();
+        let reply = self.coordinate(request, deadline).await;
+        self.meters.committed(entries, reply.is_ok());
+        reply
     }
-    Ok(())
+
+    async fn coordinate(&self, request: v1::CommitRequest, deadline: Instant) -> Result<v1::CommitReply, Refusal> {
+        let grant = convert::grant_id(request.grant)?;
+        tracing::Span::current().record("shard", grant.shard.0);
+        let writer = convert::writer_id(&request.writer)?;
+        let holders: BTreeSet<NodeId> = request.written.iter().map(|node| NodeId(*node)).collect();
+        if holders.is_empty() || holders.len() > COPIES_MAX {
+            return Err(Refusal::malformed("written", format_args!("1 to {COPIES_MAX} holders"), holders.len()));
+        }
+        refusals::check_count(request.entries.len())?;
+        let commit = Commit { coordinator: self, grant, writer, holders, deadline };
+        commit.check_owner()?;
+
+        let mut fates: Fates = Vec::with_capacity(request.entries.len());
+        let mut sound = Vec::with_capacity(request.entries.len());
+        for (place, entry) in request.entries.into_iter().enumerate() {
+            match convert::key(&entry.key).and_then(|_| convert::frame_kind(entry.kind)) {
+                Ok(_) => sound.push((place, entry)),
+                Err(refusal) => fates.push((place, Ok(malformed(refusal)))),
+            }
+        }
+        let mut applied_ms = 0;
+        let mut parts = stream::iter(split(sound)).map(|part| commit.part(part)).buffer_unordered(PARTS_AT_ONCE);
+        while let Some((part, applied)) = parts.next().await {
+            fates.extend(part);
+            applied_ms = applied_ms.max(applied);
+        }
+        drop(parts);
+        settle(fates).map(|outcomes| v1::CommitReply { outcomes, applied_ms })
+    }
 }
 
 /// Parts that fit in one Raft command each.
@@ -180,14 +195,14 @@ fn malformed(why: impl ToString) -> v1::CommitOutcome {
     v1::CommitOutcome { code: Code::Malformed.into(), detail: why.to_string(), ..Default::default() }
 }
 
-impl Commit {
+impl Commit<'_> {
     /// If the grant is known here, it must be the writer's: no other holder or shard would say otherwise.
     fn check_owner(&self) -> Result<(), Refusal> {
-        match self.node.holdings.lock().confirmable(self.grant, self.writer) {
-            Err(refusal @ crate::claims::ConfirmRefusal::Writer { .. }) => {
+        match self.coordinator.attestor.check_grant(self.grant, self.writer) {
+            Err(refusal @ ConfirmRefusal::Writer { .. }) => {
                 Err(Refusal::Untrusted(v1::Untrusted { why: refusal.to_string() }))
             }
-            Ok(_) | Err(_) => Ok(()),
+            Ok(()) | Err(_) => Ok(()),
         }
     }
 
@@ -214,14 +229,15 @@ impl Commit {
             let by = answers.iter().filter(|(_, answer)| answer.vouches_for(entry)).map(|(node, _)| *node).collect();
             groups.entry(by).or_default().push(entry);
         }
+        let own = self.coordinator.attestor.node();
         let mut fates = Fates::new();
         let mut applied_ms = 0;
         for (by, members) in groups {
             let members: Vec<usize> = if by.is_empty() {
                 let (wrong, rest): (Vec<usize>, Vec<usize>) =
-                    members.into_iter().partition(|entry| own_final(&answers, self.node.id, *entry).is_some());
+                    members.into_iter().partition(|entry| own_final(&answers, own, *entry).is_some());
                 fates.extend(wrong.into_iter().map(|entry| {
-                    let why = own_final(&answers, self.node.id, entry).expect("just found");
+                    let why = own_final(&answers, own, entry).expect("just found");
                     (part[entry].0, Ok(malformed(why)))
                 }));
                 rest
@@ -285,7 +301,7 @@ impl Commit {
         let left = self.deadline.saturating_duration_since(Instant::now());
         let deadline = Instant::now() + (left / CONFIRM_SHARE).min(CONFIRM_MAX);
         let asked = holders.iter().map(async |holder| {
-            let answer = if *holder == self.node.id {
+            let answer = if *holder == self.coordinator.attestor.node() {
                 if holders.len() > 1 {
                     // The questions to the others are on their way before this node checks for itself.
                     yield_now().await;
@@ -303,7 +319,7 @@ impl Commit {
     }
 
     fn ask_self(&self, entries: &[v1::CommitEntry]) -> Answer {
-        match confirm::confirm(&self.node, self.grant, self.writer, entries) {
+        match self.coordinator.attestor.confirm(self.grant, self.writer, entries) {
             Ok(verdict) => Answer::Said {
                 attested: verdict.attested,
                 refused: verdict.refused.into_iter().map(|(entry, why)| (entry, Some(why))).collect(),
@@ -313,10 +329,11 @@ impl Commit {
     }
 
     async fn ask_other(&self, holder: NodeId, entries: &[v1::CommitEntry], deadline: Instant) -> Answer {
-        let mut address = self.node.membership.address_of(holder);
+        let Coordinator { cluster, peers, .. } = self.coordinator;
+        let mut address = cluster.view().address_of(holder);
         if address.is_none() {
-            self.node.refresh(deadline).await;
-            address = self.node.membership.address_of(holder);
+            cluster.refresh(deadline).await;
+            address = cluster.view().address_of(holder);
         }
         let Some(address) = address else { return Answer::Silent("its address is not known".to_owned()) };
         let request = v1::ConfirmRequest {
@@ -324,7 +341,7 @@ impl Commit {
             writer: Bytes::copy_from_slice(&self.writer.0),
             entries: entries.to_vec(),
         };
-        let reply = match metas::data_node(&self.node.peers, holder, &address) {
+        let reply = match metas::data_node(peers, holder, &address) {
             Ok(mut client) => client.confirm(with_timeout(request, deadline)).await,
             Err(status) => Err(status),
         };
@@ -354,7 +371,7 @@ impl Commit {
         if said.node != holder || said.leaves as usize != count {
             return Err(format!("it signed {} entries as {}, {count} were confirmed", said.leaves, said.node));
         }
-        match self.node.membership.verify(signed) {
+        match self.coordinator.cluster.view().verify(signed) {
             // A certificate that is news here may be known to the shard.
             Ok(_) | Err(TrustError::UnknownCertificate { .. }) => Ok(()),
             Err(error) => Err(error.to_string()),
@@ -371,9 +388,9 @@ impl Commit {
             attested,
             ..Default::default()
         };
-        let caller = Arc::clone(&self.node);
-        let call = self.node.metas.at_leader(self.grant.shard.0, self.deadline, move |address, deadline| {
-            Box::pin(Arc::clone(&caller.sharing).publish(address, request.clone(), deadline))
+        let Coordinator { cluster, batcher, .. } = self.coordinator;
+        let call = cluster.metas().at_leader(self.grant.shard.0, self.deadline, move |address, deadline| {
+            Box::pin(Arc::clone(batcher).publish(address, request.clone(), deadline))
         });
         let indeterminate = |why: String| Refusal::Indeterminate(v1::Indeterminate { why });
         match call.await {
@@ -421,7 +438,7 @@ fn own_final(answers: &BTreeMap<NodeId, Answer>, own: NodeId, entry: usize) -> O
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quarry_wire::limits::KEY_BYTES_MAX;
+    use quarry_wire::limits::{COMMIT_ENTRIES_MAX, KEY_BYTES_MAX};
 
     fn entry(key: usize) -> v1::CommitEntry {
         v1::CommitEntry { key: vec![b'k'; key].into(), ..Default::default() }

@@ -6,18 +6,20 @@
 
 use crate::{
     claims::{ConfirmRefusal, Confirmable},
-    node::Node,
+    membership::Membership,
+    metrics::Meters,
+    store::Store,
 };
 use bytes::Bytes;
 use quarry_proto::{convert, refusal::Refusal, v1};
 use quarry_wire::{
     attestation::{Attestation, AttestationBatch, Placement},
     frame::{FrameError, FrameHeader, HEADER_BYTES_MAX, header_bytes},
-    ids::{GrantId, SlotIndex, WriterId},
+    ids::{GrantId, NodeId, SlotIndex, WriterId},
     units::{Offset, SlotSize},
     version::{HybridClock, Version},
 };
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 /// Why an entry is not confirmed here.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -72,47 +74,71 @@ pub(crate) struct Verdict {
     pub(crate) refused: BTreeMap<usize, EntryRefusal>,
 }
 
-/// Checks `entries` and signs for those that are there.
-///
-/// # Errors
-/// [`ConfirmRefusal`] if nothing can be said about any of them.
-pub(crate) fn confirm(
-    node: &Node,
-    grant: GrantId,
-    writer: WriterId,
-    entries: &[v1::CommitEntry],
-) -> Result<Verdict, ConfirmRefusal> {
-    let mut attestations = Vec::with_capacity(entries.len());
-    let mut refused = BTreeMap::new();
-    {
-        // One lock from the claims to the last copy: no higher token comes in between.
-        let holdings = node.holdings.lock();
-        let held = holdings.confirmable(grant, writer)?;
-        let region = held.holder.region.index;
-        for (place, entry) in entries.iter().enumerate() {
-            let looked = look(&held, writer, entry, |offset, into| {
-                holdings.copy_out(region, offset, into).map_err(|error| EntryRefusal::Unreadable(error.to_string()))
-            });
-            match looked {
-                Ok(attestation) => attestations.push(attestation),
-                Err(refusal) => {
-                    refused.insert(place, refusal);
+/// Checks frames in this node's memory and signs attestations for them.
+pub(crate) struct Attestor {
+    node: NodeId,
+    store: Arc<Store>,
+    view: Arc<Membership>,
+    meters: Arc<Meters>,
+}
+
+impl Attestor {
+    pub(crate) fn new(node: NodeId, store: Arc<Store>, view: Arc<Membership>, meters: Arc<Meters>) -> Self {
+        Self { node, store, view, meters }
+    }
+
+    /// The node in whose name the attestations are signed.
+    pub(crate) fn node(&self) -> NodeId {
+        self.node
+    }
+
+    /// Checks that `grant` was armed on this node by `writer`.
+    pub(crate) fn check_grant(&self, grant: GrantId, writer: WriterId) -> Result<(), ConfirmRefusal> {
+        self.store.lock().confirmable(grant, writer).map(drop)
+    }
+
+    /// Checks `entries` and signs for those that are there.
+    ///
+    /// # Errors
+    /// [`ConfirmRefusal`] if nothing can be said about any of them.
+    pub(crate) fn confirm(
+        &self,
+        grant: GrantId,
+        writer: WriterId,
+        entries: &[v1::CommitEntry],
+    ) -> Result<Verdict, ConfirmRefusal> {
+        let mut attestations = Vec::with_capacity(entries.len());
+        let mut refused = BTreeMap::new();
+        {
+            // One lock from the claims to the last copy: no higher token comes in between.
+            let holdings = self.store.lock();
+            let held = holdings.confirmable(grant, writer)?;
+            let region = held.holder.region.index;
+            for (place, entry) in entries.iter().enumerate() {
+                let looked = look(&held, writer, entry, |offset, into| {
+                    holdings.copy_out(region, offset, into).map_err(|error| EntryRefusal::Unreadable(error.to_string()))
+                });
+                match looked {
+                    Ok(attestation) => attestations.push(attestation),
+                    Err(refusal) => {
+                        refused.insert(place, refusal);
+                    }
                 }
             }
         }
+        let verdict = Verdict { attested: self.sign(&attestations), refused };
+        self.meters.confirmed(attestations.len(), verdict.refused.len());
+        Ok(verdict)
     }
-    let verdict = Verdict { attested: sign(node, &attestations), refused };
-    node.meters.confirmed(entries.len(), &verdict);
-    Ok(verdict)
-}
 
-/// One signature over all of these; nothing if there are none.
-pub(crate) fn sign(node: &Node, attestations: &[Attestation]) -> Bytes {
-    let leaves: Vec<_> = attestations.iter().map(Attestation::leaf).collect();
-    if leaves.is_empty() {
-        return Bytes::new();
+    /// One signature over all of these; nothing if there are none.
+    pub(crate) fn sign(&self, attestations: &[Attestation]) -> Bytes {
+        let leaves: Vec<_> = attestations.iter().map(Attestation::leaf).collect();
+        if leaves.is_empty() {
+            return Bytes::new();
+        }
+        self.view.sign(AttestationBatch::of(self.node, &leaves)).encode().into()
     }
-    node.membership.sign(AttestationBatch::of(node.id, &leaves)).encode().into()
 }
 
 /// Checks one entry against its slot.

@@ -1,4 +1,4 @@
-//! What this node holds: its regions, the claims on them, and the endpoints that make the claims true. One lock around it (in `node.rs`) makes
+//! What this node holds: its regions, the claims on them, and the endpoints that make the claims true. One lock around it (in `store.rs`) makes
 //! each decision and its fence one step: nobody sees a claim closed whose lane is open.
 
 use crate::{

@@ -1,22 +1,25 @@
 //! The data node: lends registered memory to writers and readers, judges who may write it, and signs what it holds.
 //!
 //! What it holds can be rebuilt or dropped; what exists, and where, is only what the shards say. It is the last judge of one thing: which
-//! writer can reach which bytes (*Fenced writers*). The parts, from the decision to the wire:
+//! writer can reach which bytes (*Fenced writers*).
 //!
-//! - [`claims`]: who may write which bytes of which region. Pure; time is an argument.
-//! - `lanes`, `readers`, `regions`: the endpoints that make those decisions true. A lane is an endpoint in a domain of its own; closing it is
-//!   the fence. A reader lives for one epoch; `rotations` says when the next one begins.
-//! - `confirm`: checks frames in memory against commit entries and signs one batch over those that are there (*No half-truth*).
-//! - `commit`: coordinates: asks all holders to confirm, publishes at the shard's leader, answers one outcome per entry.
-//! - `resign`: a new signing key, and the new signatures over what the old one signed.
-//! - `membership`, `heartbeat`, `metas`: whom to believe, who is alive, who leads.
-//! - `disk`: the one file that says whose data folder this is.
+//! The modules form layers, and no module depends on a later layer:
+//!
+//! 1. Memory. [`claims`] decides which writer may write which bytes, without I/O. `lanes` and `readers` are the
+//!    endpoints that enforce it. `holdings` combines the three, and `store` shares them behind one lock.
+//! 2. Cluster. `membership` holds keys and addresses, and `metas` calls the meta nodes. `cluster_sync` applies their
+//!    replies and voids memory when the generation changes.
+//! 3. Operations. `confirm`, `commit`, `moves`, `damage` and `resign` handle requests; `regions` and `heartbeat` run
+//!    in the background. Each has one main type, whose constructor lists its dependencies.
+//! 4. Process. `service` routes gRPC calls, `probe` reports status, `disk` owns the data folder, and `node` builds,
+//!    starts and stops the components.
 //!
 //! Class `cache` alone is served: a durable grant is refused when it is armed, because its pages belong in a journal. The journal's place is
 //! between `confirm`, which would copy a frame out and wait for its fsync, and `disk`, which owns every fsync ritual.
 
 pub mod claims;
 mod clock;
+mod cluster_sync;
 mod commit;
 mod config;
 mod confirm;
@@ -28,6 +31,7 @@ mod error;
 mod fences;
 mod heartbeat;
 mod holdings;
+mod identity;
 mod lanes;
 mod membership;
 mod metas;
@@ -36,11 +40,14 @@ mod moves;
 mod node;
 mod probe;
 mod readers;
+mod refusals;
 mod regions;
+mod registration;
 mod resign;
 mod rotations;
 mod service;
 mod sharing;
+mod store;
 
 pub use config::{DataNodeConfig, KeySource, Labels};
 pub use error::DataNodeError;

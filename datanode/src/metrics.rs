@@ -1,6 +1,6 @@
 //! What a data node counts and measures beside its calls.
 
-use crate::{confirm::Verdict, node::Node, regions::Cause};
+use crate::{rotations::Cause, store::Store};
 use ::metrics::{Counter, Unit, counter, describe_counter, describe_gauge, gauge};
 
 const LANES: &str = "quarry_datanode_lanes_open";
@@ -94,10 +94,10 @@ impl Meters {
     }
 
     /// A batch was looked at.
-    pub(crate) fn confirmed(&self, entries: usize, verdict: &Verdict) {
-        self.refused.increment(verdict.refused.len() as u64);
-        self.confirmed.increment((entries - verdict.refused.len()) as u64);
-        if !verdict.attested.is_empty() {
+    pub(crate) fn confirmed(&self, confirmed: usize, refused: usize) {
+        self.refused.increment(refused as u64);
+        self.confirmed.increment(confirmed as u64);
+        if confirmed > 0 {
             self.signatures.increment(1);
         }
     }
@@ -129,8 +129,8 @@ impl Meters {
 
 /// Sets the gauges that tell where a node stands.
 #[expect(clippy::cast_precision_loss, reason = "gauges are floating point; bytes and counts stay far below 2^53")]
-pub(crate) fn stand(node: &Node) {
-    let holdings = node.holdings.lock();
+pub(crate) fn stand(store: &Store) {
+    let holdings = store.lock();
     let (lanes, claims, regions) = (holdings.open_lanes(), holdings.open_claims(), holdings.lives().len());
     let (readable, writable) = holdings.registered_bytes();
     drop(holdings);

@@ -8,10 +8,11 @@
 
 use crate::{
     claims::ConfirmRefusal,
-    commit,
-    confirm::{self, EntryRefusal},
-    node::Node,
-    service,
+    cluster_sync::ClusterSync,
+    confirm::{self, Attestor, EntryRefusal},
+    metrics::Meters,
+    refusals,
+    store::Store,
 };
 use quarry_proto::{
     convert::{self, required},
@@ -27,6 +28,7 @@ use quarry_wire::{
 };
 use std::{collections::BTreeMap, sync::Arc};
 use tokio::{
+    sync::Mutex,
     task::yield_now,
     time::{Instant, timeout_at},
 };
@@ -50,48 +52,134 @@ impl Order {
     }
 }
 
-/// Copies what is asked for.
-///
-/// # Errors
-/// A refusal of the whole: nothing of it is signed for.
-pub(crate) async fn carry_out(
-    node: &Node,
-    request: v1::MoveCopiesRequest,
-    deadline: Instant,
-) -> Result<v1::MoveCopiesReply, Refusal> {
-    if node.draining() {
-        return Err(service::not_ready("the node is stopping", 1_000));
-    }
-    commit::check_count(request.entries.len())?;
-    let signed = convert::signed::<Grant>(&request.grant)?;
-    tracing::Span::current().record("shard", signed.statement.id.shard.0);
-    let grant = node.verify(signed, deadline).await.map_err(|error| service::untrusted(&error))?;
-    if grant.purpose != Purpose::Move {
-        return Err(Refusal::malformed("grant.purpose", "a move", "another one"));
-    }
-    service::cache_only(grant.class)?;
-    let orders = orders(&grant, request.entries)?;
-    let grant = Arc::new(grant);
+/// Moves copies within this node's memory, one request at a time.
+pub(crate) struct Mover {
+    store: Arc<Store>,
+    cluster: Arc<ClusterSync>,
+    attestor: Arc<Attestor>,
+    meters: Arc<Meters>,
+    /// Held during a move.
+    moving: Mutex<()>,
+}
 
-    let Ok(_turn) = timeout_at(deadline, node.moving.lock()).await else {
-        return Err(service::not_ready("another move is under way", 100));
-    };
-    let armed = node.holdings.lock().arm_own(node.clock.now(), &grant);
-    armed.map_err(|why| service::arm_refusal(&why.into()))?;
-    let mut refused = BTreeMap::new();
-    let mut buffer = vec![0; PIECE_BYTES];
-    for (place, order) in orders.iter().enumerate() {
-        if let Err(why) = copy(node, &grant, order, &mut buffer, deadline).await {
-            tracing::warn!(grant = %grant.id, key = %order.header.key, region = order.region.0, offset = order.offset, %why, "a copy is not moved");
-            refused.insert(place, why);
+impl Mover {
+    pub(crate) fn new(
+        store: Arc<Store>,
+        cluster: Arc<ClusterSync>,
+        attestor: Arc<Attestor>,
+        meters: Arc<Meters>,
+    ) -> Self {
+        Self { store, cluster, attestor, meters, moving: Mutex::default() }
+    }
+
+    /// Copies what is asked for.
+    ///
+    /// # Errors
+    /// A refusal of the whole: nothing of it is signed for.
+    pub(crate) async fn move_copies(
+        &self,
+        request: v1::MoveCopiesRequest,
+        deadline: Instant,
+    ) -> Result<v1::MoveCopiesReply, Refusal> {
+        if self.store.is_draining() {
+            return Err(refusals::not_ready("the node is stopping", 1_000));
+        }
+        refusals::check_count(request.entries.len())?;
+        let signed = convert::signed::<Grant>(&request.grant)?;
+        tracing::Span::current().record("shard", signed.statement.id.shard.0);
+        let grant = self.cluster.verify(signed, deadline).await.map_err(|error| refusals::untrusted(&error))?;
+        if grant.purpose != Purpose::Move {
+            return Err(Refusal::malformed("grant.purpose", "a move", "another one"));
+        }
+        refusals::cache_only(grant.class)?;
+        let orders = orders(&grant, request.entries)?;
+        let grant = Arc::new(grant);
+
+        let Ok(_turn) = timeout_at(deadline, self.moving.lock()).await else {
+            return Err(refusals::not_ready("another move is under way", 100));
+        };
+        let armed = self.store.lock().arm_own(self.store.now(), &grant);
+        armed.map_err(|why| refusals::arm_refusal(&why.into()))?;
+        let mut refused = BTreeMap::new();
+        let mut buffer = vec![0; PIECE_BYTES];
+        for (place, order) in orders.iter().enumerate() {
+            if let Err(why) = self.copy(&grant, order, &mut buffer, deadline).await {
+                tracing::warn!(grant = %grant.id, key = %order.header.key, region = order.region.0, offset = order.offset, %why, "a copy is not moved");
+                refused.insert(place, why);
+            }
+        }
+        drop(buffer);
+        let attestations = self.attest(&grant, &orders, &mut refused).map_err(|why| refusals::confirm_refusal(&why))?;
+        let bytes =
+            (0..).zip(&orders).filter(|(place, _)| !refused.contains_key(place)).map(|(_, order)| order.bytes());
+        self.meters.moved(attestations.len(), bytes.sum(), refused.len());
+        let refused = refused.into_keys().filter_map(|place| u32::try_from(place).ok()).collect();
+        Ok(v1::MoveCopiesReply { attested: self.attestor.sign(&attestations), refused })
+    }
+
+    /// Copies one frame piece by piece: each is looked at after it was copied out, and that very piece is written.
+    async fn copy(
+        &self,
+        grant: &Grant,
+        order: &Order,
+        buffer: &mut [u8],
+        deadline: Instant,
+    ) -> Result<(), EntryRefusal> {
+        let unreadable = |error: quarry_fabric::FabricError| EntryRefusal::Unreadable(error.to_string());
+        let (header_length, whole) = (header_bytes(order.header.key.as_bytes().len()), order.bytes());
+        let (mut done, mut crc) = (0, 0);
+        while done < whole {
+            if Instant::now() >= deadline {
+                return Err(EntryRefusal::Late);
+            }
+            let length = usize::try_from(whole - done).map_or(PIECE_BYTES, |left| left.min(PIECE_BYTES));
+            let piece = &mut buffer[..length];
+            let from = Offset(order.offset.saturating_add(done));
+            self.store.lock().copy_out(order.region, from, piece).map_err(unreadable)?;
+            if done == 0 {
+                confirm::same(&order.header, &FrameHeader::read_from(&piece[..header_length])?)?;
+                crc = crc32c::crc32c(&piece[header_length..]);
+            } else {
+                crc = crc32c::crc32c_append(crc, piece);
+            }
+            if !self.store.lock().write_own(grant, order.to, done, piece).map_err(unreadable)? {
+                return Err(EntryRefusal::Closed);
+            }
+            done += length as u64;
+            yield_now().await;
+        }
+        if crc == order.header.payload_crc {
+            Ok(())
+        } else {
+            Err(EntryRefusal::Damaged { expected: order.header.payload_crc, found: crc })
         }
     }
-    drop(buffer);
-    let attestations = attest(node, &grant, &orders, &mut refused).map_err(|why| service::confirm_refusal(&why))?;
-    let bytes = (0..).zip(&orders).filter(|(place, _)| !refused.contains_key(place)).map(|(_, order)| order.bytes());
-    node.meters.moved(attestations.len(), bytes.sum(), refused.len());
-    let refused = refused.into_keys().filter_map(|place| u32::try_from(place).ok()).collect();
-    Ok(v1::MoveCopiesReply { attested: confirm::sign(node, &attestations), refused })
+
+    /// What can be said of the frames that arrived. The claim closes: nothing is written under this grant any more.
+    fn attest(
+        &self,
+        grant: &Grant,
+        orders: &[Order],
+        refused: &mut BTreeMap<usize, EntryRefusal>,
+    ) -> Result<Vec<Attestation>, ConfirmRefusal> {
+        let mut attestations = Vec::with_capacity(orders.len());
+        // One lock from the claims to the last word: no higher token comes in between.
+        let mut holdings = self.store.lock();
+        holdings.close(self.store.now(), grant.id, grant.writer)?;
+        let held = holdings.confirmable(grant.id, grant.writer)?;
+        for (place, order) in orders.iter().enumerate() {
+            if refused.contains_key(&place) {
+                continue;
+            }
+            match held.slot(order.to) {
+                Ok(offset) => attestations.push(confirm::attestation(&held, order.header.clone(), order.to, offset)),
+                Err(why) => {
+                    refused.insert(place, why.into());
+                }
+            }
+        }
+        Ok(attestations)
+    }
 }
 
 /// What is to be copied, each frame to a slot of its own in which it fits.
@@ -120,68 +208,4 @@ fn orders(grant: &Grant, entries: Vec<v1::MovedCopy>) -> Result<Vec<Order>, Refu
         orders.push(order);
     }
     Ok(orders)
-}
-
-/// Copies one frame piece by piece: each is looked at after it was copied out, and that very piece is written.
-async fn copy(
-    node: &Node,
-    grant: &Grant,
-    order: &Order,
-    buffer: &mut [u8],
-    deadline: Instant,
-) -> Result<(), EntryRefusal> {
-    let unreadable = |error: quarry_fabric::FabricError| EntryRefusal::Unreadable(error.to_string());
-    let (header_length, whole) = (header_bytes(order.header.key.as_bytes().len()), order.bytes());
-    let (mut done, mut crc) = (0, 0);
-    while done < whole {
-        if Instant::now() >= deadline {
-            return Err(EntryRefusal::Late);
-        }
-        let length = usize::try_from(whole - done).map_or(PIECE_BYTES, |left| left.min(PIECE_BYTES));
-        let piece = &mut buffer[..length];
-        let from = Offset(order.offset.saturating_add(done));
-        node.holdings.lock().copy_out(order.region, from, piece).map_err(unreadable)?;
-        if done == 0 {
-            confirm::same(&order.header, &FrameHeader::read_from(&piece[..header_length])?)?;
-            crc = crc32c::crc32c(&piece[header_length..]);
-        } else {
-            crc = crc32c::crc32c_append(crc, piece);
-        }
-        if !node.holdings.lock().write_own(grant, order.to, done, piece).map_err(unreadable)? {
-            return Err(EntryRefusal::Closed);
-        }
-        done += length as u64;
-        yield_now().await;
-    }
-    if crc == order.header.payload_crc {
-        Ok(())
-    } else {
-        Err(EntryRefusal::Damaged { expected: order.header.payload_crc, found: crc })
-    }
-}
-
-/// What can be said of the frames that arrived. The claim closes: nothing is written under this grant any more.
-fn attest(
-    node: &Node,
-    grant: &Grant,
-    orders: &[Order],
-    refused: &mut BTreeMap<usize, EntryRefusal>,
-) -> Result<Vec<Attestation>, ConfirmRefusal> {
-    let mut attestations = Vec::with_capacity(orders.len());
-    // One lock from the claims to the last word: no higher token comes in between.
-    let mut holdings = node.holdings.lock();
-    holdings.close(node.clock.now(), grant.id, grant.writer)?;
-    let held = holdings.confirmable(grant.id, grant.writer)?;
-    for (place, order) in orders.iter().enumerate() {
-        if refused.contains_key(&place) {
-            continue;
-        }
-        match held.slot(order.to) {
-            Ok(offset) => attestations.push(confirm::attestation(&held, order.header.clone(), order.to, offset)),
-            Err(why) => {
-                refused.insert(place, why.into());
-            }
-        }
-    }
-    Ok(attestations)
 }

@@ -1,22 +1,38 @@
 //! What a process that runs a data node asks it: is it ready, what does it say of itself.
 
-use crate::{metrics, node::Node, service};
-use quarry_proto::v1;
+use crate::{identity::Identity, membership::Membership, metrics, store::Store};
+use quarry_proto::{counters::Counters, v1};
+use quarry_trust::Trust;
 use std::sync::Arc;
 
 /// A handle for asking a [`DataNode`](crate::DataNode) while it runs. Cloning is cheap.
 #[derive(Clone)]
-pub struct DataProbe(Arc<Node>);
+pub struct DataProbe(Arc<Sources>);
+
+/// The state that a probe reads.
+struct Sources {
+    identity: Identity,
+    store: Arc<Store>,
+    view: Arc<Membership>,
+    trust: Trust,
+    counters: Counters,
+}
 
 impl std::fmt::Debug for DataProbe {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("DataProbe").field(&self.0.id).finish()
+        f.debug_tuple("DataProbe").field(&self.0.identity.id).finish()
     }
 }
 
 impl DataProbe {
-    pub(crate) const fn new(node: Arc<Node>) -> Self {
-        Self(node)
+    pub(crate) fn new(
+        identity: Identity,
+        store: Arc<Store>,
+        view: Arc<Membership>,
+        trust: Trust,
+        counters: Counters,
+    ) -> Self {
+        Self(Arc::new(Sources { identity, store, view, trust, counters }))
     }
 
     /// Whether the TLS certificate is valid, the directory has a record of every region, what the node signs counts, and it does not stop.
@@ -25,17 +41,17 @@ impl DataProbe {
     /// What is missing, as a sentence.
     pub fn ready(&self) -> Result<(), String> {
         self.0.trust.check_validity()?;
-        let standing = self.0.standing.borrow();
+        let standing = self.0.store.registration().borrow();
         if let Some(forgotten) = standing.forgotten() {
             return Err(forgotten.to_owned());
         }
-        if self.0.draining() {
+        if self.0.store.is_draining() {
             return Err("the node drains".to_owned());
         }
-        if let Some(serial) = self.0.membership.revoked() {
+        if let Some(serial) = self.0.view.revoked() {
             return Err(format!("certificate {serial}, which the node signs under, is revoked"));
         }
-        let (recorded, regions) = (standing.recorded.len(), self.0.regions.len());
+        let (recorded, regions) = (standing.recorded.len(), self.0.store.regions().len());
         if standing.serves(regions) {
             return Ok(());
         }
@@ -45,12 +61,30 @@ impl DataProbe {
     /// What the node answers to a call of `NodeStatus`.
     #[must_use]
     pub fn status(&self) -> v1::NodeStatusReply {
-        service::status(&self.0)
+        let Sources { identity, store, trust, counters, .. } = &*self.0;
+        // This may read a file, so it precedes the lock.
+        let credentials = trust.status();
+        let holdings = store.lock();
+        let regions = holdings.lives().into_iter();
+        v1::NodeStatusReply {
+            node: identity.id.0,
+            instance: identity.instance,
+            build: env!("CARGO_PKG_VERSION").to_owned(),
+            regions: regions
+                .map(|(region, life)| v1::RegionLife { region: Some(region.into()), incarnation: Some(life.into()) })
+                .collect(),
+            lanes: holdings.open_lanes() as u64,
+            claims_open: holdings.open_claims() as u64,
+            counters: counters.read(),
+            credentials,
+            records: holdings.records().into_iter().map(Into::into).collect(),
+            admin_address: identity.admin_address.clone().unwrap_or_default(),
+        }
     }
 
     /// Sets the gauges that tell where the node stands. To be called before its metrics are shown.
     pub fn record_metrics(&self) {
         self.0.trust.record_metrics();
-        metrics::stand(&self.0);
+        metrics::stand(&self.0.store);
     }
 }

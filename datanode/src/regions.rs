@@ -8,10 +8,13 @@
 //! away, and writes go on meanwhile. A crash in between is a restart, so a new life.
 
 use crate::{
+    cluster_sync::ClusterSync,
     entropy,
+    identity::Identity,
     metas::{LeaderCallError, with_timeout},
-    node::{Node, RegionSeat},
-    rotations::{self, Rotated},
+    metrics::Meters,
+    rotations::{self, Cause, Rotated},
+    store::{RegionSeat, Store},
 };
 use bytes::Bytes;
 use quarry_proto::{convert, refusal::Refusal, v1};
@@ -31,99 +34,173 @@ const ROUND: Duration = Duration::from_secs(10);
 const PAUSE_FIRST: Duration = Duration::from_millis(50);
 const PAUSE_LONGEST: Duration = Duration::from_secs(2);
 
-/// Keeps region number `seat` registered, for ever.
-pub(crate) async fn keep(node: Arc<Node>, seat: usize) {
-    let region = &node.regions[seat];
-    let mut trouble = Trouble::new();
-    // Those who want a key that is newer than their question. A new life has one, too.
-    let mut waiting = Vec::new();
-    loop {
-        waiting.append(&mut region.rotations.take());
-        // The directory stores the boot id, so every leader can tell from it which process holds the region.
-        let mut boot = entropy::bytes::<16>();
-        boot[..8].copy_from_slice(&node.instance.to_le_bytes());
-        let mut record = loop {
-            match open(&node, region, boot).await {
-                Ok(record) => break record,
-                Err(error) => trouble.pause(&node, region, error).await,
-            }
-        };
-        let incarnation = record.statement.incarnation;
+/// Registers regions with the directory and rotates their read keys. Runs as one task per region.
+pub(crate) struct Registrar {
+    identity: Identity,
+    /// Lifetime of a read key. With `None`, keys rotate only on request.
+    rotate_every: Option<Duration>,
+    store: Arc<Store>,
+    cluster: Arc<ClusterSync>,
+    meters: Arc<Meters>,
+}
+
+impl Registrar {
+    pub(crate) fn new(
+        identity: Identity,
+        rotate_every: Option<Duration>,
+        store: Arc<Store>,
+        cluster: Arc<ClusterSync>,
+        meters: Arc<Meters>,
+    ) -> Self {
+        Self { identity, rotate_every, store, cluster, meters }
+    }
+
+    /// Keeps the region at `index` registered, until cancelled.
+    pub(crate) async fn run(self: Arc<Self>, index: usize) {
+        let region = &self.store.regions()[index];
+        let mut trouble = Trouble::new();
+        // Those who want a key that is newer than their question. A new life has one, too.
+        let mut waiting = Vec::new();
         loop {
-            let announced = loop {
-                match announce(&node, region, &record).await {
-                    Ok(announced) => break announced,
-                    Err(error) => trouble.pause(&node, region, error).await,
+            waiting.append(&mut region.rotations.take());
+            // The directory stores the boot id, so every leader can tell from it which process holds the region.
+            let mut boot = entropy::bytes::<16>();
+            boot[..8].copy_from_slice(&self.identity.instance.to_le_bytes());
+            let mut record = loop {
+                match self.open(region, boot).await {
+                    Ok(record) => break record,
+                    Err(error) => trouble.pause(&self.store, region, error).await,
                 }
             };
-            if let Announced::Over = announced {
-                break;
+            let incarnation = record.statement.incarnation;
+            loop {
+                let announced = loop {
+                    match self.announce(region, &record).await {
+                        Ok(announced) => break announced,
+                        Err(error) => trouble.pause(&self.store, region, error).await,
+                    }
+                };
+                if let Announced::Over = announced {
+                    break;
+                }
+                trouble = Trouble::new();
+                let epoch = record.statement.epoch;
+                tracing::info!(region = %region.id, %incarnation, %epoch, "region registered");
+                self.store.registration().send_modify(|standing| {
+                    standing.recorded.insert(region.id.index);
+                    standing.last = "registered".to_owned();
+                });
+                for asker in waiting.drain(..) {
+                    // Whoever gave up does not want to know.
+                    let _ = asker.send(Rotated { incarnation, epoch });
+                }
+                let Some(cause) = self.epoch_ends(region, incarnation).await else { break };
+                waiting.append(&mut region.rotations.take());
+                let Some(next) = self.rotate(region, incarnation, &mut trouble).await else { break };
+                self.meters.rotated(cause);
+                record = next;
             }
-            trouble = Trouble::new();
-            let epoch = record.statement.epoch;
-            tracing::info!(region = %region.id, %incarnation, %epoch, "region registered");
-            node.standing.send_modify(|standing| {
-                standing.recorded.insert(region.id.index);
-                standing.last = "registered".to_owned();
+            self.store.registration().send_modify(|standing| {
+                standing.recorded.remove(&region.id.index);
             });
-            for asker in waiting.drain(..) {
-                // Whoever gave up does not want to know.
-                let _ = asker.send(Rotated { incarnation, epoch });
-            }
-            let Some(cause) = epoch_ends(&node, region, incarnation).await else { break };
-            waiting.append(&mut region.rotations.take());
-            let Some(next) = rotate(&node, region, incarnation, &mut trouble).await else { break };
-            node.meters.rotated(cause);
-            record = next;
         }
-        node.standing.send_modify(|standing| {
-            standing.recorded.remove(&region.id.index);
+    }
+
+    /// Waits until the region needs a new key, none if its life is over.
+    async fn epoch_ends(&self, region: &RegionSeat, incarnation: Incarnation) -> Option<Cause> {
+        let lifetime = self.rotate_every.map(|every| rotations::lifetime(every, entropy::key()));
+        let due = lifetime.map(|lifetime| Instant::now() + lifetime);
+        loop {
+            if !self.store.lock().lives().contains(&(region.id, incarnation)) {
+                return None;
+            }
+            if region.rotations.is_asked() {
+                return Some(Cause::Command);
+            }
+            tokio::select! {
+                () = region.bell.notified() => {}
+                () = async { sleep_until(due.expect("only with a schedule")).await }, if due.is_some() => {
+                    return Some(Cause::Schedule);
+                }
+            }
+        }
+    }
+
+    /// Ends the epoch and begins the next one, none if the life is over.
+    async fn rotate(
+        &self,
+        region: &RegionSeat,
+        incarnation: Incarnation,
+        trouble: &mut Trouble,
+    ) -> Option<Signed<RegionRecord>> {
+        loop {
+            let rotated = self.store.lock().rotate(region.id.index, incarnation);
+            match rotated {
+                Ok(record) => return record.map(|record| self.cluster.view().sign(record)),
+                // The old key is dead all the same.
+                Err(error) => trouble.pause(&self.store, region, error.to_string()).await,
+            }
+        }
+    }
+
+    /// Asks the directory for a life, and opens the region for it.
+    async fn open(&self, region: &RegionSeat, boot: [u8; 16]) -> Result<Signed<RegionRecord>, String> {
+        let request = v1::RegisterRegionRequest {
+            certificate: self.cluster.view().certificate().encode().into(),
+            region: Some(region.id.into()),
+            length: region.length,
+            boot: Bytes::copy_from_slice(&boot),
+            address: self.identity.address.clone(),
+            host: self.identity.labels.host.clone(),
+            zone: self.identity.labels.zone.clone(),
+            instance: self.identity.instance,
+        };
+        let metas = self.cluster.metas();
+        let call = metas.at_leader(DIRECTORY, Instant::now() + ROUND, move |address, deadline| {
+            let (metas, request) = (Arc::clone(metas), with_timeout(request.clone(), deadline));
+            Box::pin(async move { Ok(metas.registry(&address)?.register_region(request).await?.into_inner()) })
         });
+        let reply = call.await.map_err(|error| error.to_string())?;
+        let cluster = self.cluster.view().cluster();
+        if reply.cluster != cluster.0.as_slice() {
+            return Err(format!(
+                "the directory is of another cluster than {cluster}: check the addresses of the meta nodes"
+            ));
+        }
+        if !self.cluster.see_generation(Generation(reply.generation)) {
+            return Err("a meta node answered for a generation that is over".to_owned());
+        }
+        let incarnation = convert::required("incarnation", reply.incarnation).map_err(|error| error.to_string())?;
+        let begun = self.store.lock().begin(region.id.index, Incarnation::from(incarnation));
+        begun.map(|record| self.cluster.view().sign(record)).map_err(|error| error.to_string())
     }
-}
 
-/// Why an epoch ends while its region lives on.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Cause {
-    /// Somebody asked.
-    Command,
-    /// It was time.
-    Schedule,
-}
-
-/// Waits until the region needs a new key, none if its life is over.
-async fn epoch_ends(node: &Node, region: &RegionSeat, incarnation: Incarnation) -> Option<Cause> {
-    let lifetime = node.rotate_every.map(|every| rotations::lifetime(every, entropy::key()));
-    let due = lifetime.map(|lifetime| Instant::now() + lifetime);
-    loop {
-        if !node.holdings.lock().lives().contains(&(region.id, incarnation)) {
-            return None;
-        }
-        if region.rotations.is_asked() {
-            return Some(Cause::Command);
-        }
-        tokio::select! {
-            () = region.bell.notified() => {}
-            () = async { sleep_until(due.expect("only with a schedule")).await }, if due.is_some() => {
-                return Some(Cause::Schedule);
+    /// Tells the directory how the region can be read.
+    async fn announce(&self, region: &RegionSeat, record: &Signed<RegionRecord>) -> Result<Announced, String> {
+        let request = v1::RecordRegionRequest { record: record.encode().into() };
+        let metas = self.cluster.metas();
+        let call = metas.at_leader(DIRECTORY, Instant::now() + ROUND, move |address, deadline| {
+            let (metas, request) = (Arc::clone(metas), with_timeout(request.clone(), deadline));
+            Box::pin(async move { Ok(metas.registry(&address)?.record_region(request).await?.into_inner()) })
+        });
+        let incarnation = record.statement.incarnation;
+        match call.await {
+            Ok(reply) => {
+                let feed = reply.feed.map(FeedNumber::from).unwrap_or_default();
+                let still = self.store.lock().recorded(region.id.index, record.clone(), feed);
+                Ok(if still { Announced::Recorded } else { Announced::Over })
             }
-        }
-    }
-}
-
-/// Ends the epoch and begins the next one, none if the life is over.
-async fn rotate(
-    node: &Node,
-    region: &RegionSeat,
-    incarnation: Incarnation,
-    trouble: &mut Trouble,
-) -> Option<Signed<RegionRecord>> {
-    loop {
-        let rotated = node.holdings.lock().rotate(region.id.index, incarnation);
-        match rotated {
-            Ok(record) => return record.map(|record| node.membership.sign(record)),
-            // The old key is dead all the same.
-            Err(error) => trouble.pause(node, region, error.to_string()).await,
+            Err(LeaderCallError::Refused {
+                refusal: Refusal::StaleIncarnation(_) | Refusal::StaleGeneration(_),
+                ..
+            }) => {
+                self.store.void(&[(region.id, incarnation)], None);
+                Ok(Announced::Over)
+            }
+            Err(error) => {
+                let over = !self.store.lock().lives().contains(&(region.id, incarnation));
+                if over { Ok(Announced::Over) } else { Err(error.to_string()) }
+            }
         }
     }
 }
@@ -132,66 +209,6 @@ enum Announced {
     Recorded,
     /// That life ended before it could be recorded.
     Over,
-}
-
-/// Asks the directory for a life, and opens the region for it.
-async fn open(node: &Arc<Node>, region: &RegionSeat, boot: [u8; 16]) -> Result<Signed<RegionRecord>, String> {
-    let request = v1::RegisterRegionRequest {
-        certificate: node.membership.certificate().encode().into(),
-        region: Some(region.id.into()),
-        length: region.length,
-        boot: Bytes::copy_from_slice(&boot),
-        address: node.address.clone(),
-        host: node.labels.host.clone(),
-        zone: node.labels.zone.clone(),
-        instance: node.instance,
-    };
-    let caller = Arc::clone(node);
-    let call = node.metas.at_leader(DIRECTORY, Instant::now() + ROUND, move |address, deadline| {
-        let (node, request) = (Arc::clone(&caller), with_timeout(request.clone(), deadline));
-        Box::pin(async move { Ok(node.metas.registry(&address)?.register_region(request).await?.into_inner()) })
-    });
-    let reply = call.await.map_err(|error| error.to_string())?;
-    let cluster = node.membership.cluster();
-    if reply.cluster != cluster.0.as_slice() {
-        return Err(format!(
-            "the directory is of another cluster than {cluster}: check the addresses of the meta nodes"
-        ));
-    }
-    if !node.see_generation(Generation(reply.generation)) {
-        return Err("a meta node answered for a generation that is over".to_owned());
-    }
-    let incarnation = convert::required("incarnation", reply.incarnation).map_err(|error| error.to_string())?;
-    let begun = node.holdings.lock().begin(region.id.index, Incarnation::from(incarnation));
-    begun.map(|record| node.membership.sign(record)).map_err(|error| error.to_string())
-}
-
-/// Tells the directory how the region can be read.
-async fn announce(node: &Arc<Node>, region: &RegionSeat, record: &Signed<RegionRecord>) -> Result<Announced, String> {
-    let request = v1::RecordRegionRequest { record: record.encode().into() };
-    let caller = Arc::clone(node);
-    let call = node.metas.at_leader(DIRECTORY, Instant::now() + ROUND, move |address, deadline| {
-        let (node, request) = (Arc::clone(&caller), with_timeout(request.clone(), deadline));
-        Box::pin(async move { Ok(node.metas.registry(&address)?.record_region(request).await?.into_inner()) })
-    });
-    let incarnation = record.statement.incarnation;
-    match call.await {
-        Ok(reply) => {
-            let feed = reply.feed.map(FeedNumber::from).unwrap_or_default();
-            let still = node.holdings.lock().recorded(region.id.index, record.clone(), feed);
-            Ok(if still { Announced::Recorded } else { Announced::Over })
-        }
-        Err(LeaderCallError::Refused {
-            refusal: Refusal::StaleIncarnation(_) | Refusal::StaleGeneration(_), ..
-        }) => {
-            node.void_all(&[(region.id, incarnation)], None);
-            Ok(Announced::Over)
-        }
-        Err(error) => {
-            let over = !node.holdings.lock().lives().contains(&(region.id, incarnation));
-            if over { Ok(Announced::Over) } else { Err(error.to_string()) }
-        }
-    }
 }
 
 /// Waits longer after each failure, and logs one only when it changed.
@@ -205,10 +222,10 @@ impl Trouble {
         Self { last: String::new(), pause: PAUSE_FIRST }
     }
 
-    async fn pause(&mut self, node: &Node, region: &RegionSeat, error: String) {
+    async fn pause(&mut self, store: &Store, region: &RegionSeat, error: String) {
         if self.last != error {
             tracing::warn!(region = %region.id, error, "the region cannot be registered yet, trying on");
-            node.standing.send_modify(|standing| standing.last.clone_from(&error));
+            store.registration().send_modify(|standing| standing.last.clone_from(&error));
             self.last = error;
         }
         sleep(self.pause).await;

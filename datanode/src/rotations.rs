@@ -8,6 +8,15 @@ use quarry_wire::ids::{Incarnation, RegionEpoch};
 use std::time::Duration;
 use tokio::sync::oneshot;
 
+/// Why an epoch ends while its region lives on.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Cause {
+    /// Somebody asked.
+    Command,
+    /// It was time.
+    Schedule,
+}
+
 /// A key that the directory has a record of, made after it was asked for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Rotated {

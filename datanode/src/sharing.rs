@@ -8,7 +8,6 @@
 //!
 //! A meta node that does not know calls of several refuses one as malformed, before anything was done. Its publishes leave one by one then.
 
-use crate::commit::ENTRY_BYTES;
 use parking_lot::Mutex;
 use quarry_proto::{
     call_id::CallId,
@@ -29,6 +28,8 @@ use tokio::{
 };
 use tonic::Status;
 
+/// What an entry takes beside its key: slot, clock, length, CRC, kind, mode with an expected version.
+pub(crate) const ENTRY_BYTES: usize = 72;
 /// With so many calls on their way to one meta node only full ones follow.
 const OPEN: usize = 1;
 /// Calls on their way to it at once.

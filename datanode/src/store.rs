@@ -1,0 +1,186 @@
+//! The node's memory as shared state: the lock around [`Holdings`], and the registration of its regions.
+//!
+//! The store makes no network calls. It wakes the task of a region (`regions`) when the region needs a new incarnation
+//! or read key. The holdings lock is never held across an `await` or while the registration is updated.
+
+use crate::{
+    claims::{Claims, NodeTime},
+    clock::Clock,
+    holdings::Holdings,
+    refusals,
+    registration::Standing,
+    rotations::{Rotated, Rotations},
+};
+use parking_lot::{Mutex, MutexGuard};
+use quarry_fabric::{EndpointConfig, Memory};
+use quarry_proto::{refusal::Refusal, v1};
+use quarry_wire::ids::{FeedNumber, Generation, Incarnation, RegionId, RegionIndex};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+use tokio::{
+    sync::{Notify, watch},
+    time::{Instant, MissedTickBehavior, interval, timeout_at},
+};
+
+/// How often claims past their time are looked for. Time bounds only waste, so this need not be exact.
+const EXPIRY_EVERY: Duration = Duration::from_millis(200);
+
+/// The regions of this node and the claims on them.
+pub(crate) struct Store {
+    holdings: Mutex<Holdings>,
+    clock: Clock,
+    regions: Vec<RegionSeat>,
+    registration: watch::Sender<Standing>,
+    /// Set once, when the node begins to stop.
+    draining: AtomicBool,
+}
+
+/// The part of a region that is accessible without the holdings lock.
+pub(crate) struct RegionSeat {
+    pub(crate) id: RegionId,
+    pub(crate) length: u64,
+    pub(crate) rotations: Rotations,
+    /// Wakes the region's task when the incarnation ends or a rotation is requested.
+    pub(crate) bell: Notify,
+}
+
+impl Store {
+    /// Creates one unregistered region for each of `memories`.
+    pub(crate) fn new(claims: Claims, endpoints: EndpointConfig, memories: Vec<Arc<Memory>>) -> Self {
+        let node = claims.node();
+        let mut holdings = Holdings::new(claims, endpoints);
+        let mut regions = Vec::with_capacity(memories.len());
+        for (index, memory) in (0..).map(RegionIndex).zip(memories) {
+            let id = RegionId { node, index };
+            regions.push(RegionSeat {
+                id,
+                length: memory.len() as u64,
+                rotations: Rotations::default(),
+                bell: Notify::new(),
+            });
+            holdings.add_region(id, memory);
+        }
+
+        Self {
+            holdings: Mutex::new(holdings),
+            clock: Clock::start(),
+            regions,
+            registration: watch::Sender::default(),
+            draining: AtomicBool::new(false),
+        }
+    }
+
+    pub(crate) fn lock(&self) -> MutexGuard<'_, Holdings> {
+        self.holdings.lock()
+    }
+
+    /// The time for calls of [`Holdings`]. Read it under the lock, so that the claims never see it go backwards.
+    pub(crate) fn now(&self) -> NodeTime {
+        self.clock.now()
+    }
+
+    pub(crate) fn regions(&self) -> &[RegionSeat] {
+        &self.regions
+    }
+
+    pub(crate) fn registration(&self) -> &watch::Sender<Standing> {
+        &self.registration
+    }
+
+    /// Whether the node is stopping and must refuse new grants.
+    pub(crate) fn is_draining(&self) -> bool {
+        self.draining.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn start_draining(&self) {
+        self.draining.store(true, Ordering::Release);
+    }
+
+    /// Ends every incarnation and closes its endpoints, without waking the region tasks.
+    pub(crate) fn close(&self) {
+        self.holdings.lock().void_all(self.clock.now());
+    }
+
+    /// Ends the incarnations that a meta node reports as over, unless `feed` predates their registration.
+    pub(crate) fn void(&self, over: &[(RegionId, Incarnation)], feed: Option<FeedNumber>) {
+        for (region, over) in over {
+            let mut holdings = self.holdings.lock();
+            let lives = holdings.lives();
+            let Some((_, current)) = lives.into_iter().find(|(id, current)| id == region && over >= current) else {
+                continue;
+            };
+            if !holdings.heard_by(region.index, feed) {
+                continue;
+            }
+            let gone = holdings.void(self.clock.now(), region.index, current);
+            drop(holdings);
+            if gone {
+                tracing::warn!(%region, %current, "the region's life is over: its lanes and its reader are closed");
+                self.registration.send_modify(|standing| {
+                    standing.recorded.remove(&region.index);
+                });
+                if let Some(seat) = self.regions.iter().find(|seat| seat.id == *region) {
+                    seat.bell.notify_one();
+                }
+            }
+        }
+    }
+
+    /// Ends the incarnations of generations before `generation`.
+    pub(crate) fn void_before(&self, generation: Generation) {
+        let old = self.holdings.lock().of_before(generation);
+        self.void(&old, None);
+    }
+
+    /// Asks for new read keys and waits until the directory has their records.
+    pub(crate) async fn rotate_read_keys(
+        &self,
+        asked: v1::RotateRegionRequest,
+        deadline: Instant,
+    ) -> Result<v1::RotateRegionReply, Refusal> {
+        refusals::check_why(&asked.why)?;
+        let wanted = |seat: &&RegionSeat| asked.region.is_none_or(|index| seat.id.index == RegionIndex(index));
+        let seats: Vec<&RegionSeat> = self.regions.iter().filter(wanted).collect();
+        if seats.is_empty() {
+            let expected = format_args!("0 to {}", self.regions.len() - 1);
+            return Err(Refusal::malformed("region", expected, asked.region.unwrap_or_default()));
+        }
+        let mut done = Vec::with_capacity(seats.len());
+        for seat in seats {
+            tracing::info!(region = %seat.id, why = asked.why, "a new read key is asked for");
+            done.push((seat.id, seat.rotations.ask()));
+            seat.bell.notify_one();
+        }
+        let mut regions = Vec::with_capacity(done.len());
+        for (region, done) in done {
+            let Ok(Ok(Rotated { incarnation, epoch })) = timeout_at(deadline, done).await else {
+                let last = self.registration.borrow().last.clone();
+                let why = format!(
+                    "the directory does not have the new key of {region} yet, the node goes on trying; last heard: {last}"
+                );
+                return Err(Refusal::Indeterminate(v1::Indeterminate { why }));
+            };
+            regions.push(v1::RegionEpoch {
+                region: Some(region.into()),
+                incarnation: Some(incarnation.into()),
+                epoch: epoch.0,
+            });
+        }
+        Ok(v1::RotateRegionReply { regions })
+    }
+
+    /// Closes expired claims and lanes periodically, until cancelled.
+    pub(crate) async fn run_expiry(self: Arc<Self>) {
+        let mut ticks = interval(EXPIRY_EVERY);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            ticks.tick().await;
+            self.holdings.lock().expire(self.clock.now());
+        }
+    }
+}
