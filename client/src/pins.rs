@@ -10,7 +10,7 @@ use crate::{
     error::{CallError, GetError, PinError},
     read::{
         self,
-        cache::{Found, Resolved},
+        cache::{Resolved, ValueLocation},
     },
     request_ids::Duplicate,
     session::Session,
@@ -43,14 +43,14 @@ use tokio::time::Instant;
 pub struct Pin {
     shared: Arc<Shared>,
     namespace: NamespaceId,
-    parts: Vec<Part>,
+    parts: Vec<ShardPin>,
     /// By key: which part keeps it, and its place in there.
     places: HashMap<Key, (usize, usize)>,
 }
 
 /// What one shard keeps under one name.
 #[derive(Debug)]
-struct Part {
+struct ShardPin {
     shard: ShardId,
     /// Its name; none once it was released, or if none of its keys had a value.
     pin: Option<v1::Ordinal>,
@@ -60,7 +60,7 @@ struct Part {
     end: Mutex<Duration>,
     keys: Vec<Key>,
     /// What the shard said of the keys.
-    said: v1::ResolveReply,
+    reply: v1::ResolveReply,
     /// None before it was looked at.
     proven: Mutex<Option<Proven>>,
 }
@@ -75,7 +75,7 @@ struct Proven {
 }
 
 /// The keys of one call.
-struct Asked {
+struct PinBatch {
     shard: ShardId,
     bytes: usize,
     keys: Vec<Key>,
@@ -105,7 +105,7 @@ pub(crate) async fn pin(
     let session = &shared.session;
     let (ms, deadline) = (term(duration)?, session.deadline()?);
     let calls = group(session, namespace, keys);
-    let sent = calls.into_iter().map(|asked| call(session, namespace, asked, ms, deadline));
+    let sent = calls.into_iter().map(|batch| call(session, namespace, batch, ms, deadline));
     let mut pin = Pin { shared: Arc::clone(shared), namespace, parts: Vec::new(), places: HashMap::new() };
     let mut refused = None;
     for answer in join_all(sent).await {
@@ -127,20 +127,20 @@ pub(crate) async fn pin(
 }
 
 /// The keys by shard, as many in one call as one pin takes.
-fn group(session: &Session, namespace: NamespaceId, keys: &[Key]) -> Vec<Asked> {
-    let mut calls: Vec<Asked> = Vec::new();
+fn group(session: &Session, namespace: NamespaceId, keys: &[Key]) -> Vec<PinBatch> {
+    let mut calls: Vec<PinBatch> = Vec::new();
     for (shard, places) in read::resolve::by_shard(&session.control, namespace, keys) {
         let first = calls.len();
         for key in places.into_iter().map(|place| &keys[place]) {
             let length = key.as_bytes().len();
             let has_room =
-                |call: &&mut Asked| call.keys.len() < KEYS_PER_PIN_MAX && call.bytes + length <= PIN_KEY_BYTES_MAX;
+                |call: &&mut PinBatch| call.keys.len() < KEYS_PER_PIN_MAX && call.bytes + length <= PIN_KEY_BYTES_MAX;
             match calls[first..].last_mut().filter(has_room) {
                 Some(call) => {
                     call.bytes += length;
                     call.keys.push(key.clone());
                 }
-                None => calls.push(Asked { shard, bytes: length, keys: vec![key.clone()] }),
+                None => calls.push(PinBatch { shard, bytes: length, keys: vec![key.clone()] }),
             }
         }
     }
@@ -150,11 +150,11 @@ fn group(session: &Session, namespace: NamespaceId, keys: &[Key]) -> Vec<Asked> 
 async fn call(
     session: &Session,
     namespace: NamespaceId,
-    asked: Asked,
+    batch: PinBatch,
     ms: u32,
     deadline: Instant,
-) -> Result<Part, CallError> {
-    let Asked { shard, keys, .. } = asked;
+) -> Result<ShardPin, CallError> {
+    let PinBatch { shard, keys, .. } = batch;
     let seen = session.control.view().read().seen();
     let make = |request| v1::PinRequest {
         shard: shard.0,
@@ -173,11 +173,12 @@ async fn call(
             meta.pin(request).await
         })
         .await?;
-    let mut said = reply.values.unwrap_or_default();
-    session.control.heard(shard.0, said.applied_ms, said.changes.take());
-    let end = Mutex::new(end(sent, ms.min(said.lease_ms)));
+    let pin = reply.pin;
+    let mut reply = reply.values.unwrap_or_default();
+    session.control.heard(shard.0, reply.applied_ms, reply.changes.take());
+    let end = Mutex::new(end(sent, ms.min(reply.lease_ms)));
     let nothing = Mutex::new(None);
-    Ok(Part { shard, pin: reply.pin, sent, end, keys, said, proven: nothing })
+    Ok(ShardPin { shard, pin, sent, end, keys, reply, proven: nothing })
 }
 
 impl Pin {
@@ -282,7 +283,7 @@ impl Pin {
     }
 
     /// What was pinned of `key`.
-    fn known(&self, key: &Key) -> Option<Arc<Found>> {
+    fn known(&self, key: &Key) -> Option<Arc<ValueLocation>> {
         let (part, place) = *self.places.get(key)?;
         match self.parts[part].proven.lock().as_ref()?.values.get(place)? {
             Ok(found) => found.clone(),
@@ -301,7 +302,7 @@ impl Pin {
             let Some((part, place)) = self.places.get(key) else { return Ok(None) };
             let values = proven[*part].clone()?;
             let lease_end = *self.parts[*part].end.lock();
-            let renewed = |found: Arc<Found>| Arc::new(Found { lease_end, ..(*found).clone() });
+            let renewed = |found: Arc<ValueLocation>| Arc::new(ValueLocation { lease_end, ..(*found).clone() });
             values[*place].clone().map(|found| found.map(renewed))
         };
         keys.map(find).collect()
@@ -310,7 +311,7 @@ impl Pin {
 
 impl Drop for Pin {
     fn drop(&mut self) {
-        let parts: Vec<Part> = self.parts.drain(..).filter(|part| part.pin.is_some()).collect();
+        let parts: Vec<ShardPin> = self.parts.drain(..).filter(|part| part.pin.is_some()).collect();
         if parts.is_empty() {
             return;
         }
@@ -327,7 +328,7 @@ impl Drop for Pin {
     }
 }
 
-impl Part {
+impl ShardPin {
     /// What is believed of the shard's answer under the newest revocation list, one for each key.
     async fn prove(
         &self,
@@ -341,7 +342,7 @@ impl Part {
         }
         let (keys, end): (Vec<&Key>, _) = (self.keys.iter().collect(), *self.end.lock());
         let values =
-            read::resolve::believe(&session.control, namespace, &keys, &self.said, (self.sent, end), deadline).await?;
+            read::resolve::believe(&session.control, namespace, &keys, &self.reply, (self.sent, end), deadline).await?;
         let values: Arc<[Resolved]> = values.into();
         *self.proven.lock() = Some(Proven { revocations, values: Arc::clone(&values) });
         Ok(values)

@@ -3,7 +3,7 @@
 //! Decides how reserved frames lie: those of one line side by side, so that they leave in one operation. Takes all memory of a call at once, so
 //! that two calls never wait for each other with half of theirs. Slots are taken when the frames are put, so filling has no time limit.
 
-use crate::{calls, error::PutError, shared::Shared, types::PutMode, write::pool_key::LineId};
+use crate::{calls, error::PutError, shared::Shared, types::PutMode, write::pool_key::SlabPoolKey};
 use quarry_fabric::SoleSpan;
 use quarry_wire::{frame::header_bytes, ids::NamespaceId, key::Key, version::Version};
 use std::{
@@ -88,7 +88,7 @@ pub struct ReservedMany {
     namespace: NamespaceId,
     /// The slots of all frames, those of one line side by side; none if there are no frames.
     memory: Option<SoleSpan>,
-    lines: Vec<(LineId, Vec<usize>)>,
+    groups: Vec<(SlabPoolKey, Vec<usize>)>,
     /// Key and place of the payload in `memory`, by the caller's order.
     frames: Vec<(Key, Range<usize>)>,
 }
@@ -102,19 +102,19 @@ pub(crate) async fn reserve_many(
     let (session, window) = (&shared.session, shared.writer.window());
     let deadline = session.deadline().map_err(PutError::from)?;
     let shards = session.control.view().read().shards();
-    let mut by_line: BTreeMap<LineId, Vec<usize>> = BTreeMap::new();
+    let mut by_pool: BTreeMap<SlabPoolKey, Vec<usize>> = BTreeMap::new();
     for (index, (key, length)) in wanted.iter().enumerate() {
-        let line = LineId::of(namespace, key, *length as u64, shards)?;
-        by_line.entry(line).or_insert_with(|| Vec::with_capacity(wanted.len() - index)).push(index);
+        let pool_key = SlabPoolKey::of(namespace, key, *length as u64, shards)?;
+        by_pool.entry(pool_key).or_insert_with(|| Vec::with_capacity(wanted.len() - index)).push(index);
     }
     let mut frames: Vec<(Key, Range<usize>)> = wanted.iter().map(|(key, _)| (key.clone(), 0..0)).collect();
     let mut end = 0;
-    for (line, indices) in &by_line {
+    for (pool_key, indices) in &by_pool {
         for index in indices {
             let (key, place) = &mut frames[*index];
             let start = end + header_bytes(key.as_bytes().len());
             *place = start..start + wanted[*index].1;
-            end += line.slot_size as usize;
+            end += pool_key.slot_size as usize;
         }
     }
     let limit = window.capacity();
@@ -128,8 +128,8 @@ pub(crate) async fn reserve_many(
         let span = timeout_at(deadline, window.take(end)).await.map_err(late)??;
         Some(SoleSpan::from(span))
     };
-    let lines = by_line.into_iter().collect();
-    Ok(ReservedMany { shared: Arc::clone(shared), namespace, memory, lines, frames })
+    let groups = by_pool.into_iter().collect();
+    Ok(ReservedMany { shared: Arc::clone(shared), namespace, memory, groups, frames })
 }
 
 impl ReservedMany {
@@ -175,11 +175,11 @@ impl ReservedMany {
 
     /// Writes them all. One result per frame, in the order in which they were asked for.
     pub async fn put(self, mode: PutMode) -> Vec<Result<Version, PutError>> {
-        let Self { shared, namespace, memory, lines, frames } = self;
+        let Self { shared, namespace, memory, groups, frames } = self;
         let began = Instant::now();
         let lengths: Vec<usize> = frames.iter().map(|(_, place)| place.len()).collect();
         calls::call(&shared.session, "put", async {
-            let results = Box::pin(shared.writer.put_placed(namespace, memory, lines, frames, mode)).await;
+            let results = Box::pin(shared.writer.put_placed(namespace, memory, groups, frames, mode)).await;
             shared.session.counters.meters.put(began.elapsed(), &lengths, &results);
             results
         })

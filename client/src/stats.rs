@@ -90,16 +90,16 @@ impl Default for Counters {
     fn default() -> Self {
         Self {
             calls: Mutex::default(),
-            retries: Counter::told_as(metrics::RETRIES),
-            written_bytes: Counter::told_as(metrics::WRITTEN_BYTES),
-            writes: Counter::told_as(metrics::WRITES),
-            read_bytes: Counter::told_as(metrics::READ_BYTES),
-            reads: Counter::told_as(metrics::READS),
-            failures: Counter::told_as(metrics::FAILURES),
-            lost_lane_writes: Counter::told_as(metrics::LOST_LANE_WRITES),
-            cache_hits: Counter::told_as(metrics::CACHE_HITS),
-            damaged: Counter::told_as(metrics::DAMAGED),
-            dropped: Counter::told_as(metrics::DROPPED),
+            retries: Counter::exported_as(metrics::RETRIES),
+            written_bytes: Counter::exported_as(metrics::WRITTEN_BYTES),
+            writes: Counter::exported_as(metrics::WRITES),
+            read_bytes: Counter::exported_as(metrics::READ_BYTES),
+            reads: Counter::exported_as(metrics::READS),
+            failures: Counter::exported_as(metrics::FAILURES),
+            lost_lane_writes: Counter::exported_as(metrics::LOST_LANE_WRITES),
+            cache_hits: Counter::exported_as(metrics::CACHE_HITS),
+            damaged: Counter::exported_as(metrics::DAMAGED),
+            dropped: Counter::exported_as(metrics::DROPPED),
             awaiting_slab: Timer::default(),
             awaiting_window: Timer::default(),
             checksumming: Timer::default(),
@@ -129,16 +129,16 @@ impl Timer {
 pub(crate) struct Counter {
     count: AtomicU64,
     /// The same for the application's recorder, over all its clients.
-    told: ::metrics::Counter,
+    exported: ::metrics::Counter,
 }
 
 impl Counter {
-    fn told_as(metric: &'static str) -> Self {
-        Self { count: AtomicU64::new(0), told: ::metrics::counter!(metric) }
+    fn exported_as(metric: &'static str) -> Self {
+        Self { count: AtomicU64::new(0), exported: ::metrics::counter!(metric) }
     }
     pub(crate) fn add(&self, count: u64) {
         self.count.fetch_add(count, Ordering::Relaxed);
-        self.told.increment(count);
+        self.exported.increment(count);
     }
     fn read(&self) -> u64 {
         self.count.load(Ordering::Relaxed)

@@ -12,15 +12,15 @@ use quarry_wire::{
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 /// The result of resolving a key: its location, or `None` if the key has no value.
-pub(crate) type Resolved = Result<Option<Arc<Found>>, GetError>;
+pub(crate) type Resolved = Result<Option<Arc<ValueLocation>>, GetError>;
 
 /// Where a key's value is, proven by the signatures of its holders.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Found {
+pub(crate) struct ValueLocation {
     pub(crate) version: Version,
     pub(crate) payload_bytes: u64,
     pub(crate) payload_crc: u32,
-    pub(crate) copies: Vec<Place>,
+    pub(crate) copies: Vec<CopyLocation>,
     /// When the request was sent that brought it.
     pub(crate) sent: Duration,
     /// From here on it may not be used.
@@ -31,7 +31,7 @@ pub(crate) struct Found {
 
 /// A resident copy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Place {
+pub(crate) struct CopyLocation {
     pub(crate) region: RegionId,
     pub(crate) incarnation: Incarnation,
     pub(crate) offset: u64,
@@ -41,7 +41,7 @@ pub(crate) struct Place {
 
 #[derive(Debug)]
 enum Known {
-    Found(Arc<Found>),
+    ValueLocation(Arc<ValueLocation>),
     /// We wrote or deleted the key then: only what was resolved later counts.
     Written(Duration),
 }
@@ -60,26 +60,32 @@ impl Cache {
     }
 
     /// What may be used now, in revocation epoch `revocations`.
-    pub(crate) fn get(&self, namespace: NamespaceId, key: &Key, now: Duration, revocations: u64) -> Option<Arc<Found>> {
+    pub(crate) fn get(
+        &self,
+        namespace: NamespaceId,
+        key: &Key,
+        now: Duration,
+        revocations: u64,
+    ) -> Option<Arc<ValueLocation>> {
         match self.known.get(&(namespace, key.clone())) {
-            Some(Known::Found(found)) if now < found.lease_end && found.revocations >= revocations => {
+            Some(Known::ValueLocation(found)) if now < found.lease_end && found.revocations >= revocations => {
                 Some(Arc::clone(found))
             }
             _ => None,
         }
     }
 
-    pub(crate) fn insert(&mut self, namespace: NamespaceId, key: &Key, found: &Arc<Found>, now: Duration) {
+    pub(crate) fn insert(&mut self, namespace: NamespaceId, key: &Key, found: &Arc<ValueLocation>, now: Duration) {
         if self.capacity == 0 || self.floor.is_some_and(|floor| found.sent <= floor) {
             return;
         }
         match self.known.get(&(namespace, key.clone())) {
             Some(Known::Written(at)) if found.sent <= *at => return,
-            Some(Known::Found(held)) if held.sent >= found.sent => return,
+            Some(Known::ValueLocation(held)) if held.sent >= found.sent => return,
             _ => {}
         }
         self.make_room(now);
-        self.known.insert((namespace, key.clone()), Known::Found(Arc::clone(found)));
+        self.known.insert((namespace, key.clone()), Known::ValueLocation(Arc::clone(found)));
     }
 
     /// Our own write of these keys begins or has answered.
@@ -94,9 +100,9 @@ impl Cache {
     }
 
     /// Forgets a descriptor that led to nothing good, if it is still the one.
-    pub(crate) fn forget(&mut self, namespace: NamespaceId, key: &Key, found: &Arc<Found>) {
+    pub(crate) fn forget(&mut self, namespace: NamespaceId, key: &Key, found: &Arc<ValueLocation>) {
         let name = (namespace, key.clone());
-        if let Some(Known::Found(held)) = self.known.get(&name)
+        if let Some(Known::ValueLocation(held)) = self.known.get(&name)
             && Arc::ptr_eq(held, found)
         {
             self.known.remove(&name);
@@ -109,7 +115,7 @@ impl Cache {
         }
         let mut floor = self.floor;
         self.known.retain(|_, known| match known {
-            Known::Found(found) => now < found.lease_end,
+            Known::ValueLocation(found) => now < found.lease_end,
             Known::Written(at) => {
                 floor = floor.max(Some(*at));
                 false
@@ -134,8 +140,8 @@ mod tests {
     fn at(ms: u64) -> Duration {
         Duration::from_millis(ms)
     }
-    fn found(sent: u64, lease_end: u64) -> Arc<Found> {
-        Arc::new(Found {
+    fn found(sent: u64, lease_end: u64) -> Arc<ValueLocation> {
+        Arc::new(ValueLocation {
             version: Version::default(),
             payload_bytes: 1,
             payload_crc: 0,
@@ -160,7 +166,7 @@ mod tests {
         let mut cache = Cache::new(10);
         cache.insert(NAMESPACE, &key(1), &found(0, 100), at(1));
         assert!(cache.get(NAMESPACE, &key(1), at(2), 1).is_none());
-        let again = Found { revocations: 1, ..Found::clone(&found(3, 100)) };
+        let again = ValueLocation { revocations: 1, ..ValueLocation::clone(&found(3, 100)) };
         cache.insert(NAMESPACE, &key(1), &Arc::new(again), at(4));
         assert!(cache.get(NAMESPACE, &key(1), at(5), 1).is_some());
         assert!(cache.get(NAMESPACE, &key(1), at(5), 2).is_none());

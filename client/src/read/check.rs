@@ -3,7 +3,7 @@
 //! Keeps *No wrong value*: the header is byte for byte the one that a writer of this value writes, the payload has the signed CRC. Keeps
 //! *Leases hold* on the reader's side: the lease is looked at last, so it covered the bytes while they were read and checked.
 
-use crate::{checksum, host::Clock, read::cache::Found};
+use crate::{checksum, host::Clock, read::cache::ValueLocation};
 use quarry_wire::{
     frame::{FrameHeader, FrameKind, HEADER_BYTES_MAX},
     ids::{NamespaceId, NodeId},
@@ -12,7 +12,7 @@ use quarry_wire::{
 
 /// Why a copy did not yield the value.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Miss {
+pub(crate) enum CopyError {
     /// The lease was over before its bytes were checked.
     LeaseOver,
     /// The holder was not reached, or refused.
@@ -27,19 +27,19 @@ pub(crate) enum Miss {
 pub(crate) struct Expected<'a> {
     pub(crate) namespace: NamespaceId,
     pub(crate) key: &'a Key,
-    pub(crate) found: &'a Found,
+    pub(crate) found: &'a ValueLocation,
     pub(crate) node: NodeId,
 }
 
 impl Expected<'_> {
     /// Whether header and payload are exactly the expected ones and the lease has not ended. The bytes must lie where nobody else can write.
-    pub(crate) fn check(&self, head: &[u8], payload: &[u8], clock: &dyn Clock) -> Result<(), Miss> {
+    pub(crate) fn check(&self, head: &[u8], payload: &[u8], clock: &dyn Clock) -> Result<(), CopyError> {
         let outcome = self.compare(head, payload);
         // Bytes of memory that was given to another are never shown.
         if clock.boot() >= self.found.lease_end {
-            return Err(Miss::LeaseOver);
+            return Err(CopyError::LeaseOver);
         }
-        outcome.map_err(|what| Miss::Corrupt { node: self.node, what })
+        outcome.map_err(|what| CopyError::Corrupt { node: self.node, what })
     }
 
     fn compare(&self, head: &[u8], payload: &[u8]) -> Result<(), String> {
@@ -101,7 +101,7 @@ mod tests {
 
     struct Frame {
         key: Key,
-        found: Found,
+        found: ValueLocation,
         head: Vec<u8>,
         payload: Vec<u8>,
     }
@@ -110,7 +110,7 @@ mod tests {
         fn new() -> Self {
             let payload: Vec<u8> = (0..200u8).collect();
             let version = Version { clock: HybridClock(9), writer: WriterId([1; 16]) };
-            let found = Found {
+            let found = ValueLocation {
                 version,
                 payload_bytes: 200,
                 payload_crc: crc32c::crc32c(&payload),
@@ -132,17 +132,17 @@ mod tests {
             header.write_to(&mut head);
             Self { key, found, head, payload }
         }
-        fn check(&self) -> Result<(), Miss> {
+        fn check(&self) -> Result<(), CopyError> {
             self.check_in(NamespaceId(4))
         }
-        fn check_in(&self, namespace: NamespaceId) -> Result<(), Miss> {
+        fn check_in(&self, namespace: NamespaceId) -> Result<(), CopyError> {
             let expected = Expected { namespace, key: &self.key, found: &self.found, node: NODE };
             expected.check(&self.head, &self.payload, &Counted::default())
         }
     }
 
-    fn is_corrupt(outcome: &Result<(), Miss>) -> bool {
-        matches!(outcome, Err(Miss::Corrupt { node: NODE, .. }))
+    fn is_corrupt(outcome: &Result<(), CopyError>) -> bool {
+        matches!(outcome, Err(CopyError::Corrupt { node: NODE, .. }))
     }
 
     #[test]
@@ -183,9 +183,9 @@ mod tests {
         let mut frame = Frame::new();
         // The clock's first look is at 0: at its end a lease is over.
         frame.found.lease_end = Duration::ZERO;
-        assert_eq!(frame.check(), Err(Miss::LeaseOver));
+        assert_eq!(frame.check(), Err(CopyError::LeaseOver));
         frame.payload[0] ^= 1;
-        assert_eq!(frame.check(), Err(Miss::LeaseOver), "after the lease, other bytes are no damage");
+        assert_eq!(frame.check(), Err(CopyError::LeaseOver), "after the lease, other bytes are no damage");
         frame.payload[0] ^= 1;
         frame.found.lease_end = Duration::from_nanos(1);
         assert_eq!(frame.check(), Ok(()));

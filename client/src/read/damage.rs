@@ -5,7 +5,7 @@
 
 use crate::{
     control::Node,
-    read::cache::{Cache, Found},
+    read::cache::{Cache, ValueLocation},
     session::Session,
 };
 use parking_lot::Mutex;
@@ -35,7 +35,7 @@ impl DamageReporter {
         &self,
         namespace: NamespaceId,
         key: &Key,
-        found: &Arc<Found>,
+        found: &Arc<ValueLocation>,
         (region, incarnation): (RegionId, Incarnation),
         offset: u64,
     ) {

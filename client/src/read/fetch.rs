@@ -1,17 +1,17 @@
 //! From descriptors to checked bytes.
 //!
 //! A few operations are under way at once, all in the caller's task: while one frame is checked, the next ones arrive. Frames land in the
-//! window and their payloads are copied out once, or the payload lands where the reader finds it (`landing.rs`); they are checked (`check.rs`)
+//! window and their payloads are copied out once, or the payload lands where the reader finds it (`payload_target.rs`); they are checked (`check.rs`)
 //! where they landed, which nobody else can write to. Whatever is held while a caller waits for it is given back when its future is dropped, as soon as
 //! the network has let go of it.
 
 use crate::{
     endpoints::{Direction, Endpoints, Source, transfer_time},
     read::{
-        check::{Expected, Miss},
+        check::{CopyError, Expected},
         damage::DamageReporter,
-        landing::Landing,
-        pending::{State, Want},
+        payload_target::PayloadTarget,
+        pending::{PendingGet, State},
         plan::{Plan, RUN_BYTES, Run, plan},
         records::Refused,
     },
@@ -58,14 +58,14 @@ impl Fetcher {
 
     /// Reads every located value, trying its copies in turn. Afterwards each get is done or unknown again.
     /// Returns the regions in which a read failed.
-    pub(super) async fn fetch(&self, namespace: NamespaceId, wants: &mut [Want], deadline: Instant) -> Refused {
+    pub(super) async fn fetch(&self, namespace: NamespaceId, gets: &mut [PendingGet], deadline: Instant) -> Refused {
         let mut refused = Refused::new();
-        let is_found = |want: &&mut Want| matches!(want.state, State::Found { .. });
-        if wants.iter_mut().any(|want| is_found(&want))
+        let is_found = |get: &&mut PendingGet| matches!(get.state, State::Found { .. });
+        if gets.iter_mut().any(|get| is_found(&get))
             && let Err(error) = self.endpoints.ready(deadline).await
         {
-            for want in wants.iter_mut().filter(is_found) {
-                want.state = State::Done(Err(error.clone().into()));
+            for get in gets.iter_mut().filter(is_found) {
+                get.state = State::Done(Err(error.clone().into()));
             }
             return refused;
         }
@@ -74,7 +74,7 @@ impl Fetcher {
             let plan = {
                 let avoided = self.endpoints.avoided(Direction::Read);
                 let (now, late) = (self.session.options.clock.boot(), Instant::now() >= deadline);
-                plan(wants, &self.session.control.view().read(), &avoided, self.salt, now, late)
+                plan(gets, &self.session.control.view().read(), &avoided, self.salt, now, late)
             };
             if again {
                 self.session.counters.retries.add(plan.frames.len() as u64);
@@ -82,7 +82,7 @@ impl Fetcher {
             again = true;
             if plan.runs.is_empty() {
                 // What could not even be planned for one copy has another one to try.
-                if wants.iter().any(|want| matches!(want.state, State::Found { .. })) {
+                if gets.iter().any(|get| matches!(get.state, State::Found { .. })) {
                     continue;
                 }
                 return refused;
@@ -95,7 +95,7 @@ impl Fetcher {
                 };
                 plan.regions.iter().map(|region| source(*region)).collect()
             };
-            let (state, failed) = (Mutex::new((0, &mut *wants)), Mutex::new(&mut refused));
+            let (state, failed) = (Mutex::new((0, &mut *gets)), Mutex::new(&mut refused));
             let reading = Reading { fetcher: self, namespace, deadline, plan: &plan, sources, state, failed };
             match plan.runs.len() {
                 1 => reading.work(Wait::spinning_until).await,
@@ -118,7 +118,7 @@ struct Reading<'a> {
     /// By region of the plan: how to read there, or why not.
     sources: Vec<Result<Source, String>>,
     /// The next run that nobody took, and the wants. Held for moments only.
-    state: Mutex<(usize, &'a mut [Want])>,
+    state: Mutex<(usize, &'a mut [PendingGet])>,
     /// What is answered in the end. Held for moments only.
     failed: Mutex<&'a mut Refused>,
 }
@@ -136,20 +136,20 @@ impl Reading<'_> {
             let Some(run) = run else { return };
             if self.is_over(run) {
                 // Nothing of it could be shown: it is not read in vain, and what follows comes to its turn in the next lease.
-                let wants = &mut self.state.lock().1;
+                let gets = &mut self.state.lock().1;
                 for frame in &self.plan.frames[run.frames.clone()] {
-                    wants[frame.want].failed(Miss::LeaseOver);
+                    gets[frame.get].failed(CopyError::LeaseOver);
                 }
                 continue;
             }
             let outcome = match self.has_failed(run) {
-                Some(miss) => Err(miss),
+                Some(error) => Err(error),
                 None => self.read(run, &mut window, &wait).await,
             };
-            if let Err(miss) = outcome {
-                let wants = &mut self.state.lock().1;
+            if let Err(error) = outcome {
+                let gets = &mut self.state.lock().1;
                 for frame in &self.plan.frames[run.frames.clone()] {
-                    wants[frame.want].failed(miss.clone());
+                    gets[frame.get].failed(error.clone());
                 }
             }
         }
@@ -158,13 +158,13 @@ impl Reading<'_> {
     /// Whether the leases of all its values are over.
     fn is_over(&self, run: &Run) -> bool {
         let now = self.fetcher.session.options.clock.boot();
-        let wants = &self.state.lock().1;
-        self.plan.frames[run.frames.clone()].iter().all(|frame| wants[frame.want].is_over(now))
+        let gets = &self.state.lock().1;
+        self.plan.frames[run.frames.clone()].iter().all(|frame| gets[frame.get].is_over(now))
     }
 
     /// Whether another read of this plan from the same region has failed while there are other copies: patience with a node that is gone is
     /// spent once, not once for each of its values.
-    fn has_failed(&self, run: &Run) -> Option<Miss> {
+    fn has_failed(&self, run: &Run) -> Option<CopyError> {
         let failed = run.spare && self.failed.lock().contains_key(&self.plan.regions[run.region]);
         failed.then(|| self.unreachable(run, &"another read from there has just failed"))
     }
@@ -175,7 +175,7 @@ impl Reading<'_> {
         run: &Run,
         window: &mut Option<Arc<Span>>,
         wait: &impl Fn(Instant) -> Wait,
-    ) -> Result<(), Miss> {
+    ) -> Result<(), CopyError> {
         if run.direct { self.read_direct(run, window, wait).await } else { self.read_window(run, window, wait).await }
     }
 
@@ -185,24 +185,24 @@ impl Reading<'_> {
         run: &Run,
         window: &mut Option<Arc<Span>>,
         wait: &impl Fn(Instant) -> Wait,
-    ) -> Result<(), Miss> {
+    ) -> Result<(), CopyError> {
         let bytes = length(run.bytes);
         let local = self.part(run, self.room(window, bytes).await?, bytes)?;
         self.operate(run, Pieces::one(local), wait).await?;
         let landed = exclusive(window);
-        let wants = &mut self.state.lock().1;
+        let gets = &mut self.state.lock().1;
         for frame in &self.plan.frames[run.frames.clone()] {
             let (head, rest) = landed[length(frame.offset - run.offset)..].split_at(length(frame.header));
-            let (want, payload) = (&mut wants[frame.want], &rest[..length(frame.payload)]);
-            if self.passes(want, run, frame.offset, head, payload) {
-                let bytes = match &mut want.into {
+            let (get, payload) = (&mut gets[frame.get], &rest[..length(frame.payload)]);
+            if self.passes(get, run, frame.offset, head, payload) {
+                let bytes = match &mut get.into {
                     Some(buffer) => {
                         buffer.bytes()[..payload.len()].copy_from_slice(payload);
                         Bytes::new()
                     }
                     None => Bytes::copy_from_slice(payload),
                 };
-                want.landed(bytes, payload.len());
+                get.landed(bytes, payload.len());
             }
         }
         Ok(())
@@ -214,32 +214,32 @@ impl Reading<'_> {
         run: &Run,
         window: &mut Option<Arc<Span>>,
         wait: &impl Fn(Instant) -> Wait,
-    ) -> Result<(), Miss> {
+    ) -> Result<(), CopyError> {
         let frame = self.plan.frames[run.frames.start];
         let (header, payload) = (length(frame.header), length(frame.payload));
-        let buffered = self.state.lock().1[frame.want].into.is_some();
+        let buffered = self.state.lock().1[frame.get].into.is_some();
         let kept = if buffered { None } else { self.fetcher.values.try_take(payload) };
         if !buffered && kept.is_none() {
             return self.read_window(run, window, wait).await;
         }
         let head = self.part(run, self.room(window, HEADER_BYTES_MAX).await?, header)?;
         // A future that is dropped meanwhile drops the buffer, and the operation holds its memory until it is over.
-        let buffer = self.state.lock().1[frame.want].into.take().map(Landing::Buffer);
-        let kept = kept.map(|span| Landing::Kept(Arc::new(span)));
-        let mut landing = buffer.or(kept).expect("one of the two was found above");
-        let outcome = match self.part(run, landing.span(), payload) {
+        let buffer = self.state.lock().1[frame.get].into.take().map(PayloadTarget::Buffer);
+        let kept = kept.map(|span| PayloadTarget::Kept(Arc::new(span)));
+        let mut target = buffer.or(kept).expect("one of the two was found above");
+        let outcome = match self.part(run, target.span(), payload) {
             // Pieces are never empty, payloads may be.
             Ok(_) if payload == 0 => self.operate(run, Pieces::one(head), wait).await,
             Ok(body) => self.operate(run, Pieces::from([head, body]), wait).await,
-            Err(miss) => Err(miss),
+            Err(error) => Err(error),
         };
-        let want = &mut self.state.lock().1[frame.want];
+        let get = &mut self.state.lock().1[frame.get];
         let passes = outcome.is_ok()
-            && self.passes(want, run, frame.offset, &exclusive(window)[..header], &landing.bytes()[..payload]);
-        let (buffer, value) = landing.into_parts();
-        want.into = buffer;
+            && self.passes(get, run, frame.offset, &exclusive(window)[..header], &target.bytes()[..payload]);
+        let (buffer, value) = target.into_parts();
+        get.into = buffer;
         if passes {
-            want.landed(value, payload);
+            get.landed(value, payload);
         }
         outcome
     }
@@ -249,7 +249,7 @@ impl Reading<'_> {
         run: &Run,
         local: Pieces<LocalBuffer>,
         wait: &impl Fn(Instant) -> Wait,
-    ) -> Result<(), Miss> {
+    ) -> Result<(), CopyError> {
         let source = self.sources[run.region].as_ref().map_err(|why| self.unreachable(run, why))?;
         let attempt = self.fetcher.session.options.attempt_timeout;
         let patience = if run.spare { attempt.min(PATIENCE) } else { attempt };
@@ -262,22 +262,22 @@ impl Reading<'_> {
     }
 
     /// Whether these bytes are the wanted ones. If not, the want knows why.
-    fn passes(&self, want: &mut Want, run: &Run, offset: u64, head: &[u8], payload: &[u8]) -> bool {
-        let State::Found { found, .. } = &want.state else { return false };
+    fn passes(&self, get: &mut PendingGet, run: &Run, offset: u64, head: &[u8], payload: &[u8]) -> bool {
+        let State::Found { found, .. } = &get.state else { return false };
         let node = self.plan.regions[run.region].0.node;
-        let expected = Expected { namespace: self.namespace, key: &want.key, found, node };
-        let Err(miss) = expected.check(head, payload, &*self.fetcher.session.options.clock) else { return true };
-        if matches!(miss, Miss::Corrupt { .. }) {
+        let expected = Expected { namespace: self.namespace, key: &get.key, found, node };
+        let Err(error) = expected.check(head, payload, &*self.fetcher.session.options.clock) else { return true };
+        if matches!(error, CopyError::Corrupt { .. }) {
             self.fetcher.session.counters.damaged.add(1);
-            self.fetcher.damage.report(self.namespace, &want.key, found, self.plan.regions[run.region], offset);
+            self.fetcher.damage.report(self.namespace, &get.key, found, self.plan.regions[run.region], offset);
         }
-        tracing::debug!(key = %want.key, ?miss, "a copy did not yield the value");
-        want.failed(miss);
+        tracing::debug!(key = %get.key, miss = ?error, "a copy did not yield the value");
+        get.failed(error);
         false
     }
 
     /// `bytes` of the window: those that are held, if they are enough and not far too many.
-    async fn room<'s>(&self, window: &'s mut Option<Arc<Span>>, bytes: usize) -> Result<&'s Arc<Span>, Miss> {
+    async fn room<'s>(&self, window: &'s mut Option<Arc<Span>>, bytes: usize) -> Result<&'s Arc<Span>, CopyError> {
         let held = window.take().filter(|held| held.len() >= bytes && held.len() <= bytes.max(length(RUN_BYTES)));
         let span = match held {
             Some(held) => held,
@@ -286,19 +286,19 @@ impl Reading<'_> {
                 Some(span) => span,
                 None => match timeout_at(self.deadline, self.fetcher.window.take(bytes)).await {
                     Ok(Ok(span)) => span,
-                    Ok(Err(_)) | Err(_) => return Err(Miss::NoRoom),
+                    Ok(Err(_)) | Err(_) => return Err(CopyError::NoRoom),
                 },
             }),
         };
         Ok(window.insert(span))
     }
 
-    fn part(&self, run: &Run, span: &Arc<Span>, bytes: usize) -> Result<LocalBuffer, Miss> {
+    fn part(&self, run: &Run, span: &Arc<Span>, bytes: usize) -> Result<LocalBuffer, CopyError> {
         LocalBuffer::of_span(span, 0..bytes).map_err(|error| self.unreachable(run, &error))
     }
 
-    fn unreachable(&self, run: &Run, last: &impl ToString) -> Miss {
-        Miss::Unreachable { node: self.plan.regions[run.region].0.node, last: last.to_string() }
+    fn unreachable(&self, run: &Run, last: &impl ToString) -> CopyError {
+        CopyError::Unreachable { node: self.plan.regions[run.region].0.node, last: last.to_string() }
     }
 }
 

@@ -13,14 +13,14 @@ pub(crate) mod cache;
 mod check;
 mod damage;
 mod fetch;
-mod landing;
+mod payload_target;
 mod pending;
 mod plan;
 pub(crate) mod probe;
 mod proof;
 mod records;
 pub(crate) mod resolve;
-mod sharing;
+mod resolve_batcher;
 
 use crate::{
     buffers::Buffer,
@@ -29,19 +29,19 @@ use crate::{
     session::Session,
     types::{Got, Value},
 };
-use cache::{Cache, Found, Resolved};
-use check::Miss;
+use cache::{Cache, Resolved, ValueLocation};
+use check::CopyError;
 use damage::DamageReporter;
 use fetch::Fetcher;
 use parking_lot::Mutex;
-use pending::{Landed, RESOLVES_MAX, State, Want, given_up};
+use pending::{PendingGet, RESOLVES_MAX, State, VerifiedValue, given_up};
 use quarry_fabric::Pool;
 use quarry_wire::{
     ids::{Incarnation, NamespaceId, RegionEpoch, RegionId},
     key::Key,
 };
-use records::{Refused, Renewals};
-use sharing::Sharing;
+use records::{RecordLookups, Refused};
+use resolve_batcher::ResolveBatcher;
 use std::sync::Arc;
 use tokio::time::Instant;
 
@@ -50,9 +50,9 @@ use tokio::time::Instant;
 pub(crate) struct Reader {
     session: Arc<Session>,
     cache: Arc<Mutex<Cache>>,
-    resolves: Sharing,
+    resolves: ResolveBatcher,
     fetcher: Fetcher,
-    records: Renewals,
+    records: RecordLookups,
 }
 
 impl Reader {
@@ -67,9 +67,9 @@ impl Reader {
         Self {
             session: Arc::clone(session),
             cache: Arc::clone(cache),
-            resolves: Sharing::default(),
+            resolves: ResolveBatcher::default(),
             fetcher: Fetcher::new(Arc::clone(session), Arc::clone(endpoints), window, values, damage),
-            records: Renewals::new(Arc::clone(endpoints)),
+            records: RecordLookups::new(Arc::clone(endpoints)),
         }
     }
 
@@ -80,10 +80,10 @@ impl Reader {
         keys: &[Key],
         fresh: bool,
     ) -> Vec<Result<Option<Value>, GetError>> {
-        let mut wants: Vec<Want> = keys.iter().map(|key| Want::new(key.clone(), None)).collect();
-        self.get_all(namespace, &mut wants, fresh).await;
-        let value = |it: Landed| Value { bytes: it.bytes, version: it.version };
-        wants.into_iter().map(|want| want.outcome().map(|found| found.map(value))).collect()
+        let mut gets: Vec<PendingGet> = keys.iter().map(|key| PendingGet::new(key.clone(), None)).collect();
+        self.get_all(namespace, &mut gets, fresh).await;
+        let value = |it: VerifiedValue| Value { bytes: it.bytes, version: it.version };
+        gets.into_iter().map(|get| get.outcome().map(|found| found.map(value))).collect()
     }
 
     /// Reads the values of all keys into their buffers. One result per item, in their order.
@@ -93,14 +93,15 @@ impl Reader {
         items: Vec<(Key, Buffer)>,
         fresh: bool,
     ) -> Vec<(Buffer, Result<Option<Got>, GetError>)> {
-        let mut wants: Vec<Want> = items.into_iter().map(|(key, buffer)| Want::new(key, Some(buffer))).collect();
-        self.get_all(namespace, &mut wants, fresh).await;
-        let got = |it: Landed| Got { len: it.len, version: it.version };
-        let result = |mut want: Want| {
-            let buffer = want.into.take().expect("a buffer is in its want except during an operation");
-            (buffer, want.outcome().map(|found| found.map(got)))
+        let mut gets: Vec<PendingGet> =
+            items.into_iter().map(|(key, buffer)| PendingGet::new(key, Some(buffer))).collect();
+        self.get_all(namespace, &mut gets, fresh).await;
+        let got = |it: VerifiedValue| Got { len: it.len, version: it.version };
+        let result = |mut get: PendingGet| {
+            let buffer = get.into.take().expect("a buffer is in its want except during an operation");
+            (buffer, get.outcome().map(|found| found.map(got)))
         };
-        wants.into_iter().map(result).collect()
+        gets.into_iter().map(result).collect()
     }
 
     /// Reads values whose places are known and are not to be asked for again. One result per key, in their order.
@@ -109,10 +110,11 @@ impl Reader {
         namespace: NamespaceId,
         items: Vec<(Key, Resolved)>,
     ) -> Vec<Result<Option<Value>, GetError>> {
-        let mut wants: Vec<Want> = items.into_iter().map(|(key, found)| Want::known(key, None, found)).collect();
-        self.get_all_known(namespace, &mut wants).await;
-        let value = |it: Landed| Value { bytes: it.bytes, version: it.version };
-        wants.into_iter().map(|want| want.outcome().map(|found| found.map(value))).collect()
+        let mut gets: Vec<PendingGet> =
+            items.into_iter().map(|(key, found)| PendingGet::known(key, None, found)).collect();
+        self.get_all_known(namespace, &mut gets).await;
+        let value = |it: VerifiedValue| Value { bytes: it.bytes, version: it.version };
+        gets.into_iter().map(|get| get.outcome().map(|found| found.map(value))).collect()
     }
 
     /// The same into buffers.
@@ -121,24 +123,24 @@ impl Reader {
         namespace: NamespaceId,
         items: Vec<(Key, Buffer, Resolved)>,
     ) -> Vec<(Buffer, Result<Option<Got>, GetError>)> {
-        let want = |(key, buffer, found)| Want::known(key, Some(buffer), found);
-        let mut wants: Vec<Want> = items.into_iter().map(want).collect();
-        self.get_all_known(namespace, &mut wants).await;
-        let got = |it: Landed| Got { len: it.len, version: it.version };
-        let result = |mut want: Want| {
-            let buffer = want.into.take().expect("a buffer is in its want except during an operation");
-            (buffer, want.outcome().map(|found| found.map(got)))
+        let get = |(key, buffer, found)| PendingGet::known(key, Some(buffer), found);
+        let mut gets: Vec<PendingGet> = items.into_iter().map(get).collect();
+        self.get_all_known(namespace, &mut gets).await;
+        let got = |it: VerifiedValue| Got { len: it.len, version: it.version };
+        let result = |mut get: PendingGet| {
+            let buffer = get.into.take().expect("a buffer is in its want except during an operation");
+            (buffer, get.outcome().map(|found| found.map(got)))
         };
-        wants.into_iter().map(result).collect()
+        gets.into_iter().map(result).collect()
     }
 
     /// Brings every want to its end.
-    async fn get_all(&self, namespace: NamespaceId, wants: &mut [Want], fresh: bool) {
+    async fn get_all(&self, namespace: NamespaceId, gets: &mut [PendingGet], fresh: bool) {
         let deadline = match self.session.deadline() {
             Ok(deadline) => deadline,
             Err(error) => {
-                for want in wants {
-                    want.state = State::Done(Err(error.clone().into()));
+                for get in gets {
+                    get.state = State::Done(Err(error.clone().into()));
                 }
                 return;
             }
@@ -146,9 +148,9 @@ impl Reader {
         if !fresh {
             let revocations = self.session.control.view().read().revocation_epoch();
             let (cache, now, mut hits) = (self.cache.lock(), self.session.options.clock.boot(), 0);
-            for want in wants.iter_mut() {
-                if let Some(found) = cache.get(namespace, &want.key, now, revocations) {
-                    want.state = State::Found { found, tried: 0 };
+            for get in gets.iter_mut() {
+                if let Some(found) = cache.get(namespace, &get.key, now, revocations) {
+                    get.state = State::Found { found, tried: 0 };
                     hits += 1;
                 }
             }
@@ -156,33 +158,33 @@ impl Reader {
         }
         loop {
             // What is unknown when the shards were asked often enough stays so.
-            if wants.iter().any(Want::is_to_be_asked) && Instant::now() < deadline {
-                self.look_up(namespace, wants, deadline).await;
+            if gets.iter().any(PendingGet::is_to_be_asked) && Instant::now() < deadline {
+                self.look_up(namespace, gets, deadline).await;
             }
-            let done = wants.iter().filter(|want| matches!(want.state, State::Done(_))).count();
-            if !wants.iter().any(|want| matches!(want.state, State::Found { .. })) {
+            let done = gets.iter().filter(|get| matches!(get.state, State::Done(_))).count();
+            if !gets.iter().any(|get| matches!(get.state, State::Found { .. })) {
                 return;
             }
-            let refused = self.fetcher.fetch(namespace, wants, deadline).await;
-            if wants.iter().filter(|want| matches!(want.state, State::Done(_))).count() > done {
+            let refused = self.fetcher.fetch(namespace, gets, deadline).await;
+            if gets.iter().filter(|get| matches!(get.state, State::Done(_))).count() > done {
                 // A step of a long way: who waited for others until the lease was over has not had a turn yet.
-                for want in wants.iter_mut().filter(|want| want.is_late) {
-                    want.asked = 0;
+                for get in gets.iter_mut().filter(|get| get.is_late) {
+                    get.asked = 0;
                 }
             }
             let mut needed = Refused::new();
-            for want in wants.iter_mut() {
-                if let State::Unknown { spent } = &mut want.state
+            for get in gets.iter_mut() {
+                if let State::Unknown { spent } = &mut get.state
                     && let Some(spent) = spent.take()
                 {
                     needed.extend(refusing(&spent, &refused));
-                    self.cache.lock().forget(namespace, &want.key, &spent);
+                    self.cache.lock().forget(namespace, &get.key, &spent);
                 }
             }
             // A key that was changed is nobody's failure: with the new one there is another try, and a lease that covers it.
             if self.records.any_is_newer(&self.session.control, &needed, deadline).await {
-                for want in wants.iter_mut() {
-                    want.asked = want.asked.min(RESOLVES_MAX - 1);
+                for get in gets.iter_mut() {
+                    get.asked = get.asked.min(RESOLVES_MAX - 1);
                 }
             }
         }
@@ -190,24 +192,24 @@ impl Reader {
 
     /// Brings every want to its end whose place is known, or not: each copy is tried twice, the second time with what the directory says then of
     /// the memory that it lies in, and again when a region of it has got a new read key meanwhile.
-    async fn get_all_known(&self, namespace: NamespaceId, wants: &mut [Want]) {
+    async fn get_all_known(&self, namespace: NamespaceId, gets: &mut [PendingGet]) {
         let deadline = match self.session.deadline() {
             Ok(deadline) => deadline,
             Err(error) => {
-                for want in wants {
-                    want.state = State::Done(Err(error.clone().into()));
+                for get in gets {
+                    get.state = State::Done(Err(error.clone().into()));
                 }
                 return;
             }
         };
         let mut is_first = true;
         loop {
-            let refused = self.fetcher.fetch(namespace, wants, deadline).await;
+            let refused = self.fetcher.fetch(namespace, gets, deadline).await;
             let (mut needed, mut missed) = (Refused::new(), Vec::new());
-            for want in wants.iter_mut().filter(|want| !want.is_late) {
-                if let State::Unknown { spent: Some(found) } = &want.state {
+            for get in gets.iter_mut().filter(|get| !get.is_late) {
+                if let State::Unknown { spent: Some(found) } = &get.state {
                     needed.extend(refusing(found, &refused));
-                    missed.push(want);
+                    missed.push(get);
                 }
             }
             if missed.is_empty() {
@@ -219,38 +221,38 @@ impl Reader {
                 break;
             }
             is_first = false;
-            for want in missed {
-                if let State::Unknown { spent: Some(found) } = &want.state {
-                    want.state = State::Found { found: Arc::clone(found), tried: 0 };
+            for get in missed {
+                if let State::Unknown { spent: Some(found) } = &get.state {
+                    get.state = State::Found { found: Arc::clone(found), tried: 0 };
                 }
             }
         }
         if Instant::now() < deadline {
-            for want in wants.iter_mut().filter(|want| want.is_late && matches!(want.state, State::Unknown { .. })) {
-                want.state = State::Done(Err(GetError::PinOver));
+            for get in gets.iter_mut().filter(|get| get.is_late && matches!(get.state, State::Unknown { .. })) {
+                get.state = State::Done(Err(GetError::PinOver));
             }
         }
     }
 
     /// Asks the shards about all that is unknown, in one go.
-    async fn look_up(&self, namespace: NamespaceId, wants: &mut [Want], deadline: Instant) {
-        let unknown = |want: &&Want| want.is_to_be_asked();
-        let asked: Vec<Key> = wants.iter().filter(unknown).map(|want| want.key.clone()).collect();
+    async fn look_up(&self, namespace: NamespaceId, gets: &mut [PendingGet], deadline: Instant) {
+        let unknown = |get: &&PendingGet| get.is_to_be_asked();
+        let asked: Vec<Key> = gets.iter().filter(unknown).map(|get| get.key.clone()).collect();
         let resolved = self.resolves.resolve(&self.session, namespace, &asked, deadline).await;
         let now = self.session.options.clock.boot();
         let mut cache = self.cache.lock();
-        let unknown = |want: &&mut Want| want.is_to_be_asked();
-        for (want, resolved) in wants.iter_mut().filter(unknown).zip(resolved) {
-            want.asked += 1;
-            want.state = match resolved {
+        let unknown = |get: &&mut PendingGet| get.is_to_be_asked();
+        for (get, resolved) in gets.iter_mut().filter(unknown).zip(resolved) {
+            get.asked += 1;
+            get.state = match resolved {
                 // It was there a moment ago, in damaged copies alone, and its holders have given them up.
-                Ok(None) if matches!(want.last, Some(Miss::Corrupt { .. })) => {
-                    State::Done(Err(given_up(want.last.take())))
+                Ok(None) if matches!(get.last, Some(CopyError::Corrupt { .. })) => {
+                    State::Done(Err(given_up(get.last.take())))
                 }
                 Ok(None) => State::Done(Ok(None)),
                 Err(error) => State::Done(Err(error)),
                 Ok(Some(found)) => {
-                    cache.insert(namespace, &want.key, &found, now);
+                    cache.insert(namespace, &get.key, &found, now);
                     State::Found { found, tried: 0 }
                 }
             };
@@ -259,7 +261,7 @@ impl Reader {
 }
 
 /// Which regions of a value's copies were not read although their records said how.
-fn refusing(found: &Found, refused: &Refused) -> impl Iterator<Item = ((RegionId, Incarnation), RegionEpoch)> {
+fn refusing(found: &ValueLocation, refused: &Refused) -> impl Iterator<Item = ((RegionId, Incarnation), RegionEpoch)> {
     let regions = found.copies.iter().map(|copy| (copy.region, copy.incarnation));
     regions.filter_map(|region| Some((region, *refused.get(&region)?)))
 }

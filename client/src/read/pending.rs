@@ -4,8 +4,8 @@ use crate::{
     buffers::Buffer,
     error::GetError,
     read::{
-        cache::{Found, Resolved},
-        check::Miss,
+        cache::{Resolved, ValueLocation},
+        check::CopyError,
     },
 };
 use bytes::Bytes;
@@ -17,13 +17,13 @@ pub(super) const RESOLVES_MAX: u32 = 2;
 
 /// A value that is wanted.
 #[derive(Debug)]
-pub(super) struct Want {
+pub(super) struct PendingGet {
     pub(super) key: Key,
     /// Where its payload is to go, if not to memory of its own.
     pub(super) into: Option<Buffer>,
     pub(super) state: State,
     /// What the last copy that was tried met.
-    pub(super) last: Option<Miss>,
+    pub(super) last: Option<CopyError>,
     /// Times that the shards were asked about it.
     pub(super) asked: u32,
     /// Its lease was over before it was read.
@@ -34,26 +34,26 @@ pub(super) struct Want {
 pub(super) enum State {
     /// The shard is to be asked. The descriptor that led to nothing good, if there was one.
     Unknown {
-        spent: Option<Arc<Found>>,
+        spent: Option<Arc<ValueLocation>>,
     },
     /// To be read from a copy that was not tried yet; those that were are marked by a bit each.
     Found {
-        found: Arc<Found>,
+        found: Arc<ValueLocation>,
         tried: u32,
     },
-    Done(Result<Option<Landed>, GetError>),
+    Done(Result<Option<VerifiedValue>, GetError>),
 }
 
 /// A value that passed every check.
 #[derive(Debug)]
-pub(super) struct Landed {
+pub(super) struct VerifiedValue {
     pub(super) version: Version,
     pub(super) len: usize,
     /// Its bytes, unless they went to a buffer.
     pub(super) bytes: Bytes,
 }
 
-impl Want {
+impl PendingGet {
     pub(super) const fn new(key: Key, into: Option<Buffer>) -> Self {
         Self { key, into, state: State::Unknown { spent: None }, last: None, asked: 0, is_late: false }
     }
@@ -81,23 +81,23 @@ impl Want {
     /// The copy that was read last is the value.
     pub(super) fn landed(&mut self, bytes: Bytes, len: usize) {
         let State::Found { found, .. } = &self.state else { return };
-        self.state = State::Done(Ok(Some(Landed { version: found.version, len, bytes })));
+        self.state = State::Done(Ok(Some(VerifiedValue { version: found.version, len, bytes })));
     }
 
     /// The copy that was tried last did not yield the value.
-    pub(super) fn failed(&mut self, miss: Miss) {
+    pub(super) fn failed(&mut self, error: CopyError) {
         // Other copies have the same lease and the same deadline.
-        let over = matches!(miss, Miss::LeaseOver | Miss::NoRoom);
-        self.is_late = matches!(miss, Miss::LeaseOver);
-        self.last = Some(miss);
+        let over = matches!(error, CopyError::LeaseOver | CopyError::NoRoom);
+        self.is_late = matches!(error, CopyError::LeaseOver);
+        self.last = Some(error);
         if over {
             self.spend();
         }
     }
 
     /// No copy that its descriptor names can be tried; why the last one failed is told rather than `why`.
-    pub(super) fn missed(&mut self, why: Miss) {
-        self.is_late = matches!(why, Miss::LeaseOver);
+    pub(super) fn missed(&mut self, why: CopyError) {
+        self.is_late = matches!(why, CopyError::LeaseOver);
         self.last.get_or_insert(why);
         self.spend();
     }
@@ -108,7 +108,7 @@ impl Want {
         }
     }
 
-    pub(super) fn outcome(self) -> Result<Option<Landed>, GetError> {
+    pub(super) fn outcome(self) -> Result<Option<VerifiedValue>, GetError> {
         match self.state {
             State::Done(outcome) => outcome,
             State::Unknown { .. } | State::Found { .. } => Err(given_up(self.last)),
@@ -116,13 +116,13 @@ impl Want {
     }
 }
 
-pub(super) fn given_up(miss: Option<Miss>) -> GetError {
+pub(super) fn given_up(error: Option<CopyError>) -> GetError {
     let late = |last: &str| GetError::Deadline { last: last.to_owned() };
-    match miss {
-        Some(Miss::Corrupt { node, what }) => GetError::Corrupt { node, what },
-        Some(Miss::Unreachable { node, last }) => GetError::Unreachable { node, last },
-        Some(Miss::LeaseOver) => late("the lease ended before the bytes were checked"),
-        Some(Miss::NoRoom) => late("waiting for room in the window"),
+    match error {
+        Some(CopyError::Corrupt { node, what }) => GetError::Corrupt { node, what },
+        Some(CopyError::Unreachable { node, last }) => GetError::Unreachable { node, last },
+        Some(CopyError::LeaseOver) => late("the lease ended before the bytes were checked"),
+        Some(CopyError::NoRoom) => late("waiting for room in the window"),
         None => late("resolving the key"),
     }
 }

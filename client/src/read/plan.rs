@@ -5,9 +5,9 @@
 use crate::{
     error::GetError,
     read::{
-        cache::{Found, Place},
-        check::Miss,
-        pending::{State, Want},
+        cache::{CopyLocation, ValueLocation},
+        check::CopyError,
+        pending::{PendingGet, State},
     },
     view::View,
 };
@@ -41,7 +41,7 @@ pub(crate) struct Plan {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Frame {
     /// Which of the wants.
-    pub(crate) want: usize,
+    pub(crate) get: usize,
     /// Which of the plan's regions.
     region: usize,
     /// Where it begins in the region.
@@ -77,25 +77,25 @@ pub(crate) struct Run {
 
 /// Chooses a copy for each value that was found and joins neighbours. What has no copy left to try is missed and unknown again.
 pub(crate) fn plan(
-    wants: &mut [Want],
+    gets: &mut [PendingGet],
     view: &View,
     avoided: &BTreeSet<NodeId>,
     salt: u64,
     now: Duration,
     late: bool,
 ) -> Plan {
-    let mut plan = Plan { regions: Vec::new(), frames: Vec::with_capacity(wants.len()), runs: Vec::new() };
-    for (index, want) in wants.iter_mut().enumerate() {
-        let State::Found { found, tried } = &mut want.state else { continue };
-        if let Some(buffer) = &want.into
+    let mut plan = Plan { regions: Vec::new(), frames: Vec::with_capacity(gets.len()), runs: Vec::new() };
+    for (index, get) in gets.iter_mut().enumerate() {
+        let State::Found { found, tried } = &mut get.state else { continue };
+        if let Some(buffer) = &get.into
             && (buffer.len() as u64) < found.payload_bytes
         {
             let (needed, found) = (found.payload_bytes, buffer.len() as u64);
-            want.state = State::Done(Err(GetError::BufferTooSmall { needed, found }));
+            get.state = State::Done(Err(GetError::BufferTooSmall { needed, found }));
             continue;
         }
         let chosen = if late || now >= found.lease_end {
-            Err(Miss::LeaseOver)
+            Err(CopyError::LeaseOver)
         } else {
             choose(found, *tried, view, avoided, salt)
         };
@@ -104,21 +104,21 @@ pub(crate) fn plan(
                 *tried |= 1 << copy;
                 (found.copies[copy], length, spare)
             }
-            Err(miss) => {
-                want.missed(miss);
+            Err(error) => {
+                get.missed(error);
                 continue;
             }
         };
-        let header = header_bytes(want.key.as_bytes().len()) as u64;
+        let header = header_bytes(get.key.as_bytes().len()) as u64;
         let payload = found.payload_bytes;
         if place.offset.checked_add(header + payload).is_none_or(|end| end > length) {
             let what = format!("its frame would end beyond the region's {length} bytes");
-            want.failed(Miss::Corrupt { node: place.region.node, what });
+            get.failed(CopyError::Corrupt { node: place.region.node, what });
             continue;
         }
         let region = plan.region(&place);
-        let direct = want.into.is_some() || payload >= DIRECT_BYTES;
-        plan.frames.push(Frame { want: index, region, offset: place.offset, header, payload, spare, direct });
+        let direct = get.into.is_some() || payload >= DIRECT_BYTES;
+        plan.frames.push(Frame { get: index, region, offset: place.offset, header, payload, spare, direct });
     }
     plan.join();
     plan
@@ -126,12 +126,12 @@ pub(crate) fn plan(
 
 /// The copy to read next, the length of its region, and whether there is another copy to try after it.
 fn choose(
-    found: &Found,
+    found: &ValueLocation,
     tried: u32,
     view: &View,
     avoided: &BTreeSet<NodeId>,
     salt: u64,
-) -> Result<(usize, u64, bool), Miss> {
+) -> Result<(usize, u64, bool), CopyError> {
     let count = found.copies.len();
     let spread = found.copies[0].spread ^ salt;
     let first = usize::try_from(spread % count as u64).expect("less than a usize");
@@ -140,15 +140,15 @@ fn choose(
     let healthy = |copy: &usize| !avoided.contains(&found.copies[*copy].region.node);
     let Some(copy) = order().find(healthy).or_else(|| order().next()) else {
         let node = found.copies[first].region.node;
-        return Err(Miss::Unreachable { node, last: "its memory of that time is gone".to_owned() });
+        return Err(CopyError::Unreachable { node, last: "its memory of that time is gone".to_owned() });
     };
-    let Place { region, incarnation, .. } = found.copies[copy];
+    let CopyLocation { region, incarnation, .. } = found.copies[copy];
     let length = view.record(region, incarnation).map_or(0, |record| record.length);
     Ok((copy, length, order().any(|other| other != copy)))
 }
 
 impl Plan {
-    fn region(&mut self, place: &Place) -> usize {
+    fn region(&mut self, place: &CopyLocation) -> usize {
         let name = (place.region, place.incarnation);
         // A few at most, and mostly the last one.
         self.regions.iter().rposition(|known| *known == name).unwrap_or_else(|| {
@@ -195,8 +195,8 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn frame(want: usize, region: usize, offset: u64, payload: u64, direct: bool) -> Frame {
-        Frame { want, region, offset, header: 128, payload, spare: want.is_multiple_of(2), direct }
+    fn frame(get: usize, region: usize, offset: u64, payload: u64, direct: bool) -> Frame {
+        Frame { get, region, offset, header: 128, payload, spare: get.is_multiple_of(2), direct }
     }
     fn joined(frames: Vec<Frame>) -> Plan {
         let mut plan = Plan { regions: Vec::new(), frames, runs: Vec::new() };
@@ -232,7 +232,7 @@ mod tests {
         fn every_frame_is_in_one_run_that_covers_it_and_no_run_is_too_long(
             frames in prop::collection::vec((0usize..3, 0u64..60, 1u64..300_000, any::<bool>()), 0..60),
         ) {
-            let frames = frames.into_iter().enumerate().map(|(want, (region, at, payload, direct))| frame(want, region, at * 64_000, payload, direct));
+            let frames = frames.into_iter().enumerate().map(|(get, (region, at, payload, direct))| frame(get, region, at * 64_000, payload, direct));
             let plan = joined(frames.collect());
             let mut next = 0;
             for run in &plan.runs {

@@ -95,7 +95,7 @@ pub(crate) async fn stat_many(
 
 fn stat(resolved: Resolved) -> Result<Option<Stat>, GetError> {
     let Some(found) = resolved? else { return Ok(None) };
-    let copy = |place: &crate::read::cache::Place| CopyStat {
+    let copy = |place: &crate::read::cache::CopyLocation| CopyStat {
         node: place.region.node,
         region: place.region.index.0,
         incarnation: place.incarnation,

@@ -6,7 +6,7 @@
 use crate::{
     control::Control,
     error::{CallError, GetError, untrusted},
-    read::cache::{Found, Place, Resolved},
+    read::cache::{CopyLocation, Resolved, ValueLocation},
     view::Doubt,
 };
 use quarry_proto::{convert, refusal::Refusal, v1};
@@ -119,7 +119,7 @@ impl Proof<'_> {
         match refused {
             Some(why) if copies.is_empty() => Err(doubt(&why)),
             _ if copies.is_empty() => Err(GetError::NotResident),
-            _ => Ok(Some(Arc::new(Found {
+            _ => Ok(Some(Arc::new(ValueLocation {
                 version,
                 payload_bytes: item.payload_bytes,
                 payload_crc: item.payload_crc,
@@ -132,7 +132,13 @@ impl Proof<'_> {
     }
 
     /// Where a copy is, if its holder signed exactly that.
-    fn place(&mut self, key: &Key, version: Version, item: &v1::Resolved, copy: &v1::Copy) -> Result<Place, String> {
+    fn place(
+        &mut self,
+        key: &Key,
+        version: Version,
+        item: &v1::Resolved,
+        copy: &v1::Copy,
+    ) -> Result<CopyLocation, String> {
         let batch = self.batches.get_mut(copy.batch as usize).ok_or("it names no batch of the reply")?;
         let batch = batch.as_mut().map_err(|why| why.clone())?;
         if copy.path.iter().any(|index| self.hashes.get(*index as usize).is_none()) {
@@ -161,7 +167,7 @@ impl Proof<'_> {
             return Err(format!("{} did not sign that it holds this version there", batch.region.node));
         }
         let spread = batch.grant.sequence.number.wrapping_mul(31).wrapping_add(u64::from(copy.slot) / NEIGHBOURS);
-        Ok(Place { region: batch.region, incarnation: batch.incarnation, offset, spread })
+        Ok(CopyLocation { region: batch.region, incarnation: batch.incarnation, offset, spread })
     }
 }
 

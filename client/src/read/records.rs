@@ -34,7 +34,7 @@ const SETTLING_PAUSE: Duration = Duration::from_millis(5);
 
 /// Looks up newer region records, with at most one lookup in flight per region.
 #[derive(Debug)]
-pub(crate) struct Renewals {
+pub(crate) struct RecordLookups {
     endpoints: Arc<Endpoints>,
     regions: Mutex<HashMap<RegionId, Arc<tokio::sync::Mutex<LastChange>>>>,
 }
@@ -58,7 +58,7 @@ impl LastChange {
 /// Regions that refused a read, and the epoch of the record that was used.
 pub(crate) type Refused = BTreeMap<(RegionId, Incarnation), RegionEpoch>;
 
-impl Renewals {
+impl RecordLookups {
     pub(super) fn new(endpoints: Arc<Endpoints>) -> Self {
         Self { endpoints, regions: Mutex::default() }
     }
@@ -100,9 +100,9 @@ impl Renewals {
                 return true;
             }
             match shown {
-                Some(Shown::Record) if last.settles() => break,
-                Some(Shown::Record | Shown::Gone | Shown::Nothing) => return false,
-                Some(Shown::Changing) => {
+                Some(RecordStatus::Record) if last.settles() => break,
+                Some(RecordStatus::Record | RecordStatus::Gone | RecordStatus::Nothing) => return false,
+                Some(RecordStatus::Changing) => {
                     let pause = retry::pause(attempt).min(PAUSE_MAX);
                     if Instant::now() + pause >= deadline {
                         return false;
@@ -123,7 +123,7 @@ impl Renewals {
 
 /// What a region's data node says of it.
 #[derive(Clone, Copy)]
-enum Shown {
+enum RecordStatus {
     /// Its newest record, which is known now.
     Record,
     /// The region has no key now and gets one.
@@ -135,7 +135,7 @@ enum Shown {
 }
 
 /// Asks the region's data node; if it does not answer, a meta node.
-async fn ask(control: &Control, region: RegionId, incarnation: Incarnation, deadline: Instant) -> Shown {
+async fn ask(control: &Control, region: RegionId, incarnation: Incarnation, deadline: Instant) -> RecordStatus {
     let request = v1::RegionRecordRequest { region: region.index.0 };
     let until = deadline.min(Instant::now() + ANSWER_MAX);
     let send = |mut node: Node, request| async move { node.region_record(request).await };
@@ -143,19 +143,19 @@ async fn ask(control: &Control, region: RegionId, incarnation: Incarnation, dead
         if let Err(error) = control.describe(until).await {
             tracing::debug!(%region, %error, "nobody tells how the region can be read");
         }
-        return Shown::Nothing;
+        return RecordStatus::Nothing;
     };
     if reply.incarnation.map(Incarnation::from) != Some(incarnation) {
-        return Shown::Gone;
+        return RecordStatus::Gone;
     }
     if reply.record.is_empty() {
-        return Shown::Changing;
+        return RecordStatus::Changing;
     }
     if let Err(error) = control.believing(deadline, |view| view.shown(&reply.record)).await {
         tracing::warn!(%region, %error, "a data node's record of its own region is not believed");
-        return Shown::Nothing;
+        return RecordStatus::Nothing;
     }
-    Shown::Record
+    RecordStatus::Record
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use crate::{
     session::Session,
     write::{
         commit_queue::Job,
-        pending::Value,
+        pending::PendingPut,
         slab::{Reservation, Slab},
     },
 };
@@ -24,7 +24,7 @@ use tokio::{
 };
 
 /// The entries for values that were written to these slots. Their keys share one allocation.
-pub(crate) fn entries<'a>(written: impl Iterator<Item = (u32, &'a Value)> + Clone) -> Vec<v1::CommitEntry> {
+pub(crate) fn entries<'a>(written: impl Iterator<Item = (u32, &'a PendingPut)> + Clone) -> Vec<v1::CommitEntry> {
     let (count, bytes) =
         written.clone().fold((0, 0), |(count, bytes), (_, value)| (count + 1, bytes + value.key.as_bytes().len()));
     let mut keys = BytesMut::with_capacity(bytes);

@@ -9,8 +9,8 @@ use crate::{
     error::PutError,
     stats::Counters,
     write::{
-        pending::{Payload, Value},
-        pool_key::LineId,
+        pending::{Payload, PendingPut},
+        pool_key::SlabPoolKey,
     },
 };
 use quarry_fabric::{FabricError, LocalBuffer, Pieces, Pool, Span};
@@ -42,7 +42,7 @@ impl Frames {
 }
 
 /// How many of `values`, from the first on, are written by one operation.
-pub(crate) fn of_one_part(values: &[Value], slot_size: u32) -> usize {
+pub(crate) fn of_one_part(values: &[PendingPut], slot_size: u32) -> usize {
     match values[0].payload {
         Payload::Kept { .. } => 1,
         Payload::Given(_) | Payload::Placed => {
@@ -56,7 +56,7 @@ pub(crate) fn of_one_part(values: &[Value], slot_size: u32) -> usize {
 /// The registered memory for the frames of one part.
 pub(crate) async fn memory(
     window: &Arc<Pool>,
-    values: &[Value],
+    values: &[PendingPut],
     slot_size: usize,
     placed: &mut Option<Span>,
 ) -> Result<Span, FabricError> {
@@ -80,11 +80,11 @@ pub(crate) async fn memory(
 /// Makes the frames of one part in the memory that it got from [`memory`].
 pub(crate) fn build(
     counters: &Counters,
-    line: LineId,
-    values: &mut [Value],
+    pool_key: SlabPoolKey,
+    values: &mut [PendingPut],
     mut memory: Span,
 ) -> Result<Frames, PutError> {
-    let slot_size = line.slot_size as usize;
+    let slot_size = pool_key.slot_size as usize;
     let bytes = memory.bytes();
     let began = Instant::now();
     for (place, value) in values.iter_mut().enumerate() {
@@ -106,7 +106,7 @@ pub(crate) fn build(
     for (place, value) in values.iter().enumerate() {
         let at = place * slot_size;
         let payload = value.payload_range(at);
-        header(line.namespace, value).write_to(&mut bytes[at..payload.start]);
+        header(pool_key.namespace, value).write_to(&mut bytes[at..payload.start]);
         // Nothing of an earlier frame leaves between this one and the next.
         if place + 1 < values.len() {
             bytes[payload.end..at + slot_size].fill(0);
@@ -131,7 +131,7 @@ pub(crate) fn build(
     Ok(Frames { pieces: LocalBuffer::of_span(&span, 0..end)?.into(), bytes: end })
 }
 
-fn header(namespace: NamespaceId, value: &Value) -> FrameHeader {
+fn header(namespace: NamespaceId, value: &PendingPut) -> FrameHeader {
     FrameHeader {
         namespace,
         key: value.key.clone(),

@@ -1,18 +1,18 @@
 //! Puts: from values to committed slots.
 //!
 //! Decides which values go together: those of one kind of frame (namespace, shard, slot size), which share a line. Leaves how they flow to
-//! `flow.rs`, slabs to `line.rs` and `slab.rs`, filling frames in place to `reserve.rs`, and what an outcome means to `retry.rs`.
+//! `pipeline.rs`, slabs to `slab_pool.rs` and `slab.rs`, filling frames in place to `reserve.rs`, and what an outcome means to `retry.rs`.
 
 mod commit;
 mod commit_queue;
-mod flow;
 mod frames;
-mod line;
 mod open;
 mod pending;
+mod pipeline;
 pub(crate) mod pool_key;
 mod post;
 mod slab;
+mod slab_pool;
 mod slots;
 mod versions;
 
@@ -24,13 +24,13 @@ use crate::{
     session::Session,
     types::{PutItem, PutMode},
 };
-use flow::{Flow, Lot, Outcomes};
-use line::SlabPools;
 use parking_lot::Mutex;
-use pending::{Payload, Value};
-use pool_key::LineId;
+use pending::{Payload, PendingPut};
+use pipeline::{Outcomes, PutGroup, PutPipeline};
+use pool_key::SlabPoolKey;
 use quarry_fabric::{Pool, SoleSpan, Span};
 use quarry_wire::{ids::NamespaceId, key::Key, version::Version};
+use slab_pool::SlabPools;
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
 use tokio::{task::JoinSet, time::Instant};
 use versions::VersionClock;
@@ -86,19 +86,20 @@ impl Writer {
         let mut results: Vec<Option<Result<Version, PutError>>> = (0..count).map(|_| None).collect();
         let shards = self.session.control.view().read().shards();
         let keys: Vec<Key> = items.iter().map(|item| item.key.clone()).collect();
-        let mut by_line: BTreeMap<LineId, Vec<Value>> = BTreeMap::new();
+        let mut by_pool: BTreeMap<SlabPoolKey, Vec<PendingPut>> = BTreeMap::new();
         for (index, PutItem { key, bytes, mode }) in items.into_iter().enumerate() {
             let found = bytes.len() as u64;
-            match LineId::of(namespace, &key, found, shards) {
-                Ok(line) => {
-                    let values = by_line.entry(line).or_insert_with(|| Vec::with_capacity(count - index));
-                    values.push(Value::new(self.versions.next(), index, key, Payload::Given(bytes), found, mode));
+            match SlabPoolKey::of(namespace, &key, found, shards) {
+                Ok(pool) => {
+                    let values = by_pool.entry(pool).or_insert_with(|| Vec::with_capacity(count - index));
+                    values.push(PendingPut::new(self.versions.next(), index, key, Payload::Given(bytes), found, mode));
                 }
                 Err(error) => results[index] = Some(Err(error)),
             }
         }
-        let lots = by_line.into_iter().map(|(id, values)| Lot::new(self.pools.get(id), values, None));
-        for (index, result) in self.run(namespace, &keys, lots.collect(), deadline).await {
+        let groups =
+            by_pool.into_iter().map(|(pool_key, values)| PutGroup::new(self.pools.get(pool_key), values, None));
+        for (index, result) in self.run(namespace, &keys, groups.collect(), deadline).await {
             results[index] = Some(result);
         }
         in_order(results)
@@ -106,12 +107,12 @@ impl Writer {
 
     /// Writes frames whose payloads the caller filled in place. One result per frame, in order.
     ///
-    /// `memory` holds the slots in the order of `lines`, which lists the indices into `frames` for each pool.
+    /// `memory` holds the slots in the order of `by_pool`, which lists the indices into `frames` for each pool.
     pub(crate) async fn put_placed(
         self: &Arc<Self>,
         namespace: NamespaceId,
         memory: Option<SoleSpan>,
-        lines: Vec<(LineId, Vec<usize>)>,
+        by_pool: Vec<(SlabPoolKey, Vec<usize>)>,
         frames: Vec<(Key, Range<usize>)>,
         mode: PutMode,
     ) -> Vec<Result<Version, PutError>> {
@@ -120,9 +121,9 @@ impl Writer {
             Err(error) => return frames.iter().map(|_| Err(PutError::from(error.clone()))).collect(),
         };
         let mut rest = memory.map(Span::from);
-        let lots = lines.into_iter().map(|(id, indices)| {
+        let groups = by_pool.into_iter().map(|(pool_key, indices)| {
             let whole = rest.take().expect("each line has its slots");
-            let placed = match whole.split(indices.len() * id.slot_size as usize) {
+            let placed = match whole.split(indices.len() * pool_key.slot_size as usize) {
                 Ok((placed, others)) => {
                     rest = Some(others);
                     placed
@@ -131,54 +132,54 @@ impl Writer {
             };
             let values = indices.into_iter().map(|index| {
                 let (key, place) = &frames[index];
-                Value::new(self.versions.next(), index, key.clone(), Payload::Placed, place.len() as u64, mode)
+                PendingPut::new(self.versions.next(), index, key.clone(), Payload::Placed, place.len() as u64, mode)
             });
-            Lot::new(self.pools.get(id), values.collect(), Some(placed))
+            PutGroup::new(self.pools.get(pool_key), values.collect(), Some(placed))
         });
-        let lots = lots.collect();
+        let groups = groups.collect();
         let keys: Vec<Key> = frames.iter().map(|(key, _)| key.clone()).collect();
         let mut results: Vec<Option<Result<Version, PutError>>> = keys.iter().map(|_| None).collect();
-        for (index, result) in self.run(namespace, &keys, lots, deadline).await {
+        for (index, result) in self.run(namespace, &keys, groups, deadline).await {
             results[index] = Some(result);
         }
         in_order(results)
     }
 
-    /// Writes `lots`, which hold `keys`.
+    /// Writes `groups`, which hold `keys`.
     async fn run(
         self: &Arc<Self>,
         namespace: NamespaceId,
         keys: &[Key],
-        lots: Vec<Lot>,
+        groups: Vec<PutGroup>,
         deadline: Instant,
     ) -> Outcomes {
         if let Err(error) = self.endpoints.ready(deadline).await {
             let error = PutError::from(error);
-            let values = lots.iter().flat_map(|lot| &lot.values);
+            let values = groups.iter().flat_map(|group| &group.values);
             return values.map(|value| (value.index, Err(error.clone()))).collect();
         }
         // A get that begins from now on must not be answered from before.
         self.cache.lock().invalidate(namespace, keys, self.session.options.clock.boot());
-        let outcomes = self.run_lots(lots, deadline).await;
+        let outcomes = self.run_groups(groups, deadline).await;
         // Again: what was resolved meanwhile may be from before.
         self.cache.lock().invalidate(namespace, keys, self.session.options.clock.boot());
         outcomes
     }
 
     /// Runs each lot in a task of its own, so that they use all processors; a single one runs right here. Dropping the caller drops them all.
-    async fn run_lots(self: &Arc<Self>, mut lots: Vec<Lot>, deadline: Instant) -> Outcomes {
-        if lots.len() == 1 {
-            let lot = lots.pop().expect("there is one");
-            return Box::pin(Arc::clone(self).run_lot(lot, deadline)).await;
+    async fn run_groups(self: &Arc<Self>, mut groups: Vec<PutGroup>, deadline: Instant) -> Outcomes {
+        if groups.len() == 1 {
+            let group = groups.pop().expect("there is one");
+            return Box::pin(Arc::clone(self).run_group(group, deadline)).await;
         }
         let mut tasks = JoinSet::new();
-        for lot in lots {
-            tasks.spawn(Scope::current().run(Arc::clone(self).run_lot(lot, deadline)));
+        for group in groups {
+            tasks.spawn(Scope::current().run(Arc::clone(self).run_group(group, deadline)));
         }
         let mut outcomes = Vec::new();
-        while let Some(lot) = tasks.join_next().await {
-            match lot {
-                Ok(lot) => outcomes.extend(lot),
+        while let Some(group) = tasks.join_next().await {
+            match group {
+                Ok(group) => outcomes.extend(group),
                 Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
                 Err(_) => {}
             }
@@ -186,11 +187,11 @@ impl Writer {
         outcomes
     }
 
-    async fn run_lot(self: Arc<Self>, lot: Lot, deadline: Instant) -> Outcomes {
+    async fn run_group(self: Arc<Self>, group: PutGroup, deadline: Instant) -> Outcomes {
         let Self { session, endpoints, window, versions, pools, .. } = &*self;
-        let Lot { line, values, placed, demand } = lot;
-        let flow = Flow { session, endpoints, window, versions, pools, line: &line, deadline };
-        flow.run(values, placed, demand).await
+        let PutGroup { pool, values, placed, demand } = group;
+        let pipeline = PutPipeline { session, endpoints, window, versions, pools, pool: &pool, deadline };
+        pipeline.run(values, placed, demand).await
     }
 }
 

@@ -12,7 +12,7 @@ use crate::{
     session::Session,
     view::Doubt,
     write::{
-        pool_key::LineId,
+        pool_key::SlabPoolKey,
         slab::{Armed, Granted, Slab, give_up},
     },
 };
@@ -30,20 +30,20 @@ use tokio::time::Instant;
 /// Time between the last write and the end of the grant, or a quarter of its life if that is less.
 const MARGIN: Duration = Duration::from_secs(3);
 
-/// Gets a slab of up to `slots` slots and arms it, until `deadline`. As long as something is lacking it tries again, and tells `lacks` what.
+/// Gets a slab of up to `slots` slots and arms it, until `deadline`. As long as something is lacking it tries again, and tells `on_shortage` what.
 pub(crate) async fn open(
     session: &Arc<Session>,
     endpoints: &Endpoints,
-    line: LineId,
+    pool_key: SlabPoolKey,
     slots: u32,
     deadline: Instant,
-    lacks: impl Fn(&PutError),
+    on_shortage: impl Fn(&PutError),
 ) -> Result<Arc<Slab>, PutError> {
     let mut attempt = 0;
     loop {
         let avoid = endpoints.avoided(Direction::Write);
         let asked_at = Instant::now();
-        let (after, error) = match ask_grant(session, line, slots, &avoid, deadline).await {
+        let (after, error) = match ask_grant(session, pool_key, slots, &avoid, deadline).await {
             Ok(grant) => {
                 let (armed, last) = arm_all(session, endpoints, &grant, deadline).await;
                 let needed = usize::from(grant.statement.least).max(1);
@@ -81,7 +81,7 @@ pub(crate) async fn open(
         if Instant::now() + after >= deadline {
             return Err(error);
         }
-        lacks(&error);
+        on_shortage(&error);
         session.control.pause(after).await;
         attempt += 1;
     }
@@ -89,19 +89,19 @@ pub(crate) async fn open(
 
 async fn ask_grant(
     session: &Session,
-    line: LineId,
+    pool_key: SlabPoolKey,
     slots: u32,
     avoid: &BTreeSet<NodeId>,
     deadline: Instant,
 ) -> Result<Granted, CallError> {
-    let shard = line.shard.0;
+    let shard = pool_key.shard.0;
     let seen = session.control.view().read().seen();
     let make = |request| v1::GrantRequest {
         shard,
         request: Some(request),
         writer: session.writer_bytes.clone(),
-        namespace: line.namespace.0,
-        slot_size: line.slot_size,
+        namespace: pool_key.namespace.0,
+        slot_size: pool_key.slot_size,
         slots,
         ttl_ms: u32::try_from(millis(session.options.grant_ttl)).unwrap_or(0),
         avoid: avoid.iter().map(|node| node.0).collect(),
@@ -118,7 +118,7 @@ async fn ask_grant(
         .control
         .believing(deadline, |view| {
             let grant = view.grant(&reply.grant)?;
-            check(session, line, slots, &grant).map_err(Doubt::Broken)?;
+            check(session, pool_key, slots, &grant).map_err(Doubt::Broken)?;
             Ok(grant)
         })
         .await?;
@@ -126,8 +126,8 @@ async fn ask_grant(
 }
 
 /// Whether this is what we asked for.
-fn check(session: &Session, line: LineId, slots: u32, grant: &Grant) -> Result<(), String> {
-    let asked = (session.writer, line.namespace, line.shard, line.slot_size, Purpose::Write);
+fn check(session: &Session, pool_key: SlabPoolKey, slots: u32, grant: &Grant) -> Result<(), String> {
+    let asked = (session.writer, pool_key.namespace, pool_key.shard, pool_key.slot_size, Purpose::Write);
     let found = (grant.writer, grant.namespace, grant.id.shard, grant.slot_size.0, grant.purpose);
     if asked != found || grant.slots.0 > slots || grant.ttl > session.options.grant_ttl {
         return Err(format!(

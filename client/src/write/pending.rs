@@ -8,7 +8,7 @@ use std::{ops::Range, sync::Arc};
 
 /// One value on its way.
 #[derive(Debug)]
-pub(crate) struct Value {
+pub(crate) struct PendingPut {
     /// Its place among the caller's values.
     pub(super) index: usize,
     pub(super) key: Key,
@@ -23,10 +23,10 @@ pub(crate) struct Value {
     /// Rewrites after a stale version so far.
     pub(super) stale: u32,
     /// What became of the present attempt; an error if nothing was sent.
-    pub(super) fate: Option<Result<Happened, PutError>>,
+    pub(super) result: Option<Result<Happened, PutError>>,
 }
 
-impl Value {
+impl PendingPut {
     pub(super) fn new(
         version: Version,
         index: usize,
@@ -35,7 +35,7 @@ impl Value {
         payload_bytes: u64,
         mode: PutMode,
     ) -> Self {
-        Self { index, key, payload, payload_bytes, crc: None, mode, version, slots: 0, stale: 0, fate: None }
+        Self { index, key, payload, payload_bytes, crc: None, mode, version, slots: 0, stale: 0, result: None }
     }
 
     pub(super) fn header_bytes(&self) -> usize {

@@ -8,13 +8,13 @@ use quarry_wire::{
 
 /// What the frames of a line have in common.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub(crate) struct LineId {
+pub(crate) struct SlabPoolKey {
     pub(crate) namespace: NamespaceId,
     pub(crate) shard: ShardId,
     pub(crate) slot_size: u32,
 }
 
-impl LineId {
+impl SlabPoolKey {
     /// The line of such a frame.
     pub(crate) fn of(namespace: NamespaceId, key: &Key, payload_bytes: u64, shards: u32) -> Result<Self, PutError> {
         let slot_size = slot_size_for(key.as_bytes().len(), payload_bytes)

@@ -32,7 +32,7 @@ const ABSENT_MAX: u32 = 2;
 
 /// Why a frame is not at a holder.
 #[derive(Clone, Debug, thiserror::Error)]
-pub(crate) enum NotWritten {
+pub(crate) enum WriteFailure {
     /// The node closed the lane, or the grant on it.
     #[error("its lane was closed: {0}")]
     LaneLost(String),
@@ -44,7 +44,7 @@ pub(crate) enum NotWritten {
 }
 
 /// What a holder says about a grant that was armed there.
-enum Standing {
+enum ArmStatus {
     Armed,
     Lost(String),
     /// The network says that nobody is there.
@@ -64,7 +64,13 @@ pub(crate) struct HolderWriter<'a> {
 impl HolderWriter<'_> {
     /// Writes `frames`, starting at `slot`, and marks the node as failed if it is at fault. A write that runs `alone`
     /// polls for its completion, see [`Wait::spinning_until`].
-    pub(crate) async fn write(self, slot: u32, frames: &Frames, until: Instant, alone: bool) -> Result<(), NotWritten> {
+    pub(crate) async fn write(
+        self,
+        slot: u32,
+        frames: &Frames,
+        until: Instant,
+        alone: bool,
+    ) -> Result<(), WriteFailure> {
         let Self { session, endpoints, slab, holder } = self;
         let target = slab.target(holder, slot);
         let wait = if alone { Wait::spinning_until(until) } else { Wait::until(until) };
@@ -73,30 +79,30 @@ impl HolderWriter<'_> {
             let quick = transfer_time(frames.bytes());
             let outcome = tokio::select! {
                 biased;
-                () = slab.lost(holder.node) => Err(NotWritten::LaneLost("another write found it".to_owned())),
+                () = slab.lost(holder.node) => Err(WriteFailure::LaneLost("another write found it".to_owned())),
                 why = watch(session, slab, holder, quick, until) => Err(why),
                 // Last: a write that is tried again and again uses up its task's turn.
-                written = endpoints.write(&target, frames.pieces(), frames.bytes(), wait) => written.map_err(NotWritten::from),
+                written = endpoints.write(&target, frames.pieces(), frames.bytes(), wait) => written.map_err(WriteFailure::from),
             };
             let error = match outcome {
                 Ok(()) => {
-                    slab.heard_of(holder.node);
+                    slab.record_contact(holder.node);
                     return Ok(());
                 }
                 Err(error) => error,
             };
             session.counters.failures.add(1);
-            let asks = matches!(error, NotWritten::Operation(OperationError::Failed { .. } | OperationError::Closed));
-            let standing =
+            let asks = matches!(error, WriteFailure::Operation(OperationError::Failed { .. } | OperationError::Closed));
+            let status =
                 if asks { Some(ask(session, slab, holder, until.min(Instant::now() + ASKING)).await) } else { None };
-            match (error, standing) {
-                (NotWritten::LaneLost(why), _) | (_, Some(Standing::Lost(why))) => {
+            match (error, status) {
+                (WriteFailure::LaneLost(why), _) | (_, Some(ArmStatus::Lost(why))) => {
                     session.counters.lost_lane_writes.add(1);
                     slab.lane_lost(holder.node, &holder.lane);
-                    return Err(NotWritten::LaneLost(why));
+                    return Err(WriteFailure::LaneLost(why));
                 }
                 // A neighbour's write that was refused tears down the connection of all.
-                (_, Some(Standing::Armed)) if !repeated => repeated = true,
+                (_, Some(ArmStatus::Armed)) if !repeated => repeated = true,
                 (error, _) => {
                     endpoints.has_failed(holder.node);
                     return Err(error);
@@ -107,41 +113,41 @@ impl HolderWriter<'_> {
 }
 
 /// Asks the holder each time that nothing was heard of it for a while, and ends with the reason to give a write to it up, if there is one.
-async fn watch(session: &Session, slab: &Slab, holder: &Armed, quick: Duration, until: Instant) -> NotWritten {
+async fn watch(session: &Session, slab: &Slab, holder: &Armed, quick: Duration, until: Instant) -> WriteFailure {
     let begun = Instant::now();
     let (mut patience, mut absent) = (PATIENCE_FIRST, 0);
     loop {
-        let quiet_since = slab.last_heard_of(holder.node).unwrap_or(begun).max(begun);
+        let quiet_since = slab.last_contact(holder.node).unwrap_or(begun).max(begun);
         let asks_at = quiet_since + patience + quick;
         if Instant::now() < asks_at {
             sleep_until(asks_at).await;
             continue;
         }
-        slab.heard_of(holder.node);
+        slab.record_contact(holder.node);
         match ask(session, slab, holder, until).await {
-            Standing::Lost(why) => return NotWritten::LaneLost(why),
-            Standing::Absent(why) => {
+            ArmStatus::Lost(why) => return WriteFailure::LaneLost(why),
+            ArmStatus::Absent(why) => {
                 absent += 1;
                 if absent >= ABSENT_MAX {
-                    return NotWritten::NodeAbsent(why);
+                    return WriteFailure::NodeAbsent(why);
                 }
             }
-            Standing::Armed | Standing::Unknown => absent = 0,
+            ArmStatus::Armed | ArmStatus::Unknown => absent = 0,
         }
         patience = (patience * 2).min(PATIENCE_LONGEST);
     }
 }
 
 /// Whether the slab's grant is still armed at the holder as it was.
-async fn ask(session: &Session, slab: &Slab, holder: &Armed, until: Instant) -> Standing {
+async fn ask(session: &Session, slab: &Slab, holder: &Armed, until: Instant) -> ArmStatus {
     let until = until.min(Instant::now() + session.options.attempt_timeout);
     match open::arm(session, &slab.granted, holder.node, until).await {
-        Ok(armed) if armed == *holder => Standing::Armed,
-        Ok(_) => Standing::Lost("it was armed anew".to_owned()),
+        Ok(armed) if armed == *holder => ArmStatus::Armed,
+        Ok(_) => ArmStatus::Lost("it was armed anew".to_owned()),
         Err(Fault::Refused(refusal)) if matches!(*refusal, Refusal::ArmRefused(_)) => {
-            Standing::Lost(refusal.to_string())
+            ArmStatus::Lost(refusal.to_string())
         }
-        Err(Fault::Transport(why) | Fault::Distrust(why)) => Standing::Absent(why),
-        Err(Fault::Refused(_) | Fault::TimedOut) => Standing::Unknown,
+        Err(Fault::Transport(why) | Fault::Distrust(why)) => ArmStatus::Absent(why),
+        Err(Fault::Refused(_) | Fault::TimedOut) => ArmStatus::Unknown,
     }
 }

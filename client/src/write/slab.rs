@@ -69,7 +69,7 @@ struct State {
     /// Those of them that closed our lane.
     lost: BTreeSet<NodeId>,
     /// When a holder last completed a write, or was last asked whether the grant is still armed there.
-    heard: BTreeMap<NodeId, Instant>,
+    last_contact: BTreeMap<NodeId, Instant>,
 }
 
 /// Some slots of a slab. While it lives the slab is not sealed.
@@ -100,7 +100,7 @@ impl Slab {
             retired: false,
             failed: BTreeSet::new(),
             lost: BTreeSet::new(),
-            heard: BTreeMap::new(),
+            last_contact: BTreeMap::new(),
         };
         Arc::new(Self {
             granted,
@@ -199,11 +199,11 @@ impl Slab {
     }
 
     /// This holder completed a write, or is being asked now.
-    pub(crate) fn heard_of(&self, node: NodeId) {
-        self.state.lock().heard.insert(node, Instant::now());
+    pub(crate) fn record_contact(&self, node: NodeId) {
+        self.state.lock().last_contact.insert(node, Instant::now());
     }
-    pub(crate) fn last_heard_of(&self, node: NodeId) -> Option<Instant> {
-        self.state.lock().heard.get(&node).copied()
+    pub(crate) fn last_contact(&self, node: NodeId) -> Option<Instant> {
+        self.state.lock().last_contact.get(&node).copied()
     }
 
     /// Where `slot` lies at `holder`.

@@ -88,7 +88,7 @@ pub(crate) fn slots_to_ask(written: Written, needed: u32, slot_size: u32, slab_b
 
 /// What a line has and needs just after slots were taken.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Ahead {
+pub(crate) struct PrefetchState {
     /// Slots that are free in the slabs that it has.
     pub(crate) free: u32,
     /// Slots that callers know they will need.
@@ -101,10 +101,10 @@ pub(crate) struct Ahead {
     pub(crate) reservations: u64,
 }
 
-impl Ahead {
+impl PrefetchState {
     /// Whether the next slab should be sent for now: what is known to be needed does not fit, or, for a line that is used again and again,
     /// another turn like this one or half a slab does not.
-    pub(crate) fn wants_slab(&self) -> bool {
+    pub(crate) fn should_prefetch(&self) -> bool {
         let again = if self.reservations >= 2 { self.taken.max(self.slab.div_ceil(2)) } else { 0 };
         self.free < self.needed.max(again)
     }
@@ -224,15 +224,16 @@ mod tests {
 
     #[test]
     fn the_next_slab_is_sent_for_before_it_is_needed_and_not_for_one_call_alone() {
-        let ahead =
-            |free, needed, taken, slab, reservations| Ahead { free, needed, taken, slab, reservations }.wants_slab();
-        assert!(ahead(0, 1, 63, 63, 1), "the call that took all needs more");
-        assert!(!ahead(0, 0, 63, 63, 1), "one call alone, which has all that it needs");
-        assert!(!ahead(10, 10, 53, 63, 1), "what is left will do");
-        assert!(ahead(31, 0, 32, 63, 2), "another turn like this one would not fit");
-        assert!(!ahead(63, 0, 32, 63, 3));
-        assert!(ahead(7, 0, 1, 16, 9), "half of it is used");
-        assert!(!ahead(8, 0, 1, 16, 8));
+        let prefetch = |free, needed, taken, slab, reservations| {
+            PrefetchState { free, needed, taken, slab, reservations }.should_prefetch()
+        };
+        assert!(prefetch(0, 1, 63, 63, 1), "the call that took all needs more");
+        assert!(!prefetch(0, 0, 63, 63, 1), "one call alone, which has all that it needs");
+        assert!(!prefetch(10, 10, 53, 63, 1), "what is left will do");
+        assert!(prefetch(31, 0, 32, 63, 2), "another turn like this one would not fit");
+        assert!(!prefetch(63, 0, 32, 63, 3));
+        assert!(prefetch(7, 0, 1, 16, 9), "half of it is used");
+        assert!(!prefetch(8, 0, 1, 16, 8));
     }
 
     #[test]

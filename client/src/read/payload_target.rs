@@ -7,14 +7,14 @@ use std::sync::Arc;
 
 /// Memory for one payload, in nobody's hands but its want's, and an operation's while that is under way.
 #[derive(Debug)]
-pub(crate) enum Landing {
+pub(crate) enum PayloadTarget {
     /// The reader's.
     Buffer(Buffer),
     /// The client's, to become the value itself.
     Kept(Arc<Span>),
 }
 
-impl Landing {
+impl PayloadTarget {
     /// For operations: whoever awaits their outcomes has the bytes for itself again.
     pub(crate) fn span(&self) -> &Arc<Span> {
         match self {

@@ -10,9 +10,9 @@ use crate::{
     session::Session,
     write::{
         open,
-        pool_key::LineId,
+        pool_key::SlabPoolKey,
         slab::{Reservation, Slab},
-        slots::{Ahead, Written, slots_to_ask},
+        slots::{PrefetchState, Written, slots_to_ask},
     },
 };
 use futures::{FutureExt as _, future::Shared};
@@ -33,55 +33,55 @@ use tokio::{
 const IN_USE: Duration = Duration::from_millis(100);
 
 /// Unused pools are dropped when a client has this many pools.
-const LINES_MAX: usize = 512;
+const SLAB_POOLS_MAX: usize = 512;
 
 /// All slab pools of a client. Handles the events that affect every pool: a memory shortage and a lost lane.
 #[derive(Debug)]
 pub(crate) struct SlabPools {
     session: Arc<Session>,
     endpoints: Arc<Endpoints>,
-    lines: Mutex<HashMap<LineId, Arc<Line>>>,
+    slab_pools: Mutex<HashMap<SlabPoolKey, Arc<SlabPool>>>,
 }
 
 impl SlabPools {
     pub(crate) fn new(session: Arc<Session>, endpoints: Arc<Endpoints>) -> Self {
-        Self { session, endpoints, lines: Mutex::default() }
+        Self { session, endpoints, slab_pools: Mutex::default() }
     }
 
-    /// The pool for `id`, created on first use.
-    pub(crate) fn get(&self, id: LineId) -> Arc<Line> {
-        let mut lines = self.lines.lock();
-        if lines.len() >= LINES_MAX {
-            lines.retain(|_, line| Arc::strong_count(line) > 1 || line.has_slabs());
+    /// The pool for `key`, created on first use.
+    pub(crate) fn get(&self, key: SlabPoolKey) -> Arc<SlabPool> {
+        let mut slab_pools = self.slab_pools.lock();
+        if slab_pools.len() >= SLAB_POOLS_MAX {
+            slab_pools.retain(|_, pool| Arc::strong_count(pool) > 1 || pool.has_slabs());
         }
-        Arc::clone(lines.entry(id).or_insert_with(|| Arc::new(Line::new(id))))
+        Arc::clone(slab_pools.entry(key).or_insert_with(|| Arc::new(SlabPool::new(key))))
     }
 
     /// Returns unused slabs before their idle timeout, because the cluster is short of memory.
     fn give_back_unused(&self) {
-        let lines: Vec<_> = self.lines.lock().values().cloned().collect();
-        for line in lines {
-            line.give_back_unused();
+        let slab_pools: Vec<_> = self.slab_pools.lock().values().cloned().collect();
+        for pool in slab_pools {
+            pool.give_back_unused();
         }
     }
 
     /// Retires every slab armed through a lane that its data node closed. The node does not count as failed.
     pub(crate) fn lane_lost(&self, node: NodeId, lane: &FabricAddress) {
-        let lines: Vec<_> = self.lines.lock().values().cloned().collect();
-        for line in lines {
-            line.lane_lost(node, lane);
+        let slab_pools: Vec<_> = self.slab_pools.lock().values().cloned().collect();
+        for pool in slab_pools {
+            pool.lane_lost(node, lane);
         }
         self.endpoints.forget_lane(node, lane);
     }
 
     pub(crate) fn clear(&self) {
-        self.lines.lock().clear();
+        self.slab_pools.lock().clear();
     }
 }
 
 #[derive(Debug)]
-pub(crate) struct Line {
-    pub(crate) id: LineId,
+pub(crate) struct SlabPool {
+    pub(crate) key: SlabPoolKey,
     state: Mutex<State>,
 }
 
@@ -101,46 +101,46 @@ struct State {
     /// The slab that is being opened.
     opening: Option<Opening>,
     /// What was lacking since the last slab was opened.
-    lacking: Option<PutError>,
+    last_error: Option<PutError>,
     used: Instant,
 }
 
 /// Slots that a caller knows it will need; taken back when it is dropped.
 #[derive(Debug)]
 pub(crate) struct Demand {
-    line: Arc<Line>,
+    pool: Arc<SlabPool>,
     slots: u32,
 }
 
 impl Demand {
-    pub(crate) fn new(line: &Arc<Line>, slots: usize) -> Self {
+    pub(crate) fn new(pool: &Arc<SlabPool>, slots: usize) -> Self {
         let slots = u32::try_from(slots).unwrap_or(u32::MAX);
-        let mut state = line.state.lock();
+        let mut state = pool.state.lock();
         state.demand = state.demand.saturating_add(slots);
         drop(state);
-        Self { line: Arc::clone(line), slots }
+        Self { pool: Arc::clone(pool), slots }
     }
 }
 
 impl Drop for Demand {
     fn drop(&mut self) {
-        let mut state = self.line.state.lock();
+        let mut state = self.pool.state.lock();
         state.demand = state.demand.saturating_sub(self.slots);
     }
 }
 
-impl Line {
-    fn new(id: LineId) -> Self {
+impl SlabPool {
+    fn new(key: SlabPoolKey) -> Self {
         let state = State {
             slabs: VecDeque::new(),
             written: Written::default(),
             reservations: 0,
             demand: 0,
             opening: None,
-            lacking: None,
+            last_error: None,
             used: Instant::now(),
         };
-        Self { id, state: Mutex::new(state) }
+        Self { key, state: Mutex::new(state) }
     }
 
     fn last_used(&self) -> Instant {
@@ -185,9 +185,9 @@ impl Line {
     ) -> Result<Reservation, PutError> {
         // Who comes to the end of its time first is told what was lacking, and not that time was.
         let late = || {
-            let lacking = self.state.lock().lacking.clone();
-            lacking.unwrap_or_else(|| {
-                let leader = pools.session.control.of_leader(self.id.shard.0);
+            let last_error = self.state.lock().last_error.clone();
+            last_error.unwrap_or_else(|| {
+                let leader = pools.session.control.of_leader(self.key.shard.0);
                 PutError::Deadline { last: format!("waiting for a slab: {leader}") }
             })
         };
@@ -229,14 +229,14 @@ impl Line {
         state.written.taken = state.written.taken.saturating_add(taken);
         demand.slots -= taken;
         state.demand = state.demand.saturating_sub(taken);
-        let ahead = Ahead {
+        let prefetch = PrefetchState {
             free: state.slabs.iter().map(|slab| slab.free_slots()).fold(0, u32::saturating_add),
             needed: state.demand,
             taken,
             slab: reservation.slab.grant().slots.0,
             reservations: state.reservations,
         };
-        let fetch = state.opening.is_none() && ahead.wants_slab();
+        let fetch = state.opening.is_none() && prefetch.should_prefetch();
         drop(state);
         if !reservation.slab.is_open() {
             // Wakes the keeper.
@@ -255,40 +255,40 @@ impl Line {
         if let Some(opening) = &state.opening {
             return (opening.clone(), false);
         }
-        let (size, most) = (self.id.slot_size, pools.session.options.slab_bytes_max);
+        let (size, most) = (self.key.slot_size, pools.session.options.slab_bytes_max);
         let slots = slots_to_ask(state.written, state.demand, size, most, shards);
-        let (tell, told) = oneshot::channel();
-        let opening = told.shared();
+        let (sender, receiver) = oneshot::channel();
+        let opening = receiver.shared();
         state.opening = Some(opening.clone());
         drop(state);
-        let (line, opener) = (Arc::clone(self), Arc::clone(pools));
+        let (pool, opener) = (Arc::clone(self), Arc::clone(pools));
         pools.session.tasks.spawn(Scope::current().run(async move {
             // As long as any caller that begins now may wait.
             let deadline = Instant::now() + opener.session.options.timeout;
-            let lacks = |error: &PutError| {
-                let mut state = line.state.lock();
-                state.lacking = Some(error.clone());
+            let on_shortage = |error: &PutError| {
+                let mut state = pool.state.lock();
+                state.last_error = Some(error.clone());
                 let is_needed = state.demand > 0;
                 drop(state);
                 if is_needed {
                     opener.give_back_unused();
                 }
             };
-            let outcome = open::open(&opener.session, &opener.endpoints, line.id, slots, deadline, lacks)
+            let outcome = open::open(&opener.session, &opener.endpoints, pool.key, slots, deadline, on_shortage)
                 .await
-                .map(|slab| line.add(&opener, slab));
+                .map(|slab| pool.add(&opener, slab));
             if let Err(error) = &outcome {
                 tracing::debug!(%error, "a slab could not be opened");
             }
-            let mut state = line.state.lock();
+            let mut state = pool.state.lock();
             state.opening = None;
             // What was lacking is so for the next one, too, until one comes.
             if outcome.is_ok() {
-                state.lacking = None;
+                state.last_error = None;
             }
             drop(state);
             // A slab that was fetched ahead of need has nobody waiting.
-            drop(tell.send(outcome));
+            drop(sender.send(outcome));
         }));
         (opening, true)
     }

@@ -2,7 +2,7 @@
 //!
 //! Decides how they are cut and what overlaps. What is reserved in one slab is a batch, which is committed as a whole; a batch is written in parts
 //! of a megabyte or so, one operation per part and copy. While parts are on their way the next one is built (checksummed, copied if need be),
-//! and while a batch is being committed the next one is written. What is on its way is counted in bytes. Leaves slabs to `line.rs`, frames to
+//! and while a batch is being committed the next one is written. What is on its way is counted in bytes. Leaves slabs to `slab_pool.rs`, frames to
 //! `frames.rs`, one write to `post.rs`, and what an outcome means to `retry.rs`.
 
 use crate::{
@@ -14,10 +14,10 @@ use crate::{
     write::{
         commit,
         frames::{self, Frames},
-        line::{Demand, Line, SlabPools},
-        pending::Value,
-        post::{HolderWriter, NotWritten},
+        pending::PendingPut,
+        post::{HolderWriter, WriteFailure},
         slab::{Armed, Reservation},
+        slab_pool::{Demand, SlabPool, SlabPools},
         slots::payload_in,
         versions::VersionClock,
     },
@@ -41,19 +41,19 @@ const ASKING_PART: u32 = 6;
 const UNITS: usize = IN_FLIGHT_BYTES / UNIT;
 
 /// What goes through one line.
-pub(crate) struct Lot {
-    pub(crate) line: Arc<Line>,
-    pub(crate) values: Vec<Value>,
+pub(crate) struct PutGroup {
+    pub(crate) pool: Arc<SlabPool>,
+    pub(crate) values: Vec<PendingPut>,
     /// The slots of those values whose payloads are in their place already, side by side, in their order.
     pub(crate) placed: Option<Span>,
     pub(crate) demand: Demand,
 }
 
-impl Lot {
+impl PutGroup {
     /// Also registers the demand, so that the pool can size its next slab.
-    pub(crate) fn new(line: Arc<Line>, values: Vec<Value>, placed: Option<Span>) -> Self {
-        let demand = Demand::new(&line, values.len());
-        Self { line, values, placed, demand }
+    pub(crate) fn new(pool: Arc<SlabPool>, values: Vec<PendingPut>, placed: Option<Span>) -> Self {
+        let demand = Demand::new(&pool, values.len());
+        Self { pool, values, placed, demand }
     }
 }
 
@@ -61,7 +61,7 @@ impl Lot {
 pub(crate) type Outcomes = Vec<(usize, Result<Version, PutError>)>;
 
 /// What a slab's error means for one value: the cluster counts slots, callers count payload.
-fn of_value(error: &PutError, value: &Value) -> PutError {
+fn of_value(error: &PutError, value: &PendingPut) -> PutError {
     match error {
         PutError::TooLarge { limit, .. } => {
             PutError::TooLarge { limit: payload_in(value.key.as_bytes().len(), *limit), found: value.payload_bytes }
@@ -72,17 +72,17 @@ fn of_value(error: &PutError, value: &Value) -> PutError {
 
 enum Next {
     Done(usize, Result<Version, PutError>),
-    Again(Value, Duration),
+    Again(PendingPut, Duration),
 }
 
 /// Writes the values of one call that share a slab pool.
-pub(crate) struct Flow<'a> {
+pub(crate) struct PutPipeline<'a> {
     pub(crate) session: &'a Arc<Session>,
     pub(crate) endpoints: &'a Endpoints,
     pub(crate) window: &'a Arc<Pool>,
     pub(crate) versions: &'a VersionClock,
     pub(crate) pools: &'a Arc<SlabPools>,
-    pub(crate) line: &'a Arc<Line>,
+    pub(crate) pool: &'a Arc<SlabPool>,
     pub(crate) deadline: Instant,
 }
 
@@ -93,9 +93,14 @@ type Turn = OwnedMutexGuard<Option<Span>>;
 /// too few.
 type Written = (Range<usize>, Result<Vec<NodeId>, Happened>);
 
-impl Flow<'_> {
+impl PutPipeline<'_> {
     /// Writes and commits `values`. Those that need another attempt form the next round.
-    pub(crate) async fn run(&self, mut values: Vec<Value>, mut placed: Option<Span>, mut demand: Demand) -> Outcomes {
+    pub(crate) async fn run(
+        &self,
+        mut values: Vec<PendingPut>,
+        mut placed: Option<Span>,
+        mut demand: Demand,
+    ) -> Outcomes {
         let mut outcomes = Outcomes::with_capacity(values.len());
         // Limits the bytes in flight; one permit is one `UNIT`.
         let room = Arc::new(Semaphore::new(UNITS));
@@ -104,7 +109,7 @@ impl Flow<'_> {
             let mut again = Vec::new();
             let mut longest = Duration::ZERO;
             for mut value in values {
-                let happened = match (value.fate.take(), &failed) {
+                let happened = match (value.result.take(), &failed) {
                     (Some(Ok(happened)), _) => happened,
                     // Nothing was sent for it.
                     (Some(Err(error)), _) => {
@@ -128,7 +133,7 @@ impl Flow<'_> {
             if !again.is_empty() {
                 self.session.counters.retries.add(again.len() as u64);
                 self.session.control.pause(longest).await;
-                demand = Demand::new(self.line, again.len());
+                demand = Demand::new(self.pool, again.len());
             }
             values = again;
         }
@@ -139,7 +144,7 @@ impl Flow<'_> {
     async fn round(
         &self,
         room: &Arc<Semaphore>,
-        values: &mut [Value],
+        values: &mut [PendingPut],
         placed: Option<Span>,
         demand: &mut Demand,
     ) -> Option<PutError> {
@@ -150,7 +155,7 @@ impl Flow<'_> {
         while !rest.is_empty() {
             let turn = meanwhile(Arc::clone(&turn).lock_owned(), &mut batches, drop).await;
             let began = Instant::now();
-            let reserved = meanwhile(self.line.reserve(self.pools, demand, self.deadline), &mut batches, drop).await;
+            let reserved = meanwhile(self.pool.reserve(self.pools, demand, self.deadline), &mut batches, drop).await;
             self.session.counters.awaiting_slab.add(began.elapsed());
             let reservation = match reserved {
                 Ok(reservation) => reservation,
@@ -168,12 +173,12 @@ impl Flow<'_> {
     }
 
     /// Writes and commits what goes into one slab.
-    async fn batch(&self, room: &Arc<Semaphore>, mut turn: Turn, reservation: Reservation, values: &mut [Value]) {
+    async fn batch(&self, room: &Arc<Semaphore>, mut turn: Turn, reservation: Reservation, values: &mut [PendingPut]) {
         let mut written: Vec<Written> = Vec::new();
         let mut parts = FuturesUnordered::new();
         let mut done = 0;
         while done < values.len() {
-            let count = frames::of_one_part(&values[done..], self.line.id.slot_size);
+            let count = frames::of_one_part(&values[done..], self.pool.key.slot_size);
             let part = done..done + count;
             let slot = reservation.slots.start + u32::try_from(done).expect("a slab's slots are counted in a u32");
             let built = self.build(room, &mut values[part.clone()], &mut turn);
@@ -181,7 +186,7 @@ impl Flow<'_> {
                 Ok((frames, room)) => parts.push(self.write(&reservation, slot, part, frames, room)),
                 Err(error) => {
                     for value in &mut values[done..] {
-                        value.fate = Some(Err(error.clone()));
+                        value.result = Some(Err(error.clone()));
                     }
                     break;
                 }
@@ -201,11 +206,11 @@ impl Flow<'_> {
     async fn build(
         &self,
         room: &Arc<Semaphore>,
-        values: &mut [Value],
+        values: &mut [PendingPut],
         placed: &mut Option<Span>,
     ) -> Result<(Frames, OwnedSemaphorePermit), PutError> {
         let began = Instant::now();
-        let slot_size = self.line.id.slot_size as usize;
+        let slot_size = self.pool.key.slot_size as usize;
         let late = || PutError::Deadline { last: "waiting for room in the window".to_owned() };
         let units = u32::try_from((values.len() * slot_size / UNIT).min(UNITS)).expect("the room is counted in a u32");
         let room = timeout_at(self.deadline, Arc::clone(room).acquire_many_owned(units));
@@ -213,7 +218,7 @@ impl Flow<'_> {
         let memory = timeout_at(self.deadline, frames::memory(self.window, values, slot_size, placed));
         let memory = memory.await.map_err(|_| late())??;
         self.session.counters.awaiting_window.add(began.elapsed());
-        Ok((frames::build(&self.session.counters, self.line.id, values, memory)?, room))
+        Ok((frames::build(&self.session.counters, self.pool.key, values, memory)?, room))
     }
 
     /// Writes frames to `slot` and those behind it on every holder that is left.
@@ -238,7 +243,7 @@ impl Flow<'_> {
         let write = async |holder: &Armed| {
             let writer = HolderWriter { session: self.session, endpoints: self.endpoints, slab, holder };
             let outcome = writer.write(slot, &frames, until, alone).await;
-            if matches!(outcome, Err(NotWritten::LaneLost(_))) {
+            if matches!(outcome, Err(WriteFailure::LaneLost(_))) {
                 self.pools.lane_lost(holder.node, &holder.lane);
             }
             outcome
@@ -270,12 +275,12 @@ impl Flow<'_> {
     }
 
     /// Commits what was written; parts with the same holders go together.
-    async fn commit(&self, reservation: Reservation, values: &mut [Value], written: Vec<Written>) {
+    async fn commit(&self, reservation: Reservation, values: &mut [PendingPut], written: Vec<Written>) {
         let mut by_holders: BTreeMap<Vec<NodeId>, Vec<Range<usize>>> = BTreeMap::new();
         for (part, outcome) in written {
             match outcome {
                 Ok(holders) => by_holders.entry(holders).or_default().push(part),
-                Err(few) => values[part].iter_mut().for_each(|value| value.fate = Some(Ok(few.clone()))),
+                Err(few) => values[part].iter_mut().for_each(|value| value.result = Some(Ok(few.clone()))),
             }
         }
         // The rest of the time is for asking what is current, should a Commit stay without an outcome.
@@ -295,14 +300,14 @@ impl Flow<'_> {
         });
         for (parts, happened) in join_all(commits).await {
             for (place, happened) in parts.into_iter().flatten().zip(happened) {
-                values[place].fate = Some(Ok(happened));
+                values[place].result = Some(Ok(happened));
             }
         }
     }
 
     /// Takes the decisions of `retry.rs` for one value until it is done or has to be written again.
-    async fn decide(&self, mut value: Value, mut happened: Happened) -> Next {
-        let line = self.line.id;
+    async fn decide(&self, mut value: PendingPut, mut happened: Happened) -> Next {
+        let pool = self.pool.key;
         loop {
             let left = self.deadline.saturating_duration_since(Instant::now());
             let standing = Standing { own: value.version, slots: value.slots, stale: value.stale, left };
@@ -318,8 +323,8 @@ impl Flow<'_> {
                 PutStep::Retry { how: How::Resolve, .. } => {
                     let current = resolve::current_version(
                         &self.session.control,
-                        line.namespace,
-                        line.shard,
+                        pool.namespace,
+                        pool.shard,
                         &value.key,
                         self.deadline,
                     );

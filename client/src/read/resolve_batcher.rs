@@ -26,18 +26,18 @@ use tokio::{
 
 /// Those who wait, by shard and namespace.
 #[derive(Debug, Default)]
-pub(crate) struct Sharing(Mutex<HashMap<(ShardId, NamespaceId), Arc<Queue>>>);
+pub(crate) struct ResolveBatcher(Mutex<HashMap<(ShardId, NamespaceId), Arc<Queue>>>);
 
 #[derive(Debug, Default)]
 struct Queue {
     /// Every ticket without an answer is here, or with the one who has the turn.
-    waiting: Mutex<VecDeque<Arc<Ticket>>>,
+    waiting: Mutex<VecDeque<Arc<PendingResolve>>>,
     turn: tokio::sync::Mutex<()>,
 }
 
 /// What one caller asks for; at most as many keys as fit in one call.
 #[derive(Debug)]
-struct Ticket {
+struct PendingResolve {
     keys: Vec<Key>,
     answer: Mutex<Option<Vec<Resolved>>>,
 }
@@ -45,10 +45,10 @@ struct Ticket {
 /// Tickets that somebody asks for. Those without an answer go back when it drops.
 struct Taken<'q> {
     queue: &'q Queue,
-    tickets: Vec<Arc<Ticket>>,
+    requests: Vec<Arc<PendingResolve>>,
 }
 
-impl Sharing {
+impl ResolveBatcher {
     /// Resolves `keys` with a lease. One result per key, in order.
     pub(crate) async fn resolve(
         &self,
@@ -71,23 +71,23 @@ impl Sharing {
         deadline: Instant,
     ) -> Vec<Resolved> {
         let queue = Arc::clone(self.0.lock().entry((shard, namespace)).or_default());
-        let ticket = Arc::new(Ticket { keys, answer: Mutex::new(None) });
-        queue.waiting.lock().push_back(Arc::clone(&ticket));
+        let request = Arc::new(PendingResolve { keys, answer: Mutex::new(None) });
+        queue.waiting.lock().push_back(Arc::clone(&request));
         // Whoever asks at the same moment comes along.
         yield_now().await;
         loop {
             let Ok(_turn) = timeout_at(deadline, queue.turn.lock()).await else {
                 let late = || GetError::Deadline { last: "waiting for another call to the same shard".to_owned() };
-                return ticket.keys.iter().map(|_| Err(late())).collect();
+                return request.keys.iter().map(|_| Err(late())).collect();
             };
-            if let Some(answer) = ticket.answer.lock().take() {
+            if let Some(answer) = request.answer.lock().take() {
                 return answer;
             }
             let taken = queue.take();
             let (keys, places) = taken.keys();
             match resolve::call(session, namespace, shard, &keys, session.options.lease, deadline).await {
                 Ok(resolved) => taken.answer(&resolved, &places),
-                Err(error) => taken.fail(&error, &ticket),
+                Err(error) => taken.fail(&error, &request),
             }
         }
     }
@@ -97,29 +97,29 @@ impl Queue {
     /// Takes as many as fit in one call, first come, first served.
     fn take(&self) -> Taken<'_> {
         let mut waiting = self.waiting.lock();
-        let (mut tickets, mut keys) = (Vec::new(), 0);
+        let (mut requests, mut keys) = (Vec::new(), 0);
         while let Some(next) = waiting.front() {
             keys += next.keys.len();
-            if keys > KEYS_PER_CALL_MAX && !tickets.is_empty() {
+            if keys > KEYS_PER_CALL_MAX && !requests.is_empty() {
                 break;
             }
-            tickets.extend(waiting.pop_front().filter(wanted));
+            requests.extend(waiting.pop_front().filter(wanted));
         }
-        Taken { queue: self, tickets }
+        Taken { queue: self, requests }
     }
 }
 
 /// Whether its caller is still there.
-fn wanted(ticket: &Arc<Ticket>) -> bool {
-    Arc::strong_count(ticket) > 1
+fn wanted(request: &Arc<PendingResolve>) -> bool {
+    Arc::strong_count(request) > 1
 }
 
 impl Taken<'_> {
     /// All keys, each once, and where each key of each ticket is among them.
     fn keys(&self) -> (Vec<&Key>, Vec<usize>) {
-        let all = || self.tickets.iter().flat_map(|ticket| &ticket.keys);
-        if self.tickets.len() == 1 {
-            return (all().collect(), (0..self.tickets[0].keys.len()).collect());
+        let all = || self.requests.iter().flat_map(|request| &request.keys);
+        if self.requests.len() == 1 {
+            return (all().collect(), (0..self.requests[0].keys.len()).collect());
         }
         let mut known: HashMap<&Key, usize> = HashMap::new();
         let mut keys = Vec::new();
@@ -135,17 +135,17 @@ impl Taken<'_> {
 
     fn answer(&self, resolved: &[Resolved], places: &[usize]) {
         let mut places = places.iter();
-        for ticket in &self.tickets {
-            let answer = places.by_ref().take(ticket.keys.len()).map(|place| resolved[*place].clone());
-            *ticket.answer.lock() = Some(answer.collect());
+        for request in &self.requests {
+            let answer = places.by_ref().take(request.keys.len()).map(|place| resolved[*place].clone());
+            *request.answer.lock() = Some(answer.collect());
         }
     }
 
     /// What went wrong for want of time or luck is told to `own` alone: the others have times of their own.
-    fn fail(&self, error: &CallError, own: &Arc<Ticket>) {
+    fn fail(&self, error: &CallError, own: &Arc<PendingResolve>) {
         let own_only = matches!(error, CallError::Deadline { .. } | CallError::Unreachable { .. });
-        for ticket in self.tickets.iter().filter(|ticket| !own_only || Arc::ptr_eq(ticket, own)) {
-            *ticket.answer.lock() = Some(ticket.keys.iter().map(|_| Err(error.clone().into())).collect());
+        for request in self.requests.iter().filter(|request| !own_only || Arc::ptr_eq(request, own)) {
+            *request.answer.lock() = Some(request.keys.iter().map(|_| Err(error.clone().into())).collect());
         }
     }
 }
@@ -153,9 +153,9 @@ impl Taken<'_> {
 impl Drop for Taken<'_> {
     fn drop(&mut self) {
         let mut waiting = self.queue.waiting.lock();
-        for ticket in self.tickets.drain(..).rev().filter(wanted) {
-            if ticket.answer.lock().is_none() {
-                waiting.push_front(ticket);
+        for request in self.requests.drain(..).rev().filter(wanted) {
+            if request.answer.lock().is_none() {
+                waiting.push_front(request);
             }
         }
     }
