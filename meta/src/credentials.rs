@@ -1,9 +1,9 @@
 //! Drains this node while its TLS certificate is invalid.
 //!
 //! Raft links outlive a certificate, so its owner would keep leading although no client can connect to it. This task only starts and ends the
-//! drain; `offices.rs` transfers the leaderships. A drain that an operator started earlier stays after the renewal.
+//! drain; `leadership.rs` transfers the leaderships. A drain that an operator started earlier stays after the renewal.
 
-use crate::{config::MetaConfig, offices::Leaderships};
+use crate::{config::MetaConfig, leadership::Leaderships};
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
 

@@ -6,7 +6,7 @@
 //!
 //! The check protects cached values, not safety: incarnations fence the replaced process in any case.
 
-use crate::{door, hosted::Hosted, membership::Membership};
+use crate::{hosted::Hosted, liveness::NodeLiveness, rpc};
 use parking_lot::Mutex;
 use quarry_meta_state::Directory;
 use quarry_proto::{
@@ -55,7 +55,7 @@ impl Registrations {
         &self,
         applicant: &Applicant<'_>,
         directory: &Hosted<Directory>,
-        membership: &Membership,
+        liveness: &NodeLiveness,
         trust: &Trust,
         deadline: Instant,
     ) -> Result<OwnedMutexGuard<()>, Refusal> {
@@ -67,7 +67,7 @@ impl Registrations {
                 // Probe outside the lock, so that a duplicate cannot delay the incumbent's own registrations.
                 let probed = rival();
                 if let Some(incumbent) = &probed {
-                    ensure_gone(&incumbent.address, applicant, membership, trust).await?;
+                    ensure_gone(&incumbent.address, applicant, liveness, trust).await?;
                 }
                 let guard = Arc::clone(&lock).lock_owned().await;
                 let current = rival();
@@ -77,7 +77,7 @@ impl Registrations {
             }
         };
         timeout_at(deadline, admission).await.unwrap_or_else(|_| {
-            Err(door::not_ready(format!("timed out checking whether another process runs as {node}"), door::RETRY))
+            Err(rpc::not_ready(format!("timed out checking whether another process runs as {node}"), rpc::RETRY))
         })
     }
 }
@@ -137,11 +137,11 @@ impl Probe {
 async fn ensure_gone(
     address: &str,
     applicant: &Applicant<'_>,
-    membership: &Membership,
+    liveness: &NodeLiveness,
     trust: &Trust,
 ) -> Result<(), Refusal> {
     let node = applicant.node;
-    let silence = || membership.silent_for(node, Instant::now());
+    let silence = || liveness.silent_for(node, Instant::now());
     let found = probe(address, applicant, trust).await;
     if found == Probe::Closed {
         // Most likely a restart on another address: wait for the missed heartbeat instead of reporting a duplicate.

@@ -6,7 +6,7 @@
 //! knowledge that an older one had, only in another order.
 //!
 //! Nothing goes as long as memory comes without that: what is lent to nobody, or what other shards have empty or can make empty by moving values
-//! ([`lending::awaited`]). It is waited for, but not for ever: a shard that does not give what it could must not keep another from going on.
+//! ([`lending::expected_extents`]). It is waited for, but not for ever: a shard that does not give what it could must not keep another from going on.
 //! And nothing goes for room ahead of need in a shard that nobody writes to, if there are others; nor within a quota that was not used up lately.
 //!
 //! Giving a descriptor with a lease is use, by Resolve or Pin. Existence probes, lists and `stale` reads are none.
@@ -16,14 +16,14 @@
 
 use crate::{
     config::Marks,
-    door,
     groups::Groups,
     lending,
     moves::Mover,
     recent::Recent,
+    rpc,
     shard::{
         HostedShard, VICTIMS_MAX,
-        eviction::{Lacks, Uses},
+        eviction::{LastUse, Shortages},
     },
 };
 use quarry_meta_state::{
@@ -72,9 +72,9 @@ const _: () = assert!(VICTIMS_MAX * 32 <= COMMAND_BYTES_MAX / 2);
 
 /// Since when other shards are waited for at each node, with the extents that there were.
 #[derive(Default)]
-struct Waits(BTreeMap<NodeId, (Instant, u32)>);
+struct ReclaimWaits(BTreeMap<NodeId, (Instant, u32)>);
 
-impl Waits {
+impl ReclaimWaits {
     /// Nothing is lacking any more. What did not come in its time is not waited for again until an extent comes, or a while has passed.
     fn end(&mut self, now: Instant) {
         self.0.retain(|_, (since, _)| *since + LOOSE_WITHIN <= now && now < *since + WANTED_FOR);
@@ -100,15 +100,15 @@ impl Waits {
 
 /// What somebody lacked lately, and until when that counts.
 #[derive(Default)]
-struct Lately {
+struct RecentShortages {
     /// The largest slot that found no place.
     wanted: Option<(SlotSize, Instant)>,
     /// Namespaces that had used up their quota.
     pressed: BTreeMap<NamespaceId, Instant>,
 }
 
-impl Lately {
-    fn note(&mut self, lacks: &Lacks, now: Instant) {
+impl RecentShortages {
+    fn note(&mut self, lacks: &Shortages, now: Instant) {
         let until = now + WANTED_FOR;
         self.wanted = self.wanted.filter(|(_, until)| now < *until);
         self.pressed.retain(|_, until| now < *until);
@@ -122,7 +122,7 @@ impl Lately {
 
 /// The term in which this node leads, and when it began to.
 #[derive(Clone, Copy)]
-struct Office {
+struct LeaderTerm {
     term: Term,
     since: LogTime,
 }
@@ -143,10 +143,10 @@ impl Evictor {
     pub(crate) async fn run(self: Arc<Self>, index: usize) {
         let shard = &self.groups.shards[index];
         let mut watch = shard.hosted.watch();
-        let mut office: Option<Office> = None;
+        let mut office: Option<LeaderTerm> = None;
         let mut tidy_at = Instant::now() + TIDY;
-        let mut lately = Lately::default();
-        let mut waits = Waits::default();
+        let mut lately = RecentShortages::default();
+        let mut waits = ReclaimWaits::default();
         loop {
             tokio::select! {
                 () = shard.eviction.reported() => {}
@@ -160,7 +160,7 @@ impl Evictor {
             };
             let now = shard.hosted.running().unwrap_or(LogTime(0));
             let since = office.filter(|office| office.term == term).map_or(now, |office| office.since);
-            office = Some(Office { term, since });
+            office = Some(LeaderTerm { term, since });
             let lacks = shard.eviction.take_shortages();
             lately.note(&lacks, Instant::now());
             let lacks = &lacks.memory | &lacks.quota;
@@ -178,9 +178,9 @@ impl Evictor {
         &self,
         shard: &HostedShard,
         lacks: &BTreeSet<Lack>,
-        lately: &Lately,
+        lately: &RecentShortages,
         since: LogTime,
-        waits: &mut Waits,
+        waits: &mut ReclaimWaits,
     ) -> Duration {
         let (marks, lendable) = (self.marks, self.groups.lendable());
         let began = Instant::now();
@@ -196,7 +196,7 @@ impl Evictor {
             waits.end(began);
             return began.elapsed();
         }
-        let mut awaited = lending::awaited(&self.groups, shard);
+        let mut awaited = lending::expected_extents(&self.groups, shard);
         if lacks.is_empty() && wanted.is_none() {
             let own = state.holdings();
             awaited.retain(|node, _| own.needs(*node));
@@ -211,11 +211,11 @@ impl Evictor {
         }
         let looked = began.elapsed();
         if lacks.is_empty() && !victims.is_empty() {
-            self.save_leased(shard, &victims).await;
+            self.move_leased_values(shard, &victims).await;
         }
         for batch in batches(&victims) {
             if !shard.evict(batch).await {
-                sleep(door::RETRY).await;
+                sleep(rpc::RETRY).await;
                 break;
             }
         }
@@ -223,7 +223,7 @@ impl Evictor {
     }
 
     /// Moves values that were leased lately out of slabs that are to go.
-    async fn save_leased(&self, shard: &HostedShard, victims: &[Victim]) {
+    async fn move_leased_values(&self, shard: &HostedShard, victims: &[Victim]) {
         let Ok(now) = shard.hosted.running() else { return };
         let values = shard.hosted.read(|state| leased_lately(state, &shard.eviction.uses.values, victims, now));
         if values.is_empty() {
@@ -251,7 +251,7 @@ fn leased_lately(state: &Shard, values: &Recent, victims: &[Victim], now: LogTim
 }
 
 /// The slabs that are to go, least recently used first.
-fn victims(state: &Shard, uses: &Uses, need: Need<'_>, since: LogTime) -> Vec<Victim> {
+fn victims(state: &Shard, uses: &LastUse, need: Need<'_>, since: LogTime) -> Vec<Victim> {
     if need.marks.low == 0 {
         return Vec::new();
     }
@@ -295,7 +295,7 @@ mod tests {
         let (loose, moved) = (comes(Coming::Loose(64), 2), comes(Coming::Compacted(64), 2));
         let (waited, over) = (BTreeMap::from([(node, 64)]), BTreeMap::new());
         let instant = Duration::from_millis(1);
-        let mut waits = Waits::default();
+        let mut waits = ReclaimWaits::default();
         assert_eq!(waits.look(&loose, began), waited);
         assert_eq!(waits.look(&loose, began + LOOSE_WITHIN - instant), waited);
         assert_eq!(waits.look(&moved, began + COMPACTED_WITHIN), over, "nobody moves anything");

@@ -3,8 +3,8 @@
 //! A shard's leader pulls from the directory replica of its own node, so it needs no leader of the directory.
 
 use crate::{
-    door,
     hosted::{Hosted, OWN_PROPOSAL},
+    rpc,
 };
 use quarry_meta_state::{
     Directory, Shard,
@@ -33,7 +33,7 @@ pub(crate) async fn follow(directory: Arc<Hosted<Directory>>, shard: Arc<Hosted<
                 Ok(other) => tracing::warn!(group = %shard.id(), outcome = ?other, "the feed was not applied"),
                 Err(refusal) => tracing::debug!(group = %shard.id(), %refusal, "the feed was not applied"),
             }
-            sleep(door::RETRY).await;
+            sleep(rpc::RETRY).await;
             continue;
         }
         tokio::select! {

@@ -3,7 +3,7 @@
 //! Grants that share an entry are planned together, so that none takes the place of another; while such an entry is on its way no further grant
 //! is planned. Whoever answers signs.
 
-use crate::{config::MetaConfig, door};
+use crate::{config::MetaConfig, rpc};
 use quarry_meta_state::{
     RequestRefusal, Shard,
     shard::{GrantRefusal, GrantRequest, ShardCommand, plan::Bounds},
@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 
 /// A grant that is wanted.
 #[derive(Clone, Debug)]
-pub(crate) struct GrantWish {
+pub(crate) struct GrantPlanRequest {
     /// The proposing node.
     pub(crate) meta: NodeId,
     pub(crate) asked: GrantRequest,
@@ -39,6 +39,15 @@ pub(crate) enum GrantError {
 }
 
 impl GrantError {
+    /// The refusal that the client receives.
+    pub(crate) fn into_refusal(self) -> Refusal {
+        match self {
+            Self::Memory(shortage) | Self::Quota(shortage) => Refusal::NoSpace(shortage),
+            Self::TooFewNodes(nodes) => Refusal::TooFewNodes(nodes),
+            Self::Other(refusal) => refusal,
+        }
+    }
+
     /// Whether the quota is used up and eviction can free enough of it.
     pub(crate) const fn is_reclaimable_quota(&self) -> bool {
         matches!(self, Self::Quota(shortage) if !shortage.terminal)
@@ -51,19 +60,9 @@ impl From<Refusal> for GrantError {
     }
 }
 
-impl From<GrantError> for Refusal {
-    fn from(error: GrantError) -> Self {
-        match error {
-            GrantError::Memory(shortage) | GrantError::Quota(shortage) => Self::NoSpace(shortage),
-            GrantError::TooFewNodes(nodes) => Self::TooFewNodes(nodes),
-            GrantError::Other(refusal) => refusal,
-        }
-    }
-}
-
 /// Plans in the order of the wishes. Wishes within the same bounds, as nearly all are, see each other's places; others may meet in one place,
 /// then the second is refused when it is applied and planned again.
-pub(crate) fn plan(state: &Shard, at: LogTime, wishes: &[GrantWish]) -> Vec<Result<ShardCommand, GrantError>> {
+pub(crate) fn plan(state: &Shard, at: LogTime, wishes: &[GrantPlanRequest]) -> Vec<Result<ShardCommand, GrantError>> {
     let mut planners = BTreeMap::new();
     wishes
         .iter()
@@ -126,7 +125,7 @@ pub(crate) fn refused(refusal: GrantRefusal, wanted: &GrantRequest, state: &Shar
             needed: u32::from(needed),
             found: u32::from(found),
             silent: u32::from(silent),
-            retry_after_ms: millis(door::RETRY),
+            retry_after_ms: millis(rpc::RETRY),
             drained: state.drained().map(|node| node.0).collect(),
         }),
         GrantRefusal::NoSpace { retry_after, .. } => GrantError::Memory(v1::NoSpace {
@@ -138,14 +137,14 @@ pub(crate) fn refused(refusal: GrantRefusal, wanted: &GrantRequest, state: &Shar
         }),
         GrantRefusal::NotLentYet { .. } => GrantError::Memory(v1::NoSpace {
             resource: format!("{MEMORY} ({refusal})"),
-            retry_after_ms: millis(door::RETRY),
+            retry_after_ms: millis(rpc::RETRY),
             needed_bytes: u64::from(wanted.slot_size.0),
             free_bytes: state.room().values().map(|room| room.free).sum(),
             terminal: false,
         }),
         GrantRefusal::Quota { limit, used, asked, comes_back } => GrantError::Quota(v1::NoSpace {
             resource: quota(wanted, state, limit, used, asked, comes_back),
-            retry_after_ms: if comes_back { millis(door::RETRY) } else { 0 },
+            retry_after_ms: if comes_back { millis(rpc::RETRY) } else { 0 },
             needed_bytes: asked,
             free_bytes: limit.saturating_sub(used),
             terminal: !comes_back,
@@ -156,7 +155,7 @@ pub(crate) fn refused(refusal: GrantRefusal, wanted: &GrantRequest, state: &Shar
         | GrantRefusal::RegionDown { .. }
         | GrantRefusal::OutsideExtent { .. }
         | GrantRefusal::NotFree { .. } => {
-            door::not_ready(format!("the place chosen for the slab is not to be had any more: {refusal}"), door::RETRY)
+            rpc::not_ready(format!("the place chosen for the slab is not to be had any more: {refusal}"), rpc::RETRY)
                 .into()
         }
     }

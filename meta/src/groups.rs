@@ -2,7 +2,7 @@
 //!
 //! Views derived from the directory replica are cached until its feed position changes.
 
-use crate::{door::not_made, hosted::Hosted, shard::HostedShard};
+use crate::{hosted::Hosted, rpc::not_bootstrapped, shard::HostedShard};
 use parking_lot::RwLock;
 use quarry_meta_state::{Directory, lending::LentTo};
 use quarry_proto::refusal::Refusal;
@@ -48,8 +48,8 @@ impl Groups {
     }
 
     /// Fails while there is no cluster, as far as this node knows.
-    pub(crate) fn made(&self) -> Result<(), Refusal> {
-        if self.directory.read(|directory| directory.cluster().is_some()) { Ok(()) } else { Err(not_made()) }
+    pub(crate) fn ensure_bootstrapped(&self) -> Result<(), Refusal> {
+        if self.directory.read(|directory| directory.cluster().is_some()) { Ok(()) } else { Err(not_bootstrapped()) }
     }
 
     /// Whom to believe, as this node's directory replica has it. Made anew when the directory moved.
@@ -61,7 +61,7 @@ impl Groups {
             return Ok(Arc::clone(keyring));
         }
         let (at, keyring) = self.directory.read(|directory| (directory.feed_position(), directory.keyring().cloned()));
-        let keyring = Arc::new(keyring.ok_or_else(not_made)?);
+        let keyring = Arc::new(keyring.ok_or_else(not_bootstrapped)?);
         *self.keyring.write() = Some((at, Arc::clone(&keyring)));
         Ok(keyring)
     }

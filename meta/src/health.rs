@@ -3,7 +3,7 @@
 //! A group is served while its leader is known and *still leads*: by what a majority answers if it is this node, by its own word if it is
 //! another. To remember a leader is not enough: a node that was cut off remembers one for ever.
 
-use crate::{config::MetaConfig, door, groups::Groups, hosted::Hosted, machine::Replicated, marks};
+use crate::{config::MetaConfig, groups::Groups, hosted::Hosted, machine::Replicated, marks, rpc};
 use futures::future::join_all;
 use parking_lot::Mutex;
 use quarry_proto::{
@@ -181,7 +181,7 @@ async fn leader<S: Replicated>(hosted: &Hosted<S>, silence_max: Duration) -> Lea
         Some((node, _)) if node == status.node => {
             let confirmed = hosted.group.read_index(Instant::now() + PATIENCE).await;
             if let Err(error) = &confirmed {
-                tracing::debug!(refusal = %door::read_refused(hosted.id(), error.clone()), "not served");
+                tracing::debug!(refusal = %rpc::read_refused(hosted.id(), error.clone()), "not served");
             }
             Leader::This(confirmed.is_ok())
         }

@@ -1,9 +1,9 @@
 //! One group as this node hosts it: its machine to read, its log to propose to, its running clock.
 
 use crate::{
-    door,
     machine::{Replicated, StateMachine},
-    proposer::{Done, Proposer},
+    proposer::{AppliedCommand, Proposer},
+    rpc,
     timekeeper::{Timekeeper, stamp_due},
 };
 use quarry_proto::refusal::Refusal;
@@ -50,7 +50,7 @@ impl<S: Replicated> Hosted<S> {
         deadline: Instant,
         read: impl FnOnce(&S, LogTime) -> R,
     ) -> Result<R, Refusal> {
-        self.group.read_index(deadline).await.map_err(|error| door::read_refused(self.id(), error))?;
+        self.group.read_index(deadline).await.map_err(|error| rpc::read_refused(self.id(), error))?;
         let term = self.leads()?;
         Ok(self.group.with(|machine, _| read(machine.state(), self.stamp(term, machine.state()))))
     }
@@ -65,9 +65,9 @@ impl<S: Replicated> Hosted<S> {
         match self.group.leads() {
             Some((term, Some(_))) => Ok(term),
             Some((_, None)) => {
-                Err(door::not_ready(format!("the leader of group {} has just begun", self.id()), door::RETRY))
+                Err(rpc::not_ready(format!("the leader of group {} has just begun", self.id()), rpc::RETRY))
             }
-            None => Err(door::not_leader(self.id(), self.group.status().leader)),
+            None => Err(rpc::not_leader(self.id(), self.group.status().leader)),
         }
     }
 
@@ -82,12 +82,20 @@ impl<S: Replicated> Hosted<S> {
     }
 
     /// Proposes one command and waits until it was applied.
-    pub(crate) async fn propose(&self, command: S::Command, deadline: Instant) -> Result<Done<S::Outcome>, Refusal> {
+    pub(crate) async fn propose(
+        &self,
+        command: S::Command,
+        deadline: Instant,
+    ) -> Result<AppliedCommand<S::Outcome>, Refusal> {
         self.proposer.propose(command, deadline).await
     }
 
     /// Plans a command when its turn comes, proposes it and waits until it was applied.
-    pub(crate) async fn plan(&self, wish: S::Wish, deadline: Instant) -> Result<Done<S::Outcome>, S::Error> {
+    pub(crate) async fn plan(
+        &self,
+        wish: S::PlanRequest,
+        deadline: Instant,
+    ) -> Result<AppliedCommand<S::Outcome>, S::Error> {
         self.proposer.plan(wish, deadline).await
     }
 

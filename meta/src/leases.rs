@@ -5,8 +5,8 @@
 //! the call arrived.
 
 use crate::{
-    door,
     hosted::{Hosted, OWN_PROPOSAL},
+    rpc,
 };
 use quarry_meta_state::{Shard, shard::ShardCommand};
 use quarry_proto::refusal::Refusal;
@@ -52,7 +52,7 @@ impl Horizon {
             return Ok(());
         }
         let Ok(_turn) = timeout_at(deadline, self.0.lock()).await else {
-            return Err(door::not_ready("the lease horizon was not raised in time", door::RETRY));
+            return Err(rpc::not_ready("the lease horizon was not raised in time", rpc::RETRY));
         };
         if left(shard)? < wanted {
             raise(shard, deadline).await?;

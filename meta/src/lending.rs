@@ -5,11 +5,10 @@
 //! how long an extent has been empty, and which one is being emptied; a new leader begins that anew.
 
 use crate::{
-    door,
     groups::Groups,
     hosted::{Hosted, OWN_PROPOSAL},
-    metrics,
-    shard::{HostedShard, reclaim::Aside},
+    metrics, rpc,
+    shard::{HostedShard, reclaim::DrainingExtent},
 };
 use futures::{
     future::{join_all, select_all},
@@ -53,11 +52,11 @@ const GIVE_WITHIN: Duration = Duration::from_secs(2);
 
 /// What each shard has, as this node's replicas show it.
 fn holdings(shards: &[HostedShard]) -> Vec<Holdings> {
-    shards.iter().map(|shard| shard.lending.holdings(&shard.hosted)).collect()
+    shards.iter().map(|shard| shard.reclaim.holdings(&shard.hosted)).collect()
 }
 
 /// Lends what is needed and takes back what was returned while this node leads the directory. Ends with the directory.
-pub(crate) async fn lend(directory: Arc<Hosted<Directory>>, shards: Arc<[HostedShard]>) {
+pub(crate) async fn run_lender(directory: Arc<Hosted<Directory>>, shards: Arc<[HostedShard]>) {
     let mut watch = directory.watch();
     let mut watches: Vec<_> = shards.iter().map(|shard| shard.hosted.watch()).collect();
     loop {
@@ -74,7 +73,7 @@ pub(crate) async fn lend(directory: Arc<Hosted<Directory>>, shards: Arc<[HostedS
             looked = began.elapsed();
             if !commands.is_empty() {
                 if !all_taken(&directory, commands).await {
-                    sleep(door::RETRY).await;
+                    sleep(rpc::RETRY).await;
                 }
                 continue;
             }
@@ -136,7 +135,7 @@ struct Seen {
 /// Gives back extents of the shards that this node leads: of dead regions, for other shards, and what nobody has used for long. Ends with the
 /// directory.
 /// `evicts`: whether an extent is emptied for a shard that is poorer.
-pub(crate) async fn give(directory: Arc<Hosted<Directory>>, shards: Arc<[HostedShard]>, evicts: bool) {
+pub(crate) async fn run_reclaimer(directory: Arc<Hosted<Directory>>, shards: Arc<[HostedShard]>, evicts: bool) {
     let mut watches: Vec<_> =
         std::iter::once(directory.watch()).chain(shards.iter().map(|shard| shard.hosted.watch())).collect();
     let mut seen = Seen::default();
@@ -179,18 +178,18 @@ async fn give_back(
     let mut work = Vec::new();
     for (shard, own) in shards.iter().zip(&all) {
         if shard.hosted.leads().is_err() {
-            shard.lending.aside.lock().clear();
-            shard.lending.compacting.lock().clear();
+            shard.reclaim.aside.lock().clear();
+            shard.reclaim.compacting.lock().clear();
             continue;
         }
         let (idle, dead): (Vec<Lent>, Vec<Lent>) =
             shard.hosted.read(|state| (state.idle_extents().collect(), state.dead_extents().collect()));
         let mut drops = dead.clone();
         // Not under the lock: who waits for a place takes it while it reads the state.
-        let aside = shard.lending.aside();
+        let aside = shard.reclaim.aside();
         let gone: BTreeSet<ExtentId> =
             shard.hosted.read(|state| aside.into_iter().filter(|extent| state.held(*extent).is_none()).collect());
-        shard.lending.aside.lock().retain(|extent, aside| now < aside.until && !gone.contains(extent));
+        shard.reclaim.aside.lock().retain(|extent, aside| now < aside.until && !gone.contains(extent));
         let mut by_node: BTreeMap<NodeId, Vec<(Instant, Lent)>> = BTreeMap::new();
         for lent in idle.into_iter().filter(|lent| !dead.contains(lent)) {
             seen.insert((shard.id, lent));
@@ -201,7 +200,7 @@ async fn give_back(
         for (node, held) in own.nodes.iter() {
             let mut idle = by_node.remove(node).unwrap_or_default();
             // Those that were to be emptied first, then those that were empty for longest.
-            let is_aside = |lent: &Lent| shard.lending.aside.lock().contains_key(&lent.0);
+            let is_aside = |lent: &Lent| shard.reclaim.aside.lock().contains_key(&lent.0);
             idle.sort_by_key(|(since, lent)| (!is_aside(lent), *since));
             let first = idle.first().copied();
             let mut empty_after = |wait: Duration| {
@@ -218,7 +217,7 @@ async fn give_back(
                         let ripe = if at_once || is_aside(&lent) { now } else { since + EMPTY_FOR };
                         if at_once {
                             // Else whoever is rich takes it again before it is gone.
-                            shard.lending.put(lent.0, true);
+                            shard.reclaim.put(lent.0, true);
                         }
                         if ripe <= now { drops.push(lent) } else { look_at(ripe) }
                     }
@@ -234,7 +233,7 @@ async fn give_back(
                 Giving::Emptied if evicts => empty_after(if in_transit.contains_key(node) { 2 * TURN } else { TURN }),
                 Giving::Emptied => {}
                 Giving::Keep => {
-                    shard.lending.aside.lock().retain(|extent, _| extent.region.node != *node);
+                    shard.reclaim.aside.lock().retain(|extent, _| extent.region.node != *node);
                     let mut has_many =
                         || held.extents > *spares.entry(*node).or_insert_with(|| spare(directory, *node));
                     if let Some((since, lent)) = first.filter(|_| held.can_spare() && has_many()) {
@@ -243,7 +242,7 @@ async fn give_back(
                 }
             }
         }
-        *shard.lending.compacting.lock() = compacting;
+        *shard.reclaim.compacting.lock() = compacting;
         if !drops.is_empty() || !emptied.is_empty() {
             look_at(now + EMPTY_FOR);
             work.push(carry_out(shard, drops, emptied));
@@ -258,7 +257,7 @@ async fn give_back(
 
 /// Lets nothing new into an extent of `node` of at least so many bytes whose last slots rest, unless one is aside already.
 fn set_aside(shard: &HostedShard, node: NodeId, least: u64) {
-    let aside = shard.lending.aside();
+    let aside = shard.reclaim.aside();
     let loose = shard.hosted.read(|state| {
         let is_one = |extent: &ExtentId| {
             extent.region.node == node && state.bytes_of(*extent).is_some_and(|bytes| bytes >= least)
@@ -267,7 +266,7 @@ fn set_aside(shard: &HostedShard, node: NodeId, least: u64) {
         state.loose_extents().find(|extent| !is_aside && is_one(extent))
     });
     if let Some(extent) = loose {
-        shard.lending.put_aside(extent);
+        shard.reclaim.start_drain(extent);
     }
 }
 
@@ -292,7 +291,7 @@ async fn carry_out(shard: &HostedShard, drops: Vec<Lent>, emptied: Vec<(NodeId, 
             Ok(other) => {
                 // Somebody took it in between: it is as good as any other again.
                 if let ShardOutcome::DropExtent(Err(DropRefusal::InUse { extent, .. })) = &other {
-                    shard.lending.take_back(*extent);
+                    shard.reclaim.cancel_drain(*extent);
                 }
                 tracing::debug!(shard = shard.id.0, outcome = ?other, "an extent stays");
             }
@@ -303,8 +302,9 @@ async fn carry_out(shard: &HostedShard, drops: Vec<Lent>, emptied: Vec<(NodeId, 
 
 /// Begins to empty the extent of `node` that was used least recently of those with so many bytes, unless one is being emptied.
 async fn empty_one(shard: &HostedShard, node: NodeId, least: u64) {
-    let goes_already = |(extent, aside): (&ExtentId, &Aside)| extent.region.node == node && aside.for_poorer;
-    let is_under_way = shard.lending.aside.lock().iter().any(goes_already);
+    let goes_already =
+        |(extent, aside): (&ExtentId, &DrainingExtent)| extent.region.node == node && aside.for_starved_shard;
+    let is_under_way = shard.reclaim.aside.lock().iter().any(goes_already);
     if is_under_way {
         return;
     }
@@ -314,20 +314,24 @@ async fn empty_one(shard: &HostedShard, node: NodeId, least: u64) {
         return;
     };
     // Before anything goes, so that nobody takes what becomes free of it.
-    shard.lending.put(extent, true);
+    shard.reclaim.put(extent, true);
     tracing::debug!(shard = shard.id.0, %extent, slabs = victims.len(), "emptied for another shard");
     shard.evict(victims).await;
 }
 
 /// What `shard` will have without a value going, by node, as soon as it needs it: what other shards give, and what is on its way from one to
 /// another. With the extents that it has there.
-pub(crate) fn awaited(groups: &Groups, shard: &HostedShard) -> BTreeMap<NodeId, (Coming, u32)> {
+pub(crate) fn expected_extents(groups: &Groups, shard: &HostedShard) -> BTreeMap<NodeId, (Coming, u32)> {
     let all = holdings(&groups.shards);
-    awaited_by(shard.id, &all, &groups.lent_to().in_transit(&all))
+    expected_extents_of(shard.id, &all, &groups.lent_to().in_transit(&all))
 }
 
 /// The same, of what all shards have and of the largest extents that are on their way.
-fn awaited_by(shard: ShardId, all: &[Holdings], in_transit: &BTreeMap<NodeId, u64>) -> BTreeMap<NodeId, (Coming, u32)> {
+fn expected_extents_of(
+    shard: ShardId,
+    all: &[Holdings],
+    in_transit: &BTreeMap<NodeId, u64>,
+) -> BTreeMap<NodeId, (Coming, u32)> {
     let Some(own) = all.iter().find(|it| it.shard == shard) else { return BTreeMap::new() };
     let nodes: BTreeSet<NodeId> = all.iter().flat_map(|it| it.nodes.keys()).chain(in_transit.keys()).copied().collect();
     let has = |node: &NodeId| own.nodes.get(node).map_or(0, |held| held.extents);
@@ -336,7 +340,7 @@ fn awaited_by(shard: ShardId, all: &[Holdings], in_transit: &BTreeMap<NodeId, u6
 }
 
 /// Nodes with memory that could come to `shard` from others, for a slot of `bytes`: it is not the end if there is none now.
-pub(crate) fn may_come(groups: &Groups, shard: &HostedShard, nodes: &BTreeSet<NodeId>, evicts: bool) -> bool {
+pub(crate) fn may_be_freed(groups: &Groups, shard: &HostedShard, nodes: &BTreeSet<NodeId>, evicts: bool) -> bool {
     if nodes.is_empty() {
         return false;
     }
@@ -362,7 +366,7 @@ pub(crate) async fn want(
     bytes: u64,
     deadline: Instant,
 ) -> Result<(), Refusal> {
-    let aside = shard.lending.aside();
+    let aside = shard.reclaim.aside();
     let nodes: Vec<NodeId> = shard.hosted.read(|state| {
         let lacks = |node: NodeId| !state.wants(node, bytes) && !state.has_place_on(node, bytes, &aside);
         nodes.iter().copied().filter(|node| lacks(*node)).collect()
@@ -378,7 +382,7 @@ pub(crate) async fn want(
 pub(crate) async fn lent(shard: &HostedShard, nodes: &BTreeSet<NodeId>, bytes: u64, deadline: Instant) -> bool {
     let deadline = deadline.min(Instant::now() + LENT_WITHIN);
     let has_place = |state: &Shard| {
-        let aside = shard.lending.aside();
+        let aside = shard.reclaim.aside();
         nodes.iter().any(|node| state.has_place_on(*node, bytes, &aside))
     };
     !nodes.is_empty() && shard.hosted.wait_for(deadline, has_place).await
@@ -387,7 +391,7 @@ pub(crate) async fn lent(shard: &HostedShard, nodes: &BTreeSet<NodeId>, bytes: u
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::shard::reclaim::Lending;
+    use crate::shard::reclaim::ReclaimState;
     use quarry_meta_state::lending::Held;
     use quarry_wire::ids::{ExtentIndex, Generation, RegionId, RegionIndex};
 
@@ -398,17 +402,17 @@ mod tests {
 
     #[test]
     fn own_writers_take_back_what_is_aside_for_who_is_short_and_not_what_is_for_who_found_no_place() {
-        let lending = Lending::default();
+        let lending = ReclaimState::default();
         let (short, poorer, other) = (extent(1, 0), extent(1, 1), extent(2, 0));
-        lending.put_aside(short);
+        lending.start_drain(short);
         lending.put(poorer, true);
         assert_eq!(lending.aside(), [short, poorer].into(), "nothing new goes to either");
-        assert!(!lending.own_first([other]), "nothing there was aside");
+        assert!(!lending.cancel_own_drains([other]), "nothing there was aside");
         assert_eq!(lending.aside(), [short, poorer].into());
-        assert!(lending.own_first([short, poorer, other]));
+        assert!(lending.cancel_own_drains([short, poorer, other]));
         assert_eq!(lending.aside(), [poorer].into());
-        assert!(!lending.own_first([poorer]), "there is nothing to plan again with");
-        lending.take_back(poorer);
+        assert!(!lending.cancel_own_drains([poorer]), "there is nothing to plan again with");
+        lending.cancel_drain(poorer);
         assert_eq!(lending.aside(), BTreeSet::new());
     }
 
@@ -437,7 +441,7 @@ mod tests {
             with(2, &[(1, held(3, 300, 3)), (2, full), (3, held(9, 500, 0))]),
         ];
         let in_transit = BTreeMap::from([(node(2), 64), (node(3), 64), (node(4), 32)]);
-        let awaited = awaited_by(ShardId(1), &all, &in_transit);
+        let awaited = expected_extents_of(ShardId(1), &all, &in_transit);
         let expected = [
             (node(1), (Coming::Loose(100), 2)),
             (node(2), (Coming::Loose(64), 2)),
@@ -446,7 +450,11 @@ mod tests {
             (node(4), (Coming::Loose(32), 0)),
         ];
         assert_eq!(awaited, expected.into());
-        assert_eq!(awaited_by(ShardId(1), &all, &BTreeMap::new()).get(&node(2)), None, "nobody has anything there");
-        assert_eq!(awaited_by(ShardId(7), &all, &in_transit), BTreeMap::new());
+        assert_eq!(
+            expected_extents_of(ShardId(1), &all, &BTreeMap::new()).get(&node(2)),
+            None,
+            "nobody has anything there"
+        );
+        assert_eq!(expected_extents_of(ShardId(7), &all, &in_transit), BTreeMap::new());
     }
 }

@@ -8,12 +8,12 @@
 //! | `timekeeper` | the next stamp, and when one is due | *Log time only creeps* |
 //! | `proposer` | what stands in which entry | *Linearizable* (which errors are definite) |
 //! | `grants` | plans of grants | – (apply validates) |
-//! | `leaders` | which leadership moves to even out | – |
-//! | `offices` | who takes over from a node that leads too much, drains or stops | *Log time only creeps* (the last stamp goes first) |
+//! | `leader_balance` | which leadership moves to even out | – |
+//! | `leadership` | who takes over from a node that leads too much, drains or stops | *Log time only creeps* (the last stamp goes first) |
 //! | `leases` | when the horizon is raised; how long a lease is | *Leases hold* |
 //! | `feed` | when shards are told, when extents are lent | *Nothing leaks* |
-//! | `members` | the next step of a change of the meta nodes | *Epochs only grow* |
-//! | `membership` | who is silent, who is dead | – |
+//! | `member_change` | the next step of a change of the meta nodes | *Epochs only grow* |
+//! | `liveness` | who is silent, who is dead | – |
 //! | `service/publish` | whom to believe | *Nothing unsigned* |
 //! | `service/resolve` | what a descriptor is sent with | *No half-truth* |
 //!
@@ -22,7 +22,7 @@
 //! | component | owns |
 //! | --- | --- |
 //! | `Groups` | the replicas of the directory and of the shards |
-//! | `Membership` | the time of each data node's last heartbeat |
+//! | `NodeLiveness` | the time of each data node's last heartbeat |
 //! | `Health` | the result of the latest health check |
 //! | `Leaderships` | leadership transfers: balancing and draining |
 //! | `Allocator`, `Evictor`, `Mover` | allocation, eviction and compaction of slabs |
@@ -36,7 +36,6 @@ mod clock;
 mod config;
 mod credentials;
 mod disk;
-mod door;
 mod duplicates;
 mod error;
 mod eviction;
@@ -45,25 +44,26 @@ mod grants;
 mod groups;
 mod health;
 mod hosted;
-mod leaders;
+mod leader_balance;
+mod leadership;
 mod leases;
 mod lending;
+mod liveness;
 mod machine;
 mod marks;
-mod members;
-mod membership;
+mod member_change;
 mod messages;
 mod metrics;
 mod moves;
 mod node;
-mod offices;
 mod peers;
 mod probe;
 mod proposer;
 mod purge;
 mod recent;
-pub mod rescue;
+pub mod recovery;
 mod revocations;
+mod rpc;
 mod service;
 mod shard;
 #[cfg(feature = "sim")]

@@ -1,7 +1,7 @@
 //! The pure machines under consensus: entries in, outcomes out, snapshots as the state's canonical bytes.
 
 use crate::{
-    grants::{self, GrantError, GrantWish},
+    grants::{self, GrantError, GrantPlanRequest},
     revocations,
 };
 use quarry_meta_state::{
@@ -22,9 +22,9 @@ pub(crate) trait Replicated: Clone + Send + Sync + 'static {
     /// What it answers, refusals included.
     type Outcome: Send + 'static;
     /// A wish from which a command is planned when its turn comes, against the state of that moment.
-    type Wish: Send + 'static;
+    type PlanRequest: Send + 'static;
     /// Why a command was not planned or not proposed. It may carry a cause that the wire refusal omits.
-    type Error: From<Refusal> + Into<Refusal> + Send + 'static;
+    type Error: From<Refusal> + Send + 'static;
 
     fn apply(&mut self, at: LogTime, command: Self::Command) -> Self::Outcome;
     fn log_time(&self) -> LogTime;
@@ -34,7 +34,9 @@ pub(crate) trait Replicated: Clone + Send + Sync + 'static {
     /// The command that only passes time.
     fn tick() -> Self::Command;
     /// The commands that meet these wishes in one entry stamped `at`, or why not, one by one.
-    fn plan(&self, at: LogTime, wishes: &[Self::Wish]) -> Vec<Result<Self::Command, Self::Error>>;
+    fn plan(&self, at: LogTime, wishes: &[Self::PlanRequest]) -> Vec<Result<Self::Command, Self::Error>>;
+    /// The wire form of an error.
+    fn refusal(error: Self::Error) -> Refusal;
     /// Writes its canonical bytes.
     fn encode_to(&self, out: &mut dyn io::Write) -> io::Result<()>;
     /// Reads what [`Replicated::encode_to`] wrote, to the end of `input`.
@@ -46,7 +48,7 @@ impl Replicated for Directory {
     type Command = DirectoryCommand;
     type Outcome = DirectoryOutcome;
     /// A revocation list, which must extend the one before it.
-    type Wish = Signed<Revocations>;
+    type PlanRequest = Signed<Revocations>;
     type Error = Refusal;
 
     fn apply(&mut self, at: LogTime, command: DirectoryCommand) -> DirectoryOutcome {
@@ -64,8 +66,11 @@ impl Replicated for Directory {
     fn tick() -> DirectoryCommand {
         DirectoryCommand::Tick
     }
-    fn plan(&self, _: LogTime, wishes: &[Self::Wish]) -> Vec<Result<DirectoryCommand, Refusal>> {
+    fn plan(&self, _: LogTime, wishes: &[Self::PlanRequest]) -> Vec<Result<DirectoryCommand, Refusal>> {
         revocations::plan(self.revocations(), wishes)
+    }
+    fn refusal(error: Refusal) -> Refusal {
+        error
     }
     fn encode_to(&self, out: &mut dyn io::Write) -> io::Result<()> {
         Self::encode_to(self, out)
@@ -81,7 +86,7 @@ impl Replicated for Directory {
 impl Replicated for Shard {
     type Command = ShardCommand;
     type Outcome = ShardOutcome;
-    type Wish = GrantWish;
+    type PlanRequest = GrantPlanRequest;
     type Error = GrantError;
 
     fn apply(&mut self, at: LogTime, command: ShardCommand) -> ShardOutcome {
@@ -99,8 +104,11 @@ impl Replicated for Shard {
     fn tick() -> ShardCommand {
         ShardCommand::Tick { horizon: None }
     }
-    fn plan(&self, at: LogTime, wishes: &[GrantWish]) -> Vec<Result<ShardCommand, GrantError>> {
+    fn plan(&self, at: LogTime, wishes: &[GrantPlanRequest]) -> Vec<Result<ShardCommand, GrantError>> {
         grants::plan(self, at, wishes)
+    }
+    fn refusal(error: GrantError) -> Refusal {
+        error.into_refusal()
     }
     fn encode_to(&self, out: &mut dyn io::Write) -> io::Result<()> {
         Self::encode_to(self, out)

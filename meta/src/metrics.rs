@@ -2,7 +2,7 @@
 //!
 //! Space is told by the shard's leader alone, so that sums over all nodes are right; a node that leads no more tells zeros.
 
-use crate::leaders::Reason;
+use crate::leader_balance::Reason;
 use ::metrics::{Histogram, Unit, counter, describe_counter, describe_gauge, describe_histogram, gauge, histogram};
 use quarry_meta_state::{
     Shard,

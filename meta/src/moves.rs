@@ -12,12 +12,12 @@
 use crate::{
     attestations,
     config::MetaConfig,
-    door::{self, strange},
     grants::{overtaken, sign},
     groups::Groups,
     hosted::OWN_PROPOSAL,
-    membership::Membership,
+    liveness::NodeLiveness,
     metrics,
+    rpc::{self, unexpected_outcome},
     shard::HostedShard,
 };
 use futures::future::join_all;
@@ -72,12 +72,12 @@ pub(crate) struct Moved {
 pub(crate) struct Mover {
     config: Arc<MetaConfig>,
     groups: Arc<Groups>,
-    membership: Arc<Membership>,
+    liveness: Arc<NodeLiveness>,
 }
 
 impl Mover {
-    pub(crate) const fn new(config: Arc<MetaConfig>, groups: Arc<Groups>, membership: Arc<Membership>) -> Self {
-        Self { config, groups, membership }
+    pub(crate) const fn new(config: Arc<MetaConfig>, groups: Arc<Groups>, liveness: Arc<NodeLiveness>) -> Self {
+        Self { config, groups, liveness }
     }
 
     /// Moves those of `values` that can be moved out of the extents `away`, until about `most` bytes of slots were, or the deadline passed. What
@@ -94,14 +94,14 @@ impl Mover {
         deadline: Instant,
     ) -> Result<Moved, Refusal> {
         let Ok(_turn) = timeout_at(deadline, shard.moving.turn.lock()).await else {
-            return Err(door::not_ready("another move is under way", door::RETRY));
+            return Err(rpc::not_ready("another move is under way", rpc::RETRY));
         };
         let mut moved = Moved::default();
         let mut replans = 0;
         while !values.is_empty() && moved.bytes < most && Instant::now() < deadline {
-            let (at, avoid) = (shard.hosted.running()?, self.membership.unusable_nodes(&self.groups.directory, &[]));
+            let (at, avoid) = (shard.hosted.running()?, self.liveness.unusable_nodes(&self.groups.directory, &[]));
             let next = values.len().min(PLANNED);
-            let away = away | &shard.lending.aside();
+            let away = away | &shard.reclaim.aside();
             let plan = shard.hosted.read(|state| state.plan_move(self.config.node, at, &values[..next], &away, &avoid));
             let Some(plan) = plan else {
                 values.drain(..next);
@@ -119,7 +119,7 @@ impl Mover {
                     tracing::debug!(shard = shard.id.0, %refusal, "no slab for a move");
                     break;
                 }
-                other => return Err(strange(&other)),
+                other => return Err(unexpected_outcome(&other)),
             };
             let taken: BTreeSet<ValuePlace> = plan.entries.iter().filter_map(origin).collect();
             values.retain(|value| !taken.contains(value));
@@ -162,7 +162,7 @@ impl Mover {
         }
         // Also if nobody vouches for anything: then every slot has its answer, and the grant ends.
         let done = shard.hosted.propose(ShardCommand::Publish(publish), deadline).await?;
-        let ShardOutcome::Publish(outcomes) = done.outcome else { return Err(strange(&done.outcome)) };
+        let ShardOutcome::Publish(outcomes) = done.outcome else { return Err(unexpected_outcome(&done.outcome)) };
         for refusal in outcomes.iter().filter_map(|outcome| outcome.err()) {
             tracing::debug!(grant = %grant.id, %refusal, "a value stays where it is");
         }
@@ -212,9 +212,9 @@ impl Mover {
             let wanted = Some(shard.moving.take_wanted());
             let wanted = wanted.filter(|bytes| *bytes > 0 && self.config.eviction.low == 0);
             let (asked, avoid, aside) = (
-                shard.lending.compacting(),
-                self.membership.unusable_nodes(&self.groups.directory, &[]),
-                shard.lending.aside(),
+                shard.reclaim.compacting(),
+                self.liveness.unusable_nodes(&self.groups.directory, &[]),
+                shard.reclaim.aside(),
             );
             let sought = Sought { wanted, asked, avoid, stuck: stuck.clone(), aside };
             let state: Shard = shard.hosted.frozen();
@@ -222,13 +222,13 @@ impl Mover {
             let away = BTreeSet::from([extent]);
             let is_asked = sought.asked.contains(&extent.region.node) && !sought.aside.contains(&extent);
             if is_asked {
-                shard.lending.put_aside(extent);
+                shard.reclaim.start_drain(extent);
             }
             match self.move_values(shard, values, &away, ROUND_BYTES, Instant::now() + OWN_PROPOSAL).await {
                 Ok(Moved { values: 0, .. }) => {
                     tracing::warn!(shard = shard.id.0, %extent, live_bytes, "nothing can be moved out of a sparse extent");
                     stuck.insert(extent);
-                    shard.lending.take_back(extent);
+                    shard.reclaim.cancel_drain(extent);
                 }
                 Ok(Moved { values, bytes }) => {
                     tracing::debug!(shard = shard.id.0, %extent, live_bytes, values, bytes, "moved out of a sparse extent");
@@ -236,7 +236,7 @@ impl Mover {
                 Err(refusal) => {
                     tracing::debug!(shard = shard.id.0, %refusal, "nothing was moved");
                     if is_asked {
-                        shard.lending.take_back(extent);
+                        shard.reclaim.cancel_drain(extent);
                     }
                 }
             }

@@ -9,12 +9,12 @@ use crate::{
     groups::Groups,
     health::{self, Health},
     hosted::Hosted,
+    leadership::Leaderships,
     lending,
+    liveness::NodeLiveness,
     machine::{Replicated, StateMachine},
-    members,
-    membership::Membership,
+    member_change,
     moves::Mover,
-    offices::Leaderships,
     probe::MetaProbe,
     service::{AdminService, Allocator, ControlService, Gate, RegistryService},
     shard::HostedShard,
@@ -127,17 +127,17 @@ impl MetaNode {
             work.spawn(crate::purge::run(Arc::clone(&directory), Arc::clone(&hosted)));
             shards.push(HostedShard::new(id, hosted));
         }
-        let membership = Arc::new(Membership::new(config.node_silence, Instant::now()));
-        work.spawn(Arc::clone(&membership).judge(Arc::clone(&directory)));
+        let liveness = Arc::new(NodeLiveness::new(config.node_silence, Instant::now()));
+        work.spawn(Arc::clone(&liveness).declare_dead_nodes(Arc::clone(&directory)));
 
         let config = Arc::new(config);
         let groups = Arc::new(Groups::new(directory, shards.into()));
-        spawn_memory_tasks(&config, &groups, &membership, &mut work);
+        spawn_memory_tasks(&config, &groups, &liveness, &mut work);
 
         let health = Arc::new(Health::new());
         let leaderships = Arc::new(Leaderships::new(Arc::clone(&config), host.clone(), Arc::clone(&groups)));
-        work.spawn(members::run(Arc::clone(&config), Arc::clone(&groups)));
-        work.spawn(members::ask_whether_removed(Arc::clone(&config), Arc::clone(&groups), Arc::clone(&health)));
+        work.spawn(member_change::run(Arc::clone(&config), Arc::clone(&groups)));
+        work.spawn(member_change::ask_whether_removed(Arc::clone(&config), Arc::clone(&groups), Arc::clone(&health)));
         work.spawn(Arc::clone(&leaderships).keep());
         let (reporter, health_service) = tonic_health::server::health_reporter();
         let mut looking = JoinSet::new();
@@ -155,14 +155,14 @@ impl MetaNode {
             Arc::clone(&config),
             host.clone(),
             Arc::clone(&groups),
-            Arc::clone(&membership),
+            Arc::clone(&liveness),
             Arc::clone(&health),
             counters.clone(),
         ));
         let gate = Arc::new(Gate::new(config.call_deadline));
-        let allocator = Allocator::new(Arc::clone(&config), Arc::clone(&groups), Arc::clone(&membership));
+        let allocator = Allocator::new(Arc::clone(&config), Arc::clone(&groups), Arc::clone(&liveness));
         let control = ControlService::new(Arc::clone(&gate), Arc::clone(&config), Arc::clone(&groups), allocator);
-        let registry = RegistryService::new(Arc::clone(&gate), Arc::clone(&config), Arc::clone(&groups), membership);
+        let registry = RegistryService::new(Arc::clone(&gate), Arc::clone(&config), Arc::clone(&groups), liveness);
         let admin = AdminService::new(
             Arc::clone(&gate),
             Arc::clone(&config),
@@ -272,8 +272,8 @@ impl MetaNode {
         let deadline = Instant::now() + self.config.drain;
         self.looking.shutdown().await;
         health::close(&self.config, &self.health, &self.reporter).await;
-        for kept in self.leaderships.drain(deadline).await {
-            tracing::info!(group = %kept.group, why = kept.why, "the leadership is not handed over");
+        for failed in self.leaderships.drain(deadline).await {
+            tracing::info!(group = %failed.group, why = failed.why, "the leadership is not handed over");
         }
         self.stop.cancel();
         if !self.gate.close(deadline).await {
@@ -293,13 +293,13 @@ impl MetaNode {
 fn spawn_memory_tasks(
     config: &Arc<MetaConfig>,
     groups: &Arc<Groups>,
-    membership: &Arc<Membership>,
+    liveness: &Arc<NodeLiveness>,
     work: &mut JoinSet<()>,
 ) {
-    work.spawn(lending::lend(Arc::clone(&groups.directory), Arc::clone(&groups.shards)));
+    work.spawn(lending::run_lender(Arc::clone(&groups.directory), Arc::clone(&groups.shards)));
     let evicts = config.eviction.low > 0;
-    work.spawn(lending::give(Arc::clone(&groups.directory), Arc::clone(&groups.shards), evicts));
-    let mover = Arc::new(Mover::new(Arc::clone(config), Arc::clone(groups), Arc::clone(membership)));
+    work.spawn(lending::run_reclaimer(Arc::clone(&groups.directory), Arc::clone(&groups.shards), evicts));
+    let mover = Arc::new(Mover::new(Arc::clone(config), Arc::clone(groups), Arc::clone(liveness)));
     let evictor = Arc::new(Evictor::new(config.eviction, Arc::clone(groups), Arc::clone(&mover)));
     for index in 0..groups.shards.len() {
         work.spawn(Arc::clone(&evictor).run(index));
@@ -324,8 +324,8 @@ fn prove(
 ) -> impl Fn(Request<()>) -> Result<Request<()>, Status> + Clone + Send + Sync + 'static {
     move |mut request| {
         if let Some(node) = Caller::of(request.extensions()).node_as(certificate::Role::Meta) {
-            if !directory.read(|directory| members::may_speak(directory, node)) {
-                return Err(members::removed(node).into());
+            if !directory.read(|directory| member_change::may_connect(directory, node)) {
+                return Err(member_change::removed(node).into());
             }
             request.extensions_mut().insert(ProvedPeer(RaftNodeId(node.0)));
         }

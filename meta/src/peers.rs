@@ -1,6 +1,6 @@
 //! Queries the status of other meta nodes.
 
-use crate::{door, groups::Groups, marks};
+use crate::{groups::Groups, marks, rpc};
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use quarry_proto::{
     protocol::Announce,
@@ -19,7 +19,7 @@ pub(crate) async fn ask_status(
     address: &str,
     deadline: Instant,
 ) -> Result<v1::StatusReply, Refusal> {
-    let unreachable = |why: String| door::not_ready(format!("{node} at {address} does not answer: {why}"), door::RETRY);
+    let unreachable = |why: String| rpc::not_ready(format!("{node} at {address} does not answer: {why}"), rpc::RETRY);
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .map_err(|error| Refusal::malformed("metas.address", "host:port", error))?;
     let asking = async {

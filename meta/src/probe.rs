@@ -1,6 +1,6 @@
 //! What a process that runs a meta node asks it: is it ready, has it failed, what does it say of itself.
 
-use crate::{config::MetaConfig, groups::Groups, health::Health, metrics, offices, status::StatusReporter};
+use crate::{config::MetaConfig, groups::Groups, health::Health, leadership, metrics, status::StatusReporter};
 use parking_lot::Mutex;
 use quarry_meta_state::map::{Maps, RegionMap};
 use quarry_proto::v1;
@@ -99,7 +99,7 @@ impl MetaProbe {
         for shard in self.groups.shards.iter() {
             shard.hosted.group.record_metrics(patience);
         }
-        metrics::groups_led(offices::count_led(&self.groups));
+        metrics::groups_led(leadership::count_led(&self.groups));
         let status = self.groups.directory.group.status();
         metrics::voters(status.node, &status.members);
         let mut counted = self.counted.lock();

@@ -7,9 +7,8 @@
 //! refusal from before the entry was handed to the log is definite, anything later is `Indeterminate`.
 
 use crate::{
-    door,
     machine::{Replicated, StateMachine},
-    metrics,
+    metrics, rpc,
     timekeeper::Timekeeper,
 };
 use ::metrics::Histogram;
@@ -43,47 +42,47 @@ const SETTLING: Duration = Duration::from_secs(1);
 
 /// What became of a command.
 #[derive(Debug)]
-pub(crate) struct Done<O> {
+pub(crate) struct AppliedCommand<O> {
     /// The stamp with which it was applied.
     pub(crate) at: LogTime,
     /// What the machine answered.
     pub(crate) outcome: O,
 }
 
-type Answer<S> = oneshot::Sender<Result<Done<<S as Replicated>::Outcome>, <S as Replicated>::Error>>;
+type Answer<S> = oneshot::Sender<Result<AppliedCommand<<S as Replicated>::Outcome>, <S as Replicated>::Error>>;
 
-enum What<S: Replicated> {
+enum SubmissionKind<S: Replicated> {
     Command(S::Command),
-    Wish(S::Wish),
+    PlanRequest(S::PlanRequest),
 }
 
-struct Ask<S: Replicated> {
-    what: What<S>,
+struct Submission<S: Replicated> {
+    kind: SubmissionKind<S>,
     answer: Answer<S>,
     deadline: Instant,
 }
 
 /// A command that waits for its entry, encoded.
-struct Ready<S: Replicated> {
+struct EncodedCommand<S: Replicated> {
     command: Vec<u8>,
     answer: Answer<S>,
 }
 
 /// An entry that was applied or refused.
-struct Arrived {
+struct FinishedEntry {
     /// Whether commands of it were planned.
     planned: bool,
 }
 
 /// The way to a group's log. Cloning shares it.
 pub(crate) struct Proposer<S: Replicated> {
-    asks: mpsc::Sender<Ask<S>>,
+    submissions: mpsc::Sender<Submission<S>>,
     group: Group<StateMachine<S>>,
 }
 
 impl<S: Replicated> Clone for Proposer<S> {
     fn clone(&self) -> Self {
-        Self { asks: self.asks.clone(), group: self.group.clone() }
+        Self { submissions: self.submissions.clone(), group: self.group.clone() }
     }
 }
 
@@ -93,7 +92,7 @@ impl<S: Replicated> Proposer<S> {
         group: Group<StateMachine<S>>,
         keeper: Arc<Timekeeper>,
     ) -> (Self, impl Future<Output = ()> + Send) {
-        let (asks, waiting) = mpsc::channel(QUEUE);
+        let (submissions, waiting) = mpsc::channel(QUEUE);
         let driver = Driver {
             group: group.clone(),
             keeper,
@@ -105,34 +104,42 @@ impl<S: Replicated> Proposer<S> {
             on_their_way: FuturesUnordered::new(),
             sizes: metrics::proposal_commands(group.id()),
         };
-        (Self { asks, group }, driver.run())
+        (Self { submissions, group }, driver.run())
     }
 
     /// Proposes one command and waits until it was applied.
-    pub(crate) async fn propose(&self, command: S::Command, deadline: Instant) -> Result<Done<S::Outcome>, Refusal> {
-        self.ask(What::Command(command), deadline).await.map_err(Into::into)
+    pub(crate) async fn propose(
+        &self,
+        command: S::Command,
+        deadline: Instant,
+    ) -> Result<AppliedCommand<S::Outcome>, Refusal> {
+        self.submit(SubmissionKind::Command(command), deadline).await.map_err(S::refusal)
     }
 
     /// Plans a command when its turn comes, and proposes it.
-    pub(crate) async fn plan(&self, wish: S::Wish, deadline: Instant) -> Result<Done<S::Outcome>, S::Error> {
-        self.ask(What::Wish(wish), deadline).await
+    pub(crate) async fn plan(
+        &self,
+        wish: S::PlanRequest,
+        deadline: Instant,
+    ) -> Result<AppliedCommand<S::Outcome>, S::Error> {
+        self.submit(SubmissionKind::PlanRequest(wish), deadline).await
     }
 
-    async fn ask(&self, what: What<S>, deadline: Instant) -> Result<Done<S::Outcome>, S::Error> {
+    async fn submit(&self, kind: SubmissionKind<S>, deadline: Instant) -> Result<AppliedCommand<S::Outcome>, S::Error> {
         let (answer, waiting) = oneshot::channel();
-        let stopped = || door::not_ready("this node is shutting down", Duration::from_secs(1));
-        match timeout_at(deadline, self.asks.send(Ask { what, answer, deadline })).await {
+        let stopped = || rpc::not_ready("this node is shutting down", Duration::from_secs(1));
+        match timeout_at(deadline, self.submissions.send(Submission { kind, answer, deadline })).await {
             Ok(Ok(())) => {}
             Ok(Err(_)) => return Err(stopped().into()),
             Err(_) => {
-                return Err(door::not_ready(format!("group {} is overloaded", self.group.id()), door::RETRY).into());
+                return Err(rpc::not_ready(format!("group {} is overloaded", self.group.id()), rpc::RETRY).into());
             }
         }
         match timeout_at(deadline, waiting).await {
             Ok(Ok(answer)) => answer,
             // The work ended with this command somewhere in it.
-            Ok(Err(_)) => Err(door::indeterminate("this node is shutting down").into()),
-            Err(_) => Err(door::indeterminate("not applied by the deadline").into()),
+            Ok(Err(_)) => Err(rpc::indeterminate("this node is shutting down").into()),
+            Err(_) => Err(rpc::indeterminate("not applied by the deadline").into()),
         }
     }
 }
@@ -140,16 +147,16 @@ impl<S: Replicated> Proposer<S> {
 struct Driver<S: Replicated> {
     group: Group<StateMachine<S>>,
     keeper: Arc<Timekeeper>,
-    waiting: mpsc::Receiver<Ask<S>>,
+    waiting: mpsc::Receiver<Submission<S>>,
     /// Made ready for an entry that was full; first in the next one.
-    held: VecDeque<Ready<S>>,
+    held: VecDeque<EncodedCommand<S>>,
     /// Their bytes.
     held_bytes: usize,
     /// Wishes that wait until the entry with planned commands that is on its way was applied.
-    wishes: VecDeque<Ask<S>>,
+    wishes: VecDeque<Submission<S>>,
     /// Whether such an entry is on its way.
     planning: bool,
-    on_their_way: FuturesUnordered<BoxFuture<'static, Arrived>>,
+    on_their_way: FuturesUnordered<BoxFuture<'static, FinishedEntry>>,
     /// How many commands shared each entry.
     sizes: Histogram,
 }
@@ -165,8 +172,8 @@ impl<S: Replicated> Driver<S> {
             }
             tokio::select! {
                 Some(arrived) = self.on_their_way.next() => self.arrive(&arrived),
-                ask = self.waiting.recv(), if self.held_bytes < HELD_BYTES_MAX => match ask {
-                    Some(ask) => self.take_in(ask),
+                submission = self.waiting.recv(), if self.held_bytes < HELD_BYTES_MAX => match submission {
+                    Some(submission) => self.take_in(submission),
                     None => break,
                 },
             }
@@ -184,20 +191,20 @@ impl<S: Replicated> Driver<S> {
         }
     }
 
-    fn arrive(&mut self, arrived: &Arrived) {
+    fn arrive(&mut self, arrived: &FinishedEntry) {
         self.planning &= !arrived.planned;
     }
 
     /// Sorts an ask in line; one whose deadline passed is answered.
-    fn take_in(&mut self, ask: Ask<S>) {
-        if ask.deadline <= Instant::now() {
-            return refuse(ask.answer, door::not_ready("the deadline passed before its turn came", door::RETRY));
+    fn take_in(&mut self, submission: Submission<S>) {
+        if submission.deadline <= Instant::now() {
+            return refuse(submission.answer, rpc::not_ready("the deadline passed before its turn came", rpc::RETRY));
         }
-        let command = match ask.what {
-            What::Command(command) => command,
-            What::Wish(_) => return self.wishes.push_back(ask),
+        let command = match submission.kind {
+            SubmissionKind::Command(command) => command,
+            SubmissionKind::PlanRequest(_) => return self.wishes.push_back(submission),
         };
-        self.make_ready(&command, ask.answer);
+        self.make_ready(&command, submission.answer);
     }
 
     fn make_ready(&mut self, command: &S::Command, answer: Answer<S>) {
@@ -209,21 +216,21 @@ impl<S: Replicated> Driver<S> {
 
     /// Fills one entry and sends it off.
     async fn enter(&mut self) {
-        let term = match office(self.group.clone()).await {
+        let term = match leading_term(self.group.clone()).await {
             Ok(term) => term,
-            Err(refusal) => return self.turn_away(&refusal),
+            Err(refusal) => return self.reject_pending(&refusal),
         };
         while self.held_bytes < COMMAND_BYTES_MAX
-            && let Ok(ask) = self.waiting.try_recv()
+            && let Ok(submission) = self.waiting.try_recv()
         {
-            self.take_in(ask);
+            self.take_in(submission);
         }
         let (keeper, now) = (Arc::clone(&self.keeper), Instant::now());
-        let wishes: Vec<Ask<S>> =
+        let wishes: Vec<Submission<S>> =
             if self.planning { Vec::new() } else { self.wishes.drain(..self.wishes.len().min(PLANNED)).collect() };
         let (at, planned) = self.plan(term, now, &keeper, wishes);
         // Planned commands go first: they are small, and plans are only good for this entry.
-        let mut entry: Vec<Ready<S>> = planned;
+        let mut entry: Vec<EncodedCommand<S>> = planned;
         let has_planned = !entry.is_empty();
         let mut bytes = ENTRY_OVERHEAD + entry.iter().map(|ready| ready.command.len()).sum::<usize>();
         while let Some(ready) = self.held.pop_front_if(|ready| bytes + ready.command.len() <= COMMAND_BYTES_MAX) {
@@ -237,18 +244,24 @@ impl<S: Replicated> Driver<S> {
     }
 
     /// The stamp of the entry, and the commands that meet the wishes.
-    fn plan(&mut self, term: Term, now: Instant, keeper: &Timekeeper, asks: Vec<Ask<S>>) -> (LogTime, Vec<Ready<S>>) {
+    fn plan(
+        &mut self,
+        term: Term,
+        now: Instant,
+        keeper: &Timekeeper,
+        submissions: Vec<Submission<S>>,
+    ) -> (LogTime, Vec<EncodedCommand<S>>) {
         let (mut wishes, mut answers) = (Vec::new(), Vec::new());
-        for ask in asks {
-            match ask.what {
-                What::Wish(_) if ask.deadline <= now => {
-                    refuse(ask.answer, door::not_ready("the deadline passed before its turn came", door::RETRY));
+        for submission in submissions {
+            match submission.kind {
+                SubmissionKind::PlanRequest(_) if submission.deadline <= now => {
+                    refuse(submission.answer, rpc::not_ready("the deadline passed before its turn came", rpc::RETRY));
                 }
-                What::Wish(wish) => {
+                SubmissionKind::PlanRequest(wish) => {
                     wishes.push(wish);
-                    answers.push(ask.answer);
+                    answers.push(submission.answer);
                 }
-                What::Command(command) => self.make_ready(&command, ask.answer),
+                SubmissionKind::Command(command) => self.make_ready(&command, submission.answer),
             }
         }
         let (at, plans) = self.group.with(|machine, _| {
@@ -266,7 +279,7 @@ impl<S: Replicated> Driver<S> {
         (at, planned)
     }
 
-    fn send_off(&mut self, term: Term, at: LogTime, entry: Vec<Ready<S>>, planned: bool) {
+    fn send_off(&mut self, term: Term, at: LogTime, entry: Vec<EncodedCommand<S>>, planned: bool) {
         self.sizes.record(u32::try_from(entry.len()).unwrap_or(u32::MAX));
         let command = entry::join(at, entry.iter().map(|ready| ready.command.as_slice()));
         let answers: Vec<Answer<S>> = entry.into_iter().map(|ready| ready.answer).collect();
@@ -276,7 +289,7 @@ impl<S: Replicated> Driver<S> {
                 Ok(command) => Bytes::from(command),
                 Err(error) => {
                     refuse_all(answers, &Refusal::malformed("command", "one that fits in a log entry", error));
-                    return Arrived { planned };
+                    return FinishedEntry { planned };
                 }
             };
             // The stamp was read off the clock of this term of office.
@@ -284,12 +297,12 @@ impl<S: Replicated> Driver<S> {
                 Ok(applied) => {
                     for (answer, outcome) in answers.into_iter().zip(applied.outcome) {
                         // A caller that gave up is gone.
-                        drop(answer.send(Ok(Done { at, outcome })));
+                        drop(answer.send(Ok(AppliedCommand { at, outcome })));
                     }
                 }
-                Err(error) => refuse_all(answers, &door::proposal_refused(group.id(), error)),
+                Err(error) => refuse_all(answers, &rpc::proposal_refused(group.id(), error)),
             }
-            Arrived { planned }
+            FinishedEntry { planned }
         }
         .boxed();
         self.planning |= planned;
@@ -301,18 +314,18 @@ impl<S: Replicated> Driver<S> {
     }
 
     /// Everyone in line is told the same.
-    fn turn_away(&mut self, refusal: &Refusal) {
+    fn reject_pending(&mut self, refusal: &Refusal) {
         refuse_all(self.held.drain(..).map(|ready| ready.answer), refusal);
         self.held_bytes = 0;
-        refuse_all(self.wishes.drain(..).map(|ask| ask.answer), refusal);
-        while let Ok(ask) = self.waiting.try_recv() {
-            refuse(ask.answer, refusal.clone());
+        refuse_all(self.wishes.drain(..).map(|submission| submission.answer), refusal);
+        while let Ok(submission) = self.waiting.try_recv() {
+            refuse(submission.answer, refusal.clone());
         }
     }
 }
 
 /// The term that this node leads in, once it has applied what earlier leaders committed.
-async fn office<S: Replicated>(group: Group<StateMachine<S>>) -> Result<Term, Refusal> {
+async fn leading_term<S: Replicated>(group: Group<StateMachine<S>>) -> Result<Term, Refusal> {
     if let Some((term, Some(_))) = group.leads() {
         return Ok(term);
     }
@@ -324,13 +337,13 @@ async fn office<S: Replicated>(group: Group<StateMachine<S>>) -> Result<Term, Re
         match (status.role, status.leader_since) {
             (Role::Leader, Some(_)) => return Ok(status.term),
             (Role::Leader, None) if matches!(timeout_at(settled_by, watch.changed()).await, Ok(Ok(()))) => {}
-            _ => return Err(door::not_leader(status.group, status.leader)),
+            _ => return Err(rpc::not_leader(status.group, status.leader)),
         }
     }
 }
 
 /// A command made ready for an entry; one that fits in none is answered.
-fn encoded<S: Replicated>(command: &S::Command, answer: Answer<S>) -> Option<Ready<S>> {
+fn encoded<S: Replicated>(command: &S::Command, answer: Answer<S>) -> Option<EncodedCommand<S>> {
     let command = match entry::encode_command(command) {
         Ok(command) => command,
         Err(error) => {
@@ -339,10 +352,10 @@ fn encoded<S: Replicated>(command: &S::Command, answer: Answer<S>) -> Option<Rea
         }
     };
     if command.len() > COMMAND_BYTES_MAX - ENTRY_OVERHEAD {
-        refuse(answer, door::too_large("command", COMMAND_BYTES_MAX - ENTRY_OVERHEAD, command.len()));
+        refuse(answer, rpc::too_large("command", COMMAND_BYTES_MAX - ENTRY_OVERHEAD, command.len()));
         return None;
     }
-    Some(Ready { command, answer })
+    Some(EncodedCommand { command, answer })
 }
 
 fn refuse<T, E: From<Refusal>>(answer: oneshot::Sender<Result<T, E>>, refusal: Refusal) {

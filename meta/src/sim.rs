@@ -5,7 +5,7 @@
 
 use crate::{
     feed,
-    grants::{self, GrantWish},
+    grants::{self, GrantError, GrantPlanRequest},
     hosted::Hosted,
     leases, lending,
     machine::{Replicated, StateMachine, Watched},
@@ -114,8 +114,8 @@ impl SimMeta {
             shards.push(HostedShard::new(id, hosted));
         }
         let shards: Arc<[HostedShard]> = shards.into();
-        work.spawn(lending::lend(Arc::clone(&directory), Arc::clone(&shards)));
-        work.spawn(lending::give(Arc::clone(&directory), Arc::clone(&shards), true));
+        work.spawn(lending::run_lender(Arc::clone(&directory), Arc::clone(&shards)));
+        work.spawn(lending::run_reclaimer(Arc::clone(&directory), Arc::clone(&shards), true));
         Ok(Self { node, directory, shards, _work: work })
     }
 
@@ -182,13 +182,13 @@ impl SimMeta {
         loop {
             let bounds = Bounds {
                 avoid: BTreeSet::new(),
-                aside: shard.lending.aside(),
+                aside: shard.reclaim.aside(),
                 lendable: Arc::new(self.directory.read(Directory::unlent)),
                 keeps_all: false,
                 in_parts: true,
             };
-            let wish = GrantWish { meta: self.node, asked: asked.clone(), bounds };
-            let done = match shard.hosted.plan(wish, deadline).await.map_err(Refusal::from) {
+            let wish = GrantPlanRequest { meta: self.node, asked: asked.clone(), bounds };
+            let done = match shard.hosted.plan(wish, deadline).await.map_err(GrantError::into_refusal) {
                 Err(Refusal::NoSpace(lack)) => {
                     let bytes = u64::from(asked.slot_size.0);
                     let nodes = shard.hosted.read(|state| state.lacks_place(bytes, &BTreeSet::new()));

@@ -5,10 +5,10 @@ use crate::{
     groups::Groups,
     health::Health,
     hosted::Hosted,
+    liveness::NodeLiveness,
     machine::Replicated,
     marks,
-    members::{message, steps},
-    membership::Membership,
+    member_change::{message, steps},
     messages::{data_node, namespace},
 };
 use quarry_meta_state::{
@@ -26,7 +26,7 @@ pub(crate) struct StatusReporter {
     config: Arc<MetaConfig>,
     host: Host,
     groups: Arc<Groups>,
-    membership: Arc<Membership>,
+    liveness: Arc<NodeLiveness>,
     health: Arc<Health>,
     counters: Counters,
 }
@@ -36,11 +36,11 @@ impl StatusReporter {
         config: Arc<MetaConfig>,
         host: Host,
         groups: Arc<Groups>,
-        membership: Arc<Membership>,
+        liveness: Arc<NodeLiveness>,
         health: Arc<Health>,
         counters: Counters,
     ) -> Self {
-        Self { config, host, groups, membership, health, counters }
+        Self { config, host, groups, liveness, health, counters }
     }
 
     /// What this node knows.
@@ -61,7 +61,7 @@ impl StatusReporter {
                 });
                 v1::DataNodeStatus {
                     node: info.node,
-                    silent_ms: millis(self.membership.silent_for(NodeId(info.node), now)),
+                    silent_ms: millis(self.liveness.silent_for(NodeId(info.node), now)),
                     address: info.address,
                     alive: info.alive,
                     revoked: info.revoked,

@@ -17,10 +17,10 @@ const STAMP_GAP_MIN: Duration = Duration::from_secs(1);
 
 /// The running clock of one group at this node, while it leads.
 #[derive(Debug, Default)]
-pub(crate) struct Timekeeper(Mutex<Option<Office>>);
+pub(crate) struct Timekeeper(Mutex<Option<LeaderClock>>);
 
 #[derive(Debug, Clone, Copy)]
-struct Office {
+struct LeaderClock {
     term: Term,
     /// Last stamp of the log when this leader began.
     base: LogTime,
@@ -38,7 +38,7 @@ impl Timekeeper {
             Some(office) if office.term == term => office,
             other => {
                 let base = log_time();
-                other.insert(Office { term, base, began: now, last: base })
+                other.insert(LeaderClock { term, base, began: now, last: base })
             }
         };
         let running = office.base.after(now.saturating_duration_since(office.began));

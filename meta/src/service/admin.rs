@@ -1,7 +1,9 @@
 //! Admin: making the cluster, and what an operator asks a node, with or without a leader.
 
 use super::{backup, bootstrap::bootstrap, gate::Gate, members};
-use crate::{config::MetaConfig, groups::Groups, leaders::Move, offices::Leaderships, status::StatusReporter};
+use crate::{
+    config::MetaConfig, groups::Groups, leader_balance::LeaderTransfer, leadership::Leaderships, status::StatusReporter,
+};
 use quarry_proto::{
     convert::required,
     refusal::Refusal,
@@ -146,7 +148,7 @@ async fn transfer(
 }
 
 async fn balance(leaderships: &Leaderships, deadline: Instant) -> v1::BalanceLeadersReply {
-    let told = |(it, result): (Move, Result<(), String>)| v1::LeaderMove {
+    let told = |(it, result): (LeaderTransfer, Result<(), String>)| v1::LeaderMove {
         group: it.group.0,
         to: it.to.0,
         failed: result.err().unwrap_or_default(),

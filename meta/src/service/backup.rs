@@ -4,7 +4,7 @@
 //! which states belong together is decided by who asks.
 
 use super::gate::Gate;
-use crate::{config::MetaConfig, door, groups::Groups, hosted::Hosted, machine::Replicated};
+use crate::{config::MetaConfig, groups::Groups, hosted::Hosted, machine::Replicated, rpc};
 use bytes::Bytes;
 use futures::future::join_all;
 use quarry_meta_state::hash_written;
@@ -42,8 +42,8 @@ pub(super) async fn save(
     asked: v1::SaveGroupRequest,
     deadline: Instant,
 ) -> Result<ReceiverStream<Result<v1::SavedPart, Status>>, Refusal> {
-    groups.made()?;
-    let busy = |_| door::not_ready("this node is saving a state for somebody else", BUSY);
+    groups.ensure_bootstrapped()?;
+    let busy = |_| rpc::not_ready("this node is saving a state for somebody else", BUSY);
     let slot = Arc::clone(saving).try_acquire_owned().map_err(busy)?;
     let inside = gate.enter()?;
     let hold = (slot, inside);
@@ -63,7 +63,7 @@ async fn stream<S: Replicated>(
     hold: (OwnedSemaphorePermit, TaskTrackerToken),
 ) -> Result<ReceiverStream<Result<v1::SavedPart, Status>>, Refusal> {
     if !stale {
-        hosted.group.read_index(deadline).await.map_err(|error| door::read_refused(hosted.id(), error))?;
+        hosted.group.read_index(deadline).await.map_err(|error| rpc::read_refused(hosted.id(), error))?;
     }
     let (state, applied) = hosted.group.with(|machine, applied| (machine.state().clone(), applied));
     let (generation, shards) = groups.directory.read(|directory| (directory.generation(), directory.shards()));
@@ -199,7 +199,7 @@ async fn hash<S: Replicated>(hosted: &Hosted<S>, index: u64, deadline: Instant) 
     let frozen = hosted.group.frozen_at(LogIndex(index), deadline).await;
     let (group, applied) = (hosted.id().0, frozen.last.0);
     let hashed = tokio::task::spawn_blocking(move || hash_of(frozen.state)).await.map_err(io::Error::other);
-    let hash = hashed.flatten().map_err(|error| door::indeterminate(format!("the state was not hashed: {error}")))?;
+    let hash = hashed.flatten().map_err(|error| rpc::indeterminate(format!("the state was not hashed: {error}")))?;
     Ok(v1::GroupHash { group, applied, hash: hash.to_vec().into() })
 }
 
@@ -214,7 +214,7 @@ pub(super) async fn stamp(
         hosted.propose(S::tick(), deadline).await?;
         Ok(v1::StampReply { applied_ms: hosted.read(S::log_time).0 })
     }
-    groups.made()?;
+    groups.ensure_bootstrapped()?;
     if asked.group == 0 {
         tick(&groups.directory, deadline).await
     } else {

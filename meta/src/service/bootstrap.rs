@@ -3,13 +3,13 @@
 use super::validate::node_refused;
 use crate::{
     config::MetaConfig,
-    door::{self, strange},
     groups::Groups,
     hosted::Hosted,
+    leadership::Leaderships,
     machine::Replicated,
     marks,
-    offices::Leaderships,
     peers::{ask_status, hosts_as_many},
+    rpc::{self, unexpected_outcome},
 };
 use futures::future::{join_all, try_join_all};
 use quarry_meta_state::directory::{Cluster, DirectoryCommand, DirectoryOutcome, InitRefusal};
@@ -114,7 +114,7 @@ pub(super) async fn bootstrap(
             return Err(already(as_it_is.uuid));
         }
         DirectoryOutcome::Init(Err(refusal)) => return Err(Refusal::malformed("cluster", "one that can be", refusal)),
-        other => return Err(strange(&other)),
+        other => return Err(unexpected_outcome(&other)),
     }
     let admit = |certificate: &Signed<Certificate>| DirectoryCommand::AdmitCertificate(certificate.clone());
     let admitting = plan.metas.values().map(|(_, certificate)| groups.directory.propose(admit(certificate), deadline));
@@ -132,12 +132,12 @@ pub(super) async fn bootstrap(
     Ok(v1::BootstrapReply {})
 }
 
-fn taken(results: Vec<Result<crate::proposer::Done<DirectoryOutcome>, Refusal>>) -> Result<(), Refusal> {
+fn taken(results: Vec<Result<crate::proposer::AppliedCommand<DirectoryOutcome>, Refusal>>) -> Result<(), Refusal> {
     for result in results {
         match result?.outcome {
             DirectoryOutcome::Node(Ok(_)) => {}
             DirectoryOutcome::Node(Err(refusal)) => return Err(node_refused(refusal)),
-            other => return Err(strange(&other)),
+            other => return Err(unexpected_outcome(&other)),
         }
     }
     Ok(())
@@ -170,10 +170,10 @@ async fn mark_founders(
     let Some(own) = marks::own_unmarked(host.mark_status()) else { return Ok(()) };
     let mut roster = roster_of(&first)?;
     if roster != roster_of(&survey(config, groups, plan, deadline).await?)? {
-        return Err(door::not_ready("a meta node changed its data folder during the bootstrap", door::RETRY));
+        return Err(rpc::not_ready("a meta node changed its data folder during the bootstrap", rpc::RETRY));
     }
     roster.insert(host.node(), own);
-    host.mark(roster).await.map_err(|error| door::indeterminate(error.to_string()))
+    host.mark(roster).await.map_err(|error| rpc::indeterminate(error.to_string()))
 }
 
 /// The status of every other founder. Each must reply, host as many groups as this node and belong to no cluster.
@@ -199,7 +199,7 @@ fn roster_of(founders: &[v1::StatusReply]) -> Result<Roster, Refusal> {
     let entry = |status: &v1::StatusReply| {
         let folder = marks::unmarked(status).ok_or_else(|| {
             let node = NodeId(status.node);
-            door::not_ready(format!("{node} has begun a bootstrap, or runs an older build"), door::RETRY)
+            rpc::not_ready(format!("{node} has begun a bootstrap, or runs an older build"), rpc::RETRY)
         })?;
         Ok((RaftNodeId(status.node), folder))
     };
@@ -212,8 +212,8 @@ async fn form<S: Replicated>(hosted: &Hosted<S>, plan: &Plan, deadline: Instant)
     }
     match timeout_at(deadline, hosted.group.initialize(plan.members())).await {
         Ok(Ok(()) | Err(RaftError::AlreadyInitialized { .. })) => Ok(()),
-        Ok(Err(error)) => Err(door::indeterminate(format!("group {} was not formed: {error}", hosted.id()))),
-        Err(_) => Err(door::indeterminate(format!("group {} was not formed in time", hosted.id()))),
+        Ok(Err(error)) => Err(rpc::indeterminate(format!("group {} was not formed: {error}", hosted.id()))),
+        Err(_) => Err(rpc::indeterminate(format!("group {} was not formed in time", hosted.id()))),
     }
 }
 
@@ -222,6 +222,6 @@ async fn wait_for_leader<S: Replicated>(hosted: &Hosted<S>, deadline: Instant) -
     let mut watch = hosted.watch();
     match timeout_at(deadline, watch.wait_for(|status| status.leader.is_some())).await {
         Ok(Ok(_)) => Ok(()),
-        _ => Err(door::not_ready(format!("group {} has no leader yet", hosted.id()), door::RETRY)),
+        _ => Err(rpc::not_ready(format!("group {} has no leader yet", hosted.id()), rpc::RETRY)),
     }
 }

@@ -8,10 +8,10 @@ use super::{
 };
 use crate::{
     config::MetaConfig,
-    door::{self, not_made, strange},
     grants::request_refused,
     groups::Groups,
     messages::{self, namespace},
+    rpc::{self, not_bootstrapped, unexpected_outcome},
 };
 use futures::future::join_all;
 use quarry_meta_state::{
@@ -159,7 +159,7 @@ impl Control for ControlService {
 }
 
 fn describe(config: &MetaConfig, groups: &Groups, request: v1::DescribeRequest) -> Result<v1::DescribeReply, Refusal> {
-    groups.made()?;
+    groups.ensure_bootstrapped()?;
     let (generation, shards) = groups.directory.read(|directory| (directory.generation(), directory.shards()));
     Ok(v1::DescribeReply {
         cluster: config.cluster.0.to_vec().into(),
@@ -202,7 +202,7 @@ async fn create_namespace(
         DirectoryOutcome::Namespace(Err(refusal)) => {
             return Err(match refusal {
                 NamespaceRefusal::Request(refusal) => request_refused(refusal, done.at),
-                NamespaceRefusal::NotInitialised => not_made(),
+                NamespaceRefusal::NotInitialised => not_bootstrapped(),
                 NamespaceRefusal::Exists { id } => Refusal::NamespaceExists(v1::NamespaceExists { id: id.0, name }),
                 NamespaceRefusal::Name { found } => {
                     let characters = "ASCII letters, digits, '-', '_' and '.'";
@@ -223,7 +223,7 @@ async fn create_namespace(
                 }),
             });
         }
-        other => return Err(strange(&other)),
+        other => return Err(unexpected_outcome(&other)),
     };
     let made = groups.directory.read(|directory| directory.namespace(id).map(namespace));
     Ok(v1::CreateNamespaceReply { namespace: made, applied_ms: done.at.0 })
@@ -247,7 +247,7 @@ async fn seal(groups: &Groups, asked: v1::SealRequest, deadline: Instant) -> Res
         ShardOutcome::Seal(Err(SealRefusal::BeyondSlab { slots, found })) => {
             Err(Refusal::malformed("fill", format_args!("at most {}", slots.0), found.0))
         }
-        other => Err(strange(&other)),
+        other => Err(unexpected_outcome(&other)),
     }
 }
 
@@ -256,7 +256,7 @@ async fn delete(groups: &Groups, asked: v1::DeleteRequest, deadline: Instant) ->
     shard.hosted.leads()?;
     let namespace = NamespaceId(asked.namespace);
     if asked.items.len() > KEYS_PER_CALL_MAX {
-        return Err(door::too_large("items", KEYS_PER_CALL_MAX, asked.items.len()));
+        return Err(rpc::too_large("items", KEYS_PER_CALL_MAX, asked.items.len()));
     }
     let mut parts: Vec<Vec<DeleteKey>> = Vec::new();
     let mut bytes = usize::MAX;
@@ -285,7 +285,7 @@ async fn delete(groups: &Groups, asked: v1::DeleteRequest, deadline: Instant) ->
                     refused.get_or_insert_with(|| request_refused(refusal, done.at));
                     continue;
                 }
-                other => return Err(strange(&other)),
+                other => return Err(unexpected_outcome(&other)),
             },
             Err(refusal) => {
                 refused.get_or_insert(refusal);
@@ -301,7 +301,7 @@ async fn delete(groups: &Groups, asked: v1::DeleteRequest, deadline: Instant) ->
         None => Ok(reply),
         // Some parts took effect: the refusal of another is not definite for the whole. The same request can be sent again.
         Some(refusal) if !reply.outcomes.is_empty() => {
-            Err(door::indeterminate(format!("only a part of the keys was deleted: {refusal}")))
+            Err(rpc::indeterminate(format!("only a part of the keys was deleted: {refusal}")))
         }
         Some(refusal) => Err(refusal),
     }

@@ -4,7 +4,7 @@
 //! entry of the log.
 
 use super::validate::key_of_shard;
-use crate::{door::strange, groups::Groups, metrics};
+use crate::{groups::Groups, metrics, rpc::unexpected_outcome};
 use quarry_meta_state::shard::{CheckedCopy, ShardCommand, ShardOutcome};
 use quarry_proto::{
     convert::{self, required},
@@ -52,7 +52,7 @@ pub(super) async fn check_copy(
             Ok(v1::CheckCopyReply { dropped: true, why: String::new() })
         }
         ShardOutcome::DropCopy(Err(why)) => Ok(stays(why.to_string())),
-        other => Err(strange(&other)),
+        other => Err(unexpected_outcome(&other)),
     }
 }
 

@@ -1,6 +1,6 @@
 //! Admits calls, assigns their deadlines and tracks them for shutdown.
 
-use crate::door;
+use crate::rpc;
 use quarry_proto::refusal::Refusal;
 use std::{
     sync::atomic::{AtomicBool, Ordering},
@@ -24,7 +24,7 @@ impl Gate {
 
     /// The deadline of a call: from its `grpc-timeout` header, or the default.
     pub(super) fn deadline<T>(&self, request: &Request<T>) -> Instant {
-        door::deadline(request, self.default_timeout)
+        rpc::deadline(request, self.default_timeout)
     }
 
     /// Runs a call while the gate is open.
@@ -38,7 +38,7 @@ impl Gate {
         // Counted before the look, so that whoever closes the gate waits for it.
         let token = self.calls.token();
         if self.closed.load(Ordering::SeqCst) {
-            return Err(door::not_ready("this node is shutting down", Duration::from_secs(1)));
+            return Err(rpc::not_ready("this node is shutting down", Duration::from_secs(1)));
         }
         Ok(token)
     }

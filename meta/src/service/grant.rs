@@ -3,12 +3,12 @@
 use super::validate::request_id;
 use crate::{
     config::MetaConfig,
-    door::{self, strange},
-    grants::{self, GrantError, GrantWish, sign},
+    grants::{self, GrantError, GrantPlanRequest, sign},
     groups::Groups,
     lending,
-    membership::Membership,
+    liveness::NodeLiveness,
     messages, metrics,
+    rpc::{self, unexpected_outcome},
     shard::HostedShard,
 };
 use quarry_meta_state::shard::{GrantRequest, Lack, ShardOutcome, plan::Bounds};
@@ -31,12 +31,12 @@ const REPLAN_PAUSE: Duration = Duration::from_millis(5);
 pub(crate) struct Allocator {
     config: Arc<MetaConfig>,
     groups: Arc<Groups>,
-    membership: Arc<Membership>,
+    liveness: Arc<NodeLiveness>,
 }
 
 impl Allocator {
-    pub(crate) const fn new(config: Arc<MetaConfig>, groups: Arc<Groups>, membership: Arc<Membership>) -> Self {
-        Self { config, groups, membership }
+    pub(crate) const fn new(config: Arc<MetaConfig>, groups: Arc<Groups>, liveness: Arc<NodeLiveness>) -> Self {
+        Self { config, groups, liveness }
     }
 
     pub(super) async fn grant(&self, asked: v1::GrantRequest, deadline: Instant) -> Result<v1::GrantReply, Refusal> {
@@ -58,14 +58,14 @@ impl Allocator {
         }
         let lack = Lack { namespace: wanted.namespace, slot_size: wanted.slot_size };
         match &granted {
-            Err(error) if error.is_reclaimable_quota() => shard.eviction.lacks_quota(lack),
+            Err(error) if error.is_reclaimable_quota() => shard.eviction.report_quota_shortage(lack),
             // Nothing that goes would help.
             Err(GrantError::Memory(shortage)) if shortage.terminal => {}
             // Nodes that answer may be full as well as too few.
-            Err(GrantError::Memory(_) | GrantError::TooFewNodes(_)) => shard.eviction.lacks_memory(lack),
+            Err(GrantError::Memory(_) | GrantError::TooFewNodes(_)) => shard.eviction.report_memory_shortage(lack),
             _ => {}
         }
-        let (grant, applied_ms) = granted?;
+        let (grant, applied_ms) = granted.map_err(GrantError::into_refusal)?;
         let shared = shard.hosted.read(|state| state.shared_fate(&grant));
         let signed = sign(&self.config, grant);
         metrics::granted(shard.id, shared);
@@ -88,7 +88,7 @@ impl Allocator {
         let quota_by = deadline.min(Instant::now() + QUOTA_WITHIN);
         loop {
             let bounds = self.bounds(shard, unreachable);
-            let wish = GrantWish { meta: self.config.node, asked: wanted.clone(), bounds: bounds.clone() };
+            let wish = GrantPlanRequest { meta: self.config.node, asked: wanted.clone(), bounds: bounds.clone() };
             let done = match shard.hosted.plan(wish, deadline).await {
                 Err(refusal) if refusal.is_reclaimable_quota() => {
                     if room_in_quota(shard, lack, quota_by).await {
@@ -126,7 +126,7 @@ impl Allocator {
                         return Err(refusal);
                     }
                 }
-                other => return Err(strange(&other).into()),
+                other => return Err(unexpected_outcome(&other).into()),
             }
         }
     }
@@ -141,12 +141,12 @@ impl Allocator {
     ) -> Result<bool, Refusal> {
         let bytes = u64::from(wanted.slot_size.0);
         let set_aside: Vec<ExtentId> = shard.hosted.read(|state| state.with_place(&bounds.aside, bytes).collect());
-        if shard.lending.own_first(set_aside) && Instant::now() + REPLAN_PAUSE < deadline {
+        if shard.reclaim.cancel_own_drains(set_aside) && Instant::now() + REPLAN_PAUSE < deadline {
             return Ok(true);
         }
         let lacking = shard.hosted.read(|state| state.lacks_place(bytes, &bounds.avoid));
         lending::want(shard, &lacking, bytes, deadline).await?;
-        let (lendable, awaited) = (self.groups.lendable(), lending::awaited(&self.groups, shard));
+        let (lendable, awaited) = (self.groups.lendable(), lending::expected_extents(&self.groups, shard));
         let comes = |node: &NodeId| {
             let given = awaited.get(node).and_then(|(coming, _)| coming.soon());
             lendable.get(node).copied().max(given).is_some_and(|largest| largest >= bytes)
@@ -164,11 +164,11 @@ impl Allocator {
         mut lack: v1::NoSpace,
     ) -> v1::NoSpace {
         let lacking = shard.hosted.read(|state| state.lacks_place(wanted.slot_size.0.into(), avoid));
-        let comes = || lending::awaited(&self.groups, shard).keys().any(|node| lacking.contains(node));
-        if lack.terminal && lending::may_come(&self.groups, shard, &lacking, self.config.eviction.low > 0)
+        let comes = || lending::expected_extents(&self.groups, shard).keys().any(|node| lacking.contains(node));
+        if lack.terminal && lending::may_be_freed(&self.groups, shard, &lacking, self.config.eviction.low > 0)
             || !lack.terminal && comes()
         {
-            (lack.terminal, lack.retry_after_ms) = (false, millis(door::RETRY));
+            (lack.terminal, lack.retry_after_ms) = (false, millis(rpc::RETRY));
             lack.resource = grants::given_by_others(shard.id);
         }
         lack
@@ -177,8 +177,8 @@ impl Allocator {
     /// Where a grant of `shard` may not be planned, and where more could be had.
     fn bounds(&self, shard: &HostedShard, unreachable: &[u64]) -> Bounds {
         Bounds {
-            avoid: self.membership.unusable_nodes(&self.groups.directory, unreachable),
-            aside: shard.lending.aside(),
+            avoid: self.liveness.unusable_nodes(&self.groups.directory, unreachable),
+            aside: shard.reclaim.aside(),
             lendable: self.groups.lendable(),
             keeps_all: self.config.eviction.low == 0,
             in_parts: true,
@@ -188,6 +188,6 @@ impl Allocator {
 
 /// Waits until values of the namespace have made room in its quota; false if there was none in time.
 async fn room_in_quota(shard: &HostedShard, lack: Lack, by: Instant) -> bool {
-    shard.eviction.lacks_quota(lack);
+    shard.eviction.report_quota_shortage(lack);
     shard.hosted.wait_for(by, |state| state.lacks_quota(lack).is_none()).await && Instant::now() < by
 }

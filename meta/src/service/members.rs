@@ -1,16 +1,16 @@
 //! Changes of the meta nodes, and what data nodes may be used for: whether they may begin.
 //!
 //! A change is refused here if it were unwise now: a node that is silent, has a past, or lags; voters of whom no majority answers. The steps of
-//! a change that has begun are taken by [`crate::members`].
+//! a change that has begun are taken by [`crate::member_change`].
 
 use super::validate::node_refused;
 use crate::{
     config::MetaConfig,
-    door::{not_made, strange},
     groups::Groups,
     marks,
-    members::{LAG_MAX, PATIENCE, removed, voters_with},
+    member_change::{LAG_MAX, PATIENCE, removed, voters_with},
     peers::{ask_status, ask_until, hosts_as_many},
+    rpc::{not_bootstrapped, unexpected_outcome},
 };
 use quarry_meta_state::{
     Directory,
@@ -40,7 +40,7 @@ pub(super) async fn change(
 ) -> Result<v1::ChangeMembersReply, Refusal> {
     // What was acknowledged before is seen.
     groups.directory.read_linearized(deadline, |_, _| ()).await?;
-    groups.made()?;
+    groups.ensure_bootstrapped()?;
     let kind = asked.kind();
     if kind == Kind::Cancel {
         return cancel(groups, deadline).await;
@@ -106,7 +106,7 @@ async fn begin(groups: &Groups, change: MemberChange, deadline: Instant) -> Resu
             Ok(v1::ChangeMembersReply { number: Some(number.into()) })
         }
         DirectoryOutcome::Member(Err(refusal)) => Err(refused(&refusal)),
-        other => Err(strange(&other)),
+        other => Err(unexpected_outcome(&other)),
     }
 }
 
@@ -119,7 +119,7 @@ async fn cancel(groups: &Groups, deadline: Instant) -> Result<v1::ChangeMembersR
     match groups.directory.propose(end, deadline).await?.outcome {
         DirectoryOutcome::Member(Ok(number)) => Ok(v1::ChangeMembersReply { number: Some(number.into()) }),
         DirectoryOutcome::Member(Err(refusal)) => Err(refused(&refusal)),
-        other => Err(strange(&other)),
+        other => Err(unexpected_outcome(&other)),
     }
 }
 
@@ -165,7 +165,7 @@ async fn comes(
     match groups.directory.propose(admit, deadline).await?.outcome {
         DirectoryOutcome::Node(Ok(_)) => Ok(marks::unmarked(&status)),
         DirectoryOutcome::Node(Err(refusal)) => Err(node_refused(refusal)),
-        other => Err(strange(&other)),
+        other => Err(unexpected_outcome(&other)),
     }
 }
 
@@ -279,7 +279,7 @@ async fn keeps_a_quorum(
 
 fn refused(refusal: &MemberRefusal) -> Refusal {
     let (reason, node) = match refusal {
-        MemberRefusal::NotInitialised => return not_made(),
+        MemberRefusal::NotInitialised => return not_bootstrapped(),
         MemberRefusal::Address { found } => {
             return Refusal::malformed("address", "1 to 256 bytes", format_args!("{found} bytes"));
         }
@@ -306,12 +306,12 @@ pub(super) async fn set_standing(
     deadline: Instant,
 ) -> Result<v1::SetStandingReply, Refusal> {
     groups.directory.read_linearized(deadline, |_, _| ()).await?;
-    groups.made()?;
+    groups.ensure_bootstrapped()?;
     let node = NodeId(asked.node);
     known(groups, node)?;
     let voids = asked.standing() == v1::Standing::Decommissioned && !asked.look_only && !asked.force;
     if voids {
-        crate::members::has_applied_all(config, groups, deadline).await?;
+        crate::member_change::has_applied_all(config, groups, deadline).await?;
     }
     let (mut copies, mut last_copies) = (0, 0);
     for shard in groups.shards.iter() {
@@ -338,7 +338,7 @@ pub(super) async fn set_standing(
             Ok(reply)
         }
         DirectoryOutcome::Node(Err(refusal)) => Err(node_refused(refusal)),
-        other => Err(strange(&other)),
+        other => Err(unexpected_outcome(&other)),
     }
 }
 
@@ -361,7 +361,7 @@ pub(super) async fn forget(
     deadline: Instant,
 ) -> Result<v1::ForgetNodeReply, Refusal> {
     groups.directory.read_linearized(deadline, |_, _| ()).await?;
-    groups.made()?;
+    groups.ensure_bootstrapped()?;
     let node = NodeId(asked.node);
     // Forgotten before: the same again changes nothing. But a meta node that was removed was never to be forgotten here.
     let forgotten =
@@ -372,6 +372,6 @@ pub(super) async fn forget(
     match groups.directory.propose(DirectoryCommand::ForgetNode { node }, deadline).await?.outcome {
         DirectoryOutcome::Node(Ok(_)) => Ok(v1::ForgetNodeReply {}),
         DirectoryOutcome::Node(Err(refusal)) => Err(node_refused(refusal)),
-        other => Err(strange(&other)),
+        other => Err(unexpected_outcome(&other)),
     }
 }

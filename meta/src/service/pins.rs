@@ -8,10 +8,10 @@ use super::{
     validate::{key_of_shard, known_namespace, request_id},
 };
 use crate::{
-    door::{self, strange},
     grants::request_refused,
     groups::Groups,
     messages::millis_u32,
+    rpc::{self, unexpected_outcome},
 };
 use quarry_meta_state::shard::{
     PinMiss, PinRefusal, PinRequest, Pinned, RenewRefusal, Resolved, ShardCommand, ShardOutcome,
@@ -36,14 +36,14 @@ pub(super) async fn pin(groups: &Groups, asked: v1::PinRequest, deadline: Instan
     shard.hosted.leads()?;
     let (owner, namespace) = (convert::writer_id(&asked.owner)?, NamespaceId(asked.namespace));
     if asked.keys.len() > KEYS_PER_PIN_MAX {
-        return Err(door::too_large("keys", KEYS_PER_PIN_MAX, asked.keys.len()));
+        return Err(rpc::too_large("keys", KEYS_PER_PIN_MAX, asked.keys.len()));
     }
     let keys: Result<Vec<Key>, Refusal> =
         asked.keys.iter().map(|key| key_of_shard(groups, shard, namespace, key)).collect();
     let keys = keys?;
     let bytes = keys.iter().map(|key| key.as_bytes().len()).sum();
     if bytes > PIN_KEY_BYTES_MAX {
-        return Err(door::too_large("the keys of a pin", PIN_KEY_BYTES_MAX, bytes));
+        return Err(rpc::too_large("the keys of a pin", PIN_KEY_BYTES_MAX, bytes));
     }
     shard.catch_up(asked.seen, deadline).await?;
     let duration = Duration::from_millis(asked.duration_ms.into());
@@ -52,7 +52,7 @@ pub(super) async fn pin(groups: &Groups, asked: v1::PinRequest, deadline: Instan
     let pinned = match done.outcome {
         ShardOutcome::Pin(Ok(pinned)) => pinned,
         ShardOutcome::Pin(Err(refusal)) => return Err(pin_refused(refusal, done.at)),
-        other => return Err(strange(&other)),
+        other => return Err(unexpected_outcome(&other)),
     };
     for outcome in &pinned.keys {
         if let Err(PinMiss::WrongShard { expected, found }) = outcome {
@@ -108,7 +108,7 @@ pub(super) async fn renew(
             applied_ms: done.at.0,
         }),
         ShardOutcome::Renew(Err(refusal)) => Err(renew_refused(refusal, done.at)),
-        other => Err(strange(&other)),
+        other => Err(unexpected_outcome(&other)),
     }
 }
 
@@ -123,7 +123,7 @@ pub(super) async fn release(
     let done = shard.hosted.propose(ShardCommand::Release { owner, pin }, deadline).await?;
     match done.outcome {
         ShardOutcome::Release { held } => Ok(v1::ReleasePinReply { held, applied_ms: done.at.0 }),
-        other => Err(strange(&other)),
+        other => Err(unexpected_outcome(&other)),
     }
 }
 

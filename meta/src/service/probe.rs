@@ -3,7 +3,7 @@
 //! They are as fresh as a resolve and share its read-index rounds; one call is answered at one applied index.
 
 use super::validate::{key_of_shard, known_namespace};
-use crate::{door, groups::Groups, shard::HostedShard};
+use crate::{groups::Groups, rpc, shard::HostedShard};
 use quarry_meta_state::{Shard, shard::Listed};
 use quarry_proto::{convert, refusal::Refusal, v1};
 use quarry_wire::{
@@ -26,7 +26,7 @@ pub(super) async fn exists(
     let shard = groups.shard(ShardId(asked.shard))?;
     let namespace = NamespaceId(asked.namespace);
     if asked.keys.len() > KEYS_PER_CALL_MAX {
-        return Err(door::too_large("keys", KEYS_PER_CALL_MAX, asked.keys.len()));
+        return Err(rpc::too_large("keys", KEYS_PER_CALL_MAX, asked.keys.len()));
     }
     let mut keys = Vec::with_capacity(asked.keys.len());
     for bytes in &asked.keys {
@@ -51,7 +51,7 @@ pub(super) async fn list(groups: &Groups, asked: v1::ListRequest, deadline: Inst
     let shard = groups.shard(ShardId(asked.shard))?;
     let namespace = NamespaceId(asked.namespace);
     if asked.prefix.len() > KEY_BYTES_MAX {
-        return Err(door::too_large("prefix", KEY_BYTES_MAX, asked.prefix.len()));
+        return Err(rpc::too_large("prefix", KEY_BYTES_MAX, asked.prefix.len()));
     }
     let after = if asked.after.is_empty() { None } else { Some(convert::key(&asked.after)?) };
     let limit = usize::try_from(asked.limit).unwrap_or(usize::MAX);
@@ -78,7 +78,7 @@ async fn at_one_index<R>(
     deadline: Instant,
     read: impl FnOnce(&Shard) -> R,
 ) -> Result<R, Refusal> {
-    groups.made()?;
+    groups.ensure_bootstrapped()?;
     shard.hosted.leads()?;
     shard.catch_up(seen, deadline).await?;
     shard.hosted.read_linearized(deadline, |state, _| read(state)).await

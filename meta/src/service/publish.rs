@@ -8,9 +8,9 @@ use super::validate::key_of_shard;
 use crate::{
     attestations,
     config::MetaConfig,
-    door::{self, strange},
     groups::Groups,
     metrics,
+    rpc::{self, unexpected_outcome},
     shard::HostedShard,
 };
 use futures::future::{Either, join_all};
@@ -53,12 +53,12 @@ pub(super) async fn publish(
         return Err(Refusal::malformed("together", "a call in which everything else is empty", "a publish beside it"));
     }
     if together.len() > PUBLISHES_TOGETHER_MAX {
-        return Err(door::too_large("together", PUBLISHES_TOGETHER_MAX, together.len()));
+        return Err(rpc::too_large("together", PUBLISHES_TOGETHER_MAX, together.len()));
     }
     // All of them are hashed before anybody else has a turn.
     let entries = together.iter().map(|publish| publish.entries.len()).sum();
     if entries > COMMIT_ENTRIES_MAX {
-        return Err(door::too_large("entries of publishes in one call", COMMIT_ENTRIES_MAX, entries));
+        return Err(rpc::too_large("entries of publishes in one call", COMMIT_ENTRIES_MAX, entries));
     }
     let answers = publish_all(config, groups, together, deadline).await?;
     let together = answers.into_iter().map(|answer| v1::PublishAnswer {
@@ -87,13 +87,13 @@ async fn publish_all(
     for (batch, id) in batches.into_iter().zip(ids) {
         let verdicts = believed.by_ref().take(batch.as_ref().map_or(0, |batch| batch.statements.len())).collect();
         let work = async move { batch?.publish(groups, verdicts, deadline).await };
-        answers.push(if alone { Either::Left(work) } else { Either::Right(in_its_name(id, work)) });
+        answers.push(if alone { Either::Left(work) } else { Either::Right(with_call_id(id, work)) });
     }
     Ok(join_all(answers).await)
 }
 
 /// Does the work of one of several in the name of the call that it is done for, as if it had come alone.
-async fn in_its_name<T>(id: Option<CallId>, work: impl Future<Output = Result<T, Refusal>>) -> Result<T, Refusal> {
+async fn with_call_id<T>(id: Option<CallId>, work: impl Future<Output = Result<T, Refusal>>) -> Result<T, Refusal> {
     let answer = match id {
         Some(id) => {
             let span = error_span!("publish", request = %id);
@@ -130,7 +130,7 @@ impl<'a> Batch<'a> {
             return Err(Refusal::malformed("entries", "at least one", "none"));
         }
         if asked.entries.len() > COMMIT_ENTRIES_MAX {
-            return Err(door::too_large("entries", COMMIT_ENTRIES_MAX, asked.entries.len()));
+            return Err(rpc::too_large("entries", COMMIT_ENTRIES_MAX, asked.entries.len()));
         }
         let grant: Option<Grant> = shard.hosted.read(|state| state.grant(grant_id).map(|held| held.grant.clone()));
         if grant.as_ref().is_some_and(|grant| grant.writer != writer) {
@@ -168,14 +168,14 @@ impl<'a> Batch<'a> {
                 metrics::committed(shard.id, &outcomes);
                 Ok(v1::PublishReply { outcomes, applied_ms: done.at.0, ..Default::default() })
             }
-            other => Err(strange(&other)),
+            other => Err(unexpected_outcome(&other)),
         }
     }
 }
 
 fn statements(attested: &[bytes::Bytes]) -> Result<Vec<Signed<AttestationBatch>>, Refusal> {
     if attested.len() > COPIES_MAX {
-        return Err(door::too_large("attested", COPIES_MAX, attested.len()));
+        return Err(rpc::too_large("attested", COPIES_MAX, attested.len()));
     }
     attested.iter().map(|bytes| convert::signed(bytes)).collect()
 }

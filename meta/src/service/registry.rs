@@ -8,11 +8,11 @@ use super::{
 };
 use crate::{
     config::MetaConfig,
-    door::{self, not_made, strange},
     duplicates::{Applicant, Registrations},
     groups::Groups,
-    membership::Membership,
+    liveness::NodeLiveness,
     messages,
+    rpc::{self, not_bootstrapped, unexpected_outcome},
 };
 use quarry_meta_state::directory::{DirectoryCommand, DirectoryOutcome, Labels, regions::RegionRefusal};
 use quarry_proto::{
@@ -39,7 +39,7 @@ pub(crate) struct RegistryService {
     gate: Arc<Gate>,
     config: Arc<MetaConfig>,
     groups: Arc<Groups>,
-    membership: Arc<Membership>,
+    liveness: Arc<NodeLiveness>,
     registrations: Registrations,
 }
 
@@ -48,9 +48,9 @@ impl RegistryService {
         gate: Arc<Gate>,
         config: Arc<MetaConfig>,
         groups: Arc<Groups>,
-        membership: Arc<Membership>,
+        liveness: Arc<NodeLiveness>,
     ) -> Self {
-        Self { gate, config, groups, membership, registrations: Registrations::default() }
+        Self { gate, config, groups, liveness, registrations: Registrations::default() }
     }
 
     async fn register(
@@ -62,7 +62,7 @@ impl RegistryService {
         let region: RegionId = required("region", asked.region)?.into();
         caller.is_node(Role::DataNode, region.node, "RegisterRegion")?;
         self.groups.directory.leads()?;
-        self.groups.made()?;
+        self.groups.ensure_bootstrapped()?;
         let certificate: Signed<Certificate> = convert::signed(&asked.certificate)?;
         let said = &certificate.statement;
         if said.node != region.node || said.role != Role::DataNode {
@@ -78,7 +78,7 @@ impl RegistryService {
         let applicant = Applicant { node, address: &asked.address, instance: NonZeroU64::new(asked.instance) };
         let _exclusive = self
             .registrations
-            .admit(&applicant, &self.groups.directory, &self.membership, &self.config.trust, deadline)
+            .admit(&applicant, &self.groups.directory, &self.liveness, &self.config.trust, deadline)
             .await?;
         let admit = DirectoryCommand::AdmitCertificate(certificate.clone());
         let announce = DirectoryCommand::AnnounceNode { node, address: asked.address };
@@ -96,16 +96,16 @@ impl RegistryService {
             match done.outcome {
                 DirectoryOutcome::Node(Ok(_)) => {}
                 DirectoryOutcome::Node(Err(refusal)) => return Err(node_refused(refusal)),
-                other => return Err(strange(&other)),
+                other => return Err(unexpected_outcome(&other)),
             }
         }
         let incarnation = match registered?.outcome {
             DirectoryOutcome::Region(Ok(incarnation)) => incarnation,
             DirectoryOutcome::Region(Err(refusal)) => return Err(region_refused(refusal, region, None)),
-            other => return Err(strange(&other)),
+            other => return Err(unexpected_outcome(&other)),
         };
         // It registered just now: that is as good as a heartbeat.
-        self.membership.hear(node, Instant::now());
+        self.liveness.record_heartbeat(node, Instant::now());
         Ok(v1::RegisterRegionReply {
             incarnation: Some(incarnation.into()),
             cluster: self.config.cluster.0.to_vec().into(),
@@ -139,7 +139,7 @@ impl Registry for RegistryService {
         self.gate
             .call(async {
                 caller.is_node(Role::DataNode, NodeId(request.get_ref().node), "Heartbeat")?;
-                heartbeat(&self.groups, &self.membership, request.into_inner())
+                heartbeat(&self.groups, &self.liveness, request.into_inner())
             })
             .await
     }
@@ -190,18 +190,18 @@ async fn record(
     match groups.directory.propose(DirectoryCommand::RecordRegion(record), deadline).await?.outcome {
         DirectoryOutcome::Record(Ok(feed)) => Ok(v1::RecordRegionReply { feed: Some(feed.into()) }),
         DirectoryOutcome::Record(Err(refusal)) => Err(region_refused(refusal, region, Some(named))),
-        other => Err(strange(&other)),
+        other => Err(unexpected_outcome(&other)),
     }
 }
 
 fn heartbeat(
     groups: &Groups,
-    membership: &Membership,
+    liveness: &NodeLiveness,
     asked: v1::HeartbeatRequest,
 ) -> Result<v1::HeartbeatReply, Refusal> {
-    groups.made()?;
+    groups.ensure_bootstrapped()?;
     if asked.regions.len() > REGIONS_MAX {
-        return Err(door::too_large("regions", REGIONS_MAX, asked.regions.len()));
+        return Err(rpc::too_large("regions", REGIONS_MAX, asked.regions.len()));
     }
     let node = NodeId(asked.node);
     let (own, is_retired) = groups.directory.read(|directory| (directory.generation(), directory.is_retired(node)));
@@ -232,7 +232,7 @@ fn heartbeat(
         Ok(!is_duplicate && directory.regions_of(node).next().is_some())
     })?;
     if counts {
-        membership.hear(node, Instant::now());
+        liveness.record_heartbeat(node, Instant::now());
     }
     Ok(v1::HeartbeatReply {
         void,
@@ -245,7 +245,7 @@ fn heartbeat(
 
 fn region_refused(refusal: RegionRefusal, region: RegionId, named: Option<Incarnation>) -> Refusal {
     match refusal {
-        RegionRefusal::NotInitialised => not_made(),
+        RegionRefusal::NotInitialised => not_bootstrapped(),
         RegionRefusal::UnknownNode { .. } | RegionRefusal::Untrusted { .. } => {
             Refusal::Untrusted(v1::Untrusted { why: refusal.to_string() })
         }

@@ -5,8 +5,8 @@
 use super::validate::node_refused;
 use crate::{
     attestations,
-    door::{self, strange},
     groups::Groups,
+    rpc::{self, unexpected_outcome},
 };
 use quarry_meta_state::{
     directory::{DirectoryCommand, DirectoryOutcome},
@@ -33,7 +33,7 @@ pub(super) async fn admit(
     let said = certificate.statement;
     caller.is_node(Role::DataNode, said.node, "AdmitCertificate")?;
     groups.directory.leads()?;
-    groups.made()?;
+    groups.ensure_bootstrapped()?;
     let untrusted = |why: String| Refusal::Untrusted(v1::Untrusted { why });
     if said.role != Role::DataNode {
         return Err(untrusted(format!("the certificate is of {} as {}", said.node, said.role)));
@@ -47,7 +47,7 @@ pub(super) async fn admit(
     match groups.directory.propose(DirectoryCommand::AdmitCertificate(certificate), deadline).await?.outcome {
         DirectoryOutcome::Node(Ok(feed)) => Ok(v1::AdmitCertificateReply { feed: Some(feed.into()) }),
         DirectoryOutcome::Node(Err(refusal)) => Err(node_refused(refusal)),
-        other => Err(strange(&other)),
+        other => Err(unexpected_outcome(&other)),
     }
 }
 
@@ -93,7 +93,7 @@ pub(super) async fn resign(
     let shard = groups.shard(ShardId(asked.shard))?;
     shard.hosted.leads()?;
     if asked.batches.len() > RESIGNED_PER_CALL_MAX {
-        return Err(door::too_large("batches", RESIGNED_PER_CALL_MAX, asked.batches.len()));
+        return Err(rpc::too_large("batches", RESIGNED_PER_CALL_MAX, asked.batches.len()));
     }
     let mut batches = Vec::with_capacity(asked.batches.len());
     for named in &asked.batches {
@@ -109,6 +109,6 @@ pub(super) async fn resign(
     }
     match shard.hosted.propose(ShardCommand::Resign { node, batches }, deadline).await?.outcome {
         ShardOutcome::Resign { taken } => Ok(v1::ResignReply { taken }),
-        other => Err(strange(&other)),
+        other => Err(unexpected_outcome(&other)),
     }
 }

@@ -5,11 +5,11 @@
 
 use super::validate::{key_of_shard, known_namespace};
 use crate::{
-    door,
     groups::Groups,
     leases,
     messages::{self, millis_u32},
-    shard::eviction::Uses,
+    rpc,
+    shard::eviction::LastUse,
     tree::{Tree, Trees},
 };
 use quarry_meta_state::{
@@ -39,13 +39,13 @@ pub(super) async fn resolve(
     let shard = groups.shard(ShardId(asked.shard))?;
     let namespace = NamespaceId(asked.namespace);
     if asked.keys.len() > KEYS_PER_CALL_MAX {
-        return Err(door::too_large("keys", KEYS_PER_CALL_MAX, asked.keys.len()));
+        return Err(rpc::too_large("keys", KEYS_PER_CALL_MAX, asked.keys.len()));
     }
     let mut keys = Vec::with_capacity(asked.keys.len());
     for bytes in &asked.keys {
         keys.push(key_of_shard(groups, shard, namespace, bytes)?);
     }
-    groups.made()?;
+    groups.ensure_bootstrapped()?;
     let mut reply = if asked.stale {
         shard.hosted.read(|state| answer(state, &shard.trees, namespace, &keys, None))
     } else {
@@ -89,7 +89,7 @@ fn answer(
 }
 
 /// Giving these values is use of their slabs, at this log time.
-pub(super) type Use<'a> = (&'a Uses, LogTime);
+pub(super) type Use<'a> = (&'a LastUse, LogTime);
 
 /// The message for these values of `state`, without a lease.
 pub(super) fn show(

@@ -1,7 +1,7 @@
 //! `ApplyRevocations`: verifies a list, proposes it if it may follow the directory's, and waits briefly for the shards' purge.
 
 use super::validate::node_refused;
-use crate::{config::MetaConfig, door::strange, groups::Groups, purge};
+use crate::{config::MetaConfig, groups::Groups, purge, rpc::unexpected_outcome};
 use quarry_meta_state::directory::{DirectoryCommand, DirectoryOutcome};
 use quarry_proto::{convert, refusal::Refusal, v1};
 use quarry_wire::{certificate::Revocations, signed::Signed};
@@ -14,7 +14,7 @@ pub(super) async fn apply(
     deadline: Instant,
 ) -> Result<v1::ApplyRevocationsReply, Refusal> {
     groups.directory.leads()?;
-    groups.made()?;
+    groups.ensure_bootstrapped()?;
     let list: Signed<Revocations> = convert::signed(&request.list)?;
     let number = list.statement.number;
     groups
@@ -28,7 +28,7 @@ pub(super) async fn apply(
     let feed = match groups.directory.plan(list, deadline).await?.outcome {
         DirectoryOutcome::Node(Ok(feed)) => feed,
         DirectoryOutcome::Node(Err(refusal)) => return Err(node_refused(refusal)),
-        other => return Err(strange(&other)),
+        other => return Err(unexpected_outcome(&other)),
     };
     // The list is in force: a slow purge must not turn the reply into a timeout.
     let purge_deadline = deadline - deadline.saturating_duration_since(Instant::now()) / 2;

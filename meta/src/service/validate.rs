@@ -1,6 +1,6 @@
 //! Request validation and refusals that several handlers share.
 
-use crate::{door::not_made, groups::Groups, shard::HostedShard};
+use crate::{groups::Groups, rpc::not_bootstrapped, shard::HostedShard};
 use quarry_meta_state::{Directory, RequestId, directory::nodes::NodeRefusal};
 use quarry_proto::{
     convert::{self, required},
@@ -57,7 +57,7 @@ pub(super) fn forgotten(node: NodeId) -> Refusal {
 /// A certificate or an announcement that was not taken.
 pub(super) fn node_refused(refusal: NodeRefusal) -> Refusal {
     match refusal {
-        NodeRefusal::NotInitialised => not_made(),
+        NodeRefusal::NotInitialised => not_bootstrapped(),
         NodeRefusal::Untrusted { why } => Refusal::Untrusted(v1::Untrusted { why }),
         NodeRefusal::UnknownNode { .. } => Refusal::Untrusted(v1::Untrusted { why: refusal.to_string() }),
         NodeRefusal::Retired { node } => forgotten(node),

@@ -17,8 +17,8 @@ const PARTS: usize = 16;
 /// What a leader knows about eviction in one shard.
 #[derive(Default)]
 pub(crate) struct Eviction {
-    pub(crate) uses: Uses,
-    lacks: Mutex<Lacks>,
+    pub(crate) uses: LastUse,
+    lacks: Mutex<Shortages>,
     wake: Notify,
 }
 
@@ -29,18 +29,18 @@ impl Eviction {
     }
 
     /// Removes and returns the shortages reported so far.
-    pub(crate) fn take_shortages(&self) -> Lacks {
+    pub(crate) fn take_shortages(&self) -> Shortages {
         mem::take(&mut *self.lacks.lock())
     }
 
     /// Somebody found no place for this.
-    pub(crate) fn lacks_memory(&self, lack: Lack) {
+    pub(crate) fn report_memory_shortage(&self, lack: Lack) {
         self.lacks.lock().memory.insert(lack);
         self.wake.notify_one();
     }
 
     /// Somebody found the quota used up for this, and values of the namespace can make room in it.
-    pub(crate) fn lacks_quota(&self, lack: Lack) {
+    pub(crate) fn report_quota_shortage(&self, lack: Lack) {
         self.lacks.lock().quota.insert(lack);
         self.wake.notify_one();
     }
@@ -48,7 +48,7 @@ impl Eviction {
 
 /// Who found no room since the last look.
 #[derive(Default)]
-pub(crate) struct Lacks {
+pub(crate) struct Shortages {
     /// No place for a slot.
     pub(crate) memory: BTreeSet<Lack>,
     /// Not enough left of a quota.
@@ -57,13 +57,13 @@ pub(crate) struct Lacks {
 
 /// When a descriptor of a slab was last given with a lease, by slab.
 #[derive(Default)]
-pub(crate) struct Uses {
+pub(crate) struct LastUse {
     /// Which values were leased lately.
     pub(crate) values: Recent,
     parts: [RwLock<HashMap<Ordinal, AtomicU64>>; PARTS],
 }
 
-impl Uses {
+impl LastUse {
     fn part(&self, slab: Ordinal) -> &RwLock<HashMap<Ordinal, AtomicU64>> {
         &self.parts[usize::try_from(slab.number % PARTS as u64).expect("less than the parts")]
     }
@@ -101,7 +101,7 @@ mod tests {
 
     #[test]
     fn the_last_use_of_a_slab_never_goes_back() {
-        let uses = Uses::default();
+        let uses = LastUse::default();
         assert_eq!(uses.last(slab(5)), LogTime(0));
         for at in [7, 3, 9, 8] {
             uses.touch(slab(5), LogTime(at));

@@ -7,10 +7,9 @@ mod moves;
 pub(crate) mod reclaim;
 
 use crate::{
-    door,
     hosted::{Hosted, OWN_PROPOSAL},
     leases::Horizon,
-    metrics,
+    metrics, rpc,
     tree::Trees,
 };
 use eviction::Eviction;
@@ -21,7 +20,7 @@ use quarry_meta_state::{
 };
 use quarry_proto::{refusal::Refusal, v1};
 use quarry_wire::ids::{FeedNumber, GrantId, ShardId};
-use reclaim::Lending;
+use reclaim::ReclaimState;
 use std::sync::Arc;
 use tokio::time::Instant;
 
@@ -36,7 +35,7 @@ pub(crate) struct HostedShard {
     pub(crate) trees: Trees,
     pub(crate) eviction: Eviction,
     pub(crate) moving: Moving,
-    pub(crate) lending: Lending,
+    pub(crate) reclaim: ReclaimState,
 }
 
 impl HostedShard {
@@ -48,7 +47,7 @@ impl HostedShard {
             trees: Trees::default(),
             eviction: Eviction::default(),
             moving: Moving::default(),
-            lending: Lending::default(),
+            reclaim: ReclaimState::default(),
         }
     }
 
@@ -59,7 +58,7 @@ impl HostedShard {
             return Ok(());
         }
         let position = self.hosted.read(Shard::feed_position);
-        Err(door::not_ready(format!("{} is at {position}, the request has seen {seen}", self.id), door::RETRY))
+        Err(rpc::not_ready(format!("{} is at {position}, the request has seen {seen}", self.id), rpc::RETRY))
     }
 
     /// Lets these slabs go. False if that could not be proposed.

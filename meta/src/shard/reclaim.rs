@@ -16,26 +16,26 @@ const EMPTYING_MAX: Duration = Duration::from_secs(60);
 
 /// An extent that nothing new is to be planned in.
 #[derive(Clone, Copy)]
-pub(crate) struct Aside {
+pub(crate) struct DrainingExtent {
     /// Until when that is tried.
     pub(crate) until: Instant,
     /// Whether it is for a shard that has less and found no place: own writers do not get it back, and no other one is emptied meanwhile.
-    pub(crate) for_poorer: bool,
+    pub(crate) for_starved_shard: bool,
 }
 
 /// What a shard's leader knows about extents that it gives back.
 #[derive(Default)]
-pub(crate) struct Lending {
+pub(crate) struct ReclaimState {
     /// Extents that are being emptied for other shards: nothing new goes there. It is taken while the shard's state is read, so the state is never
     /// read while it is held.
-    pub(crate) aside: Mutex<BTreeMap<ExtentId, Aside>>,
+    pub(crate) aside: Mutex<BTreeMap<ExtentId, DrainingExtent>>,
     /// Nodes of which an extent is to be made empty for other shards by moving its values.
     pub(crate) compacting: Mutex<BTreeSet<NodeId>>,
     /// What the shard has, as of the last entry that was applied here when somebody looked.
     seen: Mutex<Option<(LogIndex, Holdings)>>,
 }
 
-impl Lending {
+impl ReclaimState {
     /// Extents that nothing new is to be planned in.
     pub(crate) fn aside(&self) -> BTreeSet<ExtentId> {
         self.aside.lock().keys().copied().collect()
@@ -53,22 +53,22 @@ impl Lending {
         })
     }
     /// Lets nothing new into an extent that is being emptied.
-    pub(crate) fn put_aside(&self, extent: ExtentId) {
+    pub(crate) fn start_drain(&self, extent: ExtentId) {
         self.put(extent, false);
     }
-    pub(crate) fn put(&self, extent: ExtentId, for_poorer: bool) {
-        self.aside.lock().insert(extent, Aside { until: Instant::now() + EMPTYING_MAX, for_poorer });
+    pub(crate) fn put(&self, extent: ExtentId, for_starved_shard: bool) {
+        self.aside.lock().insert(extent, DrainingExtent { until: Instant::now() + EMPTYING_MAX, for_starved_shard });
     }
     /// Takes back for own writers what of `extents` is not for a poorer shard. Whether there was any.
-    pub(crate) fn own_first(&self, extents: impl IntoIterator<Item = ExtentId>) -> bool {
+    pub(crate) fn cancel_own_drains(&self, extents: impl IntoIterator<Item = ExtentId>) -> bool {
         let mut aside = self.aside.lock();
-        let yields = |extent: ExtentId| aside.get(&extent).is_some_and(|aside| !aside.for_poorer);
+        let yields = |extent: ExtentId| aside.get(&extent).is_some_and(|aside| !aside.for_starved_shard);
         let extents: Vec<ExtentId> = extents.into_iter().filter(|extent| yields(*extent)).collect();
         aside.retain(|extent, _| !extents.contains(extent));
         !extents.is_empty()
     }
     /// The extent is as good as any other again.
-    pub(crate) fn take_back(&self, extent: ExtentId) {
+    pub(crate) fn cancel_drain(&self, extent: ExtentId) {
         self.aside.lock().remove(&extent);
     }
 }

@@ -8,7 +8,7 @@ use futures::StreamExt as _;
 use quarry_meta::{
     MetaError, MetaNode,
     backup::{Backup, BackupWriter, Origin, PartHead},
-    rescue::{self, NewMeta, RescueError, RestorePlan, Survivor},
+    recovery::{self, NewMeta, RecoveryError, RestorePlan, Survivor},
 };
 use quarry_proto::{convert::required, v1};
 use quarry_raft::{LogIndex, RaftError};
@@ -107,7 +107,7 @@ async fn survivor(dir: &Path, node: NodeId) -> Survivor {
     loop {
         match Survivor::open(dir, node) {
             Ok(survivor) => return survivor,
-            Err(RescueError::Raft(RaftError::Locked { .. })) if Instant::now() < deadline => {}
+            Err(RecoveryError::Raft(RaftError::Locked { .. })) if Instant::now() < deadline => {}
             Err(wrong) => panic!("{wrong}"),
         }
         tokio::time::sleep(std::time::Duration::from_millis(20)).await;
@@ -135,15 +135,15 @@ async fn retired(cluster: &Cluster, node: u64) -> Vec<u64> {
 fn a_folder_is_vacant_if_it_is_absent_or_holds_nothing_but_the_lost_and_found_of_its_file_system() {
     let dir = tempfile::tempdir().unwrap();
     let found = dir.path().join("lost+found");
-    assert!(rescue::is_vacant(&found).unwrap() && rescue::is_vacant(dir.path()).unwrap());
+    assert!(recovery::is_vacant(&found).unwrap() && recovery::is_vacant(dir.path()).unwrap());
     fs::write(&found, "").unwrap();
-    assert!(!rescue::is_vacant(dir.path()).unwrap(), "a file of that name is a user's");
-    assert!(rescue::is_vacant(&found).is_err());
+    assert!(!recovery::is_vacant(dir.path()).unwrap(), "a file of that name is a user's");
+    assert!(recovery::is_vacant(&found).is_err());
     fs::remove_file(&found).unwrap();
     fs::create_dir(&found).unwrap();
-    assert!(rescue::is_vacant(dir.path()).unwrap());
+    assert!(recovery::is_vacant(dir.path()).unwrap());
     fs::write(dir.path().join(".hidden"), "").unwrap();
-    assert!(!rescue::is_vacant(dir.path()).unwrap());
+    assert!(!recovery::is_vacant(dir.path()).unwrap());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -161,26 +161,26 @@ async fn a_restored_cluster_has_what_the_directory_knew_voids_memory_and_refuses
     // The third keeps its folder, and the number of votes that it once had. Its certificate is revoked by a list that is newer than the backup.
     let list = Revocations { number: 4, serials: [CertificateSerial(3)].into() };
     let planned = RestorePlan { revocations: Some(root().sign_as_root(UUID, list.clone())), ..plan(&cluster, &[1, 2]) };
-    let unplanned = rescue::restore(&backup, &planned, &files.path().join("other"), NodeId(9)).unwrap_err();
+    let unplanned = recovery::restore(&backup, &planned, &files.path().join("other"), NodeId(9)).unwrap_err();
     assert_eq!(unplanned.to_string(), "the plan has no node-9, it has node-1, node-2");
     for id in [1, 2] {
         let dir = cluster.node(NodeId(id)).dir.path().to_owned();
         drop(survivor(&dir, NodeId(id)).await);
-        let refused = rescue::restore(&backup, &planned, &dir, NodeId(id)).unwrap_err();
-        assert!(matches!(refused, RescueError::NotEmpty { .. }), "{refused}");
+        let refused = recovery::restore(&backup, &planned, &dir, NodeId(id)).unwrap_err();
+        assert!(matches!(refused, RecoveryError::NotEmpty { .. }), "{refused}");
         fs::remove_dir_all(&dir).unwrap();
         let other = RestorePlan { shards: 3, ..planned.clone() };
-        let refused = rescue::restore(&backup, &other, &dir, NodeId(id)).unwrap_err();
-        assert!(matches!(refused, RescueError::OtherCluster { what: "the number of shards", .. }), "{refused}");
+        let refused = recovery::restore(&backup, &other, &dir, NodeId(id)).unwrap_err();
+        assert!(matches!(refused, RecoveryError::OtherCluster { what: "the number of shards", .. }), "{refused}");
         for (twice, found) in [(planned.metas[0].node, "127.0.0.1:9"), (NodeId(9), &*planned.metas[0].address)] {
             let again = NewMeta { node: twice, address: found.to_owned(), ..planned.metas[1].clone() };
             let other = RestorePlan { metas: [&planned.metas[..], &[again]].concat(), ..planned.clone() };
-            let refused = rescue::restore(&backup, &other, &dir, NodeId(id)).unwrap_err();
-            assert!(matches!(refused, RescueError::PlannedTwice { .. }), "{refused}");
+            let refused = recovery::restore(&backup, &other, &dir, NodeId(id)).unwrap_err();
+            assert!(matches!(refused, RecoveryError::PlannedTwice { .. }), "{refused}");
         }
         // As a disk of its own has it, when it is new.
         fs::create_dir_all(dir.join("lost+found")).unwrap();
-        let begun = rescue::restore(&backup, &planned, &dir, NodeId(id)).unwrap();
+        let begun = recovery::restore(&backup, &planned, &dir, NodeId(id)).unwrap();
         assert_eq!((begun.generation, begun.shards, begun.namespaces, begun.metas.len()), (SECOND, 2, 1, 2));
     }
     for id in [3, 1, 2] {
@@ -204,8 +204,8 @@ async fn a_restored_cluster_has_what_the_directory_knew_voids_memory_and_refuses
     let later = files.path().join("later");
     save(&cluster, &later).await;
     let again = RestorePlan { metas: [&planned.metas[..], &plan_of(&third)].concat(), ..planned.clone() };
-    let used = rescue::restore(&Backup::open(&later).unwrap(), &again, &files.path().join("other"), NodeId(1));
-    assert!(matches!(used, Err(RescueError::UsedUp { node: NodeId(3) })), "{used:?}");
+    let used = recovery::restore(&Backup::open(&later).unwrap(), &again, &files.path().join("other"), NodeId(1));
+    assert!(matches!(used, Err(RecoveryError::UsedUp { node: NodeId(3) })), "{used:?}");
 
     for (life, node) in nodes.iter_mut().enumerate() {
         node.fall_silent();
@@ -227,7 +227,7 @@ async fn one_node_of_a_lost_majority_goes_on_alone_in_the_next_generation() {
     let (mut cluster, _, mut nodes, writer) = with_a_value().await;
     let dir = cluster.node(NodeId(1)).dir.path().to_owned();
     let running = Survivor::open(&dir, NodeId(1)).unwrap_err();
-    assert!(matches!(running, RescueError::Raft(RaftError::Locked { .. })), "{running}");
+    assert!(matches!(running, RecoveryError::Raft(RaftError::Locked { .. })), "{running}");
     // All have all of it, so that it does not matter who is left.
     for group in 0..=2 {
         cluster.assert_equal_hashes(group).await;
@@ -243,15 +243,15 @@ async fn one_node_of_a_lost_majority_goes_on_alone_in_the_next_generation() {
     assert!(groups.iter().all(|group| group.members.len() == 3 && group.last.is_some() && group.vote.is_some()));
     drop(left);
     let other = Survivor::open(&dir, NodeId(2)).unwrap_err();
-    assert!(matches!(other, RescueError::OtherNode { found: NodeId(1), .. }), "{other}");
+    assert!(matches!(other, RecoveryError::OtherNode { found: NodeId(1), .. }), "{other}");
     let mut kinds = Vec::new();
-    rescue::dump(&dir, 0, LogIndex(0), LogIndex(u64::MAX), |line| {
+    recovery::dump(&dir, 0, LogIndex(0), LogIndex(u64::MAX), |line| {
         kinds.push((line.kind, line.says));
         Ok(())
     })
     .unwrap();
     let none = |_| Ok(());
-    assert_eq!(rescue::dump(&dir, 0, LogIndex(0), LogIndex(3), none).unwrap(), None, "nothing was cut from this log");
+    assert_eq!(recovery::dump(&dir, 0, LogIndex(0), LogIndex(3), none).unwrap(), None, "nothing was cut from this log");
     assert_eq!(kinds[0].0, "members");
     assert!(kinds.iter().any(|(_, says)| says.contains("CreateNamespace x1")), "{kinds:?}");
 
@@ -260,7 +260,7 @@ async fn one_node_of_a_lost_majority_goes_on_alone_in_the_next_generation() {
     let config = crate::cluster::config(NodeId(1), &cluster.nodes[0].dir, cluster.nodes[0].address, 2);
     assert!(matches!(MetaNode::start(config.clone()).await, Err(MetaError::HalfDone { .. })));
     let too_low = survivor(&dir, NodeId(1)).await.recover(Some(Generation(1))).unwrap_err();
-    assert!(matches!(too_low, RescueError::Generation { current: Generation(1), .. }), "{too_low}");
+    assert!(matches!(too_low, RecoveryError::Generation { current: Generation(1), .. }), "{too_low}");
     let begun = survivor(&dir, NodeId(1)).await.recover(None).unwrap();
     assert_eq!((begun.generation, begun.namespaces, begun.metas.len()), (SECOND, 1, 1));
     assert!(begun.kept.unwrap().join("FORMAT").exists(), "the folder of before is kept");
@@ -270,7 +270,7 @@ async fn one_node_of_a_lost_majority_goes_on_alone_in_the_next_generation() {
     let halfway = survivor(&dir, NodeId(1)).await;
     assert_eq!((halfway.generation(), halfway.groups().unwrap().len()), (None, 0));
     assert_eq!(halfway.recover(None).unwrap().generation, SECOND);
-    let cut = rescue::dump(&dir, 0, LogIndex(0), LogIndex(u64::MAX), none).unwrap();
+    let cut = recovery::dump(&dir, 0, LogIndex(0), LogIndex(u64::MAX), none).unwrap();
     assert!(cut.is_some_and(|cut| cut.0 + 1 > kinds.len() as u64), "all of before is in the snapshot alone: {cut:?}");
 
     cluster.restart(NodeId(1)).await;

@@ -6,7 +6,7 @@ use crate::{
 };
 use quarry_meta::{
     backup::{Backup, BackupWriter, Origin, PartHead},
-    rescue::{self, NewMeta, RestorePlan},
+    recovery::{self, NewMeta, RestorePlan},
 };
 use quarry_meta_state::{
     Directory, Shard,
@@ -58,7 +58,7 @@ async fn aged() -> Cluster {
     let metas = vec![NewMeta { node: id, address, certificate: identity(id, Role::Meta).1 }];
     let (generation, revocations) = (None, None);
     let plan = RestorePlan { cluster: UUID, root: root().public(), shards: 1, metas, generation, revocations };
-    rescue::restore(&backup(&files.path().join("backup")), &plan, dir, id).unwrap();
+    recovery::restore(&backup(&files.path().join("backup")), &plan, dir, id).unwrap();
     cluster.restart(NodeId(1)).await;
     cluster
 }

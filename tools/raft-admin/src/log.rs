@@ -5,7 +5,7 @@ use quarry::{
     exit::{Code, Failure, Format},
     stderr, stdout,
 };
-use quarry_meta::rescue::{self, LogLine, RescueError};
+use quarry_meta::recovery::{self, LogLine, RecoveryError};
 use quarry_raft::LogIndex;
 use serde_json::json;
 use std::{path::PathBuf, process::ExitCode};
@@ -31,7 +31,7 @@ pub(crate) enum LogCommand {
 
 pub(crate) fn run(command: LogCommand, format: Format) -> Result<ExitCode, Failure> {
     let LogCommand::Dump { dir, group, from, to } = command;
-    let there = rescue::groups(&dir).map_err(crate::snapshot::failed)?;
+    let there = recovery::groups(&dir).map_err(crate::snapshot::failed)?;
     let groups = match group {
         None => there,
         Some(group) if there.contains(&group) => vec![group],
@@ -42,12 +42,12 @@ pub(crate) fn run(command: LogCommand, format: Format) -> Result<ExitCode, Failu
     // None: whoever reads the lines has enough.
     let mut wanted = Some(());
     for group in groups {
-        let seen = rescue::dump(&dir, group, LogIndex(from), LogIndex(to), |entry| {
+        let seen = recovery::dump(&dir, group, LogIndex(from), LogIndex(to), |entry| {
             let text = match format {
                 Format::Json => json(group, &entry),
                 Format::Text => text(group, &entry),
             };
-            let out = |source| RescueError::Disk { doing: "write to standard output".to_owned(), source };
+            let out = |source| RecoveryError::Disk { doing: "write to standard output".to_owned(), source };
             if wanted.is_some() && !stdout::part(format!("{text}\n").as_bytes()).map_err(out)? {
                 wanted = None;
             }

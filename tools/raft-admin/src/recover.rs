@@ -8,7 +8,7 @@ use quarry::{
     stderr,
     stdout::line,
 };
-use quarry_meta::rescue::{FoundGroup, Place, Survivor};
+use quarry_meta::recovery::{FoundGroup, Place, Survivor};
 use quarry_wire::ids::{Generation, NodeId};
 use serde_json::{Value, json};
 use std::{io, path::PathBuf, process::ExitCode};

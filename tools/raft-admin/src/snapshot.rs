@@ -12,7 +12,7 @@ use quarry::{
 };
 use quarry_meta::{
     backup::{Backup, Manifest, Part},
-    rescue::{self, Begun, NewMeta, RescueError, RestorePlan},
+    recovery::{self, NewMeta, RecoveryError, RecoveryReport, RestorePlan},
 };
 use quarry_wire::ids::{Generation, NodeId};
 use serde_json::json;
@@ -142,12 +142,12 @@ fn restore(asked: &Restore, format: Format) -> Result<ExitCode, Failure> {
         generation: asked.generation.map(Generation),
         revocations,
     };
-    let begun = rescue::restore(&backup, &plan, &asked.dir, NodeId(asked.node)).map_err(failed)?;
+    let begun = recovery::restore(&backup, &plan, &asked.dir, NodeId(asked.node)).map_err(failed)?;
     tell(&begun, asked.node, &asked.dir, format)
 }
 
 /// What began, and what comes next.
-pub(crate) fn tell(begun: &Begun, node: u64, dir: &Path, format: Format) -> Result<ExitCode, Failure> {
+pub(crate) fn tell(begun: &RecoveryReport, node: u64, dir: &Path, format: Format) -> Result<ExitCode, Failure> {
     let metas: Vec<String> = begun.metas.iter().map(|(id, address)| format!("{} at {address}", id.0)).collect();
     line(match format {
         Format::Json => json!({
@@ -180,17 +180,19 @@ pub(crate) fn tell(begun: &Begun, node: u64, dir: &Path, format: Format) -> Resu
 }
 
 /// Two kinds of errors deserve a hint.
-pub(crate) fn failed(wrong: RescueError) -> Failure {
+pub(crate) fn failed(wrong: RecoveryError) -> Failure {
     let hint = match &wrong {
-        RescueError::OtherCluster { .. } => Some("use the plan that the cluster was made with, its meta nodes changed"),
-        RescueError::Generation { .. } => Some("raft-admin status shows the generation that a running cluster is in"),
+        RecoveryError::OtherCluster { .. } => {
+            Some("use the plan that the cluster was made with, its meta nodes changed")
+        }
+        RecoveryError::Generation { .. } => Some("raft-admin status shows the generation that a running cluster is in"),
         _ => None,
     };
     let failure = match &wrong {
-        RescueError::NotEmpty { .. } | RescueError::Retired { .. } | RescueError::UsedUp { .. } => {
+        RecoveryError::NotEmpty { .. } | RecoveryError::Retired { .. } | RecoveryError::UsedUp { .. } => {
             Failure::new(Code::Conflict, wrong)
         }
-        RescueError::NotPlanned { .. } | RescueError::NoGroup { .. } => Failure::new(Code::NotFound, wrong),
+        RecoveryError::NotPlanned { .. } | RecoveryError::NoGroup { .. } => Failure::new(Code::NotFound, wrong),
         _ => Failure::of(wrong),
     };
     match hint {

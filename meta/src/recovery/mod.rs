@@ -15,8 +15,8 @@ mod restore;
 mod state;
 mod survivor;
 
-pub use error::RescueError;
-pub use folder::{Begun, is_vacant};
+pub use error::RecoveryError;
+pub use folder::{RecoveryReport, is_vacant};
 pub use log::{LogLine, dump, groups};
 pub use quarry_raft::{FoundGroup, FoundVote, Member, Place};
 pub use restore::{RestorePlan, restore};

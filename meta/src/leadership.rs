@@ -1,19 +1,18 @@
 //! Offices: the leaderships that this node holds, and how it gives them to others: one by one so that all lead equally many, one that an
 //! administrator names, all at once when the node drains.
 //!
-//! `leaders.rs` decides what moves to even out; here it is seen, waited for and done. A node that drains says so with each of its answers to
+//! `leader_balance.rs` decides what moves to even out; here it is seen, waited for and done. A node that drains says so with each of its answers to
 //! others, does not stand for election while others could, and hands back what it is given all the same. That it drains lives in memory
 //! alone: a node that was started again takes part again.
 //! Keeps: of one node, one hand over (or one drain) at a time; the log has the leader's last stamp before another leads.
 
 use crate::{
     config::MetaConfig,
-    door,
     groups::Groups,
     hosted::Hosted,
-    leaders::{Move, Reason, Seat, Settling, View, next_move},
+    leader_balance::{GroupLeader, LeaderTransfer, Reason, Settling, View, next_move},
     machine::Replicated,
-    metrics,
+    metrics, rpc,
 };
 use futures::future::{BoxFuture, join_all};
 use quarry_meta_state::Directory;
@@ -34,23 +33,23 @@ const IDLE: Duration = Duration::from_secs(1);
 const SPREAD_PAUSE: Duration = Duration::from_millis(20);
 
 /// One group's leadership, whatever the group replicates.
-pub(crate) trait Office: Send + Sync {
+pub(crate) trait Leadership: Send + Sync {
     fn status(&self) -> GroupStatus;
     /// While this node leads: the other voters that answered lately and hold the log but for its end, and how far each is.
-    fn heirs(&self, timing: Timing) -> BTreeMap<RaftNodeId, u64>;
+    fn transfer_targets(&self, timing: Timing) -> BTreeMap<RaftNodeId, u64>;
     /// Hands over and returns when `to` leads.
-    fn hand_over(&self, to: RaftNodeId, deadline: Instant) -> BoxFuture<'_, Result<(), RaftError>>;
+    fn transfer_to(&self, to: RaftNodeId, deadline: Instant) -> BoxFuture<'_, Result<(), RaftError>>;
     fn stand_for_election(&self, stand: bool);
     /// For how long no leader has spoken here.
     fn silence(&self) -> Duration;
 }
 
-impl<S: Replicated> Office for Hosted<S> {
+impl<S: Replicated> Leadership for Hosted<S> {
     fn status(&self) -> GroupStatus {
         self.group.status()
     }
 
-    fn heirs(&self, timing: Timing) -> BTreeMap<RaftNodeId, u64> {
+    fn transfer_targets(&self, timing: Timing) -> BTreeMap<RaftNodeId, u64> {
         let status = self.group.status();
         if status.role != Role::Leader {
             return BTreeMap::new();
@@ -64,7 +63,7 @@ impl<S: Replicated> Office for Hosted<S> {
         status.matched.iter().filter_map(fit).collect()
     }
 
-    fn hand_over(&self, to: RaftNodeId, deadline: Instant) -> BoxFuture<'_, Result<(), RaftError>> {
+    fn transfer_to(&self, to: RaftNodeId, deadline: Instant) -> BoxFuture<'_, Result<(), RaftError>> {
         Box::pin(async move {
             self.stamp_before_leaving(deadline).await;
             self.group.transfer_leader(to, deadline).await
@@ -82,7 +81,7 @@ impl<S: Replicated> Office for Hosted<S> {
 
 /// A leadership that this node could not give away, and why.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Kept {
+pub(crate) struct FailedTransfer {
     pub(crate) group: GroupId,
     pub(crate) why: String,
 }
@@ -93,12 +92,12 @@ pub(crate) struct Leaderships {
     host: Host,
     groups: Arc<Groups>,
     /// Held during a transfer: concurrent transfers would make their targets campaign against each other.
-    handing_over: tokio::sync::Mutex<()>,
+    transfer_lock: tokio::sync::Mutex<()>,
 }
 
 impl Leaderships {
     pub(crate) fn new(config: Arc<MetaConfig>, host: Host, groups: Arc<Groups>) -> Self {
-        Self { config, host, groups, handing_over: tokio::sync::Mutex::new(()) }
+        Self { config, host, groups, transfer_lock: tokio::sync::Mutex::new(()) }
     }
 
     /// Whether this node is draining and so accepts no leadership.
@@ -113,9 +112,9 @@ impl Leaderships {
         loop {
             sleep(self.config.balance_every.unwrap_or(IDLE)).await;
             if self.host.is_draining() {
-                self.stand_only_if_nobody_else();
-                for kept in self.leave_all(Instant::now() + timing.election_max).await {
-                    tracing::debug!(group = %kept.group, why = kept.why, "this node drains and still leads");
+                self.campaign_if_leaderless();
+                for failed in self.transfer_all(Instant::now() + timing.election_max).await {
+                    tracing::debug!(group = %failed.group, why = failed.why, "this node drains and still leads");
                 }
                 continue;
             }
@@ -143,39 +142,41 @@ impl Leaderships {
         // A member that is about to leave has just handed its offices on.
         let leaves = |directory: &Directory| directory.change_under_way()?.change.leaves();
         draining.extend(self.groups.directory.read(leaves).map(|node| RaftNodeId(node.0)));
-        let seat = |office: &dyn Office| {
-            let status = office.status();
+        let seat = |leadership: &dyn Leadership| {
+            let status = leadership.status();
             let voters: BTreeSet<_> =
                 status.members.iter().filter(|(_, member)| member.voter).map(|(node, _)| *node).collect();
             // A leader that has just begun has nothing to give yet.
             let leads = status.leader_since.map(|_| status.term);
-            let mut heirs: BTreeSet<_> = leads.map(|_| office.heirs(timing).into_keys().collect()).unwrap_or_default();
+            let mut transfer_targets: BTreeSet<_> =
+                leads.map(|_| leadership.transfer_targets(timing).into_keys().collect()).unwrap_or_default();
             if let Some((settling, quiet)) = &mut settling {
-                heirs = settling.observe(now, status.group, leads, &heirs, *quiet);
+                transfer_targets = settling.observe(now, status.group, leads, &transfer_targets, *quiet);
             }
             let leader = status.leader.map(|(node, _)| node);
-            (!voters.is_empty()).then_some(Seat { group: status.group, leader, voters, heirs })
+            (!voters.is_empty()).then_some(GroupLeader { group: status.group, leader, voters, transfer_targets })
         };
         let groups = all(&self.groups).filter_map(seat).collect();
         View { me: RaftNodeId(self.config.node.0), groups, draining }
     }
 
     /// Makes one move; whether it happened.
-    async fn make(&self, it: Move, deadline: Instant) -> Result<(), String> {
-        let Ok(_turn) = timeout_at(deadline, self.handing_over.lock()).await else {
+    async fn make(&self, it: LeaderTransfer, deadline: Instant) -> Result<(), String> {
+        let Ok(_turn) = timeout_at(deadline, self.transfer_lock.lock()).await else {
             return Err("this node is handing over others".to_owned());
         };
-        let office =
-            all(&self.groups).find(|office| office.status().group == it.group).ok_or("there is no such group")?;
-        let result = office.hand_over(it.to, deadline).await;
+        let leadership = all(&self.groups)
+            .find(|leadership| leadership.status().group == it.group)
+            .ok_or("there is no such group")?;
+        let result = leadership.transfer_to(it.to, deadline).await;
         tell(&result, it, Reason::Balance);
         result.map_err(|error| error.to_string())
     }
 
     /// Gives away all that is more than this node's share, one after the other without a pause, until the deadline. Says what was tried.
-    pub(crate) async fn spread(&self, deadline: Instant) -> Vec<(Move, Result<(), String>)> {
-        let mut tried: Vec<(Move, Result<(), String>)> = Vec::new();
-        let refused = |tried: &[(Move, Result<(), String>)]| tried.iter().any(|(_, result)| result.is_err());
+    pub(crate) async fn spread(&self, deadline: Instant) -> Vec<(LeaderTransfer, Result<(), String>)> {
+        let mut tried: Vec<(LeaderTransfer, Result<(), String>)> = Vec::new();
+        let refused = |tried: &[(LeaderTransfer, Result<(), String>)]| tried.iter().any(|(_, result)| result.is_err());
         while !self.host.is_draining() && !refused(&tried) {
             let view = self.look(None);
             let Some(it) = next_move(&view) else { break };
@@ -206,29 +207,29 @@ impl Leaderships {
         deadline: Instant,
     ) -> Result<(), Refusal> {
         if self.host.draining_peers().contains(&to) {
-            return Err(door::not_ready(format!("node {to} drains: it takes no leadership"), IDLE));
+            return Err(rpc::not_ready(format!("node {to} drains: it takes no leadership"), IDLE));
         }
-        let Ok(_turn) = timeout_at(deadline, self.handing_over.lock()).await else {
-            return Err(door::not_ready("this node is handing over other leaderships", door::RETRY));
+        let Ok(_turn) = timeout_at(deadline, self.transfer_lock.lock()).await else {
+            return Err(rpc::not_ready("this node is handing over other leaderships", rpc::RETRY));
         };
         let led = hosted.group.leads().is_some();
-        let result = hosted.hand_over(to, deadline).await;
+        let result = hosted.transfer_to(to, deadline).await;
         if led {
-            tell(&result, Move { group: hosted.id(), to }, Reason::Operator);
+            tell(&result, LeaderTransfer { group: hosted.id(), to }, Reason::Operator);
         }
         result.map_err(|error| match error {
-            RaftError::NotLeader { leader } => door::not_leader(hosted.id(), leader),
+            RaftError::NotLeader { leader } => rpc::not_leader(hosted.id(), leader),
             RaftError::Membership { why } => Refusal::malformed("to", "a voter of the group", why),
-            RaftError::ShuttingDown => door::not_ready("this node is shutting down", IDLE),
-            error => door::indeterminate(error.to_string()),
+            RaftError::ShuttingDown => rpc::not_ready("this node is shutting down", IDLE),
+            error => rpc::indeterminate(error.to_string()),
         })
     }
 
     /// Begins to drain, or goes on: gives all leaderships away and wants none. Says what this node still leads at the deadline.
-    pub(crate) async fn drain(&self, deadline: Instant) -> Vec<Kept> {
+    pub(crate) async fn drain(&self, deadline: Instant) -> Vec<FailedTransfer> {
         self.host.set_draining(true);
         self.stand(false);
-        self.leave_all(deadline).await
+        self.transfer_all(deadline).await
     }
 
     /// Takes part again.
@@ -238,49 +239,55 @@ impl Leaderships {
     }
 
     fn stand(&self, stand: bool) {
-        for office in all(&self.groups) {
-            office.stand_for_election(stand);
+        for leadership in all(&self.groups) {
+            leadership.stand_for_election(stand);
         }
     }
 
     /// While this node drains, others lead; but a group must not stay without a leader because all that are left drain.
-    fn stand_only_if_nobody_else(&self) {
-        for office in all(&self.groups) {
-            office.stand_for_election(office.silence() >= 2 * self.config.timing.election_max);
+    fn campaign_if_leaderless(&self) {
+        for leadership in all(&self.groups) {
+            leadership.stand_for_election(leadership.silence() >= 2 * self.config.timing.election_max);
         }
     }
 
     /// Gives all leaderships away, all groups at once. Says what this node still leads.
-    async fn leave_all(&self, deadline: Instant) -> Vec<Kept> {
+    async fn transfer_all(&self, deadline: Instant) -> Vec<FailedTransfer> {
         let busy = "this node was handing over other leaderships";
-        let Ok(_turn) = timeout_at(deadline, self.handing_over.lock()).await else {
-            let led = all(&self.groups).filter(|office| office.status().role == Role::Leader);
-            return led.map(|office| Kept { group: office.status().group, why: busy.to_owned() }).collect();
+        let Ok(_turn) = timeout_at(deadline, self.transfer_lock.lock()).await else {
+            let led = all(&self.groups).filter(|leadership| leadership.status().role == Role::Leader);
+            return led
+                .map(|leadership| FailedTransfer { group: leadership.status().group, why: busy.to_owned() })
+                .collect();
         };
-        join_all(all(&self.groups).map(|office| self.leave(office, deadline))).await.into_iter().flatten().collect()
+        join_all(all(&self.groups).map(|leadership| self.leave(leadership, deadline)))
+            .await
+            .into_iter()
+            .flatten()
+            .collect()
     }
 
     /// Hands one leadership to the voter that holds most of the log, if this node leads. Only those that answered lately and do not drain
     /// themselves are tried, each for no longer than an election takes: when the others leave at the same time, nobody is left to lead, and
     /// nothing is gained by waiting.
-    async fn leave(&self, office: &dyn Office, deadline: Instant) -> Option<Kept> {
+    async fn leave(&self, leadership: &dyn Leadership, deadline: Instant) -> Option<FailedTransfer> {
         let timing = self.config.timing;
         let mut tried = BTreeSet::new();
         let mut why = "no other voter answers, holds the log and does not drain".to_owned();
         loop {
-            let status = office.status();
+            let status = leadership.status();
             if status.role != Role::Leader {
                 return None;
             }
             let draining = self.host.draining_peers();
-            let heirs = office.heirs(timing);
-            let fit = heirs.iter().filter(|(node, _)| !tried.contains(*node) && !draining.contains(*node));
-            let heir = fit.max_by_key(|(node, matched)| (**matched, **node)).map(|(node, _)| *node);
-            let Some(to) = heir.filter(|_| Instant::now() < deadline) else {
-                return Some(Kept { group: status.group, why });
+            let transfer_targets = leadership.transfer_targets(timing);
+            let fit = transfer_targets.iter().filter(|(node, _)| !tried.contains(*node) && !draining.contains(*node));
+            let target = fit.max_by_key(|(node, matched)| (**matched, **node)).map(|(node, _)| *node);
+            let Some(to) = target.filter(|_| Instant::now() < deadline) else {
+                return Some(FailedTransfer { group: status.group, why });
             };
-            let result = office.hand_over(to, deadline.min(Instant::now() + timing.election_max)).await;
-            tell(&result, Move { group: status.group, to }, Reason::Drain);
+            let result = leadership.transfer_to(to, deadline.min(Instant::now() + timing.election_max)).await;
+            tell(&result, LeaderTransfer { group: status.group, to }, Reason::Drain);
             if let Err(error) = result {
                 why = format!("node {to} did not take it: {error}");
             }
@@ -295,13 +302,13 @@ pub(crate) fn count_led(groups: &Groups) -> usize {
 }
 
 /// The leaderships of all groups, the directory's first.
-fn all(groups: &Groups) -> impl Iterator<Item = &dyn Office> + Send {
-    let shards = groups.shards.iter().map(|shard| &*shard.hosted as &dyn Office);
-    std::iter::once(&*groups.directory as &dyn Office).chain(shards)
+fn all(groups: &Groups) -> impl Iterator<Item = &dyn Leadership> + Send {
+    let shards = groups.shards.iter().map(|shard| &*shard.hosted as &dyn Leadership);
+    std::iter::once(&*groups.directory as &dyn Leadership).chain(shards)
 }
 
-fn tell(result: &Result<(), RaftError>, it: Move, reason: Reason) {
-    let (Move { group, to }, reason_name) = (it, reason.name());
+fn tell(result: &Result<(), RaftError>, it: LeaderTransfer, reason: Reason) {
+    let (LeaderTransfer { group, to }, reason_name) = (it, reason.name());
     match result {
         Ok(()) => {
             metrics::leader_moved(reason);

@@ -1,6 +1,6 @@
 //! Lists the Raft log entries of a stopped meta node.
 
-use super::{error::RescueError, folder::is_there};
+use super::{error::RecoveryError, folder::is_there};
 use crate::{disk, machine::Replicated};
 use quarry_meta_state::{Directory, Entry, Shard};
 use quarry_raft::{FoundEntry, FoundKind, GroupId, LogIndex, Member, Offline, Place, RaftNodeId};
@@ -29,15 +29,15 @@ pub struct LogLine {
 /// the snapshot alone, if entries that were asked for were cut from the log. Blocks.
 ///
 /// # Errors
-/// [`RescueError`]; an entry that does not decode is shown as such and is no error, but entries that should be there and are not are one, after
+/// [`RecoveryError`]; an entry that does not decode is shown as such and is no error, but entries that should be there and are not are one, after
 /// all others were shown.
 pub fn dump(
     dir: &Path,
     group: u32,
     from: LogIndex,
     to: LogIndex,
-    mut see: impl FnMut(LogLine) -> Result<(), RescueError>,
-) -> Result<Option<LogIndex>, RescueError> {
+    mut see: impl FnMut(LogLine) -> Result<(), RecoveryError>,
+) -> Result<Option<LogIndex>, RecoveryError> {
     let offline = Offline::open(&logs_of(dir))?;
     let held = offline.group(GroupId(group))?;
     let cut = held.purged.map(|place| place.index).filter(|purged| from <= *purged);
@@ -48,7 +48,7 @@ pub fn dump(
     })?;
     let last = [held.last, held.committed, held.snapshot].into_iter().flatten().map(|place| place.index).max();
     match walk.end(last.map(|last| last.min(to))) {
-        Some((first, last)) => Err(RescueError::Missing { group, first, last }),
+        Some((first, last)) => Err(RecoveryError::Missing { group, first, last }),
         None => Ok(cut),
     }
 }
@@ -78,8 +78,8 @@ impl Walk {
 /// The groups of a stopped node's folder. Blocks.
 ///
 /// # Errors
-/// [`RescueError::Raft`]; [`RescueError::Disk`] if there is no such folder.
-pub fn groups(dir: &Path) -> Result<Vec<u32>, RescueError> {
+/// [`RecoveryError::Raft`]; [`RecoveryError::Disk`] if there is no such folder.
+pub fn groups(dir: &Path) -> Result<Vec<u32>, RecoveryError> {
     is_there(dir)?;
     Ok(Offline::open(&logs_of(dir))?.groups()?.into_iter().map(|group| group.0).collect())
 }

@@ -1,6 +1,6 @@
 //! Checks a data folder and installs the recovered states in it.
 
-use super::{error::RescueError, state::Whole};
+use super::{error::RecoveryError, state::ClusterState};
 use crate::disk;
 use quarry_meta_state::Directory;
 use quarry_raft::RaftNodeId;
@@ -13,7 +13,7 @@ use std::{
 
 /// What began.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Begun {
+pub struct RecoveryReport {
     /// The cluster.
     pub cluster: ClusterUuid,
     /// The generation that begins.
@@ -49,9 +49,9 @@ pub fn is_vacant(dir: &Path) -> io::Result<bool> {
     Ok(true)
 }
 
-pub(super) fn is_there(dir: &Path) -> Result<(), RescueError> {
+pub(super) fn is_there(dir: &Path) -> Result<(), RecoveryError> {
     let there = fs::metadata(dir).map(drop);
-    there.map_err(|source| RescueError::Disk { doing: format!("open {}", dir.display()), source })
+    there.map_err(|source| RecoveryError::Disk { doing: format!("open {}", dir.display()), source })
 }
 
 /// Writes the next folder of consensus and gives it its place.
@@ -60,17 +60,19 @@ pub(super) fn found(
     node: NodeId,
     generation: Generation,
     metas: BTreeMap<NodeId, String>,
-    whole: Whole,
+    whole: ClusterState,
     kept: Option<PathBuf>,
-) -> Result<Begun, RescueError> {
+) -> Result<RecoveryReport, RecoveryError> {
     let members = metas.iter().map(|(id, address)| (RaftNodeId(id.0), address.clone())).collect();
-    let cluster = whole.directory.0.cluster().ok_or(RescueError::NoCluster)?.uuid;
+    let cluster = whole.directory.0.cluster().ok_or(RecoveryError::NoCluster)?.uuid;
     let (directory, seeds) = whole.seeds();
     quarry_raft::found(&disk::next(dir), RaftNodeId(node.0), generation.0, &members, seeds)?;
     // From here on no node starts in this folder, until the next step is done.
     disk::mark(dir, cluster, node)?;
-    disk::put_next(dir, kept.as_deref())
-        .map_err(|source| RescueError::Disk { doing: format!("put the new folder into {}", dir.display()), source })?;
+    disk::put_next(dir, kept.as_deref()).map_err(|source| RecoveryError::Disk {
+        doing: format!("put the new folder into {}", dir.display()),
+        source,
+    })?;
     Ok(begun(cluster, &directory, metas, kept))
 }
 
@@ -79,8 +81,8 @@ pub(super) fn begun(
     directory: &Directory,
     metas: BTreeMap<NodeId, String>,
     kept: Option<PathBuf>,
-) -> Begun {
-    Begun {
+) -> RecoveryReport {
+    RecoveryReport {
         cluster,
         generation: directory.generation(),
         shards: directory.shards(),

@@ -1,6 +1,6 @@
 //! Leaders: which leadership this node should give to whom, so that no node leads much more than another.
 //!
-//! Decides only; `offices.rs` looks, waits and hands over. There is no coordinator: every node sees who leads what, and only the one that
+//! Decides only; `leadership.rs` looks, waits and hands over. There is no coordinator: every node sees who leads what, and only the one that
 //! leads most gives something away, so that nodes which see the same move one leadership at a time.
 //! Keeps: a move never makes the difference greater or turns it round (*nothing oscillates*); nothing goes to a node that drains, is silent
 //! or lags; nothing moves while a group has no leader.
@@ -19,26 +19,26 @@ pub(crate) struct View {
     /// The node that looks.
     pub(crate) me: RaftNodeId,
     /// The groups that were formed, in the order of their numbers.
-    pub(crate) groups: Vec<Seat>,
+    pub(crate) groups: Vec<GroupLeader>,
     /// Other nodes that want no leadership.
     pub(crate) draining: BTreeSet<RaftNodeId>,
 }
 
 /// The leadership of one group.
 #[derive(Debug, Clone)]
-pub(crate) struct Seat {
+pub(crate) struct GroupLeader {
     pub(crate) group: GroupId,
     pub(crate) leader: Option<RaftNodeId>,
     pub(crate) voters: BTreeSet<RaftNodeId>,
     /// Who could take it from this node now: empty unless this node leads.
-    pub(crate) heirs: BTreeSet<RaftNodeId>,
+    pub(crate) transfer_targets: BTreeSet<RaftNodeId>,
 }
 
 impl View {
     /// The same, if every voter could take what this node leads.
     pub(crate) fn if_all_could(mut self) -> Self {
         for seat in self.groups.iter_mut().filter(|seat| seat.leader == Some(self.me)) {
-            seat.heirs = seat.voters.iter().copied().filter(|node| *node != self.me).collect();
+            seat.transfer_targets = seat.voters.iter().copied().filter(|node| *node != self.me).collect();
         }
         self
     }
@@ -46,13 +46,13 @@ impl View {
 
 /// A leadership to be handed over.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Move {
+pub(crate) struct LeaderTransfer {
     pub(crate) group: GroupId,
     pub(crate) to: RaftNodeId,
 }
 
 /// The leadership that this node should give away next, if any.
-pub(crate) fn next_move(view: &View) -> Option<Move> {
+pub(crate) fn next_move(view: &View) -> Option<LeaderTransfer> {
     let loads = loads(view)?;
     let (giver, most) = loads.iter().max_by_key(|(node, load)| (**load, Reverse(**node)))?;
     if *giver != view.me {
@@ -63,8 +63,8 @@ pub(crate) fn next_move(view: &View) -> Option<Move> {
     takers.sort_by_key(|(node, load)| (**load, **node));
     // The directory, which all need, moves last.
     takers.into_iter().find_map(|(to, _)| {
-        let seat = view.groups.iter().rev().find(|seat| seat.heirs.contains(to))?;
-        Some(Move { group: seat.group, to: *to })
+        let seat = view.groups.iter().rev().find(|seat| seat.transfer_targets.contains(to))?;
+        Some(LeaderTransfer { group: seat.group, to: *to })
     })
 }
 
@@ -81,7 +81,7 @@ fn loads(view: &View) -> Option<BTreeMap<RaftNodeId, usize>> {
 #[derive(Debug, Default)]
 pub(crate) struct Settling {
     led: BTreeMap<GroupId, (Term, Instant)>,
-    heirs: BTreeMap<(GroupId, RaftNodeId), Instant>,
+    transfer_targets: BTreeMap<(GroupId, RaftNodeId), Instant>,
 }
 
 impl Settling {
@@ -95,7 +95,7 @@ impl Settling {
         fit: &BTreeSet<RaftNodeId>,
         quiet: Duration,
     ) -> BTreeSet<RaftNodeId> {
-        self.heirs.retain(|(of, node), _| *of != group || fit.contains(node));
+        self.transfer_targets.retain(|(of, node), _| *of != group || fit.contains(node));
         let Some(term) = leads else {
             self.led.remove(&group);
             return BTreeSet::new();
@@ -106,7 +106,7 @@ impl Settling {
         }
         let long = |since: Instant| now.saturating_duration_since(since) >= quiet;
         let old = long(*since);
-        let settled = |node: &&RaftNodeId| long(*self.heirs.entry((group, **node)).or_insert(now)) && old;
+        let settled = |node: &&RaftNodeId| long(*self.transfer_targets.entry((group, **node)).or_insert(now)) && old;
         fit.iter().filter(settled).copied().collect()
     }
 }
@@ -142,11 +142,11 @@ mod tests {
 
     /// As `me` sees it when these lead the groups from 0 on and all others could follow.
     fn view(me: RaftNodeId, leaders: &[RaftNodeId], draining: &[RaftNodeId]) -> View {
-        let seat = |(group, leader): (u32, &RaftNodeId)| Seat {
+        let seat = |(group, leader): (u32, &RaftNodeId)| GroupLeader {
             group: GroupId(group),
             leader: Some(*leader),
             voters: NODES.into(),
-            heirs: NODES.into_iter().filter(|node| *leader == me && *node != me).collect(),
+            transfer_targets: NODES.into_iter().filter(|node| *leader == me && *node != me).collect(),
         };
         View { me, groups: (0..).zip(leaders).map(seat).collect(), draining: draining.iter().copied().collect() }
     }
@@ -169,10 +169,10 @@ mod tests {
                 }
                 let mut moves = 0;
                 loop {
-                    let planned: Vec<Move> =
+                    let planned: Vec<LeaderTransfer> =
                         NODES.iter().filter_map(|me| next_move(&view(*me, &leaders, drained))).collect();
                     assert!(planned.len() <= 1, "{leaders:?}: {planned:?} at once");
-                    let Some(Move { group, to }) = planned.first().copied() else { break };
+                    let Some(LeaderTransfer { group, to }) = planned.first().copied() else { break };
                     assert!(!drained.contains(&to), "{leaders:?}: to a node that drains");
                     leaders[group.0 as usize] = to;
                     moves += 1;
@@ -187,13 +187,21 @@ mod tests {
     fn nothing_moves_while_a_group_has_no_leader_or_to_those_who_could_not_follow() {
         let all_here = [NODES[0]; 4];
         let mut looked = view(NODES[0], &all_here, &[]);
-        assert_eq!(next_move(&looked), Some(Move { group: GroupId(3), to: NODES[1] }));
-        looked.groups[3].heirs.clear();
-        assert_eq!(next_move(&looked), Some(Move { group: GroupId(2), to: NODES[1] }), "another group can move");
+        assert_eq!(next_move(&looked), Some(LeaderTransfer { group: GroupId(3), to: NODES[1] }));
+        looked.groups[3].transfer_targets.clear();
+        assert_eq!(
+            next_move(&looked),
+            Some(LeaderTransfer { group: GroupId(2), to: NODES[1] }),
+            "another group can move"
+        );
         for seat in &mut looked.groups {
-            seat.heirs.remove(&NODES[1]);
+            seat.transfer_targets.remove(&NODES[1]);
         }
-        assert_eq!(next_move(&looked), Some(Move { group: GroupId(2), to: NODES[2] }), "another node can take it");
+        assert_eq!(
+            next_move(&looked),
+            Some(LeaderTransfer { group: GroupId(2), to: NODES[2] }),
+            "another node can take it"
+        );
         looked.groups[0].leader = None;
         assert_eq!(next_move(&looked), None, "an election is under way");
     }

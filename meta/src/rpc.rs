@@ -1,4 +1,4 @@
-//! The door: deadlines of calls, and refusals in the words of the protocol.
+//! Call deadlines and constructors of common refusals.
 
 use quarry_proto::{deadline, refusal::Refusal, v1};
 use quarry_raft::{GroupId, LeaderHint, ProposeError, ReadError};
@@ -34,7 +34,7 @@ pub(crate) fn indeterminate(why: impl Into<String>) -> Refusal {
 }
 
 /// The refusal of a node that belongs to no cluster yet.
-pub(crate) fn not_made() -> Refusal {
+pub(crate) fn not_bootstrapped() -> Refusal {
     not_ready(
         "this meta node belongs to no cluster yet: it waits for a bootstrap or has lost its data folder; see raft-admin health",
         Duration::from_secs(1),
@@ -42,7 +42,7 @@ pub(crate) fn not_made() -> Refusal {
 }
 
 /// The machine answered a command with the outcome of another: a fault of this process, never of the caller.
-pub(crate) fn strange(outcome: &impl std::fmt::Debug) -> Refusal {
+pub(crate) fn unexpected_outcome(outcome: &impl std::fmt::Debug) -> Refusal {
     tracing::error!(?outcome, "an outcome does not fit its command");
     indeterminate("this node answered with the outcome of another command")
 }

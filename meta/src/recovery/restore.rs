@@ -1,9 +1,9 @@
 //! Creates a meta node's data folder from a backup.
 
 use super::{
-    error::RescueError,
-    folder::{Begun, found, is_vacant},
-    state::{NewMeta, Whole, next_generation},
+    error::RecoveryError,
+    folder::{RecoveryReport, found, is_vacant},
+    state::{ClusterState, NewMeta, next_generation},
 };
 use crate::backup::Backup;
 use quarry_wire::{
@@ -34,23 +34,23 @@ pub struct RestorePlan {
 /// same plan. Blocks.
 ///
 /// # Errors
-/// [`RescueError`]; on an error the folder holds no node.
-pub fn restore(backup: &Backup, plan: &RestorePlan, dir: &Path, node: NodeId) -> Result<Begun, RescueError> {
+/// [`RecoveryError`]; on an error the folder holds no node.
+pub fn restore(backup: &Backup, plan: &RestorePlan, dir: &Path, node: NodeId) -> Result<RecoveryReport, RecoveryError> {
     let manifest = backup.manifest();
     no_repetition(&plan.metas)?;
     let planned = plan.metas.iter().map(|meta| meta.node);
     if !planned.clone().any(|it| it == node) {
-        return Err(RescueError::NotPlanned { node, planned: planned.collect() });
+        return Err(RecoveryError::NotPlanned { node, planned: planned.collect() });
     }
     same("the UUID", plan.cluster, &manifest.cluster)?;
     same("the root key", plan.root, &manifest.root)?;
     same("the number of shards", plan.shards, manifest.shards)?;
-    if !is_vacant(dir).map_err(|source| RescueError::Disk { doing: format!("read {}", dir.display()), source })? {
-        return Err(RescueError::NotEmpty { dir: dir.to_owned() });
+    if !is_vacant(dir).map_err(|source| RecoveryError::Disk { doing: format!("read {}", dir.display()), source })? {
+        return Err(RecoveryError::NotEmpty { dir: dir.to_owned() });
     }
-    let mut whole = Whole::of_backup(backup)?;
+    let mut whole = ClusterState::of_backup(backup)?;
     if let Some(used) = plan.metas.iter().find(|meta| whole.directory.0.is_retired(meta.node)) {
-        return Err(RescueError::UsedUp { node: used.node });
+        return Err(RecoveryError::UsedUp { node: used.node });
     }
     let generation = next_generation(whole.generation(), plan.generation)?;
     let stay = plan.metas.iter().map(|meta| meta.node).collect();
@@ -60,20 +60,20 @@ pub fn restore(backup: &Backup, plan: &RestorePlan, dir: &Path, node: NodeId) ->
 }
 
 /// Each number and each address once.
-fn no_repetition(metas: &[NewMeta]) -> Result<(), RescueError> {
+fn no_repetition(metas: &[NewMeta]) -> Result<(), RecoveryError> {
     let (mut nodes, mut addresses) = (BTreeSet::new(), BTreeSet::new());
     for meta in metas {
         if !nodes.insert(meta.node) {
-            return Err(RescueError::PlannedTwice { found: meta.node.to_string() });
+            return Err(RecoveryError::PlannedTwice { found: meta.node.to_string() });
         }
         if !addresses.insert(meta.address.as_str()) {
-            return Err(RescueError::PlannedTwice { found: meta.address.clone() });
+            return Err(RecoveryError::PlannedTwice { found: meta.address.clone() });
         }
     }
     Ok(())
 }
 
-fn same<T: ToString>(what: &'static str, expected: impl fmt::Display, found: T) -> Result<(), RescueError> {
+fn same<T: ToString>(what: &'static str, expected: impl fmt::Display, found: T) -> Result<(), RecoveryError> {
     let (expected, found) = (expected.to_string(), found.to_string());
-    if expected == found { Ok(()) } else { Err(RescueError::OtherCluster { what, expected, found }) }
+    if expected == found { Ok(()) } else { Err(RecoveryError::OtherCluster { what, expected, found }) }
 }

@@ -7,7 +7,7 @@ use std::{io, path::PathBuf};
 
 /// Why a cluster cannot begin again.
 #[derive(Debug, thiserror::Error)]
-pub enum RescueError {
+pub enum RecoveryError {
     /// The backup cannot be used.
     #[error(transparent)]
     Backup(#[from] BackupError),

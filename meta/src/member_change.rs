@@ -7,12 +7,12 @@
 
 use crate::{
     config::MetaConfig,
-    door::{RETRY, not_ready},
     groups::Groups,
     health::Health,
     hosted::{Hosted, OWN_PROPOSAL},
     machine::Replicated,
     peers::{ask_status, ask_until},
+    rpc::{RETRY, not_ready},
 };
 use futures::future::join_all;
 use quarry_meta_state::{
@@ -47,7 +47,7 @@ pub(crate) enum Step {
     /// Send the log to this node.
     AddLearner { node: RaftNodeId, address: String },
     /// Hand the leadership on: the leader leaves.
-    GiveOffice,
+    TransferLeadership,
     /// Make these nodes the voters; others that voted leave.
     SetVoters(BTreeSet<RaftNodeId>),
     /// End the membership of this node, which does not vote.
@@ -76,7 +76,7 @@ impl fmt::Display for Step {
         match self {
             Self::Done => f.write_str("done"),
             Self::AddLearner { node, .. } => write!(f, "send the log to node {node}"),
-            Self::GiveOffice => f.write_str("hand the leadership on"),
+            Self::TransferLeadership => f.write_str("hand the leadership on"),
             Self::SetVoters(voters) => {
                 let voters: Vec<String> = voters.iter().map(ToString::to_string).collect();
                 write!(f, "make {} the voters", voters.join(", "))
@@ -132,7 +132,7 @@ pub(crate) fn next_step(change: &MemberChange, view: View<'_>) -> Step {
                 (None, _) => Step::AddLearner { node: new, address: address.clone() },
                 (Some(true), None) if view.settled => Step::Done,
                 (Some(true), Some(false)) if view.settled => leave(old, view),
-                (Some(_), _) if view.leader == Some(old) => Step::GiveOffice,
+                (Some(_), _) if view.leader == Some(old) => Step::TransferLeadership,
                 (Some(false), _) if !view.may_leave => Step::Wait(Wait::Shards),
                 (Some(voter), _) => take_in(new, voter, voters_with(view.members, Some(new), Some(old)), view),
             }
@@ -156,7 +156,7 @@ fn leave(node: RaftNodeId, view: View<'_>) -> Step {
         None => Step::Wait(Wait::Commit),
         Some(_) if rest.is_empty() => Step::Wait(Wait::LastVoter),
         // At once, also in the directory: a node that has left the shards does not see how they go on.
-        Some(_) if view.leader == Some(node) => Step::GiveOffice,
+        Some(_) if view.leader == Some(node) => Step::TransferLeadership,
         Some(_) if !view.may_leave => Step::Wait(Wait::Shards),
         Some(member) if !member.voter => Step::RemoveLearner(node),
         Some(_) => Step::SetVoters(rest),
@@ -265,7 +265,7 @@ async fn take<S: Replicated>(hosted: &Hosted<S>, step: &Step) {
         Step::AddLearner { node, address } => group.add_learner(*node, address.clone(), deadline).await,
         Step::SetVoters(voters) => group.change_members(voters.clone(), deadline).await,
         Step::RemoveLearner(node) => group.remove_learner(*node, deadline).await,
-        Step::GiveOffice => {
+        Step::TransferLeadership => {
             let status = group.status();
             let answering = group.answering(PATIENCE);
             let fit =
@@ -377,7 +377,7 @@ pub(crate) async fn ask_whether_removed(config: Arc<MetaConfig>, groups: Arc<Gro
         let says_so = |reply: &v1::StatusReply| {
             reply.retired.contains(&own.0) && reply.change_under_way.as_ref().is_none_or(|it| it.leaves != own.0)
         };
-        if !groups.directory.read(|directory| may_speak(directory, own))
+        if !groups.directory.read(|directory| may_connect(directory, own))
             || join_all(asked).await.iter().flatten().any(says_so)
         {
             health.mark_removed();
@@ -388,7 +388,7 @@ pub(crate) async fn ask_whether_removed(config: Arc<MetaConfig>, groups: Arc<Gro
 }
 
 /// Whether a meta node may have its say: one that was removed may not.
-pub(crate) fn may_speak(directory: &Directory, node: NodeId) -> bool {
+pub(crate) fn may_connect(directory: &Directory, node: NodeId) -> bool {
     let leaving = directory.change_under_way().and_then(|held| held.change.leaves()) == Some(node);
     leaving || !directory.is_retired(node)
 }
@@ -462,7 +462,7 @@ mod tests {
                         (self.joint, self.settled) = (None, true);
                     }
                 }
-                Step::GiveOffice => {
+                Step::TransferLeadership => {
                     let other = self.voters().into_iter().find(|id| *id != self.leader);
                     self.leader = other.expect("another voter");
                 }
@@ -497,8 +497,8 @@ mod tests {
     #[test]
     fn a_leader_that_leaves_hands_its_office_on_first_and_the_last_voter_stays() {
         let mut group = Group::of(&[1, 2, 3], &[]);
-        assert_eq!(group.next(&remove(1), None, true), Step::GiveOffice);
-        group.take(&Step::GiveOffice, false);
+        assert_eq!(group.next(&remove(1), None, true), Step::TransferLeadership);
+        group.take(&Step::TransferLeadership, false);
         assert!(matches!(group.next(&remove(1), None, true), Step::SetVoters(voters) if voters.len() == 2));
         assert_eq!(group.next(&remove(1), None, false), Step::Wait(Wait::Shards));
         assert_eq!(Group::of(&[1], &[2]).next(&remove(1), None, true), Step::Wait(Wait::LastVoter));
@@ -524,7 +524,7 @@ mod tests {
         assert_eq!(group.members.len(), 3, "5 is not retired");
         let mut led = Group::of(&[1, 3], &[]);
         led.leader = 3;
-        assert_eq!(stray(&led), Step::GiveOffice);
+        assert_eq!(stray(&led), Step::TransferLeadership);
         assert_eq!(stray(&Group::of(&[3], &[])), Step::Done);
     }
 

@@ -20,19 +20,19 @@ use std::{
 use tokio::time::{Instant, sleep};
 
 /// What this node heard, since it started.
-pub(crate) struct Membership {
+pub(crate) struct NodeLiveness {
     heard: Mutex<BTreeMap<NodeId, Instant>>,
     started: Instant,
     silence: Duration,
 }
 
-impl Membership {
+impl NodeLiveness {
     pub(crate) fn new(silence: Duration, now: Instant) -> Self {
         Self { heard: Mutex::new(BTreeMap::new()), started: now, silence }
     }
 
     /// A heartbeat of a node that the directory knows.
-    pub(crate) fn hear(&self, node: NodeId, now: Instant) {
+    pub(crate) fn record_heartbeat(&self, node: NodeId, now: Instant) {
         self.heard.lock().insert(node, now);
     }
 
@@ -72,7 +72,7 @@ impl Membership {
     }
 
     /// Judges while this node leads the directory. Runs until it is dropped.
-    pub(crate) async fn judge(self: Arc<Self>, directory: Arc<Hosted<Directory>>) {
+    pub(crate) async fn declare_dead_nodes(self: Arc<Self>, directory: Arc<Hosted<Directory>>) {
         let mut office: Option<(Term, Instant)> = None;
         loop {
             sleep(self.silence / 8).await;
@@ -109,26 +109,26 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_new_leader_gives_everyone_a_full_deadline_and_grace() {
         let start = Instant::now();
-        let membership = Membership::new(SILENCE, start);
+        let liveness = NodeLiveness::new(SILENCE, start);
         let (heard, silent) = (NodeId(1), NodeId(2));
         let elected = start + 100 * SILENCE;
         let later = elected + 2 * SILENCE;
-        membership.hear(heard, later);
-        assert!(!membership.is_dead(silent, elected, later), "in office for too short a time");
+        liveness.record_heartbeat(heard, later);
+        assert!(!liveness.is_dead(silent, elected, later), "in office for too short a time");
         let judged = later + Duration::from_millis(1);
-        assert!(membership.is_dead(silent, elected, judged));
-        assert!(!membership.is_dead(heard, elected, judged));
+        assert!(liveness.is_dead(silent, elected, judged));
+        assert!(!liveness.is_dead(heard, elected, judged));
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_fresh_process_avoids_nobody_until_it_listened_for_a_while() {
         let start = Instant::now();
-        let membership = Membership::new(SILENCE, start);
+        let liveness = NodeLiveness::new(SILENCE, start);
         let nodes = [NodeId(1), NodeId(2)];
-        assert!(membership.avoided(nodes.into_iter(), start).is_empty());
+        assert!(liveness.avoided(nodes.into_iter(), start).is_empty());
         let later = start + SILENCE;
-        membership.hear(NodeId(1), later);
-        assert_eq!(membership.avoided(nodes.into_iter(), later), BTreeSet::from([NodeId(2)]));
-        assert!(membership.avoided([NodeId(3)].into_iter(), later).is_empty(), "it has just come");
+        liveness.record_heartbeat(NodeId(1), later);
+        assert_eq!(liveness.avoided(nodes.into_iter(), later), BTreeSet::from([NodeId(2)]));
+        assert!(liveness.avoided([NodeId(3)].into_iter(), later).is_empty(), "it has just come");
     }
 }

@@ -1,6 +1,6 @@
 //! Loads the states of all groups and advances them to a new generation. Writes nothing.
 
-use super::error::RescueError;
+use super::error::RecoveryError;
 use crate::{
     backup::{Backup, Part},
     machine::{Frozen, Replicated},
@@ -30,19 +30,19 @@ pub struct NewMeta {
 }
 
 /// The states of all groups, and the entry that each is of.
-pub(super) struct Whole {
+pub(super) struct ClusterState {
     pub(super) directory: (Directory, Place),
     shards: Vec<(Shard, Place)>,
 }
 
-impl Whole {
-    pub(super) fn of_backup(backup: &Backup) -> Result<Self, RescueError> {
-        fn read<S: Replicated>(backup: &Backup, part: &Part) -> Result<(S, Place), RescueError> {
+impl ClusterState {
+    pub(super) fn of_backup(backup: &Backup) -> Result<Self, RecoveryError> {
+        fn read<S: Replicated>(backup: &Backup, part: &Part) -> Result<(S, Place), RecoveryError> {
             let state = S::decode_from(&mut backup.state(part)).map_err(|error| state_error(part.group)(&error))?;
             Ok((state, Place { term: Term(part.term), index: LogIndex(part.applied) }))
         }
         let part = |group: u32| {
-            backup.manifest().groups.iter().find(|part| part.group == group).ok_or(RescueError::NoGroup { group })
+            backup.manifest().groups.iter().find(|part| part.group == group).ok_or(RecoveryError::NoGroup { group })
         };
         let directory = read(backup, part(0)?)?;
         let shards = (1..=backup.manifest().shards).map(|group| read(backup, part(group)?));
@@ -50,11 +50,11 @@ impl Whole {
     }
 
     /// What a stopped node holds, up to the last entry of each log: whatever was acknowledged and reached this node is among them.
-    pub(super) fn of_folder(offline: &Offline) -> Result<Self, RescueError> {
+    pub(super) fn of_folder(offline: &Offline) -> Result<Self, RecoveryError> {
         let directory = replay(offline, GroupId(0), Directory::new())?;
         let (generation, count) = (directory.0.generation(), directory.0.shards());
         if directory.0.cluster().is_none() {
-            return Err(RescueError::NoCluster);
+            return Err(RecoveryError::NoCluster);
         }
         let shards = (1..=count).map(|id| {
             // A shard is made with the first generation, and comes to the others through its log.
@@ -77,7 +77,7 @@ impl Whole {
         stay: &BTreeSet<NodeId>,
         metas: &[NewMeta],
         revocations: Option<Signed<Revocations>>,
-    ) -> Result<(), RescueError> {
+    ) -> Result<(), RecoveryError> {
         let directory = &mut self.directory.0;
         tell(directory, DirectoryCommand::RaiseGeneration { generation })?;
         // Before their certificates may be revoked.
@@ -104,7 +104,7 @@ impl Whole {
     }
 
     /// The states are checked as those are that a node reads.
-    fn check(&self) -> Result<(), RescueError> {
+    fn check(&self) -> Result<(), RecoveryError> {
         Directory::decode(&self.directory.0.encode()).map_err(|error| state_error(0)(&error))?;
         for (shard, _) in &self.shards {
             Shard::decode(&shard.encode()).map_err(|error| state_error(shard.id().0)(&error))?;
@@ -125,17 +125,17 @@ impl Whole {
     }
 }
 
-pub(super) fn next_generation(current: Generation, asked: Option<Generation>) -> Result<Generation, RescueError> {
+pub(super) fn next_generation(current: Generation, asked: Option<Generation>) -> Result<Generation, RecoveryError> {
     let found = asked.unwrap_or_else(|| Generation(current.0.saturating_add(1)));
-    if found > current { Ok(found) } else { Err(RescueError::Generation { current, found }) }
+    if found > current { Ok(found) } else { Err(RecoveryError::Generation { current, found }) }
 }
 
-fn state_error(group: u32) -> impl Fn(&dyn fmt::Display) -> RescueError {
-    move |why| RescueError::State { group, why: why.to_string() }
+fn state_error(group: u32) -> impl Fn(&dyn fmt::Display) -> RecoveryError {
+    move |why| RecoveryError::State { group, why: why.to_string() }
 }
 
 /// Applies a command; answers the number of a change of members, if it is about one.
-fn tell(directory: &mut Directory, command: DirectoryCommand) -> Result<Option<Ordinal>, RescueError> {
+fn tell(directory: &mut Directory, command: DirectoryCommand) -> Result<Option<Ordinal>, RecoveryError> {
     let wrong = state_error(0);
     match directory.apply(directory.log_time(), command) {
         DirectoryOutcome::Generation(Ok(())) | DirectoryOutcome::Node(Ok(_)) => Ok(None),
@@ -148,7 +148,7 @@ fn tell(directory: &mut Directory, command: DirectoryCommand) -> Result<Option<O
 }
 
 /// Tells a shard everything that the directory says, the new generation first.
-fn follow(directory: &Directory, shard: &mut Shard) -> Result<(), RescueError> {
+fn follow(directory: &Directory, shard: &mut Shard) -> Result<(), RecoveryError> {
     loop {
         let slice = directory.feed_since(shard.feed_position(), FEED_SLICE_ENTRIES_MAX);
         if slice.to == shard.feed_position() {
@@ -170,10 +170,10 @@ fn whole_to(next: LogIndex, last: LogIndex) -> Result<(), String> {
     Err(format!("entries {next} to {last} are neither in a snapshot that can be read nor in the log"))
 }
 
-fn replay<S: Replicated>(offline: &Offline, group: GroupId, fresh: S) -> Result<(S, Place), RescueError> {
+fn replay<S: Replicated>(offline: &Offline, group: GroupId, fresh: S) -> Result<(S, Place), RecoveryError> {
     let wrong = state_error(group.0);
     let found = offline.group(group)?;
-    let Some(last) = found.last else { return Err(RescueError::NoGroup { group: group.0 }) };
+    let Some(last) = found.last else { return Err(RecoveryError::NoGroup { group: group.0 }) };
     let mut state = fresh;
     let mut next = LogIndex(0);
     if let Some((place, mut input)) = offline.state(group)? {
@@ -181,7 +181,7 @@ fn replay<S: Replicated>(offline: &Offline, group: GroupId, fresh: S) -> Result<
         next = LogIndex(place.map_or(0, |place| place.index.0 + 1));
     }
     let mut expected = next;
-    offline.entries(group, next, last.index, |entry| -> Result<(), RescueError> {
+    offline.entries(group, next, last.index, |entry| -> Result<(), RecoveryError> {
         if entry.place.index != expected {
             return Err(wrong(&format_args!("entry {expected} is missing from the log")));
         }

@@ -1,9 +1,9 @@
 //! Recovers a cluster from one stopped meta node after permanent loss of quorum.
 
 use super::{
-    error::RescueError,
-    folder::{Begun, begun, found, is_there},
-    state::{Whole, next_generation},
+    error::RecoveryError,
+    folder::{RecoveryReport, begun, found, is_there},
+    state::{ClusterState, next_generation},
 };
 use crate::disk;
 use quarry_raft::{FoundGroup, GroupId, Offline, RaftNodeId};
@@ -28,12 +28,12 @@ impl Survivor {
     /// Opens the folder of a stopped node. Blocks.
     ///
     /// # Errors
-    /// [`RescueError::OtherNode`]; [`quarry_raft::RaftError::Locked`] while the node runs; [`RescueError::Folder`].
-    pub fn open(dir: &Path, node: NodeId) -> Result<Self, RescueError> {
+    /// [`RecoveryError::OtherNode`]; [`quarry_raft::RaftError::Locked`] while the node runs; [`RecoveryError::Folder`].
+    pub fn open(dir: &Path, node: NodeId) -> Result<Self, RecoveryError> {
         is_there(dir)?;
         let (cluster, found) = disk::owner(dir)?;
         if found != node {
-            return Err(RescueError::OtherNode { dir: dir.to_owned(), expected: node, found });
+            return Err(RecoveryError::OtherNode { dir: dir.to_owned(), expected: node, found });
         }
         let halfway = disk::next(dir).exists() && !disk::raft(dir).exists();
         let offline = if halfway { None } else { Some(Offline::open(&disk::raft(dir))?) };
@@ -61,33 +61,33 @@ impl Survivor {
     /// What it holds of each group; nothing when a recovery only has to be finished.
     ///
     /// # Errors
-    /// [`RescueError::Raft`].
-    pub fn groups(&self) -> Result<Vec<FoundGroup>, RescueError> {
+    /// [`RecoveryError::Raft`].
+    pub fn groups(&self) -> Result<Vec<FoundGroup>, RecoveryError> {
         let Some(offline) = &self.offline else { return Ok(Vec::new()) };
-        offline.groups()?.into_iter().map(|group| offline.group(group).map_err(RescueError::from)).collect()
+        offline.groups()?.into_iter().map(|group| offline.group(group).map_err(RecoveryError::from)).collect()
     }
 
     /// Makes this node the only member of all its groups, in the next generation, or in `generation`. Whatever its logs hold counts as
     /// committed. The folder of before is kept. Blocks.
     ///
     /// # Errors
-    /// [`RescueError`]; on an error the node's folder is as it was.
-    pub fn recover(self, generation: Option<Generation>) -> Result<Begun, RescueError> {
+    /// [`RecoveryError`]; on an error the node's folder is as it was.
+    pub fn recover(self, generation: Option<Generation>) -> Result<RecoveryReport, RecoveryError> {
         let Self { dir, cluster, node, offline } = self;
-        let wrong = |doing: String| move |source| RescueError::Disk { doing, source };
+        let wrong = |doing: String| move |source| RecoveryError::Disk { doing, source };
         let Some(offline) = offline else {
             disk::put_next(&dir, None).map_err(wrong(format!("finish {}", dir.display())))?;
             let offline = Offline::open(&disk::raft(&dir))?;
-            let whole = Whole::of_folder(&offline)?;
+            let whole = ClusterState::of_folder(&offline)?;
             let members = offline.group(GroupId(0))?.members;
             let metas = members.into_iter().map(|(id, member)| (NodeId(id.0), member.addr)).collect();
             return Ok(begun(cluster, &whole.directory.0, metas, None));
         };
-        let mut whole = Whole::of_folder(&offline)?;
+        let mut whole = ClusterState::of_folder(&offline)?;
         let known = whole.generation().max(Generation(offline.generation()));
         let next = next_generation(known, generation)?;
         let mut members = offline.group(GroupId(0))?.members;
-        let own = members.remove(&RaftNodeId(node.0)).ok_or_else(|| RescueError::State {
+        let own = members.remove(&RaftNodeId(node.0)).ok_or_else(|| RecoveryError::State {
             group: 0,
             why: {
                 let members: Vec<String> = members.keys().map(ToString::to_string).collect();
@@ -95,7 +95,7 @@ impl Survivor {
             },
         })?;
         if whole.directory.0.is_retired(node) {
-            return Err(RescueError::Retired { node });
+            return Err(RecoveryError::Retired { node });
         }
         whole.begin(next, &BTreeSet::from([node]), &[], None)?;
         let left = disk::next(&dir);
