@@ -9,6 +9,7 @@ pub mod counters;
 pub mod deadline;
 pub mod protocol;
 pub mod refusal;
+pub mod request_id;
 pub mod telemetry;
 
 /// The generated messages and services (`proto/quarry.proto`).
