@@ -1,0 +1,42 @@
+//! The ways in which one attempt can fail.
+
+use quarry_proto::refusal::Refusal;
+
+/// Why an attempt failed, as far as failover depends on it.
+#[derive(Clone, Copy, Debug)]
+pub enum Failure<'a> {
+    /// The node refused the request.
+    Refused(&'a Refusal),
+    /// The TLS handshake failed, so the request was not sent.
+    Untrusted,
+    /// The connection failed or broke.
+    Unreachable,
+    /// No reply arrived in time.
+    TimedOut,
+    /// The caller rejected the reply. Another node may send a better one.
+    BadReply,
+    /// No retry can help.
+    Fatal,
+}
+
+impl Failure<'_> {
+    /// Whether the node failed to reply.
+    pub fn is_unresponsive(self) -> bool {
+        matches!(self, Self::Unreachable | Self::TimedOut)
+    }
+
+    /// Whether the attempt may have taken effect. Servers send every refusal but `Indeterminate` before they act.
+    pub fn is_ambiguous(self) -> bool {
+        match self {
+            Self::Refused(refusal) => matches!(refusal, Refusal::Indeterminate(_)),
+            Self::Untrusted => false,
+            Self::Unreachable | Self::TimedOut | Self::BadReply | Self::Fatal => true,
+        }
+    }
+}
+
+/// A caller's error for one attempt.
+pub trait AttemptError {
+    /// Classifies the error.
+    fn failure(&self) -> Failure<'_>;
+}

@@ -1,0 +1,265 @@
+//! The cached leader of each group, and the loop that drives a [`LeaderSearch`].
+//!
+//! The loop repeats attempts whose outcome is unknown, so requests must be idempotent.
+
+use crate::{
+    failure::{AttemptError, Failure},
+    search::{AttemptLimit, BACKOFF_MAX, LeaderSearch, Step},
+};
+use parking_lot::Mutex;
+use quarry_proto::{refusal::Refusal, v1};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+use tokio::{
+    sync::Notify,
+    time::{Instant, sleep_until},
+};
+
+/// The caller's side of one call, whose attempts fail with `E`.
+pub trait Caller<E> {
+    /// The longest pause of the one call per group that polls for a new leader on behalf of the others.
+    const POLL_INTERVAL: Duration = BACKOFF_MAX;
+    /// Whether heartbeat replies keep the cache current. If so, a leader that is only busy or slow stays cached.
+    /// If not, every failure evicts it: otherwise calls with short deadlines would never leave a hanging node.
+    const HAS_HEARTBEATS: bool = false;
+
+    /// The meta nodes in order of preference; at least one.
+    fn candidates(&self) -> Vec<String>;
+
+    /// How long one attempt may take.
+    fn attempt_limit(&self) -> AttemptLimit;
+
+    /// Observes a failure that is not final, to report it later.
+    fn record(&mut self, address: &str, error: &E);
+
+    /// Adjusts a pause, for example by jitter. `None` ends the call before its deadline.
+    fn pause(&self, pause: Duration, _remaining: Duration) -> Option<Duration> {
+        Some(pause)
+    }
+}
+
+/// How a call failed.
+#[derive(Debug)]
+pub struct CallFailed<E> {
+    /// The error of the last attempt.
+    pub last: E,
+    /// True if that error is final, false if time ran out.
+    pub is_final: bool,
+}
+
+/// The last known leader of each group.
+#[derive(Debug, Default)]
+pub struct Leaders {
+    addresses: Mutex<BTreeMap<u32, String>>,
+    /// Groups that have a [`Poller`].
+    polled: Mutex<BTreeSet<u32>>,
+    /// Wakes paused calls when a poller succeeds.
+    found: Notify,
+}
+
+impl Leaders {
+    /// The cached leader of `group`.
+    pub fn get(&self, group: u32) -> Option<String> {
+        self.addresses.lock().get(&group).cloned()
+    }
+
+    /// Caches the leader of `group`.
+    pub fn set(&self, group: u32, address: String) {
+        self.addresses.lock().insert(group, address);
+    }
+
+    /// Caches the leaders that a meta node reported.
+    pub fn learn(&self, groups: &[v1::GroupInfo]) {
+        let led = groups.iter().filter(|group| group.leader != 0 && !group.address.is_empty());
+        self.addresses.lock().extend(led.map(|group| (group.group, group.address.clone())));
+    }
+
+    /// Whether a call is polling for the leader of `group`.
+    pub fn is_polled(&self, group: u32) -> bool {
+        self.polled.lock().contains(&group)
+    }
+
+    /// Calls the leader of `group`, at least once. `attempt` gets an address and the instant by which it must end.
+    ///
+    /// # Errors
+    /// [`CallFailed`] after a final failure or at the deadline. `search` then says whether the outcome is ambiguous.
+    pub async fn call<T, E: AttemptError, C: Caller<E>, F: Future<Output = Result<T, E>>>(
+        &self,
+        group: u32,
+        deadline: Instant,
+        search: &mut LeaderSearch,
+        caller: &mut C,
+        attempt: impl Fn(String, Instant) -> F,
+    ) -> Result<T, CallFailed<E>> {
+        let began = Instant::now();
+        let mut poller = None;
+        loop {
+            // Subscribe first, so that a leader found during the attempt is not missed.
+            let found = self.found.notified();
+            let address = search.next_node(self.get(group), || caller.candidates());
+            let now = Instant::now();
+            let until = now + search.timeout(caller.attempt_limit(), &address, deadline - now).min(deadline - now);
+            let last = match attempt(address.clone(), until).await {
+                Ok(reply) => {
+                    self.set(group, address);
+                    if poller.is_some() {
+                        self.found.notify_waiters();
+                    }
+                    return Ok(reply);
+                }
+                Err(error) => error,
+            };
+            let failure = match last.failure() {
+                // The transport reports its own timeout as a broken call.
+                Failure::Unreachable if Instant::now() >= until => Failure::TimedOut,
+                failure => failure,
+            };
+            let step = search.failed(began.elapsed(), &address, failure, &caller.candidates());
+            let pause = match step {
+                Step::Stop => return Err(CallFailed { last, is_final: true }),
+                Step::Throttle(pause) => {
+                    poller = None;
+                    pause
+                }
+                Step::Retry(pause) => {
+                    poller = poller.or_else(|| self.start_polling(group));
+                    if poller.is_some() { pause.min(C::POLL_INTERVAL) } else { pause }
+                }
+            };
+            caller.record(&address, &last);
+            self.evict(group, &address, eviction(failure, until < deadline, C::HAS_HEARTBEATS));
+            if let Some(leader) = search.hint() {
+                self.set(group, leader.to_owned());
+            }
+            let pause = caller.pause(pause, deadline - Instant::now());
+            if let Some(pause) = pause.filter(|pause| !pause.is_zero()) {
+                tokio::select! {
+                    () = sleep_until(deadline.min(Instant::now() + pause)) => {}
+                    () = found, if poller.is_none() && matches!(step, Step::Retry(_)) => {
+                        // The poller may belong to another group.
+                        if self.get(group).is_some() {
+                            search.start_round();
+                        }
+                    }
+                }
+            }
+            if pause.is_none() || Instant::now() >= deadline {
+                return Err(CallFailed { last, is_final: false });
+            }
+        }
+    }
+
+    fn start_polling(&self, group: u32) -> Option<Poller<'_>> {
+        self.polled.lock().insert(group).then(|| Poller { leaders: self, group })
+    }
+
+    fn evict(&self, group: u32, address: &str, eviction: Eviction) {
+        match eviction {
+            Eviction::None => {}
+            Eviction::Group => self.addresses.lock().retain(|other, leader| *other != group || leader != address),
+            Eviction::AllGroups => self.addresses.lock().retain(|_, leader| leader != address),
+        }
+    }
+}
+
+/// Marks the one call that polls for a group's leader.
+struct Poller<'a> {
+    leaders: &'a Leaders,
+    group: u32,
+}
+
+impl Drop for Poller<'_> {
+    fn drop(&mut self) {
+        self.leaders.polled.lock().remove(&self.group);
+    }
+}
+
+/// The groups for which a node stops being the cached leader.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Eviction {
+    None,
+    Group,
+    AllGroups,
+}
+
+/// `had_full_timeout` is false if the call's deadline shortened the attempt; a timeout then says little about the node.
+fn eviction(failure: Failure<'_>, had_full_timeout: bool, has_heartbeats: bool) -> Eviction {
+    match failure {
+        Failure::Unreachable | Failure::TimedOut if had_full_timeout => Eviction::AllGroups,
+        Failure::Refused(Refusal::NotLeader(_)) => Eviction::Group,
+        Failure::Refused(_) | Failure::TimedOut if has_heartbeats => Eviction::None,
+        _ => Eviction::Group,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ATTEMPT: Duration = Duration::from_secs(1);
+
+    #[derive(Debug)]
+    struct TimedOut;
+
+    impl AttemptError for TimedOut {
+        fn failure(&self) -> Failure<'_> {
+            Failure::TimedOut
+        }
+    }
+
+    struct TwoNodes<const HEARTBEATS: bool>;
+
+    impl<const HEARTBEATS: bool> Caller<TimedOut> for TwoNodes<HEARTBEATS> {
+        const HAS_HEARTBEATS: bool = HEARTBEATS;
+
+        fn candidates(&self) -> Vec<String> {
+            vec!["hangs".to_owned(), "leads".to_owned()]
+        }
+
+        fn attempt_limit(&self) -> AttemptLimit {
+            AttemptLimit::Fixed(ATTEMPT)
+        }
+
+        fn record(&mut self, _: &str, _: &TimedOut) {}
+    }
+
+    /// Calls group 0 while a hanging node is cached for groups 0 and 1. Returns the result and both cached leaders.
+    async fn call(
+        mut caller: impl Caller<TimedOut>,
+        timeout: Duration,
+    ) -> (Result<(), CallFailed<TimedOut>>, [String; 2]) {
+        let leaders = Leaders::default();
+        for group in [0, 1] {
+            leaders.set(group, "hangs".to_owned());
+        }
+        let attempt = |address: String, until| async move {
+            if address == "leads" {
+                return Ok(());
+            }
+            sleep_until(until).await;
+            Err(TimedOut)
+        };
+        let deadline = Instant::now() + timeout;
+        let result = leaders.call(0, deadline, &mut LeaderSearch::default(), &mut caller, attempt).await;
+        assert!(Instant::now() <= deadline + Duration::from_millis(1));
+        assert!(!leaders.is_polled(0));
+        (result, [0, 1].map(|group| leaders.get(group).unwrap_or_default()))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_hanging_leader_costs_one_attempt_and_loses_all_its_groups() {
+        let (result, cached) = call(TwoNodes::<false>, 2 * ATTEMPT).await;
+        result.unwrap();
+        assert_eq!(cached, ["leads", ""]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_short_deadline_evicts_the_leader_of_one_group_and_only_without_heartbeats() {
+        let (result, cached) = call(TwoNodes::<false>, ATTEMPT / 2).await;
+        assert!(!result.unwrap_err().is_final);
+        assert_eq!(cached, ["", "hangs"]);
+        assert_eq!(call(TwoNodes::<true>, ATTEMPT / 2).await.1, ["hangs", "hangs"]);
+    }
+}

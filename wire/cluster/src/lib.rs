@@ -1,0 +1,27 @@
+//! How clients, data nodes and tools reach a cluster.
+//!
+//! - [`ClusterView`] and [`MetaMembers`] hold the keyring and the known nodes of the current generation.
+//! - [`Channels`] keeps one gRPC channel per address.
+//! - [`LeaderSearch`] decides which meta node to try next, and when. It does no I/O and reads no clock.
+//! - [`Leaders`] caches the leader of each group and drives the search.
+//!
+//! Callers send the requests and word the errors.
+
+#![warn(missing_docs)]
+
+mod channels;
+mod failure;
+mod leaders;
+mod members;
+mod search;
+mod view;
+
+pub use channels::{Channels, Link, with_timeout};
+pub use failure::{AttemptError, Failure};
+pub use leaders::{CallFailed, Caller, Leaders};
+pub use members::MetaMembers;
+pub use search::{AttemptLimit, BACKOFF_FIRST, BACKOFF_MAX, LeaderSearch, Step, backoff};
+pub use view::ClusterView;
+
+/// The directory's Raft group.
+pub const DIRECTORY: u32 = 0;
