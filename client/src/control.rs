@@ -1,7 +1,7 @@
 //! Calls to meta and data nodes.
 //!
-//! Decides whom to ask: the leader last heard of, then the meta nodes in turn. Leaves to `retry.rs` whether to ask again, and to `view.rs`
-//! what to believe. Every call has a deadline, which travels with it; only idempotent requests go through [`Control::ask`].
+//! `quarry-cluster` handles failover and `view.rs` verifies replies. This module adds request IDs, counters and the
+//! client's errors. Every call carries a deadline. Only idempotent requests may use [`Control::ask`].
 
 use crate::{
     cluster::Cluster,
@@ -10,44 +10,42 @@ use crate::{
     options::Options,
     reached::Reached,
     request_ids::{self, Attempts, Duplicate, IdStep},
-    retry::{self, CallStep, Fault},
+    retry::{self, Fault},
     stats::Counters,
     view::View,
 };
 use parking_lot::{Mutex, RwLock};
+use quarry_cluster::{
+    AttemptError, AttemptLimit, Caller, Channels, Failure, LeaderSearch, Leaders, Link, with_timeout,
+};
 use quarry_proto::{
-    protocol::Announce,
     refusal::Refusal,
     v1::{self, control_client::ControlClient, data_node_client::DataNodeClient},
 };
 use quarry_trust::{Expect, Trust};
 use quarry_wire::{ids::NodeId, keyring::Keyring, limits::MESSAGE_BYTES_MAX};
 use std::{
+    cell::OnceCell,
     collections::HashMap,
     future::Future,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicUsize, Ordering},
+        atomic::{AtomicUsize, Ordering},
     },
     time::Duration,
 };
 use tokio::time::{Instant, sleep, timeout_at};
-use tonic::{
-    Request, Response, Status,
-    service::interceptor::InterceptedService,
-    transport::{Channel, Endpoint},
-};
+use tonic::{Request, Response, Status};
 
-/// The directory's Raft group.
-pub(crate) const DIRECTORY: u32 = 0;
+pub(crate) use quarry_cluster::DIRECTORY;
 
 /// How long the first meta node that is asked for a description has for its answer; each one after it has twice the time.
 const DESCRIBE_FIRST: Duration = Duration::from_millis(500);
 
 /// A meta node.
-pub(crate) type Meta = ControlClient<InterceptedService<Channel, Announce>>;
+pub(crate) type Meta = ControlClient<Link>;
 /// A data node.
-pub(crate) type Node = DataNodeClient<InterceptedService<Channel, Announce>>;
+pub(crate) type Node = DataNodeClient<Link>;
 
 /// The way to the servers, and what they told.
 #[derive(Debug)]
@@ -59,9 +57,8 @@ pub(crate) struct Control {
     entropy: Arc<dyn Entropy>,
     counters: Arc<Counters>,
     trust: Trust,
-    channels: Mutex<HashMap<String, (Expect, Channel)>>,
-    /// Address of the leader last heard of, per group.
-    leaders: Mutex<HashMap<u32, String>>,
+    channels: Channels,
+    leaders: Leaders,
     /// What was met last where a group's leader was looked for. It counts as long as none is known.
     missed: Mutex<HashMap<u32, String>>,
     /// Latest log time that a group's replies carried, in milliseconds.
@@ -88,9 +85,9 @@ impl Control {
             clock,
             entropy,
             counters,
+            channels: Channels::for_client(trust.clone(), options.attempt_timeout),
             trust,
-            channels: Mutex::default(),
-            leaders: Mutex::default(),
+            leaders: Leaders::default(),
             missed: Mutex::default(),
             applied_ms: Mutex::default(),
             view: RwLock::new(View::new(keyring)),
@@ -121,64 +118,45 @@ impl Control {
         Q: Clone,
         F: Future<Output = Result<Response<R>, Status>>,
     {
-        self.ask_noting(group, method, request, deadline, send, &AtomicBool::new(false)).await
+        self.call_with_search(group, method, request, deadline, send, &mut LeaderSearch::default()).await
     }
 
-    /// As [`Control::ask`]; sets `unsure` once an attempt ended without saying whether it took effect.
-    async fn ask_noting<Q, R, F>(
+    /// As [`Control::ask`]; afterwards `search` says whether a failed attempt may have taken effect.
+    async fn call_with_search<Q, R, F>(
         &self,
         group: u32,
         method: &'static str,
         request: &Q,
         deadline: Instant,
         send: impl Fn(Meta, Request<Q>) -> F,
-        unsure: &AtomicBool,
+        search: &mut LeaderSearch,
     ) -> Result<R, CallError>
     where
         Q: Clone,
         F: Future<Output = Result<Response<R>, Status>>,
     {
-        let began = Instant::now();
-        let mut hint = self.leaders.lock().get(&group).cloned();
-        let mut attempt = 0;
-        let mut reached = Reached::default();
-        loop {
-            let address = hint.unwrap_or_else(|| self.any_meta());
-            // Who had little time left knows nothing of the node.
-            let has_time = Instant::now() + self.attempt <= deadline;
-            let fault = match self.try_meta(&address, method, request.clone(), deadline, &send).await {
-                Ok(reply) => {
-                    self.leaders.lock().insert(group, address);
-                    self.missed.lock().remove(&group);
-                    return Ok(reply);
+        let mut call = MetaCall::new(self, group);
+        let send = &send;
+        let attempt =
+            |address: String, until| async move { self.try_meta(&address, method, request.clone(), until, send).await };
+        match self.leaders.call(group, deadline, search, &mut call, attempt).await {
+            Ok(reply) => {
+                self.missed.lock().remove(&group);
+                Ok(reply)
+            }
+            Err(failed) => {
+                let what = format!("the leader of group {group}");
+                if failed.is_final {
+                    return Err(failed.last.into_error(&what));
                 }
-                Err(fault) => fault,
-            };
-            if fault.leaves_unsure() {
-                unsure.store(true, Ordering::Relaxed);
+                Err(gave_up(failed.last, &what, call.reached.told(group, &self.metas())))
             }
-            let CallStep::Again { leader, after } = retry::after_call(&fault, attempt, began.elapsed()) else {
-                return Err(fault.into_error(&format!("the leader of group {group}")));
-            };
-            let is_silent = has_time && matches!(fault, Fault::TimedOut | Fault::Transport(_));
-            // Who does not answer for one group does not for the others that it led.
-            self.leaders.lock().retain(|other, held| *other != group && !(is_silent && *held == address));
-            reached.note(&address, &fault);
-            let told = reached.told(group, &self.metas());
-            let missed = told.as_ref().map_or_else(|| fault.to_string(), |told| format!("{told}; {fault}"));
-            self.missed.lock().insert(group, missed);
-            if Instant::now() + after >= deadline {
-                return Err(gave_up(fault, &format!("the leader of group {group}"), told));
-            }
-            hint = leader.or_else(|| is_silent.then(|| self.another_meta(&address)));
-            self.pause(after).await;
-            attempt += 1;
         }
     }
 
     /// Why no slab came, as far as is known of the leader of `group`: for those whose own time ends before that of the call that waits for it.
     pub(crate) fn of_leader(&self, group: u32) -> String {
-        if let Some(address) = self.leaders.lock().get(&group) {
+        if let Some(address) = self.leaders.get(group) {
             return format!("none was granted in time by {address}, which leads group {group} as far as is known");
         }
         let unknown = || format!("group {group} has no known leader among {}", self.metas().join(", "));
@@ -203,8 +181,8 @@ impl Control {
     where
         F: Future<Output = Result<Response<R>, Status>>,
     {
-        let client = ControlClient::with_interceptor(self.channel(address, Expect::META)?, Announce)
-            .max_decoding_message_size(MESSAGE_BYTES_MAX);
+        let client =
+            ControlClient::new(self.channel(address, Expect::META)?).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let until = deadline.min(Instant::now() + self.attempt);
         self.once(address, method, message, until, |request| send(client.clone(), request)).await
     }
@@ -233,7 +211,7 @@ impl Control {
                 })?
             }
         };
-        let client = DataNodeClient::with_interceptor(self.channel(&address, Expect::data_node(node))?, Announce)
+        let client = DataNodeClient::new(self.channel(&address, Expect::data_node(node))?)
             .max_decoding_message_size(MESSAGE_BYTES_MAX);
         self.once(&address, method, message, deadline, |request| send(client.clone(), request)).await
     }
@@ -249,8 +227,7 @@ impl Control {
     where
         F: Future<Output = Result<Response<R>, Status>>,
     {
-        let mut request = Request::new(message);
-        request.set_timeout(until.saturating_duration_since(Instant::now()));
+        let request = with_timeout(message, until);
         self.counters.called(method);
         match timeout_at(until, send(request)).await {
             Ok(Ok(reply)) => Ok(reply.into_inner()),
@@ -264,49 +241,32 @@ impl Control {
 
     /// Learns what changed in the directory, from its leader if one is known, else from any meta node.
     pub(crate) async fn describe(&self, deadline: Instant) -> Result<(), CallError> {
-        let mut hint = self.leaders.lock().get(&DIRECTORY).cloned();
-        let mut attempt = 0;
-        let mut reached = Reached::default();
-        loop {
-            let address = hint.take().unwrap_or_else(|| self.any_meta());
+        // Any node may reply, so this call must not update the shared leader cache.
+        let leaders = Leaders::default();
+        if let Some(leader) = self.leaders.get(DIRECTORY) {
+            leaders.set(DIRECTORY, leader);
+        }
+        let attempt = |address: String, until| async move {
             let request = v1::DescribeRequest { seen: self.view.read().seen() };
             let send = |mut meta: Meta, request| async move { meta.describe(request).await };
-            let mut after = retry::pause(attempt);
-            // Any of them can answer: one that does not answer soon is not waited for until it was its turn again.
-            let until = deadline.min(Instant::now() + DESCRIBE_FIRST * 2u32.saturating_pow(attempt.min(8)));
-            let error = match self.try_meta(&address, "Describe", request, until, &send).await {
-                Ok(reply) => match self.described(reply) {
-                    Ok(()) => return Ok(()),
-                    // A node that was not bootstrapped yet, or lags a generation behind: another may know more.
-                    Err(error) => error,
-                },
-                Err(fault @ (Fault::Refused(_) | Fault::Distrust(_)))
-                    if retry::after_call(&fault, attempt, Duration::MAX) == CallStep::GiveUp =>
-                {
-                    return Err(fault.into_error("a meta node"));
-                }
-                Err(fault) => {
-                    after = after.max(fault.come_again().unwrap_or_default());
-                    reached.note(&address, &fault);
-                    fault.into_error(&reached.unreachable())
-                }
-            };
-            if Instant::now() + after >= deadline {
-                return Err(error);
-            }
-            self.pause(after).await;
-            attempt += 1;
-        }
+            let reply = self.try_meta(&address, "Describe", request, until, &send).await;
+            self.described(reply.map_err(DescribeError::Call)?).map_err(DescribeError::Rejected)
+        };
+        let (mut search, mut call) = (LeaderSearch::default(), MetaCall::new(self, DIRECTORY));
+        // Boxed to keep this rare path out of the futures of reads and writes.
+        let result = Box::pin(leaders.call(DIRECTORY, deadline, &mut search, &mut call, attempt)).await;
+        result.map_err(|failed| match failed.last {
+            DescribeError::Call(fault) => fault.into_error(&call.reached.unreachable()),
+            DescribeError::Rejected(error) => error,
+        })
     }
 
     fn described(&self, mut reply: v1::DescribeReply) -> Result<(), CallError> {
         let groups = std::mem::take(&mut reply.groups);
         self.view.write().described(reply)?;
+        self.leaders.learn(&groups);
         for group in groups {
             self.applied(group.group, group.applied_ms);
-            if group.leader != 0 && !group.address.is_empty() {
-                self.leaders.lock().insert(group.group, group.address);
-            }
         }
         Ok(())
     }
@@ -385,12 +345,12 @@ impl Control {
         let (mut refused, mut restamps) = (0, 0);
         loop {
             let request = make(self.request_id(group));
-            let (unsure, sent) = (AtomicBool::new(false), self.clock.boot());
-            let error = match self.ask_noting(group, method, &request, deadline, &send, &unsure).await {
+            let (mut search, sent) = (LeaderSearch::default(), self.clock.boot());
+            let error = match self.call_with_search(group, method, &request, deadline, &send, &mut search).await {
                 Ok(reply) => return Ok(reply),
                 Err(error) => error,
             };
-            let is_ambiguous = unsure.load(Ordering::Relaxed);
+            let is_ambiguous = search.is_ambiguous();
             let refusal = match error {
                 CallError::Refused(refusal) => refusal,
                 CallError::Unreachable { last, .. } | CallError::Deadline { last } if is_ambiguous => {
@@ -432,43 +392,102 @@ impl Control {
     /// Waits, a little longer than told, so that clients do not come back all at once.
     pub(crate) async fn pause(&self, after: Duration) {
         if !after.is_zero() {
-            self.counters.retries.add(1);
-            let jitter = u32::try_from(self.entropy.bits() % 256).expect("below 256");
-            sleep(after + after / 4 * jitter / 256).await;
+            sleep(self.begin_pause(after)).await;
         }
     }
 
-    /// The next one of the meta nodes that the cluster was described with; after them, one that the cluster file names and they do not.
-    fn any_meta(&self) -> String {
-        let next = self.next_meta.fetch_add(1, Ordering::Relaxed);
-        let view = self.view.read();
-        let configured = |turn: usize| self.cluster.metas[turn % self.cluster.metas.len()].clone();
-        let described = view.metas().len();
-        if described == 0 {
-            return configured(next);
+    /// Counts a retry and returns its pause with up to 25% jitter.
+    fn begin_pause(&self, pause: Duration) -> Duration {
+        if pause.is_zero() {
+            return pause;
         }
-        let turn = next % (described + 1);
-        view.metas().nth(turn).map_or_else(|| configured(next / (described + 1)), str::to_owned)
+        self.counters.retries.add(1);
+        let jitter = u32::try_from(self.entropy.bits() % 256).expect("below 256");
+        pause + pause / 4 * jitter / 256
     }
 
-    /// The next one that is not this one, if there is another.
-    fn another_meta(&self, address: &str) -> String {
-        let next = self.any_meta();
-        if next == address { self.any_meta() } else { next }
+    fn channel(&self, address: &str, expect: Expect) -> Result<Link, Fault> {
+        self.channels.to(address, expect).map_err(|status| Fault::Transport(status.message().to_owned()))
+    }
+}
+
+/// The client's side of one call to the meta nodes.
+struct MetaCall<'a> {
+    control: &'a Control,
+    group: u32,
+    /// Where this call starts in the list of meta nodes. Successive searches start at successive nodes.
+    offset: OnceCell<usize>,
+    reached: Reached,
+}
+
+impl<'a> MetaCall<'a> {
+    fn new(control: &'a Control, group: u32) -> Self {
+        Self { control, group, offset: OnceCell::new(), reached: Reached::default() }
     }
 
-    fn channel(&self, address: &str, expect: Expect) -> Result<Channel, Fault> {
-        let mut channels = self.channels.lock();
-        if let Some((_, channel)) = channels.get(address).filter(|(expected, _)| *expected == expect) {
-            return Ok(channel.clone());
+    fn rotated_candidates(&self) -> Vec<String> {
+        let mut candidates = self.control.view.read().candidates(&self.control.cluster.metas);
+        let offset = self.offset.get_or_init(|| self.control.next_meta.fetch_add(1, Ordering::Relaxed));
+        let first = offset % candidates.len();
+        candidates.rotate_left(first);
+        candidates
+    }
+}
+
+impl Caller<Fault> for MetaCall<'_> {
+    fn candidates(&self) -> Vec<String> {
+        self.rotated_candidates()
+    }
+
+    fn attempt_limit(&self) -> AttemptLimit {
+        AttemptLimit::Fixed(self.control.attempt)
+    }
+
+    fn record(&mut self, address: &str, fault: &Fault) {
+        self.reached.note(address, fault);
+        let summary = self.reached.told(self.group, &self.control.metas());
+        let error = summary.map_or_else(|| fault.to_string(), |summary| format!("{summary}; {fault}"));
+        self.control.missed.lock().insert(self.group, error);
+    }
+
+    fn pause(&self, pause: Duration, remaining: Duration) -> Option<Duration> {
+        (pause < remaining).then(|| self.control.begin_pause(pause))
+    }
+}
+
+impl Caller<DescribeError> for MetaCall<'_> {
+    fn candidates(&self) -> Vec<String> {
+        self.rotated_candidates()
+    }
+
+    fn attempt_limit(&self) -> AttemptLimit {
+        AttemptLimit::Doubling(DESCRIBE_FIRST)
+    }
+
+    fn record(&mut self, address: &str, error: &DescribeError) {
+        if let DescribeError::Call(fault) = error {
+            self.reached.note(address, fault);
         }
-        let endpoint = Endpoint::from_shared(format!("http://{address}"))
-            .map_err(|error| Fault::Transport(format!("{address} is no address: {error}")))?
-            .connect_timeout(self.attempt)
-            .tcp_nodelay(true);
-        let channel = endpoint.connect_with_connector_lazy(self.trust.connector(expect));
-        channels.insert(address.to_owned(), (expect, channel.clone()));
-        Ok(channel)
+    }
+
+    fn pause(&self, pause: Duration, remaining: Duration) -> Option<Duration> {
+        Caller::<Fault>::pause(self, pause, remaining)
+    }
+}
+
+/// Why one `Describe` attempt failed.
+enum DescribeError {
+    Call(Fault),
+    /// The view rejected the reply, for example because the node is not bootstrapped or lags a generation behind.
+    Rejected(CallError),
+}
+
+impl AttemptError for DescribeError {
+    fn failure(&self) -> Failure<'_> {
+        match self {
+            Self::Call(fault) => fault.failure(),
+            Self::Rejected(_) => Failure::BadReply,
+        }
     }
 }
 
@@ -501,32 +520,24 @@ mod tests {
 
     // In a time that passes only when nothing is left to do: a slow machine takes nothing of the attempt.
     #[tokio::test(start_paused = true)]
-    async fn who_does_not_answer_is_not_asked_next_and_leads_no_other_group_any_more() {
+    async fn a_hanging_node_is_evicted_as_leader_of_all_its_groups() {
         // It takes connections, and says nothing.
         let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let silent = silent.local_addr().unwrap().to_string();
         let control = control(&["one:1", &silent, "two:1"]);
         for group in 0..3 {
-            control.leaders.lock().insert(group, silent.clone());
+            control.leaders.set(group, silent.clone());
         }
-        control.leaders.lock().insert(3, "one:1".to_owned());
+        control.leaders.set(3, "one:1".to_owned());
         let send = |mut meta: Meta, request| async move { meta.describe(request).await };
         // Time for one attempt and no pause after it.
         let deadline = Instant::now() + Duration::from_millis(52);
         let asked = control.ask(1, "Describe", &v1::DescribeRequest::default(), deadline, send).await;
         assert!(matches!(asked, Err(CallError::Unreachable { .. })), "{asked:?}");
-        assert_eq!(*control.leaders.lock(), HashMap::from([(3, "one:1".to_owned())]));
+        assert_eq!([0, 1, 2, 3].map(|group| control.leaders.get(group)), [None, None, None, Some("one:1".to_owned())]);
         let told = control.of_leader(1);
         assert!(told.starts_with("meta nodes for group 1: reached nobody, not reached 127.0.0.1:"), "{told}");
         assert_eq!(control.of_leader(2), format!("group 2 has no known leader among one:1, {silent}, two:1"));
         assert_eq!(control.of_leader(3), "none was granted in time by one:1, which leads group 3 as far as is known");
-        for _ in 0..9 {
-            assert_ne!(control.another_meta(&silent), silent);
-        }
-    }
-
-    #[tokio::test]
-    async fn the_only_meta_node_is_asked_again() {
-        assert_eq!(control(&["one:1"]).another_meta("one:1"), "one:1");
     }
 }

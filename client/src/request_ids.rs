@@ -3,7 +3,7 @@
 //! Decides only; `control.rs` sends. Keeps *Idempotent commits*: a command gets a new ID only if no attempt under the old one was executed, or
 //! a duplicate is harmless.
 
-use quarry_proto::{refusal::Refusal, v1};
+use quarry_proto::{refusal::Refusal, request_id::InvalidRequestId, v1};
 use quarry_wire::{limits::OUTCOME_KEPT, units::millis};
 use std::time::Duration;
 
@@ -40,31 +40,28 @@ pub(crate) enum IdStep {
 
 /// Decides after `refusal` ended the attempts under one ID. `restamps`: how many IDs of this command were refused as stale before.
 pub(crate) fn after_refusal(refusal: &Refusal, attempts: Attempts, restamps: u32) -> IdStep {
+    let is_invalid_id = InvalidRequestId::of(refusal).is_some();
     match refusal {
         Refusal::StaleRequest(it) if attempts.is_ambiguous && !was_stale_when_sent(it, attempts) => IdStep::Unknown,
         Refusal::StaleRequest(it) if restamps.is_multiple_of(2) => IdStep::Restamp(it.floor_ms.saturating_add(1)),
         // Meta nodes of the first release report the log time up to which outcomes are forgotten. That moves on by itself, so a stamp just above
         // it is stale on arrival: take one from the middle of the time that outcomes are kept.
         Refusal::StaleRequest(it) => IdStep::Restamp(it.floor_ms.saturating_add(millis(OUTCOME_KEPT / 2))),
-        Refusal::Malformed(it) if is_about_id(it) && attempts.is_ambiguous => IdStep::Unknown,
+        _ if is_invalid_id && attempts.is_ambiguous => IdStep::Unknown,
         // The group was restored from a backup and counts from an earlier log time.
-        Refusal::Malformed(it) if is_about_id(it) => IdStep::Relearn,
+        _ if is_invalid_id => IdStep::Relearn,
         _ => IdStep::Report,
     }
 }
 
 /// Why an ID was refused, for the user, who never sees request IDs.
 pub(crate) fn explain(refusal: &Refusal) -> String {
-    match refusal {
-        Refusal::Malformed(it) if it.field == "request.applied_ms" => {
+    match InvalidRequestId::of(refusal) {
+        Some(InvalidRequestId::StampAhead) => {
             "the cluster was restored or recovered to an earlier state; try again".to_owned()
         }
-        other => other.to_string(),
+        Some(InvalidRequestId::Unusable) | None => refusal.to_string(),
     }
-}
-
-fn is_about_id(refusal: &v1::Malformed) -> bool {
-    refusal.field.starts_with("request")
 }
 
 /// Whether the ID was too old already when its first attempt was sent, so that no attempt was executed. Log time never runs faster than real time;

@@ -7,29 +7,17 @@
 //! - after `UnknownGrant` anything else is `Indeterminate`, never an automatic rewrite.
 
 use crate::error::{CallError, PutError};
+use quarry_cluster::{AttemptError, BACKOFF_FIRST, Failure};
 use quarry_proto::{refusal::Refusal, v1};
 use quarry_wire::version::Version;
 use std::{fmt, time::Duration};
 
-/// First pause between attempts, doubled each time.
-const PAUSE_FIRST: Duration = Duration::from_millis(5);
-/// Longest pause between attempts.
-const PAUSE_LONGEST: Duration = Duration::from_millis(400);
-/// Leader hints that are followed without a pause.
-const HINTS_AT_ONCE: u32 = 3;
-/// Further servers that are tried after one that is not trusted, or does not trust us.
-const DISTRUSTED_AGAIN: u32 = 2;
-/// A namespace that was just made may not have reached its shard yet.
-const NAMESPACE_SETTLES: Duration = Duration::from_secs(2);
+pub(crate) use quarry_cluster::backoff as pause;
+
 /// Rewrites after `StaleVersion` before it is reported.
 const STALE_MAX: u32 = 8;
 /// Attempts in slots of their own before a put is given up even if there is time.
 const SLOTS_MAX: u32 = 16;
-
-/// The pause before attempt `attempt` + 1.
-pub(crate) fn pause(attempt: u32) -> Duration {
-    PAUSE_FIRST.saturating_mul(1 << attempt.min(10)).min(PAUSE_LONGEST)
-}
 
 /// Why a call brought no answer.
 #[derive(Clone, Debug, PartialEq)]
@@ -56,7 +44,7 @@ impl Fault {
     pub(crate) fn come_again(&self) -> Option<Duration> {
         match self {
             Self::Refused(refusal) => match &**refusal {
-                Refusal::TooManyRequests(it) => Some(Duration::from_millis(it.retry_after_ms).max(PAUSE_FIRST)),
+                Refusal::TooManyRequests(it) => Some(Duration::from_millis(it.retry_after_ms).max(BACKOFF_FIRST)),
                 _ => None,
             },
             Self::Distrust(_) | Self::Transport(_) | Self::TimedOut => None,
@@ -65,10 +53,17 @@ impl Fault {
 
     /// Whether an attempt that ended so may have taken effect: all other refusals are said before anything is done.
     pub(crate) fn leaves_unsure(&self) -> bool {
+        self.failure().is_ambiguous()
+    }
+}
+
+impl AttemptError for Fault {
+    fn failure(&self) -> Failure<'_> {
         match self {
-            Self::Transport(_) | Self::TimedOut => true,
-            Self::Distrust(_) => false,
-            Self::Refused(refusal) => matches!(**refusal, Refusal::Indeterminate(_)),
+            Self::Refused(refusal) => Failure::Refused(refusal),
+            Self::Distrust(_) => Failure::Untrusted,
+            Self::Transport(_) => Failure::Unreachable,
+            Self::TimedOut => Failure::TimedOut,
         }
     }
 }
@@ -99,38 +94,6 @@ impl Fault {
             Self::Transport(last) => CallError::Unreachable { what: what.to_owned(), last },
             Self::TimedOut => CallError::Unreachable { what: what.to_owned(), last: "no answer in time".to_owned() },
         }
-    }
-}
-
-/// What to do after an idempotent call to a group's leader failed.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum CallStep {
-    /// Send the same bytes again after this pause: to this leader, or to the next node if there is no hint.
-    Again { leader: Option<String>, after: Duration },
-    /// It will not get better.
-    GiveUp,
-}
-
-/// Decides after attempt number `attempt` (from 0) of a call failed, `elapsed` after the first began.
-pub(crate) fn after_call(fault: &Fault, attempt: u32, elapsed: Duration) -> CallStep {
-    let again = |after| CallStep::Again { leader: None, after };
-    let refusal = match fault {
-        // The certificate of one server may have expired while those of the others have not; ours is the same for all.
-        Fault::Distrust(_) if attempt < DISTRUSTED_AGAIN => return again(Duration::ZERO),
-        Fault::Distrust(_) => return CallStep::GiveUp,
-        Fault::Transport(_) | Fault::TimedOut => return again(pause(attempt)),
-        Fault::Refused(refusal) => refusal,
-    };
-    match &**refusal {
-        Refusal::NotLeader(it) if !it.address.is_empty() => {
-            let after = if attempt < HINTS_AT_ONCE { Duration::ZERO } else { pause(attempt) };
-            CallStep::Again { leader: Some(it.address.clone()), after }
-        }
-        Refusal::NotLeader(_) | Refusal::Indeterminate(_) => again(pause(attempt)),
-        Refusal::NotReady(it) => again(pause(attempt).max(Duration::from_millis(it.retry_after_ms).min(PAUSE_LONGEST))),
-        Refusal::TooManyRequests(it) => again(pause(attempt).max(Duration::from_millis(it.retry_after_ms))),
-        Refusal::UnknownNamespace(_) if elapsed < NAMESPACE_SETTLES => again(pause(attempt)),
-        _ => CallStep::GiveUp,
     }
 }
 
@@ -474,29 +437,6 @@ mod tests {
     }
 
     #[test]
-    fn leader_hints_are_followed_at_once_and_then_with_pauses() {
-        let hint = refused(Refusal::NotLeader(v1::NotLeader { group: 1, leader: 2, address: "two:1".into() }));
-        assert_eq!(
-            after_call(&hint, 0, Duration::ZERO),
-            CallStep::Again { leader: Some("two:1".into()), after: Duration::ZERO }
-        );
-        assert!(matches!(after_call(&hint, HINTS_AT_ONCE, LONG), CallStep::Again { after, .. } if !after.is_zero()));
-        let none = refused(Refusal::NotLeader(v1::NotLeader::default()));
-        assert!(matches!(after_call(&none, 0, LONG), CallStep::Again { leader: None, after } if !after.is_zero()));
-    }
-
-    #[test]
-    fn calls_are_repeated_after_faults_and_given_up_after_refusals_that_stay() {
-        for fault in [Fault::TimedOut, Fault::Transport("reset".into()), indeterminate()] {
-            assert!(matches!(after_call(&fault, 1, LONG), CallStep::Again { leader: None, .. }));
-        }
-        let unknown = refused(Refusal::UnknownNamespace(v1::UnknownNamespace { id: 1, name: String::new() }));
-        assert!(matches!(after_call(&unknown, 0, Duration::ZERO), CallStep::Again { .. }));
-        assert_eq!(after_call(&unknown, 9, NAMESPACE_SETTLES), CallStep::GiveUp);
-        assert_eq!(after_call(&refused(Refusal::malformed("a", "b", "c")), 0, Duration::ZERO), CallStep::GiveUp);
-    }
-
-    #[test]
     fn a_commit_goes_to_the_next_holder_at_once_and_pauses_when_all_were_asked() {
         assert_eq!(after_commit(&Fault::TimedOut, 0, 2), CommitStep::SameSlot { after: Duration::ZERO });
         assert!(matches!(after_commit(&Fault::TimedOut, 1, 2), CommitStep::SameSlot { after } if !after.is_zero()));
@@ -510,7 +450,6 @@ mod tests {
         let full = v1::TooManyRequests { retry_after_ms: 900, ..v1::TooManyRequests::default() };
         let full = refused(Refusal::TooManyRequests(full));
         let again = Duration::from_millis(900);
-        assert_eq!(after_call(&full, 0, Duration::ZERO), CallStep::Again { leader: None, after: again });
         assert_eq!(
             after_commit(&full, 0, 2),
             CommitStep::SameSlot { after: Duration::ZERO },
@@ -527,11 +466,5 @@ mod tests {
         for sure in [unknown_grant(), refused(Refusal::NotReady(v1::NotReady::default()))] {
             assert!(!sure.leaves_unsure());
         }
-    }
-
-    #[test]
-    fn pauses_grow_and_stay_bounded() {
-        assert!(pause(0) < pause(1));
-        assert_eq!(pause(u32::MAX), PAUSE_LONGEST);
     }
 }

@@ -5,17 +5,17 @@
 
 use crate::error::CallError;
 use bytes::Bytes;
+use quarry_cluster::{ClusterView, MetaMembers};
 use quarry_proto::{convert, refusal::Refusal, v1};
 use quarry_wire::{
     attestation::AttestationBatch,
-    certificate::{Certificate, Revocations},
     grant::{Class, Grant},
     ids::{FeedNumber, Generation, Incarnation, NamespaceId, NodeId, RegionId},
     keyring::{Keyring, TrustError, Verified},
     region::RegionRecord,
     signed::{Signed, Statement},
 };
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 /// Batches whose signature was checked that are remembered; beyond, all are forgotten and checked again when met.
 const BATCHES_MAX: usize = 16 << 10;
@@ -57,16 +57,10 @@ impl TryFrom<v1::Namespace> for NamespaceInfo {
 /// What is believed now.
 #[derive(Debug)]
 pub(crate) struct View {
-    keyring: Keyring,
-    /// Newest feed number whose changes are all in here.
-    seen: Option<FeedNumber>,
+    cluster: ClusterView,
     shards: u32,
     namespaces: BTreeMap<String, NamespaceInfo>,
-    nodes: HashMap<NodeId, String>,
-    /// The meta nodes. One that is not named may be unknown to a node that is behind: they go only by being retired.
-    metas: BTreeMap<NodeId, String>,
-    /// Nodes whose numbers are used up.
-    retired: BTreeSet<NodeId>,
+    metas: MetaMembers,
     /// Per region the record of its newest incarnation, highest epoch.
     records: HashMap<RegionId, Verified<RegionRecord>>,
     /// Signed batches as they travel, whose signature was found good under the present keyring.
@@ -76,13 +70,10 @@ pub(crate) struct View {
 impl View {
     pub(crate) fn new(keyring: Keyring) -> Self {
         Self {
-            keyring,
-            seen: None,
+            cluster: ClusterView::new(keyring),
             shards: 0,
             namespaces: BTreeMap::new(),
-            nodes: HashMap::new(),
-            metas: BTreeMap::new(),
-            retired: BTreeSet::new(),
+            metas: MetaMembers::default(),
             records: HashMap::new(),
             batches: HashSet::new(),
         }
@@ -90,7 +81,7 @@ impl View {
 
     /// To be named in requests.
     pub(crate) fn seen(&self) -> Option<v1::Ordinal> {
-        self.seen.map(Into::into)
+        self.cluster.seen().map(Into::into)
     }
 
     /// How many shards there are; at least one once the cluster was described.
@@ -110,12 +101,17 @@ impl View {
 
     /// Where a data node answers calls.
     pub(crate) fn node(&self, node: NodeId) -> Option<&str> {
-        self.nodes.get(&node).map(String::as_str)
+        self.cluster.data_node(node)
     }
 
     /// Where the meta nodes answer calls, as far as the cluster was described.
     pub(crate) fn metas(&self) -> impl ExactSizeIterator<Item = &str> {
-        self.metas.values().map(String::as_str)
+        self.metas.addresses()
+    }
+
+    /// The known meta nodes, then the other `configured` addresses.
+    pub(crate) fn candidates(&self, configured: &[String]) -> Vec<String> {
+        self.metas.candidates(configured)
     }
 
     /// How to read a region, if this is the life of it that we know.
@@ -125,30 +121,30 @@ impl View {
 
     /// Grows whenever a revocation invalidates earlier verifications.
     pub(crate) fn revocation_epoch(&self) -> u64 {
-        self.keyring.revocation_epoch()
+        self.cluster.keyring().revocation_epoch()
     }
 
     /// Number of the newest revocation list.
     pub(crate) fn revocations(&self) -> u64 {
-        self.keyring.revocation_number()
+        self.cluster.keyring().revocation_number()
     }
 
     /// Takes in a region record that its data node showed.
     pub(crate) fn shown(&mut self, bytes: &[u8]) -> Result<(), Doubt> {
         let signed = decode::<RegionRecord>(bytes).map_err(Doubt::Broken)?;
-        let record = self.keyring.verify(signed)?;
+        let record = self.cluster.keyring().verify(signed)?;
         self.note_record(record);
         Ok(())
     }
 
     /// Forgets what was seen, so that the next description is a whole one.
     pub(crate) fn forget_seen(&mut self) {
-        self.seen = None;
+        self.cluster.forget_seen();
     }
 
     /// Takes in a description of the cluster.
     pub(crate) fn described(&mut self, reply: v1::DescribeReply) -> Result<(), CallError> {
-        let expected = self.keyring.cluster();
+        let expected = self.cluster.keyring().cluster();
         if reply.cluster[..] != expected.0 {
             let found: String = reply.cluster.iter().map(|byte| format!("{byte:02x}")).collect();
             let why = if found.is_empty() {
@@ -167,46 +163,32 @@ impl View {
         }
         self.shards = reply.shards;
         let generation = Generation(reply.generation);
-        if generation < self.keyring.generation() {
-            let why = format!("expected {} or later, found {generation}", self.keyring.generation());
+        if !self.enter(generation) {
+            let why = format!("expected {} or later, found {generation}", self.cluster.keyring().generation());
             return Err(CallError::Untrusted { why });
         }
-        self.enter(generation);
         if let Some(changes) = reply.changes {
             self.changed(changes);
         }
-        let present = reply.metas.into_iter().map(|meta| (NodeId(meta.node), meta.address));
-        self.metas.extend(present.filter(|(node, _)| !self.retired.contains(node)));
+        self.metas.learn(generation, &reply.metas, &[]);
         Ok(())
     }
 
     /// Takes in what changed in the directory. What does not prove itself is left out, and whatever needs it will be refused.
     pub(crate) fn changed(&mut self, changes: v1::Changes) {
-        let at = changes.at.map(FeedNumber::from);
-        if let Some(at) = at {
-            if at.0.generation < self.keyring.generation() {
-                return;
-            }
-            self.enter(at.0.generation);
+        if changes.at.map(FeedNumber::from).is_some_and(|at| !self.enter(at.0.generation)) {
+            return;
         }
-        for node in changes.retired.iter().copied().map(NodeId) {
-            self.retired.insert(node);
-            self.metas.remove(&node);
-            self.nodes.remove(&node);
-        }
-        for bytes in &changes.certificates {
-            let admitted = decode::<Certificate>(bytes)
-                .and_then(|certificate| self.keyring.admit(&certificate).map_err(|error| error.to_string()));
-            if let Err(why) = admitted {
-                tracing::warn!(%why, "a certificate is not believed");
-            }
-        }
-        if !changes.revocations.is_empty() {
-            self.revoked(&changes.revocations);
+        let revocation_epoch = self.revocation_epoch();
+        let is_newest = self.cluster.apply(&changes);
+        let metas = if is_newest { &changes.metas[..] } else { &[] };
+        self.metas.learn(self.cluster.keyring().generation(), metas, &changes.retired);
+        if self.revocation_epoch() != revocation_epoch {
+            self.drop_revoked();
         }
         for bytes in &changes.records {
             match decode::<RegionRecord>(bytes)
-                .and_then(|record| self.keyring.verify(record).map_err(|e| e.to_string()))
+                .and_then(|record| self.cluster.keyring().verify(record).map_err(|e| e.to_string()))
             {
                 Ok(record) => self.note_record(record),
                 Err(why) => tracing::warn!(%why, "a region record is not believed"),
@@ -218,47 +200,22 @@ impl View {
                 Err(why) => tracing::warn!(%why, "a namespace is not understood"),
             }
         }
-        // Replies may overtake each other: an older one knows older addresses.
-        if at >= self.seen {
-            for node in changes.data_nodes.into_iter().filter(|it| !self.retired.contains(&NodeId(it.node))) {
-                self.nodes.insert(NodeId(node.node), node.address);
-            }
-            let present = changes.metas.into_iter().map(|meta| (NodeId(meta.node), meta.address));
-            self.metas.extend(present.filter(|(node, _)| !self.retired.contains(node)));
-            self.seen = at;
-        }
     }
 
-    fn enter(&mut self, generation: Generation) {
-        if generation > self.keyring.generation() {
-            self.keyring.see_generation(generation);
-            // The new generation voids all memory, and its feed is read from the start.
+    /// Enters `generation` if it is newer, which invalidates all regions. Returns false if it is outdated.
+    fn enter(&mut self, generation: Generation) -> bool {
+        let order = self.cluster.see_generation(generation);
+        if order.is_gt() {
             self.records.clear();
             self.batches.clear();
-            self.seen = None;
-            // So does who is gone: a generation that begins from a backup does not know of later removals, and has meta nodes of its own.
-            self.retired.clear();
-            self.metas.clear();
         }
+        order.is_ge()
     }
 
-    fn revoked(&mut self, bytes: &[u8]) {
-        let before = self.revocation_epoch();
-        let list =
-            decode::<Revocations>(bytes).and_then(|list| self.keyring.revoke(&list).map_err(|error| error.to_string()));
-        if let Err(why) = list {
-            tracing::warn!(%why, "invalid or outdated revocation list");
-        }
-        if self.revocation_epoch() != before {
-            // Whatever a revoked key signed is void: what remains is checked again.
-            self.batches.clear();
-            let records = std::mem::take(&mut self.records);
-            for (_, record) in records {
-                if let Ok(record) = self.keyring.verify(record.signed().clone()) {
-                    self.note_record(record);
-                }
-            }
-        }
+    /// Drops every cached statement that a revoked key may have signed.
+    fn drop_revoked(&mut self) {
+        self.batches.clear();
+        self.records.retain(|_, record| self.cluster.keyring().verify(record.signed().clone()).is_ok());
     }
 
     fn note_record(&mut self, record: Verified<RegionRecord>) {
@@ -274,7 +231,7 @@ impl View {
     /// A grant that a meta node signed.
     pub(crate) fn grant(&self, bytes: &[u8]) -> Result<Grant, Doubt> {
         let signed = decode::<Grant>(bytes).map_err(Doubt::Broken)?;
-        Ok(self.keyring.verify(signed)?.into_inner())
+        Ok(self.cluster.keyring().verify(signed)?.into_inner())
     }
 
     /// A batch that its data node signed. Each is checked once.
@@ -283,7 +240,7 @@ impl View {
         if self.batches.contains(bytes) {
             return Ok(signed);
         }
-        let signed = self.keyring.verify(signed)?.signed().clone();
+        let signed = self.cluster.keyring().verify(signed)?.signed().clone();
         if self.batches.len() >= BATCHES_MAX {
             self.batches.clear();
         }
@@ -319,7 +276,7 @@ fn decode<S: Statement>(bytes: &[u8]) -> Result<Signed<S>, String> {
 mod tests {
     use super::*;
     use quarry_wire::{
-        certificate::Role,
+        certificate::{Certificate, Revocations, Role},
         ids::{CertificateSerial, ClusterUuid, RegionEpoch, RegionIndex},
         region::FabricName,
         signed::SecretKey,
