@@ -4,33 +4,26 @@
 //! and the generation only grows. Decides nothing about regions.
 
 use parking_lot::RwLock;
-use quarry_proto::{convert, v1};
+use quarry_cluster::ClusterView;
+use quarry_proto::v1;
 use quarry_wire::{
-    certificate::{Certificate, Revocations},
+    certificate::Certificate,
     ids::{CertificateSerial, ClusterUuid, FeedNumber, Generation, NodeId},
     keyring::{Keyring, TrustError, Verified},
     signed::{SecretKey, Signed, Statement},
 };
-use std::collections::BTreeMap;
 
 /// What is known of the cluster.
 pub(crate) struct Membership {
     cluster: ClusterUuid,
     signer: RwLock<Signer>,
-    known: RwLock<Known>,
+    known: RwLock<ClusterView>,
 }
 
 /// Whose signature this node's statements have.
 struct Signer {
     key: SecretKey,
     certificate: Signed<Certificate>,
-}
-
-struct Known {
-    keyring: Keyring,
-    /// Newest feed number whose changes are here.
-    seen: Option<FeedNumber>,
-    data_nodes: BTreeMap<NodeId, String>,
 }
 
 impl Membership {
@@ -43,7 +36,7 @@ impl Membership {
         Ok(Self {
             cluster: keyring.cluster(),
             signer: RwLock::new(Signer { key, certificate: certificate.clone() }),
-            known: RwLock::new(Known { keyring, seen: None, data_nodes: BTreeMap::new() }),
+            known: RwLock::new(ClusterView::new(keyring)),
         })
     }
 
@@ -52,28 +45,28 @@ impl Membership {
     }
 
     pub(crate) fn seen(&self) -> Option<FeedNumber> {
-        self.known.read().seen
+        self.known.read().seen()
     }
 
     pub(crate) fn generation(&self) -> Generation {
-        self.known.read().keyring.generation()
+        self.known.read().keyring().generation()
     }
 
     /// Takes note of a generation; false if it is over.
     pub(crate) fn see_generation(&self, generation: Generation) -> bool {
-        self.known.write().keyring.see_generation(generation)
+        self.known.write().see_generation(generation).is_ge()
     }
 
     /// The certificate that this node signs under, if it is revoked: nothing that it signs is believed.
     pub(crate) fn revoked(&self) -> Option<CertificateSerial> {
         let serial = self.signer.read().certificate.statement.serial;
-        self.known.read().keyring.is_revoked(serial).then_some(serial)
+        self.known.read().keyring().is_revoked(serial).then_some(serial)
     }
 
     /// Takes in what a meta node says changed. Older news than what is here adds certificates only.
     pub(crate) fn apply(&self, changes: v1::Changes) {
         let before = self.revoked();
-        self.take(changes);
+        self.known.write().apply(&changes);
         if let (None, Some(serial)) = (before, self.revoked()) {
             tracing::error!(
                 %serial,
@@ -82,46 +75,13 @@ impl Membership {
         }
     }
 
-    fn take(&self, changes: v1::Changes) {
-        let mut known = self.known.write();
-        for bytes in &changes.certificates {
-            match convert::signed::<Certificate>(bytes) {
-                Ok(certificate) => {
-                    if let Err(error) = known.keyring.admit(&certificate) {
-                        tracing::warn!(%error, "a certificate from the directory is not believed");
-                    }
-                }
-                Err(error) => tracing::warn!(%error, "the directory sent something that is no certificate"),
-            }
-        }
-        if !changes.revocations.is_empty() {
-            match convert::signed::<Revocations>(&changes.revocations) {
-                Ok(list) => match known.keyring.revoke(&list) {
-                    Ok(()) | Err(TrustError::OldRevocations { .. }) => {}
-                    Err(error) => tracing::warn!(%error, "a revocation list from the directory is not believed"),
-                },
-                Err(error) => tracing::warn!(%error, "the directory sent something that is no revocation list"),
-            }
-        }
-        let Some(at) = changes.at.map(FeedNumber::from) else { return };
-        if known.seen.is_some_and(|seen| seen >= at) {
-            return;
-        }
-        for node in changes.data_nodes {
-            if !node.address.is_empty() {
-                known.data_nodes.insert(NodeId(node.node), node.address);
-            }
-        }
-        known.seen = Some(at);
-    }
-
     /// Where another data node's gRPC server is.
     pub(crate) fn address_of(&self, node: NodeId) -> Option<String> {
-        self.known.read().data_nodes.get(&node).cloned()
+        self.known.read().data_node(node).map(str::to_owned)
     }
 
     pub(crate) fn verify<S: Statement>(&self, signed: Signed<S>) -> Result<Verified<S>, TrustError> {
-        self.known.read().keyring.verify(signed)
+        self.known.read().keyring().verify(signed)
     }
 
     /// Signs as this node, in the present generation.
@@ -138,7 +98,7 @@ impl Membership {
 
     /// Signs with another key from now on. What the last one signed is believed until it is revoked.
     pub(crate) fn sign_with(&self, key: SecretKey, certificate: Signed<Certificate>) -> Result<(), TrustError> {
-        self.known.write().keyring.admit(&certificate)?;
+        self.known.write().admit(&certificate)?;
         *self.signer.write() = Signer { key, certificate };
         Ok(())
     }
