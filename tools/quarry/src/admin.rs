@@ -15,6 +15,7 @@ pub use plan::{BootstrapPlan, PLAN_VERSION, PlanError, PlannedMeta};
 
 use crate::exit::{Code as Exit, Failure};
 use bytes::Bytes;
+use quarry_cluster::{AttemptError, Failure as AttemptFailure};
 use quarry_proto::{protocol::Announce, refusal::Refusal, v1};
 use quarry_trust::{Expect, Trust};
 use quarry_wire::{ids::NodeId, limits::MESSAGE_BYTES_MAX};
@@ -23,14 +24,10 @@ use std::{
     future::Future,
     time::Duration,
 };
-use tonic::{
-    Code, Status,
-    service::interceptor::InterceptedService,
-    transport::{Channel, Endpoint},
-};
+use tonic::{Code, Status, service::interceptor::InterceptedService, transport::Endpoint};
 
-/// Raft group of the directory.
-pub const DIRECTORY: u32 = 0;
+pub use quarry_cluster::DIRECTORY;
+
 /// Raft group of the first shard.
 pub const FIRST_SHARD: u32 = 1;
 /// How long one meta node may be waited for by whoever can do without its answer: a node that is silent must not take the time of what is to be
@@ -94,6 +91,18 @@ pub enum CallError {
     },
 }
 
+impl AttemptError for CallError {
+    fn failure(&self) -> AttemptFailure<'_> {
+        match self {
+            Self::Refused { refusal, .. } => AttemptFailure::Refused(refusal),
+            Self::Unreachable { .. } => AttemptFailure::Unreachable,
+            Self::Deadline { .. } => AttemptFailure::TimedOut,
+            Self::Failed { .. } | Self::Address { .. } => AttemptFailure::Fatal,
+            Self::Silent { last, .. } => last.failure(),
+        }
+    }
+}
+
 impl CallError {
     /// Whether the same call may succeed a little later.
     #[must_use]
@@ -137,7 +146,7 @@ impl CallError {
     }
 }
 
-pub(crate) type Calls = InterceptedService<Channel, Announce>;
+pub(crate) type Calls = quarry_cluster::Link;
 
 pub(crate) async fn call<T, F: Future<Output = Result<tonic::Response<T>, Status>>>(
     trust: &Trust,
@@ -493,52 +502,6 @@ pub fn nobody<T>(answers: &[Result<T, CallError>]) -> Failure {
     Failure::new(Exit::Unavailable, format!("no meta node answers: {}", met.join("; ")))
 }
 
-/// Calls and bytes by method, summed over processes; the bytes of both directions.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Traffic(BTreeMap<String, Moved>);
-
-/// Calls of one method, and the bytes of their bodies in both directions.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Moved {
-    /// Calls.
-    pub calls: u64,
-    /// Bytes.
-    pub bytes: u64,
-}
-
-impl Traffic {
-    /// Adds the counters of one server.
-    pub fn add(&mut self, counters: &[v1::MethodCounter]) {
-        for counter in counters {
-            let moved = self.0.entry(counter.method.clone()).or_default();
-            moved.calls += counter.calls;
-            moved.bytes += counter.received_bytes + counter.sent_bytes;
-        }
-    }
-    /// What was added since `before`, which must be an earlier reading of the same processes.
-    #[must_use]
-    pub fn since(&self, before: &Self) -> Self {
-        let grown = |(method, now): (&String, &Moved)| {
-            let was = before.0.get(method).copied().unwrap_or_default();
-            let moved =
-                Moved { calls: now.calls.saturating_sub(was.calls), bytes: now.bytes.saturating_sub(was.bytes) };
-            (moved != Moved::default()).then(|| (method.clone(), moved))
-        };
-        Self(self.0.iter().filter_map(grown).collect())
-    }
-    /// Sum over the methods that `wanted` says.
-    pub fn sum(&self, wanted: impl Fn(&str) -> bool) -> Moved {
-        self.0.iter().filter(|(method, _)| wanted(method)).fold(Moved::default(), |sum, (_, moved)| Moved {
-            calls: sum.calls + moved.calls,
-            bytes: sum.bytes + moved.bytes,
-        })
-    }
-    /// By method.
-    pub fn methods(&self) -> impl Iterator<Item = (&str, Moved)> {
-        self.0.iter().map(|(method, moved)| (method.as_str(), *moved))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -634,26 +597,5 @@ mod tests {
         // Neither no leader, nor a stranger, nor one that was asked before changes the order.
         assert_eq!([next(3), next(1), next(0), next(9)], [Some(1), Some(3), Some(2), None]);
         assert_eq!(Turns::new(&metas, Some(2)).0.iter().map(|meta| meta.node).collect::<Vec<_>>(), [2, 1, 3]);
-    }
-
-    #[test]
-    fn traffic_is_summed_over_servers_and_counted_since_an_earlier_reading() {
-        let counter = |method: &str, calls, received_bytes, sent_bytes| v1::MethodCounter {
-            method: method.to_owned(),
-            calls,
-            received_bytes,
-            sent_bytes,
-        };
-        let mut before = Traffic::default();
-        before.add(&[counter("/a/X", 1, 10, 20), counter("/a/Y", 1, 1, 1)]);
-        let mut after = Traffic::default();
-        after.add(&[counter("/a/X", 2, 15, 40), counter("/a/Y", 1, 1, 1)]);
-        after.add(&[counter("/a/Z", 5, 0, 7)]);
-        let grown = after.since(&before);
-        assert_eq!(
-            grown.methods().collect::<Vec<_>>(),
-            [("/a/X", Moved { calls: 1, bytes: 25 }), ("/a/Z", Moved { calls: 5, bytes: 7 }),]
-        );
-        assert_eq!(grown.sum(|method| method.ends_with('Z')), Moved { calls: 5, bytes: 7 });
     }
 }
