@@ -270,7 +270,7 @@ impl BackupWriter {
     ///
     /// # Errors
     /// [`BackupError::Disk`].
-    pub fn cancel_drain(&mut self) -> Result<(), BackupError> {
+    pub fn take_back(&mut self) -> Result<(), BackupError> {
         let Some(Current { offset, before, .. }) = self.current.take() else { return Ok(()) };
         let mut cut = || -> io::Result<()> {
             self.out.seek(SeekFrom::Start(offset))?;
@@ -485,7 +485,7 @@ mod tests {
             // One that does not come to its end leaves nothing behind.
             writer.begin(head(7, 7));
             writer.write(&[9; 3_000_000])?;
-            writer.cancel_drain()?;
+            writer.take_back()?;
             writer.begin(head(*group, *feed));
             writer.write(format!("state of {group}, ").as_bytes())?;
             writer.write(b"in two pieces")?;
