@@ -12,8 +12,8 @@ use crate::{
     confirm::{Attestor, EntryRefusal},
     metas::{self, Channels, LeaderCallError, Metas, with_timeout},
     metrics::Meters,
+    publish_batcher::{ENTRY_BYTES, PublishBatcher},
     refusals,
-    sharing::{ENTRY_BYTES, Sharing},
 };
 use bytes::Bytes;
 use futures::{StreamExt as _, future::join_all, stream};
@@ -61,16 +61,16 @@ struct Commit<'a> {
 /// An entry and its place in the request.
 type Placed = (usize, v1::CommitEntry);
 /// What became of some entries.
-type Fates = Vec<(usize, Result<v1::CommitOutcome, Refusal>)>;
+type EntryResults = Vec<(usize, Result<v1::CommitOutcome, Refusal>)>;
 
 /// What a holder says to some entries.
-enum Answer {
+enum ConfirmResult {
     /// It signed for all but these; the text says why where that is known, and whether the entry itself is wrong.
-    Said { attested: Bytes, refused: BTreeMap<usize, Option<EntryRefusal>> },
+    Attested { attested: Bytes, refused: BTreeMap<usize, Option<EntryRefusal>> },
     /// It vouches for nothing of this grant.
     Refused(String),
     /// It did not answer, so nothing is known.
-    Silent(String),
+    NoReply(String),
 }
 
 /// Coordinates the commits that writers send to this node.
@@ -79,7 +79,7 @@ pub(crate) struct Coordinator {
     cluster: Arc<ClusterSync>,
     peers: Channels,
     meters: Arc<Meters>,
-    batcher: Arc<Sharing<Metas>>,
+    batcher: Arc<PublishBatcher<Metas>>,
 }
 
 impl Coordinator {
@@ -89,7 +89,7 @@ impl Coordinator {
         peers: Channels,
         meters: Arc<Meters>,
     ) -> Self {
-        let batcher = Sharing::new(Arc::clone(cluster.metas()));
+        let batcher = PublishBatcher::new(Arc::clone(cluster.metas()));
         Self { attestor, cluster, peers, meters, batcher }
     }
 
@@ -120,22 +120,22 @@ impl Coordinator {
         let commit = Commit { coordinator: self, grant, writer, holders, deadline };
         commit.check_owner()?;
 
-        let mut fates: Fates = Vec::with_capacity(request.entries.len());
+        let mut results: EntryResults = Vec::with_capacity(request.entries.len());
         let mut sound = Vec::with_capacity(request.entries.len());
         for (place, entry) in request.entries.into_iter().enumerate() {
             match convert::key(&entry.key).and_then(|_| convert::frame_kind(entry.kind)) {
                 Ok(_) => sound.push((place, entry)),
-                Err(refusal) => fates.push((place, Ok(malformed(refusal)))),
+                Err(refusal) => results.push((place, Ok(malformed(refusal)))),
             }
         }
         let mut applied_ms = 0;
         let mut parts = stream::iter(split(sound)).map(|part| commit.part(part)).buffer_unordered(PARTS_AT_ONCE);
         while let Some((part, applied)) = parts.next().await {
-            fates.extend(part);
+            results.extend(part);
             applied_ms = applied_ms.max(applied);
         }
         drop(parts);
-        settle(fates).map(|outcomes| v1::CommitReply { outcomes, applied_ms })
+        settle(results).map(|outcomes| v1::CommitReply { outcomes, applied_ms })
     }
 }
 
@@ -158,8 +158,8 @@ fn split(entries: Vec<Placed>) -> Vec<Vec<Placed>> {
 }
 
 /// One outcome per entry, in order; or a refusal of the whole.
-fn settle(mut fates: Fates) -> Result<Vec<v1::CommitOutcome>, Refusal> {
-    fates.sort_by_key(|(place, _)| *place);
+fn settle(mut results: EntryResults) -> Result<Vec<v1::CommitOutcome>, Refusal> {
+    results.sort_by_key(|(place, _)| *place);
     // Something may have taken effect: the caller must come again with the same commit.
     let unsure = |refusal: &Refusal| {
         matches!(
@@ -167,18 +167,18 @@ fn settle(mut fates: Fates) -> Result<Vec<v1::CommitOutcome>, Refusal> {
             Refusal::Indeterminate(_) | Refusal::NotReady(_) | Refusal::NotLeader(_) | Refusal::TooManyRequests(_)
         )
     };
-    let open = fates.iter().filter_map(|(_, fate)| fate.as_ref().err()).find(|refusal| unsure(refusal));
+    let open = results.iter().filter_map(|(_, result)| result.as_ref().err()).find(|refusal| unsure(refusal));
     if let Some(refusal) = open {
-        let all = fates.iter().all(|(_, fate)| fate.as_ref().is_err_and(|other| other == refusal));
+        let all = results.iter().all(|(_, result)| result.as_ref().is_err_and(|other| other == refusal));
         let why = format!("not all entries were settled: {refusal}");
         return Err(if all { refusal.clone() } else { Refusal::Indeterminate(v1::Indeterminate { why }) });
     }
-    if let Some((_, Err(first))) = fates.first()
-        && fates.iter().all(|(_, fate)| fate.is_err())
+    if let Some((_, Err(first))) = results.first()
+        && results.iter().all(|(_, result)| result.is_err())
     {
         return Err(first.clone());
     }
-    Ok(fates.into_iter().map(|(_, fate)| fate.unwrap_or_else(in_its_place)).collect())
+    Ok(results.into_iter().map(|(_, result)| result.unwrap_or_else(in_its_place)).collect())
 }
 
 /// What a refusal of a whole Publish means for each of its entries.
@@ -207,19 +207,19 @@ impl Commit<'_> {
     }
 
     /// Confirms and publishes one part. Answers the fate of each entry, and the newest log time heard.
-    async fn part(&self, part: Vec<Placed>) -> (Fates, u64) {
+    async fn part(&self, part: Vec<Placed>) -> (EntryResults, u64) {
         let entries: Vec<v1::CommitEntry> = part.iter().map(|(_, entry)| entry.clone()).collect();
         let all: Vec<usize> = (0..entries.len()).collect();
         let mut answers = self.ask(&self.holders, &entries).await;
 
-        if answers.values().all(|answer| matches!(answer, Answer::Silent(_))) {
+        if answers.values().all(|answer| matches!(answer, ConfirmResult::NoReply(_))) {
             let heard: Vec<String> = answers.iter().map(|(node, answer)| format!("{node}: {}", answer.why())).collect();
             let why = format!("no holder answered ({})", heard.join("; "));
             let refusal = Refusal::NotReady(v1::NotReady { why, retry_after_ms: 100 });
             return (part.into_iter().map(|(place, _)| (place, Err(refusal.clone()))).collect(), 0);
         }
         for (holder, answer) in &answers {
-            if !matches!(answer, Answer::Said { .. }) {
+            if !matches!(answer, ConfirmResult::Attested { .. }) {
                 tracing::warn!(%holder, grant = %self.grant, why = answer.why(), "left out of a commit");
             }
         }
@@ -230,13 +230,13 @@ impl Commit<'_> {
             groups.entry(by).or_default().push(entry);
         }
         let own = self.coordinator.attestor.node();
-        let mut fates = Fates::new();
+        let mut results = EntryResults::new();
         let mut applied_ms = 0;
         for (by, members) in groups {
             let members: Vec<usize> = if by.is_empty() {
                 let (wrong, rest): (Vec<usize>, Vec<usize>) =
                     members.into_iter().partition(|entry| own_final(&answers, own, *entry).is_some());
-                fates.extend(wrong.into_iter().map(|entry| {
+                results.extend(wrong.into_iter().map(|entry| {
                     let why = own_final(&answers, own, entry).expect("just found");
                     (part[entry].0, Ok(malformed(why)))
                 }));
@@ -254,14 +254,14 @@ impl Commit<'_> {
                 Ok(reply) => {
                     applied_ms = applied_ms.max(reply.applied_ms);
                     let outcomes = reply.outcomes.into_iter().map(Ok);
-                    fates.extend(members.iter().map(|entry| part[*entry].0).zip(outcomes));
+                    results.extend(members.iter().map(|entry| part[*entry].0).zip(outcomes));
                 }
                 Err(refusal) => {
-                    fates.extend(members.iter().map(|entry| (part[*entry].0, Err(refusal.clone()))));
+                    results.extend(members.iter().map(|entry| (part[*entry].0, Err(refusal.clone()))));
                 }
             }
         }
-        (fates, applied_ms)
+        (results, applied_ms)
     }
 
     /// The signatures of the holders `by` over exactly `entries`. Who signed for another set is asked again; who refuses now is left out.
@@ -271,13 +271,15 @@ impl Commit<'_> {
         members: &[usize],
         entries: &[v1::CommitEntry],
         asked: usize,
-        answers: &mut BTreeMap<NodeId, Answer>,
+        answers: &mut BTreeMap<NodeId, ConfirmResult>,
     ) -> Vec<Bytes> {
         let mut attested = Vec::with_capacity(by.len());
         let mut again = BTreeSet::new();
         for holder in by {
             match answers.get(holder) {
-                Some(Answer::Said { attested: signed, refused }) if asked - refused.len() == members.len() => {
+                Some(ConfirmResult::Attested { attested: signed, refused })
+                    if asked - refused.len() == members.len() =>
+                {
                     attested.push(signed.clone());
                 }
                 _ => {
@@ -288,7 +290,9 @@ impl Commit<'_> {
         if !again.is_empty() {
             for (holder, answer) in self.ask(&again, entries).await {
                 match answer {
-                    Answer::Said { attested: signed, refused } if refused.is_empty() => attested.push(signed),
+                    ConfirmResult::Attested { attested: signed, refused } if refused.is_empty() => {
+                        attested.push(signed)
+                    }
                     other => tracing::warn!(%holder, why = other.why(), "confirmed before and does not now"),
                 }
             }
@@ -297,7 +301,7 @@ impl Commit<'_> {
     }
 
     /// Asks holders to confirm, all at once.
-    async fn ask(&self, holders: &BTreeSet<NodeId>, entries: &[v1::CommitEntry]) -> BTreeMap<NodeId, Answer> {
+    async fn ask(&self, holders: &BTreeSet<NodeId>, entries: &[v1::CommitEntry]) -> BTreeMap<NodeId, ConfirmResult> {
         let left = self.deadline.saturating_duration_since(Instant::now());
         let deadline = Instant::now() + (left / CONFIRM_SHARE).min(CONFIRM_MAX);
         let asked = holders.iter().map(async |holder| {
@@ -310,7 +314,7 @@ impl Commit<'_> {
             } else {
                 match timeout_at(deadline, self.ask_other(*holder, entries, deadline)).await {
                     Ok(answer) => answer,
-                    Err(_) => Answer::Silent("no answer in time".to_owned()),
+                    Err(_) => ConfirmResult::NoReply("no answer in time".to_owned()),
                 }
             };
             (*holder, answer)
@@ -318,24 +322,24 @@ impl Commit<'_> {
         join_all(asked).await.into_iter().collect()
     }
 
-    fn ask_self(&self, entries: &[v1::CommitEntry]) -> Answer {
+    fn ask_self(&self, entries: &[v1::CommitEntry]) -> ConfirmResult {
         match self.coordinator.attestor.confirm(self.grant, self.writer, entries) {
-            Ok(verdict) => Answer::Said {
+            Ok(verdict) => ConfirmResult::Attested {
                 attested: verdict.attested,
                 refused: verdict.refused.into_iter().map(|(entry, why)| (entry, Some(why))).collect(),
             },
-            Err(refusal) => Answer::Refused(refusal.to_string()),
+            Err(refusal) => ConfirmResult::Refused(refusal.to_string()),
         }
     }
 
-    async fn ask_other(&self, holder: NodeId, entries: &[v1::CommitEntry], deadline: Instant) -> Answer {
+    async fn ask_other(&self, holder: NodeId, entries: &[v1::CommitEntry], deadline: Instant) -> ConfirmResult {
         let Coordinator { cluster, peers, .. } = self.coordinator;
         let mut address = cluster.view().address_of(holder);
         if address.is_none() {
             cluster.refresh(deadline).await;
             address = cluster.view().address_of(holder);
         }
-        let Some(address) = address else { return Answer::Silent("its address is not known".to_owned()) };
+        let Some(address) = address else { return ConfirmResult::NoReply("its address is not known".to_owned()) };
         let request = v1::ConfirmRequest {
             grant: Some(self.grant.into()),
             writer: Bytes::copy_from_slice(&self.writer.0),
@@ -353,12 +357,12 @@ impl Commit<'_> {
             reply.refused.iter().filter_map(|entry| Some((usize::try_from(*entry).ok()?, None))).collect();
         let in_range = refused.keys().all(|entry| *entry < entries.len());
         if !in_range || reply.attested.is_empty() != (refused.len() == entries.len()) {
-            return Answer::Refused("its reply does not add up".to_owned());
+            return ConfirmResult::Refused("its reply does not add up".to_owned());
         }
         if let Err(why) = self.believe(holder, &reply.attested, entries.len() - refused.len()) {
-            return Answer::Refused(why);
+            return ConfirmResult::Refused(why);
         }
-        Answer::Said { attested: reply.attested, refused }
+        ConfirmResult::Attested { attested: reply.attested, refused }
     }
 
     /// Whether a holder's word will be believed at the shard, as far as that can be told here: one bad signature would spoil the Publish.
@@ -406,31 +410,31 @@ impl Commit<'_> {
     }
 }
 
-impl Answer {
+impl ConfirmResult {
     fn vouches_for(&self, entry: usize) -> bool {
-        matches!(self, Self::Said { refused, .. } if !refused.contains_key(&entry))
+        matches!(self, Self::Attested { refused, .. } if !refused.contains_key(&entry))
     }
 
     fn why(&self) -> &str {
         match self {
-            Self::Said { .. } => "it refuses some entries",
-            Self::Refused(why) | Self::Silent(why) => why,
+            Self::Attested { .. } => "it refuses some entries",
+            Self::Refused(why) | Self::NoReply(why) => why,
         }
     }
 }
 
 /// A call without an answer: refused for good, or nothing known.
-fn no_answer(status: &Status) -> Answer {
+fn no_answer(status: &Status) -> ConfirmResult {
     match Refusal::from_status(status) {
-        Some(Refusal::NotReady(it)) => Answer::Silent(it.why),
-        Some(refusal) => Answer::Refused(refusal.to_string()),
-        None => Answer::Silent(status.message().to_owned()),
+        Some(Refusal::NotReady(it)) => ConfirmResult::NoReply(it.why),
+        Some(refusal) => ConfirmResult::Refused(refusal.to_string()),
+        None => ConfirmResult::NoReply(status.message().to_owned()),
     }
 }
 
 /// Why this node knows that an entry was never committed, if it does.
-fn own_final(answers: &BTreeMap<NodeId, Answer>, own: NodeId, entry: usize) -> Option<String> {
-    let Some(Answer::Said { refused, .. }) = answers.get(&own) else { return None };
+fn own_final(answers: &BTreeMap<NodeId, ConfirmResult>, own: NodeId, entry: usize) -> Option<String> {
+    let Some(ConfirmResult::Attested { refused, .. }) = answers.get(&own) else { return None };
     let why = refused.get(&entry)?.as_ref()?;
     why.is_final().then(|| why.to_string())
 }

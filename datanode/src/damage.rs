@@ -39,12 +39,12 @@ pub(crate) struct DamageChecker {
     metas: Arc<Metas>,
     meters: Arc<Meters>,
     /// Held during a check.
-    looking: Mutex<()>,
+    damage_check: Mutex<()>,
 }
 
 impl DamageChecker {
     pub(crate) fn new(store: Arc<Store>, metas: Arc<Metas>, meters: Arc<Meters>) -> Self {
-        Self { store, metas, meters, looking: Mutex::default() }
+        Self { store, metas, meters, damage_check: Mutex::default() }
     }
 
     /// Looks at the copy and answers whether it was given up.
@@ -61,23 +61,23 @@ impl DamageChecker {
         let key = convert::key(&asked.key)?;
         let _: Version = required("version", asked.version.clone())?.try_into()?;
         let regions = self.store.regions();
-        let Some(seat) = regions.iter().find(|seat| seat.id.index == index) else {
+        let Some(handle) = regions.iter().find(|handle| handle.id.index == index) else {
             return Err(Refusal::malformed("region", format_args!("0 to {}", regions.len() - 1), asked.region));
         };
-        if !asked.offset.is_multiple_of(FRAME_ALIGN as u64) || asked.offset >= seat.length {
-            let expected = format_args!("a multiple of {FRAME_ALIGN} below {}", seat.length);
+        if !asked.offset.is_multiple_of(FRAME_ALIGN as u64) || asked.offset >= handle.length {
+            let expected = format_args!("a multiple of {FRAME_ALIGN} below {}", handle.length);
             return Err(Refusal::malformed("offset", expected, asked.offset));
         }
-        let Ok(_turn) = timeout_at(deadline, self.looking.lock()).await else {
+        let Ok(_turn) = timeout_at(deadline, self.damage_check.lock()).await else {
             return Err(refusals::not_ready("other copies are looked at", 1_000));
         };
-        let found = self.whole_frame(seat.id, incarnation, asked.offset, seat.length, deadline).await?;
+        let found = self.whole_frame(handle.id, incarnation, asked.offset, handle.length, deadline).await?;
         let request = v1::CheckCopyRequest {
             shard: asked.shard,
             namespace: asked.namespace,
             key: asked.key,
             version: asked.version,
-            region: Some(seat.id.into()),
+            region: Some(handle.id.into()),
             incarnation: Some(incarnation.into()),
             offset: asked.offset,
             found,
@@ -93,9 +93,9 @@ impl DamageChecker {
             LeaderCallError::Deadline { last } => Refusal::Indeterminate(v1::Indeterminate { why: last }),
         })?;
         if reply.dropped {
-            tracing::error!(region = %seat.id, offset = asked.offset, %key, "a copy in this node's memory is damaged and was given up: the memory should be looked at");
+            tracing::error!(region = %handle.id, offset = asked.offset, %key, "a copy in this node's memory is damaged and was given up: the memory should be looked at");
         } else {
-            tracing::debug!(region = %seat.id, offset = asked.offset, %key, why = reply.why, "a copy that was complained of stays");
+            tracing::debug!(region = %handle.id, offset = asked.offset, %key, why = reply.why, "a copy that was complained of stays");
         }
         self.meters.reported(reply.dropped);
         Ok(v1::ReportDamageReply { dropped: reply.dropped })
@@ -112,8 +112,8 @@ impl DamageChecker {
     ) -> Result<Option<v1::FoundFrame>, Refusal> {
         let copy_out = |at: u64, into: &mut [u8]| {
             let holdings = self.store.lock();
-            let lives = holdings.standing(region.index).is_some_and(|(life, _)| life == incarnation);
-            if !lives {
+            let is_current = holdings.current_record(region.index).is_some_and(|(current, _)| current == incarnation);
+            if !is_current {
                 return Err(refusals::not_ready("that life of the region is over", 1_000));
             }
             let copied = holdings.copy_out(region.index, Offset(at), into);

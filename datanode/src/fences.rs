@@ -1,4 +1,4 @@
-//! *Fenced writers* in the double of the fabric: writes that are late in every way, against claims and lanes as they are in production.
+//! *Fenced writers* in the fake of the fabric: writes that are late in every way, against claims and lanes as they are in production.
 //! And reads that are late, against readers and their epochs (*Epochs only grow*).
 //! Twin on the real provider: `a_writer_stopped_in_the_middle_of_a_write_cannot_reach_a_slab_that_was_granted_to_another`.
 
@@ -8,7 +8,7 @@ use crate::{
     lanes::{Lanes, WriteRegion},
 };
 use quarry_fabric::{
-    Access, DoubleNetwork, Endpoint, EndpointConfig, FabricAddress, Faults, LocalSpan, Memory, OperationError, Peer,
+    Access, Endpoint, EndpointConfig, FabricAddress, FakeNetwork, Faults, LocalSpan, Memory, OperationError, Peer,
     Provider, RemoteSpan,
 };
 use quarry_wire::{
@@ -61,9 +61,9 @@ fn at(seconds: u64) -> NodeTime {
     NodeTime(Duration::from_secs(seconds))
 }
 
-fn config(network: &DoubleNetwork) -> EndpointConfig {
+fn config(network: &FakeNetwork) -> EndpointConfig {
     let bind = IpAddr::V4(Ipv4Addr::LOCALHOST);
-    EndpointConfig { provider: Provider::double(network), bind, port: None, spin: Duration::ZERO }
+    EndpointConfig { provider: Provider::fake(network), bind, port: None, spin: Duration::ZERO }
 }
 
 /// A writer of one byte value, as a client is.
@@ -75,7 +75,7 @@ struct Writer {
 }
 
 impl Writer {
-    fn new(network: &DoubleNetwork, region: &WriteRegion, byte: u8) -> Self {
+    fn new(network: &FakeNetwork, region: &WriteRegion, byte: u8) -> Self {
         let endpoint = Endpoint::open(config(network)).unwrap();
         let peer = endpoint.connect(&FabricAddress::from_bytes(&region.address).unwrap()).unwrap();
         let memory = Memory::allocate(SLAB_BYTES).unwrap();
@@ -92,7 +92,7 @@ impl Writer {
     }
 }
 
-async fn begins(network: &DoubleNetwork, region: &WriteRegion) {
+async fn begins(network: &FakeNetwork, region: &WriteRegion) {
     let address = FabricAddress::from_bytes(&region.address).unwrap();
     let deadline = Instant::now() + Duration::from_secs(30);
     while network.under_way(&address) == 0 {
@@ -104,7 +104,7 @@ async fn begins(network: &DoubleNetwork, region: &WriteRegion) {
 #[tokio::test]
 async fn a_late_write_of_an_old_writer_never_lands_in_memory_that_was_given_to_a_new_one() {
     for seed in 0..30 {
-        let network = DoubleNetwork::new(seed).unwrap();
+        let network = FakeNetwork::new(seed).unwrap();
         let (delay_most, step_gap) = (Duration::from_micros(500), Duration::from_micros(20));
         network.set(Faults { delay_most, step_bytes: 1_000, step_gap, ..Faults::default() });
         let memory = Memory::allocate(REGION_BYTES).unwrap();
@@ -138,7 +138,7 @@ async fn a_late_write_of_an_old_writer_never_lands_in_memory_that_was_given_to_a
 
 /// What the memory holds when `fence` carries out what claims decided.
 async fn after_a_late_write(fence: impl Fn(&mut Lanes, &Closing)) -> Vec<u8> {
-    let network = DoubleNetwork::new(1).unwrap();
+    let network = FakeNetwork::new(1).unwrap();
     network.set(Faults { step_bytes: 1_000, ..Faults::default() });
     let memory = Memory::allocate(REGION_BYTES).unwrap();
     let (mut claims, mut lanes) = (Claims::new(REGION.node, 8), Lanes::new(config(&network)));
@@ -151,7 +151,7 @@ async fn after_a_late_write(fence: impl Fn(&mut Lanes, &Closing)) -> Vec<u8> {
         if opens {
             lanes.open(lane).unwrap();
         }
-        lanes.lend(lane, grant.id, &memory, 0..SLAB_BYTES).unwrap()
+        lanes.open_write_region(lane, grant.id, &memory, 0..SLAB_BYTES).unwrap()
     };
     let old = arm(1);
     let old_address = FabricAddress::from_bytes(&old.address).unwrap();
@@ -179,7 +179,7 @@ async fn closing_the_write_region_alone_would_let_a_late_write_land() {
 
 /// Begins to read the whole region, and stands still half way; `meanwhile` happens, and other bytes are written. What the read brought.
 async fn a_late_read(meanwhile: impl FnOnce(&mut Holdings)) -> Result<Vec<u8>, OperationError> {
-    let network = DoubleNetwork::new(1).unwrap();
+    let network = FakeNetwork::new(1).unwrap();
     network.set(Faults { step_bytes: 1_000, ..Faults::default() });
     let memory = Memory::allocate(REGION_BYTES).unwrap();
     memory.copy_in(0, &[OLD; SLAB_BYTES]).unwrap();

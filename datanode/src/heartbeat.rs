@@ -72,11 +72,11 @@ impl Heartbeats {
     }
 
     async fn once(&self, address: &str) -> Result<(), Status> {
-        let lives = self.store.lock().lives();
+        let incarnations = self.store.lock().incarnations();
         let seen = self.cluster.view().seen();
         let request = v1::HeartbeatRequest {
             node: self.node.0,
-            regions: lives
+            regions: incarnations
                 .into_iter()
                 .map(|(region, life)| v1::RegionLife { region: Some(region.into()), incarnation: Some(life.into()) })
                 .collect(),
@@ -132,16 +132,16 @@ impl Heartbeats {
     /// A node whose number is used up serves nobody, whatever it holds; it may have missed its own death. `said`: none if the meta node says nothing.
     fn note(&self, address: &str, said: Option<Option<String>>) {
         let (listeners, members) = (self.cluster.metas().listeners(), self.cluster.metas().members());
-        self.store.registration().send_if_modified(|standing| {
-            let before = standing.forgotten().map(str::to_owned);
-            standing.told.retain(|address, _| listeners.contains(address));
+        self.store.registration().send_if_modified(|registration| {
+            let before = registration.forgotten().map(str::to_owned);
+            registration.meta_replies.retain(|address, _| listeners.contains(address));
             match said {
-                Some(used_up) => standing.told.insert(address.to_owned(), used_up),
-                None => standing.told.remove(address),
+                Some(used_up) => registration.meta_replies.insert(address.to_owned(), used_up),
+                None => registration.meta_replies.remove(address),
             };
-            standing.asked = listeners.len();
-            standing.members = members;
-            before.as_deref() != standing.forgotten()
+            registration.metas_polled = listeners.len();
+            registration.members = members;
+            before.as_deref() != registration.forgotten()
         });
     }
 }

@@ -28,11 +28,11 @@ pub(crate) struct Holdings {
 struct Region {
     id: RegionId,
     memory: Arc<Memory>,
-    life: Option<Life>,
+    active: Option<ActiveIncarnation>,
 }
 
 /// A region's present incarnation.
-struct Life {
+struct ActiveIncarnation {
     incarnation: Incarnation,
     /// The newest epoch that was begun. Only grows.
     epoch: RegionEpoch,
@@ -61,7 +61,7 @@ impl Holdings {
     }
 
     pub(crate) fn add_region(&mut self, id: RegionId, memory: Arc<Memory>) {
-        self.regions.insert(id.index, Region { id, memory, life: None });
+        self.regions.insert(id.index, Region { id, memory, active: None });
     }
 
     /// A region begins a life: opens its reader under a new key. Answers the record to sign.
@@ -72,7 +72,8 @@ impl Holdings {
         let record = record(region, incarnation, epoch, &reader, &self.endpoints)?;
         self.claims.begin(index, incarnation, region.memory.len() as u64);
         let port = reader.address().port();
-        region.life = Some(Life { incarnation, epoch, reader: Some(reader), port, record: None, recorded: None });
+        region.active =
+            Some(ActiveIncarnation { incarnation, epoch, reader: Some(reader), port, record: None, recorded: None });
         Ok(record)
     }
 
@@ -84,68 +85,72 @@ impl Holdings {
         incarnation: Incarnation,
     ) -> Result<Option<RegionRecord>, FabricError> {
         let region = self.regions.get_mut(&index).expect("regions are there from the start");
-        let Some(life) = region.life.as_mut().filter(|life| life.incarnation == incarnation) else { return Ok(None) };
-        life.record = None;
-        life.epoch = RegionEpoch(life.epoch.0 + 1);
-        if let Some(reader) = life.reader.take() {
+        let Some(active) = region.active.as_mut().filter(|active| active.incarnation == incarnation) else {
+            return Ok(None);
+        };
+        active.record = None;
+        active.epoch = RegionEpoch(active.epoch.0 + 1);
+        if let Some(reader) = active.reader.take() {
             reader.close();
         }
-        let (epoch, port) = (life.epoch, life.port);
+        let (epoch, port) = (active.epoch, active.port);
         let reader = Reader::open(&self.endpoints, &region.memory, port)?;
         let record = record(region, incarnation, epoch, &reader, &self.endpoints)?;
-        let life = region.life.as_mut().expect("it was there above");
-        life.port = reader.address().port();
-        life.reader = Some(reader);
+        let active = region.active.as_mut().expect("it was there above");
+        active.port = reader.address().port();
+        active.reader = Some(reader);
         Ok(Some(record))
     }
 
     /// The directory has the record from now on. False if that life is over.
     pub(crate) fn recorded(&mut self, index: RegionIndex, record: Signed<RegionRecord>, feed: FeedNumber) -> bool {
-        let life = self.regions.get_mut(&index).and_then(|region| region.life.as_mut());
-        let Some(life) = life.filter(|life| life.incarnation == record.statement.incarnation) else { return false };
-        life.record = Some(record);
-        life.recorded = Some(feed);
+        let active = self.regions.get_mut(&index).and_then(|region| region.active.as_mut());
+        let Some(active) = active.filter(|active| active.incarnation == record.statement.incarnation) else {
+            return false;
+        };
+        active.record = Some(record);
+        active.recorded = Some(feed);
         true
     }
 
     /// Ends a region's life, if it is `incarnation`: lanes and reader are closed when it returns.
     pub(crate) fn void(&mut self, at: NodeTime, index: RegionIndex, incarnation: Incarnation) -> bool {
         let Some(region) = self.regions.get_mut(&index) else { return false };
-        let Some(life) = region.life.take_if(|life| life.incarnation == incarnation) else { return false };
+        let Some(active) = region.active.take_if(|active| active.incarnation == incarnation) else { return false };
         let closing = self.claims.void(at, index);
         self.lanes.carry_out(&closing);
-        if let Some(reader) = life.reader {
+        if let Some(reader) = active.reader {
             reader.close();
         }
         true
     }
 
     /// The regions that have a life.
-    pub(crate) fn lives(&self) -> Vec<(RegionId, Incarnation)> {
-        self.regions.values().filter_map(|region| Some((region.id, region.life.as_ref()?.incarnation))).collect()
+    pub(crate) fn incarnations(&self) -> Vec<(RegionId, Incarnation)> {
+        self.regions.values().filter_map(|region| Some((region.id, region.active.as_ref()?.incarnation))).collect()
     }
 
     /// Whether a statement of the directory at `feed` can be about the present life of the region.
     pub(crate) fn heard_by(&self, index: RegionIndex, feed: Option<FeedNumber>) -> bool {
-        let life = self.regions.get(&index).and_then(|region| region.life.as_ref());
-        let Some(recorded) = life.and_then(|life| life.recorded) else { return true };
+        let active = self.regions.get(&index).and_then(|region| region.active.as_ref());
+        let Some(recorded) = active.and_then(|active| active.recorded) else { return true };
         feed.is_none_or(|feed| feed >= recorded)
     }
 
     /// The regions whose life belongs to a generation before `generation`.
     pub(crate) fn of_before(&self, generation: Generation) -> Vec<(RegionId, Incarnation)> {
-        self.lives().into_iter().filter(|(_, life)| life.0.generation < generation).collect()
+        self.incarnations().into_iter().filter(|(_, active)| active.0.generation < generation).collect()
     }
 
     /// The present life of a region, and its record if the directory has that of its newest epoch.
-    pub(crate) fn standing(&self, index: RegionIndex) -> Option<(Incarnation, Option<&Signed<RegionRecord>>)> {
-        let life = self.regions.get(&index)?.life.as_ref()?;
-        Some((life.incarnation, life.record.as_ref()))
+    pub(crate) fn current_record(&self, index: RegionIndex) -> Option<(Incarnation, Option<&Signed<RegionRecord>>)> {
+        let active = self.regions.get(&index)?.active.as_ref()?;
+        Some((active.incarnation, active.record.as_ref()))
     }
 
     /// The records that the directory has.
     pub(crate) fn records(&self) -> Vec<Vec<u8>> {
-        let record = |region: &Region| Some(region.life.as_ref()?.record.as_ref()?.encode());
+        let record = |region: &Region| Some(region.active.as_ref()?.record.as_ref()?.encode());
         self.regions.values().filter_map(record).collect()
     }
 
@@ -153,26 +158,26 @@ impl Holdings {
     pub(crate) fn arm(&mut self, at: NodeTime, grant: &Arc<Grant>, writer: WriterId) -> Result<WriteRegion, ArmError> {
         let (closing, lane, opens) = match self.claims.arm(at, grant, writer)? {
             ArmPlan::Again { lane } => {
-                let lent = self.lanes.lent(lane, grant.id);
-                return lent.ok_or(ArmError::Refused(ArmRefusal::LaneClosed { grant: grant.id }));
+                let write_region = self.lanes.write_region(lane, grant.id);
+                return write_region.ok_or(ArmError::Refused(ArmRefusal::LaneClosed { grant: grant.id }));
             }
             ArmPlan::New { closing, lane, opens } => (closing, lane, opens),
         };
         self.lanes.carry_out(&closing);
         let opened = if opens { self.lanes.open(lane) } else { Ok(()) };
-        let lent = opened.and_then(|()| {
+        let write_region = opened.and_then(|()| {
             let holder = grant.holder(self.claims.node()).ok_or(FabricError::Closed { what: "region" })?;
             let region = self.regions.get(&holder.region.index).ok_or(FabricError::Closed { what: "region" })?;
             let span = grant.span(holder);
             let memory = &region.memory;
-            self.lanes.lend(lane, grant.id, memory, place(memory, span.start)?..place(memory, span.end)?)
+            self.lanes.open_write_region(lane, grant.id, memory, place(memory, span.start)?..place(memory, span.end)?)
         });
-        if lent.is_err() {
+        if write_region.is_err() {
             // No key was handed out. The grant is spent here all the same: it counts as armed, and its claim as closed.
             let closing = self.claims.force_lane_closed(at, lane);
             self.lanes.carry_out(&closing);
         }
-        Ok(lent?)
+        Ok(write_region?)
     }
 
     /// Arms a grant for what this node itself writes. Older claims and lanes are closed when it returns.
@@ -212,8 +217,8 @@ impl Holdings {
 
     /// The node stops: every life is over, and no byte moves in or out from now on.
     pub(crate) fn void_all(&mut self, at: NodeTime) {
-        for (region, life) in self.lives() {
-            self.void(at, region.index, life);
+        for (region, active) in self.incarnations() {
+            self.void(at, region.index, active);
         }
     }
 
@@ -229,8 +234,11 @@ impl Holdings {
 
     /// Bytes that peers can read, and bytes that peers can write; ranges that overlap count each time.
     pub(crate) fn registered_bytes(&self) -> (u64, u64) {
-        let lives = self.regions.values().filter_map(|region| region.life.as_ref());
-        (lives.filter_map(|life| life.reader.as_ref()).map(Reader::bytes).sum(), self.lanes.registered_bytes())
+        let incarnations = self.regions.values().filter_map(|region| region.active.as_ref());
+        (
+            incarnations.filter_map(|active| active.reader.as_ref()).map(Reader::bytes).sum(),
+            self.lanes.registered_bytes(),
+        )
     }
 
     pub(crate) fn open_lanes(&self) -> usize {

@@ -65,7 +65,7 @@ impl Lanes {
     }
 
     /// Opens a write region over `span` of `memory` on an open lane, under a random key.
-    pub(crate) fn lend(
+    pub(crate) fn open_write_region(
         &mut self,
         lane: LaneId,
         grant: GrantId,
@@ -85,7 +85,7 @@ impl Lanes {
     }
 
     /// The write region that was opened for `grant`.
-    pub(crate) fn lent(&self, lane: LaneId, grant: GrantId) -> Option<WriteRegion> {
+    pub(crate) fn write_region(&self, lane: LaneId, grant: GrantId) -> Option<WriteRegion> {
         let on = self.open.get(&lane)?;
         Some(describe(&on.endpoint, on.writes.get(&grant)?))
     }

@@ -9,7 +9,7 @@
 //!    endpoints that enforce it. `holdings` combines the three, and `store` shares them behind one lock.
 //! 2. Cluster. `membership` holds keys and addresses, and `metas` calls the meta nodes. `cluster_sync` applies their
 //!    replies and voids memory when the generation changes.
-//! 3. Operations. `confirm`, `commit`, `moves`, `damage` and `resign` handle requests; `regions` and `heartbeat` run
+//! 3. Operations. `confirm`, `commit`, `moves`, `damage` and `re_sign` handle requests; `regions` and `heartbeat` run
 //!    in the background. Each has one main type, whose constructor lists its dependencies.
 //! 4. Process. `service` routes gRPC calls, `probe` reports status, `disk` owns the data folder, and `node` builds,
 //!    starts and stops the components.
@@ -39,14 +39,14 @@ mod metrics;
 mod moves;
 mod node;
 mod probe;
+mod publish_batcher;
+mod re_sign;
 mod readers;
 mod refusals;
 mod regions;
 mod registration;
-mod resign;
 mod rotations;
 mod service;
-mod sharing;
 mod store;
 
 pub use config::{DataNodeConfig, KeySource, Labels};

@@ -129,9 +129,9 @@ impl Meters {
 
 /// Sets the gauges that tell where a node stands.
 #[expect(clippy::cast_precision_loss, reason = "gauges are floating point; bytes and counts stay far below 2^53")]
-pub(crate) fn stand(store: &Store) {
+pub(crate) fn record_gauges(store: &Store) {
     let holdings = store.lock();
-    let (lanes, claims, regions) = (holdings.open_lanes(), holdings.open_claims(), holdings.lives().len());
+    let (lanes, claims, regions) = (holdings.open_lanes(), holdings.open_claims(), holdings.incarnations().len());
     let (readable, writable) = holdings.registered_bytes();
     drop(holdings);
     gauge!(LANES).set(lanes as f64);

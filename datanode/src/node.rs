@@ -16,8 +16,8 @@ use crate::{
     metrics::Meters,
     moves::Mover,
     probe::DataProbe,
+    re_sign::KeyRotator,
     regions::Registrar,
-    resign::KeyRotator,
     service::{self, Service},
     store::Store,
 };
@@ -145,25 +145,25 @@ impl DataNode {
     /// [`DataNodeError::NotReady`] if it has not by `deadline`.
     pub async fn ready(&self, deadline: Instant) -> Result<(), DataNodeError> {
         let regions = self.store.regions().len();
-        let mut standing = self.store.registration().subscribe();
-        let all = standing.wait_for(|standing| standing.recorded.len() == regions);
+        let mut registration = self.store.registration().subscribe();
+        let all = registration.wait_for(|registration| registration.recorded.len() == regions);
         if let Ok(Ok(_)) = timeout_at(deadline, all).await {
             return Ok(());
         }
-        let standing = self.store.registration().borrow().clone();
-        Err(DataNodeError::NotReady { ready: standing.recorded.len(), regions, last: standing.last })
+        let registration = self.store.registration().borrow().clone();
+        Err(DataNodeError::NotReady { ready: registration.recorded.len(), regions, last: registration.last })
     }
 
     /// Waits until this node's number is known to be used up, and says why. Nobody can use what it holds then, and that does not change: it is to
     /// be stopped. Who would say otherwise has had some seconds to.
     pub async fn forgotten(&self) -> String {
         const KEPT: &str = "the node keeps the sending half";
-        let mut standing = self.store.registration().subscribe();
+        let mut registration = self.store.registration().subscribe();
         loop {
-            let told = standing.wait_for(|standing| standing.forgotten().is_some()).await.expect(KEPT);
-            let why = told.forgotten().expect("it was waited for").to_owned();
-            drop(told);
-            let taken_back = standing.wait_for(|standing| standing.forgotten().is_none());
+            let status = registration.wait_for(|registration| registration.forgotten().is_some()).await.expect(KEPT);
+            let why = status.forgotten().expect("it was waited for").to_owned();
+            drop(status);
+            let taken_back = registration.wait_for(|registration| registration.forgotten().is_none());
             if timeout(FORGOTTEN_FOR.max(self.heartbeat * 3), taken_back).await.is_err() {
                 return why;
             }

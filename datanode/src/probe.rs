@@ -41,8 +41,8 @@ impl DataProbe {
     /// What is missing, as a sentence.
     pub fn ready(&self) -> Result<(), String> {
         self.0.trust.check_validity()?;
-        let standing = self.0.store.registration().borrow();
-        if let Some(forgotten) = standing.forgotten() {
+        let registration = self.0.store.registration().borrow();
+        if let Some(forgotten) = registration.forgotten() {
             return Err(forgotten.to_owned());
         }
         if self.0.store.is_draining() {
@@ -51,11 +51,11 @@ impl DataProbe {
         if let Some(serial) = self.0.view.revoked() {
             return Err(format!("certificate {serial}, which the node signs under, is revoked"));
         }
-        let (recorded, regions) = (standing.recorded.len(), self.0.store.regions().len());
-        if standing.serves(regions) {
+        let (recorded, regions) = (registration.recorded.len(), self.0.store.regions().len());
+        if registration.serves(regions) {
             return Ok(());
         }
-        Err(format!("{recorded} of {regions} regions are registered; last heard: {:?}", standing.last))
+        Err(format!("{recorded} of {regions} regions are registered; last heard: {:?}", registration.last))
     }
 
     /// What the node answers to a call of `NodeStatus`.
@@ -65,7 +65,7 @@ impl DataProbe {
         // This may read a file, so it precedes the lock.
         let credentials = trust.status();
         let holdings = store.lock();
-        let regions = holdings.lives().into_iter();
+        let regions = holdings.incarnations().into_iter();
         v1::NodeStatusReply {
             node: identity.id.0,
             instance: identity.instance,
@@ -85,6 +85,6 @@ impl DataProbe {
     /// Sets the gauges that tell where the node stands. To be called before its metrics are shown.
     pub fn record_metrics(&self) {
         self.0.trust.record_metrics();
-        metrics::stand(&self.0.store);
+        metrics::record_gauges(&self.0.store);
     }
 }

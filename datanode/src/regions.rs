@@ -14,7 +14,7 @@ use crate::{
     metas::{LeaderCallError, with_timeout},
     metrics::Meters,
     rotations::{self, Cause, Rotated},
-    store::{RegionSeat, Store},
+    store::{RegionHandle, Store},
 };
 use bytes::Bytes;
 use quarry_proto::{convert, refusal::Refusal, v1};
@@ -58,7 +58,7 @@ impl Registrar {
     /// Keeps the region at `index` registered, until cancelled.
     pub(crate) async fn run(self: Arc<Self>, index: usize) {
         let region = &self.store.regions()[index];
-        let mut trouble = Trouble::new();
+        let mut backoff = RetryBackoff::new();
         // Those who want a key that is newer than their question. A new life has one, too.
         let mut waiting = Vec::new();
         loop {
@@ -69,7 +69,7 @@ impl Registrar {
             let mut record = loop {
                 match self.open(region, boot).await {
                     Ok(record) => break record,
-                    Err(error) => trouble.pause(&self.store, region, error).await,
+                    Err(error) => backoff.pause(&self.store, region, error).await,
                 }
             };
             let incarnation = record.statement.incarnation;
@@ -77,18 +77,18 @@ impl Registrar {
                 let announced = loop {
                     match self.announce(region, &record).await {
                         Ok(announced) => break announced,
-                        Err(error) => trouble.pause(&self.store, region, error).await,
+                        Err(error) => backoff.pause(&self.store, region, error).await,
                     }
                 };
-                if let Announced::Over = announced {
+                if let RecordResult::Over = announced {
                     break;
                 }
-                trouble = Trouble::new();
+                backoff = RetryBackoff::new();
                 let epoch = record.statement.epoch;
                 tracing::info!(region = %region.id, %incarnation, %epoch, "region registered");
-                self.store.registration().send_modify(|standing| {
-                    standing.recorded.insert(region.id.index);
-                    standing.last = "registered".to_owned();
+                self.store.registration().send_modify(|registration| {
+                    registration.recorded.insert(region.id.index);
+                    registration.last = "registered".to_owned();
                 });
                 for asker in waiting.drain(..) {
                     // Whoever gave up does not want to know.
@@ -96,29 +96,29 @@ impl Registrar {
                 }
                 let Some(cause) = self.epoch_ends(region, incarnation).await else { break };
                 waiting.append(&mut region.rotations.take());
-                let Some(next) = self.rotate(region, incarnation, &mut trouble).await else { break };
+                let Some(next) = self.rotate(region, incarnation, &mut backoff).await else { break };
                 self.meters.rotated(cause);
                 record = next;
             }
-            self.store.registration().send_modify(|standing| {
-                standing.recorded.remove(&region.id.index);
+            self.store.registration().send_modify(|registration| {
+                registration.recorded.remove(&region.id.index);
             });
         }
     }
 
     /// Waits until the region needs a new key, none if its life is over.
-    async fn epoch_ends(&self, region: &RegionSeat, incarnation: Incarnation) -> Option<Cause> {
+    async fn epoch_ends(&self, region: &RegionHandle, incarnation: Incarnation) -> Option<Cause> {
         let lifetime = self.rotate_every.map(|every| rotations::lifetime(every, entropy::key()));
         let due = lifetime.map(|lifetime| Instant::now() + lifetime);
         loop {
-            if !self.store.lock().lives().contains(&(region.id, incarnation)) {
+            if !self.store.lock().incarnations().contains(&(region.id, incarnation)) {
                 return None;
             }
             if region.rotations.is_asked() {
                 return Some(Cause::Command);
             }
             tokio::select! {
-                () = region.bell.notified() => {}
+                () = region.wake.notified() => {}
                 () = async { sleep_until(due.expect("only with a schedule")).await }, if due.is_some() => {
                     return Some(Cause::Schedule);
                 }
@@ -129,22 +129,22 @@ impl Registrar {
     /// Ends the epoch and begins the next one, none if the life is over.
     async fn rotate(
         &self,
-        region: &RegionSeat,
+        region: &RegionHandle,
         incarnation: Incarnation,
-        trouble: &mut Trouble,
+        backoff: &mut RetryBackoff,
     ) -> Option<Signed<RegionRecord>> {
         loop {
             let rotated = self.store.lock().rotate(region.id.index, incarnation);
             match rotated {
                 Ok(record) => return record.map(|record| self.cluster.view().sign(record)),
                 // The old key is dead all the same.
-                Err(error) => trouble.pause(&self.store, region, error.to_string()).await,
+                Err(error) => backoff.pause(&self.store, region, error.to_string()).await,
             }
         }
     }
 
     /// Asks the directory for a life, and opens the region for it.
-    async fn open(&self, region: &RegionSeat, boot: [u8; 16]) -> Result<Signed<RegionRecord>, String> {
+    async fn open(&self, region: &RegionHandle, boot: [u8; 16]) -> Result<Signed<RegionRecord>, String> {
         let request = v1::RegisterRegionRequest {
             certificate: self.cluster.view().certificate().encode().into(),
             region: Some(region.id.into()),
@@ -176,7 +176,7 @@ impl Registrar {
     }
 
     /// Tells the directory how the region can be read.
-    async fn announce(&self, region: &RegionSeat, record: &Signed<RegionRecord>) -> Result<Announced, String> {
+    async fn announce(&self, region: &RegionHandle, record: &Signed<RegionRecord>) -> Result<RecordResult, String> {
         let request = v1::RecordRegionRequest { record: record.encode().into() };
         let metas = self.cluster.metas();
         let call = metas.at_leader(DIRECTORY, Instant::now() + ROUND, move |address, deadline| {
@@ -188,44 +188,44 @@ impl Registrar {
             Ok(reply) => {
                 let feed = reply.feed.map(FeedNumber::from).unwrap_or_default();
                 let still = self.store.lock().recorded(region.id.index, record.clone(), feed);
-                Ok(if still { Announced::Recorded } else { Announced::Over })
+                Ok(if still { RecordResult::Recorded } else { RecordResult::Over })
             }
             Err(LeaderCallError::Refused {
                 refusal: Refusal::StaleIncarnation(_) | Refusal::StaleGeneration(_),
                 ..
             }) => {
                 self.store.void(&[(region.id, incarnation)], None);
-                Ok(Announced::Over)
+                Ok(RecordResult::Over)
             }
             Err(error) => {
-                let over = !self.store.lock().lives().contains(&(region.id, incarnation));
-                if over { Ok(Announced::Over) } else { Err(error.to_string()) }
+                let over = !self.store.lock().incarnations().contains(&(region.id, incarnation));
+                if over { Ok(RecordResult::Over) } else { Err(error.to_string()) }
             }
         }
     }
 }
 
-enum Announced {
+enum RecordResult {
     Recorded,
     /// That life ended before it could be recorded.
     Over,
 }
 
 /// Waits longer after each failure, and logs one only when it changed.
-struct Trouble {
+struct RetryBackoff {
     last: String,
     pause: Duration,
 }
 
-impl Trouble {
+impl RetryBackoff {
     fn new() -> Self {
         Self { last: String::new(), pause: PAUSE_FIRST }
     }
 
-    async fn pause(&mut self, store: &Store, region: &RegionSeat, error: String) {
+    async fn pause(&mut self, store: &Store, region: &RegionHandle, error: String) {
         if self.last != error {
             tracing::warn!(region = %region.id, error, "the region cannot be registered yet, trying on");
-            store.registration().send_modify(|standing| standing.last.clone_from(&error));
+            store.registration().send_modify(|registration| registration.last.clone_from(&error));
             self.last = error;
         }
         sleep(self.pause).await;

@@ -5,20 +5,20 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// How registration stands.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Standing {
+pub(crate) struct RegistrationStatus {
     /// Regions that the directory has a record of.
     pub(crate) recorded: BTreeSet<RegionIndex>,
     /// What was last heard of the directory.
     pub(crate) last: String,
     /// What each meta node that answers, by its address, said last of this node: that its number is used up, and why, or nothing of the kind.
-    pub(crate) told: BTreeMap<String, Option<String>>,
+    pub(crate) meta_replies: BTreeMap<String, Option<String>>,
     /// How many meta nodes are asked.
-    pub(crate) asked: usize,
+    pub(crate) metas_polled: usize,
     /// Addresses of the meta nodes of the newest known generation.
     pub(crate) members: BTreeSet<String>,
 }
 
-impl Standing {
+impl RegistrationStatus {
     /// Whether all `regions` regions can be written and read.
     pub(crate) fn serves(&self, regions: usize) -> bool {
         self.forgotten().is_none() && self.recorded.len() == regions
@@ -29,9 +29,9 @@ impl Standing {
     pub(crate) fn forgotten(&self) -> Option<&str> {
         // The configuration may name meta nodes that are lost for good, so the members suffice. A member that moved replies only at
         // its configured address, so a majority of all addresses suffices too.
-        let of_members = self.members.iter().filter_map(|address| self.told.get(address));
+        let of_members = self.members.iter().filter_map(|address| self.meta_replies.get(address));
         unopposed_majority(of_members, self.members.len())
-            .or_else(|| unopposed_majority(self.told.values(), self.asked))
+            .or_else(|| unopposed_majority(self.meta_replies.values(), self.metas_polled))
     }
 }
 
@@ -47,25 +47,26 @@ mod tests {
 
     #[test]
     fn configured_meta_nodes_that_are_not_members_do_not_keep_a_forgotten_node_running() {
-        let told = [("h:2".to_owned(), Some("forgotten".to_owned()))].into();
+        let meta_replies = [("h:2".to_owned(), Some("forgotten".to_owned()))].into();
         let members = ["h:1", "h:2", "h:3"].map(str::to_owned).into();
-        let mut standing = Standing { asked: 3, told, members, ..Standing::default() };
-        assert_eq!(standing.forgotten(), None);
-        standing.members = ["h:2".to_owned()].into();
-        assert_eq!(standing.forgotten(), Some("forgotten"));
-        standing.told.insert("h:1".to_owned(), None);
-        assert_eq!(standing.forgotten(), Some("forgotten"), "a removed meta node has no veto");
+        let mut registration =
+            RegistrationStatus { metas_polled: 3, meta_replies, members, ..RegistrationStatus::default() };
+        assert_eq!(registration.forgotten(), None);
+        registration.members = ["h:2".to_owned()].into();
+        assert_eq!(registration.forgotten(), Some("forgotten"));
+        registration.meta_replies.insert("h:1".to_owned(), None);
+        assert_eq!(registration.forgotten(), Some("forgotten"), "a removed meta node has no veto");
     }
 
     #[test]
     fn a_node_takes_itself_for_forgotten_only_when_a_majority_of_all_meta_nodes_says_so() {
-        let mut standing = Standing { asked: 3, ..Standing::default() };
+        let mut registration = RegistrationStatus { metas_polled: 3, ..RegistrationStatus::default() };
         let mut says = |meta: &str, said: Option<Option<&str>>| {
             match said {
-                Some(used_up) => standing.told.insert(meta.to_owned(), used_up.map(str::to_owned)),
-                None => standing.told.remove(meta),
+                Some(used_up) => registration.meta_replies.insert(meta.to_owned(), used_up.map(str::to_owned)),
+                None => registration.meta_replies.remove(meta),
             };
-            standing.forgotten().map(str::to_owned)
+            registration.forgotten().map(str::to_owned)
         };
         let forgotten = Some(Some("forgotten"));
         assert_eq!(says("h:1", forgotten), None, "the only one that answers may be of a history that was given up");
@@ -73,8 +74,11 @@ mod tests {
         assert_eq!(says("h:3", forgotten), None, "those two may be, and the other one knows of nothing");
         assert_eq!(says("h:2", None).as_deref(), Some("forgotten"), "it does not answer any more");
         assert_eq!(says("h:1", Some(None)), None, "it took that back: a restore forgot that the node was forgotten");
-        let alone =
-            Standing { asked: 1, told: [("h:1".to_owned(), Some("why".to_owned()))].into(), ..Standing::default() };
+        let alone = RegistrationStatus {
+            metas_polled: 1,
+            meta_replies: [("h:1".to_owned(), Some("why".to_owned()))].into(),
+            ..RegistrationStatus::default()
+        };
         assert!(alone.forgotten().is_some() && !alone.serves(0));
     }
 }

@@ -8,8 +8,8 @@ use crate::{
     entropy,
     moves::Mover,
     probe::DataProbe,
+    re_sign::KeyRotator,
     refusals::{arm_refusal, cache_only, check_count, confirm_refusal, not_ready, untrusted},
-    resign::KeyRotator,
     store::Store,
 };
 use quarry_proto::{
@@ -97,9 +97,9 @@ pub(crate) async fn serve(
 
 /// SERVING while every region is registered and the node does not stop.
 async fn report_health(store: Arc<Store>, health: HealthReporter, drain: CancellationToken) {
-    let mut standing = store.registration().subscribe();
+    let mut registration = store.registration().subscribe();
     loop {
-        let ready = standing.borrow_and_update().serves(store.regions().len());
+        let ready = registration.borrow_and_update().serves(store.regions().len());
         let status = if ready && !drain.is_cancelled() {
             tonic_health::ServingStatus::Serving
         } else {
@@ -109,7 +109,7 @@ async fn report_health(store: Arc<Store>, health: HealthReporter, drain: Cancell
             health.set_service_status(name, status).await;
         }
         tokio::select! {
-            changed = standing.changed() => if changed.is_err() { return },
+            changed = registration.changed() => if changed.is_err() { return },
             () = drain.cancelled(), if !drain.is_cancelled() => {}
             () = sleep(DEADLINE_MAX) => {}
         }
@@ -136,11 +136,11 @@ impl DataNode for Service {
         cache_only(grant.class)?;
         let grant = Arc::new(grant);
         let armed = self.store.lock().arm(self.store.now(), &grant, writer);
-        let lent = armed.map_err(|error| arm_refusal(&error))?;
+        let write_region = armed.map_err(|error| arm_refusal(&error))?;
         Ok(Response::new(v1::ArmReply {
-            lane_address: lent.address.into(),
-            write_key: lent.key,
-            base: lent.base,
+            lane_address: write_region.address.into(),
+            write_key: write_region.key,
+            base: write_region.base,
             provider: self.provider.clone(),
         }))
     }
@@ -188,7 +188,7 @@ impl DataNode for Service {
     ) -> Result<Response<v1::RegionRecordReply>, Status> {
         let index = RegionIndex(request.into_inner().region);
         let holdings = self.store.lock();
-        let (incarnation, record) = holdings.standing(index).unzip();
+        let (incarnation, record) = holdings.current_record(index).unzip();
         Ok(Response::new(v1::RegionRecordReply {
             incarnation: incarnation.map(Into::into),
             record: record.flatten().map(|record| record.encode().into()).unwrap_or_default(),

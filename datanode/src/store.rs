@@ -8,7 +8,7 @@ use crate::{
     clock::Clock,
     holdings::Holdings,
     refusals,
-    registration::Standing,
+    registration::RegistrationStatus,
     rotations::{Rotated, Rotations},
 };
 use parking_lot::{Mutex, MutexGuard};
@@ -34,19 +34,19 @@ const EXPIRY_EVERY: Duration = Duration::from_millis(200);
 pub(crate) struct Store {
     holdings: Mutex<Holdings>,
     clock: Clock,
-    regions: Vec<RegionSeat>,
-    registration: watch::Sender<Standing>,
+    regions: Vec<RegionHandle>,
+    registration: watch::Sender<RegistrationStatus>,
     /// Set once, when the node begins to stop.
     draining: AtomicBool,
 }
 
 /// The part of a region that is accessible without the holdings lock.
-pub(crate) struct RegionSeat {
+pub(crate) struct RegionHandle {
     pub(crate) id: RegionId,
     pub(crate) length: u64,
     pub(crate) rotations: Rotations,
     /// Wakes the region's task when the incarnation ends or a rotation is requested.
-    pub(crate) bell: Notify,
+    pub(crate) wake: Notify,
 }
 
 impl Store {
@@ -57,11 +57,11 @@ impl Store {
         let mut regions = Vec::with_capacity(memories.len());
         for (index, memory) in (0..).map(RegionIndex).zip(memories) {
             let id = RegionId { node, index };
-            regions.push(RegionSeat {
+            regions.push(RegionHandle {
                 id,
                 length: memory.len() as u64,
                 rotations: Rotations::default(),
-                bell: Notify::new(),
+                wake: Notify::new(),
             });
             holdings.add_region(id, memory);
         }
@@ -84,11 +84,11 @@ impl Store {
         self.clock.now()
     }
 
-    pub(crate) fn regions(&self) -> &[RegionSeat] {
+    pub(crate) fn regions(&self) -> &[RegionHandle] {
         &self.regions
     }
 
-    pub(crate) fn registration(&self) -> &watch::Sender<Standing> {
+    pub(crate) fn registration(&self) -> &watch::Sender<RegistrationStatus> {
         &self.registration
     }
 
@@ -110,8 +110,9 @@ impl Store {
     pub(crate) fn void(&self, over: &[(RegionId, Incarnation)], feed: Option<FeedNumber>) {
         for (region, over) in over {
             let mut holdings = self.holdings.lock();
-            let lives = holdings.lives();
-            let Some((_, current)) = lives.into_iter().find(|(id, current)| id == region && over >= current) else {
+            let incarnations = holdings.incarnations();
+            let Some((_, current)) = incarnations.into_iter().find(|(id, current)| id == region && over >= current)
+            else {
                 continue;
             };
             if !holdings.heard_by(region.index, feed) {
@@ -121,11 +122,11 @@ impl Store {
             drop(holdings);
             if gone {
                 tracing::warn!(%region, %current, "the region's life is over: its lanes and its reader are closed");
-                self.registration.send_modify(|standing| {
-                    standing.recorded.remove(&region.index);
+                self.registration.send_modify(|registration| {
+                    registration.recorded.remove(&region.index);
                 });
-                if let Some(seat) = self.regions.iter().find(|seat| seat.id == *region) {
-                    seat.bell.notify_one();
+                if let Some(handle) = self.regions.iter().find(|handle| handle.id == *region) {
+                    handle.wake.notify_one();
                 }
             }
         }
@@ -144,17 +145,17 @@ impl Store {
         deadline: Instant,
     ) -> Result<v1::RotateRegionReply, Refusal> {
         refusals::check_why(&asked.why)?;
-        let wanted = |seat: &&RegionSeat| asked.region.is_none_or(|index| seat.id.index == RegionIndex(index));
-        let seats: Vec<&RegionSeat> = self.regions.iter().filter(wanted).collect();
-        if seats.is_empty() {
+        let wanted = |handle: &&RegionHandle| asked.region.is_none_or(|index| handle.id.index == RegionIndex(index));
+        let handles: Vec<&RegionHandle> = self.regions.iter().filter(wanted).collect();
+        if handles.is_empty() {
             let expected = format_args!("0 to {}", self.regions.len() - 1);
             return Err(Refusal::malformed("region", expected, asked.region.unwrap_or_default()));
         }
-        let mut done = Vec::with_capacity(seats.len());
-        for seat in seats {
-            tracing::info!(region = %seat.id, why = asked.why, "a new read key is asked for");
-            done.push((seat.id, seat.rotations.ask()));
-            seat.bell.notify_one();
+        let mut done = Vec::with_capacity(handles.len());
+        for handle in handles {
+            tracing::info!(region = %handle.id, why = asked.why, "a new read key is asked for");
+            done.push((handle.id, handle.rotations.ask()));
+            handle.wake.notify_one();
         }
         let mut regions = Vec::with_capacity(done.len());
         for (region, done) in done {

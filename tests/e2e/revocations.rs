@@ -87,7 +87,7 @@ async fn what_a_revoked_data_node_signed_is_read_no_more_and_the_other_copies_ar
     client.close().await.unwrap();
 }
 
-/// Guards: what a node signed with its old key is signed again (`datanode/src/resign.rs`), and so are the records of its regions.
+/// Guards: what a node signed with its old key is signed again (`datanode/src/re_sign.rs`), and so are the records of its regions.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_data_node_gets_another_key_and_once_the_old_one_is_revoked_everything_is_read_as_before() {
     let cluster = TestCluster::start_small(2, 64 << 20).await;

@@ -93,7 +93,7 @@ impl KeyRotator {
         let shards = self.learn_revocations(deadline).await?;
         let rotated = self.store.rotate_read_keys(v1::RotateRegionRequest { region: None, why }, deadline).await?;
         change.last.resize(shards as usize, None);
-        let each = (1..).zip(&mut change.last).map(|(shard, last)| self.resign(shard, serial, last, deadline));
+        let each = (1..).zip(&mut change.last).map(|(shard, last)| self.re_sign(shard, serial, last, deadline));
         let resigned = try_join_all(each).await?;
         let resigned = resigned.iter().sum();
         tracing::info!(%serial, resigned, "nothing depends on an older key of this node");
@@ -114,7 +114,7 @@ impl KeyRotator {
     }
 
     /// Signs again what a shard holds, until nothing that was signed before can come. Answers how many batches that were.
-    async fn resign(
+    async fn re_sign(
         &self,
         shard: u32,
         serial: CertificateSerial,

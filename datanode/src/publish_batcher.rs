@@ -47,7 +47,7 @@ const ALONE_FOR: Duration = Duration::from_secs(30);
 pub(crate) type Answer = Result<v1::PublishReply, Status>;
 
 /// Carries publishes to a meta node.
-pub(crate) trait Carry: Send + Sync + 'static {
+pub(crate) trait PublishTransport: Send + Sync + 'static {
     /// The answers to these, in their order, from one call that its caller gives until then.
     ///
     /// # Errors
@@ -61,16 +61,16 @@ pub(crate) trait Carry: Send + Sync + 'static {
 }
 
 /// The lines to all meta nodes.
-pub(crate) struct Sharing<C> {
-    carrier: Arc<C>,
+pub(crate) struct PublishBatcher<C> {
+    transport: Arc<C>,
     /// By address; there are as many as there are meta nodes to which something is on its way, and those that do not know calls of several.
-    lines: Mutex<BTreeMap<String, Line>>,
+    queues: Mutex<BTreeMap<String, MetaQueue>>,
 }
 
 /// What is on its way to one meta node, and what waits.
 #[derive(Default)]
-struct Line {
-    on_the_way: usize,
+struct MetaQueue {
+    in_flight: usize,
     /// Further calls on their way, which others do not wait for.
     late: usize,
     waiting: VecDeque<Waiting>,
@@ -86,16 +86,16 @@ struct Waiting {
     answer: oneshot::Sender<Answer>,
 }
 
-impl Line {
+impl MetaQueue {
     fn wait(&mut self, waiting: Waiting) {
         self.bytes += waiting.bytes;
         self.waiting.push_back(waiting);
     }
 
     /// Those that leave now, if it is time for a call.
-    fn depart(&mut self) -> Option<Vec<Waiting>> {
+    fn take_batch(&mut self) -> Option<Vec<Waiting>> {
         let full = self.waiting.len() >= PUBLISHES_TOGETHER_MAX || self.bytes >= CALL_BYTES;
-        match self.on_the_way {
+        match self.in_flight {
             ..OPEN => {}
             OPEN..WINDOW if full => {}
             _ => return None,
@@ -114,13 +114,13 @@ impl Line {
         if together.is_empty() {
             return None;
         }
-        self.on_the_way += 1;
+        self.in_flight += 1;
         Some(together)
     }
 }
 
 /// How a publish leaves.
-enum Leave {
+enum Dispatch {
     /// Now, alone; those that gather meanwhile follow when this is over.
     First(v1::PublishRequest),
     /// Now, alone: nobody shares.
@@ -132,23 +132,23 @@ enum Leave {
 }
 
 /// A call that is on its way. When it ends, however it does, those that wait leave.
-struct Passage<C: Carry> {
-    sharing: Arc<Sharing<C>>,
+struct InFlightCall<C: PublishTransport> {
+    batcher: Arc<PublishBatcher<C>>,
     address: String,
     is_late: bool,
 }
 
-impl<C: Carry> Drop for Passage<C> {
+impl<C: PublishTransport> Drop for InFlightCall<C> {
     fn drop(&mut self) {
-        if let Some(next) = self.sharing.ended(&self.address, self.is_late) {
+        if let Some(next) = self.batcher.ended(&self.address, self.is_late) {
             self.send_off(next);
         }
     }
 }
 
-impl<C: Carry> Sharing<C> {
-    pub(crate) fn new(carrier: Arc<C>) -> Arc<Self> {
-        Arc::new(Self { carrier, lines: Mutex::default() })
+impl<C: PublishTransport> PublishBatcher<C> {
+    pub(crate) fn new(transport: Arc<C>) -> Arc<Self> {
+        Arc::new(Self { transport, queues: Mutex::default() })
     }
 
     /// One attempt to publish at the meta node with this address. It is over when this future is dropped.
@@ -161,69 +161,69 @@ impl<C: Carry> Sharing<C> {
         publish: v1::PublishRequest,
         until: Instant,
     ) -> Answer {
-        match self.leave(&address, publish, until) {
-            Leave::First(publish) => {
-                let mut passage = Passage::new(Arc::clone(&self), address.clone());
-                passage.watched(self.alone(&address, publish, until)).await
+        match self.dispatch(&address, publish, until) {
+            Dispatch::First(publish) => {
+                let mut call = InFlightCall::new(Arc::clone(&self), address.clone());
+                call.watched(self.alone(&address, publish, until)).await
             }
-            Leave::Alone(publish) => self.alone(&address, publish, until).await,
-            Leave::Together(answer) => answered(answer).await,
-            Leave::Full(answer, together) => {
-                tokio::spawn(Passage::new(self, address).carry(together));
+            Dispatch::Alone(publish) => self.alone(&address, publish, until).await,
+            Dispatch::Together(answer) => answered(answer).await,
+            Dispatch::Full(answer, together) => {
+                tokio::spawn(InFlightCall::new(self, address).carry(together));
                 answered(answer).await
             }
         }
     }
 
-    fn leave(&self, address: &str, mut publish: v1::PublishRequest, until: Instant) -> Leave {
-        let mut lines = self.lines.lock();
-        let Some(line) = lines.get_mut(address) else {
-            lines.insert(address.to_owned(), Line { on_the_way: 1, ..Line::default() });
-            return Leave::First(publish);
+    fn dispatch(&self, address: &str, mut publish: v1::PublishRequest, until: Instant) -> Dispatch {
+        let mut queues = self.queues.lock();
+        let Some(queue) = queues.get_mut(address) else {
+            queues.insert(address.to_owned(), MetaQueue { in_flight: 1, ..MetaQueue::default() });
+            return Dispatch::First(publish);
         };
-        match line.alone_until {
-            Some(until) if Instant::now() < until => return Leave::Alone(publish),
-            _ => line.alone_until = None,
+        match queue.alone_until {
+            Some(until) if Instant::now() < until => return Dispatch::Alone(publish),
+            _ => queue.alone_until = None,
         }
-        if line.on_the_way < OPEN && line.waiting.is_empty() {
-            line.on_the_way += 1;
-            return Leave::First(publish);
+        if queue.in_flight < OPEN && queue.waiting.is_empty() {
+            queue.in_flight += 1;
+            return Dispatch::First(publish);
         }
         publish.request_id = CallId::current().map(|id| id.as_str().to_owned()).unwrap_or_default();
         let (answer, answered) = oneshot::channel();
-        line.wait(Waiting { bytes: bytes(&publish), publish, until, answer });
-        match line.depart() {
-            Some(together) => Leave::Full(answered, together),
-            None => Leave::Together(answered),
+        queue.wait(Waiting { bytes: bytes(&publish), publish, until, answer });
+        match queue.take_batch() {
+            Some(together) => Dispatch::Full(answered, together),
+            None => Dispatch::Together(answered),
         }
     }
 
     /// A call ended: those that leave in its place.
     fn ended(&self, address: &str, was_late: bool) -> Option<Vec<Waiting>> {
-        let mut lines = self.lines.lock();
-        let line = lines.get_mut(address)?;
-        let count = if was_late { &mut line.late } else { &mut line.on_the_way };
+        let mut queues = self.queues.lock();
+        let queue = queues.get_mut(address)?;
+        let count = if was_late { &mut queue.late } else { &mut queue.in_flight };
         *count -= 1;
-        let next = line.depart();
-        if line.on_the_way == 0 && line.late == 0 && line.alone_until.is_none() {
-            lines.remove(address);
+        let next = queue.take_batch();
+        if queue.in_flight == 0 && queue.late == 0 && queue.alone_until.is_none() {
+            queues.remove(address);
         }
         next
     }
 
     /// A call is late: those that leave beside it; none if too many are late.
     fn late(&self, address: &str) -> Option<Option<Vec<Waiting>>> {
-        let mut lines = self.lines.lock();
-        let line = lines.get_mut(address).filter(|line| line.late < LATE_MAX)?;
-        line.on_the_way -= 1;
-        line.late += 1;
-        Some(line.depart())
+        let mut queues = self.queues.lock();
+        let queue = queues.get_mut(address).filter(|queue| queue.late < LATE_MAX)?;
+        queue.in_flight -= 1;
+        queue.late += 1;
+        Some(queue.take_batch())
     }
 
     async fn alone(&self, address: &str, mut publish: v1::PublishRequest, until: Instant) -> Answer {
         // Of one that waited: the call carries it as every call does.
         let id = CallId::parse(std::mem::take(&mut publish.request_id).as_bytes());
-        let carried = self.carrier.carry(address, vec![publish], until);
+        let carried = self.transport.carry(address, vec![publish], until);
         let answers = match id {
             Some(id) => id.scope(carried).await,
             None => carried.await,
@@ -240,16 +240,16 @@ impl<C: Carry> Sharing<C> {
     }
 }
 
-impl<C: Carry> Passage<C> {
-    const fn new(sharing: Arc<Sharing<C>>, address: String) -> Self {
-        Self { sharing, address, is_late: false }
+impl<C: PublishTransport> InFlightCall<C> {
+    const fn new(batcher: Arc<PublishBatcher<C>>, address: String) -> Self {
+        Self { batcher, address, is_late: false }
     }
 
     /// These leave now.
     fn send_off(&self, together: Vec<Waiting>) {
         // Without a runtime the process ends, and nobody waits.
         if let Ok(runtime) = Handle::try_current() {
-            runtime.spawn(Self::new(Arc::clone(&self.sharing), self.address.clone()).carry(together));
+            runtime.spawn(Self::new(Arc::clone(&self.batcher), self.address.clone()).carry(together));
         }
     }
 
@@ -259,7 +259,7 @@ impl<C: Carry> Passage<C> {
         if let Ok(ended) = timeout(LATE, &mut call).await {
             return ended;
         }
-        if let Some(next) = self.sharing.late(&self.address) {
+        if let Some(next) = self.batcher.late(&self.address) {
             self.is_late = true;
             if let Some(next) = next {
                 self.send_off(next);
@@ -270,15 +270,15 @@ impl<C: Carry> Passage<C> {
 
     /// Carries these in one call and hands out their answers.
     async fn carry(mut self, together: Vec<Waiting>) {
-        let (sharing, address) = (Arc::clone(&self.sharing), self.address.clone());
+        let (batcher, address) = (Arc::clone(&self.batcher), self.address.clone());
         let together = match <[Waiting; 1]>::try_from(together) {
-            Ok([one]) => return self.watched(sharing.one(&address, one)).await,
+            Ok([one]) => return self.watched(batcher.one(&address, one)).await,
             Err(several) => several,
         };
         let Some(until) = together.iter().map(|waiting| waiting.until).max() else { return };
         // Kept, should they have to leave one by one; what is large in them is shared.
         let publishes: Vec<v1::PublishRequest> = together.iter().map(|waiting| waiting.publish.clone()).collect();
-        let carried = sharing.carrier.carry(&address, publishes, until);
+        let carried = batcher.transport.carry(&address, publishes, until);
         let failed = match self.watched(timeout_at(until, carried)).await {
             Ok(Ok(answers)) if answers.len() == together.len() => {
                 for (waiting, answer) in together.into_iter().zip(answers) {
@@ -291,10 +291,10 @@ impl<C: Carry> Passage<C> {
             Err(_) => late(),
         };
         if matches!(Refusal::from_status(&failed), Some(Refusal::Malformed(_))) {
-            sharing.part(&address);
+            batcher.disable_batching(&address);
             for waiting in together {
-                let (sharing, address) = (Arc::clone(&sharing), address.clone());
-                tokio::spawn(async move { sharing.one(&address, waiting).await });
+                let (batcher, address) = (Arc::clone(&batcher), address.clone());
+                tokio::spawn(async move { batcher.one(&address, waiting).await });
             }
             return;
         }
@@ -304,12 +304,12 @@ impl<C: Carry> Passage<C> {
     }
 }
 
-impl<C> Sharing<C> {
+impl<C> PublishBatcher<C> {
     /// Nobody shares a call to this meta node for a while.
-    fn part(&self, address: &str) {
+    fn disable_batching(&self, address: &str) {
         tracing::info!(address, "the meta node knows no calls of several publishes: they leave one by one");
-        if let Some(line) = self.lines.lock().get_mut(address) {
-            line.alone_until = Some(Instant::now() + ALONE_FOR);
+        if let Some(queue) = self.queues.lock().get_mut(address) {
+            queue.alone_until = Some(Instant::now() + ALONE_FOR);
         }
     }
 }
@@ -378,7 +378,7 @@ mod tests {
         lost: AtomicBool,
     }
 
-    impl Carry for Meta {
+    impl PublishTransport for Meta {
         async fn carry(&self, _: &str, publishes: Vec<v1::PublishRequest>, _: Instant) -> Result<Vec<Answer>, Status> {
             let slots: Vec<u32> = publishes.iter().map(|publish| publish.entries[0].slot).collect();
             self.calls.lock().push(slots.clone());
@@ -402,7 +402,7 @@ mod tests {
 
     struct Scene {
         meta: Arc<Meta>,
-        sharing: Arc<Sharing<Meta>>,
+        batcher: Arc<PublishBatcher<Meta>>,
         began: Instant,
     }
 
@@ -411,7 +411,7 @@ mod tests {
             let (calls, names, lets) = (Mutex::default(), Mutex::default(), Semaphore::new(0));
             let meta = Meta { calls, names, lets, knows_several: AtomicBool::new(true), lost: AtomicBool::new(false) };
             let meta = Arc::new(meta);
-            Self { sharing: Sharing::new(Arc::clone(&meta)), meta, began: Instant::now() }
+            Self { batcher: PublishBatcher::new(Arc::clone(&meta)), meta, began: Instant::now() }
         }
 
         /// Somebody publishes this slot and gives up so many seconds after the beginning.
@@ -424,7 +424,7 @@ mod tests {
                 entries: vec![v1::CommitEntry { slot, ..Default::default() }],
                 ..Default::default()
             };
-            let attempt = Arc::clone(&self.sharing).publish(AT.to_owned(), publish, until);
+            let attempt = Arc::clone(&self.batcher).publish(AT.to_owned(), publish, until);
             let attempt = CallId::parse(format!("call-{slot}").as_bytes()).unwrap().scope(attempt);
             let publishing = tokio::spawn(async move { timeout_at(until, attempt).await.ok() });
             self.settle().await;
@@ -466,7 +466,7 @@ mod tests {
         assert_eq!((applied(second.await.unwrap()), applied(fourth.await.unwrap())), (2, 4));
         let refused = refused.await.unwrap().unwrap().unwrap_err();
         assert!(matches!(Refusal::from_status(&refused), Some(Refusal::UnknownGrant(_))));
-        assert!(scene.sharing.lines.lock().is_empty(), "nothing is left of it");
+        assert!(scene.batcher.queues.lock().is_empty(), "nothing is left of it");
         // The next one is a lone one again.
         let last = scene.publish(5, 9).await;
         assert_eq!(scene.calls()[2], [5]);
@@ -536,7 +536,7 @@ mod tests {
         assert_eq!(scene.calls(), [vec![1], vec![3, 4]]);
         scene.let_pass(1).await;
         assert_eq!(applied(longest.await.unwrap()), 4);
-        assert!(scene.sharing.lines.lock().is_empty(), "nothing is left of it");
+        assert!(scene.batcher.queues.lock().is_empty(), "nothing is left of it");
     }
 
     #[tokio::test(start_paused = true)]
@@ -566,7 +566,7 @@ mod tests {
         for (publish, slot) in all.into_iter().zip(100..) {
             assert_eq!(applied(publish.await.unwrap()), slot);
         }
-        assert!(scene.sharing.lines.lock().is_empty(), "nothing is left of it");
+        assert!(scene.batcher.queues.lock().is_empty(), "nothing is left of it");
     }
 
     #[tokio::test(start_paused = true)]
@@ -634,7 +634,7 @@ mod tests {
         };
         let until = scene.began + Duration::from_secs(9);
         let all: Vec<_> = (0..3 * WINDOW)
-            .map(|_| tokio::spawn(Arc::clone(&scene.sharing).publish(AT.to_owned(), large.clone(), until)))
+            .map(|_| tokio::spawn(Arc::clone(&scene.batcher).publish(AT.to_owned(), large.clone(), until)))
             .collect();
         scene.settle().await;
         let sizes = || scene.calls()[3..].iter().map(Vec::len).collect::<Vec<_>>();
