@@ -34,6 +34,7 @@ impl FabricAddress {
 
     /// A socket address, as the `net` and `tcp` providers write it.
     #[expect(clippy::host_endian_bytes, reason = "sa_family is in the host's order by definition")]
+    #[cfg(feature = "fake")]
     pub(crate) fn of_socket(ip: Ipv4Addr, port: u16) -> Self {
         let family = u16::try_from(libc::AF_INET).expect("a small number");
         let mut bytes = [0; 16];

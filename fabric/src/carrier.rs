@@ -1,8 +1,10 @@
-//! What carries our operations: libfabric, or the double in memory. One name for each object that the rest of this crate uses,
+//! What carries our operations: libfabric, or the fake in memory. One name for each object that the rest of this crate uses,
 //! whichever it is.
 
+#[cfg(feature = "fake")]
+use crate::fake;
 use crate::{
-    Access, FabricAddress, FabricError, Provider, double,
+    Access, FabricAddress, FabricError, Provider,
     raw::{self, Completion, Order, Piece, Source, WaitObject},
 };
 use std::{os::fd::RawFd, sync::Arc};
@@ -14,18 +16,18 @@ pub(crate) enum Domain {
         /// Writers read back what they wrote, so what they may write they may read.
         reads_back: bool,
     },
-    Double(double::Domain),
+    #[cfg(feature = "fake")]
+    Fake(fake::Domain),
 }
 
 impl Domain {
     pub(crate) fn open(provider: &Provider, source: &Source) -> Result<Self, FabricError> {
-        match provider.network() {
-            None => {
-                let domain = raw::Domain::open(raw::discover(provider.name(), Some(source))?)?;
-                Ok(Self::Library { domain: Arc::new(domain), reads_back: provider.reads_back() })
-            }
-            Some(network) => Ok(Self::Double(network.open_domain())),
+        #[cfg(feature = "fake")]
+        if let Some(network) = provider.network() {
+            return Ok(Self::Fake(network.open_domain()));
         }
+        let domain = raw::Domain::open(raw::discover(provider.name(), Some(source))?)?;
+        Ok(Self::Library { domain: Arc::new(domain), reads_back: provider.reads_back() })
     }
 
     /// Registers `length` bytes at `start`, which the caller keeps mapped until the registration *and* every endpoint of this
@@ -42,7 +44,8 @@ impl Domain {
                 let also = if *reads_back && access == Access::RemoteWrite { Access::RemoteRead.flags() } else { 0 };
                 domain.register(start, length, access.flags() | also, key).map(Region::Library)
             }
-            Self::Double(domain) => domain.register(start, length, access, key).map(Region::Double),
+            #[cfg(feature = "fake")]
+            Self::Fake(domain) => domain.register(start, length, access, key).map(Region::Fake),
         }
     }
 
@@ -50,7 +53,8 @@ impl Domain {
     pub(crate) fn transmit_depth(&self) -> usize {
         match self {
             Self::Library { domain, .. } => domain.info.transmit_depth(),
-            Self::Double(_) => double::DEPTH,
+            #[cfg(feature = "fake")]
+            Self::Fake(_) => fake::DEPTH,
         }
     }
 
@@ -58,7 +62,8 @@ impl Domain {
     pub(crate) fn pieces_max(&self) -> usize {
         match self {
             Self::Library { domain, .. } => domain.info.pieces_max(),
-            Self::Double(_) => crate::PIECES_MAX,
+            #[cfg(feature = "fake")]
+            Self::Fake(_) => crate::PIECES_MAX,
         }
     }
 
@@ -66,7 +71,8 @@ impl Domain {
     pub(crate) fn virtual_addresses(&self) -> bool {
         match self {
             Self::Library { domain, .. } => domain.info.virtual_addresses(),
-            Self::Double(_) => false,
+            #[cfg(feature = "fake")]
+            Self::Fake(_) => false,
         }
     }
 }
@@ -74,7 +80,8 @@ impl Domain {
 /// A memory region known to a domain; closed when dropped.
 pub(crate) enum Region {
     Library(raw::Region),
-    Double(double::Region),
+    #[cfg(feature = "fake")]
+    Fake(fake::Region),
 }
 
 impl Region {
@@ -82,7 +89,8 @@ impl Region {
     pub(crate) fn key(&self) -> u64 {
         match self {
             Self::Library(region) => region.key(),
-            Self::Double(region) => region.key(),
+            #[cfg(feature = "fake")]
+            Self::Fake(region) => region.key(),
         }
     }
 
@@ -90,7 +98,8 @@ impl Region {
     pub(crate) fn descriptor(&self) -> usize {
         match self {
             Self::Library(region) => region.descriptor(),
-            Self::Double(_) => 0,
+            #[cfg(feature = "fake")]
+            Self::Fake(_) => 0,
         }
     }
 }
@@ -98,7 +107,8 @@ impl Region {
 /// An enabled endpoint with its queue.
 pub(crate) enum Wires {
     Library(raw::Wires),
-    Double(double::Wires),
+    #[cfg(feature = "fake")]
+    Fake(fake::Wires),
 }
 
 impl Wires {
@@ -107,7 +117,8 @@ impl Wires {
             Domain::Library { domain, .. } => {
                 raw::Wires::open(Arc::clone(domain), source, WaitObject::Descriptor).map(Self::Library)
             }
-            Domain::Double(domain) => domain.open_wires(source).map(Self::Double),
+            #[cfg(feature = "fake")]
+            Domain::Fake(domain) => domain.open_wires(source).map(Self::Fake),
         }
     }
 
@@ -115,14 +126,16 @@ impl Wires {
     pub(crate) fn descriptor(&self) -> RawFd {
         match self {
             Self::Library(wires) => wires.descriptor(),
-            Self::Double(wires) => wires.descriptor(),
+            #[cfg(feature = "fake")]
+            Self::Fake(wires) => wires.descriptor(),
         }
     }
 
     pub(crate) fn address(&self) -> Result<FabricAddress, FabricError> {
         match self {
             Self::Library(wires) => wires.address(),
-            Self::Double(wires) => Ok(wires.address()),
+            #[cfg(feature = "fake")]
+            Self::Fake(wires) => Ok(wires.address()),
         }
     }
 
@@ -130,14 +143,16 @@ impl Wires {
     pub(crate) fn insert(&self, address: &FabricAddress) -> Result<u64, FabricError> {
         match self {
             Self::Library(wires) => wires.insert(address),
-            Self::Double(wires) => Ok(wires.insert(address)),
+            #[cfg(feature = "fake")]
+            Self::Fake(wires) => Ok(wires.insert(address)),
         }
     }
 
     pub(crate) fn remove(&self, peer: u64) {
         match self {
             Self::Library(wires) => wires.remove(peer),
-            Self::Double(wires) => wires.remove(peer),
+            #[cfg(feature = "fake")]
+            Self::Fake(wires) => wires.remove(peer),
         }
     }
 
@@ -147,7 +162,8 @@ impl Wires {
     pub(crate) fn post(&self, order: &Order, pieces: impl Iterator<Item = Piece>) -> i32 {
         match self {
             Self::Library(wires) => wires.post(order, pieces),
-            Self::Double(wires) => wires.post(order, pieces),
+            #[cfg(feature = "fake")]
+            Self::Fake(wires) => wires.post(order, pieces),
         }
     }
 
@@ -155,7 +171,8 @@ impl Wires {
     pub(crate) fn progress(&self) -> Completions {
         match self {
             Self::Library(wires) => Completions::Library(wires.progress()),
-            Self::Double(wires) => Completions::Double(wires.progress().into_iter()),
+            #[cfg(feature = "fake")]
+            Self::Fake(wires) => Completions::Fake(wires.progress().into_iter()),
         }
     }
 
@@ -163,7 +180,8 @@ impl Wires {
     pub(crate) fn may_sleep(&self) -> bool {
         match self {
             Self::Library(wires) => wires.may_sleep(),
-            Self::Double(wires) => wires.may_sleep(),
+            #[cfg(feature = "fake")]
+            Self::Fake(wires) => wires.may_sleep(),
         }
     }
 
@@ -171,7 +189,8 @@ impl Wires {
     pub(crate) fn close(self, late: &mut Vec<Completion>) -> Result<(), FabricError> {
         match self {
             Self::Library(wires) => wires.close(late),
-            Self::Double(wires) => {
+            #[cfg(feature = "fake")]
+            Self::Fake(wires) => {
                 late.extend(wires.close());
                 Ok(())
             }
@@ -180,10 +199,14 @@ impl Wires {
 }
 
 /// What one look at a queue found.
-#[expect(clippy::large_enum_variant, reason = "the large one is the one of production, and short-lived")]
+#[cfg_attr(
+    feature = "fake",
+    expect(clippy::large_enum_variant, reason = "the large one is the one of production, and short-lived")
+)]
 pub(crate) enum Completions {
     Library(raw::Completions),
-    Double(std::vec::IntoIter<Completion>),
+    #[cfg(feature = "fake")]
+    Fake(std::vec::IntoIter<Completion>),
 }
 
 impl Iterator for Completions {
@@ -192,7 +215,8 @@ impl Iterator for Completions {
     fn next(&mut self) -> Option<Completion> {
         match self {
             Self::Library(completions) => completions.next(),
-            Self::Double(completions) => completions.next(),
+            #[cfg(feature = "fake")]
+            Self::Fake(completions) => completions.next(),
         }
     }
 }

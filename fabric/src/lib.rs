@@ -27,9 +27,10 @@ mod cards;
 mod carrier;
 mod child;
 mod client;
-mod double;
 mod endpoint;
 mod error;
+#[cfg(feature = "fake")]
+mod fake;
 mod heap;
 mod library;
 mod memory;
@@ -48,9 +49,10 @@ mod wait;
 pub use address::FabricAddress;
 pub use child::without_our_descriptors;
 pub use client::{ClientEndpoint, LocalBuffer};
-pub use double::{DoubleNetwork, Faults};
 pub use endpoint::{Endpoint, EndpointConfig, Peer};
 pub use error::{FabricError, OperationError};
+#[cfg(feature = "fake")]
+pub use fake::{FakeNetwork, Faults};
 pub use heap::keep_freed_memory;
 pub use library::prepare_environment;
 pub use memory::Memory;

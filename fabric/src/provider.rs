@@ -1,8 +1,10 @@
 //! Which libfabric provider carries our bytes. Decides the name by the library's version and checks that libfabric gives
 //! exactly that one: asked for `tcp`, 1.17 answers with `tcp;ofi_rxm`, whose endpoints never recover from a refused write.
 
+#[cfg(feature = "fake")]
+use crate::FakeNetwork;
 use crate::{
-    DoubleNetwork, FabricError,
+    FabricError,
     cards::{self, ProviderVersion, Traits},
     library::{cache_monitor, library},
     raw::{self, Source},
@@ -15,7 +17,8 @@ pub struct Provider {
     name: String,
     traits: Traits,
     /// In place of libfabric.
-    network: Option<DoubleNetwork>,
+    #[cfg(feature = "fake")]
+    network: Option<FakeNetwork>,
 }
 
 impl Provider {
@@ -51,16 +54,23 @@ impl Provider {
             other => other,
         })?;
         cards::check(name, traits, found.provider_version(), cache_monitor())?;
-        Ok(Self { name: name.to_owned(), traits, network: None })
+        Ok(Self {
+            name: name.to_owned(),
+            traits,
+            #[cfg(feature = "fake")]
+            network: None,
+        })
     }
 
-    /// No libfabric at all but its double in memory, for fault injection: endpoints of this process on this network.
+    /// An in-memory provider for fault injection. Its endpoints communicate over `network`, without libfabric.
+    #[cfg(feature = "fake")]
     #[must_use]
-    pub fn double(network: &DoubleNetwork) -> Self {
-        Self { name: "double".to_owned(), traits: Traits::default(), network: Some(network.clone()) }
+    pub fn fake(network: &FakeNetwork) -> Self {
+        Self { name: "fake".to_owned(), traits: Traits::default(), network: Some(network.clone()) }
     }
 
-    pub(crate) fn network(&self) -> Option<&DoubleNetwork> {
+    #[cfg(feature = "fake")]
+    pub(crate) fn network(&self) -> Option<&FakeNetwork> {
         self.network.as_ref()
     }
 

@@ -1,7 +1,7 @@
 //! Cables: endpoints with memory, and peer processes.
 
 use quarry_fabric::{
-    Access, DoubleNetwork, Endpoint, EndpointConfig, FabricAddress, LocalSpan, Memory, Provider, Registration,
+    Access, Endpoint, EndpointConfig, FabricAddress, FakeNetwork, LocalSpan, Memory, Provider, Registration,
     RemoteSpan, without_our_descriptors,
 };
 use std::{
@@ -29,24 +29,24 @@ pub(crate) fn soon() -> Instant {
 }
 
 thread_local! {
-    /// Set while a test runs in the double.
-    static NETWORK: RefCell<Option<DoubleNetwork>> = const { RefCell::new(None) };
+    /// Set while a test runs in the fake.
+    static NETWORK: RefCell<Option<FakeNetwork>> = const { RefCell::new(None) };
 }
 
-/// The real provider, or the double on threads that are in one.
+/// The real provider, or the fake on threads that are in one.
 fn provider() -> Provider {
-    NETWORK.with_borrow(|network| network.as_ref().map(Provider::double)).unwrap_or_else(|| Provider::detect().unwrap())
+    NETWORK.with_borrow(|network| network.as_ref().map(Provider::fake)).unwrap_or_else(|| Provider::detect().unwrap())
 }
 
-/// Runs a test, on this thread, on a network of the double.
-pub(crate) fn in_the_double<R>(test: impl FnOnce(&DoubleNetwork) -> R) -> R {
-    struct Back(Option<DoubleNetwork>);
+/// Runs a test, on this thread, on a network of the fake.
+pub(crate) fn in_the_fake<R>(test: impl FnOnce(&FakeNetwork) -> R) -> R {
+    struct Back(Option<FakeNetwork>);
     impl Drop for Back {
         fn drop(&mut self) {
             NETWORK.set(self.0.take());
         }
     }
-    let network = DoubleNetwork::new(1).unwrap();
+    let network = FakeNetwork::new(1).unwrap();
     let _back = Back(NETWORK.replace(Some(network.clone())));
     test(&network)
 }

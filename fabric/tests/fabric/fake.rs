@@ -1,18 +1,18 @@
-//! The double of the fabric: it does what the real provider does where tests rely on it, and misbehaves where they ask for it.
+//! The fake of the fabric: it does what the real provider does where tests rely on it, and misbehaves where they ask for it.
 //! Each test of `same` is the body of the test of that name on the real provider.
 
-use crate::support::{Buffer, KIB, MIB, Target, config, in_the_double, open, pattern, soon, wait_for};
+use crate::support::{Buffer, KIB, MIB, Target, config, in_the_fake, open, pattern, soon, wait_for};
 use quarry_fabric::{Access, Endpoint, EndpointConfig, Faults, OperationError};
 use std::time::Duration;
 
-/// Runs tests of the real provider in the double.
+/// Runs tests of the real provider in the fake.
 macro_rules! same {
     ($($module:ident::$test:ident),+ $(,)?) => {
         mod same {
             $(
                 #[test]
                 fn $test() {
-                    crate::support::in_the_double(|_| crate::$module::$test());
+                    crate::support::in_the_fake(|_| crate::$module::$test());
                 }
             )+
         }
@@ -42,7 +42,7 @@ fn block_on(work: impl Future<Output = ()>) {
 /// Twin: `fences::closing_a_registration_does_not_stop_a_write_that_has_begun`.
 #[test]
 fn closing_a_registration_does_not_stop_a_write_that_has_begun() {
-    in_the_double(|network| {
+    in_the_fake(|network| {
         block_on(async {
             let (target, client) = (Target::new(MIB), open());
             let address = target.endpoint.address();
@@ -66,7 +66,7 @@ fn closing_a_registration_does_not_stop_a_write_that_has_begun() {
 /// Twin: `fences::closing_the_endpoint_stops_a_write_that_has_begun`.
 #[test]
 fn closing_the_endpoint_stops_a_write_that_has_begun() {
-    in_the_double(|network| {
+    in_the_fake(|network| {
         block_on(async {
             let (target, client) = (Target::new(MIB), open());
             let address = target.endpoint.address();
@@ -91,7 +91,7 @@ fn closing_the_endpoint_stops_a_write_that_has_begun() {
 /// Twin: `peers::` tests of silent peers: an operation that is never answered ends with its deadline.
 #[test]
 fn an_operation_that_is_lost_ends_with_its_deadline_and_closes_its_endpoint() {
-    in_the_double(|network| {
+    in_the_fake(|network| {
         block_on(async {
             let (target, client) = (Target::new(4 * KIB), open());
             network.set(Faults { lost_per_mille: 1_000, ..Faults::default() });
@@ -108,7 +108,7 @@ fn an_operation_that_is_lost_ends_with_its_deadline_and_closes_its_endpoint() {
 /// Twin: `many::` tests: many operations at once all land, each in its place. Here they also overtake each other.
 #[test]
 fn operations_that_overtake_each_other_all_land_in_their_places() {
-    in_the_double(|network| {
+    in_the_fake(|network| {
         block_on(async {
             let (target, client) = (Target::new(MIB), open());
             network.set(Faults { delay_most: Duration::from_millis(5), step_bytes: 1_000, ..Faults::default() });
@@ -128,11 +128,11 @@ fn operations_that_overtake_each_other_all_land_in_their_places() {
 }
 
 #[test]
-fn an_endpoint_of_the_double_reaches_no_endpoint_of_another_network() {
-    in_the_double(|_| {
+fn an_endpoint_of_the_fake_reaches_no_endpoint_of_another_network() {
+    in_the_fake(|_| {
         block_on(async {
             let here = Target::new(4 * KIB);
-            let elsewhere = in_the_double(|_| Endpoint::open(config()).unwrap());
+            let elsewhere = in_the_fake(|_| Endpoint::open(config()).unwrap());
             let peer = elsewhere.connect(&here.endpoint.address()).unwrap();
             let buffer = Buffer::filled(&elsewhere, 64, 1);
             let span = here.writable.remote_span(0..64).unwrap();
@@ -149,7 +149,7 @@ fn an_endpoint_of_the_double_reaches_no_endpoint_of_another_network() {
 #[test]
 fn what_takes_two_looks_does_not_wait_for_the_clock() {
     const TIMES: u64 = 64;
-    in_the_double(|network| {
+    in_the_fake(|network| {
         network.set(Faults { looks: 2, ..Faults::default() });
         block_on(async {
             let target = Target::new(4 * KIB);

@@ -1,4 +1,4 @@
-//! A double of the fabric, in memory: for tests that need a network to misbehave on demand.
+//! A fake of the fabric, in memory: for tests that need a network to misbehave on demand.
 //!
 //! Decides when an operation arrives, in which order, how far it comes and whether it is ever answered. What it promises is what was
 //! measured on `net` and `tcp`:
@@ -38,7 +38,7 @@ const LOOK: Duration = Duration::from_millis(50);
 /// How often an operation that is held is looked at.
 const HELD: Duration = Duration::from_millis(1);
 
-/// How a network of the double misbehaves.
+/// How a network of the fake misbehaves.
 #[derive(Debug, Clone)]
 pub struct Faults {
     /// An operation arrives after a time between these two; so two of them may overtake each other.
@@ -70,9 +70,9 @@ impl Default for Faults {
 }
 
 /// A network in the memory of this process. Clones are the same network; endpoints are opened on it with
-/// [`Provider::double`](crate::Provider::double).
+/// [`Provider::fake`](crate::Provider::fake).
 #[derive(Clone)]
-pub struct DoubleNetwork(Arc<Shared>);
+pub struct FakeNetwork(Arc<Shared>);
 
 struct Shared {
     state: Mutex<State>,
@@ -87,7 +87,7 @@ struct State {
     last_port: u16,
     /// Lent memory, by domain and key.
     regions: HashMap<(u64, u64), Lent>,
-    endpoints: HashMap<u64, Station>,
+    endpoints: HashMap<u64, FakeEndpoint>,
     addresses: HashMap<FabricAddress, u64>,
     /// What is under way, by the time of its next step.
     transfers: BTreeMap<(Instant, u64), Transfer>,
@@ -107,7 +107,7 @@ struct Lent {
 unsafe impl Send for Lent {}
 
 /// An open endpoint.
-struct Station {
+struct FakeEndpoint {
     domain: u64,
     address: FabricAddress,
     peers: HashMap<u64, FabricAddress>,
@@ -133,7 +133,7 @@ struct Transfer {
     context: usize,
     length: usize,
     done: usize,
-    fate: Fate,
+    delivery: Delivery,
     /// The endpoint that it arrived at and the memory there, once its key was accepted.
     begun: Option<(u64, *mut u8)>,
 }
@@ -143,13 +143,13 @@ struct Transfer {
 unsafe impl Send for Transfer {}
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Fate {
+enum Delivery {
     Whole,
     NeverArrives,
     NeverAnswered,
 }
 
-impl DoubleNetwork {
+impl FakeNetwork {
     /// A network whose randomness is drawn from `seed`.
     ///
     /// # Errors
@@ -168,9 +168,9 @@ impl DoubleNetwork {
         };
         let shared = Arc::new(Shared { state: Mutex::new(state), changed: Condvar::new() });
         let weak = Arc::downgrade(&shared);
-        let thread = std::thread::Builder::new().name("fabric-double".to_owned());
+        let thread = std::thread::Builder::new().name("fabric-fake".to_owned());
         thread.spawn(move || run(&weak)).map_err(|error| FabricError::System {
-            call: "starting the double's thread",
+            call: "starting the fake's thread",
             text: error.to_string(),
             hint: "",
         })?;
@@ -209,17 +209,17 @@ impl DoubleNetwork {
     }
 }
 
-impl PartialEq for DoubleNetwork {
+impl PartialEq for FakeNetwork {
     fn eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
 }
 
-impl Eq for DoubleNetwork {}
+impl Eq for FakeNetwork {}
 
-impl fmt::Debug for DoubleNetwork {
+impl fmt::Debug for FakeNetwork {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("DoubleNetwork").field("faults", &self.state().faults).finish_non_exhaustive()
+        f.debug_struct("FakeNetwork").field("faults", &self.state().faults).finish_non_exhaustive()
     }
 }
 
@@ -270,20 +270,21 @@ impl State {
 
     fn complete(&mut self, endpoint: u64, completion: Completion) {
         let hidden = self.faults.looks.saturating_sub(1);
-        let Some(station) = self.endpoints.get_mut(&endpoint) else { return };
-        station.completions.push((hidden, completion));
-        ring(&station.event);
+        let Some(endpoint) = self.endpoints.get_mut(&endpoint) else { return };
+        endpoint.completions.push((hidden, completion));
+        ring(&endpoint.event);
     }
 
     /// Ends everything under way from one endpoint to one peer.
     fn tear_down(&mut self, first: Transfer) {
         let (from, to) = (first.from, first.to.clone());
-        let of_it =
-            |transfer: &Transfer| transfer.from == from && transfer.to == to && transfer.fate != Fate::NeverArrives;
+        let of_it = |transfer: &Transfer| {
+            transfer.from == from && transfer.to == to && transfer.delivery != Delivery::NeverArrives
+        };
         let others: Vec<Transfer> =
             self.transfers.extract_if(.., |_, transfer| of_it(transfer)).map(|(_, it)| it).collect();
         for transfer in std::iter::once(first).chain(others) {
-            let text = format!("{} (double: the connection was torn down)", strerror(libc::ECANCELED));
+            let text = format!("{} (fake: the connection was torn down)", strerror(libc::ECANCELED));
             let failure = Failure { errno: libc::ECANCELED, provider_errno: libc::ENOTCONN, text };
             self.complete(transfer.from, Completion { context: transfer.context, outcome: Err(failure) });
         }
@@ -307,7 +308,7 @@ impl State {
         if !self.endpoints.contains_key(&transfer.from) {
             return;
         }
-        if transfer.fate == Fate::NeverArrives {
+        if transfer.delivery == Delivery::NeverArrives {
             return self.put(now + LOOK, transfer);
         }
         if transfer.done == transfer.length {
@@ -335,7 +336,7 @@ impl State {
         transfer.done += bytes;
         if transfer.done < transfer.length {
             self.put(now + self.faults.step_gap, transfer);
-        } else if transfer.fate == Fate::NeverAnswered {
+        } else if transfer.delivery == Delivery::NeverAnswered {
             self.put(now + LOOK, transfer);
         } else {
             self.complete(transfer.from, Completion { context: transfer.context, outcome: Ok(()) });
@@ -369,13 +370,13 @@ fn move_bytes(transfer: &Transfer, remote: *mut u8, bytes: usize) {
 #[expect(clippy::host_endian_bytes, reason = "an event counter is in the host's order")]
 fn ring(event: &OwnedFd) {
     if let Err(error) = rustix::io::write(event, &1_u64.to_ne_bytes()) {
-        tracing::error!(%error, "an endpoint of the double is not woken up");
+        tracing::error!(%error, "an endpoint of the fake is not woken up");
     }
 }
 
 /// A space of keys.
 pub(crate) struct Domain {
-    network: DoubleNetwork,
+    network: FakeNetwork,
     number: u64,
 }
 
@@ -419,14 +420,14 @@ impl Domain {
         };
         let number = state.number();
         state.addresses.insert(address.clone(), number);
-        let station = Station {
+        let endpoint = FakeEndpoint {
             domain: self.number,
             address: address.clone(),
             peers: HashMap::new(),
             completions: Vec::new(),
             event: Arc::clone(&event),
         };
-        state.endpoints.insert(number, station);
+        state.endpoints.insert(number, endpoint);
         drop(state);
         Ok(Wires { network: self.network.clone(), number, address, event })
     }
@@ -434,7 +435,7 @@ impl Domain {
 
 /// Lent memory; not lent any more once dropped.
 pub(crate) struct Region {
-    network: DoubleNetwork,
+    network: FakeNetwork,
     domain: u64,
     key: u64,
 }
@@ -453,7 +454,7 @@ impl Drop for Region {
 
 /// An open endpoint; closed when dropped.
 pub(crate) struct Wires {
-    network: DoubleNetwork,
+    network: FakeNetwork,
     number: u64,
     address: FabricAddress,
     event: Arc<OwnedFd>,
@@ -468,19 +469,19 @@ impl Wires {
         self.address.clone()
     }
 
-    fn with<R>(&self, work: impl FnOnce(&mut Station) -> R) -> R {
+    fn with<R>(&self, work: impl FnOnce(&mut FakeEndpoint) -> R) -> R {
         let mut state = self.network.state();
         work(state.endpoints.get_mut(&self.number).expect("it is there until it is closed, which takes it"))
     }
 
     pub(crate) fn insert(&self, address: &FabricAddress) -> u64 {
         let number = self.network.state().number();
-        self.with(|station| station.peers.insert(number, address.clone()));
+        self.with(|endpoint| endpoint.peers.insert(number, address.clone()));
         number
     }
 
     pub(crate) fn remove(&self, peer: u64) {
-        self.with(|station| station.peers.remove(&peer));
+        self.with(|endpoint| endpoint.peers.remove(&peer));
     }
 
     pub(crate) fn post(&self, order: &Order, pieces: impl Iterator<Item = Piece>) -> i32 {
@@ -502,10 +503,10 @@ impl Wires {
             remote_key: order.remote_key,
             context: order.context.addr(),
             done: 0,
-            fate: match roll {
-                roll if roll < lost => Fate::NeverArrives,
-                roll if roll < lost * 2 => Fate::NeverAnswered,
-                _ => Fate::Whole,
+            delivery: match roll {
+                roll if roll < lost => Delivery::NeverArrives,
+                roll if roll < lost * 2 => Delivery::NeverAnswered,
+                _ => Delivery::Whole,
             },
             begun: None,
         };
@@ -517,22 +518,22 @@ impl Wires {
     }
 
     pub(crate) fn progress(&self) -> Vec<Completion> {
-        self.with(|station| {
-            let found = station.completions.extract_if(.., |(hidden, _)| *hidden == 0);
+        self.with(|endpoint| {
+            let found = endpoint.completions.extract_if(.., |(hidden, _)| *hidden == 0);
             let found = found.map(|(_, completion)| completion).collect();
-            station.completions.iter_mut().for_each(|(hidden, _)| *hidden -= 1);
+            endpoint.completions.iter_mut().for_each(|(hidden, _)| *hidden -= 1);
             found
         })
     }
 
     pub(crate) fn may_sleep(&self) -> bool {
         let tells = self.network.state().faults.looks <= 1;
-        self.with(|station| {
-            if tells && !station.completions.is_empty() {
+        self.with(|endpoint| {
+            if tells && !endpoint.completions.is_empty() {
                 return false;
             }
             // Nothing waits: whatever rang was for what has been taken. Empty is as good.
-            let _ = rustix::io::read(&station.event, &mut [0; 8]);
+            let _ = rustix::io::read(&endpoint.event, &mut [0; 8]);
             true
         })
     }
@@ -544,10 +545,10 @@ impl Wires {
 
     fn leave(&self) -> Vec<Completion> {
         let mut state = self.network.state();
-        let Some(station) = state.endpoints.remove(&self.number) else { return Vec::new() };
-        state.addresses.remove(&station.address);
+        let Some(endpoint) = state.endpoints.remove(&self.number) else { return Vec::new() };
+        state.addresses.remove(&endpoint.address);
         state.transfers.retain(|_, transfer| transfer.from != self.number);
-        station.completions.into_iter().map(|(_, completion)| completion).collect()
+        endpoint.completions.into_iter().map(|(_, completion)| completion).collect()
     }
 }
 
