@@ -1,0 +1,152 @@
+//! Checks the ranges of configuration values and the relations between them.
+
+use super::schema::{DataNodeFile, EvictionSection, MetaFile, NodeSection, TlsSection};
+use quarry_meta::{Marks, SHARDS_MAX};
+use quarry_wire::limits::{
+    EXTENT_BYTES, LABEL_BYTES_MAX, LANES_MAX, REGION_BYTES_FULL, REGION_BYTES_MAX, REGION_BYTES_MIN,
+};
+use serde::{Serialize, de::DeserializeOwned};
+use std::time::Duration;
+
+/// Longest span of a meta node's timing, in milliseconds: a day is a mistake already.
+const SPAN_MS_MAX: u64 = 24 * 60 * 60 * 1_000;
+/// Regions of one data node, at most.
+const REGIONS_MAX: usize = 64;
+/// Shortest and longest life of a read key by schedule.
+const ROTATE_EVERY_MIN: Duration = Duration::from_secs(1);
+const ROTATE_EVERY_MAX: Duration = Duration::from_secs(366 * 24 * 3600);
+/// Shortest and longest time between the heartbeats of a data node, in milliseconds.
+const HEARTBEAT_MS: (u64, u64) = (10, 60_000);
+
+/// A daemon's configuration file.
+pub trait ConfigFile: Serialize + DeserializeOwned {
+    /// The version that it says.
+    fn version(&self) -> u32;
+    /// Its paths.
+    fn node(&mut self) -> &mut NodeSection;
+    /// How it proves who it is.
+    fn tls(&mut self) -> &mut TlsSection;
+    /// Relations between its values: the key, what it must be, what it is.
+    fn wrong(&self) -> Option<(&'static str, String, String)>;
+}
+
+impl ConfigFile for MetaFile {
+    fn version(&self) -> u32 {
+        self.version
+    }
+    fn node(&mut self) -> &mut NodeSection {
+        &mut self.node
+    }
+    fn tls(&mut self) -> &mut TlsSection {
+        &mut self.tls
+    }
+    fn wrong(&self) -> Option<(&'static str, String, String)> {
+        let raft = &self.raft;
+        let more_than = |than: u64| format!("more than {than}");
+        let spans = [
+            ("raft.heartbeat_ms", raft.heartbeat_ms),
+            ("raft.election_ms_min", raft.election_ms_min),
+            ("raft.election_ms_max", raft.election_ms_max),
+            ("membership.node_silence_ms", self.membership.node_silence_ms),
+        ];
+        if let Some((key, found)) = spans.into_iter().find(|(_, found)| !(1..=SPAN_MS_MAX).contains(found)) {
+            return Some((key, format!("1 to {SPAN_MS_MAX}"), found.to_string()));
+        }
+        // A follower must survive one lost heartbeat without an election.
+        if raft.election_ms_min <= 2 * raft.heartbeat_ms {
+            return Some(("raft.election_ms_min", more_than(2 * raft.heartbeat_ms), raft.election_ms_min.to_string()));
+        }
+        if raft.election_ms_max <= raft.election_ms_min {
+            return Some(("raft.election_ms_max", more_than(raft.election_ms_min), raft.election_ms_max.to_string()));
+        }
+        let silence = self.membership.node_silence_ms;
+        if silence <= raft.heartbeat_ms {
+            return Some(("membership.node_silence_ms", more_than(raft.heartbeat_ms), silence.to_string()));
+        }
+        if !(1..=SHARDS_MAX).contains(&raft.shards) {
+            return Some(("raft.shards", format!("1 to {SHARDS_MAX}"), raft.shards.to_string()));
+        }
+        if let Err(wrong) = self.limits.check() {
+            return Some((wrong.name, wrong.expected, wrong.found.to_string()));
+        }
+        if raft.snapshot_after_entries == 0 {
+            return Some(("raft.snapshot_after_entries", more_than(0), "0".to_owned()));
+        }
+        let EvictionSection { low_water_permille: low, high_water_permille: high } = self.eviction;
+        let most = Marks::most(raft.shards);
+        if low > most.low {
+            let expected = format!("at most {} with {} shards", most.low, raft.shards);
+            return Some(("eviction.low_water_permille", expected, low.to_string()));
+        }
+        if low > 0 && !(low.saturating_add(1)..=most.high).contains(&high) {
+            let expected =
+                format!("more than the low mark ({low}) and at most {} with {} shards", most.high, raft.shards);
+            return Some(("eviction.high_water_permille", expected, high.to_string()));
+        }
+        None
+    }
+}
+
+impl ConfigFile for DataNodeFile {
+    fn version(&self) -> u32 {
+        self.version
+    }
+    fn node(&mut self) -> &mut NodeSection {
+        &mut self.node
+    }
+    fn tls(&mut self) -> &mut TlsSection {
+        &mut self.tls
+    }
+    fn wrong(&self) -> Option<(&'static str, String, String)> {
+        for (key, label) in [("labels.host", &self.labels.host), ("labels.zone", &self.labels.zone)] {
+            if label.len() > LABEL_BYTES_MAX {
+                return Some((key, format!("at most {LABEL_BYTES_MAX} bytes"), format!("{} bytes", label.len())));
+            }
+        }
+        let regions = &self.memory.region_bytes;
+        if !(1..=REGIONS_MAX).contains(&regions.len()) {
+            return Some(("memory.region_bytes", format!("1 to {REGIONS_MAX} regions"), regions.len().to_string()));
+        }
+        if let Some((found, expected)) = regions.iter().find_map(|bytes| Some((bytes, wrong_region_bytes(*bytes)?))) {
+            return Some(("memory.region_bytes", expected, found.to_string()));
+        }
+        if self.node.advertise.is_none() && self.node.listen.ip().is_unspecified() {
+            let expected = "the address of this node for others, since it listens on all of this host".to_owned();
+            return Some(("node.advertise", expected, "nothing".to_owned()));
+        }
+        if self.fabric.bind.is_unspecified() {
+            let expected = "an address of this host at which clients reach its memory".to_owned();
+            return Some(("fabric.bind", expected, self.fabric.bind.to_string()));
+        }
+        if !(1..=LANES_MAX).contains(&self.fabric.lanes_max) {
+            return Some(("fabric.lanes_max", format!("1 to {LANES_MAX}"), self.fabric.lanes_max.to_string()));
+        }
+        if let Some(every) = self.fabric.rotate_every
+            && !(ROTATE_EVERY_MIN..=ROTATE_EVERY_MAX).contains(&every)
+        {
+            let found = humantime::format_duration(every).to_string();
+            return Some(("fabric.rotate_every", "1s to 366days".to_owned(), found));
+        }
+        if let Err(wrong) = self.limits.check() {
+            return Some((wrong.name, wrong.expected, wrong.found.to_string()));
+        }
+        let (least, most) = HEARTBEAT_MS;
+        let heartbeat = self.membership.heartbeat_ms;
+        if !(least..=most).contains(&heartbeat) {
+            return Some(("membership.heartbeat_ms", format!("{least} to {most}"), heartbeat.to_string()));
+        }
+        None
+    }
+}
+
+/// What is expected of the size of a region, if this is not it.
+#[must_use]
+pub fn wrong_region_bytes(bytes: u64) -> Option<String> {
+    let unit = if bytes >= REGION_BYTES_FULL { EXTENT_BYTES } else { REGION_BYTES_MIN };
+    let fits = (REGION_BYTES_MIN..=REGION_BYTES_MAX).contains(&bytes) && bytes.is_multiple_of(unit);
+    (!fits).then(|| {
+        format!(
+            "{REGION_BYTES_MIN} to {REGION_BYTES_MAX} bytes each, in multiples of {REGION_BYTES_MIN}, from {REGION_BYTES_FULL} on of {EXTENT_BYTES}"
+        )
+    })
+}
