@@ -7,8 +7,20 @@ use std::{
 };
 
 /// Folders and files of the workspace whose contents decide what the binary does.
-const SOURCES: &[&str] =
-    &["Cargo.toml", "Cargo.lock", "wire", "crashsafe", "fabric", "raft", "meta", "datanode", "client", "tools/quarry"];
+const SOURCES: &[&str] = &[
+    "Cargo.toml",
+    "Cargo.lock",
+    "wire",
+    "crashsafe",
+    "fabric",
+    "raft",
+    "meta",
+    "datanode",
+    "client",
+    "tools/bench",
+    "tools/common",
+    "tools/quarry",
+];
 
 /// Folders below them that do not.
 const LEFT_OUT: [&str; 4] = ["target", "tests", "examples", "benches"];

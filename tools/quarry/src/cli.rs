@@ -1,7 +1,6 @@
 //! The command line: names, flags and what they default to. Decides nothing about clusters.
 
 use crate::{
-    bench::{BenchArgs, target::TargetArgs},
     doctor::DoctorArgs,
     exit::{CODES_HELP, Format},
     size,
@@ -10,6 +9,10 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use quarry::{
     build::VERSION,
     credentials::{client_role, node_role},
+};
+use quarry_bench::{
+    bench::{BenchArgs, target::TargetArgs},
+    demo::{DemoArgs, verify::BlockArgs},
 };
 use quarry_wire::certificate::Role;
 use std::{ffi::OsString, path::PathBuf};
@@ -433,35 +436,9 @@ pub(crate) struct RmArgs {
 }
 
 #[derive(Args, Debug)]
-pub(crate) struct DemoArgs {
-    /// Blocks per round.
-    #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
-    pub(crate) blocks: u32,
-    /// Bytes per block.
-    #[arg(long, value_name = "BYTES", default_value = "64KiB", value_parser = size::parse)]
-    pub(crate) size: u64,
-    /// What the contents are made from.
-    #[arg(long, default_value_t = 1)]
-    pub(crate) seed: u64,
-    /// Folder of the cluster; by default one in the folder for temporary files, removed at the end.
-    #[arg(long, value_name = "DIR")]
-    pub(crate) dir: Option<PathBuf>,
-    /// Leave the cluster running, whole again.
-    #[arg(long)]
-    pub(crate) keep: bool,
-}
-
-#[derive(Args, Debug)]
 pub(crate) struct VerifyArgs {
-    #[arg(long)]
-    pub(crate) blocks: u32,
-    #[arg(long)]
-    pub(crate) size: u64,
-    #[arg(long)]
-    pub(crate) seed: u64,
-    /// Rounds to read; may be repeated.
-    #[arg(long = "round", required = true)]
-    pub(crate) rounds: Vec<u32>,
+    #[command(flatten)]
+    pub(crate) blocks: BlockArgs,
     #[command(flatten)]
     pub(crate) namespace: InNamespace,
 }

@@ -1,18 +1,15 @@
 //! The quarry command: one binary for the daemons, a local cluster, values, and what looks after them.
 
-mod bench;
 mod cli;
-mod demo;
 mod descriptors;
 mod doctor;
 mod few;
 mod http;
 mod keys;
+mod launcher;
 mod logs;
-mod output;
 mod page;
 mod serve;
-mod size;
 mod supervised;
 mod top;
 mod up;
@@ -21,8 +18,11 @@ mod values;
 use clap::Parser as _;
 use cli::{Cli, Command, DaemonArgs, LogFormat};
 use exit::{Failure, Format};
-use quarry::{build::BUILD_ID, exit, stdout::line};
+use launcher::launcher;
+use quarry::{build::BUILD_ID, exit, output, size, stdout::line};
+use quarry_bench::{bench, demo};
 use serde_json::json;
+use serve::End;
 use std::process::ExitCode;
 
 /// How errors begin.
@@ -96,10 +96,13 @@ async fn run(command: Command, log_format: Option<LogFormat>, format: Format) ->
         Command::Rm(args) => values::rm(args, format).await,
         Command::Doctor(args) => doctor::run(&args, format).await,
         Command::Top(args) => Box::pin(top::top(&args, format)).await,
-        Command::Bench(args) => bench::run(&args, format).await,
+        Command::Bench(args) => bench::run(&args, format, launcher(), Box::pin(End::new()?.wait())).await,
         Command::BenchTarget(args) => bench::target::run(&args),
-        Command::Demo(args) => demo::run(&args, format).await,
-        Command::DemoVerify(args) => demo::verify::run(&args).await,
+        Command::Demo(args) => demo::run(&args, format, launcher(), Box::pin(End::new()?.wait())).await,
+        Command::DemoVerify(args) => {
+            let client = values::connect(&args.namespace.connect, values::Extent::Series).await?;
+            demo::verify::run(client, &args.namespace.namespace, &args.blocks).await
+        }
     }
 }
 

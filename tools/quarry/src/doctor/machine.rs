@@ -112,7 +112,7 @@ fn port(address: SocketAddr) -> Finding {
 
 /// The type of the file system of `dir`, by the longest mount point above it.
 pub(super) fn file_system(dir: &Path) -> Option<String> {
-    crate::bench::machine::file_system(dir).ok()
+    quarry::machine::file_system(&dir.canonicalize().ok()?).ok()
 }
 
 #[cfg(test)]

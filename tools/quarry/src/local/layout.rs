@@ -1,31 +1,29 @@
 //! The folder of a local cluster: what is written into it, and read back.
 
-use super::shards::shards_here;
+use super::{
+    error::LocalError,
+    spec::{FIRST_DATA_NODE, LocalSpec},
+};
 use crate::{
-    admin::{BootstrapPlan, CallError, PlanError, PlannedMeta},
-    build::BUILD_ID,
+    admin::{BootstrapPlan, PlannedMeta},
     config::{
-        AdminSection, CONFIG_VERSION, DataMembershipSection, DataNodeFile, EvictionSection, FabricSection,
-        LabelsSection, MemorySection, MetaFile, MetaMembershipSection, NODE_CREDENTIALS, NodeSection, Overrides,
-        RaftSection, TlsMode, TlsSection, load,
+        AdminSection, CONFIG_VERSION, DataMembershipSection, DataNodeFile, FabricSection, MemorySection, MetaFile,
+        MetaMembershipSection, NODE_CREDENTIALS, NodeSection, Overrides, TlsMode, TlsSection, load,
     },
     credentials::{self, Validity},
     identity::{IdentityError, Root},
 };
+use quarry_client::{Clock as _, Cluster, SystemClock, Tls};
 use quarry_crashsafe as crashsafe;
-use quarry_client::{Clock as _, Cluster, ClusterError, SystemClock, Tls};
-use quarry_meta::rescue::is_vacant;
-use quarry_trust::{CredentialsError, Identity, Limits, Trust};
-use quarry_wire::{
-    certificate::Role,
-    ids::{CertificateSerial, NodeId},
-};
+use quarry_meta::recovery::is_vacant;
+use quarry_tools_common::member::Member;
+use quarry_trust::{Identity, Trust};
+use quarry_wire::{certificate::Role, ids::CertificateSerial};
 use serde::{Deserialize, Serialize};
 use std::{
-    fmt, fs, io,
+    fs, io,
     net::SocketAddr,
     path::{Path, PathBuf},
-    process::{Command, ExitStatus},
     time::Duration,
 };
 use toml::Spanned;
@@ -42,238 +40,9 @@ const CLIENT_CREDENTIALS: &str = "client.pem";
 const DEVELOPER: &str = "dev";
 /// How long credentials last that are made at each start.
 const VALID_FOR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
-/// Data nodes are numbered from here on, so that an id tells what its node is.
-const FIRST_DATA_NODE: u64 = 101;
 
 /// Certificates of nodes that come later have serials above this one.
 const LATER_SERIALS: u64 = 1_000;
-
-/// One process of a cluster, by its node id.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Member {
-    /// A meta node: 1, 2, 3.
-    Meta(u64),
-    /// A data node: 101, 102.
-    Data(u64),
-}
-
-impl Member {
-    /// Its id in the cluster.
-    #[must_use]
-    pub const fn node(self) -> NodeId {
-        match self {
-            Self::Meta(node) | Self::Data(node) => NodeId(node),
-        }
-    }
-}
-
-impl fmt::Display for Member {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Meta(node) => write!(f, "meta-{node}"),
-            Self::Data(node) => write!(f, "data-{node}"),
-        }
-    }
-}
-
-/// What a local cluster is made of.
-#[derive(Clone, Debug)]
-pub struct LocalSpec {
-    /// Meta nodes.
-    pub metas: u32,
-    /// Data nodes.
-    pub data_nodes: u32,
-    /// Size of each region of each data node.
-    pub region_bytes: Vec<u64>,
-    /// Whether data nodes touch all their memory at the start.
-    pub populate: bool,
-    /// Consensus, the same at all meta nodes.
-    pub raft: RaftSection,
-    /// When meta nodes declare a data node dead.
-    pub node_silence_ms: u64,
-    /// How much room the meta nodes keep by letting cache values go.
-    pub eviction: EvictionSection,
-    /// How often data nodes give a sign of life.
-    pub heartbeat_ms: u64,
-    /// What clients may use up of each process.
-    pub limits: Limits,
-    /// What the data nodes share their fate with, in their order; those beyond say nothing.
-    pub labels: Vec<LabelsSection>,
-    /// The libfabric provider; none: what this host has.
-    pub provider: Option<String>,
-    /// The `quarry` binary that is started.
-    pub binary: PathBuf,
-    /// Further environment of the processes, for example `QUARRY_SECTION__KEY` or `QUARRY_LOG`.
-    pub environment: Vec<(String, String)>,
-    /// Whether the processes outlive this one.
-    pub detached: bool,
-    /// Whether connections go without TLS, so that everyone on this host may do everything.
-    pub plaintext: bool,
-}
-
-impl LocalSpec {
-    /// Three meta nodes and two data nodes with one region of 256 MiB each, run by `binary`, with as many shards as fit this host.
-    #[must_use]
-    pub fn new(binary: PathBuf) -> Self {
-        Self {
-            metas: 3,
-            data_nodes: 2,
-            region_bytes: vec![256 << 20],
-            populate: false,
-            raft: RaftSection { shards: shards_here(), ..RaftSection::default() },
-            node_silence_ms: MetaMembershipSection::default().node_silence_ms,
-            eviction: EvictionSection::default(),
-            heartbeat_ms: DataMembershipSection::default().heartbeat_ms,
-            limits: Limits::default(),
-            labels: Vec::new(),
-            provider: None,
-            binary,
-            environment: Vec::new(),
-            detached: false,
-            plaintext: false,
-        }
-    }
-
-    fn labels_of(&self, data_node: Member) -> LabelsSection {
-        let at = usize::try_from(data_node.node().0 - FIRST_DATA_NODE).ok();
-        at.and_then(|at| self.labels.get(at)).cloned().unwrap_or_default()
-    }
-}
-
-/// What can go wrong with a local cluster.
-#[derive(Debug, thiserror::Error)]
-pub enum LocalError {
-    /// The folder holds something else.
-    #[error("{} is not empty and holds no cluster made by this command: name another folder", dir.display())]
-    NotEmpty {
-        /// Which folder.
-        dir: PathBuf,
-    },
-    /// The folder cannot be read or written.
-    #[error("{}: {source}", path.display())]
-    Io {
-        /// Which file.
-        path: PathBuf,
-        /// What the system says.
-        source: io::Error,
-    },
-    /// The folder's description cannot be understood.
-    #[error("{}: {why}", path.display())]
-    Layout {
-        /// Which file.
-        path: PathBuf,
-        /// What is wrong with it.
-        why: String,
-    },
-    /// No ports.
-    #[error("no ports for the cluster: {0}")]
-    Ports(io::Error),
-    /// Keys.
-    #[error(transparent)]
-    Identity(#[from] IdentityError),
-    /// Credentials.
-    #[error(transparent)]
-    Credentials(#[from] CredentialsError),
-    /// The plan of the bootstrap.
-    #[error(transparent)]
-    Plan(#[from] PlanError),
-    /// The cluster file.
-    #[error(transparent)]
-    Cluster(#[from] ClusterError),
-    /// The binary is not there or does not run.
-    #[error("the binary {} cannot be run: {why}; build it: cargo build -p quarry", path.display())]
-    Binary {
-        /// Which.
-        path: PathBuf,
-        /// What happened.
-        why: String,
-    },
-    /// The binary is of another build.
-    #[error("{} is of build {found}, this is build {BUILD_ID}: build it again: cargo build -p quarry", path.display())]
-    StaleBinary {
-        /// Which.
-        path: PathBuf,
-        /// Its build id.
-        found: String,
-    },
-    /// A process cannot be started or signalled.
-    #[error("{member}: {source}")]
-    Process {
-        /// Which.
-        member: Member,
-        /// What the system says.
-        source: io::Error,
-    },
-    /// A member that should run does not.
-    #[error("{member} is not running: restart it first")]
-    NotRunning {
-        /// Which.
-        member: Member,
-    },
-    /// A process ended by itself.
-    #[error("{member} ended ({status}); its log ends with:\n{log}")]
-    Ended {
-        /// Which.
-        member: Member,
-        /// How.
-        status: ExitStatus,
-        /// Its last words.
-        log: String,
-    },
-    /// Something did not happen in time.
-    #[error("gave up waiting: {missing}")]
-    Deadline {
-        /// What was missing.
-        missing: String,
-    },
-    /// Processes did not end when asked to.
-    #[error("killed, since they did not end when asked to: {}", members.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "))]
-    Killed {
-        /// Which.
-        members: Vec<Member>,
-    },
-    /// The cluster cannot be made.
-    #[error("the cluster cannot be made: {0}")]
-    Bootstrap(CallError),
-    /// A process did not answer.
-    #[error("{member}: {source}")]
-    Call {
-        /// Which.
-        member: Member,
-        /// Why.
-        source: CallError,
-    },
-}
-
-/// The `quarry` binary that was built beside the running test or tool: in the folder of its profile.
-///
-/// # Errors
-/// [`LocalError::Binary`] if there is none, [`LocalError::StaleBinary`] if it is of another build than the caller.
-pub fn built_binary() -> Result<PathBuf, LocalError> {
-    let own =
-        std::env::current_exe().map_err(|source| LocalError::Io { path: PathBuf::from("/proc/self/exe"), source })?;
-    let folders = own.ancestors().skip(1).take(2);
-    let found = folders.map(|folder| folder.join("quarry")).find(|path| path.is_file());
-    let found = found
-        .ok_or_else(|| LocalError::Binary { path: own.with_file_name("quarry"), why: "it is not there".to_owned() })?;
-    check_binary(&found)?;
-    Ok(found)
-}
-
-/// Refuses a binary of another build.
-pub(super) fn check_binary(path: &Path) -> Result<(), LocalError> {
-    let binary = |why: String| LocalError::Binary { path: path.to_owned(), why };
-    let output = Command::new(path).arg("--build-id").output().map_err(|wrong| binary(wrong.to_string()))?;
-    let found = String::from_utf8_lossy(&output.stdout).trim().to_owned();
-    if !output.status.success() {
-        return Err(binary(format!("it ended with {}", output.status)));
-    }
-    if found != BUILD_ID {
-        return Err(LocalError::StaleBinary { path: path.to_owned(), found });
-    }
-    Ok(())
-}
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -428,7 +197,8 @@ impl Layout {
         }
         if cluster.tls == Tls::Unset {
             let named = cluster.clone().with_credentials(CLIENT_CREDENTIALS).to_toml();
-            crashsafe::replace(&file, crashsafe::PUBLIC, named).map_err(|source| LocalError::Io { path: file, source })?;
+            crashsafe::replace(&file, crashsafe::PUBLIC, named)
+                .map_err(|source| LocalError::Io { path: file, source })?;
         }
         let root = Root::read(&self.dir.join("root.key"))?;
         let validity = Validity::lasting(SystemClock.wall_ms(), VALID_FOR);
@@ -716,11 +486,5 @@ mod tests {
         let text = fs::read_to_string(&path).unwrap().replace("version = 1", "version = 2");
         fs::write(&path, text).unwrap();
         assert!(matches!(Layout::open(dir.path()), Err(LocalError::Layout { why, .. }) if why.contains("found 2")));
-    }
-
-    #[test]
-    fn a_binary_of_another_build_is_refused() {
-        assert!(matches!(check_binary(Path::new("/bin/true")), Err(LocalError::StaleBinary { .. })));
-        assert!(matches!(check_binary(Path::new("/nowhere/quarry")), Err(LocalError::Binary { .. })));
     }
 }

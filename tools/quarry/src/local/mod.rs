@@ -17,25 +17,33 @@
 //! DIR/<member>/pid          its process id, while it runs
 //! ```
 
+mod binary;
+mod error;
 mod layout;
 mod ports;
 mod process;
 mod shards;
+mod spec;
 
-pub use layout::{LocalError, LocalSpec, Member, built_binary};
+pub use binary::built_binary;
+pub use error::LocalError;
 pub use process::{PARENT_VARIABLE, die_with_parent};
+pub use quarry_tools_common::member::Member;
 use rustix::process::Pid;
 pub use rustix::process::Signal;
 pub use shards::shards_for;
+pub use spec::LocalSpec;
 
 use crate::{
-    admin::{self, CallError, Traffic},
+    admin::{self, CallError},
     exit::Code,
 };
-use layout::{Layout, check_binary};
+use binary::check_binary;
+use layout::Layout;
 use ports::Port;
 use process::Process;
 use quarry_proto::v1;
+use quarry_tools_common::traffic::Traffic;
 use quarry_trust::Trust;
 use std::{
     collections::{BTreeMap, BTreeSet},

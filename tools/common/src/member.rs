@@ -1,0 +1,34 @@
+//! Identifies a process of a local cluster.
+
+use quarry_wire::ids::NodeId;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+/// One process of a cluster, by its node id.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Member {
+    /// A meta node: 1, 2, 3.
+    Meta(u64),
+    /// A data node: 101, 102.
+    Data(u64),
+}
+
+impl Member {
+    /// Its id in the cluster.
+    #[must_use]
+    pub const fn node(self) -> NodeId {
+        match self {
+            Self::Meta(node) | Self::Data(node) => NodeId(node),
+        }
+    }
+}
+
+impl fmt::Display for Member {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Meta(node) => write!(f, "meta-{node}"),
+            Self::Data(node) => write!(f, "data-{node}"),
+        }
+    }
+}

@@ -1,0 +1,106 @@
+//! Supplies local clusters to `quarry bench` and `quarry demo`.
+
+use futures::future::LocalBoxFuture;
+use quarry::{
+    admin,
+    build::BUILD_ID,
+    config::RaftSection,
+    local::{LocalCluster, LocalSpec, Report, Signal},
+};
+use quarry_bench::cluster::{ClusterHandle, ClusterSpec, FIRST_SHARD, Launcher};
+use quarry_proto::v1;
+use quarry_tools_common::{exit::Failure, member::Member, traffic::Traffic};
+use quarry_trust::Trust;
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+// The benchmarks cannot import the constant from this crate.
+const _: () = assert!(FIRST_SHARD == admin::FIRST_SHARD);
+
+pub(crate) fn launcher() -> Launcher {
+    let election_timeout_max = Duration::from_millis(RaftSection::default().election_ms_max);
+    Launcher { build_id: BUILD_ID, election_timeout_max, create }
+}
+
+fn create(dir: &Path, spec: ClusterSpec) -> Result<Box<dyn ClusterHandle>, Failure> {
+    let ClusterSpec { data_nodes, region_bytes, shards, detached } = spec;
+    let defaults = LocalSpec::new(std::env::current_exe().map_err(Failure::error)?);
+    let mut spec = LocalSpec { data_nodes, region_bytes: vec![region_bytes], populate: true, detached, ..defaults };
+    if let Some(shards) = shards {
+        spec.raft.shards = shards;
+    }
+    Ok(Box::new(Handle(LocalCluster::create(dir, spec)?)))
+}
+
+#[derive(Debug)]
+struct Handle(LocalCluster);
+
+impl ClusterHandle for Handle {
+    fn start(&mut self, timeout: Duration) -> LocalBoxFuture<'_, Result<(), Failure>> {
+        Box::pin(async move { Ok(self.0.start(timeout).await?) })
+    }
+
+    fn wait_ready(&mut self, timeout: Duration) -> LocalBoxFuture<'_, Result<(), Failure>> {
+        Box::pin(async move { Ok(self.0.wait_ready(timeout).await?) })
+    }
+
+    fn kill(&mut self, member: Member) -> LocalBoxFuture<'_, Result<(), Failure>> {
+        Box::pin(async move { Ok(self.0.kill(member, Signal::KILL).await.map(drop)?) })
+    }
+
+    fn restart(&mut self, member: Member) -> Result<(), Failure> {
+        Ok(self.0.restart(member)?)
+    }
+
+    fn stop(&mut self) -> LocalBoxFuture<'_, Result<(), Failure>> {
+        Box::pin(async move { Ok(self.0.stop().await?) })
+    }
+
+    fn leave_running(self: Box<Self>) {
+        self.0.leave_running();
+    }
+
+    fn leader(&self, group: u32, timeout: Duration) -> LocalBoxFuture<'_, Result<Member, Failure>> {
+        Box::pin(async move { Ok(self.0.leader(group, timeout).await?) })
+    }
+
+    fn meta_statuses(&self) -> LocalBoxFuture<'_, Vec<v1::StatusReply>> {
+        Box::pin(async move {
+            let reply = |report| match report {
+                Report::Meta(Ok(reply)) => Some(*reply),
+                Report::Meta(Err(_)) | Report::Data(_) => None,
+            };
+            self.0.status().await.into_values().filter_map(reply).collect()
+        })
+    }
+
+    fn traffic(&self) -> LocalBoxFuture<'_, Result<Traffic, Failure>> {
+        Box::pin(async move { Ok(self.0.traffic().await?) })
+    }
+
+    fn members(&self) -> Vec<Member> {
+        self.0.members()
+    }
+
+    fn pid(&self, member: Member) -> Option<u32> {
+        self.0.pid(member)
+    }
+
+    fn address(&self, member: Member) -> String {
+        self.0.address(member)
+    }
+
+    fn dir(&self) -> &Path {
+        self.0.dir()
+    }
+
+    fn cluster_file(&self) -> PathBuf {
+        self.0.cluster_file()
+    }
+
+    fn trust(&self) -> &Trust {
+        self.0.trust()
+    }
+}
