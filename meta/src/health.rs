@@ -32,7 +32,7 @@ const PERIOD: Duration = Duration::from_secs(1);
 /// A leader that takes longer to answer is not there.
 const PATIENCE: Duration = Duration::from_secs(1);
 /// What a node says of itself that was removed.
-const REMOVED: &str = "this node was removed from the cluster: stop it";
+const REMOVED: &str = "this node was removed from the cluster: stop it, its number is never used again";
 
 type Link = ControlClient<InterceptedService<Channel, Announce>>;
 
@@ -40,6 +40,8 @@ type Link = ControlClient<InterceptedService<Channel, Announce>>;
 pub(crate) struct Health {
     served: Mutex<Result<(), String>>,
     removed: AtomicBool,
+    /// Why this node will never serve again.
+    excluded: std::sync::OnceLock<String>,
 }
 
 impl Health {
@@ -47,12 +49,13 @@ impl Health {
         Self {
             served: Mutex::new(Err("the groups were not looked at yet".to_owned())),
             removed: AtomicBool::new(false),
+            excluded: std::sync::OnceLock::new(),
         }
     }
 
     /// Whether every group was served at the latest check; if not, why.
     pub(crate) fn served(&self) -> Result<(), String> {
-        self.served.lock().clone()
+        self.excluded.get().cloned().map_or_else(|| self.served.lock().clone(), Err)
     }
 
     /// Whether this node has learned that it was removed from the cluster.
@@ -62,6 +65,13 @@ impl Health {
 
     pub(crate) fn mark_removed(&self) {
         self.removed.store(true, Ordering::SeqCst);
+        self.exclude(REMOVED.to_owned());
+    }
+
+    /// Reports this node as not ready from now on.
+    pub(crate) fn exclude(&self, reason: String) {
+        tracing::error!(reason, "node is excluded from the cluster");
+        self.excluded.get_or_init(|| reason);
     }
 }
 
@@ -85,12 +95,10 @@ pub(crate) async fn report(
         for (group, serves) in (0..).zip(&served) {
             reporter.set_service_status(group_name(group), status(*serves)).await;
         }
-        let well = served.iter().all(|serves| *serves) && !health.is_removed();
+        let well = served.iter().all(|serves| *serves) && health.excluded.get().is_none();
         reporter.set_service_status("", status(well)).await;
         let missing = (0..).zip(&served).find(|(_, serves)| !**serves);
-        let removed = health.is_removed().then(|| Err(REMOVED.to_owned()));
-        *health.served.lock() = removed
-            .unwrap_or_else(|| missing.map_or(Ok(()), |(group, _): (u32, _)| Err(not_served(&config, &host, group))));
+        *health.served.lock() = missing.map_or(Ok(()), |(group, _): (u32, _)| Err(not_served(&config, &host, group)));
         sleep(PERIOD).await;
     }
 }

@@ -8,10 +8,9 @@
 use crate::{
     config::MetaConfig,
     groups::Groups,
-    health::Health,
     hosted::{Hosted, OWN_PROPOSAL},
     machine::Replicated,
-    peers::{ask_status, ask_until},
+    peers::ask_until,
     rpc::{RETRY, not_ready},
 };
 use futures::future::join_all;
@@ -34,8 +33,6 @@ use tokio::time::{Instant, sleep};
 pub(crate) const LAG_MAX: u64 = 1_000;
 /// Between two looks while a change is under way.
 const PAUSE: Duration = Duration::from_millis(50);
-/// Between two questions of a node that nobody leads whether it was removed.
-const ASK_EVERY: Duration = Duration::from_secs(1);
 /// A node that takes longer to answer does not answer.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(2);
 
@@ -356,35 +353,6 @@ pub(crate) async fn has_applied_all(config: &MetaConfig, groups: &Groups, deadli
         }
     }
     Ok(())
-}
-
-/// Finds out whether this node was removed: it may have slept through that, and nobody calls on it any more. Ends when it knows.
-pub(crate) async fn ask_whether_removed(config: Arc<MetaConfig>, groups: Arc<Groups>, health: Arc<Health>) {
-    loop {
-        sleep(ASK_EVERY).await;
-        let own = config.node;
-        let suspects = groups.directory.read(|directory| directory.is_retired(own)) || health.served().is_err();
-        if !groups.directory.group.is_initialized() || !suspects {
-            continue;
-        }
-        let mut others: BTreeMap<NodeId, String> =
-            groups.directory.read(|directory| directory.metas().map(|meta| (meta.id, meta.address.clone())).collect());
-        let members = groups.directory.group.status().members;
-        others.extend(members.into_iter().map(|(node, member)| (NodeId(node.0), member.addr)));
-        others.remove(&own);
-        let deadline = Instant::now() + PATIENCE;
-        let asked = others.iter().map(|(node, address)| ask_status(&config.trust, *node, address, deadline));
-        let says_so = |reply: &v1::StatusReply| {
-            reply.retired.contains(&own.0) && reply.change_under_way.as_ref().is_none_or(|it| it.leaves != own.0)
-        };
-        if !groups.directory.read(|directory| may_connect(directory, own))
-            || join_all(asked).await.iter().flatten().any(says_so)
-        {
-            health.mark_removed();
-            tracing::error!(node = %own, "this node was removed from the cluster: stop it, its number is never used again");
-            return;
-        }
-    }
 }
 
 /// Whether a meta node may have its say: one that was removed may not.

@@ -5,7 +5,7 @@ use crate::{
     credentials, disk,
     error::MetaError,
     eviction::Evictor,
-    feed,
+    exclusion, feed,
     groups::Groups,
     health::{self, Health},
     hosted::Hosted,
@@ -137,7 +137,6 @@ impl MetaNode {
         let health = Arc::new(Health::new());
         let leaderships = Arc::new(Leaderships::new(Arc::clone(&config), host.clone(), Arc::clone(&groups)));
         work.spawn(member_change::run(Arc::clone(&config), Arc::clone(&groups)));
-        work.spawn(member_change::ask_whether_removed(Arc::clone(&config), Arc::clone(&groups), Arc::clone(&health)));
         work.spawn(Arc::clone(&leaderships).keep());
         let (reporter, health_service) = tonic_health::server::health_reporter();
         let mut looking = JoinSet::new();
@@ -160,6 +159,12 @@ impl MetaNode {
             counters.clone(),
         ));
         let gate = Arc::new(Gate::new(config.call_deadline));
+        work.spawn(exclusion::detect(
+            Arc::clone(&config),
+            Arc::clone(&groups.directory),
+            Arc::clone(&health),
+            Arc::clone(&gate),
+        ));
         let allocator = Allocator::new(Arc::clone(&config), Arc::clone(&groups), Arc::clone(&liveness));
         let control = ControlService::new(Arc::clone(&gate), Arc::clone(&config), Arc::clone(&groups), allocator);
         let registry = RegistryService::new(Arc::clone(&gate), Arc::clone(&config), Arc::clone(&groups), liveness);

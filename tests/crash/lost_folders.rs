@@ -1,4 +1,4 @@
-//! Meta nodes that return with an empty folder, or after their removal: they do not vote, and every report says why.
+//! Meta nodes that return with an empty folder, with one of an old generation, or after their removal: they do not vote, and every report says why.
 
 use quarry::scrape::get;
 use quarry_tests::{
@@ -84,6 +84,11 @@ async fn puts_continue_beside_an_emptied_node_and_only_its_own_folder_makes_it_a
     let doctor = run("quarry", &["doctor", "--cluster", file.to_str().unwrap()]).await;
     assert!(doctor.text.contains(ADVICE) && !doctor.text.contains("bootstrap"), "{doctor:?}");
 
+    for command in [&["hash"][..], &["member", "list"], &["leader", "transfer", "--group", "0", "--to", "3"]] {
+        let ran = cluster.raft_admin(command).await;
+        assert!(ran.text.contains(ADVICE) || ran.said.contains(ADVICE), "{ran:?}");
+    }
+
     let mut plan = quarry::admin::BootstrapPlan::read(&cluster.dir().join("bootstrap.toml")).unwrap();
     plan.metas.reverse();
     quarry::admin::bootstrap(&plan, cluster.trust(), PATIENCE).await.unwrap();
@@ -136,4 +141,58 @@ async fn a_node_that_was_removed_while_it_was_down_never_reports_ready() {
     }
     let health = cluster.raft_admin(&["health"]).await;
     assert!(health.code == Some(6) && health.text.contains("was removed"), "{health:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_majority_of_the_old_generation_serves_nothing_after_a_recovery() {
+    let mut cluster = TestCluster::start().await;
+    cluster.agree().await;
+    let uuid = hex::encode(cluster.status(METAS[0]).await.unwrap().cluster);
+    for node in METAS {
+        cluster.kill(node, Signal::KILL).await.unwrap();
+    }
+    let dir = cluster.member_dir(METAS[2]).join("data");
+    let recover = ["recover", "--offline", "--dir", dir.to_str().unwrap(), "--keep-node", "3", "--confirm", &uuid];
+    run("raft-admin", &recover).await.done();
+    cluster.restart(METAS[2]).unwrap();
+    cluster.wait_ready(PATIENCE).await.unwrap();
+    for &old in &METAS[..2] {
+        cluster.restart(old).unwrap();
+        reports(&cluster, old, "was removed from the cluster").await;
+        let refused =
+            quarry::admin::stamp(cluster.trust(), &cluster.address(old), DIRECTORY, PATIENCE).await.unwrap_err();
+        assert!(refused.to_string().contains("the cluster of generation 2"), "{refused}");
+    }
+    let name = create_namespace(&cluster.client().await, 1, None).await.info().name.clone();
+    for &old in &METAS[..2] {
+        cluster.kill(old, Signal::KILL).await.unwrap();
+    }
+    cluster.client().await.namespace(&name).await.expect("the namespace was acknowledged");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_missed_a_restore_degrades_the_cluster_until_it_is_restored_too() {
+    let mut cluster = TestCluster::start().await;
+    let [backup, plan] = ["backup", "bootstrap.toml"].map(|name| cluster.dir().join(name).display().to_string());
+    cluster.raft_admin(&["snapshot", "save", &backup]).await.done();
+    let restore = async |cluster: &mut TestCluster, node: Member| {
+        unmount(cluster, node).await;
+        let (dir, number) = (cluster.member_dir(node).join("data"), node.node().0.to_string());
+        let command =
+            ["snapshot", "restore", &backup, "--dir", dir.to_str().unwrap(), "--node", &number, "--plan", &plan];
+        run("raft-admin", &command).await.done();
+        cluster.restart(node).unwrap();
+    };
+    let missed = METAS[0];
+    cluster.kill(missed, Signal::KILL).await.unwrap();
+    restore(&mut cluster, METAS[1]).await;
+    restore(&mut cluster, METAS[2]).await;
+    cluster.wait_ready(PATIENCE).await.unwrap();
+    cluster.restart(missed).unwrap();
+    let advice = "node-1 is of generation 1, the cluster of generation 2";
+    reports(&cluster, missed, advice).await;
+    let health = cluster.raft_admin(&["health"]).await;
+    assert!(!health.is_well() && health.text.contains(advice), "{health:?}");
+    restore(&mut cluster, missed).await;
+    becomes_healthy(&cluster).await;
 }

@@ -50,10 +50,12 @@ impl Admin for AdminService {
     }
 
     async fn status(&self, _: Request<v1::StatusRequest>) -> Result<Response<v1::StatusReply>, Status> {
+        // A fenced node replies too, so that health checks can name it.
+        let _inside = self.gate.enter()?;
         let reporter = Arc::clone(&self.status);
         // It walks over all slots: not on a thread that others wait for.
         let asked = tokio::task::spawn_blocking(move || reporter.status());
-        self.gate.call(async { Ok(asked.await.expect("it has no reason to panic")) }).await
+        Ok(Response::new(asked.await.expect("collecting the status does not panic")))
     }
 
     async fn state_hash(&self, request: Request<v1::StateHashRequest>) -> Result<Response<v1::StateHashReply>, Status> {

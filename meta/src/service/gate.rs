@@ -3,7 +3,10 @@
 use crate::rpc;
 use quarry_proto::refusal::Refusal;
 use std::{
-    sync::atomic::{AtomicBool, Ordering},
+    sync::{
+        OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 use tokio::time::Instant;
@@ -14,12 +17,14 @@ use tonic::{Request, Response, Status};
 pub(crate) struct Gate {
     default_timeout: Duration,
     closed: AtomicBool,
+    /// Why this node refuses every call but `Status`.
+    fenced: OnceLock<String>,
     calls: TaskTracker,
 }
 
 impl Gate {
     pub(crate) fn new(default_timeout: Duration) -> Self {
-        Self { default_timeout, closed: AtomicBool::new(false), calls: TaskTracker::new() }
+        Self { default_timeout, closed: AtomicBool::new(false), fenced: OnceLock::new(), calls: TaskTracker::new() }
     }
 
     /// The deadline of a call: from its `grpc-timeout` header, or the default.
@@ -27,9 +32,17 @@ impl Gate {
         rpc::deadline(request, self.default_timeout)
     }
 
-    /// Runs a call while the gate is open.
+    /// Refuses all further calls but `Status`.
+    pub(crate) fn fence(&self, reason: String) {
+        self.fenced.get_or_init(|| reason);
+    }
+
+    /// Runs a call unless the gate is closed or fenced.
     pub(super) async fn call<T>(&self, work: impl Future<Output = Result<T, Refusal>>) -> Result<Response<T>, Status> {
         let _inside = self.enter()?;
+        if let Some(reason) = self.fenced.get() {
+            return Err(rpc::not_ready(reason, rpc::RETRY).into());
+        }
         Ok(Response::new(work.await?))
     }
 

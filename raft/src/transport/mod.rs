@@ -128,7 +128,7 @@ impl pb::Refusal {
                 format!("the certificate is of node {expected}, the caller says that it is node {found}")
             }
             pb::Reason::Generation => format!(
-                "the peer is of generation {expected}, this node of {found}: the older one's history was given up, it must begin with an empty folder"
+                "the peer is of generation {expected}, this node of {found}: the older one missed a restore or a recovery; see raft-admin health"
             ),
             pb::Reason::Unmarked => {
                 "the peer has lost its data folder: replace it with raft-admin member replace".to_owned()

@@ -463,12 +463,12 @@ impl<'a> Turns<'a> {
     }
 }
 
-/// The leader of `group` in these answers: who says so itself, in the highest term.
+/// The leader of `group` in these answers: who says so itself, in the highest generation and term.
 #[must_use]
 pub fn leader_of<'a>(answers: impl IntoIterator<Item = &'a v1::StatusReply>, group: u32) -> Option<NodeId> {
     let leads = |reply: &'a v1::StatusReply| {
         let it = reply.groups.iter().find(|it| it.group == group && it.role == "leader")?;
-        Some((it.term, NodeId(reply.node)))
+        Some(((reply.generation, it.term), NodeId(reply.node)))
     };
     answers.into_iter().filter_map(leads).max().map(|(_, node)| node)
 }

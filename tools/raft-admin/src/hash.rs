@@ -40,11 +40,21 @@ pub(crate) struct Hash {
 }
 
 pub(crate) async fn run(asked: Hash, format: Format) -> Result<ExitCode, Failure> {
-    let (metas, trust) = crate::present(&asked.ask).await?;
+    let (named, trust) = crate::whom(&asked.ask)?;
     let limit = asked.ask.timeout.max(WAIT);
+    let (addresses, answers) = admin::status_of_present(&trust, &named, admin::LOOK.min(limit)).await;
+    admin::unless_forbidden(&answers)?;
+    let replies: Vec<_> = answers.iter().flatten().collect();
+    // A node that takes no part never reaches the index of the others.
+    let (mut metas, mut outsiders) = (Vec::new(), Vec::new());
+    for (address, answer) in addresses.into_iter().zip(&answers) {
+        match answer.as_ref().ok().and_then(|reply| admin::outsider_advice(reply, &replies)) {
+            Some(advice) => outsiders.push(advice),
+            None => metas.push(address),
+        }
+    }
     if let Some(group) = asked.group {
-        let answers = admin::status_all(&trust, &metas, admin::LOOK.min(limit)).await;
-        let mut heard = answers.iter().filter_map(|answer| answer.as_ref().ok()).peekable();
+        let mut heard = replies.iter().peekable();
         if heard.peek().is_some() && !heard.any(|reply| reply.groups.iter().any(|it| it.group == group)) {
             return Err(Failure::new(Code::NotFound, format!("there is no group {group}")));
         }
@@ -55,7 +65,7 @@ pub(crate) async fn run(asked: Hash, format: Format) -> Result<ExitCode, Failure
     let mut missing = Vec::new();
     for _ in 0..ROUNDS {
         let mut seen: BTreeMap<u32, Vec<Seen>> = BTreeMap::new();
-        missing.clear();
+        missing.clone_from(&outsiders);
         let answers = hash_all(&trust, &metas, &at, limit).await;
         if let Some(Err(wrong)) = answers.iter().find(|it| matches!(it, Err(wrong) if !wrong.is_passing())) {
             return Err(wrong.clone().into());

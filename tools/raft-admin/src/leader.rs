@@ -143,6 +143,11 @@ async fn transfer(group: u32, to: u64, ask: &Ask, format: Format) -> Result<Exit
             let what = format!("node {to} is no member of group {group}, members are {}", found.join(", "));
             return Err(Failure::new(Code::NotFound, what));
         }
+        let replies: Vec<_> = heard.iter().map(|(_, reply)| reply).collect();
+        let lost = replies.iter().find(|reply| reply.node == to && !reply.unmarked_folder.is_empty());
+        if let Some(advice) = lost.and_then(|reply| admin::outsider_advice(reply, &replies)) {
+            return Err(Failure::new(Code::Unavailable, advice));
+        }
         before = before.or(leader);
         if leader == Some(to) {
             let before = before.unwrap_or(to);

@@ -328,6 +328,7 @@ async fn list(ask: &Ask, format: Format) -> Result<ExitCode, Failure> {
     let under_way = judge.and_then(|it| it.change_under_way.as_ref());
     let retired: Vec<u64> = judge.map(|it| it.retired.clone()).unwrap_or_default();
     let rows = rows(&answers);
+    let problems: Vec<_> = replies.iter().filter_map(|reply| admin::outsider_advice(reply, &replies)).collect();
     line(match format {
         Format::Json => {
             let row = |row: &Row| {
@@ -335,6 +336,7 @@ async fn list(ask: &Ask, format: Format) -> Result<ExitCode, Failure> {
                     "votes": row.votes, "learns": row.learns, "leads": row.leads })
             };
             json!({ "members": rows.iter().map(row).collect::<Value>(), "groups": groups, "retired": retired,
+                "problems": problems,
                 "change": under_way.map(as_json) })
             .to_string()
         }
@@ -356,7 +358,7 @@ async fn list(ask: &Ask, format: Format) -> Result<ExitCode, Failure> {
                 ]);
             }
             let change = under_way.map_or_else(|| "no change is under way".to_owned(), progress);
-            format!("{shown}\n{change}{retired}")
+            problems.iter().fold(format!("{shown}\n{change}{retired}"), |text, problem| text + "\n" + problem)
         }
     })?;
     Ok(ExitCode::SUCCESS)

@@ -67,7 +67,19 @@ impl Health {
                     };
                     health.add(State::Degraded, format!("{} at {address} drains: {leads}", NodeId(reply.node)));
                 }
-                Ok(_) => {}
+                Ok(reply) => {
+                    let is_cut_off = |it: &&v1::GroupStatus| {
+                        it.leader == 0 && it.role != STOPPED && leader_of(heard.iter().copied(), it.group).is_some()
+                    };
+                    if let Some(it) = reply.groups.iter().find(is_cut_off) {
+                        let problem = format!(
+                            "{} at {address} does not follow the leader of group {}",
+                            NodeId(reply.node),
+                            it.group
+                        );
+                        health.add(State::Degraded, problem);
+                    }
+                }
             }
         }
         let groups: BTreeSet<u32> = heard.iter().flat_map(|reply| reply.groups.iter().map(|it| it.group)).collect();

@@ -11,7 +11,9 @@ pub fn outsider_advice(reply: &StatusReply, replies: &[&StatusReply]) -> Option<
         return Some(format!("{node} was removed from the cluster: stop it"));
     }
     if !reply.cluster.is_empty() {
-        return None;
+        let same_cluster = replies.iter().filter(|other| other.cluster == reply.cluster);
+        let newer = same_cluster.map(|other| other.generation).max().filter(|newest| *newest > reply.generation);
+        return newer.map(|newer| quarry_meta::old_generation_advice(node, reply.generation, newer));
     }
     let cluster_exists = replies.iter().any(|other| !other.cluster.is_empty());
     let is_member = replies.iter().flat_map(|other| &other.groups).any(|group| group.members.contains(&reply.node));
@@ -37,7 +39,7 @@ mod tests {
         let beside_leader = |it: StatusReply| outsider_advice(&it, &[&leader, &it]).unwrap();
         assert_eq!(outsider_advice(&leader, &[&leader]), None);
         assert!(outsider_advice(&empty(3), &[&empty(3)]).unwrap().contains("raft-admin bootstrap"));
-        assert!(beside_leader(empty(3)).ends_with("raft-admin member replace 3 NEW HOST:PORT"));
+        assert!(beside_leader(empty(3)).contains("raft-admin member replace 3 NEW HOST:PORT"));
         assert!(beside_leader(empty(4)).ends_with("raft-admin member add"));
         assert_eq!(beside_leader(StatusReply { node: 3, ..Default::default() }), "node-3 has not received the log yet");
     }

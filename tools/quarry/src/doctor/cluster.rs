@@ -183,7 +183,7 @@ fn together(health: &Health) -> Finding {
             Finding::warn(CHECK, problems, "fix each of these; raft-admin health tells when all is well")
         }
         State::Unavailable => {
-            Finding::fail(CHECK, problems, "restore a majority of the meta nodes first, then enough data nodes")
+            Finding::fail(CHECK, problems, "fix each of these, meta nodes first; then check with raft-admin health")
         }
     }
 }
