@@ -27,10 +27,9 @@ const DEADLINE: Duration = Duration::from_secs(120);
 
 /// The command under test, without the environment of whoever runs the tests.
 fn quarry() -> Command {
-    without_environment(Command::new(env!("CARGO_BIN_EXE_quarry")))
-}
-
-fn without_environment(mut command: Command) -> Command {
+    // A test run in the background ignores these signals, and its children would inherit that.
+    let mut command = Command::new("/usr/bin/env");
+    command.args(["--default-signal=HUP,INT", env!("CARGO_BIN_EXE_quarry")]);
     for name in ["QUARRY_CLUSTER", "QUARRY_NAMESPACE", "QUARRY_LOG", "QUARRY_LOG_FORMAT"] {
         command.env_remove(name);
     }
@@ -62,9 +61,7 @@ impl Up {
     fn start(dir: &Path) -> Self {
         let (ready, log, dir) = (dir.join("ready"), dir.join("up.log"), dir.join("cluster"));
         let log = fs::File::options().create(true).append(true).open(log).unwrap();
-        // As from a terminal: tests that run in the background may ignore SIGHUP, which processes inherit.
-        let mut command = without_environment(Command::new("env"));
-        command.args(["--default-signal=HUP", env!("CARGO_BIN_EXE_quarry")]);
+        let mut command = quarry();
         command.args(["up", "--metas", "1", "--data-nodes", "1", "--region", "16MiB"]);
         command.arg("--dir").arg(&dir).arg("--ready-file").arg(&ready);
         let child = command.stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap();
