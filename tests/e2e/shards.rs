@@ -179,3 +179,22 @@ async fn one_large_put_of_many_sizes_keeps_all_its_values_while_half_of_the_memo
     assert_eq!(blocks.exists_many(&keys).await.unwrap(), VALUES, "nothing went");
     client.close().await.unwrap();
 }
+
+#[tokio::test]
+async fn every_shard_can_write_after_one_shard_has_filled_the_cache() {
+    let cluster = TestCluster::start_with(|spec| {
+        small(spec, 1, REGION);
+        spec.raft.shards = SHARDS;
+        spec.eviction = EvictionSection::default();
+    })
+    .await;
+    let client = cluster.client_with(Options { timeout: Duration::from_secs(90), ..Options::default() }).await;
+    let blocks = create_namespace(&client, 1, None).await;
+    for key in keys("{one}", usize::try_from(REGION).unwrap() / BYTES) {
+        blocks.put(key, pattern(0, BYTES)).await.unwrap();
+    }
+    let items = keys("block", 32).into_iter().map(|key| PutItem::create(key, pattern(1, BYTES))).collect();
+    let errors: Vec<_> = blocks.put_many(items).await.into_iter().filter_map(Result::err).collect();
+    assert!(errors.is_empty(), "{} of 32 puts failed, the first: {}", errors.len(), errors[0]);
+    client.close().await.unwrap();
+}
