@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_created_once_and_replaced_often_and_nothing_is_left_beside_it() {
+    fn create_is_exclusive_and_no_temporary_file_remains() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("key");
         create(&path, SECRET, "one").unwrap();
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_stays_and_the_file_that_it_names_is_replaced() {
+    fn replace_follows_a_symbolic_link() {
         let dir = tempfile::tempdir().unwrap();
         let (file, link) = (dir.path().join("file"), dir.path().join("link"));
         fs::write(&file, "old").unwrap();

@@ -7,8 +7,8 @@
 //!            ‖ placement: 0 resident, 1 journaled (1) ‖ offset (8; zero when journaled) ‖ key length (2) ‖ key
 //! batch body = node (8) ‖ leaves (4) ‖ Merkle root over the leaves (32)
 //! ```
-//! One signature per commit batch: the batch's root is signed, and a descriptor carries its leaf's path. An attestation names no read key:
-//! those come from region records, which change with every epoch.
+//! A holder signs only the Merkle root of each commit batch, and a descriptor carries the path of its leaf. Read keys
+//! change with every epoch, so they are in region records instead of attestations.
 
 use crate::{
     canonical::{DecodeError, Reader, Writer},
@@ -23,39 +23,39 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 
-/// Where a copy is.
+/// The location of a copy.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub enum Placement {
-    /// At this offset of the region: readable by the network card.
+    /// In memory at this offset of the region, readable over the fabric.
     Resident(Offset),
     /// Only in the node's journal.
     Journaled,
 }
 
-/// A data node says: I hold this copy. It counts only for the grant that it names.
+/// A data node's statement that it holds a copy. Valid only for the named grant.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Attestation {
     /// Namespace of the key.
     pub namespace: NamespaceId,
     /// The key.
     pub key: Key,
-    /// What the frame carries.
+    /// The kind of payload.
     pub kind: FrameKind,
-    /// Which write of the key.
+    /// The value's version.
     pub version: Version,
     /// Bytes of payload.
     pub payload_bytes: u64,
     /// CRC-32C of the payload.
     pub payload_crc: u32,
-    /// The grant under which it was written.
+    /// The grant under which the copy was written.
     pub grant: GrantId,
-    /// Lending of the extent that the slab lies in; with the grant's sequence it makes the token.
+    /// The lend number of the slab's extent. Forms the token together with the grant's sequence number.
     pub lend: LendNumber,
     /// Slot of the slab.
     pub slot: SlotIndex,
     /// The region.
     pub region: RegionId,
-    /// The region's life.
+    /// The region's incarnation.
     pub incarnation: Incarnation,
     /// Resident or journaled.
     pub placement: Placement,
@@ -68,7 +68,7 @@ impl Attestation {
         Token { lend: self.lend, sequence: self.grant.sequence.number }
     }
 
-    /// The leaf that stands for it in the batch's tree.
+    /// The attestation's leaf hash in the batch's Merkle tree.
     #[must_use]
     pub fn leaf(&self) -> Hash {
         let mut out = Writer::new();
@@ -101,10 +101,10 @@ impl Attestation {
     }
 }
 
-/// A data node says: I hold the copies under this root.
+/// A data node's statement that it holds all copies under a Merkle root.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct AttestationBatch {
-    /// The node; it must be the signer, and every leaf must be about one of its regions.
+    /// The signing node. Every leaf must refer to one of its regions.
     pub node: NodeId,
     /// Leaves in the tree.
     pub leaves: u32,
@@ -113,10 +113,10 @@ pub struct AttestationBatch {
 }
 
 impl AttestationBatch {
-    /// The batch of these attestations by `node`, in this order.
+    /// Builds the batch of `node` from ordered leaf hashes.
     ///
     /// # Panics
-    /// If there is none, or more than [`COMMIT_ENTRIES_MAX`].
+    /// If `leaves` is empty or longer than [`COMMIT_ENTRIES_MAX`].
     #[must_use]
     pub fn of(node: NodeId, leaves: &[Hash]) -> Self {
         assert!(leaves.len() <= COMMIT_ENTRIES_MAX, "a commit batch has at most {COMMIT_ENTRIES_MAX} entries");
@@ -146,26 +146,26 @@ impl Statement for AttestationBatch {
     }
 }
 
-/// An attestation of a copy with its way up to a signed batch root: what a reader is given. It is worth nothing until
-/// [`Descriptor::proven_by`] and the batch's signature have been checked.
+/// An attestation with its Merkle path, as given to readers. Untrusted until both [`Descriptor::proven_by`] and the
+/// batch's signature have been checked.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Descriptor {
-    /// What is claimed.
+    /// The attestation to prove.
     pub attestation: Attestation,
-    /// Which leaf of the batch.
+    /// The leaf's index in the batch.
     pub leaf: u32,
-    /// Hashes beside the way up, lowest first.
+    /// Sibling hashes from the leaf to the root.
     pub path: Vec<Hash>,
 }
 
 impl Descriptor {
-    /// Whether this descriptor is under the root of `batch`, and about the node that signed it. The signature of the batch itself is checked
-    /// once per batch by the keyring.
+    /// Whether the path leads to the root of `batch` and the attestation refers to the batch's node. The keyring
+    /// verifies the signature separately, once per batch.
     #[must_use]
     pub fn proven_by(&self, batch: &Signed<AttestationBatch>) -> bool {
-        let said = &batch.statement;
-        self.attestation.region.node == said.node
-            && merkle::climb(&self.attestation.leaf(), self.leaf as usize, said.leaves as usize, &self.path)
-                == Some(said.root)
+        let statement = &batch.statement;
+        self.attestation.region.node == statement.node
+            && merkle::climb(&self.attestation.leaf(), self.leaf as usize, statement.leaves as usize, &self.path)
+                == Some(statement.root)
     }
 }

@@ -1,79 +1,79 @@
-//! Canonical bytes: the one way to write a statement down before it is signed.
+//! The canonical encoding of signed statements.
 //!
-//! Little-endian, fixed-width fields, no optional parts. Reading is strict: every byte must be used and every field must have a value that
-//! writing could have produced, so there is one encoding per statement.
+//! Fields are little-endian, fixed-width and never optional. Decoding rejects trailing bytes and values that the
+//! encoder cannot produce, so each statement has exactly one encoding.
 
 /// Appends fields in order.
 #[derive(Default, Debug, Clone)]
 pub struct Writer(Vec<u8>);
 
 impl Writer {
-    /// Empty.
+    /// Creates an empty writer.
     #[must_use]
     pub fn new() -> Self {
         Self(Vec::with_capacity(256))
     }
-    /// One byte.
+    /// Appends a `u8`.
     pub fn u8(&mut self, value: u8) {
         self.0.push(value);
     }
-    /// Two bytes.
+    /// Appends a `u16`.
     pub fn u16(&mut self, value: u16) {
         self.0.extend(value.to_le_bytes());
     }
-    /// Four bytes.
+    /// Appends a `u32`.
     pub fn u32(&mut self, value: u32) {
         self.0.extend(value.to_le_bytes());
     }
-    /// Eight bytes.
+    /// Appends a `u64`.
     pub fn u64(&mut self, value: u64) {
         self.0.extend(value.to_le_bytes());
     }
-    /// Bytes as they are.
+    /// Appends raw bytes without a length prefix.
     pub fn bytes(&mut self, value: &[u8]) {
         self.0.extend_from_slice(value);
     }
-    /// All that was written.
+    /// Returns the encoded bytes.
     #[must_use]
     pub fn finish(self) -> Vec<u8> {
         self.0
     }
 }
 
-/// Why bytes are not a statement.
+/// The input is not a canonical encoding.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum DecodeError {
-    /// Fewer bytes than the layout has.
+    /// The input is truncated.
     #[error("the {what} is cut short: {needed} more bytes were expected, {left} are left")]
     Short {
-        /// What was being read.
+        /// The structure being decoded.
         what: &'static str,
         /// Bytes that the next field needs.
         needed: usize,
         /// Bytes that were left.
         left: usize,
     },
-    /// More bytes than the layout has.
+    /// The input has trailing bytes.
     #[error("{extra} bytes follow the end of the {what}")]
     Trailing {
-        /// What was being read.
+        /// The structure being decoded.
         what: &'static str,
         /// Bytes left over.
         extra: usize,
     },
-    /// A field has a value that no writer produces.
+    /// A field has an invalid value.
     #[error("the field {field} of the {what} cannot be {found}")]
     Field {
-        /// What was being read.
+        /// The structure being decoded.
         what: &'static str,
-        /// Which field.
+        /// The field's name.
         field: &'static str,
-        /// Its value.
+        /// The invalid value.
         found: u64,
     },
 }
 
-/// Takes fields in order.
+/// Reads fields in order.
 #[derive(Debug)]
 pub struct Reader<'a> {
     what: &'static str,
@@ -81,12 +81,12 @@ pub struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    /// Reads a `what` from `bytes`.
+    /// Creates a reader. `what` names the structure in errors.
     #[must_use]
     pub const fn new(what: &'static str, bytes: &'a [u8]) -> Self {
         Self { what, rest: bytes }
     }
-    /// The next `count` bytes.
+    /// Reads `count` bytes.
     ///
     /// # Errors
     /// [`DecodeError::Short`].
@@ -97,47 +97,47 @@ impl<'a> Reader<'a> {
         self.rest = rest;
         Ok(taken)
     }
-    /// The next `N` bytes.
+    /// Reads `N` bytes.
     ///
     /// # Errors
     /// [`DecodeError::Short`].
     pub fn array<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {
         Ok(self.bytes(N)?.try_into().expect("bytes(N) returns N bytes"))
     }
-    /// One byte.
+    /// Reads a `u8`.
     ///
     /// # Errors
     /// [`DecodeError::Short`].
     pub fn u8(&mut self) -> Result<u8, DecodeError> {
         Ok(self.array::<1>()?[0])
     }
-    /// Two bytes.
+    /// Reads a `u16`.
     ///
     /// # Errors
     /// [`DecodeError::Short`].
     pub fn u16(&mut self) -> Result<u16, DecodeError> {
         Ok(u16::from_le_bytes(self.array()?))
     }
-    /// Four bytes.
+    /// Reads a `u32`.
     ///
     /// # Errors
     /// [`DecodeError::Short`].
     pub fn u32(&mut self) -> Result<u32, DecodeError> {
         Ok(u32::from_le_bytes(self.array()?))
     }
-    /// Eight bytes.
+    /// Reads a `u64`.
     ///
     /// # Errors
     /// [`DecodeError::Short`].
     pub fn u64(&mut self) -> Result<u64, DecodeError> {
         Ok(u64::from_le_bytes(self.array()?))
     }
-    /// A refusal of field `field` with the value `found`.
+    /// Builds the error for an invalid value of `field`.
     #[must_use]
     pub const fn field(&self, field: &'static str, found: u64) -> DecodeError {
         DecodeError::Field { what: self.what, field, found }
     }
-    /// `count` zero bytes.
+    /// Reads `count` bytes that must be zero.
     ///
     /// # Errors
     /// [`DecodeError::Short`], or [`DecodeError::Field`] if one of them is not zero.
@@ -147,7 +147,7 @@ impl<'a> Reader<'a> {
             None => Ok(()),
         }
     }
-    /// Nothing may be left.
+    /// Checks that the input is fully consumed.
     ///
     /// # Errors
     /// [`DecodeError::Trailing`].

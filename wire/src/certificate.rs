@@ -1,10 +1,10 @@
-//! Certificates and their revocation: which key speaks for which node, in which role.
+//! Signing certificates, which bind a key to a node and a role, and revocation lists.
 //!
 //! ```text
 //! certificate body = serial (8) ‖ node (8) ‖ role (1) ‖ public key (32)
 //! revocations body = number (8) ‖ count (4) ‖ count × serial (8), ascending
 //! ```
-//! Certificates end by revocation, never by date: no clock decides whom to trust.
+//! These certificates can be revoked but never expire, so verification does not depend on a clock.
 
 use crate::{
     canonical::{DecodeError, Reader, Writer},
@@ -14,12 +14,12 @@ use crate::{
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// What a key may speak as.
+/// The role of a certificate's holder.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub enum Role {
-    /// A meta node: grants.
+    /// A meta node. Signs grants.
     Meta,
-    /// A data node: attestations and region records.
+    /// A data node. Signs attestations and region records.
     DataNode,
     /// A client that writes.
     Writer,
@@ -30,7 +30,7 @@ pub enum Role {
 }
 
 impl Role {
-    /// The byte that stands for it.
+    /// The wire encoding.
     #[must_use]
     pub const fn code(self) -> u8 {
         match self {
@@ -41,7 +41,7 @@ impl Role {
             Self::Admin => 5,
         }
     }
-    /// The role that `code` stands for.
+    /// Decodes a role, or returns `None` for an unknown code.
     #[must_use]
     pub const fn from_code(code: u8) -> Option<Self> {
         match code {
@@ -67,14 +67,14 @@ impl std::fmt::Display for Role {
     }
 }
 
-/// The root says that a key speaks for a node in a role. A node may have several at once while its key is rotated.
+/// Binds a key to a node and a role. Signed by the root. A node may have several during key rotation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Certificate {
-    /// Its number; never given twice.
+    /// The serial number, never reused.
     pub serial: CertificateSerial,
     /// The node.
     pub node: NodeId,
-    /// What it may say.
+    /// Determines which statements the key may sign.
     pub role: Role,
     /// The key.
     pub key: PublicKey,
@@ -95,7 +95,7 @@ impl Statement for Certificate {
     fn read(from: &mut Reader<'_>) -> Result<Self, DecodeError> {
         let serial = CertificateSerial(from.u64()?);
         if serial.0 == 0 {
-            // Serial 0 is how a statement of the root says that the root signed it.
+            // Serial 0 is reserved for statements signed by the root.
             return Err(from.field("serial", 0));
         }
         let node = NodeId(from.u64()?);
@@ -105,16 +105,16 @@ impl Statement for Certificate {
     }
 }
 
-/// The root says which certificates are void. Each list has a greater number than the last, and all its serials.
+/// A revocation list, signed by the root. Each list has a higher number than its predecessor and includes its serials.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Revocations {
-    /// Which list; 0 is the empty list before the first.
+    /// The list's number. 0 is the initial empty list.
     pub number: u64,
-    /// The void certificates.
+    /// The revoked certificates.
     pub serials: BTreeSet<CertificateSerial>,
 }
 
-/// Most serials in one list: it must fit in a message.
+/// Maximum serials per list, so that a list fits in one message.
 const SERIALS_MAX: u32 = 100_000;
 
 impl Statement for Revocations {

@@ -1,4 +1,4 @@
-//! Frames: what lies in a slot.
+//! Frames: the layout of a value in a slot.
 //!
 //! ```text
 //! offset  size  field
@@ -17,8 +17,8 @@
 //!     60     4  CRC-32C of the header with this field zero, key and padding included
 //!     64     n  key, then zeros up to the header length
 //! ```
-//! All numbers are little-endian; the payload follows contiguously. A reader checks the header against what it asked for and the payload
-//! against the CRC that the holder signed (*No wrong value*).
+//! All numbers are little-endian, and the payload directly follows the header. A reader checks the header against its
+//! request and the payload against the CRC that the holder signed (*No wrong value*).
 
 use crate::{
     canonical::{DecodeError, Reader},
@@ -42,13 +42,13 @@ const _: () = assert!(FIXED_BYTES.is_multiple_of(FRAME_ALIGN));
 // The header length must fit its field of two bytes.
 const _: () = assert!(HEADER_BYTES_MAX <= u16::MAX as usize);
 
-/// Bytes of the header of a frame whose key has `key_bytes` bytes.
+/// The header size for a key of `key_bytes` bytes.
 #[must_use]
 pub const fn header_bytes(key_bytes: usize) -> usize {
     (FIXED_BYTES + key_bytes).next_multiple_of(FRAME_ALIGN)
 }
 
-/// The smallest slot for a payload of `payload_bytes` under a key of `key_bytes`, if a slot can be that large.
+/// The smallest slot that fits the given key and payload, or `None` if the size overflows.
 #[must_use]
 pub fn slot_size(key_bytes: usize, payload_bytes: u64) -> Option<SlotSize> {
     let bytes =
@@ -56,7 +56,7 @@ pub fn slot_size(key_bytes: usize, payload_bytes: u64) -> Option<SlotSize> {
     u32::try_from(bytes).ok().map(SlotSize)
 }
 
-/// What a frame carries.
+/// The kind of a frame's payload.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 pub enum FrameKind {
     /// A whole value.
@@ -69,7 +69,7 @@ pub enum FrameKind {
 }
 
 impl FrameKind {
-    /// The byte that stands for it.
+    /// The wire encoding.
     #[must_use]
     pub const fn code(self) -> u8 {
         match self {
@@ -78,7 +78,7 @@ impl FrameKind {
             Self::Manifest => 2,
         }
     }
-    /// The kind that `code` stands for.
+    /// Decodes a kind, or returns `None` for an unknown code.
     #[must_use]
     pub const fn from_code(code: u8) -> Option<Self> {
         match code {
@@ -97,9 +97,9 @@ pub struct FrameHeader {
     pub namespace: NamespaceId,
     /// The key.
     pub key: Key,
-    /// Which write of the key.
+    /// The value's version.
     pub version: Version,
-    /// What the payload is.
+    /// The kind of payload.
     pub kind: FrameKind,
     /// Bytes of payload that follow the header.
     pub payload_bytes: u64,
@@ -107,10 +107,10 @@ pub struct FrameHeader {
     pub payload_crc: u32,
 }
 
-/// Why bytes are not the header of a frame.
+/// An invalid frame header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum FrameError {
-    /// The first bytes are not those of a frame.
+    /// The magic number is wrong.
     #[error("no frame starts here: the first bytes are {found:02x?}, not \"QRYF\"")]
     Magic {
         /// The first four bytes.
@@ -125,18 +125,18 @@ pub enum FrameError {
     /// The header does not match its own checksum.
     #[error("the frame header is damaged: its CRC-32C is {found:#010x}, its bytes give {computed:#010x}")]
     HeaderCrc {
-        /// In the header.
+        /// The stored checksum.
         found: u32,
-        /// Over the header.
+        /// The computed checksum.
         computed: u32,
     },
-    /// A field has an impossible value, or the header is cut short.
+    /// A field is invalid, or the header is truncated.
     #[error(transparent)]
     Layout(#[from] DecodeError),
 }
 
 impl FrameHeader {
-    /// Bytes of this header.
+    /// The encoded size of this header.
     #[must_use]
     pub fn bytes(&self) -> usize {
         header_bytes(self.key.as_bytes().len())
@@ -166,7 +166,7 @@ impl FrameHeader {
         out[HEADER_CRC_AT..FIXED_BYTES].copy_from_slice(&crc.to_le_bytes());
     }
 
-    /// Reads and checks the header at the start of `bytes`; what follows it is not looked at.
+    /// Decodes and validates the header at the start of `bytes`, ignoring the payload.
     ///
     /// # Errors
     /// [`FrameError`], for every header that [`FrameHeader::write_to`] would not have written.
@@ -205,7 +205,7 @@ impl FrameHeader {
         fixed.zeros("reserved", 8)?;
         let mut tail = Reader::new(WHAT, &header[FIXED_BYTES..]);
         let key = Key::new(tail.bytes(usize::from(key_bytes))?)
-            .map_err(|wrong| tail.field("key length", wrong.found as u64))?;
+            .map_err(|error| tail.field("key length", error.found as u64))?;
         if header_bytes(key.as_bytes().len()) != length {
             return Err(tail.field("header length", length as u64).into());
         }
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn the_layout_is_the_one_drawn_above() {
+    fn the_encoding_matches_the_documented_layout() {
         let bytes = written(&header(b"key"));
         assert_eq!(&bytes[..8], b"QRYF\x01\x00\x80\x00");
         assert_eq!(&bytes[64..68], b"key\0");

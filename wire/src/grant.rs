@@ -1,4 +1,4 @@
-//! Grants: the right of one writer to fill one slab on each of its holders until its TTL.
+//! Grants: a writer's time-limited right to fill one slab on each holder.
 //!
 //! ```text
 //! body   = shard (4) ‖ sequence: generation (4), number (8) ‖ signing meta node (8) ‖ purpose (1) ‖ writer (16) ‖ namespace (4)
@@ -6,8 +6,8 @@
 //! holder = node (8) ‖ region index (4) ‖ incarnation: generation (4), number (8) ‖ extent (4) ‖ lend number: generation (4), number (8)
 //!        ‖ base offset (8)
 //! ```
-//! Slot `i` lies at `base + i * slot_size` on every holder. The data node is the last judge: it arms a grant only if the grant's token is
-//! above every token it has seen on these bytes (*Fenced writers*).
+//! Slot `i` is at `base + i * slot_size` on every holder. The data node enforces fencing: it arms a grant only if its
+//! token exceeds every token previously seen for that range (*Fenced writers*).
 
 use crate::{
     canonical::{DecodeError, Reader, Writer},
@@ -25,14 +25,14 @@ use std::{ops::Range, time::Duration};
 /// Whether values may be evicted.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub enum Class {
-    /// May be evicted, and vanishes with memory.
+    /// May be evicted, and is held in memory only.
     Cache,
     /// Never evicted before it is safe elsewhere; journaled before it is acknowledged.
     Durable,
 }
 
 impl Class {
-    /// The byte that stands for it.
+    /// The wire encoding.
     #[must_use]
     pub const fn code(self) -> u8 {
         match self {
@@ -40,7 +40,7 @@ impl Class {
             Self::Durable => 2,
         }
     }
-    /// The class that `code` stands for.
+    /// Decodes a class, or returns `None` for an unknown code.
     #[must_use]
     pub const fn from_code(code: u8) -> Option<Self> {
         match code {
@@ -61,12 +61,12 @@ pub enum Purpose {
     Move,
     /// A data node loads a copy from its journal or the origin.
     Load,
-    /// A data node remakes a copy of another holder.
+    /// A data node restores a copy from another holder.
     Repair,
 }
 
 impl Purpose {
-    /// The byte that stands for it.
+    /// The wire encoding.
     #[must_use]
     pub const fn code(self) -> u8 {
         match self {
@@ -76,7 +76,7 @@ impl Purpose {
             Self::Repair => 4,
         }
     }
-    /// The purpose that `code` stands for.
+    /// Decodes a purpose, or returns `None` for an unknown code.
     #[must_use]
     pub const fn from_code(code: u8) -> Option<Self> {
         match code {
@@ -89,37 +89,37 @@ impl Purpose {
     }
 }
 
-/// One holder of a grant and the slab there.
+/// The location of a grant's slab on one holder.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 pub struct GrantHolder {
-    /// The region that the slab lies in.
+    /// The region that contains the slab.
     pub region: RegionId,
-    /// The life of the region that is meant: in another one the grant is worth nothing.
+    /// The grant is valid only in this incarnation of the region.
     pub incarnation: Incarnation,
-    /// The extent that the slab lies in.
+    /// The extent that contains the slab.
     pub extent: ExtentIndex,
-    /// The lending under which the shard holds the extent.
+    /// The lend number under which the shard holds the extent.
     pub lend: LendNumber,
-    /// Where slot 0 begins.
+    /// The offset of slot 0.
     pub base: Offset,
 }
 
-/// The right to write, as its shard's leader signs it after it was applied.
+/// The right to write a slab. The shard leader signs it after the grant command is applied.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Grant {
-    /// Its name.
+    /// The grant's id.
     pub id: GrantId,
     /// The meta node that signs.
     pub meta: NodeId,
-    /// Why it was given.
+    /// The reason for the grant.
     pub purpose: Purpose,
-    /// Who may use it.
+    /// The only writer that may use the grant.
     pub writer: WriterId,
     /// Namespace that the slab is for.
     pub namespace: NamespaceId,
     /// Class of that namespace: a durable grant makes its holders reserve journal space.
     pub class: Class,
-    /// Fewest copies with which a commit is accepted.
+    /// The minimum number of copies for a commit.
     pub least: u8,
     /// Bytes from one slot to the next.
     pub slot_size: SlotSize,
@@ -132,7 +132,7 @@ pub struct Grant {
 }
 
 impl Grant {
-    /// The holder that is `node`, if it is one.
+    /// The holder entry for `node`, if any.
     #[must_use]
     pub fn holder(&self, node: NodeId) -> Option<&GrantHolder> {
         self.holders.iter().find(|holder| holder.region.node == node)
@@ -142,12 +142,12 @@ impl Grant {
     pub const fn token(&self, holder: &GrantHolder) -> Token {
         Token { lend: holder.lend, sequence: self.id.sequence.number }
     }
-    /// Where `slot` begins at `holder`; none if the slab has no such slot.
+    /// The offset of `slot` at `holder`, or `None` if the slot is out of range.
     #[must_use]
     pub fn offset(&self, holder: &GrantHolder, slot: SlotIndex) -> Option<Offset> {
         (slot.0 < self.slots.0).then(|| Offset(holder.base.0 + u64::from(slot.0) * u64::from(self.slot_size.0)))
     }
-    /// The bytes of the slab.
+    /// The slab's size in bytes.
     #[must_use]
     pub fn slab_bytes(&self) -> u64 {
         u64::from(self.slots.0) * u64::from(self.slot_size.0)
@@ -180,8 +180,8 @@ impl Statement for Grant {
         out.u32(u32::try_from(millis(self.ttl)).expect("GRANT_TTL_MAX fits in a u32"));
         out.u8(u8::try_from(self.holders.len()).expect("COPIES_MAX fits in a u8"));
         let unused = GrantHolder::default();
-        for place in 0..COPIES_MAX {
-            let holder = self.holders.get(place).unwrap_or(&unused);
+        for index in 0..COPIES_MAX {
+            let holder = self.holders.get(index).unwrap_or(&unused);
             out.u64(holder.region.node.0);
             out.u32(holder.region.index.0);
             out.u32(holder.incarnation.0.generation.0);
@@ -225,7 +225,7 @@ impl Statement for Grant {
             return Err(from.field("holders", count as u64));
         }
         let mut holders = Vec::with_capacity(count);
-        for place in 0..COPIES_MAX {
+        for index in 0..COPIES_MAX {
             let holder = GrantHolder {
                 region: RegionId { node: NodeId(from.u64()?), index: RegionIndex(from.u32()?) },
                 incarnation: Incarnation::new(Generation(from.u32()?), from.u64()?),
@@ -237,7 +237,7 @@ impl Statement for Grant {
             if holder.base.0.checked_add(slab).is_none() {
                 return Err(from.field("base offset", holder.base.0));
             }
-            if place < count {
+            if index < count {
                 holders.push(holder);
             } else if holder != GrantHolder::default() {
                 return Err(from.field("unused holder", holder.region.node.0));

@@ -1,6 +1,6 @@
-//! Who and what: the names of clusters, nodes, namespaces, regions, extents, grants and slots.
+//! Identifiers of clusters, nodes, namespaces, regions, extents, grants and slots.
 //!
-//! Every number that orders anything is read as (generation, number), because a cluster restored from a backup counts again from an older point.
+//! Sequence numbers compare as (generation, number), because restoring a backup rewinds the counters.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -18,7 +18,7 @@ macro_rules! number {
     };
 }
 
-/// The random name of a cluster; it survives restores.
+/// The random id of a cluster. Restores preserve it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct ClusterUuid(pub [u8; 16]);
 
@@ -42,15 +42,15 @@ impl std::str::FromStr for ClusterUuid {
 }
 
 number! {
-    /// How often this cluster was restored or rescued. A new generation voids all memory.
+    /// Incremented by each restore or recovery. A new generation invalidates all data node memory.
     Generation(u32), "gen-"
 }
 number! {
-    /// A process of the cluster, meta or data; never used again.
+    /// Identifies a meta node or data node. Never reused.
     NodeId(u64), "node-"
 }
 number! {
-    /// A namespace; never used again.
+    /// Identifies a namespace. Never reused.
     NamespaceId(u32), "ns-"
 }
 number! {
@@ -58,32 +58,32 @@ number! {
     ShardId(u32), "shard-"
 }
 number! {
-    /// Which region of its node; a node numbers its regions from 0.
+    /// The zero-based index of a region within its node.
     RegionIndex(u32), "region-"
 }
 number! {
-    /// Which extent of its region.
+    /// The index of an extent within its region.
     ExtentIndex(u32), "extent-"
 }
 number! {
-    /// Which slot of its slab, from 0.
+    /// The zero-based index of a slot within its slab.
     SlotIndex(u32), "slot-"
 }
 number! {
-    /// Counts how often a node registered one region in its present incarnation. A read key is valid in one epoch only.
+    /// Counts the registrations of a region within one incarnation. A read key is valid in one epoch only.
     RegionEpoch(u64), "epoch-"
 }
 number! {
-    /// A certificate; given by the root, never used again.
+    /// The serial number of a certificate, assigned by the root. Never reused.
     CertificateSerial(u64), "cert-"
 }
 
-/// A number that orders something, together with the generation that it was counted in. Compares generation first.
+/// A sequence number qualified by its generation. Compares by generation first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct Ordinal {
-    /// Generation of the cluster that gave the number.
+    /// The generation in which the number was assigned.
     pub generation: Generation,
-    /// The number itself; grows within a generation.
+    /// Increases within a generation.
     pub number: u64,
 }
 
@@ -99,7 +99,7 @@ macro_rules! ordinal {
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
         pub struct $name(pub Ordinal);
         impl $name {
-            /// Number `number` of generation `generation`.
+            /// Creates the value from its parts.
             #[must_use]
             pub const fn new(generation: Generation, number: u64) -> Self {
                 Self(Ordinal { generation, number })
@@ -114,15 +114,16 @@ macro_rules! ordinal {
 }
 
 ordinal! {
-    /// Life of a region's contents, numbered by the directory: raised when they were lost (restart, declared dead, new generation).
+    /// Identifies one lifetime of a region's contents. The directory increments it when the contents are lost: on a
+    /// restart, a declared death or a new generation.
     Incarnation, "inc-"
 }
 ordinal! {
-    /// Which lending of an extent; only grows, per extent.
+    /// Increases each time an extent is lent.
     LendNumber, "lend-"
 }
 ordinal! {
-    /// A pin, by its place in the sequence of its shard; never used again.
+    /// A pin's sequence number within its shard. Never reused.
     PinId, "pin-"
 }
 ordinal! {
@@ -133,9 +134,9 @@ ordinal! {
 /// One span of a data node's memory.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct RegionId {
-    /// The node whose memory it is.
+    /// The node that owns the region.
     pub node: NodeId,
-    /// Which of its regions.
+    /// The region's index within the node.
     pub index: RegionIndex,
 }
 
@@ -148,9 +149,9 @@ impl fmt::Display for RegionId {
 /// Part of a region that is lent to one shard at a time.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct ExtentId {
-    /// The region that it is cut from.
+    /// The region that contains the extent.
     pub region: RegionId,
-    /// Which part.
+    /// The extent's index within the region.
     pub index: ExtentIndex,
 }
 
@@ -160,12 +161,12 @@ impl fmt::Display for ExtentId {
     }
 }
 
-/// A grant: the shard that gave it and its place in that shard's sequence, within a generation.
+/// Identifies a grant by its shard and sequence number.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct GrantId {
     /// The shard.
     pub shard: ShardId,
-    /// (generation, sequence): only grows per shard.
+    /// Monotonic per shard.
     pub sequence: Ordinal,
 }
 
@@ -175,13 +176,13 @@ impl fmt::Display for GrantId {
     }
 }
 
-/// What fences writers at a holder: compares (generation, lend number, sequence). Of two grants over the same bytes the one with the higher
-/// token is the later.
+/// A fencing token, ordered by (generation, lend number, sequence). Of two overlapping grants, the later one has the
+/// higher token.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct Token {
-    /// Generation and number of the lending of the extent.
+    /// The extent's lend number.
     pub lend: LendNumber,
-    /// The grant's sequence number in the shard that held the extent under that lending.
+    /// The grant's sequence number in the shard that held the extent.
     pub sequence: u64,
 }
 
@@ -191,14 +192,14 @@ impl fmt::Display for Token {
     }
 }
 
-/// Who writes: drawn once per client connection. The first 8 bytes are random, the last 8 mark the identity that the client proved (zero
-/// where nobody proves one).
+/// Identifies a writer. Generated once per client connection from 8 random bytes and the 8-byte mark of the client's
+/// identity, which is zero without TLS.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct WriterId(pub [u8; 16]);
 
 impl WriterId {
-    /// The holders of a grant themselves, each within its own memory: the writer of grants for moves. No client is given it: with mTLS its mark
-    /// would be that of a name whose hash begins with it, without mTLS a client draws its 8 bytes and has no mark.
+    /// The reserved writer of move grants, under which holders copy within their own memory. A client cannot get this
+    /// id: with mTLS it would need a name that hashes to this mark, and without mTLS its mark is zero.
     pub const HOLDERS: Self = Self(*b"quarry\0\0holders\0");
 
     /// A writer without an authenticated identity; `random` must come from the operating system's generator.
@@ -209,7 +210,7 @@ impl WriterId {
         Self(id)
     }
 
-    /// A writer of the identity with this mark.
+    /// Creates a writer id for the identity with `mark`.
     #[must_use]
     pub fn marked(random: [u8; 8], mark: [u8; 8]) -> Self {
         let mut id = Self::anonymous(random);
@@ -217,7 +218,7 @@ impl WriterId {
         id
     }
 
-    /// The mark of the identity that it belongs to.
+    /// The mark of the owning identity.
     #[must_use]
     pub fn mark(self) -> [u8; 8] {
         let mut mark = [0; 8];

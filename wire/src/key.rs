@@ -9,20 +9,20 @@ use sha2::{Digest, Sha256};
 use std::fmt;
 use triomphe::ThinArc;
 
-/// A key: 1 to 512 bytes, any bytes. Cloning is cheap: clones share the bytes, and each is one pointer.
+/// A key of 1 to 512 arbitrary bytes. A key is one pointer wide, and clones share the bytes.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Key(ThinArc<(), u8>);
 
-/// Why bytes are not a key.
+/// A key is empty or too long.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("a key has 1 to {KEY_BYTES_MAX} bytes, found {found}{}", if *found > KEY_BYTES_MAX { ": shorten it, or hash its long part" } else { "" })]
 pub struct KeyLengthError {
-    /// How many bytes there were.
+    /// The actual length in bytes.
     pub found: usize,
 }
 
 impl Key {
-    /// Takes 1 to 512 bytes.
+    /// Creates a key from 1 to 512 bytes.
     ///
     /// # Errors
     /// [`KeyLengthError`] for any other length.
@@ -40,8 +40,8 @@ impl Key {
         &self.0.slice
     }
 
-    /// What is hashed to find the shard: the bytes inside the first `{...}` if there are any, else the whole key. So keys that share a tag
-    /// share a shard.
+    /// The bytes that select the shard: the tag inside the first `{...}` if it is not empty, otherwise the whole key.
+    /// Keys with the same tag share a shard.
     #[must_use]
     pub fn routing_bytes(&self) -> &[u8] {
         let bytes = self.as_bytes();
@@ -56,7 +56,7 @@ impl Key {
     /// The shard of this key among `shards` (at least one). Shards count from 1.
     ///
     /// # Panics
-    /// If `shards` is 0: a cluster has at least one, checked when it is made.
+    /// If `shards` is 0, which bootstrap rejects.
     #[must_use]
     pub fn shard(&self, namespace: NamespaceId, shards: u32) -> ShardId {
         assert!(shards > 0, "a cluster has at least one shard");
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_with_one_tag_share_a_shard_whatever_stands_around_it() {
+    fn keys_with_the_same_tag_share_a_shard() {
         let one = Key::new("seq{42}block-1").unwrap();
         let two = Key::new("{42}").unwrap();
         assert_eq!(one.routing_bytes(), b"42");
@@ -146,7 +146,7 @@ mod tests {
         let spread: std::collections::BTreeSet<_> =
             (0..100).map(|n| Key::new(format!("k{n}")).unwrap().shard(NamespaceId(1), 8)).collect();
         assert_eq!(spread.len(), 8);
-        // Written down once: a change of this value would send every stored key to another shard.
+        // A golden value: changing the hash would route stored keys to other shards.
         assert_eq!(key.shard(NamespaceId(7), 1 << 20), ShardId(RECORDED));
     }
     const RECORDED: u32 = 732887;

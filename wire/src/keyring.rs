@@ -1,52 +1,53 @@
-//! The keyring: whom to believe (*Nothing unsigned*).
+//! Verification of signed statements (*Nothing unsigned*).
 //!
-//! Holds the cluster's name, the public half of its root key, the highest generation seen, the certificates that the root signed and the
-//! revoked serials. A statement is believed if its certificate is known, not revoked, has the role that may make such statements, is
-//! the certificate of the node that the statement is about, and its key made the signature, for this cluster and the present generation.
+//! The keyring holds the cluster id, the root public key, the highest generation seen, and the certificates and
+//! revocations signed by the root. It accepts a statement if the certificate is known, is not revoked, has the required
+//! role and belongs to the node that the statement describes. The signature must be valid for this cluster and the
+//! current generation.
 
 use crate::{
+    batch_verify::{self, SignatureCheck},
     certificate::{Certificate, Revocations, Role},
     ids::{CertificateSerial, ClusterUuid, Generation, NodeId},
     signed::{PublicKey, Signed, Statement, StatementKind},
-    together::{self, Claim},
 };
 use ed25519_dalek::VerifyingKey;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Why a statement is not believed.
+/// A statement failed verification.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum TrustError {
-    /// It is of a generation that is over, or of one not heard of yet.
+    /// The statement is from an earlier or a later generation.
     #[error(
         "the statement is of generation {found}, this cluster is in generation {expected}: its memory was voided by a restore"
     )]
     Generation {
-        /// The present one.
+        /// The current generation.
         expected: Generation,
-        /// The statement's.
+        /// The statement's generation.
         found: Generation,
     },
-    /// Its certificate is unknown here.
+    /// The signer's certificate is unknown.
     #[error("the certificate {serial} is not known here: ask the directory for it")]
     UnknownCertificate {
-        /// The serial named.
+        /// The certificate's serial.
         serial: CertificateSerial,
     },
-    /// Its certificate was revoked.
+    /// The signer's certificate was revoked.
     #[error("the certificate {serial} was revoked")]
     Revoked {
-        /// The serial named.
+        /// The certificate's serial.
         serial: CertificateSerial,
     },
-    /// Its signer may not make such statements.
+    /// The signer's role may not sign this kind of statement.
     #[error("only a {expected} may say this, the signer is a {found}")]
     Role {
-        /// Who may.
+        /// The required role.
         expected: Role,
-        /// Who did.
+        /// The signer's role.
         found: Role,
     },
-    /// It is about another node than its signer.
+    /// The statement describes a node other than its signer.
     #[error("the statement is about {expected} but was signed by {found}")]
     Signer {
         /// The node that the statement is about.
@@ -54,10 +55,10 @@ pub enum TrustError {
         /// The node that signed.
         found: NodeId,
     },
-    /// The signature is not that key's over these bytes for this cluster.
+    /// The signature is invalid for this key, statement and cluster.
     #[error("the signature does not match: the bytes were changed, or made for another cluster")]
     BadSignature,
-    /// A public key is no usable point of the curve.
+    /// A public key is weak or not a curve point.
     #[error("the public key is not usable")]
     BadKey,
     /// The same serial was certified before with other contents.
@@ -66,7 +67,7 @@ pub enum TrustError {
         /// The serial.
         serial: CertificateSerial,
     },
-    /// Another revocation list of this number is held.
+    /// The keyring holds a different revocation list with the same number.
     #[error("revocation list {number} is already known with other serials: give the next one a greater number")]
     RevocationsReused {
         /// The number.
@@ -87,24 +88,24 @@ pub enum TrustError {
 pub struct Verified<S>(Signed<S>);
 
 impl<S> Verified<S> {
-    /// What was said.
+    /// The verified statement.
     #[must_use]
     pub const fn get(&self) -> &S {
         &self.0.statement
     }
-    /// The statement with its signature, to pass it on.
+    /// The statement with its signature, for forwarding.
     #[must_use]
     pub const fn signed(&self) -> &Signed<S> {
         &self.0
     }
-    /// The statement alone.
+    /// Returns the statement without its signature.
     #[must_use]
     pub fn into_inner(self) -> S {
         self.0.statement
     }
 }
 
-/// Whom to believe.
+/// The trusted keys of a cluster.
 #[derive(Clone, Debug)]
 pub struct Keyring {
     cluster: ClusterUuid,
@@ -118,10 +119,10 @@ pub struct Keyring {
 }
 
 impl Keyring {
-    /// A keyring that knows the root alone.
+    /// Creates a keyring that trusts only the root.
     ///
     /// # Errors
-    /// [`TrustError::BadKey`] if `root` is no usable key.
+    /// [`TrustError::BadKey`] if `root` is invalid.
     pub fn new(cluster: ClusterUuid, root: PublicKey) -> Result<Self, TrustError> {
         let root = root.verifying().ok_or(TrustError::BadKey)?;
         Ok(Self {
@@ -134,7 +135,7 @@ impl Keyring {
         })
     }
 
-    /// The cluster's name.
+    /// The cluster id.
     #[must_use]
     pub const fn cluster(&self) -> ClusterUuid {
         self.cluster
@@ -154,7 +155,8 @@ impl Keyring {
     pub const fn revocation_number(&self) -> u64 {
         self.revocations.number
     }
-    /// A local counter that grows with each newer list and each further revoked serial. A cached verification is valid in one epoch only.
+    /// A local counter that grows with each newer list and each further revoked serial. A cached verification is valid
+    /// in one epoch only.
     #[must_use]
     pub fn revocation_epoch(&self) -> u64 {
         self.revocations.number.saturating_add(self.revoked.len() as u64)
@@ -164,25 +166,27 @@ impl Keyring {
         self.certificates.values().map(|(signed, _)| signed)
     }
 
-    /// Takes note of a generation; a lower one than the highest seen changes nothing and is answered false.
+    /// Advances to `generation`. Returns false and changes nothing if it is older than the current one.
     pub fn see_generation(&mut self, generation: Generation) -> bool {
         self.generation = self.generation.max(generation);
         self.generation == generation
     }
 
-    /// Takes a certificate that the root signed. Taking it again changes nothing.
+    /// Adds a certificate signed by the root. Idempotent.
     ///
     /// # Errors
     /// [`TrustError`] if the root did not sign it, or signed another one with its serial before.
     pub fn admit(&mut self, certificate: &Signed<Certificate>) -> Result<(), TrustError> {
         self.signed_by_root(certificate)?;
-        let said = &certificate.statement;
-        let key = said.key.verifying().ok_or(TrustError::BadKey)?;
-        match self.certificates.get(&said.serial) {
-            Some((held, _)) if held.statement != *said => Err(TrustError::SerialReused { serial: said.serial }),
+        let statement = &certificate.statement;
+        let key = statement.key.verifying().ok_or(TrustError::BadKey)?;
+        match self.certificates.get(&statement.serial) {
+            Some((held, _)) if held.statement != *statement => {
+                Err(TrustError::SerialReused { serial: statement.serial })
+            }
             Some(_) => Ok(()),
             None => {
-                self.certificates.insert(said.serial, (certificate.clone(), key));
+                self.certificates.insert(statement.serial, (certificate.clone(), key));
                 Ok(())
             }
         }
@@ -197,16 +201,18 @@ impl Keyring {
     /// Adds the serials of a list that the root signed. Serials of earlier lists stay revoked.
     ///
     /// # Errors
-    /// [`TrustError`] if the root did not sign it. Also if a newer list is held, or another one of its number; its serials are added even then,
-    /// because a cluster that was restored from a backup may use a number again.
+    /// [`TrustError`] if the root did not sign the list, or if the keyring holds a newer list or a different one with
+    /// the same number. In the last two cases the serials are still added, because a restored cluster may reuse a
+    /// number.
     pub fn revoke(&mut self, list: &Signed<Revocations>) -> Result<(), TrustError> {
         self.signed_by_root(list)?;
         self.revoked.extend(&list.statement.serials);
         self.set_newest(list)
     }
 
-    /// Replaces the revoked serials with those of a newer list. Only for the directory's state machine: its snapshots hold one list, and replicas
-    /// must agree whether they started from a snapshot or from the log. Its leader proposes only lists that keep all serials.
+    /// Replaces the revoked serials with those of a newer list. Only for the directory's state machine: its snapshots
+    /// hold one list, and replicas must agree whether they started from a snapshot or from the log. Its leader proposes
+    /// only lists that keep all serials.
     ///
     /// # Errors
     /// Those of [`Self::revoke`]; the keyring is unchanged.
@@ -221,7 +227,7 @@ impl Keyring {
         if list.statement.number < self.revocations.number {
             return Err(TrustError::OldRevocations { held: self.revocations.number, found: list.statement.number });
         }
-        // Whoever holds a number asks for no list of that number again.
+        // A number must identify one list: processes never fetch a list whose number they already hold.
         if list.statement.number == self.revocations.number && list.statement != self.revocations {
             return Err(TrustError::RevocationsReused { number: list.statement.number });
         }
@@ -241,24 +247,24 @@ impl Keyring {
         }
     }
 
-    /// Checks statements as [`Self::verify`] does, their signatures together: many take about six tenths of the time. What that changes is said in
-    /// `together.rs`: a node can sign so that it passes here and not alone.
+    /// Like [`Self::verify`], but uses batch verification, which takes about 60% of the time for many statements. A key
+    /// holder can craft a signature that passes only in a batch; see `batch_verify.rs`.
     pub fn verify_all<S: Statement>(&self, statements: &[&Signed<S>]) -> Vec<Result<(), TrustError>> {
         let signers: Vec<_> = statements.iter().map(|signed| self.signer(signed)).collect();
-        let claims = statements.iter().zip(&signers);
-        let claims = claims.filter_map(|(signed, signer)| Some(signed.claim(self.cluster, signer.ok()?)));
-        let claims: Vec<Claim<'_>> = claims.collect();
-        let all = claims.is_empty() || together::are_good(&claims);
-        let mut claims = claims.iter();
+        let checks = statements.iter().zip(&signers);
+        let checks = checks.filter_map(|(signed, signer)| Some(signed.signature_check(self.cluster, signer.ok()?)));
+        let checks: Vec<SignatureCheck<'_>> = checks.collect();
+        let all = checks.is_empty() || batch_verify::all_valid(&checks);
+        let mut checks = checks.iter();
         let verdict = |signer: Result<&VerifyingKey, TrustError>| {
             signer?;
-            let claim = claims.next().expect("there is a claim of each known signer");
-            if all || claim.is_good() { Ok(()) } else { Err(TrustError::BadSignature) }
+            let check = checks.next().expect("each known signer has a check");
+            if all || check.is_valid() { Ok(()) } else { Err(TrustError::BadSignature) }
         };
         signers.into_iter().map(verdict).collect()
     }
 
-    /// The key that a statement must be signed with, if its signer may say such a thing.
+    /// Checks that the signer is authorized for the statement and returns its key.
     fn signer<S: Statement>(&self, signed: &Signed<S>) -> Result<&VerifyingKey, TrustError> {
         let expected_role = match S::KIND {
             StatementKind::Certificate | StatementKind::Revocations => return self.root_for(signed),
@@ -277,9 +283,9 @@ impl Keyring {
         if certified.role != expected_role {
             return Err(TrustError::Role { expected: expected_role, found: certified.role });
         }
-        let about = signed.statement.signer().expect("only statements of the root are about no node");
-        if certified.node != about {
-            return Err(TrustError::Signer { expected: about, found: certified.node });
+        let subject = signed.statement.signer().expect("only root statements have no signer node");
+        if certified.node != subject {
+            return Err(TrustError::Signer { expected: subject, found: certified.node });
         }
         Ok(key)
     }

@@ -1,11 +1,13 @@
-//! What both sides of every Quarry connection must agree on: ids, units, frames, signed statements, limits.
+//! Types shared by all Quarry processes: ids, units, frames, signed statements and limits.
 //!
-//! Decides layouts and how a statement is checked; never touches a clock, a socket, a disk or a random source. The layouts are drawn above
-//! their types and in `docs/wire.md`; they do not change, they get a new version beside them.
-//! Keeps *Nothing unsigned* (see [`keyring`]) and the checks behind *No wrong value* (see [`frame`]).
+//! This crate defines layouts and verification. It performs no I/O and uses no clock or randomness. Layouts are
+//! documented in their modules and in `docs/wire.md`. A released layout never changes; a new version is added instead.
+//!
+//! Maintains *Nothing unsigned* (see [`keyring`]) and provides the checks for *No wrong value* (see [`frame`]).
 #![warn(missing_docs)]
 
 pub mod attestation;
+mod batch_verify;
 pub mod canonical;
 pub mod certificate;
 pub mod frame;
@@ -17,6 +19,5 @@ pub mod limits;
 pub mod merkle;
 pub mod region;
 pub mod signed;
-mod together;
 pub mod units;
 pub mod version;

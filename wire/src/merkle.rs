@@ -1,7 +1,7 @@
 //! Merkle trees over attestations: one signature per commit batch, one path per descriptor.
 //!
-//! As in RFC 6962 §2.1: a leaf is hashed behind a 0 byte, a node behind a 1 byte, so that neither passes for the other; the left subtree has
-//! the largest power of two that is smaller than the number of leaves.
+//! The tree follows RFC 6962 §2.1. Leaves are hashed with prefix 0 and inner nodes with prefix 1, so they cannot be
+//! confused. The size of the left subtree is the largest power of two below the number of leaves.
 
 use sha2::{Digest, Sha256};
 
@@ -26,10 +26,10 @@ const fn left_count(count: usize) -> usize {
     count.next_power_of_two() / 2
 }
 
-/// Root over at least one leaf.
+/// Computes the root hash.
 ///
 /// # Panics
-/// If there is no leaf: an empty batch is never signed.
+/// If `leaves` is empty. Empty batches are never signed.
 #[must_use]
 pub fn root(leaves: &[Hash]) -> Hash {
     assert!(!leaves.is_empty(), "a batch has at least one leaf");
@@ -40,7 +40,7 @@ pub fn root(leaves: &[Hash]) -> Hash {
     node(&root(left), &root(right))
 }
 
-/// The hashes beside the way from leaf `index` up to the root, lowest first.
+/// The sibling hashes from leaf `index` to the root.
 ///
 /// # Panics
 /// If there is no such leaf.
@@ -52,13 +52,13 @@ pub fn path(leaves: &[Hash], index: usize) -> Vec<Hash> {
     }
     let middle = left_count(leaves.len());
     let (left, right) = leaves.split_at(middle);
-    let (mut hashes, beside) =
+    let (mut hashes, sibling) =
         if index < middle { (path(left, index), root(right)) } else { (path(right, index - middle), root(left)) };
-    hashes.push(beside);
+    hashes.push(sibling);
     hashes
 }
 
-/// The root that `path` leads to from leaf `index` of `count`; none if the path has the wrong length or there is no such leaf.
+/// Computes the root from leaf `index` of `count` and its path. Returns `None` if the index or path length is invalid.
 #[must_use]
 pub fn climb(leaf: &Hash, index: usize, count: usize, path: &[Hash]) -> Option<Hash> {
     if index >= count {
@@ -67,32 +67,32 @@ pub fn climb(leaf: &Hash, index: usize, count: usize, path: &[Hash]) -> Option<H
     if count == 1 {
         return path.is_empty().then_some(*leaf);
     }
-    let (beside, below) = path.split_last()?;
+    let (sibling, below) = path.split_last()?;
     let middle = left_count(count);
     if index < middle {
-        Some(node(&climb(leaf, index, middle, below)?, beside))
+        Some(node(&climb(leaf, index, middle, below)?, sibling))
     } else {
-        Some(node(beside, &climb(leaf, index - middle, count - middle, below)?))
+        Some(node(sibling, &climb(leaf, index - middle, count - middle, below)?))
     }
 }
 
-/// The nodes of one tree that were shown to be under its root: of many leaves of a tree, each node is hashed once.
+/// Caches the verified nodes of one tree, so that proofs of many leaves hash each node only once.
 #[derive(Clone, Debug)]
 pub struct Proven {
-    /// Where each level begins in `nodes`, the leaves first, and where the last one ends.
+    /// The start of each level in `nodes`, leaves first, followed by the total length.
     levels: Vec<usize>,
     nodes: Vec<Hash>,
-    /// Which of them were shown; the others mean nothing.
+    /// Which entries of `nodes` are verified. The others are placeholders.
     known: Vec<bool>,
-    /// Nodes on the way that is climbed just now, by number.
-    way: Vec<(usize, Hash)>,
+    /// Index and hash of the nodes of the current proof. They are cached only if it succeeds.
+    pending: Vec<(usize, Hash)>,
 }
 
 impl Proven {
-    /// The tree of `count` leaves (at least one) with this root, of which nothing else is known yet.
+    /// Creates a cache for a tree of `count` leaves in which only the root is known.
     ///
     /// # Panics
-    /// If there is no leaf.
+    /// If `count` is 0.
     #[must_use]
     pub fn of(root: Hash, count: usize) -> Self {
         assert!(count > 0, "a batch has at least one leaf");
@@ -105,20 +105,20 @@ impl Proven {
         let (mut nodes, mut known) = (vec![[0; 32]; end], vec![false; end]);
         nodes[end - 1] = root;
         known[end - 1] = true;
-        Self { levels, nodes, known, way: Vec::new() }
+        Self { levels, nodes, known, pending: Vec::new() }
     }
 
-    /// Whether `leaf` is leaf `index` of the tree, as `path` (lowest first) shows on the way up to a node that is known.
+    /// Verifies that `leaf` is at `index` by following `path` (lowest first) up to the first verified node.
     #[must_use]
     pub fn shows<'h>(&mut self, leaf: &Hash, mut index: usize, path: impl IntoIterator<Item = &'h Hash>) -> bool {
-        let Self { levels, nodes, known, way } = self;
+        let Self { levels, nodes, known, pending } = self;
         if index >= levels[1] {
             return false;
         }
-        way.clear();
+        pending.clear();
         let (mut at, mut path) = (*leaf, path.into_iter());
         for level in levels.windows(2) {
-            let (number, beside) = (level[0] + index, level[0] + (index ^ 1));
+            let (number, sibling) = (level[0] + index, level[0] + (index ^ 1));
             if known[number] {
                 let at_root = number + 1 == nodes.len();
                 if nodes[number] != at || at_root && path.next().is_some() {
@@ -126,16 +126,16 @@ impl Proven {
                 }
                 break;
             }
-            way.push((number, at));
+            pending.push((number, at));
             // An odd last node passes up unchanged.
-            if beside < level[1] {
+            if sibling < level[1] {
                 let Some(hash) = path.next() else { return false };
-                way.push((beside, *hash));
+                pending.push((sibling, *hash));
                 at = if index.is_multiple_of(2) { node(&at, hash) } else { node(hash, &at) };
             }
             index /= 2;
         }
-        for (number, hash) in way.drain(..) {
+        for (number, hash) in pending.drain(..) {
             nodes[number] = hash;
             known[number] = true;
         }
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_proves_its_own_leaf_at_its_own_place_only() {
+    fn a_path_proves_only_its_own_leaf_and_index() {
         let leaves = leaves(13);
         let root = root(&leaves);
         for index in 0..13 {
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_shown_of_a_tree_helps_to_show_the_rest_and_nothing_else() {
+    fn cached_nodes_prove_only_valid_leaves() {
         for count in 1..40_u32 {
             let leaves = leaves(count);
             let root = root(&leaves);
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_kept_of_a_way_that_led_elsewhere() {
+    fn a_failed_proof_caches_nothing() {
         let leaves = leaves(13);
         let good = path(&leaves, 5);
         for bit in 0..good.len() * 256 {
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_does_not_pass_for_a_leaf() {
+    fn inner_nodes_and_leaves_hash_differently() {
         let two = leaves(2);
         let joined: Vec<u8> = two.concat();
         assert_ne!(root(&two), leaf(&joined));

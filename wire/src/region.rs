@@ -1,10 +1,10 @@
-//! Region records: where a data node's memory can be reached, and under which read key.
+//! Region records: the fabric address and read key of a data node's memory.
 //!
 //! ```text
 //! body = node (8) ‖ region index (4) ‖ incarnation: generation (4), number (8) ‖ epoch (8) ‖ length (8) ‖ base (8) ‖ read key (8)
 //!      ‖ provider name (16, zero padded) ‖ address length (1) ‖ fabric address (64, zero padded)
 //! ```
-//! A descriptor names an incarnation; the record of the same incarnation with the highest epoch says how to read it.
+//! A descriptor names an incarnation. Readers use that incarnation's record with the highest epoch.
 
 use crate::{
     canonical::{DecodeError, Reader, Writer},
@@ -19,16 +19,16 @@ use serde::{Deserialize, Serialize};
 #[serde(try_from = "Vec<u8>")]
 pub struct FabricName(Vec<u8>);
 
-/// Why bytes are not a fabric name.
+/// A fabric address is empty or too long.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("a fabric address has 1 to {FABRIC_ADDRESS_BYTES_MAX} bytes, this one has {found}")]
 pub struct FabricNameError {
-    /// How many bytes there were.
+    /// The actual length in bytes.
     pub found: usize,
 }
 
 impl FabricName {
-    /// Takes 1 to 64 bytes.
+    /// Creates an address from 1 to 64 bytes.
     ///
     /// # Errors
     /// [`FabricNameError`] for any other length.
@@ -52,18 +52,18 @@ impl TryFrom<Vec<u8>> for FabricName {
     }
 }
 
-/// A data node says: my region is here.
+/// A data node's statement of how to read one of its regions.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct RegionRecord {
     /// The region.
     pub region: RegionId,
-    /// Its life.
+    /// The region's incarnation.
     pub incarnation: Incarnation,
-    /// Which registration in that life.
+    /// The registration epoch within the incarnation.
     pub epoch: RegionEpoch,
-    /// Its length in bytes.
+    /// The region's length in bytes.
     pub length: u64,
-    /// What is added to an offset to make a remote address.
+    /// The remote address of offset 0.
     pub base: u64,
     /// The key that a read must carry.
     pub read_key: u64,
@@ -89,7 +89,7 @@ impl Statement for RegionRecord {
         out.u64(self.base);
         out.u64(self.read_key);
         let mut provider = [0; PROVIDER_NAME_BYTES_MAX];
-        // A longer name is cut here, and so fails its signature: no reader produces one.
+        // A longer name is truncated and does not round-trip. Decoding never produces one.
         for (to, from) in provider.iter_mut().zip(self.provider.as_bytes()) {
             *to = *from;
         }

@@ -1,18 +1,18 @@
-//! Signed statements: what is signed, and how it travels.
+//! The signing and wire encoding of statements.
 //!
 //! ```text
 //! signed bytes  = domain "quarry-statement-v1" ‖ cluster UUID (16) ‖ statement
 //! statement     = kind (1) ‖ generation (4) ‖ certificate serial of the signer (8) ‖ body (layout of the kind)
-//! what travels  = statement ‖ ed25519 signature (64)
+//! wire bytes    = statement ‖ ed25519 signature (64)
 //! ```
-//! The cluster's UUID is never sent: each side puts in its own, so a statement of another cluster fails its signature. Statements of the root
-//! (certificates, revocations) hold for every generation and carry generation 0 and serial 0.
-//! Checking who signed is the business of [`crate::keyring`].
+//! The cluster UUID is never sent. Each side supplies its own, so a statement from another cluster fails verification.
+//! Root statements (certificates and revocations) are valid in every generation and carry generation 0 and serial 0.
+//! [`crate::keyring`] verifies the signer.
 
 use crate::{
+    batch_verify::SignatureCheck,
     canonical::{DecodeError, Reader, Writer},
     ids::{CertificateSerial, ClusterUuid, Generation, NodeId},
-    together::Claim,
 };
 use ed25519_dalek::{Signer as _, SigningKey, VerifyingKey};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
@@ -22,23 +22,23 @@ const DOMAIN: &[u8] = b"quarry-statement-v1";
 /// Bytes of an ed25519 signature.
 pub const SIGNATURE_BYTES: usize = 64;
 
-/// Kinds of statements. A statement of one kind never passes for one of another: the kind is signed.
+/// The kind of a statement. It is signed too, so a statement cannot be reinterpreted as another kind.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash)]
 pub enum StatementKind {
-    /// The root says: this key is that node's, in that role.
+    /// The root binds a key to a node and a role.
     Certificate,
-    /// The root says: these certificates are void.
+    /// The root revokes certificates.
     Revocations,
-    /// A meta node says: this writer may fill these slabs.
+    /// A meta node allows a writer to fill a slab.
     Grant,
-    /// A data node says: I hold these copies.
+    /// A data node attests that it holds copies.
     AttestationBatch,
-    /// A data node says: my region is at this address under this key.
+    /// A data node publishes the address and read key of a region.
     RegionRecord,
 }
 
 impl StatementKind {
-    /// The byte that stands for it.
+    /// The wire encoding.
     #[must_use]
     pub const fn code(self) -> u8 {
         match self {
@@ -51,17 +51,17 @@ impl StatementKind {
     }
 }
 
-/// Something that can be signed.
+/// A value with a canonical encoding that can be signed.
 pub trait Statement: Sized {
-    /// Its kind.
+    /// The statement's kind.
     const KIND: StatementKind;
-    /// What errors call it.
+    /// The name used in error messages.
     const NAME: &'static str;
-    /// The node that must have signed it; none for statements of the root.
+    /// The required signer, or `None` for root statements.
     fn signer(&self) -> Option<NodeId>;
     /// Writes the body.
     fn write(&self, out: &mut Writer);
-    /// Reads the body; the reader is not finished here.
+    /// Reads the body, leaving any following bytes in the reader.
     ///
     /// # Errors
     /// [`DecodeError`], for every body that [`Statement::write`] would not have written.
@@ -98,12 +98,12 @@ impl<'de> Deserialize<'de> for Signature {
     }
 }
 
-/// A statement with its signature, not yet checked. Only [`crate::keyring::Keyring`] turns it into something to act on.
+/// A statement with an unverified signature. Verify it with [`crate::keyring::Keyring`] before acting on it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Signed<S> {
-    /// What is said.
+    /// The signed content.
     pub statement: S,
-    /// Generation in which it was said; 0 for the root.
+    /// The generation at signing; 0 for the root.
     pub generation: Generation,
     /// Certificate of the key that signed; 0 for the root.
     pub serial: CertificateSerial,
@@ -121,7 +121,7 @@ impl<S: Statement> Signed<S> {
         out
     }
 
-    /// The bytes that travel.
+    /// Returns the wire encoding.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = self.head();
@@ -129,10 +129,10 @@ impl<S: Statement> Signed<S> {
         out.finish()
     }
 
-    /// Reads what [`Signed::encode`] wrote.
+    /// Decodes the wire encoding without verifying the signature.
     ///
     /// # Errors
-    /// [`DecodeError`]; nothing is said about the signature.
+    /// [`DecodeError`] if the encoding is invalid.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut from = Reader::new(S::NAME, bytes);
         let kind = from.u8()?;
@@ -158,22 +158,22 @@ impl<S: Statement> Signed<S> {
     /// Whether `key` made this signature for `cluster`. Strict: refuses weak keys and malleable signatures.
     #[must_use]
     pub fn is_signed_by(&self, cluster: ClusterUuid, key: &VerifyingKey) -> bool {
-        self.claim(cluster, key).is_good()
+        self.signature_check(cluster, key).is_valid()
     }
 
-    /// That `key` made this signature for `cluster`.
-    pub(crate) fn claim<'a>(&self, cluster: ClusterUuid, key: &'a VerifyingKey) -> Claim<'a> {
+    /// Prepares the check that `key` made this signature for `cluster`.
+    pub(crate) fn signature_check<'a>(&self, cluster: ClusterUuid, key: &'a VerifyingKey) -> SignatureCheck<'a> {
         let signature = ed25519_dalek::Signature::from_bytes(&self.signature.0);
-        Claim { key, message: self.signed_bytes(cluster), signature }
+        SignatureCheck { key, message: self.signed_bytes(cluster), signature }
     }
 }
 
-/// A key that signs: the root's, or a node's under its certificate.
+/// The signing key of the root or of a node.
 #[derive(Clone)]
 pub struct SecretKey(SigningKey);
 
 impl SecretKey {
-    /// The key with this seed of 32 bytes, which must come from the operating system's generator.
+    /// Derives a key from a seed, which must come from the operating system's generator.
     #[must_use]
     pub fn from_seed(seed: &[u8; 32]) -> Self {
         Self(SigningKey::from_bytes(seed))
@@ -183,7 +183,7 @@ impl SecretKey {
     pub fn seed(&self) -> [u8; 32] {
         self.0.to_bytes()
     }
-    /// The public half.
+    /// The public key.
     #[must_use]
     pub fn public(&self) -> PublicKey {
         PublicKey(self.0.verifying_key().to_bytes())
@@ -214,12 +214,12 @@ impl fmt::Debug for SecretKey {
     }
 }
 
-/// The public half of a key, as 32 bytes; shown as hex.
+/// An ed25519 public key, displayed as hex.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct PublicKey(pub [u8; 32]);
 
 impl PublicKey {
-    /// The point that the bytes stand for; none if they stand for no usable key.
+    /// Decodes the curve point. Returns `None` for an invalid or weak key.
     #[must_use]
     pub fn verifying(&self) -> Option<VerifyingKey> {
         VerifyingKey::from_bytes(&self.0).ok().filter(|key| !key.is_weak())

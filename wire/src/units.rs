@@ -1,21 +1,21 @@
-//! Units: a number that means time or bytes says so in its type.
+//! Newtypes for times, offsets and sizes.
 
 use serde::{Deserialize, Serialize};
 use std::{fmt, time::Duration};
 
-/// Time as the log sees it, in milliseconds: carried in the command, never read from a clock. It never goes back and never runs faster than
-/// real time (*Log time only creeps*). Its zero means nothing; only differences count.
+/// Replicated time in milliseconds, carried in commands and never read from a clock. It never decreases and never runs
+/// faster than real time (*Log time is monotonic*). Only differences are meaningful.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct LogTime(pub u64);
 
 impl LogTime {
-    /// The time `span` later; stops at the end of time instead of wrapping.
+    /// Adds `span`, saturating.
     #[must_use]
     pub fn after(self, span: Duration) -> Self {
         Self(self.0.saturating_add(millis(span)))
     }
 
-    /// How long after `earlier` this is; zero if it is not.
+    /// The time since `earlier`, saturating at zero.
     #[must_use]
     pub const fn since(self, earlier: Self) -> Duration {
         Duration::from_millis(self.0.saturating_sub(earlier.0))
@@ -34,7 +34,7 @@ pub fn millis(span: Duration) -> u64 {
     u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Place inside a region, in bytes from its start.
+/// A byte offset within a region.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct Offset(pub u64);
 
@@ -42,7 +42,7 @@ pub struct Offset(pub u64);
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct SlotSize(pub u32);
 
-/// How many slots.
+/// A number of slots.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct SlotCount(pub u32);
 

@@ -1,6 +1,7 @@
-//! Versions: which write of a key is the later one.
+//! Versions order the writes of a key.
 //!
-//! A version is a hybrid logical clock and the writer's id, chosen before the frame is written, so it is unique. All attempts of one put keep it.
+//! A version is a hybrid logical clock plus the writer id, which makes it unique. The writer chooses it before writing
+//! the frame and keeps it across retries of a put.
 
 use crate::{ids::WriterId, limits::VERSION_AHEAD_MAX, units::millis};
 use serde::{Deserialize, Serialize};
@@ -25,14 +26,14 @@ impl HybridClock {
         self.0 >> COUNTER_BITS
     }
 
-    /// The next reading of a clock that last read `self` when the wall clock says `wall_ms`: always greater than `self`.
+    /// The next reading at wall-clock time `wall_ms`. Always greater than `self`.
     #[must_use]
     pub fn next(self, wall_ms: u64) -> Self {
         Self(self.0.saturating_add(1)).max(Self::at(wall_ms))
     }
 
-    /// Whether a leader whose wall clock says `wall_ms` turns this reading away: it lies more than [`VERSION_AHEAD_MAX`] ahead and is not
-    /// just one tick above `current`.
+    /// Whether a leader must reject this reading: it is more than [`VERSION_AHEAD_MAX`] ahead of `wall_ms` and is not
+    /// the direct successor of `current`.
     #[must_use]
     pub fn too_far_ahead(self, wall_ms: u64, current: Option<Self>) -> bool {
         let one_above = current.is_some_and(|current| self.0 == current.0.saturating_add(1));
@@ -40,12 +41,12 @@ impl HybridClock {
     }
 }
 
-/// Names one write of one key. Ordered by clock, then writer.
+/// Identifies one write of a key. Ordered by clock, then writer.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct Version {
-    /// When, by the writer's hybrid clock.
+    /// The writer's clock reading.
     pub clock: HybridClock,
-    /// By whom.
+    /// The writer's id.
     pub writer: WriterId,
 }
 
@@ -69,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn a_version_from_the_future_is_turned_away_unless_it_is_one_tick_above_the_current_one() {
+    fn a_far_future_version_is_rejected_unless_it_follows_the_current_one() {
         let far = HybridClock::at(1_000 + millis(VERSION_AHEAD_MAX) + 1);
         assert!(far.too_far_ahead(1_000, None));
         assert!(far.next(0).too_far_ahead(1_000, None));

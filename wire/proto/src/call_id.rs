@@ -1,15 +1,15 @@
-//! The name under which one public call of a client appears in every log: the header `quarry-request-id`.
+//! The `quarry-request-id` header, which correlates one client operation across all logs.
 //!
-//! The client draws it, every call to a server carries it, and whoever calls on carries it on: a task that runs in the scope of a [`CallId`]
-//! sends it by itself (see [`crate::protocol::Announce`]). It only names: nothing is decided by it, and a malformed one is replaced, never an
-//! error. It is not the `RequestId` of a command, by which a command is executed once.
+//! The client generates the id and servers propagate it: calls made in the scope of a [`CallId`] carry it automatically
+//! (see [`crate::protocol::Announce`]). The id is only diagnostic, so a malformed one is replaced instead of refused.
+//! It is unrelated to the `RequestId` that deduplicates commands.
 
 use std::{fmt, sync::Arc};
 use tonic::metadata::{Ascii, MetadataValue};
 
 /// Name of the header.
 pub const HEADER: &str = "quarry-request-id";
-/// Longest id that is carried on, in bytes.
+/// Maximum length of an id, in bytes.
 pub const CALL_ID_BYTES_MAX: usize = 32;
 
 tokio::task_local! {
@@ -27,35 +27,35 @@ impl CallId {
         Self(format!("{bits:016x}").into())
     }
 
-    /// The id that a header holds; none if it is not one.
+    /// Parses a header value. Returns `None` if it is malformed.
     #[must_use]
     pub fn parse(header: &[u8]) -> Option<Self> {
-        let fits = |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
-        if header.is_empty() || header.len() > CALL_ID_BYTES_MAX || !header.iter().all(fits) {
+        let allowed = |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
+        if header.is_empty() || header.len() > CALL_ID_BYTES_MAX || !header.iter().all(allowed) {
             return None;
         }
         std::str::from_utf8(header).ok().map(|text| Self(text.into()))
     }
 
-    /// The id in whose scope this task runs.
+    /// The id of the current task's scope, if any.
     #[must_use]
     pub fn current() -> Option<Self> {
         CURRENT.try_with(Clone::clone).ok()
     }
 
-    /// Runs `work` in the scope of this id. A task that `work` spawns is outside, unless it is given a scope of its own.
+    /// Runs `work` in the scope of this id. Spawned tasks do not inherit the scope.
     pub fn scope<F: Future>(self, work: F) -> impl Future<Output = F::Output> {
         CURRENT.scope(self, work)
     }
 
-    /// Its text.
+    /// The id as a string.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
     pub(crate) fn header(&self) -> MetadataValue<Ascii> {
-        self.0.parse().expect("ids hold letters, digits, '-' and '_' alone")
+        self.0.parse().expect("ids contain only letters, digits, '-' and '_'")
     }
 }
 
@@ -86,14 +86,14 @@ mod tests {
         assert_eq!(CallId::new(u64::MAX).as_str(), "ffffffffffffffff");
         assert_eq!(CallId::new(1).as_str(), "0000000000000001");
         let too_long = "a".repeat(CALL_ID_BYTES_MAX + 1);
-        for wrong in ["", " ", "a b", "a\n", "\u{e4}", "a;b", "\"", &too_long] {
-            assert_eq!(CallId::parse(wrong.as_bytes()), None, "{wrong:?}");
+        for invalid in ["", " ", "a b", "a\n", "\u{e4}", "a;b", "\"", &too_long] {
+            assert_eq!(CallId::parse(invalid.as_bytes()), None, "{invalid:?}");
         }
         assert_eq!(CallId::parse(&[0xff]), None);
     }
 
     #[tokio::test]
-    async fn calls_made_in_the_scope_of_an_id_carry_it_and_others_carry_none() {
+    async fn only_calls_in_the_scope_of_an_id_carry_it() {
         let carried = || {
             let request = Announce.call(Request::new(())).unwrap();
             request.metadata().get(HEADER).map(|value| value.as_bytes().to_vec())

@@ -1,4 +1,4 @@
-//! Between messages and checked types. Into a message always works; out of one is checked, and what does not fit is a [`Refusal`].
+//! Conversions between protobuf messages and validated types. Invalid input yields a [`Refusal`].
 
 use crate::{refusal::Refusal, v1};
 use bytes::Bytes;
@@ -14,7 +14,7 @@ use quarry_wire::{
     version::{HybridClock, Version},
 };
 
-/// The field, or a refusal that names it.
+/// Unwraps a required field.
 ///
 /// # Errors
 /// [`Refusal::Malformed`] if it is absent.
@@ -59,7 +59,7 @@ impl From<GrantId> for v1::GrantId {
         Self { shard: it.shard.0, sequence: Some(it.sequence.into()) }
     }
 }
-/// The grant named by `message`.
+/// Converts a required grant id.
 ///
 /// # Errors
 /// [`Refusal::Malformed`] if it or its sequence is absent.
@@ -80,7 +80,7 @@ impl TryFrom<v1::Version> for Version {
     }
 }
 
-/// The writer named by 16 bytes.
+/// Converts a 16-byte writer id.
 ///
 /// # Errors
 /// [`Refusal::Malformed`] for any other number of bytes.
@@ -88,30 +88,30 @@ pub fn writer_id(bytes: &[u8]) -> Result<WriterId, Refusal> {
     array("writer", bytes).map(WriterId)
 }
 
-/// Exactly `N` bytes.
+/// Converts a field of exactly `N` bytes.
 ///
 /// # Errors
-/// [`Refusal::Malformed`] for any other number.
+/// [`Refusal::Malformed`] for any other length.
 pub fn array<const N: usize>(field: &str, bytes: &[u8]) -> Result<[u8; N], Refusal> {
     bytes
         .try_into()
         .map_err(|_| Refusal::malformed(field, format_args!("{N} bytes"), format_args!("{} bytes", bytes.len())))
 }
 
-/// The key in `bytes`.
+/// Converts a key.
 ///
 /// # Errors
 /// [`Refusal::Malformed`] if it is empty or too long.
 pub fn key(bytes: &[u8]) -> Result<Key, Refusal> {
-    Key::new(bytes).map_err(|wrong| Refusal::malformed("key", "1 to 512 bytes", format_args!("{} bytes", wrong.found)))
+    Key::new(bytes).map_err(|error| Refusal::malformed("key", "1 to 512 bytes", format_args!("{} bytes", error.found)))
 }
 
-/// The signed statement in `bytes`, its signature not yet checked.
+/// Decodes a signed statement without verifying its signature.
 ///
 /// # Errors
 /// [`Refusal::Malformed`] if the bytes are not such a statement.
 pub fn signed<S: Statement>(bytes: &[u8]) -> Result<Signed<S>, Refusal> {
-    Signed::decode(bytes).map_err(|wrong| Refusal::malformed(S::NAME, "a signed statement", wrong))
+    Signed::decode(bytes).map_err(|error| Refusal::malformed(S::NAME, "a signed statement", error))
 }
 
 impl From<FrameKind> for v1::FrameKind {
@@ -132,10 +132,10 @@ impl From<v1::FrameKind> for FrameKind {
         }
     }
 }
-/// The frame kind with this number.
+/// Converts a frame kind.
 ///
 /// # Errors
-/// [`Refusal::Malformed`] for a number that stands for none.
+/// [`Refusal::Malformed`] for an unknown enum value.
 pub fn frame_kind(number: i32) -> Result<FrameKind, Refusal> {
     v1::FrameKind::try_from(number)
         .map(Into::into)
@@ -150,10 +150,10 @@ impl From<Class> for v1::Class {
         }
     }
 }
-/// The class with this number.
+/// Converts a namespace class.
 ///
 /// # Errors
-/// [`Refusal::Malformed`] for a number that stands for none.
+/// [`Refusal::Malformed`] for an unknown or unspecified enum value.
 pub fn class(number: i32) -> Result<Class, Refusal> {
     match v1::Class::try_from(number) {
         Ok(v1::Class::Cache) => Ok(Class::Cache),

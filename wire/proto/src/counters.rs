@@ -1,6 +1,6 @@
-//! Byte counters: every server counts the calls of each method and the bytes of their bodies, in both directions.
+//! Per-method counters of calls and of request and reply bytes.
 //!
-//! Counted where HTTP/2 data frames pass, so the bytes are those of messages and their five-byte prefixes; headers are not counted.
+//! The counters cover HTTP/2 data frames: messages and their five-byte prefixes, but not headers.
 
 use crate::v1;
 use bytes::Buf;
@@ -16,7 +16,7 @@ use std::{
 };
 use tower::{Layer, Service};
 
-/// Most methods counted apart; calls of unknown paths share one counter.
+/// Maximum number of paths counted separately. Further paths share one counter.
 const METHODS_MAX: usize = 256;
 
 #[derive(Debug, Default)]
@@ -61,7 +61,7 @@ impl<S> Layer<S> for Counters {
     }
 }
 
-/// A server whose calls are counted.
+/// A service wrapped by [`Counters`].
 #[derive(Clone, Debug)]
 pub struct Counting<S> {
     inner: S,
@@ -85,12 +85,14 @@ where
         let counter = self.counters.of(request.uri().path());
         counter.calls.fetch_add(1, Ordering::Relaxed);
         let received = Arc::clone(&counter);
-        let answer = self.inner.call(request.map(|body| CountedBody {
+        let response = self.inner.call(request.map(|body| CountedBody {
             body,
             counter: received,
             direction: Direction::Received,
         }));
-        Box::pin(async move { Ok(answer.await?.map(|body| CountedBody { body, counter, direction: Direction::Sent })) })
+        Box::pin(
+            async move { Ok(response.await?.map(|body| CountedBody { body, counter, direction: Direction::Sent })) },
+        )
     }
 }
 

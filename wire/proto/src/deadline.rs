@@ -1,4 +1,4 @@
-//! The deadline that a caller sets: the header `grpc-timeout`.
+//! Parses the caller's `grpc-timeout` header.
 
 use http::HeaderMap;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 /// Name of the header.
 pub const HEADER: &str = "grpc-timeout";
 
-/// How long the caller waits, if it says so: at most 8 digits and a unit.
+/// The caller's timeout, if the header is present and valid: at most 8 digits and a unit.
 #[must_use]
 pub fn of(headers: &HeaderMap) -> Option<Duration> {
     parse(headers.get(HEADER)?.to_str().ok()?)
@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_timeout_is_read_in_every_unit_and_nothing_else_is() {
+    fn timeouts_parse_in_every_unit_and_invalid_ones_are_ignored() {
         assert_eq!(parse("2H"), Some(Duration::from_secs(7_200)));
         assert_eq!(parse("3M"), Some(Duration::from_secs(180)));
         assert_eq!(parse("10S"), Some(Duration::from_secs(10)));
@@ -42,8 +42,8 @@ mod tests {
         assert_eq!(parse("6u"), Some(Duration::from_micros(6)));
         assert_eq!(parse("7n"), Some(Duration::from_nanos(7)));
         assert_eq!(parse("99999999H"), Some(Duration::from_secs(99_999_999 * 3600)));
-        for wrong in ["", "S", "10", "10x", "-1S", "123456789n", "1 S", "ü"] {
-            assert_eq!(parse(wrong), None, "{wrong:?}");
+        for invalid in ["", "S", "10", "10x", "-1S", "123456789n", "1 S", "ü"] {
+            assert_eq!(parse(invalid), None, "{invalid:?}");
         }
         let mut headers = HeaderMap::new();
         assert_eq!(of(&headers), None);

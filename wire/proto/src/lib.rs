@@ -1,7 +1,7 @@
-//! The gRPC services of Quarry: messages, refusals, the version check of each call, request ids, byte counters and metrics of calls.
+//! Quarry's gRPC services: messages, refusals, protocol version checks, request ids and call metrics.
 //!
-//! Transport only. What is signed is defined in `quarry-wire` and travels here as bytes. Conversions between messages and the checked types
-//! of `quarry-wire` stand in [`convert`]: unchecked input becomes a checked type once, at the door.
+//! This crate covers transport only. Signed statements are defined in `quarry-wire` and carried as opaque bytes.
+//! [`convert`] validates incoming messages once, at the service boundary.
 
 pub mod call_id;
 pub mod convert;

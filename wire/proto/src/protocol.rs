@@ -1,5 +1,4 @@
-//! The version check of each call: the header `quarry-protocol`, set by every client and checked by every server. Calls also carry on the
-//! request id in whose scope they are made.
+//! Interceptors that send and check the `quarry-protocol` version header. The client side also propagates the call id.
 
 use crate::{
     call_id::{self, CallId},
@@ -9,7 +8,7 @@ use crate::{
 use quarry_wire::limits::{PROTOCOL_MAX, PROTOCOL_MIN};
 use tonic::{Request, Status, metadata::AsciiMetadataValue, service::Interceptor};
 
-/// Name of the header: the versions that the caller speaks, as `7` or `5-7`, both ends included.
+/// The header with the caller's supported versions: one version (`7`) or an inclusive range (`5-7`).
 pub const HEADER: &str = "quarry-protocol";
 
 /// Adds the versions and the request id to every call of a client.
@@ -18,7 +17,7 @@ pub struct Announce;
 
 impl Interceptor for Announce {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
-        request.metadata_mut().insert(HEADER, announced(PROTOCOL_MIN, PROTOCOL_MAX));
+        request.metadata_mut().insert(HEADER, format_versions(PROTOCOL_MIN, PROTOCOL_MAX));
         if let Some(id) = CallId::current() {
             request.metadata_mut().insert(call_id::HEADER, id.header());
         }
@@ -26,35 +25,35 @@ impl Interceptor for Announce {
     }
 }
 
-/// Refuses calls of versions of which this build speaks none. Of two builds that have a version in common each may call the other, so that the
-/// processes of a cluster can be replaced one by one.
+/// Refuses callers that share no protocol version with this build. One common version suffices, which allows rolling
+/// upgrades.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Check;
 
 impl Interceptor for Check {
     fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
-        let (least, most) = request.metadata().get(HEADER).and_then(spoken).unwrap_or_default();
-        if least <= PROTOCOL_MAX && most >= PROTOCOL_MIN {
+        let (min, max) = request.metadata().get(HEADER).and_then(parse_versions).unwrap_or_default();
+        if min <= PROTOCOL_MAX && max >= PROTOCOL_MIN {
             return Ok(request);
         }
-        let refusal = v1::UnsupportedProtocol { found: most, min: PROTOCOL_MIN, max: PROTOCOL_MAX };
+        let refusal = v1::UnsupportedProtocol { found: max, min: PROTOCOL_MIN, max: PROTOCOL_MAX };
         Err(Refusal::UnsupportedProtocol(refusal).into_status())
     }
 }
 
-fn announced(least: u32, most: u32) -> AsciiMetadataValue {
-    if least == most {
-        return most.into();
+fn format_versions(min: u32, max: u32) -> AsciiMetadataValue {
+    if min == max {
+        return max.into();
     }
-    format!("{least}-{most}").parse().expect("digits and a hyphen are ASCII")
+    format!("{min}-{max}").parse().expect("digits and a hyphen are ASCII")
 }
 
-/// The versions in a header, the lowest and the highest.
-fn spoken(value: &AsciiMetadataValue) -> Option<(u32, u32)> {
+/// Parses a header into its lowest and highest version.
+fn parse_versions(value: &AsciiMetadataValue) -> Option<(u32, u32)> {
     let text = value.to_str().ok()?;
-    let (least, most) = text.split_once('-').unwrap_or((text, text));
-    let (least, most) = (least.parse().ok()?, most.parse().ok()?);
-    (least <= most).then_some((least, most))
+    let (min, max) = text.split_once('-').unwrap_or((text, text));
+    let (min, max) = (min.parse().ok()?, max.parse().ok()?);
+    (min <= max).then_some((min, max))
 }
 
 #[cfg(test)]
@@ -70,13 +69,13 @@ mod tests {
     }
 
     #[test]
-    fn a_call_of_other_versions_or_of_none_is_refused_with_the_versions_spoken() {
+    fn an_unsupported_version_is_refused_with_the_supported_range() {
         let above = PROTOCOL_MAX + 1;
         for (header, found) in [
             (None, 0),
-            (Some(announced(0, 0)), 0),
-            (Some(announced(above, above)), above),
-            (Some(announced(above, above + 7)), above + 7),
+            (Some(format_versions(0, 0)), 0),
+            (Some(format_versions(above, above)), above),
+            (Some(format_versions(above, above + 7)), above + 7),
             (Some("7-5".parse().unwrap()), 0),
             (Some("1-".parse().unwrap()), 0),
             (Some("-1".parse().unwrap()), 0),
@@ -89,7 +88,11 @@ mod tests {
 
     #[test]
     fn builds_that_have_one_version_in_common_may_call_each_other() {
-        for header in [announced(PROTOCOL_MAX, PROTOCOL_MAX + 1), announced(0, PROTOCOL_MIN), announced(0, u32::MAX)] {
+        for header in [
+            format_versions(PROTOCOL_MAX, PROTOCOL_MAX + 1),
+            format_versions(0, PROTOCOL_MIN),
+            format_versions(0, u32::MAX),
+        ] {
             assert_eq!(call(Some(header)), Ok(()));
         }
         assert!(Check.call(Announce.call(Request::new(())).unwrap()).is_ok());

@@ -8,7 +8,7 @@ use tonic::{Code, Status};
 pub use crate::v1::refusal::Kind as Refusal;
 
 impl Kind {
-    /// The gRPC code that goes with it, for tools that know nothing of Quarry.
+    /// The matching gRPC code, for generic gRPC tools.
     #[must_use]
     pub const fn code(&self) -> Code {
         match self {
@@ -30,7 +30,7 @@ impl Kind {
         }
     }
 
-    /// Its name, as metrics tell it.
+    /// The refusal's metric label.
     #[must_use]
     pub const fn name(&self) -> &'static str {
         match self {
@@ -61,7 +61,7 @@ impl Kind {
         }
     }
 
-    /// What there is too little of, without what stands behind it in brackets; empty for refusals that are about something else.
+    /// The exhausted resource, without details in parentheses. Empty for refusals that are not about a resource.
     #[must_use]
     pub fn resource(&self) -> &str {
         let resource = match self {
@@ -74,7 +74,7 @@ impl Kind {
         resource.split(" (").next().unwrap_or_default()
     }
 
-    /// The status that carries it.
+    /// Encodes the refusal as a gRPC status.
     #[must_use]
     pub fn into_status(self) -> Status {
         let (code, message) = (self.code(), self.to_string());
@@ -82,7 +82,7 @@ impl Kind {
         Status::with_details(code, message, details.into())
     }
 
-    /// The refusal that a status carries; none if it carries none (a fault of the network or of the process).
+    /// Decodes the refusal in `status`. Returns `None` if it has none, as after a network or process failure.
     #[must_use]
     pub fn from_status(status: &Status) -> Option<Self> {
         if status.details().is_empty() {
@@ -91,13 +91,13 @@ impl Kind {
         v1::Refusal::decode(status.details()).ok()?.kind
     }
 
-    /// A node that cannot become, or be, what was asked.
+    /// Builds the refusal of an operation on a node.
     #[must_use]
     pub fn node_refused(reason: v1::node_refused::Reason, node: u64, why: impl fmt::Display) -> Self {
         Self::NodeRefused(v1::NodeRefused { reason: reason.into(), node, why: why.to_string(), group: 0, lag: 0 })
     }
 
-    /// A field that is not what it must be.
+    /// Builds the refusal of an invalid field.
     #[must_use]
     pub fn malformed(field: &str, expected: impl fmt::Display, found: impl fmt::Display) -> Self {
         Self::Malformed(v1::Malformed {
@@ -118,22 +118,22 @@ impl fmt::Display for Kind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NotLeader(it) if it.leader == 0 => {
-                write!(f, "group {} has no leader that this node knows of: try again, or another node", it.group)
+                write!(f, "group {} has no leader known to this node: try again, or try another node", it.group)
             }
             Self::NotLeader(it) => {
-                write!(f, "group {} is led by node-{} at {}: ask there", it.group, it.leader, it.address)
+                write!(f, "group {} is led by node-{} at {}: send the request there", it.group, it.leader, it.address)
             }
             Self::Indeterminate(it) => write!(f, "the outcome is not known: {}", it.why),
             Self::UnsupportedProtocol(it) => write!(
                 f,
-                "protocol version {} is not spoken here, versions {} to {} are: upgrade the older side",
+                "protocol version {} is not supported, only versions {} to {} are: upgrade the older side",
                 it.found, it.min, it.max
             ),
             Self::WrongCluster(it) => {
                 write!(f, "this is cluster {}, the request is for {}", hex(&it.expected), hex(&it.found))
             }
             Self::StaleGeneration(it) => {
-                write!(f, "the cluster is in generation {}, the request is of generation {}", it.expected, it.found)
+                write!(f, "the cluster is in generation {}, the request is for generation {}", it.expected, it.found)
             }
             Self::NotReady(it) => write!(f, "not ready: {}; try again in {} ms", it.why, it.retry_after_ms),
             Self::NoSpace(it) => {
@@ -154,7 +154,7 @@ impl fmt::Display for Kind {
                 None => f.write_str("the grant is not known here"),
             },
             Self::UnknownPin(it) => {
-                write!(f, "the caller holds no pin {}: it ended, was released, or never was", ordinal(it.pin))
+                write!(f, "the caller holds no pin {}: it expired, was released, or never existed", ordinal(it.pin))
             }
             Self::ArmRefused(it) => write!(
                 f,
@@ -169,7 +169,7 @@ impl fmt::Display for Kind {
                 "the request was not executed: its ID is stamped {} ms, and outcomes that old may be forgotten; use a new ID stamped above {} ms",
                 it.found_ms, it.floor_ms
             ),
-            Self::Untrusted(it) => write!(f, "not believed: {}", it.why),
+            Self::Untrusted(it) => write!(f, "not trusted: {}", it.why),
             Self::StaleIncarnation(it) => write!(
                 f,
                 "the region's incarnation is {}, the request names {}",
@@ -202,7 +202,7 @@ impl fmt::Display for Kind {
             Self::Forbidden(it) => {
                 write!(
                     f,
-                    "{} may be called by {} alone, the caller is {}",
+                    "{} may only be called by {}, the caller is {}",
                     it.method,
                     it.expected.join(" or "),
                     it.found
@@ -229,7 +229,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_survives_its_status() {
+    fn a_refusal_round_trips_through_a_status() {
         let refusal = Kind::TooLarge(v1::TooLarge { what: "value".into(), limit: 10, found: 11 });
         let status = refusal.clone().into_status();
         assert_eq!(status.code(), Code::InvalidArgument);
@@ -238,17 +238,17 @@ mod tests {
     }
 
     #[test]
-    fn the_resource_is_told_without_its_details() {
+    fn the_resource_label_omits_details() {
         let resource = "memory (4096 bytes in one piece)".to_owned();
         assert_eq!(Kind::NoSpace(v1::NoSpace { resource, ..Default::default() }).resource(), "memory");
         assert_eq!(Kind::malformed("a", "b", "c").resource(), "");
     }
 
     #[test]
-    fn a_limit_is_told_with_what_was_found_and_when_to_come_again() {
+    fn a_limit_message_includes_usage_and_retry_delay() {
         let mut it = v1::TooManyRequests { resource: "calls".into(), limit: 7, retry_after_ms: 50, found: 8 };
-        let told = Kind::TooManyRequests(it.clone()).to_string();
-        assert_eq!(told, "too many requests: calls is limited to 7, found 8; try again in 50 ms");
+        let message = Kind::TooManyRequests(it.clone()).to_string();
+        assert_eq!(message, "too many requests: calls is limited to 7, found 8; try again in 50 ms");
         (it.found, it.retry_after_ms) = (0, 0);
         assert_eq!(Kind::TooManyRequests(it).to_string(), "too many requests: calls is limited to 7");
     }

@@ -1,7 +1,7 @@
-//! What every server tells of its calls: a log span with the caller's request id, counts by method and code, durations, refusals.
+//! Server-side call telemetry: a log span with the request id, and metrics for calls, durations and refusals.
 //!
-//! Keeps the number of series bounded: a method that is not served here counts as `other`, and of a refusal the kind and the resource are
-//! told, never a key.
+//! Label cardinality is bounded. Unknown methods count as `other`, and refusals are labelled by kind and resource,
+//! never by key.
 
 use crate::{
     call_id::{self, CallId},
@@ -27,39 +27,35 @@ const REQUESTS: &str = "quarry_rpc_requests_total";
 const DURATION: &str = "quarry_rpc_request_duration_seconds";
 const REFUSALS: &str = "quarry_rpc_refusals_total";
 
-/// Most methods told apart; a server has fewer.
+/// Maximum number of distinct method labels. Exceeds the number of methods of any server.
 const METHODS_MAX: usize = 64;
-/// What calls count as whose method is not served.
+/// The method label for unknown methods.
 const OTHER: &str = "other";
 
-/// Says what the metrics of this crate mean, to the recorder that is installed.
+/// Registers this crate's metric descriptions with the installed recorder.
 pub fn describe_metrics() {
-    describe_counter!(REQUESTS, Unit::Count, "Calls that were answered, by method and gRPC code.");
+    describe_counter!(REQUESTS, Unit::Count, "Completed calls, by method and gRPC code.");
     describe_histogram!(
         DURATION,
         Unit::Seconds,
-        "Time from a call's arrival to the head of its answer, by method: for calls with one answer, all of the work."
+        "Time from a call's arrival to its reply headers, by method. Covers all work of a unary call."
     );
-    describe_counter!(
-        REFUSALS,
-        Unit::Count,
-        "Calls that were turned down as a whole, by kind of refusal and resource."
-    );
+    describe_counter!(REFUSALS, Unit::Count, "Refused calls, by kind of refusal and resource.");
 }
 
-/// Tells of all calls of one server. Cloning shares the counters.
+/// A layer that traces and measures all calls of one server. Clones share the counters.
 #[derive(Clone)]
 pub struct Telemetry(Arc<Inner>);
 
 struct Inner {
-    /// Names the next call that comes without a usable id.
+    /// The id for the next call that arrives without a valid one.
     next: AtomicU64,
     methods: Mutex<BTreeMap<String, Arc<Method>>>,
 }
 
 struct Method {
     name: String,
-    good: Counter,
+    succeeded: Counter,
     duration: Histogram,
 }
 
@@ -70,13 +66,13 @@ impl std::fmt::Debug for Telemetry {
 }
 
 impl Telemetry {
-    /// Calls whose caller did not name them are counted from `first`, which should be another number in each life of each process.
+    /// Creates the layer. Generated call ids start at `first`, which should differ between processes and restarts.
     #[must_use]
     pub fn new(first: u64) -> Self {
         Self(Arc::new(Inner { next: AtomicU64::new(first), methods: Mutex::default() }))
     }
 
-    /// The method at this path, which is known to be served.
+    /// The metrics for `path`, which must be a served method.
     fn method(&self, path: &str) -> Arc<Method> {
         let mut methods = self.0.methods.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(method) = methods.get(path) {
@@ -84,7 +80,7 @@ impl Telemetry {
         }
         let name = if methods.len() < METHODS_MAX { path } else { OTHER }.to_owned();
         let method = Arc::new(Method {
-            good: counter!(REQUESTS, "method" => name.clone(), "code" => code_name(Code::Ok)),
+            succeeded: counter!(REQUESTS, "method" => name.clone(), "code" => code_name(Code::Ok)),
             duration: histogram!(DURATION, "method" => name.clone()),
             name,
         });
@@ -92,19 +88,19 @@ impl Telemetry {
         method
     }
 
-    fn answered(&self, path: &str, headers: &http::HeaderMap, began: Instant) {
-        // A good answer has its status in the trailers; one that is turned down has it here.
+    fn record_reply(&self, path: &str, headers: &http::HeaderMap, began: Instant) {
+        // A successful reply has its status in the trailers; a failed one has it in the headers.
         let status = Status::from_header_map(headers).filter(|status| status.code() != Code::Ok);
         let code = status.as_ref().map_or(Code::Ok, Status::code);
         let elapsed = began.elapsed();
         tracing::debug!(code = code_name(code), why = status.as_ref().map(Status::message), ?elapsed, "answered");
         let Some(status) = status else {
             let method = self.method(path);
-            method.good.increment(1);
+            method.succeeded.increment(1);
             method.duration.record(elapsed);
             return;
         };
-        // Anybody can make up a path.
+        // Callers can send arbitrary paths, so unknown ones must not become labels.
         let name = if code == Code::Unimplemented {
             OTHER.to_owned()
         } else {
@@ -119,27 +115,27 @@ impl Telemetry {
     }
 }
 
-/// Counts a refusal. Calls that are turned down as a whole are counted by themselves.
+/// Counts a refusal. The layer already does this for refusals of whole calls.
 pub fn refused(refusal: &Refusal) {
     let resource = refusal.resource().to_owned();
     counter!(REFUSALS, "kind" => refusal.name(), "resource" => resource).increment(1);
 }
 
 impl<S> Layer<S> for Telemetry {
-    type Service = Telling<S>;
-    fn layer(&self, inner: S) -> Telling<S> {
-        Telling { inner, telemetry: self.clone() }
+    type Service = TelemetryService<S>;
+    fn layer(&self, inner: S) -> TelemetryService<S> {
+        TelemetryService { inner, telemetry: self.clone() }
     }
 }
 
-/// A server of whose calls is told.
+/// A service wrapped by [`Telemetry`].
 #[derive(Clone, Debug)]
-pub struct Telling<S> {
+pub struct TelemetryService<S> {
     inner: S,
     telemetry: Telemetry,
 }
 
-impl<S, In, Out> Service<http::Request<In>> for Telling<S>
+impl<S, In, Out> Service<http::Request<In>> for TelemetryService<S>
 where
     S: Service<http::Request<In>, Response = http::Response<Out>>,
     S::Future: Send + 'static,
@@ -157,20 +153,20 @@ where
         let path = request.uri().path().to_owned();
         let id = request.headers().get(call_id::HEADER).and_then(|value| CallId::parse(value.as_bytes()));
         let id = id.unwrap_or_else(|| CallId::new(self.telemetry.0.next.fetch_add(1, Ordering::Relaxed)));
-        // At the level of errors, so that no filter that lets lines through takes the id from them.
+        // Error level keeps the span, and thus the id, enabled under every log filter.
         let span = error_span!("call", request = %id, method = path, shard = Empty);
-        let answer = span.in_scope(|| self.inner.call(request));
+        let response = span.in_scope(|| self.inner.call(request));
         let telemetry = self.telemetry.clone();
-        let told = async move {
-            let answer = answer.await?;
-            telemetry.answered(&path, answer.headers(), began);
-            Ok(answer)
+        let recorded = async move {
+            let response = response.await?;
+            telemetry.record_reply(&path, response.headers(), began);
+            Ok(response)
         };
-        Box::pin(id.scope(told).instrument(span))
+        Box::pin(id.scope(recorded).instrument(span))
     }
 }
 
-/// The outcome of an entry of a commit as metrics call it.
+/// The metric label for the outcome of a commit entry.
 #[must_use]
 pub const fn outcome_name(code: commit_outcome::Code) -> &'static str {
     use commit_outcome::Code;
@@ -190,7 +186,7 @@ pub const fn outcome_name(code: commit_outcome::Code) -> &'static str {
     }
 }
 
-/// The code as metrics and logs call it.
+/// The name of a gRPC code in metrics and logs.
 #[must_use]
 pub const fn code_name(code: Code) -> &'static str {
     match code {
@@ -222,7 +218,7 @@ mod tests {
 
     type Seen = (Option<CallId>, Code);
 
-    /// Sends a call with this header through the layer to a server that says what it saw.
+    /// Sends a call with `header` through the layer and returns the id that the service saw.
     async fn send(header: Option<&'static [u8]>) -> CallId {
         let server = service_fn(|_: http::Request<()>| async {
             Ok::<_, std::convert::Infallible>(http::Response::new(CallId::current()))
@@ -231,30 +227,30 @@ mod tests {
         if let Some(header) = header {
             request.headers_mut().insert(call_id::HEADER, http::HeaderValue::from_bytes(header).unwrap());
         }
-        let answer = Telemetry::new(0x77).layer(server).oneshot(request).await.unwrap();
-        answer.into_body().expect("the server runs in the scope of an id")
+        let response = Telemetry::new(0x77).layer(server).oneshot(request).await.unwrap();
+        response.into_body().expect("the server runs in the scope of an id")
     }
 
     #[tokio::test]
-    async fn a_server_works_in_the_scope_of_the_callers_id_and_replaces_what_is_none() {
+    async fn the_server_uses_the_callers_id_or_generates_one() {
         assert_eq!(send(Some(b"caller-1")).await.as_str(), "caller-1");
-        let drawn = CallId::new(0x77);
-        assert_eq!(send(None).await, drawn);
+        let generated = CallId::new(0x77);
+        assert_eq!(send(None).await, generated);
         for malformed in [&b""[..], b"a b", b"\xff\xfe", &[b'x'; 33]] {
-            assert_eq!(send(Some(malformed)).await, drawn);
+            assert_eq!(send(Some(malformed)).await, generated);
         }
     }
 
     #[tokio::test]
-    async fn what_is_turned_down_passes_through_the_layer_as_it_is() {
+    async fn a_refusal_passes_through_the_layer_unchanged() {
         let refusal = Refusal::NoSpace(v1::NoSpace { resource: "memory".into(), ..Default::default() });
         let sent = refusal.clone();
         let server = service_fn(move |_: http::Request<()>| {
-            let answer = sent.clone().into_status().into_http::<()>();
-            async move { Ok::<_, std::convert::Infallible>(answer) }
+            let response = sent.clone().into_status().into_http::<()>();
+            async move { Ok::<_, std::convert::Infallible>(response) }
         });
-        let answer = Telemetry::new(1).layer(server).oneshot(http::Request::new(())).await.unwrap();
-        let status = Status::from_header_map(answer.headers()).unwrap();
+        let response = Telemetry::new(1).layer(server).oneshot(http::Request::new(())).await.unwrap();
+        let status = Status::from_header_map(response.headers()).unwrap();
         let seen: Seen = (None, status.code());
         assert_eq!(seen, (None, Code::ResourceExhausted));
         assert_eq!(Refusal::from_status(&status), Some(refusal));

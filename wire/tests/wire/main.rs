@@ -1,4 +1,4 @@
-//! The signed statements: what is believed, and what is not. Recorded bytes: what stays readable.
+//! Tests of statement verification and wire format compatibility.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 

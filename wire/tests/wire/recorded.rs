@@ -1,5 +1,5 @@
-//! Bytes as they were first put on the wire and into slots: every later build reads them, and writes the same as long as their formats stand.
-//! A format that changes keeps its recorded bytes here, read by whatever still reads them, and gets new ones beside them.
+//! Golden bytes of released formats. Every build must decode them and, while the format is current, encode them
+//! identically. When a format changes, keep its bytes here and add the new ones.
 
 use crate::statements::{CLUSTER, DATA_SERIAL, GENERATION, META, META_SERIAL, batch, certificate, grant, key, record};
 use quarry_wire::{
@@ -12,7 +12,7 @@ use quarry_wire::{
 };
 use std::fmt::Debug;
 
-/// A frame of format 1 with its payload, `recorded`, as it lies in a slot.
+/// A format 1 frame with the payload `recorded`.
 const FRAME: &str = "515259460100800004000000100000000800000000000000030000005c7a93010808080808080808000000000000000042001a1000000000000000009fb7dd066c617965722d372f626c6f636b2d31320000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000007265636f72646564";
 /// Signed statements of November 2026.
 const CERTIFICATE: &str = "0100000000000000000000000064000000000000000100000000000000018139770ea87d175f56a35466c34c7ecccb8d8a91b4ee37a25df60f5b8fc9b3949662b0bf16f5aaa752ca965e5e1a87e10cbf156e6fdc696b321ed56836e37be7a26676545201de70dbf6479f34530ed0b8b1b1ec65f68000206736bc9632a202";
@@ -20,7 +20,7 @@ const GRANT: &str = "0303000000640000000000000001000000030000002a000000000000000
 const BATCH: &str = "040300000065000000000000000b0000000000000005000000f1b228af11a1f03264e3f2df42b0deb6f5b564df2552bfceaa99b9e0321922fb8060cd03e3aaddcdd2f8b2bdb1cdd5761694439becd0d28c54a7cc04ac491af069c4cf50e86a6981c14f3b13b1efddec814d4f3d148e911ac5ec6e3a3bc06b05";
 const REGION: &str = "050300000065000000000000000b0000000000000000000000030000000700000000000000020000000000000000000040000000000000000000000000efbeedfe000000007463700000000000000000000000000008020001027f0000010000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000000074858040748e3abbef922839aa6557e7468f162289f56b3e77f1d2688af4e12ae1bb5e2ecd01e92850378a2cc3024d4c205c331445035db2e7074b4ea8c7808";
 
-fn is_read_and_written_the_same<S: Statement + PartialEq + Debug>(recorded: &str, signed: &Signed<S>) {
+fn assert_encoding<S: Statement + PartialEq + Debug>(recorded: &str, signed: &Signed<S>) {
     assert_eq!(&Signed::<S>::decode(&hex::decode(recorded).unwrap()).unwrap(), signed, "{}", S::NAME);
     assert_eq!(hex::encode(signed.encode()), recorded, "{}", S::NAME);
 }
@@ -45,8 +45,8 @@ fn a_recorded_frame_is_read() {
 
 #[test]
 fn recorded_statements_are_read() {
-    is_read_and_written_the_same(CERTIFICATE, &certificate(META_SERIAL, META, Role::Meta, &key(2)));
-    is_read_and_written_the_same(GRANT, &key(2).sign(CLUSTER, GENERATION, META_SERIAL, grant()));
-    is_read_and_written_the_same(BATCH, &key(3).sign(CLUSTER, GENERATION, DATA_SERIAL, batch().1));
-    is_read_and_written_the_same(REGION, &key(3).sign(CLUSTER, GENERATION, DATA_SERIAL, record()));
+    assert_encoding(CERTIFICATE, &certificate(META_SERIAL, META, Role::Meta, &key(2)));
+    assert_encoding(GRANT, &key(2).sign(CLUSTER, GENERATION, META_SERIAL, grant()));
+    assert_encoding(BATCH, &key(3).sign(CLUSTER, GENERATION, DATA_SERIAL, batch().1));
+    assert_encoding(REGION, &key(3).sign(CLUSTER, GENERATION, DATA_SERIAL, record()));
 }

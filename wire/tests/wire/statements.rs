@@ -1,4 +1,5 @@
-//! *Nothing unsigned*: every flipped bit, every truncation, every wrong cluster, generation, kind, signer and role is refused.
+//! *Nothing unsigned*: every flipped bit, every truncation, every wrong cluster, generation, kind, signer and role is
+//! refused.
 
 use proptest::prelude::*;
 use quarry_wire::{
@@ -106,7 +107,7 @@ fn refuses_every_change<S: Statement + Clone + PartialEq + std::fmt::Debug>(sign
         let mut bad = good.clone();
         bad[bit / 8] ^= 1 << (bit % 8);
         if let Ok(decoded) = Signed::<S>::decode(&bad) {
-            assert!(ring.verify(decoded).is_err(), "bit {bit} of a {} flipped and still believed", S::NAME);
+            assert!(ring.verify(decoded).is_err(), "bit {bit} of a {} flipped and still accepted", S::NAME);
         }
     }
     for end in 0..good.len() {
@@ -139,7 +140,7 @@ fn a_statement_of_another_cluster_is_refused() {
 fn a_statement_of_a_lower_generation_is_refused() {
     let old = key(3).sign(CLUSTER, Generation(2), DATA_SERIAL, record());
     assert_eq!(keyring().verify(old), Err(TrustError::Generation { expected: GENERATION, found: Generation(2) }));
-    assert!(!keyring().see_generation(Generation(2)), "a lower generation is not taken");
+    assert!(!keyring().see_generation(Generation(2)), "a lower generation is ignored");
 }
 
 #[test]
@@ -155,7 +156,7 @@ fn a_data_node_cannot_grant_and_a_meta_node_cannot_attest() {
 }
 
 #[test]
-fn a_node_cannot_speak_about_another_node() {
+fn a_node_cannot_sign_for_another_node() {
     let mut ring = keyring();
     ring.admit(&certificate(CertificateSerial(102), NodeId(12), Role::DataNode, &key(4))).unwrap();
     let forged = key(4).sign(CLUSTER, GENERATION, CertificateSerial(102), record());
@@ -191,7 +192,7 @@ fn a_revoked_certificate_is_refused_and_an_older_list_does_not_bring_it_back() {
 }
 
 #[test]
-fn two_keys_of_one_node_are_believed_side_by_side_while_it_rotates() {
+fn both_keys_of_a_node_are_valid_during_rotation() {
     let mut ring = keyring();
     ring.admit(&certificate(CertificateSerial(103), DATA, Role::DataNode, &key(5))).unwrap();
     ring.verify(key(3).sign(CLUSTER, GENERATION, DATA_SERIAL, record())).unwrap();
@@ -201,35 +202,34 @@ fn two_keys_of_one_node_are_believed_side_by_side_while_it_rotates() {
 }
 
 #[test]
-fn statements_that_are_checked_together_have_the_verdicts_that_each_has_alone() {
+fn batch_verification_matches_individual_verification() {
     let mut ring = keyring();
-    let (second, gone) = (CertificateSerial(103), CertificateSerial(104));
+    let (second, revoked) = (CertificateSerial(103), CertificateSerial(104));
     ring.admit(&certificate(second, DATA, Role::DataNode, &key(5))).unwrap();
-    ring.admit(&certificate(gone, DATA, Role::DataNode, &key(6))).unwrap();
-    ring.revoke(&root().sign_as_root(CLUSTER, Revocations { number: 1, serials: [gone].into() })).unwrap();
+    ring.admit(&certificate(revoked, DATA, Role::DataNode, &key(6))).unwrap();
+    ring.revoke(&root().sign_as_root(CLUSTER, Revocations { number: 1, serials: [revoked].into() })).unwrap();
     let batch = |slot| AttestationBatch::of(DATA, &[attestation(slot).leaf()]);
     let sign = |by: u8, serial, slot| key(by).sign(CLUSTER, GENERATION, serial, batch(slot));
     let good = vec![sign(3, DATA_SERIAL, 0), sign(5, second, 1), sign(3, DATA_SERIAL, 2)];
-    let of_a_stranger =
-        key(3).sign(CLUSTER, GENERATION, DATA_SERIAL, AttestationBatch { node: NodeId(12), ..batch(3) });
+    let wrong_signer = key(3).sign(CLUSTER, GENERATION, DATA_SERIAL, AttestationBatch { node: NodeId(12), ..batch(3) });
     let mut changed = sign(3, DATA_SERIAL, 4);
     changed.statement.root[0] ^= 1;
-    let unbelieved = vec![
+    let untrusted = vec![
         sign(3, CertificateSerial(999), 5),
-        sign(6, gone, 6),
+        sign(6, revoked, 6),
         sign(2, META_SERIAL, 7),
         key(3).sign(CLUSTER, Generation(2), DATA_SERIAL, batch(8)),
-        of_a_stranger,
+        wrong_signer,
     ];
     let forged = vec![sign(5, DATA_SERIAL, 9), changed];
     for statements in [
         vec![],
         good[..1].to_vec(),
         good.clone(),
-        unbelieved.clone(),
-        [good.clone(), unbelieved.clone()].concat(),
+        untrusted.clone(),
+        [good.clone(), untrusted.clone()].concat(),
         [forged.clone(), good.clone()].concat(),
-        [good, unbelieved, forged].concat(),
+        [good, untrusted, forged].concat(),
     ] {
         let alone: Vec<_> = statements.iter().map(|it| ring.verify(it.clone()).map(drop)).collect();
         assert_eq!(ring.verify_all(&statements.iter().collect::<Vec<_>>()), alone);
@@ -245,9 +245,9 @@ fn a_certificate_that_the_root_did_not_sign_is_refused() {
 
 #[test]
 fn a_descriptor_is_proven_by_its_own_batch_only() {
-    let (attestations, said) = batch();
+    let (attestations, statement) = batch();
     let leaves: Vec<_> = attestations.iter().map(Attestation::leaf).collect();
-    let signed = key(3).sign(CLUSTER, GENERATION, DATA_SERIAL, said);
+    let signed = key(3).sign(CLUSTER, GENERATION, DATA_SERIAL, statement);
     let good = Descriptor { attestation: attestations[3].clone(), leaf: 3, path: merkle::path(&leaves, 3) };
     assert!(good.proven_by(&signed));
     let changes: [fn(&mut Descriptor); 12] = [
@@ -304,12 +304,12 @@ proptest! {
 }
 
 #[test]
-fn a_record_with_an_overlong_name_is_refused_and_harms_nobody() {
+fn a_record_with_an_overlong_name_is_refused_without_a_panic() {
     let mut long = record();
     long.provider = "a provider name of more than sixteen bytes".into();
     let signed = key(3).sign(CLUSTER, GENERATION, DATA_SERIAL, long);
     let read = Signed::<RegionRecord>::decode(&signed.encode());
-    assert!(read.is_err(), "a name with spaces is no provider: {read:?}");
+    assert!(read.is_err(), "a provider name cannot contain spaces: {read:?}");
     let bytes = postcard::to_allocvec(&vec![0u8; 65]).unwrap();
     assert!(postcard::from_bytes::<FabricName>(&bytes).is_err());
 }

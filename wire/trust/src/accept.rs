@@ -1,15 +1,15 @@
-//! Accepting: handshakes of many clients side by side, each with a deadline, so that a slow or hostile one holds up nobody.
+//! Accepts connections. TLS handshakes run concurrently, each with a deadline, so a slow client blocks no other.
 //!
-//! When there are as many handshakes as may be, a newcomer takes the place of whoever has taken longest: an honest client is done in
-//! milliseconds, so whoever fills the places with silence loses them first, and members of the cluster get in beside it.
+//! At the handshake limit, a new connection evicts the oldest handshake. A normal handshake takes milliseconds, so
+//! stalled connections are evicted first and cannot lock out cluster members.
 
 use crate::{
     anchor::identity_of,
+    connections::{ConnectionLimiter, register_gauge},
     credentials::Credentials,
-    dates::Dates,
-    limits::{ACCEPT_PAUSE, HANDSHAKE_MAX, HANDSHAKE_SURE, HANDSHAKES_MAX},
-    seats::{Seats, zero},
-    stream::{Inner, Stream, Watch},
+    limits::{ACCEPT_PAUSE, HANDSHAKE_GRACE, HANDSHAKE_MAX, HANDSHAKES_MAX},
+    stream::{Inner, Stream, Watchdog},
+    validity::ValidityError,
 };
 use futures::Stream as Sequence;
 use metrics::{Gauge, counter, gauge};
@@ -33,17 +33,17 @@ use tokio::{
 use tokio_rustls::TlsAcceptor;
 use tonic::transport::server::{Connected, TcpConnectInfo};
 
-/// How long a client that was turned away may take to notice, and what it may still say meanwhile.
-const GOODBYE_MAX: Duration = Duration::from_secs(1);
-const GOODBYE_BYTES_MAX: u64 = 64 << 10;
-/// Connections that are accepted in one go. A handshake is a millisecond of arithmetic: other work must get its turn between them.
-const AT_ONE_GO: usize = 16;
-/// Those who were turned away are told of in the log no more often.
-const TELL_EVERY: Duration = Duration::from_secs(1);
+/// Time and byte limits for draining a socket after a failed handshake.
+const LINGER_MAX: Duration = Duration::from_secs(1);
+const LINGER_BYTES_MAX: u64 = 64 << 10;
+/// A handshake costs about a millisecond of CPU, so the accept loop yields to other tasks after this many steps.
+const ACCEPTS_PER_POLL: usize = 16;
+/// Minimum interval between log lines about refused connections.
+const LOG_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) const REFUSED: &str = "quarry_tls_handshakes_refused_total";
-pub(crate) const SHAKING: &str = "quarry_tls_handshakes_in_flight";
+pub(crate) const HANDSHAKES: &str = "quarry_tls_handshakes_in_flight";
 
-/// Why handshakes fail, as metrics tell it.
+/// Values of the `reason` label for failed handshakes.
 const REASONS: [&str; 11] = [
     "broken",
     "certificate",
@@ -58,56 +58,57 @@ const REASONS: [&str; 11] = [
     "turned_down_by_client",
 ];
 
-/// Connections whose clients proved who they are, made of those that arrived.
+/// A stream of authenticated and admitted connections.
 #[derive(Debug)]
 pub struct Incoming<A, S> {
-    /// None once no more arrive.
-    arriving: Option<A>,
+    /// `None` once the underlying stream has ended.
+    sockets: Option<A>,
     credentials: Option<Arc<Credentials>>,
-    seats: Arc<Seats>,
+    limiter: Arc<ConnectionLimiter>,
     handshakes: JoinSet<Option<(Inner<S>, Option<IpAddr>)>>,
-    /// The handshakes under way and some that ended, oldest first.
-    begun: VecDeque<(Instant, AbortHandle)>,
-    /// None is accepted before.
+    /// Start time and handle of each handshake, oldest first. Finished ones are pruned lazily.
+    started: VecDeque<(Instant, AbortHandle)>,
+    /// Accepting is paused until this timer fires.
     pause: Option<Pin<Box<Sleep>>>,
-    told: Arc<Mutex<Option<Instant>>>,
-    shaking: Gauge,
+    last_logged: Arc<Mutex<Option<Instant>>>,
+    handshakes_gauge: Gauge,
 }
 
 impl<A, S: 'static> Incoming<A, S> {
-    pub(crate) fn new(arriving: A, credentials: Option<Arc<Credentials>>, seats: Arc<Seats>) -> Self {
-        // All are shown from the start, as zeros.
+    pub(crate) fn new(sockets: A, credentials: Option<Arc<Credentials>>, limiter: Arc<ConnectionLimiter>) -> Self {
+        // Register every series so that it is exported as zero.
         REASONS.into_iter().for_each(|reason| drop(counter!(REFUSED, "reason" => reason)));
         Self {
-            arriving: Some(arriving),
+            sockets: Some(sockets),
             credentials,
-            seats,
+            limiter,
             handshakes: JoinSet::new(),
-            begun: VecDeque::new(),
+            started: VecDeque::new(),
             pause: None,
-            told: Arc::default(),
-            shaking: zero(gauge!(SHAKING)),
+            last_logged: Arc::default(),
+            handshakes_gauge: register_gauge(gauge!(HANDSHAKES)),
         }
     }
 
-    /// Whether another handshake may begin now; if not, some time passes before it may.
-    fn has_room(&mut self) -> bool {
-        if self.begun.len() < HANDSHAKES_MAX {
+    /// Makes room for a handshake, evicting the oldest if necessary. Returns false and pauses accepting if the oldest
+    /// is still in its grace period.
+    fn reserve_handshake(&mut self) -> bool {
+        if self.started.len() < HANDSHAKES_MAX {
             return true;
         }
-        self.begun.retain(|(_, handshake)| !handshake.is_finished());
-        if self.begun.len() < HANDSHAKES_MAX {
+        self.started.retain(|(_, handshake)| !handshake.is_finished());
+        if self.started.len() < HANDSHAKES_MAX {
             return true;
         }
-        let Some((since, _)) = self.begun.front() else { return true };
-        let sure = *since + HANDSHAKE_SURE;
-        if sure > Instant::now() {
-            self.pause = Some(Box::pin(sleep_until(sure)));
+        let Some((since, _)) = self.started.front() else { return true };
+        let grace_end = *since + HANDSHAKE_GRACE;
+        if grace_end > Instant::now() {
+            self.pause = Some(Box::pin(sleep_until(grace_end)));
             return false;
         }
-        if let Some((_, slowest)) = self.begun.pop_front() {
+        if let Some((_, slowest)) = self.started.pop_front() {
             slowest.abort();
-            turned_away(&self.told, "crowded_out", "others came while it took its time");
+            record_refusal(&self.last_logged, "crowded_out", "evicted by a newer handshake");
         }
         true
     }
@@ -118,8 +119,8 @@ where
     A: Sequence<Item = io::Result<S>> + Unpin,
     S: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
 {
-    /// The next connection that arrives, if one may be taken on.
-    fn poll_arrival(&mut self, cx: &mut Context<'_>) -> Poll<Option<S>> {
+    /// Polls for the next socket, subject to the handshake limit.
+    fn poll_accept(&mut self, cx: &mut Context<'_>) -> Poll<Option<S>> {
         loop {
             if let Some(pause) = &mut self.pause {
                 if pause.as_mut().poll(cx).is_pending() {
@@ -127,30 +128,30 @@ where
                 }
                 self.pause = None;
             }
-            if !self.has_room() {
+            if !self.reserve_handshake() {
                 continue;
             }
-            let Some(arriving) = &mut self.arriving else { return Poll::Ready(None) };
-            match Pin::new(arriving).poll_next(cx) {
+            let Some(sockets) = &mut self.sockets else { return Poll::Ready(None) };
+            match Pin::new(sockets).poll_next(cx) {
                 Poll::Pending => return Poll::Pending,
                 Poll::Ready(None) => {
-                    self.arriving = None;
+                    self.sockets = None;
                     return Poll::Ready(None);
                 }
                 Poll::Ready(Some(Ok(socket))) => return Poll::Ready(Some(socket)),
                 Poll::Ready(Some(Err(error))) => {
-                    // Most often there are no descriptors left: asking again at once would only burn the time of others.
-                    turned_away(&self.told, "broken", &error.to_string());
+                    // Usually the process is out of file descriptors, and an immediate retry would spin.
+                    record_refusal(&self.last_logged, "broken", &error.to_string());
                     self.pause = Some(Box::pin(sleep_until(Instant::now() + ACCEPT_PAUSE)));
                 }
             }
         }
     }
 
-    /// Lets a connection in, if there is a seat.
-    fn seat(&self, inner: Inner<S>, address: Option<IpAddr>) -> Option<Stream<S>> {
-        let seat = self.seats.seat(inner.peer().map(Arc::as_ref), address)?;
-        Some(Stream { inner, watch: Some(Box::new(Watch::new(seat))) })
+    /// Applies the connection limits. Returns `None` if the connection must be closed.
+    fn admit(&self, inner: Inner<S>, address: Option<IpAddr>) -> Option<Stream<S>> {
+        let permit = self.limiter.admit(inner.peer().map(Arc::as_ref), address)?;
+        Some(Stream { inner, watchdog: Some(Box::new(Watchdog::new(permit))) })
     }
 }
 
@@ -163,61 +164,66 @@ where
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.get_mut();
-        for _ in 0..AT_ONE_GO {
-            // Those who are done come first: their handshakes have been paid for.
+        for _ in 0..ACCEPTS_PER_POLL {
+            // Finished handshakes take priority over starting new ones.
             let done = this.handshakes.poll_join_next(cx);
-            if let Poll::Ready(Some(shaken)) = done {
+            if let Poll::Ready(Some(result)) = done {
                 #[expect(clippy::cast_precision_loss, reason = "there are few handshakes")]
-                this.shaking.set(this.handshakes.len() as f64);
-                // One that was crowded out has been counted.
-                if let Ok(Some((inner, address))) = shaken
-                    && let Some(stream) = this.seat(inner, address)
+                this.handshakes_gauge.set(this.handshakes.len() as f64);
+                // Evicted handshakes have already been counted.
+                if let Ok(Some((inner, address))) = result
+                    && let Some(stream) = this.admit(inner, address)
                 {
                     return Poll::Ready(Some(Ok(stream)));
                 }
                 continue;
             }
-            let socket = match this.poll_arrival(cx) {
+            let socket = match this.poll_accept(cx) {
                 Poll::Ready(Some(socket)) => socket,
                 Poll::Ready(None) if done.is_ready() => return Poll::Ready(None),
                 Poll::Ready(None) | Poll::Pending => return Poll::Pending,
             };
             let address = address(&socket);
             let Some(credentials) = &this.credentials else {
-                match this.seat(Inner::Plain { socket, expects_http: None }, address) {
+                match this.admit(Inner::Plain { socket, expects_http: None }, address) {
                     Some(stream) => return Poll::Ready(Some(Ok(stream))),
                     None => continue,
                 }
             };
-            let (credentials, told) = (Arc::clone(credentials), Arc::clone(&this.told));
-            let handshake =
-                this.handshakes.spawn(async move { Some((shake(credentials, socket, told).await?, address)) });
-            this.begun.push_back((Instant::now(), handshake));
+            let (credentials, last_logged) = (Arc::clone(credentials), Arc::clone(&this.last_logged));
+            let handshake = this
+                .handshakes
+                .spawn(async move { Some((handshake(credentials, socket, last_logged).await?, address)) });
+            this.started.push_back((Instant::now(), handshake));
             #[expect(clippy::cast_precision_loss, reason = "there are few handshakes")]
-            this.shaking.set(this.handshakes.len() as f64);
+            this.handshakes_gauge.set(this.handshakes.len() as f64);
         }
         cx.waker().wake_by_ref();
         Poll::Pending
     }
 }
 
-/// Where a connection comes from, if its socket knows.
+/// The remote address of a TCP socket.
 fn address<S: Connected>(socket: &S) -> Option<IpAddr> {
     let info = socket.connect_info();
     (&info as &dyn Any).downcast_ref::<TcpConnectInfo>()?.remote_addr().map(|address| address.ip())
 }
 
-async fn shake<S>(credentials: Arc<Credentials>, socket: S, told: Arc<Mutex<Option<Instant>>>) -> Option<Inner<S>>
+async fn handshake<S>(
+    credentials: Arc<Credentials>,
+    socket: S,
+    last_logged: Arc<Mutex<Option<Instant>>>,
+) -> Option<Inner<S>>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
     let own = credentials.current();
     let accept = TlsAcceptor::from(Arc::clone(&own.server)).accept(socket).into_fallible();
-    let mut left = None;
+    let mut refused_socket = None;
     let (reason, why) = match timeout(HANDSHAKE_MAX, accept).await {
         Ok(Ok(stream)) => {
-            let shown = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
-            match shown.map(identity_of) {
+            let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
+            match certificate.map(identity_of) {
                 Some(Ok(peer)) => {
                     return Some(Inner::Tls { stream: Box::new(stream.into()), peer: Arc::new(peer) });
                 }
@@ -226,53 +232,53 @@ where
             }
         }
         Ok(Err((error, socket))) => {
-            left = Some(socket);
-            (reason(&error), why(&error))
+            refused_socket = Some(socket);
+            (reason(&error), describe(&error))
         }
-        Err(_) => ("late", format!("not done within {HANDSHAKE_MAX:?}")),
+        Err(_) => ("late", format!("handshake timed out after {HANDSHAKE_MAX:?}")),
     };
-    turned_away(&told, reason, &why);
-    if let Some(socket) = left {
-        say_goodbye(socket).await;
+    record_refusal(&last_logged, reason, &why);
+    if let Some(socket) = refused_socket {
+        linger(socket).await;
     }
     None
 }
 
-/// Counts a client that was not let in, and tells of it now and then.
-fn turned_away(told: &Mutex<Option<Instant>>, reason: &'static str, why: &str) {
+/// Counts a refused connection and logs it, rate-limited.
+fn record_refusal(last_logged: &Mutex<Option<Instant>>, reason: &'static str, why: &str) {
     counter!(REFUSED, "reason" => reason).increment(1);
-    let mut told = told.lock();
-    if told.is_none_or(|at| at.elapsed() >= TELL_EVERY) {
-        *told = Some(Instant::now());
-        tracing::warn!(reason, why, "a client was not let in");
+    let mut last_logged = last_logged.lock();
+    if last_logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
+        *last_logged = Some(Instant::now());
+        tracing::warn!(reason, why, "client connection refused");
     }
 }
-/// Lets the alert, which was sent, arrive: a socket that is closed with bytes unread takes back what it said.
-async fn say_goodbye<S: AsyncRead + AsyncWrite + Unpin>(mut socket: S) {
-    let goodbye = async {
+/// Drains the socket so that the TLS alert reaches the client. Closing with unread data would reset the connection.
+async fn linger<S: AsyncRead + AsyncWrite + Unpin>(mut socket: S) {
+    let drain = async {
         socket.shutdown().await?;
-        tokio::io::copy(&mut socket.take(GOODBYE_BYTES_MAX), &mut tokio::io::sink()).await
+        tokio::io::copy(&mut socket.take(LINGER_BYTES_MAX), &mut tokio::io::sink()).await
     };
-    // Whether the client is still there does not matter any more.
-    drop(timeout(GOODBYE_MAX, goodbye).await);
+    // Best effort: the client may already be gone.
+    drop(timeout(LINGER_MAX, drain).await);
 }
 
-fn of_tls(error: &io::Error) -> Option<&Error> {
+fn tls_error(error: &io::Error) -> Option<&Error> {
     error.get_ref()?.downcast_ref()
 }
 
-/// Why a handshake failed, as the log tells it.
-fn why(error: &io::Error) -> String {
-    let dates = match of_tls(error) {
-        Some(Error::InvalidCertificate(wrong)) => Dates::of_handshake(wrong),
+/// Describes a handshake error for the log.
+fn describe(error: &io::Error) -> String {
+    let validity = match tls_error(error) {
+        Some(Error::InvalidCertificate(cause)) => ValidityError::from_rustls(cause),
         Some(_) | None => None,
     };
-    dates.map_or_else(|| error.to_string(), |dates| format!("its certificate {dates}"))
+    validity.map_or_else(|| error.to_string(), |validity| format!("its certificate {validity}"))
 }
 
-/// Why a handshake failed, as metrics tell it.
+/// The metric label for a handshake error.
 fn reason(error: &io::Error) -> &'static str {
-    let Some(tls) = of_tls(error) else { return "broken" };
+    let Some(tls) = tls_error(error) else { return "broken" };
     match tls {
         Error::NoCertificatesPresented => "no_certificate",
         Error::InvalidCertificate(CertificateError::Expired | CertificateError::ExpiredContext { .. }) => "expired",
@@ -287,79 +293,85 @@ fn reason(error: &io::Error) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::limits::{FAREWELL_MAX, HELLO_MAX, Limits, REPLY_MAX};
+    use crate::limits::{Limits, PREFACE_MAX, REFUSED_LINGER, REPLY_MAX};
     use futures::{StreamExt as _, stream};
     use tokio::io::{DuplexStream, duplex};
 
-    const HELLO: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\x00\x00\x00\x04\x00\x00\x00\x00\x00";
+    const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\x00\x00\x00\x04\x00\x00\x00\x00\x00";
 
-    type Arriving = stream::Iter<std::vec::IntoIter<io::Result<DuplexStream>>>;
+    type Sockets = stream::Iter<std::vec::IntoIter<io::Result<DuplexStream>>>;
 
-    /// Connections without TLS, and their far ends.
-    fn arrive(count: usize, limits: Limits) -> (Incoming<Arriving, DuplexStream>, Vec<DuplexStream>) {
-        let (near, far): (Vec<_>, Vec<_>) = (0..count).map(|_| duplex(1024)).map(|(near, far)| (Ok(near), far)).unzip();
-        (Incoming::new(stream::iter(near), None, Seats::new(limits)), far)
+    /// Creates plaintext connections and returns their client ends as well.
+    fn connect(count: usize, limits: Limits) -> (Incoming<Sockets, DuplexStream>, Vec<DuplexStream>) {
+        let (servers, clients): (Vec<_>, Vec<_>) =
+            (0..count).map(|_| duplex(1024)).map(|(server, client)| (Ok(server), client)).unzip();
+        (Incoming::new(stream::iter(servers), None, ConnectionLimiter::new(limits)), clients)
     }
 
-    /// Reads until the connection ends, and how.
-    async fn ending(stream: &mut Stream<DuplexStream>) -> io::ErrorKind {
+    async fn read_until_error(stream: &mut Stream<DuplexStream>) -> io::ErrorKind {
         let mut sink = Vec::new();
         let ended = timeout(Duration::from_secs(24 * 3600), stream.read_to_end(&mut sink)).await;
-        ended.expect("within a day of the test's clock").expect_err("it does not end well").kind()
+        ended.expect("the read ends within a simulated day").expect_err("the read fails").kind()
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_does_not_begin_to_speak_is_sent_away_and_who_does_may_be_silent_then() {
-        let (mut incoming, mut far) = arrive(3, Limits::default());
+    async fn a_missing_preface_times_out_but_an_idle_connection_stays_open() {
+        let (mut incoming, mut clients) = connect(3, Limits::default());
         let began = Instant::now();
-        for said in [&b""[..], &HELLO[..HELLO.len() - 1]] {
-            let mut client = far.remove(0);
+        for sent in [&b""[..], &PREFACE[..PREFACE.len() - 1]] {
+            let mut client = clients.remove(0);
             let mut stream = incoming.next().await.unwrap().unwrap();
-            client.write_all(said).await.unwrap();
-            assert_eq!(ending(&mut stream).await, io::ErrorKind::TimedOut);
+            client.write_all(sent).await.unwrap();
+            assert_eq!(read_until_error(&mut stream).await, io::ErrorKind::TimedOut);
         }
-        assert!(began.elapsed() < 3 * HELLO_MAX);
+        assert!(began.elapsed() < 3 * PREFACE_MAX);
         let mut stream = incoming.next().await.unwrap().unwrap();
-        far[0].write_all(HELLO).await.unwrap();
-        assert!(timeout(100 * HELLO_MAX, ending(&mut stream)).await.is_err(), "it is let be");
+        clients[0].write_all(PREFACE).await.unwrap();
+        assert!(
+            timeout(100 * PREFACE_MAX, read_until_error(&mut stream)).await.is_err(),
+            "an idle connection stays open"
+        );
         assert!(incoming.next().await.is_none());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_does_not_take_an_answer_is_sent_away() {
-        let (mut incoming, mut far) = arrive(1, Limits::default());
+    async fn an_unread_reply_closes_the_connection() {
+        let (mut incoming, mut clients) = connect(1, Limits::default());
         let mut stream = incoming.next().await.unwrap().unwrap();
-        far[0].write_all(HELLO).await.unwrap();
-        let line = stream.connect_info().line.unwrap();
-        let taken = line.reply_begins();
-        assert!(timeout(REPLY_MAX / 2, ending(&mut stream)).await.is_err());
-        line.reply_ends(taken);
-        assert!(timeout(10 * REPLY_MAX, ending(&mut stream)).await.is_err(), "it was taken");
-        line.reply_begins();
+        clients[0].write_all(PREFACE).await.unwrap();
+        let state = stream.connect_info().state.unwrap();
+        let taken = state.reply_begins();
+        assert!(timeout(REPLY_MAX / 2, read_until_error(&mut stream)).await.is_err());
+        state.reply_ends(taken);
+        assert!(
+            timeout(10 * REPLY_MAX, read_until_error(&mut stream)).await.is_err(),
+            "a sent reply does not time out"
+        );
+        state.reply_begins();
         let began = Instant::now();
-        assert_eq!(ending(&mut stream).await, io::ErrorKind::TimedOut);
+        assert_eq!(read_until_error(&mut stream).await, io::ErrorKind::TimedOut);
         assert!(began.elapsed() > REPLY_MAX && began.elapsed() < 2 * REPLY_MAX);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_finds_no_seat_is_let_in_to_be_told_so_and_soon_sent_away_and_its_seat_is_free_then() {
+    async fn an_over_limit_connection_gets_a_refusal_and_is_closed() {
         let limits = Limits { connections_max: 1, connections_per_client_max: 1, ..Limits::default() };
-        let (mut incoming, _far) = arrive(3, limits);
+        let (mut incoming, _clients) = connect(3, limits);
         let first = incoming.next().await.unwrap().unwrap();
         let mut second = incoming.next().await.unwrap().unwrap();
-        assert!(second.connect_info().line.unwrap().turned_away.is_some());
+        assert!(second.connect_info().state.unwrap().refusal.is_some());
         let began = Instant::now();
-        assert_eq!(ending(&mut second).await, io::ErrorKind::ConnectionRefused);
-        assert!(began.elapsed() <= FAREWELL_MAX + Duration::from_millis(10));
+        assert_eq!(read_until_error(&mut second).await, io::ErrorKind::ConnectionRefused);
+        assert!(began.elapsed() <= REFUSED_LINGER + Duration::from_millis(10));
         drop(first);
-        assert!(incoming.next().await.unwrap().unwrap().connect_info().line.unwrap().turned_away.is_none());
+        assert!(incoming.next().await.unwrap().unwrap().connect_info().state.unwrap().refusal.is_none());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn connections_that_cannot_be_accepted_are_waited_for_and_end_nothing() {
+    async fn accept_errors_pause_the_listener_without_ending_it() {
         let broken = || Err(io::Error::from_raw_os_error(24));
-        let arriving = stream::iter(vec![broken(), broken(), Ok(duplex(64).0)]);
-        let mut incoming = Incoming::new(arriving, None, Seats::new(Limits::default()));
+        let sockets = stream::iter(vec![broken(), broken(), Ok(duplex(64).0)]);
+        let mut incoming = Incoming::new(sockets, None, ConnectionLimiter::new(Limits::default()));
         let began = Instant::now();
         assert!(incoming.next().await.unwrap().is_ok());
         assert!(began.elapsed() >= 2 * ACCEPT_PAUSE);

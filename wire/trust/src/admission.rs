@@ -1,18 +1,20 @@
-//! Admission: how many calls may be under way, how long each may take, and how many bytes they may hold.
+//! Admission control: limits the number, duration and buffered bytes of in-flight calls.
 //!
-//! Decides by the kind of call (see [`Kind`]) and by the client: clients share one room and have one each, nodes and administrators have
-//! rooms of their own, and Raft has no limit here, so nothing that clients do keeps the group from talking. What is refused is refused before
-//! anything was done, with the resource, its limit, what was found, and when to come again. A call holds its place until its answer was taken.
+//! Budgets depend on the [`CallKind`]. Client calls count against a shared and a per-client budget. Nodes and
+//! administrators have separate budgets and Raft is unlimited, so client load cannot starve replication.
+//!
+//! A call over a limit is refused before it has any effect, with the resource, limit, usage and retry delay. An
+//! admitted call holds its permit until its reply has been sent.
 
 use crate::{
+    budget::{Budget, BudgetPermit, OverLimit},
+    connections::{ConnectionState, register_gauge, too_many},
     limits::{
-        ADMIN_CALLS_MAX, BYTES_AGAIN, CALL_AGAIN, CALL_MAX, HEALTH_CALLS_MAX, Limits, NODE_CALLS_MAX, REPLY_BYTES_SURE,
-        REQUEST_MAX,
+        ADMIN_CALLS_MAX, BYTES_RETRY_AFTER, CALL_MAX, CALL_RETRY_AFTER, HEALTH_CALLS_MAX, Limits, NODE_CALLS_MAX,
+        REQUEST_MAX, SMALL_REPLY_BYTES,
     },
-    room::{Full, Held, Room},
-    seats::{Line, too_many, zero},
+    permissions::{CallKind, kind},
     stream::Connection,
-    table::{Kind, kind},
 };
 use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
@@ -34,21 +36,21 @@ use tower::{Layer, Service};
 
 pub(crate) const CALLS: &str = "quarry_rpc_calls_in_flight";
 pub(crate) const BYTES: &str = "quarry_rpc_held_bytes";
-/// A message on the wire: whether it is compressed, and its length in four bytes, before it.
-const PREFIX: usize = 5;
+/// Size of the gRPC message prefix: a compression flag and a four-byte length.
+const PREFIX_BYTES: usize = 5;
 
-/// The limits of the calls of one server. A layer; cloning shares them.
+/// A layer that enforces the call limits of one server. Clones share the budgets.
 #[derive(Clone)]
-pub struct Admission(Arc<Rooms>);
+pub struct Admission(Arc<Budgets>);
 
-struct Rooms {
+struct Budgets {
     limits: Limits,
-    clients: Arc<Room>,
-    bytes: Arc<Room>,
-    nodes: Arc<Room>,
-    admins: Arc<Room>,
-    health: Arc<Room>,
-    raft: Arc<Room>,
+    clients: Arc<Budget>,
+    bytes: Arc<Budget>,
+    nodes: Arc<Budget>,
+    admins: Arc<Budget>,
+    health: Arc<Budget>,
+    raft: Arc<Budget>,
 }
 
 impl std::fmt::Debug for Admission {
@@ -59,14 +61,14 @@ impl std::fmt::Debug for Admission {
 
 impl Admission {
     pub(crate) fn new(limits: Limits) -> Self {
-        let room = |of: &'static str, most| Room::new(most, zero(gauge!(CALLS, "of" => of)));
-        Self(Arc::new(Rooms {
-            clients: room("client", limits.calls_max),
-            bytes: Room::new(limits.bytes_max, zero(gauge!(BYTES))),
-            nodes: room("node", NODE_CALLS_MAX),
-            admins: room("admin", ADMIN_CALLS_MAX),
-            health: room("health", HEALTH_CALLS_MAX),
-            raft: room("raft", usize::MAX),
+        let budget = |of: &'static str, limit| Budget::new(limit, register_gauge(gauge!(CALLS, "of" => of)));
+        Self(Arc::new(Budgets {
+            clients: budget("client", limits.calls_max),
+            bytes: Budget::new(limits.bytes_max, register_gauge(gauge!(BYTES))),
+            nodes: budget("node", NODE_CALLS_MAX),
+            admins: budget("admin", ADMIN_CALLS_MAX),
+            health: budget("health", HEALTH_CALLS_MAX),
+            raft: budget("raft", usize::MAX),
             limits,
         }))
     }
@@ -74,84 +76,87 @@ impl Admission {
 
 #[cfg(test)]
 impl Admission {
-    /// Calls of clients under way, and the bytes that are held for them.
+    /// The number of in-flight client calls and the bytes held for them.
     pub(crate) fn held(&self) -> (usize, usize) {
         (self.0.clients.taken(), self.0.bytes.taken())
     }
 }
 
-impl Rooms {
-    /// The place of a call of this kind, if there is room for it.
-    fn admit(&self, kind: Kind, line: &Line) -> Result<InCall, Refusal> {
-        let all = |room: &Arc<Room>, resource| room.take(1).map_err(|full| too_many(resource, full, CALL_AGAIN));
-        let (place, own) = match kind {
-            Kind::Raft => (self.raft.take_anyway(1), None),
-            Kind::Node => (all(&self.nodes, "calls of nodes in flight")?, None),
-            Kind::Admin => (all(&self.admins, "calls of administrators in flight")?, None),
-            Kind::Health => (all(&self.health, "questions about health in flight")?, None),
-            Kind::Client => {
-                let bytes = |resource| move |full| too_many(resource, full, BYTES_AGAIN);
-                line.account.bytes.check().map_err(bytes(BYTES_OF_ONE))?;
-                self.bytes.check().map_err(bytes(BYTES_OF_ALL))?;
-                let own = line.account.calls.take(1);
-                let own = own.map_err(|full| too_many("calls of one client in flight", full, CALL_AGAIN))?;
-                (all(&self.clients, "calls in flight")?, Some(own))
+impl Budgets {
+    /// Charges a new call to the budgets for its kind.
+    fn admit(&self, kind: CallKind, state: &ConnectionState) -> Result<CallPermit, Refusal> {
+        let all =
+            |budget: &Arc<Budget>, resource| budget.take(1).map_err(|over| too_many(resource, over, CALL_RETRY_AFTER));
+        let (shared, per_client) = match kind {
+            CallKind::Raft => (self.raft.force_take(1), None),
+            CallKind::Node => (all(&self.nodes, "calls of nodes in flight")?, None),
+            CallKind::Admin => (all(&self.admins, "calls of administrators in flight")?, None),
+            CallKind::Health => (all(&self.health, "questions about health in flight")?, None),
+            CallKind::Client => {
+                let bytes = |resource| move |over| too_many(resource, over, BYTES_RETRY_AFTER);
+                state.account.bytes.check().map_err(bytes(CLIENT_BYTES))?;
+                self.bytes.check().map_err(bytes(TOTAL_BYTES))?;
+                let per_client = state.account.calls.take(1);
+                let per_client =
+                    per_client.map_err(|over| too_many("calls of one client in flight", over, CALL_RETRY_AFTER))?;
+                (all(&self.clients, "calls in flight")?, Some(per_client))
             }
         };
-        let bytes =
-            (kind == Kind::Client).then(|| Mutex::new([line.account.bytes.take_anyway(0), self.bytes.take_anyway(0)]));
-        Ok(InCall { _place: place, _own: own, bytes, reply: Mutex::new(None) })
+        let bytes = (kind == CallKind::Client)
+            .then(|| Mutex::new([state.account.bytes.force_take(0), self.bytes.force_take(0)]));
+        Ok(CallPermit { _shared: shared, _per_client: per_client, bytes, reply: Mutex::new(None) })
     }
 }
 
-const BYTES_OF_ONE: &str = "bytes of one client in flight";
-const BYTES_OF_ALL: &str = "bytes in flight";
+const CLIENT_BYTES: &str = "bytes of one client in flight";
+const TOTAL_BYTES: &str = "bytes in flight";
 
-/// What a call holds: its places, the bytes of its request, and those of its answer until they were taken.
-struct InCall {
-    _place: Held,
-    _own: Option<Held>,
-    /// Of this client, and of all.
-    bytes: Option<Mutex<[Held; 2]>>,
-    /// Set once the answer is on its way.
-    reply: Mutex<Option<(Arc<Line>, u64)>>,
+/// The budget held by one call, including its request and reply bytes.
+struct CallPermit {
+    _shared: BudgetPermit,
+    _per_client: Option<BudgetPermit>,
+    /// Permits of the per-client and the shared byte budget, in that order.
+    bytes: Option<Mutex<[BudgetPermit; 2]>>,
+    /// The connection and reply id, set once the reply is being sent.
+    reply: Mutex<Option<(Arc<ConnectionState>, u64)>>,
 }
 
-impl InCall {
-    /// Takes the bytes of a request that are about to come.
-    fn expect(&self, length: usize) -> Result<(), Refusal> {
+impl CallPermit {
+    /// Reserves the announced length of a request before its body arrives.
+    fn reserve_request(&self, length: usize) -> Result<(), Refusal> {
         let Some(bytes) = &self.bytes else { return Ok(()) };
         let mut bytes = bytes.lock();
-        let full = |resource| move |full: Full| too_many(resource, full, BYTES_AGAIN);
-        bytes[0].grow(length).map_err(full(BYTES_OF_ONE))?;
-        bytes[1].grow(length).map_err(full(BYTES_OF_ALL))
+        let over = |resource| move |over: OverLimit| too_many(resource, over, BYTES_RETRY_AFTER);
+        bytes[0].grow(length).map_err(over(CLIENT_BYTES))?;
+        bytes[1].grow(length).map_err(over(TOTAL_BYTES))
     }
 
-    /// Takes the bytes of an answer. One that is small is always taken: to throw it away would free little, and leave its caller in doubt.
-    fn answer(&self, length: usize) -> Result<(), Refusal> {
+    /// Reserves the length of a reply. Small replies always succeed: discarding one would free little memory and leave
+    /// the caller with an unknown outcome.
+    fn reserve_reply(&self, length: usize) -> Result<(), Refusal> {
         let Some(bytes) = &self.bytes else { return Ok(()) };
         let mut bytes = bytes.lock();
-        if length <= REPLY_BYTES_SURE {
-            bytes.iter_mut().for_each(|held| held.grow_anyway(length));
+        if length <= SMALL_REPLY_BYTES {
+            bytes.iter_mut().for_each(|held| held.force_grow(length));
             return Ok(());
         }
-        let lost = |resource| {
-            move |Full { limit, found }| {
+        let discarded = |resource| {
+            move |OverLimit { limit, found }| {
                 let why = format!(
-                    "its answer of {length} bytes found no room: {resource} is limited to {limit}, found {found}"
+                    "the reply of {length} bytes was discarded: {resource} is limited to {limit}, found {found}"
                 );
                 Refusal::Indeterminate(v1::Indeterminate { why })
             }
         };
-        bytes[0].grow(length).map_err(lost(BYTES_OF_ONE))?;
-        bytes[1].grow(length).map_err(lost(BYTES_OF_ALL))
+        bytes[0].grow(length).map_err(discarded(CLIENT_BYTES))?;
+        bytes[1].grow(length).map_err(discarded(TOTAL_BYTES))
     }
 }
 
-impl Drop for InCall {
+impl Drop for CallPermit {
     fn drop(&mut self) {
-        if let Some((line, name)) = self.reply.get_mut().take() {
-            line.reply_ends(name);
+        if let Some((state, reply_id)) = self.reply.get_mut().take() {
+            state.reply_ends(reply_id);
         }
     }
 }
@@ -159,15 +164,15 @@ impl Drop for InCall {
 impl<S> Layer<S> for Admission {
     type Service = Admitted<S>;
     fn layer(&self, inner: S) -> Admitted<S> {
-        Admitted { inner, rooms: Arc::clone(&self.0) }
+        Admitted { inner, budgets: Arc::clone(&self.0) }
     }
 }
 
-/// A server whose calls are limited.
+/// A service wrapped by [`Admission`].
 #[derive(Clone)]
 pub struct Admitted<S> {
     inner: S,
-    rooms: Arc<Rooms>,
+    budgets: Arc<Budgets>,
 }
 
 impl<S: std::fmt::Debug> std::fmt::Debug for Admitted<S> {
@@ -192,34 +197,40 @@ where
 
     fn call(&mut self, request: http::Request<In>) -> Self::Future {
         let kind = kind(request.uri().path());
-        let connection = request.extensions().get::<Connection<TcpConnectInfo>>().and_then(|it| it.line.clone());
-        let line = connection.unwrap_or_else(|| Line::of_nobody(&self.rooms.limits));
-        let call = match self.rooms.admit(kind, &line) {
+        let connection = request.extensions().get::<Connection<TcpConnectInfo>>().and_then(|it| it.state.clone());
+        let state = connection.unwrap_or_else(|| ConnectionState::detached(&self.budgets.limits));
+        let call = match self.budgets.admit(kind, &state) {
             Ok(call) => Arc::new(call),
             Err(refusal) => {
                 let status = refusal.into_status();
                 return Box::pin(async move { Ok(status.into_http()) });
             }
         };
-        let asked = deadline::of(request.headers());
-        // Links between meta nodes, and watches, last as long as both sides like.
-        let lasting = matches!(kind, Kind::Raft | Kind::Health);
-        let limits = (!lasting).then(|| {
-            let most = asked.map_or(REQUEST_MAX, |asked| asked.min(REQUEST_MAX));
-            Incoming { until: Instant::now() + most, most, prefix: Vec::with_capacity(PREFIX), late: None }
+        let requested = deadline::of(request.headers());
+        // Raft links and health watches have no time limit.
+        let long_lived = matches!(kind, CallKind::Raft | CallKind::Health);
+        let limits = (!long_lived).then(|| {
+            let limit = requested.map_or(REQUEST_MAX, |requested| requested.min(REQUEST_MAX));
+            RequestLimits {
+                deadline: Instant::now() + limit,
+                limit,
+                prefix: Vec::with_capacity(PREFIX_BYTES),
+                timer: None,
+            }
         });
         let held = Arc::clone(&call);
-        let answering = self.inner.call(request.map(|body| RequestBody { body, limits, call: held }));
+        let response = self.inner.call(request.map(|body| RequestBody { body, limits, call: held }));
         Box::pin(async move {
-            if lasting {
-                return Ok(answering.await?.map(|body| ReplyBody { body, first: None, call: Some(call) }));
+            if long_lived {
+                return Ok(response.await?.map(|body| ReplyBody { body, first: None, call: Some(call) }));
             }
-            let Ok(answer) = timeout(CALL_MAX, answering).await else {
-                let why = format!("the call was not done within {CALL_MAX:?}");
+            let Ok(reply) = timeout(CALL_MAX, response).await else {
+                let why = format!("the call timed out after {CALL_MAX:?}");
                 return Ok(Refusal::Indeterminate(v1::Indeterminate { why }).into_status().into_http());
             };
-            let (head, mut body) = answer?.into_parts();
-            // The server asks for it when the client has room, so never if that has none: how much is held is to be known before.
+            let (head, mut body) = reply?.into_parts();
+            // HTTP/2 polls the body only when the client's flow-control window is open, which may be never. Poll the
+            // first frame now to account for its size.
             let first = poll_fn(|cx| match Pin::new(&mut body).poll_frame(cx) {
                 Poll::Ready(first) => Poll::Ready(first),
                 Poll::Pending => Poll::Ready(None),
@@ -227,32 +238,32 @@ where
             let first = first.await;
             if let Some(Ok(frame)) = &first
                 && let Some(data) = frame.data_ref()
-                && let Err(refusal) = call.answer(data.len())
+                && let Err(refusal) = call.reserve_reply(data.len())
             {
                 return Ok(refusal.into_status().into_http());
             }
-            let name = line.reply_begins();
-            *call.reply.lock() = Some((line, name));
+            let reply_id = state.reply_begins();
+            *call.reply.lock() = Some((state, reply_id));
             Ok(http::Response::from_parts(head, ReplyBody { body, first, call: Some(call) }))
         })
     }
 }
 
-/// A request on its way.
-struct Incoming {
-    until: Instant,
-    most: Duration,
-    /// The first bytes of its message, until its length is known.
+/// Enforces the size and time limits while a request is received.
+struct RequestLimits {
+    deadline: Instant,
+    limit: Duration,
+    /// The part of the gRPC prefix received so far.
     prefix: Vec<u8>,
-    /// Wakes this request when its time is over; made when it has to wait.
-    late: Option<Pin<Box<Sleep>>>,
+    /// Fires at the deadline. Created only if the body has to wait.
+    timer: Option<Pin<Box<Sleep>>>,
 }
 
-/// The body of a request that has a limit in time and in bytes.
+/// A request body with time and size limits.
 pub struct RequestBody<B> {
     body: B,
-    limits: Option<Incoming>,
-    call: Arc<InCall>,
+    limits: Option<RequestLimits>,
+    call: Arc<CallPermit>,
 }
 
 impl<B> std::fmt::Debug for RequestBody<B> {
@@ -261,11 +272,11 @@ impl<B> std::fmt::Debug for RequestBody<B> {
     }
 }
 
-impl Incoming {
-    /// Looks at what came: how long the message will be is known before it is there.
-    fn came(&mut self, data: &[u8], call: &InCall) -> Result<(), Refusal> {
-        if self.prefix.len() < PREFIX {
-            let missing = (PREFIX - self.prefix.len()).min(data.len());
+impl RequestLimits {
+    /// Checks the deadline, and the message length as soon as the prefix is complete.
+    fn on_data(&mut self, data: &[u8], call: &CallPermit) -> Result<(), Refusal> {
+        if self.prefix.len() < PREFIX_BYTES {
+            let missing = (PREFIX_BYTES - self.prefix.len()).min(data.len());
             self.prefix.extend_from_slice(&data[..missing]);
             if let [_, length @ ..] = &self.prefix[..]
                 && let Ok(length) = <[u8; 4]>::try_from(length)
@@ -275,19 +286,19 @@ impl Incoming {
                     let (limit, found) = (MESSAGE_BYTES_MAX as u64, length as u64);
                     return Err(Refusal::TooLarge(v1::TooLarge { what: "the message".to_owned(), limit, found }));
                 }
-                call.expect(length)?;
+                call.reserve_request(length)?;
             }
         }
-        if Instant::now() > self.until { Err(self.too_late()) } else { Ok(()) }
+        if Instant::now() > self.deadline { Err(self.timed_out()) } else { Ok(()) }
     }
 
-    fn too_late(&self) -> Refusal {
-        let limit = millis(self.most);
+    fn timed_out(&self) -> Refusal {
+        let limit = millis(self.limit);
         Refusal::TooManyRequests(v1::TooManyRequests {
             resource: "milliseconds for a request to arrive".to_owned(),
             limit,
-            found: limit.saturating_add(millis(self.until.elapsed())),
-            retry_after_ms: millis(CALL_AGAIN),
+            found: limit.saturating_add(millis(self.deadline.elapsed())),
+            retry_after_ms: millis(CALL_RETRY_AFTER),
         })
     }
 }
@@ -306,11 +317,11 @@ where
         let Some(limits) = &mut this.limits else { return polled };
         let refused = match &polled {
             Poll::Pending => {
-                let until = limits.until;
-                let late = limits.late.get_or_insert_with(|| Box::pin(sleep_until(until)));
-                late.as_mut().poll(cx).is_ready().then(|| limits.too_late())
+                let deadline = limits.deadline;
+                let timer = limits.timer.get_or_insert_with(|| Box::pin(sleep_until(deadline)));
+                timer.as_mut().poll(cx).is_ready().then(|| limits.timed_out())
             }
-            Poll::Ready(Some(Ok(frame))) => frame.data_ref().and_then(|data| limits.came(data, &this.call).err()),
+            Poll::Ready(Some(Ok(frame))) => frame.data_ref().and_then(|data| limits.on_data(data, &this.call).err()),
             Poll::Ready(_) => None,
         };
         match refused {
@@ -327,24 +338,25 @@ where
     }
 }
 
-/// The bytes of an answer, which keep the place of its call: HTTP/2 takes a body as a whole and holds what its client has no room for.
-struct Untaken {
+/// Reply bytes that keep the call's permit alive. HTTP/2 consumes the whole body and buffers whatever exceeds the
+/// client's flow-control window.
+struct UnsentBytes {
     bytes: Bytes,
-    _call: Arc<InCall>,
+    _call: Arc<CallPermit>,
 }
 
-impl AsRef<[u8]> for Untaken {
+impl AsRef<[u8]> for UnsentBytes {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
 }
 
-/// The body of an answer, which keeps the place of its call until it was taken.
+/// A reply body that holds the call's permit until it has been sent.
 pub struct ReplyBody<B: Body> {
     body: B,
-    /// What the body begins with, if that is known.
+    /// The first frame, if it was polled in advance.
     first: Option<Result<Frame<B::Data>, B::Error>>,
-    call: Option<Arc<InCall>>,
+    call: Option<Arc<CallPermit>>,
 }
 
 impl<B: Body + Default> Default for ReplyBody<B> {
@@ -359,7 +371,7 @@ impl<B: Body> std::fmt::Debug for ReplyBody<B> {
     }
 }
 
-// Nothing in it is pinned but the body, which may be moved.
+// Only `body` is ever pinned, and it is `Unpin`.
 impl<B: Body + Unpin> Unpin for ReplyBody<B> {}
 
 impl<B: Body<Data = Bytes> + Unpin> Body for ReplyBody<B> {
@@ -372,7 +384,7 @@ impl<B: Body<Data = Bytes> + Unpin> Body for ReplyBody<B> {
             None => Pin::new(&mut self.body).poll_frame(cx),
         };
         let Some(call) = &self.call else { return polled };
-        let held = |bytes: Bytes| Bytes::from_owner(Untaken { bytes, _call: Arc::clone(call) });
+        let held = |bytes: Bytes| Bytes::from_owner(UnsentBytes { bytes, _call: Arc::clone(call) });
         polled.map_ok(|frame| frame.map_data(held))
     }
     fn is_end_stream(&self) -> bool {
@@ -397,9 +409,9 @@ impl<B: Body<Data = Bytes> + Unpin> Body for ReplyBody<B> {
 mod tests {
     use super::*;
     use crate::{
+        connections::{ConnectionLimiter, ConnectionPermit},
         identity::Identity,
         limits::REPLY_MAX,
-        seats::{Seat, Seats},
     };
     use quarry_wire::{certificate::Role, ids::ClusterUuid};
     use std::{collections::VecDeque, convert::Infallible, sync::Arc};
@@ -412,75 +424,80 @@ mod tests {
 
     const GRANT: &str = "/quarry.v1.Control/Grant";
 
-    /// A body of these pieces; one that never ends after them has `more`.
+    /// A body that yields `chunks` and then ends, or stays pending if `more` is set.
     #[derive(Default)]
-    struct Pieces {
-        pieces: VecDeque<Bytes>,
+    struct Chunks {
+        chunks: VecDeque<Bytes>,
         more: bool,
     }
 
-    impl Body for Pieces {
+    impl Body for Chunks {
         type Data = Bytes;
         type Error = Infallible;
         fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-            match self.pieces.pop_front() {
-                Some(piece) => Poll::Ready(Some(Ok(Frame::data(piece)))),
+            match self.chunks.pop_front() {
+                Some(chunk) => Poll::Ready(Some(Ok(Frame::data(chunk)))),
                 None if self.more => Poll::Pending,
                 None => Poll::Ready(None),
             }
         }
     }
 
-    /// A message of this length, of which so much is there.
-    fn message(length: usize, there: usize) -> Pieces {
+    /// A message that announces `length` bytes and delivers `sent` of them.
+    fn message(length: usize, sent: usize) -> Chunks {
         let mut bytes = vec![0];
         bytes.extend_from_slice(&u32::try_from(length).unwrap().to_be_bytes());
-        bytes.resize(PREFIX + there, 7);
-        // In two pieces, the first within the length.
+        bytes.resize(PREFIX_BYTES + sent, 7);
+        // Split inside the length prefix.
         let rest = Bytes::from(bytes.split_off(3));
-        Pieces { pieces: [bytes.into(), rest].into(), more: there < length }
+        Chunks { chunks: [bytes.into(), rest].into(), more: sent < length }
     }
 
-    /// A server that reads its request, waits until it is let go, and answers so many bytes.
-    struct Served {
-        answer: usize,
+    /// Reads a request, waits for a permit from `gate`, and replies with `reply_bytes` bytes.
+    struct TestServer {
+        reply_bytes: usize,
         admission: Admission,
-        seats: Arc<Seats>,
-        go: Arc<Semaphore>,
+        limiter: Arc<ConnectionLimiter>,
+        gate: Arc<Semaphore>,
     }
 
-    type Answer = Result<http::Response<ReplyBody<Pieces>>, Refusal>;
+    type CallResult = Result<http::Response<ReplyBody<Chunks>>, Refusal>;
 
-    impl Served {
+    impl TestServer {
         fn new(limits: Limits) -> Self {
             Self {
-                answer: 1_000,
+                reply_bytes: 1_000,
                 admission: Admission::new(limits),
-                seats: Seats::new(limits),
-                go: Arc::new(Semaphore::new(0)),
+                limiter: ConnectionLimiter::new(limits),
+                gate: Arc::new(Semaphore::new(0)),
             }
         }
 
-        fn seat(&self, name: &str) -> Seat {
+        fn admit(&self, name: &str) -> ConnectionPermit {
             let peer = Identity::client(ClusterUuid([3; 16]), &[Role::Writer], name).unwrap();
-            self.seats.seat(Some(&peer), None).unwrap()
+            self.limiter.admit(Some(&peer), None).unwrap()
         }
 
-        /// Begins a call; it has its place, or was refused, once this returns.
-        fn begin(&self, seat: &Seat, path: &str, body: Pieces) -> impl Future<Output = Answer> + use<> {
-            self.begin_for(seat, path, body, None)
-        }
-
-        fn begin_for(
+        /// Starts a call. Admission is decided before this returns.
+        fn begin(
             &self,
-            seat: &Seat,
+            permit: &ConnectionPermit,
             path: &str,
-            body: Pieces,
+            body: Chunks,
+        ) -> impl Future<Output = CallResult> + use<> {
+            self.begin_with_timeout(permit, path, body, None)
+        }
+
+        fn begin_with_timeout(
+            &self,
+            permit: &ConnectionPermit,
+            path: &str,
+            body: Chunks,
             timeout: Option<&'static str>,
-        ) -> impl Future<Output = Answer> + use<> {
-            let (go, answer) = (Arc::clone(&self.go), self.answer);
-            let server = service_fn(move |request: http::Request<RequestBody<Pieces>>| {
-                let go = Arc::clone(&go);
+        ) -> impl Future<Output = CallResult> + use<> {
+            let (gate, reply_bytes) = (Arc::clone(&self.gate), self.reply_bytes);
+            let server = service_fn(move |request: http::Request<RequestBody<Chunks>>| {
+                let gate = Arc::clone(&gate);
                 async move {
                     let mut body = request.into_body();
                     while let Some(frame) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
@@ -488,9 +505,9 @@ mod tests {
                             return Ok(Status::from_error(error).into_http());
                         }
                     }
-                    go.acquire().await.expect("it is not closed").forget();
-                    Ok::<_, Infallible>(http::Response::new(Pieces {
-                        pieces: [Bytes::from(vec![1; answer])].into(),
+                    gate.acquire().await.expect("the gate is never closed").forget();
+                    Ok::<_, Infallible>(http::Response::new(Chunks {
+                        chunks: [Bytes::from(vec![1; reply_bytes])].into(),
                         more: false,
                     }))
                 }
@@ -500,19 +517,19 @@ mod tests {
                 request.headers_mut().insert(deadline::HEADER, timeout.parse().unwrap());
             }
             let socket = TcpConnectInfo { local_addr: None, remote_addr: None };
-            request.extensions_mut().insert(Connection { peer: None, socket, line: Some(Arc::clone(&seat.line)) });
-            let answering = self.admission.layer(server).call(request);
+            request.extensions_mut().insert(Connection { peer: None, socket, state: Some(Arc::clone(&permit.state)) });
+            let response = self.admission.layer(server).call(request);
             async move {
-                let answer = answering.await.unwrap();
-                match Status::from_header_map(answer.headers()) {
-                    Some(status) => Err(Refusal::from_status(&status).expect("it is typed")),
-                    None => Ok(answer),
+                let reply = response.await.unwrap();
+                match Status::from_header_map(reply.headers()) {
+                    Some(status) => Err(Refusal::from_status(&status).expect("the status carries a refusal")),
+                    None => Ok(reply),
                 }
             }
         }
 
-        async fn refused(&self, seat: &Seat) -> (String, u64, u64) {
-            resource(self.begin(seat, GRANT, message(1, 1)).await.err())
+        async fn refused(&self, permit: &ConnectionPermit) -> (String, u64, u64) {
+            resource(self.begin(permit, GRANT, message(1, 1)).await.err())
         }
     }
 
@@ -523,7 +540,7 @@ mod tests {
         }
     }
 
-    fn few() -> Limits {
+    fn small_limits() -> Limits {
         Limits {
             calls_max: 3,
             calls_per_client_max: 2,
@@ -534,29 +551,29 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_client_has_its_share_of_calls_and_all_have_theirs_and_what_ended_makes_room() {
-        let served = Served::new(few());
-        let (alice, bob) = (served.seat("alice"), served.seat("bob"));
-        let call = |seat| served.begin(seat, GRANT, message(1, 1));
+    async fn calls_are_limited_per_client_and_in_total() {
+        let server = TestServer::new(small_limits());
+        let (alice, bob) = (server.admit("alice"), server.admit("bob"));
+        let call = |permit| server.begin(permit, GRANT, message(1, 1));
         let (one, two) = (call(&alice), call(&alice));
-        // Another connection of hers is no other client.
-        assert_eq!(served.refused(&served.seat("alice")).await, ("calls of one client in flight".to_owned(), 2, 3));
+        // All connections of a client share its budget.
+        assert_eq!(server.refused(&server.admit("alice")).await, ("calls of one client in flight".to_owned(), 2, 3));
         let three = call(&bob);
-        assert_eq!(served.refused(&bob).await, ("calls in flight".to_owned(), 3, 4));
-        served.go.add_permits(3);
+        assert_eq!(server.refused(&bob).await, ("calls in flight".to_owned(), 3, 4));
+        server.gate.add_permits(3);
         drop((one.await.unwrap(), two.await.unwrap(), three));
         let again = [call(&alice), call(&alice), call(&bob)];
-        assert_eq!(served.refused(&bob).await.0, "calls in flight");
+        assert_eq!(server.refused(&bob).await.0, "calls in flight");
         drop(again);
     }
 
     #[tokio::test]
-    async fn what_clients_do_keeps_neither_raft_nor_data_nodes_nor_administrators_from_their_calls() {
-        let served = Served::new(few());
-        let (alice, bob) = (served.seat("alice"), served.seat("bob"));
-        let call = |seat, path: &str| served.begin(seat, path, message(1, 1));
+    async fn client_load_does_not_block_raft_node_or_admin_calls() {
+        let server = TestServer::new(small_limits());
+        let (alice, bob) = (server.admit("alice"), server.admit("bob"));
+        let call = |permit, path: &str| server.begin(permit, path, message(1, 1));
         let filled = [call(&alice, GRANT), call(&alice, GRANT), call(&bob, GRANT)];
-        served.go.add_permits(100);
+        server.gate.add_permits(100);
         for path in [
             "/quarry.raft.v1.Peer/Link",
             "/quarry.v1.Registry/Heartbeat",
@@ -575,121 +592,121 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_message_that_is_too_long_is_refused_by_its_announcement_with_limit_and_length() {
-        let served = Served::new(Limits::default());
-        let seat = served.seat("alice");
-        served.go.add_permits(10);
-        assert!(served.begin(&seat, GRANT, message(MESSAGE_BYTES_MAX, MESSAGE_BYTES_MAX)).await.is_ok());
-        let answer = served.begin(&seat, GRANT, message(MESSAGE_BYTES_MAX + 1, 2)).await.err();
-        let Some(Refusal::TooLarge(it)) = answer else { panic!("{answer:?}") };
+    async fn an_oversized_message_is_refused_by_its_length_prefix() {
+        let server = TestServer::new(Limits::default());
+        let permit = server.admit("alice");
+        server.gate.add_permits(10);
+        assert!(server.begin(&permit, GRANT, message(MESSAGE_BYTES_MAX, MESSAGE_BYTES_MAX)).await.is_ok());
+        let reply = server.begin(&permit, GRANT, message(MESSAGE_BYTES_MAX + 1, 2)).await.err();
+        let Some(Refusal::TooLarge(it)) = reply else { panic!("{reply:?}") };
         assert_eq!((it.limit, it.found), (MESSAGE_BYTES_MAX as u64, MESSAGE_BYTES_MAX as u64 + 1));
     }
 
     #[tokio::test]
-    async fn bytes_that_are_announced_or_not_taken_count_until_they_are_gone() {
-        let served = Served::new(Limits { calls_max: 100, calls_per_client_max: 100, ..few() });
-        let (alice, bob, carol) = (served.seat("alice"), served.seat("bob"), served.seat("carol"));
-        // Announced, and never sent.
-        let half = tokio::spawn(served.begin(&alice, GRANT, message(2_900, 10)));
+    async fn announced_requests_and_unsent_replies_count_against_the_budget() {
+        let server = TestServer::new(Limits { calls_max: 100, calls_per_client_max: 100, ..small_limits() });
+        let (alice, bob, carol) = (server.admit("alice"), server.admit("bob"), server.admit("carol"));
+        // A request that is announced but never completed.
+        let half = tokio::spawn(server.begin(&alice, GRANT, message(2_900, 10)));
         for _ in 0..1_000 {
             tokio::task::yield_now().await;
         }
-        assert_eq!(alice.line.account.bytes.taken(), 2_900, "as announced");
-        let more = served.begin(&alice, GRANT, message(200, 200)).await.err();
+        assert_eq!(alice.state.account.bytes.taken(), 2_900, "as announced");
+        let more = server.begin(&alice, GRANT, message(200, 200)).await.err();
         assert_eq!(resource(more), ("bytes of one client in flight".to_owned(), 3_000, 3_100));
-        // Answered, and not taken.
-        served.go.add_permits(2);
-        let mut answers = Vec::new();
+        // Replies that are produced but never sent.
+        server.gate.add_permits(2);
+        let mut replies = Vec::new();
         for _ in 0..2 {
-            let mut answer = served.begin(&bob, GRANT, message(1, 1)).await.unwrap().into_body();
-            let frame = poll_fn(|cx| Pin::new(&mut answer).poll_frame(cx)).await.unwrap().unwrap();
-            answers.push((answer, frame));
+            let mut reply = server.begin(&bob, GRANT, message(1, 1)).await.unwrap().into_body();
+            let frame = poll_fn(|cx| Pin::new(&mut reply).poll_frame(cx)).await.unwrap().unwrap();
+            replies.push((reply, frame));
         }
-        assert_eq!((bob.line.account.bytes.taken(), served.admission.0.bytes.taken()), (2_002, 4_902));
-        let more = served.begin(&carol, GRANT, message(200, 200)).await.err();
+        assert_eq!((bob.state.account.bytes.taken(), server.admission.0.bytes.taken()), (2_002, 4_902));
+        let more = server.begin(&carol, GRANT, message(200, 200)).await.err();
         assert_eq!(resource(more), ("bytes in flight".to_owned(), 5_000, 5_102));
-        drop(answers);
+        drop(replies);
         half.abort();
         assert!(half.await.is_err());
-        assert_eq!(served.admission.0.bytes.taken(), 0);
+        assert_eq!(server.admission.0.bytes.taken(), 0);
     }
 
     #[tokio::test]
-    async fn an_answer_that_finds_no_room_is_thrown_away_and_its_call_has_no_known_outcome() {
-        let mut served = Served::new(Limits { bytes_per_client_max: 250_000, ..Limits::default() });
-        served.answer = 100_000;
-        let seat = served.seat("alice");
-        // All of them begin before any is answered.
-        let calls: Vec<_> = (0..5).map(|_| served.begin(&seat, GRANT, message(1, 1))).collect();
-        served.go.add_permits(5);
-        let mut answers = Vec::new();
-        let mut lost = Vec::new();
+    async fn a_reply_over_budget_is_discarded_as_indeterminate() {
+        let mut server = TestServer::new(Limits { bytes_per_client_max: 250_000, ..Limits::default() });
+        server.reply_bytes = 100_000;
+        let permit = server.admit("alice");
+        // All calls are admitted before the first reply.
+        let calls: Vec<_> = (0..5).map(|_| server.begin(&permit, GRANT, message(1, 1))).collect();
+        server.gate.add_permits(5);
+        let mut replies = Vec::new();
+        let mut discarded = Vec::new();
         for call in calls {
-            // Not a byte of them is asked for.
+            // The reply bodies are not polled.
             match call.await {
-                Ok(answer) => answers.push(answer),
-                Err(Refusal::Indeterminate(it)) => lost.push(it.why),
+                Ok(reply) => replies.push(reply),
+                Err(Refusal::Indeterminate(it)) => discarded.push(it.why),
                 Err(other) => panic!("{other}"),
             }
         }
-        assert_eq!((answers.len(), lost.len()), (2, 3), "{lost:?}");
-        assert!(lost[0].contains("bytes of one client in flight is limited to 250000"), "{lost:?}");
-        let mut body = answers.pop().unwrap().into_body();
+        assert_eq!((replies.len(), discarded.len()), (2, 3), "{discarded:?}");
+        assert!(discarded[0].contains("bytes of one client in flight is limited to 250000"), "{discarded:?}");
+        let mut body = replies.pop().unwrap().into_body();
         let (mut taken, hint) = (0, body.size_hint());
         while let Some(frame) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
             taken += frame.unwrap().data_ref().unwrap().len();
         }
-        assert_eq!((taken, hint.lower()), (100_000, 100_000), "what has room is whole");
-        drop((body, answers));
-        assert_eq!(seat.line.account.bytes.taken(), 0);
+        assert_eq!((taken, hint.lower()), (100_000, 100_000), "an admitted reply is complete");
+        drop((body, replies));
+        assert_eq!(permit.state.account.bytes.taken(), 0);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_request_that_does_not_end_is_refused_by_the_deadline_of_its_caller_or_of_the_server() {
-        let served = Served::new(Limits::default());
-        let seat = served.seat("alice");
+    async fn an_incomplete_request_times_out_at_the_earlier_deadline() {
+        let server = TestServer::new(Limits::default());
+        let permit = server.admit("alice");
         for (timeout, expected) in
             [(None, REQUEST_MAX), (Some("500m"), Duration::from_millis(500)), (Some("1H"), REQUEST_MAX)]
         {
             let began = Instant::now();
-            let answer = served.begin_for(&seat, GRANT, message(100, 10), timeout).await.err();
-            let (resource, limit, _) = resource(answer);
+            let reply = server.begin_with_timeout(&permit, GRANT, message(100, 10), timeout).await.err();
+            let (resource, limit, _) = resource(reply);
             assert_eq!((resource.as_str(), limit), ("milliseconds for a request to arrive", millis(expected)));
             assert!(began.elapsed() >= expected && began.elapsed() < expected + Duration::from_secs(1));
         }
-        assert_eq!(seat.line.account.calls.taken(), 0);
+        assert_eq!(permit.state.account.calls.taken(), 0);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_call_that_never_ends_is_ended_and_its_outcome_is_not_known() {
-        let served = Served::new(Limits::default());
-        let seat = served.seat("alice");
-        let answer = served.begin(&seat, GRANT, message(1, 1)).await.err();
-        assert!(matches!(answer, Some(Refusal::Indeterminate(_))), "{answer:?}");
-        assert_eq!(seat.line.account.calls.taken(), 0);
-        // A link between meta nodes has no end.
-        let link = served.begin(&seat, "/quarry.raft.v1.Peer/Link", message(100, 10));
+    async fn a_stuck_call_times_out_as_indeterminate() {
+        let server = TestServer::new(Limits::default());
+        let permit = server.admit("alice");
+        let reply = server.begin(&permit, GRANT, message(1, 1)).await.err();
+        assert!(matches!(reply, Some(Refusal::Indeterminate(_))), "{reply:?}");
+        assert_eq!(permit.state.account.calls.taken(), 0);
+        // A Raft link has no time limit.
+        let link = server.begin(&permit, "/quarry.raft.v1.Peer/Link", message(100, 10));
         tokio::select! {
-            answer = link => panic!("{:?}", answer.err()),
+            reply = link => panic!("{:?}", reply.err()),
             () = sleep(10 * CALL_MAX) => {}
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_answer_that_nobody_takes_makes_its_connection_a_slow_one() {
-        let served = Served::new(few());
-        let seat = served.seat("alice");
-        served.go.add_permits(2);
-        let answer = served.begin(&seat, GRANT, message(1, 1)).await.unwrap();
+    async fn an_unread_reply_marks_its_connection_as_slow() {
+        let server = TestServer::new(small_limits());
+        let permit = server.admit("alice");
+        server.gate.add_permits(2);
+        let reply = server.begin(&permit, GRANT, message(1, 1)).await.unwrap();
         advance(REPLY_MAX / 2).await;
-        let later = served.begin(&seat, GRANT, message(1, 1)).await.unwrap();
-        assert_eq!(served.refused(&seat).await.0, "calls of one client in flight");
+        let later = server.begin(&permit, GRANT, message(1, 1)).await.unwrap();
+        assert_eq!(server.refused(&permit).await.0, "calls of one client in flight");
         advance(REPLY_MAX / 2 + Duration::from_secs(1)).await;
-        assert!(seat.line.is_slow(REPLY_MAX));
-        drop(answer);
-        assert!(!seat.line.is_slow(REPLY_MAX));
+        assert!(permit.state.is_slow(REPLY_MAX));
+        drop(reply);
+        assert!(!permit.state.is_slow(REPLY_MAX));
         drop(later);
         advance(10 * REPLY_MAX).await;
-        assert!(!seat.line.is_slow(REPLY_MAX));
+        assert!(!permit.state.is_slow(REPLY_MAX));
     }
 }

@@ -1,7 +1,7 @@
 //! The trust anchor: the cluster's root key, which also certifies the keys that sign statements.
 //!
-//! There is no file of an authority: whoever knows the cluster's id and root key can check every certificate of the cluster. The name of the
-//! issuer carries the id, so that two clusters under one root key do not trust each other's processes.
+//! There is no CA file: the cluster id and root public key suffice to verify any certificate. The issuer name includes
+//! the id, so two clusters that share a root key do not trust each other.
 
 use crate::identity::{Identity, IdentityError};
 use quarry_wire::{ids::ClusterUuid, signed::PublicKey};
@@ -20,25 +20,25 @@ use rustls::{
 };
 use std::sync::Arc;
 
-/// What the issuer of a cluster's certificates is called, as a common name.
+/// The common name of the issuer of a cluster's certificates.
 #[must_use]
 pub fn issuer(cluster: ClusterUuid) -> String {
     format!("quarry root {cluster}")
 }
 
-/// The one set of algorithms of this build.
+/// The crypto provider for all TLS connections.
 pub(crate) fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 
-/// What a certificate of the cluster chains to.
+/// Builds a root store that holds the cluster's trust anchor.
 pub(crate) fn roots(cluster: ClusterUuid, root: PublicKey) -> RootCertStore {
-    // DER of the insides of a Name and of a SubjectPublicKeyInfo.
+    // `TrustAnchor` takes the DER contents of a Name and a SubjectPublicKeyInfo, without the outer SEQUENCE.
     const COMMON_NAME: [u8; 5] = [0x06, 0x03, 0x55, 0x04, 0x03];
     const ED25519: [u8; 7] = [0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70];
     let element = |tag: u8, content: &[u8]| {
         let length = u8::try_from(content.len()).ok().filter(|length| *length < 0x80);
-        let mut der = vec![tag, length.expect("names of roots and their keys have less than 128 bytes")];
+        let mut der = vec![tag, length.expect("the root's name and key are shorter than 128 bytes")];
         der.extend_from_slice(content);
         der
     };
@@ -50,27 +50,27 @@ pub(crate) fn roots(cluster: ClusterUuid, root: PublicKey) -> RootCertStore {
     RootCertStore { roots: vec![anchor] }
 }
 
-/// Who a certificate is for; its signature is checked elsewhere.
+/// Extracts the identity from a certificate without verifying its signature.
 pub(crate) fn identity_of(certificate: &CertificateDer<'_>) -> Result<Identity, Error> {
-    let wrong = |why: IdentityError| Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(why))));
+    let invalid = |why: IdentityError| Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(why))));
     let parsed = webpki::EndEntityCert::try_from(certificate)
         .map_err(|_| Error::InvalidCertificate(CertificateError::BadEncoding))?;
     let mut names = parsed.valid_uri_names().filter(|name| name.starts_with("quarry:"));
-    let none = |found: &str| {
-        wrong(IdentityError {
+    let bad_name_count = |found: &str| {
+        invalid(IdentityError {
             field: "the names in the certificate",
             expected: "one quarry:// name",
             found: found.to_owned(),
         })
     };
-    let name = names.next().ok_or_else(|| none("none"))?;
+    let name = names.next().ok_or_else(|| bad_name_count("none"))?;
     if names.next().is_some() {
-        return Err(none("several"));
+        return Err(bad_name_count("several"));
     }
-    name.parse().map_err(wrong)
+    name.parse().map_err(invalid)
 }
 
-fn of_cluster(certificate: &CertificateDer<'_>, cluster: ClusterUuid) -> Result<(), Error> {
+fn check_cluster(certificate: &CertificateDer<'_>, cluster: ClusterUuid) -> Result<(), Error> {
     let identity = identity_of(certificate)?;
     if identity.cluster() == cluster {
         return Ok(());
@@ -79,16 +79,16 @@ fn of_cluster(certificate: &CertificateDer<'_>, cluster: ClusterUuid) -> Result<
     Err(Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(why)))))
 }
 
-/// Believes servers that are nodes of the cluster. Where they listen does not matter: who is meant is checked by identity (see
-/// [`crate::Expect`]), and a certificate for clients does not serve.
+/// Accepts node certificates of the cluster and rejects client certificates. Host names are ignored: the connector
+/// checks the identity instead (see [`crate::Expect`]).
 #[derive(Debug)]
-pub(crate) struct Servers {
+pub(crate) struct ServerVerifier {
     pub(crate) cluster: ClusterUuid,
     pub(crate) roots: RootCertStore,
     pub(crate) algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl ServerCertVerifier for Servers {
+impl ServerCertVerifier for ServerVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -99,7 +99,7 @@ impl ServerCertVerifier for Servers {
     ) -> Result<ServerCertVerified, Error> {
         let parsed = ParsedCertificate::try_from(end_entity)?;
         verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, self.algorithms.all)?;
-        of_cluster(end_entity, self.cluster)?;
+        check_cluster(end_entity, self.cluster)?;
         Ok(ServerCertVerified::assertion())
     }
 
@@ -109,7 +109,7 @@ impl ServerCertVerifier for Servers {
         _: &CertificateDer<'_>,
         _: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        Err(Error::General("TLS 1.3 alone is spoken".to_owned()))
+        Err(Error::General("only TLS 1.3 is supported".to_owned()))
     }
 
     fn verify_tls13_signature(
@@ -126,21 +126,21 @@ impl ServerCertVerifier for Servers {
     }
 }
 
-/// Believes clients of the cluster, and refuses those that show no certificate.
+/// Requires a client certificate issued for the cluster.
 #[derive(Debug)]
-pub(crate) struct Clients {
+pub(crate) struct ClientVerifier {
     cluster: ClusterUuid,
     chain: Arc<dyn ClientCertVerifier>,
 }
 
-impl Clients {
+impl ClientVerifier {
     pub(crate) fn new(cluster: ClusterUuid, roots: RootCertStore) -> Self {
         let chain = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider());
-        Self { cluster, chain: chain.build().expect("there is one root, and no revocation list to be wrong") }
+        Self { cluster, chain: chain.build().expect("one root without CRLs is a valid configuration") }
     }
 }
 
-impl ClientCertVerifier for Clients {
+impl ClientCertVerifier for ClientVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         self.chain.root_hint_subjects()
     }
@@ -152,7 +152,7 @@ impl ClientCertVerifier for Clients {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         let verified = self.chain.verify_client_cert(end_entity, intermediates, now)?;
-        of_cluster(end_entity, self.cluster)?;
+        check_cluster(end_entity, self.cluster)?;
         Ok(verified)
     }
 

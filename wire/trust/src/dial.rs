@@ -1,14 +1,14 @@
-//! Connecting: reaches a server, makes sure that it is the one that is meant, and learns whether it takes us.
+//! Connects to a server, verifies its identity and confirms that it accepts the local credentials.
 //!
-//! In TLS 1.3 a client is done before its certificate was looked at. So a connection counts as made only when the server's first bytes came
-//! (its settings, which every HTTP/2 server sends at once): a server that does not take our certificate answers with an alert instead, and
-//! that is the error of the connection, not a riddle in the middle of the first call.
+//! In TLS 1.3 the client finishes its handshake before the server has verified the client certificate. The connector
+//! therefore waits for the server's first bytes: either the HTTP/2 SETTINGS frame or a TLS alert. A rejected
+//! certificate then fails the connection attempt instead of the first call.
 
 use crate::{
     credentials::Credentials,
-    dates::Dates,
     identity::Identity,
     stream::{Inner, Stream},
+    validity::ValidityError,
 };
 use futures::future::BoxFuture;
 use http::Uri;
@@ -27,15 +27,15 @@ use tokio::{io::AsyncBufReadExt as _, net::TcpStream, time::timeout};
 use tokio_rustls::TlsConnector;
 use tonic::{Code, Status};
 
-/// How long reaching a server and agreeing with it may take, if the endpoint sets no shorter time.
+/// Timeout for the TCP connect and TLS handshake, unless the endpoint sets a shorter one.
 const DIAL_MAX: Duration = Duration::from_secs(5);
-/// Addresses whose last trouble is remembered; there are fewer servers in a cluster.
-const TROUBLES_MAX: usize = 4096;
+/// Maximum number of addresses with a recorded failure. Exceeds the number of servers in a cluster.
+const FAILURES_MAX: usize = 4096;
 
-/// Who must be at the other end.
+/// The identity that a server must present.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Expect {
-    /// None: either kind of node.
+    /// `None` accepts both node roles.
     role: Option<Role>,
     node: Option<NodeId>,
 }
@@ -48,13 +48,13 @@ impl Expect {
     /// Any node of the cluster.
     pub const ANY: Self = Self { role: None, node: None };
 
-    /// This meta node.
+    /// A specific meta node.
     #[must_use]
     pub const fn meta(node: NodeId) -> Self {
         Self { role: Some(Role::Meta), node: Some(node) }
     }
 
-    /// This data node.
+    /// A specific data node.
     #[must_use]
     pub const fn data_node(node: NodeId) -> Self {
         Self { role: Some(Role::DataNode), node: Some(node) }
@@ -76,13 +76,13 @@ impl fmt::Display for Expect {
     }
 }
 
-/// Why a connection was not made.
+/// A failed connection attempt.
 #[derive(Debug, thiserror::Error)]
 pub enum DialError {
-    /// Nobody answers there.
+    /// The server is unreachable.
     #[error("{0}")]
     Unreachable(#[from] io::Error),
-    /// It took too long.
+    /// The attempt timed out.
     #[error("no connection within {0:?}")]
     Late(Duration),
     /// One side does not trust the other.
@@ -90,47 +90,48 @@ pub enum DialError {
     Untrusted(String),
 }
 
-/// Which servers could not be trusted, or did not trust us, when they were last reached.
+/// The trust failure of the latest connection attempt, by server address.
 #[derive(Debug, Default)]
-pub(crate) struct Troubles(Mutex<BTreeMap<String, String>>);
+pub(crate) struct TrustFailures(Mutex<BTreeMap<String, String>>);
 
-impl Troubles {
-    pub(crate) fn note(&self, address: &str, why: Option<&str>) {
-        let mut troubles = self.0.lock();
+impl TrustFailures {
+    pub(crate) fn record(&self, address: &str, why: Option<&str>) {
+        let mut failures = self.0.lock();
         let Some(why) = why else {
-            troubles.remove(address);
+            failures.remove(address);
             return;
         };
-        if troubles.len() >= TROUBLES_MAX {
-            troubles.clear();
+        if failures.len() >= FAILURES_MAX {
+            failures.clear();
         }
-        troubles.insert(address.to_owned(), why.to_owned());
+        failures.insert(address.to_owned(), why.to_owned());
     }
 
-    /// Whether a call to `address` that ended so failed before it was sent, because the connection was not trusted; then why.
+    /// Returns the recorded failure for `address` if it caused `status`. In that case the call was never sent.
     pub(crate) fn distrust(&self, address: &str, status: &Status) -> Option<String> {
-        let of_transport =
+        let is_transport_error =
             matches!(status.code(), Code::Unavailable | Code::Unknown | Code::Internal | Code::Cancelled);
-        if !of_transport || !status.details().is_empty() {
+        if !is_transport_error || !status.details().is_empty() {
             return None;
         }
-        // A call on an older connection may have failed in another way meanwhile, after it was sent: the status must tell of this trouble.
+        // A call on an older connection may have been sent and failed for another reason, so the status must mention
+        // the recorded failure.
         let why = self.0.lock().get(address).cloned()?;
-        let mut told = status.message().contains(&why);
+        let mut matches = status.message().contains(&why);
         let mut source = std::error::Error::source(status);
-        while let Some(error) = source.filter(|_| !told) {
-            told = error.to_string().contains(&why);
+        while let Some(error) = source.filter(|_| !matches) {
+            matches = error.to_string().contains(&why);
             source = error.source();
         }
-        told.then_some(why)
+        matches.then_some(why)
     }
 }
 
-/// Makes connections to one server: the connector of a tonic endpoint.
+/// The connector for a tonic endpoint.
 #[derive(Clone)]
 pub struct Connector {
     pub(crate) credentials: Option<Arc<Credentials>>,
-    pub(crate) troubles: Arc<Troubles>,
+    pub(crate) failures: Arc<TrustFailures>,
     pub(crate) expect: Expect,
 }
 
@@ -153,46 +154,51 @@ impl tower::Service<Uri> for Connector {
         let dial = self.clone();
         Box::pin(async move {
             let address = uri.authority().map(ToString::to_string).unwrap_or_default();
-            let dialled = timeout(DIAL_MAX, dial.reach(&address)).await.unwrap_or(Err(DialError::Late(DIAL_MAX)));
+            let dialled = timeout(DIAL_MAX, dial.connect(&address)).await.unwrap_or(Err(DialError::Late(DIAL_MAX)));
             let why = match &dialled {
                 Err(DialError::Untrusted(why)) => Some(why.as_str()),
                 Ok(_) | Err(_) => None,
             };
-            dial.troubles.note(&address, why);
+            dial.failures.record(&address, why);
             dialled.map(TokioIo::new)
         })
     }
 }
 
 impl Connector {
-    async fn reach(&self, address: &str) -> Result<Stream<TcpStream>, DialError> {
+    async fn connect(&self, address: &str) -> Result<Stream<TcpStream>, DialError> {
         let socket = TcpStream::connect(address).await?;
         socket.set_nodelay(true)?;
         let Some(credentials) = &self.credentials else {
-            let expects_http = Some((Arc::clone(&self.troubles), address.to_owned()));
-            return Ok(Stream { inner: Inner::Plain { socket, expects_http }, watch: None });
+            let expects_http = Some((Arc::clone(&self.failures), address.to_owned()));
+            return Ok(Stream { inner: Inner::Plain { socket, expects_http }, watchdog: None });
         };
         let own = credentials.current();
-        // Servers are known by their identities, whatever they are called.
-        let nobody = ServerName::try_from("quarry").expect("it is a name of one label");
-        let turned = |error: io::Error| self.explain(address, credentials, error);
-        let mut stream = TlsConnector::from(Arc::clone(&own.client)).connect(nobody, socket).await.map_err(turned)?;
-        let shown = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
-        let peer = shown.map(crate::anchor::identity_of);
+        // A placeholder: servers are verified by identity, not by name.
+        let server_name = ServerName::try_from("quarry").expect("a single label is a valid name");
+        let explain = |error: io::Error| self.explain(address, credentials, error);
+        let mut stream =
+            TlsConnector::from(Arc::clone(&own.client)).connect(server_name, socket).await.map_err(explain)?;
+        let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
+        let peer = certificate.map(crate::anchor::identity_of);
         let Some(Ok(peer)) = peer else {
-            return Err(DialError::Untrusted(format!("{address} showed no certificate that names it")));
+            return Err(DialError::Untrusted(format!("{address} presented no certificate with a valid identity")));
         };
         if !self.expect.is_met_by(&peer) {
             return Err(DialError::Untrusted(format!("at {address} {} was expected, found {peer}", self.expect)));
         }
-        let first = stream.fill_buf().await.map_err(turned)?;
+        let first = stream.fill_buf().await.map_err(explain)?;
         if first.is_empty() {
-            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "closed by the server at once").into());
+            return Err(io::Error::new(
+                io::ErrorKind::UnexpectedEof,
+                "the server closed the connection after the handshake",
+            )
+            .into());
         }
-        Ok(Stream { inner: Inner::Tls { stream: Box::new(stream.into()), peer: Arc::new(peer) }, watch: None })
+        Ok(Stream { inner: Inner::Tls { stream: Box::new(stream.into()), peer: Arc::new(peer) }, watchdog: None })
     }
 
-    /// What a failed handshake means.
+    /// Converts a handshake error into an actionable message.
     fn explain(&self, address: &str, credentials: &Credentials, error: io::Error) -> DialError {
         let Some(tls) = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) else {
             return DialError::Unreachable(error);
@@ -200,40 +206,40 @@ impl Connector {
         let cluster = credentials.cluster();
         let file = credentials.path().display();
         let why = match tls {
-            rustls::Error::InvalidCertificate(wrong) => {
-                let what = match wrong {
-                    _ if let Some(dates) = Dates::of_handshake(wrong) => dates.to_string(),
+            rustls::Error::InvalidCertificate(cause) => {
+                let what = match cause {
+                    _ if let Some(validity) = ValidityError::from_rustls(cause) => validity.to_string(),
                     CertificateError::UnknownIssuer => {
-                        format!("is of another root, or of another cluster than {cluster}")
+                        format!("was issued for another root, or for a cluster other than {cluster}")
                     }
                     CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
                         "is a client's, not a node's".to_owned()
                     }
-                    other => format!("is not believed: {other}"),
+                    other => format!("failed verification: {other}"),
                 };
                 format!("the certificate of {address} {what}")
             }
-            // Sent for a certificate that has not begun, too.
+            // This alert is also sent for a certificate that is not yet valid.
             rustls::Error::AlertReceived(AlertDescription::CertificateExpired)
                 if credentials.ends_within(Duration::ZERO).is_none() =>
             {
                 format!(
-                    "{address} does not take the credentials {file}: by its clock they do not hold now, by the clock of this machine they do; set the clock that is wrong"
+                    "{address} rejected the credentials {file}: they are valid by the local clock but not by the server's; correct the wrong clock"
                 )
             }
             rustls::Error::AlertReceived(alert) => {
                 let what = match alert {
                     AlertDescription::CertificateExpired => "they have expired".to_owned(),
-                    AlertDescription::CertificateRequired => "there is no certificate in them".to_owned(),
-                    AlertDescription::UnknownCA => "they are of another root, or of another cluster".to_owned(),
+                    AlertDescription::CertificateRequired => "they contain no certificate".to_owned(),
+                    AlertDescription::UnknownCA => "they were issued for another root or cluster".to_owned(),
                     other => format!("{other:?}"),
                 };
-                format!("{address} does not take the credentials {file}: {what}; quarry keys makes others")
+                format!("{address} rejected the credentials {file}: {what}; create new ones with quarry keys")
             }
             rustls::Error::InvalidMessage(_) => {
-                format!("{address} does not speak TLS: it runs with tls.mode = \"off\", or is no process of Quarry")
+                format!("{address} does not speak TLS: it runs with tls.mode = \"off\", or is not a Quarry process")
             }
-            other => format!("no agreement with {address}: {other}"),
+            other => format!("TLS handshake with {address} failed: {other}"),
         };
         DialError::Untrusted(why)
     }

@@ -1,6 +1,6 @@
-//! The guard of a server: lets a call through only if the table lets a role of its caller make it.
+//! Authorization: checks the caller's roles against the permission table on every call.
 
-use crate::{identity::Identity, stream::Connection, table::callers};
+use crate::{identity::Identity, permissions::callers, stream::Connection};
 use http::Extensions;
 use quarry_proto::{refusal::Refusal, v1};
 use quarry_wire::{
@@ -15,24 +15,24 @@ use std::{
 use tonic::{Status, transport::server::TcpConnectInfo};
 use tower::{Layer, Service};
 
-/// Who makes a call. In the extensions of every request that passed a [`Guard`].
+/// The identity of a caller. [`Guard`] adds it to the extensions of every request that it allows.
 #[derive(Clone, Debug, Default)]
 pub enum Caller {
-    /// Nobody knows: this server runs without TLS.
+    /// Not authenticated, because the server runs without TLS.
     #[default]
     Unchecked,
-    /// Proved by a certificate.
+    /// Authenticated by a certificate.
     Known(Arc<Identity>),
 }
 
 impl Caller {
-    /// The caller of the request with these extensions.
+    /// Reads the caller from request extensions.
     #[must_use]
     pub fn of(extensions: &Extensions) -> Self {
         extensions.get::<Self>().cloned().unwrap_or_default()
     }
 
-    /// The node that calls in this role, if a certificate proves that.
+    /// The caller's node id, if it is authenticated as a node with `role`.
     #[must_use]
     pub fn node_as(&self, role: Role) -> Option<NodeId> {
         match self {
@@ -41,7 +41,7 @@ impl Caller {
         }
     }
 
-    /// Refuses a call about another node than the caller's own.
+    /// Checks that the caller is `node`. Always passes without TLS.
     ///
     /// # Errors
     /// [`Refusal::Forbidden`].
@@ -54,7 +54,7 @@ impl Caller {
         }
     }
 
-    /// Refuses a call in the name of a writer that is not the caller's own.
+    /// Checks that the caller owns `writer`. Always passes without TLS.
     ///
     /// # Errors
     /// [`Refusal::Forbidden`].
@@ -72,7 +72,7 @@ fn forbidden(method: &str, found: &Identity, expected: Vec<String>) -> Refusal {
     Refusal::Forbidden(v1::Forbidden { method: method.to_owned(), found: found.to_string(), expected })
 }
 
-/// Guards all services of a server. A layer.
+/// A layer that authorizes calls to all services of a server.
 #[derive(Clone, Copy, Debug)]
 pub struct Guard {
     pub(crate) mutual: bool,
@@ -85,7 +85,7 @@ impl<S> Layer<S> for Guard {
     }
 }
 
-/// A server that is guarded.
+/// A service wrapped by [`Guard`].
 #[derive(Clone, Debug)]
 pub struct Guarded<S> {
     inner: S,
@@ -126,7 +126,7 @@ fn socket(extensions: &Extensions) -> Option<TcpConnectInfo> {
 impl<S> Guarded<S> {
     fn admit<In>(&self, request: &http::Request<In>) -> Result<Caller, Status> {
         let connection = request.extensions().get::<Connection<TcpConnectInfo>>();
-        if let Some(refusal) = connection.and_then(|it| it.line.as_ref()?.turned_away.clone()) {
+        if let Some(refusal) = connection.and_then(|it| it.state.as_ref()?.refusal.clone()) {
             return Err(refusal.into());
         }
         if !self.mutual {
@@ -134,11 +134,11 @@ impl<S> Guarded<S> {
         }
         let path = request.uri().path();
         let Some(roles) = callers(path) else {
-            return Err(Status::unimplemented(format!("there is no call {path}")));
+            return Err(Status::unimplemented(format!("unknown method {path}")));
         };
         let expected = || roles.iter().map(ToString::to_string).collect();
         let Some(peer) = connection.and_then(|it| it.peer.clone()) else {
-            let found = "nobody: the connection shows no certificate".to_owned();
+            let found = "unauthenticated: the connection has no certificate".to_owned();
             return Err(
                 Refusal::Forbidden(v1::Forbidden { method: path.to_owned(), found, expected: expected() }).into()
             );
@@ -165,11 +165,11 @@ mod tests {
         });
         let mut request = http::Request::builder().uri(path).body(()).unwrap();
         let socket = TcpConnectInfo { local_addr: None, remote_addr: None };
-        request.extensions_mut().insert(Connection { peer: peer.map(Arc::new), socket, line: None });
-        let answer = Guard { mutual }.layer(server).oneshot(request).await.unwrap();
-        match Status::from_header_map(answer.headers()) {
+        request.extensions_mut().insert(Connection { peer: peer.map(Arc::new), socket, state: None });
+        let response = Guard { mutual }.layer(server).oneshot(request).await.unwrap();
+        match Status::from_header_map(response.headers()) {
             Some(status) => Err(status),
-            None => Ok(answer.into_body().expect("the guard says who calls")),
+            None => Ok(response.into_body().expect("the guard sets the caller")),
         }
     }
 
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_call_passes_only_with_a_role_that_may_make_it_and_says_both_sides_otherwise() {
+    async fn a_call_needs_an_allowed_role_and_the_refusal_names_it() {
         let grant = "/quarry.v1.Control/Grant";
         assert!(matches!(call(true, grant, Some(client(Role::Writer))).await, Ok(Caller::Known(_))));
         for other in [Some(client(Role::Reader)), Some(client(Role::Admin)), None] {
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_no_table_lists_is_called_by_nobody_and_without_tls_nobody_is_asked() {
+    async fn unlisted_methods_are_denied_unless_tls_is_off() {
         let unlisted = "/quarry.v1.Control/Frobnicate";
         let status = call(true, unlisted, Some(client(Role::Admin))).await.unwrap_err();
         assert_eq!(status.code(), tonic::Code::Unimplemented);
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_speaks_for_itself_alone_and_a_writer_in_its_own_name() {
+    fn a_caller_cannot_act_as_another_node_or_writer() {
         let known = |identity| Caller::Known(Arc::new(identity));
         let node = known(Identity::node(CLUSTER, Role::DataNode, NodeId(101)).unwrap());
         assert!(node.is_node(Role::DataNode, NodeId(101), "Heartbeat").is_ok());

@@ -1,43 +1,44 @@
-//! Trust between processes: who is at the other end of a connection, and what they may ask for.
+//! Authentication, authorization and resource limits for connections between processes.
 //!
-//! Decides how processes prove who they are (mutual TLS 1.3, certificates that the cluster's root key signed), how the certificate names
-//! them ([`Identity`]), which role may make which call ([`table`], one file), and how much each may use up ([`Limits`]). Leaves to the services whether a call fits the one node or
-//! writer that it is about; they ask the [`Caller`]. Makes no certificates: that takes the root key, which no process has.
+//! Processes authenticate with mutual TLS 1.3, using certificates signed by the cluster's root key. A certificate
+//! encodes an [`Identity`], [`permissions`] maps calls to roles, and [`Limits`] bounds resource use. Services use
+//! [`Caller`] to check calls that concern a specific node or writer. This crate issues no certificates: that requires
+//! the root key, which no running process holds.
 //!
-//! Keeps *Known callers*: no call is served whose caller did not prove a role that may make it, and no node or writer is spoken for by another.
+//! Maintains *Known callers*: every call is authorized by role, and no caller can impersonate a node or writer.
 #![warn(missing_docs)]
 
 mod accept;
 mod admission;
 mod anchor;
+mod budget;
+mod connections;
 mod credentials;
-mod dates;
 mod dial;
-mod door;
 mod guard;
 pub mod identity;
 mod limits;
-mod room;
-mod seats;
+mod listener;
+pub mod permissions;
 pub mod secret;
 mod status;
 mod stream;
-pub mod table;
+mod validity;
 
 pub use accept::Incoming;
 pub use admission::{Admission, Admitted, ReplyBody, RequestBody};
 pub use anchor::issuer;
+pub use connections::{CONNECTIONS, CONNECTIONS_REFUSED};
 pub use credentials::CredentialsError;
 pub use dial::{Connector, DialError, Expect};
-pub use door::{Door, listen};
 pub use guard::{Caller, Guard, Guarded};
 pub use identity::Identity;
 pub use limits::{LimitError, Limits};
-pub use seats::{CONNECTIONS, TURNED_AWAY};
+pub use listener::{ListenerPolicy, listen};
 pub use stream::{Connection, Stream};
 
 use credentials::Credentials;
-use dial::Troubles;
+use dial::TrustFailures;
 use quarry_proto::{refusal::Refusal, v1};
 use quarry_wire::{
     ids::{ClusterUuid, WriterId},
@@ -46,48 +47,49 @@ use quarry_wire::{
 use std::{path::Path, sync::Arc, time::Duration};
 use tonic::Status;
 
-/// Says what the metrics of this crate mean, to the recorder that is installed.
+/// Registers this crate's metric descriptions with the installed recorder.
 pub fn describe_metrics() {
-    door::describe_metrics();
+    listener::describe_metrics();
     status::describe_metrics();
 }
 
-/// How a process proves who it is and whom it believes. Cheap to clone; clones share it.
+/// The TLS credentials and trust root of a process. Clones are cheap and share state.
 #[derive(Clone, Debug)]
 pub struct Trust {
     credentials: Option<Arc<Credentials>>,
-    troubles: Arc<Troubles>,
+    failures: Arc<TrustFailures>,
 }
 
 impl Trust {
-    /// No TLS: everyone is believed to be whoever they say, and may make every call.
+    /// Disables TLS: callers are not authenticated and may make any call.
     #[must_use]
     pub fn off() -> Self {
-        Self { credentials: None, troubles: Arc::default() }
+        Self { credentials: None, failures: Arc::default() }
     }
 
-    /// Mutual TLS with the credentials in this file, in the cluster with this id and root key.
+    /// Enables mutual TLS with the given credentials file, cluster id and root key.
     ///
     /// # Errors
-    /// [`CredentialsError`]: the file is absent, open to others, not what it must be, expired, or of another root or cluster.
+    /// [`CredentialsError`] if the file is missing, accessible to other users, malformed, expired, or issued for
+    /// another root or cluster.
     pub fn mutual(credentials: &Path, cluster: ClusterUuid, root: PublicKey) -> Result<Self, CredentialsError> {
         let credentials = Some(Arc::new(Credentials::read(credentials, cluster, root)?));
-        Ok(Self { credentials, troubles: Arc::default() })
+        Ok(Self { credentials, failures: Arc::default() })
     }
 
-    /// Who this process is to others; nobody without TLS.
+    /// This process's identity, or `None` without TLS.
     #[must_use]
     pub fn identity(&self) -> Option<Arc<Identity>> {
         self.credentials.as_ref().map(|it| Arc::clone(&it.current().identity))
     }
 
-    /// Why this process's certificate will not be believed any more in `ahead` from now; none if it will, or without TLS.
+    /// The reason why this process's certificate will be invalid `ahead` from now, if any. `None` without TLS.
     #[must_use]
     pub fn ends_within(&self, ahead: Duration) -> Option<String> {
         self.credentials.as_ref().and_then(|it| it.ends_within(ahead))
     }
 
-    /// The name of a new writer of this process. `random` must come from the operating system's generator.
+    /// Creates a writer id for this process. `random` must come from the operating system's generator.
     #[must_use]
     pub fn writer(&self, random: [u8; 8]) -> WriterId {
         match self.identity() {
@@ -96,14 +98,13 @@ impl Trust {
         }
     }
 
-    /// Makes connections to a server that must be this one.
+    /// Creates a connector that requires the server to match `expect`.
     #[must_use]
     pub fn connector(&self, expect: Expect) -> Connector {
-        Connector { credentials: self.credentials.clone(), troubles: Arc::clone(&self.troubles), expect }
+        Connector { credentials: self.credentials.clone(), failures: Arc::clone(&self.failures), expect }
     }
 
-    /// The status of a call to `address` that failed. If that is because one side did not trust the other when they last met, it says so as
-    /// [`Refusal::Untrusted`].
+    /// Converts the status of a failed call to `address` into [`Refusal::Untrusted`] if a trust failure caused it.
     #[must_use]
     pub fn explain(&self, address: &str, status: Status) -> Status {
         match self.distrust(address, &status) {
@@ -112,15 +113,15 @@ impl Trust {
         }
     }
 
-    /// Why the connection to `address` was not trusted, by one side or the other, if a call failed for that and was never sent.
+    /// The trust failure, on either side, that kept a call to `address` from being sent, if any.
     #[must_use]
     pub fn distrust(&self, address: &str, status: &Status) -> Option<String> {
-        self.troubles.distrust(address, status)
+        self.failures.distrust(address, status)
     }
 
-    /// The door of a server of this process.
+    /// Creates the policy for one listener of this process.
     #[must_use]
-    pub fn door(&self, limits: Limits) -> Door {
-        Door::new(self.credentials.clone(), limits)
+    pub fn door(&self, limits: Limits) -> ListenerPolicy {
+        ListenerPolicy::new(self.credentials.clone(), limits)
     }
 }

@@ -1,7 +1,8 @@
-//! Files with private keys: read only if no other user can reach them.
+//! Reads private key files and rejects those that other users can access.
 //!
-//! The rule is that of PostgreSQL and libpq. A file's owner alone may reach it. A file of root's may also be read by its group: this is how
-//! Kubernetes mounts a Secret and systemd a credential, and a process that is not root can change neither owner nor mode there.
+//! The rule follows PostgreSQL and libpq: only the owner may have access, but a file owned by root may also be
+//! group-readable. Kubernetes Secrets and systemd credentials are mounted that way, and an unprivileged process cannot
+//! change their owner or mode.
 
 use std::{
     fs::File,
@@ -16,21 +17,21 @@ pub const EXPECTED: &str = "expected: 600 or less (chmod 600 makes it so), or 64
 /// Why a file with a private key was not read.
 #[derive(Debug)]
 pub enum SecretError {
-    /// The system does not let this process read it.
+    /// The file cannot be opened or read.
     Io(io::Error),
-    /// Other users can reach it.
+    /// The file is accessible to other users.
     Open {
-        /// Its mode.
+        /// The file's permission bits.
         found: u32,
     },
 }
 
-/// Reads the file at `path`, links followed.
+/// Reads the file at `path`, following symbolic links.
 ///
 /// # Errors
 /// [`SecretError`].
 pub fn read(path: &Path) -> Result<Vec<u8>, SecretError> {
-    // Opened before its mode is looked at: another file may take its place at any time.
+    // Check the mode on the open file: the path may be replaced at any time.
     let mut file = File::open(path).map_err(SecretError::Io)?;
     let it = file.metadata().map_err(SecretError::Io)?;
     let found = it.mode() & 0o777;
@@ -42,7 +43,6 @@ pub fn read(path: &Path) -> Result<Vec<u8>, SecretError> {
     Ok(bytes)
 }
 
-/// Whether no user can reach a file of this owner and mode that should not.
 const fn is_private(owner: u32, mode: u32) -> bool {
     const ROOT: u32 = 0;
     const GROUP_READS: u32 = 0o040;
@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_group_may_read_what_root_owns_and_others_may_reach_nothing() {
+    fn only_files_owned_by_root_may_be_group_readable() {
         for mode in [0o400, 0o600, 0o700] {
             assert!(is_private(0, mode) && is_private(7400, mode), "{mode:o}");
         }

@@ -1,4 +1,4 @@
-//! What a process reports about its own credentials: to readiness probes, in status replies and as metrics.
+//! Reports the state of this process's credentials to readiness probes, status replies and metrics.
 
 use crate::Trust;
 use metrics::{Unit, describe_gauge, gauge};

@@ -1,12 +1,12 @@
-//! A connection, with or without TLS, and who is at its other end.
+//! A TLS or plaintext connection and the identity of its peer.
 //!
-//! One that a server let in is watched: it ends if its client does not begin to speak, or leaves an answer where it is for too long.
+//! A watchdog closes an accepted connection if the client is too slow to send the HTTP/2 preface or to read a reply.
 
 use crate::{
-    dial::Troubles,
+    connections::{CONNECTIONS_CUT, ConnectionPermit, ConnectionState},
+    dial::TrustFailures,
     identity::Identity,
-    limits::{FAREWELL_MAX, HELLO_MAX, REPLY_LOOK, REPLY_MAX},
-    seats::{CUT, Line, Seat},
+    limits::{PREFACE_MAX, REFUSED_LINGER, REPLY_CHECK_INTERVAL, REPLY_MAX},
 };
 use metrics::counter;
 use std::{
@@ -25,58 +25,57 @@ use tonic::transport::server::Connected;
 /// The type of a TLS record that carries an alert.
 const ALERT: u8 = 0x15;
 
-/// What a client of HTTP/2 says first: 24 bytes, and the head of a frame with its settings.
-const HELLO_BYTES: usize = 24 + 9;
+/// Size of the HTTP/2 client preface plus the header of its SETTINGS frame.
+const PREFACE_BYTES: usize = 24 + 9;
 
 /// A connection to another process.
 #[derive(Debug)]
 pub struct Stream<S> {
     pub(crate) inner: Inner<S>,
-    /// Of a connection that was accepted.
-    pub(crate) watch: Option<Box<Watch>>,
+    /// Present on accepted connections only.
+    pub(crate) watchdog: Option<Box<Watchdog>>,
 }
 
-/// Watches over a connection that was let in.
+/// Enforces the timeouts of an accepted connection.
 #[derive(Debug)]
-pub(crate) struct Watch {
-    seat: Seat,
-    /// When it is looked at next.
-    next: Pin<Box<Sleep>>,
-    /// Bytes of the client's hello that came.
-    heard: usize,
+pub(crate) struct Watchdog {
+    permit: ConnectionPermit,
+    next_check: Pin<Box<Sleep>>,
+    /// Used to detect a missing preface.
+    received_bytes: usize,
 }
 
-impl Watch {
-    pub(crate) fn new(seat: Seat) -> Self {
-        let first = if seat.line.turned_away.is_some() { FAREWELL_MAX } else { HELLO_MAX };
-        Self { seat, next: Box::pin(sleep(first)), heard: 0 }
+impl Watchdog {
+    pub(crate) fn new(permit: ConnectionPermit) -> Self {
+        let first = if permit.state.refusal.is_some() { REFUSED_LINGER } else { PREFACE_MAX };
+        Self { permit, next_check: Box::pin(sleep(first)), received_bytes: 0 }
     }
 
-    /// Fails once the client has been too slow, or has been told that there is no room for it.
+    /// Fails when the client is too slow, or when an over-limit connection is due to be closed.
     fn poll(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
-        while self.next.as_mut().poll(cx).is_ready() {
-            if self.seat.line.turned_away.is_some() {
-                return Err(io::Error::new(io::ErrorKind::ConnectionRefused, "there is no room for this connection"));
+        while self.next_check.as_mut().poll(cx).is_ready() {
+            if self.permit.state.refusal.is_some() {
+                return Err(io::Error::new(io::ErrorKind::ConnectionRefused, "connection limit exceeded"));
             }
             let cut = |why, what| {
-                counter!(CUT, "why" => why).increment(1);
+                counter!(CONNECTIONS_CUT, "why" => why).increment(1);
                 Err(io::Error::new(io::ErrorKind::TimedOut, what))
             };
-            if self.heard < HELLO_BYTES {
-                return cut("hello", "the client did not begin to speak HTTP/2");
+            if self.received_bytes < PREFACE_BYTES {
+                return cut("hello", "the client did not send the HTTP/2 preface in time");
             }
-            if self.seat.line.is_slow(REPLY_MAX) {
-                return cut("reply", "the client did not take an answer");
+            if self.permit.state.is_slow(REPLY_MAX) {
+                return cut("reply", "the client did not read a reply in time");
             }
-            self.next.as_mut().reset(Instant::now() + REPLY_LOOK);
+            self.next_check.as_mut().reset(Instant::now() + REPLY_CHECK_INTERVAL);
         }
         Ok(())
     }
 }
 
 impl<S> Stream<S> {
-    fn watch(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
-        self.watch.as_mut().map_or(Ok(()), |watch| watch.poll(cx))
+    fn watchdog(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        self.watchdog.as_mut().map_or(Ok(()), |watchdog| watchdog.poll(cx))
     }
 }
 
@@ -84,8 +83,8 @@ impl<S> Stream<S> {
 pub(crate) enum Inner<S> {
     Plain {
         socket: S,
-        /// Until the first byte came: whom to tell if the other side speaks TLS.
-        expects_http: Option<(Arc<Troubles>, String)>,
+        /// Where to record the failure if the server turns out to use TLS. Cleared by the first read.
+        expects_http: Option<(Arc<TrustFailures>, String)>,
     },
     Tls {
         stream: Box<TlsStream<S>>,
@@ -94,7 +93,7 @@ pub(crate) enum Inner<S> {
 }
 
 impl<S> Inner<S> {
-    /// Who is at the other end, if that was proved.
+    /// The authenticated peer, if any.
     pub(crate) fn peer(&self) -> Option<&Arc<Identity>> {
         match self {
             Self::Plain { .. } => None,
@@ -103,14 +102,14 @@ impl<S> Inner<S> {
     }
 }
 
-/// What is known of a connection, to be found in the extensions of each of its requests.
+/// Connection details, available in the extensions of each request.
 #[derive(Clone, Debug)]
 pub struct Connection<I> {
-    /// Who is at the other end, if that was proved.
+    /// The authenticated peer, if any.
     pub peer: Option<Arc<Identity>>,
-    /// What the socket says.
+    /// The connection info of the underlying socket.
     pub socket: I,
-    pub(crate) line: Option<Arc<Line>>,
+    pub(crate) state: Option<Arc<ConnectionState>>,
 }
 
 impl<S: Connected> Connected for Stream<S> {
@@ -121,8 +120,8 @@ impl<S: Connected> Connected for Stream<S> {
             Inner::Plain { socket, .. } => socket.connect_info(),
             Inner::Tls { stream, .. } => stream.get_ref().0.connect_info(),
         };
-        let line = self.watch.as_ref().map(|watch| Arc::clone(&watch.seat.line));
-        Connection { peer: self.inner.peer().cloned(), socket, line }
+        let state = self.watchdog.as_ref().map(|watchdog| Arc::clone(&watchdog.permit.state));
+        Connection { peer: self.inner.peer().cloned(), socket, state }
     }
 }
 
@@ -134,13 +133,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Inner<S> {
                 let before = buf.filled().len();
                 ready!(Pin::new(socket).poll_read(cx, buf))?;
                 let first = buf.filled().get(before).copied();
-                if let Some((troubles, address)) = expects_http.take()
+                if let Some((failures, address)) = expects_http.take()
                     && first == Some(ALERT)
                 {
                     let why = format!(
-                        "{address} speaks TLS and this side does not: name credentials, which quarry keys makes"
+                        "{address} speaks TLS and this side does not: configure credentials created with quarry keys"
                     );
-                    troubles.note(&address, Some(&why));
+                    failures.record(&address, Some(&why));
                     return Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, why)));
                 }
                 Poll::Ready(Ok(()))
@@ -153,11 +152,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Inner<S> {
 impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Stream<S> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        this.watch(cx)?;
+        this.watchdog(cx)?;
         let before = buf.filled().len();
         ready!(Pin::new(&mut this.inner).poll_read(cx, buf))?;
-        if let Some(watch) = &mut this.watch {
-            watch.heard = watch.heard.saturating_add(buf.filled().len() - before);
+        if let Some(watchdog) = &mut this.watchdog {
+            watchdog.received_bytes = watchdog.received_bytes.saturating_add(buf.filled().len() - before);
         }
         Poll::Ready(Ok(()))
     }
@@ -166,7 +165,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Stream<S> {
 impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Stream<S> {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        this.watch(cx)?;
+        this.watchdog(cx)?;
         match &mut this.inner {
             Inner::Plain { socket, .. } => Pin::new(socket).poll_write(cx, buf),
             Inner::Tls { stream, .. } => Pin::new(stream).poll_write(cx, buf),
@@ -179,7 +178,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Stream<S> {
         bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        this.watch(cx)?;
+        this.watchdog(cx)?;
         match &mut this.inner {
             Inner::Plain { socket, .. } => Pin::new(socket).poll_write_vectored(cx, bufs),
             Inner::Tls { stream, .. } => Pin::new(stream).poll_write_vectored(cx, bufs),
@@ -195,7 +194,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Stream<S> {
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        this.watch(cx)?;
+        this.watchdog(cx)?;
         match &mut this.inner {
             Inner::Plain { socket, .. } => Pin::new(socket).poll_flush(cx),
             Inner::Tls { stream, .. } => Pin::new(stream).poll_flush(cx),

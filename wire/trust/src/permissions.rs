@@ -1,14 +1,14 @@
-//! Which role may make which call: this table, and nothing else. What is not listed is called by nobody.
+//! The table of which roles may make which calls. Unlisted calls are denied.
 //!
-//! Some calls are about one node or one writer; that the caller is the one is checked where the call is served (see [`crate::Caller`]).
+//! For calls that concern a specific node or writer, the service also checks the identity (see [`crate::Caller`]).
 
 use quarry_wire::certificate::Role::{self, Admin, DataNode, Meta, Reader, Writer};
 
-const EVERYONE: &[Role] = &[Meta, DataNode, Writer, Reader, Admin];
+const ALL_ROLES: &[Role] = &[Meta, DataNode, Writer, Reader, Admin];
 
-/// The calls, by path.
+/// The allowed roles, by method path.
 const CALLS: &[(&str, &[Role])] = &[
-    ("/quarry.v1.Control/Describe", EVERYONE),
+    ("/quarry.v1.Control/Describe", ALL_ROLES),
     ("/quarry.v1.Control/CreateNamespace", &[Admin]),
     ("/quarry.v1.Control/Grant", &[Writer]),
     ("/quarry.v1.Control/Publish", &[DataNode]),
@@ -28,7 +28,7 @@ const CALLS: &[(&str, &[Role])] = &[
     ("/quarry.v1.Registry/Resign", &[DataNode]),
     ("/quarry.v1.Registry/CheckCopy", &[DataNode]),
     ("/quarry.v1.Admin/Bootstrap", &[Admin]),
-    // A meta node that makes the cluster, or takes another in, looks whether that one is blank.
+    // During bootstrap and membership changes, a meta node checks that its peer is blank.
     ("/quarry.v1.Admin/Status", &[Admin, Meta]),
     ("/quarry.v1.Admin/StateHash", &[Admin]),
     ("/quarry.v1.Admin/SaveGroup", &[Admin]),
@@ -54,40 +54,40 @@ const CALLS: &[(&str, &[Role])] = &[
     ("/quarry.raft.v1.Peer/Link", &[Meta]),
     ("/quarry.raft.v1.Peer/AskSnapshot", &[Meta]),
     ("/quarry.raft.v1.Peer/SendSnapshot", &[Meta]),
-    ("/grpc.health.v1.Health/Check", EVERYONE),
-    ("/grpc.health.v1.Health/List", EVERYONE),
-    ("/grpc.health.v1.Health/Watch", EVERYONE),
+    ("/grpc.health.v1.Health/Check", ALL_ROLES),
+    ("/grpc.health.v1.Health/List", ALL_ROLES),
+    ("/grpc.health.v1.Health/Watch", ALL_ROLES),
 ];
 
-/// The roles that may make the call with this path (`/package.Service/Method`); none if there is no such call.
+/// The roles that may call `path` (`/package.Service/Method`), or `None` for an unknown method.
 #[must_use]
 pub fn callers(path: &str) -> Option<&'static [Role]> {
     CALLS.iter().find(|(call, _)| *call == path).map(|(_, roles)| *roles)
 }
 
-/// Whose calls share a room (see [`crate::Door::admission`]).
+/// Selects the admission budget of a call (see [`crate::ListenerPolicy::admission`]).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Kind {
-    /// Of meta nodes to each other.
+pub(crate) enum CallKind {
+    /// Raft traffic between meta nodes.
     Raft,
-    /// Of nodes to others, for anything else.
+    /// Other calls between nodes.
     Node,
-    /// Of administrators.
+    /// Administrative calls.
     Admin,
-    /// Questions whether a server is well.
+    /// Health checks.
     Health,
-    /// Of everybody else.
+    /// All other calls.
     Client,
 }
 
-/// Whose call the one with this path is, by who may make it.
-pub(crate) fn kind(path: &str) -> Kind {
+/// Classifies a method by the roles that may call it.
+pub(crate) fn kind(path: &str) -> CallKind {
     match callers(path) {
-        Some([Meta]) if path.starts_with("/quarry.raft.") => Kind::Raft,
-        Some([Meta] | [DataNode]) => Kind::Node,
-        Some([Admin, ..]) => Kind::Admin,
-        Some(_) if path.starts_with("/grpc.health.") => Kind::Health,
-        Some(_) | None => Kind::Client,
+        Some([Meta]) if path.starts_with("/quarry.raft.") => CallKind::Raft,
+        Some([Meta] | [DataNode]) => CallKind::Node,
+        Some([Admin, ..]) => CallKind::Admin,
+        Some(_) if path.starts_with("/grpc.health.") => CallKind::Health,
+        Some(_) | None => CallKind::Client,
     }
 }
 
@@ -96,7 +96,7 @@ mod tests {
     use super::*;
     use std::collections::BTreeSet;
 
-    /// Paths of all calls in a file of services.
+    /// The method paths defined in a `.proto` file.
     fn calls_in(file: &str) -> BTreeSet<String> {
         let (mut package, mut service) = (String::new(), String::new());
         let mut calls = BTreeSet::new();
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn every_call_that_is_served_says_who_may_make_it_and_no_other_is_listed() {
+    fn the_table_lists_exactly_the_served_methods() {
         let mut served = calls_in(include_str!("../../proto/proto/quarry.proto"));
         served.append(&mut calls_in(include_str!("../../../raft/proto/peer.proto")));
         assert!(served.len() > 20, "{served:?}");
@@ -125,20 +125,20 @@ mod tests {
     }
 
     #[test]
-    fn every_call_has_its_room_by_who_makes_it() {
+    fn methods_are_classified_by_their_callers() {
         for (path, expected) in [
-            ("/quarry.raft.v1.Peer/Link", Kind::Raft),
-            ("/quarry.raft.v1.Peer/SendSnapshot", Kind::Raft),
-            ("/quarry.v1.Control/Publish", Kind::Node),
-            ("/quarry.v1.Registry/Heartbeat", Kind::Node),
-            ("/quarry.v1.DataNode/Confirm", Kind::Node),
-            ("/quarry.v1.DataNode/MoveCopies", Kind::Node),
-            ("/quarry.v1.Admin/Status", Kind::Admin),
-            ("/quarry.v1.Control/CreateNamespace", Kind::Admin),
-            ("/grpc.health.v1.Health/Watch", Kind::Health),
-            ("/quarry.v1.Control/Describe", Kind::Client),
-            ("/quarry.v1.Control/Grant", Kind::Client),
-            ("/quarry.v1.Control/Frobnicate", Kind::Client),
+            ("/quarry.raft.v1.Peer/Link", CallKind::Raft),
+            ("/quarry.raft.v1.Peer/SendSnapshot", CallKind::Raft),
+            ("/quarry.v1.Control/Publish", CallKind::Node),
+            ("/quarry.v1.Registry/Heartbeat", CallKind::Node),
+            ("/quarry.v1.DataNode/Confirm", CallKind::Node),
+            ("/quarry.v1.DataNode/MoveCopies", CallKind::Node),
+            ("/quarry.v1.Admin/Status", CallKind::Admin),
+            ("/quarry.v1.Control/CreateNamespace", CallKind::Admin),
+            ("/grpc.health.v1.Health/Watch", CallKind::Health),
+            ("/quarry.v1.Control/Describe", CallKind::Client),
+            ("/quarry.v1.Control/Grant", CallKind::Client),
+            ("/quarry.v1.Control/Frobnicate", CallKind::Client),
         ] {
             assert_eq!(kind(path), expected, "{path}");
         }
@@ -146,7 +146,7 @@ mod tests {
 
     #[test]
     fn a_reader_changes_nothing_and_only_a_data_node_publishes() {
-        let may = |role: Role| -> Vec<&str> {
+        let allowed = |role: Role| -> Vec<&str> {
             CALLS
                 .iter()
                 .filter(|(_, roles)| roles.contains(&role))
@@ -156,11 +156,11 @@ mod tests {
         };
         let reads = ["Describe", "Resolve", "Pin", "RenewPin", "ReleasePin", "Exists", "List"]
             .map(|call| format!("/quarry.v1.Control/{call}"));
-        // A report of damage is no word that counts: the node looks itself.
-        let asks = ["RegionRecord", "ReportDamage"].map(|call| format!("/quarry.v1.DataNode/{call}"));
-        let reads = [&reads[..], &asks[..]].concat();
-        assert_eq!(may(Reader), reads);
-        assert!(reads.iter().all(|path| may(Writer).contains(&path.as_str())), "a writer reads as well");
+        // A damage report alone changes nothing: the data node verifies the copy itself.
+        let data_node_calls = ["RegionRecord", "ReportDamage"].map(|call| format!("/quarry.v1.DataNode/{call}"));
+        let reads = [&reads[..], &data_node_calls[..]].concat();
+        assert_eq!(allowed(Reader), reads);
+        assert!(reads.iter().all(|path| allowed(Writer).contains(&path.as_str())), "a writer reads as well");
         for path in ["/quarry.v1.Control/Publish", "/quarry.v1.DataNode/Confirm", "/quarry.v1.Registry/Heartbeat"] {
             assert_eq!(callers(path), Some(&[DataNode][..]));
         }
