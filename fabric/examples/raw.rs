@@ -1,13 +1,14 @@
-//! What this layer costs, over loopback: GiB/s and median latency of writes and reads through endpoints, beside plain libfabric
-//! ([`quarry_fabric::reference`]) on the same target, in turns.
+//! Measures this crate's overhead over loopback: throughput and median latency of reads and writes, alternating with
+//! plain libfabric ([`quarry_fabric::baseline`]) against the same target.
 //!
-//! `cargo run --release -p quarry-fabric --example raw [seconds per cell [part of a cell's name]]`. Starts itself again as the
-//! target process.
+//! Usage: `cargo run --release -p quarry-fabric --example raw [seconds per cell [cell name filter]]`. The program
+//! spawns itself as the target process.
 
 use quarry_fabric::{
     Access, Endpoint, EndpointConfig, FabricAddress, LocalSpan, Memory, OperationError, Peer, Provider, RemoteSpan,
-    Wait, library_version,
-    reference::{Load, RawClient, Way},
+    Wait,
+    baseline::{Load, RawClient, TransferDirection},
+    library_version,
 };
 use std::{
     error::Error,
@@ -23,7 +24,7 @@ type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
 const REGION: usize = 256 << 20;
 const BIND: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
-/// Turns of each side per row, of which the best counts: what else runs on a machine only makes a turn worse.
+/// Runs per side and row. The best one counts, because background load can only slow a run down.
 const TURNS: usize = 7;
 
 fn main() -> Outcome<()> {
@@ -37,7 +38,7 @@ fn main() -> Outcome<()> {
     measure(&runtime, Duration::from_secs_f64(seconds), &filter)
 }
 
-/// Lends memory until its standard input ends.
+/// Serves memory until standard input closes.
 fn target() -> Outcome<()> {
     let provider = Provider::detect()?;
     let endpoint = Endpoint::open(EndpointConfig { provider, bind: BIND, port: None, spin: Duration::ZERO })?;
@@ -52,7 +53,7 @@ fn target() -> Outcome<()> {
     Ok(())
 }
 
-/// What one side did in one turn.
+/// The result of one run.
 #[derive(Clone, Copy, Default)]
 struct Figure {
     gib_per_second: f64,
@@ -72,7 +73,7 @@ fn measure(runtime: &Runtime, time: Duration, filter: &str) -> Outcome<()> {
     let mut line = String::new();
     BufReader::new(child.stdout.take().ok_or("no output")?).read_line(&mut line)?;
     let mut numbers = line.split_whitespace();
-    let mut number = || numbers.next().ok_or("the target said too little");
+    let mut number = || numbers.next().ok_or("incomplete output from the target");
     let (base, read_key, write_key): (u64, u64, u64) = (number()?.parse()?, number()?.parse()?, number()?.parse()?);
     let address: Vec<u8> = numbers.map(str::parse).collect::<Result<_, _>>()?;
     let address = FabricAddress::from_bytes(&address)?;
@@ -86,24 +87,27 @@ fn measure(runtime: &Runtime, time: Duration, filter: &str) -> Outcome<()> {
         "{:<24} {:>9} {:>9}   {:>9} {:>9} {:>6}   {:>6} {:>8}",
         "cell", "GiB/s", "p50 us", "raw GiB/s", "p50 us", "depth", "rate", "latency"
     )?;
-    for (way, key) in [(Way::Write, write_key), (Way::Read, read_key)] {
+    for (direction, key) in [(TransferDirection::Write, write_key), (TransferDirection::Read, read_key)] {
         for (size, bytes) in [("4KiB", 4 << 10), ("64KiB", 64 << 10), ("1MiB", 1 << 20), ("4MiB", 4 << 20)] {
             for (name, depth, spins, raw_depths) in [
                 ("depth1/spin", 1, true, vec![1]),
                 ("depth1/sleep", 1, false, vec![1]),
                 ("depth16", 16, false, vec![1, 2, 4, 8, 16]),
             ] {
-                let cell = format!("{}/{size}/{name}", if way == Way::Write { "write" } else { "read" });
+                let cell =
+                    format!("{}/{size}/{name}", if direction == TransferDirection::Write { "write" } else { "read" });
                 if !cell.contains(filter) {
                     continue;
                 }
                 let remote = RemoteSpan { address: base, key, len: (bytes * depth.max(16)) as u64 };
                 let (mut ours, mut theirs) = (Vec::new(), vec![Vec::new(); raw_depths.len()]);
                 for _ in 0..TURNS {
-                    ours.push(runtime.block_on(through_endpoint(&address, way, remote, bytes, depth, spins, time))?);
+                    ours.push(
+                        runtime.block_on(through_endpoint(&address, direction, remote, bytes, depth, spins, time))?,
+                    );
                     for (depth, theirs) in raw_depths.iter().zip(&mut theirs) {
                         let mut client = RawClient::open(&provider, BIND, &address, 16 * bytes)?;
-                        let load = Load { way, bytes, depth: *depth, time };
+                        let load = Load { direction, bytes, depth: *depth, time };
                         // The first run connects and warms up.
                         client.run(remote, Load { time: time / 4, ..load })?;
                         let run = client.run(remote, load)?;
@@ -135,10 +139,10 @@ fn measure(runtime: &Runtime, time: Duration, filter: &str) -> Outcome<()> {
     Ok(())
 }
 
-/// Tasks on one endpoint, each with one operation at a time. A new endpoint, as for the other side.
+/// Runs `depth` tasks with one operation in flight each. Opens a new endpoint, as the baseline does.
 async fn through_endpoint(
     address: &FabricAddress,
-    way: Way,
+    direction: TransferDirection,
     remote: RemoteSpan,
     bytes: usize,
     depth: usize,
@@ -158,7 +162,7 @@ async fn through_endpoint(
                 let span = LocalSpan::new(&local, lane * bytes..(lane + 1) * bytes)?;
                 let remote =
                     RemoteSpan { address: remote.address + (lane * bytes) as u64, len: bytes as u64, ..remote };
-                Ok(tokio::spawn(repeat(endpoint.clone(), peer.clone(), way, span, remote, spins, begun + time)))
+                Ok(tokio::spawn(repeat(endpoint.clone(), peer.clone(), direction, span, remote, spins, begun + time)))
             })
             .collect::<Outcome<_>>()?;
         let mut latencies = Vec::new();
@@ -177,7 +181,7 @@ async fn through_endpoint(
 async fn repeat(
     endpoint: Endpoint,
     peer: Peer,
-    way: Way,
+    direction: TransferDirection,
     local: LocalSpan,
     remote: RemoteSpan,
     spins: bool,
@@ -188,12 +192,12 @@ async fn repeat(
         let begun = Instant::now();
         let deadline = begun + Duration::from_secs(10);
         let wait = if spins { Wait::spinning_until(deadline) } else { Wait::until(deadline) };
-        match way {
-            Way::Write => endpoint.write(&peer, local.clone(), remote, wait).await?,
-            Way::Read => endpoint.read(&peer, local.clone(), remote, wait).await?,
+        match direction {
+            TransferDirection::Write => endpoint.write(&peer, local.clone(), remote, wait).await?,
+            TransferDirection::Read => endpoint.read(&peer, local.clone(), remote, wait).await?,
         }
         latencies.push(begun.elapsed());
-        // At least one, also on a machine that let the time pass without us.
+        // Check last, so that there is at least one sample even on an overloaded machine.
         if Instant::now() >= until {
             return Ok(latencies);
         }

@@ -1,6 +1,6 @@
-//! Where an endpoint is reached. Keeps the raw bytes of `fi_getname`, which only the provider understands; reads IP and port out
-//! of socket addresses for people and for tests. Whether a peer's bytes fit an endpoint is checked before libfabric sees them,
-//! which would read past the end of short ones.
+//! Endpoint addresses: the provider-specific bytes of `fi_getname`. Socket addresses also expose their IP and port.
+//!
+//! A peer's address is validated before it is passed to libfabric, which would read past the end of a short one.
 
 use crate::FabricError;
 use std::{
@@ -8,20 +8,20 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
-/// Longest address that we pass to libfabric: that of a `sockaddr_storage`.
+/// Maximum address length: the size of `sockaddr_storage`.
 pub(crate) const ADDRESS_BYTES_MAX: usize = 128;
 
-/// The address of an [`Endpoint`](crate::Endpoint), as its provider writes it.
+/// The address of an [`Endpoint`](crate::Endpoint), in its provider's format.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FabricAddress {
     bytes: Box<[u8]>,
 }
 
 impl FabricAddress {
-    /// Takes the bytes that another endpoint's [`as_bytes`](Self::as_bytes) gave.
+    /// Wraps the output of [`as_bytes`](Self::as_bytes).
     ///
     /// # Errors
-    /// [`FabricError::BadAddress`] if they are empty or longer than any address.
+    /// [`FabricError::BadAddress`] if `bytes` is empty or longer than any address.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, FabricError> {
         if bytes.is_empty() || bytes.len() > ADDRESS_BYTES_MAX {
             return Err(FabricError::BadAddress {
@@ -32,7 +32,7 @@ impl FabricAddress {
         Ok(Self { bytes: bytes.into() })
     }
 
-    /// A socket address, as the `net` and `tcp` providers write it.
+    /// A socket address in the format of the `net` and `tcp` providers.
     #[expect(clippy::host_endian_bytes, reason = "sa_family is in the host's order by definition")]
     #[cfg(feature = "fake")]
     pub(crate) fn of_socket(ip: Ipv4Addr, port: u16) -> Self {
@@ -74,13 +74,13 @@ impl FabricAddress {
         Some(u16::from_be_bytes(port))
     }
 
-    /// Refuses a peer's address that differs in kind from `self`, which is ours.
+    /// Checks that `peer` has the same length and family as this local address.
     pub(crate) fn check_kind_of(&self, peer: &Self) -> Result<(), FabricError> {
         let kind = |address: &Self| match address.family() {
             Some(family) => format!("{} bytes of address family {family}", address.bytes.len()),
             None => format!("{} bytes", address.bytes.len()),
         };
-        // Only socket addresses name a family that we understand; other kinds are told apart by their length alone.
+        // Only socket addresses have a known family field. Other kinds are compared by length.
         let same_family = self.ip().is_none() || self.family() == peer.family();
         if self.bytes.len() == peer.bytes.len() && same_family {
             return Ok(());

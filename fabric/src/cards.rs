@@ -1,19 +1,19 @@
-//! Which providers can keep what this crate promises, and what they need for it.
+//! Requirements that a provider must meet for this crate's guarantees.
 //!
-//! Decides by name, version and settings alone, so that it can be tested without a card. What stands here about cards comes from libfabric's
-//! documentation and source: none of it was ever run on one.
+//! The checks use only name, version and settings, so they can be tested without RDMA hardware. The rules for hardware
+//! come from libfabric's documentation and source and have never been run on a real card.
 
 use crate::FabricError;
 
-/// The first `ofi_rxm` whose endpoints connect again after a refused operation: 1.18.1, as providers number themselves.
+/// The first `ofi_rxm` version (1.18.1) whose endpoints reconnect after a refused operation.
 const RECONNECTS_SINCE: ProviderVersion = ProviderVersion { release: 118, revision: 10 };
 
-/// What an endpoint has to do beyond libfabric's interface.
+/// Provider properties that need special handling.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Traits {
-    /// It is a card's: it has no address on the loopback interface.
+    /// The provider drives RDMA hardware, so it has no loopback address.
     pub(crate) is_card: bool,
-    /// A completed write may still be on its way from the card to the memory. A read of its last byte through the same endpoint pushes it there.
+    /// A completed write may not have reached memory yet. Reading its last byte through the same endpoint flushes it.
     pub(crate) reads_back: bool,
 }
 
@@ -29,16 +29,16 @@ impl ProviderVersion {
         Self { release: version >> 16, revision: version & 0xffff }
     }
 
-    /// The latest one that comes with this major and minor version of the library.
+    /// The highest provider version for this major and minor library version.
     pub(crate) fn latest_of((major, minor): (u32, u32)) -> Self {
         Self { release: major * 100 + minor, revision: 90 }
     }
 }
 
-/// What is to be done for this provider.
+/// Returns the traits of the provider `name`.
 ///
 /// # Errors
-/// [`FabricError::ProviderUnsupported`] for one whose memory keys or endpoints do not do what we need.
+/// [`FabricError::ProviderUnsupported`] if its memory keys or endpoints cannot provide the guarantees.
 pub(crate) fn traits(name: &str) -> Result<Traits, FabricError> {
     let unsupported = |why| Err(FabricError::ProviderUnsupported { name: name.to_owned(), why });
     let has = |layer: &str| name.split(';').any(|part| part.eq_ignore_ascii_case(layer));
@@ -54,7 +54,8 @@ pub(crate) fn traits(name: &str) -> Result<Traits, FabricError> {
     Ok(Traits { is_card, reads_back: is_card })
 }
 
-/// Whether the provider that was found keeps fences on a card. `cache_monitor` is what `FI_MR_CACHE_MONITOR` was when libfabric was loaded.
+/// Checks that a hardware provider supports fencing. `cache_monitor` is the value of `FI_MR_CACHE_MONITOR` when
+/// libfabric was loaded.
 ///
 /// # Errors
 /// [`FabricError::ProviderTooOld`], [`FabricError::RegistrationCache`].
@@ -87,7 +88,7 @@ mod tests {
     const CURRENT: ProviderVersion = ProviderVersion { release: 205, revision: 10 };
 
     #[test]
-    fn providers_over_sockets_need_nothing() {
+    fn socket_providers_have_no_special_requirements() {
         for name in ["net", "tcp", "sockets", "tcp;ofi_rxm"] {
             let traits = traits(name).unwrap();
             assert_eq!(traits, Traits::default());
@@ -108,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn verbs_starts_only_where_endpoints_connect_again_after_a_refusal() {
+    fn verbs_requires_a_version_that_reconnects_after_a_refusal() {
         let traits = traits(VERBS).unwrap();
         let at = |release, revision| check(VERBS, traits, ProviderVersion { release, revision }, Some("disabled"));
         let refused = at(117, 0).unwrap_err().to_string();

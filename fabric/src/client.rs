@@ -1,9 +1,10 @@
-//! An endpoint that comes back: opened at its first use, and again after an operation's deadline closed it.
+//! An endpoint that opens on first use and reopens after a missed deadline has closed it.
 //!
-//! Decides when to open, which memory to register there and which peers to keep. Leaves retries to its callers: a failed or
-//! closed operation is reported, and only the next one finds a new endpoint. One silent peer closes the endpoint for all, so
-//! whoever talks to many keeps one of these per peer and role; reads and writes apart, since a refused write tears down its
-//! connection.
+//! It caches registrations and peers. It does not retry: a failed operation returns its error, and the next one gets a
+//! new endpoint.
+//!
+//! One unresponsive peer closes the endpoint for all peers, so callers should keep one per peer. They should also
+//! separate reads from writes, because a refused write tears down its connection.
 
 use crate::{
     Access, Endpoint, EndpointConfig, FabricAddress, FabricError, LocalSpan, Memory, OperationError, Peer, Pieces,
@@ -12,26 +13,26 @@ use crate::{
 use parking_lot::Mutex;
 use std::{collections::HashMap, fmt, ops::Range, sync::Arc};
 
-/// Peers that are kept connected; beyond, the one that was used least recently is forgotten.
+/// Maximum number of cached peers. The least recently used one is evicted.
 const PEERS_MAX: usize = 64;
 
-/// Local bytes of an operation on a [`ClientEndpoint`], held until it has completed or its endpoint is closed.
+/// The local buffer of an operation on a [`ClientEndpoint`]. Held until the operation completes or its endpoint closes.
 #[derive(Clone)]
 pub struct LocalBuffer {
     memory: Arc<Memory>,
     range: Range<usize>,
-    /// Keeps everybody else from its bytes.
+    /// Prevents other access to the span's bytes.
     span: Option<Arc<Span>>,
 }
 
 impl LocalBuffer {
-    /// The bytes `range` of `memory`; out-of-range ones are refused by the operation.
+    /// The bytes `range` of `memory`. The operation checks the bounds.
     #[must_use]
     pub fn new(memory: &Arc<Memory>, range: Range<usize>) -> Self {
         Self { memory: Arc::clone(memory), range, span: None }
     }
 
-    /// The bytes `range` of `span`, counted from its start. The operation holds the span until it is over.
+    /// The bytes `range` of `span`, relative to its start. The operation holds the span until it ends.
     ///
     /// # Errors
     /// [`FabricError::OutOfRange`].
@@ -47,7 +48,7 @@ impl fmt::Debug for LocalBuffer {
     }
 }
 
-/// An endpoint for our own operations that opens itself again after it was closed by a deadline.
+/// An endpoint for outgoing operations that reopens after a missed deadline.
 pub struct ClientEndpoint {
     config: EndpointConfig,
     state: Mutex<State>,
@@ -55,9 +56,9 @@ pub struct ClientEndpoint {
 
 #[derive(Default)]
 struct State {
-    /// Set by `close`, for good.
+    /// Set permanently by `close`.
     closed: bool,
-    /// Registered on every endpoint that is opened, by address.
+    /// Memory whose registration is cached, by start address.
     kept: HashMap<usize, Arc<Memory>>,
     live: Option<Live>,
     opened: u64,
@@ -71,19 +72,19 @@ struct Live {
 }
 
 impl ClientEndpoint {
-    /// Nothing is opened before the first operation.
+    /// Creates a client. The first operation opens the endpoint.
     #[must_use]
     pub fn new(config: EndpointConfig) -> Self {
         Self { config, state: Mutex::default() }
     }
 
-    /// Keeps all of `memory` registered, now and on every later endpoint. Other memory can be used as well; it is registered
-    /// for each operation, which costs a microsecond on `net` and `tcp`, and milliseconds on cards.
+    /// Keeps `memory` registered on the current and all later endpoints. Other memory is registered per operation,
+    /// which costs a microsecond on `net` and `tcp` and milliseconds on RDMA hardware.
     pub fn keep_registered(&self, memory: &Arc<Memory>) {
         self.state.lock().kept.insert(memory.start().addr(), Arc::clone(memory));
     }
 
-    /// Keeps a pool registered, like other memory.
+    /// Like [`keep_registered`](Self::keep_registered), for a pool.
     pub fn keep_pool(&self, pool: &Arc<Pool>) {
         self.keep_registered(pool.memory());
     }
@@ -102,7 +103,7 @@ impl ClientEndpoint {
         }
     }
 
-    /// See [`Endpoint::write`]. The peer is connected if it was not.
+    /// See [`Endpoint::write`]. Connects to the peer if necessary.
     ///
     /// # Errors
     /// See [`OperationError`]; after [`OperationError::Deadline`] the next operation opens another endpoint.
@@ -117,7 +118,7 @@ impl ClientEndpoint {
         endpoint.write(&peer, local, remote, wait).await
     }
 
-    /// See [`Endpoint::read`]. The peer is connected if it was not.
+    /// See [`Endpoint::read`]. Connects to the peer if necessary.
     ///
     /// # Errors
     /// See [`OperationError`]; after [`OperationError::Deadline`] the next operation opens another endpoint.
@@ -132,19 +133,19 @@ impl ClientEndpoint {
         endpoint.read(&peer, local, remote, wait).await
     }
 
-    /// Forgets a peer, for instance a lane that is no more. Operations in flight to it go on.
+    /// Removes a peer, such as a closed lane, from the cache. Operations in flight to it continue.
     pub fn disconnect(&self, peer: &FabricAddress) {
         let forgotten = self.state.lock().live.as_mut().and_then(|live| live.peers.remove(peer));
         drop(forgotten);
     }
 
-    /// How many endpoints it has opened so far.
+    /// The number of endpoints opened so far.
     #[must_use]
     pub fn times_opened(&self) -> u64 {
         self.state.lock().opened
     }
 
-    /// Closes it for good: operations in flight fail with [`OperationError::Closed`], and so do all later ones.
+    /// Closes the client permanently. Operations in flight and all later ones fail with [`OperationError::Closed`].
     pub fn close(&self) {
         let live = {
             let mut state = self.state.lock();
@@ -156,7 +157,7 @@ impl ClientEndpoint {
         }
     }
 
-    /// An open endpoint, the peer and the bytes on it.
+    /// Opens the endpoint, connects the peer and registers the buffers, as far as necessary.
     fn prepare(
         &self,
         address: &FabricAddress,

@@ -1,20 +1,19 @@
-//! Endpoints, peers, and the life of an operation from call to outcome.
+//! Endpoints, peers, and the lifecycle of an operation.
 //!
-//! Decides how operations are posted, bounded and ended, and how an endpoint is closed. Leaves the waiting for the network to
-//! `poller.rs`, reopening to `client.rs`, and retries of operations to the callers.
+//! This module posts operations, limits their number and duration, and closes endpoints. `poller.rs` waits for network
+//! events, `client.rs` reopens endpoints, and callers retry failed operations.
 //!
-//! Keeps, with one lock: calls into libfabric hold `gate` for reading, `close` takes it for writing. So nobody is inside
-//! libfabric while an endpoint is closed, and nobody gets in afterwards. Nothing that could enter again (wakers, dropped peers)
-//! runs while the gate is held.
+//! Calls into libfabric hold `gate` for reading and `close` takes it for writing, so no call overlaps or follows the
+//! close. Code that could re-enter (wakers, peer destructors) never runs while `gate` is held.
 
 use crate::{
     Access, FabricAddress, FabricError, LocalSpan, Memory, OperationError, Pieces, Pool, PoolRegistration, Provider,
     Registration, RemoteSpan, Wait,
-    carrier::{Domain, Wires},
+    backend::{Domain, RawEndpoint},
     metrics::Meters,
     operation::{Op, Outcome, Pending, Permits},
-    poller::{Poller, Watch, Why},
-    raw::{self, Direction, Order, Source},
+    poller::{Poller, WakeReason, Watch},
+    raw::{self, BindAddress, Direction, PostRequest},
 };
 use parking_lot::{Mutex, RwLock};
 use std::{
@@ -33,64 +32,65 @@ use tokio::{
     time::{Instant, sleep_until, timeout_at},
 };
 
-/// Operations in flight on one endpoint at most.
+/// Maximum operations in flight per endpoint.
 const DEPTH_MAX: usize = 192;
-/// Operations in flight to one peer at most: a silent peer must not take the room of the others.
+/// Maximum operations in flight per peer, so that an unresponsive peer cannot starve the others.
 const PEER_DEPTH_MAX: usize = 64;
-/// First and longest pause before a post is tried again that the provider had no room or no connection for.
-const RETRY_FIRST: Duration = Duration::from_millis(1);
-const RETRY_LONGEST: Duration = Duration::from_millis(10);
-/// Rounds of progress for one endpoint before others have their turn.
+/// Bounds of the backoff after a post fails because the provider's queue is full or it is not yet connected.
+const BACKOFF_MIN: Duration = Duration::from_millis(1);
+const BACKOFF_MAX: Duration = Duration::from_millis(10);
+/// Maximum consecutive polls of one endpoint before the poller serves the others.
 const ROUNDS: usize = 64;
-/// Looks in a row that found nothing to finish, after which an endpoint with operations in flight is left alone. One does not
-/// tell: `net` of libfabric 1.17 reads what begins a message in one look and its bytes in the next, and lets us sleep in between.
-/// While the socket's buffer is full nothing more arrives, and so no new readiness would wake us.
-const LOOKS_IN_VAIN: usize = 3;
+/// Consecutive empty polls after which an endpoint with operations in flight counts as idle.
+///
+/// One is not enough: `net` in libfabric 1.17 reads a message's header in one poll and its payload in the next, and
+/// permits sleeping in between. If the socket buffer is full, no new data arrives to trigger another wake-up.
+const EMPTY_POLLS_MAX: usize = 3;
 
-/// How much longer an operation is spun for than its endpoint's configuration says, per KiB: what its bytes take on a fabric of 2 GiB/s.
+/// Extra spin time per KiB: the transfer time at 2 GiB/s.
 const SPIN_PER_KIB: Duration = Duration::from_nanos(480);
-/// Longest time that is spun for because of an operation's bytes.
+/// Upper bound of the extra spin time.
 const SPIN_FOR_BYTES_MAX: Duration = Duration::from_millis(1);
 
-/// After so many operations in a row that were spun for in vain, only one of so many is spun for.
-const VAIN_MAX: u32 = 4;
-const VAIN_PROBE: u32 = 32;
+/// After this many consecutive unsuccessful spins, only one operation in [`SPIN_PROBE_INTERVAL`] spins.
+const SPIN_MISSES_MAX: u32 = 4;
+const SPIN_PROBE_INTERVAL: u32 = 32;
 
-/// Of the registration that what was written is read back to.
+/// Size and key of the registration that receives the read-back after a write.
 const ECHO_BYTES: usize = 1;
 const ECHO_KEY: u64 = 0;
 
-// One silent peer leaves room for at least two others.
+// One unresponsive peer must leave capacity for at least two others.
 const _: () = assert!(PEER_DEPTH_MAX * 3 <= DEPTH_MAX);
 
-/// How an endpoint is to be opened.
+/// The configuration of an endpoint.
 #[derive(Debug, Clone)]
 pub struct EndpointConfig {
     /// Checked provider, see [`Provider::detect`].
     pub provider: Provider,
-    /// The local address that peers reach it at.
+    /// The local address, which peers must be able to reach.
     pub bind: IpAddr,
     /// The port, or none to let the system choose.
     pub port: Option<u16>,
-    /// How long an operation that is [awaited so](Wait::spinning_until) looks for its completion itself before it sleeps, and longer by the
-    /// time that its bytes take. Zero for endpoints that serve.
+    /// How long a [spinning](Wait::spinning_until) operation polls before it sleeps, plus an allowance for its size.
+    /// Use zero for endpoints that serve peers.
     pub spin: Duration,
 }
 
 impl EndpointConfig {
-    /// A good [`spin`](Self::spin) for endpoints whose operations matter to somebody who waits.
+    /// The recommended [`spin`](Self::spin) for latency-sensitive endpoints.
     pub const SPIN: Duration = Duration::from_micros(100);
 }
 
-/// A libfabric endpoint in a domain of its own, served from `open` to `close` by this process's poller thread.
+/// A libfabric endpoint with its own domain. The process's poller thread drives it until it is closed.
 ///
-/// Clones are the same endpoint; it is closed when the last one is dropped, if not before.
+/// Clones share the endpoint. Dropping the last clone closes it.
 #[derive(Clone)]
 pub struct Endpoint {
     owner: Arc<Owner>,
 }
 
-/// Closes the endpoint when the last clone goes; `Core` itself is also held by the poller and by peers.
+/// Closes the endpoint when the last clone is dropped. `Core` cannot, because the poller and peers also hold it.
 struct Owner {
     core: Arc<Core>,
 }
@@ -101,40 +101,40 @@ impl Drop for Owner {
     }
 }
 
-/// What the clones, the poller and the peers share.
+/// State shared by the endpoint's clones, the poller and the peers.
 pub(crate) struct Core {
     /// None once closed.
-    gate: RwLock<Option<Wires>>,
+    gate: RwLock<Option<RawEndpoint>>,
     closed: AtomicBool,
     domain: Arc<Domain>,
     address: FabricAddress,
     number: u64,
     spin: Duration,
-    /// Operations in a row that were spun for in vain or not at all.
-    unspun: AtomicU32,
-    /// Whether the poller watches the descriptor, for an endpoint that is watched on request. Held while that changes: whoever
-    /// finds it set may sleep, since it is taken back only when no operation is in flight.
+    /// Spinning waits since the last successful spin, including skipped ones.
+    spin_misses: AtomicU32,
+    /// Whether the poller is watching the descriptor, for [`Watch::OnRequest`]. Locked while that changes. A task that
+    /// finds it set may sleep, because it is cleared only when no operation is in flight.
     watched: Mutex<bool>,
-    /// Turns of the poller with this endpoint.
-    looks: AtomicU64,
-    /// Operations that the poller finished in a turn of which only the clock told it.
-    found_by_clock: AtomicU64,
-    /// Peers may use its memory, so somebody has to look at all times.
+    /// How often the poller has served this endpoint.
+    polls: AtomicU64,
+    /// Completions that the poller found by a periodic sweep rather than a wake-up.
+    found_by_sweep: AtomicU64,
+    /// Set once memory is registered for peers. The poller must then watch the endpoint permanently.
     serves: AtomicBool,
     poller: &'static Poller,
     pending: Pending,
-    /// Memory that peers may be touching until the endpoint is closed, by its address.
+    /// Memory that peers may access until the endpoint is closed, by start address.
     exposed: Mutex<HashMap<usize, Arc<Memory>>>,
     depth: Arc<Semaphore>,
-    /// Told when the endpoint made progress, for those whose post found no room.
-    moved: Notify,
+    /// Wakes tasks that are waiting to retry a post.
+    progressed: Notify,
     next_local_key: AtomicU64,
-    /// Where the last byte of each write is read back to, on a provider that needs that.
+    /// Receives the last byte of each write, on providers that need a read-back.
     echo: Option<Arc<Registration>>,
     meters: Meters,
 }
 
-/// A peer that an endpoint can reach; forgotten when the last clone and the last operation to it are gone.
+/// A peer of an endpoint. Removed from the address vector when no clone or operation refers to it.
 #[derive(Clone)]
 pub struct Peer {
     entry: Arc<PeerEntry>,
@@ -151,17 +151,18 @@ impl Endpoint {
     /// Opens an endpoint and starts serving it.
     ///
     /// # Errors
-    /// [`FabricError::AddressInUse`], [`FabricError::BindUnspecified`], [`FabricError::NoProvider`], [`FabricError::Library`].
+    /// [`FabricError::AddressInUse`], [`FabricError::BindUnspecified`], [`FabricError::NoProvider`],
+    /// [`FabricError::Library`].
     pub fn open(config: EndpointConfig) -> Result<Self, FabricError> {
         let EndpointConfig { provider, bind, port, spin } = config;
         if bind.is_unspecified() {
             return Err(FabricError::BindUnspecified { ip: bind });
         }
         let poller = Poller::shared()?;
-        let source = Source { ip: bind, port };
+        let source = BindAddress { ip: bind, port };
         let domain = Arc::new(Domain::open(&provider, &source)?);
-        let wires = Wires::open(&domain, &source)?;
-        let descriptor = wires.descriptor();
+        let raw_endpoint = RawEndpoint::open(&domain, &source)?;
+        let descriptor = raw_endpoint.descriptor();
         let echo = || {
             let memory = Memory::allocate(ECHO_BYTES)?;
             Registration::new(&domain, &memory, 0..ECHO_BYTES, Access::Local, ECHO_KEY).map(Arc::new)
@@ -170,30 +171,30 @@ impl Endpoint {
         let core = Arc::new(Core {
             echo,
             closed: AtomicBool::new(false),
-            address: wires.address()?,
+            address: raw_endpoint.address()?,
             number: poller.number(),
             spin,
-            unspun: AtomicU32::new(0),
+            spin_misses: AtomicU32::new(0),
             watched: Mutex::new(false),
-            looks: AtomicU64::new(0),
-            found_by_clock: AtomicU64::new(0),
+            polls: AtomicU64::new(0),
+            found_by_sweep: AtomicU64::new(0),
             serves: AtomicBool::new(false),
             poller,
             pending: Pending::default(),
             exposed: Mutex::default(),
-            // Below the provider's own depth, so that a full queue is ours to wait for.
+            // Stay below the provider's depth, so that tasks wait on the semaphore instead of retrying posts.
             depth: Arc::new(Semaphore::new((domain.transmit_depth() * 3 / 4).clamp(1, DEPTH_MAX))),
-            moved: Notify::new(),
+            progressed: Notify::new(),
             next_local_key: AtomicU64::new(ECHO_KEY + 1),
             meters: Meters::new(),
-            gate: RwLock::new(Some(wires)),
+            gate: RwLock::new(Some(raw_endpoint)),
             domain,
         });
         let endpoint = Self { owner: Arc::new(Owner { core: Arc::clone(&core) }) };
         core.meters.opened.increment(1);
         poller.add(&core, core.number, descriptor, core.watch())?;
-        // Descriptors mean something only after the queue was asked whether one may sleep.
-        core.settle();
+        // The descriptor signals events only after a call to `may_sleep`.
+        core.drive();
         Ok(endpoint)
     }
 
@@ -203,9 +204,8 @@ impl Endpoint {
         self.core().address.clone()
     }
 
-    /// Registers a range of memory. The key is the caller's (random, where it protects something); without one, the next of a
-    /// sequence is taken, which is meant for [`Access::Local`]. Providers of RDMA cards choose keys themselves: see
-    /// [`Registration::key`].
+    /// Registers a range of memory. Pass a random `key` for remote access. `None` selects a sequential key, which suits
+    /// only [`Access::Local`]. Hardware providers choose their own keys: see [`Registration::key`].
     ///
     /// # Errors
     /// [`FabricError::OutOfRange`], [`FabricError::KeyInUse`], [`FabricError::Closed`], [`FabricError::Library`].
@@ -227,12 +227,12 @@ impl Endpoint {
             core.exposed.lock().entry(memory.start().addr()).or_insert_with(|| Arc::clone(memory));
             core.serves.store(true, Ordering::SeqCst);
             drop(gate);
-            core.have_watched();
+            core.ensure_watched();
         }
         Ok(registration)
     }
 
-    /// Registers a pool for local use, under the next key of the sequence.
+    /// Registers a pool for local use, with a sequential key.
     ///
     /// # Errors
     /// [`FabricError::Closed`], [`FabricError::Library`].
@@ -246,14 +246,14 @@ impl Endpoint {
         PoolRegistration::new(&core.domain, pool, key)
     }
 
-    /// Local pieces that one operation may have here: what the provider takes, at most [`PIECES_MAX`](crate::PIECES_MAX).
+    /// The provider's limit of local pieces per operation, at most [`PIECES_MAX`](crate::PIECES_MAX).
     #[must_use]
     pub fn pieces_max(&self) -> usize {
         self.core().domain.pieces_max()
     }
 
-    /// Makes a peer known. Nothing is sent: the connection is made by the first operation, and again by the next one after it
-    /// broke, also to another process at the same address.
+    /// Adds a peer without sending anything. The first operation connects. After a disconnect the next operation
+    /// reconnects, even if another process now has the address.
     ///
     /// # Errors
     /// [`FabricError::BadAddress`], [`FabricError::Closed`], [`FabricError::Library`].
@@ -261,15 +261,15 @@ impl Endpoint {
         let core = self.core();
         core.address.check_kind_of(peer)?;
         let gate = core.gate.read();
-        let wires = gate.as_ref().ok_or(FabricError::Closed { what: "endpoint" })?;
-        let number = wires.insert(peer)?;
+        let raw_endpoint = gate.as_ref().ok_or(FabricError::Closed { what: "endpoint" })?;
+        let number = raw_endpoint.insert(peer)?;
         drop(gate);
         let depth = Arc::new(Semaphore::new(PEER_DEPTH_MAX));
         let entry = PeerEntry { core: Arc::clone(core), number, address: peer.clone(), depth };
         Ok(Peer { entry: Arc::new(entry) })
     }
 
-    /// Writes local bytes, of one piece or several, to a peer. `Ok` means that they are visible in the target's memory.
+    /// Writes one or more local pieces to a peer. `Ok` means that the bytes are visible in the target's memory.
     ///
     /// Needs a tokio runtime with its timer. Dropping the future does not cancel the write.
     ///
@@ -289,7 +289,7 @@ impl Endpoint {
         self.core().run(Direction::Read, peer, LocalSpan::new(echo, 0..1)?.into(), last, wait).await
     }
 
-    /// Reads a peer's bytes into local memory, of one piece or several. `Ok` means that they are there; what they are worth is the caller's to check.
+    /// Reads a peer's bytes into one or more local pieces. The caller must validate the contents.
     ///
     /// Needs a tokio runtime with its timer. Dropping the future does not cancel the read.
     ///
@@ -305,38 +305,38 @@ impl Endpoint {
         self.core().run(Direction::Read, peer, local.into(), remote, wait.into()).await
     }
 
-    /// Closes the endpoint: the fence. When it returns (to whichever caller), no remote byte lands or leaves through it any
-    /// more, operations in flight have failed with [`OperationError::Closed`], and their buffers are free.
+    /// Closes the endpoint, which fences its peers. Once any call returns, no more bytes move through the endpoint.
+    /// Operations in flight fail with [`OperationError::Closed`] and release their buffers.
     ///
-    /// Takes tens of microseconds and may be called from async code. If libfabric cannot close it, the process aborts: going on
-    /// without the fence would let a fenced writer reach memory that was given to another.
+    /// Takes tens of microseconds and may be called from async code. If libfabric fails to close the endpoint, the
+    /// process aborts, because a fenced writer could otherwise reach memory that was granted to another.
     pub fn close(&self) {
         self.core().close();
     }
 
-    /// Whether it was closed, by [`close`](Self::close) or by an operation past its deadline.
+    /// Whether [`close`](Self::close) or a missed deadline has closed the endpoint.
     #[must_use]
     pub fn is_closed(&self) -> bool {
         self.core().closed.load(Ordering::Acquire)
     }
 
-    /// Operations in flight, those of dropped futures included.
+    /// The number of operations in flight, including those whose futures were dropped.
     #[must_use]
     pub fn in_flight(&self) -> usize {
         self.core().pending.len()
     }
 
-    /// How often the process's poller thread looked at it so far. It need not, while tasks spin for their operations.
+    /// How often the poller thread has served this endpoint. Spinning operations do not need the poller.
     #[must_use]
     pub fn times_polled(&self) -> u64 {
-        self.core().looks.load(Ordering::Relaxed)
+        self.core().polls.load(Ordering::Relaxed)
     }
 
-    /// Operations whose end the process's poller thread found only because it looks now and then in any case: wake-ups that
-    /// the provider did not give. Each cost about a millisecond.
+    /// The number of completions that only a periodic sweep found. Each is a wake-up that the provider missed, and cost
+    /// about a millisecond.
     #[must_use]
-    pub fn found_by_clock(&self) -> u64 {
-        self.core().found_by_clock.load(Ordering::Relaxed)
+    pub fn found_by_sweep(&self) -> u64 {
+        self.core().found_by_sweep.load(Ordering::Relaxed)
     }
 
     fn core(&self) -> &Arc<Core> {
@@ -351,7 +351,7 @@ impl fmt::Debug for Endpoint {
 }
 
 impl Peer {
-    /// Its address.
+    /// The peer's address.
     #[must_use]
     pub fn address(&self) -> &FabricAddress {
         &self.entry.address
@@ -366,17 +366,17 @@ impl fmt::Debug for Peer {
 
 impl Drop for PeerEntry {
     fn drop(&mut self) {
-        if let Some(wires) = self.core.gate.read().as_ref() {
-            wires.remove(self.number);
+        if let Some(raw_endpoint) = self.core.gate.read().as_ref() {
+            raw_endpoint.remove(self.number);
         }
     }
 }
 
-/// What became of a post.
+/// The result of a post.
 #[derive(PartialEq, Eq)]
 enum Posted {
     Started,
-    /// No room at the provider, or no connection yet.
+    /// The provider's queue is full, or it is not yet connected.
     Again,
 }
 
@@ -390,7 +390,7 @@ impl Core {
         Wait { deadline, spins }: Wait,
     ) -> Result<(), OperationError> {
         self.check(peer, &local, &remote)?;
-        let order = |op: &Op| Order {
+        let request = |op: &Op| PostRequest {
             direction,
             peer: op.peer.number,
             remote_address: remote.address,
@@ -398,44 +398,44 @@ impl Core {
             context: op.context(),
         };
         let op = Op::new(local.clone(), Arc::clone(&peer.entry), deadline);
-        let mut pause = RETRY_FIRST;
+        let mut pause = BACKOFF_MIN;
         loop {
-            let room = self.room(&peer.entry, deadline).await?;
-            // What begins too late would only cost its endpoint.
+            let permits = self.acquire_permits(&peer.entry, deadline).await?;
+            // An operation posted after its deadline would needlessly close the endpoint.
             if Instant::now() >= deadline {
                 return Err(OperationError::NotStarted);
             }
-            if self.post(&op, &order(&op), &local, room)? == Posted::Started {
+            if self.post(&op, &request(&op), &local, permits)? == Posted::Started {
                 break;
             }
-            let room = self.room(&peer.entry, deadline).await?;
-            let moved = self.moved.notified();
-            tokio::pin!(moved);
-            // Listen before the post is tried again: progress right after it must not be missed.
-            moved.as_mut().enable();
-            if self.post(&op, &order(&op), &local, room)? == Posted::Started {
+            let permits = self.acquire_permits(&peer.entry, deadline).await?;
+            let progressed = self.progressed.notified();
+            tokio::pin!(progressed);
+            // Subscribe before the retry, so that progress right after it is not missed.
+            progressed.as_mut().enable();
+            if self.post(&op, &request(&op), &local, permits)? == Posted::Started {
                 break;
             }
-            self.have_watched();
-            // Without a connection there is nothing in flight here whose completion would wake us.
+            self.ensure_watched();
+            // Use a timer as well: without a connection, no completion would wake this task.
             let retry = Instant::now() + pause;
             if retry >= deadline {
                 sleep_until(deadline).await;
                 return Err(OperationError::NotStarted);
             }
-            let _ = timeout_at(retry, moved).await;
-            pause = (pause * 2).min(RETRY_LONGEST);
+            let _ = timeout_at(retry, progressed).await;
+            pause = (pause * 2).min(BACKOFF_MAX);
         }
         // From here on the operation alone holds the buffer.
         drop(local);
         if spins && let Some(outcome) = self.spin(&op, remote.len) {
             return outcome;
         }
-        self.have_watched();
+        self.ensure_watched();
         if let Ok(outcome) = timeout_at(deadline, Outcome(&op)).await {
             return outcome;
         }
-        // Only closing the endpoint gives the buffer back.
+        // Only closing the endpoint releases the buffer.
         if let Some(outcome) = op.take() {
             return outcome;
         }
@@ -444,14 +444,14 @@ impl Core {
         op.take().unwrap_or(Err(OperationError::Deadline))
     }
 
-    /// Looks for the end of an operation for a while, unless that was in vain too often lately. With others in flight the poller
-    /// is awake anyway, and two who look get in each other's way.
+    /// Polls briefly for the completion of `op`. Skipped if recent spins failed, or if other operations are in flight:
+    /// the poller is then awake, and the two threads would contend.
     fn spin(&self, op: &Op, bytes: u64) -> Option<Result<(), OperationError>> {
         if self.spin.is_zero() || self.pending.len() > 1 {
             return None;
         }
-        let unspun = self.unspun.fetch_add(1, Ordering::Relaxed);
-        if unspun >= VAIN_MAX && !unspun.is_multiple_of(VAIN_PROBE) {
+        let spin_misses = self.spin_misses.fetch_add(1, Ordering::Relaxed);
+        if spin_misses >= SPIN_MISSES_MAX && !spin_misses.is_multiple_of(SPIN_PROBE_INTERVAL) {
             return None;
         }
         let kib = u32::try_from(bytes >> 10).unwrap_or(u32::MAX);
@@ -459,7 +459,7 @@ impl Core {
         loop {
             self.progress();
             if let Some(outcome) = op.take() {
-                self.unspun.store(0, Ordering::Relaxed);
+                self.spin_misses.store(0, Ordering::Relaxed);
                 return Some(outcome);
             }
             if Instant::now() >= until {
@@ -473,40 +473,40 @@ impl Core {
         if self.spin.is_zero() { Watch::Always } else { Watch::OnRequest }
     }
 
-    /// Makes sure that the poller looks when there is something to do: before one sleeps.
-    fn have_watched(self: &Arc<Self>) {
+    /// Makes the poller watch this endpoint. A task must call this before it sleeps.
+    fn ensure_watched(self: &Arc<Self>) {
         if self.watch() == Watch::Always || *self.watched.lock() {
             return;
         }
-        // A descriptor means something only after the queue was asked whether one may sleep. If there is too much to do for
-        // that, the descriptor is readable anyway.
-        self.settle();
+        // The descriptor signals events only after a call to `may_sleep`. If work is still pending after `drive`, the
+        // descriptor is readable anyway.
+        self.drive();
         let gate = self.gate.read();
-        let Some(wires) = gate.as_ref() else { return };
+        let Some(raw_endpoint) = gate.as_ref() else { return };
         let mut watched = self.watched.lock();
         if !*watched {
-            self.poller.arm(self, self.number, wires.descriptor());
+            self.poller.arm(self, self.number, raw_endpoint.descriptor());
             *watched = true;
         }
     }
 
-    /// What the poller does in its turn; false if others should have their turn first.
-    pub(crate) fn serve(&self, why: Why) -> bool {
-        self.looks.fetch_add(1, Ordering::Relaxed);
-        if why == Why::Clock {
+    /// Serves the endpoint on the poller thread. Returns false if work remains for another turn.
+    pub(crate) fn serve(&self, reason: WakeReason) -> bool {
+        self.polls.fetch_add(1, Ordering::Relaxed);
+        if reason == WakeReason::Sweep {
             let found = self.progress();
-            self.found_by_clock.fetch_add(u64::try_from(found).unwrap_or(u64::MAX), Ordering::Relaxed);
+            self.found_by_sweep.fetch_add(u64::try_from(found).unwrap_or(u64::MAX), Ordering::Relaxed);
         }
-        let calm = self.settle();
-        if self.watch() == Watch::Always || !calm {
-            return calm;
+        let idle = self.drive();
+        if self.watch() == Watch::Always || !idle {
+            return idle;
         }
         let gate = self.gate.read();
-        let Some(wires) = gate.as_ref() else { return true };
+        let Some(raw_endpoint) = gate.as_ref() else { return true };
         let mut watched = self.watched.lock();
-        // Whoever begins an operation after this look finds it unwatched, and has it watched anew before sleeping.
+        // A task that posts after this check finds `watched` cleared and sets it again before it sleeps.
         if *watched && !self.serves.load(Ordering::SeqCst) && self.pending.len() == 0 {
-            self.poller.disarm(self.number, wires.descriptor());
+            self.poller.disarm(self.number, raw_endpoint.descriptor());
             *watched = false;
         }
         true
@@ -541,8 +541,8 @@ impl Core {
         Ok(())
     }
 
-    /// Waits for room in the peer's queue, then in ours.
-    async fn room(&self, peer: &PeerEntry, deadline: Instant) -> Result<Permits, OperationError> {
+    /// Waits for capacity in the peer's queue, then in the endpoint's.
+    async fn acquire_permits(&self, peer: &PeerEntry, deadline: Instant) -> Result<Permits, OperationError> {
         let now = |depth: &Arc<Semaphore>| Arc::clone(depth).try_acquire_owned().ok();
         if let Some(peer) = now(&peer.depth)
             && let Some(own) = now(&self.depth)
@@ -560,16 +560,16 @@ impl Core {
     fn post(
         &self,
         op: &Arc<Op>,
-        order: &Order,
+        request: &PostRequest,
         local: &Pieces<LocalSpan>,
-        room: Permits,
+        permits: Permits,
     ) -> Result<Posted, OperationError> {
         let gate = self.gate.read();
-        let wires = gate.as_ref().ok_or(OperationError::Closed)?;
-        op.hold(room);
-        // Before the post: its completion may come before the post returns.
+        let raw_endpoint = gate.as_ref().ok_or(OperationError::Closed)?;
+        op.hold(permits);
+        // Insert first, because the completion may arrive before the post returns.
         self.pending.insert(op);
-        let rc = wires.post(order, local.iter().map(LocalSpan::piece));
+        let rc = raw_endpoint.post(request, local.iter().map(LocalSpan::piece));
         drop(gate);
         if rc == 0 {
             op.set_posted();
@@ -578,41 +578,42 @@ impl Core {
         self.pending.forget(op);
         op.release();
         if rc == -libc::EAGAIN {
-            // The provider may be waiting for us to look.
+            // The provider may need a poll to make progress.
             self.progress();
             return Ok(Posted::Again);
         }
         Err(OperationError::Failed { errno: -rc, provider_errno: 0, text: raw::strerror(-rc) })
     }
 
-    /// Drives the provider once and finishes what completed; how many operations that were.
+    /// Polls the provider once and returns the number of operations that finished.
     fn progress(&self) -> usize {
-        let completions = self.gate.read().as_ref().map(Wires::progress);
+        let completions = self.gate.read().as_ref().map(RawEndpoint::progress);
         self.pending.complete(completions.into_iter().flatten())
     }
 
-    /// Drives the provider until its descriptor may be waited for; false if others should have their turn first.
-    pub(crate) fn settle(&self) -> bool {
-        let mut calm = false;
-        let mut in_vain = 0;
+    /// Polls until it is safe to block on the descriptor. Returns false if work remains after [`ROUNDS`] polls.
+    pub(crate) fn drive(&self) -> bool {
+        let mut idle = false;
+        let mut empty_polls = 0;
         for _ in 0..ROUNDS {
-            in_vain = if self.progress() > 0 { 0 } else { in_vain + 1 };
-            // Also tells whether completions are left: each look at the queue costs system calls, so none is for nothing.
-            calm = self.gate.read().as_ref().is_none_or(Wires::may_sleep) && in_vain >= self.looks_needed();
-            if calm {
+            empty_polls = if self.progress() > 0 { 0 } else { empty_polls + 1 };
+            // `may_sleep` also reports remaining completions, which saves the system calls of an extra poll.
+            idle = self.gate.read().as_ref().is_none_or(RawEndpoint::may_sleep)
+                && empty_polls >= self.empty_polls_needed();
+            if idle {
                 break;
             }
         }
-        self.moved.notify_waiters();
-        calm
+        self.progressed.notify_waiters();
+        idle
     }
 
-    /// Looks in vain after which nothing is to be expected. What is watched at all times wakes us as long as there is something to read.
-    fn looks_needed(&self) -> usize {
-        if self.watch() == Watch::OnRequest && self.pending.len() > 0 { LOOKS_IN_VAIN } else { 0 }
+    /// Empty polls needed before sleeping. [`Watch::Always`] needs none, because it is level-triggered.
+    fn empty_polls_needed(&self) -> usize {
+        if self.watch() == Watch::OnRequest && self.pending.len() > 0 { EMPTY_POLLS_MAX } else { 0 }
     }
 
-    /// Whether an operation is past its deadline without anybody having seen to it.
+    /// Whether an operation is still in flight after its deadline.
     pub(crate) fn overdue(&self, now: Instant) -> bool {
         self.pending.overdue(now)
     }
@@ -629,18 +630,18 @@ impl Core {
         let mut late = Vec::new();
         {
             let mut gate = self.gate.write();
-            let Some(wires) = gate.take() else { return };
+            let Some(raw_endpoint) = gate.take() else { return };
             self.closed.store(true, Ordering::Release);
             self.meters.closed.increment(1);
-            self.poller.remove(self.number, wires.descriptor());
-            if let Err(error) = wires.close(&mut late) {
-                tracing::error!(%error, address = %self.address, "an endpoint cannot be closed, so its fence cannot be kept: aborting");
+            self.poller.remove(self.number, raw_endpoint.descriptor());
+            if let Err(error) = raw_endpoint.close(&mut late) {
+                tracing::error!(%error, address = %self.address, "failed to close an endpoint, aborting to preserve its fence");
                 std::process::abort();
             }
         }
         self.depth.close();
         self.pending.abandon(late, Instant::now());
-        self.moved.notify_waiters();
+        self.progressed.notify_waiters();
         let exposed = std::mem::take(&mut *self.exposed.lock());
         drop(exposed);
     }
@@ -658,7 +659,7 @@ mod tests {
         Endpoint::open(EndpointConfig { provider, bind, port: None, spin: Duration::ZERO }).unwrap()
     }
 
-    /// Writes through an endpoint that reads back what it wrote, to one of the provider `there`.
+    /// Writes with read-back to a target that uses the provider `there`.
     async fn write_to(there: Provider) -> (Result<(), OperationError>, Vec<u8>) {
         let (target, writer) = (open(there), open(Provider::detect().unwrap().reading_back()));
         let memory = Memory::allocate(BYTES).unwrap();
@@ -676,7 +677,7 @@ mod tests {
     async fn writes_are_read_back_where_a_completion_does_not_mean_visible() {
         let (outcome, there) = write_to(Provider::detect().unwrap().reading_back()).await;
         assert_eq!((outcome, there), (Ok(()), vec![7; BYTES]));
-        // The key of such a target opens its memory for reading too; where it does not, the read is refused, so there is one.
+        // A normal target's write key does not allow reads, so this failure proves that the read-back happens.
         let (outcome, _) = write_to(Provider::detect().unwrap()).await;
         assert!(matches!(outcome, Err(OperationError::Failed { .. })), "{outcome:?}");
     }

@@ -1,20 +1,19 @@
-//! A fake of the fabric, in memory: for tests that need a network to misbehave on demand.
+//! An in-memory fabric with fault injection, for tests.
 //!
-//! Decides when an operation arrives, in which order, how far it comes and whether it is ever answered. What it promises is what was
-//! measured on `net` and `tcp`:
+//! It can delay, reorder, stall and lose operations. It reproduces this behaviour, measured on `net` and `tcp`:
 //!
-//! - A key is checked once, when an operation arrives. One that has begun goes on landing after its registration was closed;
-//!   closing the target's endpoint stops it at once.
-//! - A wrong key, closed key or wrong bound tears the connection down: everything under way from that endpoint to that peer fails.
+//! - A key is checked once, on arrival. A started operation continues after its registration is closed, but stops
+//!   immediately when the target's endpoint is closed.
+//! - An invalid key or range tears down the connection, which fails all operations in flight on it.
 //! - A completed write is in the target's memory. A failed one may have landed in part.
-//! - To a peer that is not there nothing can be posted (`EAGAIN`).
+//! - Posting to an unreachable peer fails with `EAGAIN`.
 //!
-//! One lock guards the whole network, also while bytes move, so that nothing lands once a close has returned.
+//! One lock guards the whole network, including the copies, so no bytes land after a close returns.
 
 use crate::{
     Access, FabricAddress, FabricError,
     memory::copy_opaque,
-    raw::{Completion, Direction, Failure, Order, Piece, Source, strerror},
+    raw::{BindAddress, Completion, Direction, Failure, Piece, PostRequest, strerror},
 };
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use rustix::{
@@ -31,29 +30,29 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// Operations that an endpoint takes at once.
+/// The size of an endpoint's transmit queue.
 pub(crate) const DEPTH: usize = 256;
-/// How long the network's thread sleeps at most before it looks whether there is still a network.
-const LOOK: Duration = Duration::from_millis(50);
-/// How often an operation that is held is looked at.
-const HELD: Duration = Duration::from_millis(1);
+/// Longest sleep of the network thread before it checks whether the network was dropped.
+const IDLE_INTERVAL: Duration = Duration::from_millis(50);
+/// How often a stalled operation is checked for release.
+const HOLD_INTERVAL: Duration = Duration::from_millis(1);
 
-/// How a network of the fake misbehaves.
+/// The faults that a fake network injects.
 #[derive(Debug, Clone)]
 pub struct Faults {
-    /// An operation arrives after a time between these two; so two of them may overtake each other.
+    /// Minimum delay of an operation. Delays are random, so operations can be reordered.
     pub delay_least: Duration,
-    /// See [`delay_least`](Self::delay_least).
+    /// Maximum delay of an operation.
     pub delay_most: Duration,
-    /// Bytes move in steps of this many.
+    /// Bytes transferred per step.
     pub step_bytes: usize,
     /// Time between two steps of one operation.
     pub step_gap: Duration,
-    /// Of a thousand operations, so many never arrive, and so many arrive but are never answered.
+    /// Per thousand operations, this many never arrive, and as many again arrive but never complete.
     pub lost_per_mille: u64,
-    /// An end that was told of is found by the so-manieth look after it, at least the first; the looks before it say that one may sleep. (`net`
-    /// of libfabric 1.17 reads the header of an answer in one look and its bytes in the next.)
-    pub looks: usize,
+    /// The number of polls needed to find a signalled completion, at least one. Earlier polls permit sleeping. This
+    /// models `net` in libfabric 1.17, which reads a reply's header in one poll and its payload in the next.
+    pub polls: usize,
 }
 
 impl Default for Faults {
@@ -64,54 +63,52 @@ impl Default for Faults {
             step_bytes: 64 << 10,
             step_gap: Duration::ZERO,
             lost_per_mille: 0,
-            looks: 1,
+            polls: 1,
         }
     }
 }
 
-/// A network in the memory of this process. Clones are the same network; endpoints are opened on it with
-/// [`Provider::fake`](crate::Provider::fake).
+/// An in-process network, shared by its clones. Open endpoints on it with [`Provider::fake`](crate::Provider::fake).
 #[derive(Clone)]
 pub struct FakeNetwork(Arc<Shared>);
 
 struct Shared {
     state: Mutex<State>,
-    /// Told when something was posted or is no longer held.
+    /// Notified when an operation is posted or released.
     changed: Condvar,
 }
 
 struct State {
     faults: Faults,
-    dice: u64,
+    rng_state: u64,
     last_number: u64,
     last_port: u16,
-    /// Lent memory, by domain and key.
-    regions: HashMap<(u64, u64), Lent>,
+    /// Registrations, by domain and key.
+    regions: HashMap<(u64, u64), RegisteredMemory>,
     endpoints: HashMap<u64, FakeEndpoint>,
     addresses: HashMap<FabricAddress, u64>,
-    /// What is under way, by the time of its next step.
+    /// Operations in flight, by the time of their next step.
     transfers: BTreeMap<(Instant, u64), Transfer>,
-    /// Operations to these peers stand still once they have begun.
+    /// Operations to these peers stall after their first step.
     held: BTreeSet<FabricAddress>,
 }
 
-/// Memory of a registration.
 #[derive(Clone, Copy)]
-struct Lent {
+struct RegisteredMemory {
     start: *mut u8,
     length: usize,
     access: Access,
 }
 
-// SAFETY: a plain address; whoever uses it holds the network's lock and has checked that its owner is still there.
-unsafe impl Send for Lent {}
+// SAFETY: the pointer is used only under the network's lock, after checking that its endpoint is still open.
+unsafe impl Send for RegisteredMemory {}
 
 /// An open endpoint.
 struct FakeEndpoint {
     domain: u64,
     address: FabricAddress,
     peers: HashMap<u64, FabricAddress>,
-    /// Each with the looks that do not find it.
+    /// Each completion, with the number of polls that will still miss it.
     completions: Vec<(usize, Completion)>,
     event: Arc<OwnedFd>,
 }
@@ -122,7 +119,7 @@ struct Local {
     length: usize,
 }
 
-/// An operation under way.
+/// An operation in flight.
 struct Transfer {
     from: u64,
     to: FabricAddress,
@@ -134,12 +131,12 @@ struct Transfer {
     length: usize,
     done: usize,
     delivery: Delivery,
-    /// The endpoint that it arrived at and the memory there, once its key was accepted.
+    /// The target endpoint and memory, once the key was accepted.
     begun: Option<(u64, *mut u8)>,
 }
 
-// SAFETY: addresses of memory that the initiating endpoint holds until it is closed, and the target's likewise; both are looked up
-// under the network's lock before each step.
+// SAFETY: the initiator and the target keep this memory alive until they are closed. Each step checks under the
+// network's lock that both are open.
 unsafe impl Send for Transfer {}
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -157,7 +154,7 @@ impl FakeNetwork {
     pub fn new(seed: u64) -> Result<Self, FabricError> {
         let state = State {
             faults: Faults::default(),
-            dice: seed,
+            rng_state: seed,
             last_number: 0,
             last_port: 1024,
             regions: HashMap::new(),
@@ -177,25 +174,26 @@ impl FakeNetwork {
         Ok(Self(shared))
     }
 
-    /// Changes how it misbehaves, for what is posted from now on.
+    /// Sets the faults for operations posted from now on.
     pub fn set(&self, faults: Faults) {
         self.state().faults = faults;
     }
 
-    /// Operations to this peer stand still after their first step, until they are released: as when their sender was stopped.
+    /// Stalls operations to `peer` after their first step until [`release`](Self::release), as if their sender were
+    /// stopped.
     pub fn hold(&self, peer: &FabricAddress) {
         self.state().held.insert(peer.clone());
     }
 
-    /// Lets what was held go on.
+    /// Resumes the stalled operations to `peer`.
     pub fn release(&self, peer: &FabricAddress) {
         self.state().held.remove(peer);
         self.0.changed.notify_all();
     }
 
-    /// Operations to this peer that have begun to move bytes and are not done.
+    /// The number of unfinished operations to `peer` that have transferred some bytes.
     #[must_use]
-    pub fn under_way(&self, peer: &FabricAddress) -> usize {
+    pub fn transfers_in_flight(&self, peer: &FabricAddress) -> usize {
         self.state().transfers.values().filter(|transfer| transfer.to == *peer && transfer.done > 0).count()
     }
 
@@ -223,7 +221,7 @@ impl fmt::Debug for FakeNetwork {
     }
 }
 
-/// Steps what is due until the network is gone.
+/// Runs due steps until the network is dropped.
 fn run(network: &Weak<Shared>) {
     while let Some(shared) = network.upgrade() {
         let mut state = shared.state.lock();
@@ -236,7 +234,7 @@ fn run(network: &Weak<Shared>) {
                 }
             }
             next => {
-                let pause = next.map_or(LOOK, |due| due.saturating_duration_since(now).min(LOOK));
+                let pause = next.map_or(IDLE_INTERVAL, |due| due.saturating_duration_since(now).min(IDLE_INTERVAL));
                 shared.changed.wait_for(&mut state, pause);
             }
         }
@@ -251,8 +249,8 @@ impl State {
 
     fn draw(&mut self) -> u64 {
         // SplitMix64.
-        self.dice = self.dice.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let z = (self.dice ^ (self.dice >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        self.rng_state = self.rng_state.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let z = (self.rng_state ^ (self.rng_state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         let z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         z ^ (z >> 31)
     }
@@ -269,20 +267,20 @@ impl State {
     }
 
     fn complete(&mut self, endpoint: u64, completion: Completion) {
-        let hidden = self.faults.looks.saturating_sub(1);
+        let hidden = self.faults.polls.saturating_sub(1);
         let Some(endpoint) = self.endpoints.get_mut(&endpoint) else { return };
         endpoint.completions.push((hidden, completion));
-        ring(&endpoint.event);
+        notify(&endpoint.event);
     }
 
-    /// Ends everything under way from one endpoint to one peer.
+    /// Fails `first` and all other operations in flight on its connection.
     fn tear_down(&mut self, first: Transfer) {
         let (from, to) = (first.from, first.to.clone());
-        let of_it = |transfer: &Transfer| {
+        let same_connection = |transfer: &Transfer| {
             transfer.from == from && transfer.to == to && transfer.delivery != Delivery::NeverArrives
         };
         let others: Vec<Transfer> =
-            self.transfers.extract_if(.., |_, transfer| of_it(transfer)).map(|(_, it)| it).collect();
+            self.transfers.extract_if(.., |_, transfer| same_connection(transfer)).map(|(_, it)| it).collect();
         for transfer in std::iter::once(first).chain(others) {
             let text = format!("{} (fake: the connection was torn down)", strerror(libc::ECANCELED));
             let failure = Failure { errno: libc::ECANCELED, provider_errno: libc::ENOTCONN, text };
@@ -290,30 +288,30 @@ impl State {
         }
     }
 
-    /// The memory at the target that an arriving operation may touch.
+    /// Checks an arriving operation's key, access and bounds, and returns its target memory.
     fn accept(&self, transfer: &Transfer, domain: u64) -> Option<*mut u8> {
-        let lent = self.regions.get(&(domain, transfer.remote_key))?;
+        let registered = self.regions.get(&(domain, transfer.remote_key))?;
         let wanted = match transfer.direction {
             Direction::Write => Access::RemoteWrite,
             Direction::Read => Access::RemoteRead,
         };
         let start = usize::try_from(transfer.remote_address).ok()?;
         let end = start.checked_add(transfer.length)?;
-        (lent.access == wanted && end <= lent.length).then(|| lent.start.wrapping_add(start))
+        (registered.access == wanted && end <= registered.length).then(|| registered.start.wrapping_add(start))
     }
 
-    /// One step of an operation: its arrival with the first bytes, or further bytes.
+    /// Transfers the next bytes of an operation. The first step also checks its key.
     fn step(&mut self, mut transfer: Transfer, now: Instant) {
-        // Its initiator was closed: it is forgotten, and its buffer is somebody else's.
+        // The initiator was closed, so its buffer may have been reused.
         if !self.endpoints.contains_key(&transfer.from) {
             return;
         }
         if transfer.delivery == Delivery::NeverArrives {
-            return self.put(now + LOOK, transfer);
+            return self.put(now + IDLE_INTERVAL, transfer);
         }
         if transfer.done == transfer.length {
-            // Arrived whole, never answered.
-            return self.put(now + LOOK, transfer);
+            // All bytes arrived, but the completion is lost.
+            return self.put(now + IDLE_INTERVAL, transfer);
         }
         let there = self.addresses.get(&transfer.to).copied();
         let remote = match (transfer.begun, there) {
@@ -325,11 +323,11 @@ impl State {
                 }
                 None => return self.tear_down(transfer),
             },
-            // The target's endpoint is closed, or another one is in its place.
+            // The target's endpoint was closed or replaced.
             _ => return self.tear_down(transfer),
         };
         if transfer.done > 0 && self.held.contains(&transfer.to) {
-            return self.put(now + HELD, transfer);
+            return self.put(now + HOLD_INTERVAL, transfer);
         }
         let bytes = self.faults.step_bytes.clamp(1, transfer.length - transfer.done);
         move_bytes(&transfer, remote, bytes);
@@ -337,14 +335,14 @@ impl State {
         if transfer.done < transfer.length {
             self.put(now + self.faults.step_gap, transfer);
         } else if transfer.delivery == Delivery::NeverAnswered {
-            self.put(now + LOOK, transfer);
+            self.put(now + IDLE_INTERVAL, transfer);
         } else {
             self.complete(transfer.from, Completion { context: transfer.context, outcome: Ok(()) });
         }
     }
 }
 
-/// Moves the next `bytes` bytes between the pieces of a transfer and `remote`, where its memory at the target begins.
+/// Copies the next `bytes` bytes of a transfer. `remote` is the start of its target memory.
 fn move_bytes(transfer: &Transfer, remote: *mut u8, bytes: usize) {
     let (mut at, end) = (transfer.done, transfer.done + bytes);
     let mut piece_start = 0;
@@ -358,8 +356,8 @@ fn move_bytes(transfer: &Transfer, remote: *mut u8, bytes: usize) {
                 Direction::Write => (local, there),
                 Direction::Read => (there, local),
             };
-            // SAFETY: the initiator is open, so it holds the piece; the target is open, so it holds what was registered on it, and the
-            // range was checked when the operation arrived. The lock under which we are keeps both open.
+            // SAFETY: the open initiator keeps the piece alive and the open target its registered memory. The range was
+            // checked on arrival, and the network's lock keeps both endpoints open.
             unsafe { copy_opaque(from, to, count) };
             at += count;
         }
@@ -368,13 +366,13 @@ fn move_bytes(transfer: &Transfer, remote: *mut u8, bytes: usize) {
 }
 
 #[expect(clippy::host_endian_bytes, reason = "an event counter is in the host's order")]
-fn ring(event: &OwnedFd) {
+fn notify(event: &OwnedFd) {
     if let Err(error) = rustix::io::write(event, &1_u64.to_ne_bytes()) {
-        tracing::error!(%error, "an endpoint of the fake is not woken up");
+        tracing::error!(%error, "failed to wake a fake endpoint");
     }
 }
 
-/// A space of keys.
+/// A protection domain: the scope in which memory keys are valid.
 pub(crate) struct Domain {
     network: FakeNetwork,
     number: u64,
@@ -392,11 +390,11 @@ impl Domain {
         if state.regions.contains_key(&(self.number, key)) {
             return Err(FabricError::KeyInUse { key });
         }
-        state.regions.insert((self.number, key), Lent { start, length, access });
+        state.regions.insert((self.number, key), RegisteredMemory { start, length, access });
         Ok(Region { network: self.network.clone(), domain: self.number, key })
     }
 
-    pub(crate) fn open_wires(&self, source: &Source) -> Result<Wires, FabricError> {
+    pub(crate) fn open_endpoint(&self, source: &BindAddress) -> Result<RawEndpoint, FabricError> {
         let IpAddr::V4(ip) = source.ip else {
             let (expected, found) = ("an IPv4 address".to_owned(), source.ip.to_string());
             return Err(FabricError::BadAddress { expected, found });
@@ -429,11 +427,11 @@ impl Domain {
         };
         state.endpoints.insert(number, endpoint);
         drop(state);
-        Ok(Wires { network: self.network.clone(), number, address, event })
+        Ok(RawEndpoint { network: self.network.clone(), number, address, event })
     }
 }
 
-/// Lent memory; not lent any more once dropped.
+/// A registration. Closed on drop.
 pub(crate) struct Region {
     network: FakeNetwork,
     domain: u64,
@@ -453,14 +451,14 @@ impl Drop for Region {
 }
 
 /// An open endpoint; closed when dropped.
-pub(crate) struct Wires {
+pub(crate) struct RawEndpoint {
     network: FakeNetwork,
     number: u64,
     address: FabricAddress,
     event: Arc<OwnedFd>,
 }
 
-impl Wires {
+impl RawEndpoint {
     pub(crate) fn descriptor(&self) -> RawFd {
         self.event.as_raw_fd()
     }
@@ -471,7 +469,7 @@ impl Wires {
 
     fn with<R>(&self, work: impl FnOnce(&mut FakeEndpoint) -> R) -> R {
         let mut state = self.network.state();
-        work(state.endpoints.get_mut(&self.number).expect("it is there until it is closed, which takes it"))
+        work(state.endpoints.get_mut(&self.number).expect("the endpoint exists until close consumes it"))
     }
 
     pub(crate) fn insert(&self, address: &FabricAddress) -> u64 {
@@ -484,10 +482,10 @@ impl Wires {
         self.with(|endpoint| endpoint.peers.remove(&peer));
     }
 
-    pub(crate) fn post(&self, order: &Order, pieces: impl Iterator<Item = Piece>) -> i32 {
+    pub(crate) fn post(&self, request: &PostRequest, pieces: impl Iterator<Item = Piece>) -> i32 {
         let mut state = self.network.state();
         let peers = &state.endpoints[&self.number].peers;
-        let Some(to) = peers.get(&order.peer).cloned() else { return -libc::EINVAL };
+        let Some(to) = peers.get(&request.peer).cloned() else { return -libc::EINVAL };
         if !state.addresses.contains_key(&to) {
             return -libc::EAGAIN;
         }
@@ -496,12 +494,12 @@ impl Wires {
         let transfer = Transfer {
             from: self.number,
             to,
-            direction: order.direction,
+            direction: request.direction,
             length: local.iter().map(|piece| piece.length).sum(),
             local,
-            remote_address: order.remote_address,
-            remote_key: order.remote_key,
-            context: order.context.addr(),
+            remote_address: request.remote_address,
+            remote_key: request.remote_key,
+            context: request.context.addr(),
             done: 0,
             delivery: match roll {
                 roll if roll < lost => Delivery::NeverArrives,
@@ -527,23 +525,23 @@ impl Wires {
     }
 
     pub(crate) fn may_sleep(&self) -> bool {
-        let tells = self.network.state().faults.looks <= 1;
+        let reports_pending = self.network.state().faults.polls <= 1;
         self.with(|endpoint| {
-            if tells && !endpoint.completions.is_empty() {
+            if reports_pending && !endpoint.completions.is_empty() {
                 return false;
             }
-            // Nothing waits: whatever rang was for what has been taken. Empty is as good.
+            // Reset the eventfd. An error only means that it was not signalled.
             let _ = rustix::io::read(&endpoint.event, &mut [0; 8]);
             true
         })
     }
 
-    /// Nothing lands or leaves through it any more when this returns. Gives the completions that nobody took.
+    /// Stops all transfers through this endpoint and returns its remaining completions.
     pub(crate) fn close(self) -> Vec<Completion> {
-        self.leave()
+        self.unregister()
     }
 
-    fn leave(&self) -> Vec<Completion> {
+    fn unregister(&self) -> Vec<Completion> {
         let mut state = self.network.state();
         let Some(endpoint) = state.endpoints.remove(&self.number) else { return Vec::new() };
         state.addresses.remove(&endpoint.address);
@@ -552,8 +550,8 @@ impl Wires {
     }
 }
 
-impl Drop for Wires {
+impl Drop for RawEndpoint {
     fn drop(&mut self) {
-        drop(self.leave());
+        drop(self.unregister());
     }
 }

@@ -1,30 +1,31 @@
 //! Safe one-sided RMA on libfabric: memory, registrations, endpoints, and operations as futures.
 //!
-//! Decides how libfabric is driven: which provider, which flags, who makes progress, who owns a buffer while the network may
-//! touch it. Leaves to others what the bytes mean, which keys are handed to whom, and whether to try again.
+//! This crate selects the provider and flags, drives progress, and manages buffer ownership while the network can
+//! access a buffer. Callers interpret the bytes, distribute keys and retry.
 //!
-//! What it keeps, and what callers build on:
+//! Guarantees:
 //!
-//! - **Completion means visible.** A write that returns `Ok` is in the target's memory (`FI_DELIVERY_COMPLETE` on each; where
-//!   a card does not keep that, its last byte is read back).
-//! - **Buffers belong to the operation** until it completed or its endpoint is closed; dropping the future changes nothing. Bytes
-//!   that peers can reach are copied, never borrowed ([`Memory`]); those of a [`Pool`], which only our own operations can reach, are
-//!   looked at in place by whoever owns their [`Span`] while no operation does.
-//! - **Closing an endpoint is the fence** (*Fenced writers*): after [`Endpoint::close`] no remote byte lands through it. Closing
-//!   a [`Registration`] is *not* one: it stops new operations, but one that has started goes on landing. So an endpoint has a
-//!   libfabric domain of its own, since a key is valid on every endpoint of its domain.
-//! - **Every operation ends.** At its deadline an operation that is still under way closes its endpoint and returns; the buffer
-//!   is free again, and others in flight there fail with [`OperationError::Closed`]. [`ClientEndpoint`] opens the next one.
-//! - **Memory outlives whoever may write it**: an endpoint holds all memory that was registered for remote access on it until it
-//!   is closed, also after the registration is.
+//! - **A completed write is visible** in the target's memory. Every write uses `FI_DELIVERY_COMPLETE`, and on hardware
+//!   that does not honour it the last byte is read back.
+//! - **An operation owns its buffers** until it completes or its endpoint is closed, even if its future is dropped.
+//!   Memory that peers can reach is copied, never borrowed ([`Memory`]). Peers cannot reach a [`Pool`], so the owner of
+//!   a [`Span`] may borrow its bytes while no operation uses them.
+//! - **Closing an endpoint is the fence** (*Fenced writers*): no remote write lands after [`Endpoint::close`]. Closing
+//!   a [`Registration`] is *not* a fence, because operations in flight continue. Each endpoint has its own libfabric
+//!   domain, because a key is valid on every endpoint of its domain.
+//! - **Every operation ends.** One that misses its deadline closes its endpoint, which releases its buffer. Other
+//!   operations on the endpoint fail with [`OperationError::Closed`]. [`ClientEndpoint`] then opens a new one.
+//! - **Memory outlives remote access.** An endpoint keeps remotely accessible memory alive until it is closed, even
+//!   after the registration is closed.
 //!
-//! Absent on purpose: retries of operations, two-sided messages, shared memory providers (their keys protect nothing).
+//! Deliberately unsupported: retries, two-sided messages, and shared memory providers (their keys protect nothing).
 #![warn(missing_docs)]
 #![expect(unsafe_code, reason = "this crate is where Quarry calls C")]
 
 mod address;
+mod backend;
+pub mod baseline;
 mod cards;
-mod carrier;
 mod child;
 mod client;
 mod endpoint;
@@ -41,7 +42,6 @@ mod poller;
 mod pool;
 mod provider;
 mod raw;
-pub mod reference;
 mod registration;
 mod signals;
 mod wait;

@@ -1,7 +1,7 @@
-//! The process's libfabric: loaded once, by the first call that needs it, and kept until the process ends.
+//! Loads libfabric on first use and keeps it loaded until the process exits.
 //!
-//! Decides what its start-up code may change in the process. With Debian's build that code takes 0.2 s and installs signal handlers; what the
-//! library reads from the environment then holds for good.
+//! This module limits the side effects of loading. Debian's build takes 0.2 s to initialise and installs signal
+//! handlers. The library reads its environment variables only once, at that time.
 
 use crate::{FabricError, signals};
 use libfabric_sys::{FILE, Library};
@@ -11,27 +11,27 @@ static LOADED: OnceLock<Result<Loaded, FabricError>> = OnceLock::new();
 
 struct Loaded {
     library: Library,
-    /// What `FI_MR_CACHE_MONITOR` was then: the library reads it once.
+    /// The value of `FI_MR_CACHE_MONITOR` at load time.
     cache_monitor: Option<String>,
 }
 
-/// What the library and those that it needs read from the environment only, and how we want it.
+/// Settings that libfabric and its dependencies accept only from the environment.
 const SETTINGS: [(&str, &str); 3] = [
-    // libinfinipath and libpsm2 take no signals, see `signals.rs`.
+    // Stops libinfinipath and libpsm2 from installing signal handlers (see `signals.rs`).
     ("IPATH_NO_BACKTRACE", "1"),
     ("HFI_NO_BACKTRACE", "1"),
-    // Registrations of cards are made as they were asked for, and end when they are closed.
+    // Disables the registration cache, so that a hardware registration has the requested access and ends on close.
     (CACHE_MONITOR, "disabled"),
 ];
 
 const CACHE_MONITOR: &str = "FI_MR_CACHE_MONITOR";
 
-/// The library; loads it if need be, which may take a third of a second.
+/// Returns the library, loading it if necessary. Loading can take a third of a second.
 pub(crate) fn library() -> Result<&'static Library, FabricError> {
     let loaded = LOADED.get_or_init(|| {
         let cache_monitor = env::var_os(CACHE_MONITOR).map(|it| it.to_string_lossy().into_owned());
         let handlers = signals::Handlers::now();
-        // SAFETY: the name is libfabric's own.
+        // SAFETY: `FILE` names libfabric.
         let opened = unsafe { Library::open(FILE) };
         handlers.restore();
         let library = opened.map_err(|error| FabricError::LibraryMissing { why: error.to_string() })?;
@@ -40,7 +40,7 @@ pub(crate) fn library() -> Result<&'static Library, FabricError> {
     loaded.as_ref().map(|it| &it.library).map_err(Clone::clone)
 }
 
-/// What `FI_MR_CACHE_MONITOR` was when the library was loaded.
+/// The value of `FI_MR_CACHE_MONITOR` when the library was loaded.
 pub(crate) fn cache_monitor() -> Option<&'static str> {
     LOADED.get()?.as_ref().ok()?.cache_monitor.as_deref()
 }
@@ -50,9 +50,10 @@ pub(crate) fn loaded() -> Option<&'static Library> {
     LOADED.get()?.as_ref().ok().map(|it| &it.library)
 }
 
-/// Sets the environment variables by which libfabric can be told what this crate needs, except those that are set already. Programs that use the
-/// fabric call it first in `main`: only then is it possible, since other threads may read the environment at any time. Answers whether it
-/// was; if not, libfabric still carries bytes over TCP, and refuses RDMA cards unless the variables were set from outside.
+/// Sets the environment variables that this crate needs from libfabric, unless they are already set.
+///
+/// Call this first in `main`. Once other threads exist, changing the environment is unsafe, so the function does
+/// nothing and returns false. TCP providers still work then, but RDMA hardware needs the variables set externally.
 pub fn prepare_environment() -> bool {
     if !is_single_threaded() {
         return false;

@@ -1,8 +1,7 @@
 //! Memory that the network may read and write.
 //!
-//! Decides how it is mapped (anonymous, zeroed, page aligned, huge pages where they help, not inherited by children) and how its
-//! bytes are looked at. Leaves registration to `registration.rs`. A remote peer may change these bytes at any instant, so there
-//! is no way to borrow them: they are copied in and out, and whoever checks bytes checks the copy.
+//! Mappings are anonymous, zeroed, page-aligned and not inherited by children, and large ones use huge pages. A peer
+//! may change the bytes at any time, so they cannot be borrowed. Callers copy them in and out, and validate the copy.
 
 use crate::FabricError;
 use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap_anonymous, munmap};
@@ -11,23 +10,23 @@ use std::{fmt, ptr::NonNull, sync::Arc};
 /// Below this size huge pages cannot help.
 const HUGE_PAGE_BYTES: usize = 2 << 20;
 
-/// Zeroed, page-aligned memory, unmapped when the last `Arc` goes. Endpoints and operations that may touch it hold one.
+/// Zeroed, page-aligned memory, unmapped on drop. Endpoints and operations that may access it hold an `Arc` to it.
 pub struct Memory {
     start: NonNull<u8>,
     length: usize,
 }
 
-// SAFETY: the mapping is plain memory without owner; all access goes through `copy_in` and `copy_out`, which no thread's access
-// can make unsound since they copy by code that the compiler cannot look into.
+// SAFETY: the mapping is not tied to a thread. Shared access goes through `copy_in` and `copy_out`, whose copies are
+// opaque to the compiler, so concurrent access cannot make them unsound.
 unsafe impl Send for Memory {}
 // SAFETY: as above.
 unsafe impl Sync for Memory {}
 
 impl Memory {
-    /// Maps `bytes` bytes of zeroed memory, whose pages come when they are first touched.
+    /// Maps `bytes` bytes of zeroed memory. Pages are allocated on first access.
     ///
     /// # Errors
-    /// [`FabricError::Empty`] for zero bytes, [`FabricError::System`] if the system has not that much.
+    /// [`FabricError::Empty`] for zero bytes, [`FabricError::System`] if the mapping fails.
     pub fn allocate(bytes: usize) -> Result<Arc<Self>, FabricError> {
         if bytes == 0 {
             return Err(FabricError::Empty { what: "an allocation" });
@@ -38,7 +37,7 @@ impl Memory {
             .map_err(|error| system("mmap", error))?;
         let start = NonNull::new(start.cast::<u8>()).expect("mmap without MAP_FIXED never returns address zero");
         let memory = Self { start, length: bytes };
-        // A fork would make these pages copy-on-write, and the card would go on writing into the wrong copy.
+        // A fork would make these pages copy-on-write, and an RDMA card would keep writing to the wrong copy.
         memory.advise(Advice::LinuxDontFork).map_err(|error| system("madvise(MADV_DONTFORK)", error))?;
         if bytes >= HUGE_PAGE_BYTES
             && let Err(error) = memory.advise(Advice::LinuxHugepage)
@@ -48,8 +47,7 @@ impl Memory {
         Ok(Arc::new(memory))
     }
 
-    /// Like [`allocate`](Self::allocate), with all pages there when it returns: no page fault later, and too little memory shows
-    /// now.
+    /// Like [`allocate`](Self::allocate), but prefaults all pages, which detects a memory shortage immediately.
     ///
     /// # Errors
     /// As [`allocate`](Self::allocate).
@@ -68,8 +66,8 @@ impl Memory {
         Ok(memory)
     }
 
-    /// Whether the kernel can make all pages of a mapping come at once (Linux 5.14), as [`allocate_populated`](Self::allocate_populated)
-    /// would have it; it touches each page otherwise.
+    /// Whether the kernel can prefault a mapping in one call (Linux 5.14). Otherwise
+    /// [`allocate_populated`](Self::allocate_populated) touches each page.
     #[must_use]
     pub fn populates_at_once() -> bool {
         Self::allocate(4096).is_ok_and(|memory| memory.advise(Advice::LinuxPopulateWrite).is_ok())
@@ -82,13 +80,15 @@ impl Memory {
         self.length
     }
 
-    /// Copies `into.len()` bytes from `offset` on, once. Bytes that a peer changes meanwhile may be old or new, in any mixture.
+    /// Fills `into` from `offset`, reading each byte once. A concurrent remote write can yield any mix of old and new
+    /// bytes.
     ///
     /// # Errors
-    /// [`FabricError::OutOfRange`]; then nothing was copied.
+    /// [`FabricError::OutOfRange`]. Nothing is copied.
     pub fn copy_out(&self, offset: usize, into: &mut [u8]) -> Result<(), FabricError> {
         let from = self.at(offset, into.len())?;
-        // SAFETY: `at` checked the range, which lives as long as `self`; `into` is ours alone and cannot overlap the mapping.
+        // SAFETY: `at` checked the range, which lives as long as `self`. `into` is exclusive and cannot overlap the
+        // mapping.
         unsafe { copy_opaque(from, into.as_mut_ptr(), into.len()) };
         Ok(())
     }
@@ -110,10 +110,11 @@ impl Memory {
     /// Copies `bytes` to `offset`.
     ///
     /// # Errors
-    /// [`FabricError::OutOfRange`]; then nothing was copied.
+    /// [`FabricError::OutOfRange`]. Nothing is copied.
     pub fn copy_in(&self, offset: usize, bytes: &[u8]) -> Result<(), FabricError> {
         let to = self.at(offset, bytes.len())?;
-        // SAFETY: `at` checked the range, which lives as long as `self`; `bytes` cannot overlap a mapping that is never borrowed.
+        // SAFETY: `at` checked the range, which lives as long as `self`. The mapping is never borrowed, so `bytes`
+        // cannot overlap it.
         unsafe { copy_opaque(bytes.as_ptr(), to, bytes.len()) };
         Ok(())
     }
@@ -141,7 +142,7 @@ impl Memory {
 
 impl Drop for Memory {
     fn drop(&mut self) {
-        // SAFETY: this is the mapping made in `allocate`; we are the last to know it, since all who may touch it hold an `Arc`.
+        // SAFETY: `allocate` created this mapping. Every user holds an `Arc`, so none is left.
         if let Err(error) = unsafe { munmap(self.start().cast(), self.length) } {
             tracing::error!(%error, bytes = self.length, "munmap failed, the memory is lost to this process");
         }
@@ -158,14 +159,14 @@ fn system(call: &'static str, error: rustix::io::Errno) -> FabricError {
     FabricError::System { call, text: error.to_string(), hint: crate::error::errno_hint(error.raw_os_error()) }
 }
 
-/// Copies each byte once, by code that the compiler cannot look into: it can neither read the source a second time after the
-/// copy was checked nor assume that nobody else writes it.
+/// Copies each byte once with inline assembly. The compiler can therefore neither reread the source after the copy was
+/// validated nor assume that it has no concurrent writers.
 ///
 /// # Safety
 /// Both ranges are mapped for `length` bytes and do not overlap.
 #[cfg(target_arch = "x86_64")]
 pub(crate) unsafe fn copy_opaque(from: *const u8, to: *mut u8, length: usize) {
-    // SAFETY: the caller vouches for both ranges; the direction flag is clear by the ABI.
+    // SAFETY: the caller guarantees both ranges, and the ABI guarantees that the direction flag is clear.
     unsafe {
         std::arch::asm!(
             "rep movsb",

@@ -1,5 +1,5 @@
-//! What this crate tells of itself through the `metrics` facade: without a recorder it costs next to nothing. An endpoint tells the recorder
-//! that was installed when it was opened.
+//! Fabric metrics. An endpoint reports to the `metrics` recorder that was installed when it was opened. Without a
+//! recorder the cost is negligible.
 
 use ::metrics::{Counter, Gauge, Unit, counter, describe_counter, describe_gauge, gauge};
 
@@ -8,9 +8,9 @@ const OPENED: &str = "quarry_fabric_endpoints_opened_total";
 const CLOSED: &str = "quarry_fabric_endpoints_closed_total";
 const CLOSED_BY_DEADLINE: &str = "quarry_fabric_endpoints_deadline_closed_total";
 
-/// Says what the metrics of this crate mean, to the recorder that is installed, and begins them at zero.
+/// Registers the descriptions of this crate's metrics with the installed recorder and initialises them to zero.
 pub fn describe_metrics() {
-    describe_gauge!(IN_FLIGHT, Unit::Count, "One-sided reads and writes that this process has under way.");
+    describe_gauge!(IN_FLIGHT, Unit::Count, "One-sided reads and writes that this process has in flight.");
     describe_counter!(OPENED, Unit::Count, "Fabric endpoints that were opened.");
     describe_counter!(CLOSED, Unit::Count, "Fabric endpoints that were closed, for whatever reason.");
     describe_counter!(
@@ -21,7 +21,7 @@ pub fn describe_metrics() {
     let _zero = Meters::new();
 }
 
-/// What an endpoint counts.
+/// An endpoint's metric handles.
 pub(crate) struct Meters {
     in_flight: Gauge,
     pub(crate) opened: Counter,
@@ -41,14 +41,14 @@ impl Meters {
         }
     }
 
-    /// An operation begins; it is under way until what this answers is dropped.
+    /// Counts an operation as in flight until the returned guard is dropped.
     pub(crate) fn begin(&self) -> InFlight {
         self.in_flight.increment(1.0);
         InFlight(self.in_flight.clone())
     }
 }
 
-/// Counts an operation as under way.
+/// Decrements the in-flight gauge on drop.
 pub(crate) struct InFlight(Gauge);
 
 impl Drop for InFlight {

@@ -1,7 +1,7 @@
-//! One operation in flight: what it owns, how it ends, and the future that waits for it.
+//! The state and resources of an operation in flight, and the future for its result.
 //!
-//! Invariant: while an operation is in [`Pending`], libfabric may touch its context and buffer, and `Pending` keeps both alive.
-//! It leaves by its completion, by a refused post, or after its endpoint was closed, and is finished exactly once.
+//! Invariant: while an operation is in [`Pending`], libfabric may access its context and buffer, and `Pending` keeps
+//! both alive. It is removed on completion, on a refused post or after its endpoint closes, and finishes exactly once.
 
 use crate::{
     LocalSpan, OperationError, Pieces,
@@ -25,16 +25,16 @@ use std::{
 };
 use tokio::{sync::OwnedSemaphorePermit, time::Instant};
 
-/// Room in the queues, the endpoint's and the peer's, and the mark of being under way.
+/// The endpoint's and the peer's queue permits, and the guard of the in-flight gauge.
 pub(crate) type Permits = (OwnedSemaphorePermit, OwnedSemaphorePermit, InFlight);
 
-/// An operation; its address is its name at libfabric.
+/// An operation. libfabric identifies it by the address of `context`.
 pub(crate) struct Op {
-    /// libfabric's own while the operation is in flight.
+    /// Owned by libfabric while the operation is in flight.
     context: UnsafeCell<fi_context2>,
     pub(crate) peer: Arc<PeerEntry>,
     deadline: Instant,
-    /// Whether the provider took it: before, it may leave `Pending` again as if it had never been there.
+    /// Whether the provider accepted the post. Until then, the entry in `Pending` is provisional.
     posted: AtomicBool,
     state: Mutex<State>,
 }
@@ -43,14 +43,14 @@ enum State {
     Waiting {
         waker: Option<Waker>,
         permits: Option<Permits>,
-        /// The buffer, only to be kept. Let go before the outcome is told: then it is free for whoever waits.
+        /// Keeps the buffer alive. Dropped before the result is set, so that the waiter can reuse the buffer.
         local: Option<Pieces<LocalSpan>>,
     },
     Done(Result<(), OperationError>),
     Taken,
 }
 
-// SAFETY: `context` is never touched by us, only by libfabric, which guards it itself; all else is `Send` and `Sync`.
+// SAFETY: only libfabric accesses `context`, with its own synchronisation. All other fields are `Send` and `Sync`.
 unsafe impl Send for Op {}
 // SAFETY: as above.
 unsafe impl Sync for Op {}
@@ -66,34 +66,33 @@ impl Op {
         })
     }
 
-    /// What to give libfabric as context.
+    /// The context pointer for libfabric.
     pub(crate) fn context(&self) -> *mut c_void {
         self.context.get().cast()
     }
 
-    /// Keeps the room that it takes until it is finished.
-    pub(crate) fn hold(&self, room: Permits) {
+    /// Holds the permits until the operation finishes.
+    pub(crate) fn hold(&self, held: Permits) {
         if let State::Waiting { permits, .. } = &mut *self.state.lock() {
-            *permits = Some(room);
+            *permits = Some(held);
         }
     }
 
-    /// Notes that the provider took it.
     pub(crate) fn set_posted(&self) {
         self.posted.store(true, Ordering::Release);
     }
 
-    /// Gives back the room of a refused post.
+    /// Releases the permits after a refused post.
     pub(crate) fn release(&self) {
-        let room = match &mut *self.state.lock() {
+        let held = match &mut *self.state.lock() {
             State::Waiting { permits, .. } => permits.take(),
             State::Done(_) | State::Taken => None,
         };
-        drop(room);
+        drop(held);
     }
 
-    /// Ends it: first room and buffer are free, then the outcome is there, then the waker is called, the latter two outside of
-    /// the lock. Called once, by whoever took it out of [`Pending`].
+    /// Releases the permits and buffer, stores the result and wakes the waiter, in that order. Destructors and the
+    /// waker run outside the lock. Called once, by the thread that removed the operation from [`Pending`].
     fn finish(&self, outcome: Result<(), OperationError>) {
         let held = match &mut *self.state.lock() {
             State::Waiting { permits, local, .. } => (permits.take(), local.take()),
@@ -106,7 +105,7 @@ impl Op {
         }
     }
 
-    /// The outcome, if there is one and nobody took it.
+    /// Takes the result, if it is ready and was not taken before.
     pub(crate) fn take(&self) -> Option<Result<(), OperationError>> {
         let mut state = self.state.lock();
         if !matches!(*state, State::Done(_)) {
@@ -119,7 +118,7 @@ impl Op {
     }
 }
 
-/// Waits for an operation's outcome. Dropping it changes nothing for the operation.
+/// Waits for an operation's result. Dropping it does not cancel the operation.
 pub(crate) struct Outcome<'a>(pub(crate) &'a Op);
 
 impl Future for Outcome<'_> {
@@ -152,7 +151,7 @@ impl Pending {
         self.operations.lock().insert(op.context().addr(), Arc::clone(op));
     }
 
-    /// For a post that was refused: libfabric forgot the context.
+    /// Removes an operation whose post was refused. libfabric has not retained its context.
     pub(crate) fn forget(&self, op: &Arc<Op>) {
         self.operations.lock().remove(&op.context().addr());
     }
@@ -161,12 +160,12 @@ impl Pending {
         self.operations.lock().len()
     }
 
-    /// Whether one should have ended by now, and nobody saw to it (its future was dropped, or its runtime is stuck).
+    /// Whether an operation is past its deadline, because its future was dropped or its runtime is stuck.
     pub(crate) fn overdue(&self, now: Instant) -> bool {
         self.operations.lock().values().any(|op| op.deadline < now && op.posted.load(Ordering::Acquire))
     }
 
-    /// Finishes what completed, and counts it. Completions that name none of ours (the provider's own) are passed over.
+    /// Finishes the completed operations and returns their number. Ignores the provider's internal completions.
     pub(crate) fn complete(&self, completions: impl Iterator<Item = Completion>) -> usize {
         let mut finished = 0;
         for Completion { context, outcome } in completions {
@@ -179,7 +178,8 @@ impl Pending {
         finished
     }
 
-    /// After the endpoint was closed: what completed well in the end did; the rest is closed under its feet.
+    /// Finishes all operations after the endpoint has closed. Only those with a successful completion in `late`
+    /// succeed.
     pub(crate) fn abandon(&self, late: Vec<Completion>, now: Instant) {
         let mut operations = std::mem::take(&mut *self.operations.lock());
         for completion in late.into_iter().filter(|completion| completion.outcome.is_ok()) {

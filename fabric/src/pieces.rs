@@ -1,8 +1,8 @@
-//! The local side of one operation: a few pieces of memory that are one after the other on the remote side.
+//! Scatter-gather lists: local pieces of memory that map to one contiguous remote range.
 
 use crate::FabricError;
 
-/// Pieces that one operation has at most: what `net` and `tcp` take.
+/// Maximum pieces per operation: the limit of `net` and `tcp`.
 pub const PIECES_MAX: usize = 4;
 
 /// One to [`PIECES_MAX`] pieces, in the order of the remote bytes.
@@ -19,35 +19,35 @@ impl<T> Pieces<T> {
         Self { first: piece, rest: [const { None }; PIECES_MAX - 1] }
     }
 
-    /// One more piece, behind the others.
+    /// Appends a piece.
     ///
     /// # Errors
     /// [`FabricError::TooManyPieces`].
     pub fn and(mut self, piece: T) -> Result<Self, FabricError> {
-        match self.rest.iter_mut().find(|place| place.is_none()) {
-            Some(place) => *place = Some(piece),
+        match self.rest.iter_mut().find(|slot| slot.is_none()) {
+            Some(slot) => *slot = Some(piece),
             None => return Err(FabricError::TooManyPieces { limit: PIECES_MAX, found: PIECES_MAX + 1 }),
         }
         Ok(self)
     }
 
-    /// All of them, in order.
+    /// Iterates over the pieces in order.
     pub fn iter(&self) -> impl Iterator<Item = &T> {
         std::iter::once(&self.first).chain(self.rest.iter().flatten())
     }
 
-    /// How many they are.
+    /// The number of pieces.
     #[must_use]
     pub fn count(&self) -> usize {
         self.iter().count()
     }
 
-    /// Turns each into something else.
-    pub(crate) fn try_map<U, E>(self, mut turn: impl FnMut(T) -> Result<U, E>) -> Result<Pieces<U>, E> {
-        let first = turn(self.first)?;
+    /// Maps each piece, stopping at the first error.
+    pub(crate) fn try_map<U, E>(self, mut map: impl FnMut(T) -> Result<U, E>) -> Result<Pieces<U>, E> {
+        let first = map(self.first)?;
         let mut rest = [const { None }; PIECES_MAX - 1];
-        for (place, piece) in rest.iter_mut().zip(self.rest) {
-            *place = piece.map(&mut turn).transpose()?;
+        for (slot, piece) in rest.iter_mut().zip(self.rest) {
+            *slot = piece.map(&mut map).transpose()?;
         }
         Ok(Pieces { first, rest })
     }
@@ -75,8 +75,8 @@ mod tests {
         assert_eq!((pieces.iter().copied().collect::<Vec<_>>(), pieces.count()), (vec![1, 2, 3, 4], 4));
         let refusal = pieces.clone().and(5).unwrap_err();
         assert_eq!(refusal, FabricError::TooManyPieces { limit: 4, found: 5 });
-        let turned = pieces.try_map(|piece| Ok::<_, ()>(piece * 10)).unwrap();
-        assert_eq!(turned.iter().copied().collect::<Vec<_>>(), [10, 20, 30, 40]);
+        let mapped = pieces.try_map(|piece| Ok::<_, ()>(piece * 10)).unwrap();
+        assert_eq!(mapped.iter().copied().collect::<Vec<_>>(), [10, 20, 30, 40]);
         let both: Pieces<i32> = [1, 2].into();
         assert_eq!(both.try_map(|piece| if piece == 2 { Err(piece) } else { Ok(piece) }).unwrap_err(), 2);
     }

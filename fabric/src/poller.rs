@@ -1,10 +1,11 @@
-//! The thread that makes progress: one per process serves every endpoint, ours and those that peers use.
+//! The progress thread. One per process drives all endpoints.
 //!
-//! Decides when an endpoint is looked at: when its descriptor says so, and all of them every [`SWEEP`], so that a wake-up that
-//! a provider forgot costs that long at most. Leaves to `endpoint.rs` what is done then, and whether its descriptor is watched at
-//! all times ([`Watch::Always`]) or only while somebody sleeps ([`Watch::OnRequest`]): a thread that spins must not share
-//! its completion with a second one that the same completion woke up. An endpoint leaves the poller before it is closed; the
-//! thread may still hold it for a moment, and finds it closed.
+//! It polls an endpoint when its descriptor is ready, and all endpoints every [`SWEEP`], which bounds the delay of a
+//! missed wake-up. A descriptor is watched permanently ([`Watch::Always`]) or only while a task sleeps
+//! ([`Watch::OnRequest`]). The latter keeps the poller from contending with a spinning task for the same completion.
+//!
+//! An endpoint is removed from the poller before it is closed. The thread may still hold it briefly and finds it
+//! closed.
 
 use crate::{FabricError, endpoint::Core};
 use parking_lot::Mutex;
@@ -24,38 +25,38 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// How often every endpoint is looked at, whatever its descriptor says.
+/// How often all endpoints are polled, regardless of readiness.
 const SWEEP: Duration = Duration::from_millis(100);
-/// How often one is looked at that is watched on request.
+/// How often armed [`Watch::OnRequest`] endpoints are polled.
 const SWEEP_WATCHED: Duration = Duration::from_millis(1);
-/// Endpoints that one wait reports at most.
+/// Maximum events per `epoll_wait`.
 const EVENTS: usize = 64;
 
 /// When an endpoint's descriptor is watched.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Watch {
-    /// From `add` to `remove`.
+    /// From `add` to `remove`, level-triggered.
     Always,
-    /// From [`Poller::arm`] to [`Poller::disarm`], and for what is new: `net` of libfabric 1.17 leaves the descriptor readable for
-    /// good after an operation of our own completed, and waiting for that would never sleep. What is not new may be something
-    /// that another thread was about to see to and did not, so the endpoint is also looked at every [`SWEEP_WATCHED`].
+    /// From [`Poller::arm`] to [`Poller::disarm`], edge-triggered: `net` in libfabric 1.17 leaves the descriptor
+    /// readable forever after a local operation completes. Another thread may leave work behind without a new edge, so
+    /// the endpoint is also polled every [`SWEEP_WATCHED`].
     OnRequest,
 }
 
-/// Why an endpoint has its turn.
+/// Why the poller serves an endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Why {
-    /// Its descriptor says so, or it was not done in its last turn.
+pub(crate) enum WakeReason {
+    /// Its descriptor is ready, or work remained after its last turn.
     Ready,
-    /// Time has passed.
-    Clock,
+    /// Only the sweep timer fired.
+    Sweep,
 }
 
 pub(crate) struct Poller {
     epoll: OwnedFd,
     endpoints: Mutex<HashMap<u64, Arc<Core>>>,
     next: AtomicU64,
-    /// Those that are watched on request, now.
+    /// The armed [`Watch::OnRequest`] endpoints.
     watched: Mutex<HashMap<u64, Arc<Core>>>,
 }
 
@@ -78,7 +79,7 @@ impl Poller {
         Ok(poller)
     }
 
-    /// A number for an endpoint; never given again, so a late event cannot hit the wrong one.
+    /// Allocates an endpoint number. Numbers are never reused, so a late event cannot reach the wrong endpoint.
     pub(crate) fn number(&self) -> u64 {
         self.next.fetch_add(1, Ordering::Relaxed)
     }
@@ -104,7 +105,7 @@ impl Poller {
         })
     }
 
-    /// Watches the descriptor of an endpoint that was added [on request](Watch::OnRequest), which may be readable already.
+    /// Starts watching a [`Watch::OnRequest`] endpoint. Its descriptor may already be readable.
     pub(crate) fn arm(&self, core: &Arc<Core>, number: u64, descriptor: RawFd) {
         self.watched.lock().insert(number, Arc::clone(core));
         self.change(number, descriptor, epoll::EventFlags::IN | epoll::EventFlags::ET);
@@ -120,7 +121,7 @@ impl Poller {
         // SAFETY: the queue that owns the descriptor is open: the caller holds its endpoint open.
         let descriptor = unsafe { BorrowedFd::borrow_raw(descriptor) };
         if let Err(error) = epoll::modify(&self.epoll, descriptor, epoll::EventData::new_u64(number), flags) {
-            tracing::error!(%error, "what is watched cannot be changed, an endpoint is looked at now and then only");
+            tracing::error!(%error, "epoll update failed, endpoint falls back to periodic polling");
         }
     }
 
@@ -138,13 +139,13 @@ impl Poller {
     fn run(&self) {
         let mut events = [MaybeUninit::uninit(); EVENTS];
         // Endpoints that had more to do than one turn allows.
-        let mut restless: Vec<Arc<Core>> = Vec::new();
-        let mut turn: Vec<(Why, Arc<Core>)> = Vec::new();
+        let mut busy: Vec<Arc<Core>> = Vec::new();
+        let mut turn: Vec<(WakeReason, Arc<Core>)> = Vec::new();
         let mut next_sweep = Instant::now() + SWEEP;
-        let mut next_look = Instant::now();
+        let mut next_watched_sweep = Instant::now();
         loop {
             let mut wait =
-                if restless.is_empty() { next_sweep.saturating_duration_since(Instant::now()) } else { Duration::ZERO };
+                if busy.is_empty() { next_sweep.saturating_duration_since(Instant::now()) } else { Duration::ZERO };
             if !self.watched.lock().is_empty() {
                 wait = wait.min(SWEEP_WATCHED);
             }
@@ -153,33 +154,34 @@ impl Poller {
                 Ok((ready, _)) => &*ready,
                 Err(rustix::io::Errno::INTR) => &[],
                 Err(error) => {
-                    // Cannot happen with a valid epoll descriptor. Without progress every peer hangs; dying tells them.
-                    tracing::error!(%error, "epoll_wait failed, giving up");
+                    // Impossible with a valid epoll descriptor. Without progress all peers would hang, whereas an abort
+                    // closes their connections.
+                    tracing::error!(%error, "epoll_wait failed, aborting");
                     std::process::abort();
                 }
             };
-            turn.extend(restless.drain(..).map(|core| (Why::Ready, core)));
+            turn.extend(busy.drain(..).map(|core| (WakeReason::Ready, core)));
             {
                 let endpoints = self.endpoints.lock();
                 let ready = ready.iter().filter_map(|event| endpoints.get(&event.data.u64()).cloned());
-                turn.extend(ready.map(|core| (Why::Ready, core)));
+                turn.extend(ready.map(|core| (WakeReason::Ready, core)));
             }
             let now = Instant::now();
-            // Also while others are ready all the time.
-            if now >= next_look {
-                next_look = now + SWEEP_WATCHED;
-                let why = if turn.is_empty() { Why::Clock } else { Why::Ready };
-                turn.extend(self.watched.lock().values().cloned().map(|core| (why, core)));
+            // Sweep even if other endpoints are constantly ready.
+            if now >= next_watched_sweep {
+                next_watched_sweep = now + SWEEP_WATCHED;
+                let reason = if turn.is_empty() { WakeReason::Sweep } else { WakeReason::Ready };
+                turn.extend(self.watched.lock().values().cloned().map(|core| (reason, core)));
             }
             if now >= next_sweep {
                 next_sweep = now + SWEEP;
                 turn.clear();
-                turn.extend(self.endpoints.lock().values().cloned().map(|core| (Why::Ready, core)));
+                turn.extend(self.endpoints.lock().values().cloned().map(|core| (WakeReason::Ready, core)));
                 for (_, core) in turn.iter().filter(|(_, core)| core.overdue(now)) {
                     core.close_overdue();
                 }
             }
-            restless.extend(turn.drain(..).filter_map(|(why, core)| (!core.serve(why)).then_some(core)));
+            busy.extend(turn.drain(..).filter_map(|(reason, core)| (!core.serve(reason)).then_some(core)));
         }
     }
 }

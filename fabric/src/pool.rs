@@ -1,15 +1,15 @@
-//! Registered memory in pieces: a [`Pool`] is the window of bytes in flight, a [`Span`] is the unique owner of a part of it.
+//! A buffer pool for operations. A [`Pool`] bounds the bytes in flight, and a [`Span`] uniquely owns a part of it.
 //!
-//! Decides who waits when the window is full (first come, first served, so a large span is not starved by small ones) and who may
-//! look at the bytes. Leaves registration to the endpoints that a pool is used with.
+//! Waiters are served in FIFO order, so small requests cannot starve a large one. Each endpoint that uses a pool
+//! registers it separately.
 //!
-//! A span's bytes are borrowed in place, which [`Memory`] does not allow, because nobody else can reach them:
+//! Unlike [`Memory`], a span lets its owner borrow the bytes. This is sound because access is exclusive:
 //!
-//! - A pool's memory is registered with [`Access::Local`](crate::Access::Local) alone and never given out, so no peer can name it
-//!   and no other operation can use it. What was checked in place stays as it was checked.
-//! - An operation takes an `Arc` of the span and lets go of it before its outcome is told, also if its future is dropped. Bytes
-//!   need `&mut Span` (or the span itself), which an `Arc` gives to its last owner only: `Arc::get_mut` and `Arc::try_unwrap`
-//!   succeed once all operations are over.
+//! - A pool's memory is registered only with [`Access::Local`](crate::Access::Local) and is never exposed, so neither
+//!   peers nor unrelated operations can reach it. Bytes validated in place therefore do not change.
+//! - An operation holds an `Arc` of the span, even if its future is dropped, and releases it just before it reports its
+//!   result. Access needs `&mut Span` or ownership, and `Arc::get_mut` and `Arc::try_unwrap` succeed only after all
+//!   operations have ended.
 
 use crate::{FabricError, Memory};
 use bytes::Bytes;
@@ -22,10 +22,10 @@ use std::{
 };
 use tokio::sync::Notify;
 
-/// Spans begin at a multiple of this, so that those who fill neighbouring ones share no cache line.
+/// Alignment of spans, so that adjacent spans never share a cache line.
 pub const SPAN_ALIGN: usize = 64;
 
-/// Which ranges are free, by start. Neighbours are always joined.
+/// Lengths of the free ranges, by start. Adjacent ranges are always merged.
 #[derive(Debug)]
 struct FreeRanges(BTreeMap<usize, usize>);
 
@@ -34,7 +34,7 @@ impl FreeRanges {
         Self(BTreeMap::from([(0, length)]))
     }
 
-    /// The first free range of `length` bytes.
+    /// Allocates `length` bytes, first fit.
     fn take(&mut self, length: usize) -> Option<Range<usize>> {
         let (start, free) = self.0.iter().find(|(_, free)| **free >= length).map(|(start, free)| (*start, *free))?;
         self.0.remove(&start);
@@ -45,18 +45,18 @@ impl FreeRanges {
     }
 
     /// # Panics
-    /// If some of it is free already: it would be used twice.
-    fn give_back(&mut self, range: Range<usize>) {
+    /// If part of `range` is already free.
+    fn release(&mut self, range: Range<usize>) {
         let (mut start, mut end) = (range.start, range.end);
         if let Some((before, length)) = self.0.range(..start).next_back().map(|(start, length)| (*start, *length)) {
-            assert!(before + length <= start, "a span is given back once");
+            assert!(before + length <= start, "double free of a span");
             if before + length == start {
                 self.0.remove(&before);
                 start = before;
             }
         }
         if let Some((after, length)) = self.0.range(range.start..).next().map(|(start, length)| (*start, *length)) {
-            assert!(after >= end, "a span is given back once");
+            assert!(after >= end, "double free of a span");
             if after == end {
                 self.0.remove(&after);
                 end = after + length;
@@ -75,11 +75,11 @@ pub struct Pool {
     memory: Arc<Memory>,
     free: Mutex<FreeRanges>,
     freed: Notify,
-    /// Held by whoever waits at the head of the queue.
-    turn: tokio::sync::Mutex<()>,
+    /// Held by the waiter at the head of the queue.
+    queue_head: tokio::sync::Mutex<()>,
 }
 
-/// Some bytes of a pool that nobody else can reach; free again when dropped. See the module for why looking at them is sound.
+/// Exclusively owned bytes of a pool, freed on drop. The module documentation explains why borrowing them is sound.
 pub struct Span {
     pool: Arc<Pool>,
     /// Begins and ends at multiples of [`SPAN_ALIGN`].
@@ -89,7 +89,7 @@ pub struct Span {
 }
 
 impl Pool {
-    /// A pool of `bytes` bytes, rounded up to a multiple of [`SPAN_ALIGN`]. Pages come when they are first touched.
+    /// Creates a pool of `bytes` bytes, rounded up to [`SPAN_ALIGN`]. Pages are allocated on first access.
     ///
     /// # Errors
     /// As [`Memory::allocate`].
@@ -101,24 +101,24 @@ impl Pool {
             memory: Memory::allocate(bytes)?,
             free: Mutex::new(FreeRanges::new(bytes)),
             freed: Notify::new(),
-            turn: tokio::sync::Mutex::new(()),
+            queue_head: tokio::sync::Mutex::new(()),
         }))
     }
 
-    /// Bytes that it has in all.
+    /// The pool's size in bytes.
     #[must_use]
     pub fn capacity(&self) -> usize {
         self.memory.len()
     }
 
-    /// Bytes that no span holds. They need not lie together.
+    /// The number of free bytes, which may not be contiguous.
     #[must_use]
     pub fn free_bytes(&self) -> usize {
         self.free.lock().total()
     }
 
-    /// Waits for `length` contiguous bytes, behind all who waited before. The caller bounds the wait; dropping it leaves the queue.
-    /// What the bytes hold is what their last owner left there.
+    /// Waits in FIFO order for `length` contiguous bytes, which are not zeroed. There is no timeout; dropping the
+    /// future leaves the queue.
     ///
     /// # Errors
     /// [`FabricError::Empty`], and [`FabricError::ExceedsPool`] for more than the whole pool.
@@ -129,14 +129,14 @@ impl Pool {
         if length > self.capacity() {
             return Err(FabricError::ExceedsPool { asked: length, capacity: self.capacity() });
         }
-        let _turn = self.turn.lock().await;
+        let _head = self.queue_head.lock().await;
         if let Some(span) = self.find(length) {
             return Ok(span);
         }
         loop {
             let freed = self.freed.notified();
             tokio::pin!(freed);
-            // Listen before looking: what is freed in between must not be missed.
+            // Subscribe before checking, so that a concurrent free is not missed.
             freed.as_mut().enable();
             if let Some(span) = self.find(length) {
                 return Ok(span);
@@ -145,10 +145,10 @@ impl Pool {
         }
     }
 
-    /// A span of `length` bytes, if it can be had now without passing those who wait.
+    /// Returns a span of `length` bytes if one is free and no other task is waiting.
     #[must_use]
     pub fn try_take(self: &Arc<Self>, length: usize) -> Option<Span> {
-        let _turn = self.turn.try_lock().ok()?;
+        let _head = self.queue_head.try_lock().ok()?;
         if length == 0 || length > self.capacity() { None } else { self.find(length) }
     }
 
@@ -164,30 +164,30 @@ impl Pool {
 }
 
 impl Span {
-    /// The bytes. Not to be had while an operation uses them, since that holds an `Arc` of the span.
+    /// Borrows the bytes. This is impossible during an operation, which holds an `Arc` of the span.
     pub fn bytes(&mut self) -> &mut [u8] {
-        // SAFETY: the range is inside the pool's mapping, which the pool keeps; `&mut self` of a span outside of any operation is
-        // the only way to these bytes (see the module).
+        // SAFETY: the range is inside the mapping, which the pool keeps alive. `&mut self` proves exclusive access (see
+        // the module documentation).
         unsafe { std::slice::from_raw_parts_mut(self.start(), self.length) }
     }
 
-    /// Length in bytes, as it was asked for.
+    /// The requested length in bytes.
     #[must_use]
     #[expect(clippy::len_without_is_empty, reason = "it is never empty")]
     pub fn len(&self) -> usize {
         self.length
     }
 
-    /// The pool that it is of.
+    /// The pool that the span belongs to.
     #[must_use]
     pub fn pool(&self) -> &Arc<Pool> {
         &self.pool
     }
 
-    /// Two neighbours, the first with `at` bytes.
+    /// Splits the span in two at byte `at`.
     ///
     /// # Errors
-    /// Gives the span back as it was unless `at` is a multiple of [`SPAN_ALIGN`] that leaves bytes on both sides.
+    /// Returns the span unchanged unless `at` is a multiple of [`SPAN_ALIGN`] and both parts are non-empty.
     pub fn split(mut self, at: usize) -> Result<(Self, Self), Self> {
         if at == 0 || at >= self.length || !at.is_multiple_of(SPAN_ALIGN) {
             return Err(self);
@@ -199,10 +199,10 @@ impl Span {
         Ok((self, second))
     }
 
-    /// One span again of two that lie next to each other without a gap, for instance since they were split.
+    /// Joins two adjacent spans, such as the halves of a split.
     ///
     /// # Errors
-    /// Gives both back if they do not.
+    /// Returns both spans unless `next` directly follows `self`.
     pub fn join(mut self, mut next: Self) -> Result<Self, (Self, Self)> {
         let adjacent = Arc::ptr_eq(&self.pool, &next.pool)
             && self.range.end == next.range.start
@@ -212,19 +212,18 @@ impl Span {
         }
         self.length += next.length;
         self.range.end = next.range.end;
-        // What `next` gives back when it drops is nothing.
+        // Empty `next`, so that its destructor frees nothing.
         next.range.start = next.range.end;
         Ok(self)
     }
 
-    /// The bytes as a value that can be cloned and cut without a copy. They stay in the pool, which is that much smaller until
-    /// the last of them is dropped.
+    /// Converts the span to [`Bytes`] without copying. It returns to the pool when the last clone or slice is dropped.
     #[must_use]
     pub fn into_bytes(self) -> Bytes {
         Bytes::from_owner(Frozen(self))
     }
 
-    /// The place of `range`, counted from the start of this span, in the pool's memory.
+    /// Converts a range within this span to a range within the pool's memory.
     pub(crate) fn place(&self, range: &Range<usize>) -> Result<Range<usize>, FabricError> {
         if range.start > range.end || range.end > self.length {
             return Err(FabricError::OutOfRange { start: range.start, end: range.end, length: self.length });
@@ -240,13 +239,13 @@ impl Span {
 impl Drop for Span {
     fn drop(&mut self) {
         if !self.range.is_empty() {
-            self.pool.free.lock().give_back(self.range.clone());
+            self.pool.free.lock().release(self.range.clone());
             self.pool.freed.notify_waiters();
         }
     }
 }
 
-/// A span outside of any operation, dereferencing to its bytes: no operation takes it before it is a [`Span`] again.
+/// A span that dereferences to its bytes. It must be converted back to a [`Span`] before an operation can use it.
 #[derive(Debug)]
 pub struct SoleSpan(Span);
 
@@ -265,8 +264,8 @@ impl From<SoleSpan> for Span {
 impl Deref for SoleSpan {
     type Target = [u8];
     fn deref(&self) -> &[u8] {
-        // SAFETY: the range is inside the pool's mapping, which the pool keeps; an operation takes an `Arc` of the span, which nobody has
-        // while it is in here, so only `&mut self` changes these bytes.
+        // SAFETY: the range is inside the mapping, which the pool keeps alive. `self` owns the span, so no operation
+        // holds an `Arc` of it and only `&mut self` can change the bytes.
         unsafe { std::slice::from_raw_parts(self.0.start(), self.0.length) }
     }
 }
@@ -277,13 +276,13 @@ impl DerefMut for SoleSpan {
     }
 }
 
-/// A span that is not written any more.
+/// An immutable span.
 struct Frozen(Span);
 
 impl AsRef<[u8]> for Frozen {
     fn as_ref(&self) -> &[u8] {
-        // SAFETY: the range is inside the pool's mapping, which the pool keeps; the span was moved in here, outside of any
-        // operation, and is never borrowed mutably again.
+        // SAFETY: the range is inside the mapping, which the pool keeps alive. `self` owns the span, so no operation
+        // uses it, and it is never borrowed mutably again.
         unsafe { std::slice::from_raw_parts(self.0.start(), self.0.length) }
     }
 }
@@ -308,33 +307,33 @@ mod tests {
 
     proptest! {
         #[test]
-        fn ranges_taken_never_overlap_and_all_come_back(sizes in prop::collection::vec((1usize..40, any::<bool>()), 1..200)) {
+        fn allocated_ranges_never_overlap_and_merge_when_freed(sizes in prop::collection::vec((1usize..40, any::<bool>()), 1..200)) {
             let mut free = FreeRanges::new(256);
             let mut taken: Vec<Range<usize>> = Vec::new();
-            for (size, give_back) in sizes {
-                if give_back && !taken.is_empty() {
-                    free.give_back(taken.swap_remove(size % taken.len()));
+            for (size, release) in sizes {
+                if release && !taken.is_empty() {
+                    free.release(taken.swap_remove(size % taken.len()));
                 } else if let Some(range) = free.take(size) {
                     prop_assert!(range.end <= 256 && taken.iter().all(|held| held.end <= range.start || range.end <= held.start));
                     taken.push(range);
                 }
             }
             for range in taken {
-                free.give_back(range);
+                free.release(range);
             }
             prop_assert_eq!(free.0, BTreeMap::from([(0, 256)]));
         }
     }
 
     #[tokio::test]
-    async fn whoever_waits_first_is_served_first_even_if_others_would_fit() {
+    async fn waiters_are_served_in_fifo_order() {
         let pool = Pool::new(1024).unwrap();
         let (one, two) = (pool.take(512).await.unwrap(), pool.take(448).await.unwrap());
         let mut large = Box::pin(pool.take(1024));
         assert!((&mut large).now_or_never().is_none());
         let mut small = Box::pin(pool.take(64));
         assert!((&mut small).now_or_never().is_none(), "64 bytes are free, but another one waits");
-        assert!(pool.try_take(64).is_none(), "nor does this one pass");
+        assert!(pool.try_take(64).is_none(), "try_take must not skip the queue");
         drop(one);
         assert!((&mut large).now_or_never().is_none());
         drop(two);
@@ -356,7 +355,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_can_never_be_had_is_refused_at_once() {
+    async fn empty_and_oversized_requests_fail_immediately() {
         let pool = Pool::new(100).unwrap();
         assert_eq!(pool.capacity(), 128);
         assert_eq!(pool.take(129).await.unwrap_err(), FabricError::ExceedsPool { asked: 129, capacity: 128 });
@@ -385,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn a_span_is_split_and_joined_and_all_of_it_comes_back() {
+    fn split_and_join_preserve_contents_and_leak_nothing() {
         let pool = Pool::new(512).unwrap();
         let mut span = pool.try_take(300).unwrap();
         let marks: Vec<u8> = (0..300u32).map(|i| i.to_le_bytes()[0]).collect();
@@ -407,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_of_a_span_hold_its_place_until_the_last_is_dropped() {
+    fn a_span_stays_allocated_until_its_last_slice_is_dropped() {
         let pool = Pool::new(256).unwrap();
         let mut span = pool.try_take(200).unwrap();
         span.bytes().copy_from_slice(&[7; 200]);

@@ -1,5 +1,5 @@
-//! Which libfabric provider carries our bytes. Decides the name by the library's version and checks that libfabric gives
-//! exactly that one: asked for `tcp`, 1.17 answers with `tcp;ofi_rxm`, whose endpoints never recover from a refused write.
+//! Provider selection. The default depends on the library version, and libfabric must return exactly the requested
+//! provider: for `tcp`, 1.17 returns `tcp;ofi_rxm`, whose endpoints never recover from a refused write.
 
 #[cfg(feature = "fake")]
 use crate::FakeNetwork;
@@ -7,25 +7,25 @@ use crate::{
     FabricError,
     cards::{self, ProviderVersion, Traits},
     library::{cache_monitor, library},
-    raw::{self, Source},
+    raw::{self, BindAddress},
 };
 use std::net::{IpAddr, Ipv4Addr};
 
-/// A provider that this host's libfabric has: `net` on libfabric 1.17, `tcp` from 1.18 on (the same code, renamed).
+/// An available provider. The default is `net` on libfabric 1.17 and `tcp` (the same code, renamed) from 1.18 on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Provider {
     name: String,
     traits: Traits,
-    /// In place of libfabric.
+    /// If set, replaces libfabric.
     #[cfg(feature = "fake")]
     network: Option<FakeNetwork>,
 }
 
 impl Provider {
-    /// The provider that fits the installed library.
+    /// Returns the default provider for the installed library.
     ///
     /// # Errors
-    /// [`FabricError::LibraryMissing`], [`FabricError::LibraryTooOld`] before 1.17, [`FabricError::NoProvider`] if the library lacks it.
+    /// [`FabricError::LibraryMissing`], [`FabricError::LibraryTooOld`] before 1.17, [`FabricError::NoProvider`].
     pub fn detect() -> Result<Self, FabricError> {
         library()?;
         let (major, minor) = library_version();
@@ -36,17 +36,18 @@ impl Provider {
         }
     }
 
-    /// The provider of this name, for hosts where the operator knows better (an RDMA card's).
+    /// Returns the provider `name`, for example one for RDMA hardware.
     ///
     /// # Errors
-    /// [`FabricError::NoProvider`] and [`FabricError::NoCard`] if libfabric does not answer with exactly this one, [`FabricError::ProviderUnsupported`],
-    /// [`FabricError::ProviderTooOld`] and [`FabricError::RegistrationCache`] if it would not keep fences.
+    /// [`FabricError::NoProvider`] or [`FabricError::NoCard`] if libfabric does not return exactly this provider.
+    /// [`FabricError::ProviderUnsupported`], [`FabricError::ProviderTooOld`] or [`FabricError::RegistrationCache`] if
+    /// it cannot support fencing.
     pub fn named(name: &str) -> Result<Self, FabricError> {
         let traits = cards::traits(name)?;
         library()?;
-        // Before the card is looked for: what is wrong with the library is wrong without one too.
+        // Check the library first, so that its problems are reported even on a host without a card.
         cards::check(name, traits, ProviderVersion::latest_of(library_version()), cache_monitor())?;
-        let loopback = Source { ip: IpAddr::V4(Ipv4Addr::LOCALHOST), port: None };
+        let loopback = BindAddress { ip: IpAddr::V4(Ipv4Addr::LOCALHOST), port: None };
         let found = raw::discover(name, (!traits.is_card).then_some(&loopback)).map_err(|error| match error {
             FabricError::NoProvider { found, .. } if traits.is_card && found == "none" => {
                 FabricError::NoCard { name: name.to_owned() }
@@ -78,27 +79,27 @@ impl Provider {
         self.traits.reads_back
     }
 
-    /// The same provider, whose writes are read back although they need not be.
+    /// Forces a read-back after each write.
     #[cfg(test)]
     pub(crate) fn reading_back(self) -> Self {
         Self { traits: Traits { reads_back: true, ..self.traits }, ..self }
     }
 
-    /// Whether it is that of an RDMA card, which has no address on the loopback interface.
+    /// Whether the provider drives an RDMA card, which has no loopback address.
     #[must_use]
     pub fn is_card(&self) -> bool {
         self.traits.is_card
     }
 
-    /// The name by which libfabric knows it.
+    /// The provider's name in libfabric.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
     }
 }
 
-/// Major and minor version of this host's libfabric (not of the headers that we were built with), which is loaded for that; zeros if there
-/// is none, [`Provider::detect`] says why.
+/// Loads libfabric and returns its major and minor version, which may differ from the build-time headers. Returns zeros
+/// if loading fails; [`Provider::detect`] reports the error.
 #[must_use]
 pub fn library_version() -> (u32, u32) {
     raw::version()
@@ -116,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn a_card_that_is_not_there_is_refused_with_what_is_wrong_first() {
+    fn library_problems_are_reported_before_a_missing_card() {
         let refused = Provider::named("verbs;ofi_rxm").map(|provider| provider.name);
         if library_version() == (1, 17) {
             assert!(matches!(refused, Err(FabricError::ProviderTooOld { .. })), "{refused:?}");
@@ -132,7 +133,7 @@ mod tests {
         assert!(matches!(Provider::named("no-such-provider"), Err(FabricError::NoProvider { .. })));
         assert!(matches!(Provider::named("net\0"), Err(FabricError::BadProviderName { .. })));
         if library_version() == (1, 17) {
-            // 1.17 answers `tcp;ofi_rxm` when asked for `tcp`.
+            // 1.17 returns `tcp;ofi_rxm` for `tcp`.
             let Err(FabricError::NoProvider { found, .. }) = Provider::named("tcp") else { panic!("tcp was taken") };
             assert_eq!(found, "tcp;ofi_rxm");
         }

@@ -1,13 +1,13 @@
-//! libfabric's objects as owned handles, and each call that we make, once.
+//! Owned handles for libfabric objects, and one wrapper for each libfabric call.
 //!
-//! Decides flags and attributes; knows nothing of operations' lives, deadlines or who polls. Every object is opened with
-//! `FI_THREAD_SAFE`, so handles are `Send` and `Sync`; what remains to the callers is the order of closing: endpoint, queue,
-//! address vector, registrations, domain, fabric, information. Field order does that within one struct, `Arc`s between them.
+//! This module sets flags and attributes. It does not track operations, deadlines or polling. Objects are opened with
+//! `FI_THREAD_SAFE`, so handles are `Send` and `Sync`. They must close in this order: endpoint, queue, address vector,
+//! registrations, domain, fabric, `fi_info`. Field order ensures that within a struct, and `Arc`s between structs.
 //!
-//! Calls that touch a domain's registrations or drive its endpoints exclude each other by [`Domain::calls`], in spite of `FI_THREAD_SAFE`:
-//! `net` of libfabric 1.17 does not lock its tree of keys where it is changed, and asks for a queue's state without a lock (found and mended upstream in 2023:
-//! <https://github.com/ofiwg/libfabric/issues/9148>). Without ours, processes crashed or hung. It costs little: the provider itself lets
-//! one thread at a time into a domain to post or to make progress.
+//! Despite `FI_THREAD_SAFE`, [`Domain::calls`] serialises calls that change registrations or drive endpoints. `net` in
+//! libfabric 1.17 modifies its key tree and reads queue state without a lock, which caused crashes and hangs (fixed
+//! upstream in 2023: <https://github.com/ofiwg/libfabric/issues/9148>). The lock costs little, because the provider
+//! already serialises posting and progress within a domain.
 
 use crate::{
     FabricAddress, FabricError, OperationError, PIECES_MAX,
@@ -26,15 +26,15 @@ use std::{
     sync::Arc,
 };
 
-/// The interface version that we are written for.
+/// The libfabric API version that this crate targets.
 const API: u32 = (1 << 16) | 17;
-/// Room for completions; more than operations can be in flight on one endpoint.
+/// Size of a completion queue. Exceeds the maximum operations in flight on one endpoint.
 const QUEUE_ENTRIES: usize = 1024;
 /// Completions read in one call.
 const BATCH: usize = 32;
 
-/// Which local address an endpoint is to have.
-pub(crate) struct Source {
+/// The local address of an endpoint.
+pub(crate) struct BindAddress {
     pub(crate) ip: IpAddr,
     pub(crate) port: Option<u16>,
 }
@@ -53,13 +53,13 @@ pub(crate) struct Handle<T: Fid> {
     object: NonNull<T>,
 }
 
-// SAFETY: we ask for FI_THREAD_SAFE, so any thread may call libfabric with any object.
+// SAFETY: objects are opened with FI_THREAD_SAFE, so any thread may use them.
 unsafe impl<T: Fid> Send for Handle<T> {}
 // SAFETY: as above.
 unsafe impl<T: Fid> Sync for Handle<T> {}
 
 impl<T: Fid> Handle<T> {
-    /// Runs a libfabric constructor and takes what it made.
+    /// Calls a libfabric constructor and takes ownership of the object.
     fn open(call: &'static str, make: impl FnOnce(*mut *mut T) -> i32) -> Result<Self, FabricError> {
         let mut object = ptr::null_mut();
         check(call, make(&raw mut object))?;
@@ -75,18 +75,18 @@ impl<T: Fid> Handle<T> {
         self.raw().cast()
     }
 
-    /// Closes now and tells how it went; 0 is success.
+    /// Closes the object and returns the result of `fi_close`.
     fn close(self) -> i32 {
         let fid = self.fid();
         std::mem::forget(self);
-        // SAFETY: the object is open, and nobody else has this handle any more.
+        // SAFETY: the object is open, and this is its only handle.
         unsafe { ffi::fi_close(fid) }
     }
 }
 
 impl<T: Fid> Drop for Handle<T> {
     fn drop(&mut self) {
-        // SAFETY: the object is open, and nobody else has this handle any more.
+        // SAFETY: the object is open, and this is its only handle.
         let rc = unsafe { ffi::fi_close(self.fid()) };
         if rc != 0 {
             let kind = std::any::type_name::<T>();
@@ -95,13 +95,13 @@ impl<T: Fid> Drop for Handle<T> {
     }
 }
 
-/// A provider's answer to what we asked for.
+/// An owned `fi_info`: a provider's attributes.
 pub(crate) struct Info {
     info: NonNull<ffi::fi_info>,
     library: &'static ffi::Library,
 }
 
-// SAFETY: never written after it was made.
+// SAFETY: the structure is immutable after construction.
 unsafe impl Send for Info {}
 // SAFETY: as above.
 unsafe impl Sync for Info {}
@@ -115,10 +115,11 @@ impl Info {
         self.info.as_ptr()
     }
 
-    // Fields are read by pointer: the structures that the library makes may be shorter than those of the headers, see `libfabric_sys::Library`.
+    // Fields are read through pointers, because the library's structures may be shorter than those in the headers (see
+    // `libfabric_sys::Library`).
 
     fn fabric_attr(&self) -> *mut ffi::fi_fabric_attr {
-        // SAFETY: libfabric made the information, and it lives as long as `self`.
+        // SAFETY: libfabric allocated the `fi_info`, and it lives as long as `self`.
         unsafe { (*self.raw()).fabric_attr }
     }
 
@@ -143,7 +144,7 @@ impl Info {
         if name.is_null() {
             return String::new();
         }
-        // SAFETY: a NUL-terminated string that lives as long as the information.
+        // SAFETY: the string is NUL-terminated and lives as long as the `fi_info`.
         unsafe { CStr::from_ptr(name) }.to_string_lossy().into_owned()
     }
 
@@ -152,13 +153,13 @@ impl Info {
         ProviderVersion::new(unsafe { (*self.fabric_attr()).prov_version })
     }
 
-    /// How many operations the provider queues.
+    /// The size of the provider's transmit queue.
     pub(crate) fn transmit_depth(&self) -> usize {
         // SAFETY: libfabric always fills in this attribute.
         unsafe { (*self.tx_attr()).size }
     }
 
-    /// Local pieces that one operation may have.
+    /// Maximum number of local pieces per operation.
     pub(crate) fn pieces_max(&self) -> usize {
         // SAFETY: libfabric always fills in this attribute.
         let limit = unsafe { (*self.tx_attr()).iov_limit };
@@ -180,20 +181,20 @@ impl Drop for Info {
     }
 }
 
-/// Asks libfabric for a provider with one-sided operations, at a source address or at any.
-pub(crate) fn discover(provider: &str, source: Option<&Source>) -> Result<Info, FabricError> {
+/// Queries libfabric for `provider` with RMA support, optionally at a given local address.
+pub(crate) fn discover(provider: &str, source: Option<&BindAddress>) -> Result<Info, FabricError> {
     let bad_name = |_| FabricError::BadProviderName { name: provider.to_owned() };
     let name = CString::new(provider).map_err(bad_name)?;
     let library = library()?;
-    // SAFETY: fi_dupinfo of nothing makes empty hints.
+    // SAFETY: fi_dupinfo accepts null and returns empty hints.
     let hints = Info::new(library, unsafe { (library.fi_dupinfo)(ptr::null()) }, "fi_dupinfo")?;
     let (root, domain, endpoint, fabric) = (hints.raw(), hints.domain_attr(), hints.ep_attr(), hints.fabric_attr());
-    // FI_MR_ENDPOINT is not offered: closing an endpoint would then wait for its registrations, and that is our fence.
+    // Omit FI_MR_ENDPOINT: with it, closing an endpoint (the fence) would have to wait for its registrations.
     let mr_mode = ffi::mr_mode::LOCAL | ffi::mr_mode::VIRT_ADDR | ffi::mr_mode::ALLOCATED | ffi::mr_mode::PROV_KEY;
     // SAFETY: `name` is NUL-terminated; fi_freeinfo frees the copy.
     let copy = unsafe { libc::strdup(name.as_ptr()) };
     #[expect(clippy::multiple_unsafe_ops_per_block, reason = "all write into the hints")]
-    // SAFETY: the hints are ours alone, and fi_dupinfo allocates every attribute.
+    // SAFETY: the hints are not shared, and fi_dupinfo allocates every attribute.
     unsafe {
         (*root).caps =
             ffi::flags::RMA | ffi::flags::READ | ffi::flags::WRITE | ffi::flags::REMOTE_READ | ffi::flags::REMOTE_WRITE;
@@ -233,31 +234,31 @@ pub(crate) fn version() -> (u32, u32) {
     (version >> 16, version & 0xffff)
 }
 
-/// A fabric and a domain in it: the space in which keys are valid. Field order is closing order.
+/// A fabric and its domain, the scope in which memory keys are valid. Fields close in declaration order.
 pub(crate) struct Domain {
     domain: Handle<ffi::fid_domain>,
     fabric: Handle<ffi::fid_fabric>,
     pub(crate) info: Info,
-    /// Held in every call that registers memory, ends that, knows or forgets peers, posts, makes progress, or asks whether one may sleep.
+    /// Held while registering or deregistering memory, adding or removing peers, posting, polling and in `fi_trywait`.
     calls: Mutex<()>,
 }
 
 impl Domain {
     pub(crate) fn open(info: Info) -> Result<Self, FabricError> {
         let attributes = info.fabric_attr();
-        let fabric = Handle::open("fi_fabric", |made| {
+        let fabric = Handle::open("fi_fabric", |out| {
             // SAFETY: the attributes live as long as `info`.
-            unsafe { (info.library.fi_fabric)(attributes, made, ptr::null_mut()) }
+            unsafe { (info.library.fi_fabric)(attributes, out, ptr::null_mut()) }
         })?;
-        let domain = Handle::open("fi_domain", |made| {
-            // SAFETY: fabric and information are open.
-            unsafe { ffi::fi_domain(fabric.raw(), info.raw(), made, ptr::null_mut()) }
+        let domain = Handle::open("fi_domain", |out| {
+            // SAFETY: the fabric is open and `info` is valid.
+            unsafe { ffi::fi_domain(fabric.raw(), info.raw(), out, ptr::null_mut()) }
         })?;
         Ok(Self { domain, fabric, info, calls: Mutex::new(()) })
     }
 
-    /// Registers `length` bytes at `start`, which the caller keeps mapped until the registration *and* every endpoint of this
-    /// domain are closed.
+    /// Registers `length` bytes at `start`. The caller must keep them mapped until the registration *and* every
+    /// endpoint of this domain are closed.
     pub(crate) fn register(
         self: &Arc<Self>,
         start: *mut u8,
@@ -265,8 +266,8 @@ impl Domain {
         access: u64,
         key: u64,
     ) -> Result<Region, FabricError> {
-        let _alone = self.calls.lock();
-        let region = Handle::open("fi_mr_reg", |made| {
+        let _guard = self.calls.lock();
+        let region = Handle::open("fi_mr_reg", |out| {
             // SAFETY: the domain is open; the caller keeps the memory.
             unsafe {
                 ffi::fi_mr_reg(
@@ -277,7 +278,7 @@ impl Domain {
                     0,
                     key,
                     0,
-                    made,
+                    out,
                     ptr::null_mut::<c_void>(),
                 )
             }
@@ -294,9 +295,9 @@ impl Domain {
     }
 }
 
-/// A memory region known to a domain.
+/// A memory region registered with a domain.
 pub(crate) struct Region {
-    /// None only while it is dropped.
+    /// `None` only during drop.
     region: Option<Handle<ffi::fid_mr>>,
     key: u64,
     descriptor: usize,
@@ -304,12 +305,12 @@ pub(crate) struct Region {
 }
 
 impl Region {
-    /// The key that peers name.
+    /// The remote access key.
     pub(crate) fn key(&self) -> u64 {
         self.key
     }
 
-    /// What local operations name, as an address; it means something while the region is open.
+    /// The address of the descriptor for local operations. Valid while the region is open.
     pub(crate) fn descriptor(&self) -> usize {
         self.descriptor
     }
@@ -317,12 +318,12 @@ impl Region {
 
 impl Drop for Region {
     fn drop(&mut self) {
-        let _alone = self.domain.calls.lock();
+        let _guard = self.domain.calls.lock();
         drop(self.region.take());
     }
 }
 
-/// Direction of an operation, seen from us.
+/// The direction of an operation, from the initiator's side.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Direction {
     Write,
@@ -334,27 +335,27 @@ pub(crate) enum Direction {
 pub(crate) struct Piece {
     pub(crate) start: *mut u8,
     pub(crate) length: usize,
-    /// Of the open region that they are in.
+    /// The descriptor of the open region that contains the bytes.
     pub(crate) descriptor: usize,
 }
 
-/// One operation as libfabric wants it.
-pub(crate) struct Order {
+/// The arguments of a post, except for the local pieces.
+pub(crate) struct PostRequest {
     pub(crate) direction: Direction,
     pub(crate) peer: u64,
     pub(crate) remote_address: u64,
     pub(crate) remote_key: u64,
-    /// 64 bytes that libfabric may use until the completion, which also names the operation.
+    /// Identifies the operation. Points to 64 bytes that libfabric may use until the completion.
     pub(crate) context: *mut c_void,
 }
 
-/// A completion: the context of the operation, and how it ended.
+/// The context and result of a finished operation.
 pub(crate) struct Completion {
     pub(crate) context: usize,
     pub(crate) outcome: Result<(), Failure>,
 }
 
-/// What one look at a queue found: completions of operations that went well, or one of one that failed.
+/// The result of one poll: a batch of successful completions, or one failure.
 pub(crate) struct Completions {
     entries: std::iter::Take<std::array::IntoIter<ffi::fi_cq_entry, BATCH>>,
     failure: Option<Completion>,
@@ -369,7 +370,7 @@ impl Iterator for Completions {
     }
 }
 
-/// What the provider says of a failed operation.
+/// The provider's error for a failed operation.
 #[derive(Debug)]
 pub(crate) struct Failure {
     pub(crate) errno: i32,
@@ -385,12 +386,12 @@ impl Failure {
 }
 
 /// An enabled endpoint with its queue and address vector. Field order is closing order.
-pub(crate) struct Wires {
+pub(crate) struct RawEndpoint {
     endpoint: Handle<ffi::fid_ep>,
-    after: Queue,
+    resources: Queue,
 }
 
-/// What is closed after the endpoint.
+/// The resources that must close after the endpoint.
 struct Queue {
     queue: Handle<ffi::fid_cq>,
     addresses: Handle<ffi::fid_av>,
@@ -398,21 +399,21 @@ struct Queue {
     domain: Arc<Domain>,
 }
 
-/// How one waits for a queue.
+/// The wait object of a completion queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum WaitObject {
-    /// By its descriptor. Also what starts libfabric's own progress thread, where it has one.
+    /// A file descriptor. This also starts the provider's own progress thread, if it has one.
     Descriptor,
-    /// Not at all: by looking.
+    /// No wait object: the caller busy-polls.
     None,
 }
 
-impl Wires {
-    pub(crate) fn open(domain: Arc<Domain>, source: &Source, wait: WaitObject) -> Result<Self, FabricError> {
+impl RawEndpoint {
+    pub(crate) fn open(domain: Arc<Domain>, source: &BindAddress, wait: WaitObject) -> Result<Self, FabricError> {
         let mut attributes = ffi::fi_av_attr { type_: ffi::FI_AV_TABLE, count: 64, ..Default::default() };
-        let addresses = Handle::open("fi_av_open", |made| {
+        let addresses = Handle::open("fi_av_open", |out| {
             // SAFETY: the domain is open, the attributes live across the call.
-            unsafe { ffi::fi_av_open(domain.domain.raw(), &raw mut attributes, made, ptr::null_mut()) }
+            unsafe { ffi::fi_av_open(domain.domain.raw(), &raw mut attributes, out, ptr::null_mut()) }
         })?;
         let mut attributes = ffi::fi_cq_attr {
             size: QUEUE_ENTRIES,
@@ -423,9 +424,9 @@ impl Wires {
             },
             ..Default::default()
         };
-        let queue = Handle::open("fi_cq_open", |made| {
+        let queue = Handle::open("fi_cq_open", |out| {
             // SAFETY: the domain is open, the attributes live across the call.
-            unsafe { ffi::fi_cq_open(domain.domain.raw(), &raw mut attributes, made, ptr::null_mut()) }
+            unsafe { ffi::fi_cq_open(domain.domain.raw(), &raw mut attributes, out, ptr::null_mut()) }
         })?;
         let in_use = |error: FabricError| match error {
             FabricError::Library { errno: libc::EADDRINUSE, .. } => {
@@ -433,44 +434,44 @@ impl Wires {
             }
             other => other,
         };
-        let endpoint = Handle::open("fi_endpoint", |made| {
-            // SAFETY: domain and information are open.
-            unsafe { ffi::fi_endpoint(domain.domain.raw(), domain.info.raw(), made, ptr::null_mut()) }
+        let endpoint = Handle::open("fi_endpoint", |out| {
+            // SAFETY: the domain is open and its `fi_info` is valid.
+            unsafe { ffi::fi_endpoint(domain.domain.raw(), domain.info.raw(), out, ptr::null_mut()) }
         })
         .map_err(in_use)?;
-        // From here on an early return must close the endpoint before the rest, as dropping `Wires` does.
-        let after = Queue { queue, addresses, descriptor: -1, domain };
-        let mut wires = Self { endpoint, after };
+        // From here on an early return must close the endpoint before the rest, as dropping `RawEndpoint` does.
+        let resources = Queue { queue, addresses, descriptor: -1, domain };
+        let mut raw_endpoint = Self { endpoint, resources };
         // SAFETY: both are open and of one domain.
-        let rc = unsafe { ffi::fi_ep_bind(wires.endpoint.raw(), wires.after.addresses.fid(), 0) };
+        let rc = unsafe { ffi::fi_ep_bind(raw_endpoint.endpoint.raw(), raw_endpoint.resources.addresses.fid(), 0) };
         check("fi_ep_bind (addresses)", rc)?;
         let flags = ffi::flags::TRANSMIT | ffi::flags::RECV;
         // SAFETY: both are open and of one domain.
-        let rc = unsafe { ffi::fi_ep_bind(wires.endpoint.raw(), wires.after.queue.fid(), flags) };
+        let rc = unsafe { ffi::fi_ep_bind(raw_endpoint.endpoint.raw(), raw_endpoint.resources.queue.fid(), flags) };
         check("fi_ep_bind (queue)", rc)?;
         // SAFETY: the endpoint is open and bound.
-        let rc = unsafe { ffi::fi_enable(wires.endpoint.raw()) };
+        let rc = unsafe { ffi::fi_enable(raw_endpoint.endpoint.raw()) };
         check("fi_enable", rc).map_err(in_use)?;
         if wait == WaitObject::None {
-            return Ok(wires);
+            return Ok(raw_endpoint);
         }
         let mut descriptor: RawFd = -1;
         // SAFETY: FI_GETWAIT of a queue with FI_WAIT_FD writes one int.
         let rc = unsafe {
             ffi::fi_control(
-                wires.after.queue.fid(),
+                raw_endpoint.resources.queue.fid(),
                 i32::try_from(ffi::FI_GETWAIT).expect("a small enumeration"),
                 (&raw mut descriptor).cast(),
             )
         };
         check("fi_control(FI_GETWAIT)", rc)?;
-        wires.after.descriptor = descriptor;
-        Ok(wires)
+        raw_endpoint.resources.descriptor = descriptor;
+        Ok(raw_endpoint)
     }
 
-    /// The descriptor that becomes readable when there is something to do, after a [`may_sleep`](Self::may_sleep).
+    /// The file descriptor that signals pending work. Call [`may_sleep`](Self::may_sleep) before waiting on it.
     pub(crate) fn descriptor(&self) -> RawFd {
-        self.after.descriptor
+        self.resources.descriptor
     }
 
     pub(crate) fn address(&self) -> Result<FabricAddress, FabricError> {
@@ -482,16 +483,16 @@ impl Wires {
         FabricAddress::from_bytes(&bytes[..length.min(ADDRESS_BYTES_MAX)])
     }
 
-    /// Makes a peer known; `address` was checked to be of our kind.
+    /// Adds a peer to the address vector. The caller has checked the kind of `address`.
     pub(crate) fn insert(&self, address: &FabricAddress) -> Result<u64, FabricError> {
         let mut bytes = [0u8; ADDRESS_BYTES_MAX];
         bytes[..address.as_bytes().len()].copy_from_slice(address.as_bytes());
         let mut peer = ffi::ADDR_UNSPEC;
-        let _alone = self.after.domain.calls.lock();
+        let _guard = self.resources.domain.calls.lock();
         // SAFETY: `bytes` is longer than any address.
         let inserted = unsafe {
             ffi::fi_av_insert(
-                self.after.addresses.raw(),
+                self.resources.addresses.raw(),
                 bytes.as_ptr().cast(),
                 1,
                 &raw mut peer,
@@ -507,19 +508,20 @@ impl Wires {
     }
 
     pub(crate) fn remove(&self, mut peer: u64) {
-        let _alone = self.after.domain.calls.lock();
+        let _guard = self.resources.domain.calls.lock();
         // SAFETY: the address vector is open and knows this peer.
-        let rc = unsafe { ffi::fi_av_remove(self.after.addresses.raw(), &raw mut peer, 1, 0) };
+        let rc = unsafe { ffi::fi_av_remove(self.resources.addresses.raw(), &raw mut peer, 1, 0) };
         if rc != 0 {
-            tracing::debug!(error = %library_error("fi_av_remove", -rc), "a peer stays in the address vector");
+            tracing::debug!(error = %library_error("fi_av_remove", -rc), "failed to remove a peer from the address vector");
         }
     }
 
-    /// Hands an operation to the provider, with as many local pieces as it takes; 0, or a negative error number (then nothing was
-    /// begun).
+    /// Posts an operation whose pieces fit the provider's limit. Returns 0, or a negative error number if the operation
+    /// did not start.
     ///
-    /// The caller keeps the local memory, its regions and the context until the completion, or until the endpoint is closed.
-    pub(crate) fn post(&self, order: &Order, pieces: impl Iterator<Item = Piece>) -> i32 {
+    /// The caller must keep the local memory, its regions and the context alive until the operation completes or the
+    /// endpoint is closed.
+    pub(crate) fn post(&self, request: &PostRequest, pieces: impl Iterator<Item = Piece>) -> i32 {
         let mut local = [libc::iovec { iov_base: ptr::null_mut(), iov_len: 0 }; PIECES_MAX];
         let mut descriptors = [ptr::null_mut::<c_void>(); PIECES_MAX];
         let (mut count, mut length) = (0, 0);
@@ -529,22 +531,22 @@ impl Wires {
             count += 1;
             length += piece.length;
         }
-        let remote = ffi::fi_rma_iov { addr: order.remote_address, len: length, key: order.remote_key };
+        let remote = ffi::fi_rma_iov { addr: request.remote_address, len: length, key: request.remote_key };
         let message = ffi::fi_msg_rma {
             msg_iov: local.as_ptr(),
             desc: descriptors.as_mut_ptr(),
             iov_count: count,
-            addr: order.peer,
+            addr: request.peer,
             rma_iov: &raw const remote,
             rma_iov_count: 1,
-            context: order.context,
+            context: request.context,
             data: 0,
         };
-        let _alone = self.after.domain.calls.lock();
-        let rc = match order.direction {
+        let _guard = self.resources.domain.calls.lock();
+        let rc = match request.direction {
             Direction::Write => {
                 let flags = ffi::flags::COMPLETION | ffi::flags::DELIVERY_COMPLETE;
-                // SAFETY: the message lives across the call; what it points to is kept by the caller.
+                // SAFETY: the message outlives the call, and the caller keeps the memory that it points to alive.
                 unsafe { ffi::fi_writemsg(self.endpoint.raw(), &raw const message, flags) }
             }
             // SAFETY: as above.
@@ -557,28 +559,28 @@ impl Wires {
 
     /// Drives the provider and takes a batch of completions.
     pub(crate) fn progress(&self) -> Completions {
-        self.after.progress()
+        self.resources.progress()
     }
 
-    /// Whether one may wait for the descriptor; if not, there is something to do already.
+    /// Whether it is safe to block on the descriptor. False if work is already pending.
     pub(crate) fn may_sleep(&self) -> bool {
-        let mut fid = self.after.queue.fid();
-        let _alone = self.after.domain.calls.lock();
+        let mut fid = self.resources.queue.fid();
+        let _guard = self.resources.domain.calls.lock();
         // SAFETY: fabric and queue are open.
-        unsafe { ffi::fi_trywait(self.after.domain.fabric.raw(), &raw mut fid, 1) == 0 }
+        unsafe { ffi::fi_trywait(self.resources.domain.fabric.raw(), &raw mut fid, 1) == 0 }
     }
 
-    /// Closes the endpoint, and with it every connection; then takes the completions that were on their way, and closes the
-    /// rest. On an error the endpoint is still open.
+    /// Closes the endpoint and its connections, appends the remaining completions to `late`, and closes the other
+    /// resources. On error the endpoint stays open.
     pub(crate) fn close(self, late: &mut Vec<Completion>) -> Result<(), FabricError> {
-        let Self { endpoint, after } = self;
+        let Self { endpoint, resources } = self;
         {
-            let _alone = after.domain.calls.lock();
+            let _guard = resources.domain.calls.lock();
             check("fi_close (endpoint)", endpoint.close())?;
         }
         loop {
             let before = late.len();
-            late.extend(after.progress());
+            late.extend(resources.progress());
             if late.len() == before {
                 break;
             }
@@ -590,7 +592,7 @@ impl Wires {
 impl Queue {
     fn progress(&self) -> Completions {
         let mut entries = [ffi::fi_cq_entry::default(); BATCH];
-        let _alone = self.domain.calls.lock();
+        let _guard = self.domain.calls.lock();
         // SAFETY: there is room for BATCH entries of the format that the queue was opened with.
         let read = unsafe { ffi::fi_cq_read(self.queue.raw(), entries.as_mut_ptr().cast(), BATCH) };
         let failed = read == -isize::try_from(ffi::errno::EAVAIL).expect("a small number");
@@ -629,15 +631,15 @@ fn check(call: &'static str, rc: i32) -> Result<(), FabricError> {
     if rc == 0 { Ok(()) } else { Err(library_error(call, -rc)) }
 }
 
-/// The error of a call that gave `errno` (positive).
+/// Builds the error for a call that failed with the positive `errno`.
 pub(crate) fn library_error(call: &'static str, errno: i32) -> FabricError {
     FabricError::Library { call, errno, name: errno_name(errno), text: strerror(errno), hint: errno_hint(errno) }
 }
 
-/// libfabric's own words for an error number, the system's where it is not loaded.
+/// libfabric's message for an error number, or the system's if the library is not loaded.
 pub(crate) fn strerror(errno: i32) -> String {
     let Some(library) = loaded() else { return std::io::Error::from_raw_os_error(errno).to_string() };
-    // SAFETY: gives a static string for every number.
+    // SAFETY: fi_strerror accepts any number and returns a static string.
     let text = unsafe { (library.fi_strerror)(errno) };
     // SAFETY: NUL-terminated and static.
     unsafe { CStr::from_ptr(text) }.to_string_lossy().into_owned()

@@ -1,11 +1,11 @@
-//! Ranges of memory that an endpoint's domain knows: by key to peers, by descriptor to our own operations.
+//! Memory registrations. Peers refer to them by key, and local operations by descriptor.
 //!
-//! Decides how a registration ends: `close` and drop stop *new* operations; the fence is the endpoint. The memory stays mapped,
-//! since the registration holds it, and for remotely accessible memory the endpoint does too.
+//! Closing or dropping a registration stops only *new* operations; the fence is closing the endpoint. A registration
+//! keeps its memory mapped, and for remotely accessible memory so does the endpoint.
 
 use crate::{
     FabricError, Memory, Pool, Span,
-    carrier::{Domain, Region},
+    backend::{Domain, Region},
     pieces::Pieces,
     raw,
 };
@@ -13,14 +13,14 @@ use libfabric_sys::flags;
 use parking_lot::Mutex;
 use std::{any::Any, fmt, ops::Range, sync::Arc};
 
-/// What a registration allows.
+/// The access that a registration allows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Access {
     /// Peers may read.
     RemoteRead,
     /// Peers may write.
     RemoteWrite,
-    /// Our own operations may read into it and write from it; peers may do nothing.
+    /// Local operations may use the memory as a buffer. Peers have no access.
     Local,
 }
 
@@ -36,9 +36,9 @@ impl Access {
 
 /// A registered range. Closed when dropped.
 pub struct Registration {
-    // Closed before the memory and the domain may go: fields drop in this order.
+    // Declared first, so that it closes before the memory and the domain are dropped.
     region: Mutex<Option<Region>>,
-    /// What local operations name, valid while the region is open.
+    /// The descriptor for local operations. Valid while the region is open.
     descriptor: usize,
     memory: Arc<Memory>,
     domain: Arc<Domain>,
@@ -78,13 +78,13 @@ impl Registration {
         })
     }
 
-    /// The key that peers name. The one that was asked for where the provider lets us choose (`net`, `tcp`), its own otherwise.
+    /// The remote access key. `net` and `tcp` use the requested key; other providers may choose their own.
     #[must_use]
     pub fn key(&self) -> u64 {
         self.key
     }
 
-    /// What peers add to an offset into this range to get a [`RemoteSpan::address`]: 0, or a virtual address.
+    /// The [`RemoteSpan::address`] of the first byte: 0 or a virtual address, depending on the provider.
     #[must_use]
     pub fn base(&self) -> u64 {
         self.base
@@ -97,19 +97,19 @@ impl Registration {
         self.range.len()
     }
 
-    /// What it allows.
+    /// The allowed access.
     #[must_use]
     pub fn access(&self) -> Access {
         self.access
     }
 
-    /// The memory behind it.
+    /// The underlying memory.
     #[must_use]
     pub fn memory(&self) -> &Arc<Memory> {
         &self.memory
     }
 
-    /// The span of this range that peers name, for `offset..offset + len`.
+    /// The span with which peers access `range`, relative to the start of the registration.
     ///
     /// # Errors
     /// [`FabricError::OutOfRange`].
@@ -118,8 +118,9 @@ impl Registration {
         Ok(RemoteSpan { address: self.base + range.start as u64, key: self.key, len: range.len() as u64 })
     }
 
-    /// Stops new remote operations: when it returns, this key is refused. One that has started goes on; only closing the endpoint
-    /// stops that. Does nothing for [`Access::Local`], which our own operations may be using: that ends on drop.
+    /// Refuses new remote operations with this key. Operations in flight continue until the endpoint is closed.
+    ///
+    /// Does nothing for [`Access::Local`], because local operations may be using the registration. It closes on drop.
     pub fn close(&self) {
         if self.access != Access::Local {
             self.region.lock().take();
@@ -147,15 +148,15 @@ impl Registration {
 
 impl fmt::Debug for Registration {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The key is a secret of those who may use it.
+        // Omit the key, which is secret.
         f.debug_struct("Registration").field("range", &self.range).field("access", &self.access).finish_non_exhaustive()
     }
 }
 
-/// A pool as one endpoint knows it: for local use, and only through its spans. Closed when dropped.
+/// A pool's local registration with one endpoint, usable only through spans. Closed on drop.
 #[derive(Debug, Clone)]
 pub struct PoolRegistration {
-    // Not to be given out: whoever has it could use memory that others have borrowed.
+    // Must stay private: it would give operations access to bytes that are borrowed elsewhere.
     registration: Arc<Registration>,
     pool: Arc<Pool>,
 }
@@ -167,7 +168,7 @@ impl PoolRegistration {
         Ok(Self { registration: Arc::new(registration), pool: Arc::clone(pool) })
     }
 
-    /// The bytes `range` of the span, for one operation, which holds the span until it has completed or its endpoint is closed.
+    /// A buffer for `range` of `span`. The operation holds the span until it completes or its endpoint is closed.
     ///
     /// # Errors
     /// [`FabricError::OutOfRange`], [`FabricError::WrongPool`].
@@ -187,14 +188,14 @@ impl PoolRegistration {
 
 /// Local bytes of an operation: a part of a registration with [`Access::Local`], or of a pool's span.
 ///
-/// The operation holds it until it has completed or its endpoint is closed, whatever happens to its future.
+/// The operation holds it until it completes or its endpoint is closed, even if its future is dropped.
 #[derive(Clone)]
 pub struct LocalSpan {
     pub(crate) registration: Arc<Registration>,
     pub(crate) range: Range<usize>,
-    /// Keeps everybody else from its bytes.
+    /// Prevents other access to the span's bytes.
     _span: Option<Arc<Span>>,
-    /// Only to be dropped, when the buffer is free again.
+    /// Dropped when the buffer is released.
     _guard: Option<Arc<dyn Any + Send + Sync>>,
 }
 
@@ -211,7 +212,7 @@ impl LocalSpan {
         Ok(Self { registration: Arc::clone(registration), range, _span: None, _guard: None })
     }
 
-    /// Also holds `guard` for as long, for instance to learn when the buffer is free.
+    /// Attaches `guard`, which is dropped when the buffer is released.
     #[must_use]
     pub fn guarded_by(self, guard: Arc<dyn Any + Send + Sync>) -> Self {
         Self { _guard: Some(guard), ..self }
@@ -225,7 +226,6 @@ impl LocalSpan {
         Ok(Self { _span: span, ..Self::new(registration, range)? })
     }
 
-    /// As libfabric wants it.
     pub(crate) fn piece(&self) -> raw::Piece {
         let start = self.registration.memory.start().wrapping_add(self.registration.range.start + self.range.start);
         // A local registration is not closed before it is dropped.
@@ -245,7 +245,7 @@ impl fmt::Debug for LocalSpan {
     }
 }
 
-/// Bytes of a peer: as its owner told us.
+/// A range of a peer's registered memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RemoteSpan {
     /// The owner's base plus an offset.

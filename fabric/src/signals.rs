@@ -1,17 +1,18 @@
-//! Signals belong to the program, not to its libraries.
+//! Protects the program's signal handlers from libfabric's dependencies.
 //!
-//! On Debian libfabric pulls in libinfinipath (a provider for old cards), whose start-up code takes SIGTERM, SIGINT, SIGSEGV and others: its
-//! handler prints a backtrace and ends the process, so nothing drains. [`crate::prepare_environment`] keeps it from that. Where that was not
-//! called, the program's handlers are put back as soon as the library is loaded.
+//! On Debian, libfabric loads libinfinipath (a provider for old cards), which installs handlers for SIGTERM, SIGINT,
+//! SIGSEGV and others. They print a backtrace and exit, which prevents a graceful shutdown.
+//! [`crate::prepare_environment`] disables them. If it was not called, the program's handlers are restored right after
+//! the library is loaded.
 
 use std::ffi::CStr;
 
-/// What the library takes.
+/// The signals for which libinfinipath installs handlers.
 const TAKEN: [libc::c_int; 6] = [libc::SIGSEGV, libc::SIGBUS, libc::SIGILL, libc::SIGABRT, libc::SIGINT, libc::SIGTERM];
-/// Part of the file name of the library that takes signals.
-const TAKER: &[u8] = b"libinfinipath";
+/// Part of that library's file name.
+const LIBINFINIPATH: &[u8] = b"libinfinipath";
 
-/// How the program handles the signals that the library takes.
+/// The program's handlers for the signals in [`TAKEN`].
 pub(crate) struct Handlers([libc::sigaction; TAKEN.len()]);
 
 impl Handlers {
@@ -19,7 +20,7 @@ impl Handlers {
         Self(TAKEN.map(|signal| action_of(signal).unwrap_or_else(empty_action)))
     }
 
-    /// Gives the signals that the library holds back to these handlers. Those that others took meanwhile are left alone.
+    /// Restores the handlers that libinfinipath replaced. Handlers installed by other code are kept.
     pub(crate) fn restore(&self) {
         for (signal, action) in TAKEN.into_iter().zip(&self.0) {
             if is_taken(signal) {
@@ -29,8 +30,9 @@ impl Handlers {
     }
 }
 
-/// Gives the signals that libinfinipath took when it was loaded back to the system's default, and answers how many there were. Handlers of others
-/// are left alone. Only programs that load libfabric by themselves need it: what this crate loads gives the signals back at once.
+/// Resets libinfinipath's signal handlers to the default and returns their number. Other handlers are kept.
+///
+/// Only programs that load libfabric themselves need this. When this crate loads it, it restores the handlers.
 pub fn reclaim_signals() -> usize {
     let default = empty_action();
     TAKEN.into_iter().filter(|signal| is_taken(*signal) && set(*signal, &default)).count()
@@ -48,25 +50,25 @@ fn is_taken(signal: libc::c_int) -> bool {
         dli_sname: std::ptr::null(),
         dli_saddr: std::ptr::null_mut(),
     };
-    // SAFETY: dladdr only looks the address up; `home` is a whole Dl_info on our stack.
+    // SAFETY: dladdr does not dereference the address, and `home` is valid for writes.
     let known = unsafe { libc::dladdr(handler as *const libc::c_void, &raw mut home) };
     if known == 0 || home.dli_fname.is_null() {
         return false;
     }
     // SAFETY: the dynamic linker keeps the name of a loaded object as a C string for as long as it is loaded.
     let file = unsafe { CStr::from_ptr(home.dli_fname) };
-    file.to_bytes().windows(TAKER.len()).any(|part| part == TAKER)
+    file.to_bytes().windows(LIBINFINIPATH.len()).any(|part| part == LIBINFINIPATH)
 }
 
 fn action_of(signal: libc::c_int) -> Option<libc::sigaction> {
     let mut found = empty_action();
-    // SAFETY: `found` is a whole sigaction on our stack that the call may write; no new action is given.
+    // SAFETY: `found` is valid for writes, and no new action is installed.
     let rc = unsafe { libc::sigaction(signal, std::ptr::null(), &raw mut found) };
     (rc == 0).then_some(found)
 }
 
 fn set(signal: libc::c_int, action: &libc::sigaction) -> bool {
-    // SAFETY: `action` is the system's default or one that was in force before; the old one is not asked for.
+    // SAFETY: `action` is the default or was installed before. The pointer for the old action may be null.
     unsafe { libc::sigaction(signal, action, std::ptr::null_mut()) == 0 }
 }
 

@@ -1,8 +1,8 @@
-//! How long to wait for an operation, and in which way.
+//! Wait strategies for operations.
 
 use tokio::time::Instant;
 
-/// Until when an operation is waited for, and whether the task looks for its completion itself.
+/// An operation's deadline, and whether its task spins before it sleeps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Wait {
     pub(crate) deadline: Instant,
@@ -10,19 +10,18 @@ pub struct Wait {
 }
 
 impl Wait {
-    /// Sleeps until the operation is over, at most until `deadline`. What an [`Instant`] turns into.
+    /// Sleeps until the operation ends or `deadline` passes. An [`Instant`] converts to this.
     #[must_use]
     pub fn until(deadline: Instant) -> Self {
         Self { deadline, spins: false }
     }
 
-    /// First looks for the completion itself, for as long as the endpoint's configuration says
-    /// ([`EndpointConfig::spin`](crate::EndpointConfig::spin)), then sleeps. Saves two changes of threads where an operation takes
-    /// little more than those.
+    /// Polls for the completion for [`EndpointConfig::spin`](crate::EndpointConfig::spin), then sleeps. This saves two
+    /// context switches, which dominate the latency of small operations.
     ///
-    /// The task's thread does nothing else meanwhile: use it for an operation that is awaited alone, not for several that are
-    /// joined (the first would spin before the second is posted). With others in flight on the same endpoint it sleeps at once,
-    /// and mostly so where spinning was in vain lately.
+    /// Spinning blocks the thread, so use it only for an operation that is awaited alone. In a join, the first
+    /// operation would spin before the second is posted. The task does not spin if the endpoint has other operations in
+    /// flight, and rarely spins after recent spins failed.
     #[must_use]
     pub fn spinning_until(deadline: Instant) -> Self {
         Self { deadline, spins: true }

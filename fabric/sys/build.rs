@@ -1,10 +1,9 @@
-//! Generates the bindings from the headers that are installed, and compiles libfabric's static inline functions
-//! (`fi_writemsg`, `fi_cq_read`, ...) into real symbols, since nothing else exports them. The library itself is not linked: `src/library.rs`
-//! opens it when it is first used.
+//! Generates bindings from the installed headers, and compiles libfabric's static inline functions (`fi_writemsg`,
+//! `fi_cq_read`, ...) into real symbols. The library is not linked: `src/library.rs` loads it on first use.
 
 use std::{env, path::PathBuf};
 
-/// What the shared library exports, and the inline functions that call those. Neither may be referred to by what is linked.
+/// The shared library's exports and the inline functions that call them. Linked code must not reference these.
 const EXPORTED: &str = "fi_getinfo|fi_freeinfo|fi_dupinfo|fi_allocinfo|fi_fabric|fi_fabric2|fi_version|fi_strerror|fi_tostr|fi_tostr_r|fi_open|fi_import|\
                         fi_import_log|fi_log|fi_log_enabled|fi_log_ready|fi_param_define|fi_param_get|fi_getparams|fi_freeparams";
 

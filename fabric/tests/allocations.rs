@@ -1,4 +1,4 @@
-//! How often an operation allocates: once. In a process of its own, since it counts what all threads do.
+//! Checks that an operation allocates once. Runs in its own process, because it counts the allocations of all threads.
 
 #![expect(unsafe_code, reason = "an allocator that counts")]
 
@@ -20,7 +20,7 @@ struct Counting;
 
 static ALLOCATIONS: AtomicU64 = AtomicU64::new(0);
 
-// SAFETY: the system's allocator does it; counting changes nothing.
+// SAFETY: all calls are forwarded unchanged to the system allocator.
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         ALLOCATIONS.fetch_add(1, Ordering::Relaxed);
@@ -50,8 +50,8 @@ fn an_operation_allocates_once_whether_it_spins_or_sleeps() {
     };
     let target = Endpoint::open(config(Duration::ZERO)).unwrap();
     let memory = Memory::allocate(64 << 10).unwrap();
-    let lent = target.register(&memory, 0..64 << 10, Access::RemoteRead, Some(4711)).unwrap();
-    let there = lent.remote_span(0..4096 + 96).unwrap();
+    let registered = target.register(&memory, 0..64 << 10, Access::RemoteRead, Some(4711)).unwrap();
+    let remote = registered.remote_span(0..4096 + 96).unwrap();
     let client = ClientEndpoint::new(config(EndpointConfig::SPIN));
     let pool = Pool::new(64 << 10).unwrap();
     client.keep_pool(&pool);
@@ -72,12 +72,12 @@ fn an_operation_allocates_once_whether_it_spins_or_sleeps() {
                     LocalBuffer::of_span(&head, 0..96).unwrap(),
                     LocalBuffer::of_span(&payload, 0..4096).unwrap(),
                 ]);
-                client.read(&address, pieces, there, wait).await.unwrap();
+                client.read(&address, pieces, remote, wait).await.unwrap();
             }
             ALLOCATIONS.load(Ordering::Relaxed) - before
         });
         assert!(counted >= ROUNDS, "the allocator counts");
-        // The rest is for what the runtime and the poller do now and then.
+        // The margin covers occasional allocations by the runtime and the poller.
         assert!(counted < ROUNDS + ROUNDS / 10, "{counted} allocations in {ROUNDS} operations, spinning: {spins}");
     }
 }

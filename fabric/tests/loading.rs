@@ -1,8 +1,8 @@
-//! What loading libfabric does to a process, seen from its first thread: nothing is loaded before it is needed, and the program's signal handlers
-//! and environment are as they should be afterwards.
+//! Checks, on the main thread, that libfabric loads lazily, that the environment is prepared, and that the program's
+//! signal handlers survive.
 
-#![expect(unsafe_code, reason = "a signal handler and its place")]
-#![expect(clippy::unwrap_used, reason = "a test fails where it expected something else")]
+#![expect(unsafe_code, reason = "installs and inspects a signal handler")]
+#![expect(clippy::unwrap_used, reason = "tests may panic")]
 
 use quarry_fabric::{Provider, library_version, prepare_environment};
 use std::{env, fs, process::Command};
@@ -20,7 +20,7 @@ fn is_loaded() -> bool {
 fn handles_termination() -> usize {
     // SAFETY: all zeros are a valid sigaction.
     let mut found: libc::sigaction = unsafe { std::mem::zeroed() };
-    // SAFETY: `found` is a whole sigaction that the call may write.
+    // SAFETY: `found` is valid for writes.
     assert_eq!(unsafe { libc::sigaction(libc::SIGTERM, std::ptr::null(), &raw mut found) }, 0);
     found.sa_sigaction
 }

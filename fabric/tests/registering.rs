@@ -1,5 +1,5 @@
-//! Registering and closing registrations by many threads while operations are under way: libfabric 1.17 does not lock these calls of `net`
-//! against each other, so we do. In a process of its own, which would crash without that.
+//! Opens and closes registrations on many threads while operations are in flight. `net` in libfabric 1.17 does not
+//! synchronise these calls, so this crate must. The test has its own process, because a regression would crash it.
 
 use quarry_fabric::{Access, Endpoint, EndpointConfig, LocalSpan, Memory, OperationError, Provider};
 use std::{
@@ -25,11 +25,11 @@ fn open() -> Endpoint {
 }
 
 #[test]
-fn registrations_come_and_go_on_many_threads_while_peers_read() {
+fn concurrent_registration_is_safe_while_peers_read() {
     let (target, client) = (open(), open());
     let memory = Memory::allocate(BYTES).expect("memory");
     memory.copy_in(0, &[7; BYTES]).expect("room");
-    let lent = target.register(&memory, 0..BYTES, Access::RemoteRead, Some(u64::MAX)).expect("lent");
+    let registered = target.register(&memory, 0..BYTES, Access::RemoteRead, Some(u64::MAX)).expect("lent");
     let next = AtomicU64::new(1);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     let reads = std::thread::scope(|threads| {
@@ -40,7 +40,7 @@ fn registrations_come_and_go_on_many_threads_while_peers_read() {
                     for _ in 0..ROUNDS {
                         let key = Some(next.fetch_add(1, Ordering::Relaxed));
                         let registration = target.register(&memory, 0..BYTES, Access::RemoteRead, key);
-                        held.push(registration.expect("a key that nobody has"));
+                        held.push(registration.expect("the key is unused"));
                         if held.len() == HELD {
                             held.clear();
                         }
@@ -55,10 +55,10 @@ fn registrations_come_and_go_on_many_threads_while_peers_read() {
             let mut reads = 0_u64;
             while !workers.iter().all(std::thread::ScopedJoinHandle::is_finished) {
                 let span = LocalSpan::new(&local, 0..BYTES).expect("within");
-                let there = lent.remote_span(0..BYTES).expect("within");
+                let remote = registered.remote_span(0..BYTES).expect("within");
                 let outcome: Result<(), OperationError> =
-                    client.read(&peer, span, there, Instant::now() + Duration::from_secs(60)).await;
-                outcome.expect("a key that is lent all the time");
+                    client.read(&peer, span, remote, Instant::now() + Duration::from_secs(60)).await;
+                outcome.expect("the key stays registered");
                 reads += 1;
             }
             assert_eq!(here.copy_to_vec(0, BYTES).expect("within"), vec![7; BYTES]);

@@ -1,5 +1,6 @@
-//! Who wakes for a completion: the task that spins for it, or the poller for a task that sleeps, never both, and never only because
-//! time has passed. In a process of its own, one test after the other, since all endpoints of a process share one poller.
+//! A completion must be handled by either the spinning task or the poller, without waiting for a sweep.
+//!
+//! These tests run serially in their own process, because all endpoints of a process share one poller.
 
 use parking_lot::Mutex;
 use quarry_fabric::{
@@ -20,22 +21,21 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// One at a time.
-static ALONE: Mutex<()> = Mutex::new(());
+static SERIAL: Mutex<()> = Mutex::new(());
 const ROUNDS: u64 = 2000;
 const MIB: usize = 1 << 20;
 
-/// A peer in another process, what it lends, and an endpoint here that is connected to it.
-struct Cable {
+/// A peer process, its memory, and a local endpoint connected to it.
+struct Fixture {
     peer: Child,
-    there: RemoteSpan,
+    remote: RemoteSpan,
     client: Endpoint,
     target: Peer,
     local: Arc<Registration>,
 }
 
-impl Cable {
-    /// With `bytes` on both ends.
+impl Fixture {
+    /// Allocates `bytes` bytes on each side.
     fn new(bytes: usize, spin: Duration) -> Self {
         let mut command = Command::new(env!("CARGO_BIN_EXE_fabric-peer"));
         command.arg(bytes.to_string()).stdin(Stdio::piped()).stdout(Stdio::piped());
@@ -44,7 +44,7 @@ impl Cable {
         BufReader::new(peer.stdout.take().expect("set-up")).read_line(&mut ready).expect("set-up");
         let words: Vec<&str> = ready.split_whitespace().collect();
         let ["ready", address, base, read_key, _] = words.as_slice() else { panic!("{ready}") };
-        let there = RemoteSpan {
+        let remote = RemoteSpan {
             address: base.parse().expect("set-up"),
             key: read_key.parse().expect("set-up"),
             len: bytes as u64,
@@ -57,7 +57,7 @@ impl Cable {
             .expect("set-up");
         let memory = Memory::allocate(bytes).expect("set-up");
         let local = Arc::new(client.register(&memory, 0..bytes, Access::Local, None).expect("set-up"));
-        Self { peer, there, client, target, local }
+        Self { peer, remote, client, target, local }
     }
 
     fn end(mut self) {
@@ -67,47 +67,47 @@ impl Cable {
 }
 
 #[test]
-fn the_poller_does_not_look_while_a_task_spins() {
-    let _alone = ALONE.lock();
+fn the_poller_stays_idle_while_a_task_spins() {
+    let _guard = SERIAL.lock();
     // Longer than any read takes, also on a busy machine.
-    let cable = Cable::new(4096, Duration::from_secs(30));
+    let fixture = Fixture::new(4096, Duration::from_secs(30));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let looks = |spins| {
+    let polls = |spins| {
         runtime.block_on(async {
             let deadline = Instant::now() + Duration::from_secs(60);
             let wait = if spins { Wait::spinning_until(deadline) } else { Wait::until(deadline) };
-            let span = LocalSpan::new(&cable.local, 0..4096).unwrap();
-            cable.client.read(&cable.target, span.clone(), cable.there, wait).await.unwrap();
-            let before = cable.client.times_polled();
+            let span = LocalSpan::new(&fixture.local, 0..4096).unwrap();
+            fixture.client.read(&fixture.target, span.clone(), fixture.remote, wait).await.unwrap();
+            let before = fixture.client.times_polled();
             for _ in 0..ROUNDS {
-                cable.client.read(&cable.target, span.clone(), cable.there, wait).await.unwrap();
+                fixture.client.read(&fixture.target, span.clone(), fixture.remote, wait).await.unwrap();
             }
-            cable.client.times_polled() - before
+            fixture.client.times_polled() - before
         })
     };
-    // It looks at all endpoints ten times per second in any case.
-    let spinning = looks(true);
-    assert!(spinning < ROUNDS / 4, "{spinning} looks for {ROUNDS} operations that were spun for");
-    // On a busy machine whole rounds are over before anybody can sleep: then there is another try.
+    // The poller sweeps all endpoints ten times per second regardless.
+    let spinning = polls(true);
+    assert!(spinning < ROUNDS / 4, "{spinning} polls for {ROUNDS} spinning operations");
+    // On a busy machine, reads can complete before the task sleeps, so retry.
     let slept = (0..10).find_map(|_| {
-        let sleeping = looks(false);
+        let sleeping = polls(false);
         assert!(
             sleeping < ROUNDS * 8,
-            "{sleeping} looks for {ROUNDS} operations: it does not sleep while they are under way"
+            "{sleeping} polls for {ROUNDS} operations: the poller does not sleep while they are in flight"
         );
         (sleeping > ROUNDS / 4).then_some(())
     });
-    assert!(slept.is_some(), "ten times fewer than {} looks for {ROUNDS} operations that were slept for", ROUNDS / 4);
-    cable.end();
+    assert!(slept.is_some(), "all ten runs had at most {} polls for {ROUNDS} sleeping operations", ROUNDS / 4);
+    fixture.end();
 }
 
-/// Holds up the thread that calls it, once: whoever sends to it gets far ahead meanwhile.
-struct HoldUp {
+/// Stalls the waking thread once, so that the sender gets far ahead.
+struct StallingWaker {
     waker: Waker,
     held: AtomicBool,
 }
 
-impl Wake for HoldUp {
+impl Wake for StallingWaker {
     fn wake(self: Arc<Self>) {
         if !self.held.swap(true, Ordering::Relaxed) {
             std::thread::park_timeout(Duration::from_millis(200));
@@ -116,37 +116,43 @@ impl Wake for HoldUp {
     }
 }
 
-/// Once the socket's buffer is full nothing more arrives, so nothing new is told, while much is left to read.
+/// With a full socket buffer, no new data triggers a wake-up, although much is left to read.
 #[test]
-fn large_reads_of_a_reader_that_fell_behind_do_not_wait_for_the_clock() {
+fn large_reads_of_a_slow_reader_do_not_wait_for_a_sweep() {
     const TOGETHER: usize = 32;
     const TIMES: u64 = 4;
-    let _alone = ALONE.lock();
-    let cable = Cable::new(TOGETHER * MIB, EndpointConfig::SPIN);
+    let _guard = SERIAL.lock();
+    let fixture = Fixture::new(TOGETHER * MIB, EndpointConfig::SPIN);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     runtime.block_on(async {
         let deadline = Instant::now() + Duration::from_secs(60);
         for _ in 0..TIMES {
             let reads = (0..TOGETHER).map(|at| {
-                let span = LocalSpan::new(&cable.local, at * MIB..(at + 1) * MIB).expect("within");
-                let there =
-                    RemoteSpan { address: cable.there.address + (at * MIB) as u64, len: MIB as u64, ..cable.there };
-                cable.client.read(&cable.target, span, there, Wait::until(deadline))
+                let span = LocalSpan::new(&fixture.local, at * MIB..(at + 1) * MIB).expect("within");
+                let remote = RemoteSpan {
+                    address: fixture.remote.address + (at * MIB) as u64,
+                    len: MIB as u64,
+                    ..fixture.remote
+                };
+                fixture.client.read(&fixture.target, span, remote, Wait::until(deadline))
             });
             let mut all = std::pin::pin!(futures::future::join_all(reads));
-            let mut hold_up = None;
+            let mut stalling = None;
             let outcomes = poll_fn(|context| {
-                let hold_up = hold_up.get_or_insert_with(|| {
-                    Waker::from(Arc::new(HoldUp { waker: context.waker().clone(), held: AtomicBool::new(false) }))
+                let stalling = stalling.get_or_insert_with(|| {
+                    Waker::from(Arc::new(StallingWaker {
+                        waker: context.waker().clone(),
+                        held: AtomicBool::new(false),
+                    }))
                 });
-                all.as_mut().poll(&mut Context::from_waker(hold_up))
+                all.as_mut().poll(&mut Context::from_waker(stalling))
             });
             for outcome in outcomes.await {
                 outcome.expect("read");
             }
         }
     });
-    let (late, all) = (cable.client.found_by_clock(), TIMES * TOGETHER as u64);
-    assert!(late < all / 4, "{late} of {all} operations were found by the clock alone");
-    cable.end();
+    let (late, all) = (fixture.client.found_by_sweep(), TIMES * TOGETHER as u64);
+    assert!(late < all / 4, "{late} of {all} operations were found only by a sweep");
+    fixture.end();
 }

@@ -1,15 +1,15 @@
-//! A peer in a process of its own, told what to do on its standard input: what tests stop, continue and kill.
+//! A fabric peer controlled through standard input. Tests stop, resume and kill this process.
 //!
-//! `fabric-peer <bytes> [port]` opens an endpoint on 127.0.0.1, registers its memory for remote reads and, under another key,
-//! for remote writes, and prints `ready <address> <base> <read key> <write key>`. Then it answers each line with one line:
+//! `fabric-peer <bytes> [port]` opens an endpoint on 127.0.0.1, registers its memory with one key for remote reads and
+//! another for remote writes, and prints `ready <address> <base> <read key> <write key>`. It then reads commands:
 //!
-//! | line | answer |
+//! | command | reply |
 //! | --- | --- |
-//! | `write <address> <remote address> <key> <length> <byte> <seconds>` | `begun`, and when it has ended `ended <outcome>` |
+//! | `write <address> <remote address> <key> <length> <byte> <seconds>` | `begun`, later `ended <outcome>` |
 //! | `peek <offset> <length>` | `<first byte> <bytes equal to the first>` |
 //! | `fill <offset> <length> <byte>` | `filled` |
 //!
-//! It ends with its standard input, and with the thread that started it.
+//! The process exits when its standard input closes or the parent thread exits.
 
 use quarry_fabric::{
     Access, Endpoint, EndpointConfig, FabricAddress, LocalSpan, Memory, OperationError, Provider, RemoteSpan,
@@ -27,7 +27,7 @@ type Outcome<T> = Result<T, Box<dyn Error>>;
 fn main() -> Outcome<()> {
     rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))?;
     let mut arguments = std::env::args().skip(1);
-    let bytes: usize = arguments.next().ok_or("how many bytes?")?.parse()?;
+    let bytes: usize = arguments.next().ok_or("usage: fabric-peer <bytes> [port]")?.parse()?;
     let port = arguments.next().map(|port| port.parse()).transpose()?;
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     let memory = Memory::allocate(bytes)?;
@@ -39,7 +39,7 @@ fn main() -> Outcome<()> {
     })?;
     let readable = endpoint.register(&memory, 0..bytes, Access::RemoteRead, Some(random_key()?))?;
     let writable = endpoint.register(&memory, 0..bytes, Access::RemoteWrite, Some(random_key()?))?;
-    say(&format!(
+    write_line(&format!(
         "ready {} {} {} {}",
         to_hex(endpoint.address().as_bytes()),
         readable.base(),
@@ -60,7 +60,7 @@ fn main() -> Outcome<()> {
                 let remote = RemoteSpan { address: remote.parse()?, key: key.parse()?, len: length as u64 };
                 let deadline = tokio::time::Instant::now() + Duration::from_secs(seconds.parse()?);
                 let endpoint = endpoint.clone();
-                say("begun")?;
+                write_line("begun")?;
                 runtime.spawn(async move {
                     let outcome = match endpoint.write(&peer, local, remote, deadline).await {
                         Ok(()) => "ok".to_owned(),
@@ -68,25 +68,25 @@ fn main() -> Outcome<()> {
                         Err(OperationError::Deadline) => "deadline".to_owned(),
                         Err(other) => format!("other {other}"),
                     };
-                    say(&format!("ended {outcome}"))
+                    write_line(&format!("ended {outcome}"))
                 });
             }
             ["peek", offset, length] => {
                 let copy = memory.copy_to_vec(offset.parse()?, length.parse()?)?;
-                let first = copy.first().ok_or("peek at nothing")?;
-                say(&format!("{first} {}", copy.iter().filter(|byte| *byte == first).count()))?;
+                let first = copy.first().ok_or("peek length is zero")?;
+                write_line(&format!("{first} {}", copy.iter().filter(|byte| *byte == first).count()))?;
             }
             ["fill", offset, length, byte] => {
                 memory.copy_in(offset.parse()?, &vec![byte.parse()?; length.parse()?])?;
-                say("filled")?;
+                write_line("filled")?;
             }
-            other => return Err(format!("not understood: {other:?}").into()),
+            other => return Err(format!("unknown command: {other:?}").into()),
         }
     }
     Ok(())
 }
 
-fn say(line: &str) -> std::io::Result<()> {
+fn write_line(line: &str) -> std::io::Result<()> {
     let mut out = std::io::stdout().lock();
     writeln!(out, "{line}")?;
     out.flush()

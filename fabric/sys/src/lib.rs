@@ -1,9 +1,10 @@
 //! Bindings to the installed libfabric (1.17 or newer), made by bindgen at build time.
 //!
-//! Decides nothing: names and types are those of libfabric, see its man pages. Inline functions are functions here, those that the shared library
-//! exports are fields of a [`Library`], which is loaded at run time. Two things are written by hand, because the headers hold them in a form
-//! that bindgen cannot read or gives an unhandy type: [`ADDR_UNSPEC`] and the bit [`flags`].
-//! Use `quarry-fabric`, the safe layer, rather than this.
+//! Names and types follow libfabric's man pages. Inline functions are ordinary functions here. Exported functions are
+//! fields of [`Library`], which is loaded at run time. [`ADDR_UNSPEC`] and the [`flags`] are defined explicitly,
+//! because bindgen cannot parse them or picks an inconvenient type.
+//!
+//! Prefer the safe layer, `quarry-fabric`.
 
 #![allow(
     non_upper_case_globals,
@@ -39,7 +40,7 @@ pub mod flags {
     pub const CONTEXT2: u64 = super::FI_CONTEXT2 as u64;
 }
 
-/// The bits of `mr_mode`, as the `int` that it is.
+/// The bits of `mr_mode`, as `int`.
 pub mod mr_mode {
     pub const LOCAL: i32 = super::FI_MR_LOCAL as i32;
     pub const VIRT_ADDR: i32 = super::FI_MR_VIRT_ADDR as i32;

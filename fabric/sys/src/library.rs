@@ -1,9 +1,8 @@
-//! The shared library, opened when it is first needed rather than linked: loading it runs the start-up code of every provider, which takes
-//! 0.2 s with Debian's build, and programs that move no bytes do without it.
+//! Loads the shared library on demand. Loading initialises every provider, which takes 0.2 s with Debian's build, so
+//! programs that transfer no data skip it.
 //!
-//! Decides which version of each function is used. libfabric keeps old versions of a function beside the new one whenever a structure grows
-//! (`fi_getinfo` has been through seven). We take those of 1.17, the oldest library that we support, from every library: structures only grow at
-//! their end, and we use no field that 1.17 lacks.
+//! libfabric adds a symbol version whenever a structure grows (`fi_getinfo` has seven). This module always uses those
+//! of 1.17, the oldest supported release. Structures grow only at the end, and Quarry uses no newer field.
 
 use crate::{fi_fabric_attr, fi_info, fid_fabric};
 use libc::{c_char, c_int, c_void};
@@ -12,10 +11,10 @@ use std::{
     fmt,
 };
 
-/// The file name under which the dynamic linker looks for it.
+/// The library's file name for the dynamic linker.
 pub const FILE: &CStr = c"libfabric.so.1";
 
-/// The functions that libfabric exports and that we use; all others are inline. The library stays loaded for the life of the process.
+/// The exported libfabric functions that Quarry uses; the rest are inline. The library is never unloaded.
 #[derive(Clone, Copy, Debug)]
 pub struct Library {
     pub fi_getinfo:
@@ -27,7 +26,7 @@ pub struct Library {
     pub fi_strerror: unsafe extern "C" fn(c_int) -> *const c_char,
 }
 
-/// Why the library cannot be used, in the dynamic linker's words.
+/// The dynamic linker's error message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OpenError(pub String);
 
@@ -43,18 +42,18 @@ impl Library {
     /// Loads the library, if the process has not loaded it yet, and finds its functions.
     ///
     /// # Errors
-    /// [`OpenError`] if there is none, or it lacks one of the functions.
+    /// [`OpenError`] if the library or one of its functions is missing.
     ///
     /// # Safety
-    /// Runs the library's start-up code and that of the libraries that it needs: `file` must be a libfabric.
+    /// `file` must be libfabric, because this runs its initialisers and those of its dependencies.
     pub unsafe fn open(file: &CStr) -> Result<Self, OpenError> {
-        // All symbols at once, as for a linked library: a provider's missing function shows here and not in the middle of an operation.
-        // SAFETY: a NUL-terminated name; the caller answers for what the file does when it is loaded.
+        // Resolve all symbols now, so that a missing function fails here rather than during an operation.
+        // SAFETY: the name is NUL-terminated, and the caller guarantees that the file is safe to load.
         let handle = unsafe { libc::dlopen(file.as_ptr(), libc::RTLD_NOW | libc::RTLD_LOCAL | libc::RTLD_NODELETE) };
         if handle.is_null() {
             return Err(last_error(&format!("{} cannot be loaded", file.to_string_lossy())));
         }
-        // SAFETY, for all: the types are those of the headers, which do not differ between versions of 1.17 and later.
+        // SAFETY: the function types match the headers and are the same in all versions since 1.17.
         unsafe {
             Ok(Self {
                 fi_getinfo: std::mem::transmute(find(handle, c"fi_getinfo", c"FABRIC_1.3")?),
@@ -69,7 +68,7 @@ impl Library {
 }
 
 /// # Safety
-/// `handle` is one that `dlopen` gave.
+/// `handle` must come from `dlopen`.
 unsafe fn find(handle: *mut c_void, name: &CStr, version: &CStr) -> Result<*mut c_void, OpenError> {
     // SAFETY: the handle is open, the names are NUL-terminated.
     let found = unsafe { libc::dlvsym(handle, name.as_ptr(), version.as_ptr()) };
@@ -79,7 +78,7 @@ unsafe fn find(handle: *mut c_void, name: &CStr, version: &CStr) -> Result<*mut 
     Ok(found)
 }
 
-/// What the dynamic linker says of this thread's last failure, or `otherwise`.
+/// The dynamic linker's last error on this thread, or `otherwise`.
 fn last_error(otherwise: &str) -> OpenError {
     // SAFETY: gives null or a string that is valid until this thread's next call to the dynamic linker.
     let text = unsafe { libc::dlerror() };

@@ -1,4 +1,4 @@
-//! What stops a write that has begun: closing the endpoint, and nothing less.
+//! Only closing the endpoint stops a write in flight.
 
 use crate::support::{KIB, MIB, PeerProcess, Target, fresh_key, open, wait_for};
 use quarry_fabric::{Access, Endpoint, Memory};
@@ -7,20 +7,20 @@ use std::sync::Arc;
 const PAGE: usize = 4 * KIB;
 const BYTES: usize = 64 * MIB;
 
-/// How many whole pages of `byte` have landed from the start.
+/// The number of leading pages that are filled with `byte`.
 fn landed(memory: &Memory, byte: u8) -> usize {
     (0..BYTES / PAGE).take_while(|page| memory.copy_to_vec(page * PAGE + PAGE - 1, 1).unwrap() == [byte]).count()
 }
 
-/// Waits until nothing lands any more.
+/// Waits until no more pages arrive, and returns their number.
 fn settled(memory: &Memory, byte: u8) -> usize {
     let mut before = landed(memory, byte);
     let mut same = 0;
-    wait_for("the landing ends", || {
+    wait_for("no more pages arrive", || {
         let now = landed(memory, byte);
         same = if now == before { same + 1 } else { 0 };
         before = now;
-        // Each look takes milliseconds once much has landed; bytes in the kernel's buffers take far less.
+        // A scan takes milliseconds, far longer than the kernel needs to deliver buffered bytes.
         std::thread::park_timeout(std::time::Duration::from_millis(2));
         (same >= 100).then_some(now)
     })
@@ -32,7 +32,7 @@ struct HalfWay {
     byte: u8,
 }
 
-/// A writer that is stopped in the middle of a large write. The first write may win the race; then the next one is stopped.
+/// Stops a writer process in the middle of a large write. Retries if the write finishes first.
 fn stopped_half_way() -> HalfWay {
     let target = Target::new(BYTES);
     let mut writer = PeerProcess::start(PAGE, None);
@@ -45,8 +45,8 @@ fn stopped_half_way() -> HalfWay {
         if pages < BYTES / PAGE {
             return HalfWay { writer, target, byte };
         }
-        writer.go_on();
-        assert_eq!(writer.hear(), "ended ok");
+        writer.resume();
+        assert_eq!(writer.read_line(), "ended ok");
     }
     panic!("a hundred writes of 64 MiB were all faster than a signal");
 }
@@ -56,29 +56,29 @@ fn closing_a_registration_does_not_stop_a_write_that_has_begun() {
     let HalfWay { mut writer, target, byte } = stopped_half_way();
     let before = landed(&target.memory, byte);
     target.writable.close();
-    writer.go_on();
-    assert_eq!(writer.hear(), "ended ok");
+    writer.resume();
+    assert_eq!(writer.read_line(), "ended ok");
     assert!(before < BYTES / PAGE);
     assert_eq!(
         landed(&target.memory, byte),
         BYTES / PAGE,
-        "if this stops it, the endpoint need not be the fence any more"
+        "closing the registration stopped the write; fencing may no longer need to close the endpoint"
     );
 }
 
 #[test]
 fn closing_the_endpoint_stops_a_write_that_has_begun() {
     let HalfWay { mut writer, target, byte } = stopped_half_way();
-    // Another lane over the same memory, in a domain of its own, stays.
+    // Another endpoint on the same memory has its own domain and must stay open.
     let other = open();
     let readable = other.register(&target.memory, 0..BYTES, Access::RemoteRead, Some(fresh_key())).unwrap();
     target.endpoint.close();
     let before = target.bytes();
-    // The memory has a new owner, who fills what had not landed.
+    // Simulate a new owner that fills the rest of the memory.
     let rest = (landed(&target.memory, byte) + 1) * PAGE;
     target.memory.copy_in(rest, &vec![0xaa; BYTES - rest]).unwrap();
-    writer.go_on();
-    let ended = writer.hear();
+    writer.resume();
+    let ended = writer.read_line();
     assert!(ended.starts_with("ended failed"), "{ended}");
     assert_eq!(settled(&target.memory, byte), rest / PAGE - 1);
     assert!(target.memory.copy_to_vec(rest, BYTES - rest).unwrap().iter().all(|byte| *byte == 0xaa));
@@ -87,23 +87,23 @@ fn closing_the_endpoint_stops_a_write_that_has_begun() {
 }
 
 #[test]
-fn memory_under_a_running_write_outlives_everything_but_the_endpoint() {
+fn an_endpoint_keeps_exposed_memory_alive_until_it_closes() {
     let HalfWay { mut writer, target, byte } = stopped_half_way();
     let Target { endpoint, memory, readable, writable } = target;
     drop((readable, writable));
     let weak = Arc::downgrade(&memory);
     drop(memory);
-    // The write goes on into it: it must not have been unmapped, or given to another.
-    assert!(weak.upgrade().is_some(), "the endpoint holds what may still be written");
-    writer.go_on();
-    assert_eq!(writer.hear(), "ended ok");
+    // The write is still in flight, so the memory must not be unmapped or reused.
+    assert!(weak.upgrade().is_some(), "the endpoint keeps writable memory alive");
+    writer.resume();
+    assert_eq!(writer.read_line(), "ended ok");
     assert_eq!(landed(&weak.upgrade().unwrap(), byte), BYTES / PAGE);
     endpoint.close();
     assert!(weak.upgrade().is_none(), "a closed endpoint holds nothing");
 }
 
 #[test]
-fn closing_an_endpoint_while_it_is_written_to_ends_the_landing() {
+fn no_bytes_land_after_an_endpoint_closes() {
     let mut writer = PeerProcess::start(PAGE, None);
     for byte in 1..=20 {
         let target = Target::new(BYTES);
@@ -111,14 +111,14 @@ fn closing_an_endpoint_while_it_is_written_to_ends_the_landing() {
         wait_for("the first bytes land", || (target.memory.copy_to_vec(0, 1).unwrap() == [byte]).then_some(()));
         target.endpoint.close();
         let at_close = target.bytes();
-        let ended = writer.hear();
+        let ended = writer.read_line();
         assert!(ended.starts_with("ended failed") || ended == "ended ok", "{ended}");
         assert!(target.bytes() == at_close, "bytes landed after the endpoint was closed");
     }
 }
 
 #[test]
-fn an_endpoint_is_closed_when_its_last_clone_goes() {
+fn dropping_the_last_clone_closes_an_endpoint() {
     let endpoint = open();
     let port = endpoint.address().port();
     let clone = endpoint.clone();

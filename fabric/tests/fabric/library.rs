@@ -1,5 +1,5 @@
-//! Which libfabric is at work. A run against another library than the one built with (`cargo xtask libfabric`) says in the environment which one
-//! it wants; then nothing but that one will do.
+//! Checks which libfabric is loaded. `cargo xtask libfabric` runs the tests against other versions and names the
+//! expected library in the environment.
 
 use quarry_fabric::library_version;
 use std::{collections::BTreeSet, fs};
@@ -14,7 +14,7 @@ fn mapped(name: &str) -> BTreeSet<String> {
 }
 
 #[test]
-fn exactly_one_libfabric_is_loaded_and_it_is_the_one_that_this_run_wants() {
+fn only_the_expected_libfabric_is_loaded() {
     let (major, minor) = library_version();
     let loaded = mapped("libfabric.so");
     assert_eq!(loaded.len(), 1, "{loaded:?}");

@@ -1,8 +1,8 @@
-//! The fabric on the real provider, over loopback: two or more endpoints, and peers in processes of their own where something is
-//! to be stopped or killed.
+//! Tests on the real provider, over loopback. Peers that must be stopped or killed run in separate processes.
 
-#![expect(clippy::unwrap_used, reason = "tests may fail by panicking, helpers of tests too")]
+#![expect(clippy::unwrap_used, reason = "tests and their helpers may panic")]
 
+mod baseline;
 mod basics;
 mod fake;
 mod fences;
@@ -10,6 +10,5 @@ mod library;
 mod many;
 mod peers;
 mod pieces;
-mod reference;
 mod refusals;
 mod support;

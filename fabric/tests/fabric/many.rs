@@ -1,6 +1,6 @@
 //! Many endpoints on the one poller, and many tasks on one endpoint.
 
-use crate::support::{Buffer, KIB, Target, open, pattern, soon};
+use crate::support::{Buffer, KIB, Target, open, pattern, test_deadline};
 use quarry_fabric::OperationError;
 use std::sync::Arc;
 
@@ -20,11 +20,11 @@ async fn concurrent_operations_of_many_tasks_do_not_mix() {
             for round in 0..ROUNDS {
                 let bytes = pattern(task * 1000 + round, BYTES);
                 out.memory.copy_in(0, &bytes).unwrap();
-                let there = target.writable.remote_span(range.clone()).unwrap();
-                client.write(&peer, out.whole(), there, soon()).await.unwrap();
+                let remote = target.writable.remote_span(range.clone()).unwrap();
+                client.write(&peer, out.whole(), remote, test_deadline()).await.unwrap();
                 assert!(target.memory.copy_to_vec(range.start, BYTES).unwrap() == bytes);
-                let there = target.readable.remote_span(range.clone()).unwrap();
-                client.read(&peer, back.whole(), there, soon()).await.unwrap();
+                let remote = target.readable.remote_span(range.clone()).unwrap();
+                client.read(&peer, back.whole(), remote, test_deadline()).await.unwrap();
                 assert!(back.memory.copy_to_vec(0, BYTES).unwrap() == bytes);
             }
         })
@@ -49,8 +49,8 @@ async fn more_operations_than_the_queue_holds_all_complete() {
         .map(|i| {
             let range = i * 64..(i + 1) * 64;
             let (client, peer, span) = (client.clone(), peer.clone(), buffer.span(range.clone()));
-            let there = target.writable.remote_span(range).unwrap();
-            tokio::spawn(async move { client.write(&peer, span, there, soon()).await })
+            let remote = target.writable.remote_span(range).unwrap();
+            tokio::spawn(async move { client.write(&peer, span, remote, test_deadline()).await })
         })
         .collect();
     for write in writes {
@@ -70,8 +70,8 @@ async fn sixty_four_endpoints_share_one_poller() {
         let bytes = pattern(i, 4 * KIB);
         let range = i * 4 * KIB..(i + 1) * 4 * KIB;
         buffer.memory.copy_in(range.start, &bytes).unwrap();
-        let there = lane.writable.remote_span(0..4 * KIB).unwrap();
-        client.write(peer, buffer.span(range), there, soon()).await.unwrap();
+        let remote = lane.writable.remote_span(0..4 * KIB).unwrap();
+        client.write(peer, buffer.span(range), remote, test_deadline()).await.unwrap();
         assert!(lane.bytes() == bytes, "lane {i}");
     }
     let pollers = std::fs::read_dir("/proc/self/task")
@@ -82,18 +82,18 @@ async fn sixty_four_endpoints_share_one_poller() {
         })
         .count();
     assert_eq!(pollers, 1);
-    // Closing every second one leaves the others served.
+    // Closing every other endpoint does not affect the rest.
     for lane in lanes.iter().step_by(2) {
         lane.endpoint.close();
     }
     for (lane, peer) in lanes.iter().zip(&peers).skip(1).step_by(2) {
-        let there = lane.writable.remote_span(0..64).unwrap();
-        client.write(peer, buffer.span(0..64), there, soon()).await.unwrap();
+        let remote = lane.writable.remote_span(0..64).unwrap();
+        client.write(peer, buffer.span(0..64), remote, test_deadline()).await.unwrap();
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn endpoints_closed_under_their_operations_end_them_all() {
+async fn closing_an_endpoint_fails_all_its_operations() {
     for _ in 0..30 {
         let target = Arc::new(Target::new(64 * KIB));
         let client = open();
@@ -102,11 +102,11 @@ async fn endpoints_closed_under_their_operations_end_them_all() {
         let writes: Vec<_> = (0..16)
             .map(|_| {
                 let (client, peer, span) = (client.clone(), peer.clone(), buffer.whole());
-                let there = target.writable.remote_span(0..64 * KIB).unwrap();
+                let remote = target.writable.remote_span(0..64 * KIB).unwrap();
                 tokio::spawn(async move {
                     let mut completed = 0u32;
                     loop {
-                        match client.write(&peer, span.clone(), there, soon()).await {
+                        match client.write(&peer, span.clone(), remote, test_deadline()).await {
                             Ok(()) => completed += 1,
                             Err(error) => return (completed, error),
                         }
@@ -115,7 +115,7 @@ async fn endpoints_closed_under_their_operations_end_them_all() {
             })
             .collect();
         let closing = client.clone();
-        crate::support::wait_until("they are under way", || closing.in_flight() >= 8).await;
+        crate::support::wait_until("they are in flight", || closing.in_flight() >= 8).await;
         tokio::task::spawn_blocking(move || closing.close()).await.unwrap();
         for write in writes {
             assert_eq!(write.await.unwrap().1, OperationError::Closed);

@@ -1,31 +1,31 @@
-//! Operations that the target must refuse, and that must leave its memory as it was.
+//! Operations that the target must refuse without changing its memory.
 
-use crate::support::{Buffer, KIB, MIB, Target, fresh_key, open, soon};
+use crate::support::{Buffer, KIB, MIB, Target, fresh_key, open, test_deadline};
 use quarry_fabric::{Access, Endpoint, OperationError, Peer, RemoteSpan};
 
-/// Tries a write of `span` and expects a refusal that leaves every byte of the target alone.
+/// Asserts that a write to `span` fails and leaves the target unchanged.
 async fn refuse_write(client: &Endpoint, peer: &Peer, target: &Target, span: RemoteSpan) {
     let before = target.bytes();
     let buffer = Buffer::filled(client, usize::try_from(span.len).unwrap(), 0xee);
-    let outcome = client.write(peer, buffer.whole(), span, soon()).await;
+    let outcome = client.write(peer, buffer.whole(), span, test_deadline()).await;
     assert!(matches!(outcome, Err(OperationError::Failed { .. })), "{outcome:?}");
     assert!(target.bytes() == before, "a refused write changed the target");
 }
 
-/// Tries a read of `span` and expects a refusal that brings nothing.
+/// Asserts that a read of `span` fails and leaves the buffer unchanged.
 async fn refuse_read(client: &Endpoint, peer: &Peer, span: RemoteSpan) {
     let buffer = Buffer::filled(client, usize::try_from(span.len).unwrap(), 0xee);
-    let outcome = client.read(peer, buffer.whole(), span, soon()).await;
+    let outcome = client.read(peer, buffer.whole(), span, test_deadline()).await;
     assert!(matches!(outcome, Err(OperationError::Failed { .. })), "{outcome:?}");
     let length = buffer.memory.len();
     assert_eq!(buffer.memory.copy_to_vec(0, length).unwrap(), vec![0xee; length]);
 }
 
-/// The target still takes what it should.
+/// Asserts that the target still serves a valid read.
 async fn still_serves(client: &Endpoint, peer: &Peer, target: &Target) {
-    let there = target.readable.remote_span(0..64).unwrap();
+    let remote = target.readable.remote_span(0..64).unwrap();
     let buffer = Buffer::new(client, 64);
-    client.read(peer, buffer.whole(), there, soon()).await.unwrap();
+    client.read(peer, buffer.whole(), remote, test_deadline()).await.unwrap();
     assert_eq!(buffer.memory.copy_to_vec(0, 64).unwrap(), target.memory.copy_to_vec(0, 64).unwrap());
 }
 
@@ -47,7 +47,7 @@ pub(crate) async fn wrong_keys_are_refused_and_the_target_is_untouched() {
 }
 
 #[tokio::test]
-pub(crate) async fn a_local_registration_is_of_no_use_to_peers() {
+pub(crate) async fn peers_cannot_access_a_local_registration() {
     let target = Target::new(4 * KIB);
     let local = Buffer::new(&target.endpoint, 4 * KIB);
     let client = open();
@@ -61,14 +61,15 @@ pub(crate) async fn a_local_registration_is_of_no_use_to_peers() {
 #[tokio::test]
 pub(crate) async fn bytes_outside_of_the_registration_are_refused() {
     let target = Target::new(2 * MIB);
-    // Lends the middle only; the memory on both sides is there, but not lent.
+    // Register only the middle. The memory on both sides is mapped but not covered by these keys.
     let middle =
         target.endpoint.register(&target.memory, MIB / 2..MIB, Access::RemoteWrite, Some(fresh_key())).unwrap();
-    let lent = target.endpoint.register(&target.memory, MIB / 2..MIB, Access::RemoteRead, Some(fresh_key())).unwrap();
+    let registered =
+        target.endpoint.register(&target.memory, MIB / 2..MIB, Access::RemoteRead, Some(fresh_key())).unwrap();
     let client = open();
     let peer = client.connect(&target.endpoint.address()).unwrap();
     let write = middle.remote_span(0..4 * KIB).unwrap();
-    let read = lent.remote_span(0..4 * KIB).unwrap();
+    let read = registered.remote_span(0..4 * KIB).unwrap();
     let half = (MIB / 2) as u64;
     for start in [half - 2048, half, half + (1 << 30), u64::MAX - 2047 - write.address] {
         refuse_write(&client, &peer, &target, RemoteSpan { address: write.address + start, ..write }).await;
@@ -79,37 +80,37 @@ pub(crate) async fn bytes_outside_of_the_registration_are_refused() {
 }
 
 #[tokio::test]
-pub(crate) async fn a_closed_registration_is_refused_while_others_go_on() {
+pub(crate) async fn closing_a_registration_invalidates_only_its_key() {
     let target = Target::new(2 * MIB);
     let client = open();
     let peer = client.connect(&target.endpoint.address()).unwrap();
     let buffer = Buffer::filled(&client, 4 * KIB, 9);
-    let there = target.writable.remote_span(0..4 * KIB).unwrap();
-    client.write(&peer, buffer.whole(), there, soon()).await.unwrap();
+    let remote = target.writable.remote_span(0..4 * KIB).unwrap();
+    client.write(&peer, buffer.whole(), remote, test_deadline()).await.unwrap();
     target.writable.close();
     assert!(target.writable.is_closed() && !target.readable.is_closed());
-    refuse_write(&client, &peer, &target, there).await;
-    refuse_write(&client, &peer, &target, RemoteSpan { len: MIB as u64, ..there }).await;
+    refuse_write(&client, &peer, &target, remote).await;
+    refuse_write(&client, &peer, &target, RemoteSpan { len: MIB as u64, ..remote }).await;
     still_serves(&client, &peer, &target).await;
     // The same bytes under a new key: the new one works, the old one still does not.
     let again = target.endpoint.register(&target.memory, 0..MIB, Access::RemoteWrite, Some(fresh_key())).unwrap();
-    client.write(&peer, buffer.whole(), again.remote_span(8192..8192 + 4096).unwrap(), soon()).await.unwrap();
+    client.write(&peer, buffer.whole(), again.remote_span(8192..8192 + 4096).unwrap(), test_deadline()).await.unwrap();
     assert_eq!(target.memory.copy_to_vec(8192, 4096).unwrap(), vec![9; 4096]);
-    refuse_write(&client, &peer, &target, there).await;
+    refuse_write(&client, &peer, &target, remote).await;
 }
 
 #[tokio::test]
 pub(crate) async fn a_key_of_one_endpoint_is_refused_at_another() {
     let one = Target::new(64 * KIB);
     let two = open();
-    // Endpoint two lends the same memory, but under keys of its own.
+    // The second endpoint registers the same memory with its own key.
     let theirs = two.register(&one.memory, 0..64 * KIB, Access::RemoteWrite, Some(fresh_key())).unwrap();
     let client = open();
     let peer = client.connect(&two.address()).unwrap();
     refuse_write(&client, &peer, &one, one.writable.remote_span(0..4 * KIB).unwrap()).await;
     refuse_read(&client, &peer, one.readable.remote_span(0..4 * KIB).unwrap()).await;
     let buffer = Buffer::filled(&client, 4 * KIB, 5);
-    client.write(&peer, buffer.whole(), theirs.remote_span(0..4 * KIB).unwrap(), soon()).await.unwrap();
+    client.write(&peer, buffer.whole(), theirs.remote_span(0..4 * KIB).unwrap(), test_deadline()).await.unwrap();
     assert_eq!(one.memory.copy_to_vec(0, 4 * KIB).unwrap(), vec![5; 4 * KIB]);
 }
 
@@ -122,11 +123,11 @@ pub(crate) async fn a_refused_write_of_one_client_does_not_disturb_another() {
     let buffer = Buffer::filled(&good, 64 * KIB, 1);
     let span = target.writable.remote_span(0..64 * KIB).unwrap();
     for _ in 0..20 {
-        let wrong = Buffer::filled(&bad, 4 * KIB, 2);
+        let invalid = Buffer::filled(&bad, 4 * KIB, 2);
         let refused = RemoteSpan { key: fresh_key(), len: 4 * KIB as u64, ..span };
         let (refused, taken) = tokio::join!(
-            bad.write(&bad_peer, wrong.whole(), refused, soon()),
-            good.write(&good_peer, buffer.whole(), span, soon()),
+            bad.write(&bad_peer, invalid.whole(), refused, test_deadline()),
+            good.write(&good_peer, buffer.whole(), span, test_deadline()),
         );
         assert!(matches!(refused, Err(OperationError::Failed { .. })), "{refused:?}");
         taken.unwrap();

@@ -1,4 +1,4 @@
-//! Cables: endpoints with memory, and peer processes.
+//! Test helpers: endpoints with memory, and peer processes.
 
 use quarry_fabric::{
     Access, Endpoint, EndpointConfig, FabricAddress, FakeNetwork, LocalSpan, Memory, Provider, Registration,
@@ -21,33 +21,33 @@ use tokio::time::Instant;
 
 pub(crate) const KIB: usize = 1 << 10;
 pub(crate) const MIB: usize = 1 << 20;
-/// Far more than anything here takes, also on a busy machine.
-pub(crate) const LONG: Duration = Duration::from_secs(60);
+/// Generous enough for any step on a busy machine.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
-pub(crate) fn soon() -> Instant {
-    Instant::now() + LONG
+pub(crate) fn test_deadline() -> Instant {
+    Instant::now() + TIMEOUT
 }
 
 thread_local! {
-    /// Set while a test runs in the fake.
+    /// Set while a test runs on the fake network.
     static NETWORK: RefCell<Option<FakeNetwork>> = const { RefCell::new(None) };
 }
 
-/// The real provider, or the fake on threads that are in one.
+/// The fake provider inside [`with_fake_network`], otherwise the real one.
 fn provider() -> Provider {
     NETWORK.with_borrow(|network| network.as_ref().map(Provider::fake)).unwrap_or_else(|| Provider::detect().unwrap())
 }
 
-/// Runs a test, on this thread, on a network of the fake.
-pub(crate) fn in_the_fake<R>(test: impl FnOnce(&FakeNetwork) -> R) -> R {
-    struct Back(Option<FakeNetwork>);
-    impl Drop for Back {
+/// Runs `test` with a fake network for all endpoints opened on this thread.
+pub(crate) fn with_fake_network<R>(test: impl FnOnce(&FakeNetwork) -> R) -> R {
+    struct RestoreNetwork(Option<FakeNetwork>);
+    impl Drop for RestoreNetwork {
         fn drop(&mut self) {
             NETWORK.set(self.0.take());
         }
     }
     let network = FakeNetwork::new(1).unwrap();
-    let _back = Back(NETWORK.replace(Some(network.clone())));
+    let _restore = RestoreNetwork(NETWORK.replace(Some(network.clone())));
     test(&network)
 }
 
@@ -60,7 +60,7 @@ pub(crate) fn open() -> Endpoint {
     Endpoint::open(config()).unwrap()
 }
 
-/// An endpoint that lends memory under a read key and a write key.
+/// An endpoint that exposes memory with a read key and a write key.
 pub(crate) struct Target {
     pub(crate) endpoint: Endpoint,
     pub(crate) memory: Arc<Memory>,
@@ -110,7 +110,7 @@ impl Buffer {
     }
 }
 
-/// A key that no other registration of this process has, and that is not near any other.
+/// Returns a pseudo-random key that is unique in this process.
 pub(crate) fn fresh_key() -> u64 {
     static NEXT: AtomicU64 = AtomicU64::new(1);
     let mut mixed = NEXT.fetch_add(1, Ordering::Relaxed).wrapping_mul(0x9e37_79b9_7f4a_7c15);
@@ -118,28 +118,28 @@ pub(crate) fn fresh_key() -> u64 {
     mixed ^ (mixed >> 31)
 }
 
-/// Bytes that differ at every place and for every seed.
+/// Pseudo-random bytes that depend on the offset and `seed`.
 pub(crate) fn pattern(seed: usize, length: usize) -> Vec<u8> {
     (0..length).map(|i| ((i + seed).wrapping_mul(0x9e37_79b9) >> 13).to_le_bytes()[0]).collect()
 }
 
-/// Polls until `what` gives something.
+/// Polls until `condition` returns a value.
 pub(crate) fn wait_for<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
-    let deadline = soon();
+    let deadline = test_deadline();
     loop {
         if let Some(found) = condition() {
             return found;
         }
-        assert!(Instant::now() < deadline, "never came: {what}");
+        assert!(Instant::now() < deadline, "timed out waiting until {what}");
         std::thread::yield_now();
     }
 }
 
-/// Polls without keeping the runtime's thread.
+/// Polls until `condition` holds, without blocking the runtime.
 pub(crate) async fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = soon();
+    let deadline = test_deadline();
     while !condition() {
-        assert!(Instant::now() < deadline, "never came: {what}");
+        assert!(Instant::now() < deadline, "timed out waiting until {what}");
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
 }
@@ -171,7 +171,7 @@ impl PeerProcess {
                 }
             }
         });
-        let ready = lines.recv_timeout(LONG).expect("the peer says that it is ready");
+        let ready = lines.recv_timeout(TIMEOUT).expect("the peer says that it is ready");
         let words: Vec<&str> = ready.split(' ').collect();
         let ["ready", address, base, read_key, write_key] = words.as_slice() else { panic!("{ready}") };
         let number = |word: &str| word.parse::<u64>().unwrap();
@@ -194,28 +194,28 @@ impl PeerProcess {
         RemoteSpan { key: self.write_key, ..self.readable(range) }
     }
 
-    pub(crate) fn say(&mut self, line: &str) {
+    pub(crate) fn write_line(&mut self, line: &str) {
         writeln!(self.input, "{line}").unwrap();
     }
 
-    pub(crate) fn hear(&mut self) -> String {
-        self.lines.recv_timeout(LONG).expect("the peer answers")
+    pub(crate) fn read_line(&mut self) -> String {
+        self.lines.recv_timeout(TIMEOUT).expect("the peer answers")
     }
 
-    pub(crate) fn ask(&mut self, line: &str) -> String {
-        self.say(line);
-        self.hear()
+    pub(crate) fn request(&mut self, line: &str) -> String {
+        self.write_line(line);
+        self.read_line()
     }
 
-    /// Lets it write `length` bytes of `byte` to `remote` at `target`; the outcome comes with `hear`.
+    /// Starts filling `remote` at `target` with `byte`. The next `read_line` returns the result.
     pub(crate) fn begin_write(&mut self, target: &FabricAddress, remote: RemoteSpan, byte: u8) {
         let RemoteSpan { address, key, len } = remote;
         let target = hex::encode(target.as_bytes());
-        let answer = self.ask(&format!("write {target} {address} {key} {len} {byte} {}", LONG.as_secs()));
+        let answer = self.request(&format!("write {target} {address} {key} {len} {byte} {}", TIMEOUT.as_secs()));
         assert_eq!(answer, "begun");
     }
 
-    /// Stops it; when this returns it runs no more.
+    /// Sends SIGSTOP and waits until the process has stopped.
     pub(crate) fn stop(&self) {
         self.signal(rustix::process::Signal::STOP);
         let stat = format!("/proc/{}/stat", self.child.id());
@@ -226,7 +226,7 @@ impl PeerProcess {
         });
     }
 
-    pub(crate) fn go_on(&self) {
+    pub(crate) fn resume(&self) {
         self.signal(rustix::process::Signal::CONT);
     }
 

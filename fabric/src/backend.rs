@@ -1,19 +1,18 @@
-//! What carries our operations: libfabric, or the fake in memory. One name for each object that the rest of this crate uses,
-//! whichever it is.
+//! Dispatches between the two backends: libfabric and the in-memory fake.
 
 #[cfg(feature = "fake")]
 use crate::fake;
 use crate::{
     Access, FabricAddress, FabricError, Provider,
-    raw::{self, Completion, Order, Piece, Source, WaitObject},
+    raw::{self, BindAddress, Completion, Piece, PostRequest, WaitObject},
 };
 use std::{os::fd::RawFd, sync::Arc};
 
-/// The space in which keys are valid.
+/// A protection domain: the scope in which memory keys are valid.
 pub(crate) enum Domain {
     Library {
         domain: Arc<raw::Domain>,
-        /// Writers read back what they wrote, so what they may write they may read.
+        /// Writers read back their last byte, so write access must include read access.
         reads_back: bool,
     },
     #[cfg(feature = "fake")]
@@ -21,7 +20,7 @@ pub(crate) enum Domain {
 }
 
 impl Domain {
-    pub(crate) fn open(provider: &Provider, source: &Source) -> Result<Self, FabricError> {
+    pub(crate) fn open(provider: &Provider, source: &BindAddress) -> Result<Self, FabricError> {
         #[cfg(feature = "fake")]
         if let Some(network) = provider.network() {
             return Ok(Self::Fake(network.open_domain()));
@@ -30,8 +29,8 @@ impl Domain {
         Ok(Self::Library { domain: Arc::new(domain), reads_back: provider.reads_back() })
     }
 
-    /// Registers `length` bytes at `start`, which the caller keeps mapped until the registration *and* every endpoint of this
-    /// domain are closed.
+    /// Registers `length` bytes at `start`. The caller must keep them mapped until the registration *and* every
+    /// endpoint of this domain are closed.
     pub(crate) fn register(
         &self,
         start: *mut u8,
@@ -49,7 +48,7 @@ impl Domain {
         }
     }
 
-    /// How many operations the provider queues.
+    /// The size of the provider's transmit queue.
     pub(crate) fn transmit_depth(&self) -> usize {
         match self {
             Self::Library { domain, .. } => domain.info.transmit_depth(),
@@ -58,7 +57,7 @@ impl Domain {
         }
     }
 
-    /// Local pieces that one operation may have.
+    /// Maximum number of local pieces per operation.
     pub(crate) fn pieces_max(&self) -> usize {
         match self {
             Self::Library { domain, .. } => domain.info.pieces_max(),
@@ -77,7 +76,7 @@ impl Domain {
     }
 }
 
-/// A memory region known to a domain; closed when dropped.
+/// A memory region registered with a domain. Closed on drop.
 pub(crate) enum Region {
     Library(raw::Region),
     #[cfg(feature = "fake")]
@@ -85,7 +84,7 @@ pub(crate) enum Region {
 }
 
 impl Region {
-    /// The key that peers name.
+    /// The remote access key.
     pub(crate) fn key(&self) -> u64 {
         match self {
             Self::Library(region) => region.key(),
@@ -94,7 +93,7 @@ impl Region {
         }
     }
 
-    /// What local operations name; it means something while the region is open.
+    /// The descriptor for local operations. Valid while the region is open.
     pub(crate) fn descriptor(&self) -> usize {
         match self {
             Self::Library(region) => region.descriptor(),
@@ -105,103 +104,104 @@ impl Region {
 }
 
 /// An enabled endpoint with its queue.
-pub(crate) enum Wires {
-    Library(raw::Wires),
+pub(crate) enum RawEndpoint {
+    Library(raw::RawEndpoint),
     #[cfg(feature = "fake")]
-    Fake(fake::Wires),
+    Fake(fake::RawEndpoint),
 }
 
-impl Wires {
-    pub(crate) fn open(domain: &Domain, source: &Source) -> Result<Self, FabricError> {
+impl RawEndpoint {
+    pub(crate) fn open(domain: &Domain, source: &BindAddress) -> Result<Self, FabricError> {
         match domain {
             Domain::Library { domain, .. } => {
-                raw::Wires::open(Arc::clone(domain), source, WaitObject::Descriptor).map(Self::Library)
+                raw::RawEndpoint::open(Arc::clone(domain), source, WaitObject::Descriptor).map(Self::Library)
             }
             #[cfg(feature = "fake")]
-            Domain::Fake(domain) => domain.open_wires(source).map(Self::Fake),
+            Domain::Fake(domain) => domain.open_endpoint(source).map(Self::Fake),
         }
     }
 
-    /// The descriptor that becomes readable when there is something to do, after a [`may_sleep`](Self::may_sleep).
+    /// The file descriptor that signals pending work. Call [`may_sleep`](Self::may_sleep) before waiting on it.
     pub(crate) fn descriptor(&self) -> RawFd {
         match self {
-            Self::Library(wires) => wires.descriptor(),
+            Self::Library(raw_endpoint) => raw_endpoint.descriptor(),
             #[cfg(feature = "fake")]
-            Self::Fake(wires) => wires.descriptor(),
+            Self::Fake(raw_endpoint) => raw_endpoint.descriptor(),
         }
     }
 
     pub(crate) fn address(&self) -> Result<FabricAddress, FabricError> {
         match self {
-            Self::Library(wires) => wires.address(),
+            Self::Library(raw_endpoint) => raw_endpoint.address(),
             #[cfg(feature = "fake")]
-            Self::Fake(wires) => Ok(wires.address()),
+            Self::Fake(raw_endpoint) => Ok(raw_endpoint.address()),
         }
     }
 
-    /// Makes a peer known; `address` was checked to be of our kind.
+    /// Adds a peer to the address vector. The caller has checked the kind of `address`.
     pub(crate) fn insert(&self, address: &FabricAddress) -> Result<u64, FabricError> {
         match self {
-            Self::Library(wires) => wires.insert(address),
+            Self::Library(raw_endpoint) => raw_endpoint.insert(address),
             #[cfg(feature = "fake")]
-            Self::Fake(wires) => Ok(wires.insert(address)),
+            Self::Fake(raw_endpoint) => Ok(raw_endpoint.insert(address)),
         }
     }
 
     pub(crate) fn remove(&self, peer: u64) {
         match self {
-            Self::Library(wires) => wires.remove(peer),
+            Self::Library(raw_endpoint) => raw_endpoint.remove(peer),
             #[cfg(feature = "fake")]
-            Self::Fake(wires) => wires.remove(peer),
+            Self::Fake(raw_endpoint) => raw_endpoint.remove(peer),
         }
     }
 
-    /// Hands an operation over; 0, or a negative error number (then nothing was begun).
+    /// Posts an operation. Returns 0, or a negative error number if the operation did not start.
     ///
-    /// The caller keeps the local memory, its regions and the context until the completion, or until the endpoint is closed.
-    pub(crate) fn post(&self, order: &Order, pieces: impl Iterator<Item = Piece>) -> i32 {
+    /// The caller must keep the local memory, its regions and the context alive until the operation completes or the
+    /// endpoint is closed.
+    pub(crate) fn post(&self, request: &PostRequest, pieces: impl Iterator<Item = Piece>) -> i32 {
         match self {
-            Self::Library(wires) => wires.post(order, pieces),
+            Self::Library(raw_endpoint) => raw_endpoint.post(request, pieces),
             #[cfg(feature = "fake")]
-            Self::Fake(wires) => wires.post(order, pieces),
+            Self::Fake(raw_endpoint) => raw_endpoint.post(request, pieces),
         }
     }
 
     /// Makes progress and takes a batch of completions.
     pub(crate) fn progress(&self) -> Completions {
         match self {
-            Self::Library(wires) => Completions::Library(wires.progress()),
+            Self::Library(raw_endpoint) => Completions::Library(raw_endpoint.progress()),
             #[cfg(feature = "fake")]
-            Self::Fake(wires) => Completions::Fake(wires.progress().into_iter()),
+            Self::Fake(raw_endpoint) => Completions::Fake(raw_endpoint.progress().into_iter()),
         }
     }
 
-    /// Whether one may wait for the descriptor; if not, there is something to do already.
+    /// Whether it is safe to block on the descriptor. False if work is already pending.
     pub(crate) fn may_sleep(&self) -> bool {
         match self {
-            Self::Library(wires) => wires.may_sleep(),
+            Self::Library(raw_endpoint) => raw_endpoint.may_sleep(),
             #[cfg(feature = "fake")]
-            Self::Fake(wires) => wires.may_sleep(),
+            Self::Fake(raw_endpoint) => raw_endpoint.may_sleep(),
         }
     }
 
-    /// Closes the endpoint; then takes the completions that were on their way. On an error the endpoint is still open.
+    /// Closes the endpoint and appends the remaining completions to `late`. On error the endpoint stays open.
     pub(crate) fn close(self, late: &mut Vec<Completion>) -> Result<(), FabricError> {
         match self {
-            Self::Library(wires) => wires.close(late),
+            Self::Library(raw_endpoint) => raw_endpoint.close(late),
             #[cfg(feature = "fake")]
-            Self::Fake(wires) => {
-                late.extend(wires.close());
+            Self::Fake(raw_endpoint) => {
+                late.extend(raw_endpoint.close());
                 Ok(())
             }
         }
     }
 }
 
-/// What one look at a queue found.
+/// The result of one poll of a completion queue.
 #[cfg_attr(
     feature = "fake",
-    expect(clippy::large_enum_variant, reason = "the large one is the one of production, and short-lived")
+    expect(clippy::large_enum_variant, reason = "production uses the large variant, and values are short-lived")
 )]
 pub(crate) enum Completions {
     Library(raw::Completions),

@@ -1,48 +1,49 @@
-//! What the fabric gives without us: the reference of our benches.
+//! A minimal libfabric client: the baseline for benchmarks.
 //!
-//! One thread, plain libfabric calls, no runtime: it posts up to `depth` operations, spins on the completion queue, and posts the
-//! next one as soon as one completed. Nothing of our endpoints is used, only handles that close what they opened. Writes ask for
-//! `FI_DELIVERY_COMPLETE`, like ours; weaker completions would measure something that we cannot build on. Never use it for work:
-//! it has no deadlines but the one of a whole run, and it burns its processor.
+//! One thread keeps up to `depth` operations in flight and spins on the completion queue. It uses only the raw handles,
+//! without a runtime or [`Endpoint`](crate::Endpoint). Writes use `FI_DELIVERY_COMPLETE`, as Quarry's do, because
+//! Quarry could not rely on weaker completions.
+//!
+//! Do not use it in production: it has no per-operation deadlines and occupies a whole core.
 
 use crate::{
     Access, FabricAddress, FabricError, Memory, OperationError, Provider, RemoteSpan,
-    raw::{self, Completion, Direction, Domain, Order, Piece, Source, WaitObject, Wires},
+    raw::{self, BindAddress, Completion, Direction, Domain, Piece, PostRequest, RawEndpoint, WaitObject},
 };
 use libfabric_sys::fi_context2;
 use std::{cell::UnsafeCell, net::IpAddr, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
-/// Which way the bytes go, seen from us.
+/// The direction of a transfer, from the client's side.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Way {
+pub enum TransferDirection {
     /// `fi_writemsg` with `FI_DELIVERY_COMPLETE`.
     Write,
     /// `fi_readmsg`.
     Read,
 }
 
-/// What to do in one run.
+/// The workload of one run.
 #[derive(Debug, Clone, Copy)]
 pub struct Load {
-    /// Which way.
-    pub way: Way,
+    /// Whether to read or write.
+    pub direction: TransferDirection,
     /// Bytes of one operation.
     pub bytes: usize,
     /// Operations in flight.
     pub depth: usize,
-    /// For how long new ones are posted.
+    /// How long to keep posting operations.
     pub time: Duration,
 }
 
-/// What came of it.
+/// The measurements of one run.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Run {
-    /// From post to completion, ascending.
+    /// Each operation's time from post to completion, sorted.
     pub latencies: Vec<Duration>,
     /// From the first post to the last completion; connecting is not counted.
     pub elapsed: Duration,
-    /// Bytes that were moved.
+    /// Total bytes transferred.
     pub bytes: u64,
 }
 
@@ -50,12 +51,12 @@ impl Run {
     /// GiB per second.
     #[must_use]
     pub fn gib_per_second(&self) -> f64 {
-        #[expect(clippy::cast_precision_loss, reason = "a rate for people")]
+        #[expect(clippy::cast_precision_loss, reason = "the rate is only displayed")]
         let bytes = self.bytes as f64;
         bytes / self.elapsed.as_secs_f64() / f64::from(1u32 << 30)
     }
 
-    /// The latency that this share of the operations did not exceed, for instance 0.5; zero if there were none.
+    /// The latency at quantile `share`, such as 0.5 for the median. Zero if there were no operations.
     #[must_use]
     pub fn quantile(&self, share: f64) -> Duration {
         #[expect(
@@ -69,24 +70,24 @@ impl Run {
     }
 }
 
-/// Operations in flight at most, below the transmit queues of all providers that we know.
+/// Maximum operations in flight. Smaller than the transmit queue of every known provider.
 const DEPTH_MAX: usize = 64;
-/// A run whose operations do not come back for so long has failed.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// A run fails after this long without a completion.
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A raw client of one target. Not to be shared between threads.
+/// A single-threaded client of one target.
 pub struct RawClient {
-    // Closed before what its operations use.
-    wires: Option<Wires>,
+    // Must close before the resources that its operations use.
+    raw_endpoint: Option<RawEndpoint>,
     region: Option<raw::Region>,
     memory: Arc<Memory>,
     domain: Arc<Domain>,
     peer: u64,
-    /// libfabric's own, one per operation in flight; leaked should one of them never come back.
+    /// One per operation in flight. Leaked if the endpoint cannot be closed.
     contexts: Vec<Context>,
 }
 
-/// An operation's context. It is libfabric's while the operation is in flight.
+/// An operation's context, owned by libfabric while the operation is in flight.
 #[derive(Default)]
 struct Context(UnsafeCell<fi_context2>);
 
@@ -96,35 +97,34 @@ struct Flight {
 }
 
 impl RawClient {
-    /// Opens an endpoint at `bind`, registers `bytes` bytes of memory for all its operations, and makes the target known.
+    /// Opens an endpoint at `bind`, registers `bytes` bytes of local memory, and adds `target` as its peer.
     ///
     /// # Errors
     /// As [`Endpoint::open`](crate::Endpoint::open) and [`Endpoint::connect`](crate::Endpoint::connect).
     pub fn open(provider: &Provider, bind: IpAddr, target: &FabricAddress, bytes: usize) -> Result<Self, FabricError> {
-        let source = Source { ip: bind, port: None };
+        let source = BindAddress { ip: bind, port: None };
         let domain = Arc::new(Domain::open(raw::discover(provider.name(), Some(&source))?)?);
         let memory = Memory::allocate_populated(bytes)?;
         let region = domain.register(memory.start(), bytes, Access::Local.flags(), 1)?;
-        let wires = Wires::open(Arc::clone(&domain), &source, WaitObject::None)?;
-        wires.address()?.check_kind_of(target)?;
-        let peer = wires.insert(target)?;
+        let raw_endpoint = RawEndpoint::open(Arc::clone(&domain), &source, WaitObject::None)?;
+        raw_endpoint.address()?.check_kind_of(target)?;
+        let peer = raw_endpoint.insert(target)?;
         let contexts = std::iter::repeat_with(Context::default).take(DEPTH_MAX).collect();
-        Ok(Self { wires: Some(wires), region: Some(region), memory, domain, peer, contexts })
+        Ok(Self { raw_endpoint: Some(raw_endpoint), region: Some(region), memory, domain, peer, contexts })
     }
 
-    /// The memory that its operations use: operation `i` of a run has the bytes from `i * load.bytes` on, counted around.
+    /// The local memory. Operation `i` of a run uses offset `i * load.bytes`, wrapping around at the end.
     #[must_use]
     pub fn memory(&self) -> &Arc<Memory> {
         &self.memory
     }
 
-    /// Moves bytes between its memory and `remote` for a while. Operations go through both from the start to the end, again and
-    /// again.
+    /// Runs `load`, cycling through the local memory and `remote`.
     ///
     /// # Errors
-    /// [`OperationError::Invalid`] if an operation does not fit into the memory or `remote`; [`OperationError::NotStarted`] if the
-    /// target takes no connection for ten seconds; [`OperationError::Failed`] and [`OperationError::Deadline`]. All but the first
-    /// end the client.
+    /// [`OperationError::Invalid`] if the operations do not fit the memory or `remote`, [`OperationError::NotStarted`]
+    /// if the target accepts no connection for ten seconds, [`OperationError::Failed`] or [`OperationError::Deadline`].
+    /// All but the first close the client.
     pub fn run(&mut self, remote: RemoteSpan, load: Load) -> Result<Run, OperationError> {
         let outcome = self.drive(remote, load);
         if matches!(&outcome, Err(error) if !matches!(error, OperationError::Invalid(_))) {
@@ -134,34 +134,34 @@ impl RawClient {
     }
 
     fn drive(&self, remote: RemoteSpan, load: Load) -> Result<Run, OperationError> {
-        let Load { way, bytes, depth, time } = load;
-        let Some(wires) = &self.wires else { return Err(OperationError::Closed) };
+        let Load { direction, bytes, depth, time } = load;
+        let Some(raw_endpoint) = &self.raw_endpoint else { return Err(OperationError::Closed) };
         let Some(region) = &self.region else { return Err(OperationError::Closed) };
-        let there = usize::try_from(remote.len).unwrap_or(usize::MAX);
-        let places = (self.memory.len() / bytes.max(1)).min(there / bytes.max(1));
+        let remote_bytes = usize::try_from(remote.len).unwrap_or(usize::MAX);
+        let slots = (self.memory.len() / bytes.max(1)).min(remote_bytes / bytes.max(1));
         let depth = depth.clamp(1, DEPTH_MAX.min(self.domain.info.transmit_depth() / 2));
-        if bytes == 0 || places < depth {
-            let length = self.memory.len().min(there);
+        if bytes == 0 || slots < depth {
+            let length = self.memory.len().min(remote_bytes);
             return Err(FabricError::OutOfRange { start: 0, end: bytes.saturating_mul(depth), length }.into());
         }
-        let direction = match way {
-            Way::Write => Direction::Write,
-            Way::Read => Direction::Read,
+        let direction = match direction {
+            TransferDirection::Write => Direction::Write,
+            TransferDirection::Read => Direction::Read,
         };
         let mut flights: Vec<Option<Flight>> = (0..depth).map(|_| None).collect();
         let mut idle: Vec<usize> = (0..depth).collect();
         let mut latencies = Vec::with_capacity(1 << 20);
-        // The time counts from the first post that is taken: connecting comes before.
+        // Timing starts at the first accepted post, which excludes connection setup.
         let called = Instant::now();
         let mut begun = None;
         let mut last = called;
-        let mut place = 0;
+        let mut slot = 0;
         loop {
             let now = Instant::now();
-            let goes_on = begun.is_none_or(|begun| now < begun + time);
-            while let Some(flight) = idle.pop_if(|_| goes_on) {
-                let offset = place * bytes;
-                let order = Order {
+            let posting = begun.is_none_or(|begun| now < begun + time);
+            while let Some(flight) = idle.pop_if(|_| posting) {
+                let offset = slot * bytes;
+                let request = PostRequest {
                     direction,
                     peer: self.peer,
                     remote_address: remote.address + offset as u64,
@@ -171,7 +171,7 @@ impl RawClient {
                 let start = self.memory.start().wrapping_add(offset);
                 let piece = Piece { start, length: bytes, descriptor: region.descriptor() };
                 let posted = Instant::now();
-                let rc = wires.post(&order, std::iter::once(piece));
+                let rc = raw_endpoint.post(&request, std::iter::once(piece));
                 match rc {
                     0 => {
                         begun.get_or_insert(posted);
@@ -185,14 +185,14 @@ impl RawClient {
                         return Err(OperationError::Failed { errno: -rc, provider_errno: 0, text: raw::strerror(-rc) });
                     }
                 }
-                place = (place + 1) % places;
+                slot = (slot + 1) % slots;
             }
-            let mut completions = wires.progress().peekable();
+            let mut completions = raw_endpoint.progress().peekable();
             if completions.peek().is_none() {
-                if idle.len() == depth && !goes_on {
+                if idle.len() == depth && !posting {
                     break;
                 }
-                if now >= last + PATIENCE {
+                if now >= last + STALL_TIMEOUT {
                     let never = begun.is_none();
                     return Err(if never { OperationError::NotStarted } else { OperationError::Deadline });
                 }
@@ -214,10 +214,10 @@ impl RawClient {
         Ok(Run { latencies, elapsed: last - begun.unwrap_or(called), bytes })
     }
 
-    /// Only after this is nothing of ours libfabric's any more.
+    /// Closes the endpoint, after which libfabric no longer accesses the memory or the contexts.
     fn close(&mut self) {
-        let Some(wires) = self.wires.take() else { return };
-        if let Err(error) = wires.close(&mut Vec::new()) {
+        let Some(raw_endpoint) = self.raw_endpoint.take() else { return };
+        if let Err(error) = raw_endpoint.close(&mut Vec::new()) {
             tracing::error!(%error, "a raw endpoint cannot be closed, its memory is never freed");
             std::mem::forget((self.region.take(), Arc::clone(&self.memory), std::mem::take(&mut self.contexts)));
         }
