@@ -1,4 +1,4 @@
-//! How a host is set up: its place on disk, its patience, its seams to disk and network.
+//! Host configuration: data folder, timeouts, and hooks for disk and network.
 
 use std::fs::File;
 use std::io;
@@ -13,14 +13,14 @@ use crate::error::RaftError;
 use crate::ids::RaftNodeId;
 use crate::versions::StateVersions;
 
-/// How often a leader says that it is there, and how long the others wait before they elect another.
+/// Heartbeat interval and election timeouts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timing {
-    /// Between two heartbeats of a leader.
+    /// The interval between a leader's heartbeats.
     pub heartbeat: Duration,
-    /// The shortest silence after which a follower stands for election.
+    /// The minimum election timeout.
     pub election_min: Duration,
-    /// The longest; each wait is drawn between the two. A leader without a majority for this long turns proposals away.
+    /// The maximum election timeout. A leader that has had no quorum for this long rejects proposals.
     pub election_max: Duration,
 }
 
@@ -34,12 +34,12 @@ impl Default for Timing {
     }
 }
 
-/// Makes a file's bytes safe from power loss. The seam at which tests make a disk slow or broken.
+/// Makes file contents durable. Tests implement it to simulate a slow or failing disk.
 pub trait DiskSync: Send + Sync + 'static {
-    /// Returns when what was written to `file` is on the medium.
+    /// Returns once all writes to `file` are durable.
     ///
     /// # Errors
-    /// When that is not certain. The caller does not try again: after a failed sync the kernel may have dropped the
+    /// If durability is uncertain. The caller does not retry: after a failed sync the kernel may have dropped the dirty
     /// pages.
     fn sync_data(&self, file: &File) -> io::Result<()>;
 }
@@ -54,30 +54,30 @@ impl DiskSync for Fdatasync {
     }
 }
 
-/// Connects to a peer at an endpoint whose address and patience are set. The seam for TLS: whoever sets it makes sure that this peer, and
-/// no other, is at the other end.
+/// Connects to a peer at an endpoint with preset address and timeouts. This is the hook for TLS: the implementation
+/// must authenticate the peer.
 pub type Connect =
     Arc<dyn Fn(RaftNodeId, Endpoint) -> BoxFuture<'static, Result<Channel, tonic::transport::Error>> + Send + Sync>;
 
-/// What [`crate::Host::open`] needs to know.
+/// The configuration for [`crate::Host::open`].
 #[derive(Clone)]
 pub struct HostConfig {
     /// This node.
     pub node: RaftNodeId,
-    /// Its folder: made if it is missing, refused if it is another node's.
+    /// The data folder. It is created if missing, and refused if it belongs to another node.
     pub dir: PathBuf,
     /// Heartbeats and elections.
     pub timing: Timing,
     /// A group writes a snapshot after this many entries.
     pub snapshot_after_entries: u64,
-    /// Entries kept in the log behind a snapshot, for followers that are a little late.
+    /// Entries retained before a snapshot, so that slightly lagging followers can catch up from the log.
     pub entries_kept: u64,
     /// How long a proposal may take before its outcome is declared unknown.
     pub propose_deadline: Duration,
     /// Memory that the log database may use for its cache, in bytes.
     pub log_cache_bytes: u64,
-    /// The versions of states and entries that this build's machines read, and the one of the commands that it proposes; nodes of which one
-    /// does not read what the other proposes refuse each other.
+    /// The state and entry versions that this build reads and proposes. Two nodes connect only if each reads the
+    /// version that the other proposes.
     pub state_versions: StateVersions,
     /// How the log is made durable.
     pub disk: Arc<dyn DiskSync>,
@@ -86,7 +86,7 @@ pub struct HostConfig {
 }
 
 impl HostConfig {
-    /// The usual settings: `fdatasync`, plain HTTP/2 to `http://host:port`.
+    /// The default settings: `fdatasync`, plain HTTP/2 to `http://host:port`.
     pub fn new(node: RaftNodeId, dir: impl Into<PathBuf>) -> Self {
         Self {
             node,
@@ -112,7 +112,7 @@ impl HostConfig {
         }
         let StateVersions { reads, proposes } = self.state_versions;
         if !reads.has(proposes) {
-            return settings(format!("a node reads what it proposes: version {proposes} is none of {reads}"));
+            return settings(format!("proposed version {proposes} is not among the readable versions {reads}"));
         }
         if self.snapshot_after_entries == 0 {
             return settings("snapshot_after_entries must be at least 1, found 0".to_owned());

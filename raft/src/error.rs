@@ -1,5 +1,6 @@
-//! The ways in which consensus refuses or fails.
-//! *An error proves little*: only refusals from before a command was handed to the log say that it was not applied.
+//! Error types.
+//!
+//! Invariant *An error proves little*: only a refusal before the append proves that a command was not applied.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -10,14 +11,14 @@ use crate::ids::{GroupId, RaftNodeId};
 /// A leader and its `host:port`, as far as a node knows.
 pub type LeaderHint = Option<(RaftNodeId, String)>;
 
-/// Why a host, a group or a change of members could not be had.
+/// An error from operating a host or a group, or from changing its membership.
 #[derive(Debug, thiserror::Error)]
 pub enum RaftError {
     /// The disk, or the database on it, failed.
-    #[error("{doing}: {source}")]
+    #[error("{operation}: {source}")]
     Storage {
-        /// What was being done.
-        doing: String,
+        /// The operation that failed.
+        operation: String,
         /// The cause.
         source: io::Error,
     },
@@ -47,25 +48,25 @@ pub enum RaftError {
         /// The format that was found.
         found: String,
     },
-    /// Settings that cannot work.
+    /// The settings are invalid.
     #[error("raft settings: {why}")]
     Settings {
-        /// What is wrong, and what would be right.
+        /// The invalid setting and its valid values.
         why: String,
     },
-    /// The group runs already in this process.
+    /// The group is already running in this process.
     #[error("group {group} is already started")]
     AlreadyStarted {
         /// The group.
         group: GroupId,
     },
-    /// The group has members already; forming it once more would change nothing.
-    #[error("group {group} already has a log: it was formed before")]
+    /// The group is already initialized.
+    #[error("group {group} is already initialized")]
     AlreadyInitialized {
         /// The group.
         group: GroupId,
     },
-    /// The list of members leaves out the node that was asked.
+    /// The member list does not include this node.
     #[error("node {node} is not among the members {members:?}")]
     NotAMember {
         /// The node that is missing.
@@ -76,22 +77,22 @@ pub enum RaftError {
     /// Only a leader can do this.
     #[error("this node does not lead; leader: {leader:?}")]
     NotLeader {
-        /// Who leads, as far as this node knows.
+        /// The last known leader.
         leader: LeaderHint,
     },
-    /// A change of members was turned down.
-    #[error("change of members refused: {why}")]
+    /// A membership change was refused.
+    #[error("membership change refused: {why}")]
     Membership {
-        /// Why.
+        /// The reason.
         why: String,
     },
-    /// It did not happen in time. It may still happen.
-    #[error("{doing}: not done by the deadline")]
+    /// The operation timed out. It may still complete.
+    #[error("{operation}: deadline exceeded")]
     DeadlinePassed {
-        /// What was waited for.
-        doing: String,
+        /// The operation that timed out.
+        operation: String,
     },
-    /// The group stopped for good on this node; the process must be restarted once the cause is gone.
+    /// The group has failed on this node. The process must be restarted after the cause is fixed.
     #[error("the group has failed on this node: {why}")]
     Failed {
         /// The cause.
@@ -105,44 +106,44 @@ pub enum RaftError {
 /// Why a proposal has no outcome.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// Not handed to the log: this node does not lead (or its quorum is out of reach). Ask the leader.
+    /// Not appended: this node is not the leader, or cannot reach a quorum. Retry at the leader.
     #[error("this node does not lead; leader: {leader:?}")]
     NotLeader {
-        /// Who leads, as far as this node knows.
+        /// The last known leader.
         leader: LeaderHint,
     },
     /// The command may have been applied, or may be later, or never.
     #[error("outcome unknown: {why}")]
     Indeterminate {
-        /// What went wrong.
+        /// The cause.
         why: String,
     },
-    /// Not handed to the log: the command is too long.
+    /// Not appended: the command is too large.
     #[error("a command of {bytes} bytes is over the limit of {limit}: split it")]
     TooLarge {
         /// Its length.
         bytes: usize,
-        /// The most that is allowed, [`crate::MAX_COMMAND_BYTES`].
+        /// The limit, [`crate::MAX_COMMAND_BYTES`].
         limit: usize,
     },
-    /// Not handed to the log: the host is shutting down, or its disk has failed (see the group's status).
+    /// Not appended: the host is shutting down, or its disk has failed (see the group's status).
     #[error("shutting down")]
     ShuttingDown,
 }
 
-/// Why a read index could not be had. Reads change nothing, so every one of these may be retried.
+/// Why a read-index request failed. Reads have no side effects, so a retry is always safe.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
     /// This node does not lead.
     #[error("this node does not lead; leader: {leader:?}")]
     NotLeader {
-        /// Who leads, as far as this node knows.
+        /// The last known leader.
         leader: LeaderHint,
     },
     /// The leader could not reach a majority.
     #[error("no majority: {why}")]
     NoQuorum {
-        /// Who was heard.
+        /// A description of which nodes replied.
         why: String,
     },
     /// The caller's deadline passed first.
@@ -153,18 +154,18 @@ pub enum ReadError {
     ShuttingDown,
 }
 
-/// Adds what was being done to an I/O error.
-pub(crate) trait Doing<T> {
-    fn doing(self, what: impl FnOnce() -> String) -> Result<T, RaftError>;
+/// Adds the failed operation to an I/O error.
+pub(crate) trait IoContext<T> {
+    fn context(self, what: impl FnOnce() -> String) -> Result<T, RaftError>;
 }
 
-impl<T, E: Into<io::Error>> Doing<T> for Result<T, E> {
-    fn doing(self, what: impl FnOnce() -> String) -> Result<T, RaftError> {
-        self.map_err(|error| RaftError::Storage { doing: what(), source: explain(error.into()) })
+impl<T, E: Into<io::Error>> IoContext<T> for Result<T, E> {
+    fn context(self, what: impl FnOnce() -> String) -> Result<T, RaftError> {
+        self.map_err(|error| RaftError::Storage { operation: what(), source: explain(error.into()) })
     }
 }
 
-/// Says what to do about a full disk.
+/// Adds a hint to out-of-space errors.
 fn explain(error: io::Error) -> io::Error {
     let full = match error.kind() {
         io::ErrorKind::StorageFull => "the disk is full",

@@ -1,7 +1,7 @@
-//! What stops a group for good on this node, by its cause.
+//! Fatal faults of a group on this node, classified by cause.
 //!
-//! openraft reports most of it as a storage error, also a machine that panicked. So the cause is noted where the failure happens
-//! ([`Faults`]), and only what is left is taken for the disk's fault.
+//! openraft reports most faults as storage errors, even a state machine panic. [`Faults`] therefore records the cause
+//! where the failure occurs, and only the remaining errors are attributed to the disk.
 
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -11,43 +11,43 @@ use tokio::sync::watch;
 
 use crate::types::Types;
 
-/// What is to be looked at.
+/// The category of a fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum FaultCause {
     /// The node's folder could not be read or written.
     Disk,
-    /// A state arrived whole, and this build cannot read it.
+    /// This build cannot decode the state in an intact snapshot.
     Format,
     /// The program panicked.
     Panic,
 }
 
-/// Why a group, or all groups of a host, stopped on this node and cannot go on before the process is restarted.
+/// A failure that stops one or all groups on this node until the process restarts.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{why}")]
 #[non_exhaustive]
 pub struct Fault {
-    /// What is to be looked at.
+    /// The category.
     pub cause: FaultCause,
-    /// What failed.
+    /// A description of the failure.
     pub why: String,
 }
 
 impl Fault {
-    /// A fault of this cause.
+    /// Creates a fault.
     pub fn new(cause: FaultCause, why: impl Into<String>) -> Self {
         Self { cause, why: why.into() }
     }
 
-    /// The fault of a group: `disk` is what the committer reports, `noted` what the replica does.
-    pub(crate) fn of(disk: Option<&str>, noted: Option<Self>, running: &Result<(), Fatal<Types>>) -> Option<Self> {
+    /// Selects a group's fault. The committer reports `disk`, the replica `recorded`.
+    pub(crate) fn of(disk: Option<&str>, recorded: Option<Self>, running: &Result<(), Fatal<Types>>) -> Option<Self> {
         let disk = disk.map(|why| Self::new(FaultCause::Disk, why));
-        disk.or(noted).or_else(|| Self::of_core(running.as_ref().err()?))
+        disk.or(recorded).or_else(|| Self::from_fatal(running.as_ref().err()?))
     }
 
-    /// Why openraft ended; `None` if it was told to.
-    pub(crate) fn of_core(fatal: &Fatal<Types>) -> Option<Self> {
+    /// Why openraft stopped; `None` after a requested shutdown.
+    pub(crate) fn from_fatal(fatal: &Fatal<Types>) -> Option<Self> {
         match fatal {
             Fatal::Stopped => None,
             Fatal::StorageError(error) => Some(Self::new(FaultCause::Disk, error.to_string())),
@@ -56,7 +56,7 @@ impl Fault {
     }
 }
 
-/// The first fault that was noted of a group.
+/// Holds the first recorded fault of a group.
 pub(crate) struct Faults(watch::Sender<Option<Fault>>);
 
 impl Default for Faults {
@@ -66,7 +66,7 @@ impl Default for Faults {
 }
 
 impl Faults {
-    pub(crate) fn note(&self, fault: Fault) {
+    pub(crate) fn record(&self, fault: Fault) {
         self.0.send_if_modified(|first| {
             let new = first.is_none();
             if new {
@@ -88,11 +88,11 @@ impl Faults {
         self.0.subscribe()
     }
 
-    /// Notes a panic of `work` and lets it go on: openraft ends the task, but does not tell anyone why.
-    pub(crate) fn noting_panics<R>(&self, doing: impl FnOnce() -> String, work: impl FnOnce() -> R) -> R {
+    /// Records a panic in `work` and resumes it, because openraft ends the task without reporting the message.
+    pub(crate) fn record_panics<R>(&self, operation: impl FnOnce() -> String, work: impl FnOnce() -> R) -> R {
         catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|panic| {
-            let why = format!("the program panicked while it was to {}: {}", doing(), message(&*panic));
-            self.note(Fault::new(FaultCause::Panic, why));
+            let why = format!("the program panicked while trying to {}: {}", operation(), message(&*panic));
+            self.record(Fault::new(FaultCause::Panic, why));
             resume_unwind(panic)
         })
     }
@@ -111,10 +111,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_fault_is_the_disks_only_if_nothing_else_was_noted_and_a_shutdown_is_none() {
+    fn faults_are_classified_by_cause() {
         let panic = Fault::new(FaultCause::Panic, "panicked");
         let storage = || Err(Fatal::StorageError(StorageError::read(Types::err_from_string("no medium"))));
-        let cause = |disk, noted, running| Fault::of(disk, noted, &running).map(|fault| fault.cause);
+        let cause = |disk, recorded, running| Fault::of(disk, recorded, &running).map(|fault| fault.cause);
         assert_eq!(cause(None, None, Ok(())), None);
         assert_eq!(cause(None, None, Err(Fatal::Stopped)), None);
         assert_eq!(cause(None, None, Err(Fatal::Panicked)), Some(FaultCause::Panic));
@@ -124,13 +124,13 @@ mod tests {
     }
 
     #[test]
-    fn the_first_fault_stays_and_a_panic_goes_on_with_its_message_noted() {
+    fn a_panic_is_recorded_as_the_first_fault_and_resumed() {
         let faults = Faults::default();
-        let went_on = catch_unwind(AssertUnwindSafe(|| {
-            faults.noting_panics(|| "apply entry 7".to_owned(), || panic!("no room for {}", 3));
+        let resumed = catch_unwind(AssertUnwindSafe(|| {
+            faults.record_panics(|| "apply entry 7".to_owned(), || panic!("no room for {}", 3));
         }));
-        assert!(went_on.is_err());
-        faults.note(Fault::new(FaultCause::Disk, "later"));
+        assert!(resumed.is_err());
+        faults.record(Fault::new(FaultCause::Disk, "later"));
         let first = faults.first().unwrap();
         assert_eq!(first.cause, FaultCause::Panic);
         assert!(first.why.contains("apply entry 7: no room for 3"), "{first}");

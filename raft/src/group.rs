@@ -1,5 +1,5 @@
-//! One Raft group on this node: propose, read, watch, change.
-//! Decides nothing about the state; translates between openraft and this crate's words.
+//! The handle to one Raft group on this node: proposals, reads, status and membership changes.
+//! It translates between openraft's API and this crate's, and does not interpret the state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,10 +20,10 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::error::{LeaderHint, ProposeError, RaftError, ReadError};
 use crate::fault::Fault;
+use crate::group_handler::LeaderContact;
 use crate::ids::{GroupId, LogIndex, RaftNodeId, Term};
 use crate::machine::{MAX_COMMAND_BYTES, Machine, SnapshotWriter};
 use crate::metrics::{self, GroupMeters};
-use crate::port::Heard;
 use crate::reads::Rounds;
 use crate::replica::{Cell, Replica};
 use crate::status::{GroupStatus, Role};
@@ -35,11 +35,11 @@ pub(crate) type Node<M> = Raft<Types, Replica<M>>;
 /// A command that was applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Applied<T> {
-    /// Its place in the log.
+    /// The log index of the command.
     pub index: LogIndex,
-    /// The term of the leader that took it in.
+    /// The term in which it was appended.
     pub term: Term,
-    /// What the machine answered.
+    /// The state machine's result.
     pub outcome: T,
 }
 
@@ -76,10 +76,10 @@ impl<M: Machine> std::fmt::Debug for Group<M> {
     }
 }
 
-/// How long progress of the log may take to show in the status that is watched; elections and faults show at once.
-const MOMENT: Duration = Duration::from_millis(1);
+/// How long log progress may take to appear in the watched status. Elections and faults appear immediately.
+const STATUS_DEBOUNCE: Duration = Duration::from_millis(1);
 
-/// What of openraft's metrics the status tells of the log. The rest changes with every heartbeat.
+/// The openraft metrics that describe log progress, without those that change on every heartbeat.
 #[derive(PartialEq)]
 struct Progress {
     log: [Option<u64>; 5],
@@ -101,9 +101,9 @@ impl Progress {
     }
 }
 
-/// What of openraft's metrics is no mere progress of the log.
+/// The openraft metrics that describe leadership, membership and liveness.
 #[derive(PartialEq)]
-struct Office {
+struct RoleState {
     state: openraft::ServerState,
     term: u64,
     leader: Option<u64>,
@@ -111,7 +111,7 @@ struct Office {
     running: bool,
 }
 
-impl Office {
+impl RoleState {
     fn of(metrics: &Metrics) -> Self {
         Self {
             state: metrics.state,
@@ -131,13 +131,13 @@ struct Inner<M: Machine> {
     store: Arc<Store>,
     status: watch::Receiver<GroupStatus>,
     rounds: Rounds,
-    /// Changes of members are made one after the other: two at once may leave a joint membership behind.
+    /// Serializes membership changes: concurrent ones could leave the group in a joint configuration.
     changes: tokio::sync::Mutex<()>,
     propose_deadline: Duration,
     meters: Arc<GroupMeters>,
-    heard: Heard,
-    /// Whether this node stands for election by itself, as its port reads it.
-    stands: Arc<AtomicBool>,
+    leader_contact: LeaderContact,
+    /// Whether this node may start elections. Shared with the group's peer handler.
+    may_campaign: Arc<AtomicBool>,
 }
 
 impl<M: Machine> Group<M> {
@@ -148,7 +148,7 @@ impl<M: Machine> Group<M> {
         cell: Arc<Cell<M>>,
         store: Arc<Store>,
         propose_deadline: Duration,
-        (heard, stands): (Heard, Arc<AtomicBool>),
+        (leader_contact, may_campaign): (LeaderContact, Arc<AtomicBool>),
     ) -> Self {
         let mut metrics = raft.metrics();
         let fault = store.committer().watch_failed();
@@ -159,33 +159,33 @@ impl<M: Machine> Group<M> {
         let counting = Arc::clone(&meters);
         let core = raft.clone();
         tokio::spawn(async move {
-            let mut noted = watched.faults().watch();
-            let (mut office, mut progress) = (Office::of(&metrics.borrow_watched()), None);
-            let mut runs = true;
-            while runs && !publish.is_closed() {
+            let mut recorded = watched.faults().watch();
+            let (mut role_state, mut progress) = (RoleState::of(&metrics.borrow_watched()), None);
+            let mut running = true;
+            while running && !publish.is_closed() {
                 tokio::select! {
-                    changed = metrics.changed() => runs = changed.is_ok(),
-                    // Its sender lives in the cell.
-                    _ = noted.changed() => {}
+                    changed = metrics.changed() => running = changed.is_ok(),
+                    // Cannot fail: the cell owns the sender.
+                    _ = recorded.changed() => {}
                 }
-                if !runs && let Some(fault) = ended_by_itself(&core).await {
-                    // openraft's metrics do not tell of a core that panicked.
-                    watched.faults().note(fault);
+                if !running && let Some(fault) = core_fault(&core).await {
+                    // openraft's metrics do not report a core panic.
+                    watched.faults().record(fault);
                 }
-                let (found, gone_on) = {
+                let (found, new_progress) = {
                     let metrics = metrics.borrow_watched();
-                    (Office::of(&metrics), Progress::of(&metrics))
+                    (RoleState::of(&metrics), Progress::of(&metrics))
                 };
-                let well = fault.borrow().is_none() && !watched.faults().any();
-                let same = std::mem::replace(&mut office, found) == office && well;
-                let idle = progress.as_ref() == Some(&gone_on);
-                progress = Some(gone_on);
+                let healthy = fault.borrow().is_none() && !watched.faults().any();
+                let same = std::mem::replace(&mut role_state, found) == role_state && healthy;
+                let idle = progress.as_ref() == Some(&new_progress);
+                progress = Some(new_progress);
                 if same && idle {
                     continue;
                 }
                 if same {
-                    // The log went on, and will do so a few more times for the same entry: whoever waits for its answer comes first.
-                    sleep(MOMENT).await;
+                    // One entry causes several updates. Coalesce them, so that the proposer's reply goes first.
+                    sleep(STATUS_DEBOUNCE).await;
                 }
                 let now = GroupStatus::new(id, &metrics.borrow_watched(), &watched, fault.borrow().as_deref());
                 publish.send_if_modified(|before| {
@@ -211,13 +211,13 @@ impl<M: Machine> Group<M> {
                 changes,
                 propose_deadline,
                 meters,
-                heard,
-                stands,
+                leader_contact,
+                may_campaign,
             }),
         }
     }
 
-    /// The group's name.
+    /// The group's ID.
     pub fn id(&self) -> GroupId {
         self.inner.id
     }
@@ -231,7 +231,7 @@ impl<M: Machine> Group<M> {
         let ids: BTreeSet<RaftNodeId> = members.keys().copied().collect();
         let nodes: BTreeMap<u64, BasicNode> =
             members.into_iter().map(|(id, addr)| (id.0, BasicNode { addr })).collect();
-        self.answered(self.inner.raft.initialize(nodes), "formation").await?.map_err(|error| match error {
+        self.with_deadline(self.inner.raft.initialize(nodes), "formation").await?.map_err(|error| match error {
             openraft::errors::RaftError::APIError(InitializeError::NotAllowed(_)) => {
                 RaftError::AlreadyInitialized { group: self.inner.id }
             }
@@ -257,8 +257,8 @@ impl<M: Machine> Group<M> {
     }
 
     /// Like [`Group::propose`], if this node still leads in `term` when the command reaches the log; otherwise
-    /// [`ProposeError::NotLeader`], also when it leads again in a later term. For commands that say what was true of
-    /// one term of office.
+    /// [`ProposeError::NotLeader`], even if it leads again in a later term. Use it for commands that are valid in one
+    /// term only.
     ///
     /// # Errors
     /// See [`ProposeError`].
@@ -293,26 +293,26 @@ impl<M: Machine> Group<M> {
             request = request.with_leader(term);
         }
         let written = timeout(limit, async {
-            request.await.map_err(|fatal| unknown(&fatal))?;
+            request.await.map_err(|fatal| indeterminate(&fatal))?;
             answer.await.map_err(|_| ProposeError::Indeterminate { why: "the group ended".to_owned() })
         });
         match written.await {
             Ok(Ok(Ok(response))) => Ok(applied(&response.log_id, response.data)),
-            Ok(Ok(Err(error))) => Err(refused(error)),
+            Ok(Ok(Err(error))) => Err(propose_error(error)),
             Ok(Err(error)) => Err(error),
             Err(_) => Err(ProposeError::Indeterminate { why: format!("not applied within {limit:?}") }),
         }
     }
 
-    /// Appends several commands together, as entries of their own, and waits for all. The results are in the order of
-    /// the commands; each stands alone.
+    /// Appends a batch of commands as separate entries and waits for all of them. The results are independent and in
+    /// command order.
     pub async fn propose_many(&self, commands: Vec<Bytes>) -> Vec<Result<Applied<M::Outcome>, ProposeError>> {
         let count = commands.len();
         let admitted: Result<Vec<Command>, ProposeError> =
             commands.into_iter().map(|command| self.admit(command)).collect();
         let admitted = match admitted {
             Ok(admitted) => admitted,
-            Err(error) => return vec_of(count, &error),
+            Err(error) => return repeat_error(count, &error),
         };
         let limit = self.inner.propose_deadline;
         let mut results = Vec::with_capacity(count);
@@ -321,19 +321,19 @@ impl<M: Machine> Group<M> {
             while let Some(answer) = answers.next().await {
                 results.push(match answer? {
                     Ok(response) => Ok(applied(&response.log_id, response.response)),
-                    Err(error) => Err(refused(error)),
+                    Err(error) => Err(propose_error(error)),
                 });
             }
             Ok(())
         })
         .await;
-        let rest = match written {
+        let error = match written {
             Ok(Ok(())) => ProposeError::Indeterminate { why: "no answer".to_owned() },
-            Ok(Err(fatal)) => unknown(&fatal),
+            Ok(Err(fatal)) => indeterminate(&fatal),
             Err(_) => ProposeError::Indeterminate { why: format!("not applied within {limit:?}") },
         };
         let missing = count - results.len();
-        results.extend(vec_of(missing, &rest));
+        results.extend(repeat_error(missing, &error));
         self.count(&results);
         results
     }
@@ -354,9 +354,8 @@ impl<M: Machine> Group<M> {
             || self.inner.raft.metrics().borrow_watched().running_state.is_err()
     }
 
-    /// Confirms that this node leads, by asking a majority, and waits until its machine has applied all that was
-    /// committed before. What is read then includes every write that was acknowledged before the call. Callers that
-    /// arrive together share one question.
+    /// Confirms leadership with a quorum and waits until all previously committed entries are applied. A read after
+    /// that sees every write acknowledged before this call. Concurrent callers share one quorum round.
     ///
     /// # Errors
     /// See [`ReadError`].
@@ -387,24 +386,24 @@ impl<M: Machine> Group<M> {
         timeout_at(deadline, read).await.unwrap_or(Err(ReadError::DeadlinePassed))
     }
 
-    /// Reads the machine, together with the index of the last entry that it has applied. No command is applied
-    /// meanwhile, so it should be short, and it must not be nested. Alone it says nothing about other nodes: see [`Group::read_index`].
+    /// Reads the state machine together with its applied index. `read` blocks the apply loop, so it should be short and
+    /// must not nest. For a linearizable read, call [`Group::read_index`] first.
     pub fn with<R>(&self, read: impl FnOnce(&M, LogIndex) -> R) -> R {
         self.inner.cell.with(read)
     }
 
-    /// A copy of the state as it is when the entry at `index` was applied here: later ones are not in it. If the group has come further
-    /// already, or not so far by the deadline, the state as it is then; `last` tells.
+    /// Returns a copy of the state right after the entry at `index` is applied. If the group is already past `index`,
+    /// or does not reach it by the deadline, returns the current state; check [`Frozen::last`].
     pub async fn frozen_at(&self, index: LogIndex, deadline: Instant) -> Frozen {
-        let moment = match timeout_at(deadline, self.inner.cell.freeze_at(index.0)).await {
-            Ok(Ok(moment)) => moment,
+        let frozen = match timeout_at(deadline, self.inner.cell.freeze_at(index.0)).await {
+            Ok(Ok(frozen)) => frozen,
             Ok(Err(_)) | Err(_) => self.inner.cell.freeze(),
         };
-        let last = moment.last.as_ref();
+        let last = frozen.last.as_ref();
         Frozen {
             term: Term(last.map_or(0, term_of)),
             last: LogIndex(last.map_or(0, |id| id.index())),
-            state: moment.state,
+            state: frozen.state,
         }
     }
 
@@ -415,15 +414,15 @@ impl<M: Machine> Group<M> {
         GroupStatus::new(self.inner.id, &metrics.borrow_watched(), &self.inner.cell, fault.as_deref())
     }
 
-    /// Why the group stopped for good on this node, if it did: [`GroupStatus::fault`] with its cause.
+    /// The fault that stopped the group on this node, if any: [`GroupStatus::fault`] with its cause.
     pub fn fault(&self) -> Option<Fault> {
         let disk = self.inner.store.committer().failed();
         let metrics = self.inner.raft.metrics();
         Fault::of(disk.as_deref(), self.inner.cell.faults().first(), &metrics.borrow_watched().running_state)
     }
 
-    /// The term that this node leads in, as far as it knows, and the entry with which that began, once it is applied: what of
-    /// [`Group::status`] every call at a leader asks for.
+    /// If this node considers itself leader, returns its term and, once applied, the term's first index. This is a
+    /// cheap subset of [`Group::status`] for the request path.
     pub fn leads(&self) -> Option<(Term, Option<LogIndex>)> {
         if self.inner.store.committer().has_failed() || self.inner.cell.faults().any() {
             return None;
@@ -434,14 +433,13 @@ impl<M: Machine> Group<M> {
         leads.then(|| (Term(metrics.current_term), self.inner.cell.term_began(metrics.current_term)))
     }
 
-    /// Sets the gauges that tell where the group stands on this node. The application calls it before it shows its metrics. `within`: as for
-    /// [`Group::is_followed`].
+    /// Updates the group's gauges. Call it before exporting metrics. `within` is passed to [`Group::is_followed`].
     pub fn record_metrics(&self, within: Duration) {
-        metrics::stand(&self.status(), self.is_followed(within));
+        metrics::record_gauges(&self.status(), self.is_followed(within));
     }
 
-    /// Whether this node leads and a majority, itself included, has answered it within this time. One that is cut off goes on believing that it leads;
-    /// a new leader is followed as soon as it was answered once.
+    /// Whether this node leads and a majority, itself included, replied during the last `within`. The role alone is not
+    /// enough, because a partitioned leader keeps it. For a new leader, the first replies suffice.
     pub fn is_followed(&self, within: Duration) -> bool {
         let status = self.status();
         let answering = self.answering(within);
@@ -450,7 +448,7 @@ impl<M: Machine> Group<M> {
         status.role == Role::Leader && 2 * voters.iter().filter(|node| follows(node)).count() > voters.len()
     }
 
-    /// On a leader, the other members that have answered it within this time.
+    /// On a leader, the other members that replied during the last `within`.
     pub fn answering(&self, within: Duration) -> BTreeSet<RaftNodeId> {
         let metrics = self.inner.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -460,17 +458,16 @@ impl<M: Machine> Group<M> {
         recent.map(|(id, _)| RaftNodeId(*id)).collect()
     }
 
-    /// The same, as it changes; progress of the log shows a moment late.
+    /// Subscribes to [`Group::status`]. Log progress appears with a short delay.
     pub fn watch(&self) -> watch::Receiver<GroupStatus> {
         self.inner.status.clone()
     }
 
-    /// Hands leadership to another voter and returns when this node sees that it leads. Nothing to do when it does
-    /// already.
+    /// Transfers leadership to another voter and waits until it leads. Does nothing if it already does.
     ///
     /// # Errors
-    /// [`RaftError::NotLeader`], also when a third node took over instead, [`RaftError::Membership`] when `to` is no voter,
-    /// [`RaftError::DeadlinePassed`] when it has not happened yet; it may still.
+    /// [`RaftError::NotLeader`], also if a third node took over; [`RaftError::Membership`] if `to` is not a voter;
+    /// [`RaftError::DeadlinePassed`], after which the transfer may still complete.
     pub async fn transfer_leader(&self, to: RaftNodeId, deadline: Instant) -> Result<(), RaftError> {
         let leads = |status: &GroupStatus, node: RaftNodeId| status.leader.as_ref().is_some_and(|(id, _)| *id == node);
         let status = self.status();
@@ -482,15 +479,15 @@ impl<M: Machine> Group<M> {
         }
         if !status.members.get(&to).is_some_and(|member| member.voter) {
             let voters: Vec<_> = status.members.iter().filter(|(_, member)| member.voter).map(|(id, _)| id.0).collect();
-            return Err(RaftError::Membership { why: format!("node {to} is no voter; voters are {voters:?}") });
+            return Err(RaftError::Membership { why: format!("node {to} is not a voter; voters are {voters:?}") });
         }
-        self.answered(self.inner.raft.trigger().transfer_leader(to.0), "transfer")
+        self.with_deadline(self.inner.raft.trigger().transfer_leader(to.0), "transfer")
             .await?
             .map_err(|fatal| self.fatal(&fatal))?;
         let mut watch = self.watch();
-        // Another than `to` may win the election, for instance because `to` is down.
-        let over = |status: &GroupStatus| status.leader.as_ref().is_some_and(|(id, _)| *id != self.inner.node);
-        let done = watch.wait_for(|status| over(status) || status.fault.is_some());
+        // A different node may win the election, for instance if `to` is down.
+        let transferred = |status: &GroupStatus| status.leader.as_ref().is_some_and(|(id, _)| *id != self.inner.node);
+        let done = watch.wait_for(|status| transferred(status) || status.fault.is_some());
         match timeout_at(deadline, done).await {
             Ok(Ok(status)) => match &status.fault {
                 None if leads(&status, to) => Ok(()),
@@ -498,7 +495,9 @@ impl<M: Machine> Group<M> {
                 Some(why) => Err(RaftError::Failed { why: why.clone() }),
             },
             Ok(Err(_)) => Err(RaftError::ShuttingDown),
-            Err(_) => Err(RaftError::DeadlinePassed { doing: format!("transfer of group {} to {to}", self.inner.id) }),
+            Err(_) => {
+                Err(RaftError::DeadlinePassed { operation: format!("transfer of group {} to {to}", self.inner.id) })
+            }
         }
     }
 
@@ -509,10 +508,10 @@ impl<M: Machine> Group<M> {
     /// [`RaftError::NotLeader`], [`RaftError::Membership`], [`RaftError::DeadlinePassed`].
     pub async fn add_learner(&self, node: RaftNodeId, addr: String, deadline: Instant) -> Result<(), RaftError> {
         let change = async {
-            let _turn = self.inner.changes.lock().await;
+            let _guard = self.inner.changes.lock().await;
             self.inner.raft.add_learner(node.0, BasicNode { addr }, false).await.map(drop)
         };
-        self.changed(timeout_at(deadline, change).await, || format!("addition of learner {node}"))
+        self.membership_result(timeout_at(deadline, change).await, || format!("addition of learner {node}"))
     }
 
     /// Makes exactly these nodes voters; each must be a member already. Voters that are left out leave the group: shut
@@ -523,32 +522,32 @@ impl<M: Machine> Group<M> {
     pub async fn change_members(&self, voters: BTreeSet<RaftNodeId>, deadline: Instant) -> Result<(), RaftError> {
         let voters: BTreeSet<u64> = voters.into_iter().map(|node| node.0).collect();
         let change = async {
-            let _turn = self.inner.changes.lock().await;
+            let _guard = self.inner.changes.lock().await;
             self.inner.raft.change_membership(voters, false).await.map(drop)
         };
-        self.changed(timeout_at(deadline, change).await, || "change of voters".to_owned())
+        self.membership_result(timeout_at(deadline, change).await, || "change of voters".to_owned())
     }
 
-    /// Ends the membership of a node that does not vote.
+    /// Removes a learner from the group.
     ///
     /// # Errors
-    /// [`RaftError::NotLeader`], [`RaftError::Membership`] when it votes or is no member, [`RaftError::DeadlinePassed`].
+    /// [`RaftError::NotLeader`], [`RaftError::DeadlinePassed`], or [`RaftError::Membership`] if it is not a learner.
     pub async fn remove_learner(&self, node: RaftNodeId, deadline: Instant) -> Result<(), RaftError> {
         let change = async {
-            let _turn = self.inner.changes.lock().await;
+            let _guard = self.inner.changes.lock().await;
             let gone = openraft::ChangeMembers::RemoveNodes(BTreeSet::from([node.0]));
             self.inner.raft.change_membership(gone, false).await.map(drop)
         };
-        self.changed(timeout_at(deadline, change).await, || format!("removal of learner {node}"))
+        self.membership_result(timeout_at(deadline, change).await, || format!("removal of learner {node}"))
     }
 
-    fn changed<T>(
+    fn membership_result<T>(
         &self,
         result: Result<
             Result<T, openraft::errors::RaftError<Types, ClientWriteError<Types>>>,
             tokio::time::error::Elapsed,
         >,
-        doing: impl FnOnce() -> String,
+        operation: impl FnOnce() -> String,
     ) -> Result<T, RaftError> {
         match result {
             Ok(Ok(done)) => Ok(done),
@@ -557,59 +556,59 @@ impl<M: Machine> Group<M> {
                 other => RaftError::Membership { why: other.to_string() },
             }),
             Ok(Err(openraft::errors::RaftError::Fatal(fatal))) => Err(self.fatal(&fatal)),
-            Err(_) => Err(RaftError::DeadlinePassed { doing: doing() }),
+            Err(_) => Err(RaftError::DeadlinePassed { operation: operation() }),
         }
     }
 
-    /// Begins a snapshot of what is applied now; [`GroupStatus::snapshot`] tells when it is done.
+    /// Starts a snapshot of the applied state. [`GroupStatus::snapshot`] advances when it completes.
     ///
     /// # Errors
     /// [`RaftError::Failed`], [`RaftError::ShuttingDown`].
     pub async fn trigger_snapshot(&self) -> Result<(), RaftError> {
-        self.answered(self.inner.raft.trigger().snapshot(), "snapshot").await?.map_err(|fatal| self.fatal(&fatal))
+        self.with_deadline(self.inner.raft.trigger().snapshot(), "snapshot").await?.map_err(|fatal| self.fatal(&fatal))
     }
 
-    /// For how long no leader has spoken to this node, counted from the start of the group. Of no meaning while it leads itself. (A status
-    /// goes on naming a leader that is gone until there is another.)
+    /// The time since the last leader contact, or since the group started; meaningless on a leader. The status cannot
+    /// replace it, because it names a failed leader until another is elected.
     pub fn silence(&self) -> Duration {
-        self.inner.heard.silence()
+        self.inner.leader_contact.silence()
     }
 
     /// Whether a leader has sent this node entries or a heartbeat within this time.
     pub fn has_leader_contact(&self, within: Duration) -> bool {
-        self.inner.heard.last().is_some_and(|silence| silence <= within)
+        self.inner.leader_contact.last().is_some_and(|silence| silence <= within)
     }
 
-    /// Whether this node stands for election when it hears of no leader for long enough; it does from the start. It votes in any case,
-    /// and takes a leadership that is handed to it.
-    pub fn stand_for_election(&self, stand: bool) {
-        self.inner.stands.store(stand, Ordering::SeqCst);
-        self.inner.raft.runtime_config().elect(stand);
+    /// Sets whether this node campaigns after an election timeout (the default). It votes and accepts leadership
+    /// transfers either way.
+    pub fn allow_campaign(&self, allow: bool) {
+        self.inner.may_campaign.store(allow, Ordering::SeqCst);
+        self.inner.raft.runtime_config().elect(allow);
     }
 
-    /// Stands for election now, if a majority would grant it.
+    /// Starts an election now, subject to a pre-vote.
     ///
     /// # Errors
     /// [`RaftError::Failed`], [`RaftError::ShuttingDown`].
     pub async fn trigger_election(&self) -> Result<(), RaftError> {
-        self.answered(self.inner.raft.trigger().elect(true), "election").await?.map_err(|fatal| self.fatal(&fatal))
+        self.with_deadline(self.inner.raft.trigger().elect(true), "election").await?.map_err(|fatal| self.fatal(&fatal))
     }
 
-    /// Has openraft's own task panic.
+    /// Makes openraft's core task panic.
     #[cfg(test)]
     pub(crate) async fn end_core_by_panic(&self) {
-        self.inner.raft.external_request(|_| panic!("as a test wants it")).await.unwrap();
+        self.inner.raft.external_request(|_| panic!("injected by a test")).await.unwrap();
     }
 
-    /// Waits for the group to take something in, for as long as a proposal may take.
-    async fn answered<T>(&self, work: impl Future<Output = T>, doing: &str) -> Result<T, RaftError> {
-        let passed = |_| RaftError::DeadlinePassed { doing: format!("{doing} of group {}", self.inner.id) };
+    /// Waits for a request to the Raft core, up to the proposal deadline.
+    async fn with_deadline<T>(&self, work: impl Future<Output = T>, operation: &str) -> Result<T, RaftError> {
+        let passed = |_| RaftError::DeadlinePassed { operation: format!("{operation} of group {}", self.inner.id) };
         timeout(self.inner.propose_deadline, work).await.map_err(passed)
     }
 
     fn fatal(&self, fatal: &Fatal<Types>) -> RaftError {
-        let (disk, noted) = (self.inner.store.committer().failed(), self.inner.cell.faults().first());
-        match Fault::of(disk.as_deref(), noted, &Err(fatal.clone())) {
+        let (disk, recorded) = (self.inner.store.committer().failed(), self.inner.cell.faults().first());
+        match Fault::of(disk.as_deref(), recorded, &Err(fatal.clone())) {
             Some(Fault { why, .. }) => RaftError::Failed { why },
             None => RaftError::ShuttingDown,
         }
@@ -617,12 +616,12 @@ impl<M: Machine> Group<M> {
 }
 
 /// Why the core has ended, unless it was shut down.
-async fn ended_by_itself<M: Machine>(core: &Node<M>) -> Option<Fault> {
-    // Any question is answered with the reason.
-    Fault::of_core(&core.is_initialized().await.err()?)
+async fn core_fault<M: Machine>(core: &Node<M>) -> Option<Fault> {
+    // A stopped core fails every request with the reason.
+    Fault::from_fatal(&core.is_initialized().await.err()?)
 }
 
-fn vec_of<T>(count: usize, error: &ProposeError) -> Vec<Result<Applied<T>, ProposeError>> {
+fn repeat_error<T>(count: usize, error: &ProposeError) -> Vec<Result<Applied<T>, ProposeError>> {
     (0..count).map(|_| Err(error.clone())).collect()
 }
 
@@ -631,19 +630,19 @@ fn applied<T: 'static>(id: &crate::types::LogId, reply: Reply) -> Applied<T> {
     Applied { index: LogIndex(id.index()), term: Term(term_of(id)), outcome }
 }
 
-fn refused(error: ClientWriteError<Types>) -> ProposeError {
+fn propose_error(error: ClientWriteError<Types>) -> ProposeError {
     match error {
         ClientWriteError::ForwardToLeader(forward) => ProposeError::NotLeader { leader: hint(forward) },
         other => ProposeError::Indeterminate { why: other.to_string() },
     }
 }
 
-fn unknown(fatal: &Fatal<Types>) -> ProposeError {
+fn indeterminate(fatal: &Fatal<Types>) -> ProposeError {
     ProposeError::Indeterminate { why: fatal.to_string() }
 }
 
 fn hint(forward: ForwardToLeader<Types>) -> LeaderHint {
-    // A leader that has not heard from a majority for a while names itself; that helps nobody.
+    // A leader that lost its quorum names itself, which is useless as a hint.
     if forward.reason == ForwardReason::LeaseExpired {
         return None;
     }
@@ -658,15 +657,15 @@ mod tests {
         ForwardToLeader::new(2, BasicNode::new("elsewhere:1"))
     }
 
-    /// A command may be done again elsewhere only if it is not in any log.
+    /// A retry at another node is safe only if the command is in no log.
     #[test]
-    fn what_was_in_the_log_has_an_unknown_fate_also_if_it_was_taken_out_again() {
-        let before = refused(ClientWriteError::ForwardToLeader(other_leader()));
+    fn a_discarded_entry_has_an_indeterminate_outcome() {
+        let before = propose_error(ClientWriteError::ForwardToLeader(other_leader()));
         let leader = Some((RaftNodeId(2), "elsewhere:1".to_owned()));
         assert_eq!(before, ProposeError::NotLeader { leader });
-        let after = refused(ClientWriteError::LogEntryDiscarded(other_leader()));
+        let after = propose_error(ClientWriteError::LogEntryDiscarded(other_leader()));
         assert!(matches!(after, ProposeError::Indeterminate { .. }), "{after:?}");
-        let stopped = unknown(&Fatal::Stopped);
+        let stopped = indeterminate(&Fatal::Stopped);
         assert!(matches!(stopped, ProposeError::Indeterminate { .. }), "{stopped:?}");
     }
 }

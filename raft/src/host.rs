@@ -1,4 +1,4 @@
-//! All groups of one node: one log, one committer thread, one way to each peer.
+//! The host of all groups on one node. They share one log, one committer thread and one link per peer.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,30 +11,30 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::sleep;
 
 use crate::config::HostConfig;
-use crate::error::{Doing, RaftError};
+use crate::error::{IoContext, RaftError};
 use crate::group::Group;
+use crate::group_handler::{GroupHandler, LeaderContact};
 use crate::ids::{GroupId, RaftNodeId};
 use crate::machine::{MAX_COMMAND_BYTES, Machine};
 use crate::mark::{FolderId, MarkStatus, Roster};
-use crate::port::{GroupPort, Heard};
 use crate::replica::{Cell, Replica, blocking};
 use crate::store::Store;
 use crate::store::log::GroupLog;
 use crate::store::snapshot::Snapshots;
 use crate::transport::link::Links;
 use crate::transport::network::Network;
-use crate::transport::service::{PeerService, Ports, RaftService};
-use crate::transport::{MESSAGE_BYTES_AIM, MESSAGE_BYTES_MAX, Port, snapshots};
+use crate::transport::service::{GroupRegistry, PeerService, RaftService};
+use crate::transport::{MESSAGE_BYTES_MAX, MESSAGE_BYTES_TARGET, PeerHandler, snapshots};
 
 /// How many entries one append to a follower carries.
 const APPEND_ENTRIES_MAX: u32 = 64;
-// A message may hold one append on top of what it was to hold.
+// A message may exceed its target size by one append.
 const _: () =
-    assert!(APPEND_ENTRIES_MAX as usize * (MAX_COMMAND_BYTES + 1024) + MESSAGE_BYTES_AIM <= MESSAGE_BYTES_MAX);
+    assert!(APPEND_ENTRIES_MAX as usize * (MAX_COMMAND_BYTES + 1024) + MESSAGE_BYTES_TARGET <= MESSAGE_BYTES_MAX);
 /// How long a snapshot may take to send and install.
 const SNAPSHOT_DEADLINE: Duration = Duration::from_secs(600);
 
-/// One node's part in all its groups. Cheap to clone.
+/// Runs this node's replicas of all groups. Cheap to clone.
 #[derive(Clone)]
 pub struct Host {
     inner: Arc<Inner>,
@@ -44,10 +44,10 @@ struct Inner {
     config: HostConfig,
     store: Arc<Store>,
     links: Arc<Links>,
-    ports: Arc<Ports>,
+    registry: Arc<GroupRegistry>,
     service: PeerService,
     snapshot_slots: Arc<Semaphore>,
-    /// Groups are started one after the other.
+    /// Serializes group starts and the shutdown.
     starting: tokio::sync::Mutex<()>,
     closed: AtomicBool,
 }
@@ -59,7 +59,7 @@ impl std::fmt::Debug for Host {
 }
 
 impl Host {
-    /// Opens the node's folder, or makes it.
+    /// Opens or creates the node's folder.
     ///
     /// # Errors
     /// [`RaftError::Locked`], [`RaftError::WrongNode`], [`RaftError::WrongVersion`], [`RaftError::Settings`],
@@ -70,15 +70,15 @@ impl Host {
         let store = tokio::task::spawn_blocking(move || Store::open(&opening))
             .await
             .map_err(std::io::Error::other)
-            .doing(|| "open the log".to_owned())??;
-        let ports = Ports::new(config.node, store.generation(), config.state_versions);
-        let (connect, mark) = (Arc::clone(&config.connect), Arc::clone(&ports.mark));
+            .context(|| "open the log".to_owned())??;
+        let registry = GroupRegistry::new(config.node, store.generation(), config.state_versions);
+        let (connect, mark) = (Arc::clone(&config.connect), Arc::clone(&registry.mark));
         let links = Links::new(config.node, connect, store.generation(), mark, config.state_versions);
-        Ok(Self::of(config, Arc::new(store), links, ports))
+        Ok(Self::of(config, Arc::new(store), links, registry))
     }
 
-    /// A host in a simulated world, on this disk and wire. Its folder holds snapshots only; give each life of a node one of its
-    /// own, with the files that the one before it left behind.
+    /// Creates a host on a simulated disk and network. The folder holds no log. Give each run of a node its own folder,
+    /// with a copy of the previous run's files.
     ///
     /// # Errors
     /// [`RaftError::Settings`].
@@ -86,23 +86,23 @@ impl Host {
     pub fn simulated(config: HostConfig, disk: &crate::sim::Disk, net: &crate::sim::Net) -> Result<Self, RaftError> {
         config.check()?;
         let store = Arc::new(Store::simulated(&config, disk));
-        let ports = Ports::new(config.node, store.generation(), config.state_versions);
-        let links = Links::simulated(Arc::clone(&config.connect), net.clone(), Arc::clone(&ports));
-        net.join(Arc::clone(&ports));
-        Ok(Self::of(config, store, links, ports))
+        let registry = GroupRegistry::new(config.node, store.generation(), config.state_versions);
+        let links = Links::simulated(Arc::clone(&config.connect), net.clone(), Arc::clone(&registry));
+        net.join(Arc::clone(&registry));
+        Ok(Self::of(config, store, links, registry))
     }
 
-    fn of(config: HostConfig, store: Arc<Store>, links: Arc<Links>, ports: Arc<Ports>) -> Self {
-        let service = PeerService::new(Arc::clone(&ports));
-        tokio::spawn(pulse(config.timing.heartbeat, Arc::clone(&ports)));
-        tokio::spawn(end_at_fault(store.committer().watch_failed(), Arc::clone(&ports), Arc::clone(&links)));
+    fn of(config: HostConfig, store: Arc<Store>, links: Arc<Links>, registry: Arc<GroupRegistry>) -> Self {
+        let service = PeerService::new(Arc::clone(&registry));
+        tokio::spawn(run_ticker(config.timing.heartbeat, Arc::clone(&registry)));
+        tokio::spawn(stop_on_disk_fault(store.committer().watch_failed(), Arc::clone(&registry), Arc::clone(&links)));
         let inner = Inner {
             config,
             store,
             links,
-            ports,
+            registry,
             service,
-            snapshot_slots: Arc::new(Semaphore::new(snapshots::AT_ONCE)),
+            snapshot_slots: Arc::new(Semaphore::new(snapshots::TRANSFERS_MAX)),
             starting: tokio::sync::Mutex::new(()),
             closed: AtomicBool::new(false),
         };
@@ -114,43 +114,44 @@ impl Host {
         self.inner.config.node
     }
 
-    /// The generation of this node's groups: 1, and one more each time that they began again from a backup or from one survivor. Nodes of
-    /// different generations refuse each other; one whose groups were never formed takes the generation of the first that calls.
+    /// The generation of this node's groups. It starts at 1 and grows with each restore or recovery. Nodes of different
+    /// generations refuse each other; an uninitialized node adopts its first caller's.
     pub fn generation(&self) -> u32 {
         self.inner.store.generation().get()
     }
 
-    /// Makes this host refuse all peers until its folder is marked. Call it before the first group starts. A new folder takes `new_id`, which
-    /// must be random; a folder that holds a log is marked at once.
+    /// Makes this host refuse all peers until its folder is marked. Call it before the first group starts. A new folder
+    /// takes `new_id`, which must be random; a folder that holds a log is marked at once.
     ///
     /// # Errors
     /// [`RaftError::Storage`].
     pub async fn require_mark(&self, new_id: FolderId) -> Result<(), RaftError> {
         let inner = Arc::clone(&self.inner);
         blocking(move || {
-            inner.ports.mark.require(&inner.config.dir, inner.config.node, new_id, inner.store.holds_log()?)
+            inner.registry.mark.require(&inner.config.dir, inner.config.node, new_id, inner.store.holds_log()?)
         })
         .await
-        .doing(|| format!("open the mark of {}", self.inner.config.dir.display()))
+        .context(|| format!("open the mark of {}", self.inner.config.dir.display()))
     }
 
     /// Whether this node may vote and acknowledge entries.
     pub fn mark_status(&self) -> MarkStatus {
-        self.inner.ports.mark.status()
+        self.inner.registry.mark.status()
     }
 
-    /// Marks this node's folder as a founder's; its links pass the roster on to the other founders. All folders of `founders` must have been
-    /// unmarked at one instant. A marked folder keeps its roster.
+    /// Marks this node's folder as a founder's; its links pass the roster on to the other founders. All folders of
+    /// `founders` must have been unmarked at one instant. A marked folder keeps its roster.
     ///
     /// # Errors
     /// [`RaftError::NotAMember`] if the roster does not name this folder; [`RaftError::Storage`].
     pub async fn mark(&self, founders: Roster) -> Result<(), RaftError> {
-        let (mark, members) = (Arc::clone(&self.inner.ports.mark), founders.keys().copied().collect());
-        let marked = blocking(move || mark.offer(&founders)).await.doing(|| "write the mark".to_owned())?;
+        let (mark, members) = (Arc::clone(&self.inner.registry.mark), founders.keys().copied().collect());
+        let marked = blocking(move || mark.offer(&founders)).await.context(|| "write the mark".to_owned())?;
         if marked { Ok(()) } else { Err(RaftError::NotAMember { node: self.node(), members }) }
     }
 
-    /// Marks the folder of a node that is about to join. `folder` must have existed at a time when `node` had never been a member.
+    /// Marks the folder of a node that is about to join. `folder` must have existed at a time when `node` had never
+    /// been a member.
     ///
     /// # Errors
     /// [`RaftError::Membership`] if the node does not reply within three seconds, or has another folder.
@@ -165,22 +166,22 @@ impl Host {
     ///
     /// # Errors
     /// [`RaftError::AlreadyStarted`], [`RaftError::Storage`], [`RaftError::ShuttingDown`], [`RaftError::Failed`] when
-    /// what is on disk does not fit together.
+    /// the data on disk is inconsistent.
     pub async fn start_group<M: Machine>(&self, id: GroupId, machine: M) -> Result<Group<M>, RaftError> {
         let inner = &self.inner;
-        let _turn = inner.starting.lock().await;
+        let _guard = inner.starting.lock().await;
         if inner.closed.load(Ordering::SeqCst) {
             return Err(RaftError::ShuttingDown);
         }
-        self.well()?;
-        if inner.ports.contains(id) {
+        self.check_disk()?;
+        if inner.registry.contains(id) {
             return Err(RaftError::AlreadyStarted { group: id });
         }
         let dir = inner.store.snapshot_dir(id);
         let snapshots =
-            blocking(move || Snapshots::open(dir, id)).await.doing(|| format!("open the snapshots of group {id}"))?;
-        let log = GroupLog::open(&inner.store, id).doing(|| format!("open the log of group {id}"))?;
-        snapshots.cover(log.stand().1.as_ref()).doing(|| format!("find the snapshot of group {id}"))?;
+            blocking(move || Snapshots::open(dir, id)).await.context(|| format!("open the snapshots of group {id}"))?;
+        let log = GroupLog::open(&inner.store, id).context(|| format!("open the log of group {id}"))?;
+        snapshots.check_covers(log.summary().1.as_ref()).context(|| format!("find the snapshot of group {id}"))?;
         let cell = Cell::new(machine);
         let network = Network {
             group: id,
@@ -192,36 +193,44 @@ impl Host {
         let raft = Raft::new(inner.config.node.0, Arc::new(self.settings(id)?), network, log, replica)
             .await
             .map_err(|fatal| RaftError::Failed { why: fatal.to_string() })?;
-        // The core answers once it has taken in what was recovered and has published its first status.
+        // The core replies only after it has loaded the recovered state and published its first status.
         raft.is_initialized().await.map_err(|fatal| RaftError::Failed { why: fatal.to_string() })?;
-        let (heard, stands) = (Heard::nobody(), Arc::new(AtomicBool::new(true)));
-        let port = GroupPort {
+        let (leader_contact, may_campaign) = (LeaderContact::new(), Arc::new(AtomicBool::new(true)));
+        let handler = GroupHandler {
             raft: raft.clone(),
             snapshots,
-            heard: heard.clone(),
+            leader_contact: leader_contact.clone(),
             group: id,
             timing: inner.config.timing,
-            stands: Arc::clone(&stands),
-            stood: parking_lot::Mutex::new(None),
+            may_campaign: Arc::clone(&may_campaign),
+            last_campaign: parking_lot::Mutex::new(None),
         };
-        let added = inner.ports.add(id, Arc::new(port));
+        let added = inner.registry.add(id, Arc::new(handler));
         assert!(added, "groups are started one after the other");
-        if let Err(fault) = self.well() {
-            // The others may have been stopped before this one was among them.
-            stop(inner.ports.close()).await;
+        if let Err(fault) = self.check_disk() {
+            // The fault handler may have run before this group was registered.
+            stop(inner.registry.close()).await;
             return Err(fault);
         }
         let store = Arc::clone(&inner.store);
-        Ok(Group::new(id, inner.config.node, raft, cell, store, inner.config.propose_deadline, (heard, stands)))
+        Ok(Group::new(
+            id,
+            inner.config.node,
+            raft,
+            cell,
+            store,
+            inner.config.propose_deadline,
+            (leader_contact, may_campaign),
+        ))
     }
 
-    /// A group as its peers reach it.
+    /// The peer handler of a group.
     #[cfg(test)]
-    pub(crate) fn port(&self, group: GroupId) -> Option<Arc<dyn Port>> {
-        self.inner.ports.get(group)
+    pub(crate) fn handler(&self, group: GroupId) -> Option<Arc<dyn PeerHandler>> {
+        self.inner.registry.get(group)
     }
 
-    fn well(&self) -> Result<(), RaftError> {
+    fn check_disk(&self) -> Result<(), RaftError> {
         self.fault().map_or(Ok(()), |why| Err(RaftError::Failed { why }))
     }
 
@@ -231,7 +240,7 @@ impl Host {
         let settings = Config {
             cluster_name: format!("quarry-{id}"),
             heartbeat_interval: millis(config.timing.heartbeat),
-            // They come from `pulse`, for all groups at once.
+            // `run_ticker` sends the heartbeats of all groups together.
             enable_heartbeat: false,
             election_timeout_min: millis(config.timing.election_min),
             election_timeout_max: millis(config.timing.election_max),
@@ -240,7 +249,7 @@ impl Host {
             snapshot_policy: SnapshotPolicy::LogsSinceLast(config.snapshot_after_entries),
             max_in_snapshot_log_to_keep: config.entries_kept,
             replication_lag_threshold: config.snapshot_after_entries.saturating_add(config.entries_kept),
-            // A restarted leader stands for election like everyone else: its machine may be behind its old promises.
+            // A restarted leader must be re-elected: its state machine may lag behind writes it acknowledged.
             enable_leader_restore: Some(false),
             // A node that comes back from a partition must not unseat a healthy leader.
             enable_pre_vote: Some(true),
@@ -255,29 +264,29 @@ impl Host {
         RaftService::new(self.inner.service.clone())
     }
 
-    /// Says to the other nodes, with every answer, whether this node wants no leadership. They and this node act upon it as the
-    /// application decides: see [`Host::draining_peers`] and [`Group::stand_for_election`].
+    /// Sets the draining flag, which every reply to a peer carries: this node accepts no leadership. Acting on it is up
+    /// to the application; see [`Host::draining_peers`] and [`Group::allow_campaign`].
     pub fn set_draining(&self, draining: bool) {
-        self.inner.ports.set_draining(draining);
+        self.inner.registry.set_draining(draining);
     }
 
-    /// What was last said of this node.
+    /// The value last passed to [`Host::set_draining`].
     pub fn is_draining(&self) -> bool {
-        self.inner.ports.is_draining()
+        self.inner.registry.is_draining()
     }
 
-    /// The nodes that want no leadership, by their last answers to this one.
+    /// The peers whose last reply had the draining flag set.
     pub fn draining_peers(&self) -> BTreeSet<RaftNodeId> {
         self.inner.links.draining()
     }
 
-    /// Why nothing can be made durable any more, if the disk has failed. All groups of this host are stopped then: a
-    /// node that can promise nothing must neither lead nor vote. The process should end.
+    /// The disk failure, if any. It stops all groups, because a node that cannot persist must neither lead nor vote.
+    /// The process should exit.
     pub fn fault(&self) -> Option<String> {
         self.inner.store.committer().failed()
     }
 
-    /// Waits until [`Host::fault`] says something; never returns while the disk does its work.
+    /// Waits for a [`Host::fault`]. Never returns while the disk works.
     pub async fn failed(&self) -> String {
         let mut watch = self.inner.store.committer().watch_failed();
         match watch.wait_for(Option::is_some).await.map(|why| why.clone()) {
@@ -286,12 +295,11 @@ impl Host {
         }
     }
 
-    /// Stops all groups and links, makes the log durable and lets go of the folder. Handles to groups then answer that
-    /// the host is shutting down.
+    /// Stops all groups and links, syncs the log and unlocks the folder. Group handles then return `ShuttingDown`.
     pub async fn shutdown(&self) {
         self.inner.closed.store(true, Ordering::SeqCst);
-        let _turn = self.inner.starting.lock().await;
-        stop(self.inner.ports.close()).await;
+        let _guard = self.inner.starting.lock().await;
+        stop(self.inner.registry.close()).await;
         self.inner.links.close();
         let store = Arc::clone(&self.inner.store);
         let closed = blocking(move || {
@@ -304,32 +312,37 @@ impl Host {
     }
 }
 
-/// Has all groups that this node leads say so to their followers, together, so that what goes to one peer goes in few messages: see
-/// `transport/link.rs`. The other groups look at their election timers only once their leader was silent for half of it:
-/// with many groups, that would cost more than the heartbeats. Ends with the host.
-async fn pulse(every: Duration, ports: Arc<Ports>) {
-    let mut closed = ports.closed();
+/// Ticks all groups together until the host closes, so that links can batch the heartbeats to each peer.
+///
+/// Followers poll their election timer only after half a timeout without leader contact. With many groups, constant
+/// polling would cost more than the heartbeats.
+async fn run_ticker(every: Duration, registry: Arc<GroupRegistry>) {
+    let mut closed = registry.closed();
     loop {
         tokio::select! {
             () = sleep(every) => {}
             _ = closed.wait_for(|closed| *closed) => return,
         }
-        for group in ports.all() {
-            group.pulse();
+        for group in registry.all() {
+            group.tick();
         }
     }
 }
 
-/// Stops all groups when the disk fails: those without a write in flight would not notice by themselves, and go on
-/// leading. Holds nothing that keeps the host alive.
-async fn end_at_fault(mut fault: watch::Receiver<Option<String>>, ports: Arc<Ports>, links: Arc<Links>) {
+/// Stops all groups when the disk fails: groups without a write in flight would not notice and would keep leading. The
+/// task does not keep the host alive.
+async fn stop_on_disk_fault(
+    mut fault: watch::Receiver<Option<String>>,
+    registry: Arc<GroupRegistry>,
+    links: Arc<Links>,
+) {
     if fault.wait_for(Option::is_some).await.is_ok() {
-        let groups = ports.close();
+        let groups = registry.close();
         links.close();
         stop(groups).await;
     }
 }
 
-async fn stop(groups: Vec<Arc<dyn Port>>) {
+async fn stop(groups: Vec<Arc<dyn PeerHandler>>) {
     join_all(groups.iter().map(|group| group.stop())).await;
 }

@@ -1,4 +1,4 @@
-//! The names of this crate: groups, nodes, places in a log.
+//! Identifiers for groups, nodes, log indexes and terms.
 
 use std::fmt;
 
@@ -24,15 +24,15 @@ number! {
     GroupId(u32)
 }
 number! {
-    /// One member of Raft groups. A number names one node, with one log, for ever: it is never given to another.
+    /// A member of Raft groups. An ID identifies one node with one log and is never reused.
     RaftNodeId(u64)
 }
 number! {
-    /// A place in a group's log. The entry that forms a group has index 0 and is no command of a machine, so
-    /// index 0 also stands for "nothing applied yet".
+    /// A position in a group's log. Index 0 holds the initial membership, not a command, so 0 also means "nothing
+    /// applied yet".
     LogIndex(u64)
 }
 number! {
-    /// A period with at most one leader. Grows for ever.
+    /// A period with at most one leader. Terms are monotonic.
     Term(u64)
 }

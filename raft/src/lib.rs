@@ -1,39 +1,39 @@
 //! Many Raft groups on one log: consensus behind a few traits.
 //!
-//! A [`Host`] is one node's part in all its groups. A [`Group`] replicates a [`Machine`] by commands, which are opaque
-//! bytes here. Nothing outside sees the Raft library that does the work, nor the database that holds logs and votes.
+//! A [`Host`] runs one node's replicas of all groups. A [`Group`] replicates a [`Machine`] through commands, which are
+//! opaque bytes here. The API exposes neither the Raft library nor the log database.
 //!
-//! What holds:
-//! - *Acknowledged is on disk*: a vote or an entry counts only after `fdatasync` of the log's journal (`store/committer`).
-//! - *A failed sync is final*: nothing is acknowledged after it and nothing is tried again.
-//! - *An error proves little*: only refusals from before a command was handed to the log say that it was not applied
+//! Invariants:
+//! - *Acknowledged is on disk*: a vote or entry counts only after the journal's `fdatasync` (`store/committer`).
+//! - *A failed sync is final*: the host acknowledges nothing after it and does not retry.
+//! - *An error proves little*: only a refusal before the append proves that a command was not applied
 //!   ([`ProposeError`]).
-//! - *Whole or absent*: a snapshot file has its name only once it is complete and synced (`store/snapshot`).
+//! - *Whole or absent*: a snapshot file gets its final name only when complete and synced (`store/snapshot`).
 //! - *State and index together*: a reader sees a machine and the index that it has applied ([`Group::with`]).
 //! - *No vote without its log*: a node that lost its folder answers no peer ([`Host::require_mark`]).
 //! - A restarted leader does not lead again without an election; a group serves only after it was recovered.
 //!
-//! Left to others: what commands mean, time, who may call, TLS (through [`Connect`] and the caller's server).
+//! The application provides command semantics, time, authorization and TLS (through [`Connect`] and its server).
 
 mod config;
+mod election_order;
 mod error;
 mod fault;
 mod generation;
 mod group;
+mod group_handler;
 mod host;
 mod ids;
 mod machine;
 mod mark;
 mod metrics;
 mod offline;
-mod port;
 mod reads;
 mod replica;
 #[cfg(feature = "sim")]
 pub mod sim;
 mod status;
 mod store;
-mod succession;
 mod transport;
 mod types;
 mod versions;
@@ -47,7 +47,7 @@ pub use ids::{GroupId, LogIndex, RaftNodeId, Term};
 pub use machine::{MAX_COMMAND_BYTES, Machine, SnapshotWriter};
 pub use mark::{FolderId, MarkStatus, Roster};
 pub use metrics::describe_metrics;
-pub use offline::{FoundEntry, FoundGroup, FoundKind, FoundVote, Offline, Place, Seed, found};
+pub use offline::{FoundEntry, FoundGroup, FoundKind, FoundVote, LogPosition, Offline, Seed, create_folder};
 pub use status::{GroupStatus, Member, Role};
 pub use transport::service::{ProvedPeer, RaftService};
 pub use versions::{Span, StateVersions};

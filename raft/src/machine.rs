@@ -1,5 +1,4 @@
-//! What a group replicates: a deterministic machine, driven by commands.
-//! This crate decides when a command is applied and in which order; what it means is the machine's own affair.
+//! The state machine trait. This crate orders and applies commands; the machine defines their meaning.
 
 use std::io;
 
@@ -9,16 +8,16 @@ use crate::ids::LogIndex;
 pub const MAX_COMMAND_BYTES: usize = 32 * 1024;
 
 /// A deterministic state machine: the same commands in the same order give the same state and the same outcomes on
-/// every replica. No clock, no randomness, no I/O. A clone of it should cost little, however large the state is: commands wait meanwhile.
+/// every replica. It must not use clocks, randomness or I/O. Cloning blocks the apply loop, so it should be cheap
+/// regardless of the state's size.
 pub trait Machine: Clone + Send + Sync + 'static {
-    /// What a command led to, refusals included.
+    /// The result of a command, including refusals.
     type Outcome: Send + 'static;
 
     /// Applies one committed command. Called once for each command, in log order, on every replica.
     ///
-    /// Commands are at most [`MAX_COMMAND_BYTES`] long. One that the machine cannot decode is a fault of the process
-    /// (a newer peer wrote it, or memory is damaged), not of the caller who proposed it: the machine panics, which stops
-    /// the group on this node, rather than skip it and drift away from the other replicas.
+    /// Commands are at most [`MAX_COMMAND_BYTES`] long. An undecodable command means a newer peer or corrupt memory.
+    /// The machine must then panic, which stops the group on this node: skipping it would make the replicas diverge.
     fn apply(&mut self, index: LogIndex, command: &[u8]) -> Self::Outcome;
 
     /// A frozen copy of the state, which is written while further commands are applied.
@@ -40,6 +39,6 @@ pub trait SnapshotWriter: Send {
     /// Writes the state, on a thread that may block.
     ///
     /// # Errors
-    /// Those of `out`.
+    /// If writing to `out` fails.
     fn write_to(self: Box<Self>, out: &mut dyn io::Write) -> io::Result<()>;
 }

@@ -1,7 +1,8 @@
 //! The mark of a folder: proof that this folder is the one with which its node founded or joined the cluster.
 //!
-//! A new folder gets a random id. It is marked by a [`Roster`] that names this id, and refuses every link until then. Each node sends its
-//! roster whenever it opens a link, so a founder that missed the bootstrap is marked by the first peer that calls it.
+//! A new folder gets a random id. It is marked by a [`Roster`] that names this id, and refuses every link until then.
+//! Each node sends its roster whenever it opens a link, so a founder that missed the bootstrap is marked by the first
+//! peer that calls it.
 //! Keeps *No vote without its log*: the folder that replaces a lost one has another id, which no roster names.
 //!
 //! ```text
@@ -36,7 +37,8 @@ pub enum MarkStatus {
     Marked,
     /// The folder is new, and no peer has called yet.
     Unmarked(FolderId),
-    /// The folder is new, and a peer called the node as a member without naming this folder: the node's earlier log is missing.
+    /// The folder is new, and a peer called the node as a member without naming this folder: the node's earlier log is
+    /// missing.
     Lost(FolderId),
 }
 
@@ -94,7 +96,8 @@ impl Mark {
         folder.iter().flat_map(|folder| &folder.record.roster).map(|(node, id)| (RaftNodeId(*node), *id)).collect()
     }
 
-    /// Marks an unmarked folder if `roster` names it, and returns whether the folder is marked. Blocks for one small file, once per folder.
+    /// Marks an unmarked folder if `roster` names it, and returns whether the folder is marked. Blocks for one small
+    /// file, once per folder.
     pub(crate) fn offer(&self, roster: &Roster) -> io::Result<bool> {
         let mut folder = self.0.lock();
         let Some(folder) = folder.as_mut().filter(|folder| folder.record.roster.is_empty()) else { return Ok(true) };
@@ -116,7 +119,8 @@ impl Mark {
     }
 }
 
-/// A damaged file counts as absent. That is safe: a folder with a log is marked again, and one without has promised nothing.
+/// A damaged file counts as absent. That is safe: a folder with a log is marked again, and one without has promised
+/// nothing.
 fn read(file: &Path) -> io::Result<Option<Record>> {
     let bytes = match std::fs::read(file) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),

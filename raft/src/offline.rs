@@ -1,9 +1,12 @@
-//! A node's folder while no process uses it: what is in it, and a new one in which groups begin with given states.
+//! Offline access: inspects the folder of a stopped node, and creates a folder from given states.
 //!
-//! Decides what the log, vote and members of a group say that begins again; leaves the states to those who know what they mean. A folder that
-//! is looked at is opened as a restart would open it: what the journal holds is given to the database again, nothing else changes.
-//! Keeps *Whole or absent* (a new folder is complete and synced when [`found`] returns; whoever asks gives it its name then) and *One history*:
-//! the new groups are of a higher generation, so no node of the old ones is heard.
+//! This module sets the log, vote and membership of a restored group; the states are opaque to it. Inspection opens a
+//! folder like a restart does: it replays the journal and changes nothing else.
+//!
+//! Invariants:
+//! - *Whole or absent*: a new folder is complete and synced when [`create_folder`] returns. The caller then renames it
+//!   into place.
+//! - *One history*: the new groups have a higher generation, so they refuse nodes of the old cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
@@ -14,37 +17,37 @@ use bytes::Bytes;
 use openraft::{BasicNode, EntryPayload, Membership};
 
 use crate::config::HostConfig;
-use crate::error::{Doing, RaftError};
+use crate::error::{IoContext, RaftError};
 use crate::ids::{GroupId, LogIndex, RaftNodeId, Term};
 use crate::machine::SnapshotWriter;
 use crate::status::Member;
 use crate::store::committer::Job;
 use crate::store::journal::{Body, Kind};
-use crate::store::keys::{self, MetaKind, PlaceRecord, VoteRecord};
+use crate::store::keys::{self, MetaKind, PositionRecord, VoteRecord};
 use crate::store::log::GroupLog;
 use crate::store::snapshot::{SnapshotFile, Snapshots};
 use crate::store::{Store, disk, read_format, write_format};
 use crate::types::{Entry, LogId, StoredMembership, Vote, log_id, term_of};
 
-/// About how many bytes of entries are read in one go.
+/// The approximate size of one log read.
 const READ_BYTES: usize = 4 << 20;
 
-/// A place in a log.
+/// The position of a log entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Place {
+pub struct LogPosition {
     /// The term of the entry.
     pub term: Term,
     /// Its index.
     pub index: LogIndex,
 }
 
-impl Place {
+impl LogPosition {
     fn of(id: &LogId) -> Self {
         Self { term: Term(term_of(id)), index: LogIndex(id.index()) }
     }
 }
 
-/// For whom a node has voted.
+/// A stored vote.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FoundVote {
     /// The term.
@@ -55,7 +58,7 @@ pub struct FoundVote {
     pub committed: bool,
 }
 
-/// What a folder holds of one group.
+/// A summary of one group's stored data.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FoundGroup {
     /// The group.
@@ -63,38 +66,38 @@ pub struct FoundGroup {
     /// The vote.
     pub vote: Option<FoundVote>,
     /// The last entry.
-    pub last: Option<Place>,
+    pub last: Option<LogPosition>,
     /// The last entry that this node knew to be committed.
-    pub committed: Option<Place>,
+    pub committed: Option<LogPosition>,
     /// The last entry removed from the log.
-    pub purged: Option<Place>,
+    pub purged: Option<LogPosition>,
     /// The last entry in the newest snapshot.
-    pub snapshot: Option<Place>,
+    pub snapshot: Option<LogPosition>,
     /// The members, as of the newest change in the log.
     pub members: BTreeMap<RaftNodeId, Member>,
 }
 
-/// What an entry is.
+/// The payload of an entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FoundKind {
-    /// A leader's first.
+    /// The first entry of a leader's term.
     Blank,
     /// A command of the machine.
     Command(Bytes),
-    /// A change of members: these are members from here on.
+    /// A membership change, with the new members.
     Members(BTreeMap<RaftNodeId, Member>),
 }
 
 /// One entry of a log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FoundEntry {
-    /// Where it lies.
-    pub place: Place,
-    /// What it is.
+    /// The position in the log.
+    pub place: LogPosition,
+    /// The payload.
     pub kind: FoundKind,
 }
 
-/// A folder that this process holds alone.
+/// The folder of a stopped node, locked by this process.
 pub struct Offline {
     store: Arc<Store>,
     node: RaftNodeId,
@@ -116,18 +119,18 @@ impl Offline {
     /// Opens the folder of a node that is stopped. Blocks.
     ///
     /// # Errors
-    /// [`RaftError::Locked`] while a process uses it; [`RaftError::WrongVersion`], also when nothing is there; [`RaftError::Storage`].
+    /// [`RaftError::Locked`] if it is in use; [`RaftError::WrongVersion`], also if it is empty; [`RaftError::Storage`].
     pub fn open(dir: &Path) -> Result<Self, RaftError> {
-        let mark = read_format(dir)?.ok_or_else(|| RaftError::WrongVersion {
+        let record = read_format(dir)?.ok_or_else(|| RaftError::WrongVersion {
             dir: dir.to_owned(),
             expected: "the folder of a node".to_owned(),
             found: "no FORMAT file".to_owned(),
         })?;
-        let store = Arc::new(Store::open(&HostConfig::new(mark.node, dir))?);
-        Ok(Self { store, node: mark.node })
+        let store = Arc::new(Store::open(&HostConfig::new(record.node, dir))?);
+        Ok(Self { store, node: record.node })
     }
 
-    /// Whose folder it is.
+    /// The node that owns the folder.
     pub fn node(&self) -> RaftNodeId {
         self.node
     }
@@ -137,7 +140,7 @@ impl Offline {
         self.store.generation().get()
     }
 
-    /// The groups of which it holds anything, in order.
+    /// The stored groups, in order.
     ///
     /// # Errors
     /// [`RaftError::Storage`].
@@ -155,17 +158,17 @@ impl Offline {
             }
             Ok(groups.into_iter().collect())
         });
-        listed.doing(|| "list the groups of the log".to_owned())
+        listed.context(|| "list the groups of the log".to_owned())
     }
 
-    /// What it holds of a group. The newest snapshot is read whole, to know that it is whole.
+    /// Summarizes a group. Reads the entire newest snapshot to verify it.
     ///
     /// # Errors
     /// [`RaftError::Storage`].
     pub fn group(&self, group: GroupId) -> Result<FoundGroup, RaftError> {
-        let look = || -> io::Result<FoundGroup> {
+        let summarize = || -> io::Result<FoundGroup> {
             let log = GroupLog::open(&self.store, group)?;
-            let (vote, purged, last) = log.stand();
+            let (vote, purged, last) = log.summary();
             let snapshot = self.snapshot(group)?;
             let mut members = snapshot.as_ref().map(|file| members_of(file.meta().last_membership.membership()));
             walk(&log, 0, u64::MAX, |entry| {
@@ -182,57 +185,57 @@ impl Offline {
                     node: RaftNodeId(vote.leader_id.voted_for),
                     committed: vote.committed,
                 }),
-                // A snapshot may have arrived before the log behind it was given up.
-                last: last.max(snapshot).as_ref().map(Place::of),
-                committed: log.committed()?.max(snapshot).as_ref().map(Place::of),
-                purged: purged.as_ref().map(Place::of),
-                snapshot: snapshot.as_ref().map(Place::of),
+                // The node may have stopped between installing a snapshot and purging the log.
+                last: last.max(snapshot).as_ref().map(LogPosition::of),
+                committed: log.committed()?.max(snapshot).as_ref().map(LogPosition::of),
+                purged: purged.as_ref().map(LogPosition::of),
+                snapshot: snapshot.as_ref().map(LogPosition::of),
                 members: members.unwrap_or_default(),
             })
         };
-        look().doing(|| format!("read group {group}"))
+        summarize().context(|| format!("read group {group}"))
     }
 
-    /// Where the newest snapshot of a group ends, and its bytes.
+    /// The last position and the state bytes of a group's newest snapshot.
     ///
     /// # Errors
     /// [`RaftError::Storage`].
-    pub fn state(&self, group: GroupId) -> Result<Option<(Option<Place>, impl Read + use<>)>, RaftError> {
+    pub fn state(&self, group: GroupId) -> Result<Option<(Option<LogPosition>, impl Read + use<>)>, RaftError> {
         let read = self.snapshot(group).and_then(|file| {
-            file.map(|file| Ok((file.meta().last_log_id.as_ref().map(Place::of), file.state()?))).transpose()
+            file.map(|file| Ok((file.meta().last_log_id.as_ref().map(LogPosition::of), file.state()?))).transpose()
         });
-        read.doing(|| format!("read the snapshot of group {group}"))
+        read.context(|| format!("read the snapshot of group {group}"))
     }
 
-    /// Shows the entries from `from` to `to` that the log holds, in order, until `see` fails.
+    /// Passes the stored entries in `from..=to` to `visit`, in order.
     ///
     /// # Errors
-    /// [`RaftError::Storage`]; what `see` answers.
+    /// [`RaftError::Storage`], or the first error from `visit`.
     pub fn entries<E: From<RaftError>>(
         &self,
         group: GroupId,
         from: LogIndex,
         to: LogIndex,
-        mut see: impl FnMut(FoundEntry) -> Result<(), E>,
+        mut visit: impl FnMut(FoundEntry) -> Result<(), E>,
     ) -> Result<(), E> {
-        let doing = || format!("read the log of group {group}");
-        let log = GroupLog::open(&self.store, group).doing(doing)?;
+        let operation = || format!("read the log of group {group}");
+        let log = GroupLog::open(&self.store, group).context(operation)?;
         let mut stopped = None;
         let walked = walk(&log, from.0, to.0, |entry| {
-            let place = Place::of(&entry.log_id);
+            let place = LogPosition::of(&entry.log_id);
             let kind = match entry.payload {
                 EntryPayload::Blank => FoundKind::Blank,
                 EntryPayload::Normal(command) => FoundKind::Command(command.0),
                 EntryPayload::Membership(members) => FoundKind::Members(members_of(&members)),
             };
-            see(FoundEntry { place, kind }).map_err(|why| {
+            visit(FoundEntry { place, kind }).map_err(|why| {
                 stopped = Some(why);
                 io::Error::other("stopped")
             })
         });
         match (stopped, walked) {
             (Some(why), _) => Err(why),
-            (None, walked) => Ok(walked.doing(doing)?),
+            (None, walked) => Ok(walked.context(operation)?),
         }
     }
 
@@ -245,12 +248,12 @@ impl Offline {
     }
 }
 
-fn walk(log: &GroupLog, from: u64, to: u64, mut see: impl FnMut(Entry) -> io::Result<()>) -> io::Result<()> {
+fn walk(log: &GroupLog, from: u64, to: u64, mut visit: impl FnMut(Entry) -> io::Result<()>) -> io::Result<()> {
     let mut next = from;
     loop {
         let entries = log.read(next, to, READ_BYTES)?;
         let Some(last) = entries.last().map(|entry| entry.log_id.index()) else { return Ok(()) };
-        entries.into_iter().try_for_each(&mut see)?;
+        entries.into_iter().try_for_each(&mut visit)?;
         if last >= to {
             return Ok(());
         }
@@ -266,12 +269,12 @@ fn members_of(members: &Membership<u64, BasicNode>) -> BTreeMap<RaftNodeId, Memb
     members.nodes().map(member).collect()
 }
 
-/// With what a group begins again.
+/// The initial state of a restored group.
 pub struct Seed {
     /// The group.
     pub group: GroupId,
     /// The last entry whose effect is in the state.
-    pub last: Place,
+    pub last: LogPosition,
     /// The state.
     pub state: Box<dyn SnapshotWriter>,
 }
@@ -282,12 +285,14 @@ impl std::fmt::Debug for Seed {
     }
 }
 
-/// Makes the folder of one member of groups that begin again with these states, and syncs all of it. Every member is made the same way, from
-/// the same states: a snapshot one place behind `last`, in the next term, that makes `members` the voters. Blocks.
+/// Creates and syncs the folder of one member of restored groups. Blocks.
+///
+/// All members must be created from the same seeds. Each group gets a snapshot at the index and term after `last`, with
+/// `members` as voters.
 ///
 /// # Errors
 /// [`RaftError::Settings`] when the folder exists; [`RaftError::NotAMember`]; [`RaftError::Storage`].
-pub fn found(
+pub fn create_folder(
     dir: &Path,
     node: RaftNodeId,
     generation: u32,
@@ -295,38 +300,38 @@ pub fn found(
     seeds: Vec<Seed>,
 ) -> Result<(), RaftError> {
     if dir.exists() {
-        return Err(RaftError::Settings { why: format!("{} exists already: name an empty place", dir.display()) });
+        return Err(RaftError::Settings { why: format!("{} already exists: choose a new path", dir.display()) });
     }
     let Some((first, _)) = members.first_key_value().filter(|_| members.contains_key(&node)) else {
         return Err(RaftError::NotAMember { node, members: members.keys().copied().collect() });
     };
-    disk::create_dir_all(dir).doing(|| format!("make {}", dir.display()))?;
+    disk::create_dir_all(dir).context(|| format!("make {}", dir.display()))?;
     write_format(dir, node, generation)?;
     let store = Store::open(&HostConfig::new(node, dir))?;
     for seed in seeds {
         let group = seed.group;
-        begin(&store, *first, members, seed).doing(|| format!("write group {group}"))?;
+        write_seed(&store, *first, members, seed).context(|| format!("write group {group}"))?;
     }
     store.close();
     match store.committer().failed() {
         None => Ok(()),
-        Some(why) => Err(io::Error::other(why)).doing(|| format!("write {}", dir.display())),
+        Some(why) => Err(io::Error::other(why)).context(|| format!("write {}", dir.display())),
     }
 }
 
-fn begin(store: &Store, first: RaftNodeId, members: &BTreeMap<RaftNodeId, String>, seed: Seed) -> io::Result<()> {
+fn write_seed(store: &Store, first: RaftNodeId, members: &BTreeMap<RaftNodeId, String>, seed: Seed) -> io::Result<()> {
     let (term, index) = (seed.last.term.0 + 1, seed.last.index.0 + 1);
     let voters: BTreeSet<u64> = members.keys().map(|node| node.0).collect();
     let nodes: BTreeMap<u64, BasicNode> =
         members.iter().map(|(id, addr)| (id.0, BasicNode { addr: addr.clone() })).collect();
     let members = Membership::new(vec![voters], nodes).map_err(io::Error::other)?;
     let place = log_id(term, index);
-    // The snapshot first: without its vote and its place the log would only be older than it, as after an install that was cut short.
+    // Write the snapshot first: a crash then only leaves a log older than it, as an interrupted install does.
     let snapshots = Snapshots::open(store.snapshot_dir(seed.group), seed.group)?;
     snapshots.write(Some(&place), &StoredMembership::new(Some(place), members), seed.state)?;
     // As if the first member had been elected in that term, so that the next election is in a later one.
     let vote = keys::encode_meta(&VoteRecord::from(&Vote::new_committed(term, first.0)))?;
-    let here = || keys::encode_meta(&PlaceRecord::from(&place));
+    let here = || keys::encode_meta(&PositionRecord::from(&place));
     for (kind, value) in [(MetaKind::Vote, vote), (MetaKind::Purged, here()?), (MetaKind::Committed, here()?)] {
         let key = keys::meta_key(seed.group, kind);
         let body = Body::of(Kind::Meta, &key, &value);
@@ -350,7 +355,7 @@ mod tests {
     }
 
     fn seeds() -> Vec<Seed> {
-        let last = |term, index| Place { term: Term(term), index: LogIndex(index) };
+        let last = |term, index| LogPosition { term: Term(term), index: LogIndex(index) };
         vec![
             Seed { group: GroupId(0), last: last(3, 70), state: Box::new(Bytes(b"zero".to_vec())) },
             Seed { group: GroupId(4), last: last(1, 9), state: Box::new(Bytes(b"four".to_vec())) },
@@ -358,21 +363,21 @@ mod tests {
     }
 
     #[test]
-    fn a_founded_folder_holds_its_groups_one_place_further_and_nothing_else() {
+    fn a_created_folder_starts_each_group_after_its_seed() {
         let dir = tempfile::tempdir().unwrap();
         let members = BTreeMap::from([1, 2].map(|id| (RaftNodeId(id), format!("host-{id}:1"))));
         let place = dir.path().join("raft");
-        let outsider = found(&place, RaftNodeId(3), 2, &members, seeds()).unwrap_err();
+        let outsider = create_folder(&place, RaftNodeId(3), 2, &members, seeds()).unwrap_err();
         assert!(matches!(outsider, RaftError::NotAMember { .. }), "{outsider}");
-        found(&place, RaftNodeId(2), 2, &members, seeds()).unwrap();
-        assert!(matches!(found(&place, RaftNodeId(2), 2, &members, seeds()), Err(RaftError::Settings { .. })));
+        create_folder(&place, RaftNodeId(2), 2, &members, seeds()).unwrap();
+        assert!(matches!(create_folder(&place, RaftNodeId(2), 2, &members, seeds()), Err(RaftError::Settings { .. })));
 
         let offline = Offline::open(&place).unwrap();
         assert!(matches!(Offline::open(&place), Err(RaftError::Locked { .. })));
         assert_eq!((offline.node(), offline.generation()), (RaftNodeId(2), 2));
         assert_eq!(offline.groups().unwrap(), [GroupId(0), GroupId(4)]);
         let zero = offline.group(GroupId(0)).unwrap();
-        let here = Some(Place { term: Term(4), index: LogIndex(71) });
+        let here = Some(LogPosition { term: Term(4), index: LogIndex(71) });
         assert_eq!((zero.last, zero.committed, zero.purged, zero.snapshot), (here, here, here, here));
         let vote = FoundVote { term: Term(4), node: RaftNodeId(1), committed: true };
         assert_eq!(zero.vote, Some(vote));

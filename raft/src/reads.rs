@@ -1,6 +1,7 @@
-//! Shared read-index rounds: one at a time, each serving all who arrived before it began.
-//! Keeps *A round is younger than its callers*: nobody is served by a round that began before they asked, or a write
-//! that was acknowledged in between could be missed.
+//! Batches read-index requests into rounds, of which one runs at a time.
+//!
+//! Invariant *A round is younger than its callers*: a caller never joins a running round, which could miss a write
+//! acknowledged since that round started.
 
 use std::sync::Arc;
 
@@ -9,24 +10,24 @@ use tokio::sync::oneshot;
 
 use crate::error::ReadError;
 
-type Answer = Result<u64, ReadError>;
+type RoundResult = Result<u64, ReadError>;
 
 #[derive(Default)]
 struct State {
-    waiting: Vec<oneshot::Sender<Answer>>,
+    waiting: Vec<oneshot::Sender<RoundResult>>,
     running: bool,
 }
 
-/// Who waits for the next round of one group.
+/// The callers waiting for one group's next round.
 #[derive(Clone, Default)]
 pub(crate) struct Rounds(Arc<Mutex<State>>);
 
 impl Rounds {
-    /// Joins the next round. `round` asks the majority once; it must end by itself.
-    pub(crate) async fn join<F, R>(&self, round: F) -> Answer
+    /// Joins the next round. `round` queries the quorum once and must terminate on its own.
+    pub(crate) async fn join<F, R>(&self, round: F) -> RoundResult
     where
         F: Fn() -> R + Send + 'static,
-        R: Future<Output = Answer> + Send,
+        R: Future<Output = RoundResult> + Send,
     {
         let (answer, waiting) = oneshot::channel();
         let start = {
@@ -36,7 +37,7 @@ impl Rounds {
         };
         if start {
             let state = Arc::clone(&self.0);
-            // A task of its own, so that a caller that gives up does not take the others with it.
+            // Use a separate task, so that cancelling one caller does not cancel the round.
             tokio::spawn(async move {
                 loop {
                     let callers = {
@@ -50,7 +51,7 @@ impl Rounds {
                     };
                     let answer = round().await;
                     for caller in callers {
-                        // One that gave up is gone.
+                        // The caller may have been cancelled.
                         drop(caller.send(answer.clone()));
                     }
                 }
@@ -84,15 +85,15 @@ mod tests {
                 }
             }
         };
-        let ask = || {
+        let request = || {
             let (rounds, round) = (rounds.clone(), round.clone());
             tokio::spawn(async move { rounds.join(round).await })
         };
-        let first = ask();
+        let first = request();
         while begun.load(Ordering::SeqCst) == 0 {
             tokio::task::yield_now().await;
         }
-        let rest: Vec<_> = (0..20).map(|_| ask()).collect();
+        let rest: Vec<_> = (0..20).map(|_| request()).collect();
         while rounds.0.lock().waiting.len() < 20 {
             tokio::task::yield_now().await;
         }

@@ -1,6 +1,6 @@
-//! A machine under openraft's hands: applies committed entries, freezes snapshots, restores them.
-//! Keeps *State and index together*: whoever holds the lock sees a machine and the index it has applied, never one
-//! without the other.
+//! Adapts a [`Machine`] to openraft: applies committed entries, and builds and restores snapshots.
+//!
+//! Invariant *State and index together*: one lock guards both the machine and its applied index.
 
 use std::io;
 use std::sync::Arc;
@@ -20,9 +20,9 @@ use crate::types::{LogId, Reply, Snapshot, SnapshotMeta, StoredMembership, Types
 /// A machine that readers share with the replica that drives it.
 pub(crate) struct Cell<M> {
     state: RwLock<State<M>>,
-    /// The index of the last applied entry, for those who wait for one.
+    /// Publishes the last applied index.
     applied: watch::Sender<u64>,
-    /// What of the machine stopped the group on this node.
+    /// The state machine fault that stopped the group, if any.
     faults: Arc<Faults>,
 }
 
@@ -30,14 +30,14 @@ struct State<M> {
     machine: M,
     applied: Option<LogId>,
     members: StoredMembership,
-    /// The first entry of the newest term that was applied here: that term's leader's own blank entry.
+    /// The first applied entry of the newest term: its leader's blank entry.
     term_began: Option<LogId>,
-    /// Who waits for the state at an index.
-    awaited: Vec<(u64, oneshot::Sender<Moment>)>,
+    /// Pending `freeze_at` requests with their indexes.
+    awaited: Vec<(u64, oneshot::Sender<FrozenState>)>,
 }
 
 /// A frozen state and the entry that led to it.
-pub(crate) struct Moment {
+pub(crate) struct FrozenState {
     pub(crate) last: Option<LogId>,
     pub(crate) state: Box<dyn SnapshotWriter>,
 }
@@ -59,20 +59,19 @@ impl<M: Machine> Cell<M> {
         read(&state.machine, LogIndex(state.applied.as_ref().map_or(0, LogId::index)))
     }
 
-    /// Where the entries of `term` begin, once the first of them was applied.
+    /// The first index of `term`, once that entry is applied.
     pub(crate) fn term_began(&self, term: u64) -> Option<LogIndex> {
-        // Recursive: the status is also asked for by those who are reading the machine.
+        // Lock recursively: a reader of the machine may query the status.
         let began = self.state.read_recursive().term_began?;
         (term_of(&began) == term).then(|| LogIndex(began.index()))
     }
 
-    /// The state as it is now.
-    pub(crate) fn freeze(&self) -> Moment {
+    pub(crate) fn freeze(&self) -> FrozenState {
         self.state.read().freeze()
     }
 
-    /// The state as it is when the entry at `index` was applied, or now if that was before.
-    pub(crate) fn freeze_at(&self, index: u64) -> oneshot::Receiver<Moment> {
+    /// Freezes the state once the entry at `index` is applied, or now if it already is.
+    pub(crate) fn freeze_at(&self, index: u64) -> oneshot::Receiver<FrozenState> {
         let (sender, receiver) = oneshot::channel();
         let mut state = self.state.write();
         state.awaited.retain(|(_, waiting)| !waiting.is_closed());
@@ -101,8 +100,8 @@ impl<M: Machine> State<M> {
         }
     }
 
-    fn freeze(&self) -> Moment {
-        Moment { last: self.applied, state: self.machine.snapshot() }
+    fn freeze(&self) -> FrozenState {
+        FrozenState { last: self.applied, state: self.machine.snapshot() }
     }
 
     fn serve_awaited(&mut self) {
@@ -110,7 +109,7 @@ impl<M: Machine> State<M> {
         let (due, rest) = std::mem::take(&mut self.awaited).into_iter().partition(|(index, _)| *index <= applied);
         self.awaited = rest;
         for (_, waiting) in due {
-            // Whoever asked may have gone.
+            // The caller may have been cancelled.
             drop(waiting.send(self.freeze()));
         }
     }
@@ -148,8 +147,8 @@ impl<M: Machine> RaftStateMachine<Types> for Replica<M> {
                 let reply = match &entry.payload {
                     EntryPayload::Normal(command) => {
                         let index = LogIndex(entry.log_id.index());
-                        let doing = || format!("apply entry {index}");
-                        Reply::new(self.cell.faults.noting_panics(doing, || state.machine.apply(index, &command.0)))
+                        let operation = || format!("apply entry {index}");
+                        Reply::new(self.cell.faults.record_panics(operation, || state.machine.apply(index, &command.0)))
                     }
                     EntryPayload::Membership(members) => {
                         state.members = StoredMembership::new(Some(entry.log_id), members.clone());
@@ -182,19 +181,19 @@ impl<M: Machine> RaftStateMachine<Types> for Replica<M> {
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotFile) -> Result<(), io::Error> {
         let (cell, snapshots, meta) = (Arc::clone(&self.cell), Arc::clone(&self.snapshots), meta.clone());
         blocking(move || {
-            // In place first: once the machine is restored, the log before it may be dropped.
+            // Persist the snapshot first: once the machine is restored, the log may be purged.
             let snapshot = snapshots.adopt(snapshot)?;
-            // Beside the old state, which may still be read while the new one comes in; nothing is applied meanwhile.
+            // Restore into a clone, so that the old state stays readable. No entry is applied meanwhile.
             let mut machine = cell.state.read().machine.clone();
             let mut state = snapshot.state()?;
-            let doing = || "restore a snapshot".to_owned();
-            let restored = cell.faults.noting_panics(doing, || machine.restore(&mut state));
+            let operation = || "restore a snapshot".to_owned();
+            let restored = cell.faults.record_panics(operation, || machine.restore(&mut state));
             if let Err(error) = &restored
                 && error.raw_os_error().is_none()
             {
-                // The digest of the file was right, and it could be read.
+                // The digest matched and no I/O failed, so the format is the cause.
                 let why = format!("this build cannot read the state in a snapshot: {error}");
-                cell.faults.note(Fault::new(FaultCause::Format, why));
+                cell.faults.record(Fault::new(FaultCause::Format, why));
             }
             restored?;
             let old = {
@@ -207,7 +206,7 @@ impl<M: Machine> RaftStateMachine<Types> for Replica<M> {
                 }
                 old
             };
-            // A large state takes a while to be freed: nobody waits for it.
+            // Freeing a large state is slow, so do it outside the lock.
             drop(old);
             Ok(())
         })
@@ -238,21 +237,21 @@ impl RaftSnapshotBuilder<Types> for Builder {
         let (snapshots, last, members) = (Arc::clone(&self.snapshots), self.last, self.members.clone());
         let faults = Arc::clone(&self.faults);
         let write = move || {
-            let doing = || "write a snapshot".to_owned();
-            faults.noting_panics(doing, || snapshots.write(last.as_ref(), &members, frozen))
+            let operation = || "write a snapshot".to_owned();
+            faults.record_panics(operation, || snapshots.write(last.as_ref(), &members, frozen))
         };
         let file = blocking(write).await?;
         Ok(Snapshot { meta: file.meta().clone(), snapshot: file })
     }
 }
 
-/// Runs work that blocks on a thread that may.
+/// Runs `work` on the blocking thread pool.
 pub(crate) async fn blocking<R: Send + 'static>(
     work: impl FnOnce() -> io::Result<R> + Send + 'static,
 ) -> io::Result<R> {
     #[cfg(feature = "sim")]
-    if crate::sim::is_here() {
-        // Another thread would come back at a moment of its own.
+    if crate::sim::is_active() {
+        // A second thread would make the simulation nondeterministic.
         return work();
     }
     tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?

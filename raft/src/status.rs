@@ -1,4 +1,4 @@
-//! What a group says about itself on this node.
+//! The status of a group on this node.
 
 use std::collections::BTreeMap;
 
@@ -11,16 +11,16 @@ use crate::machine::Machine;
 use crate::replica::Cell;
 use crate::types::{LogId, Metrics};
 
-/// What a node is in a group.
+/// A node's role in a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
     /// Receives the log, does not vote. Also a node that belongs to no group yet.
     Learner,
     /// Votes and follows.
     Follower,
-    /// Stands for election.
+    /// Campaigns for leadership.
     Candidate,
-    /// Leads, or believes so: only a read index or a proposal proves it.
+    /// Considers itself leader. Only a read index or a proposal confirms it.
     Leader,
     /// Stopped on this node.
     Stopped,
@@ -42,11 +42,11 @@ pub struct GroupStatus {
     pub group: GroupId,
     /// This node.
     pub node: RaftNodeId,
-    /// Who leads, as far as this node knows.
+    /// The last known leader.
     pub leader: LeaderHint,
     /// The current term.
     pub term: Term,
-    /// What this node is.
+    /// This node's role.
     pub role: Role,
     /// The last entry in the log.
     pub last_log: Option<LogIndex>,
@@ -58,12 +58,12 @@ pub struct GroupStatus {
     pub snapshot: Option<LogIndex>,
     /// The last entry removed from the log.
     pub purged: Option<LogIndex>,
-    /// All members, as of the newest change in the log, committed or not. In a joint membership, who votes on either side.
+    /// The newest membership in the log, committed or not. In a joint configuration, voters of both sets count.
     pub members: BTreeMap<RaftNodeId, Member>,
-    /// Whether that change is known to be committed, and is not one half of a change of voters.
+    /// Whether that membership is known to be committed and is not a joint configuration.
     pub settled: bool,
-    /// The entry with which this node's leadership began, once it is applied: from here on the machine holds all that
-    /// earlier leaders committed. `None` while this node does not lead or has not come so far.
+    /// The first entry of this node's term as leader. Once it is applied, the machine contains all commits of earlier
+    /// leaders. `None` before that, and on other nodes.
     pub leader_since: Option<LogIndex>,
     /// On a leader, the last entry that each other member is known to hold.
     pub matched: BTreeMap<RaftNodeId, Option<LogIndex>>,
@@ -72,7 +72,7 @@ pub struct GroupStatus {
 }
 
 impl GroupStatus {
-    /// `fault` is that of the disk: it is of all groups, and stops them.
+    /// `fault` is the host's disk failure, which stops all groups.
     pub(crate) fn new<M: Machine>(group: GroupId, metrics: &Metrics, cell: &Cell<M>, fault: Option<&str>) -> Self {
         let members = metrics.membership_config.membership();
         let voters: Vec<u64> = members.voter_ids().collect();
@@ -87,7 +87,7 @@ impl GroupStatus {
         };
         let fault = Fault::of(fault, cell.faults().first(), &metrics.running_state).map(|fault| fault.why);
         let role = if fault.is_some() || metrics.running_state.is_err() { Role::Stopped } else { role };
-        // A leader that has stopped leads no more, and does not know who does.
+        // A stopped leader must not report itself as leader.
         let led = metrics.current_leader.filter(|id| *id != metrics.id || role != Role::Stopped);
         Self {
             group,

@@ -58,7 +58,7 @@ impl fmt::Display for Command {
     }
 }
 
-/// A machine's outcome on its way to whoever proposed the command. Empty for entries that are not commands.
+/// A type-erased outcome for the proposer. Empty for entries that are not commands.
 #[derive(Default)]
 pub(crate) struct Reply(Mutex<Option<Box<dyn Any + Send>>>);
 
@@ -78,7 +78,7 @@ impl fmt::Debug for Reply {
     }
 }
 
-// openraft asks for these so that replies could be forwarded between nodes; ours never are.
+// openraft requires serde support to forward replies between nodes, which this crate never does.
 impl Serialize for Reply {
     fn serialize<S: Serializer>(&self, _: S) -> Result<S::Ok, S::Error> {
         Err(serde::ser::Error::custom("an outcome stays in the process that applied the command"))

@@ -1,29 +1,31 @@
-//! Which versions two builds have in common: of what they say to each other, and of the states and entries that they keep.
+//! Version compatibility between builds, for the peer protocol and for replicated states and entries.
 //!
-//! Each side names a span, `[since, until)`. What is *said* is said to one peer: of two builds whose spans overlap each may call the other, and
-//! they use the newest version that both know. What is *kept* is the same bytes for every replica, whoever reads them later: so a build proposes
-//! in one version, and two builds call each other only if each reads what the other proposes. A new version of states and entries takes two
-//! builds: one that reads it and proposes the older one, and then one that proposes it.
+//! The protocol is negotiated per link: each side sends a range `[since, until)`, and they use the newest common
+//! version.
+//!
+//! States and entries cannot be negotiated, because all replicas store the same bytes. A build proposes one version,
+//! and two builds connect only if each reads the version that the other proposes. A new version therefore takes two
+//! releases: the first reads it, and the second also proposes it.
 
 use std::fmt;
 
-/// The versions from `since` on that lie below `until`.
+/// The half-open version range `[since, until)`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Span {
-    /// The oldest.
+    /// The oldest supported version.
     pub since: u32,
-    /// The first that is not known.
+    /// One past the newest supported version.
     pub until: u32,
 }
 
 impl Span {
-    /// One version alone.
+    /// A range of a single version.
     #[must_use]
     pub const fn only(version: u32) -> Self {
         Self { since: version, until: version.saturating_add(1) }
     }
 
-    /// Whether this version is in it.
+    /// Whether the range contains `version`.
     #[must_use]
     pub const fn has(self, version: u32) -> bool {
         self.since <= version && version < self.until
@@ -37,17 +39,17 @@ impl Span {
     }
 }
 
-/// What a build does with states and entries.
+/// The state and entry versions of a build.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StateVersions {
-    /// Those that it reads, and applies as whoever proposed them.
+    /// The versions that it reads, and applies exactly as their proposer does.
     pub reads: Span,
     /// The version of the commands that it proposes, one of those that it reads.
     pub proposes: u32,
 }
 
 impl StateVersions {
-    /// One version alone.
+    /// Reads and proposes a single version.
     #[must_use]
     pub const fn only(version: u32) -> Self {
         Self { reads: Span::only(version), proposes: version }
@@ -83,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn a_span_reads_as_a_person_would_say_it() {
+    fn a_span_displays_as_an_inclusive_range() {
         assert_eq!(Span::only(3).to_string(), "3");
         assert_eq!(Span { since: 3, until: 6 }.to_string(), "3 to 5");
     }

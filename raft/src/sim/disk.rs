@@ -1,5 +1,5 @@
-//! The log's disk in a simulated world: what was written can be read at once, and is forgotten in a crash unless it was synced.
-//! Plays the committer's thread as a task, with rounds like its own (`store/committer.rs`).
+//! A simulated log disk: writes are readable immediately, but a crash may lose them until they are synced.
+//! A task replaces the committer thread and batches syncs the same way (`store/committer.rs`).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -15,50 +15,53 @@ use super::{between, chance, note, roll};
 use crate::store::committer::{Committer, Durable, Job, Waiter};
 use crate::store::database::Batch;
 
-/// How long a sync takes, and whether it is waited for.
+/// The sync behaviour of a simulated disk.
 #[derive(Debug, Clone, Copy)]
-pub struct Pace {
+pub struct DiskProfile {
     /// The shortest sync.
     pub least: Duration,
     /// The longest sync.
     pub most: Duration,
-    /// A mutant, to prove that it would be found: writes are acknowledged before they are synced.
+    /// An injected bug that the simulation must detect: writes are acknowledged before they are synced.
     pub acknowledged_early: bool,
 }
 
-impl Default for Pace {
+impl Default for DiskProfile {
     fn default() -> Self {
         Self { least: Duration::from_millis(1), most: Duration::from_millis(12), acknowledged_early: false }
     }
 }
 
-/// How long what nobody waits for may stay unsynced, as in the committer.
+/// How long lazy writes may stay unsynced, as in the committer.
 const LAZY_ROUND: Duration = Duration::from_millis(100);
 
 const TREES: usize = 2;
 type Trees = [BTreeMap<IVec, IVec>; TREES];
 
-/// One node's disk, over all its lives. Cloning shares it.
+/// One node's disk, which survives restarts. Clones share it.
 #[derive(Clone)]
 pub struct Disk(Arc<Mutex<State>>);
 
 struct State {
-    /// How often the node crashed: what was opened in an earlier life is dead.
-    life: u64,
-    pace: Pace,
+    /// Counts crashes. Handles from an earlier incarnation fail.
+    incarnation: u64,
+    disk_profile: DiskProfile,
     synced: Trees,
-    /// What was written since, in order: tree and writes of each batch.
+    /// The batches written since the last sync, in order, each with its tree.
     unsynced: VecDeque<(usize, Batch)>,
     /// Synced and unsynced together.
     live: Trees,
-    /// Batches that were synced in this life.
-    taken: u64,
+    /// The number of synced batches.
+    synced_batches: u64,
 }
 
 impl std::fmt::Debug for Disk {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let state = self.0.lock();
-        f.debug_struct("Disk").field("life", &state.life).field("unsynced", &state.unsynced.len()).finish()
+        f.debug_struct("Disk")
+            .field("incarnation", &state.incarnation)
+            .field("unsynced", &state.unsynced.len())
+            .finish()
     }
 }
 
@@ -72,21 +75,21 @@ fn write(trees: &mut Trees, tree: usize, batch: Batch) {
 }
 
 impl Disk {
-    /// An empty one.
+    /// Creates an empty disk.
     #[must_use]
-    pub fn new(pace: Pace) -> Self {
+    pub fn new(disk_profile: DiskProfile) -> Self {
         Self(Arc::new(Mutex::new(State {
-            life: 0,
-            pace,
+            incarnation: 0,
+            disk_profile,
             synced: Trees::default(),
             unsynced: VecDeque::new(),
             live: Trees::default(),
-            taken: 0,
+            synced_batches: 0,
         })))
     }
 
-    /// The node's process ends here and now, and the power with it. What was not synced is gone, half of the time but for a prefix.
-    /// Whoever has the disk open finds it dead.
+    /// Simulates a power loss and invalidates all open handles. Unsynced writes are lost; in half of the cases a random
+    /// prefix of them survives.
     pub fn crash(&self) {
         let mut state = self.0.lock();
         let State { synced, unsynced, .. } = &mut *state;
@@ -95,72 +98,76 @@ impl Disk {
         for (tree, batch) in unsynced.drain(..).take(usize::try_from(survive).unwrap_or(usize::MAX)) {
             write(synced, tree, batch);
         }
-        state.life += 1;
+        state.incarnation += 1;
         state.live = state.synced.clone();
         note(format_args!("disk forgets {} of {count}", count - survive));
     }
 
-    pub(crate) fn open(&self) -> (MemoryTree, MemoryTree, Life) {
-        let life = Life { disk: self.clone(), life: self.0.lock().life };
-        (MemoryTree { life: life.clone(), tree: 0 }, MemoryTree { life: life.clone(), tree: 1 }, life)
+    pub(crate) fn open(&self) -> (MemoryTree, MemoryTree, DiskHandle) {
+        let handle = DiskHandle { disk: self.clone(), incarnation: self.0.lock().incarnation };
+        (MemoryTree { handle: handle.clone(), tree: 0 }, MemoryTree { handle: handle.clone(), tree: 1 }, handle)
     }
 }
 
-/// A disk as one life of its node has it open.
+/// A handle to a disk, valid until the next crash.
 #[derive(Clone)]
-pub(crate) struct Life {
+pub(crate) struct DiskHandle {
     disk: Disk,
-    life: u64,
+    incarnation: u64,
 }
 
-impl Life {
+impl DiskHandle {
     fn with<R>(&self, work: impl FnOnce(&mut State) -> R) -> io::Result<R> {
         let mut state = self.disk.0.lock();
-        if state.life == self.life { Ok(work(&mut state)) } else { Err(io::Error::other("the node crashed")) }
+        if state.incarnation == self.incarnation {
+            Ok(work(&mut state))
+        } else {
+            Err(io::Error::other("the node crashed"))
+        }
     }
 
-    /// Everything written by now.
+    /// The current write position.
     fn mark(&self) -> io::Result<u64> {
-        self.with(|state| state.taken + state.unsynced.len() as u64)
+        self.with(|state| state.synced_batches + state.unsynced.len() as u64)
     }
 
-    /// What was written before the mark is on the medium.
+    /// Makes all writes before `mark` durable.
     fn sync(&self, mark: u64) -> io::Result<()> {
         self.with(|state| {
-            while state.taken < mark
+            while state.synced_batches < mark
                 && let Some((tree, batch)) = state.unsynced.pop_front()
             {
                 write(&mut state.synced, tree, batch);
-                state.taken += 1;
+                state.synced_batches += 1;
             }
         })
     }
 
-    fn pace(&self) -> Pace {
-        self.disk.0.lock().pace
+    fn disk_profile(&self) -> DiskProfile {
+        self.disk.0.lock().disk_profile
     }
 }
 
-/// One tree, as one life of its node has it open.
+/// A handle to one tree, valid until the next crash.
 pub(crate) struct MemoryTree {
-    life: Life,
+    handle: DiskHandle,
     tree: usize,
 }
 
 impl MemoryTree {
     pub(crate) fn get(&self, key: &[u8]) -> io::Result<Option<IVec>> {
-        self.life.with(|state| state.live[self.tree].get(key).cloned())
+        self.handle.with(|state| state.live[self.tree].get(key).cloned())
     }
 
     pub(crate) fn apply(&self, batch: Batch) -> io::Result<()> {
-        self.life.with(|state| {
+        self.handle.with(|state| {
             write(&mut state.live, self.tree, batch.clone());
             state.unsynced.push_back((self.tree, batch));
         })
     }
 
     pub(crate) fn range(&self, from: &[u8], to: &[u8]) -> std::vec::IntoIter<io::Result<(IVec, IVec)>> {
-        let found = self.life.with(|state| {
+        let found = self.handle.with(|state| {
             let range = state.live[self.tree]
                 .range::<[u8], _>((std::ops::Bound::Included(from), std::ops::Bound::Included(to)));
             range.map(|(key, value)| Ok((key.clone(), value.clone()))).collect::<Vec<_>>()
@@ -169,17 +176,17 @@ impl MemoryTree {
     }
 }
 
-/// The committer of one life of a node.
-pub(crate) fn start_committer(store: impl Durable + Sync, life: Life) -> Committer {
+/// Starts the committer task, which runs until it is stopped or the node crashes.
+pub(crate) fn start_committer(store: impl Durable + Sync, handle: DiskHandle) -> Committer {
     let (jobs, queue) = mpsc::unbounded_channel();
     let fault = Arc::new(watch::Sender::new(None));
-    tokio::spawn(run(store, life, queue, Arc::clone(&fault)));
-    Committer::of_task(jobs, fault)
+    tokio::spawn(run(store, handle, queue, Arc::clone(&fault)));
+    Committer::from_task(jobs, fault)
 }
 
 async fn run(
     store: impl Durable + Sync,
-    life: Life,
+    handle: DiskHandle,
     mut queue: mpsc::UnboundedReceiver<Job>,
     fault: Arc<watch::Sender<Option<String>>>,
 ) {
@@ -203,7 +210,7 @@ async fn run(
                 Job::Wait(_, done) => waiting.push(Waiter::Task(done)),
                 Job::Lazy(_) => unsynced = true,
                 Job::Purge { group, upto } => {
-                    // All at once: the batches exist for the sake of latency.
+                    // Purge everything now: batching only matters for latency.
                     while store.purge(group, upto).unwrap_or(false) {}
                     unsynced = true;
                 }
@@ -213,18 +220,18 @@ async fn run(
         if waiting.is_empty() && !stop && !idle {
             continue;
         }
-        let pace = life.pace();
-        if pace.acknowledged_early {
+        let disk_profile = handle.disk_profile();
+        if disk_profile.acknowledged_early {
             for waiter in waiting {
-                waiter.tell(Ok(()));
+                waiter.notify(Ok(()));
             }
-            // And is synced some time.
-            if let Ok(mark) = life.mark() {
-                let life = life.clone();
+            // Sync later, in the background.
+            if let Ok(mark) = handle.mark() {
+                let handle = handle.clone();
                 tokio::spawn(async move {
-                    sleep(between(pace.least, pace.most)).await;
-                    // The node may have crashed meanwhile: then it is lost, which nobody is told.
-                    drop(life.sync(mark));
+                    sleep(between(disk_profile.least, disk_profile.most)).await;
+                    // If the node crashed meanwhile, the writes are silently lost.
+                    drop(handle.sync(mark));
                 });
             }
             unsynced = false;
@@ -233,10 +240,10 @@ async fn run(
             }
             continue;
         }
-        let synced = match life.mark() {
+        let synced = match handle.mark() {
             Ok(mark) => {
-                sleep(between(pace.least, pace.most)).await;
-                life.sync(mark)
+                sleep(between(disk_profile.least, disk_profile.most)).await;
+                handle.sync(mark)
             }
             Err(error) => Err(error),
         };
@@ -246,7 +253,7 @@ async fn run(
         }
         let failed = fault.borrow().clone();
         for waiter in waiting {
-            waiter.tell(failed.as_deref().map_or(Ok(()), Err));
+            waiter.notify(failed.as_deref().map_or(Ok(()), Err));
         }
         if stop || failed.is_some() {
             return;

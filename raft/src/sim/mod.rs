@@ -1,16 +1,15 @@
-//! A simulated world: many hosts in one thread, under one seed, in time that only passes when nothing else can happen.
+//! Deterministic simulation: many hosts on one thread, with one seed and virtual time.
 //!
-//! What runs is what runs in production (groups, logs, snapshots, read rounds, the library underneath); what is played is the disk
-//! ([`Disk`], with a line between synced and not), the wire between hosts ([`Net`]) and chance ([`roll`]). Everything that happens is
-//! noted ([`note`]) and hashed: equal seeds have equal traces, or something is not deterministic.
+//! Groups, logs, snapshots, read rounds and openraft run the production code. The disk ([`Disk`]), the network
+//! ([`Net`]) and randomness ([`roll`]) are simulated. [`note`] hashes every event into a trace, so different traces for
+//! one seed reveal nondeterminism.
 //!
-//! What holds:
-//! - *One seed, one history*: all randomness is drawn from the world's, all time is the paused runtime's, nothing iterates over
-//!   hash-ordered maps and no thread but this one works.
-//! - *Crashes forget*: a host that crashed reads, writes and says nothing more, and what it had not synced is gone, but for a
-//!   prefix that may have made it to the medium.
+//! Invariants:
+//! - *One seed, one history*: all randomness comes from the seed and all time from the paused runtime. No code iterates
+//!   over hash maps or uses another thread.
+//! - *Crashes forget*: a crashed host cannot read, write or send. At most a prefix of its unsynced writes survives.
 //!
-//! Only here for tests: behind the feature `sim`.
+//! For tests only, behind the feature `sim`.
 
 pub(crate) mod disk;
 mod net;
@@ -22,52 +21,52 @@ use std::time::Duration;
 use sha2::{Digest, Sha256};
 use tokio::time::Instant;
 
-pub use disk::{Disk, Pace};
-pub use net::{Net, Weather};
+pub use disk::{Disk, DiskProfile};
+pub use net::{Net, NetworkFaults};
 
 thread_local! {
     static WORLD: RefCell<Option<World>> = const { RefCell::new(None) };
 }
 
 struct World {
-    dice: u64,
+    rng: u64,
     began: Option<Instant>,
     trace: Sha256,
     events: u64,
-    told: bool,
+    verbose: bool,
 }
 
-/// What came of a simulated world.
+/// The result of a simulation.
 #[derive(Debug)]
 pub struct Run<T> {
-    /// What the work returned.
+    /// The output of the simulated future.
     pub result: T,
-    /// SHA-256 over everything that was noted.
+    /// SHA-256 over all events.
     pub trace: [u8; 32],
-    /// How much was noted.
+    /// The number of events.
     pub events: u64,
-    /// How long it took in there.
+    /// The elapsed virtual time.
     pub lasted: Duration,
 }
 
-/// Leaves the thread as it was, however the work ends.
-struct Leave;
+/// Clears the thread's world, even after a panic.
+struct WorldGuard;
 
-impl Drop for Leave {
+impl Drop for WorldGuard {
     fn drop(&mut self) {
         WORLD.with_borrow_mut(Option::take);
     }
 }
 
-/// Runs `work` in a world of its own on this thread. `told`: everything noted is also printed to standard error.
+/// Runs `work` in a new simulated world on this thread. `verbose` prints every event to standard error.
 ///
 /// # Panics
 /// If this thread is in a world already, or `work` panics.
-pub fn run<T>(seed: u64, told: bool, work: impl Future<Output = T>) -> Run<T> {
-    let world = World { dice: mix(seed), began: None, trace: Sha256::new(), events: 0, told };
+pub fn run<T>(seed: u64, verbose: bool, work: impl Future<Output = T>) -> Run<T> {
+    let world = World { rng: mix(seed), began: None, trace: Sha256::new(), events: 0, verbose };
     let outer = WORLD.with_borrow_mut(|place| place.replace(world));
     assert!(outer.is_none(), "one world at a time on a thread");
-    let _leave = Leave;
+    let _guard = WorldGuard;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .start_paused(true)
@@ -88,26 +87,26 @@ fn with<R>(work: impl FnOnce(&mut World) -> R) -> R {
 }
 
 /// Whether this thread is in a simulated world.
-pub(crate) fn is_here() -> bool {
+pub(crate) fn is_active() -> bool {
     WORLD.with_borrow(Option::is_some)
 }
 
 /// Time since the world began.
 ///
 /// # Panics
-/// Outside a world, like all that follows.
+/// Outside a simulation, as do all functions below.
 pub fn now() -> Duration {
     let began = with(|world| world.began);
     began.map_or(Duration::ZERO, |began| Instant::now() - began)
 }
 
-/// Something happened.
+/// Adds an event to the trace.
 pub fn note(what: std::fmt::Arguments<'_>) {
     let line = format!("{:?} {what}\n", now());
     with(|world| {
         world.events += 1;
         world.trace.update(line.as_bytes());
-        if world.told {
+        if world.verbose {
             eprint!("{line}");
         }
     });
@@ -124,24 +123,24 @@ fn mix(state: u64) -> u64 {
 #[must_use]
 pub fn draw() -> u64 {
     with(|world| {
-        world.dice = world.dice.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        mix(world.dice)
+        world.rng = world.rng.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        mix(world.rng)
     })
 }
 
-/// A number below `sides`, at least 1.
+/// A random number in `0..sides`, or 0 if `sides` is 0.
 #[must_use]
 pub fn roll(sides: u64) -> u64 {
     draw() % sides.max(1)
 }
 
-/// True `per_mille` times of a thousand.
+/// Returns true with a probability of `per_mille` / 1000.
 #[must_use]
 pub fn chance(per_mille: u64) -> bool {
     roll(1_000) < per_mille
 }
 
-/// A time between the two.
+/// A random duration in the inclusive range.
 #[must_use]
 pub fn between(least: Duration, most: Duration) -> Duration {
     let span = u64::try_from(most.saturating_sub(least).as_micros()).unwrap_or(u64::MAX);

@@ -1,5 +1,5 @@
-//! The wire between hosts in a simulated world: calls are late, lost on the way there or back, or cut off by partitions. What one
-//! host says to another arrives in order, as on the one connection that they have.
+//! A simulated network with delays, message loss and partitions. Messages between two hosts stay in order, as on a real
+//! link.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -13,23 +13,23 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::{between, chance, note};
 use crate::ids::{GroupId, RaftNodeId};
 use crate::store::snapshot::SnapshotFile;
-use crate::transport::link::{LinkError, Outgoing, settle};
+use crate::transport::link::{LinkError, PendingCall, deliver_replies};
 use crate::transport::pb;
-use crate::transport::service::{Ports, dispatch};
+use crate::transport::service::{GroupRegistry, dispatch};
 use crate::types::Vote;
 
-/// How the wire is.
+/// The delay and loss of the network.
 #[derive(Debug, Clone, Copy)]
-pub struct Weather {
-    /// The shortest way.
+pub struct NetworkFaults {
+    /// The minimum one-way delay.
     pub least: Duration,
-    /// The longest way.
+    /// The maximum one-way delay.
     pub most: Duration,
-    /// Of a thousand requests, and of a thousand answers, so many are lost.
+    /// The loss rate of requests and of replies, per thousand.
     pub lost_per_mille: u64,
 }
 
-impl Default for Weather {
+impl Default for NetworkFaults {
     fn default() -> Self {
         Self { least: Duration::from_micros(500), most: Duration::from_millis(10), lost_per_mille: 0 }
     }
@@ -37,13 +37,13 @@ impl Default for Weather {
 
 #[derive(Default)]
 struct State {
-    weather: Weather,
-    hosts: BTreeMap<RaftNodeId, Arc<Ports>>,
-    /// Ordered pairs between which nothing passes.
+    network_faults: NetworkFaults,
+    hosts: BTreeMap<RaftNodeId, Arc<GroupRegistry>>,
+    /// Partitioned (sender, receiver) pairs.
     cut: BTreeSet<(RaftNodeId, RaftNodeId)>,
 }
 
-/// All wires of a world. Cloning shares them.
+/// The simulated network. Clones share it.
 #[derive(Clone, Default)]
 pub struct Net(Arc<Mutex<State>>);
 
@@ -54,105 +54,110 @@ impl std::fmt::Debug for Net {
 }
 
 impl Net {
-    /// Changes how the wires are.
-    pub fn set(&self, weather: Weather) {
-        self.0.lock().weather = weather;
+    /// Sets delay and loss.
+    pub fn set(&self, network_faults: NetworkFaults) {
+        self.0.lock().network_faults = network_faults;
     }
 
-    /// Lets nothing pass any more from one host to another.
+    /// Drops all messages in one direction between two hosts.
     pub fn cut(&self, from: RaftNodeId, to: RaftNodeId) {
         self.0.lock().cut.insert((from, to));
     }
 
-    /// Lets everything pass again.
+    /// Removes all partitions.
     pub fn heal(&self) {
         self.0.lock().cut.clear();
     }
 
-    /// Whether what `from` says now would reach `to`.
+    /// Whether `from` can currently reach `to`.
     #[must_use]
     pub fn passes(&self, from: RaftNodeId, to: RaftNodeId) -> bool {
         !self.0.lock().cut.contains(&(from, to))
     }
 
-    pub(crate) fn join(&self, ports: Arc<Ports>) {
-        self.0.lock().hosts.insert(ports.node, ports);
+    pub(crate) fn join(&self, registry: Arc<GroupRegistry>) {
+        self.0.lock().hosts.insert(registry.node, registry);
     }
 
-    /// A host crashed: nothing reaches it any more, and what it still says reaches nobody.
+    /// Disconnects a crashed host in both directions.
     pub fn leave(&self, node: RaftNodeId) {
         self.0.lock().hosts.remove(&node);
     }
 
-    /// How long a message takes on its way, or that it is lost.
-    fn way(&self, from: RaftNodeId, to: RaftNodeId) -> Option<Duration> {
-        let Weather { least, most, lost_per_mille } = self.0.lock().weather;
-        let takes = between(least, most);
-        (self.passes(from, to) && !chance(lost_per_mille)).then_some(takes)
+    /// Draws the delay of a message; `None` if it is lost.
+    fn draw_delay(&self, from: RaftNodeId, to: RaftNodeId) -> Option<Duration> {
+        let NetworkFaults { least, most, lost_per_mille } = self.0.lock().network_faults;
+        let delay = between(least, most);
+        (self.passes(from, to) && !chance(lost_per_mille)).then_some(delay)
     }
 
-    fn host(&self, node: RaftNodeId) -> Option<Arc<Ports>> {
+    fn host(&self, node: RaftNodeId) -> Option<Arc<GroupRegistry>> {
         self.0.lock().hosts.get(&node).cloned()
     }
 
     /// The host of `node`, if it would accept a link from `caller`.
-    fn callee(&self, caller: &Ports, node: RaftNodeId) -> Option<Arc<Ports>> {
+    fn callee(&self, caller: &GroupRegistry, node: RaftNodeId) -> Option<Arc<GroupRegistry>> {
         self.host(node).filter(|host| host.mark.admits(&caller.mark.roster()))
     }
 
-    /// Whether `own` is still the life of its host that the others talk to.
-    fn is_alive(&self, own: &Arc<Ports>) -> bool {
+    /// Whether `own` belongs to the node's current incarnation.
+    fn is_alive(&self, own: &Arc<GroupRegistry>) -> bool {
         self.host(own.node).is_some_and(|current| Arc::ptr_eq(&current, own))
     }
 
     /// Sends a whole snapshot and returns the answer.
     pub(crate) async fn send_snapshot(
         &self,
-        own: &Arc<Ports>,
+        own: &Arc<GroupRegistry>,
         to: RaftNodeId,
         group: GroupId,
         vote: Vote,
         snapshot: &SnapshotFile,
     ) -> Result<Bytes, LinkError> {
-        let lost = || LinkError::Broken("the snapshot was lost on its way".to_owned());
+        let lost = || LinkError::Broken("the snapshot was lost in transit".to_owned());
         let from = own.node;
-        let takes = self.way(from, to).ok_or_else(lost)?;
-        sleep(takes * 3).await;
+        let delay = self.draw_delay(from, to).ok_or_else(lost)?;
+        sleep(delay * 3).await;
         if !self.is_alive(own) || !self.passes(from, to) {
             return Err(lost());
         }
-        let port = self.callee(own, to).and_then(|ports| ports.get(group));
-        let port = port.ok_or_else(|| LinkError::Unreachable("no such host".to_owned()))?;
-        let aside = port.snapshots().aside();
-        let copied = std::fs::copy(snapshot.path(), &aside).and_then(|_| SnapshotFile::open(&aside, group));
+        let handler = self.callee(own, to).and_then(|registry| registry.get(group));
+        let handler = handler.ok_or_else(|| LinkError::Unreachable("no such host".to_owned()))?;
+        let temp_path = handler.snapshots().temp_path();
+        let copied = std::fs::copy(snapshot.path(), &temp_path).and_then(|_| SnapshotFile::open(&temp_path, group));
         let snapshot = copied.map_err(|error| LinkError::Broken(error.to_string()))?;
         note(format_args!("{from}>{to} snapshot of group {group}, {} bytes", snapshot.length()));
-        let answer = port.install(vote, snapshot).await;
-        let takes = self.way(to, from).ok_or_else(lost)?;
-        sleep(takes).await;
+        let answer = handler.install(vote, snapshot).await;
+        let delay = self.draw_delay(to, from).ok_or_else(lost)?;
+        sleep(delay).await;
         answer.map_err(|reason| LinkError::Refused(pb::Refusal::new(reason).explain()))
     }
 
-    /// The task behind one link: takes calls until nobody has any.
-    pub(crate) async fn carry(self, own: Arc<Ports>, to: RaftNodeId, mut calls: mpsc::Receiver<Outgoing>) {
+    /// Drives one link until all senders are dropped.
+    pub(crate) async fn run_link(
+        self,
+        own: Arc<GroupRegistry>,
+        to: RaftNodeId,
+        mut calls: mpsc::Receiver<PendingCall>,
+    ) {
         let from = own.node;
-        let mut there: VecDeque<(Instant, pb::Call)> = VecDeque::new();
+        let mut requests: VecDeque<(Instant, pb::Call)> = VecDeque::new();
         let mut back: VecDeque<(Instant, pb::Answer)> = VecDeque::new();
         let mut waiting = BTreeMap::new();
         let (answers, mut answered) = mpsc::unbounded_channel();
         let mut next_id = 0;
-        let in_order = |last: Option<Instant>, takes: Duration| {
-            let at = Instant::now() + takes;
+        let in_order = |last: Option<Instant>, delay: Duration| {
+            let at = Instant::now() + delay;
             last.map_or(at, |last| last.max(at))
         };
         loop {
             tokio::select! {
                 biased;
-                () = due(there.front().map(|(at, _)| *at)) => {
-                    let Some((_, call)) = there.pop_front() else { continue };
-                    // What was on its way when the wire was cut is lost too.
+                () = due(requests.front().map(|(at, _)| *at)) => {
+                    let Some((_, call)) = requests.pop_front() else { continue };
+                    // A partition also drops messages in flight.
                     let host = (self.passes(from, to) && self.is_alive(&own)).then(|| self.callee(&own, to)).flatten();
-                    note(format_args!("{from}>{to} {call} {}", if host.is_some() { "arrives" } else { "is lost" }, call = told(&call)));
+                    note(format_args!("{from}>{to} {call} {}", if host.is_some() { "arrives" } else { "is lost" }, call = describe(&call)));
                     if let Some(host) = host {
                         dispatch(&host, call, &answers);
                     }
@@ -161,22 +166,22 @@ impl Net {
                     let Some((_, answer)) = back.pop_front() else { continue };
                     if self.passes(to, from) {
                         note(format_args!("{to}>{from} answer {} {:08x}", answer.id, crc32c::crc32c(&answer.body)));
-                        settle(&mut waiting, pb::FromPeer { answers: vec![answer], ..Default::default() });
+                        deliver_replies(&mut waiting, pb::FromPeer { answers: vec![answer], ..Default::default() });
                     }
                 }
                 Some(answer) = answered.recv() => {
-                    if let Some(takes) = self.way(to, from) {
-                        back.push_back((in_order(back.back().map(|(at, _)| *at), takes), answer));
+                    if let Some(delay) = self.draw_delay(to, from) {
+                        back.push_back((in_order(back.back().map(|(at, _)| *at), delay), answer));
                     }
                 }
                 call = calls.recv() => {
-                    let Some(Outgoing { group, kind, body, answer }) = call else { return };
+                    let Some(PendingCall { group, kind, body, answer }) = call else { return };
                     next_id += 1;
-                    waiting.retain(|_, answer: &mut crate::transport::link::Waiting| !answer.is_closed());
+                    waiting.retain(|_, answer: &mut crate::transport::link::ReplySender| !answer.is_closed());
                     waiting.insert(next_id, answer);
-                    if let Some(takes) = self.way(from, to) {
+                    if let Some(delay) = self.draw_delay(from, to) {
                         let call = pb::Call { id: next_id, group: group.0, kind: kind.into(), body };
-                        there.push_back((in_order(there.back().map(|(at, _)| *at), takes), call));
+                        requests.push_back((in_order(requests.back().map(|(at, _)| *at), delay), call));
                     }
                 }
             }
@@ -184,7 +189,7 @@ impl Net {
     }
 }
 
-fn told(call: &pb::Call) -> String {
+fn describe(call: &pb::Call) -> String {
     format!("{:?} {} of group {} {:08x}", call.kind(), call.id, call.group, crc32c::crc32c(&call.body))
 }
 

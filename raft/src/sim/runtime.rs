@@ -1,4 +1,4 @@
-//! The runtime that openraft runs on where worlds may be simulated: tokio's, with randomness from the world if there is one.
+//! openraft's runtime under the feature `sim`: tokio, with seeded randomness inside a simulation.
 
 use std::convert::Infallible;
 use std::io;
@@ -7,16 +7,16 @@ use std::time::Duration;
 use openraft::{AsyncRuntime, OptionalSend, TokioRuntime};
 use rand::{Rng, TryRng};
 
-use super::{draw, is_here};
+use super::{draw, is_active};
 
-/// tokio, with [`Chance`].
+/// tokio, with [`SimRng`].
 #[derive(Debug)]
 pub(crate) struct Runtime(TokioRuntime);
 
-/// The world's dice, or the thread's generator outside.
-pub(crate) struct Chance;
+/// The seeded generator inside a simulation, otherwise the thread's generator.
+pub(crate) struct SimRng;
 
-impl TryRng for Chance {
+impl TryRng for SimRng {
     type Error = Infallible;
 
     fn try_next_u32(&mut self) -> Result<u32, Infallible> {
@@ -25,7 +25,7 @@ impl TryRng for Chance {
     }
 
     fn try_next_u64(&mut self) -> Result<u64, Infallible> {
-        Ok(if is_here() { draw() } else { TokioRuntime::thread_rng().next_u64() })
+        Ok(if is_active() { draw() } else { TokioRuntime::thread_rng().next_u64() })
     }
 
     fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), Infallible> {
@@ -43,7 +43,7 @@ impl AsyncRuntime for Runtime {
     type Instant = <TokioRuntime as AsyncRuntime>::Instant;
     type TimeoutError = <TokioRuntime as AsyncRuntime>::TimeoutError;
     type Timeout<R, T: Future<Output = R> + OptionalSend> = <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
-    type ThreadLocalRng = Chance;
+    type ThreadLocalRng = SimRng;
     type Mpsc = <TokioRuntime as AsyncRuntime>::Mpsc;
     type Watch = <TokioRuntime as AsyncRuntime>::Watch;
     type Oneshot = <TokioRuntime as AsyncRuntime>::Oneshot;
@@ -77,8 +77,8 @@ impl AsyncRuntime for Runtime {
         TokioRuntime::is_panic(join_error)
     }
 
-    fn thread_rng() -> Chance {
-        Chance
+    fn thread_rng() -> SimRng {
+        SimRng
     }
 
     fn new(threads: usize) -> Self {

@@ -1,9 +1,10 @@
-//! The one thread that makes the log durable, for all groups.
-//! It drains what is waiting, writes it to the journal with one sync, and only then tells everyone, in order.
+//! Group commit: one thread makes the logs of all groups durable. Each round drains the job queue, writes it to the
+//! journal with one sync, and then notifies the waiters in order.
 //!
-//! Keeps *Acknowledged is on disk*: nobody is told before the sync returned without an error.
-//! Keeps *A failed sync is final*: after one, everything is refused and nothing is tried again, since the kernel may
-//! have dropped the pages that could not be written.
+//! Invariants:
+//! - *Acknowledged is on disk*: a waiter sees success only after the sync succeeded.
+//! - *A failed sync is final*: all later jobs fail without a retry, because the kernel may have dropped the dirty
+//!   pages.
 
 use std::io;
 use std::sync::Arc;
@@ -21,25 +22,25 @@ use crate::ids::GroupId;
 use crate::metrics;
 use crate::types::Types;
 
-/// What nobody waits for (the committed index, a purge) is made durable with the next round, or after this long.
+/// Lazy writes (the commit index, a purge) are synced with the next round, or after this delay.
 const LAZY_ROUND: Duration = Duration::from_millis(100);
 
-/// What the thread works on.
+/// The storage behind the committer.
 pub(crate) trait Durable: Send + 'static {
-    /// Returns when these writes are on the medium, with all that it was given before.
+    /// Returns once these writes and all earlier ones are durable.
     fn make_durable(&self, bodies: &[Body]) -> io::Result<()>;
     /// Removes a batch of old entries. Returns whether there is more to remove.
     fn purge(&self, group: GroupId, upto: u64) -> io::Result<bool>;
 }
 
 pub(crate) enum Job {
-    /// These entries were written; openraft waits.
+    /// Sync appended entries, then notify openraft.
     Append(Vec<Body>, IOFlushed<Types>),
-    /// This was written, or will be; the sender waits.
+    /// Sync a write, then notify the sender.
     Wait(Body, oneshot::Sender<io::Result<()>>),
-    /// This was written; nobody waits.
+    /// Sync a write eventually.
     Lazy(Body),
-    /// Entries up to and with this index are no longer needed.
+    /// Remove the entries up to and including this index.
     Purge { group: GroupId, upto: u64 },
     /// Make everything durable and end.
     Stop,
@@ -48,14 +49,14 @@ pub(crate) enum Job {
 pub(crate) struct Committer {
     jobs: Queue,
     thread: Mutex<Option<JoinHandle<()>>>,
-    /// Why the first sync that failed did.
+    /// The first sync error.
     fault: Arc<watch::Sender<Option<String>>>,
 }
 
-/// Where jobs go.
+/// The sending end of the job queue.
 enum Queue {
     Thread(Sender<Job>),
-    /// A task that plays the thread in simulated time.
+    /// A task that replaces the thread in a simulation.
     #[cfg(feature = "sim")]
     Task(tokio::sync::mpsc::UnboundedSender<Job>),
 }
@@ -71,16 +72,16 @@ impl Committer {
         Ok(Self { jobs: Queue::Thread(jobs), thread: Mutex::new(Some(thread)), fault })
     }
 
-    /// One whose jobs and faults are the business of a task.
+    /// Creates a committer backed by a simulation task.
     #[cfg(feature = "sim")]
-    pub(crate) fn of_task(
+    pub(crate) fn from_task(
         jobs: tokio::sync::mpsc::UnboundedSender<Job>,
         fault: Arc<watch::Sender<Option<String>>>,
     ) -> Self {
         Self { jobs: Queue::Task(jobs), thread: Mutex::new(None), fault }
     }
 
-    /// The job, if the thread has ended.
+    /// Returns the job if the thread has stopped.
     fn send(&self, job: Job) -> Result<(), Job> {
         match &self.jobs {
             Queue::Thread(jobs) => jobs.send(job).map_err(|unsent| unsent.0),
@@ -89,41 +90,40 @@ impl Committer {
         }
     }
 
-    /// Hands a job over. When the thread has ended, the job comes to an end with an error.
+    /// Queues a job. If the thread has stopped, the job's waiter gets an error.
     pub(crate) fn submit(&self, job: Job) {
         let waiter = match self.send(job) {
             Err(Job::Append(_, done)) => Waiter::Openraft(done),
             Err(Job::Wait(_, done)) => Waiter::Task(done),
             Ok(()) | Err(Job::Lazy(_) | Job::Purge { .. } | Job::Stop) => return,
         };
-        waiter.tell(Err("the log is closed"));
+        waiter.notify(Err("the log is closed"));
     }
 
-    /// Returns when this is on the medium, with all that was handed over before.
+    /// Returns once `body` and all earlier writes are durable.
     pub(crate) async fn durable(&self, body: Body) -> io::Result<()> {
         let (done, answer) = oneshot::channel();
         self.submit(Job::Wait(body, done));
         answer.await.unwrap_or_else(|_| Err(io::Error::other("the log is closed")))
     }
 
-    /// Why nothing can be made durable any more, if so.
+    /// The sync error that stopped the committer, if any.
     pub(crate) fn failed(&self) -> Option<String> {
         self.fault.borrow().clone()
     }
 
-    /// Whether nothing can be made durable any more.
     pub(crate) fn has_failed(&self) -> bool {
         self.fault.borrow().is_some()
     }
 
-    /// The same, to wait for. Closed once the committer is gone.
+    /// Subscribes to [`Self::failed`]. The channel closes when the committer is dropped.
     pub(crate) fn watch_failed(&self) -> watch::Receiver<Option<String>> {
         self.fault.subscribe()
     }
 
-    /// Ends the thread after one more round. Blocks for as long as that takes.
+    /// Stops the thread after a final round. Blocks.
     pub(crate) fn stop(&self) {
-        // A thread that has ended already is what we want.
+        // The thread may have stopped already.
         drop(self.send(Job::Stop));
         if let Some(thread) = self.thread.lock().take()
             && thread.join().is_err()
@@ -135,11 +135,11 @@ impl Committer {
 
 fn run(disk: &impl Durable, queue: &Receiver<Job>, fault: &watch::Sender<Option<String>>) {
     let fsyncs = metrics::fsyncs();
-    // What the next round writes, in the order in which it came.
+    // The writes of the next round, in arrival order.
     let mut bodies: Vec<Body> = Vec::new();
     let mut purges: Vec<(GroupId, u64)> = Vec::new();
     loop {
-        // While old entries wait to be removed, rounds follow each other; otherwise the thread sleeps.
+        // Do not sleep while purges are pending.
         let first = if !bodies.is_empty() || !purges.is_empty() {
             match queue.recv_timeout(if purges.is_empty() { LAZY_ROUND } else { Duration::ZERO }) {
                 Ok(job) => Some(job),
@@ -167,7 +167,7 @@ fn run(disk: &impl Durable, queue: &Receiver<Job>, fault: &watch::Sender<Option<
                 Job::Stop => stop = true,
             }
         }
-        // What says that entries are purged comes before their removal: an older word of it may stand in the journal.
+        // Journal the purge record before removing entries: otherwise a replay could restore an older record.
         let due = !waiting.is_empty() || stop || (!bodies.is_empty() && (idle || !purges.is_empty()));
         if fault.borrow().is_none() && due {
             let began = Instant::now();
@@ -181,7 +181,7 @@ fn run(disk: &impl Durable, queue: &Receiver<Job>, fault: &watch::Sender<Option<
         }
         let failed = fault.borrow().clone();
         for waiter in waiting {
-            waiter.tell(failed.as_deref().map_or(Ok(()), Err));
+            waiter.notify(failed.as_deref().map_or(Ok(()), Err));
         }
         if stop {
             return;
@@ -192,7 +192,7 @@ fn run(disk: &impl Durable, queue: &Receiver<Job>, fault: &watch::Sender<Option<
             match disk.purge(group, upto) {
                 Ok(true) => {}
                 Ok(false) => drop(purges.remove(0)),
-                // What is left over is removed when the group is opened again.
+                // The purge resumes when the group is next opened.
                 Err(error) => {
                     tracing::warn!(%error, %group, upto, "old entries were not removed");
                     purges.remove(0);
@@ -202,18 +202,18 @@ fn run(disk: &impl Durable, queue: &Receiver<Job>, fault: &watch::Sender<Option<
     }
 }
 
-/// Whoever waits for a round.
+/// A caller waiting for a sync.
 pub(crate) enum Waiter {
     Openraft(IOFlushed<Types>),
     Task(oneshot::Sender<io::Result<()>>),
 }
 
 impl Waiter {
-    pub(crate) fn tell(self, result: Result<(), &str>) {
+    pub(crate) fn notify(self, result: Result<(), &str>) {
         let result = result.map_err(|why| io::Error::other(why.to_owned()));
         match self {
             Self::Openraft(done) => done.io_completed(result),
-            // Whoever waited may have gone.
+            // The caller may have been cancelled.
             Self::Task(done) => drop(done.send(result)),
         }
     }
@@ -228,7 +228,7 @@ mod tests {
 
     use super::*;
 
-    /// A disk whose syncs wait for a permit and then do as the permit says.
+    /// A disk whose syncs block until the test supplies their result.
     struct Gate {
         permits: Receiver<io::Result<()>>,
         syncs: Arc<AtomicUsize>,
@@ -264,7 +264,7 @@ mod tests {
         let (committer, permit, syncs) = gated();
         let (done, mut answer) = Types::oneshot();
         committer.submit(Job::Append(Vec::new(), IOFlushed::signal(done)));
-        until("the sync was never asked for", || syncs.load(Ordering::SeqCst) == 1).await;
+        until("the sync never started", || syncs.load(Ordering::SeqCst) == 1).await;
         assert!((&mut answer).now_or_never().is_none(), "acknowledged while the sync was still running");
         permit.send(Ok(())).unwrap();
         answer.await.unwrap().unwrap();
@@ -273,16 +273,16 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_sync_serves_all_who_came_while_the_last_one_ran() {
+    async fn writes_queued_during_a_sync_share_the_next_one() {
         let (committer, permit, syncs) = gated();
-        let ask = || {
+        let submit = || {
             let (done, answer) = oneshot::channel();
             committer.submit(Job::Wait(Body::default(), done));
             answer
         };
-        let first = ask();
-        until("the sync was never asked for", || syncs.load(Ordering::SeqCst) == 1).await;
-        let rest: Vec<_> = (0..50).map(|_| ask()).collect();
+        let first = submit();
+        until("the sync never started", || syncs.load(Ordering::SeqCst) == 1).await;
+        let rest: Vec<_> = (0..50).map(|_| submit()).collect();
         permit.send(Ok(())).unwrap();
         first.await.unwrap().unwrap();
         permit.send(Ok(())).unwrap();

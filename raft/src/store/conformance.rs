@@ -1,5 +1,5 @@
-//! openraft's own conformance suite, on a database that is closed and opened again before every answer about what it
-//! holds: what is only in memory does not count.
+//! Runs openraft's storage conformance suite. The database is reopened before every read, so only persisted data
+//! counts.
 
 use std::fmt::Debug;
 use std::io;
@@ -59,7 +59,7 @@ impl SnapshotWriter for Counter {
     }
 }
 
-/// A log whose database is reopened whenever the suite asks what it holds.
+/// A log that reopens its database before every read.
 #[derive(Clone)]
 struct Reopened {
     config: HostConfig,

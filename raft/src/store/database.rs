@@ -1,6 +1,5 @@
-//! The database under the logs: two ordered trees of bytes, written in batches. In a folder it is sled's; in a simulated world it
-//! lies in memory, with a line between what is synced and what is not.
-//! Decides nothing; `keys.rs` owns the layout, `log.rs` the order of writes.
+//! The log database: two ordered byte trees, backed by sled or by a simulated disk.
+//! `keys.rs` defines the layout and `log.rs` the write order.
 
 use std::fs::File;
 use std::io;
@@ -11,7 +10,7 @@ use sled::IVec;
 
 use super::journal::Journal;
 
-/// Writes in order. Those that remove something are recovered together or not at all; of others a prefix may be.
+/// Ordered writes. A batch with removals is atomic; of an insert-only batch, a crash may leave a prefix.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Batch(Vec<(IVec, Option<IVec>)>);
 
@@ -55,9 +54,9 @@ impl Tree {
     pub(crate) fn apply(&self, batch: Batch) -> io::Result<()> {
         match self {
             Self::Sled(tree) if batch.0.iter().all(|(_, value)| value.is_some()) => {
-                // For a batch of its own sled would write its buffer out twice, through all threads of its pool.
+                // Avoid `sled::Batch`: it makes sled write its buffer twice, through all threads of its pool.
                 batch.0.into_iter().try_for_each(|(key, value)| {
-                    tree.insert(key, value.expect("just looked"))?;
+                    tree.insert(key, value.expect("the batch has only inserts"))?;
                     Ok(())
                 })
             }
@@ -97,7 +96,7 @@ impl Tree {
 type Item = io::Result<(IVec, IVec)>;
 
 /// An iterator over a part of a tree.
-#[cfg_attr(feature = "sim", expect(clippy::large_enum_variant, reason = "the large one is the one of production"))]
+#[cfg_attr(feature = "sim", expect(clippy::large_enum_variant, reason = "production uses only the large variant"))]
 pub(crate) enum Range {
     Sled(sled::Iter),
     #[cfg(feature = "sim")]
@@ -126,10 +125,10 @@ impl DoubleEndedIterator for Range {
     }
 }
 
-/// What the trees lie on.
-pub(crate) enum Medium {
+/// The storage behind the trees.
+pub(crate) enum Backend {
     Folder {
-        /// What makes writes durable. Ends before the database does: its settler holds on to it.
+        /// Declared before `db` so that it drops first: its flusher holds a database handle.
         journal: Mutex<Journal>,
         db: sled::Db,
         _lock: File,
@@ -138,13 +137,13 @@ pub(crate) enum Medium {
     Memory,
 }
 
-impl Medium {
-    /// Leaves the database's threads nothing to do that would keep its file open. Nothing depends on what they wrote: the journal has it.
-    pub(crate) fn come_to_rest(&self) {
+impl Backend {
+    /// Flushes sled so that its threads release the file. Durability relies on the journal, not on this.
+    pub(crate) fn flush(&self) {
         match self {
             Self::Folder { db, .. } => {
                 if let Err(error) = db.flush() {
-                    tracing::warn!(%error, "the log database could not be flushed at its end");
+                    tracing::warn!(%error, "the log database could not be flushed on close");
                 }
             }
             #[cfg(feature = "sim")]

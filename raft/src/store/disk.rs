@@ -12,8 +12,8 @@ pub(crate) fn write_small(path: &Path, content: &[u8]) -> io::Result<()> {
     Ok(quarry_crashsafe::replace_via(path, &path.with_extension("tmp"), content)?)
 }
 
-/// Makes a file, if it is absent, of which each write is on the medium when it returns, as if it had been opened with `O_DSYNC`. What was
-/// written before is synced. Answers whether the file system can do so.
+/// Creates the file if needed, syncs it, and makes all later writes synchronous, as with `O_DSYNC`. Returns whether the
+/// file system supports that.
 pub(crate) fn sync_each_write(path: &Path) -> io::Result<bool> {
     let file = File::options().create(true).truncate(false).write(true).open(path)?;
     file.sync_all()?;

@@ -1,11 +1,11 @@
-//! The journal in front of the database: what somebody waits for goes here in one write and one sync. The database has the same writes
-//! at once, in memory, and makes them durable at leisure.
+//! The write-ahead journal of the log database. It makes a round of writes durable with one write and one sync. The
+//! database holds the same writes in memory and flushes them in the background.
 //!
 //! ```text
-//! <dir>/journal-0, <dir>/journal-1     SPAN bytes each, zero-written when made: a sync then has no sizes or places to store
+//! <dir>/journal-0, <dir>/journal-1     SPAN bytes each, zero-filled at creation so that syncs write no metadata
 //!   0    magic "QRYRAFTJ" | version u32 = 1 | zeros to 512
 //!   512  frames, one after the other
-//! frame  number u64 | bytes u32 | crc u32 | body          crc: CRC-32C of number, bytes and body; numbers count up by one
+//! frame  number u64 | bytes u32 | crc u32 | body    crc: CRC-32C of the other fields; numbers are consecutive
 //! body   writes, one after the other:
 //!        kind u8 | key bytes u8 | value bytes u32 | key | value
 //!        kind 1  the key of tree "log" now has this value
@@ -13,12 +13,13 @@
 //!        kind 3  the log of this key's group ends before this key; no value
 //! ```
 //!
-//! The two files are written in turn. On opening, the frames of both go to the database once more, in order.
+//! The two files alternate. Opening the journal replays the frames of both into the database, in order.
 //!
-//! Keeps *Settled before overwritten*: a file is written anew only when all that it held is durable in the database.
-//! Keeps *A prefix and more*: the database recovers a prefix of what it was given that reaches at least to the beginning of the older file, so
-//! with the frames it holds all that was acknowledged. What it may hold beyond them are entries at the end of a log, and records that
-//! nobody was told of; `log.rs` waits for the journal before it writes anything for which that would not be so.
+//! Invariants:
+//! - *Settled before overwritten*: a file is reused only after the database has flushed all its frames.
+//! - *A prefix and more*: the database recovers a prefix of its writes that reaches at least the start of the older
+//!   file, so the replay restores every acknowledged write. Beyond those it can hold only trailing log entries and
+//!   unacknowledged records; `log.rs` waits for the journal before any other kind of write.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -35,14 +36,14 @@ use crate::machine::MAX_COMMAND_BYTES;
 const MAGIC: &[u8; 8] = b"QRYRAFTJ";
 const VERSION: u32 = 1;
 const FRAMES_AT: usize = 512;
-/// Bytes of one file: opening the folder replays at most two of them, and the database is flushed as often as one is full.
+/// The size of one file. It bounds the replay (two files) and sets the database's flush interval (one file).
 const SPAN: usize = 512 << 10;
 const FRAME_HEAD: usize = 16;
 const WRITE_HEAD: usize = 6;
 // One entry with its keys fits in a frame, many times over.
 const _: () = assert!(8 * (MAX_COMMAND_BYTES + 4096) < SPAN - FRAMES_AT);
 
-/// What one write does.
+/// The type of a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum Kind {
@@ -109,13 +110,13 @@ fn length(body: &[u8]) -> u32 {
     u32::try_from(body.len()).expect("a frame is shorter than its file")
 }
 
-/// A frame as it was found.
+/// A frame read from a file.
 struct Frame<'a> {
     number: u64,
     body: &'a [u8],
 }
 
-/// The frames of one file, up to the first that is not whole or not the next one.
+/// Parses the frames of one file, up to the first torn or out-of-sequence one.
 fn frames(file: &[u8]) -> Vec<Frame<'_>> {
     let mut found: Vec<Frame<'_>> = Vec::new();
     let mut rest = file.get(FRAMES_AT..).unwrap_or_default();
@@ -136,26 +137,26 @@ fn frames(file: &[u8]) -> Vec<Frame<'_>> {
     found
 }
 
-/// Makes durable, elsewhere, all that was written so far.
-pub(crate) type Settle = Box<dyn FnMut() -> io::Result<()> + Send>;
+/// Makes all writes so far durable in the database.
+pub(crate) type FlushFn = Box<dyn FnMut() -> io::Result<()> + Send>;
 
-/// What the journal of a folder held when it was opened.
+/// An opened journal that has not been replayed yet.
 pub(crate) struct Opened {
     files: [File; 2],
     content: [Vec<u8>; 2],
 }
 
 impl Opened {
-    /// Opens the two files, or makes them.
+    /// Opens or creates the two files.
     pub(crate) fn open(dir: &Path) -> io::Result<Self> {
         let [(first, of_first), (second, of_second)] = [open_file(&path(dir, 0))?, open_file(&path(dir, 1))?];
         Ok(Self { files: [first, second], content: [of_first, of_second] })
     }
 
-    /// Tells every write that is in the files, in order. Answers where to go on.
+    /// Passes every write to `each`, in order. Returns the file to write next and the next frame number.
     ///
     /// # Errors
-    /// When frames are missing between the files, and those of `each`.
+    /// If frames are missing between the files, or if `each` fails.
     fn replay(&self, mut each: impl FnMut(Kind, &[u8], &[u8]) -> io::Result<()>) -> io::Result<(usize, u64)> {
         let mut found =
             self.content.each_ref().map(|content| frames(content)).into_iter().enumerate().collect::<Vec<_>>();
@@ -168,20 +169,20 @@ impl Opened {
             last = frame.number;
             writes(frame.body, &mut each)?;
         }
-        // The older file is free once all this has settled.
+        // The older file is reusable once the database is flushed.
         Ok((found[0].0, last + 1))
     }
 
-    /// Brings the database up to date with `each`, has it settle, and begins.
+    /// Replays the journal through `each`, flushes the database, and returns the writable journal.
     pub(crate) fn begin(
         self,
         each: impl FnMut(Kind, &[u8], &[u8]) -> io::Result<()>,
-        mut settle: Settle,
+        mut flush: FlushFn,
         disk: Arc<dyn DiskSync>,
     ) -> io::Result<Journal> {
         let (current, next) = self.replay(each)?;
-        settle()?;
-        Ok(Journal { files: self.files, current, at: FRAMES_AT, next, settler: Settler::start(settle)?, disk })
+        flush()?;
+        Ok(Journal { files: self.files, current, at: FRAMES_AT, next, flusher: Flusher::start(flush)?, disk })
     }
 }
 
@@ -214,21 +215,21 @@ fn open_file(path: &Path) -> io::Result<(File, Vec<u8>)> {
 /// The open journal.
 pub(crate) struct Journal {
     files: [File; 2],
-    /// Which file is written.
+    /// The index of the active file.
     current: usize,
-    /// Where its next frame goes.
+    /// The offset of the next frame.
     at: usize,
     /// The number of the next frame.
     next: u64,
-    settler: Settler,
+    flusher: Flusher,
     disk: Arc<dyn DiskSync>,
 }
 
 impl Journal {
-    /// Returns when these writes are on the medium. Each body is recovered whole or not at all.
+    /// Returns once these writes are durable. Each body is atomic.
     ///
     /// # Errors
-    /// Those of the disk, of the database's settling too. The journal must not be used after one.
+    /// If a write, a sync or the database flush fails. The journal must not be used afterwards.
     pub(crate) fn write(&mut self, bodies: &[Body]) -> io::Result<()> {
         let mut out = Vec::with_capacity(bodies.iter().map(|body| FRAME_HEAD + body.0.len()).sum());
         for Body(body) in bodies.iter().filter(|body| !body.0.is_empty()) {
@@ -238,7 +239,7 @@ impl Journal {
             if self.at + out.len() + FRAME_HEAD + body.len() > SPAN {
                 self.put(&out)?;
                 out.clear();
-                self.turn()?;
+                self.switch_file()?;
             }
             out.extend_from_slice(&self.next.to_le_bytes());
             out.extend_from_slice(&length(body).to_le_bytes());
@@ -256,62 +257,62 @@ impl Journal {
         self.disk.sync_data(file)
     }
 
-    /// Goes on in the other file, whose frames have settled, and has those of this one settle.
-    fn turn(&mut self) -> io::Result<()> {
-        self.settler.finish()?;
-        self.settler.begin();
+    /// Switches to the other file once its frames are flushed, and starts a flush for the full file.
+    fn switch_file(&mut self) -> io::Result<()> {
+        self.flusher.finish()?;
+        self.flusher.begin();
         self.current = 1 - self.current;
         self.at = FRAMES_AT;
         Ok(())
     }
 }
 
-/// A thread that has the database make its writes durable while the journal goes on.
-struct Settler {
-    /// None once it is to end.
-    asks: Option<Sender<()>>,
-    answers: Receiver<io::Result<()>>,
-    under_way: bool,
+/// A thread that flushes the database in the background.
+struct Flusher {
+    /// Dropped to stop the thread.
+    requests: Option<Sender<()>>,
+    results: Receiver<io::Result<()>>,
+    in_progress: bool,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Settler {
-    fn start(mut settle: Settle) -> io::Result<Self> {
-        let (asks, asked) = channel();
-        let (answer, answers) = channel();
-        let thread = std::thread::Builder::new().name("raft-settler".to_owned()).spawn(move || {
-            while let Ok(()) = asked.recv() {
-                // Whoever asked may be gone.
-                drop(answer.send(settle()));
+impl Flusher {
+    fn start(mut flush: FlushFn) -> io::Result<Self> {
+        let (requests, request_receiver) = channel();
+        let (result_sender, results) = channel();
+        let thread = std::thread::Builder::new().name("raft-flusher".to_owned()).spawn(move || {
+            while let Ok(()) = request_receiver.recv() {
+                // The journal may have been dropped.
+                drop(result_sender.send(flush()));
             }
         })?;
-        Ok(Self { asks: Some(asks), answers, under_way: false, thread: Some(thread) })
+        Ok(Self { requests: Some(requests), results, in_progress: false, thread: Some(thread) })
     }
 
     fn begin(&mut self) {
-        if let Some(asks) = &self.asks {
-            // A thread that has ended answers nothing, which `finish` finds out.
-            asks.send(()).ok();
+        if let Some(requests) = &self.requests {
+            // `finish` detects a dead thread.
+            requests.send(()).ok();
         }
-        self.under_way = true;
+        self.in_progress = true;
     }
 
-    /// Waits for what was begun, for as long as the disk takes.
+    /// Waits for the flush in progress, if any.
     fn finish(&mut self) -> io::Result<()> {
-        if !std::mem::take(&mut self.under_way) {
+        if !std::mem::take(&mut self.in_progress) {
             return Ok(());
         }
-        self.answers.recv().unwrap_or_else(|_| Err(io::Error::other("the settler thread panicked")))
+        self.results.recv().unwrap_or_else(|_| Err(io::Error::other("the flusher thread panicked")))
     }
 }
 
-impl Drop for Settler {
+impl Drop for Flusher {
     fn drop(&mut self) {
-        drop(self.asks.take());
+        drop(self.requests.take());
         if let Some(thread) = self.thread.take()
             && thread.join().is_err()
         {
-            tracing::error!("the settler thread panicked");
+            tracing::error!("the flusher thread panicked");
         }
     }
 }
@@ -325,13 +326,13 @@ mod tests {
 
     type Seen = Vec<(Kind, Vec<u8>, Vec<u8>)>;
 
-    fn begin(dir: &Path, settle: impl FnMut() -> io::Result<()> + Send + 'static) -> (Journal, Seen) {
+    fn begin(dir: &Path, flush: impl FnMut() -> io::Result<()> + Send + 'static) -> (Journal, Seen) {
         let mut seen = Seen::new();
         let each = |kind, key: &[u8], value: &[u8]| {
             seen.push((kind, key.to_vec(), value.to_vec()));
             Ok(())
         };
-        let journal = Opened::open(dir).unwrap().begin(each, Box::new(settle), Arc::new(Fdatasync)).unwrap();
+        let journal = Opened::open(dir).unwrap().begin(each, Box::new(flush), Arc::new(Fdatasync)).unwrap();
         (journal, seen)
     }
 
@@ -344,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_is_told_again_in_order() {
+    fn writes_are_replayed_in_order() {
         let dir = tempfile::tempdir().unwrap();
         let (mut journal, seen) = begin(dir.path(), || Ok(()));
         assert_eq!(seen, []);
@@ -359,44 +360,44 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_overwritten_that_has_not_settled() {
-        // Lives end at any point of the two files. Whatever had not settled by then is told again.
+    fn unflushed_frames_are_never_overwritten() {
+        // Runs end at varying offsets in both files. Every unflushed write must be replayed.
         let dir = tempfile::tempdir().unwrap();
         let written = Arc::new(Mutex::new(0_u32));
-        let settled = Arc::new(Mutex::new(0_u32));
-        let mut turns = 0;
-        for life in 0..40_u32 {
-            let settle = {
-                let (written, settled) = (Arc::clone(&written), Arc::clone(&settled));
+        let flushed = Arc::new(Mutex::new(0_u32));
+        let mut switches = 0;
+        for run in 0..40_u32 {
+            let flush = {
+                let (written, flushed) = (Arc::clone(&written), Arc::clone(&flushed));
                 move || {
-                    *settled.lock() = *written.lock();
+                    *flushed.lock() = *written.lock();
                     Ok(())
                 }
             };
-            let settled_before = *settled.lock();
-            let (mut journal, seen) = begin(dir.path(), settle);
-            let told = numbers(&seen);
-            assert!(told.windows(2).all(|pair| pair[0] + 1 == pair[1]), "{told:?}");
+            let flushed_before = *flushed.lock();
+            let (mut journal, seen) = begin(dir.path(), flush);
+            let replayed = numbers(&seen);
+            assert!(replayed.windows(2).all(|pair| pair[0] + 1 == pair[1]), "{replayed:?}");
             let last = *written.lock();
-            assert_eq!(told.last().copied().unwrap_or(0), last, "life {life}: the last writes are lost");
+            assert_eq!(replayed.last().copied().unwrap_or(0), last, "run {run}: the last writes are lost");
             assert!(
-                told.first().is_none_or(|first| *first <= settled_before + 1),
-                "life {life}: {settled_before} settled, {told:?}"
+                replayed.first().is_none_or(|first| *first <= flushed_before + 1),
+                "run {run}: {flushed_before} flushed, {replayed:?}"
             );
-            for step in 0..(life * 7) % 61 {
+            for step in 0..(run * 7) % 61 {
                 let number = *written.lock() + 1;
                 // The database has a write before the journal does.
                 *written.lock() = number;
                 let before = journal.current;
                 journal.write(&[put(number, ((step * 9_973) % 40_000) as usize)]).unwrap();
-                turns += u32::from(before != journal.current);
+                switches += u32::from(before != journal.current);
             }
         }
-        assert!(turns > 5, "the files were hardly ever exchanged: {turns} times");
+        assert!(switches > 5, "the files were hardly ever exchanged: {switches} times");
     }
 
     #[test]
-    fn a_frame_that_is_torn_anywhere_ends_the_journal_before_it() {
+    fn replay_stops_at_a_torn_frame() {
         let dir = tempfile::tempdir().unwrap();
         let (mut journal, _) = begin(dir.path(), || Ok(()));
         journal.write(&[put(1, 10), put(2, 20), put(3, 30)]).unwrap();
@@ -418,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_that_are_missing_in_the_middle_are_damage() {
+    fn a_gap_between_frames_is_reported_as_damage() {
         let dir = tempfile::tempdir().unwrap();
         let (mut journal, _) = begin(dir.path(), || Ok(()));
         let mut number = 0;
@@ -435,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn a_database_that_does_not_settle_ends_the_journal() {
+    fn a_failed_database_flush_fails_the_journal() {
         let dir = tempfile::tempdir().unwrap();
         let mut calls = 0;
         let (mut journal, _) = begin(dir.path(), move || {
@@ -448,7 +449,7 @@ mod tests {
     }
 
     #[test]
-    fn another_version_and_a_file_that_is_cut_short_are_refused() {
+    fn unknown_versions_and_truncated_files_are_refused() {
         let dir = tempfile::tempdir().unwrap();
         drop(Opened::open(dir.path()).unwrap());
         let file = OpenOptions::new().write(true).open(path(dir.path(), 1)).unwrap();

@@ -7,8 +7,8 @@
 //! tree "meta"  key    group u32 BE | kind u8
 //!              value  version u8 = 1 | postcard(record of the kind)
 //!                     kind 1 vote       VoteRecord
-//!                     kind 2 committed  PlaceRecord
-//!                     kind 3 purged     PlaceRecord
+//!                     kind 2 committed  PositionRecord
+//!                     kind 3 purged     PositionRecord
 //! ```
 //!
 //! Keys are big-endian because the database sorts bytes. The records are ours and not openraft's, so that a new
@@ -47,13 +47,13 @@ pub(crate) enum MetaKind {
     Purged = 3,
 }
 
-/// Every group that has a vote, a log or a purged one in these keys of the two trees.
+/// The group in a key of either tree.
 pub(crate) fn group_of(key: &[u8]) -> io::Result<GroupId> {
     let group = key.first_chunk::<4>().ok_or_else(|| damaged("key", &"too short"))?;
     Ok(GroupId(u32::from_be_bytes(*group)))
 }
 
-/// Before every key of the groups from `group` on, and after every key there is.
+/// The key range from `group` to the end of the tree.
 pub(crate) fn from_group(group: u32) -> std::ops::RangeInclusive<[u8; 13]> {
     log_key(GroupId(group), 0, 0)..=[u8::MAX; 13]
 }
@@ -81,21 +81,21 @@ impl From<VoteRecord> for Vote {
     }
 }
 
-/// A place in a log: the term and index of one entry.
+/// The term and index of an entry.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct PlaceRecord {
+pub(crate) struct PositionRecord {
     term: u64,
     index: u64,
 }
 
-impl From<&LogId> for PlaceRecord {
+impl From<&LogId> for PositionRecord {
     fn from(id: &LogId) -> Self {
         Self { term: term_of(id), index: id.index() }
     }
 }
 
-impl From<PlaceRecord> for LogId {
-    fn from(record: PlaceRecord) -> Self {
+impl From<PositionRecord> for LogId {
+    fn from(record: PositionRecord) -> Self {
         log_id(record.term, record.index)
     }
 }
@@ -142,19 +142,19 @@ impl TryFrom<MembersRecord> for Membership<u64, BasicNode> {
     }
 }
 
-/// What a snapshot says about itself, besides the state.
+/// The metadata of a snapshot.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct SnapshotRecord {
-    pub(crate) last: Option<PlaceRecord>,
-    pub(crate) members_at: Option<PlaceRecord>,
+    pub(crate) last: Option<PositionRecord>,
+    pub(crate) members_at: Option<PositionRecord>,
     pub(crate) members: MembersRecord,
 }
 
 impl SnapshotRecord {
     pub(crate) fn new(last: Option<&LogId>, members: &StoredMembership) -> Self {
         Self {
-            last: last.map(PlaceRecord::from),
-            members_at: members.log_id().as_ref().map(PlaceRecord::from),
+            last: last.map(PositionRecord::from),
+            members_at: members.log_id().as_ref().map(PositionRecord::from),
             members: members.membership().into(),
         }
     }
@@ -169,7 +169,7 @@ fn damaged(what: &str, error: &dyn std::fmt::Display) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("{what} on disk does not decode: {error}"))
 }
 
-/// Sorts before every part of the entry.
+/// The key of one part of an entry.
 pub(crate) fn log_key(group: GroupId, index: u64, part: u8) -> [u8; 13] {
     let mut key = [0; 13];
     key[..4].copy_from_slice(&group.0.to_be_bytes());
@@ -226,7 +226,7 @@ pub(crate) fn encode_entry(entry: &Entry) -> io::Result<Vec<Vec<u8>>> {
     Ok(parts)
 }
 
-/// Puts entries together again from their parts.
+/// Reassembles an entry from its parts.
 pub(crate) struct EntryReader {
     index: u64,
     bytes: Vec<u8>,
@@ -258,7 +258,10 @@ impl EntryReader {
 
     pub(crate) fn finish(self) -> io::Result<Entry> {
         if self.parts_left != 0 {
-            return Err(damaged("log entry", &format!("{} parts of {} are missing", self.parts_left, self.index)));
+            return Err(damaged(
+                "log entry",
+                &format!("entry {} is incomplete (missing parts: {})", self.index, self.parts_left),
+            ));
         }
         let record: LogRecord = postcard::from_bytes(&self.bytes).map_err(|error| damaged("log entry", &error))?;
         let payload = match record.payload {
@@ -285,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_of_any_length_is_cut_into_short_values_and_comes_back_whole() {
+    fn entries_of_any_length_round_trip_in_parts() {
         for length in [0, 1, 4_000, 4_090, 4_096, 4_097, 9_000, MAX_COMMAND_BYTES] {
             let entry =
                 Entry { log_id: log_id(7, 9), payload: EntryPayload::Normal(Command(Bytes::from(vec![7; length]))) };
@@ -297,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn members_and_votes_come_back_as_they_were() {
+    fn members_and_votes_round_trip() {
         let members = Membership::new(
             vec![BTreeSet::from([1, 2]), BTreeSet::from([2, 3])],
             BTreeMap::from([1, 2, 3, 4].map(|id| (id, BasicNode::new(format!("host-{id}:1"))))),

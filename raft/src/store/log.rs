@@ -1,10 +1,11 @@
-//! One group's log and vote, as openraft wants them.
-//! Decides what is written in which order; the committer decides when it is durable.
+//! One group's log and vote, implementing openraft's storage traits. This module orders the writes; the committer makes
+//! them durable.
 //!
-//! Keeps *One order*: votes and entries go to the database, and then to the committer, in the order in which openraft
-//! asks; the database recovers a prefix of it.
-//! Keeps *Readable at once*: an entry can be read when `append` returns. A tail of the log stays in memory, so that
-//! replication and applying do not read the database.
+//! Invariants:
+//! - *One order*: votes and entries reach the database, then the committer, in openraft's order. The database recovers
+//!   a prefix of that order.
+//! - *Readable at once*: an entry is readable when `append` returns. The log's tail is cached, so that replication and
+//!   the apply loop do not read the database.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -19,12 +20,12 @@ use parking_lot::RwLock;
 use super::committer::Job;
 use super::database::Batch;
 use super::journal::{Body, Kind};
-use super::keys::{self, EntryReader, MetaKind, PlaceRecord, VoteRecord};
+use super::keys::{self, EntryReader, MetaKind, PositionRecord, VoteRecord};
 use super::{Open, Store, cut};
 use crate::ids::GroupId;
 use crate::types::{Entry, LogId, Types, Vote};
 
-/// How much of a log's end stays in memory.
+/// Limits of the cached tail.
 const TAIL_ENTRIES: usize = 1_024;
 const TAIL_BYTES: usize = 1 << 20;
 /// About how many bytes of entries one read for replication returns.
@@ -41,11 +42,11 @@ pub(crate) struct GroupLog {
 struct State {
     vote: Option<Vote>,
     purged: Option<LogId>,
-    /// Where the log begins while nothing was purged: at 0, unless openraft's tests want otherwise.
-    begins: u64,
+    /// The first index before any purge: 0, except in openraft's tests.
+    first_index: u64,
     /// The last entry, or `purged` if there is none.
     last: Option<LogId>,
-    /// The end of the log without gaps, up to and with `last`.
+    /// The cached contiguous tail, up to and including `last`.
     tail: BTreeMap<u64, Entry>,
     tail_bytes: usize,
 }
@@ -62,13 +63,13 @@ impl GroupLog {
     pub(crate) fn open(store: &Arc<Store>, group: GroupId) -> io::Result<Self> {
         let state = store.with(|open| {
             let vote = read_meta::<VoteRecord>(open, group, MetaKind::Vote)?.map(Vote::from);
-            let purged = read_meta::<PlaceRecord>(open, group, MetaKind::Purged)?.map(LogId::from);
+            let purged = read_meta::<PositionRecord>(open, group, MetaKind::Purged)?.map(LogId::from);
             let all = keys::log_key(group, 0, 0)..=keys::log_key(group, u64::MAX, u8::MAX);
-            let begins = match open.log.keys(all.clone()).next().transpose()? {
+            let first_index = match open.log.keys(all.clone()).next().transpose()? {
                 Some(key) => keys::index_of(&key)?,
                 None => 0,
             };
-            drop_half_entry(open, group)?;
+            remove_partial_entry(open, group)?;
             let last = match open.log.keys(all).next_back().transpose()? {
                 Some(key) => Some(keys::index_of(&key)?),
                 None => None,
@@ -77,29 +78,29 @@ impl GroupLog {
                 Some(index) => Some(read_database(open, group, index, index)?.remove(0).log_id),
                 None => purged,
             };
-            Ok(State { vote, purged, begins, last, tail: BTreeMap::new(), tail_bytes: 0 })
+            Ok(State { vote, purged, first_index, last, tail: BTreeMap::new(), tail_bytes: 0 })
         })?;
         if let Some(purged) = &state.purged {
-            // A purge may have been cut short.
+            // Resume a purge that a crash may have interrupted.
             store.committer().submit(Job::Purge { group, upto: purged.index() });
         }
         Ok(Self { group, store: Arc::clone(store), state: Arc::new(RwLock::new(state)) })
     }
 
     /// The vote, the last entry purged and the last entry.
-    pub(crate) fn stand(&self) -> (Option<Vote>, Option<LogId>, Option<LogId>) {
+    pub(crate) fn summary(&self) -> (Option<Vote>, Option<LogId>, Option<LogId>) {
         let state = self.state.read();
         (state.vote, state.purged, state.last)
     }
 
     /// The last entry that is known to be committed.
     pub(crate) fn committed(&self) -> io::Result<Option<LogId>> {
-        let committed = self.store.with(|open| read_meta::<PlaceRecord>(open, self.group, MetaKind::Committed))?;
-        // The log is written before the index, and recovered in that order; a smaller one would still be true.
+        let committed = self.store.with(|open| read_meta::<PositionRecord>(open, self.group, MetaKind::Committed))?;
+        // Entries are written and recovered before the commit index. Clamping is safe: a lower index is valid too.
         Ok(committed.map(LogId::from).min(self.state.read().last))
     }
 
-    /// Writes to the database; what it answers goes to the committer.
+    /// Writes a record to the database and returns the journal body for the committer.
     fn write_meta(&self, kind: MetaKind, record: &impl serde::Serialize) -> io::Result<Body> {
         let (key, value) = (keys::meta_key(self.group, kind), keys::encode_meta(record)?);
         let body = Body::of(Kind::Meta, &key, &value);
@@ -109,9 +110,9 @@ impl GroupLog {
 
     /// Entries of `from..=to` that the log contains; stops early once `limit` bytes were read.
     pub(crate) fn read(&self, from: u64, to: u64, limit: usize) -> io::Result<Vec<Entry>> {
-        // Held until all is read, so that a read shows one moment.
+        // Hold the lock throughout for a consistent view.
         let state = self.state.read();
-        let first = state.purged.as_ref().map_or(state.begins, |purged| purged.index() + 1);
+        let first = state.purged.as_ref().map_or(state.first_index, |purged| purged.index() + 1);
         let (from, to) = (from.max(first), state.last.as_ref().map(LogId::index).map_or(0, |last| last.min(to)));
         if from > to || state.last.is_none() {
             return Ok(Vec::new());
@@ -121,7 +122,7 @@ impl GroupLog {
         let mut next = from;
         let mut bytes = 0;
         while next < tail_from && next <= to && bytes < limit {
-            // In steps, so that a long read does not hold more than it returns.
+            // Read in chunks to bound memory use.
             let upto = to.min(tail_from - 1).min(next.saturating_add(255));
             for entry in self.store.with(|open| read_database(open, self.group, next, upto))? {
                 if bytes < limit {
@@ -154,9 +155,9 @@ fn missing(group: GroupId, index: u64) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("entry {index} of group {group} is missing from the log"))
 }
 
-/// The process may have ended within an entry that it wrote: the database then has some of its parts. Nobody was told of such an entry, or the
-/// journal would have brought back the others, and it is the last one written.
-fn drop_half_entry(open: &Open, group: GroupId) -> io::Result<()> {
+/// Removes a last entry that a crash left partially written. It was never acknowledged, or the journal would have
+/// restored its other parts.
+fn remove_partial_entry(open: &Open, group: GroupId) -> io::Result<()> {
     let all = keys::log_key(group, 0, 0)..=keys::log_key(group, u64::MAX, u8::MAX);
     let Some(last) = open.log.keys(all).next_back().transpose()? else { return Ok(()) };
     let index = keys::index_of(&last)?;
@@ -247,11 +248,10 @@ impl RaftLogStorage<Types> for GroupLog {
         self.store.committer().durable(body).await
     }
 
-    /// Becomes durable with the next round, at most a tenth of a second later: an older value only means that more is
-    /// learnt from the leader after a restart.
+    /// Syncs lazily, within 100 ms. A stale commit index is safe: the leader sends the current one after a restart.
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         if let Some(committed) = committed {
-            let body = self.write_meta(MetaKind::Committed, &PlaceRecord::from(&committed))?;
+            let body = self.write_meta(MetaKind::Committed, &PositionRecord::from(&committed))?;
             self.store.committer().submit(Job::Lazy(body));
         }
         Ok(())
@@ -282,7 +282,7 @@ impl RaftLogStorage<Types> for GroupLog {
             let mut state = self.state.write();
             self.store.with(|open| open.log.apply(batch))?;
             if state.last.is_none() {
-                state.begins = entries.first().map_or(0, |first| first.log_id.index());
+                state.first_index = entries.first().map_or(0, |first| first.log_id.index());
             }
             for entry in entries {
                 state.last = Some(entry.log_id);
@@ -298,7 +298,7 @@ impl RaftLogStorage<Types> for GroupLog {
         Ok(())
     }
 
-    /// The journal first: if the database lost entries that the journal still holds some of, opening would bring back those alone.
+    /// Writes the journal first. Otherwise a replay could restore some of the removed entries and leave a gap.
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
         let from = last.as_ref().map_or(0, |last| last.index() + 1);
         self.store.committer().durable(Body::of(Kind::Cut, &keys::log_key(self.group, from, 0), &[])).await?;
@@ -310,10 +310,10 @@ impl RaftLogStorage<Types> for GroupLog {
         Ok(())
     }
 
-    /// What is purged cannot be read from here on; the committer removes it. When nothing is left, the next entry may leave a gap behind the
-    /// last: it must not be in the database before the journal knows why.
+    /// Hides the purged entries immediately; the committer removes them later. If the log becomes empty, the next entry
+    /// may follow a gap, so the purge record must be durable before that entry reaches the database.
     async fn purge(&mut self, upto: LogId) -> Result<(), io::Error> {
-        let body = self.write_meta(MetaKind::Purged, &PlaceRecord::from(&upto))?;
+        let body = self.write_meta(MetaKind::Purged, &PositionRecord::from(&upto))?;
         let whole = self.state.read().last.as_ref().is_none_or(|last| last.index() <= upto.index());
         if whole {
             self.store.committer().durable(body).await?;

@@ -1,23 +1,23 @@
-//! A node's folder: who owns it, and the database of logs and votes in it.
+//! A node's folder: its ownership, and the database of logs and votes.
 //!
 //! ```text
 //! <dir>/FORMAT                    "quarry-raft 2\nnode 3\n", and "generation 2\n" if it is not the first
 //! <dir>/LOCK                      locked while a process uses the folder
 //! <dir>/MARK                      the folder's id, and whether it is a member's (mark.rs)
-//! <dir>/log/                      sled database (keys.rs); what a crash left unfinished in it goes first (unfinished.rs)
-//! <dir>/journal-{0,1}             its latest writes, synced before anyone is told (journal.rs)
-//! <dir>/snapshots/group-<g>/      snapshot files (snapshot.rs), and one that arrives (arrival.rs)
+//! <dir>/log/                      sled database (keys.rs); crash leftovers are removed first (unfinished.rs)
+//! <dir>/journal-{0,1}             its latest writes, synced before they are acknowledged (journal.rs)
+//! <dir>/snapshots/group-<g>/      snapshot files (snapshot.rs) and a partial transfer (incoming.rs)
 //! ```
 //!
-//! The database holds logs and votes only, and is durable up to what the journal still holds. State machines live in memory: in the same database they make it grow
-//! without bound.
+//! The database holds only logs and votes; the journal covers its unflushed writes. State machines live in memory,
+//! because storing them in sled makes it grow without bound.
 
-pub(crate) mod arrival;
 pub(crate) mod committer;
 #[cfg(test)]
 mod conformance;
 pub(crate) mod database;
 pub(crate) mod disk;
+pub(crate) mod incoming;
 pub(crate) mod journal;
 pub(crate) mod keys;
 pub(crate) mod log;
@@ -40,15 +40,15 @@ use std::time::Duration;
 use parking_lot::{Mutex, RwLock};
 
 use crate::config::HostConfig;
-use crate::error::{Doing, RaftError};
+use crate::error::{IoContext, RaftError};
 use crate::generation::{self, Generation};
 use crate::ids::{GroupId, RaftNodeId};
 use committer::{Committer, Durable};
-use database::{Batch, Medium, Tree};
+use database::{Backend, Batch, Tree};
 use journal::{Body, Kind, Opened};
 
 const FORMAT: &str = "quarry-raft 2";
-/// A folder from before there was a journal: its database alone is durable.
+/// The older format, which has no journal.
 const FORMAT_WITHOUT_JOURNAL: &str = "quarry-raft 1";
 /// How many keys one batch of a purge removes.
 const REMOVE_BATCH: usize = 1_000;
@@ -57,7 +57,7 @@ const REMOVE_BATCH: usize = 1_000;
 pub(crate) struct Open {
     pub(crate) log: Tree,
     pub(crate) meta: Tree,
-    medium: Medium,
+    backend: Backend,
 }
 
 /// Shared with the committer thread.
@@ -65,7 +65,7 @@ struct Files {
     open: RwLock<Option<Open>>,
 }
 
-/// How often and after which pause the database is tried again that was closed a moment ago.
+/// Retry limit and pause for opening a database that is still closing.
 const CLOSING_TRIES: u32 = 100;
 const CLOSING_PAUSE: Duration = Duration::from_millis(20);
 
@@ -80,14 +80,15 @@ pub(crate) struct Store {
 impl Store {
     pub(crate) fn open(config: &HostConfig) -> Result<Self, RaftError> {
         let dir = config.dir.clone();
-        disk::create_dir_all(&dir).doing(|| format!("make {}", dir.display()))?;
+        disk::create_dir_all(&dir).context(|| format!("make {}", dir.display()))?;
         let lock = lock(&dir)?;
         let (found, generation) = check_format(&dir, config.node)?;
         let path = dir.join("log");
         let open = || -> io::Result<Open> {
             unfinished::clear(&dir)?;
             disk::create_dir_all(&path)?;
-            // The database takes `sync_file_range` for a sync: it reuses places, and recovers, as if all that it wrote before were on the medium.
+            // sled treats `sync_file_range` as a sync: its space reuse and recovery assume that earlier writes are
+            // durable.
             if !disk::sync_each_write(&path.join("db"))? {
                 tracing::warn!(
                     dir = %path.display(),
@@ -105,36 +106,36 @@ impl Store {
             disk::sync_dir(&path)?;
             disk::sync_dir(&dir)?;
             let (log, meta) = (Tree::Sled(log), Tree::Sled(meta));
-            // A second handle of the database file: its own `flush` only asks for write-out, which is not safe from power loss.
+            // Sync through a second handle: sled's `flush` only starts write-out, which a power loss can undo.
             let (file, flushed, sync) = (File::open(path.join("db"))?, db.clone(), Arc::clone(&config.disk));
-            let settle = move || {
+            let flush = move || {
                 flushed.flush()?;
                 sync.sync_data(&file)
             };
-            let again = |kind, key: &[u8], value: &[u8]| write_again(&log, &meta, kind, key, value);
-            let journal = Opened::open(&dir)?.begin(again, Box::new(settle), Arc::clone(&config.disk))?;
-            let medium = Medium::Folder { journal: Mutex::new(journal), db, _lock: lock };
-            Ok(Open { log, meta, medium })
+            let replay = |kind, key: &[u8], value: &[u8]| replay_write(&log, &meta, kind, key, value);
+            let journal = Opened::open(&dir)?.begin(replay, Box::new(flush), Arc::clone(&config.disk))?;
+            let backend = Backend::Folder { journal: Mutex::new(journal), db, _lock: lock };
+            Ok(Open { log, meta, backend })
         };
-        let open = open().doing(|| format!("open the log database {}", path.display()))?;
+        let open = open().context(|| format!("open the log database {}", path.display()))?;
         if found == FORMAT_WITHOUT_JOURNAL {
-            // From here on a build that knows no journal must not open it.
+            // Builds without a journal must no longer open this folder.
             write_format(&dir, config.node, generation)?;
         }
         let files = Arc::new(Files { open: RwLock::new(Some(open)) });
-        let committer = Committer::start(Arc::clone(&files)).doing(|| "start the committer thread".to_owned())?;
-        let generation = Generation::of_folder(&dir, config.node, generation);
+        let committer = Committer::start(Arc::clone(&files)).context(|| "start the committer thread".to_owned())?;
+        let generation = Generation::persistent(&dir, config.node, generation);
         Ok(Self { dir, generation, files, committer })
     }
 
-    /// A store in memory: what it forgets when its node crashes is decided by `disk`.
+    /// Creates a store on a simulated disk.
     #[cfg(feature = "sim")]
     pub(crate) fn simulated(config: &HostConfig, disk: &crate::sim::Disk) -> Self {
-        let (log, meta, life) = disk.open();
-        let open = Open { log: Tree::Memory(log), meta: Tree::Memory(meta), medium: Medium::Memory };
+        let (log, meta, handle) = disk.open();
+        let open = Open { log: Tree::Memory(log), meta: Tree::Memory(meta), backend: Backend::Memory };
         let files = Arc::new(Files { open: RwLock::new(Some(open)) });
-        let committer = crate::sim::disk::start_committer(Arc::clone(&files), life);
-        Self { dir: config.dir.clone(), generation: Generation::of_memory(generation::FIRST), files, committer }
+        let committer = crate::sim::disk::start_committer(Arc::clone(&files), handle);
+        Self { dir: config.dir.clone(), generation: Generation::in_memory(generation::FIRST), files, committer }
     }
 
     pub(crate) fn generation(&self) -> Arc<Generation> {
@@ -155,12 +156,12 @@ impl Store {
         self.dir.join("snapshots").join(format!("group-{group}"))
     }
 
-    /// Makes everything durable and lets go of the folder. Blocks for as long as that takes.
+    /// Syncs all writes and unlocks the folder. Blocks.
     pub(crate) fn close(&self) {
         self.committer.stop();
         let open = self.files.open.write().take();
         if let Some(open) = open.filter(|_| !self.committer.has_failed()) {
-            open.medium.come_to_rest();
+            open.backend.flush();
         }
     }
 
@@ -177,10 +178,10 @@ impl Files {
 
 impl Durable for Arc<Files> {
     fn make_durable(&self, bodies: &[Body]) -> io::Result<()> {
-        self.with(|open| match &open.medium {
-            Medium::Folder { journal, .. } => journal.lock().write(bodies),
+        self.with(|open| match &open.backend {
+            Backend::Folder { journal, .. } => journal.lock().write(bodies),
             #[cfg(feature = "sim")]
-            Medium::Memory => Ok(()),
+            Backend::Memory => Ok(()),
         })
     }
 
@@ -204,8 +205,8 @@ fn remove_batch(tree: &Tree, keys: impl Iterator<Item = io::Result<sled::IVec>>,
     Ok(count == limit)
 }
 
-/// Gives the database a write that the journal held.
-fn write_again(log: &Tree, meta: &Tree, kind: Kind, key: &[u8], value: &[u8]) -> io::Result<()> {
+/// Applies one journal write to the database.
+fn replay_write(log: &Tree, meta: &Tree, kind: Kind, key: &[u8], value: &[u8]) -> io::Result<()> {
     match kind {
         Kind::Log => log.insert(key, value),
         Kind::Meta => meta.insert(key, value),
@@ -216,20 +217,20 @@ fn write_again(log: &Tree, meta: &Tree, kind: Kind, key: &[u8], value: &[u8]) ->
     }
 }
 
-/// Ends a group's log before `from`. In one batch, so that a crash leaves no hole and no half of an entry. What is cut off was never
-/// committed, so it is short.
+/// Removes a group's entries from `from` on. One atomic batch ensures that a crash leaves no gap or partial entry. The
+/// batch is small, because only uncommitted entries are removed.
 fn cut(log: &Tree, group: GroupId, from: u64) -> io::Result<()> {
     let range = keys::log_key(group, from, 0)..=keys::log_key(group, u64::MAX, u8::MAX);
     remove_batch(log, log.keys(range), usize::MAX).map(drop)
 }
 
-/// Opens the database. Threads of its own may hold the file for a moment after it was closed in this process; other processes are kept out by
-/// our own lock.
+/// Opens the database, retrying while sled's threads still hold the file after a close in this process. The LOCK file
+/// excludes other processes.
 fn open_database(path: &Path, cache_bytes: u64) -> io::Result<sled::Db> {
     let mut tries = 0;
     loop {
         let config = sled::Config::new().path(path).flush_every_ms(None).cache_capacity(cache_bytes);
-        // It panics over some files that are cut short.
+        // sled panics on some truncated files.
         match catch_unwind(AssertUnwindSafe(|| config.open())) {
             Ok(Err(sled::Error::Io(error))) if tries < CLOSING_TRIES && error.to_string().contains("acquire lock") => {
                 tries += 1;
@@ -250,11 +251,11 @@ fn lock(dir: &Path) -> Result<File, RaftError> {
         .truncate(false)
         .write(true)
         .open(&path)
-        .doing(|| format!("open {}", path.display()))?;
+        .context(|| format!("open {}", path.display()))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => Err(RaftError::Locked { dir: dir.to_owned() }),
-        Err(TryLockError::Error(error)) => Err(error).doing(|| format!("lock {}", path.display())),
+        Err(TryLockError::Error(error)) => Err(error).context(|| format!("lock {}", path.display())),
     }
 }
 
@@ -264,24 +265,24 @@ pub(crate) fn write_format(dir: &Path, node: RaftNodeId, generation: u32) -> Res
     if generation != generation::FIRST {
         text.push_str(&format!("generation {generation}\n"));
     }
-    disk::write_small(&path, text.as_bytes()).doing(|| format!("write {}", path.display()))
+    disk::write_small(&path, text.as_bytes()).context(|| format!("write {}", path.display()))
 }
 
-/// What a folder says about itself.
+/// The contents of the FORMAT file.
 pub(crate) struct FormatRecord {
     pub(crate) format: &'static str,
     pub(crate) node: RaftNodeId,
     pub(crate) generation: u32,
 }
 
-/// Whose folder it is; none if nobody used it yet.
+/// Reads the FORMAT file; `None` for an unused folder.
 pub(crate) fn read_format(dir: &Path) -> Result<Option<FormatRecord>, RaftError> {
     let path = dir.join("FORMAT");
     let lost = |found: &str| RaftError::Storage {
-        doing: "read whose folder this is".to_owned(),
+        operation: "read the FORMAT file".to_owned(),
         source: unfinished::lost(&path, found),
     };
-    let wrong = |found: &str| RaftError::WrongVersion {
+    let wrong_version = |found: &str| RaftError::WrongVersion {
         dir: dir.to_owned(),
         expected: FORMAT.to_owned(),
         found: found.to_owned(),
@@ -291,7 +292,7 @@ pub(crate) fn read_format(dir: &Path) -> Result<Option<FormatRecord>, RaftError>
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             return if dir.join("log").exists() { Err(lost("is absent")) } else { Ok(None) };
         }
-        Err(error) => return Err(error).doing(|| format!("read {}", path.display())),
+        Err(error) => return Err(error).context(|| format!("read {}", path.display())),
     };
     let mut lines = found.lines();
     let first = lines.next().unwrap_or_default();
@@ -307,15 +308,15 @@ pub(crate) fn read_format(dir: &Path) -> Result<Option<FormatRecord>, RaftError>
         }
         (Some(_), ..) => Err(lost("is cut short")),
         (None, ..) if FORMAT.starts_with(first) => Err(lost("is empty or cut short")),
-        _ => Err(wrong(first)),
+        _ => Err(wrong_version(first)),
     }
 }
 
-/// The format and the generation of the folder; an empty one gets the newest and the first.
+/// Checks the folder's owner and returns its format and generation. Initializes an unused folder.
 fn check_format(dir: &Path, node: RaftNodeId) -> Result<(&'static str, u32), RaftError> {
     match read_format(dir)? {
         None => write_format(dir, node, generation::FIRST).map(|()| (FORMAT, generation::FIRST)),
-        Some(mark) if mark.node == node => Ok((mark.format, mark.generation)),
-        Some(mark) => Err(RaftError::WrongNode { dir: dir.to_owned(), expected: node, found: mark.node }),
+        Some(record) if record.node == node => Ok((record.format, record.generation)),
+        Some(record) => Err(RaftError::WrongNode { dir: dir.to_owned(), expected: node, found: record.node }),
     }
 }

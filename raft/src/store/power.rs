@@ -1,8 +1,8 @@
-//! What a power cut leaves: the writes and syncs of a node are recorded, folders are built from what may have been on the medium at some
-//! moment, and each must open with all that was acknowledged by then.
+//! Power-loss test: records a node's writes and syncs, builds disk images that a power cut could leave, and checks that
+//! each image opens with all acknowledged data.
 //!
-//! On the medium is what was synced. Of each write after that, any of its pages may be there, in any version that the page had since, and the
-//! file may be as short as it was when it was synced. Names change in order, and at any time after they were changed.
+//! In the disk model, synced data survives. Each page written later may survive in any of its versions, and a file may
+//! shrink to its synced length. Directory changes persist in order, with any delay.
 //!
 //! `QUARRY_POWER_CUTS` is the number of folders, `QUARRY_POWER_SEED` the seed.
 
@@ -19,16 +19,16 @@ use tokio::time::Instant;
 
 use super::Store;
 use super::log::GroupLog;
-use super::workload::{Dice, Model, Sizes, Step, perform};
+use super::workload::{Model, Sizes, Step, TestRng, perform};
 use crate::config::HostConfig;
 use crate::ids::{GroupId, RaftNodeId};
 
 const GROUPS: u32 = 3;
-/// Small entries: the database then writes many times what it is given.
+/// Small entries maximize the database's write amplification.
 const SIZES: Sizes = Sizes { entries: 40, bytes: 200 };
 const STEPS_SEED: u64 = 11;
 /// Steps after which the process is killed and started again.
-const LIVES: [usize; 4] = [0, 250, 300, 550];
+const RESTARTS: [usize; 4] = [0, 250, 300, 550];
 const PAGE: usize = 4096;
 
 fn config(dir: &Path) -> HostConfig {
@@ -37,18 +37,18 @@ fn config(dir: &Path) -> HostConfig {
 
 /// The steps in order, each with its group.
 struct Steps {
-    dice: Dice,
+    rng: TestRng,
     models: Vec<Model>,
 }
 
 impl Steps {
     fn new() -> Self {
-        Self { dice: Dice(STEPS_SEED), models: (0..GROUPS).map(|_| Model::default()).collect() }
+        Self { rng: TestRng(STEPS_SEED), models: (0..GROUPS).map(|_| Model::default()).collect() }
     }
 
     fn next(&mut self) -> (usize, Step) {
-        let group = usize::try_from(self.dice.below(GROUPS.into())).unwrap();
-        let step = self.models[group].draw(&mut self.dice, SIZES);
+        let group = usize::try_from(self.rng.below(GROUPS.into())).unwrap();
+        let step = self.models[group].draw(&mut self.rng, SIZES);
         self.models[group].apply(&step);
         (group, step)
     }
@@ -57,35 +57,35 @@ impl Steps {
 /// Runs under `strace`, in a process of its own. Ends without closing anything.
 #[tokio::test]
 #[ignore = "a part of the test below, which starts it"]
-async fn one_life() {
+async fn traced_child() {
     let Ok(dir) = std::env::var("QUARRY_POWER_DIR") else { return };
-    let life: usize = std::env::var("QUARRY_POWER_LIFE").unwrap().parse().unwrap();
+    let run: usize = std::env::var("QUARRY_POWER_RUN").unwrap().parse().unwrap();
     let dir = Path::new(&dir);
     let store = Arc::new(Store::open(&config(&dir.join("node"))).unwrap());
     let mut logs: Vec<_> = (0..GROUPS).map(|group| GroupLog::open(&store, GroupId(group)).unwrap()).collect();
-    let mut told = fs::File::create(dir.join("told")).unwrap();
+    let mut acks = fs::File::create(dir.join("acks")).unwrap();
     let mut steps = Steps::new();
-    for number in 0..LIVES[life + 1] {
+    for number in 0..RESTARTS[run + 1] {
         let (group, step) = steps.next();
-        if number >= LIVES[life] {
+        if number >= RESTARTS[run] {
             perform(&mut logs[group], step).await;
             // The trace shows when it was acknowledged.
-            told.write_all(&(number + 1).to_le_bytes()).unwrap();
+            acks.write_all(&(number + 1).to_le_bytes()).unwrap();
         }
     }
     std::process::exit(0);
 }
 
-/// A system call that changes what is on the medium, or says what is. `began` and `ended` are lines of the trace.
+/// A system call that affects durability. `began` and `ended` are line numbers in the trace.
 struct Call {
     began: usize,
     ended: usize,
-    what: What,
+    effect: Effect,
 }
 
-enum What {
-    /// A name that leads to a new file.
-    Made(PathBuf, usize),
+enum Effect {
+    /// A file was created.
+    Created(PathBuf, usize),
     Folder(PathBuf),
     Renamed(PathBuf, PathBuf),
     Removed(PathBuf),
@@ -102,11 +102,11 @@ enum What {
     SyncedFolder(PathBuf),
     /// From here on each write to this file is synced when it returns.
     WritesSynced(usize),
-    /// So many steps are acknowledged.
-    Told(usize),
+    /// The number of steps acknowledged so far.
+    Acknowledged(usize),
 }
 
-/// Reads what `strace -f -y -xx` wrote.
+/// Parses the output of `strace -f -y -xx`.
 #[derive(Default)]
 struct Reader {
     calls: Vec<Call>,
@@ -121,7 +121,7 @@ fn unhex(text: &[u8]) -> Vec<u8> {
     text.chunks_exact(4).map(|it| digit(it[2]) << 4 | digit(it[3])).collect()
 }
 
-/// What stands between the marks, in order.
+/// The substrings between the delimiters, in order.
 fn between(text: &[u8], open: u8, close: u8) -> Vec<&[u8]> {
     let mut found = Vec::new();
     let mut rest = text;
@@ -176,9 +176,9 @@ impl Reader {
             let number = rest[..end].rsplit(|byte| *byte == b',').nth(from_end).unwrap();
             std::str::from_utf8(number).unwrap().trim().parse().unwrap()
         };
-        let what = match name {
+        let effect = match name {
             "openat" => {
-                // Behind the folder that it is relative to.
+                // The opened path follows that of the `dirfd`.
                 let Some(path) = files.last().filter(|_| files.len() > 1).map(|it| path(it)) else { return };
                 if !path.starts_with(dir) || path.is_dir() {
                     return;
@@ -188,62 +188,68 @@ impl Reader {
                     if !rest.windows(7).any(|it| it == b"O_TRUNC") {
                         return;
                     }
-                    What::Cut { file: *file, length: 0 }
+                    Effect::Cut { file: *file, length: 0 }
                 } else {
                     self.names.insert(path.clone(), self.ends.len());
                     self.ends.push(0);
-                    What::Made(path, self.ends.len() - 1)
+                    Effect::Created(path, self.ends.len() - 1)
                 }
             }
             "mkdir" => match given(0) {
-                Some(path) => What::Folder(path),
+                Some(path) => Effect::Folder(path),
                 None => return,
             },
             "rename" => match (given(0), given(1)) {
                 (Some(from), Some(to)) => {
                     let file = self.names.remove(&from).unwrap();
                     self.names.insert(to.clone(), file);
-                    What::Renamed(from, to)
+                    Effect::Renamed(from, to)
                 }
                 _ => return,
             },
             "unlink" => match given(0) {
                 Some(path) => {
                     self.names.remove(&path);
-                    What::Removed(path)
+                    Effect::Removed(path)
                 }
                 None => return,
             },
             "pwrite64" | "write" | "ftruncate" | "fdatasync" | "fsync" | "ioctl" => {
                 let Some(path) = named(0) else { return };
-                if path.ends_with("told") && name == "write" {
+                if path.ends_with("acks") && name == "write" {
                     let number = unhex(texts[0]).try_into().unwrap();
-                    self.calls.push(Call { began, ended: self.line, what: What::Told(usize::from_le_bytes(number)) });
+                    self.calls.push(Call {
+                        began,
+                        ended: self.line,
+                        effect: Effect::Acknowledged(usize::from_le_bytes(number)),
+                    });
                     return;
                 }
                 match (name, self.names.get(&path).copied()) {
-                    ("pwrite64", Some(file)) => What::Written { file, at: number(0), bytes: unhex(texts[0]) },
+                    ("pwrite64", Some(file)) => Effect::Written { file, at: number(0), bytes: unhex(texts[0]) },
                     ("write", Some(file)) => {
                         let bytes = unhex(texts[0]);
                         self.ends[file] += bytes.len();
-                        What::Written { file, at: self.ends[file] - bytes.len(), bytes }
+                        Effect::Written { file, at: self.ends[file] - bytes.len(), bytes }
                     }
-                    ("ftruncate", Some(file)) => What::Cut { file, length: number(0) },
-                    ("fdatasync" | "fsync", Some(file)) => What::Synced(file),
-                    ("fsync", None) => What::SyncedFolder(path),
-                    ("ioctl", Some(file)) if rest.windows(10).any(|it| it == b"FS_SYNC_FL") => What::WritesSynced(file),
+                    ("ftruncate", Some(file)) => Effect::Cut { file, length: number(0) },
+                    ("fdatasync" | "fsync", Some(file)) => Effect::Synced(file),
+                    ("fsync", None) => Effect::SyncedFolder(path),
+                    ("ioctl", Some(file)) if rest.windows(10).any(|it| it == b"FS_SYNC_FL") => {
+                        Effect::WritesSynced(file)
+                    }
                     _ => return,
                 }
             }
             _ => return,
         };
-        self.calls.push(Call { began, ended: self.line, what });
+        self.calls.push(Call { began, ended: self.line, effect });
     }
 }
 
-/// How much of what was not synced is on the medium.
+/// How much unsynced data survives.
 #[derive(Debug, Clone, Copy)]
-enum Fate {
+enum Survival {
     /// Everything, as after a killed process.
     All,
     Nothing,
@@ -253,13 +259,13 @@ enum Fate {
     Most,
     /// Few pages.
     Few,
-    /// Whole writes, each or not.
+    /// Each write entirely or not at all.
     Writes,
 }
 
-impl Fate {
-    fn draw(dice: &mut Dice) -> Self {
-        match dice.below(12) {
+impl Survival {
+    fn draw(rng: &mut TestRng) -> Self {
+        match rng.below(12) {
             0 => Self::All,
             1 => Self::Nothing,
             2..5 => Self::Pages,
@@ -269,44 +275,44 @@ impl Fate {
         }
     }
 
-    /// Whether a page that is written has come to the medium since, or all the write.
-    fn lands(self, dice: &mut Dice) -> bool {
+    /// Draws whether a page, or a whole write, survives.
+    fn survives(self, rng: &mut TestRng) -> bool {
         match self {
             Self::All => true,
             Self::Nothing => false,
-            Self::Pages | Self::Writes => dice.below(2) == 0,
-            Self::Most => dice.below(20) != 0,
-            Self::Few => dice.below(10) == 0,
+            Self::Pages | Self::Writes => rng.below(2) == 0,
+            Self::Most => rng.below(20) != 0,
+            Self::Few => rng.below(10) == 0,
         }
     }
 }
 
-/// Makes a folder of what may be on the medium when the power is cut at this line.
-fn build(calls: &[Call], line: usize, fate: Fate, dice: &mut Dice, from: &Path, to: &Path) {
-    // Up to where each file is synced, and from where on it is with each write.
+/// Builds a disk image for a power cut at this trace line.
+fn build(calls: &[Call], line: usize, survival: Survival, rng: &mut TestRng, from: &Path, to: &Path) {
+    // Per file: the line of its last sync, and the line from which its writes are synchronous.
     let (mut synced, mut writes_synced): (BTreeMap<usize, usize>, BTreeMap<usize, usize>) = Default::default();
     let mut folders: BTreeMap<&Path, usize> = BTreeMap::new();
     for call in calls.iter().filter(|call| call.ended < line) {
-        match &call.what {
-            What::Synced(file) => {
+        match &call.effect {
+            Effect::Synced(file) => {
                 let upto = synced.entry(*file).or_default();
                 *upto = call.began.max(*upto);
             }
-            What::SyncedFolder(path) => drop(folders.insert(path, call.began)),
-            What::WritesSynced(file) => drop(writes_synced.entry(*file).or_insert(call.ended)),
+            Effect::SyncedFolder(path) => drop(folders.insert(path, call.began)),
+            Effect::WritesSynced(file) => drop(writes_synced.entry(*file).or_insert(call.ended)),
             _ => {}
         }
     }
     let mut files: BTreeMap<usize, Vec<u8>> = BTreeMap::new();
     let mut names: Vec<&Call> = Vec::new();
-    // What began at this line or before and has not ended is under way.
+    // Include calls that are still in progress.
     for call in calls.iter().filter(|call| call.began <= line) {
         let is_synced = |file: &usize| {
             synced.get(file).is_some_and(|upto| call.ended < *upto)
                 || writes_synced.get(file).is_some_and(|since| *since < call.began && call.ended < line)
         };
-        match &call.what {
-            What::Written { file, at, bytes } => {
+        match &call.effect {
+            Effect::Written { file, at, bytes } => {
                 let content = files.entry(*file).or_default();
                 let mut put = |at: usize, bytes: &[u8]| {
                     if content.len() < at + bytes.len() {
@@ -314,83 +320,84 @@ fn build(calls: &[Call], line: usize, fate: Fate, dice: &mut Dice, from: &Path, 
                     }
                     content[at..at + bytes.len()].copy_from_slice(bytes);
                 };
-                if is_synced(file) || matches!(fate, Fate::All) {
+                if is_synced(file) || matches!(survival, Survival::All) {
                     put(*at, bytes);
-                } else if !matches!(fate, Fate::Writes) || fate.lands(dice) {
+                } else if !matches!(survival, Survival::Writes) || survival.survives(rng) {
                     let mut done = 0;
                     while done < bytes.len() {
                         let end = bytes.len().min((at + done) / PAGE * PAGE + PAGE - at);
-                        if matches!(fate, Fate::Writes) || fate.lands(dice) {
+                        if matches!(survival, Survival::Writes) || survival.survives(rng) {
                             put(at + done, &bytes[done..end]);
                         }
                         done = end;
                     }
                 }
             }
-            What::Cut { file, length } if is_synced(file) || fate.lands(dice) => {
+            Effect::Cut { file, length } if is_synced(file) || survival.survives(rng) => {
                 files.entry(*file).or_default().resize(*length, 0);
             }
-            What::Made(..) | What::Folder(_) | What::Renamed(..) | What::Removed(_) => names.push(call),
+            Effect::Created(..) | Effect::Folder(_) | Effect::Renamed(..) | Effect::Removed(_) => names.push(call),
             _ => {}
         }
     }
-    // Names up to the last that a sync of its folder has made durable, and some of those behind.
+    // Keep directory changes up to the last synced one, plus a random prefix of the rest.
     let is_kept = |call: &&Call| {
-        let (What::Made(path, _) | What::Folder(path) | What::Renamed(_, path) | What::Removed(path)) = &call.what
+        let (Effect::Created(path, _) | Effect::Folder(path) | Effect::Renamed(_, path) | Effect::Removed(path)) =
+            &call.effect
         else {
             return false;
         };
         folders.get(path.parent().unwrap()).is_some_and(|began| call.ended < *began)
     };
     let kept = names.iter().rposition(is_kept).map_or(0, |last| last + 1);
-    let kept = match fate {
-        Fate::All => names.len(),
-        Fate::Nothing => kept,
-        _ => kept + usize::try_from(dice.below((names.len() - kept + 1) as u64)).unwrap(),
+    let kept = match survival {
+        Survival::All => names.len(),
+        Survival::Nothing => kept,
+        _ => kept + usize::try_from(rng.below((names.len() - kept + 1) as u64)).unwrap(),
     };
     let mut tree: BTreeMap<&Path, usize> = BTreeMap::new();
     let mut made = BTreeSet::new();
     for call in &names[..kept] {
-        match &call.what {
-            What::Made(path, file) => drop(tree.insert(path, *file)),
-            What::Folder(path) => drop(made.insert(path)),
-            What::Renamed(from, to) => {
+        match &call.effect {
+            Effect::Created(path, file) => drop(tree.insert(path, *file)),
+            Effect::Folder(path) => drop(made.insert(path)),
+            Effect::Renamed(from, to) => {
                 let file = tree.remove(from.as_path()).unwrap();
                 tree.insert(to, file);
             }
-            What::Removed(path) => drop(tree.remove(path.as_path())),
+            Effect::Removed(path) => drop(tree.remove(path.as_path())),
             _ => {}
         }
     }
-    let place = |path: &Path| to.join(path.strip_prefix(from).unwrap());
+    let relocate = |path: &Path| to.join(path.strip_prefix(from).unwrap());
     fs::create_dir_all(to).unwrap();
     for folder in made {
-        fs::create_dir_all(place(folder)).unwrap();
+        fs::create_dir_all(relocate(folder)).unwrap();
     }
-    for (path, file) in tree.into_iter().filter(|(path, _)| !path.ends_with("told")) {
-        fs::write(place(path), files.get(&file).map_or(&[][..], Vec::as_slice)).unwrap();
+    for (path, file) in tree.into_iter().filter(|(path, _)| !path.ends_with("acks")) {
+        fs::write(relocate(path), files.get(&file).map_or(&[][..], Vec::as_slice)).unwrap();
     }
 }
 
-/// Opens the folder and compares it with what each group must hold, and may hold.
-async fn check(dir: &Path, before: &[Model], under_way: &(usize, Step)) -> Result<(), String> {
+/// Opens the image and compares each group with its model.
+async fn check(dir: &Path, before: &[Model], in_progress: &(usize, Step)) -> Result<(), String> {
     let store = Arc::new(Store::open(&config(dir)).map_err(|error| error.to_string())?);
-    let mut wrong = String::new();
+    let mut errors = String::new();
     for (group, model) in before.iter().enumerate() {
-        let step = Some(&under_way.1).filter(|_| under_way.0 == group);
-        if let Err(why) = holds(&store, GroupId(u32::try_from(group).unwrap()), model, step).await {
-            write!(wrong, "group {group}: {why}; ").unwrap();
+        let step = Some(&in_progress.1).filter(|_| in_progress.0 == group);
+        if let Err(why) = check_group(&store, GroupId(u32::try_from(group).unwrap()), model, step).await {
+            write!(errors, "group {group}: {why}; ").unwrap();
         }
     }
     store.close();
-    if wrong.is_empty() { Ok(()) } else { Err(wrong) }
+    if errors.is_empty() { Ok(()) } else { Err(errors) }
 }
 
-async fn holds(store: &Arc<Store>, group: GroupId, model: &Model, step: Option<&Step>) -> Result<(), String> {
+async fn check_group(store: &Arc<Store>, group: GroupId, model: &Model, step: Option<&Step>) -> Result<(), String> {
     let mut log = GroupLog::open(store, group).map_err(|error| error.to_string())?;
-    let (vote, purged, last) = log.stand();
+    let (vote, purged, last) = log.summary();
     let found = log.try_get_log_entries(0..u64::MAX).await.map_err(|error| error.to_string())?;
-    // What may be there: the state before the step under way, after it, and with some of its entries.
+    // The step in progress may be absent, complete, or (for an append) partial.
     let mut candidates = vec![model.clone()];
     match step {
         Some(Step::Append(entries)) => {
@@ -432,69 +439,69 @@ async fn a_power_cut_at_any_moment_loses_nothing_that_was_acknowledged() {
     let (cuts, seed) = (number("QUARRY_POWER_CUTS", 40), number("QUARRY_POWER_SEED", 5));
     let started = Instant::now();
     let dir = tempfile::tempdir().unwrap();
-    let place = dir.path().canonicalize().unwrap();
+    let root = dir.path().canonicalize().unwrap();
     let mut reader = Reader::default();
-    for life in 0..LIVES.len() - 1 {
-        let trace = place.join("trace");
+    for run in 0..RESTARTS.len() - 1 {
+        let trace = root.join("trace");
         let mut strace = Command::new("strace");
         strace.args(["-f", "-y", "-xx", "-s", "1000000", "-o"]).arg(&trace);
         strace.args(["-e", "trace=openat,mkdir,rename,unlink,pwrite64,write,ftruncate,fdatasync,fsync,ioctl"]);
         strace.arg(std::env::current_exe().unwrap());
-        strace.args(["--exact", "store::power::one_life", "--ignored", "--nocapture"]);
-        strace.env("QUARRY_POWER_DIR", &place).env("QUARRY_POWER_LIFE", life.to_string());
+        strace.args(["--exact", "store::power::traced_child", "--ignored", "--nocapture"]);
+        strace.env("QUARRY_POWER_DIR", &root).env("QUARRY_POWER_RUN", run.to_string());
         let output = strace.output().expect("strace is installed (tools/setup does it)");
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        reader.read(&fs::read(&trace).unwrap(), &place);
+        reader.read(&fs::read(&trace).unwrap(), &root);
         fs::remove_file(&trace).unwrap();
     }
     let (calls, lines) = (reader.calls, reader.line);
-    let told: Vec<(usize, usize)> = calls
+    let acks: Vec<(usize, usize)> = calls
         .iter()
-        .filter_map(|call| match call.what {
-            What::Told(steps) => Some((call.ended, steps)),
+        .filter_map(|call| match call.effect {
+            Effect::Acknowledged(steps) => Some((call.ended, steps)),
             _ => None,
         })
         .collect();
-    assert_eq!(told.last().map(|(_, steps)| *steps), LIVES.last().copied(), "the trace is whole");
+    assert_eq!(acks.last().map(|(_, steps)| *steps), RESTARTS.last().copied(), "the trace is complete");
     let of_database: BTreeSet<usize> = calls
         .iter()
-        .filter_map(|call| match &call.what {
-            What::Made(path, file) if path.ends_with("log/db") => Some(*file),
+        .filter_map(|call| match &call.effect {
+            Effect::Created(path, file) if path.ends_with("log/db") => Some(*file),
             _ => None,
         })
         .collect();
     let written = |by_database: bool| -> usize {
-        let bytes = calls.iter().map(|call| match &call.what {
-            What::Written { file, bytes, .. } if of_database.contains(file) == by_database => bytes.len(),
+        let bytes = calls.iter().map(|call| match &call.effect {
+            Effect::Written { file, bytes, .. } if of_database.contains(file) == by_database => bytes.len(),
             _ => 0,
         });
         bytes.sum()
     };
     let recorded = started.elapsed();
 
-    // Memory, where there is some for files: each start syncs a few times.
+    // Prefer tmpfs, because each start syncs several times.
     let images = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
-    let mut dice = Dice(seed);
+    let mut rng = TestRng(seed);
     let mut failed = Vec::new();
     for cut in 0..cuts {
-        let line = usize::try_from(dice.below(lines as u64)).unwrap();
-        let fate = Fate::draw(&mut dice);
-        let acknowledged = told.iter().take_while(|(at, _)| *at < line).last().map_or(0, |(_, steps)| *steps);
+        let line = usize::try_from(rng.below(lines as u64)).unwrap();
+        let survival = Survival::draw(&mut rng);
+        let acknowledged = acks.iter().take_while(|(at, _)| *at < line).last().map_or(0, |(_, steps)| *steps);
         let mut steps = Steps::new();
         for _ in 0..acknowledged {
             steps.next();
         }
         let before = steps.models.clone();
-        let under_way = steps.next();
+        let in_progress = steps.next();
         let image = images.path().join("image");
-        build(&calls, line, fate, &mut dice, &place.join("node"), &image);
-        let mut outcome = check(&image, &before, &under_way).await;
+        build(&calls, line, survival, &mut rng, &root.join("node"), &image);
+        let mut outcome = check(&image, &before, &in_progress).await;
         if outcome.is_ok() {
-            // The first start may have damaged what it could still read.
-            outcome = check(&image, &before, &under_way).await.map_err(|why| format!("started again: {why}"));
+            // The first recovery may itself have damaged the data.
+            outcome = check(&image, &before, &in_progress).await.map_err(|why| format!("started again: {why}"));
         }
         if let Err(why) = outcome {
-            failed.push(format!("cut {cut} at line {line} of {lines}, {fate:?}, {acknowledged} steps: {why}"));
+            failed.push(format!("cut {cut} at line {line} of {lines}, {survival:?}, {acknowledged} steps: {why}"));
         }
         fs::remove_dir_all(&image).unwrap();
     }

@@ -1,5 +1,4 @@
-//! What is found in a folder whose process was killed: a copy of the files, made while the store is open, holds everything that was
-//! acknowledged and nothing that was cut off.
+//! Crash recovery tests: a copy of an open store must contain every acknowledged write and no truncated entry.
 
 use std::fs;
 use std::path::Path;
@@ -10,7 +9,7 @@ use openraft::{EntryPayload, RaftLogReader};
 use std::sync::Arc;
 
 use super::log::GroupLog;
-use super::workload::{Dice, Model, Sizes, Step, perform};
+use super::workload::{Model, Sizes, Step, TestRng, perform};
 use super::{Store, keys};
 use crate::config::HostConfig;
 use crate::ids::{GroupId, RaftNodeId};
@@ -20,8 +19,8 @@ const GROUPS: [GroupId; 2] = [GroupId(1), GroupId(2)];
 
 const SIZES: Sizes = Sizes { entries: 4, bytes: 32 << 10 };
 
-async fn step(log: &mut GroupLog, model: &mut Model, dice: &mut Dice) {
-    let step = model.draw(dice, SIZES);
+async fn step(log: &mut GroupLog, model: &mut Model, rng: &mut TestRng) {
+    let step = model.draw(rng, SIZES);
     model.apply(&step);
     perform(log, step).await;
 }
@@ -40,16 +39,16 @@ async fn append(log: &mut GroupLog, model: &mut Model, count: u64, bytes: usize)
 fn copy(from: &Path, to: &Path) {
     fs::create_dir(to).unwrap();
     for item in fs::read_dir(from).unwrap().map(Result::unwrap) {
-        let place = to.join(item.file_name());
+        let target = to.join(item.file_name());
         if item.file_type().unwrap().is_dir() {
-            copy(&item.path(), &place);
+            copy(&item.path(), &target);
         } else {
-            fs::copy(item.path(), place).unwrap();
+            fs::copy(item.path(), target).unwrap();
         }
     }
 }
 
-async fn holds(config: &HostConfig, models: &[Model]) {
+async fn assert_matches_models(config: &HostConfig, models: &[Model]) {
     let store = Arc::new(Store::open(config).unwrap());
     for (group, model) in GROUPS.into_iter().zip(models) {
         let mut log = GroupLog::open(&store, group).unwrap();
@@ -65,32 +64,32 @@ async fn holds(config: &HostConfig, models: &[Model]) {
 }
 
 #[tokio::test]
-async fn a_folder_copied_from_under_a_process_holds_all_that_was_acknowledged() {
+async fn a_copy_of_an_open_store_holds_all_acknowledged_writes() {
     let dir = tempfile::tempdir().unwrap();
     let config =
         |name: &str| HostConfig { log_cache_bytes: 8 << 20, ..HostConfig::new(RaftNodeId(1), dir.path().join(name)) };
-    let mut dice = Dice(7);
+    let mut rng = TestRng(7);
     let mut models = GROUPS.map(|_| Model::default());
-    for life in 0..12 {
-        // Every life goes on in what the one before it left behind.
-        let (name, left) = (format!("life-{life}"), format!("life-{}", life + 1));
+    for run in 0..12 {
+        // Each run starts from the files of the previous one.
+        let (name, left) = (format!("run-{run}"), format!("run-{}", run + 1));
         let store = Arc::new(Store::open(&config(&name)).unwrap());
         let mut logs = GROUPS.map(|group| GroupLog::open(&store, group).unwrap());
-        for _ in 0..dice.below(150) {
-            let turn = usize::try_from(dice.below(2)).unwrap();
-            step(&mut logs[turn], &mut models[turn], &mut dice).await;
+        for _ in 0..rng.below(150) {
+            let group = usize::try_from(rng.below(2)).unwrap();
+            step(&mut logs[group], &mut models[group], &mut rng).await;
         }
         copy(&dir.path().join(&name), &dir.path().join(&left));
         store.close();
-        // Looked at in a copy of its own, so that looking changes nothing.
-        let seen = format!("seen-{life}");
+        // Verify a separate copy, because opening modifies the folder.
+        let seen = format!("seen-{run}");
         copy(&dir.path().join(&left), &dir.path().join(&seen));
-        holds(&config(&seen), &models).await;
+        assert_matches_models(&config(&seen), &models).await;
     }
 }
 
 #[tokio::test]
-async fn an_entry_of_which_only_some_parts_were_written_is_forgotten() {
+async fn a_partially_written_entry_is_discarded() {
     let dir = tempfile::tempdir().unwrap();
     let config = HostConfig { log_cache_bytes: 8 << 20, ..HostConfig::new(RaftNodeId(1), dir.path().join("node")) };
     let mut models = GROUPS.map(|_| Model::default());
@@ -106,19 +105,19 @@ async fn an_entry_of_which_only_some_parts_were_written_is_forgotten() {
         }
         store.close();
     }
-    holds(&config, &models).await;
-    // The place is free for another entry, a shorter one.
+    assert_matches_models(&config, &models).await;
+    // A shorter entry can reuse the index.
     {
         let store = Arc::new(Store::open(&config).unwrap());
         let mut log = GroupLog::open(&store, GROUPS[0]).unwrap();
         append(&mut log, &mut models[0], 1, 10).await;
         store.close();
     }
-    holds(&config, &models).await;
+    assert_matches_models(&config, &models).await;
 }
 
 #[tokio::test]
-async fn a_folder_from_before_the_journal_is_taken_over_and_marked() {
+async fn a_folder_without_a_journal_is_upgraded() {
     let dir = tempfile::tempdir().unwrap();
     let config = HostConfig { log_cache_bytes: 8 << 20, ..HostConfig::new(RaftNodeId(1), dir.path().join("node")) };
     let mut models = GROUPS.map(|_| Model::default());
@@ -128,11 +127,11 @@ async fn a_folder_from_before_the_journal_is_taken_over_and_marked() {
         append(&mut log, &mut models[0], 3, 100).await;
         store.close();
     }
-    // What an older build left: everything in the database, which closing made sure of.
+    // Imitate an older build: closing flushed everything to the database.
     for number in 0..2 {
         fs::remove_file(config.dir.join(format!("journal-{number}"))).unwrap();
     }
     fs::write(config.dir.join("FORMAT"), "quarry-raft 1\nnode 1\n").unwrap();
-    holds(&config, &models).await;
+    assert_matches_models(&config, &models).await;
     assert_eq!(fs::read_to_string(config.dir.join("FORMAT")).unwrap(), "quarry-raft 2\nnode 1\n");
 }

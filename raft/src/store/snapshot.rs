@@ -1,4 +1,4 @@
-//! Snapshots: whole states of a machine, as files.
+//! Snapshot files.
 //!
 //! ```text
 //! <dir>/snapshots/group-<g>/<index>-<term>.snap
@@ -12,8 +12,10 @@
 //!  +8     32   SHA-256 of all before
 //! ```
 //!
-//! The same bytes travel to followers. Keeps *Whole or absent*: a file has its name only once it is complete and
-//! synced, and its digest is checked before a machine reads it. The two newest are kept.
+//! Followers receive the same bytes. Each group keeps its two newest snapshots.
+//!
+//! Invariant *Whole or absent*: a file gets its final name only when complete and synced, and its digest is verified
+//! before a machine reads it.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
@@ -26,8 +28,8 @@ use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 use tokio::time::Instant;
 
-use super::arrival::{Arrivals, Identity};
 use super::disk;
+use super::incoming::{IncomingSnapshots, SnapshotId};
 use super::keys::SnapshotRecord;
 use super::unfinished::lost;
 use crate::ids::GroupId;
@@ -42,7 +44,7 @@ const RECORD_BYTES_MAX: u32 = 1 << 20;
 const TRAILER_BYTES: u64 = 40;
 const KEPT: usize = 2;
 
-/// A snapshot that is complete and was checked. It stays readable after its name is gone.
+/// A complete, verified snapshot. It stays readable after the file is unlinked.
 #[derive(Debug)]
 pub(crate) struct SnapshotFile {
     path: PathBuf,
@@ -55,13 +57,13 @@ pub(crate) struct SnapshotFile {
 }
 
 impl SnapshotFile {
-    /// Opens a file and checks all of it.
+    /// Opens and fully verifies a file.
     pub(crate) fn open(path: &Path, group: GroupId) -> io::Result<Self> {
         let mut file = File::open(path)?;
         let length = file.metadata()?.len();
         let damaged = |why: String| io::Error::new(io::ErrorKind::InvalidData, format!("{}: {why}", path.display()));
         if length < FIXED_BYTES + TRAILER_BYTES {
-            return Err(damaged(format!("{length} bytes are too few for a snapshot")));
+            return Err(damaged(format!("too short for a snapshot ({length} B)")));
         }
         let mut fixed = [0; 20];
         file.read_exact(&mut fixed)?;
@@ -118,9 +120,8 @@ impl SnapshotFile {
         self.length
     }
 
-    /// What tells it from all others.
-    pub(crate) fn identity(&self) -> Identity {
-        Identity { length: self.length, digest: self.digest }
+    pub(crate) fn identity(&self) -> SnapshotId {
+        SnapshotId { length: self.length, digest: self.digest }
     }
 
     /// The file from `at` on.
@@ -169,21 +170,21 @@ impl<W: Write> Write for HashWriter<'_, W> {
 pub(crate) struct Snapshots {
     group: GroupId,
     dir: PathBuf,
-    /// The newest that is complete: what a restart begins with and a late follower is sent.
+    /// The newest complete snapshot, used for restarts and for lagging followers.
     current: Mutex<Option<PathBuf>>,
-    aside: AtomicU64,
-    arrivals: Arrivals,
+    next_temp: AtomicU64,
+    incoming: IncomingSnapshots,
 }
 
 impl Snapshots {
-    /// Finds the newest whole snapshot and removes what was left half written. Blocks: it reads the whole file.
+    /// Finds the newest valid snapshot and removes temporary files. Blocks while it reads the snapshot.
     pub(crate) fn open(dir: PathBuf, group: GroupId) -> io::Result<Arc<Self>> {
         disk::create_dir_all(&dir)?;
         let mut current = None;
-        for path in listed(&dir, "tmp")? {
+        for path in list_files(&dir, "tmp")? {
             fs::remove_file(path)?;
         }
-        for path in listed(&dir, "snap")?.into_iter().rev() {
+        for path in list_files(&dir, "snap")?.into_iter().rev() {
             match SnapshotFile::open(&path, group) {
                 Ok(_) => {
                     current = Some(path);
@@ -192,18 +193,17 @@ impl Snapshots {
                 Err(error) => tracing::error!(%error, "a snapshot is damaged; trying the one before it"),
             }
         }
-        let arrivals = Arrivals::new(group, dir.clone());
-        Ok(Arc::new(Self { group, dir, current: Mutex::new(current), aside: AtomicU64::new(0), arrivals }))
+        let incoming = IncomingSnapshots::new(group, dir.clone());
+        Ok(Arc::new(Self { group, dir, current: Mutex::new(current), next_temp: AtomicU64::new(0), incoming }))
     }
 
-    /// What other nodes send.
-    pub(crate) fn arrivals(&self) -> &Arrivals {
-        &self.arrivals
+    pub(crate) fn incoming(&self) -> &IncomingSnapshots {
+        &self.incoming
     }
 
-    /// A name for a file that is not complete yet.
-    pub(crate) fn aside(&self) -> PathBuf {
-        self.dir.join(format!("{}.tmp", self.aside.fetch_add(1, Ordering::Relaxed)))
+    /// A unique path for a temporary file.
+    pub(crate) fn temp_path(&self) -> PathBuf {
+        self.dir.join(format!("{}.tmp", self.next_temp.fetch_add(1, Ordering::Relaxed)))
     }
 
     pub(crate) fn current(&self) -> io::Result<Option<SnapshotFile>> {
@@ -211,22 +211,22 @@ impl Snapshots {
         current.map(|path| SnapshotFile::open(&path, self.group)).transpose()
     }
 
-    /// Refuses to go on without the entries that were removed from the log since a snapshot had their effect, if no such snapshot is left.
+    /// Checks that a valid snapshot covers all purged entries.
     ///
     /// # Errors
-    /// [`io::ErrorKind::InvalidData`], with the file or the folder that must be restored.
-    pub(crate) fn cover(&self, purged: Option<&LogId>) -> io::Result<()> {
+    /// [`io::ErrorKind::InvalidData`], naming the damaged file or its folder.
+    pub(crate) fn check_covers(&self, purged: Option<&LogId>) -> io::Result<()> {
         let Some(purged) = purged else { return Ok(()) };
         let least = format!("{:020}-{:020}.snap", purged.index(), term_of(purged));
         let name = |path: &PathBuf| path.file_name().is_some_and(|name| *name >= *least);
         if self.current.lock().as_ref().is_some_and(name) {
             return Ok(());
         }
-        match listed(&self.dir, "snap")?.into_iter().rfind(name) {
+        match list_files(&self.dir, "snap")?.into_iter().rfind(name) {
             Some(damaged) => Err(lost(&damaged, "is damaged")),
             None => Err(lost(
                 &self.dir,
-                &format!("lacks the snapshot behind which the log begins, of entry {} or later", purged.index()),
+                &format!("lacks a snapshot that covers the purged log, at entry {} or later", purged.index()),
             )),
         }
     }
@@ -241,8 +241,8 @@ impl Snapshots {
         let began = Instant::now();
         let record = postcard::to_stdvec(&SnapshotRecord::new(last, members)).map_err(io::Error::other)?;
         let record_bytes = u32::try_from(record.len()).map_err(io::Error::other)?;
-        let aside = self.aside();
-        let file = File::create(&aside)?;
+        let temp_path = self.temp_path();
+        let file = File::create(&temp_path)?;
         let mut digest = Sha256::new();
         let mut out = BufWriter::with_capacity(1 << 20, HashWriter(&mut digest, &file));
         out.write_all(MAGIC)?;
@@ -258,26 +258,26 @@ impl Snapshots {
         drop(out);
         (&file).write_all(&digest.finalize())?;
         file.sync_all()?;
-        let written = self.adopt(SnapshotFile::open(&aside, self.group)?)?;
-        self.arrivals.forget()?;
+        let written = self.adopt(SnapshotFile::open(&temp_path, self.group)?)?;
+        self.incoming.remove_partial()?;
         metrics::snapshot_written(self.group, written.length(), began.elapsed());
         Ok(written)
     }
 
-    /// Makes a complete snapshot the current one: under its own name, durably.
+    /// Durably renames a complete snapshot into place and makes it current.
     pub(crate) fn adopt(&self, mut snapshot: SnapshotFile) -> io::Result<SnapshotFile> {
         let (term, index) = snapshot.meta.last_log_id.as_ref().map_or((0, 0), |last| (term_of(last), last.index()));
-        let place = self.dir.join(format!("{index:020}-{term:020}.snap"));
+        let target = self.dir.join(format!("{index:020}-{term:020}.snap"));
         let mut current = self.current.lock();
-        if snapshot.path != place {
-            disk::rename(&snapshot.path, &place)?;
+        if snapshot.path != target {
+            disk::rename(&snapshot.path, &target)?;
         }
-        snapshot.path.clone_from(&place);
-        // A snapshot that was being written while a newer one arrived stays behind it.
-        if current.as_ref().is_none_or(|current| *current < place) {
-            *current = Some(place);
+        snapshot.path.clone_from(&target);
+        // A newer snapshot may have been installed while this one was written.
+        if current.as_ref().is_none_or(|current| *current < target) {
+            *current = Some(target);
         }
-        let all = listed(&self.dir, "snap")?;
+        let all = list_files(&self.dir, "snap")?;
         for old in all.iter().rev().skip(KEPT) {
             fs::remove_file(old)?;
         }
@@ -302,12 +302,12 @@ impl<W: Write> Write for Counted<W> {
     }
 }
 
-/// Files with an ending, by name; names sort by index, then term.
-fn listed(dir: &Path, ending: &str) -> io::Result<Vec<PathBuf>> {
+/// Lists the files with an extension. Names sort by index, then term.
+fn list_files(dir: &Path, extension: &str) -> io::Result<Vec<PathBuf>> {
     let mut paths = Vec::new();
     for item in fs::read_dir(dir)? {
         let path = item?.path();
-        if path.extension().is_some_and(|found| found == ending) {
+        if path.extension().is_some_and(|found| found == extension) {
             paths.push(path);
         }
     }
@@ -346,7 +346,7 @@ mod tests {
         for index in [9, 10, 11] {
             write(&snapshots, index, format!("state {index}").as_bytes());
         }
-        fs::write(snapshots.aside(), b"half").unwrap();
+        fs::write(snapshots.temp_path(), b"half").unwrap();
         let snapshots = Snapshots::open(dir.path().join("s"), GroupId(7)).unwrap();
         let current = snapshots.current().unwrap().unwrap();
         assert_eq!(read(&current), b"state 11");
@@ -356,22 +356,22 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_begins_behind_all_whole_snapshots_is_refused_with_the_file_to_restore() {
+    fn a_purged_log_without_a_covering_snapshot_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         let open = || Snapshots::open(dir.path().to_owned(), GroupId(7)).unwrap();
         let newest = write(&open(), 11, b"state").path;
         let purged = |index| Some(log_id(1, index));
-        open().cover(purged(11).as_ref()).unwrap();
-        let cut = open().cover(purged(12).as_ref()).unwrap_err().to_string();
+        open().check_covers(purged(11).as_ref()).unwrap();
+        let cut = open().check_covers(purged(12).as_ref()).unwrap_err().to_string();
         assert!(cut.contains("entry 12 or later"), "{cut}");
         fs::write(&newest, "half").unwrap();
-        let damaged = open().cover(purged(6).as_ref()).unwrap_err().to_string();
+        let damaged = open().check_covers(purged(6).as_ref()).unwrap_err().to_string();
         assert!(damaged.starts_with(&newest.display().to_string()), "{damaged}");
-        open().cover(None).unwrap();
+        open().check_covers(None).unwrap();
     }
 
     #[test]
-    fn a_snapshot_with_any_byte_changed_or_cut_off_is_refused_and_the_one_before_it_is_used() {
+    fn a_damaged_snapshot_falls_back_to_the_previous_one() {
         let dir = tempfile::tempdir().unwrap();
         let snapshots = Snapshots::open(dir.path().to_owned(), GroupId(7)).unwrap();
         write(&snapshots, 1, b"older");

@@ -1,15 +1,15 @@
-//! What a crash or a full disk left unfinished of the log database. The database refuses to open beside some of these files, and takes
-//! others for those of a new database.
+//! Removes incomplete database files left by a crash or a full disk. sled refuses to open with some of them, and
+//! mistakes others for a new database.
 //!
 //! ```text
-//! log/snap.<n>.generating   the page table, while it is written: removed
-//! log/snap.<n>              the page table: removed if it is not whole; the database then reads all of `log/db`
-//! log/conf                  settings, the same in every folder: removed if it is not whole; the database writes it anew
-//! log/db                    absent or empty only until the first start has ended; later its loss is final
+//! log/snap.<n>.generating   a page table being written: removed
+//! log/snap.<n>              the page table: removed if incomplete; sled then scans all of `log/db`
+//! log/conf                  settings, identical in every folder: removed if incomplete; sled rewrites it
+//! log/db                    may be absent or empty until the first start completes; a later loss is fatal
 //! journal-0, journal-1      the same
 //! ```
 //!
-//! Decides from the files alone, before the database is opened. Keeps *No silent loss*: a node whose votes or entries are gone does not start.
+//! This runs before the database opens. Invariant *No silent loss*: a node that lost votes or entries does not start.
 
 use std::fs;
 use std::io;
@@ -17,15 +17,15 @@ use std::path::{Path, PathBuf};
 
 use super::disk;
 
-/// Bytes behind the content of a page table: its length, u64, and its CRC-32.
+/// The trailer of a page table: its length (u64) and CRC-32.
 const SNAP_TAIL: usize = 12;
-/// Bytes behind the settings: their CRC-32.
+/// The trailer of the settings file: its CRC-32.
 const CONF_TAIL: usize = 4;
 
-/// Removes from `<dir>/log` what the database does not need, and refuses a folder that has lost what it does need.
+/// Removes incomplete files from `<dir>/log`, and refuses a folder that lost its database.
 ///
 /// # Errors
-/// Those of the disk; [`lost`] if the database file is gone.
+/// An I/O error, or [`lost`] if the database file is missing.
 pub(crate) fn clear(dir: &Path) -> io::Result<()> {
     let log = dir.join("log");
     let db = log.join("db");
@@ -48,8 +48,8 @@ pub(crate) fn clear(dir: &Path) -> io::Result<()> {
         let path = item?.path();
         let name = path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
         let is_needed = match name.strip_prefix("snap.") {
-            Some(rest) => !rest.ends_with(".generating") && is_whole(&path, SNAP_TAIL)?,
-            None => name != "conf" || is_whole(&path, CONF_TAIL)?,
+            Some(rest) => !rest.ends_with(".generating") && is_intact(&path, SNAP_TAIL)?,
+            None => name != "conf" || is_intact(&path, CONF_TAIL)?,
         };
         if !is_needed {
             tracing::warn!(file = %path.display(), "removing an unfinished file of the log database");
@@ -60,12 +60,12 @@ pub(crate) fn clear(dir: &Path) -> io::Result<()> {
     if removed { disk::sync_dir(&log) } else { Ok(()) }
 }
 
-/// Where the journal lies.
+/// The paths of the journal files.
 pub(crate) fn journals(dir: &Path) -> [PathBuf; 2] {
     [0, 1].map(|number| dir.join(format!("journal-{number}")))
 }
 
-/// A file that the node cannot do without is gone or damaged.
+/// The error for a required file that is missing or damaged.
 pub(crate) fn lost(file: &Path, found: &str) -> io::Error {
     let why = format!(
         "{} {found}: replace this node by one with a new id and an empty folder (raft-admin member replace); do not put back an older copy",
@@ -75,7 +75,7 @@ pub(crate) fn lost(file: &Path, found: &str) -> io::Error {
 }
 
 /// Whether a file has content, followed by `tail` bytes that end with the CRC-32 of the content.
-fn is_whole(path: &Path, tail: usize) -> io::Result<bool> {
+fn is_intact(path: &Path, tail: usize) -> io::Result<bool> {
     let bytes = fs::read(path)?;
     let Some(length) = bytes.len().checked_sub(tail).filter(|length| *length > 0) else { return Ok(false) };
     let expected = crc32fast::hash(&bytes[..length]).to_le_bytes();
@@ -94,7 +94,7 @@ mod tests {
     use crate::ids::{GroupId, RaftNodeId};
     use crate::store::Store;
     use crate::store::log::GroupLog;
-    use crate::store::workload::{Dice, Model, Sizes, perform};
+    use crate::store::workload::{Model, Sizes, TestRng, perform};
 
     const GROUP: GroupId = GroupId(3);
 
@@ -104,12 +104,12 @@ mod tests {
 
     /// The folder of a node that was started twice and stopped.
     async fn stopped(dir: &Path) -> Model {
-        let (mut model, mut dice) = (Model::default(), Dice(3));
+        let (mut model, mut rng) = (Model::default(), TestRng(3));
         for _ in 0..2 {
             let store = Arc::new(Store::open(&config(dir)).unwrap());
             let mut log = GroupLog::open(&store, GROUP).unwrap();
             for _ in 0..60 {
-                let step = model.draw(&mut dice, Sizes { entries: 20, bytes: 4_000 });
+                let step = model.draw(&mut rng, Sizes { entries: 20, bytes: 4_000 });
                 model.apply(&step);
                 perform(&mut log, step).await;
             }
@@ -121,7 +121,7 @@ mod tests {
     async fn start(dir: &Path, model: &Model) -> Result<(), String> {
         let store = Arc::new(Store::open(&config(dir)).map_err(|error| error.to_string())?);
         let mut log = GroupLog::open(&store, GROUP).map_err(|error| error.to_string())?;
-        let (vote, purged, last) = log.stand();
+        let (vote, purged, last) = log.summary();
         assert_eq!((vote, purged, last), (model.vote, model.purged, model.last()));
         let found = log.try_get_log_entries(0..u64::MAX).await.unwrap();
         assert!(found.iter().eq(model.entries.values()), "{} entries, expected {}", found.len(), model.entries.len());
@@ -148,11 +148,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_starts_with_its_data_beside_any_unfinished_file_or_names_the_file_that_is_lost() {
+    async fn startup_tolerates_incomplete_files_and_names_lost_ones() {
         let dir = tempfile::tempdir().unwrap();
         let whole = dir.path().join("whole");
         let model = stopped(&whole).await;
-        // What a full disk leaves beside the others.
+        // Leftovers of a full disk.
         for beside in
             ["log/snap.00000000FFFFFFFF.generating", "log/snap.0000000000000001", "FORMAT.tmp", "journal-1.tmp"]
         {
@@ -182,7 +182,7 @@ mod tests {
                     Ok(()) if !is_vital => started += 1,
                     Err(why) if is_vital => {
                         let file = damaged.display().to_string();
-                        assert!(why.contains(&file) && why.contains("restore it"), "{name:?} {kept:?}: {why}");
+                        assert!(why.contains(&file) && why.contains("replace this node"), "{name:?} {kept:?}: {why}");
                         refused += 1;
                     }
                     outcome => panic!("{name:?} of which {kept:?} is kept: {outcome:?}"),

@@ -1,4 +1,4 @@
-//! What consensus may do to a group's log, drawn by seed, and what the log must hold afterwards. For tests.
+//! Test support: seeded random log operations, and a model of the expected log.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use openraft::type_config::TypeConfigExt;
 use super::log::GroupLog;
 use crate::types::{Command, Entry, LogId, Types, Vote, log_id};
 
-/// What a group's log must hold.
+/// The expected contents of a group's log.
 #[derive(Default, Clone)]
 pub(super) struct Model {
     pub(super) entries: BTreeMap<u64, Entry>,
@@ -19,11 +19,11 @@ pub(super) struct Model {
     term: u64,
 }
 
-/// One thing that consensus does to a log.
+/// One log operation.
 #[derive(Clone)]
 pub(super) enum Step {
     Vote(Vote),
-    /// Everything behind this entry goes.
+    /// Removes all entries after this one.
     Truncate(Option<LogId>),
     Purge(LogId),
     Committed(Option<LogId>),
@@ -38,9 +38,9 @@ pub(super) struct Sizes {
 }
 
 /// Pseudorandom numbers, the same for the same seed.
-pub(super) struct Dice(pub(super) u64);
+pub(super) struct TestRng(pub(super) u64);
 
-impl Dice {
+impl TestRng {
     pub(super) fn below(&mut self, end: u64) -> u64 {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) % end
@@ -56,22 +56,22 @@ impl Model {
         self.last().map_or(1, |last| last.index() + 1)
     }
 
-    pub(super) fn draw(&self, dice: &mut Dice, sizes: Sizes) -> Step {
-        match dice.below(20) {
-            0 => Step::Vote(Vote::new(self.term + 1, dice.below(3))),
+    pub(super) fn draw(&self, rng: &mut TestRng, sizes: Sizes) -> Step {
+        match rng.below(20) {
+            0 => Step::Vote(Vote::new(self.term + 1, rng.below(3))),
             1 if self.entries.len() > 2 => {
-                let at = self.next() - 1 - dice.below(self.entries.len() as u64 - 1);
+                let at = self.next() - 1 - rng.below(self.entries.len() as u64 - 1);
                 Step::Truncate(self.entries.get(&(at - 1)).map(|entry| entry.log_id).or(self.purged))
             }
             2 if self.entries.len() > 2 => {
                 let first = *self.entries.keys().next().unwrap();
-                Step::Purge(self.entries[&(first + dice.below(self.entries.len() as u64))].log_id)
+                Step::Purge(self.entries[&(first + rng.below(self.entries.len() as u64))].log_id)
             }
-            // A snapshot of another node: the log goes on behind a gap.
-            3 if dice.below(4) == 0 => Step::Purge(log_id(self.term, self.next() + dice.below(500))),
+            // An installed snapshot: the log continues after a gap.
+            3 if rng.below(4) == 0 => Step::Purge(log_id(self.term, self.next() + rng.below(500))),
             4 => Step::Committed(self.last()),
             _ => {
-                let (count, bytes) = (1 + dice.below(sizes.entries), dice.below(sizes.bytes));
+                let (count, bytes) = (1 + rng.below(sizes.entries), rng.below(sizes.bytes));
                 let entry = |index| {
                     let command = vec![u8::try_from(index % 251).unwrap(); usize::try_from(bytes).unwrap()];
                     let payload = EntryPayload::Normal(Command(Bytes::from(command)));
@@ -104,7 +104,7 @@ impl Model {
     }
 }
 
-/// Does it, and returns when it was acknowledged.
+/// Performs a step and waits for its acknowledgement.
 pub(super) async fn perform(log: &mut GroupLog, step: Step) {
     match step {
         Step::Vote(vote) => log.save_vote(&vote).await.unwrap(),

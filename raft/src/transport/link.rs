@@ -1,5 +1,6 @@
-//! The calling side of links: one task per peer, which dials, says hello, and multiplexes the calls of all groups.
-//! Keeps *Every call ends*: with an answer, its deadline, or the end of the link, whichever comes first.
+//! The client side of links: one task per peer connects, handshakes, and multiplexes the calls of all groups.
+//!
+//! Invariant *Every call ends*: a call gets a reply, times out, or fails with its link.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use tonic::transport::Channel;
 use tonic::{Streaming, transport};
 
 use super::pb::peer_client::PeerClient;
-use super::{BATCH, MESSAGE_BYTES_AIM, MESSAGE_BYTES_MAX, PROTOCOL, gather, pb};
+use super::{BATCH, MESSAGE_BYTES_MAX, MESSAGE_BYTES_TARGET, PROTOCOL, gather, pb};
 use crate::config::Connect;
 #[cfg(feature = "sim")]
 use crate::generation::FIRST;
@@ -23,16 +24,16 @@ use crate::ids::{GroupId, RaftNodeId};
 use crate::mark::{FolderId, Mark, Roster};
 use crate::versions::{Span, StateVersions};
 
-/// How long dialling and saying hello may take.
+/// The timeout for connecting and the handshake.
 const HELLO_DEADLINE: Duration = Duration::from_secs(3);
 /// How long a peer may leave a full link unread.
 const WRITE_DEADLINE: Duration = Duration::from_secs(5);
-/// After a failed dial calls fail at once for this long, doubled each time.
+/// After a failed dial, calls fail immediately for a backoff that doubles with each failure.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 const QUEUE: usize = 4_096;
 
-/// Why a call has no answer.
+/// Why a call failed.
 #[derive(Debug, Clone, thiserror::Error)]
 pub(crate) enum LinkError {
     #[error("unreachable: {0}")]
@@ -45,26 +46,26 @@ pub(crate) enum LinkError {
     Deadline(Duration),
 }
 
-/// Where the answer to a call goes.
-pub(crate) type Waiting = oneshot::Sender<Result<Bytes, LinkError>>;
+/// Delivers the result of a call.
+pub(crate) type ReplySender = oneshot::Sender<Result<Bytes, LinkError>>;
 
 /// A call that waits to be sent.
-pub(crate) struct Outgoing {
+pub(crate) struct PendingCall {
     pub(crate) group: GroupId,
     pub(crate) kind: pb::Kind,
     pub(crate) body: Bytes,
-    pub(crate) answer: Waiting,
+    pub(crate) answer: ReplySender,
 }
 
-/// The way to one peer. Cheap to clone.
+/// The link to one peer. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Link {
     addr: String,
-    queue: mpsc::Sender<Outgoing>,
+    queue: mpsc::Sender<PendingCall>,
 }
 
 impl Link {
-    /// Queues a call; calls to one peer are sent in the order of this. Await the result for the answer.
+    /// Queues a call immediately and returns a future for its reply. Calls are sent in queue order.
     pub(crate) fn call(
         &self,
         group: GroupId,
@@ -73,7 +74,7 @@ impl Link {
         limit: Duration,
     ) -> impl Future<Output = Result<Bytes, LinkError>> + Send + use<> {
         let (answer, waiting) = oneshot::channel();
-        let queued = self.queue.try_send(Outgoing { group, kind, body, answer });
+        let queued = self.queue.try_send(PendingCall { group, kind, body, answer });
         async move {
             match queued {
                 Ok(()) => {}
@@ -98,11 +99,11 @@ pub(crate) struct Links {
     dialer: Dialer,
     links: Mutex<HashMap<RaftNodeId, Link>>,
     closed: watch::Sender<bool>,
-    /// Peers that said in their last message that they want no leadership.
+    /// The peers whose last message had the draining flag set.
     draining: Arc<Mutex<BTreeSet<RaftNodeId>>>,
-    /// In a simulated world: the wire, and the side of this node that others reach.
+    /// In a simulation: the network and this node's registry.
     #[cfg(feature = "sim")]
-    simulated: Option<(crate::sim::Net, Arc<super::service::Ports>)>,
+    simulated: Option<(crate::sim::Net, Arc<super::service::GroupRegistry>)>,
 }
 
 impl Links {
@@ -124,11 +125,15 @@ impl Links {
     }
 
     #[cfg(feature = "sim")]
-    pub(crate) fn simulated(connect: Connect, net: crate::sim::Net, own: Arc<super::service::Ports>) -> Arc<Self> {
+    pub(crate) fn simulated(
+        connect: Connect,
+        net: crate::sim::Net,
+        own: Arc<super::service::GroupRegistry>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             dialer: Dialer {
                 node: own.node,
-                generation: Generation::of_memory(FIRST),
+                generation: Generation::in_memory(FIRST),
                 mark: Arc::clone(&own.mark),
                 state: StateVersions::only(1),
                 connect,
@@ -141,7 +146,7 @@ impl Links {
     }
 
     #[cfg(feature = "sim")]
-    pub(crate) fn world(&self) -> Option<&(crate::sim::Net, Arc<super::service::Ports>)> {
+    pub(crate) fn world(&self) -> Option<&(crate::sim::Net, Arc<super::service::GroupRegistry>)> {
         self.simulated.as_ref()
     }
 
@@ -149,7 +154,6 @@ impl Links {
         self.dialer.node
     }
 
-    /// Peers that said lately that they want no leadership.
     pub(crate) fn draining(&self) -> BTreeSet<RaftNodeId> {
         self.draining.lock().clone()
     }
@@ -166,7 +170,7 @@ impl Links {
         let (queue, calls) = mpsc::channel(QUEUE);
         #[cfg(feature = "sim")]
         if let Some((net, own)) = &self.simulated {
-            tokio::spawn(net.clone().carry(Arc::clone(own), peer, calls));
+            tokio::spawn(net.clone().run_link(Arc::clone(own), peer, calls));
             let link = Link { addr: addr.to_owned(), queue };
             links.insert(peer, link.clone());
             return link;
@@ -191,7 +195,7 @@ impl Links {
         link
     }
 
-    /// What the start of a snapshot says of this node to a peer.
+    /// A snapshot header with this node's identity and versions filled in.
     pub(crate) fn snapshot_start(&self, peer: RaftNodeId) -> pb::SnapshotStart {
         pb::SnapshotStart {
             protocol: PROTOCOL.until - 1,
@@ -205,7 +209,7 @@ impl Links {
         }
     }
 
-    /// A connection of its own to a peer.
+    /// Opens a dedicated connection to a peer.
     pub(crate) async fn dial(&self, peer: RaftNodeId, addr: &str) -> Result<PeerClient<Channel>, transport::Error> {
         let channel = (self.dialer.connect)(peer, endpoint(addr)?).await?;
         Ok(PeerClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX))
@@ -224,8 +228,8 @@ impl Links {
     }
 }
 
-/// What an error of the transport comes from: it does not say so itself.
-pub(crate) fn deepest(error: &transport::Error) -> String {
+/// The innermost source of a transport error, which the error's own message omits.
+pub(crate) fn root_cause(error: &transport::Error) -> String {
     let mut source: &dyn std::error::Error = error;
     while let Some(inner) = source.source() {
         source = inner;
@@ -234,7 +238,7 @@ pub(crate) fn deepest(error: &transport::Error) -> String {
 }
 
 fn endpoint(addr: &str) -> Result<transport::Endpoint, transport::Error> {
-    // A peer that is frozen, or whose machine is gone, answers no pings.
+    // Keepalive pings detect a frozen peer or a dead machine.
     Ok(transport::Endpoint::from_shared(format!("http://{addr}"))?
         .connect_timeout(HELLO_DEADLINE)
         .tcp_nodelay(true)
@@ -243,7 +247,7 @@ fn endpoint(addr: &str) -> Result<transport::Endpoint, transport::Error> {
         .keep_alive_while_idle(true))
 }
 
-/// Opens links in the name of this node.
+/// Opens links with this node's identity.
 #[derive(Clone)]
 struct Dialer {
     node: RaftNodeId,
@@ -281,7 +285,7 @@ impl Dialer {
         out.try_send(pb::ToPeer { hello: Some(hello), calls: Vec::new() }).map_err(|error| unreachable(&error))?;
         let opened = async {
             let endpoint = endpoint(addr).map_err(|error| unreachable(&error))?;
-            let channel = (self.connect)(peer, endpoint).await.map_err(|error| unreachable(&deepest(&error)))?;
+            let channel = (self.connect)(peer, endpoint).await.map_err(|error| unreachable(&root_cause(&error)))?;
             let mut client = PeerClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
             let answers = client.link(ReceiverStream::new(messages)).await.map_err(|status| unreachable(&status))?;
             let mut answers = answers.into_inner();
@@ -293,7 +297,7 @@ impl Dialer {
                     Ok(OpenLink { out, answers, draining })
                 }
                 Some(pb::FromPeer { refusal: Some(refusal), .. }) => {
-                    tracing::warn!(%peer, %addr, "link refused: {}", refusal.explain());
+                    tracing::warn!(%peer, %addr, reason = refusal.explain(), "link refused by peer");
                     Err(LinkError::Refused(refusal.explain()))
                 }
                 _ => Err(LinkError::Unreachable("the peer did not answer the hello".to_owned())),
@@ -310,23 +314,23 @@ struct Driver {
     dialer: Dialer,
     peer: RaftNodeId,
     addr: String,
-    calls: mpsc::Receiver<Outgoing>,
+    calls: mpsc::Receiver<PendingCall>,
     next_id: u64,
-    /// All peers that drain; this link moves its own in and out.
+    /// Shared by all links; each updates the entry of its own peer.
     draining: Arc<Mutex<BTreeSet<RaftNodeId>>>,
 }
 
 impl Driver {
     async fn run(mut self) {
         let mut backoff = BACKOFF_MIN;
-        // Dials only when there is something to say.
+        // Dial lazily, on the first call.
         while let Some(first) = self.calls.recv().await {
             match self.dialer.open(self.peer, &self.addr, self.dialer.mark.roster()).await {
                 Ok(OpenLink { out, answers, draining }) => {
-                    self.hear(draining);
+                    self.record_draining(draining);
                     backoff = BACKOFF_MIN;
                     let error = self.serve(first, out, answers).await;
-                    self.hear(false);
+                    self.record_draining(false);
                     tracing::debug!(peer = %self.peer, addr = %self.addr, %error, "link ended");
                 }
                 Err(error) => {
@@ -338,8 +342,7 @@ impl Driver {
         }
     }
 
-    /// Keeps what the peer says of itself.
-    fn hear(&self, drains: bool) {
+    fn record_draining(&self, drains: bool) {
         let mut draining = self.draining.lock();
         if drains {
             draining.insert(self.peer);
@@ -348,8 +351,8 @@ impl Driver {
         }
     }
 
-    /// Fails what comes at once, so that callers do not pile up behind a peer that is away.
-    async fn refuse_until(&mut self, first: Outgoing, error: &LinkError, until: Instant) {
+    /// Fails calls immediately during the backoff, so that they do not pile up for an unreachable peer.
+    async fn refuse_until(&mut self, first: PendingCall, error: &LinkError, until: Instant) {
         let mut next = Some(first);
         while let Some(call) = next {
             drop(call.answer.send(Err(error.clone())));
@@ -357,14 +360,14 @@ impl Driver {
         }
     }
 
-    /// Sends and receives until the link breaks; what was waiting then fails.
+    /// Sends and receives until the link breaks, then fails all pending calls.
     async fn serve(
         &mut self,
-        first: Outgoing,
+        first: PendingCall,
         out: mpsc::Sender<pb::ToPeer>,
         mut answers: Streaming<pb::FromPeer>,
     ) -> LinkError {
-        let mut waiting: BTreeMap<u64, Waiting> = BTreeMap::new();
+        let mut waiting: BTreeMap<u64, ReplySender> = BTreeMap::new();
         let mut batch = vec![first];
         let error = loop {
             if batch.is_empty() {
@@ -377,8 +380,8 @@ impl Driver {
                     }
                     answer = answers.message() => match answer {
                         Ok(Some(message)) => {
-                            self.hear(message.draining);
-                            settle(&mut waiting, message);
+                            self.record_draining(message.draining);
+                            deliver_replies(&mut waiting, message);
                         }
                         Ok(None) => break LinkError::Broken("closed by the peer".to_owned()),
                         Err(status) => break LinkError::Broken(status.to_string()),
@@ -388,7 +391,7 @@ impl Driver {
             }
             let mut calls = Vec::new();
             let mut bytes = 0;
-            while bytes < MESSAGE_BYTES_AIM
+            while bytes < MESSAGE_BYTES_TARGET
                 && let Some(call) = (!batch.is_empty()).then(|| batch.remove(0))
             {
                 // The caller's deadline may have passed in the queue.
@@ -408,7 +411,7 @@ impl Driver {
                 Ok(()) => {}
                 Err(error) => break LinkError::Broken(error.to_string()),
             }
-            // Callers that gave up leave their places behind.
+            // Remove the entries of cancelled calls.
             if waiting.len() > QUEUE {
                 waiting.retain(|_, answer| !answer.is_closed());
             }
@@ -420,15 +423,15 @@ impl Driver {
     }
 }
 
-/// Hands answers to those who wait for them.
-pub(crate) fn settle(waiting: &mut BTreeMap<u64, Waiting>, message: pb::FromPeer) {
+/// Delivers replies to their callers.
+pub(crate) fn deliver_replies(waiting: &mut BTreeMap<u64, ReplySender>, message: pb::FromPeer) {
     for answer in message.answers {
         let Some(caller) = waiting.remove(&answer.id) else { continue };
         let result = match answer.refusal {
             None => Ok(answer.body),
             Some(refusal) => Err(LinkError::Refused(refusal.explain())),
         };
-        // A caller whose deadline passed is gone.
+        // The caller may have timed out.
         drop(caller.send(result));
     }
 }
@@ -437,43 +440,43 @@ pub(crate) fn settle(waiting: &mut BTreeMap<u64, Waiting>, message: pb::FromPeer
 mod tests {
     use tonic::transport::server::TcpIncoming;
 
-    use super::super::service::{PeerService, Ports, RaftService};
+    use super::super::service::{GroupRegistry, PeerService, RaftService};
     use super::*;
     use crate::config::HostConfig;
 
-    /// What a node of build `ours` hears from one of build `theirs` that it calls: by a link, and before it would send a snapshot.
-    async fn called(ours: StateVersions, theirs: StateVersions) -> [String; 2] {
-        let ports = Ports::new(RaftNodeId(2), Generation::of_memory(1), theirs);
+    /// The refusals that build `ours` gets from build `theirs`, for a link call and for a snapshot query.
+    async fn refusals(ours: StateVersions, theirs: StateVersions) -> [String; 2] {
+        let registry = GroupRegistry::new(RaftNodeId(2), Generation::in_memory(1), theirs);
         let incoming = TcpIncoming::bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let addr = incoming.local_addr().unwrap().to_string();
-        let service = RaftService::new(PeerService::new(ports));
+        let service = RaftService::new(PeerService::new(registry));
         let server = tokio::spawn(transport::Server::builder().add_service(service).serve_with_incoming(incoming));
         let connect = HostConfig::new(RaftNodeId(1), "").connect;
-        let links = Links::new(RaftNodeId(1), connect, Generation::of_memory(1), Arc::default(), ours);
+        let links = Links::new(RaftNodeId(1), connect, Generation::in_memory(1), Arc::default(), ours);
         let link = links.to(RaftNodeId(2), &addr);
         let call = link.call(GroupId(7), pb::Kind::Append, Bytes::new(), HELLO_DEADLINE);
-        let Err(LinkError::Refused(said)) = call.await else { panic!("the group is not hosted there") };
+        let Err(LinkError::Refused(refusal)) = call.await else { panic!("the group is not hosted there") };
         let start = pb::SnapshotStart { group: 7, ..links.snapshot_start(RaftNodeId(2)) };
         let have = links.dial(RaftNodeId(2), &addr).await.unwrap().ask_snapshot(start).await.unwrap().into_inner();
         links.close();
         server.abort();
-        [said, have.refusal.unwrap().explain()]
+        [refusal, have.refusal.unwrap().explain()]
     }
 
     #[tokio::test]
-    async fn two_builds_talk_only_if_each_reads_what_the_other_proposes_whichever_of_them_calls() {
+    async fn builds_connect_only_if_each_reads_the_others_proposals() {
         let build = |since, until, proposes| StateVersions { reads: Span { since, until }, proposes };
         let (old, between, new) = (StateVersions::only(6), build(6, 8, 6), build(6, 8, 7));
         let hosted = ["the peer does not host the group"; 2];
         for (one, other) in [(old, old), (old, between), (between, new), (new, new)] {
-            assert_eq!(called(one, other).await, hosted, "{one:?} calls {other:?}");
-            assert_eq!(called(other, one).await, hosted, "{other:?} calls {one:?}");
+            assert_eq!(refusals(one, other).await, hosted, "{one:?} calls {other:?}");
+            assert_eq!(refusals(other, one).await, hosted, "{other:?} calls {one:?}");
         }
-        for said in called(new, old).await {
-            assert!(said.contains("reads states and entries of version 6, and this node proposes 7:"), "{said}");
+        for refusal in refusals(new, old).await {
+            assert!(refusal.contains("reads states and entries of version 6, and this node proposes 7:"), "{refusal}");
         }
-        for said in called(old, new).await {
-            assert!(said.contains("proposes entries of version 7, and this node reads 6:"), "{said}");
+        for refusal in refusals(old, new).await {
+            assert!(refusal.contains("proposes entries of version 7, and this node reads 6:"), "{refusal}");
         }
     }
 }

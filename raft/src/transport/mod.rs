@@ -1,6 +1,5 @@
-//! How nodes talk: one link per ordered pair of nodes for all groups, snapshots on streams of their own.
-//! Carries openraft's messages without looking into them; the link's first message fixes the protocol version, so
-//! bodies need none.
+//! The peer transport: one link per ordered pair of nodes for all groups, and separate streams for snapshots.
+//! openraft's messages are opaque bodies. They carry no version, because the link's handshake fixes it.
 
 pub(crate) mod link;
 pub(crate) mod network;
@@ -27,18 +26,18 @@ pub(crate) mod pb {
     tonic::include_proto!("quarry.raft.v1");
 }
 
-/// The versions of what is said between nodes, of which two that open a link need one in common.
+/// The supported peer protocol versions. Both ends of a link need one in common.
 pub(crate) const PROTOCOL: Span = Span::only(2);
 
-/// The longest message of a link; what is put together for one stays under half of it.
+/// The message size limit of a link. Batching aims well below it.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 8 << 20;
-pub(crate) const MESSAGE_BYTES_AIM: usize = 2 << 20;
+pub(crate) const MESSAGE_BYTES_TARGET: usize = 2 << 20;
 
-/// How many calls, or answers, are put together at most.
+/// The maximum number of calls or replies in a batch.
 pub(crate) const BATCH: usize = 256;
 
-/// Adds what others who are ready to run have to say to the same peer: the heartbeats of many groups come one by one within microseconds.
-/// It gives way, but never waits.
+/// Extends a batch by yielding to runnable tasks, without ever sleeping. The heartbeats of many groups arrive within
+/// microseconds of each other.
 async fn gather<T>(batch: &mut Vec<T>, mut next: impl FnMut() -> Option<T>) {
     let mut before = 0;
     while before < batch.len() && batch.len() < BATCH {
@@ -52,27 +51,27 @@ async fn gather<T>(batch: &mut Vec<T>, mut next: impl FnMut() -> Option<T>) {
     }
 }
 
-/// Takes `work` as far as it goes without waiting; its outcome if that is to its end. Outside of the budget that tokio gives to one poll of a
-/// task: whoever begins hundreds of things in one go would find all after the first 127 not ready, though nothing stands in their way.
-pub(crate) fn at_once<F: Future>(work: F) -> Option<F::Output> {
+/// Polls `work` once and returns its output if it is ready. Bypasses tokio's cooperative budget, which would make every
+/// future after the first 127 in one task poll return `Pending`.
+pub(crate) fn poll_once<F: Future>(work: F) -> Option<F::Output> {
     tokio::task::coop::unconstrained(work).now_or_never()
 }
 
 pub(crate) type Boxed<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
-/// A group as its peers see it.
-pub(crate) trait Port: Send + Sync {
-    /// Answers one call.
+/// The interface through which the transport reaches a group.
+pub(crate) trait PeerHandler: Send + Sync {
+    /// Handles one call.
     fn call(&self, kind: pb::Kind, body: Bytes) -> Boxed<Result<Bytes, pb::Reason>>;
-    /// Says to the followers that this node leads, if it does.
-    fn pulse(&self);
+    /// Runs once per heartbeat interval: a leader sends heartbeats, a follower checks for a leader timeout.
+    fn tick(&self);
     /// The group's snapshots.
     fn snapshots(&self) -> Arc<Snapshots>;
-    /// Installs a snapshot that arrived whole.
+    /// Installs a fully received snapshot.
     fn install(&self, vote: Vote, snapshot: SnapshotFile) -> Boxed<Result<Bytes, pb::Reason>>;
-    /// Whether the group was never formed, as far as this node knows.
+    /// Whether the group is uninitialized on this node.
     fn is_blank(&self) -> bool;
-    /// Ends the group on this node.
+    /// Stops the group on this node.
     fn stop(&self) -> Boxed<()>;
 }
 
@@ -105,7 +104,7 @@ impl pb::Refusal {
 
     pub(crate) fn explain(&self) -> String {
         let Self { expected, found, .. } = self;
-        // Builds from before there were spans name the newest alone.
+        // Builds that predate version ranges send only the newest version.
         let span = |since: u64, newest: &u64| {
             let since = if since == 0 { *newest } else { since };
             if since == *newest { newest.to_string() } else { format!("{since} to {newest}") }
@@ -113,7 +112,7 @@ impl pb::Refusal {
         let (theirs, ours) = (span(self.expected_since, expected), span(self.found_since, found));
         match self.reason() {
             pb::Reason::Protocol => format!(
-                "the peer speaks raft protocol {theirs}, this node {ours}: run a build on both that knows a version of the other's"
+                "the peer speaks raft protocol {theirs}, this node {ours}: run builds with a common protocol version"
             ),
             pb::Reason::State => format!(
                 "the peer reads states and entries of version {theirs}, and this node proposes {ours}: first give every meta node a build that reads {ours}, then this one"
@@ -122,10 +121,10 @@ impl pb::Refusal {
                 "the peer proposes entries of version {theirs}, and this node reads {ours}: give this node a build that reads {theirs}"
             ),
             pb::Reason::WrongNode => {
-                format!("node {expected} answers at this address, node {found} was meant: correct the member's address")
+                format!("this address belongs to node {expected}, not node {found}: correct the member's address")
             }
             pb::Reason::WrongCaller => {
-                format!("the certificate is of node {expected}, the caller says that it is node {found}")
+                format!("the certificate belongs to node {expected}, but the caller claims to be node {found}")
             }
             pb::Reason::Generation => format!(
                 "the peer is of generation {expected}, this node of {found}: the older one missed a restore or a recovery; see raft-admin health"
@@ -136,30 +135,30 @@ impl pb::Refusal {
             pb::Reason::NoSuchGroup => "the peer does not host the group".to_owned(),
             pb::Reason::Malformed => "the peer could not decode the message".to_owned(),
             pb::Reason::Stopped => "the group has stopped on the peer".to_owned(),
-            pb::Reason::Busy => "the peer receives as many snapshots as it can".to_owned(),
-            pb::Reason::Damaged => "the snapshot was damaged on its way".to_owned(),
+            pb::Reason::Busy => "the peer is at its limit of concurrent snapshot transfers".to_owned(),
+            pb::Reason::Damaged => "the snapshot was corrupted in transit".to_owned(),
             pb::Reason::Unspecified => "the peer refused without a reason".to_owned(),
         }
     }
 }
 
-/// What a caller says of itself before anything else.
+/// The caller's identity and versions, from its handshake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Caller {
     protocol: Span,
-    /// `None` from builds that do not say.
+    /// `None` for builds that do not send it.
     state: Option<StateVersions>,
     from: u64,
     to: u64,
     generation: u32,
 }
 
-/// The span from an oldest version, which builds that know one alone leave out, to the newest.
+/// Decodes the protocol range. Builds with a single version omit `since`.
 fn protocol(since: u32, newest: u32) -> Span {
     Span { since: if since == 0 { newest } else { since }, until: newest.saturating_add(1) }
 }
 
-/// What is done with states; a build that does not say what it proposes proposes the newest.
+/// Decodes the state versions. `proposed` defaults to the newest readable version.
 fn state(reads: Option<pb::Span>, proposed: u32) -> Option<StateVersions> {
     let reads: Span = reads?.into();
     let proposes = if proposed == 0 { reads.until.saturating_sub(1) } else { proposed };
@@ -217,15 +216,15 @@ mod tests {
     use super::*;
     use crate::types::{Command, Entry, Types, log_id};
 
-    /// What a message is in hexadecimal digits.
-    fn told<T: Serialize + DeserializeOwned + Debug>(message: &T) -> String {
+    /// Checks that a message round-trips, and returns its encoding in hex.
+    fn encoded_hex<T: Serialize + DeserializeOwned + Debug>(message: &T) -> String {
         let bytes = encode(message).unwrap();
         let read: T = decode(&bytes).unwrap();
         assert_eq!(format!("{read:?}"), format!("{message:?}"));
         bytes.iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
-    /// Nodes of two builds speak to each other while one after the other is replaced.
+    /// Different builds exchange these messages during a rolling upgrade.
     #[test]
     fn messages_between_nodes_keep_their_bytes() {
         let vote = Vote::new_committed(7, 2);
@@ -246,7 +245,7 @@ mod tests {
             leader_commit: Some(log_id(6, 998)),
         };
         assert_eq!(
-            told(&append),
+            encoded_hex(&append),
             "070102010106e7070307e8070007e907010800636f6d6d616e6407ea0702020201020202ac0203010b686f73742d313a37303031\
              020b686f73742d323a37303031ac020d686f73742d3330303a373030310106e607"
         );
@@ -257,19 +256,19 @@ mod tests {
             (AppendEntriesResponse::HigherVote(vote), "0307010201"),
         ];
         for (answer, bytes) in answers {
-            assert_eq!(told(&answer), bytes);
+            assert_eq!(encoded_hex(&answer), bytes);
         }
         let mut request = VoteRequest::<Types>::new(Vote::new(8, 1), last);
-        assert_eq!(told(&request), "080101000106e70700");
+        assert_eq!(encoded_hex(&request), "080101000106e70700");
         request.leadership_transfer = true;
-        assert_eq!(told(&request), "080101000106e70701");
-        assert_eq!(told(&VoteResponse::<Types>::new(vote, last, false)), "07010201000106e707");
-        assert_eq!(told(&TransferLeaderRequest::<Types>::new(vote, 300, last)), "07010201ac020106e707");
+        assert_eq!(encoded_hex(&request), "080101000106e70701");
+        assert_eq!(encoded_hex(&VoteResponse::<Types>::new(vote, last, false)), "07010201000106e707");
+        assert_eq!(encoded_hex(&TransferLeaderRequest::<Types>::new(vote, 300, last)), "07010201ac020106e707");
         let refused = TransferLeaderError::VoteChanged { expected: vote, actual: Vote::new(8, 1) };
         let late = TransferLeaderError::LogNotFlushed { expected: last, actual: None };
         for (answer, bytes) in [(Ok(()), "00"), (Err(refused), "01000701020108010100"), (Err(late), "01010106e70700")] {
-            assert_eq!(told::<TransferLeaderResponse<Types>>(&answer), bytes);
+            assert_eq!(encoded_hex::<TransferLeaderResponse<Types>>(&answer), bytes);
         }
-        assert_eq!(told(&SnapshotResponse::<Types> { vote }), "07010201");
+        assert_eq!(encoded_hex(&SnapshotResponse::<Types> { vote }), "07010201");
     }
 }

@@ -23,16 +23,16 @@ use crate::ids::{GroupId, RaftNodeId};
 use crate::store::snapshot::SnapshotFile;
 use crate::types::{LogId, Snapshot, Types, Vote};
 
-/// How many appends to one follower may be on their way at once.
+/// The maximum number of appends in flight per follower.
 const PIPELINE: usize = 16;
 
-/// Makes a group's connections to its peers.
+/// Creates a group's connections to its peers.
 pub(crate) struct Network {
     pub(crate) group: GroupId,
     pub(crate) links: Arc<Links>,
     /// How long a follower may take to store entries.
     pub(crate) append_limit: Duration,
-    /// Snapshots that are sent at once, over all groups.
+    /// Limits concurrent outgoing snapshots across all groups.
     pub(crate) snapshot_slots: Arc<Semaphore>,
 }
 
@@ -65,7 +65,7 @@ pub(crate) struct PeerNetwork {
 }
 
 impl PeerNetwork {
-    /// Queues a call at once; the future is its answer.
+    /// Queues a call immediately and returns a future for its reply.
     fn call<Q: Serialize, A: DeserializeOwned>(
         &self,
         kind: pb::Kind,
@@ -97,7 +97,7 @@ impl PeerNetwork {
         }
     }
 
-    /// Queues an append; the future is what openraft's stream yields for it.
+    /// Queues an append. The future yields openraft's stream item and whether all entries were accepted.
     fn append(
         &self,
         request: &AppendEntriesRequest<Types>,
@@ -129,8 +129,7 @@ impl RaftNetworkV2<Types> for PeerNetwork {
         self.call(pb::Kind::Append, &request, option.soft_ttl().max(self.append_limit)).await
     }
 
-    /// Several appends are on their way at once; answers come in the order of the requests, and the stream ends with
-    /// the first that is not a whole success.
+    /// Pipelines appends. Replies keep the request order, and the stream ends at the first that is not a full success.
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,

@@ -1,4 +1,4 @@
-//! The answering side: accepts links and snapshots and hands them to the groups of this node.
+//! The server side: accepts links and snapshots and dispatches them to this node's groups.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -17,31 +17,33 @@ use tonic::server::NamedService;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::pb::peer_server::{Peer, PeerServer};
-use super::{BATCH, Caller, MESSAGE_BYTES_AIM, MESSAGE_BYTES_MAX, PROTOCOL, Port, at_once, gather, pb, snapshots};
+use super::{
+    BATCH, Caller, MESSAGE_BYTES_MAX, MESSAGE_BYTES_TARGET, PROTOCOL, PeerHandler, gather, pb, poll_once, snapshots,
+};
 use crate::generation::Generation;
 use crate::ids::{GroupId, RaftNodeId};
 use crate::mark::{Mark, Roster};
 use crate::versions::{Span, StateVersions};
 
-/// How long a caller may take to say who it is.
+/// The timeout for a caller's first message.
 const HELLO_DEADLINE: Duration = Duration::from_secs(5);
-/// How long a snapshot waits for others that are received.
+/// How long an incoming snapshot waits for a free transfer slot.
 const SLOT_DEADLINE: Duration = Duration::from_secs(5);
 
-/// The groups of this node, as peers reach them.
-pub(crate) struct Ports {
+/// The peer handlers of this node's groups, and the state needed to admit callers.
+pub(crate) struct GroupRegistry {
     pub(crate) node: RaftNodeId,
     pub(crate) mark: Arc<Mark>,
     generation: Arc<Generation>,
-    /// What this build does with states and entries.
+    /// The state versions of this build.
     state: StateVersions,
-    groups: RwLock<BTreeMap<GroupId, Arc<dyn Port>>>,
+    groups: RwLock<BTreeMap<GroupId, Arc<dyn PeerHandler>>>,
     closed: watch::Sender<bool>,
-    /// Whether this node wants no leadership: every message to a peer says so.
+    /// Whether this node accepts no leadership. Every reply carries the flag.
     draining: AtomicBool,
 }
 
-impl Ports {
+impl GroupRegistry {
     pub(crate) fn new(node: RaftNodeId, generation: Arc<Generation>, state: StateVersions) -> Arc<Self> {
         let (groups, closed) = (RwLock::new(BTreeMap::new()), watch::Sender::new(false));
         Arc::new(Self {
@@ -63,12 +65,12 @@ impl Ports {
         self.draining.load(Ordering::SeqCst)
     }
 
-    /// Adds a group; `false` when there is one of this name.
-    pub(crate) fn add(&self, group: GroupId, port: Arc<dyn Port>) -> bool {
+    /// Adds a group. Returns `false` if it already exists.
+    pub(crate) fn add(&self, group: GroupId, handler: Arc<dyn PeerHandler>) -> bool {
         let mut groups = self.groups.write();
         let free = !groups.contains_key(&group);
         if free {
-            groups.insert(group, port);
+            groups.insert(group, handler);
         }
         free
     }
@@ -77,28 +79,28 @@ impl Ports {
         self.groups.read().contains_key(&group)
     }
 
-    pub(crate) fn all(&self) -> Vec<Arc<dyn Port>> {
+    pub(crate) fn all(&self) -> Vec<Arc<dyn PeerHandler>> {
         self.groups.read().values().cloned().collect()
     }
 
-    /// Whether the groups were taken away.
+    /// Becomes true on [`Self::close`].
     pub(crate) fn closed(&self) -> watch::Receiver<bool> {
         self.closed.subscribe()
     }
 
-    /// Takes all groups away and ends all links.
-    pub(crate) fn close(&self) -> Vec<Arc<dyn Port>> {
+    /// Removes and returns all groups, and closes all inbound links.
+    pub(crate) fn close(&self) -> Vec<Arc<dyn PeerHandler>> {
         self.closed.send_replace(true);
         std::mem::take(&mut *self.groups.write()).into_values().collect()
     }
 
-    pub(crate) fn get(&self, group: GroupId) -> Option<Arc<dyn Port>> {
+    pub(crate) fn get(&self, group: GroupId) -> Option<Arc<dyn PeerHandler>> {
         self.groups.read().get(&group).cloned()
     }
 
-    /// Whether this caller is to be answered; in which protocol version.
+    /// Validates a caller and returns the negotiated protocol version.
     fn check(&self, caller: Caller, proved: Option<ProvedPeer>) -> Result<u32, pb::Refusal> {
-        let Some(spoken) = PROTOCOL.common(caller.protocol) else {
+        let Some(negotiated) = PROTOCOL.common(caller.protocol) else {
             return Err(pb::Refusal::versions(pb::Reason::Protocol, PROTOCOL, caller.protocol));
         };
         if let Some(ProvedPeer(proved)) = proved
@@ -110,7 +112,7 @@ impl Ports {
             return Err(pb::Refusal::mismatch(pb::Reason::WrongNode, self.node.0, caller.to));
         }
         if let Some(theirs) = caller.state {
-            // Either may lead, and what it proposes is applied by the other.
+            // Check both directions, because either node may become leader.
             if !self.state.reads.has(theirs.proposes) {
                 return Err(pb::Refusal::versions(pb::Reason::State, self.state.reads, Span::only(theirs.proposes)));
             }
@@ -126,10 +128,10 @@ impl Ports {
             let own = self.generation.get();
             return Err(pb::Refusal::mismatch(pb::Reason::Generation, own.into(), caller.generation.into()));
         }
-        Ok(spoken)
+        Ok(negotiated)
     }
 
-    /// Like [`Ports::check`], and refuses the caller while this node's folder is unmarked.
+    /// Like [`GroupRegistry::check`], and refuses the caller while this node's folder is unmarked.
     fn admit(&self, caller: Caller, proved: Option<ProvedPeer>, roster: &Roster) -> Result<u32, pb::Refusal> {
         let protocol = self.check(caller, proved)?;
         if self.mark.admits(roster) { Ok(protocol) } else { Err(pb::Refusal::new(pb::Reason::Unmarked)) }
@@ -138,12 +140,12 @@ impl Ports {
     /// Whether this node hosts groups, and none of them was ever formed.
     fn is_blank(&self) -> bool {
         let groups = self.groups.read();
-        !groups.is_empty() && groups.values().all(|port| port.is_blank())
+        !groups.is_empty() && groups.values().all(|handler| handler.is_blank())
     }
 }
 
-/// The node that a caller proved to be. A server that knows puts it into the extensions of each request; without it callers are taken by
-/// their word.
+/// The authenticated node ID of a caller. An authenticating server inserts it into each request's extensions. Without
+/// it, the service trusts the ID that the caller claims.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ProvedPeer(pub RaftNodeId);
 
@@ -186,22 +188,26 @@ where
     }
 }
 
-/// What stands behind it.
+/// The implementation behind [`RaftService`].
 #[derive(Clone)]
 pub(crate) struct PeerService {
-    ports: Arc<Ports>,
+    registry: Arc<GroupRegistry>,
     receiving: Arc<Semaphore>,
 }
 
 impl PeerService {
-    pub(crate) fn new(ports: Arc<Ports>) -> Self {
-        Self { ports, receiving: Arc::new(Semaphore::new(snapshots::AT_ONCE)) }
+    pub(crate) fn new(registry: Arc<GroupRegistry>) -> Self {
+        Self { registry, receiving: Arc::new(Semaphore::new(snapshots::TRANSFERS_MAX)) }
     }
 
-    /// The group that a snapshot is for.
-    fn port(&self, start: &pb::SnapshotStart, proved: Option<ProvedPeer>) -> Result<Arc<dyn Port>, pb::Refusal> {
-        self.ports.admit(start.into(), proved, &Roster::new())?;
-        self.ports.get(GroupId(start.group)).ok_or_else(|| pb::Refusal::new(pb::Reason::NoSuchGroup))
+    /// Admits the sender of a snapshot and returns the target group's handler.
+    fn handler(
+        &self,
+        start: &pb::SnapshotStart,
+        proved: Option<ProvedPeer>,
+    ) -> Result<Arc<dyn PeerHandler>, pb::Refusal> {
+        self.registry.admit(start.into(), proved, &Roster::new())?;
+        self.registry.get(GroupId(start.group)).ok_or_else(|| pb::Refusal::new(pb::Reason::NoSuchGroup))
     }
 }
 
@@ -211,12 +217,12 @@ impl Peer for PeerService {
 
     async fn link(&self, request: Request<Streaming<pb::ToPeer>>) -> Result<Response<Self::LinkStream>, Status> {
         let (out, stream) = mpsc::channel(8);
-        let ports = Arc::clone(&self.ports);
-        let mut closed = ports.closed.subscribe();
+        let registry = Arc::clone(&self.registry);
+        let mut closed = registry.closed.subscribe();
         let proved = request.extensions().get().copied();
         tokio::spawn(async move {
             tokio::select! {
-                () = serve(ports, proved, request.into_inner(), out) => {}
+                () = serve(registry, proved, request.into_inner(), out) => {}
                 _ = closed.wait_for(|closed| *closed) => {}
             }
         });
@@ -226,9 +232,9 @@ impl Peer for PeerService {
     async fn ask_snapshot(&self, request: Request<pb::SnapshotStart>) -> Result<Response<pb::SnapshotHave>, Status> {
         let (proved, start) = (request.extensions().get().copied(), request.into_inner());
         let refused = |refusal| pb::SnapshotHave { refusal: Some(refusal), ..Default::default() };
-        let have = match self.port(&start, proved) {
+        let have = match self.handler(&start, proved) {
             Err(refusal) => refused(refusal),
-            Ok(port) => match snapshots::arrived(&*port, &start).await {
+            Ok(handler) => match snapshots::received_bytes(&*handler, &start).await {
                 Ok(offset) => pb::SnapshotHave { offset, refusal: None },
                 Err(reason) => refused(pb::Refusal::new(reason)),
             },
@@ -244,20 +250,20 @@ impl Peer for PeerService {
         let mut parts = request.into_inner();
         let first = timeout(HELLO_DEADLINE, parts.message())
             .await
-            .map_err(|_| Status::deadline_exceeded("no start of a snapshot"))??;
+            .map_err(|_| Status::deadline_exceeded("timed out waiting for the snapshot header"))??;
         let Some(start) = first.and_then(|part| part.start) else {
-            return Err(Status::invalid_argument("a snapshot begins with its start"));
+            return Err(Status::invalid_argument("the first message must be the snapshot header"));
         };
         let refused = |refusal| Response::new(pb::SnapshotAnswer { refusal: Some(refusal), ..Default::default() });
-        let port = match self.port(&start, proved) {
-            Ok(port) => port,
+        let handler = match self.handler(&start, proved) {
+            Ok(handler) => handler,
             Err(refusal) => return Ok(refused(refusal)),
         };
-        // One whose connection broke may not have noticed yet.
+        // A transfer with a broken connection may still hold a slot.
         let Ok(Ok(_slot)) = timeout(SLOT_DEADLINE, self.receiving.acquire()).await else {
             return Ok(refused(pb::Refusal::new(pb::Reason::Busy)));
         };
-        Ok(match snapshots::receive(&*port, start, parts).await {
+        Ok(match snapshots::receive(&*handler, start, parts).await {
             Ok(body) => Response::new(pb::SnapshotAnswer { body, refusal: None }),
             Err(reason) => refused(pb::Refusal::new(reason)),
         })
@@ -265,7 +271,7 @@ impl Peer for PeerService {
 }
 
 async fn serve(
-    ports: Arc<Ports>,
+    registry: Arc<GroupRegistry>,
     proved: Option<ProvedPeer>,
     mut inbound: Streaming<pb::ToPeer>,
     out: mpsc::Sender<Result<pb::FromPeer, Status>>,
@@ -273,10 +279,10 @@ async fn serve(
     let Ok(Ok(Some(pb::ToPeer { hello: Some(hello), .. }))) = timeout(HELLO_DEADLINE, inbound.message()).await else {
         return;
     };
-    let greeting = match ports.admit((&hello).into(), proved, &hello.roster()) {
+    let greeting = match registry.admit((&hello).into(), proved, &hello.roster()) {
         Ok(protocol) => {
-            let welcome = pb::Welcome { protocol, node: ports.node.0 };
-            pb::FromPeer { welcome: Some(welcome), draining: ports.is_draining(), ..Default::default() }
+            let welcome = pb::Welcome { protocol, node: registry.node.0 };
+            pb::FromPeer { welcome: Some(welcome), draining: registry.is_draining(), ..Default::default() }
         }
         Err(refusal) => pb::FromPeer { refusal: Some(refusal), ..Default::default() },
     };
@@ -284,20 +290,20 @@ async fn serve(
     if out.send(Ok(greeting)).await.is_err() || refused {
         return;
     }
-    // Bounded by what the peer's groups keep on their way at once.
+    // Bounded in practice by the peer's calls in flight.
     let (answers, waiting) = mpsc::unbounded_channel();
-    let writing = tokio::spawn(write(Arc::clone(&ports), waiting, out));
+    let writing = tokio::spawn(write(Arc::clone(&registry), waiting, out));
     while let Ok(Some(message)) = inbound.message().await {
         for call in message.calls {
-            dispatch(&ports, call, &answers);
+            dispatch(&registry, call, &answers);
         }
     }
     writing.abort();
 }
 
-/// Answers go out together when several are ready.
+/// Sends replies in batches.
 async fn write(
-    ports: Arc<Ports>,
+    registry: Arc<GroupRegistry>,
     mut answers: mpsc::UnboundedReceiver<pb::Answer>,
     out: mpsc::Sender<Result<pb::FromPeer, Status>>,
 ) {
@@ -307,8 +313,8 @@ async fn write(
         let mut rest = batch.drain(..).peekable();
         while rest.peek().is_some() {
             let mut bytes = 0;
-            let mut message = pb::FromPeer { draining: ports.is_draining(), ..Default::default() };
-            while bytes < MESSAGE_BYTES_AIM
+            let mut message = pb::FromPeer { draining: registry.is_draining(), ..Default::default() };
+            while bytes < MESSAGE_BYTES_TARGET
                 && let Some(answer) = rest.next()
             {
                 bytes += answer.body.len();
@@ -321,8 +327,8 @@ async fn write(
     }
 }
 
-/// Hands a call to its group; the answer goes out when it is there.
-pub(crate) fn dispatch(ports: &Ports, call: pb::Call, answers: &mpsc::UnboundedSender<pb::Answer>) {
+/// Passes a call to its group and queues the reply when it is ready.
+pub(crate) fn dispatch(registry: &GroupRegistry, call: pb::Call, answers: &mpsc::UnboundedSender<pb::Answer>) {
     let answer = {
         let id = call.id;
         move |result: Result<bytes::Bytes, pb::Reason>| match result {
@@ -330,14 +336,13 @@ pub(crate) fn dispatch(ports: &Ports, call: pb::Call, answers: &mpsc::UnboundedS
             Err(reason) => pb::Answer { id, body: bytes::Bytes::new(), refusal: Some(pb::Refusal::new(reason)) },
         }
     };
-    let Some(port) = ports.get(GroupId(call.group)) else {
+    let Some(handler) = registry.get(GroupId(call.group)) else {
         drop(answers.send(answer(Err(pb::Reason::NoSuchGroup))));
         return;
     };
-    let mut working = port.call(call.kind(), call.body);
-    // Polled once here, so that calls reach their group in the order in which they came; a caller that went away
-    // needs no answer.
-    match at_once(&mut working) {
+    let mut working = handler.call(call.kind(), call.body);
+    // Poll once inline, so that calls reach their group in arrival order. A send fails only if the link has closed.
+    match poll_once(&mut working) {
         Some(result) => drop(answers.send(answer(result))),
         None => {
             let answers = answers.clone();
@@ -357,8 +362,8 @@ mod tests {
 
     const STATE: StateVersions = StateVersions { reads: Span { since: 3, until: 6 }, proposes: 4 };
 
-    fn ports() -> Arc<Ports> {
-        Ports::new(RaftNodeId(3), Generation::of_memory(1), STATE)
+    fn registry() -> Arc<GroupRegistry> {
+        GroupRegistry::new(RaftNodeId(3), Generation::in_memory(1), STATE)
     }
 
     fn caller() -> Caller {
@@ -366,12 +371,13 @@ mod tests {
     }
 
     #[test]
-    fn a_caller_is_answered_in_the_newest_version_that_both_speak_and_refused_with_both_sides_named_if_there_is_none() {
-        let (ports, newest) = (ports(), PROTOCOL.until - 1);
-        let speaking = |since, until| ports.check(Caller { protocol: Span { since, until }, ..caller() }, None);
-        assert_eq!(speaking(newest, newest + 1), Ok(newest));
-        assert_eq!(speaking(newest, newest + 9), Ok(newest));
-        let other = speaking(newest + 1, newest + 3).unwrap_err();
+    fn the_handshake_picks_the_newest_common_protocol_or_refuses() {
+        let (registry, newest) = (registry(), PROTOCOL.until - 1);
+        let check_protocol =
+            |since, until| registry.check(Caller { protocol: Span { since, until }, ..caller() }, None);
+        assert_eq!(check_protocol(newest, newest + 1), Ok(newest));
+        assert_eq!(check_protocol(newest, newest + 9), Ok(newest));
+        let other = check_protocol(newest + 1, newest + 3).unwrap_err();
         assert_eq!(
             (other.reason(), other.expected, other.found),
             (pb::Reason::Protocol, newest.into(), u64::from(newest) + 2)
@@ -381,12 +387,12 @@ mod tests {
     }
 
     #[test]
-    fn a_caller_is_refused_unless_each_side_reads_what_the_other_proposes_and_is_told_which_build_comes_first() {
-        let ports = ports();
-        let keeping = |state| ports.check(Caller { state, ..caller() }, None);
+    fn incompatible_state_versions_are_refused_with_an_upgrade_hint() {
+        let registry = registry();
+        let check_state = |state| registry.check(Caller { state, ..caller() }, None);
         let build = |since, until, proposes| Some(StateVersions { reads: Span { since, until }, proposes });
         for known in [None, Some(StateVersions::only(4)), build(4, 8, 4), build(4, 8, 5), build(1, 5, 3)] {
-            assert!(keeping(known).is_ok(), "{known:?}");
+            assert!(check_state(known).is_ok(), "{known:?}");
         }
         for (unknown, reason, text) in [
             // Versions in common are not enough.
@@ -403,17 +409,17 @@ mod tests {
             (build(3, 4, 3), pb::Reason::StateProposed, "proposes entries of version 4, and this node reads 3:"),
             (build(5, 8, 5), pb::Reason::StateProposed, "proposes entries of version 4, and this node reads 5 to 7:"),
         ] {
-            let refusal = keeping(unknown).unwrap_err();
+            let refusal = check_state(unknown).unwrap_err();
             assert_eq!(refusal.reason(), reason, "{unknown:?}");
             assert!(refusal.explain().contains(text), "{}", refusal.explain());
         }
-        let first = |state| keeping(state).unwrap_err().explain();
+        let first = |state| check_state(state).unwrap_err().explain();
         assert!(first(build(4, 8, 6)).ends_with("first give every meta node a build that reads 6, then this one"));
         assert!(first(build(3, 4, 3)).ends_with("give this node a build that reads 4"));
     }
 
     #[test]
-    fn a_build_that_does_not_say_what_it_proposes_proposes_the_newest_that_it_reads() {
+    fn the_proposed_version_defaults_to_the_newest_readable() {
         let reads = Some(pb::Span { since: 4, until: 6 });
         let hello = pb::Hello { state: reads, ..Default::default() };
         let of = |hello: &pb::Hello| Caller::from(hello).state.unwrap();
@@ -428,32 +434,32 @@ mod tests {
     fn builds_that_name_one_version_and_no_state_are_understood() {
         let newest = PROTOCOL.until - 1;
         let hello = pb::Hello { protocol: newest, from: 1, to: 3, generation: 1, ..Default::default() };
-        assert_eq!(ports().check((&hello).into(), None), Ok(newest));
+        assert_eq!(registry().check((&hello).into(), None), Ok(newest));
         let nothing = pb::Hello { from: 1, to: 3, generation: 1, ..Default::default() };
-        assert_eq!(ports().check((&nothing).into(), None).unwrap_err().reason(), pb::Reason::Protocol);
+        assert_eq!(registry().check((&nothing).into(), None).unwrap_err().reason(), pb::Reason::Protocol);
         let start = pb::SnapshotStart { protocol: newest, from: 1, to: 3, generation: 1, ..Default::default() };
         assert_eq!(Caller::from(&start), Caller::from(&hello));
     }
 
     #[test]
     fn a_caller_for_another_node_is_refused_with_both_sides_named() {
-        let other = ports().check(Caller { to: 4, ..caller() }, None).unwrap_err();
+        let other = registry().check(Caller { to: 4, ..caller() }, None).unwrap_err();
         assert_eq!((other.reason(), other.expected, other.found), (pb::Reason::WrongNode, 3, 4));
     }
 
     #[test]
-    fn a_caller_that_proved_to_be_one_node_cannot_speak_as_another() {
-        let (ports, proved) = (ports(), Some(ProvedPeer(RaftNodeId(1))));
-        assert!(ports.check(caller(), proved).is_ok());
-        let other = ports.check(Caller { from: 2, ..caller() }, proved).unwrap_err();
+    fn an_authenticated_caller_cannot_claim_another_node_id() {
+        let (registry, proved) = (registry(), Some(ProvedPeer(RaftNodeId(1))));
+        assert!(registry.check(caller(), proved).is_ok());
+        let other = registry.check(Caller { from: 2, ..caller() }, proved).unwrap_err();
         assert_eq!((other.reason(), other.expected, other.found), (pb::Reason::WrongCaller, 1, 2));
     }
 
     #[test]
     fn a_caller_of_another_generation_is_refused_with_both_sides_named() {
         for (own, found) in [(1, 2), (2, 1)] {
-            let ports = Ports::new(RaftNodeId(3), Generation::of_memory(own), STATE);
-            let other = ports.check(Caller { generation: found, ..caller() }, None).unwrap_err();
+            let registry = GroupRegistry::new(RaftNodeId(3), Generation::in_memory(own), STATE);
+            let other = registry.check(Caller { generation: found, ..caller() }, None).unwrap_err();
             assert_eq!(
                 (other.reason(), other.expected, other.found),
                 (pb::Reason::Generation, own.into(), found.into())
@@ -461,26 +467,26 @@ mod tests {
         }
     }
 
-    /// A group that hands its calls on in turn, as a group does; each body is one call's number.
-    struct Handing(mpsc::Sender<Bytes>);
+    /// A handler that forwards each call's body to a channel, as a real group does to its core.
+    struct ForwardingHandler(mpsc::Sender<Bytes>);
 
-    impl Port for Handing {
+    impl PeerHandler for ForwardingHandler {
         fn call(&self, _kind: pb::Kind, body: Bytes) -> Boxed<Result<Bytes, pb::Reason>> {
-            let on = self.0.clone();
+            let sender = self.0.clone();
             Box::pin(async move {
-                on.send(body).await.map_err(|_| pb::Reason::Stopped)?;
+                sender.send(body).await.map_err(|_| pb::Reason::Stopped)?;
                 std::future::pending().await
             })
         }
 
-        fn pulse(&self) {}
+        fn tick(&self) {}
 
         fn snapshots(&self) -> Arc<Snapshots> {
-            unreachable!("nobody asks for snapshots here")
+            unreachable!("the test sends no snapshots")
         }
 
         fn install(&self, _: Vote, _: SnapshotFile) -> Boxed<Result<Bytes, pb::Reason>> {
-            unreachable!("nobody installs one here")
+            unreachable!("the test sends no snapshots")
         }
 
         fn is_blank(&self) -> bool {
@@ -494,17 +500,17 @@ mod tests {
 
     #[tokio::test]
     async fn all_calls_of_a_long_message_reach_their_groups_at_once_and_in_order() {
-        let (ports, (on, mut handed)) = (ports(), mpsc::channel(1_000));
+        let (registry, (sender, mut forwarded)) = (registry(), mpsc::channel(1_000));
         let (answers, _waiting) = mpsc::unbounded_channel();
-        assert!(ports.add(GroupId(1), Arc::new(Handing(on))));
+        assert!(registry.add(GroupId(1), Arc::new(ForwardingHandler(sender))));
         for id in 0..500_u64 {
             let body = Bytes::copy_from_slice(&id.to_le_bytes());
-            dispatch(&ports, pb::Call { id, group: 1, kind: pb::Kind::Append.into(), body }, &answers);
+            dispatch(&registry, pb::Call { id, group: 1, kind: pb::Kind::Append.into(), body }, &answers);
         }
-        // Nothing waited in between: what was put off to a task of its own is not there yet.
-        assert_eq!(handed.len(), 500);
+        // The test has not yielded, so a call deferred to a task would be missing.
+        assert_eq!(forwarded.len(), 500);
         for id in 0..500_u64 {
-            assert_eq!(handed.recv().await.unwrap(), &id.to_le_bytes()[..]);
+            assert_eq!(forwarded.recv().await.unwrap(), &id.to_le_bytes()[..]);
         }
     }
 }

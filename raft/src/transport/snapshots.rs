@@ -1,5 +1,6 @@
-//! Sending and receiving snapshot files: what is there already is asked first, then come a start, chunks with a checksum each, an end.
-//! A transfer that breaks goes on where it broke (`store/arrival.rs`); only what arrived whole, by the digest of all of it, is installed.
+//! Snapshot transfer. The sender queries the receiver's offset, then streams a header, checksummed chunks and an end
+//! marker. An interrupted transfer resumes (`store/incoming.rs`). The receiver installs a file only if its digest
+//! matches.
 
 use std::io::{self, Read};
 use std::time::Duration;
@@ -12,19 +13,19 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-use super::link::deepest;
+use super::link::root_cause;
 use super::network::PeerNetwork;
-use super::{Port, decode, encode, pb};
+use super::{PeerHandler, decode, encode, pb};
 use crate::ids::GroupId;
 use crate::metrics;
 use crate::replica::blocking;
-use crate::store::arrival::Identity;
+use crate::store::incoming::SnapshotId;
 use crate::store::snapshot::SnapshotFile;
 use crate::types::{Types, Vote};
 
 const CHUNK_BYTES: usize = 1 << 20;
 /// How many snapshots a node sends, and how many it receives, at once.
-pub(crate) const AT_ONCE: usize = 2;
+pub(crate) const TRANSFERS_MAX: usize = 2;
 /// How long the next chunk may take.
 const CHUNK_DEADLINE: Duration = Duration::from_secs(20);
 
@@ -36,8 +37,8 @@ fn unreachable(error: &dyn std::fmt::Display) -> StreamingError<Types> {
     StreamingError::Unreachable(Unreachable::from_string(error.to_string()))
 }
 
-/// Sends what the follower lacks of a file and returns its answer. A connection that breaks is followed by the next, as long as each brings
-/// the file further; what is left then is for the next attempt, which may be with a newer snapshot.
+/// Sends the part of a snapshot that the follower lacks, and returns its reply. Reconnects as long as each connection
+/// makes progress. After that openraft retries, possibly with a newer snapshot.
 pub(super) async fn send(
     to: &PeerNetwork,
     vote: Vote,
@@ -47,7 +48,7 @@ pub(super) async fn send(
     let deadline = Instant::now() + limit;
     let _slot = timeout_at(deadline, to.snapshot_slots.acquire())
         .await
-        .map_err(|_| unreachable(&format!("{AT_ONCE} other snapshots took {limit:?}")))?
+        .map_err(|_| unreachable(&format!("{TRANSFERS_MAX} other snapshots took {limit:?}")))?
         .map_err(|error| unreachable(&error))?;
     #[cfg(feature = "sim")]
     if let Some((net, own)) = to.links.world() {
@@ -55,55 +56,55 @@ pub(super) async fn send(
         let body = sent.map_err(|_| network(&"late"))?.map_err(|error| unreachable(&error))?;
         return decode(&body).map_err(|error| network(&error));
     }
-    let which = snapshot.identity();
+    let snapshot_id = snapshot.identity();
     let start = pb::SnapshotStart {
         group: to.group.0,
         vote: encode(&vote).map_err(|error| network(&error))?,
-        length: which.length,
-        digest: Bytes::copy_from_slice(&which.digest),
+        length: snapshot_id.length,
+        digest: Bytes::copy_from_slice(&snapshot_id.digest),
         ..to.links.snapshot_start(to.peer)
     };
     let mut before = None;
     loop {
-        let attempt = timeout_at(deadline, once(to, &snapshot, start.clone(), before)).await;
+        let attempt = timeout_at(deadline, send_once(to, &snapshot, start.clone(), before)).await;
         match attempt.map_err(|_| network(&format!("the snapshot was not sent within {limit:?}")))? {
             Ok(answer) => return Ok(answer),
-            Err(Failed { error, went_on_at: None }) => return Err(error),
-            Err(Failed { error, went_on_at: Some(offset) }) => {
-                tracing::debug!(group = %to.group, peer = %to.peer, offset, %error, "a snapshot did not arrive whole");
+            Err(AttemptError { error, retry_offset: None }) => return Err(error),
+            Err(AttemptError { error, retry_offset: Some(offset) }) => {
+                tracing::debug!(group = %to.group, peer = %to.peer, offset, %error, "snapshot transfer interrupted");
                 before = Some((offset, error));
             }
         }
     }
 }
 
-/// Why a stream did not bring the file to its end.
-struct Failed {
+/// A failed transfer attempt.
+struct AttemptError {
     error: StreamingError<Types>,
-    /// Where it began, if another may bring it further.
-    went_on_at: Option<u64>,
+    /// The attempt's start offset, if a retry may make progress.
+    retry_offset: Option<u64>,
 }
 
-impl From<StreamingError<Types>> for Failed {
+impl From<StreamingError<Types>> for AttemptError {
     fn from(error: StreamingError<Types>) -> Self {
-        Self { error, went_on_at: None }
+        Self { error, retry_offset: None }
     }
 }
 
-/// One connection. `before` is where the last one began, and how it ended.
-async fn once(
+/// Sends over one connection. `before` holds the start offset and error of the previous attempt.
+async fn send_once(
     to: &PeerNetwork,
     snapshot: &SnapshotFile,
     mut start: pb::SnapshotStart,
     before: Option<(u64, StreamingError<Types>)>,
-) -> Result<SnapshotResponse<Types>, Failed> {
+) -> Result<SnapshotResponse<Types>, AttemptError> {
     let dialled = to.links.dial(to.peer, &to.addr).await;
-    let mut client = dialled.map_err(|error| unreachable(&deepest(&error)))?;
-    let there = client.ask_snapshot(start.clone()).await.map_err(|status| unreachable(&status))?.into_inner();
-    if let Some(refusal) = there.refusal {
+    let mut client = dialled.map_err(|error| unreachable(&root_cause(&error)))?;
+    let progress = client.ask_snapshot(start.clone()).await.map_err(|status| unreachable(&status))?.into_inner();
+    if let Some(refusal) = progress.refusal {
         return Err(unreachable(&refusal.explain()).into());
     }
-    let offset = there.offset.min(start.length);
+    let offset = progress.offset.min(start.length);
     if let Some((last, error)) = before
         && offset <= last
     {
@@ -116,12 +117,12 @@ async fn once(
     let group = to.group;
     let reading = tokio::task::spawn_blocking(move || read_parts(group, start, bytes, &parts));
     let answer = client.send_snapshot(ReceiverStream::new(stream)).await;
-    // The reader ends by itself when the stream is gone. What it could not read is the cause of all that follows.
+    // The reader stops when the stream is dropped. Report its error first, as the root cause.
     reading.await.map_err(io::Error::other).flatten().map_err(|error| network(&error))?;
-    let again = |error| Failed { error, went_on_at: Some(offset) };
-    let answer = answer.map_err(|status| again(unreachable(&status)))?.into_inner();
+    let retryable = |error| AttemptError { error, retry_offset: Some(offset) };
+    let answer = answer.map_err(|status| retryable(unreachable(&status)))?.into_inner();
     match answer.refusal {
-        Some(refusal) if refusal.reason() == pb::Reason::Damaged => Err(again(unreachable(&refusal.explain()))),
+        Some(refusal) if refusal.reason() == pb::Reason::Damaged => Err(retryable(unreachable(&refusal.explain()))),
         Some(refusal) => Err(unreachable(&refusal.explain()).into()),
         None => decode(&answer.body).map_err(|error| network(&error).into()),
     }
@@ -136,7 +137,7 @@ fn read_parts(
     let mut left = start.length - start.offset;
     let mut part = pb::SnapshotPart { start: Some(start), ..pb::SnapshotPart::default() };
     loop {
-        // A receiver that went away has said why, or will be tried again.
+        // The call's result reports why the receiver closed the stream.
         if parts.blocking_send(part).is_err() {
             return Ok(());
         }
@@ -153,36 +154,35 @@ fn read_parts(
     Ok(())
 }
 
-/// The file that a start names.
-fn identity(start: &pb::SnapshotStart) -> Result<Identity, pb::Reason> {
+fn identity(start: &pb::SnapshotStart) -> Result<SnapshotId, pb::Reason> {
     let digest = start.digest[..].try_into().map_err(|_| pb::Reason::Malformed)?;
-    Ok(Identity { length: start.length, digest })
+    Ok(SnapshotId { length: start.length, digest })
 }
 
-/// How much of a snapshot is here already.
-pub(super) async fn arrived(port: &dyn Port, start: &pb::SnapshotStart) -> Result<u64, pb::Reason> {
-    let (which, snapshots) = (identity(start)?, port.snapshots());
-    blocking(move || snapshots.arrivals().arrived(which)).await.map_err(|error| {
-        tracing::error!(%error, group = start.group, "what there is of a snapshot cannot be looked at");
+/// The number of bytes of this snapshot already received.
+pub(super) async fn received_bytes(handler: &dyn PeerHandler, start: &pb::SnapshotStart) -> Result<u64, pb::Reason> {
+    let (snapshot_id, snapshots) = (identity(start)?, handler.snapshots());
+    blocking(move || snapshots.incoming().received_bytes(snapshot_id)).await.map_err(|error| {
+        tracing::error!(%error, group = start.group, "cannot inspect the partial snapshot");
         pb::Reason::Stopped
     })
 }
 
-/// Receives what follows a start and installs the whole.
+/// Receives the chunks after `start` and installs the snapshot.
 pub(super) async fn receive(
-    port: &dyn Port,
+    handler: &dyn PeerHandler,
     start: pb::SnapshotStart,
     mut parts: Streaming<pb::SnapshotPart>,
 ) -> Result<Bytes, pb::Reason> {
     let vote: Vote = decode(&start.vote).map_err(|_| pb::Reason::Malformed)?;
-    let (group, which, snapshots) = (GroupId(start.group), identity(&start)?, port.snapshots());
+    let (group, snapshot_id, snapshots) = (GroupId(start.group), identity(&start)?, handler.snapshots());
     let stopped = |error: io::Error| {
         tracing::error!(%error, %group, "a snapshot could not be stored");
         pb::Reason::Stopped
     };
-    let turn = snapshots.arrivals().turn().await.ok_or(pb::Reason::Busy)?;
-    let begun = blocking(move || snapshots.arrivals().begin(turn, which, start.offset)).await;
-    let mut arriving = begun.map_err(stopped)?.ok_or(pb::Reason::Damaged)?;
+    let guard = snapshots.incoming().lock().await.ok_or(pb::Reason::Busy)?;
+    let begun = blocking(move || snapshots.incoming().begin(guard, snapshot_id, start.offset)).await;
+    let mut transfer = begun.map_err(stopped)?.ok_or(pb::Reason::Damaged)?;
     loop {
         let part = timeout(CHUNK_DEADLINE, parts.message()).await;
         let Ok(Ok(Some(part))) = part else { return Err(pb::Reason::Damaged) };
@@ -194,23 +194,23 @@ pub(super) async fn receive(
         }
         metrics::snapshot_received(group, part.chunk.len() as u64);
         let (back, fits) = blocking(move || {
-            let fits = arriving.append(&part.chunk)?;
-            Ok((arriving, fits))
+            let fits = transfer.append(&part.chunk)?;
+            Ok((transfer, fits))
         })
         .await
         .map_err(stopped)?;
         if !fits {
             return Err(pb::Reason::Damaged);
         }
-        arriving = back;
+        transfer = back;
     }
-    let checked = blocking(move || arriving.check().map(|snapshot| (arriving, snapshot))).await;
-    let (arriving, Some(snapshot)) = checked.map_err(stopped)? else { return Err(pb::Reason::Damaged) };
-    // A task of its own: the sender may give up, but nobody else may touch the file until the group is done with it.
-    let installing = port.install(vote, snapshot);
+    let checked = blocking(move || transfer.check().map(|snapshot| (transfer, snapshot))).await;
+    let (transfer, Some(snapshot)) = checked.map_err(stopped)? else { return Err(pb::Reason::Damaged) };
+    // Use a separate task: the file must stay locked until it is installed, even if the sender disconnects.
+    let installing = handler.install(vote, snapshot);
     let installed = tokio::spawn(async move {
         let installed = installing.await;
-        drop(arriving);
+        drop(transfer);
         installed
     });
     installed.await.unwrap_or(Err(pb::Reason::Stopped))

@@ -1,4 +1,4 @@
-//! Cables: a machine to replicate, hosts with servers, and waiting for a condition.
+//! Test fixtures: a state machine, a cluster of hosts, and polling helpers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -20,27 +20,27 @@ use tokio::time::Instant;
 use tonic::transport::server::TcpIncoming;
 
 pub(crate) const GROUP: GroupId = GroupId(0);
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
-pub(crate) fn soon() -> Instant {
-    Instant::now() + PATIENCE
+pub(crate) fn test_deadline() -> Instant {
+    Instant::now() + TIMEOUT
 }
 
 pub(crate) async fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = soon();
+    let deadline = test_deadline();
     while !holds() {
-        assert!(Instant::now() < deadline, "did not come about: {what}");
+        assert!(Instant::now() < deadline, "timed out waiting for: {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
-/// Remembers every command by the number in its first eight bytes. A repeated number changes nothing.
+/// Stores each command under the number in its first eight bytes, so retries are idempotent.
 #[derive(Clone, Default)]
 pub(crate) struct Ledger {
     pub(crate) lines: BTreeMap<u64, Bytes>,
-    /// How often a snapshot was restored. No part of the state.
+    /// Counts restored snapshots. Not replicated.
     pub(crate) restored: Arc<AtomicU64>,
-    /// How many entries were applied since it was made. No part of the state.
+    /// Counts entries applied since creation. Not replicated.
     pub(crate) applied: Arc<AtomicU64>,
 }
 
@@ -120,7 +120,7 @@ pub(crate) struct Cluster {
     pub(crate) dir: TempDir,
     pub(crate) addrs: BTreeMap<RaftNodeId, SocketAddr>,
     pub(crate) nodes: BTreeMap<RaftNodeId, Node>,
-    shape: fn(HostConfig) -> HostConfig,
+    configure: fn(HostConfig) -> HostConfig,
 }
 
 pub(crate) fn test_config(node: RaftNodeId, dir: impl Into<std::path::PathBuf>) -> HostConfig {
@@ -137,9 +137,9 @@ pub(crate) fn test_config(node: RaftNodeId, dir: impl Into<std::path::PathBuf>) 
 
 impl Cluster {
     /// Starts `count` nodes that form no group yet.
-    pub(crate) async fn start(count: u64, shape: fn(HostConfig) -> HostConfig) -> Self {
+    pub(crate) async fn start(count: u64, configure: fn(HostConfig) -> HostConfig) -> Self {
         let dir = tempfile::tempdir().expect("a temporary folder");
-        let mut cluster = Self { dir, addrs: BTreeMap::new(), nodes: BTreeMap::new(), shape };
+        let mut cluster = Self { dir, addrs: BTreeMap::new(), nodes: BTreeMap::new(), configure };
         for id in (1..=count).map(RaftNodeId) {
             cluster.add(id).await;
         }
@@ -147,8 +147,8 @@ impl Cluster {
     }
 
     /// Starts nodes that form a group, and waits for its leader.
-    pub(crate) async fn formed(count: u64, shape: fn(HostConfig) -> HostConfig) -> Self {
-        let cluster = Self::start(count, shape).await;
+    pub(crate) async fn formed(count: u64, configure: fn(HostConfig) -> HostConfig) -> Self {
+        let cluster = Self::start(count, configure).await;
         cluster.nodes[&RaftNodeId(1)].group.initialize(cluster.members()).await.expect("a new group");
         cluster.leader().await;
         cluster
@@ -165,7 +165,7 @@ impl Cluster {
     }
 
     pub(crate) fn config(&self, id: RaftNodeId) -> HostConfig {
-        (self.shape)(test_config(id, self.dir.path().join(format!("node-{id}"))))
+        (self.configure)(test_config(id, self.dir.path().join(format!("node-{id}"))))
     }
 
     async fn run(&mut self, id: RaftNodeId, listener: TcpListener) {
@@ -188,7 +188,7 @@ impl Cluster {
     }
 
     pub(crate) async fn restart(&mut self, id: RaftNodeId) {
-        let deadline = soon();
+        let deadline = test_deadline();
         let listener = loop {
             match TcpListener::bind(self.addrs[&id]).await {
                 Ok(listener) => break listener,
@@ -205,7 +205,7 @@ impl Cluster {
         }
     }
 
-    /// A leader that has applied the beginning of its term.
+    /// The leader, once it has applied the first entry of its term.
     pub(crate) fn leader_now(&self) -> Option<RaftNodeId> {
         let statuses = self.nodes.values().map(|node| node.group.status());
         let leads = |status: &GroupStatus| status.role == Role::Leader && status.leader_since.is_some();
@@ -221,9 +221,9 @@ impl Cluster {
         &self.nodes[&id].group
     }
 
-    /// Proposes until it is applied; repeating it is harmless.
+    /// Proposes a command, retrying until it is applied.
     pub(crate) async fn write(&self, number: u64, bytes: usize) -> Applied<usize> {
-        let deadline = soon();
+        let deadline = test_deadline();
         loop {
             let leader = self.leader().await;
             match self.group(leader).propose(command(number, bytes)).await {
@@ -239,7 +239,7 @@ impl Cluster {
     /// Waits until all running nodes have applied as much as the leader, and compares their states.
     pub(crate) async fn converge(&self) -> BTreeSet<u64> {
         let leader = self.leader().await;
-        let target = self.group(leader).read_index(soon()).await.expect("a leader with a majority");
+        let target = self.group(leader).read_index(test_deadline()).await.expect("a leader with a majority");
         for (id, node) in &self.nodes {
             until(&format!("node {id} applies {target}"), || node.group.with(|_, applied| applied >= target)).await;
         }

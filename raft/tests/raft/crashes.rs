@@ -1,4 +1,4 @@
-//! Processes that are killed, and a process whose system calls are watched.
+//! Durability tests that kill or trace a child process.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Write};
@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 
 use quarry_raft::{Group, Host, RaftNodeId};
 
-use crate::cluster::{GROUP, Ledger, command, soon, test_config, until};
+use crate::cluster::{GROUP, Ledger, command, test_config, test_deadline, until};
 
 const DIR: &str = "QUARRY_RAFT_TEST_DIR";
 const FIRST: &str = "QUARRY_RAFT_TEST_FIRST";
@@ -25,14 +25,14 @@ async fn open(dir: &Path) -> (Host, Group<Ledger>) {
     (host, group)
 }
 
-/// A command that can be recognised in what is written to disk.
+/// A command with a marker that is recognisable in disk writes.
 fn marked(number: u64) -> bytes::Bytes {
     let mut bytes = command(number, 8).to_vec();
     bytes.extend_from_slice(format!("<marker-{number}>").as_bytes());
     bytes.into()
 }
 
-/// The child: proposes, and says so only after each acknowledgement.
+/// The child process: proposes commands and prints a line after each acknowledgement.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "run by the other tests of this file, in a process of its own"]
 async fn child_that_proposes() {
@@ -56,16 +56,16 @@ async fn child_that_proposes() {
     host.shutdown().await;
 }
 
-struct Killed(Child);
+struct KillOnDrop(Child);
 
-impl Drop for Killed {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         self.0.kill().ok();
         self.0.wait().ok();
     }
 }
 
-fn child(wrap: &[&str], dir: &Path, first: u64, writers: u64, each: u64) -> Killed {
+fn child(wrap: &[&str], dir: &Path, first: u64, writers: u64, each: u64) -> KillOnDrop {
     let exe = std::env::current_exe().unwrap();
     let args = [exe.to_str().unwrap(), "--ignored", "--exact", "crashes::child_that_proposes", "--nocapture"];
     let args: Vec<&str> = wrap.iter().copied().chain(args).collect();
@@ -77,7 +77,7 @@ fn child(wrap: &[&str], dir: &Path, first: u64, writers: u64, each: u64) -> Kill
         .stderr(Stdio::null())
         .spawn()
         .unwrap();
-    Killed(child)
+    KillOnDrop(child)
 }
 
 fn acknowledged(line: &str) -> Option<u64> {
@@ -91,26 +91,26 @@ async fn a_process_killed_while_proposing_loses_no_acknowledged_command() {
     let mut acked: BTreeSet<u64> = BTreeSet::new();
     for round in 0..3 {
         let (path, first) = (path.clone(), round * 1_000_000);
-        let heard = tokio::task::spawn_blocking(move || {
+        let received = tokio::task::spawn_blocking(move || {
             let mut child = child(&[], &path, first, 8, 100_000);
             let lines = BufReader::new(child.0.stdout.take().unwrap()).lines();
-            let mut heard = BTreeSet::new();
+            let mut received = BTreeSet::new();
             let mut killed = false;
             for line in lines.map_while(Result::ok) {
-                heard.extend(acknowledged(&line));
-                if heard.len() >= 300 && !killed {
+                received.extend(acknowledged(&line));
+                if received.len() >= 300 && !killed {
                     child.0.kill().unwrap();
                     killed = true;
                 }
             }
-            assert!(killed, "the child ended by itself after {} acknowledgements", heard.len());
-            heard
+            assert!(killed, "the child ended by itself after {} acknowledgements", received.len());
+            received
         })
         .await
         .unwrap();
-        acked.extend(heard);
+        acked.extend(received);
         let (host, group) = open(&dir.path().join("node")).await;
-        group.read_index(soon()).await.unwrap();
+        group.read_index(test_deadline()).await.unwrap();
         let kept = group.with(|ledger, _| ledger.numbers());
         let lost: Vec<_> = acked.difference(&kept).collect();
         assert!(lost.is_empty(), "round {round}: acknowledged and lost: {lost:?}");
@@ -152,13 +152,13 @@ fn the_log_is_synced_after_it_is_written_and_before_the_acknowledgement() {
         ["strace", "-f", "-y", "-s", "4000000", "-e", "trace=fdatasync,write,pwrite64", "-o", trace.to_str().unwrap()];
     let mut child = child(&strace, &path, 0, 1, 20);
     let lines = BufReader::new(child.0.stdout.take().unwrap()).lines().map_while(Result::ok);
-    let heard: Vec<u64> = lines.filter_map(|line| acknowledged(&line)).collect();
-    assert_eq!(heard, (0..20).collect::<Vec<_>>());
+    let received: Vec<u64> = lines.filter_map(|line| acknowledged(&line)).collect();
+    assert_eq!(received, (0..20).collect::<Vec<_>>());
     assert!(child.0.wait().unwrap().success());
 
     let trace = String::from_utf8_lossy(&std::fs::read(&trace).unwrap()).into_owned();
     let calls = calls(&trace);
-    // Either file of it.
+    // Matches both journal files.
     let log = path.join("journal-").display().to_string();
     for number in 0..20 {
         let find = |what: &str, holds: &dyn Fn(&Call) -> bool| {

@@ -8,9 +8,9 @@ use quarry_raft::{
     Role,
 };
 
-use crate::cluster::{Cluster, Ledger, command, soon, test_config, until};
+use crate::cluster::{Cluster, Ledger, command, test_config, test_deadline, until};
 
-fn as_it_is(config: HostConfig) -> HostConfig {
+fn default_config(config: HostConfig) -> HostConfig {
     config
 }
 
@@ -19,8 +19,8 @@ fn small_snapshots(config: HostConfig) -> HostConfig {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn three_nodes_go_on_without_their_leader_and_it_catches_up_from_its_disk() {
-    let mut cluster = Cluster::formed(3, as_it_is).await;
+async fn a_group_survives_a_leader_restart() {
+    let mut cluster = Cluster::formed(3, default_config).await;
     for number in 0..20 {
         cluster.write(number, 100).await;
     }
@@ -35,7 +35,7 @@ async fn three_nodes_go_on_without_their_leader_and_it_catches_up_from_its_disk(
     assert!(cluster.group(second).status().term > term);
 
     cluster.restart(first).await;
-    // What was known to be committed was applied before the group was handed out.
+    // Entries known to be committed are applied before `start_group` returns.
     assert!(cluster.group(first).with(|ledger, _| ledger.lines.len()) >= 10);
     assert_eq!(cluster.nodes[&first].restored.load(Ordering::SeqCst), 0);
     for number in 40..60 {
@@ -66,7 +66,7 @@ async fn a_follower_that_lags_behind_the_log_gets_a_snapshot_installed() {
     assert_eq!(cluster.converge().await, (0..300).collect());
     assert_eq!(cluster.nodes[&late].restored.load(Ordering::SeqCst), 1, "it caught up without a snapshot");
 
-    // Its own disk now brings all of it back.
+    // The follower now recovers from its own disk.
     cluster.stop(late).await;
     cluster.restart(late).await;
     assert!(cluster.nodes[&late].restored.load(Ordering::SeqCst) >= 1);
@@ -76,7 +76,7 @@ async fn a_follower_that_lags_behind_the_log_gets_a_snapshot_installed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_group_restarts_from_its_snapshot_and_the_log_behind_it_before_it_is_handed_out() {
+async fn start_group_recovers_the_snapshot_and_log_before_returning() {
     let mut cluster = Cluster::formed(1, small_snapshots).await;
     let node = RaftNodeId(1);
     for number in 0..150 {
@@ -99,7 +99,7 @@ async fn a_group_restarts_from_its_snapshot_and_the_log_behind_it_before_it_is_h
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_read_sees_every_write_that_was_acknowledged_before_it() {
-    let cluster = Cluster::formed(3, as_it_is).await;
+    let cluster = Cluster::formed(3, default_config).await;
     for number in 0..30 {
         let written = cluster.write(number, 10).await;
         let leader = cluster.leader().await;
@@ -107,7 +107,7 @@ async fn a_read_sees_every_write_that_was_acknowledged_before_it() {
         let reads = (0..8).map(|_| {
             let group = group.clone();
             tokio::spawn(async move {
-                let read = group.read_index(soon()).await?;
+                let read = group.read_index(test_deadline()).await?;
                 Ok::<_, ReadError>((read, group.with(|ledger, applied| (ledger.lines.contains_key(&number), applied))))
             })
         });
@@ -121,7 +121,7 @@ async fn a_read_sees_every_write_that_was_acknowledged_before_it() {
     for (id, node) in cluster.nodes.iter().filter(|(id, _)| **id != leader) {
         until("followers know their leader", || node.group.status().leader.is_some()).await;
         let expected = ReadError::NotLeader { leader: Some((leader, addr.clone())) };
-        assert_eq!(node.group.read_index(soon()).await, Err(expected), "node {id}");
+        assert_eq!(node.group.read_index(test_deadline()).await, Err(expected), "node {id}");
         let refused = node.group.propose(command(1_000, 8)).await;
         assert_eq!(refused, Err(ProposeError::NotLeader { leader: Some((leader, addr.clone())) }));
     }
@@ -134,7 +134,7 @@ async fn a_leader_without_a_majority_confirms_no_read_and_acknowledges_no_write(
         Cluster::formed(3, |config| HostConfig { propose_deadline: std::time::Duration::from_secs(3), ..config }).await;
     cluster.write(0, 10).await;
     let leader = cluster.leader().await;
-    // Somebody writes on while it loses them: what it took into its log then it cannot tell the fate of.
+    // Keep writing while the followers stop: the entry in flight then has an unknown outcome.
     let group = cluster.group(leader).clone();
     let writing = tokio::spawn(async move {
         for number in 10_000.. {
@@ -142,7 +142,7 @@ async fn a_leader_without_a_majority_confirms_no_read_and_acknowledges_no_write(
                 return (number, error);
             }
         }
-        unreachable!("there are more numbers than a test has time for")
+        unreachable!("the range is unbounded")
     });
     for id in cluster.nodes.keys().copied().filter(|id| *id != leader).collect::<Vec<_>>() {
         cluster.stop(id).await;
@@ -150,7 +150,7 @@ async fn a_leader_without_a_majority_confirms_no_read_and_acknowledges_no_write(
     let (number, unknown) = writing.await.unwrap();
     assert!(matches!(unknown, ProposeError::Indeterminate { .. }), "{unknown:?}");
     assert!(!cluster.group(leader).with(|ledger, _| ledger.lines.contains_key(&number)));
-    let read = cluster.group(leader).read_index(soon()).await;
+    let read = cluster.group(leader).read_index(test_deadline()).await;
     assert!(matches!(read, Err(ReadError::NoQuorum { .. } | ReadError::NotLeader { .. })), "{read:?}");
     let write = cluster.group(leader).propose(command(1, 10)).await;
     assert!(matches!(write, Err(ProposeError::Indeterminate { .. } | ProposeError::NotLeader { .. })), "{write:?}");
@@ -189,8 +189,8 @@ async fn two_groups_on_one_host_are_independent() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn commands_over_the_limit_are_refused_and_those_at_it_never_leave_the_synced_file() {
-    let mut cluster = Cluster::formed(3, as_it_is).await;
+async fn oversized_commands_are_refused_and_maximal_ones_create_no_blobs() {
+    let mut cluster = Cluster::formed(3, default_config).await;
     let leader = cluster.leader().await;
     let too_large = cluster.group(leader).propose(command(0, MAX_COMMAND_BYTES + 1)).await;
     let expected = ProposeError::TooLarge { bytes: MAX_COMMAND_BYTES + 1, limit: MAX_COMMAND_BYTES };
@@ -211,8 +211,8 @@ async fn commands_over_the_limit_are_refused_and_those_at_it_never_leave_the_syn
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn many_commands_proposed_together_have_an_outcome_each_in_their_order() {
-    let cluster = Cluster::formed(3, as_it_is).await;
+async fn batched_proposals_return_outcomes_in_order() {
+    let cluster = Cluster::formed(3, default_config).await;
     let leader = cluster.leader().await;
     let results = cluster.group(leader).propose_many((0..50).map(|number| command(number, 20)).collect()).await;
     let outcomes: Vec<usize> = results.into_iter().map(|result| result.unwrap().outcome).collect();
@@ -225,7 +225,7 @@ async fn many_commands_proposed_together_have_an_outcome_each_in_their_order() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_group_is_formed_once_and_by_a_member() {
-    let cluster = Cluster::formed(1, as_it_is).await;
+    let cluster = Cluster::formed(1, default_config).await;
     let node = RaftNodeId(1);
     let again = cluster.group(node).initialize(cluster.members()).await.unwrap_err();
     assert!(matches!(again, RaftError::AlreadyInitialized { .. }), "{again}");
@@ -241,5 +241,5 @@ async fn a_group_is_formed_once_and_by_a_member() {
     let late = host.start_group(GroupId(1), Ledger::default()).await.unwrap_err();
     assert!(matches!(late, RaftError::ShuttingDown), "{late}");
     assert_eq!(group.propose(command(1, 8)).await, Err(ProposeError::ShuttingDown));
-    assert_eq!(group.read_index(soon()).await, Err(ReadError::ShuttingDown));
+    assert_eq!(group.read_index(test_deadline()).await, Err(ReadError::ShuttingDown));
 }

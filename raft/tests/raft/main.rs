@@ -1,6 +1,6 @@
 //! Hosts on real disks and real sockets, in one process or in child processes that are killed and traced.
 
-#![expect(clippy::unwrap_used, reason = "a test fails where it unwraps")]
+#![expect(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
 mod cluster;
 mod crashes;
@@ -8,5 +8,5 @@ mod disks;
 mod groups;
 mod idle;
 mod members;
-mod rescues;
+mod recovery;
 mod snapshots;

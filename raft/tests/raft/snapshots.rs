@@ -1,4 +1,4 @@
-//! Snapshots on their way, and what a restart reads.
+//! Snapshot transfer, and restart from a snapshot.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -8,34 +8,34 @@ use quarry_raft::{Host, HostConfig, LogIndex, RaftNodeId, Span, StateVersions};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::cluster::{Cluster, GROUP, Ledger, command, soon, until};
+use crate::cluster::{Cluster, GROUP, Ledger, command, test_deadline, until};
 
 fn small_snapshots(config: HostConfig) -> HostConfig {
     HostConfig { snapshot_after_entries: 40, entries_kept: 5, ..config }
 }
 
-/// What passed to a node through a wire that does not hold.
+/// Traffic counters of the flaky proxy.
 #[derive(Default)]
-struct Wire {
+struct ProxyStats {
     connections: AtomicU64,
     bytes: AtomicU64,
 }
 
-/// An address that leads to `to` by connections which break after so many bytes on the way there. On one of them a byte is changed.
-async fn bad_wire(to: SocketAddr, breaks_after: u64, changes_at: u64) -> (SocketAddr, Arc<Wire>) {
+/// Starts a proxy to `to` that drops each connection after `breaks_after` bytes, and corrupts one byte once.
+async fn flaky_proxy(to: SocketAddr, breaks_after: u64, changes_at: u64) -> (SocketAddr, Arc<ProxyStats>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (address, wire) = (listener.local_addr().unwrap(), Arc::new(Wire::default()));
-    let passed = Arc::clone(&wire);
+    let (address, stats) = (listener.local_addr().unwrap(), Arc::new(ProxyStats::default()));
+    let passed = Arc::clone(&stats);
     tokio::spawn(async move {
         let changed = Arc::new(AtomicU64::new(0));
         while let Ok((near, _)) = listener.accept().await {
             let Ok(far) = TcpStream::connect(to).await else { continue };
-            let (wire, changed) = (Arc::clone(&passed), Arc::clone(&changed));
-            wire.connections.fetch_add(1, Ordering::SeqCst);
+            let (stats, changed) = (Arc::clone(&passed), Arc::clone(&changed));
+            stats.connections.fetch_add(1, Ordering::SeqCst);
             tokio::spawn(async move {
                 let ((mut near_read, mut near_write), (mut far_read, mut far_write)) =
                     (near.into_split(), far.into_split());
-                let there = async {
+                let forward = async {
                     let (mut buffer, mut count) = (vec![0; 16 << 10], 0_u64);
                     while count < breaks_after {
                         let read = near_read.read(&mut buffer).await.unwrap_or(0);
@@ -48,25 +48,24 @@ async fn bad_wire(to: SocketAddr, breaks_after: u64, changes_at: u64) -> (Socket
                             buffer[read / 2] ^= 1;
                         }
                         count += read as u64;
-                        wire.bytes.fetch_add(read as u64, Ordering::SeqCst);
+                        stats.bytes.fetch_add(read as u64, Ordering::SeqCst);
                         if far_write.write_all(&buffer[..read]).await.is_err() {
                             break;
                         }
                     }
                 };
                 tokio::select! {
-                    () = there => {}
+                    () = forward => {}
                     _ = copy(&mut far_read, &mut near_write) => {}
                 }
             });
         }
     });
-    (address, wire)
+    (address, stats)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_snapshot_that_is_longer_than_any_connection_lives_arrives_piece_by_piece_and_damage_on_its_way_is_sent_again()
- {
+async fn a_snapshot_transfer_survives_disconnects_and_corruption() {
     const LINES: u64 = 600;
     let mut cluster = Cluster::formed(1, small_snapshots).await;
     let leader = RaftNodeId(1);
@@ -81,19 +80,19 @@ async fn a_snapshot_that_is_longer_than_any_connection_lives_arrives_piece_by_pi
     until("the leader drops the beginning of its log", dropped).await;
     let late = RaftNodeId(2);
     cluster.add(late).await;
-    let (address, wire) = bad_wire(cluster.addrs[&late], 3 << 20, 1_500_000).await;
-    cluster.group(leader).add_learner(late, address.to_string(), soon()).await.unwrap();
+    let (address, stats) = flaky_proxy(cluster.addrs[&late], 3 << 20, 1_500_000).await;
+    cluster.group(leader).add_learner(late, address.to_string(), test_deadline()).await.unwrap();
     let all = || cluster.group(late).with(|ledger, _| ledger.lines.len() as u64 == LINES);
     until("the snapshot is there", all).await;
     assert_eq!(cluster.nodes[&late].restored.load(Ordering::SeqCst), 1);
-    let (connections, bytes) = (wire.connections.load(Ordering::SeqCst), wire.bytes.load(Ordering::SeqCst));
+    let (connections, bytes) = (stats.connections.load(Ordering::SeqCst), stats.bytes.load(Ordering::SeqCst));
     assert!(connections >= 4, "{connections} connections are too few for it to have broken");
-    assert!(bytes < 2 * LINES * 17_000, "{bytes} bytes: what had arrived was sent again");
+    assert!(bytes < 2 * LINES * 17_000, "{bytes} bytes: the transfer did not resume");
     cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restart_applies_only_what_is_behind_the_snapshot() {
+async fn a_restart_applies_only_entries_after_the_snapshot() {
     let mut cluster = Cluster::formed(1, small_snapshots).await;
     let node = RaftNodeId(1);
     for number in 0..150 {
@@ -130,12 +129,12 @@ async fn a_group_whose_snapshots_are_damaged_does_not_start_on_the_rest_of_its_l
     }
     let host = Host::open(config).await.unwrap();
     let refused = host.start_group(GROUP, Ledger::default()).await.map(drop).unwrap_err().to_string();
-    assert!(refused.contains(&format!("{newest} is damaged: restore it")), "{refused}");
+    assert!(refused.contains(&format!("{newest} is damaged: replace this node")), "{refused}");
     host.shutdown().await;
     cluster.shutdown().await;
 }
 
-/// Node 1 is of a build that knows state version 2 and proposes version 1, node 2 of the one before it, node 3 of the one after it.
+/// Node 1 reads versions 1 and 2 and proposes 1. Node 2 runs the previous build, node 3 the next.
 fn three_builds(config: HostConfig) -> HostConfig {
     let both = Span { since: 1, until: 3 };
     let state_versions = match config.node.0 {
@@ -147,7 +146,7 @@ fn three_builds(config: HostConfig) -> HostConfig {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_build_replicates_snapshots_and_entries_with_the_one_before_it_and_the_one_after_it() {
+async fn a_build_replicates_to_the_previous_and_the_next_build() {
     let mut cluster = Cluster::formed(1, three_builds).await;
     let leader = RaftNodeId(1);
     for number in 0..100 {
@@ -157,7 +156,7 @@ async fn a_build_replicates_snapshots_and_entries_with_the_one_before_it_and_the
     for other in [2, 3].map(RaftNodeId) {
         cluster.add(other).await;
         let addr = cluster.addrs[&other].to_string();
-        cluster.group(leader).add_learner(other, addr, soon()).await.unwrap();
+        cluster.group(leader).add_learner(other, addr, test_deadline()).await.unwrap();
     }
     cluster.write(100, 50).await;
     assert_eq!(cluster.converge().await.len(), 101);

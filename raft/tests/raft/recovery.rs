@@ -1,18 +1,18 @@
-//! Groups that begin again: from what one node holds, in a new generation, without those of the old one.
+//! Offline recovery: groups restart from one node's data in a new generation.
 
 use std::collections::BTreeMap;
 use std::io;
 
-use quarry_raft::{FoundKind, GroupId, LogIndex, Machine, Offline, RaftError, RaftNodeId, Role, Seed, found};
+use quarry_raft::{FoundKind, GroupId, LogIndex, Machine, Offline, RaftError, RaftNodeId, Role, Seed, create_folder};
 
-use crate::cluster::{Cluster, GROUP, Ledger, soon, until};
+use crate::cluster::{Cluster, GROUP, Ledger, test_deadline, until};
 
 const FIRST: RaftNodeId = RaftNodeId(1);
 const SECOND: RaftNodeId = RaftNodeId(2);
 const THIRD: RaftNodeId = RaftNodeId(3);
 const FOURTH: RaftNodeId = RaftNodeId(4);
 
-/// The machine of a stopped node, with all that its log holds, and the seed that follows from it.
+/// Replays a stopped node's snapshot and log, and builds a seed from the result.
 fn replayed(offline: &Offline) -> (Ledger, Seed) {
     let mut ledger = Ledger::default();
     let snapshot = offline.state(GROUP).unwrap().map(|(last, mut bytes)| {
@@ -33,7 +33,7 @@ fn replayed(offline: &Offline) -> (Ledger, Seed) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn groups_that_begin_again_go_on_without_the_nodes_of_the_old_generation() {
+async fn recovered_groups_exclude_nodes_of_the_old_generation() {
     // A snapshot after every tenth entry, so that a state and a tail are read.
     let mut cluster = Cluster::formed(3, |mut config| {
         (config.snapshot_after_entries, config.entries_kept) = (10, 2);
@@ -58,9 +58,9 @@ async fn groups_that_begin_again_go_on_without_the_nodes_of_the_old_generation()
         assert_eq!(offline.group(GROUP).unwrap().members.len(), 3);
         let (ledger, seed) = replayed(&offline);
         assert_eq!(ledger.numbers(), (0..25).collect());
-        found(&dir(id), id, 2, &members, vec![seed]).unwrap();
+        create_folder(&dir(id), id, 2, &members, vec![seed]).unwrap();
     }
-    // The third comes back as it was; it has a vote in the old group, and nobody there.
+    // The third node restarts unchanged, as the only voter left in the old generation.
     for id in [THIRD, FIRST, SECOND] {
         cluster.restart(id).await;
     }
@@ -70,18 +70,18 @@ async fn groups_that_begin_again_go_on_without_the_nodes_of_the_old_generation()
     }
     for id in [FIRST, SECOND] {
         assert_eq!(cluster.nodes[&id].host.generation(), 2);
-        until("both have all", || cluster.group(id).with(|ledger, _| ledger.numbers().len() == 30)).await;
+        until("both nodes catch up", || cluster.group(id).with(|ledger, _| ledger.numbers().len() == 30)).await;
     }
     let third = cluster.group(THIRD);
     assert_eq!(third.with(|ledger, _| ledger.numbers().len()), 25);
     assert_ne!(third.status().role, Role::Leader);
 
-    // An empty folder belongs to no generation yet: it takes that of the cluster which it is added to, for good.
+    // An empty folder permanently adopts the generation of the cluster that it joins.
     cluster.add(FOURTH).await;
     let address = cluster.addrs[&FOURTH].to_string();
     let leader = cluster.leader().await;
-    cluster.group(leader).add_learner(FOURTH, address, soon()).await.unwrap();
-    until("the learner has all", || cluster.group(FOURTH).with(|ledger, _| ledger.numbers().len() == 30)).await;
+    cluster.group(leader).add_learner(FOURTH, address, test_deadline()).await.unwrap();
+    until("the learner catches up", || cluster.group(FOURTH).with(|ledger, _| ledger.numbers().len() == 30)).await;
     cluster.stop(FOURTH).await;
     cluster.restart(FOURTH).await;
     assert_eq!(cluster.nodes[&FOURTH].host.generation(), 2);
@@ -89,12 +89,12 @@ async fn groups_that_begin_again_go_on_without_the_nodes_of_the_old_generation()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_state_is_frozen_at_the_index_asked_for_while_commands_go_on() {
+async fn a_state_is_frozen_at_the_requested_index_during_writes() {
     let cluster = Cluster::formed(1, |config| config).await;
     cluster.write(0, 10).await;
     let group = cluster.group(FIRST);
     let at = LogIndex(group.with(|_, applied| applied.0) + 3);
-    let (frozen, ()) = tokio::join!(group.frozen_at(at, soon()), async {
+    let (frozen, ()) = tokio::join!(group.frozen_at(at, test_deadline()), async {
         for number in 1..9 {
             cluster.write(number, 10).await;
         }
@@ -105,9 +105,9 @@ async fn a_state_is_frozen_at_the_index_asked_for_while_commands_go_on() {
     let mut ledger = Ledger::default();
     ledger.restore(&mut io::Cursor::new(bytes)).unwrap();
     assert_eq!(ledger.numbers(), (0..4).collect());
-    // An index that was passed is answered at once, one that does not come at the deadline: both with the index that they are of.
+    // A past index returns immediately, an unreached one at the deadline. Both report the actual index.
     let now = group.with(|_, applied| applied);
-    assert_eq!(group.frozen_at(at, soon()).await.last, now);
+    assert_eq!(group.frozen_at(at, test_deadline()).await.last, now);
     assert_eq!(group.frozen_at(LogIndex(u64::MAX), tokio::time::Instant::now()).await.last, now);
     cluster.shutdown().await;
 }

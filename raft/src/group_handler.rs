@@ -1,6 +1,5 @@
-//! A group as its peers reach it: their calls, their snapshots, the pulse that tells them who leads, and has followers succeed a leader that tells
-//! nothing.
-//! Decides nothing: hands on to openraft what comes, and answers what it says.
+//! The peer-facing side of a group: forwards peer calls and snapshots to openraft, sends heartbeats, and campaigns when
+//! the leader times out.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,28 +13,27 @@ use serde::Serialize;
 use tokio::time::Instant;
 
 use crate::config::Timing;
+use crate::election_order::{campaign_delay, election_rank};
 use crate::group::Node;
 use crate::ids::GroupId;
 use crate::machine::Machine;
 use crate::store::snapshot::{SnapshotFile, Snapshots};
-use crate::succession::{stands_after, turn};
-use crate::transport::{Boxed, Port, at_once, decode, encode, pb};
+use crate::transport::{Boxed, PeerHandler, decode, encode, pb, poll_once};
 use crate::types::{Metrics, Snapshot, Types, Vote};
 
-/// When a leader was last heard here.
+/// Tracks when a leader last contacted this node.
 #[derive(Clone)]
-pub(crate) struct Heard {
+pub(crate) struct LeaderContact {
     /// When the group was started, and the last append.
     times: Arc<Mutex<(Instant, Option<Instant>)>>,
 }
 
-impl Heard {
-    /// Nobody was heard yet.
-    pub(crate) fn nobody() -> Self {
+impl LeaderContact {
+    pub(crate) fn new() -> Self {
         Self { times: Arc::new(Mutex::new((Instant::now(), None))) }
     }
 
-    fn now(&self) {
+    fn record(&self) {
         self.times.lock().1 = Some(Instant::now());
     }
 
@@ -44,55 +42,55 @@ impl Heard {
         last.unwrap_or(start).elapsed()
     }
 
-    /// How long ago a leader spoke, if one did since the group was started.
+    /// The time since the last contact; `None` if there was none since the group started.
     pub(crate) fn last(&self) -> Option<Duration> {
         self.times.lock().1.map(|last| last.elapsed())
     }
 }
 
-/// What peers reach of a group.
-pub(crate) struct GroupPort<M: Machine> {
+/// The [`PeerHandler`] of a running group.
+pub(crate) struct GroupHandler<M: Machine> {
     pub(crate) raft: Node<M>,
     pub(crate) snapshots: Arc<Snapshots>,
-    pub(crate) heard: Heard,
+    pub(crate) leader_contact: LeaderContact,
     pub(crate) group: GroupId,
     pub(crate) timing: Timing,
-    /// Whether this node stands for election by itself.
-    pub(crate) stands: Arc<AtomicBool>,
-    /// When it last stood because its turn had come.
-    pub(crate) stood: Mutex<Option<Instant>>,
+    /// Whether this node may start elections.
+    pub(crate) may_campaign: Arc<AtomicBool>,
+    /// When `campaign_if_due` last started an election.
+    pub(crate) last_campaign: Mutex<Option<Instant>>,
 }
 
-impl<M: Machine> GroupPort<M> {
-    /// Stands for election if this node's leader fell silent and it is its turn to succeed.
-    fn succeed(&self, metrics: &Metrics, silence: Duration) {
-        if silence <= self.timing.election_max || !self.stands.load(Ordering::SeqCst) {
+impl<M: Machine> GroupHandler<M> {
+    /// Starts an election if the leader has been silent for this node's campaign delay.
+    fn campaign_if_due(&self, metrics: &Metrics, silence: Duration) {
+        if silence <= self.timing.election_max || !self.may_campaign.load(Ordering::SeqCst) {
             return;
         }
-        // Without a leader there is an election already.
+        // No known leader means that an election is already in progress.
         let Some(leader) = metrics.current_leader else { return };
         let voters = metrics.membership_config.membership().voter_ids();
-        let Some(turn) = turn(self.group, voters, leader, metrics.id) else { return };
-        let mut stood = self.stood.lock();
-        if silence >= stands_after(self.timing, turn)
-            && stood.is_none_or(|before| before.elapsed() >= self.timing.election_min)
+        let Some(rank) = election_rank(self.group, voters, leader, metrics.id) else { return };
+        let mut last_campaign = self.last_campaign.lock();
+        if silence >= campaign_delay(self.timing, rank)
+            && last_campaign.is_none_or(|before| before.elapsed() >= self.timing.election_min)
         {
-            *stood = Some(Instant::now());
-            if let Some(Err(fatal)) = at_once(self.raft.trigger().elect(true)) {
-                tracing::debug!(%fatal, "no election");
+            *last_campaign = Some(Instant::now());
+            if let Some(Err(fatal)) = poll_once(self.raft.trigger().elect(true)) {
+                tracing::debug!(%fatal, "cannot trigger an election");
             }
         }
     }
 }
 
-impl<M: Machine> Port for GroupPort<M> {
+impl<M: Machine> PeerHandler for GroupHandler<M> {
     fn call(&self, kind: pb::Kind, body: Bytes) -> Boxed<Result<Bytes, pb::Reason>> {
         fn answer<T: Serialize, E>(answer: Result<T, E>) -> Result<Bytes, pb::Reason> {
             encode(&answer.map_err(|_| pb::Reason::Stopped)?).map_err(|_| pb::Reason::Malformed)
         }
         let raft = self.raft.clone();
         if kind == pb::Kind::Append {
-            self.heard.now();
+            self.leader_contact.record();
         }
         Box::pin(async move {
             let malformed = |_| pb::Reason::Malformed;
@@ -118,22 +116,22 @@ impl<M: Machine> Port for GroupPort<M> {
         })
     }
 
-    fn pulse(&self) {
+    fn tick(&self) {
         let metrics = self.raft.metrics();
         let leads = metrics.borrow_watched().state == openraft::ServerState::Leader;
         if !leads {
-            let silence = self.heard.last();
-            // A follower whose leader spoke lately has no need to look at its election timer.
+            let silence = self.leader_contact.last();
+            // A follower with recent leader contact need not poll its election timer.
             self.raft.runtime_config().tick(silence.is_none_or(|silence| silence >= self.timing.election_min / 2));
             if let Some(silence) = silence {
-                self.succeed(&metrics.borrow_watched(), silence);
+                self.campaign_if_due(&metrics.borrow_watched(), silence);
             }
             return;
         }
         self.raft.runtime_config().tick(false);
-        // A group that is too busy to take it in sends entries, which say the same.
-        if let Some(Err(fatal)) = at_once(self.raft.trigger().heartbeat()) {
-            tracing::debug!(%fatal, "no heartbeat");
+        // A core too busy to accept the trigger is sending entries, which also act as heartbeats.
+        if let Some(Err(fatal)) = poll_once(self.raft.trigger().heartbeat()) {
+            tracing::debug!(%fatal, "cannot trigger a heartbeat");
         }
     }
 
@@ -160,7 +158,7 @@ impl<M: Machine> Port for GroupPort<M> {
         let raft = self.raft.clone();
         Box::pin(async move {
             if let Err(error) = raft.shutdown().await {
-                tracing::warn!(%error, "a group ended by itself");
+                tracing::warn!(%error, "group had failed before shutdown");
             }
         })
     }
@@ -184,7 +182,7 @@ mod tests {
     use crate::types::{Command, Entry, StoredMembership, log_id};
 
     const GROUP: GroupId = GroupId(1);
-    const PATIENCE: Duration = Duration::from_secs(30);
+    const TIMEOUT: Duration = Duration::from_secs(30);
 
     /// Counts commands; the count is its state.
     #[derive(Clone, Default)]
@@ -238,7 +236,7 @@ mod tests {
         disk: Arc<Disk>,
         host: Host,
         group: Group<Counter>,
-        port: Arc<dyn Port>,
+        handler: Arc<dyn PeerHandler>,
         vote: Vote,
         members: Membership<u64, BasicNode>,
     }
@@ -253,13 +251,13 @@ mod tests {
             };
             let host = Host::open(config).await.unwrap();
             let group = host.start_group(GROUP, Counter::default()).await.unwrap();
-            let port = host.port(GROUP).unwrap();
+            let handler = host.handler(GROUP).unwrap();
             let nodes = BTreeMap::from([1, 2, 3].map(|id| (id, BasicNode::new("127.0.0.1:1"))));
             let members = Membership::new(vec![BTreeSet::from([1, 2, 3])], nodes).unwrap();
-            Self { dir, disk, host, group, port, vote: Vote::new_committed(1, 2), members }
+            Self { dir, disk, host, group, handler, vote: Vote::new_committed(1, 2), members }
         }
 
-        /// The answer to the entries `from..to`, of which `committed` are.
+        /// Appends the entries `from..to`; all below `committed` are committed.
         fn append(
             &self,
             from: u64,
@@ -280,30 +278,30 @@ mod tests {
                 entries: (from..to).map(entry).collect(),
                 leader_commit: committed.checked_sub(1).map(|last| log_id(1, last)),
             };
-            self.port.call(pb::Kind::Append, encode(&request).unwrap())
+            self.handler.call(pb::Kind::Append, encode(&request).unwrap())
         }
 
-        /// The answer to a snapshot with this state, whose last entry is at `last`.
+        /// Installs a snapshot of `state` that ends at index `last`.
         fn install(&self, last: u64, state: &[u8]) -> Boxed<Result<Bytes, pb::Reason>> {
             let elsewhere = Snapshots::open(self.dir.path().join("leader"), GROUP).unwrap();
             let members = StoredMembership::new(Some(log_id(1, 0)), self.members.clone());
             let snapshot = elsewhere.write(Some(&log_id(1, last)), &members, Box::new(State(state.to_vec()))).unwrap();
-            self.port.install(self.vote, snapshot)
+            self.handler.install(self.vote, snapshot)
         }
 
-        /// The cause of the fault that its status comes to tell.
+        /// Waits for a fault whose message contains `why`, and returns its cause.
         async fn fault(&self, why: &str) -> FaultCause {
             let mut watch = self.group.watch();
-            let told = tokio::time::timeout(PATIENCE, watch.wait_for(|status| status.fault.is_some())).await;
-            let status = told.expect("a fault is told").unwrap().clone();
-            assert!(status.fault.as_ref().is_some_and(|told| told.contains(why)), "{:?}", status.fault);
+            let reported = tokio::time::timeout(TIMEOUT, watch.wait_for(|status| status.fault.is_some())).await;
+            let status = reported.expect("a fault is reported").unwrap().clone();
+            assert!(status.fault.as_ref().is_some_and(|reported| reported.contains(why)), "{:?}", status.fault);
             assert_eq!((status.role, self.group.leads()), (crate::status::Role::Stopped, None));
             self.group.fault().unwrap().cause
         }
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_group_that_ends_tells_whether_the_disk_the_program_or_another_build_was_the_cause() {
+    async fn a_failed_group_reports_the_cause() {
         let disk = Follower::start().await;
         disk.disk.0.store(true, Ordering::SeqCst);
         disk.append(0, 2, 0, b"").await.unwrap_err();
@@ -322,12 +320,12 @@ mod tests {
         state.install(5, b"short").await.unwrap_err();
         assert_eq!(state.fault("cannot read the state").await, FaultCause::Format);
 
-        let well = Follower::start().await;
-        well.append(0, 2, 2, b"").await.unwrap();
-        well.host.shutdown().await;
-        assert_eq!(well.group.fault(), None, "a shutdown is no fault");
+        let healthy = Follower::start().await;
+        healthy.append(0, 2, 2, b"").await.unwrap();
+        healthy.host.shutdown().await;
+        assert_eq!(healthy.group.fault(), None, "a shutdown is not a fault");
         for follower in [machine, core, state] {
-            assert_eq!(follower.host.fault(), None, "the disk does its work");
+            assert_eq!(follower.host.fault(), None, "the disk is healthy");
             follower.host.shutdown().await;
         }
     }
