@@ -1,7 +1,7 @@
-//! CowArc values: copied when one of several owners changes theirs.
+//! A copy-on-write pointer.
 //!
-//! A frozen state and the one that goes on share whatever is large; the first change of a part copies this part alone (*Pure decisions* stay
-//! what they are: nobody sees through which owner a value was copied).
+//! A frozen state shares its large parts with the live state. The first write to a part copies only that part. Sharing
+//! is not observable, so *Pure decisions* still holds.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::{
@@ -10,7 +10,7 @@ use std::{
     sync::Arc,
 };
 
-/// A value of which clones are the same memory until one of them is changed. Written and compared as the value itself.
+/// Clones share memory until one is modified. Serializes and compares like the inner value.
 #[derive(PartialEq, Eq)]
 pub(crate) struct CowArc<T>(Arc<T>);
 
@@ -33,7 +33,7 @@ impl<T> Deref for CowArc<T> {
     }
 }
 
-/// The only way to change it: a copy first, if somebody else has it too.
+/// Copies the value first if it is shared.
 impl<T: Clone> DerefMut for CowArc<T> {
     fn deref_mut(&mut self) -> &mut T {
         Arc::make_mut(&mut self.0)

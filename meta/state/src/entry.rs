@@ -1,14 +1,14 @@
-//! Log entries: what Raft carries.
+//! The encoding of Raft log entries.
 //!
 //! ```text
 //! entry = format (1) ‖ postcard of (log time, commands)
 //! ```
-//! All commands of one entry share a stamp. An entry has at most [`COMMAND_BYTES_MAX`] bytes; who gathers commands splits before that.
+//! All commands of an entry share a stamp. The proposer splits batches to stay within [`COMMAND_BYTES_MAX`].
 
 use quarry_wire::{limits::COMMAND_BYTES_MAX, units::LogTime};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-/// Format of the bytes after the first.
+/// Format version, stored in the first byte.
 const FORMAT: u8 = 1;
 
 /// Commands that share one log entry and one stamp.
@@ -16,25 +16,25 @@ const FORMAT: u8 = 1;
 pub struct Entry<C> {
     /// Log time of the entry.
     pub at: LogTime,
-    /// What to apply, in this order.
+    /// The commands in apply order.
     pub commands: Vec<C>,
 }
 
-/// Why an entry cannot be written or read.
+/// Why an entry cannot be encoded or decoded.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum EntryError {
-    /// It is too large for the log.
+    /// The entry is too large for the log.
     #[error("an entry has at most {limit} bytes, this one has {found}: split it")]
     TooLarge {
-        /// Most bytes.
+        /// Maximum size in bytes.
         limit: usize,
-        /// Bytes found.
+        /// Actual size in bytes.
         found: usize,
     },
-    /// There is no first byte.
+    /// The input is empty.
     #[error("an entry has at least one byte")]
     Empty,
-    /// Another build wrote it.
+    /// This build does not support the format version.
     #[error("entry format {found} is not the format {expected} that this build reads: do not downgrade a meta node")]
     Format {
         /// The format that this build reads.
@@ -42,30 +42,30 @@ pub enum EntryError {
         /// The format found.
         found: u8,
     },
-    /// The bytes are no entry of this kind.
+    /// The body is malformed.
     #[error("the entry cannot be decoded: {why}")]
     Body {
-        /// What the decoder said.
+        /// The decoder's error.
         why: String,
     },
 }
 
-/// The bytes of one command, to be put together with those of others by [`join`].
+/// Encodes one command for [`join`].
 ///
 /// # Errors
-/// [`EntryError::Body`] if the command has no encoding, which plain data always has.
+/// [`EntryError::Body`] if serialization fails, which cannot happen for plain data.
 pub fn encode_command<C: Serialize>(command: &C) -> Result<Vec<u8>, EntryError> {
     postcard::to_allocvec(command).map_err(|error| EntryError::Body { why: error.to_string() })
 }
 
-/// The bytes of the entry of these commands, each encoded once and for all by [`encode_command`]: the same as those of [`Entry::encode`].
+/// Builds an entry from commands encoded by [`encode_command`]. Produces the same bytes as [`Entry::encode`].
 ///
 /// # Errors
 /// [`EntryError::TooLarge`].
 pub fn join<'a>(at: LogTime, commands: impl ExactSizeIterator<Item = &'a [u8]>) -> Result<Vec<u8>, EntryError> {
     let mut bytes = Vec::with_capacity(COMMAND_BYTES_MAX);
     bytes.push(FORMAT);
-    // A sequence is its length and then its elements, so a head with a length and no element is followed by the elements.
+    // Postcard encodes a sequence as its length followed by its elements, so the commands can be appended as is.
     let head = postcard::to_extend(&(at, commands.len()), bytes);
     bytes = head.map_err(|error| EntryError::Body { why: error.to_string() })?;
     for command in commands {
@@ -82,7 +82,7 @@ fn within_limit(bytes: Vec<u8>) -> Result<Vec<u8>, EntryError> {
 }
 
 impl<C: Serialize> Entry<C> {
-    /// Its bytes.
+    /// Encodes the entry.
     ///
     /// # Errors
     /// [`EntryError::TooLarge`].
@@ -94,10 +94,10 @@ impl<C: Serialize> Entry<C> {
 }
 
 impl<C: DeserializeOwned> Entry<C> {
-    /// Reads what [`Entry::encode`] wrote.
+    /// Decodes the output of [`Entry::encode`].
     ///
     /// # Errors
-    /// [`EntryError`]; every byte must be used.
+    /// [`EntryError`], also for trailing bytes.
     pub fn decode(bytes: &[u8]) -> Result<Self, EntryError> {
         if bytes.len() > COMMAND_BYTES_MAX {
             return Err(EntryError::TooLarge { limit: COMMAND_BYTES_MAX, found: bytes.len() });
@@ -108,7 +108,7 @@ impl<C: DeserializeOwned> Entry<C> {
         }
         match postcard::take_from_bytes(body) {
             Ok((entry, [])) => Ok(entry),
-            Ok((_, rest)) => Err(EntryError::Body { why: format!("{} bytes follow its end", rest.len()) }),
+            Ok((_, rest)) => Err(EntryError::Body { why: format!("{} trailing bytes", rest.len()) }),
             Err(error) => Err(EntryError::Body { why: error.to_string() }),
         }
     }

@@ -1,53 +1,53 @@
-//! The invariants that these machines can show, by name.
+//! The named invariants that the state machines check.
 
 use std::fmt;
 
-/// An invariant that a state or a step can be checked for.
+/// An invariant of a state or a transition.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Invariant {
     /// A descriptor is resolvable only if a signed batch has exactly its leaf.
-    NoHalfTruth,
-    /// Per holder, a byte is in exactly one of free, granted, committed, resting.
+    NoPartialCopies,
+    /// Every byte of a holder is exactly one of free, granted, committed or quarantined.
     FreshSpace,
     /// One commit has one outcome, the first applied.
     IdempotentCommits,
-    /// Freed memory rests until its last possible lease is over.
+    /// Freed memory stays in quarantine until every possible lease on it has expired.
     LeasesHold,
-    /// Incarnations, epochs and lend numbers never go back.
-    EpochsOnlyGrow,
-    /// Everything in use belongs to something that ends by itself.
+    /// Incarnations, epochs and lend numbers never decrease.
+    EpochsMonotonic,
+    /// Every resource in use has an owner that eventually releases it.
     NothingLeaks,
-    /// Log time, horizon and feed never go back.
-    LogTimeOnlyCreeps,
+    /// Log time, lease horizon and feed position never decrease.
+    LogTimeMonotonic,
     /// No key, certificate or record without its signature.
     NothingUnsigned,
-    /// What is kept twice for speed agrees.
+    /// Derived indexes match the primary state.
     IndexAgrees,
 }
 
 impl fmt::Display for Invariant {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::NoHalfTruth => "No half-truth",
+            Self::NoPartialCopies => "No partial copies",
             Self::FreshSpace => "Fresh space",
             Self::IdempotentCommits => "Idempotent commits",
             Self::LeasesHold => "Leases hold",
-            Self::EpochsOnlyGrow => "Epochs only grow",
+            Self::EpochsMonotonic => "Epochs are monotonic",
             Self::NothingLeaks => "Nothing leaks",
-            Self::LogTimeOnlyCreeps => "Log time only creeps",
+            Self::LogTimeMonotonic => "Log time is monotonic",
             Self::NothingUnsigned => "Nothing unsigned",
-            Self::IndexAgrees => "an index agrees with what it indexes",
+            Self::IndexAgrees => "Indexes match the state",
         })
     }
 }
 
 /// An invariant does not hold.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("broken: {invariant}: {detail}")]
+#[error("invariant violated: {invariant}: {detail}")]
 pub struct Violation {
-    /// Which.
+    /// The violated invariant.
     pub invariant: Invariant,
-    /// Where.
+    /// Description of the offending state.
     pub detail: String,
 }
 

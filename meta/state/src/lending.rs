@@ -1,24 +1,30 @@
-//! Lending by need: which shard is lent which extent next, and which shard gives one back for it.
+//! Demand-driven lending: which shard gets the next extent, and which shard returns one.
 //!
-//! Pure, and no part of apply: the directory's leader plans lendings, each shard's leader plans what its shard gives back, both from what
-//! the replicas on their own node show ([`Shard::holdings`](crate::Shard::holdings)); apply validates every step. So nothing here needs a message of its own, and a
-//! new leader goes on where the old one stopped.
+//! Planning is pure and runs outside apply. The directory leader plans lendings and each shard leader plans its shard's
+//! returns, both from their local replicas ([`Shard::memory`]). Apply validates every step. Planning therefore needs no
+//! messages, and a new leader resumes where the old one stopped.
 //!
-//! A shard **wants** an extent of a node when somebody found no place for a slot there (replicated, [`crate::shard::ShardCommand::Want`]), is
-//! **short** when less than an eighth of what it has there is free or about to be, and **asks** below a quarter. Extents that nobody holds go
-//! to those who want first, then to the short, to those who ask, and a few ahead of need. When none is left on a node, shards give back
-//! ([`giving`]), in this order:
+//! A shard's *headroom* on a node is its free plus quarantined memory there. Demand has three levels:
 //!
-//! 1. An extent that is empty, or will be: for who wants or is short, and, if it keeps its quarter of room without it, for who asks.
-//! 2. An extent that can be made empty by moving its values to others: for who wants, if an eighth of room is left, or is short, if a fifth is.
-//! 3. Only when nobody has either, an extent whose values go: for who wants, from every shard that has two more, the one that has most first
-//!    ([`turn`]).
+//! - The shard **wants** an extent after an allocation failure (replicated by [`crate::shard::ShardCommand::Want`]).
+//! - It is **short** with less than 1/8 headroom.
+//! - It is **low** with less than 1/4 headroom.
 //!
-//! As long as there is 1 or 2 anywhere on a node, no shard needs to evict there ([`coming`]): it waits instead. A shard that nobody writes to
-//! needs no room: it is never short, gives all that it has empty, and evicts nothing to have some. Between two shards that have equally much nothing goes
-//! to and fro.
+//! The directory lends extents in that order, then a few in advance. When a node has none left, donor shards return
+//! extents ([`plan_reclaim`]), in this order of preference:
 //!
-//! [`ledger`] counts *Nothing leaks* over the directory and all shards.
+//! 1. A *reclaimable* extent, which has no live bytes: for a shard that wants or is short, and for a low shard if the
+//!    donor keeps 1/4 headroom.
+//! 2. An extent emptied by compaction: for a shard that wants if the donor keeps 1/8 headroom, and for a short shard if
+//!    it keeps 1/5.
+//! 3. As a last resort, an extent emptied by eviction: for a shard that wants, from donors with at least two more
+//!    extents, largest donor first ([`eviction_rank`]).
+//!
+//! While 1 or 2 is possible on a node, shards wait instead of evicting there ([`incoming_extent`]). A shard without
+//! writers needs no headroom: it is never short, donates all its empty extents and does not evict in advance. Extents
+//! do not bounce between shards of equal size.
+//!
+//! [`ledger`] checks *Nothing leaks* across the directory and all shards.
 
 use crate::{
     Directory, Shard,
@@ -31,109 +37,110 @@ use quarry_wire::{
 };
 use std::{collections::BTreeMap, sync::Arc};
 
-/// A shard asks for more of a node when less than one part in so many of what it has there is free or about to be.
-const ASKS_BELOW: u64 = 4;
-/// A shard is short of a node's memory when less than one part in so many of what it has there is free or about to be.
-pub(crate) const SHORT_BELOW: u64 = 8;
-/// Who gives something to a shard that is short keeps one part in so many: more than eviction makes, the three sixteenths unless it is configured.
-pub(crate) const LEAVES_FOR_SHORT: u64 = 5;
-/// Of a node's extents one part in so many is lent ahead of need, in equal shares.
-const AHEAD: u32 = 4;
-/// A shard empties an extent for another one only if it has at least so many more; one is enough if it wants none itself and the other has
-/// none at all.
-const RICHER: u32 = 2;
+/// A shard is low on a node when its headroom is below 1/N of its memory there.
+const LOW_DIVISOR: u64 = 4;
+/// A shard is short on a node when its headroom is below 1/N of its memory there.
+pub(crate) const SHORT_DIVISOR: u64 = 8;
+/// A donor to a short shard keeps 1/N headroom. This exceeds the amount that eviction frees (3/16 by default).
+pub(crate) const DONOR_DIVISOR: u64 = 5;
+/// 1/N of a node's extents is lent in advance, split evenly between shards.
+const PRELENT_DIVISOR: u32 = 4;
+/// A donor evicts for a requester only if it holds at least this many more extents. One is enough if the requester has
+/// none and the donor wants none.
+const SURPLUS_EXTENTS: u32 = 2;
 
-/// What one shard has of each node's memory, and what it needs.
+/// One shard's memory and demand on every node.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Holdings {
+pub struct ShardMemory {
     /// The shard.
     pub shard: ShardId,
-    /// The generation that it is in: of another one than the directory's, it holds nothing.
+    /// The shard's generation. Its extents count only if this matches the directory's.
     pub generation: Generation,
-    /// By node, where something may be put: regions that are up, at nodes that are not drained.
-    pub nodes: Arc<BTreeMap<NodeId, Held>>,
-    /// Whether grants are open, whose slots may come back.
+    /// Memory per node. Counts only live regions on nodes that are not drained.
+    pub nodes: Arc<BTreeMap<NodeId, NodeMemory>>,
+    /// Whether the shard has open grants, whose slots may be freed.
     pub has_grants: bool,
-    /// Whether some of them are writers' grants: it needs room.
+    /// Whether a writer holds an open grant, in which case the shard needs headroom.
     pub is_written: bool,
 }
 
-impl Holdings {
-    fn on(&self, node: NodeId) -> Held {
+impl ShardMemory {
+    fn on(&self, node: NodeId) -> NodeMemory {
         self.nodes.get(&node).copied().unwrap_or_default()
     }
 
-    /// Whether it gives `poor` what it has empty of `node`, now or when it has rested: not if it wants some itself, nor, while it is written,
-    /// the eighth of room that it needs, unless `poor` has no more than it.
+    /// Whether this shard donates a reclaimable extent on `node` to `requester`. Unless it has a surplus, it keeps the
+    /// extent if it wants one itself or needs the headroom for its writers.
     #[must_use]
-    pub fn gives(&self, node: NodeId, poor: &Self) -> bool {
-        let (has, poor) = (self.on(node), poor.on(node));
-        // Nothing empty stays where a place is missed, unless that is with who has more.
-        let comes_first = poor.wanted.is_none() || has.extents < poor.extents;
-        let needs_it = self.is_written && !has.keeps(poor.room_left()) && comes_first;
-        has.has_loose(poor.least()) && (has.wanted.is_none() && !needs_it || has.extents >= poor.extents + RICHER)
+    pub fn can_donate(&self, node: NodeId, requester: &Self) -> bool {
+        let (local, requester) = (self.on(node), requester.on(node));
+        // An allocation failure takes priority over the donor's headroom, unless the requester has more extents.
+        let has_priority = requester.wanted.is_none() || local.extents < requester.extents;
+        let needs_headroom = self.is_written && !local.keeps_headroom(requester.donor_divisor()) && has_priority;
+        local.has_reclaimable(requester.least())
+            && (local.wanted.is_none() && !needs_headroom || local.extents >= requester.extents + SURPLUS_EXTENTS)
     }
 
-    /// Whether it can make an extent of `node` empty for `poor` by moving values, and has the room that it needs then.
+    /// Whether this shard can empty an extent on `node` for `requester` by compaction and keep enough headroom.
     #[must_use]
-    pub fn compacts(&self, node: NodeId, poor: &Self) -> bool {
-        let (has, least) = (self.on(node), poor.on(node).least());
-        !has.has_loose(least)
-            && has.largest >= least
-            && has.extents > 1
-            && has.wanted.is_none()
-            && has.keeps(poor.on(node).room_left())
+    pub fn can_compact(&self, node: NodeId, requester: &Self) -> bool {
+        let (local, least) = (self.on(node), requester.on(node).least());
+        !local.has_reclaimable(least)
+            && local.largest >= least
+            && local.extents > 1
+            && local.wanted.is_none()
+            && local.keeps_headroom(requester.on(node).donor_divisor())
     }
 
-    /// Whether somebody found no place on `node`, or values would go there for room. Who is not written to needs no room.
+    /// Whether an allocation failed on `node`, or the shard has writers and is short there.
     #[must_use]
     pub fn needs(&self, node: NodeId) -> bool {
-        let has = self.on(node);
-        has.wanted.is_some() || self.is_written && has.is_short()
+        let local = self.on(node);
+        local.wanted.is_some() || self.is_written && local.is_short()
     }
 
-    fn asks(&self, node: NodeId) -> bool {
-        let has = self.on(node);
-        self.is_written && has.extents > 0 && has.asks()
+    fn is_low(&self, node: NodeId) -> bool {
+        let local = self.on(node);
+        self.is_written && local.extents > 0 && local.is_low()
     }
 }
 
-/// What one shard has of one node's memory.
+/// One shard's memory on one node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Held {
-    /// Extents.
+pub struct NodeMemory {
+    /// Number of extents.
     pub extents: u32,
-    /// Their bytes.
+    /// Total size of the extents.
     pub bytes: u64,
-    /// Bytes of the largest.
+    /// Size of the largest extent in bytes.
     pub largest: u64,
-    /// Bytes of them that are free, or rest.
+    /// Headroom: free plus quarantined bytes.
     pub room: u64,
-    /// Extents that are wholly free, or will be once what rests is.
-    pub loose: u32,
-    /// Bytes of the largest of these.
-    pub loose_largest: u64,
-    /// Somebody found no place for a slot of so many bytes.
+    /// Number of extents that are entirely free or quarantined.
+    pub reclaimable: u32,
+    /// Size of the largest reclaimable extent in bytes.
+    pub reclaimable_largest: u64,
+    /// Slot size in bytes of an outstanding allocation failure.
     pub wanted: Option<u64>,
 }
 
-impl Held {
-    /// Whether it has so little room that it should have more.
+impl NodeMemory {
+    /// Whether the headroom is small enough to warrant another extent.
     #[must_use]
-    pub const fn asks(&self) -> bool {
-        self.room * ASKS_BELOW < self.bytes
+    pub const fn is_low(&self) -> bool {
+        self.room * LOW_DIVISOR < self.bytes
     }
-    /// Whether it has so little room that values would go if it had no more.
+    /// Whether the headroom is small enough to trigger eviction.
     #[must_use]
     pub const fn is_short(&self) -> bool {
-        self.room * SHORT_BELOW < self.bytes
+        self.room * SHORT_DIVISOR < self.bytes
     }
-    /// Who gives it something keeps one part in so many of room: more than eviction makes, unless somebody found no place here. Else two shards
-    /// that evict would give each other the room that they have just made.
-    const fn room_left(&self) -> u64 {
-        if self.wanted.is_some() { SHORT_BELOW } else { LEAVES_FOR_SHORT }
+    /// A donor to this shard keeps 1/N headroom. Unless an allocation failed, that is more than eviction frees;
+    /// otherwise two evicting shards would keep trading the memory that they just freed.
+    const fn donor_divisor(&self) -> u64 {
+        if self.wanted.is_some() { SHORT_DIVISOR } else { DONOR_DIVISOR }
     }
-    /// What an extent must have that is any use to it.
+    /// Size in bytes of the smallest extent that is useful to this shard.
     #[must_use]
     pub const fn least(&self) -> u64 {
         match self.wanted {
@@ -141,11 +148,11 @@ impl Held {
             None => 1,
         }
     }
-    /// Whether an extent is empty, or will be, that has at least so many bytes.
-    const fn has_loose(&self, least: u64) -> bool {
-        self.loose > 0 && self.loose_largest >= least
+    /// Whether a reclaimable extent has at least `least` bytes.
+    const fn has_reclaimable(&self, least: u64) -> bool {
+        self.reclaimable > 0 && self.reclaimable_largest >= least
     }
-    /// Bytes of one of its extents, on average.
+    /// Average extent size in bytes.
     #[must_use]
     pub const fn extent(&self) -> u64 {
         match self.bytes.checked_div(self.extents as u64) {
@@ -153,195 +160,201 @@ impl Held {
             None => 0,
         }
     }
-    /// Whether one part in `parts` of what is left would be room with one extent of room less.
-    const fn keeps(&self, parts: u64) -> bool {
-        let one = self.extent();
-        self.extents > 0 && self.room >= one && (self.room - one) * parts >= self.bytes - one
+    /// Whether the headroom is still at least 1/`parts` after one empty extent is returned.
+    const fn keeps_headroom(&self, parts: u64) -> bool {
+        let average = self.extent();
+        self.extents > 0 && self.room >= average && (self.room - average) * parts >= self.bytes - average
     }
-    /// Whether it has an empty extent, and room enough without it.
+    /// Whether the shard has a reclaimable extent and enough headroom without it.
     #[must_use]
     pub const fn can_spare(&self) -> bool {
-        self.wanted.is_none() && self.loose > 0 && self.keeps(ASKS_BELOW)
+        self.wanted.is_none() && self.reclaimable > 0 && self.keeps_headroom(LOW_DIVISOR)
     }
-    /// Whether it has so much more than somebody who found no place that values of it go for that.
+    /// Whether this shard's surplus over `requester` justifies evicting values for it.
     #[must_use]
-    pub const fn is_richer(&self, poor: &Self) -> bool {
-        let has_more =
-            self.extents >= poor.extents + RICHER || self.extents > 0 && self.wanted.is_none() && poor.extents == 0;
-        has_more && self.largest >= poor.least()
+    pub const fn has_surplus_over(&self, requester: &Self) -> bool {
+        let has_more = self.extents >= requester.extents + SURPLUS_EXTENTS
+            || self.extents > 0 && self.wanted.is_none() && requester.extents == 0;
+        has_more && self.largest >= requester.least()
     }
 }
 
-/// What a shard is to do with a node's memory for the others.
+/// How a shard frees memory on a node for other shards.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Giving {
-    /// Nothing.
+pub enum ReclaimAction {
+    /// Keep all extents.
     Keep,
-    /// Give back an extent that is empty, or put one aside that will be.
-    Loose {
-        /// Of at least so many bytes, for somebody who found no place for a slot.
+    /// Return an empty extent, or drain one that will be empty after quarantine.
+    Reclaimable {
+        /// Minimum extent size in bytes.
         least: u64,
-        /// Though it may have come a moment ago: this shard has many, and somebody found no place.
+        /// Return even a recently lent extent: this shard has a surplus and another's allocation failed.
         at_once: bool,
     },
-    /// Make an extent empty by moving its values.
+    /// Empty an extent by moving its values.
     Compacted {
-        /// Values may go if moving them does not succeed: somebody found no place.
-        or_emptied: bool,
+        /// Fall back to eviction if the moves fail, because another shard's allocation failed.
+        may_fall_back: bool,
     },
-    /// Make an extent empty by evicting its values.
-    Emptied,
+    /// Empty an extent by evicting its values.
+    Evicted,
 }
 
-/// What `own` is to do on `node` for the other shards. `unlent`: bytes of the largest extent of the node that is lent to nobody: whoever is served
-/// by that need not be given anything.
+/// Decides how `own` frees memory on `node` for other shards. `unlent` is the size of the node's largest unlent extent;
+/// a requester that it satisfies needs no donor.
 #[must_use]
-pub fn giving(own: &Holdings, all: &[Holdings], node: NodeId, unlent: Option<u64>) -> Giving {
-    let has = own.on(node);
-    if has.extents == 0 {
-        return Giving::Keep;
+pub fn plan_reclaim(own: &ShardMemory, all: &[ShardMemory], node: NodeId, unlent: Option<u64>) -> ReclaimAction {
+    let local = own.on(node);
+    if local.extents == 0 {
+        return ReclaimAction::Keep;
     }
-    let others: Vec<&Holdings> =
+    let others: Vec<&ShardMemory> =
         all.iter().filter(|other| other.shard != own.shard && other.generation == own.generation).collect();
-    let is_served = |poor: &Holdings| unlent.is_some_and(|largest| largest >= poor.on(node).least());
-    let needy: Vec<&Holdings> = others.iter().copied().filter(|other| other.needs(node) && !is_served(other)).collect();
-    let is_rich = |poor: &Holdings| has.extents >= poor.on(node).extents + RICHER;
-    let given = || needy.iter().filter(|poor| own.gives(node, poor));
-    if let Some(least) = given().map(|poor| poor.on(node).least()).max() {
-        let at_once = needy.iter().any(|poor| poor.on(node).wanted.is_some() && is_rich(poor));
-        return Giving::Loose { least, at_once };
+    let is_served = |requester: &ShardMemory| unlent.is_some_and(|largest| largest >= requester.on(node).least());
+    let requesters: Vec<&ShardMemory> =
+        others.iter().copied().filter(|other| other.needs(node) && !is_served(other)).collect();
+    let has_surplus = |requester: &ShardMemory| local.extents >= requester.on(node).extents + SURPLUS_EXTENTS;
+    let recipients = || requesters.iter().filter(|requester| own.can_donate(node, requester));
+    if let Some(least) = recipients().map(|requester| requester.on(node).least()).max() {
+        let at_once = requesters.iter().any(|requester| requester.on(node).wanted.is_some() && has_surplus(requester));
+        return ReclaimAction::Reclaimable { least, at_once };
     }
-    if unlent.is_none() && has.can_spare() && others.iter().any(|other| other.asks(node)) {
-        return Giving::Loose { least: 1, at_once: false };
+    if unlent.is_none() && local.can_spare() && others.iter().any(|other| other.is_low(node)) {
+        return ReclaimAction::Reclaimable { least: 1, at_once: false };
     }
-    // What others have empty, or are making empty, comes first.
-    let gives = |rich: &&Holdings| needy.iter().any(|poor| poor.shard != rich.shard && rich.gives(node, poor));
-    let coming: usize = others.iter().copied().filter(gives).map(|rich| rich.on(node).loose as usize).sum();
-    let keeps_loose = needy.iter().any(|poor| has.has_loose(poor.on(node).least()));
-    if keeps_loose || coming >= needy.len() {
-        return Giving::Keep;
+    // Prefer the reclaimable extents of other donors.
+    let can_donate = |donor: &&ShardMemory| {
+        requesters.iter().any(|requester| requester.shard != donor.shard && donor.can_donate(node, requester))
+    };
+    let offered: usize =
+        others.iter().copied().filter(can_donate).map(|donor| donor.on(node).reclaimable as usize).sum();
+    let keeps_reclaimable = requesters.iter().any(|requester| local.has_reclaimable(requester.on(node).least()));
+    if keeps_reclaimable || offered >= requesters.len() {
+        return ReclaimAction::Keep;
     }
-    // Values go for somebody who found no place, not for more room.
-    let goes = |poor: &&Holdings| poor.on(node).wanted.is_some() && has.is_richer(&poor.on(node));
-    let compacts = |poor: &&Holdings| own.compacts(node, poor);
-    match (needy.iter().any(compacts), needy.iter().any(goes)) {
-        (true, or_emptied) => Giving::Compacted { or_emptied },
-        (false, true) => Giving::Emptied,
-        (false, false) => Giving::Keep,
+    // Evict only for an allocation failure, never for headroom.
+    let may_evict =
+        |requester: &&ShardMemory| requester.on(node).wanted.is_some() && local.has_surplus_over(&requester.on(node));
+    let can_compact = |requester: &&ShardMemory| own.can_compact(node, requester);
+    match (requesters.iter().any(can_compact), requesters.iter().any(may_evict)) {
+        (true, may_fall_back) => ReclaimAction::Compacted { may_fall_back },
+        (false, true) => ReclaimAction::Evicted,
+        (false, false) => ReclaimAction::Keep,
     }
 }
 
-/// Memory that a shard will have on a node without a value going.
+/// An extent that a shard can expect on a node without eviction, with its size in bytes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Coming {
-    /// An extent of so many bytes that another shard makes empty by moving values, if that succeeds.
+pub enum IncomingExtent {
+    /// Another shard must compact the extent first, which may fail.
     Compacted(u64),
-    /// An extent of so many bytes that is empty at another shard, or will be when it has rested, or is on its way from one to another.
-    Loose(u64),
+    /// The extent is reclaimable at another shard, or in transit.
+    Reclaimable(u64),
 }
 
-impl Coming {
-    /// Bytes of the extent, if nothing need be done for it.
+impl IncomingExtent {
+    /// The extent's size in bytes, unless it needs compaction.
     #[must_use]
-    pub const fn soon(self) -> Option<u64> {
+    pub const fn reclaimable_bytes(self) -> Option<u64> {
         match self {
-            Self::Loose(bytes) => Some(bytes),
+            Self::Reclaimable(bytes) => Some(bytes),
             Self::Compacted(_) => None,
         }
     }
 }
 
-/// What the other shards give `own` on `node` as soon as it needs it; none if they have nothing there that they can give.
+/// The best extent that other shards can donate to `own` on `node`, if any.
 #[must_use]
-pub fn coming(own: &Holdings, all: &[Holdings], node: NodeId) -> Option<Coming> {
+pub fn incoming_extent(own: &ShardMemory, all: &[ShardMemory], node: NodeId) -> Option<IncomingExtent> {
     let others = || all.iter().filter(|other| other.shard != own.shard && other.generation == own.generation);
-    let loose =
-        others().filter(|other| other.gives(node, own)).map(|other| Coming::Loose(other.on(node).loose_largest));
-    let compacted = others().filter(|other| other.compacts(node, own));
-    loose.max().or_else(|| compacted.map(|other| Coming::Compacted(other.on(node).extent())).max())
+    let reclaimable = others()
+        .filter(|other| other.can_donate(node, own))
+        .map(|other| IncomingExtent::Reclaimable(other.on(node).reclaimable_largest));
+    let compacted = others().filter(|other| other.can_compact(node, own));
+    reclaimable.max().or_else(|| compacted.map(|other| IncomingExtent::Compacted(other.on(node).extent())).max())
 }
 
-/// Bytes of the largest slot that somebody found no place for on `node` at another shard, and that an extent of `own` would hold.
+/// The largest slot size that another shard failed to allocate on `node` and that fits in an extent of `own`.
 #[must_use]
-pub fn wanted(own: &Holdings, all: &[Holdings], node: NodeId) -> u64 {
+pub fn wanted(own: &ShardMemory, all: &[ShardMemory], node: NodeId) -> u64 {
     let others = all.iter().filter(|other| other.shard != own.shard && other.generation == own.generation);
     others.filter_map(|other| other.on(node).wanted).filter(|bytes| *bytes <= own.on(node).largest).max().unwrap_or(0)
 }
 
-/// How many shards come before `own` when one is to evict what is in an extent of `node`: those that have more, or as much and a higher number,
-/// and those that can move values instead. One of them may be unable to: then it is the next one's turn.
+/// Position of `own` in the order in which donors evict an extent on `node`. Shards that can compact and shards with
+/// more extents precede it; ties go to the higher shard ID. If a donor cannot evict, the next one does.
 #[must_use]
-pub fn turn(own: &Holdings, all: &[Holdings], node: NodeId) -> u32 {
-    let rank = |it: &Holdings| (it.on(node).extents, it.shard);
-    let needy = || all.iter().filter(|poor| poor.generation == own.generation && poor.needs(node));
-    let compacts = |it: &Holdings| needy().any(|poor| poor.shard != it.shard && it.compacts(node, poor));
-    let is_before = |it: &&Holdings| rank(it) > rank(own) || it.shard != own.shard && compacts(it);
+pub fn eviction_rank(own: &ShardMemory, all: &[ShardMemory], node: NodeId) -> u32 {
+    let rank = |it: &ShardMemory| (it.on(node).extents, it.shard);
+    let requesters = || all.iter().filter(|requester| requester.generation == own.generation && requester.needs(node));
+    let can_compact =
+        |it: &ShardMemory| requesters().any(|requester| requester.shard != it.shard && it.can_compact(node, requester));
+    let is_before = |it: &&ShardMemory| rank(it) > rank(own) || it.shard != own.shard && can_compact(it);
     let before = all.iter().filter(|other| other.generation == own.generation).filter(is_before);
     u32::try_from(before.count()).unwrap_or(u32::MAX)
 }
 
-/// Extents of a node with `total` of them that each of `shards` shards is lent ahead of need. A lone shard is lent all at once: nobody else can
-/// want them.
+/// How many of a node's `total` extents each shard is lent in advance. A single shard has no competitor and gets all.
 #[must_use]
-pub const fn ahead(total: u32, shards: u32) -> u32 {
-    match total.checked_div(AHEAD * shards) {
+pub const fn prelent_extents(total: u32, shards: u32) -> u32 {
+    match total.checked_div(PRELENT_DIVISOR * shards) {
         Some(_) if shards == 1 => total,
         Some(each) => each,
         None => 0,
     }
 }
 
-/// What is lent to whom: by shard and node the number of extents, and the bytes of the largest. With the generation of that.
+/// The number of lent extents and the size of the largest, per shard and node, with the directory's generation.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct LentTo(BTreeMap<ShardId, BTreeMap<NodeId, (u32, u64)>>, Generation);
 
 impl LentTo {
-    /// Nodes with an extent that is lent to a shard and not seen by it yet, or given back by one and not taken back yet, and the bytes of the
-    /// largest such. For a moment it is nobody's; then somebody has it, or it is lent to nobody: whoever lacks memory looks again.
+    /// Size of the largest extent in transit, per node. An extent is in transit while a lending or a return has been
+    /// applied on only one side. This is brief, so a shard that lacks memory should check again.
     #[must_use]
-    pub fn in_transit(&self, shards: &[Holdings]) -> BTreeMap<NodeId, u64> {
+    pub fn in_transit(&self, shards: &[ShardMemory]) -> BTreeMap<NodeId, u64> {
         let Self(lent, generation) = self;
-        let mut coming: BTreeMap<NodeId, u64> = BTreeMap::new();
+        let mut in_transit: BTreeMap<NodeId, u64> = BTreeMap::new();
         for (shard, nodes) in lent {
             let seen = shards.iter().find(|it| it.shard == *shard && it.generation == *generation);
             for (node, (count, largest)) in nodes {
                 if seen.map_or(0, |it| it.on(*node).extents) < *count {
-                    let most = coming.entry(*node).or_default();
+                    let most = in_transit.entry(*node).or_default();
                     *most = (*largest).max(*most);
                 }
             }
         }
-        coming
+        in_transit
     }
 }
 
-/// A shard as it stands for the next extent of a node.
-struct Claim {
+/// A shard competing for a node's next extent.
+struct LendCandidate {
     shard: ShardId,
-    /// What it has, what is on its way counted as had, and as room.
-    held: Held,
-    /// Extents that are lent to it and not seen by it yet, or given back by it and not taken back yet.
+    /// The shard's memory, counting extents in transit as held and free.
+    held: NodeMemory,
+    /// Extents whose lending or return has been applied on only one side.
     in_transit: u32,
-    /// Whether it is written to: else it needs no room.
+    /// A shard without writers needs no headroom.
     is_written: bool,
 }
 
-impl Claim {
-    /// How urgent it is, most urgent first; none if the shard needs no more.
-    fn rank(&self, ahead: u32) -> Option<(u8, u32, ShardId)> {
+impl LendCandidate {
+    /// Sort key, most urgent first; `None` if the shard needs no extent.
+    fn rank(&self, prelent: u32) -> Option<(u8, u32, ShardId)> {
         let urgency = match self.held {
-            Held { wanted: Some(_), .. } if self.in_transit == 0 => 0,
-            Held { extents: 1.., .. } if self.is_written && self.held.is_short() => 1,
-            Held { extents: 1.., .. } if self.is_written && self.held.asks() => 2,
-            Held { extents, .. } if extents < ahead => 3,
-            Held { .. } => return None,
+            NodeMemory { wanted: Some(_), .. } if self.in_transit == 0 => 0,
+            NodeMemory { extents: 1.., .. } if self.is_written && self.held.is_short() => 1,
+            NodeMemory { extents: 1.., .. } if self.is_written && self.held.is_low() => 2,
+            NodeMemory { extents, .. } if extents < prelent => 3,
+            NodeMemory { .. } => return None,
         };
         Some((urgency, self.held.extents, self.shard))
     }
 }
 
 impl Directory {
-    /// How many extents of each node are lent to each shard, of regions that are up at nodes that serve, and the bytes of the largest such.
+    /// Summarises the lent extents of live regions on serving nodes.
     #[must_use]
     pub fn lent_to(&self) -> LentTo {
         let mut lent = LentTo::default();
@@ -355,59 +368,60 @@ impl Directory {
         lent
     }
 
-    /// [`LentTo::in_transit`] as it is now.
+    /// [`LentTo::in_transit`] for the current state.
     #[must_use]
-    pub fn in_transit(&self, shards: &[Holdings]) -> BTreeMap<NodeId, u64> {
+    pub fn in_transit(&self, shards: &[ShardMemory]) -> BTreeMap<NodeId, u64> {
         self.lent_to().in_transit(shards)
     }
 
-    /// The lendings that are needed now, at most `max`: one extent after the other to the shard that needs it most, of those that are lent to
-    /// nobody. `shards`: what each shard has, as the replicas on this node show it.
+    /// Plans up to `max` lendings, assigning each unlent extent to the shard with the most urgent demand. `shards`
+    /// comes from the local replicas.
     #[must_use]
-    pub fn plan_lending(&self, shards: &[Holdings], max: usize) -> Vec<DirectoryCommand> {
+    pub fn plan_lending(&self, shards: &[ShardMemory], max: usize) -> Vec<DirectoryCommand> {
         let mut nodes: BTreeMap<NodeId, Vec<(ExtentId, Option<ShardId>, u64)>> = BTreeMap::new();
         for (extent, shard, bytes) in self.extents_up() {
             nodes.entry(extent.region.node).or_default().push((extent, shard, bytes));
         }
         let mut commands = Vec::new();
         for (node, extents) in nodes {
-            let ahead = ahead(u32::try_from(extents.len()).unwrap_or(u32::MAX), self.shards());
+            let prelent = prelent_extents(u32::try_from(extents.len()).unwrap_or(u32::MAX), self.shards());
             let mut unlent: Vec<(ExtentId, u64)> = (extents.iter())
                 .filter(|(_, shard, _)| shard.is_none())
                 .map(|(extent, _, bytes)| (*extent, *bytes))
                 .collect();
             let present = shards.iter().filter(|held| held.generation == self.generation());
-            let mut claims: Vec<Claim> = present.map(|held| Claim::of(held, node, &extents)).collect();
+            let mut candidates: Vec<LendCandidate> =
+                present.map(|held| LendCandidate::of(held, node, &extents)).collect();
             while commands.len() < max && !unlent.is_empty() {
-                let ranked = claims.iter_mut().filter_map(|claim| Some((claim.rank(ahead)?, claim)));
-                let Some((_, claim)) = ranked.min_by_key(|(rank, _)| *rank) else { break };
-                let least = claim.held.wanted.filter(|_| claim.in_transit == 0).unwrap_or(0);
-                // The smallest that is large enough: larger ones are for whoever finds no place for larger slots.
+                let ranked = candidates.iter_mut().filter_map(|candidate| Some((candidate.rank(prelent)?, candidate)));
+                let Some((_, candidate)) = ranked.min_by_key(|(rank, _)| *rank) else { break };
+                let least = candidate.held.wanted.filter(|_| candidate.in_transit == 0).unwrap_or(0);
+                // Best fit keeps the larger extents available for larger slots.
                 let large = unlent.iter().enumerate().filter(|(_, (_, bytes))| *bytes >= least);
                 let Some((at, _)) = large.min_by_key(|(at, (_, bytes))| (*bytes, *at)) else {
-                    // No extent left is large enough for what it wants.
-                    claim.held.wanted = None;
+                    // No remaining extent fits the wanted slot.
+                    candidate.held.wanted = None;
                     continue;
                 };
                 let (extent, bytes) = unlent.remove(at);
-                claim.take(bytes);
-                commands.push(DirectoryCommand::LendExtent { extent, shard: claim.shard });
+                candidate.take(bytes);
+                commands.push(DirectoryCommand::LendExtent { extent, shard: candidate.shard });
             }
         }
         commands
     }
 }
 
-impl Claim {
-    fn of(holdings: &Holdings, node: NodeId, extents: &[(ExtentId, Option<ShardId>, u64)]) -> Self {
-        let Holdings { shard, is_written, .. } = *holdings;
-        let mut claim = Self { shard, held: holdings.on(node), in_transit: 0, is_written };
-        let lent = extents.iter().filter(|(_, shard, _)| *shard == Some(holdings.shard));
-        let seen = usize::try_from(claim.held.extents).unwrap_or(usize::MAX);
+impl LendCandidate {
+    fn of(memory: &ShardMemory, node: NodeId, extents: &[(ExtentId, Option<ShardId>, u64)]) -> Self {
+        let ShardMemory { shard, is_written, .. } = *memory;
+        let mut candidate = Self { shard, held: memory.on(node), in_transit: 0, is_written };
+        let lent = extents.iter().filter(|(_, shard, _)| *shard == Some(memory.shard));
+        let seen = usize::try_from(candidate.held.extents).unwrap_or(usize::MAX);
         for (_, _, bytes) in lent.skip(seen) {
-            claim.take(*bytes);
+            candidate.take(*bytes);
         }
-        claim
+        candidate
     }
     const fn take(&mut self, bytes: u64) {
         self.held.extents += 1;
@@ -417,14 +431,14 @@ impl Claim {
     }
 }
 
-/// Where the bytes of one region are.
+/// A region's bytes by state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Account {
-    /// All bytes of its extents.
+    /// Size of the region.
     pub total: u64,
-    /// Lent to nobody.
+    /// Not lent to any shard.
     pub unlent: u64,
-    /// Lent to a shard that has not seen it yet, or given back by one and not taken back yet.
+    /// In a lending or return that only one side has applied.
     pub in_transit: u64,
     /// Free in a shard.
     pub free: u64,
@@ -432,23 +446,23 @@ pub struct Account {
     pub granted: u64,
     /// Copies: committed, or kept for a pin.
     pub committed: u64,
-    /// At rest.
+    /// In quarantine.
     pub quarantined: u64,
 }
 
-/// Counts the bytes of every region over the directory and all shards, as they are at one moment.
+/// Accounts for every region's bytes across a consistent view of the directory and all shards.
 ///
 /// # Errors
-/// *Nothing leaks*: an extent that two have, or nobody; or a sum that is not the region's.
+/// Violates *Nothing leaks* if an extent has two owners or none, or if a region's bytes do not add up.
 pub fn ledger(directory: &Directory, shards: &[&Shard]) -> Result<BTreeMap<RegionId, Account>, Violation> {
     let mut accounts: BTreeMap<RegionId, Account> = BTreeMap::new();
     for region in directory.regions() {
         accounts.insert(region.state.region, Account { total: region.state.bytes, ..Account::default() });
     }
-    // What a shard of an older generation has is void.
+    // The extents of a shard in an older generation are invalid.
     let present = || shards.iter().filter(|shard| shard.generation() == directory.generation());
     for (extent, lent_to, lend) in directory.extents() {
-        let account = accounts.get_mut(&extent.region).expect("a directory's extents are of its regions");
+        let account = accounts.get_mut(&extent.region).expect("every extent belongs to a registered region");
         let bytes = extent_bytes(account.total);
         let leak = |what: String| Violation { invariant: Invariant::NothingLeaks, detail: format!("{extent}: {what}") };
         for shard in present() {
@@ -466,17 +480,17 @@ pub fn ledger(directory: &Directory, shards: &[&Shard]) -> Result<BTreeMap<Regio
             account.in_transit += bytes;
             continue;
         };
-        let comes = shard.seen(extent).is_none_or(|seen| seen < lend);
-        let goes = shard.returned().any(|given_back| given_back == (extent, lend));
-        if comes || goes {
+        let is_incoming = shard.seen(extent).is_none_or(|seen| seen < lend);
+        let is_returning = shard.returned().any(|returned| returned == (extent, lend));
+        if is_incoming || is_returning {
             account.in_transit += bytes;
         } else if shard.held(extent).is_none() {
-            return Err(leak(format!("lent to {to} under {lend}, which saw that and has it no more")));
+            return Err(leak(format!("lent to {to} under {lend}, which applied the lending but no longer holds it")));
         }
     }
     for shard in present() {
         for (region, space) in shard.space().regions {
-            // A region that the directory forgot is gone with its node; the shard will hear of it.
+            // The directory has forgotten this region's node, and the shard has not applied that yet.
             let Some(account) = accounts.get_mut(&region) else { continue };
             account.free += space.free_bytes;
             account.granted += space.granted_bytes;

@@ -1,11 +1,12 @@
 //! The pure state machines of Quarry's control plane: directory and shard.
 //!
-//! `apply(LogTime, Command) -> Outcome`: the same entries give the same state and the same outcomes on every replica. A leader proposes
-//! (holders, offsets, the dead), apply validates; what is turned down is an outcome too. Nothing here reads a clock, draws at random, does
-//! floating-point arithmetic or touches a host; persisting, timing and talking are the business of `quarry-meta`.
+//! `apply(LogTime, Command) -> Outcome` is deterministic: the same entries produce the same state and outcomes on every
+//! replica. The leader proposes (holders, offsets, dead nodes) and apply validates; a refusal is an outcome too. This
+//! crate uses no clock, randomness, floating point or host resources. `quarry-meta` handles persistence, timers and
+//! networking.
 //!
-//! The invariants that a state can show are checked by [`Shard::check`] and [`Directory::check`], those that a step can show by
-//! [`Shard::check_step`] and [`Directory::check_step`]; [`Violation`] names the one that broke.
+//! [`Shard::check`] and [`Directory::check`] verify states; [`Shard::check_step`] and [`Directory::check_step`] verify
+//! transitions. A [`Violation`] names the broken invariant.
 #![warn(missing_docs)]
 #![deny(clippy::wildcard_enum_match_arm, clippy::float_arithmetic)]
 

@@ -1,7 +1,7 @@
-//! What the memory of data nodes is used for, place by place: each region in cells of equal size, in the order of addresses.
+//! Memory usage maps: each region as a sequence of equal cells in address order.
 //!
-//! Drawn from the directory and one shard after the other, each as it is at its own moment. Cells are few, however large a region is; each shows what
-//! takes up most of it.
+//! The directory and the shards are read one after another, so a map is not a consistent snapshot. The cell count is
+//! bounded regardless of region size, and each cell shows its dominant use.
 
 use crate::{Directory, Shard};
 use quarry_wire::{
@@ -10,17 +10,17 @@ use quarry_wire::{
 };
 use std::collections::BTreeMap;
 
-/// What some bytes are used for.
+/// The state of a byte range.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Use {
+pub enum MemoryUse {
     /// Lent to no shard.
     Unlent,
-    /// Lent to a shard that has not seen it yet, or on the way back.
+    /// In a lending or return that only one side has applied.
     Transit,
     /// Free in a shard.
     Free,
     /// In quarantine.
-    Resting,
+    Quarantined,
     /// Granted and not committed.
     Granted,
     /// Copies of values that are current.
@@ -29,19 +29,19 @@ pub enum Use {
     Pinned,
 }
 
-impl Use {
-    /// All of them; of two that take up as much of a cell, the later one is shown.
+impl MemoryUse {
+    /// All variants. The later one wins a tie within a cell.
     pub const ALL: [Self; 7] =
-        [Self::Unlent, Self::Transit, Self::Free, Self::Resting, Self::Granted, Self::Committed, Self::Pinned];
+        [Self::Unlent, Self::Transit, Self::Free, Self::Quarantined, Self::Granted, Self::Committed, Self::Pinned];
 
-    /// The letter that stands for it in [`RegionMap::letters`].
+    /// The symbol used in [`RegionMap::letters`].
     #[must_use]
     pub const fn letter(self) -> char {
         match self {
             Self::Unlent => 'u',
             Self::Transit => 't',
             Self::Free => 'f',
-            Self::Resting => 'r',
+            Self::Quarantined => 'r',
             Self::Granted => 'g',
             Self::Committed => 'c',
             Self::Pinned => 'p',
@@ -56,19 +56,19 @@ pub struct RegionMap {
     pub bytes: u64,
     /// Bytes of a cell; the last one may be shorter.
     pub cell_bytes: u64,
-    /// For each cell the bytes of each use, in the order of [`Use::ALL`].
-    cells: Vec<[u64; Use::ALL.len()]>,
+    /// For each cell the bytes of each use, in the order of [`MemoryUse::ALL`].
+    cells: Vec<[u64; MemoryUse::ALL.len()]>,
 }
 
 impl RegionMap {
     fn new(bytes: u64, cells: u32) -> Self {
         let cell_bytes = bytes.div_ceil(u64::from(cells.max(1))).max(1);
-        let cells = usize::try_from(bytes.div_ceil(cell_bytes)).expect("no more than were asked for");
-        Self { bytes, cell_bytes, cells: vec![[0; Use::ALL.len()]; cells] }
+        let cells = usize::try_from(bytes.div_ceil(cell_bytes)).expect("the cell count fits in a u32");
+        Self { bytes, cell_bytes, cells: vec![[0; MemoryUse::ALL.len()]; cells] }
     }
 
-    /// What is beyond the region's end is left out.
-    fn paint(&mut self, start: u64, bytes: u64, used: Use) {
+    /// Adds a range to the map, clipped to the region's end.
+    fn paint(&mut self, start: u64, bytes: u64, used: MemoryUse) {
         let end = start.saturating_add(bytes).min(self.bytes);
         let mut at = start;
         while at < end {
@@ -79,25 +79,26 @@ impl RegionMap {
         }
     }
 
-    /// Bytes of the whole region that are used so.
+    /// Total bytes of the region in state `used`.
     #[must_use]
-    pub fn total(&self, used: Use) -> u64 {
+    pub fn total(&self, used: MemoryUse) -> u64 {
         self.cells.iter().map(|cell| cell[used as usize]).sum()
     }
 
-    /// One letter for each cell: that of the use which takes up most of it.
+    /// One letter per cell, for its dominant use.
     #[must_use]
     pub fn letters(&self) -> String {
-        let most = |cell: &[u64; Use::ALL.len()]| Use::ALL.into_iter().max_by_key(|used| cell[*used as usize]);
-        self.cells.iter().map(|cell| most(cell).expect("there are uses").letter()).collect()
+        let most =
+            |cell: &[u64; MemoryUse::ALL.len()]| MemoryUse::ALL.into_iter().max_by_key(|used| cell[*used as usize]);
+        self.cells.iter().map(|cell| most(cell).expect("ALL is not empty").letter()).collect()
     }
 }
 
-/// A map that is being drawn: first the directory, then shard by shard.
+/// Builds region maps from the directory, then from each shard.
 #[derive(Clone, Debug)]
 pub struct Maps {
     regions: BTreeMap<RegionId, RegionMap>,
-    /// Extents that are lent, to whom, as long as that shard was not drawn or does not hold it.
+    /// Lent extents that no added shard has accounted for.
     lent: BTreeMap<ExtentId, ShardId>,
 }
 
@@ -110,18 +111,18 @@ impl Maps {
         for (extent, to, _) in directory.extents() {
             match to {
                 Some(shard) => drop(maps.lent.insert(extent, shard)),
-                None => maps.paint_extent(extent, Use::Unlent),
+                None => maps.paint_extent(extent, MemoryUse::Unlent),
             }
         }
         maps
     }
 
-    /// What this shard does with the extents that it holds and was lent.
+    /// Adds the extents that `shard` holds.
     pub fn add(&mut self, shard: &Shard) {
         let Self { regions, lent } = self;
         lent.retain(|extent, to| *to != shard.id() || shard.held(*extent).is_none());
         let mut paint = |region, start, bytes, used| {
-            // One that the directory does not know, or not yet.
+            // Skip regions unknown to the directory.
             if let Some(map) = regions.get_mut(&region) {
                 RegionMap::paint(map, start, bytes, used);
             }
@@ -129,16 +130,16 @@ impl Maps {
         shard.each_use(&mut paint);
     }
 
-    /// The maps, once all shards are drawn.
+    /// Returns the maps. Call after adding all shards.
     #[must_use]
     pub fn finish(mut self) -> BTreeMap<RegionId, RegionMap> {
         for extent in std::mem::take(&mut self.lent).into_keys() {
-            self.paint_extent(extent, Use::Transit);
+            self.paint_extent(extent, MemoryUse::Transit);
         }
         self.regions
     }
 
-    fn paint_extent(&mut self, extent: ExtentId, used: Use) {
+    fn paint_extent(&mut self, extent: ExtentId, used: MemoryUse) {
         if let Some(map) = self.regions.get_mut(&extent.region) {
             let bytes = extent_bytes(map.bytes);
             map.paint(u64::from(extent.index.0).saturating_mul(bytes), bytes, used);
@@ -151,24 +152,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cell_shows_what_takes_up_most_of_it() {
+    fn a_cell_shows_its_dominant_use() {
         let mut map = RegionMap::new(1_000, 4);
         assert_eq!((map.cell_bytes, map.cells.len()), (250, 4));
-        map.paint(0, 400, Use::Free);
-        map.paint(400, 50, Use::Granted);
-        map.paint(450, 550, Use::Committed);
+        map.paint(0, 400, MemoryUse::Free);
+        map.paint(400, 50, MemoryUse::Granted);
+        map.paint(450, 550, MemoryUse::Committed);
         // Half of the second cell is free, a fifth granted.
         assert_eq!(map.letters(), "ffcc");
-        assert_eq!([Use::Free, Use::Granted, Use::Committed].map(|used| map.total(used)), [400, 50, 550]);
+        assert_eq!(
+            [MemoryUse::Free, MemoryUse::Granted, MemoryUse::Committed].map(|used| map.total(used)),
+            [400, 50, 550]
+        );
     }
 
     #[test]
-    fn cells_are_no_more_than_asked_for_and_the_last_may_be_short() {
+    fn cell_count_is_bounded_and_the_last_cell_may_be_short() {
         for (bytes, cells) in [(1, 8), (7, 3), (1 << 40, 512), (1_000_003, 512), (0, 4)] {
             let mut map = RegionMap::new(bytes, cells);
-            map.paint(0, u64::MAX, Use::Resting);
+            map.paint(0, u64::MAX, MemoryUse::Quarantined);
             assert!(map.cells.len() <= cells as usize);
-            assert_eq!((map.total(Use::Resting), map.letters().len()), (bytes, map.cells.len()));
+            assert_eq!((map.total(MemoryUse::Quarantined), map.letters().len()), (bytes, map.cells.len()));
         }
     }
 }

@@ -1,10 +1,10 @@
-//! Ordered maps of which a clone costs nothing: a state is frozen for a snapshot while the next entries are applied to it.
+//! Ordered maps with O(1) clones, so that a state can be frozen for a snapshot while apply continues.
 //!
-//! A B+ tree whose nodes are shared between clones. A change copies the nodes on its way that are shared, and no others; while nothing is shared
-//! it happens in place. Entries are in leaves only; a branch has the least key of each child beside it. Nodes are filled to the brim where keys
-//! come in order (sequences, restored snapshots), since the last node is left full as it is and a new one begun.
+//! The map is a B+ tree whose nodes are shared between clones. A write copies the shared nodes on its path and modifies
+//! unshared nodes in place. Leaves hold the entries; branches hold a lower bound for each child. Appending to a full
+//! last node starts a new node, so ascending keys (sequences, restored snapshots) fill nodes completely.
 //!
-//! Written as `BTreeMap` is: the length and then the entries in order. What it lacks of `BTreeMap` nobody here needs.
+//! The map serializes like `BTreeMap` and implements only the part of its API that this crate uses.
 
 use serde::{
     Deserialize, Deserializer, Serialize, Serializer,
@@ -22,12 +22,12 @@ use std::{
     sync::Arc,
 };
 
-/// Entries of a leaf, or children of a branch, at most: what one change of a shared node copies.
+/// Maximum entries per leaf or children per branch. Bounds the cost of copying a shared node.
 const NODE_MAX: usize = 16;
-/// With fewer it is joined with a neighbour, if both together are no more than [`NODE_JOINED`].
-const NODE_FEW: usize = NODE_MAX / 4;
-const NODE_JOINED: usize = NODE_MAX * 3 / 4;
-/// Nodes grow by so many places at a time: the rest would be memory for nothing.
+/// A smaller node merges with a neighbour if the result has at most [`NODE_MERGED_MAX`] entries.
+const NODE_MIN: usize = NODE_MAX / 4;
+const NODE_MERGED_MAX: usize = NODE_MAX * 3 / 4;
+/// Capacity increment of a node; small to avoid wasting memory.
 const NODE_STEP: usize = 2;
 
 /// An ordered map; see the [module](self).
@@ -38,11 +38,11 @@ pub(crate) struct Map<K, V> {
 
 enum Node<K, V> {
     Leaf(Vec<(K, V)>),
-    /// Never empty. All keys of a child are below the key of the next one; that of the first child is never looked at.
+    /// Never empty. A child's keys are below the next child's bound. The first child's bound is unused.
     Branch(Vec<Child<K, V>>),
 }
 
-/// A node under a branch, and a key that none of its own is below.
+/// A lower bound on a subtree's keys, and the subtree.
 type Child<K, V> = (K, Arc<Node<K, V>>);
 
 impl<K: Clone, V: Clone> Clone for Node<K, V> {
@@ -157,14 +157,14 @@ impl<K: Ord + Clone, V: Clone> Map<K, V> {
         }
     }
 
-    /// Answers the value that was there.
+    /// Returns the previous value.
     pub(crate) fn insert(&mut self, key: K, value: V) -> Option<V> {
         match Arc::make_mut(&mut self.root).insert(key, value, true) {
-            Inserted::Instead(old) => return Some(old),
-            Inserted::Beside => {}
+            Inserted::Replaced(old) => return Some(old),
+            Inserted::Added => {}
             Inserted::Split(least, right) => {
                 let left = std::mem::replace(&mut self.root, Arc::new(Node::Leaf(Vec::new())));
-                // The key beside a first child is never looked at.
+                // The first child's bound is unused.
                 self.root = Arc::new(Node::Branch(vec![(least.clone(), left), (least, right)]));
             }
         }
@@ -172,7 +172,7 @@ impl<K: Ord + Clone, V: Clone> Map<K, V> {
         None
     }
 
-    /// Answers the value that was there.
+    /// Returns the previous value.
     pub(crate) fn remove<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<V>
     where
         K: Borrow<Q>,
@@ -195,7 +195,7 @@ impl<K: Ord + Clone, V: Clone> Map<K, V> {
         Some((key, value))
     }
 
-    /// Keeps what `wanted` says.
+    /// Keeps the entries for which `wanted` returns true.
     pub(crate) fn retain(&mut self, mut wanted: impl FnMut(&K, &V) -> bool) {
         let unwanted: Vec<K> =
             self.iter().filter(|(key, value)| !wanted(key, value)).map(|(key, _)| key.clone()).collect();
@@ -204,7 +204,7 @@ impl<K: Ord + Clone, V: Clone> Map<K, V> {
         }
     }
 
-    /// The value of `key`, a default one if there was none.
+    /// The value of `key`, inserting the default if absent.
     pub(crate) fn or_default(&mut self, key: K) -> &mut V
     where
         V: Default,
@@ -212,13 +212,13 @@ impl<K: Ord + Clone, V: Clone> Map<K, V> {
         if self.get(&key).is_none() {
             self.insert(key.clone(), V::default());
         }
-        self.get_mut(&key).expect("it is there, or was just put there")
+        self.get_mut(&key).expect("the key was inserted if absent")
     }
 }
 
-/// Where `key` is among entries, or belongs.
+/// The index of `key`, or its insertion point as the error.
 fn find<K: Borrow<Q>, V, Q: Ord + ?Sized>(entries: &[(K, V)], key: &Q) -> Result<usize, usize> {
-    // One after the other: keys lie somewhere else in memory, and while one is looked at the next ones are on their way already.
+    // Linear search: keys are behind pointers, and a scan lets the CPU prefetch the next ones.
     for (at, (found, _)) in entries.iter().enumerate() {
         match found.borrow().cmp(key) {
             Ordering::Less => {}
@@ -229,12 +229,12 @@ fn find<K: Borrow<Q>, V, Q: Ord + ?Sized>(entries: &[(K, V)], key: &Q) -> Result
     Err(entries.len())
 }
 
-/// Which child `key` is in if it is in any.
+/// The index of the child whose range covers `key`.
 fn child_of<K: Borrow<Q>, V, Q: Ord + ?Sized>(children: &[(K, V)], key: &Q) -> usize {
     children[1..].iter().position(|(least, _)| least.borrow() > key).unwrap_or(children.len() - 1)
 }
 
-/// Puts one in, with little room to spare; what does not fit is answered. `is_last`: whether no other node of this height follows.
+/// Inserts an item and returns the right part if the node splits. `is_last` marks the rightmost node of its level.
 fn put<T>(held: &mut Vec<T>, at: usize, one: T, is_last: bool) -> Option<Vec<T>> {
     if held.len() == held.capacity() {
         held.reserve_exact(NODE_STEP);
@@ -249,9 +249,9 @@ fn put<T>(held: &mut Vec<T>, at: usize, one: T, is_last: bool) -> Option<Vec<T>>
 }
 
 enum Inserted<K, V> {
-    Instead(V),
-    Beside,
-    /// What did not fit any more, with its least key.
+    Replaced(V),
+    Added,
+    /// The new right sibling and its lowest key.
     Split(K, Arc<Node<K, V>>),
 }
 
@@ -270,7 +270,7 @@ impl<K, V> Node<K, V> {
         }
     }
 
-    /// The last entry of which `wanted` is true; true of all entries up to some key.
+    /// The last entry that satisfies `wanted`, which must hold for a prefix of the keys.
     fn last_where(&self, wanted: &impl Fn(&K) -> bool) -> Option<(&K, &V)> {
         match self {
             Self::Leaf(entries) => {
@@ -279,13 +279,13 @@ impl<K, V> Node<K, V> {
             }
             Self::Branch(children) => {
                 let at = children[1..].partition_point(|(least, _)| wanted(least));
-                // The key beside a child may be below all of its keys, since entries go: then it is the last one of a child before it.
+                // After removals a child's bound may be below all its keys, so the entry may be in an earlier child.
                 children[..=at].iter().rev().find_map(|(_, child)| child.last_where(wanted))
             }
         }
     }
 
-    /// The first entry that is not `below`; true of all entries up to some key.
+    /// The first entry that does not satisfy `below`, which must hold for a prefix of the keys.
     fn first_after(&self, below: &impl Fn(&K) -> bool) -> Option<(&K, &V)> {
         match self {
             Self::Leaf(entries) => {
@@ -304,9 +304,9 @@ impl<K: Ord + Clone, V: Clone> Node<K, V> {
     fn insert(&mut self, key: K, value: V, is_last: bool) -> Inserted<K, V> {
         match self {
             Self::Leaf(entries) => match find(entries, &key) {
-                Ok(at) => Inserted::Instead(std::mem::replace(&mut entries[at].1, value)),
+                Ok(at) => Inserted::Replaced(std::mem::replace(&mut entries[at].1, value)),
                 Err(at) => match put(entries, at, (key, value), is_last) {
-                    None => Inserted::Beside,
+                    None => Inserted::Added,
                     Some(right) => Inserted::Split(right[0].0.clone(), Arc::new(Self::Leaf(right))),
                 },
             },
@@ -315,10 +315,10 @@ impl<K: Ord + Clone, V: Clone> Node<K, V> {
                 let is_last = is_last && at + 1 == children.len();
                 let (least, right) = match Arc::make_mut(&mut children[at].1).insert(key, value, is_last) {
                     Inserted::Split(least, right) => (least, right),
-                    done @ (Inserted::Instead(_) | Inserted::Beside) => return done,
+                    done @ (Inserted::Replaced(_) | Inserted::Added) => return done,
                 };
                 match put(children, at + 1, (least, right), is_last) {
-                    None => Inserted::Beside,
+                    None => Inserted::Added,
                     Some(right) => Inserted::Split(right[0].0.clone(), Arc::new(Self::Branch(right))),
                 }
             }
@@ -337,8 +337,8 @@ impl<K: Ord + Clone, V: Clone> Node<K, V> {
             Self::Branch(children) => {
                 let at = child_of(children, key);
                 let removed = Arc::make_mut(&mut children[at].1).remove(key);
-                if children[at].1.len() < NODE_FEW {
-                    tidy(children, at);
+                if children[at].1.len() < NODE_MIN {
+                    rebalance(children, at);
                 }
                 removed
             }
@@ -346,15 +346,16 @@ impl<K: Ord + Clone, V: Clone> Node<K, V> {
     }
 }
 
-/// Child `at` has few entries: it goes if it has none (the last one too: its branch goes in its turn), and is joined with a neighbour if they
-/// fit well together.
-fn tidy<K: Clone, V: Clone>(children: &mut Vec<Child<K, V>>, at: usize) {
+/// Removes the underfull child `at` if it is empty, or merges it with a neighbour if they fit. A branch left empty is
+/// removed by its parent.
+fn rebalance<K: Clone, V: Clone>(children: &mut Vec<Child<K, V>>, at: usize) {
     if children[at].1.len() == 0 {
         children.remove(at);
         return;
     }
-    let fits =
-        |left: usize| children.get(left + 1).is_some_and(|right| children[left].1.len() + right.1.len() <= NODE_JOINED);
+    let fits = |left: usize| {
+        children.get(left + 1).is_some_and(|right| children[left].1.len() + right.1.len() <= NODE_MERGED_MAX)
+    };
     let left = if fits(at) {
         at
     } else if at > 0 && fits(at - 1) {
@@ -366,7 +367,7 @@ fn tidy<K: Clone, V: Clone>(children: &mut Vec<Child<K, V>>, at: usize) {
     match (Arc::make_mut(&mut children[left].1), Arc::unwrap_or_clone(right)) {
         (Node::Leaf(left), Node::Leaf(right)) => left.extend(right),
         (Node::Branch(left), Node::Branch(mut right)) => {
-            // Its key was never looked at while it was a first child.
+            // This bound was unused, and possibly stale, while the child was first.
             right[0].0 = least;
             left.extend(right);
         }
@@ -376,13 +377,13 @@ fn tidy<K: Clone, V: Clone>(children: &mut Vec<Child<K, V>>, at: usize) {
 
 /// The entries of a map, in order.
 pub(crate) struct Iter<'a, K, V> {
-    /// What is left of the branches above the leaf, the root's first.
+    /// The unvisited children of each ancestor, root first.
     above: Vec<slice::Iter<'a, Child<K, V>>>,
     leaf: slice::Iter<'a, (K, V)>,
 }
 
 impl<'a, K, V> Iter<'a, K, V> {
-    /// Goes to the first entry of a node.
+    /// Moves to the first entry of `node`.
     fn descend(&mut self, mut node: &'a Node<K, V>) {
         loop {
             match node {
@@ -400,7 +401,7 @@ impl<'a, K, V> Iter<'a, K, V> {
         }
     }
 
-    /// Goes to the first entry of a node that is not `below`, or to the end of a leaf before it.
+    /// Moves to the first entry of `node` that is not `below`, or to the end of the preceding leaf.
     fn seek(&mut self, mut node: &'a Node<K, V>, below: &impl Fn(&K) -> bool) {
         loop {
             match node {
@@ -464,7 +465,7 @@ impl<K: Ord + Clone, V: Clone> FromIterator<(K, V)> for Map<K, V> {
 impl<K: Ord, V> Index<&K> for Map<K, V> {
     type Output = V;
     fn index(&self, key: &K) -> &V {
-        self.get(key).expect("whoever names an entry knows that it is there")
+        self.get(key).expect("the indexed key exists")
     }
 }
 
@@ -512,7 +513,7 @@ impl<'de, K: Deserialize<'de> + Ord + Clone, V: Deserialize<'de> + Clone> Deseri
     }
 }
 
-/// An ordered set; what is said of [`Map`] is true of it.
+/// An ordered set backed by a [`Map`].
 pub(crate) struct Set<T>(Map<T, ()>);
 
 impl<T> Clone for Set<T> {
@@ -580,7 +581,7 @@ mod tests {
     use proptest::prelude::*;
     use std::collections::BTreeMap;
 
-    /// Every node is sorted, within bounds, and under a key that is not above its own.
+    /// Asserts order, size limits and key bounds. Returns the entry count and the height.
     fn check(node: &Node<u16, u32>, is_root: bool) -> (usize, usize) {
         assert!(node.len() <= NODE_MAX && (is_root || node.len() > 0));
         match node {
@@ -617,25 +618,25 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig { max_shrink_iters: 200, ..ProptestConfig::with_cases(48) })]
         #[test]
-        fn a_map_agrees_with_a_btree_map_and_its_clones_stay_as_they_were(
+        fn map_matches_btree_map_and_clones_are_isolated(
             steps in proptest::collection::vec((0u8..12, any::<u16>(), 1u16..600), 1..40),
         ) {
             let (mut map, mut expected) = (Map::new(), BTreeMap::new());
             let mut frozen = Vec::new();
             for (value, (kind, start, count)) in (0_u32..).zip(steps) {
-                // Near each other, so that what is removed was there.
+                // A small key range makes removals hit existing entries.
                 let start = start % 2000;
                 let keys = start..start + count;
                 match kind {
-                    0..=3 => keys.for_each(|key| prop_assert_eq_now(map.insert(key, value), expected.insert(key, value))),
-                    4 => keys.rev().for_each(|key| prop_assert_eq_now(map.insert(key, value), expected.insert(key, value))),
-                    5 | 6 => keys.for_each(|key| prop_assert_eq_now(map.remove(&key), expected.remove(&key))),
-                    7 => keys.step_by(3).for_each(|key| prop_assert_eq_now(map.remove(&key), expected.remove(&key))),
+                    0..=3 => keys.for_each(|key| assert_same(map.insert(key, value), expected.insert(key, value))),
+                    4 => keys.rev().for_each(|key| assert_same(map.insert(key, value), expected.insert(key, value))),
+                    5 | 6 => keys.for_each(|key| assert_same(map.remove(&key), expected.remove(&key))),
+                    7 => keys.step_by(3).for_each(|key| assert_same(map.remove(&key), expected.remove(&key))),
                     8 => {
                         map.retain(|key, _| key % count != 0);
                         expected.retain(|key, _| key % count != 0);
                     }
-                    9 => (0..count).for_each(|_| prop_assert_eq_now(map.pop_first(), expected.pop_first())),
+                    9 => (0..count).for_each(|_| assert_same(map.pop_first(), expected.pop_first())),
                     10 => keys.for_each(|key| {
                         *map.or_default(key) += 1;
                         *expected.entry(key).or_default() += 1;
@@ -672,12 +673,12 @@ mod tests {
         }
     }
 
-    fn prop_assert_eq_now<T: PartialEq + fmt::Debug>(found: T, expected: T) {
+    fn assert_same<T: PartialEq + fmt::Debug>(found: T, expected: T) {
         assert_eq!(found, expected);
     }
 
     #[test]
-    fn keys_that_come_in_order_fill_their_nodes() {
+    fn ascending_keys_fill_their_nodes() {
         let map: Map<u16, u32> = (0..10_000).map(|key| (key, 0)).collect();
         fn leaves<K, V>(node: &Node<K, V>) -> usize {
             match node {
@@ -686,7 +687,7 @@ mod tests {
             }
         }
         assert_eq!(leaves(&map.root), 10_000_usize.div_ceil(NODE_MAX));
-        // Those that come backwards, behind a node that is full, leave none nearly empty.
+        // Descending inserts after a full node must not leave nearly empty nodes.
         let below = u16::try_from(NODE_MAX).unwrap();
         let map: Map<u16, u32> = (0..below).chain((below..10_000).rev()).map(|key| (key, 0)).collect();
         assert!(leaves(&map.root) <= 10_000 / (NODE_MAX / 2) + 2, "{}", leaves(&map.root));

@@ -1,18 +1,18 @@
-//! Requests: commands that must not be executed twice, and what came of them.
+//! Deduplication of commands that must not execute twice.
 //!
-//! A request names an applied stamp of its group and 64 random bits. Its outcome is kept while its stamp is younger than the span kept; a
-//! request whose stamp is not is stale and never executed again. So whatever may still be executed for the first time is remembered, and
-//! whatever is forgotten is refused: no request takes effect twice (*Idempotent commits*, *Linearizable*).
+//! A request ID holds an applied stamp of its group and 64 random bits. The outcome is kept until the stamp is older
+//! than the retention period; after that the request is refused as stale. A duplicate is thus either answered from the
+//! table or refused, and no request takes effect twice (*Idempotent commits*, *Linearizable*).
 
 use crate::ordered::Map;
 use quarry_wire::units::LogTime;
 use serde::{Deserialize, Serialize};
 use std::{fmt, sync::Arc, time::Duration};
 
-/// Names one request: an applied stamp of the group that it is sent to, and 64 bits of the client's own randomness.
+/// Identifies a request by an applied stamp of the target group and 64 random bits chosen by the client.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct RequestId {
-    /// The stamp: the log time of an entry that this group has applied, as its last reply said.
+    /// Log time of an entry that the group has applied, taken from its last reply.
     pub at: LogTime,
     /// Random bits.
     pub random: u64,
@@ -24,12 +24,13 @@ impl fmt::Display for RequestId {
     }
 }
 
-/// Why a request was not looked at.
+/// Why a request ID was rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
 pub enum RequestRefusal {
-    /// Its stamp is at or below the floor: it may have been executed and forgotten. If it was sent before, its outcome is unknown for ever.
+    /// The stamp is at or below the floor. If the request was sent before, it may have executed and its outcome is
+    /// lost.
     #[error(
-        "the request is stamped {found}, at or below the floor {floor}: if it was sent before, what came of it is not known any more"
+        "the request is stamped {found}, at or below the floor {floor}: if it was sent before, its outcome is no longer known"
     )]
     Stale {
         /// Highest stamp that is refused.
@@ -37,16 +38,16 @@ pub enum RequestRefusal {
         /// The request's stamp.
         found: LogTime,
     },
-    /// Its stamp is no applied stamp of this group. Not executed now; a copy of it may be, later.
-    #[error("the request is stamped {found}, but this group has only come to {at}: use a stamp of its last reply")]
+    /// The stamp is ahead of the group's log time. The request did not execute, but a duplicate may execute later.
+    #[error("the request is stamped {found}, but this group has only reached {at}: use the stamp of its last reply")]
     Ahead {
         /// Log time of this entry.
         at: LogTime,
         /// The request's stamp.
         found: LogTime,
     },
-    /// Another kind of request used its name.
-    #[error("the request's name was used by another kind of request: draw new random bits")]
+    /// A request of another kind used the same ID.
+    #[error("the request ID was used by another kind of request: generate a new ID")]
     Taken,
 }
 
@@ -61,8 +62,8 @@ impl<O> Requests<O> {
         Self { outcomes: Map::new() }
     }
 
-    /// The outcome recorded for `id`; none if it may be executed now.
-    pub(crate) fn look(&self, now: LogTime, kept: Duration, id: RequestId) -> Result<Option<&O>, RequestRefusal> {
+    /// The outcome recorded for `id`; `None` if it may be executed now.
+    pub(crate) fn lookup(&self, now: LogTime, kept: Duration, id: RequestId) -> Result<Option<&O>, RequestRefusal> {
         if let Some(outcome) = self.outcomes.get(&id) {
             return Ok(Some(outcome));
         }
@@ -80,14 +81,14 @@ impl<O> Requests<O> {
         self.outcomes.insert(id, Arc::new(outcome));
     }
 
-    /// Forgets whatever has become stale at `now`.
+    /// Drops the outcomes that are stale at `now`.
     pub(crate) fn forget(&mut self, now: LogTime, kept: Duration) {
         while self.next_deadline(kept).is_some_and(|due| due <= now) {
             self.outcomes.pop_first();
         }
     }
 
-    /// When the next outcome is forgotten.
+    /// When the oldest outcome expires.
     pub(crate) fn next_deadline(&self, kept: Duration) -> Option<LogTime> {
         self.outcomes.first_key_value().map(|(id, _)| id.at.after(kept))
     }

@@ -1,10 +1,10 @@
-//! Snapshots: the canonical bytes of a machine.
+//! Snapshots: the canonical encoding of a state machine.
 //!
 //! ```text
 //! snapshot = magic "QRYS" (4) ‖ storage version (2, little-endian) ‖ machine: 0 directory, 1 shard (1) ‖ postcard of the state
 //! ```
-//! Every map in a state is ordered, so equal states have equal bytes; their SHA-256 is compared between replicas. Indexes are not written:
-//! they are rebuilt, and the state is checked, before it is used.
+//! All maps are ordered, so equal states have equal bytes and replicas can compare their SHA-256. Indexes are not
+//! stored: decoding rebuilds them and validates the state.
 
 use crate::invariant::Violation;
 use postcard::{de_flavors, ser_flavors};
@@ -13,16 +13,16 @@ use sha2::{Digest, Sha256};
 use std::io::{self, BufRead as _, BufReader, BufWriter, Read as _, Write as _};
 
 const MAGIC: [u8; 4] = *b"QRYS";
-/// Storage version of the snapshots that this build writes and reads, and of the commands that it proposes: raised with either. Meta nodes tell
-/// it each other before they send any. How the next one comes about is in `docs/storage.md`.
+/// Storage version of this build's snapshots and commands; raise it when either changes. Meta nodes exchange it before
+/// they replicate. `docs/storage.md` describes how to add a version.
 pub const SNAPSHOT_VERSION: u16 = 6;
-/// The oldest that it reads from its own disk: the same layout, but some commands did other things, so it is not replicated with builds that
-/// propose it.
+/// The oldest version that this build reads from its own disk. The layout is the same, but some commands behaved
+/// differently, so this build does not replicate with builds of that version.
 pub const SNAPSHOT_SINCE: u16 = 5;
 /// SHA-256 over the canonical bytes of a state.
 pub type StateHash = [u8; 32];
 
-/// Which machine a snapshot is of.
+/// The kind of state machine in a snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Machine {
     Directory,
@@ -38,25 +38,25 @@ impl Machine {
     }
 }
 
-/// Why bytes are not a snapshot that this build can use.
+/// Why a snapshot cannot be loaded.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum SnapshotError {
-    /// Too short, or its first bytes are others.
-    #[error("these bytes are no snapshot of a Quarry state machine")]
+    /// The header is truncated or has the wrong magic.
+    #[error("the data is not a snapshot of a Quarry state machine")]
     NoSnapshot,
-    /// Another build wrote it.
+    /// This build does not support the format version.
     #[error(
-        "snapshot version {found} is none of {since} to {newest}, which this build reads: do not downgrade a meta node"
+        "snapshot version {found} is outside the supported range {since} to {newest}: do not downgrade a meta node"
     )]
     Version {
         /// The oldest version that this build reads.
         since: u16,
-        /// The newest.
+        /// The newest version that this build reads.
         newest: u16,
         /// The version found.
         found: u16,
     },
-    /// It is of the other machine.
+    /// The snapshot belongs to the other kind of state machine.
     #[error("the snapshot is of machine {found}, machine {expected} was expected (0 directory, 1 shard)")]
     Machine {
         /// The machine expected.
@@ -64,23 +64,23 @@ pub enum SnapshotError {
         /// The machine found.
         found: u8,
     },
-    /// The bytes after the head cannot be decoded, or not be read.
+    /// The body is unreadable or malformed.
     #[error("the snapshot cannot be decoded: {why}")]
     Body {
-        /// What the decoder said.
+        /// The decoder's error.
         why: String,
     },
-    /// It decodes to a state that cannot be.
-    #[error("the snapshot holds a state that cannot be: {0}")]
+    /// The decoded state violates an invariant.
+    #[error("the snapshot holds an invalid state: {0}")]
     Impossible(#[from] Violation),
 }
 
 const HEAD_BYTES: usize = 7;
 
-/// Bytes that are held between a state and where it is written to or read from.
+/// I/O buffer size for encoding and decoding.
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// Writes the canonical bytes of `state`, piece by piece: a large state is never in memory as bytes.
+/// Streams the canonical bytes of `state`, so the full encoding is never in memory.
 pub(crate) fn encode_to<T: Serialize>(machine: Machine, state: &T, out: impl io::Write) -> io::Result<()> {
     let mut sink = Sink { out: BufWriter::with_capacity(BUFFER_BYTES, out), failed: None };
     sink.out.write_all(&MAGIC)?;
@@ -90,7 +90,7 @@ pub(crate) fn encode_to<T: Serialize>(machine: Machine, state: &T, out: impl io:
     if let Some(error) = sink.failed {
         return Err(error);
     }
-    written.expect("a state has no value that postcard cannot write");
+    written.expect("postcard can serialize every state");
     sink.out.flush()
 }
 
@@ -101,7 +101,7 @@ pub(crate) fn encode<T: Serialize>(machine: Machine, state: &T) -> Vec<u8> {
     bytes
 }
 
-/// The state that `input` holds to its end, its indexes still empty. Only the state itself is in memory.
+/// Decodes all of `input` as a stream. The state's indexes are left empty.
 pub(crate) fn decode_from<T: DeserializeOwned>(machine: Machine, input: impl io::Read) -> Result<T, SnapshotError> {
     let mut source = Source { input: BufReader::with_capacity(BUFFER_BYTES, input), taken: Vec::new(), failed: None };
     let mut head = [0; HEAD_BYTES];
@@ -127,7 +127,7 @@ pub(crate) fn decode_from<T: DeserializeOwned>(machine: Machine, input: impl io:
     let state = decoded.map_err(|error| body(error.to_string()))?;
     match io::copy(&mut source.input, &mut io::sink()) {
         Ok(0) => Ok(state),
-        Ok(rest) => Err(body(format!("{rest} bytes follow its end"))),
+        Ok(rest) => Err(body(format!("{rest} trailing bytes"))),
         Err(error) => Err(body(error.to_string())),
     }
 }
@@ -140,7 +140,7 @@ pub(crate) fn hash<T: Serialize>(machine: Machine, state: &T) -> StateHash {
 /// SHA-256 over what `write` writes.
 ///
 /// # Errors
-/// Those of `write`.
+/// Propagates the error of `write`.
 pub fn hash_written(write: impl FnOnce(&mut dyn io::Write) -> io::Result<()>) -> io::Result<StateHash> {
     struct Hashing(Sha256);
     impl io::Write for Hashing {
@@ -157,7 +157,7 @@ pub fn hash_written(write: impl FnOnce(&mut dyn io::Write) -> io::Result<()>) ->
     Ok(hashing.0.finalize().into())
 }
 
-/// Where postcard writes to; keeps the error that postcard has no place for.
+/// Postcard output adapter. Saves the I/O error, which postcard cannot carry.
 struct Sink<W: io::Write> {
     out: BufWriter<W>,
     failed: Option<io::Error>,
@@ -179,10 +179,10 @@ impl<W: io::Write> ser_flavors::Flavor for &mut Sink<W> {
     }
 }
 
-/// Where postcard reads from; keeps the error that postcard has no place for.
+/// Postcard input adapter. Saves the I/O error, which postcard cannot carry.
 struct Source<R: io::Read> {
     input: BufReader<R>,
-    /// The bytes that were asked for last.
+    /// Scratch buffer for the last read.
     taken: Vec<u8>,
     failed: Option<io::Error>,
 }
@@ -207,7 +207,7 @@ impl<'de, R: io::Read + 'de> de_flavors::Flavor<'de> for &'de mut Source<R> {
             Err(error) => Err(self.fail(error)),
         }
     }
-    /// What is read by and by is kept nowhere, so nothing of it can be lent to the state.
+    /// Unsupported: the state cannot borrow from a stream.
     fn try_take_n(&mut self, _: usize) -> postcard::Result<&'de [u8]> {
         Err(postcard::Error::WontImplement)
     }
@@ -217,7 +217,7 @@ impl<'de, R: io::Read + 'de> de_flavors::Flavor<'de> for &'de mut Source<R> {
     {
         let Source { input, taken, .. } = &mut **self;
         taken.clear();
-        // As many as really come, not as many as a damaged length says.
+        // Grow with the bytes actually read, so that a corrupt length cannot force a huge allocation.
         match input.take(count as u64).read_to_end(taken) {
             Ok(read) if read == count => Ok(&self.taken),
             Ok(_) => Err(postcard::Error::DeserializeUnexpectedEnd),

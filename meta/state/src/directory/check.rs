@@ -1,4 +1,4 @@
-//! What always holds of a directory, and of each step that it takes.
+//! Invariant checks for directory states and transitions.
 
 use super::{Directory, feed::Topic, namespaces::NamespaceEntry};
 use crate::invariant::{Invariant, Violation};
@@ -9,10 +9,10 @@ use quarry_wire::{
 };
 
 impl Directory {
-    /// Checks every invariant that a state can show.
+    /// Checks the state invariants.
     ///
     /// # Errors
-    /// The first one that does not hold.
+    /// Returns the first violation.
     pub fn check(&self) -> Result<(), Violation> {
         self.check_numbers()?;
         self.check_regions()?;
@@ -21,36 +21,38 @@ impl Directory {
 
     fn check_numbers(&self) -> Result<(), Violation> {
         let index = self.index_of_state();
-        let things = usize::from(self.cluster.is_some())
+        let items = usize::from(self.cluster.is_some())
             + self.certificates.len()
             + usize::from(self.revocations.is_some())
             + self.nodes.len()
             + self.retired.len()
             + self.namespaces.len()
             + self.regions.len()
-            + self.regions.values().filter(|held| held.record.is_some()).count()
+            + self.regions.values().filter(|stored| stored.record.is_some()).count()
             + self.extents.len();
-        Violation::unless(index.len() == things, Invariant::IndexAgrees, || "two changes share a number".to_owned())?;
-        Violation::unless(index == self.index, Invariant::IndexAgrees, || "the feed's index".to_owned())?;
+        Violation::unless(index.len() == items, Invariant::IndexAgrees, || "two changes share a number".to_owned())?;
+        Violation::unless(index == self.index, Invariant::IndexAgrees, || {
+            "the feed index differs from the state".to_owned()
+        })?;
         let newest = self.index.last_key_value().map_or_else(FeedNumber::default, |(number, _)| *number);
-        Violation::unless(newest <= self.last, Invariant::LogTimeOnlyCreeps, || {
+        Violation::unless(newest <= self.last, Invariant::LogTimeMonotonic, || {
             format!("{newest} is above the last number {}", self.last)
         })?;
         let oldest = self.index.first_key_value();
         Violation::unless(
             oldest.is_none_or(|(number, _)| number.0.generation == self.generation()),
-            Invariant::EpochsOnlyGrow,
-            || format!("{oldest:?} was not numbered anew in {}", self.generation()),
+            Invariant::EpochsMonotonic,
+            || format!("{oldest:?} was not renumbered in {}", self.generation()),
         )?;
         let generation = self.index.values().filter(|topic| **topic == Topic::Generation).count();
         Violation::unless(generation == usize::from(self.cluster.is_some()), Invariant::IndexAgrees, || {
-            format!("{generation} beginnings of a generation")
+            format!("{generation} generation entries in the feed")
         })?;
         self.check_members()?;
         for (id, NamespaceEntry { namespace, .. }) in &self.namespaces {
             let named =
                 namespace.id == *id && self.names.get(&namespace.name) == Some(id) && *id <= self.namespace_last;
-            Violation::unless(named, Invariant::IndexAgrees, || format!("the name of {id}"))?;
+            Violation::unless(named, Invariant::IndexAgrees, || format!("the name index is wrong for {id}"))?;
         }
         Violation::unless(self.names.len() == self.namespaces.len(), Invariant::IndexAgrees, || {
             "a name without a namespace".to_owned()
@@ -58,22 +60,24 @@ impl Directory {
     }
 
     fn check_members(&self) -> Result<(), Violation> {
-        let held = [&self.members.done, &self.members.under_way];
-        let numbers: Vec<_> = held.into_iter().flatten().map(|change| change.number).collect();
+        let stored = [&self.members.done, &self.members.under_way];
+        let numbers: Vec<_> = stored.into_iter().flatten().map(|change| change.number).collect();
         let grow = numbers.is_sorted_by(|one, other| one < other)
             && numbers.last().is_none_or(|last| *last <= self.members.last && last.generation == self.generation());
-        Violation::unless(grow, Invariant::EpochsOnlyGrow, || format!("changes of members {numbers:?}"))?;
-        let back = self.regions.keys().map(|region| region.node).find(|node| self.is_retired(*node));
-        Violation::unless(back.is_none(), Invariant::EpochsOnlyGrow, || format!("{back:?} is retired"))
+        Violation::unless(grow, Invariant::EpochsMonotonic, || {
+            format!("membership change numbers are out of order: {numbers:?}")
+        })?;
+        let retired = self.regions.keys().map(|region| region.node).find(|node| self.is_retired(*node));
+        Violation::unless(retired.is_none(), Invariant::EpochsMonotonic, || format!("{retired:?} is retired"))
     }
 
     fn check_regions(&self) -> Result<(), Violation> {
         let generation = self.generation();
         let mut extents = 0;
-        for (id, held) in &self.regions {
-            let state = held.state;
+        for (id, stored) in &self.regions {
+            let state = stored.state;
             let named = state.region == *id && state.incarnation.0.generation == generation && state.bytes > 0;
-            Violation::unless(named, Invariant::EpochsOnlyGrow, || format!("{id} is in {}", state.incarnation))?;
+            Violation::unless(named, Invariant::EpochsMonotonic, || format!("{id} is in {}", state.incarnation))?;
             let whole = ExtentId { region: *id, index: ExtentIndex(0) }..=ExtentId {
                 region: *id,
                 index: ExtentIndex(u32::MAX),
@@ -82,19 +86,19 @@ impl Directory {
             let own = indexes.eq(0..state.bytes / extent_bytes(state.bytes));
             Violation::unless(own, Invariant::NothingLeaks, || format!("{id} lacks an extent"))?;
             extents += state.bytes / extent_bytes(state.bytes);
-            if let Some(record) = &held.record {
-                let said = &record.signed.statement;
-                let fits = said.region == *id
-                    && said.incarnation == state.incarnation
+            if let Some(record) = &stored.record {
+                let statement = &record.signed.statement;
+                let fits = statement.region == *id
+                    && statement.incarnation == state.incarnation
                     && state.up
-                    && said.length == state.bytes;
-                Violation::unless(fits, Invariant::EpochsOnlyGrow, || {
-                    format!("the record of {id} is of another life")
+                    && statement.length == state.bytes;
+                Violation::unless(fits, Invariant::EpochsMonotonic, || {
+                    format!("the record of {id} does not match its incarnation")
                 })?;
             }
         }
         Violation::unless(extents == self.extents.len() as u64, Invariant::NothingLeaks, || {
-            "an extent of no region".to_owned()
+            "an extent has no region".to_owned()
         })?;
         for (id, lending) in &self.extents {
             let lent = lending.shard.is_none_or(|shard| {
@@ -122,7 +126,7 @@ impl Directory {
         Violation::unless(same, Invariant::NothingUnsigned, || "the keyring differs from the certificates".to_owned())
     }
 
-    /// The keyring that the state implies: every certificate and the revocation list, checked again.
+    /// Rebuilds the keyring, verifying every certificate and the revocation list again.
     pub(super) fn keyring_of_state(&self) -> Result<Option<Keyring>, Violation> {
         let unsigned = |what: &str, why: &dyn std::fmt::Display| Violation {
             invariant: Invariant::NothingUnsigned,
@@ -130,14 +134,16 @@ impl Directory {
         };
         let Some(cluster) = &self.cluster else {
             let nothing = self.certificates.is_empty() && self.revocations.is_none();
-            Violation::unless(nothing, Invariant::NothingUnsigned, || "statements before there is a root".to_owned())?;
+            Violation::unless(nothing, Invariant::NothingUnsigned, || {
+                "signed statements exist without a root key".to_owned()
+            })?;
             return Ok(None);
         };
         let mut keyring = Keyring::new(cluster.first.uuid, cluster.first.root).map_err(|why| unsigned("root", &why))?;
         keyring.see_generation(cluster.generation);
-        for (serial, held) in &self.certificates {
-            keyring.admit(&held.signed).map_err(|why| unsigned("certificate", &why))?;
-            Violation::unless(held.signed.statement.serial == *serial, Invariant::NothingUnsigned, || {
+        for (serial, stored) in &self.certificates {
+            keyring.admit(&stored.signed).map_err(|why| unsigned("certificate", &why))?;
+            Violation::unless(stored.signed.statement.serial == *serial, Invariant::NothingUnsigned, || {
                 serial.to_string()
             })?;
         }
@@ -147,45 +153,49 @@ impl Directory {
         Ok(Some(keyring))
     }
 
-    /// Checks every invariant that the step from `before` to this state can show.
+    /// Checks the invariants of the transition from `before` to this state.
     ///
     /// # Errors
-    /// The first one that does not hold.
+    /// Returns the first violation.
     pub fn check_step(&self, before: &Self) -> Result<(), Violation> {
-        Violation::unless(self.now >= before.now && self.last >= before.last, Invariant::LogTimeOnlyCreeps, || {
+        Violation::unless(self.now >= before.now && self.last >= before.last, Invariant::LogTimeMonotonic, || {
             format!("{} after {}, {} after {}", self.now, before.now, self.last, before.last)
         })?;
         Violation::unless(
             self.generation() >= before.generation() && self.namespace_last >= before.namespace_last,
-            Invariant::EpochsOnlyGrow,
-            || "a generation or a namespace number went back".to_owned(),
+            Invariant::EpochsMonotonic,
+            || "the generation or the last namespace ID decreased".to_owned(),
         )?;
         let kept = before.retired.keys().all(|node| self.is_retired(*node));
         let one = before.members.under_way.as_ref().is_none_or(|old| {
             let now = self.members.under_way.as_ref();
             now == Some(old) || now.is_none() || self.generation() > before.generation()
         });
-        Violation::unless(kept && one && self.members.last >= before.members.last, Invariant::EpochsOnlyGrow, || {
-            "a retired node came back, or a change of members took the place of another".to_owned()
+        Violation::unless(kept && one && self.members.last >= before.members.last, Invariant::EpochsMonotonic, || {
+            "a retired node returned, or a membership change displaced another".to_owned()
         })?;
         for (id, old) in before.regions.iter().filter(|(id, _)| !self.is_retired(id.node)) {
             let new = self.regions.get(id);
             let grows = new.is_some_and(|new| new.state.incarnation >= old.state.incarnation);
-            Violation::unless(grows, Invariant::EpochsOnlyGrow, || format!("the incarnation of {id}"))?;
+            Violation::unless(grows, Invariant::EpochsMonotonic, || format!("the incarnation of {id} decreased"))?;
             let records = new.and_then(|new| Some((new, new.record.as_ref()?, old.record.as_ref()?)));
             let grows = records.is_none_or(|(new, now, was)| {
                 new.state.incarnation > old.state.incarnation
                     || now.signed.statement.epoch > was.signed.statement.epoch
                     || now.signed == was.signed
             });
-            Violation::unless(grows, Invariant::EpochsOnlyGrow, || format!("the epoch of {id}"))?;
+            Violation::unless(grows, Invariant::EpochsMonotonic, || {
+                format!("the record of {id} changed without a higher epoch")
+            })?;
         }
         for (id, old) in before.extents.iter().filter(|(id, _)| !self.is_retired(id.region.node)) {
             let new = self.extents.get(id);
             let grows = new.is_some_and(|new| {
                 new.lend > old.lend || new.lend == old.lend && (new.shard == old.shard || new.shard.is_none())
             });
-            Violation::unless(grows, Invariant::EpochsOnlyGrow, || format!("the lending of {id}"))?;
+            Violation::unless(grows, Invariant::EpochsMonotonic, || {
+                format!("the lending of {id} changed without a higher lend number")
+            })?;
         }
         Ok(())
     }

@@ -1,6 +1,7 @@
-//! Extents: which shard each piece of memory is lent to.
-//! A lending ends only when its shard gives the extent back under that lending's number, so at most one shard holds it (*Nothing leaks*).
-//! What is lent when is planned in [`crate::lending`].
+//! Tracks which shard each extent is lent to.
+//!
+//! A lending ends only when the shard returns the extent with the matching lend number, so at most one shard holds an
+//! extent (*Nothing leaks*). [`crate::lending`] plans the lendings.
 
 use super::{Directory, feed::Topic, nodes::Standing};
 use quarry_wire::{
@@ -12,9 +13,9 @@ use std::collections::BTreeMap;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct Lending {
-    /// Number of the present lending, or of the last one; 0 of generation 0 before the first.
+    /// Current or most recent lend number; zero before the first lending.
     pub(super) lend: LendNumber,
-    /// Who holds it.
+    /// `None` while the extent is unlent.
     pub(super) shard: Option<ShardId>,
     pub(super) changed: FeedNumber,
 }
@@ -25,7 +26,7 @@ pub enum LendRefusal {
     /// No registered region has such an extent.
     #[error("{extent} does not exist")]
     UnknownExtent {
-        /// The extent named.
+        /// The requested extent.
         extent: ExtentId,
     },
     /// The region is not up.
@@ -37,42 +38,42 @@ pub enum LendRefusal {
     /// There is no such shard.
     #[error("there are shards 1 to {shards}, not {found}")]
     UnknownShard {
-        /// How many there are.
+        /// Number of shards in the cluster.
         shards: u32,
-        /// The shard named.
+        /// The requested shard.
         found: ShardId,
     },
-    /// It is lent already.
+    /// The extent is already lent.
     #[error("{extent} is already lent to {shard} under {lend}")]
     AlreadyLent {
         /// The extent.
         extent: ExtentId,
-        /// To whom.
+        /// The shard that holds the extent.
         shard: ShardId,
-        /// Under which number.
+        /// The current lend number.
         lend: LendNumber,
     },
 }
 
-/// Why an extent was not taken back.
+/// Why the return of an extent was refused.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
 pub enum ReturnRefusal {
     /// No registered region has such an extent.
     #[error("{extent} does not exist")]
     UnknownExtent {
-        /// The extent named.
+        /// The requested extent.
         extent: ExtentId,
     },
-    /// It is not lent under that number, to that shard: an old message, or taken back already.
+    /// The shard or lend number does not match: the request is stale or a duplicate.
     #[error("{extent} is not lent to {shard} under {found}, its last lending is {lend}")]
     NotLent {
         /// The extent.
         extent: ExtentId,
-        /// The shard that gives it back.
+        /// The returning shard.
         shard: ShardId,
         /// Number of the last lending.
         lend: LendNumber,
-        /// Number named.
+        /// Lend number in the request.
         found: LendNumber,
     },
 }
@@ -87,17 +88,17 @@ impl Directory {
         if let Some(shard) = lending.shard {
             return Err(LendRefusal::AlreadyLent { extent, shard, lend: lending.lend });
         }
-        if !self.regions.get(&extent.region).is_some_and(|held| held.state.up) {
+        if !self.regions.get(&extent.region).is_some_and(|stored| stored.state.up) {
             return Err(LendRefusal::RegionDown { extent });
         }
         let lend = LendNumber::new(self.generation(), lending.lend.0.number + 1);
-        assert!(lend > lending.lend, "a lend number only grows");
+        assert!(lend > lending.lend, "lend numbers increase");
         let changed = self.touch(Topic::Extent(extent), Some(lending.changed));
         self.extents.insert(extent, Lending { lend, shard: Some(shard), changed });
         Ok(lend)
     }
 
-    pub(super) fn take_back(
+    pub(super) fn accept_return(
         &mut self,
         extent: ExtentId,
         shard: ShardId,
@@ -112,7 +113,7 @@ impl Directory {
         Ok(())
     }
 
-    /// To whom `extent` is lent, and under which number.
+    /// The shard that `extent` is lent to, and the lend number.
     #[must_use]
     pub fn lent(&self, extent: ExtentId) -> Option<(ShardId, LendNumber)> {
         self.extents.get(&extent).and_then(|lending| Some((lending.shard?, lending.lend)))
@@ -123,7 +124,7 @@ impl Directory {
         self.extents.iter().map(|(extent, lending)| (*extent, lending.shard, lending.lend))
     }
 
-    /// The extents of regions that are up, at nodes that serve, with their bytes and the shard that each is lent to.
+    /// The extents of live regions on serving nodes, each with its shard and size in bytes.
     pub(crate) fn extents_up(&self) -> impl Iterator<Item = (ExtentId, Option<ShardId>, u64)> {
         let mut region = None;
         self.extents.iter().filter_map(move |(extent, lending)| {
@@ -136,7 +137,7 @@ impl Directory {
         })
     }
 
-    /// Nodes with an extent that can be lent and is lent to nobody, and the bytes of the largest such.
+    /// Size in bytes of each node's largest lendable extent. Omits nodes that have none.
     #[must_use]
     pub fn unlent(&self) -> BTreeMap<NodeId, u64> {
         let mut unlent = BTreeMap::new();
@@ -147,11 +148,11 @@ impl Directory {
         unlent
     }
 
-    /// Bytes of `region` that are lent to nobody.
+    /// Unlent bytes of `region`.
     #[must_use]
     pub fn unlent_bytes(&self, region: RegionId) -> u64 {
         let whole = ExtentId { region, index: ExtentIndex(0) }..=ExtentId { region, index: ExtentIndex(u32::MAX) };
         let unlent = self.extents.range(whole).filter(|(_, lending)| lending.shard.is_none()).count() as u64;
-        self.regions.get(&region).map_or(0, |held| unlent * extent_bytes(held.state.bytes))
+        self.regions.get(&region).map_or(0, |stored| unlent * extent_bytes(stored.state.bytes))
     }
 }

@@ -1,10 +1,12 @@
-//! The feed: what shards must know of the directory, in the order of its numbers.
+//! The feed: the ordered stream of directory changes that shards follow.
 //!
-//! Every change of the directory has a number of its own, and each thing in it remembers the number of its last change. A slice is the
-//! present state of every thing that changed after a position, in that order. So the feed is never longer than what it is about, needs no
-//! floor, and a shard of an older generation is simply told everything again: all numbers are given anew at a new generation.
-//! A state that was passed over between two slices has been superseded by the one that is told; a lending cannot be passed over, because it
-//! ends only when its shard gives it back.
+//! Every change has a unique number, and every directory item stores the number of its last change. A slice holds the
+//! current state of the items that changed after a position, in that order. The feed therefore never outgrows the
+//! directory and needs no truncation. A new generation renumbers all items, so a shard of an older generation receives
+//! everything again.
+//!
+//! A shard may miss intermediate states, which the current state supersedes. It cannot miss a lending, because a
+//! lending ends only when the shard returns the extent.
 
 use super::{Directory, labels::Labels, namespaces::Namespace, nodes::Standing};
 use quarry_wire::{
@@ -19,66 +21,66 @@ use quarry_wire::{
 use serde::{Deserialize, Serialize};
 use std::ops::Bound;
 
-/// Most entries of a slice: with the longest names it still fits in one Raft entry.
+/// Maximum entries per slice, chosen so that a slice with the longest names fits in one Raft entry.
 pub const FEED_SLICE_ENTRIES_MAX: usize = 256;
 
 /// Changes between two positions of the feed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FeedSlice {
-    /// The position that it follows.
+    /// Start position, exclusive.
     pub from: FeedNumber,
-    /// The changes, by ascending number, all above `from` and not above `to`.
+    /// The changes in ascending order.
     pub entries: Vec<FeedEntry>,
-    /// The position that it leads to.
+    /// End position, inclusive.
     pub to: FeedNumber,
 }
 
 /// One change.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FeedEntry {
-    /// Its number.
+    /// Position in the feed.
     pub number: FeedNumber,
-    /// What is now so.
+    /// The item's new state.
     pub change: FeedChange,
 }
 
-/// What is now so.
+/// The new state of a directory item.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum FeedChange {
-    /// The generation of the number began: all memory is void.
+    /// The generation in the entry's number began, invalidating all memory.
     NewGeneration,
     /// This namespace exists.
     Namespace(Namespace),
-    /// This region is in this life. Whatever was in earlier lives is gone.
+    /// A region's current state. Data of earlier incarnations is lost.
     Region(RegionState),
     /// This extent is lent.
     Lent {
         /// The extent.
         extent: ExtentId,
-        /// To this shard.
+        /// The borrowing shard.
         shard: ShardId,
-        /// Under this number.
+        /// The lend number.
         lend: LendNumber,
-        /// Bytes of the whole region: they fix where the extent lies.
+        /// Size of the whole region, which determines the extent's offset and size.
         region_bytes: u64,
     },
-    /// This extent is lent to nobody.
+    /// This extent is unlent.
     Unlent {
         /// The extent.
         extent: ExtentId,
         /// Number of the lending that ended.
         lend: LendNumber,
     },
-    /// This data node may be used so.
+    /// A data node's standing and labels.
     Standing {
         /// The node.
         node: NodeId,
-        /// What for.
+        /// Whether the node is serving, draining or decommissioned.
         standing: Standing,
-        /// What it shares its fate with.
+        /// The node's failure domains.
         labels: Labels,
     },
-    /// This node is gone for good, with all its memory.
+    /// This node and its memory were removed permanently.
     Retired(NodeId),
 }
 
@@ -87,15 +89,15 @@ pub enum FeedChange {
 pub struct RegionState {
     /// The region.
     pub region: RegionId,
-    /// Its life.
+    /// The current incarnation.
     pub incarnation: Incarnation,
     /// Its length in bytes; never changes.
     pub bytes: u64,
-    /// Whether its node is taken to be alive in this life.
+    /// Whether this incarnation is considered alive.
     pub up: bool,
 }
 
-/// What a change is about: the index of the feed points here.
+/// The directory item that a feed number refers to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Topic {
     Generation,
@@ -109,7 +111,7 @@ pub(super) enum Topic {
     Extent(ExtentId),
 }
 
-/// What changed after a position, for clients and data nodes.
+/// Directory changes after a feed position, for clients and data nodes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Changes {
     /// Generation of the cluster.
@@ -120,15 +122,15 @@ pub struct Changes {
     pub revocations: Option<Signed<Revocations>>,
     /// Region records.
     pub records: Vec<Signed<RegionRecord>>,
-    /// Regions whose life changed.
+    /// Regions whose incarnation changed.
     pub regions: Vec<RegionState>,
     /// Nodes that announced themselves.
     pub nodes: Vec<super::nodes::Node>,
-    /// Nodes whose numbers are used up: nothing of them is left.
+    /// Nodes that were removed permanently.
     pub retired: Vec<NodeId>,
-    /// Namespaces made.
+    /// Namespaces created.
     pub namespaces: Vec<Namespace>,
-    /// The position that this leads to.
+    /// Feed position after these changes.
     pub at: FeedNumber,
 }
 
@@ -139,7 +141,7 @@ impl Directory {
         self.last
     }
 
-    /// What a shard at position `from` must apply next: at most `max` entries, and never more than [`FEED_SLICE_ENTRIES_MAX`].
+    /// The next slice for a shard at position `from`: at most `max` entries, capped at [`FEED_SLICE_ENTRIES_MAX`].
     #[must_use]
     pub fn feed_since(&self, from: FeedNumber, max: usize) -> FeedSlice {
         let max = max.clamp(1, FEED_SLICE_ENTRIES_MAX);
@@ -155,12 +157,14 @@ impl Directory {
         FeedSlice { from, entries, to: self.last.max(from) }
     }
 
-    /// What shards are told about `topic`; none if it is not their business.
+    /// The feed change for `topic`, or `None` if shards do not need it.
     fn change(&self, topic: Topic) -> Option<FeedChange> {
         match topic {
             Topic::Generation => Some(FeedChange::NewGeneration),
-            Topic::Namespace(id) => self.namespaces.get(&id).map(|held| FeedChange::Namespace(held.namespace.clone())),
-            Topic::Region(id) => self.regions.get(&id).map(|held| FeedChange::Region(held.state)),
+            Topic::Namespace(id) => {
+                self.namespaces.get(&id).map(|stored| FeedChange::Namespace(stored.namespace.clone()))
+            }
+            Topic::Region(id) => self.regions.get(&id).map(|stored| FeedChange::Region(stored.state)),
             Topic::Extent(extent) => {
                 let lending = self.extents.get(&extent)?;
                 let region_bytes = self.regions.get(&extent.region)?.state.bytes;
@@ -170,15 +174,16 @@ impl Directory {
                 })
             }
             Topic::Node(id) if self.is_certified(id, Role::DataNode) => {
-                let held = self.nodes.get(&id)?;
-                Some(FeedChange::Standing { node: id, standing: held.standing, labels: held.labels.clone() })
+                let stored = self.nodes.get(&id)?;
+                Some(FeedChange::Standing { node: id, standing: stored.standing, labels: stored.labels.clone() })
             }
             Topic::Retired(id) => Some(FeedChange::Retired(id)),
             Topic::Certificate(_) | Topic::Revocations | Topic::Node(_) | Topic::Record(_) => None,
         }
     }
 
-    /// What changed after `from`: certificates, revocations, region records, regions, nodes and namespaces, each in its present state.
+    /// The current state of the certificates, revocations, region records, regions, nodes and namespaces that changed
+    /// after `from`.
     #[must_use]
     pub fn changes_since(&self, from: FeedNumber) -> Changes {
         let mut changes = Changes {
@@ -196,19 +201,19 @@ impl Directory {
             match topic {
                 Topic::Generation | Topic::Extent(_) => {}
                 Topic::Certificate(serial) => {
-                    changes.certificates.extend(self.certificates.get(&serial).map(|held| held.signed.clone()));
+                    changes.certificates.extend(self.certificates.get(&serial).map(|stored| stored.signed.clone()));
                 }
                 Topic::Revocations => {
-                    changes.revocations = self.revocations.as_ref().map(|held| held.signed.clone());
+                    changes.revocations = self.revocations.as_ref().map(|stored| stored.signed.clone());
                 }
                 Topic::Node(id) => changes.nodes.extend(self.nodes.get(&id).cloned()),
                 Topic::Retired(id) => changes.retired.push(id),
                 Topic::Namespace(id) => {
-                    changes.namespaces.extend(self.namespaces.get(&id).map(|held| held.namespace.clone()));
+                    changes.namespaces.extend(self.namespaces.get(&id).map(|stored| stored.namespace.clone()));
                 }
-                Topic::Region(id) => changes.regions.extend(self.regions.get(&id).map(|held| held.state)),
+                Topic::Region(id) => changes.regions.extend(self.regions.get(&id).map(|stored| stored.state)),
                 Topic::Record(id) => {
-                    let record = self.regions.get(&id).and_then(|held| held.record.as_ref());
+                    let record = self.regions.get(&id).and_then(|stored| stored.record.as_ref());
                     changes.records.extend(record.map(|record| record.signed.clone()));
                 }
             }
@@ -216,7 +221,7 @@ impl Directory {
         changes
     }
 
-    /// Gives `topic` the next number, in place of `old`.
+    /// Assigns `topic` the next feed number, replacing `old`.
     pub(super) fn touch(&mut self, topic: Topic, old: Option<FeedNumber>) -> FeedNumber {
         if let Some(old) = old {
             self.index.remove(&old);
@@ -226,22 +231,22 @@ impl Directory {
         self.last
     }
 
-    /// The index that the state implies.
+    /// Recomputes the feed index from the state.
     pub(super) fn index_of_state(&self) -> std::collections::BTreeMap<FeedNumber, Topic> {
         let mut index = std::collections::BTreeMap::new();
         if let Some(cluster) = &self.cluster {
             index.insert(cluster.changed, Topic::Generation);
         }
-        index.extend(self.certificates.iter().map(|(serial, held)| (held.changed, Topic::Certificate(*serial))));
-        index.extend(self.revocations.iter().map(|held| (held.changed, Topic::Revocations)));
-        index.extend(self.nodes.iter().map(|(id, held)| (held.changed, Topic::Node(*id))));
+        index.extend(self.certificates.iter().map(|(serial, stored)| (stored.changed, Topic::Certificate(*serial))));
+        index.extend(self.revocations.iter().map(|stored| (stored.changed, Topic::Revocations)));
+        index.extend(self.nodes.iter().map(|(id, stored)| (stored.changed, Topic::Node(*id))));
         index.extend(self.retired_at().map(|(id, changed)| (changed, Topic::Retired(id))));
-        index.extend(self.namespaces.iter().map(|(id, held)| (held.changed, Topic::Namespace(*id))));
-        index.extend(self.regions.iter().map(|(id, held)| (held.changed, Topic::Region(*id))));
-        for (id, held) in &self.regions {
-            index.extend(held.record.iter().map(|record| (record.changed, Topic::Record(*id))));
+        index.extend(self.namespaces.iter().map(|(id, stored)| (stored.changed, Topic::Namespace(*id))));
+        index.extend(self.regions.iter().map(|(id, stored)| (stored.changed, Topic::Region(*id))));
+        for (id, stored) in &self.regions {
+            index.extend(stored.record.iter().map(|record| (record.changed, Topic::Record(*id))));
         }
-        index.extend(self.extents.iter().map(|(id, held)| (held.changed, Topic::Extent(*id))));
+        index.extend(self.extents.iter().map(|(id, stored)| (stored.changed, Topic::Extent(*id))));
         index
     }
 }

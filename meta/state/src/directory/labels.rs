@@ -1,4 +1,4 @@
-//! Labels: what a data node shares its fate with. Copies of one value are put where they share as little as can be (`shard/plan.rs`).
+//! Failure domains of data nodes. The planner (`shard/plan.rs`) spreads a value's copies across them.
 
 use super::{Directory, feed::Topic, nodes::NodeRefusal};
 use quarry_wire::{
@@ -7,19 +7,19 @@ use quarry_wire::{
 };
 use serde::{Deserialize, Serialize};
 
-/// Where a data node stands, by its own word; an empty label says nothing.
+/// A data node's self-reported location. An empty label means unknown.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 pub struct Labels {
     /// The machine.
     pub host: String,
-    /// What fails together: a rack, a room.
+    /// A group of hosts that fail together, such as a rack or a room.
     pub zone: String,
 }
 
-/// How much of their fate two nodes share, least first.
+/// The failure domain that two nodes share, ordered by increasing risk.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Shared {
-    /// Nothing that is known of.
+pub enum SharedDomain {
+    /// No known shared domain.
     Nothing,
     /// The zone.
     Zone,
@@ -28,14 +28,14 @@ pub enum Shared {
 }
 
 impl Labels {
-    /// What nodes with these labels share.
+    /// The narrowest failure domain shared with `other`.
     #[must_use]
-    pub fn shared(&self, other: &Self) -> Shared {
+    pub fn shared(&self, other: &Self) -> SharedDomain {
         let same = |one: &str, two: &str| !one.is_empty() && one == two;
         match () {
-            () if same(&self.host, &other.host) => Shared::Host,
-            () if same(&self.zone, &other.zone) => Shared::Zone,
-            () => Shared::Nothing,
+            () if same(&self.host, &other.host) => SharedDomain::Host,
+            () if same(&self.zone, &other.zone) => SharedDomain::Zone,
+            () => SharedDomain::Nothing,
         }
     }
 }
@@ -47,13 +47,13 @@ impl Directory {
                 return Err(NodeRefusal::Label { found: label.len() });
             }
         }
-        let held = self.nodes.get(&id).ok_or(NodeRefusal::UnknownNode { node: id })?;
-        if held.labels == labels {
-            return Ok(held.changed);
+        let stored = self.nodes.get(&id).ok_or(NodeRefusal::UnknownNode { node: id })?;
+        if stored.labels == labels {
+            return Ok(stored.changed);
         }
-        let changed = self.touch(Topic::Node(id), Some(held.changed));
-        let held = self.nodes.get_mut(&id).expect("it was there above");
-        (held.labels, held.changed) = (labels, changed);
+        let changed = self.touch(Topic::Node(id), Some(stored.changed));
+        let stored = self.nodes.get_mut(&id).expect("the entry was looked up above");
+        (stored.labels, stored.changed) = (labels, changed);
         Ok(changed)
     }
 }

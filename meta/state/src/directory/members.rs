@@ -1,9 +1,11 @@
-//! Changes of the meta nodes: at most one is under way, and all groups are changed by it.
+//! Meta node membership changes. At most one is in progress, and it applies to all groups.
 //!
-//! A change is an intent: it says what is wanted, not how far it is. How far each group has come is what the group's own membership says, so a
-//! change is gone on with by whoever leads, from wherever it was left. Decides which change is under way and which numbers of nodes are used up;
-//! leaves to the service: whether a change is wise now (quorum, lag), and taking its steps.
-//! Keeps *Epochs only grow*: changes are numbered upwards, and a node that is retired never comes back. A number is a meta node's or a data node's.
+//! A change records only the goal. Each group's Raft membership records the progress, so any leader can resume it. This
+//! module tracks the current change and the retired node IDs. The service checks that a change is safe (quorum, lag)
+//! and executes its steps.
+//!
+//! Keeps *Epochs are monotonic*: change numbers increase, and a retired node never returns. A node ID belongs to either
+//! a meta node or a data node, never both.
 
 use super::{
     Directory,
@@ -17,31 +19,31 @@ use quarry_wire::{
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// What is to become of the meta nodes. In all groups.
+/// A membership change, applied to all groups.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum MemberChange {
-    /// This node receives every group's log, and does not vote.
+    /// Adds a learner, which receives every group's log but does not vote.
     Add {
         /// The new node.
         node: NodeId,
         /// `host:port` where it listens.
         address: String,
     },
-    /// This node votes. It was added before.
+    /// Promotes a learner to voter.
     Promote {
         /// The node.
         node: NodeId,
     },
-    /// This node is no member any more; its number is used up.
+    /// Removes a member and retires its ID.
     Remove {
         /// The node.
         node: NodeId,
     },
-    /// `new` takes the vote of `old`, which is no member any more. Both in one step of each group, so `old` may be dead.
+    /// Replaces voter `old` with `new` in a single step per group, so `old` may be dead.
     Replace {
         /// The node that leaves.
         old: NodeId,
-        /// The node that comes.
+        /// The node that joins.
         new: NodeId,
         /// `host:port` where the new one listens.
         address: String,
@@ -49,18 +51,18 @@ pub enum MemberChange {
 }
 
 impl MemberChange {
-    /// The node that comes or is promoted, if one does.
+    /// The node that joins or is promoted, if any.
     #[must_use]
-    pub const fn comes(&self) -> Option<NodeId> {
+    pub const fn joining_node(&self) -> Option<NodeId> {
         match self {
             Self::Add { node, .. } | Self::Promote { node } | Self::Replace { new: node, .. } => Some(*node),
             Self::Remove { .. } => None,
         }
     }
 
-    /// The node that leaves, if one does.
+    /// The node that leaves, if any.
     #[must_use]
-    pub const fn leaves(&self) -> Option<NodeId> {
+    pub const fn leaving_node(&self) -> Option<NodeId> {
         match self {
             Self::Remove { node } | Self::Replace { old: node, .. } => Some(*node),
             Self::Add { .. } | Self::Promote { .. } => None,
@@ -82,61 +84,61 @@ impl fmt::Display for MemberChange {
 /// A change with its number.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct NumberedChange {
-    /// Counts the changes of the cluster.
+    /// Cluster-wide sequence number.
     pub number: Ordinal,
-    /// What is wanted.
+    /// The requested change.
     pub change: MemberChange,
 }
 
-/// Why a change was not begun or ended.
+/// Why a change could not be started or ended.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
 pub enum MemberRefusal {
     /// The cluster was not initialised yet.
     #[error("the cluster is not initialised")]
     NotInitialised,
-    /// Another one is under way.
+    /// Another change is in progress.
     #[error("change {} ({}) is under way: wait for it, or cancel it", .under_way.number, .under_way.change)]
     UnderWay {
-        /// That one.
+        /// The change in progress.
         under_way: NumberedChange,
     },
-    /// The node's number is used up.
+    /// The node ID is retired.
     #[error("{node} was removed, and a number is never used again: give the node a new one, and an empty folder")]
     Retired {
         /// The node.
         node: NodeId,
     },
-    /// No certificate that holds names it as a meta node.
-    #[error("no certificate that holds names {node} as a meta node: admit one first")]
+    /// The node has no valid meta node certificate.
+    #[error("{node} has no valid certificate as a meta node: admit one first")]
     NotCertified {
         /// The node.
         node: NodeId,
     },
-    /// The address cannot be one.
+    /// The address is empty or too long.
     #[error("an address has 1 to {NODE_ADDRESS_BYTES_MAX} bytes, this one has {found}")]
     Address {
-        /// Its bytes.
+        /// Length in bytes.
         found: usize,
     },
-    /// A node cannot take its own place.
+    /// A node cannot replace itself.
     #[error("{node} cannot replace itself: give the new node a number of its own")]
     Same {
         /// The node.
         node: NodeId,
     },
-    /// No such change is under way.
+    /// No such change is in progress.
     #[error("{}", not_under_way(*.found))]
     NotUnderWay {
-        /// The number named; none was if it is zero.
+        /// The requested change number; zero if none was given.
         found: Ordinal,
     },
-    /// A removal only goes on: the number is used up from its beginning.
-    #[error("a removal cannot be cancelled: {node} is out for good as soon as it has begun")]
+    /// A removal cannot be cancelled, because it retires the node ID when it starts.
+    #[error("the removal of {node} has started and cannot be cancelled")]
     OnlyForward {
         /// The node that leaves.
         node: NodeId,
     },
-    /// The number is a data node's.
+    /// The ID belongs to a data node.
     #[error("{node} is or was a data node: give the meta node a number of its own")]
     DataNode {
         /// The node.
@@ -152,13 +154,13 @@ fn not_under_way(found: Ordinal) -> String {
     }
 }
 
-/// What the directory keeps of the changes.
+/// Replicated state of membership changes.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct Members {
-    /// The highest number given.
+    /// The highest change number assigned.
     pub(super) last: Ordinal,
     pub(super) under_way: Option<NumberedChange>,
-    /// The last one that came to its end.
+    /// The last completed change.
     pub(super) done: Option<NumberedChange>,
 }
 
@@ -169,28 +171,29 @@ impl Members {
 }
 
 impl Directory {
-    /// Begins a change. The same one again, while it is under way or if it was the last that came to its end, has the same number.
+    /// Starts a change. Repeating the current or the last completed change returns its number.
     pub(super) fn begin_change(&mut self, change: MemberChange) -> Result<Ordinal, MemberRefusal> {
         if self.cluster.is_none() {
             return Err(MemberRefusal::NotInitialised);
         }
-        let same = |held: &&NumberedChange| held.change == change;
-        if let Some(held) = self.members.under_way.as_ref().filter(same) {
-            return Ok(held.number);
+        let same = |stored: &&NumberedChange| stored.change == change;
+        if let Some(stored) = self.members.under_way.as_ref().filter(same) {
+            return Ok(stored.number);
         }
         if let Some(under_way) = self.members.under_way.clone() {
             return Err(MemberRefusal::UnderWay { under_way });
         }
-        if let Some(held) = self.members.done.as_ref().filter(same) {
-            return Ok(held.number);
+        if let Some(stored) = self.members.done.as_ref().filter(same) {
+            return Ok(stored.number);
         }
-        if let Some(node) = [change.comes(), change.leaves()].into_iter().flatten().find(|node| self.is_retired(*node))
+        if let Some(node) =
+            [change.joining_node(), change.leaving_node()].into_iter().flatten().find(|node| self.is_retired(*node))
         {
             return Err(MemberRefusal::Retired { node });
         }
-        // A number is retired for all that it names: memory under it would be left to nobody.
+        // Retiring an ID that has regions would orphan their memory.
         let holds_memory = |node: &NodeId| self.regions_of(*node).next().is_some();
-        if let Some(node) = [change.comes(), change.leaves()].into_iter().flatten().find(holds_memory) {
+        if let Some(node) = [change.joining_node(), change.leaving_node()].into_iter().flatten().find(holds_memory) {
             return Err(MemberRefusal::DataNode { node });
         }
         if let MemberChange::Replace { old, new, .. } = &change
@@ -221,18 +224,18 @@ impl Directory {
             MemberChange::Promote { .. } => {}
         }
         let number = Ordinal { generation: self.generation(), number: self.members.last.number + 1 };
-        assert!(number > self.members.last, "a change's number only grows");
+        assert!(number > self.members.last, "change numbers increase");
         self.members.last = number;
         self.members.under_way = Some(NumberedChange { number, change });
         Ok(number)
     }
 
-    /// The change has come to its end in all groups; or, `cancelled`, is given up: what it did stays.
+    /// Marks the change as complete in all groups, or cancels it. Cancelling keeps the completed steps.
     pub(super) fn end_change(&mut self, found: Ordinal, cancelled: bool) -> Result<Ordinal, MemberRefusal> {
-        if self.members.done.as_ref().is_some_and(|held| held.number == found) && !cancelled {
+        if self.members.done.as_ref().is_some_and(|stored| stored.number == found) && !cancelled {
             return Ok(found);
         }
-        let ended = self.members.under_way.take_if(|held| held.number == found);
+        let ended = self.members.under_way.take_if(|stored| stored.number == found);
         let Some(ended) = ended else { return Err(MemberRefusal::NotUnderWay { found }) };
         if cancelled {
             if let MemberChange::Remove { node } = ended.change {
@@ -241,7 +244,7 @@ impl Directory {
             }
             return Ok(found);
         }
-        if let Some(node) = ended.change.leaves() {
+        if let Some(node) = ended.change.leaving_node() {
             self.retire(node);
             self.forget_announcement(node);
         }
@@ -249,13 +252,13 @@ impl Directory {
         Ok(found)
     }
 
-    /// A new generation begins: who is a member was decided by whoever began it.
-    pub(super) fn give_up_change(&mut self) {
+    /// Drops all changes at a new generation: the restore or recovery has already set the membership.
+    pub(super) fn abandon_change(&mut self) {
         self.members.under_way = None;
         self.members.done = None;
     }
 
-    /// Uses the node's number up.
+    /// Retires the node ID permanently.
     pub(super) fn retire(&mut self, node: NodeId) {
         if !self.is_retired(node) {
             let changed = self.touch(Topic::Retired(node), None);
@@ -263,35 +266,35 @@ impl Directory {
         }
     }
 
-    /// The change under way.
+    /// The change in progress.
     #[must_use]
     pub const fn change_under_way(&self) -> Option<&NumberedChange> {
         self.members.under_way.as_ref()
     }
 
-    /// The last change that came to its end, in this generation.
+    /// The last change completed in this generation.
     #[must_use]
     pub const fn change_done(&self) -> Option<&NumberedChange> {
         self.members.done.as_ref()
     }
 
-    /// The meta nodes that announced themselves and are not retired: where clients and data nodes may ask.
+    /// The meta nodes that clients and data nodes may contact: announced and not retired.
     pub fn metas(&self) -> impl Iterator<Item = &super::Node> {
         self.nodes.values().filter(|node| self.is_certified(node.id, Role::Meta) && !self.is_retired(node.id))
     }
 
-    /// Whether the node was removed, or forgotten: its number is used up.
+    /// Whether the node was removed or forgotten. Its ID is never reused.
     #[must_use]
     pub fn is_retired(&self, node: NodeId) -> bool {
         self.retired.contains_key(&node)
     }
 
-    /// The nodes whose numbers are used up.
+    /// The retired node IDs.
     pub fn retired(&self) -> impl Iterator<Item = NodeId> {
         self.retired.keys().copied()
     }
 
-    /// When each was retired, in the feed.
+    /// The retired node IDs with the feed number of each retirement.
     pub(super) fn retired_at(&self) -> impl Iterator<Item = (NodeId, FeedNumber)> {
         self.retired.iter().map(|(node, changed)| (*node, *changed))
     }

@@ -1,8 +1,10 @@
-//! The directory: Raft group 0. Nodes, certificates, namespaces, regions, lendings of extents.
+//! The directory (Raft group 0): nodes, certificates, namespaces, regions and extent lendings.
 //!
-//! Decides whom to believe, which life a region is in and which shard holds an extent. Leaves to the service: heartbeats and judging who is
-//! dead, when to lend, telling shards (they pull the [`feed`]). Keeps *Nothing unsigned*, *Epochs only grow*, and its part of *Nothing leaks*:
-//! an extent is lent to one shard at a time.
+//! Decides which keys are trusted, each region's incarnation and which shard holds an extent. The service handles
+//! heartbeats, failure detection, when to lend, and delivery of the [`feed`] to shards.
+//!
+//! Keeps *Nothing unsigned*, *Epochs are monotonic* and part of *Nothing leaks*: an extent is lent to one shard at a
+//! time.
 
 mod check;
 pub mod extents;
@@ -21,7 +23,7 @@ use crate::{
 use extents::{LendRefusal, Lending, ReturnRefusal};
 use feed::Topic;
 pub use feed::{Changes, FEED_SLICE_ENTRIES_MAX, FeedChange, FeedEntry, FeedSlice, RegionState};
-pub use labels::{Labels, Shared};
+pub use labels::{Labels, SharedDomain};
 pub use members::{MemberChange, NumberedChange};
 use members::{MemberRefusal, Members};
 pub use namespaces::{Namespace, Policy};
@@ -49,49 +51,50 @@ use std::{collections::BTreeMap, io, time::Duration};
 pub enum DirectoryCommand {
     /// The first command of a cluster.
     InitCluster(Cluster),
-    /// A restore or a rescue: all memory is void from here on.
+    /// Starts a generation after a restore or recovery, invalidating all memory.
     RaiseGeneration {
-        /// The generation that begins; above the present one.
+        /// The new generation; must exceed the current one.
         generation: Generation,
     },
-    /// A certificate that the root signed.
+    /// Admits a certificate signed by the root.
     AdmitCertificate(Signed<Certificate>),
-    /// A revocation list that the root signed.
+    /// Installs a revocation list signed by the root.
     Revoke(Signed<Revocations>),
-    /// Where a node's control service listens.
+    /// Records the address of a node's control service.
     AnnounceNode {
         /// The node.
         node: NodeId,
         /// `host:port`.
         address: String,
     },
-    /// A data node offers memory whose contents are new.
+    /// Registers a data node's region as empty memory.
     RegisterRegion {
         /// The node.
         node: NodeId,
-        /// Which of its regions.
+        /// Index of the region on that node.
         index: RegionIndex,
         /// Its length in bytes.
         bytes: u64,
-        /// Drawn at random whenever the node begins anew with this memory (start, return from death). The same number again is a retry.
+        /// Random boot ID, regenerated when the node starts or rejoins after being declared dead. A repeated ID marks a
+        /// retry.
         life: u128,
     },
-    /// Where a region can be reached, signed by its node.
+    /// Stores a region's fabric address, signed by its node.
     RecordRegion(Signed<RegionRecord>),
-    /// A node is taken to be dead in these lives of its regions; lives that began since are left alone.
+    /// Declares the given incarnations of a node's regions dead. Newer incarnations are unaffected.
     DeclareDead {
         /// The node.
         node: NodeId,
-        /// The lives that were judged.
+        /// The incarnations that the failure detector observed.
         judged: Vec<(RegionIndex, Incarnation)>,
     },
-    /// A new namespace.
+    /// Creates a namespace.
     CreateNamespace {
-        /// Name of the request.
+        /// Request ID, for deduplication.
         request: RequestId,
         /// Name of the namespace.
         name: String,
-        /// Its rules.
+        /// The namespace's policy.
         policy: Policy,
     },
     /// Lends an extent to a shard.
@@ -101,7 +104,7 @@ pub enum DirectoryCommand {
         /// The shard.
         shard: ShardId,
     },
-    /// A shard gave an extent back.
+    /// Records that a shard returned an extent.
     Returned {
         /// The extent.
         extent: ExtentId,
@@ -110,126 +113,127 @@ pub enum DirectoryCommand {
         /// The lending that ended.
         lend: LendNumber,
     },
-    /// Time passes.
+    /// Advances log time.
     Tick,
-    /// A change of the meta nodes begins.
+    /// Starts a membership change.
     BeginChange(MemberChange),
-    /// The change of this number came to its end in all groups.
+    /// Completes or cancels a membership change.
     EndChange {
-        /// Its number.
+        /// The change number.
         number: Ordinal,
-        /// It is given up instead; what it did stays.
+        /// Cancels the change, keeping its completed steps.
         cancelled: bool,
     },
-    /// What a data node may be used for.
+    /// Sets a data node's standing.
     SetStanding {
         /// The node.
         node: NodeId,
-        /// From now on.
+        /// The new standing.
         standing: Standing,
     },
-    /// A data node that is dead or decommissioned goes from the directory and from all shards; its number is used up.
+    /// Removes a dead or decommissioned data node from the directory and all shards, and retires its ID.
     ForgetNode {
         /// The node.
         node: NodeId,
     },
-    /// What a node that announced itself shares its fate with.
+    /// Sets the failure domains of an announced node.
     LabelNode {
         /// The node.
         node: NodeId,
-        /// From now on.
+        /// The new labels.
         labels: Labels,
     },
 }
 
-/// What became of a [`DirectoryCommand`].
+/// The result of a [`DirectoryCommand`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum DirectoryOutcome {
-    /// Of `InitCluster`: initialised now, or before with the same values.
+    /// Result of `InitCluster`. Repeating it with the same parameters succeeds.
     Init(Result<(), InitRefusal>),
-    /// Of `RaiseGeneration`.
+    /// Result of `RaiseGeneration`.
     Generation(Result<(), GenerationRefusal>),
-    /// Of `AdmitCertificate`, `Revoke`, `AnnounceNode`, `SetStanding`, `ForgetNode` and `LabelNode`: the number of the change.
+    /// Result of `AdmitCertificate`, `Revoke`, `AnnounceNode`, `SetStanding`, `ForgetNode` and `LabelNode`: the feed
+    /// number of the change.
     Node(Result<FeedNumber, NodeRefusal>),
-    /// Of `RegisterRegion`: the life that the region is in now.
+    /// Result of `RegisterRegion`: the region's current incarnation.
     Region(Result<Incarnation, RegionRefusal>),
-    /// Of `RecordRegion`: the number of the change.
+    /// Result of `RecordRegion`: the number of the change.
     Record(Result<FeedNumber, RegionRefusal>),
-    /// Of `DeclareDead`: the regions whose life ended.
+    /// Result of `DeclareDead`: the regions whose incarnation ended.
     Dead(Result<Vec<RegionId>, RegionRefusal>),
-    /// Of `CreateNamespace`: its number.
+    /// Result of `CreateNamespace`: the new ID.
     Namespace(Result<NamespaceId, NamespaceRefusal>),
-    /// Of `LendExtent`: under which number it is lent.
+    /// Result of `LendExtent`: the lend number.
     Lend(Result<LendNumber, LendRefusal>),
-    /// Of `Returned`.
+    /// Result of `Returned`.
     Returned(Result<(), ReturnRefusal>),
-    /// Of `Tick`.
+    /// Result of `Tick`.
     Tick,
-    /// Of `BeginChange` and `EndChange`: the number of the change.
+    /// Result of `BeginChange` and `EndChange`: the number of the change.
     Member(Result<Ordinal, MemberRefusal>),
 }
 
-/// What a cluster is made with.
+/// The parameters that a cluster is created with.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Cluster {
-    /// Its random name.
+    /// Random cluster ID.
     pub uuid: ClusterUuid,
-    /// Its first generation; from 1.
+    /// The first generation; at least 1.
     pub generation: Generation,
-    /// How many shards it has, for ever.
+    /// Number of shards; immutable.
     pub shards: u32,
-    /// Public half of its root key.
+    /// The root public key.
     pub root: PublicKey,
 }
 
-/// Most shards of a cluster.
+/// Maximum number of shards in a cluster.
 pub const SHARDS_MAX: u32 = 4096;
 
 /// Why a cluster was not initialised.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
 pub enum InitRefusal {
-    /// It was, with other values.
-    #[error("the cluster {} is already initialised, with {} shards", .as_it_is.uuid, .as_it_is.shards)]
+    /// The cluster is already initialised with different parameters.
+    #[error("the cluster {} is already initialised, with {} shards", .existing.uuid, .existing.shards)]
     AlreadyInitialised {
-        /// The values.
-        as_it_is: Cluster,
+        /// The existing parameters.
+        existing: Cluster,
     },
-    /// No cluster has so many shards.
+    /// The shard count is out of range.
     #[error("a cluster has 1 to {SHARDS_MAX} shards, not {found}")]
     Shards {
-        /// Shards asked for.
+        /// The requested count.
         found: u32,
     },
-    /// Generations count from 1: 0 is the root's.
+    /// Generations start at 1; 0 is reserved for the root.
     #[error("the first generation is at least 1")]
     Generation,
-    /// The root key is no usable key.
+    /// The root key is invalid.
     #[error("the root key is not usable")]
     RootKey,
 }
 
-/// Why a generation was not begun.
+/// Why the generation was not raised.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
 pub enum GenerationRefusal {
     /// The cluster was not initialised yet.
     #[error("the cluster is not initialised")]
     NotInitialised,
-    /// It is not above the present one.
-    #[error("{found} is not above the present {current}")]
+    /// The requested generation does not exceed the current one.
+    #[error("{found} is not above the current {current}")]
     NotAbove {
-        /// The present one.
+        /// The current generation.
         current: Generation,
-        /// The one named.
+        /// The requested generation.
         found: Generation,
     },
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 struct ClusterEntry {
-    /// As it was initialised.
+    /// The initial parameters.
     first: Cluster,
     generation: Generation,
-    /// When the generation began.
+    /// Feed number at which the generation began.
     changed: FeedNumber,
 }
 
@@ -245,19 +249,19 @@ pub struct Directory {
     certificates: BTreeMap<CertificateSerial, Numbered<Certificate>>,
     revocations: Option<Numbered<Revocations>>,
     nodes: BTreeMap<NodeId, Node>,
-    /// Nodes whose numbers are used up: meta nodes that were removed, data nodes that were forgotten.
+    /// IDs of removed meta nodes and forgotten data nodes.
     retired: BTreeMap<NodeId, FeedNumber>,
     members: Members,
     namespaces: BTreeMap<NamespaceId, NamespaceEntry>,
-    /// The highest number given to a namespace.
+    /// The highest namespace ID assigned.
     namespace_last: NamespaceId,
     regions: BTreeMap<RegionId, RegionEntry>,
     extents: BTreeMap<ExtentId, Lending>,
     requests: Requests<Result<NamespaceId, NamespaceRefusal>>,
-    /// Numbers of namespaces by name.
+    /// Namespace IDs by name.
     #[serde(skip)]
     names: BTreeMap<String, NamespaceId>,
-    /// What each number is about.
+    /// The item that each feed number refers to.
     #[serde(skip)]
     index: BTreeMap<FeedNumber, Topic>,
     #[serde(skip)]
@@ -271,7 +275,7 @@ impl Default for Directory {
 }
 
 impl Directory {
-    /// A directory that was told nothing.
+    /// Creates an empty directory.
     #[must_use]
     pub fn new() -> Self {
         Self {
@@ -295,7 +299,7 @@ impl Directory {
         }
     }
 
-    /// Applies one command of an entry stamped `at`. A stamp below the last one counts as the last one.
+    /// Applies one command of an entry stamped `at`. An earlier stamp is clamped to the current log time.
     pub fn apply(&mut self, at: LogTime, command: DirectoryCommand) -> DirectoryOutcome {
         self.now = self.now.max(at);
         self.requests.forget(self.now, self.outcome_kept);
@@ -317,7 +321,7 @@ impl Directory {
             }
             DirectoryCommand::LendExtent { extent, shard } => DirectoryOutcome::Lend(self.lend(extent, shard)),
             DirectoryCommand::Returned { extent, shard, lend } => {
-                DirectoryOutcome::Returned(self.take_back(extent, shard, lend))
+                DirectoryOutcome::Returned(self.accept_return(extent, shard, lend))
             }
             DirectoryCommand::Tick => DirectoryOutcome::Tick,
             DirectoryCommand::BeginChange(change) => DirectoryOutcome::Member(self.begin_change(change)),
@@ -333,9 +337,9 @@ impl Directory {
     }
 
     fn init(&mut self, cluster: Cluster) -> Result<(), InitRefusal> {
-        if let Some(held) = &self.cluster {
-            let as_it_is = held.first;
-            return if as_it_is == cluster { Ok(()) } else { Err(InitRefusal::AlreadyInitialised { as_it_is }) };
+        if let Some(stored) = &self.cluster {
+            let existing = stored.first;
+            return if existing == cluster { Ok(()) } else { Err(InitRefusal::AlreadyInitialised { existing }) };
         }
         if cluster.shards == 0 || cluster.shards > SHARDS_MAX {
             return Err(InitRefusal::Shards { found: cluster.shards });
@@ -353,7 +357,8 @@ impl Directory {
         Ok(())
     }
 
-    /// Voids all memory and numbers everything anew, in its old order, so that every shard and client is told everything again.
+    /// Invalidates all memory and renumbers the feed, keeping its order, so that shards and clients receive everything
+    /// again.
     fn raise_generation(&mut self, generation: Generation) -> Result<(), GenerationRefusal> {
         let cluster = self.cluster.as_mut().ok_or(GenerationRefusal::NotInitialised)?;
         if generation <= cluster.generation {
@@ -363,13 +368,13 @@ impl Directory {
         if let Some(keyring) = &mut self.keyring {
             keyring.see_generation(generation);
         }
-        self.give_up_change();
+        self.abandon_change();
         for lending in self.extents.values_mut() {
             lending.shard = None;
         }
         let regions: Vec<_> = self.regions.keys().copied().collect();
         for region in regions {
-            self.new_life(region, None);
+            self.begin_incarnation(region, None);
         }
         let old = std::mem::take(&mut self.index);
         let begun = self.touch(Topic::Generation, None);
@@ -387,7 +392,7 @@ impl Directory {
             return;
         }
         let changed = self.touch(topic, None);
-        let gone = "the index points only at what there is";
+        let gone = "the index refers only to existing items";
         match topic {
             Topic::Generation => {}
             Topic::Certificate(serial) => self.certificates.get_mut(&serial).expect(gone).changed = changed,
@@ -397,7 +402,7 @@ impl Directory {
             Topic::Namespace(id) => self.namespaces.get_mut(&id).expect(gone).changed = changed,
             Topic::Region(id) => self.regions.get_mut(&id).expect(gone).changed = changed,
             Topic::Record(id) => {
-                self.regions.get_mut(&id).and_then(|held| held.record.as_mut()).expect(gone).changed = changed;
+                self.regions.get_mut(&id).and_then(|stored| stored.record.as_mut()).expect(gone).changed = changed;
             }
             Topic::Extent(id) => self.extents.get_mut(&id).expect(gone).changed = changed,
         }
@@ -409,28 +414,28 @@ impl Directory {
         self.now
     }
 
-    /// When something happens by itself next: the leader stamps an entry then.
+    /// The earliest pending deadline. The leader proposes an entry at that time.
     #[must_use]
     pub fn next_deadline(&self) -> Option<LogTime> {
         self.requests.next_deadline(self.outcome_kept)
     }
 
-    /// What the cluster was made with; none before it was.
+    /// The cluster's initial parameters; `None` before initialisation.
     #[must_use]
     pub fn cluster(&self) -> Option<&Cluster> {
-        self.cluster.as_ref().map(|held| &held.first)
+        self.cluster.as_ref().map(|stored| &stored.first)
     }
 
-    /// The present generation; 0 before the cluster is initialised.
+    /// The current generation; 0 before initialisation.
     #[must_use]
     pub fn generation(&self) -> Generation {
-        self.cluster.as_ref().map_or(Generation(0), |held| held.generation)
+        self.cluster.as_ref().map_or(Generation(0), |stored| stored.generation)
     }
 
-    /// How many shards there are; 0 before the cluster is initialised.
+    /// The number of shards; 0 before initialisation.
     #[must_use]
     pub fn shards(&self) -> u32 {
-        self.cluster.as_ref().map_or(0, |held| held.first.shards)
+        self.cluster.as_ref().map_or(0, |stored| stored.first.shards)
     }
 
     /// Canonical bytes of the whole state.
@@ -439,10 +444,10 @@ impl Directory {
         snapshot::encode(Machine::Directory, self)
     }
 
-    /// Writes what [`Directory::encode`] answers, piece by piece.
+    /// Streams the bytes of [`Directory::encode`] to `out`.
     ///
     /// # Errors
-    /// Those of `out`.
+    /// Fails if writing to `out` fails.
     pub fn encode_to(&self, out: impl io::Write) -> io::Result<()> {
         snapshot::encode_to(Machine::Directory, self, out)
     }
@@ -453,7 +458,7 @@ impl Directory {
         snapshot::hash(Machine::Directory, self)
     }
 
-    /// Reads what [`Directory::encode`] wrote, checked.
+    /// Decodes and validates the output of [`Directory::encode`].
     ///
     /// # Errors
     /// [`SnapshotError`].
@@ -461,7 +466,7 @@ impl Directory {
         Self::decode_from(bytes)
     }
 
-    /// Reads what [`Directory::encode`] wrote, to the end of `input`, checked.
+    /// Like [`Directory::decode`], but reads `input` to its end.
     ///
     /// # Errors
     /// [`SnapshotError`].
@@ -472,9 +477,10 @@ impl Directory {
         Ok(state)
     }
 
-    /// Makes what is kept beside the state from the state.
+    /// Rebuilds the derived indexes and the keyring.
     fn rebuild(&mut self) -> Result<(), Violation> {
-        self.names = self.namespaces.values().map(|held| (held.namespace.name.clone(), held.namespace.id)).collect();
+        self.names =
+            self.namespaces.values().map(|stored| (stored.namespace.name.clone(), stored.namespace.id)).collect();
         self.index = self.index_of_state();
         self.keyring = self.keyring_of_state()?;
         Ok(())

@@ -1,4 +1,4 @@
-//! Namespaces: units of policy. Ids are never used again; after a restore they go on above a floor of the new generation.
+//! Namespaces, the unit of policy. IDs are never reused: each generation allocates from its own range.
 
 use super::{Directory, feed::Topic};
 use crate::requests::{RequestId, RequestRefusal};
@@ -9,45 +9,45 @@ use quarry_wire::{
 };
 use serde::{Deserialize, Serialize};
 
-/// Namespaces that one generation can make: the next generation's ids begin above them, whatever a backup had forgotten.
+/// Size of a generation's ID range. Separate ranges prevent a restore from reusing IDs missing from the backup.
 pub const NAMESPACES_PER_GENERATION: u32 = 1 << 16;
 
 /// A namespace.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Namespace {
-    /// Its number.
+    /// The namespace ID.
     pub id: NamespaceId,
     /// Its name: 1 to 64 of ASCII letters, digits, `-`, `_`, `.`.
     pub name: String,
-    /// Its rules.
+    /// The namespace's policy.
     pub policy: Policy,
 }
 
-/// What a shard's share of a quota must hold of each copy: a slot for a value of 4 KiB.
+/// Minimum quota per shard and copy: one slot for a 4 KiB value.
 const QUOTA_SLOT_BYTES_MIN: u64 = 4096 + 128;
 
-/// The rules of a namespace. Origin, hold time and encryption will follow as further fields of a further version.
+/// A namespace's policy. Origin, hold time and encryption are planned for a later format version.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Policy {
     /// Whether values may be evicted.
     pub class: Class,
-    /// Copies that are wanted: 1 to 3.
+    /// Target number of copies: 1 to 3.
     pub copies: u8,
-    /// Fewest copies with which a commit is accepted: 1 to `copies`.
+    /// Minimum copies for a commit to succeed: 1 to `copies`.
     pub least: u8,
-    /// Most bytes of memory, all copies counted; each shard allows its even share. None: no limit.
+    /// Memory limit across all copies, split evenly between shards. `None` means unlimited.
     pub quota_bytes: Option<u64>,
 }
 
 impl Policy {
-    /// `copies` copies, of which two (or the only one) are enough to accept a commit; no quota.
+    /// A policy without a quota that targets `copies` copies and requires `min(copies, 2)` to commit.
     #[must_use]
     pub const fn new(class: Class, copies: u8) -> Self {
         Self { class, copies, least: if copies < 2 { copies } else { 2 }, quota_bytes: None }
     }
 
-    /// The smallest quota with these copies whose share of each of `shards` shards holds a value. It is for whoever proposes to ask for no less:
-    /// [`Directory`] makes what is in its log, and logs of before have smaller ones.
+    /// The smallest quota that lets each of `shards` shards store one value. The proposer enforces it: [`Directory`]
+    /// cannot, because older logs contain smaller quotas.
     #[must_use]
     pub fn quota_least(&self, shards: u32) -> u64 {
         u64::from(shards) * u64::from(self.copies) * QUOTA_SLOT_BYTES_MIN
@@ -60,10 +60,10 @@ pub(super) struct NamespaceEntry {
     pub(super) changed: FeedNumber,
 }
 
-/// Why a namespace was not made.
+/// Why a namespace was not created.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
 pub enum NamespaceRefusal {
-    /// The request itself was not looked at.
+    /// The request ID was rejected.
     #[error(transparent)]
     Request(#[from] RequestRefusal),
     /// The cluster was not initialised yet.
@@ -72,29 +72,31 @@ pub enum NamespaceRefusal {
     /// The name is taken.
     #[error("there is already a namespace of this name: {id}")]
     Exists {
-        /// Its number.
+        /// The namespace ID.
         id: NamespaceId,
     },
-    /// It cannot be a name.
+    /// The name is invalid.
     #[error(
         "a namespace name is 1 to {NAMESPACE_NAME_BYTES_MAX} of ASCII letters, digits, '-', '_' and '.', not {found:?}"
     )]
     Name {
-        /// The name asked for.
+        /// The requested name.
         found: String,
     },
     /// Too few or too many copies.
-    #[error("a namespace has 1 to {COPIES_MAX} copies and accepts with 1 to that many, not {least} of {copies}")]
+    #[error(
+        "a namespace has 1 to {COPIES_MAX} copies and requires 1 to that many for a commit, not {least} of {copies}"
+    )]
     Copies {
-        /// Copies asked for.
+        /// Requested target number of copies.
         copies: u8,
-        /// Least copies asked for.
+        /// Requested minimum number of copies.
         least: u8,
     },
-    /// There are no numbers left in this generation.
-    #[error("a generation can make {most} namespaces")]
+    /// This generation's ID range is exhausted.
+    #[error("at most {most} namespaces can be created per generation")]
     TooMany {
-        /// Most namespaces.
+        /// The limit per generation.
         most: u32,
     },
 }
@@ -113,7 +115,7 @@ impl Directory {
         if self.cluster.is_none() {
             return Err(NamespaceRefusal::NotInitialised);
         }
-        if let Some(outcome) = self.requests.look(self.now, self.outcome_kept, request)? {
+        if let Some(outcome) = self.requests.lookup(self.now, self.outcome_kept, request)? {
             return outcome.clone();
         }
         let outcome = self.new_namespace(name, policy);
@@ -148,10 +150,10 @@ impl Directory {
         Ok(id)
     }
 
-    /// The namespace with this number.
+    /// The namespace with this ID.
     #[must_use]
     pub fn namespace(&self, id: NamespaceId) -> Option<&Namespace> {
-        self.namespaces.get(&id).map(|held| &held.namespace)
+        self.namespaces.get(&id).map(|stored| &stored.namespace)
     }
 
     /// The namespace with this name.
@@ -160,8 +162,8 @@ impl Directory {
         self.names.get(name).and_then(|id| self.namespace(*id))
     }
 
-    /// All namespaces, by number.
+    /// All namespaces, ordered by ID.
     pub fn namespaces(&self) -> impl Iterator<Item = &Namespace> {
-        self.namespaces.values().map(|held| &held.namespace)
+        self.namespaces.values().map(|stored| &stored.namespace)
     }
 }

@@ -1,5 +1,6 @@
-//! Nodes and whom to believe: certificates that the root signed, the revocation list, where a node's control service listens.
-//! Keeps *Nothing unsigned*: apply itself checks every signature, so a replica never holds what the root or the node did not sign.
+//! Nodes and trust: root-signed certificates, the revocation list and control service addresses.
+//!
+//! Keeps *Nothing unsigned*: apply verifies every signature, so a replica never stores an unsigned statement.
 
 use super::{Directory, feed::Topic, labels::Labels};
 use quarry_wire::{
@@ -21,28 +22,28 @@ pub struct Node {
     pub id: NodeId,
     /// Where its control service listens, as `host:port`.
     pub address: String,
-    /// What it may be used for, if it is a data node.
+    /// Service state; applies to data nodes only.
     pub standing: Standing,
-    /// What it shares its fate with, if it is a data node.
+    /// Failure domains; applies to data nodes only.
     pub labels: Labels,
     /// Number of this announcement in the feed.
     pub changed: FeedNumber,
 }
 
-/// What a data node may be used for.
+/// A data node's service state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum Standing {
-    /// Everything.
+    /// Serves reads and receives new grants.
     #[default]
     Serving,
-    /// What it holds is read; nothing new is granted on it.
+    /// Serves reads but receives no new grants.
     Draining,
-    /// It holds nothing, and offers no memory.
+    /// Holds no data and offers no memory.
     Decommissioned,
 }
 
 impl Standing {
-    /// Its name, as tools tell it.
+    /// The name that tools display.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -59,52 +60,52 @@ pub(super) struct Numbered<S> {
     pub(super) changed: FeedNumber,
 }
 
-/// Why a statement of the root, or an announcement, was not taken.
+/// Why a certificate, revocation list or node update was refused.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
 pub enum NodeRefusal {
     /// The cluster was not initialised yet.
     #[error("the cluster is not initialised")]
     NotInitialised,
-    /// The keyring does not believe it.
-    #[error("not believed: {why}")]
+    /// Verification against the keyring failed.
+    #[error("verification failed: {why}")]
     Untrusted {
-        /// What the keyring says.
+        /// The verification error.
         why: String,
     },
-    /// No certificate that holds names this node.
-    #[error("no certificate that holds names {node}: admit one first")]
+    /// The node has no valid certificate.
+    #[error("{node} has no valid certificate: admit one first")]
     UnknownNode {
-        /// The node named.
+        /// The requested node.
         node: NodeId,
     },
-    /// The address cannot be one.
+    /// The address is empty or too long.
     #[error("an address has 1 to {NODE_ADDRESS_BYTES_MAX} bytes, this one has {found}")]
     Address {
-        /// Its bytes.
+        /// Length in bytes.
         found: usize,
     },
     /// The label is too long.
     #[error("a label has at most {LABEL_BYTES_MAX} bytes, this one has {found}")]
     Label {
-        /// Its bytes.
+        /// Length in bytes.
         found: usize,
     },
-    /// Its number is used up.
+    /// The node ID is retired.
     #[error("{node} was removed or forgotten, and a number is never used again: give the node a new one")]
     Retired {
         /// The node.
         node: NodeId,
     },
-    /// A node that holds memory is not forgotten.
+    /// A node with live regions cannot be forgotten.
     #[error("{node} has {regions} regions that are up: decommission it first")]
     Alive {
         /// The node.
         node: NodeId,
-        /// Its regions.
+        /// Number of regions that are up.
         regions: usize,
     },
-    /// Nobody takes a decommissioning back: the memory is void.
-    #[error("{node} is decommissioned, which is for good: forget it, and give the node a new number to use it again")]
+    /// Decommissioning is irreversible, because it invalidates the node's memory.
+    #[error("{node} is decommissioned permanently: forget it, and give the node a new number to use it again")]
     Decommissioned {
         /// The node.
         node: NodeId,
@@ -116,8 +117,8 @@ impl Directory {
         let keyring = self.keyring.as_mut().ok_or(NodeRefusal::NotInitialised)?;
         keyring.admit(signed).map_err(|why| NodeRefusal::Untrusted { why: why.to_string() })?;
         let serial = signed.statement.serial;
-        if let Some(held) = self.certificates.get(&serial) {
-            return Ok(held.changed);
+        if let Some(stored) = self.certificates.get(&serial) {
+            return Ok(stored.changed);
         }
         let changed = self.touch(Topic::Certificate(serial), None);
         self.certificates.insert(serial, Numbered { signed: signed.clone(), changed });
@@ -126,12 +127,12 @@ impl Directory {
 
     pub(super) fn revoke(&mut self, list: &Signed<Revocations>) -> Result<FeedNumber, NodeRefusal> {
         let keyring = self.keyring.as_mut().ok_or(NodeRefusal::NotInitialised)?;
-        let again = self.revocations.as_ref().filter(|held| held.signed.statement == list.statement);
+        let again = self.revocations.as_ref().filter(|stored| stored.signed.statement == list.statement);
         keyring.replace_revocations(list).map_err(|why| NodeRefusal::Untrusted { why: why.to_string() })?;
-        if let Some(held) = again {
-            return Ok(held.changed);
+        if let Some(stored) = again {
+            return Ok(stored.changed);
         }
-        let old = self.revocations.as_ref().map(|held| held.changed);
+        let old = self.revocations.as_ref().map(|stored| stored.changed);
         let changed = self.touch(Topic::Revocations, old);
         self.revocations = Some(Numbered { signed: list.clone(), changed });
         Ok(changed)
@@ -151,44 +152,44 @@ impl Directory {
             return Err(NodeRefusal::UnknownNode { node: id });
         }
         let old = match self.nodes.get(&id) {
-            Some(held) if held.address == address => return Ok(held.changed),
-            held => held.map(|held| held.changed),
+            Some(stored) if stored.address == address => return Ok(stored.changed),
+            stored => stored.map(|stored| stored.changed),
         };
         let changed = self.touch(Topic::Node(id), old);
-        let kept = self.nodes.get(&id).map(|held| (held.standing, held.labels.clone()));
+        let kept = self.nodes.get(&id).map(|stored| (stored.standing, stored.labels.clone()));
         let (standing, labels) = kept.unwrap_or_default();
         self.nodes.insert(id, Node { id, address: address.to_owned(), standing, labels, changed });
         Ok(changed)
     }
 
-    /// A decommissioned node loses all its lives at once, for good: values that have a copy elsewhere keep it, the others are gone.
+    /// Decommissioning permanently ends all of the node's incarnations. Values without a copy elsewhere are lost.
     pub(super) fn set_standing(&mut self, id: NodeId, standing: Standing) -> Result<FeedNumber, NodeRefusal> {
         if self.is_retired(id) {
             return Err(NodeRefusal::Retired { node: id });
         }
         let known = self.is_certified(id, Role::DataNode);
-        let Some(held) = self.nodes.get(&id).filter(|_| known) else {
+        let Some(stored) = self.nodes.get(&id).filter(|_| known) else {
             return Err(NodeRefusal::UnknownNode { node: id });
         };
-        if held.standing == standing {
-            return Ok(held.changed);
+        if stored.standing == standing {
+            return Ok(stored.changed);
         }
-        if held.standing == Standing::Decommissioned {
+        if stored.standing == Standing::Decommissioned {
             return Err(NodeRefusal::Decommissioned { node: id });
         }
-        let changed = self.touch(Topic::Node(id), Some(held.changed));
-        let held = self.nodes.get_mut(&id).expect("it was there above");
-        (held.standing, held.changed) = (standing, changed);
+        let changed = self.touch(Topic::Node(id), Some(stored.changed));
+        let stored = self.nodes.get_mut(&id).expect("the entry was looked up above");
+        (stored.standing, stored.changed) = (standing, changed);
         if standing == Standing::Decommissioned {
             let up: Vec<_> = self.regions_of(id).filter(|it| it.state.up).map(|it| it.state.region).collect();
             for region in up {
-                self.new_life(region, None);
+                self.begin_incarnation(region, None);
             }
         }
         Ok(changed)
     }
 
-    /// Forgets a data node of which nothing is up, and uses its number up. Doing it again changes nothing.
+    /// Removes a data node that has no live region and retires its ID. Idempotent.
     pub(super) fn forget_node(&mut self, id: NodeId) -> Result<FeedNumber, NodeRefusal> {
         if let Some(changed) = self.retired.get(&id) {
             return Ok(*changed);
@@ -210,38 +211,40 @@ impl Directory {
     }
 
     pub(super) fn forget_announcement(&mut self, id: NodeId) {
-        if let Some(held) = self.nodes.remove(&id) {
-            self.index.remove(&held.changed);
+        if let Some(stored) = self.nodes.remove(&id) {
+            self.index.remove(&stored.changed);
         }
     }
 
     /// Whether a certificate that is not revoked names `node` in `role`.
     #[must_use]
     pub fn is_certified(&self, node: NodeId, role: Role) -> bool {
-        self.certificates.values().any(|held| {
-            let said = &held.signed.statement;
-            said.node == node && said.role == role && !self.is_revoked(said.serial)
+        self.certificates.values().any(|stored| {
+            let statement = &stored.signed.statement;
+            statement.node == node && statement.role == role && !self.is_revoked(statement.serial)
         })
     }
 
-    /// Whether a certificate that holds, or held before it was revoked, names `node` in `role`.
+    /// Whether any certificate, including a revoked one, names `node` in `role`.
     #[must_use]
     pub fn was_certified(&self, node: NodeId, role: Role) -> bool {
-        self.certificates.values().any(|held| held.signed.statement.node == node && held.signed.statement.role == role)
+        self.certificates
+            .values()
+            .any(|stored| stored.signed.statement.node == node && stored.signed.statement.role == role)
     }
 
     /// Whether the newest revocation list names `serial`.
     #[must_use]
     pub fn is_revoked(&self, serial: CertificateSerial) -> bool {
-        self.revocations.as_ref().is_some_and(|held| held.signed.statement.serials.contains(&serial))
+        self.revocations.as_ref().is_some_and(|stored| stored.signed.statement.serials.contains(&serial))
     }
 
-    /// The nodes that announced themselves, by number.
+    /// The announced nodes, ordered by ID.
     pub fn nodes(&self) -> impl Iterator<Item = &Node> {
         self.nodes.values()
     }
 
-    /// Where `node` listens, if it announced itself.
+    /// The announcement of `node`, if any.
     #[must_use]
     pub fn node(&self, node: NodeId) -> Option<&Node> {
         self.nodes.get(&node)
@@ -249,16 +252,16 @@ impl Directory {
 
     /// The certificates admitted, revoked ones included, by serial.
     pub fn certificates(&self) -> impl Iterator<Item = &Signed<Certificate>> {
-        self.certificates.values().map(|held| &held.signed)
+        self.certificates.values().map(|stored| &stored.signed)
     }
 
     /// The newest revocation list.
     #[must_use]
     pub fn revocations(&self) -> Option<&Signed<Revocations>> {
-        self.revocations.as_ref().map(|held| &held.signed)
+        self.revocations.as_ref().map(|stored| &stored.signed)
     }
 
-    /// Whom to believe; none before the cluster is initialised.
+    /// The trusted keys; `None` before initialisation.
     #[must_use]
     pub const fn keyring(&self) -> Option<&Keyring> {
         self.keyring.as_ref()

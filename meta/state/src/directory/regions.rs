@@ -1,6 +1,7 @@
-//! Regions: the lives of data nodes' memory, and where it can be reached.
-//! Keeps *Epochs only grow*: an incarnation is raised at each new life and each death; a record is taken only in the present life, with an
-//! epoch that is not below the one held.
+//! Regions: the incarnations and fabric addresses of data node memory.
+//!
+//! Keeps *Epochs are monotonic*: every new registration and every death raises the incarnation. A record is accepted
+//! only for the current incarnation, and only if its epoch is not below the stored one.
 
 use super::{
     Directory,
@@ -23,92 +24,92 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct RegionEntry {
     pub(super) state: RegionState,
-    /// Random number of the life that registered; the same one again is the same registration.
-    pub(super) life: u128,
-    /// The newest record of the present life.
+    /// Random ID of the last registration; identifies retries.
+    pub(super) boot_id: u128,
+    /// The newest record of the current incarnation.
     pub(super) record: Option<Numbered<RegionRecord>>,
     pub(super) changed: FeedNumber,
 }
 
-/// A region with all that the directory knows of it.
+/// The directory's view of a region.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Region<'a> {
-    /// Life, length, whether it is up.
+    /// Incarnation, length and liveness.
     pub state: RegionState,
-    /// Its newest record in this life.
+    /// The newest record of the current incarnation.
     pub record: Option<&'a Signed<RegionRecord>>,
-    /// Number of the last change of its life in the feed.
+    /// Feed number of the last incarnation change.
     pub changed: FeedNumber,
-    /// Number of its record in the feed.
+    /// Feed number of the record.
     pub recorded: Option<FeedNumber>,
 }
 
-/// Why a region was not registered, or its record not taken.
+/// Why a region registration or record was refused.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
 pub enum RegionRefusal {
     /// The cluster was not initialised yet.
     #[error("the cluster is not initialised")]
     NotInitialised,
     /// The node has no certificate as a data node.
-    #[error("no certificate that holds names {node} as a data node: admit one first")]
+    #[error("{node} has no valid certificate as a data node: admit one first")]
     UnknownNode {
-        /// The node named.
+        /// The requested node.
         node: NodeId,
     },
-    /// No region has this length.
+    /// The length is out of range or misaligned.
     #[error(
         "a region has {REGION_BYTES_MIN} to {REGION_BYTES_MAX} bytes, a multiple of {step} at that size, not {found}"
     )]
     Length {
-        /// What the length must be a multiple of.
+        /// Required alignment of the length.
         step: u64,
-        /// The length named.
+        /// The requested length.
         found: u64,
     },
-    /// The region has another length: extents lie where the length puts them.
+    /// A region's length cannot change, because it determines the extent layout.
     #[error(
-        "{region} was registered with {expected} bytes, not {found}: give a region of another length another index"
+        "{region} was registered with {expected} bytes, not {found}: use a new region index for a different length"
     )]
     LengthChanged {
         /// The region.
         region: RegionId,
-        /// Its length.
+        /// The registered length.
         expected: u64,
-        /// The length named.
+        /// The requested length.
         found: u64,
     },
     /// The region was never registered.
     #[error("{region} is not registered")]
     UnknownRegion {
-        /// The region named.
+        /// The requested region.
         region: RegionId,
     },
-    /// The record is of another life.
-    #[error("{region} is in {expected} (up: {up}), the record is of {found}: register again")]
+    /// The record belongs to another incarnation, or the region is down.
+    #[error("{region} is in {expected} (up: {up}), but the record has {found}: register again")]
     StaleIncarnation {
         /// The region.
         region: RegionId,
-        /// Its life.
+        /// The current incarnation.
         expected: Incarnation,
-        /// Whether it is up.
+        /// Whether the region is up.
         up: bool,
-        /// The life named.
+        /// The record's incarnation.
         found: Incarnation,
     },
-    /// The record is older than the one held, or another of the same epoch.
-    #[error("a record of {held} is held, this one is of {found}: raise the epoch at each registration")]
+    /// The record is older than the stored one, or conflicts with it in the same epoch.
+    #[error("the stored record has {held}, but this one has {found}: raise the epoch at each registration")]
     StaleEpoch {
-        /// Epoch held.
+        /// The stored epoch.
         held: RegionEpoch,
-        /// Epoch named.
+        /// The record's epoch.
         found: RegionEpoch,
     },
-    /// The record has a field that no record can have.
+    /// A field of the record is empty or too long.
     #[error("the record's {field} has {found} bytes")]
     Field {
-        /// Which field.
+        /// Name of the field.
         field: String,
-        /// How many bytes.
+        /// Length in bytes.
         found: usize,
     },
     /// The node was forgotten.
@@ -118,18 +119,18 @@ pub enum RegionRefusal {
         node: NodeId,
     },
     /// The node was decommissioned.
-    #[error("{node} is decommissioned: take that back first, or stop it")]
+    #[error("{node} is decommissioned and cannot register memory: stop it")]
     Decommissioned {
         /// The node.
         node: NodeId,
     },
-    /// The keyring does not believe it.
-    #[error("not believed: {why}")]
+    /// Verification against the keyring failed.
+    #[error("verification failed: {why}")]
     Untrusted {
-        /// What the keyring says.
+        /// The verification error.
         why: String,
     },
-    /// The number is a meta node's.
+    /// The ID belongs to a meta node.
     #[error("{node} is or was a meta node: give the data node a number of its own")]
     MetaNode {
         /// The node.
@@ -137,7 +138,7 @@ pub enum RegionRefusal {
     },
 }
 
-/// What the length of a region of about `bytes` must be a multiple of, so that its extents can be cut into slots.
+/// Required length alignment for a region of about `bytes`, so that its extents divide into slots.
 const fn length_step(bytes: u64) -> u64 {
     if bytes >= REGION_BYTES_FULL { EXTENT_BYTES } else { EXTENTS_PER_SMALL_REGION * FRAME_ALIGN as u64 }
 }
@@ -148,7 +149,7 @@ impl Directory {
         node: NodeId,
         index: RegionIndex,
         bytes: u64,
-        life: u128,
+        boot_id: u128,
     ) -> Result<Incarnation, RegionRefusal> {
         if self.cluster.is_none() {
             return Err(RegionRefusal::NotInitialised);
@@ -162,7 +163,7 @@ impl Directory {
         if self.was_certified(node, Role::Meta) {
             return Err(RegionRefusal::MetaNode { node });
         }
-        if self.node(node).is_some_and(|held| held.standing == Standing::Decommissioned) {
+        if self.node(node).is_some_and(|stored| stored.standing == Standing::Decommissioned) {
             return Err(RegionRefusal::Decommissioned { node });
         }
         let step = length_step(bytes);
@@ -170,11 +171,11 @@ impl Directory {
             return Err(RegionRefusal::Length { step, found: bytes });
         }
         let region = RegionId { node, index };
-        let Some(held) = self.regions.get(&region) else {
+        let Some(stored) = self.regions.get(&region) else {
             let incarnation = Incarnation::new(self.generation(), 1);
             let changed = self.touch(Topic::Region(region), None);
             let state = RegionState { region, incarnation, bytes, up: true };
-            self.regions.insert(region, RegionEntry { state, life, record: None, changed });
+            self.regions.insert(region, RegionEntry { state, boot_id, record: None, changed });
             let extents = u32::try_from(bytes / extent_bytes(bytes)).expect("REGION_BYTES_MAX has few extents");
             for index in (0..extents).map(ExtentIndex) {
                 let extent = ExtentId { region, index };
@@ -183,50 +184,50 @@ impl Directory {
             }
             return Ok(incarnation);
         };
-        if held.state.bytes != bytes {
-            return Err(RegionRefusal::LengthChanged { region, expected: held.state.bytes, found: bytes });
+        if stored.state.bytes != bytes {
+            return Err(RegionRefusal::LengthChanged { region, expected: stored.state.bytes, found: bytes });
         }
-        if held.state.up && held.life == life {
-            return Ok(held.state.incarnation);
+        if stored.state.up && stored.boot_id == boot_id {
+            return Ok(stored.state.incarnation);
         }
-        Ok(self.new_life(region, Some(life)))
+        Ok(self.begin_incarnation(region, Some(boot_id)))
     }
 
-    /// Ends the region's life: raises its incarnation and forgets its record. With `life` it is up again, as that life.
-    pub(super) fn new_life(&mut self, region: RegionId, life: Option<u128>) -> Incarnation {
+    /// Raises the region's incarnation and drops its record. The region is up afterwards only if `boot_id` is set.
+    pub(super) fn begin_incarnation(&mut self, region: RegionId, boot_id: Option<u128>) -> Incarnation {
         let generation = self.generation();
-        let held = self.regions.get(&region).expect("callers name a region that is registered");
-        let old = held.changed;
-        let record = held.record.as_ref().map(|record| record.changed);
-        let incarnation = Incarnation::new(generation, held.state.incarnation.0.number + 1);
+        let stored = self.regions.get(&region).expect("callers name a region that is registered");
+        let old = stored.changed;
+        let record = stored.record.as_ref().map(|record| record.changed);
+        let incarnation = Incarnation::new(generation, stored.state.incarnation.0.number + 1);
         if let Some(record) = record {
             self.index.remove(&record);
         }
         let changed = self.touch(Topic::Region(region), Some(old));
-        let held = self.regions.get_mut(&region).expect("it was there above");
-        assert!(incarnation > held.state.incarnation, "an incarnation only grows");
-        held.state.incarnation = incarnation;
-        held.state.up = life.is_some();
-        held.life = life.unwrap_or(held.life);
-        held.record = None;
-        held.changed = changed;
+        let stored = self.regions.get_mut(&region).expect("the entry was looked up above");
+        assert!(incarnation > stored.state.incarnation, "incarnations increase");
+        stored.state.incarnation = incarnation;
+        stored.state.up = boot_id.is_some();
+        stored.boot_id = boot_id.unwrap_or(stored.boot_id);
+        stored.record = None;
+        stored.changed = changed;
         incarnation
     }
 
-    /// Removes the node's regions and extents, of which none may be up.
+    /// Removes the node's regions and extents. All its regions must be down.
     pub(super) fn forget_regions(&mut self, node: NodeId) {
-        let gone: Vec<RegionId> = self.regions_of(node).map(|it| it.state.region).collect();
-        for region in gone {
-            let held = self.regions.remove(&region).expect("it was found there");
-            assert!(!held.state.up, "a region that is up is not forgotten");
-            self.index.remove(&held.changed);
-            if let Some(record) = held.record {
+        let regions: Vec<RegionId> = self.regions_of(node).map(|it| it.state.region).collect();
+        for region in regions {
+            let stored = self.regions.remove(&region).expect("the key was just read from this map");
+            assert!(!stored.state.up, "a region that is up is not forgotten");
+            self.index.remove(&stored.changed);
+            if let Some(record) = stored.record {
                 self.index.remove(&record.changed);
             }
             let all = ExtentId { region, index: ExtentIndex(0) }..=ExtentId { region, index: ExtentIndex(u32::MAX) };
             let extents: Vec<ExtentId> = self.extents.range(all).map(|(extent, _)| *extent).collect();
             for extent in extents {
-                let lending = self.extents.remove(&extent).expect("it was found there");
+                let lending = self.extents.remove(&extent).expect("the key was just read from this map");
                 self.index.remove(&lending.changed);
             }
         }
@@ -234,36 +235,36 @@ impl Directory {
 
     pub(super) fn record_region(&mut self, signed: &Signed<RegionRecord>) -> Result<FeedNumber, RegionRefusal> {
         let keyring = self.keyring.as_ref().ok_or(RegionRefusal::NotInitialised)?;
-        let said = &signed.statement;
+        let statement = &signed.statement;
         let fields = [
-            ("provider", said.provider.len(), PROVIDER_NAME_BYTES_MAX),
-            ("address", said.address.as_bytes().len(), FABRIC_ADDRESS_BYTES_MAX),
+            ("provider", statement.provider.len(), PROVIDER_NAME_BYTES_MAX),
+            ("address", statement.address.as_bytes().len(), FABRIC_ADDRESS_BYTES_MAX),
         ];
         for (field, found, most) in fields {
             if found == 0 || found > most {
                 return Err(RegionRefusal::Field { field: field.to_owned(), found });
             }
         }
-        let region = said.region;
+        let region = statement.region;
         keyring.verify(signed.clone()).map_err(|why| RegionRefusal::Untrusted { why: why.to_string() })?;
-        let held = self.regions.get(&region).ok_or(RegionRefusal::UnknownRegion { region })?;
-        let RegionState { incarnation: expected, bytes, up, .. } = held.state;
-        if said.incarnation != expected || !up {
-            return Err(RegionRefusal::StaleIncarnation { region, expected, up, found: said.incarnation });
+        let stored = self.regions.get(&region).ok_or(RegionRefusal::UnknownRegion { region })?;
+        let RegionState { incarnation: expected, bytes, up, .. } = stored.state;
+        if statement.incarnation != expected || !up {
+            return Err(RegionRefusal::StaleIncarnation { region, expected, up, found: statement.incarnation });
         }
-        if said.length != bytes {
-            return Err(RegionRefusal::LengthChanged { region, expected: bytes, found: said.length });
+        if statement.length != bytes {
+            return Err(RegionRefusal::LengthChanged { region, expected: bytes, found: statement.length });
         }
-        let old = match &held.record {
-            Some(record) if record.signed.statement == *said => return Ok(record.changed),
-            Some(record) if record.signed.statement.epoch >= said.epoch => {
-                return Err(RegionRefusal::StaleEpoch { held: record.signed.statement.epoch, found: said.epoch });
+        let old = match &stored.record {
+            Some(record) if record.signed.statement == *statement => return Ok(record.changed),
+            Some(record) if record.signed.statement.epoch >= statement.epoch => {
+                return Err(RegionRefusal::StaleEpoch { held: record.signed.statement.epoch, found: statement.epoch });
             }
             record => record.as_ref().map(|record| record.changed),
         };
         let changed = self.touch(Topic::Record(region), old);
-        let held = self.regions.get_mut(&region).expect("it was there above");
-        held.record = Some(Numbered { signed: signed.clone(), changed });
+        let stored = self.regions.get_mut(&region).expect("the entry was looked up above");
+        stored.record = Some(Numbered { signed: signed.clone(), changed });
         Ok(changed)
     }
 
@@ -278,13 +279,13 @@ impl Directory {
         let mut voided = Vec::new();
         for (index, incarnation) in judged {
             let region = RegionId { node, index: *index };
-            let held = self.regions.get(&region).ok_or(RegionRefusal::UnknownRegion { region })?;
-            if held.state.up && held.state.incarnation == *incarnation && !voided.contains(&region) {
+            let stored = self.regions.get(&region).ok_or(RegionRefusal::UnknownRegion { region })?;
+            if stored.state.up && stored.state.incarnation == *incarnation && !voided.contains(&region) {
                 voided.push(region);
             }
         }
         for region in &voided {
-            self.new_life(*region, None);
+            self.begin_incarnation(*region, None);
         }
         Ok(voided)
     }
@@ -297,22 +298,22 @@ impl Directory {
     /// The regions of `node`.
     pub fn regions_of(&self, node: NodeId) -> impl Iterator<Item = Region<'_>> {
         let all = RegionId { node, index: RegionIndex(0) }..=RegionId { node, index: RegionIndex(u32::MAX) };
-        self.regions.range(all).map(|(_, held)| held.view())
+        self.regions.range(all).map(|(_, stored)| stored.view())
     }
 
-    /// The boot ids that registered those regions of `node` that are up.
+    /// The boot IDs that registered the live regions of `node`.
     pub fn boot_ids(&self, node: NodeId) -> impl Iterator<Item = u128> {
         let up = self.regions_of(node).filter(|region| region.state.up);
-        up.filter_map(|region| self.regions.get(&region.state.region)).map(|held| held.life)
+        up.filter_map(|region| self.regions.get(&region.state.region)).map(|stored| stored.boot_id)
     }
 
-    /// The region of this name.
+    /// The region with this ID.
     #[must_use]
     pub fn region(&self, region: RegionId) -> Option<Region<'_>> {
         self.regions.get(&region).map(RegionEntry::view)
     }
 
-    /// The command that declares `node` dead in the lives that it has now; none if none of its regions is up.
+    /// The command that declares the current incarnations of `node` dead; `None` if it has no live region.
     #[must_use]
     pub fn plan_death(&self, node: NodeId) -> Option<super::DirectoryCommand> {
         let up = self.regions_of(node).filter(|region| region.state.up);

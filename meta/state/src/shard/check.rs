@@ -1,4 +1,4 @@
-//! What always holds of a shard, and of each step that it takes.
+//! Invariant checks for shard states and transitions.
 
 use super::{
     CommitEntry, Committed, Mode, RegionState, Resolved, Shard, ValueRef,
@@ -14,14 +14,14 @@ use quarry_wire::{
 };
 use std::collections::BTreeMap;
 
-/// A span of an extent and who has it.
+/// The `(start, bytes)` spans of each extent.
 type Spans = BTreeMap<ExtentId, Vec<(u64, u64)>>;
 
 impl Shard {
-    /// Checks every invariant that a state can show. Recomputes every leaf: costly for a large state.
+    /// Checks the state invariants. Recomputes every Merkle leaf, which is expensive for a large state.
     ///
     /// # Errors
-    /// The first one that does not hold.
+    /// Returns the first violation.
     pub fn check(&self) -> Result<(), Violation> {
         self.check_space()?;
         self.check_slabs()?;
@@ -32,15 +32,18 @@ impl Shard {
         self.check_feed()
     }
 
-    /// *Fresh space* and *Nothing leaks*: the spans of an extent, free, granted, committed and resting, cover it exactly once.
+    /// *Fresh space* and *Nothing leaks*: free, granted, committed and quarantined spans cover each extent exactly
+    /// once.
     fn check_space(&self) -> Result<(), Violation> {
         let mut spans: Spans = BTreeMap::new();
         for (id, held) in &self.extents {
             let own = spans.entry(*id).or_default();
             own.extend(held.free.iter());
-            own.extend(held.resting.iter().map(|(start, rest)| (*start, rest.bytes)));
+            own.extend(held.quarantined.iter().map(|(start, range)| (*start, range.bytes)));
             let free: u64 = held.free.iter().map(|(_, bytes)| bytes).sum();
-            Violation::unless(free == held.free.total(), Invariant::NothingLeaks, || format!("{id}: sum of free"))?;
+            Violation::unless(free == held.free.total(), Invariant::NothingLeaks, || {
+                format!("{id}: the free total differs from its ranges")
+            })?;
         }
         for (id, slab) in &self.slabs {
             for (holder, slots) in slab.grant.holders.iter().zip(&slab.slots) {
@@ -85,7 +88,7 @@ impl Shard {
                 && slab.slots.iter().all(|slots| slots.len() == grant.slots.0 as usize)
                 && slab.fill <= grant.slots
                 && id.number <= self.sequence_last;
-            Violation::unless(shape, Invariant::FreshSpace, || format!("the shape of the slab of grant {id}"))?;
+            Violation::unless(shape, Invariant::FreshSpace, || format!("the slab of grant {id} is malformed"))?;
             let granted = slab.slots.iter().flatten().any(|slot| *slot == Slot::Granted);
             let ends = match slab.phase {
                 Phase::Open | Phase::Sealed => slab.expires_at > self.now,
@@ -99,7 +102,7 @@ impl Shard {
                 let live = slots.iter().any(|slot| *slot != Slot::Gone);
                 let known = self.regions.get(&holder.region);
                 let present = known.is_some_and(|region| region.incarnation == holder.incarnation);
-                Violation::unless(!live || present, Invariant::EpochsOnlyGrow, || {
+                Violation::unless(!live || present, Invariant::EpochsMonotonic, || {
                     format!("grant {id} has a live slot in {} of {}", holder.incarnation, holder.region)
                 })?;
             }
@@ -133,16 +136,16 @@ impl Shard {
             let fits = slab.zip(record).is_some_and(|(slab, record)| {
                 slab.grant.namespace == *namespace && record.key == *key && record.outcome() == Ok(Committed::Applied)
             });
-            Violation::unless(fits, Invariant::NoHalfTruth, || {
+            Violation::unless(fits, Invariant::NoPartialCopies, || {
                 format!("{key} is at {value:?}, which is not its record")
             })?;
             let home = key.shard(*namespace, self.settings.shards);
-            Violation::unless(home == self.id, Invariant::NoHalfTruth, || format!("{key} belongs to {home}"))?;
+            Violation::unless(home == self.id, Invariant::NoPartialCopies, || format!("{key} belongs to {home}"))?;
         }
         Ok(())
     }
 
-    /// *No half-truth*: every copy is a leaf of a signed batch of that node, and the leaf recomputes.
+    /// *No partial copies*: every copy matches a leaf of a batch signed by its holder.
     fn check_batches(&self) -> Result<(), Violation> {
         let mut live = BTreeMap::new();
         for (id, slab) in &self.slabs {
@@ -167,7 +170,7 @@ impl Shard {
                     let signer = held.map(|held| held.node);
                     Violation::unless(
                         expected.is_some() && found == expected && signer == Some(holder.region.node),
-                        Invariant::NoHalfTruth,
+                        Invariant::NoPartialCopies,
                         || format!("grant {id}, {slot} at {}: leaf {leaf} of {batch:?}", holder.region),
                     )?;
                 }
@@ -179,7 +182,9 @@ impl Shard {
                 format!("{id:?} counts {} live leaves of {counted}", batch.live)
             })?;
             let root = !batch.leaves.is_empty() && merkle::root(&batch.leaves) == batch.root;
-            Violation::unless(root && id.0 <= self.batch_last, Invariant::NoHalfTruth, || format!("root of {id:?}"))?;
+            Violation::unless(root && id.0 <= self.batch_last, Invariant::NoPartialCopies, || {
+                format!("root of {id:?}")
+            })?;
         }
         Ok(())
     }
@@ -201,7 +206,7 @@ impl Shard {
         })
     }
 
-    /// *Leases hold* and *Nothing leaks*: every pin ends, and nothing but pins keeps what is not current.
+    /// *Leases hold* and *Nothing leaks*: every pin expires, and only pins retain superseded values.
     fn check_pins(&self) -> Result<(), Violation> {
         let (pinned, owners) = self.pinned_of_state();
         let same = self.pinned == pinned && self.pin_owners == owners;
@@ -223,7 +228,7 @@ impl Shard {
                 let value = ValueRef::new(*id, slot);
                 let record = slab.records.get(&slot).is_some_and(|record| record.outcome() == Ok(Committed::Applied));
                 Violation::unless(record && self.is_pinned(value), Invariant::NothingLeaks, || {
-                    format!("grant {id}, {slot} is kept, but no pin is on it")
+                    format!("grant {id}, {slot} is retained without a pin")
                 })?;
             }
         }
@@ -237,45 +242,45 @@ impl Shard {
                 seen == Some(&held.lend)
                     && held.lend.0.generation == self.generation
                     && !self.returned.contains_key(id),
-                Invariant::EpochsOnlyGrow,
+                Invariant::EpochsMonotonic,
                 || format!("{id} is held under {}, the highest seen is {seen:?}", held.lend),
             )?;
         }
         for (id, lend) in &self.returned {
             let seen = self.lends_seen.get(id);
-            Violation::unless(seen == Some(lend), Invariant::EpochsOnlyGrow, || {
-                format!("{id} was given back under {lend}")
+            Violation::unless(seen == Some(lend), Invariant::EpochsMonotonic, || {
+                format!("{id} was returned under {lend}")
             })?;
         }
         Ok(())
     }
 
-    /// Checks every invariant that the step from `before` to this state can show.
+    /// Checks the invariants of the transition from `before` to this state.
     ///
     /// # Errors
-    /// The first one that does not hold.
+    /// Returns the first violation.
     pub fn check_step(&self, before: &Self) -> Result<(), Violation> {
-        let creeps = self.now >= before.now && self.horizon >= before.horizon && self.feed >= before.feed;
-        Violation::unless(creeps, Invariant::LogTimeOnlyCreeps, || format!("{} after {}", self.now, before.now))?;
+        let monotonic = self.now >= before.now && self.horizon >= before.horizon && self.feed >= before.feed;
+        Violation::unless(monotonic, Invariant::LogTimeMonotonic, || format!("{} after {}", self.now, before.now))?;
         let grows = self.generation >= before.generation
             && self.sequence_last >= before.sequence_last
             && self.batch_last >= before.batch_last
             && self.pin_last >= before.pin_last
             && before.lends_seen.iter().all(|(id, lend)| self.lends_seen.get(id) >= Some(lend))
             && before.regions.iter().all(|(id, old)| {
-                // A region of a node that is gone for good has no bytes any more.
+                // The regions of a retired node have length zero.
                 let is_as_long = |new: &RegionState| new.bytes == old.bytes || (new.bytes == 0 && !new.up);
                 self.regions.get(id).is_some_and(|new| new.incarnation >= old.incarnation && is_as_long(new))
             });
-        Violation::unless(grows, Invariant::EpochsOnlyGrow, || "a number went back".to_owned())?;
+        Violation::unless(grows, Invariant::EpochsMonotonic, || "a monotonic counter decreased".to_owned())?;
         self.check_outcomes_stay(before)?;
-        self.check_rests_stay(before)?;
+        self.check_quarantine_holds(before)?;
         self.check_pins_hold(before)?;
-        self.check_moves_keep(before)?;
-        self.check_freed_rests(before)
+        self.check_moves(before)?;
+        self.check_freed_is_quarantined(before)
     }
 
-    /// *Idempotent commits*: what was recorded stays as it was, until its grant is forgotten, which takes its time.
+    /// *Idempotent commits*: recorded outcomes stay unchanged for the whole retention period.
     fn check_outcomes_stay(&self, before: &Self) -> Result<(), Violation> {
         for (id, old) in &before.slabs {
             let kept_until = match old.phase {
@@ -301,42 +306,44 @@ impl Shard {
     /// Whether the contents of an extent are still those of `before`.
     fn is_same_memory(&self, before: &Self, extent: ExtentId) -> bool {
         let lend = |shard: &Self| shard.extents.get(&extent).map(|held| held.lend);
-        let life = |shard: &Self| shard.regions.get(&extent.region).map(|region| region.incarnation);
-        lend(self) == lend(before) && life(self) == life(before)
+        let incarnation = |shard: &Self| shard.regions.get(&extent.region).map(|region| region.incarnation);
+        lend(self) == lend(before) && incarnation(self) == incarnation(before)
     }
 
-    fn rests(&self, extent: ExtentId, start: u64, bytes: u64, until: LogTime) -> bool {
-        let held = self.extents.get(&extent).and_then(|held| held.resting.at_or_before(&start));
-        held.is_some_and(|(from, rest)| from + rest.bytes >= start + bytes && rest.until >= until)
+    fn is_quarantined(&self, extent: ExtentId, start: u64, bytes: u64, until: LogTime) -> bool {
+        let held = self.extents.get(&extent).and_then(|held| held.quarantined.at_or_before(&start));
+        held.is_some_and(|(from, range)| from + range.bytes >= start + bytes && range.until >= until)
     }
 
-    /// *Leases hold*: what rests goes on resting until its time has come.
-    fn check_rests_stay(&self, before: &Self) -> Result<(), Violation> {
+    /// *Leases hold*: no range leaves quarantine early.
+    fn check_quarantine_holds(&self, before: &Self) -> Result<(), Violation> {
         for (id, held) in &before.extents {
             if !self.extents.contains_key(id) {
-                let voided =
-                    self.generation > before.generation || held.resting.values().all(|rest| rest.until <= self.now);
-                Violation::unless(voided, Invariant::LeasesHold, || format!("{id} was dropped while it rested"))?;
+                let voided = self.generation > before.generation
+                    || held.quarantined.values().all(|range| range.until <= self.now);
+                Violation::unless(voided, Invariant::LeasesHold, || format!("{id} was dropped during quarantine"))?;
                 continue;
             }
             if !self.is_same_memory(before, *id) {
                 continue;
             }
-            for (start, rest) in held.resting.iter().filter(|(_, rest)| rest.until > self.now) {
-                Violation::unless(self.rests(*id, *start, rest.bytes, rest.until), Invariant::LeasesHold, || {
-                    format!("{id} at {start} should rest until {}, it is {}", rest.until, self.now)
-                })?;
+            for (start, range) in held.quarantined.iter().filter(|(_, range)| range.until > self.now) {
+                Violation::unless(
+                    self.is_quarantined(*id, *start, range.bytes, range.until),
+                    Invariant::LeasesHold,
+                    || format!("{id} at {start} should be quarantined until {}, log time is {}", range.until, self.now),
+                )?;
             }
         }
         Ok(())
     }
 
-    /// *Leases hold*: what is pinned stays where it is, and its pin never ends earlier than was said; a pin that is gone was released or is over.
+    /// *Leases hold*: while a pin exists, its copies stay in place and its expiry never moves earlier.
     fn check_pins_hold(&self, before: &Self) -> Result<(), Violation> {
         for (id, old) in &before.pins {
             let Some(new) = self.pins.get(id) else { continue };
             Violation::unless(new.end >= old.end && new.values == old.values, Invariant::LeasesHold, || {
-                format!("{id} until {} lasts until {} now", old.end, new.end)
+                format!("{id} changed: its expiry was {} and is now {}", old.end, new.end)
             })?;
             for value in &old.values {
                 let Some(slab) = before.slabs.get(&value.grant()) else { continue };
@@ -353,23 +360,23 @@ impl Shard {
         Ok(())
     }
 
-    /// *No half-truth*: a value whose place changed and not its version was moved: it is the same frame, has no copy less, and was under no pin.
-    fn check_moves_keep(&self, before: &Self) -> Result<(), Violation> {
+    /// *No partial copies*: a moved value (new slot, same version) keeps its frame and copy count, and is not pinned.
+    fn check_moves(&self, before: &Self) -> Result<(), Violation> {
         for (value, old) in &before.values {
             let Some(new) = self.values.get(value).filter(|new| *new != old) else { continue };
             let of = |shard: &Self, at: &ValueRef| shard.slabs.get(&at.grant()).map(|slab| slab.copies(at.slot));
             let (Some(was), Some(is)) = (before.resolved(*old), self.resolved(*new)) else { continue };
             let frame = |it: &Resolved| (it.version, it.kind, it.payload_bytes, it.payload_crc);
             let kept = frame(&was) == frame(&is) && of(self, new) >= of(before, old) && !self.is_pinned(*old);
-            Violation::unless(was.version != is.version || kept, Invariant::NoHalfTruth, || {
-                format!("{} went from {old:?} to {new:?} and is not what it was", value.1)
+            Violation::unless(was.version != is.version || kept, Invariant::NoPartialCopies, || {
+                format!("{} changed or was pinned while moving from {old:?} to {new:?}", value.1)
             })?;
         }
         Ok(())
     }
 
-    /// *Leases hold*: a copy that stopped being one, at whichever slot, rests past the horizon.
-    fn check_freed_rests(&self, before: &Self) -> Result<(), Violation> {
+    /// *Leases hold*: every freed copy is quarantined past the lease horizon.
+    fn check_freed_is_quarantined(&self, before: &Self) -> Result<(), Violation> {
         let until = self.now.max(before.horizon).after(self.settings.quarantine);
         for (id, slab) in &before.slabs {
             for (place, (holder, slots)) in slab.grant.holders.iter().zip(&slab.slots).enumerate() {
@@ -383,8 +390,8 @@ impl Shard {
                     }
                     let Some(Offset(start)) = slab.grant.offset(holder, slot) else { continue };
                     let bytes = u64::from(slab.grant.slot_size.0);
-                    Violation::unless(self.rests(extent, start, bytes, until), Invariant::LeasesHold, || {
-                        format!("grant {id}, {slot} at {} should rest until {until}", holder.region)
+                    Violation::unless(self.is_quarantined(extent, start, bytes, until), Invariant::LeasesHold, || {
+                        format!("grant {id}, {slot} at {} should be quarantined until {until}", holder.region)
                     })?;
                 }
             }

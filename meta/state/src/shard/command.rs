@@ -1,8 +1,8 @@
-//! What a shard is told, and what it answers; `refusal` has its reasons for turning something down. Outcomes are replicated: same entry, same outcome, on every replica.
+//! Shard commands and their outcomes; `refusal` has the errors. An entry has the same outcome on every replica.
 
 use super::{
     CommitRefusal, CopyRefusal, DeleteRefusal, DropRefusal, EvictRefusal, FeedRefusal, GrantRefusal, PinMiss,
-    PinRefusal, RenewRefusal, Resigned, SealRefusal,
+    PinRefusal, ReSignedBatch, RenewRefusal, SealRefusal,
 };
 use crate::{
     directory::FeedSlice,
@@ -25,268 +25,270 @@ use std::time::Duration;
 
 /// A command for a shard.
 ///
-/// Journaled copies and objects will be further variants, added at the end so that old entries keep their meaning.
+/// New variants (such as journaled copies and objects) go at the end, so that old entries keep their meaning.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ShardCommand {
-    /// Changes of the directory, as [`crate::Directory::feed_since`] gave them.
+    /// Applies directory changes from [`crate::Directory::feed_since`].
     ApplyFeed(FeedSlice),
-    /// A slab for a writer, on the holders that the leader proposes.
+    /// Grants a writer a slab on the proposed holders.
     Grant {
-        /// The proposing meta node: named as the signer.
+        /// The proposing meta node, recorded as the signer.
         meta: NodeId,
-        /// What the writer asked for.
+        /// The writer's request.
         asked: GrantRequest,
-        /// Where, at distinct nodes; the order is kept.
+        /// Slab locations on distinct nodes. The grant keeps their order.
         holders: Vec<Proposed>,
     },
-    /// Frames were written and attested: make them the current versions.
+    /// Makes written and attested frames the current versions of their keys.
     Publish(Publish),
-    /// The writer takes no slots at or above `fill` any more.
+    /// Declares that the writer will not use slots at or above `fill`.
     Seal {
         /// The grant.
         grant: GrantId,
         /// The fill mark.
         fill: SlotCount,
     },
-    /// Remove keys.
+    /// Removes keys.
     Delete {
-        /// Its name.
+        /// Request ID, for deduplication.
         request: RequestId,
         /// Namespace of the keys.
         namespace: NamespaceId,
         /// The keys, each removed or refused on its own.
         keys: Vec<DeleteKey>,
     },
-    /// Give an extent back to the directory, if all of it is free and rested.
+    /// Returns an extent to the directory if it is entirely free.
     DropExtent {
         /// The extent.
         extent: ExtentId,
-        /// The lending that is meant.
+        /// The lending to end.
         lend: LendNumber,
     },
-    /// Time passes; the horizon may be raised.
+    /// Advances log time and optionally raises the lease horizon.
     Tick {
         /// Promise that no lease ends after this log time.
         horizon: Option<LogTime>,
     },
-    /// Keep the current versions of keys where they are.
+    /// Pins the current versions of keys in place.
     Pin(PinRequest),
-    /// A pin is to last longer.
+    /// Extends a pin.
     Renew {
-        /// Its name.
+        /// Request ID, for deduplication.
         request: RequestId,
-        /// Whose pin it is.
+        /// The pin's owner.
         owner: WriterId,
         /// The pin.
         pin: PinId,
-        /// How long from the command's log time; a pin that lasts longer already goes on as it was.
+        /// New duration from the command's log time. Never shortens the pin.
         duration: Duration,
     },
-    /// The owner reads no more through a pin.
+    /// Releases a pin.
     Release {
-        /// Whose pin it is.
+        /// The pin's owner.
         owner: WriterId,
         /// The pin.
         pin: PinId,
     },
-    /// A slab for copies that their holders move within their own memory, at places that the leader proposes.
+    /// Grants a slab into which holders move copies within their own memory.
     GrantMove {
-        /// The proposing meta node: named as the signer.
+        /// The proposing meta node, recorded as the signer.
         meta: NodeId,
         /// The slab.
         asked: MoveRequest,
-        /// Where, at distinct nodes; the order is kept.
+        /// Slab locations on distinct nodes. The grant keeps their order.
         holders: Vec<Proposed>,
     },
-    /// A data node signed batches again, with its new key.
+    /// Replaces batch signatures after a data node rotates its key.
     Resign {
-        /// The node; the leader has checked that it is the one.
+        /// The signing node, authenticated by the leader.
         node: NodeId,
-        /// The batches; those that are gone are left out.
-        batches: Vec<Resigned>,
+        /// The new signatures. Batches that no longer exist are skipped.
+        batches: Vec<ReSignedBatch>,
     },
-    /// Slabs of class `cache` are to go whole, to make room.
+    /// Evicts whole slabs of class `cache`.
     Evict {
         /// The grants of the slabs, each evicted or refused on its own.
         victims: Vec<GrantId>,
     },
-    /// A holder looked at a copy of its own that a reader complained of.
+    /// Drops a copy that a reader reported, if its holder's check shows damage.
     DropCopy(CheckedCopy),
-    /// Somebody found no place for a slot at these nodes: the shard is to be lent an extent of each.
+    /// Records an allocation failure, so that the directory lends the shard an extent on each node.
     Want {
-        /// The nodes; those that the shard knows no region of are left out.
+        /// The nodes that lacked space. Nodes without a known region are ignored.
         nodes: Vec<NodeId>,
         /// Bytes of the slot.
         bytes: u64,
     },
 }
 
-/// What became of a [`ShardCommand`], variant by variant.
+/// The result of a [`ShardCommand`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ShardOutcome {
-    /// Of `ApplyFeed`: the position afterwards.
+    /// Result of `ApplyFeed`: the position afterwards.
     Feed(Result<FeedNumber, FeedRefusal>),
-    /// Of `Grant` and `GrantMove`: the grant, to be signed. A leader that did not propose it names itself as `meta` before it signs.
+    /// Result of `Grant` and `GrantMove`: the unsigned grant. A leader that did not propose it sets `meta` to itself
+    /// before signing.
     Grant(Result<Grant, GrantRefusal>),
-    /// Of `Publish`: one outcome per entry, in order.
+    /// Result of `Publish`: one outcome per entry, in order.
     Publish(Vec<CommitOutcome>),
-    /// Of `Seal`: the fill mark that holds, the first one told.
+    /// Result of `Seal`: the effective fill mark. The first seal wins.
     Seal(Result<SlotCount, SealRefusal>),
-    /// Of `Delete`: one outcome per key, in order.
+    /// Result of `Delete`: one outcome per key, in order.
     Delete(Result<Vec<Result<Deleted, DeleteRefusal>>, RequestRefusal>),
-    /// Of `DropExtent`: dropped now or before; it is in [`super::Shard::returned`] until the feed shows it.
+    /// Result of `DropExtent`, which is idempotent. The extent stays in [`super::Shard::returned`] until the feed
+    /// confirms the return.
     DropExtent(Result<(), DropRefusal>),
-    /// Of `Tick`: the horizon that holds.
+    /// Result of `Tick`.
     Tick {
-        /// The horizon.
+        /// The effective lease horizon.
         horizon: LogTime,
     },
-    /// Of `Pin`: the pin.
+    /// Result of `Pin`: the pin.
     Pin(Result<Pinned, PinRefusal>),
-    /// Of `Renew`: how it lasts now.
+    /// Result of `Renew`: the new term.
     Renew(Result<PinTerm, RenewRefusal>),
-    /// Of `Release`: whether there was such a pin of this owner; there is none now.
+    /// Result of `Release`.
     Release {
-        /// There was.
+        /// Whether the owner held the pin.
         held: bool,
     },
-    /// Of `Resign`: how many signatures took the place of others.
+    /// Result of `Resign`.
     Resign {
-        /// The count.
+        /// Number of signatures replaced.
         taken: u32,
     },
-    /// Of `Evict`: one outcome per victim, in order.
+    /// Result of `Evict`: one outcome per victim, in order.
     Evict(Vec<Result<Evicted, EvictRefusal>>),
-    /// Of `DropCopy`: the copy is one no more.
+    /// Result of `DropCopy`.
     DropCopy(Result<DroppedCopy, CopyRefusal>),
-    /// Of `Want`: it is noted until an extent of the node is lent.
+    /// Result of `Want`. The demand stays recorded until the shard has space on the node.
     Want,
 }
 
-/// What went with a slab.
+/// The effect of evicting a slab.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Evicted {
-    /// Values that are no more.
+    /// Number of values removed.
     pub values: u32,
-    /// Bytes that rest now, all copies counted.
+    /// Bytes quarantined, across all copies.
     pub bytes: u64,
 }
 
-/// A copy that its holder looked at, and what it found there.
+/// A holder's report after checking one of its copies.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CheckedCopy {
     /// Namespace of the key.
     pub namespace: NamespaceId,
     /// The key.
     pub key: Key,
-    /// The version that should lie there.
+    /// The expected version.
     pub version: Version,
-    /// In which region of the node that looked; the leader has checked that the caller is that node.
+    /// The copy's region. The leader has verified that it belongs to the caller.
     pub region: RegionId,
-    /// In which life of the region.
+    /// The region's incarnation.
     pub incarnation: Incarnation,
     /// Where the frame begins in the region.
     pub offset: Offset,
-    /// The header of the frame that lies there, whose payload has the CRC that it says; none if no whole frame lies there.
+    /// The header of the stored frame; `None` unless the frame is complete and its payload CRC matches.
     pub found: Option<FrameHeader>,
 }
 
-/// A damaged copy is one no more.
+/// The effect of dropping a damaged copy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct DroppedCopy {
-    /// Copies that the value has left; with none it is gone.
+    /// Remaining copies. At zero the value is removed.
     pub left: u8,
 }
 
-/// Which values are to be kept, for whom and how long.
+/// A request to pin values.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PinRequest {
-    /// Its name.
+    /// Request ID, for deduplication.
     pub request: RequestId,
-    /// Who will read.
+    /// The reading client.
     pub owner: WriterId,
     /// Namespace of the keys.
     pub namespace: NamespaceId,
     /// The keys, at most [`quarry_wire::limits::KEYS_PER_PIN_MAX`].
     pub keys: Vec<Key>,
-    /// How long from the command's log time; at most [`quarry_wire::limits::PIN_MAX`].
+    /// Duration from the command's log time; at most [`quarry_wire::limits::PIN_MAX`].
     pub duration: Duration,
 }
 
-/// What came of a [`PinRequest`].
+/// The result of a [`PinRequest`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Pinned {
-    /// The pin; none if no key had a value to keep.
+    /// The pin; `None` if no key had a value.
     pub pin: Option<PinId>,
     /// How long it lasts unless it is renewed or released.
     pub term: PinTerm,
-    /// The version kept of each key, in order.
+    /// The pinned version of each key, in order.
     pub keys: Vec<Result<Version, PinMiss>>,
 }
 
 /// How long a pin lasts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PinTerm {
-    /// Counted by the reader from sending its request: what was asked for.
+    /// The requested duration. The reader measures it from when it sent the request.
     pub duration: Duration,
-    /// In log time.
+    /// Expiry in log time.
     pub until: LogTime,
 }
 
-/// What a writer asks for.
+/// A writer's request for a slab.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct GrantRequest {
-    /// Its name.
+    /// Request ID, for deduplication.
     pub request: RequestId,
-    /// Who will write.
+    /// The writing client.
     pub writer: WriterId,
-    /// For which namespace.
+    /// The target namespace.
     pub namespace: NamespaceId,
     /// Bytes per slot, a multiple of 64, frame header included.
     pub slot_size: SlotSize,
     /// Slots of the slab.
     pub slots: SlotCount,
-    /// How long; at most [`quarry_wire::limits::GRANT_TTL_MAX`].
+    /// Lifetime of the grant; at most [`quarry_wire::limits::GRANT_TTL_MAX`].
     pub ttl: Duration,
 }
 
-/// A slab for values that are moved. It is no request that may come again: what is not used ends by its TTL.
+/// A request for a slab to move values into. It needs no deduplication: an unused grant simply expires.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct MoveRequest {
-    /// Of which namespace the values are.
+    /// Namespace of the values.
     pub namespace: NamespaceId,
     /// Bytes per slot, as for a [`GrantRequest`].
     pub slot_size: SlotSize,
     /// Slots of the slab.
     pub slots: SlotCount,
-    /// How long; at most [`quarry_wire::limits::GRANT_TTL_MAX`].
+    /// Lifetime of the grant; at most [`quarry_wire::limits::GRANT_TTL_MAX`].
     pub ttl: Duration,
 }
 
-/// A place for a slab that the leader proposes.
+/// A slab location proposed by the leader.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct Proposed {
-    /// In which extent.
+    /// The containing extent.
     pub extent: ExtentId,
     /// Where slot 0 begins, counted from the start of the region.
     pub base: Offset,
 }
 
-/// Frames that were written under one grant, with the holders' statements about them.
+/// Frames written under one grant, with their holders' attestations.
 ///
-/// The leader has checked the signatures before it proposes ([`super::Shard::attested_batch`] gives the statement to check); apply rebuilds
-/// the leaves and keeps them with the signature.
+/// The leader verifies the signatures against [`super::Shard::attested_batch`] before proposing. Apply rebuilds the
+/// leaves and stores them with the signature.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Publish {
     /// The grant.
     pub grant: GrantId,
-    /// One per frame, in the order in which the holders made their trees.
+    /// One entry per frame, in the leaf order of the holders' Merkle trees.
     pub entries: Vec<CommitEntry>,
     /// One per holder that confirmed.
     pub attested: Vec<Attested>,
 }
 
-/// "Slot i now holds (key, version)".
+/// States that a slot holds a version of a key.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CommitEntry {
     /// The slot.
@@ -295,38 +297,39 @@ pub struct CommitEntry {
     pub key: Key,
     /// Its new version.
     pub version: Version,
-    /// What the frame carries.
+    /// The frame kind.
     pub kind: FrameKind,
     /// Bytes of payload.
     pub payload_bytes: u64,
     /// CRC-32C of the payload.
     pub payload_crc: u32,
-    /// What must be true of the key.
+    /// The commit's precondition.
     pub mode: Mode,
 }
 
-/// What must be true of a key for a commit to take effect.
+/// The precondition of a commit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Mode {
-    /// It has no value.
+    /// The key has no value.
     Create,
-    /// It has none, or one of a lower version.
+    /// The key has no value, or a lower version.
     Replace,
-    /// Its current version is exactly this one (none: it has no value), and lower than the new one.
+    /// The key's version equals `expected` and is lower than the new one.
     Compare {
-        /// The version that is expected.
+        /// The expected version; `None` expects no value.
         expected: Option<Version>,
     },
-    /// Its current value is this very frame at that place, and no pin is on it: only under a grant for moves, which takes no other mode.
+    /// The key's current value is this frame, stored at `from` and not pinned. Move grants accept only this mode, and
+    /// other grants refuse it.
     Move {
-        /// Where the value is written down until now.
-        from: ValuePlace,
+        /// The source slot.
+        from: SlotRef,
     },
 }
 
-/// Where a value is written down: a slot of a grant.
+/// Identifies one slot of a grant.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
-pub struct ValuePlace {
+pub struct SlotRef {
     /// The grant.
     pub grant: GrantId,
     /// The slot of its slab.
@@ -338,7 +341,7 @@ pub struct ValuePlace {
 pub struct Attested {
     /// The holder.
     pub node: NodeId,
-    /// Over which entries its tree was made.
+    /// The entries that the signature covers.
     pub covers: Covers,
     /// Generation in which it was signed.
     pub generation: Generation,
@@ -353,7 +356,7 @@ pub struct Attested {
 pub enum Covers {
     /// All, in order.
     All,
-    /// These, by ascending index: the holder refused the others.
+    /// Only these entries, by ascending index. The holder refused the others.
     Only(Vec<u32>),
 }
 
@@ -362,25 +365,25 @@ pub enum Covers {
 pub struct DeleteKey {
     /// The key.
     pub key: Key,
-    /// Only if this is its current version; none: whatever it is.
+    /// If set, the key is removed only at this version.
     pub expected: Option<Version>,
 }
 
 /// A key was removed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Deleted {
-    /// The version that it had.
+    /// The removed version.
     pub version: Version,
 }
 
-/// What became of one entry of a [`Publish`].
+/// The result of one entry of a [`Publish`].
 pub type CommitOutcome = Result<Committed, CommitRefusal>;
 
-/// A commit that holds.
+/// A successful commit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Committed {
     /// This slot became the key's current version.
     Applied,
-    /// The key already had this very version, committed under another slot; this slot is given back.
+    /// The key already had this version in another slot, so this slot is released.
     AlreadyCurrent,
 }

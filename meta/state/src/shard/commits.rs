@@ -1,11 +1,13 @@
 //! Commits: which slot is a key's current version.
 //!
-//! The leader checked the holders' signatures; here each holder's leaves are rebuilt from the entries and the grant, and kept with the
-//! signature while a slot is committed under it, so that every resolve can prove what it says. Keeps *No half-truth* (a slot becomes readable
-//! only with a leaf of a signed batch, of a holder that is in the life in which it signed and to which the slot is still granted) and
-//! *Idempotent commits* (what was recorded for a (grant, slot) is answered before anything else is looked at).
+//! The leader has verified the holders' signatures. Apply rebuilds each holder's leaves from the entries and the grant,
+//! and stores them with the signature while any copy refers to them, so that every resolve carries a proof.
 //!
-//! Journaled copies will join here, with attestations that say so.
+//! - *No partial copies*: a slot becomes readable only with a leaf of a signed batch. The holder must still be in the
+//!   incarnation that signed, and the slot must still be granted there.
+//! - *Idempotent commits*: the recorded outcome of a (grant, slot) takes precedence over all other checks.
+//!
+//! Journaled copies are planned to commit here too, with their own kind of attestation.
 
 use super::{
     Attested, CommitEntry, CommitOutcome, CommitRefusal, Committed, Covers, Mode, Publish, Shard, ValueRef,
@@ -25,11 +27,11 @@ use quarry_wire::{
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeSet, sync::Arc};
 
-/// Names a signed batch in its shard; never used again. The same in all replicas.
+/// Identifies a signed batch within its shard. Equal on all replicas and never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct BatchRef(pub u64);
 
-/// A holder's signature with what was signed.
+/// A holder's signature and the Merkle tree that it covers.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct Batch {
     pub(super) node: NodeId,
@@ -38,11 +40,11 @@ pub(super) struct Batch {
     pub(super) signature: Signature,
     pub(super) root: Hash,
     pub(super) leaves: Arc<[Hash]>,
-    /// Copies under it; the batch goes with the last one.
+    /// Reference count of copies. The batch is removed at zero.
     pub(super) live: u32,
 }
 
-/// What `holder` says of `entry` under `grant`; none if the slab has no such slot.
+/// The attestation of `holder` for `entry`; `None` if the slot is out of range.
 pub(super) fn attestation(grant: &Grant, holder: &GrantHolder, entry: &CommitEntry) -> Option<Attestation> {
     Some(Attestation {
         namespace: grant.namespace,
@@ -60,8 +62,8 @@ pub(super) fn attestation(grant: &Grant, holder: &GrantHolder, entry: &CommitEnt
     })
 }
 
-/// The leaves of the tree that `holder` makes of the `entries` that it covers, with the index of each leaf's entry. None if it covers nothing,
-/// too much, an entry twice or out of order, or a slot that the slab does not have.
+/// The Merkle leaves of `holder` for the covered `entries`, each with its entry index. Returns `None` if `covers` is
+/// empty, too long or not strictly ascending, or if an index or slot is out of range.
 #[must_use]
 pub fn leaves(
     grant: &Grant,
@@ -80,7 +82,7 @@ pub fn leaves(
     indexes.into_iter().map(leaf).collect()
 }
 
-/// A holder's batch, taken in for one Publish.
+/// A holder's batch, accepted for the duration of one Publish.
 struct Offer {
     holder: usize,
     batch: BatchRef,
@@ -89,8 +91,8 @@ struct Offer {
 }
 
 impl Shard {
-    /// The statement that the holder must have signed for `attested` to be true of `entries`: the leader checks its signature before it
-    /// proposes. None if the grant is not known, the node is no holder of it, or what it covers cannot be.
+    /// The statement that `attested` must sign, which the leader verifies before proposing. Returns `None` if the grant
+    /// is unknown, the node is not its holder, or the coverage is invalid.
     #[must_use]
     pub fn attested_batch(
         &self,
@@ -122,8 +124,8 @@ impl Shard {
         outcomes
     }
 
-    /// Takes in the batches that count: each of a holder, once, whose region is in the life for which it was granted. Each is held by its offer
-    /// until the Publish is done: a later entry may replace what an earlier one committed.
+    /// Accepts at most one batch per holder that is still in its granted incarnation. Each offer holds a reference to
+    /// its batch until the Publish ends, because a later entry may replace an earlier entry's commit.
     fn take_offers(&mut self, id: Ordinal, publish: &Publish) -> Vec<Offer> {
         let mut offers = Vec::new();
         let mut nodes = BTreeSet::new();
@@ -150,8 +152,8 @@ impl Shard {
         offers
     }
 
-    /// Whether the holder's region is up, in the life that the grant names. The first of two guards: a new life also takes the slots away, so
-    /// that removing one of them alone lets no late attestation in.
+    /// Whether the holder's region is up and in the granted incarnation. This guard against late attestations is
+    /// deliberately redundant: a new incarnation also releases the slots.
     pub(super) fn is_present(&self, holder: &GrantHolder) -> bool {
         self.regions.get(&holder.region).is_some_and(|region| region.up && region.incarnation == holder.incarnation)
     }
@@ -169,32 +171,38 @@ impl Shard {
             self.join(id, index, entry, offers);
             return outcome;
         }
-        let counting = self.counting(id, index, entry.slot, offers);
-        let outcome = self.judge(id, entry, counting.len());
-        let slab = self.slabs.get_mut(&id).expect("it was there above");
+        let valid_copies = self.valid_copies(id, index, entry.slot, offers);
+        let outcome = self.validate_commit(id, entry, valid_copies.len());
+        let slab = self.slabs.get_mut(&id).expect("the entry was looked up above");
         slab.records.insert(Record::of(entry, outcome));
         if outcome == Ok(Committed::Applied) {
             let value = (slab.grant.namespace, entry.key.clone());
             if let Some(old) = self.values.insert(value, ValueRef::new(id, entry.slot)) {
                 self.retire(old);
             }
-            self.make_copies(id, entry.slot, &counting);
+            self.make_copies(id, entry.slot, &valid_copies);
         } else {
-            // The slot was posted to, so it is never used for another frame of this grant.
-            self.rest_slot(id, entry.slot);
+            // The slot has been written, so this grant never reuses it for another frame.
+            self.quarantine_slot(id, entry.slot);
         }
         outcome
     }
 
-    /// The holders of whose batch this entry is a leaf and to whom the slot is still granted.
-    fn counting(&self, id: Ordinal, index: usize, slot: SlotIndex, offers: &[Offer]) -> Vec<(usize, BatchRef, u32)> {
+    /// The holders that attested this entry and at which the slot is still granted.
+    fn valid_copies(
+        &self,
+        id: Ordinal,
+        index: usize,
+        slot: SlotIndex,
+        offers: &[Offer],
+    ) -> Vec<(usize, BatchRef, u32)> {
         let slab = &self.slabs[&id];
         let granted = |offer: &&Offer| slab.slot(offer.holder, slot) == Some(Slot::Granted);
         let leaf = |offer: &Offer| offer.leaf_of[index].map(|leaf| (offer.holder, offer.batch, leaf));
         offers.iter().filter(granted).filter_map(leaf).collect()
     }
 
-    fn judge(&self, id: Ordinal, entry: &CommitEntry, counting: usize) -> CommitOutcome {
+    fn validate_commit(&self, id: Ordinal, entry: &CommitEntry, valid_copies: usize) -> CommitOutcome {
         let slab = &self.slabs[&id];
         let grant = &slab.grant;
         if matches!(slab.phase, Phase::Expired { .. }) {
@@ -213,7 +221,9 @@ impl Shard {
             return Err(CommitRefusal::TooLarge { limit, found });
         }
         match (grant.purpose, entry.mode) {
-            (Purpose::Move, Mode::Move { from }) => return self.judge_move(grant.namespace, entry, from, counting),
+            (Purpose::Move, Mode::Move { from }) => {
+                return self.validate_move(grant.namespace, entry, from, valid_copies);
+            }
             (Purpose::Move, _) | (_, Mode::Move { .. }) => return Err(CommitRefusal::Purpose),
             (Purpose::Write | Purpose::Load | Purpose::Repair, _) => {}
         }
@@ -222,8 +232,8 @@ impl Shard {
             return Ok(Committed::AlreadyCurrent);
         }
         let needed = grant.least.max(1);
-        if counting < usize::from(needed) {
-            let attested = u8::try_from(counting).unwrap_or(u8::MAX);
+        if valid_copies < usize::from(needed) {
+            let attested = u8::try_from(valid_copies).unwrap_or(u8::MAX);
             return Err(CommitRefusal::NotEnoughHolders { needed, attested });
         }
         match (entry.mode, current) {
@@ -236,42 +246,42 @@ impl Shard {
         }
     }
 
-    /// A further copy of what was committed joins, if it is still current and the slot is still granted there. Two guards again: a value that
-    /// is replaced or deleted puts every copy of its slot to rest.
+    /// Adds late copies to a committed value if it is still current and the slot is still granted at their holders. The
+    /// two checks are deliberately redundant: replacing or deleting a value quarantines its slot at every holder.
     fn join(&mut self, id: Ordinal, index: usize, entry: &CommitEntry, offers: &[Offer]) {
         let namespace = self.slabs[&id].grant.namespace;
         let here = ValueRef::new(id, entry.slot);
         if self.values.get(&(namespace, entry.key.clone())) == Some(&here) {
-            let counting = self.counting(id, index, entry.slot, offers);
-            self.make_copies(id, entry.slot, &counting);
+            let valid_copies = self.valid_copies(id, index, entry.slot, offers);
+            self.make_copies(id, entry.slot, &valid_copies);
         }
     }
 
-    fn make_copies(&mut self, id: Ordinal, slot: SlotIndex, counting: &[(usize, BatchRef, u32)]) {
-        for (holder, batch, leaf) in counting.iter().copied() {
-            let slab = self.slabs.get_mut(&id).expect("a slot is committed in a slab that is there");
+    fn make_copies(&mut self, id: Ordinal, slot: SlotIndex, valid_copies: &[(usize, BatchRef, u32)]) {
+        for (holder, batch, leaf) in valid_copies.iter().copied() {
+            let slab = self.slabs.get_mut(&id).expect("the committed slot's slab exists");
             let place = &mut slab.slots[holder][slot.0 as usize];
             let was = std::mem::replace(place, Slot::Committed { batch, leaf });
             assert!(was == Slot::Granted, "only a granted slot takes a value");
             let region = slab.grant.holders[holder].region;
             self.unused.remove(region, slab.grant.namespace, slab.grant.slot_size.0.into());
-            self.batches.get_mut(&batch).expect("an offer's batch was taken in").live += 1;
+            self.batches.get_mut(&batch).expect("the offer holds a reference to its batch").live += 1;
         }
     }
 
-    /// The value at `old` is not current any more.
+    /// Releases the slot of a value that is no longer current.
     pub(super) fn retire(&mut self, old: ValueRef) {
-        self.rest_slot(old.grant(), old.slot);
+        self.quarantine_slot(old.grant(), old.slot);
         self.settle(old.grant());
     }
 
-    /// After slots left a slab: its grant may be done, or the slab empty.
+    /// Closes the grant or removes the slab if releasing slots has made that possible.
     pub(super) fn settle(&mut self, id: Ordinal) {
         self.close_if_done(id);
         self.drop_if_empty(id);
     }
 
-    /// A slot that was committed under `batch` left, or its Publish is done.
+    /// Drops one reference to `batch`, and removes the batch with the last one.
     pub(super) fn release_leaf(&mut self, batch: BatchRef) {
         let held = self.batches.get_mut(&batch).expect("a committed slot or an offer keeps its batch");
         held.live -= 1;

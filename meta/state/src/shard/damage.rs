@@ -1,49 +1,50 @@
-//! Damage: a holder looked at a copy of its own that a reader complained of, and says what lies there.
+//! Removal of damaged copies. After a reader's report, the holder checks its copy and sends the header that it found.
 //!
-//! Only the shard knows what should lie there, so it compares: the copy goes if the frame that its holder found is not the one that was
-//! committed, and stays whatever anybody complains of if it is. A copy that goes rests like any other, and its slot is no longer granted to the
-//! holder, so nothing that it stated earlier about this (grant, slot) counts any more, also if it is still on its way (*No half-truth*). With
-//! its last copy a value is gone. While a pin is on a value its readers know its places, and the memory may not be used again (*Leases hold*), so
-//! its copies stay; whoever reads a damaged one afterwards complains again.
+//! Only the shard knows the committed frame, so it compares the two and drops the copy only if they differ. The slot is
+//! quarantined and no longer granted, which invalidates the holder's earlier attestations for it, including those in
+//! flight (*No partial copies*). Dropping the last copy removes the value.
+//!
+//! A pinned value keeps its copies, because readers still hold their addresses (*Leases hold*). A later reader reports
+//! the damage again.
 
 use super::{
     CheckedCopy, CopyRefusal, DroppedCopy, Shard,
-    grants::{Leave, Slot},
+    grants::{Slot, SlotRelease},
 };
 use quarry_wire::frame::FrameHeader;
 
 impl Shard {
-    /// Whether the copy that was looked at is a damaged copy of the key's current version, and what of it is to go.
+    /// Checks that the report describes a damaged copy of the key's current version.
     ///
     /// # Errors
-    /// [`CopyRefusal`]: nothing is to go.
-    pub fn check_copy(&self, asked: &CheckedCopy) -> Result<(), CopyRefusal> {
-        self.damaged(asked).map(drop)
+    /// [`CopyRefusal`] if no copy should be dropped.
+    pub fn check_copy(&self, report: &CheckedCopy) -> Result<(), CopyRefusal> {
+        self.damaged(report).map(drop)
     }
 
-    fn damaged(&self, asked: &CheckedCopy) -> Result<(super::ValueRef, usize), CopyRefusal> {
-        let value = self.values.get(&(asked.namespace, asked.key.clone())).ok_or(CopyRefusal::NotCurrent)?;
+    fn damaged(&self, report: &CheckedCopy) -> Result<(super::ValueRef, usize), CopyRefusal> {
+        let value = self.values.get(&(report.namespace, report.key.clone())).ok_or(CopyRefusal::NotCurrent)?;
         let slab = &self.slabs[&value.grant()];
         let record = &slab.records[&value.slot];
-        if record.version != asked.version {
+        if record.version != report.version {
             return Err(CopyRefusal::NotCurrent);
         }
         let place = slab.grant.holders.iter().position(|holder| {
-            holder.region == asked.region
-                && holder.incarnation == asked.incarnation
-                && slab.grant.offset(holder, value.slot) == Some(asked.offset)
+            holder.region == report.region
+                && holder.incarnation == report.incarnation
+                && slab.grant.offset(holder, value.slot) == Some(report.offset)
         });
         let is_committed = |place: &usize| matches!(slab.slot(*place, value.slot), Some(Slot::Committed { .. }));
         let place = place.filter(is_committed).ok_or(CopyRefusal::NotThere)?;
         let committed = FrameHeader {
-            namespace: asked.namespace,
+            namespace: report.namespace,
             key: record.key.clone(),
             version: record.version,
             kind: record.kind,
             payload_bytes: record.payload_bytes,
             payload_crc: record.payload_crc,
         };
-        let is_intact = asked.found.as_ref() == Some(&committed);
+        let is_intact = report.found.as_ref() == Some(&committed);
         match (is_intact, self.is_pinned(*value)) {
             (true, _) => Err(CopyRefusal::Intact),
             (false, true) => Err(CopyRefusal::Pinned),
@@ -51,10 +52,10 @@ impl Shard {
         }
     }
 
-    pub(super) fn drop_copy(&mut self, asked: &CheckedCopy) -> Result<DroppedCopy, CopyRefusal> {
-        let (value, place) = self.damaged(asked)?;
-        let until = self.rest_until(&self.slabs[&value.grant()]);
-        self.leave(value.grant(), place, value.slot, Leave::Rest(until));
+    pub(super) fn drop_copy(&mut self, report: &CheckedCopy) -> Result<DroppedCopy, CopyRefusal> {
+        let (value, place) = self.damaged(report)?;
+        let until = self.quarantine_until(&self.slabs[&value.grant()]);
+        self.release_slot(value.grant(), place, value.slot, SlotRelease::Quarantine(until));
         let left = self.slabs[&value.grant()].copies(value.slot);
         self.drop_value_without_copy(value.grant(), value.slot);
         self.settle(value.grant());

@@ -1,5 +1,6 @@
-//! Deletes: a key stops having a value. Its copies rest; the key may be created again at once.
-//! Tombstones of values that are written back to an origin will be kept here.
+//! Deletes. A deleted key's copies are quarantined, and the key can be created again immediately.
+//!
+//! Tombstones for write-back to an origin are planned for this module.
 
 use super::{DeleteKey, DeleteRefusal, Deleted, RequestOutcome, Shard};
 use crate::requests::{RequestId, RequestRefusal};
@@ -12,7 +13,7 @@ impl Shard {
         namespace: NamespaceId,
         keys: &[DeleteKey],
     ) -> Result<Vec<Result<Deleted, DeleteRefusal>>, RequestRefusal> {
-        match self.requests.look(self.now, self.settings.outcome_kept, request)? {
+        match self.requests.lookup(self.now, self.settings.outcome_kept, request)? {
             Some(RequestOutcome::Delete(outcomes)) => return Ok(outcomes.clone()),
             Some(RequestOutcome::Grant(_) | RequestOutcome::Pin(_) | RequestOutcome::Renew(_)) => {
                 return Err(RequestRefusal::Taken);
@@ -24,16 +25,16 @@ impl Shard {
         Ok(outcomes)
     }
 
-    fn delete_one(&mut self, namespace: NamespaceId, asked: &DeleteKey) -> Result<Deleted, DeleteRefusal> {
-        let shard = asked.key.shard(namespace, self.settings.shards);
+    fn delete_one(&mut self, namespace: NamespaceId, target: &DeleteKey) -> Result<Deleted, DeleteRefusal> {
+        let shard = target.key.shard(namespace, self.settings.shards);
         if shard != self.id {
             return Err(DeleteRefusal::WrongShard { expected: shard, found: self.id });
         }
-        let version = self.version(namespace, &asked.key).ok_or(DeleteRefusal::NotFound)?;
-        if let Some(expected) = asked.expected.filter(|expected| *expected != version) {
+        let version = self.version(namespace, &target.key).ok_or(DeleteRefusal::NotFound)?;
+        if let Some(expected) = target.expected.filter(|expected| *expected != version) {
             return Err(DeleteRefusal::CompareFailed { expected, current: version });
         }
-        let old = self.values.remove(&(namespace, asked.key.clone())).ok_or(DeleteRefusal::NotFound)?;
+        let old = self.values.remove(&(namespace, target.key.clone())).ok_or(DeleteRefusal::NotFound)?;
         self.retire(old);
         Ok(Deleted { version })
     }

@@ -1,13 +1,13 @@
-//! Eviction: slabs of class `cache` go whole to make room.
+//! Eviction of whole slabs of class `cache`.
 //!
-//! The leader proposes victims ([`Shard::victims`]); here each is validated on its own: it is a slab of class `cache`, its writer can commit
-//! nothing of it any more, no pin is on a value of it, and something of it is left. Then its values vanish at once and every slot rests like any
-//! other that may have been read (*Leases hold*), neighbours as one span, so that what comes back is large (*Fresh space*). Outcomes stay where
-//! they are as long as those of replaced values: a commit asked for again has the outcome that it had (*Idempotent commits*).
+//! The leader proposes victims ([`Shard::victims`]) and apply validates each one: it must have class `cache`, an ended
+//! grant, no pinned value and at least one copy. Its values are removed immediately and its slots are quarantined
+//! (*Leases hold*). Adjacent slots form one span, so the freed ranges are large (*Fresh space*). Outcomes are retained
+//! as for replaced values, so a retried commit gets its original outcome (*Idempotent commits*).
 
 use super::{
     EvictRefusal, Evicted, Shard, ValueRef,
-    grants::{Leave, Slab, Slot},
+    grants::{Slab, Slot, SlotRelease},
 };
 use quarry_wire::{
     grant::Class,
@@ -34,7 +34,7 @@ impl Shard {
         if !slab.has_copies() {
             return Err(EvictRefusal::Empty { grant });
         }
-        let until = self.rest_until(slab);
+        let until = self.quarantine_until(slab);
         let values: Vec<_> = slab.values().map(|(_, record)| (slab.grant.namespace, record.key.clone())).collect();
         let runs: Vec<_> = (0..slab.slots.len()).map(|holder| (holder, slab.runs_of_copies(holder))).collect();
         let mut evicted = Evicted { values: u32::try_from(values.len()).unwrap_or(u32::MAX), bytes: 0 };
@@ -46,14 +46,14 @@ impl Shard {
             for run in runs {
                 let slot_size = u64::from(self.slabs[&grant.sequence].grant.slot_size.0);
                 evicted.bytes += slot_size * run.len() as u64;
-                self.leave_together(grant.sequence, holder, &run, Leave::Rest(until));
+                self.release_run(grant.sequence, holder, &run, SlotRelease::Quarantine(until));
             }
         }
         self.drop_if_empty(grant.sequence);
         Ok(evicted)
     }
 
-    /// Whether a pin is on a value that is written down in this slab.
+    /// Whether any value in this slab is pinned.
     pub(super) fn has_pinned_values(&self, id: Ordinal) -> bool {
         let of = |slot| ValueRef::new(id, SlotIndex(slot));
         self.pinned.range(of(0)..=of(u32::MAX)).next().is_some()
@@ -61,7 +61,7 @@ impl Shard {
 }
 
 impl Slab {
-    /// The values that are current with a copy here, by slot.
+    /// The current values in this slab, in slot order.
     pub(super) fn values(&self) -> impl Iterator<Item = (SlotIndex, &super::records::Record)> {
         let committed = |slot: SlotIndex| {
             self.slots.iter().any(|slots| matches!(slots.get(slot.0 as usize), Some(Slot::Committed { .. })))
@@ -69,7 +69,7 @@ impl Slab {
         self.records.iter().filter(move |(slot, _)| committed(*slot))
     }
 
-    /// Neighbouring slots of one holder that are copies.
+    /// The runs of adjacent slots that hold copies at `holder`.
     pub(super) fn runs_of_copies(&self, holder: usize) -> Vec<Vec<u32>> {
         let copies: Vec<u32> =
             (0..).zip(&self.slots[holder]).filter(|(_, slot)| slot.is_copy()).map(|(slot, _)| slot).collect();

@@ -1,18 +1,19 @@
-//! Extents and the feed: what this shard may use, as the directory says.
-//! Keeps *Epochs only grow* (a lending is taken only above the highest number ever seen for its extent, a region only in a later life) and
-//! *Nothing leaks* (an extent is given back only when all of it is free and rested, and is named in [`Shard::returned`] until the feed shows
-//! that the directory has it).
-//! When an extent is wanted and given back is planned in [`crate::lending`].
+//! Applies the directory's feed and tracks the shard's extents. [`crate::lending`] plans lendings and returns.
+//!
+//! - *Epochs are monotonic*: a lend number must exceed every earlier one for its extent, and a region's incarnation
+//!   never decreases.
+//! - *Nothing leaks*: only an entirely free extent is returned, and it stays in [`Shard::returned`] until the feed
+//!   confirms the return.
 
 use super::{
     DropRefusal, FeedRefusal, Shard,
-    grants::{Leave, Row, Slab, Slot},
+    grants::{Row, Slab, Slot, SlotRelease},
     quarantine::Deadline,
     space::Extent,
 };
 use crate::{
     directory::{FeedChange, FeedSlice, Labels, RegionState, Standing},
-    lending::{Held, Holdings},
+    lending::{NodeMemory, ShardMemory},
 };
 use quarry_wire::{
     grant::Grant,
@@ -39,7 +40,7 @@ impl Shard {
         for entry in slice.entries {
             if entry.number > self.feed {
                 self.feed = entry.number;
-                // What an older generation says of memory is void.
+                // Changes from an older generation describe memory that is no longer valid.
                 if entry.number.0.generation >= self.generation {
                     self.follow(entry.number.0.generation, entry.change);
                 }
@@ -89,9 +90,9 @@ impl Shard {
         }
     }
 
-    /// The feed shows that the lending which we gave back is over: it is unlent, or lent anew.
+    /// Completes a pending return once the feed shows the extent as unlent or lent again.
     fn follow_return(&mut self, extent: ExtentId, lend: LendNumber) {
-        if self.returned.get(&extent).is_some_and(|given_back| *given_back <= lend) {
+        if self.returned.get(&extent).is_some_and(|returned| *returned <= lend) {
             self.returned.remove(&extent);
         }
     }
@@ -101,15 +102,16 @@ impl Shard {
         if held.is_some_and(|held| state.incarnation < held.incarnation) {
             return;
         }
-        let same_life = held.is_some_and(|held| held.incarnation == state.incarnation);
+        let same_incarnation = held.is_some_and(|held| held.incarnation == state.incarnation);
         self.regions.insert(state.region, state);
-        if !same_life {
+        if !same_incarnation {
             let own = self.extents.keys().filter(|extent| extent.region == state.region).copied().collect();
             self.void(&own);
         }
     }
 
-    /// The node is gone for good. Its death may have been passed over in the feed, so its memory is void now. The lend numbers and lives seen stay.
+    /// Invalidates a retired node's memory, because the feed may have skipped its death. Keeps the lend numbers and
+    /// incarnations seen so far.
     fn follow_retirement(&mut self, node: NodeId) {
         let own: BTreeSet<ExtentId> =
             self.extents.keys().filter(|extent| extent.region.node == node).copied().collect();
@@ -118,7 +120,7 @@ impl Shard {
         self.returned.retain(|extent, _| extent.region.node != node);
         for region in self.regions.values_mut().filter(|region| region.region.node == node) {
             region.up = false;
-            // Nobody waits for its memory to come back.
+            // A zero length stops the planner from waiting for this memory.
             region.bytes = 0;
         }
         self.drained.remove(&node);
@@ -126,7 +128,7 @@ impl Shard {
         self.wants.remove(&node);
     }
 
-    /// All memory is void: extents, slots, grants and copies go. Requests stay, for they say only what was done.
+    /// Invalidates all extents, slots, grants and copies. Keeps request outcomes, which only record history.
     fn begin_generation(&mut self, generation: Generation) {
         self.generation = generation;
         self.drop_pins();
@@ -140,13 +142,13 @@ impl Shard {
         }
     }
 
-    /// The contents of these extents are gone: every slot in them is free at once, and keys without another copy vanish.
+    /// Discards the contents of `extents`: frees their slots immediately and removes keys that have no other copy.
     fn void(&mut self, extents: &BTreeSet<ExtentId>) {
         let mut touched = BTreeSet::new();
         let mut leaving: Vec<(Ordinal, usize)> = Vec::new();
         for (id, slab) in &self.slabs {
             for (holder, at) in slab.grant.holders.iter().enumerate() {
-                // An extent is held under one lending at a time, so live slots of it are of that lending.
+                // An extent has one lending at a time, so its live slots need no lend number check.
                 if extents.contains(&Slab::extent(at)) && slab.slots[holder].iter().any(|slot| *slot != Slot::Gone) {
                     leaving.push((*id, holder));
                 }
@@ -156,7 +158,7 @@ impl Shard {
             touched.insert(id);
             for slot in (0..self.slabs[&id].grant.slots.0).map(SlotIndex) {
                 let was = self.slabs[&id].slot(holder, slot);
-                self.leave(id, holder, slot, Leave::Void);
+                self.release_slot(id, holder, slot, SlotRelease::Void);
                 if matches!(was, Some(Slot::Committed { .. })) {
                     self.drop_value_without_copy(id, slot);
                 }
@@ -164,11 +166,11 @@ impl Shard {
         }
         for extent in extents {
             if let Some(held) = self.extents.get_mut(extent) {
-                for (start, rest) in &held.resting {
-                    self.deadlines.remove(&(rest.until, Deadline::Free(*extent, *start)));
+                for (start, range) in &held.quarantined {
+                    self.deadlines.remove(&(range.until, Deadline::Free(*extent, *start)));
                 }
                 held.void();
-                // A life of a region ends with its lanes.
+                // Lanes do not outlive their region's incarnation.
                 self.warm.forget(*extent);
             }
         }
@@ -185,8 +187,8 @@ impl Shard {
         }
         if let Some(record) = slab.records.get(&slot) {
             self.values.remove(&(slab.grant.namespace, record.key.clone()));
-            // Copies that were still granted can join no more.
-            self.rest_slot(id, slot);
+            // Holders at which the slot is still granted must not add a copy later.
+            self.quarantine_slot(id, slot);
         }
     }
 
@@ -208,12 +210,12 @@ impl Shard {
         Ok(())
     }
 
-    /// Extents given back of which the feed does not show it yet: the leader tells the directory again and again.
+    /// Returns that the feed has not confirmed yet. The leader keeps resending them to the directory.
     pub fn returned(&self) -> impl Iterator<Item = (ExtentId, LendNumber)> {
         self.returned.iter().map(|(extent, lend)| (*extent, *lend))
     }
 
-    /// The lending under which `extent` is held, if it is.
+    /// The lend number of `extent`, if this shard holds it.
     #[must_use]
     pub fn held(&self, extent: ExtentId) -> Option<LendNumber> {
         self.extents.get(&extent).map(|held| held.lend)
@@ -225,15 +227,16 @@ impl Shard {
         self.extents.get(&extent).map(|held| held.bytes)
     }
 
-    /// Extents held that are wholly free: those that can be dropped.
+    /// The entirely free extents, which can be dropped.
     pub fn idle_extents(&self) -> impl Iterator<Item = (ExtentId, LendNumber)> {
         self.extents.iter().filter(|(_, held)| held.is_all_free()).map(|(extent, held)| (*extent, held.lend))
     }
 
-    /// Extents held, where something may be put, that are wholly free or will be once what rests is.
-    pub fn loose_extents(&self) -> impl Iterator<Item = ExtentId> {
-        let is_loose = |(extent, held): &(&ExtentId, &Extent)| held.live_bytes() == 0 && self.is_open(extent.region);
-        self.extents.iter().filter(is_loose).map(|(extent, _)| *extent)
+    /// The allocatable extents that are entirely free or quarantined.
+    pub fn reclaimable_extents(&self) -> impl Iterator<Item = ExtentId> {
+        let is_reclaimable =
+            |(extent, held): &(&ExtentId, &Extent)| held.live_bytes() == 0 && self.is_open(extent.region);
+        self.extents.iter().filter(is_reclaimable).map(|(extent, _)| *extent)
     }
 
     /// The highest lend number ever seen for `extent`.
@@ -242,12 +245,12 @@ impl Shard {
         self.lends_seen.get(&extent).copied()
     }
 
-    /// Wholly free extents of regions that are not up, or of nodes that are drained: nothing may be put there, so they go back.
+    /// The entirely free extents of down regions or drained nodes. They are unusable and should be returned.
     pub fn dead_extents(&self) -> impl Iterator<Item = (ExtentId, LendNumber)> {
         self.idle_extents().filter(|(extent, _)| !self.is_open(extent.region))
     }
 
-    /// Whether something may be put in this region.
+    /// Whether new slabs may be allocated in `region`.
     pub(super) fn is_open(&self, region: RegionId) -> bool {
         !self.drained.contains(&region.node) && self.regions.get(&region).is_some_and(|region| region.up)
     }
@@ -260,8 +263,8 @@ impl Shard {
         }
     }
 
-    /// There was a place for this grant, so nobody waits for one of its size at its nodes.
-    pub(super) fn has_place(&mut self, grant: &Grant) {
+    /// Clears the allocation failures on the holders' nodes, up to the slot size of this successful grant.
+    pub(super) fn clear_wants(&mut self, grant: &Grant) {
         let bytes = u64::from(grant.slot_size.0);
         for holder in &grant.holders {
             let node = holder.region.node;
@@ -271,16 +274,16 @@ impl Shard {
         }
     }
 
-    /// Whether an extent of `node` that holds a slot of `bytes` is wanted.
+    /// Whether an allocation failure of at least `bytes` is recorded for `node`.
     #[must_use]
     pub fn wants(&self, node: NodeId, bytes: u64) -> bool {
         self.wants.get(&node).is_some_and(|wanted| *wanted >= bytes)
     }
 
-    /// What this shard has of each node's memory, and what it needs.
+    /// This shard's memory and demand on every node.
     #[must_use]
-    pub fn holdings(&self) -> Holdings {
-        let mut nodes: BTreeMap<NodeId, Held> = BTreeMap::new();
+    pub fn memory(&self) -> ShardMemory {
+        let mut nodes: BTreeMap<NodeId, NodeMemory> = BTreeMap::new();
         for (extent, it) in self.extents.iter().filter(|(extent, _)| self.is_open(extent.region)) {
             let live = it.live_bytes();
             let held = nodes.entry(extent.region.node).or_default();
@@ -289,42 +292,42 @@ impl Shard {
             held.largest = it.bytes.max(held.largest);
             held.room += it.bytes - live;
             if live == 0 {
-                held.loose += 1;
-                held.loose_largest = it.bytes.max(held.loose_largest);
+                held.reclaimable += 1;
+                held.reclaimable_largest = it.bytes.max(held.reclaimable_largest);
             }
         }
         for (node, bytes) in &self.wants {
-            // Whoever found no place may have found one elsewhere meanwhile, or have gone.
+            // Ignore demand that fits by now: its writer may have allocated elsewhere or left.
             if !self.has_place_on(*node, *bytes, &BTreeSet::new()) {
                 nodes.entry(*node).or_default().wanted = Some(*bytes);
             }
         }
         let has_grants = !self.writers.is_empty();
         let is_written = self.is_written();
-        Holdings { shard: self.id, generation: self.generation, nodes: Arc::new(nodes), has_grants, is_written }
+        ShardMemory { shard: self.id, generation: self.generation, nodes: Arc::new(nodes), has_grants, is_written }
     }
 
-    /// Whether a slot of `bytes` has a place on `node` now, in an extent that is not `aside`.
+    /// Whether a slot of `bytes` fits on `node`, outside `draining_extents`.
     #[must_use]
-    pub fn has_place_on(&self, node: NodeId, bytes: u64, aside: &BTreeSet<ExtentId>) -> bool {
+    pub fn has_place_on(&self, node: NodeId, bytes: u64, draining_extents: &BTreeSet<ExtentId>) -> bool {
         let here = self.extents.iter().filter(|(extent, _)| extent.region.node == node && self.is_open(extent.region));
-        here.into_iter().any(|(extent, held)| !aside.contains(extent) && held.free.first_fit(bytes).is_some())
+        here.into_iter()
+            .any(|(extent, held)| !draining_extents.contains(extent) && held.free.first_fit(bytes).is_some())
     }
 
-    /// Whether a writer has a grant that is open.
+    /// Whether any writer has an open grant.
     #[must_use]
     pub fn is_written(&self) -> bool {
         self.writers.range(..).any(|(writer, _)| *writer != WriterId::HOLDERS)
     }
 
-    /// Those of `extents` that have a place for a slot of `bytes` now.
+    /// The members of `extents` with space for a slot of `bytes`.
     pub fn with_place(&self, extents: &BTreeSet<ExtentId>, bytes: u64) -> impl Iterator<Item = ExtentId> {
         let held = extents.iter().filter_map(|extent| Some((*extent, self.extents.get(extent)?)));
         held.filter(move |(_, held)| held.free.first_fit(bytes).is_some()).map(|(extent, _)| extent)
     }
 
-    /// Nodes with a region whose extents hold a slot of `bytes`, up and not among `avoid`, where this shard has no place for one now: an
-    /// extent of each would help.
+    /// The usable nodes outside `avoid` where a slot of `bytes` does not fit now but would fit in a new extent.
     #[must_use]
     pub fn lacks_place(&self, bytes: u64, avoid: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         let usable = |region: &RegionState| self.is_open(region.region) && !avoid.contains(&region.region.node);

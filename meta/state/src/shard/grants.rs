@@ -1,14 +1,17 @@
-//! Grants: who may write which slots, until when.
-//! Decides only; the leader proposes holders and offsets, the data node enforces the fence. Keeps *Fresh space*: a granted slot names exactly
-//! one grant, and was free, in an extent that is lent, of a region that is up.
+//! Grants: time-limited permission to write the slots of a slab.
+//!
+//! The leader proposes holders and offsets, this module validates them, and the data node enforces the fence. Keeps
+//! *Fresh space*: a granted slot belongs to exactly one grant and was free space in a lent extent of a live region.
 //!
 //! ```text
-//! Open ──seal──> Sealed      at the TTL, either one: every slot still granted is put to rest ──> Expired
-//!   └──────────────┴── no slot below the fill mark is granted any more: the tail is freed ────> Closed
-//! Expired, Closed ── outcomes kept long enough ──> Forgotten ── last committed slot gone ──> the slab is gone
+//! Open            ── seal ──────────────────────────────────> Sealed
+//! Open, Sealed    ── TTL elapses ───────────────────────────> Expired (granted slots are quarantined)
+//! Open, Sealed    ── no granted slot below the fill mark ───> Closed (the tail is freed)
+//! Expired, Closed ── outcome retention ends ────────────────> Forgotten
+//! Forgotten       ── last copy released ────────────────────> the slab is removed
 //! ```
-//! Grants for moves (whose writer is each holder itself, see `moves.rs`) live and end like all others; loads and repairs will come in with their
-//! [`Purpose`] too.
+//! Move grants (`moves.rs`), whose writers are the holders themselves, have the same lifecycle. Loads and repairs are
+//! planned, each with its own [`Purpose`].
 
 use super::{
     BatchRef, GrantRefusal, GrantRequest, MoveRequest, Proposed, RequestOutcome, SealRefusal, Shard, ValueRef,
@@ -31,18 +34,18 @@ use std::{
 /// One slot at one holder.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) enum Slot {
-    /// The writer's, until the grant ends.
+    /// Reserved for the writer until the grant ends.
     Granted,
     /// A copy of a key's current version; leaf of a signed batch.
     Committed { batch: BatchRef, leaf: u32 },
-    /// The slab's no more: it rests, is free, or belongs to another slab.
+    /// Released: quarantined, free, or reused by another slab.
     Gone,
-    /// A copy of a version that is not current any more, kept because a pin is on it; leaf of a signed batch.
+    /// A copy of a superseded version, retained by a pin; leaf of a signed batch.
     Pinned { batch: BatchRef, leaf: u32 },
 }
 
 impl Slot {
-    /// Whether a frame can be read there: a current one, or one that is pinned.
+    /// Whether the slot holds a readable frame, current or pinned.
     pub(super) const fn is_copy(self) -> bool {
         matches!(self, Self::Committed { .. } | Self::Pinned { .. })
     }
@@ -51,7 +54,7 @@ impl Slot {
 /// The slots of one holder, in order.
 pub(super) type Row = CowArc<Vec<Slot>>;
 
-/// Where a grant is in its life.
+/// A grant's lifecycle phase.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) enum Phase {
     Open,
@@ -62,23 +65,23 @@ pub(super) enum Phase {
 }
 
 impl Phase {
-    /// Whether slots may still be granted under it.
+    /// Whether the grant can still have granted slots.
     pub(super) const fn is_live(self) -> bool {
         matches!(self, Self::Open | Self::Sealed)
     }
 }
 
-/// A grant with its slots at each holder, and what became of them.
+/// A grant with its slot states and commit outcomes.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct Slab {
     pub(super) grant: Grant,
     pub(super) expires_at: LogTime,
     pub(super) phase: Phase,
-    /// Slots from here on take no frame; all slots until the grant is sealed.
+    /// Slots at or above this mark accept no frame. Equals the slot count until the grant is sealed.
     pub(super) fill: SlotCount,
-    /// Per holder of the grant, in its order.
+    /// One row per holder, in the grant's order.
     pub(super) slots: Vec<Row>,
-    /// What became of slots; when the grant is forgotten only those that are copies stay.
+    /// Commit outcomes. A forgotten grant keeps only those of slots that hold copies.
     pub(super) records: CowArc<Records>,
 }
 
@@ -92,12 +95,12 @@ impl Slab {
     fn has(&self, wanted: impl Fn(Slot) -> bool, below: SlotCount) -> bool {
         self.slots.iter().any(|slots| slots.iter().take(below.0 as usize).any(|slot| wanted(*slot)))
     }
-    /// At how many holders this slot is a copy of a current version.
+    /// The number of holders at which this slot holds a current copy.
     pub(super) fn copies(&self, slot: SlotIndex) -> usize {
         let committed = |holder: &usize| matches!(self.slot(*holder, slot), Some(Slot::Committed { .. }));
         (0..self.slots.len()).filter(committed).count()
     }
-    /// Whether a slot of it is a copy: of a current version, or of one that is pinned.
+    /// Whether any slot holds a current or pinned copy.
     pub(super) fn has_copies(&self) -> bool {
         self.has(Slot::is_copy, self.grant.slots)
     }
@@ -117,42 +120,42 @@ impl Slab {
     }
 }
 
-/// A grant as it is now.
+/// The current state of a grant.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct GrantView<'a> {
-    /// What was granted.
+    /// The grant as issued.
     pub grant: &'a Grant,
-    /// When it expires, or would have.
+    /// The end of the TTL, even if the grant closed earlier.
     pub expires_at: LogTime,
-    /// Slots from here on take no frame.
+    /// Slots at or above this mark accept no frame.
     pub fill: SlotCount,
-    /// Where it is in its life.
+    /// The lifecycle phase.
     pub phase: GrantPhase,
 }
 
-/// Where a grant is in its life.
+/// A grant's lifecycle phase.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum GrantPhase {
-    /// The writer may take slots.
+    /// The writer may use any slot.
     Open,
-    /// The writer takes no slots at or above the fill mark.
+    /// The writer may use only slots below the fill mark.
     Sealed,
-    /// Every slot below the fill mark was answered.
+    /// Every slot below the fill mark is committed or released.
     Closed,
-    /// Its TTL is over.
+    /// The TTL has elapsed.
     Expired,
-    /// Its outcomes are forgotten; slots of it are still copies.
+    /// The outcomes were dropped, but some slots still hold copies.
     Forgotten,
 }
 
-/// Where a slot goes when it leaves its slab.
+/// How a slot's memory is released.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Leave {
-    /// To rest until then: it may have been read.
-    Rest(LogTime),
-    /// Free at once: it was never readable.
+pub(super) enum SlotRelease {
+    /// Quarantine it until this time, because it may still be accessed.
+    Quarantine(LogTime),
+    /// Free it immediately, because it was never readable.
     Free,
-    /// Nowhere: the caller frees the whole extent.
+    /// Do nothing, because the caller frees the whole extent.
     Void,
 }
 
@@ -164,37 +167,37 @@ impl Shard {
     pub(super) fn grant_slab(
         &mut self,
         meta: NodeId,
-        asked: &GrantRequest,
+        requested: &GrantRequest,
         holders: &[Proposed],
     ) -> Result<Grant, GrantRefusal> {
-        match self.requests.look(self.now, self.settings.outcome_kept, asked.request)? {
+        match self.requests.lookup(self.now, self.settings.outcome_kept, requested.request)? {
             Some(RequestOutcome::Grant(grant)) => return Ok(grant.clone()),
             Some(RequestOutcome::Delete(_) | RequestOutcome::Pin(_) | RequestOutcome::Renew(_)) => {
                 return Err(RequestRefusal::Taken.into());
             }
             None => {}
         }
-        self.admit_request(asked, holders.len())?;
-        let chosen = self.admit_places(slab_bytes(asked), holders)?;
-        let policy = self.namespaces[&asked.namespace].policy;
-        let grant = self.give(Grant {
+        self.admit_request(requested, holders.len())?;
+        let chosen = self.admit_places(slab_bytes(requested), holders)?;
+        let policy = self.namespaces[&requested.namespace].policy;
+        let grant = self.allocate_grant(Grant {
             id: self.next_grant(),
             meta,
             purpose: Purpose::Write,
-            writer: asked.writer,
-            namespace: asked.namespace,
+            writer: requested.writer,
+            namespace: requested.namespace,
             class: policy.class,
             least: policy.least,
-            slot_size: asked.slot_size,
-            slots: asked.slots,
-            ttl: asked.ttl,
+            slot_size: requested.slot_size,
+            slots: requested.slots,
+            ttl: requested.ttl,
             holders: chosen,
         });
-        self.requests.record(asked.request, RequestOutcome::Grant(grant.clone()));
+        self.requests.record(requested.request, RequestOutcome::Grant(grant.clone()));
         Ok(grant)
     }
 
-    /// The holders with slabs of `bytes` at these places, if all of them are free and can be used.
+    /// Validates that each proposed location is usable and has `bytes` free, and returns the holders.
     pub(super) fn admit_places(&self, bytes: u64, holders: &[Proposed]) -> Result<Vec<GrantHolder>, GrantRefusal> {
         let mut nodes = BTreeSet::new();
         let mut chosen = Vec::with_capacity(holders.len());
@@ -217,30 +220,30 @@ impl Shard {
         Ok(chosen)
     }
 
-    /// The name of the next grant.
+    /// The ID of the next grant.
     pub(super) const fn next_grant(&self) -> GrantId {
         let number = self.sequence_last + 1;
         GrantId { shard: self.id, sequence: Ordinal { generation: self.generation, number } }
     }
 
-    /// Takes the places of a grant, which must be free, and takes it on.
-    pub(super) fn give(&mut self, grant: Grant) -> Grant {
+    /// Allocates the grant's ranges, which must be free, and registers the grant.
+    pub(super) fn allocate_grant(&mut self, grant: Grant) -> Grant {
         self.sequence_last = grant.id.sequence.number;
         for holder in &grant.holders {
-            let extent = self.extents.get_mut(&Slab::extent(holder)).expect("its places were admitted");
+            let extent = self.extents.get_mut(&Slab::extent(holder)).expect("the grant's locations were validated");
             assert!(
                 extent.free.take(holder.base.0, grant.slab_bytes()),
-                "Fresh space: its places were admitted as free"
+                "Fresh space: the grant's locations were validated as free"
             );
         }
         if grant.writer != WriterId::HOLDERS {
-            self.has_place(&grant);
+            self.clear_wants(&grant);
         }
-        self.take_on(grant.clone());
+        self.register_grant(grant.clone());
         grant
     }
 
-    fn take_on(&mut self, grant: Grant) {
+    fn register_grant(&mut self, grant: Grant) {
         let id = grant.id.sequence;
         let expires_at = self.now.after(grant.ttl);
         *self.used.entry(grant.namespace).or_default() += grant.slab_bytes() * grant.holders.len() as u64;
@@ -255,48 +258,60 @@ impl Shard {
         self.slabs.insert(id, CowArc::new(Slab { grant, expires_at, phase: Phase::Open, fill, slots, records }));
     }
 
-    /// The policy of a slab's namespace, if there can be such a slab.
-    pub(super) fn admit_slab(&self, asked: MoveRequest) -> Result<Policy, GrantRefusal> {
-        let Some(namespace) = self.namespaces.get(&asked.namespace) else {
-            return Err(GrantRefusal::UnknownNamespace { namespace: asked.namespace, position: self.feed });
+    /// Validates the slab parameters and returns the namespace's policy.
+    pub(super) fn admit_slab(&self, requested: MoveRequest) -> Result<Policy, GrantRefusal> {
+        let Some(namespace) = self.namespaces.get(&requested.namespace) else {
+            return Err(GrantRefusal::UnknownNamespace { namespace: requested.namespace, position: self.feed });
         };
-        let size = asked.slot_size.0;
+        let size = requested.slot_size.0;
         if size < SLOT_BYTES_MIN || u64::from(size) > EXTENT_BYTES || !(size as usize).is_multiple_of(FRAME_ALIGN) {
-            return Err(GrantRefusal::SlotSize { least: SLOT_BYTES_MIN, most: EXTENT_BYTES, found: asked.slot_size });
+            return Err(GrantRefusal::SlotSize {
+                least: SLOT_BYTES_MIN,
+                most: EXTENT_BYTES,
+                found: requested.slot_size,
+            });
         }
-        if asked.slots.0 == 0 || asked.slots.0 > SLOTS_PER_SLAB_MAX {
-            return Err(GrantRefusal::Slots { most: SLOTS_PER_SLAB_MAX, found: asked.slots });
+        if requested.slots.0 == 0 || requested.slots.0 > SLOTS_PER_SLAB_MAX {
+            return Err(GrantRefusal::Slots { most: SLOTS_PER_SLAB_MAX, found: requested.slots });
         }
-        if millis(asked.ttl) == 0 || asked.ttl > GRANT_TTL_MAX || !asked.ttl.subsec_nanos().is_multiple_of(1_000_000) {
-            return Err(GrantRefusal::Ttl { most: GRANT_TTL_MAX, found: asked.ttl });
+        if millis(requested.ttl) == 0
+            || requested.ttl > GRANT_TTL_MAX
+            || !requested.ttl.subsec_nanos().is_multiple_of(1_000_000)
+        {
+            return Err(GrantRefusal::Ttl { most: GRANT_TTL_MAX, found: requested.ttl });
         }
         Ok(namespace.policy)
     }
 
-    /// What can be said of a request before holders are looked at; the planner asks it too.
-    pub(super) fn admit_request(&self, asked: &GrantRequest, holders: usize) -> Result<(), GrantRefusal> {
-        let GrantRequest { namespace, slot_size, slots, ttl, .. } = *asked;
+    /// Runs the checks that do not depend on slab locations. The planner calls this too.
+    pub(super) fn admit_request(&self, requested: &GrantRequest, holders: usize) -> Result<(), GrantRefusal> {
+        let GrantRequest { namespace, slot_size, slots, ttl, .. } = *requested;
         let policy = self.admit_slab(MoveRequest { namespace, slot_size, slots, ttl })?;
         let (least, most) = (policy.least.max(1), policy.copies);
         if holders < usize::from(least) || holders > usize::from(most) {
             let found = u32::try_from(holders).unwrap_or(u32::MAX);
             return Err(GrantRefusal::Holders { least, most, found });
         }
-        self.admit_quota(asked.namespace, slab_bytes(asked) * holders as u64, 0)
+        self.admit_quota(requested.namespace, slab_bytes(requested) * holders as u64, 0)
     }
 
-    /// Whether `asked` more bytes are within the namespace's share of this shard, `planned` counted as used.
-    pub(super) fn admit_quota(&self, namespace: NamespaceId, asked: u64, planned: u64) -> Result<(), GrantRefusal> {
+    /// Checks that `requested` more bytes fit in the namespace's quota share, counting `planned` as used.
+    pub(super) fn admit_quota(&self, namespace: NamespaceId, requested: u64, planned: u64) -> Result<(), GrantRefusal> {
         let Some((limit, _)) = self.quota_of(namespace) else { return Ok(()) };
         let used = self.used.get(&namespace).copied().unwrap_or(0).saturating_add(planned);
-        if used.saturating_add(asked) > limit {
+        if used.saturating_add(requested) > limit {
             let is_cache = self.namespaces.get(&namespace).is_some_and(|known| known.policy.class == Class::Cache);
-            return Err(GrantRefusal::Quota { limit, used, asked, comes_back: is_cache && asked <= limit });
+            return Err(GrantRefusal::Quota {
+                limit,
+                used,
+                asked: requested,
+                comes_back: is_cache && requested <= limit,
+            });
         }
         Ok(())
     }
 
-    /// The namespace's share of this shard, and its copies; none if it has no quota.
+    /// The namespace's quota share in this shard and its copy count; `None` if it has no quota.
     pub(super) fn quota_of(&self, namespace: NamespaceId) -> Option<(u64, u8)> {
         let policy = self.namespaces.get(&namespace)?.policy;
         Some((policy.quota_bytes?.div_ceil(u64::from(self.settings.shards)), policy.copies))
@@ -317,26 +332,26 @@ impl Shard {
         Ok(self.slabs[&id].fill)
     }
 
-    /// Closes the grant once no slot below its fill mark is granted: the tail, never filled, is free at once.
+    /// Closes the grant once no slot below its fill mark is granted. The unwritten tail is freed immediately.
     pub(super) fn close_if_done(&mut self, id: Ordinal) {
         let Some(slab) = self.slabs.get(&id).filter(|slab| slab.phase.is_live()) else { return };
         if slab.has(|slot| slot == Slot::Granted, slab.fill) {
             return;
         }
-        self.end(id, Phase::Closed { at: self.now }, Leave::Free);
+        self.end(id, Phase::Closed { at: self.now }, SlotRelease::Free);
     }
 
-    /// The TTL is over: what was not committed rests, since it may have been written until now.
+    /// Expires the grant. Uncommitted slots are quarantined, because they were writable until now.
     pub(super) fn expire(&mut self, id: Ordinal) {
         self.end(
             id,
             Phase::Expired { at: self.now },
-            Leave::Rest(self.horizon.max(self.now).after(self.settings.quarantine)),
+            SlotRelease::Quarantine(self.horizon.max(self.now).after(self.settings.quarantine)),
         );
     }
 
-    fn end(&mut self, id: Ordinal, phase: Phase, granted: Leave) {
-        let slab = self.slabs.get_mut(&id).expect("only a grant that is there ends");
+    fn end(&mut self, id: Ordinal, phase: Phase, granted: SlotRelease) {
+        let slab = self.slabs.get_mut(&id).expect("the ending grant has a slab");
         slab.phase = phase;
         slab.records.shrink();
         self.warm.ended(slab, self.now);
@@ -348,17 +363,16 @@ impl Shard {
         for holder in 0..holders {
             let granted_at = |slot: &u32| self.slabs[&id].slot(holder, SlotIndex(*slot)) == Some(Slot::Granted);
             let slots: Vec<u32> = (0..slots.0).filter(granted_at).collect();
-            // Neighbours leave together: a slab that nobody wrote to is one span.
+            // Release adjacent slots together, so that an unused slab becomes one span.
             for run in slots.chunk_by(|one, next| one + 1 == *next) {
-                self.leave_together(id, holder, run, granted);
+                self.release_run(id, holder, run, granted);
             }
         }
     }
 
-    /// Takes neighbouring slots of one holder, none of them gone, out of their slab. The caller looks after keys, records and the end of the
-    /// grant.
-    pub(super) fn leave_together(&mut self, id: Ordinal, holder: usize, run: &[u32], to: Leave) {
-        let slab = self.slabs.get_mut(&id).expect("slots that leave are in a slab that is there");
+    /// Releases a run of adjacent live slots at one holder. The caller updates keys, records and the grant's phase.
+    pub(super) fn release_run(&mut self, id: Ordinal, holder: usize, run: &[u32], to: SlotRelease) {
+        let slab = self.slabs.get_mut(&id).expect("the released slots' slab exists");
         let mut unused = 0;
         let leaves = run.iter().filter_map(|slot| {
             match std::mem::replace(&mut slab.slots[holder][*slot as usize], Slot::Gone) {
@@ -380,25 +394,25 @@ impl Shard {
         let Offset(start) = slab.grant.offset(&at, SlotIndex(run[0])).expect("the slab has this slot");
         let bytes = u64::from(slab.grant.slot_size.0) * run.len() as u64;
         let namespace = slab.grant.namespace;
-        self.give_back_quota(namespace, bytes);
+        self.release_quota(namespace, bytes);
         self.put(Slab::extent(&at), start, bytes, to);
     }
 
-    /// What becomes of bytes that left a slab.
-    fn put(&mut self, extent: ExtentId, start: u64, bytes: u64, to: Leave) {
+    /// Quarantines or frees a released range.
+    fn put(&mut self, extent: ExtentId, start: u64, bytes: u64, to: SlotRelease) {
         match to {
-            Leave::Rest(until) => self.rest(extent, start, bytes, until),
-            Leave::Free => {
+            SlotRelease::Quarantine(until) => self.quarantine_range(extent, start, bytes, until),
+            SlotRelease::Free => {
                 let held = self.extents.get_mut(&extent);
-                held.expect("a live slot lies in an extent that is held").free.put(start, bytes);
+                held.expect("the shard holds the extent of a live slot").free.put(start, bytes);
             }
-            Leave::Void => {}
+            SlotRelease::Void => {}
         }
     }
 
-    /// Outcomes are kept no longer; the slab stays while a slot of it is a copy.
+    /// Drops the grant's outcomes. The slab remains while it holds a copy.
     pub(super) fn forget(&mut self, id: Ordinal) {
-        let slab = self.slabs.get_mut(&id).expect("a deadline to forget names a slab that is there");
+        let slab = self.slabs.get_mut(&id).expect("a Forget deadline refers to an existing slab");
         slab.phase = Phase::Forgotten;
         let slots = slab.slots.clone();
         let copied =
@@ -414,9 +428,9 @@ impl Shard {
         }
     }
 
-    /// Takes one slot of one holder out of its slab. The caller looks after keys, records and the end of the grant.
-    pub(super) fn leave(&mut self, id: Ordinal, holder: usize, slot: SlotIndex, to: Leave) {
-        let slab = self.slabs.get_mut(&id).expect("a slot that leaves is in a slab that is there");
+    /// Releases one slot at one holder. The caller updates keys, records and the grant's phase.
+    pub(super) fn release_slot(&mut self, id: Ordinal, holder: usize, slot: SlotIndex, to: SlotRelease) {
+        let slab = self.slabs.get_mut(&id).expect("the released slot's slab exists");
         let place = &mut slab.slots[holder][slot.0 as usize];
         let was = std::mem::replace(place, Slot::Gone);
         let at = slab.grant.holders[holder];
@@ -428,34 +442,34 @@ impl Shard {
             Slot::Granted => self.unused.remove(at.region, namespace, bytes),
             Slot::Committed { batch, .. } | Slot::Pinned { batch, .. } => self.release_leaf(batch),
         }
-        self.give_back_quota(namespace, bytes);
+        self.release_quota(namespace, bytes);
         self.put(Slab::extent(&at), start, bytes, to);
     }
 
-    fn give_back_quota(&mut self, namespace: NamespaceId, bytes: u64) {
-        let used = self.used.get_mut(&namespace).expect("what is in use was counted");
+    fn release_quota(&mut self, namespace: NamespaceId, bytes: u64) {
+        let used = self.used.get_mut(&namespace).expect("the namespace's usage includes these bytes");
         *used -= bytes;
         if *used == 0 {
             self.used.remove(&namespace);
         }
     }
 
-    /// Every copy of this slot, granted or committed, rests: the frame is not wanted any more, and may have been read. A copy that is pinned
-    /// stays until its last pin ends.
-    pub(super) fn rest_slot(&mut self, id: Ordinal, slot: SlotIndex) {
+    /// Quarantines this slot at every holder, because readers may still access it. A pinned copy stays until its last
+    /// pin ends.
+    pub(super) fn quarantine_slot(&mut self, id: Ordinal, slot: SlotIndex) {
         let Some(slab) = self.slabs.get(&id) else { return };
-        let until = self.rest_until(slab);
+        let until = self.quarantine_until(slab);
         let is_pinned = self.is_pinned(ValueRef::new(id, slot));
         for holder in 0..slab.grant.holders.len() {
-            if !(is_pinned && self.keep(id, holder, slot)) {
-                self.leave(id, holder, slot, Leave::Rest(until));
+            if !(is_pinned && self.retain_pinned(id, holder, slot)) {
+                self.release_slot(id, holder, slot, SlotRelease::Quarantine(until));
             }
         }
     }
 
-    /// A copy stays where it is though its version is not current any more; false if there is none.
-    fn keep(&mut self, id: Ordinal, holder: usize, slot: SlotIndex) -> bool {
-        let slab = self.slabs.get_mut(&id).expect("a copy that stays is in a slab that is there");
+    /// Marks a superseded copy as pinned. Returns false if the slot holds no copy.
+    fn retain_pinned(&mut self, id: Ordinal, holder: usize, slot: SlotIndex) -> bool {
+        let slab = self.slabs.get_mut(&id).expect("the pinned copy's slab exists");
         let place = &mut slab.slots[holder][slot.0 as usize];
         if let Slot::Committed { batch, leaf } = *place {
             *place = Slot::Pinned { batch, leaf };
@@ -463,14 +477,14 @@ impl Shard {
         place.is_copy()
     }
 
-    /// The grant of this name, while its outcomes are kept.
+    /// The grant with this ID, while its outcomes are retained.
     #[must_use]
     pub fn grant(&self, grant: GrantId) -> Option<GrantView<'_>> {
         let slab = self.slabs.get(&grant.sequence)?;
         (slab.grant.id == grant && slab.phase != Phase::Forgotten).then(|| slab.view())
     }
 
-    /// Bytes granted and committed per namespace, as the state implies them.
+    /// Recomputes the granted and committed bytes per namespace.
     pub(super) fn used_of_state(&self) -> BTreeMap<NamespaceId, u64> {
         let mut used = BTreeMap::new();
         for slab in self.slabs.values() {
@@ -483,9 +497,9 @@ impl Shard {
     }
 }
 
-pub(super) fn slab_bytes(asked: &GrantRequest) -> u64 {
-    u64::from(asked.slots.0) * u64::from(asked.slot_size.0)
+pub(super) fn slab_bytes(requested: &GrantRequest) -> u64 {
+    u64::from(requested.slots.0) * u64::from(requested.slot_size.0)
 }
 
-// A grant's TTL travels in milliseconds.
+// The wire format carries a grant's TTL in milliseconds.
 const _: () = assert!(GRANT_TTL_MAX.as_millis() <= u32::MAX as u128 && Duration::from_millis(1).as_millis() == 1);

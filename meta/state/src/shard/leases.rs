@@ -1,32 +1,32 @@
-//! Leases: permission to read. The shard only keeps the horizon: a replicated promise that no lease ends after it.
+//! Read leases. The shard stores only the lease horizon, a replicated upper bound on every lease's expiry.
 //!
-//! The leader gives leases without a log entry, each at most horizon − its running log clock; a new leader inherits the horizon, so what an
-//! earlier leader promised still holds. Leases that are replicated one by one are pins (`pins.rs`): what they keep does not begin to rest before
-//! they end. Keeps *Leases hold*.
+//! The leader issues leases up to the horizon without a log entry. A new leader inherits the horizon, so earlier leases
+//! remain valid. Pins (`pins.rs`) are individually replicated leases; their memory enters quarantine only after they
+//! end. Keeps *Leases hold*.
 
 use super::{Shard, Slab};
 use quarry_wire::units::LogTime;
 
 impl Shard {
-    /// No lease ends after this log time. A leader gives a lease of at most this minus its running log clock.
+    /// No lease ends after this log time. The leader caps each lease at this minus its running log clock.
     #[must_use]
     pub const fn horizon(&self) -> LogTime {
         self.horizon
     }
 
-    /// Raises the horizon, at most to the bound ahead of log time; never lowers it.
-    pub(super) fn raise_horizon(&mut self, asked: Option<LogTime>) -> LogTime {
-        if let Some(asked) = asked {
-            self.horizon = self.horizon.max(asked.min(self.now.after(self.settings.horizon_ahead_max)));
+    /// Raises the horizon, to at most `horizon_ahead_max` past log time. Never lowers it.
+    pub(super) fn raise_horizon(&mut self, requested: Option<LogTime>) -> LogTime {
+        if let Some(requested) = requested {
+            self.horizon = self.horizon.max(requested.min(self.now.after(self.settings.horizon_ahead_max)));
         }
         self.horizon
     }
 
-    /// When memory of `slab` that is freed now may be granted again: after every lease that could have been given, and the quarantine.
+    /// When memory freed from `slab` now can be reused: one quarantine period after the last possible lease.
     ///
-    /// While the grant is open it also outlasts the grant: a new grant over part of an armed slab would make the node close the claim and the
-    /// lane under its healthy writer.
-    pub(super) fn rest_until(&self, slab: &Slab) -> LogTime {
+    /// The quarantine also outlasts an open grant. Otherwise a new grant overlapping the armed slab would make the data
+    /// node close a healthy writer's claim and lane.
+    pub(super) fn quarantine_until(&self, slab: &Slab) -> LogTime {
         let last_lease = self.now.max(self.horizon);
         let last_use = if slab.phase.is_live() { last_lease.max(slab.expires_at) } else { last_lease };
         last_use.after(self.settings.quarantine)

@@ -1,27 +1,27 @@
 //! A shard: grants, slots, values, the lease horizon and quarantine of the keys that hash to it.
 //!
-//! Decides which remote bytes are a value; never touches the bytes. Leaves to the service: proposing (see [`plan`]), signing grants, checking
-//! signatures before a Publish is proposed, leases (horizon minus the leader's running log clock), and when to stamp (see
-//! [`Shard::next_deadline`]). One file per concept:
+//! The shard decides which remote bytes form a value but never accesses them. The service proposes commands (see
+//! [`plan`]), signs grants, verifies signatures before a Publish, issues leases and advances log time (see
+//! [`Shard::next_deadline`]).
 //!
-//! | file | decides | keeps |
+//! | module | responsibility | invariants |
 //! | --- | --- | --- |
-//! | `space` | free ranges and resting ranges of an extent | *Fresh space* |
-//! | `extents` | what the feed changes; wanting extents and giving them back | *Nothing leaks*, *Epochs only grow* |
-//! | `grants` | who may write which slots, until when | *Fresh space* |
-//! | `commits` | which slot is a key's current version | *No half-truth*, *Idempotent commits* |
-//! | `records` | nothing: they keep what became of slots | |
-//! | `moves` | values that their holders copy to another slab | *No wrong value*, *Leases hold* |
-//! | `evict` | which slabs go whole to make room | *Fresh space*, *Leases hold* |
+//! | `space` | free and quarantined ranges of an extent | *Fresh space* |
+//! | `extents` | applying the feed; requesting and returning extents | *Nothing leaks*, *Epochs are monotonic* |
+//! | `grants` | write permission for slots | *Fresh space* |
+//! | `commits` | each key's current slot | *No partial copies*, *Idempotent commits* |
+//! | `records` | storage of commit outcomes | |
+//! | `moves` | moving values between slabs | *No wrong value*, *Leases hold* |
+//! | `evict` | eviction of whole slabs | *Fresh space*, *Leases hold* |
 //! | `deletes` | removal of keys | *Linearizable* |
-//! | `damage` | copies that are not what was committed | *No half-truth* |
-//! | `resign` | a node's new signatures in place of its old ones | *Nothing unsigned* |
-//! | `revoked` | which commands remove copies that a revoked key signed | *Nothing unsigned* |
-//! | `leases` | the horizon | *Leases hold* |
-//! | `pins` | values that are kept where they are for long reads | *Leases hold*, *Nothing leaks* |
-//! | `quarantine` | the rest of freed memory, and every other deadline | *Leases hold*, *Nothing leaks* |
+//! | `damage` | removal of damaged copies | *No partial copies* |
+//! | `re_sign` | replacing signatures after key rotation | *Nothing unsigned* |
+//! | `revoked` | removal of copies signed by a revoked key | *Nothing unsigned* |
+//! | `leases` | the lease horizon | *Leases hold* |
+//! | `pins` | keeping values in place for long reads | *Leases hold*, *Nothing leaks* |
+//! | `quarantine` | quarantine and all other deadlines | *Leases hold*, *Nothing leaks* |
 //!
-//! Files for journaled copies and objects will stand beside them.
+//! Modules for journaled copies and objects are planned.
 
 mod check;
 mod command;
@@ -36,10 +36,10 @@ mod moves;
 mod pins;
 pub mod plan;
 mod quarantine;
+mod re_sign;
 mod read;
 mod records;
 mod refusal;
-mod resign;
 mod revoked;
 mod space;
 mod unused;
@@ -56,13 +56,13 @@ use crate::{
 pub use command::{
     Attested, CheckedCopy, CommitEntry, CommitOutcome, Committed, Covers, DeleteKey, Deleted, DroppedCopy, Evicted,
     GrantRequest, Mode, MoveRequest, PinRequest, PinTerm, Pinned, Proposed, Publish, ShardCommand, ShardOutcome,
-    ValuePlace,
+    SlotRef,
 };
 use commits::Batch;
 pub use commits::{BatchRef, leaves};
 pub use grants::{GrantPhase, GrantView};
 use grants::{Phase, Slab};
-pub use moves::{PlannedMove, Sought, Sparse};
+pub use moves::{CompactionRequest, PlannedMove, Sparse};
 use pins::Pin;
 use quarantine::Deadline;
 use quarry_wire::{
@@ -75,12 +75,12 @@ use quarry_wire::{
     limits::{HORIZON_AHEAD, OUTCOME_KEPT, QUARANTINE},
     units::LogTime,
 };
+pub use re_sign::ReSignedBatch;
 pub use read::{Listed, Resolved, ResolvedCopy, SignedBatch};
 pub use refusal::{
     CommitRefusal, CopyRefusal, DeleteRefusal, DropRefusal, EvictRefusal, FeedRefusal, GrantRefusal, PinMiss,
     PinRefusal, RenewRefusal, SealRefusal,
 };
-pub use resign::Resigned;
 pub use revoked::RevokedValue;
 use serde::{Deserialize, Serialize};
 use space::Extent;
@@ -91,26 +91,26 @@ use std::{
     time::Duration,
 };
 use unused::Unused;
-pub use victims::{Lack, Marks, Need, Room, Victim};
+pub use victims::{Marks, Need, Room, Shortage, Victim};
 use warm::Warm;
 
-/// What a shard is made with; part of its state, so equal on all replicas.
+/// A shard's creation parameters. They are part of the replicated state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Settings {
-    /// Generation in which the cluster is when the shard is made.
+    /// The cluster's generation when the shard was created.
     pub generation: Generation,
     /// How many shards the cluster has.
     pub shards: u32,
-    /// Rest of freed memory after its last possible lease.
+    /// How long freed memory stays unused after its last possible lease.
     pub quarantine: Duration,
     /// How long outcomes are kept after their grant closed, and requests after their stamp.
     pub outcome_kept: Duration,
-    /// The horizon is never raised further than this ahead of log time, so that a wrong proposal cannot hold memory for long.
+    /// Maximum lead of the horizon over log time, so that a bad proposal cannot block memory for long.
     pub horizon_ahead_max: Duration,
 }
 
 impl Settings {
-    /// The limits of this build.
+    /// Settings with this build's default limits.
     #[must_use]
     pub const fn new(generation: Generation, shards: u32) -> Self {
         Self {
@@ -123,10 +123,10 @@ impl Settings {
     }
 }
 
-/// Where the current version of a key is written down: a slot of a slab.
+/// The slab and slot that store a value.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 struct ValueRef {
-    // The parts of the grant's number stand apart: together they would take a third more, and there is one for every value.
+    // The grant's `Ordinal` is flattened to avoid padding, because there is one `ValueRef` per value.
     generation: Generation,
     number: u64,
     slot: SlotIndex,
@@ -143,7 +143,7 @@ impl ValueRef {
     }
 }
 
-/// What came of a request.
+/// The recorded outcome of a request.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 enum RequestOutcome {
     Grant(Grant),
@@ -152,8 +152,7 @@ enum RequestOutcome {
     Renew(PinTerm),
 }
 
-/// The state of a shard. Cloning it costs nothing of note, however many values it has: whatever grows with them is shared, and copied piece by
-/// piece where one of the two changes.
+/// The state of a shard. Cloning is cheap at any size: everything that grows with the values is copy-on-write.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Shard {
     id: ShardId,
@@ -161,38 +160,38 @@ pub struct Shard {
     generation: Generation,
     /// Log time of the last entry.
     now: LogTime,
-    /// No lease ends after it; moved by Tick, upwards only.
+    /// No lease ends after this time. Raised by Tick and never lowered.
     horizon: LogTime,
     /// How far the directory's feed was applied.
     feed: FeedNumber,
-    /// Sequence number of the last grant; counts on through generations.
+    /// Sequence number of the last grant; not reset by a new generation.
     sequence_last: u64,
     /// Number of the last batch.
     batch_last: u64,
     namespaces: BTreeMap<NamespaceId, Namespace>,
     regions: BTreeMap<RegionId, RegionState>,
-    /// Nodes on which nothing new is granted.
+    /// Nodes that receive no new grants.
     drained: BTreeSet<NodeId>,
-    /// What data nodes share their fate with, those that say so.
+    /// Failure domains of the data nodes that have labels.
     labels: BTreeMap<NodeId, Labels>,
     /// The extents held.
     extents: Map<ExtentId, Extent>,
     /// The highest lend number ever seen, per extent.
     lends_seen: Map<ExtentId, LendNumber>,
-    /// Given back, but the feed does not show it yet.
+    /// Returns that the feed has not confirmed yet.
     returned: BTreeMap<ExtentId, LendNumber>,
-    /// Nodes of which an extent is wanted, for a slot of so many bytes.
+    /// The largest slot size that failed to allocate, per node.
     wants: BTreeMap<NodeId, u64>,
-    /// Slabs by the sequence of their grant; a slab stays while its outcomes are kept or a slot of it is committed.
+    /// Slabs by grant sequence. A slab remains while it has retained outcomes or copies.
     slabs: Map<Ordinal, CowArc<Slab>>,
-    /// Signed batches, each while a slot is committed under it.
+    /// Signed batches that at least one copy refers to.
     batches: Map<BatchRef, CowArc<Batch>>,
     values: Map<(NamespaceId, Key), ValueRef>,
     requests: Requests<RequestOutcome>,
-    /// Number of the last pin; counts on through generations.
+    /// Number of the last pin; not reset by a new generation.
     pin_last: u64,
     pins: Map<PinId, CowArc<Pin>>,
-    /// Everything that happens by itself, in order.
+    /// Pending deadlines, earliest first.
     #[serde(skip)]
     deadlines: Set<(LogTime, Deadline)>,
     /// Bytes granted and committed per namespace, all copies counted.
@@ -204,22 +203,22 @@ pub struct Shard {
     /// Grants that are open or sealed, by writer.
     #[serde(skip)]
     writers: Set<(WriterId, Ordinal)>,
-    /// How many pins each value is under.
+    /// Pin count per value.
     #[serde(skip)]
     pinned: Map<ValueRef, u32>,
-    /// How many pins each owner holds.
+    /// Pin count per owner.
     #[serde(skip)]
     pin_owners: BTreeMap<WriterId, u32>,
-    /// Where planners should not go if there is another place.
+    /// Ranges that the planner avoids when possible.
     #[serde(skip)]
     warm: Warm,
 }
 
 impl Shard {
-    /// A shard that was told nothing.
+    /// Creates an empty shard.
     ///
     /// # Panics
-    /// If the cluster has no shard: checked when a cluster is made.
+    /// If `id` is not in `1..=settings.shards`. Cluster initialisation validates the shard count.
     #[must_use]
     pub fn new(id: ShardId, settings: Settings) -> Self {
         assert!(settings.shards > 0 && id.0 > 0 && id.0 <= settings.shards, "shards are numbered from 1");
@@ -256,8 +255,8 @@ impl Shard {
         }
     }
 
-    /// Applies one command of an entry stamped `at`. A stamp below the last one counts as the last one. Whatever has become due is done first,
-    /// so replicas agree whatever the command is.
+    /// Applies one command of an entry stamped `at`. An earlier stamp is clamped to the current log time. Due deadlines
+    /// run before every command, so all replicas process them at the same point.
     pub fn apply(&mut self, at: LogTime, command: ShardCommand) -> ShardOutcome {
         self.advance(at);
         match command {
@@ -275,13 +274,13 @@ impl Shard {
             }
             ShardCommand::DropExtent { extent, lend } => ShardOutcome::DropExtent(self.drop_extent(extent, lend)),
             ShardCommand::Tick { horizon } => ShardOutcome::Tick { horizon: self.raise_horizon(horizon) },
-            ShardCommand::Pin(asked) => ShardOutcome::Pin(self.pin(&asked)),
+            ShardCommand::Pin(request) => ShardOutcome::Pin(self.pin(&request)),
             ShardCommand::Renew { request, owner, pin, duration } => {
                 ShardOutcome::Renew(self.renew(request, owner, pin, duration))
             }
-            ShardCommand::DropCopy(asked) => ShardOutcome::DropCopy(self.drop_copy(&asked)),
+            ShardCommand::DropCopy(report) => ShardOutcome::DropCopy(self.drop_copy(&report)),
             ShardCommand::Release { owner, pin } => ShardOutcome::Release { held: self.release(owner, pin) },
-            ShardCommand::Resign { node, batches } => ShardOutcome::Resign { taken: self.resign(node, &batches) },
+            ShardCommand::Resign { node, batches } => ShardOutcome::Resign { taken: self.re_sign(node, &batches) },
             ShardCommand::Evict { victims } => ShardOutcome::Evict(self.evict(&victims)),
             ShardCommand::Want { nodes, bytes } => {
                 self.want(&nodes, bytes);
@@ -290,19 +289,19 @@ impl Shard {
         }
     }
 
-    /// Which shard this is.
+    /// The shard's ID.
     #[must_use]
     pub const fn id(&self) -> ShardId {
         self.id
     }
 
-    /// What it was made with.
+    /// The shard's creation parameters.
     #[must_use]
     pub const fn settings(&self) -> &Settings {
         &self.settings
     }
 
-    /// The generation that it is in.
+    /// The current generation.
     #[must_use]
     pub const fn generation(&self) -> Generation {
         self.generation
@@ -314,7 +313,7 @@ impl Shard {
         self.now
     }
 
-    /// How far it has followed the directory.
+    /// The last applied position of the directory's feed.
     #[must_use]
     pub const fn feed_position(&self) -> FeedNumber {
         self.feed
@@ -326,10 +325,10 @@ impl Shard {
         snapshot::encode(Machine::Shard, self)
     }
 
-    /// Writes what [`Shard::encode`] answers, piece by piece.
+    /// Streams the bytes of [`Shard::encode`] to `out`.
     ///
     /// # Errors
-    /// Those of `out`.
+    /// Fails if writing to `out` fails.
     pub fn encode_to(&self, out: impl io::Write) -> io::Result<()> {
         snapshot::encode_to(Machine::Shard, self, out)
     }
@@ -340,7 +339,7 @@ impl Shard {
         snapshot::hash(Machine::Shard, self)
     }
 
-    /// Reads what [`Shard::encode`] wrote, checked.
+    /// Decodes and validates the output of [`Shard::encode`].
     ///
     /// # Errors
     /// [`SnapshotError`].
@@ -348,7 +347,7 @@ impl Shard {
         Self::decode_from(bytes)
     }
 
-    /// Reads what [`Shard::encode`] wrote, to the end of `input`, checked.
+    /// Like [`Shard::decode`], but reads `input` to its end.
     ///
     /// # Errors
     /// [`SnapshotError`].
@@ -365,7 +364,7 @@ impl Shard {
         Ok(state)
     }
 
-    /// A key is written twice, but kept once: beside the record of its value.
+    /// A snapshot stores each key twice. Makes the value index share the record's allocation.
     fn share_keys(&mut self) {
         let same = |at: &ValueRef| Some(self.slabs.get(&at.grant())?.records.get(&at.slot)?.key.clone());
         let shared = self.values.iter().map(|((namespace, key), at)| {

@@ -1,17 +1,17 @@
-//! Moves: a value goes from its slot to a slot of another slab, at the same nodes, so that the memory that it leaves can be used as a whole.
+//! Moves values to another slab on the same nodes, to free contiguous memory.
 //!
-//! A grant for moves is a grant like all others, except for its writer: each holder writes its own memory. A commit under it
-//! ([`Mode::Move`]) names the place that it takes the value from, and applies only if the key's current value is that very frame there, no pin
-//! is on it (its readers know its place), and as many holders vouch for the new copies as have one now. The version stays, so nobody who
-//! compares sees a difference; the slots that are left rest like those of a replaced value, so leases on the old place hold (*Leases hold*).
-//! What was recorded for the place that was left stays as it is (*Idempotent commits*).
+//! Under a move grant each holder writes its own memory. A commit ([`Mode::Move`]) names its source slot. It applies
+//! only if that slot still holds the key's current frame, the value is not pinned (readers hold its address), and the
+//! move loses no copy.
 //!
-//! What to move, and where to, is planned here too, and is not part of apply: the leader proposes it ([`Shard::plan_move`],
-//! [`Shard::sparse_extent`]).
+//! The version is unchanged, so conditional writes do not notice a move. The source slots are quarantined (*Leases
+//! hold*) and keep their recorded outcomes (*Idempotent commits*).
+//!
+//! The leader plans moves outside apply, with [`Shard::plan_move`] and [`Shard::sparse_extent`].
 
 use super::{
     CommitEntry, CommitOutcome, CommitRefusal, Committed, GrantRefusal, Mode, MoveRequest, Proposed, Resolved,
-    ResolvedCopy, Shard, ShardCommand, ValuePlace, ValueRef,
+    ResolvedCopy, Shard, ShardCommand, SlotRef, ValueRef,
     grants::{Phase, Slab, Slot},
 };
 use crate::cow_arc::CowArc;
@@ -24,43 +24,43 @@ use quarry_wire::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Bytes that one grant for moves has at most at one holder, unless a single slot has more: what a holder copies in one go.
+/// Maximum bytes that a holder copies under one move grant, unless a single slot is larger.
 const MOVE_BYTES_MAX: u64 = 8 << 20;
-/// Bytes of the entries of one grant: they are published by one command, beside the holders' signatures.
+/// Size budget for a move grant's entries, which must fit in one command with the holders' signatures.
 const MOVE_ENTRIES_BYTES: usize = COMMAND_BYTES_MAX * 3 / 4;
-/// What an entry takes beside its key.
+/// Encoded size of an entry, excluding its key.
 const MOVE_ENTRY_BYTES: usize = 112;
 
-/// A value and where it is written down.
-type Movable = (ValuePlace, Resolved);
+/// A value and its slot.
+type Movable = (SlotRef, Resolved);
 
-/// One grant for moves as it can be proposed, and what is to be published under it.
+/// A move grant to propose, and the entries to publish under it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PlannedMove {
-    /// The command that grants it.
+    /// The `GrantMove` command.
     pub command: ShardCommand,
-    /// What goes to which slot, in the order of the slots.
+    /// One entry per target slot, in slot order.
     pub entries: Vec<CommitEntry>,
-    /// Where the value of each entry lies now; each at the same nodes.
+    /// The source copies of each entry. All entries are on the same nodes.
     pub from: Vec<Vec<ResolvedCopy>>,
 }
 
-/// Which extent is to be made free, and from where values may go whither.
+/// Demand and constraints for choosing an extent to compact.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Sought {
-    /// Somebody found no place for a slot of so many bytes.
+pub struct CompactionRequest {
+    /// Slot size in bytes of a recent allocation failure.
     pub wanted: Option<u64>,
-    /// Nodes of which other shards need an extent.
-    pub asked: BTreeSet<NodeId>,
-    /// Nodes that are not heard.
+    /// Nodes on which other shards need an extent.
+    pub reclaim_nodes: BTreeSet<NodeId>,
+    /// Unresponsive nodes.
     pub avoid: BTreeSet<NodeId>,
-    /// Extents of which nothing could be moved lately.
+    /// Extents whose compaction recently failed.
     pub stuck: BTreeSet<ExtentId>,
-    /// Extents that nothing is to be put in.
-    pub aside: BTreeSet<ExtentId>,
+    /// Extents that must not receive values.
+    pub draining_extents: BTreeSet<ExtentId>,
 }
 
-/// An extent with few live bytes, and what is to be moved so that it becomes free.
+/// An extent with few live bytes, and the values to move out of it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Sparse {
     /// The extent.
@@ -68,25 +68,25 @@ pub struct Sparse {
     /// Its live bytes.
     pub live_bytes: u64,
     /// The values that have a copy in it.
-    pub values: Vec<ValuePlace>,
+    pub values: Vec<SlotRef>,
 }
 
 impl Shard {
     pub(super) fn grant_move(
         &mut self,
         meta: NodeId,
-        asked: MoveRequest,
+        requested: MoveRequest,
         holders: &[Proposed],
     ) -> Result<Grant, GrantRefusal> {
-        let policy = self.admit_slab(asked)?;
+        let policy = self.admit_slab(requested)?;
         if holders.is_empty() || holders.len() > usize::from(policy.copies) {
             let found = u32::try_from(holders.len()).unwrap_or(u32::MAX);
             return Err(GrantRefusal::Holders { least: 1, most: policy.copies, found });
         }
-        // No quota: what is moved is in two places only for a while.
-        let MoveRequest { namespace, slot_size, slots, ttl } = asked;
+        // Moves are exempt from the quota, because the duplication is temporary.
+        let MoveRequest { namespace, slot_size, slots, ttl } = requested;
         let chosen = self.admit_places(u64::from(slots.0) * u64::from(slot_size.0), holders)?;
-        Ok(self.give(Grant {
+        Ok(self.allocate_grant(Grant {
             id: self.next_grant(),
             meta,
             purpose: Purpose::Move,
@@ -101,12 +101,12 @@ impl Shard {
         }))
     }
 
-    pub(super) fn judge_move(
+    pub(super) fn validate_move(
         &self,
         namespace: NamespaceId,
         entry: &CommitEntry,
-        from: ValuePlace,
-        counting: usize,
+        from: SlotRef,
+        valid_copies: usize,
     ) -> CommitOutcome {
         let Some((slab, value)) = self.current_at(namespace, &entry.key, from) else {
             return Err(CommitRefusal::NotCurrent { current: self.version(namespace, &entry.key) });
@@ -118,52 +118,53 @@ impl Shard {
             return Err(CommitRefusal::Pinned);
         }
         let needed = slab.copies(from.slot).max(1);
-        if counting < needed {
+        if valid_copies < needed {
             let count = |number: usize| u8::try_from(number).unwrap_or(u8::MAX);
-            return Err(CommitRefusal::NotEnoughHolders { needed: count(needed), attested: count(counting) });
+            return Err(CommitRefusal::NotEnoughHolders { needed: count(needed), attested: count(valid_copies) });
         }
         Ok(Committed::Applied)
     }
 
-    /// The slab of the key's current value, if that is written down at `from`.
-    fn current_at(&self, namespace: NamespaceId, key: &Key, from: ValuePlace) -> Option<(&Slab, ValueRef)> {
+    /// The slab of the key's current value, if that value is stored at `from`.
+    fn current_at(&self, namespace: NamespaceId, key: &Key, from: SlotRef) -> Option<(&Slab, ValueRef)> {
         let value = ValueRef::new(from.grant.sequence, from.slot);
         let slab = self.slabs.get(&value.grant()).filter(|slab| slab.grant.id == from.grant)?;
         (self.values.get(&(namespace, key.clone())) == Some(&value)).then_some((slab, value))
     }
 
-    /// Where the current value of `key` is written down.
+    /// The slot of the current value of `key`.
     #[must_use]
-    pub fn place_of(&self, namespace: NamespaceId, key: &Key) -> Option<ValuePlace> {
+    pub fn place_of(&self, namespace: NamespaceId, key: &Key) -> Option<SlotRef> {
         let value = self.values.get(&(namespace, key.clone()))?;
-        Some(ValuePlace { grant: self.slabs.get(&value.grant())?.grant.id, slot: value.slot })
+        Some(SlotRef { grant: self.slabs.get(&value.grant())?.grant.id, slot: value.slot })
     }
 
-    /// Where the values of a slab that are current are written down.
+    /// The slots of a slab that hold current values.
     #[must_use]
-    pub fn places_in(&self, grant: GrantId) -> Vec<ValuePlace> {
+    pub fn places_in(&self, grant: GrantId) -> Vec<SlotRef> {
         let known = self.slabs.get(&grant.sequence).filter(|slab| slab.grant.id == grant);
-        known.into_iter().flat_map(|slab| slab.values()).map(|(slot, _)| ValuePlace { grant, slot }).collect()
+        known.into_iter().flat_map(|slab| slab.values()).map(|(slot, _)| SlotRef { grant, slot }).collect()
     }
 
-    /// The current value that is written down at `place`, if it may be moved.
-    fn movable(&self, place: ValuePlace) -> Option<Resolved> {
+    /// The value at `place`, if it is current and not pinned.
+    fn movable(&self, place: SlotRef) -> Option<Resolved> {
         let value = ValueRef::new(place.grant.sequence, place.slot);
         let found = self.resolved(value)?;
         let (_, value) = self.current_at(found.namespace, &found.key, place)?;
         (!self.is_pinned(value) && !found.copies.is_empty()).then_some(found)
     }
 
-    /// Plans one grant that takes as many of `values` as it can: those that have slots of one size at the same nodes. They go to extents of
-    /// these nodes that are not among `away`, the fullest first, so that what is empty stays empty. `avoid`: nodes that the leader does not
-    /// hear. None if none of the values is where it was said to be, free of pins, and has room elsewhere.
+    /// Plans one move grant for as many `values` as share a namespace, slot size and set of nodes.
+    ///
+    /// Targets are extents outside `excluded`, fullest first, so empty extents stay empty. Values on unresponsive
+    /// nodes in `avoid` are skipped. Returns `None` if no value is current, unpinned and fits elsewhere.
     #[must_use]
     pub fn plan_move(
         &self,
         meta: NodeId,
         at: LogTime,
-        values: &[ValuePlace],
-        away: &BTreeSet<ExtentId>,
+        values: &[SlotRef],
+        excluded: &BTreeSet<ExtentId>,
         avoid: &BTreeSet<NodeId>,
     ) -> Option<PlannedMove> {
         let mut groups: BTreeMap<(NamespaceId, SlotSize, Vec<NodeId>), Vec<Movable>> = BTreeMap::new();
@@ -178,29 +179,29 @@ impl Shard {
         }
         groups.into_iter().find_map(|((namespace, slot_size, nodes), mut group)| {
             group.truncate(most_slots(slot_size, &group));
-            let (slots, holders) = self.move_places(at, slot_size, group.len(), &nodes, away)?;
+            let (slots, holders) = self.move_places(at, slot_size, group.len(), &nodes, excluded)?;
             group.truncate(slots.0 as usize);
-            let asked = MoveRequest { namespace, slot_size, slots, ttl: GRANT_TTL_MAX };
-            let command = ShardCommand::GrantMove { meta, asked, holders };
+            let requested = MoveRequest { namespace, slot_size, slots, ttl: GRANT_TTL_MAX };
+            let command = ShardCommand::GrantMove { meta, asked: requested, holders };
             let (entries, from) = (0..).map(SlotIndex).zip(group).map(|(slot, it)| move_entry(slot, it)).unzip();
             Some(PlannedMove { command, entries, from })
         })
     }
 
-    /// Places for as many slots as fit, `most` of them at best, at each of the nodes.
+    /// Finds space for up to `most` slots on every node, halving the count until it fits.
     fn move_places(
         &self,
         at: LogTime,
         slot_size: SlotSize,
         most: usize,
         nodes: &[NodeId],
-        away: &BTreeSet<ExtentId>,
+        excluded: &BTreeSet<ExtentId>,
     ) -> Option<(SlotCount, Vec<Proposed>)> {
         let mut slots = u32::try_from(most).ok()?;
         while slots > 0 {
             let bytes = u64::from(slots) * u64::from(slot_size.0);
             let holders: Option<Vec<Proposed>> =
-                nodes.iter().map(|node| self.move_place(at, bytes, *node, away)).collect();
+                nodes.iter().map(|node| self.move_place(at, bytes, *node, excluded)).collect();
             if let Some(holders) = holders {
                 return Some((SlotCount(slots), holders));
             }
@@ -209,10 +210,10 @@ impl Shard {
         None
     }
 
-    fn move_place(&self, at: LogTime, bytes: u64, node: NodeId, away: &BTreeSet<ExtentId>) -> Option<Proposed> {
+    fn move_place(&self, at: LogTime, bytes: u64, node: NodeId, excluded: &BTreeSet<ExtentId>) -> Option<Proposed> {
         let is_usable = |extent: &ExtentId| {
             extent.region.node == node
-                && !away.contains(extent)
+                && !excluded.contains(extent)
                 && self.regions.get(&extent.region).is_some_and(|region| region.up)
         };
         let mut fullest: Vec<_> = self.extents.iter().filter(|(extent, _)| is_usable(extent)).collect();
@@ -224,13 +225,16 @@ impl Shard {
         cold.or_else(|| fullest.iter().find_map(|(extent, held)| Some(place(**extent, held.free.first_fit(bytes)?))))
     }
 
-    /// The extent to make free next, if a node needs one: it has none that is free, or will be once what rests is, though what is free in it
-    /// would make two; or others need one of it; or somebody found no place there, though it has so much free, but not in one place. The extent
-    /// is the one with the fewest live bytes whose grants have all ended, without a pin on a value of it, if the node's other extents have that
-    /// much free. Walks over all slabs if there is a need: not for every call.
+    /// Chooses the next extent to compact.
+    ///
+    /// A node without a reclaimable extent needs compaction if its free space adds up to two extents, another shard
+    /// needs an extent there, or fragmentation made an allocation fail. The chosen extent has the fewest live bytes
+    /// among those with no open grant or pinned value whose contents fit in the node's other extents.
+    ///
+    /// Scans all slabs when compaction is needed, so keep it off the request path.
     #[must_use]
-    pub fn sparse_extent(&self, sought: &Sought) -> Option<Sparse> {
-        let Sought { wanted, asked, avoid, stuck, aside } = sought;
+    pub fn sparse_extent(&self, request: &CompactionRequest) -> Option<Sparse> {
+        let CompactionRequest { wanted, reclaim_nodes, avoid, stuck, draining_extents } = request;
         let mut nodes: BTreeMap<NodeId, Vec<ExtentId>> = BTreeMap::new();
         for extent in self.extents.keys().filter(|extent| !avoid.contains(&extent.region.node)) {
             if self.regions.get(&extent.region).is_some_and(|region| region.up) {
@@ -238,11 +242,13 @@ impl Shard {
             }
         }
         let mut candidates: Vec<(u64, ExtentId)> = Vec::new();
-        let needs =
-            |(node, extents): &(&NodeId, &Vec<ExtentId>)| self.needs_extent(extents, *wanted, asked.contains(node));
+        let needs = |(node, extents): &(&NodeId, &Vec<ExtentId>)| {
+            self.needs_extent(extents, *wanted, reclaim_nodes.contains(node))
+        };
         for (_, extents) in nodes.iter().filter(needs) {
-            let free_in =
-                |extent: &ExtentId| if aside.contains(extent) { 0 } else { self.extents[extent].free.total() };
+            let free_in = |extent: &ExtentId| {
+                if draining_extents.contains(extent) { 0 } else { self.extents[extent].free.total() }
+            };
             let free: u64 = extents.iter().map(free_in).sum();
             candidates.extend(extents.iter().filter_map(|extent| {
                 let held = &self.extents[extent];
@@ -254,36 +260,39 @@ impl Shard {
         if candidates.is_empty() {
             return None;
         }
-        let held_fast = self.held_fast();
-        let (live_bytes, extent) = candidates.into_iter().filter(|(_, extent)| !held_fast.contains(extent)).min()?;
-        let lies_in = |slab: &Slab| slab.grant.holders.iter().position(|holder| Slab::extent(holder) == extent);
-        let values = self.slabs.values().filter_map(|slab| Some((slab, lies_in(slab)?))).flat_map(|(slab, holder)| {
-            let copies = (0..).map(SlotIndex).zip(&slab.slots[holder]);
-            let current = copies.filter(|(_, slot)| matches!(slot, Slot::Committed { .. }));
-            current.map(|(slot, _)| ValuePlace { grant: slab.grant.id, slot })
-        });
+        let unmovable_extents = self.unmovable_extents();
+        let (live_bytes, extent) =
+            candidates.into_iter().filter(|(_, extent)| !unmovable_extents.contains(extent)).min()?;
+        let holder_in_extent =
+            |slab: &Slab| slab.grant.holders.iter().position(|holder| Slab::extent(holder) == extent);
+        let values =
+            self.slabs.values().filter_map(|slab| Some((slab, holder_in_extent(slab)?))).flat_map(|(slab, holder)| {
+                let copies = (0..).map(SlotIndex).zip(&slab.slots[holder]);
+                let current = copies.filter(|(_, slot)| matches!(slot, Slot::Committed { .. }));
+                current.map(|(slot, _)| SlotRef { grant: slab.grant.id, slot })
+            });
         Some(Sparse { extent, live_bytes, values: values.collect() })
     }
 
-    fn needs_extent(&self, extents: &[ExtentId], wanted: Option<u64>, is_asked: bool) -> bool {
+    fn needs_extent(&self, extents: &[ExtentId], wanted: Option<u64>, is_requested: bool) -> bool {
         let held = || extents.iter().map(|extent| &self.extents[extent]);
-        let comes = held().any(|held| held.live_bytes() == 0);
+        let has_reclaimable = held().any(|held| held.live_bytes() == 0);
         let free: u64 = held().map(|held| held.free.total()).sum();
         let largest = held().map(|held| held.bytes).max().unwrap_or(0);
         let misses = |bytes: u64| free >= bytes && held().all(|held| held.free.first_fit(bytes).is_none());
-        !comes && (is_asked || free >= 2 * largest || wanted.is_some_and(misses))
+        !has_reclaimable && (is_requested || free >= 2 * largest || wanted.is_some_and(misses))
     }
 
-    /// Extents that cannot be emptied by moving: a grant that lasts has a slab there, or a slab there has a value that is pinned.
-    fn held_fast(&self) -> BTreeSet<ExtentId> {
-        let stays = |slab: &&CowArc<Slab>| {
+    /// Extents that contain a slab with an open grant or a pinned value.
+    fn unmovable_extents(&self) -> BTreeSet<ExtentId> {
+        let is_unmovable = |slab: &&CowArc<Slab>| {
             matches!(slab.phase, Phase::Open | Phase::Sealed) || self.has_pinned_values(slab.grant.id.sequence)
         };
-        self.slabs.values().filter(stays).flat_map(|slab| slab.grant.holders.iter().map(Slab::extent)).collect()
+        self.slabs.values().filter(is_unmovable).flat_map(|slab| slab.grant.holders.iter().map(Slab::extent)).collect()
     }
 }
 
-/// How many of these values go under one grant.
+/// How many values of `group` fit in one move grant.
 fn most_slots(slot_size: SlotSize, group: &[Movable]) -> usize {
     let by_bytes = (MOVE_BYTES_MAX / u64::from(slot_size.0)).clamp(1, u64::from(SLOTS_PER_SLAB_MAX));
     let mut room = MOVE_ENTRIES_BYTES;

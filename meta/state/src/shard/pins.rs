@@ -1,16 +1,16 @@
-//! Pins: leases that are replicated one by one, for reads that take longer than a lease.
+//! Pins: individually replicated leases for long reads.
 //!
-//! A pin names values as they were when it was made, and an end in log time. While a pin is on a value its copies stay where they are, also
-//! after the key was replaced or deleted; when the last pin on a value that is not current ends, its copies rest like all others that were
-//! readable, and are granted again only after that. So memory is given to another only after the end of every pin on it, and the quarantine
-//! (*Leases hold*). A pin ends by itself unless its owner renews it, lasts at most [`PIN_MAX`] at a time, and a shard and an owner hold only so
-//! many, so that nothing is kept for ever by those who are gone (*Nothing leaks*).
+//! A pin holds specific versions until an expiry in log time. Their copies stay in place even if the key is replaced or
+//! deleted. When the last pin on a superseded value ends, its copies enter quarantine (*Leases hold*).
 //!
-//! A pin outlives neither the memory that it is on (a value whose holders lost it is gone for a pin too) nor the generation.
+//! A pin expires after at most [`PIN_MAX`] unless renewed, and pins are limited per shard and per owner, so a dead
+//! client cannot hold memory indefinitely (*Nothing leaks*).
+//!
+//! A pin does not protect against the loss of a holder's memory, and it ends with the generation.
 
 use super::{
     PinMiss, PinRefusal, PinRequest, PinTerm, Pinned, RenewRefusal, RequestOutcome, Resolved, Shard, ValueRef,
-    grants::{Leave, Slot},
+    grants::{Slot, SlotRelease},
     quarantine::Deadline,
 };
 use crate::{
@@ -31,58 +31,58 @@ use std::{
     time::Duration,
 };
 
-/// Values that are kept where they are.
+/// A set of values held in place.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct Pin {
-    /// Who reads through it; nobody else renews or releases it.
+    /// The only client that can renew or release the pin.
     pub(super) owner: WriterId,
-    /// Moved by Renew, upwards only. Invariant: it lies ahead of log time.
+    /// Expiry; raised by Renew and never lowered. Invariant: later than the current log time.
     pub(super) end: LogTime,
-    /// Where the values are written down; at least one.
+    /// The pinned slots; never empty.
     pub(super) values: BTreeSet<ValueRef>,
 }
 
-/// Whether a pin may last so long: whole milliseconds, at least one.
+/// Whether `duration` is a whole number of milliseconds from 1 ms to [`PIN_MAX`].
 fn is_term(duration: Duration) -> bool {
     millis(duration) > 0 && duration <= PIN_MAX && duration.subsec_nanos().is_multiple_of(1_000_000)
 }
 
 impl Shard {
-    pub(super) fn pin(&mut self, asked: &PinRequest) -> Result<Pinned, PinRefusal> {
-        match self.requests.look(self.now, self.settings.outcome_kept, asked.request)? {
+    pub(super) fn pin(&mut self, requested: &PinRequest) -> Result<Pinned, PinRefusal> {
+        match self.requests.lookup(self.now, self.settings.outcome_kept, requested.request)? {
             Some(RequestOutcome::Pin(pinned)) => return Ok(pinned.clone()),
             Some(RequestOutcome::Grant(_) | RequestOutcome::Delete(_) | RequestOutcome::Renew(_)) => {
                 return Err(RequestRefusal::Taken.into());
             }
             None => {}
         }
-        self.admit_pin(asked)?;
-        let term = PinTerm { duration: asked.duration, until: self.now.after(asked.duration) };
+        self.admit_pin(requested)?;
+        let term = PinTerm { duration: requested.duration, until: self.now.after(requested.duration) };
         let mut values = BTreeSet::new();
-        let mut keys = Vec::with_capacity(asked.keys.len());
-        for key in &asked.keys {
-            keys.push(self.find_to_pin(asked.namespace, key).map(|(value, version)| {
+        let mut keys = Vec::with_capacity(requested.keys.len());
+        for key in &requested.keys {
+            keys.push(self.find_to_pin(requested.namespace, key).map(|(value, version)| {
                 values.insert(value);
                 version
             }));
         }
-        let pin = (!values.is_empty()).then(|| self.hold(asked.owner, term.until, values));
+        let pin = (!values.is_empty()).then(|| self.hold(requested.owner, term.until, values));
         let pinned = Pinned { pin, term, keys };
-        self.requests.record(asked.request, RequestOutcome::Pin(pinned.clone()));
+        self.requests.record(requested.request, RequestOutcome::Pin(pinned.clone()));
         Ok(pinned)
     }
 
-    fn admit_pin(&self, asked: &PinRequest) -> Result<(), PinRefusal> {
-        if !is_term(asked.duration) {
-            return Err(PinRefusal::Duration { most: PIN_MAX, found: asked.duration });
+    fn admit_pin(&self, requested: &PinRequest) -> Result<(), PinRefusal> {
+        if !is_term(requested.duration) {
+            return Err(PinRefusal::Duration { most: PIN_MAX, found: requested.duration });
         }
-        if asked.keys.is_empty() || asked.keys.len() > KEYS_PER_PIN_MAX {
-            let found = u32::try_from(asked.keys.len()).unwrap_or(u32::MAX);
+        if requested.keys.is_empty() || requested.keys.len() > KEYS_PER_PIN_MAX {
+            let found = u32::try_from(requested.keys.len()).unwrap_or(u32::MAX);
             return Err(PinRefusal::Keys { most: count(KEYS_PER_PIN_MAX), found });
         }
         let retry_after = |ends: Option<LogTime>| ends.map_or(Duration::ZERO, |end| end.since(self.now));
-        if self.pins_of(asked.owner) >= PINS_PER_OWNER_MAX {
-            let own = self.pins.values().filter(|pin| pin.owner == asked.owner);
+        if self.pins_of(requested.owner) >= PINS_PER_OWNER_MAX {
+            let own = self.pins.values().filter(|pin| pin.owner == requested.owner);
             let retry_after = retry_after(own.map(|pin| pin.end).min());
             return Err(PinRefusal::OwnersPins { limit: count(PINS_PER_OWNER_MAX), retry_after });
         }
@@ -122,7 +122,7 @@ impl Shard {
         id: PinId,
         duration: Duration,
     ) -> Result<PinTerm, RenewRefusal> {
-        match self.requests.look(self.now, self.settings.outcome_kept, request)? {
+        match self.requests.lookup(self.now, self.settings.outcome_kept, request)? {
             Some(RequestOutcome::Renew(term)) => return Ok(*term),
             Some(RequestOutcome::Grant(_) | RequestOutcome::Delete(_) | RequestOutcome::Pin(_)) => {
                 return Err(RequestRefusal::Taken.into());
@@ -142,7 +142,7 @@ impl Shard {
         Ok(term)
     }
 
-    /// Ends a pin of this owner before its time; false if there is none. Its owner reads through it no more.
+    /// Ends a pin early. Returns false if `owner` holds no such pin.
     pub(super) fn release(&mut self, owner: WriterId, id: PinId) -> bool {
         let Some(pin) = self.pins.get(&id).filter(|pin| pin.owner == owner) else { return false };
         self.deadlines.remove(&(pin.end, Deadline::Unpin(id)));
@@ -150,9 +150,9 @@ impl Shard {
         true
     }
 
-    /// A pin is over: what nothing else keeps rests from now on.
+    /// Removes a pin and quarantines the copies that only it retained.
     pub(super) fn unpin(&mut self, id: PinId) {
-        let pin = self.pins.remove(&id).expect("only a pin that is there ends");
+        let pin = self.pins.remove(&id).expect("the ending pin exists");
         let owned = self.pin_owners.get_mut(&pin.owner).expect("the pins of an owner were counted");
         *owned -= 1;
         if *owned == 0 {
@@ -163,25 +163,25 @@ impl Shard {
             *pins -= 1;
             if *pins == 0 {
                 self.pinned.remove(&value);
-                self.let_go(value);
+                self.release_unpinned(value);
             }
         }
     }
 
-    /// No pin is on a value any more: its copies rest, unless it is current.
-    fn let_go(&mut self, value: ValueRef) {
-        // Its memory may be lost, and its slab gone with it.
+    /// Quarantines a value's copies after its last pin ends, unless the value is current.
+    fn release_unpinned(&mut self, value: ValueRef) {
+        // The slab may have been removed after its memory was lost.
         let Some(slab) = self.slabs.get(&value.grant()) else { return };
-        let until = self.rest_until(slab);
+        let until = self.quarantine_until(slab);
         for holder in 0..slab.grant.holders.len() {
             if matches!(self.slabs[&value.grant()].slot(holder, value.slot), Some(Slot::Pinned { .. })) {
-                self.leave(value.grant(), holder, value.slot, Leave::Rest(until));
+                self.release_slot(value.grant(), holder, value.slot, SlotRelease::Quarantine(until));
             }
         }
         self.settle(value.grant());
     }
 
-    /// Pins are memory's: all go with a generation, and what they kept is void.
+    /// Drops all pins at a new generation, which invalidates their memory.
     pub(super) fn drop_pins(&mut self) {
         for (id, pin) in &std::mem::take(&mut self.pins) {
             self.deadlines.remove(&(pin.end, Deadline::Unpin(*id)));
@@ -190,7 +190,6 @@ impl Shard {
         self.pin_owners.clear();
     }
 
-    /// Whether a pin is on the value that is written down there.
     pub(super) fn is_pinned(&self, value: ValueRef) -> bool {
         self.pinned.contains_key(&value)
     }
@@ -199,21 +198,20 @@ impl Shard {
         self.pin_owners.get(&owner).map_or(0, |count| *count as usize)
     }
 
-    /// How many pins there are.
+    /// The number of pins.
     #[must_use]
     pub fn pins(&self) -> usize {
         self.pins.len()
     }
 
-    /// The values that a pin of this owner keeps, with the copies that are there still, in no order that means anything; none if there is no
-    /// such pin.
+    /// A pin's values with their remaining copies, in unspecified order; `None` if `owner` holds no such pin.
     #[must_use]
     pub fn pinned(&self, owner: WriterId, pin: PinId) -> Option<Vec<Resolved>> {
         let pin = self.pins.get(&pin).filter(|pin| pin.owner == owner)?;
         Some(pin.values.iter().filter_map(|value| self.resolved(*value)).collect())
     }
 
-    /// Pins by value and by owner, as the state implies them.
+    /// Recomputes the pin counts per value and per owner.
     pub(super) fn pinned_of_state(&self) -> (Map<ValueRef, u32>, BTreeMap<WriterId, u32>) {
         let (mut pinned, mut owners) = (Map::new(), BTreeMap::new());
         for pin in self.pins.values() {

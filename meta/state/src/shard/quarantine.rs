@@ -1,37 +1,38 @@
-//! Quarantine and every other deadline: what happens by itself when log time passes.
+//! Quarantine and the other deadlines driven by log time.
 //!
-//! One ordered index holds all deadlines; whatever is due is done at the beginning of every apply, whatever the command. Keeps *Leases hold*
-//! (resting memory is freed here and nowhere else, unless its contents are gone) and *Nothing leaks* (whatever is in use has a deadline, is
-//! a current value or is under a pin, which has a deadline).
+//! One ordered index holds all deadlines, and every apply first processes those that are due.
+//!
+//! - *Leases hold*: only this module frees quarantined memory, unless its contents are lost.
+//! - *Nothing leaks*: all memory in use has a deadline, holds a current value, or is held by an expiring pin.
 
-use super::{GrantPhase, Phase, Shard, space::Rest};
+use super::{GrantPhase, Phase, Shard, space::QuarantinedRange};
 use crate::ordered::Set;
 use quarry_wire::{
     ids::{ExtentId, Generation, Ordinal, PinId, WriterId},
     units::LogTime,
 };
 
-/// What happens at a deadline. The order decides what comes first at one instant: grants expire and pins end before space is freed.
+/// The action at a deadline. Variant order breaks ties: grants and pins expire before space is freed.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Deadline {
     /// A grant expires.
     Expire(Ordinal),
     /// A pin ends.
     Unpin(PinId),
-    /// Resting memory of this extent, from this offset, becomes free.
+    /// The quarantined range at this extent and offset becomes free.
     Free(ExtentId, u64),
     /// The outcomes of a grant are forgotten.
     Forget(Ordinal),
 }
 
 impl Shard {
-    /// Grants that are open or sealed.
+    /// The number of open or sealed grants.
     #[must_use]
     pub fn live_grants(&self) -> usize {
         self.writers.len()
     }
 
-    /// When something happens by itself next: the leader stamps an entry then.
+    /// The earliest pending deadline. The leader proposes an entry at that time.
     #[must_use]
     pub fn next_deadline(&self) -> Option<LogTime> {
         let own = self.deadlines.first().map(|(at, _)| *at);
@@ -39,7 +40,7 @@ impl Shard {
         [own, requests].into_iter().flatten().min()
     }
 
-    /// Moves log time to `at` and does whatever is due.
+    /// Advances log time to `at` and processes the due deadlines.
     pub(super) fn advance(&mut self, at: LogTime) {
         self.now = self.now.max(at);
         while let Some((due, deadline)) = self.deadlines.first().copied() {
@@ -50,43 +51,42 @@ impl Shard {
             match deadline {
                 Deadline::Expire(grant) => self.expire(grant),
                 Deadline::Unpin(pin) => self.unpin(pin),
-                Deadline::Free(extent, start) => self.wake(extent, start),
+                Deadline::Free(extent, start) => self.release_quarantined(extent, start),
                 Deadline::Forget(grant) => self.forget(grant),
             }
         }
         self.requests.forget(self.now, self.settings.outcome_kept);
     }
 
-    /// Puts memory to rest, joined with what rests beside it until the same instant.
-    pub(super) fn rest(&mut self, extent: ExtentId, start: u64, bytes: u64, until: LogTime) {
-        let held = self.extents.get_mut(&extent).expect("a live slot lies in an extent that is held");
+    /// Quarantines a range, merging it with adjacent ranges that have the same deadline.
+    pub(super) fn quarantine_range(&mut self, extent: ExtentId, start: u64, bytes: u64, until: LogTime) {
+        let held = self.extents.get_mut(&extent).expect("the shard holds the extent of a live slot");
         let mut from = start;
         let mut total = bytes;
-        if let Some((before, rest)) = held.resting.before(&start)
-            && before + rest.bytes == start
-            && rest.until == until
+        if let Some((before, range)) = held.quarantined.before(&start)
+            && before + range.bytes == start
+            && range.until == until
         {
             from = *before;
-            total += rest.bytes;
+            total += range.bytes;
         }
         let after = start + bytes;
-        if let Some(rest) = held.resting.get(&after).copied().filter(|rest| rest.until == until) {
-            held.resting.remove(&after);
+        if let Some(range) = held.quarantined.get(&after).copied().filter(|range| range.until == until) {
+            held.quarantined.remove(&after);
             self.deadlines.remove(&(until, Deadline::Free(extent, after)));
-            total += rest.bytes;
+            total += range.bytes;
         }
-        held.resting.insert(from, Rest { bytes: total, until });
+        held.quarantined.insert(from, QuarantinedRange { bytes: total, until });
         self.deadlines.insert((until, Deadline::Free(extent, from)));
     }
 
-    /// Frees what has rested.
-    fn wake(&mut self, extent: ExtentId, start: u64) {
-        let held = self.extents.get_mut(&extent).expect("resting memory keeps its extent");
-        let rest = held.resting.remove(&start).expect("a deadline to free names memory that rests");
-        held.free.put(start, rest.bytes);
+    fn release_quarantined(&mut self, extent: ExtentId, start: u64) {
+        let held = self.extents.get_mut(&extent).expect("an extent with quarantined memory is not dropped");
+        let range = held.quarantined.remove(&start).expect("a Free deadline refers to a quarantined range");
+        held.free.put(start, range.bytes);
     }
 
-    /// The deadlines that the state implies.
+    /// Recomputes the deadline index.
     pub(super) fn deadlines_of_state(&self) -> Set<(LogTime, Deadline)> {
         let mut deadlines = Set::default();
         for (id, slab) in &self.slabs {
@@ -99,14 +99,14 @@ impl Shard {
             };
         }
         for (id, extent) in &self.extents {
-            let resting = extent.resting.iter();
-            deadlines.extend(resting.map(|(start, rest)| (rest.until, Deadline::Free(*id, *start))));
+            let quarantined = extent.quarantined.iter();
+            deadlines.extend(quarantined.map(|(start, range)| (range.until, Deadline::Free(*id, *start))));
         }
         deadlines.extend(self.pins.iter().map(|(id, pin)| (pin.end, Deadline::Unpin(*id))));
         deadlines
     }
 
-    /// Open and sealed grants by writer, as the state implies them.
+    /// Recomputes the index of open and sealed grants by writer.
     pub(super) fn writers_of_state(&self) -> Set<(WriterId, Ordinal)> {
         let mut writers = Set::default();
         for (id, slab) in self.slabs.iter().filter(|(_, slab)| slab.phase.is_live()) {

@@ -1,4 +1,4 @@
-//! Reading the state: what a leader answers once its read index is applied. Nothing here changes anything; a lease needs no entry.
+//! Read-only queries, which a leader serves once its read index is applied. Issuing a lease needs no log entry.
 
 use super::{
     BatchRef, Shard, SpaceOf, ValueRef,
@@ -6,7 +6,7 @@ use super::{
 };
 use crate::{
     directory::{Namespace, RegionState},
-    map::Use,
+    map::MemoryUse,
 };
 use quarry_wire::{
     attestation::{Attestation, AttestationBatch, Descriptor, Placement},
@@ -27,9 +27,9 @@ pub struct Resolved {
     pub namespace: NamespaceId,
     /// The key.
     pub key: Key,
-    /// Its version.
+    /// The current version.
     pub version: Version,
-    /// What the frame carries.
+    /// The frame kind.
     pub kind: FrameKind,
     /// Bytes of payload.
     pub payload_bytes: u64,
@@ -46,13 +46,13 @@ pub struct ResolvedCopy {
     pub grant: GrantId,
     /// The lending of its extent.
     pub lend: LendNumber,
-    /// Its extent.
+    /// The containing extent.
     pub extent: ExtentIndex,
-    /// Its slot of the slab.
+    /// Slot index within the slab.
     pub slot: SlotIndex,
-    /// Its region.
+    /// The containing region.
     pub region: RegionId,
-    /// The region's life.
+    /// The region's incarnation.
     pub incarnation: Incarnation,
     /// Where slot 0 of its slab begins in the region.
     pub base: Offset,
@@ -60,29 +60,29 @@ pub struct ResolvedCopy {
     pub slot_size: SlotSize,
     /// Where the frame begins in the region.
     pub offset: Offset,
-    /// The batch that proves it; read it with [`Shard::batch`].
+    /// The batch that attests the copy; see [`Shard::batch`].
     pub batch: BatchRef,
-    /// Which leaf of the batch.
+    /// Leaf index within the batch.
     pub leaf: u32,
 }
 
-/// A key with a value, as it stands in a list.
+/// One entry of a key listing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Listed<'a> {
     /// The key.
     pub key: &'a Key,
-    /// Its version.
+    /// The current version.
     pub version: Version,
     /// Bytes of payload.
     pub payload_bytes: u64,
     /// CRC-32C of the payload.
     pub payload_crc: u32,
-    /// How many copies there are.
+    /// Number of copies.
     pub copies: usize,
 }
 
 impl Resolved {
-    /// What the holder of `copy` said of it.
+    /// Rebuilds the holder's attestation for `copy`.
     #[must_use]
     pub fn attestation(&self, copy: &ResolvedCopy) -> Attestation {
         Attestation {
@@ -111,12 +111,12 @@ pub struct SignedBatch<'a> {
 }
 
 impl SignedBatch<'_> {
-    /// What was signed, with the signature.
+    /// The statement and its signature.
     #[must_use]
     pub const fn signed(&self) -> &Signed<AttestationBatch> {
         &self.signed
     }
-    /// The hashes beside the way from this leaf to the root; none if there is no such leaf.
+    /// The Merkle proof for `leaf`; `None` if it is out of range.
     #[must_use]
     pub fn path(&self, leaf: u32) -> Option<Vec<Hash>> {
         let leaf = leaf as usize;
@@ -138,7 +138,7 @@ impl Shard {
         self.resolved(self.values.get(&(namespace, key.clone())).copied()?)
     }
 
-    /// The value that is written down there and where its copies are.
+    /// The value in the given slot, with the locations of its copies.
     pub(super) fn resolved(&self, value: ValueRef) -> Option<Resolved> {
         let slot = value.slot;
         let Slab { grant, slots, records, .. } = &**self.slabs.get(&value.grant())?;
@@ -171,7 +171,7 @@ impl Shard {
         })
     }
 
-    /// The batch of this name.
+    /// The batch with this ID.
     #[must_use]
     pub fn batch(&self, batch: BatchRef) -> Option<SignedBatch<'_>> {
         let held = self.batches.get(&batch)?;
@@ -181,7 +181,7 @@ impl Shard {
         Some(SignedBatch { leaves: &held.leaves, signed })
     }
 
-    /// The descriptor of `copy`, with its way to the root of its batch.
+    /// The descriptor of `copy`, including its Merkle proof.
     #[must_use]
     pub fn descriptor(&self, resolved: &Resolved, copy: &ResolvedCopy) -> Option<Descriptor> {
         let path = self.batch(copy.batch)?.path(copy.leaf)?;
@@ -194,9 +194,9 @@ impl Shard {
         self.values.contains_key(&(namespace, key.clone()))
     }
 
-    /// The keys of `namespace` that begin with `prefix`, in order, after `after`. A range of an ordered map: what is not taken costs nothing.
+    /// Lazily lists the keys of `namespace` that start with `prefix` and follow `after`, in order.
     pub fn list(&self, namespace: NamespaceId, prefix: &[u8], after: Option<&Key>) -> impl Iterator<Item = Listed<'_>> {
-        // No prefix is longer than a key; none at all begins at the least key.
+        // A prefix longer than any key matches nothing. An empty prefix starts at the lowest key.
         let least = if prefix.is_empty() { Key::new([0]) } else { Key::new(prefix) }.ok();
         let lower = match (least, after) {
             (Some(least), Some(after)) if *after >= least => Some(Bound::Excluded((namespace, after.clone()))),
@@ -227,31 +227,31 @@ impl Shard {
         self.values.len()
     }
 
-    /// The namespace of this number, as far as the feed was followed.
+    /// The namespace with this ID, as of the shard's feed position.
     #[must_use]
     pub fn namespace(&self, id: NamespaceId) -> Option<&Namespace> {
         self.namespaces.get(&id)
     }
 
-    /// The region of this name, as far as the feed was followed.
+    /// The region with this ID, as of the shard's feed position.
     #[must_use]
     pub fn region(&self, region: RegionId) -> Option<&RegionState> {
         self.regions.get(&region)
     }
 
-    /// Whether nothing new is granted on this node.
+    /// Whether `node` is excluded from new grants.
     #[must_use]
     pub fn is_drained(&self, node: NodeId) -> bool {
         self.drained.contains(&node)
     }
 
-    /// The data nodes that are up and on which nothing new is granted, because somebody said so.
+    /// The live data nodes that an operator has drained.
     pub fn drained(&self) -> impl Iterator<Item = NodeId> {
         let is_up = |node: &NodeId| self.regions.values().any(|region| region.up && region.region.node == *node);
         self.drained.iter().copied().filter(is_up)
     }
 
-    /// How many current values have a copy on `node`, and how many of them have no other. Walks over all slots.
+    /// Counts the current values with a copy on `node`, and those with their only copy there. Scans all slots.
     #[must_use]
     pub fn copies_on(&self, node: NodeId) -> (u64, u64) {
         let (mut copies, mut last) = (0, 0);
@@ -267,20 +267,22 @@ impl Shard {
         (copies, last)
     }
 
-    /// Tells what each byte of the extents held is used for: region, start, bytes, use. Walks over all slots, like [`Shard::space`].
-    pub(crate) fn each_use(&self, tell: &mut impl FnMut(RegionId, u64, u64, Use)) {
+    /// Calls `visit(region, start, bytes, use)` for every range of the held extents. Scans all slots.
+    pub(crate) fn each_use(&self, visit: &mut impl FnMut(RegionId, u64, u64, MemoryUse)) {
         for (extent, held) in &self.extents {
-            held.free.iter().for_each(|(start, bytes)| tell(extent.region, start, bytes, Use::Free));
-            held.resting.iter().for_each(|(start, rest)| tell(extent.region, *start, rest.bytes, Use::Resting));
+            held.free.iter().for_each(|(start, bytes)| visit(extent.region, start, bytes, MemoryUse::Free));
+            held.quarantined
+                .iter()
+                .for_each(|(start, range)| visit(extent.region, *start, range.bytes, MemoryUse::Quarantined));
         }
         for slab in self.slabs.values() {
             let bytes = u64::from(slab.grant.slot_size.0);
             for (holder, slots) in slab.grant.holders.iter().zip(&slab.slots) {
                 for (start, slot) in (0u64..).map(|slot| holder.base.0 + slot * bytes).zip(slots) {
                     match slot {
-                        Slot::Granted => tell(holder.region, start, bytes, Use::Granted),
-                        Slot::Committed { .. } => tell(holder.region, start, bytes, Use::Committed),
-                        Slot::Pinned { .. } => tell(holder.region, start, bytes, Use::Pinned),
+                        Slot::Granted => visit(holder.region, start, bytes, MemoryUse::Granted),
+                        Slot::Committed { .. } => visit(holder.region, start, bytes, MemoryUse::Committed),
+                        Slot::Pinned { .. } => visit(holder.region, start, bytes, MemoryUse::Pinned),
                         Slot::Gone => {}
                     }
                 }
@@ -288,7 +290,7 @@ impl Shard {
         }
     }
 
-    /// How the memory lent to this shard is used. Walks over all slots: for metrics, not for every call.
+    /// Memory usage of this shard, for metrics. Scans all slots, so keep it off the request path.
     #[must_use]
     pub fn space(&self) -> SpaceOf {
         let mut space = SpaceOf::default();
@@ -297,7 +299,7 @@ impl Shard {
             of.extents += 1;
             of.bytes += held.bytes;
             of.free_bytes += held.free.total();
-            of.resting_bytes += held.resting.values().map(|rest| rest.bytes).sum::<u64>();
+            of.resting_bytes += held.quarantined.values().map(|range| range.bytes).sum::<u64>();
         }
         for slab in self.slabs.values() {
             let bytes = u64::from(slab.grant.slot_size.0);

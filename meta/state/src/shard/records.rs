@@ -1,6 +1,6 @@
-//! Records: what became of each slot of a slab, in a row by slot.
+//! The commit outcomes of a slab, in a vector sorted by slot.
 //!
-//! Slots are mostly answered in their order, so one that is new comes last.
+//! Slots usually commit in order, so most inserts append.
 
 use super::{CommitEntry, CommitOutcome, Committed, Mode};
 use quarry_wire::{frame::FrameKind, ids::SlotIndex, key::Key, limits::SLOTS_PER_SLAB_MAX, version::Version};
@@ -11,13 +11,13 @@ use serde::{
 };
 use std::{fmt, ops::Index};
 
-/// What became of one slot of a grant. There is one for every value, so it is small.
+/// The frame and commit outcome of one slot. Kept small, because there is one per value.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Record {
     pub(super) key: Key,
     pub(super) version: Version,
     pub(super) payload_bytes: u64,
-    /// None for what most slots come to: [`Committed::Applied`].
+    /// `None` for the common outcome, [`Committed::Applied`].
     other: Option<Box<CommitOutcome>>,
     pub(super) payload_crc: u32,
     slot: u16,
@@ -25,12 +25,12 @@ pub(super) struct Record {
 }
 
 const _: () = assert!(SLOTS_PER_SLAB_MAX <= 1 << 16);
-// Costs of a value: docs/performance-meta.md tells them.
+// The per-value memory cost in docs/performance.md depends on this size.
 const _: () = assert!(size_of::<Record>() == 56);
 
-/// A record as it is written, under its slot.
+/// The serialized form of a record. Its slot is the map key.
 #[derive(Serialize, Deserialize)]
-struct Written<K> {
+struct StoredRecord<K> {
     key: K,
     version: Version,
     kind: FrameKind,
@@ -40,7 +40,7 @@ struct Written<K> {
 }
 
 impl Record {
-    /// What became of the slot of `entry`, which the slab must have.
+    /// Creates the record for `entry`, whose slot must be in range.
     pub(super) fn of(entry: &CommitEntry, outcome: CommitOutcome) -> Self {
         let CommitEntry { slot, key, version, kind, payload_bytes, payload_crc, .. } = entry;
         Self {
@@ -49,7 +49,7 @@ impl Record {
             payload_bytes: *payload_bytes,
             other: (outcome != Ok(Committed::Applied)).then(|| Box::new(outcome)),
             payload_crc: *payload_crc,
-            slot: u16::try_from(slot.0).expect("a slab has no more slots than that"),
+            slot: u16::try_from(slot.0).expect("SLOTS_PER_SLAB_MAX fits in 16 bits"),
             kind: *kind,
         }
     }
@@ -68,13 +68,13 @@ impl Record {
     }
 }
 
-/// The records of a slab. Written as a map from slot to record.
+/// The records of a slab. Serialized as a map from slot to record.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub(super) struct Records(Vec<Record>);
 
 impl Records {
     fn find(&self, slot: SlotIndex) -> Result<usize, usize> {
-        // Where it is while no slot below it was left out.
+        // Fast path: without gaps, the index equals the slot number.
         match self.0.get(slot.0 as usize) {
             Some(found) if found.slot() == slot => Ok(slot.0 as usize),
             _ => self.0.binary_search_by_key(&slot, Record::slot),
@@ -92,12 +92,11 @@ impl Records {
     pub(super) fn iter(&self) -> impl Iterator<Item = (SlotIndex, &Record)> {
         self.0.iter().map(|record| (record.slot(), record))
     }
-    /// Keeps the records of those slots.
     pub(super) fn retain(&mut self, wanted: impl Fn(SlotIndex) -> bool) {
         self.0.retain(|record| wanted(record.slot()));
         self.0.shrink_to_fit();
     }
-    /// No more will come, but for few.
+    /// Frees spare capacity once few or no further records are expected.
     pub(super) fn shrink(&mut self) {
         self.0.shrink_to_fit();
     }
@@ -106,7 +105,7 @@ impl Records {
 impl Index<&SlotIndex> for Records {
     type Output = Record;
     fn index(&self, slot: &SlotIndex) -> &Record {
-        self.get(slot).expect("whoever names a record knows that it is there")
+        self.get(slot).expect("the indexed slot has a record")
     }
 }
 
@@ -122,8 +121,8 @@ impl Serialize for Records {
         for (slot, record) in self.iter() {
             let Record { key, version, kind, payload_bytes, payload_crc, .. } = record;
             let (version, kind, payload_bytes, payload_crc) = (*version, *kind, *payload_bytes, *payload_crc);
-            let written = Written { key, version, kind, payload_bytes, payload_crc, outcome: record.outcome() };
-            map.serialize_entry(&slot, &written)?;
+            let stored = StoredRecord { key, version, kind, payload_bytes, payload_crc, outcome: record.outcome() };
+            map.serialize_entry(&slot, &stored)?;
         }
         map.end()
     }
@@ -139,11 +138,11 @@ impl<'de> Deserialize<'de> for Records {
             }
             fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Records, A::Error> {
                 let mut records = Records::default();
-                while let Some((slot, written)) = entries.next_entry::<SlotIndex, Written<Key>>()? {
+                while let Some((slot, stored)) = entries.next_entry::<SlotIndex, StoredRecord<Key>>()? {
                     if slot.0 >= SLOTS_PER_SLAB_MAX {
                         return Err(de::Error::custom(format_args!("no slab has a {slot}")));
                     }
-                    let Written { key, version, kind, payload_bytes, payload_crc, outcome } = written;
+                    let StoredRecord { key, version, kind, payload_bytes, payload_crc, outcome } = stored;
                     let mode = Mode::Replace;
                     let entry = CommitEntry { slot, key, version, kind, payload_bytes, payload_crc, mode };
                     records.insert(Record::of(&entry, outcome));

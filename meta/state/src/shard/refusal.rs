@@ -1,4 +1,4 @@
-//! Why a shard turns a command down, or a part of it. Refusals are outcomes like others: replicated, the same on every replica.
+//! Reasons for a shard to refuse all or part of a command. Like other outcomes, they are equal on every replica.
 
 use crate::requests::RequestRefusal;
 use quarry_wire::{
@@ -10,67 +10,67 @@ use quarry_wire::{
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// Why a slab was not evicted. Nothing of it was changed.
+/// Why a slab was not evicted. The slab is unchanged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
 pub enum EvictRefusal {
-    /// There is no such slab: it never was, or went before.
-    #[error("there is no slab of the grant {grant}: it never was, or went before")]
+    /// The slab never existed or was already removed.
+    #[error("grant {grant} has no slab: it never existed or was already removed")]
     UnknownSlab {
-        /// The grant named.
+        /// The requested grant.
         grant: GrantId,
     },
-    /// Its values may not vanish.
+    /// The slab's class forbids eviction.
     #[error("the slab of the grant {grant} is of class {class:?}: only Cache is evicted")]
     NotCache {
-        /// The grant named.
+        /// The requested grant.
         grant: GrantId,
-        /// Its class.
+        /// The slab's class.
         class: Class,
     },
-    /// Its writer may still commit slots of it.
-    #[error("the grant {grant} is not over: its slab goes once it is closed or expired")]
+    /// The writer can still commit to the slab.
+    #[error("the grant {grant} is still open: its slab can be evicted once it is closed or expired")]
     StillGranted {
-        /// The grant named.
+        /// The requested grant.
         grant: GrantId,
     },
-    /// A pin is on a value of it.
-    #[error("a pin is on a value of the slab of the grant {grant}: it goes once its pins ended")]
+    /// A value in the slab is pinned.
+    #[error("the slab of grant {grant} has a pinned value: it can be evicted once its pins end")]
     Pinned {
-        /// The grant named.
+        /// The requested grant.
         grant: GrantId,
     },
-    /// None of its slots is a copy any more.
-    #[error("nothing is left in the slab of the grant {grant}")]
+    /// The slab holds no copies.
+    #[error("the slab of grant {grant} is empty")]
     Empty {
-        /// The grant named.
+        /// The requested grant.
         grant: GrantId,
     },
 }
 
-/// Why a copy that a reader complained of stays what it is.
+/// Why a reported copy was not dropped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
 pub enum CopyRefusal {
     /// The key has no value, or one of another version.
     #[error("this is not the key's current version")]
     NotCurrent,
-    /// The value has no copy there.
-    #[error("the value has no copy at this place of this life of the region")]
+    /// The value has no copy at the reported location.
+    #[error("the value has no copy at this offset in this incarnation of the region")]
     NotThere,
-    /// It is damaged, and a pin is on the value.
+    /// The copy is damaged, but the value is pinned.
     #[error("the copy is damaged, and stays until the pins on its value have ended")]
     Pinned,
-    /// What lies there is what was committed.
+    /// The stored frame matches the committed one.
     #[error("the frame is the one that was committed")]
     Intact,
 }
 
-/// Why a key has no value under a pin.
+/// Why a key was not pinned.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
 pub enum PinMiss {
-    /// It has no value.
+    /// The key has no value.
     #[error("the key has no value")]
     NotFound,
-    /// It belongs to another shard.
+    /// The key belongs to another shard.
     #[error("the key belongs to {expected}, this is {found}")]
     WrongShard {
         /// The key's shard.
@@ -80,42 +80,42 @@ pub enum PinMiss {
     },
 }
 
-/// Why nothing was pinned. Refusals are not recorded: nothing was changed, and the same request may be taken later.
+/// Why a pin was refused. Refusals change nothing and are not recorded, so a retry may succeed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
 pub enum PinRefusal {
-    /// The request itself was not looked at.
+    /// The request ID was rejected.
     #[error(transparent)]
     Request(#[from] RequestRefusal),
-    /// No pin lasts so long.
+    /// The duration is invalid.
     #[error("a pin lasts from 1 ms to {most:?}, not {found:?}: renew it")]
     Duration {
-        /// Longest time.
+        /// Maximum duration.
         most: Duration,
-        /// Time asked for.
+        /// Requested duration.
         found: Duration,
     },
-    /// Too many keys for one pin.
-    #[error("a pin has 1 to {most} keys, not {found}: pin the others apart")]
+    /// The key count is out of range.
+    #[error("a pin has 1 to {most} keys, not {found}: split the keys over several pins")]
     Keys {
-        /// Most keys.
+        /// Maximum number of keys.
         most: u32,
-        /// Keys named.
+        /// Requested number of keys.
         found: u32,
     },
-    /// The owner has as many pins as one may have in one shard.
-    #[error("the client holds {limit} pins in this shard, which is the most: release some, the next one ends in {} ms", .retry_after.as_millis())]
+    /// The owner has reached its pin limit in this shard.
+    #[error("the client holds {limit} pins in this shard, which is the limit: release some, the next one ends in {} ms", .retry_after.as_millis())]
     OwnersPins {
-        /// Most pins.
+        /// Maximum number of pins.
         limit: u32,
-        /// When the next of them ends unless it is renewed.
+        /// Time until the next of these pins expires, unless renewed.
         retry_after: Duration,
     },
-    /// There are as many pins as a shard may have.
-    #[error("the shard holds {limit} pins, which is the most: the next one ends in {} ms", .retry_after.as_millis())]
+    /// The shard has reached its pin limit.
+    #[error("the shard holds {limit} pins, which is the limit: the next one ends in {} ms", .retry_after.as_millis())]
     ShardsPins {
-        /// Most pins.
+        /// Maximum number of pins.
         limit: u32,
-        /// When the next of them ends unless it is renewed.
+        /// Time until the next of these pins expires, unless renewed.
         retry_after: Duration,
     },
 }
@@ -123,48 +123,48 @@ pub enum PinRefusal {
 /// Why a pin was not renewed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
 pub enum RenewRefusal {
-    /// The request itself was not looked at.
+    /// The request ID was rejected.
     #[error(transparent)]
     Request(#[from] RequestRefusal),
-    /// No pin lasts so long.
+    /// The duration is invalid.
     #[error("a pin lasts from 1 ms to {most:?}, not {found:?}: renew it again later")]
     Duration {
-        /// Longest time.
+        /// Maximum duration.
         most: Duration,
-        /// Time asked for.
+        /// Requested duration.
         found: Duration,
     },
-    /// The owner has no such pin: it ended, was released, or never was.
-    #[error("the client holds no pin {pin}: it ended, was released, or never was")]
+    /// The owner has no such pin: it expired, was released or never existed.
+    #[error("the client holds no pin {pin}: it expired, was released or never existed")]
     UnknownPin {
-        /// The pin named.
+        /// The requested pin.
         pin: PinId,
     },
 }
 
-/// Why a commit was turned down.
+/// Why a commit was refused.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
 pub enum CommitRefusal {
-    /// Create, but the key has a value.
+    /// A `Create` found an existing value.
     #[error("the key already has version {current}")]
     Exists {
-        /// Its version.
+        /// The current version.
         current: Version,
     },
     /// The key has a later version.
     #[error("the key already has the later version {current}: merge its clock and write again")]
     StaleVersion {
-        /// Its version.
+        /// The current version.
         current: Version,
     },
-    /// Compare, but the key has another version.
+    /// A `Compare` found a different version.
     #[error("the key does not have the expected version but {current:?}")]
     CompareFailed {
-        /// Its version, if it has a value.
+        /// The current version, if the key has a value.
         current: Option<Version>,
     },
-    /// The grant is over.
-    #[error("the grant expired at {expired_at}, it is {at}: write again under a new grant")]
+    /// The grant has expired.
+    #[error("the grant expired at {expired_at}, log time is {at}: write again under a new grant")]
     GrantExpired {
         /// When it expired.
         expired_at: LogTime,
@@ -177,34 +177,34 @@ pub enum CommitRefusal {
         /// The fill mark.
         fill: SlotCount,
     },
-    /// Too few holders said that they have it, or too few of those that said it still count.
+    /// Too few holders have a valid attestation for the frame.
     #[error("{attested} holders have the frame, {needed} are needed: write again")]
     NotEnoughHolders {
-        /// How many are needed.
+        /// Attestations required.
         needed: u8,
-        /// How many count.
+        /// Valid attestations received.
         attested: u8,
     },
-    /// The grant is not known: never given, or closed so long ago that its outcomes are forgotten.
-    #[error("the grant {grant} is not known: it was never given, or its outcomes are forgotten")]
+    /// The grant was never issued, or its outcomes are no longer retained.
+    #[error("the grant {grant} is not known: it was never issued, or its outcomes have expired")]
     UnknownGrant {
-        /// The grant named.
+        /// The requested grant.
         grant: GrantId,
     },
     /// The slab has no such slot.
     #[error("{slot} is beyond the slab's {slots:?}")]
     NoSuchSlot {
-        /// The slot named.
+        /// The requested slot.
         slot: SlotIndex,
-        /// How many there are.
+        /// Number of slots in the slab.
         slots: SlotCount,
     },
     /// The slot was committed, or refused, with another frame.
-    #[error("{slot} was already answered for a frame of version {version}: a slot carries one frame per grant")]
+    #[error("{slot} was already used for a frame of version {version}: a slot carries one frame per grant")]
     SlotTaken {
         /// The slot.
         slot: SlotIndex,
-        /// Version of the frame that it was answered for.
+        /// Version of the recorded frame.
         version: Version,
     },
     /// The frame does not fit in the slot.
@@ -223,68 +223,68 @@ pub enum CommitRefusal {
         /// This shard.
         found: ShardId,
     },
-    /// A move, but the key's value is not that frame at that place any more: it was replaced, deleted, or moved already.
+    /// The value to move was replaced, deleted or already moved.
     #[error("the key's value is not the one that was to be moved, its version is {current:?}")]
     NotCurrent {
-        /// Its version, if it has a value.
+        /// The current version, if the key has a value.
         current: Option<Version>,
     },
-    /// A move, but a pin is on the value.
-    #[error("a pin keeps the value where it is")]
+    /// The value to move is pinned.
+    #[error("the value is pinned and cannot be moved")]
     Pinned,
-    /// A move under another grant than one for moves, or another commit under such a grant.
-    #[error("the grant is for another purpose than this commit")]
+    /// The commit mode does not match the grant's purpose.
+    #[error("the commit mode does not match the grant's purpose")]
     Purpose,
 }
 
-/// Why no slab was granted. Refusals are not recorded: nothing was changed, and the same request may be granted later.
+/// Why a grant was refused. Refusals change nothing and are not recorded, so a retry may succeed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
 pub enum GrantRefusal {
-    /// The request itself was not looked at.
+    /// The request ID was rejected.
     #[error(transparent)]
     Request(#[from] RequestRefusal),
-    /// No such namespace here.
+    /// The shard does not know the namespace.
     #[error("{namespace} is not known at feed position {position}")]
     UnknownNamespace {
-        /// The namespace named.
+        /// The requested namespace.
         namespace: NamespaceId,
-        /// How far this shard has followed the directory.
+        /// The shard's feed position.
         position: FeedNumber,
     },
-    /// No slot has this size.
+    /// The slot size is out of range or misaligned.
     #[error("a slot size is a multiple of 64 from {least} to {most} bytes, not {}", .found.0)]
     SlotSize {
         /// Smallest size.
         least: u32,
         /// Largest size.
         most: u64,
-        /// Size asked for.
+        /// Requested size.
         found: SlotSize,
     },
-    /// No slab has so many slots.
+    /// The slot count is out of range.
     #[error("a slab has 1 to {most} slots, not {}", .found.0)]
     Slots {
-        /// Most slots.
+        /// Maximum number of slots.
         most: u32,
-        /// Slots asked for.
+        /// Requested number of slots.
         found: SlotCount,
     },
-    /// No grant lives so long.
+    /// The TTL is invalid.
     #[error("a grant lives from 1 ms to {most:?}, not {found:?}")]
     Ttl {
-        /// Longest life.
+        /// Maximum TTL.
         most: Duration,
-        /// Life asked for.
+        /// Requested TTL.
         found: Duration,
     },
     /// Too few or too many holders were proposed.
-    #[error("the namespace wants {least} to {most} holders, {found} were proposed")]
+    #[error("the namespace requires {least} to {most} holders, {found} were proposed")]
     Holders {
-        /// Fewest.
+        /// Minimum number of holders.
         least: u8,
-        /// Most.
+        /// Maximum number of holders.
         most: u8,
-        /// Proposed.
+        /// Proposed number of holders.
         found: u32,
     },
     /// Two holders were proposed at one node.
@@ -305,37 +305,37 @@ pub enum GrantRefusal {
         /// The region.
         region: RegionId,
     },
-    /// The slab does not lie in the extent.
+    /// The slab is misaligned or exceeds the extent.
     #[error("a slab at {base} with {bytes} bytes does not lie inside {extent}")]
     OutsideExtent {
         /// The extent.
         extent: ExtentId,
-        /// Where the slab was proposed.
+        /// The proposed offset.
         base: Offset,
-        /// Its bytes.
+        /// Length in bytes.
         bytes: u64,
     },
-    /// The bytes are in use or rest.
+    /// The range is in use or quarantined.
     #[error("{extent} is not free at {base}")]
     NotFree {
         /// The extent.
         extent: ExtentId,
-        /// Where the slab was proposed.
+        /// The proposed offset.
         base: Offset,
     },
-    /// The namespace has used up its share of this shard.
+    /// The namespace has exhausted its quota share in this shard.
     #[error(
-        "the namespace has {used} of its {limit} bytes in this shard in use, {asked} more were asked for{}",
-        if *.comes_back { "; values of it that were not read for long make room" } else { "" }
+        "the namespace has {used} of its {limit} bytes in this shard in use, {asked} more were requested{}",
+        if *.comes_back { "; its least recently read values will be evicted" } else { "" }
     )]
     Quota {
-        /// Its bytes in this shard.
+        /// The quota share in bytes.
         limit: u64,
         /// Bytes in use, all copies counted.
         used: u64,
-        /// Bytes asked for, all copies counted.
+        /// Bytes requested, all copies counted.
         asked: u64,
-        /// Whether waiting helps: a namespace of class `cache` loses slabs of its own then.
+        /// Whether a retry can succeed: a namespace of class `cache` evicts its own slabs.
         comes_back: bool,
     },
     /// Enough nodes have the memory, but some of them are down or cannot be reached.
@@ -343,49 +343,47 @@ pub enum GrantRefusal {
     TooFewNodes {
         /// Nodes needed.
         needed: u8,
-        /// Nodes with room that answer.
+        /// Reachable nodes with space.
         found: u8,
-        /// Nodes with extents large enough that do not answer.
+        /// Unreachable nodes whose extents are large enough.
         silent: u8,
     },
-    /// There is no room now.
-    #[error("no space for a slab on {needed} nodes, only on {found}{}", coming(.retry_after.as_ref()))]
+    /// Too few nodes have free space.
+    #[error("no space for a slab on {needed} nodes, only on {found}{}", retry_hint(.retry_after.as_ref()))]
     NoSpace {
         /// Nodes needed.
         needed: u8,
-        /// Nodes with room.
+        /// Nodes with space.
         found: u8,
-        /// When space that rests, is granted or can be evicted may be free, counted from the leader's log time; none if nothing is coming
-        /// back.
+        /// Delay from the leader's log time until quarantined, granted or evictable space may be free; `None` if there
+        /// is no such space.
         retry_after: Option<Duration>,
     },
-    /// There is no place yet, but the directory has memory to lend.
-    #[error(
-        "there is no place for the slab yet at {needed} nodes, only at {found}; at others the directory has memory to lend"
-    )]
+    /// The shard has no space yet, but the directory has memory to lend.
+    #[error("the slab needs {needed} nodes but fits on only {found}: waiting for the directory to lend memory")]
     NotLentYet {
-        /// Nodes asked for.
+        /// Nodes needed.
         needed: u8,
-        /// Nodes with a place.
+        /// Nodes with space.
         found: u8,
     },
 }
 
-/// In a sentence: when space comes back.
-fn coming(retry_after: Option<&Duration>) -> String {
+/// The retry hint at the end of the `NoSpace` message.
+fn retry_hint(retry_after: Option<&Duration>) -> String {
     retry_after.map_or_else(
-        || ", and nothing is coming back".to_owned(),
-        |after| format!("; some comes back in {} ms", after.as_millis()),
+        || ", and no memory is due to be freed".to_owned(),
+        |after| format!("; memory may be freed in {} ms", after.as_millis()),
     )
 }
 
-/// Why a seal was turned down.
+/// Why a seal was refused.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
 pub enum SealRefusal {
     /// The grant is not known.
-    #[error("the grant {grant} is not known: it was never given, or its outcomes are forgotten")]
+    #[error("the grant {grant} is not known: it was never issued, or its outcomes have expired")]
     UnknownGrant {
-        /// The grant named.
+        /// The requested grant.
         grant: GrantId,
     },
     /// The fill mark lies beyond the slab.
@@ -393,7 +391,7 @@ pub enum SealRefusal {
     BeyondSlab {
         /// Slots of the slab.
         slots: SlotCount,
-        /// The mark named.
+        /// The requested fill mark.
         found: SlotCount,
     },
 }
@@ -401,18 +399,18 @@ pub enum SealRefusal {
 /// Why a key was not removed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
 pub enum DeleteRefusal {
-    /// It has no value.
+    /// The key has no value.
     #[error("the key has no value")]
     NotFound,
-    /// It has another version.
+    /// The key has a different version.
     #[error("the key has version {current}, {expected} was expected")]
     CompareFailed {
         /// The version expected.
         expected: Version,
-        /// The version that it has.
+        /// The current version.
         current: Version,
     },
-    /// It belongs to another shard.
+    /// The key belongs to another shard.
     #[error("the key belongs to {expected}, this is {found}")]
     WrongShard {
         /// The key's shard.
@@ -425,24 +423,24 @@ pub enum DeleteRefusal {
 /// Why an extent was not dropped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
 pub enum DropRefusal {
-    /// This shard does not hold it under that lending.
+    /// The shard does not hold the extent under this lend number.
     #[error("{extent} is not held under {found}, but under {held:?}")]
     NotHeld {
         /// The extent.
         extent: ExtentId,
-        /// The lending under which it is held, if it is.
+        /// The current lend number, if the shard holds the extent.
         held: Option<LendNumber>,
-        /// The lending named.
+        /// The requested lend number.
         found: LendNumber,
     },
-    /// Some of it is in use or rests.
+    /// Part of the extent is in use or quarantined.
     #[error("{extent} has only {free} of {bytes} bytes free")]
     InUse {
         /// The extent.
         extent: ExtentId,
         /// Bytes free.
         free: u64,
-        /// Bytes in all.
+        /// Size of the extent.
         bytes: u64,
     },
 }
@@ -451,14 +449,14 @@ pub enum DropRefusal {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
 pub enum FeedRefusal {
     /// Entries between the shard's position and the slice are missing.
-    #[error("the slice follows {found}, this shard is only at {position}: ask again from there")]
+    #[error("the slice follows {found}, this shard is only at {position}: resend from that position")]
     Gap {
         /// The shard's position.
         position: FeedNumber,
         /// Where the slice begins.
         found: FeedNumber,
     },
-    /// The slice's entries do not ascend from its beginning to its end.
+    /// The entry numbers are not ascending within the slice's bounds.
     #[error("the slice is out of order at {found}")]
     OutOfOrder {
         /// The number that is out of order.

@@ -1,6 +1,6 @@
 //! Copies that a revoked key signed: readers reject them, so they must not keep their keys occupied.
 //!
-//! Plans only. A shard does not hold the revocation list: its leader passes the list in and proposes ordinary commands.
+//! This module only plans. The shard has no revocation list: its leader passes one in and proposes ordinary commands.
 
 use super::{BatchRef, CheckedCopy, DeleteKey, Resolved, ResolvedCopy, Shard, ShardCommand, ValueRef};
 use crate::requests::RequestId;
@@ -24,7 +24,8 @@ impl RevokedValue {
         self.is_pinned && self.has_valid_copy
     }
 
-    /// The commands that remove the revoked copies, for an entry stamped `at` or later. They name the version, so they spare a newer value.
+    /// The commands that remove the revoked copies, for an entry stamped `at` or later. They name the version, so a
+    /// newer value is unaffected.
     #[must_use]
     pub fn removal(&self, at: LogTime) -> Vec<ShardCommand> {
         let Resolved { namespace, ref key, version, ref copies, .. } = self.revoked;
@@ -46,7 +47,8 @@ impl RevokedValue {
 }
 
 impl Shard {
-    /// The current values with a copy that was signed under one of `serials`. Scans all batches, and all values if a batch is affected.
+    /// The current values with a copy signed under one of `serials`. Scans all batches, and all values if a batch is
+    /// affected.
     #[must_use]
     pub fn revoked_values(&self, serials: &BTreeSet<CertificateSerial>) -> Vec<RevokedValue> {
         let batches: BTreeSet<BatchRef> =

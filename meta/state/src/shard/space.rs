@@ -1,5 +1,6 @@
-//! Space: which bytes of an extent are free, and which rest.
-//! Keeps *Fresh space*: a range is taken only if all of it is free, and put back only if none of it is.
+//! The free and quarantined ranges of an extent.
+//!
+//! Keeps *Fresh space*: a range is allocated only if all of it is free, and freed only if none of it is.
 
 use crate::ordered::Map;
 use quarry_wire::{
@@ -10,10 +11,10 @@ use quarry_wire::{
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Disjoint ranges that do not touch, in region offsets, with their sum.
+/// Disjoint, non-adjacent ranges of region offsets, with their total length.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Ranges {
-    /// End by start.
+    /// Maps each range's start to its end.
     ends: Map<u64, u64>,
     total: u64,
 }
@@ -28,7 +29,7 @@ impl Ranges {
     pub(super) fn iter(&self) -> impl Iterator<Item = (u64, u64)> {
         self.ends.iter().map(|(start, end)| (*start, end - start))
     }
-    /// The first place where `bytes` fit.
+    /// The lowest offset at which `bytes` fit.
     pub(super) fn first_fit(&self, bytes: u64) -> Option<u64> {
         if self.total < bytes {
             return None;
@@ -40,7 +41,7 @@ impl Ranges {
         let (from, to) = self.ends.at_or_before(&start)?;
         (end <= *to).then_some((*from, *to))
     }
-    /// The range around `at`: its start and its bytes.
+    /// The start and length of the range that contains `at`.
     pub(super) fn run(&self, at: u64) -> Option<(u64, u64)> {
         let (from, to) = self.around(at, 1)?;
         Some((from, to - from))
@@ -52,7 +53,7 @@ impl Ranges {
     pub(super) fn contains(&self, start: u64, bytes: u64) -> bool {
         self.around(start, bytes).is_some()
     }
-    /// Takes a range out; false, and nothing done, unless all of it is there.
+    /// Removes a range. Returns false and changes nothing unless the set contains all of it.
     pub(super) fn take(&mut self, start: u64, bytes: u64) -> bool {
         let Some((from, to)) = self.around(start, bytes) else { return false };
         self.ends.remove(&from);
@@ -65,10 +66,10 @@ impl Ranges {
         self.total -= bytes;
         true
     }
-    /// Puts a range in, joined with its neighbours.
+    /// Inserts a range, merging it with its neighbours.
     ///
     /// # Panics
-    /// If some of it is there already: then two owners had it, which *Fresh space* excludes.
+    /// If it overlaps an existing range. Such a double free violates *Fresh space*.
     pub(super) fn put(&mut self, start: u64, bytes: u64) {
         let mut from = start;
         let mut to = start + bytes;
@@ -90,9 +91,9 @@ impl Ranges {
     }
 }
 
-/// Memory that rests.
+/// Freed memory that cannot be reused yet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) struct Rest {
+pub(super) struct QuarantinedRange {
     pub(super) bytes: u64,
     /// Free again at this log time.
     pub(super) until: LogTime,
@@ -101,70 +102,68 @@ pub(super) struct Rest {
 /// An extent that this shard holds.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct Extent {
-    /// The lending under which it is held.
     pub(super) lend: LendNumber,
-    /// Where it begins in its region.
+    /// Offset within the region.
     pub(super) start: u64,
-    /// Its bytes.
     pub(super) bytes: u64,
     pub(super) free: Ranges,
-    /// By start.
-    pub(super) resting: Map<u64, Rest>,
+    /// Keyed by start offset.
+    pub(super) quarantined: Map<u64, QuarantinedRange>,
 }
 
 impl Extent {
-    /// A wholly free extent; none if a region of `region_bytes` has no such extent.
+    /// A wholly free extent; `None` if a region of `region_bytes` has no such extent.
     pub(super) fn new(lend: LendNumber, index: ExtentIndex, region_bytes: u64) -> Option<Self> {
         let bytes = extent_bytes(region_bytes);
         let start = u64::from(index.0).checked_mul(bytes)?;
         let fits = bytes > 0 && start.checked_add(bytes)? <= region_bytes;
-        fits.then(|| Self { lend, start, bytes, free: Ranges::of(start, bytes), resting: Map::new() })
+        fits.then(|| Self { lend, start, bytes, free: Ranges::of(start, bytes), quarantined: Map::new() })
     }
     pub(super) fn is_inside(&self, start: u64, bytes: u64) -> bool {
         start >= self.start && start.checked_add(bytes).is_some_and(|end| end <= self.start + self.bytes)
     }
-    /// Bytes that are neither free nor at rest: granted, or copies.
+    /// Bytes that are granted or hold copies.
     pub(super) fn live_bytes(&self) -> u64 {
-        self.bytes - self.free.total() - self.resting.values().map(|rest| rest.bytes).sum::<u64>()
+        self.bytes - self.free.total() - self.quarantined.values().map(|range| range.bytes).sum::<u64>()
     }
-    /// What is free once all that rests has rested.
-    pub(super) fn coming(&self) -> Ranges {
-        let mut coming = self.free.clone();
-        for (start, rest) in &self.resting {
-            coming.put(*start, rest.bytes);
+    /// The union of the free and quarantined ranges.
+    pub(super) fn free_after_quarantine(&self) -> Ranges {
+        let mut free = self.free.clone();
+        for (start, range) in &self.quarantined {
+            free.put(*start, range.bytes);
         }
-        coming
+        free
     }
     pub(super) fn is_all_free(&self) -> bool {
         self.free.total() == self.bytes
     }
-    /// Frees everything at once: the region's contents are gone, so nothing can be read there any more.
+    /// Frees everything without quarantine: the region's contents are lost, so no reader can access them.
     pub(super) fn void(&mut self) {
         self.free = Ranges::of(self.start, self.bytes);
-        self.resting.clear();
+        self.quarantined.clear();
     }
 }
 
-/// How some memory of a shard is used.
+/// Memory usage counters.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Space {
     /// Extents lent to the shard.
     pub extents: u64,
-    /// Their bytes.
+    /// Total size of the extents.
     pub bytes: u64,
     /// Bytes free.
     pub free_bytes: u64,
     /// Bytes of slots granted and not yet committed.
     pub granted_bytes: u64,
-    /// Such slots.
+    /// Number of granted slots.
     pub granted_slots: u64,
-    /// Bytes of slots that are a current copy.
+    /// Bytes of slots that hold a current copy.
     pub committed_bytes: u64,
-    /// Such slots.
+    /// Number of committed slots.
     pub committed_slots: u64,
-    /// Bytes of slots that are a copy of a version that is not current any more, kept for a pin.
+    /// Bytes of slots that hold a superseded copy retained by a pin.
     pub pinned_bytes: u64,
-    /// Such slots.
+    /// Number of slots retained only by pins.
     pub pinned_slots: u64,
     /// Bytes in quarantine.
     pub resting_bytes: u64,
@@ -186,7 +185,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn ranges_agree_with_a_row_of_bits(steps in proptest::collection::vec((0u64..32, 1u64..8, any::<bool>()), 1..200)) {
+        fn ranges_match_a_bitmap_model(steps in proptest::collection::vec((0u64..32, 1u64..8, any::<bool>()), 1..200)) {
             let mut ranges = Ranges::of(0, 40);
             let mut bits = [true; 40];
             for (start, bytes, take) in steps {

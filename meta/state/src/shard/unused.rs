@@ -1,7 +1,7 @@
-//! Unused grants: bytes that are granted and hold no value yet, counted where they lie and for whom.
+//! Counts the granted bytes that hold no value yet, per region and per namespace.
 //!
-//! They are neither free nor full. A writer fills them soon or gives them back, so planners grant little more while there is much of it
-//! ([`most_of`]), and no value goes for room that they will leave ([`room_with`]).
+//! Writers soon fill or release these bytes. The planner therefore shrinks new slabs while many are outstanding
+//! ([`slab_bytes_max`]), and eviction counts them as headroom ([`headroom`]).
 
 use super::{
     Shard,
@@ -10,14 +10,14 @@ use super::{
 use quarry_wire::ids::{NamespaceId, NodeId, RegionId};
 use std::collections::BTreeMap;
 
-/// Bytes of the largest slab where `free` bytes are free and `unused` are granted without a value: after it no more is unused than is free.
-pub(super) const fn most_of(free: u64, unused: u64) -> u64 {
+/// The largest slab after which the unused bytes do not exceed the free bytes.
+pub(super) const fn slab_bytes_max(free: u64, unused: u64) -> u64 {
     free.saturating_sub(unused) / 2
 }
 
-/// What counts as room where `free` bytes are free: with what is `unused`, up to the part that planners allow. More than that may stay unused
-/// for as long as its grants last, and writers would find no place meanwhile.
-pub(super) const fn room_with(free: u64, unused: u64) -> u64 {
+/// Free plus unused bytes, with the unused part capped at the planner's limit. Any excess may stay unused until its
+/// grants expire, and allocations would fail meanwhile.
+pub(super) const fn headroom(free: u64, unused: u64) -> u64 {
     free.saturating_add(if unused < free { unused } else { free })
 }
 
@@ -28,8 +28,8 @@ pub(super) struct Unused {
     namespaces: BTreeMap<NamespaceId, u64>,
 }
 
-fn less<K: Ord>(counted: &mut BTreeMap<K, u64>, key: &K, bytes: u64) {
-    let left = counted.get_mut(key).expect("what was granted was counted");
+fn subtract<K: Ord>(counted: &mut BTreeMap<K, u64>, key: &K, bytes: u64) {
+    let left = counted.get_mut(key).expect("the counter includes all granted bytes");
     *left -= bytes;
     if *left == 0 {
         counted.remove(key);
@@ -42,11 +42,11 @@ impl Unused {
         *self.namespaces.entry(namespace).or_default() += bytes;
     }
 
-    /// Slots of so many bytes took a value, or left their slab.
+    /// Subtracts slots that were committed or released.
     pub(super) fn remove(&mut self, region: RegionId, namespace: NamespaceId, bytes: u64) {
         if bytes > 0 {
-            less(&mut self.regions, &region, bytes);
-            less(&mut self.namespaces, &namespace, bytes);
+            subtract(&mut self.regions, &region, bytes);
+            subtract(&mut self.namespaces, &namespace, bytes);
         }
     }
 
@@ -60,7 +60,7 @@ impl Unused {
 }
 
 impl Shard {
-    /// The same as the state implies it.
+    /// Recomputes the counters from the slabs.
     pub(super) fn unused_of_state(&self) -> Unused {
         let mut unused = Unused::default();
         for slab in self.slabs.values().filter(|slab| slab.phase.is_live()) {
@@ -83,17 +83,17 @@ mod tests {
     #[test]
     fn slabs_leave_as_much_free_as_is_unused() {
         for (free, unused) in [(6_000, 0), (6_000, 1_000), (6_000, 5_999), (6_000, 9_000), (0, 0)] {
-            let slab = most_of(free, unused);
+            let slab = slab_bytes_max(free, unused);
             assert!(slab == 0 || free - slab >= unused + slab, "{slab} of {free} free, {unused} unused");
         }
-        assert_eq!((most_of(6_000, 0), most_of(6_000, 1_000)), (3_000, 2_500));
-        assert_eq!(most_of(6_000, u64::MAX), 0);
+        assert_eq!((slab_bytes_max(6_000, 0), slab_bytes_max(6_000, 1_000)), (3_000, 2_500));
+        assert_eq!(slab_bytes_max(6_000, u64::MAX), 0);
     }
 
     #[test]
-    fn unused_grants_count_as_room_as_far_as_planners_allow_them() {
-        assert_eq!([0, 100, 500, 900].map(|unused| room_with(1_000, unused)), [1_000, 1_100, 1_500, 1_900]);
-        assert_eq!(room_with(100, 900), 200);
-        assert_eq!(room_with(0, 900), 0, "writers find no place");
+    fn unused_grants_count_as_headroom_up_to_the_free_bytes() {
+        assert_eq!([0, 100, 500, 900].map(|unused| headroom(1_000, unused)), [1_000, 1_100, 1_500, 1_900]);
+        assert_eq!(headroom(100, 900), 200);
+        assert_eq!(headroom(0, 900), 0, "no free bytes means no headroom");
     }
 }

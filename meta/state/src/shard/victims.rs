@@ -1,21 +1,24 @@
-//! Victims: which slabs a leader proposes to evict. Pure, but not part of apply: the leader alone knows what was leased when, and replicas only
-//! validate (`evict.rs`).
+//! Victim selection for eviction. It is pure and runs outside apply, because only the leader knows the lease times.
+//! Replicas only validate (`evict.rs`).
 //!
-//! Least recently used first: the last lease of a slab, or its grant if that was later; ties go by age. What is asked for decides how many go:
-//! a node below its low-water mark is brought to its high-water mark, a namespace at its quota loses slabs of its own, and whoever found no
-//! room in one piece gets the piece whose clearing costs the least recently used slabs. Memory that rests counts as free: it comes back by
-//! itself, so nothing is evicted twice for one need. So does memory that is granted and holds no value yet, as far as planners allow it
-//! (`unused.rs`).
+//! Slabs are evicted in LRU order, by the later of their last lease and their grant; ties go to the older slab.
+//!
+//! - A node below its low-water mark evicts up to its high-water mark.
+//! - A namespace at its quota evicts its own slabs.
+//! - An allocation that failed from fragmentation clears the contiguous range with the least recently used slabs.
+//!
+//! Quarantined memory counts as free, so one shortage never causes two evictions. Granted but unused memory also
+//! counts, up to the planner's limit (`unused.rs`).
 
 use super::{
     Shard,
     grants::{Row, Slab},
     space::Ranges,
-    unused::room_with,
+    unused::headroom,
 };
 use crate::{
     cow_arc::CowArc,
-    lending::{LEAVES_FOR_SHORT, SHORT_BELOW},
+    lending::{DONOR_DIVISOR, SHORT_DIVISOR},
 };
 use quarry_wire::{
     grant::Class,
@@ -24,33 +27,33 @@ use quarry_wire::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// No more than this of a quota is kept free ahead, in bytes: a large namespace does not lose an eighth of its values for that.
-const QUOTA_AHEAD_MAX: u64 = 1 << 30;
+/// Maximum quota headroom in bytes, so that a large namespace does not give up an eighth of its values.
+const QUOTA_HEADROOM_MAX: u64 = 1 << 30;
 
-/// Room for so many slots of the size that was lacking is kept ahead, if the marks ask for no less: pieces cost more than room.
-const PIECES_AHEAD: u64 = 16;
+/// Contiguous headroom to keep, in slots of the size that failed, capped by the marks. It is small because contiguous
+/// space costs more evictions.
+const HEADROOM_SLOTS: u64 = 16;
 
-/// The highest marks where there are several shards, in thousandths.
+/// Upper limits of the marks in a cluster with several shards, in thousandths.
 const LOW_MAX: u16 = 125;
 const HIGH_MAX: u16 = 200;
-// Who evicts is one that the others take for short: values do not go while others have something empty.
-const _: () = assert!(LOW_MAX as u64 * SHORT_BELOW <= 1000);
-// What eviction makes is too little to be given away: two shards do not give each other what they have just evicted.
-const _: () = assert!(HIGH_MAX as u64 * LEAVES_FOR_SHORT <= 1000);
+// An evicting shard must count as short, so that other shards donate their empty extents first.
+const _: () = assert!(LOW_MAX as u64 * SHORT_DIVISOR <= 1000);
+// Eviction must free too little to donate; otherwise two shards would keep trading the freed memory.
+const _: () = assert!(HIGH_MAX as u64 * DONOR_DIVISOR <= 1000);
 
-/// When eviction begins on a node and when it is enough, in thousandths of the bytes that the node lends to the shard; the same of what a quota
-/// allows in the shard.
+/// Eviction watermarks, in thousandths of the shard's memory on a node or of a namespace's quota share.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Marks {
-    /// Below this much free or resting memory it begins.
+    /// Eviction starts when free plus quarantined memory falls below this mark.
     pub low: u16,
-    /// With this much it is enough; above `low`.
+    /// Eviction stops at this mark, which is above `low`.
     pub high: u16,
 }
 
 impl Marks {
-    /// The highest marks that a cluster of so many shards may have: where there are several, others must see what a shard that evicts lacks, and
-    /// leave it what it makes.
+    /// The highest marks allowed with `shards` shards. With several, an evicting shard must count as short and must not
+    /// become a donor.
     #[must_use]
     pub const fn most(shards: u32) -> Self {
         if shards == 1 { Self { low: 999, high: 1000 } } else { Self { low: LOW_MAX, high: HIGH_MAX } }
@@ -64,43 +67,43 @@ impl Default for Marks {
     }
 }
 
-/// Somebody found no room.
+/// An allocation failure.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Lack {
-    /// For a slab of this namespace.
+pub struct Shortage {
+    /// The requesting namespace.
     pub namespace: NamespaceId,
-    /// Of one slot of this size.
+    /// The slot size that did not fit.
     pub slot_size: SlotSize,
 }
 
-/// What victims are chosen for.
+/// The inputs to victim selection.
 #[derive(Clone, Copy, Debug)]
 pub struct Need<'a> {
-    /// When room is made ahead, and how much.
+    /// The eviction watermarks.
     pub marks: Marks,
-    /// Who found no room just now.
-    pub lacks: &'a BTreeSet<Lack>,
-    /// The largest slot that somebody found no place for lately. Then some room in pieces that hold such slots is kept as well: what is free in
-    /// smaller ones would keep a node above its mark that has no place for them.
+    /// Current allocation failures.
+    pub shortages: &'a BTreeSet<Shortage>,
+    /// The largest slot size that recently failed to allocate. Eviction keeps contiguous headroom for it; otherwise
+    /// small fragments could keep a node above its mark although no such slot fits.
     pub wanted: Option<SlotSize>,
-    /// Namespaces that had used up their quota lately: some of it is kept free ahead. Others lose nothing before they reach theirs.
-    pub pressed: &'a BTreeSet<NamespaceId>,
-    /// Nodes where the shard will have more without anything going, and the bytes of the largest extent that comes: what is lent to nobody, and
-    /// what others give ([`crate::lending::coming`]). Nothing goes there, as far as that is large enough.
-    pub coming: &'a BTreeMap<NodeId, u64>,
+    /// Namespaces that recently hit their quota. Only these evict in advance to keep quota headroom.
+    pub at_quota: &'a BTreeSet<NamespaceId>,
+    /// Size of the largest extent expected on each node, unlent or donated ([`crate::lending::incoming_extent`]). A
+    /// node with a large enough extent is exempt from eviction.
+    pub incoming: &'a BTreeMap<NodeId, u64>,
 }
 
-/// What one node has for a shard.
+/// A shard's space on one node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Room {
     /// Bytes lent.
     pub lent: u64,
     /// Bytes that are free.
     pub free: u64,
-    /// Bytes that rest.
-    pub resting: u64,
-    /// Of both, what lies in pieces that are large enough for a slot that somebody found no place for lately; 0 if nobody did.
-    pub in_pieces: u64,
+    /// Bytes in quarantine.
+    pub quarantined: u64,
+    /// Free or quarantined bytes in ranges that fit [`Need::wanted`]; 0 if that is unset.
+    pub contiguous: u64,
 }
 
 impl Room {
@@ -109,20 +112,20 @@ impl Room {
     }
 }
 
-/// A slab that is to go.
+/// A slab chosen for eviction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Victim {
-    /// Its grant.
+    /// The slab's grant.
     pub grant: GrantId,
-    /// Its last lease, or its grant if that was later.
+    /// The later of the slab's last lease and its grant.
     pub last_used: LogTime,
-    /// Its slots at all holders together: what the eviction costs to apply.
+    /// Slot count across all holders, which measures the cost of applying the eviction.
     pub slots: u32,
-    /// Bytes that its copies have.
+    /// Total size of its copies.
     pub bytes: u64,
 }
 
-/// A slab that may go.
+/// An evictable slab.
 struct Candidate<'a> {
     id: Ordinal,
     last_used: LogTime,
@@ -138,7 +141,7 @@ impl Candidate<'_> {
 }
 
 impl Shard {
-    /// What each node that is up has for this shard.
+    /// This shard's space on each live node.
     #[must_use]
     pub fn room(&self) -> BTreeMap<NodeId, Room> {
         let mut rooms: BTreeMap<NodeId, Room> = BTreeMap::new();
@@ -146,18 +149,17 @@ impl Shard {
             let room = rooms.entry(extent.region.node).or_default();
             room.lent += held.bytes;
             room.free += held.free.total();
-            room.resting += held.resting.values().map(|rest| rest.bytes).sum::<u64>();
+            room.quarantined += held.quarantined.values().map(|range| range.bytes).sum::<u64>();
         }
         rooms
     }
 
-    /// What each of the rooms has in pieces that hold slots of this size, as far as they hold whole ones: what is free, joined with what rests
-    /// beside it.
-    fn in_pieces_of(&self, slot_size: SlotSize, rooms: &mut BTreeMap<NodeId, Room>) {
+    /// Adds to each node the bytes of the whole slots of `slot_size` that will fit after quarantine.
+    fn count_contiguous(&self, slot_size: SlotSize, rooms: &mut BTreeMap<NodeId, Room>) {
         let one = u64::from(slot_size.0).max(1);
         for (extent, held) in self.extents.iter().filter(|(extent, _)| self.is_up(**extent)) {
             if let Some(room) = rooms.get_mut(&extent.region.node) {
-                room.in_pieces += held.coming().iter().map(|(_, bytes)| bytes / one * one).sum::<u64>();
+                room.contiguous += held.free_after_quarantine().iter().map(|(_, bytes)| bytes / one * one).sum::<u64>();
             }
         }
     }
@@ -166,55 +168,55 @@ impl Shard {
         self.regions.get(&extent.region).is_some_and(|region| region.up)
     }
 
-    /// The slabs that should go, in this order; none if there is room enough. `leased`: when a descriptor of a slab was last given with a
-    /// lease, as far as the leader knows. Walks over all slabs unless there is room enough.
+    /// The slabs to evict, in order. `leased` returns a slab's last lease time as known to the leader. Scans all slabs
+    /// unless there is enough space.
     #[must_use]
     pub fn victims(&self, need: Need<'_>, leased: impl Fn(Ordinal) -> LogTime) -> Vec<Victim> {
         let marks = self.marks_now(&need);
-        let Need { lacks, wanted, pressed, coming, .. } = need;
+        let Need { shortages, wanted, at_quota, incoming, .. } = need;
         let mut rooms = self.room();
         if let Some(wanted) = wanted {
-            self.in_pieces_of(wanted, &mut rooms);
+            self.count_contiguous(wanted, &mut rooms);
         }
-        let enough = wanted.map_or(0, |size| u64::from(size.0).saturating_mul(PIECES_AHEAD));
+        let enough = wanted.map_or(0, |size| u64::from(size.0).saturating_mul(HEADROOM_SLOTS));
         let unused: BTreeMap<NodeId, u64> = rooms.keys().map(|node| (*node, self.unused.of_node(*node))).collect();
         let is_short = |node: &NodeId, room: &Room, mark: u16| {
-            room_with(room.free, unused[node]) + room.resting < room.part(mark)
-                || room.in_pieces < room.part(mark).min(enough)
+            headroom(room.free, unused[node]) + room.quarantined < room.part(mark)
+                || room.contiguous < room.part(mark).min(enough)
         };
-        // What is freed on a drained node goes back to the directory: no value need go for it.
-        let is_kept_roomy = |node: &NodeId| !coming.contains_key(node) && !self.drained.contains(node);
-        let low = rooms.iter().filter(|(node, room)| is_short(node, room, marks.low) && is_kept_roomy(node));
+        // Evicting on a drained node gains nothing, because the freed memory returns to the directory.
+        let needs_headroom = |node: &NodeId| !incoming.contains_key(node) && !self.drained.contains(node);
+        let low = rooms.iter().filter(|(node, room)| is_short(node, room, marks.low) && needs_headroom(node));
         let mut short: BTreeSet<NodeId> = low.map(|(node, _)| *node).collect();
         let is_near = |namespace: &&NamespaceId| {
             self.quota_left(**namespace, marks.low)
-                .is_some_and(|(left, low)| room_with(left, self.unused.of_namespace(**namespace)) < low)
+                .is_some_and(|(left, low)| headroom(left, self.unused.of_namespace(**namespace)) < low)
         };
-        let near_quota: Vec<NamespaceId> = pressed.iter().filter(is_near).copied().collect();
-        if short.is_empty() && lacks.is_empty() && near_quota.is_empty() {
+        let near_quota: Vec<NamespaceId> = at_quota.iter().filter(is_near).copied().collect();
+        if short.is_empty() && shortages.is_empty() && near_quota.is_empty() {
             return Vec::new();
         }
         let candidates = self.candidates(leased);
         let mut chosen = BTreeSet::new();
         for namespace in near_quota {
-            self.within_quota(namespace, marks, 0, &candidates, &mut chosen);
+            self.victims_for_quota(namespace, marks, 0, &candidates, &mut chosen);
         }
-        for lack in lacks {
-            if let Some(one) = self.lacks_quota(*lack) {
-                self.within_quota(lack.namespace, marks, one, &candidates, &mut chosen);
+        for shortage in shortages {
+            if let Some(one) = self.lacks_quota(*shortage) {
+                self.victims_for_quota(shortage.namespace, marks, one, &candidates, &mut chosen);
             }
-            self.in_one_piece(*lack, &candidates, coming, &mut chosen);
+            self.victims_for_contiguous(*shortage, &candidates, incoming, &mut chosen);
         }
-        let give = |rooms: &mut BTreeMap<NodeId, Room>, candidate: &Candidate<'_>| {
+        let credit = |rooms: &mut BTreeMap<NodeId, Room>, candidate: &Candidate<'_>| {
             for (holder, bytes) in candidate.slab.grant.holders.iter().zip(&candidate.bytes) {
                 if let Some(room) = rooms.get_mut(&holder.region.node) {
-                    room.resting += bytes;
-                    room.in_pieces += bytes;
+                    room.quarantined += bytes;
+                    room.contiguous += bytes;
                 }
             }
         };
         for candidate in candidates.iter().filter(|candidate| chosen.contains(&candidate.id)) {
-            give(&mut rooms, candidate);
+            credit(&mut rooms, candidate);
         }
         for candidate in &candidates {
             short.retain(|node| is_short(node, &rooms[node], marks.high));
@@ -225,7 +227,7 @@ impl Shard {
             if on.into_iter().any(|(holder, bytes)| *bytes > 0 && short.contains(&holder.region.node))
                 && chosen.insert(candidate.id)
             {
-                give(&mut rooms, candidate);
+                credit(&mut rooms, candidate);
             }
         }
         let victims = candidates.iter().filter(|candidate| chosen.contains(&candidate.id));
@@ -239,15 +241,15 @@ impl Shard {
         victims.map(victim).collect()
     }
 
-    /// A shard that nobody writes to keeps no room, unless somebody found no place lately: others may use it meanwhile. A lone shard keeps its room
-    /// for the next writer, for nobody else could use it.
+    /// A shard without writers or recent allocation failures keeps no headroom, so other shards can use the memory. A
+    /// cluster's only shard always keeps it.
     fn marks_now(&self, need: &Need<'_>) -> Marks {
         let keeps_room = self.is_written() || need.wanted.is_some() || self.settings.shards == 1;
         if keeps_room { need.marks } else { Marks { low: 0, high: 0 } }
     }
 
-    /// What must go so that one extent of `node` is empty once it has rested, for another shard: all that lies in the extent whose last use
-    /// is the longest ago. None if every extent of at least `least` bytes holds something that cannot go.
+    /// The least recently used extent of `node` that eviction can empty for another shard, and its slabs. `None` if
+    /// every extent of at least `least` bytes holds something unevictable.
     #[must_use]
     pub fn victims_of_an_extent(
         &self,
@@ -256,17 +258,17 @@ impl Shard {
         leased: impl Fn(Ordinal) -> LogTime,
     ) -> Option<(ExtentId, Vec<GrantId>)> {
         let here = |extent: &ExtentId| extent.region.node == node && self.is_up(*extent);
-        /// What of an extent can go.
+        /// The evictable contents of an extent.
         #[derive(Default)]
-        struct Going {
+        struct Evictable {
             bytes: u64,
             last_used: LogTime,
             slabs: Vec<GrantId>,
         }
-        let mut going: BTreeMap<ExtentId, Going> = BTreeMap::new();
+        let mut evictable: BTreeMap<ExtentId, Evictable> = BTreeMap::new();
         for candidate in self.candidates(leased) {
             for (extent, _, bytes) in candidate.slab.spans_of_copies().into_iter().filter(|(extent, ..)| here(extent)) {
-                let it = going.entry(extent).or_default();
+                let it = evictable.entry(extent).or_default();
                 it.bytes += bytes;
                 it.last_used = it.last_used.max(candidate.last_used);
                 if it.slabs.last() != Some(&candidate.slab.grant.id) {
@@ -274,19 +276,20 @@ impl Shard {
                 }
             }
         }
-        let whole = going.into_iter().filter(|(extent, it)| self.extents[extent].live_bytes() == it.bytes);
+        let whole = evictable.into_iter().filter(|(extent, it)| self.extents[extent].live_bytes() == it.bytes);
         let large = whole.filter(|(extent, _)| self.extents[extent].bytes >= least);
         large.min_by_key(|(extent, it)| (it.last_used, *extent)).map(|(extent, it)| (extent, it.slabs))
     }
 
-    /// Whether there is a slab of this grant, be it that only its outcomes are kept.
+    /// Whether the grant's slab exists, even if it holds only outcomes.
     #[must_use]
     pub fn has_slab(&self, grant: Ordinal) -> bool {
         self.slabs.contains_key(&grant)
     }
 
-    /// Whether a slab of class `cache` could go now or once its grant or its pins end, with copies in an extent of at least `bytes`.
-    pub(super) fn something_can_go(&self, bytes: u64, is_usable: impl Fn(ExtentId) -> bool) -> bool {
+    /// Whether a usable extent of at least `bytes` holds a `cache` slab that is evictable now or after its grant and
+    /// pins end.
+    pub(super) fn has_evictable_slab(&self, bytes: u64, is_usable: impl Fn(ExtentId) -> bool) -> bool {
         let is_there =
             |extent: ExtentId| is_usable(extent) && self.extents.get(&extent).is_some_and(|held| held.bytes >= bytes);
         self.slabs.values().any(|slab| {
@@ -296,12 +299,12 @@ impl Shard {
         })
     }
 
-    /// All slabs that may go, least recently used first.
+    /// All evictable slabs, least recently used first.
     fn candidates(&self, leased: impl Fn(Ordinal) -> LogTime) -> Vec<Candidate<'_>> {
-        let may_go = |(id, slab): &(&Ordinal, &CowArc<Slab>)| {
+        let is_evictable = |(id, slab): &(&Ordinal, &CowArc<Slab>)| {
             slab.grant.class == Class::Cache && !slab.phase.is_live() && !self.has_pinned_values(**id)
         };
-        let mut candidates: Vec<Candidate<'_>> = (self.slabs.iter().filter(may_go))
+        let mut candidates: Vec<Candidate<'_>> = (self.slabs.iter().filter(is_evictable))
             .map(|(id, slab)| {
                 let granted = LogTime(slab.expires_at.0.saturating_sub(millis(slab.grant.ttl)));
                 let copies = |slots: &Row| slots.iter().filter(|slot| slot.is_copy()).count() as u64;
@@ -314,25 +317,25 @@ impl Shard {
         candidates
     }
 
-    /// The bytes that one value of this size takes of the namespace's quota, if they are more than is left of it in this shard; none if it can
-    /// never fit.
+    /// The quota bytes that one such value needs, if they exceed the remaining quota. `None` if the value fits now or
+    /// can never fit.
     #[must_use]
-    pub fn lacks_quota(&self, lack: Lack) -> Option<u64> {
-        let (limit, copies) = self.quota_of(lack.namespace)?;
-        let one = u64::from(lack.slot_size.0) * u64::from(copies);
-        (one <= limit && self.admit_quota(lack.namespace, one, 0).is_err()).then_some(one)
+    pub fn lacks_quota(&self, shortage: Shortage) -> Option<u64> {
+        let (limit, copies) = self.quota_of(shortage.namespace)?;
+        let one = u64::from(shortage.slot_size.0) * u64::from(copies);
+        (one <= limit && self.admit_quota(shortage.namespace, one, 0).is_err()).then_some(one)
     }
 
-    /// What is left of a namespace's quota in this shard, and what `mark` asks for of it; none if it has no quota.
+    /// The namespace's remaining quota in this shard and the headroom that `mark` requires; `None` without a quota.
     fn quota_left(&self, namespace: NamespaceId, mark: u16) -> Option<(u64, u64)> {
         let (limit, _) = self.quota_of(namespace)?;
         let used = self.used.get(&namespace).copied().unwrap_or(0);
         let marked = u128::from(limit) * u128::from(mark) / 1000;
-        Some((limit.saturating_sub(used), u64::try_from(marked).unwrap_or(u64::MAX).min(QUOTA_AHEAD_MAX)))
+        Some((limit.saturating_sub(used), u64::try_from(marked).unwrap_or(u64::MAX).min(QUOTA_HEADROOM_MAX)))
     }
 
-    /// A namespace near its quota loses slabs of its own until `one` is left of it, and what the high mark asks for.
-    fn within_quota(
+    /// Chooses slabs of `namespace` until its remaining quota reaches both `one` and the high-water mark.
+    fn victims_for_quota(
         &self,
         namespace: NamespaceId,
         marks: Marks,
@@ -341,13 +344,14 @@ impl Shard {
         chosen: &mut BTreeSet<Ordinal>,
     ) {
         let Some((left, high)) = self.quota_left(namespace, marks.high) else { return };
-        // Ahead of need nothing goes that is more than is wanted: it may be all that the namespace has.
-        let may_go = |candidate: &&Candidate<'_>| one > 0 || candidate.total() <= high;
-        let own = || candidates.iter().filter(|candidate| candidate.slab.grant.namespace == namespace).filter(may_go);
-        let going = own().filter(|candidate| chosen.contains(&candidate.id)).map(Candidate::total);
-        let (mut left, unused) = (left.saturating_add(going.sum()), self.unused.of_namespace(namespace));
+        // When evicting in advance, skip a slab larger than the target: it may be all that the namespace has.
+        let is_evictable = |candidate: &&Candidate<'_>| one > 0 || candidate.total() <= high;
+        let own =
+            || candidates.iter().filter(|candidate| candidate.slab.grant.namespace == namespace).filter(is_evictable);
+        let evictable = own().filter(|candidate| chosen.contains(&candidate.id)).map(Candidate::total);
+        let (mut left, unused) = (left.saturating_add(evictable.sum()), self.unused.of_namespace(namespace));
         for candidate in own() {
-            if left >= one && room_with(left, unused) >= high {
+            if left >= one && headroom(left, unused) >= high {
                 break;
             }
             if chosen.insert(candidate.id) {
@@ -356,50 +360,50 @@ impl Shard {
         }
     }
 
-    /// Where no slot of this size fits, even when all has rested and come, on as many nodes as are needed: the slabs in the way of one, those that
-    /// were used last as long ago as can be.
-    fn in_one_piece(
+    /// Chooses the least recently used slabs that clear one slot on enough nodes. Chooses none if quarantined memory
+    /// and incoming extents already suffice.
+    fn victims_for_contiguous(
         &self,
-        lack: Lack,
+        shortage: Shortage,
         candidates: &[Candidate<'_>],
-        coming: &BTreeMap<NodeId, u64>,
+        incoming: &BTreeMap<NodeId, u64>,
         chosen: &mut BTreeSet<Ordinal>,
     ) {
-        let Some(namespace) = self.namespaces.get(&lack.namespace) else { return };
-        let (bytes, needed) = (u64::from(lack.slot_size.0), usize::from(namespace.policy.least.max(1)));
+        let Some(namespace) = self.namespaces.get(&shortage.namespace) else { return };
+        let (bytes, needed) = (u64::from(shortage.slot_size.0), usize::from(namespace.policy.least.max(1)));
         let mut nodes: BTreeMap<NodeId, BTreeMap<ExtentId, Ranges>> = BTreeMap::new();
         let may_hold = |extent: &ExtentId| self.is_open(extent.region);
         for (extent, held) in self.extents.iter().filter(|(extent, held)| held.bytes >= bytes && may_hold(extent)) {
-            nodes.entry(extent.region.node).or_default().insert(*extent, held.coming());
+            nodes.entry(extent.region.node).or_default().insert(*extent, held.free_after_quarantine());
         }
         let is_known = |node: &NodeId| self.regions.keys().any(|it| it.node == *node && self.is_open(*it));
-        let come: BTreeSet<NodeId> = coming
+        let supplied: BTreeSet<NodeId> = incoming
             .iter()
             .filter(|(node, largest)| **largest >= bytes && is_known(node))
             .map(|(node, _)| *node)
             .collect();
-        nodes.retain(|node, _| !come.contains(node));
+        nodes.retain(|node, _| !supplied.contains(node));
         for candidate in candidates.iter().filter(|candidate| chosen.contains(&candidate.id)) {
             for (extent, start, bytes) in candidate.slab.spans_of_copies() {
-                if let Some(coming) = nodes.get_mut(&extent.region.node).and_then(|own| own.get_mut(&extent)) {
-                    coming.put(start, bytes);
+                if let Some(free) = nodes.get_mut(&extent.region.node).and_then(|own| own.get_mut(&extent)) {
+                    free.put(start, bytes);
                 }
             }
         }
-        let fits = |own: &BTreeMap<ExtentId, Ranges>| own.values().any(|coming| coming.first_fit(bytes).is_some());
-        let (roomy, lacking): (Vec<_>, Vec<_>) = nodes.into_values().partition(|own| fits(own));
-        let mut ways: Vec<(LogTime, Vec<Ordinal>)> =
-            lacking.into_iter().filter_map(|own| way(own, bytes, candidates, chosen)).collect();
-        ways.sort();
-        let missing = needed.saturating_sub(roomy.len() + come.len());
-        if ways.len() >= missing {
-            chosen.extend(ways.into_iter().take(missing).flat_map(|(_, slabs)| slabs));
+        let fits = |own: &BTreeMap<ExtentId, Ranges>| own.values().any(|free| free.first_fit(bytes).is_some());
+        let (with_space, lacking): (Vec<_>, Vec<_>) = nodes.into_values().partition(|own| fits(own));
+        let mut options: Vec<(LogTime, Vec<Ordinal>)> =
+            lacking.into_iter().filter_map(|own| cheapest_victims(own, bytes, candidates, chosen)).collect();
+        options.sort();
+        let missing = needed.saturating_sub(with_space.len() + supplied.len());
+        if options.len() >= missing {
+            chosen.extend(options.into_iter().take(missing).flat_map(|(_, slabs)| slabs));
         }
     }
 }
 
-/// The slabs that leave room for `bytes` in one of these extents when they go, with the last use of the one that was used last.
-fn way(
+/// The least recently used slabs whose eviction frees `bytes` contiguously in one of `extents`, with their latest use.
+fn cheapest_victims(
     mut extents: BTreeMap<ExtentId, Ranges>,
     bytes: u64,
     candidates: &[Candidate<'_>],
@@ -407,15 +411,15 @@ fn way(
 ) -> Option<(LogTime, Vec<Ordinal>)> {
     for (index, candidate) in candidates.iter().enumerate().filter(|(_, it)| !chosen.contains(&it.id)) {
         for (extent, start, length) in candidate.slab.spans_of_copies() {
-            let Some(coming) = extents.get_mut(&extent) else { continue };
-            coming.put(start, length);
-            let Some((from, _)) = coming.run(start).filter(|(_, length)| *length >= bytes) else { continue };
-            let is_in_it = |it: &&Candidate<'_>| {
+            let Some(free) = extents.get_mut(&extent) else { continue };
+            free.put(start, length);
+            let Some((from, _)) = free.run(start).filter(|(_, length)| *length >= bytes) else { continue };
+            let overlaps = |it: &&Candidate<'_>| {
                 !chosen.contains(&it.id)
                     && (it.slab.spans_of_copies().into_iter())
                         .any(|(at, start, length)| at == extent && start < from + bytes && start + length > from)
             };
-            let slabs = candidates[..=index].iter().filter(is_in_it).map(|it| it.id).collect();
+            let slabs = candidates[..=index].iter().filter(overlaps).map(|it| it.id).collect();
             return Some((candidate.last_used, slabs));
         }
     }
@@ -423,7 +427,7 @@ fn way(
 }
 
 impl Slab {
-    /// Where its copies lie: extent, start, bytes; neighbours as one.
+    /// The `(extent, start, bytes)` spans of the slab's copies, with adjacent slots merged.
     fn spans_of_copies(&self) -> Vec<(ExtentId, u64, u64)> {
         let mut spans = Vec::new();
         for (index, holder) in self.grant.holders.iter().enumerate() {

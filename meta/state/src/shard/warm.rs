@@ -1,7 +1,7 @@
-//! Warm places: where slabs lay whose lanes may still be open. Planners take them last, since arming a new grant there closes such a lane, and
-//! with it whatever else its writer does on it.
+//! Warm ranges: memory of ended grants whose lanes may still be open. The planner uses them last, because arming a new
+//! grant there closes the lane and aborts its writer's other operations.
 //!
-//! A hint to planners and no part of the state: apply never asks it, no snapshot holds it, and two states that differ in it are equal.
+//! This is only a planning hint: apply never reads it, snapshots omit it and state equality ignores it.
 
 use super::{
     Shard,
@@ -12,11 +12,11 @@ use crate::ordered::Map;
 use quarry_wire::{ids::ExtentId, limits::LANE_LIFE_MAX, units::LogTime};
 use std::{collections::BTreeMap, time::Duration};
 
-/// Ends are rounded up to this, so that neighbours that ended at about the same time become one place.
+/// Expiry times are rounded up to this step, so that adjacent ranges with similar times merge.
 const STEP: Duration = Duration::from_secs(2);
 const STEP_MS: u64 = STEP.as_secs() * 1000;
 
-/// The places of all extents.
+/// The warm ranges of all extents.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Warm(BTreeMap<ExtentId, Places>);
 
@@ -27,19 +27,19 @@ impl PartialEq for Warm {
 }
 impl Eq for Warm {}
 
-/// Disjoint places of one extent, by start.
+/// The disjoint warm ranges of one extent, keyed by start offset.
 #[derive(Clone, Debug, Default)]
 struct Places(Map<u64, Place>);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Place {
     end: u64,
-    /// No lane of its slabs is open from then on.
+    /// The time by which all lanes over this range have closed.
     cold_at: LogTime,
 }
 
 impl Warm {
-    /// The grant of a slab ended at `at`.
+    /// Marks the ranges of `slab` as warm after its grant ended at `at`.
     pub(super) fn ended(&mut self, slab: &Slab, at: LogTime) {
         let cold_at = LogTime(at.after(LANE_LIFE_MAX).0.next_multiple_of(STEP_MS));
         for holder in &slab.grant.holders {
@@ -48,7 +48,7 @@ impl Warm {
         }
     }
 
-    /// The first free place of `bytes` in the extent that is cold at `at`.
+    /// The offset of the first free range of `bytes` that is cold at `at`.
     pub(super) fn first_cold_fit(&self, extent: ExtentId, free: &Ranges, bytes: u64, at: LogTime) -> Option<u64> {
         match self.0.get(&extent) {
             None => free.first_fit(bytes),
@@ -57,14 +57,14 @@ impl Warm {
         }
     }
 
-    /// The extent is not held any more.
+    /// Drops the warm ranges of `extent`.
     pub(super) fn forget(&mut self, extent: ExtentId) {
         self.0.remove(&extent);
     }
 }
 
 impl Places {
-    /// Takes note of a place; what was said of its bytes before is over.
+    /// Inserts a range, overwriting any overlap.
     fn note(&mut self, mut start: u64, mut place: Place, at: LogTime) {
         let before = self.0.before(&start).map(|(before, old)| (*before, *old));
         if let Some((before, old)) = before
@@ -83,7 +83,7 @@ impl Places {
                 self.0.insert(place.end, old);
             }
         }
-        // Neighbours become one with it, or go if they are cold: so the places stay few.
+        // Merge matching neighbours and drop cold ones to keep the map small.
         if let Some((before, old)) = self.0.before(&start).map(|(before, old)| (*before, *old)) {
             if old.end == start && old.cold_at == place.cold_at {
                 self.0.remove(&before);
@@ -103,7 +103,7 @@ impl Places {
         self.0.insert(start, place);
     }
 
-    /// The first `bytes` of a free range beside all that is warm.
+    /// The first offset in `start..end` at which `bytes` overlap no warm range.
     fn cold_fit(&self, start: u64, end: u64, bytes: u64, at: LogTime) -> Option<u64> {
         let mut from = start;
         let first = self.0.at_or_before(&from).map_or(from, |(before, _)| *before);
@@ -121,7 +121,7 @@ impl Places {
 }
 
 impl Shard {
-    /// The warm places that the state implies.
+    /// Recomputes the warm ranges from the slabs.
     pub(super) fn warm_of_state(&self) -> Warm {
         let mut ended: Vec<(LogTime, &Slab)> = Vec::new();
         for slab in self.slabs.values() {
@@ -145,7 +145,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn cold_places_agree_with_a_row_of_bytes(steps in proptest::collection::vec((0u64..32, 1u64..8, 0u64..4), 1..200)) {
+        fn cold_fit_matches_a_per_byte_model(steps in proptest::collection::vec((0u64..32, 1u64..8, 0u64..4), 1..200)) {
             let mut places = Places::default();
             let mut row = [LogTime(0); 40];
             let mut now = LogTime(1);

@@ -1,10 +1,10 @@
-//! What it costs to see what each shard has and needs, with 64 shards and 25,600 extents, and to freeze a shard that saw as many lendings.
+//! Measures lending plans and shard clones with 64 shards and 25,600 extents.
 
 use crate::{GEN, SPACE, processor_time};
 use quarry_meta_state::{
     RequestId, Shard,
     directory::{FeedChange, FeedEntry, FeedSlice, Namespace, Policy, RegionState},
-    lending::{Holdings, coming},
+    lending::{ShardMemory, incoming_extent},
     shard::{GrantRequest, Settings, ShardCommand, ShardOutcome, plan::Bounds},
 };
 use quarry_wire::{
@@ -22,7 +22,7 @@ const EXTENTS: u32 = 256;
 const SHARDS: u32 = 64;
 const SLABS: u64 = 1000;
 
-/// A shard that was lent every `every`th extent, with a thousand slabs of which some rest.
+/// A shard that holds every `every`th extent and has 1,000 slabs, half of them released.
 fn shard(id: u32, every: u32) -> Shard {
     let mut shard = Shard::new(ShardId(id), Settings::new(GEN, SHARDS));
     let policy = Policy::new(Class::Cache, 1);
@@ -48,7 +48,7 @@ fn shard(id: u32, every: u32) -> Shard {
     assert_eq!(shard.apply(LogTime(1_000), ShardCommand::ApplyFeed(slice)), ShardOutcome::Feed(Ok(to)));
     let bounds = Bounds::default();
     for number in 0..SLABS {
-        let asked = GrantRequest {
+        let requested = GrantRequest {
             request: RequestId { at: shard.log_time(), random: number },
             writer: WriterId([1; 16]),
             namespace: SPACE,
@@ -56,8 +56,10 @@ fn shard(id: u32, every: u32) -> Shard {
             slots: SlotCount(256),
             ttl: Duration::from_secs(10),
         };
-        let command = shard.planner_within(LogTime(1_000), &bounds).grant(NodeId(100), asked).unwrap();
-        let ShardOutcome::Grant(Ok(grant)) = shard.apply(LogTime(1_000), command) else { panic!("it was planned") };
+        let command = shard.planner_within(LogTime(1_000), &bounds).grant(NodeId(100), requested).unwrap();
+        let ShardOutcome::Grant(Ok(grant)) = shard.apply(LogTime(1_000), command) else {
+            panic!("a planned grant was refused")
+        };
         if number % 2 == 0 {
             shard.apply(LogTime(1_000), ShardCommand::Seal { grant: grant.id, fill: SlotCount(0) });
         }
@@ -65,30 +67,32 @@ fn shard(id: u32, every: u32) -> Shard {
     shard
 }
 
-fn each(what: &str, times: u32, mut work: impl FnMut()) {
-    let began = processor_time();
+fn measure(label: &str, times: u32, mut work: impl FnMut()) {
+    let start = processor_time();
     for _ in 0..times {
         work();
     }
-    let took = processor_time() - began;
-    println!("{what}: {:.3} ms of processor time", took.as_secs_f64() * 1e3 / f64::from(times));
+    let took = processor_time() - start;
+    println!("{label}: {:.3} ms of processor time", took.as_secs_f64() * 1e3 / f64::from(times));
 }
 
 #[test]
-#[ignore = "it measures"]
-fn what_lending_costs_with_many_shards_and_extents() {
+#[ignore = "benchmark"]
+fn measure_lending_with_many_shards_and_extents() {
     let shards: Vec<Shard> = (1..=SHARDS).map(|id| shard(id, SHARDS)).collect();
-    let extents: u32 = shards[0].holdings().nodes.values().map(|held| held.extents).sum();
+    let extents: u32 = shards[0].memory().nodes.values().map(|held| held.extents).sum();
     println!("{SHARDS} shards of {extents} extents and {SLABS} slabs");
-    let all: Vec<Holdings> = shards.iter().map(Shard::holdings).collect();
-    each("holdings of one shard", 100, || drop(black_box(shards[0].holdings())));
-    each("holdings of all shards", 20, || drop(black_box(shards.iter().map(Shard::holdings).collect::<Vec<_>>())));
-    each("what comes to one shard, at all nodes", 20, || {
+    let all: Vec<ShardMemory> = shards.iter().map(Shard::memory).collect();
+    measure("memory summary of one shard", 100, || drop(black_box(shards[0].memory())));
+    measure("memory summary of all shards", 20, || {
+        drop(black_box(shards.iter().map(Shard::memory).collect::<Vec<_>>()))
+    });
+    measure("incoming extents of one shard, on all nodes", 20, || {
         for node in (1..=NODES).map(NodeId) {
-            black_box(coming(&all[0], &all, node));
+            black_box(incoming_extent(&all[0], &all, node));
         }
     });
     let all_seen = shard(1, 1);
-    each("freezing one shard that saw 25,600 lendings", 100, || drop(black_box(all_seen.clone())));
-    each("freezing one that saw 400", 100, || drop(black_box(shards[0].clone())));
+    measure("freezing one shard that saw 25,600 lendings", 100, || drop(black_box(all_seen.clone())));
+    measure("freezing one that saw 400", 100, || drop(black_box(shards[0].clone())));
 }

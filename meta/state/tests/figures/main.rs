@@ -1,13 +1,13 @@
-//! What a large shard costs: memory per slot, the pause of a snapshot, and how long publishing, writing and restoring take.
+//! Measures a large shard: memory per slot, snapshot pause, and publish, write and restore times.
 //!
 //! ```text
 //! cargo test --release -p quarry-meta-state --test figures -- --ignored --nocapture
-//! QUARRY_FIGURES_SLOTS=10000000 cargo test ...    (1,000,000 unless it says so)
+//! QUARRY_FIGURES_SLOTS=10000000 cargo test ...    (default: 1,000,000)
 //! ```
-//! Keys of 64 bytes, two copies, commits of 100, slabs of 1,000 slots. Nothing is asserted about time.
-#![expect(clippy::unwrap_used, reason = "helpers of tests are tests, but clippy knows only the marked functions")]
+//! Uses 64-byte keys, two copies, 100 entries per commit and 1,000 slots per slab. Timings are printed, not asserted.
+#![expect(clippy::unwrap_used, reason = "clippy allows unwrap in #[test] functions but not in their helpers")]
 #![expect(clippy::disallowed_methods, clippy::disallowed_types, reason = "measuring needs a clock and a second thread")]
-#![expect(clippy::print_stdout, reason = "the table is what is asked for")]
+#![expect(clippy::print_stdout, reason = "the benchmark prints its results")]
 
 mod lending;
 
@@ -64,24 +64,24 @@ fn resident_bytes() -> usize {
     pages.split(' ').nth(1).unwrap().parse::<usize>().unwrap() * 4096
 }
 
-fn seconds(began: Instant) -> f64 {
-    began.elapsed().as_secs_f64()
+fn seconds(start: Instant) -> f64 {
+    start.elapsed().as_secs_f64()
 }
 
-/// What applying one command took. Processor time says it also where other processes take their turns.
+/// The cost of applying one command. CPU time stays meaningful on a busy machine.
 #[derive(Clone, Copy, Debug)]
-struct Took {
+struct Timing {
     wall: Duration,
     processor: Duration,
 }
 
-/// What this thread has used so far.
+/// CPU time used by this thread.
 fn processor_time() -> Duration {
     let used = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
     Duration::new(u64::try_from(used.tv_sec).unwrap(), u32::try_from(used.tv_nsec).unwrap())
 }
 
-/// A shard with enough memory of two nodes, and where its next slab lies.
+/// A shard with ample memory on two nodes, and a cursor for placing slabs.
 struct Rig {
     shard: Shard,
     at: u64,
@@ -125,10 +125,10 @@ impl Rig {
         Self { shard, at: 1_000, requests: 0, slabs: 0, slabs_per_extent, clock: 0 }
     }
 
-    fn grant(&mut self) -> (Grant, Took) {
+    fn grant(&mut self) -> (Grant, Timing) {
         self.at += 5;
         self.requests += 1;
-        let asked = GrantRequest {
+        let requested = GrantRequest {
             request: RequestId { at: self.shard.log_time(), random: self.requests },
             writer: WriterId([1; 16]),
             namespace: SPACE,
@@ -146,7 +146,7 @@ impl Rig {
             },
             base: Offset(base),
         };
-        let command = ShardCommand::Grant { meta: NodeId(9), asked, holders: NODES.map(holder).to_vec() };
+        let command = ShardCommand::Grant { meta: NodeId(9), asked: requested, holders: NODES.map(holder).to_vec() };
         match self.apply(command) {
             (ShardOutcome::Grant(Ok(grant)), took) => (grant, took),
             other => panic!("{other:?}"),
@@ -182,34 +182,34 @@ impl Rig {
         firsts.map(publish).collect()
     }
 
-    fn apply(&mut self, command: ShardCommand) -> (ShardOutcome, Took) {
-        let (began, used) = (Instant::now(), processor_time());
+    fn apply(&mut self, command: ShardCommand) -> (ShardOutcome, Timing) {
+        let (start, used) = (Instant::now(), processor_time());
         let outcome = self.shard.apply(LogTime(self.at), command);
-        (outcome, Took { wall: began.elapsed(), processor: processor_time() - used })
+        (outcome, Timing { wall: start.elapsed(), processor: processor_time() - used })
     }
 
-    fn publish(&mut self, command: ShardCommand) -> Took {
+    fn publish(&mut self, command: ShardCommand) -> Timing {
         let (outcome, took) = self.apply(command);
         let ShardOutcome::Publish(outcomes) = outcome else { panic!("{outcome:?}") };
         assert!(outcomes.iter().all(|outcome| *outcome == Ok(Committed::Applied)), "{outcomes:?}");
         took
     }
 
-    /// One slab full of `key`s; what its grant took, which also frees what has rested, and what each commit took.
-    fn slab(&mut self, key: impl FnMut(u32) -> Key) -> Vec<Took> {
+    /// Grants and fills one slab. Returns the timings of the grant (including quarantine expiry) and of each commit.
+    fn slab(&mut self, key: impl FnMut(u32) -> Key) -> Vec<Timing> {
         let (grant, took) = self.grant();
         let commands = self.fill(&grant, key);
         iter::once(took).chain(commands.into_iter().map(|command| self.publish(command))).collect()
     }
 }
 
-/// 64 bytes, in no order.
+/// A 64-byte key, hashed so that keys arrive unordered.
 fn key(number: u64) -> Key {
     Key::new(hex::encode(Sha256::digest(number.to_le_bytes()))).unwrap()
 }
 
-/// Numbers that look drawn, the same each time.
-fn mixed(number: u64, below: u64) -> u64 {
+/// A deterministic pseudo-random number less than `below`.
+fn pseudo_random(number: u64, below: u64) -> u64 {
     (number.wrapping_add(1).wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 20) % below
 }
 
@@ -225,7 +225,7 @@ impl<W: Write> Write for Hashing<W> {
     }
 }
 
-/// As a group writes its snapshot: buffered, hashed, synced. The frozen state is dropped here.
+/// Writes a snapshot as a Raft group does (buffered, hashed, synced) and drops the frozen state.
 fn write(state: Shard, file: &File) {
     let mut out = BufWriter::with_capacity(1 << 20, Hashing(file, Sha256::new()));
     state.encode_to(&mut out).unwrap();
@@ -240,8 +240,8 @@ fn read(mut file: &File) -> Shard {
     Shard::decode_from(file).unwrap()
 }
 
-fn longest(times: &[Took]) -> String {
-    let shown = |of: fn(&Took) -> Duration| {
+fn percentiles(times: &[Timing]) -> String {
+    let shown = |of: fn(&Timing) -> Duration| {
         let mut sorted: Vec<Duration> = times.iter().map(of).collect();
         sorted.sort_unstable();
         let at = |part: usize| sorted[(sorted.len() - 1) * part / 1000].as_secs_f64() * 1e3;
@@ -251,13 +251,13 @@ fn longest(times: &[Took]) -> String {
 }
 
 #[test]
-#[ignore = "takes a minute and gigabytes: it measures"]
-fn what_a_large_shard_costs() {
+#[ignore = "benchmark: takes a minute and several gigabytes"]
+fn measure_a_large_shard() {
     let slots: u64 = std::env::var("QUARRY_FIGURES_SLOTS").map_or(1_000_000, |text| text.parse().unwrap());
     let slabs = u32::try_from(slots / u64::from(SLAB)).unwrap();
     let (live_before, resident_before) = (live_bytes(), resident_bytes());
     let mut rig = Rig::new(slabs * 2);
-    let began = Instant::now();
+    let start = Instant::now();
     let mut times = Vec::new();
     for slab in 0..slabs {
         times.extend(rig.slab(|slot| key(u64::from(slab) * u64::from(SLAB) + u64::from(slot))));
@@ -265,12 +265,12 @@ fn what_a_large_shard_costs() {
     let busy: f64 = times.iter().map(|it| it.processor.as_secs_f64()).sum();
     println!(
         "{slots} slots in {:.1} s; {:.0} slots per second of processor time; {}",
-        seconds(began),
+        seconds(start),
         slots as f64 / busy,
-        longest(&times)
+        percentiles(&times)
     );
     drop(times);
-    // Outcomes are forgotten, as in a shard that was filled some time ago.
+    // Let the outcomes expire, to measure the steady state.
     rig.at += 200_000;
     rig.shard.apply(LogTime(rig.at), ShardCommand::Tick { horizon: None });
     let per_slot = |before: usize, now: usize| (now - before) as f64 / slots as f64;
@@ -282,17 +282,17 @@ fn what_a_large_shard_costs() {
 
     let replace = |rig: &mut Rig| {
         let drawn = rig.requests * u64::from(SLAB);
-        rig.slab(|slot| key(mixed(drawn + u64::from(slot), slots)))
+        rig.slab(|slot| key(pseudo_random(drawn + u64::from(slot), slots)))
     };
-    let mut calm = Vec::new();
+    let mut baseline = Vec::new();
     for _ in 0..100 {
-        calm.extend(replace(&mut rig));
+        baseline.extend(replace(&mut rig));
     }
-    println!("replacing, no snapshot: {}", longest(&calm));
+    println!("replacing, no snapshot: {}", percentiles(&baseline));
     for _ in 0..3 {
-        let began = Instant::now();
+        let start = Instant::now();
         let frozen = rig.shard.clone();
-        let cloned = began.elapsed();
+        let cloned = start.elapsed();
         thread::spawn(|| drop(frozen)).join().unwrap();
         println!("clone: {:.3} ms", cloned.as_secs_f64() * 1e3);
     }
@@ -305,17 +305,17 @@ fn what_a_large_shard_costs() {
     thread::scope(|scope| {
         let frozen = rig.shard.clone();
         let writer = scope.spawn(|| {
-            let began = Instant::now();
+            let start = Instant::now();
             write(frozen, &file);
             done.store(true, Ordering::Release);
-            seconds(began)
+            seconds(start)
         });
         while !done.load(Ordering::Acquire) && during.len() < slabs as usize * 5 {
             during.extend(replace(&mut rig));
         }
         println!(
             "replacing, while a snapshot is written: {}; {} MB more",
-            longest(&during),
+            percentiles(&during),
             (live_bytes().saturating_sub(highest)) >> 20
         );
         println!("written in {:.2} s", writer.join().unwrap());
@@ -323,7 +323,7 @@ fn what_a_large_shard_costs() {
             after.extend(replace(&mut rig));
         }
     });
-    println!("replacing, after it: {}", longest(&after));
+    println!("replacing, after it: {}", percentiles(&after));
     println!(
         "file: {} bytes, {:.0} per slot",
         file.metadata().unwrap().len(),
@@ -331,11 +331,11 @@ fn what_a_large_shard_costs() {
     );
     drop(rig);
     let (live_before, resident_before) = (live_bytes(), resident_bytes());
-    let began = Instant::now();
+    let start = Instant::now();
     let back = read(&file);
     println!(
         "restored in {:.2} s; per slot {:.0} bytes allocated, {} resident more",
-        seconds(began),
+        seconds(start),
         per_slot(live_before, live_bytes()),
         resident_bytes().saturating_sub(resident_before)
     );

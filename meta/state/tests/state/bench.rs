@@ -1,4 +1,4 @@
-//! Cables: a shard with memory lent to it, whose every step is checked.
+//! Test fixture: a shard with lent memory that checks the invariants after every command.
 
 use quarry_meta_state::{
     RequestId, Shard,
@@ -39,7 +39,7 @@ pub(crate) struct Bench {
     pub(crate) shard: Shard,
     pub(crate) at: u64,
     pub(crate) feed: u64,
-    drawn: u64,
+    request_count: u64,
 }
 
 pub(crate) fn region(node: u64) -> RegionId {
@@ -51,7 +51,7 @@ pub(crate) fn extent(node: u64, index: u32) -> ExtentId {
 pub(crate) fn lend(number: u64) -> LendNumber {
     LendNumber::new(GEN, number)
 }
-pub(crate) fn life(node: u64, incarnation: u64, up: bool) -> FeedChange {
+pub(crate) fn region_change(node: u64, incarnation: u64, up: bool) -> FeedChange {
     let incarnation = Incarnation::new(GEN, incarnation);
     FeedChange::Region(RegionState { region: region(node), incarnation, bytes: REGION_BYTES, up })
 }
@@ -94,19 +94,20 @@ pub(crate) fn attested(node: u64) -> Attested {
 }
 
 impl Bench {
-    /// `nodes` nodes with one region of 1 MiB each, all of it lent to the only shard; a namespace with as many copies (at most 3), one enough.
+    /// A single shard that holds one 1 MiB region on each node. The namespace targets `min(nodes, 3)` copies and
+    /// requires one.
     pub(crate) fn new(nodes: u64) -> Self {
         let copies = u8::try_from(nodes.min(3)).unwrap();
         Self::with(nodes, Policy { least: 1, ..Policy::new(Class::Cache, copies) }, 1)
     }
     pub(crate) fn with(nodes: u64, policy: Policy, shards: u32) -> Self {
         let shard = Shard::new(ShardId(1), Settings::new(GEN, shards));
-        let mut bench = Self { shard, at: 1_000, feed: 0, drawn: 0 };
+        let mut bench = Self { shard, at: 1_000, feed: 0, request_count: 0 };
         let namespace = Namespace { id: SPACE, name: "blocks".into(), policy };
-        bench.tell(vec![FeedChange::NewGeneration, FeedChange::Namespace(namespace)]);
+        bench.apply_feed(vec![FeedChange::NewGeneration, FeedChange::Namespace(namespace)]);
         for node in 1..=nodes {
-            bench.tell(vec![life(node, 1, true)]);
-            bench.tell((0..EXTENTS).map(|index| lent(node, index, 1, 1)).collect());
+            bench.apply_feed(vec![region_change(node, 1, true)]);
+            bench.apply_feed((0..EXTENTS).map(|index| lent(node, index, 1, 1)).collect());
         }
         bench
     }
@@ -114,8 +115,8 @@ impl Bench {
         let before = self.shard.clone();
         let shown = format!("{command:?}");
         let outcome = self.shard.apply(LogTime(self.at), command);
-        self.shard.check().unwrap_or_else(|broken| panic!("{broken}\nafter {shown}"));
-        self.shard.check_step(&before).unwrap_or_else(|broken| panic!("{broken}\nafter {shown}"));
+        self.shard.check().unwrap_or_else(|violation| panic!("{violation}\nafter {shown}"));
+        self.shard.check_step(&before).unwrap_or_else(|violation| panic!("{violation}\nafter {shown}"));
         outcome
     }
     pub(crate) fn slice(&mut self, changes: Vec<FeedChange>) -> FeedSlice {
@@ -131,16 +132,16 @@ impl Bench {
             to: FeedNumber::new(GEN, self.feed),
         }
     }
-    pub(crate) fn tell(&mut self, changes: Vec<FeedChange>) {
+    pub(crate) fn apply_feed(&mut self, changes: Vec<FeedChange>) {
         let slice = self.slice(changes);
         let to = slice.to;
         assert_eq!(self.apply(ShardCommand::ApplyFeed(slice)), ShardOutcome::Feed(Ok(to)));
     }
     pub(crate) fn request(&mut self) -> RequestId {
-        self.drawn += 1;
-        RequestId { at: self.shard.log_time(), random: self.drawn }
+        self.request_count += 1;
+        RequestId { at: self.shard.log_time(), random: self.request_count }
     }
-    pub(crate) fn asked(&mut self, slots: u32) -> GrantRequest {
+    pub(crate) fn grant_request(&mut self, slots: u32) -> GrantRequest {
         GrantRequest {
             request: self.request(),
             writer: writer(1),
@@ -151,9 +152,9 @@ impl Bench {
         }
     }
     pub(crate) fn plan(&mut self, slots: u32) -> Result<ShardCommand, GrantRefusal> {
-        let asked = self.asked(slots);
+        let requested = self.grant_request(slots);
         let avoid = BTreeSet::new();
-        self.shard.planner(LogTime(self.at), &avoid).grant(META, asked)
+        self.shard.planner(LogTime(self.at), &avoid).grant(META, requested)
     }
     pub(crate) fn try_grant(&mut self, command: ShardCommand) -> Result<Grant, GrantRefusal> {
         match self.apply(command) {
@@ -205,15 +206,15 @@ impl Bench {
             duration: Duration::from_millis(ms),
         }
     }
-    pub(crate) fn pin_as(&mut self, asked: PinRequest) -> Result<Pinned, PinRefusal> {
-        match self.apply(ShardCommand::Pin(asked)) {
+    pub(crate) fn pin_as(&mut self, requested: PinRequest) -> Result<Pinned, PinRefusal> {
+        match self.apply(ShardCommand::Pin(requested)) {
             ShardOutcome::Pin(outcome) => outcome,
             other => panic!("{other:?}"),
         }
     }
     pub(crate) fn pin(&mut self, owner: u8, names: &[&str], ms: u64) -> PinId {
-        let asked = self.pin_request(owner, names, ms);
-        self.pin_as(asked).unwrap().pin.unwrap()
+        let requested = self.pin_request(owner, names, ms);
+        self.pin_as(requested).unwrap().pin.unwrap()
     }
     pub(crate) fn renew(&mut self, owner: u8, pin: PinId, ms: u64) -> Result<PinTerm, RenewRefusal> {
         let request = self.request();
@@ -254,7 +255,7 @@ impl Bench {
     pub(crate) fn current(&self, name: &str) -> Option<Version> {
         self.shard.version(SPACE, &key(name))
     }
-    /// Nothing more comes: no request, no message. Removes every key, then only lets time pass. Everything must be free again.
+    /// Deletes every key, runs all deadlines and asserts that all memory is free.
     pub(crate) fn drain(&mut self) {
         let keys: Vec<_> = self.shard.list(SPACE, b"", None).map(|listed| listed.key.clone()).collect();
         let request = self.request();
@@ -262,11 +263,11 @@ impl Bench {
         self.apply(ShardCommand::Delete { request, namespace: SPACE, keys });
         let mut steps = 0;
         while let Some(due) = self.shard.next_deadline() {
-            assert!(due > self.shard.log_time(), "a deadline lies ahead");
+            assert!(due > self.shard.log_time(), "the next deadline is in the future");
             self.at = due.0;
             self.tick(None);
             steps += 1;
-            assert!(steps < 10_000, "deadlines end");
+            assert!(steps < 10_000, "deadlines never run out");
         }
         let space = self.shard.space().total;
         assert_eq!(space.free_bytes, space.bytes, "Nothing leaks: {space:?}");

@@ -1,6 +1,6 @@
 //! Commits, deletes and reads.
 
-use crate::bench::{Bench, GEN, META, SLOT, SPACE, TTL, attested, entry, key, life, region, version, writer};
+use crate::bench::{Bench, GEN, META, SLOT, SPACE, TTL, attested, entry, key, region, region_change, version, writer};
 use quarry_meta_state::{
     RequestId, RequestRefusal, Shard,
     directory::Policy,
@@ -38,7 +38,7 @@ fn a_committed_key_resolves_to_every_attested_copy() {
 }
 
 #[test]
-fn a_resolved_descriptor_is_proven_by_the_signature_that_the_holder_made() {
+fn a_descriptor_verifies_against_the_holders_signature() {
     let mut bench = Bench::new(1);
     let cluster = ClusterUuid([3; 16]);
     let (root, node_key) = (SecretKey::from_seed(&[1; 32]), SecretKey::from_seed(&[2; 32]));
@@ -50,7 +50,7 @@ fn a_resolved_descriptor_is_proven_by_the_signature_that_the_holder_made() {
 
     let grant = bench.grant(4);
     let entries: Vec<_> = (0..3).map(|slot| entry(slot, &format!("k{slot}"), 5, Mode::Create)).collect();
-    // The holder refused the middle one.
+    // The holder refused the middle entry.
     let mut attested = attested(1);
     attested.covers = Covers::Only(vec![0, 2]);
     let statement = bench.shard.attested_batch(grant.id, &entries, &attested).unwrap();
@@ -69,7 +69,7 @@ fn a_resolved_descriptor_is_proven_by_the_signature_that_the_holder_made() {
         assert!(descriptor.proven_by(batch.signed()));
         keyring.verify(batch.signed().clone()).unwrap();
     }
-    // The same through a snapshot.
+    // The proof survives a snapshot.
     let again = Shard::decode(&bench.shard.encode()).unwrap();
     let found = again.resolve(SPACE, &key("k2")).unwrap();
     let descriptor = again.descriptor(&found, &found.copies[0]).unwrap();
@@ -100,7 +100,7 @@ fn repeated_commit_returns_the_first_outcome() {
     let exists = Err(CommitRefusal::Exists { current: version(5) });
     assert_eq!(bench.commit(&grant, late.clone()), exists);
     bench.delete("a").unwrap();
-    // Neither the delete, nor expiry, nor another mode changes what was said.
+    // The recorded outcomes survive the delete, the grant's expiry and a change of mode.
     for wait in [0, TTL, 1_000] {
         bench.wait(wait);
         assert_eq!(bench.commit(&grant, first.clone()), APPLIED);
@@ -112,27 +112,27 @@ fn repeated_commit_returns_the_first_outcome() {
 }
 
 #[test]
-fn a_repeat_through_the_other_holder_has_the_first_outcome_and_joins_its_copy() {
+fn a_retry_through_another_holder_adds_its_copy() {
     let mut bench = Bench::new(2);
     let grant = bench.grant(2);
-    let said = entry(0, "a", 5, Mode::Create);
-    assert_eq!(bench.publish_with(&grant, vec![said.clone()], vec![attested(1)]), [APPLIED]);
+    let commit = entry(0, "a", 5, Mode::Create);
+    assert_eq!(bench.publish_with(&grant, vec![commit.clone()], vec![attested(1)]), [APPLIED]);
     assert_eq!(bench.shard.resolve(SPACE, &key("a")).unwrap().copies.len(), 1);
-    assert_eq!(bench.publish_with(&grant, vec![said.clone()], vec![attested(2)]), [APPLIED]);
+    assert_eq!(bench.publish_with(&grant, vec![commit.clone()], vec![attested(2)]), [APPLIED]);
     assert_eq!(bench.shard.resolve(SPACE, &key("a")).unwrap().copies.len(), 2);
-    assert_eq!(bench.publish_with(&grant, vec![said], vec![attested(1), attested(2)]), [APPLIED]);
+    assert_eq!(bench.publish_with(&grant, vec![commit], vec![attested(1), attested(2)]), [APPLIED]);
     assert_eq!(bench.shard.resolve(SPACE, &key("a")).unwrap().copies.len(), 2);
     bench.drain();
 }
 
 #[test]
-fn a_further_copy_does_not_join_once_its_slot_is_not_granted_or_its_version_not_current() {
+fn a_late_copy_is_ignored_after_replacement_or_grant_expiry() {
     let mut bench = Bench::new(2);
     let grant = bench.grant(2);
-    let said = entry(0, "a", 5, Mode::Create);
-    assert_eq!(bench.publish_with(&grant, vec![said.clone()], vec![attested(1)]), [APPLIED]);
+    let commit = entry(0, "a", 5, Mode::Create);
+    assert_eq!(bench.publish_with(&grant, vec![commit.clone()], vec![attested(1)]), [APPLIED]);
     assert_eq!(bench.publish_with(&grant, vec![entry(1, "a", 6, Mode::Replace)], vec![attested(1)]), [APPLIED]);
-    assert_eq!(bench.publish_with(&grant, vec![said], vec![attested(2)]), [APPLIED]);
+    assert_eq!(bench.publish_with(&grant, vec![commit], vec![attested(2)]), [APPLIED]);
     let found = bench.shard.resolve(SPACE, &key("a")).unwrap();
     assert_eq!((found.version, found.copies.len()), (version(6), 1));
     // The grant expires: the second copy of slot 1 cannot join any more.
@@ -155,15 +155,15 @@ fn a_repeat_that_names_another_frame_is_refused() {
     assert_eq!(bench.commit(&grant, other_payload), taken);
     assert_eq!(bench.current("a"), Some(version(5)));
     assert_eq!(bench.current("b"), None);
-    // Also twice within one Publish.
+    // The same applies within one Publish.
     let twice = vec![entry(1, "c", 5, Mode::Create), entry(1, "d", 5, Mode::Create)];
     let taken = Err(CommitRefusal::SlotTaken { slot: SlotIndex(1), version: version(5) });
     assert_eq!(bench.publish_with(&grant, twice, vec![attested(1)]), [APPLIED, taken]);
 }
 
-// Found by the random histories: the batch went with the first entry's slot while the second still needed it.
+// Regression test: releasing the first entry's slot dropped the batch that the second entry still needed.
 #[test]
-fn a_publish_may_replace_what_it_committed_itself() {
+fn a_publish_can_replace_its_own_earlier_entry() {
     let mut bench = Bench::new(1);
     let grant = bench.grant(4);
     let entries = vec![entry(0, "a", 5, Mode::Create), entry(1, "a", 6, Mode::Replace), entry(2, "b", 5, Mode::Create)];
@@ -176,7 +176,7 @@ fn a_publish_may_replace_what_it_committed_itself() {
 fn a_late_attestation_of_an_old_incarnation_does_not_count() {
     let mut bench = Bench::new(2);
     let grant = bench.grant(4);
-    bench.tell(vec![life(1, 2, true)]);
+    bench.apply_feed(vec![region_change(1, 2, true)]);
     let refused = Err(CommitRefusal::NotEnoughHolders { needed: 1, attested: 0 });
     assert_eq!(bench.publish_with(&grant, vec![entry(0, "a", 5, Mode::Create)], vec![attested(1)]), [refused]);
     // The other holder still counts.
@@ -188,17 +188,17 @@ fn a_late_attestation_of_an_old_incarnation_does_not_count() {
 }
 
 #[test]
-fn a_strangers_or_a_double_attestation_does_not_count() {
+fn non_holder_and_duplicate_attestations_do_not_count() {
     let policy = Policy::new(Class::Cache, 2);
     let mut bench = Bench::with(3, policy, 1);
     let grant = bench.grant(4);
     let holders: Vec<_> = grant.holders.iter().map(|holder| holder.region.node.0).collect();
-    let stranger = (1..=3).find(|node| !holders.contains(node)).unwrap();
+    let non_holder = (1..=3).find(|node| !holders.contains(node)).unwrap();
     let refused = Err(CommitRefusal::NotEnoughHolders { needed: 2, attested: 1 });
     let twice = vec![attested(holders[0]), attested(holders[0])];
     assert_eq!(bench.publish_with(&grant, vec![entry(0, "a", 5, Mode::Create)], twice), [refused]);
-    let with_stranger = vec![attested(holders[0]), attested(stranger)];
-    assert_eq!(bench.publish_with(&grant, vec![entry(1, "a", 5, Mode::Create)], with_stranger), [refused]);
+    let with_non_holder = vec![attested(holders[0]), attested(non_holder)];
+    assert_eq!(bench.publish_with(&grant, vec![entry(1, "a", 5, Mode::Create)], with_non_holder), [refused]);
     let mut nothing = attested(holders[1]);
     nothing.covers = Covers::Only(vec![3]);
     let out_of_range = vec![attested(holders[0]), nothing];
@@ -231,7 +231,7 @@ fn modes_decide_by_the_current_version() {
 }
 
 #[test]
-fn a_put_whose_version_is_already_current_under_another_slot_succeeds_and_gives_its_slot_back() {
+fn committing_the_current_version_again_releases_the_new_slot() {
     let mut bench = Bench::new(1);
     let (one, two) = (bench.grant(1), bench.grant(1));
     assert_eq!(bench.commit(&one, entry(0, "a", 5, Mode::Create)), APPLIED);
@@ -243,7 +243,7 @@ fn a_put_whose_version_is_already_current_under_another_slot_succeeds_and_gives_
 }
 
 #[test]
-fn malformed_entries_are_refused_each_on_its_own() {
+fn malformed_entries_are_refused_individually() {
     let mut bench = Bench::with(1, Policy::new(Class::Cache, 1), 8);
     let home = |wanted: bool| {
         let names = (0..).map(|n| format!("k{n}"));
@@ -256,15 +256,15 @@ fn malformed_entries_are_refused_each_on_its_own() {
     large.payload_bytes = u64::from(SLOT);
     let entries = vec![entry(0, &other, 5, Mode::Create), large, entry(2, &own, 5, Mode::Create)];
     let outcomes = bench.publish_with(&grant, entries, vec![attested(1)]);
-    let wrong = CommitRefusal::WrongShard { expected: key(&other).shard(SPACE, 8), found: ShardId(1) };
+    let invalid = CommitRefusal::WrongShard { expected: key(&other).shard(SPACE, 8), found: ShardId(1) };
     let found = u64::from(SLOT) + 128;
-    assert_eq!(outcomes, [Err(wrong), Err(CommitRefusal::TooLarge { limit: u64::from(SLOT), found }), APPLIED]);
+    assert_eq!(outcomes, [Err(invalid), Err(CommitRefusal::TooLarge { limit: u64::from(SLOT), found }), APPLIED]);
     let beyond = CommitRefusal::NoSuchSlot { slot: SlotIndex(4), slots: SlotCount(4) };
     assert_eq!(bench.commit(&grant, entry(4, &own, 5, Mode::Create)), Err(beyond));
-    let stranger = GrantId { shard: ShardId(1), sequence: Ordinal { generation: GEN, number: 99 } };
+    let unknown_grant = GrantId { shard: ShardId(1), sequence: Ordinal { generation: GEN, number: 99 } };
     let publish =
-        Publish { grant: stranger, entries: vec![entry(0, &own, 9, Mode::Replace)], attested: vec![attested(1)] };
-    let unknown = CommitRefusal::UnknownGrant { grant: stranger };
+        Publish { grant: unknown_grant, entries: vec![entry(0, &own, 9, Mode::Replace)], attested: vec![attested(1)] };
+    let unknown = CommitRefusal::UnknownGrant { grant: unknown_grant };
     assert_eq!(bench.apply(ShardCommand::Publish(publish)), ShardOutcome::Publish(vec![Err(unknown)]));
     let wrong_shard = GrantId { shard: ShardId(2), ..grant.id };
     let publish =
@@ -274,7 +274,7 @@ fn malformed_entries_are_refused_each_on_its_own() {
 }
 
 #[test]
-fn outcomes_are_kept_for_their_time_after_the_grant_closed_then_the_grant_is_unknown() {
+fn commit_outcomes_expire_after_the_retention_period() {
     let mut bench = Bench::new(1);
     let grant = bench.grant(2);
     assert_eq!(bench.commit(&grant, entry(0, "a", 5, Mode::Create)), APPLIED);
@@ -291,7 +291,7 @@ fn outcomes_are_kept_for_their_time_after_the_grant_closed_then_the_grant_is_unk
 }
 
 #[test]
-fn replaced_memory_rests_until_after_the_horizon_and_the_quarantine() {
+fn replaced_memory_is_quarantined_past_the_horizon() {
     let mut bench = Bench::new(1);
     let (one, two) = (bench.grant(1), bench.grant(1));
     assert_eq!(bench.commit(&one, entry(0, "a", 5, Mode::Create)), APPLIED);
@@ -317,7 +317,7 @@ fn the_horizon_only_grows_and_is_bounded() {
     assert_eq!(bench.tick(Some(now + 4_000)), LogTime(now + 5_000));
     let most = now + millis(bench.shard.settings().horizon_ahead_max);
     assert_eq!(bench.tick(Some(u64::MAX)), LogTime(most));
-    // A new leader inherits it.
+    // A new leader inherits the horizon.
     assert_eq!(Shard::decode(&bench.shard.encode()).unwrap().horizon(), LogTime(most));
 }
 
@@ -360,32 +360,32 @@ fn a_request_at_the_floor_is_stale_and_never_executed() {
 }
 
 #[test]
-fn a_request_name_is_good_for_one_kind_of_request() {
+fn a_request_id_cannot_be_reused_for_another_kind() {
     let mut bench = Bench::new(1);
-    let asked = bench.asked(1);
-    let request = asked.request;
+    let requested = bench.grant_request(1);
+    let request = requested.request;
     let avoid = std::collections::BTreeSet::new();
-    let command = bench.shard.planner(LogTime(bench.at), &avoid).grant(META, asked).unwrap();
+    let command = bench.shard.planner(LogTime(bench.at), &avoid).grant(META, requested).unwrap();
     bench.try_grant(command).unwrap();
     let command = ShardCommand::Delete { request, namespace: SPACE, keys: Vec::new() };
     assert_eq!(bench.apply(command), ShardOutcome::Delete(Err(RequestRefusal::Taken)));
 }
 
 #[test]
-fn a_region_in_a_new_life_takes_its_copies_with_it_and_its_memory_is_free_at_once() {
+fn a_new_incarnation_drops_copies_and_frees_memory_immediately() {
     let mut bench = Bench::new(2);
     let grant = bench.grant(2);
     assert_eq!(bench.commit(&grant, entry(0, "both", 5, Mode::Create)), APPLIED);
     assert_eq!(bench.publish_with(&grant, vec![entry(1, "one", 5, Mode::Create)], vec![attested(1)]), [APPLIED]);
-    bench.tell(vec![life(1, 2, false)]);
+    bench.apply_feed(vec![region_change(1, 2, false)]);
     assert_eq!(bench.shard.resolve(SPACE, &key("both")).unwrap().copies.len(), 1);
     assert_eq!(bench.current("one"), None);
     let space = bench.shard.space();
     assert_eq!(space.regions[&region(1)].free_bytes, space.regions[&region(1)].bytes);
-    // An old life told again changes nothing.
-    bench.tell(vec![life(1, 1, true)]);
+    // A replayed old incarnation is ignored.
+    bench.apply_feed(vec![region_change(1, 1, true)]);
     assert!(!bench.shard.region(region(1)).unwrap().up);
-    bench.tell(vec![life(2, 2, true)]);
+    bench.apply_feed(vec![region_change(2, 2, true)]);
     assert_eq!(bench.current("both"), None);
     bench.drain();
 }

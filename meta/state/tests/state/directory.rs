@@ -1,4 +1,4 @@
-//! The directory: whom it believes, lives, lendings, namespaces, the feed.
+//! The directory: trust, incarnations, lendings, namespaces and the feed.
 
 use quarry_meta_state::{
     Directory, RequestId, RequestRefusal,
@@ -48,11 +48,11 @@ pub(crate) fn region(node: u64) -> RegionId {
 pub(crate) fn extent(node: u64, index: u32) -> ExtentId {
     ExtentId { region: region(node), index: ExtentIndex(index) }
 }
-pub(crate) fn register(node: u64, life: u128) -> DirectoryCommand {
-    DirectoryCommand::RegisterRegion { node: NodeId(node), index: RegionIndex(0), bytes: BYTES, life }
+pub(crate) fn register(node: u64, boot_id: u128) -> DirectoryCommand {
+    DirectoryCommand::RegisterRegion { node: NodeId(node), index: RegionIndex(0), bytes: BYTES, life: boot_id }
 }
 fn record(node: u64, incarnation: Incarnation, epoch: u64) -> Signed<RegionRecord> {
-    let said = RegionRecord {
+    let statement = RegionRecord {
         region: region(node),
         incarnation,
         epoch: RegionEpoch(epoch),
@@ -62,7 +62,7 @@ fn record(node: u64, incarnation: Incarnation, epoch: u64) -> Signed<RegionRecor
         provider: "tcp".into(),
         address: FabricName::new(b"10.0.0.1:7000").unwrap(),
     };
-    node_key(node).sign(UUID, incarnation.0.generation, CertificateSerial(node), said)
+    node_key(node).sign(UUID, incarnation.0.generation, CertificateSerial(node), statement)
 }
 
 pub(crate) struct Bench {
@@ -85,8 +85,8 @@ impl Bench {
         let before = self.directory.clone();
         let shown = format!("{command:?}");
         let outcome = self.directory.apply(LogTime(self.at), command);
-        self.directory.check().unwrap_or_else(|broken| panic!("{broken}\nafter {shown}"));
-        self.directory.check_step(&before).unwrap_or_else(|broken| panic!("{broken}\nafter {shown}"));
+        self.directory.check().unwrap_or_else(|violation| panic!("{violation}\nafter {shown}"));
+        self.directory.check_step(&before).unwrap_or_else(|violation| panic!("{violation}\nafter {shown}"));
         let again = Directory::decode(&self.directory.encode()).unwrap();
         assert_eq!(again.hash(), self.directory.hash());
         outcome
@@ -109,7 +109,7 @@ impl Bench {
     }
 }
 
-fn life(number: u64) -> Incarnation {
+fn incarnation(number: u64) -> Incarnation {
     Incarnation::new(Generation(1), number)
 }
 
@@ -125,12 +125,12 @@ fn a_cluster_is_initialised_once() {
     assert_eq!(bench.apply(DirectoryCommand::InitCluster(none)), refused(InitRefusal::Generation));
     assert_eq!(bench.apply(DirectoryCommand::InitCluster(cluster(2))), DirectoryOutcome::Init(Ok(())));
     assert_eq!(bench.apply(DirectoryCommand::InitCluster(cluster(2))), DirectoryOutcome::Init(Ok(())));
-    let other = refused(InitRefusal::AlreadyInitialised { as_it_is: cluster(2) });
+    let other = refused(InitRefusal::AlreadyInitialised { existing: cluster(2) });
     assert_eq!(bench.apply(DirectoryCommand::InitCluster(cluster(3))), other);
 }
 
 #[test]
-fn only_what_the_root_signed_is_admitted() {
+fn only_root_signed_certificates_are_admitted() {
     let mut bench = Bench::new(1);
     let mut forged = certificate(2);
     forged.statement.node = NodeId(3);
@@ -143,7 +143,7 @@ fn only_what_the_root_signed_is_admitted() {
 }
 
 #[test]
-fn a_revoked_node_registers_and_records_nothing_more() {
+fn a_revoked_node_cannot_register_or_record_regions() {
     let mut bench = Bench::new(1);
     let list = |number, serials: &[u64]| {
         let serials: BTreeSet<_> = serials.iter().copied().map(CertificateSerial).collect();
@@ -154,31 +154,31 @@ fn a_revoked_node_registers_and_records_nothing_more() {
         bench.apply(register(1, 2)),
         DirectoryOutcome::Region(Err(RegionRefusal::UnknownNode { node: NodeId(1) }))
     );
-    let outcome = bench.apply(DirectoryCommand::RecordRegion(record(1, life(1), 1)));
+    let outcome = bench.apply(DirectoryCommand::RecordRegion(record(1, incarnation(1), 1)));
     assert!(matches!(outcome, DirectoryOutcome::Record(Err(RegionRefusal::Untrusted { .. }))));
-    // An older list does not bring it back.
+    // An older list does not undo the revocation.
     assert!(matches!(bench.apply(list(1, &[])), DirectoryOutcome::Node(Err(NodeRefusal::Untrusted { .. }))));
     assert!(bench.directory.is_revoked(CertificateSerial(1)));
 }
 
 #[test]
-fn a_new_life_raises_the_incarnation_and_a_retry_does_not() {
+fn a_new_boot_id_raises_the_incarnation_and_a_retry_does_not() {
     let mut bench = Bench::new(1);
-    assert_eq!(bench.incarnation(register(1, 1)), life(1));
-    assert_eq!(bench.incarnation(register(1, 2)), life(2));
-    assert_eq!(bench.incarnation(register(1, 2)), life(2));
+    assert_eq!(bench.incarnation(register(1, 1)), incarnation(1));
+    assert_eq!(bench.incarnation(register(1, 2)), incarnation(2));
+    assert_eq!(bench.incarnation(register(1, 2)), incarnation(2));
     let dead = bench.directory.plan_death(NodeId(1)).unwrap();
     assert_eq!(bench.apply(dead.clone()), DirectoryOutcome::Dead(Ok(vec![region(1)])));
     assert!(!bench.directory.region(region(1)).unwrap().state.up);
     assert_eq!(bench.directory.plan_death(NodeId(1)), None);
-    assert_eq!(bench.incarnation(register(1, 3)), life(4));
-    // The judgement of the life before comes again: the present one is left alone.
+    assert_eq!(bench.incarnation(register(1, 3)), incarnation(4));
+    // A replayed DeclareDead does not affect the newer incarnation.
     assert_eq!(bench.apply(dead), DirectoryOutcome::Dead(Ok(vec![])));
     assert!(bench.directory.region(region(1)).unwrap().state.up);
 }
 
 #[test]
-fn a_region_of_an_impossible_or_another_length_is_refused() {
+fn an_invalid_or_changed_region_length_is_refused() {
     let mut bench = Bench::new(1);
     for bytes in [0, 1 << 19, BYTES + 64, (1 << 30) + (1 << 20), 32 << 30] {
         let command = DirectoryCommand::RegisterRegion { node: NodeId(1), index: RegionIndex(1), bytes, life: 1 };
@@ -192,39 +192,39 @@ fn a_region_of_an_impossible_or_another_length_is_refused() {
 }
 
 #[test]
-fn a_record_is_taken_in_the_present_life_with_an_epoch_that_grows() {
+fn a_record_needs_the_current_incarnation_and_a_higher_epoch() {
     let mut bench = Bench::new(1);
     let mut take = |signed| match bench.apply(DirectoryCommand::RecordRegion(signed)) {
         DirectoryOutcome::Record(outcome) => outcome,
         other => panic!("{other:?}"),
     };
-    let first = take(record(1, life(1), 2)).unwrap();
-    assert_eq!(take(record(1, life(1), 2)), Ok(first), "again");
+    let first = take(record(1, incarnation(1), 2)).unwrap();
+    assert_eq!(take(record(1, incarnation(1), 2)), Ok(first), "again");
     let stale = RegionRefusal::StaleEpoch { held: RegionEpoch(2), found: RegionEpoch(1) };
-    assert_eq!(take(record(1, life(1), 1)), Err(stale));
-    let mut other = record(1, life(1), 2).statement;
+    assert_eq!(take(record(1, incarnation(1), 1)), Err(stale));
+    let mut other = record(1, incarnation(1), 2).statement;
     other.read_key = 99;
     let other = node_key(1).sign(UUID, Generation(1), CertificateSerial(1), other);
     assert!(matches!(take(other), Err(RegionRefusal::StaleEpoch { .. })));
-    assert!(take(record(1, life(1), 3)).unwrap() > first);
-    let forged = Signed { statement: record(1, life(1), 9).statement, ..record(1, life(1), 4) };
+    assert!(take(record(1, incarnation(1), 3)).unwrap() > first);
+    let forged = Signed { statement: record(1, incarnation(1), 9).statement, ..record(1, incarnation(1), 4) };
     assert!(matches!(take(forged), Err(RegionRefusal::Untrusted { .. })));
-    let (expected, found) = (life(1), life(2));
+    let (expected, found) = (incarnation(1), incarnation(2));
     let stale = RegionRefusal::StaleIncarnation { region: region(1), expected, up: true, found };
     assert_eq!(take(record(1, found, 4)), Err(stale));
-    let mut long = record(1, life(1), 9).statement;
+    let mut long = record(1, incarnation(1), 9).statement;
     long.provider = "a provider with a long name".into();
-    let long = Signed { statement: long, ..record(1, life(1), 9) };
+    let long = Signed { statement: long, ..record(1, incarnation(1), 9) };
     assert!(matches!(take(long), Err(RegionRefusal::Field { found: 27, .. })));
 
     bench.apply(register(1, 2));
-    assert_eq!(bench.directory.region(region(1)).unwrap().record, None, "a new life has no record yet");
+    assert_eq!(bench.directory.region(region(1)).unwrap().record, None, "a new incarnation has no record yet");
     let mut take = |signed| bench.apply(DirectoryCommand::RecordRegion(signed));
-    assert!(matches!(take(record(1, life(2), 1)), DirectoryOutcome::Record(Ok(_))));
+    assert!(matches!(take(record(1, incarnation(2), 1)), DirectoryOutcome::Record(Ok(_))));
 }
 
 #[test]
-fn a_namespace_is_made_once_and_numbers_are_never_used_again() {
+fn a_namespace_is_created_once_and_ids_are_not_reused() {
     let mut bench = Bench::new(0);
     let request = RequestId { at: LogTime(1_000), random: 1 };
     let policy = Policy::new(Class::Cache, 2);
@@ -251,7 +251,7 @@ fn a_namespace_is_made_once_and_numbers_are_never_used_again() {
 }
 
 #[test]
-fn an_extent_is_lent_to_one_shard_until_that_one_gives_it_back() {
+fn an_extent_is_lent_to_one_shard_until_returned() {
     let mut bench = Bench::new(1);
     let lend = |shard| DirectoryCommand::LendExtent { extent: extent(1, 0), shard: ShardId(shard) };
     let first = LendNumber::new(Generation(1), 1);
@@ -286,7 +286,7 @@ fn an_extent_is_lent_to_one_shard_until_that_one_gives_it_back() {
 }
 
 #[test]
-fn the_feed_tells_what_changed_since_a_position_in_order_and_in_pieces() {
+fn the_feed_returns_changes_in_ordered_slices() {
     let mut bench = Bench::new(2);
     bench.create(1, "blocks").unwrap();
     let whole = bench.directory.feed_since(FeedNumber::default(), usize::MAX);
@@ -303,12 +303,12 @@ fn the_feed_tells_what_changed_since_a_position_in_order_and_in_pieces() {
     }
     assert_eq!(pieces, whole.entries);
     assert!(whole.entries.len() <= FEED_SLICE_ENTRIES_MAX);
-    // A region that lived on since is told once, in its present life.
+    // A region that restarted twice appears once, with its current incarnation.
     bench.apply(register(1, 2));
     bench.apply(register(1, 3));
     let since = bench.directory.feed_since(whole.to, usize::MAX);
     assert_eq!(since.entries.len(), 1);
-    assert!(matches!(since.entries[0].change, FeedChange::Region(state) if state.incarnation == life(3)));
+    assert!(matches!(since.entries[0].change, FeedChange::Region(state) if state.incarnation == incarnation(3)));
 }
 
 #[test]
@@ -316,56 +316,59 @@ fn clients_learn_what_changed_since_a_position() {
     let mut bench = Bench::new(1);
     let all = bench.directory.changes_since(FeedNumber::default());
     assert_eq!((all.certificates.len(), all.regions.len(), all.at), (1, 1, bench.directory.feed_position()));
-    bench.apply(DirectoryCommand::RecordRegion(record(1, life(1), 1)));
+    bench.apply(DirectoryCommand::RecordRegion(record(1, incarnation(1), 1)));
     let announce = DirectoryCommand::AnnounceNode { node: NodeId(1), address: "host:7000".into() };
     assert!(matches!(bench.apply(announce.clone()), DirectoryOutcome::Node(Ok(_))));
     let since = bench.directory.changes_since(all.at);
-    assert_eq!(since.records, [record(1, life(1), 1)]);
+    assert_eq!(since.records, [record(1, incarnation(1), 1)]);
     assert_eq!(since.nodes[0].address, "host:7000");
     assert!(since.certificates.is_empty() && since.regions.is_empty());
     bench.apply(announce);
     assert_eq!(bench.directory.feed_position(), since.at, "the same announcement is no change");
-    let stranger = DirectoryCommand::AnnounceNode { node: NodeId(9), address: "host:7000".into() };
-    assert_eq!(bench.apply(stranger), DirectoryOutcome::Node(Err(NodeRefusal::UnknownNode { node: NodeId(9) })));
+    let uncertified = DirectoryCommand::AnnounceNode { node: NodeId(9), address: "host:7000".into() };
+    assert_eq!(bench.apply(uncertified), DirectoryOutcome::Node(Err(NodeRefusal::UnknownNode { node: NodeId(9) })));
 }
 
 #[test]
-fn a_new_generation_voids_lives_and_lendings_and_tells_everything_again() {
+fn a_new_generation_ends_lendings_and_resends_the_feed() {
     let mut bench = Bench::new(1);
     let id = bench.create(1, "blocks").unwrap();
     for index in 0..16 {
         bench.apply(DirectoryCommand::LendExtent { extent: extent(1, index), shard: ShardId(1 + index % 2) });
     }
-    bench.apply(DirectoryCommand::RecordRegion(record(1, life(1), 1)));
+    bench.apply(DirectoryCommand::RecordRegion(record(1, incarnation(1), 1)));
     let before = bench.directory.feed_position();
     let raise = |generation| DirectoryCommand::RaiseGeneration { generation: Generation(generation) };
     let not_above = GenerationRefusal::NotAbove { current: Generation(1), found: Generation(1) };
     assert_eq!(bench.apply(raise(1)), DirectoryOutcome::Generation(Err(not_above)));
     assert_eq!(bench.apply(raise(3)), DirectoryOutcome::Generation(Ok(())));
-    let told = bench.directory.feed_since(before, usize::MAX);
-    assert_eq!(told.entries.len(), 1 + 1 + 1 + 16);
-    assert_eq!(told.entries[0].change, FeedChange::NewGeneration);
-    assert!(told.entries.iter().all(|entry| entry.number.0.generation == Generation(3)));
+    let changes = bench.directory.feed_since(before, usize::MAX);
+    assert_eq!(changes.entries.len(), 1 + 1 + 1 + 16);
+    assert_eq!(changes.entries[0].change, FeedChange::NewGeneration);
+    assert!(changes.entries.iter().all(|entry| entry.number.0.generation == Generation(3)));
     let state = bench.directory.region(region(1)).unwrap().state;
     assert!(!state.up && state.incarnation.0.generation == Generation(3));
     assert!(bench.directory.extents().all(|(_, shard, _)| shard.is_none()));
     assert_eq!(bench.directory.namespace(id).unwrap().name, "blocks");
     let next = bench.create(2, "after").unwrap();
-    assert!(next.0 > 2 * 65_536, "numbers go on above the floor of the generation: {next}");
+    assert!(next.0 > 2 * 65_536, "IDs continue in the new generation's range: {next}");
 }
 
 #[test]
-fn labels_of_a_node_are_told_to_the_shards_and_outlive_a_new_address() {
+fn node_labels_reach_the_feed_and_survive_an_address_change() {
     let mut bench = Bench::new(1);
     let labels = Labels { host: "rack-7-host-3".into(), zone: "rack-7".into() };
     let label = |labels: &Labels| DirectoryCommand::LabelNode { node: NodeId(1), labels: labels.clone() };
     let unknown = DirectoryOutcome::Node(Err(NodeRefusal::UnknownNode { node: NodeId(1) }));
-    assert_eq!(bench.apply(label(&labels)), unknown, "it did not announce itself yet");
+    assert_eq!(bench.apply(label(&labels)), unknown, "the node is not announced yet");
     bench.apply(DirectoryCommand::AnnounceNode { node: NodeId(1), address: "one:1".into() });
     let before = bench.directory.feed_position();
     assert!(matches!(bench.apply(label(&labels)), DirectoryOutcome::Node(Ok(_))));
-    let told = bench.directory.feed_since(before, usize::MAX).entries;
-    assert!(matches!(&told[0].change, FeedChange::Standing { labels: told, .. } if *told == labels), "{told:?}");
+    let changes = bench.directory.feed_since(before, usize::MAX).entries;
+    assert!(
+        matches!(&changes[0].change, FeedChange::Standing { labels: found, .. } if *found == labels),
+        "{changes:?}"
+    );
     let position = bench.directory.feed_position();
     bench.apply(label(&labels));
     assert_eq!(bench.directory.feed_position(), position, "the same labels are no change");
@@ -376,7 +379,7 @@ fn labels_of_a_node_are_told_to_the_shards_and_outlive_a_new_address() {
 }
 
 #[test]
-fn a_quota_of_an_old_log_whose_share_of_a_shard_holds_no_value_still_makes_its_namespace() {
+fn apply_accepts_an_undersized_quota_from_an_old_log() {
     let mut bench = Bench::new(1);
     let mut with = |random: u64, quota: u64| {
         let request = RequestId { at: bench.directory.log_time(), random };

@@ -1,12 +1,12 @@
 //! Grants, seals, planning, the feed's effect on space.
 
 use crate::bench::{
-    Bench, EXTENTS, GEN, META, REGION_BYTES, SLOT, SPACE, TTL, attested, entry, extent, lend, lent, life, region,
-    writer,
+    Bench, EXTENTS, GEN, META, REGION_BYTES, SLOT, SPACE, TTL, attested, entry, extent, lend, lent, region,
+    region_change, writer,
 };
 use quarry_meta_state::{
     Entry, EntryError, SNAPSHOT_SINCE, SNAPSHOT_VERSION, Shard, SnapshotError,
-    directory::{FeedChange, Labels, Policy, Shared, Standing},
+    directory::{FeedChange, Labels, Policy, SharedDomain, Standing},
     shard::{
         CommitRefusal, Committed, DropRefusal, GrantPhase, GrantRefusal, Mode, Proposed, SealRefusal, ShardCommand,
         ShardOutcome, plan::Bounds,
@@ -27,71 +27,74 @@ fn place(node: u64, index: u32, base: u64) -> Proposed {
 }
 
 #[test]
-fn what_a_leader_proposes_wrongly_is_refused_with_its_reason() {
+fn invalid_slab_locations_are_refused() {
     let mut bench = Bench::with(2, Policy { least: 1, ..Policy::new(Class::Cache, 2) }, 1);
-    let ask = |bench: &mut Bench, holders: Vec<Proposed>| {
-        let asked = bench.asked(4);
-        bench.try_grant(ShardCommand::Grant { meta: META, asked, holders })
+    let try_request = |bench: &mut Bench, holders: Vec<Proposed>| {
+        let requested = bench.grant_request(4);
+        bench.try_grant(ShardCommand::Grant { meta: META, asked: requested, holders })
     };
     let bytes = 4 * u64::from(SLOT);
-    assert_eq!(ask(&mut bench, vec![]), Err(GrantRefusal::Holders { least: 1, most: 2, found: 0 }));
+    assert_eq!(try_request(&mut bench, vec![]), Err(GrantRefusal::Holders { least: 1, most: 2, found: 0 }));
     let three = vec![place(1, 0, 0); 3];
-    assert_eq!(ask(&mut bench, three), Err(GrantRefusal::Holders { least: 1, most: 2, found: 3 }));
+    assert_eq!(try_request(&mut bench, three), Err(GrantRefusal::Holders { least: 1, most: 2, found: 3 }));
     let same = vec![place(1, 0, 0), place(1, 1, EXTENT)];
-    assert_eq!(ask(&mut bench, same), Err(GrantRefusal::SameNode { node: NodeId(1) }));
+    assert_eq!(try_request(&mut bench, same), Err(GrantRefusal::SameNode { node: NodeId(1) }));
     let unknown = place(9, 0, 0);
-    assert_eq!(ask(&mut bench, vec![unknown]), Err(GrantRefusal::NotLent { extent: unknown.extent }));
+    assert_eq!(try_request(&mut bench, vec![unknown]), Err(GrantRefusal::NotLent { extent: unknown.extent }));
     for base in [EXTENT - 64, EXTENT, 32, u64::MAX - 63] {
         let outside = GrantRefusal::OutsideExtent { extent: extent(1, 0), base: Offset(base), bytes };
-        assert_eq!(ask(&mut bench, vec![place(1, 0, base)]), Err(outside));
+        assert_eq!(try_request(&mut bench, vec![place(1, 0, base)]), Err(outside));
     }
-    ask(&mut bench, vec![place(1, 0, 0)]).unwrap();
+    try_request(&mut bench, vec![place(1, 0, 0)]).unwrap();
     let taken = GrantRefusal::NotFree { extent: extent(1, 0), base: Offset(bytes - 64) };
-    assert_eq!(ask(&mut bench, vec![place(1, 0, bytes - 64)]), Err(taken));
-    ask(&mut bench, vec![place(1, 0, bytes)]).unwrap();
-    bench.tell(vec![life(2, 2, false)]);
-    assert_eq!(ask(&mut bench, vec![place(2, 0, 0)]), Err(GrantRefusal::RegionDown { region: region(2) }));
+    assert_eq!(try_request(&mut bench, vec![place(1, 0, bytes - 64)]), Err(taken));
+    try_request(&mut bench, vec![place(1, 0, bytes)]).unwrap();
+    bench.apply_feed(vec![region_change(2, 2, false)]);
+    assert_eq!(try_request(&mut bench, vec![place(2, 0, 0)]), Err(GrantRefusal::RegionDown { region: region(2) }));
     bench.drain();
 }
 
 #[test]
-fn what_no_grant_can_be_is_refused() {
+fn invalid_grant_parameters_are_refused() {
     let mut bench = Bench::new(1);
-    let mut ask = |change: &dyn Fn(&mut quarry_meta_state::shard::GrantRequest)| {
-        let mut asked = bench.asked(4);
-        change(&mut asked);
-        let planned = bench.shard.planner(LogTime(bench.at), &BTreeSet::new()).grant(META, asked.clone());
-        let applied = bench.try_grant(ShardCommand::Grant { meta: META, asked, holders: vec![place(1, 0, 0)] });
+    let mut try_request = |change: &dyn Fn(&mut quarry_meta_state::shard::GrantRequest)| {
+        let mut requested = bench.grant_request(4);
+        change(&mut requested);
+        let planned = bench.shard.planner(LogTime(bench.at), &BTreeSet::new()).grant(META, requested.clone());
+        let applied =
+            bench.try_grant(ShardCommand::Grant { meta: META, asked: requested, holders: vec![place(1, 0, 0)] });
         assert_eq!(planned.unwrap_err(), applied.unwrap_err(), "planner and apply agree");
-        let mut asked = bench.asked(4);
-        change(&mut asked);
-        bench.try_grant(ShardCommand::Grant { meta: META, asked, holders: vec![place(1, 0, 0)] }).unwrap_err()
+        let mut requested = bench.grant_request(4);
+        change(&mut requested);
+        bench
+            .try_grant(ShardCommand::Grant { meta: META, asked: requested, holders: vec![place(1, 0, 0)] })
+            .unwrap_err()
     };
     for size in [0, 64, SLOT + 1, 1 << 30] {
         let refused = GrantRefusal::SlotSize { least: 128, most: EXTENT_BYTES, found: SlotSize(size) };
-        assert_eq!(ask(&|asked| asked.slot_size = SlotSize(size)), refused);
+        assert_eq!(try_request(&|requested| requested.slot_size = SlotSize(size)), refused);
     }
     for slots in [0, SLOTS_PER_SLAB_MAX + 1] {
         let refused = GrantRefusal::Slots { most: SLOTS_PER_SLAB_MAX, found: SlotCount(slots) };
-        assert_eq!(ask(&|asked| asked.slots = SlotCount(slots)), refused);
+        assert_eq!(try_request(&|requested| requested.slots = SlotCount(slots)), refused);
     }
     for found in [Duration::ZERO, GRANT_TTL_MAX + Duration::from_millis(1), Duration::from_micros(1_500)] {
-        assert_eq!(ask(&|asked| asked.ttl = found), GrantRefusal::Ttl { most: GRANT_TTL_MAX, found });
+        assert_eq!(try_request(&|requested| requested.ttl = found), GrantRefusal::Ttl { most: GRANT_TTL_MAX, found });
     }
-    let refused = ask(&|asked| asked.namespace = NamespaceId(9));
+    let refused = try_request(&|requested| requested.namespace = NamespaceId(9));
     assert!(matches!(refused, GrantRefusal::UnknownNamespace { namespace: NamespaceId(9), .. }));
 }
 
 #[test]
 fn a_repeated_grant_request_gets_the_same_grant() {
     let mut bench = Bench::new(2);
-    let asked = bench.asked(4);
+    let requested = bench.grant_request(4);
     let avoid = BTreeSet::new();
-    let first = bench.shard.planner(LogTime(bench.at), &avoid).grant(META, asked.clone()).unwrap();
+    let first = bench.shard.planner(LogTime(bench.at), &avoid).grant(META, requested.clone()).unwrap();
     let grant = bench.try_grant(first.clone()).unwrap();
     assert_eq!(bench.try_grant(first), Ok(grant.clone()));
-    // Another leader plans the same request anew.
-    let again = bench.shard.planner(LogTime(bench.at), &avoid).grant(NodeId(101), asked).unwrap();
+    // Another leader plans the same request again.
+    let again = bench.shard.planner(LogTime(bench.at), &avoid).grant(NodeId(101), requested).unwrap();
     assert_eq!(bench.try_grant(again), Ok(grant.clone()));
     assert_eq!(bench.shard.space().total.granted_slots, 8);
     assert_eq!(bench.shard.grants_of(writer(1)).map(|view| view.grant.id).collect::<Vec<_>>(), [grant.id]);
@@ -119,14 +122,14 @@ fn the_tail_of_a_sealed_grant_is_free_once_all_below_the_mark_is_committed() {
     assert_eq!(bench.free_bytes(), all - 2 * u64::from(SLOT));
     assert_eq!(bench.shard.grant(grant.id).unwrap().phase, GrantPhase::Closed);
     assert_eq!(bench.shard.grants_of(writer(1)).count(), 0);
-    // Sealing again says what the first seal said.
+    // A second seal returns the first fill mark.
     let again = bench.apply(ShardCommand::Seal { grant: grant.id, fill: SlotCount(4) });
     assert_eq!(again, ShardOutcome::Seal(Ok(SlotCount(2))));
     bench.drain();
 }
 
 #[test]
-fn a_publish_beyond_the_fill_mark_is_sealed() {
+fn a_publish_beyond_the_fill_mark_is_refused() {
     let mut bench = Bench::new(1);
     let grant = bench.grant(4);
     bench.seal(&grant, 2);
@@ -138,19 +141,19 @@ fn a_publish_beyond_the_fill_mark_is_sealed() {
 }
 
 #[test]
-fn a_seal_that_cannot_be_is_refused() {
+fn an_invalid_seal_is_refused() {
     let mut bench = Bench::new(1);
     let grant = bench.grant(4);
     let beyond = SealRefusal::BeyondSlab { slots: SlotCount(4), found: SlotCount(5) };
     let seal = |grant, fill| ShardCommand::Seal { grant, fill: SlotCount(fill) };
     assert_eq!(bench.apply(seal(grant.id, 5)), ShardOutcome::Seal(Err(beyond)));
-    let stranger = GrantId { sequence: Ordinal { generation: GEN, number: 9 }, ..grant.id };
-    let unknown = SealRefusal::UnknownGrant { grant: stranger };
-    assert_eq!(bench.apply(seal(stranger, 0)), ShardOutcome::Seal(Err(unknown)));
+    let unknown_grant = GrantId { sequence: Ordinal { generation: GEN, number: 9 }, ..grant.id };
+    let unknown = SealRefusal::UnknownGrant { grant: unknown_grant };
+    assert_eq!(bench.apply(seal(unknown_grant, 0)), ShardOutcome::Seal(Err(unknown)));
 }
 
 #[test]
-fn uncommitted_slots_rest_after_the_grant_expired() {
+fn uncommitted_slots_are_quarantined_after_grant_expiry() {
     let mut bench = Bench::new(1);
     let all = bench.free_bytes();
     bench.grant(4);
@@ -163,7 +166,7 @@ fn uncommitted_slots_rest_after_the_grant_expired() {
 }
 
 #[test]
-fn a_refused_slot_rests_and_is_never_granted_while_its_grant_is_open() {
+fn a_refused_slot_stays_quarantined_while_its_grant_is_open() {
     let mut bench = Bench::new(1);
     let grant = bench.grant(2);
     let refused = Err(CommitRefusal::NotEnoughHolders { needed: 1, attested: 0 });
@@ -178,74 +181,75 @@ fn a_refused_slot_rests_and_is_never_granted_while_its_grant_is_open() {
 #[test]
 fn grants_planned_for_one_entry_do_not_overlap() {
     let mut bench = Bench::new(2);
-    let asked: Vec<_> = (0..8).map(|_| bench.asked(8)).collect();
+    let requested: Vec<_> = (0..8).map(|_| bench.grant_request(8)).collect();
     let avoid = BTreeSet::new();
     let mut planner = bench.shard.planner(LogTime(bench.at), &avoid);
-    let commands: Vec<_> = asked.into_iter().map(|asked| planner.grant(META, asked).unwrap()).collect();
+    let commands: Vec<_> = requested.into_iter().map(|requested| planner.grant(META, requested).unwrap()).collect();
     for command in commands {
         assert_eq!(bench.try_grant(command).unwrap().holders.len(), 2);
     }
 }
 
 #[test]
-fn nodes_to_avoid_hold_nothing_and_too_few_that_answer_are_told_apart_from_no_space() {
+fn avoided_nodes_are_skipped_and_reported_as_too_few_nodes() {
     let mut bench = Bench::with(3, Policy::new(Class::Cache, 2), 1);
     let avoid = BTreeSet::from([NodeId(2)]);
     for _ in 0..8 {
-        let asked = bench.asked(1);
-        let command = bench.shard.planner(LogTime(bench.at), &avoid).grant(META, asked).unwrap();
+        let requested = bench.grant_request(1);
+        let command = bench.shard.planner(LogTime(bench.at), &avoid).grant(META, requested).unwrap();
         let grant = bench.try_grant(command).unwrap();
         assert_eq!(grant.holder(NodeId(2)), None);
     }
     let avoid = BTreeSet::from([NodeId(2), NodeId(1)]);
-    let asked = bench.asked(1);
-    let refused = bench.shard.planner(LogTime(bench.at), &avoid).grant(META, asked).unwrap_err();
+    let requested = bench.grant_request(1);
+    let refused = bench.shard.planner(LogTime(bench.at), &avoid).grant(META, requested).unwrap_err();
     assert_eq!(refused, GrantRefusal::TooFewNodes { needed: 2, found: 1, silent: 2 });
-    // One node more would not help if there never was another.
+    // A cluster that never had a second node reports `NoSpace` instead.
     let mut small = Bench::with(1, Policy::new(Class::Cache, 2), 1);
     let refused = small.plan(1).unwrap_err();
     assert!(matches!(refused, GrantRefusal::NoSpace { needed: 2, found: 1, .. }), "{refused}");
 }
 
 #[test]
-fn a_dead_node_is_missed_only_where_those_that_answer_are_too_few() {
+fn a_dead_node_is_reported_only_if_too_few_nodes_are_live() {
     let mut bench = Bench::with(3, Policy { least: 2, ..Policy::new(Class::Cache, 2) }, 1);
-    bench.tell(vec![life(3, 1, false)]);
+    bench.apply_feed(vec![region_change(3, 1, false)]);
     while let Ok(command) = bench.plan(16) {
         bench.try_grant(command).unwrap();
     }
     let refused = bench.plan(1).unwrap_err();
     assert!(matches!(refused, GrantRefusal::NoSpace { needed: 2, found: 0, retry_after: Some(_) }), "{refused}");
-    let asked = bench.asked(1);
+    let requested = bench.grant_request(1);
     let avoid = BTreeSet::from([NodeId(1), NodeId(3)]);
-    let refused = bench.shard.planner(LogTime(bench.at), &avoid).grant(META, asked).unwrap_err();
+    let refused = bench.shard.planner(LogTime(bench.at), &avoid).grant(META, requested).unwrap_err();
     assert_eq!(refused, GrantRefusal::TooFewNodes { needed: 2, found: 0, silent: 2 }, "one is left of three");
-    bench.tell(vec![FeedChange::Retired(NodeId(3))]);
+    bench.apply_feed(vec![FeedChange::Retired(NodeId(3))]);
     assert!(matches!(bench.plan(1).unwrap_err(), GrantRefusal::NoSpace { .. }));
-    let asked = bench.asked(1);
-    let refused = bench.shard.planner(LogTime(bench.at), &avoid).grant(META, asked).unwrap_err();
+    let requested = bench.grant_request(1);
+    let refused = bench.shard.planner(LogTime(bench.at), &avoid).grant(META, requested).unwrap_err();
     assert!(
         matches!(refused, GrantRefusal::NoSpace { found: 0, .. }),
-        "nobody waits for one that is forgotten: {refused}"
+        "a forgotten node does not count as unreachable: {refused}"
     );
 }
 
 #[test]
-fn drained_nodes_are_too_few_and_not_full() {
+fn drained_nodes_are_reported_as_too_few_nodes() {
     let mut bench = Bench::with(2, Policy { least: 2, ..Policy::new(Class::Cache, 2) }, 1);
-    let stand = |node, standing| FeedChange::Standing { node: NodeId(node), standing, labels: Labels::default() };
-    bench.tell(vec![stand(1, Standing::Draining)]);
+    let set_standing =
+        |node, standing| FeedChange::Standing { node: NodeId(node), standing, labels: Labels::default() };
+    bench.apply_feed(vec![set_standing(1, Standing::Draining)]);
     assert_eq!(bench.plan(1).unwrap_err(), GrantRefusal::TooFewNodes { needed: 2, found: 1, silent: 0 });
     assert_eq!(bench.shard.drained().collect::<Vec<_>>(), [NodeId(1)]);
-    bench.tell(vec![stand(2, Standing::Draining)]);
+    bench.apply_feed(vec![set_standing(2, Standing::Draining)]);
     assert_eq!(bench.plan(1).unwrap_err(), GrantRefusal::TooFewNodes { needed: 2, found: 0, silent: 0 });
-    bench.tell(vec![stand(1, Standing::Serving), stand(2, Standing::Serving)]);
+    bench.apply_feed(vec![set_standing(1, Standing::Serving), set_standing(2, Standing::Serving)]);
     assert!(bench.plan(1).is_ok());
 }
 
 #[test]
-fn where_nothing_is_evicted_only_open_grants_give_memory_and_quota_back() {
-    let bounds = Bounds { keeps_all: true, ..Bounds::default() };
+fn without_eviction_only_open_grants_make_a_refusal_retryable() {
+    let bounds = Bounds { eviction_disabled: true, ..Bounds::default() };
     let quota = 32 * u64::from(SLOT);
     for quota_bytes in [None, Some(quota)] {
         let mut bench = Bench::with(1, Policy { quota_bytes, ..Policy::new(Class::Cache, 1) }, 1);
@@ -270,23 +274,23 @@ fn where_nothing_is_evicted_only_open_grants_give_memory_and_quota_back() {
             other => panic!("{other}"),
         };
         let refused = |bench: &mut Bench| {
-            let asked = bench.asked(1);
-            bench.shard.planner_within(LogTime(bench.at), &bounds).grant(META, asked).unwrap_err()
+            let requested = bench.grant_request(1);
+            bench.shard.planner_within(LogTime(bench.at), &bounds).grant(META, requested).unwrap_err()
         };
         assert!(comes_back(refused(&mut bench)), "the last grant is open");
         fill(&mut bench, &last);
         assert!(!comes_back(refused(&mut bench)), "all is committed");
-        assert!(comes_back(bench.plan(1).unwrap_err()), "slabs can go");
+        assert!(comes_back(bench.plan(1).unwrap_err()), "slabs are evictable");
     }
 }
 
 #[test]
-fn the_place_of_a_grant_that_just_ended_is_taken_last() {
+fn a_warm_range_is_allocated_last() {
     let mut bench = Bench::new(1);
     let first = bench.grant(8);
     bench.seal(&first, 0);
     let mut spans = vec![first.span(&first.holders[0])];
-    // All of the region but that place, in pieces: none of them lies there.
+    // Fill the rest of the region. No slab may overlap the warm range.
     let pieces = u64::from(EXTENTS) * (EXTENT / (8 * u64::from(SLOT))) - 1;
     for _ in 0..pieces {
         let grant = bench.grant(8);
@@ -295,11 +299,11 @@ fn the_place_of_a_grant_that_just_ended_is_taken_last() {
         spans.push(span);
     }
     let last = bench.grant(8);
-    assert_eq!(last.span(&last.holders[0]), spans[0], "it is taken when nothing else is left");
+    assert_eq!(last.span(&last.holders[0]), spans[0], "the warm range is the last resort");
 }
 
 #[test]
-fn a_full_shard_gives_fewer_slots_then_says_when_space_comes_back() {
+fn a_full_shard_shrinks_slabs_then_returns_a_retry_delay() {
     let mut bench = Bench::new(1);
     let per_extent = u32::try_from(EXTENT / u64::from(SLOT)).unwrap();
     assert_eq!(bench.grant(4 * per_extent).slots, SlotCount(per_extent), "a slab lies in one extent");
@@ -315,9 +319,9 @@ fn a_full_shard_gives_fewer_slots_then_says_when_space_comes_back() {
     bench.wait(millis(QUARANTINE));
     bench.grant(1);
     // No extent is ever large enough for this, so waiting does not help.
-    let mut asked = bench.asked(1);
-    asked.slot_size = SlotSize(1 << 20);
-    let refused = bench.shard.planner(LogTime(bench.at), &BTreeSet::new()).grant(META, asked).unwrap_err();
+    let mut requested = bench.grant_request(1);
+    requested.slot_size = SlotSize(1 << 20);
+    let refused = bench.shard.planner(LogTime(bench.at), &BTreeSet::new()).grant(META, requested).unwrap_err();
     assert_eq!(refused, GrantRefusal::SlotSize { least: 128, most: EXTENT, found: SlotSize(1 << 20) });
 }
 
@@ -334,15 +338,15 @@ fn a_namespace_stays_within_its_quota_whatever_the_leader_proposes() {
     bench.seal(&grant, 0);
     bench.grant(2);
     bench.grant(2);
-    let asked = bench.asked(1);
+    let requested = bench.grant_request(1);
     let holders = vec![place(1, 9, 9 * EXTENT), place(2, 9, 9 * EXTENT)];
-    let refused = bench.try_grant(ShardCommand::Grant { meta: META, asked, holders }).unwrap_err();
-    let asked = 2 * u64::from(SLOT);
-    assert_eq!(refused, GrantRefusal::Quota { limit: quota, used: quota, asked, comes_back: true });
+    let refused = bench.try_grant(ShardCommand::Grant { meta: META, asked: requested, holders }).unwrap_err();
+    let requested = 2 * u64::from(SLOT);
+    assert_eq!(refused, GrantRefusal::Quota { limit: quota, used: quota, asked: requested, comes_back: true });
 }
 
 #[test]
-fn an_extent_is_dropped_only_when_all_of_it_is_free_and_rested() {
+fn an_extent_is_dropped_only_when_entirely_free() {
     let mut bench = Bench::new(1);
     let grant = bench.grant(1);
     let used = quarry_wire::ids::ExtentId { region: region(1), index: grant.holders[0].extent };
@@ -357,17 +361,17 @@ fn an_extent_is_dropped_only_when_all_of_it_is_free_and_rested() {
     assert_eq!(bench.apply(drop(used, 1)), ShardOutcome::DropExtent(Ok(())));
     assert_eq!(bench.apply(drop(used, 1)), ShardOutcome::DropExtent(Ok(())), "again");
     assert_eq!(bench.shard.returned().collect::<Vec<_>>(), [(used, lend(1))]);
-    // The old lending told again does not bring it back; the next one does.
-    bench.tell(vec![lent(1, used.index.0, 1, 1)]);
+    // A replay of the old lending is ignored, but a new lending restores the extent.
+    bench.apply_feed(vec![lent(1, used.index.0, 1, 1)]);
     assert_eq!(bench.shard.space().total.extents, u64::from(EXTENTS) - 1);
-    bench.tell(vec![lent(1, used.index.0, 1, 2)]);
+    bench.apply_feed(vec![lent(1, used.index.0, 1, 2)]);
     assert_eq!(bench.shard.space().total.extents, u64::from(EXTENTS));
     assert_eq!(bench.shard.returned().count(), 0);
     bench.drain();
 }
 
 #[test]
-fn a_stamp_that_goes_back_counts_as_the_last_one() {
+fn an_earlier_stamp_does_not_rewind_log_time() {
     let mut bench = Bench::new(1);
     bench.wait(500);
     let now = bench.shard.log_time();
@@ -377,7 +381,7 @@ fn a_stamp_that_goes_back_counts_as_the_last_one() {
 }
 
 #[test]
-fn an_entry_round_trips_and_refuses_what_it_cannot_be() {
+fn an_entry_round_trips_and_invalid_entries_are_rejected() {
     let mut bench = Bench::new(1);
     let entry = Entry { at: LogTime(7), commands: vec![bench.plan(4).unwrap(), ShardCommand::Tick { horizon: None }] };
     let bytes = entry.encode().unwrap();
@@ -397,7 +401,7 @@ fn an_entry_round_trips_and_refuses_what_it_cannot_be() {
 }
 
 #[test]
-fn a_snapshot_says_what_it_is_and_is_refused_when_it_is_something_else() {
+fn a_snapshot_with_a_wrong_header_or_body_is_rejected() {
     let bench = Bench::new(1);
     let bytes = bench.shard.encode();
     let again = Shard::decode(&bytes).unwrap();
@@ -423,19 +427,19 @@ fn labelled(node: u64, host: &str, zone: &str) -> FeedChange {
     FeedChange::Standing { node: NodeId(node), standing: Standing::Serving, labels }
 }
 
-fn holders(bench: &mut Bench) -> (Vec<u64>, Shared) {
+fn holders(bench: &mut Bench) -> (Vec<u64>, SharedDomain) {
     let grant = bench.grant(1);
-    let shared = bench.shard.shared_fate(&grant);
+    let shared = bench.shard.shared_domain(&grant);
     let mut nodes: Vec<u64> = grant.holders.iter().map(|holder| holder.region.node.0).collect();
     nodes.sort_unstable();
     (nodes, shared)
 }
 
 #[test]
-fn holders_of_one_grant_lie_in_different_zones_else_on_different_hosts_else_anywhere() {
+fn holders_are_spread_across_zones_then_hosts() {
     let policy = Policy { least: 1, ..Policy::new(Class::Cache, 2) };
     let mut bench = Bench::with(4, policy, 1);
-    bench.tell(vec![
+    bench.apply_feed(vec![
         labelled(1, "a", "east"),
         labelled(2, "a", "east"),
         labelled(3, "b", "east"),
@@ -443,59 +447,63 @@ fn holders_of_one_grant_lie_in_different_zones_else_on_different_hosts_else_anyw
     ]);
     for _ in 0..20 {
         let (nodes, shared) = holders(&mut bench);
-        assert!(nodes.contains(&4) && shared == Shared::Nothing, "{nodes:?}");
+        assert!(nodes.contains(&4) && shared == SharedDomain::Nothing, "{nodes:?}");
     }
-    // The only one of the other zone is down: then other hosts.
-    bench.tell(vec![life(4, 2, false)]);
+    // With the other zone down, copies spread across hosts.
+    bench.apply_feed(vec![region_change(4, 2, false)]);
     for _ in 0..20 {
         let (nodes, shared) = holders(&mut bench);
-        assert!(nodes.contains(&3) && shared == Shared::Zone, "{nodes:?}");
+        assert!(nodes.contains(&3) && shared == SharedDomain::Zone, "{nodes:?}");
     }
-    bench.tell(vec![life(3, 2, false)]);
-    assert_eq!(holders(&mut bench), (vec![1, 2], Shared::Host), "near copies are better than one");
+    bench.apply_feed(vec![region_change(3, 2, false)]);
+    assert_eq!(
+        holders(&mut bench),
+        (vec![1, 2], SharedDomain::Host),
+        "two copies on one host are better than one copy"
+    );
     let again = Shard::decode(&bench.shard.encode()).unwrap();
     assert_eq!(again.hash(), bench.shard.hash());
 }
 
 #[test]
-fn three_copies_share_as_little_as_two_zones_allow_and_nodes_without_labels_share_nothing() {
+fn three_copies_are_spread_and_unlabelled_nodes_share_no_domain() {
     let policy = Policy { least: 1, ..Policy::new(Class::Cache, 3) };
     let mut bench = Bench::with(4, policy, 1);
-    bench.tell(vec![labelled(1, "a", "east"), labelled(2, "a", "east"), labelled(3, "b", "east")]);
+    bench.apply_feed(vec![labelled(1, "a", "east"), labelled(2, "a", "east"), labelled(3, "b", "east")]);
     for _ in 0..20 {
         let (nodes, shared) = holders(&mut bench);
-        assert!(nodes.contains(&4) && nodes.contains(&3) && shared == Shared::Zone, "{nodes:?}");
+        assert!(nodes.contains(&4) && nodes.contains(&3) && shared == SharedDomain::Zone, "{nodes:?}");
     }
-    bench.tell(vec![labelled(1, "", ""), labelled(2, "", ""), labelled(3, "", "")]);
-    assert_eq!(holders(&mut bench).1, Shared::Nothing);
+    bench.apply_feed(vec![labelled(1, "", ""), labelled(2, "", ""), labelled(3, "", "")]);
+    assert_eq!(holders(&mut bench).1, SharedDomain::Nothing);
 }
 
 #[test]
-fn where_slabs_are_bounded_as_much_stays_free_as_is_granted_and_not_used() {
+fn the_slab_cap_keeps_as_many_bytes_free_as_are_unused() {
     let mut bench = Bench::new(1);
     let whole = u32::try_from(EXTENT / u64::from(SLOT)).unwrap();
     let mut slots = Vec::new();
     for _ in 0..17 {
-        let asked = bench.asked(whole);
-        let bounds = Bounds { in_parts: true, ..Bounds::default() };
-        let command = bench.shard.planner_within(LogTime(bench.at), &bounds).grant(META, asked).unwrap();
+        let requested = bench.grant_request(whole);
+        let bounds = Bounds { cap_slab_size: true, ..Bounds::default() };
+        let command = bench.shard.planner_within(LogTime(bench.at), &bounds).grant(META, requested).unwrap();
         slots.push(bench.try_grant(command).unwrap().slots.0);
     }
-    // Half of sixteen extents is eight of them. One slot is always to be had.
+    // The cap allows eight of the sixteen extents, and single slots after that.
     assert_eq!((&slots[..8], &slots[8..]), (&[whole; 8][..], &[1; 9][..]));
-    assert_eq!(bench.grant(whole).slots, SlotCount(whole), "where they are not, it is as large as was asked for");
-    let mut asked = bench.asked(1);
-    asked.slot_size = SlotSize(u32::try_from(EXTENT).unwrap());
-    let bounds = Bounds { in_parts: true, ..Bounds::default() };
-    let one = bench.shard.planner_within(LogTime(bench.at), &bounds).grant(META, asked).unwrap();
-    assert_eq!(bench.try_grant(one).unwrap().slots, SlotCount(1), "one slot is never too much");
+    assert_eq!(bench.grant(whole).slots, SlotCount(whole), "an uncapped slab has the requested size");
+    let mut requested = bench.grant_request(1);
+    requested.slot_size = SlotSize(u32::try_from(EXTENT).unwrap());
+    let bounds = Bounds { cap_slab_size: true, ..Bounds::default() };
+    let one = bench.shard.planner_within(LogTime(bench.at), &bounds).grant(META, requested).unwrap();
+    assert_eq!(bench.try_grant(one).unwrap().slots, SlotCount(1), "a single slot is exempt from the cap");
     bench.drain();
 }
 
 #[test]
-fn where_slabs_are_bounded_they_are_at_every_node_that_they_lie_at() {
+fn the_slab_cap_applies_on_every_holder() {
     let parts = |avoid: &[u64]| Bounds {
-        in_parts: true,
+        cap_slab_size: true,
         avoid: avoid.iter().copied().map(NodeId).collect(),
         ..Bounds::default()
     };
@@ -504,13 +512,13 @@ fn where_slabs_are_bounded_they_are_at_every_node_that_they_lie_at() {
         let policy = Policy { least: 1, ..Policy::new(Class::Cache, copies) };
         let mut bench = Bench::with(2, policy, 2);
         let granted = |bench: &mut Bench, bounds: &Bounds| {
-            let asked = bench.asked(whole);
-            let command = bench.shard.planner_within(LogTime(bench.at), bounds).grant(META, asked).unwrap();
+            let requested = bench.grant_request(whole);
+            let command = bench.shard.planner_within(LogTime(bench.at), bounds).grant(META, requested).unwrap();
             bench.try_grant(command).unwrap()
         };
-        // Node 2 has three extents left, and all others are granted and not used.
+        // Leave node 2 with three free extents; the others are granted but unused.
         for _ in 0..EXTENTS - 3 {
-            granted(&mut bench, &Bounds { in_parts: false, ..parts(&[1]) });
+            granted(&mut bench, &Bounds { cap_slab_size: false, ..parts(&[1]) });
         }
         let free = |bench: &Bench| bench.shard.space().regions[&region(2)].free_bytes;
         let mut at_both = false;

@@ -1,5 +1,5 @@
-//! The state machines as their callers see them: stories, and random histories checked after every command.
-#![expect(clippy::unwrap_used, reason = "helpers of tests are tests, but clippy knows only the marked functions")]
+//! Tests of the state machines' public API: scenarios and random histories, checked after every command.
+#![expect(clippy::unwrap_used, reason = "clippy allows unwrap in #[test] functions but not in their helpers")]
 
 mod bench;
 mod commits;
@@ -14,5 +14,5 @@ mod moves;
 mod pins;
 mod random_cluster;
 mod random_shard;
-mod resign;
+mod re_sign;
 mod snapshots;

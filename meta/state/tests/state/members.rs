@@ -1,4 +1,4 @@
-//! Nodes come and go: changes of the meta nodes, and data nodes that are drained, decommissioned and forgotten.
+//! Meta node membership changes, and draining, decommissioning and forgetting data nodes.
 
 use crate::directory::{Bench, UUID, certificate, extent, node_key, region, register, root};
 use proptest::prelude::*;
@@ -19,8 +19,8 @@ use std::collections::BTreeSet;
 
 fn admit_meta(node: u64) -> DirectoryCommand {
     let (serial, key) = (CertificateSerial(100 + node), node_key(node).public());
-    let said = Certificate { serial, node: NodeId(node), role: Role::Meta, key };
-    DirectoryCommand::AdmitCertificate(root().sign_as_root(UUID, said))
+    let statement = Certificate { serial, node: NodeId(node), role: Role::Meta, key };
+    DirectoryCommand::AdmitCertificate(root().sign_as_root(UUID, statement))
 }
 
 fn add(node: u64) -> MemberChange {
@@ -68,7 +68,7 @@ fn bench() -> Bench {
 }
 
 #[test]
-fn one_change_is_under_way_at_a_time_and_the_same_again_is_the_same() {
+fn membership_changes_are_serial_and_idempotent() {
     let mut bench = bench();
     assert_eq!(begin(&mut bench, add(34)), Ok(number(1)));
     assert_eq!(begin(&mut bench, add(34)), Ok(number(1)));
@@ -77,25 +77,25 @@ fn one_change_is_under_way_at_a_time_and_the_same_again_is_the_same() {
     assert_eq!(bench.directory.node(NodeId(34)).unwrap().address, "h:34");
     assert_eq!(end(&mut bench, number(2), false), Err(MemberRefusal::NotUnderWay { found: number(2) }));
     assert_eq!(end(&mut bench, number(1), false), Ok(number(1)));
-    assert_eq!(end(&mut bench, number(1), false), Ok(number(1)), "its end, told twice");
-    assert_eq!(begin(&mut bench, add(34)), Ok(number(1)), "asked for once more, it was done");
+    assert_eq!(end(&mut bench, number(1), false), Ok(number(1)), "ending is idempotent");
+    assert_eq!(begin(&mut bench, add(34)), Ok(number(1)), "the change is already complete");
     assert_eq!(bench.directory.change_under_way(), None);
     assert_eq!(begin(&mut bench, MemberChange::Promote { node: NodeId(34) }), Ok(number(2)));
     assert_eq!(end(&mut bench, number(2), true), Ok(number(2)));
     assert_eq!(
         begin(&mut bench, MemberChange::Promote { node: NodeId(34) }),
         Ok(number(3)),
-        "what was cancelled begins anew"
+        "a cancelled change restarts with a new number"
     );
 }
 
 #[test]
-fn a_node_that_was_removed_never_comes_back() {
+fn a_removed_node_cannot_rejoin() {
     let mut bench = bench();
     begin(&mut bench, add(34)).unwrap();
     end(&mut bench, number(1), false).unwrap();
     begin(&mut bench, remove(34)).unwrap();
-    assert!(bench.directory.is_retired(NodeId(34)), "from the beginning of its removal");
+    assert!(bench.directory.is_retired(NodeId(34)), "the ID is retired when the removal starts");
     assert_eq!(end(&mut bench, number(2), true), Err(MemberRefusal::OnlyForward { node: NodeId(34) }));
     end(&mut bench, number(2), false).unwrap();
     assert_eq!(bench.directory.node(NodeId(34)), None);
@@ -103,17 +103,17 @@ fn a_node_that_was_removed_never_comes_back() {
     assert!(retired(begin(&mut bench, add(34))));
     assert!(retired(begin(&mut bench, replace(31, 34))));
     begin(&mut bench, replace(31, 35)).unwrap();
-    assert!(!bench.directory.is_retired(NodeId(31)), "it may stay, if the change is cancelled");
+    assert!(!bench.directory.is_retired(NodeId(31)), "the replacement can still be cancelled");
     end(&mut bench, number(3), false).unwrap();
     assert!(bench.directory.is_retired(NodeId(31)));
     bench.apply(DirectoryCommand::RaiseGeneration { generation: Generation(2) });
-    assert!(retired(begin(&mut bench, add(34))), "nor in a later generation");
+    assert!(retired(begin(&mut bench, add(34))), "retirement survives a new generation");
     let announced = DirectoryCommand::AnnounceNode { node: NodeId(34), address: "h:9".into() };
     assert_eq!(node(bench.apply(announced)), Err(NodeRefusal::Retired { node: NodeId(34) }));
 }
 
 #[test]
-fn who_is_no_meta_node_or_has_no_address_is_not_added() {
+fn adding_a_node_needs_a_meta_certificate_and_an_address() {
     let mut bench = bench();
     assert_eq!(begin(&mut bench, add(1)), Err(MemberRefusal::DataNode { node: NodeId(1) }));
     assert_eq!(begin(&mut bench, add(36)), Err(MemberRefusal::NotCertified { node: NodeId(36) }));
@@ -124,9 +124,9 @@ fn who_is_no_meta_node_or_has_no_address_is_not_added() {
 }
 
 #[test]
-fn a_number_is_a_meta_nodes_or_a_data_nodes_and_never_both() {
+fn a_node_id_cannot_be_both_meta_node_and_data_node() {
     let mut bench = bench();
-    // Data node 1 holds memory, data node 3 is only certified: the root says of both that they are meta nodes too.
+    // Data node 1 has memory and data node 3 only a certificate. The root also certifies both as meta nodes.
     bench.apply(DirectoryCommand::AdmitCertificate(certificate(3)));
     for node in [1, 3] {
         bench.apply(admit_meta(node));
@@ -135,7 +135,7 @@ fn a_number_is_a_meta_nodes_or_a_data_nodes_and_never_both() {
         assert_eq!(begin(&mut bench, replace(31, node)), refused);
     }
     let refused = Err(MemberRefusal::DataNode { node: NodeId(1) });
-    assert_eq!(begin(&mut bench, remove(1)), refused, "its memory would be left to nobody");
+    assert_eq!(begin(&mut bench, remove(1)), refused, "removal would orphan the node's memory");
     assert_eq!(begin(&mut bench, replace(1, 35)), refused);
     assert!(!bench.directory.is_retired(NodeId(1)) && bench.directory.change_under_way().is_none());
     let meta = RegionRefusal::MetaNode { node: NodeId(3) };
@@ -143,17 +143,17 @@ fn a_number_is_a_meta_nodes_or_a_data_nodes_and_never_both() {
 }
 
 #[test]
-fn a_new_generation_gives_up_the_change_under_way() {
+fn a_new_generation_abandons_the_change_in_progress() {
     let mut bench = bench();
     begin(&mut bench, add(34)).unwrap();
     bench.apply(DirectoryCommand::RaiseGeneration { generation: Generation(2) });
     assert_eq!(bench.directory.change_under_way(), None);
     let next = begin(&mut bench, add(35)).unwrap();
-    assert!(next > number(1), "{next} counts on");
+    assert!(next > number(1), "{next} continues the sequence");
 }
 
 /// Brings the shard up to date.
-fn tell(directory: &Directory, shard: &mut Shard) {
+fn apply_feed(directory: &Directory, shard: &mut Shard) {
     while shard.feed_position() < directory.feed_position() {
         let slice = directory.feed_since(shard.feed_position(), FEED_SLICE_ENTRIES_MAX);
         let outcome = shard.apply(LogTime(1_000), ShardCommand::ApplyFeed(slice));
@@ -171,33 +171,33 @@ fn a_data_node_is_drained_decommissioned_and_forgotten_in_every_shard() {
             bench.apply(DirectoryCommand::LendExtent { extent: extent(node, index), shard: ShardId(1) });
         }
     }
-    tell(&bench.directory, &mut shard);
+    apply_feed(&bench.directory, &mut shard);
     assert_eq!(shard.space().regions.len(), 2);
-    let stand = |standing| DirectoryCommand::SetStanding { node: NodeId(1), standing };
-    assert_eq!(node(bench.apply(stand(Standing::Draining))), Ok(()));
-    tell(&bench.directory, &mut shard);
+    let set_standing = |standing| DirectoryCommand::SetStanding { node: NodeId(1), standing };
+    assert_eq!(node(bench.apply(set_standing(Standing::Draining))), Ok(()));
+    apply_feed(&bench.directory, &mut shard);
     assert!(shard.is_drained(NodeId(1)) && !shard.is_drained(NodeId(2)));
-    assert_eq!(node(bench.apply(stand(Standing::Serving))), Ok(()));
-    tell(&bench.directory, &mut shard);
+    assert_eq!(node(bench.apply(set_standing(Standing::Serving))), Ok(()));
+    apply_feed(&bench.directory, &mut shard);
     assert!(!shard.is_drained(NodeId(1)));
 
     let forget = DirectoryCommand::ForgetNode { node: NodeId(1) };
     assert_eq!(node(bench.apply(forget.clone())), Err(NodeRefusal::Alive { node: NodeId(1), regions: 1 }));
-    assert_eq!(node(bench.apply(stand(Standing::Decommissioned))), Ok(()));
+    assert_eq!(node(bench.apply(set_standing(Standing::Decommissioned))), Ok(()));
     for back in [Standing::Serving, Standing::Draining] {
         assert_eq!(
-            node(bench.apply(stand(back))),
+            node(bench.apply(set_standing(back))),
             Err(NodeRefusal::Decommissioned { node: NodeId(1) }),
-            "it is for good"
+            "decommissioning is permanent"
         );
     }
     let down = DirectoryOutcome::Region(Err(RegionRefusal::Decommissioned { node: NodeId(1) }));
     assert_eq!(bench.apply(register(1, 2)), down);
     assert_eq!(node(bench.apply(forget.clone())), Ok(()));
-    assert_eq!(node(bench.apply(forget)), Ok(()), "the same again changes nothing");
+    assert_eq!(node(bench.apply(forget)), Ok(()), "forgetting is idempotent");
     assert_eq!(bench.directory.extents().filter(|(extent, ..)| extent.region == region(1)).count(), 0);
-    // The shard hears of it all at once: it never saw the node die.
-    tell(&bench.directory, &mut shard);
+    // The shard receives the retirement without ever seeing the node's death.
+    apply_feed(&bench.directory, &mut shard);
     assert_eq!(shard.space().regions.keys().collect::<Vec<_>>(), [&region(2)]);
     let retired = DirectoryOutcome::Region(Err(RegionRefusal::Retired { node: NodeId(1) }));
     assert_eq!(bench.apply(register(1, 3)), retired);
@@ -209,7 +209,7 @@ fn a_data_node_is_drained_decommissioned_and_forgotten_in_every_shard() {
 }
 
 #[test]
-fn a_drained_node_is_told_of_in_the_feed_once_and_a_meta_node_only_when_it_is_gone() {
+fn the_feed_reports_a_drain_once_and_meta_nodes_only_on_removal() {
     let mut bench = bench();
     begin(&mut bench, add(34)).unwrap();
     let before = bench.directory.feed_position();
@@ -219,16 +219,17 @@ fn a_drained_node_is_told_of_in_the_feed_once_and_a_meta_node_only_when_it_is_go
     }
     end(&mut bench, number(1), false).unwrap();
     begin(&mut bench, remove(34)).unwrap();
-    let told = bench.directory.feed_since(before, FEED_SLICE_ENTRIES_MAX).entries;
-    let told: Vec<_> = told.into_iter().map(|entry| entry.change).collect();
+    let changes = bench.directory.feed_since(before, FEED_SLICE_ENTRIES_MAX).entries;
+    let changes: Vec<_> = changes.into_iter().map(|entry| entry.change).collect();
     let drained = FeedChange::Standing { node: NodeId(1), standing: Standing::Draining, labels: Labels::default() };
-    assert_eq!(told, [drained, FeedChange::Retired(NodeId(34))]);
+    assert_eq!(changes, [drained, FeedChange::Retired(NodeId(34))]);
 }
 
 proptest! {
-    /// After every step the invariants are checked by [`Bench::apply`]: numbers only grow, no change takes the place of another, nobody returns.
+    /// [`Bench::apply`] checks after every step that change numbers increase, no change displaces another and no
+    /// retired node returns.
     #[test]
-    fn whatever_is_asked_there_is_one_change_and_nobody_returns(steps in proptest::collection::vec((0..6, 31..36_u64, 31..36_u64), 0..60)) {
+    fn random_membership_changes_keep_the_invariants(steps in proptest::collection::vec((0..6, 31..36_u64, 31..36_u64), 0..60)) {
         let mut bench = bench();
         let mut given = BTreeSet::new();
         for (what, one, other) in steps {
@@ -250,7 +251,7 @@ proptest! {
             prop_assert!(before.is_none() || now.is_none() || now == before.as_ref());
             prop_assert!(bench.directory.metas().all(|meta| !bench.directory.is_retired(meta.id)));
         }
-        // Numbers are given one after the other.
+        // Change numbers are consecutive.
         prop_assert!(given.iter().map(|it| it.number).eq(1..=given.len() as u64));
     }
 }

@@ -1,13 +1,15 @@
-//! Moves: values that go to another slab at the same nodes.
+//! Moving values to another slab on the same nodes.
 
-use crate::bench::{Bench, EXTENTS, META, REGION_BYTES, SLOT, SPACE, TTL, attested, entry, extent, key, life, version};
+use crate::bench::{
+    Bench, EXTENTS, META, REGION_BYTES, SLOT, SPACE, TTL, attested, entry, extent, key, region_change, version,
+};
 use quarry_meta_state::{
     Shard,
     directory::Policy,
     entry as log_entry,
     shard::{
-        Attested, CommitEntry, CommitOutcome, CommitRefusal, Committed, Covers, DeleteKey, GrantPhase, GrantRefusal,
-        Mode, MoveRequest, PlannedMove, Proposed, Publish, ShardCommand, Sought, Sparse, ValuePlace,
+        Attested, CommitEntry, CommitOutcome, CommitRefusal, Committed, CompactionRequest, Covers, DeleteKey,
+        GrantPhase, GrantRefusal, Mode, MoveRequest, PlannedMove, Proposed, Publish, ShardCommand, SlotRef, Sparse,
     },
 };
 use quarry_wire::{
@@ -21,7 +23,7 @@ use std::collections::BTreeSet;
 const SECOND: u64 = 1_000;
 const EXTENT: u64 = REGION_BYTES / EXTENTS as u64;
 
-/// Keys with values of version 5, each in a slab of its own that is closed.
+/// Commits each key at version 5 in its own slab, which closes the grant.
 fn put(bench: &mut Bench, names: &[&str]) {
     for name in names {
         let grant = bench.grant(1);
@@ -29,7 +31,7 @@ fn put(bench: &mut Bench, names: &[&str]) {
     }
 }
 
-/// Values of version 5 in one slab, which is closed then.
+/// Commits all keys at version 5 in one slab, which closes the grant.
 fn fill(bench: &mut Bench, names: &[String]) {
     let grant = bench.grant(u32::try_from(names.len()).unwrap());
     let entries = (0..).zip(names).map(|(slot, name)| entry(slot, name, 5, Mode::Create)).collect();
@@ -38,16 +40,16 @@ fn fill(bench: &mut Bench, names: &[String]) {
     assert!(outcomes.iter().all(|outcome| *outcome == Ok(Committed::Applied)), "{outcomes:?}");
 }
 
-fn places(bench: &Bench, names: &[&str]) -> Vec<ValuePlace> {
+fn places(bench: &Bench, names: &[&str]) -> Vec<SlotRef> {
     names.iter().map(|name| bench.shard.place_of(SPACE, &key(name)).unwrap()).collect()
 }
 
-fn try_plan(bench: &Bench, names: &[&str], away: &[ExtentId]) -> Option<PlannedMove> {
-    let away = away.iter().copied().collect();
-    bench.shard.plan_move(META, LogTime(bench.at), &places(bench, names), &away, &BTreeSet::new())
+fn try_plan(bench: &Bench, names: &[&str], excluded: &[ExtentId]) -> Option<PlannedMove> {
+    let excluded = excluded.iter().copied().collect();
+    bench.shard.plan_move(META, LogTime(bench.at), &places(bench, names), &excluded, &BTreeSet::new())
 }
 
-/// A grant to move these values, and what to publish under it.
+/// Plans and applies a move grant for these values.
 fn begin(bench: &mut Bench, names: &[&str]) -> (Grant, PlannedMove) {
     let planned = try_plan(bench, names, &[]).unwrap();
     (bench.try_grant(planned.command.clone()).unwrap(), planned)
@@ -57,12 +59,12 @@ fn publish(bench: &mut Bench, grant: &Grant, planned: &PlannedMove, nodes: &[u64
     bench.publish_with(grant, planned.entries.clone(), nodes.iter().map(|node| attested(*node)).collect())
 }
 
-fn resting(bench: &Bench) -> u64 {
+fn quarantined(bench: &Bench) -> u64 {
     bench.shard.space().total.resting_bytes
 }
 
 #[test]
-fn a_moved_value_keeps_its_version_and_the_place_that_it_left_rests_until_every_lease_on_it_is_over() {
+fn a_move_keeps_the_version_and_quarantines_the_source() {
     let mut bench = Bench::new(2);
     put(&mut bench, &["a", "b"]);
     let horizon = bench.at + 8 * SECOND;
@@ -77,20 +79,20 @@ fn a_moved_value_keeps_its_version_and_the_place_that_it_left_rests_until_every_
     assert_eq!((after.payload_bytes, after.payload_crc), (before.payload_bytes, before.payload_crc));
     assert_eq!(after.copies.len(), 2);
     for new in &after.copies {
-        let old = before.copies.iter().find(|old| old.region == new.region).expect("the nodes stay");
+        let old = before.copies.iter().find(|old| old.region == new.region).expect("a move keeps the holders");
         assert_eq!(new.grant, grant.id);
         assert_ne!(new.offset, old.offset);
-        assert!(bench.shard.descriptor(&after, new).is_some(), "the new place has a proof of its own");
+        assert!(bench.shard.descriptor(&after, new).is_some(), "the moved copy has its own proof");
     }
     assert_eq!(bench.shard.grant(grant.id).unwrap().phase, GrantPhase::Closed);
     // 2 values, 2 copies each.
-    assert_eq!(resting(&bench), 4 * u64::from(SLOT));
+    assert_eq!(quarantined(&bench), 4 * u64::from(SLOT));
     bench.at = horizon + millis(QUARANTINE) - 1;
     bench.tick(None);
-    assert_eq!(resting(&bench), 4 * u64::from(SLOT));
+    assert_eq!(quarantined(&bench), 4 * u64::from(SLOT));
     bench.wait(1);
-    assert_eq!(resting(&bench), 0);
-    // Whoever compares with the version that he knows sees no difference.
+    assert_eq!(quarantined(&bench), 0);
+    // A conditional write against the version from before the move succeeds.
     let own = bench.grant(1);
     let compare = Mode::Compare { expected: Some(version(5)) };
     assert_eq!(bench.commit(&own, entry(0, "a", 6, compare)), Ok(Committed::Applied));
@@ -98,7 +100,7 @@ fn a_moved_value_keeps_its_version_and_the_place_that_it_left_rests_until_every_
 }
 
 #[test]
-fn a_value_that_was_replaced_deleted_or_made_anew_meanwhile_is_not_moved() {
+fn a_concurrently_replaced_or_deleted_value_is_not_moved() {
     let mut bench = Bench::new(1);
     put(&mut bench, &["a", "b", "c"]);
     let (grant, planned) = begin(&mut bench, &["a", "b", "c"]);
@@ -106,7 +108,7 @@ fn a_value_that_was_replaced_deleted_or_made_anew_meanwhile_is_not_moved() {
     bench.commit(&other, entry(0, "a", 6, Mode::Replace)).unwrap();
     bench.delete("b").unwrap();
     bench.delete("c").unwrap();
-    // The very same frame once more, in another slot.
+    // Commit an identical frame in another slot.
     bench.commit(&other, entry(1, "c", 5, Mode::Create)).unwrap();
     let not_current = |current| Err(CommitRefusal::NotCurrent { current });
     let outcomes = publish(&mut bench, &grant, &planned, &[1]);
@@ -118,13 +120,13 @@ fn a_value_that_was_replaced_deleted_or_made_anew_meanwhile_is_not_moved() {
 }
 
 #[test]
-fn a_move_sent_twice_has_one_outcome_also_after_the_value_went_on() {
+fn a_repeated_move_returns_the_first_outcome() {
     let mut bench = Bench::new(2);
     put(&mut bench, &["a"]);
     let (grant, planned) = begin(&mut bench, &["a"]);
     assert_eq!(publish(&mut bench, &grant, &planned, &[1, 2]), [Ok(Committed::Applied)]);
     assert_eq!(publish(&mut bench, &grant, &planned, &[1]), [Ok(Committed::Applied)]);
-    assert_eq!(resting(&bench), 2 * u64::from(SLOT), "nothing was left twice");
+    assert_eq!(quarantined(&bench), 2 * u64::from(SLOT), "the source is released only once");
     let (next, further) = begin(&mut bench, &["a"]);
     assert_eq!(publish(&mut bench, &next, &further, &[1, 2]), [Ok(Committed::Applied)]);
     assert_eq!(publish(&mut bench, &grant, &planned, &[1, 2]), [Ok(Committed::Applied)], "the first outcome stays");
@@ -133,7 +135,7 @@ fn a_move_sent_twice_has_one_outcome_also_after_the_value_went_on() {
 }
 
 #[test]
-fn of_two_moves_of_one_value_the_first_to_be_applied_holds() {
+fn the_first_of_two_concurrent_moves_wins() {
     let mut bench = Bench::new(1);
     put(&mut bench, &["a"]);
     let (one, first) = begin(&mut bench, &["a"]);
@@ -145,7 +147,7 @@ fn of_two_moves_of_one_value_the_first_to_be_applied_holds() {
 }
 
 #[test]
-fn the_outcome_of_the_put_stays_and_its_late_copies_join_no_more() {
+fn a_moved_put_keeps_its_outcome_and_ignores_late_copies() {
     let mut bench = Bench::new(2);
     let grant = bench.grant(2);
     let put = entry(0, "a", 5, Mode::Create);
@@ -156,14 +158,14 @@ fn the_outcome_of_the_put_stays_and_its_late_copies_join_no_more() {
     assert_eq!(publish(&mut bench, &to, &planned, &[1]), [Ok(Committed::Applied)]);
     assert_eq!(bench.commit(&grant, put), Ok(Committed::Applied));
     let found = bench.shard.resolve(SPACE, &key("a")).unwrap();
-    assert_eq!(found.copies.len(), 1, "a copy of the old place is none of the new one");
-    // The writer's grant is open: its other slot is still its own.
+    assert_eq!(found.copies.len(), 1, "a late copy of the source slot is ignored");
+    // The writer's grant is still open, so its other slot remains usable.
     assert_eq!(bench.commit(&grant, entry(1, "b", 5, Mode::Create)), Ok(Committed::Applied));
     bench.drain();
 }
 
 #[test]
-fn a_move_with_fewer_copies_than_there_are_is_refused_and_the_value_stays() {
+fn a_move_that_would_lose_a_copy_is_refused() {
     let mut bench = Bench::new(3);
     put(&mut bench, &["a"]);
     let before = bench.shard.resolve(SPACE, &key("a"));
@@ -171,9 +173,9 @@ fn a_move_with_fewer_copies_than_there_are_is_refused_and_the_value_stays() {
     let refused = Err(CommitRefusal::NotEnoughHolders { needed: 3, attested: 2 });
     assert_eq!(publish(&mut bench, &grant, &planned, &[1, 3]), [refused]);
     assert_eq!(bench.shard.resolve(SPACE, &key("a")), before);
-    assert_eq!(bench.shard.grant(grant.id).unwrap().phase, GrantPhase::Closed, "every slot has its answer");
-    // A node lost its memory: what is left is moved, as many as are left.
-    bench.tell(vec![life(2, 2, true)]);
+    assert_eq!(bench.shard.grant(grant.id).unwrap().phase, GrantPhase::Closed, "every slot has an outcome");
+    // After a node loses its memory, the move needs only the remaining copies.
+    bench.apply_feed(vec![region_change(2, 2, true)]);
     let (grant, planned) = begin(&mut bench, &["a"]);
     assert_eq!(grant.holders.len(), 2);
     assert_eq!(publish(&mut bench, &grant, &planned, &[1, 3]), [Ok(Committed::Applied)]);
@@ -198,7 +200,7 @@ fn a_pinned_value_is_neither_planned_nor_moved_until_its_pin_ends() {
 }
 
 #[test]
-fn a_grant_for_moves_takes_only_moves_and_another_grant_none() {
+fn the_commit_mode_must_match_the_grant_purpose() {
     let mut bench = Bench::new(1);
     put(&mut bench, &["a"]);
     let (to_move, planned) = begin(&mut bench, &["a"]);
@@ -213,13 +215,13 @@ fn a_grant_for_moves_takes_only_moves_and_another_grant_none() {
 }
 
 #[test]
-fn another_frame_than_the_one_that_is_there_is_not_moved() {
+fn a_move_of_a_mismatched_frame_is_refused() {
     let mut bench = Bench::new(1);
     put(&mut bench, &["a", "b"]);
     let (_, planned) = begin(&mut bench, &["a"]);
     let good = planned.entries[0].clone();
     let from = places(&bench, &["b"])[0];
-    for (what, wrong) in [
+    for (what, invalid) in [
         ("version", CommitEntry { version: version(6), ..good.clone() }),
         ("length", CommitEntry { payload_bytes: 999, ..good.clone() }),
         ("CRC", CommitEntry { payload_crc: 1, ..good.clone() }),
@@ -228,13 +230,13 @@ fn another_frame_than_the_one_that_is_there_is_not_moved() {
     ] {
         let (grant, _) = begin(&mut bench, &["a"]);
         let refused = Err(CommitRefusal::NotCurrent { current: Some(version(5)) });
-        assert_eq!(bench.commit(&grant, wrong), refused, "{what}");
+        assert_eq!(bench.commit(&grant, invalid), refused, "{what}");
     }
     bench.drain();
 }
 
 #[test]
-fn a_move_that_is_never_finished_ends_with_its_grant_and_leaks_nothing() {
+fn an_abandoned_move_expires_and_leaks_nothing() {
     let mut bench = Bench::new(2);
     put(&mut bench, &["a"]);
     let before = (bench.free_bytes(), bench.shard.resolve(SPACE, &key("a")));
@@ -252,20 +254,20 @@ fn a_move_that_is_never_finished_ends_with_its_grant_and_leaks_nothing() {
 }
 
 #[test]
-fn a_slab_for_moves_is_granted_only_where_a_slab_can_be_and_beyond_the_quota() {
+fn a_move_grant_validates_locations_but_ignores_the_quota() {
     let quota = 4 * u64::from(SLOT);
     let policy = Policy { quota_bytes: Some(quota), least: 1, ..Policy::new(Class::Cache, 2) };
     let mut bench = Bench::with(2, policy, 1);
     put(&mut bench, &["a", "b"]);
     assert!(bench.plan(1).is_err(), "the namespace has used its quota");
-    let asked = MoveRequest {
+    let requested = MoveRequest {
         namespace: SPACE,
         slot_size: SlotSize(SLOT),
         slots: SlotCount(1),
         ttl: std::time::Duration::from_millis(TTL),
     };
     let at = |index: u32, base: u64| Proposed { extent: extent(1, index), base: Offset(base) };
-    let grant_move = |holders| ShardCommand::GrantMove { meta: META, asked, holders };
+    let grant_move = |holders| ShardCommand::GrantMove { meta: META, asked: requested, holders };
     let taken = GrantRefusal::NotFree { extent: extent(1, 0), base: Offset(0) };
     assert_eq!(bench.try_grant(grant_move(vec![at(0, 0)])), Err(taken));
     assert_eq!(bench.try_grant(grant_move(vec![])), Err(GrantRefusal::Holders { least: 1, most: 2, found: 0 }));
@@ -277,19 +279,19 @@ fn a_slab_for_moves_is_granted_only_where_a_slab_can_be_and_beyond_the_quota() {
 }
 
 #[test]
-fn a_plan_stays_out_of_the_extents_that_are_to_be_emptied_and_fills_the_fullest_others() {
+fn a_move_plan_skips_excluded_extents_and_prefers_the_fullest() {
     let mut bench = Bench::new(1);
     // 15 of 16 slots of the first extent, and two of the second.
     fill(&mut bench, &(0..15).map(|slot| format!("full-{slot}")).collect::<Vec<_>>());
     fill(&mut bench, &["sparse-0".to_owned(), "sparse-1".to_owned()]);
     let holder_of = |planned: &PlannedMove| match &planned.command {
-        ShardCommand::GrantMove { asked, holders, .. } => (asked.slots, holders[0].extent),
+        ShardCommand::GrantMove { asked: requested, holders, .. } => (requested.slots, holders[0].extent),
         other => panic!("{other:?}"),
     };
     let one = try_plan(&bench, &["sparse-0"], &[extent(1, 1)]).unwrap();
     assert_eq!(holder_of(&one), (SlotCount(1), extent(1, 0)), "the last free slot of the fullest extent");
     let two = try_plan(&bench, &["sparse-0", "sparse-1"], &[extent(1, 1)]).unwrap();
-    assert_eq!(holder_of(&two), (SlotCount(2), extent(1, 2)), "both fit there no more");
+    assert_eq!(holder_of(&two), (SlotCount(2), extent(1, 2)), "two slots do not fit in the fullest extent");
     let all_but_the_first: Vec<_> = (1..EXTENTS).map(|index| extent(1, index)).collect();
     let halved = try_plan(&bench, &["sparse-0", "sparse-1"], &all_but_the_first).unwrap();
     assert_eq!((holder_of(&halved), halved.entries.len()), ((SlotCount(1), extent(1, 0)), 1));
@@ -312,7 +314,7 @@ fn a_plan_fits_in_a_command_however_long_the_keys_are() {
         assert_eq!(grant.slots.0 as usize, planned.entries.len());
         let mut entries = planned.entries;
         for entry in &mut entries {
-            // As long as numbers get.
+            // Use the values with the longest encodings.
             let Mode::Move { from } = &mut entry.mode else { panic!("a move") };
             from.grant.sequence.number = u64::MAX;
             (entry.version.clock.0, entry.payload_bytes, entry.payload_crc) = (u64::MAX, u64::MAX, u32::MAX);
@@ -326,7 +328,7 @@ fn a_plan_fits_in_a_command_however_long_the_keys_are() {
     }
 }
 
-/// One value in each extent, with holes beside it: all but one slot in sixteen was deleted again.
+/// Fragments the memory, leaving one value and fifteen free slots in each extent.
 fn scattered(bench: &mut Bench) {
     for index in 0..EXTENTS {
         fill(bench, &(0..16).map(|slot| format!("{index}-{slot}")).collect::<Vec<_>>());
@@ -338,9 +340,9 @@ fn scattered(bench: &mut Bench) {
     bench.wait(TTL + millis(QUARANTINE));
 }
 
-/// Somebody found no place for a slot of so many bytes.
-fn wanting(bytes: u64) -> Sought {
-    Sought { wanted: Some(bytes), ..Sought::default() }
+/// A compaction request for a failed allocation of `bytes`.
+fn wanting(bytes: u64) -> CompactionRequest {
+    CompactionRequest { wanted: Some(bytes), ..CompactionRequest::default() }
 }
 
 #[test]
@@ -348,31 +350,38 @@ fn sparse_extents_are_emptied_until_large_slots_fit_again() {
     let mut bench = Bench::new(1);
     scattered(&mut bench);
     let whole = |bench: &mut Bench| {
-        let mut asked = bench.asked(1);
-        asked.slot_size = SlotSize(u32::try_from(EXTENT).unwrap());
-        let planned = bench.shard.planner(LogTime(bench.at), &BTreeSet::new()).grant(META, asked);
+        let mut requested = bench.grant_request(1);
+        requested.slot_size = SlotSize(u32::try_from(EXTENT).unwrap());
+        let planned = bench.shard.planner(LogTime(bench.at), &BTreeSet::new()).grant(META, requested);
         planned.and_then(|command| bench.try_grant(command))
     };
     assert!(matches!(whole(&mut bench), Err(GrantRefusal::NoSpace { .. })), "15/16 of the memory is free");
     let mut emptied = BTreeSet::new();
-    while let Some(Sparse { extent, live_bytes, values }) = bench.shard.sparse_extent(&Sought::default()) {
+    while let Some(Sparse { extent, live_bytes, values }) = bench.shard.sparse_extent(&CompactionRequest::default()) {
         assert!(live_bytes >= u64::from(SLOT) && !values.is_empty());
-        let away = BTreeSet::from([extent]);
-        let planned =
-            bench.shard.plan_move(META, LogTime(bench.at), &values, &away, &BTreeSet::new()).expect("there is room");
+        let excluded = BTreeSet::from([extent]);
+        let planned = bench
+            .shard
+            .plan_move(META, LogTime(bench.at), &values, &excluded, &BTreeSet::new())
+            .expect("there is room");
         let grant = bench.try_grant(planned.command.clone()).unwrap();
         assert_eq!(publish(&mut bench, &grant, &planned, &[1])[0], Ok(Committed::Applied));
         assert!(emptied.insert(extent), "{extent} is emptied twice");
     }
-    assert_eq!(emptied.len(), 1, "one that rests is enough");
+    assert_eq!(emptied.len(), 1, "one reclaimable extent is enough");
     bench.wait(millis(QUARANTINE));
     whole(&mut bench).unwrap();
     assert_eq!(bench.shard.values(), EXTENTS as usize);
-    assert!(bench.shard.sparse_extent(&Sought::default()).is_some(), "the free one was taken: the next is needed");
+    assert!(
+        bench.shard.sparse_extent(&CompactionRequest::default()).is_some(),
+        "the free extent is used, so compaction resumes"
+    );
     assert_eq!(
-        bench.shard.sparse_extent(&Sought { avoid: BTreeSet::from([NodeId(1)]), ..Sought::default() }),
+        bench
+            .shard
+            .sparse_extent(&CompactionRequest { avoid: BTreeSet::from([NodeId(1)]), ..CompactionRequest::default() }),
         None,
-        "a node that is not heard is left"
+        "an unresponsive node is skipped"
     );
     bench.drain();
 }
@@ -381,22 +390,22 @@ fn sparse_extents_are_emptied_until_large_slots_fit_again() {
 fn an_extent_with_an_open_grant_or_a_pin_is_not_emptied() {
     let mut bench = Bench::new(1);
     scattered(&mut bench);
-    // A pin on all but two, and a grant that lasts beside one of these.
+    // Pin all values but two, and open a grant in the extent of one of those.
     let names: Vec<String> = (0..EXTENTS).map(|index| format!("{index}-{index}")).collect();
     let pinned: Vec<&str> = names[2..].iter().map(String::as_str).collect();
     bench.pin(1, &pinned, 60 * SECOND);
     bench.grant(1);
-    let found = bench.shard.sparse_extent(&Sought::default()).unwrap();
+    let found = bench.shard.sparse_extent(&CompactionRequest::default()).unwrap();
     assert_eq!((found.extent, found.values.len()), (extent(1, 1), 1));
     bench.pin(1, &["1-1"], 60 * SECOND);
-    assert_eq!(bench.shard.sparse_extent(&Sought::default()), None);
+    assert_eq!(bench.shard.sparse_extent(&CompactionRequest::default()), None);
     bench.wait(TTL + millis(QUARANTINE));
-    assert_eq!(bench.shard.sparse_extent(&Sought::default()).unwrap().extent, extent(1, 0));
+    assert_eq!(bench.shard.sparse_extent(&CompactionRequest::default()).unwrap().extent, extent(1, 0));
     bench.drain();
 }
 
 #[test]
-fn somebody_who_found_no_place_for_a_large_slot_has_an_extent_emptied() {
+fn a_failed_large_allocation_triggers_compaction() {
     let mut bench = Bench::new(1);
     scattered(&mut bench);
     // Fill up until less than two extents are free.
@@ -405,15 +414,15 @@ fn somebody_who_found_no_place_for_a_large_slot_has_an_extent_emptied() {
         let name = format!("more-{}", bench.shard.values());
         bench.commit(&grant, entry(0, &name, 5, Mode::Create)).unwrap();
     }
-    assert_eq!(bench.shard.sparse_extent(&Sought::default()), None);
-    assert_eq!(bench.shard.sparse_extent(&wanting(SLOT.into())), None, "that one has a place");
+    assert_eq!(bench.shard.sparse_extent(&CompactionRequest::default()), None);
+    assert_eq!(bench.shard.sparse_extent(&wanting(SLOT.into())), None, "a small slot still fits");
     assert!(bench.shard.sparse_extent(&wanting(EXTENT)).is_some());
     assert_eq!(bench.shard.sparse_extent(&wanting(2 * EXTENT)), None, "no extent is so large");
     bench.drain();
 }
 
 #[test]
-fn a_moved_value_goes_through_a_snapshot_and_outlives_the_outcomes_of_its_grants() {
+fn a_moved_value_survives_a_snapshot_and_outcome_expiry() {
     let mut bench = Bench::new(2);
     put(&mut bench, &["a"]);
     let (grant, planned) = begin(&mut bench, &["a"]);
@@ -422,7 +431,7 @@ fn a_moved_value_goes_through_a_snapshot_and_outlives_the_outcomes_of_its_grants
     bench.wait(millis(OUTCOME_KEPT) + TTL);
     let found = bench.shard.resolve(SPACE, &key("a")).unwrap();
     assert_eq!((found.copies.len(), found.copies[0].slot), (2, SlotIndex(0)));
-    // Its grant is forgotten, and it can be moved on all the same.
+    // The value can move again after its grant is forgotten.
     let (next, further) = begin(&mut bench, &["a"]);
     assert_eq!(publish(&mut bench, &next, &further, &[1, 2]), [Ok(Committed::Applied)]);
     bench.drain();

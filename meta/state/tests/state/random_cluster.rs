@@ -1,6 +1,8 @@
-//! Random histories of a directory and two shards that follow its feed, with lost, repeated and late messages, dying nodes, restarts and
-//! leaders that know less than the last one: after every step each byte of every region is accounted for (*Nothing leaks*), and when messages
-//! arrive at last everything that is lent is held.
+//! Random histories of a directory and two shards, with lost, duplicated and late messages, node deaths, restarts and
+//! stale leaders.
+//!
+//! Every step must account for each byte of every region (*Nothing leaks*). Once all messages are delivered, each shard
+//! must hold exactly the extents lent to it.
 
 use crate::bench::cases;
 use crate::directory::{UUID, certificate, cluster, extent, node_key, region, register};
@@ -8,8 +10,8 @@ use proptest::{collection::vec, prelude::*};
 use quarry_meta_state::{
     Directory, Entry, RequestId, Shard,
     directory::{DirectoryCommand, DirectoryOutcome, FeedSlice, Policy},
-    lending::{Account, Holdings, ledger},
-    map::{Maps, Use},
+    lending::{Account, ShardMemory, ledger},
+    map::{Maps, MemoryUse},
     shard::{Attested, CommitEntry, Covers, GrantRequest, Mode, Publish, Settings, ShardCommand, ShardOutcome},
 };
 use quarry_wire::{
@@ -31,7 +33,7 @@ use std::{collections::BTreeSet, time::Duration};
 #[derive(Clone, Debug)]
 enum Step {
     Wait(u16),
-    Register { node: u8, life: u8 },
+    Register { node: u8, boot_id: u8 },
     Die { node: u8 },
     OldDeath(u8),
     Record { node: u8, epoch: u8 },
@@ -59,7 +61,7 @@ enum Step {
 fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         3 => (0u16..8_000).prop_map(Step::Wait),
-        3 => (1u8..5, 0u8..4).prop_map(|(node, life)| Step::Register { node, life }),
+        3 => (1u8..5, 0u8..4).prop_map(|(node, boot_id)| Step::Register { node, boot_id }),
         1 => (1u8..4).prop_map(|node| Step::Die { node }),
         1 => any::<u8>().prop_map(Step::OldDeath),
         1 => (1u8..4, 0u8..4).prop_map(|(node, epoch)| Step::Record { node, epoch }),
@@ -89,14 +91,14 @@ struct World {
     directory: Directory,
     shards: [Shard; 2],
     at: u64,
-    drawn: u64,
+    request_count: u64,
     log: Vec<(u64, DirectoryCommand)>,
     slices: Vec<FeedSlice>,
     returns: Vec<(ExtentId, ShardId, LendNumber)>,
     deaths: Vec<DirectoryCommand>,
     grants: Vec<Grant>,
-    /// What an earlier leader of the directory saw.
-    seen: Vec<Holdings>,
+    /// An earlier directory leader's view of the shards.
+    seen: Vec<ShardMemory>,
 }
 
 impl World {
@@ -106,7 +108,7 @@ impl World {
             directory: Directory::new(),
             shards: [shard(1), shard(2)],
             at: 1_000,
-            drawn: 0,
+            request_count: 0,
             log: Vec::new(),
             slices: Vec::new(),
             returns: Vec::new(),
@@ -114,23 +116,23 @@ impl World {
             grants: Vec::new(),
             seen: Vec::new(),
         };
-        world.direct(DirectoryCommand::InitCluster(cluster(2)));
+        world.apply_directory(DirectoryCommand::InitCluster(cluster(2)));
         for node in 1..=3 {
-            world.direct(DirectoryCommand::AdmitCertificate(certificate(node)));
+            world.apply_directory(DirectoryCommand::AdmitCertificate(certificate(node)));
         }
         let request = RequestId { at: world.directory.log_time(), random: 77 };
         let policy = Policy { least: 1, ..Policy::new(Class::Cache, 2) };
-        world.direct(DirectoryCommand::CreateNamespace { request, name: "blocks".into(), policy });
+        world.apply_directory(DirectoryCommand::CreateNamespace { request, name: "blocks".into(), policy });
         world
     }
-    fn direct(&mut self, command: DirectoryCommand) -> DirectoryOutcome {
+    fn apply_directory(&mut self, command: DirectoryCommand) -> DirectoryOutcome {
         let before = self.directory.clone();
         self.log.push((self.at, command.clone()));
         let shown = format!("{command:?}");
         let outcome = self.directory.apply(LogTime(self.at), command);
         let checked = self.directory.check().and_then(|()| self.directory.check_step(&before));
-        checked.unwrap_or_else(|broken| panic!("{broken}\nafter {shown}"));
-        self.count();
+        checked.unwrap_or_else(|violation| panic!("{violation}\nafter {shown}"));
+        self.check_ledger();
         outcome
     }
     fn shard(&mut self, index: usize, command: ShardCommand) -> ShardOutcome {
@@ -139,31 +141,31 @@ impl World {
         let outcome = self.shards[index].apply(LogTime(self.at), command);
         let shard = &self.shards[index];
         let checked = shard.check().and_then(|()| shard.check_step(&before));
-        checked.unwrap_or_else(|broken| panic!("{broken}\nafter {shown}"));
-        self.count();
+        checked.unwrap_or_else(|violation| panic!("{violation}\nafter {shown}"));
+        self.check_ledger();
         outcome
     }
-    /// *Nothing leaks*, over the directory and both shards.
-    fn count(&self) {
+    /// Checks *Nothing leaks* across the directory and both shards.
+    fn check_ledger(&self) {
         let accounts = ledger(&self.directory, &[&self.shards[0], &self.shards[1]]);
-        let accounts = accounts.unwrap_or_else(|broken| panic!("{broken}"));
-        // The map is drawn another way and finds the same.
+        let accounts = accounts.unwrap_or_else(|violation| panic!("{violation}"));
+        // The usage map is computed independently and must agree with the ledger.
         let mut maps = Maps::new(&self.directory, 7);
         self.shards
             .iter()
             .filter(|shard| shard.generation() == self.directory.generation())
             .for_each(|shard| maps.add(shard));
         for (region, map) in maps.finish() {
-            let drawn = Account {
+            let mapped = Account {
                 total: map.bytes,
-                unlent: map.total(Use::Unlent),
-                in_transit: map.total(Use::Transit),
-                free: map.total(Use::Free),
-                granted: map.total(Use::Granted),
-                committed: map.total(Use::Committed) + map.total(Use::Pinned),
-                quarantined: map.total(Use::Resting),
+                unlent: map.total(MemoryUse::Unlent),
+                in_transit: map.total(MemoryUse::Transit),
+                free: map.total(MemoryUse::Free),
+                granted: map.total(MemoryUse::Granted),
+                committed: map.total(MemoryUse::Committed) + map.total(MemoryUse::Pinned),
+                quarantined: map.total(MemoryUse::Quarantined),
             };
-            assert_eq!(drawn, accounts[&region], "{region}: {}", map.letters());
+            assert_eq!(mapped, accounts[&region], "{region}: {}", map.letters());
         }
     }
     fn pull(&mut self, index: usize, max: usize) {
@@ -176,35 +178,35 @@ impl World {
         let returned: Vec<_> = self.shards[index].returned().collect();
         for (extent, lend) in returned {
             self.returns.push((extent, shard, lend));
-            self.direct(DirectoryCommand::Returned { extent, shard, lend });
+            self.apply_directory(DirectoryCommand::Returned { extent, shard, lend });
         }
     }
     fn run(&mut self, step: Step) {
         match step {
             Step::Wait(ms) => {
                 self.at += u64::from(ms);
-                self.direct(DirectoryCommand::Tick);
+                self.apply_directory(DirectoryCommand::Tick);
                 for index in 0..2 {
                     self.shard(index, ShardCommand::Tick { horizon: None });
                 }
             }
-            Step::Register { node, life } => {
-                self.direct(register(node.into(), life.into()));
+            Step::Register { node, boot_id } => {
+                self.apply_directory(register(node.into(), boot_id.into()));
             }
             Step::Die { node } => {
                 if let Some(death) = self.directory.plan_death(NodeId(node.into())) {
                     self.deaths.push(death.clone());
-                    self.direct(death);
+                    self.apply_directory(death);
                 }
             }
             Step::OldDeath(index) => {
                 if let Some(index) = usize::from(index).checked_rem(self.deaths.len()) {
-                    self.direct(self.deaths[index].clone());
+                    self.apply_directory(self.deaths[index].clone());
                 }
             }
             Step::Record { node, epoch } => {
                 let Some(known) = self.directory.region(region(node.into())) else { return };
-                let said = RegionRecord {
+                let statement = RegionRecord {
                     region: region(node.into()),
                     incarnation: known.state.incarnation,
                     epoch: RegionEpoch(epoch.into()),
@@ -215,52 +217,52 @@ impl World {
                     address: FabricName::new(b"here").unwrap(),
                 };
                 let serial = CertificateSerial(node.into());
-                let signed = node_key(node.into()).sign(UUID, self.directory.generation(), serial, said);
-                self.direct(DirectoryCommand::RecordRegion(signed));
+                let signed = node_key(node.into()).sign(UUID, self.directory.generation(), serial, statement);
+                self.apply_directory(DirectoryCommand::RecordRegion(signed));
             }
             Step::Certify(node) => {
-                self.direct(DirectoryCommand::AdmitCertificate(certificate(node.into())));
+                self.apply_directory(DirectoryCommand::AdmitCertificate(certificate(node.into())));
             }
             Step::Revoke { number, serial } => {
                 let serials = BTreeSet::from([CertificateSerial(serial.into())]);
                 let list = Revocations { number: number.into(), serials };
-                self.direct(DirectoryCommand::Revoke(crate::directory::root().sign_as_root(UUID, list)));
+                self.apply_directory(DirectoryCommand::Revoke(crate::directory::root().sign_as_root(UUID, list)));
             }
             Step::Announce { node, address } => {
                 let address = format!("host-{address}:1");
-                self.direct(DirectoryCommand::AnnounceNode { node: NodeId(node.into()), address });
+                self.apply_directory(DirectoryCommand::AnnounceNode { node: NodeId(node.into()), address });
             }
             Step::Namespace { random, name } => {
                 let request = RequestId { at: self.directory.log_time(), random: random.into() };
                 let policy = Policy::new(Class::Cache, 1);
-                self.direct(DirectoryCommand::CreateNamespace { request, name: format!("n{name}"), policy });
+                self.apply_directory(DirectoryCommand::CreateNamespace { request, name: format!("n{name}"), policy });
             }
             Step::Want { shard, node, bytes } => {
                 let want = ShardCommand::Want { nodes: vec![NodeId(node.into())], bytes: bytes.into() };
                 assert_eq!(self.shard(shard.into(), want), ShardOutcome::Want);
             }
-            // A meta node ended and came back from its snapshot.
+            // A meta node restarts from its snapshot.
             Step::Restart { shard } => {
                 let held = &mut self.shards[usize::from(shard)];
                 *held = Shard::decode(&held.encode()).unwrap();
                 self.directory = Directory::decode(&self.directory.encode()).unwrap();
-                self.count();
+                self.check_ledger();
             }
-            // A leader of the directory that does not know what its predecessor lent since.
+            // A directory leader plans with an outdated view of the shards.
             Step::StaleLend(max) => {
                 for command in self.directory.plan_lending(&self.seen.clone(), max.into()) {
-                    assert!(matches!(self.direct(command), DirectoryOutcome::Lend(Ok(_))));
+                    assert!(matches!(self.apply_directory(command), DirectoryOutcome::Lend(Ok(_))));
                 }
             }
             Step::Lend(max) => {
-                self.seen = self.shards.iter().map(Shard::holdings).collect();
+                self.seen = self.shards.iter().map(Shard::memory).collect();
                 for command in self.directory.plan_lending(&self.seen.clone(), max.into()) {
-                    assert!(matches!(self.direct(command), DirectoryOutcome::Lend(Ok(_))));
+                    assert!(matches!(self.apply_directory(command), DirectoryOutcome::Lend(Ok(_))));
                 }
             }
             Step::LendWild { node, index, shard } => {
                 let (extent, shard) = (extent(node.into(), index.into()), ShardId(shard.into()));
-                self.direct(DirectoryCommand::LendExtent { extent, shard });
+                self.apply_directory(DirectoryCommand::LendExtent { extent, shard });
             }
             Step::Pull { shard, max } => self.pull(shard.into(), max.into()),
             Step::OldSlice { shard, index } => {
@@ -280,17 +282,17 @@ impl World {
             Step::OldReturn(index) => {
                 if let Some(index) = usize::from(index).checked_rem(self.returns.len()) {
                     let (extent, shard, lend) = self.returns[index];
-                    self.direct(DirectoryCommand::Returned { extent, shard, lend });
+                    self.apply_directory(DirectoryCommand::Returned { extent, shard, lend });
                 }
             }
             Step::Generation(raise) => {
                 let generation = Generation(self.directory.generation().0 + u32::from(raise));
-                self.direct(DirectoryCommand::RaiseGeneration { generation });
+                self.apply_directory(DirectoryCommand::RaiseGeneration { generation });
             }
             Step::Grant { shard, slots } => self.grant(shard.into(), slots),
             Step::Publish { grant, slot, key } => self.publish(grant, slot, key),
             Step::Evict { shard, grants } => {
-                // Grants of the other shard among them.
+                // The victims may include grants of the other shard.
                 let ids =
                     grants.into_iter().filter_map(|at| self.grants.get(usize::from(at) % self.grants.len().max(1)));
                 let victims = ids.map(|grant| grant.id).collect();
@@ -298,21 +300,21 @@ impl World {
             }
             Step::Again(index) => {
                 let index = usize::from(index) % self.log.len();
-                self.direct(self.log[index].1.clone());
+                self.apply_directory(self.log[index].1.clone());
             }
         }
     }
     fn grant(&mut self, index: usize, slots: u8) {
-        self.drawn += 1;
-        let asked = GrantRequest {
-            request: RequestId { at: self.shards[index].log_time(), random: self.drawn },
+        self.request_count += 1;
+        let requested = GrantRequest {
+            request: RequestId { at: self.shards[index].log_time(), random: self.request_count },
             writer: WriterId([1; 16]),
             namespace: NamespaceId(1),
             slot_size: SlotSize(4096),
             slots: SlotCount(slots.into()),
             ttl: Duration::from_secs(5),
         };
-        let planned = self.shards[index].planner(LogTime(self.at), &BTreeSet::new()).grant(NodeId(100), asked);
+        let planned = self.shards[index].planner(LogTime(self.at), &BTreeSet::new()).grant(NodeId(100), requested);
         if let Ok(command) = planned
             && let ShardOutcome::Grant(Ok(grant)) = self.shard(index, command)
         {
@@ -322,11 +324,11 @@ impl World {
     fn publish(&mut self, grant: u8, slot: u8, name: u8) {
         let Some(index) = usize::from(grant).checked_rem(self.grants.len()) else { return };
         let grant = self.grants[index].clone();
-        self.drawn += 1;
+        self.request_count += 1;
         let entry = CommitEntry {
             slot: SlotIndex(slot.into()),
             key: Key::new(format!("k{name}")).unwrap(),
-            version: Version { clock: HybridClock(self.drawn), writer: grant.writer },
+            version: Version { clock: HybridClock(self.request_count), writer: grant.writer },
             kind: FrameKind::Value,
             payload_bytes: 10,
             payload_crc: 1,
@@ -342,7 +344,7 @@ impl World {
         let publish = Publish { grant: grant.id, entries: vec![entry], attested: attested.collect() };
         self.shard(usize::try_from(grant.id.shard.0 - 1).unwrap(), ShardCommand::Publish(publish));
     }
-    /// Every message arrives at last: the directory and its shards agree on every extent.
+    /// Delivers all pending messages and asserts that the directory and shards agree on every extent.
     fn settle(&mut self) {
         for _ in 0..3 {
             for index in 0..2 {
@@ -359,7 +361,7 @@ impl World {
                 assert_eq!(held, expected, "{extent} at {}", holder.id());
             }
         }
-        assert!(self.shards.iter().all(|shard| shard.returned().count() == 0), "Returned is not repeated for ever");
+        assert!(self.shards.iter().all(|shard| shard.returned().count() == 0), "every return is confirmed");
         let accounts = ledger(&self.directory, &[&self.shards[0], &self.shards[1]]).unwrap();
         assert!(accounts.values().all(|account| account.in_transit == 0), "{accounts:?}");
     }
@@ -374,7 +376,7 @@ proptest! {
         for step in steps {
             world.run(step);
         }
-        // Another replica of the directory, with a snapshot on the way.
+        // Replay the log on a second replica that restores a snapshot midway.
         let mut other = Directory::new();
         for (index, (at, command)) in world.log.iter().enumerate() {
             let bytes = Entry { at: LogTime(*at), commands: vec![command.clone()] }.encode().unwrap();

@@ -1,14 +1,17 @@
-//! Random histories of one shard, hostile commands among them: every invariant after every command, equal states on every replica, and
-//! everything free again in the end.
+//! Random histories of one shard, including invalid commands. The invariants must hold after every command, replicas
+//! must agree, and all memory must be free at the end.
 
-use crate::bench::{Bench, GEN, META, SLOT, SPACE, attested, cases, extent, key, lend, lent, life, version, writer};
+use crate::bench::{
+    Bench, GEN, META, SLOT, SPACE, attested, cases, extent, key, lend, lent, region_change, version, writer,
+};
 use proptest::{collection::vec, prelude::*, test_runner::TestCaseResult};
 use quarry_meta_state::{
     Entry, RequestId, Shard,
     directory::{FeedChange, Policy},
     shard::{
-        Attested, BatchRef, CheckedCopy, CommitEntry, Covers, DeleteKey, GrantRequest, Lack, Marks, Mode, MoveRequest,
-        Need, PinRequest, Proposed, Publish, Resigned, ShardCommand, ShardOutcome, Sought, Sparse, ValuePlace,
+        Attested, BatchRef, CheckedCopy, CommitEntry, CompactionRequest, Covers, DeleteKey, GrantRequest, Marks, Mode,
+        MoveRequest, Need, PinRequest, Proposed, Publish, ReSignedBatch, ShardCommand, ShardOutcome, Shortage, SlotRef,
+        Sparse,
     },
 };
 use quarry_wire::{
@@ -26,7 +29,7 @@ use std::{
 #[derive(Clone, Debug)]
 enum Step {
     Wait(u16),
-    /// The stamp goes back.
+    /// An entry with an earlier stamp.
     Back(u16),
     Grant {
         writer: u8,
@@ -35,7 +38,7 @@ enum Step {
         ttl: u16,
         avoid: u8,
     },
-    /// Holders at arbitrary places.
+    /// A grant at arbitrary locations.
     WildGrant {
         slots: u8,
         places: Vec<(u8, u8, u16)>,
@@ -47,7 +50,7 @@ enum Step {
         nodes: u8,
         only: Option<Vec<u8>>,
     },
-    /// A grant that may never have been given.
+    /// A publish under a grant that may not exist.
     WildPublish {
         sequence: u8,
         generation: u8,
@@ -64,7 +67,7 @@ enum Step {
         stamp: i32,
     },
     Horizon(u32),
-    Life {
+    Region {
         node: u8,
         raise: u8,
         up: bool,
@@ -80,7 +83,7 @@ enum Step {
         index: u8,
         number: u8,
     },
-    /// The last changes are told again, or some are left out.
+    /// A feed slice that overlaps the shard's position or leaves a gap.
     WildFeed {
         back: u8,
         ahead: u8,
@@ -105,21 +108,21 @@ enum Step {
         owner: u8,
         pin: u8,
     },
-    /// Current values are moved out of some extents; these nodes attest. Or of the sparsest extent that there is.
+    /// Moves values out of the given extents or the sparsest one, attested by `nodes`.
     Move {
         keys: Vec<u8>,
-        away: u8,
+        excluded: u8,
         sparse: bool,
         nodes: u8,
         only: Option<Vec<u8>>,
     },
-    /// A slab for moves at arbitrary places.
+    /// A move grant at arbitrary locations.
     WildGrantMove {
         slots: u8,
         ttl: u16,
         places: Vec<(u8, u8, u16)>,
     },
-    /// A value is moved under an arbitrary grant, from an arbitrary place, as an arbitrary version.
+    /// A move with an arbitrary grant, source and version.
     WildMove {
         grant: u8,
         from: u8,
@@ -135,16 +138,16 @@ enum Step {
     },
     Evict {
         grants: Vec<u8>,
-        /// Those that a leader would choose as well.
+        /// Also evict the victims that a leader would choose.
         chosen: bool,
     },
-    /// A holder gives up a copy of a key: the one that there is, or one a little beside it.
+    /// A holder reports a damaged copy, at its real offset or a wrong one.
     Damage {
         name: u8,
         copy: u8,
         beside: bool,
     },
-    /// A command of before, once more.
+    /// Replays an earlier command.
     Again(u16),
 }
 
@@ -165,7 +168,7 @@ fn step() -> impl Strategy<Value = Step> {
         3 => (vec((0u8..6, proptest::option::of(0u8..12)), 0..4), -130_000i32..1_000)
             .prop_map(|(keys, stamp)| Step::Delete { keys, stamp }),
         2 => (0u32..100_000).prop_map(Step::Horizon),
-        1 => (1u8..4, 0u8..3, any::<bool>()).prop_map(|(node, raise, up)| Step::Life { node, raise, up }),
+        1 => (1u8..4, 0u8..3, any::<bool>()).prop_map(|(node, raise, up)| Step::Region { node, raise, up }),
         1 => (1u8..4, 0u8..18, 1u8..3, 0u8..6).prop_map(|(node, index, shard, number)| Step::Lent { node, index, shard, number }),
         1 => (1u8..4, 0u8..18, 0u8..6).prop_map(|(node, index, number)| Step::Unlent { node, index, number }),
         1 => (0u8..4, 0u8..3).prop_map(|(back, ahead)| Step::WildFeed { back, ahead }),
@@ -175,7 +178,7 @@ fn step() -> impl Strategy<Value = Step> {
         2 => (0u8..2, any::<u8>(), 0u16..20_000).prop_map(|(owner, pin, ms)| Step::Renew { owner, pin, ms }),
         2 => (0u8..2, any::<u8>()).prop_map(|(owner, pin)| Step::Release { owner, pin }),
         6 => (vec(0u8..6, 1..5), any::<u8>(), any::<bool>(), 0u8..16, prop_oneof![3 => Just(None), 1 => vec(0u8..6, 0..4).prop_map(Some)])
-            .prop_map(|(keys, away, sparse, nodes, only)| Step::Move { keys, away, sparse, nodes, only }),
+            .prop_map(|(keys, excluded, sparse, nodes, only)| Step::Move { keys, excluded, sparse, nodes, only }),
         1 => (0u8..40, 0u16..32_000, vec((0u8..5, 0u8..18, any::<u16>()), 0..4))
             .prop_map(|(slots, ttl, places)| Step::WildGrantMove { slots, ttl, places }),
         2 => (any::<u8>(), any::<u8>(), (0u8..6, 0u8..6), 0u8..6, proptest::option::of(0u8..12), 0u8..16)
@@ -191,10 +194,10 @@ fn step() -> impl Strategy<Value = Step> {
 struct History {
     bench: Bench,
     grants: Vec<Grant>,
-    /// Every pin that was ever given.
+    /// Every pin ever created.
     pins: Vec<PinId>,
-    /// Those that were neither released nor have come to their end, with their owners.
-    lasting: BTreeMap<PinId, (WriterId, LogTime)>,
+    /// The owner and expiry of each live pin.
+    live_pins: BTreeMap<PinId, (WriterId, LogTime)>,
     /// Everything applied, with its stamp.
     log: Vec<(u64, ShardCommand)>,
     incarnations: [u64; 4],
@@ -207,7 +210,7 @@ impl History {
             bench,
             grants: Vec::new(),
             pins: Vec::new(),
-            lasting: BTreeMap::new(),
+            live_pins: BTreeMap::new(),
             log: Vec::new(),
             incarnations: [1; 4],
         }
@@ -216,29 +219,29 @@ impl History {
         self.log.push((self.bench.at, command.clone()));
         match (command.clone(), self.bench.apply(command)) {
             (_, ShardOutcome::Grant(Ok(grant))) => self.grants.push(grant),
-            (ShardCommand::Pin(asked), ShardOutcome::Pin(Ok(pinned))) => {
-                // A request that comes again names the pin that it made, which may be over.
+            (ShardCommand::Pin(requested), ShardOutcome::Pin(Ok(pinned))) => {
+                // A duplicate request returns its original pin, which may have ended.
                 if let Some(pin) = pinned.pin.filter(|pin| !self.pins.contains(pin)) {
                     self.pins.push(pin);
-                    self.lasting.insert(pin, (asked.owner, pinned.term.until));
+                    self.live_pins.insert(pin, (requested.owner, pinned.term.until));
                 }
             }
             (ShardCommand::Renew { pin, .. }, ShardOutcome::Renew(Ok(term))) => {
-                if let Some((_, until)) = self.lasting.get_mut(&pin) {
+                if let Some((_, until)) = self.live_pins.get_mut(&pin) {
                     *until = term.until.max(*until);
                 }
             }
             (ShardCommand::Release { pin, .. }, ShardOutcome::Release { held: true }) => {
-                self.lasting.remove(&pin);
+                self.live_pins.remove(&pin);
             }
             _ => {}
         }
         let now = self.bench.shard.log_time();
-        self.lasting.retain(|_, (_, until)| *until > now);
-        for (pin, (owner, until)) in &self.lasting {
+        self.live_pins.retain(|_, (_, until)| *until > now);
+        for (pin, (owner, until)) in &self.live_pins {
             assert!(self.bench.shard.pinned(*owner, *pin).is_some(), "{pin} is gone at {now}, before {until}");
         }
-        assert_eq!(self.bench.shard.pins(), self.lasting.len(), "no pin outlasts its end or its release");
+        assert_eq!(self.bench.shard.pins(), self.live_pins.len(), "no pin outlasts its end or its release");
     }
     fn pick_pin(&self, index: u8) -> Option<PinId> {
         let index = usize::from(index).checked_rem(self.pins.len())?;
@@ -253,7 +256,7 @@ impl History {
         request.at = LogTime(request.at.0.saturating_add_signed(stamp.into()));
         request
     }
-    fn tell(&mut self, change: FeedChange) {
+    fn apply_feed(&mut self, change: FeedChange) {
         let slice = self.bench.slice(vec![change]);
         self.apply(ShardCommand::ApplyFeed(slice));
     }
@@ -272,24 +275,25 @@ impl History {
             }
             Step::Grant { writer: number, slots, wide, ttl, avoid } => {
                 let avoid: BTreeSet<_> = nodes_of(avoid).map(NodeId).collect();
-                let mut asked = self.bench.asked(slots.into());
-                asked.writer = writer(number);
-                asked.slot_size = SlotSize(if wide { 4 * SLOT } else { SLOT });
-                asked.ttl = Duration::from_millis(ttl.into());
-                let planned = self.bench.shard.planner(LogTime(self.bench.at), &avoid).grant(META, asked);
+                let mut requested = self.bench.grant_request(slots.into());
+                requested.writer = writer(number);
+                requested.slot_size = SlotSize(if wide { 4 * SLOT } else { SLOT });
+                requested.ttl = Duration::from_millis(ttl.into());
+                let planned = self.bench.shard.planner(LogTime(self.bench.at), &avoid).grant(META, requested);
                 if let Ok(command) = planned {
                     let before = self.grants.len();
                     self.apply(command);
-                    // Deadlines that were due may only have freed more.
-                    assert_eq!(self.grants.len(), before + 1, "what was planned is granted");
+                    // Due deadlines can only free more space, so the plan stays valid.
+                    assert_eq!(self.grants.len(), before + 1, "apply accepts a planned grant");
                 }
             }
             Step::WildGrant { slots, places, stamp } => {
                 let request = self.request(stamp);
-                let asked = GrantRequest { request, slot_size: SlotSize(SLOT), ..self.bench.asked(slots.into()) };
+                let requested =
+                    GrantRequest { request, slot_size: SlotSize(SLOT), ..self.bench.grant_request(slots.into()) };
                 self.apply(ShardCommand::Grant {
                     meta: META,
-                    asked,
+                    asked: requested,
                     holders: places.into_iter().map(wild_place).collect(),
                 });
             }
@@ -324,20 +328,23 @@ impl History {
                 let horizon = Some(LogTime(self.bench.at + u64::from(ahead)));
                 self.apply(ShardCommand::Tick { horizon });
             }
-            Step::Life { node, raise, up } => {
+            Step::Region { node, raise, up } => {
                 let incarnation = &mut self.incarnations[usize::from(node)];
                 *incarnation += u64::from(raise);
                 let number = *incarnation;
-                self.tell(life(node.into(), number, up));
+                self.apply_feed(region_change(node.into(), number, up));
             }
             Step::Lent { node, index, shard, number } => {
-                self.tell(lent(node.into(), index.into(), shard.into(), number.into()));
+                self.apply_feed(lent(node.into(), index.into(), shard.into(), number.into()));
             }
             Step::Unlent { node, index, number } => {
-                self.tell(FeedChange::Unlent { extent: extent(node.into(), index.into()), lend: lend(number.into()) });
+                self.apply_feed(FeedChange::Unlent {
+                    extent: extent(node.into(), index.into()),
+                    lend: lend(number.into()),
+                });
             }
             Step::WildFeed { back, ahead } => {
-                let mut slice = self.bench.slice(vec![life(1, 1, true)]);
+                let mut slice = self.bench.slice(vec![region_change(1, 1, true)]);
                 slice.from.0.number = slice.from.0.number.saturating_sub(back.into()) + u64::from(ahead);
                 self.apply(ShardCommand::ApplyFeed(slice));
                 self.bench.feed = self.bench.shard.feed_position().0.number;
@@ -349,8 +356,8 @@ impl History {
             Step::Pin { owner, keys, ms, stamp } => {
                 let keys = keys.into_iter().map(|name| key(&format!("k{name}"))).collect();
                 let (request, duration) = (self.request(stamp), Duration::from_millis(ms.into()));
-                let asked = PinRequest { request, owner: writer(owner), namespace: SPACE, keys, duration };
-                self.apply(ShardCommand::Pin(asked));
+                let requested = PinRequest { request, owner: writer(owner), namespace: SPACE, keys, duration };
+                self.apply(ShardCommand::Pin(requested));
             }
             Step::Renew { owner, pin, ms } => {
                 let Some(pin) = self.pick_pin(pin) else { return };
@@ -361,52 +368,56 @@ impl History {
                 let Some(pin) = self.pick_pin(pin) else { return };
                 self.apply(ShardCommand::Release { owner: writer(owner), pin });
             }
-            Step::Move { keys, away, sparse, nodes, only } => {
+            Step::Move { keys, excluded, sparse, nodes, only } => {
                 let shard = &self.bench.shard;
                 let found = if sparse {
-                    shard.sparse_extent(&Sought { wanted: Some(u64::from(away) << 8), ..Sought::default() })
+                    shard.sparse_extent(&CompactionRequest {
+                        wanted: Some(u64::from(excluded) << 8),
+                        ..CompactionRequest::default()
+                    })
                 } else {
                     None
                 };
-                let (values, away) = match found {
+                let (values, excluded) = match found {
                     Some(Sparse { extent, values, .. }) => (values, BTreeSet::from([extent])),
                     None => {
                         let places = keys.iter().filter_map(|name| shard.place_of(SPACE, &key(&format!("k{name}"))));
-                        let away = (0..8u32)
-                            .filter(|bit| away >> bit & 1 == 1)
+                        let excluded = (0..8u32)
+                            .filter(|bit| excluded >> bit & 1 == 1)
                             .map(|bit| extent(1 + u64::from(bit) % 3, bit / 3));
-                        (places.collect(), away.collect())
+                        (places.collect(), excluded.collect())
                     }
                 };
-                let Some(planned) = shard.plan_move(META, LogTime(self.bench.at), &values, &away, &BTreeSet::new())
+                let Some(planned) = shard.plan_move(META, LogTime(self.bench.at), &values, &excluded, &BTreeSet::new())
                 else {
                     return;
                 };
                 let before = self.grants.len();
                 self.apply(planned.command);
-                assert_eq!(self.grants.len(), before + 1, "what was planned is granted");
+                assert_eq!(self.grants.len(), before + 1, "apply accepts a planned grant");
                 let grant = self.grants[before].id;
                 let attested = nodes_of(nodes).map(|node| covering(node, only.as_deref())).collect();
                 self.apply(ShardCommand::Publish(Publish { grant, entries: planned.entries, attested }));
             }
             Step::WildGrantMove { slots, ttl, places } => {
                 let (slot_size, slots) = (SlotSize(SLOT), SlotCount(slots.into()));
-                let asked = MoveRequest { namespace: SPACE, slot_size, slots, ttl: Duration::from_millis(ttl.into()) };
+                let requested =
+                    MoveRequest { namespace: SPACE, slot_size, slots, ttl: Duration::from_millis(ttl.into()) };
                 let holders = places.into_iter().map(wild_place).collect();
-                self.apply(ShardCommand::GrantMove { meta: META, asked, holders });
+                self.apply(ShardCommand::GrantMove { meta: META, asked: requested, holders });
             }
             Step::WildMove { grant, from, slots: (from_slot, slot), name, clock, nodes } => {
                 let (Some(grant), Some(from)) = (self.pick(grant), self.pick(from)) else { return };
                 let name_of = key(&format!("k{name}"));
                 let found = self.bench.shard.resolve(SPACE, &name_of);
                 let mut entry = commit_entry((slot, name, clock.unwrap_or(3), 0));
-                // The current value as it is, or another one.
+                // Without `clock`, move the real current value.
                 let place = self.bench.shard.place_of(SPACE, &name_of).filter(|_| clock.is_none());
                 if let (Some(found), None) = (found, clock) {
                     (entry.version, entry.payload_bytes, entry.payload_crc) =
                         (found.version, found.payload_bytes, found.payload_crc);
                 }
-                let from = place.unwrap_or_else(|| ValuePlace { grant: from, slot: SlotIndex(from_slot.into()) });
+                let from = place.unwrap_or_else(|| SlotRef { grant: from, slot: SlotIndex(from_slot.into()) });
                 entry.mode = Mode::Move { from };
                 let attested = nodes_of(nodes).map(attested).collect();
                 self.apply(ShardCommand::Publish(Publish { grant, entries: vec![entry], attested }));
@@ -415,8 +426,8 @@ impl History {
                 let (node, serial) = (NodeId(node.into()), CertificateSerial(u64::from(skip) + 1));
                 let shard = &self.bench.shard;
                 let again = |batch| {
-                    let root = shard.batch(batch).expect("it was named just now").signed().statement.root;
-                    Resigned { batch, root, generation: GEN, serial, signature: Signature([skip; 64]) }
+                    let root = shard.batch(batch).expect("the batch was just listed").signed().statement.root;
+                    ReSignedBatch { batch, root, generation: GEN, serial, signature: Signature([skip; 64]) }
                 };
                 let all = shard.signed_otherwise(node, serial, BatchRef(0));
                 let batches = all.skip(skip.into()).map(again).collect();
@@ -424,30 +435,33 @@ impl History {
             }
             Step::Evict { grants, chosen } => {
                 let mut victims: Vec<GrantId> = grants.into_iter().filter_map(|grant| self.pick(grant)).collect();
-                let mut sure = 0;
+                let mut proposed_count = 0;
                 if chosen {
-                    let lacks = BTreeSet::from([Lack { namespace: SPACE, slot_size: SlotSize(4 * SLOT) }]);
+                    let shortages = BTreeSet::from([Shortage { namespace: SPACE, slot_size: SlotSize(4 * SLOT) }]);
                     let need = Need {
                         marks: Marks { low: 900, high: 950 },
-                        lacks: &lacks,
+                        shortages: &shortages,
                         wanted: Some(SlotSize(4 * SLOT)),
-                        pressed: &BTreeSet::from([SPACE]),
-                        coming: &BTreeMap::new(),
+                        at_quota: &BTreeSet::from([SPACE]),
+                        incoming: &BTreeMap::new(),
                     };
                     let proposed = self.bench.shard.victims(need, |_| LogTime(0));
-                    sure = proposed.len();
+                    proposed_count = proposed.len();
                     victims.splice(0..0, proposed.into_iter().map(|victim| victim.grant));
                 }
                 self.log.push((self.bench.at, ShardCommand::Evict { victims: victims.clone() }));
                 let at_once = self.bench.shard.next_deadline().is_none_or(|due| due.0 > self.bench.at);
                 let ShardOutcome::Evict(outcomes) = self.bench.apply(ShardCommand::Evict { victims }) else {
-                    panic!("another outcome")
+                    panic!("expected an Evict outcome")
                 };
-                // Deadlines that were due may have taken some before.
-                assert!(!at_once || outcomes[..sure].iter().all(Result::is_ok), "what is proposed goes: {outcomes:?}");
+                // Due deadlines may have removed some victims first.
+                assert!(
+                    !at_once || outcomes[..proposed_count].iter().all(Result::is_ok),
+                    "apply accepts the chosen victims: {outcomes:?}"
+                );
             }
             Step::Damage { name, copy, beside } => {
-                // What is due comes first: pins end.
+                // Expire due pins first, so that the check and the command see the same state.
                 self.apply(ShardCommand::Tick { horizon: None });
                 let Some(value) = self.bench.shard.resolve(SPACE, &key(&format!("k{name}"))) else { return };
                 let copies = value.copies.len();
@@ -476,7 +490,7 @@ impl History {
     }
 }
 
-/// What a node attests: all entries, or only these.
+/// An attestation by `node` of the entries in `only`, or of all entries.
 fn covering(node: u64, only: Option<&[u8]>) -> Attested {
     let covers = only.map_or(Covers::All, |only| Covers::Only(only.iter().map(|index| u32::from(*index)).collect()));
     Attested { covers, ..attested(node) }
@@ -507,7 +521,7 @@ fn commit_entry((slot, name, clock, mode): (u8, u8, u8, u8)) -> CommitEntry {
     }
 }
 
-/// Another replica: applies the same entries, written and read again, and takes a snapshot on the way.
+/// Replays the log on a second replica, round-tripping each entry and one snapshot through their encodings.
 fn replay(policy: Policy, log: &[(u64, ShardCommand)], snapshot_after: usize) -> Shard {
     let mut shard = Bench::with(3, policy, 1).shard;
     for (index, (at, command)) in log.iter().enumerate() {

@@ -1,4 +1,4 @@
-//! Snapshots of a shard: the bytes of a state are the same in every build, whatever holds it in memory.
+//! Shard snapshots. The encoding is stable across builds and independent of the in-memory layout.
 
 use crate::bench::{Bench, SPACE, attested, entry, key};
 use quarry_meta_state::{
@@ -8,8 +8,8 @@ use quarry_meta_state::{
 use quarry_wire::{ids::SlotIndex, key::Key, units::SlotCount};
 use std::io;
 
-/// A shard in which a little of everything has happened.
-fn told() -> Bench {
+/// A shard with grants, commits, refusals, pins and deletes.
+fn populated() -> Bench {
     let mut bench = Bench::new(3);
     let first = bench.grant(16);
     let entries = (0..14).map(|slot| entry(slot, &format!("key-{slot}"), 10 + u64::from(slot), Mode::Create)).collect();
@@ -41,28 +41,28 @@ fn told() -> Bench {
 
 #[test]
 fn the_bytes_of_a_known_state_never_change_within_a_version() {
-    let bench = told();
-    // Written down once: another hash means that no snapshot of an earlier build can be read. Then the version must change too.
+    let bench = populated();
+    // A different hash means that the snapshot format changed, which requires a new storage version.
     assert_eq!(hex::encode(bench.shard.hash()), RECORDED);
 }
 const RECORDED: &str = "9635f006c1fa01045448d6981f8209c0ab6b263e022bb092fbfee78e9b78d27c";
 
 #[test]
-fn a_state_comes_back_from_its_bytes_and_goes_on_alike() {
-    let mut bench = told();
-    let mut back = Shard::decode(&bench.shard.encode()).unwrap();
-    assert_eq!(back, bench.shard);
+fn a_snapshot_round_trips_and_clones_diverge() {
+    let mut bench = populated();
+    let mut restored = Shard::decode(&bench.shard.encode()).unwrap();
+    assert_eq!(restored, bench.shard);
     let grant = bench.grant(4);
-    assert_ne!(back, bench.shard);
-    back = bench.shard.clone();
+    assert_ne!(restored, bench.shard);
+    restored = bench.shard.clone();
     assert_eq!(bench.commit(&grant, entry(2, "new", 400, Mode::Create)), Ok(Committed::Applied));
-    assert!(!back.has(SPACE, &key("new")) && bench.shard.has(SPACE, &key("new")));
+    assert!(!restored.has(SPACE, &key("new")) && bench.shard.has(SPACE, &key("new")));
     assert_eq!(bench.shard.place_of(SPACE, &key("new")).unwrap().slot, SlotIndex(2));
 }
 
 #[test]
-fn a_frozen_copy_stays_as_it_was_whatever_is_applied_afterwards() {
-    let mut bench = told();
+fn a_frozen_clone_is_unaffected_by_later_commands() {
+    let mut bench = populated();
     let (frozen, bytes) = (bench.shard.clone(), bench.shard.encode());
     let grant = bench.grant(16);
     let entries = (0..16).map(|slot| entry(slot, &format!("key-{slot}"), 1_000, Mode::Replace)).collect();
@@ -75,21 +75,21 @@ fn a_frozen_copy_stays_as_it_was_whatever_is_applied_afterwards() {
     assert_eq!(Shard::decode(&bytes).unwrap(), frozen);
 }
 
-/// A disk that takes or gives few bytes at a time and fails after so many.
-struct Slow {
+/// Transfers a few bytes per call and fails after `fail_after` bytes.
+struct FlakyDisk {
     bytes: Vec<u8>,
     at: usize,
-    works: usize,
+    fail_after: usize,
 }
 
-impl Slow {
-    fn step(&self, asked: usize) -> io::Result<usize> {
-        let most = self.works.saturating_sub(self.at).min(asked).min(7);
-        if most == 0 && asked > 0 { Err(io::Error::other("the disk is gone")) } else { Ok(most) }
+impl FlakyDisk {
+    fn step(&self, requested: usize) -> io::Result<usize> {
+        let most = self.fail_after.saturating_sub(self.at).min(requested).min(7);
+        if most == 0 && requested > 0 { Err(io::Error::other("the disk is gone")) } else { Ok(most) }
     }
 }
 
-impl io::Write for Slow {
+impl io::Write for FlakyDisk {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let taken = self.step(bytes.len())?;
         self.bytes.extend_from_slice(&bytes[..taken]);
@@ -101,7 +101,7 @@ impl io::Write for Slow {
     }
 }
 
-impl io::Read for Slow {
+impl io::Read for FlakyDisk {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         let given = self.step(out.len().min(self.bytes.len() - self.at))?;
         out[..given].copy_from_slice(&self.bytes[self.at..self.at + given]);
@@ -111,18 +111,18 @@ impl io::Read for Slow {
 }
 
 #[test]
-fn a_state_goes_piece_by_piece_and_an_error_of_the_disk_is_told() {
-    let bench = told();
+fn snapshots_stream_and_report_io_errors() {
+    let bench = populated();
     let bytes = bench.shard.encode();
-    let mut disk = Slow { bytes: Vec::new(), at: 0, works: usize::MAX };
+    let mut disk = FlakyDisk { bytes: Vec::new(), at: 0, fail_after: usize::MAX };
     bench.shard.encode_to(&mut disk).unwrap();
     assert_eq!(disk.bytes, bytes);
     disk.at = 0;
     assert_eq!(Shard::decode_from(disk).unwrap(), bench.shard);
-    for works in [0, 3, 100, bytes.len() - 1] {
-        let mut disk = Slow { bytes: Vec::new(), at: 0, works };
+    for fail_after in [0, 3, 100, bytes.len() - 1] {
+        let mut disk = FlakyDisk { bytes: Vec::new(), at: 0, fail_after };
         assert_eq!(bench.shard.encode_to(&mut disk).unwrap_err().to_string(), "the disk is gone");
-        let disk = Slow { bytes: bytes.clone(), at: 0, works };
+        let disk = FlakyDisk { bytes: bytes.clone(), at: 0, fail_after };
         let refused = Shard::decode_from(disk).unwrap_err();
         assert!(refused.to_string().contains("the disk is gone"), "{refused}");
     }
@@ -132,10 +132,10 @@ fn a_state_goes_piece_by_piece_and_an_error_of_the_disk_is_told() {
 }
 
 #[test]
-fn a_key_is_kept_once_also_in_a_state_that_was_read() {
-    let back = Shard::decode(&told().shard.encode()).unwrap();
-    let listed: Vec<*const u8> = back.list(SPACE, b"", None).map(|it| it.key.as_bytes().as_ptr()).collect();
-    let resolved = |it: &Key| back.resolve(SPACE, it).unwrap().key.as_bytes().as_ptr();
-    let own: Vec<*const u8> = back.list(SPACE, b"", None).map(|it| resolved(it.key)).collect();
+fn a_decoded_state_allocates_each_key_once() {
+    let restored = Shard::decode(&populated().shard.encode()).unwrap();
+    let listed: Vec<*const u8> = restored.list(SPACE, b"", None).map(|it| it.key.as_bytes().as_ptr()).collect();
+    let resolved = |it: &Key| restored.resolve(SPACE, it).unwrap().key.as_bytes().as_ptr();
+    let own: Vec<*const u8> = restored.list(SPACE, b"", None).map(|it| resolved(it.key)).collect();
     assert_eq!(listed, own);
 }

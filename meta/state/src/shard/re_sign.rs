@@ -1,7 +1,7 @@
-//! Batches signed again: a data node that changes its key puts the new signature to what it signed with the old one.
+//! Key rotation: a data node re-signs its existing batches with its new key.
 //!
-//! What is said stays: the root, the leaves, and the slots that are committed under them. The leader checked the signature, as for a Publish.
-//! Keeps *Nothing unsigned*: a signature takes the place of another only over the same root, by the same node, in the same generation.
+//! Roots, leaves and committed slots are unchanged. The leader verifies each signature, as for a Publish. Keeps
+//! *Nothing unsigned*: a replacement signature must have the same root, node and generation.
 
 use super::{BatchRef, Shard, commits::Batch, grants::Slot};
 use crate::cow_arc::CowArc;
@@ -15,10 +15,10 @@ use std::ops::Bound;
 
 /// A batch with the new signature of its node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Resigned {
-    /// Which batch.
+pub struct ReSignedBatch {
+    /// The batch ID.
     pub batch: BatchRef,
-    /// Its root: a restored group may count its batches from an older point.
+    /// The Merkle root. The ID alone is ambiguous, because a restored group may reuse batch IDs.
     pub root: Hash,
     /// Generation in which it was signed.
     pub generation: Generation,
@@ -46,7 +46,7 @@ impl Shard {
         Ordinal { generation: self.generation, number: self.sequence_last }
     }
 
-    /// Grants up to `last` under which a statement of `node` that it made before may still be committed.
+    /// Counts the grants up to `last` under which an earlier attestation of `node` can still be committed.
     #[must_use]
     pub fn awaiting(&self, node: NodeId, last: Ordinal) -> usize {
         let awaits = |slab: &super::Slab| {
@@ -56,10 +56,10 @@ impl Shard {
         self.slabs.range(..=last).filter(|(_, slab)| awaits(slab)).count()
     }
 
-    /// Answers how many signatures took the place of others.
-    pub(super) fn resign(&mut self, node: NodeId, resigned: &[Resigned]) -> u32 {
+    /// Returns the number of signatures replaced.
+    pub(super) fn re_sign(&mut self, node: NodeId, re_signed: &[ReSignedBatch]) -> u32 {
         let mut taken = 0;
-        for new in resigned {
+        for new in re_signed {
             let same = |held: &&mut CowArc<Batch>| {
                 held.node == node && held.root == new.root && held.generation == new.generation
             };
