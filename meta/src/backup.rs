@@ -1,4 +1,4 @@
-//! A backup: the states of all groups of a cluster in one file.
+//! The backup file format: the states of all Raft groups of a cluster in one file.
 //!
 //! ```text
 //! 0       8   magic "QRYBACK\n"
@@ -9,11 +9,13 @@
 //! +4      4   CRC-32C of the manifest, u32 LE
 //! +4     32   SHA-256 of all before
 //! ```
-//! Written aside and synced before it gets its name, so it is there whole or not at all. Nothing in it is used before all checksums fit.
+//! The writer syncs a temporary file before linking it to its final name, so a backup is complete or absent. The reader
+//! verifies all checksums before it returns any data.
 //!
-//! The states are not of one moment. **Shards come first, the directory last**: so the directory knows whatever a shard had heard of it
-//! (namespaces, regions, lendings), never the other way round; what a backup must not forget (certificates, revocations, numbers that were
-//! given, removed nodes) lies in the directory. What memory holds is void after a restore, so shards need not agree about it with anyone.
+//! The states are captured at different times: **shards first, the directory last**. The directory therefore contains
+//! every namespace, region and lending that a shard refers to. It also holds all data that must survive a restore:
+//! certificates, revocations, assigned numbers and removed nodes. A restore invalidates all stored values, so the
+//! shards need not be consistent about those.
 
 use quarry_wire::ids::FeedNumber;
 use serde::{Deserialize, Serialize};
@@ -32,25 +34,25 @@ const HEAD_LEN: usize = 8 + 4;
 const TRAILER_LEN: usize = 4 + 4 + 32;
 const HEAD_BYTES: u64 = HEAD_LEN as u64;
 const TRAILER_BYTES: u64 = TRAILER_LEN as u64;
-/// A part of 256 shards has a line of some 300 bytes each.
+/// Far above the largest real manifest: 256 shards at about 300 bytes each.
 const MANIFEST_BYTES_MAX: u64 = 16 << 20;
 
 /// Why a backup cannot be written or read.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    /// A file of this name is there already.
+    /// The destination file already exists.
     #[error("{} exists already: a backup never replaces a file", file.display())]
     Exists {
         /// The file.
         file: PathBuf,
     },
-    /// The file is none.
-    #[error("{} is no backup of a Quarry cluster", file.display())]
+    /// The file is not a backup.
+    #[error("{} is not a Quarry backup", file.display())]
     NoBackup {
         /// The file.
         file: PathBuf,
     },
-    /// Another build wrote it.
+    /// The format version is not supported by this build.
     #[error("{} is a backup of version {found}, this build reads version {VERSION}", file.display())]
     Version {
         /// The file.
@@ -58,44 +60,44 @@ pub enum BackupError {
         /// The version found.
         found: u32,
     },
-    /// Some bytes are not those that were written.
+    /// The file is corrupt.
     #[error("{} is damaged: {part}: {why}; use another backup", file.display())]
     Damaged {
         /// The file.
         file: PathBuf,
-        /// What of it: the state of a group, the manifest, the head.
+        /// The corrupt section, such as a group's state or the manifest.
         part: String,
-        /// What does not fit.
+        /// The check that failed.
         why: String,
     },
-    /// The states do not belong together.
-    #[error("the states do not belong together: {why}")]
+    /// The group states are inconsistent with each other.
+    #[error("the group states are inconsistent: {why}")]
     Mixed {
-        /// Which, and why.
+        /// The inconsistency.
         why: String,
     },
-    /// The disk failed.
-    #[error("{doing}: {source}")]
+    /// An I/O operation failed.
+    #[error("{operation}: {source}")]
     Disk {
-        /// What was being done.
-        doing: String,
+        /// The operation that failed.
+        operation: String,
         /// The cause.
         source: io::Error,
     },
 }
 
-/// What a backup says about itself.
+/// The metadata of a backup.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Manifest {
     /// The cluster's UUID.
     pub cluster: String,
-    /// The public half of its root key, in hexadecimal digits.
+    /// The cluster's root public key, in hex.
     pub root: String,
-    /// The generation that it was in.
+    /// The cluster's generation at the time of the backup.
     pub generation: u32,
-    /// How many shards it has.
+    /// The number of shards.
     pub shards: u32,
-    /// The build that saved it.
+    /// The version of the build that saved the backup.
     pub build: String,
     /// The groups, in the order in which they were saved.
     pub groups: Vec<Part>,
@@ -106,21 +108,21 @@ pub struct Manifest {
 pub struct Part {
     /// The group: 0 is the directory.
     pub group: u32,
-    /// A term not below that of the last entry.
+    /// An upper bound on the term of the last applied entry.
     pub term: u64,
-    /// The last entry whose effect is in the state.
+    /// The index of the last applied entry.
     pub applied: u64,
     /// Log time of the state, in milliseconds.
     pub log_time_ms: u64,
-    /// How far the state is in the feed: generation.
+    /// The generation of the state's feed position.
     pub feed_generation: u32,
-    /// How far the state is in the feed: number.
+    /// The number of the state's feed position.
     pub feed: u64,
-    /// Where its bytes begin in the file.
+    /// The offset of the state in the file.
     pub offset: u64,
-    /// How many they are.
+    /// The length of the state in bytes.
     pub length: u64,
-    /// SHA-256 over them, in hexadecimal digits.
+    /// The SHA-256 of the state, in hex.
     pub sha256: String,
 }
 
@@ -129,91 +131,91 @@ impl Part {
         (self.feed_generation, self.feed)
     }
 
-    /// What people call it.
+    /// The name of a group's part in error messages.
     fn name(group: u32) -> String {
         if group == 0 { "the state of group 0 (directory)".to_owned() } else { format!("the state of group {group}") }
     }
 }
 
-/// What is known of a group before its bytes come.
+/// The metadata of a group's state, known before its bytes arrive.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PartHead {
     /// The group.
     pub group: u32,
-    /// A term not below that of the last entry.
+    /// An upper bound on the term of the last applied entry.
     pub term: u64,
-    /// The last entry whose effect is in the state.
+    /// The index of the last applied entry.
     pub applied: u64,
     /// Log time of the state, in milliseconds.
     pub log_time_ms: u64,
-    /// How far the state is in the feed.
+    /// The state's feed position.
     pub feed: FeedNumber,
 }
 
-/// The cluster of a backup.
+/// The cluster that a backup was taken from.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Origin {
     /// The cluster's UUID.
     pub cluster: String,
-    /// The public half of its root key, in hexadecimal digits.
+    /// The cluster's root public key, in hex.
     pub root: String,
-    /// The generation that it is in.
+    /// The cluster's current generation.
     pub generation: u32,
-    /// How many shards it has.
+    /// The number of shards.
     pub shards: u32,
-    /// The build that saves it.
+    /// The version of the build that saves the backup.
     pub build: String,
 }
 
-fn disk<'a>(doing: &'a str, file: &'a Path) -> impl Fn(io::Error) -> BackupError + 'a {
-    move |source| BackupError::Disk { doing: format!("{doing} {}", file.display()), source }
+fn disk<'a>(operation: &'a str, file: &'a Path) -> impl Fn(io::Error) -> BackupError + 'a {
+    move |source| BackupError::Disk { operation: format!("{operation} {}", file.display()), source }
 }
 
-/// A backup that is being written. Dropped before [`BackupWriter::finish`] it leaves nothing behind.
+/// Writes a backup. Dropping the writer before [`BackupWriter::finish`] removes the partial file.
 #[derive(Debug)]
 pub struct BackupWriter {
-    place: PathBuf,
-    aside: PathBuf,
+    path: PathBuf,
+    temporary: PathBuf,
     out: BufWriter<File>,
     at: u64,
-    whole: Sha256,
+    file_digest: Sha256,
     parts: Vec<Part>,
-    current: Option<Current>,
+    current: Option<OpenPart>,
 }
 
 /// The state that is being written.
 #[derive(Debug)]
-struct Current {
+struct OpenPart {
     head: PartHead,
     offset: u64,
     digest: Sha256,
-    /// The digest of the whole file before it.
+    /// The file digest before this part, for rollback.
     before: Sha256,
 }
 
 impl Drop for BackupWriter {
     fn drop(&mut self) {
-        // Gone under this name once it is finished.
-        drop(fs::remove_file(&self.aside));
+        // A finished backup remains under its final name.
+        drop(fs::remove_file(&self.temporary));
     }
 }
 
 impl BackupWriter {
-    /// Begins a file that will be called `place`.
+    /// Starts a backup that will be stored at `path`.
     ///
     /// # Errors
     /// [`BackupError::Exists`], [`BackupError::Disk`].
-    pub fn create(place: &Path) -> Result<Self, BackupError> {
-        if place.exists() {
-            return Err(BackupError::Exists { file: place.to_owned() });
+    pub fn create(path: &Path) -> Result<Self, BackupError> {
+        if path.exists() {
+            return Err(BackupError::Exists { file: path.to_owned() });
         }
-        let (aside, file) = Self::aside(place)?;
+        let (temporary, file) = Self::create_temporary(path)?;
         let mut writer = Self {
-            place: place.to_owned(),
-            aside,
+            path: path.to_owned(),
+            temporary,
             out: BufWriter::with_capacity(1 << 20, file),
             at: 0,
-            whole: Sha256::new(),
+            file_digest: Sha256::new(),
             parts: Vec::new(),
             current: None,
         };
@@ -222,24 +224,24 @@ impl BackupWriter {
         Ok(writer)
     }
 
-    /// A new file beside `place` that nobody else writes, also not another who saves to the same name.
-    fn aside(place: &Path) -> Result<(PathBuf, File), BackupError> {
+    /// Creates a temporary file next to `path`, unique even among concurrent writers to the same path.
+    fn create_temporary(path: &Path) -> Result<(PathBuf, File), BackupError> {
         let mut number = 0_u32;
         loop {
-            let mut name = place.file_name().unwrap_or_default().to_owned();
+            let mut name = path.file_name().unwrap_or_default().to_owned();
             name.push(format!(".{}-{number}.part", std::process::id()));
-            let aside = place.with_file_name(name);
-            match File::create_new(&aside) {
-                Ok(file) => return Ok((aside, file)),
+            let temporary = path.with_file_name(name);
+            match File::create_new(&temporary) {
+                Ok(file) => return Ok((temporary, file)),
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists && number < u32::MAX => number += 1,
-                Err(error) => return Err(disk("make", &aside)(error)),
+                Err(error) => return Err(disk("create", &temporary)(error)),
             }
         }
     }
 
     fn put(&mut self, bytes: &[u8]) -> Result<(), BackupError> {
-        self.out.write_all(bytes).map_err(disk("write", &self.aside))?;
-        self.whole.update(bytes);
+        self.out.write_all(bytes).map_err(disk("write", &self.temporary))?;
+        self.file_digest.update(bytes);
         self.at += bytes.len() as u64;
         Ok(())
     }
@@ -247,47 +249,48 @@ impl BackupWriter {
     /// Begins the state of a group.
     ///
     /// # Panics
-    /// If the one before was not ended.
+    /// If the previous part has not ended.
     pub fn begin(&mut self, head: PartHead) {
         assert!(self.current.is_none(), "a part ends before the next one begins");
-        self.current = Some(Current { head, offset: self.at, digest: Sha256::new(), before: self.whole.clone() });
+        self.current =
+            Some(OpenPart { head, offset: self.at, digest: Sha256::new(), before: self.file_digest.clone() });
     }
 
-    /// Adds bytes to the state that was begun.
+    /// Appends bytes to the current part.
     ///
     /// # Errors
     /// [`BackupError::Disk`].
     ///
     /// # Panics
-    /// If none was.
+    /// If no part is open.
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), BackupError> {
         self.put(bytes)?;
-        self.current.as_mut().expect("bytes belong to a part that was begun").digest.update(bytes);
+        self.current.as_mut().expect("a part is open").digest.update(bytes);
         Ok(())
     }
 
-    /// Takes back the state that was begun, if one was: whoever sent it did not come to its end.
+    /// Discards the current part, if any, after an interrupted transfer.
     ///
     /// # Errors
     /// [`BackupError::Disk`].
-    pub fn take_back(&mut self) -> Result<(), BackupError> {
-        let Some(Current { offset, before, .. }) = self.current.take() else { return Ok(()) };
+    pub fn abort_part(&mut self) -> Result<(), BackupError> {
+        let Some(OpenPart { offset, before, .. }) = self.current.take() else { return Ok(()) };
         let mut cut = || -> io::Result<()> {
             self.out.seek(SeekFrom::Start(offset))?;
             self.out.get_ref().set_len(offset)
         };
-        cut().map_err(disk("cut", &self.aside))?;
-        (self.at, self.whole) = (offset, before);
+        cut().map_err(disk("truncate", &self.temporary))?;
+        (self.at, self.file_digest) = (offset, before);
         Ok(())
     }
 
-    /// Ends the state that was begun. Answers its SHA-256, in hexadecimal digits.
+    /// Ends the current part and returns its SHA-256 in hex.
     ///
     /// # Panics
-    /// If none was.
+    /// If no part is open.
     pub fn end(&mut self) -> String {
-        let current = self.current.take().expect("a part ends after it was begun");
-        let Current { head, offset, digest, .. } = current;
+        let current = self.current.take().expect("a part is open");
+        let OpenPart { head, offset, digest, .. } = current;
         self.parts.push(Part {
             group: head.group,
             term: head.term,
@@ -302,10 +305,10 @@ impl BackupWriter {
         self.parts.last().map(|part| part.sha256.clone()).unwrap_or_default()
     }
 
-    /// Writes the manifest, syncs the file and gives it its name.
+    /// Writes the manifest, syncs the file and links it to its final name.
     ///
     /// # Errors
-    /// [`BackupError::Mixed`] if the states are not those of one cluster, the directory's last; [`BackupError::Disk`].
+    /// [`BackupError::Mixed`] if the states are inconsistent or the directory is not last; [`BackupError::Disk`].
     pub fn finish(mut self, origin: Origin) -> Result<Manifest, BackupError> {
         let Origin { cluster, root, generation, shards, build } = origin;
         let manifest = Manifest { cluster, root, generation, shards, build, groups: std::mem::take(&mut self.parts) };
@@ -314,25 +317,25 @@ impl BackupWriter {
         self.put(&text)?;
         self.put(&u32::try_from(text.len()).expect("a manifest is short").to_le_bytes())?;
         self.put(&crc32c::crc32c(&text).to_le_bytes())?;
-        let digest = std::mem::take(&mut self.whole).finalize();
-        self.out.write_all(&digest).map_err(disk("write", &self.aside))?;
-        self.out.flush().map_err(disk("write", &self.aside))?;
-        self.out.get_ref().sync_all().map_err(disk("sync", &self.aside))?;
-        // A link, and not a rename: what came to this name meanwhile stays.
-        match fs::hard_link(&self.aside, &self.place) {
+        let digest = std::mem::take(&mut self.file_digest).finalize();
+        self.out.write_all(&digest).map_err(disk("write", &self.temporary))?;
+        self.out.flush().map_err(disk("write", &self.temporary))?;
+        self.out.get_ref().sync_all().map_err(disk("sync", &self.temporary))?;
+        // Unlike a rename, a link cannot overwrite a file that was created in the meantime.
+        match fs::hard_link(&self.temporary, &self.path) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
-                return Err(BackupError::Exists { file: self.place.clone() });
+                return Err(BackupError::Exists { file: self.path.clone() });
             }
-            done => done.map_err(disk("name", &self.place))?,
+            done => done.map_err(disk("link", &self.path))?,
         }
-        let folder = quarry_crashsafe::parent_dir(&self.place);
+        let folder = quarry_crashsafe::parent_dir(&self.path);
         quarry_crashsafe::sync_dir(folder).map_err(disk("sync", folder))?;
         Ok(manifest)
     }
 }
 
 impl Manifest {
-    /// Whether it lists all groups once, the directory last and not behind any shard.
+    /// Checks that every group appears once, and that the directory is last and not behind any shard.
     fn check(&self) -> Result<(), String> {
         let mut groups: Vec<u32> = self.groups.iter().map(|part| part.group).collect();
         let Some(directory) = self.groups.last().filter(|part| part.group == 0) else {
@@ -344,7 +347,7 @@ impl Manifest {
         }
         match self.groups.iter().find(|part| part.feed() > directory.feed()) {
             Some(Part { group, feed_generation, feed, .. }) => Err(format!(
-                "group {group} has followed the feed to {feed_generation}.{feed}, the directory only came to {}.{}: save again",
+                "group {group} is at feed position {feed_generation}.{feed}, ahead of the directory at {}.{}: save again",
                 directory.feed_generation, directory.feed
             )),
             None => Ok(()),
@@ -352,7 +355,7 @@ impl Manifest {
     }
 }
 
-/// A backup whose checksums all fit.
+/// A backup whose checksums have been verified.
 #[derive(Debug)]
 pub struct Backup {
     file: File,
@@ -360,7 +363,7 @@ pub struct Backup {
 }
 
 impl Backup {
-    /// Opens a file and reads all of it, to know that it is what was written.
+    /// Opens a backup and verifies the whole file.
     ///
     /// # Errors
     /// [`BackupError`]: `Damaged` names the part.
@@ -383,7 +386,7 @@ impl Backup {
             return Err(BackupError::Version { file: owned(), found: version });
         }
         if length < HEAD_BYTES + TRAILER_BYTES {
-            return Err(damaged("the end", format!("{length} bytes are too few: it was cut off")));
+            return Err(damaged("the end", format!("the file is truncated to {length} bytes")));
         }
         let mut trailer = [0; TRAILER_LEN];
         file.read_exact_at(&mut trailer, length - TRAILER_BYTES).map_err(&io)?;
@@ -392,10 +395,10 @@ impl Backup {
         let at =
             (length - TRAILER_BYTES).checked_sub(bytes).filter(|at| *at >= HEAD_BYTES && bytes <= MANIFEST_BYTES_MAX);
         let at = at.ok_or_else(|| damaged("the end", format!("a manifest of {bytes} bytes does not fit")))?;
-        let mut text = vec![0; usize::try_from(bytes).expect("its limit fits")];
+        let mut text = vec![0; usize::try_from(bytes).expect("the manifest limit fits in usize")];
         file.read_exact_at(&mut text, at).map_err(&io)?;
         if crc32c::crc32c(&text) != crc {
-            return Err(damaged("the manifest", "its checksum does not fit".to_owned()));
+            return Err(damaged("the manifest", "checksum mismatch".to_owned()));
         }
         let manifest: Manifest =
             serde_json::from_slice(&text).map_err(|error| damaged("the manifest", error.to_string()))?;
@@ -416,9 +419,9 @@ impl Backup {
         if next != at {
             return Err(damaged("the manifest", format!("{} bytes before it belong to no group", at - next)));
         }
-        let whole = backup.digest(0, length - 32, Sha256::new()).map_err(&io)?;
-        if whole != hex::encode(&trailer[8..]) {
-            return Err(damaged("the end", "the digest of the whole file does not fit".to_owned()));
+        let file_digest = backup.digest(0, length - 32, Sha256::new()).map_err(&io)?;
+        if file_digest != hex::encode(&trailer[8..]) {
+            return Err(damaged("the end", "file digest mismatch".to_owned()));
         }
         Ok(backup)
     }
@@ -429,15 +432,15 @@ impl Backup {
         let mut left = length;
         let mut buffer = vec![0; 1 << 20];
         while left > 0 {
-            let most = usize::try_from(left).unwrap_or(usize::MAX).min(buffer.len());
-            file.read_exact(&mut buffer[..most])?;
-            digest.update(&buffer[..most]);
-            left -= most as u64;
+            let count = usize::try_from(left).unwrap_or(usize::MAX).min(buffer.len());
+            file.read_exact(&mut buffer[..count])?;
+            digest.update(&buffer[..count]);
+            left -= count as u64;
         }
         Ok(hex::encode(digest.finalize()))
     }
 
-    /// What it says about itself.
+    /// The metadata of the backup.
     #[must_use]
     pub const fn manifest(&self) -> &Manifest {
         &self.manifest
@@ -449,7 +452,7 @@ impl Backup {
     }
 }
 
-/// Some bytes of a file.
+/// A reader over a byte range of a file.
 struct Section<'a> {
     file: &'a File,
     at: u64,
@@ -458,8 +461,8 @@ struct Section<'a> {
 
 impl io::Read for Section<'_> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        let most = usize::try_from(self.end - self.at).unwrap_or(usize::MAX).min(out.len());
-        let read = self.file.read_at(&mut out[..most], self.at)?;
+        let count = usize::try_from(self.end - self.at).unwrap_or(usize::MAX).min(out.len());
+        let read = self.file.read_at(&mut out[..count], self.at)?;
         self.at += read as u64;
         Ok(read)
     }
@@ -479,13 +482,13 @@ mod tests {
         PartHead { group, term: 3, applied: 70, log_time_ms: 5, feed }
     }
 
-    fn write(place: &Path, parts: &[(u32, u64)]) -> Result<Manifest, BackupError> {
-        let mut writer = BackupWriter::create(place)?;
+    fn write(path: &Path, parts: &[(u32, u64)]) -> Result<Manifest, BackupError> {
+        let mut writer = BackupWriter::create(path)?;
         for (group, feed) in parts {
-            // One that does not come to its end leaves nothing behind.
+            // An aborted part must leave no trace.
             writer.begin(head(7, 7));
             writer.write(&[9; 3_000_000])?;
-            writer.take_back()?;
+            writer.abort_part()?;
             writer.begin(head(*group, *feed));
             writer.write(format!("state of {group}, ").as_bytes())?;
             writer.write(b"in two pieces")?;
@@ -501,25 +504,25 @@ mod tests {
     }
 
     #[test]
-    fn a_backup_comes_back_as_it_was_and_never_replaces_a_file() {
+    fn a_backup_round_trips_and_never_overwrites_a_file() {
         let dir = tempfile::tempdir().unwrap();
-        let place = dir.path().join("b");
-        let manifest = write(&place, &[(1, 4), (2, 3), (0, 4)]).unwrap();
-        let backup = Backup::open(&place).unwrap();
+        let path = dir.path().join("b");
+        let manifest = write(&path, &[(1, 4), (2, 3), (0, 4)]).unwrap();
+        let backup = Backup::open(&path).unwrap();
         assert_eq!(*backup.manifest(), manifest);
         assert_eq!(read(&backup, &manifest.groups[1]), b"state of 2, in two pieces");
-        assert!(matches!(write(&place, &[(1, 4), (2, 3), (0, 4)]), Err(BackupError::Exists { .. })));
-        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "nothing is left aside");
+        assert!(matches!(write(&path, &[(1, 4), (2, 3), (0, 4)]), Err(BackupError::Exists { .. })));
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "no temporary file remains");
     }
 
     #[test]
-    fn of_two_who_save_to_one_name_at_once_the_first_to_end_is_kept_whole() {
+    fn the_first_of_two_concurrent_writers_to_finish_wins() {
         let dir = tempfile::tempdir().unwrap();
-        let place = dir.path().join("b");
-        let mut slow = BackupWriter::create(&place).unwrap();
+        let path = dir.path().join("b");
+        let mut slow = BackupWriter::create(&path).unwrap();
         slow.begin(head(1, 4));
         slow.write(&[9; 3_000_000]).unwrap();
-        let manifest = write(&place, &[(1, 4), (2, 3), (0, 4)]).unwrap();
+        let manifest = write(&path, &[(1, 4), (2, 3), (0, 4)]).unwrap();
         slow.write(&[9; 3_000_000]).unwrap();
         slow.end();
         for group in [2, 0] {
@@ -527,45 +530,45 @@ mod tests {
             slow.end();
         }
         assert!(matches!(slow.finish(origin()), Err(BackupError::Exists { .. })));
-        let backup = Backup::open(&place).unwrap();
+        let backup = Backup::open(&path).unwrap();
         assert_eq!(read(&backup, &manifest.groups[1]), b"state of 2, in two pieces");
-        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "nothing is left aside");
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "no temporary file remains");
     }
 
     #[test]
-    fn states_that_do_not_belong_together_make_no_backup() {
+    fn inconsistent_states_produce_no_backup() {
         let dir = tempfile::tempdir().unwrap();
-        let place = dir.path().join("b");
-        // The directory before a shard; a shard missing; a shard that heard what the directory does not know.
+        let path = dir.path().join("b");
+        // Cases: the directory is not last; a shard is missing; a shard is ahead of the directory.
         for parts in [&[(1, 4), (0, 4), (2, 4)][..], &[(1, 4), (0, 4)], &[(1, 5), (2, 4), (0, 4)]] {
-            let wrong = write(&place, parts).unwrap_err();
-            assert!(matches!(wrong, BackupError::Mixed { .. }), "{wrong}");
+            let error = write(&path, parts).unwrap_err();
+            assert!(matches!(error, BackupError::Mixed { .. }), "{error}");
         }
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0, "nothing is left behind");
     }
 
     #[test]
-    fn every_changed_byte_and_every_cut_is_refused_with_the_part_named() {
+    fn corruption_and_truncation_are_detected() {
         let dir = tempfile::tempdir().unwrap();
-        let place = dir.path().join("b");
-        let manifest = write(&place, &[(1, 4), (2, 3), (0, 4)]).unwrap();
-        let whole = fs::read(&place).unwrap();
-        let file = File::options().write(true).open(&place).unwrap();
-        for (at, byte) in (0_u64..).zip(&whole) {
+        let path = dir.path().join("b");
+        let manifest = write(&path, &[(1, 4), (2, 3), (0, 4)]).unwrap();
+        let original = fs::read(&path).unwrap();
+        let file = File::options().write(true).open(&path).unwrap();
+        for (at, byte) in (0_u64..).zip(&original) {
             file.write_all_at(&[byte ^ 1], at).unwrap();
-            let wrong = Backup::open(&place).expect_err("a changed byte");
+            let error = Backup::open(&path).expect_err("a changed byte");
             let changed = manifest.groups.iter().find(|it| (it.offset..it.offset + it.length).contains(&at));
             if let Some(changed) = changed {
                 let expected = Part::name(changed.group);
-                assert!(matches!(&wrong, BackupError::Damaged { part, .. } if *part == expected), "{at}: {wrong}");
+                assert!(matches!(&error, BackupError::Damaged { part, .. } if *part == expected), "{at}: {error}");
             }
             file.write_all_at(&[*byte], at).unwrap();
         }
-        Backup::open(&place).unwrap();
-        for length in 0..whole.len() {
+        Backup::open(&path).unwrap();
+        for length in 0..original.len() {
             file.set_len(length as u64).unwrap();
-            assert!(Backup::open(&place).is_err(), "{length}");
-            file.write_all_at(&whole[length..], length as u64).unwrap();
+            assert!(Backup::open(&path).is_err(), "{length}");
+            file.write_all_at(&original[length..], length as u64).unwrap();
         }
     }
 }

@@ -1,5 +1,5 @@
-//! The wall clock: the one place where this node asks what time it is. Used at the door alone, to turn away versions from the future; no state
-//! machine and no deadline depends on it.
+//! The node's only source of wall-clock time, used to reject versions from the future. No state machine or deadline
+//! depends on it.
 
 use std::{
     fmt,
@@ -7,7 +7,7 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
-/// Tells the milliseconds since 1970. Cloning shares the clock.
+/// A source of milliseconds since the Unix epoch. Clones share the source.
 #[derive(Clone)]
 pub struct WallClock(Arc<dyn Fn() -> u64 + Send + Sync>);
 
@@ -16,15 +16,15 @@ impl WallClock {
     #[must_use]
     pub fn system() -> Self {
         Self::new(|| {
-            #[expect(clippy::disallowed_methods, reason = "this is the seam through which the wall clock enters")]
+            #[expect(clippy::disallowed_methods, reason = "the only place that reads the wall clock")]
             let now = SystemTime::now();
-            // A clock set before 1970 reads as 1970: then every honest version is turned away, which the operator sees.
+            // A clock before 1970 reads as 0. The node then rejects every valid version, which the operator notices.
             let since = now.duration_since(UNIX_EPOCH).unwrap_or_default();
             u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
         })
     }
 
-    /// A clock that tells what `read` says.
+    /// A clock backed by `read`.
     #[must_use]
     pub fn new(read: impl Fn() -> u64 + Send + Sync + 'static) -> Self {
         Self(Arc::new(read))

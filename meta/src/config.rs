@@ -1,4 +1,4 @@
-//! What a meta node needs to know before it starts.
+//! Configuration of a meta node.
 
 use crate::{clock::WallClock, error::MetaError};
 pub use quarry_meta_state::shard::Marks;
@@ -12,60 +12,60 @@ use quarry_wire::{
 };
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
-/// Most shards of a cluster: every one is a Raft group on every meta node.
+/// Maximum number of shards. Each shard is a Raft group on every meta node.
 pub const SHARDS_MAX: u32 = 256;
 
-/// Settings of one meta node. Make it with [`MetaConfig::new`] and change what should differ.
+/// Settings of one meta node. [`MetaConfig::new`] supplies the defaults.
 #[derive(Clone, Debug)]
 pub struct MetaConfig {
-    /// This node; never used for another one, nor again with an empty folder.
+    /// This node's id. It must never be reused, by another node or with an empty data folder.
     pub node: NodeId,
-    /// Where its gRPC server listens; port 0 takes any free one.
+    /// Listen address of the gRPC server; port 0 selects a free port.
     pub listen: SocketAddr,
-    /// `host:port` under which the others reach it; none: the address it listens on.
+    /// The `host:port` advertised to other nodes. Defaults to the listen address.
     pub advertise: Option<String>,
-    /// Its folder.
+    /// The data folder.
     pub data_dir: PathBuf,
-    /// The cluster.
+    /// The cluster's UUID.
     pub cluster: ClusterUuid,
-    /// The public half of the cluster's root key.
+    /// The cluster's root public key.
     pub root: PublicKey,
-    /// This node's key: it signs grants.
+    /// The key with which this node signs grants.
     pub key: SecretKey,
     /// The certificate of that key.
     pub certificate: Signed<Certificate>,
-    /// How it proves who it is, and whom it lets in.
+    /// TLS credentials and peer authentication.
     pub trust: Trust,
-    /// What the clients of its gRPC server may use up.
+    /// Resource limits for clients of the gRPC server.
     pub limits: Limits,
-    /// Shards of the cluster; the same on every node, fixed when the cluster is made.
+    /// Number of shards. It is the same on every node and fixed at bootstrap.
     pub shards: u32,
-    /// Heartbeats and elections.
+    /// Raft heartbeat interval and election timeouts.
     pub timing: Timing,
     /// A group writes a snapshot after this many entries.
     pub snapshot_after_entries: u64,
-    /// Entries kept in the log behind a snapshot, for followers that are a little late.
+    /// Log entries retained after a snapshot, for slightly lagging followers.
     pub entries_kept: u64,
-    /// Between two leaderships that this node gives away because it leads more than others; none: they stay where elections leave them.
+    /// Interval between leadership transfers for balancing. `None` disables balancing.
     pub balance_every: Option<Duration>,
-    /// A data node that is silent for longer is declared dead.
+    /// A data node that sends no heartbeat for this long is declared dead.
     pub node_silence: Duration,
-    /// When cache slabs are evicted: in thousandths of what a data node lends to a shard; `low: 0` turns eviction off.
+    /// Eviction watermarks, in thousandths of a shard's memory on a data node. `low: 0` disables eviction.
     pub eviction: Marks,
-    /// How often a shard's leader looks whether an extent should be emptied; at most 16 MiB of slots are moved each time.
+    /// Interval between compaction rounds of a shard. A round moves at most 16 MiB of slots.
     pub compact_every: Duration,
-    /// Deadline of calls that bring none.
+    /// Timeout of calls that specify none.
     pub call_deadline: Duration,
-    /// How long a shutdown may take to hand over leaderships and finish calls.
+    /// Time allowed at shutdown to transfer leaderships and finish calls.
     pub drain: Duration,
     /// The wall clock.
     pub wall: WallClock,
-    /// `host:port` where this process shows its metrics, to be told by `Status`; none if it does not.
+    /// The `host:port` of this process's metrics endpoint, if any. `Status` reports it.
     pub admin_address: Option<String>,
 }
 
 impl MetaConfig {
-    /// The usual settings for this node; `trust` says how others prove who they are.
+    /// Creates a configuration with default settings.
     #[must_use]
     pub fn new(
         node: NodeId,
@@ -102,7 +102,7 @@ impl MetaConfig {
         }
     }
 
-    /// A keyring that knows the root and this node.
+    /// Validates the settings and returns a keyring with the root key and this node's certificate.
     pub(crate) fn check(&self) -> Result<Keyring, MetaError> {
         let settings = |why: String| MetaError::Settings { why };
         if self.node.0 == 0 {
@@ -131,15 +131,15 @@ impl MetaConfig {
                 most.high, self.shards
             )));
         }
-        let said = &self.certificate.statement;
-        if said.node != self.node || said.role != Role::Meta || said.key != self.key.public() {
+        let statement = &self.certificate.statement;
+        if statement.node != self.node || statement.role != Role::Meta || statement.key != self.key.public() {
             return Err(settings(format!(
                 "certificate must be of {} as meta for the key {}, found {} as {} for {}",
                 self.node,
                 self.key.public(),
-                said.node,
-                said.role,
-                said.key
+                statement.node,
+                statement.role,
+                statement.key
             )));
         }
         if let Some(identity) = self.trust.identity()

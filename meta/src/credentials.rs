@@ -1,7 +1,8 @@
 //! Drains this node while its TLS certificate is invalid.
 //!
-//! Raft links outlive a certificate, so its owner would keep leading although no client can connect to it. This task only starts and ends the
-//! drain; `leadership.rs` transfers the leaderships. A drain that an operator started earlier stays after the renewal.
+//! Raft links outlive a certificate, so its owner would keep leading although no client can connect to it. This task
+//! only starts and ends the drain; `leadership.rs` transfers the leaderships. A drain that an operator started earlier
+//! stays after the renewal.
 
 use crate::{config::MetaConfig, leadership::Leaderships};
 use std::{sync::Arc, time::Duration};
@@ -19,7 +20,7 @@ pub(crate) async fn drain_while_invalid(config: Arc<MetaConfig>, leaderships: Ar
             Err(reason) if !leaderships.is_draining() => {
                 tracing::error!(reason, "certificate is invalid: transferring all leaderships");
                 started_drain = true;
-                // `Leaderships::keep` retries the transfers that fail here.
+                // `Leaderships::run` retries the transfers that fail here.
                 leaderships.drain(Instant::now() + config.timing.election_max).await;
             }
             Ok(()) if started_drain => {

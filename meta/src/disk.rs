@@ -1,9 +1,9 @@
-//! The node's folder: whose it is. Consensus has a folder of its own inside, with its own version file and lock.
+//! Records which node and cluster own a data folder. Raft has a subfolder with its own version file and lock.
 //!
 //! ```text
 //! file `node` = magic "QUARRYMN" (8) ‖ storage version (4) ‖ cluster UUID (16) ‖ node (8) ‖ CRC-32C of all before (4)
 //! ```
-//! Written aside, synced, renamed, and its folder synced: the file is whole or absent.
+//! The file is replaced atomically: write a temporary file, sync, rename, sync the folder.
 
 use crate::error::MetaError;
 use quarry_wire::ids::{ClusterUuid, NodeId};
@@ -13,70 +13,72 @@ use std::{
 };
 
 const MAGIC: &[u8; 8] = b"QUARRYMN";
-/// Version of everything that this node writes beside the folder of consensus.
+/// Format version of all files outside the Raft folder.
 const STORAGE_VERSION: u32 = 1;
-/// The folder of consensus.
+/// The Raft folder.
 const RAFT: &str = "raft";
-/// The one that a restore or a recovery makes, until it is complete.
-const NEXT: &str = "raft.next";
+/// The staging folder of a restore or a recovery.
+const STAGED: &str = "raft.next";
 const BYTES: usize = 8 + 4 + 16 + 8 + 4;
 
-/// Makes the folder this node's, or makes sure that it is. Answers where consensus keeps its files.
+/// Claims the data folder for this node, or verifies an earlier claim. Returns the Raft folder.
 pub(crate) fn claim(dir: &Path, cluster: ClusterUuid, node: NodeId) -> Result<PathBuf, MetaError> {
-    let disk = |doing: &str, source| MetaError::Disk { doing: format!("{doing} {}", dir.display()), source };
-    fs::create_dir_all(dir).map_err(|source| disk("make", source))?;
-    if dir.join(NEXT).exists() {
-        return Err(MetaError::HalfDone { dir: dir.to_owned() });
+    let disk =
+        |operation: &str, source| MetaError::Disk { operation: format!("{operation} {}", dir.display()), source };
+    fs::create_dir_all(dir).map_err(|source| disk("create", source))?;
+    if dir.join(STAGED).exists() {
+        return Err(MetaError::InterruptedRecovery { dir: dir.to_owned() });
     }
     mark(dir, cluster, node)?;
     Ok(dir.join(RAFT))
 }
 
-/// Says in the folder whose it is, if it does not say so yet.
+/// Writes the node file if it is missing, and verifies it otherwise.
 pub(crate) fn mark(dir: &Path, cluster: ClusterUuid, node: NodeId) -> Result<(), MetaError> {
-    let disk = |doing: &str, source| MetaError::Disk { doing: format!("{doing} {}", dir.display()), source };
+    let disk =
+        |operation: &str, source| MetaError::Disk { operation: format!("{operation} {}", dir.display()), source };
     let file = dir.join("node");
-    let whole = encode(cluster, node);
+    let encoded = encode(cluster, node);
     match fs::read(&file) {
-        // Empty or cut short: the log's own folder still says whose it is.
-        Ok(bytes) if bytes.len() < BYTES && whole.starts_with(&bytes) => {
-            write_node_file(dir, &file, &whole).map_err(|source| disk("mark", source))
+        // A truncated file is safe to rewrite: the Raft folder also records its owner.
+        Ok(bytes) if bytes.len() < BYTES && encoded.starts_with(&bytes) => {
+            write_node_file(dir, &file, &encoded).map_err(|source| disk("mark", source))
         }
         Ok(bytes) => check(dir, &file, &bytes, cluster, node),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            write_node_file(dir, &file, &whole).map_err(|source| disk("mark", source))
+            write_node_file(dir, &file, &encoded).map_err(|source| disk("mark", source))
         }
         Err(source) => Err(disk("read", source)),
     }
 }
 
-/// Whose folder it is.
+/// The cluster and node that own the folder.
 pub(crate) fn owner(dir: &Path) -> Result<(ClusterUuid, NodeId), MetaError> {
     let file = dir.join("node");
-    let disk = |source| MetaError::Disk { doing: format!("read {}", file.display()), source };
+    let disk = |source| MetaError::Disk { operation: format!("read {}", file.display()), source };
     read(&file, &fs::read(&file).map_err(disk)?)
 }
 
-/// The folder of consensus that is there now.
+/// The path of the current Raft folder.
 pub(crate) fn raft(dir: &Path) -> PathBuf {
     dir.join(RAFT)
 }
 
-/// The folder of consensus that is to take its place.
-pub(crate) fn next(dir: &Path) -> PathBuf {
-    dir.join(NEXT)
+/// The path of the staged Raft folder.
+pub(crate) fn staged(dir: &Path) -> PathBuf {
+    dir.join(STAGED)
 }
 
-/// Gives the next folder its place, which is complete and synced. What is there is kept under `kept`; without that nothing may be there. Done
-/// again after a crash it comes to the same end.
-pub(crate) fn put_next(dir: &Path, kept: Option<&Path>) -> io::Result<()> {
+/// Moves the staged folder, which must be complete and synced, into place. The current folder is renamed to `kept`;
+/// without `kept` it must not exist. Safe to repeat after a crash.
+pub(crate) fn install_staged(dir: &Path, kept: Option<&Path>) -> io::Result<()> {
     if let Some(kept) = kept {
         fs::rename(raft(dir), kept)?;
         quarry_crashsafe::sync_dir(dir)?;
     } else if raft(dir).exists() {
         return Err(io::ErrorKind::AlreadyExists.into());
     }
-    quarry_crashsafe::rename(&next(dir), &raft(dir))
+    quarry_crashsafe::rename(&staged(dir), &raft(dir))
 }
 
 fn encode(cluster: ClusterUuid, node: NodeId) -> Vec<u8> {
@@ -90,36 +92,36 @@ fn encode(cluster: ClusterUuid, node: NodeId) -> Vec<u8> {
 }
 
 fn check(dir: &Path, file: &Path, bytes: &[u8], cluster: ClusterUuid, node: NodeId) -> Result<(), MetaError> {
-    let (owner, owning) = read(file, bytes)?;
-    if (owner, owning) != (cluster, node) {
+    let (owner, owner_node) = read(file, bytes)?;
+    if (owner, owner_node) != (cluster, node) {
         return Err(MetaError::WrongFolder {
             dir: dir.to_owned(),
             expected: format!("{node} of cluster {cluster}"),
-            found: format!("{owning} of cluster {owner}"),
+            found: format!("{owner_node} of cluster {owner}"),
         });
     }
     Ok(())
 }
 
 fn read(file: &Path, bytes: &[u8]) -> Result<(ClusterUuid, NodeId), MetaError> {
-    let wrong = |expected: String, found: String| MetaError::WrongFile { file: file.to_owned(), expected, found };
+    let invalid = |expected: String, found: String| MetaError::WrongFile { file: file.to_owned(), expected, found };
     let Ok(bytes) = <&[u8; BYTES]>::try_from(bytes) else {
-        return Err(wrong(format!("{BYTES} bytes"), format!("{} bytes", bytes.len())));
+        return Err(invalid(format!("{BYTES} bytes"), format!("{} bytes", bytes.len())));
     };
-    let (said, crc) = bytes.split_at(BYTES - 4);
-    if said[..8] != MAGIC[..] {
-        return Err(wrong("the mark of a meta node".to_owned(), format!("{:02x?}", &said[..8])));
+    let (body, crc) = bytes.split_at(BYTES - 4);
+    if body[..8] != MAGIC[..] {
+        return Err(invalid("the magic bytes of a meta node".to_owned(), format!("{:02x?}", &body[..8])));
     }
-    if crc32c::crc32c(said).to_le_bytes() != crc {
-        return Err(wrong("a checksum that fits".to_owned(), "damaged bytes".to_owned()));
+    if crc32c::crc32c(body).to_le_bytes() != crc {
+        return Err(invalid("a valid checksum".to_owned(), "damaged bytes".to_owned()));
     }
-    let version = u32::from_le_bytes(said[8..12].try_into().expect("the range has 4 bytes"));
+    let version = u32::from_le_bytes(body[8..12].try_into().expect("the range has 4 bytes"));
     if version != STORAGE_VERSION {
-        return Err(wrong(format!("storage version {STORAGE_VERSION}"), format!("storage version {version}")));
+        return Err(invalid(format!("storage version {STORAGE_VERSION}"), format!("storage version {version}")));
     }
-    let owner = ClusterUuid(said[12..28].try_into().expect("the range has 16 bytes"));
-    let owning = NodeId(u64::from_le_bytes(said[28..36].try_into().expect("the range has 8 bytes")));
-    Ok((owner, owning))
+    let owner = ClusterUuid(body[12..28].try_into().expect("the range has 16 bytes"));
+    let owner_node = NodeId(u64::from_le_bytes(body[28..36].try_into().expect("the range has 8 bytes")));
+    Ok((owner, owner_node))
 }
 
 fn write_node_file(dir: &Path, file: &Path, bytes: &[u8]) -> io::Result<()> {
@@ -133,7 +135,7 @@ mod tests {
     const CLUSTER: ClusterUuid = ClusterUuid([7; 16]);
 
     #[test]
-    fn a_folder_is_one_nodes_of_one_cluster_for_good() {
+    fn a_folder_belongs_to_one_node_of_one_cluster() {
         let dir = tempfile::tempdir().unwrap();
         claim(dir.path(), CLUSTER, NodeId(1)).unwrap();
         claim(dir.path(), CLUSTER, NodeId(1)).unwrap();
@@ -147,31 +149,31 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         claim(dir.path(), CLUSTER, NodeId(1)).unwrap();
         let file = dir.path().join("node");
-        let whole = fs::read(&file).unwrap();
-        for bit in 0..whole.len() * 8 {
-            let mut changed = whole.clone();
+        let encoded = fs::read(&file).unwrap();
+        for bit in 0..encoded.len() * 8 {
+            let mut changed = encoded.clone();
             changed[bit / 8] ^= 1 << (bit % 8);
             fs::write(&file, &changed).unwrap();
             assert!(matches!(claim(dir.path(), CLUSTER, NodeId(1)), Err(MetaError::WrongFile { .. })), "bit {bit}");
         }
-        fs::write(&file, &whole[1..]).unwrap();
+        fs::write(&file, &encoded[1..]).unwrap();
         assert!(matches!(claim(dir.path(), CLUSTER, NodeId(1)), Err(MetaError::WrongFile { .. })));
     }
 
     #[test]
-    fn a_node_file_that_is_absent_empty_or_cut_short_is_written_again() {
+    fn a_missing_or_truncated_node_file_is_rewritten() {
         let dir = tempfile::tempdir().unwrap();
         claim(dir.path(), CLUSTER, NodeId(1)).unwrap();
         let file = dir.path().join("node");
-        let whole = fs::read(&file).unwrap();
-        fs::write(dir.path().join("node.new"), &whole[..7]).unwrap();
-        for end in 0..whole.len() {
-            fs::write(&file, &whole[..end]).unwrap();
+        let encoded = fs::read(&file).unwrap();
+        fs::write(dir.path().join("node.new"), &encoded[..7]).unwrap();
+        for end in 0..encoded.len() {
+            fs::write(&file, &encoded[..end]).unwrap();
             claim(dir.path(), CLUSTER, NodeId(1)).unwrap();
-            assert_eq!(fs::read(&file).unwrap(), whole);
+            assert_eq!(fs::read(&file).unwrap(), encoded);
         }
         fs::remove_file(&file).unwrap();
         claim(dir.path(), CLUSTER, NodeId(1)).unwrap();
-        assert_eq!(fs::read(&file).unwrap(), whole);
+        assert_eq!(fs::read(&file).unwrap(), encoded);
     }
 }

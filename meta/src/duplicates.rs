@@ -1,8 +1,9 @@
 //! Keeps a data node's number with one process at a time.
 //!
-//! A registration voids the region's memory, so the directory's leader must tell a restart from a second process with the same keys. The
-//! directory records the *incumbent*: its address, and its instance id within each region's boot id. Before another process replaces it,
-//! the leader probes that address. A new leader therefore needs nothing from its predecessor, and a copied folder proves nothing.
+//! A registration voids the region's memory, so the directory's leader must tell a restart from a second process with
+//! the same keys. The directory records the *incumbent*: its address, and its instance id within each region's boot id.
+//! Before another process replaces it, the leader probes that address. A new leader therefore needs nothing from its
+//! predecessor, and a copied folder proves nothing.
 //!
 //! The check protects cached values, not safety: incarnations fence the replaced process in any case.
 
@@ -32,7 +33,8 @@ use tonic::transport::Endpoint;
 /// Timeouts of a probe's two steps. Together they fit into one registration attempt of a data node (3 s).
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// A firewall also rejects connections, so a closed port counts only together with a missed heartbeat (one per second by default).
+/// A firewall also rejects connections, so a closed port counts only together with a missed heartbeat (one per second
+/// by default).
 const SILENCE_IF_CLOSED: Duration = Duration::from_millis(1_500);
 /// A lost machine looks like a short partition, so an unreachable incumbent gets longer.
 const SILENCE_IF_UNREACHABLE: Duration = Duration::from_secs(3);
@@ -50,7 +52,8 @@ pub(crate) struct Applicant<'a> {
 pub(crate) struct Registrations(Mutex<BTreeMap<NodeId, Arc<tokio::sync::Mutex<()>>>>);
 
 impl Registrations {
-    /// Refuses `applicant` while another process holds its number. The caller keeps the guard until the registration is applied.
+    /// Refuses `applicant` while another process holds its number. The caller keeps the guard until the registration is
+    /// applied.
     pub(crate) async fn admit(
         &self,
         applicant: &Applicant<'_>,

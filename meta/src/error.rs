@@ -1,25 +1,25 @@
-//! Faults of a meta node. Refusals of calls are no faults: they are `quarry_proto::refusal`.
+//! Fatal errors of a meta node. Refusals of calls are in `quarry_proto::refusal`.
 
 use quarry_raft::RaftError;
 use quarry_wire::keyring::TrustError;
 use std::{io, path::PathBuf};
 
-/// Why a meta node cannot start or go on.
+/// Why a meta node cannot start or continue.
 #[derive(Debug, thiserror::Error)]
 pub enum MetaError {
-    /// Settings that cannot work.
+    /// The configuration is invalid.
     #[error("meta settings: {why}")]
     Settings {
-        /// What is wrong, and what would be right.
+        /// The invalid setting and its valid range.
         why: String,
     },
-    /// The root or the node's certificate cannot be believed.
-    #[error("this node's certificate does not fit the cluster: {source}")]
+    /// The root key or the node's certificate failed verification.
+    #[error("this node's certificate is not valid for the cluster: {source}")]
     Trust {
-        /// What is wrong with it.
+        /// The cause.
         source: TrustError,
     },
-    /// The folder is another node's, or another cluster's.
+    /// The data folder belongs to another node or cluster.
     #[error("{} belongs to {found}, this is {expected}: give each node a folder of its own", dir.display())]
     WrongFolder {
         /// The folder.
@@ -29,44 +29,44 @@ pub enum MetaError {
         /// The node and cluster that the folder names.
         found: String,
     },
-    /// A file is not what this program writes.
+    /// A file is corrupt or has an unknown format.
     #[error("{} cannot be read: expected {expected}, found {found}", file.display())]
     WrongFile {
         /// The file.
         file: PathBuf,
-        /// What it should hold.
+        /// The expected content.
         expected: String,
-        /// What it holds.
+        /// The actual content.
         found: String,
     },
-    /// The disk failed.
-    #[error("{doing}: {source}")]
+    /// An I/O operation failed.
+    #[error("{operation}: {source}")]
     Disk {
-        /// What was being done.
-        doing: String,
+        /// The operation that failed.
+        operation: String,
         /// The cause.
         source: io::Error,
     },
-    /// A restore or a recovery of this folder did not come to its end.
+    /// A restore or a recovery of this folder was interrupted.
     #[error(
-        "{} was left by a recovery or a restore that did not come to its end: recover once more to finish it (or, while {} is there, remove the former to stay as it was); restore into an empty folder",
+        "{} was left by an interrupted recovery or restore: run the recovery again (or, if {} still exists, remove the leftover to keep the old state), or restore into an empty folder",
         dir.join("raft.next").display(), dir.join("raft").display()
     )]
-    HalfDone {
+    InterruptedRecovery {
         /// The folder of the node.
         dir: PathBuf,
     },
-    /// The folder and the directory in it speak of different generations.
-    #[error("{} is of generation {folder}, but the directory in it of generation {directory}: restore the node, or give it an empty folder and add it anew", dir.display())]
+    /// The Raft folder and its directory replica have different generations.
+    #[error("{} has generation {folder}, but its directory replica has generation {directory}: restore the node, or add it as a new node with an empty folder", dir.display())]
     Generations {
         /// The folder of the node.
         dir: PathBuf,
-        /// That of the folder.
+        /// The generation of the Raft folder.
         folder: u32,
-        /// That of the directory.
+        /// The generation of the directory replica.
         directory: u32,
     },
-    /// The address cannot be listened on.
+    /// Binding the listen address failed.
     #[error("cannot listen on {address}: {source}")]
     Listen {
         /// The address.
@@ -74,7 +74,7 @@ pub enum MetaError {
         /// The cause.
         source: io::Error,
     },
-    /// Consensus cannot start.
+    /// Raft failed to start.
     #[error(transparent)]
     Raft(#[from] RaftError),
 }

@@ -1,25 +1,27 @@
-//! Eviction: keeps room on every data node, by letting the cache slabs go that nobody has read for longest.
+//! Keeps memory free on every data node by evicting the least recently used cache slabs.
 //!
-//! Decides when: a task per shard, idle unless this node leads it. It looks whenever the shard changed, and at once when somebody found no room.
-//! Which slabs go is decided by [`Shard::victims`], from what this leader remembers of leases; apply validates them. What is remembered is in
-//! the memory of the leader alone: a new leader takes every slab for last leased when it took office, so that nothing is evicted for want of
-//! knowledge that an older one had, only in another order.
+//! Each shard has one task, active only on its leader. The task runs when the shard changes or a grant reports a
+//! shortage. [`Shard::victims`] selects the slabs, and the state machine validates them. Last-use times are not
+//! replicated: a new leader treats every slab as used at the start of its term, so a failover changes the eviction
+//! order but causes no extra eviction.
 //!
-//! Nothing goes as long as memory comes without that: what is lent to nobody, or what other shards have empty or can make empty by moving values
-//! ([`lending::expected_extents`]). It is waited for, but not for ever: a shard that does not give what it could must not keep another from going on.
-//! And nothing goes for room ahead of need in a shard that nobody writes to, if there are others; nor within a quota that was not used up lately.
+//! Eviction is deferred while memory is available without it: unlent extents, or extents that other shards can return
+//! or compact ([`lending::expected_extents`]). The wait is bounded, so that a stalled donor cannot block another shard.
+//! Proactive eviction skips a shard without writes (unless it is the only shard) and quotas that were not exhausted
+//! recently.
 //!
-//! Giving a descriptor with a lease is use, by Resolve or Pin. Existence probes, lists and `stale` reads are none.
+//! A slab counts as used when `Resolve` or `Pin` leases a descriptor of it. `Exists`, `List` and stale reads do not
+//! count.
 //!
-//! Of a slab that was used lately and is to go all the same, because all others were used later, the values that were leased lately are moved to
-//! another slab first, if they are the lesser part of it, and if nobody waits for room.
+//! Before a recently used slab is evicted, its recently leased values move to another slab, provided that they are at
+//! most half of its values and no writer is waiting for memory.
 
 use crate::{
     config::Marks,
     groups::Groups,
     lending,
     moves::Mover,
-    recent::Recent,
+    recent::RecentLeases,
     rpc,
     shard::{
         HostedShard, VICTIMS_MAX,
@@ -28,8 +30,8 @@ use crate::{
 };
 use quarry_meta_state::{
     Shard,
-    lending::Coming,
-    shard::{Lack, Need, ValuePlace, Victim},
+    lending::IncomingExtent,
+    shard::{Need, Shortage, SlotRef, Victim},
 };
 use quarry_raft::Term;
 use quarry_wire::{
@@ -44,83 +46,84 @@ use std::{
 };
 use tokio::time::{Instant, sleep};
 
-/// Between two looks at a shard that changes all the time.
+/// Minimum pause between two scans of a shard.
 const PAUSE: Duration = Duration::from_millis(20);
-/// A look at a large shard takes milliseconds in which nothing is applied: the pause is at least so many times as long.
-const PAUSE_TIMES: u32 = 20;
-/// Slabs that are gone are forgotten this often.
-const TIDY: Duration = Duration::from_secs(60);
-/// Slots of the victims of one command: an entry is applied in a few milliseconds.
+/// Scanning a large shard takes milliseconds, so the pause is also at least this multiple of the scan time.
+const PAUSE_FACTOR: u32 = 20;
+/// Interval at which the last-use times of removed slabs are pruned.
+const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
+/// Maximum slots evicted by one command, so that it applies within a few milliseconds.
 const SLOTS_MAX: u32 = 16_384;
 /// A value that was leased within this time is likely to be read again.
-const LATELY: Duration = Duration::from_secs(2 * LEASE_MAX.as_secs());
-/// Bytes of slots that are moved before slabs go, and how long that may take.
-const MOVED_FIRST_BYTES: u64 = 4 << 20;
-const MOVED_FIRST_WITHIN: Duration = Duration::from_secs(1);
-/// How long after somebody found no place for a slot room is kept in pieces of its size; and how long after a namespace had used up its quota some
-/// of that is kept free.
-const WANTED_FOR: Duration = Duration::from_secs(60);
-/// How long an extent of another shard is waited for that is empty, or will be once it has rested.
-const LOOSE_WITHIN: Duration = Duration::from_secs(15);
-/// How long an extent of another shard is waited for that is made empty by moving values.
-const COMPACTED_WITHIN: Duration = Duration::from_secs(5);
+const RECENT_LEASE_WINDOW: Duration = Duration::from_secs(2 * LEASE_MAX.as_secs());
+/// Size and time limits for moving leased values ahead of an eviction.
+const MOVE_BYTES_MAX: u64 = 4 << 20;
+const MOVE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a shortage is remembered. Meanwhile eviction keeps a contiguous range of that slot size, or a part of that
+/// quota, free.
+const SHORTAGE_TTL: Duration = Duration::from_secs(60);
+/// How long to wait for another shard's extent that is empty or only quarantined.
+const RETURN_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long to wait for an extent that another shard has to compact first.
+const COMPACTION_TIMEOUT: Duration = Duration::from_secs(5);
 
-// Whoever has an extent empty gives it when all of it has rested.
-const _: () = assert!(LOOSE_WITHIN.as_secs() > LEASE_MAX.as_secs() + QUARANTINE.as_secs());
-// A victim is named in less than 32 bytes.
+// A donor returns an empty extent only after its leases and quarantine have ended.
+const _: () = assert!(RETURN_TIMEOUT.as_secs() > LEASE_MAX.as_secs() + QUARANTINE.as_secs());
+// A victim encodes to less than 32 bytes.
 const _: () = assert!(VICTIMS_MAX * 32 <= COMMAND_BYTES_MAX / 2);
 
-/// Since when other shards are waited for at each node, with the extents that there were.
+/// Per data node: when this shard began to wait for an extent, and how many extents it had then.
 #[derive(Default)]
 struct ReclaimWaits(BTreeMap<NodeId, (Instant, u32)>);
 
 impl ReclaimWaits {
-    /// Nothing is lacking any more. What did not come in its time is not waited for again until an extent comes, or a while has passed.
+    /// Ends the waits once the shortage is over. A wait that timed out is kept, so that it does not restart until an
+    /// extent arrives or [`SHORTAGE_TTL`] passes.
     fn end(&mut self, now: Instant) {
-        self.0.retain(|_, (since, _)| *since + LOOSE_WITHIN <= now && now < *since + WANTED_FOR);
+        self.0.retain(|_, (since, _)| *since + RETURN_TIMEOUT <= now && now < *since + SHORTAGE_TTL);
     }
 
-    /// Of what comes, what is to be waited for still, with the bytes of the extent that comes.
-    fn look(&mut self, coming: &BTreeMap<NodeId, (Coming, u32)>, now: Instant) -> BTreeMap<NodeId, u64> {
-        self.0.retain(|node, _| coming.contains_key(node));
-        let waited = coming.iter().filter_map(|(node, (comes, extents))| {
-            let (since, had) = self.0.entry(*node).or_insert((now, *extents));
-            if *had != *extents {
-                (*since, *had) = (now, *extents);
+    /// Returns the size of each incoming extent whose wait has not timed out, by node.
+    fn pending(&mut self, incoming: &BTreeMap<NodeId, (IncomingExtent, u32)>, now: Instant) -> BTreeMap<NodeId, u64> {
+        self.0.retain(|node, _| incoming.contains_key(node));
+        let waiting = incoming.iter().filter_map(|(node, (arrival, extents))| {
+            let (since, known_extents) = self.0.entry(*node).or_insert((now, *extents));
+            if *known_extents != *extents {
+                (*since, *known_extents) = (now, *extents);
             }
-            let (bytes, within) = match *comes {
-                Coming::Loose(bytes) => (bytes, LOOSE_WITHIN),
-                Coming::Compacted(bytes) => (bytes, COMPACTED_WITHIN),
+            let (bytes, timeout) = match *arrival {
+                IncomingExtent::Reclaimable(bytes) => (bytes, RETURN_TIMEOUT),
+                IncomingExtent::Compacted(bytes) => (bytes, COMPACTION_TIMEOUT),
             };
-            (now < *since + within).then_some((*node, bytes))
+            (now < *since + timeout).then_some((*node, bytes))
         });
-        waited.collect()
+        waiting.collect()
     }
 }
 
-/// What somebody lacked lately, and until when that counts.
+/// Recent shortages with their expiry times.
 #[derive(Default)]
 struct RecentShortages {
-    /// The largest slot that found no place.
+    /// The largest slot size that could not be allocated.
     wanted: Option<(SlotSize, Instant)>,
-    /// Namespaces that had used up their quota.
-    pressed: BTreeMap<NamespaceId, Instant>,
+    /// Namespaces that exhausted their quota.
+    at_quota: BTreeMap<NamespaceId, Instant>,
 }
 
 impl RecentShortages {
-    fn note(&mut self, lacks: &Shortages, now: Instant) {
-        let until = now + WANTED_FOR;
+    fn record(&mut self, shortages: &Shortages, now: Instant) {
+        let until = now + SHORTAGE_TTL;
         self.wanted = self.wanted.filter(|(_, until)| now < *until);
-        self.pressed.retain(|_, until| now < *until);
-        self.pressed.extend(lacks.quota.iter().map(|lack| (lack.namespace, until)));
-        if let Some(size) = lacks.memory.iter().map(|lack| lack.slot_size).max() {
+        self.at_quota.retain(|_, until| now < *until);
+        self.at_quota.extend(shortages.quota.iter().map(|shortage| (shortage.namespace, until)));
+        if let Some(size) = shortages.memory.iter().map(|shortage| shortage.slot_size).max() {
             let largest = self.wanted.map_or(size, |(wanted, _)| wanted.max(size));
             self.wanted = Some((largest, until));
         }
     }
 }
 
-/// The term in which this node leads, and when it began to.
+/// The term in which this node leads, and its start in log time.
 #[derive(Clone, Copy)]
 struct LeaderTerm {
     term: Term,
@@ -139,13 +142,13 @@ impl Evictor {
         Self { marks, groups, mover }
     }
 
-    /// Makes room in one shard while this node leads it. Ends with the group.
+    /// Runs eviction for one shard while this node leads it. Returns when the group stops.
     pub(crate) async fn run(self: Arc<Self>, index: usize) {
         let shard = &self.groups.shards[index];
         let mut watch = shard.hosted.watch();
-        let mut office: Option<LeaderTerm> = None;
-        let mut tidy_at = Instant::now() + TIDY;
-        let mut lately = RecentShortages::default();
+        let mut leader_term: Option<LeaderTerm> = None;
+        let mut prune_at = Instant::now() + PRUNE_INTERVAL;
+        let mut recent = RecentShortages::default();
         let mut waits = ReclaimWaits::default();
         loop {
             tokio::select! {
@@ -153,64 +156,69 @@ impl Evictor {
                 changed = watch.changed() => if changed.is_err() { return },
             }
             let Ok(term) = shard.hosted.leads() else {
-                // Whoever lacks something asks the new leader.
+                // The writers retry at the new leader.
                 shard.eviction.take_shortages();
-                office = None;
+                leader_term = None;
                 continue;
             };
-            let now = shard.hosted.running().unwrap_or(LogTime(0));
-            let since = office.filter(|office| office.term == term).map_or(now, |office| office.since);
-            office = Some(LeaderTerm { term, since });
-            let lacks = shard.eviction.take_shortages();
-            lately.note(&lacks, Instant::now());
-            let lacks = &lacks.memory | &lacks.quota;
-            let looked = self.make_room(shard, &lacks, &lately, since, &mut waits).await;
-            if tidy_at <= Instant::now() {
-                shard.hosted.read(|state| shard.eviction.uses.keep(|slab| state.has_slab(slab)));
-                tidy_at = Instant::now() + TIDY;
+            let now = shard.hosted.log_now().unwrap_or(LogTime(0));
+            let since = leader_term.filter(|known| known.term == term).map_or(now, |known| known.since);
+            leader_term = Some(LeaderTerm { term, since });
+            let reported = shard.eviction.take_shortages();
+            recent.record(&reported, Instant::now());
+            let shortages = &reported.memory | &reported.quota;
+            let scan_time = self.make_room(shard, &shortages, &recent, since, &mut waits).await;
+            if prune_at <= Instant::now() {
+                shard.hosted.read(|state| shard.eviction.uses.retain(|slab| state.has_slab(slab)));
+                prune_at = Instant::now() + PRUNE_INTERVAL;
             }
-            sleep(PAUSE.max(looked * PAUSE_TIMES)).await;
+            sleep(PAUSE.max(scan_time * PAUSE_FACTOR)).await;
         }
     }
 
-    /// Lets slabs go if there is too little room. Answers how long it took to see which.
+    /// Evicts slabs if free memory is low. Returns the time spent selecting them.
     async fn make_room(
         &self,
         shard: &HostedShard,
-        lacks: &BTreeSet<Lack>,
-        lately: &RecentShortages,
+        shortages: &BTreeSet<Shortage>,
+        recent: &RecentShortages,
         since: LogTime,
         waits: &mut ReclaimWaits,
     ) -> Duration {
         let (marks, lendable) = (self.marks, self.groups.lendable());
         let began = Instant::now();
-        // It may walk over all slots: entries do not wait for that.
+        // Selection may visit every slot, so it uses a copy and does not block applies.
         let state: Shard = shard.hosted.frozen();
-        let wanted = lately.wanted.map(|(size, _)| size);
-        let pressed = lately.pressed.keys().copied().collect();
-        let look = |coming: &BTreeMap<NodeId, u64>| {
-            victims(&state, &shard.eviction.uses, Need { marks, lacks, wanted, pressed: &pressed, coming }, since)
+        let wanted = recent.wanted.map(|(size, _)| size);
+        let at_quota = recent.at_quota.keys().copied().collect();
+        let select_victims = |incoming: &BTreeMap<NodeId, u64>| {
+            victims(
+                &state,
+                &shard.eviction.uses,
+                Need { marks, shortages, wanted, at_quota: &at_quota, incoming },
+                since,
+            )
         };
-        let mut victims = look(&lendable);
+        let mut victims = select_victims(&lendable);
         if victims.is_empty() {
             waits.end(began);
             return began.elapsed();
         }
-        let mut awaited = lending::expected_extents(&self.groups, shard);
-        if lacks.is_empty() && wanted.is_none() {
-            let own = state.holdings();
-            awaited.retain(|node, _| own.needs(*node));
+        let mut expected = lending::expected_extents(&self.groups, shard);
+        if shortages.is_empty() && wanted.is_none() {
+            let own = state.memory();
+            expected.retain(|node, _| own.needs(*node));
         }
-        let mut coming = waits.look(&awaited, began);
-        if !coming.is_empty() {
+        let mut incoming = waits.pending(&expected, began);
+        if !incoming.is_empty() {
             for (node, largest) in &*lendable {
-                let most = coming.entry(*node).or_default();
+                let most = incoming.entry(*node).or_default();
                 *most = (*most).max(*largest);
             }
-            victims = look(&coming);
+            victims = select_victims(&incoming);
         }
-        let looked = began.elapsed();
-        if lacks.is_empty() && !victims.is_empty() {
+        let scan_time = began.elapsed();
+        if shortages.is_empty() && !victims.is_empty() {
             self.move_leased_values(shard, &victims).await;
         }
         for batch in batches(&victims) {
@@ -219,38 +227,40 @@ impl Evictor {
                 break;
             }
         }
-        looked
+        scan_time
     }
 
-    /// Moves values that were leased lately out of slabs that are to go.
+    /// Moves recently leased values out of the victims.
     async fn move_leased_values(&self, shard: &HostedShard, victims: &[Victim]) {
-        let Ok(now) = shard.hosted.running() else { return };
-        let values = shard.hosted.read(|state| leased_lately(state, &shard.eviction.uses.values, victims, now));
+        let Ok(now) = shard.hosted.log_now() else { return };
+        let values = shard.hosted.read(|state| recently_leased(state, &shard.eviction.uses.values, victims, now));
         if values.is_empty() {
             return;
         }
-        let until = Instant::now() + MOVED_FIRST_WITHIN;
-        match self.mover.move_values(shard, values, &BTreeSet::new(), MOVED_FIRST_BYTES, until).await {
-            Ok(moved) => tracing::debug!(shard = shard.id.0, values = moved.values, "moved out of slabs that go"),
-            Err(refusal) => tracing::debug!(shard = shard.id.0, %refusal, "nothing is moved out of slabs that go"),
+        let until = Instant::now() + MOVE_TIMEOUT;
+        match self.mover.move_values(shard, values, &BTreeSet::new(), MOVE_BYTES_MAX, until).await {
+            Ok(moved) => {
+                tracing::debug!(shard = shard.id.0, values = moved.values, "leased values moved before eviction")
+            }
+            Err(refusal) => tracing::debug!(shard = shard.id.0, %refusal, "leased values not moved before eviction"),
         }
     }
 }
 
-/// The values of these slabs that were leased lately, if they are at most half of their slab: a slab that is read as a whole is no better off
-/// elsewhere.
-fn leased_lately(state: &Shard, values: &Recent, victims: &[Victim], now: LogTime) -> Vec<ValuePlace> {
-    let lately = victims.iter().filter(|victim| victim.last_used.after(LATELY) > now);
-    let leased = lately.map(|victim| {
+/// The recently leased values of each victim, if they are at most half of its values. Moving a slab that is read as a
+/// whole gains nothing.
+fn recently_leased(state: &Shard, values: &RecentLeases, victims: &[Victim], now: LogTime) -> Vec<SlotRef> {
+    let recent = victims.iter().filter(|victim| victim.last_used.after(RECENT_LEASE_WINDOW) > now);
+    let leased = recent.map(|victim| {
         let all = state.places_in(victim.grant);
-        let is_leased = |place: &ValuePlace| values.was_leased(place.grant, place.slot, now, LATELY);
-        let leased: Vec<ValuePlace> = all.iter().copied().filter(is_leased).collect();
+        let is_leased = |place: &SlotRef| values.was_leased(place.grant, place.slot, now, RECENT_LEASE_WINDOW);
+        let leased: Vec<SlotRef> = all.iter().copied().filter(is_leased).collect();
         if leased.len() * 2 <= all.len() { leased } else { Vec::new() }
     });
     leased.flatten().collect()
 }
 
-/// The slabs that are to go, least recently used first.
+/// The slabs to evict, least recently used first.
 fn victims(state: &Shard, uses: &LastUse, need: Need<'_>, since: LogTime) -> Vec<Victim> {
     if need.marks.low == 0 {
         return Vec::new();
@@ -258,7 +268,7 @@ fn victims(state: &Shard, uses: &LastUse, need: Need<'_>, since: LogTime) -> Vec
     state.victims(need, |slab| uses.last(slab).max(since))
 }
 
-/// Cut so that no command is large nor takes long to apply.
+/// Splits the victims into commands of bounded size and apply time.
 fn batches(victims: &[Victim]) -> Vec<Vec<GrantId>> {
     let mut batches: Vec<Vec<GrantId>> = Vec::new();
     let mut slots = u32::MAX;
@@ -289,37 +299,38 @@ mod tests {
     }
 
     #[test]
-    fn what_comes_is_waited_for_as_long_as_it_may_take_and_anew_when_an_extent_came() {
+    fn a_reclaim_wait_times_out_and_restarts_when_an_extent_arrives() {
         let (node, other, began) = (NodeId(1), NodeId(2), Instant::now());
-        let comes = |coming: Coming, extents: u32| BTreeMap::from([(node, (coming, extents))]);
-        let (loose, moved) = (comes(Coming::Loose(64), 2), comes(Coming::Compacted(64), 2));
-        let (waited, over) = (BTreeMap::from([(node, 64)]), BTreeMap::new());
+        let arrival = |incoming: IncomingExtent, extents: u32| BTreeMap::from([(node, (incoming, extents))]);
+        let (reclaimable, moved) =
+            (arrival(IncomingExtent::Reclaimable(64), 2), arrival(IncomingExtent::Compacted(64), 2));
+        let (waiting, timed_out) = (BTreeMap::from([(node, 64)]), BTreeMap::new());
         let instant = Duration::from_millis(1);
         let mut waits = ReclaimWaits::default();
-        assert_eq!(waits.look(&loose, began), waited);
-        assert_eq!(waits.look(&loose, began + LOOSE_WITHIN - instant), waited);
-        assert_eq!(waits.look(&moved, began + COMPACTED_WITHIN), over, "nobody moves anything");
-        assert_eq!(waits.look(&loose, began + LOOSE_WITHIN), over, "nobody gives anything");
-        // The next one is waited for, though the first did not come.
-        let more = comes(Coming::Loose(64), 3);
-        let came = began + LOOSE_WITHIN * 2;
-        assert_eq!(waits.look(&more, came), waited);
-        // There was room before the time was over: the next lack is waited for from its own beginning.
-        waits.end(came + instant);
-        let again = came + LOOSE_WITHIN;
-        assert_eq!(waits.look(&more, again), waited);
-        assert_eq!(waits.look(&more, again + LOOSE_WITHIN), over);
-        // What did not come in its time is not waited for by the next one either, for a while.
-        waits.end(again + LOOSE_WITHIN);
-        assert_eq!(waits.look(&more, again + LOOSE_WITHIN + instant), over);
-        waits.end(again + WANTED_FOR);
-        assert_eq!(waits.look(&more, again + WANTED_FOR), waited);
-        let elsewhere = BTreeMap::from([(other, (Coming::Loose(32), 0))]);
-        assert_eq!(waits.look(&elsewhere, again + WANTED_FOR), BTreeMap::from([(other, 32)]));
+        assert_eq!(waits.pending(&reclaimable, began), waiting);
+        assert_eq!(waits.pending(&reclaimable, began + RETURN_TIMEOUT - instant), waiting);
+        assert_eq!(waits.pending(&moved, began + COMPACTION_TIMEOUT), timed_out, "the wait for compaction timed out");
+        assert_eq!(waits.pending(&reclaimable, began + RETURN_TIMEOUT), timed_out, "the wait for a return timed out");
+        // A changed extent count restarts a wait that had timed out.
+        let more = arrival(IncomingExtent::Reclaimable(64), 3);
+        let arrived = began + RETURN_TIMEOUT * 2;
+        assert_eq!(waits.pending(&more, arrived), waiting);
+        // The shortage ends before the timeout, so the next one starts a new wait.
+        waits.end(arrived + instant);
+        let again = arrived + RETURN_TIMEOUT;
+        assert_eq!(waits.pending(&more, again), waiting);
+        assert_eq!(waits.pending(&more, again + RETURN_TIMEOUT), timed_out);
+        // A wait that timed out does not restart for a while.
+        waits.end(again + RETURN_TIMEOUT);
+        assert_eq!(waits.pending(&more, again + RETURN_TIMEOUT + instant), timed_out);
+        waits.end(again + SHORTAGE_TTL);
+        assert_eq!(waits.pending(&more, again + SHORTAGE_TTL), waiting);
+        let elsewhere = BTreeMap::from([(other, (IncomingExtent::Reclaimable(32), 0))]);
+        assert_eq!(waits.pending(&elsewhere, again + SHORTAGE_TTL), BTreeMap::from([(other, 32)]));
     }
 
     #[test]
-    fn victims_are_cut_into_commands_that_are_small_and_quick() {
+    fn victims_are_split_into_bounded_commands() {
         assert!(batches(&[]).is_empty());
         let small: Vec<Victim> = (0..600).map(|number| victim(number, 1)).collect();
         assert_eq!(batches(&small).iter().map(Vec::len).collect::<Vec<_>>(), [256, 256, 88]);
@@ -327,6 +338,6 @@ mod tests {
         assert_eq!(batches(&large).iter().map(Vec::len).collect::<Vec<_>>(), [2, 2, 2, 2, 1]);
         assert_eq!(batches(&[victim(1, u32::MAX), victim(2, 1)]).len(), 2);
         let named: Vec<GrantId> = batches(&small).concat();
-        assert!(named.iter().zip(&small).all(|(named, victim)| *named == victim.grant), "in their order");
+        assert!(named.iter().zip(&small).all(|(named, victim)| *named == victim.grant), "the order is preserved");
     }
 }

@@ -1,13 +1,15 @@
-//! Detects that the cluster has gone on without this node: it was removed, or a restore or a recovery began a newer generation.
+//! Detects that this node is excluded from the cluster: it was removed, or a restore or a recovery began a newer
+//! generation.
 //!
-//! No peer calls such a node, so it polls them. Nodes of an old generation can still form a majority among themselves, so they also refuse calls.
+//! No peer calls such a node, so it polls them. Nodes of an old generation can still form a majority among themselves,
+//! so they also refuse calls.
 
 use crate::{
     config::MetaConfig,
     health::Health,
     hosted::Hosted,
-    member_change::{PATIENCE, may_connect},
-    peers::ask_status,
+    member_change::{PEER_TIMEOUT, may_connect},
+    peers::fetch_status,
     service::Gate,
 };
 use futures::stream::{FuturesUnordered, StreamExt as _};
@@ -30,9 +32,9 @@ pub(crate) async fn detect(
     let own = config.node;
     while directory.read(|directory| may_connect(directory, own)) {
         let peers = peers_to_poll(own, &directory, health.served().is_ok());
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + PEER_TIMEOUT;
         let mut replies: FuturesUnordered<_> =
-            peers.iter().map(|(node, address)| ask_status(&config.trust, *node, address, deadline)).collect();
+            peers.iter().map(|(node, address)| fetch_status(&config.trust, *node, address, deadline)).collect();
         while let Some(reply) = replies.next().await {
             let Some(reply) = reply.ok().filter(|reply| reply.cluster[..] == config.cluster.0) else { continue };
             let generation = directory.read(|directory| directory.cluster().map(|_| directory.generation().0));
@@ -53,7 +55,8 @@ pub(crate) async fn detect(
     health.mark_removed();
 }
 
-/// All peers while this node does not serve or is retired. Otherwise only the directory's leader polls, and only the peers that do not follow it.
+/// All peers while this node does not serve or is retired. Otherwise only the directory's leader polls, and only the
+/// peers that do not follow it.
 fn peers_to_poll(own: NodeId, directory: &Hosted<Directory>, serves: bool) -> BTreeMap<NodeId, String> {
     let polls_all = !serves || directory.read(|directory| directory.is_retired(own));
     if !polls_all && directory.group.leads().is_none() {
@@ -62,7 +65,7 @@ fn peers_to_poll(own: NodeId, directory: &Hosted<Directory>, serves: bool) -> BT
     let mut peers: BTreeMap<NodeId, String> =
         directory.read(|directory| directory.metas().map(|meta| (meta.id, meta.address.clone())).collect());
     peers.extend(directory.group.status().members.into_iter().map(|(node, member)| (NodeId(node.0), member.addr)));
-    let followers = directory.group.answering(PATIENCE);
+    let followers = directory.group.answering(PEER_TIMEOUT);
     peers.retain(|node, _| *node != own && (polls_all || !followers.contains(&RaftNodeId(node.0))));
     peers
 }

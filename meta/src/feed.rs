@@ -1,9 +1,9 @@
-//! The feed: what the directory decided, brought to the shards.
+//! Propagates the directory's changes to the shards.
 //!
-//! A shard's leader pulls from the directory replica of its own node, so it needs no leader of the directory.
+//! A shard's leader reads the local directory replica, so the feed works while the directory has no leader.
 
 use crate::{
-    hosted::{Hosted, OWN_PROPOSAL},
+    hosted::{Hosted, PROPOSAL_TIMEOUT},
     rpc,
 };
 use quarry_meta_state::{
@@ -14,7 +14,7 @@ use quarry_meta_state::{
 use std::sync::Arc;
 use tokio::time::{Instant, sleep};
 
-/// Keeps a shard up to date while this node leads it. Ends with either group.
+/// Keeps a shard up to date while this node leads it. Returns when either group stops.
 pub(crate) async fn follow(directory: Arc<Hosted<Directory>>, shard: Arc<Hosted<Shard>>) {
     let (mut source, mut sink) = (directory.watch(), shard.watch());
     loop {
@@ -27,11 +27,11 @@ pub(crate) async fn follow(directory: Arc<Hosted<Directory>>, shard: Arc<Hosted<
             })
         });
         if let Some(slice) = behind {
-            let deadline = Instant::now() + OWN_PROPOSAL;
+            let deadline = Instant::now() + PROPOSAL_TIMEOUT;
             match shard.propose(ShardCommand::ApplyFeed(slice), deadline).await.map(|done| done.outcome) {
                 Ok(ShardOutcome::Feed(Ok(_))) => continue,
-                Ok(other) => tracing::warn!(group = %shard.id(), outcome = ?other, "the feed was not applied"),
-                Err(refusal) => tracing::debug!(group = %shard.id(), %refusal, "the feed was not applied"),
+                Ok(other) => tracing::warn!(group = %shard.id(), outcome = ?other, "feed not applied"),
+                Err(refusal) => tracing::debug!(group = %shard.id(), %refusal, "feed not applied"),
             }
             sleep(rpc::RETRY).await;
             continue;

@@ -1,7 +1,7 @@
-//! Grants: the leader's plans, the refusals, the signature.
+//! Plans and signs grants, and converts their refusals.
 //!
-//! Grants that share an entry are planned together, so that none takes the place of another; while such an entry is on its way no further grant
-//! is planned. Whoever answers signs.
+//! Grants that share a log entry are planned together so that they do not overlap. No further grant is planned while
+//! that entry is in flight.
 
 use crate::{config::MetaConfig, rpc};
 use quarry_meta_state::{
@@ -16,12 +16,12 @@ use quarry_wire::{
 };
 use std::collections::BTreeMap;
 
-/// A grant that is wanted.
+/// The input for planning one grant.
 #[derive(Clone, Debug)]
 pub(crate) struct GrantPlanRequest {
     /// The proposing node.
     pub(crate) meta: NodeId,
-    pub(crate) asked: GrantRequest,
+    pub(crate) request: GrantRequest,
     pub(crate) bounds: Bounds,
 }
 
@@ -60,28 +60,35 @@ impl From<Refusal> for GrantError {
     }
 }
 
-/// Plans in the order of the wishes. Wishes within the same bounds, as nearly all are, see each other's places; others may meet in one place,
-/// then the second is refused when it is applied and planned again.
-pub(crate) fn plan(state: &Shard, at: LogTime, wishes: &[GrantPlanRequest]) -> Vec<Result<ShardCommand, GrantError>> {
+/// Plans the requests in order. Requests with equal bounds, the common case, share a planner and cannot overlap. Others
+/// can: the state machine then refuses the later one, and its caller plans again.
+pub(crate) fn plan(
+    state: &Shard,
+    at: LogTime,
+    plan_requests: &[GrantPlanRequest],
+) -> Vec<Result<ShardCommand, GrantError>> {
     let mut planners = BTreeMap::new();
-    wishes
+    plan_requests
         .iter()
-        .map(|wish| {
-            let planner = planners.entry(&wish.bounds).or_insert_with(|| state.planner_within(at, &wish.bounds));
-            planner.grant(wish.meta, wish.asked.clone()).map_err(|why| refused(why, &wish.asked, state, at))
+        .map(|plan_request| {
+            let planner =
+                planners.entry(&plan_request.bounds).or_insert_with(|| state.planner_within(at, &plan_request.bounds));
+            planner
+                .grant(plan_request.meta, plan_request.request.clone())
+                .map_err(|why| refused(why, &plan_request.request, state, at))
         })
         .collect()
 }
 
-/// The grant with this node's signature. Whoever answers signs: the grant may have been proposed by an earlier leader.
+/// Signs and encodes a grant. The replying node signs, because an earlier leader may have proposed the grant.
 pub(crate) fn sign(config: &MetaConfig, mut grant: Grant) -> Vec<u8> {
     grant.meta = config.node;
     let (generation, serial) = (grant.id.sequence.generation, config.certificate.statement.serial);
     config.key.sign(config.cluster, generation, serial, grant).encode()
 }
 
-/// Whether the place that was planned is gone, so that a new plan may find another.
-pub(crate) const fn overtaken(refusal: &GrantRefusal) -> bool {
+/// Whether the planned location is no longer available, so that a new plan may succeed.
+pub(crate) const fn is_stale_plan(refusal: &GrantRefusal) -> bool {
     matches!(
         refusal,
         GrantRefusal::Holders { .. }
@@ -93,19 +100,19 @@ pub(crate) const fn overtaken(refusal: &GrantRefusal) -> bool {
     )
 }
 
-/// The resource that is lacking when data nodes have no room, before the details.
+/// Prefix of `NoSpace::resource` for a memory shortage.
 const MEMORY: &str = "memory of data nodes";
 
-/// The resource that is lacking when a namespace may have no more, before the details.
+/// Prefix of `NoSpace::resource` for an exhausted quota.
 const QUOTA: &str = "quota of namespace";
 
-/// The resource that a shard lacks, with what it waits for: memory that other shards give.
-pub(crate) fn given_by_others(shard: ShardId) -> String {
+/// The `NoSpace::resource` of a shard that waits for extents from other shards.
+pub(crate) fn awaiting_other_shards(shard: ShardId) -> String {
     format!("{MEMORY} ({shard} has no place for the slab on as many nodes as are needed; other shards give it some)")
 }
 
 /// Classifies a refusal of the shard. `state` supplies names; `at` is the stamp of the entry that was refused.
-pub(crate) fn refused(refusal: GrantRefusal, wanted: &GrantRequest, state: &Shard, at: LogTime) -> GrantError {
+pub(crate) fn refused(refusal: GrantRefusal, request: &GrantRequest, state: &Shard, at: LogTime) -> GrantError {
     match refusal {
         GrantRefusal::Request(refusal) => request_refused(refusal, at).into(),
         GrantRefusal::UnknownNamespace { namespace, .. } => {
@@ -131,19 +138,19 @@ pub(crate) fn refused(refusal: GrantRefusal, wanted: &GrantRequest, state: &Shar
         GrantRefusal::NoSpace { retry_after, .. } => GrantError::Memory(v1::NoSpace {
             resource: format!("{MEMORY} ({refusal})"),
             retry_after_ms: retry_after.map_or(0, millis),
-            needed_bytes: u64::from(wanted.slot_size.0),
+            needed_bytes: u64::from(request.slot_size.0),
             free_bytes: state.room().values().map(|room| room.free).sum(),
             terminal: retry_after.is_none(),
         }),
         GrantRefusal::NotLentYet { .. } => GrantError::Memory(v1::NoSpace {
             resource: format!("{MEMORY} ({refusal})"),
             retry_after_ms: millis(rpc::RETRY),
-            needed_bytes: u64::from(wanted.slot_size.0),
+            needed_bytes: u64::from(request.slot_size.0),
             free_bytes: state.room().values().map(|room| room.free).sum(),
             terminal: false,
         }),
         GrantRefusal::Quota { limit, used, asked, comes_back } => GrantError::Quota(v1::NoSpace {
-            resource: quota(wanted, state, limit, used, asked, comes_back),
+            resource: quota(request, state, limit, used, asked, comes_back),
             retry_after_ms: if comes_back { millis(rpc::RETRY) } else { 0 },
             needed_bytes: asked,
             free_bytes: limit.saturating_sub(used),
@@ -155,25 +162,24 @@ pub(crate) fn refused(refusal: GrantRefusal, wanted: &GrantRequest, state: &Shar
         | GrantRefusal::RegionDown { .. }
         | GrantRefusal::OutsideExtent { .. }
         | GrantRefusal::NotFree { .. } => {
-            rpc::not_ready(format!("the place chosen for the slab is not to be had any more: {refusal}"), rpc::RETRY)
-                .into()
+            rpc::not_ready(format!("the planned slab location is no longer free: {refusal}"), rpc::RETRY).into()
         }
     }
 }
 
-/// What a namespace lacks, so that whoever set its quota knows to what: it is shared out evenly over the shards.
-fn quota(wanted: &GrantRequest, state: &Shard, limit: u64, used: u64, asked: u64, comes_back: bool) -> String {
-    let known = state.namespace(wanted.namespace);
+/// Describes a quota shortage in enough detail to choose a new quota. A quota is divided evenly among the shards.
+fn quota(request: &GrantRequest, state: &Shard, limit: u64, used: u64, needed: u64, comes_back: bool) -> String {
+    let known = state.namespace(request.namespace);
     let name = known.map_or_else(String::new, |known| known.name.clone());
     let (copies, total) = known.map_or((1, None), |known| (known.policy.copies, known.policy.quota_bytes));
     let whole = total.map_or_else(String::new, |total| format!(", an even share of {total}"));
-    let slot = wanted.slot_size.0;
+    let slot = request.slot_size.0;
     let mut text = format!(
         "{QUOTA} {name} (it allows {limit} bytes in {}{whole}; {used} are in use; a value of this size takes {} in {copies} copies of {slot}",
         state.id(),
         u64::from(slot) * u64::from(copies),
     );
-    if asked > limit {
+    if needed > limit {
         text += "; it can never fit: raise the quota, or put a smaller value";
     } else if comes_back {
         text += "; values that were not read for long make room";
@@ -181,11 +187,11 @@ fn quota(wanted: &GrantRequest, state: &Shard, limit: u64, used: u64, asked: u64
     text + ")"
 }
 
-/// A refused request ID in the words of the protocol; `at` is the stamp of the applied entry that refused it.
+/// Converts the refusal of a request ID to its wire form. `at` is the stamp of the entry that refused it.
 ///
-/// Clients stamp the next ID just above the floor that they are told. The floor up to which outcomes are forgotten would be no use to them: it
-/// moves on with every entry, and after a silence the first entry moves it past every stamp that clients have heard. `at` stays fresh for as
-/// long as outcomes are kept, and no later leader's clock is behind it.
+/// Clients stamp their next ID just above the reported floor, so the floor is derived from `at`. The real retention
+/// floor would be useless: it advances with every entry, and after an idle period it jumps past every stamp that
+/// clients know. `at` stays valid for the whole retention period, and no later leader's clock is behind it.
 pub(crate) fn request_refused(refusal: RequestRefusal, at: LogTime) -> Refusal {
     match refusal {
         RequestRefusal::Stale { found, .. } => {

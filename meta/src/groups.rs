@@ -21,7 +21,7 @@ pub(crate) struct Groups {
     lendings: RwLock<(FeedNumber, Lendings)>,
 }
 
-/// What the directory lent.
+/// Cached views of the directory's extent assignments.
 #[derive(Clone, Default)]
 struct Lendings {
     unlent: Arc<BTreeMap<NodeId, u64>>,
@@ -47,12 +47,12 @@ impl Groups {
             .ok_or_else(|| Refusal::malformed("shard", format_args!("1 to {}", self.shards.len()), id.0))
     }
 
-    /// Fails while there is no cluster, as far as this node knows.
+    /// Fails until the local directory replica shows a bootstrapped cluster.
     pub(crate) fn ensure_bootstrapped(&self) -> Result<(), Refusal> {
         if self.directory.read(|directory| directory.cluster().is_some()) { Ok(()) } else { Err(not_bootstrapped()) }
     }
 
-    /// Whom to believe, as this node's directory replica has it. Made anew when the directory moved.
+    /// The keyring of the local directory replica.
     pub(crate) fn keyring(&self) -> Result<Arc<Keyring>, Refusal> {
         let position = self.directory.read(Directory::feed_position);
         if let Some((at, keyring)) = &*self.keyring.read()
@@ -66,17 +66,16 @@ impl Groups {
         Ok(keyring)
     }
 
-    /// Nodes with an extent that is lent to nobody, and the bytes of the largest such, as this node's directory replica has it.
+    /// The size of the largest unlent extent of each data node that has one.
     pub(crate) fn lendable(&self) -> Arc<BTreeMap<NodeId, u64>> {
         self.lendings().unlent
     }
 
-    /// What is lent to whom, as this node's directory replica has it.
+    /// The extents lent to each shard.
     pub(crate) fn lent_to(&self) -> Arc<LentTo> {
         self.lendings().lent
     }
 
-    /// Made anew when the directory moved.
     fn lendings(&self) -> Lendings {
         let position = self.directory.read(Directory::feed_position);
         {

@@ -1,7 +1,7 @@
-//! Health, as load balancers and supervisors ask for it: the node as a whole, and each of its groups.
+//! Reports the health of the node and of each group to load balancers and supervisors.
 //!
-//! A group is served while its leader is known and *still leads*: by what a majority answers if it is this node, by its own word if it is
-//! another. To remember a leader is not enough: a node that was cut off remembers one for ever.
+//! A group is healthy while its leader is known and confirmed: by a quorum if this node leads, otherwise by the
+//! leader's own reply. The last known leader is not enough, because a partitioned node remembers it forever.
 
 use crate::{config::MetaConfig, groups::Groups, hosted::Hosted, machine::Replicated, marks, rpc};
 use futures::future::join_all;
@@ -27,11 +27,11 @@ use tonic::{
 };
 use tonic_health::{ServingStatus, server::HealthReporter};
 
-/// Between two looks.
+/// Interval between health checks.
 const PERIOD: Duration = Duration::from_secs(1);
-/// A leader that takes longer to answer is not there.
-const PATIENCE: Duration = Duration::from_secs(1);
-/// What a node says of itself that was removed.
+/// A leader that takes longer to reply counts as unavailable.
+const PEER_TIMEOUT: Duration = Duration::from_secs(1);
+/// The reason that a removed node reports.
 const REMOVED: &str = "this node was removed from the cluster: stop it, its number is never used again";
 
 type Link = ControlClient<InterceptedService<Channel, Announce>>;
@@ -47,7 +47,7 @@ pub(crate) struct Health {
 impl Health {
     pub(crate) fn new() -> Self {
         Self {
-            served: Mutex::new(Err("the groups were not looked at yet".to_owned())),
+            served: Mutex::new(Err("the first health check has not finished".to_owned())),
             removed: AtomicBool::new(false),
             excluded: std::sync::OnceLock::new(),
         }
@@ -75,7 +75,7 @@ impl Health {
     }
 }
 
-/// Looks and tells until it is dropped.
+/// Checks and publishes health until dropped.
 pub(crate) async fn report(
     config: Arc<MetaConfig>,
     host: Host,
@@ -91,19 +91,19 @@ pub(crate) async fn report(
             tracing::warn!(reason, "data folder has no mark, the node waits");
         }
         logged = waiting;
-        let served = look(&config, &groups, &mut links).await;
+        let served = check_groups(&config, &groups, &mut links).await;
         for (group, serves) in (0..).zip(&served) {
             reporter.set_service_status(group_name(group), status(*serves)).await;
         }
-        let well = served.iter().all(|serves| *serves) && health.excluded.get().is_none();
-        reporter.set_service_status("", status(well)).await;
+        let healthy = served.iter().all(|serves| *serves) && health.excluded.get().is_none();
+        reporter.set_service_status("", status(healthy)).await;
         let missing = (0..).zip(&served).find(|(_, serves)| !**serves);
         *health.served.lock() = missing.map_or(Ok(()), |(group, _): (u32, _)| Err(not_served(&config, &host, group)));
         sleep(PERIOD).await;
     }
 }
 
-/// Says of everything that it is not served any more.
+/// Reports the node and all its groups as not serving.
 pub(crate) async fn close(config: &MetaConfig, health: &Health, reporter: &HealthReporter) {
     *health.served.lock() = Err("the node drains".to_owned());
     reporter.set_service_status("", ServingStatus::NotServing).await;
@@ -112,7 +112,7 @@ pub(crate) async fn close(config: &MetaConfig, health: &Health, reporter: &Healt
     }
 }
 
-/// The name under which the health of a group is told.
+/// The gRPC health service name of a group.
 fn group_name(group: u32) -> String {
     format!("quarry.group.{group}")
 }
@@ -126,25 +126,25 @@ fn not_served(config: &MetaConfig, host: &Host, group: u32) -> String {
         .unwrap_or_else(|| format!("group {group} has no known leader"))
 }
 
-/// Who this node takes for the leader of a group.
+/// The leader of a group as seen by this node.
 enum Leader {
-    Nobody,
+    Unknown,
     /// This node; whether a majority confirms it.
     This(bool),
     Other(u64, String),
 }
 
-/// Which groups are served, in the order of their numbers.
-async fn look(config: &MetaConfig, groups: &Groups, links: &mut BTreeMap<String, Link>) -> Vec<bool> {
+/// Whether each group is healthy, in group order.
+async fn check_groups(config: &MetaConfig, groups: &Groups, links: &mut BTreeMap<String, Link>) -> Vec<bool> {
     let silence_max = 2 * config.timing.election_max;
     let shards = join_all(groups.shards.iter().map(|shard| leader(&shard.hosted, silence_max)));
-    let (first, mut rest) = tokio::join!(leader(&groups.directory, silence_max), shards);
-    rest.insert(0, first);
-    let addresses: BTreeSet<&String> = rest
+    let (first, mut leaders) = tokio::join!(leader(&groups.directory, silence_max), shards);
+    leaders.insert(0, first);
+    let addresses: BTreeSet<&String> = leaders
         .iter()
         .filter_map(|leader| match leader {
             Leader::Other(_, address) => Some(address),
-            Leader::Nobody | Leader::This(_) => None,
+            Leader::Unknown | Leader::This(_) => None,
         })
         .collect();
     links.retain(|address, _| addresses.contains(address));
@@ -153,48 +153,48 @@ async fn look(config: &MetaConfig, groups: &Groups, links: &mut BTreeMap<String,
             && let Ok(endpoint) = Endpoint::from_shared(format!("http://{address}"))
         {
             let connector = config.trust.connector(Expect::META);
-            let channel = endpoint.connect_timeout(PATIENCE).connect_with_connector_lazy(connector);
+            let channel = endpoint.connect_timeout(PEER_TIMEOUT).connect_with_connector_lazy(connector);
             links.insert((*address).clone(), ControlClient::with_interceptor(channel, Announce));
         }
     }
-    // Nothing newer than what this node has seen is asked for: the answer is small.
+    // Sending the local feed position keeps the reply small.
     let seen = groups.directory.read(|directory| directory.feed_position());
-    let asking = links.iter().map(|(address, link)| {
+    let calls = links.iter().map(|(address, link)| {
         let (address, mut link) = (address.clone(), link.clone());
         let request = v1::DescribeRequest { seen: Some(seen.into()) };
         async move {
-            let reply = timeout(PATIENCE, link.describe(request)).await.ok()?.ok()?;
+            let reply = timeout(PEER_TIMEOUT, link.describe(request)).await.ok()?.ok()?;
             Some((address, reply.into_inner().groups))
         }
     });
-    let said: BTreeMap<String, Vec<v1::GroupInfo>> = join_all(asking).await.into_iter().flatten().collect();
+    let replies: BTreeMap<String, Vec<v1::GroupInfo>> = join_all(calls).await.into_iter().flatten().collect();
     let serves = |(group, leader): (u32, &Leader)| match leader {
-        Leader::Nobody => false,
+        Leader::Unknown => false,
         Leader::This(confirmed) => *confirmed,
         Leader::Other(node, address) => {
-            let own_word = said.get(address).and_then(|groups| groups.iter().find(|it| it.group == group));
-            own_word.is_some_and(|it| it.leader == *node)
+            let reported = replies.get(address).and_then(|groups| groups.iter().find(|it| it.group == group));
+            reported.is_some_and(|it| it.leader == *node)
         }
     };
-    (0..).zip(&rest).map(serves).collect()
+    (0..).zip(&leaders).map(serves).collect()
 }
 
 async fn leader<S: Replicated>(hosted: &Hosted<S>, silence_max: Duration) -> Leader {
     let status = hosted.group.status();
     match status.leader {
-        _ if status.fault.is_some() => Leader::Nobody,
-        None => Leader::Nobody,
-        // What answers its heartbeats says so.
+        _ if status.fault.is_some() => Leader::Unknown,
+        None => Leader::Unknown,
+        // Recent heartbeat replies confirm the leadership without a read-index round.
         Some((node, _)) if node == status.node && hosted.group.is_followed(PERIOD) => Leader::This(true),
         Some((node, _)) if node == status.node => {
-            let confirmed = hosted.group.read_index(Instant::now() + PATIENCE).await;
+            let confirmed = hosted.group.read_index(Instant::now() + PEER_TIMEOUT).await;
             if let Err(error) = &confirmed {
-                tracing::debug!(refusal = %rpc::read_refused(hosted.id(), error.clone()), "not served");
+                tracing::debug!(refusal = %rpc::read_refused(hosted.id(), error.clone()), "leadership not confirmed");
             }
             Leader::This(confirmed.is_ok())
         }
         Some((node, address)) if hosted.group.has_leader_contact(silence_max) => Leader::Other(node.0, address),
         // A node that was removed while it was down remembers a leader that sends it nothing.
-        Some(_) => Leader::Nobody,
+        Some(_) => Leader::Unknown,
     }
 }

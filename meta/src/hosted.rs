@@ -1,4 +1,4 @@
-//! One group as this node hosts it: its machine to read, its log to propose to, its running clock.
+//! The local replica of one Raft group, with its proposer and its leader clock.
 
 use crate::{
     machine::{Replicated, StateMachine},
@@ -15,12 +15,12 @@ use tokio::{
     time::{Instant, sleep, timeout_at},
 };
 
-/// How long the node's own proposals (stamps, feed, lendings) may take.
-pub(crate) const OWN_PROPOSAL: Duration = Duration::from_secs(10);
-/// Stamps follow each other no faster.
+/// Timeout of proposals from background tasks, such as ticks, feed updates and lendings.
+pub(crate) const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Minimum interval between two ticks.
 const STAMP_PAUSE: Duration = Duration::from_millis(10);
 
-/// A hosted group.
+/// A Raft group hosted on this node.
 pub(crate) struct Hosted<S: Replicated> {
     pub(crate) group: Group<StateMachine<S>>,
     proposer: Proposer<S>,
@@ -28,7 +28,7 @@ pub(crate) struct Hosted<S: Replicated> {
 }
 
 impl<S: Replicated> Hosted<S> {
-    /// The group and the work of its proposer.
+    /// Returns the group and its proposer task, which the caller must spawn.
     pub(crate) fn new(group: Group<StateMachine<S>>) -> (Self, impl Future<Output = ()> + Send) {
         let keeper = Arc::new(Timekeeper::default());
         let (proposer, work) = Proposer::new(group.clone(), Arc::clone(&keeper));
@@ -39,12 +39,12 @@ impl<S: Replicated> Hosted<S> {
         self.group.id()
     }
 
-    /// Reads the state that is applied here, whoever leads.
+    /// Reads the locally applied state, which may be stale.
     pub(crate) fn read<R>(&self, read: impl FnOnce(&S) -> R) -> R {
         self.group.with(|machine, _| read(machine.state()))
     }
 
-    /// The same, at one index, with the leader's running clock, once a majority confirmed that this node leads.
+    /// Reads the state and the leader's clock at one index, after a quorum has confirmed this node's leadership.
     pub(crate) async fn read_linearized<R>(
         &self,
         deadline: Instant,
@@ -55,24 +55,24 @@ impl<S: Replicated> Hosted<S> {
         Ok(self.group.with(|machine, _| read(machine.state(), self.stamp(term, machine.state()))))
     }
 
-    /// A copy of the state that is applied here, to walk over all of it: entries wait for the copy alone, which costs little.
+    /// A cheap copy of the applied state, for long scans that must not block applies.
     pub(crate) fn frozen(&self) -> S {
         self.read(S::clone)
     }
 
-    /// The term that this node leads in and whose machine holds all that earlier leaders committed.
+    /// The current term, if this node leads and has applied all entries that earlier leaders committed.
     pub(crate) fn leads(&self) -> Result<Term, Refusal> {
         match self.group.leads() {
             Some((term, Some(_))) => Ok(term),
             Some((_, None)) => {
-                Err(rpc::not_ready(format!("the leader of group {} has just begun", self.id()), rpc::RETRY))
+                Err(rpc::not_ready(format!("the new leader of group {} is still catching up", self.id()), rpc::RETRY))
             }
             None => Err(rpc::not_leader(self.id(), self.group.status().leader)),
         }
     }
 
-    /// The leader's clock now.
-    pub(crate) fn running(&self) -> Result<LogTime, Refusal> {
+    /// The current log time on the leader's clock.
+    pub(crate) fn log_now(&self) -> Result<LogTime, Refusal> {
         let term = self.leads()?;
         Ok(self.group.with(|machine, _| self.stamp(term, machine.state())))
     }
@@ -81,7 +81,7 @@ impl<S: Replicated> Hosted<S> {
         self.keeper.stamp(term, Instant::now(), || state.log_time())
     }
 
-    /// Proposes one command and waits until it was applied.
+    /// Proposes one command and waits until it is applied.
     pub(crate) async fn propose(
         &self,
         command: S::Command,
@@ -90,21 +90,21 @@ impl<S: Replicated> Hosted<S> {
         self.proposer.propose(command, deadline).await
     }
 
-    /// Plans a command when its turn comes, proposes it and waits until it was applied.
+    /// Plans a command when its entry is built, proposes it and waits until it is applied.
     pub(crate) async fn plan(
         &self,
-        wish: S::PlanRequest,
+        plan_request: S::PlanRequest,
         deadline: Instant,
     ) -> Result<AppliedCommand<S::Outcome>, S::Error> {
-        self.proposer.plan(wish, deadline).await
+        self.proposer.plan(plan_request, deadline).await
     }
 
-    /// What this node knows of the group, as it changes; every applied entry is a change.
+    /// Subscribes to the group's status, which changes with every applied entry.
     pub(crate) fn watch(&self) -> watch::Receiver<GroupStatus> {
         self.group.watch()
     }
 
-    /// Waits until the state applied here satisfies `holds`; false if it does not by the deadline.
+    /// Waits until the applied state satisfies `holds`. Returns false on timeout.
     pub(crate) async fn wait_for(&self, deadline: Instant, holds: impl Fn(&S) -> bool) -> bool {
         let mut watch = self.watch();
         loop {
@@ -118,9 +118,9 @@ impl<S: Replicated> Hosted<S> {
         }
     }
 
-    /// Stamps the log while this node leads and a deadline is pending: at the deadline, and before it often enough. Silent otherwise. Ends
-    /// with the group.
-    pub(crate) async fn keep_time(self: Arc<Self>) {
+    /// Proposes ticks, as scheduled by [`stamp_due`], while this node leads and the state has a pending deadline.
+    /// Returns when the group stops.
+    pub(crate) async fn run_ticker(self: Arc<Self>) {
         let mut watch = self.watch();
         loop {
             watch.mark_unchanged();
@@ -131,8 +131,8 @@ impl<S: Replicated> Hosted<S> {
                 })
             });
             if due == Some(Duration::ZERO) {
-                if let Err(refusal) = self.propose(S::tick(), Instant::now() + OWN_PROPOSAL).await {
-                    tracing::debug!(group = %self.id(), %refusal, "a stamp was not taken");
+                if let Err(refusal) = self.propose(S::tick(), Instant::now() + PROPOSAL_TIMEOUT).await {
+                    tracing::debug!(group = %self.id(), %refusal, "tick not applied");
                 }
                 sleep(STAMP_PAUSE).await;
                 continue;
@@ -144,14 +144,14 @@ impl<S: Replicated> Hosted<S> {
         }
     }
 
-    /// Puts the running clock in the log before this node gives up its office, if anything waits for time to pass: the next leader goes on
-    /// from there.
-    pub(crate) async fn stamp_before_leaving(&self, deadline: Instant) {
+    /// Logs the current time before a leadership transfer if a deadline is pending, because the next leader's clock
+    /// resumes from the last stamp.
+    pub(crate) async fn stamp_before_transfer(&self, deadline: Instant) {
         if self.leads().is_ok()
             && self.read(|state| state.next_deadline().is_some())
             && let Err(refusal) = self.propose(S::tick(), deadline).await
         {
-            tracing::debug!(group = %self.id(), %refusal, "no last stamp");
+            tracing::debug!(group = %self.id(), %refusal, "tick before leadership transfer not applied");
         }
     }
 }

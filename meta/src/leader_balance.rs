@@ -1,9 +1,12 @@
-//! Leaders: which leadership this node should give to whom, so that no node leads much more than another.
+//! Plans the leadership transfers that spread leaders evenly over the meta nodes.
 //!
-//! Decides only; `leadership.rs` looks, waits and hands over. There is no coordinator: every node sees who leads what, and only the one that
-//! leads most gives something away, so that nodes which see the same move one leadership at a time.
-//! Keeps: a move never makes the difference greater or turns it round (*nothing oscillates*); nothing goes to a node that drains, is silent
-//! or lags; nothing moves while a group has no leader.
+//! `leadership.rs` executes the plans. There is no coordinator: only the node that leads the most groups transfers one,
+//! so nodes with the same view make one transfer at a time.
+//!
+//! Invariants:
+//! - A transfer never increases or reverses an imbalance, so leaderships do not oscillate.
+//! - The target is never draining, unresponsive or lagging.
+//! - No transfer starts while any group has no leader.
 
 use quarry_raft::{GroupId, RaftNodeId, Term};
 use std::{
@@ -13,14 +16,14 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// What one node knows of who leads.
+/// One node's view of all leaderships.
 #[derive(Debug, Clone)]
 pub(crate) struct View {
-    /// The node that looks.
+    /// The local node.
     pub(crate) me: RaftNodeId,
-    /// The groups that were formed, in the order of their numbers.
+    /// The initialized groups, in group order.
     pub(crate) groups: Vec<GroupLeader>,
-    /// Other nodes that want no leadership.
+    /// Peers that accept no leadership.
     pub(crate) draining: BTreeSet<RaftNodeId>,
 }
 
@@ -30,72 +33,72 @@ pub(crate) struct GroupLeader {
     pub(crate) group: GroupId,
     pub(crate) leader: Option<RaftNodeId>,
     pub(crate) voters: BTreeSet<RaftNodeId>,
-    /// Who could take it from this node now: empty unless this node leads.
+    /// Voters that can take over now. Empty unless this node leads.
     pub(crate) transfer_targets: BTreeSet<RaftNodeId>,
 }
 
 impl View {
-    /// The same, if every voter could take what this node leads.
-    pub(crate) fn if_all_could(mut self) -> Self {
-        for seat in self.groups.iter_mut().filter(|seat| seat.leader == Some(self.me)) {
-            seat.transfer_targets = seat.voters.iter().copied().filter(|node| *node != self.me).collect();
+    /// This view with every other voter as a transfer target of the groups that this node leads.
+    pub(crate) fn with_all_voters_eligible(mut self) -> Self {
+        for entry in self.groups.iter_mut().filter(|entry| entry.leader == Some(self.me)) {
+            entry.transfer_targets = entry.voters.iter().copied().filter(|node| *node != self.me).collect();
         }
         self
     }
 }
 
-/// A leadership to be handed over.
+/// A planned leadership transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct LeaderTransfer {
     pub(crate) group: GroupId,
     pub(crate) to: RaftNodeId,
 }
 
-/// The leadership that this node should give away next, if any.
-pub(crate) fn next_move(view: &View) -> Option<LeaderTransfer> {
+/// The next transfer that this node should make, if any.
+pub(crate) fn next_transfer(view: &View) -> Option<LeaderTransfer> {
     let loads = loads(view)?;
-    let (giver, most) = loads.iter().max_by_key(|(node, load)| (**load, Reverse(**node)))?;
-    if *giver != view.me {
+    let (busiest, most) = loads.iter().max_by_key(|(node, load)| (**load, Reverse(**node)))?;
+    if *busiest != view.me {
         return None;
     }
-    let less_laden = |(node, load): &(&RaftNodeId, &usize)| **load + 1 < *most && !view.draining.contains(*node);
-    let mut takers: Vec<_> = loads.iter().filter(less_laden).collect();
-    takers.sort_by_key(|(node, load)| (**load, **node));
-    // The directory, which all need, moves last.
-    takers.into_iter().find_map(|(to, _)| {
-        let seat = view.groups.iter().rev().find(|seat| seat.transfer_targets.contains(to))?;
-        Some(LeaderTransfer { group: seat.group, to: *to })
+    let is_underloaded = |(node, load): &(&RaftNodeId, &usize)| **load + 1 < *most && !view.draining.contains(*node);
+    let mut candidates: Vec<_> = loads.iter().filter(is_underloaded).collect();
+    candidates.sort_by_key(|(node, load)| (**load, **node));
+    // The directory moves last, because every client depends on it.
+    candidates.into_iter().find_map(|(to, _)| {
+        let entry = view.groups.iter().rev().find(|entry| entry.transfer_targets.contains(to))?;
+        Some(LeaderTransfer { group: entry.group, to: *to })
     })
 }
 
-/// How many groups each voter leads; nothing while that is not settled.
+/// The number of groups that each voter leads; `None` while any group has no leader.
 fn loads(view: &View) -> Option<BTreeMap<RaftNodeId, usize>> {
-    let mut loads: BTreeMap<_, _> = view.groups.iter().flat_map(|seat| &seat.voters).map(|node| (*node, 0)).collect();
-    for seat in &view.groups {
-        *loads.entry(seat.leader?).or_default() += 1;
+    let mut loads: BTreeMap<_, _> = view.groups.iter().flat_map(|entry| &entry.voters).map(|node| (*node, 0)).collect();
+    for entry in &view.groups {
+        *loads.entry(entry.leader?).or_default() += 1;
     }
     Some(loads)
 }
 
-/// For how long leaderships and heirs have been what they are: what just changed may change again, so it is left alone for a while.
+/// Tracks how long leaderships and transfer targets have been stable, so that balancing ignores recent changes.
 #[derive(Debug, Default)]
-pub(crate) struct Settling {
+pub(crate) struct Stability {
     led: BTreeMap<GroupId, (Term, Instant)>,
     transfer_targets: BTreeMap<(GroupId, RaftNodeId), Instant>,
 }
 
-impl Settling {
-    /// Takes in what is so `now`: the term that this node leads in, if it leads, and who could follow. Those are left over that have been fit
-    /// for at least `quiet`, in a term that is at least as old.
+impl Stability {
+    /// Records the term in which this node leads, if any, and the eligible targets. Returns the targets that have been
+    /// eligible for at least `stable_for`, provided that the term is at least as old.
     pub(crate) fn observe(
         &mut self,
         now: Instant,
         group: GroupId,
         leads: Option<Term>,
-        fit: &BTreeSet<RaftNodeId>,
-        quiet: Duration,
+        eligible: &BTreeSet<RaftNodeId>,
+        stable_for: Duration,
     ) -> BTreeSet<RaftNodeId> {
-        self.transfer_targets.retain(|(of, node), _| *of != group || fit.contains(node));
+        self.transfer_targets.retain(|(of, node), _| *of != group || eligible.contains(node));
         let Some(term) = leads else {
             self.led.remove(&group);
             return BTreeSet::new();
@@ -104,21 +107,23 @@ impl Settling {
         if *known != term {
             (*known, *since) = (term, now);
         }
-        let long = |since: Instant| now.saturating_duration_since(since) >= quiet;
-        let old = long(*since);
-        let settled = |node: &&RaftNodeId| long(*self.transfer_targets.entry((group, **node)).or_insert(now)) && old;
-        fit.iter().filter(settled).copied().collect()
+        let is_stable = |since: Instant| now.saturating_duration_since(since) >= stable_for;
+        let term_is_stable = is_stable(*since);
+        let settled = |node: &&RaftNodeId| {
+            is_stable(*self.transfer_targets.entry((group, **node)).or_insert(now)) && term_is_stable
+        };
+        eligible.iter().filter(settled).copied().collect()
     }
 }
 
-/// Why a leadership was handed over.
+/// Why a leadership was transferred.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Reason {
     /// This node led more than its share.
     Balance,
-    /// This node drains, or stops.
+    /// This node is draining or shutting down.
     Drain,
-    /// An administrator named the group and the node.
+    /// An operator requested the transfer.
     Operator,
 }
 
@@ -140,15 +145,15 @@ mod tests {
 
     const NODES: [RaftNodeId; 3] = [RaftNodeId(1), RaftNodeId(2), RaftNodeId(3)];
 
-    /// As `me` sees it when these lead the groups from 0 on and all others could follow.
+    /// The view of `me` when `leaders[i]` leads group `i` and every follower is eligible.
     fn view(me: RaftNodeId, leaders: &[RaftNodeId], draining: &[RaftNodeId]) -> View {
-        let seat = |(group, leader): (u32, &RaftNodeId)| GroupLeader {
+        let entry = |(group, leader): (u32, &RaftNodeId)| GroupLeader {
             group: GroupId(group),
             leader: Some(*leader),
             voters: NODES.into(),
             transfer_targets: NODES.into_iter().filter(|node| *leader == me && *node != me).collect(),
         };
-        View { me, groups: (0..).zip(leaders).map(seat).collect(), draining: draining.iter().copied().collect() }
+        View { me, groups: (0..).zip(leaders).map(entry).collect(), draining: draining.iter().copied().collect() }
     }
 
     fn skew(leaders: &[RaftNodeId], among: &[RaftNodeId]) -> usize {
@@ -158,19 +163,19 @@ mod tests {
     }
 
     #[test]
-    fn from_every_start_one_node_at_a_time_moves_until_nobody_leads_two_more_than_another_and_then_nothing_moves() {
+    fn balancing_converges_one_transfer_at_a_time() {
         for drained in [&[][..], &NODES[1..2]] {
             let among: Vec<_> = NODES.into_iter().filter(|node| !drained.contains(node)).collect();
             for start in 0..3_usize.pow(6) {
                 let mut leaders: Vec<_> = (0..6).map(|at| NODES[start / 3_usize.pow(at) % 3]).collect();
-                // A node that drains gives away by itself.
+                // A draining node transfers its leaderships without the balancer.
                 if leaders.iter().any(|leader| drained.contains(leader)) {
                     continue;
                 }
                 let mut moves = 0;
                 loop {
                     let planned: Vec<LeaderTransfer> =
-                        NODES.iter().filter_map(|me| next_move(&view(*me, &leaders, drained))).collect();
+                        NODES.iter().filter_map(|me| next_transfer(&view(*me, &leaders, drained))).collect();
                     assert!(planned.len() <= 1, "{leaders:?}: {planned:?} at once");
                     let Some(LeaderTransfer { group, to }) = planned.first().copied() else { break };
                     assert!(!drained.contains(&to), "{leaders:?}: to a node that drains");
@@ -184,41 +189,41 @@ mod tests {
     }
 
     #[test]
-    fn nothing_moves_while_a_group_has_no_leader_or_to_those_who_could_not_follow() {
+    fn a_transfer_needs_an_eligible_target_and_a_leader_in_every_group() {
         let all_here = [NODES[0]; 4];
-        let mut looked = view(NODES[0], &all_here, &[]);
-        assert_eq!(next_move(&looked), Some(LeaderTransfer { group: GroupId(3), to: NODES[1] }));
-        looked.groups[3].transfer_targets.clear();
+        let mut snapshot = view(NODES[0], &all_here, &[]);
+        assert_eq!(next_transfer(&snapshot), Some(LeaderTransfer { group: GroupId(3), to: NODES[1] }));
+        snapshot.groups[3].transfer_targets.clear();
         assert_eq!(
-            next_move(&looked),
+            next_transfer(&snapshot),
             Some(LeaderTransfer { group: GroupId(2), to: NODES[1] }),
             "another group can move"
         );
-        for seat in &mut looked.groups {
-            seat.transfer_targets.remove(&NODES[1]);
+        for entry in &mut snapshot.groups {
+            entry.transfer_targets.remove(&NODES[1]);
         }
         assert_eq!(
-            next_move(&looked),
+            next_transfer(&snapshot),
             Some(LeaderTransfer { group: GroupId(2), to: NODES[2] }),
             "another node can take it"
         );
-        looked.groups[0].leader = None;
-        assert_eq!(next_move(&looked), None, "an election is under way");
+        snapshot.groups[0].leader = None;
+        assert_eq!(next_transfer(&snapshot), None, "an election is under way");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_just_came_is_given_nothing_and_who_just_leads_gives_nothing_away() {
+    async fn new_leaders_and_new_targets_wait_until_stable() {
         const SECOND: Duration = Duration::from_secs(1);
-        let (mut settling, now, quiet) = (Settling::default(), Instant::now(), 2 * SECOND);
+        let (mut stability, now, stable_for) = (Stability::default(), Instant::now(), 2 * SECOND);
         let both = BTreeSet::from([NODES[1], NODES[2]]);
         let one = BTreeSet::from([NODES[1]]);
-        let mut at = |seconds: u32, term: Option<u64>, fit: &BTreeSet<RaftNodeId>| {
-            settling.observe(now + seconds * SECOND, GroupId(1), term.map(Term), fit, quiet)
+        let mut at = |seconds: u32, term: Option<u64>, eligible: &BTreeSet<RaftNodeId>| {
+            stability.observe(now + seconds * SECOND, GroupId(1), term.map(Term), eligible, stable_for)
         };
         assert_eq!(at(0, Some(5), &both), BTreeSet::new());
         assert_eq!(at(2, Some(5), &both), both);
         assert_eq!(at(3, Some(5), &one), one);
-        assert_eq!(at(4, Some(5), &both), one, "it was away a moment ago");
+        assert_eq!(at(4, Some(5), &both), one, "the node has only just become eligible again");
         assert_eq!(at(6, Some(5), &both), both);
         assert_eq!(at(7, Some(7), &both), BTreeSet::new(), "another election meanwhile");
         assert_eq!(at(8, None, &both), BTreeSet::new());

@@ -1,11 +1,11 @@
-//! Leases and the horizon that they must not pass.
+//! Read leases and the lease horizon that bounds them.
 //!
-//! The horizon is replicated a few seconds ahead of log time, so a lease costs no log entry; it is raised when less than half of that is left
-//! and somebody asks. Keeps *Leases hold*: a lease ends at the horizon or before it, by the running clock of a leader that was confirmed after
-//! the call arrived.
+//! The replicated horizon runs a few seconds ahead of log time, so a lease needs no log entry. A lease request raises
+//! the horizon when less than half of that margin remains. Keeps *Leases hold*: a lease ends no later than the horizon,
+//! on the clock of a leader that was confirmed after the call arrived.
 
 use crate::{
-    hosted::{Hosted, OWN_PROPOSAL},
+    hosted::{Hosted, PROPOSAL_TIMEOUT},
     rpc,
 };
 use quarry_meta_state::{Shard, shard::ShardCommand};
@@ -25,36 +25,36 @@ use tokio::{
 pub(crate) struct Horizon(Arc<Mutex<()>>);
 
 impl Horizon {
-    /// Makes sure that a lease of `wanted` can be given, as far as this leader knows; longer leases than [`LEASE_MAX`] are never given.
-    pub(crate) async fn reach(
+    /// Raises the horizon if necessary to cover a lease of `requested`, capped at [`LEASE_MAX`].
+    pub(crate) async fn ensure_covers(
         &self,
         shard: &Arc<Hosted<Shard>>,
-        wanted: Duration,
+        requested: Duration,
         deadline: Instant,
     ) -> Result<(), Refusal> {
-        let wanted = wanted.min(LEASE_MAX);
-        let left = |shard: &Hosted<Shard>| Ok(shard.read(Shard::horizon).since(shard.running()?));
-        let found = left(shard)?;
-        if found >= HORIZON_AHEAD / 2 {
+        let requested = requested.min(LEASE_MAX);
+        let current_margin = |shard: &Hosted<Shard>| Ok(shard.read(Shard::horizon).since(shard.log_now()?));
+        let margin = current_margin(shard)?;
+        if margin >= HORIZON_AHEAD / 2 {
             return Ok(());
         }
-        if found >= wanted {
-            // Enough for this caller; raised in the background for the next ones.
-            if let Ok(turn) = Arc::clone(&self.0).try_lock_owned() {
+        if margin >= requested {
+            // This lease is covered. Raise the horizon in the background for later ones.
+            if let Ok(guard) = Arc::clone(&self.0).try_lock_owned() {
                 let shard = Arc::clone(shard);
                 tokio::spawn(async move {
-                    if let Err(refusal) = raise(&shard, Instant::now() + OWN_PROPOSAL).await {
-                        tracing::debug!(group = %shard.id(), %refusal, "the horizon was not raised");
+                    if let Err(refusal) = raise(&shard, Instant::now() + PROPOSAL_TIMEOUT).await {
+                        tracing::debug!(group = %shard.id(), %refusal, "lease horizon not raised");
                     }
-                    drop(turn);
+                    drop(guard);
                 });
             }
             return Ok(());
         }
-        let Ok(_turn) = timeout_at(deadline, self.0.lock()).await else {
+        let Ok(_guard) = timeout_at(deadline, self.0.lock()).await else {
             return Err(rpc::not_ready("the lease horizon was not raised in time", rpc::RETRY));
         };
-        if left(shard)? < wanted {
+        if current_margin(shard)? < requested {
             raise(shard, deadline).await?;
         }
         Ok(())
@@ -62,13 +62,13 @@ impl Horizon {
 }
 
 async fn raise(shard: &Hosted<Shard>, deadline: Instant) -> Result<(), Refusal> {
-    let horizon = Some(shard.running()?.after(HORIZON_AHEAD));
+    let horizon = Some(shard.log_now()?.after(HORIZON_AHEAD));
     shard.propose(ShardCommand::Tick { horizon }, deadline).await.map(drop)
 }
 
-/// The lease for a caller who asked for `asked`, when the leader's clock says `running`.
-pub(crate) fn lease(asked: Duration, horizon: LogTime, running: LogTime) -> Duration {
-    asked.min(LEASE_MAX).min(horizon.since(running))
+/// The duration of a lease that starts at log time `now`.
+pub(crate) fn lease(requested: Duration, horizon: LogTime, now: LogTime) -> Duration {
+    requested.min(LEASE_MAX).min(horizon.since(now))
 }
 
 #[cfg(test)]

@@ -1,21 +1,22 @@
 //! The meta node: serves the directory and the shards.
 //!
-//! Hosts group 0 (the directory) and one group per shard on one consensus host; turns calls into commands and reads, outcomes into messages.
-//! What a command means is decided in `quarry-meta-state`, when it is committed in `quarry-raft`; the bytes of values never come here.
+//! Hosts Raft group 0 (the directory) and one group per shard, and translates gRPC calls into commands and reads.
+//! `quarry-meta-state` implements the commands and `quarry-raft` replicates them. Value payloads never pass through a
+//! meta node.
 //!
-//! | file | decides | keeps |
+//! | module | responsibility | invariant |
 //! | --- | --- | --- |
-//! | `timekeeper` | the next stamp, and when one is due | *Log time only creeps* |
-//! | `proposer` | what stands in which entry | *Linearizable* (which errors are definite) |
-//! | `grants` | plans of grants | – (apply validates) |
-//! | `leader_balance` | which leadership moves to even out | – |
-//! | `leadership` | who takes over from a node that leads too much, drains or stops | *Log time only creeps* (the last stamp goes first) |
-//! | `leases` | when the horizon is raised; how long a lease is | *Leases hold* |
-//! | `feed` | when shards are told, when extents are lent | *Nothing leaks* |
-//! | `member_change` | the next step of a change of the meta nodes | *Epochs only grow* |
-//! | `liveness` | who is silent, who is dead | – |
-//! | `service/publish` | whom to believe | *Nothing unsigned* |
-//! | `service/resolve` | what a descriptor is sent with | *No half-truth* |
+//! | `timekeeper` | log time and the tick schedule | *Log time is monotonic* |
+//! | `proposer` | batching commands into entries | *Linearizable* (which errors are definite) |
+//! | `grants` | planning grants | – (the state machine validates) |
+//! | `leader_balance` | planning leadership transfers | – |
+//! | `leadership` | executing transfers, draining | *Log time is monotonic* (a last stamp precedes a transfer) |
+//! | `leases` | the lease horizon and lease durations | *Leases hold* |
+//! | `feed`, `lending` | updating shards, lending extents | *Nothing leaks* |
+//! | `member_change` | the steps of a membership change | *Epochs are monotonic* |
+//! | `liveness` | failure detection for data nodes | – |
+//! | `service/publish` | verifying attestations | *Nothing unsigned* |
+//! | `service/resolve` | descriptors and their proofs | *No partial copies* |
 //!
 //! `node` builds the components and passes each one its dependencies:
 //!

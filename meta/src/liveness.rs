@@ -1,10 +1,10 @@
-//! Data nodes: who was heard when, who is silent, who is dead.
+//! Failure detection for data nodes.
 //!
-//! Every meta node hears every heartbeat and keeps it in memory. The directory's leader judges: dead is who was silent for longer than
-//! `node_silence` while this leader was in office for that long and a grace beside it, so that a new leader gives everyone a full deadline
-//! first. Silence alone, shorter than that, only keeps a node out of new grants.
+//! Every meta node receives all heartbeats and keeps their times in memory. The directory's leader declares a node dead
+//! after `node_silence` without a heartbeat, but only once it has led for twice that long, so every node gets a full
+//! timeout after an election. A shorter silence only excludes a node from new grants.
 
-use crate::hosted::{Hosted, OWN_PROPOSAL};
+use crate::hosted::{Hosted, PROPOSAL_TIMEOUT};
 use parking_lot::Mutex;
 use quarry_meta_state::{
     Directory,
@@ -19,29 +19,29 @@ use std::{
 };
 use tokio::time::{Instant, sleep};
 
-/// What this node heard, since it started.
+/// The time of each data node's last heartbeat to this process.
 pub(crate) struct NodeLiveness {
-    heard: Mutex<BTreeMap<NodeId, Instant>>,
+    last_heartbeat: Mutex<BTreeMap<NodeId, Instant>>,
     started: Instant,
     silence: Duration,
 }
 
 impl NodeLiveness {
     pub(crate) fn new(silence: Duration, now: Instant) -> Self {
-        Self { heard: Mutex::new(BTreeMap::new()), started: now, silence }
+        Self { last_heartbeat: Mutex::new(BTreeMap::new()), started: now, silence }
     }
 
-    /// A heartbeat of a node that the directory knows.
+    /// Records a heartbeat of a registered node.
     pub(crate) fn record_heartbeat(&self, node: NodeId, now: Instant) {
-        self.heard.lock().insert(node, now);
+        self.last_heartbeat.lock().insert(node, now);
     }
 
-    /// How long `node` has been silent, to this process.
+    /// The time since the last heartbeat of `node`, or since startup if there was none.
     pub(crate) fn silent_for(&self, node: NodeId, now: Instant) -> Duration {
-        now.saturating_duration_since(self.heard.lock().get(&node).copied().unwrap_or(self.started))
+        now.saturating_duration_since(self.last_heartbeat.lock().get(&node).copied().unwrap_or(self.started))
     }
 
-    /// Data nodes that have been silent to this node for a while, those whose keys are revoked, and those that the caller cannot reach.
+    /// The data nodes that new grants must avoid: silent, revoked, or unreachable for the caller.
     pub(crate) fn unusable_nodes(&self, directory: &Hosted<Directory>, unreachable: &[u64]) -> BTreeSet<NodeId> {
         let mut avoided = directory.read(|directory| {
             let up = directory.regions().filter(|it| it.state.up).map(|it| it.state.region.node);
@@ -57,32 +57,33 @@ impl NodeLiveness {
         avoided
     }
 
-    /// Of `nodes`, those that new grants should avoid.
+    /// The nodes that have been silent for more than half the timeout.
     fn avoided(&self, nodes: impl Iterator<Item = NodeId>, now: Instant) -> BTreeSet<NodeId> {
-        let mut heard = self.heard.lock();
-        // A node that was never heard may have come a moment ago, however long this process listens already.
-        let mut silent = |node: &NodeId| now.saturating_duration_since(*heard.entry(*node).or_insert(now));
+        let mut last_heartbeat = self.last_heartbeat.lock();
+        // A node without any heartbeat may have just joined, so its timer starts now.
+        let mut silent = |node: &NodeId| now.saturating_duration_since(*last_heartbeat.entry(*node).or_insert(now));
         nodes.filter(|node| silent(node) > self.silence / 2).collect()
     }
 
-    /// Whether a leader in office since `since` may call `node` dead at `now`.
+    /// Whether a leader elected at `since` may declare `node` dead at `now`.
     fn is_dead(&self, node: NodeId, since: Instant, now: Instant) -> bool {
-        // The grace is another full silence: heartbeats go on while a leader is elected, but a node may have to find it first.
+        // The grace period is a second timeout: heartbeats continue during an election, but a node may have to find the
+        // new leader first.
         now.saturating_duration_since(since) > 2 * self.silence && self.silent_for(node, now) > self.silence
     }
 
-    /// Judges while this node leads the directory. Runs until it is dropped.
+    /// Declares silent nodes dead while this node leads the directory. Runs until dropped.
     pub(crate) async fn declare_dead_nodes(self: Arc<Self>, directory: Arc<Hosted<Directory>>) {
-        let mut office: Option<(Term, Instant)> = None;
+        let mut leadership: Option<(Term, Instant)> = None;
         loop {
             sleep(self.silence / 8).await;
             let now = Instant::now();
-            office = match (directory.leads(), office) {
-                (Ok(term), Some(office)) if office.0 == term => Some(office),
+            leadership = match (directory.leads(), leadership) {
+                (Ok(term), Some(leadership)) if leadership.0 == term => Some(leadership),
                 (Ok(term), _) => Some((term, now)),
                 (Err(_), _) => None,
             };
-            let Some((_, since)) = office else { continue };
+            let Some((_, since)) = leadership else { continue };
             let dead: Vec<DirectoryCommand> = directory.read(|directory| {
                 let up: BTreeSet<NodeId> =
                     directory.regions().filter(|it| it.state.up).map(|it| it.state.region.node).collect();
@@ -90,10 +91,10 @@ impl NodeLiveness {
                 dead.filter_map(|node| directory.plan_death(node)).collect()
             });
             for command in dead {
-                match directory.propose(command, Instant::now() + OWN_PROPOSAL).await.map(|done| done.outcome) {
+                match directory.propose(command, Instant::now() + PROPOSAL_TIMEOUT).await.map(|done| done.outcome) {
                     Ok(DirectoryOutcome::Dead(Ok(regions))) => tracing::warn!(?regions, "declared dead"),
-                    Ok(other) => tracing::warn!(outcome = ?other, "a death was not taken"),
-                    Err(refusal) => tracing::debug!(%refusal, "a death was not taken"),
+                    Ok(other) => tracing::warn!(outcome = ?other, "declare-dead command not applied"),
+                    Err(refusal) => tracing::debug!(%refusal, "declare-dead command not applied"),
                 }
             }
         }
@@ -107,21 +108,21 @@ mod tests {
     const SILENCE: Duration = Duration::from_secs(10);
 
     #[tokio::test(start_paused = true)]
-    async fn a_new_leader_gives_everyone_a_full_deadline_and_grace() {
+    async fn a_new_leader_waits_two_timeouts_before_declaring_a_node_dead() {
         let start = Instant::now();
         let liveness = NodeLiveness::new(SILENCE, start);
-        let (heard, silent) = (NodeId(1), NodeId(2));
+        let (alive, silent) = (NodeId(1), NodeId(2));
         let elected = start + 100 * SILENCE;
         let later = elected + 2 * SILENCE;
-        liveness.record_heartbeat(heard, later);
-        assert!(!liveness.is_dead(silent, elected, later), "in office for too short a time");
-        let judged = later + Duration::from_millis(1);
-        assert!(liveness.is_dead(silent, elected, judged));
-        assert!(!liveness.is_dead(heard, elected, judged));
+        liveness.record_heartbeat(alive, later);
+        assert!(!liveness.is_dead(silent, elected, later), "the leader is too new");
+        let after_grace = later + Duration::from_millis(1);
+        assert!(liveness.is_dead(silent, elected, after_grace));
+        assert!(!liveness.is_dead(alive, elected, after_grace));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_fresh_process_avoids_nobody_until_it_listened_for_a_while() {
+    async fn a_newly_seen_node_is_not_avoided() {
         let start = Instant::now();
         let liveness = NodeLiveness::new(SILENCE, start);
         let nodes = [NodeId(1), NodeId(2)];
@@ -129,6 +130,6 @@ mod tests {
         let later = start + SILENCE;
         liveness.record_heartbeat(NodeId(1), later);
         assert_eq!(liveness.avoided(nodes.into_iter(), later), BTreeSet::from([NodeId(2)]));
-        assert!(liveness.avoided([NodeId(3)].into_iter(), later).is_empty(), "it has just come");
+        assert!(liveness.avoided([NodeId(3)].into_iter(), later).is_empty(), "the node has just joined");
     }
 }

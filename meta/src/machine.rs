@@ -1,4 +1,4 @@
-//! The pure machines under consensus: entries in, outcomes out, snapshots as the state's canonical bytes.
+//! Adapts the pure state machines to Raft. A snapshot is the canonical encoding of the state.
 
 use crate::{
     grants::{self, GrantError, GrantPlanRequest},
@@ -15,29 +15,28 @@ use quarry_wire::{certificate::Revocations, ids::FeedNumber, signed::Signed, uni
 use serde::{Serialize, de::DeserializeOwned};
 use std::io;
 
-/// A pure state machine that entries of commands drive.
+/// A pure state machine driven by log entries.
 pub(crate) trait Replicated: Clone + Send + Sync + 'static {
-    /// What it is told.
     type Command: Serialize + DeserializeOwned + Send + 'static;
-    /// What it answers, refusals included.
+    /// The result of a command, including refusals.
     type Outcome: Send + 'static;
-    /// A wish from which a command is planned when its turn comes, against the state of that moment.
+    /// A request that the proposer turns into a command when it builds the entry, using the state at that time.
     type PlanRequest: Send + 'static;
     /// Why a command was not planned or not proposed. It may carry a cause that the wire refusal omits.
     type Error: From<Refusal> + Send + 'static;
 
     fn apply(&mut self, at: LogTime, command: Self::Command) -> Self::Outcome;
     fn log_time(&self) -> LogTime;
-    /// How far it is in the feed; the directory's own newest change.
+    /// The last feed change applied (shard) or produced (directory).
     fn feed_position(&self) -> FeedNumber;
     fn next_deadline(&self) -> Option<LogTime>;
-    /// The command that only passes time.
+    /// The command that only advances log time.
     fn tick() -> Self::Command;
-    /// The commands that meet these wishes in one entry stamped `at`, or why not, one by one.
-    fn plan(&self, at: LogTime, wishes: &[Self::PlanRequest]) -> Vec<Result<Self::Command, Self::Error>>;
+    /// Plans the requests of one entry stamped `at`. Returns one result per request.
+    fn plan(&self, at: LogTime, plan_requests: &[Self::PlanRequest]) -> Vec<Result<Self::Command, Self::Error>>;
     /// The wire form of an error.
     fn refusal(error: Self::Error) -> Refusal;
-    /// Writes its canonical bytes.
+    /// Writes the canonical encoding.
     fn encode_to(&self, out: &mut dyn io::Write) -> io::Result<()>;
     /// Reads what [`Replicated::encode_to`] wrote, to the end of `input`.
     fn decode_from(input: &mut dyn io::Read) -> io::Result<Self>;
@@ -66,8 +65,8 @@ impl Replicated for Directory {
     fn tick() -> DirectoryCommand {
         DirectoryCommand::Tick
     }
-    fn plan(&self, _: LogTime, wishes: &[Self::PlanRequest]) -> Vec<Result<DirectoryCommand, Refusal>> {
-        revocations::plan(self.revocations(), wishes)
+    fn plan(&self, _: LogTime, plan_requests: &[Self::PlanRequest]) -> Vec<Result<DirectoryCommand, Refusal>> {
+        revocations::plan(self.revocations(), plan_requests)
     }
     fn refusal(error: Refusal) -> Refusal {
         error
@@ -104,8 +103,8 @@ impl Replicated for Shard {
     fn tick() -> ShardCommand {
         ShardCommand::Tick { horizon: None }
     }
-    fn plan(&self, at: LogTime, wishes: &[GrantPlanRequest]) -> Vec<Result<ShardCommand, GrantError>> {
-        grants::plan(self, at, wishes)
+    fn plan(&self, at: LogTime, plan_requests: &[GrantPlanRequest]) -> Vec<Result<ShardCommand, GrantError>> {
+        grants::plan(self, at, plan_requests)
     }
     fn refusal(error: GrantError) -> Refusal {
         error.into_refusal()
@@ -125,18 +124,18 @@ fn invalid(error: impl std::error::Error + Send + Sync + 'static) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, error)
 }
 
-/// Called by a machine after each entry: index, entry, the state before and after, outcomes.
+/// Called after each applied entry with its index, the entry, the states before and after, and the outcomes.
 #[cfg(feature = "sim")]
-pub(crate) type Watched<S> = std::sync::Arc<
+pub(crate) type ApplyHook<S> = std::sync::Arc<
     dyn Fn(LogIndex, &Entry<<S as Replicated>::Command>, &S, &S, &[<S as Replicated>::Outcome]) + Send + Sync + 'static,
 >;
 
-/// A pure machine as consensus sees it.
+/// Implements Raft's [`Machine`] for a [`Replicated`] state.
 #[derive(Clone)]
 pub(crate) struct StateMachine<S: Replicated> {
     state: S,
     #[cfg(feature = "sim")]
-    watched: Option<Watched<S>>,
+    hook: Option<ApplyHook<S>>,
 }
 
 impl<S: Replicated> StateMachine<S> {
@@ -144,13 +143,13 @@ impl<S: Replicated> StateMachine<S> {
         Self {
             state,
             #[cfg(feature = "sim")]
-            watched: None,
+            hook: None,
         }
     }
-    /// One whose every step is seen.
+    /// A state machine that calls `hook` after each entry.
     #[cfg(feature = "sim")]
-    pub(crate) const fn watched(state: S, watched: Watched<S>) -> Self {
-        Self { state, watched: Some(watched) }
+    pub(crate) const fn with_hook(state: S, hook: ApplyHook<S>) -> Self {
+        Self { state, hook: Some(hook) }
     }
     pub(crate) const fn state(&self) -> &S {
         &self.state
@@ -162,17 +161,17 @@ impl<S: Replicated> Machine for StateMachine<S> {
     type Outcome = Vec<S::Outcome>;
 
     fn apply(&mut self, index: LogIndex, command: &[u8]) -> Vec<S::Outcome> {
-        // A replica that skipped an entry would drift away from the others: better none than a wrong one.
+        // Skipping the entry would make this replica diverge, so stop instead.
         let entry = Entry::<S::Command>::decode(command)
             .unwrap_or_else(|error| panic!("entry {index} of the log cannot be applied: {error}"));
         #[cfg(feature = "sim")]
-        let before = self.watched.is_some().then(|| self.state.clone());
+        let before = self.hook.is_some().then(|| self.state.clone());
         let outcomes: Vec<S::Outcome> =
             entry.commands.into_iter().map(|command| self.state.apply(entry.at, command)).collect();
         #[cfg(feature = "sim")]
-        if let Some((watched, before)) = self.watched.as_ref().zip(before) {
+        if let Some((hook, before)) = self.hook.as_ref().zip(before) {
             let entry = Entry::<S::Command>::decode(command).expect("it was decoded above");
-            watched(index, &entry, &before, &self.state, &outcomes);
+            hook(index, &entry, &before, &self.state, &outcomes);
         }
         outcomes
     }
@@ -191,7 +190,7 @@ impl<S: Replicated> Machine for StateMachine<S> {
     }
 }
 
-/// A state that is written as it is now, whatever is applied meanwhile.
+/// A point-in-time copy of a state, for writing a snapshot.
 pub(crate) struct Frozen<S>(pub(crate) S);
 
 impl<S: Replicated> SnapshotWriter for Frozen<S> {

@@ -1,4 +1,4 @@
-//! What a meta node reports about the mark of its data folder, and reads in the reports of others. `quarry_raft` enforces the mark.
+//! Converts the mark of a data folder to and from status reports. `quarry_raft` enforces the mark.
 
 use quarry_proto::v1;
 use quarry_raft::{FolderId, MarkStatus};

@@ -1,16 +1,18 @@
-//! Changes of the meta nodes, taken through all groups.
+//! Applies a membership change of the meta nodes to all Raft groups.
 //!
-//! The directory says what is wanted ([`MemberChange`]); each group's own membership says how far the group has come. Every node looks at both
-//! and takes the next step of the groups that it leads, so nobody has to tell anybody, and a new leader goes on where the last one ended.
-//! Decides the next step of a group ([`next_step`]), and that a change has come to its end. Leaves to `service/members`: whether a change may
-//! begin. The directory's own group is the last that a node leaves, so that the node hears of it as long as it can.
+//! The directory records the goal ([`MemberChange`]), and each group's Raft membership records its progress. Every node
+//! derives the [`next_step`] of the groups that it leads from these two, so no coordination is needed and a new leader
+//! resumes where the last one stopped.
+//!
+//! `service/members` decides whether a change may begin. A node leaves the directory's group last, so that it can
+//! follow the change for as long as possible.
 
 use crate::{
     config::MetaConfig,
     groups::Groups,
-    hosted::{Hosted, OWN_PROPOSAL},
+    hosted::{Hosted, PROPOSAL_TIMEOUT},
     machine::Replicated,
-    peers::ask_until,
+    peers::collect_statuses,
     rpc::{RETRY, not_ready},
 };
 use futures::future::join_all;
@@ -29,42 +31,43 @@ use std::{
 };
 use tokio::time::{Instant, sleep};
 
-/// A learner that lacks no more entries than this may vote: what it lacks, it has in a moment.
+/// Maximum lag, in entries, at which a learner may be promoted.
 pub(crate) const LAG_MAX: u64 = 1_000;
-/// Between two looks while a change is under way.
+/// Poll interval during a change.
 const PAUSE: Duration = Duration::from_millis(50);
-/// A node that takes longer to answer does not answer.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(2);
+/// A peer that takes longer to reply counts as unresponsive.
+pub(crate) const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What a group has to do next for a change.
+/// The next step of a membership change in one group.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Step {
-    /// Nothing: the change is done here.
+    /// The change is complete in this group.
     Done,
-    /// Send the log to this node.
-    AddLearner { node: RaftNodeId, address: String },
-    /// Hand the leadership on: the leader leaves.
+    /// Start replicating to this node.
+    AddLearner {
+        node: RaftNodeId,
+        address: String,
+    },
+    /// Transfer the leadership, because the leader is leaving.
     TransferLeadership,
-    /// Make these nodes the voters; others that voted leave.
+    /// Make these nodes the voters and remove all other voters.
     SetVoters(BTreeSet<RaftNodeId>),
-    /// End the membership of this node, which does not vote.
     RemoveLearner(RaftNodeId),
-    /// Wait for something.
     Wait(Wait),
 }
 
-/// What a group waits for.
+/// Why a group cannot take its next step yet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Wait {
-    /// The step before is not known to be committed.
+    /// The previous step is not known to be committed.
     Commit,
-    /// The node lacks so many entries; none: it was not heard yet.
+    /// The node is `lag` entries behind; `None` if it has not replied yet.
     Behind { node: RaftNodeId, lag: Option<u64> },
-    /// The node is no member of the group.
+    /// The node is not a member of the group.
     NotAMember(RaftNodeId),
-    /// The directory's group goes last.
+    /// The directory changes only after all shards.
     Shards,
-    /// Nobody else votes.
+    /// The leaving node is the only voter.
     LastVoter,
 }
 
@@ -72,38 +75,38 @@ impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Done => f.write_str("done"),
-            Self::AddLearner { node, .. } => write!(f, "send the log to node {node}"),
-            Self::TransferLeadership => f.write_str("hand the leadership on"),
+            Self::AddLearner { node, .. } => write!(f, "add node {node} as a learner"),
+            Self::TransferLeadership => f.write_str("transfer the leadership"),
             Self::SetVoters(voters) => {
                 let voters: Vec<String> = voters.iter().map(ToString::to_string).collect();
                 write!(f, "make {} the voters", voters.join(", "))
             }
-            Self::RemoveLearner(node) => write!(f, "send node {node} nothing any more"),
+            Self::RemoveLearner(node) => write!(f, "remove learner {node}"),
             Self::Wait(Wait::Commit) => f.write_str("wait until the last step is committed"),
             Self::Wait(Wait::Behind { node, lag: Some(lag) }) => {
                 write!(f, "wait for node {node}, which lacks {lag} entries")
             }
             Self::Wait(Wait::Behind { node, lag: None }) => write!(f, "wait for node {node} to catch up"),
-            Self::Wait(Wait::NotAMember(node)) => write!(f, "wait: node {node} is no member"),
+            Self::Wait(Wait::NotAMember(node)) => write!(f, "wait: node {node} is not a member"),
             Self::Wait(Wait::Shards) => f.write_str("wait for the shards"),
-            Self::Wait(Wait::LastVoter) => f.write_str("wait: nobody else votes"),
+            Self::Wait(Wait::LastVoter) => f.write_str("wait: there is no other voter"),
         }
     }
 }
 
-/// A group, as the node that looks sees it.
+/// The local view of one group.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct View<'a> {
     pub(crate) members: &'a BTreeMap<RaftNodeId, Member>,
     pub(crate) settled: bool,
     pub(crate) leader: Option<RaftNodeId>,
-    /// On the leader, how many entries the node that comes lacks, once it was heard.
+    /// The lag of the joining node in entries. Known only on the leader, after the node has replied.
     pub(crate) lag: Option<u64>,
-    /// Whether nothing else has to be done before a member leaves.
+    /// False for the directory until all shards are done.
     pub(crate) may_leave: bool,
 }
 
-/// What a group must do next. Any prefix of the steps may have been taken before, by whomever.
+/// The next step of a group. Any prefix of the steps may already have been executed, by any leader.
 pub(crate) fn next_step(change: &MemberChange, view: View<'_>) -> Step {
     match change {
         MemberChange::Add { node, address } => {
@@ -118,27 +121,27 @@ pub(crate) fn next_step(change: &MemberChange, view: View<'_>) -> Step {
             match view.members.get(&node) {
                 None => Step::Wait(Wait::NotAMember(node)),
                 Some(member) if member.voter && view.settled => Step::Done,
-                Some(member) => take_in(node, member.voter, voters_with(view.members, Some(node), None), view),
+                Some(member) => promotion_step(node, member.voter, voters_with(view.members, Some(node), None), view),
             }
         }
-        MemberChange::Remove { node } => leave(RaftNodeId(node.0), view),
+        MemberChange::Remove { node } => removal_step(RaftNodeId(node.0), view),
         MemberChange::Replace { old, new, address } => {
             let (old, new) = (RaftNodeId(old.0), RaftNodeId(new.0));
             let votes = |node| view.members.get(&node).map(|member| member.voter);
             match (votes(new), votes(old)) {
                 (None, _) => Step::AddLearner { node: new, address: address.clone() },
                 (Some(true), None) if view.settled => Step::Done,
-                (Some(true), Some(false)) if view.settled => leave(old, view),
+                (Some(true), Some(false)) if view.settled => removal_step(old, view),
                 (Some(_), _) if view.leader == Some(old) => Step::TransferLeadership,
                 (Some(false), _) if !view.may_leave => Step::Wait(Wait::Shards),
-                (Some(voter), _) => take_in(new, voter, voters_with(view.members, Some(new), Some(old)), view),
+                (Some(voter), _) => promotion_step(new, voter, voters_with(view.members, Some(new), Some(old)), view),
             }
         }
     }
 }
 
-/// Makes a learner a voter once it has caught up; or goes on with that.
-fn take_in(node: RaftNodeId, is_voter: bool, voters: BTreeSet<RaftNodeId>, view: View<'_>) -> Step {
+/// Promotes a learner once it has caught up, or resumes an interrupted promotion.
+fn promotion_step(node: RaftNodeId, is_voter: bool, voters: BTreeSet<RaftNodeId>, view: View<'_>) -> Step {
     match view.lag {
         _ if is_voter => Step::SetVoters(voters),
         Some(lag) if lag <= LAG_MAX => Step::SetVoters(voters),
@@ -146,13 +149,13 @@ fn take_in(node: RaftNodeId, is_voter: bool, voters: BTreeSet<RaftNodeId>, view:
     }
 }
 
-fn leave(node: RaftNodeId, view: View<'_>) -> Step {
+fn removal_step(node: RaftNodeId, view: View<'_>) -> Step {
     let rest = voters_with(view.members, None, Some(node));
     match view.members.get(&node) {
         None if view.settled => Step::Done,
         None => Step::Wait(Wait::Commit),
         Some(_) if rest.is_empty() => Step::Wait(Wait::LastVoter),
-        // At once, also in the directory: a node that has left the shards does not see how they go on.
+        // The directory transfers early too: a node that has left the shards cannot observe their progress.
         Some(_) if view.leader == Some(node) => Step::TransferLeadership,
         Some(_) if !view.may_leave => Step::Wait(Wait::Shards),
         Some(member) if !member.voter => Step::RemoveLearner(node),
@@ -160,29 +163,29 @@ fn leave(node: RaftNodeId, view: View<'_>) -> Step {
     }
 }
 
-/// What a group must do next, while no change is under way, so that no node is a member whose number is used up: a leader whose directory was
-/// behind may have added it again.
-fn stray_step(retired: &BTreeSet<RaftNodeId>, view: View<'_>) -> Step {
+/// The next step to remove retired members while no change is in progress. A leader with a stale directory replica may
+/// have added them again.
+fn retired_member_step(retired: &BTreeSet<RaftNodeId>, view: View<'_>) -> Step {
     let strays = view.members.keys().filter(|node| retired.contains(node));
-    strays.map(|node| leave(*node, view)).find(|step| !matches!(step, Step::Wait(_))).unwrap_or(Step::Done)
+    strays.map(|node| removal_step(*node, view)).find(|step| !matches!(step, Step::Wait(_))).unwrap_or(Step::Done)
 }
 
-/// The voters, with one more and one less.
+/// The current voters plus `added`, minus `removed`.
 pub(crate) fn voters_with(
     members: &BTreeMap<RaftNodeId, Member>,
-    more: Option<RaftNodeId>,
-    less: Option<RaftNodeId>,
+    added: Option<RaftNodeId>,
+    removed: Option<RaftNodeId>,
 ) -> BTreeSet<RaftNodeId> {
     let voters = members.iter().filter(|(_, member)| member.voter).map(|(node, _)| *node);
-    voters.chain(more).filter(|node| Some(*node) != less).collect()
+    voters.chain(added).filter(|node| Some(*node) != removed).collect()
 }
 
 fn step(change: &MemberChange, status: &GroupStatus, may_leave: bool) -> Step {
-    next_step(change, view(status, change.comes().map(|node| RaftNodeId(node.0)), may_leave))
+    next_step(change, view(status, change.joining_node().map(|node| RaftNodeId(node.0)), may_leave))
 }
 
-fn view(status: &GroupStatus, comes: Option<RaftNodeId>, may_leave: bool) -> View<'_> {
-    let matched = comes.and_then(|node| status.matched.get(&node).copied().flatten());
+fn view(status: &GroupStatus, joining: Option<RaftNodeId>, may_leave: bool) -> View<'_> {
+    let matched = joining.and_then(|node| status.matched.get(&node).copied().flatten());
     let last = status.last_log.map_or(0, |index| index.0);
     View {
         members: &status.members,
@@ -193,7 +196,7 @@ fn view(status: &GroupStatus, comes: Option<RaftNodeId>, may_leave: bool) -> Vie
     }
 }
 
-/// The next step of every group, in the order of their numbers, as this node sees them.
+/// The next step of every group according to the local replicas, in group order.
 pub(crate) fn steps(groups: &Groups, change: &MemberChange) -> Vec<Step> {
     let shards: Vec<Step> =
         groups.shards.iter().map(|shard| step(change, &shard.hosted.group.status(), true)).collect();
@@ -201,14 +204,14 @@ pub(crate) fn steps(groups: &Groups, change: &MemberChange) -> Vec<Step> {
     std::iter::once(step(change, &groups.directory.group.status(), may_leave)).chain(shards).collect()
 }
 
-/// Takes steps as long as this node lives.
+/// Drives membership changes until the directory stops.
 pub(crate) async fn run(config: Arc<MetaConfig>, groups: Arc<Groups>) {
     let mut watch = groups.directory.watch();
     loop {
         watch.mark_unchanged();
         let under_way = groups.directory.read(|directory| directory.change_under_way().cloned());
         let Some(change) = under_way else {
-            if remove_strays(&groups).await {
+            if remove_retired_members(&groups).await {
                 sleep(PAUSE).await;
             } else if watch.changed().await.is_err() {
                 return;
@@ -217,11 +220,11 @@ pub(crate) async fn run(config: Arc<MetaConfig>, groups: Arc<Groups>) {
         };
         let steps = steps(&groups, &change.change);
         if steps.iter().all(|step| *step == Step::Done) {
-            conclude(&config, &groups, &change).await;
+            finish_change(&config, &groups, &change).await;
         } else {
             let (first, rest) = steps.split_first().expect("there is a directory");
-            let shards = groups.shards.iter().zip(rest).map(|(shard, step)| take(&shard.hosted, step));
-            tokio::join!(take(&groups.directory, first), join_all(shards));
+            let shards = groups.shards.iter().zip(rest).map(|(shard, step)| execute(&shard.hosted, step));
+            tokio::join!(execute(&groups.directory, first), join_all(shards));
         }
         if groups.directory.group.status().role == Role::Stopped {
             return;
@@ -230,8 +233,8 @@ pub(crate) async fn run(config: Arc<MetaConfig>, groups: Arc<Groups>) {
     }
 }
 
-/// Has those leave the groups that this node leads whose numbers are used up. False if there are none.
-async fn remove_strays(groups: &Groups) -> bool {
+/// Removes retired nodes from the groups that this node leads. Returns false if there are none.
+async fn remove_retired_members(groups: &Groups) -> bool {
     let retired: BTreeSet<RaftNodeId> =
         groups.directory.read(|directory| directory.retired().map(|node| RaftNodeId(node.0)).collect());
     if retired.is_empty() {
@@ -239,24 +242,24 @@ async fn remove_strays(groups: &Groups) -> bool {
     }
     let next = |status: GroupStatus| {
         let leads = status.role == Role::Leader;
-        if leads { stray_step(&retired, view(&status, None, true)) } else { Step::Done }
+        if leads { retired_member_step(&retired, view(&status, None, true)) } else { Step::Done }
     };
     let first = next(groups.directory.group.status());
     let rest: Vec<Step> = groups.shards.iter().map(|shard| next(shard.hosted.group.status())).collect();
     if first == Step::Done && rest.iter().all(|step| *step == Step::Done) {
         return false;
     }
-    let shards = groups.shards.iter().zip(&rest).map(|(shard, step)| take(&shard.hosted, step));
-    tokio::join!(take(&groups.directory, &first), join_all(shards));
+    let shards = groups.shards.iter().zip(&rest).map(|(shard, step)| execute(&shard.hosted, step));
+    tokio::join!(execute(&groups.directory, &first), join_all(shards));
     true
 }
 
-/// Takes the step if this node leads the group. One that fails is taken again, by whoever leads then.
-async fn take<S: Replicated>(hosted: &Hosted<S>, step: &Step) {
+/// Executes the step if this node leads the group. The next round retries a failure, on the leader at that time.
+async fn execute<S: Replicated>(hosted: &Hosted<S>, step: &Step) {
     if hosted.leads().is_err() {
         return;
     }
-    let (group, deadline) = (&hosted.group, Instant::now() + OWN_PROPOSAL);
+    let (group, deadline) = (&hosted.group, Instant::now() + PROPOSAL_TIMEOUT);
     let taken = match step {
         Step::Done | Step::Wait(_) => return,
         Step::AddLearner { node, address } => group.add_learner(*node, address.clone(), deadline).await,
@@ -264,47 +267,47 @@ async fn take<S: Replicated>(hosted: &Hosted<S>, step: &Step) {
         Step::RemoveLearner(node) => group.remove_learner(*node, deadline).await,
         Step::TransferLeadership => {
             let status = group.status();
-            let answering = group.answering(PATIENCE);
-            let fit =
+            let answering = group.answering(PEER_TIMEOUT);
+            let eligible =
                 |node: &RaftNodeId| status.members.get(node).is_some_and(|it| it.voter) && answering.contains(node);
-            let heirs = status.matched.iter().filter(|(node, _)| fit(node));
-            let Some((to, _)) = heirs.max_by_key(|(node, matched)| (**matched, **node)) else { return };
-            hosted.stamp_before_leaving(deadline).await;
+            let targets = status.matched.iter().filter(|(node, _)| eligible(node));
+            let Some((to, _)) = targets.max_by_key(|(node, matched)| (**matched, **node)) else { return };
+            hosted.stamp_before_transfer(deadline).await;
             group.transfer_leader(*to, deadline).await
         }
     };
     match taken {
-        Ok(()) => tracing::info!(group = %hosted.id(), %step, "a step of a change of members was taken"),
+        Ok(()) => tracing::info!(group = %hosted.id(), %step, "membership step completed"),
         Err(error) => {
-            tracing::debug!(group = %hosted.id(), %step, %error, "a step of a change of members was not taken")
+            tracing::debug!(group = %hosted.id(), %step, %error, "membership step failed")
         }
     }
 }
 
-/// Notes in the directory, if this node leads it, that the change has come to its end.
-async fn conclude(config: &MetaConfig, groups: &Groups, change: &NumberedChange) {
+/// Records the end of the change if this node leads the directory.
+async fn finish_change(config: &MetaConfig, groups: &Groups, change: &NumberedChange) {
     if groups.directory.leads().is_err() {
         return;
     }
-    // To have seen a node come is lasting. But a replica that is behind may not have seen yet that the node which leaves had come at all.
-    if change.change.leaves().is_some() && !has_caught_up(config, groups).await {
+    // A node's absence proves nothing on a lagging replica, which may not have seen it join yet.
+    if change.change.leaving_node().is_some() && !has_caught_up(config, groups).await {
         return;
     }
     if !steps(groups, &change.change).iter().all(|step| *step == Step::Done) {
         return;
     }
     let command = DirectoryCommand::EndChange { number: change.number, cancelled: false };
-    match groups.directory.propose(command, Instant::now() + OWN_PROPOSAL).await.map(|done| done.outcome) {
+    match groups.directory.propose(command, Instant::now() + PROPOSAL_TIMEOUT).await.map(|done| done.outcome) {
         Ok(DirectoryOutcome::Member(Ok(number))) => {
-            tracing::info!(%number, what = %change.change, "members were changed")
+            tracing::info!(%number, what = %change.change, "membership change completed")
         }
-        Ok(other) => tracing::debug!(outcome = ?other, "the end of a change was not taken"),
-        Err(refusal) => tracing::debug!(%refusal, "the end of a change was not taken"),
+        Ok(other) => tracing::debug!(outcome = ?other, "end of membership change not applied"),
+        Err(refusal) => tracing::debug!(%refusal, "end of membership change not applied"),
     }
 }
 
-/// Waits until this node knows to be committed, in every group, all that a majority of the directory's voters had in their logs when they were
-/// asked: so all that was committed before. False if no majority answers, or it takes too long.
+/// Waits until the local commit index of every group reaches the last log index reported by a quorum of the directory's
+/// voters, which covers all earlier commits. Returns false without a quorum or on timeout.
 async fn has_caught_up(config: &MetaConfig, groups: &Groups) -> bool {
     let status = groups.directory.group.status();
     let voters: Vec<_> = status.members.iter().filter(|(_, member)| member.voter).collect();
@@ -312,20 +315,20 @@ async fn has_caught_up(config: &MetaConfig, groups: &Groups) -> bool {
     let others = voters.iter().filter(|(node, _)| **node != own);
     let others: Vec<_> = others.map(|(node, member)| (NodeId(node.0), member.addr.clone())).collect();
     let needed = (voters.len() / 2 + 1).saturating_sub(voters.len() - others.len());
-    let heard = ask_until(&config.trust, &others, needed, Instant::now() + PATIENCE).await;
-    if heard.len() < needed {
+    let replies = collect_statuses(&config.trust, &others, needed, Instant::now() + PEER_TIMEOUT).await;
+    if replies.len() < needed {
         return false;
     }
-    let has = |group: GroupStatus| {
+    let is_caught_up = |group: GroupStatus| {
         let last = |reply: &v1::StatusReply| {
             reply.groups.iter().find(|it| it.group == group.group.0).map_or(0, |it| it.last_log)
         };
-        heard.iter().map(last).max().unwrap_or(0) <= group.committed.map_or(0, |LogIndex(index)| index)
+        replies.iter().map(last).max().unwrap_or(0) <= group.committed.map_or(0, |LogIndex(index)| index)
     };
-    let deadline = Instant::now() + OWN_PROPOSAL;
+    let deadline = Instant::now() + PROPOSAL_TIMEOUT;
     loop {
         let shards = groups.shards.iter().map(|shard| shard.hosted.group.status());
-        if std::iter::once(groups.directory.group.status()).chain(shards).all(has) {
+        if std::iter::once(groups.directory.group.status()).chain(shards).all(is_caught_up) {
             return true;
         }
         if Instant::now() >= deadline {
@@ -335,11 +338,11 @@ async fn has_caught_up(config: &MetaConfig, groups: &Groups) -> bool {
     }
 }
 
-/// Waits until this node has applied, in every group, all that was committed before, and every shard has heard all that the directory says.
-pub(crate) async fn has_applied_all(config: &MetaConfig, groups: &Groups, deadline: Instant) -> Result<(), Refusal> {
-    let behind = |what: &str| not_ready(format!("this node does not know yet {what}: ask again"), RETRY);
+/// Waits until the local replicas have applied all earlier commits and every shard has caught up with the feed.
+pub(crate) async fn wait_until_applied(config: &MetaConfig, groups: &Groups, deadline: Instant) -> Result<(), Refusal> {
+    let behind = |what: &str| not_ready(format!("this node has not caught up with {what}: try again"), RETRY);
     if !has_caught_up(config, groups).await {
-        return Err(behind("all that is committed"));
+        return Err(behind("the committed log"));
     }
     let seen = groups.directory.read(Directory::feed_position).into();
     for shard in groups.shards.iter() {
@@ -355,26 +358,26 @@ pub(crate) async fn has_applied_all(config: &MetaConfig, groups: &Groups, deadli
     Ok(())
 }
 
-/// Whether a meta node may have its say: one that was removed may not.
+/// Whether a meta node may open Raft links. A node whose removal is complete may not.
 pub(crate) fn may_connect(directory: &Directory, node: NodeId) -> bool {
-    let leaving = directory.change_under_way().and_then(|held| held.change.leaves()) == Some(node);
+    let leaving = directory.change_under_way().and_then(|held| held.change.leaving_node()) == Some(node);
     leaving || !directory.is_retired(node)
 }
 
-/// The message for a change; with how far each group is, while it is under way.
+/// The wire form of a change, with the progress of each group while it runs.
 pub(crate) fn message(change: &NumberedChange, steps: &[Step]) -> v1::MemberChange {
     let progress =
         |(group, step): (u32, &Step)| v1::MemberProgress { group, done: *step == Step::Done, next: step.to_string() };
     v1::MemberChange {
         number: Some(change.number.into()),
         what: change.change.to_string(),
-        comes: change.change.comes().map_or(0, |node| node.0),
-        leaves: change.change.leaves().map_or(0, |node| node.0),
+        comes: change.change.joining_node().map_or(0, |node| node.0),
+        leaves: change.change.leaving_node().map_or(0, |node| node.0),
         groups: (0..).zip(steps).map(progress).collect(),
     }
 }
 
-/// The refusal of a node that was removed.
+/// The refusal sent to a removed node.
 pub(crate) fn removed(node: NodeId) -> Refusal {
     let why = format!("{node} was removed from the cluster: stop it, its number is never used again");
     Refusal::node_refused(v1::node_refused::Reason::Retired, node.0, why)
@@ -385,13 +388,13 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// A group of a test: what its membership is, and a leader that takes steps as openraft does.
+    /// A model of a group that applies membership steps as openraft does.
     #[derive(Clone)]
     struct Group {
         members: BTreeMap<RaftNodeId, Member>,
         settled: bool,
         leader: u64,
-        /// The voters that a change which was cut short is on its way to.
+        /// The target voters of an interrupted joint-consensus change.
         joint: Option<BTreeSet<RaftNodeId>>,
     }
 
@@ -408,8 +411,8 @@ mod tests {
         fn voters(&self) -> Vec<u64> {
             voters_with(&self.members, None, None).into_iter().map(|node| node.0).collect()
         }
-        /// Takes the step, or only the half of it that a crash leaves behind.
-        fn take(&mut self, step: &Step, half: bool) {
+        /// Executes the step. With `half`, stops in joint consensus as after a crash.
+        fn execute(&mut self, step: &Step, half: bool) {
             match step {
                 Step::AddLearner { node, address } => {
                     self.members.insert(*node, Member { addr: address.clone(), voter: false });
@@ -463,10 +466,10 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_leaves_hands_its_office_on_first_and_the_last_voter_stays() {
+    fn a_leaving_leader_transfers_first_and_the_last_voter_stays() {
         let mut group = Group::of(&[1, 2, 3], &[]);
         assert_eq!(group.next(&remove(1), None, true), Step::TransferLeadership);
-        group.take(&Step::TransferLeadership, false);
+        group.execute(&Step::TransferLeadership, false);
         assert!(matches!(group.next(&remove(1), None, true), Step::SetVoters(voters) if voters.len() == 2));
         assert_eq!(group.next(&remove(1), None, false), Step::Wait(Wait::Shards));
         assert_eq!(Group::of(&[1], &[2]).next(&remove(1), None, true), Step::Wait(Wait::LastVoter));
@@ -474,17 +477,17 @@ mod tests {
     }
 
     #[test]
-    fn who_is_retired_leaves_again_if_he_was_added_late_and_the_last_voter_stays() {
+    fn retired_members_are_removed_except_the_last_voter() {
         let stray = |group: &Group| {
             let leader = Some(RaftNodeId(group.leader));
             let view = View { members: &group.members, settled: group.settled, leader, lag: None, may_leave: true };
-            stray_step(&[RaftNodeId(3), RaftNodeId(4)].into(), view)
+            retired_member_step(&[RaftNodeId(3), RaftNodeId(4)].into(), view)
         };
         let mut group = Group::of(&[1, 2, 3], &[4, 5]);
         let mut taken = Vec::new();
         while stray(&group) != Step::Done {
             taken.push(stray(&group));
-            group.take(&taken[taken.len() - 1], false);
+            group.execute(&taken[taken.len() - 1], false);
             assert!(taken.len() < 5, "{taken:?}");
         }
         let rest = [RaftNodeId(1), RaftNodeId(2)].into();
@@ -497,9 +500,9 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever crashes leave behind, and from wherever a change begins, it comes to its end, and never leaves the group without voters.
+        /// A change completes from any initial state and despite crashes, and the group always has a voter.
         #[test]
-        fn a_change_comes_to_its_end_from_wherever_it_was_left(
+        fn an_interrupted_change_always_completes(
             halves in proptest::collection::vec(any::<bool>(), 12),
             kind in 0..4,
             leader in 0..3_usize,
@@ -519,10 +522,10 @@ mod tests {
                 if step == Step::Done { break; }
                 prop_assert!(!matches!(step, Step::Wait(_)), "{step:?}");
                 let half = halves.get(taken).copied().unwrap_or(false);
-                group.take(&step, half);
+                group.execute(&step, half);
                 prop_assert!(!group.voters().is_empty());
                 taken += 1;
-                prop_assert!(taken < 20, "no end");
+                prop_assert!(taken < 20, "the change does not terminate");
             }
             prop_assert_eq!(group.voters(), expected);
             prop_assert!(group.joint.is_none());

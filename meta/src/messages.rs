@@ -10,7 +10,7 @@ use quarry_wire::{
 };
 use std::{collections::BTreeSet, time::Duration};
 
-/// What changed in the directory after `seen`, as this node's replica has it; nothing if nothing did.
+/// The changes in the local directory replica after `seen`, if any.
 pub(crate) fn changes_since(groups: &Groups, seen: Option<v1::Ordinal>) -> Option<v1::Changes> {
     let seen = seen.map(FeedNumber::from).unwrap_or_default();
     groups.directory.read(|directory| {
@@ -18,7 +18,7 @@ pub(crate) fn changes_since(groups: &Groups, seen: Option<v1::Ordinal>) -> Optio
     })
 }
 
-/// Who leads each group, and how far it is here.
+/// The leader and the locally applied log time of each group.
 pub(crate) fn group_infos(groups: &Groups) -> Vec<v1::GroupInfo> {
     let info = |status: quarry_raft::GroupStatus, applied_ms: u64| {
         let (leader, address) = status.leader.map_or_else(|| (0, String::new()), |(node, addr)| (node.0, addr));
@@ -30,13 +30,12 @@ pub(crate) fn group_infos(groups: &Groups) -> Vec<v1::GroupInfo> {
     std::iter::once(first).chain(shards).collect()
 }
 
-/// The meta nodes, as this node's replica of the directory has them.
+/// The members of the directory's group according to the local replica.
 pub(crate) fn metas(groups: &Groups) -> Vec<v1::MetaInfo> {
     let members = groups.directory.group.status().members;
     members.into_iter().map(|(node, it)| v1::MetaInfo { node: node.0, address: it.addr }).collect()
 }
 
-/// The message for `changes`.
 fn changes(directory: &Directory, changes: &directory::Changes) -> v1::Changes {
     let touched: BTreeSet<NodeId> = (changes.nodes.iter().map(|node| node.id))
         .chain(changes.regions.iter().map(|region| region.region.node))
@@ -56,7 +55,6 @@ fn changes(directory: &Directory, changes: &directory::Changes) -> v1::Changes {
     }
 }
 
-/// The message for a namespace.
 pub(crate) fn namespace(it: &directory::Namespace) -> v1::Namespace {
     v1::Namespace {
         id: it.id.0,
@@ -68,7 +66,7 @@ pub(crate) fn namespace(it: &directory::Namespace) -> v1::Namespace {
     }
 }
 
-/// A data node that announced itself, also one that is not believed any more.
+/// Describes an announced data node, even if its certificate has been revoked.
 pub(crate) fn data_node(directory: &Directory, node: NodeId) -> Option<v1::DataNodeInfo> {
     let announced = directory.node(node)?;
     let certified = directory.is_certified(node, Role::DataNode);
@@ -80,7 +78,7 @@ pub(crate) fn data_node(directory: &Directory, node: NodeId) -> Option<v1::DataN
     })
 }
 
-/// Milliseconds of a stamp's clock that a message carries.
+/// A duration in milliseconds, saturating at `u32::MAX`.
 pub(crate) fn millis_u32(span: Duration) -> u32 {
     u32::try_from(millis(span)).unwrap_or(u32::MAX)
 }

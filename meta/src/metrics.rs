@@ -1,12 +1,12 @@
-//! What a meta node counts and measures beside its calls and its consensus.
+//! Metrics of a meta node, apart from the gRPC and Raft metrics.
 //!
-//! Space is told by the shard's leader alone, so that sums over all nodes are right; a node that leads no more tells zeros.
+//! Only a shard's leader reports its gauges and the other nodes report zero, so that sums over all nodes are correct.
 
 use crate::leader_balance::Reason;
 use ::metrics::{Histogram, Unit, counter, describe_counter, describe_gauge, describe_histogram, gauge, histogram};
 use quarry_meta_state::{
     Shard,
-    directory::Shared,
+    directory::SharedDomain,
     shard::{Evicted, Space},
 };
 use quarry_proto::{telemetry::outcome_name, v1};
@@ -36,9 +36,9 @@ const HORIZON: &str = "quarry_meta_lease_horizon_seconds";
 const DATA_NODES: &str = "quarry_meta_data_nodes";
 const VOTERS: &str = "quarry_meta_voters";
 
-/// Says what the metrics of this crate mean, to the recorder that is installed.
+/// Registers the descriptions of this crate's metrics with the installed recorder.
 pub fn describe_metrics() {
-    describe_histogram!(PROPOSAL_COMMANDS, Unit::Count, "Commands of callers that shared one entry of the log.");
+    describe_histogram!(PROPOSAL_COMMANDS, Unit::Count, "Commands batched into one log entry.");
     describe_counter!(
         GRANTS,
         Unit::Count,
@@ -47,59 +47,59 @@ pub fn describe_metrics() {
     describe_counter!(
         GRANTS_NEAR,
         Unit::Count,
-        "Grants with two holders in one zone or on one host, because none with room lie further apart."
+        "Grants with two holders in one zone or on one host, because no better separated nodes had room."
     );
     describe_counter!(
         COMMITS,
         Unit::Count,
-        "Entries of commits that this node answered as the shard's leader, by outcome."
+        "Commit entries that this node processed as the shard's leader, by outcome."
     );
     describe_counter!(EVICTED_SLABS, Unit::Count, "Cache slabs that this node evicted as the shard's leader.");
-    describe_counter!(EVICTED_VALUES, Unit::Count, "Values that went with evicted slabs.");
-    describe_counter!(EVICTED_BYTES, Unit::Bytes, "Memory that evicted slabs gave back, all copies counted.");
-    describe_counter!(
-        DAMAGED,
-        Unit::Count,
-        "Copies that their holders found damaged and this node gave up as the shard's leader."
-    );
+    describe_counter!(EVICTED_VALUES, Unit::Count, "Values removed by eviction.");
+    describe_counter!(EVICTED_BYTES, Unit::Bytes, "Memory freed by eviction, all copies counted.");
+    describe_counter!(DAMAGED, Unit::Count, "Damaged copies that this node dropped as the shard's leader.");
     describe_counter!(
         GIVEN_BACK,
         Unit::Count,
-        "Extents that this node, as the shard's leader, gave back to the directory for others to use."
+        "Extents that this node, as the shard's leader, returned to the directory."
     );
     describe_counter!(
         MOVED_VALUES,
         Unit::Count,
-        "Values that this node, as the shard's leader, had moved to another slab at the same data nodes."
+        "Values that this node, as the shard's leader, moved to another slab on the same data nodes."
     );
-    describe_counter!(MOVED_BYTES, Unit::Bytes, "Bytes of the slots that they left, all copies counted.");
+    describe_counter!(MOVED_BYTES, Unit::Bytes, "Slot bytes of moved values, all copies counted.");
     describe_gauge!(GROUPS_LED, Unit::Count, "Raft groups that this node leads.");
     describe_counter!(
         LEADER_MOVES,
         Unit::Count,
-        "Leaderships that this node handed to another, by reason: balance (it led more than its share), drain, operator."
+        "Leaderships that this node transferred, by reason: balance (it led more than its share), drain, operator."
     );
     describe_gauge!(
         SPACE_BYTES,
         Unit::Bytes,
-        "Memory lent to the shard by state: free, granted, committed, pinned (a version replaced or deleted that a pin keeps), quarantined. Told by the shard's leader, 0 elsewhere."
+        "Memory lent to the shard by state: free, granted, committed, pinned (a version replaced or deleted that a pin keeps), quarantined. Reported by the shard's leader, 0 elsewhere."
     );
     describe_gauge!(
         SLOTS,
         Unit::Count,
-        "Slots of the shard by state: granted, committed, pinned. Told by the shard's leader, 0 elsewhere."
+        "Slots of the shard by state: granted, committed, pinned. Reported by the shard's leader, 0 elsewhere."
     );
     describe_gauge!(
         GRANTS_LIVE,
         Unit::Count,
-        "Grants that are open or sealed. Told by the shard's leader, 0 elsewhere."
+        "Grants that are open or sealed. Reported by the shard's leader, 0 elsewhere."
     );
-    describe_gauge!(PINS, Unit::Count, "Read pins that the shard holds. Told by the shard's leader, 0 elsewhere.");
-    describe_gauge!(KEYS, Unit::Count, "Keys of the shard that have a value. Told by the shard's leader, 0 elsewhere.");
+    describe_gauge!(PINS, Unit::Count, "Read pins that the shard holds. Reported by the shard's leader, 0 elsewhere.");
+    describe_gauge!(
+        KEYS,
+        Unit::Count,
+        "Keys of the shard that have a value. Reported by the shard's leader, 0 elsewhere."
+    );
     describe_gauge!(
         HORIZON,
         Unit::Seconds,
-        "How far the lease horizon is ahead of the leader's clock. Told by the shard's leader, 0 elsewhere."
+        "How far the lease horizon is ahead of the leader's clock. Reported by the shard's leader, 0 elsewhere."
     );
     describe_gauge!(DATA_NODES, Unit::Count, "Data nodes that the directory knows, by state: alive, dead.");
     describe_gauge!(
@@ -109,23 +109,23 @@ pub fn describe_metrics() {
     );
 }
 
-/// The sizes of one group's entries.
+/// The histogram of commands per log entry of one group.
 pub(crate) fn proposal_commands(group: GroupId) -> Histogram {
     histogram!(PROPOSAL_COMMANDS, "group" => group.to_string())
 }
 
-/// A grant was signed.
-pub(crate) fn granted(shard: ShardId, shared: Shared) {
+/// Counts a signed grant.
+pub(crate) fn granted(shard: ShardId, shared: SharedDomain) {
     counter!(GRANTS, "shard" => shard.0.to_string()).increment(1);
     let what = match shared {
-        Shared::Nothing => return,
-        Shared::Zone => "zone",
-        Shared::Host => "host",
+        SharedDomain::Nothing => return,
+        SharedDomain::Zone => "zone",
+        SharedDomain::Host => "host",
     };
     counter!(GRANTS_NEAR, "shard" => shard.0.to_string(), "shared" => what).increment(1);
 }
 
-/// A slab was evicted.
+/// Counts an evicted slab.
 pub(crate) fn evicted(shard: ShardId, evicted: Evicted) {
     let shard = shard.0.to_string();
     counter!(EVICTED_SLABS, "shard" => shard.clone()).increment(1);
@@ -133,12 +133,12 @@ pub(crate) fn evicted(shard: ShardId, evicted: Evicted) {
     counter!(EVICTED_BYTES, "shard" => shard).increment(evicted.bytes);
 }
 
-/// A damaged copy was given up.
+/// Counts a dropped damaged copy.
 pub(crate) fn damaged(shard: ShardId) {
     counter!(DAMAGED, "shard" => shard.0.to_string()).increment(1);
 }
 
-/// A batch was answered.
+/// Counts the outcomes of a commit batch.
 pub(crate) fn committed(shard: ShardId, outcomes: &[v1::CommitOutcome]) {
     let mut counts: BTreeMap<&'static str, u64> = BTreeMap::new();
     for outcome in outcomes {
@@ -149,18 +149,18 @@ pub(crate) fn committed(shard: ShardId, outcomes: &[v1::CommitOutcome]) {
     }
 }
 
-/// An extent was given back.
-pub(crate) fn given_back(shard: ShardId) {
+/// Counts an extent returned to the directory.
+pub(crate) fn extent_returned(shard: ShardId) {
     counter!(GIVEN_BACK, "shard" => shard.0.to_string()).increment(1);
 }
 
-/// Values were moved.
+/// Counts moved values.
 pub(crate) fn moved(shard: ShardId, values: usize, bytes: u64) {
     counter!(MOVED_VALUES, "shard" => shard.0.to_string()).increment(values as u64);
     counter!(MOVED_BYTES, "shard" => shard.0.to_string()).increment(bytes);
 }
 
-/// A leadership was handed over.
+/// Counts a leadership transfer.
 pub(crate) fn leader_moved(reason: Reason) {
     counter!(LEADER_MOVES, "reason" => reason.name()).increment(1);
 }
@@ -170,12 +170,12 @@ pub(crate) fn leader_moved(reason: Reason) {
 pub(crate) fn groups_led(count: usize) {
     gauge!(GROUPS_LED).set(count as f64);
     for reason in Reason::ALL {
-        // Shown before the first one.
+        // Export the counter before its first event.
         counter!(LEADER_MOVES, "reason" => reason.name()).increment(0);
     }
 }
 
-/// Where a shard stands, as its leader sees it.
+/// The gauge values of one shard.
 #[derive(Default)]
 pub(crate) struct ShardGauges {
     space: Space,
@@ -218,7 +218,7 @@ pub(crate) fn set_shard_gauges(shard: ShardId, gauges: &ShardGauges) {
         gauge!(SLOTS, "shard" => id.clone(), "state" => state).set(slots as f64);
     }
     for counted in [EVICTED_SLABS, EVICTED_VALUES, EVICTED_BYTES, MOVED_VALUES, MOVED_BYTES, DAMAGED, GIVEN_BACK] {
-        // Shown before the first one.
+        // Export the counter before its first event.
         counter!(counted, "shard" => id.clone()).increment(0);
     }
     for shared in ["zone", "host"] {
@@ -230,7 +230,7 @@ pub(crate) fn set_shard_gauges(shard: ShardId, gauges: &ShardGauges) {
     gauge!(HORIZON, "shard" => id).set(gauges.horizon.as_secs_f64());
 }
 
-/// Sets the number of voters that the members of the directory's group are, as a node that is `own` knows them.
+/// Sets the number of voters in the directory's group, or 0 if `own` is not a voter.
 #[expect(clippy::cast_precision_loss, reason = "gauges are floating point; a cluster has few nodes")]
 pub(crate) fn voters(own: RaftNodeId, members: &BTreeMap<RaftNodeId, Member>) {
     gauge!(VOTERS).set(voters_known_to(own, members) as f64);
@@ -253,7 +253,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn voters_are_counted_by_those_who_vote() {
+    fn only_voters_report_the_voter_count() {
         let member = |(node, voter)| (RaftNodeId(node), Member { addr: String::new(), voter });
         let members = BTreeMap::from([(1, true), (2, true), (3, true), (4, false)].map(member));
         assert_eq!([1, 4, 5].map(|node| voters_known_to(RaftNodeId(node), &members)), [3, 0, 0]);

@@ -1,20 +1,20 @@
-//! Moves: values go to other slabs at the nodes where they are, so that memory becomes free in large pieces.
+//! Moves values to other slabs on the same data nodes, to free large contiguous ranges.
 //!
-//! A job is one grant for moves: the leader plans it, has it applied and signs it, tells each holder which of its frames to copy where, and
-//! proposes what they sign for. It copies nothing and keeps nothing: whatever fails in between ends by the grant's TTL, and the values stay
-//! where they are. One job at a time per shard, and per data node (which sees to that itself); readers notice nothing but a new place at
-//! their next resolve.
+//! A job uses one move grant. The leader plans, commits and signs the grant, sends each holder the frames to copy, and
+//! publishes the holders' attestations. It keeps no job state: after a failure the grant expires and the values stay in
+//! place. Each shard runs one job at a time, and each data node enforces the same limit. Readers only see a new
+//! location at their next resolve.
 //!
-//! [`Mover::compact`] is one of the two who order moves: when a node has two extents' worth of free memory and no extent that is free or about to
-//! be, or another shard needs one, the extent with the fewest live bytes is emptied, no more than [`ROUND_BYTES`] each time that is looked at. Eviction is the other
-//! ([`crate::eviction`]).
+//! Moves are started by [`crate::eviction`] and by [`Mover::compact`]. Compaction runs when another shard needs an
+//! extent, or when a node has two extents' worth of free memory but no extent that is free or about to be. It empties
+//! the extent with the fewest live bytes, at most [`ROUND_BYTES`] per round.
 
 use crate::{
     attestations,
     config::MetaConfig,
-    grants::{overtaken, sign},
+    grants::{is_stale_plan, sign},
     groups::Groups,
-    hosted::OWN_PROPOSAL,
+    hosted::PROPOSAL_TIMEOUT,
     liveness::NodeLiveness,
     metrics,
     rpc::{self, unexpected_outcome},
@@ -24,8 +24,8 @@ use futures::future::join_all;
 use quarry_meta_state::{
     Shard,
     shard::{
-        Attested, CommitEntry, Covers, Mode, PlannedMove, Publish, ResolvedCopy, ShardCommand, ShardOutcome, Sought,
-        Sparse, ValuePlace,
+        Attested, CommitEntry, CompactionRequest, Covers, Mode, PlannedMove, Publish, ResolvedCopy, ShardCommand,
+        ShardOutcome, SlotRef, Sparse,
     },
 };
 use quarry_proto::{
@@ -45,26 +45,24 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::{Request, transport::Endpoint};
 
-/// Bytes of slots that are moved in one round, all copies counted once.
+/// Maximum slot bytes moved per round, counting every copy.
 const ROUND_BYTES: u64 = 16 << 20;
-/// Longest time for one job.
-const JOB_MAX: Duration = Duration::from_secs(10);
-/// How long an extent that could not be emptied is left alone.
-const STUCK: Duration = Duration::from_secs(60);
-/// Values that a plan chooses from: it looks each of them up while the shard waits.
-const PLANNED: usize = 1024;
-/// How often a plan is made anew because its place was taken in between.
-const REPLANS: usize = 4;
+const JOB_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long compaction skips an extent that it failed to empty.
+const STUCK_BACKOFF: Duration = Duration::from_secs(60);
+/// Maximum candidate values per plan. Looking them up blocks applies.
+const CANDIDATES_MAX: usize = 1024;
+/// Maximum retries after another grant took the planned location.
+const REPLANS_MAX: usize = 4;
 
-// What is copied after the grant's TTL could not be published any more.
-const _: () = assert!(JOB_MAX.as_secs() < quarry_wire::limits::GRANT_TTL_MAX.as_secs());
+// Copies made after the grant expires cannot be published.
+const _: () = assert!(JOB_TIMEOUT.as_secs() < quarry_wire::limits::GRANT_TTL_MAX.as_secs());
 
-/// What was moved.
+/// The totals of a move.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Moved {
-    /// Values.
     pub(crate) values: usize,
-    /// Bytes of their slots, each copy counted.
+    /// Slot bytes, counting every copy.
     pub(crate) bytes: u64,
 }
 
@@ -80,38 +78,39 @@ impl Mover {
         Self { config, groups, liveness }
     }
 
-    /// Moves those of `values` that can be moved out of the extents `away`, until about `most` bytes of slots were, or the deadline passed. What
-    /// has changed meanwhile, is pinned, or has no room elsewhere stays, and so does what a holder does not vouch for.
+    /// Moves `values` to slabs outside the `excluded` extents, until about `bytes_max` slot bytes have moved or the
+    /// deadline passes. Skips values that have changed, are pinned, fit nowhere else or are not attested by a holder.
     ///
     /// # Errors
-    /// [`Refusal`]: this node leads no more, or cannot propose.
+    /// [`Refusal`] if this node no longer leads or a proposal fails.
     pub(crate) async fn move_values(
         &self,
         shard: &HostedShard,
-        mut values: Vec<ValuePlace>,
-        away: &BTreeSet<ExtentId>,
-        most: u64,
+        mut values: Vec<SlotRef>,
+        excluded: &BTreeSet<ExtentId>,
+        bytes_max: u64,
         deadline: Instant,
     ) -> Result<Moved, Refusal> {
-        let Ok(_turn) = timeout_at(deadline, shard.moving.turn.lock()).await else {
-            return Err(rpc::not_ready("another move is under way", rpc::RETRY));
+        let Ok(_guard) = timeout_at(deadline, shard.moves.job.lock()).await else {
+            return Err(rpc::not_ready("another move is in progress", rpc::RETRY));
         };
         let mut moved = Moved::default();
         let mut replans = 0;
-        while !values.is_empty() && moved.bytes < most && Instant::now() < deadline {
-            let (at, avoid) = (shard.hosted.running()?, self.liveness.unusable_nodes(&self.groups.directory, &[]));
-            let next = values.len().min(PLANNED);
-            let away = away | &shard.reclaim.aside();
-            let plan = shard.hosted.read(|state| state.plan_move(self.config.node, at, &values[..next], &away, &avoid));
+        while !values.is_empty() && moved.bytes < bytes_max && Instant::now() < deadline {
+            let (at, avoid) = (shard.hosted.log_now()?, self.liveness.unusable_nodes(&self.groups.directory, &[]));
+            let next = values.len().min(CANDIDATES_MAX);
+            let excluded = excluded | &shard.reclaim.draining();
+            let plan =
+                shard.hosted.read(|state| state.plan_move(self.config.node, at, &values[..next], &excluded, &avoid));
             let Some(plan) = plan else {
                 values.drain(..next);
                 continue;
             };
-            let until = deadline.min(Instant::now() + JOB_MAX);
+            let until = deadline.min(Instant::now() + JOB_TIMEOUT);
             let done = shard.hosted.propose(plan.command.clone(), until).await?;
             let grant = match done.outcome {
                 ShardOutcome::Grant(Ok(grant)) => grant,
-                ShardOutcome::Grant(Err(refusal)) if overtaken(&refusal) && replans < REPLANS => {
+                ShardOutcome::Grant(Err(refusal)) if is_stale_plan(&refusal) && replans < REPLANS_MAX => {
                     replans += 1;
                     continue;
                 }
@@ -121,12 +120,12 @@ impl Mover {
                 }
                 other => return Err(unexpected_outcome(&other)),
             };
-            let taken: BTreeSet<ValuePlace> = plan.entries.iter().filter_map(origin).collect();
+            let taken: BTreeSet<SlotRef> = plan.entries.iter().filter_map(origin).collect();
             values.retain(|value| !taken.contains(value));
-            let one = u64::from(grant.slot_size.0) * grant.holders.len() as u64;
-            let count = self.carry_out(shard, &grant, plan, until).await?;
+            let bytes_per_value = u64::from(grant.slot_size.0) * grant.holders.len() as u64;
+            let count = self.run_job(shard, &grant, plan, until).await?;
             moved.values += count;
-            moved.bytes += count as u64 * one;
+            moved.bytes += count as u64 * bytes_per_value;
         }
         if moved.values > 0 {
             metrics::moved(shard.id, moved.values, moved.bytes);
@@ -134,8 +133,8 @@ impl Mover {
         Ok(moved)
     }
 
-    /// Has the holders copy, and publishes what they sign for. Answers how many values are at their new place.
-    async fn carry_out(
+    /// Sends the copy requests to the holders and publishes their attestations. Returns the number of moved values.
+    async fn run_job(
         &self,
         shard: &HostedShard,
         grant: &Grant,
@@ -144,32 +143,32 @@ impl Mover {
     ) -> Result<usize, Refusal> {
         let PlannedMove { entries, from, .. } = plan;
         let signed = sign(&self.config, grant.clone());
-        // Room is left for the proposal.
+        // Reserve a quarter of the time for the proposal.
         let left = deadline.saturating_duration_since(Instant::now());
-        let answer_by = Instant::now() + left / 4 * 3;
-        let asked = grant.holders.iter().map(async |holder| {
+        let reply_deadline = Instant::now() + left / 4 * 3;
+        let calls = grant.holders.iter().map(async |holder| {
             let node = holder.region.node;
-            let answer = self.ask(node, &signed, orders(node, &entries, &from), answer_by).await;
-            answer.inspect_err(|why| tracing::warn!(%node, grant = %grant.id, %why, "a holder moves nothing")).ok()
+            let reply = self.call_holder(node, &signed, copies_to_move(node, &entries, &from), reply_deadline).await;
+            reply.inspect_err(|why| tracing::warn!(%node, grant = %grant.id, %why, "copy move failed at holder")).ok()
         });
-        let answers: Vec<v1::MoveCopiesReply> = join_all(asked).await.into_iter().flatten().collect();
-        let mut publish = Publish { grant: grant.id, entries, attested: Vec::with_capacity(answers.len()) };
-        for answer in answers.iter().filter(|answer| !answer.attested.is_empty()) {
-            match attested(&self.groups, grant, &publish, answer, deadline).await {
+        let replies: Vec<v1::MoveCopiesReply> = join_all(calls).await.into_iter().flatten().collect();
+        let mut publish = Publish { grant: grant.id, entries, attested: Vec::with_capacity(replies.len()) };
+        for reply in replies.iter().filter(|reply| !reply.attested.is_empty()) {
+            match attested(&self.groups, grant, &publish, reply, deadline).await {
                 Ok(attested) => publish.attested.push(attested),
-                Err(why) => tracing::warn!(grant = %grant.id, %why, "what a holder says of a move is not believed"),
+                Err(why) => tracing::warn!(grant = %grant.id, %why, "move attestation failed verification"),
             }
         }
-        // Also if nobody vouches for anything: then every slot has its answer, and the grant ends.
+        // Publish even without attestations: every slot then has an outcome, which ends the grant.
         let done = shard.hosted.propose(ShardCommand::Publish(publish), deadline).await?;
         let ShardOutcome::Publish(outcomes) = done.outcome else { return Err(unexpected_outcome(&done.outcome)) };
         for refusal in outcomes.iter().filter_map(|outcome| outcome.err()) {
-            tracing::debug!(grant = %grant.id, %refusal, "a value stays where it is");
+            tracing::debug!(grant = %grant.id, %refusal, "value not moved");
         }
         Ok(outcomes.iter().filter(|outcome| outcome.is_ok()).count())
     }
 
-    async fn ask(
+    async fn call_holder(
         &self,
         node: NodeId,
         grant: &[u8],
@@ -194,48 +193,49 @@ impl Mover {
         }
     }
 
-    /// Empties sparse extents of one shard while this node leads it. Ends with the node.
+    /// Compacts sparse extents of one shard while this node leads it. Runs until dropped.
     pub(crate) async fn compact(self: Arc<Self>, index: usize) {
         let shard = &self.groups.shards[index];
         let mut stuck: BTreeSet<ExtentId> = BTreeSet::new();
-        let mut patience = Instant::now() + STUCK;
+        let mut retry_stuck_at = Instant::now() + STUCK_BACKOFF;
         loop {
             sleep(self.config.compact_every).await;
-            if patience <= Instant::now() {
+            if retry_stuck_at <= Instant::now() {
                 stuck.clear();
-                patience = Instant::now() + STUCK;
+                retry_stuck_at = Instant::now() + STUCK_BACKOFF;
             }
             if shard.hosted.leads().is_err() {
                 continue;
             }
-            // Where slabs are evicted, that makes room in one piece, and sooner.
-            let wanted = Some(shard.moving.take_wanted());
+            // If eviction is enabled, it frees a contiguous range sooner than compaction.
+            let wanted = Some(shard.moves.take_shortage());
             let wanted = wanted.filter(|bytes| *bytes > 0 && self.config.eviction.low == 0);
-            let (asked, avoid, aside) = (
+            let (reclaim_nodes, avoid, draining_extents) = (
                 shard.reclaim.compacting(),
                 self.liveness.unusable_nodes(&self.groups.directory, &[]),
-                shard.reclaim.aside(),
+                shard.reclaim.draining(),
             );
-            let sought = Sought { wanted, asked, avoid, stuck: stuck.clone(), aside };
+            let request = CompactionRequest { wanted, reclaim_nodes, avoid, stuck: stuck.clone(), draining_extents };
             let state: Shard = shard.hosted.frozen();
-            let Some(Sparse { extent, live_bytes, values }) = state.sparse_extent(&sought) else { continue };
-            let away = BTreeSet::from([extent]);
-            let is_asked = sought.asked.contains(&extent.region.node) && !sought.aside.contains(&extent);
-            if is_asked {
+            let Some(Sparse { extent, live_bytes, values }) = state.sparse_extent(&request) else { continue };
+            let excluded = BTreeSet::from([extent]);
+            let for_other_shard =
+                request.reclaim_nodes.contains(&extent.region.node) && !request.draining_extents.contains(&extent);
+            if for_other_shard {
                 shard.reclaim.start_drain(extent);
             }
-            match self.move_values(shard, values, &away, ROUND_BYTES, Instant::now() + OWN_PROPOSAL).await {
+            match self.move_values(shard, values, &excluded, ROUND_BYTES, Instant::now() + PROPOSAL_TIMEOUT).await {
                 Ok(Moved { values: 0, .. }) => {
-                    tracing::warn!(shard = shard.id.0, %extent, live_bytes, "nothing can be moved out of a sparse extent");
+                    tracing::warn!(shard = shard.id.0, %extent, live_bytes, "sparse extent cannot be compacted");
                     stuck.insert(extent);
                     shard.reclaim.cancel_drain(extent);
                 }
                 Ok(Moved { values, bytes }) => {
-                    tracing::debug!(shard = shard.id.0, %extent, live_bytes, values, bytes, "moved out of a sparse extent");
+                    tracing::debug!(shard = shard.id.0, %extent, live_bytes, values, bytes, "sparse extent compacted");
                 }
                 Err(refusal) => {
-                    tracing::debug!(shard = shard.id.0, %refusal, "nothing was moved");
-                    if is_asked {
+                    tracing::debug!(shard = shard.id.0, %refusal, "compaction failed");
+                    if for_other_shard {
                         shard.reclaim.cancel_drain(extent);
                     }
                 }
@@ -244,15 +244,15 @@ impl Mover {
     }
 }
 
-fn origin(entry: &CommitEntry) -> Option<ValuePlace> {
+fn origin(entry: &CommitEntry) -> Option<SlotRef> {
     match entry.mode {
         Mode::Move { from } => Some(from),
         Mode::Create | Mode::Replace | Mode::Compare { .. } => None,
     }
 }
 
-/// What `node` is to copy.
-fn orders(node: NodeId, entries: &[CommitEntry], from: &[Vec<ResolvedCopy>]) -> Vec<v1::MovedCopy> {
+/// The copies that `node` must move.
+fn copies_to_move(node: NodeId, entries: &[CommitEntry], from: &[Vec<ResolvedCopy>]) -> Vec<v1::MovedCopy> {
     let order = |(entry, copies): (&CommitEntry, &Vec<ResolvedCopy>)| {
         let copy = copies.iter().find(|copy| copy.region.node == node)?;
         Some(v1::MovedCopy {
@@ -269,21 +269,21 @@ fn orders(node: NodeId, entries: &[CommitEntry], from: &[Vec<ResolvedCopy>]) -> 
     entries.iter().zip(from).filter_map(order).collect()
 }
 
-/// The machine's form of what a holder answered, if it is to be believed.
+/// Verifies a holder's reply and converts it for the state machine.
 async fn attested(
     groups: &Groups,
     grant: &Grant,
     publish: &Publish,
-    answer: &v1::MoveCopiesReply,
+    reply: &v1::MoveCopiesReply,
     deadline: Instant,
 ) -> Result<Attested, Refusal> {
-    let refused: BTreeSet<u32> = answer.refused.iter().copied().collect();
+    let refused: BTreeSet<u32> = reply.refused.iter().copied().collect();
     let count = u32::try_from(publish.entries.len()).unwrap_or(u32::MAX);
     let covers = if refused.is_empty() {
         Covers::All
     } else {
         Covers::Only((0..count).filter(|entry| !refused.contains(entry)).collect())
     };
-    let statement = convert::signed::<AttestationBatch>(&answer.attested)?;
-    attestations::believe(groups, grant, publish, covers, statement, deadline).await
+    let statement = convert::signed::<AttestationBatch>(&reply.attested)?;
+    attestations::validate(groups, grant, publish, covers, statement, deadline).await
 }

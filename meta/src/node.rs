@@ -1,4 +1,4 @@
-//! The meta node: opens its folder, hosts its groups, serves, and leaves in good order.
+//! Startup and graceful shutdown of a meta node.
 
 use crate::{
     config::MetaConfig,
@@ -45,12 +45,12 @@ use tonic::{Request, Status, service::interceptor::InterceptedService, transport
 use tonic_health::server::HealthReporter;
 
 /// How long connections may take to close once all calls have ended.
-const CLOSING: Duration = Duration::from_secs(1);
-/// The generation in which every cluster begins: shards are made with it, later ones come through the feed.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The initial generation of every cluster and shard. Shards learn later generations from the feed.
 const FIRST_GENERATION: Generation = Generation(1);
 
-/// A running meta node. It serves until [`MetaNode::shutdown`]; dropping it instead stops the work of this node at once and leaves open
-/// connections to the end of the process.
+/// A running meta node. [`MetaNode::shutdown`] stops it gracefully. Dropping it aborts its tasks and leaves connections
+/// open until the process exits.
 pub struct MetaNode {
     config: Arc<MetaConfig>,
     host: Host,
@@ -63,10 +63,10 @@ pub struct MetaNode {
     advertised: String,
     reporter: HealthReporter,
     /// The tasks that watch the health of this node. They end first at shutdown, so that they cannot undo its drain.
-    looking: JoinSet<()>,
+    monitors: JoinSet<()>,
     stop: CancellationToken,
     server: JoinSet<Result<(), tonic::transport::Error>>,
-    work: JoinSet<()>,
+    tasks: JoinSet<()>,
 }
 
 impl std::fmt::Debug for MetaNode {
@@ -76,7 +76,7 @@ impl std::fmt::Debug for MetaNode {
 }
 
 impl MetaNode {
-    /// Starts a node: recovers its groups, then serves. A node of a cluster that is not made yet waits to be bootstrapped.
+    /// Recovers the node's groups and starts serving. A node of a new cluster then waits for the bootstrap.
     ///
     /// # Errors
     /// [`MetaError`].
@@ -85,7 +85,7 @@ impl MetaNode {
         let (dir, cluster, node) = (config.data_dir.clone(), config.cluster, config.node);
         let raft_dir = tokio::task::spawn_blocking(move || disk::claim(&dir, cluster, node))
             .await
-            .map_err(|error| MetaError::Disk { doing: "claim the folder".to_owned(), source: error.into() })??;
+            .map_err(|error| MetaError::Disk { operation: "claim the folder".to_owned(), source: error.into() })??;
         let listening = |source| MetaError::Listen { address: config.listen.to_string(), source };
         let listener = quarry_trust::listen(config.listen).map_err(listening)?;
         let address = listener.local_addr().map_err(listening)?;
@@ -101,7 +101,7 @@ impl MetaNode {
             snapshot_after_entries: config.snapshot_after_entries,
             entries_kept: config.entries_kept,
             propose_deadline: config.call_deadline,
-            // Not the older ones that are read from disk: a build that wrote those applies some commands in other ways.
+            // Older snapshots are readable, but the builds that wrote them apply some commands differently.
             state_versions: StateVersions::only(SNAPSHOT_VERSION.into()),
             ..HostConfig::new(RaftNodeId(node.0), raft_dir)
         })
@@ -109,45 +109,45 @@ impl MetaNode {
         #[expect(clippy::disallowed_methods, reason = "a seeded id would repeat after the folder is lost")]
         let new_folder = FolderId(rand::random());
         host.require_mark(new_folder).await?;
-        let mut work = JoinSet::new();
-        let directory = start_group(&host, GroupId(0), Directory::new(), &mut work).await?;
-        same_generation(&config.data_dir, &host, &directory)?;
-        let made = directory.read(|state| state.cluster().map(|_| state.shards()));
-        if let Some(shards) = made.filter(|shards| *shards != config.shards) {
+        let mut tasks = JoinSet::new();
+        let directory = start_group(&host, GroupId(0), Directory::new(), &mut tasks).await?;
+        check_generation(&config.data_dir, &host, &directory)?;
+        let recorded = directory.read(|state| state.cluster().map(|_| state.shards()));
+        if let Some(shards) = recorded.filter(|shards| *shards != config.shards) {
             let configured = config.shards;
-            tracing::warn!(shards, configured, "the cluster keeps the number of shards that it was made with");
+            tracing::warn!(shards, configured, "configured shard count ignored: it is fixed at bootstrap");
             config.shards = shards;
             config.check()?;
         }
         let mut shards = Vec::new();
         for id in (1..=config.shards).map(ShardId) {
             let state = Shard::new(id, Settings::new(FIRST_GENERATION, config.shards));
-            let hosted = start_group(&host, GroupId(id.0), state, &mut work).await?;
-            work.spawn(feed::follow(Arc::clone(&directory), Arc::clone(&hosted)));
-            work.spawn(crate::purge::run(Arc::clone(&directory), Arc::clone(&hosted)));
+            let hosted = start_group(&host, GroupId(id.0), state, &mut tasks).await?;
+            tasks.spawn(feed::follow(Arc::clone(&directory), Arc::clone(&hosted)));
+            tasks.spawn(crate::purge::run(Arc::clone(&directory), Arc::clone(&hosted)));
             shards.push(HostedShard::new(id, hosted));
         }
         let liveness = Arc::new(NodeLiveness::new(config.node_silence, Instant::now()));
-        work.spawn(Arc::clone(&liveness).declare_dead_nodes(Arc::clone(&directory)));
+        tasks.spawn(Arc::clone(&liveness).declare_dead_nodes(Arc::clone(&directory)));
 
         let config = Arc::new(config);
         let groups = Arc::new(Groups::new(directory, shards.into()));
-        spawn_memory_tasks(&config, &groups, &liveness, &mut work);
+        spawn_memory_tasks(&config, &groups, &liveness, &mut tasks);
 
         let health = Arc::new(Health::new());
         let leaderships = Arc::new(Leaderships::new(Arc::clone(&config), host.clone(), Arc::clone(&groups)));
-        work.spawn(member_change::run(Arc::clone(&config), Arc::clone(&groups)));
-        work.spawn(Arc::clone(&leaderships).keep());
+        tasks.spawn(member_change::run(Arc::clone(&config), Arc::clone(&groups)));
+        tasks.spawn(Arc::clone(&leaderships).run());
         let (reporter, health_service) = tonic_health::server::health_reporter();
-        let mut looking = JoinSet::new();
-        looking.spawn(health::report(
+        let mut monitors = JoinSet::new();
+        monitors.spawn(health::report(
             Arc::clone(&config),
             host.clone(),
             Arc::clone(&groups),
             Arc::clone(&health),
             reporter.clone(),
         ));
-        looking.spawn(credentials::drain_while_invalid(Arc::clone(&config), Arc::clone(&leaderships)));
+        monitors.spawn(credentials::drain_while_invalid(Arc::clone(&config), Arc::clone(&leaderships)));
 
         let counters = Counters::default();
         let status = Arc::new(StatusReporter::new(
@@ -159,7 +159,7 @@ impl MetaNode {
             counters.clone(),
         ));
         let gate = Arc::new(Gate::new(config.call_deadline));
-        work.spawn(exclusion::detect(
+        tasks.spawn(exclusion::detect(
             Arc::clone(&config),
             Arc::clone(&groups.directory),
             Arc::clone(&health),
@@ -178,15 +178,15 @@ impl MetaNode {
         );
 
         let stop = CancellationToken::new();
-        let door = config.trust.door(config.limits);
-        let router = door
+        let policy = config.trust.door(config.limits);
+        let router = policy
             .server()
             .layer(Telemetry::new(config.wall.now_ms() << 20))
             .layer(counters.clone())
-            .layer(door.guard())
-            .layer(door.admission())
+            .layer(policy.guard())
+            .layer(policy.admission())
             .add_service(health_service)
-            .add_service(InterceptedService::new(host.service(), prove(Arc::clone(&groups.directory))))
+            .add_service(InterceptedService::new(host.service(), authenticate_peer(Arc::clone(&groups.directory))))
             .add_service(InterceptedService::new(
                 ControlServer::new(control).max_decoding_message_size(MESSAGE_BYTES_MAX),
                 Check,
@@ -199,7 +199,7 @@ impl MetaNode {
                 AdminServer::new(admin).max_decoding_message_size(MESSAGE_BYTES_MAX),
                 Check,
             ));
-        let incoming = door.incoming(TcpIncoming::from(listener).with_nodelay(Some(true)));
+        let incoming = policy.incoming(TcpIncoming::from(listener).with_nodelay(Some(true)));
         let mut server = JoinSet::new();
         server.spawn(router.serve_with_incoming_shutdown(incoming, stop.clone().cancelled_owned()));
         tracing::info!(node = %config.node, %address, "serving");
@@ -214,26 +214,26 @@ impl MetaNode {
             address,
             advertised,
             reporter,
-            looking,
+            monitors,
             stop,
             server,
-            work,
+            tasks,
         })
     }
 
-    /// The address that it listens on.
+    /// The listen address.
     #[must_use]
     pub const fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// `host:port` under which others reach it.
+    /// The `host:port` advertised to other nodes.
     #[must_use]
     pub fn advertised(&self) -> &str {
         &self.advertised
     }
 
-    /// A handle for asking how the node is.
+    /// A handle for querying the node's health and status.
     #[must_use]
     pub fn probe(&self) -> MetaProbe {
         MetaProbe::new(
@@ -245,13 +245,13 @@ impl MetaNode {
         )
     }
 
-    /// Waits until this node has failed for good: its disk did, which ends all its groups, or one of them cannot go on. The process should end
-    /// then: nothing is acknowledged any more.
+    /// Waits for a fatal failure of the disk or of any group. The process should then exit, because the node can no
+    /// longer acknowledge writes.
     pub async fn fault(&self) -> Fault {
         let shards = self.groups.shards.iter().map(|shard| shard.hosted.watch());
         let failing = std::iter::once(self.groups.directory.watch()).chain(shards).map(|mut watch| {
             Box::pin(async move {
-                // One that was shut down in good order has not failed.
+                // A closed channel means a clean shutdown, not a fault.
                 if watch.wait_for(|status| status.fault.is_some()).await.is_err() {
                     std::future::pending::<()>().await;
                 }
@@ -263,31 +263,31 @@ impl MetaNode {
         }
         let shards = self.groups.shards.iter().map(|shard| shard.hosted.group.fault());
         let first = std::iter::once(self.groups.directory.group.fault()).chain(shards).flatten().next();
-        first.expect("a fault stays, and the disk's is every group's")
+        first.expect("faults are permanent, and every group reports a disk fault")
     }
 
-    /// [`MetaNode::fault`] as a sentence that names the node's folder.
+    /// Like [`MetaNode::fault`], but returns a message that names the data folder.
     pub async fn failed(&self) -> String {
         format!("{} (folder {})", self.fault().await, self.config.data_dir.display())
     }
 
-    /// Leaves in good order: hands its leaderships to others, lets nobody in any more, finishes the calls inside, stops its groups. Takes at
-    /// most the configured drain and a moment.
+    /// Shuts down gracefully: transfers leaderships, rejects new calls, finishes running calls and stops the groups.
+    /// Takes at most slightly longer than [`MetaConfig::drain`].
     pub async fn shutdown(mut self) {
         let deadline = Instant::now() + self.config.drain;
-        self.looking.shutdown().await;
+        self.monitors.shutdown().await;
         health::close(&self.config, &self.health, &self.reporter).await;
         for failed in self.leaderships.drain(deadline).await {
-            tracing::info!(group = %failed.group, why = failed.why, "the leadership is not handed over");
+            tracing::info!(group = %failed.group, why = failed.why, "leadership not transferred before shutdown");
         }
         self.stop.cancel();
         if !self.gate.close(deadline).await {
-            tracing::warn!("some calls had not ended by the end of the drain");
+            tracing::warn!("calls still in progress at the drain deadline");
         }
         self.host.shutdown().await;
-        self.work.shutdown().await;
-        // All links between nodes have ended with the host; what is left are idle connections of clients.
-        if timeout(CLOSING, self.server.join_next()).await.is_err() {
+        self.tasks.shutdown().await;
+        // The Raft links closed with the host, so only idle client connections remain.
+        if timeout(CLOSE_TIMEOUT, self.server.join_next()).await.is_err() {
             self.server.shutdown().await;
         }
         tracing::info!(node = %self.config.node, "stopped");
@@ -299,23 +299,23 @@ fn spawn_memory_tasks(
     config: &Arc<MetaConfig>,
     groups: &Arc<Groups>,
     liveness: &Arc<NodeLiveness>,
-    work: &mut JoinSet<()>,
+    tasks: &mut JoinSet<()>,
 ) {
-    work.spawn(lending::run_lender(Arc::clone(&groups.directory), Arc::clone(&groups.shards)));
-    let evicts = config.eviction.low > 0;
-    work.spawn(lending::run_reclaimer(Arc::clone(&groups.directory), Arc::clone(&groups.shards), evicts));
+    tasks.spawn(lending::run_lender(Arc::clone(&groups.directory), Arc::clone(&groups.shards)));
+    let may_evict = config.eviction.low > 0;
+    tasks.spawn(lending::run_reclaimer(Arc::clone(&groups.directory), Arc::clone(&groups.shards), may_evict));
     let mover = Arc::new(Mover::new(Arc::clone(config), Arc::clone(groups), Arc::clone(liveness)));
     let evictor = Arc::new(Evictor::new(config.eviction, Arc::clone(groups), Arc::clone(&mover)));
     for index in 0..groups.shards.len() {
-        work.spawn(Arc::clone(&evictor).run(index));
-        work.spawn(Arc::clone(&mover).compact(index));
+        tasks.spawn(Arc::clone(&evictor).run(index));
+        tasks.spawn(Arc::clone(&mover).compact(index));
     }
 }
 
-/// The generation lies in the folder, for the links, and in the directory, for everyone else. They are raised together.
-fn same_generation(dir: &std::path::Path, host: &Host, directory: &Hosted<Directory>) -> Result<(), MetaError> {
-    let (folder, made) = (host.generation(), directory.read(|state| state.cluster().map(|_| state.generation().0)));
-    match made {
+/// Checks that the Raft folder's generation, which links use, equals the directory's. They are raised together.
+fn check_generation(dir: &std::path::Path, host: &Host, directory: &Hosted<Directory>) -> Result<(), MetaError> {
+    let (folder, recorded) = (host.generation(), directory.read(|state| state.cluster().map(|_| state.generation().0)));
+    match recorded {
         Some(directory) if directory != folder => {
             Err(MetaError::Generations { dir: dir.to_owned(), folder, directory })
         }
@@ -323,8 +323,8 @@ fn same_generation(dir: &std::path::Path, host: &Host, directory: &Hosted<Direct
     }
 }
 
-/// Tells the links between meta nodes which node calls, if a certificate proves that. One that was removed is sent away.
-fn prove(
+/// An interceptor that passes the caller's certified node id to the Raft service and rejects removed nodes.
+fn authenticate_peer(
     directory: Arc<Hosted<Directory>>,
 ) -> impl Fn(Request<()>) -> Result<Request<()>, Status> + Clone + Send + Sync + 'static {
     move |mut request| {
@@ -342,12 +342,12 @@ async fn start_group<S: Replicated>(
     host: &Host,
     id: GroupId,
     state: S,
-    work: &mut JoinSet<()>,
+    tasks: &mut JoinSet<()>,
 ) -> Result<Arc<Hosted<S>>, MetaError> {
     let group = host.start_group(id, StateMachine::new(state)).await?;
     let (hosted, proposing) = Hosted::new(group);
     let hosted = Arc::new(hosted);
-    work.spawn(proposing);
-    work.spawn(Arc::clone(&hosted).keep_time());
+    tasks.spawn(proposing);
+    tasks.spawn(Arc::clone(&hosted).run_ticker());
     Ok(hosted)
 }

@@ -12,8 +12,8 @@ use quarry_wire::{ids::NodeId, limits::MESSAGE_BYTES_MAX};
 use tokio::time::{Instant, timeout_at};
 use tonic::transport::Endpoint;
 
-/// What another meta node knows, which must be the one that is meant.
-pub(crate) async fn ask_status(
+/// Fetches the status of a meta node and checks that the reply comes from `node`.
+pub(crate) async fn fetch_status(
     trust: &Trust,
     node: NodeId,
     address: &str,
@@ -22,7 +22,7 @@ pub(crate) async fn ask_status(
     let unreachable = |why: String| rpc::not_ready(format!("{node} at {address} does not answer: {why}"), rpc::RETRY);
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .map_err(|error| Refusal::malformed("metas.address", "host:port", error))?;
-    let asking = async {
+    let call = async {
         let connector = trust.connector(Expect::meta(node));
         let channel = endpoint.connect_with_connector(connector).await;
         let channel = channel.map_err(|error| {
@@ -33,37 +33,38 @@ pub(crate) async fn ask_status(
             unreachable(deepest.to_string())
         })?;
         let mut admin = AdminClient::with_interceptor(channel, Announce).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        let answer = admin.status(v1::StatusRequest {}).await.map_err(|status| unreachable(status.to_string()))?;
-        Ok(answer.into_inner())
+        let reply = admin.status(v1::StatusRequest {}).await.map_err(|status| unreachable(status.to_string()))?;
+        Ok(reply.into_inner())
     };
-    let status = timeout_at(deadline, asking).await.map_err(|_| unreachable("no answer in time".to_owned()))??;
+    let status = timeout_at(deadline, call).await.map_err(|_| unreachable("no answer in time".to_owned()))??;
     if status.node != node.0 {
         return Err(Refusal::malformed("metas.node", format_args!("{} at {address}", status.node), node));
     }
     Ok(status)
 }
 
-/// Asks meta nodes for their status, all at once, until `enough` have answered or the deadline is over: one that hangs holds nobody up.
-pub(crate) async fn ask_until(
+/// Queries the nodes concurrently until `enough` have replied or the deadline passes, so that one hung node causes no
+/// delay.
+pub(crate) async fn collect_statuses(
     trust: &Trust,
     others: &[(NodeId, String)],
     enough: usize,
     deadline: Instant,
 ) -> Vec<v1::StatusReply> {
-    let mut asked: FuturesUnordered<_> =
-        others.iter().map(|(node, address)| ask_status(trust, *node, address, deadline)).collect();
-    let mut heard = Vec::new();
-    while heard.len() < enough
-        && let Some(answer) = asked.next().await
+    let mut calls: FuturesUnordered<_> =
+        others.iter().map(|(node, address)| fetch_status(trust, *node, address, deadline)).collect();
+    let mut replies = Vec::new();
+    while replies.len() < enough
+        && let Some(reply) = calls.next().await
     {
-        // A node that lost its folder replies too, but is no part of any majority.
-        heard.extend(answer.ok().filter(|status| marks::unmarked(status).is_none()));
+        // A node that lost its folder replies too, but does not count towards a quorum.
+        replies.extend(reply.ok().filter(|status| marks::unmarked(status).is_none()));
     }
-    heard
+    replies
 }
 
-/// Makes sure that a node hosts as many groups as this one.
-pub(crate) fn hosts_as_many(groups: &Groups, status: &v1::StatusReply) -> Result<(), Refusal> {
+/// Checks that a node hosts as many groups as this one.
+pub(crate) fn check_group_count(groups: &Groups, status: &v1::StatusReply) -> Result<(), Refusal> {
     let expected = 1 + groups.shards.len();
     if status.groups.len() != expected {
         let found = format!("{} at {}", status.groups.len(), NodeId(status.node));

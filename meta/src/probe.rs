@@ -1,4 +1,4 @@
-//! What a process that runs a meta node asks it: is it ready, has it failed, what does it say of itself.
+//! Readiness, status and metrics for the process that runs a meta node.
 
 use crate::{config::MetaConfig, groups::Groups, health::Health, leadership, metrics, status::StatusReporter};
 use parking_lot::Mutex;
@@ -9,11 +9,11 @@ use quarry_wire::ids::{NodeId, RegionId};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
-/// Space is counted no more often than this.
-const SPACE_EVERY: Duration = Duration::from_secs(1);
+/// Minimum interval between two scans for the space gauges.
+const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A handle for asking a [`MetaNode`](crate::MetaNode) while it runs. Cloning is cheap. Drop it before the node's folder is to be opened
-/// again in the same process.
+/// A cheaply cloneable handle for querying a running [`MetaNode`](crate::MetaNode). Drop it before reopening the node's
+/// data folder in the same process.
 #[derive(Clone)]
 pub struct MetaProbe {
     config: Arc<MetaConfig>,
@@ -21,7 +21,7 @@ pub struct MetaProbe {
     groups: Arc<Groups>,
     health: Arc<Health>,
     status: Arc<StatusReporter>,
-    counted: Arc<Mutex<Option<Instant>>>,
+    last_scan: Arc<Mutex<Option<Instant>>>,
 }
 
 impl std::fmt::Debug for MetaProbe {
@@ -38,13 +38,14 @@ impl MetaProbe {
         health: Arc<Health>,
         status: Arc<StatusReporter>,
     ) -> Self {
-        Self { config, host, groups, health, status, counted: Arc::default() }
+        Self { config, host, groups, health, status, last_scan: Arc::default() }
     }
 
-    /// Whether the TLS certificate is valid and every group is formed, recovered, and led by somebody who still leads.
+    /// Checks that the TLS certificate is valid and that every group is initialized, recovered and has a confirmed
+    /// leader.
     ///
     /// # Errors
-    /// What is missing, as a sentence.
+    /// The reason why the node is not ready.
     pub fn ready(&self) -> Result<(), String> {
         if let Some(why) = self.failed() {
             return Err(why);
@@ -53,7 +54,7 @@ impl MetaProbe {
         self.health.served()
     }
 
-    /// Why this node can never serve again, if so.
+    /// The fatal failure of this node, if any.
     #[must_use]
     pub fn failed(&self) -> Option<String> {
         let shards = self.groups.shards.iter().map(|shard| shard.hosted.group.status().fault);
@@ -61,27 +62,26 @@ impl MetaProbe {
         self.host.fault().or_else(|| groups.flatten().next())
     }
 
-    /// Whether this node is part of a cluster, as far as it has recovered.
+    /// Whether the state recovered so far belongs to a bootstrapped cluster.
     #[must_use]
-    pub fn belongs(&self) -> bool {
+    pub fn is_bootstrapped(&self) -> bool {
         self.groups.directory.read(|directory| directory.cluster().is_some())
     }
 
-    /// The meta nodes and where they listen, as this node knows the members of the directory's group; none before the cluster is made.
+    /// The members of the directory's group and their addresses. Empty before the bootstrap.
     #[must_use]
     pub fn metas(&self) -> BTreeMap<NodeId, String> {
         let members = self.groups.directory.group.status().members;
         members.into_iter().map(|(node, member)| (NodeId(node.0), member.addr)).collect()
     }
 
-    /// What the node answers to a call of `Status`. Walks over all slots: not for a thread that others wait for.
+    /// The node's `Status` reply. Scans all slots, so call it on a blocking thread.
     #[must_use]
     pub fn status(&self) -> v1::StatusReply {
         self.status.status()
     }
 
-    /// What the memory of data nodes is used for, in at most `cells` cells each, as far as this node has applied. Walks over
-    /// all slots.
+    /// A usage map of each region with at most `cells` cells, from the local replicas. Scans all slots.
     #[must_use]
     pub fn maps(&self, cells: u32) -> BTreeMap<RegionId, RegionMap> {
         let mut maps = self.groups.directory.read(|directory| Maps::new(directory, cells));
@@ -91,23 +91,23 @@ impl MetaProbe {
         maps.finish()
     }
 
-    /// Sets the gauges that tell where the node stands. To be called before its metrics are shown. Walks over all slots, once a second at most.
+    /// Updates the node's gauges; call it before each scrape. Scans all slots at most once per second.
     pub fn record_metrics(&self) {
         self.config.trust.record_metrics();
-        let patience = self.config.timing.election_max;
-        self.groups.directory.group.record_metrics(patience);
+        let timeout = self.config.timing.election_max;
+        self.groups.directory.group.record_metrics(timeout);
         for shard in self.groups.shards.iter() {
-            shard.hosted.group.record_metrics(patience);
+            shard.hosted.group.record_metrics(timeout);
         }
         metrics::groups_led(leadership::count_led(&self.groups));
         let status = self.groups.directory.group.status();
         metrics::voters(status.node, &status.members);
-        let mut counted = self.counted.lock();
-        if counted.is_some_and(|at| at.elapsed() < SPACE_EVERY) {
+        let mut last_scan = self.last_scan.lock();
+        if last_scan.is_some_and(|at| at.elapsed() < SCAN_INTERVAL) {
             return;
         }
         for shard in self.groups.shards.iter() {
-            let gauges = shard.hosted.running().map(|now| metrics::ShardGauges::measure(&shard.hosted.frozen(), now));
+            let gauges = shard.hosted.log_now().map(|now| metrics::ShardGauges::measure(&shard.hosted.frozen(), now));
             metrics::set_shard_gauges(shard.id, &gauges.unwrap_or_default());
         }
         let (alive, all) = self.groups.directory.read(|directory| {
@@ -116,6 +116,6 @@ impl MetaProbe {
             (nodes().filter(|node| up(node.id)).count(), nodes().count())
         });
         metrics::data_nodes(alive, all - alive);
-        *counted = Some(Instant::now());
+        *last_scan = Some(Instant::now());
     }
 }

@@ -1,10 +1,11 @@
-//! The proposer of one group: callers who wait share entries, and a few entries are on their way at once.
+//! Batches the commands of one group into log entries and pipelines the entries.
 //!
-//! An entry leaves at once while less than [`OPEN`] are on their way, so that a lone caller waits for nobody. Under load those who come
-//! meanwhile gather; then an entry leaves when it is full, or when one has arrived: the time of the disk is what they wait for company.
+//! While fewer than [`EAGER_IN_FLIGHT`] entries are in flight, a command is proposed immediately, so batching adds no
+//! latency for a single caller. Under load, commands accumulate until an entry is full or an earlier one completes: the
+//! disk latency is the batching window.
 //!
-//! Decides what stands in which entry and with which stamp; the machine decides what it means. Keeps *Linearizable*'s rule for errors: a
-//! refusal from before the entry was handed to the log is definite, anything later is `Indeterminate`.
+//! The proposer also stamps each entry. It keeps the error rule of *Linearizable*: a refusal is definite if the entry
+//! never reached the log, and `Indeterminate` otherwise.
 
 use crate::{
     machine::{Replicated, StateMachine},
@@ -25,31 +26,29 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-/// With so many entries on their way only full ones follow.
-const OPEN: usize = 2;
-/// Entries on their way at once.
-const WINDOW: usize = 8;
-/// Bytes of commands that wait in the driver; beyond, callers wait in the queue.
-const HELD_BYTES_MAX: usize = WINDOW * COMMAND_BYTES_MAX;
-/// Commands planned for one entry: with the longest they leave half of it to others.
-const PLANNED: usize = 64;
-/// Callers who may wait in line.
-const QUEUE: usize = 4096;
-/// Bytes of an entry that are not its commands: format, stamp, count.
+/// With this many entries in flight, only full entries are proposed.
+const EAGER_IN_FLIGHT: usize = 2;
+const IN_FLIGHT_MAX: usize = 8;
+/// Maximum bytes of commands buffered in the driver. Further commands stay in the queue.
+const BUFFERED_BYTES_MAX: usize = IN_FLIGHT_MAX * COMMAND_BYTES_MAX;
+/// Maximum planned commands per entry. At their largest they fill half of it.
+const PLANNED_MAX: usize = 64;
+/// Capacity of the submission queue.
+const QUEUE_CAPACITY: usize = 4096;
+/// Bytes reserved for an entry's header: format, stamp and count.
 const ENTRY_OVERHEAD: usize = 32;
-/// How long a leader may take to apply what its predecessors left, before its callers are sent away.
-const SETTLING: Duration = Duration::from_secs(1);
+/// How long submissions wait for a new leader to apply the entries of earlier terms.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What became of a command.
+/// The result of an applied command.
 #[derive(Debug)]
 pub(crate) struct AppliedCommand<O> {
-    /// The stamp with which it was applied.
+    /// The stamp of its entry.
     pub(crate) at: LogTime,
-    /// What the machine answered.
     pub(crate) outcome: O,
 }
 
-type Answer<S> = oneshot::Sender<Result<AppliedCommand<<S as Replicated>::Outcome>, <S as Replicated>::Error>>;
+type ReplySender<S> = oneshot::Sender<Result<AppliedCommand<<S as Replicated>::Outcome>, <S as Replicated>::Error>>;
 
 enum SubmissionKind<S: Replicated> {
     Command(S::Command),
@@ -58,23 +57,23 @@ enum SubmissionKind<S: Replicated> {
 
 struct Submission<S: Replicated> {
     kind: SubmissionKind<S>,
-    answer: Answer<S>,
+    reply: ReplySender<S>,
     deadline: Instant,
 }
 
-/// A command that waits for its entry, encoded.
+/// A command waiting for an entry.
 struct EncodedCommand<S: Replicated> {
     command: Vec<u8>,
-    answer: Answer<S>,
+    reply: ReplySender<S>,
 }
 
 /// An entry that was applied or refused.
 struct FinishedEntry {
-    /// Whether commands of it were planned.
+    /// Whether it contained planned commands.
     planned: bool,
 }
 
-/// The way to a group's log. Cloning shares it.
+/// A cloneable handle for proposing commands to one group.
 pub(crate) struct Proposer<S: Replicated> {
     submissions: mpsc::Sender<Submission<S>>,
     group: Group<StateMachine<S>>,
@@ -87,27 +86,27 @@ impl<S: Replicated> Clone for Proposer<S> {
 }
 
 impl<S: Replicated> Proposer<S> {
-    /// The proposer and the work that it needs done, which ends with the last proposer.
+    /// Returns the handle and its driver task, which ends when the last handle is dropped.
     pub(crate) fn new(
         group: Group<StateMachine<S>>,
         keeper: Arc<Timekeeper>,
     ) -> (Self, impl Future<Output = ()> + Send) {
-        let (submissions, waiting) = mpsc::channel(QUEUE);
+        let (submissions, receiver) = mpsc::channel(QUEUE_CAPACITY);
         let driver = Driver {
             group: group.clone(),
             keeper,
-            waiting,
-            held: VecDeque::new(),
-            held_bytes: 0,
-            wishes: VecDeque::new(),
+            receiver,
+            buffered: VecDeque::new(),
+            buffered_bytes: 0,
+            plan_requests: VecDeque::new(),
             planning: false,
-            on_their_way: FuturesUnordered::new(),
+            in_flight: FuturesUnordered::new(),
             sizes: metrics::proposal_commands(group.id()),
         };
         (Self { submissions, group }, driver.run())
     }
 
-    /// Proposes one command and waits until it was applied.
+    /// Proposes one command and waits until it is applied.
     pub(crate) async fn propose(
         &self,
         command: S::Command,
@@ -116,28 +115,28 @@ impl<S: Replicated> Proposer<S> {
         self.submit(SubmissionKind::Command(command), deadline).await.map_err(S::refusal)
     }
 
-    /// Plans a command when its turn comes, and proposes it.
+    /// Plans a command when its entry is built, and proposes it.
     pub(crate) async fn plan(
         &self,
-        wish: S::PlanRequest,
+        plan_request: S::PlanRequest,
         deadline: Instant,
     ) -> Result<AppliedCommand<S::Outcome>, S::Error> {
-        self.submit(SubmissionKind::PlanRequest(wish), deadline).await
+        self.submit(SubmissionKind::PlanRequest(plan_request), deadline).await
     }
 
     async fn submit(&self, kind: SubmissionKind<S>, deadline: Instant) -> Result<AppliedCommand<S::Outcome>, S::Error> {
-        let (answer, waiting) = oneshot::channel();
+        let (reply, receiver) = oneshot::channel();
         let stopped = || rpc::not_ready("this node is shutting down", Duration::from_secs(1));
-        match timeout_at(deadline, self.submissions.send(Submission { kind, answer, deadline })).await {
+        match timeout_at(deadline, self.submissions.send(Submission { kind, reply, deadline })).await {
             Ok(Ok(())) => {}
             Ok(Err(_)) => return Err(stopped().into()),
             Err(_) => {
                 return Err(rpc::not_ready(format!("group {} is overloaded", self.group.id()), rpc::RETRY).into());
             }
         }
-        match timeout_at(deadline, waiting).await {
-            Ok(Ok(answer)) => answer,
-            // The work ended with this command somewhere in it.
+        match timeout_at(deadline, receiver).await {
+            Ok(Ok(reply)) => reply,
+            // The driver stopped, possibly after proposing this command.
             Ok(Err(_)) => Err(rpc::indeterminate("this node is shutting down").into()),
             Err(_) => Err(rpc::indeterminate("not applied by the deadline").into()),
         }
@@ -147,103 +146,107 @@ impl<S: Replicated> Proposer<S> {
 struct Driver<S: Replicated> {
     group: Group<StateMachine<S>>,
     keeper: Arc<Timekeeper>,
-    waiting: mpsc::Receiver<Submission<S>>,
-    /// Made ready for an entry that was full; first in the next one.
-    held: VecDeque<EncodedCommand<S>>,
-    /// Their bytes.
-    held_bytes: usize,
-    /// Wishes that wait until the entry with planned commands that is on its way was applied.
-    wishes: VecDeque<Submission<S>>,
-    /// Whether such an entry is on its way.
+    receiver: mpsc::Receiver<Submission<S>>,
+    /// Commands for the next entries, oldest first.
+    buffered: VecDeque<EncodedCommand<S>>,
+    buffered_bytes: usize,
+    /// Requests to plan once no planned entry is in flight.
+    plan_requests: VecDeque<Submission<S>>,
+    /// Whether an entry with planned commands is in flight.
     planning: bool,
-    on_their_way: FuturesUnordered<BoxFuture<'static, FinishedEntry>>,
-    /// How many commands shared each entry.
+    in_flight: FuturesUnordered<BoxFuture<'static, FinishedEntry>>,
+    /// Commands per entry.
     sizes: Histogram,
 }
 
 impl<S: Replicated> Driver<S> {
     async fn run(mut self) {
         loop {
-            if self.may_enter() {
-                // Callers whose calls came in together are about to ask.
+            if self.should_propose() {
+                // Let calls that arrived together submit their commands first.
                 yield_now().await;
-                self.enter().await;
+                self.propose_entry().await;
                 continue;
             }
             tokio::select! {
-                Some(arrived) = self.on_their_way.next() => self.arrive(&arrived),
-                submission = self.waiting.recv(), if self.held_bytes < HELD_BYTES_MAX => match submission {
-                    Some(submission) => self.take_in(submission),
+                Some(finished) = self.in_flight.next() => self.on_finished(&finished),
+                submission = self.receiver.recv(), if self.buffered_bytes < BUFFERED_BYTES_MAX => match submission {
+                    Some(submission) => self.accept(submission),
                     None => break,
                 },
             }
         }
-        while self.on_their_way.next().await.is_some() {}
+        while self.in_flight.next().await.is_some() {}
     }
 
-    /// Whether there is something to enter and it is time to.
-    fn may_enter(&self) -> bool {
-        let wishes = !self.planning && !self.wishes.is_empty();
-        match self.on_their_way.len() {
-            ..OPEN => wishes || !self.held.is_empty(),
-            OPEN..WINDOW => ENTRY_OVERHEAD + self.held_bytes > COMMAND_BYTES_MAX,
+    fn should_propose(&self) -> bool {
+        let plan_requests = !self.planning && !self.plan_requests.is_empty();
+        match self.in_flight.len() {
+            ..EAGER_IN_FLIGHT => plan_requests || !self.buffered.is_empty(),
+            EAGER_IN_FLIGHT..IN_FLIGHT_MAX => ENTRY_OVERHEAD + self.buffered_bytes > COMMAND_BYTES_MAX,
             _ => false,
         }
     }
 
-    fn arrive(&mut self, arrived: &FinishedEntry) {
-        self.planning &= !arrived.planned;
+    fn on_finished(&mut self, finished: &FinishedEntry) {
+        self.planning &= !finished.planned;
     }
 
-    /// Sorts an ask in line; one whose deadline passed is answered.
-    fn take_in(&mut self, submission: Submission<S>) {
+    /// Buffers a submission, or refuses it if its deadline has passed.
+    fn accept(&mut self, submission: Submission<S>) {
         if submission.deadline <= Instant::now() {
-            return refuse(submission.answer, rpc::not_ready("the deadline passed before its turn came", rpc::RETRY));
+            return refuse(
+                submission.reply,
+                rpc::not_ready("the deadline passed while the request was queued", rpc::RETRY),
+            );
         }
         let command = match submission.kind {
             SubmissionKind::Command(command) => command,
-            SubmissionKind::PlanRequest(_) => return self.wishes.push_back(submission),
+            SubmissionKind::PlanRequest(_) => return self.plan_requests.push_back(submission),
         };
-        self.make_ready(&command, submission.answer);
+        self.buffer(&command, submission.reply);
     }
 
-    fn make_ready(&mut self, command: &S::Command, answer: Answer<S>) {
-        if let Some(ready) = encoded(command, answer) {
-            self.held_bytes += ready.command.len();
-            self.held.push_back(ready);
+    fn buffer(&mut self, command: &S::Command, reply: ReplySender<S>) {
+        if let Some(ready) = encode_or_refuse(command, reply) {
+            self.buffered_bytes += ready.command.len();
+            self.buffered.push_back(ready);
         }
     }
 
-    /// Fills one entry and sends it off.
-    async fn enter(&mut self) {
+    /// Builds and proposes one entry.
+    async fn propose_entry(&mut self) {
         let term = match leading_term(self.group.clone()).await {
             Ok(term) => term,
             Err(refusal) => return self.reject_pending(&refusal),
         };
-        while self.held_bytes < COMMAND_BYTES_MAX
-            && let Ok(submission) = self.waiting.try_recv()
+        while self.buffered_bytes < COMMAND_BYTES_MAX
+            && let Ok(submission) = self.receiver.try_recv()
         {
-            self.take_in(submission);
+            self.accept(submission);
         }
         let (keeper, now) = (Arc::clone(&self.keeper), Instant::now());
-        let wishes: Vec<Submission<S>> =
-            if self.planning { Vec::new() } else { self.wishes.drain(..self.wishes.len().min(PLANNED)).collect() };
-        let (at, planned) = self.plan(term, now, &keeper, wishes);
-        // Planned commands go first: they are small, and plans are only good for this entry.
+        let plan_requests: Vec<Submission<S>> = if self.planning {
+            Vec::new()
+        } else {
+            self.plan_requests.drain(..self.plan_requests.len().min(PLANNED_MAX)).collect()
+        };
+        let (at, planned) = self.plan(term, now, &keeper, plan_requests);
+        // Planned commands go first: they are small, and a plan is valid only for this entry.
         let mut entry: Vec<EncodedCommand<S>> = planned;
         let has_planned = !entry.is_empty();
         let mut bytes = ENTRY_OVERHEAD + entry.iter().map(|ready| ready.command.len()).sum::<usize>();
-        while let Some(ready) = self.held.pop_front_if(|ready| bytes + ready.command.len() <= COMMAND_BYTES_MAX) {
+        while let Some(ready) = self.buffered.pop_front_if(|ready| bytes + ready.command.len() <= COMMAND_BYTES_MAX) {
             bytes += ready.command.len();
-            self.held_bytes -= ready.command.len();
+            self.buffered_bytes -= ready.command.len();
             entry.push(ready);
         }
         if !entry.is_empty() {
-            self.send_off(term, at, entry, has_planned);
+            self.dispatch(term, at, entry, has_planned);
         }
     }
 
-    /// The stamp of the entry, and the commands that meet the wishes.
+    /// Returns the stamp of the next entry and the commands planned for it.
     fn plan(
         &mut self,
         term: Term,
@@ -251,75 +254,78 @@ impl<S: Replicated> Driver<S> {
         keeper: &Timekeeper,
         submissions: Vec<Submission<S>>,
     ) -> (LogTime, Vec<EncodedCommand<S>>) {
-        let (mut wishes, mut answers) = (Vec::new(), Vec::new());
+        let (mut plan_requests, mut replies) = (Vec::new(), Vec::new());
         for submission in submissions {
             match submission.kind {
                 SubmissionKind::PlanRequest(_) if submission.deadline <= now => {
-                    refuse(submission.answer, rpc::not_ready("the deadline passed before its turn came", rpc::RETRY));
+                    refuse(
+                        submission.reply,
+                        rpc::not_ready("the deadline passed while the request was queued", rpc::RETRY),
+                    );
                 }
-                SubmissionKind::PlanRequest(wish) => {
-                    wishes.push(wish);
-                    answers.push(submission.answer);
+                SubmissionKind::PlanRequest(plan_request) => {
+                    plan_requests.push(plan_request);
+                    replies.push(submission.reply);
                 }
-                SubmissionKind::Command(command) => self.make_ready(&command, submission.answer),
+                SubmissionKind::Command(command) => self.buffer(&command, submission.reply),
             }
         }
         let (at, plans) = self.group.with(|machine, _| {
             let state = machine.state();
             let at = keeper.stamp(term, now, || state.log_time());
-            (at, if wishes.is_empty() { Vec::new() } else { state.plan(at, &wishes) })
+            (at, if plan_requests.is_empty() { Vec::new() } else { state.plan(at, &plan_requests) })
         });
         let mut planned = Vec::new();
-        for (plan, answer) in plans.into_iter().zip(answers) {
+        for (plan, reply) in plans.into_iter().zip(replies) {
             match plan {
-                Ok(command) => planned.extend(encoded(&command, answer)),
-                Err(error) => drop(answer.send(Err(error))),
+                Ok(command) => planned.extend(encode_or_refuse(&command, reply)),
+                Err(error) => drop(reply.send(Err(error))),
             }
         }
         (at, planned)
     }
 
-    fn send_off(&mut self, term: Term, at: LogTime, entry: Vec<EncodedCommand<S>>, planned: bool) {
+    fn dispatch(&mut self, term: Term, at: LogTime, entry: Vec<EncodedCommand<S>>, planned: bool) {
         self.sizes.record(u32::try_from(entry.len()).unwrap_or(u32::MAX));
         let command = entry::join(at, entry.iter().map(|ready| ready.command.as_slice()));
-        let answers: Vec<Answer<S>> = entry.into_iter().map(|ready| ready.answer).collect();
+        let replies: Vec<ReplySender<S>> = entry.into_iter().map(|ready| ready.reply).collect();
         let group = self.group.clone();
-        let mut going = async move {
+        let mut proposal = async move {
             let command = match command {
                 Ok(command) => Bytes::from(command),
                 Err(error) => {
-                    refuse_all(answers, &Refusal::malformed("command", "one that fits in a log entry", error));
+                    refuse_all(replies, &Refusal::malformed("command", "one that fits in a log entry", error));
                     return FinishedEntry { planned };
                 }
             };
-            // The stamp was read off the clock of this term of office.
+            // The stamp comes from this term's clock and is valid only in this term.
             match group.propose_in(term, command).await {
                 Ok(applied) => {
-                    for (answer, outcome) in answers.into_iter().zip(applied.outcome) {
-                        // A caller that gave up is gone.
-                        drop(answer.send(Ok(AppliedCommand { at, outcome })));
+                    for (reply, outcome) in replies.into_iter().zip(applied.outcome) {
+                        // The caller may have timed out.
+                        drop(reply.send(Ok(AppliedCommand { at, outcome })));
                     }
                 }
-                Err(error) => refuse_all(answers, &rpc::proposal_refused(group.id(), error)),
+                Err(error) => refuse_all(replies, &rpc::proposal_refused(group.id(), error)),
             }
             FinishedEntry { planned }
         }
         .boxed();
         self.planning |= planned;
         // Polled once here, so that entries reach the log in the order of their stamps.
-        match (&mut going).now_or_never() {
-            Some(arrived) => self.arrive(&arrived),
-            None => self.on_their_way.push(going),
+        match (&mut proposal).now_or_never() {
+            Some(finished) => self.on_finished(&finished),
+            None => self.in_flight.push(proposal),
         }
     }
 
-    /// Everyone in line is told the same.
+    /// Refuses every buffered and queued submission.
     fn reject_pending(&mut self, refusal: &Refusal) {
-        refuse_all(self.held.drain(..).map(|ready| ready.answer), refusal);
-        self.held_bytes = 0;
-        refuse_all(self.wishes.drain(..).map(|submission| submission.answer), refusal);
-        while let Ok(submission) = self.waiting.try_recv() {
-            refuse(submission.answer, refusal.clone());
+        refuse_all(self.buffered.drain(..).map(|ready| ready.reply), refusal);
+        self.buffered_bytes = 0;
+        refuse_all(self.plan_requests.drain(..).map(|submission| submission.reply), refusal);
+        while let Ok(submission) = self.receiver.try_recv() {
+            refuse(submission.reply, refusal.clone());
         }
     }
 }
@@ -330,44 +336,44 @@ async fn leading_term<S: Replicated>(group: Group<StateMachine<S>>) -> Result<Te
         return Ok(term);
     }
     let mut watch = group.watch();
-    let settled_by = Instant::now() + SETTLING;
+    let deadline = Instant::now() + CATCH_UP_TIMEOUT;
     loop {
         watch.mark_unchanged();
         let status = group.status();
         match (status.role, status.leader_since) {
             (Role::Leader, Some(_)) => return Ok(status.term),
-            (Role::Leader, None) if matches!(timeout_at(settled_by, watch.changed()).await, Ok(Ok(()))) => {}
+            (Role::Leader, None) if matches!(timeout_at(deadline, watch.changed()).await, Ok(Ok(()))) => {}
             _ => return Err(rpc::not_leader(status.group, status.leader)),
         }
     }
 }
 
-/// A command made ready for an entry; one that fits in none is answered.
-fn encoded<S: Replicated>(command: &S::Command, answer: Answer<S>) -> Option<EncodedCommand<S>> {
+/// Encodes a command, or refuses it if it cannot fit in an entry.
+fn encode_or_refuse<S: Replicated>(command: &S::Command, reply: ReplySender<S>) -> Option<EncodedCommand<S>> {
     let command = match entry::encode_command(command) {
         Ok(command) => command,
         Err(error) => {
-            refuse(answer, Refusal::malformed("command", "plain data", error));
+            refuse(reply, Refusal::malformed("command", "plain data", error));
             return None;
         }
     };
     if command.len() > COMMAND_BYTES_MAX - ENTRY_OVERHEAD {
-        refuse(answer, rpc::too_large("command", COMMAND_BYTES_MAX - ENTRY_OVERHEAD, command.len()));
+        refuse(reply, rpc::too_large("command", COMMAND_BYTES_MAX - ENTRY_OVERHEAD, command.len()));
         return None;
     }
-    Some(EncodedCommand { command, answer })
+    Some(EncodedCommand { command, reply })
 }
 
-fn refuse<T, E: From<Refusal>>(answer: oneshot::Sender<Result<T, E>>, refusal: Refusal) {
-    // A caller that gave up is gone.
-    drop(answer.send(Err(refusal.into())));
+fn refuse<T, E: From<Refusal>>(reply: oneshot::Sender<Result<T, E>>, refusal: Refusal) {
+    // The caller may have timed out.
+    drop(reply.send(Err(refusal.into())));
 }
 
 fn refuse_all<T, E: From<Refusal>>(
-    answers: impl IntoIterator<Item = oneshot::Sender<Result<T, E>>>,
+    replies: impl IntoIterator<Item = oneshot::Sender<Result<T, E>>>,
     refusal: &Refusal,
 ) {
-    for answer in answers {
-        refuse(answer, refusal.clone());
+    for reply in replies {
+        refuse(reply, refusal.clone());
     }
 }

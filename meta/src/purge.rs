@@ -1,8 +1,9 @@
 //! Removes the copies that revoked keys signed. A value that loses its last copy is not found, and its key is free.
 //!
-//! Drives only: the shard plans the commands. Each shard's leader reads the list from the directory replica of its own node.
+//! The shard plans the commands and this task proposes them. Each shard's leader reads the revocation list from its
+//! local directory replica.
 
-use crate::hosted::{Hosted, OWN_PROPOSAL};
+use crate::hosted::{Hosted, PROPOSAL_TIMEOUT};
 use futures::future::join_all;
 use quarry_meta_state::{Directory, Shard, shard::RevokedValue};
 use quarry_proto::refusal::Refusal;
@@ -22,8 +23,8 @@ const VALUES_IN_FLIGHT: usize = 256;
 
 /// Purges a shard while this node leads it. Ends with the directory's group.
 ///
-/// A new list or term starts a scan at once. Scans repeat with backoff, because a commit that was verified before the revocation can be applied
-/// after it.
+/// A new list or term starts a scan at once. Scans repeat with backoff, because a commit that was verified before the
+/// revocation can be applied after it.
 pub(crate) async fn run(directory: Arc<Hosted<Directory>>, shard: Arc<Hosted<Shard>>) {
     let mut changes = directory.watch();
     let (mut scanned, mut pause, mut due) = (None, POLL, Instant::now());
@@ -69,7 +70,7 @@ async fn scan(directory: &Hosted<Directory>, shard: &Hosted<Shard>) -> Vec<Revok
 
 async fn remove(shard: &Hosted<Shard>, values: &[RevokedValue]) -> Result<(), Refusal> {
     for chunk in values.chunks(VALUES_IN_FLIGHT) {
-        let (at, deadline) = (shard.running()?, Instant::now() + OWN_PROPOSAL);
+        let (at, deadline) = (shard.log_now()?, Instant::now() + PROPOSAL_TIMEOUT);
         let commands: Vec<_> = chunk.iter().flat_map(|value| value.removal(at)).collect();
         // The shard refuses a command if the value changed since the scan. The next scan finds any copy that remains.
         for result in join_all(commands.into_iter().map(|command| shard.propose(command, deadline))).await {

@@ -1,13 +1,14 @@
-//! Which revocation list may follow the directory's: one with a greater number that keeps every revoked serial.
+//! Validates a new revocation list: it must have a greater number and keep every revoked serial.
 //!
-//! The check runs before a list enters the log. The state machine accepts any greater number, because existing logs must replay unchanged.
+//! The check runs before a list enters the log. The state machine accepts any greater number, because existing logs
+//! must replay unchanged.
 
 use quarry_meta_state::directory::DirectoryCommand;
 use quarry_proto::{refusal::Refusal, v1};
 use quarry_wire::{certificate::Revocations, ids::CertificateSerial, signed::Signed};
 use std::fmt;
 
-/// Most serials in an error message, which has to fit in a gRPC trailer.
+/// Maximum serials in an error message, which has to fit in a gRPC trailer.
 const SERIALS_SHOWN_MAX: usize = 32;
 
 /// A revocation list cannot follow the one that the cluster holds.
@@ -48,7 +49,8 @@ pub(crate) fn check_successor(held: Option<&Signed<Revocations>>, offered: &Revo
     Err(ListConflict { held: held.number, offered: offered.number, missing })
 }
 
-/// Plans the lists of one log entry, each as the successor of the last accepted one. The caller has verified their signatures.
+/// Plans the lists of one log entry, each as the successor of the last accepted one. The caller has verified their
+/// signatures.
 pub(crate) fn plan<'a>(
     mut held: Option<&'a Signed<Revocations>>,
     lists: &'a [Signed<Revocations>],

@@ -6,29 +6,30 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Request;
 
-/// What is kept of a caller's time to send the answer, so that a typed refusal arrives before the transport gives up.
-const ANSWER_SHARE: u32 = 20;
-/// No call is worked on for longer.
+/// One part in this many of a call's timeout is reserved for the reply, so that a typed refusal arrives before the
+/// transport times out.
+const REPLY_RESERVE_DIVISOR: u32 = 20;
+/// Upper bound on any call's timeout.
 const DEADLINE_MAX: Duration = Duration::from_secs(60);
 
-/// When the call must be answered: by its `grpc-timeout` header, or `usual` from now.
-pub(crate) fn deadline<T>(request: &Request<T>, usual: Duration) -> Instant {
-    let patience = deadline::of(request.metadata().as_ref()).unwrap_or(usual).min(DEADLINE_MAX);
-    Instant::now() + (patience - patience / ANSWER_SHARE)
+/// The deadline of a call, from its `grpc-timeout` header or `default_timeout`.
+pub(crate) fn deadline<T>(request: &Request<T>, default_timeout: Duration) -> Instant {
+    let timeout = deadline::of(request.metadata().as_ref()).unwrap_or(default_timeout).min(DEADLINE_MAX);
+    Instant::now() + (timeout - timeout / REPLY_RESERVE_DIVISOR)
 }
 
-/// Ask the leader of `group`.
+/// Redirects the caller to the leader of `group`.
 pub(crate) fn not_leader(group: GroupId, leader: LeaderHint) -> Refusal {
     let (leader, address) = leader.map_or_else(|| (0, String::new()), |(node, address)| (node.0, address));
     Refusal::NotLeader(v1::NotLeader { group: group.0, leader, address })
 }
 
-/// It did not get as far as the log; a later call may.
+/// The request did not reach the log and may be retried.
 pub(crate) fn not_ready(why: impl Into<String>, retry_after: Duration) -> Refusal {
     Refusal::NotReady(v1::NotReady { why: why.into(), retry_after_ms: quarry_wire::units::millis(retry_after) })
 }
 
-/// It was handed to the log, or may have been.
+/// The request may have reached the log, so its outcome is unknown.
 pub(crate) fn indeterminate(why: impl Into<String>) -> Refusal {
     Refusal::Indeterminate(v1::Indeterminate { why: why.into() })
 }
@@ -41,18 +42,17 @@ pub(crate) fn not_bootstrapped() -> Refusal {
     )
 }
 
-/// The machine answered a command with the outcome of another: a fault of this process, never of the caller.
+/// The state machine returned the outcome of a different command. This is a server bug, never the caller's error.
 pub(crate) fn unexpected_outcome(outcome: &impl std::fmt::Debug) -> Refusal {
-    tracing::error!(?outcome, "an outcome does not fit its command");
-    indeterminate("this node answered with the outcome of another command")
+    tracing::error!(?outcome, "outcome does not match its command");
+    indeterminate("internal error: the outcome does not match the command")
 }
 
-/// Something is longer than allowed.
+/// A request exceeds a size limit.
 pub(crate) fn too_large(what: &str, limit: usize, found: usize) -> Refusal {
     Refusal::TooLarge(v1::TooLarge { what: what.to_owned(), limit: limit as u64, found: found as u64 })
 }
 
-/// A proposal without an outcome.
 pub(crate) fn proposal_refused(group: GroupId, error: ProposeError) -> Refusal {
     match error {
         ProposeError::NotLeader { leader } => not_leader(group, leader),
@@ -62,7 +62,6 @@ pub(crate) fn proposal_refused(group: GroupId, error: ProposeError) -> Refusal {
     }
 }
 
-/// A read that could not be confirmed.
 pub(crate) fn read_refused(group: GroupId, error: ReadError) -> Refusal {
     match error {
         ReadError::NotLeader { leader } => not_leader(group, leader),
@@ -72,7 +71,7 @@ pub(crate) fn read_refused(group: GroupId, error: ReadError) -> Refusal {
     }
 }
 
-/// When to come again after a hiccup.
+/// Retry delay after a transient failure.
 pub(crate) const RETRY: Duration = Duration::from_millis(100);
 
 #[cfg(test)]
@@ -80,13 +79,13 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_call_is_answered_a_little_before_its_caller_gives_up() {
+    async fn the_deadline_precedes_the_callers_timeout() {
         let mut request = Request::new(());
-        let usual = Duration::from_secs(10);
-        assert_eq!(deadline(&request, usual) - Instant::now(), Duration::from_millis(9_500));
+        let default_timeout = Duration::from_secs(10);
+        assert_eq!(deadline(&request, default_timeout) - Instant::now(), Duration::from_millis(9_500));
         request.set_timeout(Duration::from_secs(1));
-        assert_eq!(deadline(&request, usual) - Instant::now(), Duration::from_millis(950));
+        assert_eq!(deadline(&request, default_timeout) - Instant::now(), Duration::from_millis(950));
         request.set_timeout(Duration::from_secs(100_000));
-        assert_eq!(deadline(&request, usual) - Instant::now(), Duration::from_secs(57));
+        assert_eq!(deadline(&request, default_timeout) - Instant::now(), Duration::from_secs(57));
     }
 }

@@ -1,14 +1,14 @@
-//! A meta node without its doors, for simulated worlds: its groups, proposers, clocks, horizon and feed as they are in production; no
-//! gRPC, no signatures, no data nodes. Calls go straight to where the services would take them.
+//! A meta node for simulation tests. It runs the production groups, proposers, clocks, lease horizon and feed, without
+//! gRPC, signatures or data nodes.
 //!
-//! Only here for tests: behind the feature `sim`.
+//! Requires the `sim` feature.
 
 use crate::{
     feed,
     grants::{self, GrantError, GrantPlanRequest},
     hosted::Hosted,
     leases, lending,
-    machine::{Replicated, StateMachine, Watched},
+    machine::{ApplyHook, Replicated, StateMachine},
     shard::HostedShard,
 };
 use quarry_meta_state::{
@@ -39,42 +39,42 @@ pub struct Step<'a, S, C, O> {
     pub node: NodeId,
     /// The group.
     pub group: GroupId,
-    /// Place of the entry.
+    /// The entry's log index.
     pub index: LogIndex,
     /// The entry.
     pub entry: &'a Entry<C>,
-    /// The state that it found.
+    /// The state before the entry.
     pub before: &'a S,
-    /// The state that it left.
+    /// The state after the entry.
     pub after: &'a S,
-    /// One per command.
+    /// One outcome per command.
     pub outcomes: &'a [O],
 }
 
-/// Sees every entry that any replica applies, while the replica waits.
+/// Observes every entry that any replica applies. Calls are synchronous and block the replica.
 pub trait Observer: Send + Sync + 'static {
-    /// Of the directory.
+    /// Called for each directory entry.
     fn directory(&self, step: Step<'_, Directory, DirectoryCommand, DirectoryOutcome>);
-    /// Of a shard.
+    /// Called for each shard entry.
     fn shard(&self, step: Step<'_, Shard, ShardCommand, ShardOutcome>);
 }
 
-/// What a command led to.
+/// The result of an applied command.
 #[derive(Debug, Clone)]
 pub struct Done<O> {
-    /// The stamp with which it was applied.
+    /// The stamp of its entry.
     pub at: LogTime,
-    /// What the machine answered.
+    /// The state machine's outcome.
     pub outcome: O,
 }
 
-/// A refused request ID as the doors of a meta node report it; `at` is the stamp of the entry that refused it.
+/// Converts the refusal of a request ID as the gRPC services do. `at` is the stamp of the entry that refused it.
 #[must_use]
 pub fn request_refused(refusal: RequestRefusal, at: LogTime) -> Refusal {
     grants::request_refused(refusal, at)
 }
 
-/// A node. Dropping it ends its own work, as when its process ends; its host must be crashed or shut down beside.
+/// A simulated meta node. Dropping it aborts its tasks; the caller must crash or shut down its host separately.
 pub struct SimMeta {
     node: NodeId,
     directory: Arc<Hosted<Directory>>,
@@ -92,23 +92,23 @@ impl SimMeta {
     /// Starts and recovers the directory and the shards.
     ///
     /// # Errors
-    /// Those of the groups.
+    /// [`RaftError`] if a group fails to start.
     pub async fn start(host: &Host, settings: Settings, observer: Arc<dyn Observer>) -> Result<Self, RaftError> {
         let node = NodeId(host.node().0);
         let mut work = JoinSet::new();
         let seen = Arc::clone(&observer);
-        let watched: Watched<Directory> = Arc::new(move |index, entry, before, after, outcomes| {
+        let hook: ApplyHook<Directory> = Arc::new(move |index, entry, before, after, outcomes| {
             seen.directory(Step { node, group: GroupId(0), index, entry, before, after, outcomes });
         });
-        let machine = StateMachine::watched(Directory::new(), watched);
+        let machine = StateMachine::with_hook(Directory::new(), hook);
         let directory = host_group(host.start_group(GroupId(0), machine).await?, &mut work);
         let mut shards = Vec::new();
         for id in (1..=settings.shards).map(ShardId) {
             let (group, seen) = (GroupId(id.0), Arc::clone(&observer));
-            let watched: Watched<Shard> = Arc::new(move |index, entry, before, after, outcomes| {
+            let hook: ApplyHook<Shard> = Arc::new(move |index, entry, before, after, outcomes| {
                 seen.shard(Step { node, group, index, entry, before, after, outcomes });
             });
-            let machine = StateMachine::watched(Shard::new(id, settings), watched);
+            let machine = StateMachine::with_hook(Shard::new(id, settings), hook);
             let hosted = host_group(host.start_group(group, machine).await?, &mut work);
             work.spawn(feed::follow(Arc::clone(&directory), Arc::clone(&hosted)));
             shards.push(HostedShard::new(id, hosted));
@@ -119,10 +119,10 @@ impl SimMeta {
         Ok(Self { node, directory, shards, _work: work })
     }
 
-    /// Forms all groups with these members: once, on one node.
+    /// Initializes all groups with these members. Call it once, on one node.
     ///
     /// # Errors
-    /// Those of the groups.
+    /// [`RaftError`] if a group cannot be initialized.
     pub async fn form(&self, members: &BTreeMap<RaftNodeId, String>) -> Result<(), RaftError> {
         self.directory.group.initialize(members.clone()).await?;
         for shard in self.shards.iter() {
@@ -137,11 +137,11 @@ impl SimMeta {
         self.node
     }
 
-    /// Tells the directory.
+    /// Proposes a command to the directory.
     ///
     /// # Errors
     /// [`Refusal`].
-    pub async fn direct(
+    pub async fn propose_to_directory(
         &self,
         command: DirectoryCommand,
         deadline: Instant,
@@ -151,11 +151,11 @@ impl SimMeta {
         Ok(Done { at: done.at, outcome: done.outcome })
     }
 
-    /// Tells a shard.
+    /// Proposes a command to a shard.
     ///
     /// # Errors
     /// [`Refusal`].
-    pub async fn tell(
+    pub async fn propose_to_shard(
         &self,
         shard: ShardId,
         command: ShardCommand,
@@ -167,14 +167,14 @@ impl SimMeta {
         Ok(Done { at: done.at, outcome: done.outcome })
     }
 
-    /// Asks a shard for a slab; plans that were overtaken are made anew.
+    /// Requests a slab from a shard, retrying stale plans.
     ///
     /// # Errors
     /// [`Refusal`].
     pub async fn grant(
         &self,
         shard: ShardId,
-        asked: GrantRequest,
+        request: GrantRequest,
         deadline: Instant,
     ) -> Result<Done<ShardOutcome>, Refusal> {
         let shard = self.shard(shard);
@@ -182,28 +182,28 @@ impl SimMeta {
         loop {
             let bounds = Bounds {
                 avoid: BTreeSet::new(),
-                aside: shard.reclaim.aside(),
+                draining_extents: shard.reclaim.draining(),
                 lendable: Arc::new(self.directory.read(Directory::unlent)),
-                keeps_all: false,
-                in_parts: true,
+                eviction_disabled: false,
+                cap_slab_size: true,
             };
-            let wish = GrantPlanRequest { meta: self.node, asked: asked.clone(), bounds };
-            let done = match shard.hosted.plan(wish, deadline).await.map_err(GrantError::into_refusal) {
-                Err(Refusal::NoSpace(lack)) => {
-                    let bytes = u64::from(asked.slot_size.0);
+            let plan_request = GrantPlanRequest { meta: self.node, request: request.clone(), bounds };
+            let done = match shard.hosted.plan(plan_request, deadline).await.map_err(GrantError::into_refusal) {
+                Err(Refusal::NoSpace(shortage)) => {
+                    let bytes = u64::from(request.slot_size.0);
                     let nodes = shard.hosted.read(|state| state.lacks_place(bytes, &BTreeSet::new()));
-                    lending::want(shard, &nodes, bytes, deadline).await?;
+                    lending::request_extents(shard, &nodes, bytes, deadline).await?;
                     if self.directory.read(|directory| directory.unlent().keys().any(|node| nodes.contains(node)))
-                        && lending::lent(shard, &nodes, bytes, deadline).await
+                        && lending::wait_for_room(shard, &nodes, bytes, deadline).await
                     {
                         continue;
                     }
-                    return Err(Refusal::NoSpace(lack));
+                    return Err(Refusal::NoSpace(shortage));
                 }
                 done => done?,
             };
             match &done.outcome {
-                ShardOutcome::Grant(Err(refusal)) if grants::overtaken(refusal) => {
+                ShardOutcome::Grant(Err(refusal)) if grants::is_stale_plan(refusal) => {
                     sleep(Duration::from_millis(5)).await;
                 }
                 _ => return Ok(Done { at: done.at, outcome: done.outcome }),
@@ -224,12 +224,12 @@ impl SimMeta {
     ) -> Result<(R, Duration), Refusal> {
         let shard = self.shard(shard);
         shard.hosted.leads()?;
-        shard.horizon.reach(&shard.hosted, wanted, deadline).await?;
-        let give = |state: &Shard, running: LogTime| (read(state), leases::lease(wanted, state.horizon(), running));
-        shard.hosted.read_linearized(deadline, give).await
+        shard.horizon.ensure_covers(&shard.hosted, wanted, deadline).await?;
+        let read_with_lease = |state: &Shard, now: LogTime| (read(state), leases::lease(wanted, state.horizon(), now));
+        shard.hosted.read_linearized(deadline, read_with_lease).await
     }
 
-    /// A mutant of [`SimMeta::resolve`], to prove that it would be found: answers without asking a majority whether it still leads.
+    /// A deliberately broken [`SimMeta::resolve`] that skips the quorum check, to prove that the simulation detects it.
     ///
     /// # Errors
     /// [`Refusal`].
@@ -241,18 +241,18 @@ impl SimMeta {
         read: impl FnOnce(&Shard) -> R,
     ) -> Result<(R, Duration), Refusal> {
         let shard = self.shard(shard);
-        shard.horizon.reach(&shard.hosted, wanted, deadline).await?;
-        let running = shard.hosted.running()?;
-        Ok(shard.hosted.read(|state| (read(state), leases::lease(wanted, state.horizon(), running))))
+        shard.horizon.ensure_covers(&shard.hosted, wanted, deadline).await?;
+        let now = shard.hosted.log_now()?;
+        Ok(shard.hosted.read(|state| (read(state), leases::lease(wanted, state.horizon(), now))))
     }
 
-    /// Reads a shard as it is here, whoever leads.
-    pub fn look<R>(&self, shard: ShardId, read: impl FnOnce(&Shard) -> R) -> R {
+    /// Reads the local replica of a shard, which may be stale.
+    pub fn read_shard<R>(&self, shard: ShardId, read: impl FnOnce(&Shard) -> R) -> R {
         self.shard(shard).hosted.read(read)
     }
 
-    /// Reads the directory as it is here, whoever leads.
-    pub fn look_up<R>(&self, read: impl FnOnce(&Directory) -> R) -> R {
+    /// Reads the local replica of the directory, which may be stale.
+    pub fn read_directory<R>(&self, read: impl FnOnce(&Directory) -> R) -> R {
         self.directory.read(read)
     }
 
@@ -272,6 +272,6 @@ fn host_group<S: Replicated>(group: Group<StateMachine<S>>, work: &mut JoinSet<(
     let (hosted, proposing) = Hosted::new(group);
     let hosted = Arc::new(hosted);
     work.spawn(proposing);
-    work.spawn(Arc::clone(&hosted).keep_time());
+    work.spawn(Arc::clone(&hosted).run_ticker());
     hosted
 }

@@ -43,7 +43,7 @@ impl StatusReporter {
         Self { config, host, groups, liveness, health, counters }
     }
 
-    /// What this node knows.
+    /// Builds the reply. Scans all slots.
     pub(crate) fn status(&self) -> v1::StatusReply {
         let now = Instant::now();
         let (under_way, done, metas, retired) = self.groups.directory.read(|directory| {
@@ -52,7 +52,7 @@ impl StatusReporter {
             let retired: Vec<u64> = directory.retired().map(|node| node.0).collect();
             (directory.change_under_way().cloned(), directory.change_done().cloned(), metas, retired)
         });
-        let (made, generation, data_nodes, neediest) = self.groups.directory.read(|directory| {
+        let (bootstrapped, generation, data_nodes, neediest) = self.groups.directory.read(|directory| {
             let labels = |node| directory.node(NodeId(node)).map(|it| it.labels.clone()).unwrap_or_default();
             let data_nodes = directory.nodes().filter_map(|node| data_node(directory, node.id)).map(|info| {
                 let regions = directory.regions_of(NodeId(info.node)).map(|region| v1::RegionLife {
@@ -74,7 +74,7 @@ impl StatusReporter {
             let neediest = directory.namespaces().max_by_key(|it| (it.policy.least, it.policy.copies)).map(namespace);
             (directory.cluster().is_some(), directory.generation().0, data_nodes.collect(), neediest)
         });
-        let cluster = if made { self.config.cluster.0.to_vec() } else { Vec::new() };
+        let cluster = if bootstrapped { self.config.cluster.0.to_vec() } else { Vec::new() };
         let shards = self.groups.shards.iter().map(|shard| group_status(&shard.hosted));
         v1::StatusReply {
             node: self.config.node.0,
@@ -128,12 +128,12 @@ fn group_status<S: Replicated>(hosted: &Hosted<S>) -> v1::GroupStatus {
         log_time_ms: hosted.read(Replicated::log_time).0,
         members: status.members.keys().map(|node| node.0).collect(),
         learners: status.members.iter().filter(|(_, it)| !it.voter).map(|(node, _)| node.0).collect(),
-        // Hashing the whole state stops its applies: only StateHash does it.
+        // Hashing the whole state is expensive, so only `StateHash` does it.
         hash: Vec::new().into(),
     }
 }
 
-/// What is lent to no shard: one row for each region, as of shard 0.
+/// The unlent memory: one row per region, reported as shard 0.
 fn unlent(directory: &Directory) -> Vec<v1::SpaceStatus> {
     let row = |state: RegionState| v1::SpaceStatus {
         region: Some(state.region.into()),
@@ -144,7 +144,7 @@ fn unlent(directory: &Directory) -> Vec<v1::SpaceStatus> {
     directory.regions().map(|region| row(region.state)).collect()
 }
 
-/// The space of a shard: one row for each region, with the numbers of the shard's live grants, keys and pins in its first row.
+/// The space of a shard: one row per region. The first row also carries the shard's grant, key and pin counts.
 fn space(state: &Shard) -> Vec<v1::SpaceStatus> {
     let mut rows: Vec<_> = (state.space().regions.into_iter())
         .map(|(region, space)| v1::SpaceStatus {
@@ -167,7 +167,6 @@ fn space(state: &Shard) -> Vec<v1::SpaceStatus> {
     rows
 }
 
-/// The message for a standing.
 fn standing(it: Option<Standing>) -> v1::Standing {
     match it.unwrap_or_default() {
         Standing::Serving => v1::Standing::Serving,

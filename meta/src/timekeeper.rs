@@ -1,8 +1,10 @@
-//! Log time at a leader: what the next stamp is, and when one is due.
+//! The leader's clock for log time, and the schedule of ticks.
 //!
-//! A leader's stamp is the last stamp in its log at election plus its own monotonic time since; so log time never goes back and never runs
-//! faster than real time, whoever leads (*Log time only creeps*). It stands still while a group has no leader.
-//! Decides only; `proposer.rs` stamps entries with it, `ticker.rs` proposes the stamps that are due.
+//! A stamp is the last stamp in the log at the election plus the leader's monotonic time since then. Log time therefore
+//! never decreases or outruns real time, even across elections (*Log time is monotonic*). It pauses while a group has
+//! no leader.
+//!
+//! `proposer.rs` stamps the entries, and `hosted.rs` proposes the ticks.
 
 use parking_lot::Mutex;
 use quarry_raft::Term;
@@ -12,43 +14,43 @@ use tokio::time::Instant;
 
 /// Longest time between two stamps while a deadline is pending.
 const STAMP_GAP_MAX: Duration = Duration::from_secs(600);
-/// Shortest, but for the stamp at the deadline itself.
+/// Shortest time between two stamps, except for the one at the deadline.
 const STAMP_GAP_MIN: Duration = Duration::from_secs(1);
 
-/// The running clock of one group at this node, while it leads.
+/// The clock of one group while this node leads it.
 #[derive(Debug, Default)]
 pub(crate) struct Timekeeper(Mutex<Option<LeaderClock>>);
 
 #[derive(Debug, Clone, Copy)]
 struct LeaderClock {
     term: Term,
-    /// Last stamp of the log when this leader began.
+    /// The log time at the start of the term.
     base: LogTime,
     began: Instant,
-    /// Last stamp given.
+    /// The last stamp issued.
     last: LogTime,
 }
 
 impl Timekeeper {
-    /// The stamp of an entry proposed at `now` by the leader of `term`. `log_time` is the last stamp that the state holds; it is read only
-    /// when a term begins, so it must hold all that earlier leaders committed.
+    /// The stamp of an entry that the leader of `term` proposes at `now`. `log_time` is called once per term and must
+    /// reflect all entries that earlier leaders committed.
     pub(crate) fn stamp(&self, term: Term, now: Instant, log_time: impl FnOnce() -> LogTime) -> LogTime {
-        let mut office = self.0.lock();
-        let office = match &mut *office {
-            Some(office) if office.term == term => office,
+        let mut clock = self.0.lock();
+        let clock = match &mut *clock {
+            Some(clock) if clock.term == term => clock,
             other => {
                 let base = log_time();
                 other.insert(LeaderClock { term, base, began: now, last: base })
             }
         };
-        let running = office.base.after(now.saturating_duration_since(office.began));
-        office.last = office.last.max(running);
-        office.last
+        let running = clock.base.after(now.saturating_duration_since(clock.began));
+        clock.last = clock.last.max(running);
+        clock.last
     }
 }
 
-/// When the next stamp must be in the log, if a deadline is pending: at the deadline, and before it often enough that a new leader, who goes
-/// on from the last stamp, loses at most a tenth of the time left.
+/// When the next stamp is due, if a deadline is pending. A new leader resumes from the last stamp, so stamps also
+/// precede the deadline, often enough that a failover loses at most a tenth of the remaining time.
 pub(crate) fn stamp_due(last: LogTime, deadline: Option<LogTime>) -> Option<LogTime> {
     let deadline = deadline?;
     let gap = (deadline.since(last) / 10).clamp(STAMP_GAP_MIN, STAMP_GAP_MAX);
@@ -62,11 +64,11 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[tokio::test(start_paused = true)]
-    async fn a_leader_goes_on_from_the_last_stamp_at_the_pace_of_its_own_clock() {
+    async fn a_new_leader_resumes_from_the_last_stamp() {
         let (keeper, start) = (Timekeeper::default(), Instant::now());
         assert_eq!(keeper.stamp(Term(1), start, || LogTime(500)), LogTime(500));
         assert_eq!(keeper.stamp(Term(1), start + SECOND, || panic!("read once a term")), LogTime(1_500));
-        // Another led in between and came only to 900: the time without this leader does not count.
+        // The leader of term 2 reached only 900, and term 3 resumes from there.
         assert_eq!(keeper.stamp(Term(3), start + 60 * SECOND, || LogTime(900)), LogTime(900));
         assert_eq!(keeper.stamp(Term(3), start + 61 * SECOND, || panic!("read once a term")), LogTime(1_900));
     }

@@ -1,26 +1,26 @@
-//! Paths through the Merkle trees of commit batches, when many are wanted at once.
+//! Caches the Merkle trees of commit batches to build many proofs cheaply.
 //!
-//! `quarry_wire::merkle::path` hashes the whole tree for each leaf; here it is hashed once, and kept for whoever asks next. The tree of
-//! RFC 6962 is the one that pairs neighbours level by level and passes an odd last node up unchanged.
+//! `quarry_wire::merkle::path` hashes the whole tree for each leaf; this module hashes it once. Pairing neighbours
+//! level by level and promoting an odd last node unchanged yields the tree of RFC 6962.
 
 use parking_lot::Mutex;
 use quarry_meta_state::shard::BatchRef;
 use quarry_wire::merkle::{self, Hash};
 use std::{collections::HashMap, sync::Arc};
 
-/// Leaves of all trees that are kept; beyond, all are forgotten and hashed again when asked for. Each takes about 64 bytes.
+/// The cache is cleared when it would exceed this many leaves. A leaf costs about 64 bytes.
 const LEAVES_MAX: usize = 1 << 18;
 
 /// All nodes of a tree.
 pub(crate) struct Tree {
     /// Level by level, the leaves first.
     nodes: Vec<Hash>,
-    /// Where each level begins.
+    /// The start of each level in `nodes`.
     levels: Vec<usize>,
 }
 
 impl Tree {
-    /// The tree over at least one leaf.
+    /// Builds a tree. Panics if `leaves` is empty.
     pub(crate) fn over(leaves: &[Hash]) -> Self {
         assert!(!leaves.is_empty(), "a batch has at least one leaf");
         let mut nodes = Vec::with_capacity(2 * leaves.len() + leaves.len().ilog2() as usize + 1);
@@ -40,7 +40,7 @@ impl Tree {
         Self { nodes, levels }
     }
 
-    /// How many nodes it has.
+    /// The number of nodes.
     pub(crate) fn len(&self) -> usize {
         self.nodes.len()
     }
@@ -50,12 +50,12 @@ impl Tree {
         &self.nodes[number]
     }
 
-    /// The numbers of the nodes beside the way from leaf `index` up to the root, lowest first.
+    /// The node numbers of the siblings on the path from leaf `index` to the root, lowest first.
     pub(crate) fn path(&self, index: usize) -> impl Iterator<Item = usize> + '_ {
         let ends = self.levels.iter().skip(1).copied();
         self.levels.iter().zip(ends).enumerate().filter_map(move |(height, (begin, end))| {
-            let beside = begin + ((index >> height) ^ 1);
-            (beside < end).then_some(beside)
+            let sibling = begin + ((index >> height) ^ 1);
+            (sibling < end).then_some(sibling)
         })
     }
 
@@ -64,25 +64,25 @@ impl Tree {
     }
 }
 
-/// The trees of batches that were asked for lately.
+/// A cache of recently used trees.
 #[derive(Default)]
-pub(crate) struct Trees(Mutex<HashMap<BatchRef, Arc<Tree>>>);
+pub(crate) struct TreeCache(Mutex<HashMap<BatchRef, Arc<Tree>>>);
 
-impl Trees {
-    /// The tree of this batch. It is the root that names a tree: a restored group may count its batches from an older point.
+impl TreeCache {
+    /// The tree of this batch. A cached tree must also match `root`, because a restored group may reuse batch numbers.
     pub(crate) fn of(&self, batch: BatchRef, leaves: &[Hash], root: &Hash) -> Arc<Tree> {
-        if let Some(held) = self.0.lock().get(&batch)
-            && held.root() == Some(root)
+        if let Some(cached) = self.0.lock().get(&batch)
+            && cached.root() == Some(root)
         {
-            return Arc::clone(held);
+            return Arc::clone(cached);
         }
         let tree = Arc::new(Tree::over(leaves));
-        let mut kept = self.0.lock();
-        let leaves_kept: usize = kept.values().map(|tree| tree.len() / 2).sum();
-        if leaves_kept + leaves.len() > LEAVES_MAX {
-            kept.clear();
+        let mut cache = self.0.lock();
+        let cached_leaves: usize = cache.values().map(|tree| tree.len() / 2).sum();
+        if cached_leaves + leaves.len() > LEAVES_MAX {
+            cache.clear();
         }
-        kept.insert(batch, Arc::clone(&tree));
+        cache.insert(batch, Arc::clone(&tree));
         tree
     }
 }
@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_are_those_of_the_wire_format_for_every_leaf_of_every_small_tree() {
+    fn paths_match_the_reference_implementation() {
         for count in 1..=70_u8 {
             let leaves: Vec<Hash> = (0..count).map(|n| merkle::leaf(&[n])).collect();
             let tree = Tree::over(&leaves);
@@ -105,11 +105,11 @@ mod tests {
     }
 
     #[test]
-    fn a_kept_tree_is_used_for_its_own_root_only_and_few_are_kept() {
+    fn the_cache_checks_the_root_and_is_bounded() {
         let leaves = |mark: usize, count: usize| -> Vec<Hash> {
             (0..count).map(|n| merkle::leaf(&[mark.to_le_bytes(), n.to_le_bytes()].concat())).collect()
         };
-        let trees = Trees::default();
+        let trees = TreeCache::default();
         let (one, other) = (leaves(1, 5), leaves(2, 5));
         let first = trees.of(BatchRef(1), &one, &merkle::root(&one));
         assert!(Arc::ptr_eq(&first, &trees.of(BatchRef(1), &one, &merkle::root(&one))));

@@ -5,45 +5,45 @@ use quarry_raft::{LogIndex, RaftError};
 use quarry_wire::ids::{Generation, NodeId};
 use std::{io, path::PathBuf};
 
-/// Why a cluster cannot begin again.
+/// Why a restore, a recovery or a log dump failed.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoveryError {
     /// The backup cannot be used.
     #[error(transparent)]
     Backup(#[from] BackupError),
-    /// The folder, or the file that says whose it is.
+    /// The data folder or its node file is unusable.
     #[error(transparent)]
     Folder(#[from] MetaError),
-    /// The log.
+    /// The Raft storage failed.
     #[error(transparent)]
     Raft(#[from] RaftError),
     /// The revocation list cannot follow the one in the backup.
     #[error(transparent)]
     Revocations(#[from] crate::ListConflict),
-    /// There is something in the folder.
+    /// The destination folder is not empty.
     #[error("{} is not empty: name a new folder, or empty it", dir.display())]
     NotEmpty {
         /// The folder.
         dir: PathBuf,
     },
-    /// The backup or the folder is of another cluster than the plan.
+    /// The backup or the folder belongs to a different cluster than the plan.
     #[error("{what} of the cluster: expected {expected} as planned, found {found}")]
     OtherCluster {
-        /// What differs.
+        /// The property that differs.
         what: &'static str,
-        /// What the plan says.
+        /// The value in the plan.
         expected: String,
-        /// What was found.
+        /// The actual value.
         found: String,
     },
-    /// The folder is another node's than the one that was named.
-    #[error("{} is the folder of {found}, {expected} was named", dir.display())]
+    /// The folder belongs to a different node.
+    #[error("{} is the folder of {found}, not of {expected}", dir.display())]
     OtherNode {
         /// The folder.
         dir: PathBuf,
-        /// The node that was named.
+        /// The requested node.
         expected: NodeId,
-        /// The node whose folder it is.
+        /// The folder's owner.
         found: NodeId,
     },
     /// The plan names a node or an address twice.
@@ -52,68 +52,70 @@ pub enum RecoveryError {
         /// The node or the address.
         found: String,
     },
-    /// The node is none of those of the plan.
+    /// The node is not in the plan.
     #[error("the plan has no {node}, it has {}", planned.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "))]
     NotPlanned {
-        /// The node that was named.
+        /// The requested node.
         node: NodeId,
         /// The nodes of the plan.
         planned: Vec<NodeId>,
     },
-    /// The plan names a number that was used up when the backup was saved.
+    /// The plan names a node that the backup records as retired.
     #[error(
-        "the plan names {node}, whose number is used up: it was removed or forgotten before; give it another number"
+        "the plan names {node}, whose number cannot be reused: it was removed or forgotten before; give it another number"
     )]
-    UsedUp {
+    PlannedRetired {
         /// The node.
         node: NodeId,
     },
     /// The node's removal had begun.
-    #[error("{node} was removed from the cluster, its number is used up: take another node, or restore a backup")]
+    #[error(
+        "{node} was removed from the cluster and its number cannot be reused: use another node, or restore a backup"
+    )]
     Retired {
         /// The node.
         node: NodeId,
     },
-    /// There is no cluster to go on with.
-    #[error("this node never heard of its cluster: it was not bootstrapped, or lost its log; restore a backup")]
+    /// The folder contains no bootstrapped cluster.
+    #[error("this node has no cluster state: it was not bootstrapped, or lost its log; restore a backup")]
     NoCluster,
-    /// The folder holds nothing of a group.
-    #[error("this node holds nothing of group {group}: take another node, or restore a backup")]
+    /// A group is missing.
+    #[error("this node has no data of group {group}: use another node, or restore a backup")]
     NoGroup {
         /// The group.
         group: u32,
     },
-    /// The generation would not be a new one.
+    /// The requested generation is not above the current one.
     #[error("the next generation must be above {current}, found {found}")]
     Generation {
-        /// The highest that is known here.
+        /// The highest generation found.
         current: Generation,
-        /// The one asked for.
+        /// The requested generation.
         found: Generation,
     },
-    /// A state cannot be read, or cannot go on.
-    #[error("group {group} cannot go on: {why}")]
+    /// A group's state cannot be read or advanced to the new generation.
+    #[error("group {group} cannot be recovered: {why}")]
     State {
         /// The group.
         group: u32,
-        /// Why.
+        /// The cause.
         why: String,
     },
-    /// The log has a hole.
-    #[error("entries {first} to {last} of group {group} should be in the log and are not: it was cut, or is damaged")]
+    /// The log has a gap.
+    #[error("entries {first} to {last} of group {group} are missing: the log is truncated or damaged")]
     Missing {
         /// The group.
         group: u32,
-        /// The first entry that is missing.
+        /// The first missing entry.
         first: LogIndex,
-        /// The last one.
+        /// The last missing entry.
         last: LogIndex,
     },
-    /// The disk failed.
-    #[error("{doing}: {source}")]
+    /// An I/O operation failed.
+    #[error("{operation}: {source}")]
     Disk {
-        /// What was being done.
-        doing: String,
+        /// The operation that failed.
+        operation: String,
         /// The cause.
         source: io::Error,
     },

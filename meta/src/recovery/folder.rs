@@ -11,29 +11,29 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// What began.
+/// A summary of the cluster after a restore or a recovery.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RecoveryReport {
     /// The cluster.
     pub cluster: ClusterUuid,
-    /// The generation that begins.
+    /// The new generation.
     pub generation: Generation,
-    /// How many shards there are.
+    /// The number of shards.
     pub shards: u32,
-    /// How many namespaces are known.
+    /// The number of namespaces.
     pub namespaces: usize,
-    /// How many certificates are known.
+    /// The number of certificates.
     pub certificates: usize,
     /// The meta nodes.
     pub metas: BTreeMap<NodeId, String>,
-    /// Where the folder is kept that was replaced.
+    /// The new path of the replaced Raft folder, if there was one.
     pub kept: Option<PathBuf>,
 }
 
-/// Whether a folder is absent or empty. A new file system is empty but for its `lost+found`.
+/// Whether a folder is absent or empty, ignoring the `lost+found` of a new file system.
 ///
 /// # Errors
-/// What the system says, for example that it is no folder.
+/// Any I/O error, for example if `dir` is not a folder.
 pub fn is_vacant(dir: &Path) -> io::Result<bool> {
     let items = match fs::read_dir(dir) {
         Ok(items) => items,
@@ -49,34 +49,34 @@ pub fn is_vacant(dir: &Path) -> io::Result<bool> {
     Ok(true)
 }
 
-pub(super) fn is_there(dir: &Path) -> Result<(), RecoveryError> {
+pub(super) fn check_exists(dir: &Path) -> Result<(), RecoveryError> {
     let there = fs::metadata(dir).map(drop);
-    there.map_err(|source| RecoveryError::Disk { doing: format!("open {}", dir.display()), source })
+    there.map_err(|source| RecoveryError::Disk { operation: format!("open {}", dir.display()), source })
 }
 
-/// Writes the next folder of consensus and gives it its place.
-pub(super) fn found(
+/// Writes a new Raft folder and moves it into place.
+pub(super) fn install(
     dir: &Path,
     node: NodeId,
     generation: Generation,
     metas: BTreeMap<NodeId, String>,
-    whole: ClusterState,
+    state: ClusterState,
     kept: Option<PathBuf>,
 ) -> Result<RecoveryReport, RecoveryError> {
     let members = metas.iter().map(|(id, address)| (RaftNodeId(id.0), address.clone())).collect();
-    let cluster = whole.directory.0.cluster().ok_or(RecoveryError::NoCluster)?.uuid;
-    let (directory, seeds) = whole.seeds();
-    quarry_raft::found(&disk::next(dir), RaftNodeId(node.0), generation.0, &members, seeds)?;
-    // From here on no node starts in this folder, until the next step is done.
+    let cluster = state.directory.0.cluster().ok_or(RecoveryError::NoCluster)?.uuid;
+    let (directory, seeds) = state.seeds();
+    quarry_raft::create_folder(&disk::staged(dir), RaftNodeId(node.0), generation.0, &members, seeds)?;
+    // The staged folder prevents a node from starting here until it is moved into place.
     disk::mark(dir, cluster, node)?;
-    disk::put_next(dir, kept.as_deref()).map_err(|source| RecoveryError::Disk {
-        doing: format!("put the new folder into {}", dir.display()),
+    disk::install_staged(dir, kept.as_deref()).map_err(|source| RecoveryError::Disk {
+        operation: format!("put the new folder into {}", dir.display()),
         source,
     })?;
-    Ok(begun(cluster, &directory, metas, kept))
+    Ok(report(cluster, &directory, metas, kept))
 }
 
-pub(super) fn begun(
+pub(super) fn report(
     cluster: ClusterUuid,
     directory: &Directory,
     metas: BTreeMap<NodeId, String>,

@@ -1,12 +1,12 @@
-//! How a cluster begins again: from a backup, or from what one meta node of a lost majority holds. Nothing runs meanwhile.
+//! Offline disaster recovery: from a backup, or from one meta node after permanent loss of quorum.
 //!
-//! Decides what the states of all groups are in the new generation; `quarry-raft` writes the folder that starts with them. The generation is
-//! raised here, in the directory and in every shard, and not by whoever leads first: from its first moment the new cluster holds no grant, lease
-//! or copy of the old one, and no node of the old one is heard. Certificates, revocations, namespaces, the outcomes of requests and all numbers
-//! that were given stay.
+//! This module computes the states of all groups in the new generation, and `quarry-raft` writes them to a folder. The
+//! generation is raised offline, not by the first leader, so the new cluster never holds an old grant, lease or copy
+//! and never accepts an old node. Certificates, revocations, namespaces, request outcomes and assigned numbers are
+//! preserved.
 //!
-//! Keeps *Whole or absent*: the new folder is made beside the old one and takes its place when it is complete. A crash leaves the old folder, or
-//! one that a repetition finishes; a node does not start on what lies between.
+//! Keeps *Whole or absent*: the new folder is staged next to the old one and replaces it when complete. A crash leaves
+//! either the old folder or a state that a second run finishes. A node refuses to start in that state.
 
 mod error;
 mod folder;
@@ -18,7 +18,7 @@ mod survivor;
 pub use error::RecoveryError;
 pub use folder::{RecoveryReport, is_vacant};
 pub use log::{LogLine, dump, groups};
-pub use quarry_raft::{FoundGroup, FoundVote, Member, Place};
+pub use quarry_raft::{FoundGroup, FoundVote, LogPosition, Member};
 pub use restore::{RestorePlan, restore};
 pub use state::NewMeta;
 pub use survivor::Survivor;

@@ -2,7 +2,7 @@
 
 use super::{
     error::RecoveryError,
-    folder::{RecoveryReport, found, is_vacant},
+    folder::{RecoveryReport, install, is_vacant},
     state::{ClusterState, NewMeta, next_generation},
 };
 use crate::backup::Backup;
@@ -13,54 +13,53 @@ use quarry_wire::{
 };
 use std::{collections::BTreeSet, fmt, path::Path};
 
-/// With what a cluster is to begin again.
+/// The configuration of the restored cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RestorePlan {
     /// The cluster.
     pub cluster: ClusterUuid,
-    /// The public half of its root key.
+    /// The cluster's root public key.
     pub root: PublicKey,
-    /// How many shards it has.
+    /// The number of shards.
     pub shards: u32,
-    /// Its meta nodes from here on: all of them, the same on every one.
+    /// All meta nodes of the restored cluster. The list must be the same on every node.
     pub metas: Vec<NewMeta>,
-    /// The generation that begins; none: the one after the backup's. It must be higher than any that the cluster ever was in.
+    /// The new generation, by default the backup's plus one. It must exceed every generation that the cluster has used.
     pub generation: Option<Generation>,
     /// A revocation list that is newer than the backup.
     pub revocations: Option<Signed<Revocations>>,
 }
 
-/// Makes the folder of one meta node of a cluster that begins again from a backup. Every node of the plan is made from the same file by the
-/// same plan. Blocks.
+/// Creates the data folder of one meta node from a backup. All nodes must use the same backup and plan. Blocks.
 ///
 /// # Errors
 /// [`RecoveryError`]; on an error the folder holds no node.
 pub fn restore(backup: &Backup, plan: &RestorePlan, dir: &Path, node: NodeId) -> Result<RecoveryReport, RecoveryError> {
     let manifest = backup.manifest();
-    no_repetition(&plan.metas)?;
+    check_unique(&plan.metas)?;
     let planned = plan.metas.iter().map(|meta| meta.node);
     if !planned.clone().any(|it| it == node) {
         return Err(RecoveryError::NotPlanned { node, planned: planned.collect() });
     }
-    same("the UUID", plan.cluster, &manifest.cluster)?;
-    same("the root key", plan.root, &manifest.root)?;
-    same("the number of shards", plan.shards, manifest.shards)?;
-    if !is_vacant(dir).map_err(|source| RecoveryError::Disk { doing: format!("read {}", dir.display()), source })? {
+    check_same("the UUID", plan.cluster, &manifest.cluster)?;
+    check_same("the root key", plan.root, &manifest.root)?;
+    check_same("the number of shards", plan.shards, manifest.shards)?;
+    if !is_vacant(dir).map_err(|source| RecoveryError::Disk { operation: format!("read {}", dir.display()), source })? {
         return Err(RecoveryError::NotEmpty { dir: dir.to_owned() });
     }
-    let mut whole = ClusterState::of_backup(backup)?;
-    if let Some(used) = plan.metas.iter().find(|meta| whole.directory.0.is_retired(meta.node)) {
-        return Err(RecoveryError::UsedUp { node: used.node });
+    let mut state = ClusterState::from_backup(backup)?;
+    if let Some(used) = plan.metas.iter().find(|meta| state.directory.0.is_retired(meta.node)) {
+        return Err(RecoveryError::PlannedRetired { node: used.node });
     }
-    let generation = next_generation(whole.generation(), plan.generation)?;
-    let stay = plan.metas.iter().map(|meta| meta.node).collect();
-    whole.begin(generation, &stay, &plan.metas, plan.revocations.clone())?;
+    let generation = next_generation(state.generation(), plan.generation)?;
+    let retained = plan.metas.iter().map(|meta| meta.node).collect();
+    state.begin_generation(generation, &retained, &plan.metas, plan.revocations.clone())?;
     let metas = plan.metas.iter().map(|meta| (meta.node, meta.address.clone())).collect();
-    found(dir, node, generation, metas, whole, None)
+    install(dir, node, generation, metas, state, None)
 }
 
-/// Each number and each address once.
-fn no_repetition(metas: &[NewMeta]) -> Result<(), RecoveryError> {
+/// Checks that node ids and addresses are unique.
+fn check_unique(metas: &[NewMeta]) -> Result<(), RecoveryError> {
     let (mut nodes, mut addresses) = (BTreeSet::new(), BTreeSet::new());
     for meta in metas {
         if !nodes.insert(meta.node) {
@@ -73,7 +72,7 @@ fn no_repetition(metas: &[NewMeta]) -> Result<(), RecoveryError> {
     Ok(())
 }
 
-fn same<T: ToString>(what: &'static str, expected: impl fmt::Display, found: T) -> Result<(), RecoveryError> {
+fn check_same<T: ToString>(what: &'static str, expected: impl fmt::Display, found: T) -> Result<(), RecoveryError> {
     let (expected, found) = (expected.to_string(), found.to_string());
     if expected == found { Ok(()) } else { Err(RecoveryError::OtherCluster { what, expected, found }) }
 }

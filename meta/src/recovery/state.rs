@@ -10,7 +10,7 @@ use quarry_meta_state::{
     directory::{DirectoryCommand, DirectoryOutcome, FEED_SLICE_ENTRIES_MAX, MemberChange},
     shard::{Settings, ShardCommand, ShardOutcome},
 };
-use quarry_raft::{FoundKind, GroupId, LogIndex, Offline, Place, Seed, Term};
+use quarry_raft::{FoundKind, GroupId, LogIndex, LogPosition, Offline, Seed, Term};
 use quarry_wire::{
     certificate::{Certificate, Revocations},
     ids::{Generation, NodeId, Ordinal, ShardId},
@@ -29,17 +29,17 @@ pub struct NewMeta {
     pub certificate: Signed<Certificate>,
 }
 
-/// The states of all groups, and the entry that each is of.
+/// The state of every group, with the position of its last applied entry.
 pub(super) struct ClusterState {
-    pub(super) directory: (Directory, Place),
-    shards: Vec<(Shard, Place)>,
+    pub(super) directory: (Directory, LogPosition),
+    shards: Vec<(Shard, LogPosition)>,
 }
 
 impl ClusterState {
-    pub(super) fn of_backup(backup: &Backup) -> Result<Self, RecoveryError> {
-        fn read<S: Replicated>(backup: &Backup, part: &Part) -> Result<(S, Place), RecoveryError> {
+    pub(super) fn from_backup(backup: &Backup) -> Result<Self, RecoveryError> {
+        fn read<S: Replicated>(backup: &Backup, part: &Part) -> Result<(S, LogPosition), RecoveryError> {
             let state = S::decode_from(&mut backup.state(part)).map_err(|error| state_error(part.group)(&error))?;
-            Ok((state, Place { term: Term(part.term), index: LogIndex(part.applied) }))
+            Ok((state, LogPosition { term: Term(part.term), index: LogIndex(part.applied) }))
         }
         let part = |group: u32| {
             backup.manifest().groups.iter().find(|part| part.group == group).ok_or(RecoveryError::NoGroup { group })
@@ -49,15 +49,15 @@ impl ClusterState {
         Ok(Self { directory, shards: shards.collect::<Result<_, _>>()? })
     }
 
-    /// What a stopped node holds, up to the last entry of each log: whatever was acknowledged and reached this node is among them.
-    pub(super) fn of_folder(offline: &Offline) -> Result<Self, RecoveryError> {
+    /// Replays each log of a stopped node to its end, which includes every acknowledged entry that reached the node.
+    pub(super) fn from_folder(offline: &Offline) -> Result<Self, RecoveryError> {
         let directory = replay(offline, GroupId(0), Directory::new())?;
         let (generation, count) = (directory.0.generation(), directory.0.shards());
         if directory.0.cluster().is_none() {
             return Err(RecoveryError::NoCluster);
         }
         let shards = (1..=count).map(|id| {
-            // A shard is made with the first generation, and comes to the others through its log.
+            // A shard starts in the first generation and learns later ones from its log.
             let first = directory.0.cluster().map_or(generation, |cluster| cluster.generation);
             replay(offline, GroupId(id), Shard::new(ShardId(id), Settings::new(first, count)))
         });
@@ -65,45 +65,45 @@ impl ClusterState {
         Ok(Self { directory, shards })
     }
 
-    /// The highest generation that any of the states knows.
+    /// The highest generation in any group.
     pub(super) fn generation(&self) -> Generation {
         self.shards.iter().map(|(shard, _)| shard.generation()).fold(self.directory.0.generation(), Ord::max)
     }
 
-    /// Voids all memory, makes `metas` known, and uses up the numbers of all meta nodes that do not stay.
-    pub(super) fn begin(
+    /// Invalidates all stored values, registers `metas`, and retires every meta node that is not in `retained`.
+    pub(super) fn begin_generation(
         &mut self,
         generation: Generation,
-        stay: &BTreeSet<NodeId>,
+        retained: &BTreeSet<NodeId>,
         metas: &[NewMeta],
         revocations: Option<Signed<Revocations>>,
     ) -> Result<(), RecoveryError> {
         let directory = &mut self.directory.0;
-        tell(directory, DirectoryCommand::RaiseGeneration { generation })?;
-        // Before their certificates may be revoked.
-        let is_given_up = |node: &NodeId| !stay.contains(node) && directory.regions_of(*node).next().is_none();
-        let given_up: Vec<NodeId> = directory.metas().map(|meta| meta.id).filter(is_given_up).collect();
+        apply(directory, DirectoryCommand::RaiseGeneration { generation })?;
+        // Collect these first, because the list may revoke their certificates.
+        let is_dropped = |node: &NodeId| !retained.contains(node) && directory.regions_of(*node).next().is_none();
+        let dropped: Vec<NodeId> = directory.metas().map(|meta| meta.id).filter(is_dropped).collect();
         if let Some(list) = revocations {
             crate::revocations::check_successor(directory.revocations(), &list.statement)?;
-            tell(directory, DirectoryCommand::Revoke(list))?;
+            apply(directory, DirectoryCommand::Revoke(list))?;
         }
         for NewMeta { node, address, certificate } in metas {
-            tell(directory, DirectoryCommand::AdmitCertificate(certificate.clone()))?;
-            tell(directory, DirectoryCommand::AnnounceNode { node: *node, address: address.clone() })?;
+            apply(directory, DirectoryCommand::AdmitCertificate(certificate.clone()))?;
+            apply(directory, DirectoryCommand::AnnounceNode { node: *node, address: address.clone() })?;
         }
-        // As if the others had been removed: nobody waits for them, and they are not found under their old names again.
-        for node in given_up {
-            let number = tell(directory, DirectoryCommand::BeginChange(MemberChange::Remove { node }))?;
+        // Record a removal, so that the cluster does not wait for these nodes and their ids cannot be reused.
+        for node in dropped {
+            let number = apply(directory, DirectoryCommand::BeginChange(MemberChange::Remove { node }))?;
             let number = number.ok_or_else(|| state_error(0)(&"a removal has no number"))?;
-            tell(directory, DirectoryCommand::EndChange { number, cancelled: false })?;
+            apply(directory, DirectoryCommand::EndChange { number, cancelled: false })?;
         }
         for (shard, _) in &mut self.shards {
-            follow(directory, shard)?;
+            apply_feed(directory, shard)?;
         }
         self.check()
     }
 
-    /// The states are checked as those are that a node reads.
+    /// Validates each state by decoding it, as a starting node would.
     fn check(&self) -> Result<(), RecoveryError> {
         Directory::decode(&self.directory.0.encode()).map_err(|error| state_error(0)(&error))?;
         for (shard, _) in &self.shards {
@@ -125,8 +125,8 @@ impl ClusterState {
     }
 }
 
-pub(super) fn next_generation(current: Generation, asked: Option<Generation>) -> Result<Generation, RecoveryError> {
-    let found = asked.unwrap_or_else(|| Generation(current.0.saturating_add(1)));
+pub(super) fn next_generation(current: Generation, requested: Option<Generation>) -> Result<Generation, RecoveryError> {
+    let found = requested.unwrap_or_else(|| Generation(current.0.saturating_add(1)));
     if found > current { Ok(found) } else { Err(RecoveryError::Generation { current, found }) }
 }
 
@@ -134,21 +134,21 @@ fn state_error(group: u32) -> impl Fn(&dyn fmt::Display) -> RecoveryError {
     move |why| RecoveryError::State { group, why: why.to_string() }
 }
 
-/// Applies a command; answers the number of a change of members, if it is about one.
-fn tell(directory: &mut Directory, command: DirectoryCommand) -> Result<Option<Ordinal>, RecoveryError> {
-    let wrong = state_error(0);
+/// Applies a directory command. Returns the change number if it is a membership command.
+fn apply(directory: &mut Directory, command: DirectoryCommand) -> Result<Option<Ordinal>, RecoveryError> {
+    let to_error = state_error(0);
     match directory.apply(directory.log_time(), command) {
         DirectoryOutcome::Generation(Ok(())) | DirectoryOutcome::Node(Ok(_)) => Ok(None),
         DirectoryOutcome::Member(Ok(number)) => Ok(Some(number)),
-        DirectoryOutcome::Generation(Err(refusal)) => Err(wrong(&refusal)),
-        DirectoryOutcome::Node(Err(refusal)) => Err(wrong(&refusal)),
-        DirectoryOutcome::Member(Err(refusal)) => Err(wrong(&refusal)),
-        other => Err(wrong(&format_args!("a command was answered for another one: {other:?}"))),
+        DirectoryOutcome::Generation(Err(refusal)) => Err(to_error(&refusal)),
+        DirectoryOutcome::Node(Err(refusal)) => Err(to_error(&refusal)),
+        DirectoryOutcome::Member(Err(refusal)) => Err(to_error(&refusal)),
+        other => Err(to_error(&format_args!("unexpected command outcome: {other:?}"))),
     }
 }
 
-/// Tells a shard everything that the directory says, the new generation first.
-fn follow(directory: &Directory, shard: &mut Shard) -> Result<(), RecoveryError> {
+/// Applies the rest of the directory's feed to a shard, starting with the new generation.
+fn apply_feed(directory: &Directory, shard: &mut Shard) -> Result<(), RecoveryError> {
     loop {
         let slice = directory.feed_since(shard.feed_position(), FEED_SLICE_ENTRIES_MAX);
         if slice.to == shard.feed_position() {
@@ -157,49 +157,49 @@ fn follow(directory: &Directory, shard: &mut Shard) -> Result<(), RecoveryError>
         match shard.apply(shard.log_time(), ShardCommand::ApplyFeed(slice)) {
             ShardOutcome::Feed(Ok(_)) => {}
             ShardOutcome::Feed(Err(refusal)) => return Err(state_error(shard.id().0)(&refusal)),
-            other => return Err(state_error(shard.id().0)(&format_args!("the feed was answered with {other:?}"))),
+            other => return Err(state_error(shard.id().0)(&format_args!("unexpected feed outcome: {other:?}"))),
         }
     }
 }
 
-/// Whether a walk that ended before `next` has come to `last`, or why not.
-fn whole_to(next: LogIndex, last: LogIndex) -> Result<(), String> {
+/// Checks that a replay which stopped before `next` has reached `last`.
+fn check_complete(next: LogIndex, last: LogIndex) -> Result<(), String> {
     if next.0 == last.0 + 1 {
         return Ok(());
     }
     Err(format!("entries {next} to {last} are neither in a snapshot that can be read nor in the log"))
 }
 
-fn replay<S: Replicated>(offline: &Offline, group: GroupId, fresh: S) -> Result<(S, Place), RecoveryError> {
-    let wrong = state_error(group.0);
+fn replay<S: Replicated>(offline: &Offline, group: GroupId, fresh: S) -> Result<(S, LogPosition), RecoveryError> {
+    let to_error = state_error(group.0);
     let found = offline.group(group)?;
     let Some(last) = found.last else { return Err(RecoveryError::NoGroup { group: group.0 }) };
     let mut state = fresh;
     let mut next = LogIndex(0);
     if let Some((place, mut input)) = offline.state(group)? {
-        state = S::decode_from(&mut input).map_err(|error| wrong(&error))?;
+        state = S::decode_from(&mut input).map_err(|error| to_error(&error))?;
         next = LogIndex(place.map_or(0, |place| place.index.0 + 1));
     }
     let mut expected = next;
     offline.entries(group, next, last.index, |entry| -> Result<(), RecoveryError> {
         if entry.place.index != expected {
-            return Err(wrong(&format_args!("entry {expected} is missing from the log")));
+            return Err(to_error(&format_args!("entry {expected} is missing from the log")));
         }
         expected = LogIndex(expected.0 + 1);
         if let FoundKind::Command(command) = &entry.kind {
             let entry = Entry::<S::Command>::decode(command)
-                .map_err(|error: EntryError| wrong(&format_args!("entry {}: {error}", entry.place.index)))?;
+                .map_err(|error: EntryError| to_error(&format_args!("entry {}: {error}", entry.place.index)))?;
             for command in entry.commands {
                 state.apply(entry.at, command);
             }
         }
         Ok(())
     })?;
-    // The log may begin above the snapshot that is left of it, and hold nothing: then no entry showed the hole.
-    whole_to(expected, last.index).map_err(|why| wrong(&why))?;
-    // A later term than any that was voted in here, or led.
+    // An empty log that starts after the snapshot has a gap that the loop above cannot see.
+    check_complete(expected, last.index).map_err(|why| to_error(&why))?;
+    // The new folder must start above every term in which this node voted or led.
     let term = found.vote.map_or(last.term, |vote| vote.term.max(last.term));
-    Ok((state, Place { term, index: last.index }))
+    Ok((state, LogPosition { term, index: last.index }))
 }
 
 #[cfg(test)]
@@ -207,10 +207,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_state_that_lacks_its_last_entries_is_not_whole() {
-        assert_eq!(whole_to(LogIndex(8), LogIndex(7)), Ok(()));
-        let hole = whole_to(LogIndex(5), LogIndex(7)).unwrap_err();
-        assert!(hole.contains("entries 5 to 7"), "{hole}");
-        assert!(whole_to(LogIndex(0), LogIndex(7)).is_err(), "no snapshot, and a log that begins behind it");
+    fn a_replay_that_ends_early_is_an_error() {
+        assert_eq!(check_complete(LogIndex(8), LogIndex(7)), Ok(()));
+        let gap = check_complete(LogIndex(5), LogIndex(7)).unwrap_err();
+        assert!(gap.contains("entries 5 to 7"), "{gap}");
+        assert!(check_complete(LogIndex(0), LogIndex(7)).is_err(), "no snapshot, and a purged log");
     }
 }

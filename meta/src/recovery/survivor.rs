@@ -2,7 +2,7 @@
 
 use super::{
     error::RecoveryError,
-    folder::{RecoveryReport, begun, found, is_there},
+    folder::{RecoveryReport, check_exists, install, report},
     state::{ClusterState, next_generation},
 };
 use crate::disk;
@@ -14,13 +14,13 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The folder of a stopped meta node, held by this process alone.
+/// The exclusively locked data folder of a stopped meta node.
 #[derive(Debug)]
 pub struct Survivor {
     dir: PathBuf,
     cluster: ClusterUuid,
     node: NodeId,
-    /// None: a recovery came so far that its new folder is complete and the old one put aside.
+    /// `None` if an interrupted recovery has already staged the new folder and moved the old one away.
     offline: Option<Offline>,
 }
 
@@ -30,13 +30,13 @@ impl Survivor {
     /// # Errors
     /// [`RecoveryError::OtherNode`]; [`quarry_raft::RaftError::Locked`] while the node runs; [`RecoveryError::Folder`].
     pub fn open(dir: &Path, node: NodeId) -> Result<Self, RecoveryError> {
-        is_there(dir)?;
+        check_exists(dir)?;
         let (cluster, found) = disk::owner(dir)?;
         if found != node {
             return Err(RecoveryError::OtherNode { dir: dir.to_owned(), expected: node, found });
         }
-        let halfway = disk::next(dir).exists() && !disk::raft(dir).exists();
-        let offline = if halfway { None } else { Some(Offline::open(&disk::raft(dir))?) };
+        let interrupted = disk::staged(dir).exists() && !disk::raft(dir).exists();
+        let offline = if interrupted { None } else { Some(Offline::open(&disk::raft(dir))?) };
         Ok(Self { dir: dir.to_owned(), cluster, node, offline })
     }
 
@@ -52,13 +52,13 @@ impl Survivor {
         self.node
     }
 
-    /// The generation that it is in; none when a recovery only has to be finished.
+    /// The folder's generation; `None` if an interrupted recovery only needs finishing.
     #[must_use]
     pub fn generation(&self) -> Option<Generation> {
         self.offline.as_ref().map(|offline| Generation(offline.generation()))
     }
 
-    /// What it holds of each group; nothing when a recovery only has to be finished.
+    /// A summary of each group; empty if an interrupted recovery only needs finishing.
     ///
     /// # Errors
     /// [`RecoveryError::Raft`].
@@ -67,45 +67,45 @@ impl Survivor {
         offline.groups()?.into_iter().map(|group| offline.group(group).map_err(RecoveryError::from)).collect()
     }
 
-    /// Makes this node the only member of all its groups, in the next generation, or in `generation`. Whatever its logs hold counts as
-    /// committed. The folder of before is kept. Blocks.
+    /// Makes this node the only member of all its groups, in `generation` or else the next one. Every entry in its logs
+    /// counts as committed. The old Raft folder is kept. Blocks.
     ///
     /// # Errors
-    /// [`RecoveryError`]; on an error the node's folder is as it was.
+    /// [`RecoveryError`]; the node's folder is then unchanged.
     pub fn recover(self, generation: Option<Generation>) -> Result<RecoveryReport, RecoveryError> {
         let Self { dir, cluster, node, offline } = self;
-        let wrong = |doing: String| move |source| RecoveryError::Disk { doing, source };
+        let to_error = |operation: String| move |source| RecoveryError::Disk { operation, source };
         let Some(offline) = offline else {
-            disk::put_next(&dir, None).map_err(wrong(format!("finish {}", dir.display())))?;
+            disk::install_staged(&dir, None).map_err(to_error(format!("finish {}", dir.display())))?;
             let offline = Offline::open(&disk::raft(&dir))?;
-            let whole = ClusterState::of_folder(&offline)?;
+            let state = ClusterState::from_folder(&offline)?;
             let members = offline.group(GroupId(0))?.members;
             let metas = members.into_iter().map(|(id, member)| (NodeId(id.0), member.addr)).collect();
-            return Ok(begun(cluster, &whole.directory.0, metas, None));
+            return Ok(report(cluster, &state.directory.0, metas, None));
         };
-        let mut whole = ClusterState::of_folder(&offline)?;
-        let known = whole.generation().max(Generation(offline.generation()));
+        let mut state = ClusterState::from_folder(&offline)?;
+        let known = state.generation().max(Generation(offline.generation()));
         let next = next_generation(known, generation)?;
         let mut members = offline.group(GroupId(0))?.members;
         let own = members.remove(&RaftNodeId(node.0)).ok_or_else(|| RecoveryError::State {
             group: 0,
             why: {
                 let members: Vec<String> = members.keys().map(ToString::to_string).collect();
-                format!("{node} is no member of it any more, members are {}", members.join(", "))
+                format!("{node} is no longer a member; the members are {}", members.join(", "))
             },
         })?;
-        if whole.directory.0.is_retired(node) {
+        if state.directory.0.is_retired(node) {
             return Err(RecoveryError::Retired { node });
         }
-        whole.begin(next, &BTreeSet::from([node]), &[], None)?;
-        let left = disk::next(&dir);
+        state.begin_generation(next, &BTreeSet::from([node]), &[], None)?;
+        let left = disk::staged(&dir);
         if left.exists() {
-            // Of a recovery that ended before its folder was complete: the old one is still in its place.
-            fs::remove_dir_all(&left).map_err(wrong(format!("remove {}", left.display())))?;
+            // An interrupted recovery left this incomplete folder. The old one is still in place.
+            fs::remove_dir_all(&left).map_err(to_error(format!("remove {}", left.display())))?;
         }
         let kept = dir.join(format!("raft.generation-{known}", known = known.0));
-        // Let go of the folder before it is moved.
+        // Close the folder before moving it.
         drop(offline);
-        found(&dir, node, next, BTreeMap::from([(node, own.addr)]), whole, Some(kept))
+        install(&dir, node, next, BTreeMap::from([(node, own.addr)]), state, Some(kept))
     }
 }

@@ -1,4 +1,4 @@
-//! Admin: making the cluster, and what an operator asks a node, with or without a leader.
+//! The `Admin` service: bootstrap, status, backups, membership and leadership.
 
 use super::{backup, bootstrap::bootstrap, gate::Gate, members};
 use crate::{
@@ -51,11 +51,11 @@ impl Admin for AdminService {
 
     async fn status(&self, _: Request<v1::StatusRequest>) -> Result<Response<v1::StatusReply>, Status> {
         // A fenced node replies too, so that health checks can name it.
-        let _inside = self.gate.enter()?;
+        let _token = self.gate.enter()?;
         let reporter = Arc::clone(&self.status);
-        // It walks over all slots: not on a thread that others wait for.
-        let asked = tokio::task::spawn_blocking(move || reporter.status());
-        Ok(Response::new(asked.await.expect("collecting the status does not panic")))
+        // The status scans all slots, which would block the runtime.
+        let task = tokio::task::spawn_blocking(move || reporter.status());
+        Ok(Response::new(task.await.expect("collecting the status does not panic")))
     }
 
     async fn state_hash(&self, request: Request<v1::StateHashRequest>) -> Result<Response<v1::StateHashReply>, Status> {
@@ -137,29 +137,29 @@ impl Admin for AdminService {
 async fn transfer(
     groups: &Groups,
     leaderships: &Leaderships,
-    asked: v1::TransferLeaderRequest,
+    request: v1::TransferLeaderRequest,
     deadline: Instant,
 ) -> Result<v1::TransferLeaderReply, Refusal> {
-    let to = RaftNodeId(required("to", (asked.to != 0).then_some(asked.to))?);
-    if asked.group == 0 {
+    let to = RaftNodeId(required("to", (request.to != 0).then_some(request.to))?);
+    if request.group == 0 {
         leaderships.transfer(&groups.directory, to, deadline).await?;
     } else {
-        leaderships.transfer(&groups.shard(quarry_wire::ids::ShardId(asked.group))?.hosted, to, deadline).await?;
+        leaderships.transfer(&groups.shard(quarry_wire::ids::ShardId(request.group))?.hosted, to, deadline).await?;
     }
     Ok(v1::TransferLeaderReply {})
 }
 
 async fn balance(leaderships: &Leaderships, deadline: Instant) -> v1::BalanceLeadersReply {
-    let told = |(it, result): (LeaderTransfer, Result<(), String>)| v1::LeaderMove {
+    let to_message = |(it, result): (LeaderTransfer, Result<(), String>)| v1::LeaderMove {
         group: it.group.0,
         to: it.to.0,
         failed: result.err().unwrap_or_default(),
     };
-    v1::BalanceLeadersReply { moves: leaderships.spread(deadline).await.into_iter().map(told).collect() }
+    v1::BalanceLeadersReply { moves: leaderships.balance(deadline).await.into_iter().map(to_message).collect() }
 }
 
-async fn drain(leaderships: &Leaderships, asked: v1::DrainRequest, deadline: Instant) -> v1::DrainReply {
-    if asked.undo {
+async fn drain(leaderships: &Leaderships, request: v1::DrainRequest, deadline: Instant) -> v1::DrainReply {
+    if request.undo {
         leaderships.undo_drain();
         return v1::DrainReply { led: Vec::new() };
     }

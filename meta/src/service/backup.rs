@@ -1,7 +1,8 @@
-//! What leaves this node for a backup or a comparison: the whole state of a group, and hashes of states at one index. And a stamp, to measure by.
+//! `SaveGroup`, `StateHash` and `Stamp`: exports a group's state, hashes it for comparison, and commits a tick for
+//! measurements.
 //!
-//! A state is frozen, as for a snapshot, and encoded chunk by chunk beside the commands that go on. It is told with the entry that it is of;
-//! which states belong together is decided by who asks.
+//! A save encodes a frozen copy of the state in chunks, while commands continue to apply. The reply names the applied
+//! index; the caller is responsible for combining consistent states.
 
 use super::gate::Gate;
 use crate::{config::MetaConfig, groups::Groups, hosted::Hosted, machine::Replicated, rpc};
@@ -22,16 +23,16 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tonic::Status;
 
-/// Bytes of a state in one message.
+/// State bytes per message.
 const CHUNK_BYTES: usize = 256 << 10;
-/// Messages that wait for a slow reader.
+/// Messages buffered for a slow reader.
 const CHUNKS_WAITING: usize = 4;
-/// How long a reader may leave them unread.
-const READER_PATIENCE: Duration = Duration::from_secs(30);
-/// Come again when the state that is being saved may be on its way.
-const BUSY: Duration = Duration::from_secs(1);
+/// How long the buffer may stay full before the save is aborted.
+const READER_TIMEOUT: Duration = Duration::from_secs(30);
+/// Retry delay while another save is running.
+const BUSY_RETRY: Duration = Duration::from_secs(1);
 
-type Parts = mpsc::Sender<Result<v1::SavedPart, Status>>;
+type PartSender = mpsc::Sender<Result<v1::SavedPart, Status>>;
 
 /// Streams the whole state of one group.
 pub(super) async fn save(
@@ -39,18 +40,18 @@ pub(super) async fn save(
     groups: &Groups,
     gate: &Gate,
     saving: &Arc<Semaphore>,
-    asked: v1::SaveGroupRequest,
+    request: v1::SaveGroupRequest,
     deadline: Instant,
 ) -> Result<ReceiverStream<Result<v1::SavedPart, Status>>, Refusal> {
     groups.ensure_bootstrapped()?;
-    let busy = |_| rpc::not_ready("this node is saving a state for somebody else", BUSY);
-    let slot = Arc::clone(saving).try_acquire_owned().map_err(busy)?;
-    let inside = gate.enter()?;
-    let hold = (slot, inside);
-    if asked.group == 0 {
-        stream(config, groups, &groups.directory, asked.stale, deadline, hold).await
+    let busy = |_| rpc::not_ready("another backup is in progress on this node", BUSY_RETRY);
+    let permit = Arc::clone(saving).try_acquire_owned().map_err(busy)?;
+    let token = gate.enter()?;
+    let guards = (permit, token);
+    if request.group == 0 {
+        stream(config, groups, &groups.directory, request.stale, deadline, guards).await
     } else {
-        stream(config, groups, &groups.shard(ShardId(asked.group))?.hosted, asked.stale, deadline, hold).await
+        stream(config, groups, &groups.shard(ShardId(request.group))?.hosted, request.stale, deadline, guards).await
     }
 }
 
@@ -60,7 +61,7 @@ async fn stream<S: Replicated>(
     hosted: &Hosted<S>,
     stale: bool,
     deadline: Instant,
-    hold: (OwnedSemaphorePermit, TaskTrackerToken),
+    guards: (OwnedSemaphorePermit, TaskTrackerToken),
 ) -> Result<ReceiverStream<Result<v1::SavedPart, Status>>, Refusal> {
     if !stale {
         hosted.group.read_index(deadline).await.map_err(|error| rpc::read_refused(hosted.id(), error))?;
@@ -74,50 +75,50 @@ async fn stream<S: Replicated>(
         shards,
         build: env!("CARGO_PKG_VERSION").to_owned(),
         group: hosted.id().0,
-        // Of this node now, so not below that of any entry that it has applied.
+        // The current term is an upper bound on the term of every applied entry.
         term: hosted.group.status().term.0,
         applied: applied.0,
         log_time_ms: state.log_time().0,
         feed: Some(state.feed_position().into()),
         length: 0,
     };
-    tracing::info!(group = head.group, applied = head.applied, stale, "a state is being saved");
-    let (parts, answer) = mpsc::channel(CHUNKS_WAITING);
+    tracing::info!(group = head.group, applied = head.applied, stale, "saving group state");
+    let (parts, receiver) = mpsc::channel(CHUNKS_WAITING);
     let runtime = Handle::current();
     tokio::task::spawn_blocking(move || {
         if let Err(error) = send(&runtime, &parts, head, |out| state.encode_to(out)) {
-            tracing::warn!(%error, "a state was not saved to its end");
+            tracing::warn!(%error, "saving group state failed");
         }
-        drop(hold);
+        drop(guards);
     });
-    Ok(ReceiverStream::new(answer))
+    Ok(ReceiverStream::new(receiver))
 }
 
-/// Sends what `encode` writes. That runs twice, since the first message says how many bytes there are: to write a state costs less than to hold
-/// all of it.
+/// Streams the output of `encode`. The first message carries the total length, so `encode` runs twice, which is cheaper
+/// than buffering the state.
 fn send(
     runtime: &Handle,
-    parts: &Parts,
+    parts: &PartSender,
     head: v1::SavedHead,
     encode: impl Fn(&mut dyn io::Write) -> io::Result<()>,
 ) -> io::Result<()> {
-    let mut counted = Counted(0);
+    let mut counted = ByteCounter(0);
     encode(&mut counted)?;
     let head = v1::SavedHead { length: counted.0, ..head };
     let part = v1::SavedPart { head: Some(head), ..Default::default() };
-    let mut chunks = Chunks { runtime, parts, part, chunk: Vec::with_capacity(CHUNK_BYTES), digest: Sha256::new() };
+    let mut chunks =
+        ChunkWriter { runtime, parts, part, chunk: Vec::with_capacity(CHUNK_BYTES), digest: Sha256::new() };
     encode(&mut chunks)?;
     if !chunks.chunk.is_empty() {
-        chunks.leave()?;
+        chunks.send_chunk()?;
     }
     chunks.part.digest = std::mem::take(&mut chunks.digest).finalize().to_vec().into();
     chunks.send()
 }
 
-/// Counts bytes.
-struct Counted(u64);
+struct ByteCounter(u64);
 
-impl io::Write for Counted {
+impl io::Write for ByteCounter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0 += bytes.len() as u64;
         Ok(bytes.len())
@@ -127,20 +128,19 @@ impl io::Write for Counted {
     }
 }
 
-/// Sends bytes in chunks. Blocks while the reader is slow, but no longer than its patience.
-struct Chunks<'a> {
+/// Sends bytes in chunks. Blocks on a slow reader for at most [`READER_TIMEOUT`] per chunk.
+struct ChunkWriter<'a> {
     runtime: &'a Handle,
-    parts: &'a Parts,
-    /// The message that goes next: the first one has the head.
+    parts: &'a PartSender,
+    /// The next message. Only the first has a head.
     part: v1::SavedPart,
-    /// What it will carry.
+    /// The payload of the next message.
     chunk: Vec<u8>,
     digest: Sha256,
 }
 
-impl Chunks<'_> {
-    /// The chunk goes as it is.
-    fn leave(&mut self) -> io::Result<()> {
+impl ChunkWriter<'_> {
+    fn send_chunk(&mut self) -> io::Result<()> {
         let chunk = Bytes::from(std::mem::replace(&mut self.chunk, Vec::with_capacity(CHUNK_BYTES)));
         self.digest.update(&chunk);
         self.part.crc = crc32c::crc32c(&chunk);
@@ -150,20 +150,20 @@ impl Chunks<'_> {
 
     fn send(&mut self) -> io::Result<()> {
         let part = std::mem::take(&mut self.part);
-        match self.runtime.block_on(async { timeout(READER_PATIENCE, self.parts.send(Ok(part))).await }) {
+        match self.runtime.block_on(async { timeout(READER_TIMEOUT, self.parts.send(Ok(part))).await }) {
             Ok(Ok(())) => Ok(()),
-            Ok(Err(_)) => Err(io::Error::new(io::ErrorKind::BrokenPipe, "whoever saves it went away")),
-            Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, "whoever saves it does not read on")),
+            Ok(Err(_)) => Err(io::Error::new(io::ErrorKind::BrokenPipe, "the backup client disconnected")),
+            Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, "the backup client stopped reading")),
         }
     }
 }
 
-impl io::Write for Chunks<'_> {
+impl io::Write for ChunkWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let taken = bytes.len().min(CHUNK_BYTES - self.chunk.len());
         self.chunk.extend_from_slice(&bytes[..taken]);
         if self.chunk.len() == CHUNK_BYTES {
-            self.leave()?;
+            self.send_chunk()?;
         }
         Ok(taken)
     }
@@ -172,15 +172,15 @@ impl io::Write for Chunks<'_> {
     }
 }
 
-/// The hashes of the states asked for, each with the index that it is of.
+/// Hashes the requested groups, or all groups if none is named. Each hash comes with its applied index.
 pub(super) async fn hashes(
     config: &MetaConfig,
     groups: &Groups,
-    asked: v1::StateHashRequest,
+    request: v1::StateHashRequest,
     deadline: Instant,
 ) -> Result<v1::StateHashReply, Refusal> {
     let now = |group: u32| v1::GroupIndex { group, index: 0 };
-    let at = match asked.at {
+    let at = match request.at {
         none if none.is_empty() => (0..=groups.shard_count()).map(now).collect(),
         some => some,
     };
@@ -203,10 +203,10 @@ async fn hash<S: Replicated>(hosted: &Hosted<S>, index: u64, deadline: Instant) 
     Ok(v1::GroupHash { group, applied, hash: hash.to_vec().into() })
 }
 
-/// One entry through the log of a group.
+/// Commits one tick in a group.
 pub(super) async fn stamp(
     groups: &Groups,
-    asked: v1::StampRequest,
+    request: v1::StampRequest,
     deadline: Instant,
 ) -> Result<v1::StampReply, Refusal> {
     async fn tick<S: Replicated>(hosted: &Hosted<S>, deadline: Instant) -> Result<v1::StampReply, Refusal> {
@@ -215,10 +215,10 @@ pub(super) async fn stamp(
         Ok(v1::StampReply { applied_ms: hosted.read(S::log_time).0 })
     }
     groups.ensure_bootstrapped()?;
-    if asked.group == 0 {
+    if request.group == 0 {
         tick(&groups.directory, deadline).await
     } else {
-        tick(&groups.shard(ShardId(asked.group))?.hosted, deadline).await
+        tick(&groups.shard(ShardId(request.group))?.hosted, deadline).await
     }
 }
 
@@ -234,23 +234,23 @@ mod tests {
     use quarry_meta_state::Directory;
 
     #[test]
-    fn the_hash_of_a_frozen_state_is_the_machines_own() {
+    fn a_frozen_state_has_the_same_hash_as_the_original() {
         let state = Directory::new();
         assert_eq!(hash_of(Box::new(Frozen(state.clone()))).unwrap(), state.hash());
     }
 
     #[tokio::test]
-    async fn a_state_is_sent_whole_in_chunks_that_name_their_checksums() {
+    async fn a_state_is_streamed_in_checksummed_chunks() {
         for length in [0, 1, CHUNK_BYTES, 2 * CHUNK_BYTES + 5] {
             let bytes = Bytes::from(vec![7; length]);
-            let (parts, mut answer) = mpsc::channel(8);
+            let (parts, mut receiver) = mpsc::channel(8);
             let (head, sent) = (v1::SavedHead { group: 3, ..Default::default() }, bytes.clone());
             let runtime = Handle::current();
             let sending = tokio::task::spawn_blocking(move || {
                 send(&runtime, &parts, head, |out| sent.chunks(100_000).try_for_each(|some| out.write_all(some)))
             });
             let (mut heads, mut whole, mut digest) = (0, Vec::new(), Bytes::new());
-            while let Some(part) = answer.recv().await.map(Result::unwrap) {
+            while let Some(part) = receiver.recv().await.map(Result::unwrap) {
                 if let Some(head) = part.head {
                     assert_eq!(head.length, length as u64);
                     heads += 1;

@@ -8,7 +8,7 @@ use crate::{
     leadership::Leaderships,
     machine::Replicated,
     marks,
-    peers::{ask_status, hosts_as_many},
+    peers::{check_group_count, fetch_status},
     rpc::{self, unexpected_outcome},
 };
 use futures::future::{join_all, try_join_all};
@@ -24,47 +24,49 @@ use quarry_wire::{
 use std::collections::BTreeMap;
 use tokio::time::{Instant, timeout_at};
 
-/// Meta nodes of a cluster, at most.
+/// Maximum number of meta nodes in a bootstrap.
 const METAS_MAX: usize = 9;
-/// The first generation of a cluster; 0 is the root's.
+/// The first generation of a cluster. Generation 0 is reserved for root signatures.
 const FIRST_GENERATION: Generation = Generation(1);
 
-/// What a bootstrap is asked to make, checked.
+/// A validated bootstrap request.
 struct Plan {
     cluster: Cluster,
     metas: BTreeMap<NodeId, (String, Signed<Certificate>)>,
 }
 
 impl Plan {
-    fn of(config: &MetaConfig, asked: v1::BootstrapRequest) -> Result<Self, Refusal> {
-        let uuid = ClusterUuid(convert::array("cluster", &asked.cluster)?);
+    fn of(config: &MetaConfig, request: v1::BootstrapRequest) -> Result<Self, Refusal> {
+        let uuid = ClusterUuid(convert::array("cluster", &request.cluster)?);
         if uuid != config.cluster {
             return Err(Refusal::WrongCluster(v1::WrongCluster {
                 expected: config.cluster.0.to_vec().into(),
-                found: asked.cluster,
+                found: request.cluster,
             }));
         }
-        let root = PublicKey(convert::array("root", &asked.root)?);
+        let root = PublicKey(convert::array("root", &request.root)?);
         if root != config.root {
             return Err(Refusal::malformed("root", config.root, root));
         }
-        if asked.shards != config.shards {
-            return Err(Refusal::malformed("shards", format_args!("{} as configured", config.shards), asked.shards));
+        if request.shards != config.shards {
+            return Err(Refusal::malformed("shards", format_args!("{} as configured", config.shards), request.shards));
         }
-        if asked.metas.is_empty() || asked.metas.len() > METAS_MAX {
-            return Err(Refusal::malformed("metas", format_args!("1 to {METAS_MAX} nodes"), asked.metas.len()));
+        if request.metas.is_empty() || request.metas.len() > METAS_MAX {
+            return Err(Refusal::malformed("metas", format_args!("1 to {METAS_MAX} nodes"), request.metas.len()));
         }
         let mut keyring =
             Keyring::new(uuid, root).map_err(|error| Refusal::malformed("root", "a usable key", error))?;
         let mut metas = BTreeMap::new();
-        for member in asked.metas {
+        for member in request.metas {
             let certificate: Signed<Certificate> = convert::signed(&member.certificate)?;
-            let (node, said) = (NodeId(member.node), &certificate.statement);
+            let (node, statement) = (NodeId(member.node), &certificate.statement);
             keyring.admit(&certificate).map_err(|error| {
-                Refusal::Untrusted(v1::Untrusted { why: format!("certificate {} of {node}: {error}", said.serial) })
+                Refusal::Untrusted(v1::Untrusted {
+                    why: format!("certificate {} of {node}: {error}", statement.serial),
+                })
             })?;
-            if said.node != node || said.role != Role::Meta {
-                let found = format!("{} as {}", said.node, said.role);
+            if statement.node != node || statement.role != Role::Meta {
+                let found = format!("{} as {}", statement.node, statement.role);
                 return Err(Refusal::malformed("metas.certificate", format_args!("{node} as meta"), found));
             }
             if member.address.is_empty() {
@@ -78,7 +80,7 @@ impl Plan {
             let found = metas.keys().map(ToString::to_string).collect::<Vec<_>>().join(", ");
             return Err(Refusal::malformed("metas", format_args!("{} among others", config.node), found));
         }
-        let cluster = Cluster { uuid, generation: FIRST_GENERATION, shards: asked.shards, root };
+        let cluster = Cluster { uuid, generation: FIRST_GENERATION, shards: request.shards, root };
         Ok(Self { cluster, metas })
     }
 
@@ -87,52 +89,54 @@ impl Plan {
     }
 }
 
-/// Every step can be taken again, so a bootstrap that was cut short is finished by sending it once more, to any of its nodes.
+/// Every step is idempotent, so resending the request to any founder completes an interrupted bootstrap.
 pub(super) async fn bootstrap(
     config: &MetaConfig,
     host: &Host,
     groups: &Groups,
     leaderships: &Leaderships,
-    asked: v1::BootstrapRequest,
+    request: v1::BootstrapRequest,
     deadline: Instant,
 ) -> Result<v1::BootstrapReply, Refusal> {
-    let plan = Plan::of(config, asked)?;
+    let plan = Plan::of(config, request)?;
     if groups.directory.group.is_initialized() {
-        same_members(config, groups, &plan)?;
+        check_same_members(config, groups, &plan)?;
     } else {
         mark_founders(config, host, groups, &plan, deadline).await?;
     }
-    form(&groups.directory, &plan, deadline).await?;
+    initialize_group(&groups.directory, &plan, deadline).await?;
     for shard in groups.shards.iter() {
-        form(&shard.hosted, &plan, deadline).await?;
+        initialize_group(&shard.hosted, &plan, deadline).await?;
     }
-    // Whoever leads the directory now does the rest; its hint says where to go.
+    // Only the directory's leader can continue. Any other node redirects the caller.
     wait_for_leader(&groups.directory, deadline).await?;
     match groups.directory.propose(DirectoryCommand::InitCluster(plan.cluster), deadline).await?.outcome {
         DirectoryOutcome::Init(Ok(())) => {}
-        DirectoryOutcome::Init(Err(InitRefusal::AlreadyInitialised { as_it_is })) => {
-            return Err(already(as_it_is.uuid));
+        DirectoryOutcome::Init(Err(InitRefusal::AlreadyInitialised { existing })) => {
+            return Err(already_bootstrapped(existing.uuid));
         }
-        DirectoryOutcome::Init(Err(refusal)) => return Err(Refusal::malformed("cluster", "one that can be", refusal)),
+        DirectoryOutcome::Init(Err(refusal)) => return Err(Refusal::malformed("cluster", "a valid cluster", refusal)),
         other => return Err(unexpected_outcome(&other)),
     }
     let admit = |certificate: &Signed<Certificate>| DirectoryCommand::AdmitCertificate(certificate.clone());
     let admitting = plan.metas.values().map(|(_, certificate)| groups.directory.propose(admit(certificate), deadline));
-    taken(join_all(admitting).await)?;
+    check_outcomes(join_all(admitting).await)?;
     let announce = |(node, (address, _)): (&NodeId, &(String, _))| DirectoryCommand::AnnounceNode {
         node: *node,
         address: address.clone(),
     };
     let announcing = plan.metas.iter().map(|meta| groups.directory.propose(announce(meta), deadline));
-    taken(join_all(announcing).await)?;
+    check_outcomes(join_all(announcing).await)?;
     for shard in groups.shards.iter() {
         wait_for_leader(&shard.hosted, deadline).await?;
     }
-    leaderships.spread_anew(deadline.min(Instant::now() + 2 * config.timing.election_max)).await;
+    leaderships.balance_new_cluster(deadline.min(Instant::now() + 2 * config.timing.election_max)).await;
     Ok(v1::BootstrapReply {})
 }
 
-fn taken(results: Vec<Result<crate::proposer::AppliedCommand<DirectoryOutcome>, Refusal>>) -> Result<(), Refusal> {
+fn check_outcomes(
+    results: Vec<Result<crate::proposer::AppliedCommand<DirectoryOutcome>, Refusal>>,
+) -> Result<(), Refusal> {
     for result in results {
         match result?.outcome {
             DirectoryOutcome::Node(Ok(_)) => {}
@@ -143,22 +147,22 @@ fn taken(results: Vec<Result<crate::proposer::AppliedCommand<DirectoryOutcome>, 
     Ok(())
 }
 
-fn already(cluster: ClusterUuid) -> Refusal {
+fn already_bootstrapped(cluster: ClusterUuid) -> Refusal {
     Refusal::AlreadyBootstrapped(v1::AlreadyBootstrapped { cluster: cluster.0.to_vec().into() })
 }
 
-/// The node was formed before: only with the same members is this the same bootstrap.
-fn same_members(config: &MetaConfig, groups: &Groups, plan: &Plan) -> Result<(), Refusal> {
+/// On an initialized node, a request counts as a retry only if it names the same members.
+fn check_same_members(config: &MetaConfig, groups: &Groups, plan: &Plan) -> Result<(), Refusal> {
     let status = groups.directory.group.status();
-    let as_it_is: BTreeMap<RaftNodeId, String> =
+    let existing: BTreeMap<RaftNodeId, String> =
         status.members.into_iter().map(|(node, member)| (node, member.addr)).collect();
-    if as_it_is == plan.members() { Ok(()) } else { Err(already(config.cluster)) }
+    if existing == plan.members() { Ok(()) } else { Err(already_bootstrapped(config.cluster)) }
 }
 
 /// Marks this node's folder with the roster of all founders, unless an earlier bootstrap did.
 ///
-/// A roster is drawn up only if all founders were unmarked at one instant: otherwise it could name the empty folder of a node that has voted.
-/// The replies of one survey come from different instants, so two surveys must agree.
+/// A roster is drawn up only if all founders were unmarked at one instant: otherwise it could name the empty folder of
+/// a node that has voted. The replies of one survey come from different instants, so two surveys must agree.
 async fn mark_founders(
     config: &MetaConfig,
     host: &Host,
@@ -185,11 +189,11 @@ async fn survey(
 ) -> Result<Vec<v1::StatusReply>, Refusal> {
     let others = plan.metas.iter().filter(|(node, _)| **node != config.node);
     try_join_all(others.map(|(node, (address, _))| async move {
-        let status = ask_status(&config.trust, *node, address, deadline).await?;
+        let status = fetch_status(&config.trust, *node, address, deadline).await?;
         if !status.cluster.is_empty() {
             return Err(Refusal::AlreadyBootstrapped(v1::AlreadyBootstrapped { cluster: status.cluster }));
         }
-        hosts_as_many(groups, &status).map(|()| status)
+        check_group_count(groups, &status).map(|()| status)
     }))
     .await
 }
@@ -206,7 +210,7 @@ fn roster_of(founders: &[v1::StatusReply]) -> Result<Roster, Refusal> {
     founders.iter().map(entry).collect()
 }
 
-async fn form<S: Replicated>(hosted: &Hosted<S>, plan: &Plan, deadline: Instant) -> Result<(), Refusal> {
+async fn initialize_group<S: Replicated>(hosted: &Hosted<S>, plan: &Plan, deadline: Instant) -> Result<(), Refusal> {
     if hosted.group.is_initialized() {
         return Ok(());
     }
@@ -217,7 +221,7 @@ async fn form<S: Replicated>(hosted: &Hosted<S>, plan: &Plan, deadline: Instant)
     }
 }
 
-/// Waits until somebody leads the group, as far as this node knows.
+/// Waits until this node knows a leader of the group.
 async fn wait_for_leader<S: Replicated>(hosted: &Hosted<S>, deadline: Instant) -> Result<(), Refusal> {
     let mut watch = hosted.watch();
     match timeout_at(deadline, watch.wait_for(|status| status.leader.is_some())).await {

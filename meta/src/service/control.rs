@@ -1,10 +1,11 @@
-//! Control: namespaces, seals and deletes; grant, publish, resolve, pins and probes stand in their own files.
+//! The `Control` service. This file handles describe, namespaces, seals and deletes; the other calls have their own
+//! modules.
 
 use super::{
     gate::Gate,
     grant::Allocator,
     pins, probe, publish, resolve,
-    validate::{key_of_shard, request_id, unsigned},
+    validate::{key_of_shard, parse_u8, request_id},
 };
 use crate::{
     config::MetaConfig,
@@ -36,9 +37,9 @@ use std::sync::Arc;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-/// Bytes of keys in one delete command; what surrounds a key is less than the rest of an entry.
+/// Maximum bytes of keys in one delete command. The rest of the entry is headroom for the encoding.
 const DELETE_PART_BYTES: usize = COMMAND_BYTES_MAX / 2;
-/// Most bytes around a key in a delete command.
+/// Maximum encoding overhead per key in a delete command.
 const DELETE_KEY_OVERHEAD: usize = 48;
 
 /// The gRPC service for namespaces and values.
@@ -173,29 +174,29 @@ fn describe(config: &MetaConfig, groups: &Groups, request: v1::DescribeRequest) 
 
 async fn create_namespace(
     groups: &Groups,
-    asked: v1::CreateNamespaceRequest,
+    request: v1::CreateNamespaceRequest,
     deadline: Instant,
 ) -> Result<v1::CreateNamespaceReply, Refusal> {
-    let (request, name) = (request_id(asked.request, 0)?, asked.name);
-    let class = convert::class(asked.class)?;
+    let (request_id, name) = (request_id(request.request, 0)?, request.name);
+    let class = convert::class(request.class)?;
     if class == Class::Durable {
         let expected = "cache: durable namespaces need journals, which this build does not have";
         return Err(Refusal::malformed("class", expected, "durable"));
     }
-    let mut policy = Policy::new(class, unsigned("copies", asked.copies)?);
-    if asked.least != 0 {
-        policy.least = unsigned("least", asked.least)?;
+    let mut policy = Policy::new(class, parse_u8("copies", request.copies)?);
+    if request.least != 0 {
+        policy.least = parse_u8("least", request.least)?;
     }
-    policy.quota_bytes = (asked.quota_bytes > 0).then_some(asked.quota_bytes);
+    policy.quota_bytes = (request.quota_bytes > 0).then_some(request.quota_bytes);
     let shards = groups.directory.read(Directory::shards);
     let least = policy.quota_least(shards);
-    // Whether there may be as many copies is for the directory to say.
+    // The directory reports an invalid number of copies.
     let copies_fit = usize::from(policy.copies) <= COPIES_MAX;
     if let Some(found) = policy.quota_bytes.filter(|quota| copies_fit && *quota < least) {
         let expected = format_args!("0, or at least {least}: each of {shards} shards allows an even share of it");
         return Err(Refusal::malformed("quota_bytes", expected, found));
     }
-    let command = DirectoryCommand::CreateNamespace { request, name: name.clone(), policy };
+    let command = DirectoryCommand::CreateNamespace { request: request_id, name: name.clone(), policy };
     let done = groups.directory.propose(command, deadline).await?;
     let id = match done.outcome {
         DirectoryOutcome::Namespace(Ok(id)) => id,
@@ -225,19 +226,19 @@ async fn create_namespace(
         }
         other => return Err(unexpected_outcome(&other)),
     };
-    let made = groups.directory.read(|directory| directory.namespace(id).map(namespace));
-    Ok(v1::CreateNamespaceReply { namespace: made, applied_ms: done.at.0 })
+    let created = groups.directory.read(|directory| directory.namespace(id).map(namespace));
+    Ok(v1::CreateNamespaceReply { namespace: created, applied_ms: done.at.0 })
 }
 
-async fn seal(groups: &Groups, asked: v1::SealRequest, deadline: Instant) -> Result<v1::SealReply, Refusal> {
-    let grant = convert::grant_id(asked.grant)?;
+async fn seal(groups: &Groups, request: v1::SealRequest, deadline: Instant) -> Result<v1::SealReply, Refusal> {
+    let grant = convert::grant_id(request.grant)?;
     let shard = groups.shard(grant.shard)?;
     shard.hosted.leads()?;
-    let writer = convert::writer_id(&asked.writer)?;
+    let writer = convert::writer_id(&request.writer)?;
     if shard.hosted.read(|state| state.grant(grant).is_some_and(|held| held.grant.writer != writer)) {
         return Err(Refusal::Untrusted(v1::Untrusted { why: format!("{grant} belongs to another writer") }));
     }
-    let command = ShardCommand::Seal { grant, fill: SlotCount(asked.fill) };
+    let command = ShardCommand::Seal { grant, fill: SlotCount(request.fill) };
     let done = shard.hosted.propose(command, deadline).await?;
     match done.outcome {
         ShardOutcome::Seal(Ok(_)) => Ok(v1::SealReply { applied_ms: done.at.0 }),
@@ -251,16 +252,16 @@ async fn seal(groups: &Groups, asked: v1::SealRequest, deadline: Instant) -> Res
     }
 }
 
-async fn delete(groups: &Groups, asked: v1::DeleteRequest, deadline: Instant) -> Result<v1::DeleteReply, Refusal> {
-    let shard = groups.shard(ShardId(asked.shard))?;
+async fn delete(groups: &Groups, request: v1::DeleteRequest, deadline: Instant) -> Result<v1::DeleteReply, Refusal> {
+    let shard = groups.shard(ShardId(request.shard))?;
     shard.hosted.leads()?;
-    let namespace = NamespaceId(asked.namespace);
-    if asked.items.len() > KEYS_PER_CALL_MAX {
-        return Err(rpc::too_large("items", KEYS_PER_CALL_MAX, asked.items.len()));
+    let namespace = NamespaceId(request.namespace);
+    if request.items.len() > KEYS_PER_CALL_MAX {
+        return Err(rpc::too_large("items", KEYS_PER_CALL_MAX, request.items.len()));
     }
     let mut parts: Vec<Vec<DeleteKey>> = Vec::new();
     let mut bytes = usize::MAX;
-    for item in asked.items {
+    for item in request.items {
         let key = key_of_shard(groups, shard, namespace, &item.key)?;
         let expected = item.expected.map(Version::try_from).transpose()?;
         let size = key.as_bytes().len() + DELETE_KEY_OVERHEAD;
@@ -273,7 +274,7 @@ async fn delete(groups: &Groups, asked: v1::DeleteRequest, deadline: Instant) ->
     }
     let mut commands = Vec::with_capacity(parts.len());
     for (part, keys) in (0..).zip(parts) {
-        commands.push(ShardCommand::Delete { request: request_id(asked.request, part)?, namespace, keys });
+        commands.push(ShardCommand::Delete { request: request_id(request.request, part)?, namespace, keys });
     }
     let mut reply = v1::DeleteReply::default();
     let mut refused = None;
@@ -299,7 +300,7 @@ async fn delete(groups: &Groups, asked: v1::DeleteRequest, deadline: Instant) ->
     }
     match refused {
         None => Ok(reply),
-        // Some parts took effect: the refusal of another is not definite for the whole. The same request can be sent again.
+        // Some parts took effect, so the refusal is not definite for the whole request. The request is safe to retry.
         Some(refusal) if !reply.outcomes.is_empty() => {
             Err(rpc::indeterminate(format!("only a part of the keys was deleted: {refusal}")))
         }

@@ -1,7 +1,7 @@
-//! Damaged copies: a data node looked at a copy of its own that a reader complained of, and says what lies there.
+//! `CheckCopy`: a data node reports the frame that it found in a copy that a reader flagged as damaged.
 //!
-//! The leader checks that the caller is the node that it speaks about; what should lie there is the machine's to know. A copy that is intact costs no
-//! entry of the log.
+//! The leader checks that the caller owns the copy, and the state machine compares the frame with its record. An intact
+//! copy costs no log entry.
 
 use super::validate::key_of_shard;
 use crate::{groups::Groups, metrics, rpc::unexpected_outcome};
@@ -22,23 +22,23 @@ use tokio::time::Instant;
 
 pub(super) async fn check_copy(
     groups: &Groups,
-    asked: v1::CheckCopyRequest,
+    request: v1::CheckCopyRequest,
     caller: &Caller,
     deadline: Instant,
 ) -> Result<v1::CheckCopyReply, Refusal> {
-    let region: RegionId = required("region", asked.region)?.into();
+    let region: RegionId = required("region", request.region)?.into();
     caller.is_node(Role::DataNode, region.node, "CheckCopy")?;
-    let shard = groups.shard(ShardId(asked.shard))?;
+    let shard = groups.shard(ShardId(request.shard))?;
     shard.hosted.leads()?;
-    let namespace = NamespaceId(asked.namespace);
+    let namespace = NamespaceId(request.namespace);
     let copy = CheckedCopy {
         namespace,
-        key: key_of_shard(groups, shard, namespace, &asked.key)?,
-        version: required("version", asked.version)?.try_into()?,
+        key: key_of_shard(groups, shard, namespace, &request.key)?,
+        version: required("version", request.version)?.try_into()?,
         region,
-        incarnation: required("incarnation", asked.incarnation)?.into(),
-        offset: Offset(asked.offset),
-        found: asked.found.map(found).transpose()?,
+        incarnation: required("incarnation", request.incarnation)?.into(),
+        offset: Offset(request.offset),
+        found: request.found.map(found).transpose()?,
     };
     let stays = |why: String| v1::CheckCopyReply { dropped: false, why };
     if let Err(why) = shard.hosted.read_linearized(deadline, |state, _| state.check_copy(&copy)).await? {
@@ -47,7 +47,7 @@ pub(super) async fn check_copy(
     let key = copy.key.clone();
     match shard.hosted.propose(ShardCommand::DropCopy(copy), deadline).await?.outcome {
         ShardOutcome::DropCopy(Ok(dropped)) => {
-            tracing::error!(%region, %key, left = dropped.left, "a damaged copy was given up");
+            tracing::error!(%region, %key, left = dropped.left, "damaged copy dropped");
             metrics::damaged(shard.id);
             Ok(v1::CheckCopyReply { dropped: true, why: String::new() })
         }

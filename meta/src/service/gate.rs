@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use tokio_util::task::{TaskTracker, task_tracker::TaskTrackerToken};
 use tonic::{Request, Response, Status};
 
-/// Lets calls in until the node shuts down, and knows when the last one has ended.
+/// Admits calls until shutdown and tracks those in progress.
 pub(crate) struct Gate {
     default_timeout: Duration,
     closed: AtomicBool,
@@ -39,16 +39,16 @@ impl Gate {
 
     /// Runs a call unless the gate is closed or fenced.
     pub(super) async fn call<T>(&self, work: impl Future<Output = Result<T, Refusal>>) -> Result<Response<T>, Status> {
-        let _inside = self.enter()?;
+        let _token = self.enter()?;
         if let Some(reason) = self.fenced.get() {
             return Err(rpc::not_ready(reason, rpc::RETRY).into());
         }
         Ok(Response::new(work.await?))
     }
 
-    /// Lets a call in; it is under way until the token is dropped.
+    /// Admits a call, which counts as in progress until the token is dropped.
     pub(crate) fn enter(&self) -> Result<TaskTrackerToken, Refusal> {
-        // Counted before the look, so that whoever closes the gate waits for it.
+        // Take the token before the check, so that a concurrent `close` waits for this call.
         let token = self.calls.token();
         if self.closed.load(Ordering::SeqCst) {
             return Err(rpc::not_ready("this node is shutting down", Duration::from_secs(1)));
@@ -56,7 +56,7 @@ impl Gate {
         Ok(token)
     }
 
-    /// Lets nobody in any more and waits for those inside; false if some were left at the deadline.
+    /// Rejects new calls and waits for those in progress. Returns false on timeout.
     pub(crate) async fn close(&self, deadline: Instant) -> bool {
         self.closed.store(true, Ordering::SeqCst);
         self.calls.close();

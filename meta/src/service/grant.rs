@@ -11,7 +11,7 @@ use crate::{
     rpc::{self, unexpected_outcome},
     shard::HostedShard,
 };
-use quarry_meta_state::shard::{GrantRequest, Lack, ShardOutcome, plan::Bounds};
+use quarry_meta_state::shard::{GrantRequest, ShardOutcome, Shortage, plan::Bounds};
 use quarry_proto::{convert, refusal::Refusal, v1};
 use quarry_wire::{
     grant::Grant,
@@ -22,9 +22,9 @@ use quarry_wire::{
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
 
-/// How long a grant waits for values of its namespace to make room in a quota that is used up.
-const QUOTA_WITHIN: Duration = Duration::from_secs(1);
-/// What overtaken plans wait before they are made again.
+/// How long a grant waits for eviction to free part of an exhausted quota.
+const QUOTA_TIMEOUT: Duration = Duration::from_secs(1);
+/// Pause before a stale plan is retried.
 const REPLAN_PAUSE: Duration = Duration::from_millis(5);
 
 /// Plans, proposes and signs grants.
@@ -39,73 +39,77 @@ impl Allocator {
         Self { config, groups, liveness }
     }
 
-    pub(super) async fn grant(&self, asked: v1::GrantRequest, deadline: Instant) -> Result<v1::GrantReply, Refusal> {
-        let shard = self.groups.shard(ShardId(asked.shard))?;
+    pub(super) async fn grant(&self, request: v1::GrantRequest, deadline: Instant) -> Result<v1::GrantReply, Refusal> {
+        let shard = self.groups.shard(ShardId(request.shard))?;
         shard.hosted.leads()?;
-        shard.catch_up(asked.seen, deadline).await?;
-        let ttl = if asked.ttl_ms == 0 { GRANT_TTL_MAX } else { Duration::from_millis(asked.ttl_ms.into()) };
-        let wanted = GrantRequest {
-            request: request_id(asked.request, 0)?,
-            writer: convert::writer_id(&asked.writer)?,
-            namespace: NamespaceId(asked.namespace),
-            slot_size: SlotSize(asked.slot_size),
-            slots: SlotCount(asked.slots),
+        shard.catch_up(request.seen, deadline).await?;
+        let ttl = if request.ttl_ms == 0 { GRANT_TTL_MAX } else { Duration::from_millis(request.ttl_ms.into()) };
+        let grant_request = GrantRequest {
+            request: request_id(request.request, 0)?,
+            writer: convert::writer_id(&request.writer)?,
+            namespace: NamespaceId(request.namespace),
+            slot_size: SlotSize(request.slot_size),
+            slots: SlotCount(request.slots),
             ttl,
         };
-        let granted = self.plan_grant(shard, &wanted, &asked.avoid, deadline).await;
+        let granted = self.plan_grant(shard, &grant_request, &request.avoid, deadline).await;
         if let Err(GrantError::Memory(_) | GrantError::Quota(_)) = &granted {
-            shard.moving.wants(wanted.slot_size);
+            shard.moves.report_shortage(grant_request.slot_size);
         }
-        let lack = Lack { namespace: wanted.namespace, slot_size: wanted.slot_size };
+        let shortage = Shortage { namespace: grant_request.namespace, slot_size: grant_request.slot_size };
         match &granted {
-            Err(error) if error.is_reclaimable_quota() => shard.eviction.report_quota_shortage(lack),
-            // Nothing that goes would help.
-            Err(GrantError::Memory(shortage)) if shortage.terminal => {}
-            // Nodes that answer may be full as well as too few.
-            Err(GrantError::Memory(_) | GrantError::TooFewNodes(_)) => shard.eviction.report_memory_shortage(lack),
+            Err(error) if error.is_reclaimable_quota() => shard.eviction.report_quota_shortage(shortage),
+            // Eviction cannot help.
+            Err(GrantError::Memory(no_space)) if no_space.terminal => {}
+            // With too few nodes, the remaining ones may also be full.
+            Err(GrantError::Memory(_) | GrantError::TooFewNodes(_)) => shard.eviction.report_memory_shortage(shortage),
             _ => {}
         }
         let (grant, applied_ms) = granted.map_err(GrantError::into_refusal)?;
-        let shared = shard.hosted.read(|state| state.shared_fate(&grant));
+        let shared = shard.hosted.read(|state| state.shared_domain(&grant));
         let signed = sign(&self.config, grant);
         metrics::granted(shard.id, shared);
         Ok(v1::GrantReply {
             grant: signed.into(),
             applied_ms,
-            changes: messages::changes_since(&self.groups, asked.seen),
+            changes: messages::changes_since(&self.groups, request.seen),
         })
     }
 
-    /// The grant, and the log time of its entry.
+    /// Returns the grant and the log time of its entry.
     async fn plan_grant(
         &self,
         shard: &HostedShard,
-        wanted: &GrantRequest,
+        grant_request: &GrantRequest,
         unreachable: &[u64],
         deadline: Instant,
     ) -> Result<(Grant, u64), GrantError> {
-        let lack = Lack { namespace: wanted.namespace, slot_size: wanted.slot_size };
-        let quota_by = deadline.min(Instant::now() + QUOTA_WITHIN);
+        let shortage = Shortage { namespace: grant_request.namespace, slot_size: grant_request.slot_size };
+        let quota_deadline = deadline.min(Instant::now() + QUOTA_TIMEOUT);
         loop {
             let bounds = self.bounds(shard, unreachable);
-            let wish = GrantPlanRequest { meta: self.config.node, asked: wanted.clone(), bounds: bounds.clone() };
-            let done = match shard.hosted.plan(wish, deadline).await {
+            let plan_request =
+                GrantPlanRequest { meta: self.config.node, request: grant_request.clone(), bounds: bounds.clone() };
+            let done = match shard.hosted.plan(plan_request, deadline).await {
                 Err(refusal) if refusal.is_reclaimable_quota() => {
-                    if room_in_quota(shard, lack, quota_by).await {
-                        // Others may take it first.
+                    if wait_for_quota(shard, shortage, quota_deadline).await {
+                        // Back off, because other grants may take the freed quota first.
                         sleep(REPLAN_PAUSE).await;
                         continue;
                     }
                     return Err(refusal);
                 }
                 Err(refusal @ (GrantError::Memory(_) | GrantError::TooFewNodes(_))) => {
-                    if self.lent_more(shard, wanted, &bounds, deadline).await? {
+                    if self.borrow_extents(shard, grant_request, &bounds, deadline).await? {
                         continue;
                     }
                     return Err(match refusal {
-                        GrantError::Memory(lack) => {
-                            GrantError::Memory(self.not_final_yet(shard, wanted, &bounds.avoid, lack))
-                        }
+                        GrantError::Memory(shortage) => GrantError::Memory(self.retryable_if_reclaimable(
+                            shard,
+                            grant_request,
+                            &bounds.avoid,
+                            shortage,
+                        )),
                         other => other,
                     });
                 }
@@ -113,16 +117,16 @@ impl Allocator {
             };
             match done.outcome {
                 ShardOutcome::Grant(Ok(grant)) => return Ok((grant, done.at.0)),
-                // Something applied in between took the place; plan again with what is so now.
+                // Another command took the location after planning.
                 ShardOutcome::Grant(Err(refusal))
-                    if grants::overtaken(&refusal) && Instant::now() + REPLAN_PAUSE < deadline =>
+                    if grants::is_stale_plan(&refusal) && Instant::now() + REPLAN_PAUSE < deadline =>
                 {
                     sleep(REPLAN_PAUSE).await;
                 }
                 ShardOutcome::Grant(Err(refusal)) => {
-                    let refusal = shard.hosted.read(|state| grants::refused(refusal, wanted, state, done.at));
-                    // Others took the rest of the quota in between.
-                    if !(refusal.is_reclaimable_quota() && room_in_quota(shard, lack, quota_by).await) {
+                    let refusal = shard.hosted.read(|state| grants::refused(refusal, grant_request, state, done.at));
+                    // Other grants may have exhausted the quota after planning.
+                    if !(refusal.is_reclaimable_quota() && wait_for_quota(shard, shortage, quota_deadline).await) {
                         return Err(refusal);
                     }
                 }
@@ -131,63 +135,65 @@ impl Allocator {
         }
     }
 
-    /// Wants an extent of every node without a place for the slot. Whether to plan again, because one was lent.
-    async fn lent_more(
+    /// Requests an extent on every node without room for the slot. Returns whether room appeared in time to plan again.
+    async fn borrow_extents(
         &self,
         shard: &HostedShard,
-        wanted: &GrantRequest,
+        grant_request: &GrantRequest,
         bounds: &Bounds,
         deadline: Instant,
     ) -> Result<bool, Refusal> {
-        let bytes = u64::from(wanted.slot_size.0);
-        let set_aside: Vec<ExtentId> = shard.hosted.read(|state| state.with_place(&bounds.aside, bytes).collect());
-        if shard.reclaim.cancel_own_drains(set_aside) && Instant::now() + REPLAN_PAUSE < deadline {
+        let bytes = u64::from(grant_request.slot_size.0);
+        let draining: Vec<ExtentId> =
+            shard.hosted.read(|state| state.with_place(&bounds.draining_extents, bytes).collect());
+        if shard.reclaim.cancel_own_drains(draining) && Instant::now() + REPLAN_PAUSE < deadline {
             return Ok(true);
         }
-        let lacking = shard.hosted.read(|state| state.lacks_place(bytes, &bounds.avoid));
-        lending::want(shard, &lacking, bytes, deadline).await?;
-        let (lendable, awaited) = (self.groups.lendable(), lending::expected_extents(&self.groups, shard));
-        let comes = |node: &NodeId| {
-            let given = awaited.get(node).and_then(|(coming, _)| coming.soon());
+        let full_nodes = shard.hosted.read(|state| state.lacks_place(bytes, &bounds.avoid));
+        lending::request_extents(shard, &full_nodes, bytes, deadline).await?;
+        let (lendable, expected) = (self.groups.lendable(), lending::expected_extents(&self.groups, shard));
+        let is_expected = |node: &NodeId| {
+            let given = expected.get(node).and_then(|(incoming, _)| incoming.reclaimable_bytes());
             lendable.get(node).copied().max(given).is_some_and(|largest| largest >= bytes)
         };
-        let coming = lacking.into_iter().filter(comes).collect();
-        Ok(lending::lent(shard, &coming, bytes, deadline).await && Instant::now() + REPLAN_PAUSE < deadline)
+        let incoming = full_nodes.into_iter().filter(is_expected).collect();
+        Ok(lending::wait_for_room(shard, &incoming, bytes, deadline).await && Instant::now() + REPLAN_PAUSE < deadline)
     }
 
-    /// Want of room is not final while other shards may give some back, and comes to its end sooner.
-    fn not_final_yet(
+    /// Makes a shortage retryable, with a short delay, if other shards may return memory.
+    fn retryable_if_reclaimable(
         &self,
         shard: &HostedShard,
-        wanted: &GrantRequest,
+        grant_request: &GrantRequest,
         avoid: &BTreeSet<NodeId>,
-        mut lack: v1::NoSpace,
+        mut shortage: v1::NoSpace,
     ) -> v1::NoSpace {
-        let lacking = shard.hosted.read(|state| state.lacks_place(wanted.slot_size.0.into(), avoid));
-        let comes = || lending::expected_extents(&self.groups, shard).keys().any(|node| lacking.contains(node));
-        if lack.terminal && lending::may_be_freed(&self.groups, shard, &lacking, self.config.eviction.low > 0)
-            || !lack.terminal && comes()
+        let full_nodes = shard.hosted.read(|state| state.lacks_place(grant_request.slot_size.0.into(), avoid));
+        let is_expected =
+            || lending::expected_extents(&self.groups, shard).keys().any(|node| full_nodes.contains(node));
+        if shortage.terminal && lending::may_be_freed(&self.groups, shard, &full_nodes, self.config.eviction.low > 0)
+            || !shortage.terminal && is_expected()
         {
-            (lack.terminal, lack.retry_after_ms) = (false, millis(rpc::RETRY));
-            lack.resource = grants::given_by_others(shard.id);
+            (shortage.terminal, shortage.retry_after_ms) = (false, millis(rpc::RETRY));
+            shortage.resource = grants::awaiting_other_shards(shard.id);
         }
-        lack
+        shortage
     }
 
-    /// Where a grant of `shard` may not be planned, and where more could be had.
+    /// The planner's constraints: nodes and extents to avoid, and memory that can still be lent.
     fn bounds(&self, shard: &HostedShard, unreachable: &[u64]) -> Bounds {
         Bounds {
             avoid: self.liveness.unusable_nodes(&self.groups.directory, unreachable),
-            aside: shard.reclaim.aside(),
+            draining_extents: shard.reclaim.draining(),
             lendable: self.groups.lendable(),
-            keeps_all: self.config.eviction.low == 0,
-            in_parts: true,
+            eviction_disabled: self.config.eviction.low == 0,
+            cap_slab_size: true,
         }
     }
 }
 
-/// Waits until values of the namespace have made room in its quota; false if there was none in time.
-async fn room_in_quota(shard: &HostedShard, lack: Lack, by: Instant) -> bool {
-    shard.eviction.report_quota_shortage(lack);
-    shard.hosted.wait_for(by, |state| state.lacks_quota(lack).is_none()).await && Instant::now() < by
+/// Reports a quota shortage and waits for eviction to resolve it. Returns false on timeout.
+async fn wait_for_quota(shard: &HostedShard, shortage: Shortage, deadline: Instant) -> bool {
+    shard.eviction.report_quota_shortage(shortage);
+    shard.hosted.wait_for(deadline, |state| state.lacks_quota(shortage).is_none()).await && Instant::now() < deadline
 }

@@ -1,15 +1,15 @@
-//! Changes of the meta nodes, and what data nodes may be used for: whether they may begin.
+//! Validates and starts membership changes of meta nodes, and sets the standing of data nodes.
 //!
-//! A change is refused here if it were unwise now: a node that is silent, has a past, or lags; voters of whom no majority answers. The steps of
-//! a change that has begun are taken by [`crate::member_change`].
+//! A change is refused if the node is unreachable, has foreign Raft data or lags, or if the new voters would have no
+//! responsive quorum. [`crate::member_change`] executes accepted changes.
 
 use super::validate::node_refused;
 use crate::{
     config::MetaConfig,
     groups::Groups,
     marks,
-    member_change::{LAG_MAX, PATIENCE, removed, voters_with},
-    peers::{ask_status, ask_until, hosts_as_many},
+    member_change::{LAG_MAX, PEER_TIMEOUT, removed, voters_with},
+    peers::{check_group_count, collect_statuses, fetch_status},
     rpc::{not_bootstrapped, unexpected_outcome},
 };
 use quarry_meta_state::{
@@ -30,33 +30,33 @@ use quarry_wire::{
 use std::collections::BTreeSet;
 use tokio::time::Instant;
 
-/// Begins a change of the meta nodes, or cancels one. Only at the directory's leader.
+/// Starts or cancels a membership change. Requires the directory's leadership.
 pub(super) async fn change(
     config: &MetaConfig,
     host: &Host,
     groups: &Groups,
-    asked: v1::ChangeMembersRequest,
+    request: v1::ChangeMembersRequest,
     deadline: Instant,
 ) -> Result<v1::ChangeMembersReply, Refusal> {
-    // What was acknowledged before is seen.
+    // Read barrier: the checks below must see every acknowledged change.
     groups.directory.read_linearized(deadline, |_, _| ()).await?;
     groups.ensure_bootstrapped()?;
-    let kind = asked.kind();
+    let kind = request.kind();
     if kind == Kind::Cancel {
         return cancel(groups, deadline).await;
     }
-    let change = wanted(kind, &asked)?;
-    let known = |held: &&quarry_meta_state::directory::NumberedChange| held.change == change;
+    let change = parse_change(kind, &request)?;
+    let is_same = |held: &&quarry_meta_state::directory::NumberedChange| held.change == change;
     let same = groups.directory.read(|directory| {
         let held = [directory.change_under_way(), directory.change_done()];
-        held.into_iter().flatten().find(known).map(|held| held.number)
+        held.into_iter().flatten().find(is_same).map(|held| held.number)
     });
     if let Some(number) = same {
         return Ok(v1::ChangeMembersReply { number: Some(number.into()) });
     }
-    // The machine judges this too; but it is to be said before anything else is looked at.
+    // The state machine checks this too, but these refusals take precedence over the checks below.
     let (under_way, retired) = groups.directory.read(|directory| {
-        let nodes = [change.comes(), change.leaves()];
+        let nodes = [change.joining_node(), change.leaving_node()];
         let retired = nodes.into_iter().flatten().find(|node| directory.is_retired(*node));
         (directory.change_under_way().cloned(), retired)
     });
@@ -68,30 +68,30 @@ pub(super) async fn change(
     }
     match &change {
         MemberChange::Add { node, address } | MemberChange::Replace { new: node, address, .. } => {
-            let folder = comes(config, groups, *node, address, &asked.certificate, deadline).await?;
+            let folder = admit_joining(config, groups, *node, address, &request.certificate, deadline).await?;
             if let Some(folder) = folder {
                 mark_joining(host, groups, *node, address, folder, deadline).await?;
             }
         }
-        MemberChange::Promote { node } => is_caught_up(config, groups, *node, deadline).await?,
+        MemberChange::Promote { node } => check_caught_up(config, groups, *node, deadline).await?,
         MemberChange::Remove { .. } => {}
     }
-    keeps_a_quorum(config, groups, &change, deadline).await?;
+    check_quorum(config, groups, &change, deadline).await?;
     begin(groups, change, deadline).await
 }
 
-fn wanted(kind: Kind, asked: &v1::ChangeMembersRequest) -> Result<MemberChange, Refusal> {
-    let node = NodeId(required("node", (asked.node != 0).then_some(asked.node))?);
+fn parse_change(kind: Kind, request: &v1::ChangeMembersRequest) -> Result<MemberChange, Refusal> {
+    let node = NodeId(required("node", (request.node != 0).then_some(request.node))?);
     let address = || {
-        let empty = asked.address.is_empty();
-        if empty { Err(Refusal::malformed("address", "host:port", "nothing")) } else { Ok(asked.address.clone()) }
+        let empty = request.address.is_empty();
+        if empty { Err(Refusal::malformed("address", "host:port", "nothing")) } else { Ok(request.address.clone()) }
     };
     Ok(match kind {
         Kind::Add => MemberChange::Add { node, address: address()? },
         Kind::Promote => MemberChange::Promote { node },
         Kind::Remove => MemberChange::Remove { node },
         Kind::Replace => {
-            let old = NodeId(required("old", (asked.old != 0).then_some(asked.old))?);
+            let old = NodeId(required("old", (request.old != 0).then_some(request.old))?);
             MemberChange::Replace { old, new: node, address: address()? }
         }
         Kind::Unspecified | Kind::Cancel => return Err(Refusal::malformed("kind", "a change", "none")),
@@ -102,7 +102,7 @@ async fn begin(groups: &Groups, change: MemberChange, deadline: Instant) -> Resu
     let what = change.to_string();
     match groups.directory.propose(DirectoryCommand::BeginChange(change), deadline).await?.outcome {
         DirectoryOutcome::Member(Ok(number)) => {
-            tracing::info!(%number, what, "a change of members begins");
+            tracing::info!(%number, what, "membership change started");
             Ok(v1::ChangeMembersReply { number: Some(number.into()) })
         }
         DirectoryOutcome::Member(Err(refusal)) => Err(refused(&refusal)),
@@ -123,9 +123,9 @@ async fn cancel(groups: &Groups, deadline: Instant) -> Result<v1::ChangeMembersR
     }
 }
 
-/// Makes sure that the node which is to come answers, is what it should be, and has no past; and has its certificate admitted.
-/// Returns the id of its folder if that is unmarked.
-async fn comes(
+/// Checks that a joining node is reachable, has the expected identity and holds no foreign Raft data, then admits its
+/// certificate. Returns the id of its folder if that is unmarked.
+async fn admit_joining(
     config: &MetaConfig,
     groups: &Groups,
     node: NodeId,
@@ -139,26 +139,28 @@ async fn comes(
         let why = format!("{node} is a member already, at {}: remove it, and add one with another number", held.addr);
         return Err(Refusal::node_refused(Reason::AlreadyMember, node.0, why));
     }
-    let status = ask_status(&config.trust, node, address, soon(deadline)).await;
+    let status = fetch_status(&config.trust, node, address, peer_deadline(deadline)).await;
     let status = status.map_err(|refusal| match refusal {
         Refusal::NotReady(it) => Refusal::node_refused(Reason::Silent, node.0, it.why),
         other => other,
     })?;
-    hosts_as_many(groups, &status)?;
-    let has_a_past = status.groups.iter().any(|group| group.last_log > 0);
-    if held.is_none() && has_a_past && !is_ours(config, groups, &status) {
-        let why = format!("{node} at {address} has a past of its own: start it with an empty folder, and a new number");
+    check_group_count(groups, &status)?;
+    let has_log = status.groups.iter().any(|group| group.last_log > 0);
+    if held.is_none() && has_log && !belongs_to_cluster(config, groups, &status) {
+        let why = format!(
+            "{node} at {address} already has Raft data that does not match this cluster: start it with an empty folder and a new number"
+        );
         return Err(Refusal::node_refused(Reason::NotBlank, node.0, why));
     }
     let certificate = if certificate.is_empty() { &status.certificate } else { certificate };
     let certificate: Signed<Certificate> = convert::signed(certificate)?;
-    let said = &certificate.statement;
-    if said.node != node || said.role != Role::Meta {
-        let found = format!("{} as {}", said.node, said.role);
+    let statement = &certificate.statement;
+    if statement.node != node || statement.role != Role::Meta {
+        let found = format!("{} as {}", statement.node, statement.role);
         return Err(Refusal::malformed("certificate", format_args!("{node} as meta"), found));
     }
     let untrusted = |error: quarry_wire::keyring::TrustError| {
-        Refusal::Untrusted(v1::Untrusted { why: format!("certificate {} of {node}: {error}", said.serial) })
+        Refusal::Untrusted(v1::Untrusted { why: format!("certificate {} of {node}: {error}", statement.serial) })
     };
     groups.keyring()?.as_ref().clone().admit(&certificate).map_err(untrusted)?;
     let admit = DirectoryCommand::AdmitCertificate(certificate.clone());
@@ -192,28 +194,28 @@ fn lost_folder(node: NodeId) -> Refusal {
     Refusal::node_refused(Reason::AlreadyMember, node.0, marks::lost_folder_advice(node))
 }
 
-/// When another node must have answered, so that its silence can be told in time.
-fn soon(deadline: Instant) -> Instant {
+/// The deadline for a call to a peer, early enough to report a timeout to the caller.
+fn peer_deadline(deadline: Instant) -> Instant {
     let now = Instant::now();
-    now + PATIENCE.min(deadline.saturating_duration_since(now) / 2)
+    now + PEER_TIMEOUT.min(deadline.saturating_duration_since(now) / 2)
 }
 
-/// Whether the node's past is that of this cluster in its present generation: an earlier addition was cut short, or cancelled. One that has a log
-/// and does not know the cluster yet cannot tell.
-fn is_ours(config: &MetaConfig, groups: &Groups, status: &v1::StatusReply) -> bool {
+/// Whether the node's Raft data belongs to this cluster and generation, as after an interrupted or cancelled addition.
+/// False for a node that has log entries but does not know its cluster yet.
+fn belongs_to_cluster(config: &MetaConfig, groups: &Groups, status: &v1::StatusReply) -> bool {
     let listed = |group: &v1::GroupStatus| group.last_log == 0 || group.members.contains(&status.node);
     let generation = groups.directory.read(|directory| directory.generation().0);
     status.cluster[..] == config.cluster.0 && status.generation == generation && status.groups.iter().all(listed)
 }
 
-/// Makes sure that a node which is to vote is a member and lacks little in every group.
-async fn is_caught_up(config: &MetaConfig, groups: &Groups, node: NodeId, deadline: Instant) -> Result<(), Refusal> {
+/// Checks that a node to be promoted is a member and has nearly caught up in every group.
+async fn check_caught_up(config: &MetaConfig, groups: &Groups, node: NodeId, deadline: Instant) -> Result<(), Refusal> {
     let members = groups.directory.group.status().members;
     let Some(held) = members.get(&RaftNodeId(node.0)) else {
-        let why = format!("{node} is no member: add it first");
+        let why = format!("{node} is not a member: add it first");
         return Err(Refusal::node_refused(Reason::NotAMember, node.0, why));
     };
-    let status = ask_status(&config.trust, node, &held.addr, soon(deadline)).await;
+    let status = fetch_status(&config.trust, node, &held.addr, peer_deadline(deadline)).await;
     let status = status.map_err(|refusal| Refusal::node_refused(Reason::Silent, node.0, refusal))?;
     if marks::unmarked(&status).is_some() {
         return Err(lost_folder(node));
@@ -232,8 +234,8 @@ async fn is_caught_up(config: &MetaConfig, groups: &Groups, node: NodeId, deadli
     Ok(())
 }
 
-/// Makes sure that a majority of those who will vote answers now.
-async fn keeps_a_quorum(
+/// Checks that a majority of the voters after the change is reachable.
+async fn check_quorum(
     config: &MetaConfig,
     groups: &Groups,
     change: &MemberChange,
@@ -243,30 +245,31 @@ async fn keeps_a_quorum(
         return Ok(());
     }
     let members = groups.directory.group.status().members;
-    let (comes, leaves) = (change.comes().map(|it| RaftNodeId(it.0)), change.leaves().map(|it| RaftNodeId(it.0)));
-    if let Some(node) = leaves
+    let (joining, leaving) =
+        (change.joining_node().map(|it| RaftNodeId(it.0)), change.leaving_node().map(|it| RaftNodeId(it.0)));
+    if let Some(node) = leaving
         && !members.contains_key(&node)
     {
-        let why = format!("{} is no member", NodeId(node.0));
+        let why = format!("{} is not a member", NodeId(node.0));
         return Err(Refusal::node_refused(Reason::NotAMember, node.0, why));
     }
-    let voters: BTreeSet<RaftNodeId> = voters_with(&members, comes, leaves);
-    let node = leaves.or(comes).map_or(0, |node| node.0);
+    let voters: BTreeSet<RaftNodeId> = voters_with(&members, joining, leaving);
+    let node = leaving.or(joining).map_or(0, |node| node.0);
     if voters.is_empty() {
         let why = format!("{} is the last voter: add and promote another first", NodeId(node));
         return Err(Refusal::node_refused(Reason::LastVoter, node, why));
     }
-    // Whoever comes was heard just now, and need not have an address here yet.
-    let asked = voters.iter().filter(|it| it.0 != config.node.0 && Some(**it) != comes);
-    let asked: Vec<_> = asked.filter_map(|it| Some((NodeId(it.0), members.get(it)?.addr.clone()))).collect();
+    // The joining node has just replied, and its address may not be in the membership yet.
+    let peers = voters.iter().filter(|it| it.0 != config.node.0 && Some(**it) != joining);
+    let peers: Vec<_> = peers.filter_map(|it| Some((NodeId(it.0), members.get(it)?.addr.clone()))).collect();
     let needed = voters.len() / 2 + 1;
-    let others = needed.saturating_sub(voters.len() - asked.len());
-    let heard = ask_until(&config.trust, &asked, others, soon(deadline)).await;
-    if heard.len() >= others {
+    let others = needed.saturating_sub(voters.len() - peers.len());
+    let replies = collect_statuses(&config.trust, &peers, others, peer_deadline(deadline)).await;
+    if replies.len() >= others {
         return Ok(());
     }
-    let answered: BTreeSet<u64> = heard.iter().map(|reply| reply.node).collect();
-    let silent = asked.iter().filter(|(node, _)| !answered.contains(&node.0));
+    let answered: BTreeSet<u64> = replies.iter().map(|reply| reply.node).collect();
+    let silent = peers.iter().filter(|(node, _)| !answered.contains(&node.0));
     let silent: Vec<String> = silent.map(|(node, address)| format!("{node} at {address}")).collect();
     let why = format!(
         "of the {} nodes that would vote only {} answer, {needed} are needed; silent: {}",
@@ -284,7 +287,7 @@ fn refused(refusal: &MemberRefusal) -> Refusal {
             return Refusal::malformed("address", "1 to 256 bytes", format_args!("{found} bytes"));
         }
         MemberRefusal::UnderWay { under_way } => {
-            (Reason::UnderWay, under_way.change.comes().or_else(|| under_way.change.leaves()))
+            (Reason::UnderWay, under_way.change.joining_node().or_else(|| under_way.change.leaving_node()))
         }
         MemberRefusal::Retired { node } => (Reason::Retired, Some(*node)),
         MemberRefusal::NotCertified { node } => (Reason::NotCertified, Some(*node)),
@@ -296,22 +299,23 @@ fn refused(refusal: &MemberRefusal) -> Refusal {
     Refusal::node_refused(reason, node.map_or(0, |node| node.0), refusal)
 }
 
-/// Says what a data node may be used for, and counts what it holds. Decommissioning is refused without `force` while it holds last copies. They are
-/// counted once the replicas here hold all that was committed when this was asked; a copy elsewhere that is lost between the count and the standing's
-/// entry is not seen.
+/// Sets the standing of a data node and counts its copies.
+///
+/// Without `force`, a node that holds the last copy of a value cannot be decommissioned. That count includes all
+/// commits before the call, but misses a copy lost on another node between the count and the proposal.
 pub(super) async fn set_standing(
     config: &MetaConfig,
     groups: &Groups,
-    asked: v1::SetStandingRequest,
+    request: v1::SetStandingRequest,
     deadline: Instant,
 ) -> Result<v1::SetStandingReply, Refusal> {
     groups.directory.read_linearized(deadline, |_, _| ()).await?;
     groups.ensure_bootstrapped()?;
-    let node = NodeId(asked.node);
-    known(groups, node)?;
-    let voids = asked.standing() == v1::Standing::Decommissioned && !asked.look_only && !asked.force;
-    if voids {
-        crate::member_change::has_applied_all(config, groups, deadline).await?;
+    let node = NodeId(request.node);
+    check_data_node(groups, node)?;
+    let guards_last_copies = request.standing() == v1::Standing::Decommissioned && !request.look_only && !request.force;
+    if guards_last_copies {
+        crate::member_change::wait_until_applied(config, groups, deadline).await?;
     }
     let (mut copies, mut last_copies) = (0, 0);
     for shard in groups.shards.iter() {
@@ -319,22 +323,22 @@ pub(super) async fn set_standing(
         (copies, last_copies) = (copies + all, last_copies + last);
     }
     let reply = v1::SetStandingReply { copies, last_copies };
-    if asked.look_only {
+    if request.look_only {
         return Ok(reply);
     }
     let already = groups.directory.read(|directory| directory.node(node).map(|it| it.standing));
-    if voids && last_copies > 0 && already != Some(Standing::Decommissioned) {
+    if guards_last_copies && last_copies > 0 && already != Some(Standing::Decommissioned) {
         let why = format!("{last_copies} values have their last copy on {node}: drain it and wait, or force it");
         return Err(Refusal::node_refused(Reason::LastCopies, node.0, why));
     }
-    let standing = match asked.standing() {
+    let standing = match request.standing() {
         v1::Standing::Serving => Standing::Serving,
         v1::Standing::Draining => Standing::Draining,
         v1::Standing::Decommissioned => Standing::Decommissioned,
     };
     match groups.directory.propose(DirectoryCommand::SetStanding { node, standing }, deadline).await?.outcome {
         DirectoryOutcome::Node(Ok(_)) => {
-            tracing::info!(%node, standing = standing.name(), "a data node's standing was set");
+            tracing::info!(%node, standing = standing.name(), "data node standing set");
             Ok(reply)
         }
         DirectoryOutcome::Node(Err(refusal)) => Err(node_refused(refusal)),
@@ -342,7 +346,7 @@ pub(super) async fn set_standing(
     }
 }
 
-fn known(groups: &Groups, node: NodeId) -> Result<(), Refusal> {
+fn check_data_node(groups: &Groups, node: NodeId) -> Result<(), Refusal> {
     groups.directory.read(|directory| {
         if directory.is_retired(node) {
             return Err(removed(node));
@@ -354,20 +358,19 @@ fn known(groups: &Groups, node: NodeId) -> Result<(), Refusal> {
     })
 }
 
-/// Forgets a data node.
 pub(super) async fn forget(
     groups: &Groups,
-    asked: v1::ForgetNodeRequest,
+    request: v1::ForgetNodeRequest,
     deadline: Instant,
 ) -> Result<v1::ForgetNodeReply, Refusal> {
     groups.directory.read_linearized(deadline, |_, _| ()).await?;
     groups.ensure_bootstrapped()?;
-    let node = NodeId(asked.node);
-    // Forgotten before: the same again changes nothing. But a meta node that was removed was never to be forgotten here.
+    let node = NodeId(request.node);
+    // Forgetting a data node twice succeeds. A removed meta node is also retired, but is refused.
     let forgotten =
         groups.directory.read(|directory| directory.is_retired(node) && directory.was_certified(node, Role::DataNode));
     if !forgotten {
-        known(groups, node)?;
+        check_data_node(groups, node)?;
     }
     match groups.directory.propose(DirectoryCommand::ForgetNode { node }, deadline).await?.outcome {
         DirectoryOutcome::Node(Ok(_)) => Ok(v1::ForgetNodeReply {}),

@@ -1,5 +1,5 @@
-//! The services of a meta node: calls become commands and reads, outcomes and refusals become messages. One file per service; the calls with a
-//! story of their own have files beside them.
+//! The gRPC services of a meta node: `admin`, `control` and `registry`. The other modules hold the larger handlers and
+//! shared helpers.
 
 mod admin;
 mod backup;
@@ -12,8 +12,8 @@ mod members;
 mod pins;
 mod probe;
 mod publish;
+mod re_sign;
 mod registry;
-mod resign;
 mod resolve;
 mod revoke;
 mod validate;

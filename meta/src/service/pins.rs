@@ -1,11 +1,11 @@
-//! Pins: values that are kept where they are for long reads.
+//! `Pin`, `RenewPin` and `ReleasePin`: keep values in place during long reads.
 //!
-//! What a pin keeps is answered like a resolve, from the state in which the pin was made or a later one: what is pinned is there until the pin
-//! ends. The commands are idempotent by their request; a release is so by itself, since no pin's name is used again.
+//! The reply describes the values as `Resolve` does. It may be built from a later state, because pinned values do not
+//! move. Request IDs make pins and renewals idempotent; a release needs none, because pin ids are never reused.
 
 use super::{
-    resolve::{add_news, show},
-    validate::{key_of_shard, known_namespace, request_id},
+    resolve::{add_directory_changes, build_reply},
+    validate::{check_namespace, key_of_shard, request_id},
 };
 use crate::{
     grants::request_refused,
@@ -31,24 +31,25 @@ use quarry_wire::{
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;
 
-pub(super) async fn pin(groups: &Groups, asked: v1::PinRequest, deadline: Instant) -> Result<v1::PinReply, Refusal> {
-    let shard = groups.shard(ShardId(asked.shard))?;
+pub(super) async fn pin(groups: &Groups, request: v1::PinRequest, deadline: Instant) -> Result<v1::PinReply, Refusal> {
+    let shard = groups.shard(ShardId(request.shard))?;
     shard.hosted.leads()?;
-    let (owner, namespace) = (convert::writer_id(&asked.owner)?, NamespaceId(asked.namespace));
-    if asked.keys.len() > KEYS_PER_PIN_MAX {
-        return Err(rpc::too_large("keys", KEYS_PER_PIN_MAX, asked.keys.len()));
+    let (owner, namespace) = (convert::writer_id(&request.owner)?, NamespaceId(request.namespace));
+    if request.keys.len() > KEYS_PER_PIN_MAX {
+        return Err(rpc::too_large("keys", KEYS_PER_PIN_MAX, request.keys.len()));
     }
     let keys: Result<Vec<Key>, Refusal> =
-        asked.keys.iter().map(|key| key_of_shard(groups, shard, namespace, key)).collect();
+        request.keys.iter().map(|key| key_of_shard(groups, shard, namespace, key)).collect();
     let keys = keys?;
     let bytes = keys.iter().map(|key| key.as_bytes().len()).sum();
     if bytes > PIN_KEY_BYTES_MAX {
         return Err(rpc::too_large("the keys of a pin", PIN_KEY_BYTES_MAX, bytes));
     }
-    shard.catch_up(asked.seen, deadline).await?;
-    let duration = Duration::from_millis(asked.duration_ms.into());
-    let request = PinRequest { request: request_id(asked.request, 0)?, owner, namespace, keys: keys.clone(), duration };
-    let done = shard.hosted.propose(ShardCommand::Pin(request), deadline).await?;
+    shard.catch_up(request.seen, deadline).await?;
+    let duration = Duration::from_millis(request.duration_ms.into());
+    let command =
+        PinRequest { request: request_id(request.request, 0)?, owner, namespace, keys: keys.clone(), duration };
+    let done = shard.hosted.propose(ShardCommand::Pin(command), deadline).await?;
     let pinned = match done.outcome {
         ShardOutcome::Pin(Ok(pinned)) => pinned,
         ShardOutcome::Pin(Err(refusal)) => return Err(pin_refused(refusal, done.at)),
@@ -60,25 +61,25 @@ pub(super) async fn pin(groups: &Groups, asked: v1::PinRequest, deadline: Instan
         }
     }
     if pinned.pin.is_none() {
-        groups.directory.read(|directory| known_namespace(directory, namespace))?;
+        groups.directory.read(|directory| check_namespace(directory, namespace))?;
     }
     let values = shard.hosted.read(|state| {
         let kept = match pinned.pin {
             Some(pin) => state.pinned(owner, pin).ok_or_else(|| unknown(pin))?,
             None => Vec::new(),
         };
-        let use_of = Some((&shard.eviction.uses, done.at));
-        Ok(show(state, &shard.trees, in_order(&keys, &pinned, kept), use_of))
+        let usage = Some((&shard.eviction.uses, done.at));
+        Ok(build_reply(state, &shard.trees, in_order(&keys, &pinned, kept), usage))
     });
     let mut values: v1::ResolveReply = values?;
     values.lease_ms = millis_u32(pinned.term.duration);
     values.applied_ms = done.at.0;
-    add_news(groups, &mut values, asked.seen);
+    add_directory_changes(groups, &mut values, request.seen);
     let (pin, until_ms) = (pinned.pin.map(Into::into), pinned.term.until.0);
     Ok(v1::PinReply { pin, values: Some(values), until_ms })
 }
 
-/// The values that are kept, key by key as they were named. A value whose copies are lost is none.
+/// The pinned values in request order. A value that has lost all its copies is `None`.
 fn in_order(keys: &[Key], pinned: &Pinned, kept: Vec<Resolved>) -> Vec<Option<Resolved>> {
     let kept: BTreeMap<(Key, Version), Resolved> = (kept.into_iter())
         .filter(|value| !value.copies.is_empty())
@@ -92,14 +93,14 @@ fn in_order(keys: &[Key], pinned: &Pinned, kept: Vec<Resolved>) -> Vec<Option<Re
 
 pub(super) async fn renew(
     groups: &Groups,
-    asked: v1::RenewPinRequest,
+    request: v1::RenewPinRequest,
     deadline: Instant,
 ) -> Result<v1::RenewPinReply, Refusal> {
-    let shard = groups.shard(ShardId(asked.shard))?;
+    let shard = groups.shard(ShardId(request.shard))?;
     shard.hosted.leads()?;
-    let (owner, pin): (_, PinId) = (convert::writer_id(&asked.owner)?, required("pin", asked.pin)?.into());
-    let duration = Duration::from_millis(asked.duration_ms.into());
-    let command = ShardCommand::Renew { request: request_id(asked.request, 0)?, owner, pin, duration };
+    let (owner, pin): (_, PinId) = (convert::writer_id(&request.owner)?, required("pin", request.pin)?.into());
+    let duration = Duration::from_millis(request.duration_ms.into());
+    let command = ShardCommand::Renew { request: request_id(request.request, 0)?, owner, pin, duration };
     let done = shard.hosted.propose(command, deadline).await?;
     match done.outcome {
         ShardOutcome::Renew(Ok(term)) => Ok(v1::RenewPinReply {
@@ -114,12 +115,12 @@ pub(super) async fn renew(
 
 pub(super) async fn release(
     groups: &Groups,
-    asked: v1::ReleasePinRequest,
+    request: v1::ReleasePinRequest,
     deadline: Instant,
 ) -> Result<v1::ReleasePinReply, Refusal> {
-    let shard = groups.shard(ShardId(asked.shard))?;
+    let shard = groups.shard(ShardId(request.shard))?;
     shard.hosted.leads()?;
-    let (owner, pin) = (convert::writer_id(&asked.owner)?, required("pin", asked.pin)?.into());
+    let (owner, pin) = (convert::writer_id(&request.owner)?, required("pin", request.pin)?.into());
     let done = shard.hosted.propose(ShardCommand::Release { owner, pin }, deadline).await?;
     match done.outcome {
         ShardOutcome::Release { held } => Ok(v1::ReleasePinReply { held, applied_ms: done.at.0 }),
@@ -135,7 +136,7 @@ fn duration_refused(most: Duration, found: Duration) -> Refusal {
     Refusal::malformed("duration_ms", format_args!("1 to {}", millis(most)), millis(found))
 }
 
-/// The refusal in the words of the protocol; `at` is the stamp of the entry that was refused.
+/// Converts a refusal to its wire form. `at` is the stamp of the refused entry.
 fn pin_refused(refusal: PinRefusal, at: LogTime) -> Refusal {
     let too_many = |resource: &str, limit: u32, retry_after: Duration| {
         Refusal::TooManyRequests(v1::TooManyRequests {

@@ -1,8 +1,9 @@
-//! Probes: which keys are there. No lease, not a use, and nothing is signed: what they answer opens no memory.
+//! `Exists` and `List`. Their replies give no access to memory, so they carry no lease or signature and do not count as
+//! use for eviction.
 //!
-//! They are as fresh as a resolve and share its read-index rounds; one call is answered at one applied index.
+//! Both are linearizable, share read-index rounds with `Resolve`, and read at a single applied index.
 
-use super::validate::{key_of_shard, known_namespace};
+use super::validate::{check_namespace, key_of_shard};
 use crate::{groups::Groups, rpc, shard::HostedShard};
 use quarry_meta_state::{Shard, shard::Listed};
 use quarry_proto::{convert, refusal::Refusal, v1};
@@ -12,7 +13,7 @@ use quarry_wire::{
 };
 use tokio::time::Instant;
 
-/// Most bytes around a key in a list.
+/// Maximum encoding overhead per listed key.
 const LISTED_OVERHEAD: usize = 96;
 
 // A full page of the longest keys fits in a message.
@@ -20,16 +21,16 @@ const _: () = assert!(KEYS_PER_CALL_MAX * (KEY_BYTES_MAX + LISTED_OVERHEAD) < ME
 
 pub(super) async fn exists(
     groups: &Groups,
-    asked: v1::ExistsRequest,
+    request: v1::ExistsRequest,
     deadline: Instant,
 ) -> Result<v1::ExistsReply, Refusal> {
-    let shard = groups.shard(ShardId(asked.shard))?;
-    let namespace = NamespaceId(asked.namespace);
-    if asked.keys.len() > KEYS_PER_CALL_MAX {
-        return Err(rpc::too_large("keys", KEYS_PER_CALL_MAX, asked.keys.len()));
+    let shard = groups.shard(ShardId(request.shard))?;
+    let namespace = NamespaceId(request.namespace);
+    if request.keys.len() > KEYS_PER_CALL_MAX {
+        return Err(rpc::too_large("keys", KEYS_PER_CALL_MAX, request.keys.len()));
     }
-    let mut keys = Vec::with_capacity(asked.keys.len());
-    for bytes in &asked.keys {
+    let mut keys = Vec::with_capacity(request.keys.len());
+    for bytes in &request.keys {
         keys.push(key_of_shard(groups, shard, namespace, bytes)?);
     }
     let read = |state: &Shard| {
@@ -39,34 +40,38 @@ pub(super) async fn exists(
         }
         v1::ExistsReply { present: present.into(), applied_ms: state.log_time().0 }
     };
-    let reply = at_one_index(groups, shard, asked.seen, deadline, read).await?;
+    let reply = at_one_index(groups, shard, request.seen, deadline, read).await?;
     if reply.present.iter().all(|bits| *bits == 0) {
-        // Only now: a key that is there proves its namespace.
-        groups.directory.read(|directory| known_namespace(directory, namespace))?;
+        // Any hit proves that the namespace exists, so only a complete miss needs this check.
+        groups.directory.read(|directory| check_namespace(directory, namespace))?;
     }
     Ok(reply)
 }
 
-pub(super) async fn list(groups: &Groups, asked: v1::ListRequest, deadline: Instant) -> Result<v1::ListReply, Refusal> {
-    let shard = groups.shard(ShardId(asked.shard))?;
-    let namespace = NamespaceId(asked.namespace);
-    if asked.prefix.len() > KEY_BYTES_MAX {
-        return Err(rpc::too_large("prefix", KEY_BYTES_MAX, asked.prefix.len()));
+pub(super) async fn list(
+    groups: &Groups,
+    request: v1::ListRequest,
+    deadline: Instant,
+) -> Result<v1::ListReply, Refusal> {
+    let shard = groups.shard(ShardId(request.shard))?;
+    let namespace = NamespaceId(request.namespace);
+    if request.prefix.len() > KEY_BYTES_MAX {
+        return Err(rpc::too_large("prefix", KEY_BYTES_MAX, request.prefix.len()));
     }
-    let after = if asked.after.is_empty() { None } else { Some(convert::key(&asked.after)?) };
-    let limit = usize::try_from(asked.limit).unwrap_or(usize::MAX);
+    let after = if request.after.is_empty() { None } else { Some(convert::key(&request.after)?) };
+    let limit = usize::try_from(request.limit).unwrap_or(usize::MAX);
     if !(1..=KEYS_PER_CALL_MAX).contains(&limit) {
         return Err(Refusal::malformed("limit", format_args!("1 to {KEYS_PER_CALL_MAX}"), limit));
     }
     let read = |state: &Shard| {
-        let mut found = state.list(namespace, &asked.prefix, after.as_ref());
+        let mut found = state.list(namespace, &request.prefix, after.as_ref());
         let entries: Vec<v1::Listed> = found.by_ref().take(limit).map(listed).collect();
         let more = entries.len() == limit && found.next().is_some();
         v1::ListReply { entries, more, applied_ms: state.log_time().0 }
     };
-    let reply = at_one_index(groups, shard, asked.seen, deadline, read).await?;
+    let reply = at_one_index(groups, shard, request.seen, deadline, read).await?;
     if reply.entries.is_empty() {
-        groups.directory.read(|directory| known_namespace(directory, namespace))?;
+        groups.directory.read(|directory| check_namespace(directory, namespace))?;
     }
     Ok(reply)
 }

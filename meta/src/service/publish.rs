@@ -1,8 +1,8 @@
-//! Publish: signed batches become current versions.
+//! `Publish`: commits attested batches as the current versions of their keys.
 //!
-//! The leader checks what the machine cannot: signatures, the shard of each key, versions from the future. Keeps *Nothing unsigned*: an
-//! attestation is proposed only if its signature chains to the root, for this generation, by the holder that it is about, over exactly the
-//! leaves that follow from the entries and the grant.
+//! The leader checks signatures, the shard of each key and versions from the future, which the state machine cannot.
+//! Keeps *Nothing unsigned*: an attestation is proposed only if its holder signed it, in this generation, with a key
+//! that chains to the root, over exactly the leaves derived from the entries and the grant.
 
 use super::validate::key_of_shard;
 use crate::{
@@ -37,25 +37,25 @@ use quarry_wire::{
 use tokio::time::Instant;
 use tracing::{Instrument as _, error_span};
 
-/// Publishes what is asked for: one batch, or several that share the call.
+/// Publishes one batch, or several that share the call.
 pub(super) async fn publish(
     config: &MetaConfig,
     groups: &Groups,
-    mut asked: v1::PublishRequest,
+    mut request: v1::PublishRequest,
     deadline: Instant,
 ) -> Result<v1::PublishReply, Refusal> {
-    let together = std::mem::take(&mut asked.together);
+    let together = std::mem::take(&mut request.together);
     if together.is_empty() {
-        let answer = publish_all(config, groups, vec![asked], deadline).await?.pop();
-        return answer.expect("one is asked for and one answered");
+        let answer = publish_all(config, groups, vec![request], deadline).await?.pop();
+        return answer.expect("every batch has a result");
     }
-    if asked != v1::PublishRequest::default() {
-        return Err(Refusal::malformed("together", "a call in which everything else is empty", "a publish beside it"));
+    if request != v1::PublishRequest::default() {
+        return Err(Refusal::malformed("together", "the only field set", "other fields"));
     }
     if together.len() > PUBLISHES_TOGETHER_MAX {
         return Err(rpc::too_large("together", PUBLISHES_TOGETHER_MAX, together.len()));
     }
-    // All of them are hashed before anybody else has a turn.
+    // All entries are hashed without yielding, so their total is limited.
     let entries = together.iter().map(|publish| publish.entries.len()).sum();
     if entries > COMMIT_ENTRIES_MAX {
         return Err(rpc::too_large("entries of publishes in one call", COMMIT_ENTRIES_MAX, entries));
@@ -70,29 +70,29 @@ pub(super) async fn publish(
     Ok(v1::PublishReply { together: together.collect(), ..Default::default() })
 }
 
-/// Publishes batches that came together. Their signatures are checked together; each then goes its own way, and one that is refused or has to
-/// wait changes nothing for the others but when they are answered.
+/// Verifies the signatures of all batches together, then publishes each independently. A slow batch delays the shared
+/// reply, but no batch affects the result of another.
 async fn publish_all(
     config: &MetaConfig,
     groups: &Groups,
-    asked: Vec<v1::PublishRequest>,
+    requests: Vec<v1::PublishRequest>,
     deadline: Instant,
 ) -> Result<Vec<Result<v1::PublishReply, Refusal>>, Refusal> {
-    let alone = asked.len() == 1;
-    let ids: Vec<_> = asked.iter().map(|asked| CallId::parse(asked.request_id.as_bytes())).collect();
-    let batches: Vec<_> = asked.into_iter().map(|asked| Batch::of(config, groups, asked)).collect();
+    let alone = requests.len() == 1;
+    let ids: Vec<_> = requests.iter().map(|request| CallId::parse(request.request_id.as_bytes())).collect();
+    let batches: Vec<_> = requests.into_iter().map(|request| Batch::of(config, groups, request)).collect();
     let statements: Vec<_> = batches.iter().flatten().flat_map(|batch| &batch.statements).collect();
-    let mut believed = groups.keyring()?.verify_all(&statements).into_iter();
+    let mut all_verdicts = groups.keyring()?.verify_all(&statements).into_iter();
     let mut answers = Vec::with_capacity(batches.len());
     for (batch, id) in batches.into_iter().zip(ids) {
-        let verdicts = believed.by_ref().take(batch.as_ref().map_or(0, |batch| batch.statements.len())).collect();
+        let verdicts = all_verdicts.by_ref().take(batch.as_ref().map_or(0, |batch| batch.statements.len())).collect();
         let work = async move { batch?.publish(groups, verdicts, deadline).await };
         answers.push(if alone { Either::Left(work) } else { Either::Right(with_call_id(id, work)) });
     }
     Ok(join_all(answers).await)
 }
 
-/// Does the work of one of several in the name of the call that it is done for, as if it had come alone.
+/// Runs one batch of a shared call under its own call id, so that it is logged like a separate call.
 async fn with_call_id<T>(id: Option<CallId>, work: impl Future<Output = Result<T, Refusal>>) -> Result<T, Refusal> {
     let answer = match id {
         Some(id) => {
@@ -107,46 +107,47 @@ async fn with_call_id<T>(id: Option<CallId>, work: impl Future<Output = Result<T
     answer
 }
 
-/// A batch that was checked but for its signatures.
+/// A validated batch whose signatures are not verified yet.
 struct Batch<'a> {
     shard: &'a HostedShard,
     publish: Publish,
-    /// Over exactly these entries, each by a holder. None if the leader does not know the grant: it was never given or is forgotten, and the
-    /// machine says which outcome that has, entry by entry.
+    /// The holders' attestations of exactly these entries. Empty if the grant is unknown or forgotten; the state
+    /// machine then decides each entry's outcome.
     statements: Vec<Signed<AttestationBatch>>,
 }
 
 impl<'a> Batch<'a> {
-    fn of(config: &MetaConfig, groups: &'a Groups, asked: v1::PublishRequest) -> Result<Self, Refusal> {
-        if !asked.together.is_empty() {
-            return Err(Refusal::malformed("together", "publishes", "further calls of several"));
+    fn of(config: &MetaConfig, groups: &'a Groups, request: v1::PublishRequest) -> Result<Self, Refusal> {
+        if !request.together.is_empty() {
+            return Err(Refusal::malformed("together", "a list of single publishes", "a nested list"));
         }
-        let grant_id = convert::grant_id(asked.grant)?;
+        let grant_id = convert::grant_id(request.grant)?;
         let shard = groups.shard(grant_id.shard)?;
         shard.hosted.leads()?;
-        let writer = convert::writer_id(&asked.writer)?;
-        let statements = statements(&asked.attested)?;
-        if asked.entries.is_empty() {
+        let writer = convert::writer_id(&request.writer)?;
+        let statements = statements(&request.attested)?;
+        if request.entries.is_empty() {
             return Err(Refusal::malformed("entries", "at least one", "none"));
         }
-        if asked.entries.len() > COMMIT_ENTRIES_MAX {
-            return Err(rpc::too_large("entries", COMMIT_ENTRIES_MAX, asked.entries.len()));
+        if request.entries.len() > COMMIT_ENTRIES_MAX {
+            return Err(rpc::too_large("entries", COMMIT_ENTRIES_MAX, request.entries.len()));
         }
         let grant: Option<Grant> = shard.hosted.read(|state| state.grant(grant_id).map(|held| held.grant.clone()));
         if grant.as_ref().is_some_and(|grant| grant.writer != writer) {
             return Err(Refusal::Untrusted(v1::Untrusted { why: format!("{grant_id} belongs to another writer") }));
         }
         let namespace = grant.as_ref().map(|grant| grant.namespace);
-        let entries = entries(config, groups, shard, namespace, writer, asked.entries)?;
+        let entries = entries(config, groups, shard, namespace, writer, request.entries)?;
         let publish = Publish { grant: grant_id, entries, attested: Vec::new() };
         let Some(grant) = grant else { return Ok(Self { shard, publish, statements: Vec::new() }) };
         for statement in &statements {
-            attestations::fits(&grant, &publish, &Covers::All, &statement.statement)?;
+            attestations::check_contents(&grant, &publish, &Covers::All, &statement.statement)?;
         }
         Ok(Self { shard, publish, statements })
     }
 
-    /// Proposes it if its signatures are to be believed. `verdicts` has what the keyring said of them; whether it knew enough is seen here.
+    /// Proposes the batch if its signatures are valid. A failure in `verdicts` is verified again, because the keyring
+    /// may have been stale.
     async fn publish(
         self,
         groups: &Groups,

@@ -1,9 +1,10 @@
-//! Registry: data nodes register their regions, say where these can be read, and show that they are alive; `resign` is what follows a new key.
+//! The `Registry` service: region registration, region records and heartbeats of data nodes. Key rotation is in
+//! `re_sign`.
 
 use super::{
     damage,
     gate::Gate,
-    resign,
+    re_sign,
     validate::{forgotten, node_refused},
 };
 use crate::{
@@ -31,7 +32,7 @@ use std::{num::NonZeroU64, sync::Arc};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-/// Most regions in one heartbeat.
+/// Maximum regions in one heartbeat.
 const REGIONS_MAX: usize = 4096;
 
 /// The gRPC service for data nodes and their regions.
@@ -55,36 +56,39 @@ impl RegistryService {
 
     async fn register(
         &self,
-        asked: v1::RegisterRegionRequest,
+        request: v1::RegisterRegionRequest,
         caller: &Caller,
         deadline: Instant,
     ) -> Result<v1::RegisterRegionReply, Refusal> {
-        let region: RegionId = required("region", asked.region)?.into();
+        let region: RegionId = required("region", request.region)?.into();
         caller.is_node(Role::DataNode, region.node, "RegisterRegion")?;
         self.groups.directory.leads()?;
         self.groups.ensure_bootstrapped()?;
-        let certificate: Signed<Certificate> = convert::signed(&asked.certificate)?;
-        let said = &certificate.statement;
-        if said.node != region.node || said.role != Role::DataNode {
-            let why = format!("the certificate is of {} as {}, the region is of {}", said.node, said.role, region.node);
+        let certificate: Signed<Certificate> = convert::signed(&request.certificate)?;
+        let statement = &certificate.statement;
+        if statement.node != region.node || statement.role != Role::DataNode {
+            let why = format!(
+                "the certificate is for {} as {}, but the region belongs to {}",
+                statement.node, statement.role, region.node
+            );
             return Err(Refusal::Untrusted(v1::Untrusted { why }));
         }
         let untrusted = |error: quarry_wire::keyring::TrustError| {
-            Refusal::Untrusted(v1::Untrusted { why: format!("certificate {}: {error}", said.serial) })
+            Refusal::Untrusted(v1::Untrusted { why: format!("certificate {}: {error}", statement.serial) })
         };
         self.groups.keyring()?.as_ref().clone().admit(&certificate).map_err(untrusted)?;
-        let life = u128::from_le_bytes(convert::array("boot", &asked.boot)?);
-        let (node, index, bytes) = (region.node, region.index, asked.length);
-        let applicant = Applicant { node, address: &asked.address, instance: NonZeroU64::new(asked.instance) };
+        let boot_id = u128::from_le_bytes(convert::array("boot", &request.boot)?);
+        let (node, index, bytes) = (region.node, region.index, request.length);
+        let applicant = Applicant { node, address: &request.address, instance: NonZeroU64::new(request.instance) };
         let _exclusive = self
             .registrations
             .admit(&applicant, &self.groups.directory, &self.liveness, &self.config.trust, deadline)
             .await?;
         let admit = DirectoryCommand::AdmitCertificate(certificate.clone());
-        let announce = DirectoryCommand::AnnounceNode { node, address: asked.address };
-        let label = DirectoryCommand::LabelNode { node, labels: Labels { host: asked.host, zone: asked.zone } };
-        let register = DirectoryCommand::RegisterRegion { node, index, bytes, life };
-        // Asked for together and in this order, so they share an entry.
+        let announce = DirectoryCommand::AnnounceNode { node, address: request.address };
+        let label = DirectoryCommand::LabelNode { node, labels: Labels { host: request.host, zone: request.zone } };
+        let register = DirectoryCommand::RegisterRegion { node, index, bytes, life: boot_id };
+        // Submit together and in order, so that the commands share an entry.
         let (admitted, announced, labelled, registered) = tokio::join!(
             biased;
             self.groups.directory.propose(admit, deadline),
@@ -104,7 +108,7 @@ impl RegistryService {
             DirectoryOutcome::Region(Err(refusal)) => return Err(region_refused(refusal, region, None)),
             other => return Err(unexpected_outcome(&other)),
         };
-        // It registered just now: that is as good as a heartbeat.
+        // A registration counts as a heartbeat.
         self.liveness.record_heartbeat(node, Instant::now());
         Ok(v1::RegisterRegionReply {
             incarnation: Some(incarnation.into()),
@@ -150,19 +154,19 @@ impl Registry for RegistryService {
     ) -> Result<Response<v1::AdmitCertificateReply>, Status> {
         let deadline = self.gate.deadline(&request);
         let caller = Caller::of(request.extensions());
-        self.gate.call(resign::admit(&self.groups, request.into_inner(), &caller, deadline)).await
+        self.gate.call(re_sign::admit(&self.groups, request.into_inner(), &caller, deadline)).await
     }
 
     async fn batches(&self, request: Request<v1::BatchesRequest>) -> Result<Response<v1::BatchesReply>, Status> {
         let deadline = self.gate.deadline(&request);
         let caller = Caller::of(request.extensions());
-        self.gate.call(resign::batches(&self.groups, request.into_inner(), &caller, deadline)).await
+        self.gate.call(re_sign::batches(&self.groups, request.into_inner(), &caller, deadline)).await
     }
 
     async fn resign(&self, request: Request<v1::ResignRequest>) -> Result<Response<v1::ResignReply>, Status> {
         let deadline = self.gate.deadline(&request);
         let caller = Caller::of(request.extensions());
-        self.gate.call(resign::resign(&self.groups, request.into_inner(), &caller, deadline)).await
+        self.gate.call(re_sign::resign(&self.groups, request.into_inner(), &caller, deadline)).await
     }
 
     async fn check_copy(&self, request: Request<v1::CheckCopyRequest>) -> Result<Response<v1::CheckCopyReply>, Status> {
@@ -174,15 +178,15 @@ impl Registry for RegistryService {
 
 async fn record(
     groups: &Groups,
-    asked: v1::RecordRegionRequest,
+    request: v1::RecordRegionRequest,
     caller: &Caller,
     deadline: Instant,
 ) -> Result<v1::RecordRegionReply, Refusal> {
-    let record: Signed<quarry_wire::region::RegionRecord> = convert::signed(&asked.record)?;
+    let record: Signed<quarry_wire::region::RegionRecord> = convert::signed(&request.record)?;
     let (region, named) = (record.statement.region, record.statement.incarnation);
     caller.is_node(Role::DataNode, region.node, "RecordRegion")?;
     groups.directory.leads()?;
-    // The machine checks the signature too; here it costs no entry.
+    // The state machine also verifies the signature, but a refusal here saves a log entry.
     groups
         .keyring()?
         .verify(record.clone())
@@ -197,29 +201,29 @@ async fn record(
 fn heartbeat(
     groups: &Groups,
     liveness: &NodeLiveness,
-    asked: v1::HeartbeatRequest,
+    request: v1::HeartbeatRequest,
 ) -> Result<v1::HeartbeatReply, Refusal> {
     groups.ensure_bootstrapped()?;
-    if asked.regions.len() > REGIONS_MAX {
-        return Err(rpc::too_large("regions", REGIONS_MAX, asked.regions.len()));
+    if request.regions.len() > REGIONS_MAX {
+        return Err(rpc::too_large("regions", REGIONS_MAX, request.regions.len()));
     }
-    let node = NodeId(asked.node);
+    let node = NodeId(request.node);
     let (own, is_retired) = groups.directory.read(|directory| (directory.generation(), directory.is_retired(node)));
-    // What this node knows belongs to a history that was given up, if the caller has seen a later one.
-    let is_old = asked.seen.is_some_and(|seen| seen.generation > own.0);
+    // If the caller has seen a later generation, this node's state is obsolete.
+    let is_old = request.seen.is_some_and(|seen| seen.generation > own.0);
     if is_retired && !is_old {
         return Err(forgotten(node));
     }
     let mut void = Vec::new();
-    let reported = asked.regions.len();
+    let reported = request.regions.len();
     let counts = groups.directory.read(|directory| {
-        for life in asked.regions {
-            let region: RegionId = required("region", life.region)?.into();
-            let incarnation: Incarnation = required("incarnation", life.incarnation)?.into();
+        for report in request.regions {
+            let region: RegionId = required("region", report.region)?.into();
+            let incarnation: Incarnation = required("incarnation", report.incarnation)?.into();
             if region.node != node {
                 return Err(Refusal::malformed("regions", format_args!("regions of {node}"), region));
             }
-            // A region or a life that this replica has not heard of yet is left alone.
+            // Ignore a region or an incarnation that this replica does not know yet.
             let over = directory.region(region).is_some_and(|held| {
                 held.state.incarnation > incarnation || (held.state.incarnation == incarnation && !held.state.up)
             });
@@ -227,7 +231,8 @@ fn heartbeat(
                 void.push(v1::RegionLife { region: Some(region.into()), incarnation: Some(incarnation.into()) });
             }
         }
-        // A process without a current incarnation may be a refused duplicate: it must not keep the incumbent's regions up.
+        // A process without a current incarnation may be a refused duplicate: it must not keep the incumbent's regions
+        // up.
         let is_duplicate = void.len() == reported && directory.regions_of(node).any(|region| region.state.up);
         Ok(!is_duplicate && directory.regions_of(node).next().is_some())
     })?;
@@ -236,7 +241,7 @@ fn heartbeat(
     }
     Ok(v1::HeartbeatReply {
         void,
-        changes: messages::changes_since(groups, asked.seen),
+        changes: messages::changes_since(groups, request.seen),
         generation: groups.directory.read(|directory| directory.generation().0),
         groups: messages::group_infos(groups),
         metas: messages::metas(groups),
@@ -275,6 +280,6 @@ fn region_refused(refusal: RegionRefusal, region: RegionId, named: Option<Incarn
             found: named.map(Into::into),
         }),
         RegionRefusal::StaleEpoch { held, found } => Refusal::malformed("epoch", format_args!("above {held}"), found),
-        RegionRefusal::Field { ref field, found } => Refusal::malformed(field, "a field that fits", found),
+        RegionRefusal::Field { ref field, found } => Refusal::malformed(field, "within its size limit", found),
     }
 }

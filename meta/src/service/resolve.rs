@@ -1,16 +1,17 @@
-//! Resolve: descriptors with a lease.
+//! `Resolve`: returns descriptors with a lease.
 //!
-//! One shared read-index round for all who arrived before it began; descriptors and horizon are read at one applied index. What the copies of
-//! one batch share travels once, and so does every hash of their paths; and what is given with a lease counts once per slab as its use.
+//! Calls that arrive before a read-index round starts share that round. Descriptors and the horizon are read at one
+//! applied index. A reply contains each batch and each Merkle hash only once. A leased reply records one use per slab
+//! for eviction.
 
-use super::validate::{key_of_shard, known_namespace};
+use super::validate::{check_namespace, key_of_shard};
 use crate::{
     groups::Groups,
     leases,
     messages::{self, millis_u32},
     rpc,
     shard::eviction::LastUse,
-    tree::{Tree, Trees},
+    tree::{Tree, TreeCache},
 };
 use quarry_meta_state::{
     Shard,
@@ -33,111 +34,111 @@ use tokio::time::Instant;
 
 pub(super) async fn resolve(
     groups: &Groups,
-    asked: v1::ResolveRequest,
+    request: v1::ResolveRequest,
     deadline: Instant,
 ) -> Result<v1::ResolveReply, Refusal> {
-    let shard = groups.shard(ShardId(asked.shard))?;
-    let namespace = NamespaceId(asked.namespace);
-    if asked.keys.len() > KEYS_PER_CALL_MAX {
-        return Err(rpc::too_large("keys", KEYS_PER_CALL_MAX, asked.keys.len()));
+    let shard = groups.shard(ShardId(request.shard))?;
+    let namespace = NamespaceId(request.namespace);
+    if request.keys.len() > KEYS_PER_CALL_MAX {
+        return Err(rpc::too_large("keys", KEYS_PER_CALL_MAX, request.keys.len()));
     }
-    let mut keys = Vec::with_capacity(asked.keys.len());
-    for bytes in &asked.keys {
+    let mut keys = Vec::with_capacity(request.keys.len());
+    for bytes in &request.keys {
         keys.push(key_of_shard(groups, shard, namespace, bytes)?);
     }
     groups.ensure_bootstrapped()?;
-    let mut reply = if asked.stale {
-        shard.hosted.read(|state| answer(state, &shard.trees, namespace, &keys, None))
+    let mut reply = if request.stale {
+        shard.hosted.read(|state| resolve_keys(state, &shard.trees, namespace, &keys, None))
     } else {
         shard.hosted.leads()?;
-        shard.catch_up(asked.seen, deadline).await?;
-        let wanted = Duration::from_millis(asked.lease_ms.into());
+        shard.catch_up(request.seen, deadline).await?;
+        let wanted = Duration::from_millis(request.lease_ms.into());
         if !wanted.is_zero() {
-            shard.horizon.reach(&shard.hosted, wanted, deadline).await?;
+            shard.horizon.ensure_covers(&shard.hosted, wanted, deadline).await?;
         }
-        let give = |state: &Shard, running: LogTime| {
-            let lease = leases::lease(wanted, state.horizon(), running);
-            let use_of = (!lease.is_zero()).then_some((&shard.eviction.uses, running));
+        let read = |state: &Shard, now: LogTime| {
+            let lease = leases::lease(wanted, state.horizon(), now);
+            let usage = (!lease.is_zero()).then_some((&shard.eviction.uses, now));
             let lease_ms = millis_u32(lease);
-            v1::ResolveReply { lease_ms, ..answer(state, &shard.trees, namespace, &keys, use_of) }
+            v1::ResolveReply { lease_ms, ..resolve_keys(state, &shard.trees, namespace, &keys, usage) }
         };
-        shard.hosted.read_linearized(deadline, give).await?
+        shard.hosted.read_linearized(deadline, read).await?
     };
     if reply.items.iter().all(|item| !item.found) {
-        // Only now: a key that is there proves its namespace.
-        groups.directory.read(|directory| known_namespace(directory, namespace))?;
+        // Any hit proves that the namespace exists, so only a complete miss needs this check.
+        groups.directory.read(|directory| check_namespace(directory, namespace))?;
     }
-    add_news(groups, &mut reply, asked.seen);
+    add_directory_changes(groups, &mut reply, request.seen);
     Ok(reply)
 }
 
-/// What of the directory goes with an answer to a caller who knows it up to `seen`.
-pub(super) fn add_news(groups: &Groups, reply: &mut v1::ResolveReply, seen: Option<v1::Ordinal>) {
-    // Read before the changes, which have the list if the caller lacks it.
+/// Adds the revocation number and the directory's changes after `seen` to a reply.
+pub(super) fn add_directory_changes(groups: &Groups, reply: &mut v1::ResolveReply, seen: Option<v1::Ordinal>) {
+    // Read the number first, so that the changes include that list if the caller lacks it.
     reply.revocations = groups.directory.read(|directory| directory.keyring().map_or(0, Keyring::revocation_number));
     reply.changes = messages::changes_since(groups, seen);
 }
 
-fn answer(
+fn resolve_keys(
     state: &Shard,
-    trees: &Trees,
+    trees: &TreeCache,
     namespace: NamespaceId,
     keys: &[Key],
-    use_of: Option<Use<'_>>,
+    usage: Option<Use<'_>>,
 ) -> v1::ResolveReply {
-    show(state, trees, keys.iter().map(|key| state.resolve(namespace, key)), use_of)
+    build_reply(state, trees, keys.iter().map(|key| state.resolve(namespace, key)), usage)
 }
 
-/// Giving these values is use of their slabs, at this log time.
+/// Where to record the use of the returned values, and its log time.
 pub(super) type Use<'a> = (&'a LastUse, LogTime);
 
-/// The message for these values of `state`, without a lease.
-pub(super) fn show(
+/// Builds the reply for these values. The caller sets the lease.
+pub(super) fn build_reply(
     state: &Shard,
-    trees: &Trees,
+    trees: &TreeCache,
     values: impl IntoIterator<Item = Option<Resolved>>,
-    use_of: Option<Use<'_>>,
+    usage: Option<Use<'_>>,
 ) -> v1::ResolveReply {
     let values = values.into_iter();
     let reply = v1::ResolveReply { items: Vec::with_capacity(values.size_hint().0), ..Default::default() };
     let (batches, bytes) = (HashMap::new(), Vec::new());
-    let mut answer = Answer { state, trees, use_of, last_used: None, batches, hashes: 0, bytes, reply };
+    let mut builder = ReplyBuilder { state, trees, usage, last_used: None, batches, hashes: 0, bytes, reply };
     for value in values {
-        let item = value.map_or_else(v1::Resolved::default, |value| answer.item(&value));
-        answer.reply.items.push(item);
+        let item = value.map_or_else(v1::Resolved::default, |value| builder.item(&value));
+        builder.reply.items.push(item);
     }
-    let mut reply = answer.reply;
-    reply.hashes = answer.bytes.into();
+    let mut reply = builder.reply;
+    reply.hashes = builder.bytes.into();
     reply.applied_ms = state.log_time().0;
     reply
 }
 
-struct Answer<'a> {
+struct ReplyBuilder<'a> {
     state: &'a Shard,
-    trees: &'a Trees,
-    use_of: Option<Use<'a>>,
-    /// The slab whose use was noted last: its other holders' batches come next.
+    trees: &'a TreeCache,
+    usage: Option<Use<'a>>,
+    /// The slab whose use was recorded last. The batches of its other holders follow and need no second record.
     last_used: Option<Ordinal>,
-    batches: HashMap<BatchRef, Shared>,
-    /// How many hashes the reply holds, and their bytes.
+    batches: HashMap<BatchRef, SharedBatch>,
+    /// The number of hashes in `bytes`.
     hashes: u32,
     bytes: Vec<u8>,
     reply: v1::ResolveReply,
 }
 
-/// A batch that the reply tells of.
-struct Shared {
-    /// Its place in the reply.
+/// A batch that is already in the reply.
+struct SharedBatch {
+    /// Its index in the reply's batches.
     index: u32,
     tree: Arc<Tree>,
-    /// The place in the reply of each node of the tree that it holds.
+    /// For each tree node, its index in the reply's hashes if already included.
     sent: Vec<Option<u32>>,
 }
 
-impl Answer<'_> {
+impl ReplyBuilder<'_> {
     fn item(&mut self, resolved: &Resolved) -> v1::Resolved {
-        // All copies of a value have one place: a slot of a grant.
-        if let (Some((uses, at)), Some(copy)) = (self.use_of, resolved.copies.first()) {
+        // All copies of a value have the same grant and slot.
+        if let (Some((uses, at)), Some(copy)) = (self.usage, resolved.copies.first()) {
             uses.values.touch(copy.grant, copy.slot, at);
         }
         let copies = resolved.copies.iter().filter_map(|copy| self.copy(copy)).collect();
@@ -156,7 +157,7 @@ impl Answer<'_> {
             Entry::Occupied(held) => held.into_mut(),
             Entry::Vacant(place) => {
                 let batch = self.state.batch(copy.batch)?;
-                if let Some((uses, at)) = self.use_of
+                if let Some((uses, at)) = self.usage
                     && self.last_used.replace(copy.grant.sequence) != Some(copy.grant.sequence)
                 {
                     uses.touch(copy.grant.sequence, at);
@@ -173,7 +174,7 @@ impl Answer<'_> {
                 });
                 let tree = self.trees.of(copy.batch, batch.leaves, &batch.signed().statement.root);
                 let sent = vec![None; tree.len()];
-                place.insert(Shared { index, tree, sent })
+                place.insert(SharedBatch { index, tree, sent })
             }
         };
         let path = shared.tree.path(copy.leaf as usize).map(|number| {

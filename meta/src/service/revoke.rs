@@ -1,4 +1,5 @@
-//! `ApplyRevocations`: verifies a list, proposes it if it may follow the directory's, and waits briefly for the shards' purge.
+//! `ApplyRevocations`: verifies a list, proposes it if it may follow the directory's, and waits briefly for the shards'
+//! purge.
 
 use super::validate::node_refused;
 use crate::{config::MetaConfig, groups::Groups, purge, rpc::unexpected_outcome};
@@ -21,8 +22,8 @@ pub(super) async fn apply(
         .keyring()?
         .verify(list.clone())
         .map_err(|error| Refusal::Untrusted(v1::Untrusted { why: format!("revocation list {number}: {error}") }))?;
-    // The list is planned against the applied state, but an earlier list whose proposal timed out may still be in the log. The tick waits for
-    // those before it, and this call expires before a proposal after the tick can time out.
+    // The list is planned against the applied state, but an earlier list whose proposal timed out may still be in the
+    // log. The tick waits for those before it, and this call expires before a proposal after the tick can time out.
     let deadline = deadline.min(Instant::now() + config.call_deadline);
     groups.directory.propose(DirectoryCommand::Tick, deadline).await?;
     let feed = match groups.directory.plan(list, deadline).await?.outcome {

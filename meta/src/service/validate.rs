@@ -13,19 +13,19 @@ use quarry_wire::{
     units::LogTime,
 };
 
-/// The request named by a message; `part` tells the commands apart that one request was split into.
+/// Parses a request ID. `part` distinguishes the commands of a request that was split.
 pub(super) fn request_id(message: Option<v1::RequestId>, part: u64) -> Result<RequestId, Refusal> {
     let it = required("request", message)?;
-    // An odd constant keeps the parts of one request apart and, being random to others' bits, apart from theirs.
+    // An odd multiplier gives each part a distinct ID, and a large one makes collisions with other requests unlikely.
     let random = it.random.wrapping_add(part.wrapping_mul(0x9e37_79b9_7f4a_7c15));
     Ok(RequestId { at: LogTime(it.applied_ms), random })
 }
 
-pub(super) fn unsigned(field: &str, number: u32) -> Result<u8, Refusal> {
+pub(super) fn parse_u8(field: &str, number: u32) -> Result<u8, Refusal> {
     u8::try_from(number).map_err(|_| Refusal::malformed(field, "at most 255", number))
 }
 
-/// A key that belongs to this shard.
+/// Parses a key and checks that it belongs to this shard.
 pub(super) fn key_of_shard(
     groups: &Groups,
     shard: &HostedShard,
@@ -40,8 +40,8 @@ pub(super) fn key_of_shard(
     Ok(key)
 }
 
-/// The class of errors for a namespace that this cluster does not have.
-pub(super) fn known_namespace(directory: &Directory, namespace: NamespaceId) -> Result<(), Refusal> {
+/// Checks that the namespace exists.
+pub(super) fn check_namespace(directory: &Directory, namespace: NamespaceId) -> Result<(), Refusal> {
     match directory.namespace(namespace) {
         Some(_) => Ok(()),
         None => Err(Refusal::UnknownNamespace(v1::UnknownNamespace { id: namespace.0, name: String::new() })),
@@ -54,7 +54,7 @@ pub(super) fn forgotten(node: NodeId) -> Refusal {
     Refusal::node_refused(v1::node_refused::Reason::Retired, node.0, why)
 }
 
-/// A certificate or an announcement that was not taken.
+/// Converts the directory's refusal of a node command to its wire form.
 pub(super) fn node_refused(refusal: NodeRefusal) -> Refusal {
     match refusal {
         NodeRefusal::NotInitialised => not_bootstrapped(),

@@ -1,8 +1,8 @@
 //! Input to a shard's eviction task: reported shortages and the last use of each slab.
 
-use crate::recent::Recent;
+use crate::recent::RecentLeases;
 use parking_lot::{Mutex, RwLock};
-use quarry_meta_state::shard::Lack;
+use quarry_meta_state::shard::Shortage;
 use quarry_wire::{ids::Ordinal, units::LogTime};
 use std::{
     collections::{BTreeSet, HashMap},
@@ -11,14 +11,14 @@ use std::{
 };
 use tokio::sync::Notify;
 
-/// Parts of the memory of uses, so that callers seldom meet.
-const PARTS: usize = 16;
+/// Lock stripes of [`LastUse`], to reduce contention.
+const STRIPES: usize = 16;
 
-/// What a leader knows about eviction in one shard.
+/// The leader's eviction state for one shard.
 #[derive(Default)]
 pub(crate) struct Eviction {
     pub(crate) uses: LastUse,
-    lacks: Mutex<Shortages>,
+    shortages: Mutex<Shortages>,
     wake: Notify,
 }
 
@@ -30,62 +30,62 @@ impl Eviction {
 
     /// Removes and returns the shortages reported so far.
     pub(crate) fn take_shortages(&self) -> Shortages {
-        mem::take(&mut *self.lacks.lock())
+        mem::take(&mut *self.shortages.lock())
     }
 
-    /// Somebody found no place for this.
-    pub(crate) fn report_memory_shortage(&self, lack: Lack) {
-        self.lacks.lock().memory.insert(lack);
+    /// Reports a failed allocation and wakes the eviction task.
+    pub(crate) fn report_memory_shortage(&self, shortage: Shortage) {
+        self.shortages.lock().memory.insert(shortage);
         self.wake.notify_one();
     }
 
-    /// Somebody found the quota used up for this, and values of the namespace can make room in it.
-    pub(crate) fn report_quota_shortage(&self, lack: Lack) {
-        self.lacks.lock().quota.insert(lack);
+    /// Reports an exhausted quota that eviction can free, and wakes the eviction task.
+    pub(crate) fn report_quota_shortage(&self, shortage: Shortage) {
+        self.shortages.lock().quota.insert(shortage);
         self.wake.notify_one();
     }
 }
 
-/// Who found no room since the last look.
+/// The shortages reported since the last eviction round.
 #[derive(Default)]
 pub(crate) struct Shortages {
-    /// No place for a slot.
-    pub(crate) memory: BTreeSet<Lack>,
-    /// Not enough left of a quota.
-    pub(crate) quota: BTreeSet<Lack>,
+    /// Grants that found no free memory.
+    pub(crate) memory: BTreeSet<Shortage>,
+    /// Grants that exceeded their namespace's quota.
+    pub(crate) quota: BTreeSet<Shortage>,
 }
 
-/// When a descriptor of a slab was last given with a lease, by slab.
+/// The time of the last lease on each slab.
 #[derive(Default)]
 pub(crate) struct LastUse {
-    /// Which values were leased lately.
-    pub(crate) values: Recent,
-    parts: [RwLock<HashMap<Ordinal, AtomicU64>>; PARTS],
+    /// Recent leases of individual values.
+    pub(crate) values: RecentLeases,
+    stripes: [RwLock<HashMap<Ordinal, AtomicU64>>; STRIPES],
 }
 
 impl LastUse {
-    fn part(&self, slab: Ordinal) -> &RwLock<HashMap<Ordinal, AtomicU64>> {
-        &self.parts[usize::try_from(slab.number % PARTS as u64).expect("less than the parts")]
+    fn stripe(&self, slab: Ordinal) -> &RwLock<HashMap<Ordinal, AtomicU64>> {
+        &self.stripes[usize::try_from(slab.number % STRIPES as u64).expect("the index is below STRIPES")]
     }
 
-    /// A descriptor of this slab is given with a lease at `at`. Called once per slab and reply: one lock that nobody waits for, one store.
+    /// Records a lease on this slab. Called once per slab and reply; usually costs a read lock and one atomic update.
     pub(crate) fn touch(&self, slab: Ordinal, at: LogTime) {
-        let part = self.part(slab);
-        if let Some(last) = part.read().get(&slab) {
+        let stripe = self.stripe(slab);
+        if let Some(last) = stripe.read().get(&slab) {
             last.fetch_max(at.0, Ordering::Relaxed);
             return;
         }
-        part.write().entry(slab).or_default().fetch_max(at.0, Ordering::Relaxed);
+        stripe.write().entry(slab).or_default().fetch_max(at.0, Ordering::Relaxed);
     }
 
-    /// When it was last touched; the beginning of time if it was not.
+    /// The time of the last lease, or zero if there was none.
     pub(crate) fn last(&self, slab: Ordinal) -> LogTime {
-        self.part(slab).read().get(&slab).map_or(LogTime(0), |last| LogTime(last.load(Ordering::Relaxed)))
+        self.stripe(slab).read().get(&slab).map_or(LogTime(0), |last| LogTime(last.load(Ordering::Relaxed)))
     }
 
-    pub(crate) fn keep(&self, is_there: impl Fn(Ordinal) -> bool) {
-        for part in &self.parts {
-            part.write().retain(|slab, _| is_there(*slab));
+    pub(crate) fn retain(&self, exists: impl Fn(Ordinal) -> bool) {
+        for stripe in &self.stripes {
+            stripe.write().retain(|slab, _| exists(*slab));
         }
     }
 }
@@ -105,10 +105,10 @@ mod tests {
         assert_eq!(uses.last(slab(5)), LogTime(0));
         for at in [7, 3, 9, 8] {
             uses.touch(slab(5), LogTime(at));
-            uses.touch(slab(5 + PARTS as u64), LogTime(1));
+            uses.touch(slab(5 + STRIPES as u64), LogTime(1));
         }
-        assert_eq!((uses.last(slab(5)), uses.last(slab(5 + PARTS as u64))), (LogTime(9), LogTime(1)));
-        uses.keep(|kept| kept != slab(5));
-        assert_eq!((uses.last(slab(5)), uses.last(slab(5 + PARTS as u64))), (LogTime(0), LogTime(1)));
+        assert_eq!((uses.last(slab(5)), uses.last(slab(5 + STRIPES as u64))), (LogTime(9), LogTime(1)));
+        uses.retain(|kept| kept != slab(5));
+        assert_eq!((uses.last(slab(5)), uses.last(slab(5 + STRIPES as u64))), (LogTime(0), LogTime(1)));
     }
 }

@@ -7,13 +7,13 @@ mod moves;
 pub(crate) mod reclaim;
 
 use crate::{
-    hosted::{Hosted, OWN_PROPOSAL},
+    hosted::{Hosted, PROPOSAL_TIMEOUT},
     leases::Horizon,
     metrics, rpc,
-    tree::Trees,
+    tree::TreeCache,
 };
 use eviction::Eviction;
-use moves::Moving;
+use moves::MoveState;
 use quarry_meta_state::{
     Shard,
     shard::{ShardCommand, ShardOutcome},
@@ -24,17 +24,17 @@ use reclaim::ReclaimState;
 use std::sync::Arc;
 use tokio::time::Instant;
 
-/// Victims of one command.
+/// Maximum victims in one eviction command.
 pub(crate) const VICTIMS_MAX: usize = 256;
 
-/// A shard, the horizon of its leases, the trees of its batches, and what was leased of it when.
+/// A shard's replica and the local state for leases, proofs, eviction, moves and reclaiming.
 pub(crate) struct HostedShard {
     pub(crate) id: ShardId,
     pub(crate) hosted: Arc<Hosted<Shard>>,
     pub(crate) horizon: Horizon,
-    pub(crate) trees: Trees,
+    pub(crate) trees: TreeCache,
     pub(crate) eviction: Eviction,
-    pub(crate) moving: Moving,
+    pub(crate) moves: MoveState,
     pub(crate) reclaim: ReclaimState,
 }
 
@@ -44,14 +44,14 @@ impl HostedShard {
             id,
             hosted,
             horizon: Horizon::default(),
-            trees: Trees::default(),
+            trees: TreeCache::default(),
             eviction: Eviction::default(),
-            moving: Moving::default(),
+            moves: MoveState::default(),
             reclaim: ReclaimState::default(),
         }
     }
 
-    /// Waits until the shard's replica here has come as far in the feed as the caller.
+    /// Waits until the local replica reaches the caller's feed position.
     pub(crate) async fn catch_up(&self, seen: Option<v1::Ordinal>, deadline: Instant) -> Result<(), Refusal> {
         let Some(seen) = seen.map(FeedNumber::from) else { return Ok(()) };
         if self.hosted.wait_for(deadline, |state| state.feed_position() >= seen).await {
@@ -61,23 +61,23 @@ impl HostedShard {
         Err(rpc::not_ready(format!("{} is at {position}, the request has seen {seen}", self.id), rpc::RETRY))
     }
 
-    /// Lets these slabs go. False if that could not be proposed.
+    /// Evicts these slabs. Returns false if a proposal fails.
     pub(crate) async fn evict(&self, victims: Vec<GrantId>) -> bool {
         for victims in victims.chunks(VICTIMS_MAX) {
             let command = ShardCommand::Evict { victims: victims.to_vec() };
-            match self.hosted.propose(command, Instant::now() + OWN_PROPOSAL).await.map(|done| done.outcome) {
+            match self.hosted.propose(command, Instant::now() + PROPOSAL_TIMEOUT).await.map(|done| done.outcome) {
                 Ok(ShardOutcome::Evict(outcomes)) => {
                     for outcome in outcomes {
                         match outcome {
                             Ok(evicted) => metrics::evicted(self.id, evicted),
-                            // Something applied in between changed it; the next look sees that.
-                            Err(refusal) => tracing::debug!(shard = self.id.0, %refusal, "a slab stays"),
+                            // The slab changed after its selection. The next round sees the new state.
+                            Err(refusal) => tracing::debug!(shard = self.id.0, %refusal, "slab not evicted"),
                         }
                     }
                 }
-                Ok(other) => tracing::warn!(shard = self.id.0, outcome = ?other, "nothing was evicted"),
+                Ok(other) => tracing::warn!(shard = self.id.0, outcome = ?other, "eviction failed"),
                 Err(refusal) => {
-                    tracing::debug!(shard = self.id.0, %refusal, "nothing was evicted");
+                    tracing::debug!(shard = self.id.0, %refusal, "eviction failed");
                     return false;
                 }
             }

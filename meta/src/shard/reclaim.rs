@@ -2,7 +2,7 @@
 
 use crate::hosted::Hosted;
 use parking_lot::Mutex;
-use quarry_meta_state::{Shard, lending::Holdings};
+use quarry_meta_state::{Shard, lending::ShardMemory};
 use quarry_raft::LogIndex;
 use quarry_wire::ids::{ExtentId, NodeId};
 use std::{
@@ -11,64 +11,66 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// A shard that was to empty an extent and could not looks for another one after so long.
-const EMPTYING_MAX: Duration = Duration::from_secs(60);
+/// After this time a drain is abandoned, and the shard selects another extent.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// An extent that nothing new is to be planned in.
+/// An extent that the planner skips so that it becomes empty.
 #[derive(Clone, Copy)]
 pub(crate) struct DrainingExtent {
-    /// Until when that is tried.
+    /// When the drain is abandoned.
     pub(crate) until: Instant,
-    /// Whether it is for a shard that has less and found no place: own writers do not get it back, and no other one is emptied meanwhile.
+    /// Whether the requester has less memory and failed an allocation. Local writers cannot cancel such a drain, and no
+    /// other extent on the node is evicted meanwhile.
     pub(crate) for_starved_shard: bool,
 }
 
-/// What a shard's leader knows about extents that it gives back.
+/// The leader's state for returning extents of one shard.
 #[derive(Default)]
 pub(crate) struct ReclaimState {
-    /// Extents that are being emptied for other shards: nothing new goes there. It is taken while the shard's state is read, so the state is never
-    /// read while it is held.
-    pub(crate) aside: Mutex<BTreeMap<ExtentId, DrainingExtent>>,
-    /// Nodes of which an extent is to be made empty for other shards by moving its values.
+    /// The extents being drained for other shards. Lock order: the shard's state first, then this lock.
+    pub(crate) draining: Mutex<BTreeMap<ExtentId, DrainingExtent>>,
+    /// The nodes on which compaction should free an extent for other shards.
     pub(crate) compacting: Mutex<BTreeSet<NodeId>>,
-    /// What the shard has, as of the last entry that was applied here when somebody looked.
-    seen: Mutex<Option<(LogIndex, Holdings)>>,
+    /// The cached memory summary and its applied index.
+    cached: Mutex<Option<(LogIndex, ShardMemory)>>,
 }
 
 impl ReclaimState {
-    /// Extents that nothing new is to be planned in.
-    pub(crate) fn aside(&self) -> BTreeSet<ExtentId> {
-        self.aside.lock().keys().copied().collect()
+    /// The extents that the planner must skip.
+    pub(crate) fn draining(&self) -> BTreeSet<ExtentId> {
+        self.draining.lock().keys().copied().collect()
     }
-    /// Nodes of which an extent is to be made empty for other shards by moving its values.
     pub(crate) fn compacting(&self) -> BTreeSet<NodeId> {
         self.compacting.lock().clone()
     }
-    /// What the shard has now. Made anew when an entry was applied: many ask, and most shards are as they were.
-    pub(crate) fn holdings(&self, hosted: &Hosted<Shard>) -> Holdings {
-        let mut seen = self.seen.lock();
-        hosted.group.with(|machine, at| match &*seen {
-            Some((when, holdings)) if *when == at => holdings.clone(),
-            _ => seen.insert((at, machine.state().holdings())).1.clone(),
+    /// The shard's memory summary. It is cached per applied index, because it is read often and most shards rarely
+    /// change.
+    pub(crate) fn memory(&self, hosted: &Hosted<Shard>) -> ShardMemory {
+        let mut cached = self.cached.lock();
+        hosted.group.with(|machine, at| match &*cached {
+            Some((when, memory)) if *when == at => memory.clone(),
+            _ => cached.insert((at, machine.state().memory())).1.clone(),
         })
     }
-    /// Lets nothing new into an extent that is being emptied.
+    /// Starts a drain that local writers may cancel.
     pub(crate) fn start_drain(&self, extent: ExtentId) {
-        self.put(extent, false);
+        self.insert_drain(extent, false);
     }
-    pub(crate) fn put(&self, extent: ExtentId, for_starved_shard: bool) {
-        self.aside.lock().insert(extent, DrainingExtent { until: Instant::now() + EMPTYING_MAX, for_starved_shard });
+    pub(crate) fn insert_drain(&self, extent: ExtentId, for_starved_shard: bool) {
+        self.draining
+            .lock()
+            .insert(extent, DrainingExtent { until: Instant::now() + DRAIN_TIMEOUT, for_starved_shard });
     }
-    /// Takes back for own writers what of `extents` is not for a poorer shard. Whether there was any.
+    /// Cancels the drains of `extents`, except those for a starved shard. Returns whether any was cancelled.
     pub(crate) fn cancel_own_drains(&self, extents: impl IntoIterator<Item = ExtentId>) -> bool {
-        let mut aside = self.aside.lock();
-        let yields = |extent: ExtentId| aside.get(&extent).is_some_and(|aside| !aside.for_starved_shard);
-        let extents: Vec<ExtentId> = extents.into_iter().filter(|extent| yields(*extent)).collect();
-        aside.retain(|extent, _| !extents.contains(extent));
+        let mut draining = self.draining.lock();
+        let is_cancellable = |extent: ExtentId| draining.get(&extent).is_some_and(|drain| !drain.for_starved_shard);
+        let extents: Vec<ExtentId> = extents.into_iter().filter(|extent| is_cancellable(*extent)).collect();
+        draining.retain(|extent, _| !extents.contains(extent));
         !extents.is_empty()
     }
-    /// The extent is as good as any other again.
+    /// Makes the extent available to the planner again.
     pub(crate) fn cancel_drain(&self, extent: ExtentId) {
-        self.aside.lock().remove(&extent);
+        self.draining.lock().remove(&extent);
     }
 }

@@ -1,4 +1,4 @@
-//! A cluster of meta nodes in one process, and calls to it.
+//! An in-process cluster of meta nodes, and helpers to call it.
 
 use quarry_meta::{MetaConfig, MetaNode, Timing};
 use quarry_proto::{
@@ -30,8 +30,8 @@ use tonic::{
 };
 
 pub(crate) const UUID: ClusterUuid = ClusterUuid(*b"a test's cluster");
-/// Longest wait for anything: the machine may be busy with other tests.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+/// Timeout of every wait. It is generous because other tests share the machine.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_millis(20);
 
 pub(crate) type Link = InterceptedService<Channel, Announce>;
@@ -87,7 +87,7 @@ impl Node {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
         let mut config = config(self.id, &self.dir, self.address, shards);
         tune(&mut config);
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         let started = loop {
             // A killed node's threads may hold the folder and the port for a moment longer.
             match runtime.spawn(MetaNode::start(config.clone())).await.unwrap() {
@@ -100,7 +100,7 @@ impl Node {
         self.running = Some((runtime, started));
     }
 
-    /// Ends the node as a kill would: nothing of it runs any more, nothing was said to anybody.
+    /// Stops the node abruptly, as a crash would.
     pub(crate) fn kill(&mut self) {
         let (runtime, node) = self.running.take().unwrap();
         runtime.shutdown_background();
@@ -147,7 +147,7 @@ impl Cluster {
         Self::blank_of(3, shards, tune).await
     }
 
-    /// Nodes from 1 to this one, not bootstrapped.
+    /// Nodes 1 to `count`, not bootstrapped.
     pub(crate) async fn blank_of(count: u64, shards: u32, tune: fn(&mut MetaConfig)) -> Self {
         let start = |id| {
             let any = SocketAddr::from(([127, 0, 0, 1], 0));
@@ -164,12 +164,12 @@ impl Cluster {
         cluster
     }
 
-    /// So many nodes, of which the first three are bootstrapped.
+    /// `count` nodes, of which the first three are bootstrapped.
     pub(crate) async fn with_spares(count: u64, shards: u32) -> Self {
         let cluster = Self::blank_of(count, shards, |_| {}).await;
         let mut request = cluster.bootstrap_request();
         request.metas.truncate(3);
-        cluster.ask(async |node: &Node| node.admin().bootstrap(request.clone()).await).await.unwrap();
+        cluster.call_leader(async |node: &Node| node.admin().bootstrap(request.clone()).await).await.unwrap();
         cluster
     }
 
@@ -193,7 +193,7 @@ impl Cluster {
 
     pub(crate) async fn bootstrap(&self) {
         let request = self.bootstrap_request();
-        self.ask(async |node: &Node| node.admin().bootstrap(request.clone()).await).await.unwrap();
+        self.call_leader(async |node: &Node| node.admin().bootstrap(request.clone()).await).await.unwrap();
     }
 
     pub(crate) fn running(&self) -> impl Iterator<Item = &Node> {
@@ -208,15 +208,18 @@ impl Cluster {
         self.restart_as(id, self.shards).await;
     }
 
-    /// The same, configured for so many shards.
+    /// Restarts a node with a different configured shard count.
     pub(crate) async fn restart_as(&mut self, id: NodeId, shards: u32) {
         let tune = self.tune;
         self.node(id).run(shards, tune).await;
     }
 
-    /// Asks one node after the other until one does not send us away; every refusal but those is definite.
-    pub(crate) async fn ask<T>(&self, call: impl AsyncFn(&Node) -> Result<Response<T>, Status>) -> Result<T, Refusal> {
-        let deadline = Instant::now() + PATIENCE;
+    /// Tries the running nodes in turn, retrying on `NotLeader`, `NotReady` and transport errors.
+    pub(crate) async fn call_leader<T>(
+        &self,
+        call: impl AsyncFn(&Node) -> Result<Response<T>, Status>,
+    ) -> Result<T, Refusal> {
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             for node in self.running() {
                 match call(node).await {
@@ -227,13 +230,13 @@ impl Cluster {
                         None => assert!(Instant::now() < deadline, "{status}"),
                     },
                 }
-                assert!(Instant::now() < deadline, "nobody answers");
+                assert!(Instant::now() < deadline, "no node accepted the call");
             }
             sleep(PAUSE).await;
         }
     }
 
-    /// The node that leads `group`, by its own word and that of a majority.
+    /// Waits until all running nodes agree on a running leader of `group`.
     pub(crate) async fn leader(&self, group: u32) -> NodeId {
         until("a leader", async || {
             let mut leaders = Vec::new();
@@ -250,10 +253,12 @@ impl Cluster {
     }
 
     pub(crate) async fn describe(&self) -> v1::DescribeReply {
-        self.ask(async |node: &Node| node.control().describe(v1::DescribeRequest { seen: None }).await).await.unwrap()
+        self.call_leader(async |node: &Node| node.control().describe(v1::DescribeRequest { seen: None }).await)
+            .await
+            .unwrap()
     }
 
-    /// What a client believes after one Describe.
+    /// The keyring that a client builds from one `Describe` reply.
     pub(crate) async fn keyring(&self) -> Keyring {
         let described = self.describe().await;
         let mut keyring = Keyring::new(UUID, root().public()).unwrap();
@@ -264,13 +269,13 @@ impl Cluster {
         keyring
     }
 
-    /// A request name with a stamp that `group` has applied.
+    /// A new request ID with a stamp that `group` has applied.
     pub(crate) async fn request(&self, group: u32) -> v1::RequestId {
         let leader = self.leader(group).await;
         let node = self.nodes.iter().find(|node| node.id == leader).unwrap();
         let described = node.control().describe(v1::DescribeRequest { seen: None }).await.unwrap().into_inner();
         let applied_ms = described.groups.iter().find(|it| it.group == group).unwrap().applied_ms;
-        v1::RequestId { applied_ms, random: fresh() }
+        v1::RequestId { applied_ms, random: unique_number() }
     }
 
     pub(crate) async fn create_namespace(&self, name: &str, copies: u32) -> v1::Namespace {
@@ -286,7 +291,7 @@ impl Cluster {
             least: 0,
             quota_bytes,
         };
-        self.ask(async |node: &Node| node.control().create_namespace(request.clone()).await)
+        self.call_leader(async |node: &Node| node.control().create_namespace(request.clone()).await)
             .await
             .unwrap()
             .namespace
@@ -308,17 +313,17 @@ impl Cluster {
     }
 }
 
-/// A number that this process has not used.
-pub(crate) fn fresh() -> u64 {
+/// A number that is unique within this process.
+pub(crate) fn unique_number() -> u64 {
     static NEXT: AtomicU64 = AtomicU64::new(1);
     NEXT.fetch_add(1, Ordering::Relaxed)
 }
 
-/// Polls until there is an answer.
-pub(crate) async fn until<T>(what: &str, ask: impl AsyncFn() -> Option<T>) -> T {
-    let deadline = Instant::now() + PATIENCE;
+/// Polls until the closure returns a value.
+pub(crate) async fn until<T>(what: &str, call: impl AsyncFn() -> Option<T>) -> T {
+    let deadline = Instant::now() + TIMEOUT;
     loop {
-        if let Some(answer) = ask().await {
+        if let Some(answer) = call().await {
             return answer;
         }
         assert!(Instant::now() < deadline, "waited too long for {what}");
@@ -326,7 +331,7 @@ pub(crate) async fn until<T>(what: &str, ask: impl AsyncFn() -> Option<T>) -> T 
     }
 }
 
-/// The refusal in a status.
+/// Extracts the refusal from a failed call.
 pub(crate) fn refusal<T: std::fmt::Debug>(result: Result<Response<T>, Status>) -> Refusal {
     Refusal::from_status(&result.unwrap_err()).expect("a typed refusal")
 }

@@ -1,34 +1,34 @@
-//! Lending on a live cluster of eight shards: memory goes where it is needed, and every byte is accounted for on every node.
+//! Extent lending with eight shards: memory follows demand, and every node accounts for every byte.
 
 use crate::{
     cluster::{Cluster, Node, until},
-    player::{DataNode, Writer},
+    fakes::{DataNode, Writer},
 };
 use quarry_proto::{refusal::Refusal, v1};
 use quarry_wire::{grant::Grant, signed::Signed};
 use std::time::Duration;
 
-/// An extent of a played node has 1 MiB.
+/// The extent size of a fake data node.
 const EXTENT: u32 = 1 << 20;
 const EXTENTS: usize = 16;
 const SHARDS: u32 = 8;
 
-/// A slab as large as an extent, of this shard.
+/// Requests a slab that fills a whole extent.
 async fn granted(cluster: &Cluster, writer: &Writer, shard: u32) -> Result<Grant, Refusal> {
     let mut request = writer.grant_request(cluster, shard).await;
     (request.slot_size, request.slots) = (EXTENT, 1);
-    let reply = cluster.ask(async |node: &Node| node.control().grant(request.clone()).await).await?;
+    let reply = cluster.call_leader(async |node: &Node| node.control().grant(request.clone()).await).await?;
     Ok(Signed::<Grant>::decode(&reply.grant).unwrap().statement)
 }
 
-/// Gives a slab back that nothing was written to.
-async fn let_go(cluster: &Cluster, writer: &Writer, grant: &Grant) {
+/// Releases an unused slab.
+async fn release(cluster: &Cluster, writer: &Writer, grant: &Grant) {
     let request = v1::SealRequest { grant: Some(grant.id.into()), fill: 0, writer: writer.id.0.to_vec().into() };
-    cluster.ask(async |node: &Node| node.control().seal(request.clone()).await).await.unwrap();
+    cluster.call_leader(async |node: &Node| node.control().seal(request.clone()).await).await.unwrap();
 }
 
-/// Waits until every node sees all bytes of every region, then says how many extents each shard has.
-async fn counted(cluster: &Cluster) -> Vec<u64> {
+/// Waits until every node accounts for all bytes of every region. Returns each shard's extent count.
+async fn extent_counts(cluster: &Cluster) -> Vec<u64> {
     until("every byte to be accounted for on every node", async || {
         let mut extents = Vec::new();
         for node in cluster.running() {
@@ -52,54 +52,54 @@ async fn counted(cluster: &Cluster) -> Vec<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn memory_goes_to_the_shard_that_needs_it_and_comes_back_from_one_that_does_not_and_no_byte_is_lost() {
+async fn extents_follow_demand_and_no_memory_leaks() {
     let cluster = Cluster::with(SHARDS, |config| config.node_silence = Duration::from_millis(1_500)).await;
     let mut node = DataNode::join(&cluster, 11).await;
     let writer = Writer::new(&cluster.create_namespace("kv", 1).await);
-    assert_eq!(counted(&cluster).await, [0; SHARDS as usize], "nothing is lent ahead of need");
-    // One shard alone takes the whole of the memory, each slab in one call.
+    assert_eq!(extent_counts(&cluster).await, [0; SHARDS as usize], "nothing is lent ahead of need");
+    // One shard takes all memory, without retries.
     let mut slabs = Vec::new();
     for _ in 0..EXTENTS {
         slabs.push(granted(&cluster, &writer, 3).await.unwrap());
     }
-    assert_eq!(counted(&cluster).await[2], EXTENTS as u64);
-    // Another one finds none, which is not the end: the first has grants that may end.
+    assert_eq!(extent_counts(&cluster).await[2], EXTENTS as u64);
+    // Another shard is refused, but not terminally: the first shard's grants may end.
     match granted(&cluster, &writer, 5).await.unwrap_err() {
-        Refusal::NoSpace(lack) => assert!(!lack.terminal, "{lack:?}"),
+        Refusal::NoSpace(shortage) => assert!(!shortage.terminal, "{shortage:?}"),
         other => panic!("{other}"),
     }
     for slab in &slabs {
-        let_go(&cluster, &writer, slab).await;
+        release(&cluster, &writer, slab).await;
     }
     until("an idle extent for the shard that wants one", async || granted(&cluster, &writer, 5).await.ok()).await;
-    let extents = counted(&cluster).await;
+    let extents = extent_counts(&cluster).await;
     assert!(extents[4] >= 1 && extents.iter().sum::<u64>() <= EXTENTS as u64, "{extents:?}");
-    // A dead node's memory goes back to the directory, and out again in its next life.
-    node.fall_silent();
-    until("the directory to judge", async || {
+    // A dead node's extents return to the directory and are lent again in its next incarnation.
+    node.stop_heartbeats();
+    until("the node to be declared dead", async || {
         let status = cluster.nodes[0].admin().status(v1::StatusRequest {}).await.ok()?.into_inner();
         status.data_nodes.iter().all(|it| !it.alive).then_some(())
     })
     .await;
     until("the memory of a dead node to be unlent", async || {
-        (counted(&cluster).await == [0; SHARDS as usize]).then_some(())
+        (extent_counts(&cluster).await == [0; SHARDS as usize]).then_some(())
     })
     .await;
     node.register(&cluster, 77).await;
     node.record(&cluster).await.unwrap();
-    node.beat(&cluster);
+    node.start_heartbeats(&cluster);
     granted(&cluster, &writer, 7).await.unwrap();
-    counted(&cluster).await;
+    extent_counts(&cluster).await;
     for group in 0..=SHARDS {
         cluster.assert_equal_hashes(group).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn copies_of_one_value_lie_in_different_zones_as_long_as_there_are_some() {
+async fn copies_are_placed_in_different_zones_when_possible() {
     let cluster = Cluster::new().await;
     for (id, zone) in [(11, "east"), (12, "east"), (13, "west")] {
-        // Each goes on sending heartbeats until the test ends.
+        // Leaked so that its heartbeats continue until the test ends.
         Box::leak(Box::new(DataNode::join_in(&cluster, id, zone).await));
     }
     let writer = Writer::new(&cluster.create_namespace("kv", 2).await);
@@ -113,7 +113,7 @@ async fn copies_of_one_value_lie_in_different_zones_as_long_as_there_are_some() 
     for _ in 0..6 {
         assert!(zones().await.contains(&13), "two copies in one zone");
     }
-    // Without another zone, two hosts of one are better than none.
+    // Without a second zone, the planner falls back to two hosts in one zone.
     let mut request = writer.grant_request(&cluster, 1).await;
     request.avoid = vec![13];
     let grant = writer.granted(&cluster, &request).await.unwrap();

@@ -1,17 +1,18 @@
-//! Meta nodes over loopback gRPC, each in a runtime of its own so that it can be killed; data nodes are played by the tests, with real keys.
-#![expect(clippy::unwrap_used, reason = "what is unwrapped here is what the tests prove")]
+//! Integration tests of meta nodes over loopback gRPC. Each node has its own runtime so that it can be killed. Data
+//! nodes are fakes with real keys.
+#![expect(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
 mod cluster;
 mod eviction;
-mod leaders;
+mod failover;
+mod fakes;
+mod leadership;
 mod lending;
 mod members;
 mod moves;
 mod nodes;
-mod offices;
 mod pins;
-mod player;
-mod rescues;
-mod silence;
+mod recovery;
+mod stale_requests;
 mod values;
-mod wall;
+mod wall_clock;

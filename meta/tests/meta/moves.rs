@@ -1,8 +1,8 @@
-//! Moves as a leader orders them, with a data node that copies nothing and signs for it, or does not.
+//! The leader's side of moves, against a fake holder that attests or refuses without copying.
 
 use crate::{
     cluster::{Cluster, Node, UUID, identity, until},
-    player::{DataNode, Writer, entry, proven_copies},
+    fakes::{DataNode, Writer, entry, proven_copies},
 };
 use parking_lot::Mutex;
 use quarry_meta::Marks;
@@ -11,7 +11,7 @@ use quarry_proto::{
     v1::{
         self,
         commit_outcome::Code,
-        data_node_server::{DataNode as Serves, DataNodeServer},
+        data_node_server::{DataNode as DataNodeService, DataNodeServer},
     },
 };
 use quarry_wire::{
@@ -30,29 +30,29 @@ use tonic::{
 
 const SLOT: u32 = 512 << 10;
 
-/// How a holder answers.
+/// How the holder replies to `MoveCopies`.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Mood {
+enum Behaviour {
     Honest,
-    /// It signs for other frames than it was told.
+    /// Attests different frames than requested.
     Lies,
-    /// It vouches for nothing.
+    /// Refuses every entry.
     Refuses,
 }
 
-/// A data node's server that moves.
+/// A data node server that implements only `MoveCopies`.
 #[derive(Clone)]
 struct Holder {
     id: NodeId,
-    mood: Arc<Mutex<Mood>>,
-    /// The keys that it was told to copy, call by call.
-    told: Arc<Mutex<Vec<Vec<String>>>>,
+    behaviour: Arc<Mutex<Behaviour>>,
+    /// The keys of each call received.
+    calls: Arc<Mutex<Vec<Vec<String>>>>,
 }
 
 impl Holder {
-    /// Joins the cluster as data node `id`. The server ends with the set.
+    /// Joins the cluster as data node `id`. Dropping `server` stops the gRPC server.
     async fn join(cluster: &Cluster, id: u64, server: &mut JoinSet<()>) -> (Self, DataNode) {
-        let holder = Self { id: NodeId(id), mood: Arc::new(Mutex::new(Mood::Honest)), told: Arc::default() };
+        let holder = Self { id: NodeId(id), behaviour: Arc::new(Mutex::new(Behaviour::Honest)), calls: Arc::default() };
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let serving = Server::builder()
@@ -65,7 +65,7 @@ impl Holder {
 }
 
 #[tonic::async_trait]
-impl Serves for Holder {
+impl DataNodeService for Holder {
     async fn move_copies(
         &self,
         request: Request<v1::MoveCopiesRequest>,
@@ -74,9 +74,9 @@ impl Serves for Holder {
         let grant: Grant = convert::signed::<Grant>(&request.grant)?.statement;
         assert_eq!((grant.purpose, grant.writer), (Purpose::Move, WriterId::HOLDERS));
         let keys = request.entries.iter().map(|entry| String::from_utf8(entry.key.to_vec()).unwrap());
-        self.told.lock().push(keys.collect());
-        let mood = *self.mood.lock();
-        if mood == Mood::Refuses {
+        self.calls.lock().push(keys.collect());
+        let behaviour = *self.behaviour.lock();
+        if behaviour == Behaviour::Refuses {
             let refused = (0..u32::try_from(request.entries.len()).unwrap()).collect();
             return Ok(Response::new(v1::MoveCopiesReply { attested: bytes::Bytes::new(), refused }));
         }
@@ -88,7 +88,7 @@ impl Serves for Holder {
                 kind: convert::frame_kind(entry.kind).unwrap(),
                 version: entry.version.clone().unwrap().try_into().unwrap(),
                 payload_bytes: entry.payload_bytes,
-                payload_crc: entry.payload_crc ^ u32::from(mood == Mood::Lies),
+                payload_crc: entry.payload_crc ^ u32::from(behaviour == Behaviour::Lies),
                 grant: grant.id,
                 lend: holder.lend,
                 slot: SlotIndex(entry.slot),
@@ -105,44 +105,44 @@ impl Serves for Holder {
         Ok(Response::new(v1::MoveCopiesReply { attested: signed.encode().into(), refused: Vec::new() }))
     }
     async fn arm(&self, _: Request<v1::ArmRequest>) -> Result<Response<v1::ArmReply>, Status> {
-        Err(Status::unimplemented("it only moves"))
+        Err(Status::unimplemented("not supported by the fake holder"))
     }
     async fn commit(&self, _: Request<v1::CommitRequest>) -> Result<Response<v1::CommitReply>, Status> {
-        Err(Status::unimplemented("it only moves"))
+        Err(Status::unimplemented("not supported by the fake holder"))
     }
     async fn confirm(&self, _: Request<v1::ConfirmRequest>) -> Result<Response<v1::ConfirmReply>, Status> {
-        Err(Status::unimplemented("it only moves"))
+        Err(Status::unimplemented("not supported by the fake holder"))
     }
     async fn close(&self, _: Request<v1::CloseRequest>) -> Result<Response<v1::CloseReply>, Status> {
-        Err(Status::unimplemented("it only moves"))
+        Err(Status::unimplemented("not supported by the fake holder"))
     }
     async fn region_record(
         &self,
         _: Request<v1::RegionRecordRequest>,
     ) -> Result<Response<v1::RegionRecordReply>, Status> {
-        Err(Status::unimplemented("it only moves"))
+        Err(Status::unimplemented("not supported by the fake holder"))
     }
     async fn report_damage(
         &self,
         _: Request<v1::ReportDamageRequest>,
     ) -> Result<Response<v1::ReportDamageReply>, Status> {
-        Err(Status::unimplemented("it only moves"))
+        Err(Status::unimplemented("not supported by the fake holder"))
     }
     async fn rotate_region(
         &self,
         _: Request<v1::RotateRegionRequest>,
     ) -> Result<Response<v1::RotateRegionReply>, Status> {
-        Err(Status::unimplemented("it only moves"))
+        Err(Status::unimplemented("not supported by the fake holder"))
     }
     async fn rotate_key(&self, _: Request<v1::RotateKeyRequest>) -> Result<Response<v1::RotateKeyReply>, Status> {
-        Err(Status::unimplemented("it only moves"))
+        Err(Status::unimplemented("not supported by the fake holder"))
     }
     async fn node_status(&self, _: Request<v1::NodeStatusRequest>) -> Result<Response<v1::NodeStatusReply>, Status> {
-        Err(Status::unimplemented("it only moves"))
+        Err(Status::unimplemented("not supported by the fake holder"))
     }
 }
 
-/// Values under these keys in a slab of as many slots, which is closed then, or has a tail that is free again.
+/// Commits `keys` in a new slab of `(slot size, slot count)` and seals it, which frees the unused slots.
 async fn put(cluster: &Cluster, writer: &Writer, node: &DataNode, slots: (u32, u32), keys: &[String]) {
     let (slot_size, slots) = slots;
     let request = v1::GrantRequest { slot_size, slots, ..writer.grant_request(cluster, 1).await };
@@ -150,17 +150,17 @@ async fn put(cluster: &Cluster, writer: &Writer, node: &DataNode, slots: (u32, u
     assert_eq!(grant.slots.0, slots);
     let entries: Vec<_> = (0..).zip(keys).map(|(slot, key)| entry(slot, key)).collect();
     let request = writer.publish(&grant, &entries, &[node.attest(&grant, &entries)]);
-    let reply = cluster.ask(async |node: &Node| node.control().publish(request.clone()).await).await.unwrap();
+    let reply = cluster.call_leader(async |node: &Node| node.control().publish(request.clone()).await).await.unwrap();
     assert!(reply.outcomes.iter().all(|outcome| outcome.code() == Code::Committed), "{:?}", reply.outcomes);
     let fill = u32::try_from(keys.len()).unwrap();
     let seal = v1::SealRequest { grant: Some(grant.id.into()), fill, writer: writer.id.0.to_vec().into() };
-    cluster.ask(async |node: &Node| node.control().seal(seal.clone()).await).await.unwrap();
+    cluster.call_leader(async |node: &Node| node.control().seal(seal.clone()).await).await.unwrap();
 }
 
-/// What is resolved of a key: nothing, or its version and where in the region it is, with its proof checked.
-async fn place(cluster: &Cluster, writer: &Writer, key: &str, lease_ms: u32) -> Option<(v1::Version, u64)> {
+/// Resolves a key, verifies its proof, and returns its version and region offset.
+async fn location(cluster: &Cluster, writer: &Writer, key: &str, lease_ms: u32) -> Option<(v1::Version, u64)> {
     let request = writer.resolve(&[key], lease_ms);
-    let reply = cluster.ask(async |node: &Node| node.control().resolve(request.clone()).await).await.unwrap();
+    let reply = cluster.call_leader(async |node: &Node| node.control().resolve(request.clone()).await).await.unwrap();
     let item = reply.items[0].clone();
     if !item.found {
         return None;
@@ -170,16 +170,16 @@ async fn place(cluster: &Cluster, writer: &Writer, key: &str, lease_ms: u32) -> 
     Some((item.version.unwrap(), shared.base + u64::from(copy.slot) * u64::from(shared.slot_size)))
 }
 
-async fn places(cluster: &Cluster, writer: &Writer, keys: &[String]) -> Vec<Option<(v1::Version, u64)>> {
-    let mut places = Vec::new();
+async fn locations(cluster: &Cluster, writer: &Writer, keys: &[String]) -> Vec<Option<(v1::Version, u64)>> {
+    let mut locations = Vec::new();
     for key in keys {
-        places.push(place(cluster, writer, key, 0).await);
+        locations.push(location(cluster, writer, key, 0).await);
     }
-    places
+    locations
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_sparse_extent_is_emptied_by_what_its_holder_signs_for_and_by_nothing_else() {
+async fn compaction_moves_only_correctly_attested_values() {
     let cluster = Cluster::with(1, |config| {
         config.eviction.low = 0;
         config.compact_every = Duration::from_millis(50);
@@ -189,20 +189,20 @@ async fn a_sparse_extent_is_emptied_by_what_its_holder_signs_for_and_by_nothing_
     let (holder, node) = Holder::join(&cluster, 11, &mut server).await;
     let writer = Writer::new(&cluster.create_namespace("kv", 1).await);
     let keys: Vec<String> = (0..16).map(|extent| format!("key-{extent}")).collect();
-    *holder.mood.lock() = Mood::Refuses;
+    *holder.behaviour.lock() = Behaviour::Refuses;
     for key in &keys {
-        // An extent has two slots; one is free again at once.
+        // An extent has two slots, and sealing frees the second.
         put(&cluster, &writer, &node, (SLOT, 2), std::slice::from_ref(key)).await;
     }
-    let before = places(&cluster, &writer, &keys).await;
-    until("it is told to move, and vouches for nothing", async || (!holder.told.lock().is_empty()).then_some(())).await;
-    *holder.mood.lock() = Mood::Lies;
-    let told = holder.told.lock().len();
-    until("it lies", async || (holder.told.lock().len() > told).then_some(())).await;
-    assert_eq!(places(&cluster, &writer, &keys).await, before);
-    *holder.mood.lock() = Mood::Honest;
-    until("a value has moved", async || (places(&cluster, &writer, &keys).await != before).then_some(())).await;
-    let after = places(&cluster, &writer, &keys).await;
+    let before = locations(&cluster, &writer, &keys).await;
+    until("a refused move", async || (!holder.calls.lock().is_empty()).then_some(())).await;
+    *holder.behaviour.lock() = Behaviour::Lies;
+    let calls = holder.calls.lock().len();
+    until("a move with a false attestation", async || (holder.calls.lock().len() > calls).then_some(())).await;
+    assert_eq!(locations(&cluster, &writer, &keys).await, before);
+    *holder.behaviour.lock() = Behaviour::Honest;
+    until("a value has moved", async || (locations(&cluster, &writer, &keys).await != before).then_some(())).await;
+    let after = locations(&cluster, &writer, &keys).await;
     let moved: Vec<&String> = keys
         .iter()
         .zip(before.iter().zip(&after))
@@ -210,7 +210,7 @@ async fn a_sparse_extent_is_emptied_by_what_its_holder_signs_for_and_by_nothing_
         .map(|(key, _)| key)
         .collect();
     assert_eq!(moved.len(), 1, "one extent that will be free is enough");
-    assert_eq!(holder.told.lock().last().unwrap(), &[moved[0].clone()]);
+    assert_eq!(holder.calls.lock().last().unwrap(), &[moved[0].clone()]);
     for (before, after) in before.into_iter().zip(after) {
         assert_eq!(before.unwrap().0, after.unwrap().0, "versions stay");
     }
@@ -218,24 +218,24 @@ async fn a_sparse_extent_is_emptied_by_what_its_holder_signs_for_and_by_nothing_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_was_leased_lately_is_moved_out_of_a_slab_before_it_is_evicted() {
+async fn recently_leased_values_are_moved_before_eviction() {
     let cluster = Cluster::with(1, |config| config.eviction = Marks { low: 500, high: 520 }).await;
     let mut server = JoinSet::new();
     let (holder, node) = Holder::join(&cluster, 11, &mut server).await;
     let writer = Writer::new(&cluster.create_namespace("kv", 1).await);
     let keys: Vec<String> = (0..8).map(|slot| format!("key-{slot}")).collect();
     put(&cluster, &writer, &node, (SLOT / 8, 8), &keys).await;
-    let before = place(&cluster, &writer, "key-3", 1_000).await.unwrap();
-    // Until less than half is free: 16 slabs, all younger than that lease.
+    let before = location(&cluster, &writer, "key-3", 1_000).await.unwrap();
+    // Fill more than half of the memory with 16 slabs, all newer than that lease.
     for slab in 0..16 {
         put(&cluster, &writer, &node, (SLOT, 1), &[format!("more-{slab}")]).await;
     }
-    until("the slab is gone", async || place(&cluster, &writer, "key-0", 0).await.is_none().then_some(())).await;
-    let after = place(&cluster, &writer, "key-3", 0).await.expect("it was leased lately");
+    until("the slab is gone", async || location(&cluster, &writer, "key-0", 0).await.is_none().then_some(())).await;
+    let after = location(&cluster, &writer, "key-3", 0).await.expect("the recently leased value survives");
     assert_eq!(after.0, before.0);
     assert_ne!(after.1, before.1);
-    assert_eq!(*holder.told.lock(), [["key-3"]]);
-    let found = places(&cluster, &writer, &keys).await;
-    assert_eq!(found.iter().flatten().count(), 1, "the others went with the slab");
+    assert_eq!(*holder.calls.lock(), [["key-3"]]);
+    let found = locations(&cluster, &writer, &keys).await;
+    assert_eq!(found.iter().flatten().count(), 1, "the other values were evicted");
     drop(node);
 }

@@ -1,8 +1,8 @@
-//! Making a cluster; data nodes that come, fall silent and return.
+//! Bootstrap, configuration checks, and the registration and liveness of data nodes.
 
 use crate::{
-    cluster::{Cluster, Node, config, fresh, identity, refusal, until},
-    player::{DataNode, Writer, entry},
+    cluster::{Cluster, Node, config, identity, refusal, unique_number, until},
+    fakes::{DataNode, Writer, entry},
 };
 use quarry_meta::{MetaError, MetaNode};
 use quarry_proto::{
@@ -14,36 +14,37 @@ use std::{net::SocketAddr, time::Duration};
 use tonic::transport::Endpoint;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_is_made_once() {
+async fn bootstrap_is_validated_and_idempotent() {
     let cluster = Cluster::blank(1, |_| {}).await;
     let refused = refusal(cluster.nodes[0].control().describe(v1::DescribeRequest { seen: None }).await);
     assert!(matches!(refused, Refusal::NotReady(_)), "{refused:?}");
-    let ask = async |request: &v1::BootstrapRequest| {
-        cluster.ask(async |node: &Node| node.admin().bootstrap(request.clone()).await).await
+    let call = async |request: &v1::BootstrapRequest| {
+        cluster.call_leader(async |node: &Node| node.admin().bootstrap(request.clone()).await).await
     };
-    let right = cluster.bootstrap_request();
-    let mut wrong = right.clone();
-    wrong.cluster = vec![0; 16].into();
-    assert!(matches!(ask(&wrong).await, Err(Refusal::WrongCluster(_))));
-    let wrong = v1::BootstrapRequest { shards: 2, ..right.clone() };
-    assert!(matches!(ask(&wrong).await, Err(Refusal::Malformed(it)) if it.field == "shards"));
-    let mut wrong = right.clone();
-    wrong.metas[1].certificate = identity(NodeId(wrong.metas[1].node), Role::DataNode).1.encode().into();
-    assert!(matches!(ask(&wrong).await, Err(Refusal::Malformed(_))));
-    let mut wrong = right.clone();
-    wrong.metas.swap(1, 2);
-    (wrong.metas[1].address, wrong.metas[2].address) = (wrong.metas[2].address.clone(), wrong.metas[1].address.clone());
-    let refused = refusal(cluster.nodes[0].admin().bootstrap(wrong).await);
+    let valid = cluster.bootstrap_request();
+    let mut invalid = valid.clone();
+    invalid.cluster = vec![0; 16].into();
+    assert!(matches!(call(&invalid).await, Err(Refusal::WrongCluster(_))));
+    let invalid = v1::BootstrapRequest { shards: 2, ..valid.clone() };
+    assert!(matches!(call(&invalid).await, Err(Refusal::Malformed(it)) if it.field == "shards"));
+    let mut invalid = valid.clone();
+    invalid.metas[1].certificate = identity(NodeId(invalid.metas[1].node), Role::DataNode).1.encode().into();
+    assert!(matches!(call(&invalid).await, Err(Refusal::Malformed(_))));
+    let mut invalid = valid.clone();
+    invalid.metas.swap(1, 2);
+    (invalid.metas[1].address, invalid.metas[2].address) =
+        (invalid.metas[2].address.clone(), invalid.metas[1].address.clone());
+    let refused = refusal(cluster.nodes[0].admin().bootstrap(invalid).await);
     assert!(matches!(&refused, Refusal::Malformed(it) if it.field == "metas.node"), "{refused:?}");
 
-    ask(&right).await.unwrap();
-    ask(&right).await.expect("the same again changes nothing");
-    let fewer = v1::BootstrapRequest { metas: right.metas[..2].to_vec(), ..right.clone() };
-    assert!(matches!(ask(&fewer).await, Err(Refusal::AlreadyBootstrapped(_) | Refusal::Malformed(_))));
+    call(&valid).await.unwrap();
+    call(&valid).await.expect("the call is idempotent");
+    let fewer = v1::BootstrapRequest { metas: valid.metas[..2].to_vec(), ..valid.clone() };
+    assert!(matches!(call(&fewer).await, Err(Refusal::AlreadyBootstrapped(_) | Refusal::Malformed(_))));
     cluster.assert_equal_hashes(0).await;
 
-    let made = cluster.create_namespace("kv", 2).await;
-    assert_eq!((made.copies, made.least), (2, 2));
+    let created = cluster.create_namespace("kv", 2).await;
+    assert_eq!((created.copies, created.least), (2, 2));
     let request = v1::CreateNamespaceRequest {
         request: Some(cluster.request(0).await),
         name: "kv".into(),
@@ -52,27 +53,27 @@ async fn a_cluster_is_made_once() {
         least: 0,
         quota_bytes: 0,
     };
-    let again = cluster.ask(async |node: &Node| node.control().create_namespace(request.clone()).await).await;
-    assert_eq!(again, Err(Refusal::NamespaceExists(v1::NamespaceExists { id: made.id, name: "kv".into() })));
+    let again = cluster.call_leader(async |node: &Node| node.control().create_namespace(request.clone()).await).await;
+    assert_eq!(again, Err(Refusal::NamespaceExists(v1::NamespaceExists { id: created.id, name: "kv".into() })));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_keeps_to_the_number_of_shards_that_its_cluster_was_made_with() {
+async fn the_shard_count_is_fixed_at_bootstrap() {
     let mut cluster = Cluster::with(2, |_| {}).await;
     let id = NodeId(1);
     for configured in [1, 8] {
         cluster.node(id).shut_down().await;
         cluster.restart_as(id, configured).await;
-        let asked = v1::DescribeRequest { seen: None };
-        let described = cluster.node(id).control().describe(asked).await.unwrap().into_inner();
+        let message = v1::DescribeRequest { seen: None };
+        let described = cluster.node(id).control().describe(message).await.unwrap().into_inner();
         assert_eq!((described.shards, described.groups.len()), (2, 3), "configured for {configured}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_namespace_that_cannot_be_is_refused_in_words_that_say_what_can() {
+async fn an_invalid_namespace_is_refused_with_the_valid_range() {
     let cluster = Cluster::new().await;
-    let refused = async |wrong: fn(&mut v1::CreateNamespaceRequest)| {
+    let refused = async |invalid: fn(&mut v1::CreateNamespaceRequest)| {
         let mut request = v1::CreateNamespaceRequest {
             request: Some(cluster.request(0).await),
             name: "kv".into(),
@@ -81,8 +82,9 @@ async fn a_namespace_that_cannot_be_is_refused_in_words_that_say_what_can() {
             least: 0,
             quota_bytes: 0,
         };
-        wrong(&mut request);
-        let refused = cluster.ask(async |node: &Node| node.control().create_namespace(request.clone()).await).await;
+        invalid(&mut request);
+        let refused =
+            cluster.call_leader(async |node: &Node| node.control().create_namespace(request.clone()).await).await;
         refused.unwrap_err().to_string()
     };
     let letters = "1 to 64 of ASCII letters, digits, '-', '_' and '.'";
@@ -103,7 +105,7 @@ async fn a_namespace_that_cannot_be_is_refused_in_words_that_say_what_can() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_bootstrap_that_cannot_reach_every_node_makes_nothing() {
+async fn a_bootstrap_with_an_unreachable_node_has_no_effect() {
     let mut cluster = Cluster::blank(1, |_| {}).await;
     cluster.nodes[2].kill();
     let refused = refusal(cluster.nodes[0].admin().bootstrap(cluster.bootstrap_request()).await);
@@ -113,7 +115,7 @@ async fn a_bootstrap_that_cannot_reach_every_node_makes_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_call_of_no_protocol_version_is_refused() {
+async fn a_call_without_a_protocol_version_is_refused() {
     let cluster = Cluster::blank(1, |_| {}).await;
     let endpoint = Endpoint::from_shared(format!("http://{}", cluster.nodes[0].address)).unwrap();
     let mut control = ControlClient::new(endpoint.connect().await.unwrap());
@@ -122,45 +124,46 @@ async fn a_call_of_no_protocol_version_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_holds_a_last_copy_is_decommissioned_only_by_force() {
+async fn a_node_with_a_last_copy_is_decommissioned_only_by_force() {
     let cluster = Cluster::with(1, |_| {}).await;
     let node = DataNode::join(&cluster, 11).await;
     let writer = Writer::new(&cluster.create_namespace("kv", 1).await);
     let (grant, entries) = (writer.grant(&cluster).await, [entry(0, "a")]);
     let request = writer.publish(&grant, &entries, &[node.attest(&grant, &entries)]);
-    let published = cluster.ask(async |meta: &Node| meta.control().publish(request.clone()).await).await.unwrap();
+    let published =
+        cluster.call_leader(async |meta: &Node| meta.control().publish(request.clone()).await).await.unwrap();
     assert_eq!(published.outcomes[0].code(), v1::commit_outcome::Code::Committed);
-    let asked =
+    let message =
         v1::SetStandingRequest { node: 11, standing: v1::Standing::Decommissioned.into(), ..Default::default() };
-    let set = async |asked: v1::SetStandingRequest| {
-        cluster.ask(async |meta: &Node| meta.admin().set_standing(asked).await).await
+    let set = async |message: v1::SetStandingRequest| {
+        cluster.call_leader(async |meta: &Node| meta.admin().set_standing(message).await).await
     };
-    let refused = set(asked).await.unwrap_err();
+    let refused = set(message).await.unwrap_err();
     let last = v1::node_refused::Reason::LastCopies;
     assert!(matches!(&refused, Refusal::NodeRefused(it) if it.reason() == last), "{refused:?}");
-    let looked = set(v1::SetStandingRequest { look_only: true, ..asked }).await.unwrap();
-    assert_eq!((looked.copies, looked.last_copies), (1, 1), "nothing was changed");
-    let forced = set(v1::SetStandingRequest { force: true, ..asked }).await.unwrap();
+    let dry_run = set(v1::SetStandingRequest { look_only: true, ..message }).await.unwrap();
+    assert_eq!((dry_run.copies, dry_run.last_copies), (1, 1), "nothing was changed");
+    let forced = set(v1::SetStandingRequest { force: true, ..message }).await.unwrap();
     assert_eq!((forced.copies, forced.last_copies), (1, 1));
-    set(asked).await.expect("the same again changes nothing");
+    set(message).await.expect("the call is idempotent");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_silent_data_node_is_declared_dead_and_returns_in_a_new_life() {
+async fn a_silent_data_node_is_declared_dead_and_rejoins_as_a_new_incarnation() {
     let cluster = Cluster::with(1, |config| config.node_silence = Duration::from_millis(1_500)).await;
     let (mut node, other) = (DataNode::join(&cluster, 11).await, DataNode::join(&cluster, 12).await);
     let first = node.incarnation;
-    let boot = fresh().into();
+    let boot = unique_number().into();
     let alive = async |id: NodeId| {
         let status = cluster.nodes[0].admin().status(v1::StatusRequest {}).await.ok()?.into_inner();
         status.data_nodes.into_iter().find(|it| it.node == id.0).map(|it| it.alive)
     };
     until("both to be known", async || Some((alive(node.id).await? && alive(other.id).await?).then_some(())?)).await;
-    node.fall_silent();
+    node.stop_heartbeats();
     until("the silent one to be dead", async || (!alive(node.id).await?).then_some(())).await;
-    assert_eq!(alive(other.id).await, Some(true), "the other one was heard");
+    assert_eq!(alive(other.id).await, Some(true), "the other node still sends heartbeats");
 
-    let reply = until("a heartbeat that is told", async || {
+    let reply = until("a heartbeat reply that voids the region", async || {
         let reply = cluster.nodes[0].registry().heartbeat(node.heartbeat()).await.ok()?.into_inner();
         (!reply.void.is_empty()).then_some(reply)
     })
@@ -174,7 +177,7 @@ async fn a_silent_data_node_is_declared_dead_and_returns_in_a_new_life() {
     node.register(&cluster, boot).await;
     assert_eq!(node.incarnation, second, "a repeated registration raises nothing");
     node.record(&cluster).await.unwrap();
-    node.beat(&cluster);
+    node.start_heartbeats(&cluster);
     until("it to be alive again", async || alive(node.id).await?.then_some(())).await;
     let writer = Writer::new(&cluster.create_namespace("kv", 2).await);
     let grant = until("a grant that uses it", async || {
@@ -188,43 +191,43 @@ async fn a_silent_data_node_is_declared_dead_and_returns_in_a_new_life() {
 async fn a_region_without_its_nodes_certificate_is_not_registered() {
     let cluster = Cluster::new().await;
     let node = DataNode::join(&cluster, 11).await;
-    let ask = async |request: &v1::RegisterRegionRequest| {
-        cluster.ask(async |node: &Node| node.registry().register_region(request.clone()).await).await
+    let call = async |request: &v1::RegisterRegionRequest| {
+        cluster.call_leader(async |node: &Node| node.registry().register_region(request.clone()).await).await
     };
-    let right = node.registration(1);
+    let valid = node.registration(1);
     let of_another = v1::RegisterRegionRequest {
         certificate: identity(NodeId(12), Role::DataNode).1.encode().into(),
-        ..right.clone()
+        ..valid.clone()
     };
-    assert!(matches!(ask(&of_another).await, Err(Refusal::Untrusted(_))));
+    assert!(matches!(call(&of_another).await, Err(Refusal::Untrusted(_))));
     let wrong_role =
-        v1::RegisterRegionRequest { certificate: identity(NodeId(11), Role::Meta).1.encode().into(), ..right.clone() };
-    assert!(matches!(ask(&wrong_role).await, Err(Refusal::Untrusted(_))));
+        v1::RegisterRegionRequest { certificate: identity(NodeId(11), Role::Meta).1.encode().into(), ..valid.clone() };
+    assert!(matches!(call(&wrong_role).await, Err(Refusal::Untrusted(_))));
     let mut forged = identity(NodeId(11), Role::DataNode).1;
     forged.signature.0[0] ^= 1;
-    let forged = v1::RegisterRegionRequest { certificate: forged.encode().into(), ..right.clone() };
-    assert!(matches!(ask(&forged).await, Err(Refusal::Untrusted(_))));
-    let longer = v1::RegisterRegionRequest { length: 32 << 20, ..right };
-    assert!(matches!(ask(&longer).await, Err(Refusal::Malformed(it)) if it.field == "length"));
+    let forged = v1::RegisterRegionRequest { certificate: forged.encode().into(), ..valid.clone() };
+    assert!(matches!(call(&forged).await, Err(Refusal::Untrusted(_))));
+    let longer = v1::RegisterRegionRequest { length: 32 << 20, ..valid };
+    assert!(matches!(call(&longer).await, Err(Refusal::Malformed(it)) if it.field == "length"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn settings_that_cannot_work_and_foreign_folders_are_refused() {
+async fn invalid_settings_and_foreign_folders_are_refused() {
     let dir = tempfile::tempdir().unwrap();
     let any = SocketAddr::from(([127, 0, 0, 1], 0));
-    let right = config(NodeId(1), &dir, any, 1);
-    let mut wrong = right.clone();
-    wrong.shards = 0;
-    assert!(matches!(MetaNode::start(wrong).await, Err(MetaError::Settings { .. })));
-    let mut wrong = right.clone();
-    wrong.certificate = identity(NodeId(2), Role::Meta).1;
-    assert!(matches!(MetaNode::start(wrong).await, Err(MetaError::Settings { .. })));
-    let mut wrong = right.clone();
-    wrong.certificate.signature.0[0] ^= 1;
-    assert!(matches!(MetaNode::start(wrong).await, Err(MetaError::Trust { .. })));
-    let node = MetaNode::start(right).await.unwrap();
+    let valid = config(NodeId(1), &dir, any, 1);
+    let mut invalid = valid.clone();
+    invalid.shards = 0;
+    assert!(matches!(MetaNode::start(invalid).await, Err(MetaError::Settings { .. })));
+    let mut invalid = valid.clone();
+    invalid.certificate = identity(NodeId(2), Role::Meta).1;
+    assert!(matches!(MetaNode::start(invalid).await, Err(MetaError::Settings { .. })));
+    let mut invalid = valid.clone();
+    invalid.certificate.signature.0[0] ^= 1;
+    assert!(matches!(MetaNode::start(invalid).await, Err(MetaError::Trust { .. })));
+    let node = MetaNode::start(valid).await.unwrap();
     let second = MetaNode::start(config(NodeId(1), &dir, any, 1)).await;
-    assert!(matches!(second, Err(MetaError::Raft(_))), "a folder is one process's: {second:?}");
+    assert!(matches!(second, Err(MetaError::Raft(_))), "the folder is locked: {second:?}");
     node.shutdown().await;
     let other = MetaNode::start(config(NodeId(2), &dir, any, 1)).await;
     assert!(matches!(other, Err(MetaError::WrongFolder { .. })), "{other:?}");

@@ -1,8 +1,8 @@
-//! The life of values: granted, published, resolved, deleted.
+//! The lifecycle of values: grant, publish, resolve and delete.
 
 use crate::{
-    cluster::{Cluster, Node, UUID, fresh, refusal, root, until},
-    player::{DataNode, Writer, attestation, entry, proven_copies, wall_ms},
+    cluster::{Cluster, Node, UUID, refusal, root, unique_number, until},
+    fakes::{DataNode, Writer, attestation, entry, proven_copies, wall_ms},
 };
 use quarry_proto::{
     refusal::Refusal,
@@ -19,11 +19,14 @@ use quarry_wire::{
 use std::collections::BTreeSet;
 
 async fn publish(cluster: &Cluster, request: &v1::PublishRequest) -> Result<Vec<v1::CommitOutcome>, Refusal> {
-    cluster.ask(async |node: &Node| node.control().publish(request.clone()).await).await.map(|reply| reply.outcomes)
+    cluster
+        .call_leader(async |node: &Node| node.control().publish(request.clone()).await)
+        .await
+        .map(|reply| reply.outcomes)
 }
 
 async fn resolve(cluster: &Cluster, request: &v1::ResolveRequest) -> v1::ResolveReply {
-    cluster.ask(async |node: &Node| node.control().resolve(request.clone()).await).await.unwrap()
+    cluster.call_leader(async |node: &Node| node.control().resolve(request.clone()).await).await.unwrap()
 }
 
 fn codes(outcomes: &[v1::CommitOutcome]) -> Vec<Code> {
@@ -54,7 +57,7 @@ async fn a_published_value_is_resolved_with_proof_until_it_is_deleted() {
     let reply = resolve(&cluster, &writer.resolve(&keys, 2_000)).await;
     assert_eq!(reply.lease_ms, 2_000);
     assert_eq!(reply.items.iter().map(|it| it.found).collect::<Vec<_>>(), [true, false, true, true]);
-    assert_eq!(reply.batches.len(), 2, "what a batch shares travels once for each holder");
+    assert_eq!(reply.batches.len(), 2, "each holder's batch is sent once");
     let keyring = cluster.keyring().await;
     for (index, key) in keys.iter().enumerate().filter(|(_, key)| **key != "nothing") {
         let holders = proven_copies(&keyring, &reply, index, key, writer.namespace);
@@ -67,27 +70,27 @@ async fn a_published_value_is_resolved_with_proof_until_it_is_deleted() {
 
     let keys = keys.iter().map(|key| key.as_bytes().to_vec().into()).collect();
     let exists = v1::ExistsRequest { shard: 1, namespace: writer.namespace.0, keys, seen: None };
-    let reply = cluster.ask(async |node: &Node| node.control().exists(exists.clone()).await).await.unwrap();
+    let reply = cluster.call_leader(async |node: &Node| node.control().exists(exists.clone()).await).await.unwrap();
     assert_eq!(reply.present[..], [0b1101]);
-    let ask = async |prefix: &[u8], after: &[u8], limit| {
+    let call = async |prefix: &[u8], after: &[u8], limit| {
         let (prefix, after) = (prefix.to_vec().into(), after.to_vec().into());
-        let asked = v1::ListRequest { shard: 1, namespace: writer.namespace.0, prefix, after, limit, seen: None };
-        cluster.ask(async |node: &Node| node.control().list(asked.clone()).await).await
+        let list = v1::ListRequest { shard: 1, namespace: writer.namespace.0, prefix, after, limit, seen: None };
+        cluster.call_leader(async |node: &Node| node.control().list(list.clone()).await).await
     };
     let names = |reply: &v1::ListReply| {
         let names = reply.entries.iter().map(|it| String::from_utf8(it.key.to_vec()).unwrap());
         (names.collect::<Vec<_>>().join(" "), reply.more)
     };
-    let page = ask(b"key-", b"key-0", 2).await.unwrap();
+    let page = call(b"key-", b"key-0", 2).await.unwrap();
     assert_eq!(names(&page), ("key-1 key-2".to_owned(), true));
     let entry = &page.entries[0];
     assert_eq!((entry.payload_bytes, entry.payload_crc, entry.copies), (1000, 43, 2));
-    assert_eq!(names(&ask(b"", b"key-2", 2).await.unwrap()), ("key-3 key-4".to_owned(), false));
-    assert_eq!(names(&ask(b"no", b"", 2).await.unwrap()), (String::new(), false));
-    assert!(matches!(ask(b"", b"", 0).await, Err(Refusal::Malformed(it)) if it.field == "limit"));
-    assert!(matches!(ask(b"", b"", 4097).await, Err(Refusal::Malformed(it)) if it.field == "limit"));
-    assert!(matches!(ask(&[1; 513], b"", 1).await, Err(Refusal::TooLarge(it)) if (it.limit, it.found) == (512, 513)));
-    assert!(matches!(ask(b"", &[1; 513], 1).await, Err(Refusal::Malformed(it)) if it.field == "key"));
+    assert_eq!(names(&call(b"", b"key-2", 2).await.unwrap()), ("key-3 key-4".to_owned(), false));
+    assert_eq!(names(&call(b"no", b"", 2).await.unwrap()), (String::new(), false));
+    assert!(matches!(call(b"", b"", 0).await, Err(Refusal::Malformed(it)) if it.field == "limit"));
+    assert!(matches!(call(b"", b"", 4097).await, Err(Refusal::Malformed(it)) if it.field == "limit"));
+    assert!(matches!(call(&[1; 513], b"", 1).await, Err(Refusal::TooLarge(it)) if (it.limit, it.found) == (512, 513)));
+    assert!(matches!(call(b"", &[1; 513], 1).await, Err(Refusal::Malformed(it)) if it.field == "key"));
 
     let item = |key: &str, expected| v1::DeleteItem { key: key.as_bytes().to_vec().into(), expected };
     let other = v1::Version { clock: 1, writer: vec![0; 16].into() };
@@ -99,7 +102,7 @@ async fn a_published_value_is_resolved_with_proof_until_it_is_deleted() {
     };
     use delete_outcome::Code::{CompareFailed, Deleted, NotFound};
     for _ in 0..2 {
-        let reply = cluster.ask(async |node: &Node| node.control().delete(delete.clone()).await).await.unwrap();
+        let reply = cluster.call_leader(async |node: &Node| node.control().delete(delete.clone()).await).await.unwrap();
         let codes: Vec<_> = reply.outcomes.iter().map(v1::DeleteOutcome::code).collect();
         assert_eq!(codes, [Deleted, NotFound, CompareFailed], "a repeated request is answered, not executed");
     }
@@ -110,7 +113,7 @@ async fn a_published_value_is_resolved_with_proof_until_it_is_deleted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_statement_that_is_not_the_holders_own_about_these_entries_is_not_believed() {
+async fn forged_and_mismatched_attestations_are_refused() {
     let cluster = Cluster::new().await;
     let nodes = [DataNode::join(&cluster, 11).await, DataNode::join(&cluster, 12).await];
     let stranger = DataNode::join(&cluster, 13).await;
@@ -149,7 +152,7 @@ async fn a_statement_that_is_not_the_holders_own_about_these_entries_is_not_beli
     assert!(matches!(publish(&cluster, &stolen).await, Err(Refusal::Untrusted(_))), "another writer's grant");
 
     let reply = resolve(&cluster, &writer.resolve(&["one", "two"], 0)).await;
-    assert!(reply.items.iter().all(|it| !it.found), "nothing of all that took effect");
+    assert!(reply.items.iter().all(|it| !it.found), "no refused publish took effect");
     let one =
         publish(&cluster, &writer.publish(&grant, &entries[..1], &[nodes[0].attest(&grant, &entries[..1])])).await;
     assert_eq!(codes(&one.unwrap()), [Code::NotEnoughHolders]);
@@ -160,7 +163,7 @@ async fn a_statement_that_is_not_the_holders_own_about_these_entries_is_not_beli
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn publishes_that_share_a_call_are_each_answered_as_if_they_had_come_alone() {
+async fn publishes_that_share_a_call_have_independent_results() {
     let cluster = Cluster::new().await;
     let nodes = [DataNode::join(&cluster, 11).await, DataNode::join(&cluster, 12).await];
     let writer = Writer::new(&cluster.create_namespace("kv", 2).await);
@@ -193,23 +196,23 @@ async fn publishes_that_share_a_call_are_each_answered_as_if_they_had_come_alone
                 _ => Ok(reply),
             }
         };
-        let reply = cluster.ask(at_leader).await.unwrap();
+        let reply = cluster.call_leader(at_leader).await.unwrap();
         assert!(reply.outcomes.is_empty() && reply.together.len() == whole.together.len());
         let answers: Vec<_> = reply.together.into_iter().map(|answer| answer.answer.unwrap()).collect();
-        for (place, expected) in [
+        for (index, expected) in [
             (0, Code::Committed),
             (2, Code::Committed),
             (3, Code::UnknownGrant),
             (7, Code::Exists),
             (8, Code::Committed),
         ] {
-            let v1::publish_answer::Answer::Reply(reply) = &answers[place] else { panic!("{place}: {answers:?}") };
-            assert_eq!(codes(&reply.outcomes), [expected], "{place}, again: {again}");
+            let v1::publish_answer::Answer::Reply(reply) = &answers[index] else { panic!("{index}: {answers:?}") };
+            assert_eq!(codes(&reply.outcomes), [expected], "{index}, again: {again}");
             assert!(reply.applied_ms > 0);
         }
-        let refused = |place: usize| match &answers[place] {
+        let refused = |index: usize| match &answers[index] {
             v1::publish_answer::Answer::Refusal(refusal) => refusal.kind.clone().unwrap(),
-            v1::publish_answer::Answer::Reply(reply) => panic!("{place}: {reply:?}"),
+            v1::publish_answer::Answer::Reply(reply) => panic!("{index}: {reply:?}"),
         };
         assert!(matches!(refused(1), Refusal::Untrusted(_)), "{:?}", refused(1));
         assert!(matches!(refused(4), Refusal::Malformed(it) if it.field == "entries"));
@@ -228,7 +231,7 @@ async fn publishes_that_share_a_call_are_each_answered_as_if_they_had_come_alone
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn outcomes_say_what_stood_in_the_way() {
+async fn commit_outcomes_name_the_conflict() {
     let cluster = Cluster::new().await;
     let node = DataNode::join(&cluster, 11).await;
     let writer = Writer::new(&cluster.create_namespace("kv", 1).await);
@@ -248,8 +251,8 @@ async fn outcomes_say_what_stood_in_the_way() {
     let newer = v1::CommitEntry { mode: Some(replace.clone()), ..entry(3, "key") };
     assert_eq!(send(newer.clone()).await.unwrap().code(), Code::Committed);
     let compare = |expected| v1::PutMode { kind: v1::put_mode::Kind::Compare.into(), expected };
-    let wrong = v1::CommitEntry { mode: Some(compare(None)), ..entry(4, "key") };
-    let failed = send(wrong).await.unwrap();
+    let mismatched = v1::CommitEntry { mode: Some(compare(None)), ..entry(4, "key") };
+    let failed = send(mismatched).await.unwrap();
     assert_eq!((failed.code(), failed.version.unwrap().clock), (Code::CompareFailed, newer.clock));
     assert_eq!(send(entry(0, "other")).await.unwrap().code(), Code::SlotTaken);
     let far = HybridClock::at(wall_ms() + 3_600_000);
@@ -257,7 +260,7 @@ async fn outcomes_say_what_stood_in_the_way() {
     assert!(matches!(ahead, Err(Refusal::VersionAhead(_))), "{ahead:?}");
 
     let seal = v1::SealRequest { grant: Some(grant.id.into()), fill: 6, writer: writer.id.0.to_vec().into() };
-    cluster.ask(async |node: &Node| node.control().seal(seal.clone()).await).await.unwrap();
+    cluster.call_leader(async |node: &Node| node.control().seal(seal.clone()).await).await.unwrap();
     let sealed = send(entry(7, "late")).await.unwrap();
     assert_eq!((sealed.code(), sealed.a), (Code::Sealed, 6));
     let mut unknown = writer.publish(&grant, &[entry(0, "key")], &[]);
@@ -266,7 +269,7 @@ async fn outcomes_say_what_stood_in_the_way() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn grants_asked_for_together_never_overlap_and_a_repeated_request_gets_the_same_one() {
+async fn concurrent_grants_never_overlap_and_retries_are_idempotent() {
     let cluster = Cluster::new().await;
     let _node = DataNode::join(&cluster, 11).await;
     let namespace = cluster.create_namespace("kv", 1).await;
@@ -277,7 +280,7 @@ async fn grants_asked_for_together_never_overlap_and_a_repeated_request_gets_the
 
     let requests: Vec<_> = (0..40)
         .map(|_| v1::GrantRequest {
-            request: Some(v1::RequestId { random: fresh(), ..first.request.unwrap() }),
+            request: Some(v1::RequestId { random: unique_number(), ..first.request.unwrap() }),
             ..first.clone()
         })
         .collect();
@@ -290,25 +293,25 @@ async fn grants_asked_for_together_never_overlap_and_a_repeated_request_gets_the
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_key_of_another_shard_is_sent_there() {
+async fn a_key_of_another_shard_is_redirected() {
     let cluster = Cluster::with(2, |_| {}).await;
     let writer = Writer::new(&cluster.create_namespace("kv", 1).await);
     let foreign =
         (0..).map(|n| format!("key-{n}")).find(|key| Key::new(key).unwrap().shard(writer.namespace, 2).0 == 2);
     let foreign = foreign.unwrap();
     let request = writer.resolve(&[&foreign], 0);
-    let refused = cluster.ask(async |node: &Node| node.control().resolve(request.clone()).await).await;
+    let refused = cluster.call_leader(async |node: &Node| node.control().resolve(request.clone()).await).await;
     assert!(matches!(refused, Err(Refusal::WrongShard(v1::WrongShard { expected: 2, found: 1 }))), "{refused:?}");
     let request = v1::ResolveRequest { shard: 2, ..request };
-    let reply = cluster.ask(async |node: &Node| node.control().resolve(request.clone()).await).await.unwrap();
+    let reply = cluster.call_leader(async |node: &Node| node.control().resolve(request.clone()).await).await.unwrap();
     assert!(!reply.items[0].found);
     let request = v1::ResolveRequest { namespace: 77, keys: Vec::new(), ..request };
-    let refused = cluster.ask(async |node: &Node| node.control().resolve(request.clone()).await).await;
+    let refused = cluster.call_leader(async |node: &Node| node.control().resolve(request.clone()).await).await;
     assert!(matches!(refused, Err(Refusal::UnknownNamespace(v1::UnknownNamespace { id: 77, .. }))), "{refused:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn callers_who_wait_share_entries() {
+async fn concurrent_commands_share_log_entries() {
     let cluster = Cluster::new().await;
     let writer = Writer::new(&cluster.create_namespace("kv", 1).await);
     let leader = cluster.leader(1).await;
@@ -327,7 +330,7 @@ async fn callers_who_wait_share_entries() {
     };
     let control = node.control();
     let calls = (0..300).map(|_| {
-        let (mut control, delete) = (control.clone(), delete(fresh()));
+        let (mut control, delete) = (control.clone(), delete(unique_number()));
         async move { control.delete(delete).await.unwrap().into_inner().outcomes.len() }
     });
     let answers = futures::future::join_all(calls).await;
@@ -337,13 +340,13 @@ async fn callers_who_wait_share_entries() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_expired_grant_gives_its_space_back_by_itself() {
+async fn an_expired_grant_frees_its_space() {
     let cluster = Cluster::new().await;
     let _node = DataNode::join(&cluster, 11).await;
     let writer = Writer::new(&cluster.create_namespace("kv", 1).await);
     let request = v1::GrantRequest { ttl_ms: 300, ..writer.grant_request(&cluster, 1).await };
     let grant = writer.granted(&cluster, &request).await.unwrap();
-    // At all nodes: one that lags has not heard of the grant yet.
+    // Check every node, because a lagging one may not have applied the grant yet.
     until("the slab to be free again", async || {
         for node in &cluster.nodes {
             let status = node.admin().status(v1::StatusRequest {}).await.ok()?.into_inner();
@@ -358,7 +361,7 @@ async fn an_expired_grant_gives_its_space_back_by_itself() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_follower_says_who_leads_and_reads_stale_when_asked_to() {
+async fn a_follower_redirects_to_the_leader_but_serves_stale_reads() {
     let cluster = Cluster::new().await;
     let writer = Writer::new(&cluster.create_namespace("kv", 1).await);
     let leader = cluster.leader(1).await;
@@ -376,7 +379,7 @@ async fn a_follower_says_who_leads_and_reads_stale_when_asked_to() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_batch_is_signed_again_by_its_node_alone_and_under_a_key_that_is_believed() {
+async fn only_the_holder_can_re_sign_a_batch_and_only_with_an_admitted_key() {
     const SERIAL: u64 = 7_001;
     let cluster = Cluster::new().await;
     let mut nodes = [DataNode::join(&cluster, 11).await, DataNode::join(&cluster, 12).await];
@@ -388,12 +391,15 @@ async fn a_batch_is_signed_again_by_its_node_alone_and_under_a_key_that_is_belie
 
     let batches = async |node: u64| {
         let request = v1::BatchesRequest { shard: 1, node, serial: SERIAL, after: 0, last: None };
-        cluster.ask(async |it: &Node| it.registry().batches(request).await).await.unwrap()
+        cluster.call_leader(async |it: &Node| it.registry().batches(request).await).await.unwrap()
     };
-    let resign = async |node: u64, batch: u64, signed: &Signed<AttestationBatch>| {
+    let re_sign = async |node: u64, batch: u64, signed: &Signed<AttestationBatch>| {
         let batches = vec![v1::NamedBatch { batch, signed: signed.encode().into() }];
         let request = v1::ResignRequest { shard: 1, node, batches };
-        cluster.ask(async |it: &Node| it.registry().resign(request.clone()).await).await.map(|reply| reply.taken)
+        cluster
+            .call_leader(async |it: &Node| it.registry().resign(request.clone()).await)
+            .await
+            .map(|reply| reply.taken)
     };
     let reply = batches(11).await;
     assert_eq!((reply.batches.len(), reply.awaiting), (1, 0), "all eight slots are committed");
@@ -402,32 +408,32 @@ async fn a_batch_is_signed_again_by_its_node_alone_and_under_a_key_that_is_belie
 
     let certificate = nodes[0].change_key(SERIAL);
     let again = nodes[0].sign(attested[0].statement);
-    let refused = resign(11, batch, &again).await;
+    let refused = re_sign(11, batch, &again).await;
     assert!(matches!(refused, Err(Refusal::Untrusted(_))), "the key is not known yet: {refused:?}");
     let admit = v1::AdmitCertificateRequest { certificate: certificate.encode().into() };
-    cluster.ask(async |it: &Node| it.registry().admit_certificate(admit.clone()).await).await.unwrap();
+    cluster.call_leader(async |it: &Node| it.registry().admit_certificate(admit.clone()).await).await.unwrap();
     let mut forged = again.clone();
     forged.signature = attested[0].signature;
     for (node, signed) in [(11, &forged), (12, &again), (11, &attested[1])] {
-        let refused = resign(node, batch, signed).await;
+        let refused = re_sign(node, batch, signed).await;
         assert!(matches!(refused, Err(Refusal::Untrusted(_))), "{refused:?}");
     }
-    assert_eq!(resign(11, batch, &again).await.unwrap(), 1);
+    assert_eq!(re_sign(11, batch, &again).await.unwrap(), 1);
     assert!(batches(11).await.batches.is_empty());
     assert_eq!(batches(12).await.batches.len(), 1);
 
-    // What readers are given from now on.
+    // Readers now receive the new signature.
     let reply = resolve(&cluster, &writer.resolve(&["key-3"], 1_000)).await;
     let signed: BTreeSet<_> = reply.batches.iter().map(|it| it.signed.to_vec()).collect();
     assert_eq!(signed, BTreeSet::from([again.encode(), attested[1].encode()]));
     let holders = proven_copies(&cluster.keyring().await, &reply, 0, "key-3", writer.namespace);
     assert_eq!(holders.len(), 2);
 
-    // A key that is void already is nobody's next one.
+    // A node cannot rotate to a revoked key.
     let list = Revocations { number: 1, serials: [CertificateSerial(7_002)].into() };
     let request = v1::ApplyRevocationsRequest { list: root().sign_as_root(UUID, list).encode().into() };
-    cluster.ask(async |it: &Node| it.admin().apply_revocations(request.clone()).await).await.unwrap();
+    cluster.call_leader(async |it: &Node| it.admin().apply_revocations(request.clone()).await).await.unwrap();
     let admit = v1::AdmitCertificateRequest { certificate: nodes[0].change_key(7_002).encode().into() };
-    let refused = cluster.ask(async |it: &Node| it.registry().admit_certificate(admit.clone()).await).await;
+    let refused = cluster.call_leader(async |it: &Node| it.registry().admit_certificate(admit.clone()).await).await;
     assert!(matches!(refused, Err(Refusal::Untrusted(_))), "{refused:?}");
 }

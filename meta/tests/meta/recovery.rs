@@ -1,8 +1,8 @@
-//! A cluster that begins again: from a backup, and from what one node of a lost majority holds.
+//! Restore from a backup, and recovery from one node after loss of quorum.
 
 use crate::{
-    cluster::{Cluster, Node, PATIENCE, UUID, identity, root, until},
-    player::{DataNode, Writer, entry},
+    cluster::{Cluster, Node, TIMEOUT, UUID, identity, root, until},
+    fakes::{DataNode, Writer, entry},
 };
 use futures::StreamExt as _;
 use quarry_meta::{
@@ -44,23 +44,24 @@ async fn put(cluster: &Cluster, nodes: &[DataNode; 2], writer: &Writer, name: &s
     let entries = [entry(0, &key_of(writer, name))];
     let attested: Vec<_> = nodes.iter().map(|node| node.attest(&grant, &entries)).collect();
     let request = writer.publish(&grant, &entries, &attested);
-    let published = cluster.ask(async |node: &Node| node.control().publish(request.clone()).await).await.unwrap();
+    let published =
+        cluster.call_leader(async |node: &Node| node.control().publish(request.clone()).await).await.unwrap();
     assert_eq!(published.outcomes[0].code(), v1::commit_outcome::Code::Committed);
 }
 
-async fn is_there(cluster: &Cluster, writer: &Writer, name: &str) -> bool {
+async fn exists(cluster: &Cluster, writer: &Writer, name: &str) -> bool {
     let request = writer.resolve(&[&key_of(writer, name)], 0);
-    let reply = cluster.ask(async |node: &Node| node.control().resolve(request.clone()).await).await.unwrap();
+    let reply = cluster.call_leader(async |node: &Node| node.control().resolve(request.clone()).await).await.unwrap();
     reply.items[0].found
 }
 
 /// Saves all groups, the directory last.
-async fn save(cluster: &Cluster, place: &Path) {
-    let mut writer = BackupWriter::create(place).unwrap();
+async fn save(cluster: &Cluster, path: &Path) {
+    let mut writer = BackupWriter::create(path).unwrap();
     let mut origin = None;
     for group in [1, 2, 0] {
         let request = v1::SaveGroupRequest { group, stale: false };
-        let mut parts = cluster.ask(async |node: &Node| node.admin().save_group(request).await).await.unwrap();
+        let mut parts = cluster.call_leader(async |node: &Node| node.admin().save_group(request).await).await.unwrap();
         let mut bytes = 0;
         while let Some(part) = parts.next().await.map(Result::unwrap) {
             if let Some(head) = part.head {
@@ -101,14 +102,14 @@ fn plan(cluster: &Cluster, metas: &[u64]) -> RestorePlan {
     }
 }
 
-/// Waits until the threads of a killed node have let go of its folder.
+/// Opens the folder of a killed node, waiting for its threads to release the lock.
 async fn survivor(dir: &Path, node: NodeId) -> Survivor {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         match Survivor::open(dir, node) {
             Ok(survivor) => return survivor,
             Err(RecoveryError::Raft(RaftError::Locked { .. })) if Instant::now() < deadline => {}
-            Err(wrong) => panic!("{wrong}"),
+            Err(error) => panic!("{error}"),
         }
         tokio::time::sleep(std::time::Duration::from_millis(20)).await;
     }
@@ -125,19 +126,19 @@ async fn in_generation(cluster: &Cluster, nodes: &[u64], expected: Generation) {
     .await;
 }
 
-/// The numbers that this node says are used up.
+/// The retired node ids that this node reports.
 async fn retired(cluster: &Cluster, node: u64) -> Vec<u64> {
     let node = cluster.nodes.iter().find(|it| it.id == NodeId(node)).unwrap();
     node.admin().status(v1::StatusRequest {}).await.unwrap().into_inner().retired
 }
 
 #[test]
-fn a_folder_is_vacant_if_it_is_absent_or_holds_nothing_but_the_lost_and_found_of_its_file_system() {
+fn a_folder_is_vacant_if_absent_or_empty_except_for_lost_and_found() {
     let dir = tempfile::tempdir().unwrap();
     let found = dir.path().join("lost+found");
     assert!(recovery::is_vacant(&found).unwrap() && recovery::is_vacant(dir.path()).unwrap());
     fs::write(&found, "").unwrap();
-    assert!(!recovery::is_vacant(dir.path()).unwrap(), "a file of that name is a user's");
+    assert!(!recovery::is_vacant(dir.path()).unwrap(), "a regular file of that name is user data");
     assert!(recovery::is_vacant(&found).is_err());
     fs::remove_file(&found).unwrap();
     fs::create_dir(&found).unwrap();
@@ -147,18 +148,18 @@ fn a_folder_is_vacant_if_it_is_absent_or_holds_nothing_but_the_lost_and_found_of
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restored_cluster_has_what_the_directory_knew_voids_memory_and_refuses_a_node_of_the_old_one() {
+async fn a_restore_keeps_the_directory_drops_values_and_excludes_old_nodes() {
     let (mut cluster, namespace, mut nodes, writer) = with_a_value().await;
     let files = tempfile::tempdir().unwrap();
-    let place = files.path().join("backup");
-    save(&cluster, &place).await;
+    let path = files.path().join("backup");
+    save(&cluster, &path).await;
     let lost = cluster.create_namespace("later", 2).await;
     for node in &mut cluster.nodes {
         node.kill();
     }
-    let backup = Backup::open(&place).unwrap();
+    let backup = Backup::open(&path).unwrap();
     assert_eq!(backup.manifest().groups.iter().map(|part| part.group).collect::<Vec<_>>(), [1, 2, 0]);
-    // The third keeps its folder, and the number of votes that it once had. Its certificate is revoked by a list that is newer than the backup.
+    // Node 3 keeps its old folder and membership. A list newer than the backup revokes its certificate.
     let list = Revocations { number: 4, serials: [CertificateSerial(3)].into() };
     let planned = RestorePlan { revocations: Some(root().sign_as_root(UUID, list.clone())), ..plan(&cluster, &[1, 2]) };
     let unplanned = recovery::restore(&backup, &planned, &files.path().join("other"), NodeId(9)).unwrap_err();
@@ -178,44 +179,44 @@ async fn a_restored_cluster_has_what_the_directory_knew_voids_memory_and_refuses
             let refused = recovery::restore(&backup, &other, &dir, NodeId(id)).unwrap_err();
             assert!(matches!(refused, RecoveryError::PlannedTwice { .. }), "{refused}");
         }
-        // As a disk of its own has it, when it is new.
+        // A newly formatted disk has this folder.
         fs::create_dir_all(dir.join("lost+found")).unwrap();
-        let begun = recovery::restore(&backup, &planned, &dir, NodeId(id)).unwrap();
-        assert_eq!((begun.generation, begun.shards, begun.namespaces, begun.metas.len()), (SECOND, 2, 1, 2));
+        let report = recovery::restore(&backup, &planned, &dir, NodeId(id)).unwrap();
+        assert_eq!((report.generation, report.shards, report.namespaces, report.metas.len()), (SECOND, 2, 1, 2));
     }
     for id in [3, 1, 2] {
         cluster.restart(NodeId(id)).await;
     }
     in_generation(&cluster, &[1, 2], SECOND).await;
-    // Whoever asks the node of the old generation is told that it is one; nobody of the new one follows it or is followed by it.
+    // Node 3 reports its old generation, and neither leads nor follows the restored nodes.
     let mut third = cluster.nodes.pop().unwrap();
     let status = third.admin().status(v1::StatusRequest {}).await.unwrap().into_inner();
     assert!(status.generation == 1 && status.groups.iter().all(|group| group.role != "leader"), "{status:?}");
     cluster.leader(0).await;
-    assert_eq!(retired(&cluster, 1).await, [3], "it is not of the plan");
-    assert!(!is_there(&cluster, &writer, "before").await, "memory is void");
+    assert_eq!(retired(&cluster, 1).await, [3], "node 3 is not in the plan");
+    assert!(!exists(&cluster, &writer, "before").await, "old values are invalidated");
     let again = cluster.create_namespace("later", 2).await;
-    assert!(again.id > lost.id && again.id > 1 << 16, "numbers go on above a floor: {} was {}", again.id, lost.id);
+    assert!(again.id > lost.id && again.id > 1 << 16, "namespace ids are not reused: {} was {}", again.id, lost.id);
     let changes = cluster.describe().await.changes.unwrap();
     let known = &changes.namespaces;
     assert!(known.iter().any(|it| it.name == "kv" && it.id == namespace.id), "{known:?}");
     assert_eq!(Signed::<Revocations>::decode(&changes.revocations).unwrap().statement, list, "as the plan says");
-    // A backup of the new one knows that the third is no more: no plan names it again.
+    // A backup of the restored cluster records node 3 as retired, so a plan cannot name it.
     let later = files.path().join("later");
     save(&cluster, &later).await;
     let again = RestorePlan { metas: [&planned.metas[..], &plan_of(&third)].concat(), ..planned.clone() };
     let used = recovery::restore(&Backup::open(&later).unwrap(), &again, &files.path().join("other"), NodeId(1));
-    assert!(matches!(used, Err(RecoveryError::UsedUp { node: NodeId(3) })), "{used:?}");
+    assert!(matches!(used, Err(RecoveryError::PlannedRetired { node: NodeId(3) })), "{used:?}");
 
-    for (life, node) in nodes.iter_mut().enumerate() {
-        node.fall_silent();
-        node.register(&cluster, 1_000 + life as u128).await;
+    for (index, node) in nodes.iter_mut().enumerate() {
+        node.stop_heartbeats();
+        node.register(&cluster, 1_000 + index as u128).await;
         assert_eq!(node.incarnation.0.generation, SECOND);
         node.record(&cluster).await.unwrap();
-        node.beat(&cluster);
+        node.start_heartbeats(&cluster);
     }
     put(&cluster, &nodes, &writer, "after").await;
-    assert!(is_there(&cluster, &writer, "after").await);
+    assert!(exists(&cluster, &writer, "after").await);
     for group in 0..=2 {
         cluster.assert_equal_hashes(group).await;
     }
@@ -223,12 +224,12 @@ async fn a_restored_cluster_has_what_the_directory_knew_voids_memory_and_refuses
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_node_of_a_lost_majority_goes_on_alone_in_the_next_generation() {
+async fn one_survivor_recovers_the_cluster_in_the_next_generation() {
     let (mut cluster, _, mut nodes, writer) = with_a_value().await;
     let dir = cluster.node(NodeId(1)).dir.path().to_owned();
     let running = Survivor::open(&dir, NodeId(1)).unwrap_err();
     assert!(matches!(running, RecoveryError::Raft(RaftError::Locked { .. })), "{running}");
-    // All have all of it, so that it does not matter who is left.
+    // Wait for full replication, so that any node can be the survivor.
     for group in 0..=2 {
         cluster.assert_equal_hashes(group).await;
     }
@@ -246,43 +247,43 @@ async fn one_node_of_a_lost_majority_goes_on_alone_in_the_next_generation() {
     assert!(matches!(other, RecoveryError::OtherNode { found: NodeId(1), .. }), "{other}");
     let mut kinds = Vec::new();
     recovery::dump(&dir, 0, LogIndex(0), LogIndex(u64::MAX), |line| {
-        kinds.push((line.kind, line.says));
+        kinds.push((line.kind, line.summary));
         Ok(())
     })
     .unwrap();
     let none = |_| Ok(());
-    assert_eq!(recovery::dump(&dir, 0, LogIndex(0), LogIndex(3), none).unwrap(), None, "nothing was cut from this log");
+    assert_eq!(recovery::dump(&dir, 0, LogIndex(0), LogIndex(3), none).unwrap(), None, "the log is not purged");
     assert_eq!(kinds[0].0, "members");
-    assert!(kinds.iter().any(|(_, says)| says.contains("CreateNamespace x1")), "{kinds:?}");
+    assert!(kinds.iter().any(|(_, summary)| summary.contains("CreateNamespace x1")), "{kinds:?}");
 
-    // A recovery that ended in its first half: the node does not start before somebody decides, and a repetition begins anew.
+    // A recovery interrupted while staging: the node refuses to start, and a second recovery starts over.
     fs::create_dir_all(dir.join("raft.next/log")).unwrap();
     let config = crate::cluster::config(NodeId(1), &cluster.nodes[0].dir, cluster.nodes[0].address, 2);
-    assert!(matches!(MetaNode::start(config.clone()).await, Err(MetaError::HalfDone { .. })));
+    assert!(matches!(MetaNode::start(config.clone()).await, Err(MetaError::InterruptedRecovery { .. })));
     let too_low = survivor(&dir, NodeId(1)).await.recover(Some(Generation(1))).unwrap_err();
     assert!(matches!(too_low, RecoveryError::Generation { current: Generation(1), .. }), "{too_low}");
-    let begun = survivor(&dir, NodeId(1)).await.recover(None).unwrap();
-    assert_eq!((begun.generation, begun.namespaces, begun.metas.len()), (SECOND, 1, 1));
-    assert!(begun.kept.unwrap().join("FORMAT").exists(), "the folder of before is kept");
-    // And one that ended in its second half.
+    let report = survivor(&dir, NodeId(1)).await.recover(None).unwrap();
+    assert_eq!((report.generation, report.namespaces, report.metas.len()), (SECOND, 1, 1));
+    assert!(report.kept.unwrap().join("FORMAT").exists(), "the old folder is kept");
+    // A recovery interrupted between its two renames.
     fs::rename(dir.join("raft"), dir.join("raft.next")).unwrap();
-    assert!(matches!(MetaNode::start(config).await, Err(MetaError::HalfDone { .. })));
+    assert!(matches!(MetaNode::start(config).await, Err(MetaError::InterruptedRecovery { .. })));
     let halfway = survivor(&dir, NodeId(1)).await;
     assert_eq!((halfway.generation(), halfway.groups().unwrap().len()), (None, 0));
     assert_eq!(halfway.recover(None).unwrap().generation, SECOND);
     let cut = recovery::dump(&dir, 0, LogIndex(0), LogIndex(u64::MAX), none).unwrap();
-    assert!(cut.is_some_and(|cut| cut.0 + 1 > kinds.len() as u64), "all of before is in the snapshot alone: {cut:?}");
+    assert!(cut.is_some_and(|cut| cut.0 + 1 > kinds.len() as u64), "the old entries are purged: {cut:?}");
 
     cluster.restart(NodeId(1)).await;
     in_generation(&cluster, &[1], SECOND).await;
-    assert_eq!(retired(&cluster, 1).await, [2, 3], "those that were given up are not missed");
-    assert!(!is_there(&cluster, &writer, "before").await, "memory is void");
-    for (life, node) in nodes.iter_mut().enumerate() {
-        node.fall_silent();
-        node.register(&cluster, 1_000 + life as u128).await;
+    assert_eq!(retired(&cluster, 1).await, [2, 3], "the lost nodes are retired");
+    assert!(!exists(&cluster, &writer, "before").await, "old values are invalidated");
+    for (index, node) in nodes.iter_mut().enumerate() {
+        node.stop_heartbeats();
+        node.register(&cluster, 1_000 + index as u128).await;
         node.record(&cluster).await.unwrap();
-        node.beat(&cluster);
+        node.start_heartbeats(&cluster);
     }
     put(&cluster, &nodes, &writer, "after").await;
-    assert!(is_there(&cluster, &writer, "after").await);
+    assert!(exists(&cluster, &writer, "after").await);
 }

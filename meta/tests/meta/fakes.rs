@@ -1,6 +1,6 @@
-//! Data nodes and writers as the tests play them: real keys and signatures, no memory.
+//! Fake data nodes and writers. They use real keys and signatures but store no data.
 
-use crate::cluster::{Cluster, Node, UUID, fresh, identity, root};
+use crate::cluster::{Cluster, Node, UUID, identity, root, unique_number};
 use quarry_proto::{refusal::Refusal, v1};
 use quarry_wire::{
     attestation::{Attestation, AttestationBatch, Descriptor, Placement},
@@ -30,40 +30,40 @@ pub(crate) struct DataNode {
     key: SecretKey,
     certificate: Signed<Certificate>,
     pub(crate) incarnation: Incarnation,
-    /// Where it says that its server is.
+    /// The advertised server address.
     address: String,
-    /// What it says that it shares its fate with.
+    /// The advertised failure domain.
     pub(crate) zone: String,
-    beating: JoinSet<()>,
+    heartbeats: JoinSet<()>,
 }
 
 impl DataNode {
-    /// Registers, says where it can be read, and sends heartbeats.
+    /// Registers the region, publishes its record and starts heartbeats.
     pub(crate) async fn join(cluster: &Cluster, id: u64) -> Self {
         Self::join_at(cluster, id, format!("127.0.0.1:{}", 10_000 + id)).await
     }
 
-    /// The same, of this zone.
+    /// Like [`DataNode::join`], in the given zone.
     pub(crate) async fn join_in(cluster: &Cluster, id: u64, zone: &str) -> Self {
         let mut node = Self::join(cluster, id).await;
         zone.clone_into(&mut node.zone);
-        // The labels come with a registration, a repeated one too.
-        node.register(cluster, fresh().into()).await;
+        // Registering again updates the labels.
+        node.register(cluster, unique_number().into()).await;
         node.record(cluster).await.unwrap();
-        node.fall_silent();
-        node.beat(cluster);
+        node.stop_heartbeats();
+        node.start_heartbeats(cluster);
         node
     }
 
-    /// The same, with a server at this address.
+    /// Like [`DataNode::join`], with the given server address.
     pub(crate) async fn join_at(cluster: &Cluster, id: u64, address: String) -> Self {
         let id = NodeId(id);
         let (key, certificate) = identity(id, Role::DataNode);
-        let (incarnation, beating, zone) = (Incarnation::default(), JoinSet::new(), String::new());
-        let mut node = Self { id, key, certificate, incarnation, address, zone, beating };
-        node.register(cluster, fresh().into()).await;
+        let (incarnation, heartbeats, zone) = (Incarnation::default(), JoinSet::new(), String::new());
+        let mut node = Self { id, key, certificate, incarnation, address, zone, heartbeats };
+        node.register(cluster, unique_number().into()).await;
         node.record(cluster).await.unwrap();
-        node.beat(cluster);
+        node.start_heartbeats(cluster);
         node
     }
 
@@ -71,7 +71,6 @@ impl DataNode {
         RegionId { node: self.id, index: RegionIndex(0) }
     }
 
-    /// The generation that it lives in.
     const fn generation(&self) -> Generation {
         self.incarnation.0.generation
     }
@@ -91,7 +90,8 @@ impl DataNode {
 
     pub(crate) async fn register(&mut self, cluster: &Cluster, boot: u128) {
         let request = self.registration(boot);
-        let reply = cluster.ask(async |node: &Node| node.registry().register_region(request.clone()).await).await;
+        let reply =
+            cluster.call_leader(async |node: &Node| node.registry().register_region(request.clone()).await).await;
         self.incarnation = reply.unwrap().incarnation.unwrap().into();
     }
 
@@ -108,21 +108,21 @@ impl DataNode {
         };
         let record = self.key.sign(UUID, self.generation(), self.certificate.statement.serial, record).encode();
         let request = v1::RecordRegionRequest { record: record.into() };
-        cluster.ask(async |node: &Node| node.registry().record_region(request.clone()).await).await
+        cluster.call_leader(async |node: &Node| node.registry().record_region(request.clone()).await).await
     }
 
     pub(crate) fn heartbeat(&self) -> v1::HeartbeatRequest {
-        let life = v1::RegionLife { region: Some(self.region().into()), incarnation: Some(self.incarnation.into()) };
-        v1::HeartbeatRequest { node: self.id.0, regions: vec![life], seen: None }
+        let region = v1::RegionLife { region: Some(self.region().into()), incarnation: Some(self.incarnation.into()) };
+        v1::HeartbeatRequest { node: self.id.0, regions: vec![region], seen: None }
     }
 
-    /// Sends heartbeats to every node until [`DataNode::fall_silent`].
-    pub(crate) fn beat(&mut self, cluster: &Cluster) {
+    /// Sends heartbeats to every node until [`DataNode::stop_heartbeats`].
+    pub(crate) fn start_heartbeats(&mut self, cluster: &Cluster) {
         for node in &cluster.nodes {
             let (mut registry, heartbeat) = (node.registry(), self.heartbeat());
-            self.beating.spawn(async move {
+            self.heartbeats.spawn(async move {
                 loop {
-                    // A node that is down hears nothing; the others do.
+                    // Ignore errors: this meta node may be down.
                     drop(registry.heartbeat(heartbeat.clone()).await);
                     sleep(Duration::from_millis(100)).await;
                 }
@@ -130,22 +130,22 @@ impl DataNode {
         }
     }
 
-    pub(crate) fn fall_silent(&mut self) {
-        self.beating.abort_all();
+    pub(crate) fn stop_heartbeats(&mut self) {
+        self.heartbeats.abort_all();
     }
 
-    /// Its signed word that it holds these entries.
+    /// Signs an attestation of these entries.
     pub(crate) fn attest(&self, grant: &Grant, entries: &[v1::CommitEntry]) -> Signed<AttestationBatch> {
         let leaves: Vec<Hash> = entries.iter().map(|it| attestation(grant, self.id, it).leaf()).collect();
         self.sign(AttestationBatch::of(self.id, &leaves))
     }
 
-    /// Signs with another key from now on, which the root has certified under `serial`; nobody is told. Answers the certificate.
+    /// Switches to a new key certified under `serial`, without notifying the cluster. Returns the certificate.
     pub(crate) fn change_key(&mut self, serial: u64) -> Signed<Certificate> {
         self.key = SecretKey::from_seed(&[u8::try_from(serial % 251).unwrap(); 32]);
         let serial = CertificateSerial(serial);
-        let said = Certificate { serial, node: self.id, role: Role::DataNode, key: self.key.public() };
-        self.certificate = root().sign_as_root(UUID, said);
+        let statement = Certificate { serial, node: self.id, role: Role::DataNode, key: self.key.public() };
+        self.certificate = root().sign_as_root(UUID, statement);
         self.certificate.clone()
     }
 
@@ -181,7 +181,7 @@ pub(crate) struct Writer {
 
 impl Writer {
     pub(crate) fn new(namespace: &v1::Namespace) -> Self {
-        Self { id: WriterId::anonymous(fresh().to_le_bytes()), namespace: NamespaceId(namespace.id) }
+        Self { id: WriterId::anonymous(unique_number().to_le_bytes()), namespace: NamespaceId(namespace.id) }
     }
 
     pub(crate) async fn grant_request(&self, cluster: &Cluster, shard: u32) -> v1::GrantRequest {
@@ -198,16 +198,16 @@ impl Writer {
         }
     }
 
-    /// A grant, its signature checked as a data node would.
+    /// Requests a grant and verifies its signature as a data node would.
     pub(crate) async fn grant(&self, cluster: &Cluster) -> Grant {
         let request = self.grant_request(cluster, 1).await;
         self.granted(cluster, &request).await.unwrap()
     }
 
     pub(crate) async fn granted(&self, cluster: &Cluster, request: &v1::GrantRequest) -> Result<Grant, Refusal> {
-        let deadline = tokio::time::Instant::now() + crate::cluster::PATIENCE;
+        let deadline = tokio::time::Instant::now() + crate::cluster::TIMEOUT;
         loop {
-            let reply = cluster.ask(async |node: &Node| node.control().grant(request.clone()).await).await;
+            let reply = cluster.call_leader(async |node: &Node| node.control().grant(request.clone()).await).await;
             match reply {
                 // Extents are lent a moment after a region was registered.
                 Err(Refusal::NoSpace(_)) if tokio::time::Instant::now() < deadline => {
@@ -253,7 +253,7 @@ pub(crate) fn entry(slot: u32, key: &str) -> v1::CommitEntry {
     v1::CommitEntry {
         slot,
         key: key.as_bytes().to_vec().into(),
-        clock: HybridClock::at(wall_ms()).0 + fresh(),
+        clock: HybridClock::at(wall_ms()).0 + unique_number(),
         kind: v1::FrameKind::Value.into(),
         payload_bytes: 1000,
         payload_crc: 42 + slot,
@@ -267,7 +267,7 @@ pub(crate) fn wall_ms() -> u64 {
     u64::try_from(now.duration_since(UNIX_EPOCH).unwrap().as_millis()).unwrap()
 }
 
-/// Checks what a reader checks of every copy, and answers the nodes that hold one.
+/// Verifies every copy as a reader would, and returns the holders.
 pub(crate) fn proven_copies(
     keyring: &Keyring,
     reply: &v1::ResolveReply,

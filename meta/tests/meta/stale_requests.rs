@@ -1,8 +1,8 @@
-//! Commands that arrive with a stamp from before a long silence of their group.
+//! Requests whose stamp predates a long idle period of their group.
 
 use crate::{
-    cluster::{Cluster, Node, UUID, fresh, identity, root},
-    player::{DataNode, Writer, entry},
+    cluster::{Cluster, Node, UUID, identity, root, unique_number},
+    fakes::{DataNode, Writer, entry},
 };
 use quarry_meta::{
     backup::{Backup, BackupWriter, Origin, PartHead},
@@ -25,16 +25,16 @@ use tonic::{Response, Status};
 
 /// Log time of both groups when the node starts.
 const HOURS_MS: u64 = 3 * 3_600_000;
-/// An applied stamp that a client heard before the silence.
-const HEARD_MS: u64 = 5_000;
+/// A stamp that a client received before the idle period.
+const OLD_STAMP_MS: u64 = 5_000;
 
 /// A backup of a directory and a shard that are hours old.
-fn backup(place: &Path) -> Backup {
+fn backup(path: &Path) -> Backup {
     let (mut directory, mut shard) = (Directory::new(), Shard::new(ShardId(1), Settings::new(Generation(1), 1)));
     let cluster = directory::Cluster { uuid: UUID, generation: Generation(1), shards: 1, root: root().public() };
     directory.apply(LogTime(HOURS_MS), DirectoryCommand::InitCluster(cluster));
     shard.apply(LogTime(HOURS_MS), ShardCommand::Tick { horizon: None });
-    let mut writer = BackupWriter::create(place).unwrap();
+    let mut writer = BackupWriter::create(path).unwrap();
     for (group, state, feed) in
         [(1, shard.encode(), shard.feed_position()), (0, directory.encode(), directory.feed_position())]
     {
@@ -44,7 +44,7 @@ fn backup(place: &Path) -> Backup {
     }
     let (cluster, root, build) = (UUID.to_string(), root().public().to_string(), String::new());
     writer.finish(Origin { cluster, root, generation: 1, shards: 1, build }).unwrap();
-    Backup::open(place).unwrap()
+    Backup::open(path).unwrap()
 }
 
 /// A cluster of one meta node whose groups are hours old.
@@ -63,24 +63,24 @@ async fn aged() -> Cluster {
     cluster
 }
 
-/// Sends a command with a stamp from before the silence, and then as clients of the first release do: with a stamp just above the floor that the
-/// refusal names, some time later.
-async fn renewed<T: std::fmt::Debug>(
+/// Sends a request with a stale stamp, then retries as clients of the first release do: after a pause, with a stamp
+/// just above the floor in the refusal.
+async fn send_stale_then_retry<T: std::fmt::Debug>(
     cluster: &Cluster,
     call: impl AsyncFn(&Node, Option<v1::RequestId>) -> Result<Response<T>, Status>,
 ) -> T {
-    let old = Some(v1::RequestId { applied_ms: HEARD_MS, random: fresh() });
-    let refused = cluster.ask(async |node: &Node| call(node, old).await).await;
+    let old = Some(v1::RequestId { applied_ms: OLD_STAMP_MS, random: unique_number() });
+    let refused = cluster.call_leader(async |node: &Node| call(node, old).await).await;
     let Err(Refusal::StaleRequest(refused)) = refused else { panic!("{refused:?}") };
-    assert_eq!(refused.found_ms, HEARD_MS);
-    // Log time goes on, and with it the floor up to which outcomes are forgotten.
+    assert_eq!(refused.found_ms, OLD_STAMP_MS);
+    // Let log time, and with it the retention floor, advance.
     sleep(Duration::from_millis(5)).await;
-    let new = Some(v1::RequestId { applied_ms: refused.floor_ms + 1, random: fresh() });
-    cluster.ask(async |node: &Node| call(node, new).await).await.unwrap()
+    let new = Some(v1::RequestId { applied_ms: refused.floor_ms + 1, random: unique_number() });
+    cluster.call_leader(async |node: &Node| call(node, new).await).await.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn after_hours_of_silence_every_command_that_has_a_request_id_is_refused_once_and_then_executed() {
+async fn a_stale_request_id_is_refused_once_and_the_retry_succeeds() {
     let cluster = aged().await;
     let holder = DataNode::join(&cluster, 11).await;
     let create = v1::CreateNamespaceRequest {
@@ -89,21 +89,21 @@ async fn after_hours_of_silence_every_command_that_has_a_request_id_is_refused_o
         copies: 1,
         ..Default::default()
     };
-    let made = renewed(&cluster, async |node: &Node, request| {
+    let created = send_stale_then_retry(&cluster, async |node: &Node, request| {
         node.control().create_namespace(v1::CreateNamespaceRequest { request, ..create.clone() }).await
     });
-    let writer = Writer::new(&made.await.namespace.unwrap());
+    let writer = Writer::new(&created.await.namespace.unwrap());
 
-    // With a fresh stamp it waits until an extent is lent.
+    // This first grant has a fresh stamp and waits until an extent is lent.
     let grant = writer.grant(&cluster).await;
     let another = writer.grant_request(&cluster, 1).await;
-    let granted = renewed(&cluster, async |node: &Node, request| {
+    let granted = send_stale_then_retry(&cluster, async |node: &Node, request| {
         node.control().grant(v1::GrantRequest { request, ..another.clone() }).await
     });
     assert!(!granted.await.grant.is_empty());
     let entries = [entry(0, "key")];
     let publish = writer.publish(&grant, &entries, &[holder.attest(&grant, &entries)]);
-    cluster.ask(async |node: &Node| node.control().publish(publish.clone()).await).await.unwrap();
+    cluster.call_leader(async |node: &Node| node.control().publish(publish.clone()).await).await.unwrap();
 
     let (owner, keys) = (writer.id.0.to_vec(), vec![b"key".to_vec().into()]);
     let pin = v1::PinRequest {
@@ -114,20 +114,20 @@ async fn after_hours_of_silence_every_command_that_has_a_request_id_is_refused_o
         duration_ms: 10_000,
         ..Default::default()
     };
-    let pinned = renewed(&cluster, async |node: &Node, request| {
+    let pinned = send_stale_then_retry(&cluster, async |node: &Node, request| {
         node.control().pin(v1::PinRequest { request, ..pin.clone() }).await
     });
     let pin = pinned.await.pin;
     assert!(pin.is_some());
     let renew = v1::RenewPinRequest { shard: 1, owner: owner.into(), pin, duration_ms: 20_000, ..Default::default() };
-    let longer = renewed(&cluster, async |node: &Node, request| {
+    let longer = send_stale_then_retry(&cluster, async |node: &Node, request| {
         node.control().renew_pin(v1::RenewPinRequest { request, ..renew.clone() }).await
     });
     assert_eq!(longer.await.duration_ms, 20_000);
 
     let items = vec![v1::DeleteItem { key: b"key".to_vec().into(), expected: None }];
     let delete = v1::DeleteRequest { shard: 1, namespace: writer.namespace.0, items, ..Default::default() };
-    let deleted = renewed(&cluster, async |node: &Node, request| {
+    let deleted = send_stale_then_retry(&cluster, async |node: &Node, request| {
         node.control().delete(v1::DeleteRequest { request, ..delete.clone() }).await
     });
     assert_eq!(deleted.await.outcomes[0].code(), v1::delete_outcome::Code::Deleted);
