@@ -1,9 +1,9 @@
-//! The node's own monotonic clock, as the pure parts see it. It bounds waste; no fence depends on it.
+//! The monotonic clock for the claims. It only bounds resource use: no fence depends on it.
 
 use crate::claims::NodeTime;
 use tokio::time::Instant;
 
-/// Counts from the start of the process's node.
+/// Measures the time since the node started.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Clock {
     started: Instant,

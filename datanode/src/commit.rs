@@ -1,16 +1,19 @@
-//! Commit: has every holder confirm, publishes at the shard's leader, answers one outcome per entry (*Idempotent commits*).
+//! Commit coordination: collects the holders' confirmations, publishes them at the shard's leader and returns one
+//! outcome per entry (*Idempotent commits*).
 //!
-//! Any data node can coordinate; it need not be a holder. A batch is split before it is confirmed, so that one signature stays one Raft entry.
-//! Holders that refuse or do not answer are left out. An entry that no holder confirms is published without an attestation, since it may
-//! have been committed by an earlier attempt: only the shard knows, and it looks up recorded outcomes first. An entry that is plainly wrong is
-//! answered here. Whether a Publish whose answer was lost took effect is not known, so it is sent again, with the same bytes, until the
-//! deadline; after that the answer is `Indeterminate`.
+//! Any data node can coordinate, even one that is not a holder. A batch is split before it is confirmed, so that each
+//! signature covers one Raft entry. Holders that refuse or do not reply are excluded.
+//!
+//! The coordinator rejects invalid entries itself. Other entries that no holder confirms are published without an
+//! attestation: an earlier attempt may have committed them, and the shard looks up recorded outcomes first.
+//!
+//! A Publish whose reply is lost is retried with the same bytes. At the deadline the result is `Indeterminate`.
 
 use crate::{
     claims::ConfirmRefusal,
     cluster_sync::ClusterSync,
     confirm::{Attestor, EntryRefusal},
-    metas::{self, Channels, LeaderCallError, Metas, with_timeout},
+    meta_client::{self, Channels, LeaderCallError, MetaClient, with_timeout},
     metrics::Meters,
     publish_batcher::{ENTRY_BYTES, PublishBatcher},
     refusals,
@@ -39,17 +42,16 @@ use tokio::{
 };
 use tonic::Status;
 
-/// Bytes of entries in one part. Below a Raft command's limit by what the leader adds: batch signatures and the command's frame.
+/// Maximum entry bytes per part. Leaves room in the Raft command for batch signatures and framing.
 const PART_BYTES_MAX: usize = 24 << 10;
-/// Parts under way at once.
-const PARTS_AT_ONCE: usize = 4;
-/// Longest wait for a holder's confirmation, and the part of the time left that it may take.
+const PARTS_IN_FLIGHT_MAX: usize = 4;
+/// A confirmation may take `1 / CONFIRM_SHARE` of the remaining time, up to this limit.
 const CONFIRM_MAX: Duration = Duration::from_secs(3);
 const CONFIRM_SHARE: u32 = 2;
 
 const _: () = assert!(PART_BYTES_MAX + (4 << 10) <= quarry_wire::limits::COMMAND_BYTES_MAX);
 
-/// One commit, checked at the door.
+/// A validated commit request.
 struct Commit<'a> {
     coordinator: &'a Coordinator,
     grant: GrantId,
@@ -58,18 +60,18 @@ struct Commit<'a> {
     deadline: Instant,
 }
 
-/// An entry and its place in the request.
-type Placed = (usize, v1::CommitEntry);
-/// What became of some entries.
+/// An entry and its index in the request.
+type IndexedEntry = (usize, v1::CommitEntry);
+/// Results by index in the request.
 type EntryResults = Vec<(usize, Result<v1::CommitOutcome, Refusal>)>;
 
-/// What a holder says to some entries.
+/// The result of a Confirm call to one holder.
 enum ConfirmResult {
-    /// It signed for all but these; the text says why where that is known, and whether the entry itself is wrong.
+    /// The holder attested all entries except `refused`. Reasons are known only if the holder is this node.
     Attested { attested: Bytes, refused: BTreeMap<usize, Option<EntryRefusal>> },
-    /// It vouches for nothing of this grant.
+    /// The holder refused the whole request, or its reply is invalid.
     Refused(String),
-    /// It did not answer, so nothing is known.
+    /// The holder did not reply.
     NoReply(String),
 }
 
@@ -79,7 +81,7 @@ pub(crate) struct Coordinator {
     cluster: Arc<ClusterSync>,
     peers: Channels,
     meters: Arc<Meters>,
-    batcher: Arc<PublishBatcher<Metas>>,
+    batcher: Arc<PublishBatcher<MetaClient>>,
 }
 
 impl Coordinator {
@@ -96,7 +98,7 @@ impl Coordinator {
     /// Coordinates a commit.
     ///
     /// # Errors
-    /// A refusal of the whole: nothing of it was applied, except for `Indeterminate`.
+    /// A refusal of the whole commit. No entry was applied, unless the refusal is `Indeterminate`.
     pub(crate) async fn commit(
         &self,
         request: v1::CommitRequest,
@@ -121,56 +123,57 @@ impl Coordinator {
         commit.check_owner()?;
 
         let mut results: EntryResults = Vec::with_capacity(request.entries.len());
-        let mut sound = Vec::with_capacity(request.entries.len());
-        for (place, entry) in request.entries.into_iter().enumerate() {
+        let mut valid = Vec::with_capacity(request.entries.len());
+        for (index, entry) in request.entries.into_iter().enumerate() {
             match convert::key(&entry.key).and_then(|_| convert::frame_kind(entry.kind)) {
-                Ok(_) => sound.push((place, entry)),
-                Err(refusal) => results.push((place, Ok(malformed(refusal)))),
+                Ok(_) => valid.push((index, entry)),
+                Err(refusal) => results.push((index, Ok(malformed(refusal)))),
             }
         }
         let mut applied_ms = 0;
-        let mut parts = stream::iter(split(sound)).map(|part| commit.part(part)).buffer_unordered(PARTS_AT_ONCE);
+        let mut parts =
+            stream::iter(split(valid)).map(|part| commit.commit_part(part)).buffer_unordered(PARTS_IN_FLIGHT_MAX);
         while let Some((part, applied)) = parts.next().await {
             results.extend(part);
             applied_ms = applied_ms.max(applied);
         }
         drop(parts);
-        settle(results).map(|outcomes| v1::CommitReply { outcomes, applied_ms })
+        merge_results(results).map(|outcomes| v1::CommitReply { outcomes, applied_ms })
     }
 }
 
-/// Parts that fit in one Raft command each.
-fn split(entries: Vec<Placed>) -> Vec<Vec<Placed>> {
-    let mut parts: Vec<Vec<Placed>> = Vec::new();
-    let mut room = 0;
+/// Splits entries into parts that each fit in one Raft command.
+fn split(entries: Vec<IndexedEntry>) -> Vec<Vec<IndexedEntry>> {
+    let mut parts: Vec<Vec<IndexedEntry>> = Vec::new();
+    let mut bytes_left = 0;
     for entry in entries {
         let bytes = ENTRY_BYTES + entry.1.key.len();
         match parts.last_mut() {
-            Some(part) if bytes <= room => part.push(entry),
+            Some(part) if bytes <= bytes_left => part.push(entry),
             _ => {
-                room = PART_BYTES_MAX;
+                bytes_left = PART_BYTES_MAX;
                 parts.push(vec![entry]);
             }
         }
-        room -= bytes;
+        bytes_left -= bytes;
     }
     parts
 }
 
-/// One outcome per entry, in order; or a refusal of the whole.
-fn settle(mut results: EntryResults) -> Result<Vec<v1::CommitOutcome>, Refusal> {
-    results.sort_by_key(|(place, _)| *place);
-    // Something may have taken effect: the caller must come again with the same commit.
-    let unsure = |refusal: &Refusal| {
+/// Returns one outcome per entry in request order, or a refusal of the whole commit.
+fn merge_results(mut results: EntryResults) -> Result<Vec<v1::CommitOutcome>, Refusal> {
+    results.sort_by_key(|(index, _)| *index);
+    // Some entries may have been applied, so the caller must retry the same commit.
+    let ambiguous = |refusal: &Refusal| {
         matches!(
             refusal,
             Refusal::Indeterminate(_) | Refusal::NotReady(_) | Refusal::NotLeader(_) | Refusal::TooManyRequests(_)
         )
     };
-    let open = results.iter().filter_map(|(_, result)| result.as_ref().err()).find(|refusal| unsure(refusal));
+    let open = results.iter().filter_map(|(_, result)| result.as_ref().err()).find(|refusal| ambiguous(refusal));
     if let Some(refusal) = open {
         let all = results.iter().all(|(_, result)| result.as_ref().is_err_and(|other| other == refusal));
-        let why = format!("not all entries were settled: {refusal}");
+        let why = format!("some entries have no outcome: {refusal}");
         return Err(if all { refusal.clone() } else { Refusal::Indeterminate(v1::Indeterminate { why }) });
     }
     if let Some((_, Err(first))) = results.first()
@@ -178,11 +181,11 @@ fn settle(mut results: EntryResults) -> Result<Vec<v1::CommitOutcome>, Refusal> 
     {
         return Err(first.clone());
     }
-    Ok(results.into_iter().map(|(_, result)| result.unwrap_or_else(in_its_place)).collect())
+    Ok(results.into_iter().map(|(_, result)| result.unwrap_or_else(entry_outcome)).collect())
 }
 
-/// What a refusal of a whole Publish means for each of its entries.
-fn in_its_place(refusal: Refusal) -> v1::CommitOutcome {
+/// Converts the refusal of a Publish to the outcome of each of its entries.
+fn entry_outcome(refusal: Refusal) -> v1::CommitOutcome {
     match refusal {
         Refusal::UnknownGrant(_) => {
             v1::CommitOutcome { code: Code::UnknownGrant.into(), detail: refusal.to_string(), ..Default::default() }
@@ -196,7 +199,7 @@ fn malformed(why: impl ToString) -> v1::CommitOutcome {
 }
 
 impl Commit<'_> {
-    /// If the grant is known here, it must be the writer's: no other holder or shard would say otherwise.
+    /// Fails early if the grant is known to belong to another writer. Every holder and the shard would refuse too.
     fn check_owner(&self) -> Result<(), Refusal> {
         match self.coordinator.attestor.check_grant(self.grant, self.writer) {
             Err(refusal @ ConfirmRefusal::Writer { .. }) => {
@@ -206,38 +209,43 @@ impl Commit<'_> {
         }
     }
 
-    /// Confirms and publishes one part. Answers the fate of each entry, and the newest log time heard.
-    async fn part(&self, part: Vec<Placed>) -> (EntryResults, u64) {
+    /// Confirms and publishes one part. Returns each entry's result and the latest log time in the replies.
+    async fn commit_part(&self, part: Vec<IndexedEntry>) -> (EntryResults, u64) {
         let entries: Vec<v1::CommitEntry> = part.iter().map(|(_, entry)| entry.clone()).collect();
         let all: Vec<usize> = (0..entries.len()).collect();
-        let mut answers = self.ask(&self.holders, &entries).await;
+        let mut confirmations = self.confirm_all(&self.holders, &entries).await;
 
-        if answers.values().all(|answer| matches!(answer, ConfirmResult::NoReply(_))) {
-            let heard: Vec<String> = answers.iter().map(|(node, answer)| format!("{node}: {}", answer.why())).collect();
-            let why = format!("no holder answered ({})", heard.join("; "));
+        if confirmations.values().all(|confirmation| matches!(confirmation, ConfirmResult::NoReply(_))) {
+            let errors: Vec<String> =
+                confirmations.iter().map(|(node, confirmation)| format!("{node}: {}", confirmation.why())).collect();
+            let why = format!("no holder answered ({})", errors.join("; "));
             let refusal = Refusal::NotReady(v1::NotReady { why, retry_after_ms: 100 });
-            return (part.into_iter().map(|(place, _)| (place, Err(refusal.clone()))).collect(), 0);
+            return (part.into_iter().map(|(index, _)| (index, Err(refusal.clone()))).collect(), 0);
         }
-        for (holder, answer) in &answers {
-            if !matches!(answer, ConfirmResult::Attested { .. }) {
-                tracing::warn!(%holder, grant = %self.grant, why = answer.why(), "left out of a commit");
+        for (holder, confirmation) in &confirmations {
+            if !matches!(confirmation, ConfirmResult::Attested { .. }) {
+                tracing::warn!(%holder, grant = %self.grant, why = confirmation.why(), "holder excluded from commit");
             }
         }
-        // Entries with the same holders go together: each of these holders signs exactly them.
+        // Group entries by the holders that confirmed them: a signature must cover exactly the published entries.
         let mut groups: BTreeMap<BTreeSet<NodeId>, Vec<usize>> = BTreeMap::new();
         for entry in all {
-            let by = answers.iter().filter(|(_, answer)| answer.vouches_for(entry)).map(|(node, _)| *node).collect();
-            groups.entry(by).or_default().push(entry);
+            let signers = confirmations
+                .iter()
+                .filter(|(_, confirmation)| confirmation.attests(entry))
+                .map(|(node, _)| *node)
+                .collect();
+            groups.entry(signers).or_default().push(entry);
         }
         let own = self.coordinator.attestor.node();
         let mut results = EntryResults::new();
         let mut applied_ms = 0;
-        for (by, members) in groups {
-            let members: Vec<usize> = if by.is_empty() {
-                let (wrong, rest): (Vec<usize>, Vec<usize>) =
-                    members.into_iter().partition(|entry| own_final(&answers, own, *entry).is_some());
-                results.extend(wrong.into_iter().map(|entry| {
-                    let why = own_final(&answers, own, entry).expect("just found");
+        for (signers, members) in groups {
+            let members: Vec<usize> = if signers.is_empty() {
+                let (invalid, rest): (Vec<usize>, Vec<usize>) =
+                    members.into_iter().partition(|entry| final_local_refusal(&confirmations, own, *entry).is_some());
+                results.extend(invalid.into_iter().map(|entry| {
+                    let why = final_local_refusal(&confirmations, own, entry).expect("just found");
                     (part[entry].0, Ok(malformed(why)))
                 }));
                 rest
@@ -248,7 +256,8 @@ impl Commit<'_> {
                 continue;
             }
             let entries: Vec<v1::CommitEntry> = members.iter().map(|entry| part[*entry].1.clone()).collect();
-            let attested = self.attested(&by, &members, &entries, part.len(), &mut answers).await;
+            let attested =
+                self.collect_attestations(&signers, &members, &entries, part.len(), &mut confirmations).await;
             let published = self.publish(entries, attested).await;
             match published {
                 Ok(reply) => {
@@ -264,21 +273,22 @@ impl Commit<'_> {
         (results, applied_ms)
     }
 
-    /// The signatures of the holders `by` over exactly `entries`. Who signed for another set is asked again; who refuses now is left out.
-    async fn attested(
+    /// Collects the signatures of `signers` over exactly `entries`. A holder that signed a different set must confirm
+    /// again, and is excluded if it refuses.
+    async fn collect_attestations(
         &self,
-        by: &BTreeSet<NodeId>,
+        signers: &BTreeSet<NodeId>,
         members: &[usize],
         entries: &[v1::CommitEntry],
-        asked: usize,
-        answers: &mut BTreeMap<NodeId, ConfirmResult>,
+        requested: usize,
+        confirmations: &mut BTreeMap<NodeId, ConfirmResult>,
     ) -> Vec<Bytes> {
-        let mut attested = Vec::with_capacity(by.len());
+        let mut attested = Vec::with_capacity(signers.len());
         let mut again = BTreeSet::new();
-        for holder in by {
-            match answers.get(holder) {
+        for holder in signers {
+            match confirmations.get(holder) {
                 Some(ConfirmResult::Attested { attested: signed, refused })
-                    if asked - refused.len() == members.len() =>
+                    if requested - refused.len() == members.len() =>
                 {
                     attested.push(signed.clone());
                 }
@@ -288,41 +298,45 @@ impl Commit<'_> {
             }
         }
         if !again.is_empty() {
-            for (holder, answer) in self.ask(&again, entries).await {
-                match answer {
+            for (holder, confirmation) in self.confirm_all(&again, entries).await {
+                match confirmation {
                     ConfirmResult::Attested { attested: signed, refused } if refused.is_empty() => {
                         attested.push(signed)
                     }
-                    other => tracing::warn!(%holder, why = other.why(), "confirmed before and does not now"),
+                    other => tracing::warn!(%holder, why = other.why(), "holder no longer confirms the commit"),
                 }
             }
         }
         attested
     }
 
-    /// Asks holders to confirm, all at once.
-    async fn ask(&self, holders: &BTreeSet<NodeId>, entries: &[v1::CommitEntry]) -> BTreeMap<NodeId, ConfirmResult> {
+    /// Requests confirmation from all `holders` concurrently.
+    async fn confirm_all(
+        &self,
+        holders: &BTreeSet<NodeId>,
+        entries: &[v1::CommitEntry],
+    ) -> BTreeMap<NodeId, ConfirmResult> {
         let left = self.deadline.saturating_duration_since(Instant::now());
         let deadline = Instant::now() + (left / CONFIRM_SHARE).min(CONFIRM_MAX);
-        let asked = holders.iter().map(async |holder| {
-            let answer = if *holder == self.coordinator.attestor.node() {
+        let requested = holders.iter().map(async |holder| {
+            let confirmation = if *holder == self.coordinator.attestor.node() {
                 if holders.len() > 1 {
-                    // The questions to the others are on their way before this node checks for itself.
+                    // Send the remote requests first, so that they overlap with the local check.
                     yield_now().await;
                 }
-                self.ask_self(entries)
+                self.confirm_local(entries)
             } else {
-                match timeout_at(deadline, self.ask_other(*holder, entries, deadline)).await {
-                    Ok(answer) => answer,
+                match timeout_at(deadline, self.confirm_remote(*holder, entries, deadline)).await {
+                    Ok(confirmation) => confirmation,
                     Err(_) => ConfirmResult::NoReply("no answer in time".to_owned()),
                 }
             };
-            (*holder, answer)
+            (*holder, confirmation)
         });
-        join_all(asked).await.into_iter().collect()
+        join_all(requested).await.into_iter().collect()
     }
 
-    fn ask_self(&self, entries: &[v1::CommitEntry]) -> ConfirmResult {
+    fn confirm_local(&self, entries: &[v1::CommitEntry]) -> ConfirmResult {
         match self.coordinator.attestor.confirm(self.grant, self.writer, entries) {
             Ok(verdict) => ConfirmResult::Attested {
                 attested: verdict.attested,
@@ -332,7 +346,7 @@ impl Commit<'_> {
         }
     }
 
-    async fn ask_other(&self, holder: NodeId, entries: &[v1::CommitEntry], deadline: Instant) -> ConfirmResult {
+    async fn confirm_remote(&self, holder: NodeId, entries: &[v1::CommitEntry], deadline: Instant) -> ConfirmResult {
         let Coordinator { cluster, peers, .. } = self.coordinator;
         let mut address = cluster.view().address_of(holder);
         if address.is_none() {
@@ -345,44 +359,44 @@ impl Commit<'_> {
             writer: Bytes::copy_from_slice(&self.writer.0),
             entries: entries.to_vec(),
         };
-        let reply = match metas::data_node(peers, holder, &address) {
+        let reply = match meta_client::data_node(peers, holder, &address) {
             Ok(mut client) => client.confirm(with_timeout(request, deadline)).await,
             Err(status) => Err(status),
         };
         let reply = match reply {
             Ok(reply) => reply.into_inner(),
-            Err(status) => return no_answer(&status),
+            Err(status) => return failed_confirm(&status),
         };
         let refused: BTreeMap<usize, Option<EntryRefusal>> =
             reply.refused.iter().filter_map(|entry| Some((usize::try_from(*entry).ok()?, None))).collect();
         let in_range = refused.keys().all(|entry| *entry < entries.len());
         if !in_range || reply.attested.is_empty() != (refused.len() == entries.len()) {
-            return ConfirmResult::Refused("its reply does not add up".to_owned());
+            return ConfirmResult::Refused("its reply is inconsistent".to_owned());
         }
-        if let Err(why) = self.believe(holder, &reply.attested, entries.len() - refused.len()) {
+        if let Err(why) = self.verify_attestation(holder, &reply.attested, entries.len() - refused.len()) {
             return ConfirmResult::Refused(why);
         }
         ConfirmResult::Attested { attested: reply.attested, refused }
     }
 
-    /// Whether a holder's word will be believed at the shard, as far as that can be told here: one bad signature would spoil the Publish.
-    fn believe(&self, holder: NodeId, attested: &Bytes, count: usize) -> Result<(), String> {
+    /// Verifies an attestation as far as possible locally, because one bad signature fails the whole Publish.
+    fn verify_attestation(&self, holder: NodeId, attested: &Bytes, count: usize) -> Result<(), String> {
         if count == 0 {
             return Ok(());
         }
         let signed = convert::signed::<AttestationBatch>(attested).map_err(|error| error.to_string())?;
-        let said = signed.statement;
-        if said.node != holder || said.leaves as usize != count {
-            return Err(format!("it signed {} entries as {}, {count} were confirmed", said.leaves, said.node));
+        let batch = signed.statement;
+        if batch.node != holder || batch.leaves as usize != count {
+            return Err(format!("it signed {} entries as {}, {count} were confirmed", batch.leaves, batch.node));
         }
         match self.coordinator.cluster.view().verify(signed) {
-            // A certificate that is news here may be known to the shard.
+            // The shard may know a certificate that this node does not.
             Ok(_) | Err(TrustError::UnknownCertificate { .. }) => Ok(()),
             Err(error) => Err(error.to_string()),
         }
     }
 
-    /// Publishes until the shard's leader has answered, or the deadline.
+    /// Publishes at the shard's leader, with retries until the deadline.
     async fn publish(&self, entries: Vec<v1::CommitEntry>, attested: Vec<Bytes>) -> Result<v1::PublishReply, Refusal> {
         let count = entries.len();
         let request = v1::PublishRequest {
@@ -393,17 +407,17 @@ impl Commit<'_> {
             ..Default::default()
         };
         let Coordinator { cluster, batcher, .. } = self.coordinator;
-        let call = cluster.metas().at_leader(self.grant.shard.0, self.deadline, move |address, deadline| {
+        let call = cluster.metas().call_leader(self.grant.shard.0, self.deadline, move |address, deadline| {
             Box::pin(Arc::clone(batcher).publish(address, request.clone(), deadline))
         });
         let indeterminate = |why: String| Refusal::Indeterminate(v1::Indeterminate { why });
         match call.await {
             Ok(reply) if reply.outcomes.len() == count => Ok(reply),
             Ok(reply) => Err(indeterminate(format!("{} outcomes for {count} entries", reply.outcomes.len()))),
-            Err(LeaderCallError::Refused { refusal, unsure: false }) => Err(refusal),
-            // The refusal is of the last attempt; one before it may be in the log.
-            Err(LeaderCallError::Refused { refusal, unsure: true }) => {
-                Err(indeterminate(format!("an attempt brought no answer, and the one after it was refused: {refusal}")))
+            Err(LeaderCallError::Refused { refusal, ambiguous: false }) => Err(refusal),
+            // Only the last attempt was refused. An earlier one may be in the log.
+            Err(LeaderCallError::Refused { refusal, ambiguous: true }) => {
+                Err(indeterminate(format!("an attempt got no reply and its retry was refused: {refusal}")))
             }
             Err(LeaderCallError::Deadline { last }) => Err(indeterminate(format!("the shard did not answer: {last}"))),
         }
@@ -411,7 +425,7 @@ impl Commit<'_> {
 }
 
 impl ConfirmResult {
-    fn vouches_for(&self, entry: usize) -> bool {
+    fn attests(&self, entry: usize) -> bool {
         matches!(self, Self::Attested { refused, .. } if !refused.contains_key(&entry))
     }
 
@@ -423,8 +437,8 @@ impl ConfirmResult {
     }
 }
 
-/// A call without an answer: refused for good, or nothing known.
-fn no_answer(status: &Status) -> ConfirmResult {
+/// Classifies a failed Confirm call as a final refusal or a missing reply.
+fn failed_confirm(status: &Status) -> ConfirmResult {
     match Refusal::from_status(status) {
         Some(Refusal::NotReady(it)) => ConfirmResult::NoReply(it.why),
         Some(refusal) => ConfirmResult::Refused(refusal.to_string()),
@@ -432,9 +446,9 @@ fn no_answer(status: &Status) -> ConfirmResult {
     }
 }
 
-/// Why this node knows that an entry was never committed, if it does.
-fn own_final(answers: &BTreeMap<NodeId, ConfirmResult>, own: NodeId, entry: usize) -> Option<String> {
-    let Some(ConfirmResult::Attested { refused, .. }) = answers.get(&own) else { return None };
+/// Returns this node's reason for refusing `entry`, if it proves that the entry was never committed.
+fn final_local_refusal(confirmations: &BTreeMap<NodeId, ConfirmResult>, own: NodeId, entry: usize) -> Option<String> {
+    let Some(ConfirmResult::Attested { refused, .. }) = confirmations.get(&own) else { return None };
     let why = refused.get(&entry)?.as_ref()?;
     why.is_final().then(|| why.to_string())
 }
@@ -454,10 +468,10 @@ mod tests {
     #[test]
     fn parts_keep_every_entry_in_order_and_fit_in_a_command() {
         for key in [1, 100, KEY_BYTES_MAX] {
-            let entries: Vec<Placed> = (0..COMMIT_ENTRIES_MAX).map(|place| (place, entry(key))).collect();
+            let entries: Vec<IndexedEntry> = (0..COMMIT_ENTRIES_MAX).map(|index| (index, entry(key))).collect();
             let parts = split(entries);
-            let places: Vec<usize> = parts.iter().flatten().map(|(place, _)| *place).collect();
-            assert_eq!(places, (0..COMMIT_ENTRIES_MAX).collect::<Vec<_>>());
+            let indexes: Vec<usize> = parts.iter().flatten().map(|(index, _)| *index).collect();
+            assert_eq!(indexes, (0..COMMIT_ENTRIES_MAX).collect::<Vec<_>>());
             for part in &parts {
                 let bytes: usize = part.iter().map(|(_, entry)| ENTRY_BYTES + entry.key.len()).sum();
                 assert!(!part.is_empty() && bytes <= PART_BYTES_MAX);
@@ -467,25 +481,25 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_of_all_parts_refuses_the_whole_and_one_of_some_its_entries_only() {
+    fn a_commit_is_refused_only_if_all_its_parts_are() {
         let ahead = || Err(Refusal::VersionAhead(v1::VersionAhead::default()));
-        assert!(matches!(settle(vec![(0, ahead()), (1, ahead())]), Err(Refusal::VersionAhead(_))));
-        let outcomes = settle(vec![(1, ahead()), (0, committed())]).unwrap();
+        assert!(matches!(merge_results(vec![(0, ahead()), (1, ahead())]), Err(Refusal::VersionAhead(_))));
+        let outcomes = merge_results(vec![(1, ahead()), (0, committed())]).unwrap();
         assert_eq!(
             outcomes.iter().map(v1::CommitOutcome::code).collect::<Vec<_>>(),
             [Code::Committed, Code::Malformed]
         );
         let unknown = Err(Refusal::UnknownGrant(v1::UnknownGrant::default()));
-        let outcomes = settle(vec![(0, committed()), (1, unknown)]).unwrap();
+        let outcomes = merge_results(vec![(0, committed()), (1, unknown)]).unwrap();
         assert_eq!(outcomes[1].code(), Code::UnknownGrant);
     }
 
     #[test]
-    fn what_is_unsettled_in_part_is_indeterminate_as_a_whole() {
+    fn one_unresolved_part_makes_the_commit_indeterminate() {
         let lost = || Err(Refusal::Indeterminate(v1::Indeterminate { why: "lost".into() }));
-        let silent = || Err(Refusal::NotReady(v1::NotReady::default()));
-        assert!(matches!(settle(vec![(0, committed()), (1, lost())]), Err(Refusal::Indeterminate(_))));
-        assert!(matches!(settle(vec![(0, committed()), (1, silent())]), Err(Refusal::Indeterminate(_))));
-        assert!(matches!(settle(vec![(0, silent()), (1, silent())]), Err(Refusal::NotReady(_))));
+        let not_ready = || Err(Refusal::NotReady(v1::NotReady::default()));
+        assert!(matches!(merge_results(vec![(0, committed()), (1, lost())]), Err(Refusal::Indeterminate(_))));
+        assert!(matches!(merge_results(vec![(0, committed()), (1, not_ready())]), Err(Refusal::Indeterminate(_))));
+        assert!(matches!(merge_results(vec![(0, not_ready()), (1, not_ready())]), Err(Refusal::NotReady(_))));
     }
 }

@@ -1,13 +1,16 @@
-//! Confirm: which entries of a commit this node can vouch for, signed once for all of them (*No half-truth*).
+//! Confirm: checks the entries of a commit against this node's memory and attests the valid ones with one signature
+//! (*No partial copies*).
 //!
-//! An entry passes if its grant was armed in this incarnation and is the writer's, no higher token has claimed its slot since, and the frame
-//! header that lies there now says what the entry says. For class `cache` the payload is not read: the writer names only holders on which its
-//! writes completed, and readers check the CRC. One bad entry does not spoil the others: it is left out and named.
+//! An entry is valid if its writer armed the grant in this incarnation, no higher token has claimed its slot, and the
+//! frame header in the slot matches the entry. Invalid entries are reported and do not affect the others.
+//!
+//! For class `cache` the payload is not read: the writer names only holders on which its writes completed, and readers
+//! check the CRC.
 
 use crate::{
     claims::{ConfirmRefusal, Confirmable},
-    membership::Membership,
     metrics::Meters,
+    node_view::NodeView,
     store::Store,
 };
 use bytes::Bytes;
@@ -24,53 +27,54 @@ use std::{collections::BTreeMap, sync::Arc};
 /// Why an entry is not confirmed here.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum EntryRefusal {
-    /// A field that cannot be.
+    /// A field is invalid.
     #[error("{0}")]
     Malformed(String),
-    /// The claims say no.
+    /// The claim does not cover the slot.
     #[error(transparent)]
     Claim(#[from] ConfirmRefusal),
-    /// No whole header lies in the slot.
-    #[error("what lies in the slot is not the frame: {0}")]
+    /// The slot holds no valid header.
+    #[error("the slot does not hold the expected frame: {0}")]
     NoFrame(#[from] FrameError),
-    /// Another header lies there.
-    #[error("the frame in the slot has another {field} than the entry: expected {expected}, found {found}")]
+    /// The header does not match the entry.
+    #[error("the frame's {field} does not match the entry: expected {expected}, found {found}")]
     Differs { field: &'static str, expected: String, found: String },
-    /// The frame would reach beyond its slot.
+    /// The frame is larger than its slot.
     #[error("header and payload have {found} bytes, the slot has {limit}", limit = limit.0)]
     TooLong { limit: SlotSize, found: u64 },
-    /// The memory could not be looked at.
+    /// The memory could not be read.
     #[error("the slot cannot be read: {0}")]
     Unreadable(String),
-    /// A frame that is to be moved is not whole.
-    #[error(
-        "the payload's CRC-32C is {found:08x}, {expected:08x} was expected: the copy is damaged and stays where it is"
-    )]
+    /// The source frame of a move is corrupt.
+    #[error("the payload's CRC-32C is {found:08x}, {expected:08x} was expected: the copy is damaged and was not moved")]
     Damaged { expected: u32, found: u32 },
-    /// It was not copied before the deadline.
+    /// The move did not finish before the deadline.
     #[error("the deadline passed")]
-    Late,
-    /// This node may write there no more.
-    #[error("the grant is closed here: its time is over, or a higher token claimed its bytes")]
+    DeadlineExceeded,
+    /// The claim for the move is closed.
+    #[error("the grant is closed: it expired, or a higher token claimed its bytes")]
     Closed,
 }
 
 impl EntryRefusal {
-    /// Whether the entry itself is wrong, rather than this node's claim to its slot gone. Only then is it known here that it was never
-    /// committed under this grant.
+    /// Whether the entry itself is invalid, which proves that it was never committed under this grant. A lost claim
+    /// proves nothing.
     pub(crate) fn is_final(&self) -> bool {
         !matches!(
             self,
-            Self::Claim(ConfirmRefusal::Superseded { .. }) | Self::Unreadable(_) | Self::Late | Self::Closed
+            Self::Claim(ConfirmRefusal::Superseded { .. })
+                | Self::Unreadable(_)
+                | Self::DeadlineExceeded
+                | Self::Closed
         )
     }
 }
 
-/// What this node says to a batch.
+/// The result of confirming a batch.
 pub(crate) struct Verdict {
-    /// Signed over the entries that passed, in their order; empty if none did.
+    /// The signed attestation of the valid entries, in order. Empty if there are none.
     pub(crate) attested: Bytes,
-    /// The others, by their place in the batch.
+    /// The refused entries, by index in the batch.
     pub(crate) refused: BTreeMap<usize, EntryRefusal>,
 }
 
@@ -78,12 +82,12 @@ pub(crate) struct Verdict {
 pub(crate) struct Attestor {
     node: NodeId,
     store: Arc<Store>,
-    view: Arc<Membership>,
+    view: Arc<NodeView>,
     meters: Arc<Meters>,
 }
 
 impl Attestor {
-    pub(crate) fn new(node: NodeId, store: Arc<Store>, view: Arc<Membership>, meters: Arc<Meters>) -> Self {
+    pub(crate) fn new(node: NodeId, store: Arc<Store>, view: Arc<NodeView>, meters: Arc<Meters>) -> Self {
         Self { node, store, view, meters }
     }
 
@@ -97,10 +101,10 @@ impl Attestor {
         self.store.lock().confirmable(grant, writer).map(drop)
     }
 
-    /// Checks `entries` and signs for those that are there.
+    /// Checks `entries` and attests the valid ones.
     ///
     /// # Errors
-    /// [`ConfirmRefusal`] if nothing can be said about any of them.
+    /// [`ConfirmRefusal`] if the grant is unknown or belongs to another writer.
     pub(crate) fn confirm(
         &self,
         grant: GrantId,
@@ -110,18 +114,18 @@ impl Attestor {
         let mut attestations = Vec::with_capacity(entries.len());
         let mut refused = BTreeMap::new();
         {
-            // One lock from the claims to the last copy: no higher token comes in between.
+            // Hold the lock until the last header is read, so that no higher token is armed in between.
             let holdings = self.store.lock();
-            let held = holdings.confirmable(grant, writer)?;
-            let region = held.holder.region.index;
-            for (place, entry) in entries.iter().enumerate() {
-                let looked = look(&held, writer, entry, |offset, into| {
+            let claim = holdings.confirmable(grant, writer)?;
+            let region = claim.holder.region.index;
+            for (index, entry) in entries.iter().enumerate() {
+                let checked = check_entry(&claim, writer, entry, |offset, into| {
                     holdings.copy_out(region, offset, into).map_err(|error| EntryRefusal::Unreadable(error.to_string()))
                 });
-                match looked {
+                match checked {
                     Ok(attestation) => attestations.push(attestation),
                     Err(refusal) => {
-                        refused.insert(place, refusal);
+                        refused.insert(index, refusal);
                     }
                 }
             }
@@ -131,7 +135,7 @@ impl Attestor {
         Ok(verdict)
     }
 
-    /// One signature over all of these; nothing if there are none.
+    /// Signs `attestations` as one batch. Returns empty bytes for an empty batch.
     pub(crate) fn sign(&self, attestations: &[Attestation]) -> Bytes {
         let leaves: Vec<_> = attestations.iter().map(Attestation::leaf).collect();
         if leaves.is_empty() {
@@ -142,15 +146,15 @@ impl Attestor {
 }
 
 /// Checks one entry against its slot.
-fn look(
-    held: &Confirmable,
+fn check_entry(
+    claim: &Confirmable,
     writer: WriterId,
     entry: &v1::CommitEntry,
     copy_out: impl FnOnce(Offset, &mut [u8]) -> Result<(), EntryRefusal>,
 ) -> Result<Attestation, EntryRefusal> {
     let malformed = |refusal: Refusal| EntryRefusal::Malformed(refusal.to_string());
-    let grant = &held.grant;
-    let said = FrameHeader {
+    let grant = &claim.grant;
+    let expected = FrameHeader {
         namespace: grant.namespace,
         key: convert::key(&entry.key).map_err(malformed)?,
         version: Version { clock: HybridClock(entry.clock), writer },
@@ -159,8 +163,8 @@ fn look(
         payload_crc: entry.payload_crc,
     };
     let slot = SlotIndex(entry.slot);
-    let offset = held.slot(slot)?;
-    let length = header_bytes(said.key.as_bytes().len());
+    let offset = claim.slot(slot)?;
+    let length = header_bytes(expected.key.as_bytes().len());
     let found = entry.payload_bytes.saturating_add(length as u64);
     if found > u64::from(grant.slot_size.0) {
         return Err(EntryRefusal::TooLong { limit: grant.slot_size, found });
@@ -168,50 +172,50 @@ fn look(
     let mut buffer = [0; HEADER_BYTES_MAX];
     let header = &mut buffer[..length];
     copy_out(offset, header)?;
-    same(&said, &FrameHeader::read_from(header)?)?;
-    Ok(attestation(held, said, slot, offset))
+    check_header(&expected, &FrameHeader::read_from(header)?)?;
+    Ok(attestation(claim, expected, slot, offset))
 }
 
-/// What this node says of a frame that lies in a slot.
-pub(crate) fn attestation(held: &Confirmable, said: FrameHeader, slot: SlotIndex, offset: Offset) -> Attestation {
+/// Builds the attestation for a frame in `slot`.
+pub(crate) fn attestation(claim: &Confirmable, expected: FrameHeader, slot: SlotIndex, offset: Offset) -> Attestation {
     Attestation {
-        namespace: said.namespace,
-        key: said.key,
-        kind: said.kind,
-        version: said.version,
-        payload_bytes: said.payload_bytes,
-        payload_crc: said.payload_crc,
-        grant: held.grant.id,
-        lend: held.holder.lend,
+        namespace: expected.namespace,
+        key: expected.key,
+        kind: expected.kind,
+        version: expected.version,
+        payload_bytes: expected.payload_bytes,
+        payload_crc: expected.payload_crc,
+        grant: claim.grant.id,
+        lend: claim.holder.lend,
         slot,
-        region: held.holder.region,
-        incarnation: held.holder.incarnation,
+        region: claim.holder.region,
+        incarnation: claim.holder.incarnation,
         placement: Placement::Resident(offset),
     }
 }
 
-/// Whether the header found is the one that was said.
-pub(crate) fn same(said: &FrameHeader, found: &FrameHeader) -> Result<(), EntryRefusal> {
+/// Compares two headers and reports the first field that differs.
+pub(crate) fn check_header(expected: &FrameHeader, found: &FrameHeader) -> Result<(), EntryRefusal> {
     let differs = |field, expected: &dyn ToString, found: &dyn ToString| {
         Err(EntryRefusal::Differs { field, expected: expected.to_string(), found: found.to_string() })
     };
-    if said.namespace != found.namespace {
-        return differs("namespace", &said.namespace, &found.namespace);
+    if expected.namespace != found.namespace {
+        return differs("namespace", &expected.namespace, &found.namespace);
     }
-    if said.key != found.key {
-        return differs("key", &said.key, &found.key);
+    if expected.key != found.key {
+        return differs("key", &expected.key, &found.key);
     }
-    if said.version != found.version {
-        return differs("version", &said.version, &found.version);
+    if expected.version != found.version {
+        return differs("version", &expected.version, &found.version);
     }
-    if said.kind != found.kind {
-        return differs("kind", &said.kind.code(), &found.kind.code());
+    if expected.kind != found.kind {
+        return differs("kind", &expected.kind.code(), &found.kind.code());
     }
-    if said.payload_bytes != found.payload_bytes {
-        return differs("payload length", &said.payload_bytes, &found.payload_bytes);
+    if expected.payload_bytes != found.payload_bytes {
+        return differs("payload length", &expected.payload_bytes, &found.payload_bytes);
     }
-    if said.payload_crc != found.payload_crc {
-        return differs("payload CRC", &said.payload_crc, &found.payload_crc);
+    if expected.payload_crc != found.payload_crc {
+        return differs("payload CRC", &expected.payload_crc, &found.payload_crc);
     }
     Ok(())
 }

@@ -1,10 +1,10 @@
-//! Damage that readers report: the node looks at its own copy and gives it up if it is not what was committed.
+//! Handles readers' reports of damaged copies.
 //!
-//! A reader is not believed: the node reads the frame itself, once, and tells the shard what lies there, which knows what should. So a false report
-//! costs one look at one frame and nothing else; one look at a time is taken.
+//! The node does not trust the report. It reads the frame once and sends the result to the shard, which drops the copy
+//! if it differs from the committed value. A false report thus costs one frame read. Checks run one at a time.
 
 use crate::{
-    metas::{LeaderCallError, Metas, with_timeout},
+    meta_client::{LeaderCallError, MetaClient, with_timeout},
     metrics::Meters,
     refusals,
     store::Store,
@@ -30,56 +30,56 @@ use tokio::{
 };
 use tonic::Status;
 
-/// Bytes looked at under one lock.
+/// Bytes read per lock acquisition.
 const PIECE_BYTES: usize = 256 << 10;
 
 /// Checks the copies that readers report as damaged, one at a time.
 pub(crate) struct DamageChecker {
     store: Arc<Store>,
-    metas: Arc<Metas>,
+    metas: Arc<MetaClient>,
     meters: Arc<Meters>,
     /// Held during a check.
     damage_check: Mutex<()>,
 }
 
 impl DamageChecker {
-    pub(crate) fn new(store: Arc<Store>, metas: Arc<Metas>, meters: Arc<Meters>) -> Self {
+    pub(crate) fn new(store: Arc<Store>, metas: Arc<MetaClient>, meters: Arc<Meters>) -> Self {
         Self { store, metas, meters, damage_check: Mutex::default() }
     }
 
-    /// Looks at the copy and answers whether it was given up.
+    /// Checks the reported copy and returns whether the shard dropped it.
     ///
     /// # Errors
-    /// A refusal, if nothing could be found out.
+    /// A refusal if the request is invalid or the check could not be completed.
     pub(crate) async fn report(
         &self,
-        asked: v1::ReportDamageRequest,
+        report: v1::ReportDamageRequest,
         deadline: Instant,
     ) -> Result<v1::ReportDamageReply, Refusal> {
-        let index = RegionIndex(asked.region);
-        let incarnation: Incarnation = required("incarnation", asked.incarnation)?.into();
-        let key = convert::key(&asked.key)?;
-        let _: Version = required("version", asked.version.clone())?.try_into()?;
+        let index = RegionIndex(report.region);
+        let incarnation: Incarnation = required("incarnation", report.incarnation)?.into();
+        let key = convert::key(&report.key)?;
+        let _: Version = required("version", report.version.clone())?.try_into()?;
         let regions = self.store.regions();
         let Some(handle) = regions.iter().find(|handle| handle.id.index == index) else {
-            return Err(Refusal::malformed("region", format_args!("0 to {}", regions.len() - 1), asked.region));
+            return Err(Refusal::malformed("region", format_args!("0 to {}", regions.len() - 1), report.region));
         };
-        if !asked.offset.is_multiple_of(FRAME_ALIGN as u64) || asked.offset >= handle.length {
+        if !report.offset.is_multiple_of(FRAME_ALIGN as u64) || report.offset >= handle.length {
             let expected = format_args!("a multiple of {FRAME_ALIGN} below {}", handle.length);
-            return Err(Refusal::malformed("offset", expected, asked.offset));
+            return Err(Refusal::malformed("offset", expected, report.offset));
         }
-        let Ok(_turn) = timeout_at(deadline, self.damage_check.lock()).await else {
-            return Err(refusals::not_ready("other copies are looked at", 1_000));
+        let Ok(_guard) = timeout_at(deadline, self.damage_check.lock()).await else {
+            return Err(refusals::not_ready("another damage check is in progress", 1_000));
         };
-        let found = self.whole_frame(handle.id, incarnation, asked.offset, handle.length, deadline).await?;
+        let found = self.read_intact_frame(handle.id, incarnation, report.offset, handle.length, deadline).await?;
         let request = v1::CheckCopyRequest {
-            shard: asked.shard,
-            namespace: asked.namespace,
-            key: asked.key,
-            version: asked.version,
+            shard: report.shard,
+            namespace: report.namespace,
+            key: report.key,
+            version: report.version,
             region: Some(handle.id.into()),
             incarnation: Some(incarnation.into()),
-            offset: asked.offset,
+            offset: report.offset,
             found,
         };
         let call = |address: String, until: Instant| {
@@ -87,22 +87,22 @@ impl DamageChecker {
             let call = async move { Ok(metas.registry(&address)?.check_copy(request).await?.into_inner()) };
             Box::pin(call) as BoxFuture<'static, Result<v1::CheckCopyReply, Status>>
         };
-        let reply = self.metas.at_leader(asked.shard, deadline, call).await.map_err(|error| match error {
+        let reply = self.metas.call_leader(report.shard, deadline, call).await.map_err(|error| match error {
             LeaderCallError::Refused { refusal, .. } => refusal,
-            // The shard may have dropped the copy all the same.
+            // The shard may have dropped the copy anyway.
             LeaderCallError::Deadline { last } => Refusal::Indeterminate(v1::Indeterminate { why: last }),
         })?;
         if reply.dropped {
-            tracing::error!(region = %handle.id, offset = asked.offset, %key, "a copy in this node's memory is damaged and was given up: the memory should be looked at");
+            tracing::error!(region = %handle.id, offset = report.offset, %key, "damaged copy dropped; check this node's memory");
         } else {
-            tracing::debug!(region = %handle.id, offset = asked.offset, %key, why = reply.why, "a copy that was complained of stays");
+            tracing::debug!(region = %handle.id, offset = report.offset, %key, why = reply.why, "reported copy not dropped");
         }
         self.meters.reported(reply.dropped);
         Ok(v1::ReportDamageReply { dropped: reply.dropped })
     }
 
-    /// The frame that lies there, if header and payload are whole.
-    async fn whole_frame(
+    /// Describes the frame at `offset`, or returns `None` if its header or payload is corrupt.
+    async fn read_intact_frame(
         &self,
         region: RegionId,
         incarnation: Incarnation,
@@ -114,18 +114,19 @@ impl DamageChecker {
             let holdings = self.store.lock();
             let is_current = holdings.current_record(region.index).is_some_and(|(current, _)| current == incarnation);
             if !is_current {
-                return Err(refusals::not_ready("that life of the region is over", 1_000));
+                return Err(refusals::not_ready("the region's incarnation has ended", 1_000));
             }
             let copied = holdings.copy_out(region.index, Offset(at), into);
             copied.map_err(|error| refusals::not_ready(&error.to_string(), 1_000))
         };
-        let room = length - offset;
-        let mut head = vec![0; usize::try_from(room).map_or(HEADER_BYTES_MAX, |room| room.min(HEADER_BYTES_MAX))];
+        let available = length - offset;
+        let mut head =
+            vec![0; usize::try_from(available).map_or(HEADER_BYTES_MAX, |available| available.min(HEADER_BYTES_MAX))];
         copy_out(offset, &mut head)?;
         let Ok(header) = FrameHeader::read_from(&head) else { return Ok(None) };
         let begin = header_bytes(header.key.as_bytes().len()) as u64;
-        // What cannot be a frame of ours is not read on.
-        if header.payload_bytes > EXTENT_BYTES || header.payload_bytes > room.saturating_sub(begin) {
+        // No valid frame is this long, so skip the payload.
+        if header.payload_bytes > EXTENT_BYTES || header.payload_bytes > available.saturating_sub(begin) {
             return Ok(None);
         }
         let (mut done, mut crc, mut piece) = (0, 0, vec![0; PIECE_BYTES]);

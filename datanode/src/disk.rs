@@ -1,10 +1,11 @@
-//! Everything that touches the disk: whose folder this is, and that one process has it.
+//! All disk access: the data folder's owner record and its process lock.
 //!
 //! ```text
 //! node  = magic "QRYD" (4) ‖ storage version (4) ‖ cluster UUID (16) ‖ node (8) ‖ CRC-32C of all before (4)
 //! lock  = empty; held by an exclusive flock while a process uses the folder
 //! ```
-//! Files are written aside, fsynced, renamed, and their folder is fsynced: after a crash the old file or the new one is there, whole.
+//! A file is written under a temporary name, fsynced and renamed, and then its folder is fsynced. A crash leaves either
+//! the old or the new file intact.
 
 use crate::DataNodeError;
 use quarry_wire::ids::{ClusterUuid, NodeId};
@@ -15,26 +16,25 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Layout of what is stored here; a build refuses folders of a version that it does not know.
+/// Version of the on-disk format. Folders with an unknown version are refused.
 const STORAGE_VERSION: u32 = 1;
 const MAGIC: [u8; 4] = *b"QRYD";
 const NODE_BYTES: usize = 36;
-/// How the file of the same name begins in a meta node's folder.
+/// Magic of the `node` file in a meta node's folder.
 const META_MAGIC: &[u8] = b"QUARRYMN";
 
-/// A data folder that is ours until this is dropped.
+/// A data folder, locked until this value is dropped.
 #[derive(Debug)]
 pub(crate) struct DataDir {
-    /// The lock goes with it.
     _lock: File,
 }
 
 impl DataDir {
-    /// Opens the folder, or makes it. Blocks on the disk.
+    /// Opens or creates the folder. Blocks on disk I/O.
     ///
     /// # Errors
-    /// [`DataNodeError::Locked`] if another process has it, [`DataNodeError::Foreign`] if it is another node's or cluster's,
-    /// [`DataNodeError::NotADataNodes`], [`DataNodeError::Damaged`], [`DataNodeError::Disk`].
+    /// [`DataNodeError::Locked`] if another process uses it, [`DataNodeError::Foreign`] if it belongs to another node
+    /// or cluster, [`DataNodeError::NotADataFolder`], [`DataNodeError::Damaged`], [`DataNodeError::Disk`].
     pub(crate) fn open(folder: &Path, cluster: ClusterUuid, node: NodeId) -> Result<Self, DataNodeError> {
         make_folder(folder)?;
         let lock = lock(&folder.join("lock"))?;
@@ -65,15 +65,15 @@ fn encode(cluster: ClusterUuid, node: NodeId) -> Vec<u8> {
 
 fn decode(path: &Path, bytes: &[u8]) -> Result<(ClusterUuid, NodeId), DataNodeError> {
     let damaged = |expected: String, found: String| DataNodeError::Damaged { path: path.to_owned(), expected, found };
-    // Before anything else, so that nobody is told to empty the folder of something else.
-    let begins = &bytes[..MAGIC.len().min(bytes.len())];
-    if !MAGIC.starts_with(begins) {
+    // Check the magic first: the `Damaged` error suggests emptying the folder, which could destroy unrelated data.
+    let prefix = &bytes[..MAGIC.len().min(bytes.len())];
+    if !MAGIC.starts_with(prefix) {
         let found = if bytes.starts_with(META_MAGIC) {
             "a meta node's folder".to_owned()
         } else {
-            format!("something else's (it begins with {begins:02x?}, not with \"QRYD\")")
+            format!("an unknown folder (the file begins with {prefix:02x?}, not with \"QRYD\")")
         };
-        return Err(DataNodeError::NotADataNodes { path: path.to_owned(), found });
+        return Err(DataNodeError::NotADataFolder { path: path.to_owned(), found });
     }
     let whole: &[u8; NODE_BYTES] =
         bytes.try_into().map_err(|_| damaged(format!("{NODE_BYTES} bytes"), format!("{} bytes", bytes.len())))?;
@@ -125,9 +125,9 @@ fn replace(path: &Path, bytes: &[u8]) -> Result<(), DataNodeError> {
         .map_err(|error| failed(error.operation, &error.path)(error.source))
 }
 
-fn failed(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DataNodeError {
+fn failed(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DataNodeError {
     let path: PathBuf = path.to_owned();
-    move |source| DataNodeError::Disk { doing, path, source }
+    move |source| DataNodeError::Disk { operation, path, source }
 }
 
 #[cfg(test)]
@@ -175,7 +175,7 @@ mod tests {
             bad[bit / 8] ^= 1 << (bit % 8);
             let refused = decode(&path, &bad).unwrap_err();
             match refused {
-                DataNodeError::NotADataNodes { .. } if bit / 8 < MAGIC.len() => {}
+                DataNodeError::NotADataFolder { .. } if bit / 8 < MAGIC.len() => {}
                 DataNodeError::Damaged { .. } if bit / 8 >= MAGIC.len() => {}
                 other => panic!("bit {bit}: {other}"),
             }
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn the_folder_of_a_meta_node_is_called_by_its_name_and_not_to_be_emptied() {
+    fn the_error_for_an_unrelated_folder_does_not_suggest_emptying_it() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("node");
         for (bytes, found) in
@@ -196,9 +196,9 @@ mod tests {
         {
             fs::write(&path, bytes).unwrap();
             let refused = DataDir::open(folder.path(), CLUSTER, NODE).unwrap_err();
-            let said = refused.to_string();
-            assert!(matches!(refused, DataNodeError::NotADataNodes { .. }), "{said}");
-            assert!(said.contains(found) && !said.contains("empty"), "{said}");
+            let message = refused.to_string();
+            assert!(matches!(refused, DataNodeError::NotADataFolder { .. }), "{message}");
+            assert!(message.contains(found) && !message.contains("empty"), "{message}");
             assert_eq!(fs::read(&path).unwrap(), bytes, "it is left as it is");
         }
     }

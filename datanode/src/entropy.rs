@@ -1,9 +1,9 @@
-//! The one source of randomness: the operating system's generator. Keys that protect memory come from here.
+//! The crate's only source of randomness, including memory keys: the operating system's generator.
 
 use rustix::rand::{GetRandomFlags, getrandom};
 
 /// `N` random bytes.
-#[expect(clippy::disallowed_methods, reason = "this is the seam")]
+#[expect(clippy::disallowed_methods, reason = "this module is the only source of randomness")]
 pub(crate) fn bytes<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
     let mut filled = 0;
@@ -12,8 +12,8 @@ pub(crate) fn bytes<const N: usize>() -> [u8; N] {
             Ok(count) => filled += count,
             Err(rustix::io::Errno::INTR) => {}
             Err(error) => {
-                // Only a kernel without the call gets here. Predictable keys would protect nothing.
-                tracing::error!(%error, "the operating system gives no randomness, giving up");
+                // The kernel lacks getrandom. There is no fallback, because predictable keys protect nothing.
+                tracing::error!(%error, "getrandom failed, aborting");
                 std::process::abort();
             }
         }

@@ -1,4 +1,4 @@
-//! Why a data node cannot start or go on.
+//! Startup and readiness errors.
 
 use quarry_fabric::FabricError;
 use quarry_wire::{
@@ -11,88 +11,88 @@ use std::{io, net::SocketAddr, path::PathBuf};
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum DataNodeError {
-    /// A setting that cannot work.
+    /// A setting is invalid.
     #[error("the setting {field} must be {expected}, found {found}")]
     Config {
-        /// Which setting.
+        /// The setting's name.
         field: &'static str,
-        /// What works.
+        /// The valid values.
         expected: String,
-        /// What was given.
+        /// The configured value.
         found: String,
     },
-    /// The node's own certificate is not one of this cluster's root.
+    /// The node's certificate does not verify against the cluster's root key.
     #[error("the node's certificate is not usable: {0}; have the cluster's root key sign one for this node")]
     Certificate(#[from] TrustError),
-    /// Memory or an endpoint cannot be had.
+    /// Allocating memory or opening an endpoint failed.
     #[error(transparent)]
     Fabric(#[from] FabricError),
-    /// The address cannot be listened on.
-    #[error("cannot listen on {address}: {source}; choose another address or stop who has it")]
+    /// Binding the listen address failed.
+    #[error("cannot listen on {address}: {source}; choose another address or stop the process that uses it")]
     Listen {
         /// The address.
         address: SocketAddr,
-        /// What the system said.
+        /// The underlying error.
         source: io::Error,
     },
     /// The data folder cannot be read or written.
-    #[error("{doing} {path}: {source}")]
+    #[error("{operation} {path}: {source}")]
     Disk {
-        /// What was tried.
-        doing: &'static str,
-        /// On which file or folder.
+        /// The operation that failed.
+        operation: &'static str,
+        /// The affected file or folder.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying error.
         source: io::Error,
     },
-    /// Another process has the data folder.
+    /// Another process has locked the data folder.
     #[error("{path} is in use by another process: stop it, or give this node a folder of its own")]
     Locked {
         /// The lock file.
         path: PathBuf,
     },
-    /// The data folder is another node's.
+    /// The data folder belongs to another node.
     #[error(
         "{path} belongs to {found_node} of cluster {found_cluster}, this is {node} of cluster {cluster}: use this node's own folder"
     )]
     Foreign {
-        /// The file that says so.
+        /// The owner record.
         path: PathBuf,
-        /// Who we are.
+        /// The configured node.
         node: NodeId,
-        /// Which cluster we are of.
+        /// The configured cluster.
         cluster: ClusterUuid,
-        /// Whose it is.
+        /// The recorded node.
         found_node: NodeId,
-        /// Of which cluster.
+        /// The recorded cluster.
         found_cluster: ClusterUuid,
     },
-    /// The folder is no data node's at all.
+    /// The folder does not belong to a data node.
     #[error("{path} says that this is {found}, not a data node's folder: use this node's own folder")]
-    NotADataNodes {
-        /// The file that says so.
+    NotADataFolder {
+        /// The owner record.
         path: PathBuf,
-        /// Whose folder it is.
+        /// A description of the folder.
         found: String,
     },
-    /// The file that names the folder's owner does not hold what was once written there.
+    /// The folder's owner record is corrupt.
     #[error("{path} is damaged: expected {expected}, found {found}; restore it, or empty the folder to start anew")]
     Damaged {
         /// The file.
         path: PathBuf,
-        /// What should be there.
+        /// The expected content.
         expected: String,
-        /// What is.
+        /// The actual content.
         found: String,
     },
     /// Not all regions were registered in time.
     #[error("not ready in time: {ready} of {regions} regions are registered with the directory ({last})")]
     NotReady {
-        /// Regions that are.
+        /// The number of registered regions.
         ready: usize,
-        /// Regions that there are.
+        /// The total number of regions.
         regions: usize,
-        /// What was last heard of the directory.
+        /// The last registration result.
         last: String,
     },
 }

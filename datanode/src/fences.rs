@@ -1,6 +1,7 @@
-//! *Fenced writers* in the fake of the fabric: writes that are late in every way, against claims and lanes as they are in production.
-//! And reads that are late, against readers and their epochs (*Epochs only grow*).
-//! Twin on the real provider: `a_writer_stopped_in_the_middle_of_a_write_cannot_reach_a_slab_that_was_granted_to_another`.
+//! Fencing tests that run the production claims, lanes and readers on the fake fabric, with delayed writes (*Fenced
+//! writers*) and delayed reads (*Epochs are monotonic*).
+//!
+//! The cluster tests repeat the write case on the real provider, with a stopped writer process.
 
 use crate::{
     claims::{ArmPlan, Claims, Closing, NodeTime},
@@ -28,13 +29,13 @@ use tokio::time::Instant;
 
 const REGION: RegionId = RegionId { node: NodeId(4), index: RegionIndex(0) };
 const GENERATION: Generation = Generation(1);
-const LIFE: Incarnation = Incarnation::new(GENERATION, 1);
+const INCARNATION: Incarnation = Incarnation::new(GENERATION, 1);
 const REGION_BYTES: usize = 1 << 20;
 const SLAB_BYTES: usize = 16 << 10;
 const OLD: u8 = 0x11;
 const NEW: u8 = 0x22;
 
-/// A grant over the first slab, by a writer of this number.
+/// A grant over the first slab. The writer id is derived from `sequence`.
 fn grant(sequence: u64) -> Arc<Grant> {
     Arc::new(Grant {
         id: GrantId { shard: ShardId(1), sequence: Ordinal { generation: GENERATION, number: sequence } },
@@ -49,7 +50,7 @@ fn grant(sequence: u64) -> Arc<Grant> {
         ttl: Duration::from_secs(30),
         holders: vec![GrantHolder {
             region: REGION,
-            incarnation: LIFE,
+            incarnation: INCARNATION,
             extent: ExtentIndex(0),
             lend: LendNumber::new(GENERATION, 1),
             base: Offset(0),
@@ -66,7 +67,7 @@ fn config(network: &FakeNetwork) -> EndpointConfig {
     EndpointConfig { provider: Provider::fake(network), bind, port: None, spin: Duration::ZERO }
 }
 
-/// A writer of one byte value, as a client is.
+/// A client that fills the slab with one byte value.
 struct Writer {
     endpoint: Endpoint,
     peer: Peer,
@@ -92,17 +93,17 @@ impl Writer {
     }
 }
 
-async fn begins(network: &FakeNetwork, region: &WriteRegion) {
+async fn wait_for_write(network: &FakeNetwork, region: &WriteRegion) {
     let address = FabricAddress::from_bytes(&region.address).unwrap();
     let deadline = Instant::now() + Duration::from_secs(30);
-    while network.under_way(&address) == 0 {
+    while network.transfers_in_flight(&address) == 0 {
         assert!(Instant::now() < deadline, "the old write never begins");
         tokio::time::sleep(Duration::from_micros(100)).await;
     }
 }
 
 #[tokio::test]
-async fn a_late_write_of_an_old_writer_never_lands_in_memory_that_was_given_to_a_new_one() {
+async fn a_late_write_never_lands_in_regranted_memory() {
     for seed in 0..30 {
         let network = FakeNetwork::new(seed).unwrap();
         let (delay_most, step_gap) = (Duration::from_micros(500), Duration::from_micros(20));
@@ -110,11 +111,11 @@ async fn a_late_write_of_an_old_writer_never_lands_in_memory_that_was_given_to_a
         let memory = Memory::allocate(REGION_BYTES).unwrap();
         let mut holdings = Holdings::new(Claims::new(REGION.node, 8), config(&network));
         holdings.add_region(REGION, Arc::clone(&memory));
-        holdings.begin(REGION.index, LIFE).unwrap();
+        holdings.begin(REGION.index, INCARNATION).unwrap();
 
         let old = holdings.arm(at(0), &grant(1), grant(1).writer).unwrap();
         let old_address = FabricAddress::from_bytes(&old.address).unwrap();
-        // Two writers' worth of old writes: one stands still half way, the others arrive when they like, also after the fence.
+        // One old write stalls halfway. The others arrive at random times, some after the fence.
         let stopped = Writer::new(&network, &old, OLD);
         let racing: Vec<Writer> = (0..4).map(|_| Writer::new(&network, &old, OLD)).collect();
         network.hold(&old_address);
@@ -123,7 +124,7 @@ async fn a_late_write_of_an_old_writer_never_lands_in_memory_that_was_given_to_a
             tokio::join!(stopped.write(), racing)
         };
         let fence = async {
-            begins(&network, &old).await;
+            wait_for_write(&network, &old).await;
             let new = holdings.arm(at(1), &grant(2), grant(2).writer).unwrap();
             let writer = Writer::new(&network, &new, NEW);
             assert_eq!(writer.write().await, Ok(()), "seed {seed}");
@@ -136,13 +137,13 @@ async fn a_late_write_of_an_old_writer_never_lands_in_memory_that_was_given_to_a
     }
 }
 
-/// What the memory holds when `fence` carries out what claims decided.
+/// Stalls a write, regrants its slab using `fence`, resumes the write and returns the slab's contents.
 async fn after_a_late_write(fence: impl Fn(&mut Lanes, &Closing)) -> Vec<u8> {
     let network = FakeNetwork::new(1).unwrap();
     network.set(Faults { step_bytes: 1_000, ..Faults::default() });
     let memory = Memory::allocate(REGION_BYTES).unwrap();
     let (mut claims, mut lanes) = (Claims::new(REGION.node, 8), Lanes::new(config(&network)));
-    claims.begin(REGION.index, LIFE, REGION_BYTES as u64);
+    claims.begin(REGION.index, INCARNATION, REGION_BYTES as u64);
     let mut arm = |sequence| {
         let grant = grant(sequence);
         let plan = claims.arm(at(sequence), &grant, grant.writer).unwrap();
@@ -157,35 +158,35 @@ async fn after_a_late_write(fence: impl Fn(&mut Lanes, &Closing)) -> Vec<u8> {
     let old_address = FabricAddress::from_bytes(&old.address).unwrap();
     network.hold(&old_address);
     let late = Writer::new(&network, &old, OLD);
-    let give_away = async {
-        begins(&network, &old).await;
+    let regrant = async {
+        wait_for_write(&network, &old).await;
         let new = arm(2);
         Writer::new(&network, &new, NEW).write().await.unwrap();
         network.release(&old_address);
     };
-    drop(tokio::join!(late.write(), give_away));
+    drop(tokio::join!(late.write(), regrant));
     memory.copy_to_vec(0, SLAB_BYTES).unwrap()
 }
 
 #[tokio::test]
 async fn closing_the_write_region_alone_would_let_a_late_write_land() {
-    assert!(after_a_late_write(Lanes::carry_out).await == [NEW; SLAB_BYTES], "the fence as it is");
+    assert!(after_a_late_write(Lanes::apply).await == [NEW; SLAB_BYTES], "the full fence stops the write");
     let no_lanes = |lanes: &mut Lanes, closing: &Closing| {
-        lanes.carry_out(&Closing { claims: closing.claims.clone(), lanes: Vec::new() });
+        lanes.apply(&Closing { claims: closing.claims.clone(), lanes: Vec::new() });
     };
     let found = after_a_late_write(no_lanes).await;
-    assert!(found.contains(&OLD), "without closing the lane nothing stops it: these tests would see it");
+    assert!(found.contains(&OLD), "control: the late write lands if the lane stays open");
 }
 
-/// Begins to read the whole region, and stands still half way; `meanwhile` happens, and other bytes are written. What the read brought.
-async fn a_late_read(meanwhile: impl FnOnce(&mut Holdings)) -> Result<Vec<u8>, OperationError> {
+/// Stalls a read, runs `meanwhile`, overwrites the memory, resumes the read and returns its result.
+async fn late_read(meanwhile: impl FnOnce(&mut Holdings)) -> Result<Vec<u8>, OperationError> {
     let network = FakeNetwork::new(1).unwrap();
     network.set(Faults { step_bytes: 1_000, ..Faults::default() });
     let memory = Memory::allocate(REGION_BYTES).unwrap();
     memory.copy_in(0, &[OLD; SLAB_BYTES]).unwrap();
     let mut holdings = Holdings::new(Claims::new(REGION.node, 8), config(&network));
     holdings.add_region(REGION, Arc::clone(&memory));
-    let record = holdings.begin(REGION.index, LIFE).unwrap();
+    let record = holdings.begin(REGION.index, INCARNATION).unwrap();
     let address = FabricAddress::from_bytes(record.address.as_bytes()).unwrap();
     let endpoint = Endpoint::open(config(&network)).unwrap();
     let peer = endpoint.connect(&address).unwrap();
@@ -196,7 +197,7 @@ async fn a_late_read(meanwhile: impl FnOnce(&mut Holdings)) -> Result<Vec<u8>, O
     network.hold(&address);
     let rotation = async {
         let deadline = Instant::now() + Duration::from_secs(30);
-        while network.under_way(&address) == 0 {
+        while network.transfers_in_flight(&address) == 0 {
             assert!(Instant::now() < deadline, "the read never begins");
             tokio::time::sleep(Duration::from_micros(100)).await;
         }
@@ -210,12 +211,12 @@ async fn a_late_read(meanwhile: impl FnOnce(&mut Holdings)) -> Result<Vec<u8>, O
 }
 
 #[tokio::test]
-async fn a_read_that_has_begun_ends_with_its_epoch_and_brings_nothing_that_came_later() {
-    let undisturbed = a_late_read(|_| {}).await.unwrap();
-    assert!(undisturbed.contains(&NEW), "a read that goes on brings what came later: this test would see it");
-    let late = a_late_read(|holdings| {
-        let next = holdings.rotate(REGION.index, LIFE).unwrap().unwrap();
+async fn a_read_in_flight_fails_when_its_epoch_ends() {
+    let undisturbed = late_read(|_| {}).await.unwrap();
+    assert!(undisturbed.contains(&NEW), "control: without a rotation the read returns newer bytes");
+    let late = late_read(|holdings| {
+        let next = holdings.rotate(REGION.index, INCARNATION).unwrap().unwrap();
         assert_eq!(next.epoch, RegionEpoch(2));
     });
-    assert!(late.await.is_err(), "it went on through the new epoch");
+    assert!(late.await.is_err(), "the read survived the rotation");
 }

@@ -1,6 +1,6 @@
-//! Heartbeats to every meta node. Each reply says which of our regions' lives are over, and what changed in the directory.
+//! Heartbeats to every meta node. Replies list this node's ended incarnations and the directory's changes.
 
-use crate::{cluster_sync::ClusterSync, metas::with_timeout, store::Store};
+use crate::{cluster_sync::ClusterSync, meta_client::with_timeout, store::Store};
 use quarry_proto::{
     refusal::Refusal,
     v1::{self, node_refused::Reason},
@@ -13,8 +13,8 @@ use tokio::{
 };
 use tonic::Status;
 
-/// Longest wait for a reply, if that is more than the time between heartbeats.
-const REPLY_MAX: Duration = Duration::from_secs(1);
+/// Timeout of a heartbeat, unless the heartbeat period is longer.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Reports this node's incarnations to the meta nodes and applies their replies.
 pub(crate) struct Heartbeats {
@@ -29,19 +29,19 @@ impl Heartbeats {
         Self { node, period, store, cluster }
     }
 
-    /// Sends heartbeats to every meta node that the cluster has, for ever.
+    /// Runs one heartbeat task per meta node, until cancelled.
     pub(crate) async fn run(self: Arc<Self>) {
         let mut watch = self.cluster.metas().watch();
-        let mut beating: BTreeMap<String, JoinSet<()>> = BTreeMap::new();
+        let mut tasks: BTreeMap<String, JoinSet<()>> = BTreeMap::new();
         loop {
             watch.mark_unchanged();
-            let listeners = self.cluster.metas().listeners();
-            beating.retain(|address, _| listeners.contains(address));
-            for address in listeners {
-                beating.entry(address.clone()).or_insert_with(|| {
-                    let mut one = JoinSet::new();
-                    one.spawn(Arc::clone(&self).beat(address));
-                    one
+            let heartbeat_targets = self.cluster.metas().heartbeat_targets();
+            tasks.retain(|address, _| heartbeat_targets.contains(address));
+            for address in heartbeat_targets {
+                tasks.entry(address.clone()).or_insert_with(|| {
+                    let mut task = JoinSet::new();
+                    task.spawn(Arc::clone(&self).run_for_meta(address));
+                    task
                 });
             }
             if watch.changed().await.is_err() {
@@ -50,67 +50,73 @@ impl Heartbeats {
         }
     }
 
-    /// Sends heartbeats to the meta node at `address`, for ever.
-    async fn beat(self: Arc<Self>, address: String) {
+    /// Sends heartbeats to the meta node at `address`, until cancelled.
+    async fn run_for_meta(self: Arc<Self>, address: String) {
         let mut ticks = interval(self.period);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut reached = true;
+        let mut reachable = true;
         loop {
             ticks.tick().await;
-            match self.once(&address).await {
-                Ok(()) if !reached => {
+            match self.send_heartbeat(&address).await {
+                Ok(()) if !reachable => {
                     tracing::info!(meta = address, "the meta node answers heartbeats again");
-                    reached = true;
+                    reachable = true;
                 }
-                Err(error) if reached => {
+                Err(error) if reachable => {
                     tracing::warn!(meta = address, %error, "the meta node does not answer heartbeats");
-                    reached = false;
+                    reachable = false;
                 }
                 Ok(()) | Err(_) => {}
             }
         }
     }
 
-    async fn once(&self, address: &str) -> Result<(), Status> {
+    async fn send_heartbeat(&self, address: &str) -> Result<(), Status> {
         let incarnations = self.store.lock().incarnations();
         let seen = self.cluster.view().seen();
         let request = v1::HeartbeatRequest {
             node: self.node.0,
             regions: incarnations
                 .into_iter()
-                .map(|(region, life)| v1::RegionLife { region: Some(region.into()), incarnation: Some(life.into()) })
+                .map(|(region, incarnation)| v1::RegionLife {
+                    region: Some(region.into()),
+                    incarnation: Some(incarnation.into()),
+                })
                 .collect(),
             seen: seen.map(Into::into),
         };
-        let deadline = Instant::now() + self.period.max(REPLY_MAX);
+        let deadline = Instant::now() + self.period.max(REPLY_TIMEOUT);
         let call = async { self.cluster.metas().registry(address)?.heartbeat(with_timeout(request, deadline)).await };
         let reply = timeout_at(deadline, call).await;
         let reply = reply.unwrap_or_else(|_| Err(Status::deadline_exceeded("no reply in time")));
-        if let Err(wrong) = &reply {
-            let said = match Refusal::from_status(wrong) {
+        if let Err(error) = &reply {
+            let report = match Refusal::from_status(error) {
                 Some(Refusal::NodeRefused(it)) if it.reason() == Reason::Retired => Some(Some(it.why)),
                 _ => None,
             };
-            if said.is_some() {
+            if report.is_some() {
                 self.learn_members(address).await;
             }
-            self.note(address, said);
+            self.record_reply(address, report);
         }
         let reply = reply?.into_inner();
         if !self.cluster.see_generation(Generation(reply.generation)) {
-            // A node that slept through a restore. Whatever it says is about memory that is no more.
-            self.note(address, None);
+            // This meta node missed a restore, so its reply describes memory that was voided.
+            self.record_reply(address, None);
             return Err(Status::failed_precondition(format!(
-                "it is in generation {}, which is over",
+                "the meta node is in stale generation {}",
                 reply.generation
             )));
         }
-        self.note(address, Some(None));
-        self.cluster.metas().heard(&reply.groups);
+        self.record_reply(address, Some(None));
+        self.cluster.metas().learn_leaders(&reply.groups);
         let feed = reply.changes.as_ref().and_then(|changes| changes.at).map(FeedNumber::from);
-        let over: Vec<(RegionId, Incarnation)> =
-            reply.void.into_iter().filter_map(|life| Some((life.region?.into(), life.incarnation?.into()))).collect();
-        self.store.void(&over, feed);
+        let ended: Vec<(RegionId, Incarnation)> = reply
+            .void
+            .into_iter()
+            .filter_map(|incarnation| Some((incarnation.region?.into(), incarnation.incarnation?.into())))
+            .collect();
+        self.store.void(&ended, feed);
         self.cluster.metas().learn(Generation(reply.generation), &reply.metas, reply.changes.as_ref());
         if let Some(changes) = reply.changes {
             self.cluster.view().apply(changes);
@@ -118,9 +124,10 @@ impl Heartbeats {
         Ok(())
     }
 
-    /// A refusal does not list the meta nodes, and a node that starts after it was forgotten needs them to count a majority.
+    /// Fetches the meta members. A node that starts after it was forgotten needs them to count a majority, and refusals
+    /// do not list them.
     async fn learn_members(&self, address: &str) {
-        let deadline = Instant::now() + REPLY_MAX;
+        let deadline = Instant::now() + REPLY_TIMEOUT;
         let request = with_timeout(v1::DescribeRequest { seen: self.cluster.view().seen().map(Into::into) }, deadline);
         let call = async { self.cluster.metas().control(address)?.describe(request).await };
         // After a failure the next heartbeat tries again.
@@ -129,17 +136,20 @@ impl Heartbeats {
         }
     }
 
-    /// A node whose number is used up serves nobody, whatever it holds; it may have missed its own death. `said`: none if the meta node says nothing.
-    fn note(&self, address: &str, said: Option<Option<String>>) {
-        let (listeners, members) = (self.cluster.metas().listeners(), self.cluster.metas().members());
+    /// Records whether a meta node considers this node forgotten. A forgotten node must stop serving, and may have
+    /// missed being declared dead.
+    ///
+    /// `report` is `None` without a usable reply, `Some(None)` if accepted, and `Some(Some(reason))` if forgotten.
+    fn record_reply(&self, address: &str, report: Option<Option<String>>) {
+        let (heartbeat_targets, members) = (self.cluster.metas().heartbeat_targets(), self.cluster.metas().members());
         self.store.registration().send_if_modified(|registration| {
             let before = registration.forgotten().map(str::to_owned);
-            registration.meta_replies.retain(|address, _| listeners.contains(address));
-            match said {
-                Some(used_up) => registration.meta_replies.insert(address.to_owned(), used_up),
+            registration.meta_replies.retain(|address, _| heartbeat_targets.contains(address));
+            match report {
+                Some(retired) => registration.meta_replies.insert(address.to_owned(), retired),
                 None => registration.meta_replies.remove(address),
             };
-            registration.metas_polled = listeners.len();
+            registration.metas_polled = heartbeat_targets.len();
             registration.members = members;
             before.as_deref() != registration.forgotten()
         });

@@ -1,5 +1,7 @@
-//! What this node holds: its regions, the claims on them, and the endpoints that make the claims true. One lock around it (in `store.rs`) makes
-//! each decision and its fence one step: nobody sees a claim closed whose lane is open.
+//! The node's regions, the claims on them, and the endpoints that enforce the claims.
+//!
+//! One lock (in `store.rs`) makes each decision atomic with its fence, so a fenced claim is never observed with its
+//! lane still open.
 
 use crate::{
     claims::{ArmPlan, ArmRefusal, Claims, Closing, ConfirmRefusal, Confirmable, NodeTime},
@@ -16,7 +18,7 @@ use quarry_wire::{
 };
 use std::{collections::BTreeMap, sync::Arc};
 
-/// Everything that the lock guards.
+/// The state behind the store's lock.
 pub(crate) struct Holdings {
     endpoints: EndpointConfig,
     regions: BTreeMap<RegionIndex, Region>,
@@ -24,25 +26,25 @@ pub(crate) struct Holdings {
     lanes: Lanes,
 }
 
-/// One region: memory that stays, and a life that does not.
+/// A region. Its memory is reused across incarnations.
 struct Region {
     id: RegionId,
     memory: Arc<Memory>,
     active: Option<ActiveIncarnation>,
 }
 
-/// A region's present incarnation.
+/// A region's current incarnation.
 struct ActiveIncarnation {
     incarnation: Incarnation,
-    /// The newest epoch that was begun. Only grows.
+    /// The latest epoch. Monotonic.
     epoch: RegionEpoch,
-    /// Its reader; none between two epochs.
+    /// `None` between two epochs.
     reader: Option<Reader>,
-    /// Where the reader listens, or the last one did.
+    /// The port of the current or previous reader.
     port: Option<u16>,
     /// The record of the newest epoch, once the directory has it.
     record: Option<Signed<RegionRecord>>,
-    /// The feed number at which the directory has the record; what it said before that is about earlier lives.
+    /// The feed number at which the directory stored the record. Older reports concern earlier incarnations.
     recorded: Option<FeedNumber>,
 }
 
@@ -64,9 +66,9 @@ impl Holdings {
         self.regions.insert(id.index, Region { id, memory, active: None });
     }
 
-    /// A region begins a life: opens its reader under a new key. Answers the record to sign.
+    /// Starts an incarnation and opens its reader with a new key. Returns the record to sign.
     pub(crate) fn begin(&mut self, index: RegionIndex, incarnation: Incarnation) -> Result<RegionRecord, FabricError> {
-        let region = self.regions.get_mut(&index).expect("regions are there from the start");
+        let region = self.regions.get_mut(&index).expect("all regions are added at startup");
         let reader = Reader::open(&self.endpoints, &region.memory, None)?;
         let epoch = RegionEpoch(1);
         let record = record(region, incarnation, epoch, &reader, &self.endpoints)?;
@@ -77,14 +79,16 @@ impl Holdings {
         Ok(record)
     }
 
-    /// The next epoch of a life: the reader of the last one, its key and all that still goes through it end, then a reader is opened under a
-    /// new key. Answers the record to sign, none if that life is over. After an error the region has no reader: to be tried again.
+    /// Starts the next epoch: closes the reader, which ends reads in flight, and opens one with a new key.
+    ///
+    /// Returns the record to sign, or `None` if the incarnation has ended. After an error the region has no reader and
+    /// the caller must retry.
     pub(crate) fn rotate(
         &mut self,
         index: RegionIndex,
         incarnation: Incarnation,
     ) -> Result<Option<RegionRecord>, FabricError> {
-        let region = self.regions.get_mut(&index).expect("regions are there from the start");
+        let region = self.regions.get_mut(&index).expect("all regions are added at startup");
         let Some(active) = region.active.as_mut().filter(|active| active.incarnation == incarnation) else {
             return Ok(None);
         };
@@ -96,13 +100,13 @@ impl Holdings {
         let (epoch, port) = (active.epoch, active.port);
         let reader = Reader::open(&self.endpoints, &region.memory, port)?;
         let record = record(region, incarnation, epoch, &reader, &self.endpoints)?;
-        let active = region.active.as_mut().expect("it was there above");
+        let active = region.active.as_mut().expect("checked above");
         active.port = reader.address().port();
         active.reader = Some(reader);
         Ok(Some(record))
     }
 
-    /// The directory has the record from now on. False if that life is over.
+    /// Notes that the directory has stored `record`. Returns false if its incarnation has ended.
     pub(crate) fn recorded(&mut self, index: RegionIndex, record: Signed<RegionRecord>, feed: FeedNumber) -> bool {
         let active = self.regions.get_mut(&index).and_then(|region| region.active.as_mut());
         let Some(active) = active.filter(|active| active.incarnation == record.statement.incarnation) else {
@@ -113,42 +117,42 @@ impl Holdings {
         true
     }
 
-    /// Ends a region's life, if it is `incarnation`: lanes and reader are closed when it returns.
+    /// Ends `incarnation` if it is current. Its lanes and reader are closed on return.
     pub(crate) fn void(&mut self, at: NodeTime, index: RegionIndex, incarnation: Incarnation) -> bool {
         let Some(region) = self.regions.get_mut(&index) else { return false };
         let Some(active) = region.active.take_if(|active| active.incarnation == incarnation) else { return false };
         let closing = self.claims.void(at, index);
-        self.lanes.carry_out(&closing);
+        self.lanes.apply(&closing);
         if let Some(reader) = active.reader {
             reader.close();
         }
         true
     }
 
-    /// The regions that have a life.
+    /// The current incarnation of each region that has one.
     pub(crate) fn incarnations(&self) -> Vec<(RegionId, Incarnation)> {
         self.regions.values().filter_map(|region| Some((region.id, region.active.as_ref()?.incarnation))).collect()
     }
 
-    /// Whether a statement of the directory at `feed` can be about the present life of the region.
-    pub(crate) fn heard_by(&self, index: RegionIndex, feed: Option<FeedNumber>) -> bool {
+    /// Whether a directory report at `feed` is recent enough to concern the region's current incarnation.
+    pub(crate) fn is_feed_current(&self, index: RegionIndex, feed: Option<FeedNumber>) -> bool {
         let active = self.regions.get(&index).and_then(|region| region.active.as_ref());
         let Some(recorded) = active.and_then(|active| active.recorded) else { return true };
         feed.is_none_or(|feed| feed >= recorded)
     }
 
-    /// The regions whose life belongs to a generation before `generation`.
-    pub(crate) fn of_before(&self, generation: Generation) -> Vec<(RegionId, Incarnation)> {
+    /// The current incarnations that predate `generation`.
+    pub(crate) fn incarnations_before(&self, generation: Generation) -> Vec<(RegionId, Incarnation)> {
         self.incarnations().into_iter().filter(|(_, active)| active.0.generation < generation).collect()
     }
 
-    /// The present life of a region, and its record if the directory has that of its newest epoch.
+    /// A region's current incarnation, and the record of its latest epoch once the directory has stored it.
     pub(crate) fn current_record(&self, index: RegionIndex) -> Option<(Incarnation, Option<&Signed<RegionRecord>>)> {
         let active = self.regions.get(&index)?.active.as_ref()?;
         Some((active.incarnation, active.record.as_ref()))
     }
 
-    /// The records that the directory has.
+    /// The encoded records that the directory has stored.
     pub(crate) fn records(&self) -> Vec<Vec<u8>> {
         let record = |region: &Region| Some(region.active.as_ref()?.record.as_ref()?.encode());
         self.regions.values().filter_map(record).collect()
@@ -163,32 +167,37 @@ impl Holdings {
             }
             ArmPlan::New { closing, lane, opens } => (closing, lane, opens),
         };
-        self.lanes.carry_out(&closing);
+        self.lanes.apply(&closing);
         let opened = if opens { self.lanes.open(lane) } else { Ok(()) };
         let write_region = opened.and_then(|()| {
             let holder = grant.holder(self.claims.node()).ok_or(FabricError::Closed { what: "region" })?;
             let region = self.regions.get(&holder.region.index).ok_or(FabricError::Closed { what: "region" })?;
             let span = grant.span(holder);
             let memory = &region.memory;
-            self.lanes.open_write_region(lane, grant.id, memory, place(memory, span.start)?..place(memory, span.end)?)
+            self.lanes.open_write_region(
+                lane,
+                grant.id,
+                memory,
+                memory_offset(memory, span.start)?..memory_offset(memory, span.end)?,
+            )
         });
         if write_region.is_err() {
-            // No key was handed out. The grant is spent here all the same: it counts as armed, and its claim as closed.
+            // No key was issued, but the grant still counts as armed and closed, so it cannot be armed here again.
             let closing = self.claims.force_lane_closed(at, lane);
-            self.lanes.carry_out(&closing);
+            self.lanes.apply(&closing);
         }
         Ok(write_region?)
     }
 
-    /// Arms a grant for what this node itself writes. Older claims and lanes are closed when it returns.
+    /// Arms a grant for the node's own writes. Older claims and lanes are closed on return.
     pub(crate) fn arm_own(&mut self, at: NodeTime, grant: &Arc<Grant>) -> Result<(), ArmRefusal> {
         let closing = self.claims.arm_own(at, grant)?;
-        self.lanes.carry_out(&closing);
+        self.lanes.apply(&closing);
         Ok(())
     }
 
-    /// Writes bytes of this node's own into a slot of a grant that it armed for itself, `from` bytes behind the slot's beginning; false if it
-    /// may not any more.
+    /// Writes `bytes` at offset `from` within a slot of a grant armed by `arm_own`. Returns false if the claim is
+    /// closed.
     pub(crate) fn write_own(
         &mut self,
         grant: &Grant,
@@ -199,23 +208,23 @@ impl Holdings {
         let Some(start) = self.claims.own_slot(grant.id, slot) else { return Ok(false) };
         let holder = grant.holder(self.claims.node()).ok_or(FabricError::Closed { what: "region" })?;
         let region = self.regions.get(&holder.region.index).ok_or(FabricError::Closed { what: "region" })?;
-        region.memory.copy_in(place(&region.memory, start.0.saturating_add(from))?, bytes)?;
+        region.memory.copy_in(memory_offset(&region.memory, start.0.saturating_add(from))?, bytes)?;
         Ok(true)
     }
 
     pub(crate) fn close(&mut self, at: NodeTime, grant: GrantId, writer: WriterId) -> Result<(), ConfirmRefusal> {
         let closing = self.claims.close(at, grant, writer)?;
-        self.lanes.carry_out(&closing);
+        self.lanes.apply(&closing);
         Ok(())
     }
 
-    /// Closes what time closes.
+    /// Closes expired claims and lanes.
     pub(crate) fn expire(&mut self, at: NodeTime) {
         let closing: Closing = self.claims.expire(at);
-        self.lanes.carry_out(&closing);
+        self.lanes.apply(&closing);
     }
 
-    /// The node stops: every life is over, and no byte moves in or out from now on.
+    /// Ends every incarnation at shutdown. Peers cannot access the memory afterwards.
     pub(crate) fn void_all(&mut self, at: NodeTime) {
         for (region, active) in self.incarnations() {
             self.void(at, region.index, active);
@@ -229,10 +238,10 @@ impl Holdings {
     /// Copies bytes of a region out, once.
     pub(crate) fn copy_out(&self, region: RegionIndex, offset: Offset, into: &mut [u8]) -> Result<(), FabricError> {
         let region = self.regions.get(&region).ok_or(FabricError::Closed { what: "region" })?;
-        region.memory.copy_out(place(&region.memory, offset.0)?, into)
+        region.memory.copy_out(memory_offset(&region.memory, offset.0)?, into)
     }
 
-    /// Bytes that peers can read, and bytes that peers can write; ranges that overlap count each time.
+    /// The bytes registered for remote reads and for remote writes. Overlapping ranges count separately.
     pub(crate) fn registered_bytes(&self) -> (u64, u64) {
         let incarnations = self.regions.values().filter_map(|region| region.active.as_ref());
         (
@@ -250,8 +259,8 @@ impl Holdings {
     }
 }
 
-/// An offset in a region as one in its memory.
-fn place(memory: &Memory, offset: u64) -> Result<usize, FabricError> {
+/// Converts a region offset to an index into its memory.
+fn memory_offset(memory: &Memory, offset: u64) -> Result<usize, FabricError> {
     usize::try_from(offset).map_err(|_| FabricError::OutOfRange {
         start: usize::MAX,
         end: usize::MAX,
@@ -259,7 +268,7 @@ fn place(memory: &Memory, offset: u64) -> Result<usize, FabricError> {
     })
 }
 
-/// What is said of a region that is read through `reader`.
+/// Builds the record that tells clients how to read `region` through `reader`.
 fn record(
     region: &Region,
     incarnation: Incarnation,
@@ -275,9 +284,9 @@ fn record(
         base: reader.base(),
         read_key: reader.key(),
         provider: endpoints.provider.name().to_owned(),
-        address: FabricName::new(reader.address().as_bytes()).map_err(|wrong| FabricError::BadAddress {
+        address: FabricName::new(reader.address().as_bytes()).map_err(|error| FabricError::BadAddress {
             expected: "an address that fits in a region record".to_owned(),
-            found: format!("{} bytes", wrong.found),
+            found: format!("{} bytes", error.found),
         })?,
     })
 }

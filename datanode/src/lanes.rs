@@ -1,8 +1,8 @@
 //! Lanes: the endpoints through which writers reach this node's memory.
 //!
-//! Carries out what [`crate::claims`] decided. A lane is an endpoint in a libfabric domain of its own with its write regions, because a key is
-//! valid on every endpoint of its domain, and because closing a write region does not stop a write that has started: only closing the
-//! endpoint does (*Fenced writers*).
+//! This module enforces the decisions of [`crate::claims`]. Closing a write region does not stop a write in flight;
+//! only closing the endpoint does (*Fenced writers*). Each lane has its own libfabric domain, because a key is valid on
+//! every endpoint of its domain.
 
 use crate::{
     claims::{Closing, LaneId},
@@ -12,10 +12,10 @@ use quarry_fabric::{Access, Endpoint, EndpointConfig, FabricError, Memory, Regis
 use quarry_wire::ids::GrantId;
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
-/// How often a key that is taken is drawn again. One repeat in 2^64 draws is already unlikely.
+/// Attempts to draw an unused key. Even one collision of 64-bit keys is unlikely.
 const KEY_DRAWS: usize = 4;
 
-/// What a writer needs to reach its slab.
+/// The parameters that a writer needs to reach its slab.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct WriteRegion {
     /// Address of the lane's endpoint.
@@ -42,8 +42,8 @@ impl Lanes {
         Self { config, open: BTreeMap::new() }
     }
 
-    /// Closes what must be closed. When it returns, no byte lands through any of it.
-    pub(crate) fn carry_out(&mut self, closing: &Closing) {
+    /// Closes the given lanes and write regions. On return, no write can land through a closed lane.
+    pub(crate) fn apply(&mut self, closing: &Closing) {
         for id in &closing.lanes {
             if let Some(lane) = self.open.remove(id) {
                 lane.endpoint.close();
@@ -95,7 +95,7 @@ fn describe(endpoint: &Endpoint, registration: &Registration) -> WriteRegion {
     WriteRegion { address: endpoint.address().as_bytes().to_vec(), key: registration.key(), base: registration.base() }
 }
 
-/// Registers under a random key, for peers.
+/// Registers memory for remote access under a random key.
 pub(crate) fn register(
     endpoint: &Endpoint,
     memory: &Arc<Memory>,
@@ -109,5 +109,5 @@ pub(crate) fn register(
             other => return other,
         }
     }
-    Err(last.expect("only a key in use goes round"))
+    Err(last.expect("the loop repeats only after an error"))
 }

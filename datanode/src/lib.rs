@@ -1,21 +1,21 @@
-//! The data node: lends registered memory to writers and readers, judges who may write it, and signs what it holds.
+//! The data node: exposes registered memory to writers and readers, fences stale writers and attests stored copies.
 //!
-//! What it holds can be rebuilt or dropped; what exists, and where, is only what the shards say. It is the last judge of one thing: which
-//! writer can reach which bytes (*Fenced writers*).
+//! The shards are the authority on which values exist and where, so a node's contents can be rebuilt or dropped. The
+//! node is the authority only on which writer can reach which bytes (*Fenced writers*).
 //!
 //! The modules form layers, and no module depends on a later layer:
 //!
 //! 1. Memory. [`claims`] decides which writer may write which bytes, without I/O. `lanes` and `readers` are the
 //!    endpoints that enforce it. `holdings` combines the three, and `store` shares them behind one lock.
-//! 2. Cluster. `membership` holds keys and addresses, and `metas` calls the meta nodes. `cluster_sync` applies their
-//!    replies and voids memory when the generation changes.
+//! 2. Cluster. `node_view` holds keys and addresses, and `meta_client` calls the meta nodes. `cluster_sync` applies
+//!    their replies and voids memory when the generation changes.
 //! 3. Operations. `confirm`, `commit`, `moves`, `damage` and `re_sign` handle requests; `regions` and `heartbeat` run
 //!    in the background. Each has one main type, whose constructor lists its dependencies.
 //! 4. Process. `service` routes gRPC calls, `probe` reports status, `disk` owns the data folder, and `node` builds,
 //!    starts and stops the components.
 //!
-//! Class `cache` alone is served: a durable grant is refused when it is armed, because its pages belong in a journal. The journal's place is
-//! between `confirm`, which would copy a frame out and wait for its fsync, and `disk`, which owns every fsync ritual.
+//! Only class `cache` is supported. Arming a durable grant is refused, because its pages need a journal. A journal
+//! would sit between `confirm`, which would copy a frame out and wait for its fsync, and `disk`, which owns all I/O.
 
 pub mod claims;
 mod clock;
@@ -33,11 +33,11 @@ mod heartbeat;
 mod holdings;
 mod identity;
 mod lanes;
-mod membership;
-mod metas;
+mod meta_client;
 mod metrics;
 mod moves;
 mod node;
+mod node_view;
 mod probe;
 mod publish_batcher;
 mod re_sign;

@@ -1,4 +1,4 @@
-//! What a data node counts and measures beside its calls.
+//! Data node metrics, other than those of gRPC calls.
 
 use crate::{rotations::Cause, store::Store};
 use ::metrics::{Counter, Unit, counter, describe_counter, describe_gauge, gauge};
@@ -16,49 +16,45 @@ const REPORTS: &str = "quarry_datanode_damage_reports_total";
 const MOVES: &str = "quarry_datanode_moves_total";
 const MOVED_BYTES: &str = "quarry_datanode_moved_bytes_total";
 
-/// Says what the metrics of this crate mean, to the recorder that is installed.
+/// Registers the descriptions of this crate's metrics with the installed recorder.
 pub fn describe_metrics() {
     describe_gauge!(LANES, Unit::Count, "Lanes that are open: endpoints of writers.");
     describe_gauge!(CLAIMS, Unit::Count, "Claims that are open: grants that can be written now.");
-    describe_gauge!(REGIONS, Unit::Count, "Regions that have a life: registered for readers.");
+    describe_gauge!(REGIONS, Unit::Count, "Regions with an active incarnation, registered for readers.");
     describe_gauge!(
         REGISTERED,
         Unit::Bytes,
-        "Memory registered with the fabric, by what peers may do with it: read, write. Memory that is both counts twice."
+        "Memory registered with the fabric, by remote access: read, write. Memory that is both counts twice."
     );
-    describe_counter!(
-        ROTATIONS,
-        Unit::Count,
-        "Times that a region was given a new read key within its life, by cause: command, schedule."
-    );
+    describe_counter!(ROTATIONS, Unit::Count, "Read key rotations within an incarnation, by cause: command, schedule.");
     describe_counter!(
         ENTRIES,
         Unit::Count,
-        "Entries of commits that this node looked at as their holder, by verdict: confirmed, refused."
+        "Commit entries that this node checked as a holder, by verdict: confirmed, refused."
     );
     describe_counter!(SIGNATURES, Unit::Count, "Batches of attestations that this node signed.");
     describe_counter!(COMMITS, Unit::Count, "Commits that this node coordinated, by result: answered, refused.");
     describe_counter!(
         REPORTS,
         Unit::Count,
-        "Copies of this node that readers complained of, by verdict: damaged (and given up), intact (or none of ours)."
+        "Damage reports from readers, by verdict: damaged (copy dropped), intact (or not a copy of this node)."
     );
     describe_counter!(
         MOVES,
         Unit::Count,
-        "Copies that this node was told to move within its memory, by verdict: moved, refused."
+        "Requested moves of copies within this node's memory, by verdict: moved, refused."
     );
-    describe_counter!(MOVED_BYTES, Unit::Bytes, "Bytes of the copies that it moved, headers included.");
+    describe_counter!(MOVED_BYTES, Unit::Bytes, "Bytes of moved copies, headers included.");
     describe_counter!(COMMIT_ENTRIES, Unit::Count, "Entries of the commits that this node coordinated.");
 }
 
-/// What a node counts.
+/// The node's counters.
 pub(crate) struct Meters {
     confirmed: Counter,
     refused: Counter,
     signatures: Counter,
     answered: Counter,
-    turned_down: Counter,
+    commits_refused: Counter,
     entries: Counter,
     rotated_on_command: Counter,
     rotated_on_schedule: Counter,
@@ -76,7 +72,7 @@ impl Meters {
             refused: counter!(ENTRIES, "verdict" => "refused"),
             signatures: counter!(SIGNATURES),
             answered: counter!(COMMITS, "result" => "answered"),
-            turned_down: counter!(COMMITS, "result" => "refused"),
+            commits_refused: counter!(COMMITS, "result" => "refused"),
             entries: counter!(COMMIT_ENTRIES),
             rotated_on_command: counter!(ROTATIONS, "cause" => "command"),
             rotated_on_schedule: counter!(ROTATIONS, "cause" => "schedule"),
@@ -88,12 +84,12 @@ impl Meters {
         }
     }
 
-    /// A copy that a reader complained of was looked at.
+    /// Counts a checked damage report.
     pub(crate) fn reported(&self, damaged: bool) {
         if damaged { &self.damaged } else { &self.intact }.increment(1);
     }
 
-    /// A batch was looked at.
+    /// Counts the entries and the signature of a confirmed batch.
     pub(crate) fn confirmed(&self, confirmed: usize, refused: usize) {
         self.refused.increment(refused as u64);
         self.confirmed.increment(confirmed as u64);
@@ -102,7 +98,7 @@ impl Meters {
         }
     }
 
-    /// So many copies were moved, with so many bytes, and so many not.
+    /// Counts the copies, bytes and signature of a move.
     pub(crate) fn moved(&self, moved: usize, bytes: u64, refused: usize) {
         self.moved.increment(moved as u64);
         self.moved_bytes.increment(bytes);
@@ -112,7 +108,7 @@ impl Meters {
         }
     }
 
-    /// A region has a new key.
+    /// Counts a read key rotation.
     pub(crate) fn rotated(&self, cause: Cause) {
         match cause {
             Cause::Command => self.rotated_on_command.increment(1),
@@ -120,14 +116,14 @@ impl Meters {
         }
     }
 
-    /// A commit came to its end.
+    /// Counts a finished commit.
     pub(crate) fn committed(&self, entries: usize, answered: bool) {
-        if answered { &self.answered } else { &self.turned_down }.increment(1);
+        if answered { &self.answered } else { &self.commits_refused }.increment(1);
         self.entries.increment(entries as u64);
     }
 }
 
-/// Sets the gauges that tell where a node stands.
+/// Updates the gauges from the store.
 #[expect(clippy::cast_precision_loss, reason = "gauges are floating point; bytes and counts stay far below 2^53")]
 pub(crate) fn record_gauges(store: &Store) {
     let holdings = store.lock();

@@ -1,10 +1,12 @@
-//! Moves: copies frames from where they lie to slots of another slab in this node's own memory, and signs for those that arrived whole.
+//! Moves: copies frames to another slab within this node's memory and attests the intact copies.
 //!
-//! Under a grant of its own kind: signed by the shard's leader like every grant, with its holders as the writer. Arming it closes older claims
-//! and their lanes first, as for any writer; then each piece is written only while the claim is open, under the lock that closes it, so what is
-//! armed later is never reached (*Fenced writers*). Damage is not spread: the header must be the one that the leader named, and the CRC is
-//! taken over the very bytes that were written (*No half-truth*). What was not finished by the deadline is not signed for; the claim ends by
-//! its time.
+//! The shard's leader signs a move grant, whose writer is the holders themselves. Arming it closes older claims and
+//! their lanes, as for any writer. Each piece is written under the holdings lock and only while the claim is open, so a
+//! move never overwrites a later grant (*Fenced writers*).
+//!
+//! A move does not spread corruption: the header must match the leader's request, and the CRC is computed over the
+//! bytes actually written (*No partial copies*). Frames unfinished at the deadline are not attested, and an abandoned
+//! claim expires with its TTL.
 
 use crate::{
     claims::ConfirmRefusal,
@@ -33,20 +35,20 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-/// Bytes copied under one lock.
+/// Bytes copied per lock acquisition.
 const PIECE_BYTES: usize = 256 << 10;
-// The header lies in the first piece, which is looked at before anything is written.
+// The first piece must contain the header, which is checked before anything is written.
 const _: () = assert!(PIECE_BYTES > HEADER_BYTES_MAX);
 
 /// A frame to copy.
-struct Order {
+struct FrameMove {
     to: SlotIndex,
     region: RegionIndex,
     offset: u64,
     header: FrameHeader,
 }
 
-impl Order {
+impl FrameMove {
     fn bytes(&self) -> u64 {
         self.header.payload_bytes.saturating_add(header_bytes(self.header.key.as_bytes().len()) as u64)
     }
@@ -72,10 +74,10 @@ impl Mover {
         Self { store, cluster, attestor, meters, moving: Mutex::default() }
     }
 
-    /// Copies what is asked for.
+    /// Copies the requested frames.
     ///
     /// # Errors
-    /// A refusal of the whole: nothing of it is signed for.
+    /// A refusal of the whole request. No frame is attested.
     pub(crate) async fn move_copies(
         &self,
         request: v1::MoveCopiesRequest,
@@ -92,89 +94,89 @@ impl Mover {
             return Err(Refusal::malformed("grant.purpose", "a move", "another one"));
         }
         refusals::cache_only(grant.class)?;
-        let orders = orders(&grant, request.entries)?;
+        let frames = parse_moves(&grant, request.entries)?;
         let grant = Arc::new(grant);
 
-        let Ok(_turn) = timeout_at(deadline, self.moving.lock()).await else {
-            return Err(refusals::not_ready("another move is under way", 100));
+        let Ok(_guard) = timeout_at(deadline, self.moving.lock()).await else {
+            return Err(refusals::not_ready("another move is in progress", 100));
         };
         let armed = self.store.lock().arm_own(self.store.now(), &grant);
         armed.map_err(|why| refusals::arm_refusal(&why.into()))?;
         let mut refused = BTreeMap::new();
         let mut buffer = vec![0; PIECE_BYTES];
-        for (place, order) in orders.iter().enumerate() {
-            if let Err(why) = self.copy(&grant, order, &mut buffer, deadline).await {
-                tracing::warn!(grant = %grant.id, key = %order.header.key, region = order.region.0, offset = order.offset, %why, "a copy is not moved");
-                refused.insert(place, why);
+        for (index, frame) in frames.iter().enumerate() {
+            if let Err(why) = self.copy(&grant, frame, &mut buffer, deadline).await {
+                tracing::warn!(grant = %grant.id, key = %frame.header.key, region = frame.region.0, offset = frame.offset, %why, "copy not moved");
+                refused.insert(index, why);
             }
         }
         drop(buffer);
-        let attestations = self.attest(&grant, &orders, &mut refused).map_err(|why| refusals::confirm_refusal(&why))?;
+        let attestations = self.attest(&grant, &frames, &mut refused).map_err(|why| refusals::confirm_refusal(&why))?;
         let bytes =
-            (0..).zip(&orders).filter(|(place, _)| !refused.contains_key(place)).map(|(_, order)| order.bytes());
+            (0..).zip(&frames).filter(|(index, _)| !refused.contains_key(index)).map(|(_, frame)| frame.bytes());
         self.meters.moved(attestations.len(), bytes.sum(), refused.len());
-        let refused = refused.into_keys().filter_map(|place| u32::try_from(place).ok()).collect();
+        let refused = refused.into_keys().filter_map(|index| u32::try_from(index).ok()).collect();
         Ok(v1::MoveCopiesReply { attested: self.attestor.sign(&attestations), refused })
     }
 
-    /// Copies one frame piece by piece: each is looked at after it was copied out, and that very piece is written.
+    /// Copies one frame in pieces through `buffer`, so that the bytes checked are the bytes written.
     async fn copy(
         &self,
         grant: &Grant,
-        order: &Order,
+        frame: &FrameMove,
         buffer: &mut [u8],
         deadline: Instant,
     ) -> Result<(), EntryRefusal> {
         let unreadable = |error: quarry_fabric::FabricError| EntryRefusal::Unreadable(error.to_string());
-        let (header_length, whole) = (header_bytes(order.header.key.as_bytes().len()), order.bytes());
+        let (header_length, total) = (header_bytes(frame.header.key.as_bytes().len()), frame.bytes());
         let (mut done, mut crc) = (0, 0);
-        while done < whole {
+        while done < total {
             if Instant::now() >= deadline {
-                return Err(EntryRefusal::Late);
+                return Err(EntryRefusal::DeadlineExceeded);
             }
-            let length = usize::try_from(whole - done).map_or(PIECE_BYTES, |left| left.min(PIECE_BYTES));
+            let length = usize::try_from(total - done).map_or(PIECE_BYTES, |left| left.min(PIECE_BYTES));
             let piece = &mut buffer[..length];
-            let from = Offset(order.offset.saturating_add(done));
-            self.store.lock().copy_out(order.region, from, piece).map_err(unreadable)?;
+            let from = Offset(frame.offset.saturating_add(done));
+            self.store.lock().copy_out(frame.region, from, piece).map_err(unreadable)?;
             if done == 0 {
-                confirm::same(&order.header, &FrameHeader::read_from(&piece[..header_length])?)?;
+                confirm::check_header(&frame.header, &FrameHeader::read_from(&piece[..header_length])?)?;
                 crc = crc32c::crc32c(&piece[header_length..]);
             } else {
                 crc = crc32c::crc32c_append(crc, piece);
             }
-            if !self.store.lock().write_own(grant, order.to, done, piece).map_err(unreadable)? {
+            if !self.store.lock().write_own(grant, frame.to, done, piece).map_err(unreadable)? {
                 return Err(EntryRefusal::Closed);
             }
             done += length as u64;
             yield_now().await;
         }
-        if crc == order.header.payload_crc {
+        if crc == frame.header.payload_crc {
             Ok(())
         } else {
-            Err(EntryRefusal::Damaged { expected: order.header.payload_crc, found: crc })
+            Err(EntryRefusal::Damaged { expected: frame.header.payload_crc, found: crc })
         }
     }
 
-    /// What can be said of the frames that arrived. The claim closes: nothing is written under this grant any more.
+    /// Closes the claim and builds the attestations for the copied frames.
     fn attest(
         &self,
         grant: &Grant,
-        orders: &[Order],
+        frames: &[FrameMove],
         refused: &mut BTreeMap<usize, EntryRefusal>,
     ) -> Result<Vec<Attestation>, ConfirmRefusal> {
-        let mut attestations = Vec::with_capacity(orders.len());
-        // One lock from the claims to the last word: no higher token comes in between.
+        let mut attestations = Vec::with_capacity(frames.len());
+        // Hold the lock until the last attestation is built, so that no higher token is armed in between.
         let mut holdings = self.store.lock();
         holdings.close(self.store.now(), grant.id, grant.writer)?;
-        let held = holdings.confirmable(grant.id, grant.writer)?;
-        for (place, order) in orders.iter().enumerate() {
-            if refused.contains_key(&place) {
+        let claim = holdings.confirmable(grant.id, grant.writer)?;
+        for (index, frame) in frames.iter().enumerate() {
+            if refused.contains_key(&index) {
                 continue;
             }
-            match held.slot(order.to) {
-                Ok(offset) => attestations.push(confirm::attestation(&held, order.header.clone(), order.to, offset)),
+            match claim.slot(frame.to) {
+                Ok(offset) => attestations.push(confirm::attestation(&claim, frame.header.clone(), frame.to, offset)),
                 Err(why) => {
-                    refused.insert(place, why.into());
+                    refused.insert(index, why.into());
                 }
             }
         }
@@ -182,10 +184,10 @@ impl Mover {
     }
 }
 
-/// What is to be copied, each frame to a slot of its own in which it fits.
-fn orders(grant: &Grant, entries: Vec<v1::MovedCopy>) -> Result<Vec<Order>, Refusal> {
+/// Validates the entries: each frame must fit its slot, and no slot may be used twice.
+fn parse_moves(grant: &Grant, entries: Vec<v1::MovedCopy>) -> Result<Vec<FrameMove>, Refusal> {
     let mut slots = std::collections::BTreeSet::new();
-    let mut orders = Vec::with_capacity(entries.len());
+    let mut frames = Vec::with_capacity(entries.len());
     for entry in entries {
         let header = FrameHeader {
             namespace: grant.namespace,
@@ -195,17 +197,17 @@ fn orders(grant: &Grant, entries: Vec<v1::MovedCopy>) -> Result<Vec<Order>, Refu
             payload_bytes: entry.payload_bytes,
             payload_crc: entry.payload_crc,
         };
-        let order =
-            Order { to: SlotIndex(entry.slot), region: RegionIndex(entry.region), offset: entry.offset, header };
+        let frame =
+            FrameMove { to: SlotIndex(entry.slot), region: RegionIndex(entry.region), offset: entry.offset, header };
         if entry.slot >= grant.slots.0 || !slots.insert(entry.slot) {
             let expected = format_args!("below {}, each once", grant.slots.0);
             return Err(Refusal::malformed("slot", expected, entry.slot));
         }
-        if order.bytes() > u64::from(grant.slot_size.0) {
+        if frame.bytes() > u64::from(grant.slot_size.0) {
             let expected = format_args!("a frame of at most {} bytes", grant.slot_size.0);
             return Err(Refusal::malformed("payload_bytes", expected, entry.payload_bytes));
         }
-        orders.push(order);
+        frames.push(frame);
     }
-    Ok(orders)
+    Ok(frames)
 }

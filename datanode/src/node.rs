@@ -11,10 +11,10 @@ use crate::{
     entropy,
     heartbeat::Heartbeats,
     identity::Identity,
-    membership::Membership,
-    metas::{Channels, Metas},
+    meta_client::{Channels, MetaClient},
     metrics::Meters,
     moves::Mover,
+    node_view::NodeView,
     probe::DataProbe,
     re_sign::KeyRotator,
     regions::Registrar,
@@ -32,12 +32,12 @@ use tokio::{
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-/// How long calls under way may take to finish when the node stops.
+/// How long shutdown waits for calls in flight.
 const DRAIN_MAX: Duration = Duration::from_secs(5);
-/// How long all who answer must take this node for forgotten before it stops, or three heartbeats if that is longer.
-const FORGOTTEN_FOR: Duration = Duration::from_secs(5);
+/// How long the node must stay reported as forgotten before it stops, or three heartbeats if that is longer.
+const FORGOTTEN_GRACE: Duration = Duration::from_secs(5);
 
-/// A running data node. Dropping it ends every region's life at once, as a crash would.
+/// A running data node. Dropping it ends every incarnation immediately, like a crash.
 pub struct DataNode {
     id: NodeId,
     heartbeat: Duration,
@@ -46,23 +46,23 @@ pub struct DataNode {
     address: SocketAddr,
     stop: CancellationToken,
     tasks: TaskTracker,
-    /// Told to finish the calls under way, then to end.
+    /// Tells the server to finish the calls in flight and exit.
     drain: CancellationToken,
     server: JoinHandle<()>,
-    /// The folder is ours as long as this is here.
+    /// Holds the folder lock.
     _data_dir: DataDir,
 }
 
 impl DataNode {
-    /// Starts a data node. When this returns, its gRPC server answers; its regions are registered with the directory in the background (see
-    /// [`DataNode::ready`]), for as long as that takes.
+    /// Starts a data node. The gRPC server accepts calls on return. The regions register with the directory in the
+    /// background and retry indefinitely (see [`DataNode::ready`]).
     ///
     /// # Errors
     /// [`DataNodeError`]: a setting, the certificate, the data folder, memory, the fabric or the address is not usable.
     pub async fn start(config: DataNodeConfig) -> Result<Self, DataNodeError> {
         config.check()?;
         let keyring = Keyring::new(config.cluster, config.root)?;
-        let view = Arc::new(Membership::new(keyring, config.key.clone(), &config.certificate)?);
+        let view = Arc::new(NodeView::new(keyring, config.key.clone(), &config.certificate)?);
         let listener = quarry_trust::listen(config.listen);
         let listener = listener.map_err(|source| DataNodeError::Listen { address: config.listen, source })?;
         let listening = listener.local_addr();
@@ -75,7 +75,7 @@ impl DataNode {
     }
 
     /// Connects the components, then spawns the background tasks and the gRPC server.
-    fn spawn(prepared: Prepared, view: Arc<Membership>, listener: TcpListener, address: SocketAddr) -> Self {
+    fn spawn(prepared: Prepared, view: Arc<NodeView>, listener: TcpListener, address: SocketAddr) -> Self {
         let Prepared { config, data_dir, provider, memories } = prepared;
         let DataNodeConfig { node: id, heartbeat, trust, .. } = config;
         let identity = Identity {
@@ -90,7 +90,7 @@ impl DataNode {
         let (meters, counters) = (Arc::new(Meters::new()), Counters::default());
 
         let store = Arc::new(Store::new(Claims::new(id, config.lanes_max), endpoints, memories));
-        let metas = Arc::new(Metas::new(config.metas, trust.clone()));
+        let metas = Arc::new(MetaClient::new(config.metas, trust.clone()));
         let peers = Channels::new(trust.clone());
         let cluster = Arc::new(ClusterSync::new(Arc::clone(&view), Arc::clone(&metas), Arc::clone(&store)));
         let attestor = Arc::new(Attestor::new(id, Arc::clone(&store), Arc::clone(&view), Arc::clone(&meters)));
@@ -121,19 +121,19 @@ impl DataNode {
         Self { id, heartbeat, store, probe, address, stop, tasks, drain, server, _data_dir: data_dir }
     }
 
-    /// Where its gRPC server listens.
+    /// The listen address of the gRPC server.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Who it is.
+    /// The node's id.
     #[must_use]
     pub fn id(&self) -> NodeId {
         self.id
     }
 
-    /// A handle for asking how the node is.
+    /// Returns a handle for status queries.
     #[must_use]
     pub fn probe(&self) -> DataProbe {
         self.probe.clone()
@@ -142,7 +142,7 @@ impl DataNode {
     /// Waits until the directory has a record of every region.
     ///
     /// # Errors
-    /// [`DataNodeError::NotReady`] if it has not by `deadline`.
+    /// [`DataNodeError::NotReady`] if `deadline` passes first.
     pub async fn ready(&self, deadline: Instant) -> Result<(), DataNodeError> {
         let regions = self.store.regions().len();
         let mut registration = self.store.registration().subscribe();
@@ -154,34 +154,35 @@ impl DataNode {
         Err(DataNodeError::NotReady { ready: registration.recorded.len(), regions, last: registration.last })
     }
 
-    /// Waits until this node's number is known to be used up, and says why. Nobody can use what it holds then, and that does not change: it is to
-    /// be stopped. Who would say otherwise has had some seconds to.
+    /// Waits until the cluster has forgotten this node, and returns the reason. The node is then permanently unusable
+    /// and should be stopped. A grace period lets other meta nodes contradict the report first.
     pub async fn forgotten(&self) -> String {
-        const KEPT: &str = "the node keeps the sending half";
+        const SENDER_ALIVE: &str = "the node keeps the sending half";
         let mut registration = self.store.registration().subscribe();
         loop {
-            let status = registration.wait_for(|registration| registration.forgotten().is_some()).await.expect(KEPT);
-            let why = status.forgotten().expect("it was waited for").to_owned();
+            let status =
+                registration.wait_for(|registration| registration.forgotten().is_some()).await.expect(SENDER_ALIVE);
+            let why = status.forgotten().expect("checked by wait_for").to_owned();
             drop(status);
-            let taken_back = registration.wait_for(|registration| registration.forgotten().is_none());
-            if timeout(FORGOTTEN_FOR.max(self.heartbeat * 3), taken_back).await.is_err() {
+            let retracted = registration.wait_for(|registration| registration.forgotten().is_none());
+            if timeout(FORGOTTEN_GRACE.max(self.heartbeat * 3), retracted).await.is_err() {
                 return why;
             }
         }
     }
 
-    /// Stops: arms nothing more, finishes the calls under way (5 s at most), closes every endpoint.
+    /// Refuses new grants, waits up to 5 s for calls in flight, and closes every endpoint.
     pub async fn shutdown(mut self) {
         self.store.start_draining();
         self.drain.cancel();
         if timeout(DRAIN_MAX, &mut self.server).await.is_err() {
-            tracing::warn!("calls were still under way when the node stopped");
+            tracing::warn!("calls still in flight at shutdown");
             self.server.abort();
         }
         self.stop.cancel();
         self.tasks.close();
         if timeout(DRAIN_MAX, self.tasks.wait()).await.is_err() {
-            tracing::warn!("background work was still under way when the node stopped");
+            tracing::warn!("background tasks still running at shutdown");
         }
         tracing::info!(node = %self.id, "data node stopped");
     }
@@ -191,13 +192,13 @@ impl Drop for DataNode {
     fn drop(&mut self) {
         self.store.start_draining();
         self.stop.cancel();
-        // The server ends by itself: it takes no more connections, and what is asked on the open ones finds no claims.
+        // The server exits on its own. It accepts no new connections, and calls on open ones find no claims.
         self.drain.cancel();
         self.store.close();
     }
 }
 
-/// What takes long and blocks.
+/// The results of the slow, blocking startup steps.
 struct Prepared {
     config: DataNodeConfig,
     data_dir: DataDir,

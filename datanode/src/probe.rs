@@ -1,11 +1,11 @@
-//! What a process that runs a data node asks it: is it ready, what does it say of itself.
+//! Readiness and status queries for the process that runs a data node.
 
-use crate::{identity::Identity, membership::Membership, metrics, store::Store};
+use crate::{identity::Identity, metrics, node_view::NodeView, store::Store};
 use quarry_proto::{counters::Counters, v1};
 use quarry_trust::Trust;
 use std::sync::Arc;
 
-/// A handle for asking a [`DataNode`](crate::DataNode) while it runs. Cloning is cheap.
+/// A handle for querying a running [`DataNode`](crate::DataNode). Cloning is cheap.
 #[derive(Clone)]
 pub struct DataProbe(Arc<Sources>);
 
@@ -13,7 +13,7 @@ pub struct DataProbe(Arc<Sources>);
 struct Sources {
     identity: Identity,
     store: Arc<Store>,
-    view: Arc<Membership>,
+    view: Arc<NodeView>,
     trust: Trust,
     counters: Counters,
 }
@@ -28,17 +28,18 @@ impl DataProbe {
     pub(crate) fn new(
         identity: Identity,
         store: Arc<Store>,
-        view: Arc<Membership>,
+        view: Arc<NodeView>,
         trust: Trust,
         counters: Counters,
     ) -> Self {
         Self(Arc::new(Sources { identity, store, view, trust, counters }))
     }
 
-    /// Whether the TLS certificate is valid, the directory has a record of every region, what the node signs counts, and it does not stop.
+    /// Checks that the TLS and signing certificates are valid, every region is registered, and the node is neither
+    /// forgotten nor stopping.
     ///
     /// # Errors
-    /// What is missing, as a sentence.
+    /// A message that explains why the node is not ready.
     pub fn ready(&self) -> Result<(), String> {
         self.0.trust.check_validity()?;
         let registration = self.0.store.registration().borrow();
@@ -46,7 +47,7 @@ impl DataProbe {
             return Err(forgotten.to_owned());
         }
         if self.0.store.is_draining() {
-            return Err("the node drains".to_owned());
+            return Err("the node is draining".to_owned());
         }
         if let Some(serial) = self.0.view.revoked() {
             return Err(format!("certificate {serial}, which the node signs under, is revoked"));
@@ -55,10 +56,10 @@ impl DataProbe {
         if registration.serves(regions) {
             return Ok(());
         }
-        Err(format!("{recorded} of {regions} regions are registered; last heard: {:?}", registration.last))
+        Err(format!("{recorded} of {regions} regions are registered; last status: {:?}", registration.last))
     }
 
-    /// What the node answers to a call of `NodeStatus`.
+    /// Builds the reply to `NodeStatus`.
     #[must_use]
     pub fn status(&self) -> v1::NodeStatusReply {
         let Sources { identity, store, trust, counters, .. } = &*self.0;
@@ -71,7 +72,10 @@ impl DataProbe {
             instance: identity.instance,
             build: env!("CARGO_PKG_VERSION").to_owned(),
             regions: regions
-                .map(|(region, life)| v1::RegionLife { region: Some(region.into()), incarnation: Some(life.into()) })
+                .map(|(region, incarnation)| v1::RegionLife {
+                    region: Some(region.into()),
+                    incarnation: Some(incarnation.into()),
+                })
                 .collect(),
             lanes: holdings.open_lanes() as u64,
             claims_open: holdings.open_claims() as u64,
@@ -82,7 +86,7 @@ impl DataProbe {
         }
     }
 
-    /// Sets the gauges that tell where the node stands. To be called before its metrics are shown.
+    /// Updates the node's gauges. Call this before exporting metrics.
     pub fn record_metrics(&self) {
         self.0.trust.record_metrics();
         metrics::record_gauges(&self.0.store);

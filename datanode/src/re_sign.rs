@@ -1,17 +1,21 @@
-//! A new signing key for the node, while all that it signed with the old one stays readable.
+//! Rotates the node's signing key while all values signed with the old key stay readable.
 //!
-//! Order matters. The directory admits the new certificate before anything is signed under it; both keys are believed side by side. Then the
-//! node signs with the new one, gives its regions new records, and puts its new signature to every batch that shards still hold. A batch that
-//! was signed before may be published later, so a shard is looked at until none of the grants from then waits for this node any more. After
-//! that nothing depends on the old key, and it may be revoked. Keeps *Nothing unsigned*: the node signs again only what a key of its own signed
-//! that is believed, whoever shows it. (After a leak that is not enough: such a key is revoked at once, with what it signed.)
+//! The order of the steps matters:
 //!
-//! Whatever is interrupted is asked for again: nothing is undone, what is done is not done twice, and a wait for grants goes on where it was.
+//! 1. The directory admits the new certificate before anything is signed under it. Both keys are now trusted.
+//! 2. The node switches to the new key and publishes new region records.
+//! 3. The node re-signs every batch that the shards hold. A batch signed earlier may still be published, so the node
+//!    polls each shard until no grant from before the switch is waiting for it.
+//!
+//! The old key can then be revoked. The node re-signs only batches that carry a valid signature of its own (*Nothing
+//! unsigned*). This is not enough after a leak: a leaked key is revoked immediately, with all that it signed.
+//!
+//! An interrupted rotation can be requested again. It keeps completed work and resumes the wait for grants.
 
 use crate::{
     config::{self, KeySource},
-    membership::Membership,
-    metas::{LeaderCallError, Metas, with_timeout},
+    meta_client::{LeaderCallError, MetaClient, with_timeout},
+    node_view::NodeView,
     refusals,
     store::Store,
 };
@@ -30,16 +34,16 @@ use tonic::Status;
 
 /// The directory's Raft group.
 const DIRECTORY: u32 = 0;
-/// Between two looks at a shard that still waits for older statements.
-const PAUSE: Duration = Duration::from_millis(100);
+/// How often a shard is polled while it still expects batches signed with the old key.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How far the change to one key has come. One change at a time: another key in between would make the answer about this one untrue.
+/// Progress of a key rotation. Rotations run one at a time, because a concurrent one would invalidate the reply.
 #[derive(Debug, Default)]
 struct KeyChange {
-    /// Certificate of the key.
+    /// The new key's certificate.
     serial: Option<CertificateSerial>,
-    /// Per shard the newest grant that there was when the node signed with it already: what it signed before is for none that came later.
-    /// It stays when the change is asked for again, or a shard that always has open grants would never be done with.
+    /// Per shard, the newest grant just after the switch. The old key signed nothing for later grants. Retries keep
+    /// this bound; otherwise a shard that always has open grants would never finish.
     last: Vec<Option<v1::Ordinal>>,
 }
 
@@ -47,8 +51,8 @@ struct KeyChange {
 pub(crate) struct KeyRotator {
     node: NodeId,
     key_source: Option<Arc<dyn KeySource>>,
-    view: Arc<Membership>,
-    metas: Arc<Metas>,
+    view: Arc<NodeView>,
+    metas: Arc<MetaClient>,
     store: Arc<Store>,
     /// Locked during a rotation.
     key_change: Mutex<KeyChange>,
@@ -58,29 +62,29 @@ impl KeyRotator {
     pub(crate) fn new(
         node: NodeId,
         key_source: Option<Arc<dyn KeySource>>,
-        view: Arc<Membership>,
-        metas: Arc<Metas>,
+        view: Arc<NodeView>,
+        metas: Arc<MetaClient>,
         store: Arc<Store>,
     ) -> Self {
         Self { node, key_source, view, metas, store, key_change: Mutex::default() }
     }
 
-    /// Signs with the key that the node's key file has now, and has signed everything that is read under it when this returns.
+    /// Switches to the key now in the key source. On success, no readable value depends on an older key.
     pub(crate) async fn rotate_key(&self, why: String, deadline: Instant) -> Result<v1::RotateKeyReply, Refusal> {
-        refusals::check_why(&why)?;
+        refusals::check_reason(&why)?;
         let change = timeout_at(deadline, self.key_change.lock()).await;
-        let mut change = change.map_err(|_| unfinished("another change of the key is under way"))?;
+        let mut change = change.map_err(|_| unfinished("another key rotation is in progress"))?;
         let untrusted = |why: String| Refusal::Untrusted(v1::Untrusted { why });
         let source = self.key_source.clone();
         let source = source
             .ok_or_else(|| untrusted("this node has no key file: it keeps the key that it started with".to_owned()))?;
         let read = tokio::task::spawn_blocking(move || source.read()).await.expect("reading a key does not panic");
         let (key, certificate) = read.map_err(untrusted)?;
-        config::fits(self.node, &key, &certificate.statement)
+        config::check_certificate(self.node, &key, &certificate.statement)
             .map_err(|(expected, found)| untrusted(format!("the certificate must be {expected}, found {found}")))?;
         let serial = certificate.statement.serial;
         let request = v1::AdmitCertificateRequest { certificate: certificate.encode().into() };
-        let call = self.at_leader(DIRECTORY, deadline, move |metas, address, until| {
+        let call = self.call_leader(DIRECTORY, deadline, move |metas, address, until| {
             let request = with_timeout(request.clone(), until);
             Box::pin(async move { Ok(metas.registry(&address)?.admit_certificate(request).await?.into_inner()) })
         });
@@ -89,20 +93,21 @@ impl KeyRotator {
         if change.serial != Some(serial) {
             *change = KeyChange { serial: Some(serial), last: Vec::new() };
         }
-        tracing::info!(%serial, why, "the node signs with another key");
+        tracing::info!(%serial, why, "switched to the new signing key");
         let shards = self.learn_revocations(deadline).await?;
         let rotated = self.store.rotate_read_keys(v1::RotateRegionRequest { region: None, why }, deadline).await?;
         change.last.resize(shards as usize, None);
         let each = (1..).zip(&mut change.last).map(|(shard, last)| self.re_sign(shard, serial, last, deadline));
         let resigned = try_join_all(each).await?;
         let resigned = resigned.iter().sum();
-        tracing::info!(%serial, resigned, "nothing depends on an older key of this node");
+        tracing::info!(%serial, resigned, "key rotation finished, older keys can be revoked");
         Ok(v1::RotateKeyReply { serial: serial.0, resigned, regions: rotated.regions })
     }
 
-    /// Learns the revocations that the directory's leader has: what a revoked key signed must not be signed again. Answers how many shards there are.
+    /// Fetches the directory's revocations, so that batches of a revoked key are not re-signed. Returns the shard
+    /// count.
     async fn learn_revocations(&self, deadline: Instant) -> Result<u32, Refusal> {
-        let call = self.at_leader(DIRECTORY, deadline, |metas, address, until| {
+        let call = self.call_leader(DIRECTORY, deadline, |metas, address, until| {
             let request = with_timeout(v1::DescribeRequest { seen: None }, until);
             Box::pin(async move { Ok(metas.control(&address)?.describe(request).await?.into_inner()) })
         });
@@ -113,7 +118,7 @@ impl KeyRotator {
         Ok(reply.shards)
     }
 
-    /// Signs again what a shard holds, until nothing that was signed before can come. Answers how many batches that were.
+    /// Re-signs a shard's batches until no old signature can arrive. Returns the number of re-signed batches.
     async fn re_sign(
         &self,
         shard: u32,
@@ -123,11 +128,11 @@ impl KeyRotator {
     ) -> Result<u64, Refusal> {
         let mut resigned = 0;
         loop {
-            // One look at all of them, page by page. What could still come is asked for before the first.
-            let (mut after, mut awaiting, mut others) = (0, None, 0);
+            // Scan all pages. Only the first page's `awaiting` counts, because batches can arrive during the scan.
+            let (mut after, mut awaiting, mut skipped) = (0, None, 0);
             loop {
                 let request = v1::BatchesRequest { shard, node: self.node.0, serial: serial.0, after, last: *last };
-                let reply = self.at_leader(shard, deadline, move |metas, address, until| {
+                let reply = self.call_leader(shard, deadline, move |metas, address, until| {
                     let request = with_timeout(request, until);
                     Box::pin(async move { Ok(metas.registry(&address)?.batches(request).await?.into_inner()) })
                 });
@@ -136,54 +141,52 @@ impl KeyRotator {
                 awaiting.get_or_insert(reply.awaiting);
                 let Some(newest) = reply.batches.last() else { break };
                 after = newest.batch;
-                let batches: Vec<_> = reply.batches.iter().filter_map(|named| self.again(named)).collect();
-                others += reply.batches.len() - batches.len();
+                let batches: Vec<_> = reply.batches.iter().filter_map(|named| self.re_sign_batch(named)).collect();
+                skipped += reply.batches.len() - batches.len();
                 if batches.is_empty() {
                     continue;
                 }
                 let request = v1::ResignRequest { shard, node: self.node.0, batches };
-                let reply = self.at_leader(shard, deadline, move |metas, address, until| {
+                let reply = self.call_leader(shard, deadline, move |metas, address, until| {
                     let request = with_timeout(request.clone(), until);
                     Box::pin(async move { Ok(metas.registry(&address)?.resign(request).await?.into_inner()) })
                 });
                 resigned += u64::from(reply.await?.taken);
             }
             if awaiting == Some(0) {
-                if others > 0 {
-                    tracing::warn!(
-                        shard,
-                        others,
-                        "the shard has batches in this node's name that it did not sign, or with a revoked key"
-                    );
+                if skipped > 0 {
+                    tracing::warn!(shard, skipped, "skipped batches with a foreign or revoked signature");
                 }
                 return Ok(resigned);
             }
-            if Instant::now() + PAUSE >= deadline {
+            if Instant::now() + POLL_INTERVAL >= deadline {
                 return Err(unfinished(&format!(
-                    "grants of shard {shard} still wait for what this node signed before"
+                    "grants of shard {shard} may still publish batches signed with the old key"
                 )));
             }
-            sleep(PAUSE).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// The same batch under the present key, if it is this node's word.
-    fn again(&self, named: &v1::NamedBatch) -> Option<v1::NamedBatch> {
+    /// Signs a batch with the current key, if it has a valid signature of this node.
+    fn re_sign_batch(&self, named: &v1::NamedBatch) -> Option<v1::NamedBatch> {
         let signed = convert::signed::<AttestationBatch>(&named.signed).ok()?;
         let batch = self.view.verify(signed).ok()?.into_inner();
         (batch.node == self.node)
             .then(|| v1::NamedBatch { batch: named.batch, signed: self.view.sign(batch).encode().into() })
     }
 
-    async fn at_leader<T>(
+    async fn call_leader<T>(
         &self,
         group: u32,
         deadline: Instant,
-        call: impl Fn(Arc<Metas>, String, Instant) -> BoxFuture<'static, Result<T, Status>>,
+        call: impl Fn(Arc<MetaClient>, String, Instant) -> BoxFuture<'static, Result<T, Status>>,
     ) -> Result<T, Refusal> {
-        let answer =
-            self.metas.at_leader(group, deadline, |address, until| call(Arc::clone(&self.metas), address, until)).await;
-        answer.map_err(|error| match error {
+        let result = self
+            .metas
+            .call_leader(group, deadline, |address, until| call(Arc::clone(&self.metas), address, until))
+            .await;
+        result.map_err(|error| match error {
             LeaderCallError::Refused { refusal, .. } => refusal,
             LeaderCallError::Deadline { last } => unfinished(&last),
         })
@@ -191,6 +194,6 @@ impl KeyRotator {
 }
 
 fn unfinished(why: &str) -> Refusal {
-    let why = format!("not all is signed with the new key yet, ask again: what is done stays done; last heard: {why}");
+    let why = format!("the key rotation is incomplete: repeat the request to resume it; last status: {why}");
     Refusal::Indeterminate(v1::Indeterminate { why })
 }

@@ -1,21 +1,21 @@
 //! Readers: the endpoint through which peers read a region, one for each epoch.
 //!
-//! An epoch ends with its endpoint, not with its key alone: closing a registration turns down reads that begin later, but one that has begun
-//! goes on sending whatever the memory holds by then. Closing the endpoint ends that too (*Epochs only grow*).
+//! Ending an epoch closes its endpoint as well as its key. Closing only the registration would refuse new reads, but a
+//! read in flight would continue and return newer contents (*Epochs are monotonic*).
 
 use crate::lanes;
 use quarry_fabric::{Access, Endpoint, EndpointConfig, FabricAddress, FabricError, Memory, Registration};
 use std::sync::Arc;
 
-/// An open reader. Its domain has this read key alone, and no lane is in it.
+/// An open reader. Its domain holds only the read key and is not shared with any lane.
 pub(crate) struct Reader {
     endpoint: Endpoint,
     readable: Registration,
 }
 
 impl Reader {
-    /// Opens a reader over all of `memory` under a random key: at `port` if that is free, so that peers find the next epoch where they found
-    /// the last, else at any.
+    /// Opens a reader over all of `memory` with a random key. Uses `port` if it is free, so that the address stays the
+    /// same across epochs.
     pub(crate) fn open(
         endpoints: &EndpointConfig,
         memory: &Arc<Memory>,
@@ -34,7 +34,7 @@ impl Reader {
         self.endpoint.address()
     }
 
-    /// What is added to an offset to make a remote address.
+    /// The remote address of offset 0.
     pub(crate) fn base(&self) -> u64 {
         self.readable.base()
     }
@@ -43,12 +43,12 @@ impl Reader {
         self.readable.key()
     }
 
-    /// Bytes that can be read through it.
+    /// The number of readable bytes.
     pub(crate) fn bytes(&self) -> u64 {
         self.readable.len() as u64
     }
 
-    /// Ends its epoch: when this returns, no byte leaves through it, and its key opens nothing.
+    /// Ends the epoch. On return, reads in flight have stopped and the key is invalid.
     pub(crate) fn close(self) {
         self.readable.close();
         self.endpoint.close();

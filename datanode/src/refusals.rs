@@ -10,10 +10,10 @@ use quarry_proto::{
 };
 use quarry_wire::{grant::Class, limits::COMMIT_ENTRIES_MAX};
 
-/// Longest reason for a new key: it goes to the log.
-const WHY_BYTES_MAX: usize = 256;
+/// Maximum length of the reason for a key rotation, which is logged.
+const REASON_BYTES_MAX: usize = 256;
 
-/// Refuses batches of no entries or too many.
+/// Refuses empty and oversized batches.
 pub(crate) fn check_count(entries: usize) -> Result<(), Refusal> {
     if entries == 0 {
         return Err(Refusal::malformed("entries", "at least one", "none"));
@@ -28,14 +28,18 @@ pub(crate) fn check_count(entries: usize) -> Result<(), Refusal> {
     Ok(())
 }
 
-pub(crate) fn check_why(why: &str) -> Result<(), Refusal> {
-    if why.len() <= WHY_BYTES_MAX {
+pub(crate) fn check_reason(why: &str) -> Result<(), Refusal> {
+    if why.len() <= REASON_BYTES_MAX {
         return Ok(());
     }
-    Err(Refusal::malformed("why", format_args!("at most {WHY_BYTES_MAX} bytes"), format_args!("{} bytes", why.len())))
+    Err(Refusal::malformed(
+        "why",
+        format_args!("at most {REASON_BYTES_MAX} bytes"),
+        format_args!("{} bytes", why.len()),
+    ))
 }
 
-/// Refuses what needs a journal.
+/// Refuses the durable class, which needs a journal.
 pub(crate) fn cache_only(class: Class) -> Result<(), Refusal> {
     match class {
         Class::Cache => Ok(()),

@@ -1,17 +1,20 @@
-//! The life of a region, over and over: registered with the directory, opened, recorded, until the directory says that it is over; and the
-//! epochs within it, each with a read key of its own.
+//! The lifecycle of a region. A task obtains an incarnation from the directory, opens the region and publishes its
+//! record, and starts again when the incarnation ends. Each epoch within an incarnation has its own read key.
 //!
-//! Order matters. A region that ends has its lanes and its reader closed before the next life is asked for, so that no key of the old one can
-//! reach memory that the directory lends anew. An epoch has its reader closed before the record of the next one is signed, so once that is
-//! acknowledged the old key is dead. The record is sent when the reader is open, so that a record that can be found can also be read through
-//! (*Epochs only grow*). Between two epochs nobody can read the region: that lasts until the directory has the record, however long it is
-//! away, and writes go on meanwhile. A crash in between is a restart, so a new life.
+//! The order of the steps matters (*Epochs are monotonic*):
+//!
+//! - Lanes and reader close before the next incarnation is requested, so no old key reaches memory that is lent again.
+//! - An epoch's reader closes before the next record is signed, so an acknowledged record implies an invalid old key.
+//! - A record is sent after its reader opens, so every published record is usable.
+//!
+//! Between two epochs the region is unreadable until the directory stores the record, however long that takes. Writes
+//! continue meanwhile. After a crash the region gets a new incarnation.
 
 use crate::{
     cluster_sync::ClusterSync,
     entropy,
     identity::Identity,
-    metas::{LeaderCallError, with_timeout},
+    meta_client::{LeaderCallError, with_timeout},
     metrics::Meters,
     rotations::{self, Cause, Rotated},
     store::{RegionHandle, Store},
@@ -28,11 +31,11 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 /// The directory's Raft group.
 const DIRECTORY: u32 = 0;
-/// One round of asking for its leader.
-const ROUND: Duration = Duration::from_secs(10);
-/// Pause between rounds that failed.
-const PAUSE_FIRST: Duration = Duration::from_millis(50);
-const PAUSE_LONGEST: Duration = Duration::from_secs(2);
+/// Timeout of one call to the directory, including the leader search.
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Bounds of the backoff between failed calls.
+const BACKOFF_MIN: Duration = Duration::from_millis(50);
+const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
 /// Registers regions with the directory and rotates their read keys. Runs as one task per region.
 pub(crate) struct Registrar {
@@ -59,7 +62,7 @@ impl Registrar {
     pub(crate) async fn run(self: Arc<Self>, index: usize) {
         let region = &self.store.regions()[index];
         let mut backoff = RetryBackoff::new();
-        // Those who want a key that is newer than their question. A new life has one, too.
+        // Pending rotation requests. A new incarnation has a new key, so it satisfies them too.
         let mut waiting = Vec::new();
         loop {
             waiting.append(&mut region.rotations.take());
@@ -80,7 +83,7 @@ impl Registrar {
                         Err(error) => backoff.pause(&self.store, region, error).await,
                     }
                 };
-                if let RecordResult::Over = announced {
+                if let RecordResult::IncarnationEnded = announced {
                     break;
                 }
                 backoff = RetryBackoff::new();
@@ -90,11 +93,11 @@ impl Registrar {
                     registration.recorded.insert(region.id.index);
                     registration.last = "registered".to_owned();
                 });
-                for asker in waiting.drain(..) {
-                    // Whoever gave up does not want to know.
-                    let _ = asker.send(Rotated { incarnation, epoch });
+                for waiter in waiting.drain(..) {
+                    // The caller may have stopped waiting.
+                    let _ = waiter.send(Rotated { incarnation, epoch });
                 }
-                let Some(cause) = self.epoch_ends(region, incarnation).await else { break };
+                let Some(cause) = self.wait_for_rotation(region, incarnation).await else { break };
                 waiting.append(&mut region.rotations.take());
                 let Some(next) = self.rotate(region, incarnation, &mut backoff).await else { break };
                 self.meters.rotated(cause);
@@ -106,15 +109,15 @@ impl Registrar {
         }
     }
 
-    /// Waits until the region needs a new key, none if its life is over.
-    async fn epoch_ends(&self, region: &RegionHandle, incarnation: Incarnation) -> Option<Cause> {
+    /// Waits until the region needs a new key. Returns `None` if the incarnation ends first.
+    async fn wait_for_rotation(&self, region: &RegionHandle, incarnation: Incarnation) -> Option<Cause> {
         let lifetime = self.rotate_every.map(|every| rotations::lifetime(every, entropy::key()));
         let due = lifetime.map(|lifetime| Instant::now() + lifetime);
         loop {
             if !self.store.lock().incarnations().contains(&(region.id, incarnation)) {
                 return None;
             }
-            if region.rotations.is_asked() {
+            if region.rotations.is_requested() {
                 return Some(Cause::Command);
             }
             tokio::select! {
@@ -126,7 +129,7 @@ impl Registrar {
         }
     }
 
-    /// Ends the epoch and begins the next one, none if the life is over.
+    /// Starts the next epoch. Returns `None` if the incarnation has ended.
     async fn rotate(
         &self,
         region: &RegionHandle,
@@ -137,13 +140,13 @@ impl Registrar {
             let rotated = self.store.lock().rotate(region.id.index, incarnation);
             match rotated {
                 Ok(record) => return record.map(|record| self.cluster.view().sign(record)),
-                // The old key is dead all the same.
+                // The old key is already invalid.
                 Err(error) => backoff.pause(&self.store, region, error.to_string()).await,
             }
         }
     }
 
-    /// Asks the directory for a life, and opens the region for it.
+    /// Obtains an incarnation from the directory and opens the region.
     async fn open(&self, region: &RegionHandle, boot: [u8; 16]) -> Result<Signed<RegionRecord>, String> {
         let request = v1::RegisterRegionRequest {
             certificate: self.cluster.view().certificate().encode().into(),
@@ -156,7 +159,7 @@ impl Registrar {
             instance: self.identity.instance,
         };
         let metas = self.cluster.metas();
-        let call = metas.at_leader(DIRECTORY, Instant::now() + ROUND, move |address, deadline| {
+        let call = metas.call_leader(DIRECTORY, Instant::now() + CALL_TIMEOUT, move |address, deadline| {
             let (metas, request) = (Arc::clone(metas), with_timeout(request.clone(), deadline));
             Box::pin(async move { Ok(metas.registry(&address)?.register_region(request).await?.into_inner()) })
         });
@@ -164,22 +167,22 @@ impl Registrar {
         let cluster = self.cluster.view().cluster();
         if reply.cluster != cluster.0.as_slice() {
             return Err(format!(
-                "the directory is of another cluster than {cluster}: check the addresses of the meta nodes"
+                "the directory does not belong to cluster {cluster}: check the addresses of the meta nodes"
             ));
         }
         if !self.cluster.see_generation(Generation(reply.generation)) {
-            return Err("a meta node answered for a generation that is over".to_owned());
+            return Err("a meta node replied with a stale generation".to_owned());
         }
         let incarnation = convert::required("incarnation", reply.incarnation).map_err(|error| error.to_string())?;
         let begun = self.store.lock().begin(region.id.index, Incarnation::from(incarnation));
         begun.map(|record| self.cluster.view().sign(record)).map_err(|error| error.to_string())
     }
 
-    /// Tells the directory how the region can be read.
+    /// Sends the region record to the directory.
     async fn announce(&self, region: &RegionHandle, record: &Signed<RegionRecord>) -> Result<RecordResult, String> {
         let request = v1::RecordRegionRequest { record: record.encode().into() };
         let metas = self.cluster.metas();
-        let call = metas.at_leader(DIRECTORY, Instant::now() + ROUND, move |address, deadline| {
+        let call = metas.call_leader(DIRECTORY, Instant::now() + CALL_TIMEOUT, move |address, deadline| {
             let (metas, request) = (Arc::clone(metas), with_timeout(request.clone(), deadline));
             Box::pin(async move { Ok(metas.registry(&address)?.record_region(request).await?.into_inner()) })
         });
@@ -187,19 +190,19 @@ impl Registrar {
         match call.await {
             Ok(reply) => {
                 let feed = reply.feed.map(FeedNumber::from).unwrap_or_default();
-                let still = self.store.lock().recorded(region.id.index, record.clone(), feed);
-                Ok(if still { RecordResult::Recorded } else { RecordResult::Over })
+                let is_current = self.store.lock().recorded(region.id.index, record.clone(), feed);
+                Ok(if is_current { RecordResult::Recorded } else { RecordResult::IncarnationEnded })
             }
             Err(LeaderCallError::Refused {
                 refusal: Refusal::StaleIncarnation(_) | Refusal::StaleGeneration(_),
                 ..
             }) => {
                 self.store.void(&[(region.id, incarnation)], None);
-                Ok(RecordResult::Over)
+                Ok(RecordResult::IncarnationEnded)
             }
             Err(error) => {
-                let over = !self.store.lock().incarnations().contains(&(region.id, incarnation));
-                if over { Ok(RecordResult::Over) } else { Err(error.to_string()) }
+                let ended = !self.store.lock().incarnations().contains(&(region.id, incarnation));
+                if ended { Ok(RecordResult::IncarnationEnded) } else { Err(error.to_string()) }
             }
         }
     }
@@ -207,11 +210,10 @@ impl Registrar {
 
 enum RecordResult {
     Recorded,
-    /// That life ended before it could be recorded.
-    Over,
+    IncarnationEnded,
 }
 
-/// Waits longer after each failure, and logs one only when it changed.
+/// Exponential backoff that logs an error only if it differs from the previous one.
 struct RetryBackoff {
     last: String,
     pause: Duration,
@@ -219,16 +221,16 @@ struct RetryBackoff {
 
 impl RetryBackoff {
     fn new() -> Self {
-        Self { last: String::new(), pause: PAUSE_FIRST }
+        Self { last: String::new(), pause: BACKOFF_MIN }
     }
 
     async fn pause(&mut self, store: &Store, region: &RegionHandle, error: String) {
         if self.last != error {
-            tracing::warn!(region = %region.id, error, "the region cannot be registered yet, trying on");
+            tracing::warn!(region = %region.id, error, "region registration failed, retrying");
             store.registration().send_modify(|registration| registration.last.clone_from(&error));
             self.last = error;
         }
         sleep(self.pause).await;
-        self.pause = (self.pause * 2).min(PAUSE_LONGEST);
+        self.pause = (self.pause * 2).min(BACKOFF_MAX);
     }
 }

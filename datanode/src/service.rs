@@ -1,4 +1,4 @@
-//! The gRPC server: turns messages into calls of the parts, and refusals into statuses.
+//! The gRPC server: routes requests to the components and converts refusals to statuses.
 
 use crate::{
     cluster_sync::ClusterSync,
@@ -42,9 +42,9 @@ use tonic::{
 };
 use tonic_health::server::HealthReporter;
 
-/// How long a call may take whose caller does not say.
+/// Timeout of a call that has no deadline.
 const DEADLINE_DEFAULT: Duration = Duration::from_secs(10);
-/// Longest time that a caller may ask for.
+/// Upper bound of a caller's timeout.
 const DEADLINE_MAX: Duration = Duration::from_secs(60);
 
 /// Routes each gRPC call to the component that handles it.
@@ -61,7 +61,7 @@ pub(crate) struct Service {
     pub(crate) probe: DataProbe,
 }
 
-/// Serves until `drain`, then finishes the calls under way.
+/// Serves until `drain` is cancelled, then finishes the calls in flight.
 pub(crate) async fn serve(
     service: Service,
     listener: TcpListener,
@@ -75,27 +75,27 @@ pub(crate) async fn serve(
     let service = DataNodeServer::new(service)
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
-    let door = trust.door(limits);
-    let server = door
+    let policy = trust.door(limits);
+    let server = policy
         .server()
         .layer(Telemetry::new(entropy::key()))
         .layer(counters)
-        .layer(door.guard())
-        .layer(door.admission())
+        .layer(policy.guard())
+        .layer(policy.admission())
         .add_service(health_server)
         .add_service(InterceptedService::new(service, Check))
         .serve_with_incoming_shutdown(
-            door.incoming(TcpIncoming::from(listener).with_nodelay(Some(true))),
+            policy.incoming(TcpIncoming::from(listener).with_nodelay(Some(true))),
             drain.clone().cancelled_owned(),
         );
-    let watched = tokio::spawn(report_health(store, health, drain));
+    let health_task = tokio::spawn(report_health(store, health, drain));
     if let Err(error) = server.await {
         tracing::error!(%error, "the gRPC server ended");
     }
-    watched.abort();
+    health_task.abort();
 }
 
-/// SERVING while every region is registered and the node does not stop.
+/// Reports SERVING while every region is registered and the node is not stopping.
 async fn report_health(store: Arc<Store>, health: HealthReporter, drain: CancellationToken) {
     let mut registration = store.registration().subscribe();
     loop {
@@ -119,7 +119,7 @@ async fn report_health(store: Arc<Store>, health: HealthReporter, drain: Cancell
 #[tonic::async_trait]
 impl DataNode for Service {
     async fn arm(&self, request: Request<v1::ArmRequest>) -> Result<Response<v1::ArmReply>, Status> {
-        let deadline = until(request.metadata());
+        let deadline = call_deadline(request.metadata());
         let caller = Caller::of(request.extensions());
         let request = request.into_inner();
         if self.store.is_draining() {
@@ -146,7 +146,7 @@ impl DataNode for Service {
     }
 
     async fn commit(&self, request: Request<v1::CommitRequest>) -> Result<Response<v1::CommitReply>, Status> {
-        let deadline = until(request.metadata());
+        let deadline = call_deadline(request.metadata());
         let caller = Caller::of(request.extensions());
         let request = request.into_inner();
         caller.is_writer(convert::writer_id(&request.writer)?, "Commit")?;
@@ -167,7 +167,7 @@ impl DataNode for Service {
         &self,
         request: Request<v1::MoveCopiesRequest>,
     ) -> Result<Response<v1::MoveCopiesReply>, Status> {
-        let deadline = until(request.metadata());
+        let deadline = call_deadline(request.metadata());
         Ok(Response::new(self.mover.move_copies(request.into_inner(), deadline).await?))
     }
 
@@ -199,7 +199,7 @@ impl DataNode for Service {
         &self,
         request: Request<v1::ReportDamageRequest>,
     ) -> Result<Response<v1::ReportDamageReply>, Status> {
-        let deadline = until(request.metadata());
+        let deadline = call_deadline(request.metadata());
         Ok(Response::new(self.damage_checker.report(request.into_inner(), deadline).await?))
     }
 
@@ -208,13 +208,13 @@ impl DataNode for Service {
         &self,
         request: Request<v1::RotateRegionRequest>,
     ) -> Result<Response<v1::RotateRegionReply>, Status> {
-        let deadline = until(request.metadata());
+        let deadline = call_deadline(request.metadata());
         Ok(Response::new(self.store.rotate_read_keys(request.into_inner(), deadline).await?))
     }
 
     // For administrators.
     async fn rotate_key(&self, request: Request<v1::RotateKeyRequest>) -> Result<Response<v1::RotateKeyReply>, Status> {
-        let deadline = until(request.metadata());
+        let deadline = call_deadline(request.metadata());
         Ok(Response::new(self.key_rotator.rotate_key(request.into_inner().why, deadline).await?))
     }
 
@@ -223,8 +223,8 @@ impl DataNode for Service {
     }
 }
 
-/// When the caller stops waiting, less a little for the way back.
-fn until(metadata: &MetadataMap) -> Instant {
+/// The caller's deadline, less 5% for the reply to arrive.
+fn call_deadline(metadata: &MetadataMap) -> Instant {
     let wait = deadline::of(metadata.as_ref()).unwrap_or(DEADLINE_DEFAULT).min(DEADLINE_MAX);
     Instant::now() + wait - wait / 20
 }

@@ -27,8 +27,8 @@ use tokio::{
     time::{Instant, MissedTickBehavior, interval, timeout_at},
 };
 
-/// How often claims past their time are looked for. Time bounds only waste, so this need not be exact.
-const EXPIRY_EVERY: Duration = Duration::from_millis(200);
+/// How often expired claims are closed. Expiry only frees resources, so it need not be exact.
+const EXPIRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The regions of this node and the claims on them.
 pub(crate) struct Store {
@@ -107,21 +107,21 @@ impl Store {
     }
 
     /// Ends the incarnations that a meta node reports as over, unless `feed` predates their registration.
-    pub(crate) fn void(&self, over: &[(RegionId, Incarnation)], feed: Option<FeedNumber>) {
-        for (region, over) in over {
+    pub(crate) fn void(&self, ended: &[(RegionId, Incarnation)], feed: Option<FeedNumber>) {
+        for (region, ended) in ended {
             let mut holdings = self.holdings.lock();
             let incarnations = holdings.incarnations();
-            let Some((_, current)) = incarnations.into_iter().find(|(id, current)| id == region && over >= current)
+            let Some((_, current)) = incarnations.into_iter().find(|(id, current)| id == region && ended >= current)
             else {
                 continue;
             };
-            if !holdings.heard_by(region.index, feed) {
+            if !holdings.is_feed_current(region.index, feed) {
                 continue;
             }
-            let gone = holdings.void(self.clock.now(), region.index, current);
+            let voided = holdings.void(self.clock.now(), region.index, current);
             drop(holdings);
-            if gone {
-                tracing::warn!(%region, %current, "the region's life is over: its lanes and its reader are closed");
+            if voided {
+                tracing::warn!(%region, %current, "region incarnation ended, lanes and reader closed");
                 self.registration.send_modify(|registration| {
                     registration.recorded.remove(&region.index);
                 });
@@ -134,27 +134,27 @@ impl Store {
 
     /// Ends the incarnations of generations before `generation`.
     pub(crate) fn void_before(&self, generation: Generation) {
-        let old = self.holdings.lock().of_before(generation);
+        let old = self.holdings.lock().incarnations_before(generation);
         self.void(&old, None);
     }
 
-    /// Asks for new read keys and waits until the directory has their records.
+    /// Requests new read keys and waits until the directory has stored their records.
     pub(crate) async fn rotate_read_keys(
         &self,
-        asked: v1::RotateRegionRequest,
+        request: v1::RotateRegionRequest,
         deadline: Instant,
     ) -> Result<v1::RotateRegionReply, Refusal> {
-        refusals::check_why(&asked.why)?;
-        let wanted = |handle: &&RegionHandle| asked.region.is_none_or(|index| handle.id.index == RegionIndex(index));
+        refusals::check_reason(&request.why)?;
+        let wanted = |handle: &&RegionHandle| request.region.is_none_or(|index| handle.id.index == RegionIndex(index));
         let handles: Vec<&RegionHandle> = self.regions.iter().filter(wanted).collect();
         if handles.is_empty() {
             let expected = format_args!("0 to {}", self.regions.len() - 1);
-            return Err(Refusal::malformed("region", expected, asked.region.unwrap_or_default()));
+            return Err(Refusal::malformed("region", expected, request.region.unwrap_or_default()));
         }
         let mut done = Vec::with_capacity(handles.len());
         for handle in handles {
-            tracing::info!(region = %handle.id, why = asked.why, "a new read key is asked for");
-            done.push((handle.id, handle.rotations.ask()));
+            tracing::info!(region = %handle.id, why = request.why, "read key rotation requested");
+            done.push((handle.id, handle.rotations.request()));
             handle.wake.notify_one();
         }
         let mut regions = Vec::with_capacity(done.len());
@@ -162,7 +162,7 @@ impl Store {
             let Ok(Ok(Rotated { incarnation, epoch })) = timeout_at(deadline, done).await else {
                 let last = self.registration.borrow().last.clone();
                 let why = format!(
-                    "the directory does not have the new key of {region} yet, the node goes on trying; last heard: {last}"
+                    "the directory does not have the new key of {region} yet, the node keeps retrying; last status: {last}"
                 );
                 return Err(Refusal::Indeterminate(v1::Indeterminate { why }));
             };
@@ -177,7 +177,7 @@ impl Store {
 
     /// Closes expired claims and lanes periodically, until cancelled.
     pub(crate) async fn run_expiry(self: Arc<Self>) {
-        let mut ticks = interval(EXPIRY_EVERY);
+        let mut ticks = interval(EXPIRY_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;

@@ -1,20 +1,20 @@
-//! Claims: who may write which bytes of this node's memory. The decision alone; `holdings.rs` makes it true.
+//! Claims decide which writer may write which bytes of this node's memory. `holdings.rs` enforces the decisions.
 //!
-//! For each armed grant there is a claim: its span, its token, its lane, and whether it is open. Rules, each of which the protocol's model
-//! needs:
+//! Each armed grant has a claim, which records its span, token, lane and state. The protocol's model depends on each of
+//! these rules:
 //!
-//! - A grant is armed only above every token that was ever armed on any of its bytes, closed claims included.
-//! - Arming closes every older claim that overlaps, and every lane that such a claim was ever on and that is still open: a write that has
-//!   started there would go on landing. Whatever else was on those lanes closes with them (*Fenced writers*).
-//! - A closed claim never opens again, and its slots can still be confirmed, each until a higher token claims its bytes.
+//! - A grant is armed only if its token exceeds every token ever armed on its bytes, including those of closed claims.
+//! - Arming closes every older overlapping claim and every lane that such a claim used, because a write in flight on
+//!   that lane would otherwise continue. All other claims on those lanes close too (*Fenced writers*).
+//! - A closed claim never reopens. Each of its slots can be confirmed until a higher token claims the slot's bytes.
 //! - A lane closes with its last open claim.
-//! - What this node itself writes (to move a value) is armed under the same rules, once, and needs no lane: it asks for each piece that it is
-//!   about to write whether its claim is open still ([`Claims::own_slot`]).
+//! - The node's own writes (moves) are armed once, under the same rules, and need no lane. The node checks that the
+//!   claim is still open before it writes each piece ([`Claims::own_slot`]).
 //!
-//! Leaves to others: signatures, endpoints, keys, clocks. Time comes in as an argument and bounds only waste.
+//! This module has no signatures, endpoints, keys or clocks. Time is an argument and only bounds resource use.
 //!
-//! Memory is bounded: a closed claim is forgotten when one higher claim covers it, or a while after it closed. From then on its extent's floor
-//! refuses every unknown grant with its token or a lower one.
+//! Memory use is bounded: a closed claim is removed when a higher claim covers it, or after a retention period. In the
+//! latter case the extent's floor refuses every unknown grant with the same or a lower token.
 
 mod refusal;
 #[cfg(test)]
@@ -35,10 +35,10 @@ use std::{
     time::Duration,
 };
 
-/// How long a closed claim is remembered: a commit may be retried as long as its outcome is.
+/// Retention of a closed claim. A commit may be retried for as long as the shard retains its outcome.
 const CLOSED_KEPT: Duration = Duration::from_secs(OUTCOME_KEPT.as_secs() + GRANT_TTL_MAX.as_secs());
 
-// A forgotten claim must have no lane left, or arming over its bytes would not close it.
+// A claim must outlive its lane. Otherwise, arming over its bytes would leave the lane open.
 const _: () = assert!(CLOSED_KEPT.as_secs() > LANE_LIFE_MAX.as_secs());
 
 /// The node's monotonic time, counted from its start.
@@ -54,17 +54,17 @@ impl NodeTime {
     }
 }
 
-/// A lane of this node, never used again for another one.
+/// Identifies a lane of this node. Never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct LaneId(pub u64);
 
-/// What must be closed now, before anything else is handed out.
+/// The claims and lanes that the caller must close before it issues another key.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[must_use = "a claim is closed only when its write region and lane are"]
 pub struct Closing {
     /// Write regions, each on a lane that may stay open.
     pub claims: Vec<(LaneId, GrantId)>,
-    /// Lanes: endpoints, with all that is on them.
+    /// Lanes to close, with all their write regions.
     pub lanes: Vec<LaneId>,
 }
 
@@ -76,38 +76,38 @@ impl Closing {
     }
 }
 
-/// How a grant is armed.
+/// The steps that arm a grant.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ArmPlan {
-    /// It is armed already: answer with the same key.
+    /// The grant is already armed. The caller returns the same key.
     Again {
-        /// The lane that it is on.
+        /// The grant's lane.
         lane: LaneId,
     },
-    /// It is armed now.
+    /// The grant is newly armed.
     New {
-        /// What to close first: the fence.
+        /// The fence, which must be applied first.
         closing: Closing,
-        /// The lane that it is on.
+        /// The grant's lane.
         lane: LaneId,
-        /// Whether that lane is to be opened.
+        /// Whether the caller must open the lane.
         opens: bool,
     },
 }
 
-/// What can be said about the slots of an armed grant at one instant.
+/// A snapshot of which slots of an armed grant can be confirmed.
 #[derive(Clone, Debug)]
 pub struct Confirmable {
     /// The grant.
     pub grant: Arc<Grant>,
-    /// This node's part of it.
+    /// This node's holder entry in the grant.
     pub holder: GrantHolder,
     /// Bytes that higher tokens have claimed since.
     superseded: Vec<(Range<u64>, Token)>,
 }
 
 impl Confirmable {
-    /// Where `slot` begins, if it can be confirmed.
+    /// Returns the offset of `slot`, if the slot can be confirmed.
     ///
     /// # Errors
     /// [`ConfirmRefusal::NoSuchSlot`], [`ConfirmRefusal::Superseded`].
@@ -129,16 +129,16 @@ pub struct Claims {
     node: NodeId,
     lanes_max: usize,
     regions: BTreeMap<RegionIndex, RegionClaims>,
-    /// Where each known grant's claim is. Invariant: exactly the claims in `regions`.
-    places: BTreeMap<GrantId, (RegionIndex, ExtentIndex)>,
-    /// The claims of this node itself that are open.
+    /// The region and extent of each claim. Invariant: lists exactly the claims in `regions`.
+    locations: BTreeMap<GrantId, (RegionIndex, ExtentIndex)>,
+    /// Open claims for the node's own writes.
     own: BTreeSet<GrantId>,
     /// Open lanes. Invariant: each has an open claim.
     lanes: BTreeMap<LaneId, Lane>,
     next_lane: u64,
 }
 
-/// One region in its present life.
+/// The claims of a region's current incarnation.
 #[derive(Clone, Debug)]
 struct RegionClaims {
     incarnation: Incarnation,
@@ -149,9 +149,9 @@ struct RegionClaims {
 /// A slab lies inside one extent, so only claims of the same extent overlap.
 #[derive(Clone, Debug, Default)]
 struct ExtentClaims {
-    /// Highest lending seen; only grows.
+    /// Highest lend number seen. Monotonic.
     lend: LendNumber,
-    /// Highest token of the claims forgotten by time; only grows.
+    /// Highest token of the claims removed after their retention period. Monotonic.
     floor: Option<Token>,
     claims: BTreeMap<GrantId, Claim>,
 }
@@ -162,7 +162,7 @@ struct Claim {
     holder: GrantHolder,
     token: Token,
     span: Range<u64>,
-    /// The lane that it is or was on, while that lane is open. None for what this node itself writes.
+    /// The claim's lane, for as long as that lane is open. `None` for the node's own writes.
     lane: Option<LaneId>,
     state: State,
 }
@@ -173,21 +173,21 @@ enum State {
     Closed { at: NodeTime, with_lane: bool },
 }
 
-/// What a new claim closes.
-struct Older {
+/// The older claims and lanes that a new claim closes.
+struct FenceSet {
     claims: Vec<GrantId>,
-    /// Those that they were ever on and that are open.
+    /// The open lanes that these claims used.
     lanes: BTreeSet<LaneId>,
 }
 
 #[derive(Clone, Debug)]
 struct Lane {
-    /// Who it was opened for; beyond the cap others may share it.
+    /// The writer that the lane was opened for. At the lane limit, other writers may share it.
     writer: WriterId,
     opened_at: NodeTime,
-    /// Claims on it that are open.
+    /// The open claims on this lane.
     open: BTreeSet<GrantId>,
-    /// Claims that are or were on it and are still known.
+    /// All retained claims that used this lane, open or closed.
     touched: BTreeSet<GrantId>,
 }
 
@@ -196,14 +196,14 @@ fn overlap(one: &Range<u64>, other: &Range<u64>) -> bool {
 }
 
 impl Claims {
-    /// No claims, no regions.
+    /// Creates a table without regions or claims.
     #[must_use]
     pub const fn new(node: NodeId, lanes_max: usize) -> Self {
         Self {
             node,
             lanes_max,
             regions: BTreeMap::new(),
-            places: BTreeMap::new(),
+            locations: BTreeMap::new(),
             own: BTreeSet::new(),
             lanes: BTreeMap::new(),
             next_lane: 0,
@@ -216,118 +216,122 @@ impl Claims {
         self.node
     }
 
-    /// A region begins a life. Claims of an earlier one must have been voided.
+    /// Starts a new incarnation of a region.
     ///
     /// # Panics
-    /// If the region has a life that was not voided: its lanes could still reach its memory.
+    /// If the previous incarnation was not voided, because its lanes could still reach the memory.
     pub fn begin(&mut self, region: RegionIndex, incarnation: Incarnation, length: u64) {
         let before = self.regions.insert(region, RegionClaims { incarnation, length, extents: BTreeMap::new() });
-        assert!(before.is_none(), "{region} begins {incarnation} before its last life was voided");
+        assert!(before.is_none(), "{region} begins {incarnation} before its previous incarnation was voided");
     }
 
-    /// A region's life is over: every lane that can reach its memory closes, and its claims are gone.
+    /// Ends a region's incarnation: closes every lane that can reach its memory and removes its claims.
     pub fn void(&mut self, at: NodeTime, region: RegionIndex) -> Closing {
         let mut closing = Closing::default();
-        let Some(gone) = self.regions.get(&region) else { return closing };
-        let on_lanes = gone.extents.values().flat_map(|extent| extent.claims.values());
+        let Some(removed) = self.regions.get(&region) else { return closing };
+        let on_lanes = removed.extents.values().flat_map(|extent| extent.claims.values());
         let lanes: BTreeSet<LaneId> = on_lanes.filter_map(|claim| claim.lane).collect();
         for lane in lanes {
-            self.kill_lane(at, lane, &mut closing);
+            self.close_lane(at, lane, &mut closing);
         }
         self.regions.remove(&region);
-        self.places.retain(|_, (of, _)| *of != region);
-        self.own.retain(|id| self.places.contains_key(id));
+        self.locations.retain(|_, (of, _)| *of != region);
+        self.own.retain(|id| self.locations.contains_key(id));
         closing
     }
 
-    /// Arms `grant` for `writer`, or says that it is armed already.
+    /// Arms `grant` for `writer`, or reports that it is already armed.
     ///
     /// # Errors
-    /// [`ArmRefusal`]; then nothing changed.
+    /// [`ArmRefusal`]. The state is unchanged.
     pub fn arm(&mut self, at: NodeTime, grant: &Arc<Grant>, writer: WriterId) -> Result<ArmPlan, ArmRefusal> {
         if writer != grant.writer {
             return Err(ArmRefusal::Writer { owner: grant.writer, found: writer });
         }
         let (holder, token, span) = self.admit(grant)?;
-        let place = (holder.region.index, holder.extent);
+        let location = (holder.region.index, holder.extent);
         if let Some(claim) = self.claim(grant.id) {
-            return claim.again(grant, &holder);
+            return claim.rearm(grant, &holder);
         }
-        let older = self.older(place, token, &span)?;
+        let older = self.fence_set(location, token, &span)?;
         let lane = self.choose_lane(at, writer, grant.ttl, &older.lanes)?;
         let closing = self.fence(at, older);
         let opens = lane.is_none();
         let lane = lane.unwrap_or_else(|| self.open_lane(at, writer));
-        let on = self.lanes.get_mut(&lane).expect("chosen among the open lanes that stay, or just opened");
+        let on = self.lanes.get_mut(&lane).expect("the chosen lane is open and was not fenced");
         on.open.insert(grant.id);
         on.touched.insert(grant.id);
         let state = State::Open { closes_at: at.after(grant.ttl) };
-        self.take_on(Claim { grant: Arc::clone(grant), holder, token, span, lane: Some(lane), state });
+        self.insert_claim(Claim { grant: Arc::clone(grant), holder, token, span, lane: Some(lane), state });
         Ok(ArmPlan::New { closing, lane, opens })
     }
 
-    /// Arms a grant for what this node itself writes, and says what to close first. Once: a grant that is known is refused, so that no slot of
-    /// it is ever written twice.
+    /// Arms a grant for the node's own writes and returns the fence to apply first. A known grant is refused, so that
+    /// no slot is written twice.
     ///
     /// # Errors
-    /// [`ArmRefusal`]; then nothing changed.
+    /// [`ArmRefusal`]. The state is unchanged.
     pub fn arm_own(&mut self, at: NodeTime, grant: &Arc<Grant>) -> Result<Closing, ArmRefusal> {
         let (holder, token, span) = self.admit(grant)?;
         if self.claim(grant.id).is_some() {
             return Err(ArmRefusal::Closed { grant: grant.id });
         }
-        let older = self.older((holder.region.index, holder.extent), token, &span)?;
+        let older = self.fence_set((holder.region.index, holder.extent), token, &span)?;
         let closing = self.fence(at, older);
         let state = State::Open { closes_at: at.after(grant.ttl) };
-        self.take_on(Claim { grant: Arc::clone(grant), holder, token, span, lane: None, state });
+        self.insert_claim(Claim { grant: Arc::clone(grant), holder, token, span, lane: None, state });
         self.own.insert(grant.id);
         Ok(closing)
     }
 
-    /// Where this node may write `slot` of a grant that it armed for itself; none if it may not any more.
+    /// Returns the offset of `slot` in a grant armed by [`Claims::arm_own`], or `None` once the claim is closed.
     #[must_use]
     pub fn own_slot(&self, grant: GrantId, slot: SlotIndex) -> Option<Offset> {
         let claim = self.own.contains(&grant).then(|| self.claim(grant))??;
         claim.grant.offset(&claim.holder, slot)
     }
 
-    /// The claims that a grant with `token` over `span` closes, and the lanes.
-    fn older(&self, place: (RegionIndex, ExtentIndex), token: Token, span: &Range<u64>) -> Result<Older, ArmRefusal> {
-        let claims = match self.extent(place) {
+    /// Returns the claims and lanes that a grant with `token` over `span` would close.
+    fn fence_set(
+        &self,
+        location: (RegionIndex, ExtentIndex),
+        token: Token,
+        span: &Range<u64>,
+    ) -> Result<FenceSet, ArmRefusal> {
+        let claims = match self.extent(location) {
             Some(extent) => extent.older_than(token, span)?,
             None => Vec::new(),
         };
         let lanes = claims.iter().filter_map(|id| self.claim(*id)?.lane).collect();
-        Ok(Older { claims, lanes })
+        Ok(FenceSet { claims, lanes })
     }
 
-    /// Closes what is older.
-    fn fence(&mut self, at: NodeTime, older: Older) -> Closing {
+    fn fence(&mut self, at: NodeTime, older: FenceSet) -> Closing {
         let mut closing = Closing::default();
         for id in older.claims {
             self.close_claim(at, id, &mut closing);
         }
         for lane in older.lanes {
-            self.kill_lane(at, lane, &mut closing);
+            self.close_lane(at, lane, &mut closing);
         }
         closing
     }
 
-    /// A new claim is here; what it covers is forgotten.
-    fn take_on(&mut self, claim: Claim) {
-        let (id, place) = (claim.grant.id, (claim.holder.region.index, claim.holder.extent));
-        let region = self.regions.get_mut(&place.0).expect("admitted, so the region has a life");
-        let extent = region.extents.entry(place.1).or_default();
+    /// Inserts a claim and removes the older claims that it covers completely.
+    fn insert_claim(&mut self, claim: Claim) {
+        let (id, location) = (claim.grant.id, (claim.holder.region.index, claim.holder.extent));
+        let region = self.regions.get_mut(&location.0).expect("an admitted grant's region has an incarnation");
+        let extent = region.extents.entry(location.1).or_default();
         extent.lend = extent.lend.max(claim.token.lend);
         for covered in extent.covered_by(&claim) {
             extent.claims.remove(&covered);
-            self.places.remove(&covered);
+            self.locations.remove(&covered);
         }
         extent.claims.insert(id, claim);
-        self.places.insert(id, place);
+        self.locations.insert(id, location);
     }
 
-    /// The writer is done with `grant`. Closing it again changes nothing.
+    /// Closes the claim of `grant` at its writer's request. Idempotent.
     ///
     /// # Errors
     /// [`ConfirmRefusal::UnknownGrant`], [`ConfirmRefusal::Writer`].
@@ -338,7 +342,7 @@ impl Claims {
         Ok(closing)
     }
 
-    /// What time closes: claims past their TTL, lanes past their life. Forgets what closed long ago.
+    /// Closes expired claims and lanes, and removes closed claims after their retention period.
     pub fn expire(&mut self, at: NodeTime) -> Closing {
         let mut closing = Closing::default();
         let over = |claim: &Claim| matches!(claim.state, State::Open { closes_at } if closes_at <= at);
@@ -352,7 +356,7 @@ impl Claims {
             .map(|(id, _)| *id)
             .collect();
         for lane in old {
-            self.kill_lane(at, lane, &mut closing);
+            self.close_lane(at, lane, &mut closing);
         }
         let past = |claim: &Claim| {
             claim.lane.is_none()
@@ -360,53 +364,53 @@ impl Claims {
         };
         for id in self.ids(past) {
             let token = self.claim(id).expect("just listed").token;
-            let place = self.places[&id];
-            let region = self.regions.get_mut(&place.0).expect("places name known claims");
-            let extent = region.extents.get_mut(&place.1).expect("places name known claims");
+            let location = self.locations[&id];
+            let region = self.regions.get_mut(&location.0).expect("every location has a claim");
+            let extent = region.extents.get_mut(&location.1).expect("every location has a claim");
             extent.floor = extent.floor.max(Some(token));
             self.forget(id);
         }
         closing
     }
 
-    /// Closes a lane and every claim on it, also because it could not be opened: its grants are then not armed again here.
+    /// Closes a lane and its claims, for example after it failed to open. Its grants cannot be armed here again.
     pub fn force_lane_closed(&mut self, at: NodeTime, lane: LaneId) -> Closing {
         let mut closing = Closing::default();
-        self.kill_lane(at, lane, &mut closing);
+        self.close_lane(at, lane, &mut closing);
         closing
     }
 
-    /// What can be confirmed for `grant`, whether its claim is open or not.
+    /// Returns the slots of `grant` that can be confirmed. The claim may be open or closed.
     ///
     /// # Errors
     /// [`ConfirmRefusal::UnknownGrant`], [`ConfirmRefusal::Writer`]. Single slots are refused by [`Confirmable::slot`].
     pub fn confirmable(&self, grant: GrantId, writer: WriterId) -> Result<Confirmable, ConfirmRefusal> {
         let claim = self.owned(grant, writer)?;
-        let extent = self.extent(self.places[&grant]).expect("places name known claims");
+        let extent = self.extent(self.locations[&grant]).expect("every location has a claim");
         let higher = |other: &&Claim| other.token > claim.token && overlap(&other.span, &claim.span);
         let superseded = extent.claims.values().filter(higher).map(|other| (other.span.clone(), other.token)).collect();
         Ok(Confirmable { grant: Arc::clone(&claim.grant), holder: claim.holder, superseded })
     }
 
-    /// Claims that are open.
+    /// The number of open claims.
     #[must_use]
     pub fn open_claims(&self) -> usize {
         self.lanes.values().map(|lane| lane.open.len()).sum::<usize>() + self.own.len()
     }
 
-    /// Lanes that are open.
+    /// The number of open lanes.
     #[must_use]
     pub fn open_lanes(&self) -> usize {
         self.lanes.len()
     }
 
-    /// Claims that are known, closed ones included.
+    /// The number of retained claims, including closed ones.
     #[must_use]
     pub fn known_claims(&self) -> usize {
-        self.places.len()
+        self.locations.len()
     }
 
-    /// Whether the grant is for this node, this life, and bytes that are there.
+    /// Checks that the grant names this node, the current incarnation and a span inside its extent.
     fn admit(&self, grant: &Grant) -> Result<(GrantHolder, Token, Range<u64>), ArmRefusal> {
         let not_a_holder = ArmRefusal::NotAHolder { node: self.node, grant: grant.id };
         let holder = *grant.holder(self.node).ok_or(not_a_holder)?;
@@ -426,33 +430,36 @@ impl Claims {
         Ok((holder, grant.token(&holder), span))
     }
 
-    /// The open lane to use; none to open one.
+    /// Chooses an open lane, or returns `None` if a new one should be opened.
     fn choose_lane(
         &self,
         at: NodeTime,
         writer: WriterId,
         ttl: Duration,
-        doomed: &BTreeSet<LaneId>,
+        fenced: &BTreeSet<LaneId>,
     ) -> Result<Option<LaneId>, ArmRefusal> {
-        let stay = || self.lanes.iter().filter(|(id, _)| !doomed.contains(id));
+        let remaining = || self.lanes.iter().filter(|(id, _)| !fenced.contains(id));
         let takes_new = |lane: &Lane| at.since(lane.opened_at) < LANE_OPEN_TO_NEW;
-        if let Some((own, _)) = stay().rfind(|(_, lane)| lane.writer == writer && takes_new(lane)) {
+        if let Some((own, _)) = remaining().rfind(|(_, lane)| lane.writer == writer && takes_new(lane)) {
             return Ok(Some(*own));
         }
-        if stay().count() < self.lanes_max {
+        if remaining().count() < self.lanes_max {
             return Ok(None);
         }
-        // Share: by hash among those that take new slabs, else among those that outlive this grant.
-        let new: Vec<LaneId> = stay().filter(|(_, lane)| takes_new(lane)).map(|(id, _)| *id).collect();
+        // Share a lane, chosen by writer id. Prefer lanes that accept new slabs, then lanes that outlive this grant.
+        let new: Vec<LaneId> = remaining().filter(|(_, lane)| takes_new(lane)).map(|(id, _)| *id).collect();
         let outlives = |lane: &Lane| at.after(ttl) < lane.opened_at.after(LANE_LIFE_MAX);
-        let candidates =
-            if new.is_empty() { stay().filter(|(_, lane)| outlives(lane)).map(|(id, _)| *id).collect() } else { new };
+        let candidates = if new.is_empty() {
+            remaining().filter(|(_, lane)| outlives(lane)).map(|(id, _)| *id).collect()
+        } else {
+            new
+        };
         if candidates.is_empty() {
             return Err(ArmRefusal::NoLane { limit: self.lanes_max });
         }
         let random = u64::from_le_bytes(writer.0[..8].try_into().expect("a writer id has 16 bytes"));
-        let place = random % candidates.len() as u64;
-        Ok(Some(candidates[usize::try_from(place).expect("smaller than a length")]))
+        let index = random % candidates.len() as u64;
+        Ok(Some(candidates[usize::try_from(index).expect("smaller than a length")]))
     }
 
     fn open_lane(&mut self, at: NodeTime, writer: WriterId) -> LaneId {
@@ -477,15 +484,15 @@ impl Claims {
         let on = self.lanes.get_mut(&lane).expect("a claim names its lane while that is open");
         on.open.remove(&id);
         if on.open.is_empty() {
-            self.kill_lane(at, lane, closing);
+            self.close_lane(at, lane, closing);
         }
     }
 
     /// Closes a lane, if it is open, and every claim on it.
-    fn kill_lane(&mut self, at: NodeTime, lane: LaneId, closing: &mut Closing) {
-        let Some(gone) = self.lanes.remove(&lane) else { return };
+    fn close_lane(&mut self, at: NodeTime, lane: LaneId, closing: &mut Closing) {
+        let Some(removed) = self.lanes.remove(&lane) else { return };
         closing.lanes.push(lane);
-        for id in gone.touched {
+        for id in removed.touched {
             let Some(claim) = self.claim_mut(id) else { continue };
             claim.lane = None;
             if matches!(claim.state, State::Open { .. }) {
@@ -495,12 +502,12 @@ impl Claims {
     }
 
     fn forget(&mut self, id: GrantId) {
-        let Some((region, extent)) = self.places.remove(&id) else { return };
+        let Some((region, extent)) = self.locations.remove(&id) else { return };
         let claim = self
             .regions
             .get_mut(&region)
             .and_then(|region| region.extents.get_mut(&extent)?.claims.remove(&id))
-            .expect("places name known claims");
+            .expect("every location has a claim");
         if let Some(lane) = claim.lane.and_then(|lane| self.lanes.get_mut(&lane)) {
             lane.touched.remove(&id);
         }
@@ -512,10 +519,10 @@ impl Claims {
         if owner == writer { Ok(claim) } else { Err(ConfirmRefusal::Writer { owner, found: writer }) }
     }
 
-    fn ids(&self, such: impl Fn(&Claim) -> bool) -> Vec<GrantId> {
+    fn ids(&self, predicate: impl Fn(&Claim) -> bool) -> Vec<GrantId> {
         let extents = self.regions.values().flat_map(|region| region.extents.values());
         let claims = extents.flat_map(|extent| extent.claims.iter());
-        claims.filter(|(_, claim)| such(claim)).map(|(id, _)| *id).collect()
+        claims.filter(|(_, claim)| predicate(claim)).map(|(id, _)| *id).collect()
     }
 
     fn extent(&self, (region, extent): (RegionIndex, ExtentIndex)) -> Option<&ExtentClaims> {
@@ -523,45 +530,45 @@ impl Claims {
     }
 
     fn claim(&self, id: GrantId) -> Option<&Claim> {
-        self.extent(*self.places.get(&id)?)?.claims.get(&id)
+        self.extent(*self.locations.get(&id)?)?.claims.get(&id)
     }
 
     fn claim_mut(&mut self, id: GrantId) -> Option<&mut Claim> {
-        let (region, extent) = self.places.get(&id)?;
+        let (region, extent) = self.locations.get(&id)?;
         self.regions.get_mut(region)?.extents.get_mut(extent)?.claims.get_mut(&id)
     }
 
-    /// Checks what must always hold between the parts.
+    /// Checks the internal invariants.
     #[cfg(test)]
     fn check(&self) {
         let extents = self.regions.values().flat_map(|region| region.extents.values());
         let claims: Vec<(&GrantId, &Claim)> = extents.flat_map(|extent| extent.claims.iter()).collect();
-        assert_eq!(claims.len(), self.places.len(), "places are exactly the claims");
+        assert_eq!(claims.len(), self.locations.len(), "every claim has exactly one location");
         for (id, claim) in claims {
             let open = matches!(claim.state, State::Open { .. });
             let on = claim.lane.map(|lane| self.lanes.get(&lane).expect("a claim names open lanes only"));
             let on_lane = on.is_some_and(|lane| lane.open.contains(id));
-            assert!(!(on_lane && self.own.contains(id)), "what this node writes needs no lane");
+            assert!(!(on_lane && self.own.contains(id)), "own claims have no lane");
             assert_eq!(
                 open,
                 on_lane || self.own.contains(id),
                 "open claims are open on their lane, or this node's own"
             );
-            assert!(on.is_none_or(|lane| lane.touched.contains(id)), "a lane knows who was on it");
+            assert!(on.is_none_or(|lane| lane.touched.contains(id)), "a lane lists every claim that used it");
         }
         for lane in self.lanes.values() {
             assert!(!lane.open.is_empty(), "a lane closes with its last claim");
             assert!(lane.open.is_subset(&lane.touched), "open claims were armed");
         }
         assert!(self.lanes.len() <= self.lanes_max, "lanes are capped");
-        assert!(self.own.iter().all(|id| self.places.contains_key(id)), "own claims are known");
+        assert!(self.own.iter().all(|id| self.locations.contains_key(id)), "own claims are known");
     }
 }
 
 impl Claim {
-    /// What a repeated arm of this claim's grant gets.
-    fn again(&self, grant: &Grant, holder: &GrantHolder) -> Result<ArmPlan, ArmRefusal> {
-        // Another leader may have signed it again; anything else that differs is not this grant.
+    /// Handles a repeated arm of this claim's grant.
+    fn rearm(&self, grant: &Grant, holder: &GrantHolder) -> Result<ArmPlan, ArmRefusal> {
+        // A new leader may have re-signed the grant. Any other difference makes it a different grant.
         let same = Grant { meta: self.grant.meta, ..grant.clone() } == *self.grant;
         if !same {
             return Err(ArmRefusal::LowerToken { highest: self.token, found: grant.token(holder) });
@@ -588,7 +595,7 @@ impl ExtentClaims {
         }
     }
 
-    /// Claims with nothing left to confirm or to refuse once `claim` is here: its token is higher than theirs on all their bytes.
+    /// Returns the claims whose bytes `claim` supersedes completely. They no longer affect any decision.
     fn covered_by(&self, claim: &Claim) -> Vec<GrantId> {
         let covered = |other: &Claim| {
             other.token < claim.token && claim.span.start <= other.span.start && other.span.end <= claim.span.end

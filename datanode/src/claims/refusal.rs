@@ -1,4 +1,4 @@
-//! Why a grant is not armed, and why a slot is not confirmed.
+//! Reasons for refusing to arm a grant or to confirm a slot.
 
 use quarry_wire::{
     ids::{GrantId, Incarnation, LendNumber, NodeId, RegionId, SlotIndex, Token, WriterId},
@@ -9,7 +9,7 @@ use std::ops::Range;
 /// Why a grant is not armed here.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ArmRefusal {
-    /// This node is not one of its holders, or has no such region.
+    /// This node is not a holder of the grant.
     #[error("{node} holds no slab of {grant}")]
     NotAHolder {
         /// This node.
@@ -17,89 +17,89 @@ pub enum ArmRefusal {
         /// The grant.
         grant: GrantId,
     },
-    /// It belongs to another writer.
+    /// The grant belongs to another writer.
     #[error("the grant belongs to writer {owner}, not to {found}")]
     Writer {
-        /// Whose it is.
+        /// The grant's writer.
         owner: WriterId,
-        /// Who asked.
+        /// The caller.
         found: WriterId,
     },
-    /// The region is not being lent at the moment: it is being registered.
+    /// The region is still being registered.
     #[error("{region} has no incarnation now")]
     NoIncarnation {
         /// The region.
         region: RegionId,
     },
-    /// It was given for another life of the region.
+    /// The grant is for another incarnation of the region.
     #[error("{region} is in {current}, the grant is for {found}")]
     Incarnation {
         /// The region.
         region: RegionId,
-        /// Its life.
+        /// The region's current incarnation.
         current: Incarnation,
-        /// The one that the grant is for.
+        /// The grant's incarnation.
         found: Incarnation,
     },
-    /// The slab does not lie in the extent that the grant names, or that extent not in the region.
+    /// The slab is outside the grant's extent, or the extent is outside the region.
     #[error("the slab {found:?} does not lie inside its extent {extent:?}")]
     OutOfBounds {
-        /// Bytes of the extent, as far as the region has them.
+        /// The extent's byte range, clipped to the region.
         extent: Range<u64>,
         /// Bytes of the slab.
         found: Range<u64>,
     },
-    /// The extent has been lent again since.
-    #[error("the extent is lent under {current} here, the grant is of {found}")]
+    /// The extent was lent again after the grant was issued.
+    #[error("stale grant: the extent is at {current}, the grant has {found}")]
     Lending {
-        /// The highest lending seen of this extent.
+        /// The highest lend number seen for this extent.
         current: LendNumber,
-        /// The grant's.
+        /// The grant's lend number.
         found: LendNumber,
     },
     /// A grant with this token or a higher one was armed on some of these bytes.
     #[error("{highest} was armed on some of these bytes, the grant has {found}")]
     LowerToken {
-        /// The highest token there.
+        /// The highest token armed on these bytes.
         highest: Token,
-        /// The grant's.
+        /// The grant's token.
         found: Token,
     },
-    /// It was armed before, and its claim closed.
-    #[error("{grant} was armed here and is closed: it never arms again in this incarnation")]
+    /// The grant was armed before and its claim is closed.
+    #[error("{grant} is closed and cannot be armed again in this incarnation")]
     Closed {
         /// The grant.
         grant: GrantId,
     },
-    /// Its claim was closed together with its lane.
-    #[error("the lane of {grant} was closed by force: take another grant; what was completed can still be committed")]
+    /// The grant's claim was closed together with its lane.
+    #[error("the data node closed the lane of {grant}: request a new grant; completed writes can still be committed")]
     LaneClosed {
         /// The grant.
         grant: GrantId,
     },
-    /// All lanes are taken, and none takes another slab.
-    #[error("all {limit} lanes are in use and none takes another slab now")]
+    /// The lane limit is reached and no open lane accepts another slab.
+    #[error("all {limit} lanes are in use and none accepts another slab")]
     NoLane {
-        /// Lanes that may be open at once.
+        /// Maximum number of open lanes.
         limit: usize,
     },
 }
 
-/// Why nothing, or not this slot, is confirmed for a grant.
+/// Why a grant, or one of its slots, cannot be confirmed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ConfirmRefusal {
-    /// It was not armed in this incarnation of its region, or closed long ago.
+    /// The grant was not armed in this incarnation of its region, or its claim is no longer retained.
     #[error("{grant} was not armed here in this incarnation, or closed long ago")]
     UnknownGrant {
         /// The grant.
         grant: GrantId,
     },
-    /// It belongs to another writer.
+    /// The grant belongs to another writer.
     #[error("the grant belongs to writer {owner}, not to {found}")]
     Writer {
-        /// Whose it is.
+        /// The grant's writer.
         owner: WriterId,
-        /// Who asked.
+        /// The caller.
         found: WriterId,
     },
     /// The slab has no such slot.
@@ -107,7 +107,7 @@ pub enum ConfirmRefusal {
     NoSuchSlot {
         /// The slot.
         slot: SlotIndex,
-        /// How many there are.
+        /// The slab's slot count.
         slots: SlotCount,
     },
     /// A higher token has claimed the slot's bytes since.
@@ -115,7 +115,7 @@ pub enum ConfirmRefusal {
     Superseded {
         /// The slot.
         slot: SlotIndex,
-        /// By which token.
+        /// The higher token.
         by: Token,
     },
 }

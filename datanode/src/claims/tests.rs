@@ -10,7 +10,7 @@ use quarry_wire::{
 const NODE: NodeId = NodeId(4);
 const REGION: RegionIndex = RegionIndex(0);
 const GENERATION: Generation = Generation(1);
-const LIFE: Incarnation = Incarnation::new(GENERATION, 1);
+const INCARNATION: Incarnation = Incarnation::new(GENERATION, 1);
 const LENGTH: u64 = 1 << 20; // extents of 64 KiB
 const EXTENT: u64 = LENGTH / 16;
 const SLOT: u64 = 4096;
@@ -41,7 +41,7 @@ fn grant(sequence: u64, lend: u64, by: u8, extent: u32, first: u64, slots: u32) 
         ttl: TTL,
         holders: vec![GrantHolder {
             region: RegionId { node: NODE, index: REGION },
-            incarnation: LIFE,
+            incarnation: INCARNATION,
             extent: ExtentIndex(extent),
             lend: LendNumber::new(GENERATION, lend),
             base: Offset(u64::from(extent) * EXTENT + first * SLOT),
@@ -50,7 +50,7 @@ fn grant(sequence: u64, lend: u64, by: u8, extent: u32, first: u64, slots: u32) 
 }
 fn claims() -> Claims {
     let mut claims = Claims::new(NODE, 8);
-    claims.begin(REGION, LIFE, LENGTH);
+    claims.begin(REGION, INCARNATION, LENGTH);
     claims
 }
 fn arm(claims: &mut Claims, now: NodeTime, grant: &Arc<Grant>) -> Result<ArmPlan, ArmRefusal> {
@@ -75,18 +75,18 @@ fn a_higher_token_closes_the_older_claim_and_its_lane() {
 }
 
 #[test]
-fn a_lane_closes_for_a_claim_that_closed_long_before_on_it() {
+fn arming_over_a_closed_claim_closes_its_lane() {
     let mut claims = claims();
     let (lane, _) = new_lane(arm(&mut claims, at(0), &grant(1, 1, 1, 0, 0, 4)));
     let (same, _) = new_lane(arm(&mut claims, at(1), &grant(2, 1, 1, 0, 4, 4)));
     assert_eq!(lane, same, "one writer, one lane");
     let closing = claims.close(at(2), id(1), writer(1)).unwrap();
     assert_eq!(closing, Closing { claims: vec![(lane, id(1))], lanes: vec![] });
-    // Another writer gets the bytes of the closed claim: a write that started there may still be landing.
+    // Another writer gets the bytes of the closed claim, to which a write may still be in flight.
     let (_, closing) = new_lane(arm(&mut claims, at(3), &grant(3, 1, 2, 0, 0, 4)));
     assert_eq!(closing.lanes, [lane]);
     assert_eq!(arm(&mut claims, at(3), &grant(2, 1, 1, 0, 4, 4)), Err(ArmRefusal::LaneClosed { grant: id(2) }));
-    assert!(claims.confirmable(id(2), writer(1)).unwrap().slot(SlotIndex(0)).is_ok(), "what was completed counts");
+    assert!(claims.confirmable(id(2), writer(1)).unwrap().slot(SlotIndex(0)).is_ok(), "completed writes stay valid");
 }
 
 #[test]
@@ -106,7 +106,7 @@ fn lower_and_equal_tokens_are_refused_also_after_the_claim_closed() {
 }
 
 #[test]
-fn a_repeated_arm_of_the_live_grant_stays_on_its_lane_also_when_signed_again() {
+fn rearming_a_grant_keeps_its_lane_even_if_re_signed() {
     let mut claims = claims();
     let first = grant(1, 1, 1, 0, 0, 4);
     let (lane, _) = new_lane(arm(&mut claims, at(0), &first));
@@ -134,7 +134,7 @@ fn a_closed_grant_never_arms_again_in_its_incarnation() {
 }
 
 #[test]
-fn superseded_is_judged_slot_by_slot() {
+fn slots_are_superseded_individually() {
     let mut claims = claims();
     let _ = new_lane(arm(&mut claims, at(0), &grant(1, 1, 1, 0, 0, 4)));
     let _ = new_lane(arm(&mut claims, at(1), &grant(2, 1, 2, 0, 2, 4)));
@@ -147,7 +147,7 @@ fn superseded_is_judged_slot_by_slot() {
 }
 
 #[test]
-fn grants_of_other_writers_nodes_lives_and_places_are_refused() {
+fn grants_with_a_wrong_writer_node_incarnation_or_range_are_refused() {
     let mut claims = claims();
     let good = grant(1, 1, 1, 0, 0, 4);
     assert!(matches!(claims.arm(at(0), &good, writer(2)), Err(ArmRefusal::Writer { .. })));
@@ -160,8 +160,8 @@ fn grants_of_other_writers_nodes_lives_and_places_are_refused() {
     assert!(matches!(elsewhere, Err(ArmRefusal::NotAHolder { .. })));
     let no_region = arm(&mut claims, at(0), &with(&|holder| holder.region.index = RegionIndex(1)));
     assert!(matches!(no_region, Err(ArmRefusal::NoIncarnation { .. })));
-    let life = arm(&mut claims, at(0), &with(&|holder| holder.incarnation = Incarnation::new(GENERATION, 2)));
-    assert!(matches!(life, Err(ArmRefusal::Incarnation { .. })));
+    let incarnation = arm(&mut claims, at(0), &with(&|holder| holder.incarnation = Incarnation::new(GENERATION, 2)));
+    assert!(matches!(incarnation, Err(ArmRefusal::Incarnation { .. })));
     for base in [EXTENT - SLOT, EXTENT, LENGTH, u64::MAX / 2] {
         let outside = arm(&mut claims, at(0), &with(&|holder| holder.base = Offset(base)));
         assert!(matches!(outside, Err(ArmRefusal::OutOfBounds { .. })), "{base}");
@@ -172,7 +172,7 @@ fn grants_of_other_writers_nodes_lives_and_places_are_refused() {
 }
 
 #[test]
-fn a_lane_takes_new_slabs_for_five_seconds_and_lives_no_longer_than_its_limit() {
+fn a_lane_accepts_slabs_for_five_seconds_and_expires_with_its_last_claim() {
     let mut claims = claims();
     let (first, _) = new_lane(arm(&mut claims, at(0), &grant(1, 1, 1, 0, 0, 1)));
     let (second, _) = new_lane(arm(&mut claims, at(4), &grant(2, 1, 1, 0, 1, 1)));
@@ -184,9 +184,9 @@ fn a_lane_takes_new_slabs_for_five_seconds_and_lives_no_longer_than_its_limit() 
 }
 
 #[test]
-fn beyond_the_cap_writers_share_and_a_forced_close_hits_all_of_them() {
+fn closing_a_shared_lane_closes_all_its_claims() {
     let mut claims = Claims::new(NODE, 1);
-    claims.begin(REGION, LIFE, LENGTH);
+    claims.begin(REGION, INCARNATION, LENGTH);
     let (lane, _) = new_lane(arm(&mut claims, at(0), &grant(1, 1, 1, 0, 0, 1)));
     let (shared, _) = new_lane(arm(&mut claims, at(1), &grant(2, 1, 2, 0, 1, 1)));
     assert_eq!(lane, shared);
@@ -201,20 +201,20 @@ fn beyond_the_cap_writers_share_and_a_forced_close_hits_all_of_them() {
 }
 
 #[test]
-fn four_hundred_writers_share_the_lanes_of_a_node_by_hash_and_none_is_refused() {
+fn four_hundred_writers_share_the_lanes_evenly() {
     let mut claims = Claims::new(NODE, LANES_MAX);
-    claims.begin(REGION, LIFE, 4 * LENGTH);
+    claims.begin(REGION, INCARNATION, 4 * LENGTH);
     let mut on: BTreeMap<LaneId, u32> = BTreeMap::new();
     for number in 0..400_u64 {
         let mut grant = (*grant(number + 1, 1, 1, 0, 0, 1)).clone();
         let mut random = [0; 16];
-        // As random as those of real writers.
+        // Spread the ids like the random ids of real writers.
         random[..8].copy_from_slice(&(number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 8).to_le_bytes());
         grant.writer = WriterId(random);
         grant.holders[0].extent = ExtentIndex(u32::try_from(number * SLOT / (4 * EXTENT)).unwrap());
         grant.holders[0].base = Offset(number * SLOT);
         let (lane, closing) = new_lane(arm(&mut claims, at(0), &Arc::new(grant)));
-        assert!(closing.is_empty(), "nobody is closed for another's sake");
+        assert!(closing.is_empty(), "sharing a lane closes no claim");
         *on.entry(lane).or_default() += 1;
     }
     assert_eq!((on.len(), claims.open_lanes(), claims.open_claims()), (LANES_MAX, LANES_MAX, 400));
@@ -222,9 +222,9 @@ fn four_hundred_writers_share_the_lanes_of_a_node_by_hash_and_none_is_refused() 
 }
 
 #[test]
-fn a_refusal_for_want_of_a_lane_closes_nothing() {
+fn a_no_lane_refusal_closes_nothing() {
     let mut claims = Claims::new(NODE, 2);
-    claims.begin(REGION, LIFE, LENGTH);
+    claims.begin(REGION, INCARNATION, LENGTH);
     let _ = new_lane(arm(&mut claims, at(0), &grant(1, 1, 1, 0, 0, 2)));
     let _ = new_lane(arm(&mut claims, at(0), &grant(2, 1, 2, 0, 2, 2)));
     // Closing grant 1's lane makes room, so this one is armed.
@@ -236,9 +236,9 @@ fn a_refusal_for_want_of_a_lane_closes_nothing() {
 }
 
 #[test]
-fn voiding_a_region_closes_every_lane_that_reaches_it_and_forgets_its_claims() {
+fn voiding_a_region_closes_its_lanes_and_removes_its_claims() {
     let mut claims = claims();
-    claims.begin(RegionIndex(1), LIFE, LENGTH);
+    claims.begin(RegionIndex(1), INCARNATION, LENGTH);
     let (lane, _) = new_lane(arm(&mut claims, at(0), &grant(1, 1, 1, 0, 0, 4)));
     let mut other = (*grant(2, 1, 2, 0, 0, 4)).clone();
     other.holders[0].region.index = RegionIndex(1);
@@ -252,7 +252,7 @@ fn voiding_a_region_closes_every_lane_that_reaches_it_and_forgets_its_claims() {
 }
 
 #[test]
-fn what_the_node_writes_itself_closes_older_claims_with_their_lanes_and_is_closed_by_newer_ones() {
+fn own_claims_fence_older_claims_and_are_fenced_by_newer_ones() {
     let mut claims = claims();
     let (lane, _) = new_lane(arm(&mut claims, at(0), &grant(1, 1, 1, 0, 0, 4)));
     let own = grant(2, 1, 9, 0, 3, 4);
@@ -262,21 +262,21 @@ fn what_the_node_writes_itself_closes_older_claims_with_their_lanes_and_is_close
     assert_eq!((claims.open_claims(), claims.open_lanes()), (1, 0));
     assert_eq!(claims.own_slot(id(2), SlotIndex(1)), Some(Offset(4 * SLOT)));
     assert_eq!(claims.own_slot(id(2), SlotIndex(4)), None, "the slab has no such slot");
-    assert_eq!(claims.own_slot(id(1), SlotIndex(0)), None, "that one is a writer's");
+    assert_eq!(claims.own_slot(id(1), SlotIndex(0)), None, "the claim belongs to a client");
     // Lower and equal tokens, and the same one again, are refused.
     assert_eq!(claims.arm_own(at(2), &own), Err(ArmRefusal::Closed { grant: id(2) }));
     assert!(matches!(claims.arm_own(at(2), &grant(1, 1, 9, 0, 4, 1)), Err(ArmRefusal::Closed { .. })));
     let (_, closing) = new_lane(arm(&mut claims, at(3), &grant(3, 1, 1, 0, 6, 4)));
     assert!(closing.is_empty(), "there is no lane to close");
-    assert_eq!(claims.own_slot(id(2), SlotIndex(0)), None, "not one byte more, also beside what was taken");
+    assert_eq!(claims.own_slot(id(2), SlotIndex(0)), None, "the whole claim is closed");
     let left = claims.confirmable(id(2), writer(9)).unwrap();
-    assert!(left.slot(SlotIndex(0)).is_ok(), "what was whole before counts");
+    assert!(left.slot(SlotIndex(0)).is_ok(), "completed writes stay valid");
     assert!(matches!(left.slot(SlotIndex(3)), Err(ConfirmRefusal::Superseded { .. })));
     assert_eq!(arm(&mut claims, at(3), &own).unwrap_err(), ArmRefusal::Closed { grant: id(2) });
 }
 
 #[test]
-fn what_the_node_writes_itself_ends_with_its_time_its_close_and_its_regions_life() {
+fn own_claims_end_on_expiry_close_or_void() {
     for end in 0..3 {
         let mut claims = claims();
         let own = grant(1, 1, 9, 0, 0, 4);
@@ -291,13 +291,13 @@ fn what_the_node_writes_itself_ends_with_its_time_its_close_and_its_regions_life
     }
 }
 
-/// What happens to a node, in any order.
+/// A randomly generated step.
 #[derive(Clone, Debug)]
 enum Event {
     Arm {
         nth: usize,
     },
-    /// For the node itself.
+    /// Arms a grant for the node's own writes.
     ArmOwn {
         nth: usize,
     },
@@ -312,7 +312,7 @@ enum Event {
     },
 }
 
-/// Grants as shards give them: one name, one content.
+/// Generates grants with unique ids, as a shard does.
 fn grants() -> impl Strategy<Value = Vec<Arc<Grant>>> {
     let content = (1u64..3, 1u8..4, 0u32..2, 0u64..6, 1u32..5);
     prop::collection::vec(content, 2..24).prop_map(|contents| {
@@ -333,13 +333,13 @@ fn event() -> impl Strategy<Value = Event> {
     ]
 }
 
-/// The reference: everything that was ever armed, never forgotten.
+/// The reference model, which retains every grant that was ever armed.
 #[derive(Default)]
 struct History {
-    armed: Vec<Past>,
+    armed: Vec<ArmedGrant>,
     open_lanes: BTreeSet<LaneId>,
 }
-struct Past {
+struct ArmedGrant {
     grant: Arc<Grant>,
     token: Token,
     extent: ExtentIndex,
@@ -356,18 +356,18 @@ impl History {
             assert!(self.open_lanes.remove(lane), "closed a lane that is not open");
         }
         for past in &mut self.armed {
-            let gone = closing.claims.iter().any(|(_, id)| *id == past.grant.id)
+            let removed = closing.claims.iter().any(|(_, id)| *id == past.grant.id)
                 || past.lane.is_some_and(|lane| closing.lanes.contains(&lane));
-            if gone && past.open {
+            if removed && past.open {
                 past.open = false;
                 past.closed_at = now;
             }
         }
     }
-    fn over<'a>(&'a self, extent: ExtentIndex, span: &'a Range<u64>) -> impl Iterator<Item = &'a Past> {
+    fn over<'a>(&'a self, extent: ExtentIndex, span: &'a Range<u64>) -> impl Iterator<Item = &'a ArmedGrant> {
         self.armed.iter().filter(move |past| past.extent == extent && overlap(&past.span, span))
     }
-    fn judge_arm(&mut self, now: NodeTime, grant: &Arc<Grant>, plan: Result<ArmPlan, ArmRefusal>) {
+    fn check_arm(&mut self, now: NodeTime, grant: &Arc<Grant>, plan: Result<ArmPlan, ArmRefusal>) {
         let holder = grant.holders[0];
         let (token, span, extent) = (grant.token(&holder), grant.span(&holder), holder.extent);
         let known = self.armed.iter().find(|past| past.grant.id == grant.id);
@@ -389,7 +389,7 @@ impl History {
                     }
                 }
                 assert_eq!(opens, self.open_lanes.insert(lane), "opens exactly the lanes that are not open");
-                self.armed.push(Past {
+                self.armed.push(ArmedGrant {
                     grant: Arc::clone(grant),
                     token,
                     extent,
@@ -409,7 +409,7 @@ impl History {
             }
         }
     }
-    fn judge_own(&mut self, now: NodeTime, grant: &Arc<Grant>, closing: Result<Closing, ArmRefusal>) {
+    fn check_own_arm(&mut self, now: NodeTime, grant: &Arc<Grant>, closing: Result<Closing, ArmRefusal>) {
         let holder = grant.holders[0];
         let (token, span, extent) = (grant.token(&holder), grant.span(&holder), holder.extent);
         match closing {
@@ -417,22 +417,23 @@ impl History {
                 assert!(self.armed.iter().all(|past| past.grant.id != grant.id), "a grant is armed once");
                 assert!(self.over(extent, &span).all(|past| past.token < token), "armed below a higher token");
                 self.close(now, &closing);
-                // An older claim without a lane has nothing to carry out.
+                // `closing` does not list older claims that have no lane.
                 for past in &mut self.armed {
                     if past.open && past.lane.is_none() && past.extent == extent && overlap(&past.span, &span) {
                         (past.open, past.closed_at) = (false, now);
                     }
                 }
                 let (grant, lane, open) = (Arc::clone(grant), None, true);
-                self.armed.push(Past { grant, token, extent, span, lane, open, closed_at: now });
+                self.armed.push(ArmedGrant { grant, token, extent, span, lane, open, closed_at: now });
             }
             Err(_) if self.armed.iter().any(|past| past.grant.id == grant.id) => {}
-            Err(refusal) => self.judge_arm(now, grant, Err(refusal)),
+            Err(refusal) => self.check_arm(now, grant, Err(refusal)),
         }
     }
-    fn judge(&self, claims: &Claims, now: NodeTime) {
+    fn check(&self, claims: &Claims, now: NodeTime) {
         for one in &self.armed {
-            let later: Vec<&Past> = self.over(one.extent, &one.span).filter(|other| other.token > one.token).collect();
+            let later: Vec<&ArmedGrant> =
+                self.over(one.extent, &one.span).filter(|other| other.token > one.token).collect();
             if !later.is_empty() {
                 assert!(!one.open, "two open claims overlap");
                 assert!(
@@ -442,10 +443,10 @@ impl History {
             }
             let writes = claims.own_slot(one.grant.id, SlotIndex(0)).is_some();
             assert_eq!(writes, one.open && one.lane.is_none(), "the node writes exactly while its claim is open");
-            let said = claims.confirmable(one.grant.id, one.grant.writer);
+            let confirmable = claims.confirmable(one.grant.id, one.grant.writer);
             let covered = later.iter().any(|by| by.span.start <= one.span.start && one.span.end <= by.span.end);
             let old = !one.open && now.since(one.closed_at) >= CLOSED_KEPT;
-            let Ok(said) = said else {
+            let Ok(confirmable) = confirmable else {
                 assert!(covered || old, "forgotten too early");
                 continue;
             };
@@ -453,7 +454,11 @@ impl History {
                 let slot = SlotIndex(slot);
                 let start = one.grant.offset(&one.grant.holders[0], slot).unwrap().0;
                 let taken = later.iter().any(|by| overlap(&by.span, &(start..start + SLOT)));
-                assert_eq!(said.slot(slot).is_err(), taken, "a slot is confirmed until its bytes are claimed again");
+                assert_eq!(
+                    confirmable.slot(slot).is_err(),
+                    taken,
+                    "a slot is confirmed until its bytes are claimed again"
+                );
             }
         }
     }
@@ -462,12 +467,12 @@ impl History {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 512, ..ProptestConfig::default() })]
 
-    /// No two open claims overlap; no lane of an older claim survives a newer one over its bytes; lower and equal tokens are refused for ever;
-    /// each slot is confirmed exactly until it is claimed again; nothing is refused without a reason.
+    /// Open claims never overlap. A newer claim closes the lanes of older ones on its bytes. Lower and equal tokens
+    /// stay refused. A slot is confirmable until it is claimed again. Every refusal has a cause in the model.
     #[test]
-    fn claims_agree_with_a_history_that_forgets_nothing(grants in grants(), events in prop::collection::vec(event(), 1..60)) {
+    fn claims_match_the_reference_model(grants in grants(), events in prop::collection::vec(event(), 1..60)) {
         let mut claims = Claims::new(NODE, 3);
-        claims.begin(REGION, LIFE, LENGTH);
+        claims.begin(REGION, INCARNATION, LENGTH);
         let mut history = History::default();
         let mut now = NodeTime::default();
         for event in events {
@@ -475,12 +480,12 @@ proptest! {
                 Event::Arm { nth } => {
                     let grant = &grants[nth % grants.len()];
                     let plan = claims.arm(now, grant, grant.writer);
-                    history.judge_arm(now, grant, plan);
+                    history.check_arm(now, grant, plan);
                 }
                 Event::ArmOwn { nth } => {
                     let grant = &grants[nth % grants.len()];
                     let closing = claims.arm_own(now, grant);
-                    history.judge_own(now, grant, closing);
+                    history.check_own_arm(now, grant, closing);
                 }
                 Event::Close { nth } if !history.armed.is_empty() => {
                     let nth = nth % history.armed.len();
@@ -509,7 +514,7 @@ proptest! {
                 Event::Close { .. } | Event::Force { .. } => {}
             }
             claims.check();
-            history.judge(&claims, now);
+            history.check(&claims, now);
         }
         let closing = claims.expire(now.after(LANE_LIFE_MAX));
         history.close(now, &closing);

@@ -1,14 +1,14 @@
-//! A real data node on the real fabric, over loopback. The meta node beside it is a double: it numbers incarnations, takes records, and
-//! judges publishes as simply as a shard could, so that tests can make it refuse, stay silent and forget.
-#![expect(clippy::unwrap_used, reason = "tests may fail by panicking, helpers of tests too")]
+//! Tests of a real data node on the real fabric, over loopback. A fake meta node assigns incarnations, stores records
+//! and applies publishes. Tests can make it refuse calls, hang or forget nodes.
+#![expect(clippy::unwrap_used, reason = "tests and their helpers may panic")]
 
 mod arms;
 mod commits;
 mod damage;
 mod fencing;
+mod incarnations;
 mod keys;
 mod limits;
-mod lives;
 mod moves;
 mod rotations;
 mod support;

@@ -1,19 +1,20 @@
-//! New read keys within a life (*Epochs only grow*).
+//! Read key rotation within an incarnation (*Epochs are monotonic*).
 
 use crate::support::{
-    Double, PATIENCE, Peer, Running1, arm, commit, frame, grant, node, node_with, refusal, rotate, sign, soon, until,
+    FakeMeta, Peer, TIMEOUT, TestNode, arm, commit, frame, grant, node, node_with, refusal, rotate, sign,
+    test_deadline, until,
 };
 use quarry_datanode::DataNode;
 use quarry_proto::{refusal::Refusal, v1, v1::commit_outcome::Code};
 use quarry_wire::{ids::RegionEpoch, region::RegionRecord};
 use std::time::Duration;
 
-async fn shown(node: &Running1) -> v1::RegionRecordReply {
+async fn region_record(node: &TestNode) -> v1::RegionRecordReply {
     node.client.clone().region_record(v1::RegionRecordRequest { region: 0 }).await.unwrap().into_inner()
 }
 
-/// The old record opens nothing, not at its own address and not where the region is read now.
-async fn is_dead(old: &RegionRecord, now: &RegionRecord) {
+/// Asserts that the old key is refused at both the old and the current address.
+async fn assert_key_invalid(old: &RegionRecord, now: &RegionRecord) {
     for address in [&old.address, &now.address] {
         let read = Peer::new().read(address.as_bytes(), old.read_key, old.base, 64).await;
         assert!(read.is_err(), "a key of epoch {} reads in epoch {}", old.epoch, now.epoch);
@@ -21,104 +22,104 @@ async fn is_dead(old: &RegionRecord, now: &RegionRecord) {
 }
 
 #[tokio::test]
-async fn once_a_rotation_is_answered_no_earlier_key_reads_and_everything_else_goes_on() {
-    let double = Double::start().await;
-    let a = node(&double, 10).await;
-    let given = grant(&double, &[a.id], 1, 7, 0, 8);
-    let armed = arm(&a, &sign(&double, &given), 7).await.unwrap();
-    let (peer, first) = (Peer::new(), frame(&given, 0, "before"));
+async fn a_rotation_invalidates_old_read_keys_without_affecting_writers() {
+    let meta = FakeMeta::start().await;
+    let a = node(&meta, 10).await;
+    let granted = grant(&meta, &[a.id], 1, 7, 0, 8);
+    let armed = arm(&a, &sign(&meta, &granted), 7).await.unwrap();
+    let (peer, first) = (Peer::new(), frame(&granted, 0, "before"));
     peer.put(&armed, &first).await.unwrap();
-    let mut old = vec![double.record(a.id)];
+    let mut old = vec![meta.record(a.id)];
     for round in 2..6 {
-        let answered = rotate(&a, PATIENCE).await.unwrap();
-        let now = double.record(a.id);
+        let answered = rotate(&a, TIMEOUT).await.unwrap();
+        let now = meta.record(a.id);
         assert_eq!((answered.len(), answered[0].epoch, now.epoch), (1, round, RegionEpoch(round)));
-        assert_eq!(now.incarnation, old[0].incarnation, "its contents are the same");
+        assert_eq!(now.incarnation, old[0].incarnation, "the incarnation is unchanged");
         for old in &old {
-            is_dead(old, &now).await;
+            assert_key_invalid(old, &now).await;
         }
-        assert!(Peer::new().get(&now, &given, 0, first.bytes().len()).await == first.bytes());
-        let reply = shown(&a).await;
-        assert!(reply.record == double.state.lock().records[&now.region].encode(), "it shows what the directory has");
+        assert!(Peer::new().get(&now, &granted, 0, first.bytes().len()).await == first.bytes());
+        let reply = region_record(&a).await;
+        assert!(reply.record == meta.state.lock().records[&now.region].encode(), "matches the directory's record");
         old.push(now);
     }
-    // The lane is another endpoint: the writer noticed nothing.
-    let second = frame(&given, 1, "after");
+    // The lane is a separate endpoint, so the writer is unaffected.
+    let second = frame(&granted, 1, "after");
     peer.put(&armed, &second).await.unwrap();
-    assert_eq!(commit(&a, &given, &[&first, &second]).await.unwrap(), [Code::Committed; 2]);
+    assert_eq!(commit(&a, &granted, &[&first, &second]).await.unwrap(), [Code::Committed; 2]);
 }
 
 #[tokio::test]
-async fn while_the_directory_is_away_the_old_key_is_dead_and_the_node_goes_on_trying() {
-    let double = Double::start().await;
-    let a = node(&double, 10).await;
-    let old = double.record(a.id);
-    double.state.lock().takes_no_records = true;
+async fn a_rotation_without_the_directory_invalidates_the_key_and_retries() {
+    let meta = FakeMeta::start().await;
+    let a = node(&meta, 10).await;
+    let old = meta.record(a.id);
+    meta.state.lock().rejects_records = true;
     let answer = rotate(&a, Duration::from_millis(300)).await;
     assert!(matches!(answer, Err(Refusal::Indeterminate(_))), "{answer:?}");
-    assert_eq!(double.record(a.id), old, "nothing newer was acknowledged");
-    is_dead(&old, &old).await;
-    let reply = shown(&a).await;
+    assert_eq!(meta.record(a.id), old, "nothing newer was acknowledged");
+    assert_key_invalid(&old, &old).await;
+    let reply = region_record(&a).await;
     assert!(reply.incarnation.is_some() && reply.record.is_empty(), "{reply:?}");
 
-    double.state.lock().takes_no_records = false;
-    until("the new record is taken", async || double.record(a.id).epoch > old.epoch).await;
-    let now = double.record(a.id);
+    meta.state.lock().rejects_records = false;
+    until("the new record is taken", async || meta.record(a.id).epoch > old.epoch).await;
+    let now = meta.record(a.id);
     Peer::new().read(now.address.as_bytes(), now.read_key, now.base, 64).await.unwrap();
-    is_dead(&old, &now).await;
-    // Asked again, it is another one.
-    assert!(rotate(&a, PATIENCE).await.unwrap()[0].epoch > now.epoch.0);
+    assert_key_invalid(&old, &now).await;
+    // A repeated request rotates again.
+    assert!(rotate(&a, TIMEOUT).await.unwrap()[0].epoch > now.epoch.0);
 }
 
 #[tokio::test]
-async fn a_rotation_cut_short_by_a_crash_is_a_new_life() {
-    let double = Double::start().await;
-    let a = node(&double, 10).await;
-    let old = double.record(a.id);
-    double.state.lock().takes_no_records = true;
+async fn a_crash_during_a_rotation_starts_a_new_incarnation() {
+    let meta = FakeMeta::start().await;
+    let a = node(&meta, 10).await;
+    let old = meta.record(a.id);
+    meta.state.lock().rejects_records = true;
     rotate(&a, Duration::from_millis(100)).await.unwrap_err();
     let folder = a.folder;
     drop(a.node);
-    double.state.lock().takes_no_records = false;
-    let node = DataNode::start(crate::support::config(&double, a.id, folder.path())).await.unwrap();
-    node.ready(soon()).await.unwrap();
-    let now = double.record(a.id);
+    meta.state.lock().rejects_records = false;
+    let node = DataNode::start(crate::support::config(&meta, a.id, folder.path())).await.unwrap();
+    node.ready(test_deadline()).await.unwrap();
+    let now = meta.record(a.id);
     assert!(now.incarnation > old.incarnation && now.epoch == RegionEpoch(1), "{now:?}");
-    is_dead(&old, &now).await;
+    assert_key_invalid(&old, &now).await;
 }
 
 #[tokio::test]
-async fn a_region_declared_over_in_the_middle_of_a_rotation_answers_it_with_its_next_life() {
-    let double = Double::start().await;
-    let a = node(&double, 10).await;
-    let old = double.record(a.id);
-    double.state.lock().takes_no_records = true;
-    let (answer, ()) = tokio::join!(rotate(&a, PATIENCE), async {
-        until("the old key is dead", async || shown(&a).await.record.is_empty()).await;
-        let mut state = double.state.lock();
+async fn a_new_incarnation_completes_a_pending_rotation() {
+    let meta = FakeMeta::start().await;
+    let a = node(&meta, 10).await;
+    let old = meta.record(a.id);
+    meta.state.lock().rejects_records = true;
+    let (answer, ()) = tokio::join!(rotate(&a, TIMEOUT), async {
+        until("the old key is dead", async || region_record(&a).await.record.is_empty()).await;
+        let mut state = meta.state.lock();
         state.void.push((old.region, old.incarnation));
-        state.takes_no_records = false;
+        state.rejects_records = false;
     });
-    let now = double.record(a.id);
+    let now = meta.record(a.id);
     let answer = answer.unwrap();
     assert_eq!(answer[0].incarnation.map(Into::into), Some(now.incarnation));
-    is_dead(&old, &now).await;
+    assert_key_invalid(&old, &now).await;
 }
 
 #[tokio::test]
-async fn keys_are_changed_by_the_clock_where_the_settings_say_so() {
-    let double = Double::start().await;
+async fn read_keys_rotate_on_schedule() {
+    let meta = FakeMeta::start().await;
     let every = Duration::from_secs(1);
-    let a = node_with(&double, 10, |config| config.rotate_every = Some(every)).await.unwrap();
-    let old = double.record(a.id);
-    until("the key was changed", async || double.record(a.id).epoch > old.epoch).await;
-    is_dead(&old, &double.record(a.id)).await;
+    let a = node_with(&meta, 10, |config| config.rotate_every = Some(every)).await.unwrap();
+    let old = meta.record(a.id);
+    until("the key was changed", async || meta.record(a.id).epoch > old.epoch).await;
+    assert_key_invalid(&old, &meta.record(a.id)).await;
 }
 
 #[tokio::test]
-async fn regions_that_are_not_there_and_reasons_too_long_are_refused() {
-    let double = Double::start().await;
-    let a = node(&double, 10).await;
+async fn rotation_refuses_unknown_regions_and_long_reasons() {
+    let meta = FakeMeta::start().await;
+    let a = node(&meta, 10).await;
     for request in [
         v1::RotateRegionRequest { region: Some(1), why: String::new() },
         v1::RotateRegionRequest { region: None, why: "x".repeat(257) },
@@ -126,6 +127,6 @@ async fn regions_that_are_not_there_and_reasons_too_long_are_refused() {
         let refused = a.client.clone().rotate_region(request).await.unwrap_err();
         assert!(matches!(refusal(&refused), Refusal::Malformed(_)));
     }
-    let stranger = a.client.clone().region_record(v1::RegionRecordRequest { region: 1 }).await.unwrap().into_inner();
-    assert_eq!(stranger, v1::RegionRecordReply::default());
+    let unknown = a.client.clone().region_record(v1::RegionRecordRequest { region: 1 }).await.unwrap().into_inner();
+    assert_eq!(unknown, v1::RegionRecordReply::default());
 }

@@ -1,4 +1,4 @@
-//! Cables: a double of the meta node, a cluster of real data nodes around it, and a writer on the real fabric.
+//! Test helpers: a fake meta node, real data nodes, and a peer on the real fabric.
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -55,23 +55,23 @@ pub(crate) const SLOT: u32 = 8192;
 pub(crate) const NAMESPACE: NamespaceId = NamespaceId(3);
 pub(crate) const META: NodeId = NodeId(1);
 const LOCALHOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
-/// What any step of a test may take on a busy machine.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+/// Timeout of one test step, generous enough for a busy machine.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What one read or write may take. Where nobody listens any more, libfabric tries until then.
-const ATTEMPT: Duration = Duration::from_secs(2);
+/// Timeout of one read or write. Operations to a closed endpoint retry until then.
+const RMA_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) type Client = DataNodeClient<InterceptedService<Channel, Announce>>;
 
-pub(crate) fn soon() -> Instant {
-    Instant::now() + PATIENCE
+pub(crate) fn test_deadline() -> Instant {
+    Instant::now() + TIMEOUT
 }
 
 /// Polls until `condition` holds.
 pub(crate) async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let deadline = soon();
+    let deadline = test_deadline();
     while !condition().await {
-        assert!(Instant::now() < deadline, "waited in vain until {what}");
+        assert!(Instant::now() < deadline, "timed out waiting until {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
@@ -90,36 +90,36 @@ pub(crate) fn node_key(node: NodeId) -> SecretKey {
     SecretKey::from_seed(&[u8::try_from(node.0).unwrap(); 32])
 }
 fn certify(node: NodeId, role: Role, key: &SecretKey) -> Signed<Certificate> {
-    let said = Certificate { serial: CertificateSerial(node.0), node, role, key: key.public() };
-    root().sign_as_root(CLUSTER, said)
+    let statement = Certificate { serial: CertificateSerial(node.0), node, role, key: key.public() };
+    root().sign_as_root(CLUSTER, statement)
 }
 
-// ------------------------------------------------------------------------------------------------- the double
+// ------------------------------------------------------------------------------------------ the fake meta node
 
-/// How the double answers a Publish.
+/// How the fake meta node handles a Publish.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Mood {
+pub(crate) enum PublishMode {
     #[default]
-    Judges,
-    /// It was handed to the log, and nobody knows.
-    Unsure,
-    /// The same once, then it refuses.
-    UnsureOnce,
-    /// Refuses for good.
-    Refuses,
-    /// Never answers.
-    Silent,
-    /// Refuses as no leader, naming another address.
-    Points(String),
+    Apply,
+    /// Applies the publish but replies `Indeterminate`.
+    Indeterminate,
+    /// Like `Indeterminate` once, then like `Refuse`.
+    IndeterminateOnce,
+    /// Returns a final refusal.
+    Refuse,
+    /// Never replies.
+    Hang,
+    /// Replies `NotLeader` with this address as the hint.
+    Redirect(String),
 }
 
 #[derive(Default)]
-pub(crate) struct DoubleState {
+pub(crate) struct FakeMetaState {
     pub(crate) generation: u32,
-    pub(crate) mood: Mood,
-    /// It knows no calls of several publishes, as builds before them.
-    pub(crate) knows_one_alone: bool,
-    /// Publishes in each call.
+    pub(crate) publish_mode: PublishMode,
+    /// Simulates an older build without batched publishes.
+    pub(crate) batching_unsupported: bool,
+    /// The number of publishes in each call.
     pub(crate) calls: Vec<usize>,
     pub(crate) grants: BTreeMap<GrantId, Grant>,
     pub(crate) published: Vec<v1::PublishRequest>,
@@ -128,66 +128,65 @@ pub(crate) struct DoubleState {
     pub(crate) records: BTreeMap<RegionId, Signed<RegionRecord>>,
     pub(crate) heartbeats: BTreeMap<NodeId, u64>,
     pub(crate) revocations: Bytes,
-    /// Batches that were published, and those that took their places, by number.
+    /// Published and re-signed batches, by number.
     pub(crate) batches: BTreeMap<u64, Signed<AttestationBatch>>,
-    /// So many times grants still wait for what was signed before; then this is published.
+    /// The number of scans that still report waiting grants. The last of them publishes `late`.
     pub(crate) awaiting: u64,
     pub(crate) late: Option<Signed<AttestationBatch>>,
-    /// The newest grant, at each look one newer; and up to which one it was asked whether grants wait.
+    /// Incremented by each Batches call, whose grant bound is appended to `requested_up_to`.
     pub(crate) newest_grant: u64,
-    pub(crate) asked_up_to: Vec<Option<u64>>,
-    /// What nodes said of copies that were complained of. Those without a whole frame go.
+    pub(crate) requested_up_to: Vec<Option<u64>>,
+    /// The CheckCopy requests received. Copies without an intact frame are dropped.
     pub(crate) checked: Vec<v1::CheckCopyRequest>,
-    /// No call of anybody reaches it now.
-    pub(crate) cut_off: bool,
-    /// It says of every node that it was forgotten.
-    pub(crate) forgets: bool,
-    /// It takes no records now.
-    pub(crate) takes_no_records: bool,
-    lives: BTreeMap<RegionId, (Incarnation, Bytes)>,
+    /// Fails every call as unavailable.
+    pub(crate) partitioned: bool,
+    /// Refuses every heartbeat as coming from a forgotten node.
+    pub(crate) reports_forgotten: bool,
+    pub(crate) rejects_records: bool,
+    incarnations: BTreeMap<RegionId, (Incarnation, Bytes)>,
     nodes: BTreeMap<NodeId, String>,
     certificates: Vec<Signed<Certificate>>,
     feed: u64,
 }
 
-/// A double of a meta node that leads every group.
+/// A fake meta node that leads every group.
 #[derive(Clone)]
-pub(crate) struct Double {
-    pub(crate) state: Arc<Mutex<DoubleState>>,
+pub(crate) struct FakeMeta {
+    pub(crate) state: Arc<Mutex<FakeMetaState>>,
     pub(crate) address: SocketAddr,
-    _server: Arc<Running>,
+    _server: Arc<ServerTask>,
 }
 
-struct Running(JoinHandle<()>);
-impl Drop for Running {
+struct ServerTask(JoinHandle<()>);
+impl Drop for ServerTask {
     fn drop(&mut self) {
         self.0.abort();
     }
 }
 
 #[derive(Clone)]
-struct Serves(Arc<Mutex<DoubleState>>);
+struct FakeMetaService(Arc<Mutex<FakeMetaState>>);
 
-impl Double {
+impl FakeMeta {
     pub(crate) async fn start() -> Self {
-        let state = Arc::new(Mutex::new(DoubleState {
+        let state = Arc::new(Mutex::new(FakeMetaState {
             generation: 1,
             certificates: vec![certify(META, Role::Meta, &meta_key())],
             ..Default::default()
         }));
         let listener = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
         let address = listener.local_addr().unwrap();
-        let serves = Serves(Arc::clone(&state));
+        let service = FakeMetaService(Arc::clone(&state));
         let reached = Arc::clone(&state);
         let check = move |request: Request<()>| {
-            if reached.lock().cut_off { Err(Status::unavailable("cut off")) } else { Check.call(request) }
+            if reached.lock().partitioned { Err(Status::unavailable("cut off")) } else { Check.call(request) }
         };
         let server = Server::builder()
-            .add_service(InterceptedService::new(ControlServer::new(serves.clone()), check.clone()))
-            .add_service(InterceptedService::new(RegistryServer::new(serves), check))
+            .add_service(InterceptedService::new(ControlServer::new(service.clone()), check.clone()))
+            .add_service(InterceptedService::new(RegistryServer::new(service), check))
             .serve_with_incoming(TcpIncoming::from(listener).with_nodelay(Some(true)));
         let server = tokio::spawn(async { server.await.unwrap() });
-        Self { state, address, _server: Arc::new(Running(server)) }
+        Self { state, address, _server: Arc::new(ServerTask(server)) }
     }
 
     pub(crate) fn record(&self, node: NodeId) -> RegionRecord {
@@ -195,13 +194,13 @@ impl Double {
         self.state.lock().records[&region].statement.clone()
     }
 
-    /// What a reader or shard would believe.
+    /// The keyring that a reader or shard would have.
     pub(crate) fn keyring(&self) -> Keyring {
         self.state.lock().keyring()
     }
 }
 
-impl DoubleState {
+impl FakeMetaState {
     fn keyring(&self) -> Keyring {
         let mut keyring = Keyring::new(CLUSTER, root().public()).unwrap();
         keyring.see_generation(Generation(self.generation));
@@ -235,21 +234,20 @@ impl DoubleState {
         }
     }
 
-    /// Knows the same nodes as `other`.
-    pub(crate) fn adopt(&mut self, other: &Self) {
+    pub(crate) fn copy_nodes_from(&mut self, other: &Self) {
         self.certificates.clone_from(&other.certificates);
         self.nodes.clone_from(&other.nodes);
     }
 
-    /// Each of a call as if it had come alone.
-    fn judge_all(&mut self, request: v1::PublishRequest) -> Result<v1::PublishReply, Refusal> {
-        if request.together.is_empty() || self.knows_one_alone {
+    /// Applies each publish of a batch independently.
+    fn apply_publishes(&mut self, request: v1::PublishRequest) -> Result<v1::PublishReply, Refusal> {
+        if request.together.is_empty() || self.batching_unsupported {
             self.calls.push(1);
-            return self.judge(request);
+            return self.apply_publish(request);
         }
         self.calls.push(request.together.len());
         let together = request.together.into_iter().map(|publish| v1::PublishAnswer {
-            answer: Some(match self.judge(publish) {
+            answer: Some(match self.apply_publish(publish) {
                 Ok(reply) => v1::publish_answer::Answer::Reply(reply),
                 Err(refusal) => v1::publish_answer::Answer::Refusal(v1::Refusal { kind: Some(refusal) }),
             }),
@@ -257,8 +255,8 @@ impl DoubleState {
         Ok(v1::PublishReply { together: together.collect(), ..Default::default() })
     }
 
-    /// As a shard does: the first outcome stands; else enough valid attestations commit.
-    fn judge(&mut self, request: v1::PublishRequest) -> Result<v1::PublishReply, Refusal> {
+    /// Like a shard, returns the recorded outcome if any, and otherwise commits given enough valid attestations.
+    fn apply_publish(&mut self, request: v1::PublishRequest) -> Result<v1::PublishReply, Refusal> {
         let id = convert::grant_id(request.grant)?;
         let writer = convert::writer_id(&request.writer)?;
         let grant = self.grants.get(&id).cloned();
@@ -309,7 +307,7 @@ impl DoubleState {
 }
 
 #[tonic::async_trait]
-impl Control for Serves {
+impl Control for FakeMetaService {
     async fn describe(&self, _: Request<v1::DescribeRequest>) -> Result<Response<v1::DescribeReply>, Status> {
         let state = self.0.lock();
         Ok(Response::new(v1::DescribeReply {
@@ -321,62 +319,65 @@ impl Control for Serves {
         }))
     }
     async fn publish(&self, request: Request<v1::PublishRequest>) -> Result<Response<v1::PublishReply>, Status> {
-        let mood = self.0.lock().mood.clone();
-        match mood {
-            Mood::Judges => Ok(Response::new(self.0.lock().judge_all(request.into_inner())?)),
-            Mood::Unsure => {
-                // Applied, and the answer is lost.
-                self.0.lock().judge_all(request.into_inner())?;
+        let publish_mode = self.0.lock().publish_mode.clone();
+        match publish_mode {
+            PublishMode::Apply => Ok(Response::new(self.0.lock().apply_publishes(request.into_inner())?)),
+            PublishMode::Indeterminate => {
+                self.0.lock().apply_publishes(request.into_inner())?;
                 Err(Refusal::Indeterminate(v1::Indeterminate { why: "lost".to_owned() }).into())
             }
-            Mood::UnsureOnce => {
+            PublishMode::IndeterminateOnce => {
                 let mut state = self.0.lock();
-                state.mood = Mood::Refuses;
-                state.judge_all(request.into_inner())?;
+                state.publish_mode = PublishMode::Refuse;
+                state.apply_publishes(request.into_inner())?;
                 Err(Refusal::Indeterminate(v1::Indeterminate { why: "lost".to_owned() }).into())
             }
-            Mood::Refuses => Err(Refusal::Untrusted(v1::Untrusted { why: "revoked meanwhile".to_owned() }).into()),
-            Mood::Silent => pending().await,
-            Mood::Points(address) => Err(Refusal::NotLeader(v1::NotLeader { group: 1, leader: 9, address }).into()),
+            PublishMode::Refuse => {
+                Err(Refusal::Untrusted(v1::Untrusted { why: "revoked meanwhile".to_owned() }).into())
+            }
+            PublishMode::Hang => pending().await,
+            PublishMode::Redirect(address) => {
+                Err(Refusal::NotLeader(v1::NotLeader { group: 1, leader: 9, address }).into())
+            }
         }
     }
     async fn create_namespace(
         &self,
         _: Request<v1::CreateNamespaceRequest>,
     ) -> Result<Response<v1::CreateNamespaceReply>, Status> {
-        Err(Status::unimplemented("not of this double"))
+        Err(Status::unimplemented("not supported by the fake"))
     }
     async fn grant(&self, _: Request<v1::GrantRequest>) -> Result<Response<v1::GrantReply>, Status> {
-        Err(Status::unimplemented("not of this double"))
+        Err(Status::unimplemented("not supported by the fake"))
     }
     async fn seal(&self, _: Request<v1::SealRequest>) -> Result<Response<v1::SealReply>, Status> {
-        Err(Status::unimplemented("not of this double"))
+        Err(Status::unimplemented("not supported by the fake"))
     }
     async fn delete(&self, _: Request<v1::DeleteRequest>) -> Result<Response<v1::DeleteReply>, Status> {
-        Err(Status::unimplemented("not of this double"))
+        Err(Status::unimplemented("not supported by the fake"))
     }
     async fn resolve(&self, _: Request<v1::ResolveRequest>) -> Result<Response<v1::ResolveReply>, Status> {
-        Err(Status::unimplemented("not of this double"))
+        Err(Status::unimplemented("not supported by the fake"))
     }
     async fn pin(&self, _: Request<v1::PinRequest>) -> Result<Response<v1::PinReply>, Status> {
-        Err(Status::unimplemented("not of this double"))
+        Err(Status::unimplemented("not supported by the fake"))
     }
     async fn renew_pin(&self, _: Request<v1::RenewPinRequest>) -> Result<Response<v1::RenewPinReply>, Status> {
-        Err(Status::unimplemented("not of this double"))
+        Err(Status::unimplemented("not supported by the fake"))
     }
     async fn release_pin(&self, _: Request<v1::ReleasePinRequest>) -> Result<Response<v1::ReleasePinReply>, Status> {
-        Err(Status::unimplemented("not of this double"))
+        Err(Status::unimplemented("not supported by the fake"))
     }
     async fn exists(&self, _: Request<v1::ExistsRequest>) -> Result<Response<v1::ExistsReply>, Status> {
-        Err(Status::unimplemented("not of this double"))
+        Err(Status::unimplemented("not supported by the fake"))
     }
     async fn list(&self, _: Request<v1::ListRequest>) -> Result<Response<v1::ListReply>, Status> {
-        Err(Status::unimplemented("not of this double"))
+        Err(Status::unimplemented("not supported by the fake"))
     }
 }
 
 #[tonic::async_trait]
-impl Registry for Serves {
+impl Registry for FakeMetaService {
     async fn register_region(
         &self,
         request: Request<v1::RegisterRegionRequest>,
@@ -389,12 +390,14 @@ impl Registry for Serves {
             state.certificates.push(certificate);
         }
         let generation = Generation(state.generation);
-        let incarnation = match state.lives.get(&region) {
-            Some((life, boot)) if *boot == request.boot => *life,
-            Some((life, _)) if life.0.generation == generation => Incarnation::new(generation, life.0.number + 1),
+        let incarnation = match state.incarnations.get(&region) {
+            Some((incarnation, boot)) if *boot == request.boot => *incarnation,
+            Some((incarnation, _)) if incarnation.0.generation == generation => {
+                Incarnation::new(generation, incarnation.0.number + 1)
+            }
             _ => Incarnation::new(generation, 1),
         };
-        state.lives.insert(region, (incarnation, request.boot));
+        state.incarnations.insert(region, (incarnation, request.boot));
         state.nodes.insert(region.node, request.address);
         state.void.retain(|(other, _)| *other != region);
         state.feed += 1;
@@ -409,14 +412,14 @@ impl Registry for Serves {
         request: Request<v1::RecordRegionRequest>,
     ) -> Result<Response<v1::RecordRegionReply>, Status> {
         let mut state = self.0.lock();
-        if state.takes_no_records {
+        if state.rejects_records {
             return Err(Refusal::NotReady(v1::NotReady { why: "no leader".to_owned(), retry_after_ms: 1 }).into());
         }
         let signed = convert::signed::<RegionRecord>(&request.into_inner().record)?;
         let record = state.keyring().verify(signed);
         let record = record.map_err(|error| Refusal::Untrusted(v1::Untrusted { why: error.to_string() }))?;
         let region = record.get().region;
-        let (current, _) = state.lives[&region];
+        let (current, _) = state.incarnations[&region];
         if record.get().incarnation != current {
             return Err(Refusal::StaleIncarnation(v1::StaleIncarnation {
                 region: Some(region.into()),
@@ -426,8 +429,8 @@ impl Registry for Serves {
             .into());
         }
         let held = state.records.get(&region).map(|held| (held.statement.incarnation, held.statement.epoch));
-        let said = (record.get().incarnation, record.get().epoch);
-        assert!(held.is_none_or(|held| held <= said), "epochs only grow: {held:?}, then {said:?}");
+        let statement = (record.get().incarnation, record.get().epoch);
+        assert!(held.is_none_or(|held| held <= statement), "epochs must be monotonic: {held:?}, then {statement:?}");
         state.records.insert(region, record.signed().clone());
         state.feed += 1;
         Ok(Response::new(v1::RecordRegionReply { feed: Some(state.feed().into()) }))
@@ -443,14 +446,14 @@ impl Registry for Serves {
         Ok(Response::new(v1::AdmitCertificateReply { feed: Some(state.feed().into()) }))
     }
     async fn batches(&self, request: Request<v1::BatchesRequest>) -> Result<Response<v1::BatchesReply>, Status> {
-        let asked = request.into_inner();
+        let request = request.into_inner();
         let mut state = self.0.lock();
         let awaiting = state.awaiting;
-        if asked.after == 0 {
+        if request.after == 0 {
             state.awaiting = awaiting.saturating_sub(1);
         }
-        let others = state.batches.range(asked.after + 1..).filter(|(_, held)| held.serial.0 != asked.serial);
-        // One at a time: pages are what is tried here.
+        let others = state.batches.range(request.after + 1..).filter(|(_, held)| held.serial.0 != request.serial);
+        // One batch per page, to exercise pagination.
         let batches =
             others.take(1).map(|(number, held)| v1::NamedBatch { batch: *number, signed: held.encode().into() });
         let batches = batches.collect();
@@ -461,44 +464,44 @@ impl Registry for Serves {
             state.batches.insert(number, late);
         }
         state.newest_grant += 1;
-        state.asked_up_to.push(asked.last.map(|last| last.number));
+        state.requested_up_to.push(request.last.map(|last| last.number));
         let newest = v1::Ordinal { generation: 1, number: state.newest_grant };
-        let last = Some(asked.last.unwrap_or(newest));
+        let last = Some(request.last.unwrap_or(newest));
         Ok(Response::new(v1::BatchesReply { batches, last, awaiting }))
     }
     async fn resign(&self, request: Request<v1::ResignRequest>) -> Result<Response<v1::ResignReply>, Status> {
-        let asked = request.into_inner();
+        let request = request.into_inner();
         let mut state = self.0.lock();
         let mut taken = 0;
-        for named in &asked.batches {
+        for named in &request.batches {
             let signed = convert::signed::<AttestationBatch>(&named.signed)?;
             state.keyring().verify(signed.clone()).expect("a node signs with a key that is known");
             let held = state.batches.insert(named.batch, signed.clone()).unwrap();
-            assert_eq!(held.statement, signed.statement, "what was said stays");
+            assert_eq!(held.statement, signed.statement, "re-signing must not change the statement");
             taken += 1;
         }
         Ok(Response::new(v1::ResignReply { taken }))
     }
     async fn check_copy(&self, request: Request<v1::CheckCopyRequest>) -> Result<Response<v1::CheckCopyReply>, Status> {
-        let asked = request.into_inner();
-        let dropped = asked.found.is_none();
-        self.0.lock().checked.push(asked);
+        let request = request.into_inner();
+        let dropped = request.found.is_none();
+        self.0.lock().checked.push(request);
         Ok(Response::new(v1::CheckCopyReply { dropped, why: String::new() }))
     }
     async fn heartbeat(&self, request: Request<v1::HeartbeatRequest>) -> Result<Response<v1::HeartbeatReply>, Status> {
         let mut state = self.0.lock();
         let node = request.get_ref().node;
         *state.heartbeats.entry(NodeId(node)).or_default() += 1;
-        if state.forgets {
+        if state.reports_forgotten {
             let reason = v1::node_refused::Reason::Retired;
             return Err(Refusal::node_refused(reason, node, format_args!("node {node} was forgotten")).into_status());
         }
-        let life = |(region, life): &(RegionId, Incarnation)| v1::RegionLife {
+        let incarnation = |(region, incarnation): &(RegionId, Incarnation)| v1::RegionLife {
             region: Some((*region).into()),
-            incarnation: Some((*life).into()),
+            incarnation: Some((*incarnation).into()),
         };
         Ok(Response::new(v1::HeartbeatReply {
-            void: state.void.iter().map(life).collect(),
+            void: state.void.iter().map(incarnation).collect(),
             changes: Some(state.changes()),
             generation: state.generation,
             groups: Vec::new(),
@@ -510,20 +513,20 @@ impl Registry for Serves {
 // ------------------------------------------------------------------------------------------------- the cluster
 
 /// A data node with its folder.
-pub(crate) struct Running1 {
+pub(crate) struct TestNode {
     pub(crate) id: NodeId,
     pub(crate) node: DataNode,
     pub(crate) client: Client,
     pub(crate) folder: tempfile::TempDir,
 }
 
-pub(crate) fn config(double: &Double, id: NodeId, folder: &std::path::Path) -> DataNodeConfig {
+pub(crate) fn config(meta: &FakeMeta, id: NodeId, folder: &std::path::Path) -> DataNodeConfig {
     DataNodeConfig {
         node: id,
         listen: SocketAddr::new(LOCALHOST, 0),
         advertise: None,
         data_dir: folder.to_owned(),
-        metas: vec![double.address.to_string()],
+        metas: vec![meta.address.to_string()],
         cluster: CLUSTER,
         root: root().public(),
         key: node_key(id),
@@ -550,32 +553,32 @@ pub(crate) async fn client(address: SocketAddr) -> Client {
 
 /// Starts data node `id` and waits until it is registered.
 pub(crate) async fn node_with(
-    double: &Double,
+    meta: &FakeMeta,
     id: u64,
     change: impl FnOnce(&mut DataNodeConfig),
-) -> Result<Running1, DataNodeError> {
+) -> Result<TestNode, DataNodeError> {
     let folder = tempfile::tempdir().unwrap();
-    let mut config = config(double, NodeId(id), folder.path());
+    let mut config = config(meta, NodeId(id), folder.path());
     change(&mut config);
     let node = DataNode::start(config).await?;
-    node.ready(soon()).await?;
+    node.ready(test_deadline()).await?;
     let client = client(node.address()).await;
-    Ok(Running1 { id: NodeId(id), node, client, folder })
+    Ok(TestNode { id: NodeId(id), node, client, folder })
 }
 
-pub(crate) async fn node(double: &Double, id: u64) -> Running1 {
-    node_with(double, id, |_| {}).await.unwrap()
+pub(crate) async fn node(meta: &FakeMeta, id: u64) -> TestNode {
+    node_with(meta, id, |_| {}).await.unwrap()
 }
 
 /// A grant of sequence `sequence` for writer `by`: `slots` slots from slot `first` of extent 0, on each of `holders`.
-pub(crate) fn grant(double: &Double, holders: &[NodeId], sequence: u64, by: u8, first: u32, slots: u32) -> Grant {
-    let state = double.state.lock();
+pub(crate) fn grant(meta: &FakeMeta, holders: &[NodeId], sequence: u64, by: u8, first: u32, slots: u32) -> Grant {
+    let state = meta.state.lock();
     let generation = Generation(state.generation);
     let holder = |node: &NodeId| {
         let region = RegionId { node: *node, index: RegionIndex(0) };
         GrantHolder {
             region,
-            incarnation: state.lives[&region].0,
+            incarnation: state.incarnations[&region].0,
             extent: ExtentIndex(0),
             lend: LendNumber::new(generation, 1),
             base: Offset(u64::from(first) * u64::from(SLOT)),
@@ -596,28 +599,28 @@ pub(crate) fn grant(double: &Double, holders: &[NodeId], sequence: u64, by: u8, 
     }
 }
 
-/// The grant as its shard's leader signs it; the double's shard knows it from now on.
-pub(crate) fn sign(double: &Double, grant: &Grant) -> Bytes {
-    double.state.lock().grants.insert(grant.id, grant.clone());
-    let generation = Generation(double.state.lock().generation);
+/// Signs the grant as the shard's leader and records it in the fake shard.
+pub(crate) fn sign(meta: &FakeMeta, grant: &Grant) -> Bytes {
+    meta.state.lock().grants.insert(grant.id, grant.clone());
+    let generation = Generation(meta.state.lock().generation);
     meta_key().sign(CLUSTER, generation, CertificateSerial(META.0), grant.clone()).encode().into()
 }
 
-/// Signed by somebody who is no meta node: the data node `by`.
+/// Signs the grant with the key of data node `by`, which may not issue grants.
 pub(crate) fn sign_as(by: NodeId, grant: &Grant) -> Bytes {
     let claims_to_be = Grant { meta: by, ..grant.clone() };
     node_key(by).sign(CLUSTER, Generation(1), CertificateSerial(by.0), claims_to_be).encode().into()
 }
 
-/// The root declares a node's certificate void.
-pub(crate) fn revoke(double: &Double, node: NodeId) {
+/// Revokes a node's certificate.
+pub(crate) fn revoke(meta: &FakeMeta, node: NodeId) {
     let list = quarry_wire::certificate::Revocations { number: 1, serials: [CertificateSerial(node.0)].into() };
-    let mut state = double.state.lock();
+    let mut state = meta.state.lock();
     state.revocations = root().sign_as_root(CLUSTER, list).encode().into();
     state.feed += 1;
 }
 
-pub(crate) async fn arm(node: &Running1, signed: &Bytes, by: u8) -> Result<v1::ArmReply, Refusal> {
+pub(crate) async fn arm(node: &TestNode, signed: &Bytes, by: u8) -> Result<v1::ArmReply, Refusal> {
     let request = v1::ArmRequest { grant: signed.clone(), writer: Bytes::copy_from_slice(&writer(by).0) };
     let reply = node.client.clone().arm(request).await;
     reply.map(Response::into_inner).map_err(|status| refusal(&status))
@@ -635,15 +638,15 @@ pub(crate) fn reason(answer: Result<v1::ArmReply, Refusal>) -> v1::arm_refused::
     }
 }
 
-/// Asks for new read keys of all regions.
-pub(crate) async fn rotate(node: &Running1, wait: Duration) -> Result<Vec<v1::RegionEpoch>, Refusal> {
+/// Rotates the read keys of all regions.
+pub(crate) async fn rotate(node: &TestNode, wait: Duration) -> Result<Vec<v1::RegionEpoch>, Refusal> {
     let mut request = Request::new(v1::RotateRegionRequest { region: None, why: "a test".to_owned() });
     request.set_timeout(wait);
     let reply = node.client.clone().rotate_region(request).await;
     reply.map(|reply| reply.into_inner().regions).map_err(|status| refusal(&status))
 }
 
-/// A key and its certificate, where a key file would be.
+/// An in-memory key source.
 #[derive(Debug)]
 pub(crate) struct Keys(pub(crate) Mutex<Result<(SecretKey, Signed<Certificate>), String>>);
 
@@ -651,8 +654,9 @@ impl Keys {
     /// Another key of `node`, certified under `serial`.
     pub(crate) fn another(node: NodeId, serial: u64) -> (SecretKey, Signed<Certificate>) {
         let key = SecretKey::from_seed(&[u8::try_from(serial).unwrap(); 32]);
-        let said = Certificate { serial: CertificateSerial(serial), node, role: Role::DataNode, key: key.public() };
-        (key, root().sign_as_root(CLUSTER, said))
+        let statement =
+            Certificate { serial: CertificateSerial(serial), node, role: Role::DataNode, key: key.public() };
+        (key, root().sign_as_root(CLUSTER, statement))
     }
 }
 
@@ -662,29 +666,29 @@ impl KeySource for Keys {
     }
 }
 
-/// Has a node change its signing key.
-pub(crate) async fn rotate_key(node: &Running1, wait: Duration) -> Result<v1::RotateKeyReply, Refusal> {
+/// Rotates a node's signing key.
+pub(crate) async fn rotate_key(node: &TestNode, wait: Duration) -> Result<v1::RotateKeyReply, Refusal> {
     let mut request = Request::new(v1::RotateKeyRequest { why: "a test".to_owned() });
     request.set_timeout(wait);
     node.client.clone().rotate_key(request).await.map(Response::into_inner).map_err(|status| refusal(&status))
 }
 
 pub(crate) async fn report_damage(
-    node: &Running1,
-    asked: v1::ReportDamageRequest,
+    node: &TestNode,
+    request: v1::ReportDamageRequest,
 ) -> Result<v1::ReportDamageReply, Refusal> {
-    let mut request = Request::new(asked);
-    request.set_timeout(PATIENCE);
+    let mut request = Request::new(request);
+    request.set_timeout(TIMEOUT);
     node.client.clone().report_damage(request).await.map(Response::into_inner).map_err(|status| refusal(&status))
 }
 
 /// A batch that `key` signs as `node` under `serial`.
 pub(crate) fn batch(node: NodeId, key: &SecretKey, serial: u64) -> Signed<AttestationBatch> {
-    let said = AttestationBatch { node, leaves: 1, root: [u8::try_from(serial).unwrap(); 32] };
-    key.sign(CLUSTER, Generation(1), CertificateSerial(serial), said)
+    let statement = AttestationBatch { node, leaves: 1, root: [u8::try_from(serial).unwrap(); 32] };
+    key.sign(CLUSTER, Generation(1), CertificateSerial(serial), statement)
 }
 
-pub(crate) async fn status(node: &Running1) -> v1::NodeStatusReply {
+pub(crate) async fn status(node: &TestNode) -> v1::NodeStatusReply {
     node.client.clone().node_status(v1::NodeStatusRequest {}).await.unwrap().into_inner()
 }
 
@@ -732,7 +736,7 @@ impl Frame {
     }
 }
 
-/// Somebody with an endpoint: writes and reads as any peer could.
+/// A fabric endpoint that issues raw reads and writes.
 pub(crate) struct Peer {
     endpoint: Endpoint,
 }
@@ -753,7 +757,7 @@ impl Peer {
         let local = LocalSpan::new(&local, 0..bytes.len()).unwrap();
         let peer = self.endpoint.connect(&FabricAddress::from_bytes(to).unwrap()).unwrap();
         let remote = RemoteSpan { address, key, len: bytes.len() as u64 };
-        self.endpoint.write(&peer, local, remote, Instant::now() + ATTEMPT).await
+        self.endpoint.write(&peer, local, remote, Instant::now() + RMA_TIMEOUT).await
     }
 
     pub(crate) async fn read(
@@ -768,17 +772,17 @@ impl Peer {
         let local = LocalSpan::new(&local, 0..length).unwrap();
         let peer = self.endpoint.connect(&FabricAddress::from_bytes(from).unwrap()).unwrap();
         let remote = RemoteSpan { address, key, len: length as u64 };
-        self.endpoint.read(&peer, local, remote, Instant::now() + ATTEMPT).await?;
+        self.endpoint.read(&peer, local, remote, Instant::now() + RMA_TIMEOUT).await?;
         Ok(memory.copy_to_vec(0, length).unwrap())
     }
 
-    /// Writes a frame where an armed grant has its slot.
+    /// Writes a frame to its slot of an armed grant.
     pub(crate) async fn put(&self, armed: &v1::ArmReply, frame: &Frame) -> Result<(), OperationError> {
         let address = armed.base + u64::from(frame.slot) * u64::from(SLOT);
         self.write(&armed.lane_address, armed.write_key, address, &frame.bytes()).await
     }
 
-    /// Reads what lies in a slot of a grant, as a reader does: with the region record.
+    /// Reads a slot of a grant using the region record, as a client does.
     pub(crate) async fn get(&self, record: &RegionRecord, grant: &Grant, slot: u32, length: usize) -> Vec<u8> {
         let holder = grant.holder(record.region.node).unwrap();
         let offset = grant.offset(holder, SlotIndex(slot)).unwrap().0;
@@ -787,7 +791,7 @@ impl Peer {
 }
 
 pub(crate) async fn commit_as(
-    node: &Running1,
+    node: &TestNode,
     grant: &Grant,
     by: u8,
     written: &[NodeId],
@@ -805,11 +809,11 @@ pub(crate) async fn commit_as(
     reply.map(|reply| reply.into_inner().outcomes).map_err(|status| refusal(&status))
 }
 
-/// Commits frames by the grant's own writer, written on all its holders.
-pub(crate) async fn commit(node: &Running1, grant: &Grant, frames: &[&Frame]) -> Result<Vec<Code>, Refusal> {
+/// Commits frames as the grant's writer, naming all its holders.
+pub(crate) async fn commit(node: &TestNode, grant: &Grant, frames: &[&Frame]) -> Result<Vec<Code>, Refusal> {
     let holders: Vec<NodeId> = grant.holders.iter().map(|holder| holder.region.node).collect();
     let entries = frames.iter().map(|frame| frame.entry()).collect();
     let by = grant.writer.0[0];
-    let outcomes = commit_as(node, grant, by, &holders, entries, PATIENCE).await?;
+    let outcomes = commit_as(node, grant, by, &holders, entries, TIMEOUT).await?;
     Ok(outcomes.iter().map(v1::CommitOutcome::code).collect())
 }

@@ -2,7 +2,7 @@
 //!
 //! `quarry-cluster` handles failover. It repeats a request with the same bytes, so every request must be idempotent.
 
-use crate::publish_batcher::{self, Answer, PublishTransport};
+use crate::publish_batcher::{self, PublishResult, PublishTransport};
 use futures::future::BoxFuture;
 use quarry_cluster::{AttemptError, AttemptLimit, Caller, Failure, LeaderSearch, Leaders, Link, MetaMembers};
 use quarry_proto::{
@@ -27,25 +27,25 @@ use tonic::{Code, Status};
 
 pub(crate) use quarry_cluster::{Channels, with_timeout};
 
-/// The longest attempt: a leader that does not reply may have been replaced.
+/// Timeout of one attempt. A leader that does not reply may have been replaced.
 const ATTEMPT_MAX: Duration = Duration::from_secs(3);
 /// How often one call per group polls for a new leader. Commits wait for it.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The meta nodes.
-pub(crate) struct Metas {
-    /// Where it was told to look first.
+/// A client of the meta nodes that tracks their membership and the group leaders.
+pub(crate) struct MetaClient {
+    /// Seed addresses from the configuration.
     configured: Vec<String>,
-    /// Those that the cluster has, as far as it was heard: nodes come, and go only by being retired.
-    present: watch::Sender<MetaMembers>,
+    /// The known members. A member is removed only when it is retired.
+    members: watch::Sender<MetaMembers>,
     channels: Channels,
     leaders: Leaders,
 }
 
 /// The data node's side of one call to a leader.
 struct LeaderCall<'a> {
-    metas: &'a Metas,
-    errors: Met,
+    metas: &'a MetaClient,
+    errors: AttemptErrors,
 }
 
 impl Caller<FailedAttempt> for LeaderCall<'_> {
@@ -61,7 +61,7 @@ impl Caller<FailedAttempt> for LeaderCall<'_> {
     }
 
     fn record(&mut self, address: &str, error: &FailedAttempt) {
-        self.errors.note(address, error.status.message());
+        self.errors.record(address, error.status.message());
     }
 }
 
@@ -81,81 +81,81 @@ impl AttemptError for FailedAttempt {
     }
 }
 
-/// What the last attempt at each meta node met.
+/// The last error from each meta node, by address.
 #[derive(Default)]
-struct Met(BTreeMap<String, String>);
+struct AttemptErrors(BTreeMap<String, String>);
 
-impl Met {
-    fn note(&mut self, address: &str, what: &str) {
-        self.0.insert(address.to_owned(), what.to_owned());
+impl AttemptErrors {
+    fn record(&mut self, address: &str, error: &str) {
+        self.0.insert(address.to_owned(), error.to_owned());
     }
 }
 
-impl fmt::Display for Met {
+impl fmt::Display for AttemptErrors {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.0.is_empty() {
-            return f.write_str("no meta node was asked");
+            return f.write_str("no meta node was contacted");
         }
-        let each: Vec<String> = self.0.iter().map(|(address, what)| format!("{address}: {what}")).collect();
+        let each: Vec<String> = self.0.iter().map(|(address, error)| format!("{address}: {error}")).collect();
         f.write_str(&each.join("; "))
     }
 }
 
-/// How a call to a leader ended other than well.
+/// The failure of a call to a leader.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LeaderCallError {
-    /// It was turned down for good.
+    /// The leader returned a final refusal.
     #[error("{refusal}")]
     Refused {
-        /// What the last attempt was told.
+        /// The refusal of the last attempt.
         refusal: Refusal,
         /// Whether an earlier attempt may have taken effect.
-        unsure: bool,
+        ambiguous: bool,
     },
-    /// No answer that settles it came in time.
-    #[error("no settling answer in time; last: {last}")]
+    /// The deadline passed without a final reply.
+    #[error("deadline exceeded; last errors: {last}")]
     Deadline {
-        /// What the last attempt at each meta node met.
+        /// The last error from each meta node.
         last: String,
     },
 }
 
-impl Metas {
+impl MetaClient {
     pub(crate) fn new(addresses: Vec<String>, trust: Trust) -> Self {
-        let present = watch::Sender::default();
-        Self { configured: addresses, present, channels: Channels::new(trust), leaders: Leaders::default() }
+        let members = watch::Sender::default();
+        Self { configured: addresses, members, channels: Channels::new(trust), leaders: Leaders::default() }
     }
 
-    /// Where to ask: those that the cluster has, then those that it was configured with.
+    /// The addresses to try: known members first, then the configured ones.
     fn addresses(&self) -> Vec<String> {
-        self.present.borrow().candidates(&self.configured)
+        self.members.borrow().candidates(&self.configured)
     }
 
-    /// Where to send heartbeats: to the meta nodes that the cluster has, and to those that it was configured with unless they are known to be
-    /// retired. A meta node that moved is found by its configured address alone.
-    pub(crate) fn listeners(&self) -> BTreeSet<String> {
-        let present = self.present.borrow();
-        let configured = self.configured.iter().filter(|address| !present.is_retired(address));
-        configured.cloned().chain(present.addresses().map(str::to_owned)).collect()
+    /// The known members, and the configured addresses that are not known to be retired. A meta node that moved is
+    /// reachable only at its configured address.
+    pub(crate) fn heartbeat_targets(&self) -> BTreeSet<String> {
+        let members = self.members.borrow();
+        let configured = self.configured.iter().filter(|address| !members.is_retired(address));
+        configured.cloned().chain(members.addresses().map(str::to_owned)).collect()
     }
 
     /// Addresses of the meta nodes of the newest known generation; empty before the first reply.
     pub(crate) fn members(&self) -> BTreeSet<String> {
-        self.present.borrow().addresses().map(str::to_owned).collect()
+        self.members.borrow().addresses().map(str::to_owned).collect()
     }
 
-    /// Tells when [`Metas::listeners`] changes.
+    /// Subscribes to changes of [`MetaClient::heartbeat_targets`].
     pub(crate) fn watch(&self) -> watch::Receiver<MetaMembers> {
-        self.present.subscribe()
+        self.members.subscribe()
     }
 
-    /// Takes note of the meta nodes that the cluster has, and of nodes that are gone for good.
+    /// Updates the known members and the retired nodes.
     pub(crate) fn learn(&self, generation: Generation, metas: &[v1::MetaInfo], changes: Option<&v1::Changes>) {
         let retired = changes.map_or(&[][..], |changes| &changes.retired);
-        self.present.send_if_modified(|present| {
-            let before = present.clone();
-            present.learn(generation, metas, retired);
-            *present != before
+        self.members.send_if_modified(|members| {
+            let before = members.clone();
+            members.learn(generation, metas, retired);
+            *members != before
         });
     }
 
@@ -169,14 +169,13 @@ impl Metas {
         Ok(client.max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX))
     }
 
-    /// Takes note of who leads.
-    pub(crate) fn heard(&self, groups: &[v1::GroupInfo]) {
+    pub(crate) fn learn_leaders(&self, groups: &[v1::GroupInfo]) {
         self.leaders.learn(groups);
     }
 
-    /// Everything the directory knows, from the first meta node that answers.
+    /// Fetches the directory's state from the first meta node that replies.
     pub(crate) async fn describe(&self, deadline: Instant) -> Result<v1::DescribeReply, Status> {
-        let mut met = Met::default();
+        let mut errors = AttemptErrors::default();
         for address in &self.addresses() {
             let attempt = async {
                 let request = with_timeout(v1::DescribeRequest { seen: None }, deadline);
@@ -184,21 +183,22 @@ impl Metas {
             };
             match timeout_at(deadline.min(Instant::now() + ATTEMPT_MAX), attempt).await {
                 Ok(Ok(reply)) => return Ok(reply),
-                Ok(Err(status)) => met.note(address, status.message()),
-                Err(_) => met.note(address, "no answer"),
+                Ok(Err(status)) => errors.record(address, status.message()),
+                Err(_) => errors.record(address, "no answer"),
             }
         }
-        Err(Status::unavailable(met.to_string()))
+        Err(Status::unavailable(errors.to_string()))
     }
 
     /// Calls the leader of `group` until it replies, a refusal is final or the deadline passes.
-    pub(crate) async fn at_leader<T>(
+    pub(crate) async fn call_leader<T>(
         &self,
         group: u32,
         deadline: Instant,
         call: impl Fn(String, Instant) -> BoxFuture<'static, Result<T, Status>>,
     ) -> Result<T, LeaderCallError> {
-        let (mut search, mut caller) = (LeaderSearch::default(), LeaderCall { metas: self, errors: Met::default() });
+        let (mut search, mut caller) =
+            (LeaderSearch::default(), LeaderCall { metas: self, errors: AttemptErrors::default() });
         if Instant::now() >= deadline {
             return Err(LeaderCallError::Deadline { last: caller.errors.to_string() });
         }
@@ -212,23 +212,23 @@ impl Metas {
         };
         let result = self.leaders.call(group, deadline, &mut search, &mut caller, attempt).await;
         result.map_err(|failed| match failed.last.refusal {
-            Some(refusal) if failed.is_final => LeaderCallError::Refused { refusal, unsure: search.is_ambiguous() },
+            Some(refusal) if failed.is_final => LeaderCallError::Refused { refusal, ambiguous: search.is_ambiguous() },
             _ => LeaderCallError::Deadline { last: caller.errors.to_string() },
         })
     }
 }
 
-impl PublishTransport for Metas {
-    async fn carry(
+impl PublishTransport for MetaClient {
+    async fn send(
         &self,
         address: &str,
         publishes: Vec<v1::PublishRequest>,
         until: Instant,
-    ) -> Result<Vec<Answer>, Status> {
+    ) -> Result<Vec<PublishResult>, Status> {
         let count = publishes.len();
-        let request = with_timeout(publish_batcher::message(publishes), until);
+        let request = with_timeout(publish_batcher::batch_request(publishes), until);
         let reply = self.control(address)?.publish(request).await?.into_inner();
-        Ok(publish_batcher::answers(reply, count))
+        Ok(publish_batcher::split_reply(reply, count))
     }
 }
 
@@ -247,49 +247,49 @@ mod tests {
     };
 
     #[test]
-    fn heartbeats_go_where_the_cluster_says_and_where_it_was_configured_until_that_one_is_retired() {
-        let listeners = |metas: &Metas| metas.listeners().into_iter().collect::<Vec<_>>();
-        let metas = Metas::new(vec!["h:1".to_owned(), "h:2".to_owned()], Trust::off());
-        assert_eq!(listeners(&metas), ["h:1", "h:2"]);
-        // Node 1 listens elsewhere than the cluster knows: it would hear nothing if only the cluster were believed.
+    fn heartbeats_go_to_members_and_configured_addresses_unless_retired() {
+        let heartbeat_targets = |metas: &MetaClient| metas.heartbeat_targets().into_iter().collect::<Vec<_>>();
+        let metas = MetaClient::new(vec!["h:1".to_owned(), "h:2".to_owned()], Trust::off());
+        assert_eq!(heartbeat_targets(&metas), ["h:1", "h:2"]);
+        // Node 1 has moved, so only its configured address reaches it.
         let meta = |node: u64, address: &str| v1::MetaInfo { node, address: address.to_owned() };
         let first = Generation(1);
         metas.learn(first, &[meta(1, "old:1"), meta(2, "h:2")], None);
-        assert_eq!(listeners(&metas), ["h:1", "h:2", "old:1"]);
+        assert_eq!(heartbeat_targets(&metas), ["h:1", "h:2", "old:1"]);
         metas.learn(first, &[], Some(&v1::Changes { retired: vec![2], ..Default::default() }));
-        assert_eq!(listeners(&metas), ["h:1", "old:1"]);
+        assert_eq!(heartbeat_targets(&metas), ["h:1", "old:1"]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_call_that_no_meta_node_answers_names_all_that_were_asked() {
-        let metas = Metas::new(["h:1", "h:2"].map(str::to_owned).to_vec(), Trust::off());
+    async fn a_timed_out_call_reports_the_error_of_each_meta_node() {
+        let metas = MetaClient::new(["h:1", "h:2"].map(str::to_owned).to_vec(), Trust::off());
         let call = |_, _| -> BoxFuture<'static, Result<(), Status>> {
             Box::pin(async { Err(Status::unavailable("connection refused")) })
         };
-        let error = metas.at_leader(7, Instant::now() + Duration::from_secs(1), call).await.unwrap_err();
-        let expected = "no settling answer in time; last: h:1: connection refused; h:2: connection refused";
+        let error = metas.call_leader(7, Instant::now() + Duration::from_secs(1), call).await.unwrap_err();
+        let expected = "deadline exceeded; last errors: h:1: connection refused; h:2: connection refused";
         assert_eq!(error.to_string(), expected);
     }
 
-    /// Fifty calls miss a leader that there is after 2.2 s. Time is tokio's own here, and passes when all wait.
+    /// Fifty calls wait for a leader that is elected after 2.2 s of simulated time.
     #[tokio::test(start_paused = true)]
-    async fn one_call_looks_for_the_next_leader_often_and_the_others_hear_of_it() {
+    async fn one_call_polls_for_the_leader_and_wakes_the_others() {
         let addresses = ["h:1", "h:2", "h:3"].map(str::to_owned).to_vec();
-        let metas = Arc::new(Metas::new(addresses, Trust::off()));
-        let (begun, asked) = (Instant::now(), Arc::new(AtomicU32::new(0)));
-        let elected = begun + Duration::from_millis(2200);
+        let metas = Arc::new(MetaClient::new(addresses, Trust::off()));
+        let (started, attempts) = (Instant::now(), Arc::new(AtomicU32::new(0)));
+        let elected = started + Duration::from_millis(2200);
         let calls: Vec<_> = (0..50)
             .map(|_| {
-                let (metas, asked) = (Arc::clone(&metas), Arc::clone(&asked));
+                let (metas, attempts) = (Arc::clone(&metas), Arc::clone(&attempts));
                 tokio::spawn(async move {
                     let call = |address: String, _| -> BoxFuture<'static, Result<(), Status>> {
-                        asked.fetch_add(1, Ordering::SeqCst);
+                        attempts.fetch_add(1, Ordering::SeqCst);
                         let leads = address == "h:2" && Instant::now() >= elected;
                         Box::pin(
                             async move { if leads { Ok(()) } else { Err(Status::unavailable("it does not lead")) } },
                         )
                     };
-                    metas.at_leader(7, begun + Duration::from_secs(30), call).await.unwrap();
+                    metas.call_leader(7, started + Duration::from_secs(30), call).await.unwrap();
                     Instant::now()
                 })
             })
@@ -298,8 +298,8 @@ mod tests {
             let answered = call.await.unwrap();
             assert!(answered >= elected && answered <= elected + POLL_INTERVAL, "{:?}", answered - elected);
         }
-        // If all asked as often as the one that looks, it would be some 6,600 times.
-        assert!(asked.load(Ordering::SeqCst) < 2000, "{asked:?}");
+        // If every call polled at the full rate, there would be about 6,600 attempts.
+        assert!(attempts.load(Ordering::SeqCst) < 2000, "{attempts:?}");
         assert!(!metas.leaders.is_polled(7));
     }
 }

@@ -1,7 +1,7 @@
-//! Whom to believe and where the other data nodes are, as the directory tells it.
+//! This node's view of the cluster (trusted keys and data node addresses) and its own signing key.
 //!
-//! Takes the directory's changes from whatever meta node brings them: certificates and revocations prove themselves by the root's signature,
-//! and the generation only grows. Decides nothing about regions.
+//! Changes are accepted from any meta node, because the root signs certificates and revocations and the generation is
+//! monotonic.
 
 use parking_lot::RwLock;
 use quarry_cluster::ClusterView;
@@ -13,20 +13,20 @@ use quarry_wire::{
     signed::{SecretKey, Signed, Statement},
 };
 
-/// What is known of the cluster.
-pub(crate) struct Membership {
+/// A thread-safe [`ClusterView`] that can also sign as this node.
+pub(crate) struct NodeView {
     cluster: ClusterUuid,
     signer: RwLock<Signer>,
     known: RwLock<ClusterView>,
 }
 
-/// Whose signature this node's statements have.
+/// The node's current signing key.
 struct Signer {
     key: SecretKey,
     certificate: Signed<Certificate>,
 }
 
-impl Membership {
+impl NodeView {
     pub(crate) fn new(
         mut keyring: Keyring,
         key: SecretKey,
@@ -52,30 +52,30 @@ impl Membership {
         self.known.read().keyring().generation()
     }
 
-    /// Takes note of a generation; false if it is over.
+    /// Records a generation. Returns false if it is stale.
     pub(crate) fn see_generation(&self, generation: Generation) -> bool {
         self.known.write().see_generation(generation).is_ge()
     }
 
-    /// The certificate that this node signs under, if it is revoked: nothing that it signs is believed.
+    /// The serial of this node's certificate, if it is revoked. Peers then reject all of the node's signatures.
     pub(crate) fn revoked(&self) -> Option<CertificateSerial> {
         let serial = self.signer.read().certificate.statement.serial;
         self.known.read().keyring().is_revoked(serial).then_some(serial)
     }
 
-    /// Takes in what a meta node says changed. Older news than what is here adds certificates only.
+    /// Applies changes from a meta node. Stale changes only add certificates.
     pub(crate) fn apply(&self, changes: v1::Changes) {
         let before = self.revoked();
         self.known.write().apply(&changes);
         if let (None, Some(serial)) = (before, self.revoked()) {
             tracing::error!(
                 %serial,
-                "the certificate that this node signs under is revoked, nothing that it holds can be read: give it another key (quarry keys node --new-key, raft-admin node rotate-key)"
+                "this node's signing certificate is revoked, so its copies are unreadable: rotate its key (quarry keys node --new-key, raft-admin node rotate-key)"
             );
         }
     }
 
-    /// Where another data node's gRPC server is.
+    /// The gRPC address of a data node.
     pub(crate) fn address_of(&self, node: NodeId) -> Option<String> {
         self.known.read().data_node(node).map(str::to_owned)
     }
@@ -84,7 +84,7 @@ impl Membership {
         self.known.read().keyring().verify(signed)
     }
 
-    /// Signs as this node, in the present generation.
+    /// Signs as this node, in the current generation.
     pub(crate) fn sign<S: Statement>(&self, statement: S) -> Signed<S> {
         let generation = self.generation();
         let signer = self.signer.read();
@@ -96,7 +96,7 @@ impl Membership {
         self.signer.read().certificate.clone()
     }
 
-    /// Signs with another key from now on. What the last one signed is believed until it is revoked.
+    /// Switches to a new signing key. Signatures of the old key stay valid until it is revoked.
     pub(crate) fn sign_with(&self, key: SecretKey, certificate: Signed<Certificate>) -> Result<(), TrustError> {
         self.known.write().admit(&certificate)?;
         *self.signer.write() = Signer { key, certificate };
