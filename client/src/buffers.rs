@@ -1,4 +1,4 @@
-//! Registered memory of a reader's own: values are read straight into it.
+//! Caller-owned registered memory for zero-copy reads.
 
 use crate::endpoints::Endpoints;
 use quarry_fabric::{FabricError, Pool, Span};
@@ -7,26 +7,27 @@ use std::{
     sync::{Arc, Weak},
 };
 
-/// Memory that is registered once with the fabric, to be read into by [`Namespace::get_into`](crate::Namespace::get_into). Clones share it.
-/// It stays registered until the last clone and the last [`Buffer`] of it are gone.
+/// A pool of registered memory for [`Namespace::get_into`](crate::Namespace::get_into). Clones share the pool.
+///
+/// The memory stays registered until the last clone and the last [`Buffer`] are dropped.
 #[derive(Clone)]
 pub struct Buffers {
-    kept: Arc<Kept>,
+    registered: Arc<RegisteredPool>,
 }
 
-/// Bytes of one [`Buffers`], free again when dropped. Nobody else reaches them: no operation uses them while they are in the caller's hands.
+/// An allocation from [`Buffers`], freed on drop. No fabric operation accesses it while the caller holds it.
 pub struct Buffer {
     span: Arc<Span>,
-    _kept: Arc<Kept>,
+    _registered: Arc<RegisteredPool>,
 }
 
 /// Keeps the memory registered.
-struct Kept {
+struct RegisteredPool {
     pool: Arc<Pool>,
     endpoints: Weak<Endpoints>,
 }
 
-impl Drop for Kept {
+impl Drop for RegisteredPool {
     fn drop(&mut self) {
         if let Some(endpoints) = self.endpoints.upgrade() {
             endpoints.forget_pool(&self.pool);
@@ -38,55 +39,54 @@ impl Buffers {
     pub(crate) fn new(endpoints: &Arc<Endpoints>, bytes: usize) -> Result<Self, FabricError> {
         let pool = Pool::new(bytes)?;
         endpoints.keep_pool(&pool);
-        Ok(Self { kept: Arc::new(Kept { pool, endpoints: Arc::downgrade(endpoints) }) })
+        Ok(Self { registered: Arc::new(RegisteredPool { pool, endpoints: Arc::downgrade(endpoints) }) })
     }
 
-    /// Waits for `bytes` contiguous bytes (at least one), first come, first served. The caller bounds the wait. What they hold is what their
-    /// last owner left there.
+    /// Waits for `bytes` contiguous bytes, in FIFO order and without a timeout. The buffer is not zeroed.
     ///
     /// # Errors
-    /// [`FabricError::Empty`] for none, [`FabricError::ExceedsPool`] for more than all.
+    /// [`FabricError::Empty`] if `bytes` is zero, [`FabricError::ExceedsPool`] if it exceeds the capacity.
     pub async fn take(&self, bytes: usize) -> Result<Buffer, FabricError> {
-        Ok(self.buffer(self.kept.pool.take(bytes).await?))
+        Ok(self.buffer(self.registered.pool.take(bytes).await?))
     }
 
-    /// The same, if they can be had now.
+    /// Like [`take`](Self::take), but returns `None` instead of waiting.
     #[must_use]
     pub fn try_take(&self, bytes: usize) -> Option<Buffer> {
-        Some(self.buffer(self.kept.pool.try_take(bytes)?))
+        Some(self.buffer(self.registered.pool.try_take(bytes)?))
     }
 
-    /// Bytes in all.
+    /// The size of the pool in bytes.
     #[must_use]
     pub fn capacity(&self) -> usize {
-        self.kept.pool.capacity()
+        self.registered.pool.capacity()
     }
 
-    /// Bytes in no buffer now, those of dropped calls that are still under way excepted. They need not lie together.
+    /// Unallocated bytes, not necessarily contiguous. A cancelled read keeps its buffer until its operation completes.
     #[must_use]
     pub fn free_bytes(&self) -> usize {
-        self.kept.pool.free_bytes()
+        self.registered.pool.free_bytes()
     }
 
     fn buffer(&self, span: Span) -> Buffer {
-        Buffer { span: Arc::new(span), _kept: Arc::clone(&self.kept) }
+        Buffer { span: Arc::new(span), _registered: Arc::clone(&self.registered) }
     }
 }
 
 impl Buffer {
-    /// The bytes.
+    /// The contents of the buffer.
     pub fn bytes(&mut self) -> &mut [u8] {
-        Arc::get_mut(&mut self.span).expect("an operation lets go of its span before its outcome is told").bytes()
+        Arc::get_mut(&mut self.span).expect("an operation releases its span before it reports completion").bytes()
     }
 
-    /// How many bytes it has, at least one.
+    /// The length in bytes, at least one.
     #[must_use]
     #[expect(clippy::len_without_is_empty, reason = "it is never empty")]
     pub fn len(&self) -> usize {
         self.span.len()
     }
 
-    /// For operations: whoever awaits their outcomes has the bytes for itself again.
+    /// The span for fabric operations. Access is exclusive again once they complete.
     pub(crate) fn span(&self) -> &Arc<Span> {
         &self.span
     }
@@ -94,7 +94,7 @@ impl Buffer {
 
 impl fmt::Debug for Buffers {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Buffers").field(&self.kept.pool).finish()
+        f.debug_tuple("Buffers").field(&self.registered.pool).finish()
     }
 }
 

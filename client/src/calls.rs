@@ -1,27 +1,27 @@
-//! Public calls: each has a request id, drawn by the client, under which all that is done for it is logged, here and at every server.
+//! Call IDs. Each public call gets a random ID that tags its log lines on the client and on every server.
 //!
-//! A task that is spawned for a call is given its [`Scope`]; work that serves several calls at once goes on under the id of the first.
+//! A spawned task inherits the call's [`Scope`]. Work that several calls share uses the ID of the first.
 
 use crate::session::Session;
 use quarry_proto::call_id::CallId;
 use tokio::time::Instant;
 use tracing::{Instrument as _, Span, error_span};
 
-/// Runs one public call, named `name`, under a request id of its own.
+/// Runs the public call `name` under a new call ID.
 pub(crate) async fn call<T>(session: &Session, name: &'static str, work: impl Future<Output = T>) -> T {
     let id = CallId::new(session.options.entropy.bits());
-    // At the level of errors, so that no filter that lets lines through takes the id from them.
+    // The span has error level so that every enabled log line carries the ID.
     let span = error_span!("client", request = %id, call = name);
     let began = Instant::now();
-    let told = async {
-        let answer = work.await;
+    let logged = async {
+        let result = work.await;
         tracing::debug!(elapsed = ?began.elapsed(), "done");
-        answer
+        result
     };
-    id.scope(told).instrument(span).await
+    id.scope(logged).instrument(span).await
 }
 
-/// The call for which a task works, to be carried into another.
+/// The ID and tracing span of a call, for propagation to another task.
 #[derive(Clone, Debug)]
 pub(crate) struct Scope {
     id: Option<CallId>,
@@ -29,12 +29,11 @@ pub(crate) struct Scope {
 }
 
 impl Scope {
-    /// That of the running task.
+    /// The scope of the current task.
     pub(crate) fn current() -> Self {
         Self { id: CallId::current(), span: Span::current() }
     }
 
-    /// The request id, if there is one.
     pub(crate) const fn id(&self) -> Option<&CallId> {
         self.id.as_ref()
     }
@@ -43,7 +42,7 @@ impl Scope {
         &self.span
     }
 
-    /// Runs `work` for that call.
+    /// Runs `work` in this scope.
     pub(crate) async fn run<T>(self, work: impl Future<Output = T>) -> T {
         let work = work.instrument(self.span);
         match self.id {
@@ -58,7 +57,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_spawned_task_goes_on_under_the_id_of_the_call_that_spawned_it() {
+    async fn a_spawned_task_inherits_the_call_id() {
         let id = CallId::new(5);
         let scope = id.clone().scope(async { Scope::current() }).await;
         let inside = tokio::spawn(scope.run(async { CallId::current() }));

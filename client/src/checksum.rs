@@ -1,21 +1,19 @@
-//! CRC-32C of payloads, in the frames that are written and in those that are read.
+//! CRC-32C of frame payloads.
 //!
-//! Decides how the bytes are walked through, not what the sum means (`quarry-wire` says where it is kept). Payloads are the only bytes that
-//! are looked at one by one, so it is done in one pass, also where they are copied.
+//! Checksumming touches every byte, so a payload that must also be copied is copied in the same pass.
 
 use crc_fast::{CrcAlgorithm, Digest};
 
-/// Copied so many bytes at a time: they are still in the processor's first cache when they are read again.
+/// Chunk size for copying, small enough that a chunk stays in the L1 cache between checksum and copy.
 const PIECE_BYTES: usize = 16 << 10;
 
-/// The checksum of `bytes`.
 pub(crate) fn of(bytes: &[u8]) -> u32 {
     narrow(crc_fast::checksum(CrcAlgorithm::Crc32Iscsi, bytes))
 }
 
-/// Copies `from` to `to`, which has the same length, and answers its checksum.
+/// Copies `from` to `to`, which must have the same length, and returns the checksum.
 pub(crate) fn copied(from: &[u8], to: &mut [u8]) -> u32 {
-    assert_eq!(from.len(), to.len(), "a copy is as long as what is copied");
+    assert_eq!(from.len(), to.len(), "source and destination must have the same length");
     if from.len() <= PIECE_BYTES {
         to.copy_from_slice(from);
         return of(from);
@@ -38,14 +36,14 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn the_check_value_of_the_standard_comes_out() {
+    fn the_checksum_matches_the_standard_check_value() {
         assert_eq!(of(b"123456789"), 0xe306_9283);
         assert_eq!(of(b""), 0);
     }
 
     proptest! {
         #[test]
-        fn all_ways_give_the_checksum_of_the_other_implementation(
+        fn checksums_match_the_reference_implementation(
             bytes in proptest::collection::vec(any::<u8>(), 0..3 * PIECE_BYTES),
             start in 0_usize..64,
         ) {

@@ -1,4 +1,4 @@
-//! A connected client: namespaces, counters, and the end of its background work.
+//! The client handle: connecting, namespace management, statistics and shutdown.
 
 use crate::{
     buffers::Buffers,
@@ -21,27 +21,27 @@ use std::sync::Arc;
 
 /// A connection to a cluster. Cloning is cheap; clones share everything.
 ///
-/// It must be made and used inside a tokio runtime with its timer. Background work (slabs in use, commits under way) goes on while there is a
-/// clone of the client or of one of its namespaces. [`close`](Self::close) ends it in good order; dropping the last clone does so too, as far
-/// as the runtime lives on.
+/// The client needs a tokio runtime with the timer enabled. Its background tasks (open slabs, in-flight commits) run
+/// while any clone of the client or of its namespaces exists. [`close`](Self::close) shuts them down gracefully.
+/// Dropping the last clone does the same, provided that the runtime keeps running.
 #[derive(Clone, Debug)]
 pub struct Client {
     shared: Arc<Shared>,
 }
 
-/// A namespace to be made.
+/// The settings of a new namespace.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NamespaceSpec {
-    /// Its name: 1 to 64 bytes.
+    /// The name, 1 to 64 bytes.
     pub name: String,
     /// Whether its values may be evicted.
     pub class: Class,
     /// Copies of each value, 1 to 3.
     pub copies: u8,
-    /// Fewest copies with which a value is accepted; by default two, or one if there is one copy.
+    /// Minimum number of copies for a put to succeed. Defaults to two, or to one if `copies` is one.
     pub least: Option<u8>,
-    /// Most memory that its values have, in bytes, all copies counted; by default there is no limit. At its limit a namespace of class cache
-    /// loses the values that were not read for longest.
+    /// Memory quota in bytes, counting all copies; unlimited by default. At the quota, a cache namespace evicts its
+    /// least recently read values.
     pub quota_bytes: Option<u64>,
 }
 
@@ -53,16 +53,17 @@ impl NamespaceSpec {
 }
 
 impl Client {
-    /// Connects: learns of the cluster from any of its meta nodes. libfabric is loaded when the first bytes are written or read; what only asks
-    /// the meta nodes works without it.
+    /// Connects to the cluster through any of its meta nodes.
+    ///
+    /// libfabric is loaded on the first read or write, so metadata calls work without it.
     ///
     /// # Errors
-    /// [`ConnectError`] if nobody answers within [`Options::timeout`], what answers is another cluster, one side does not believe the other's
-    /// certificate, or an option cannot be.
+    /// [`ConnectError`] if no meta node replies within [`Options::timeout`], the reply comes from another cluster,
+    /// either side rejects the other's certificate, or an option is invalid.
     pub async fn connect(cluster: Cluster, options: Options) -> Result<Self, ConnectError> {
         options.check()?;
         let deadline = options.deadline();
-        let trust = cluster.trust().map_err(|wrong| ConnectError::Credentials { why: wrong.to_string() })?;
+        let trust = cluster.trust().map_err(|error| ConnectError::Credentials { why: error.to_string() })?;
         let counters = Arc::new(Counters::default());
         let control = Control::new(cluster, trust, &options, Arc::clone(&counters))?;
         control.describe(deadline).await?;
@@ -70,29 +71,29 @@ impl Client {
         Ok(Self { shared: Arc::new(shared) })
     }
 
-    /// A namespace by its name.
+    /// Opens a namespace by name.
     ///
     /// # Errors
-    /// [`CallError::UnknownNamespace`] inside [`NamespaceError::Call`] if there is none.
+    /// [`CallError::UnknownNamespace`] inside [`NamespaceError::Call`] if it does not exist.
     pub async fn namespace(&self, name: &str) -> Result<Namespace, NamespaceError> {
         let deadline = self.session().deadline()?;
-        if let Some(found) = self.known(name) {
+        if let Some(found) = self.cached_namespace(name) {
             return Ok(found);
         }
         calls::call(self.session(), "namespace", self.session().control.describe(deadline)).await?;
         let unknown = || CallError::UnknownNamespace { what: name.to_owned() };
-        self.known(name).ok_or_else(|| unknown().into())
+        self.cached_namespace(name).ok_or_else(|| unknown().into())
     }
 
-    /// Makes a namespace.
+    /// Creates a namespace.
     ///
     /// # Errors
-    /// [`NamespaceError::Exists`] if there is one with this name.
+    /// [`NamespaceError::Exists`] if the name is taken.
     pub async fn create_namespace(&self, spec: NamespaceSpec) -> Result<Namespace, NamespaceError> {
-        calls::call(self.session(), "create_namespace", Box::pin(self.make_namespace(spec))).await
+        calls::call(self.session(), "create_namespace", Box::pin(self.send_create_namespace(spec))).await
     }
 
-    async fn make_namespace(&self, spec: NamespaceSpec) -> Result<Namespace, NamespaceError> {
+    async fn send_create_namespace(&self, spec: NamespaceSpec) -> Result<Namespace, NamespaceError> {
         let session = self.session();
         let deadline = session.deadline()?;
         let make = |request| v1::CreateNamespaceRequest {
@@ -103,13 +104,13 @@ impl Client {
             least: u32::from(spec.least.unwrap_or(0)),
             quota_bytes: spec.quota_bytes.unwrap_or(0),
         };
-        let made = session
+        let result = session
             .control
             .command(DIRECTORY, "CreateNamespace", Duplicate::Harmful, make, deadline, |mut meta, request| async move {
                 meta.create_namespace(request).await
             })
             .await;
-        let reply = match made {
+        let reply = match result {
             Ok(reply) => reply,
             Err(CallError::Refused(refusal)) => {
                 return Err(match *refusal {
@@ -122,17 +123,17 @@ impl Client {
             }
             Err(error) => return Err(error.into()),
         };
-        session.control.heard(DIRECTORY, reply.applied_ms, None);
+        session.control.record_reply(DIRECTORY, reply.applied_ms, None);
         let message =
             reply.namespace.ok_or_else(|| CallError::Untrusted { why: "no namespace in the reply".to_owned() })?;
-        let info = NamespaceInfo::try_from(message).map_err(|wrong| CallError::Untrusted { why: wrong.to_string() })?;
-        session.control.view().write().note_namespace(info.clone());
-        // Learns the feed number: requests that name it find a shard that has heard of the namespace.
+        let info = NamespaceInfo::try_from(message).map_err(|error| CallError::Untrusted { why: error.to_string() })?;
+        session.control.view().write().insert_namespace(info.clone());
+        // Fetch the new feed number. Later requests carry it, which ensures that their shard knows the namespace.
         session.control.describe(deadline).await?;
         Ok(Namespace::new(Arc::clone(&self.shared), info))
     }
 
-    /// All namespaces, by name.
+    /// Lists all namespaces, sorted by name.
     ///
     /// # Errors
     /// [`NamespaceError::Call`] if the cluster does not answer.
@@ -142,37 +143,38 @@ impl Client {
         Ok(session.control.view().read().namespaces().cloned().collect())
     }
 
-    /// Memory of `bytes` bytes that is registered with the fabric once, for [`Namespace::get_into`]. Pages come when they are first touched.
+    /// Creates a pool of registered memory for [`Namespace::get_into`]. Pages are faulted in on first access.
     ///
     /// # Errors
-    /// [`FabricError`] if there is not so much memory.
+    /// [`FabricError`] if the allocation fails.
     pub fn buffers(&self, bytes: usize) -> Result<Buffers, FabricError> {
         Buffers::new(&self.shared.endpoints, bytes)
     }
 
-    /// What was done so far.
+    /// A snapshot of this client's counters.
     #[must_use]
     pub fn stats(&self) -> Stats {
         self.session().counters.read()
     }
 
-    /// The name under which this connection writes.
+    /// The writer ID of this connection.
     #[must_use]
     pub fn writer(&self) -> WriterId {
         self.session().writer
     }
 
-    /// Background tasks that are running now: openers, committers and keepers of slabs.
+    /// The number of running background tasks, such as those that open, commit and seal slabs.
     #[must_use]
     pub fn background_tasks(&self) -> usize {
         self.session().tasks.len()
     }
 
-    /// Ends the client in good order, for all clones: open slabs are sealed and background work ends. Calls that begin later fail with
-    /// [`CallError::Closed`]; calls under way end by themselves, those that still need the fabric fail.
+    /// Shuts down the client and all its clones: seals open slabs and waits for background tasks.
+    ///
+    /// Later calls fail with [`CallError::Closed`]. Calls in progress continue, but fail if they still need the fabric.
     ///
     /// # Errors
-    /// [`CloseError`] if that was not done by the deadline; it is ended all the same.
+    /// [`CloseError`] if background tasks did not finish by the deadline. The client is closed regardless.
     pub async fn close(self) -> Result<(), CloseError> {
         match self.shared.close().await {
             0 => Ok(()),
@@ -184,7 +186,7 @@ impl Client {
         &self.shared.session
     }
 
-    fn known(&self, name: &str) -> Option<Namespace> {
+    fn cached_namespace(&self, name: &str) -> Option<Namespace> {
         let info = self.session().control.view().read().namespace(name).cloned()?;
         Some(Namespace::new(Arc::clone(&self.shared), info))
     }

@@ -1,13 +1,14 @@
-//! Which cluster: its name, its root key and where its meta nodes are. Decides nothing else; a cluster is not contacted here.
+//! Cluster configuration: the UUID, the root key and the meta node addresses. It is read from a file
 //!
 //! ```toml
 //! version = 1
 //! uuid = "00112233445566778899aabbccddeeff"
 //! root = "<64 hex digits: the public half of the root key>"
 //! metas = ["meta-1:7100", "meta-2:7100", "meta-3:7100"]
-//! credentials = "writer.pem"   # a path from this file's folder; or tls = "off" for a cluster that runs without TLS
+//! credentials = "writer.pem"   # relative to this file; or tls = "off" for a cluster without TLS
 //! ```
-//! or `quarry://meta-1:7100,meta-2:7100,meta-3:7100?uuid=0011..&root=..&credentials=..`. Unknown keys are refused in both.
+//! or from a URL: `quarry://meta-1:7100,meta-2:7100,meta-3:7100?uuid=0011..&root=..&credentials=..`.
+//! Both forms reject unknown keys.
 
 use quarry_trust::{CredentialsError, Trust};
 use quarry_wire::{ids::ClusterUuid, keyring::Keyring, signed::PublicKey};
@@ -18,35 +19,35 @@ use std::{
     str::FromStr,
 };
 
-/// Version of the layout of a cluster file.
+/// Format version of the cluster file.
 const VERSION: u32 = 1;
 
-/// A cluster to connect to: all that a client must trust beforehand.
+/// The addresses and the trust anchor of a cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Cluster {
-    /// Its name.
+    /// The identity of the cluster.
     pub uuid: ClusterUuid,
-    /// The public half of its root key: what proves everything else.
+    /// The public root key, to which every signature must chain.
     pub root: PublicKey,
-    /// Its meta nodes, as `host:port`; at least one.
+    /// Meta node addresses as `host:port`; at least one.
     pub metas: Vec<String>,
-    /// How this client proves who it is.
+    /// How this client authenticates.
     pub tls: Tls,
 }
 
-/// How a client proves who it is, and makes its servers prove it.
+/// How the client and the servers authenticate each other.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub enum Tls {
-    /// Nobody said: such a description serves to look at, not to connect.
+    /// Not configured. Connecting fails.
     #[default]
     Unset,
-    /// With the credentials in this file.
+    /// Mutual TLS with the credentials in this file.
     Credentials(PathBuf),
-    /// Not at all: the cluster runs without TLS.
+    /// The cluster runs without TLS.
     Off,
 }
 
-/// Why a description of a cluster cannot be used.
+/// An invalid or unreadable cluster configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ClusterError {
     /// The file cannot be read.
@@ -54,47 +55,47 @@ pub enum ClusterError {
     File {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The I/O error.
         source: std::io::Error,
     },
-    /// It is not the TOML that was expected.
-    #[error(
-        "the cluster file is not what was expected (version, uuid, root, metas and credentials or tls, nothing else): {0}"
-    )]
+    /// The file is not valid TOML, or has missing or unknown keys.
+    #[error("invalid cluster file (allowed keys: version, uuid, root, metas, and credentials or tls): {0}")]
     Toml(Box<toml::de::Error>),
     /// A URL that does not begin with `quarry://`.
     #[error("expected quarry://host:port,host:port?uuid=..&root=.., found {found:?}")]
     Scheme {
-        /// What there was.
+        /// The start of the URL.
         found: String,
     },
-    /// A parameter that is not known, or stands there twice.
-    #[error("parameter {found:?} is unknown or stands there twice: the parameters are uuid, root, credentials and tls")]
+    /// A URL parameter is unknown or repeated.
+    #[error(
+        "invalid cluster URL: unknown or repeated parameter {found:?}; use uuid, root, credentials and tls once each"
+    )]
     Parameter {
-        /// Its name.
+        /// The name of the parameter.
         found: String,
     },
-    /// Something is missing.
+    /// A required setting is missing.
     #[error("{what} is missing")]
     Missing {
-        /// What.
+        /// The missing setting.
         what: &'static str,
     },
-    /// A value is not what it must be.
+    /// A setting has an invalid value.
     #[error("{what} must be {expected}, found {found:?}")]
     Value {
-        /// Of what.
+        /// The setting.
         what: &'static str,
-        /// What it must be.
+        /// The allowed values.
         expected: &'static str,
-        /// What it is.
+        /// The rejected value.
         found: String,
     },
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Written {
+struct ClusterFile {
     version: u32,
     uuid: String,
     root: String,
@@ -104,10 +105,10 @@ struct Written {
 }
 
 impl Cluster {
-    /// Checks the parts. How to prove who one is can be said with [`Cluster::with_credentials`] or [`Cluster::without_tls`].
+    /// Validates a configuration. Call [`Cluster::with_credentials`] or [`Cluster::without_tls`] before connecting.
     ///
     /// # Errors
-    /// [`ClusterError`] if there is no meta node, an address is not `host:port`, or the root key is no usable key.
+    /// [`ClusterError`] if `metas` is empty, an address is not `host:port`, or the root key is invalid.
     pub fn new(uuid: ClusterUuid, root: PublicKey, metas: Vec<String>) -> Result<Self, ClusterError> {
         if metas.is_empty() {
             return Err(ClusterError::Missing { what: "the address of a meta node" });
@@ -129,22 +130,22 @@ impl Cluster {
         Ok(Self { uuid, root, metas, tls: Tls::Unset })
     }
 
-    /// The same, with the credentials in this file.
+    /// Enables mutual TLS with the credentials in `file`.
     #[must_use]
     pub fn with_credentials(self, file: impl Into<PathBuf>) -> Self {
         Self { tls: Tls::Credentials(file.into()), ..self }
     }
 
-    /// The same, for a cluster that runs without TLS.
+    /// Disables TLS.
     #[must_use]
     pub fn without_tls(self) -> Self {
         Self { tls: Tls::Off, ..self }
     }
 
-    /// How to prove who one is to this cluster, and whom to believe.
+    /// Loads the TLS configuration for this cluster.
     ///
     /// # Errors
-    /// [`CredentialsError`] if nobody said, or the credentials cannot be used.
+    /// [`CredentialsError`] if TLS is not configured or the credentials are unusable.
     pub fn trust(&self) -> Result<Trust, CredentialsError> {
         match &self.tls {
             Tls::Unset => Err(CredentialsError::Unset { cluster: self.uuid }),
@@ -156,7 +157,7 @@ impl Cluster {
     /// Reads a cluster file.
     ///
     /// # Errors
-    /// [`ClusterError`] if it cannot be read or is not such a file.
+    /// [`ClusterError`] if the file is unreadable or invalid.
     pub fn from_file(path: impl AsRef<Path>) -> Result<Self, ClusterError> {
         let path = path.as_ref();
         let text =
@@ -168,24 +169,24 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Reads the text of a cluster file. A relative path of credentials stays as it is.
+    /// Parses the contents of a cluster file. A relative credentials path is left unchanged.
     ///
     /// # Errors
-    /// [`ClusterError`] if it is not such a text.
+    /// [`ClusterError`] if the text is invalid.
     pub fn from_toml(text: &str) -> Result<Self, ClusterError> {
-        let written: Written = toml::from_str(text).map_err(|error| ClusterError::Toml(Box::new(error)))?;
-        if written.version != VERSION {
-            let found = written.version.to_string();
+        let file: ClusterFile = toml::from_str(text).map_err(|error| ClusterError::Toml(Box::new(error)))?;
+        if file.version != VERSION {
+            let found = file.version.to_string();
             return Err(ClusterError::Value { what: "version", expected: "1, the only one this build reads", found });
         }
-        let cluster = Self::new(uuid(&written.uuid)?, root(&written.root)?, written.metas)?;
-        Ok(Self { tls: tls(written.credentials, written.tls.as_deref())?, ..cluster })
+        let cluster = Self::new(uuid(&file.uuid)?, root(&file.root)?, file.metas)?;
+        Ok(Self { tls: tls(file.credentials, file.tls.as_deref())?, ..cluster })
     }
 
-    /// Reads `quarry://host:port,host:port?uuid=..&root=..`.
+    /// Parses `quarry://host:port,host:port?uuid=..&root=..`.
     ///
     /// # Errors
-    /// [`ClusterError`] if it is not such a URL.
+    /// [`ClusterError`] if the URL is invalid.
     pub fn parse(url: &str) -> Result<Self, ClusterError> {
         let rest = url
             .strip_prefix("quarry://")
@@ -212,7 +213,7 @@ impl Cluster {
         Ok(Self { tls: tls(credentials.map(PathBuf::from), named_tls)?, ..cluster })
     }
 
-    /// The text of its cluster file.
+    /// Formats the configuration as a cluster file.
     #[must_use]
     pub fn to_toml(&self) -> String {
         let metas: Vec<String> = self.metas.iter().map(|meta| format!("\"{meta}\"")).collect();
@@ -250,7 +251,7 @@ impl FromStr for Cluster {
 }
 
 fn uuid(text: &str) -> Result<ClusterUuid, ClusterError> {
-    // The usual way to write one has dashes.
+    // Accept the usual UUID notation with dashes.
     text.replace('-', "").parse().map_err(|_| ClusterError::Value {
         what: "uuid",
         expected: "32 hex digits",
@@ -264,7 +265,7 @@ fn tls(credentials: Option<PathBuf>, tls: Option<&str>) -> Result<Tls, ClusterEr
         (Some(file), None) => Ok(Tls::Credentials(file)),
         (None, Some("off")) => Ok(Tls::Off),
         (_, Some(found)) => {
-            let expected = "\"off\", or absent where there are credentials";
+            let expected = "\"off\", or omitted when credentials are set";
             Err(ClusterError::Value { what: "tls", expected, found: found.to_owned() })
         }
     }
@@ -301,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn credentials_lie_beside_the_cluster_file_and_without_any_nobody_connects() {
+    fn credentials_are_required_and_relative_to_the_cluster_file() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("cluster.toml");
         std::fs::write(&path, cluster().with_credentials("writer.pem").to_toml()).unwrap();
@@ -327,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_file_of_another_version_or_of_none_is_refused() {
+    fn a_missing_or_unsupported_file_version_is_rejected() {
         let text = cluster().to_toml();
         let other = text.replace("version = 1", "version = 2");
         assert!(
@@ -338,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_or_wrong_is_named() {
+    fn errors_name_the_missing_or_invalid_setting() {
         let good = cluster();
         let url = |metas: &str| format!("quarry://{metas}?uuid={}&root={}", good.uuid, good.root);
         assert!(matches!(Cluster::parse("http://one:1"), Err(ClusterError::Scheme { .. })));

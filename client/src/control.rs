@@ -1,14 +1,14 @@
 //! Calls to meta and data nodes.
 //!
 //! `quarry-cluster` handles failover and `view.rs` verifies replies. This module adds request IDs, counters and the
-//! client's errors. Every call carries a deadline. Only idempotent requests may use [`Control::ask`].
+//! client's errors. Every call carries a deadline. Only idempotent requests may use [`Control::call_leader`].
 
 use crate::{
     cluster::Cluster,
+    contacted::ContactedNodes,
     error::CallError,
     host::{Clock, Entropy},
     options::Options,
-    reached::Reached,
     request_ids::{self, Attempts, Duplicate, IdStep},
     retry::{self, Fault},
     stats::Counters,
@@ -39,19 +39,17 @@ use tonic::{Request, Response, Status};
 
 pub(crate) use quarry_cluster::DIRECTORY;
 
-/// How long the first meta node that is asked for a description has for its answer; each one after it has twice the time.
-const DESCRIBE_FIRST: Duration = Duration::from_millis(500);
+/// Timeout of the first `Describe` attempt. It doubles with each retry.
+const DESCRIBE_TIMEOUT_INITIAL: Duration = Duration::from_millis(500);
 
-/// A meta node.
 pub(crate) type Meta = ControlClient<Link>;
-/// A data node.
 pub(crate) type Node = DataNodeClient<Link>;
 
-/// The way to the servers, and what they told.
+/// The control-plane client: channels, cached leaders and the cluster view.
 #[derive(Debug)]
 pub(crate) struct Control {
     cluster: Cluster,
-    /// Longest time for one attempt of a call.
+    /// Timeout of one attempt.
     attempt: Duration,
     clock: Arc<dyn Clock>,
     entropy: Arc<dyn Entropy>,
@@ -59,8 +57,8 @@ pub(crate) struct Control {
     trust: Trust,
     channels: Channels,
     leaders: Leaders,
-    /// What was met last where a group's leader was looked for. It counts as long as none is known.
-    missed: Mutex<HashMap<u32, String>>,
+    /// The last error of each group's leader search. Reported only while the group has no known leader.
+    leader_errors: Mutex<HashMap<u32, String>>,
     /// Latest log time that a group's replies carried, in milliseconds.
     applied_ms: Mutex<HashMap<u32, u64>>,
     view: RwLock<View>,
@@ -77,7 +75,7 @@ impl Control {
         let (clock, entropy) = (Arc::clone(&options.clock), Arc::clone(&options.entropy));
         let keyring = Keyring::new(cluster.uuid, cluster.root)
             .map_err(|error| CallError::Untrusted { why: error.to_string() })?;
-        // Clients do not all begin with the same node.
+        // Start at a random meta node to spread the load.
         let next_meta = AtomicUsize::new(usize::try_from(entropy.bits() % 1024).expect("below 1024"));
         Ok(Self {
             cluster,
@@ -88,25 +86,24 @@ impl Control {
             channels: Channels::for_client(trust.clone(), options.attempt_timeout),
             trust,
             leaders: Leaders::default(),
-            missed: Mutex::default(),
+            leader_errors: Mutex::default(),
             applied_ms: Mutex::default(),
             view: RwLock::new(View::new(keyring)),
             next_meta,
         })
     }
 
-    /// How this client proves who it is.
     pub(crate) fn trust(&self) -> &Trust {
         &self.trust
     }
 
-    /// What is believed now. Never held across an await.
+    /// The verified cluster view. The lock must not be held across an await.
     pub(crate) fn view(&self) -> &RwLock<View> {
         &self.view
     }
 
-    /// Asks the leader of `group`, as often as it makes sense until `deadline`.
-    pub(crate) async fn ask<Q, R, F>(
+    /// Calls the leader of `group` and retries transient failures until `deadline`.
+    pub(crate) async fn call_leader<Q, R, F>(
         &self,
         group: u32,
         method: &'static str,
@@ -121,7 +118,7 @@ impl Control {
         self.call_with_search(group, method, request, deadline, send, &mut LeaderSearch::default()).await
     }
 
-    /// As [`Control::ask`]; afterwards `search` says whether a failed attempt may have taken effect.
+    /// Like [`Control::call_leader`], but `search` records whether a failed attempt may have taken effect.
     async fn call_with_search<Q, R, F>(
         &self,
         group: u32,
@@ -141,7 +138,7 @@ impl Control {
             |address: String, until| async move { self.try_meta(&address, method, request.clone(), until, send).await };
         match self.leaders.call(group, deadline, search, &mut call, attempt).await {
             Ok(reply) => {
-                self.missed.lock().remove(&group);
+                self.leader_errors.lock().remove(&group);
                 Ok(reply)
             }
             Err(failed) => {
@@ -149,21 +146,21 @@ impl Control {
                 if failed.is_final {
                     return Err(failed.last.into_error(&what));
                 }
-                Err(gave_up(failed.last, &what, call.reached.told(group, &self.metas())))
+                Err(timeout_error(failed.last, &what, call.contacted.summary(group, &self.metas())))
             }
         }
     }
 
-    /// Why no slab came, as far as is known of the leader of `group`: for those whose own time ends before that of the call that waits for it.
-    pub(crate) fn of_leader(&self, group: u32) -> String {
+    /// Describes the leader state of `group` for a put that times out while its grant request is still in flight.
+    pub(crate) fn leader_summary(&self, group: u32) -> String {
         if let Some(address) = self.leaders.get(group) {
-            return format!("none was granted in time by {address}, which leads group {group} as far as is known");
+            return format!("no grant in time from {address}, the last known leader of group {group}");
         }
         let unknown = || format!("group {group} has no known leader among {}", self.metas().join(", "));
-        self.missed.lock().get(&group).cloned().unwrap_or_else(unknown)
+        self.leader_errors.lock().get(&group).cloned().unwrap_or_else(unknown)
     }
 
-    /// The meta nodes that the cluster was described with, else those of the cluster file.
+    /// The meta nodes that the cluster reported, or the configured ones if it has reported none.
     fn metas(&self) -> Vec<String> {
         let described: Vec<String> = self.view.read().metas().map(str::to_owned).collect();
         if described.is_empty() { self.cluster.metas.clone() } else { described }
@@ -184,7 +181,7 @@ impl Control {
         let client =
             ControlClient::new(self.channel(address, Expect::META)?).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let until = deadline.min(Instant::now() + self.attempt);
-        self.once(address, method, message, until, |request| send(client.clone(), request)).await
+        self.send_once(address, method, message, until, |request| send(client.clone(), request)).await
     }
 
     /// One attempt at one data node, until `deadline`.
@@ -213,10 +210,10 @@ impl Control {
         };
         let client = DataNodeClient::new(self.channel(&address, Expect::data_node(node))?)
             .max_decoding_message_size(MESSAGE_BYTES_MAX);
-        self.once(&address, method, message, deadline, |request| send(client.clone(), request)).await
+        self.send_once(&address, method, message, deadline, |request| send(client.clone(), request)).await
     }
 
-    async fn once<Q, R, F>(
+    async fn send_once<Q, R, F>(
         &self,
         address: &str,
         method: &'static str,
@@ -228,18 +225,18 @@ impl Control {
         F: Future<Output = Result<Response<R>, Status>>,
     {
         let request = with_timeout(message, until);
-        self.counters.called(method);
+        self.counters.record_call(method);
         match timeout_at(until, send(request)).await {
             Ok(Ok(reply)) => Ok(reply.into_inner()),
             Ok(Err(status)) => Err(match self.trust.distrust(address, &status) {
-                Some(why) => Fault::Distrust(why),
+                Some(why) => Fault::Untrusted(why),
                 None => Fault::of(&status),
             }),
             Err(_) => Err(Fault::TimedOut),
         }
     }
 
-    /// Learns what changed in the directory, from its leader if one is known, else from any meta node.
+    /// Refreshes the view from the directory leader, or from any meta node if no leader is known.
     pub(crate) async fn describe(&self, deadline: Instant) -> Result<(), CallError> {
         // Any node may reply, so this call must not update the shared leader cache.
         let leaders = Leaders::default();
@@ -250,50 +247,50 @@ impl Control {
             let request = v1::DescribeRequest { seen: self.view.read().seen() };
             let send = |mut meta: Meta, request| async move { meta.describe(request).await };
             let reply = self.try_meta(&address, "Describe", request, until, &send).await;
-            self.described(reply.map_err(DescribeError::Call)?).map_err(DescribeError::Rejected)
+            self.apply_describe(reply.map_err(DescribeError::Call)?).map_err(DescribeError::Rejected)
         };
         let (mut search, mut call) = (LeaderSearch::default(), MetaCall::new(self, DIRECTORY));
         // Boxed to keep this rare path out of the futures of reads and writes.
         let result = Box::pin(leaders.call(DIRECTORY, deadline, &mut search, &mut call, attempt)).await;
         result.map_err(|failed| match failed.last {
-            DescribeError::Call(fault) => fault.into_error(&call.reached.unreachable()),
+            DescribeError::Call(fault) => fault.into_error(&call.contacted.unreachable()),
             DescribeError::Rejected(error) => error,
         })
     }
 
-    fn described(&self, mut reply: v1::DescribeReply) -> Result<(), CallError> {
+    fn apply_describe(&self, mut reply: v1::DescribeReply) -> Result<(), CallError> {
         let groups = std::mem::take(&mut reply.groups);
-        self.view.write().described(reply)?;
+        self.view.write().apply_describe(reply)?;
         self.leaders.learn(&groups);
         for group in groups {
-            self.applied(group.group, group.applied_ms);
+            self.record_log_time(group.group, group.applied_ms);
         }
         Ok(())
     }
 
-    /// Runs `check` on the view; if it fails for what we may merely not know yet, once more after the cluster was described anew.
-    pub(crate) async fn believing<T>(
+    /// Runs `check` on the view. If a stale view could explain its failure, refreshes the view and retries once.
+    pub(crate) async fn with_refreshed_view<T>(
         &self,
         deadline: Instant,
-        mut check: impl FnMut(&mut View) -> Result<T, crate::view::Doubt>,
+        mut check: impl FnMut(&mut View) -> Result<T, crate::view::VerifyError>,
     ) -> Result<T, CallError> {
         let first = check(&mut self.view.write());
-        let doubt = match first {
+        let error = match first {
             Ok(found) => return Ok(found),
-            Err(doubt) => doubt,
+            Err(error) => error,
         };
-        if doubt.may_be_ours() {
+        if error.may_need_refresh() {
             self.view.write().forget_seen();
             self.describe(deadline).await?;
             if let Ok(found) = check(&mut self.view.write()) {
                 return Ok(found);
             }
         }
-        Err(CallError::Untrusted { why: doubt.to_string() })
+        Err(CallError::Untrusted { why: error.to_string() })
     }
 
-    /// Makes sure that what is believed was verified under revocation list `number` or a later one: a reply says that there is that list.
-    pub(crate) async fn revoked_up_to(&self, number: u64, deadline: Instant) -> Result<(), CallError> {
+    /// Ensures that the view has revocation list `number` or a later one.
+    pub(crate) async fn ensure_revocations(&self, number: u64, deadline: Instant) -> Result<(), CallError> {
         if self.view.read().revocations() >= number {
             return Ok(());
         }
@@ -303,32 +300,34 @@ impl Control {
         if held >= number {
             return Ok(());
         }
-        let why = format!("a reply names revocation list {number}, the directory shows list {held}: ask again");
+        let why = format!("a reply names revocation list {number}, but the directory has list {held}: try again");
         Err(CallError::Untrusted { why })
     }
 
-    /// Takes note of what replies carry besides their answer.
-    pub(crate) fn heard(&self, group: u32, applied_ms: u64, changes: Option<v1::Changes>) {
-        self.applied(group, applied_ms);
+    /// Records the log time and the directory changes that a reply carries.
+    pub(crate) fn record_reply(&self, group: u32, applied_ms: u64, changes: Option<v1::Changes>) {
+        self.record_log_time(group, applied_ms);
         if let Some(changes) = changes {
-            self.view.write().changed(changes);
+            self.view.write().apply_changes(changes);
         }
     }
 
-    fn applied(&self, group: u32, applied_ms: u64) {
+    fn record_log_time(&self, group: u32, applied_ms: u64) {
         let mut all = self.applied_ms.lock();
         let latest = all.entry(group).or_default();
         *latest = applied_ms.max(*latest);
     }
 
-    /// Names a new command of `group`.
+    /// Creates a request ID for a new command to `group`.
     pub(crate) fn request_id(&self, group: u32) -> v1::RequestId {
         let applied_ms = self.applied_ms.lock().get(&group).copied().unwrap_or(0);
         v1::RequestId { applied_ms, random: self.entropy.bits() }
     }
 
-    /// Asks the leader of `group` to execute a command that carries a request ID. A group that was silent refuses the stamps that it reported:
-    /// the command is sent again under a new ID until the deadline, unless it may have been executed under an old one and a duplicate is harmful.
+    /// Sends a command with a request ID to the leader of `group`.
+    ///
+    /// After an idle period the cached log time is stale and the group refuses the ID. The command is then retried
+    /// under a new ID until the deadline, unless it may already have executed and a duplicate is harmful.
     pub(crate) async fn command<Q, R, F>(
         &self,
         group: u32,
@@ -360,12 +359,13 @@ impl Control {
             };
             let is_ambiguous = is_ambiguous && duplicate == Duplicate::Harmful;
             let attempts = Attempts { is_ambiguous, elapsed: self.clock.boot().saturating_sub(sent) };
-            // The first new ID goes out at once: it is all that a command after a silence needs.
+            // Retry immediately the first time: after an idle period, one new ID is enough.
             let after = if refused == 0 { Duration::ZERO } else { retry::pause(refused) };
             match request_ids::after_refusal(&refusal, attempts, restamps) {
                 IdStep::Unknown => {
                     let cause = request_ids::explain(&refusal);
-                    let why = format!("an attempt may have been executed, and its outcome is forgotten ({cause})");
+                    let why =
+                        format!("an attempt may have been executed, and its outcome is no longer recorded ({cause})");
                     return Err(CallError::Indeterminate { why });
                 }
                 IdStep::Relearn if Instant::now() + after >= deadline => {
@@ -376,7 +376,7 @@ impl Control {
                 }
                 IdStep::Restamp(stamp) => {
                     restamps += 1;
-                    self.applied(group, stamp);
+                    self.record_log_time(group, stamp);
                 }
                 IdStep::Relearn => {
                     self.applied_ms.lock().remove(&group);
@@ -389,7 +389,7 @@ impl Control {
         }
     }
 
-    /// Waits, a little longer than told, so that clients do not come back all at once.
+    /// Sleeps for `after` plus jitter, so that clients do not retry in lockstep.
     pub(crate) async fn pause(&self, after: Duration) {
         if !after.is_zero() {
             sleep(self.begin_pause(after)).await;
@@ -417,12 +417,12 @@ struct MetaCall<'a> {
     group: u32,
     /// Where this call starts in the list of meta nodes. Successive searches start at successive nodes.
     offset: OnceCell<usize>,
-    reached: Reached,
+    contacted: ContactedNodes,
 }
 
 impl<'a> MetaCall<'a> {
     fn new(control: &'a Control, group: u32) -> Self {
-        Self { control, group, offset: OnceCell::new(), reached: Reached::default() }
+        Self { control, group, offset: OnceCell::new(), contacted: ContactedNodes::default() }
     }
 
     fn rotated_candidates(&self) -> Vec<String> {
@@ -444,10 +444,10 @@ impl Caller<Fault> for MetaCall<'_> {
     }
 
     fn record(&mut self, address: &str, fault: &Fault) {
-        self.reached.note(address, fault);
-        let summary = self.reached.told(self.group, &self.control.metas());
+        self.contacted.record(address, fault);
+        let summary = self.contacted.summary(self.group, &self.control.metas());
         let error = summary.map_or_else(|| fault.to_string(), |summary| format!("{summary}; {fault}"));
-        self.control.missed.lock().insert(self.group, error);
+        self.control.leader_errors.lock().insert(self.group, error);
     }
 
     fn pause(&self, pause: Duration, remaining: Duration) -> Option<Duration> {
@@ -461,12 +461,12 @@ impl Caller<DescribeError> for MetaCall<'_> {
     }
 
     fn attempt_limit(&self) -> AttemptLimit {
-        AttemptLimit::Doubling(DESCRIBE_FIRST)
+        AttemptLimit::Doubling(DESCRIBE_TIMEOUT_INITIAL)
     }
 
     fn record(&mut self, address: &str, error: &DescribeError) {
         if let DescribeError::Call(fault) = error {
-            self.reached.note(address, fault);
+            self.contacted.record(address, fault);
         }
     }
 
@@ -491,11 +491,12 @@ impl AttemptError for DescribeError {
     }
 }
 
-/// The error when the time is over and not the patience.
-fn gave_up(fault: Fault, what: &str, reached: Option<String>) -> CallError {
-    let with = |last: String| reached.as_ref().map_or_else(|| last.clone(), |reached| format!("{reached}; {last}"));
+/// The error for a call whose retries ran out of time.
+fn timeout_error(fault: Fault, what: &str, contacted: Option<String>) -> CallError {
+    let with =
+        |last: String| contacted.as_ref().map_or_else(|| last.clone(), |contacted| format!("{contacted}; {last}"));
     match fault.into_error(what) {
-        // It says itself when to come again.
+        // `TooManyRequests` stays a refusal because it carries a retry delay.
         CallError::Refused(refusal) if !matches!(*refusal, Refusal::TooManyRequests(_)) => {
             CallError::Deadline { last: with(refusal.to_string()) }
         }
@@ -518,26 +519,29 @@ mod tests {
         Control::new(cluster, Trust::off(), &options, Arc::new(Counters::default())).unwrap()
     }
 
-    // In a time that passes only when nothing is left to do: a slow machine takes nothing of the attempt.
+    // Paused time keeps a slow machine from shortening the attempt.
     #[tokio::test(start_paused = true)]
     async fn a_hanging_node_is_evicted_as_leader_of_all_its_groups() {
-        // It takes connections, and says nothing.
-        let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let silent = silent.local_addr().unwrap().to_string();
-        let control = control(&["one:1", &silent, "two:1"]);
+        // This listener accepts connections but never replies.
+        let unresponsive = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let unresponsive = unresponsive.local_addr().unwrap().to_string();
+        let control = control(&["one:1", &unresponsive, "two:1"]);
         for group in 0..3 {
-            control.leaders.set(group, silent.clone());
+            control.leaders.set(group, unresponsive.clone());
         }
         control.leaders.set(3, "one:1".to_owned());
         let send = |mut meta: Meta, request| async move { meta.describe(request).await };
         // Time for one attempt and no pause after it.
         let deadline = Instant::now() + Duration::from_millis(52);
-        let asked = control.ask(1, "Describe", &v1::DescribeRequest::default(), deadline, send).await;
-        assert!(matches!(asked, Err(CallError::Unreachable { .. })), "{asked:?}");
+        let result = control.call_leader(1, "Describe", &v1::DescribeRequest::default(), deadline, send).await;
+        assert!(matches!(result, Err(CallError::Unreachable { .. })), "{result:?}");
         assert_eq!([0, 1, 2, 3].map(|group| control.leaders.get(group)), [None, None, None, Some("one:1".to_owned())]);
-        let told = control.of_leader(1);
-        assert!(told.starts_with("meta nodes for group 1: reached nobody, not reached 127.0.0.1:"), "{told}");
-        assert_eq!(control.of_leader(2), format!("group 2 has no known leader among one:1, {silent}, two:1"));
-        assert_eq!(control.of_leader(3), "none was granted in time by one:1, which leads group 3 as far as is known");
+        let summary = control.leader_summary(1);
+        assert!(summary.starts_with("meta nodes for group 1: reached none, not reached 127.0.0.1:"), "{summary}");
+        assert_eq!(
+            control.leader_summary(2),
+            format!("group 2 has no known leader among one:1, {unresponsive}, two:1")
+        );
+        assert_eq!(control.leader_summary(3), "no grant in time from one:1, the last known leader of group 3");
     }
 }

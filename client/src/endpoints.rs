@@ -1,7 +1,7 @@
-//! Fabric endpoints: per data node one for writes and one for reads, opened at their first use.
+//! Fabric endpoints and node health. Each data node gets one write and one read endpoint, opened on first use.
 //!
-//! Decides which endpoint an operation uses and which nodes are avoided for a while after they failed. Writes and reads are apart because a
-//! refused write tears down its connection; nodes are apart because a silent one closes the endpoint for all who use it.
+//! Writes and reads are separate because a rejected write tears down its connection. Nodes are separate because an
+//! unresponsive peer closes the endpoint for all its users.
 
 use crate::{
     provider::{LazyProvider, NotReady},
@@ -24,12 +24,11 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// A node that failed is not chosen for this long if there is another.
-const AVOIDED_FOR: Duration = Duration::from_secs(2);
-/// For reads, which have other copies, that time doubles with each failure in a row, up to this.
-const AVOIDED_LONGEST: Duration = Duration::from_secs(16);
+/// How long a failed node is avoided if an alternative exists.
+const AVOID_PERIOD: Duration = Duration::from_secs(2);
+/// For reads, which can use other copies, the period doubles with each consecutive failure up to this limit.
+const AVOID_PERIOD_MAX: Duration = Duration::from_secs(16);
 
-/// The one and the other direction.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) enum Direction {
     Write,
@@ -39,33 +38,33 @@ pub(crate) enum Direction {
 #[derive(Debug)]
 pub(crate) struct Endpoints {
     provider: LazyProvider,
-    /// The local address to use, or the one that leads to each peer.
+    /// The local address to bind. If unset, the route to each peer determines it.
     bind: Option<IpAddr>,
     write_window: Arc<Pool>,
-    /// The pools that are read into: the client's own, and those of readers.
+    /// Pools that reads may target: the client's own and those created by callers.
     readers: Mutex<Vec<Arc<Pool>>>,
     counters: Arc<Counters>,
     open: Mutex<HashMap<(NodeId, Direction), Arc<ClientEndpoint>>>,
-    failed: Mutex<HashMap<NodeId, Failed>>,
+    failed: Mutex<HashMap<NodeId, NodeFailures>>,
     /// How many slabs are armed through each lane.
     lanes: Mutex<HashMap<(NodeId, FabricAddress), usize>>,
 }
 
-/// A node that failed lately.
+/// The recent failures of one node.
 #[derive(Clone, Copy, Debug)]
-struct Failed {
+struct NodeFailures {
     last: Instant,
-    /// Failures without a success since, counted once per time that it was avoided.
-    in_a_row: u32,
+    /// Consecutive failures, counted at most once per avoidance period.
+    consecutive: u32,
 }
 
-impl Failed {
+impl NodeFailures {
     fn avoided_until(&self, direction: Direction) -> Instant {
         let doublings = match direction {
             Direction::Write => 0,
-            Direction::Read => self.in_a_row.saturating_sub(1).min(8),
+            Direction::Read => self.consecutive.saturating_sub(1).min(8),
         };
-        self.last + AVOIDED_FOR.saturating_mul(1 << doublings).min(AVOIDED_LONGEST)
+        self.last + AVOID_PERIOD.saturating_mul(1 << doublings).min(AVOID_PERIOD_MAX)
     }
 }
 
@@ -84,7 +83,7 @@ pub(crate) struct Target<'a> {
 #[derive(Debug)]
 pub(crate) struct Source {
     node: NodeId,
-    /// Of the record that says so.
+    /// The epoch of the region record that supplied the address and key.
     pub(crate) epoch: RegionEpoch,
     endpoint: Arc<ClientEndpoint>,
     address: FabricAddress,
@@ -114,13 +113,14 @@ impl Endpoints {
         }
     }
 
-    /// Waits until libfabric is loaded. Everything that is going to move bytes does so first: loading blocks.
+    /// Waits until libfabric is loaded. Every transfer calls this first because loading blocks.
     pub(crate) async fn ready(&self, deadline: Instant) -> Result<(), NotReady> {
         self.provider.ready(deadline).await
     }
 
-    /// Writes `pieces`, which have `bytes` bytes in all, to the target; on `Ok` they are visible there. Whether a failure is the node's fault
-    /// is the caller's to find out: its lane may have been closed.
+    /// Writes `pieces`, `bytes` in total, to `target`. On success the data is visible there.
+    ///
+    /// A failure does not mark the node as failed: the caller must first rule out a closed lane.
     pub(crate) async fn write(
         &self,
         target: &Target<'_>,
@@ -142,14 +142,14 @@ impl Endpoints {
         outcome
     }
 
-    /// How to read the region that `record` is about.
+    /// Prepares to read the region that `record` describes.
     pub(crate) fn source(&self, record: &RegionRecord) -> Result<Source, FabricError> {
         let (node, address) = (record.region.node, FabricAddress::from_bytes(record.address.as_bytes())?);
         let endpoint = self.endpoint(node, &address, &record.provider, Direction::Read)?;
         Ok(Source { node, epoch: record.epoch, endpoint, address, base: record.base, key: record.read_key })
     }
 
-    /// Reads `bytes` bytes at `offset` of the source's region into `local`, which has as many. What they are worth is not known yet.
+    /// Reads `bytes` bytes at `offset` into `local`, which must have that length. The data is not verified.
     pub(crate) async fn read(
         &self,
         source: &Source,
@@ -166,12 +166,12 @@ impl Endpoints {
             self.counters.read_bytes.add(bytes);
         } else {
             self.counters.failures.add(1);
-            self.has_failed(source.node);
+            self.mark_failed(source.node);
         }
         outcome
     }
 
-    /// Registers a reader's own pool at every endpoint that reads, also at those that are opened later.
+    /// Registers a caller's pool with all current and future read endpoints.
     pub(crate) fn keep_pool(&self, pool: &Arc<Pool>) {
         let mut readers = self.readers.lock();
         readers.push(Arc::clone(pool));
@@ -195,19 +195,19 @@ impl Endpoints {
     }
 
     /// Avoids a node for a while.
-    pub(crate) fn has_failed(&self, node: NodeId) {
+    pub(crate) fn mark_failed(&self, node: NodeId) {
         let now = Instant::now();
         let mut failed = self.failed.lock();
-        let entry = failed.entry(node).or_insert(Failed { last: now, in_a_row: 0 });
-        // Operations that were under way together fail together.
-        if entry.in_a_row == 0 || now >= entry.avoided_until(Direction::Read) {
-            entry.in_a_row = entry.in_a_row.saturating_add(1);
+        let entry = failed.entry(node).or_insert(NodeFailures { last: now, consecutive: 0 });
+        // Concurrent operations fail together and count as one failure.
+        if entry.consecutive == 0 || now >= entry.avoided_until(Direction::Read) {
+            entry.consecutive = entry.consecutive.saturating_add(1);
         }
         entry.last = now;
     }
 
-    /// What failed had a reason that is gone.
-    pub(crate) fn forgive(&self, node: NodeId) {
+    /// Stops avoiding a node.
+    pub(crate) fn clear_failures(&self, node: NodeId) {
         self.failed.lock().remove(&node);
     }
 
@@ -218,14 +218,13 @@ impl Endpoints {
         failed.iter().filter(|(_, failed)| now < failed.avoided_until(direction)).map(|(node, _)| *node).collect()
     }
 
-    /// A slab was armed through this lane.
-    pub(crate) fn use_lane(&self, node: NodeId, lane: &FabricAddress) {
+    /// Records that a slab is armed through this lane.
+    pub(crate) fn retain_lane(&self, node: NodeId, lane: &FabricAddress) {
         *self.lanes.lock().entry((node, lane.clone())).or_default() += 1;
     }
 
-    /// Undoes [`use_lane`](Self::use_lane). The connection to a lane that no slab is armed through is given up: a new one begins slowly, so
-    /// it is not for each slab.
-    pub(crate) fn leave_lane(&self, node: NodeId, lane: &FabricAddress) {
+    /// Undoes [`Self::retain_lane`]. Disconnects only after the lane's last slab, because new connections start slowly.
+    pub(crate) fn release_lane(&self, node: NodeId, lane: &FabricAddress) {
         let unused = {
             let mut lanes = self.lanes.lock();
             let name = (node, lane.clone());
@@ -240,7 +239,7 @@ impl Endpoints {
         }
     }
 
-    /// Forgets a lane that is no more.
+    /// Disconnects from a closed or unused lane.
     pub(crate) fn forget_lane(&self, node: NodeId, lane: &FabricAddress) {
         let endpoint = self.open.lock().get(&(node, Direction::Write)).cloned();
         if let Some(endpoint) = endpoint {
@@ -262,7 +261,7 @@ impl Endpoints {
         provider: &str,
         direction: Direction,
     ) -> Result<Arc<ClientEndpoint>, FabricError> {
-        // In this order everywhere, so that no endpoint misses a pool that is registered at the same time.
+        // Always lock `readers` before `open`, so that a new endpoint cannot miss a concurrently registered pool.
         let readers = self.readers.lock();
         let mut open = self.open.lock();
         if let Some(endpoint) = open.get(&(node, direction)) {
@@ -283,7 +282,8 @@ impl Endpoints {
         Ok(endpoint)
     }
 
-    /// `net` and `tcp` are one provider, renamed with libfabric 1.18: each side names it as its own library does.
+    /// Maps a peer's provider name to a local provider. libfabric 1.18 renamed `net` to `tcp`, so the two are
+    /// equivalent.
     fn provider_for(&self, named: &str) -> Result<Provider, FabricError> {
         let sockets = ["net", "tcp"];
         let own = self.provider.get()?;
@@ -294,7 +294,7 @@ impl Endpoints {
 
 const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
-/// The address of this host from which packets to `peer` would go. Nothing is sent.
+/// The local address that routes to `peer`. Sends no packets.
 fn local_address_towards(peer: IpAddr) -> Option<IpAddr> {
     let any = if peer.is_ipv4() { IpAddr::V4(Ipv4Addr::UNSPECIFIED) } else { IpAddr::V6(Ipv6Addr::UNSPECIFIED) };
     let socket = UdpSocket::bind((any, 0)).ok()?;
@@ -303,7 +303,7 @@ fn local_address_towards(peer: IpAddr) -> Option<IpAddr> {
     Some(socket.local_addr().ok()?.ip())
 }
 
-/// Slowest fabric for which an operation's deadline still gives its bytes enough time, in bytes per second.
+/// The minimum throughput that operation timeouts allow for.
 const SLOWEST_BYTES_PER_SECOND: u64 = 32 << 20;
 
 /// How long `bytes` may take on the slowest fabric.

@@ -1,7 +1,7 @@
-//! What can go wrong, by operation: what was expected, what was found, and what a caller can do.
+//! Error types, one per operation.
 //!
-//! "Not there" is never an error: gets answer `None`. An error of a put is definite (the value was not written) unless it is
-//! [`PutError::Indeterminate`]; the same holds for deletes.
+//! A missing key is not an error: gets return `None`. A failed put wrote nothing unless the error is
+//! [`PutError::Indeterminate`]. The same holds for deletes.
 
 use crate::provider::NotReady;
 use quarry_fabric::FabricError;
@@ -9,43 +9,43 @@ use quarry_proto::refusal::Refusal;
 use quarry_wire::{ids::NodeId, key::KeyLengthError, version::Version};
 use std::time::Duration;
 
-/// Why a call to the cluster's servers brought no answer. Part of every other error.
+/// A failed call to a meta or data node. The per-operation errors wrap it.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CallError {
-    /// Nobody who could answer was reached in time.
+    /// No server that could handle the call was reached in time.
     #[error("{what} cannot be reached: {last}")]
     Unreachable {
-        /// Who was asked.
+        /// The target of the call.
         what: String,
-        /// What the last attempt met.
+        /// The error of the last attempt.
         last: String,
     },
     /// The deadline passed (see [`Options::timeout`](crate::Options::timeout)).
-    #[error("not done by its deadline; the last attempt met: {last}")]
+    #[error("deadline exceeded; last error: {last}")]
     Deadline {
-        /// What the last attempt met.
+        /// The error of the last attempt.
         last: String,
     },
-    /// The command was sent and may have been executed or not.
+    /// The command was sent and may or may not have executed.
     #[error("the outcome is not known: {why}")]
     Indeterminate {
-        /// Why not.
+        /// Why the outcome is unknown.
         why: String,
     },
-    /// Turned down for a reason that has no error of its own here.
-    #[error("turned down: {0}")]
+    /// The server refused the request for a reason that has no dedicated variant.
+    #[error("request refused: {0}")]
     Refused(Box<Refusal>),
-    /// An answer whose signatures do not chain to the cluster's root key, or that is not what was asked for.
-    #[error("an answer is not believed: {why}")]
+    /// The reply does not match the request, or its signatures do not chain to the cluster's root key.
+    #[error("reply failed verification: {why}")]
     Untrusted {
-        /// What is wrong.
+        /// The check that failed.
         why: String,
     },
     /// The cluster has no such namespace.
     #[error("there is no such namespace ({what}): create it first")]
     UnknownNamespace {
-        /// Its name or number.
+        /// The name or ID of the namespace.
         what: String,
     },
     /// The client was closed.
@@ -53,55 +53,55 @@ pub enum CallError {
     Closed,
 }
 
-/// Why a client could not be made.
+/// Why connecting failed.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConnectError {
-    /// The cluster did not answer.
+    /// A call to the cluster failed.
     #[error(transparent)]
     Call(#[from] CallError),
     /// libfabric cannot be used on this machine.
     #[error(transparent)]
     Fabric(#[from] FabricError),
-    /// This client cannot prove who it is.
+    /// The client's credentials are missing or unusable.
     #[error("{why}")]
     Credentials {
-        /// What is wrong with its credentials, and where others come from.
+        /// The problem, and how to obtain valid credentials.
         why: String,
     },
-    /// An option that cannot be.
+    /// An option is invalid.
     #[error("option {option} must be {expected}, found {found}")]
     Option {
-        /// Which.
+        /// The name of the option.
         option: &'static str,
-        /// What it must be.
+        /// The allowed values.
         expected: String,
-        /// What it is.
+        /// The rejected value.
         found: String,
     },
 }
 
-/// Why a namespace could not be made, found or listed.
+/// Why creating, opening or listing namespaces failed.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum NamespaceError {
-    /// One with this name is there already.
+    /// A namespace with this name already exists.
     #[error("the namespace {name:?} exists already")]
     Exists {
         /// The name.
         name: String,
     },
-    /// The specification is not possible.
+    /// The specification is invalid.
     #[error("{field} must be {expected}, found {found}")]
     Invalid {
-        /// Which part.
+        /// The invalid field.
         field: String,
-        /// What it must be.
+        /// The allowed values.
         expected: String,
-        /// What it is.
+        /// The rejected value.
         found: String,
     },
-    /// The cluster did not answer.
+    /// A call to the cluster failed.
     #[error(transparent)]
     Call(#[from] CallError),
 }
@@ -116,48 +116,48 @@ pub enum PutError {
     /// The value does not fit in a slot.
     #[error("a value under this key has at most {limit} bytes, this one has {found}: split it")]
     TooLarge {
-        /// Most bytes.
+        /// The maximum size in bytes.
         limit: u64,
-        /// Bytes that there are.
+        /// The size of the value in bytes.
         found: u64,
     },
-    /// More is reserved at once than the window can hold.
+    /// The reservation is larger than the write window.
     #[error(
         "the frames take {found} bytes of a window of {limit}: reserve fewer at once, or set a larger window_bytes"
     )]
     WindowExceeded {
-        /// Bytes of the window.
+        /// The window size in bytes.
         limit: usize,
-        /// Bytes of the frames, headers included.
+        /// The total size of the frames in bytes, including headers.
         found: usize,
     },
-    /// `create`: the key is there already.
+    /// `create`: the key already exists.
     #[error("the key exists already, in version {current}")]
     Exists {
-        /// The version that is there.
+        /// The current version.
         current: Version,
     },
-    /// `replace`: others wrote so often that no attempt of ours was the latest.
-    #[error("the key is at version {current}, which stays ahead of ours: others write it all the time")]
+    /// `replace`: every attempt lost to a newer version from a concurrent writer.
+    #[error("concurrent writers keep winning: the key is at newer version {current}; try again")]
     StaleVersion {
-        /// The version that is there.
+        /// The current version.
         current: Version,
     },
-    /// `compare`: the key is not in the version that was expected.
+    /// `compare`: the key is not at the expected version.
     #[error("the key is not in the expected version; it is {}", current.map_or_else(|| "absent".to_owned(), |v| format!("in {v}")))]
     CompareFailed {
-        /// The version that is there, if any.
+        /// The current version, if the key exists.
         current: Option<Version>,
     },
-    /// There is no room.
+    /// Memory or quota is exhausted.
     #[error("no space in {resource}{}", retry_after.map_or_else(String::new, |after| format!("; try again in {after:?}")))]
     NoSpace {
-        /// Of what.
+        /// The exhausted resource.
         resource: String,
-        /// When some may have come back; none if no space is coming.
+        /// When to retry, or `None` if no space is expected to become free.
         retry_after: Option<Duration>,
     },
-    /// The write may have taken effect or not. A get tells: if it yields `version`, it did.
+    /// The write may or may not have taken effect. It did if a get returns `version`.
     #[error("it is not known whether version {version} was written: {why}")]
     Indeterminate {
         /// The version that all attempts carried.
@@ -166,28 +166,28 @@ pub enum PutError {
         why: String,
     },
     /// This machine's clock is too far ahead of the cluster's.
-    #[error("this machine's clock is {ahead:?} ahead of the cluster's: set it")]
+    #[error("this machine's clock is {ahead:?} ahead of the cluster's: synchronize it")]
     ClockAhead {
-        /// How far.
+        /// The clock skew.
         ahead: Duration,
     },
-    /// Too few holders took the value.
-    #[error("only {reached} of the {needed} holders that are needed can be reached: {last}")]
+    /// Too few holders stored the value.
+    #[error("only {reached} of the {needed} required holders can be reached: {last}")]
     TooFewHolders {
         /// Holders needed.
         needed: usize,
         /// Holders reached.
         reached: usize,
-        /// What the last attempt met.
+        /// The error of the last attempt.
         last: String,
     },
     /// The deadline passed before the value was committed; it was not written.
-    #[error("not written by the deadline; the last attempt met: {last}")]
+    #[error("not written by the deadline; last error: {last}")]
     Deadline {
-        /// What the last attempt met.
+        /// The error of the last attempt.
         last: String,
     },
-    /// The cluster's servers did not answer; nothing was written.
+    /// A call to the cluster failed. Nothing was written.
     #[error(transparent)]
     Call(CallError),
     /// libfabric cannot be used on this machine.
@@ -202,43 +202,43 @@ pub enum GetError {
     /// The key is empty or too long.
     #[error(transparent)]
     InvalidKey(#[from] KeyLengthError),
-    /// The value is there, and no copy of it passed the checks. No byte of it is shown.
+    /// The value exists, but no copy passed verification. No data is returned.
     #[error("the copy at {node} is damaged and there is no other: {what}")]
     Corrupt {
         /// The holder of the last copy that was tried.
         node: NodeId,
-        /// What is wrong with it.
+        /// The check that failed.
         what: String,
     },
-    /// The value is there, and none of its holders can be reached.
+    /// The value exists, but none of its holders is reachable.
     #[error("no holder of the value can be reached; the last one tried, {node}: {last}")]
     Unreachable {
         /// The last holder that was tried.
         node: NodeId,
-        /// What the last attempt met.
+        /// The error of the last attempt.
         last: String,
     },
-    /// The buffer to read into is shorter than the value. Nothing was read.
-    #[error("the value has {needed} bytes, the buffer to read into {found}: take a longer one")]
+    /// The buffer is smaller than the value. Nothing was read.
+    #[error("the value has {needed} bytes, but the buffer only {found}: use a larger buffer")]
     BufferTooSmall {
-        /// Bytes of the value.
+        /// The size of the value in bytes.
         needed: u64,
-        /// Bytes of the buffer.
+        /// The size of the buffer in bytes.
         found: u64,
     },
-    /// The pin was over before the value was read through it. Nothing of it is shown.
-    #[error("the pin was over before the value was read: renew pins in time")]
+    /// The pin expired before the read completed. No data is returned.
+    #[error("the pin expired before the value was read: renew pins in time")]
     PinOver,
-    /// The value is there, but no copy lies in memory that can be read now.
+    /// The value exists, but no copy is resident in readable memory.
     #[error("no copy of the value is in memory now")]
     NotResident,
     /// The deadline passed.
-    #[error("not read by the deadline; the last attempt met: {last}")]
+    #[error("not read by the deadline; last error: {last}")]
     Deadline {
-        /// What the last attempt met.
+        /// The error of the last attempt.
         last: String,
     },
-    /// The cluster's servers did not answer, or their answer is not believed.
+    /// A call to the cluster failed, or its reply failed verification.
     #[error(transparent)]
     Call(CallError),
     /// libfabric cannot be used on this machine.
@@ -246,32 +246,32 @@ pub enum GetError {
     Fabric(#[from] FabricError),
 }
 
-/// Why values were not pinned, or a pin not renewed or released.
+/// Why creating, renewing or releasing a pin failed.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PinError {
-    /// No pin lasts so long.
+    /// The duration is out of range.
     #[error("a pin lasts from 1 ms to {most:?}, not {found:?}: renew it before it ends")]
     Duration {
-        /// Longest time.
+        /// The maximum duration.
         most: Duration,
-        /// Time asked for.
+        /// The requested duration.
         found: Duration,
     },
     /// There are too many pins.
     #[error("{resource} are limited to {limit}: release some, or try again in {retry_after:?}, when the next one ends")]
     TooMany {
-        /// Whose pins.
+        /// The scope of the limit.
         resource: String,
-        /// How many there can be.
+        /// The maximum number of pins.
         limit: u64,
-        /// When the next of them ends, unless it is renewed.
+        /// When the next pin expires, unless it is renewed.
         retry_after: Duration,
     },
-    /// The pin has ended, or the memory that it was on is void.
-    #[error("the pin is over: pin the values again, they may be others by now")]
+    /// The pin has expired, or the pinned memory was lost.
+    #[error("the pin has expired: pin the keys again; their values may have changed")]
     Over,
-    /// The cluster's servers did not answer.
+    /// A call to the cluster failed.
     #[error(transparent)]
     Call(CallError),
 }
@@ -283,28 +283,28 @@ pub enum DeleteError {
     /// The key is empty or too long.
     #[error(transparent)]
     InvalidKey(#[from] KeyLengthError),
-    /// The key is in another version than expected.
+    /// The key is not at the expected version.
     #[error("the key is not in the expected version; it is in {current}")]
     CompareFailed {
-        /// The version that is there.
+        /// The current version.
         current: Version,
     },
-    /// The delete may have taken effect or not.
+    /// The delete may or may not have taken effect.
     #[error("it is not known whether the key was deleted: {why}")]
     Indeterminate {
         /// Why it is not known.
         why: String,
     },
-    /// The cluster's servers did not answer.
+    /// A call to the cluster failed.
     #[error(transparent)]
     Call(CallError),
 }
 
-/// Why a client could not be closed in good order. Its background work has ended all the same.
+/// Graceful shutdown timed out. The client is closed regardless.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{unfinished} background tasks were not done by the deadline; their slabs end by their time limit")]
+#[error("{unfinished} background tasks did not finish by the deadline; their slabs expire with their grants")]
 pub struct CloseError {
-    /// Tasks that were cut off.
+    /// The number of tasks that did not finish.
     pub unfinished: usize,
 }
 
@@ -312,7 +312,7 @@ impl From<NotReady> for PutError {
     fn from(error: NotReady) -> Self {
         match error {
             NotReady::Fabric(error) => Self::Fabric(error),
-            NotReady::Late => Self::Deadline { last: NotReady::LATE.to_owned() },
+            NotReady::TimedOut => Self::Deadline { last: NotReady::TIMEOUT_REASON.to_owned() },
         }
     }
 }
@@ -321,7 +321,7 @@ impl From<NotReady> for GetError {
     fn from(error: NotReady) -> Self {
         match error {
             NotReady::Fabric(error) => Self::Fabric(error),
-            NotReady::Late => Self::Deadline { last: NotReady::LATE.to_owned() },
+            NotReady::TimedOut => Self::Deadline { last: NotReady::TIMEOUT_REASON.to_owned() },
         }
     }
 }

@@ -1,7 +1,7 @@
-//! The seams to the machine: clocks and randomness come in here and nowhere else.
+//! Injectable clocks and randomness.
 //!
-//! Durations of waits come from tokio's clock, which tests can pause; this is for what must mean the same to other machines (the wall clock
-//! inside versions) or must go on while the machine sleeps (leases).
+//! Timeouts use tokio's clock, which tests can pause. The clocks here serve versions, which other machines compare, and
+//! leases, which must keep running during suspend.
 
 use rustix::{
     rand::{GetRandomFlags, getrandom},
@@ -11,13 +11,13 @@ use std::{fmt, time::Duration};
 
 /// The clocks of this machine.
 pub trait Clock: Send + Sync + fmt::Debug {
-    /// Milliseconds since 1970, as good as the machine knows. Versions are made of it.
+    /// Milliseconds since the Unix epoch. Used to generate versions.
     fn wall_ms(&self) -> u64;
-    /// Time since the machine started, time asleep included. Never goes back; leases are counted on it.
+    /// Monotonic time since boot, including suspend. Used to time leases.
     fn boot(&self) -> Duration;
 }
 
-/// A source of random numbers that nobody can guess.
+/// A source of unpredictable random numbers.
 pub trait Entropy: Send + Sync + fmt::Debug {
     /// 64 random bits.
     fn bits(&self) -> u64;
@@ -39,14 +39,14 @@ impl Clock for SystemClock {
     }
 }
 
-/// The operating system's generator.
+/// The operating system's random number generator.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SystemEntropy;
 
 impl Entropy for SystemEntropy {
     fn bits(&self) -> u64 {
         let mut bytes = [0; 8];
-        let filled = getrandom(&mut bytes, GetRandomFlags::empty()).expect("Linux gives random bytes to everyone");
+        let filled = getrandom(&mut bytes, GetRandomFlags::empty()).expect("getrandom does not fail on Linux");
         assert_eq!(filled, bytes.len(), "requests of up to 256 bytes are never cut short");
         u64::from_le_bytes(bytes)
     }
@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_system_seams_give_time_that_goes_on_and_bits_that_differ() {
+    fn system_clock_and_entropy_return_plausible_values() {
         let (one, two) = (SystemClock.boot(), SystemClock.boot());
         assert!(two >= one && one > Duration::ZERO);
         assert!(SystemClock.wall_ms() > 1_600_000_000_000);

@@ -14,9 +14,9 @@
 //! # }
 //! ```
 //!
-//! Bytes go straight from this process's registered memory into that of the data nodes, and back; meta and data nodes are called only to get
-//! slabs, to commit what was written, and to learn where values are. What those calls answer is used only as far as its signatures chain to
-//! the cluster's root key (*Nothing unsigned*), and bytes are shown only if they are the ones that were asked for (*No wrong value*).
+//! Payloads move directly between the registered memory of this process and that of the data nodes. RPCs only allocate
+//! slabs, commit writes and locate values. The client uses a grant or a location only if its signature chains to the
+//! cluster's root key (*Nothing unsigned*), and returns only verified data (*No wrong value*).
 //!
 //! The crate has three layers, and imports point downwards only:
 //!
@@ -34,6 +34,7 @@ mod calls;
 mod checksum;
 mod client;
 mod cluster;
+mod contacted;
 mod control;
 mod endpoints;
 mod error;
@@ -43,7 +44,6 @@ mod namespace;
 mod options;
 mod pins;
 mod provider;
-mod reached;
 mod read;
 mod remove;
 mod request_ids;

@@ -1,5 +1,5 @@
-//! What a client tells through the `metrics` facade: an application that installs a recorder before it connects gets these; without one they
-//! cost next to nothing.
+//! Metrics exported through the `metrics` facade. The application must install its recorder before it connects. Without
+//! a recorder their cost is negligible.
 
 use crate::error::{GetError, PutError};
 use ::metrics::{Counter, Histogram, Unit, counter, describe_counter, describe_histogram, histogram};
@@ -24,14 +24,14 @@ pub(crate) const CACHE_HITS: &str = "quarry_client_cache_hits_total";
 pub(crate) const DAMAGED: &str = "quarry_client_damaged_copies_total";
 pub(crate) const DROPPED: &str = "quarry_client_dropped_copies_total";
 
-/// Says what the metrics of this crate mean, to the recorder that is installed.
+/// Registers the descriptions of this crate's metrics with the installed recorder.
 pub fn describe_metrics() {
     describe_histogram!(PUT_DURATION, Unit::Seconds, "Time of a call that puts one or many values.");
     describe_histogram!(GET_DURATION, Unit::Seconds, "Time of a call that gets one or many values.");
     describe_counter!(PUT_VALUES, Unit::Count, "Values that were put, by result: ok, error.");
-    describe_counter!(GET_VALUES, Unit::Count, "Keys that were got, by result: found, absent, error.");
+    describe_counter!(GET_VALUES, Unit::Count, "Keys read, by result: found, absent, error.");
     describe_counter!(PUT_BYTES, Unit::Bytes, "Bytes of the values that were put, copies not counted.");
-    describe_counter!(GET_BYTES, Unit::Bytes, "Bytes of the values that were got.");
+    describe_counter!(GET_BYTES, Unit::Bytes, "Bytes of the values read.");
     describe_counter!(CALLS, Unit::Count, "Calls sent to meta and data nodes, by method; every attempt counts.");
     describe_counter!(RETRIES, Unit::Count, "Attempts beyond the first, of calls and of puts.");
     describe_counter!(WRITTEN_BYTES, Unit::Bytes, "Bytes of completed one-sided writes, all copies.");
@@ -40,22 +40,22 @@ pub fn describe_metrics() {
     describe_counter!(READS, Unit::Count, "Completed one-sided reads.");
     describe_counter!(FAILURES, Unit::Count, "One-sided operations that failed.");
     describe_counter!(LOST_LANE_WRITES, Unit::Count, "Writes that failed because their data node had closed the lane.");
-    describe_counter!(CACHE_HITS, Unit::Count, "Keys that were got through a descriptor that was still leased.");
-    describe_counter!(DAMAGED, Unit::Count, "Copies that were read and did not pass the checks.");
-    describe_counter!(DROPPED, Unit::Count, "Those of them that their holder gave up when it was told.");
+    describe_counter!(CACHE_HITS, Unit::Count, "Keys read through a cached descriptor.");
+    describe_counter!(DAMAGED, Unit::Count, "Copies that failed verification.");
+    describe_counter!(DROPPED, Unit::Count, "Damaged copies that their holder dropped after a report.");
 }
 
-/// A call was sent.
-pub(crate) fn called(method: &'static str) {
+/// Counts one RPC attempt.
+pub(crate) fn record_call(method: &'static str) {
     counter!(CALLS, "method" => method).increment(1);
 }
 
-/// What the public calls of one client count.
+/// The put and get metrics of one client.
 #[derive(Debug)]
 pub(crate) struct Meters {
     put_duration: Histogram,
     get_duration: Histogram,
-    put_good: Counter,
+    put_ok: Counter,
     put_failed: Counter,
     get_found: Counter,
     get_absent: Counter,
@@ -69,7 +69,7 @@ impl Default for Meters {
         Self {
             put_duration: histogram!(PUT_DURATION),
             get_duration: histogram!(GET_DURATION),
-            put_good: counter!(PUT_VALUES, "result" => "ok"),
+            put_ok: counter!(PUT_VALUES, "result" => "ok"),
             put_failed: counter!(PUT_VALUES, "result" => "error"),
             get_found: counter!(GET_VALUES, "result" => "found"),
             get_absent: counter!(GET_VALUES, "result" => "absent"),
@@ -81,26 +81,30 @@ impl Default for Meters {
 }
 
 impl Meters {
-    /// A call that put values of these lengths ended.
-    pub(crate) fn put(&self, took: Duration, lengths: &[usize], results: &[Result<Version, PutError>]) {
-        self.put_duration.record(took);
+    /// Records a completed put call.
+    pub(crate) fn record_put(&self, elapsed: Duration, lengths: &[usize], results: &[Result<Version, PutError>]) {
+        self.put_duration.record(elapsed);
         for (length, result) in lengths.iter().zip(results) {
             match result {
                 Ok(_) => {
-                    self.put_good.increment(1);
+                    self.put_ok.increment(1);
                     self.put_bytes.increment(*length as u64);
                 }
                 Err(error) => {
                     self.put_failed.increment(1);
-                    tracing::debug!(%error, "a value was not put");
+                    tracing::debug!(%error, "put failed");
                 }
             }
         }
     }
 
-    /// A call that got values ended; of each that was found, its length.
-    pub(crate) fn got<'r>(&self, took: Duration, results: impl Iterator<Item = Result<Option<usize>, &'r GetError>>) {
-        self.get_duration.record(took);
+    /// Records a completed get call. `results` holds the length of each value found.
+    pub(crate) fn record_get<'r>(
+        &self,
+        elapsed: Duration,
+        results: impl Iterator<Item = Result<Option<usize>, &'r GetError>>,
+    ) {
+        self.get_duration.record(elapsed);
         for result in results {
             match result {
                 Ok(Some(bytes)) => {
@@ -110,7 +114,7 @@ impl Meters {
                 Ok(None) => self.get_absent.increment(1),
                 Err(error) => {
                     self.get_failed.increment(1);
-                    tracing::debug!(%error, "a value was not got");
+                    tracing::debug!(%error, "get failed");
                 }
             }
         }

@@ -1,6 +1,4 @@
-//! A namespace in use: put, get, probe, delete.
-//!
-//! Decides the shape of the public calls and their rules; `write/` and `read/` do the work.
+//! The public API of a namespace: put, get, probe, pin and delete. `write/` and `read/` implement the data paths.
 
 use crate::{
     buffers::Buffer,
@@ -18,20 +16,20 @@ use quarry_wire::{key::Key, version::Version};
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 
-/// A namespace of a cluster. Cloning is cheap; clones share everything, with each other and with their [`Client`](crate::Client).
+/// A handle to a namespace. Cloning is cheap; clones share all state with their [`Client`](crate::Client).
 ///
 /// # Dropped futures
 ///
-/// - A put that is dropped before it answered may take effect or not, as a whole: a value becomes visible only by its commit, and that names
-///   bytes that were completely written. A put_many that is dropped may leave some items written and others not.
-/// - A get, delete or resolve that is dropped leaves nothing behind; a delete may still take effect.
-/// - Memory that the network may still touch is never given back early: it belongs to the operation until that has ended.
+/// - A cancelled put takes effect completely or not at all: a value becomes visible only through its commit, which
+///   follows the complete write. A cancelled `put_many` may write only some of its items.
+/// - A cancelled get, delete or resolve leaks nothing. The delete may still take effect.
+/// - An in-flight fabric operation keeps its memory until it completes.
 ///
 /// # Order
 ///
-/// Two writes of one key within one `put_many` take effect in no particular order. A get that begins after a put, replace or delete of the
-/// same client answered sees that write or a later one. Of *other* clients' writes a get may miss those of the last seconds, as long as its
-/// lease lasts (see [`Options::lease`](crate::Options::lease)); [`fresh`](Self::fresh) never does.
+/// Two writes of one key in the same `put_many` take effect in any order. A client reads its own writes: a get that
+/// starts after a put or delete has returned sees that write or a later one. A get may miss writes of *other* clients
+/// for the length of a lease (see [`Options::lease`](crate::Options::lease)), unless it uses [`fresh`](Self::fresh).
 #[derive(Clone, Debug)]
 pub struct Namespace {
     shared: Arc<Shared>,
@@ -44,19 +42,19 @@ impl Namespace {
         Self { shared, info: Arc::new(info), fresh: false }
     }
 
-    /// What the directory says about it.
+    /// The settings of this namespace.
     #[must_use]
     pub fn info(&self) -> &NamespaceInfo {
         &self.info
     }
 
-    /// The same namespace, whose gets ask the shard each time: they see every write that was acknowledged before they began.
+    /// Returns a handle whose gets bypass the cache, so they see every write acknowledged before they start.
     #[must_use]
     pub fn fresh(&self) -> Self {
         Self { fresh: true, ..self.clone() }
     }
 
-    /// Writes a value under a key that does not exist yet. Answers the version, once the value has its copies.
+    /// Writes a value under a new key. Returns its version once the copies are committed.
     ///
     /// # Errors
     /// [`PutError::Exists`] if the key exists; otherwise see [`PutError`].
@@ -64,7 +62,7 @@ impl Namespace {
         self.put_with(key, bytes, PutMode::Create).await
     }
 
-    /// Writes a value in this mode.
+    /// Writes a value with the given mode.
     ///
     /// # Errors
     /// See [`PutError`].
@@ -79,34 +77,35 @@ impl Namespace {
         results.pop().unwrap_or(Err(PutError::Call(CallError::Closed)))
     }
 
-    /// Writes many values. One result per item, in their order; one item's failure does not touch the others.
+    /// Writes many values. Returns one result per item, in order. Items fail independently.
     pub async fn put_many(&self, items: Vec<PutItem>) -> Vec<Result<Version, PutError>> {
         let (session, began) = (&self.shared.session, Instant::now());
         let lengths: Vec<usize> = items.iter().map(|item| item.bytes.len()).collect();
         calls::call(session, "put", async {
             let results = Box::pin(self.shared.writer.put_many(self.info.id, items)).await;
-            session.counters.meters.put(began.elapsed(), &lengths, &results);
+            session.counters.meters.record_put(began.elapsed(), &lengths, &results);
             results
         })
         .await
     }
 
-    /// A frame for a payload of `payload_bytes` bytes, in the memory that it will be written from: whoever makes the value there saves a copy.
-    /// It takes its place in the window ([`Options::window_bytes`](crate::Options::window_bytes)) until it was put or is dropped.
+    /// Reserves a frame in registered memory. Building the payload there saves a copy.
+    ///
+    /// The frame counts against [`Options::window_bytes`](crate::Options::window_bytes) until it is put or dropped.
     ///
     /// # Errors
-    /// [`PutError::TooLarge`], [`PutError::Deadline`] if there was no room in the window in time, [`PutError::InvalidKey`].
+    /// [`PutError::TooLarge`], [`PutError::InvalidKey`], or [`PutError::Deadline`] if the window stays full.
     pub async fn reserve(&self, key: impl AsRef<[u8]>, payload_bytes: usize) -> Result<Reserved, PutError> {
         let wanted = [(Key::new(key)?, payload_bytes)];
         let one = reserve::reserve_many(&self.shared, self.info.id, &wanted).await?;
-        Ok(Reserved::try_from(one).expect("one frame was asked for"))
+        Ok(Reserved::try_from(one).expect("one frame was requested"))
     }
 
-    /// Frames for many payloads, as [`reserve`](Self::reserve): those of one size lie side by side and are written together. If one cannot be had,
-    /// there are none.
+    /// Reserves many frames, all or none; see [`reserve`](Self::reserve). Frames of the same size are adjacent and are
+    /// written together.
     ///
     /// # Errors
-    /// As [`reserve`](Self::reserve), and [`PutError::WindowExceeded`] if they are more than the window can ever hold.
+    /// As for [`reserve`](Self::reserve), and [`PutError::WindowExceeded`] if the frames exceed the window size.
     pub async fn reserve_many(&self, wanted: &[(Key, usize)]) -> Result<ReservedMany, PutError> {
         reserve::reserve_many(&self.shared, self.info.id, wanted).await
     }
@@ -114,7 +113,7 @@ impl Namespace {
     /// Reads a value; `None` if the key does not exist.
     ///
     /// # Errors
-    /// See [`GetError`]. Bytes that did not pass every check are never shown.
+    /// See [`GetError`]. Unverified data is never returned.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Value>, GetError> {
         let keys = [Key::new(key)?];
         let mut results = self.get_many(&keys).await;
@@ -127,17 +126,16 @@ impl Namespace {
         calls::call(session, "get", async {
             let results = Box::pin(self.shared.reader.get_many(self.info.id, keys, self.fresh)).await;
             let length = |value: &Option<Value>| value.as_ref().map(|value| value.bytes.len());
-            session.counters.meters.got(began.elapsed(), results.iter().map(|it| it.as_ref().map(length)));
+            session.counters.meters.record_get(began.elapsed(), results.iter().map(|it| it.as_ref().map(length)));
             results
         })
         .await
     }
 
-    /// Reads a value straight into the caller's registered memory; `None` if the key does not exist. Nothing is copied on the way: the payload
-    /// lands in the buffer and is checked there.
+    /// Reads a value directly into `buffer` and verifies it in place; `None` if the key does not exist.
     ///
-    /// Unless it answers `Ok(Some(_))`, the buffer's bytes are **undefined**: bytes that did not pass the checks, or only parts, may lie in it.
-    /// A call that is dropped gives the buffer back as soon as the network has let go of it.
+    /// Unless the result is `Ok(Some(_))`, the contents of the buffer are **undefined**: it may hold partial or
+    /// unverified data. If the call is cancelled, the buffer returns to its pool when the fabric operation completes.
     ///
     /// ```no_run
     /// # async fn example(client: quarry_client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -154,7 +152,7 @@ impl Namespace {
     /// ```
     ///
     /// # Errors
-    /// [`GetError::BufferTooSmall`] with the length that is needed; otherwise see [`GetError`].
+    /// [`GetError::BufferTooSmall`] with the required length; otherwise see [`GetError`].
     pub async fn get_into(&self, key: impl AsRef<[u8]>, buffer: Buffer) -> (Buffer, Result<Option<Got>, GetError>) {
         let key = match Key::new(key) {
             Ok(key) => key,
@@ -164,20 +162,20 @@ impl Namespace {
         results.pop().expect("one result per item")
     }
 
-    /// The same for many values, several of them on their way at once. One result per item, in their order. Small values that lie next to
-    /// each other arrive together and are copied once.
+    /// Like [`get_into`](Self::get_into) for many values, read concurrently. Returns one result per item, in order.
+    /// Small adjacent values share one read and are copied once.
     pub async fn get_into_many(&self, items: Vec<(Key, Buffer)>) -> Vec<(Buffer, Result<Option<Got>, GetError>)> {
         let (session, began) = (&self.shared.session, Instant::now());
         calls::call(session, "get_into", async {
             let results = Box::pin(self.shared.reader.get_into_many(self.info.id, items, self.fresh)).await;
             let length = |got: &Option<Got>| got.map(|got| got.len);
-            session.counters.meters.got(began.elapsed(), results.iter().map(|(_, it)| it.as_ref().map(length)));
+            session.counters.meters.record_get(began.elapsed(), results.iter().map(|(_, it)| it.as_ref().map(length)));
             results
         })
         .await
     }
 
-    /// Whether a key has a value. Opens no memory and is no use of the value: no lease, nothing is read.
+    /// Checks whether a key exists. Takes no lease, reads no data and does not count as a use for eviction.
     ///
     /// # Errors
     /// See [`GetError`].
@@ -185,18 +183,20 @@ impl Namespace {
         Ok(self.exists_many(&[Key::new(key)?]).await? == 1)
     }
 
-    /// How many of `keys` have a value before the first that has none: the length of the leading run. One call per shard (and 4,096 keys),
-    /// all at once; as fresh as a [`fresh`](Self::fresh) get.
+    /// Counts the leading keys that exist, up to the first missing one.
+    ///
+    /// Sends one concurrent call per shard and 4,096 keys. Has the consistency of a [`fresh`](Self::fresh) get.
     ///
     /// # Errors
-    /// [`GetError::Call`] if a shard did not answer that has the next key of the run.
+    /// [`GetError::Call`] if the call for the next key of the run failed.
     pub async fn exists_many(&self, keys: &[Key]) -> Result<usize, GetError> {
         let session = &self.shared.session;
         let run = Box::pin(read::probe::leading_run(session, self.info.id, keys));
         Ok(calls::call(session, "exists", run).await?)
     }
 
-    /// What is known of a value without reading it; `None` if the key does not exist. As fresh as a [`fresh`](Self::fresh) get.
+    /// Returns a value's metadata; `None` if the key does not exist. Has the consistency of a [`fresh`](Self::fresh)
+    /// get.
     ///
     /// # Errors
     /// See [`GetError`].
@@ -205,17 +205,18 @@ impl Namespace {
         results.pop().unwrap_or(Err(GetError::Call(CallError::Closed)))
     }
 
-    /// The same for many keys, one call per shard. One result per key, in their order.
+    /// Like [`stat`](Self::stat) for many keys, with one call per shard. Returns one result per key, in order.
     pub async fn stat_many(&self, keys: &[Key]) -> Vec<Result<Option<Stat>, GetError>> {
         let session = &self.shared.session;
         calls::call(session, "stat", Box::pin(read::probe::stat_many(session, self.info.id, keys))).await
     }
 
-    /// Up to `limit` keys (1 to 4,096; what lies outside is taken as the nearest) that begin with `prefix`, in the order of their bytes,
-    /// behind `after`. A page may hold fewer than `limit` entries though there are more: [`Page::after`] tells.
+    /// Lists the keys that start with `prefix` and sort after `after`, in byte order.
     ///
-    /// What a page says of one shard's keys was so at one moment, not before the call began; keys of different shards (see
-    /// [`Key::shard`]) may be seen at different moments, and pages at others again.
+    /// `limit` is clamped to the range 1 to 4,096. A short page is not necessarily the last: check [`Page::after`].
+    ///
+    /// Within a page, the entries of one shard (see [`Key::shard`]) are a snapshot taken during the call. There is no
+    /// common snapshot across shards or pages.
     ///
     /// # Errors
     /// [`GetError::InvalidKey`] if the prefix is longer than any key; [`GetError::Call`] if a shard does not answer.
@@ -225,9 +226,10 @@ impl Namespace {
             .await
     }
 
-    /// Pins the current values of `keys` for `duration` (at most ten minutes at a time): until then they can be read through the pin as they
-    /// are now, also when their keys are replaced or deleted meanwhile, and for longer if the pin is renewed. For reads that take longer than
-    /// leases last; others need none. Keys of one shard are pinned at one moment.
+    /// Pins the current values of `keys` for `duration`, at most ten minutes. The pin can be renewed.
+    ///
+    /// The values stay readable through the pin even if their keys are replaced or deleted. Only reads that outlast a
+    /// lease need a pin. Keys of one shard are pinned atomically.
     ///
     /// ```no_run
     /// # async fn example(client: quarry_client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -248,13 +250,14 @@ impl Namespace {
     /// ```
     ///
     /// # Errors
-    /// [`PinError::TooMany`] if the shard or this client holds too many pins already; otherwise see [`PinError`]. Then nothing is pinned.
+    /// [`PinError::TooMany`] if the shard or this client holds too many pins; otherwise see [`PinError`]. After an
+    /// error nothing stays pinned.
     pub async fn pin(&self, keys: &[Key], duration: Duration) -> Result<Pin, PinError> {
         let work = Box::pin(pins::pin(&self.shared, self.info.id, keys, duration));
         calls::call(&self.shared.session, "pin", work).await
     }
 
-    /// Deletes a key. Answers the version that was deleted, or `None` if there was none.
+    /// Deletes a key. Returns the deleted version, or `None` if the key did not exist.
     ///
     /// # Errors
     /// See [`DeleteError`].
@@ -262,10 +265,10 @@ impl Namespace {
         self.delete_with(key, None).await
     }
 
-    /// Deletes a key if it is in version `expected` (any, if that is `None`).
+    /// Deletes a key if it is at version `expected`, or unconditionally if `expected` is `None`.
     ///
     /// # Errors
-    /// [`DeleteError::CompareFailed`] if it is in another version; otherwise see [`DeleteError`].
+    /// [`DeleteError::CompareFailed`] if the version differs; otherwise see [`DeleteError`].
     pub async fn delete_with(
         &self,
         key: impl AsRef<[u8]>,
@@ -276,7 +279,7 @@ impl Namespace {
         results.pop().unwrap_or(Err(DeleteError::Call(CallError::Closed)))
     }
 
-    /// Deletes many keys, whatever their versions. One result per key, in their order.
+    /// Deletes many keys unconditionally. Returns one result per key, in order.
     pub async fn delete_many(&self, keys: &[Key]) -> Vec<Result<Option<Version>, DeleteError>> {
         let items = keys.iter().map(|key| (key.clone(), None)).collect();
         self.delete_items(items).await

@@ -1,4 +1,4 @@
-//! What can be set about a client. Every option has a default that fits; the relations between them are checked when connecting.
+//! Client options. Every option has a default, and `Client::connect` validates them.
 
 use crate::{
     error::ConnectError,
@@ -11,33 +11,34 @@ use tokio::time::Instant;
 /// Options of a client.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Deadline of every public call, counted from its start.
+    /// Timeout of each public call.
     pub timeout: Duration,
-    /// Deadline of all public calls together, connecting included: for a program that is one operation to whoever runs it. Closing in good order
-    /// may take 2 s more.
+    /// Overall deadline for all calls including `connect`, for programs such as command-line tools. A graceful close
+    /// may take 2 s longer.
     pub until: Option<Instant>,
-    /// Longest time for one attempt of a call or of a one-sided operation (plus the time its bytes take); then another way is tried.
+    /// Timeout of one RPC attempt or one-sided operation, excluding transfer time. After it the client fails over.
     pub attempt_timeout: Duration,
-    /// Bytes in flight per direction, at least 64 MiB: so much address space is reserved for each, and memory as it is used. As much again is
-    /// kept for large values that were read, for as long as their readers keep them; beyond, they lie in memory of the allocator.
+    /// Maximum bytes in flight per direction, at least 64 MiB. Each direction reserves this much address space and uses
+    /// memory on demand. A third pool of this size backs large values that gets return, until the caller drops them.
+    /// When that pool is full, values are allocated on the heap.
     pub window_bytes: usize,
-    /// Largest slab that is asked for, in bytes; at most an extent (64 MiB).
+    /// Maximum slab size to request, in bytes; at most one extent (64 MiB).
     pub slab_bytes_max: u64,
-    /// Lifetime asked for with each grant; at most 30 s.
+    /// Lifetime to request for each grant; at most 30 s.
     pub grant_ttl: Duration,
-    /// Slabs are sealed when nothing was written to their kind for this long.
+    /// A slab is sealed after this long without a write to its namespace, shard and slot size.
     pub idle: Duration,
-    /// Lease asked for with each resolve; at most 5 s.
+    /// Lease to request with each resolve; at most 5 s.
     pub lease: Duration,
-    /// Descriptors kept for reading again within their lease.
+    /// Capacity of the cache of leased descriptors.
     pub cache_entries: usize,
-    /// Local address of the fabric endpoints; by default the one that leads to each data node.
+    /// Local address of the fabric endpoints. By default the route to each data node determines it.
     pub fabric_bind: Option<IpAddr>,
-    /// libfabric provider, if not the one that fits the installed library.
+    /// The libfabric provider. Detected from the installed library by default.
     pub provider: Option<String>,
-    /// The machine's clocks.
+    /// The time source.
     pub clock: Arc<dyn Clock>,
-    /// The machine's random numbers.
+    /// The source of randomness.
     pub entropy: Arc<dyn Entropy>,
 }
 
@@ -72,23 +73,27 @@ impl Options {
     }
 
     pub(crate) fn check(&self) -> Result<(), ConnectError> {
-        let wrong = |option: &'static str, expected: &str, found: String| {
+        let invalid = |option: &'static str, expected: &str, found: String| {
             Err(ConnectError::Option { option, expected: expected.to_owned(), found })
         };
         if self.timeout.is_zero() || self.attempt_timeout.is_zero() || self.idle.is_zero() {
-            return wrong("timeout, attempt_timeout and idle", "more than zero", "zero".to_owned());
+            return invalid("timeout, attempt_timeout and idle", "more than zero", "zero".to_owned());
         }
         if (self.window_bytes as u64) < EXTENT_BYTES {
-            return wrong("window_bytes", "at least 64 MiB (a slot's largest size)", format!("{}", self.window_bytes));
+            return invalid(
+                "window_bytes",
+                "at least 64 MiB (a slot's largest size)",
+                format!("{}", self.window_bytes),
+            );
         }
         if self.slab_bytes_max == 0 || self.slab_bytes_max > EXTENT_BYTES {
-            return wrong("slab_bytes_max", "1 to 67108864 (an extent)", format!("{}", self.slab_bytes_max));
+            return invalid("slab_bytes_max", "1 to 67108864 (an extent)", format!("{}", self.slab_bytes_max));
         }
         if self.grant_ttl < GRANT_TTL_MIN || self.grant_ttl > GRANT_TTL_MAX {
-            return wrong("grant_ttl", "1 s to 30 s", format!("{:?}", self.grant_ttl));
+            return invalid("grant_ttl", "1 s to 30 s", format!("{:?}", self.grant_ttl));
         }
         if self.lease.is_zero() || self.lease > LEASE_MAX {
-            return wrong("lease", "above 0 and at most 5 s", format!("{:?}", self.lease));
+            return invalid("lease", "above 0 and at most 5 s", format!("{:?}", self.lease));
         }
         Ok(())
     }
@@ -99,7 +104,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn no_call_lasts_beyond_its_own_deadline_nor_that_of_all_together() {
+    async fn the_deadline_is_the_earlier_of_timeout_and_until() {
         let (now, second) = (Instant::now(), Duration::from_secs(1));
         let until = |until| Options { timeout: 3 * second, until, ..Options::default() }.deadline() - now;
         assert_eq!(
@@ -109,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn the_defaults_pass_and_each_impossible_option_is_named() {
+    fn defaults_are_valid_and_errors_name_the_invalid_option() {
         assert!(Options::default().check().is_ok());
         let bad = [
             ("window_bytes", Options { window_bytes: 1 << 20, ..Options::default() }),
@@ -118,7 +123,9 @@ mod tests {
             ("lease", Options { lease: Duration::ZERO, ..Options::default() }),
         ];
         for (name, options) in bad {
-            let Err(ConnectError::Option { option, .. }) = options.check() else { panic!("{name} was taken") };
+            let Err(ConnectError::Option { option, .. }) = options.check() else {
+                panic!("invalid {name} was accepted")
+            };
             assert_eq!(option, name);
         }
     }

@@ -1,8 +1,8 @@
-//! Pins: values that stay where they are while they are read for longer than a lease lasts.
+//! Pins keep values in place for reads that outlast a lease.
 //!
-//! Decides how keys are grouped into calls, and until when what is pinned may be read: a pin counts from sending its request, on the boot-time
-//! clock, taken one percent shorter, like a lease (*Leases hold*). Reads go the way of all reads, only that no shard is asked on it: what is
-//! pinned is read or not, never another version. What a shard answered is kept, to be proven again under each newer revocation list.
+//! Like a lease, a pin is timed on the boot clock from when its request was sent, less one percent (*Leases hold*).
+//! Pinned reads use the normal read path but never resolve, so they cannot return another version. The shard's reply is
+//! kept so that it can be verified again after a revocation.
 
 use crate::{
     buffers::Buffer,
@@ -31,46 +31,46 @@ use quarry_wire::{
 use std::{collections::HashMap, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
-/// Values as they were when they were pinned. They can be read through it until it is over, whatever becomes of their keys meanwhile: nobody
-/// writes to their memory. See [`Namespace::pin`](crate::Namespace::pin).
+/// A snapshot of values, created by [`Namespace::pin`](crate::Namespace::pin). Their memory is not reused until the pin
+/// expires, even if their keys are replaced or deleted.
 ///
-/// It ends by itself after the time that was asked for, counted from asking, unless it is [renewed](Self::renew) before. Dropping it releases
-/// it in the background; [`release`](Self::release) waits for that. While it lasts it holds memory of the cluster: release it when the reading
-/// is done.
+/// The pin expires after the requested duration, counted from the request, unless it is [renewed](Self::renew). It
+/// holds cluster memory, so release it after reading. Dropping it releases it in the background;
+/// [`release`](Self::release) waits for the result.
 ///
-/// A pin outlives no memory: what the restart of its holders took is gone for it too.
+/// A pin does not protect copies against a restart of their holders.
 #[derive(Debug)]
 pub struct Pin {
     shared: Arc<Shared>,
     namespace: NamespaceId,
     parts: Vec<ShardPin>,
-    /// By key: which part keeps it, and its place in there.
-    places: HashMap<Key, (usize, usize)>,
+    /// Maps each key to its index in `parts` and its index within that part.
+    positions: HashMap<Key, (usize, usize)>,
 }
 
-/// What one shard keeps under one name.
+/// The keys that one shard pins under one pin ID.
 #[derive(Debug)]
 struct ShardPin {
     shard: ShardId,
-    /// Its name; none once it was released, or if none of its keys had a value.
+    /// The pin ID. `None` if no key had a value.
     pin: Option<v1::Ordinal>,
-    /// When it was asked for, on the boot-time clock.
+    /// When the request was sent, on the boot clock.
     sent: Duration,
-    /// Nothing is read through it from then on, on the boot-time clock.
+    /// When the pin expires, on the boot clock.
     end: Mutex<Duration>,
     keys: Vec<Key>,
-    /// What the shard said of the keys.
+    /// The shard's unverified reply.
     reply: v1::ResolveReply,
-    /// None before it was looked at.
-    proven: Mutex<Option<Proven>>,
+    /// `None` until the reply is first verified.
+    verified: Mutex<Option<VerifiedReply>>,
 }
 
-/// What of a shard's answer is believed.
+/// The result of verifying a shard's reply.
 #[derive(Clone, Debug)]
-struct Proven {
-    /// The revocation epoch at that time.
+struct VerifiedReply {
+    /// The revocation epoch at verification.
     revocations: u64,
-    /// One for each key.
+    /// One result per key.
     values: Arc<[Resolved]>,
 }
 
@@ -81,16 +81,16 @@ struct PinBatch {
     keys: Vec<Key>,
 }
 
-/// Whole milliseconds of a time that a pin can last.
-fn term(duration: Duration) -> Result<u32, PinError> {
+/// Validates a pin duration and converts it to milliseconds.
+fn duration_ms(duration: Duration) -> Result<u32, PinError> {
     let ms = millis(duration);
     if ms == 0 || duration > PIN_MAX {
         return Err(PinError::Duration { most: PIN_MAX, found: duration });
     }
-    Ok(u32::try_from(ms).expect("the longest pin has fewer milliseconds"))
+    Ok(u32::try_from(ms).expect("PIN_MAX in milliseconds fits in a u32"))
 }
 
-/// When a pin is over that was asked for at `sent`.
+/// The local expiry time of a pin requested at `sent`.
 fn end(sent: Duration, ms: u32) -> Duration {
     let duration = Duration::from_millis(ms.into());
     sent + duration - duration / 100
@@ -103,35 +103,35 @@ pub(crate) async fn pin(
     duration: Duration,
 ) -> Result<Pin, PinError> {
     let session = &shared.session;
-    let (ms, deadline) = (term(duration)?, session.deadline()?);
+    let (ms, deadline) = (duration_ms(duration)?, session.deadline()?);
     let calls = group(session, namespace, keys);
     let sent = calls.into_iter().map(|batch| call(session, namespace, batch, ms, deadline));
-    let mut pin = Pin { shared: Arc::clone(shared), namespace, parts: Vec::new(), places: HashMap::new() };
-    let mut refused = None;
-    for answer in join_all(sent).await {
-        match answer {
+    let mut pin = Pin { shared: Arc::clone(shared), namespace, parts: Vec::new(), positions: HashMap::new() };
+    let mut failure = None;
+    for result in join_all(sent).await {
+        match result {
             Ok(part) => {
-                let place = pin.parts.len();
-                pin.places.extend(part.keys.iter().cloned().zip((0..).map(|index| (place, index))));
-                refused = part.prove(session, namespace, deadline).await.err().or(refused);
+                let position = pin.parts.len();
+                pin.positions.extend(part.keys.iter().cloned().zip((0..).map(|index| (position, index))));
+                failure = part.verify(session, namespace, deadline).await.err().or(failure);
                 pin.parts.push(part);
             }
-            Err(error) => refused = Some(error),
+            Err(error) => failure = Some(error),
         }
     }
-    match refused {
-        // What was pinned is released when it drops.
+    match failure {
+        // Dropping `pin` releases the parts that succeeded.
         Some(error) => Err(error.into()),
         None => Ok(pin),
     }
 }
 
-/// The keys by shard, as many in one call as one pin takes.
+/// Groups keys by shard into batches that fit the limits of one pin.
 fn group(session: &Session, namespace: NamespaceId, keys: &[Key]) -> Vec<PinBatch> {
     let mut calls: Vec<PinBatch> = Vec::new();
-    for (shard, places) in read::resolve::by_shard(&session.control, namespace, keys) {
+    for (shard, positions) in read::resolve::by_shard(&session.control, namespace, keys) {
         let first = calls.len();
-        for key in places.into_iter().map(|place| &keys[place]) {
+        for key in positions.into_iter().map(|position| &keys[position]) {
             let length = key.as_bytes().len();
             let has_room =
                 |call: &&mut PinBatch| call.keys.len() < KEYS_PER_PIN_MAX && call.bytes + length <= PIN_KEY_BYTES_MAX;
@@ -165,7 +165,7 @@ async fn call(
         duration_ms: ms,
         seen,
     };
-    // Before the first attempt: whichever was executed, it was sent later.
+    // Read the clock before the first attempt, so that `sent` precedes whichever attempt executes.
     let sent = session.options.clock.boot();
     let reply = session
         .control
@@ -175,36 +175,36 @@ async fn call(
         .await?;
     let pin = reply.pin;
     let mut reply = reply.values.unwrap_or_default();
-    session.control.heard(shard.0, reply.applied_ms, reply.changes.take());
+    session.control.record_reply(shard.0, reply.applied_ms, reply.changes.take());
     let end = Mutex::new(end(sent, ms.min(reply.lease_ms)));
-    let nothing = Mutex::new(None);
-    Ok(ShardPin { shard, pin, sent, end, keys, reply, proven: nothing })
+    let unverified = Mutex::new(None);
+    Ok(ShardPin { shard, pin, sent, end, keys, reply, verified: unverified })
 }
 
 impl Pin {
-    /// The version of `key` that is pinned; `None` if the key had no value, or was not named.
+    /// The pinned version of `key`; `None` if the key had no value or is not part of the pin.
     #[must_use]
     pub fn version(&self, key: &Key) -> Option<Version> {
-        self.known(key).map(|found| found.version)
+        self.location(key).map(|found| found.version)
     }
 
-    /// Bytes of the value of `key` that is pinned.
+    /// The size in bytes of the pinned value of `key`.
     #[must_use]
     pub fn payload_bytes(&self, key: &Key) -> Option<u64> {
-        self.known(key).map(|found| found.payload_bytes)
+        self.location(key).map(|found| found.payload_bytes)
     }
 
-    /// How long all of it can still be read, unless it is renewed.
+    /// The time until the first part of the pin expires.
     #[must_use]
     pub fn remaining(&self) -> Duration {
         let ends = self.parts.iter().filter(|part| part.pin.is_some()).map(|part| *part.end.lock());
         ends.min().map_or(Duration::ZERO, |end| end.saturating_sub(self.session().options.clock.boot()))
     }
 
-    /// Reads a pinned value; `None` if its key had none when the pin was made, or was not named.
+    /// Reads a pinned value; `None` if the key had no value or is not part of the pin.
     ///
     /// # Errors
-    /// [`GetError::PinOver`] if the pin was over before the bytes were read and checked; otherwise see [`GetError`].
+    /// [`GetError::PinOver`] if the pin expired before the data was verified; otherwise see [`GetError`].
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Value>, GetError> {
         let keys = [Key::new(key)?];
         let mut results = self.get_many(&keys).await;
@@ -217,15 +217,15 @@ impl Pin {
         calls::call(session, "get_pinned", async {
             let found = self.find(keys.iter()).await;
             let items = keys.iter().cloned().zip(found).collect();
-            let results = Box::pin(self.shared.reader.get_known(self.namespace, items)).await;
+            let results = Box::pin(self.shared.reader.get_pinned(self.namespace, items)).await;
             let length = |value: &Option<Value>| value.as_ref().map(|value| value.bytes.len());
-            session.counters.meters.got(began.elapsed(), results.iter().map(|it| it.as_ref().map(length)));
+            session.counters.meters.record_get(began.elapsed(), results.iter().map(|it| it.as_ref().map(length)));
             results
         })
         .await
     }
 
-    /// Reads a pinned value straight into the caller's registered memory, as [`Namespace::get_into`](crate::Namespace::get_into) does.
+    /// Reads a pinned value directly into `buffer`, like [`Namespace::get_into`](crate::Namespace::get_into).
     ///
     /// # Errors
     /// As [`get`](Self::get), and [`GetError::BufferTooSmall`].
@@ -238,42 +238,42 @@ impl Pin {
         results.pop().expect("one result per item")
     }
 
-    /// The same for many values. One result per item, in their order.
+    /// Like [`get_into`](Self::get_into) for many values. Returns one result per item, in order.
     pub async fn get_into_many(&self, items: Vec<(Key, Buffer)>) -> Vec<(Buffer, Result<Option<Got>, GetError>)> {
         let (session, began) = (self.session(), Instant::now());
         calls::call(session, "get_pinned", async {
             let found = self.find(items.iter().map(|(key, _)| key)).await;
             let items = items.into_iter().zip(found).map(|((key, buffer), found)| (key, buffer, found)).collect();
-            let results = Box::pin(self.shared.reader.get_known_into(self.namespace, items)).await;
+            let results = Box::pin(self.shared.reader.get_pinned_into(self.namespace, items)).await;
             let length = |got: &Option<Got>| got.map(|got| got.len);
-            session.counters.meters.got(began.elapsed(), results.iter().map(|(_, it)| it.as_ref().map(length)));
+            session.counters.meters.record_get(began.elapsed(), results.iter().map(|(_, it)| it.as_ref().map(length)));
             results
         })
         .await
     }
 
-    /// Lets all of it last at least `duration` from now. A pin never ends earlier than was said.
+    /// Extends the pin to at least `duration` from now. Renewal never shortens a pin.
     ///
     /// # Errors
-    /// [`PinError::Over`] if some of it has ended: what was read through it so far was right, what is kept of the rest goes on.
-    /// Otherwise see [`PinError`]; then it is renewed in part.
+    /// [`PinError::Over`] if a part of the pin has expired; earlier reads and the other parts stay valid. After any
+    /// other [`PinError`] the pin may be partly renewed.
     pub async fn renew(&self, duration: Duration) -> Result<(), PinError> {
         let session = self.session();
-        let (ms, deadline) = (term(duration)?, session.deadline()?);
+        let (ms, deadline) = (duration_ms(duration)?, session.deadline()?);
         let work = join_all(self.parts.iter().map(|part| part.renew(session, ms, deadline)));
         calls::call(session, "renew_pin", work).await.into_iter().collect()
     }
 
-    /// Gives up the pin and waits until the shards have let go of it.
+    /// Releases the pin and waits for the shards to confirm.
     ///
     /// # Errors
-    /// [`PinError::Call`] if a shard did not answer: its part ends by itself.
+    /// [`PinError::Call`] if the call to a shard failed. That shard's part remains until it expires.
     pub async fn release(mut self) -> Result<(), PinError> {
         let session = self.session();
         let deadline = session.deadline()?;
         let work = join_all(self.parts.iter().map(|part| part.release(session, deadline)));
         let released: Result<(), CallError> = calls::call(session, "release_pin", work).await.into_iter().collect();
-        // Nothing is left to be done when it drops.
+        // Keep `Drop` from releasing the parts again.
         self.parts.clear();
         Ok(released?)
     }
@@ -282,28 +282,30 @@ impl Pin {
         &self.shared.session
     }
 
-    /// What was pinned of `key`.
-    fn known(&self, key: &Key) -> Option<Arc<ValueLocation>> {
-        let (part, place) = *self.places.get(key)?;
-        match self.parts[part].proven.lock().as_ref()?.values.get(place)? {
+    /// The pinned location of `key`.
+    fn location(&self, key: &Key) -> Option<Arc<ValueLocation>> {
+        let (part, position) = *self.positions.get(key)?;
+        match self.parts[part].verified.lock().as_ref()?.values.get(position)? {
             Ok(found) => found.clone(),
             Err(_) => None,
         }
     }
 
-    /// Where the values of these keys are, each to be read until its part is over.
+    /// The locations of `keys`, each leased until its part of the pin expires.
     async fn find(&self, keys: impl Iterator<Item = &Key>) -> Vec<Resolved> {
         let session = self.session();
-        let proven = match session.deadline() {
-            Ok(deadline) => join_all(self.parts.iter().map(|part| part.prove(session, self.namespace, deadline))).await,
+        let verified = match session.deadline() {
+            Ok(deadline) => {
+                join_all(self.parts.iter().map(|part| part.verify(session, self.namespace, deadline))).await
+            }
             Err(error) => vec![Err(error); self.parts.len()],
         };
         let find = |key: &Key| {
-            let Some((part, place)) = self.places.get(key) else { return Ok(None) };
-            let values = proven[*part].clone()?;
+            let Some((part, position)) = self.positions.get(key) else { return Ok(None) };
+            let values = verified[*part].clone()?;
             let lease_end = *self.parts[*part].end.lock();
             let renewed = |found: Arc<ValueLocation>| Arc::new(ValueLocation { lease_end, ..(*found).clone() });
-            values[*place].clone().map(|found| found.map(renewed))
+            values[*position].clone().map(|found| found.map(renewed))
         };
         keys.map(find).collect()
     }
@@ -321,7 +323,7 @@ impl Drop for Pin {
         self.shared.runtime.spawn(tasks.track_future(async move {
             for outcome in join_all(parts.iter().map(|part| part.release(&session, deadline))).await {
                 if let Err(error) = outcome {
-                    tracing::debug!(%error, "a pin was not released: it ends by itself");
+                    tracing::debug!(%error, "pin not released, it will expire");
                 }
             }
         }));
@@ -329,22 +331,23 @@ impl Drop for Pin {
 }
 
 impl ShardPin {
-    /// What is believed of the shard's answer under the newest revocation list, one for each key.
-    async fn prove(
+    /// Verifies the shard's reply under the newest revocation list. Returns one result per key.
+    async fn verify(
         &self,
         session: &Session,
         namespace: NamespaceId,
         deadline: Instant,
     ) -> Result<Arc<[Resolved]>, CallError> {
         let revocations = session.control.view().read().revocation_epoch();
-        if let Some(proven) = self.proven.lock().as_ref().filter(|proven| proven.revocations >= revocations) {
-            return Ok(Arc::clone(&proven.values));
+        if let Some(verified) = self.verified.lock().as_ref().filter(|verified| verified.revocations >= revocations) {
+            return Ok(Arc::clone(&verified.values));
         }
         let (keys, end): (Vec<&Key>, _) = (self.keys.iter().collect(), *self.end.lock());
         let values =
-            read::resolve::believe(&session.control, namespace, &keys, &self.reply, (self.sent, end), deadline).await?;
+            read::resolve::verify_reply(&session.control, namespace, &keys, &self.reply, (self.sent, end), deadline)
+                .await?;
         let values: Arc<[Resolved]> = values.into();
-        *self.proven.lock() = Some(Proven { revocations, values: Arc::clone(&values) });
+        *self.verified.lock() = Some(VerifiedReply { revocations, values: Arc::clone(&values) });
         Ok(values)
     }
 
@@ -363,7 +366,7 @@ impl ShardPin {
         let sent = session.options.clock.boot();
         let send = |mut meta: crate::control::Meta, request| async move { meta.renew_pin(request).await };
         let reply = session.control.command(shard, "RenewPin", Duplicate::Harmful, make, deadline, send).await?;
-        session.control.heard(shard, reply.applied_ms, None);
+        session.control.record_reply(shard, reply.applied_ms, None);
         let renewed = end(sent, ms.min(reply.duration_ms));
         let mut end = self.end.lock();
         *end = renewed.max(*end);
@@ -377,8 +380,8 @@ impl ShardPin {
         let shard = self.shard.0;
         let request = v1::ReleasePinRequest { shard, owner: session.writer_bytes.clone(), pin: self.pin };
         let send = |mut meta: crate::control::Meta, request| async move { meta.release_pin(request).await };
-        let reply = session.control.ask(shard, "ReleasePin", &request, deadline, send).await?;
-        session.control.heard(shard, reply.applied_ms, None);
+        let reply = session.control.call_leader(shard, "ReleasePin", &request, deadline, send).await?;
+        session.control.record_reply(shard, reply.applied_ms, None);
         Ok(())
     }
 }

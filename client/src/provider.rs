@@ -1,5 +1,6 @@
-//! The libfabric provider that carries this client's bytes. It is looked for when the first bytes are to be moved, since loading libfabric takes
-//! up to a third of a second, and what only asks the meta nodes does without.
+//! Lazy selection of the libfabric provider.
+//!
+//! Loading libfabric takes up to a third of a second and metadata calls do not need it, so the first transfer loads it.
 
 use quarry_fabric::{FabricError, Provider};
 use tokio::{
@@ -11,17 +12,17 @@ use tokio::{
 #[derive(Clone, Debug)]
 pub(crate) enum NotReady {
     Fabric(FabricError),
-    /// The deadline passed while libfabric was loaded.
-    Late,
+    /// The deadline passed while libfabric was loading.
+    TimedOut,
 }
 
 impl NotReady {
-    pub(crate) const LATE: &str = "loading libfabric";
+    pub(crate) const TIMEOUT_REASON: &str = "loading libfabric";
 }
 
 #[derive(Default, Debug)]
 pub(crate) struct LazyProvider {
-    /// The name that the options give.
+    /// The configured provider name.
     named: Option<String>,
     found: OnceCell<Provider>,
 }
@@ -31,7 +32,7 @@ impl LazyProvider {
         Self { named, found: OnceCell::new() }
     }
 
-    /// Waits until it is found. Only the first callers wait; an error is told to them, and the next ones try again.
+    /// Waits until the provider is loaded. An error is not cached: later callers try again.
     pub(crate) async fn ready(&self, deadline: Instant) -> Result<(), NotReady> {
         if self.found.initialized() {
             return Ok(());
@@ -49,11 +50,11 @@ impl LazyProvider {
         match timeout_at(deadline, self.found.get_or_try_init(search)).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(error)) => Err(NotReady::Fabric(error)),
-            Err(_) => Err(NotReady::Late),
+            Err(_) => Err(NotReady::TimedOut),
         }
     }
 
-    /// The provider; for callers that did not wait for [`ready`](Self::ready) it is found here, which may block.
+    /// Returns the provider. May block unless [`ready`](Self::ready) has succeeded.
     pub(crate) fn get(&self) -> Result<Provider, FabricError> {
         self.found.get().cloned().map_or_else(|| find(self.named.as_deref()), Ok)
     }
@@ -69,15 +70,15 @@ mod tests {
     use std::time::Duration;
 
     #[tokio::test]
-    async fn an_unknown_provider_is_an_error_of_the_first_use() {
+    async fn an_unknown_provider_fails_on_first_use() {
         let provider = LazyProvider::new(Some("nonesuch".to_owned()));
         let deadline = Instant::now() + Duration::from_secs(60);
-        let Err(NotReady::Fabric(error)) = provider.ready(deadline).await else { panic!("it was found") };
+        let Err(NotReady::Fabric(error)) = provider.ready(deadline).await else { panic!("provider was found") };
         assert!(matches!(error, FabricError::NoProvider { .. }), "{error}");
     }
 
     #[tokio::test]
-    async fn callers_that_wait_together_get_one_provider() {
+    async fn concurrent_callers_share_one_provider() {
         let provider = LazyProvider::default();
         let deadline = Instant::now() + Duration::from_secs(60);
         let waiting = (0..100).map(|_| provider.ready(deadline));

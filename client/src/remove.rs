@@ -1,4 +1,4 @@
-//! Deletes. Decides how keys are grouped into calls; a delete of unknown fate is reported as such, never repeated under another name.
+//! Batched deletes. A delete with an unknown outcome is reported as indeterminate and never gets a new request ID.
 
 use crate::{error::DeleteError, read::cache::Cache, request_ids::Duplicate, session::Session};
 use bytes::Bytes;
@@ -14,9 +14,9 @@ use quarry_wire::{
 use std::collections::BTreeMap;
 use tokio::time::Instant;
 
-/// Bytes of one call's items: a delete is one command, which must fit in a log entry with room to spare.
+/// Maximum size of one call's items. The call becomes one command, which must fit in a log entry with some margin.
 const CALL_BYTES_MAX: usize = COMMAND_BYTES_MAX * 3 / 4;
-/// What an item takes beside its key: lengths, and an expected version.
+/// Overhead per item: length prefixes and an expected version.
 const ITEM_BYTES: usize = 40;
 
 type Deleted = Result<Option<Version>, DeleteError>;
@@ -38,10 +38,11 @@ pub(crate) async fn delete_many(
         let shard = key.shard(namespace, shards).0;
         let bytes = key.as_bytes().len() + ITEM_BYTES;
         let call = match filling.get(&shard) {
-            Some(place)
-                if calls[*place].bytes + bytes <= CALL_BYTES_MAX && calls[*place].items.len() < KEYS_PER_CALL_MAX =>
+            Some(position)
+                if calls[*position].bytes + bytes <= CALL_BYTES_MAX
+                    && calls[*position].items.len() < KEYS_PER_CALL_MAX =>
             {
-                *place
+                *position
             }
             _ => {
                 calls.push(Call { shard, bytes: 0, indexes: Vec::new(), items: Vec::new() });
@@ -65,8 +66,8 @@ pub(crate) async fn delete_many(
         }
     }
     cache.lock().invalidate(namespace, &keys, session.options.clock.boot());
-    let nothing = || DeleteError::Indeterminate { why: "the reply said nothing about this key".to_owned() };
-    results.into_iter().map(|result| result.unwrap_or_else(|| Err(nothing()))).collect()
+    let missing = || DeleteError::Indeterminate { why: "the reply has no result for this key".to_owned() };
+    results.into_iter().map(|result| result.unwrap_or_else(|| Err(missing()))).collect()
 }
 
 struct Call {
@@ -89,7 +90,7 @@ impl Call {
             .await;
         let outcomes = match reply {
             Ok(reply) => {
-                session.control.heard(shard, reply.applied_ms, None);
+                session.control.record_reply(shard, reply.applied_ms, None);
                 reply.outcomes.into_iter().map(outcome).collect()
             }
             Err(error) => indexes.iter().map(|_| Err(DeleteError::from(error.clone()))).collect(),
@@ -105,10 +106,10 @@ fn outcome(message: v1::DeleteOutcome) -> Deleted {
         (Code::Deleted, Some(version)) => Ok(Some(version)),
         (Code::NotFound, _) => Ok(None),
         (Code::CompareFailed, Some(current)) => Err(DeleteError::CompareFailed { current }),
-        // Deleted with nothing there is how an absent key answers a compare.
+        // A failed compare without a current version means that the key is absent.
         (Code::CompareFailed, None) => Ok(None),
         (Code::Deleted | Code::Unspecified, _) => {
-            Err(DeleteError::Indeterminate { why: "the reply is not understood".to_owned() })
+            Err(DeleteError::Indeterminate { why: "the reply has an unknown outcome".to_owned() })
         }
     }
 }

@@ -1,7 +1,7 @@
-//! Request IDs that the cluster refused: whether the command may be sent again under a new ID, and with which stamp.
+//! Decides whether a command with a refused request ID may be retried under a new ID, and with which stamp.
 //!
-//! Decides only; `control.rs` sends. Keeps *Idempotent commits*: a command gets a new ID only if no attempt under the old one was executed, or
-//! a duplicate is harmless.
+//! A command gets a new ID only if no attempt under the old one executed, or if a duplicate is harmless (*Idempotent
+//! commits*). `control.rs` sends the requests.
 
 use quarry_proto::{refusal::Refusal, request_id::InvalidRequestId, v1};
 use quarry_wire::{limits::OUTCOME_KEPT, units::millis};
@@ -10,9 +10,9 @@ use std::time::Duration;
 /// The attempts that were made under one request ID.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Attempts {
-    /// One of them ended without an answer that says whether it took effect.
+    /// Whether any attempt may have taken effect.
     pub(crate) is_ambiguous: bool,
-    /// Time since the first one was sent, time asleep included.
+    /// Time since the first attempt was sent, including suspend.
     pub(crate) elapsed: Duration,
 }
 
@@ -30,22 +30,22 @@ pub(crate) enum Duplicate {
 pub(crate) enum IdStep {
     /// Send it under a new ID with this stamp, in milliseconds of log time.
     Restamp(u64),
-    /// Ask for the group's log time and send it under a new ID: the stamps heard so far are ahead of the group.
+    /// The cached log time is ahead of the group. Fetch it again and retry under a new ID.
     Relearn,
-    /// An attempt may have been executed, and the cluster cannot tell any more.
+    /// An attempt may have executed, and the cluster no longer has its outcome.
     Unknown,
     /// The refusal is not about the ID.
     Report,
 }
 
-/// Decides after `refusal` ended the attempts under one ID. `restamps`: how many IDs of this command were refused as stale before.
+/// Chooses the next step after `refusal`. `restamps` counts the earlier IDs of this command that were stale.
 pub(crate) fn after_refusal(refusal: &Refusal, attempts: Attempts, restamps: u32) -> IdStep {
     let is_invalid_id = InvalidRequestId::of(refusal).is_some();
     match refusal {
         Refusal::StaleRequest(it) if attempts.is_ambiguous && !was_stale_when_sent(it, attempts) => IdStep::Unknown,
         Refusal::StaleRequest(it) if restamps.is_multiple_of(2) => IdStep::Restamp(it.floor_ms.saturating_add(1)),
-        // Meta nodes of the first release report the log time up to which outcomes are forgotten. That moves on by itself, so a stamp just above
-        // it is stale on arrival: take one from the middle of the time that outcomes are kept.
+        // First-release meta nodes report the lower end of the outcome retention window. It keeps advancing, so a stamp
+        // just above it is stale on arrival. Use the middle of the window instead.
         Refusal::StaleRequest(it) => IdStep::Restamp(it.floor_ms.saturating_add(millis(OUTCOME_KEPT / 2))),
         _ if is_invalid_id && attempts.is_ambiguous => IdStep::Unknown,
         // The group was restored from a backup and counts from an earlier log time.
@@ -64,8 +64,8 @@ pub(crate) fn explain(refusal: &Refusal) -> String {
     }
 }
 
-/// Whether the ID was too old already when its first attempt was sent, so that no attempt was executed. Log time never runs faster than real time;
-/// one percent is left for clocks that do not agree.
+/// Whether the ID was already stale at its first attempt, so that no attempt executed. Log time never runs faster than
+/// real time; the check allows one percent of clock drift.
 fn was_stale_when_sent(refusal: &v1::StaleRequest, attempts: Attempts) -> bool {
     let elapsed = attempts.elapsed + attempts.elapsed / 100;
     let when_sent = refusal.floor_ms.saturating_sub(millis(elapsed).saturating_add(1));
@@ -78,18 +78,20 @@ mod tests {
 
     const HOUR_MS: u64 = 3_600_000;
     const KEPT_MS: u64 = 120_000;
-    const SURE: Attempts = Attempts { is_ambiguous: false, elapsed: Duration::ZERO };
+    const UNAMBIGUOUS: Attempts = Attempts { is_ambiguous: false, elapsed: Duration::ZERO };
 
     fn stale(floor_ms: u64, found_ms: u64) -> Refusal {
         Refusal::StaleRequest(v1::StaleRequest { floor_ms, found_ms })
     }
 
     #[test]
-    fn the_stamp_after_a_silence_is_fresh_a_minute_later_whichever_floor_the_refusal_names() {
+    fn a_new_stamp_stays_valid_for_a_minute_with_either_kind_of_floor() {
         let is_fresh = |stamp: u64, now: u64| stamp <= now && stamp + KEPT_MS > now;
-        // The present log time, and the one up to which outcomes are forgotten.
+        // The floor is either the current log time or the lower end of the retention window.
         for (floor, restamps) in [(HOUR_MS - 1, 0), (HOUR_MS - KEPT_MS, 1)] {
-            let IdStep::Restamp(stamp) = after_refusal(&stale(floor, 7), SURE, restamps) else { panic!("{floor}") };
+            let IdStep::Restamp(stamp) = after_refusal(&stale(floor, 7), UNAMBIGUOUS, restamps) else {
+                panic!("{floor}")
+            };
             for later in [0, 1, 59_999] {
                 assert!(is_fresh(stamp, HOUR_MS + later), "{floor}: {stamp}, {later} ms later");
             }
@@ -100,7 +102,7 @@ mod tests {
     fn a_command_gets_no_new_id_if_it_may_have_been_executed_under_the_old_one() {
         let attempts = |elapsed| Attempts { is_ambiguous: true, elapsed };
         let second = Duration::from_secs(1);
-        // Stale for half a second when it was refused: an attempt a second earlier was in time, one a moment ago was not.
+        // The ID became stale 500 ms before the refusal: it was valid 1 s earlier, but not 100 ms earlier.
         let refusal = stale(7 + KEPT_MS + 500, 7);
         assert_eq!(after_refusal(&refusal, attempts(second), 0), IdStep::Unknown);
         assert_eq!(after_refusal(&refusal, attempts(second / 10), 0), IdStep::Restamp(7 + KEPT_MS + 501));
@@ -113,8 +115,8 @@ mod tests {
     }
 
     #[test]
-    fn stamps_of_before_a_restore_are_learned_again_and_other_refusals_are_reported() {
-        assert_eq!(after_refusal(&Refusal::malformed("request.applied_ms", 1, 2), SURE, 0), IdStep::Relearn);
-        assert_eq!(after_refusal(&Refusal::malformed("name", 1, 2), SURE, 0), IdStep::Report);
+    fn a_stamp_ahead_of_the_group_is_relearned_and_other_refusals_are_reported() {
+        assert_eq!(after_refusal(&Refusal::malformed("request.applied_ms", 1, 2), UNAMBIGUOUS, 0), IdStep::Relearn);
+        assert_eq!(after_refusal(&Refusal::malformed("name", 1, 2), UNAMBIGUOUS, 0), IdStep::Report);
     }
 }

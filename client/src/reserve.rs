@@ -1,7 +1,8 @@
-//! Frames that the caller fills in place, in the registered memory from which they are written: no copy of a payload anywhere.
+//! Zero-copy puts: the caller fills frames in registered memory.
 //!
-//! Decides how reserved frames lie: those of one line side by side, so that they leave in one operation. Takes all memory of a call at once, so
-//! that two calls never wait for each other with half of theirs. Slots are taken when the frames are put, so filling has no time limit.
+//! Frames of one slab pool are adjacent, so that one operation can write them. A call allocates all its memory at once,
+//! so two calls cannot deadlock on partial allocations. Slots are assigned only by the put, so filling has no time
+//! limit.
 
 use crate::{calls, error::PutError, shared::Shared, types::PutMode, write::pool_key::SlabPoolKey};
 use quarry_fabric::SoleSpan;
@@ -14,8 +15,8 @@ use std::{
 };
 use tokio::time::{Instant, timeout_at};
 
-/// A frame whose payload is filled in place, then [put](Self::put). It dereferences to the payload's bytes, which hold anything at first. Dropping
-/// it gives its place in the window back.
+/// A frame to fill in place and then [put](Self::put). It dereferences to the payload, which is not zeroed. Dropping
+/// the frame frees its space in the window.
 ///
 /// ```no_run
 /// # async fn example(blocks: quarry_client::Namespace) -> Result<(), quarry_client::PutError> {
@@ -32,7 +33,7 @@ use tokio::time::{Instant, timeout_at};
 pub struct Reserved(ReservedMany);
 
 impl Reserved {
-    /// Writes it, as [`Namespace::put_with`](crate::Namespace::put_with) does.
+    /// Writes the frame, like [`Namespace::put_with`](crate::Namespace::put_with).
     ///
     /// # Errors
     /// See [`PutError`].
@@ -57,13 +58,13 @@ impl DerefMut for Reserved {
 
 impl TryFrom<ReservedMany> for Reserved {
     type Error = ReservedMany;
-    /// The only frame of a reservation.
+    /// Succeeds if the reservation has exactly one frame.
     fn try_from(many: ReservedMany) -> Result<Self, ReservedMany> {
         if many.len() == 1 { Ok(Self(many)) } else { Err(many) }
     }
 }
 
-/// Frames whose payloads are filled in place, then [put](Self::put) together. Dropping them gives their place in the window back.
+/// Frames to fill in place and then [put](Self::put) together. Dropping them frees their space in the window.
 ///
 /// ```no_run
 /// # async fn example(blocks: quarry_client::Namespace) -> Result<(), Box<dyn std::error::Error>> {
@@ -86,14 +87,14 @@ impl TryFrom<ReservedMany> for Reserved {
 pub struct ReservedMany {
     shared: Arc<Shared>,
     namespace: NamespaceId,
-    /// The slots of all frames, those of one line side by side; none if there are no frames.
+    /// The memory of all frames, grouped by slab pool. `None` if there are no frames.
     memory: Option<SoleSpan>,
     groups: Vec<(SlabPoolKey, Vec<usize>)>,
-    /// Key and place of the payload in `memory`, by the caller's order.
+    /// Each frame's key and payload range in `memory`, in request order.
     frames: Vec<(Key, Range<usize>)>,
 }
 
-/// Takes memory for frames of `wanted`: keys and payload lengths.
+/// Allocates one frame for each key and payload length in `wanted`.
 pub(crate) async fn reserve_many(
     shared: &Arc<Shared>,
     namespace: NamespaceId,
@@ -111,9 +112,9 @@ pub(crate) async fn reserve_many(
     let mut end = 0;
     for (pool_key, indices) in &by_pool {
         for index in indices {
-            let (key, place) = &mut frames[*index];
+            let (key, range) = &mut frames[*index];
             let start = end + header_bytes(key.as_bytes().len());
-            *place = start..start + wanted[*index].1;
+            *range = start..start + wanted[*index].1;
             end += pool_key.slot_size as usize;
         }
     }
@@ -124,8 +125,8 @@ pub(crate) async fn reserve_many(
     let memory = if end == 0 {
         None
     } else {
-        let late = |_| PutError::Deadline { last: "waiting for room in the window".to_owned() };
-        let span = timeout_at(deadline, window.take(end)).await.map_err(late)??;
+        let timed_out = |_| PutError::Deadline { last: "waiting for room in the window".to_owned() };
+        let span = timeout_at(deadline, window.take(end)).await.map_err(timed_out)??;
         Some(SoleSpan::from(span))
     };
     let groups = by_pool.into_iter().collect();
@@ -133,19 +134,19 @@ pub(crate) async fn reserve_many(
 }
 
 impl ReservedMany {
-    /// How many frames there are.
+    /// The number of frames.
     #[must_use]
     pub fn len(&self) -> usize {
         self.frames.len()
     }
 
-    /// Whether there are none.
+    /// Whether the reservation has no frames.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.frames.is_empty()
     }
 
-    /// The key of a frame, counted as it was asked for.
+    /// The key of frame `index`, in request order.
     ///
     /// # Panics
     /// If there is no such frame.
@@ -154,33 +155,33 @@ impl ReservedMany {
         &self.frames[index].0
     }
 
-    /// The payload of a frame, counted as it was asked for.
+    /// The payload of frame `index`, in request order.
     ///
     /// # Panics
     /// If there is no such frame.
     #[must_use]
     pub fn payload(&self, index: usize) -> &[u8] {
-        let place = self.frames[index].1.clone();
-        &self.memory.as_ref().expect("where there is a frame there is memory")[place]
+        let range = self.frames[index].1.clone();
+        &self.memory.as_ref().expect("a non-empty reservation has memory")[range]
     }
 
-    /// As [`payload`](Self::payload), to be filled.
+    /// The mutable payload of frame `index`, in request order.
     ///
     /// # Panics
     /// If there is no such frame.
     pub fn payload_mut(&mut self, index: usize) -> &mut [u8] {
-        let place = self.frames[index].1.clone();
-        &mut self.memory.as_mut().expect("where there is a frame there is memory")[place]
+        let range = self.frames[index].1.clone();
+        &mut self.memory.as_mut().expect("a non-empty reservation has memory")[range]
     }
 
-    /// Writes them all. One result per frame, in the order in which they were asked for.
+    /// Writes all frames. Returns one result per frame, in request order.
     pub async fn put(self, mode: PutMode) -> Vec<Result<Version, PutError>> {
         let Self { shared, namespace, memory, groups, frames } = self;
         let began = Instant::now();
-        let lengths: Vec<usize> = frames.iter().map(|(_, place)| place.len()).collect();
+        let lengths: Vec<usize> = frames.iter().map(|(_, range)| range.len()).collect();
         calls::call(&shared.session, "put", async {
             let results = Box::pin(shared.writer.put_placed(namespace, memory, groups, frames, mode)).await;
-            shared.session.counters.meters.put(began.elapsed(), &lengths, &results);
+            shared.session.counters.meters.record_put(began.elapsed(), &lengths, &results);
             results
         })
         .await

@@ -1,10 +1,10 @@
-//! What to do after something failed: a pure decision over what failed, what had been sent, how often it was tried and how much time is left.
+//! The retry policy, as pure functions. `control.rs`, `write/` and `read/` act on its decisions.
 //!
-//! Decides only; `control.rs`, `write/` and `read/` do it. Keeps *Linearizable* on the client's side:
-//! - once a Commit may have reached the log, a put leaves its (grant, slot) only after an outcome that was applied;
-//! - all attempts of a put keep one version, except after an applied `StaleVersion`, which ends the old version for good;
-//! - finding the own version current is success;
-//! - after `UnknownGrant` anything else is `Indeterminate`, never an automatic rewrite.
+//! These rules keep puts *Linearizable*:
+//! - Once a Commit may have reached the log, a put moves to another slot only after an applied outcome.
+//! - All attempts of a put use one version, unless an applied `StaleVersion` has permanently rejected it.
+//! - A put succeeds if its own version is the current one.
+//! - After `UnknownGrant`, any other result is `Indeterminate`. The value is never rewritten automatically.
 
 use crate::error::{CallError, PutError};
 use quarry_cluster::{AttemptError, BACKOFF_FIRST, Failure};
@@ -16,19 +16,19 @@ pub(crate) use quarry_cluster::backoff as pause;
 
 /// Rewrites after `StaleVersion` before it is reported.
 const STALE_MAX: u32 = 8;
-/// Attempts in slots of their own before a put is given up even if there is time.
+/// Maximum slots that one put may use, even if time remains.
 const SLOTS_MAX: u32 = 16;
 
-/// Why a call brought no answer.
+/// Why an RPC attempt failed.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Fault {
     /// A typed refusal.
     Refused(Box<Refusal>),
     /// The call was never sent: one side of the connection does not trust the other.
-    Distrust(String),
-    /// No answer, and nobody knows why: the network, the process.
+    Untrusted(String),
+    /// The connection or the server failed.
     Transport(String),
-    /// No answer in the time of this attempt.
+    /// The attempt timed out.
     TimedOut,
 }
 
@@ -40,19 +40,19 @@ impl Fault {
         )
     }
 
-    /// When the same server wants to be asked again, if it had too much to do.
-    pub(crate) fn come_again(&self) -> Option<Duration> {
+    /// The retry delay that an overloaded server requested.
+    pub(crate) fn retry_after(&self) -> Option<Duration> {
         match self {
             Self::Refused(refusal) => match &**refusal {
                 Refusal::TooManyRequests(it) => Some(Duration::from_millis(it.retry_after_ms).max(BACKOFF_FIRST)),
                 _ => None,
             },
-            Self::Distrust(_) | Self::Transport(_) | Self::TimedOut => None,
+            Self::Untrusted(_) | Self::Transport(_) | Self::TimedOut => None,
         }
     }
 
-    /// Whether an attempt that ended so may have taken effect: all other refusals are said before anything is done.
-    pub(crate) fn leaves_unsure(&self) -> bool {
+    /// Whether the attempt may have taken effect.
+    pub(crate) fn is_ambiguous(&self) -> bool {
         self.failure().is_ambiguous()
     }
 }
@@ -61,7 +61,7 @@ impl AttemptError for Fault {
     fn failure(&self) -> Failure<'_> {
         match self {
             Self::Refused(refusal) => Failure::Refused(refusal),
-            Self::Distrust(_) => Failure::Untrusted,
+            Self::Untrusted(_) => Failure::Untrusted,
             Self::Transport(_) => Failure::Unreachable,
             Self::TimedOut => Failure::TimedOut,
         }
@@ -72,14 +72,14 @@ impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Refused(refusal) => refusal.fmt(f),
-            Self::Distrust(text) | Self::Transport(text) => f.write_str(text),
+            Self::Untrusted(text) | Self::Transport(text) => f.write_str(text),
             Self::TimedOut => f.write_str("no answer in time"),
         }
     }
 }
 
 impl Fault {
-    /// The error that a caller is shown when a call to `what` is given up.
+    /// Converts the last fault of a call to `what` into the public error.
     pub(crate) fn into_error(self, what: &str) -> CallError {
         match self {
             Self::Refused(refusal) => match *refusal {
@@ -90,7 +90,7 @@ impl Fault {
                 Refusal::Untrusted(it) => CallError::Untrusted { why: it.why },
                 other => CallError::Refused(Box::new(other)),
             },
-            Self::Distrust(why) => CallError::Untrusted { why },
+            Self::Untrusted(why) => CallError::Untrusted { why },
             Self::Transport(last) => CallError::Unreachable { what: what.to_owned(), last },
             Self::TimedOut => CallError::Unreachable { what: what.to_owned(), last: "no answer in time".to_owned() },
         }
@@ -100,32 +100,32 @@ impl Fault {
 /// What to do after a Commit call failed as a whole. The entries stay in their slots in any case.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CommitStep {
-    /// The same bytes again after this pause, through the next written holder.
+    /// Resend the same request after this pause, through the next holder that has the frames.
     SameSlot { after: Duration },
-    /// No holder will take it: look at each entry.
+    /// No holder accepts the request. Decide for each entry separately.
     Stop,
 }
 
-/// Decides after attempt number `attempt` (from 0) of a Commit failed that `holders` holders could coordinate.
+/// Chooses the next step after Commit attempt `attempt` (from 0) failed. Any of `holders` holders can coordinate.
 pub(crate) fn after_commit(fault: &Fault, attempt: u32, holders: usize) -> CommitStep {
-    // Another holder is asked at once; a pause makes sense only when all were.
+    // Fail over immediately, and back off only once every holder was tried.
     let round = usize::try_from(attempt).unwrap_or(usize::MAX) / holders.max(1);
-    let all_asked = usize::try_from(attempt).unwrap_or(usize::MAX) + 1 >= holders;
-    let after = if all_asked { pause(u32::try_from(round).unwrap_or(u32::MAX)) } else { Duration::ZERO };
+    let all_tried = usize::try_from(attempt).unwrap_or(usize::MAX) + 1 >= holders;
+    let after = if all_tried { pause(u32::try_from(round).unwrap_or(u32::MAX)) } else { Duration::ZERO };
     match fault {
         Fault::Transport(_) | Fault::TimedOut => CommitStep::SameSlot { after },
-        Fault::Distrust(_) if !all_asked => CommitStep::SameSlot { after },
-        Fault::Distrust(_) => CommitStep::Stop,
+        Fault::Untrusted(_) if !all_tried => CommitStep::SameSlot { after },
+        Fault::Untrusted(_) => CommitStep::Stop,
         Fault::Refused(refusal) => match &**refusal {
             Refusal::NotLeader(_) | Refusal::NotReady(_) | Refusal::Indeterminate(_) => CommitStep::SameSlot { after },
-            // The limit is of one holder: the others may have room.
-            Refusal::TooManyRequests(it) if all_asked => {
+            // The limit is per holder, so the delay applies only once every holder was tried.
+            Refusal::TooManyRequests(it) if all_tried => {
                 CommitStep::SameSlot { after: after.max(Duration::from_millis(it.retry_after_ms)) }
             }
             Refusal::TooManyRequests(_) => CommitStep::SameSlot { after },
             Refusal::VersionAhead(_) | Refusal::UnsupportedProtocol(_) | Refusal::WrongCluster(_) => CommitStep::Stop,
             // One holder may have lost its memory while the others have not.
-            _ if !all_asked => CommitStep::SameSlot { after },
+            _ if !all_tried => CommitStep::SameSlot { after },
             _ => CommitStep::Stop,
         },
     }
@@ -147,7 +147,7 @@ pub(crate) enum Outcome {
     UnknownGrant(Option<Version>),
     SlotTaken(Option<Version>),
     NoSpace,
-    /// Left out by the coordinator: never handed to the log by this call.
+    /// The coordinator excluded the entry, so this call did not propose it to the log.
     NotConfirmed(String),
 }
 
@@ -168,28 +168,28 @@ impl Outcome {
             Code::SlotTaken => Self::SlotTaken(version),
             Code::NoSpace => Self::NoSpace,
             Code::Malformed => Self::NotConfirmed(message.detail),
-            Code::Unspecified => Self::NotConfirmed("an outcome that this build does not know".to_owned()),
+            Code::Unspecified => Self::NotConfirmed("unknown commit outcome code".to_owned()),
         }
     }
 }
 
-/// What became of one attempt of one put.
+/// The result of one put attempt.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Happened {
-    /// Its entry has an outcome. `maybe_logged`: an earlier Commit of this (grant, slot) may have reached the log.
+pub(crate) enum AttemptResult {
+    /// The entry has an outcome. `maybe_logged` means that an earlier Commit of this slot may have reached the log.
     Outcome { outcome: Outcome, maybe_logged: bool },
-    /// Its Commit brought no answer. `maybe_logged` as above.
-    NoAnswer { fault: Fault, maybe_logged: bool },
+    /// The Commit returned no outcomes. `maybe_logged` is as above.
+    NoReply { fault: Fault, maybe_logged: bool },
     /// The frame did not reach enough holders; no Commit was sent.
     TooFewWritten { written: usize, needed: usize, last: String },
-    /// A fresh resolve after a Commit of unknown fate found this.
+    /// The current version, resolved after a Commit with an unknown outcome.
     Resolved(Option<Version>),
 }
 
-/// Where a put stands.
+/// The retry state of a put.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Standing {
-    /// The version of the present attempt.
+pub(crate) struct PutProgress {
+    /// The version of the current attempt.
     pub(crate) own: Version,
     /// Slots used so far.
     pub(crate) slots: u32,
@@ -202,45 +202,45 @@ pub(crate) struct Standing {
 /// What to do next with a put.
 #[derive(Clone, Debug)]
 pub(crate) enum PutStep {
-    /// It is written.
+    /// The put succeeded.
     Done,
-    /// Go on after this pause.
-    Retry { after: Duration, how: How },
-    /// It failed.
+    /// Retry after this pause.
+    Retry { after: Duration, action: RetryAction },
+    /// The put failed.
     GiveUp(PutError),
 }
 
-/// How to go on.
+/// How to retry a put.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum How {
-    /// A new slot and a new version above this one: the old version was turned down for good.
+pub(crate) enum RetryAction {
+    /// Use a new slot and a version above this one. The old version was permanently rejected.
     NewVersion(Version),
-    /// The same version in a slot of another grant.
+    /// Write the same version to a slot of another grant.
     NewGrant,
-    /// Ask which version is current.
+    /// Resolve the key to learn its current version.
     Resolve,
 }
 
-/// Decides how a put goes on.
-pub(crate) fn after_put(happened: &Happened, standing: &Standing) -> PutStep {
-    let own = standing.own;
+/// Chooses the next step of a put after an attempt.
+pub(crate) fn after_put(attempt: &AttemptResult, progress: &PutProgress) -> PutStep {
+    let own = progress.own;
     let indeterminate = |why: String| PutStep::GiveUp(PutError::Indeterminate { version: own, why });
-    let retry = |after: Duration, how: How, last: String| {
-        if after >= standing.left || standing.slots >= SLOTS_MAX {
+    let retry = |after: Duration, action: RetryAction, last: String| {
+        if after >= progress.left || progress.slots >= SLOTS_MAX {
             return PutStep::GiveUp(PutError::Deadline { last });
         }
-        PutStep::Retry { after, how }
+        PutStep::Retry { after, action }
     };
-    let another_grant = |last: String| retry(pause(standing.slots.saturating_sub(1)), How::NewGrant, last);
+    let another_grant = |last: String| retry(pause(progress.slots.saturating_sub(1)), RetryAction::NewGrant, last);
     let resolve = |why: String| {
-        if standing.left.is_zero() {
+        if progress.left.is_zero() {
             indeterminate(why)
         } else {
-            PutStep::Retry { after: Duration::ZERO, how: How::Resolve }
+            PutStep::Retry { after: Duration::ZERO, action: RetryAction::Resolve }
         }
     };
-    match happened {
-        Happened::Outcome { outcome, maybe_logged } => match outcome {
+    match attempt {
+        AttemptResult::Outcome { outcome, maybe_logged } => match outcome {
             Outcome::Committed => PutStep::Done,
             Outcome::Exists(Some(current))
             | Outcome::StaleVersion(Some(current))
@@ -253,11 +253,11 @@ pub(crate) fn after_put(happened: &Happened, standing: &Standing) -> PutStep {
             }
             Outcome::Exists(Some(current)) => PutStep::GiveUp(PutError::Exists { current: *current }),
             Outcome::CompareFailed(current) => PutStep::GiveUp(PutError::CompareFailed { current: *current }),
-            Outcome::StaleVersion(Some(current)) if standing.stale >= STALE_MAX => {
+            Outcome::StaleVersion(Some(current)) if progress.stale >= STALE_MAX => {
                 PutStep::GiveUp(PutError::StaleVersion { current: *current })
             }
             Outcome::StaleVersion(Some(current)) => {
-                retry(Duration::ZERO, How::NewVersion(*current), format!("version {current} is newer"))
+                retry(Duration::ZERO, RetryAction::NewVersion(*current), format!("version {current} is newer"))
             }
             Outcome::GrantExpired => another_grant("the grant had expired".to_owned()),
             Outcome::Sealed => another_grant("the slab was sealed".to_owned()),
@@ -268,16 +268,16 @@ pub(crate) fn after_put(happened: &Happened, standing: &Standing) -> PutStep {
             Outcome::NoSpace => {
                 PutStep::GiveUp(PutError::NoSpace { resource: "the namespace".to_owned(), retry_after: None })
             }
-            Outcome::UnknownGrant(Some(_)) => indeterminate("the cluster has forgotten the grant".to_owned()),
-            Outcome::UnknownGrant(None) => resolve("the cluster has forgotten the grant".to_owned()),
+            Outcome::UnknownGrant(Some(_)) => indeterminate("the cluster no longer knows the grant".to_owned()),
+            Outcome::UnknownGrant(None) => resolve("the cluster no longer knows the grant".to_owned()),
             Outcome::NotConfirmed(why) if *maybe_logged => resolve(why.clone()),
             Outcome::NotConfirmed(why) => another_grant(why.clone()),
             Outcome::Exists(None) | Outcome::StaleVersion(None) => {
                 indeterminate("an outcome came without the current version".to_owned())
             }
         },
-        Happened::NoAnswer { fault, maybe_logged: true } => resolve(fault.to_string()),
-        Happened::NoAnswer { fault, maybe_logged: false } => match fault {
+        AttemptResult::NoReply { fault, maybe_logged: true } => resolve(fault.to_string()),
+        AttemptResult::NoReply { fault, maybe_logged: false } => match fault {
             Fault::Refused(refusal)
                 if matches!(
                     **refusal,
@@ -292,17 +292,17 @@ pub(crate) fn after_put(happened: &Happened, standing: &Standing) -> PutStep {
             }
             fault => another_grant(fault.to_string()),
         },
-        Happened::TooFewWritten { written, needed, last } => {
-            match another_grant(format!("{written} of {needed} holders took the frame: {last}")) {
+        AttemptResult::TooFewWritten { written, needed, last } => {
+            match another_grant(format!("{written} of {needed} holders stored the frame: {last}")) {
                 PutStep::GiveUp(_) => {
                     PutStep::GiveUp(PutError::TooFewHolders { needed: *needed, reached: *written, last: last.clone() })
                 }
                 step => step,
             }
         }
-        Happened::Resolved(Some(current)) if *current == own => PutStep::Done,
-        Happened::Resolved(_) => {
-            indeterminate("its Commit brought no outcome, and it is not the current version".to_owned())
+        AttemptResult::Resolved(Some(current)) if *current == own => PutStep::Done,
+        AttemptResult::Resolved(_) => {
+            indeterminate("the commit returned no outcome, and this version is not current".to_owned())
         }
     }
 }
@@ -323,11 +323,11 @@ mod tests {
     fn other() -> Version {
         version(20, 2)
     }
-    fn standing() -> Standing {
-        Standing { own: own(), slots: 1, stale: 0, left: LONG }
+    fn progress() -> PutProgress {
+        PutProgress { own: own(), slots: 1, stale: 0, left: LONG }
     }
-    fn applied(outcome: Outcome) -> Happened {
-        Happened::Outcome { outcome, maybe_logged: true }
+    fn applied(outcome: Outcome) -> AttemptResult {
+        AttemptResult::Outcome { outcome, maybe_logged: true }
     }
     fn refused(refusal: Refusal) -> Fault {
         Fault::Refused(Box::new(refusal))
@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn finding_the_own_version_is_success_whatever_the_outcome_is_called() {
+    fn any_outcome_that_reports_the_own_version_is_success() {
         let mine = Some(own());
         for outcome in [
             Outcome::Committed,
@@ -350,50 +350,50 @@ mod tests {
             Outcome::UnknownGrant(mine),
             Outcome::SlotTaken(mine),
         ] {
-            assert!(matches!(after_put(&applied(outcome), &standing()), PutStep::Done));
+            assert!(matches!(after_put(&applied(outcome), &progress()), PutStep::Done));
         }
-        assert!(matches!(after_put(&Happened::Resolved(mine), &standing()), PutStep::Done));
+        assert!(matches!(after_put(&AttemptResult::Resolved(mine), &progress()), PutStep::Done));
     }
 
     #[test]
-    fn applied_refusals_that_say_nothing_about_the_key_lead_to_another_grant_with_the_same_version() {
+    fn grant_failures_retry_the_same_version_under_a_new_grant() {
         for outcome in [
             Outcome::GrantExpired,
             Outcome::Sealed,
             Outcome::NotEnoughHolders { needed: 2, attested: 1 },
             Outcome::SlotTaken(Some(other())),
         ] {
-            let step = after_put(&applied(outcome), &standing());
-            assert!(matches!(step, PutStep::Retry { how: How::NewGrant, .. }), "{step:?}");
+            let step = after_put(&applied(outcome), &progress());
+            assert!(matches!(step, PutStep::Retry { action: RetryAction::NewGrant, .. }), "{step:?}");
         }
     }
 
     #[test]
     fn refusals_about_the_key_are_reported() {
-        let step = after_put(&applied(Outcome::Exists(Some(other()))), &standing());
+        let step = after_put(&applied(Outcome::Exists(Some(other()))), &progress());
         assert!(matches!(step, PutStep::GiveUp(PutError::Exists { current }) if current == other()));
-        let step = after_put(&applied(Outcome::CompareFailed(None)), &standing());
+        let step = after_put(&applied(Outcome::CompareFailed(None)), &progress());
         assert!(matches!(step, PutStep::GiveUp(PutError::CompareFailed { current: None })));
     }
 
     #[test]
-    fn a_stale_version_is_written_again_above_the_current_one_until_it_was_tried_often() {
+    fn a_stale_version_is_retried_with_a_higher_one_up_to_the_limit() {
         let stale = applied(Outcome::StaleVersion(Some(other())));
-        let step = after_put(&stale, &standing());
-        assert!(matches!(step, PutStep::Retry { how: How::NewVersion(above), .. } if above == other()));
-        let step = after_put(&stale, &Standing { stale: STALE_MAX, ..standing() });
+        let step = after_put(&stale, &progress());
+        assert!(matches!(step, PutStep::Retry { action: RetryAction::NewVersion(above), .. } if above == other()));
+        let step = after_put(&stale, &PutProgress { stale: STALE_MAX, ..progress() });
         assert!(matches!(step, PutStep::GiveUp(PutError::StaleVersion { .. })));
     }
 
     #[test]
     fn after_unknown_grant_nothing_is_rewritten() {
         for maybe_logged in [false, true] {
-            let happened = |current| Happened::Outcome { outcome: Outcome::UnknownGrant(current), maybe_logged };
-            let step = after_put(&happened(Some(other())), &standing());
+            let attempt = |current| AttemptResult::Outcome { outcome: Outcome::UnknownGrant(current), maybe_logged };
+            let step = after_put(&attempt(Some(other())), &progress());
             assert!(matches!(step, PutStep::GiveUp(PutError::Indeterminate { .. })), "{step:?}");
-            let step = after_put(&happened(None), &standing());
-            assert!(matches!(step, PutStep::Retry { how: How::Resolve, .. }), "{step:?}");
-            let step = after_put(&happened(None), &Standing { left: Duration::ZERO, ..standing() });
+            let step = after_put(&attempt(None), &progress());
+            assert!(matches!(step, PutStep::Retry { action: RetryAction::Resolve, .. }), "{step:?}");
+            let step = after_put(&attempt(None), &PutProgress { left: Duration::ZERO, ..progress() });
             assert!(matches!(step, PutStep::GiveUp(PutError::Indeterminate { .. })), "{step:?}");
         }
     }
@@ -402,42 +402,44 @@ mod tests {
     fn once_a_commit_may_be_logged_no_unapplied_refusal_leads_to_a_rewrite() {
         let faults = [Fault::TimedOut, Fault::Transport("reset".into()), unknown_grant(), indeterminate()];
         for fault in faults {
-            let step = after_put(&Happened::NoAnswer { fault, maybe_logged: true }, &standing());
-            assert!(matches!(step, PutStep::Retry { how: How::Resolve, .. }), "{step:?}");
+            let step = after_put(&AttemptResult::NoReply { fault, maybe_logged: true }, &progress());
+            assert!(matches!(step, PutStep::Retry { action: RetryAction::Resolve, .. }), "{step:?}");
         }
         let left_out = applied(Outcome::NotConfirmed("superseded".into()));
-        assert!(matches!(after_put(&left_out, &standing()), PutStep::Retry { how: How::Resolve, .. }));
-        let step = after_put(&left_out, &Standing { left: Duration::ZERO, ..standing() });
+        assert!(matches!(after_put(&left_out, &progress()), PutStep::Retry { action: RetryAction::Resolve, .. }));
+        let step = after_put(&left_out, &PutProgress { left: Duration::ZERO, ..progress() });
         assert!(matches!(step, PutStep::GiveUp(PutError::Indeterminate { .. })));
         for current in [None, Some(other())] {
-            let step = after_put(&Happened::Resolved(current), &standing());
+            let step = after_put(&AttemptResult::Resolved(current), &progress());
             assert!(matches!(step, PutStep::GiveUp(PutError::Indeterminate { .. })));
         }
     }
 
     #[test]
     fn a_commit_that_never_reached_the_log_may_be_written_elsewhere() {
-        let step = after_put(&Happened::NoAnswer { fault: unknown_grant(), maybe_logged: false }, &standing());
-        assert!(matches!(step, PutStep::Retry { how: How::NewGrant, .. }));
-        let left_out = Happened::Outcome { outcome: Outcome::NotConfirmed("not armed".into()), maybe_logged: false };
-        assert!(matches!(after_put(&left_out, &standing()), PutStep::Retry { how: How::NewGrant, .. }));
+        let step = after_put(&AttemptResult::NoReply { fault: unknown_grant(), maybe_logged: false }, &progress());
+        assert!(matches!(step, PutStep::Retry { action: RetryAction::NewGrant, .. }));
+        let left_out =
+            AttemptResult::Outcome { outcome: Outcome::NotConfirmed("not armed".into()), maybe_logged: false };
+        assert!(matches!(after_put(&left_out, &progress()), PutStep::Retry { action: RetryAction::NewGrant, .. }));
         let ahead = refused(Refusal::VersionAhead(v1::VersionAhead { version_ms: 9_000, wall_ms: 1_000, limit_ms: 5 }));
-        let step = after_put(&Happened::NoAnswer { fault: ahead, maybe_logged: false }, &standing());
+        let step = after_put(&AttemptResult::NoReply { fault: ahead, maybe_logged: false }, &progress());
         assert!(matches!(step, PutStep::GiveUp(PutError::ClockAhead { ahead }) if ahead == Duration::from_secs(8)));
     }
 
     #[test]
-    fn frames_that_reached_too_few_holders_go_to_another_grant_while_there_is_time() {
-        let happened = Happened::TooFewWritten { written: 1, needed: 2, last: "reset".into() };
-        assert!(matches!(after_put(&happened, &standing()), PutStep::Retry { how: How::NewGrant, .. }));
-        for done in [Standing { left: Duration::ZERO, ..standing() }, Standing { slots: SLOTS_MAX, ..standing() }] {
-            let step = after_put(&happened, &done);
+    fn too_few_holders_lead_to_a_new_grant_within_the_retry_limits() {
+        let attempt = AttemptResult::TooFewWritten { written: 1, needed: 2, last: "reset".into() };
+        assert!(matches!(after_put(&attempt, &progress()), PutStep::Retry { action: RetryAction::NewGrant, .. }));
+        for done in [PutProgress { left: Duration::ZERO, ..progress() }, PutProgress { slots: SLOTS_MAX, ..progress() }]
+        {
+            let step = after_put(&attempt, &done);
             assert!(matches!(step, PutStep::GiveUp(PutError::TooFewHolders { needed: 2, reached: 1, .. })));
         }
     }
 
     #[test]
-    fn a_commit_goes_to_the_next_holder_at_once_and_pauses_when_all_were_asked() {
+    fn a_commit_backs_off_only_after_all_holders_were_tried() {
         assert_eq!(after_commit(&Fault::TimedOut, 0, 2), CommitStep::SameSlot { after: Duration::ZERO });
         assert!(matches!(after_commit(&Fault::TimedOut, 1, 2), CommitStep::SameSlot { after } if !after.is_zero()));
         assert_eq!(after_commit(&unknown_grant(), 0, 2), CommitStep::SameSlot { after: Duration::ZERO });
@@ -446,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_told_when_to_come_again_does_not_come_sooner() {
+    fn a_commit_honours_the_requested_retry_delay() {
         let full = v1::TooManyRequests { retry_after_ms: 900, ..v1::TooManyRequests::default() };
         let full = refused(Refusal::TooManyRequests(full));
         let again = Duration::from_millis(900);
@@ -459,12 +461,12 @@ mod tests {
     }
 
     #[test]
-    fn only_silence_and_indeterminate_leave_unsure() {
-        for unsure in [Fault::TimedOut, Fault::Transport("reset".into()), indeterminate()] {
-            assert!(unsure.leaves_unsure());
+    fn only_lost_replies_and_indeterminate_refusals_are_ambiguous() {
+        for ambiguous in [Fault::TimedOut, Fault::Transport("reset".into()), indeterminate()] {
+            assert!(ambiguous.is_ambiguous());
         }
-        for sure in [unknown_grant(), refused(Refusal::NotReady(v1::NotReady::default()))] {
-            assert!(!sure.leaves_unsure());
+        for definite in [unknown_grant(), refused(Refusal::NotReady(v1::NotReady::default()))] {
+            assert!(!definite.is_ambiguous());
         }
     }
 }

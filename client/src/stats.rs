@@ -1,4 +1,4 @@
-//! What a client has done so far, counted as it happens.
+//! Per-client statistics.
 
 use crate::metrics::{self, Meters};
 use parking_lot::Mutex;
@@ -8,12 +8,12 @@ use std::{
     time::Duration,
 };
 
-/// Counters of one client since it was made.
+/// The counters of one client since it connected.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Stats {
-    /// Calls sent to meta and data nodes, by method, attempts counted singly.
+    /// RPC attempts to meta and data nodes, by method.
     pub control_calls: BTreeMap<&'static str, u64>,
-    /// Attempts beyond the first, of calls and of puts.
+    /// Retries of RPCs, puts and reads.
     pub retries: u64,
     /// Bytes of completed one-sided writes, all copies.
     pub fabric_written_bytes: u64,
@@ -25,45 +25,45 @@ pub struct Stats {
     pub fabric_reads: u64,
     /// One-sided operations that failed.
     pub fabric_failures: u64,
-    /// Those of them that were writes through a lane that its data node had closed; other slabs took their frames.
+    /// Writes that failed because the data node had closed the lane. Their frames moved to other slabs.
     pub lost_lane_writes: u64,
-    /// Gets answered through a descriptor that was still leased.
+    /// Gets served through a cached descriptor.
     pub cache_hits: u64,
-    /// Copies that were read and did not pass the checks.
+    /// Copies that failed verification.
     pub damaged_copies: u64,
-    /// Those of them that their holder gave up after it was told.
+    /// Damaged copies that their holder dropped after a report.
     pub dropped_copies: u64,
-    /// Where the time of puts went.
+    /// Time spent in each phase of puts.
     pub put_time: PutTime,
 }
 
-/// Where the time of puts went, each part summed over all operations. What overlaps counts in each part; for one put at a time the parts add up
-/// to its time, but for what lies between them.
+/// Time spent in each phase of puts, summed over all operations. Overlapping phases each count in full. For sequential
+/// puts the phases add up to roughly the total latency.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct PutTime {
     /// Waiting for a slab.
     pub slab: Duration,
     /// Waiting for room in the window.
     pub window: Duration,
-    /// Checksums of payloads; those that are not in registered memory are copied there in the same pass.
+    /// Checksumming payloads, including any copy into registered memory.
     pub crc: Duration,
     /// Building frames: headers, and what lies between neighbours.
     pub build: Duration,
-    /// One-sided writes, from the first copy's post to the last copy's completion.
+    /// Writing frame headers and padding.
     pub fabric: Duration,
     /// Commits, from sending to the outcomes.
     pub commit: Duration,
 }
 
 impl Stats {
-    /// All calls together.
+    /// The number of RPC attempts across all methods.
     #[must_use]
     pub fn control_calls_total(&self) -> u64 {
         self.control_calls.values().sum()
     }
 }
 
-/// The counters while they run.
+/// The live counters behind [`Stats`].
 #[derive(Debug)]
 pub(crate) struct Counters {
     calls: Mutex<BTreeMap<&'static str, u64>>,
@@ -124,11 +124,11 @@ impl Timer {
     }
 }
 
-/// One of them.
+/// A per-client counter that also feeds a metric.
 #[derive(Debug)]
 pub(crate) struct Counter {
     count: AtomicU64,
-    /// The same for the application's recorder, over all its clients.
+    /// The exported metric, which all clients in the process share.
     exported: ::metrics::Counter,
 }
 
@@ -146,9 +146,9 @@ impl Counter {
 }
 
 impl Counters {
-    pub(crate) fn called(&self, method: &'static str) {
+    pub(crate) fn record_call(&self, method: &'static str) {
         *self.calls.lock().entry(method).or_default() += 1;
-        metrics::called(method);
+        metrics::record_call(method);
     }
 
     pub(crate) fn read(&self) -> Stats {

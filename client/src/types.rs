@@ -14,9 +14,9 @@ pub enum PutMode {
     /// Only if the key does not exist.
     #[default]
     Create,
-    /// Whatever is there, if it is older.
+    /// Overwrites any older version.
     Replace,
-    /// Only if the key is in this version, or absent for `None`.
+    /// Only if the key is at this version, or is absent for `None`.
     Compare(Option<Version>),
 }
 
@@ -35,11 +35,11 @@ impl From<PutMode> for v1::PutMode {
 /// One value to write.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PutItem {
-    /// Its key.
+    /// The key.
     pub key: Key,
     /// The value.
     pub bytes: Bytes,
-    /// How it takes effect.
+    /// The condition for the write.
     pub mode: PutMode,
 }
 
@@ -48,53 +48,53 @@ impl PutItem {
     pub fn create(key: Key, bytes: impl Into<Bytes>) -> Self {
         Self { key, bytes: bytes.into(), mode: PutMode::Create }
     }
-    /// Writes a key whatever is there.
+    /// Writes a key, overwriting any existing value.
     pub fn replace(key: Key, bytes: impl Into<Bytes>) -> Self {
         Self { key, bytes: bytes.into(), mode: PutMode::Replace }
     }
 }
 
-/// A value that was read and passed every check.
+/// A verified value.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Value {
-    /// Its bytes.
+    /// The payload.
     pub bytes: Bytes,
-    /// Which write it is.
+    /// The version of the value.
     pub version: Version,
 }
 
-/// A value that was read into a buffer and passed every check.
+/// A verified value in the caller's buffer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Got {
-    /// Its bytes, at the start of the buffer.
+    /// The length of the payload, which starts at offset 0 of the buffer.
     pub len: usize,
-    /// Which write it is.
+    /// The version of the value.
     pub version: Version,
 }
 
-/// What is known of a value without reading it.
+/// The metadata of a value.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Stat {
-    /// Which write it is.
+    /// The version of the value.
     pub version: Version,
-    /// Its bytes.
+    /// The payload size in bytes.
     pub payload_bytes: u64,
-    /// CRC-32C of its bytes.
+    /// The CRC-32C of the payload.
     pub payload_crc: u32,
-    /// Its copies, at least one; each is there by its holder's signed word.
+    /// The copies, at least one. Each is verified against its holder's signature.
     pub copies: Vec<CopyStat>,
 }
 
-/// Where a copy is.
+/// The location of a copy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct CopyStat {
-    /// Its holder.
+    /// The holder.
     pub node: NodeId,
-    /// Which region of the holder, counted from 0.
+    /// The zero-based index of the holder's region.
     pub region: u32,
-    /// The region's life: it is raised when the region's contents were lost.
+    /// The incarnation of the region, which increases whenever the region loses its contents.
     pub incarnation: Incarnation,
-    /// Where its frame begins in the region, in bytes.
+    /// The byte offset of the frame in the region.
     pub offset: u64,
 }
 
@@ -105,19 +105,19 @@ pub struct Listed {
     pub key: Key,
     /// The version that was current.
     pub version: Version,
-    /// Bytes of its value.
+    /// The payload size in bytes.
     pub payload_bytes: u64,
-    /// CRC-32C of its value.
+    /// The CRC-32C of the payload.
     pub payload_crc: u32,
-    /// How many copies there are.
+    /// The number of copies.
     pub copies: u32,
 }
 
-/// Some keys in order.
+/// One page of a key listing.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Page {
-    /// The entries, by the order of their keys' bytes.
+    /// The entries, sorted by key in byte order.
     pub entries: Vec<Listed>,
-    /// Where the next page begins, if there is one: behind this key.
+    /// The `after` argument for the next page, or `None` on the last page.
     pub after: Option<Key>,
 }

@@ -1,7 +1,7 @@
-//! What this client believes about the cluster: whose signatures count, where regions and nodes are, which namespaces there are.
+//! The client's view of the cluster: the keyring, region records, node addresses and namespaces.
 //!
-//! Decides what is believed; asks nobody (`control.rs` does). Everything that is used to read or to write passed the keyring here once
-//! (*Nothing unsigned*). Records and batches of an older generation are dropped as soon as a newer one is heard of (*Epochs only grow*).
+//! The view does no I/O; `control.rs` feeds it. It verifies every statement that a read or write relies on (*Nothing
+//! unsigned*). A new generation drops all cached records and batches (*Epochs are monotonic*).
 
 use crate::error::CallError;
 use bytes::Bytes;
@@ -17,23 +17,23 @@ use quarry_wire::{
 };
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-/// Batches whose signature was checked that are remembered; beyond, all are forgotten and checked again when met.
+/// Capacity of the cache of verified batches. The cache is cleared when it is full.
 const BATCHES_MAX: usize = 16 << 10;
 
-/// A namespace as the directory knows it.
+/// The settings of a namespace.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NamespaceInfo {
-    /// Its number; never used again.
+    /// The ID, which is never reused.
     pub id: NamespaceId,
-    /// Its name.
+    /// The name.
     pub name: String,
     /// Whether its values may be evicted.
     pub class: Class,
     /// Copies of each value.
     pub copies: u8,
-    /// Fewest copies with which a value is accepted.
+    /// Minimum number of copies for a put to succeed.
     pub least: u8,
-    /// Most memory that its values have, in bytes, all copies counted.
+    /// Memory quota in bytes, counting all copies.
     pub quota_bytes: Option<u64>,
 }
 
@@ -54,16 +54,15 @@ impl TryFrom<v1::Namespace> for NamespaceInfo {
     }
 }
 
-/// What is believed now.
 #[derive(Debug)]
 pub(crate) struct View {
     cluster: ClusterView,
     shards: u32,
     namespaces: BTreeMap<String, NamespaceInfo>,
     metas: MetaMembers,
-    /// Per region the record of its newest incarnation, highest epoch.
+    /// The newest record of each region, by incarnation and then epoch.
     records: HashMap<RegionId, Verified<RegionRecord>>,
-    /// Signed batches as they travel, whose signature was found good under the present keyring.
+    /// Encoded batches that the current keyring has verified.
     batches: HashSet<Bytes>,
 }
 
@@ -79,12 +78,12 @@ impl View {
         }
     }
 
-    /// To be named in requests.
+    /// The feed position to send with requests.
     pub(crate) fn seen(&self) -> Option<v1::Ordinal> {
         self.cluster.seen().map(Into::into)
     }
 
-    /// How many shards there are; at least one once the cluster was described.
+    /// The number of shards; at least one after the first `Describe`.
     pub(crate) fn shards(&self) -> u32 {
         self.shards
     }
@@ -95,16 +94,16 @@ impl View {
     pub(crate) fn namespaces(&self) -> impl Iterator<Item = &NamespaceInfo> {
         self.namespaces.values()
     }
-    pub(crate) fn note_namespace(&mut self, namespace: NamespaceInfo) {
+    pub(crate) fn insert_namespace(&mut self, namespace: NamespaceInfo) {
         self.namespaces.insert(namespace.name.clone(), namespace);
     }
 
-    /// Where a data node answers calls.
+    /// The gRPC address of a data node.
     pub(crate) fn node(&self, node: NodeId) -> Option<&str> {
         self.cluster.data_node(node)
     }
 
-    /// Where the meta nodes answer calls, as far as the cluster was described.
+    /// The gRPC addresses of the known meta nodes.
     pub(crate) fn metas(&self) -> impl ExactSizeIterator<Item = &str> {
         self.metas.addresses()
     }
@@ -114,7 +113,7 @@ impl View {
         self.metas.candidates(configured)
     }
 
-    /// How to read a region, if this is the life of it that we know.
+    /// The record of `region`, if it belongs to `incarnation`.
     pub(crate) fn record(&self, region: RegionId, incarnation: Incarnation) -> Option<&RegionRecord> {
         self.records.get(&region).map(Verified::get).filter(|record| record.incarnation == incarnation)
     }
@@ -129,21 +128,21 @@ impl View {
         self.cluster.keyring().revocation_number()
     }
 
-    /// Takes in a region record that its data node showed.
-    pub(crate) fn shown(&mut self, bytes: &[u8]) -> Result<(), Doubt> {
-        let signed = decode::<RegionRecord>(bytes).map_err(Doubt::Broken)?;
+    /// Verifies and stores a region record received from its data node.
+    pub(crate) fn add_signed_record(&mut self, bytes: &[u8]) -> Result<(), VerifyError> {
+        let signed = decode::<RegionRecord>(bytes).map_err(VerifyError::Invalid)?;
         let record = self.cluster.keyring().verify(signed)?;
-        self.note_record(record);
+        self.insert_record(record);
         Ok(())
     }
 
-    /// Forgets what was seen, so that the next description is a whole one.
+    /// Resets the feed position, so that the next `Describe` returns the full state.
     pub(crate) fn forget_seen(&mut self) {
         self.cluster.forget_seen();
     }
 
-    /// Takes in a description of the cluster.
-    pub(crate) fn described(&mut self, reply: v1::DescribeReply) -> Result<(), CallError> {
+    /// Applies a `Describe` reply.
+    pub(crate) fn apply_describe(&mut self, reply: v1::DescribeReply) -> Result<(), CallError> {
         let expected = self.cluster.keyring().cluster();
         if reply.cluster[..] != expected.0 {
             let found: String = reply.cluster.iter().map(|byte| format!("{byte:02x}")).collect();
@@ -158,7 +157,7 @@ impl View {
             return Err(CallError::Untrusted { why: "expected at least one shard, found none".to_owned() });
         }
         if self.shards != 0 && self.shards != reply.shards {
-            let why = format!("expected {} shards, found {}: they are fixed for ever", self.shards, reply.shards);
+            let why = format!("expected {} shards, found {}: the shard count cannot change", self.shards, reply.shards);
             return Err(CallError::Untrusted { why });
         }
         self.shards = reply.shards;
@@ -168,14 +167,14 @@ impl View {
             return Err(CallError::Untrusted { why });
         }
         if let Some(changes) = reply.changes {
-            self.changed(changes);
+            self.apply_changes(changes);
         }
         self.metas.learn(generation, &reply.metas, &[]);
         Ok(())
     }
 
-    /// Takes in what changed in the directory. What does not prove itself is left out, and whatever needs it will be refused.
-    pub(crate) fn changed(&mut self, changes: v1::Changes) {
+    /// Applies directory changes. Statements that fail verification are skipped, so operations that need them fail.
+    pub(crate) fn apply_changes(&mut self, changes: v1::Changes) {
         if changes.at.map(FeedNumber::from).is_some_and(|at| !self.enter(at.0.generation)) {
             return;
         }
@@ -190,14 +189,14 @@ impl View {
             match decode::<RegionRecord>(bytes)
                 .and_then(|record| self.cluster.keyring().verify(record).map_err(|e| e.to_string()))
             {
-                Ok(record) => self.note_record(record),
-                Err(why) => tracing::warn!(%why, "a region record is not believed"),
+                Ok(record) => self.insert_record(record),
+                Err(why) => tracing::warn!(%why, "region record failed verification"),
             }
         }
         for namespace in changes.namespaces {
             match NamespaceInfo::try_from(namespace) {
-                Ok(namespace) => self.note_namespace(namespace),
-                Err(why) => tracing::warn!(%why, "a namespace is not understood"),
+                Ok(namespace) => self.insert_namespace(namespace),
+                Err(why) => tracing::warn!(%why, "malformed namespace from the directory"),
             }
         }
     }
@@ -218,7 +217,7 @@ impl View {
         self.records.retain(|_, record| self.cluster.keyring().verify(record.signed().clone()).is_ok());
     }
 
-    fn note_record(&mut self, record: Verified<RegionRecord>) {
+    fn insert_record(&mut self, record: Verified<RegionRecord>) {
         let newness = |record: &RegionRecord| (record.incarnation, record.epoch);
         match self.records.get(&record.get().region) {
             Some(held) if newness(held.get()) >= newness(record.get()) => {}
@@ -228,15 +227,15 @@ impl View {
         }
     }
 
-    /// A grant that a meta node signed.
-    pub(crate) fn grant(&self, bytes: &[u8]) -> Result<Grant, Doubt> {
-        let signed = decode::<Grant>(bytes).map_err(Doubt::Broken)?;
+    /// Decodes and verifies a grant.
+    pub(crate) fn grant(&self, bytes: &[u8]) -> Result<Grant, VerifyError> {
+        let signed = decode::<Grant>(bytes).map_err(VerifyError::Invalid)?;
         Ok(self.cluster.keyring().verify(signed)?.into_inner())
     }
 
-    /// A batch that its data node signed. Each is checked once.
-    pub(crate) fn batch(&mut self, bytes: &Bytes) -> Result<Signed<AttestationBatch>, Doubt> {
-        let signed = decode::<AttestationBatch>(bytes).map_err(Doubt::Broken)?;
+    /// Decodes and verifies an attestation batch. Successful verifications are cached.
+    pub(crate) fn batch(&mut self, bytes: &Bytes) -> Result<Signed<AttestationBatch>, VerifyError> {
+        let signed = decode::<AttestationBatch>(bytes).map_err(VerifyError::Invalid)?;
         if self.batches.contains(bytes) {
             return Ok(signed);
         }
@@ -244,26 +243,26 @@ impl View {
         if self.batches.len() >= BATCHES_MAX {
             self.batches.clear();
         }
-        // A copy of its own: the bytes are a slice of a whole message, which they would keep alive.
+        // Copy the bytes: the slice would keep the whole reply alive.
         self.batches.insert(Bytes::copy_from_slice(bytes));
         Ok(signed)
     }
 }
 
-/// Why a statement is not used.
+/// Why a statement failed verification.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub(crate) enum Doubt {
-    /// It is not such a statement.
+pub(crate) enum VerifyError {
+    /// The statement is malformed or does not match the request.
     #[error("{0}")]
-    Broken(String),
-    /// It does not prove itself.
+    Invalid(String),
+    /// The keyring rejected the statement.
     #[error(transparent)]
     Trust(#[from] TrustError),
 }
 
-impl Doubt {
-    /// Whether a whole description of the cluster may help: we may lack a certificate or a generation.
-    pub(crate) fn may_be_ours(&self) -> bool {
+impl VerifyError {
+    /// Whether a stale view could be the cause: it may be missing a certificate or a generation.
+    pub(crate) fn may_need_refresh(&self) -> bool {
         matches!(self, Self::Trust(TrustError::Generation { .. } | TrustError::UnknownCertificate { .. }))
     }
 }
@@ -293,15 +292,15 @@ mod tests {
         SecretKey::from_seed(&[2; 32])
     }
     fn certificate() -> Bytes {
-        let said =
+        let statement =
             Certificate { serial: CertificateSerial(5), node: NODE, role: Role::DataNode, key: node_key().public() };
-        root().sign_as_root(CLUSTER, said).encode().into()
+        root().sign_as_root(CLUSTER, statement).encode().into()
     }
     fn region() -> RegionId {
         RegionId { node: NODE, index: RegionIndex(0) }
     }
     fn record(generation: Generation, incarnation: u64, epoch: u64) -> Bytes {
-        let said = RegionRecord {
+        let statement = RegionRecord {
             region: region(),
             incarnation: Incarnation::new(generation, incarnation),
             epoch: RegionEpoch(epoch),
@@ -311,7 +310,7 @@ mod tests {
             provider: "net".to_owned(),
             address: FabricName::new(&[1; 16]).unwrap(),
         };
-        node_key().sign(CLUSTER, generation, CertificateSerial(5), said).encode().into()
+        node_key().sign(CLUSTER, generation, CertificateSerial(5), statement).encode().into()
     }
     fn changes(number: u64, records: Vec<Bytes>) -> v1::Changes {
         v1::Changes {
@@ -325,12 +324,12 @@ mod tests {
         let mut view = View::new(Keyring::new(CLUSTER, root().public()).unwrap());
         let reply =
             v1::DescribeReply { cluster: CLUSTER.0.to_vec().into(), generation: 1, shards: 1, ..Default::default() };
-        view.described(reply).unwrap();
+        view.apply_describe(reply).unwrap();
         view
     }
 
     #[test]
-    fn a_meta_node_is_known_until_it_is_retired_whatever_nodes_that_are_behind_say() {
+    fn lagging_replies_neither_remove_nor_restore_a_meta_node() {
         let mut view = view();
         let meta = |node: u64| v1::MetaInfo { node, address: format!("h:{node}") };
         let described = |metas: &[u64], retired: &[u64]| v1::DescribeReply {
@@ -341,21 +340,21 @@ mod tests {
             changes: Some(v1::Changes { retired: retired.to_vec(), ..Default::default() }),
             ..Default::default()
         };
-        view.described(described(&[1, 2, 3], &[])).unwrap();
-        view.described(described(&[1, 2, 3, 4], &[])).unwrap();
-        view.described(described(&[1, 2, 3], &[])).unwrap();
+        view.apply_describe(described(&[1, 2, 3], &[])).unwrap();
+        view.apply_describe(described(&[1, 2, 3, 4], &[])).unwrap();
+        view.apply_describe(described(&[1, 2, 3], &[])).unwrap();
         assert_eq!(view.metas().collect::<Vec<_>>(), ["h:1", "h:2", "h:3", "h:4"]);
-        view.described(described(&[1, 3, 4], &[2])).unwrap();
-        view.described(described(&[1, 2, 3], &[])).unwrap();
+        view.apply_describe(described(&[1, 3, 4], &[2])).unwrap();
+        view.apply_describe(described(&[1, 2, 3], &[])).unwrap();
         assert_eq!(view.metas().collect::<Vec<_>>(), ["h:1", "h:3", "h:4"]);
-        // Also what any other reply says changed.
+        // Changes carried by other replies count too.
         let at = Some(FeedNumber::new(Generation(1), 9).into());
-        view.changed(v1::Changes { at, metas: vec![meta(5)], retired: vec![1], ..Default::default() });
+        view.apply_changes(v1::Changes { at, metas: vec![meta(5)], retired: vec![1], ..Default::default() });
         assert_eq!(view.metas().collect::<Vec<_>>(), ["h:3", "h:4", "h:5"]);
     }
 
     #[test]
-    fn a_new_generation_says_anew_who_is_gone_and_an_older_one_says_nothing() {
+    fn retirements_apply_only_within_their_generation() {
         let mut view = view();
         let meta = |node: u64| v1::MetaInfo { node, address: format!("h:{node}") };
         let described = |generation: u32, metas: &[u64]| v1::DescribeReply {
@@ -370,63 +369,63 @@ mod tests {
             retired: vec![node],
             ..Default::default()
         };
-        view.described(described(1, &[1, 2, 3])).unwrap();
-        view.changed(gone(1, 3));
-        view.described(described(2, &[3, 4])).unwrap();
-        assert_eq!(view.metas().collect::<Vec<_>>(), ["h:3", "h:4"], "a backup of before the removal was restored");
-        view.changed(gone(1, 4));
-        assert_eq!(view.metas().len(), 2, "what an older generation retired does not count");
-        view.changed(gone(2, 4));
+        view.apply_describe(described(1, &[1, 2, 3])).unwrap();
+        view.apply_changes(gone(1, 3));
+        view.apply_describe(described(2, &[3, 4])).unwrap();
+        assert_eq!(view.metas().collect::<Vec<_>>(), ["h:3", "h:4"], "the backup predates the removal");
+        view.apply_changes(gone(1, 4));
+        assert_eq!(view.metas().len(), 2, "retirements of an older generation are ignored");
+        view.apply_changes(gone(2, 4));
         assert_eq!(view.metas().collect::<Vec<_>>(), ["h:3"]);
     }
 
     #[test]
-    fn of_two_records_of_a_region_the_newer_incarnation_and_epoch_count() {
+    fn the_record_with_the_newer_incarnation_and_epoch_wins() {
         let mut view = view();
-        view.changed(changes(1, vec![record(GENERATION, 1, 2)]));
-        view.changed(changes(2, vec![record(GENERATION, 1, 1)]));
+        view.apply_changes(changes(1, vec![record(GENERATION, 1, 2)]));
+        view.apply_changes(changes(2, vec![record(GENERATION, 1, 1)]));
         let first = Incarnation::new(GENERATION, 1);
         assert_eq!(view.record(region(), first).unwrap().epoch, RegionEpoch(2));
-        view.changed(changes(3, vec![record(GENERATION, 2, 1)]));
-        assert!(view.record(region(), first).is_none(), "the older life is over");
+        view.apply_changes(changes(3, vec![record(GENERATION, 2, 1)]));
+        assert!(view.record(region(), first).is_none(), "the old incarnation is gone");
         assert!(view.record(region(), Incarnation::new(GENERATION, 2)).is_some());
     }
 
     #[test]
-    fn a_record_with_a_flipped_bit_is_not_believed() {
+    fn a_record_with_a_flipped_bit_is_rejected() {
         let good = record(GENERATION, 1, 1);
         for bit in 0..good.len() * 8 {
             let mut bad = good.to_vec();
             bad[bit / 8] ^= 1 << (bit % 8);
             let mut view = view();
-            view.changed(changes(1, vec![bad.into()]));
-            assert!(view.records.is_empty(), "bit {bit} flipped and still believed");
+            view.apply_changes(changes(1, vec![bad.into()]));
+            assert!(view.records.is_empty(), "bit {bit} flipped and still accepted");
         }
     }
 
     #[test]
-    fn a_new_generation_voids_records_and_asks_for_everything() {
+    fn a_new_generation_drops_records_and_resets_the_feed() {
         let mut view = view();
-        view.changed(changes(4, vec![record(GENERATION, 1, 1)]));
+        view.apply_changes(changes(4, vec![record(GENERATION, 1, 1)]));
         assert!(view.seen().is_some());
         let reply =
             v1::DescribeReply { cluster: CLUSTER.0.to_vec().into(), generation: 2, shards: 1, ..Default::default() };
-        view.described(reply.clone()).unwrap();
+        view.apply_describe(reply.clone()).unwrap();
         assert!(view.records.is_empty() && view.seen().is_none());
         let back = v1::DescribeReply { generation: 1, ..reply };
-        assert!(matches!(view.described(back), Err(CallError::Untrusted { .. })));
-        view.changed(changes(9, vec![record(GENERATION, 9, 1)]));
-        assert!(view.records.is_empty(), "changes of an older generation are not taken");
+        assert!(matches!(view.apply_describe(back), Err(CallError::Untrusted { .. })));
+        view.apply_changes(changes(9, vec![record(GENERATION, 9, 1)]));
+        assert!(view.records.is_empty(), "changes of an older generation are ignored");
     }
 
     #[test]
-    fn what_a_revoked_key_signed_is_dropped() {
+    fn records_signed_by_a_revoked_key_are_dropped() {
         let mut view = view();
-        view.changed(changes(1, vec![record(GENERATION, 1, 1)]));
+        view.apply_changes(changes(1, vec![record(GENERATION, 1, 1)]));
         assert_eq!(view.records.len(), 1);
         let list = Revocations { number: 1, serials: [CertificateSerial(5)].into() };
         let list = root().sign_as_root(CLUSTER, list).encode();
-        view.changed(v1::Changes { revocations: list.into(), ..changes(2, Vec::new()) });
+        view.apply_changes(v1::Changes { revocations: list.into(), ..changes(2, Vec::new()) });
         assert!(view.records.is_empty());
     }
 
@@ -441,8 +440,8 @@ mod tests {
             v1::DescribeReply { shards: 2, ..good.clone() },
             v1::DescribeReply { shards: 0, ..good.clone() },
         ] {
-            assert!(matches!(view.described(bad), Err(CallError::Untrusted { .. })));
+            assert!(matches!(view.apply_describe(bad), Err(CallError::Untrusted { .. })));
         }
-        assert!(view.described(good).is_ok());
+        assert!(view.apply_describe(good).is_ok());
     }
 }

@@ -1,7 +1,7 @@
-//! Descriptors that were proven, for reading again within their lease without asking anybody.
+//! A cache of verified descriptors, which lets repeated gets skip the resolve.
 //!
-//! Decides what may be used from memory: only within the lease, nothing that was resolved before one of our own writes to the key
-//! answered, and nothing that was proven before the newest revocation list. Time is an argument (the boot-time clock).
+//! An entry is usable only within its lease, only if it was resolved after this client's last write to the key, and
+//! only if no revocation has arrived since. Callers pass in the time from the boot clock.
 
 use crate::error::GetError;
 use quarry_wire::{
@@ -14,18 +14,18 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 /// The result of resolving a key: its location, or `None` if the key has no value.
 pub(crate) type Resolved = Result<Option<Arc<ValueLocation>>, GetError>;
 
-/// Where a key's value is, proven by the signatures of its holders.
+/// The location of a value, verified against its holders' signatures.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct ValueLocation {
     pub(crate) version: Version,
     pub(crate) payload_bytes: u64,
     pub(crate) payload_crc: u32,
     pub(crate) copies: Vec<CopyLocation>,
-    /// When the request was sent that brought it.
+    /// When the resolve request was sent.
     pub(crate) sent: Duration,
-    /// From here on it may not be used.
+    /// The location is invalid from this time on.
     pub(crate) lease_end: Duration,
-    /// The revocation epoch under which it was proven: under a later one it may not be used.
+    /// The revocation epoch at verification. The location is invalid in later epochs.
     pub(crate) revocations: u64,
 }
 
@@ -35,31 +35,31 @@ pub(crate) struct CopyLocation {
     pub(crate) region: RegionId,
     pub(crate) incarnation: Incarnation,
     pub(crate) offset: u64,
-    /// The same for neighbours, so that they are read from one holder in one operation.
+    /// Selects the preferred holder. Adjacent slots share the value, so that one operation can read them.
     pub(crate) spread: u64,
 }
 
 #[derive(Debug)]
-enum Known {
+enum Entry {
     ValueLocation(Arc<ValueLocation>),
-    /// We wrote or deleted the key then: only what was resolved later counts.
+    /// This client wrote or deleted the key at this time. Only later resolves may be cached.
     Written(Duration),
 }
 
 #[derive(Debug)]
 pub(crate) struct Cache {
     capacity: usize,
-    known: HashMap<(NamespaceId, Key), Known>,
-    /// Nothing that was sent until then is taken: the latest of the writes that were forgotten for room.
+    entries: HashMap<(NamespaceId, Key), Entry>,
+    /// The time of the latest evicted `Written` entry. Resolves sent up to then are not cached.
     floor: Option<Duration>,
 }
 
 impl Cache {
     pub(crate) fn new(capacity: usize) -> Self {
-        Self { capacity, known: HashMap::new(), floor: None }
+        Self { capacity, entries: HashMap::new(), floor: None }
     }
 
-    /// What may be used now, in revocation epoch `revocations`.
+    /// Returns the cached location if it is valid at `now` in revocation epoch `revocations`.
     pub(crate) fn get(
         &self,
         namespace: NamespaceId,
@@ -67,8 +67,8 @@ impl Cache {
         now: Duration,
         revocations: u64,
     ) -> Option<Arc<ValueLocation>> {
-        match self.known.get(&(namespace, key.clone())) {
-            Some(Known::ValueLocation(found)) if now < found.lease_end && found.revocations >= revocations => {
+        match self.entries.get(&(namespace, key.clone())) {
+            Some(Entry::ValueLocation(found)) if now < found.lease_end && found.revocations >= revocations => {
                 Some(Arc::clone(found))
             }
             _ => None,
@@ -79,51 +79,51 @@ impl Cache {
         if self.capacity == 0 || self.floor.is_some_and(|floor| found.sent <= floor) {
             return;
         }
-        match self.known.get(&(namespace, key.clone())) {
-            Some(Known::Written(at)) if found.sent <= *at => return,
-            Some(Known::ValueLocation(held)) if held.sent >= found.sent => return,
+        match self.entries.get(&(namespace, key.clone())) {
+            Some(Entry::Written(at)) if found.sent <= *at => return,
+            Some(Entry::ValueLocation(cached)) if cached.sent >= found.sent => return,
             _ => {}
         }
         self.make_room(now);
-        self.known.insert((namespace, key.clone()), Known::ValueLocation(Arc::clone(found)));
+        self.entries.insert((namespace, key.clone()), Entry::ValueLocation(Arc::clone(found)));
     }
 
-    /// Our own write of these keys begins or has answered.
+    /// Invalidates `keys`. Called before and after each write by this client.
     pub(crate) fn invalidate(&mut self, namespace: NamespaceId, keys: &[Key], now: Duration) {
         if self.capacity == 0 {
             return;
         }
         for key in keys {
             self.make_room(now);
-            self.known.insert((namespace, key.clone()), Known::Written(now));
+            self.entries.insert((namespace, key.clone()), Entry::Written(now));
         }
     }
 
-    /// Forgets a descriptor that led to nothing good, if it is still the one.
+    /// Removes a descriptor whose read failed, unless a newer one has replaced it.
     pub(crate) fn forget(&mut self, namespace: NamespaceId, key: &Key, found: &Arc<ValueLocation>) {
         let name = (namespace, key.clone());
-        if let Some(Known::ValueLocation(held)) = self.known.get(&name)
-            && Arc::ptr_eq(held, found)
+        if let Some(Entry::ValueLocation(cached)) = self.entries.get(&name)
+            && Arc::ptr_eq(cached, found)
         {
-            self.known.remove(&name);
+            self.entries.remove(&name);
         }
     }
 
     fn make_room(&mut self, now: Duration) {
-        if self.known.len() < self.capacity {
+        if self.entries.len() < self.capacity {
             return;
         }
         let mut floor = self.floor;
-        self.known.retain(|_, known| match known {
-            Known::ValueLocation(found) => now < found.lease_end,
-            Known::Written(at) => {
+        self.entries.retain(|_, entry| match entry {
+            Entry::ValueLocation(found) => now < found.lease_end,
+            Entry::Written(at) => {
                 floor = floor.max(Some(*at));
                 false
             }
         });
         self.floor = floor;
-        if self.known.len() >= self.capacity {
-            self.known.clear();
+        if self.entries.len() >= self.capacity {
+            self.entries.clear();
         }
     }
 }
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_proven_under_an_older_revocation_list_is_not_used() {
+    fn a_revocation_invalidates_cached_descriptors() {
         let mut cache = Cache::new(10);
         cache.insert(NAMESPACE, &key(1), &found(0, 100), at(1));
         assert!(cache.get(NAMESPACE, &key(1), at(2), 1).is_none());
@@ -173,13 +173,13 @@ mod tests {
     }
 
     #[test]
-    fn what_was_resolved_before_an_own_write_answered_is_not_taken() {
+    fn a_resolve_that_predates_an_own_write_is_not_cached() {
         let mut cache = Cache::new(10);
         cache.insert(NAMESPACE, &key(1), &found(0, 100), at(1));
         cache.invalidate(NAMESPACE, &[key(1)], at(10));
         assert!(cache.get(NAMESPACE, &key(1), at(11), 0).is_none());
         cache.insert(NAMESPACE, &key(1), &found(10, 100), at(20));
-        assert!(cache.get(NAMESPACE, &key(1), at(20), 0).is_none(), "it was sent before the write answered");
+        assert!(cache.get(NAMESPACE, &key(1), at(20), 0).is_none(), "resolved before the write returned");
         cache.insert(NAMESPACE, &key(1), &found(11, 100), at(20));
         assert!(cache.get(NAMESPACE, &key(1), at(20), 0).is_some());
     }
@@ -193,15 +193,15 @@ mod tests {
     }
 
     #[test]
-    fn it_stays_bounded_and_forgets_no_own_write_in_doing_so() {
+    fn eviction_bounds_the_cache_and_preserves_invalidations() {
         let mut cache = Cache::new(8);
         cache.invalidate(NAMESPACE, &[key(0)], at(50));
         for number in 1..100 {
             cache.insert(NAMESPACE, &key(number), &found(60, 1000), at(60));
-            assert!(cache.known.len() <= 8);
+            assert!(cache.entries.len() <= 8);
         }
         cache.insert(NAMESPACE, &key(0), &found(50, 1000), at(60));
-        assert!(cache.get(NAMESPACE, &key(0), at(60), 0).is_none(), "the write at 50 was forgotten, its time was not");
+        assert!(cache.get(NAMESPACE, &key(0), at(60), 0).is_none(), "the evicted write still sets the floor");
     }
 
     #[test]

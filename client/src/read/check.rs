@@ -1,7 +1,7 @@
-//! The one place where bytes are found to be the value that was asked for, for all calls that read.
+//! Verification of fetched frames. Every read passes through here.
 //!
-//! Keeps *No wrong value*: the header is byte for byte the one that a writer of this value writes, the payload has the signed CRC. Keeps
-//! *Leases hold* on the reader's side: the lease is looked at last, so it covered the bytes while they were read and checked.
+//! - *No wrong value*: the header must equal the expected one byte for byte, and the payload must have the signed CRC.
+//! - *Leases hold*: the lease is checked last, so it covers both the read and the verification.
 
 use crate::{checksum, host::Clock, read::cache::ValueLocation};
 use quarry_wire::{
@@ -10,20 +10,20 @@ use quarry_wire::{
     key::Key,
 };
 
-/// Why a copy did not yield the value.
+/// Why reading a copy failed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum CopyError {
-    /// The lease was over before its bytes were checked.
-    LeaseOver,
-    /// The holder was not reached, or refused.
+    /// The lease expired before the data was verified.
+    LeaseExpired,
+    /// The holder was unreachable or rejected the read.
     Unreachable { node: NodeId, last: String },
-    /// Its bytes are not the ones.
+    /// The data does not match the descriptor.
     Corrupt { node: NodeId, what: String },
-    /// No room in the window by the deadline.
-    NoRoom,
+    /// The read window stayed full until the deadline.
+    WindowFull,
 }
 
-/// A value as it was described, and the copy of it that was read.
+/// The expected value, and the holder whose copy was read.
 pub(crate) struct Expected<'a> {
     pub(crate) namespace: NamespaceId,
     pub(crate) key: &'a Key,
@@ -32,12 +32,12 @@ pub(crate) struct Expected<'a> {
 }
 
 impl Expected<'_> {
-    /// Whether header and payload are exactly the expected ones and the lease has not ended. The bytes must lie where nobody else can write.
+    /// Verifies the header, the payload and the lease. The data must be in memory that no other party can write.
     pub(crate) fn check(&self, head: &[u8], payload: &[u8], clock: &dyn Clock) -> Result<(), CopyError> {
         let outcome = self.compare(head, payload);
-        // Bytes of memory that was given to another are never shown.
+        // After the lease the slot may have been reused, so the data is invalid even if it matches.
         if clock.boot() >= self.found.lease_end {
-            return Err(CopyError::LeaseOver);
+            return Err(CopyError::LeaseExpired);
         }
         outcome.map_err(|what| CopyError::Corrupt { node: self.node, what })
     }
@@ -63,7 +63,7 @@ impl Expected<'_> {
         let crc = checksum::of(payload);
         if crc != expected.payload_crc || payload.len() as u64 != expected.payload_bytes {
             return Err(format!(
-                "the CRC-32C of {} bytes is {crc:#010x}, signed was {:#010x} of {} bytes",
+                "the CRC-32C of {} bytes is {crc:#010x}, but the holder signed {:#010x} of {} bytes",
                 payload.len(),
                 expected.payload_crc,
                 expected.payload_bytes
@@ -87,10 +87,10 @@ mod tests {
 
     const NODE: NodeId = NodeId(5);
 
-    /// Goes on by one second each time that it is looked at.
+    /// A clock that advances by one second on each reading.
     #[derive(Debug, Default)]
-    struct Counted(AtomicU64);
-    impl Clock for Counted {
+    struct TickingClock(AtomicU64);
+    impl Clock for TickingClock {
         fn wall_ms(&self) -> u64 {
             0
         }
@@ -137,7 +137,7 @@ mod tests {
         }
         fn check_in(&self, namespace: NamespaceId) -> Result<(), CopyError> {
             let expected = Expected { namespace, key: &self.key, found: &self.found, node: NODE };
-            expected.check(&self.head, &self.payload, &Counted::default())
+            expected.check(&self.head, &self.payload, &TickingClock::default())
         }
     }
 
@@ -179,13 +179,13 @@ mod tests {
     }
 
     #[test]
-    fn the_lease_is_looked_at_after_the_bytes_and_a_frame_is_refused_at_its_very_end() {
+    fn a_frame_is_rejected_at_the_instant_its_lease_expires() {
         let mut frame = Frame::new();
-        // The clock's first look is at 0: at its end a lease is over.
+        // The first clock reading is 0, exactly the end of the lease.
         frame.found.lease_end = Duration::ZERO;
-        assert_eq!(frame.check(), Err(CopyError::LeaseOver));
+        assert_eq!(frame.check(), Err(CopyError::LeaseExpired));
         frame.payload[0] ^= 1;
-        assert_eq!(frame.check(), Err(CopyError::LeaseOver), "after the lease, other bytes are no damage");
+        assert_eq!(frame.check(), Err(CopyError::LeaseExpired), "a mismatch after expiry is not corruption");
         frame.payload[0] ^= 1;
         frame.found.lease_end = Duration::from_nanos(1);
         assert_eq!(frame.check(), Ok(()));

@@ -1,7 +1,7 @@
-//! Reports of damage: a copy that is not what its holder signed is told to the holder, which looks itself and gives it up.
+//! Reports corrupt copies to their holders, which check them and drop them.
 //!
-//! In the background, one at a time per node: a reader has the value from another copy and waits for nobody. What is not reported for that
-//! reason is met again.
+//! Reports run in the background so that they do not delay the get. At most one is in flight per node. Further ones are
+//! skipped, since a later read finds the damage again.
 
 use crate::{
     control::Node,
@@ -59,8 +59,8 @@ impl DamageReporter {
             let send = |mut node: Node, request| async move { node.report_damage(request).await };
             match session.control.try_node(node, "ReportDamage", request, until, send).await {
                 Ok(reply) if reply.dropped => session.counters.dropped.add(1),
-                Ok(_) => tracing::debug!(%node, "the holder finds the copy intact"),
-                Err(error) => tracing::debug!(%node, ?error, "the holder was not told of a damaged copy"),
+                Ok(_) => tracing::debug!(%node, "holder reports the copy as intact"),
+                Err(error) => tracing::debug!(%node, ?error, "damage report failed"),
             }
             in_flight.lock().remove(&node);
         });

@@ -1,9 +1,9 @@
-//! From descriptors to checked bytes.
+//! Reads located values over the fabric and verifies them.
 //!
-//! A few operations are under way at once, all in the caller's task: while one frame is checked, the next ones arrive. Frames land in the
-//! window and their payloads are copied out once, or the payload lands where the reader finds it (`payload_target.rs`); they are checked (`check.rs`)
-//! where they landed, which nobody else can write to. Whatever is held while a caller waits for it is given back when its future is dropped, as soon as
-//! the network has let go of it.
+//! Several reads run concurrently in the caller's task, so verification overlaps with transfer. A payload is either
+//! read into the window and copied once, or read directly into its destination (`payload_target.rs`). Either way
+//! `check.rs` verifies it in memory that no other party can write. A cancelled call frees its memory when its
+//! operations complete.
 
 use crate::{
     endpoints::{Direction, Endpoints, Source, transfer_time},
@@ -13,7 +13,7 @@ use crate::{
         payload_target::PayloadTarget,
         pending::{PendingGet, State},
         plan::{Plan, RUN_BYTES, Run, plan},
-        records::Refused,
+        records::FailedRegions,
     },
     session::Session,
 };
@@ -25,10 +25,10 @@ use quarry_wire::{frame::HEADER_BYTES_MAX, ids::NamespaceId};
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout_at};
 
-/// Operations under way at once for one call.
-const DEPTH: usize = 8;
-/// A copy is waited for so long while there is another one to try (plus the time its bytes take).
-const PATIENCE: Duration = Duration::from_millis(750);
+/// Maximum concurrent reads per call.
+const CONCURRENT_READS_MAX: usize = 8;
+/// Read timeout, excluding transfer time, when another copy is available.
+const FAILOVER_TIMEOUT: Duration = Duration::from_millis(750);
 
 /// Reads copies over the fabric and verifies them.
 #[derive(Debug)]
@@ -56,10 +56,15 @@ impl Fetcher {
         Self { session, endpoints, window, values, damage, salt }
     }
 
-    /// Reads every located value, trying its copies in turn. Afterwards each get is done or unknown again.
+    /// Reads every located value, trying its copies in turn. Afterwards each get is done or unresolved again.
     /// Returns the regions in which a read failed.
-    pub(super) async fn fetch(&self, namespace: NamespaceId, gets: &mut [PendingGet], deadline: Instant) -> Refused {
-        let mut refused = Refused::new();
+    pub(super) async fn fetch(
+        &self,
+        namespace: NamespaceId,
+        gets: &mut [PendingGet],
+        deadline: Instant,
+    ) -> FailedRegions {
+        let mut refused = FailedRegions::new();
         let is_found = |get: &&mut PendingGet| matches!(get.state, State::Found { .. });
         if gets.iter_mut().any(|get| is_found(&get))
             && let Err(error) = self.endpoints.ready(deadline).await
@@ -69,19 +74,19 @@ impl Fetcher {
             }
             return refused;
         }
-        let mut again = false;
+        let mut is_retry = false;
         loop {
             let plan = {
                 let avoided = self.endpoints.avoided(Direction::Read);
-                let (now, late) = (self.session.options.clock.boot(), Instant::now() >= deadline);
-                plan(gets, &self.session.control.view().read(), &avoided, self.salt, now, late)
+                let (now, past_deadline) = (self.session.options.clock.boot(), Instant::now() >= deadline);
+                plan(gets, &self.session.control.view().read(), &avoided, self.salt, now, past_deadline)
             };
-            if again {
+            if is_retry {
                 self.session.counters.retries.add(plan.frames.len() as u64);
             }
-            again = true;
+            is_retry = true;
             if plan.runs.is_empty() {
-                // What could not even be planned for one copy has another one to try.
+                // A get whose copy the planner rejected may have another copy to try.
                 if gets.iter().any(|get| matches!(get.state, State::Found { .. })) {
                     continue;
                 }
@@ -90,18 +95,19 @@ impl Fetcher {
             let sources = {
                 let view = self.session.control.view().read();
                 let source = |(region, incarnation)| {
-                    let record = view.record(region, incarnation).ok_or("its memory of that time is gone")?;
+                    let record =
+                        view.record(region, incarnation).ok_or("the region incarnation that held the copy is gone")?;
                     self.endpoints.source(record).map_err(|error| error.to_string())
                 };
                 plan.regions.iter().map(|region| source(*region)).collect()
             };
             let (state, failed) = (Mutex::new((0, &mut *gets)), Mutex::new(&mut refused));
-            let reading = Reading { fetcher: self, namespace, deadline, plan: &plan, sources, state, failed };
+            let execution = PlanExecution { fetcher: self, namespace, deadline, plan: &plan, sources, state, failed };
             match plan.runs.len() {
-                1 => reading.work(Wait::spinning_until).await,
+                1 => execution.work(Wait::spinning_until).await,
                 runs => {
                     let mut workers: FuturesUnordered<_> =
-                        (0..runs.min(DEPTH)).map(|_| reading.work(Wait::until)).collect();
+                        (0..runs.min(CONCURRENT_READS_MAX)).map(|_| execution.work(Wait::until)).collect();
                     while workers.next().await.is_some() {}
                 }
             }
@@ -109,22 +115,22 @@ impl Fetcher {
     }
 }
 
-/// One plan being carried out.
-struct Reading<'a> {
+/// The execution of one plan.
+struct PlanExecution<'a> {
     fetcher: &'a Fetcher,
     namespace: NamespaceId,
     deadline: Instant,
     plan: &'a Plan,
-    /// By region of the plan: how to read there, or why not.
+    /// For each region of the plan, its read source or the reason why it has none.
     sources: Vec<Result<Source, String>>,
-    /// The next run that nobody took, and the wants. Held for moments only.
+    /// The index of the next unclaimed run, and the gets. Never locked across an await.
     state: Mutex<(usize, &'a mut [PendingGet])>,
-    /// What is answered in the end. Held for moments only.
-    failed: Mutex<&'a mut Refused>,
+    /// Regions in which a read failed. Never locked across an await.
+    failed: Mutex<&'a mut FailedRegions>,
 }
 
-impl Reading<'_> {
-    /// Takes one run after the other.
+impl PlanExecution<'_> {
+    /// One worker: claims and executes runs until none is left.
     async fn work(&self, wait: impl Fn(Instant) -> Wait) {
         let mut window = None;
         loop {
@@ -134,42 +140,42 @@ impl Reading<'_> {
                 self.plan.runs.get(*next - 1)
             };
             let Some(run) = run else { return };
-            if self.is_over(run) {
-                // Nothing of it could be shown: it is not read in vain, and what follows comes to its turn in the next lease.
+            if self.is_lease_expired(run) {
+                // The data could not be used. Skip the read; these gets are retried under a new lease.
                 let gets = &mut self.state.lock().1;
                 for frame in &self.plan.frames[run.frames.clone()] {
-                    gets[frame.get].failed(CopyError::LeaseOver);
+                    gets[frame.get].record_failure(CopyError::LeaseExpired);
                 }
                 continue;
             }
-            let outcome = match self.has_failed(run) {
+            let outcome = match self.earlier_failure(run) {
                 Some(error) => Err(error),
                 None => self.read(run, &mut window, &wait).await,
             };
             if let Err(error) = outcome {
                 let gets = &mut self.state.lock().1;
                 for frame in &self.plan.frames[run.frames.clone()] {
-                    gets[frame.get].failed(error.clone());
+                    gets[frame.get].record_failure(error.clone());
                 }
             }
         }
     }
 
-    /// Whether the leases of all its values are over.
-    fn is_over(&self, run: &Run) -> bool {
+    /// Whether the leases of all values in `run` have expired.
+    fn is_lease_expired(&self, run: &Run) -> bool {
         let now = self.fetcher.session.options.clock.boot();
         let gets = &self.state.lock().1;
-        self.plan.frames[run.frames.clone()].iter().all(|frame| gets[frame.get].is_over(now))
+        self.plan.frames[run.frames.clone()].iter().all(|frame| gets[frame.get].is_lease_expired(now))
     }
 
-    /// Whether another read of this plan from the same region has failed while there are other copies: patience with a node that is gone is
-    /// spent once, not once for each of its values.
-    fn has_failed(&self, run: &Run) -> Option<CopyError> {
-        let failed = run.spare && self.failed.lock().contains_key(&self.plan.regions[run.region]);
-        failed.then(|| self.unreachable(run, &"another read from there has just failed"))
+    /// Fails `run` early if a read from its region has already failed and other copies exist. A dead node then costs
+    /// one timeout instead of one per value.
+    fn earlier_failure(&self, run: &Run) -> Option<CopyError> {
+        let failed = run.has_fallback && self.failed.lock().contains_key(&self.plan.regions[run.region]);
+        failed.then(|| self.unreachable(run, &"another read from this region has just failed"))
     }
 
-    /// Carries out one run; `window` is what the runs of one worker land in.
+    /// Executes one run. `window` is the worker's reusable part of the read window.
     async fn read(
         &self,
         run: &Run,
@@ -179,7 +185,7 @@ impl Reading<'_> {
         if run.direct { self.read_direct(run, window, wait).await } else { self.read_window(run, window, wait).await }
     }
 
-    /// Whole frames land in the window.
+    /// Reads whole frames into the window and copies their payloads out.
     async fn read_window(
         &self,
         run: &Run,
@@ -187,14 +193,14 @@ impl Reading<'_> {
         wait: &impl Fn(Instant) -> Wait,
     ) -> Result<(), CopyError> {
         let bytes = length(run.bytes);
-        let local = self.part(run, self.room(window, bytes).await?, bytes)?;
-        self.operate(run, Pieces::one(local), wait).await?;
-        let landed = exclusive(window);
+        let local = self.part(run, self.window_span(window, bytes).await?, bytes)?;
+        self.post_read(run, Pieces::one(local), wait).await?;
+        let data = span_bytes(window);
         let gets = &mut self.state.lock().1;
         for frame in &self.plan.frames[run.frames.clone()] {
-            let (head, rest) = landed[length(frame.offset - run.offset)..].split_at(length(frame.header));
+            let (head, rest) = data[length(frame.offset - run.offset)..].split_at(length(frame.header));
             let (get, payload) = (&mut gets[frame.get], &rest[..length(frame.payload)]);
-            if self.passes(get, run, frame.offset, head, payload) {
+            if self.verify_frame(get, run, frame.offset, head, payload) {
                 let bytes = match &mut get.into {
                     Some(buffer) => {
                         buffer.bytes()[..payload.len()].copy_from_slice(payload);
@@ -202,13 +208,14 @@ impl Reading<'_> {
                     }
                     None => Bytes::copy_from_slice(payload),
                 };
-                get.landed(bytes, payload.len());
+                get.complete(bytes, payload.len());
             }
         }
         Ok(())
     }
 
-    /// The header of the only frame lands in the window, its payload where the reader finds it; if there is no room for that, in the window too.
+    /// Reads one frame: the header into the window, the payload into its destination. Falls back to the window if the
+    /// value pool is full.
     async fn read_direct(
         &self,
         run: &Run,
@@ -218,33 +225,33 @@ impl Reading<'_> {
         let frame = self.plan.frames[run.frames.start];
         let (header, payload) = (length(frame.header), length(frame.payload));
         let buffered = self.state.lock().1[frame.get].into.is_some();
-        let kept = if buffered { None } else { self.fetcher.values.try_take(payload) };
-        if !buffered && kept.is_none() {
+        let pooled = if buffered { None } else { self.fetcher.values.try_take(payload) };
+        if !buffered && pooled.is_none() {
             return self.read_window(run, window, wait).await;
         }
-        let head = self.part(run, self.room(window, HEADER_BYTES_MAX).await?, header)?;
-        // A future that is dropped meanwhile drops the buffer, and the operation holds its memory until it is over.
+        let head = self.part(run, self.window_span(window, HEADER_BYTES_MAX).await?, header)?;
+        // Cancellation drops the buffer, but the operation keeps its memory alive until completion.
         let buffer = self.state.lock().1[frame.get].into.take().map(PayloadTarget::Buffer);
-        let kept = kept.map(|span| PayloadTarget::Kept(Arc::new(span)));
-        let mut target = buffer.or(kept).expect("one of the two was found above");
+        let pooled = pooled.map(|span| PayloadTarget::Pooled(Arc::new(span)));
+        let mut target = buffer.or(pooled).expect("a buffer or a pooled span exists");
         let outcome = match self.part(run, target.span(), payload) {
-            // Pieces are never empty, payloads may be.
-            Ok(_) if payload == 0 => self.operate(run, Pieces::one(head), wait).await,
-            Ok(body) => self.operate(run, Pieces::from([head, body]), wait).await,
+            // The fabric does not accept empty pieces.
+            Ok(_) if payload == 0 => self.post_read(run, Pieces::one(head), wait).await,
+            Ok(body) => self.post_read(run, Pieces::from([head, body]), wait).await,
             Err(error) => Err(error),
         };
         let get = &mut self.state.lock().1[frame.get];
-        let passes = outcome.is_ok()
-            && self.passes(get, run, frame.offset, &exclusive(window)[..header], &target.bytes()[..payload]);
+        let is_valid = outcome.is_ok()
+            && self.verify_frame(get, run, frame.offset, &span_bytes(window)[..header], &target.bytes()[..payload]);
         let (buffer, value) = target.into_parts();
         get.into = buffer;
-        if passes {
-            get.landed(value, payload);
+        if is_valid {
+            get.complete(value, payload);
         }
         outcome
     }
 
-    async fn operate(
+    async fn post_read(
         &self,
         run: &Run,
         local: Pieces<LocalBuffer>,
@@ -252,8 +259,8 @@ impl Reading<'_> {
     ) -> Result<(), CopyError> {
         let source = self.sources[run.region].as_ref().map_err(|why| self.unreachable(run, why))?;
         let attempt = self.fetcher.session.options.attempt_timeout;
-        let patience = if run.spare { attempt.min(PATIENCE) } else { attempt };
-        let until = self.deadline.min(Instant::now() + patience + transfer_time(length(run.bytes)));
+        let timeout = if run.has_fallback { attempt.min(FAILOVER_TIMEOUT) } else { attempt };
+        let until = self.deadline.min(Instant::now() + timeout + transfer_time(length(run.bytes)));
         let read = self.fetcher.endpoints.read(source, run.offset, run.bytes, local, wait(until)).await;
         read.map_err(|error| {
             self.failed.lock().insert(self.plan.regions[run.region], source.epoch);
@@ -261,8 +268,8 @@ impl Reading<'_> {
         })
     }
 
-    /// Whether these bytes are the wanted ones. If not, the want knows why.
-    fn passes(&self, get: &mut PendingGet, run: &Run, offset: u64, head: &[u8], payload: &[u8]) -> bool {
+    /// Verifies a frame. On failure, records the error in `get`.
+    fn verify_frame(&self, get: &mut PendingGet, run: &Run, offset: u64, head: &[u8], payload: &[u8]) -> bool {
         let State::Found { found, .. } = &get.state else { return false };
         let node = self.plan.regions[run.region].0.node;
         let expected = Expected { namespace: self.namespace, key: &get.key, found, node };
@@ -271,22 +278,26 @@ impl Reading<'_> {
             self.fetcher.session.counters.damaged.add(1);
             self.fetcher.damage.report(self.namespace, &get.key, found, self.plan.regions[run.region], offset);
         }
-        tracing::debug!(key = %get.key, miss = ?error, "a copy did not yield the value");
-        get.failed(error);
+        tracing::debug!(key = %get.key, miss = ?error, "copy failed verification");
+        get.record_failure(error);
         false
     }
 
-    /// `bytes` of the window: those that are held, if they are enough and not far too many.
-    async fn room<'s>(&self, window: &'s mut Option<Arc<Span>>, bytes: usize) -> Result<&'s Arc<Span>, CopyError> {
+    /// Returns at least `bytes` of the window, reusing the worker's span unless it is too small or far too large.
+    async fn window_span<'s>(
+        &self,
+        window: &'s mut Option<Arc<Span>>,
+        bytes: usize,
+    ) -> Result<&'s Arc<Span>, CopyError> {
         let held = window.take().filter(|held| held.len() >= bytes && held.len() <= bytes.max(length(RUN_BYTES)));
         let span = match held {
             Some(held) => held,
-            // Nothing is in hand while we wait.
+            // The old span is already released, so waiting workers cannot deadlock.
             None => Arc::new(match self.fetcher.window.try_take(bytes) {
                 Some(span) => span,
                 None => match timeout_at(self.deadline, self.fetcher.window.take(bytes)).await {
                     Ok(Ok(span)) => span,
-                    Ok(Err(_)) | Err(_) => return Err(CopyError::NoRoom),
+                    Ok(Err(_)) | Err(_) => return Err(CopyError::WindowFull),
                 },
             }),
         };
@@ -302,10 +313,10 @@ impl Reading<'_> {
     }
 }
 
-/// What an operation that is over has left in the window.
-fn exclusive(window: &mut Option<Arc<Span>>) -> &mut [u8] {
+/// The contents of a worker's span. Its operation must have completed.
+fn span_bytes(window: &mut Option<Arc<Span>>) -> &mut [u8] {
     let span = window.as_mut().and_then(Arc::get_mut);
-    span.expect("an operation lets go of its span before its outcome is told").bytes()
+    span.expect("an operation releases its span before it reports completion").bytes()
 }
 
 fn length(bytes: u64) -> usize {

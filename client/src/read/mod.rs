@@ -1,13 +1,12 @@
-//! Gets: from keys to checked values.
+//! The read path.
 //!
-//! Decides when the shards are asked: for what is not known within its lease, once more for what no known copy yielded, and then no more,
-//! unless a region of such a copy has got a new read key meanwhile.
-//! All calls that read values go one way: `cache` and `resolve` find a value's copies, `plan` chooses among them, `fetch` reads, `check` has
-//! the last word; `records` looks for the new key of a region that refused a read. They differ in where a payload ends: in memory of its
-//! own, or in a buffer of the reader's.
+//! `cache` and `resolve` locate the copies of a value, `plan` chooses one, `fetch` reads it and `check` verifies it.
+//! After a rejected read, `records` looks for a new read key. All gets use this path and differ only in the destination
+//! of the payload.
 //!
-//! What takes longer than a lease is read in steps: values whose lease ended before they were read are resolved again, as long as each step
-//! brings some. What is pinned is never resolved.
+//! A key is resolved on a cache miss, and once more if all its copies fail. It gets further attempts in two cases: a
+//! region's read key has changed, or its lease expired while the rest of the batch made progress. Pinned values are
+//! never resolved.
 
 pub(crate) mod cache;
 mod check;
@@ -34,13 +33,13 @@ use check::CopyError;
 use damage::DamageReporter;
 use fetch::Fetcher;
 use parking_lot::Mutex;
-use pending::{PendingGet, RESOLVES_MAX, State, VerifiedValue, given_up};
+use pending::{PendingGet, RESOLVES_MAX, State, VerifiedValue, final_error};
 use quarry_fabric::Pool;
 use quarry_wire::{
     ids::{Incarnation, NamespaceId, RegionEpoch, RegionId},
     key::Key,
 };
-use records::{RecordLookups, Refused};
+use records::{FailedRegions, RecordLookups};
 use resolve_batcher::ResolveBatcher;
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -98,43 +97,43 @@ impl Reader {
         self.get_all(namespace, &mut gets, fresh).await;
         let got = |it: VerifiedValue| Got { len: it.len, version: it.version };
         let result = |mut get: PendingGet| {
-            let buffer = get.into.take().expect("a buffer is in its want except during an operation");
+            let buffer = get.into.take().expect("a get holds its buffer except during an operation");
             (buffer, get.outcome().map(|found| found.map(got)))
         };
         gets.into_iter().map(result).collect()
     }
 
-    /// Reads values whose places are known and are not to be asked for again. One result per key, in their order.
-    pub(crate) async fn get_known(
+    /// Reads pinned values, which must not be resolved again. One result per key, in order.
+    pub(crate) async fn get_pinned(
         &self,
         namespace: NamespaceId,
         items: Vec<(Key, Resolved)>,
     ) -> Vec<Result<Option<Value>, GetError>> {
         let mut gets: Vec<PendingGet> =
-            items.into_iter().map(|(key, found)| PendingGet::known(key, None, found)).collect();
-        self.get_all_known(namespace, &mut gets).await;
+            items.into_iter().map(|(key, found)| PendingGet::resolved(key, None, found)).collect();
+        self.get_all_pinned(namespace, &mut gets).await;
         let value = |it: VerifiedValue| Value { bytes: it.bytes, version: it.version };
         gets.into_iter().map(|get| get.outcome().map(|found| found.map(value))).collect()
     }
 
-    /// The same into buffers.
-    pub(crate) async fn get_known_into(
+    /// Like [`Self::get_pinned`], but reads into the caller's buffers.
+    pub(crate) async fn get_pinned_into(
         &self,
         namespace: NamespaceId,
         items: Vec<(Key, Buffer, Resolved)>,
     ) -> Vec<(Buffer, Result<Option<Got>, GetError>)> {
-        let get = |(key, buffer, found)| PendingGet::known(key, Some(buffer), found);
+        let get = |(key, buffer, found)| PendingGet::resolved(key, Some(buffer), found);
         let mut gets: Vec<PendingGet> = items.into_iter().map(get).collect();
-        self.get_all_known(namespace, &mut gets).await;
+        self.get_all_pinned(namespace, &mut gets).await;
         let got = |it: VerifiedValue| Got { len: it.len, version: it.version };
         let result = |mut get: PendingGet| {
-            let buffer = get.into.take().expect("a buffer is in its want except during an operation");
+            let buffer = get.into.take().expect("a get holds its buffer except during an operation");
             (buffer, get.outcome().map(|found| found.map(got)))
         };
         gets.into_iter().map(result).collect()
     }
 
-    /// Brings every want to its end.
+    /// Resolves and fetches until every get is done or out of attempts.
     async fn get_all(&self, namespace: NamespaceId, gets: &mut [PendingGet], fresh: bool) {
         let deadline = match self.session.deadline() {
             Ok(deadline) => deadline,
@@ -157,9 +156,9 @@ impl Reader {
             self.session.counters.cache_hits.add(hits);
         }
         loop {
-            // What is unknown when the shards were asked often enough stays so.
-            if gets.iter().any(PendingGet::is_to_be_asked) && Instant::now() < deadline {
-                self.look_up(namespace, gets, deadline).await;
+            // A get that has used up its resolves stays unresolved.
+            if gets.iter().any(PendingGet::needs_resolve) && Instant::now() < deadline {
+                self.resolve_pending(namespace, gets, deadline).await;
             }
             let done = gets.iter().filter(|get| matches!(get.state, State::Done(_))).count();
             if !gets.iter().any(|get| matches!(get.state, State::Found { .. })) {
@@ -167,32 +166,32 @@ impl Reader {
             }
             let refused = self.fetcher.fetch(namespace, gets, deadline).await;
             if gets.iter().filter(|get| matches!(get.state, State::Done(_))).count() > done {
-                // A step of a long way: who waited for others until the lease was over has not had a turn yet.
-                for get in gets.iter_mut().filter(|get| get.is_late) {
-                    get.asked = 0;
+                // The batch made progress. Gets whose lease expired while they were queued start over.
+                for get in gets.iter_mut().filter(|get| get.lease_expired) {
+                    get.resolves = 0;
                 }
             }
-            let mut needed = Refused::new();
+            let mut needed = FailedRegions::new();
             for get in gets.iter_mut() {
-                if let State::Unknown { spent } = &mut get.state
-                    && let Some(spent) = spent.take()
+                if let State::Unresolved { stale } = &mut get.state
+                    && let Some(stale) = stale.take()
                 {
-                    needed.extend(refusing(&spent, &refused));
-                    self.cache.lock().forget(namespace, &get.key, &spent);
+                    needed.extend(failed_regions_of(&stale, &refused));
+                    self.cache.lock().forget(namespace, &get.key, &stale);
                 }
             }
-            // A key that was changed is nobody's failure: with the new one there is another try, and a lease that covers it.
+            // A read key rotation is not a failure: allow another attempt under a new lease.
             if self.records.any_is_newer(&self.session.control, &needed, deadline).await {
                 for get in gets.iter_mut() {
-                    get.asked = get.asked.min(RESOLVES_MAX - 1);
+                    get.resolves = get.resolves.min(RESOLVES_MAX - 1);
                 }
             }
         }
     }
 
-    /// Brings every want to its end whose place is known, or not: each copy is tried twice, the second time with what the directory says then of
-    /// the memory that it lies in, and again when a region of it has got a new read key meanwhile.
-    async fn get_all_known(&self, namespace: NamespaceId, gets: &mut [PendingGet]) {
+    /// Fetches pinned values. Failed copies are retried once after a view refresh, and again whenever one of their
+    /// regions has a new read key.
+    async fn get_all_pinned(&self, namespace: NamespaceId, gets: &mut [PendingGet]) {
         let deadline = match self.session.deadline() {
             Ok(deadline) => deadline,
             Err(error) => {
@@ -205,14 +204,14 @@ impl Reader {
         let mut is_first = true;
         loop {
             let refused = self.fetcher.fetch(namespace, gets, deadline).await;
-            let (mut needed, mut missed) = (Refused::new(), Vec::new());
-            for get in gets.iter_mut().filter(|get| !get.is_late) {
-                if let State::Unknown { spent: Some(found) } = &get.state {
-                    needed.extend(refusing(found, &refused));
-                    missed.push(get);
+            let (mut needed, mut failed) = (FailedRegions::new(), Vec::new());
+            for get in gets.iter_mut().filter(|get| !get.lease_expired) {
+                if let State::Unresolved { stale: Some(found) } = &get.state {
+                    needed.extend(failed_regions_of(found, &refused));
+                    failed.push(get);
                 }
             }
-            if missed.is_empty() {
+            if failed.is_empty() {
                 break;
             }
             let is_newer = self.records.any_is_newer(&self.session.control, &needed, deadline).await;
@@ -221,33 +220,34 @@ impl Reader {
                 break;
             }
             is_first = false;
-            for get in missed {
-                if let State::Unknown { spent: Some(found) } = &get.state {
+            for get in failed {
+                if let State::Unresolved { stale: Some(found) } = &get.state {
                     get.state = State::Found { found: Arc::clone(found), tried: 0 };
                 }
             }
         }
         if Instant::now() < deadline {
-            for get in gets.iter_mut().filter(|get| get.is_late && matches!(get.state, State::Unknown { .. })) {
+            for get in gets.iter_mut().filter(|get| get.lease_expired && matches!(get.state, State::Unresolved { .. }))
+            {
                 get.state = State::Done(Err(GetError::PinOver));
             }
         }
     }
 
-    /// Asks the shards about all that is unknown, in one go.
-    async fn look_up(&self, namespace: NamespaceId, gets: &mut [PendingGet], deadline: Instant) {
-        let unknown = |get: &&PendingGet| get.is_to_be_asked();
-        let asked: Vec<Key> = gets.iter().filter(unknown).map(|get| get.key.clone()).collect();
-        let resolved = self.resolves.resolve(&self.session, namespace, &asked, deadline).await;
+    /// Resolves all unresolved gets in one batch.
+    async fn resolve_pending(&self, namespace: NamespaceId, gets: &mut [PendingGet], deadline: Instant) {
+        let unresolved = |get: &&PendingGet| get.needs_resolve();
+        let keys: Vec<Key> = gets.iter().filter(unresolved).map(|get| get.key.clone()).collect();
+        let resolved = self.resolves.resolve(&self.session, namespace, &keys, deadline).await;
         let now = self.session.options.clock.boot();
         let mut cache = self.cache.lock();
-        let unknown = |get: &&mut PendingGet| get.is_to_be_asked();
-        for (get, resolved) in gets.iter_mut().filter(unknown).zip(resolved) {
-            get.asked += 1;
+        let unresolved = |get: &&mut PendingGet| get.needs_resolve();
+        for (get, resolved) in gets.iter_mut().filter(unresolved).zip(resolved) {
+            get.resolves += 1;
             get.state = match resolved {
-                // It was there a moment ago, in damaged copies alone, and its holders have given them up.
+                // The holders have just dropped all copies as corrupt. Report the corruption, not a missing key.
                 Ok(None) if matches!(get.last, Some(CopyError::Corrupt { .. })) => {
-                    State::Done(Err(given_up(get.last.take())))
+                    State::Done(Err(final_error(get.last.take())))
                 }
                 Ok(None) => State::Done(Ok(None)),
                 Err(error) => State::Done(Err(error)),
@@ -260,8 +260,11 @@ impl Reader {
     }
 }
 
-/// Which regions of a value's copies were not read although their records said how.
-fn refusing(found: &ValueLocation, refused: &Refused) -> impl Iterator<Item = ((RegionId, Incarnation), RegionEpoch)> {
+/// The entries of `refused` whose regions hold a copy of this value.
+fn failed_regions_of(
+    found: &ValueLocation,
+    refused: &FailedRegions,
+) -> impl Iterator<Item = ((RegionId, Incarnation), RegionEpoch)> {
     let regions = found.copies.iter().map(|copy| (copy.region, copy.incarnation));
     regions.filter_map(|region| Some((region, *refused.get(&region)?)))
 }

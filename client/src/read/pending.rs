@@ -12,31 +12,31 @@ use bytes::Bytes;
 use quarry_wire::{key::Key, version::Version};
 use std::{sync::Arc, time::Duration};
 
-/// Times that the shards are asked about one key in one call, those not counted after which only others had their turn.
+/// Maximum resolves per key and call. The count restarts if a lease expires while other keys make progress.
 pub(super) const RESOLVES_MAX: u32 = 2;
 
-/// A value that is wanted.
+/// A get in progress.
 #[derive(Debug)]
 pub(super) struct PendingGet {
     pub(super) key: Key,
-    /// Where its payload is to go, if not to memory of its own.
+    /// The caller's buffer for the payload, if any.
     pub(super) into: Option<Buffer>,
     pub(super) state: State,
-    /// What the last copy that was tried met.
+    /// The error of the last copy tried.
     pub(super) last: Option<CopyError>,
-    /// Times that the shards were asked about it.
-    pub(super) asked: u32,
-    /// Its lease was over before it was read.
-    pub(super) is_late: bool,
+    /// How often the key was resolved.
+    pub(super) resolves: u32,
+    /// Whether the lease expired before the read completed.
+    pub(super) lease_expired: bool,
 }
 
 #[derive(Debug)]
 pub(super) enum State {
-    /// The shard is to be asked. The descriptor that led to nothing good, if there was one.
-    Unknown {
-        spent: Option<Arc<ValueLocation>>,
+    /// The key needs a resolve. `stale` is the previous descriptor, if reading through it failed.
+    Unresolved {
+        stale: Option<Arc<ValueLocation>>,
     },
-    /// To be read from a copy that was not tried yet; those that were are marked by a bit each.
+    /// The location is known. `tried` is a bit mask of the copies already tried.
     Found {
         found: Arc<ValueLocation>,
         tried: u32,
@@ -49,17 +49,17 @@ pub(super) enum State {
 pub(super) struct VerifiedValue {
     pub(super) version: Version,
     pub(super) len: usize,
-    /// Its bytes, unless they went to a buffer.
+    /// The payload; empty if it was read into the caller's buffer.
     pub(super) bytes: Bytes,
 }
 
 impl PendingGet {
     pub(super) const fn new(key: Key, into: Option<Buffer>) -> Self {
-        Self { key, into, state: State::Unknown { spent: None }, last: None, asked: 0, is_late: false }
+        Self { key, into, state: State::Unresolved { stale: None }, last: None, resolves: 0, lease_expired: false }
     }
 
-    /// Whose place is known; what is not there, or is not believed, is done.
-    pub(super) fn known(key: Key, into: Option<Buffer>, found: Resolved) -> Self {
+    /// A get for an already resolved key. A missing key or an error completes it immediately.
+    pub(super) fn resolved(key: Key, into: Option<Buffer>, found: Resolved) -> Self {
         let state = match found {
             Ok(Some(found)) => State::Found { found, tried: 0 },
             Ok(None) => State::Done(Ok(None)),
@@ -68,61 +68,59 @@ impl PendingGet {
         Self { state, ..Self::new(key, into) }
     }
 
-    /// Whether the shards are to be asked about it.
-    pub(super) const fn is_to_be_asked(&self) -> bool {
-        matches!(self.state, State::Unknown { .. }) && self.asked < RESOLVES_MAX
+    pub(super) const fn needs_resolve(&self) -> bool {
+        matches!(self.state, State::Unresolved { .. }) && self.resolves < RESOLVES_MAX
     }
 
-    /// Whether its lease is over.
-    pub(super) fn is_over(&self, now: Duration) -> bool {
+    pub(super) fn is_lease_expired(&self, now: Duration) -> bool {
         matches!(&self.state, State::Found { found, .. } if now >= found.lease_end)
     }
 
-    /// The copy that was read last is the value.
-    pub(super) fn landed(&mut self, bytes: Bytes, len: usize) {
+    /// Completes the get with a verified payload.
+    pub(super) fn complete(&mut self, bytes: Bytes, len: usize) {
         let State::Found { found, .. } = &self.state else { return };
         self.state = State::Done(Ok(Some(VerifiedValue { version: found.version, len, bytes })));
     }
 
-    /// The copy that was tried last did not yield the value.
-    pub(super) fn failed(&mut self, error: CopyError) {
-        // Other copies have the same lease and the same deadline.
-        let over = matches!(error, CopyError::LeaseOver | CopyError::NoRoom);
-        self.is_late = matches!(error, CopyError::LeaseOver);
+    /// Records that reading a copy failed.
+    pub(super) fn record_failure(&mut self, error: CopyError) {
+        // Another copy would not help: all share the lease and the deadline.
+        let affects_all_copies = matches!(error, CopyError::LeaseExpired | CopyError::WindowFull);
+        self.lease_expired = matches!(error, CopyError::LeaseExpired);
         self.last = Some(error);
-        if over {
-            self.spend();
+        if affects_all_copies {
+            self.discard_location();
         }
     }
 
-    /// No copy that its descriptor names can be tried; why the last one failed is told rather than `why`.
-    pub(super) fn missed(&mut self, why: CopyError) {
-        self.is_late = matches!(why, CopyError::LeaseOver);
+    /// Records that no copy is left to try. An earlier error takes precedence over `why`.
+    pub(super) fn exhaust_copies(&mut self, why: CopyError) {
+        self.lease_expired = matches!(why, CopyError::LeaseExpired);
         self.last.get_or_insert(why);
-        self.spend();
+        self.discard_location();
     }
 
-    fn spend(&mut self) {
+    fn discard_location(&mut self) {
         if let State::Found { found, .. } = &self.state {
-            self.state = State::Unknown { spent: Some(Arc::clone(found)) };
+            self.state = State::Unresolved { stale: Some(Arc::clone(found)) };
         }
     }
 
     pub(super) fn outcome(self) -> Result<Option<VerifiedValue>, GetError> {
         match self.state {
             State::Done(outcome) => outcome,
-            State::Unknown { .. } | State::Found { .. } => Err(given_up(self.last)),
+            State::Unresolved { .. } | State::Found { .. } => Err(final_error(self.last)),
         }
     }
 }
 
-pub(super) fn given_up(error: Option<CopyError>) -> GetError {
-    let late = |last: &str| GetError::Deadline { last: last.to_owned() };
+pub(super) fn final_error(error: Option<CopyError>) -> GetError {
+    let timed_out = |last: &str| GetError::Deadline { last: last.to_owned() };
     match error {
         Some(CopyError::Corrupt { node, what }) => GetError::Corrupt { node, what },
         Some(CopyError::Unreachable { node, last }) => GetError::Unreachable { node, last },
-        Some(CopyError::LeaseOver) => late("the lease ended before the bytes were checked"),
-        Some(CopyError::NoRoom) => late("waiting for room in the window"),
-        None => late("resolving the key"),
+        Some(CopyError::LeaseExpired) => timed_out("the lease ended before the bytes were checked"),
+        Some(CopyError::WindowFull) => timed_out("waiting for room in the window"),
+        None => timed_out("resolving the key"),
     }
 }

@@ -1,6 +1,6 @@
-//! Which copy of each value is read, and which frames go together in one operation.
+//! Chooses a copy of each value and coalesces adjacent frames into single reads.
 //!
-//! Decides only: time, what is believed and which nodes are avoided are arguments. `fetch.rs` reads.
+//! The planner does no I/O and reads no clock. `fetch.rs` executes the plan.
 
 use crate::{
     error::GetError,
@@ -17,40 +17,38 @@ use quarry_wire::{
 };
 use std::{collections::BTreeSet, ops::Range, time::Duration};
 
-/// Bytes that one operation reads at most, unless a single frame has more.
+/// Maximum size of one read, unless a single frame is larger.
 pub(crate) const RUN_BYTES: u64 = 1 << 20;
-/// Payloads of this size go straight to where the reader finds them; smaller ones do so only into a buffer of the reader's and if no neighbour is
-/// read with them, since copying them costs less than an operation each.
+/// Payloads of at least this size are read directly into their destination. For smaller ones a copy is cheaper than a
+/// separate operation, so they are read directly only if they have a caller's buffer and no neighbour.
 pub(crate) const DIRECT_BYTES: u64 = 256 << 10;
-/// Of a frame's length, the part that may lie unused between it and its neighbour for both to be read at once.
-const GAP_PART: u64 = 8;
-/// And so many bytes more.
+/// Two frames are coalesced if the gap between them is at most `frame length / GAP_DIVISOR + GAP_BYTES`.
+const GAP_DIVISOR: u64 = 8;
 const GAP_BYTES: u64 = 512;
 
-/// What to read.
+/// The reads of one round.
 #[derive(Debug, Default)]
 pub(crate) struct Plan {
-    /// The regions that are read.
     pub(crate) regions: Vec<(RegionId, Incarnation)>,
-    /// By region and place in it.
+    /// Sorted by region and offset.
     pub(crate) frames: Vec<Frame>,
     pub(crate) runs: Vec<Run>,
 }
 
-/// A copy that was chosen.
+/// The chosen copy of one value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Frame {
-    /// Which of the wants.
+    /// Index into the gets.
     pub(crate) get: usize,
-    /// Which of the plan's regions.
+    /// Index into [`Plan::regions`].
     region: usize,
-    /// Where it begins in the region.
+    /// Offset within the region.
     pub(crate) offset: u64,
     pub(crate) header: u64,
     pub(crate) payload: u64,
-    /// There is another copy to try.
-    spare: bool,
-    /// It has a buffer of its own to go to, or is large enough to get memory of its own.
+    /// Whether another copy remains to be tried.
+    has_fallback: bool,
+    /// Whether the payload has a caller's buffer or is large enough for the value pool.
     direct: bool,
 }
 
@@ -60,29 +58,29 @@ impl Frame {
     }
 }
 
-/// One operation.
+/// One fabric read that covers adjacent frames.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Run {
-    /// Which of the plan's frames it brings.
+    /// Indices into [`Plan::frames`].
     pub(crate) frames: Range<usize>,
-    /// Which of the plan's regions.
+    /// Index into [`Plan::regions`].
     pub(crate) region: usize,
     pub(crate) offset: u64,
     pub(crate) bytes: u64,
-    /// Each of its values has another copy to try.
-    pub(crate) spare: bool,
-    /// Its only frame goes straight to where the reader finds it.
+    /// Whether every value in the run has another copy to try.
+    pub(crate) has_fallback: bool,
+    /// Whether the run is a single frame that is read directly into its destination.
     pub(crate) direct: bool,
 }
 
-/// Chooses a copy for each value that was found and joins neighbours. What has no copy left to try is missed and unknown again.
+/// Plans one read for each located value. A get with no copy left to try becomes unresolved again.
 pub(crate) fn plan(
     gets: &mut [PendingGet],
     view: &View,
     avoided: &BTreeSet<NodeId>,
     salt: u64,
     now: Duration,
-    late: bool,
+    past_deadline: bool,
 ) -> Plan {
     let mut plan = Plan { regions: Vec::new(), frames: Vec::with_capacity(gets.len()), runs: Vec::new() };
     for (index, get) in gets.iter_mut().enumerate() {
@@ -94,31 +92,31 @@ pub(crate) fn plan(
             get.state = State::Done(Err(GetError::BufferTooSmall { needed, found }));
             continue;
         }
-        let chosen = if late || now >= found.lease_end {
-            Err(CopyError::LeaseOver)
+        let chosen = if past_deadline || now >= found.lease_end {
+            Err(CopyError::LeaseExpired)
         } else {
             choose(found, *tried, view, avoided, salt)
         };
-        let (place, length, spare) = match chosen {
-            Ok((copy, length, spare)) => {
+        let (location, length, has_fallback) = match chosen {
+            Ok((copy, length, has_fallback)) => {
                 *tried |= 1 << copy;
-                (found.copies[copy], length, spare)
+                (found.copies[copy], length, has_fallback)
             }
             Err(error) => {
-                get.missed(error);
+                get.exhaust_copies(error);
                 continue;
             }
         };
         let header = header_bytes(get.key.as_bytes().len()) as u64;
         let payload = found.payload_bytes;
-        if place.offset.checked_add(header + payload).is_none_or(|end| end > length) {
+        if location.offset.checked_add(header + payload).is_none_or(|end| end > length) {
             let what = format!("its frame would end beyond the region's {length} bytes");
-            get.failed(CopyError::Corrupt { node: place.region.node, what });
+            get.record_failure(CopyError::Corrupt { node: location.region.node, what });
             continue;
         }
-        let region = plan.region(&place);
+        let region = plan.region(&location);
         let direct = get.into.is_some() || payload >= DIRECT_BYTES;
-        plan.frames.push(Frame { get: index, region, offset: place.offset, header, payload, spare, direct });
+        plan.frames.push(Frame { get: index, region, offset: location.offset, header, payload, has_fallback, direct });
     }
     plan.join();
     plan
@@ -140,7 +138,10 @@ fn choose(
     let healthy = |copy: &usize| !avoided.contains(&found.copies[*copy].region.node);
     let Some(copy) = order().find(healthy).or_else(|| order().next()) else {
         let node = found.copies[first].region.node;
-        return Err(CopyError::Unreachable { node, last: "its memory of that time is gone".to_owned() });
+        return Err(CopyError::Unreachable {
+            node,
+            last: "the region incarnation that held the copy is gone".to_owned(),
+        });
     };
     let CopyLocation { region, incarnation, .. } = found.copies[copy];
     let length = view.record(region, incarnation).map_or(0, |record| record.length);
@@ -148,9 +149,9 @@ fn choose(
 }
 
 impl Plan {
-    fn region(&mut self, place: &CopyLocation) -> usize {
-        let name = (place.region, place.incarnation);
-        // A few at most, and mostly the last one.
+    fn region(&mut self, location: &CopyLocation) -> usize {
+        let name = (location.region, location.incarnation);
+        // A plan has few regions, and the last one usually matches.
         self.regions.iter().rposition(|known| *known == name).unwrap_or_else(|| {
             self.regions.push(name);
             self.regions.len() - 1
@@ -167,12 +168,12 @@ impl Plan {
                 && run.region == frame.region
                 && let end = run.offset + run.bytes
                 && frame.offset >= end
-                && frame.offset - end <= (frame.header + frame.payload) / GAP_PART + GAP_BYTES
+                && frame.offset - end <= (frame.header + frame.payload) / GAP_DIVISOR + GAP_BYTES
                 && frame.end() - run.offset <= RUN_BYTES
             {
                 run.frames.end = index + 1;
                 run.bytes = frame.end() - run.offset;
-                run.spare &= frame.spare;
+                run.has_fallback &= frame.has_fallback;
                 continue;
             }
             self.runs.push(Run {
@@ -180,7 +181,7 @@ impl Plan {
                 region: frame.region,
                 offset: frame.offset,
                 bytes: frame.end() - frame.offset,
-                spare: frame.spare,
+                has_fallback: frame.has_fallback,
                 direct: alone,
             });
         }
@@ -196,7 +197,7 @@ mod tests {
     use proptest::prelude::*;
 
     fn frame(get: usize, region: usize, offset: u64, payload: u64, direct: bool) -> Frame {
-        Frame { get, region, offset, header: 128, payload, spare: get.is_multiple_of(2), direct }
+        Frame { get, region, offset, header: 128, payload, has_fallback: get.is_multiple_of(2), direct }
     }
     fn joined(frames: Vec<Frame>) -> Plan {
         let mut plan = Plan { regions: Vec::new(), frames, runs: Vec::new() };
@@ -205,18 +206,18 @@ mod tests {
     }
 
     #[test]
-    fn neighbours_in_one_region_go_together_whatever_their_order() {
+    fn adjacent_frames_are_coalesced_in_any_input_order() {
         let plan = joined((0..8).rev().map(|n| frame(n, 0, n as u64 * 4224, 4096, false)).collect());
         assert_eq!(plan.runs.len(), 1);
         assert_eq!((plan.runs[0].offset, plan.runs[0].bytes, plan.runs[0].frames.clone()), (0, 8 * 4224, 0..8));
-        assert!(!plan.runs[0].spare, "some of its values have one copy only");
+        assert!(!plan.runs[0].has_fallback, "some of its values have one copy only");
         let apart =
             joined(vec![frame(0, 0, 0, 4096, false), frame(1, 1, 4224, 4096, false), frame(2, 0, 1 << 20, 10, false)]);
         assert_eq!(apart.runs.len(), 3);
     }
 
     #[test]
-    fn small_values_with_neighbours_are_copied_and_all_others_go_straight_into_their_buffers() {
+    fn only_small_adjacent_values_are_read_through_the_window() {
         let direct = |frames| joined(frames).runs.iter().map(|run| (run.frames.len(), run.direct)).collect::<Vec<_>>();
         assert_eq!(direct(vec![frame(0, 0, 0, 4096, true)]), [(1, true)]);
         assert_eq!(direct(vec![frame(0, 0, 0, 4096, true), frame(1, 0, 4224, 4096, true)]), [(2, false)]);

@@ -1,7 +1,7 @@
-//! Probes: which keys are there and where. They open no memory: no lease, not a use, nothing is kept.
+//! Metadata queries: exists, stat and list. They take no lease, cache nothing and do not count as a use for eviction.
 //!
-//! Decides how the answers of the shards become one: the leading run of present keys, and one order over all shards. Each shard's answer is as
-//! of one moment, not before the call began (*Linearizable*); there is no such moment for all shards together.
+//! This module merges the replies of the shards. Each reply is a snapshot taken during the call (*Linearizable*), but
+//! there is no common snapshot across shards.
 
 use crate::{
     control::Control,
@@ -22,7 +22,7 @@ use quarry_wire::{
 use std::collections::BTreeMap;
 use tokio::time::Instant;
 
-/// How many of `keys` are there before the first that is not.
+/// Counts the leading keys that exist.
 pub(crate) async fn leading_run(session: &Session, namespace: NamespaceId, keys: &[Key]) -> Result<usize, CallError> {
     let deadline = session.deadline()?;
     let by_shard = resolve::by_shard(&session.control, namespace, keys);
@@ -31,13 +31,15 @@ pub(crate) async fn leading_run(session: &Session, namespace: NamespaceId, keys:
             (indexes, present(&session.control, namespace, *shard, keys, indexes, deadline).await)
         })
     });
-    // What stopped the run so far: the first key that is not there, or that nothing is known of.
+    // The earliest key so far that is missing or whose call failed.
     let mut first: (usize, Result<(), CallError>) = (keys.len(), Ok(()));
-    for (indexes, answer) in join_all(calls).await {
-        let stop = match answer {
-            Ok(bits) => {
-                indexes.iter().enumerate().find(|(place, _)| !bit(&bits, *place)).map(|(_, index)| (*index, Ok(())))
-            }
+    for (indexes, result) in join_all(calls).await {
+        let stop = match result {
+            Ok(bits) => indexes
+                .iter()
+                .enumerate()
+                .find(|(position, _)| !bit(&bits, *position))
+                .map(|(_, index)| (*index, Ok(()))),
             Err(error) => indexes.first().map(|index| (*index, Err(error))),
         };
         if let Some(stop) = stop
@@ -50,11 +52,11 @@ pub(crate) async fn leading_run(session: &Session, namespace: NamespaceId, keys:
     known.map(|()| run)
 }
 
-fn bit(bits: &[u8], place: usize) -> bool {
-    bits[place / 8] >> (place % 8) & 1 == 1
+fn bit(bits: &[u8], position: usize) -> bool {
+    bits[position / 8] >> (position % 8) & 1 == 1
 }
 
-/// One bit for each key at `indexes`, which all belong to `shard`.
+/// Returns an existence bitmap for the keys at `indexes`, which all belong to `shard`.
 async fn present(
     control: &Control,
     namespace: NamespaceId,
@@ -69,18 +71,21 @@ async fn present(
         keys: indexes.iter().map(|index| Bytes::copy_from_slice(keys[*index].as_bytes())).collect(),
         seen: control.view().read().seen(),
     };
-    let reply = control
-        .ask(shard.0, "Exists", &request, deadline, |mut meta, request| async move { meta.exists(request).await })
-        .await?;
-    control.heard(shard.0, reply.applied_ms, None);
+    let reply =
+        control
+            .call_leader(shard.0, "Exists", &request, deadline, |mut meta, request| async move {
+                meta.exists(request).await
+            })
+            .await?;
+    control.record_reply(shard.0, reply.applied_ms, None);
     let expected = indexes.len().div_ceil(8);
     if reply.present.len() != expected {
-        return Err(untrusted(&format!("expected {expected} bytes of answers, found {}", reply.present.len())));
+        return Err(untrusted(&format!("expected {expected} bitmap bytes, found {}", reply.present.len())));
     }
     Ok(reply.present)
 }
 
-/// What is known of each key, its copies proven by their holders' signatures.
+/// Returns the metadata of each key, verified against its holders' signatures.
 pub(crate) async fn stat_many(
     session: &Session,
     namespace: NamespaceId,
@@ -95,11 +100,11 @@ pub(crate) async fn stat_many(
 
 fn stat(resolved: Resolved) -> Result<Option<Stat>, GetError> {
     let Some(found) = resolved? else { return Ok(None) };
-    let copy = |place: &crate::read::cache::CopyLocation| CopyStat {
-        node: place.region.node,
-        region: place.region.index.0,
-        incarnation: place.incarnation,
-        offset: place.offset,
+    let copy = |location: &crate::read::cache::CopyLocation| CopyStat {
+        node: location.region.node,
+        region: location.region.index.0,
+        incarnation: location.incarnation,
+        offset: location.offset,
     };
     Ok(Some(Stat {
         version: found.version,
@@ -109,8 +114,10 @@ fn stat(resolved: Resolved) -> Result<Option<Stat>, GetError> {
     }))
 }
 
-/// The first keys behind `after` that begin with `prefix`, over all shards. Each shard is asked for its share of the page, and for more only if
-/// the page would end early. What is known of a shard is then replaced: it is as of one moment.
+/// Lists one page of keys across all shards.
+///
+/// Each shard first returns its expected share of the page, and is queried again only if the page would be short. The
+/// new reply replaces the old one, so a shard's entries remain one snapshot.
 pub(crate) async fn list(
     session: &Session,
     namespace: NamespaceId,
@@ -126,13 +133,13 @@ pub(crate) async fn list(
     let shards = session.control.view().read().shards();
     let mut parts: Vec<Part> = (0..shards).map(|_| (Vec::new(), true)).collect();
     for _ in 0..ROUNDS_MAX {
-        let dry = dry(&parts, limit);
-        if dry.is_empty() {
+        let short = refill_requests(&parts, limit);
+        if short.is_empty() {
             break;
         }
-        let calls = dry.into_iter().map(|(index, ask)| async move {
+        let calls = short.into_iter().map(|(index, count)| async move {
             let shard = ShardId(u32::try_from(index).expect("shards are counted in a u32") + 1);
-            (index, part(&session.control, namespace, shard, prefix, after, ask, deadline).await)
+            (index, part(&session.control, namespace, shard, prefix, after, count, deadline).await)
         });
         for (index, part) in join_all(calls).await {
             parts[index] = part?;
@@ -141,13 +148,14 @@ pub(crate) async fn list(
     merge(parts, limit).map_err(Into::into)
 }
 
-/// A shard is asked so often for one page. Twice is enough unless keys come and go meanwhile; a page may also end early.
+/// Maximum request rounds per page. Two suffice unless keys change concurrently, and a short page is allowed.
 const ROUNDS_MAX: usize = 4;
 
-/// What one shard has, in order, and whether it has more behind that.
+/// The sorted entries of one shard, and whether it has more.
 type Part = (Vec<Listed>, bool);
 
-/// The last key up to which nothing is missing; none if nothing is missing at all. An error if nothing is known of some part.
+/// The key up to which the merged list has no gaps, or `None` if all parts are complete. Fails if an incomplete part is
+/// empty.
 fn complete_to(parts: &[Part]) -> Result<Option<&Key>, ()> {
     let mut end = None;
     for (entries, _) in parts.iter().filter(|(_, more)| *more) {
@@ -157,8 +165,8 @@ fn complete_to(parts: &[Part]) -> Result<Option<&Key>, ()> {
     Ok(end)
 }
 
-/// The parts of which more is needed for a page of `limit` entries, and how many entries to ask each for.
-fn dry(parts: &[Part], limit: usize) -> Vec<(usize, usize)> {
+/// The parts that need more entries to fill a page of `limit`, each with the number of entries to request.
+fn refill_requests(parts: &[Part], limit: usize) -> Vec<(usize, usize)> {
     let mut keys: Vec<&Key> = parts.iter().flat_map(|(entries, _)| entries.iter().map(|entry| &entry.key)).collect();
     let complete = match complete_to(parts) {
         Ok(None) => return Vec::new(),
@@ -170,16 +178,16 @@ fn dry(parts: &[Part], limit: usize) -> Vec<(usize, usize)> {
     }
     // The page ends here at the latest.
     let end = (keys.len() >= limit).then(|| *keys.select_nth_unstable(limit - 1).1);
-    let is_dry = |(entries, more): &Part| {
+    let is_short = |(entries, more): &Part| {
         let last = entries.last().map(|entry| &entry.key);
         *more && last.zip(end).is_none_or(|(last, end)| last < end)
     };
-    let dry = || (0..).zip(parts).filter(|(_, part)| is_dry(part));
-    let more = share(limit - complete, dry().count());
-    dry().map(|(index, (entries, _))| (index, (entries.len() + more).min(limit))).collect()
+    let short = || (0..).zip(parts).filter(|(_, part)| is_short(part));
+    let more = share(limit - complete, short().count());
+    short().map(|(index, (entries, _))| (index, (entries.len() + more).min(limit))).collect()
 }
 
-/// How many of the next `wanted` keys one of `parts` shards has at most, as a rule: keys are spread evenly, with a deviation of the square root.
+/// A likely upper bound on one shard's share of the next `wanted` keys: the mean plus three standard deviations.
 fn share(wanted: usize, parts: usize) -> usize {
     let even = wanted.div_ceil(parts.max(1));
     if parts > 1 { (even + 3 * even.isqrt()).min(wanted) } else { wanted }
@@ -203,19 +211,19 @@ async fn part(
         seen: control.view().read().seen(),
     };
     let reply = control
-        .ask(shard.0, "List", &request, deadline, |mut meta, request| async move { meta.list(request).await })
+        .call_leader(shard.0, "List", &request, deadline, |mut meta, request| async move { meta.list(request).await })
         .await?;
-    control.heard(shard.0, reply.applied_ms, None);
+    control.record_reply(shard.0, reply.applied_ms, None);
     let mut entries: Vec<Listed> = Vec::with_capacity(reply.entries.len());
     let mut last = after.cloned();
     for entry in reply.entries {
-        let wrong = |why: String| untrusted(&format!("an entry of a list: {why}"));
-        let key = Key::new(&entry.key).map_err(|error| wrong(error.to_string()))?;
+        let invalid = |why: String| untrusted(&format!("invalid list entry: {why}"));
+        let key = Key::new(&entry.key).map_err(|error| invalid(error.to_string()))?;
         if last.as_ref().is_some_and(|last| *last >= key) || !key.as_bytes().starts_with(prefix) {
-            return Err(wrong(format!("{key} stands where it does not belong")));
+            return Err(invalid(format!("{key} is out of order or does not match the prefix")));
         }
-        let version = entry.version.ok_or_else(|| wrong("no version".to_owned()))?;
-        let version = Version::try_from(version).map_err(|error| wrong(error.to_string()))?;
+        let version = entry.version.ok_or_else(|| invalid("no version".to_owned()))?;
+        let version = Version::try_from(version).map_err(|error| invalid(error.to_string()))?;
         last = Some(key.clone());
         entries.push(Listed {
             key,
@@ -226,31 +234,31 @@ async fn part(
         });
     }
     if reply.more && entries.is_empty() {
-        return Err(untrusted("a list that has more and says nothing"));
+        return Err(untrusted("an empty list reply claims more entries"));
     }
     Ok((entries, reply.more))
 }
 
-/// The first `limit` entries of all parts in order, as far as it is known that none is missing between them.
+/// Merges the parts into a sorted page of at most `limit` entries without gaps.
 fn merge(parts: Vec<Part>, limit: usize) -> Result<Page, CallError> {
-    // Behind the last entry of a part that has more there may be anything.
-    let complete_to = complete_to(&parts).map_err(|()| untrusted("a list that has more and says nothing"))?.cloned();
+    // Keys after the last entry of an incomplete part are unknown, so the page must end there.
+    let complete_to = complete_to(&parts).map_err(|()| untrusted("an empty list reply claims more entries"))?.cloned();
     let mut merged: BTreeMap<Key, Listed> = BTreeMap::new();
-    let mut left_out = complete_to.is_some();
+    let mut has_more = complete_to.is_some();
     for entry in parts.into_iter().flat_map(|(entries, _)| entries) {
         if complete_to.as_ref().is_some_and(|end| entry.key > *end) {
             continue;
         }
-        if let Some(twice) = merged.insert(entry.key.clone(), entry) {
-            return Err(untrusted(&format!("two shards list {}", twice.key)));
+        if let Some(duplicate) = merged.insert(entry.key.clone(), entry) {
+            return Err(untrusted(&format!("two shards list {}", duplicate.key)));
         }
         if merged.len() > limit {
             merged.pop_last();
-            left_out = true;
+            has_more = true;
         }
     }
     let entries: Vec<Listed> = merged.into_values().collect();
-    let after = if left_out { entries.last().map(|entry| entry.key.clone()) } else { None };
+    let after = if has_more { entries.last().map(|entry| entry.key.clone()) } else { None };
     Ok(Page { entries, after })
 }
 
@@ -271,11 +279,11 @@ mod tests {
 
     proptest! {
         #[test]
-        fn pages_over_shards_that_answer_as_little_as_they_like_give_every_key_once_and_in_order(
+        fn paging_returns_every_key_once_in_order_despite_short_replies(
             shards in prop::collection::vec(prop::collection::btree_set("[a-c]{1,3}", 0..20), 1..4),
             limit in 1usize..8,
             cuts in prop::collection::vec(1usize..8, 1..6),
-            honest in any::<bool>(),
+            full_replies in any::<bool>(),
         ) {
             let mut expected: Vec<String> = shards.iter().flatten().cloned().collect();
             expected.sort();
@@ -285,42 +293,42 @@ mod tests {
             loop {
                 let mut parts: Vec<Part> = shards.iter().map(|_| (Vec::new(), true)).collect();
                 for _ in 0..ROUNDS_MAX {
-                    for (shard, ask) in dry(&parts, limit) {
-                        let is_behind = |key: &&String| after.as_ref().is_none_or(|after| key.as_bytes() > after.as_bytes());
-                        let behind: Vec<&String> = shards[shard].iter().filter(is_behind).collect();
-                        prop_assert!((1..=limit).contains(&ask));
-                        let take = if honest { ask } else { ask.min(cuts[(round + shard) % cuts.len()]) };
-                        parts[shard] = (behind.iter().take(take).map(|key| listed(key)).collect(), behind.len() > take);
+                    for (shard, count) in refill_requests(&parts, limit) {
+                        let is_after = |key: &&String| after.as_ref().is_none_or(|after| key.as_bytes() > after.as_bytes());
+                        let remaining: Vec<&String> = shards[shard].iter().filter(is_after).collect();
+                        prop_assert!((1..=limit).contains(&count));
+                        let take = if full_replies { count } else { count.min(cuts[(round + shard) % cuts.len()]) };
+                        parts[shard] = (remaining.iter().take(take).map(|key| listed(key)).collect(), remaining.len() > take);
                     }
                     round += 1;
                 }
                 let page = merge(parts, limit).unwrap();
                 prop_assert!(page.entries.len() <= limit);
-                prop_assert!(!honest || page.entries.len() == limit || page.after.is_none(), "no page ends early");
+                prop_assert!(!full_replies || page.entries.len() == limit || page.after.is_none(), "no page ends early");
                 found.extend(page.entries.iter().map(|entry| entry.key.to_string()));
                 match page.after {
                     Some(next) => after = Some(next),
                     None => break,
                 }
-                prop_assert!(round <= ROUNDS_MAX * (expected.len() + 1), "every page gets on");
+                prop_assert!(round <= ROUNDS_MAX * (expected.len() + 1), "every page makes progress");
             }
             prop_assert_eq!(found, expected);
         }
     }
 
     #[test]
-    fn eight_shards_are_asked_for_little_more_than_one_page_together() {
+    fn each_shard_supplies_little_more_than_its_share_of_a_page() {
         let none: Vec<Part> = (0..8).map(|_| (Vec::new(), true)).collect();
-        assert_eq!(dry(&none, 1000), (0..8).map(|shard| (shard, 158)).collect::<Vec<_>>());
-        assert_eq!(dry(&none[..1], 1000), [(0, 1000)], "one shard has all of it");
-        // All keys are in one shard: the rest of the page is asked of it alone.
+        assert_eq!(refill_requests(&none, 1000), (0..8).map(|shard| (shard, 158)).collect::<Vec<_>>());
+        assert_eq!(refill_requests(&none[..1], 1000), [(0, 1000)], "a single shard supplies the whole page");
+        // One shard has all keys, so only that shard is queried again.
         let mut parts: Vec<Part> = (0..8).map(|_| (Vec::new(), false)).collect();
         parts[3] = ((0..158).map(|number| listed(&format!("{number:03}"))).collect(), true);
-        assert_eq!(dry(&parts, 1000), [(3, 1000)]);
+        assert_eq!(refill_requests(&parts, 1000), [(3, 1000)]);
     }
 
     #[test]
-    fn a_key_that_two_shards_list_is_not_believed() {
+    fn a_key_listed_by_two_shards_is_rejected() {
         let parts = vec![(vec![listed("one")], false), (vec![listed("one")], false)];
         assert!(matches!(merge(parts, 9), Err(CallError::Untrusted { .. })));
     }

@@ -1,13 +1,13 @@
-//! From a shard's answer to descriptors that are believed.
+//! Verifies the descriptors in a resolve reply (*Nothing unsigned*).
 //!
-//! Keeps of an answer only what its signatures prove: each batch by the keyring (once), each copy by its way up to the batch's root
-//! (*Nothing unsigned*). Of many copies of one batch each node of its tree is hashed once.
+//! The keyring verifies each batch once, and a Merkle path ties each copy to the root of its batch. Tree nodes that
+//! several copies share are hashed once.
 
 use crate::{
     control::Control,
     error::{CallError, GetError, untrusted},
     read::cache::{CopyLocation, Resolved, ValueLocation},
-    view::Doubt,
+    view::VerifyError,
 };
 use quarry_proto::{convert, refusal::Refusal, v1};
 use quarry_wire::{
@@ -24,16 +24,16 @@ use quarry_wire::{
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 
-/// Copies of one value that are looked at; readers mark those that they tried by a bit each.
+/// Maximum copies considered per value: a get tracks its attempts in a 32-bit mask.
 const COPIES_MAX: usize = 32;
-/// Neighbouring slots that are read from one holder.
+/// Number of adjacent slots that prefer the same holder.
 const NEIGHBOURS: u64 = 16;
 
-/// A batch and what its copies share, or why it is not believed.
-pub(super) type Batch = Result<Shared, String>;
+/// A verified batch, or the reason why it failed verification.
+pub(super) type Batch = Result<VerifiedBatch, String>;
 
-pub(super) struct Shared {
-    /// What of its tree was shown so far; its signature was checked before.
+pub(super) struct VerifiedBatch {
+    /// The tree nodes verified so far, starting from the signed root.
     proven: merkle::Proven,
     node: NodeId,
     grant: GrantId,
@@ -44,8 +44,8 @@ pub(super) struct Shared {
     slot_size: u64,
 }
 
-/// Checks the signatures of the batches. If one fails for what we may merely not know yet, the cluster is described anew and all are
-/// checked once more; one that fails then spoils only its own copies.
+/// Verifies the batch signatures. If a stale view could explain a failure, refreshes the view and verifies all again. A
+/// batch that still fails invalidates only its own copies.
 pub(super) async fn batches(
     control: &Control,
     messages: &[v1::ResolvedBatch],
@@ -55,18 +55,18 @@ pub(super) async fn batches(
     let check = |view: &mut crate::view::View| {
         let strict = std::mem::replace(&mut first, false);
         let checked = messages.iter().map(|message| match view.batch(&message.signed) {
-            Err(doubt) if strict && doubt.may_be_ours() => Err(doubt),
-            Err(doubt) => Ok(Err(doubt.to_string())),
-            Ok(signed) => Ok(shared(message, signed).map_err(|wrong| wrong.to_string())),
+            Err(error) if strict && error.may_need_refresh() => Err(error),
+            Err(error) => Ok(Err(error.to_string())),
+            Ok(signed) => Ok(verified_batch(message, signed).map_err(|error| error.to_string())),
         });
-        checked.collect::<Result<Vec<Batch>, Doubt>>()
+        checked.collect::<Result<Vec<Batch>, VerifyError>>()
     };
-    control.believing(deadline, check).await
+    control.with_refreshed_view(deadline, check).await
 }
 
-fn shared(message: &v1::ResolvedBatch, signed: Signed<AttestationBatch>) -> Result<Shared, Refusal> {
+fn verified_batch(message: &v1::ResolvedBatch, signed: Signed<AttestationBatch>) -> Result<VerifiedBatch, Refusal> {
     let AttestationBatch { node, leaves, root } = signed.statement;
-    Ok(Shared {
+    Ok(VerifiedBatch {
         proven: merkle::Proven::of(root, leaves as usize),
         node,
         grant: convert::grant_id(message.grant)?,
@@ -78,7 +78,7 @@ fn shared(message: &v1::ResolvedBatch, signed: Signed<AttestationBatch>) -> Resu
     })
 }
 
-/// What the copies of one reply are proven with.
+/// The context for verifying the copies of one reply.
 pub(super) struct Proof<'a> {
     pub(super) namespace: NamespaceId,
     pub(super) batches: Vec<Batch>,
@@ -90,34 +90,34 @@ pub(super) struct Proof<'a> {
 }
 
 impl Proof<'_> {
-    /// What is known of `key` by `item`.
-    pub(super) fn found(&mut self, key: &Key, item: &v1::Resolved) -> Resolved {
+    /// Verifies the reply's `item` for `key`.
+    pub(super) fn verify_item(&mut self, key: &Key, item: &v1::Resolved) -> Resolved {
         if !item.found {
             return Ok(None);
         }
-        let doubt = |why: &str| GetError::Call(untrusted(why));
-        let version = item.version.clone().ok_or_else(|| doubt("a key without a version"))?;
-        let version = Version::try_from(version).map_err(|wrong| doubt(&wrong.to_string()))?;
-        let kind = convert::frame_kind(item.kind).map_err(|wrong| doubt(&wrong.to_string()))?;
+        let reject = |why: &str| GetError::Call(untrusted(why));
+        let version = item.version.clone().ok_or_else(|| reject("a key without a version"))?;
+        let version = Version::try_from(version).map_err(|error| reject(&error.to_string()))?;
+        let kind = convert::frame_kind(item.kind).map_err(|error| reject(&error.to_string()))?;
         if kind != FrameKind::Value {
-            return Err(doubt(&format!("expected a value, the key holds a {kind:?}")));
+            return Err(reject(&format!("expected a value, the key holds a {kind:?}")));
         }
         if item.payload_bytes > EXTENT_BYTES {
-            return Err(doubt(&format!("a value of {} bytes is larger than any slot", item.payload_bytes)));
+            return Err(reject(&format!("a value of {} bytes is larger than any slot", item.payload_bytes)));
         }
         let mut copies = Vec::with_capacity(item.copies.len());
         let mut refused = None;
         for copy in item.copies.iter().filter(|copy| !copy.journaled).take(COPIES_MAX) {
-            match self.place(key, version, item, copy) {
-                Ok(place) => copies.push(place),
+            match self.verify_copy(key, version, item, copy) {
+                Ok(location) => copies.push(location),
                 Err(why) => {
-                    tracing::warn!(%key, %why, "a copy is not believed");
+                    tracing::warn!(%key, %why, "copy attestation failed verification");
                     refused = Some(why);
                 }
             }
         }
         match refused {
-            Some(why) if copies.is_empty() => Err(doubt(&why)),
+            Some(why) if copies.is_empty() => Err(reject(&why)),
             _ if copies.is_empty() => Err(GetError::NotResident),
             _ => Ok(Some(Arc::new(ValueLocation {
                 version,
@@ -131,23 +131,23 @@ impl Proof<'_> {
         }
     }
 
-    /// Where a copy is, if its holder signed exactly that.
-    fn place(
+    /// Returns the location of a copy if its holder attested to it.
+    fn verify_copy(
         &mut self,
         key: &Key,
         version: Version,
         item: &v1::Resolved,
         copy: &v1::Copy,
     ) -> Result<CopyLocation, String> {
-        let batch = self.batches.get_mut(copy.batch as usize).ok_or("it names no batch of the reply")?;
+        let batch = self.batches.get_mut(copy.batch as usize).ok_or("the copy's batch index is out of range")?;
         let batch = batch.as_mut().map_err(|why| why.clone())?;
         if copy.path.iter().any(|index| self.hashes.get(*index as usize).is_none()) {
-            return Err("its path names no hash of the reply".to_owned());
+            return Err("the copy's Merkle path index is out of range".to_owned());
         }
         let offset = u64::from(copy.slot)
             .checked_mul(batch.slot_size)
             .and_then(|bytes| bytes.checked_add(batch.base))
-            .ok_or("its slot lies nowhere")?;
+            .ok_or("the copy's slot offset overflows")?;
         let attestation = Attestation {
             namespace: self.namespace,
             key: key.clone(),
@@ -164,7 +164,7 @@ impl Proof<'_> {
         };
         let path = copy.path.iter().map(|index| &self.hashes[*index as usize]);
         if batch.region.node != batch.node || !batch.proven.shows(&attestation.leaf(), copy.leaf as usize, path) {
-            return Err(format!("{} did not sign that it holds this version there", batch.region.node));
+            return Err(format!("{} did not attest to this version at this location", batch.region.node));
         }
         let spread = batch.grant.sequence.number.wrapping_mul(31).wrapping_add(u64::from(copy.slot) / NEIGHBOURS);
         Ok(CopyLocation { region: batch.region, incarnation: batch.incarnation, offset, spread })
@@ -206,10 +206,10 @@ mod tests {
     }
     fn reply() -> (v1::Resolved, Vec<Hash>, Vec<Batch>) {
         let leaves: Vec<Hash> = (0..LEAVES).map(|slot| attestation(slot).leaf()).collect();
-        let said = AttestationBatch::of(NodeId(5), &leaves);
+        let statement = AttestationBatch::of(NodeId(5), &leaves);
         let it = attestation(3);
-        let AttestationBatch { node, leaves: count, root } = said;
-        let batch = Shared {
+        let AttestationBatch { node, leaves: count, root } = statement;
+        let batch = VerifiedBatch {
             proven: merkle::Proven::of(root, count as usize),
             node,
             grant: it.grant,
@@ -241,14 +241,14 @@ mod tests {
             lease_end: Duration::from_secs(1),
             revocations: 0,
         };
-        proof.found(&key(), item)
+        proof.verify_item(&key(), item)
     }
     fn is_untrusted(resolved: &Resolved) -> bool {
         matches!(resolved, Err(GetError::Call(CallError::Untrusted { .. })))
     }
 
     #[test]
-    fn a_signed_copy_is_found_where_its_holder_says() {
+    fn a_signed_copy_resolves_to_its_attested_location() {
         let (item, hashes, batches) = reply();
         let found = prove(&item, &hashes, batches).unwrap().unwrap();
         assert_eq!(found.copies[0].offset, 4096 + 3 * 256);
@@ -258,8 +258,8 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_with_any_changed_part_is_not_believed() {
-        type Change = fn(&mut v1::Resolved, &mut Shared);
+    fn a_copy_with_any_altered_field_is_rejected() {
+        type Change = fn(&mut v1::Resolved, &mut VerifiedBatch);
         let changes: [Change; 14] = [
             |item, _| item.version.as_mut().unwrap().clock += 1,
             |item, _| item.payload_bytes += 1,
@@ -274,18 +274,18 @@ mod tests {
             |_, batch| batch.lend.0.number += 1,
             |_, batch| batch.incarnation.0.number += 1,
             |_, batch| batch.region.node.0 += 1,
-            // Signed by another node than the one that it is about.
+            // The signer is not the holder.
             |_, batch| batch.node.0 += 1,
         ];
         for (number, change) in changes.iter().enumerate() {
             let (mut item, hashes, mut batches) = reply();
             change(&mut item, batches[0].as_mut().ok().unwrap());
-            assert!(is_untrusted(&prove(&item, &hashes, batches)), "change {number} was believed");
+            assert!(is_untrusted(&prove(&item, &hashes, batches)), "change {number} was accepted");
         }
     }
 
     #[test]
-    fn a_path_with_a_flipped_bit_or_a_batch_that_is_not_believed_proves_nothing() {
+    fn a_corrupt_path_or_an_unverified_batch_is_rejected() {
         let (item, good, _) = reply();
         for bit in 0..good.len() * 256 {
             let mut hashes = good.clone();
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn other_kinds_and_journaled_copies_are_no_values_to_read() {
+    fn other_frame_kinds_and_journaled_copies_are_not_readable() {
         let (mut item, hashes, batches) = reply();
         item.copies[0].journaled = true;
         assert!(matches!(prove(&item, &hashes, batches), Err(GetError::NotResident)));

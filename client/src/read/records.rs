@@ -1,9 +1,9 @@
-//! Region records after a refused read: is there a newer one?
+//! Looks for a newer region record after a failed read.
 //!
-//! A read is refused when its key is dead, because its region has a new one (*Epochs only grow*), and fails for many other reasons, which the
-//! fabric does not tell apart. The region's own data node knows: it shows the record of its newest epoch as soon as the directory has that,
-//! and says if there is none yet. So a reader waits for a key that is being changed, until its deadline, and does not wait for a node that is
-//! gone. All who were refused by one region share one question.
+//! A read fails if the region's read key was rotated (*Epochs are monotonic*), but the fabric does not distinguish this
+//! from other failures. The region's data node can: it returns its newest record once the directory has it, and reports
+//! a rotation in progress until then. A get therefore waits for a rotation until its deadline, but does not wait for a
+//! dead node. Concurrent gets share one lookup per region.
 
 use crate::{
     control::{Control, Node},
@@ -21,55 +21,55 @@ use std::{
 };
 use tokio::time::{Instant, sleep, timeout_at};
 
-/// A node answers for its own records at once, or is asked no more.
-const ANSWER_MAX: Duration = Duration::from_millis(750);
-/// Longest pause while a key is being changed: that is over within milliseconds while the directory has a leader.
+/// Timeout of a lookup. A healthy node replies immediately.
+const LOOKUP_TIMEOUT: Duration = Duration::from_millis(750);
+/// Maximum polling interval during a rotation, which takes milliseconds while the directory has a leader.
 const PAUSE_MAX: Duration = Duration::from_millis(50);
 
-/// So long after a key was changed a failed read is no failure: reads with the old key, which others had begun, tear down the connection that
-/// those with the new one use.
-const SETTLING: Duration = Duration::from_secs(1);
+/// Failed reads are retried for this long after a rotation: in-flight reads with the old key tear down the connection
+/// that reads with the new key share.
+const ROTATION_GRACE: Duration = Duration::from_secs(1);
 /// Pause before such a read is tried again.
-const SETTLING_PAUSE: Duration = Duration::from_millis(5);
+const ROTATION_GRACE_PAUSE: Duration = Duration::from_millis(5);
 
 /// Looks up newer region records, with at most one lookup in flight per region.
 #[derive(Debug)]
 pub(crate) struct RecordLookups {
     endpoints: Arc<Endpoints>,
-    regions: Mutex<HashMap<RegionId, Arc<tokio::sync::Mutex<LastChange>>>>,
+    regions: Mutex<HashMap<RegionId, Arc<tokio::sync::Mutex<LastRotation>>>>,
 }
 
-/// The newest epoch of a region's newest life that was noticed after a failed read, and when, if that life had another one before.
+/// The latest rotation observed for a region, and when. The first epoch of an incarnation is not a rotation.
 #[derive(Debug, Default)]
-struct LastChange(Option<(Incarnation, RegionEpoch, Instant)>);
+struct LastRotation(Option<(Incarnation, RegionEpoch, Instant)>);
 
-impl LastChange {
-    fn note(&mut self, incarnation: Incarnation, epoch: RegionEpoch) {
-        let before = self.0.filter(|(life, ..)| *life == incarnation).map_or(RegionEpoch(1), |(_, epoch, _)| epoch);
+impl LastRotation {
+    fn observe(&mut self, incarnation: Incarnation, epoch: RegionEpoch) {
+        let before = self.0.filter(|(seen, ..)| *seen == incarnation).map_or(RegionEpoch(1), |(_, epoch, _)| epoch);
         if epoch > before {
             self.0 = Some((incarnation, epoch, Instant::now()));
         }
     }
-    fn settles(&self) -> bool {
-        self.0.is_some_and(|(_, _, at)| at.elapsed() < SETTLING)
+    fn is_recent(&self) -> bool {
+        self.0.is_some_and(|(_, _, at)| at.elapsed() < ROTATION_GRACE)
     }
 }
 
 /// Regions that refused a read, and the epoch of the record that was used.
-pub(crate) type Refused = BTreeMap<(RegionId, Incarnation), RegionEpoch>;
+pub(crate) type FailedRegions = BTreeMap<(RegionId, Incarnation), RegionEpoch>;
 
 impl RecordLookups {
     pub(super) fn new(endpoints: Arc<Endpoints>) -> Self {
         Self { endpoints, regions: Mutex::default() }
     }
 
-    /// Looks for newer records of all these regions at once, and answers as soon as there is one.
-    pub(super) async fn any_is_newer(&self, control: &Control, refused: &Refused, deadline: Instant) -> bool {
-        let looks = refused
+    /// Looks up all regions concurrently. Returns true as soon as one has a newer record.
+    pub(super) async fn any_is_newer(&self, control: &Control, refused: &FailedRegions, deadline: Instant) -> bool {
+        let lookups = refused
             .iter()
             .map(|((region, incarnation), epoch)| self.is_newer(control, *region, *incarnation, *epoch, deadline));
-        let mut looks: FuturesUnordered<_> = looks.collect();
-        while let Some(newer) = looks.next().await {
+        let mut lookups: FuturesUnordered<_> = lookups.collect();
+        while let Some(newer) = lookups.next().await {
             if newer {
                 return true;
             }
@@ -77,8 +77,8 @@ impl RecordLookups {
         false
     }
 
-    /// Whether another try makes sense: there is a newer record than of `epoch` in this life of the region, or will be by the deadline, or there was
-    /// one a moment ago.
+    /// Whether to retry the read: this incarnation has a record newer than `epoch`, gets one by the deadline, or was
+    /// rotated very recently.
     async fn is_newer(
         &self,
         control: &Control,
@@ -87,22 +87,22 @@ impl RecordLookups {
         epoch: RegionEpoch,
         deadline: Instant,
     ) -> bool {
-        let turn = Arc::clone(self.regions.lock().entry(region).or_default());
-        let Ok(mut last) = timeout_at(deadline, turn.lock()).await else { return false };
+        let region_lock = Arc::clone(self.regions.lock().entry(region).or_default());
+        let Ok(mut last) = timeout_at(deadline, region_lock.lock()).await else { return false };
         let newest = || control.view().read().record(region, incarnation).map(|record| record.epoch);
         let mut attempt = 0;
-        let mut shown = None;
+        let mut status = None;
         loop {
             let Some(known) = newest() else { return false };
-            last.note(incarnation, known);
+            last.observe(incarnation, known);
             if known > epoch {
-                self.endpoints.forgive(region.node);
+                self.endpoints.clear_failures(region.node);
                 return true;
             }
-            match shown {
-                Some(RecordStatus::Record) if last.settles() => break,
-                Some(RecordStatus::Record | RecordStatus::Gone | RecordStatus::Nothing) => return false,
-                Some(RecordStatus::Changing) => {
+            match status {
+                Some(RecordStatus::Record) if last.is_recent() => break,
+                Some(RecordStatus::Record | RecordStatus::Gone | RecordStatus::NoReply) => return false,
+                Some(RecordStatus::Rotating) => {
                     let pause = retry::pause(attempt).min(PAUSE_MAX);
                     if Instant::now() + pause >= deadline {
                         return false;
@@ -112,48 +112,53 @@ impl RecordLookups {
                 }
                 None => {}
             }
-            shown = Some(ask(control, region, incarnation, deadline).await);
+            status = Some(fetch_record(control, region, incarnation, deadline).await);
         }
         drop(last);
-        sleep(SETTLING_PAUSE).await;
-        self.endpoints.forgive(region.node);
+        sleep(ROTATION_GRACE_PAUSE).await;
+        self.endpoints.clear_failures(region.node);
         true
     }
 }
 
-/// What a region's data node says of it.
+/// The result of a record lookup.
 #[derive(Clone, Copy)]
 enum RecordStatus {
-    /// Its newest record, which is known now.
+    /// The view now has the newest record.
     Record,
-    /// The region has no key now and gets one.
-    Changing,
-    /// That life is over.
+    /// The read key is being rotated.
+    Rotating,
+    /// The incarnation has ended.
     Gone,
-    /// The node does not answer; what a meta node knows is known now.
-    Nothing,
+    /// The data node sent no usable reply.
+    NoReply,
 }
 
-/// Asks the region's data node; if it does not answer, a meta node.
-async fn ask(control: &Control, region: RegionId, incarnation: Incarnation, deadline: Instant) -> RecordStatus {
+/// Fetches the record from the region's data node, falling back to a meta node.
+async fn fetch_record(
+    control: &Control,
+    region: RegionId,
+    incarnation: Incarnation,
+    deadline: Instant,
+) -> RecordStatus {
     let request = v1::RegionRecordRequest { region: region.index.0 };
-    let until = deadline.min(Instant::now() + ANSWER_MAX);
+    let until = deadline.min(Instant::now() + LOOKUP_TIMEOUT);
     let send = |mut node: Node, request| async move { node.region_record(request).await };
     let Ok(reply) = control.try_node(region.node, "RegionRecord", request, until, send).await else {
         if let Err(error) = control.describe(until).await {
-            tracing::debug!(%region, %error, "nobody tells how the region can be read");
+            tracing::debug!(%region, %error, "region record not available");
         }
-        return RecordStatus::Nothing;
+        return RecordStatus::NoReply;
     };
     if reply.incarnation.map(Incarnation::from) != Some(incarnation) {
         return RecordStatus::Gone;
     }
     if reply.record.is_empty() {
-        return RecordStatus::Changing;
+        return RecordStatus::Rotating;
     }
-    if let Err(error) = control.believing(deadline, |view| view.shown(&reply.record)).await {
-        tracing::warn!(%region, %error, "a data node's record of its own region is not believed");
-        return RecordStatus::Nothing;
+    if let Err(error) = control.with_refreshed_view(deadline, |view| view.add_signed_record(&reply.record)).await {
+        tracing::warn!(%region, %error, "region record from data node failed verification");
+        return RecordStatus::NoReply;
     }
     RecordStatus::Record
 }
@@ -163,19 +168,19 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn for_a_moment_after_a_change_a_failed_read_is_no_failure() {
-        let life = |number| Incarnation::new(quarry_wire::ids::Generation(1), number);
-        let mut last = LastChange::default();
-        last.note(life(1), RegionEpoch(1));
-        assert!(!last.settles(), "nothing was changed");
-        last.note(life(1), RegionEpoch(5));
-        assert!(last.settles());
-        tokio::time::advance(SETTLING).await;
-        last.note(life(1), RegionEpoch(5));
-        assert!(!last.settles(), "that was a while ago");
-        last.note(life(2), RegionEpoch(1));
-        assert!(!last.settles(), "the first key of a life takes no other's place");
-        last.note(life(2), RegionEpoch(2));
-        assert!(last.settles());
+    async fn a_rotation_starts_a_grace_period() {
+        let incarnation = |number| Incarnation::new(quarry_wire::ids::Generation(1), number);
+        let mut last = LastRotation::default();
+        last.observe(incarnation(1), RegionEpoch(1));
+        assert!(!last.is_recent(), "no rotation yet");
+        last.observe(incarnation(1), RegionEpoch(5));
+        assert!(last.is_recent());
+        tokio::time::advance(ROTATION_GRACE).await;
+        last.observe(incarnation(1), RegionEpoch(5));
+        assert!(!last.is_recent(), "the grace period has ended");
+        last.observe(incarnation(2), RegionEpoch(1));
+        assert!(!last.is_recent(), "the first epoch of an incarnation is not a rotation");
+        last.observe(incarnation(2), RegionEpoch(2));
+        assert!(last.is_recent());
     }
 }

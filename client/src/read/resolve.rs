@@ -1,7 +1,6 @@
-//! From keys to proven descriptors: the calls.
+//! Resolves keys to descriptors, with one call per shard. `proof.rs` verifies the replies.
 //!
-//! Asks the shards, one call for all keys of a shard, and leaves to `proof.rs` what of the answers is believed. The lease counts from before
-//! the request was sent, on the boot-time clock, and is taken one percent shorter (*Leases hold*).
+//! A lease is timed on the boot clock from before its request was sent, less one percent (*Leases hold*).
 
 use crate::{
     control::Control,
@@ -25,7 +24,7 @@ use quarry_wire::{
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;
 
-/// Which of `keys` belong to which shard, by their places.
+/// Groups the indices of `keys` by shard.
 pub(crate) fn by_shard(control: &Control, namespace: NamespaceId, keys: &[Key]) -> BTreeMap<ShardId, Vec<usize>> {
     let shards = control.view().read().shards();
     let mut by_shard: BTreeMap<ShardId, Vec<usize>> = BTreeMap::new();
@@ -37,42 +36,42 @@ pub(crate) fn by_shard(control: &Control, namespace: NamespaceId, keys: &[Key]) 
 
 /// Resolves `keys` without a lease, so the locations must not be read. One result per key, in order.
 pub(crate) async fn probe(session: &Session, namespace: NamespaceId, keys: &[Key], deadline: Instant) -> Vec<Resolved> {
-    let ask = |shard, keys: Vec<Key>| async move {
-        let asked: Vec<&Key> = keys.iter().collect();
-        match call(session, namespace, shard, &asked, Duration::ZERO, deadline).await {
+    let query = |shard, keys: Vec<Key>| async move {
+        let key_refs: Vec<&Key> = keys.iter().collect();
+        match call(session, namespace, shard, &key_refs, Duration::ZERO, deadline).await {
             Ok(resolved) => resolved,
             Err(error) => keys.iter().map(|_| Err(error.clone().into())).collect(),
         }
     };
-    each_shard(&session.control, namespace, keys, ask).await
+    each_shard(&session.control, namespace, keys, query).await
 }
 
-/// Asks all shards that have some of the keys, at once, and puts their answers in order.
+/// Queries the shards of `keys` concurrently and returns the results in key order.
 pub(super) async fn each_shard<F: Future<Output = Vec<Resolved>>>(
     control: &Control,
     namespace: NamespaceId,
     keys: &[Key],
-    ask: impl Fn(ShardId, Vec<Key>) -> F,
+    query: impl Fn(ShardId, Vec<Key>) -> F,
 ) -> Vec<Resolved> {
     let by_shard = by_shard(control, namespace, keys);
     let calls = by_shard.iter().flat_map(|(shard, indexes)| {
-        let ask = &ask;
+        let query = &query;
         indexes.chunks(KEYS_PER_CALL_MAX).map(move |indexes| {
-            let answers = ask(*shard, indexes.iter().map(|index| keys[*index].clone()).collect());
-            async move { (indexes, answers.await) }
+            let results = query(*shard, indexes.iter().map(|index| keys[*index].clone()).collect());
+            async move { (indexes, results.await) }
         })
     });
-    let mut answers: Vec<Option<Resolved>> = keys.iter().map(|_| None).collect();
+    let mut results: Vec<Option<Resolved>> = keys.iter().map(|_| None).collect();
     for (indexes, resolved) in join_all(calls).await {
         for (index, resolved) in indexes.iter().zip(resolved) {
-            answers[*index] = Some(resolved);
+            results[*index] = Some(resolved);
         }
     }
-    let silent = || GetError::Call(untrusted("the reply said nothing about this key"));
-    answers.into_iter().map(|answer| answer.unwrap_or_else(|| Err(silent()))).collect()
+    let missing = || GetError::Call(untrusted("the reply has no result for this key"));
+    results.into_iter().map(|result| result.unwrap_or_else(|| Err(missing()))).collect()
 }
 
-/// The version that is current now, by a shared read-index round and without a lease.
+/// Returns the current version of `key`, using a shared read-index round and no lease.
 pub(crate) async fn current_version(
     control: &Control,
     namespace: NamespaceId,
@@ -80,18 +79,18 @@ pub(crate) async fn current_version(
     key: &Key,
     deadline: Instant,
 ) -> Result<Option<Version>, CallError> {
-    let reply = ask(control, namespace, shard, &[key], Duration::ZERO, deadline).await?;
+    let reply = send_resolve(control, namespace, shard, &[key], Duration::ZERO, deadline).await?;
     match reply.items.into_iter().next() {
         Some(item) if item.found => {
             let version = item.version.ok_or_else(|| untrusted("a key without a version"))?;
-            Ok(Some(Version::try_from(version).map_err(|wrong| untrusted(&wrong.to_string()))?))
+            Ok(Some(Version::try_from(version).map_err(|error| untrusted(&error.to_string()))?))
         }
         Some(_) => Ok(None),
-        None => Err(untrusted("the reply said nothing about this key")),
+        None => Err(untrusted("the reply has no result for this key")),
     }
 }
 
-async fn ask(
+async fn send_resolve(
     control: &Control,
     namespace: NamespaceId,
     shard: ShardId,
@@ -107,14 +106,17 @@ async fn ask(
         stale: false,
         seen: control.view().read().seen(),
     };
-    let mut reply = control
-        .ask(shard.0, "Resolve", &request, deadline, |mut meta, request| async move { meta.resolve(request).await })
-        .await?;
-    control.heard(shard.0, reply.applied_ms, reply.changes.take());
+    let mut reply =
+        control
+            .call_leader(shard.0, "Resolve", &request, deadline, |mut meta, request| async move {
+                meta.resolve(request).await
+            })
+            .await?;
+    control.record_reply(shard.0, reply.applied_ms, reply.changes.take());
     Ok(reply)
 }
 
-/// One call to one shard. One answer per key, in their order.
+/// Resolves `keys` in one call to `shard`. One result per key, in order.
 pub(super) async fn call(
     session: &Session,
     namespace: NamespaceId,
@@ -124,13 +126,13 @@ pub(super) async fn call(
     deadline: Instant,
 ) -> Result<Vec<Resolved>, CallError> {
     let sent = session.options.clock.boot();
-    let reply = ask(&session.control, namespace, shard, keys, lease, deadline).await?;
+    let reply = send_resolve(&session.control, namespace, shard, keys, lease, deadline).await?;
     let lease = Duration::from_millis(u64::from(reply.lease_ms)).min(lease);
-    believe(&session.control, namespace, keys, &reply, (sent, sent + lease - lease / 100), deadline).await
+    verify_reply(&session.control, namespace, keys, &reply, (sent, sent + lease - lease / 100), deadline).await
 }
 
-/// What of a shard's answer is believed: one answer per key, in their order. It may be used from when it was asked for until its lease ends.
-pub(crate) async fn believe(
+/// Verifies a resolve reply. Returns one result per key, in order, valid from `sent` until `lease_end`.
+pub(crate) async fn verify_reply(
     control: &Control,
     namespace: NamespaceId,
     keys: &[&Key],
@@ -139,11 +141,11 @@ pub(crate) async fn believe(
     deadline: Instant,
 ) -> Result<Vec<Resolved>, CallError> {
     if reply.items.len() != keys.len() {
-        return Err(untrusted(&format!("expected {} answers, found {}", keys.len(), reply.items.len())));
+        return Err(untrusted(&format!("expected {} results, found {}", keys.len(), reply.items.len())));
     }
-    control.revoked_up_to(reply.revocations, deadline).await?;
+    control.ensure_revocations(reply.revocations, deadline).await?;
     let revocations = control.view().read().revocation_epoch();
     let batches = batches(control, &reply.batches, deadline).await?;
     let mut proof = Proof { namespace, batches, hashes: reply.hashes.as_chunks().0, sent, lease_end, revocations };
-    Ok(keys.iter().zip(&reply.items).map(|(key, item)| proof.found(key, item)).collect())
+    Ok(keys.iter().zip(&reply.items).map(|(key, item)| proof.verify_item(key, item)).collect())
 }

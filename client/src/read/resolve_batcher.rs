@@ -1,8 +1,8 @@
-//! Callers that ask the same shard at the same time share one call.
+//! Batches concurrent resolves for the same shard into one call.
 //!
-//! Decides who asks: whoever has the turn takes along all who wait. So while one call is under way the next one gathers, and a lone caller
-//! waits for nobody. A call begins after all whose keys it carries have asked, so what they get is not older than their question
-//! (*Linearizable*). A caller that gives up, or is dropped while it has the turn, leaves the others where they were.
+//! The caller that holds the send lock sends all queued requests. The next batch accumulates while a call is in flight,
+//! so a single caller never waits. A call starts after all its requests were queued, so no result predates its request
+//! (*Linearizable*). If the sender times out or is cancelled, the other requests return to the queue.
 
 use crate::{
     error::{CallError, GetError},
@@ -24,26 +24,26 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-/// Those who wait, by shard and namespace.
+/// One request queue per shard and namespace.
 #[derive(Debug, Default)]
 pub(crate) struct ResolveBatcher(Mutex<HashMap<(ShardId, NamespaceId), Arc<Queue>>>);
 
 #[derive(Debug, Default)]
 struct Queue {
-    /// Every ticket without an answer is here, or with the one who has the turn.
+    /// Every unanswered request is either here or in the in-flight batch.
     waiting: Mutex<VecDeque<Arc<PendingResolve>>>,
-    turn: tokio::sync::Mutex<()>,
+    send_lock: tokio::sync::Mutex<()>,
 }
 
-/// What one caller asks for; at most as many keys as fit in one call.
+/// One caller's request. Its keys fit in one call.
 #[derive(Debug)]
 struct PendingResolve {
     keys: Vec<Key>,
     answer: Mutex<Option<Vec<Resolved>>>,
 }
 
-/// Tickets that somebody asks for. Those without an answer go back when it drops.
-struct Taken<'q> {
+/// The requests of one call. Dropping the batch requeues the unanswered ones.
+struct InFlightBatch<'q> {
     queue: &'q Queue,
     requests: Vec<Arc<PendingResolve>>,
 }
@@ -61,7 +61,7 @@ impl ResolveBatcher {
         resolve::each_shard(&session.control, namespace, keys, request).await
     }
 
-    /// Resolves keys of one shard with a lease, at most [`KEYS_PER_CALL_MAX`]. One answer per key, in their order.
+    /// Resolves at most [`KEYS_PER_CALL_MAX`] keys of one shard with a lease. One result per key, in order.
     async fn resolve_in_shard(
         &self,
         session: &Session,
@@ -73,29 +73,29 @@ impl ResolveBatcher {
         let queue = Arc::clone(self.0.lock().entry((shard, namespace)).or_default());
         let request = Arc::new(PendingResolve { keys, answer: Mutex::new(None) });
         queue.waiting.lock().push_back(Arc::clone(&request));
-        // Whoever asks at the same moment comes along.
+        // Let concurrent callers join the batch.
         yield_now().await;
         loop {
-            let Ok(_turn) = timeout_at(deadline, queue.turn.lock()).await else {
-                let late = || GetError::Deadline { last: "waiting for another call to the same shard".to_owned() };
-                return request.keys.iter().map(|_| Err(late())).collect();
+            let Ok(_guard) = timeout_at(deadline, queue.send_lock.lock()).await else {
+                let timed_out = || GetError::Deadline { last: "waiting for another call to the same shard".to_owned() };
+                return request.keys.iter().map(|_| Err(timed_out())).collect();
             };
             if let Some(answer) = request.answer.lock().take() {
                 return answer;
             }
-            let taken = queue.take();
-            let (keys, places) = taken.keys();
+            let batch = queue.take();
+            let (keys, indexes) = batch.keys();
             match resolve::call(session, namespace, shard, &keys, session.options.lease, deadline).await {
-                Ok(resolved) => taken.answer(&resolved, &places),
-                Err(error) => taken.fail(&error, &request),
+                Ok(resolved) => batch.answer(&resolved, &indexes),
+                Err(error) => batch.fail(&error, &request),
             }
         }
     }
 }
 
 impl Queue {
-    /// Takes as many as fit in one call, first come, first served.
-    fn take(&self) -> Taken<'_> {
+    /// Dequeues as many requests as fit in one call, in FIFO order.
+    fn take(&self) -> InFlightBatch<'_> {
         let mut waiting = self.waiting.lock();
         let (mut requests, mut keys) = (Vec::new(), 0);
         while let Some(next) = waiting.front() {
@@ -103,19 +103,19 @@ impl Queue {
             if keys > KEYS_PER_CALL_MAX && !requests.is_empty() {
                 break;
             }
-            requests.extend(waiting.pop_front().filter(wanted));
+            requests.extend(waiting.pop_front().filter(has_waiter));
         }
-        Taken { queue: self, requests }
+        InFlightBatch { queue: self, requests }
     }
 }
 
-/// Whether its caller is still there.
-fn wanted(request: &Arc<PendingResolve>) -> bool {
+/// Whether the caller still waits for `request`.
+fn has_waiter(request: &Arc<PendingResolve>) -> bool {
     Arc::strong_count(request) > 1
 }
 
-impl Taken<'_> {
-    /// All keys, each once, and where each key of each ticket is among them.
+impl InFlightBatch<'_> {
+    /// The deduplicated keys, and the index among them of each key of each request.
     fn keys(&self) -> (Vec<&Key>, Vec<usize>) {
         let all = || self.requests.iter().flat_map(|request| &request.keys);
         if self.requests.len() == 1 {
@@ -123,25 +123,25 @@ impl Taken<'_> {
         }
         let mut known: HashMap<&Key, usize> = HashMap::new();
         let mut keys = Vec::new();
-        let places = all().map(|key| {
+        let indexes = all().map(|key| {
             *known.entry(key).or_insert_with(|| {
                 keys.push(key);
                 keys.len() - 1
             })
         });
-        let places = places.collect();
-        (keys, places)
+        let indexes = indexes.collect();
+        (keys, indexes)
     }
 
-    fn answer(&self, resolved: &[Resolved], places: &[usize]) {
-        let mut places = places.iter();
+    fn answer(&self, resolved: &[Resolved], indexes: &[usize]) {
+        let mut indexes = indexes.iter();
         for request in &self.requests {
-            let answer = places.by_ref().take(request.keys.len()).map(|place| resolved[*place].clone());
+            let answer = indexes.by_ref().take(request.keys.len()).map(|index| resolved[*index].clone());
             *request.answer.lock() = Some(answer.collect());
         }
     }
 
-    /// What went wrong for want of time or luck is told to `own` alone: the others have times of their own.
+    /// Fails the batch. A timeout or a connection error fails only `own`, since the others have their own deadlines.
     fn fail(&self, error: &CallError, own: &Arc<PendingResolve>) {
         let own_only = matches!(error, CallError::Deadline { .. } | CallError::Unreachable { .. });
         for request in self.requests.iter().filter(|request| !own_only || Arc::ptr_eq(request, own)) {
@@ -150,10 +150,10 @@ impl Taken<'_> {
     }
 }
 
-impl Drop for Taken<'_> {
+impl Drop for InFlightBatch<'_> {
     fn drop(&mut self) {
         let mut waiting = self.queue.waiting.lock();
-        for request in self.requests.drain(..).rev().filter(wanted) {
+        for request in self.requests.drain(..).rev().filter(has_waiter) {
             if request.answer.lock().is_none() {
                 waiting.push_front(request);
             }

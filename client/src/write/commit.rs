@@ -1,12 +1,12 @@
-//! Commits: says to the cluster that slots hold values, many in one call.
+//! Group commit of written slots.
 //!
-//! Per slab there is at most one Commit under way; whoever comes meanwhile shares the next one (group commit). Decides which holder
-//! coordinates and that the same bytes are sent until they have an outcome or nobody waits any more (*Idempotent commits*); leaves to
-//! `retry.rs` what an outcome means for a put.
+//! Each slab has at most one Commit in flight, and entries that arrive meanwhile share the next one. The same request
+//! goes to one holder after another until it has outcomes or all its deadlines have passed (*Idempotent commits*).
+//! `retry.rs` interprets the outcomes.
 
 use crate::{
     calls::Scope,
-    retry::{self, CommitStep, Fault, Happened, Outcome},
+    retry::{self, AttemptResult, CommitStep, Fault, Outcome},
     session::Session,
     write::{
         commit_queue::Job,
@@ -44,49 +44,49 @@ pub(crate) fn entries<'a>(written: impl Iterator<Item = (u32, &'a PendingPut)> +
     entries
 }
 
-/// Commits `entries`, whose frames are complete on `written`. One answer per entry.
+/// Commits `entries`, whose frames are complete on the holders in `written`. Returns one result per entry.
 pub(crate) async fn commit(
     session: &Arc<Session>,
     reservation: Arc<Reservation>,
     entries: Vec<v1::CommitEntry>,
     written: Vec<NodeId>,
     deadline: Instant,
-) -> Vec<Happened> {
+) -> Vec<AttemptResult> {
     let slab = Arc::clone(&reservation.slab);
     let count = entries.len();
-    let (answer, answered) = oneshot::channel();
-    let job = Job { entries, written, deadline, scope: Scope::current(), answer, _reservation: reservation };
+    let (sender, receiver) = oneshot::channel();
+    let job = Job { entries, written, deadline, scope: Scope::current(), sender, _reservation: reservation };
     if slab.queue.push(job) {
         session.tasks.spawn(run(Arc::clone(session), Arc::clone(&slab)));
     }
-    match timeout_at(deadline, answered).await {
-        Ok(Ok(answers)) => answers,
-        // It may be on its way.
-        Ok(Err(_)) | Err(_) => vec![Happened::NoAnswer { fault: Fault::TimedOut, maybe_logged: true }; count],
+    match timeout_at(deadline, receiver).await {
+        Ok(Ok(results)) => results,
+        // The Commit may still be in flight.
+        Ok(Err(_)) | Err(_) => vec![AttemptResult::NoReply { fault: Fault::TimedOut, maybe_logged: true }; count],
     }
 }
 
-/// Commits what waits until nothing does.
+/// Drains the slab's commit queue.
 async fn run(session: Arc<Session>, slab: Arc<Slab>) {
     while let Some(mut jobs) = slab.queue.take_batch() {
         let deadline = jobs.iter().map(|job| job.deadline).max().expect("there is a job");
         let written = std::mem::take(&mut jobs[0].written);
         let mut entries = Vec::new();
-        let shares: Vec<usize> = jobs.iter_mut().map(|job| take_in(&mut entries, &mut job.entries)).collect();
+        let shares: Vec<usize> = jobs.iter_mut().map(|job| append_entries(&mut entries, &mut job.entries)).collect();
         let scope = shared_scope(&jobs);
         let began = Instant::now();
-        let mut answers = scope.run(send(&session, &slab, entries, &written, deadline)).await;
+        let mut results = scope.run(send(&session, &slab, entries, &written, deadline)).await;
         session.counters.committing.add(began.elapsed());
-        // The last share first: it is cut off the end.
+        // Go in reverse, so that each job's results can be split off the end.
         for (job, share) in jobs.into_iter().zip(shares).rev() {
-            let own = answers.split_off(answers.len() - share);
-            // Whoever went away without waiting does not hear.
-            drop(job.answer.send(own));
+            let own = results.split_off(results.len() - share);
+            // The caller may have stopped waiting.
+            drop(job.sender.send(own));
         }
     }
 }
 
-/// The call under whose id a batch is sent: the first one's, whose lines name the others.
+/// A batch runs in the scope of its first call, which logs the IDs of the others.
 fn shared_scope(jobs: &[Job<Arc<Reservation>>]) -> Scope {
     let scope = jobs[0].scope.clone();
     if jobs.len() > 1 && tracing::enabled!(tracing::Level::DEBUG) {
@@ -96,8 +96,8 @@ fn shared_scope(jobs: &[Job<Arc<Reservation>>]) -> Scope {
     scope
 }
 
-/// Moves `more` to the end of `all`; answers how many they were.
-fn take_in(all: &mut Vec<v1::CommitEntry>, more: &mut Vec<v1::CommitEntry>) -> usize {
+/// Moves `more` to the end of `all` and returns the number of entries moved.
+fn append_entries(all: &mut Vec<v1::CommitEntry>, more: &mut Vec<v1::CommitEntry>) -> usize {
     let count = more.len();
     if all.is_empty() {
         std::mem::swap(all, more);
@@ -107,14 +107,14 @@ fn take_in(all: &mut Vec<v1::CommitEntry>, more: &mut Vec<v1::CommitEntry>) -> u
     count
 }
 
-/// Sends one Commit, to one holder after the other, until there are outcomes.
+/// Sends one Commit, failing over between holders until one returns outcomes.
 async fn send(
     session: &Session,
     slab: &Slab,
     entries: Vec<v1::CommitEntry>,
     written: &[NodeId],
     deadline: Instant,
-) -> Vec<Happened> {
+) -> Vec<AttemptResult> {
     let count = entries.len();
     let request = v1::CommitRequest {
         grant: Some(slab.grant().id.into()),
@@ -123,13 +123,13 @@ async fn send(
         entries,
     };
     let shard = slab.grant().id.shard.0;
-    // Slabs spread the work of coordinating over their holders.
+    // Vary the first coordinator by grant to spread the load.
     let first = usize::try_from(slab.grant().id.sequence.number % 16).expect("below 16");
     let mut maybe_logged = false;
     let mut attempt = 0;
     loop {
-        let turn = first + usize::try_from(attempt).unwrap_or(0);
-        let node = written[turn % written.len()];
+        let index = first + usize::try_from(attempt).unwrap_or(0);
+        let node = written[index % written.len()];
         let until = deadline.min(Instant::now() + session.options.attempt_timeout);
         let fault =
             match session
@@ -140,8 +140,8 @@ async fn send(
                 .await
             {
                 Ok(reply) if reply.outcomes.len() == count => {
-                    session.control.heard(shard, reply.applied_ms, None);
-                    let outcome = |it| Happened::Outcome { outcome: Outcome::of(it), maybe_logged };
+                    session.control.record_reply(shard, reply.applied_ms, None);
+                    let outcome = |it| AttemptResult::Outcome { outcome: Outcome::of(it), maybe_logged };
                     return reply.outcomes.into_iter().map(outcome).collect();
                 }
                 Ok(reply) => {
@@ -149,8 +149,8 @@ async fn send(
                 }
                 Err(fault) => fault,
             };
-        maybe_logged |= fault.leaves_unsure();
-        tracing::debug!(%node, %fault, "a commit brought no outcome");
+        maybe_logged |= fault.is_ambiguous();
+        tracing::debug!(%node, %fault, "commit attempt failed");
         let step = retry::after_commit(&fault, attempt, written.len());
         match step {
             CommitStep::SameSlot { after } if Instant::now() + after < deadline => {
@@ -162,7 +162,7 @@ async fn send(
                 attempt += 1;
             }
             CommitStep::SameSlot { .. } | CommitStep::Stop => {
-                return vec![Happened::NoAnswer { fault, maybe_logged }; count];
+                return vec![AttemptResult::NoReply { fault, maybe_logged }; count];
             }
         }
     }

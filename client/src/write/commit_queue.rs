@@ -1,13 +1,13 @@
 //! The group-commit queue of one slab. At most one task drains it; `commit.rs` runs that task.
 
-use crate::{calls::Scope, retry::Happened};
+use crate::{calls::Scope, retry::AttemptResult};
 use parking_lot::Mutex;
 use quarry_proto::v1;
 use quarry_wire::ids::NodeId;
 use std::collections::VecDeque;
 use tokio::{sync::oneshot, time::Instant};
 
-/// Entries in one call at most: with the longest keys it stays well below the largest message.
+/// Maximum entries per Commit. Even with the longest keys, the request stays well below the message size limit.
 const ENTRIES_MAX: usize = 2048;
 
 /// Jobs that wait for the next Commit. Each holds a reservation `R` until it completes.
@@ -29,9 +29,9 @@ pub(crate) struct Job<R> {
     /// Holders on which every entry's write completed, ascending.
     pub(crate) written: Vec<NodeId>,
     pub(crate) deadline: Instant,
-    /// The call that waits.
+    /// The scope of the waiting call.
     pub(crate) scope: Scope,
-    pub(crate) answer: oneshot::Sender<Vec<Happened>>,
+    pub(crate) sender: oneshot::Sender<Vec<AttemptResult>>,
     /// Keeps the slab from being sealed.
     pub(crate) _reservation: R,
 }
@@ -57,7 +57,7 @@ impl<R> CommitQueue<R> {
     }
 }
 
-/// The first job and those behind it that name the same holders, up to the limit.
+/// Dequeues the leading jobs that have the same holders, up to [`ENTRIES_MAX`] entries.
 fn next_batch<R>(jobs: &mut VecDeque<Job<R>>) -> Vec<Job<R>> {
     let mut batch: Vec<Job<R>> = Vec::new();
     let mut entries = 0;

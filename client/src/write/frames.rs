@@ -1,8 +1,8 @@
-//! Frames on their way: headers, payloads and what lies between them, in registered memory.
+//! Builds frames in registered memory.
 //!
-//! Decides where a frame is made. Payloads that the caller gave are copied behind their headers, neighbours side by side, so that they leave in
-//! one operation; payloads that lie in registered memory already (see `reserve.rs`) get their headers there. A value that is written again keeps
-//! its payload where it is and gets another header, since an operation that was given up may still be reading the first one.
+//! Payloads in ordinary memory are copied into adjacent frames, so that one operation can write them. Reserved payloads
+//! (`reserve.rs`) get their headers in place. On a retry a reserved payload stays where it is and gets a separate
+//! header, because an abandoned operation may still be reading the first one.
 
 use crate::{
     checksum,
@@ -21,11 +21,11 @@ use quarry_wire::{
 use std::sync::Arc;
 use tokio::time::Instant;
 
-/// Bytes that one operation writes at most, unless a single frame has more. Small enough that a part is still in the processor's cache when the
-/// provider reads what was just checksummed.
+/// Maximum size of one write, unless a single frame is larger. A part of this size is still in the CPU cache from
+/// checksumming when the provider reads it.
 const PART_BYTES: usize = 2 << 20;
 
-/// What one operation writes.
+/// The source buffers of one write.
 #[derive(Clone, Debug)]
 pub(crate) struct Frames {
     pieces: Pieces<LocalBuffer>,
@@ -41,8 +41,8 @@ impl Frames {
     }
 }
 
-/// How many of `values`, from the first on, are written by one operation.
-pub(crate) fn of_one_part(values: &[PendingPut], slot_size: u32) -> usize {
+/// The number of leading `values` that fit in one write.
+pub(crate) fn part_len(values: &[PendingPut], slot_size: u32) -> usize {
     match values[0].payload {
         Payload::Kept { .. } => 1,
         Payload::Given(_) | Payload::Placed => {
@@ -77,7 +77,7 @@ pub(crate) async fn memory(
     }
 }
 
-/// Makes the frames of one part in the memory that it got from [`memory`].
+/// Builds the frames of one part in the span that [`memory`] returned.
 pub(crate) fn build(
     counters: &Counters,
     pool_key: SlabPoolKey,
@@ -87,8 +87,8 @@ pub(crate) fn build(
     let slot_size = pool_key.slot_size as usize;
     let bytes = memory.bytes();
     let began = Instant::now();
-    for (place, value) in values.iter_mut().enumerate() {
-        let payload = value.payload_range(place * slot_size);
+    for (index, value) in values.iter_mut().enumerate() {
+        let payload = value.payload_range(index * slot_size);
         let crc = match (&value.payload, value.crc) {
             (Payload::Given(given), None) => checksum::copied(given, &mut bytes[payload]),
             (Payload::Given(given), Some(crc)) => {
@@ -97,18 +97,18 @@ pub(crate) fn build(
             }
             (Payload::Placed, None) => checksum::of(&bytes[payload]),
             (Payload::Placed | Payload::Kept { .. }, Some(crc)) => crc,
-            (Payload::Kept { .. }, None) => unreachable!("what was written before has its checksum"),
+            (Payload::Kept { .. }, None) => unreachable!("the first attempt computed the checksum"),
         };
         value.crc = Some(crc);
     }
     let checked = Instant::now();
     counters.checksumming.add(checked - began);
-    for (place, value) in values.iter().enumerate() {
-        let at = place * slot_size;
+    for (index, value) in values.iter().enumerate() {
+        let at = index * slot_size;
         let payload = value.payload_range(at);
         header(pool_key.namespace, value).write_to(&mut bytes[at..payload.start]);
-        // Nothing of an earlier frame leaves between this one and the next.
-        if place + 1 < values.len() {
+        // Zero the padding so that data of earlier frames does not leak.
+        if index + 1 < values.len() {
             bytes[payload.end..at + slot_size].fill(0);
         }
     }
@@ -123,9 +123,9 @@ pub(crate) fn build(
         return Ok(Frames { pieces, bytes: length });
     }
     let end = last.payload_range((values.len() - 1) * slot_size).end;
-    for (place, value) in values.iter_mut().enumerate() {
+    for (index, value) in values.iter_mut().enumerate() {
         if let Payload::Placed = value.payload {
-            value.payload = Payload::Kept { span: Arc::clone(&span), at: place * slot_size };
+            value.payload = Payload::Kept { span: Arc::clone(&span), at: index * slot_size };
         }
     }
     Ok(Frames { pieces: LocalBuffer::of_span(&span, 0..end)?.into(), bytes: end })

@@ -1,7 +1,7 @@
-//! Puts: from values to committed slots.
+//! The write path.
 //!
-//! Decides which values go together: those of one kind of frame (namespace, shard, slot size), which share a line. Leaves how they flow to
-//! `pipeline.rs`, slabs to `slab_pool.rs` and `slab.rs`, filling frames in place to `reserve.rs`, and what an outcome means to `retry.rs`.
+//! Values with the same namespace, shard and slot size share a slab pool (`slab_pool.rs`, `slab.rs`). `pipeline.rs`
+//! writes and commits each such group, and `retry.rs` interprets the outcomes.
 
 mod commit;
 mod commit_queue;
@@ -122,7 +122,7 @@ impl Writer {
         };
         let mut rest = memory.map(Span::from);
         let groups = by_pool.into_iter().map(|(pool_key, indices)| {
-            let whole = rest.take().expect("each line has its slots");
+            let whole = rest.take().expect("each pool has reserved memory");
             let placed = match whole.split(indices.len() * pool_key.slot_size as usize) {
                 Ok((placed, others)) => {
                     rest = Some(others);
@@ -131,8 +131,8 @@ impl Writer {
                 Err(last) => last,
             };
             let values = indices.into_iter().map(|index| {
-                let (key, place) = &frames[index];
-                PendingPut::new(self.versions.next(), index, key.clone(), Payload::Placed, place.len() as u64, mode)
+                let (key, range) = &frames[index];
+                PendingPut::new(self.versions.next(), index, key.clone(), Payload::Placed, range.len() as u64, mode)
             });
             PutGroup::new(self.pools.get(pool_key), values.collect(), Some(placed))
         });
@@ -158,18 +158,18 @@ impl Writer {
             let values = groups.iter().flat_map(|group| &group.values);
             return values.map(|value| (value.index, Err(error.clone()))).collect();
         }
-        // A get that begins from now on must not be answered from before.
+        // Later gets must not use descriptors from before this put.
         self.cache.lock().invalidate(namespace, keys, self.session.options.clock.boot());
         let outcomes = self.run_groups(groups, deadline).await;
-        // Again: what was resolved meanwhile may be from before.
+        // A descriptor that was resolved during the put may also be stale.
         self.cache.lock().invalidate(namespace, keys, self.session.options.clock.boot());
         outcomes
     }
 
-    /// Runs each lot in a task of its own, so that they use all processors; a single one runs right here. Dropping the caller drops them all.
+    /// Runs each group in its own task to use all CPUs; a single group runs inline. Cancellation aborts all tasks.
     async fn run_groups(self: &Arc<Self>, mut groups: Vec<PutGroup>, deadline: Instant) -> Outcomes {
         if groups.len() == 1 {
-            let group = groups.pop().expect("there is one");
+            let group = groups.pop().expect("the length is one");
             return Box::pin(Arc::clone(self).run_group(group, deadline)).await;
         }
         let mut tasks = JoinSet::new();

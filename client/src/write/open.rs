@@ -1,7 +1,7 @@
-//! Opens a slab: asks the shard for a grant and arms it on its holders.
+//! Opens a slab: requests a grant from the shard and arms it on its holders.
 //!
-//! Decides what to do with less than was asked for: a holder that cannot be armed is left out if enough remain, and avoided for a while.
-//! The shard grants fewer slots by itself when there is less room.
+//! A holder that cannot be armed is avoided for a while, and skipped if enough others remain. The shard may grant fewer
+//! slots than requested when memory is short.
 
 use crate::{
     control::Node,
@@ -10,10 +10,10 @@ use crate::{
     request_ids::Duplicate,
     retry::{self, Fault},
     session::Session,
-    view::Doubt,
+    view::VerifyError,
     write::{
         pool_key::SlabPoolKey,
-        slab::{Armed, Granted, Slab, give_up},
+        slab::{Armed, Granted, Slab, release_grant},
     },
 };
 use futures::future::join_all;
@@ -27,10 +27,11 @@ use quarry_wire::{
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
-/// Time between the last write and the end of the grant, or a quarter of its life if that is less.
-const MARGIN: Duration = Duration::from_secs(3);
+/// No write starts this close to the expiry of a grant. Capped at a quarter of the grant's TTL.
+const EXPIRY_MARGIN: Duration = Duration::from_secs(3);
 
-/// Gets a slab of up to `slots` slots and arms it, until `deadline`. As long as something is lacking it tries again, and tells `on_shortage` what.
+/// Opens a slab of up to `slots` slots. Retries shortages of memory or holders until `deadline`, and reports them to
+/// `on_shortage`.
 pub(crate) async fn open(
     session: &Arc<Session>,
     endpoints: &Endpoints,
@@ -42,26 +43,26 @@ pub(crate) async fn open(
     let mut attempt = 0;
     loop {
         let avoid = endpoints.avoided(Direction::Write);
-        let asked_at = Instant::now();
-        let (after, error) = match ask_grant(session, pool_key, slots, &avoid, deadline).await {
+        let requested_at = Instant::now();
+        let (after, error) = match request_grant(session, pool_key, slots, &avoid, deadline).await {
             Ok(grant) => {
                 let (armed, last) = arm_all(session, endpoints, &grant, deadline).await;
                 let needed = usize::from(grant.statement.least).max(1);
                 if armed.len() >= needed {
-                    let life = grant.statement.ttl;
-                    // The claim's own clock may run a little faster than ours.
-                    let write_until = asked_at + life - life / 100 - MARGIN.min(life / 4);
+                    let ttl = grant.statement.ttl;
+                    // Allow one percent for a holder's clock that runs fast.
+                    let write_until = requested_at + ttl - ttl / 100 - EXPIRY_MARGIN.min(ttl / 4);
                     for holder in &armed {
-                        endpoints.use_lane(holder.node, &holder.lane);
+                        endpoints.retain_lane(holder.node, &holder.lane);
                     }
                     return Ok(Slab::new(grant, armed, write_until));
                 }
                 let reached = armed.len();
-                give_back(session, grant.statement, armed);
+                spawn_release(session, grant.statement, armed);
                 (retry::pause(attempt), PutError::TooFewHolders { needed, reached, last })
             }
             Err(CallError::Refused(refusal)) => match *refusal {
-                // Nodes that we avoid may be all that lacks.
+                // Even a terminal shortage may end once the avoided nodes are eligible again.
                 Refusal::NoSpace(it) if !it.terminal || !avoid.is_empty() => {
                     let after = Duration::from_millis(it.retry_after_ms).min(Duration::from_secs(1));
                     (after.max(retry::pause(attempt)), CallError::Refused(Box::new(Refusal::NoSpace(it))).into())
@@ -74,7 +75,7 @@ pub(crate) async fn open(
                 }
                 other => return Err(CallError::Refused(Box::new(other)).into()),
             },
-            // Nothing was written, whatever became of that grant: it ends by its time limit.
+            // Nothing was written, so the put has definitely failed. The grant expires if it was issued.
             Err(CallError::Indeterminate { why }) => return Err(PutError::Deadline { last: why }),
             Err(error) => return Err(error.into()),
         };
@@ -87,7 +88,7 @@ pub(crate) async fn open(
     }
 }
 
-async fn ask_grant(
+async fn request_grant(
     session: &Session,
     pool_key: SlabPoolKey,
     slots: u32,
@@ -113,32 +114,32 @@ async fn ask_grant(
             meta.grant(request).await
         })
         .await?;
-    session.control.heard(shard, reply.applied_ms, reply.changes);
+    session.control.record_reply(shard, reply.applied_ms, reply.changes);
     let statement = session
         .control
-        .believing(deadline, |view| {
+        .with_refreshed_view(deadline, |view| {
             let grant = view.grant(&reply.grant)?;
-            check(session, pool_key, slots, &grant).map_err(Doubt::Broken)?;
+            check(session, pool_key, slots, &grant).map_err(VerifyError::Invalid)?;
             Ok(grant)
         })
         .await?;
     Ok(Granted { statement, signed: reply.grant })
 }
 
-/// Whether this is what we asked for.
+/// Checks that the grant matches the request.
 fn check(session: &Session, pool_key: SlabPoolKey, slots: u32, grant: &Grant) -> Result<(), String> {
-    let asked = (session.writer, pool_key.namespace, pool_key.shard, pool_key.slot_size, Purpose::Write);
+    let requested = (session.writer, pool_key.namespace, pool_key.shard, pool_key.slot_size, Purpose::Write);
     let found = (grant.writer, grant.namespace, grant.id.shard, grant.slot_size.0, grant.purpose);
-    if asked != found || grant.slots.0 > slots || grant.ttl > session.options.grant_ttl {
+    if requested != found || grant.slots.0 > slots || grant.ttl > session.options.grant_ttl {
         return Err(format!(
-            "asked for {asked:?} with up to {slots} slots, was granted {found:?} with {}",
+            "requested {requested:?} with up to {slots} slots, was granted {found:?} with {}",
             grant.slots.0
         ));
     }
     Ok(())
 }
 
-/// Arms the grant on all its holders at once; also says what the last failure was.
+/// Arms the grant on all holders concurrently. Returns the armed holders and the last error.
 async fn arm_all(session: &Session, endpoints: &Endpoints, grant: &Granted, deadline: Instant) -> (Vec<Armed>, String) {
     let until = deadline.min(Instant::now() + session.options.attempt_timeout);
     let arms = grant.statement.holders.iter().map(|holder| arm(session, grant, holder.region.node, until));
@@ -148,8 +149,8 @@ async fn arm_all(session: &Session, endpoints: &Endpoints, grant: &Granted, dead
             Ok(holder) => armed.push(holder),
             Err(why) => {
                 let node = holder.region.node;
-                tracing::debug!(%node, %why, "a holder cannot be armed");
-                endpoints.has_failed(node);
+                tracing::debug!(%node, %why, "failed to arm holder");
+                endpoints.mark_failed(node);
                 last = format!("{node}: {why}");
             }
         }
@@ -157,7 +158,7 @@ async fn arm_all(session: &Session, endpoints: &Endpoints, grant: &Granted, dead
     (armed, last)
 }
 
-/// Arms the grant on one holder. Repeated, it answers the same as long as the grant is armed there, and is refused afterwards.
+/// Arms the grant on one holder. A repeated call returns the same reply while the grant is armed, and fails afterwards.
 pub(crate) async fn arm(session: &Session, grant: &Granted, node: NodeId, until: Instant) -> Result<Armed, Fault> {
     let request = v1::ArmRequest { grant: grant.signed.clone(), writer: session.writer_bytes.clone() };
     let send = |mut node: Node, request| async move { node.arm(request).await };
@@ -166,20 +167,22 @@ pub(crate) async fn arm(session: &Session, grant: &Granted, node: NodeId, until:
             Ok(reply) => break reply,
             Err(fault) => fault,
         };
-        // A node that has too much to do just now has not failed.
-        let Some(after) = fault.come_again().filter(|after| Instant::now() + *after < until) else { return Err(fault) };
+        // An overloaded node does not count as failed.
+        let Some(after) = fault.retry_after().filter(|after| Instant::now() + *after < until) else {
+            return Err(fault);
+        };
         session.control.pause(after).await;
     };
     if reply.base.checked_add(grant.statement.slab_bytes()).is_none() {
-        return Err(Fault::Transport(format!("base {:#x} plus the slab's length is no address", reply.base)));
+        return Err(Fault::Transport(format!("base {:#x} plus the slab length overflows", reply.base)));
     }
     let lane = FabricAddress::from_bytes(&reply.lane_address).map_err(|error| Fault::Transport(error.to_string()))?;
     Ok(Armed { node, lane, provider: reply.provider, key: reply.write_key, base: reply.base })
 }
 
-fn give_back(session: &Arc<Session>, grant: Grant, armed: Vec<Armed>) {
+fn spawn_release(session: &Arc<Session>, grant: Grant, armed: Vec<Armed>) {
     let task = Arc::clone(session);
     session.tasks.spawn(async move {
-        give_up(&task, &grant, armed.iter().map(|holder| holder.node), 0).await;
+        release_grant(&task, &grant, armed.iter().map(|holder| holder.node), 0).await;
     });
 }

@@ -1,20 +1,20 @@
 //! The state of one value during a put.
 
-use crate::{error::PutError, retry::Happened, types::PutMode};
+use crate::{error::PutError, retry::AttemptResult, types::PutMode};
 use bytes::Bytes;
 use quarry_fabric::Span;
 use quarry_wire::{frame::header_bytes, key::Key, version::Version};
 use std::{ops::Range, sync::Arc};
 
-/// One value on its way.
+/// A put in progress.
 #[derive(Debug)]
 pub(crate) struct PendingPut {
-    /// Its place among the caller's values.
+    /// Index in the caller's list.
     pub(super) index: usize,
     pub(super) key: Key,
     pub(super) payload: Payload,
     pub(super) payload_bytes: u64,
-    /// Of the payload, once it was computed.
+    /// The payload checksum, once computed.
     pub(super) crc: Option<u32>,
     pub(super) mode: PutMode,
     pub(super) version: Version,
@@ -22,8 +22,8 @@ pub(crate) struct PendingPut {
     pub(super) slots: u32,
     /// Rewrites after a stale version so far.
     pub(super) stale: u32,
-    /// What became of the present attempt; an error if nothing was sent.
-    pub(super) result: Option<Result<Happened, PutError>>,
+    /// The result of the current attempt; an error if nothing was sent.
+    pub(super) result: Option<Result<AttemptResult, PutError>>,
 }
 
 impl PendingPut {
@@ -42,20 +42,20 @@ impl PendingPut {
         header_bytes(self.key.as_bytes().len())
     }
 
-    /// Where the payload lies if the slot begins at `at`.
+    /// The payload's byte range in a slot that starts at `at`.
     pub(super) fn payload_range(&self, at: usize) -> Range<usize> {
         let start = at + self.header_bytes();
         start..start + usize::try_from(self.payload_bytes).expect("payloads are smaller than slots")
     }
 }
 
-/// Where a value's payload is.
+/// The location of a payload.
 #[derive(Clone, Debug)]
 pub(crate) enum Payload {
     /// In the caller's memory.
     Given(Bytes),
-    /// In its slot's place in registered memory, next in the flow's line.
+    /// Filled in place, in the next unused slot of the group's reserved memory.
     Placed,
-    /// In registered memory, where it was written from before.
+    /// Still in reserved memory after an earlier attempt.
     Kept { span: Arc<Span>, at: usize },
 }

@@ -1,15 +1,15 @@
-//! A flow: the values of one call that go through one line.
+//! The put pipeline for the values of one call that share a slab pool.
 //!
-//! Decides how they are cut and what overlaps. What is reserved in one slab is a batch, which is committed as a whole; a batch is written in parts
-//! of a megabyte or so, one operation per part and copy. While parts are on their way the next one is built (checksummed, copied if need be),
-//! and while a batch is being committed the next one is written. What is on its way is counted in bytes. Leaves slabs to `slab_pool.rs`, frames to
-//! `frames.rs`, one write to `post.rs`, and what an outcome means to `retry.rs`.
+//! The values that go to one slab form a *batch*, which is committed as a whole. A batch is written in *parts* of about
+//! 2 MiB, with one operation per part and copy. The stages overlap: the next part is built (`frames.rs`) while earlier
+//! ones are in flight (`post.rs`), and the next batch is written while the previous one commits. A byte budget limits
+//! the data in flight.
 
 use crate::{
     endpoints::{Endpoints, transfer_time},
     error::PutError,
     read::resolve,
-    retry::{self, Happened, How, PutStep, Standing},
+    retry::{self, AttemptResult, PutProgress, PutStep, RetryAction},
     session::Session,
     write::{
         commit,
@@ -18,7 +18,7 @@ use crate::{
         post::{HolderWriter, WriteFailure},
         slab::{Armed, Reservation},
         slab_pool::{Demand, SlabPool, SlabPools},
-        slots::payload_in,
+        slots::max_payload,
         versions::VersionClock,
     },
 };
@@ -31,20 +31,20 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-/// Bytes of one flow that are on their way at once, unless a single part has more: more would only wait in the provider's queues.
+/// Maximum bytes in flight per pipeline, unless a single part is larger. More would only queue in the provider.
 const IN_FLIGHT_BYTES: usize = 16 << 20;
-/// The unit in which they are counted.
-const UNIT: usize = 64;
-/// The part of a put's remaining time that a Commit leaves over.
-const ASKING_PART: u32 = 6;
+/// Bytes per semaphore permit.
+const PERMIT_BYTES: usize = 64;
+/// A Commit leaves `1 / RESOLVE_TIME_DIVISOR` of the remaining time for resolving an unknown outcome.
+const RESOLVE_TIME_DIVISOR: u32 = 6;
 
-const UNITS: usize = IN_FLIGHT_BYTES / UNIT;
+const PERMITS: usize = IN_FLIGHT_BYTES / PERMIT_BYTES;
 
-/// What goes through one line.
+/// The values of one call that share a slab pool.
 pub(crate) struct PutGroup {
     pub(crate) pool: Arc<SlabPool>,
     pub(crate) values: Vec<PendingPut>,
-    /// The slots of those values whose payloads are in their place already, side by side, in their order.
+    /// The reserved memory of values that were filled in place: adjacent slots in value order.
     pub(crate) placed: Option<Span>,
     pub(crate) demand: Demand,
 }
@@ -60,11 +60,11 @@ impl PutGroup {
 /// The result of each value, with its index in the caller's list.
 pub(crate) type Outcomes = Vec<(usize, Result<Version, PutError>)>;
 
-/// What a slab's error means for one value: the cluster counts slots, callers count payload.
-fn of_value(error: &PutError, value: &PendingPut) -> PutError {
+/// Adapts a slab error to one value. The cluster reports size limits in slot bytes, but callers need payload bytes.
+fn error_for_value(error: &PutError, value: &PendingPut) -> PutError {
     match error {
         PutError::TooLarge { limit, .. } => {
-            PutError::TooLarge { limit: payload_in(value.key.as_bytes().len(), *limit), found: value.payload_bytes }
+            PutError::TooLarge { limit: max_payload(value.key.as_bytes().len(), *limit), found: value.payload_bytes }
         }
         other => other.clone(),
     }
@@ -72,7 +72,7 @@ fn of_value(error: &PutError, value: &PendingPut) -> PutError {
 
 enum Next {
     Done(usize, Result<Version, PutError>),
-    Again(PendingPut, Duration),
+    Retry(PendingPut, Duration),
 }
 
 /// Writes the values of one call that share a slab pool.
@@ -86,12 +86,11 @@ pub(crate) struct PutPipeline<'a> {
     pub(crate) deadline: Instant,
 }
 
-/// The right to build parts, which goes from batch to batch, with the slots of the placed values that were not built yet.
-type Turn = OwnedMutexGuard<Option<Span>>;
+/// Lets one batch at a time build parts. Guards the reserved memory of the values that are not built yet.
+type BuildGuard = OwnedMutexGuard<Option<Span>>;
 
-/// What became of a part, whose values are counted from the first of the batch: the holders that have all of it, ascending, or that they are
-/// too few.
-type Written = (Range<usize>, Result<Vec<NodeId>, Happened>);
+/// A part's index range in its batch, with the sorted holders that stored it or the failure if too few did.
+type WrittenPart = (Range<usize>, Result<Vec<NodeId>, AttemptResult>);
 
 impl PutPipeline<'_> {
     /// Writes and commits `values`. Those that need another attempt form the next round.
@@ -102,60 +101,62 @@ impl PutPipeline<'_> {
         mut demand: Demand,
     ) -> Outcomes {
         let mut outcomes = Outcomes::with_capacity(values.len());
-        // Limits the bytes in flight; one permit is one `UNIT`.
-        let room = Arc::new(Semaphore::new(UNITS));
+        // Limits the bytes in flight.
+        let budget = Arc::new(Semaphore::new(PERMITS));
         while !values.is_empty() {
-            let failed = self.round(&room, &mut values, placed.take(), &mut demand).await;
-            let mut again = Vec::new();
+            let failed = self.round(&budget, &mut values, placed.take(), &mut demand).await;
+            let mut retries = Vec::new();
             let mut longest = Duration::ZERO;
             for mut value in values {
-                let happened = match (value.result.take(), &failed) {
-                    (Some(Ok(happened)), _) => happened,
+                let attempt = match (value.result.take(), &failed) {
+                    (Some(Ok(attempt)), _) => attempt,
                     // Nothing was sent for it.
                     (Some(Err(error)), _) => {
                         outcomes.push((value.index, Err(error)));
                         continue;
                     }
                     (None, failed) => {
-                        let error = failed.as_ref().expect("the round went on to the last value unless it failed");
-                        outcomes.push((value.index, Err(of_value(error, &value))));
+                        let error = failed.as_ref().expect("only a failed round leaves values without a result");
+                        outcomes.push((value.index, Err(error_for_value(error, &value))));
                         continue;
                     }
                 };
-                match self.decide(value, happened).await {
+                match self.decide(value, attempt).await {
                     Next::Done(index, result) => outcomes.push((index, result)),
-                    Next::Again(value, after) => {
+                    Next::Retry(value, after) => {
                         longest = longest.max(after);
-                        again.push(value);
+                        retries.push(value);
                     }
                 }
             }
-            if !again.is_empty() {
-                self.session.counters.retries.add(again.len() as u64);
+            if !retries.is_empty() {
+                self.session.counters.retries.add(retries.len() as u64);
                 self.session.control.pause(longest).await;
-                demand = Demand::new(self.pool, again.len());
+                demand = Demand::new(self.pool, retries.len());
             }
-            values = again;
+            values = retries;
         }
         outcomes
     }
 
-    /// Puts the values into slots, in order, and commits them; what happened is noted in each. Answers why the rest got no slot.
+    /// Makes one attempt for each value, in order, and stores the result in the value. Returns the error if some values
+    /// got no slot.
     async fn round(
         &self,
-        room: &Arc<Semaphore>,
+        budget: &Arc<Semaphore>,
         values: &mut [PendingPut],
         placed: Option<Span>,
         demand: &mut Demand,
     ) -> Option<PutError> {
-        let turn = Arc::new(Mutex::new(placed));
+        let build_lock = Arc::new(Mutex::new(placed));
         let mut batches = FuturesUnordered::new();
         let mut rest = values;
         let mut failed = None;
         while !rest.is_empty() {
-            let turn = meanwhile(Arc::clone(&turn).lock_owned(), &mut batches, drop).await;
+            let guard = while_driving(Arc::clone(&build_lock).lock_owned(), &mut batches, drop).await;
             let began = Instant::now();
-            let reserved = meanwhile(self.pool.reserve(self.pools, demand, self.deadline), &mut batches, drop).await;
+            let reserved =
+                while_driving(self.pool.reserve(self.pools, demand, self.deadline), &mut batches, drop).await;
             self.session.counters.awaiting_slab.add(began.elapsed());
             let reservation = match reserved {
                 Ok(reservation) => reservation,
@@ -166,24 +167,30 @@ impl PutPipeline<'_> {
             };
             let (batch, others) = rest.split_at_mut(reservation.slots.len());
             rest = others;
-            batches.push(self.batch(room, turn, reservation, batch));
+            batches.push(self.batch(budget, guard, reservation, batch));
         }
         while batches.next().await.is_some() {}
         failed
     }
 
-    /// Writes and commits what goes into one slab.
-    async fn batch(&self, room: &Arc<Semaphore>, mut turn: Turn, reservation: Reservation, values: &mut [PendingPut]) {
-        let mut written: Vec<Written> = Vec::new();
+    /// Writes and commits the values that go to one slab.
+    async fn batch(
+        &self,
+        budget: &Arc<Semaphore>,
+        mut guard: BuildGuard,
+        reservation: Reservation,
+        values: &mut [PendingPut],
+    ) {
+        let mut written: Vec<WrittenPart> = Vec::new();
         let mut parts = FuturesUnordered::new();
         let mut done = 0;
         while done < values.len() {
-            let count = frames::of_one_part(&values[done..], self.pool.key.slot_size);
+            let count = frames::part_len(&values[done..], self.pool.key.slot_size);
             let part = done..done + count;
-            let slot = reservation.slots.start + u32::try_from(done).expect("a slab's slots are counted in a u32");
-            let built = self.build(room, &mut values[part.clone()], &mut turn);
-            match meanwhile(built, &mut parts, |part| written.push(part)).await {
-                Ok((frames, room)) => parts.push(self.write(&reservation, slot, part, frames, room)),
+            let slot = reservation.slots.start + u32::try_from(done).expect("slot indices fit in a u32");
+            let built = self.build(budget, &mut values[part.clone()], &mut guard);
+            match while_driving(built, &mut parts, |part| written.push(part)).await {
+                Ok((frames, permit)) => parts.push(self.write(&reservation, slot, part, frames, permit)),
                 Err(error) => {
                     for value in &mut values[done..] {
                         value.result = Some(Err(error.clone()));
@@ -193,8 +200,8 @@ impl PutPipeline<'_> {
             }
             done += count;
         }
-        // The next batch is built while this one is on its way.
-        drop(turn);
+        // Let the next batch build while this one is in flight.
+        drop(guard);
         while let Some(part) = parts.next().await {
             written.push(part);
         }
@@ -202,43 +209,44 @@ impl PutPipeline<'_> {
         self.commit(reservation, values, written).await;
     }
 
-    /// Waits for room and makes the frames of one part.
+    /// Waits for budget and window space, then builds the frames of one part.
     async fn build(
         &self,
-        room: &Arc<Semaphore>,
+        budget: &Arc<Semaphore>,
         values: &mut [PendingPut],
         placed: &mut Option<Span>,
     ) -> Result<(Frames, OwnedSemaphorePermit), PutError> {
         let began = Instant::now();
         let slot_size = self.pool.key.slot_size as usize;
-        let late = || PutError::Deadline { last: "waiting for room in the window".to_owned() };
-        let units = u32::try_from((values.len() * slot_size / UNIT).min(UNITS)).expect("the room is counted in a u32");
-        let room = timeout_at(self.deadline, Arc::clone(room).acquire_many_owned(units));
-        let room = room.await.map_err(|_| late())?.expect("the room of a flow is never closed");
+        let timed_out = || PutError::Deadline { last: "waiting for room in the window".to_owned() };
+        let permits = u32::try_from((values.len() * slot_size / PERMIT_BYTES).min(PERMITS))
+            .expect("the permit count fits in a u32");
+        let permit = timeout_at(self.deadline, Arc::clone(budget).acquire_many_owned(permits));
+        let permit = permit.await.map_err(|_| timed_out())?.expect("the semaphore is never closed");
         let memory = timeout_at(self.deadline, frames::memory(self.window, values, slot_size, placed));
-        let memory = memory.await.map_err(|_| late())??;
+        let memory = memory.await.map_err(|_| timed_out())??;
         self.session.counters.awaiting_window.add(began.elapsed());
-        Ok((frames::build(&self.session.counters, self.pool.key, values, memory)?, room))
+        Ok((frames::build(&self.session.counters, self.pool.key, values, memory)?, permit))
     }
 
-    /// Writes frames to `slot` and those behind it on every holder that is left.
+    /// Writes `frames`, starting at `slot`, to every remaining holder.
     async fn write(
         &self,
         reservation: &Reservation,
         slot: u32,
         values: Range<usize>,
         frames: Frames,
-        _room: OwnedSemaphorePermit,
-    ) -> Written {
+        _permit: OwnedSemaphorePermit,
+    ) -> WrittenPart {
         let slab = &reservation.slab;
         if !slab.may_write() {
-            let last = "the grant's time was over".to_owned();
-            return (values, Err(Happened::TooFewWritten { written: 0, needed: slab.needed(), last }));
+            let last = "the grant is about to expire".to_owned();
+            return (values, Err(AttemptResult::TooFewWritten { written: 0, needed: slab.needed(), last }));
         }
         let began = Instant::now();
         let until = self.deadline.min(began + self.session.options.attempt_timeout + transfer_time(frames.bytes()));
         let holders = slab.holders();
-        // Nothing is built or posted meanwhile that would wait for us.
+        // A single write may busy-poll, since it delays no other part or copy.
         let alone = holders.len() == 1 && values.len() == reservation.slots.len();
         let write = async |holder: &Armed| {
             let writer = HolderWriter { session: self.session, endpoints: self.endpoints, slab, holder };
@@ -249,7 +257,7 @@ impl PutPipeline<'_> {
             outcome
         };
         let outcomes = match &holders[..] {
-            // Nothing to join, nothing to allocate for it.
+            // Avoid the allocation of `join_all`.
             [only] => vec![write(only).await],
             several => join_all(several.iter().map(|holder| write(holder))).await,
         };
@@ -269,58 +277,58 @@ impl PutPipeline<'_> {
         if written.len() < slab.needed() {
             slab.retire();
             let last = last.unwrap_or_else(|| "no holder is left".to_owned());
-            return (values, Err(Happened::TooFewWritten { written: written.len(), needed: slab.needed(), last }));
+            return (values, Err(AttemptResult::TooFewWritten { written: written.len(), needed: slab.needed(), last }));
         }
         (values, Ok(written))
     }
 
-    /// Commits what was written; parts with the same holders go together.
-    async fn commit(&self, reservation: Reservation, values: &mut [PendingPut], written: Vec<Written>) {
+    /// Commits the written parts, grouped by their set of holders.
+    async fn commit(&self, reservation: Reservation, values: &mut [PendingPut], written: Vec<WrittenPart>) {
         let mut by_holders: BTreeMap<Vec<NodeId>, Vec<Range<usize>>> = BTreeMap::new();
         for (part, outcome) in written {
             match outcome {
                 Ok(holders) => by_holders.entry(holders).or_default().push(part),
-                Err(few) => values[part].iter_mut().for_each(|value| value.result = Some(Ok(few.clone()))),
+                Err(failure) => values[part].iter_mut().for_each(|value| value.result = Some(Ok(failure.clone()))),
             }
         }
-        // The rest of the time is for asking what is current, should a Commit stay without an outcome.
+        // Leave time to resolve the key if the Commit returns no outcome.
         let left = self.deadline.saturating_duration_since(Instant::now());
-        let until = self.deadline - left / ASKING_PART;
+        let until = self.deadline - left / RESOLVE_TIME_DIVISOR;
         let reservation = Arc::new(reservation);
         let commits = by_holders.into_iter().map(|(holders, mut parts)| {
             parts.sort_unstable_by_key(|part| part.start);
-            let places = || parts.iter().cloned().flatten();
+            let indexes = || parts.iter().cloned().flatten();
             let first = reservation.slots.start;
-            let entries = commit::entries(places().map(|place| {
-                let slot = first + u32::try_from(place).expect("a slab's slots are counted in a u32");
-                (slot, &values[place])
+            let entries = commit::entries(indexes().map(|index| {
+                let slot = first + u32::try_from(index).expect("slot indices fit in a u32");
+                (slot, &values[index])
             }));
             let job = commit::commit(self.session, Arc::clone(&reservation), entries, holders, until);
             async move { (parts, job.await) }
         });
-        for (parts, happened) in join_all(commits).await {
-            for (place, happened) in parts.into_iter().flatten().zip(happened) {
-                values[place].result = Some(Ok(happened));
+        for (parts, attempts) in join_all(commits).await {
+            for (index, attempt) in parts.into_iter().flatten().zip(attempts) {
+                values[index].result = Some(Ok(attempt));
             }
         }
     }
 
-    /// Takes the decisions of `retry.rs` for one value until it is done or has to be written again.
-    async fn decide(&self, mut value: PendingPut, mut happened: Happened) -> Next {
+    /// Applies the retry policy to one value until it is done or needs another write.
+    async fn decide(&self, mut value: PendingPut, mut attempt: AttemptResult) -> Next {
         let pool = self.pool.key;
         loop {
             let left = self.deadline.saturating_duration_since(Instant::now());
-            let standing = Standing { own: value.version, slots: value.slots, stale: value.stale, left };
-            match retry::after_put(&happened, &standing) {
+            let progress = PutProgress { own: value.version, slots: value.slots, stale: value.stale, left };
+            match retry::after_put(&attempt, &progress) {
                 PutStep::Done => return Next::Done(value.index, Ok(value.version)),
                 PutStep::GiveUp(error) => return Next::Done(value.index, Err(error)),
-                PutStep::Retry { after, how: How::NewGrant } => return Next::Again(value, after),
-                PutStep::Retry { after, how: How::NewVersion(current) } => {
+                PutStep::Retry { after, action: RetryAction::NewGrant } => return Next::Retry(value, after),
+                PutStep::Retry { after, action: RetryAction::NewVersion(current) } => {
                     value.version = self.versions.above(current);
                     value.stale += 1;
-                    return Next::Again(value, after);
+                    return Next::Retry(value, after);
                 }
-                PutStep::Retry { how: How::Resolve, .. } => {
+                PutStep::Retry { action: RetryAction::Resolve, .. } => {
                     let current = resolve::current_version(
                         &self.session.control,
                         pool.namespace,
@@ -328,10 +336,10 @@ impl PutPipeline<'_> {
                         &value.key,
                         self.deadline,
                     );
-                    happened = match current.await {
-                        Ok(current) => Happened::Resolved(current),
+                    attempt = match current.await {
+                        Ok(current) => AttemptResult::Resolved(current),
                         Err(error) => {
-                            let why = format!("its Commit brought no outcome, nor did asking: {error}");
+                            let why = format!("the commit returned no outcome, and resolving the key failed: {error}");
                             let error = PutError::Indeterminate { version: value.version, why };
                             return Next::Done(value.index, Err(error));
                         }
@@ -342,19 +350,19 @@ impl PutPipeline<'_> {
     }
 }
 
-/// Waits for `wanted` while `going` goes on, whose ends are noted.
-async fn meanwhile<T, F: Future>(
-    wanted: impl Future<Output = T>,
-    going: &mut FuturesUnordered<F>,
-    mut note: impl FnMut(F::Output),
+/// Awaits `future` while driving `in_flight`, and passes each of its outputs to `on_output`.
+async fn while_driving<T, F: Future>(
+    future: impl Future<Output = T>,
+    in_flight: &mut FuturesUnordered<F>,
+    mut on_output: impl FnMut(F::Output),
 ) -> T {
-    let mut wanted = pin!(wanted);
+    let mut future = pin!(future);
     loop {
         tokio::select! {
             biased;
-            // First: what was just begun is posted before the processor is given to the next part.
-            Some(done) = going.next(), if !going.is_empty() => note(done),
-            wanted = &mut wanted => return wanted,
+            // Poll these first, so that a new write is posted before the next part takes the CPU.
+            Some(done) = in_flight.next(), if !in_flight.is_empty() => on_output(done),
+            output = &mut future => return output,
         }
     }
 }

@@ -6,7 +6,7 @@ use quarry_wire::{
     key::Key,
 };
 
-/// What the frames of a line have in common.
+/// The properties that all frames of a slab pool share.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) struct SlabPoolKey {
     pub(crate) namespace: NamespaceId,
@@ -15,7 +15,7 @@ pub(crate) struct SlabPoolKey {
 }
 
 impl SlabPoolKey {
-    /// The line of such a frame.
+    /// The pool for a value with this key and size.
     pub(crate) fn of(namespace: NamespaceId, key: &Key, payload_bytes: u64, shards: u32) -> Result<Self, PutError> {
         let slot_size = slot_size_for(key.as_bytes().len(), payload_bytes)
             .map_err(|limit| PutError::TooLarge { limit, found: payload_bytes })?;

@@ -1,11 +1,12 @@
-//! One write to one holder, to its end: written, lost with its lane, or the node's fault.
+//! Performs one write to one holder and classifies its failure.
 //!
-//! A data node closes lanes by force when memory goes to another grant, and tells nobody: the writer finds a peer that takes no connection,
-//! like that of a dead node. Decides between the two by asking the node with a repeated Arm, which answers the same while the grant is armed.
-//! A lost lane costs all slabs that are armed through it and blames nobody; a node is avoided only if it does not answer, or if the grant is
-//! armed there and yet nothing can be written.
+//! A data node force-closes a lane without notice when it reassigns memory. To the writer this looks like a dead node.
+//! The writer distinguishes the two by repeating the Arm call, which returns the same reply while the grant is armed. A
+//! lost lane retires all its slabs but does not count against the node. A node is avoided only if it does not reply, or
+//! if writes fail although the grant is armed.
 //!
-//! *Fresh space* holds: a write that is given up leaves its slot for good, and one that is repeated brings the same frame to the same slot.
+//! *Fresh space* holds: the slot of an abandoned write is never reused, and a retry writes the same frame to the same
+//! slot.
 
 use crate::{
     endpoints::{Endpoints, transfer_time},
@@ -22,33 +23,33 @@ use quarry_proto::refusal::Refusal;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
-/// A write that is not complete after this and the time of its bytes makes us ask; doubled with each time, up to the other.
-const PATIENCE_FIRST: Duration = Duration::from_millis(100);
-const PATIENCE_LONGEST: Duration = Duration::from_secs(1);
-/// Longest time for asking after a write failed.
-const ASKING: Duration = Duration::from_secs(1);
-/// So often in a row a node must not be there when it is asked before a write to it is given up early.
-const ABSENT_MAX: u32 = 2;
+/// A holder is probed when a write stalls this long beyond its transfer time. The interval doubles up to the maximum.
+const PROBE_INTERVAL_INITIAL: Duration = Duration::from_millis(100);
+const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(1);
+/// Timeout of the probe after a failed write.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// A write is abandoned after this many consecutive probes find the node unreachable.
+const FAILED_PROBES_MAX: u32 = 2;
 
-/// Why a frame is not at a holder.
+/// Why a write to a holder failed.
 #[derive(Clone, Debug, thiserror::Error)]
 pub(crate) enum WriteFailure {
     /// The node closed the lane, or the grant on it.
     #[error("its lane was closed: {0}")]
     LaneLost(String),
-    /// The node did not answer while a write waited for it.
+    /// The node was unreachable while the write was pending.
     #[error("{0}")]
-    NodeAbsent(String),
+    NodeUnreachable(String),
     #[error(transparent)]
     Operation(#[from] OperationError),
 }
 
-/// What a holder says about a grant that was armed there.
+/// The result of probing a holder for an armed grant.
 enum ArmStatus {
     Armed,
     Lost(String),
-    /// The network says that nobody is there.
-    Absent(String),
+    /// The connection failed.
+    Unreachable(String),
     /// No usable answer.
     Unknown,
 }
@@ -76,12 +77,12 @@ impl HolderWriter<'_> {
         let wait = if alone { Wait::spinning_until(until) } else { Wait::until(until) };
         let mut repeated = false;
         loop {
-            let quick = transfer_time(frames.bytes());
+            let transfer = transfer_time(frames.bytes());
             let outcome = tokio::select! {
                 biased;
-                () = slab.lost(holder.node) => Err(WriteFailure::LaneLost("another write found it".to_owned())),
-                why = watch(session, slab, holder, quick, until) => Err(why),
-                // Last: a write that is tried again and again uses up its task's turn.
+                () = slab.lost(holder.node) => Err(WriteFailure::LaneLost("detected by another write".to_owned())),
+                why = watch(session, slab, holder, transfer, until) => Err(why),
+                // Poll the write last: its internal retries can exhaust the task's scheduling budget.
                 written = endpoints.write(&target, frames.pieces(), frames.bytes(), wait) => written.map_err(WriteFailure::from),
             };
             let error = match outcome {
@@ -92,19 +93,23 @@ impl HolderWriter<'_> {
                 Err(error) => error,
             };
             session.counters.failures.add(1);
-            let asks = matches!(error, WriteFailure::Operation(OperationError::Failed { .. } | OperationError::Closed));
-            let status =
-                if asks { Some(ask(session, slab, holder, until.min(Instant::now() + ASKING)).await) } else { None };
+            let should_probe =
+                matches!(error, WriteFailure::Operation(OperationError::Failed { .. } | OperationError::Closed));
+            let status = if should_probe {
+                Some(probe(session, slab, holder, until.min(Instant::now() + PROBE_TIMEOUT)).await)
+            } else {
+                None
+            };
             match (error, status) {
                 (WriteFailure::LaneLost(why), _) | (_, Some(ArmStatus::Lost(why))) => {
                     session.counters.lost_lane_writes.add(1);
                     slab.lane_lost(holder.node, &holder.lane);
                     return Err(WriteFailure::LaneLost(why));
                 }
-                // A neighbour's write that was refused tears down the connection of all.
+                // Retry once: another rejected write may have torn down the shared connection.
                 (_, Some(ArmStatus::Armed)) if !repeated => repeated = true,
                 (error, _) => {
-                    endpoints.has_failed(holder.node);
+                    endpoints.mark_failed(holder.node);
                     return Err(error);
                 }
             }
@@ -112,42 +117,42 @@ impl HolderWriter<'_> {
     }
 }
 
-/// Asks the holder each time that nothing was heard of it for a while, and ends with the reason to give a write to it up, if there is one.
-async fn watch(session: &Session, slab: &Slab, holder: &Armed, quick: Duration, until: Instant) -> WriteFailure {
+/// Probes the holder whenever it has been quiet for too long. Returns only if the write must be abandoned.
+async fn watch(session: &Session, slab: &Slab, holder: &Armed, transfer: Duration, until: Instant) -> WriteFailure {
     let begun = Instant::now();
-    let (mut patience, mut absent) = (PATIENCE_FIRST, 0);
+    let (mut interval, mut failed_probes) = (PROBE_INTERVAL_INITIAL, 0);
     loop {
         let quiet_since = slab.last_contact(holder.node).unwrap_or(begun).max(begun);
-        let asks_at = quiet_since + patience + quick;
-        if Instant::now() < asks_at {
-            sleep_until(asks_at).await;
+        let probe_at = quiet_since + interval + transfer;
+        if Instant::now() < probe_at {
+            sleep_until(probe_at).await;
             continue;
         }
         slab.record_contact(holder.node);
-        match ask(session, slab, holder, until).await {
+        match probe(session, slab, holder, until).await {
             ArmStatus::Lost(why) => return WriteFailure::LaneLost(why),
-            ArmStatus::Absent(why) => {
-                absent += 1;
-                if absent >= ABSENT_MAX {
-                    return WriteFailure::NodeAbsent(why);
+            ArmStatus::Unreachable(why) => {
+                failed_probes += 1;
+                if failed_probes >= FAILED_PROBES_MAX {
+                    return WriteFailure::NodeUnreachable(why);
                 }
             }
-            ArmStatus::Armed | ArmStatus::Unknown => absent = 0,
+            ArmStatus::Armed | ArmStatus::Unknown => failed_probes = 0,
         }
-        patience = (patience * 2).min(PATIENCE_LONGEST);
+        interval = (interval * 2).min(PROBE_INTERVAL_MAX);
     }
 }
 
-/// Whether the slab's grant is still armed at the holder as it was.
-async fn ask(session: &Session, slab: &Slab, holder: &Armed, until: Instant) -> ArmStatus {
+/// Checks whether the holder still has the slab's grant armed with the same lane and key.
+async fn probe(session: &Session, slab: &Slab, holder: &Armed, until: Instant) -> ArmStatus {
     let until = until.min(Instant::now() + session.options.attempt_timeout);
     match open::arm(session, &slab.granted, holder.node, until).await {
         Ok(armed) if armed == *holder => ArmStatus::Armed,
-        Ok(_) => ArmStatus::Lost("it was armed anew".to_owned()),
+        Ok(_) => ArmStatus::Lost("the grant was re-armed".to_owned()),
         Err(Fault::Refused(refusal)) if matches!(*refusal, Refusal::ArmRefused(_)) => {
             ArmStatus::Lost(refusal.to_string())
         }
-        Err(Fault::Transport(why) | Fault::Distrust(why)) => ArmStatus::Absent(why),
+        Err(Fault::Transport(why) | Fault::Untrusted(why)) => ArmStatus::Unreachable(why),
         Err(Fault::Refused(_) | Fault::TimedOut) => ArmStatus::Unknown,
     }
 }

@@ -1,8 +1,8 @@
-//! A slab in use: a grant that is armed on its holders, filled slot by slot, and sealed in the end.
+//! An open slab: a grant that is armed on its holders, filled slot by slot and finally sealed.
 //!
-//! Decides when it is over: full, its line idle, too few holders left, its time nearly up, or the client closing. Its keeper then waits for
-//! what is under way, tells the holders that the claim is done and the shard where the fill mark is. A slot is handed out once
-//! (*Fresh space*: a slot that was posted to is never used for another frame of the same grant).
+//! A slab is finished when it is full, its pool is idle, too few holders remain, its grant is about to expire, or the
+//! client closes. Its keeper task then waits for outstanding reservations, closes the claims and reports the fill mark
+//! to the shard. Each slot is allocated only once (*Fresh space*).
 
 use crate::{
     endpoints::{Endpoints, Target},
@@ -25,10 +25,10 @@ use tokio::{
     time::{Instant, sleep_until, timeout_at},
 };
 
-/// Longest time for telling everyone that a slab is done.
-const SEALING: Duration = Duration::from_secs(3);
+/// Timeout for closing the claims and sealing the slab.
+const SEAL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A grant with the bytes that prove it.
+/// A verified grant and its signed encoding.
 #[derive(Debug)]
 pub(crate) struct Granted {
     pub(crate) statement: Grant,
@@ -50,10 +50,10 @@ pub(crate) struct Armed {
 pub(crate) struct Slab {
     pub(crate) granted: Granted,
     armed: Vec<Arc<Armed>>,
-    /// No write begins after this: the claims may close.
+    /// No write starts after this, because the claims may expire.
     write_until: Instant,
     state: Mutex<State>,
-    /// Told when it was retired and when a reservation ended.
+    /// Notified when the slab is retired or a reservation ends.
     changed: Notify,
     pub(crate) queue: CommitQueue<Arc<Reservation>>,
 }
@@ -61,18 +61,18 @@ pub(crate) struct Slab {
 #[derive(Debug)]
 struct State {
     fill: Fill,
-    /// Reservations that have not ended.
+    /// The number of live reservations.
     outstanding: u32,
     retired: bool,
     /// Holders on which a write failed.
     failed: BTreeSet<NodeId>,
-    /// Those of them that closed our lane.
+    /// Failed holders that closed the lane.
     lost: BTreeSet<NodeId>,
-    /// When a holder last completed a write, or was last asked whether the grant is still armed there.
+    /// When each holder last completed a write or was probed.
     last_contact: BTreeMap<NodeId, Instant>,
 }
 
-/// Some slots of a slab. While it lives the slab is not sealed.
+/// A range of slots. The slab is not sealed while a reservation exists.
 #[derive(Debug)]
 pub(crate) struct Reservation {
     pub(crate) slab: Arc<Slab>,
@@ -116,7 +116,7 @@ impl Slab {
         &self.granted.statement
     }
 
-    /// Copies without which nothing is committed.
+    /// The minimum number of copies for a commit.
     pub(crate) fn needed(&self) -> usize {
         usize::from(self.grant().least).max(1)
     }
@@ -144,7 +144,7 @@ impl Slab {
         if state.retired || Instant::now() >= self.write_until { 0 } else { state.fill.left() }
     }
 
-    /// The next slots, at most `wanted`; none if the slab is over.
+    /// Reserves up to `wanted` slots. Returns `None` if the slab is retired, full or expiring.
     pub(crate) fn reserve(self: &Arc<Self>, wanted: u32) -> Option<Reservation> {
         let mut state = self.state.lock();
         if state.retired || Instant::now() >= self.write_until {
@@ -156,13 +156,13 @@ impl Slab {
         Some(Reservation { slab: Arc::clone(self), slots })
     }
 
-    /// Hands out no more slots; the keeper seals it when what is under way has ended.
+    /// Stops allocating slots. The keeper task seals the slab after its last reservation ends.
     pub(crate) fn retire(&self) {
         self.state.lock().retired = true;
         self.changed.notify_waiters();
     }
 
-    /// A write to this holder failed: its connection or its claim is gone. Too few left end the slab.
+    /// Excludes a holder after a failed write, and retires the slab if too few remain.
     pub(crate) fn holder_failed(&self, node: NodeId) {
         let mut state = self.state.lock();
         state.failed.insert(node);
@@ -173,7 +173,7 @@ impl Slab {
         }
     }
 
-    /// If the slab is armed through this lane, that is over: no slot of it is handed out any more, and writes under way there end.
+    /// If the slab uses this lane, retires the slab and aborts its in-flight writes through the lane.
     pub(crate) fn lane_lost(&self, node: NodeId, lane: &FabricAddress) {
         if !self.armed.iter().any(|holder| holder.node == node && holder.lane == *lane) {
             return;
@@ -198,7 +198,7 @@ impl Slab {
         }
     }
 
-    /// This holder completed a write, or is being asked now.
+    /// Records that a holder completed a write or is being probed.
     pub(crate) fn record_contact(&self, node: NodeId) {
         self.state.lock().last_contact.insert(node, Instant::now());
     }
@@ -206,7 +206,7 @@ impl Slab {
         self.state.lock().last_contact.get(&node).copied()
     }
 
-    /// Where `slot` lies at `holder`.
+    /// The remote location of `slot` on `holder`.
     pub(crate) fn target<'a>(&self, holder: &'a Armed, slot: u32) -> Target<'a> {
         Target {
             node: holder.node,
@@ -258,17 +258,17 @@ impl Slab {
         // Reservations end by their callers' deadlines. Sealing cannot harm one that outlives the grant.
         let _ = timeout_at(self.write_until + session.options.timeout, self.settled()).await;
         let fill = self.state.lock().fill.mark();
-        give_up(session, self.grant(), self.armed.iter().map(|holder| holder.node), fill).await;
+        release_grant(session, self.grant(), self.armed.iter().map(|holder| holder.node), fill).await;
         for holder in &self.armed {
-            endpoints.leave_lane(holder.node, &holder.lane);
+            endpoints.release_lane(holder.node, &holder.lane);
         }
     }
 }
 
-/// Tells holders and shard that a grant is done with. A slab that is full needs no seal: its grant closes with the commit of its last slot. Best
-/// effort: what is not reached learns it from the grant's time limit.
-pub(crate) async fn give_up(session: &Session, grant: &Grant, armed: impl Iterator<Item = NodeId>, fill: u32) {
-    let deadline = Instant::now() + SEALING.min(session.options.timeout);
+/// Closes the claims of a grant and seals its slab. A full slab needs no seal, because its last commit closes the
+/// grant. This is best effort: on unreachable nodes the grant expires.
+pub(crate) async fn release_grant(session: &Session, grant: &Grant, armed: impl Iterator<Item = NodeId>, fill: u32) {
+    let deadline = Instant::now() + SEAL_TIMEOUT.min(session.options.timeout);
     let id = v1::GrantId::from(grant.id);
     let writer = session.writer_bytes.clone();
     let closes = armed.map(|node| {
@@ -278,7 +278,7 @@ pub(crate) async fn give_up(session: &Session, grant: &Grant, armed: impl Iterat
                 node.close(request).await
             });
             if let Err(fault) = closed.await {
-                tracing::debug!(%node, %fault, "a claim was not closed, its time limit will");
+                tracing::debug!(%node, %fault, "claim not closed, it expires with the grant");
             }
         }
     });
@@ -290,11 +290,11 @@ pub(crate) async fn give_up(session: &Session, grant: &Grant, armed: impl Iterat
         let shard = grant.id.shard.0;
         let sealed = session
             .control
-            .ask(shard, "Seal", &request, deadline, |mut meta, request| async move { meta.seal(request).await })
+            .call_leader(shard, "Seal", &request, deadline, |mut meta, request| async move { meta.seal(request).await })
             .await;
         match sealed {
-            Ok(reply) => session.control.heard(shard, reply.applied_ms, None),
-            Err(error) => tracing::debug!(%error, "a slab was not sealed, its time limit will"),
+            Ok(reply) => session.control.record_reply(shard, reply.applied_ms, None),
+            Err(error) => tracing::debug!(%error, "slab not sealed, its grant will expire"),
         }
     };
     tokio::join!(join_all(closes), seal);

@@ -1,7 +1,7 @@
-//! A line: the slabs through which one kind of frame (namespace, shard, slot size) is written, one after the other.
+//! Slab pools. A pool holds the open slabs for one namespace, shard and slot size, and prefetches the next one.
 //!
-//! Decides which slab the next frames go to and when the next one is fetched. At most one slab is being opened at a time, in a task of its
-//! own: all who need one wait for it, and it goes on if they go away.
+//! A pool opens at most one slab at a time. All callers wait for the same background task, which continues if they are
+//! cancelled.
 
 use crate::{
     calls::Scope,
@@ -12,7 +12,7 @@ use crate::{
         open,
         pool_key::SlabPoolKey,
         slab::{Reservation, Slab},
-        slots::{PrefetchState, Written, slots_to_ask},
+        slots::{PoolUsage, PrefetchState, slots_to_request},
     },
 };
 use futures::{FutureExt as _, future::Shared};
@@ -29,7 +29,7 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-/// A line that was used within this time is likely to be used again at once.
+/// A pool that was used this recently keeps its slabs during a memory shortage.
 const IN_USE: Duration = Duration::from_millis(100);
 
 /// Unused pools are dropped when a client has this many pools.
@@ -58,10 +58,10 @@ impl SlabPools {
     }
 
     /// Returns unused slabs before their idle timeout, because the cluster is short of memory.
-    fn give_back_unused(&self) {
+    fn release_unused(&self) {
         let slab_pools: Vec<_> = self.slab_pools.lock().values().cloned().collect();
         for pool in slab_pools {
-            pool.give_back_unused();
+            pool.release_unused();
         }
     }
 
@@ -85,27 +85,27 @@ pub(crate) struct SlabPool {
     state: Mutex<State>,
 }
 
-/// How the slab that is being opened came out; told to all who wait for it.
+/// The result of opening a slab, shared by all waiters.
 type Opening = Shared<oneshot::Receiver<Result<(), PutError>>>;
 
 #[derive(Debug)]
 struct State {
-    /// The slab in use, then those fetched ahead.
+    /// The current slab, followed by the prefetched ones.
     slabs: VecDeque<Arc<Slab>>,
-    /// What was written since the line was last idle.
-    written: Written,
-    /// Reservations since then.
+    /// Usage since the pool was last idle.
+    usage: PoolUsage,
+    /// Reservations since the pool was last idle.
     reservations: u64,
-    /// Slots that callers know they will need.
+    /// Slots that pending puts still need.
     demand: u32,
     /// The slab that is being opened.
     opening: Option<Opening>,
-    /// What was lacking since the last slab was opened.
+    /// The last shortage since a slab was last opened.
     last_error: Option<PutError>,
     used: Instant,
 }
 
-/// Slots that a caller knows it will need; taken back when it is dropped.
+/// The slots that one caller still needs. They count towards the pool's demand until this is dropped.
 #[derive(Debug)]
 pub(crate) struct Demand {
     pool: Arc<SlabPool>,
@@ -133,7 +133,7 @@ impl SlabPool {
     fn new(key: SlabPoolKey) -> Self {
         let state = State {
             slabs: VecDeque::new(),
-            written: Written::default(),
+            usage: PoolUsage::default(),
             reservations: 0,
             demand: 0,
             opening: None,
@@ -150,7 +150,7 @@ impl SlabPool {
         !self.state.lock().slabs.is_empty()
     }
 
-    /// A lane was closed at its node: all slabs that are armed through it are over.
+    /// Retires the slabs that use a closed lane.
     fn lane_lost(&self, node: NodeId, lane: &FabricAddress) {
         let slabs: Vec<_> = self.state.lock().slabs.iter().cloned().collect();
         for slab in slabs {
@@ -158,8 +158,8 @@ impl SlabPool {
         }
     }
 
-    /// Gives slabs back that no caller needs or used a moment ago: a caller of another line finds no memory.
-    fn give_back_unused(&self) {
+    /// Retires all slabs to free memory for another pool, unless this pool has demand or was just used.
+    fn release_unused(&self) {
         let state = self.state.lock();
         if state.demand > 0 || state.used.elapsed() < IN_USE {
             return;
@@ -171,23 +171,24 @@ impl SlabPool {
         }
     }
 
-    /// Takes a slab out that is over.
+    /// Removes a finished slab.
     fn forget(&self, slab: &Arc<Slab>) {
         self.state.lock().slabs.retain(|held| !Arc::ptr_eq(held, slab));
     }
 
-    /// Contiguous slots for as much of the demand as fits, of the slab in use or of a new one; the demand is less by them.
+    /// Reserves contiguous slots for as much of `demand` as fits in one slab, and reduces `demand` accordingly. Opens a
+    /// slab if necessary.
     pub(crate) async fn reserve(
         self: &Arc<Self>,
         pools: &Arc<SlabPools>,
         demand: &mut Demand,
         deadline: Instant,
     ) -> Result<Reservation, PutError> {
-        // Who comes to the end of its time first is told what was lacking, and not that time was.
-        let late = || {
+        // On timeout, return the last grant error: it explains why no slab was opened.
+        let timed_out = || {
             let last_error = self.state.lock().last_error.clone();
             last_error.unwrap_or_else(|| {
-                let leader = pools.session.control.of_leader(self.key.shard.0);
+                let leader = pools.session.control.leader_summary(self.key.shard.0);
                 PutError::Deadline { last: format!("waiting for a slab: {leader}") }
             })
         };
@@ -195,24 +196,24 @@ impl SlabPool {
             if let Some(reservation) = self.reserve_now(pools, demand) {
                 return Ok(reservation);
             }
-            let (opening, begun_for_us) = self.opening(pools);
+            let (opening, started_here) = self.opening(pools);
             match timeout_at(deadline, opening).await {
                 Ok(Ok(Ok(()))) => {}
-                Ok(Ok(Err(error))) if begun_for_us || is_final(&error) => return Err(error),
-                // It was begun for others, whose time was over earlier; or its task ended with the runtime.
+                Ok(Ok(Err(error))) if started_here || is_final(&error) => return Err(error),
+                // Another caller started that attempt, with an earlier deadline. Try again.
                 Ok(Ok(Err(_))) => {}
-                Ok(Err(_)) | Err(_) => return Err(late()),
+                Ok(Err(_)) | Err(_) => return Err(timed_out()),
             }
         }
     }
 
-    /// Of the slab in use; the next one is sent for if what is left will not do.
+    /// Reserves from the current slab without waiting, and prefetches the next slab if free slots run low.
     fn reserve_now(self: &Arc<Self>, pools: &Arc<SlabPools>, demand: &mut Demand) -> Option<Reservation> {
         let mut state = self.state.lock();
         let now = Instant::now();
         if now.saturating_duration_since(state.used) >= pools.session.options.idle {
-            // What was once written in haste says nothing of what comes.
-            (state.written, state.reservations) = (Written::default(), 0);
+            // A past burst does not predict the load after an idle period.
+            (state.usage, state.reservations) = (PoolUsage::default(), 0);
         }
         state.used = now;
         let reservation = loop {
@@ -220,13 +221,13 @@ impl SlabPool {
             if let Some(reservation) = slab.reserve(demand.slots) {
                 break reservation;
             }
-            // It is over; its keeper seals it.
+            // The keeper task seals the finished slab.
             slab.retire();
             state.slabs.pop_front();
         };
         state.reservations += 1;
         let taken = reservation.count();
-        state.written.taken = state.written.taken.saturating_add(taken);
+        state.usage.taken = state.usage.taken.saturating_add(taken);
         demand.slots -= taken;
         state.demand = state.demand.saturating_sub(taken);
         let prefetch = PrefetchState {
@@ -248,7 +249,7 @@ impl SlabPool {
         Some(reservation)
     }
 
-    /// The opening that is under way, or a new one; true if it is new.
+    /// Joins or starts the opening of a slab. The flag is true if this call started it.
     fn opening(self: &Arc<Self>, pools: &Arc<SlabPools>) -> (Opening, bool) {
         let shards = pools.session.control.view().read().shards();
         let mut state = self.state.lock();
@@ -256,14 +257,14 @@ impl SlabPool {
             return (opening.clone(), false);
         }
         let (size, most) = (self.key.slot_size, pools.session.options.slab_bytes_max);
-        let slots = slots_to_ask(state.written, state.demand, size, most, shards);
+        let slots = slots_to_request(state.usage, state.demand, size, most, shards);
         let (sender, receiver) = oneshot::channel();
         let opening = receiver.shared();
         state.opening = Some(opening.clone());
         drop(state);
         let (pool, opener) = (Arc::clone(self), Arc::clone(pools));
         pools.session.tasks.spawn(Scope::current().run(async move {
-            // As long as any caller that begins now may wait.
+            // No current caller waits longer than this.
             let deadline = Instant::now() + opener.session.options.timeout;
             let on_shortage = |error: &PutError| {
                 let mut state = pool.state.lock();
@@ -271,7 +272,7 @@ impl SlabPool {
                 let is_needed = state.demand > 0;
                 drop(state);
                 if is_needed {
-                    opener.give_back_unused();
+                    opener.release_unused();
                 }
             };
             let outcome = open::open(&opener.session, &opener.endpoints, pool.key, slots, deadline, on_shortage)
@@ -282,12 +283,12 @@ impl SlabPool {
             }
             let mut state = pool.state.lock();
             state.opening = None;
-            // What was lacking is so for the next one, too, until one comes.
+            // Keep the last shortage for later callers until a slab opens.
             if outcome.is_ok() {
                 state.last_error = None;
             }
             drop(state);
-            // A slab that was fetched ahead of need has nobody waiting.
+            // A prefetch may have no waiters.
             drop(sender.send(outcome));
         }));
         (opening, true)
@@ -295,7 +296,7 @@ impl SlabPool {
 
     fn add(self: &Arc<Self>, pools: &Arc<SlabPools>, slab: Arc<Slab>) {
         let mut state = self.state.lock();
-        state.written.last = Some(slab.grant().slots.0);
+        state.usage.last = Some(slab.grant().slots.0);
         state.used = Instant::now();
         state.slabs.push_back(Arc::clone(&slab));
         drop(state);
@@ -311,7 +312,7 @@ impl SlabPool {
     }
 }
 
-/// Whether a later attempt would end no better.
+/// Whether a retry cannot help.
 fn is_final(error: &PutError) -> bool {
     !matches!(error, PutError::Deadline { .. } | PutError::TooFewHolders { .. })
 }

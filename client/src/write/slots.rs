@@ -1,8 +1,10 @@
-//! Slots, purely: which size a frame gets, how many a slab should have, and which one is next.
+//! Slot size classes, slab sizing and slot allocation. No I/O.
 //!
-//! Decides the trade between waste and the number of slabs that are open at once: payloads get eight sizes per doubling (so powers of two
-//! fit exactly and no payload wastes more than an eighth), those of megabytes get thirty-two (few of them fit in an extent, so that a size
-//! rounded up may cost a whole slot of it), the largest fit exactly, and headers get three sizes.
+//! Size classes trade wasted space against the number of open slabs:
+//! - Small payloads have 8 classes per doubling. Powers of two fit exactly, and no payload wastes more than an eighth.
+//! - From 1 MiB there are 32, because an extent holds few such slots and rounding up may cost a whole one.
+//! - From 4 MiB payloads fit exactly.
+//! - Headers have three classes.
 
 use quarry_wire::{
     frame::{HEADER_BYTES_MAX, header_bytes},
@@ -18,23 +20,23 @@ const FINE_FROM: u64 = 1 << 20;
 const STEPS: u64 = 8;
 /// Sizes per doubling of large payloads.
 const FINE_STEPS: u64 = 32;
-/// Slots of a line's first slab, unless it is said at once that it needs more; fewer if a writer has lines in many shards.
+/// Slots in a pool's first slab, unless demand is higher. Divided by the number of shards.
 const SLOTS_FIRST: u32 = 16;
-/// The first slabs of all shards together are no more than so many with one.
-const FIRST_PARTS_MAX: u32 = 4;
-/// Bytes of a writer's first slab.
+/// The largest divisor applied to [`SLOTS_FIRST`].
+const FIRST_DIVISOR_MAX: u32 = 4;
+/// Size limit of a pool's first slab, unless demand is higher.
 const SLAB_BYTES_FIRST: u64 = 16 << 20;
-/// How much larger the next slab is than the last.
+/// Maximum growth factor from one slab to the next.
 const GROWTH: u32 = 4;
 
-/// Header room for a key: enough for keys of 64, 192 and 512 bytes.
+/// The header size class. The classes fit keys of 64, 192 and 512 bytes.
 fn header_room(key_bytes: usize) -> u64 {
     let needed = header_bytes(key_bytes);
     let room = [128, 256, HEADER_BYTES_MAX].into_iter().find(|room| needed <= *room);
     room.unwrap_or(HEADER_BYTES_MAX) as u64
 }
 
-/// Payload room, in steps of the power of two at or below it.
+/// Rounds a payload size up to its size class.
 fn payload_room(payload_bytes: u64) -> u64 {
     let doubling = payload_bytes.next_power_of_two() / 2;
     let step = match payload_bytes {
@@ -45,19 +47,19 @@ fn payload_room(payload_bytes: u64) -> u64 {
     payload_bytes.next_multiple_of(step.max(FRAME_ALIGN as u64))
 }
 
-/// Size of the slot for such a frame, or the most payload that a slot can hold under such a key.
+/// The slot size for a frame. If the payload is too large, the error is the maximum payload size for this key.
 pub(crate) fn slot_size_for(key_bytes: usize, payload_bytes: u64) -> Result<u32, u64> {
     let limit = EXTENT_BYTES - header_bytes(key_bytes) as u64;
     if payload_bytes > limit {
         return Err(limit);
     }
-    // Close to the limit the frame alone must fit.
+    // Near the limit, rounding up must not exceed an extent.
     let bytes = (header_room(key_bytes) + payload_room(payload_bytes)).min(EXTENT_BYTES);
     Ok(u32::try_from(bytes).expect("an extent's bytes fit in a u32"))
 }
 
-/// The most payload that is written under such a key where no slot may be larger than `slot_max`: sizes are rounded, so not all of it is used.
-pub(crate) fn payload_in(key_bytes: usize, slot_max: u64) -> u64 {
+/// The largest payload whose rounded slot size is at most `slot_max`.
+pub(crate) fn max_payload(key_bytes: usize, slot_max: u64) -> u64 {
     let fits = |payload| slot_size_for(key_bytes, payload).is_ok_and(|slot| u64::from(slot) <= slot_max);
     let (mut most, mut above) = (0, slot_max);
     while most + 1 < above {
@@ -67,50 +69,51 @@ pub(crate) fn payload_in(key_bytes: usize, slot_max: u64) -> u64 {
     most
 }
 
-/// What a line wrote since it was last idle.
+/// The usage of a pool since it was last idle.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Written {
-    /// Slots of the last slab; none if there was none.
+pub(crate) struct PoolUsage {
+    /// The slot count of the last slab, if any.
     pub(crate) last: Option<u32>,
-    /// Slots that were taken.
+    /// Slots reserved so far.
     pub(crate) taken: u32,
 }
 
-/// How many slots to ask for: a few at first, then more with use, and at least what is known to be needed; never more than fits in
-/// `slab_bytes_max`, but at least one. A slab holds no more than was written before it, unless so much is needed: what writers of many sizes leave
-/// unused stays less than what they use.
-pub(crate) fn slots_to_ask(written: Written, needed: u32, slot_size: u32, slab_bytes_max: u64, shards: u32) -> u32 {
+/// The slot count of the next slab. It starts small, grows with use and covers the known demand, within
+/// `slab_bytes_max` but at least one.
+///
+/// Growth is capped at the slots used so far, so a writer with many size classes wastes less than it uses.
+pub(crate) fn slots_to_request(usage: PoolUsage, needed: u32, slot_size: u32, slab_bytes_max: u64, shards: u32) -> u32 {
     let fitting = |bytes: u64| u32::try_from(bytes / u64::from(slot_size)).unwrap_or(u32::MAX);
-    let first = (SLOTS_FIRST / shards.clamp(1, FIRST_PARTS_MAX)).min(fitting(SLAB_BYTES_FIRST));
-    let grown = written.last.map_or(0, |last| last.saturating_mul(GROWTH).min(written.taken));
+    let first = (SLOTS_FIRST / shards.clamp(1, FIRST_DIVISOR_MAX)).min(fitting(SLAB_BYTES_FIRST));
+    let grown = usage.last.map_or(0, |last| last.saturating_mul(GROWTH).min(usage.taken));
     grown.max(first).max(needed).min(fitting(slab_bytes_max)).clamp(1, SLOTS_PER_SLAB_MAX)
 }
 
-/// What a line has and needs just after slots were taken.
+/// The state of a pool just after a reservation.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PrefetchState {
-    /// Slots that are free in the slabs that it has.
+    /// Free slots in all open slabs.
     pub(crate) free: u32,
-    /// Slots that callers know they will need.
+    /// Slots that pending puts still need.
     pub(crate) needed: u32,
-    /// Slots that were just taken.
+    /// Slots in this reservation.
     pub(crate) taken: u32,
-    /// Slots of the slab that they were taken from.
+    /// Total slots of the slab that served it.
     pub(crate) slab: u32,
-    /// How often slots were taken, this time included.
+    /// Reservations so far, including this one.
     pub(crate) reservations: u64,
 }
 
 impl PrefetchState {
-    /// Whether the next slab should be sent for now: what is known to be needed does not fit, or, for a line that is used again and again,
-    /// another turn like this one or half a slab does not.
+    /// Whether to open the next slab now. The free slots must cover the known demand. From the second reservation on,
+    /// they must also cover another reservation of this size and half a slab.
     pub(crate) fn should_prefetch(&self) -> bool {
-        let again = if self.reservations >= 2 { self.taken.max(self.slab.div_ceil(2)) } else { 0 };
-        self.free < self.needed.max(again)
+        let expected = if self.reservations >= 2 { self.taken.max(self.slab.div_ceil(2)) } else { 0 };
+        self.free < self.needed.max(expected)
     }
 }
 
-/// Which slots of a slab were handed out: those below the mark, each once.
+/// A bump allocator for the slots of a slab.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Fill {
     mark: u32,
@@ -122,7 +125,7 @@ impl Fill {
         Self { mark: 0, slots }
     }
 
-    /// The next slots: as many of `wanted` as are left.
+    /// Allocates up to `wanted` slots.
     pub(crate) fn take(&mut self, wanted: u32) -> Option<Range<u32>> {
         let end = self.mark.saturating_add(wanted).min(self.slots);
         if end == self.mark {
@@ -133,14 +136,14 @@ impl Fill {
         Some(taken)
     }
 
-    /// The first slot that was never handed out.
+    /// The first unallocated slot.
     pub(crate) fn mark(&self) -> u32 {
         self.mark
     }
     pub(crate) fn is_full(&self) -> bool {
         self.mark == self.slots
     }
-    /// Slots that were not handed out.
+    /// The number of unallocated slots.
     pub(crate) fn left(&self) -> u32 {
         self.slots - self.mark
     }
@@ -154,9 +157,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_most_that_a_smaller_slot_takes_fits_it_and_one_byte_more_does_not(key in 1usize..=512, slots in 64u64..=1 << 20) {
+        fn max_payload_is_the_largest_payload_that_fits(key in 1usize..=512, slots in 64u64..=1 << 20) {
             let slot_max = slots * FRAME_ALIGN as u64;
-            let most = payload_in(key, slot_max);
+            let most = max_payload(key, slot_max);
             prop_assert!(u64::from(slot_size_for(key, most).unwrap()) <= slot_max);
             prop_assert!(slot_size_for(key, most + 1).is_ok_and(|slot| u64::from(slot) > slot_max) || most == EXTENT_BYTES - header_bytes(key) as u64);
         }
@@ -199,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn there_are_few_sizes() {
+    fn the_number_of_size_classes_is_small() {
         let sizes = |payloads: Range<u64>| {
             let sizes = payloads.step_by(64).map(|payload| slot_size_for(32, payload).unwrap());
             sizes.collect::<std::collections::BTreeSet<_>>().len()
@@ -209,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn values_of_four_million_bytes_lie_four_to_an_extent_of_sixteen_mebibytes() {
+    fn four_values_of_4_mb_fit_in_16_mib() {
         let size = u64::from(slot_size_for(40, 4_000_000).unwrap());
         assert_eq!((16 << 20) / size, 4, "{size} bytes a slot");
     }
@@ -223,14 +226,14 @@ mod tests {
     }
 
     #[test]
-    fn the_next_slab_is_sent_for_before_it_is_needed_and_not_for_one_call_alone() {
+    fn prefetch_needs_unmet_demand_or_repeated_use() {
         let prefetch = |free, needed, taken, slab, reservations| {
             PrefetchState { free, needed, taken, slab, reservations }.should_prefetch()
         };
-        assert!(prefetch(0, 1, 63, 63, 1), "the call that took all needs more");
-        assert!(!prefetch(0, 0, 63, 63, 1), "one call alone, which has all that it needs");
-        assert!(!prefetch(10, 10, 53, 63, 1), "what is left will do");
-        assert!(prefetch(31, 0, 32, 63, 2), "another turn like this one would not fit");
+        assert!(prefetch(0, 1, 63, 63, 1), "the demand exceeds the free slots");
+        assert!(!prefetch(0, 0, 63, 63, 1), "a single call with no further demand");
+        assert!(!prefetch(10, 10, 53, 63, 1), "the free slots cover the demand");
+        assert!(prefetch(31, 0, 32, 63, 2), "another reservation of this size would not fit");
         assert!(!prefetch(63, 0, 32, 63, 3));
         assert!(prefetch(7, 0, 1, 16, 9), "half of it is used");
         assert!(!prefetch(8, 0, 1, 16, 8));
@@ -239,16 +242,16 @@ mod tests {
     #[test]
     fn slabs_begin_small_and_grow_with_use_up_to_the_cap() {
         let size = (64 << 10) + 128;
-        let (none, after) = (Written::default(), |last, taken| Written { last: Some(last), taken });
-        assert_eq!(slots_to_ask(none, 1, size, EXTENT_BYTES, 1), 16);
-        assert_eq!(slots_to_ask(none, 1, size, EXTENT_BYTES, 8), 4, "eight lines are eight slabs");
-        assert_eq!(slots_to_ask(after(16, 9), 1, size, EXTENT_BYTES, 1), 16);
-        assert_eq!(slots_to_ask(after(16, 40), 1, size, EXTENT_BYTES, 1), 40, "no more than was written");
-        assert_eq!(slots_to_ask(after(16, 400), 1, size, EXTENT_BYTES, 1), 64);
-        assert_eq!(slots_to_ask(after(1022, 9000), 1, size, EXTENT_BYTES, 1), 1022);
-        assert_eq!(slots_to_ask(none, 1000, size, EXTENT_BYTES, 1), 1000, "a known need is asked for at once");
-        assert_eq!(slots_to_ask(none, 1, 64 << 20, EXTENT_BYTES, 1), 1);
-        assert_eq!(slots_to_ask(none, 1, 8 << 20, 1, 1), 1, "at least one");
-        assert_eq!(slots_to_ask(after(4000, 4000), 9000, 128, EXTENT_BYTES, 1), SLOTS_PER_SLAB_MAX);
+        let (none, after) = (PoolUsage::default(), |last, taken| PoolUsage { last: Some(last), taken });
+        assert_eq!(slots_to_request(none, 1, size, EXTENT_BYTES, 1), 16);
+        assert_eq!(slots_to_request(none, 1, size, EXTENT_BYTES, 8), 4, "first slabs shrink with the shard count");
+        assert_eq!(slots_to_request(after(16, 9), 1, size, EXTENT_BYTES, 1), 16);
+        assert_eq!(slots_to_request(after(16, 40), 1, size, EXTENT_BYTES, 1), 40, "no more than was written");
+        assert_eq!(slots_to_request(after(16, 400), 1, size, EXTENT_BYTES, 1), 64);
+        assert_eq!(slots_to_request(after(1022, 9000), 1, size, EXTENT_BYTES, 1), 1022);
+        assert_eq!(slots_to_request(none, 1000, size, EXTENT_BYTES, 1), 1000, "known demand is requested at once");
+        assert_eq!(slots_to_request(none, 1, 64 << 20, EXTENT_BYTES, 1), 1);
+        assert_eq!(slots_to_request(none, 1, 8 << 20, 1, 1), 1, "at least one");
+        assert_eq!(slots_to_request(after(4000, 4000), 9000, 128, EXTENT_BYTES, 1), SLOTS_PER_SLAB_MAX);
     }
 }

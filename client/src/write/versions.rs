@@ -22,7 +22,7 @@ impl VersionClock {
         Self { writer, wall, last: Mutex::default() }
     }
 
-    /// A version later than all that this client made.
+    /// Returns a version above all earlier ones from this clock.
     pub(crate) fn next(&self) -> Version {
         let mut clock = self.last.lock();
         *clock = clock.next(self.wall.wall_ms());

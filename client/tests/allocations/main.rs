@@ -1,13 +1,13 @@
-//! Allocations of a client in steady state, counted over its whole process: the cluster is a double in a process of its own.
+//! Counts a client's steady-state allocations. The count is process-wide, so the fake cluster runs in a child process.
 
-#![expect(clippy::unwrap_used, reason = "tests may fail by panicking, helpers of tests too")]
-#![expect(clippy::print_stdout, reason = "one process tells the other where it is, and figures are for people")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
+#![expect(clippy::print_stdout, reason = "prints the child's cluster URL and the measured counts")]
 
-#[path = "../client/double.rs"]
-#[expect(dead_code, reason = "most of the double's faults are for the other suite")]
-mod double;
+#[path = "../client/fake_cluster.rs"]
+#[expect(dead_code, reason = "only the client suite injects faults")]
+mod fake_cluster;
 
-use double::Double;
+use fake_cluster::FakeCluster;
 use quarry_client::{Buffer, Client, Cluster, Key, Namespace, NamespaceSpec, Options, PutItem, PutMode};
 use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
 use std::{
@@ -20,44 +20,44 @@ use std::{
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
 const BLOCK_BYTES: usize = 4096;
-/// Rounds that are counted, after as many that are not.
+/// Measured rounds, after the same number of warm-up rounds.
 const ROUNDS: usize = 50;
-/// What a call may allocate whatever the number of its blocks.
+/// Allowed allocations per call, in addition to those per block.
 const PER_CALL_MAX: f64 = 48.0;
 
-/// Not a test: what the other process runs, until its standard input ends.
+/// Not a test: the child process runs this until its stdin closes.
 #[test]
 #[ignore = "started by the tests of this suite"]
-fn serve_a_double() {
+fn serve_fake_cluster() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let double = runtime.block_on(Double::start(1));
-    println!("\ncluster {}", double.cluster());
+    let fake = runtime.block_on(FakeCluster::start(1));
+    println!("\ncluster {}", fake.cluster());
     std::io::stdin().read_to_end(&mut Vec::new()).unwrap();
 }
 
-/// The process of a double; it ends when its standard input does, so with this one.
-struct Other {
+/// The child process with the fake cluster. It exits when its stdin closes, so it cannot outlive this process.
+struct ClusterProcess {
     child: Child,
-    /// Kept open, or what it says at its end would be an error.
-    _says: Lines<BufReader<ChildStdout>>,
+    /// Kept open so that the child's final output does not hit a broken pipe.
+    _stdout: Lines<BufReader<ChildStdout>>,
 }
 
-impl Other {
+impl ClusterProcess {
     fn start() -> (Self, Cluster) {
         let mut child = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "serve_a_double", "--ignored", "--nocapture"])
+            .args(["--exact", "serve_fake_cluster", "--ignored", "--nocapture"])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
-        let mut says = BufReader::new(child.stdout.take().unwrap()).lines();
-        let mut lines = says.by_ref().map_while(Result::ok);
+        let mut stdout = BufReader::new(child.stdout.take().unwrap()).lines();
+        let mut lines = stdout.by_ref().map_while(Result::ok);
         let cluster = lines.find_map(|line| line.strip_prefix("cluster ")?.parse().ok());
-        (Self { child, _says: says }, cluster.expect("a double says where it is"))
+        (Self { child, _stdout: stdout }, cluster.expect("the child prints its cluster URL"))
     }
 }
 
-impl Drop for Other {
+impl Drop for ClusterProcess {
     fn drop(&mut self) {
         drop(self.child.stdin.take());
         self.child.wait().unwrap();
@@ -71,7 +71,7 @@ async fn namespace(cluster: Cluster) -> (Client, Namespace) {
     (client, blocks)
 }
 
-/// Allocations of the middle one of many rounds, once everything that is kept is there. Others renew leases meanwhile.
+/// The median allocations per round after warm-up. The median excludes rounds that renew leases.
 async fn allocations(mut round: impl AsyncFnMut()) -> f64 {
     let mut counts = Vec::with_capacity(2 * ROUNDS);
     for _ in 0..2 * ROUNDS {
@@ -85,7 +85,7 @@ async fn allocations(mut round: impl AsyncFnMut()) -> f64 {
     f64::from(counts[ROUNDS / 2])
 }
 
-/// Checks what a call allocates for each of its blocks, and besides.
+/// Checks the allocations per block and per call, given the counts for 100 and 200 blocks.
 fn assert_allocations(what: &str, of_100: f64, of_200: f64, per_block_max: f64) {
     let per_block = (of_200 - of_100) / 100.0;
     let per_call = of_100 - 100.0 * per_block;
@@ -94,16 +94,16 @@ fn assert_allocations(what: &str, of_100: f64, of_200: f64, per_block_max: f64) 
     assert!(per_call <= PER_CALL_MAX, "{what}: {per_call} allocations per call");
 }
 
-/// Checks what a call that writes 100 blocks allocates, its commit included.
+/// Checks the allocations of a put of 100 blocks, including its commit.
 fn assert_writing_allocations(what: &str, of_100: f64) {
     println!("{what}: {of_100} allocations for 100 blocks");
     assert!(of_100 <= 100.0, "{what}: {of_100} allocations for 100 blocks");
 }
 
-// One test, since all that this process allocates is counted.
+// A single test, because concurrent tests would count each other's allocations.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_block_costs_one_allocation_at_most_and_none_if_read_into_a_buffer() {
-    let (_other, cluster) = Other::start();
+    let (_process, cluster) = ClusterProcess::start();
     let (client, blocks) = namespace(cluster).await;
     let keys: Vec<Key> = (0..200).map(|number| Key::new(format!("{{tag}}block-{number}")).unwrap()).collect();
     let items = keys.iter().map(|key| PutItem::create(key.clone(), vec![7; BLOCK_BYTES])).collect();
@@ -145,7 +145,7 @@ async fn a_block_costs_one_allocation_at_most_and_none_if_read_into_a_buffer() {
         (0..100).map(|number| Key::new(format!("{{tag}}put-{written}-{number}")).unwrap()).collect::<Vec<Key>>()
     };
     let payload = bytes::Bytes::from(vec![7; BLOCK_BYTES]);
-    // Keys and items are the caller's: made here, they are not counted.
+    // Build keys and items up front, so that the caller's allocations are not counted.
     let mut batches: Vec<Vec<PutItem>> = (0..2 * ROUNDS)
         .map(|_| fresh_keys().into_iter().map(|key| PutItem::create(key, payload.clone())).collect())
         .collect();

@@ -1,4 +1,4 @@
-//! What a client is for.
+//! Puts, gets, deletes and namespaces without faults.
 
 use crate::{cluster, content};
 use quarry_client::{
@@ -6,12 +6,12 @@ use quarry_client::{
 };
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_value_that_was_put_is_got_by_another_client() {
-    let (double, client, blocks) = cluster(2, Options::default()).await;
+async fn another_client_can_read_a_written_value() {
+    let (fake, client, blocks) = cluster(2, Options::default()).await;
     let bytes = content(1, 100_000);
     let version = blocks.put("key", bytes.clone()).await.unwrap();
-    assert_eq!(double.copies("key"), 2);
-    let other = double.connect(Options::default()).await;
+    assert_eq!(fake.copies("key"), 2);
+    let other = fake.connect(Options::default()).await;
     let value = other.namespace("kv").await.unwrap().get("key").await.unwrap().unwrap();
     assert_eq!((value.version, &value.bytes[..]), (version, &bytes[..]));
     assert_eq!(blocks.get("another key").await.unwrap(), None);
@@ -23,8 +23,8 @@ async fn a_value_that_was_put_is_got_by_another_client() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn values_of_every_size_come_back_as_they_were() {
-    let (_double, client, blocks) = cluster(2, Options::default()).await;
+async fn values_of_every_size_round_trip() {
+    let (_fake, client, blocks) = cluster(2, Options::default()).await;
     let sizes = [0, 1, 63, 64, 65, 4096, 65_535, 65_536, 1 << 20, (3 << 20) + 17, 20 << 20];
     for (seed, size) in sizes.into_iter().enumerate() {
         let key = format!("{}-{size}", "k".repeat(1 + seed * 40));
@@ -36,8 +36,8 @@ async fn values_of_every_size_come_back_as_they_were() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_thousand_blocks_need_few_control_calls_and_come_back_without_any_while_leased() {
-    let (double, client, blocks) = cluster(2, Options::default()).await;
+async fn large_batches_need_few_rpcs_and_leased_gets_need_none() {
+    let (fake, client, blocks) = cluster(2, Options::default()).await;
     let keys: Vec<Key> = (0..1000).map(|number| Key::new(format!("block-{number}")).unwrap()).collect();
     let items = keys.iter().zip(0..).map(|(key, seed)| PutItem::create(key.clone(), content(seed, 65_536))).collect();
     let before = client.stats().control_calls_total();
@@ -46,7 +46,7 @@ async fn a_thousand_blocks_need_few_control_calls_and_come_back_without_any_whil
     }
     let calls = client.stats().control_calls_total() - before;
     assert!(calls <= 50, "{calls} calls for 1000 blocks");
-    assert!(double.grants().iter().all(|slots| *slots > 100), "what is needed is asked for at once");
+    assert!(fake.grants().iter().all(|slots| *slots > 100), "the first grant covers the demand");
     for _ in 0..2 {
         for (value, seed) in blocks.get_many(&keys).await.into_iter().zip(0..) {
             assert!(value.unwrap().unwrap().bytes == content(seed, 65_536));
@@ -55,20 +55,20 @@ async fn a_thousand_blocks_need_few_control_calls_and_come_back_without_any_whil
     let stats = client.stats();
     assert_eq!(stats.control_calls["Resolve"], 2, "one per shard, none while leased");
     assert_eq!(stats.cache_hits, 1000);
-    assert!(stats.fabric_reads < 400, "{} reads for 2000 blocks: neighbours go together", stats.fabric_reads);
-    assert!(stats.fabric_writes < 100, "{} writes for 2000 frames: neighbours go together", stats.fabric_writes);
+    assert!(stats.fabric_reads < 400, "{} reads for 2000 blocks: adjacent frames are coalesced", stats.fabric_reads);
+    assert!(stats.fabric_writes < 100, "{} writes for 2000 frames: adjacent frames are coalesced", stats.fabric_writes);
     client.close().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn modes_decide_whether_a_put_takes_effect() {
-    let (_double, client, blocks) = cluster(2, Options::default()).await;
+    let (_fake, client, blocks) = cluster(2, Options::default()).await;
     let first = blocks.put("key", "one").await.unwrap();
     assert!(matches!(blocks.put("key", "two").await, Err(PutError::Exists { current }) if current == first));
     let second = blocks.put_with("key", "two", PutMode::Replace).await.unwrap();
     assert!(second > first);
-    let wrong = blocks.put_with("key", "three", PutMode::Compare(Some(first))).await;
-    assert!(matches!(wrong, Err(PutError::CompareFailed { current: Some(current) }) if current == second));
+    let mismatch = blocks.put_with("key", "three", PutMode::Compare(Some(first))).await;
+    assert!(matches!(mismatch, Err(PutError::CompareFailed { current: Some(current) }) if current == second));
     blocks.put_with("key", "three", PutMode::Compare(Some(second))).await.unwrap();
     blocks.put_with("new", "one", PutMode::Compare(None)).await.unwrap();
     assert_eq!(&blocks.get("key").await.unwrap().unwrap().bytes[..], b"three");
@@ -77,7 +77,7 @@ async fn modes_decide_whether_a_put_takes_effect() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_bad_item_of_a_batch_does_not_touch_the_others() {
-    let (_double, client, blocks) = cluster(2, Options::default()).await;
+    let (_fake, client, blocks) = cluster(2, Options::default()).await;
     blocks.put("taken", "old").await.unwrap();
     let key = |name: &str| Key::new(name).unwrap();
     let items = vec![
@@ -97,7 +97,7 @@ async fn one_bad_item_of_a_batch_does_not_touch_the_others() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn own_writes_and_deletes_are_seen_at_once() {
-    let (_double, client, blocks) = cluster(2, Options::default()).await;
+    let (_fake, client, blocks) = cluster(2, Options::default()).await;
     for round in 0..20_u32 {
         blocks.put_with("key", round.to_le_bytes().to_vec(), PutMode::Replace).await.unwrap();
         assert_eq!(blocks.get("key").await.unwrap().unwrap().bytes[..], round.to_le_bytes());
@@ -110,23 +110,23 @@ async fn own_writes_and_deletes_are_seen_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn others_writes_are_seen_by_fresh_gets() {
-    let (double, client, blocks) = cluster(2, Options::default()).await;
-    let other = double.connect(Options::default()).await;
+async fn fresh_gets_see_writes_of_other_clients() {
+    let (fake, client, blocks) = cluster(2, Options::default()).await;
+    let other = fake.connect(Options::default()).await;
     let theirs = other.namespace("kv").await.unwrap();
     blocks.put("key", "one").await.unwrap();
     assert_eq!(&theirs.get("key").await.unwrap().unwrap().bytes[..], b"one");
     blocks.put_with("key", "two", PutMode::Replace).await.unwrap();
     assert_eq!(&theirs.get("key").await.unwrap().unwrap().bytes[..], b"one", "leased");
     assert_eq!(&theirs.fresh().get("key").await.unwrap().unwrap().bytes[..], b"two");
-    assert_eq!(&theirs.get("key").await.unwrap().unwrap().bytes[..], b"two", "what a fresh get found is kept");
+    assert_eq!(&theirs.get("key").await.unwrap().unwrap().bytes[..], b"two", "a fresh get updates the cache");
     other.close().await.unwrap();
     client.close().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn many_deletes_answer_in_order() {
-    let (double, client, blocks) = cluster(2, Options::default()).await;
+async fn delete_many_returns_results_in_order() {
+    let (fake, client, blocks) = cluster(2, Options::default()).await;
     let keys: Vec<Key> = (0..700).map(|number| Key::new(format!("{number}-{}", "x".repeat(100))).unwrap()).collect();
     let even = keys.iter().step_by(2);
     let put = blocks.put_many(even.map(|key| PutItem::create(key.clone(), "x")).collect()).await;
@@ -135,18 +135,18 @@ async fn many_deletes_answer_in_order() {
     for (number, deleted) in deleted.into_iter().enumerate() {
         assert_eq!(deleted.unwrap(), (number % 2 == 0).then(|| *put[number / 2].as_ref().unwrap()));
     }
-    assert_eq!(double.keys(), 0);
+    assert_eq!(fake.keys(), 0);
     let version = blocks.put("key", "x").await.unwrap();
     let other = blocks.put("other", "x").await.unwrap();
-    let wrong = blocks.delete_with("key", Some(other)).await;
-    assert!(matches!(wrong, Err(DeleteError::CompareFailed { current }) if current == version));
+    let mismatch = blocks.delete_with("key", Some(other)).await;
+    assert!(matches!(mismatch, Err(DeleteError::CompareFailed { current }) if current == version));
     assert_eq!(blocks.delete_with("key", Some(version)).await.unwrap(), Some(version));
     client.close().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn puts_at_the_same_time_share_commits() {
-    let (_double, client, blocks) = cluster(2, Options::default()).await;
+async fn concurrent_puts_share_commits() {
+    let (_fake, client, blocks) = cluster(2, Options::default()).await;
     blocks.put("first", "x").await.unwrap();
     let before = client.stats().control_calls["Commit"];
     let puts = (0..200).map(|number| blocks.put(format!("{{tag}}{number}"), content(number, 1000)));
@@ -159,8 +159,8 @@ async fn puts_at_the_same_time_share_commits() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn namespaces_are_made_once_and_listed() {
-    let (_double, client, blocks) = cluster(2, Options::default()).await;
+async fn namespaces_are_created_once_and_listed() {
+    let (_fake, client, blocks) = cluster(2, Options::default()).await;
     let again = client.create_namespace(NamespaceSpec::cache("kv")).await;
     assert!(matches!(again, Err(NamespaceError::Exists { name }) if name == "kv"));
     let unknown = client.namespace("none").await;

@@ -1,19 +1,19 @@
-//! The client against a cluster in one process: real calls, real one-sided operations, real signatures, and faults on purpose.
+//! Tests the client against an in-process fake cluster with fault injection.
 
-#![expect(clippy::unwrap_used, reason = "tests may fail by panicking, helpers of tests too")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod basics;
 mod damage;
-mod double;
-mod endings;
+mod fake_cluster;
 mod faults;
-mod into;
+mod lifecycle;
 mod pins;
 mod probes;
+mod reads;
 mod reserve;
 mod rotations;
 
-use double::Double;
+use fake_cluster::FakeCluster;
 use quarry_client::{Client, Namespace, NamespaceSpec, Options};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -22,20 +22,20 @@ use tokio::time::{Instant, sleep};
 async fn until(what: &str, condition: impl Fn() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(10);
     while !condition() {
-        assert!(Instant::now() < deadline, "not so within ten seconds: {what}");
+        assert!(Instant::now() < deadline, "condition not met within ten seconds: {what}");
         sleep(Duration::from_millis(2)).await;
     }
 }
 
-/// A double with so many data nodes, a client and a namespace of two copies.
-async fn cluster(nodes: u64, options: Options) -> (Double, Client, Namespace) {
-    let double = Double::start(nodes).await;
-    let client = double.connect(options).await;
+/// Starts a fake cluster with `nodes` data nodes, connects a client and creates a namespace with two copies.
+async fn cluster(nodes: u64, options: Options) -> (FakeCluster, Client, Namespace) {
+    let fake = FakeCluster::start(nodes).await;
+    let client = fake.connect(options).await;
     let blocks = client.create_namespace(NamespaceSpec::cache("kv")).await.unwrap();
-    (double, client, blocks)
+    (fake, client, blocks)
 }
 
-/// Bytes that differ from place to place and from seed to seed.
+/// Deterministic pseudo-random bytes.
 fn content(seed: u64, length: usize) -> Vec<u8> {
     let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let mut bytes = Vec::with_capacity(length + 8);

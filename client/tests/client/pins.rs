@@ -1,6 +1,6 @@
-//! Values that are pinned while they are read.
+//! Pinning, renewal, expiry and release.
 
-use crate::{cluster, content, double::Double, into::Jumps, until};
+use crate::{cluster, content, fake_cluster::FakeCluster, reads::JumpingClock, until};
 use quarry_client::{
     CallError, Client, Clock, GetError, Key, Namespace, NamespaceSpec, Options, PinError, PutItem, PutMode, Refusal,
 };
@@ -21,29 +21,32 @@ fn calls(client: &Client, method: &str) -> u64 {
 }
 
 /// A cluster whose client's clock can be set ahead.
-async fn clocked() -> (Double, Client, Namespace, Arc<Jumps>) {
-    let (double, clock) = (Double::start(2).await, Arc::new(Jumps::default()));
-    let client = double.connect(Options { clock: Arc::clone(&clock) as Arc<dyn Clock>, ..Options::default() }).await;
+async fn cluster_with_clock() -> (FakeCluster, Client, Namespace, Arc<JumpingClock>) {
+    let (fake, clock) = (FakeCluster::start(2).await, Arc::new(JumpingClock::default()));
+    let client = fake.connect(Options { clock: Arc::clone(&clock) as Arc<dyn Clock>, ..Options::default() }).await;
     let blocks = client.create_namespace(NamespaceSpec::cache("kv")).await.unwrap();
-    (double, client, blocks, clock)
+    (fake, client, blocks, clock)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_way_to_read_through_a_pin_shows_the_value_that_was_pinned_whatever_became_of_its_key() {
+async fn pinned_values_stay_readable_after_replace_and_delete() {
     for length in [3_000, 300_000] {
-        let (double, client, blocks) = cluster(2, Options::default()).await;
+        let (fake, client, blocks) = cluster(2, Options::default()).await;
         let names = [key("replaced"), key("deleted"), key("absent"), key("kept")];
         let mut versions = Vec::new();
         for (seed, name) in [(1, &names[0]), (2, &names[1]), (4, &names[3])] {
             versions.push(blocks.put(name, content(seed, length)).await.unwrap());
         }
         let pin = blocks.pin(&names, MINUTE).await.unwrap();
-        assert_eq!(double.pins().iter().sum::<usize>(), 3);
+        assert_eq!(fake.pins().iter().sum::<usize>(), 3);
         assert!(pin.remaining() > MINUTE / 2 && pin.remaining() < MINUTE);
         blocks.put_with(&names[0], content(9, length), PutMode::Replace).await.unwrap();
         blocks.delete(&names[1]).await.unwrap();
         blocks.put(&names[2], "later").await.unwrap();
-        assert!(blocks.get(&names[0]).await.unwrap().unwrap().bytes == content(9, length), "its key goes on");
+        assert!(
+            blocks.get(&names[0]).await.unwrap().unwrap().bytes == content(9, length),
+            "a plain get sees the new value"
+        );
         let resolves = calls(&client, "Resolve");
         let buffers = client.buffers(4 << 20).unwrap();
         let all = pin.get_many(&names).await;
@@ -67,37 +70,37 @@ async fn every_way_to_read_through_a_pin_shows_the_value_that_was_pinned_whateve
                 }
             }
         }
-        assert_eq!(calls(&client, "Resolve"), resolves, "nobody was asked");
+        assert_eq!(calls(&client, "Resolve"), resolves, "pinned reads do not resolve");
         assert!(pin.get("never named").await.unwrap().is_none());
         pin.release().await.unwrap();
-        assert!(double.pins().is_empty());
+        assert!(fake.pins().is_empty());
         client.close().await.unwrap();
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_pin_that_is_dropped_is_released_and_so_is_what_was_pinned_when_the_rest_was_refused() {
-    let (double, client, blocks) = cluster(2, Options::default()).await;
-    // Of both shards, and more than fit under one name.
+async fn dropped_and_partly_refused_pins_are_released() {
+    let (fake, client, blocks) = cluster(2, Options::default()).await;
+    // The keys span both shards and exceed the limit of one pin request.
     let keys: Vec<Key> = (0..1_400).map(|number| key(&format!("key-{number}"))).collect();
     let puts = blocks.put_many(keys.iter().map(|key| PutItem::create(key.clone(), "x")).collect()).await;
     assert!(puts.iter().all(Result::is_ok));
     let pin = blocks.pin(&keys, MINUTE).await.unwrap();
-    assert!(double.pins().len() >= 3, "{:?}", double.pins());
-    assert_eq!(double.pins().iter().sum::<usize>(), keys.len());
+    assert!(fake.pins().len() >= 3, "{:?}", fake.pins());
+    assert_eq!(fake.pins().iter().sum::<usize>(), keys.len());
     assert!(pin.get_many(&keys).await.iter().all(|value| matches!(value, Ok(Some(_)))));
     drop(pin);
-    until("what was dropped is released", || double.pins().is_empty()).await;
-    double.faults().refuse_pins.push_back(Refusal::Malformed(v1::Malformed::default()));
+    until("the dropped pin is released", || fake.pins().is_empty()).await;
+    fake.faults().refuse_pins.push_back(Refusal::Malformed(v1::Malformed::default()));
     let refused = blocks.pin(&keys, MINUTE).await;
     assert!(matches!(refused, Err(PinError::Call(_))), "{refused:?}");
-    until("the other parts are released", || double.pins().is_empty()).await;
+    until("the other parts are released", || fake.pins().is_empty()).await;
     client.close().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_is_read_through_a_pin_that_is_over_unless_it_was_renewed_in_time() {
-    let (_double, client, blocks, clock) = clocked().await;
+async fn a_pin_expires_unless_it_is_renewed() {
+    let (_fake, client, blocks, clock) = cluster_with_clock().await;
     blocks.put("key", content(1, 3_000)).await.unwrap();
     let pin = blocks.pin(&[key("key")], MINUTE).await.unwrap();
     clock.ahead_ms.fetch_add(50_000, Ordering::SeqCst);
@@ -107,7 +110,7 @@ async fn nothing_is_read_through_a_pin_that_is_over_unless_it_was_renewed_in_tim
     pin.get("key").await.unwrap().unwrap();
     pin.renew(Duration::from_millis(1)).await.unwrap();
     clock.ahead_ms.fetch_add(5_000, Ordering::SeqCst);
-    pin.get("key").await.unwrap().expect("a shorter time takes nothing from it");
+    pin.get("key").await.unwrap().expect("renewal never shortens a pin");
     clock.ahead_ms.fetch_add(5_000, Ordering::SeqCst);
     assert_eq!(pin.remaining(), Duration::ZERO);
     let reads = client.stats().fabric_reads;
@@ -120,30 +123,30 @@ async fn nothing_is_read_through_a_pin_that_is_over_unless_it_was_renewed_in_tim
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn bytes_that_came_after_the_end_of_a_pin_are_not_shown() {
-    let (_double, client, blocks, clock) = clocked().await;
+async fn data_that_arrives_after_pin_expiry_is_rejected() {
+    let (_fake, client, blocks, clock) = cluster_with_clock().await;
     blocks.put("key", content(1, 3_000)).await.unwrap();
     let pin = blocks.pin(&[key("key")], Duration::from_secs(5)).await.unwrap();
     pin.get("key").await.unwrap().unwrap();
-    // Chosen, read, checked: at each of these the clock is looked at once. It jumps by six seconds.
-    clock.looks.store(3, Ordering::SeqCst);
+    // A pinned get reads the clock at planning, fetching and verification. Jump six seconds at verification.
+    clock.readings.store(3, Ordering::SeqCst);
     let reads = client.stats().fabric_reads;
     assert!(matches!(pin.get("key").await, Err(GetError::PinOver)));
-    assert_eq!((client.stats().fabric_reads, clock.looks.load(Ordering::SeqCst)), (reads + 1, 0));
+    assert_eq!((client.stats().fabric_reads, clock.readings.load(Ordering::SeqCst)), (reads + 1, 0));
     client.close().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_pin_counts_from_sending_its_request_and_so_does_its_renewal() {
-    let (_double, client, blocks, clock) = clocked().await;
+async fn pins_and_renewals_start_when_their_request_is_sent() {
+    let (_fake, client, blocks, clock) = cluster_with_clock().await;
     blocks.put("key", content(1, 3_000)).await.unwrap();
     let five = Duration::from_secs(5);
-    // The first look is at sending; at the second one it is six seconds later.
-    clock.looks.store(2, Ordering::SeqCst);
+    // The first clock reading precedes the request. The second is six seconds later.
+    clock.readings.store(2, Ordering::SeqCst);
     let pin = blocks.pin(&[key("key")], five).await.unwrap();
     assert_eq!(pin.remaining(), Duration::ZERO);
     assert!(matches!(pin.get("key").await, Err(GetError::PinOver)));
-    clock.looks.store(2, Ordering::SeqCst);
+    clock.readings.store(2, Ordering::SeqCst);
     pin.renew(five).await.unwrap();
     assert_eq!(pin.remaining(), Duration::ZERO);
     assert!(matches!(pin.get("key").await, Err(GetError::PinOver)));
@@ -153,10 +156,10 @@ async fn a_pin_counts_from_sending_its_request_and_so_does_its_renewal() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_pin_lasts_no_longer_than_its_shard_said_whatever_was_asked_for() {
-    let (double, client, blocks, clock) = clocked().await;
+async fn a_pin_lasts_no_longer_than_the_shard_granted() {
+    let (fake, client, blocks, clock) = cluster_with_clock().await;
     blocks.put("key", content(1, 3_000)).await.unwrap();
-    double.faults().pin_ms_max = Some(10_000);
+    fake.faults().pin_ms_max = Some(10_000);
     let pin = blocks.pin(&[key("key")], MINUTE).await.unwrap();
     for _ in 0..2 {
         clock.ahead_ms.fetch_add(5_000, Ordering::SeqCst);
@@ -172,8 +175,8 @@ async fn a_pin_lasts_no_longer_than_its_shard_said_whatever_was_asked_for() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn refusals_of_pins_say_what_there_is_too_much_of_and_when_to_come_again() {
-    let (double, client, blocks) = cluster(2, Options::default()).await;
+async fn pin_errors_report_limits_invalid_durations_and_expiry() {
+    let (fake, client, blocks) = cluster(2, Options::default()).await;
     blocks.put("key", "value").await.unwrap();
     let names = [key("key")];
     let limited = v1::TooManyRequests {
@@ -182,7 +185,7 @@ async fn refusals_of_pins_say_what_there_is_too_much_of_and_when_to_come_again()
         found: 8,
         retry_after_ms: 90_000,
     };
-    double.faults().refuse_pins.push_back(Refusal::TooManyRequests(limited));
+    fake.faults().refuse_pins.push_back(Refusal::TooManyRequests(limited));
     match blocks.pin(&names, MINUTE).await {
         Err(PinError::TooMany { resource, limit, retry_after }) => {
             assert_eq!((&resource[..], limit, retry_after), ("pins of one client in a shard", 7, MINUTE * 3 / 2));
@@ -195,23 +198,23 @@ async fn refusals_of_pins_say_what_there_is_too_much_of_and_when_to_come_again()
     }
     let pin = blocks.pin(&names, MINUTE).await.unwrap();
     assert!(matches!(pin.renew(Duration::ZERO).await, Err(PinError::Duration { .. })));
-    double.end_pins();
+    fake.expire_pins();
     assert!(matches!(pin.renew(MINUTE).await, Err(PinError::Over)));
-    pin.release().await.expect("what is over need not be released");
+    pin.release().await.expect("releasing an expired pin succeeds");
     let nothing = blocks.pin(&[key("absent")], MINUTE).await.unwrap();
-    assert!(nothing.get("absent").await.unwrap().is_none() && double.pins().is_empty());
+    assert!(nothing.get("absent").await.unwrap().is_none() && fake.pins().is_empty());
     nothing.renew(MINUTE).await.unwrap();
     nothing.release().await.unwrap();
     client.close().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_damaged_copy_of_a_pinned_value_is_never_shown_and_the_other_one_is_read() {
-    let (double, client, blocks) = cluster(2, Options::default()).await;
+async fn a_pinned_get_fails_over_from_a_damaged_copy() {
+    let (fake, client, blocks) = cluster(2, Options::default()).await;
     blocks.put("key", content(1, 3_000)).await.unwrap();
     let pin = blocks.pin(&[key("key")], MINUTE).await.unwrap();
     for holder in 0..2 {
-        double.damage("key", holder);
+        fake.damage("key", holder);
         let read = pin.get("key").await;
         if holder == 0 {
             assert!(read.unwrap().unwrap().bytes == content(1, 3_000));
@@ -224,26 +227,26 @@ async fn a_damaged_copy_of_a_pinned_value_is_never_shown_and_the_other_one_is_re
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_newer_revocation_list_voids_what_its_keys_signed_also_under_a_pin_and_nothing_else() {
-    let (double, client, blocks) = cluster(2, Options::default()).await;
+async fn a_revocation_invalidates_only_the_pinned_copies_of_revoked_holders() {
+    let (fake, client, blocks) = cluster(2, Options::default()).await;
     let mut spec = NamespaceSpec::cache("lone");
     spec.copies = 1;
     let lone = client.create_namespace(spec).await.unwrap();
     lone.put("key", content(1, 3_000)).await.unwrap();
     let pin = lone.pin(&[key("key")], MINUTE).await.unwrap();
     pin.get("key").await.unwrap().unwrap();
-    // All that the client hears of a list is its number, in an answer about something else.
-    let hear = async |number, holder| {
-        double.revoke(number, &[holder]);
-        double.faults().revocations = number;
+    // The client learns of a new list only through its number in an unrelated reply.
+    let revoke = async |number, holder| {
+        fake.revoke(number, &[holder]);
+        fake.faults().revocations = number;
         assert!(blocks.get("absent").await.unwrap().is_none());
     };
-    hear(4, 1).await;
-    assert!(pin.get("key").await.unwrap().unwrap().bytes == content(1, 3_000), "its one holder is believed still");
-    hear(5, 0).await;
+    revoke(4, 1).await;
+    assert!(pin.get("key").await.unwrap().unwrap().bytes == content(1, 3_000), "its holder is not revoked");
+    revoke(5, 0).await;
     let reads = client.stats().fabric_reads;
-    let voided = pin.get("key").await;
-    assert!(matches!(voided, Err(GetError::Call(CallError::Untrusted { .. }))), "{voided:?}");
-    assert_eq!(client.stats().fabric_reads, reads, "nothing was read through what a revoked key signed");
+    let result = pin.get("key").await;
+    assert!(matches!(result, Err(GetError::Call(CallError::Untrusted { .. }))), "{result:?}");
+    assert_eq!(client.stats().fabric_reads, reads, "no read uses a revoked attestation");
     client.close().await.unwrap();
 }

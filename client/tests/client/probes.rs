@@ -1,4 +1,4 @@
-//! Which keys are there, without reading them.
+//! Metadata queries: exists, stat and list.
 
 use crate::{cluster, content};
 use quarry_client::{CallError, GetError, Key, NodeId, Options, Page, PutItem, PutMode};
@@ -9,15 +9,15 @@ fn keys(names: &[&str]) -> Vec<Key> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_leading_run_ends_at_the_first_key_that_is_not_there_on_whatever_shard() {
-    let (_double, client, blocks) = cluster(2, Options::default()).await;
+async fn exists_many_stops_at_the_first_missing_key_across_shards() {
+    let (_fake, client, blocks) = cluster(2, Options::default()).await;
     let all: Vec<Key> = (0..300).map(|number| Key::new(format!("block-{number}")).unwrap()).collect();
     let put = blocks.put_many(all.iter().map(|key| PutItem::create(key.clone(), "x")).collect()).await;
     assert!(put.iter().all(Result::is_ok));
     let before = client.stats();
     assert_eq!(blocks.exists_many(&all).await.unwrap(), 300);
     let stats = client.stats();
-    // Slabs that are full are being sealed meanwhile, so not all calls are ours.
+    // Count only `Exists` calls: full slabs are being closed in the background.
     assert_eq!(stats.control_calls["Exists"], 2, "one call per shard");
     assert_eq!(stats.fabric_reads, before.fabric_reads);
     for gone in [299, 121, 120, 7, 0] {
@@ -32,9 +32,9 @@ async fn the_leading_run_ends_at_the_first_key_that_is_not_there_on_whatever_sha
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_probe_answers_what_is_so_now_and_not_what_is_leased() {
-    let (double, client, blocks) = cluster(2, Options::default()).await;
-    let other = double.connect(Options::default()).await;
+async fn probes_bypass_the_descriptor_cache() {
+    let (fake, client, blocks) = cluster(2, Options::default()).await;
+    let other = fake.connect(Options::default()).await;
     let theirs = other.namespace("kv").await.unwrap();
     let first = blocks.put("key", content(1, 100)).await.unwrap();
     theirs.get("key").await.unwrap().unwrap();
@@ -49,14 +49,14 @@ async fn a_probe_answers_what_is_so_now_and_not_what_is_leased() {
     assert!(!theirs.exists("key").await.unwrap());
     assert_eq!(theirs.stat("key").await.unwrap(), None);
     assert_eq!(theirs.list("", None, 10).await.unwrap(), Page::default());
-    assert!(theirs.get("key").await.unwrap().is_some(), "its lease goes on, probes took nothing from it");
+    assert!(theirs.get("key").await.unwrap().is_some(), "probes do not invalidate the cached lease");
     other.close().await.unwrap();
     client.close().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn pages_give_every_key_with_the_prefix_once_and_in_order() {
-    let (_double, client, blocks) = cluster(2, Options::default()).await;
+    let (_fake, client, blocks) = cluster(2, Options::default()).await;
     let mut names: Vec<String> = (0..137).map(|number| format!("a/{number}")).collect();
     let others = ["b".to_owned(), "A".to_owned()];
     let items = names.iter().chain(&others).map(|name| PutItem::create(Key::new(name).unwrap(), name.clone()));
@@ -87,16 +87,16 @@ async fn pages_give_every_key_with_the_prefix_once_and_in_order() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn answers_that_say_less_than_was_asked_are_not_believed() {
-    let (double, client, blocks) = cluster(2, Options::default()).await;
+async fn truncated_or_forged_probe_replies_are_rejected() {
+    let (fake, client, blocks) = cluster(2, Options::default()).await;
     blocks.put("key", "value").await.unwrap();
-    double.faults().short_answers = true;
+    fake.faults().truncate_replies = true;
     let run = blocks.exists_many(&keys(&["key"])).await;
     assert!(matches!(run, Err(GetError::Call(CallError::Untrusted { .. }))), "{run:?}");
     let page = blocks.list("", None, 10).await;
     assert!(matches!(page, Err(GetError::Call(CallError::Untrusted { .. }))), "{page:?}");
-    double.faults().short_answers = false;
-    double.faults().forge_batches = true;
+    fake.faults().truncate_replies = false;
+    fake.faults().forge_batches = true;
     blocks.put("forged", "value").await.unwrap();
     let stat = blocks.stat("forged").await;
     assert!(matches!(stat, Err(GetError::Call(CallError::Untrusted { .. }))), "{stat:?}");
@@ -104,10 +104,10 @@ async fn answers_that_say_less_than_was_asked_are_not_believed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_probe_that_nobody_answers_ends_at_its_deadline() {
+async fn an_unanswered_probe_fails_at_its_deadline() {
     let short = Options { timeout: Duration::from_secs(2), ..Options::default() };
-    let (double, _client, blocks) = cluster(2, short).await;
-    double.faults().silent = true;
+    let (fake, _client, blocks) = cluster(2, short).await;
+    fake.faults().silent = true;
     let (exists, stat, list) = tokio::join!(blocks.exists("key"), blocks.stat("key"), blocks.list("", None, 1));
     assert!(matches!(exists, Err(GetError::Call(_) | GetError::Deadline { .. })), "{exists:?}");
     assert!(matches!(stat, Err(GetError::Call(_) | GetError::Deadline { .. })), "{stat:?}");

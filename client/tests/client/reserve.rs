@@ -2,7 +2,7 @@
 
 use crate::{
     cluster, content,
-    double::{Double, outcome},
+    fake_cluster::{FakeCluster, outcome},
 };
 use quarry_client::{Clock as _, HybridClock, Key, NamespaceSpec, Options, PutError, PutMode, SystemClock};
 use quarry_proto::v1::commit_outcome::Code;
@@ -13,8 +13,8 @@ fn keys(count: usize) -> Vec<Key> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn frames_filled_in_place_come_back_and_neighbours_leave_in_one_operation() {
-    let (_double, client, blocks) = cluster(2, Options::default()).await;
+async fn reserved_frames_round_trip_with_one_write_per_copy() {
+    let (_fake, client, blocks) = cluster(2, Options::default()).await;
     let keys = keys(100);
     let wanted: Vec<(Key, usize)> = keys.iter().map(|key| (key.clone(), 4096)).collect();
     let mut frames = blocks.reserve_many(&wanted).await.unwrap();
@@ -34,8 +34,8 @@ async fn frames_filled_in_place_come_back_and_neighbours_leave_in_one_operation(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn frames_of_all_sizes_are_reserved_together_and_answer_in_their_order() {
-    let (_double, client, blocks) = cluster(2, Options::default()).await;
+async fn a_reservation_of_mixed_sizes_returns_results_in_order() {
+    let (_fake, client, blocks) = cluster(2, Options::default()).await;
     let sizes = [4096, 0, 70_000, 1, 4096, (3 << 20) + 5, 4095, 2 << 20, 70_000, 0];
     let wanted: Vec<(Key, usize)> =
         sizes.iter().enumerate().map(|(number, size)| (Key::new(format!("key-{number}")).unwrap(), *size)).collect();
@@ -56,10 +56,10 @@ async fn frames_of_all_sizes_are_reserved_together_and_answer_in_their_order() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_reserved_frame_that_is_written_again_needs_no_second_filling() {
-    let (double, client, blocks) = cluster(2, Options::default()).await;
+async fn a_reserved_frame_keeps_its_payload_across_retries() {
+    let (fake, client, blocks) = cluster(2, Options::default()).await;
     for (round, code) in [Code::GrantExpired, Code::Sealed, Code::NotEnoughHolders].into_iter().enumerate() {
-        double.faults().outcomes.push_back(outcome(code, None));
+        fake.faults().outcomes.push_back(outcome(code, None));
         let key = format!("{code:?}");
         let mut frame = blocks.reserve(&key, 100_000).await.unwrap();
         frame.copy_from_slice(&content(round as u64, 100_000));
@@ -69,7 +69,7 @@ async fn a_reserved_frame_that_is_written_again_needs_no_second_filling() {
     }
     blocks.put("key", "one").await.unwrap();
     let ahead = HybridClock::at(SystemClock.wall_ms() + 60_000);
-    double.advance("key", ahead);
+    fake.advance("key", ahead);
     let mut frame = blocks.reserve("key", 5000).await.unwrap();
     frame.copy_from_slice(&content(9, 5000));
     let version = frame.put(PutMode::Replace).await.unwrap();
@@ -80,10 +80,10 @@ async fn a_reserved_frame_that_is_written_again_needs_no_second_filling() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn reserved_frames_take_their_place_in_the_window_until_they_are_dropped() {
-    let double = Double::start(2).await;
+async fn reserved_frames_occupy_the_window_until_dropped() {
+    let fake = FakeCluster::start(2).await;
     let options = Options { window_bytes: 64 << 20, timeout: Duration::from_millis(300), ..Options::default() };
-    let client = double.connect(options).await;
+    let client = fake.connect(options).await;
     let blocks = client.create_namespace(NamespaceSpec::cache("kv")).await.unwrap();
     let held = blocks.reserve("one", 40 << 20).await.unwrap();
     let late = blocks.reserve("two", 40 << 20).await;
@@ -101,8 +101,8 @@ async fn reserved_frames_take_their_place_in_the_window_until_they_are_dropped()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_large_call_is_committed_slab_by_slab() {
-    let double = Double::start(1).await;
-    let client = double.connect(Options::default()).await;
+    let fake = FakeCluster::start(1).await;
+    let client = fake.connect(Options::default()).await;
     let spec = NamespaceSpec { copies: 1, ..NamespaceSpec::cache("one") };
     let blocks = client.create_namespace(spec).await.unwrap();
     let items = keys(100).into_iter().map(|key| quarry_client::PutItem::create(key, vec![7; 1 << 20])).collect();
@@ -110,7 +110,7 @@ async fn a_large_call_is_committed_slab_by_slab() {
         result.unwrap();
     }
     let stats = client.stats();
-    assert_eq!(double.grants()[0], 63, "what is needed is asked for at once, as far as it fits in a slab");
+    assert_eq!(fake.grants()[0], 63, "the first grant covers the demand up to the slab size limit");
     assert!(stats.control_calls["Commit"] <= stats.control_calls["Grant"], "{stats:?}");
     assert!(stats.put_time.fabric > Duration::ZERO && stats.put_time.commit > Duration::ZERO);
     client.close().await.unwrap();

@@ -1,5 +1,5 @@
-//! A cluster in one process, for faults that real servers cannot be asked for: real gRPC, real fabric endpoints, real signatures, and a
-//! state without Raft. Memory is never used twice.
+//! An in-process fake cluster with fault injection. It uses real gRPC, fabric endpoints and signatures, but no Raft. It
+//! never reuses memory.
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -48,20 +48,20 @@ const CLUSTER: ClusterUuid = ClusterUuid([7; 16]);
 const GENERATION: Generation = Generation(1);
 const META: NodeId = NodeId(1);
 const REGION_BYTES: u64 = 512 << 20;
-/// Entries under one signature.
+/// Attestations per signed batch.
 const BATCH: usize = 64;
-/// A signed batch as it travels, with its leaves.
+/// An encoded signed batch and its leaves.
 type Signed = (Bytes, Vec<Hash>);
 const SLAB_BYTES_MAX: u64 = 64 << 20;
 
-/// What goes wrong on purpose.
+/// The faults to inject.
 #[derive(Default)]
 pub(crate) struct Faults {
     /// Commits whose reply is lost after they were applied.
     pub(crate) lose_replies: u32,
-    /// Commits that are lost before anything happens.
+    /// Commits that are lost before they are applied.
     pub(crate) lose_commits: u32,
-    /// Outcomes to give instead of applying, one per entry that comes.
+    /// Forced outcomes for the next commit entries.
     pub(crate) outcomes: VecDeque<v1::CommitOutcome>,
     /// Nodes that refuse to arm.
     pub(crate) no_arm: BTreeSet<u64>,
@@ -69,29 +69,29 @@ pub(crate) struct Faults {
     pub(crate) unknown_grant: BTreeSet<u64>,
     /// Refusals for the next grants.
     pub(crate) refuse_grants: VecDeque<Refusal>,
-    /// Commands that are lost on their way to a meta node.
+    /// Commands that are lost before they reach a meta node.
     pub(crate) lose_commands: u32,
     /// Meta nodes refuse old request IDs as those of the first release do.
     pub(crate) first_release: bool,
-    /// Lease to give instead of what was asked.
+    /// Overrides the requested lease.
     pub(crate) lease_ms: Option<u32>,
-    /// Grants are signed by a key that nobody certified.
+    /// Grants are signed with an uncertified key.
     pub(crate) forge_grants: bool,
-    /// Batches are signed by a key that nobody certified.
+    /// Batches are signed with an uncertified key.
     pub(crate) forge_batches: bool,
-    /// No call is answered.
+    /// Calls other than `Describe` hang.
     pub(crate) silent: bool,
-    /// Probes answer less than was asked.
-    pub(crate) short_answers: bool,
-    /// So many times nodes say that the directory does not have their newest records yet.
-    pub(crate) changing: u32,
-    /// Resolves name this revocation list; it is shown with a description if there is one, not with resolves.
+    /// `Exists` and `List` replies are truncated.
+    pub(crate) truncate_replies: bool,
+    /// Counts down with each `RegionRecord` call. Replies report a rotation in progress until it reaches zero.
+    pub(crate) rotating: u32,
+    /// The revocation list number in resolve replies. Only `Describe` returns the list itself.
     pub(crate) revocations: u64,
     /// Refusals for the next pins.
     pub(crate) refuse_pins: VecDeque<Refusal>,
-    /// Pins last and are renewed for no more than so many milliseconds.
+    /// Caps the duration of pins and renewals.
     pub(crate) pin_ms_max: Option<u32>,
-    /// Grants live so long instead of what was asked.
+    /// Overrides the requested grant TTL.
     pub(crate) ttl: Option<Duration>,
 }
 
@@ -99,23 +99,23 @@ struct Holder {
     id: NodeId,
     key: SecretKey,
     memory: Arc<Memory>,
-    reading: Mutex<Reading>,
+    read_epoch: Mutex<ReadEpoch>,
     lane: Mutex<Endpoint>,
     /// Write regions and their lanes, by grant.
     armed: Mutex<HashMap<u64, (FabricAddress, Registration)>>,
     address: SocketAddr,
 }
 
-/// How a holder is read in its present epoch.
-struct Reading {
+/// A holder's read endpoint and region record for the current epoch.
+struct ReadEpoch {
     epoch: u64,
     reader: Endpoint,
     _readable: Registration,
     record: Bytes,
 }
 
-impl Reading {
-    /// Opens an epoch, where `key` says who reads what.
+impl ReadEpoch {
+    /// Registers `memory` for `epoch` and signs the record with `key`.
     fn open(id: NodeId, key: &SecretKey, memory: &Arc<Memory>, epoch: u64, port: Option<u16>) -> Self {
         let reader = endpoint_at(port);
         let read_key = Some(id.0 << 32 | epoch);
@@ -135,7 +135,7 @@ impl Reading {
     }
 }
 
-struct Given {
+struct IssuedGrant {
     grant: Grant,
     recorded: BTreeMap<u32, (Key, Version, v1::CommitOutcome)>,
     sealed: Option<u32>,
@@ -153,46 +153,46 @@ struct Stored {
 #[derive(Default)]
 struct State {
     namespaces: Vec<v1::Namespace>,
-    grants: BTreeMap<u64, Given>,
+    grants: BTreeMap<u64, IssuedGrant>,
     next_offset: u64,
     keys: BTreeMap<(u32, Key), Stored>,
-    /// Pins that were not released, with their numbers of keys. They end by no time.
+    /// The key count of each unreleased pin. Pins never expire here.
     pins: BTreeMap<u64, usize>,
     pin_last: u64,
     now_ms: u64,
-    /// Grants that were asked for with nodes to avoid.
+    /// Grant requests that listed nodes to avoid.
     avoiding: usize,
     /// The newest revocation list.
     revocations: Bytes,
-    /// Copies that were complained of, with the holder that was told.
+    /// Damage reports, each with the index of the holder that received it.
     reports: Vec<(usize, v1::ReportDamageRequest)>,
 }
 
-pub(crate) struct World {
+pub(crate) struct ClusterState {
     root: SecretKey,
     meta_key: SecretKey,
     holders: Vec<Holder>,
     metas: Vec<SocketAddr>,
-    /// Which of the meta servers leads.
+    /// The index of the leading meta server.
     leader: Mutex<usize>,
     state: Mutex<State>,
     pub(crate) faults: Mutex<Faults>,
 }
 
-/// The servers; they end when it is dropped.
-pub(crate) struct Double {
-    pub(crate) world: Arc<World>,
+/// A running fake cluster. Dropping it stops the servers.
+pub(crate) struct FakeCluster {
+    pub(crate) cluster: Arc<ClusterState>,
     servers: Vec<JoinHandle<()>>,
 }
 
-impl Drop for Double {
+impl Drop for FakeCluster {
     fn drop(&mut self) {
         for server in &self.servers {
             server.abort();
         }
-        for holder in &self.world.holders {
+        for holder in &self.cluster.holders {
             holder.lane.lock().close();
-            holder.reading.lock().reader.close();
+            holder.read_epoch.lock().reader.close();
         }
     }
 }
@@ -211,8 +211,8 @@ fn endpoint_at(port: Option<u16>) -> Endpoint {
     Endpoint::open(config).unwrap()
 }
 
-impl Double {
-    /// Two meta servers, of which the second leads, and so many data nodes.
+impl FakeCluster {
+    /// Starts `nodes` data nodes and two meta servers, of which the second leads.
     pub(crate) async fn start(nodes: u64) -> Self {
         let root = SecretKey::from_seed(&[1; 32]);
         let mut holders = Vec::new();
@@ -222,15 +222,15 @@ impl Double {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let key = SecretKey::from_seed(&[u8::try_from(id.0).unwrap(); 32]);
             let memory = Memory::allocate(usize::try_from(REGION_BYTES).unwrap()).unwrap();
-            let reading = Mutex::new(Reading::open(id, &key, &memory, 1, None));
+            let read_epoch = Mutex::new(ReadEpoch::open(id, &key, &memory, 1, None));
             let address = listener.local_addr().unwrap();
             listeners.push(listener);
             let armed = Mutex::default();
-            holders.push(Holder { id, key, memory, reading, lane: Mutex::new(endpoint()), armed, address });
+            holders.push(Holder { id, key, memory, read_epoch, lane: Mutex::new(endpoint()), armed, address });
         }
         let meta_listeners =
             [TcpListener::bind("127.0.0.1:0").await.unwrap(), TcpListener::bind("127.0.0.1:0").await.unwrap()];
-        let world = Arc::new(World {
+        let cluster = Arc::new(ClusterState {
             root,
             meta_key: SecretKey::from_seed(&[2; 32]),
             holders,
@@ -241,7 +241,7 @@ impl Double {
         });
         let mut servers = Vec::new();
         for (index, listener) in meta_listeners.into_iter().enumerate() {
-            let service = ControlServer::with_interceptor(MetaServer { index, world: Arc::clone(&world) }, Check);
+            let service = ControlServer::with_interceptor(MetaServer { index, cluster: Arc::clone(&cluster) }, Check);
             servers.push(tokio::spawn(async move {
                 Server::builder()
                     .add_service(service)
@@ -251,7 +251,7 @@ impl Double {
             }));
         }
         for (index, listener) in listeners.into_iter().enumerate() {
-            let service = DataNodeServer::with_interceptor(NodeServer { index, world: Arc::clone(&world) }, Check);
+            let service = DataNodeServer::with_interceptor(NodeServer { index, cluster: Arc::clone(&cluster) }, Check);
             servers.push(tokio::spawn(async move {
                 Server::builder()
                     .add_service(service)
@@ -260,12 +260,12 @@ impl Double {
                     .unwrap();
             }));
         }
-        Self { world, servers }
+        Self { cluster, servers }
     }
 
     pub(crate) fn cluster(&self) -> Cluster {
-        let metas = self.world.metas.iter().map(ToString::to_string).collect();
-        Cluster::new(CLUSTER, self.world.root.public(), metas).unwrap().without_tls()
+        let metas = self.cluster.metas.iter().map(ToString::to_string).collect();
+        Cluster::new(CLUSTER, self.cluster.root.public(), metas).unwrap().without_tls()
     }
 
     pub(crate) async fn connect(&self, options: Options) -> Client {
@@ -273,73 +273,74 @@ impl Double {
     }
 
     pub(crate) fn faults(&self) -> parking_lot::MutexGuard<'_, Faults> {
-        self.world.faults.lock()
+        self.cluster.faults.lock()
     }
 
-    /// Moves the leader's office to the other meta server.
-    pub(crate) fn other_leads(&self) {
-        let mut leader = self.world.leader.lock();
+    /// Transfers leadership to the other meta server.
+    pub(crate) fn transfer_leadership(&self) {
+        let mut leader = self.cluster.leader.lock();
         *leader = 1 - *leader;
     }
 
-    /// Fill marks of the grants that were sealed, and how many are open: a grant also closes when all its slots were committed.
+    /// The fill marks of sealed grants, and the number of open grants. A fully committed grant counts as closed.
     pub(crate) fn seals(&self) -> (Vec<u32>, usize) {
-        let state = self.world.state.lock();
-        let marks: Vec<u32> = state.grants.values().filter_map(|given| given.sealed).collect();
-        let is_open = |given: &&Given| given.sealed.is_none() && given.recorded.len() < given.grant.slots.0 as usize;
+        let state = self.cluster.state.lock();
+        let marks: Vec<u32> = state.grants.values().filter_map(|issued| issued.sealed).collect();
+        let is_open =
+            |issued: &&IssuedGrant| issued.sealed.is_none() && issued.recorded.len() < issued.grant.slots.0 as usize;
         let open = state.grants.values().filter(is_open).count();
         (marks, open)
     }
 
-    /// Slots of each grant that was given, in order.
+    /// The slot count of each issued grant, in order.
     pub(crate) fn grants(&self) -> Vec<u32> {
-        self.world.state.lock().grants.values().map(|given| given.grant.slots.0).collect()
+        self.cluster.state.lock().grants.values().map(|issued| issued.grant.slots.0).collect()
     }
 
-    /// How many grants were asked for with nodes to avoid.
+    /// The number of grant requests that listed nodes to avoid.
     pub(crate) fn avoiding(&self) -> usize {
-        self.world.state.lock().avoiding
+        self.cluster.state.lock().avoiding
     }
 
-    /// Copies of a key's value.
+    /// The number of copies of a key's value.
     pub(crate) fn copies(&self, key: &str) -> usize {
-        let state = self.world.state.lock();
+        let state = self.cluster.state.lock();
         let found = state.keys.iter().find(|((_, known), _)| known.as_bytes() == key.as_bytes());
         found.map_or(0, |(_, stored)| stored.copies.len())
     }
 
-    /// Numbers of keys of the pins that were not released.
+    /// The key count of each unreleased pin.
     pub(crate) fn pins(&self) -> Vec<usize> {
-        self.world.state.lock().pins.values().copied().collect()
+        self.cluster.state.lock().pins.values().copied().collect()
     }
 
-    /// Ends all pins, as their time does.
-    pub(crate) fn end_pins(&self) {
-        self.world.state.lock().pins.clear();
+    /// Expires all pins.
+    pub(crate) fn expire_pins(&self) {
+        self.cluster.state.lock().pins.clear();
     }
 
-    /// Lets log time go on without any entry.
-    pub(crate) fn fall_silent(&self, span: Duration) {
-        self.world.state.lock().now_ms += millis(span);
+    /// Advances log time, as an idle period does.
+    pub(crate) fn advance_log_time(&self, span: Duration) {
+        self.cluster.state.lock().now_ms += millis(span);
     }
 
-    /// How many keys there are.
+    /// The number of stored keys.
     pub(crate) fn keys(&self) -> usize {
-        self.world.state.lock().keys.len()
+        self.cluster.state.lock().keys.len()
     }
 
     /// Sets the current version of a key far ahead, as another writer would.
     pub(crate) fn advance(&self, key: &str, clock: HybridClock) {
-        let mut state = self.world.state.lock();
+        let mut state = self.cluster.state.lock();
         let found = state.keys.iter_mut().find(|((_, known), _)| known.as_bytes() == key.as_bytes());
         found.unwrap().1.version = Version { clock, writer: WriterId([9; 16]) };
     }
 
     /// Flips a bit of the payload of a key's copy on holder number `holder`.
     pub(crate) fn damage(&self, key: &str, holder: usize) {
-        let state = self.world.state.lock();
+        let state = self.cluster.state.lock();
         let (name, stored) = state.keys.iter().find(|((_, known), _)| known.as_bytes() == key.as_bytes()).unwrap();
-        let holder = &self.world.holders[holder];
+        let holder = &self.cluster.holders[holder];
         let base = stored.grant.holder(holder.id).unwrap().base.0;
         let at = base + u64::from(stored.entry.slot) * u64::from(stored.grant.slot_size.0);
         let at = usize::try_from(at).unwrap() + header_bytes(name.1.as_bytes().len());
@@ -347,65 +348,65 @@ impl Double {
         holder.memory.copy_in(at, &[byte ^ 4]).unwrap();
     }
 
-    /// Puts a copy of the frame of `other` in the place of `key`'s, on all holders. Both have the same length.
+    /// Overwrites the frame of `key` with that of `other` on all holders. Both must have the same length.
     pub(crate) fn overwrite(&self, key: &str, other: &str) {
-        let state = self.world.state.lock();
+        let state = self.cluster.state.lock();
         let find = |name: &str| state.keys.iter().find(|((_, known), _)| known.as_bytes() == name.as_bytes()).unwrap();
         let ((_, name), stored) = find(key);
         let (_, source) = find(other);
         let bytes = header_bytes(name.as_bytes().len()) + usize::try_from(stored.entry.payload_bytes).unwrap();
-        for holder in &self.world.holders {
-            let place = |stored: &Stored| {
+        for holder in &self.cluster.holders {
+            let position = |stored: &Stored| {
                 let base = stored.grant.holder(holder.id).unwrap().base.0;
                 usize::try_from(base + u64::from(stored.entry.slot) * u64::from(stored.grant.slot_size.0)).unwrap()
             };
-            let frame = holder.memory.copy_to_vec(place(source), bytes).unwrap();
-            holder.memory.copy_in(place(stored), &frame).unwrap();
+            let frame = holder.memory.copy_to_vec(position(source), bytes).unwrap();
+            holder.memory.copy_in(position(stored), &frame).unwrap();
         }
     }
 
-    /// Which keys' copies were complained of, at which holder.
+    /// The holder index and key of each damage report.
     pub(crate) fn reports(&self) -> Vec<(usize, Bytes)> {
-        self.world.state.lock().reports.iter().map(|(holder, asked)| (*holder, asked.key.clone())).collect()
+        self.cluster.state.lock().reports.iter().map(|(holder, request)| (*holder, request.key.clone())).collect()
     }
 
-    /// Closes a holder's lane, as a forced close does: nothing of an earlier writer lands any more. Later grants get another one.
+    /// Force-closes a holder's lane, which fences earlier writers. Later grants use a new lane.
     pub(crate) fn close_lane(&self, holder: usize) {
-        let mut lane = self.world.holders[holder].lane.lock();
+        let mut lane = self.cluster.holders[holder].lane.lock();
         lane.close();
         *lane = endpoint();
     }
 
     /// Stops serving reads on a holder.
     pub(crate) fn close_reader(&self, holder: usize) {
-        self.world.holders[holder].reading.lock().reader.close();
+        self.cluster.holders[holder].read_epoch.lock().reader.close();
     }
 
-    /// Gives a holder a new read key, as a rotation does. Nobody is told.
+    /// Rotates a holder's read key without notifying clients.
     pub(crate) fn rotate(&self, holder: usize) {
-        let holder = &self.world.holders[holder];
-        let mut reading = holder.reading.lock();
-        let (epoch, port) = (reading.epoch + 1, reading.reader.address().port());
-        reading.reader.close();
-        *reading = Reading::open(holder.id, &holder.key, &holder.memory, epoch, port);
+        let holder = &self.cluster.holders[holder];
+        let mut read_epoch = holder.read_epoch.lock();
+        let (epoch, port) = (read_epoch.epoch + 1, read_epoch.reader.address().port());
+        read_epoch.reader.close();
+        *read_epoch = ReadEpoch::open(holder.id, &holder.key, &holder.memory, epoch, port);
     }
 
-    /// The root declares the certificates of these holders void, by list `number`.
+    /// Publishes revocation list `number`, which revokes the certificates of `holders`.
     pub(crate) fn revoke(&self, number: u64, holders: &[usize]) {
-        let serials = holders.iter().map(|holder| serial(self.world.holders[*holder].id)).collect();
-        let list = self.world.root.sign_as_root(CLUSTER, Revocations { number, serials });
-        self.world.state.lock().revocations = list.encode().into();
+        let serials = holders.iter().map(|holder| serial(self.cluster.holders[*holder].id)).collect();
+        let list = self.cluster.root.sign_as_root(CLUSTER, Revocations { number, serials });
+        self.cluster.state.lock().revocations = list.encode().into();
     }
 
-    /// Another node takes the place of a holder: it is read at the same host and port, under keys of its own, and shows records of its own.
+    /// Replaces a holder with another node at the same address, with different keys and records.
     pub(crate) fn replace(&self, holder: usize) {
-        let holder = &self.world.holders[holder];
-        let mut reading = holder.reading.lock();
-        let port = reading.reader.address().port();
-        reading.reader.close();
+        let holder = &self.cluster.holders[holder];
+        let mut read_epoch = holder.read_epoch.lock();
+        let port = read_epoch.reader.address().port();
+        read_epoch.reader.close();
         let (other, key) = (NodeId(77), SecretKey::from_seed(&[77; 32]));
         let memory = Memory::allocate(usize::try_from(REGION_BYTES).unwrap()).unwrap();
-        *reading = Reading::open(other, &key, &memory, 9, port);
+        *read_epoch = ReadEpoch::open(other, &key, &memory, 9, port);
     }
 }
 
@@ -422,9 +423,9 @@ fn serial(node: NodeId) -> CertificateSerial {
     CertificateSerial(node.0)
 }
 
-impl World {
-    /// Never, if the double is to be silent.
-    async fn answers(&self) {
+impl ClusterState {
+    /// Hangs forever if the `silent` fault is set.
+    async fn hang_if_silent(&self) {
         if self.faults.lock().silent {
             std::future::pending::<()>().await;
         }
@@ -432,8 +433,8 @@ impl World {
 
     fn changes(&self) -> v1::Changes {
         let certificate = |node, role, key: &SecretKey| {
-            let said = Certificate { serial: serial(node), node, role, key: key.public() };
-            Bytes::from(self.root.sign_as_root(CLUSTER, said).encode())
+            let statement = Certificate { serial: serial(node), node, role, key: key.public() };
+            Bytes::from(self.root.sign_as_root(CLUSTER, statement).encode())
         };
         let mut certificates = vec![certificate(META, Role::Meta, &self.meta_key)];
         certificates.extend(self.holders.iter().map(|holder| certificate(holder.id, Role::DataNode, &holder.key)));
@@ -450,7 +451,7 @@ impl World {
         v1::Changes {
             at: Some(FeedNumber::new(GENERATION, 1).into()),
             certificates,
-            records: self.holders.iter().map(|holder| holder.reading.lock().record.clone()).collect(),
+            records: self.holders.iter().map(|holder| holder.read_epoch.lock().record.clone()).collect(),
             namespaces,
             revocations,
             data_nodes: self.holders.iter().map(info).collect(),
@@ -459,7 +460,7 @@ impl World {
         }
     }
 
-    /// Judges a request ID as the machines of meta nodes do. Every command is an entry: log time goes on.
+    /// Validates a request ID like a real meta node. Each command advances log time.
     fn admit(&self, state: &mut State, request: Option<v1::RequestId>) -> Result<(), Refusal> {
         state.now_ms += 1;
         let found_ms = request.expect("every command has a request ID").applied_ms;
@@ -478,26 +479,26 @@ impl World {
         self.holders.iter().find(|holder| holder.id.0 == node)
     }
 
-    fn grant(&self, asked: &v1::GrantRequest) -> Result<v1::GrantReply, Refusal> {
+    fn grant(&self, request: &v1::GrantRequest) -> Result<v1::GrantReply, Refusal> {
         if let Some(refusal) = self.faults.lock().refuse_grants.pop_front() {
             return Err(refusal);
         }
         let mut state = self.state.lock();
-        self.admit(&mut state, asked.request)?;
-        state.avoiding += usize::from(!asked.avoid.is_empty());
-        let namespace = state.namespaces.iter().find(|namespace| namespace.id == asked.namespace).cloned();
+        self.admit(&mut state, request.request)?;
+        state.avoiding += usize::from(!request.avoid.is_empty());
+        let namespace = state.namespaces.iter().find(|namespace| namespace.id == request.namespace).cloned();
         let namespace = namespace.ok_or_else(|| {
-            Refusal::UnknownNamespace(v1::UnknownNamespace { id: asked.namespace, name: String::new() })
+            Refusal::UnknownNamespace(v1::UnknownNamespace { id: request.namespace, name: String::new() })
         })?;
-        let fitting = u32::try_from(SLAB_BYTES_MAX / u64::from(asked.slot_size)).unwrap();
-        let slots = asked.slots.min(fitting);
+        let fitting = u32::try_from(SLAB_BYTES_MAX / u64::from(request.slot_size)).unwrap();
+        let slots = request.slots.min(fitting);
         let base = state.next_offset;
-        state.next_offset += (u64::from(slots) * u64::from(asked.slot_size)).next_multiple_of(4096);
-        assert!(state.next_offset <= REGION_BYTES, "the double has no room left");
+        state.next_offset += (u64::from(slots) * u64::from(request.slot_size)).next_multiple_of(4096);
+        assert!(state.next_offset <= REGION_BYTES, "the fake cluster is out of memory");
         let chosen: Vec<&Holder> = self
             .holders
             .iter()
-            .filter(|holder| !asked.avoid.contains(&holder.id.0))
+            .filter(|holder| !request.avoid.contains(&holder.id.0))
             .take(namespace.copies as usize)
             .collect();
         if chosen.len() < namespace.least as usize {
@@ -513,16 +514,16 @@ impl World {
             (faults.forge_grants, faults.ttl)
         };
         let grant = Grant {
-            id: GrantId { shard: ShardId(asked.shard), sequence: Ordinal { generation: GENERATION, number } },
+            id: GrantId { shard: ShardId(request.shard), sequence: Ordinal { generation: GENERATION, number } },
             meta: META,
             purpose: Purpose::Write,
-            writer: convert::writer_id(&asked.writer)?,
-            namespace: NamespaceId(asked.namespace),
+            writer: convert::writer_id(&request.writer)?,
+            namespace: NamespaceId(request.namespace),
             class: Class::Cache,
             least: u8::try_from(namespace.least).unwrap(),
-            slot_size: SlotSize(asked.slot_size),
+            slot_size: SlotSize(request.slot_size),
             slots: SlotCount(slots),
-            ttl: ttl.unwrap_or_else(|| Duration::from_millis(asked.ttl_ms.into())),
+            ttl: ttl.unwrap_or_else(|| Duration::from_millis(request.ttl_ms.into())),
             holders: chosen
                 .into_iter()
                 .map(|holder| GrantHolder {
@@ -534,28 +535,28 @@ impl World {
                 })
                 .collect(),
         };
-        let given = Given { grant: grant.clone(), recorded: BTreeMap::new(), sealed: None };
-        state.grants.insert(number, given);
+        let issued = IssuedGrant { grant: grant.clone(), recorded: BTreeMap::new(), sealed: None };
+        state.grants.insert(number, issued);
         let key = if forged { SecretKey::from_seed(&[99; 32]) } else { self.meta_key.clone() };
         let signed = key.sign(CLUSTER, GENERATION, serial(META), grant).encode();
         Ok(v1::GrantReply { grant: signed.into(), applied_ms: state.now_ms, changes: None })
     }
 
-    /// What a coordinator, the confirming holders and the shard do together.
-    fn commit(&self, asked: &v1::CommitRequest) -> Result<v1::CommitReply, Refusal> {
-        let writer = convert::writer_id(&asked.writer)?;
-        let number = convert::grant_id(asked.grant)?.sequence.number;
+    /// Performs the steps of the coordinator, the confirming holders and the shard.
+    fn commit(&self, request: &v1::CommitRequest) -> Result<v1::CommitReply, Refusal> {
+        let writer = convert::writer_id(&request.writer)?;
+        let number = convert::grant_id(request.grant)?.sequence.number;
         let mut state = self.state.lock();
         state.now_ms += 1;
         let State { grants, keys, .. } = &mut *state;
-        let given = grants.get_mut(&number).expect("clients name grants that they got");
-        let grant = given.grant.clone();
-        // Each holder signs all entries, a batch at a time, having looked at what lies there.
+        let issued = grants.get_mut(&number).expect("clients name grants that they got");
+        let grant = issued.grant.clone();
+        // Each holder checks the frame headers and signs the entries in batches.
         let mut signed: Vec<(NodeId, Vec<Signed>)> = Vec::new();
-        for node in &asked.written {
+        for node in &request.written {
             let holder = self.holder(*node).expect("clients name holders that they wrote to");
             let mut leaves = Vec::new();
-            for entry in &asked.entries {
+            for entry in &request.entries {
                 let base = grant.holder(holder.id).unwrap().base.0;
                 let offset = base + u64::from(entry.slot) * u64::from(grant.slot_size.0);
                 let key = convert::key(&entry.key)?;
@@ -563,7 +564,7 @@ impl World {
                 let head = holder.memory.copy_to_vec(at, header_bytes(entry.key.len())).unwrap();
                 let header = FrameHeader::read_from(&head).expect("a committed slot holds a frame");
                 let version = Version { clock: HybridClock(entry.clock), writer };
-                assert_eq!((&header.key, header.version), (&key, version), "a committed slot holds what it says");
+                assert_eq!((&header.key, header.version), (&key, version), "the frame matches its commit entry");
                 leaves.push(
                     Attestation {
                         namespace: grant.namespace,
@@ -590,10 +591,10 @@ impl World {
             signed.push((holder.id, batches.collect()));
         }
         let mut outcomes = Vec::new();
-        for (place, entry) in asked.entries.iter().enumerate() {
+        for (position, entry) in request.entries.iter().enumerate() {
             let key = convert::key(&entry.key)?;
             let version = Version { clock: HybridClock(entry.clock), writer };
-            if let Some((recorded_key, recorded, outcome)) = given.recorded.get(&entry.slot) {
+            if let Some((recorded_key, recorded, outcome)) = issued.recorded.get(&entry.slot) {
                 assert_eq!((recorded_key, *recorded), (&key, version), "a slot is committed with one value only");
                 outcomes.push(outcome.clone());
                 continue;
@@ -601,39 +602,39 @@ impl World {
             let name = (grant.namespace.0, key.clone());
             let outcome = match self.faults.lock().outcomes.pop_front() {
                 Some(outcome) => outcome,
-                None => judge(entry, version, keys.get(&name)),
+                None => apply_mode(entry, version, keys.get(&name)),
             };
             if outcome.code() == Code::Committed {
                 let copies = signed
                     .iter()
                     .map(|(node, batches)| {
-                        let (bytes, leaves) = &batches[place / BATCH];
-                        let leaf = place % BATCH;
+                        let (bytes, leaves) = &batches[position / BATCH];
+                        let leaf = position % BATCH;
                         (*node, bytes.clone(), u32::try_from(leaf).unwrap(), merkle::path(leaves, leaf))
                     })
                     .collect();
                 keys.insert(name, Stored { version, entry: entry.clone(), grant: grant.clone(), copies });
             }
-            given.recorded.insert(entry.slot, (key, version, outcome.clone()));
+            issued.recorded.insert(entry.slot, (key, version, outcome.clone()));
             outcomes.push(outcome);
         }
         Ok(v1::CommitReply { outcomes, applied_ms: state.now_ms })
     }
 
-    fn resolve(&self, asked: &v1::ResolveRequest) -> Result<v1::ResolveReply, Refusal> {
+    fn resolve(&self, request: &v1::ResolveRequest) -> Result<v1::ResolveReply, Refusal> {
         let state = self.state.lock();
         let mut reply = {
             let faults = self.faults.lock();
             v1::ResolveReply {
-                lease_ms: faults.lease_ms.unwrap_or(asked.lease_ms),
+                lease_ms: faults.lease_ms.unwrap_or(request.lease_ms),
                 applied_ms: state.now_ms,
                 revocations: faults.revocations,
                 ..Default::default()
             }
         };
         let mut hashes: Vec<u8> = Vec::new();
-        for key in &asked.keys {
-            let Some(stored) = state.keys.get(&(asked.namespace, convert::key(key)?)) else {
+        for key in &request.keys {
+            let Some(stored) = state.keys.get(&(request.namespace, convert::key(key)?)) else {
                 reply.items.push(v1::Resolved::default());
                 continue;
             };
@@ -671,13 +672,13 @@ impl World {
         Ok(reply)
     }
 
-    fn pin(&self, asked: &v1::PinRequest) -> Result<v1::PinReply, Refusal> {
+    fn pin(&self, request: &v1::PinRequest) -> Result<v1::PinReply, Refusal> {
         if let Some(refusal) = self.faults.lock().refuse_pins.pop_front() {
             return Err(refusal);
         }
-        self.admit(&mut self.state.lock(), asked.request)?;
-        let lease_ms = asked.duration_ms.min(self.faults.lock().pin_ms_max.unwrap_or(u32::MAX));
-        let (namespace, keys) = (asked.namespace, asked.keys.clone());
+        self.admit(&mut self.state.lock(), request.request)?;
+        let lease_ms = request.duration_ms.min(self.faults.lock().pin_ms_max.unwrap_or(u32::MAX));
+        let (namespace, keys) = (request.namespace, request.keys.clone());
         let values = self.resolve(&v1::ResolveRequest { namespace, keys, lease_ms, ..Default::default() })?;
         let mut state = self.state.lock();
         let kept = values.items.iter().filter(|item| item.found).count();
@@ -690,28 +691,28 @@ impl World {
         Ok(v1::PinReply { pin, values: Some(values), until_ms: 0 })
     }
 
-    fn exists(&self, asked: &v1::ExistsRequest) -> Result<v1::ExistsReply, Refusal> {
+    fn exists(&self, request: &v1::ExistsRequest) -> Result<v1::ExistsReply, Refusal> {
         let state = self.state.lock();
-        let mut present = vec![0; asked.keys.len().div_ceil(8)];
-        for (index, key) in asked.keys.iter().enumerate() {
-            let there = state.keys.contains_key(&(asked.namespace, convert::key(key)?));
-            present[index / 8] |= u8::from(there) << (index % 8);
+        let mut present = vec![0; request.keys.len().div_ceil(8)];
+        for (index, key) in request.keys.iter().enumerate() {
+            let existing = state.keys.contains_key(&(request.namespace, convert::key(key)?));
+            present[index / 8] |= u8::from(existing) << (index % 8);
         }
-        if self.faults.lock().short_answers {
+        if self.faults.lock().truncate_replies {
             present.pop();
         }
         Ok(v1::ExistsReply { present: present.into(), applied_ms: state.now_ms })
     }
 
-    fn list(&self, asked: &v1::ListRequest) -> v1::ListReply {
+    fn list(&self, request: &v1::ListRequest) -> v1::ListReply {
         let state = self.state.lock();
-        let of_shard = |key: &Key| key.shard(NamespaceId(asked.namespace), 2).0 == asked.shard;
+        let of_shard = |key: &Key| key.shard(NamespaceId(request.namespace), 2).0 == request.shard;
         let mut found = state.keys.iter().filter(|((namespace, key), _)| {
             let bytes = key.as_bytes();
-            *namespace == asked.namespace
+            *namespace == request.namespace
                 && of_shard(key)
-                && bytes.starts_with(&asked.prefix)
-                && bytes > &asked.after[..]
+                && bytes.starts_with(&request.prefix)
+                && bytes > &request.after[..]
         });
         let listed = |((_, key), stored): (&(u32, Key), &Stored)| v1::Listed {
             key: key.as_bytes().to_vec().into(),
@@ -720,18 +721,18 @@ impl World {
             payload_crc: stored.entry.payload_crc,
             copies: u32::try_from(stored.copies.len()).unwrap(),
         };
-        let short = self.faults.lock().short_answers;
-        let limit = if short { 0 } else { asked.limit as usize };
+        let short = self.faults.lock().truncate_replies;
+        let limit = if short { 0 } else { request.limit as usize };
         let entries: Vec<v1::Listed> = found.by_ref().take(limit).map(listed).collect();
         v1::ListReply { entries, more: found.next().is_some(), applied_ms: state.now_ms }
     }
 
-    fn delete(&self, asked: &v1::DeleteRequest) -> Result<v1::DeleteReply, Refusal> {
+    fn delete(&self, request: &v1::DeleteRequest) -> Result<v1::DeleteReply, Refusal> {
         let mut state = self.state.lock();
-        self.admit(&mut state, asked.request)?;
+        self.admit(&mut state, request.request)?;
         let mut outcomes = Vec::new();
-        for item in &asked.items {
-            let name = (asked.namespace, convert::key(&item.key)?);
+        for item in &request.items {
+            let name = (request.namespace, convert::key(&item.key)?);
             let expected = item.expected.clone().map(Version::try_from).transpose()?;
             let current = state.keys.get(&name).map(|stored| stored.version);
             let code = match current {
@@ -754,7 +755,7 @@ pub(crate) fn outcome(code: Code, version: Option<Version>) -> v1::CommitOutcome
     v1::CommitOutcome { code: code.into(), version: version.map(Into::into), ..Default::default() }
 }
 
-fn judge(entry: &v1::CommitEntry, version: Version, stored: Option<&Stored>) -> v1::CommitOutcome {
+fn apply_mode(entry: &v1::CommitEntry, version: Version, stored: Option<&Stored>) -> v1::CommitOutcome {
     use v1::put_mode::Kind;
     let current = stored.map(|stored| stored.version);
     let mode = entry.mode.clone().unwrap_or_default();
@@ -772,24 +773,24 @@ fn judge(entry: &v1::CommitEntry, version: Version, stored: Option<&Stored>) -> 
 
 struct MetaServer {
     index: usize,
-    world: Arc<World>,
+    cluster: Arc<ClusterState>,
 }
 
 impl MetaServer {
-    async fn leads(&self, group: u32) -> Result<(), Status> {
-        self.world.answers().await;
+    async fn check_leader(&self, group: u32) -> Result<(), Status> {
+        self.cluster.hang_if_silent().await;
         {
-            let mut faults = self.world.faults.lock();
+            let mut faults = self.cluster.faults.lock();
             if faults.lose_commands > 0 {
                 faults.lose_commands -= 1;
-                return Err(Status::unavailable("lost on its way"));
+                return Err(Status::unavailable("injected request loss"));
             }
         }
-        let leader = *self.world.leader.lock();
+        let leader = *self.cluster.leader.lock();
         if leader == self.index {
             return Ok(());
         }
-        let address = self.world.metas[leader].to_string();
+        let address = self.cluster.metas[leader].to_string();
         Err(Refusal::NotLeader(v1::NotLeader { group, leader: leader as u64 + 1, address }).into())
     }
 }
@@ -802,7 +803,7 @@ impl Control for MetaServer {
             generation: GENERATION.0,
             shards: 2,
             groups: Vec::new(),
-            changes: Some(self.world.changes()),
+            changes: Some(self.cluster.changes()),
             metas: Vec::new(),
         }))
     }
@@ -811,25 +812,25 @@ impl Control for MetaServer {
         &self,
         request: Request<v1::CreateNamespaceRequest>,
     ) -> Result<Response<v1::CreateNamespaceReply>, Status> {
-        self.leads(0).await?;
-        let asked = request.into_inner();
-        let mut state = self.world.state.lock();
-        self.world.admit(&mut state, asked.request)?;
-        if let Some(there) = state.namespaces.iter().find(|namespace| namespace.name == asked.name) {
-            let refusal = v1::NamespaceExists { id: there.id, name: there.name.clone() };
+        self.check_leader(0).await?;
+        let request = request.into_inner();
+        let mut state = self.cluster.state.lock();
+        self.cluster.admit(&mut state, request.request)?;
+        if let Some(existing) = state.namespaces.iter().find(|namespace| namespace.name == request.name) {
+            let refusal = v1::NamespaceExists { id: existing.id, name: existing.name.clone() };
             return Err(Refusal::NamespaceExists(refusal).into());
         }
-        let least = if asked.least == 0 { asked.copies.min(2) } else { asked.least };
+        let least = if request.least == 0 { request.copies.min(2) } else { request.least };
         let id = u32::try_from(state.namespaces.len()).unwrap() + 1;
-        let (class, copies, quota_bytes) = (asked.class, asked.copies, asked.quota_bytes);
-        let made = v1::Namespace { id, name: asked.name, class, copies, least, quota_bytes };
-        state.namespaces.push(made.clone());
-        Ok(Response::new(v1::CreateNamespaceReply { namespace: Some(made), applied_ms: state.now_ms }))
+        let (class, copies, quota_bytes) = (request.class, request.copies, request.quota_bytes);
+        let created = v1::Namespace { id, name: request.name, class, copies, least, quota_bytes };
+        state.namespaces.push(created.clone());
+        Ok(Response::new(v1::CreateNamespaceReply { namespace: Some(created), applied_ms: state.now_ms }))
     }
 
     async fn grant(&self, request: Request<v1::GrantRequest>) -> Result<Response<v1::GrantReply>, Status> {
-        self.leads(request.get_ref().shard).await?;
-        Ok(Response::new(self.world.grant(request.get_ref())?))
+        self.check_leader(request.get_ref().shard).await?;
+        Ok(Response::new(self.cluster.grant(request.get_ref())?))
     }
 
     async fn publish(&self, _: Request<v1::PublishRequest>) -> Result<Response<v1::PublishReply>, Status> {
@@ -837,38 +838,38 @@ impl Control for MetaServer {
     }
 
     async fn seal(&self, request: Request<v1::SealRequest>) -> Result<Response<v1::SealReply>, Status> {
-        let asked = request.into_inner();
-        let grant = convert::grant_id(asked.grant)?;
-        self.leads(grant.shard.0).await?;
-        let mut state = self.world.state.lock();
-        state.grants.get_mut(&grant.sequence.number).unwrap().sealed.get_or_insert(asked.fill);
+        let request = request.into_inner();
+        let grant = convert::grant_id(request.grant)?;
+        self.check_leader(grant.shard.0).await?;
+        let mut state = self.cluster.state.lock();
+        state.grants.get_mut(&grant.sequence.number).unwrap().sealed.get_or_insert(request.fill);
         Ok(Response::new(v1::SealReply { applied_ms: state.now_ms }))
     }
 
     async fn delete(&self, request: Request<v1::DeleteRequest>) -> Result<Response<v1::DeleteReply>, Status> {
-        self.leads(request.get_ref().shard).await?;
-        Ok(Response::new(self.world.delete(request.get_ref())?))
+        self.check_leader(request.get_ref().shard).await?;
+        Ok(Response::new(self.cluster.delete(request.get_ref())?))
     }
 
     async fn resolve(&self, request: Request<v1::ResolveRequest>) -> Result<Response<v1::ResolveReply>, Status> {
-        self.leads(request.get_ref().shard).await?;
-        Ok(Response::new(self.world.resolve(request.get_ref())?))
+        self.check_leader(request.get_ref().shard).await?;
+        Ok(Response::new(self.cluster.resolve(request.get_ref())?))
     }
 
     async fn pin(&self, request: Request<v1::PinRequest>) -> Result<Response<v1::PinReply>, Status> {
-        self.leads(request.get_ref().shard).await?;
-        Ok(Response::new(self.world.pin(request.get_ref())?))
+        self.check_leader(request.get_ref().shard).await?;
+        Ok(Response::new(self.cluster.pin(request.get_ref())?))
     }
 
     async fn renew_pin(&self, request: Request<v1::RenewPinRequest>) -> Result<Response<v1::RenewPinReply>, Status> {
-        let asked = request.into_inner();
-        self.leads(asked.shard).await?;
-        let mut state = self.world.state.lock();
-        self.world.admit(&mut state, asked.request)?;
-        if !asked.pin.is_some_and(|pin| state.pins.contains_key(&pin.number)) {
-            return Err(Refusal::UnknownPin(v1::UnknownPin { pin: asked.pin }).into());
+        let request = request.into_inner();
+        self.check_leader(request.shard).await?;
+        let mut state = self.cluster.state.lock();
+        self.cluster.admit(&mut state, request.request)?;
+        if !request.pin.is_some_and(|pin| state.pins.contains_key(&pin.number)) {
+            return Err(Refusal::UnknownPin(v1::UnknownPin { pin: request.pin }).into());
         }
-        let duration_ms = asked.duration_ms.min(self.world.faults.lock().pin_ms_max.unwrap_or(u32::MAX));
+        let duration_ms = request.duration_ms.min(self.cluster.faults.lock().pin_ms_max.unwrap_or(u32::MAX));
         let applied_ms = state.now_ms;
         Ok(Response::new(v1::RenewPinReply { duration_ms, until_ms: 0, applied_ms }))
     }
@@ -877,50 +878,50 @@ impl Control for MetaServer {
         &self,
         request: Request<v1::ReleasePinRequest>,
     ) -> Result<Response<v1::ReleasePinReply>, Status> {
-        let asked = request.into_inner();
-        self.leads(asked.shard).await?;
-        let mut state = self.world.state.lock();
-        let held = state.pins.remove(&asked.pin.unwrap_or_default().number).is_some();
+        let request = request.into_inner();
+        self.check_leader(request.shard).await?;
+        let mut state = self.cluster.state.lock();
+        let held = state.pins.remove(&request.pin.unwrap_or_default().number).is_some();
         Ok(Response::new(v1::ReleasePinReply { held, applied_ms: state.now_ms }))
     }
 
     async fn exists(&self, request: Request<v1::ExistsRequest>) -> Result<Response<v1::ExistsReply>, Status> {
-        self.leads(request.get_ref().shard).await?;
-        Ok(Response::new(self.world.exists(request.get_ref())?))
+        self.check_leader(request.get_ref().shard).await?;
+        Ok(Response::new(self.cluster.exists(request.get_ref())?))
     }
 
     async fn list(&self, request: Request<v1::ListRequest>) -> Result<Response<v1::ListReply>, Status> {
-        self.leads(request.get_ref().shard).await?;
-        Ok(Response::new(self.world.list(request.get_ref())))
+        self.check_leader(request.get_ref().shard).await?;
+        Ok(Response::new(self.cluster.list(request.get_ref())))
     }
 }
 
 struct NodeServer {
     index: usize,
-    world: Arc<World>,
+    cluster: Arc<ClusterState>,
 }
 
 impl NodeServer {
     fn holder(&self) -> &Holder {
-        &self.world.holders[self.index]
+        &self.cluster.holders[self.index]
     }
 }
 
 #[tonic::async_trait]
 impl DataNode for NodeServer {
     async fn arm(&self, request: Request<v1::ArmRequest>) -> Result<Response<v1::ArmReply>, Status> {
-        self.world.answers().await;
+        self.cluster.hang_if_silent().await;
         let holder = self.holder();
-        if self.world.faults.lock().no_arm.contains(&holder.id.0) {
+        if self.cluster.faults.lock().no_arm.contains(&holder.id.0) {
             return Err(Refusal::NotReady(v1::NotReady { why: "no lanes".to_owned(), retry_after_ms: 0 }).into());
         }
         let grant = convert::signed::<Grant>(&request.get_ref().grant)?.statement;
-        let span = grant.span(grant.holder(holder.id).expect("a holder is asked to arm its own grant"));
+        let span = grant.span(grant.holder(holder.id).expect("the grant lists this holder"));
         let span = usize::try_from(span.start).unwrap()..usize::try_from(span.end).unwrap();
         let lane = holder.lane.lock();
         let number = grant.id.sequence.number;
         let mut armed = holder.armed.lock();
-        // Armed before, it answers the same until its lane is closed.
+        // A repeated Arm returns the same reply until the lane is closed.
         let (address, region) = armed.entry(number).or_insert_with(|| {
             let key = Some(0xbeef_0000 + number);
             (lane.address(), lane.register(&holder.memory, span, Access::RemoteWrite, key).unwrap())
@@ -940,26 +941,26 @@ impl DataNode for NodeServer {
     }
 
     async fn commit(&self, request: Request<v1::CommitRequest>) -> Result<Response<v1::CommitReply>, Status> {
-        self.world.answers().await;
-        let asked = request.into_inner();
+        self.cluster.hang_if_silent().await;
+        let request = request.into_inner();
         let lost = {
-            let mut faults = self.world.faults.lock();
+            let mut faults = self.cluster.faults.lock();
             if faults.unknown_grant.contains(&self.holder().id.0) {
-                return Err(Refusal::UnknownGrant(v1::UnknownGrant { grant: asked.grant }).into());
+                return Err(Refusal::UnknownGrant(v1::UnknownGrant { grant: request.grant }).into());
             }
             if faults.lose_commits > 0 {
                 faults.lose_commits -= 1;
-                return Err(Status::unavailable("lost on its way"));
+                return Err(Status::unavailable("injected request loss"));
             }
             let lost = faults.lose_replies > 0;
             faults.lose_replies = faults.lose_replies.saturating_sub(1);
             lost
         };
-        // Long enough for others to come meanwhile.
+        // Give concurrent puts time to queue for the next Commit.
         tokio::time::sleep(Duration::from_millis(2)).await;
-        let reply = self.world.commit(&asked)?;
+        let reply = self.cluster.commit(&request)?;
         if lost {
-            return Err(Status::unavailable("its reply was lost"));
+            return Err(Status::unavailable("injected reply loss"));
         }
         Ok(Response::new(reply))
     }
@@ -969,11 +970,11 @@ impl DataNode for NodeServer {
     }
 
     async fn move_copies(&self, _: Request<v1::MoveCopiesRequest>) -> Result<Response<v1::MoveCopiesReply>, Status> {
-        Err(Status::unimplemented("not of this double"))
+        Err(Status::unimplemented("not supported by the fake cluster"))
     }
 
     async fn close(&self, request: Request<v1::CloseRequest>) -> Result<Response<v1::CloseReply>, Status> {
-        self.world.answers().await;
+        self.cluster.hang_if_silent().await;
         let grant = convert::grant_id(request.into_inner().grant)?;
         self.holder().armed.lock().remove(&grant.sequence.number);
         Ok(Response::new(v1::CloseReply {}))
@@ -983,13 +984,13 @@ impl DataNode for NodeServer {
         &self,
         _: Request<v1::RegionRecordRequest>,
     ) -> Result<Response<v1::RegionRecordReply>, Status> {
-        self.world.answers().await;
-        let changing = {
-            let mut faults = self.world.faults.lock();
-            faults.changing = faults.changing.saturating_sub(1);
-            faults.changing > 0
+        self.cluster.hang_if_silent().await;
+        let rotating = {
+            let mut faults = self.cluster.faults.lock();
+            faults.rotating = faults.rotating.saturating_sub(1);
+            faults.rotating > 0
         };
-        let record = if changing { Bytes::new() } else { self.holder().reading.lock().record.clone() };
+        let record = if rotating { Bytes::new() } else { self.holder().read_epoch.lock().record.clone() };
         Ok(Response::new(v1::RegionRecordReply { incarnation: Some(incarnation().into()), record }))
     }
 
@@ -997,8 +998,8 @@ impl DataNode for NodeServer {
         &self,
         request: Request<v1::ReportDamageRequest>,
     ) -> Result<Response<v1::ReportDamageReply>, Status> {
-        self.world.answers().await;
-        let mut state = self.world.state.lock();
+        self.cluster.hang_if_silent().await;
+        let mut state = self.cluster.state.lock();
         state.reports.push((self.index, request.into_inner()));
         Ok(Response::new(v1::ReportDamageReply { dropped: true }))
     }

@@ -1,4 +1,4 @@
-//! Slabs that end, futures that are dropped, clients that are closed.
+//! Slab sealing, cancellation and client shutdown.
 
 use crate::{cluster, content, until};
 use futures::FutureExt as _;
@@ -8,13 +8,13 @@ use tokio::time::{Instant, sleep};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn closing_seals_every_slab_at_its_fill_mark_and_ends_all_work() {
-    let (double, client, blocks) = cluster(2, Options::default()).await;
+    let (fake, client, blocks) = cluster(2, Options::default()).await;
     for number in 0..5 {
         blocks.put(format!("{{tag}}{number}"), content(number, 1000)).await.unwrap();
     }
     let other = client.clone();
     client.close().await.unwrap();
-    let (marks, open) = double.seals();
+    let (marks, open) = fake.seals();
     assert_eq!((marks.iter().sum::<u32>(), open), (5, 0));
     assert_eq!(other.background_tasks(), 0);
     assert!(matches!(blocks.put("late", "x").await, Err(PutError::Call(CallError::Closed))));
@@ -23,60 +23,60 @@ async fn closing_seals_every_slab_at_its_fill_mark_and_ends_all_work() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dropping_the_last_clone_ends_all_work_too() {
-    let (double, client, blocks) = cluster(2, Options::default()).await;
+    let (fake, client, blocks) = cluster(2, Options::default()).await;
     blocks.put("key", "value").await.unwrap();
     assert!(client.background_tasks() > 0, "the slab has a keeper");
     drop(client);
-    assert!(double.seals().1 > 0, "a namespace is a clone too");
+    assert!(fake.seals().1 > 0, "a namespace is a clone too");
     blocks.put("{key}2", "value").await.unwrap();
     drop(blocks);
-    until("all slabs are sealed", || double.seals().1 == 0).await;
+    until("all slabs are sealed", || fake.seals().1 == 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_idle_slab_is_sealed_and_the_next_put_opens_another() {
-    let (double, client, blocks) = cluster(2, Options { idle: Duration::from_millis(50), ..Options::default() }).await;
+    let (fake, client, blocks) = cluster(2, Options { idle: Duration::from_millis(50), ..Options::default() }).await;
     blocks.put("{tag}1", "value").await.unwrap();
-    until("the slab is sealed", || double.seals() == (vec![1], 0)).await;
+    until("the slab is sealed", || fake.seals() == (vec![1], 0)).await;
     until("its keeper is gone", || client.background_tasks() == 0).await;
     blocks.put("{tag}2", "value").await.unwrap();
-    assert_eq!(double.grants().len(), 2);
+    assert_eq!(fake.grants().len(), 2);
     client.close().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn slabs_grow_with_use_and_the_next_one_is_there_before_it_is_needed() {
-    let (double, client, blocks) = cluster(2, Options::default()).await;
+async fn slabs_grow_with_use_and_are_prefetched() {
+    let (fake, client, blocks) = cluster(2, Options::default()).await;
     for number in 0..40 {
         blocks.put(format!("{{tag}}{number}"), "value").await.unwrap();
     }
-    // Of two shards each begins with half of what a lone one would. No slab holds more than was written before it.
-    until("slabs have grown", || double.grants().last() > Some(&16)).await;
-    let grants = double.grants();
+    // With two shards, the first slab has half of the 16 initial slots. Growth is capped at the slots used so far.
+    until("slabs have grown", || fake.grants().last() > Some(&16)).await;
+    let grants = fake.grants();
     assert_eq!(grants[..2], [8, 8]);
     assert!(grants.is_sorted() && grants.last() <= Some(&40), "{grants:?}");
     client.close().await.unwrap();
-    assert_eq!(double.seals().1, 0);
+    assert_eq!(fake.seals().1, 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_write_begins_late_in_the_life_of_a_grant() {
-    let (double, client, blocks) = cluster(2, Options::default()).await;
-    double.faults().ttl = Some(Duration::from_millis(400));
+async fn no_write_starts_close_to_grant_expiry() {
+    let (fake, client, blocks) = cluster(2, Options::default()).await;
+    fake.faults().ttl = Some(Duration::from_millis(400));
     blocks.put("{tag}1", "value").await.unwrap();
-    until("the slab is sealed before its end", || double.seals().1 == 0).await;
+    until("the slab is sealed before its end", || fake.seals().1 == 0).await;
     blocks.put("{tag}2", "value").await.unwrap();
-    assert_eq!(double.grants().len(), 2);
+    assert_eq!(fake.grants().len(), 2);
     client.close().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dropped_put_takes_effect_as_a_whole_or_not_at_all_and_gives_its_window_back() {
-    let (_double, client, blocks) = cluster(2, Options::default()).await;
+async fn a_cancelled_put_is_atomic_and_frees_its_window_space() {
+    let (_fake, client, blocks) = cluster(2, Options::default()).await;
     let bytes = content(7, 300_000);
     for number in 0..60_u64 {
         let put = blocks.put(format!("{{tag}}{number}"), bytes.clone());
-        // At another place each time.
+        // Cancel the put at a different point each time.
         tokio::select! {
             _ = put => {}
             () = sleep(Duration::from_micros(number * 150)) => {}
@@ -94,7 +94,7 @@ async fn a_dropped_put_takes_effect_as_a_whole_or_not_at_all_and_gives_its_windo
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dropped_gets_leave_nothing_behind() {
-    let (_double, client, blocks) = cluster(2, Options::default()).await;
+    let (_fake, client, blocks) = cluster(2, Options::default()).await;
     let bytes = content(3, 2 << 20);
     blocks.put("key", bytes.clone()).await.unwrap();
     for number in 0..30_u64 {
@@ -109,11 +109,11 @@ async fn dropped_gets_leave_nothing_behind() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_call_ends_by_its_deadline_although_nobody_answers() {
+async fn calls_to_an_unresponsive_cluster_end_by_their_deadline() {
     let short = Options { timeout: Duration::from_millis(1500), ..Options::default() };
-    let (double, client, blocks) = cluster(2, short).await;
+    let (fake, client, blocks) = cluster(2, short).await;
     blocks.put("{tag}1", "value").await.unwrap();
-    double.faults().silent = true;
+    fake.faults().silent = true;
     let began = Instant::now();
     assert!(blocks.put("{tag}2", "value").await.is_err());
     assert!(blocks.fresh().get("{tag}1").await.is_err());
@@ -125,11 +125,11 @@ async fn every_call_ends_by_its_deadline_although_nobody_answers() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_put_that_was_never_polled_does_nothing() {
-    let (double, client, blocks) = cluster(2, Options::default()).await;
+    let (fake, client, blocks) = cluster(2, Options::default()).await;
     drop(blocks.put("key", "value"));
     let mut polled_once = Box::pin(blocks.put("key", "value"));
     assert!((&mut polled_once).now_or_never().is_none());
     drop(polled_once);
     client.close().await.unwrap();
-    assert_eq!(double.keys(), 0);
+    assert_eq!(fake.keys(), 0);
 }

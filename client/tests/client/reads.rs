@@ -1,6 +1,6 @@
-//! Reads straight into a reader's own registered memory, and what all calls that read have in common.
+//! Reads into caller-owned buffers, and properties that all read methods share.
 
-use crate::{cluster, content, double::Double, until};
+use crate::{cluster, content, fake_cluster::FakeCluster, until};
 use futures::future::{FutureExt as _, join_all};
 use quarry_client::{Buffer, Clock, GetError, Got, Key, Namespace, NamespaceSpec, Options, PutItem, SystemClock};
 use std::{
@@ -12,23 +12,23 @@ use std::{
 };
 use tokio::{task::yield_now, time::Instant};
 
-/// Below and above the size from which values never share an operation.
+/// Sizes below and above the threshold for direct reads.
 const SMALL: usize = 3_000;
 const LARGE: usize = 300_000;
 
-/// The ways to read: whatever holds for one must hold for all.
+/// The read methods, which must all give the same guarantees.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Way {
+pub(crate) enum ReadMethod {
     Get,
-    /// Together with its neighbours.
     GetMany,
     GetInto,
     GetIntoMany,
 }
-pub(crate) const WAYS: [Way; 4] = [Way::Get, Way::GetMany, Way::GetInto, Way::GetIntoMany];
+pub(crate) const READ_METHODS: [ReadMethod; 4] =
+    [ReadMethod::Get, ReadMethod::GetMany, ReadMethod::GetInto, ReadMethod::GetIntoMany];
 
-impl Way {
-    /// Reads `keys` this way.
+impl ReadMethod {
+    /// Reads `keys` with this method.
     pub(crate) async fn read(
         self,
         client: &quarry_client::Client,
@@ -67,7 +67,7 @@ impl Way {
     }
 }
 
-/// So many values of this length, which lie next to each other.
+/// Writes `count` values of `length` bytes to adjacent slots.
 async fn put(blocks: &Namespace, count: u64, length: usize) -> Vec<Key> {
     let keys: Vec<Key> = (0..count).map(|number| Key::new(format!("{{tag}}{number:03}")).unwrap()).collect();
     let items = keys.iter().zip(0..).map(|(key, seed)| PutItem::create(key.clone(), content(seed, length)));
@@ -76,8 +76,8 @@ async fn put(blocks: &Namespace, count: u64, length: usize) -> Vec<Key> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn values_of_every_size_land_in_the_readers_own_memory() {
-    let (_double, client, blocks) = cluster(2, Options::default()).await;
+async fn get_into_reads_values_of_every_size() {
+    let (_fake, client, blocks) = cluster(2, Options::default()).await;
     let buffers = client.buffers(32 << 20).unwrap();
     for (seed, size) in [0, 1, 63, 4096, 65_536, 1 << 20, (3 << 20) + 17].into_iter().enumerate() {
         let key = format!("{}-{size}", "k".repeat(1 + seed * 60));
@@ -97,22 +97,22 @@ async fn values_of_every_size_land_in_the_readers_own_memory() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn many_values_are_read_in_order_and_neighbours_together() {
-    let (_double, client, blocks) = cluster(2, Options::default()).await;
+    let (_fake, client, blocks) = cluster(2, Options::default()).await;
     let keys = put(&blocks, 100, SMALL).await;
-    for way in [Way::GetMany, Way::GetIntoMany] {
+    for method in [ReadMethod::GetMany, ReadMethod::GetIntoMany] {
         let before = client.stats();
-        for (value, seed) in way.read(&client, &blocks, &keys).await.into_iter().zip(0..) {
+        for (value, seed) in method.read(&client, &blocks, &keys).await.into_iter().zip(0..) {
             assert!(value.unwrap().unwrap() == content(seed, SMALL));
         }
         let reads = client.stats().fabric_reads - before.fabric_reads;
-        assert!(reads <= 14, "{way:?}: {reads} reads for 100 neighbours");
+        assert!(reads <= 14, "{method:?}: {reads} reads for 100 neighbours");
     }
     client.close().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_buffer_that_is_too_short_is_refused_with_the_length_that_is_needed() {
-    let (_double, client, blocks) = cluster(2, Options::default()).await;
+async fn a_short_buffer_fails_with_the_required_length() {
+    let (_fake, client, blocks) = cluster(2, Options::default()).await;
     let buffers = client.buffers(1 << 20).unwrap();
     blocks.put("key", content(1, 1000)).await.unwrap();
     let reads = client.stats().fabric_reads;
@@ -125,23 +125,23 @@ async fn a_buffer_that_is_too_short_is_refused_with_the_length_that_is_needed() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_way_to_read_shows_damaged_bytes_and_each_reads_the_other_copy() {
+async fn every_read_method_fails_over_from_a_damaged_copy() {
     for length in [SMALL, LARGE] {
-        let (double, client, blocks) = cluster(2, Options::default()).await;
+        let (fake, client, blocks) = cluster(2, Options::default()).await;
         let keys = put(&blocks, 12, length).await;
         for (number, key) in keys.iter().enumerate() {
-            double.damage(&key.to_string(), number % 2);
+            fake.damage(&key.to_string(), number % 2);
         }
-        for way in WAYS {
-            for (value, seed) in way.read(&client, &blocks, &keys).await.into_iter().zip(0..) {
-                assert!(value.unwrap().unwrap() == content(seed, length), "{way:?} of {length} bytes");
+        for method in READ_METHODS {
+            for (value, seed) in method.read(&client, &blocks, &keys).await.into_iter().zip(0..) {
+                assert!(value.unwrap().unwrap() == content(seed, length), "{method:?} of {length} bytes");
             }
         }
         assert!(client.stats().damaged_copies > 0);
-        double.damage(&keys[3].to_string(), 0);
-        for way in WAYS {
-            let values = way.read(&client, &blocks, &keys).await;
-            assert!(matches!(values[3], Err(GetError::Corrupt { .. })), "{way:?}: {:?}", values[3]);
+        fake.damage(&keys[3].to_string(), 0);
+        for method in READ_METHODS {
+            let values = method.read(&client, &blocks, &keys).await;
+            assert!(matches!(values[3], Err(GetError::Corrupt { .. })), "{method:?}: {:?}", values[3]);
             assert_eq!(values.iter().filter(|value| value.is_ok()).count(), 11);
         }
         client.close().await.unwrap();
@@ -149,33 +149,34 @@ async fn no_way_to_read_shows_damaged_bytes_and_each_reads_the_other_copy() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_way_to_read_takes_a_whole_frame_of_another_key() {
+async fn every_read_method_rejects_a_valid_frame_of_another_key() {
     for length in [SMALL, LARGE] {
-        let (double, client, blocks) = cluster(2, Options::default()).await;
+        let (fake, client, blocks) = cluster(2, Options::default()).await;
         let keys = put(&blocks, 3, length).await;
-        double.overwrite(&keys[0].to_string(), &keys[1].to_string());
-        for way in WAYS {
-            let values = way.read(&client, &blocks, &keys).await;
-            assert!(matches!(values[0], Err(GetError::Corrupt { .. })), "{way:?}: {:?}", values[0]);
+        fake.overwrite(&keys[0].to_string(), &keys[1].to_string());
+        for method in READ_METHODS {
+            let values = method.read(&client, &blocks, &keys).await;
+            assert!(matches!(values[0], Err(GetError::Corrupt { .. })), "{method:?}: {:?}", values[0]);
             assert!(values[1].as_ref().unwrap().as_deref() == Some(&content(1, length)[..]));
         }
         client.close().await.unwrap();
     }
 }
 
-/// The system's clock, which jumps ahead by six seconds when it was looked at so many times; 0 is never.
+/// A clock that jumps six seconds ahead when `readings` counts down to zero. It never jumps if that starts at zero.
 #[derive(Debug, Default)]
-pub(crate) struct Jumps {
-    pub(crate) looks: AtomicU64,
+pub(crate) struct JumpingClock {
+    pub(crate) readings: AtomicU64,
     pub(crate) ahead_ms: AtomicU64,
 }
 
-impl Clock for Jumps {
+impl Clock for JumpingClock {
     fn wall_ms(&self) -> u64 {
         SystemClock.wall_ms()
     }
     fn boot(&self) -> Duration {
-        let last = self.looks.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |looks| looks.checked_sub(1)) == Ok(1);
+        let last =
+            self.readings.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |readings| readings.checked_sub(1)) == Ok(1);
         if last {
             self.ahead_ms.fetch_add(6_000, Ordering::SeqCst);
         }
@@ -184,32 +185,31 @@ impl Clock for Jumps {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn whenever_a_lease_ends_no_way_to_read_takes_the_bytes_without_asking_again() {
+async fn lease_expiry_at_any_step_of_a_read_forces_a_new_resolve() {
     for length in [SMALL, LARGE] {
-        let clock = Arc::new(Jumps::default());
-        let double = Double::start(2).await;
-        let client =
-            double.connect(Options { clock: Arc::clone(&clock) as Arc<dyn Clock>, ..Options::default() }).await;
+        let clock = Arc::new(JumpingClock::default());
+        let fake = FakeCluster::start(2).await;
+        let client = fake.connect(Options { clock: Arc::clone(&clock) as Arc<dyn Clock>, ..Options::default() }).await;
         let blocks = client.create_namespace(NamespaceSpec::cache("kv")).await.unwrap();
         let keys = put(&blocks, 1, length).await;
         let resolves = || client.stats().control_calls.get("Resolve").copied().unwrap_or(0);
-        for way in WAYS {
-            // Found in memory, chosen, read, checked: at each of these the clock is looked at once.
-            for looks in 1..=4 {
-                way.read(&client, &blocks, &keys).await[0].as_ref().unwrap();
+        for method in READ_METHODS {
+            // A get reads the clock four times: at cache lookup, planning, fetching and verification.
+            for readings in 1..=4 {
+                method.read(&client, &blocks, &keys).await[0].as_ref().unwrap();
                 let before = resolves();
-                clock.looks.store(looks, Ordering::SeqCst);
-                let values = way.read(&client, &blocks, &keys).await;
+                clock.readings.store(readings, Ordering::SeqCst);
+                let values = method.read(&client, &blocks, &keys).await;
                 assert!(values[0].as_ref().unwrap().as_deref() == Some(&content(0, length)[..]));
-                assert_eq!(resolves() - before, 1, "{way:?} of {length} bytes, at look {looks}");
-                assert_eq!(clock.looks.load(Ordering::SeqCst), 0);
+                assert_eq!(resolves() - before, 1, "{method:?} of {length} bytes, at clock reading {readings}");
+                assert_eq!(clock.readings.load(Ordering::SeqCst), 0);
             }
         }
-        double.faults().lease_ms = Some(0);
+        fake.faults().lease_ms = Some(0);
         let reads = client.stats().fabric_reads;
-        for way in WAYS {
-            let values = way.read(&client, &blocks.fresh(), &keys).await;
-            assert!(matches!(values[0], Err(GetError::Deadline { .. })), "{way:?}: {:?}", values[0]);
+        for method in READ_METHODS {
+            let values = method.read(&client, &blocks.fresh(), &keys).await;
+            assert!(matches!(values[0], Err(GetError::Deadline { .. })), "{method:?}: {:?}", values[0]);
         }
         assert_eq!(client.stats().fabric_reads, reads, "without a lease nothing is read");
         client.close().await.unwrap();
@@ -217,29 +217,29 @@ async fn whenever_a_lease_ends_no_way_to_read_takes_the_bytes_without_asking_aga
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lease_counts_from_sending_the_request_however_late_its_answer_comes() {
-    let clock = Arc::new(Jumps::default());
-    let double = Double::start(2).await;
-    let client = double.connect(Options { clock: Arc::clone(&clock) as Arc<dyn Clock>, ..Options::default() }).await;
+async fn a_lease_starts_when_its_request_is_sent() {
+    let clock = Arc::new(JumpingClock::default());
+    let fake = FakeCluster::start(2).await;
+    let client = fake.connect(Options { clock: Arc::clone(&clock) as Arc<dyn Clock>, ..Options::default() }).await;
     let blocks = client.create_namespace(NamespaceSpec::cache("kv")).await.unwrap();
     let keys = put(&blocks, 1, SMALL).await;
     let resolves = || client.stats().control_calls.get("Resolve").copied().unwrap_or(0);
-    for way in WAYS {
+    for method in READ_METHODS {
         let before = resolves();
-        // The first look is at sending; by the second one, with the answer in hand, its lease is over.
-        clock.looks.store(2, Ordering::SeqCst);
-        let values = way.read(&client, &blocks.fresh(), &keys).await;
+        // The first clock reading precedes the request. At the second, after the reply, the lease has expired.
+        clock.readings.store(2, Ordering::SeqCst);
+        let values = method.read(&client, &blocks.fresh(), &keys).await;
         assert!(values[0].as_ref().unwrap().as_deref() == Some(&content(0, SMALL)[..]));
-        assert_eq!(resolves() - before, 2, "{way:?}");
+        assert_eq!(resolves() - before, 2, "{method:?}");
     }
     client.close().await.unwrap();
 }
 
-/// Goes on by ten milliseconds at each look.
+/// A clock that advances by ten milliseconds on each reading.
 #[derive(Debug, Default)]
-struct Steps(AtomicU64);
+struct TickingClock(AtomicU64);
 
-impl Clock for Steps {
+impl Clock for TickingClock {
     fn wall_ms(&self) -> u64 {
         SystemClock.wall_ms()
     }
@@ -249,37 +249,37 @@ impl Clock for Steps {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_batch_that_takes_longer_than_a_lease_is_read_in_steps_and_no_value_of_it_fails() {
+async fn a_batch_that_outlasts_its_lease_completes_under_new_leases() {
     for length in [SMALL, LARGE] {
-        let double = Double::start(2).await;
-        let clock: Arc<dyn Clock> = Arc::<Steps>::default();
-        let client = double.connect(Options { clock, ..Options::default() }).await;
+        let fake = FakeCluster::start(2).await;
+        let clock: Arc<dyn Clock> = Arc::<TickingClock>::default();
+        let client = fake.connect(Options { clock, ..Options::default() }).await;
         let blocks = client.create_namespace(NamespaceSpec::cache("kv")).await.unwrap();
         let keys = put(&blocks, 120, length).await;
-        // Some forty looks: the clock is looked at for every value, and for every operation.
-        double.faults().lease_ms = Some(400);
+        // The lease lasts about 40 clock readings, and each value and each operation takes one.
+        fake.faults().lease_ms = Some(400);
         let resolves = || client.stats().control_calls.get("Resolve").copied().unwrap_or(0);
-        for way in [Way::GetMany, Way::GetIntoMany] {
+        for method in [ReadMethod::GetMany, ReadMethod::GetIntoMany] {
             let before = resolves();
-            for (value, seed) in way.read(&client, &blocks.fresh(), &keys).await.into_iter().zip(0..) {
-                assert!(value.unwrap().unwrap() == content(seed, length), "{way:?} of {length} bytes: {seed}");
+            for (value, seed) in method.read(&client, &blocks.fresh(), &keys).await.into_iter().zip(0..) {
+                assert!(value.unwrap().unwrap() == content(seed, length), "{method:?} of {length} bytes: {seed}");
             }
-            assert!(resolves() - before > 2, "{way:?} of {length} bytes: more than two leases were needed");
+            assert!(resolves() - before > 2, "{method:?} of {length} bytes: more than two leases were needed");
         }
         client.close().await.unwrap();
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lease_too_short_for_any_value_ends_a_batch_and_is_not_asked_for_for_ever() {
-    let double = Double::start(2).await;
-    let clock: Arc<dyn Clock> = Arc::<Steps>::default();
-    let client = double.connect(Options { clock, ..Options::default() }).await;
+async fn a_lease_too_short_for_any_read_fails_after_two_resolves() {
+    let fake = FakeCluster::start(2).await;
+    let clock: Arc<dyn Clock> = Arc::<TickingClock>::default();
+    let client = fake.connect(Options { clock, ..Options::default() }).await;
     let blocks = client.create_namespace(NamespaceSpec::cache("kv")).await.unwrap();
     let keys = put(&blocks, 20, SMALL).await;
-    double.faults().lease_ms = Some(10);
+    fake.faults().lease_ms = Some(10);
     let before = client.stats().control_calls.get("Resolve").copied().unwrap_or(0);
-    for value in Way::GetMany.read(&client, &blocks.fresh(), &keys).await {
+    for value in ReadMethod::GetMany.read(&client, &blocks.fresh(), &keys).await {
         assert!(matches!(value, Err(GetError::Deadline { .. })), "{value:?}");
     }
     assert_eq!(client.stats().control_calls["Resolve"] - before, 2);
@@ -288,7 +288,7 @@ async fn a_lease_too_short_for_any_value_ends_a_batch_and_is_not_asked_for_for_e
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dropped_reads_leave_no_memory_in_use() {
-    let (_double, client, blocks) = cluster(2, Options::default()).await;
+    let (_fake, client, blocks) = cluster(2, Options::default()).await;
     let keys = put(&blocks, 8, LARGE).await;
     blocks.get_many(&keys).await;
     let buffers = client.buffers(8 << 20).unwrap();
@@ -301,7 +301,7 @@ async fn dropped_reads_leave_no_memory_in_use() {
             }
         }
         drop(read);
-        until("all of it is free", || buffers.free_bytes() == buffers.capacity()).await;
+        until("all buffers are free", || buffers.free_bytes() == buffers.capacity()).await;
     }
     for value in blocks.get_many(&keys).await {
         assert!(value.unwrap().is_some());
@@ -310,10 +310,10 @@ async fn dropped_reads_leave_no_memory_in_use() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn gets_at_the_same_time_share_resolves() {
-    let (double, client, blocks) = cluster(2, Options::default()).await;
+async fn concurrent_gets_share_resolves() {
+    let (fake, client, blocks) = cluster(2, Options::default()).await;
     let keys = put(&blocks, 64, SMALL).await;
-    let reader = double.connect(Options::default()).await;
+    let reader = fake.connect(Options::default()).await;
     let theirs = reader.namespace("kv").await.unwrap();
     let resolves = || reader.stats().control_calls.get("Resolve").copied().unwrap_or(0);
     let gets = keys.iter().map(|key| theirs.get(key.as_bytes()));
@@ -332,23 +332,23 @@ async fn gets_at_the_same_time_share_resolves() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dropped_get_does_not_take_along_those_who_share_its_resolve() {
-    let (double, client, blocks) = cluster(2, Options::default()).await;
+async fn cancelling_a_get_does_not_fail_others_that_share_its_resolve() {
+    let (fake, client, blocks) = cluster(2, Options::default()).await;
     let keys = put(&blocks, 3, SMALL).await;
-    double.faults().silent = true;
+    fake.faults().silent = true;
     let reads = keys.iter().map(|key| Box::pin(blocks.get(key.as_bytes())));
     let mut reads: Vec<_> = reads.collect();
     let calls = || client.stats().control_calls.get("Resolve").copied().unwrap_or(0);
-    let patience = Instant::now() + Duration::from_secs(10);
+    let deadline = Instant::now() + Duration::from_secs(10);
     while calls() == 0 {
-        assert!((&mut reads[0]).now_or_never().is_none() && Instant::now() < patience);
+        assert!((&mut reads[0]).now_or_never().is_none() && Instant::now() < deadline);
         yield_now().await;
     }
     for read in &mut reads[1..] {
         assert!(read.now_or_never().is_none());
     }
     drop(reads.remove(0));
-    double.faults().silent = false;
+    fake.faults().silent = false;
     for (value, seed) in join_all(reads).await.into_iter().zip(1..) {
         assert!(value.unwrap().unwrap().bytes == content(seed, SMALL));
     }
