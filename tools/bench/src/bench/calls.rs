@@ -1,32 +1,31 @@
-//! `quarry bench calls`: the calls that other stores are measured by, one value and a hundred values at a time, in four sizes.
+//! `quarry bench calls`: puts and gets of four value sizes, singly and in batches of 100.
 //!
-//! `cargo xtask peers` sets these rows beside those of other stores. Values that are read were written before, each once; cold, like theirs, means
-//! that this client has never asked for the key.
+//! `cargo xtask peers` compares these rows with other stores. Each value is written once before it is read. As for the
+//! other stores, "cold" means that the client has never requested the key.
 
 use super::{
     Session,
+    bench_cluster::{BenchCluster, delete},
     error::BenchError,
-    measure::{Round, Side, alone},
+    measure::{Round, Workload, alone},
     report::{Row, Unit},
-    stage::{Stage, delete},
-    values::{Source, all_put, key},
+    values::{ValueSource, check_puts, key},
 };
 use quarry_client::{Key, Namespace};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Sizes of a value, and the most values of each that a round moves.
+/// Label, value size in bytes, and maximum values per round.
 const SIZES: [(&str, usize, usize); 4] =
     [("4KiB", 4 << 10, 2000), ("64KiB", 64 << 10, 1000), ("1MiB", 1 << 20, 300), ("4MiB", 4 << 20, 100)];
-/// Values of a call.
+/// Values per call.
 const BATCHES: [usize; 2] = [1, 100];
-/// Memory of the data node: what the largest case has written and not yet got back, and as much again.
+/// Data node memory: twice what the largest case writes before its space is reclaimed.
 const REGION_BYTES: u64 = 6 << 30;
-/// The same where memory is to be spared, and the most values of a round then.
+/// Data node memory and maximum values per round with `--tiny`.
 const TINY_REGION_BYTES: u64 = 512 << 20;
 const TINY_COUNT: usize = 8;
 
-/// How a case reads or writes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Kind {
     Put,
@@ -53,20 +52,20 @@ pub(crate) async fn run(session: &mut Session) -> Result<(), BenchError> {
         return Ok(());
     }
     let region_bytes = if session.tiny { TINY_REGION_BYTES } else { REGION_BYTES };
-    let stage = Stage::start(&session.site, 1, region_bytes).await?;
-    let client = stage.client().await?;
-    let namespace = stage.namespace(&client, "calls", 1).await?;
+    let cluster = BenchCluster::start(&session.env, 1, region_bytes).await?;
+    let client = cluster.client().await?;
+    let namespace = cluster.namespace(&client, "calls", 1).await?;
     for (name, size, count) in SIZES {
         for batch in BATCHES {
             for kind in kinds {
                 let case = case(kind, name, batch);
                 if session.wants(&case) {
-                    stage.room(region_bytes / 2).await?;
+                    cluster.wait_for_space(region_bytes / 2).await?;
                     let count = if session.tiny { count.min(TINY_COUNT) } else { count };
-                    let source = Source::new(size);
-                    let mut side = Calls {
+                    let source = ValueSource::new(size);
+                    let mut workload = Calls {
                         case: &case,
-                        stage: &stage,
+                        cluster: &cluster,
                         namespace: &namespace,
                         source,
                         kind,
@@ -74,29 +73,29 @@ pub(crate) async fn run(session: &mut Session) -> Result<(), BenchError> {
                         batch,
                         round: 0,
                     };
-                    let measured = alone(session.pace, &mut side).await?;
+                    let measured = alone(session.timing, &mut workload).await?;
                     session.push(Row::alone(&case, Unit::GibPerSecond, &measured)?);
                 }
             }
         }
     }
     client.close().await?;
-    stage.end().await
+    cluster.stop().await
 }
 
-/// Rounds of one case.
+/// The workload of one case.
 struct Calls<'a> {
     case: &'a str,
-    stage: &'a Stage,
+    cluster: &'a BenchCluster,
     namespace: &'a Namespace,
-    source: Source,
+    source: ValueSource,
     kind: Kind,
     count: usize,
     batch: usize,
     round: usize,
 }
 
-impl Side for Calls<'_> {
+impl Workload for Calls<'_> {
     async fn round(&mut self, time: Duration) -> Result<Round, BenchError> {
         self.round += 1;
         let prefix = format!("{}/{}", self.case, self.round);
@@ -104,9 +103,9 @@ impl Side for Calls<'_> {
             Kind::Put => self.puts(&prefix, time).await?,
             Kind::Cold => {
                 self.source.write(self.namespace, &prefix, 0..self.count).await?;
-                let client = self.stage.client().await?;
+                let client = self.cluster.client().await?;
                 let namespace = client.namespace("calls").await?;
-                // Opens its connections; the first batch is not measured again.
+                // Open the connections with the first key, which the measurement then skips.
                 self.get(&namespace, &prefix, 0..1).await?;
                 let round = self.gets(&namespace, &prefix, 1, time).await?;
                 client.close().await?;
@@ -131,10 +130,10 @@ impl Calls<'_> {
         let mut written = 0;
         while written < self.count {
             let items = self.source.items(prefix, written..self.count.min(written + self.batch));
-            let (count, begun) = (items.len(), Instant::now());
+            let (count, started) = (items.len(), Instant::now());
             let results = self.namespace.put_many(items).await;
-            round.add((count * self.source.size()) as f64, begun.elapsed());
-            all_put(self.case, results)?;
+            round.add((count * self.source.size()) as f64, started.elapsed());
+            check_puts(self.case, results)?;
             written += count;
             if Instant::now() >= until {
                 break;
@@ -174,9 +173,9 @@ impl Calls<'_> {
         numbers: std::ops::Range<usize>,
     ) -> Result<Duration, BenchError> {
         let keys: Vec<Key> = numbers.clone().map(|at| key(prefix, at)).collect();
-        let begun = Instant::now();
+        let started = Instant::now();
         let got = namespace.get_many(&keys).await;
-        let took = begun.elapsed();
+        let took = started.elapsed();
         self.source.check(self.case, prefix, numbers, got)?;
         Ok(took)
     }

@@ -1,4 +1,4 @@
-//! Servers of others, started for comparison: on loopback, ended when they are dropped and whenever this process ends.
+//! Third-party servers for comparisons. They listen on loopback and are killed on drop or when this process exits.
 
 use std::{
     io,
@@ -6,18 +6,17 @@ use std::{
     process::{Child, Command, ExitStatus, Stdio},
 };
 
-/// A server that is not ours.
 #[derive(Debug)]
-pub(super) struct Served(Child);
+pub(super) struct ServerProcess(Child);
 
-impl Served {
-    /// Starts `program`; what it says goes to `output`.
+impl ServerProcess {
+    /// Starts `program` with its stdout redirected to `output`.
     pub(super) fn start<'a>(
         program: &str,
         arguments: impl IntoIterator<Item = &'a str>,
         output: Stdio,
     ) -> io::Result<Self> {
-        // It is not ours to make it end with its parent, so setpriv does.
+        // setpriv sets the parent-death signal, which a third-party server does not do itself.
         let mut command = Command::new("setpriv");
         command.args(["--pdeathsig", "KILL", program]).args(arguments).stdin(Stdio::null()).stdout(output);
         quarry_fabric::without_our_descriptors(&mut command);
@@ -28,21 +27,21 @@ impl Served {
         self.0.id()
     }
 
-    /// How it ended, if it did.
-    pub(super) fn ended(&mut self) -> io::Result<Option<ExitStatus>> {
+    /// The exit status, or `None` while the process runs.
+    pub(super) fn exit_status(&mut self) -> io::Result<Option<ExitStatus>> {
         self.0.try_wait()
     }
 }
 
-impl Drop for Served {
+impl Drop for ServerProcess {
     fn drop(&mut self) {
-        // It may have ended already.
+        // The process may already have exited.
         let _: io::Result<()> = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// So many loopback ports that were free a moment ago, for servers that take no port 0.
+/// Finds `count` currently unused loopback ports, for servers that cannot bind port 0.
 pub(super) fn free_ports(count: usize) -> io::Result<Vec<SocketAddr>> {
     let held: Vec<TcpListener> =
         (0..count).map(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0))).collect::<io::Result<_>>()?;
@@ -55,17 +54,17 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn ports_that_are_found_together_differ() {
+    fn free_ports_are_distinct() {
         let ports: BTreeSet<SocketAddr> = free_ports(16).unwrap().into_iter().collect();
         assert_eq!(ports.len(), 16);
     }
 
     #[test]
-    fn a_server_ends_when_it_is_dropped() {
-        let mut served = Served::start("sleep", ["1000"], Stdio::null()).unwrap();
-        assert!(served.ended().unwrap().is_none());
-        let pid = served.pid();
-        drop(served);
+    fn a_server_is_killed_on_drop() {
+        let mut server = ServerProcess::start("sleep", ["1000"], Stdio::null()).unwrap();
+        assert!(server.exit_status().unwrap().is_none());
+        let pid = server.pid();
+        drop(server);
         assert!(!std::path::Path::new(&format!("/proc/{pid}")).exists());
     }
 }

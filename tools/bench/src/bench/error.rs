@@ -1,4 +1,4 @@
-//! Why a bench gave no rows. A row that was not measured is never printed.
+//! Benchmark errors. A failed measurement produces an error, never a row.
 
 use quarry_client::{
     CallError, CloseError, ClusterError, ConnectError, DeleteError, GetError, NamespaceError, PutError,
@@ -7,10 +7,9 @@ use quarry_fabric::{FabricError, OperationError};
 use quarry_tools_common::exit::{Code, Failure};
 use std::{io, path::PathBuf, time::Duration};
 
-/// Why a bench ended without its rows.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum BenchError {
-    #[error("the cluster to measure: {0}")]
+    #[error("benchmark cluster: {0}")]
     Cluster(#[from] Failure),
     #[error("the cluster file: {0}")]
     ClusterFile(#[from] ClusterError),
@@ -22,11 +21,11 @@ pub(crate) enum BenchError {
     Put { case: String, source: PutError },
     #[error("{case}: a get failed: {source}")]
     Get { case: String, source: GetError },
-    #[error("{case}: the key {key} was written and is not found")]
+    #[error("{case}: the key {key} was written but not found")]
     Lost { case: String, key: String },
-    #[error("{case}: {key} has other bytes than were written")]
+    #[error("{case}: {key} differs from the written value")]
     Different { case: String, key: String },
-    #[error("deleting what was written: {0}")]
+    #[error("deleting benchmark values: {0}")]
     Delete(#[from] DeleteError),
     #[error("a call failed: {0}")]
     Call(#[from] CallError),
@@ -37,27 +36,27 @@ pub(crate) enum BenchError {
     #[error("no case matches the filter {filter:?}; the cases of this bench: {known}")]
     NoCase { filter: String, known: String },
     #[error(
-        "{free} bytes are free for values after {waited:?}, expected {expected}: something else fills this cluster"
+        "{free} bytes are free for values after {waited:?}, expected {expected}: another writer may be using this cluster"
     )]
-    NoRoom { expected: u64, free: u64, waited: Duration },
+    NoSpace { expected: u64, free: u64, waited: Duration },
     #[error("libfabric: {0}")]
     Fabric(FabricError),
-    #[error("a raw operation: {source}")]
+    #[error("raw fabric operation failed: {source}")]
     Raw { source: OperationError },
-    #[error("{case}: the buffers to read into do not fit into the memory made for them")]
+    #[error("{case}: the read buffers do not fit in their pool")]
     Buffers { case: String },
-    #[error("random bytes for the name of a folder: {0}")]
+    #[error("generating a folder name: {0}")]
     Random(io::Error),
     #[error("redis-server: expected {expected}, found {found}")]
     Redis { expected: String, found: String },
-    #[error("a writer whose leader is killed: {why}")]
+    #[error("writer failed during leader failover: {why}")]
     Outage { why: String },
     #[error("etcd: expected {expected}, found {found}")]
     Etcd { expected: String, found: String },
     #[error("Mooncake: expected {expected}, found {found}")]
     Mooncake { expected: String, found: String },
-    #[error("a call of the control plane: {0}")]
-    Lab(#[from] super::meta::LabError),
+    #[error("control plane call failed: {0}")]
+    Harness(#[from] super::meta::HarnessError),
     #[error("{what}: {source}")]
     Io { what: String, source: io::Error },
     #[error("{}: {source}", path.display())]
@@ -65,7 +64,7 @@ pub(crate) enum BenchError {
 }
 
 impl BenchError {
-    /// What the system said while doing `what`.
+    /// Returns a mapper that adds the context `what` to an I/O error.
     pub(crate) fn io(what: impl Into<String>) -> impl FnOnce(io::Error) -> Self {
         let what = what.into();
         move |source| Self::Io { what, source }
@@ -75,7 +74,7 @@ impl BenchError {
 impl From<BenchError> for Failure {
     fn from(error: BenchError) -> Self {
         let code = match &error {
-            BenchError::NoRoom { .. } => Code::NoSpace,
+            BenchError::NoSpace { .. } => Code::NoSpace,
             BenchError::Cluster(failure) if failure.code == Code::Unavailable => Code::Unavailable,
             _ => Code::Error,
         };

@@ -1,14 +1,14 @@
-//! etcd on this host, for comparison: three members as processes, their data on the disk that Quarry's meta nodes use.
+//! A local three-member etcd cluster for comparison, on the same disk as Quarry's meta nodes.
 //!
-//! Each member runs as its defaults have it but for heartbeats and elections, which are Quarry's. Callers speak native gRPC to the leader, each
-//! over a connection of its own; without TLS, which is to etcd's advantage.
+//! The members use etcd's defaults with Quarry's heartbeat and election timeouts. Each caller has its own gRPC
+//! connection to the leader. TLS is off, which favours etcd.
 
 mod messages;
 
 use super::{
-    child::{Served, free_ports},
+    child::{ServerProcess, free_ports},
     error::BenchError,
-    meta::{LabError, probe::Used},
+    meta::{HarnessError, probe::Usage},
 };
 use bytes::Bytes;
 use messages::{Operation, Put, PutReply, Status, StatusReply, Txn, TxnReply};
@@ -29,29 +29,28 @@ use tonic::{
 };
 use tonic_prost::ProstCodec;
 
-/// How long the members may take to have a leader.
-const READY: Duration = Duration::from_secs(30);
-/// How long any one call may take.
-const CALL: Duration = Duration::from_secs(20);
-const POLL: Duration = Duration::from_millis(50);
+/// Timeout for the first leader election.
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
+const CALL_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const MEMBERS: usize = 3;
 
-/// Three members of ours, ended when this is dropped.
+/// A running etcd cluster, killed on drop.
 #[derive(Debug)]
 pub(super) struct Etcd {
-    members: Vec<Served>,
-    /// Where clients reach the leader.
+    members: Vec<ServerProcess>,
+    /// The leader's client URL.
     leader: String,
     version: String,
-    /// Callers so far.
+    /// The number of callers created so far.
     callers: AtomicU32,
 }
 
 impl Etcd {
-    /// Starts it with its data below `dir`.
+    /// Starts the members with their data under `dir`.
     ///
     /// # Errors
-    /// [`BenchError::Etcd`] if it is not installed or finds no leader.
+    /// [`BenchError::Etcd`] if etcd is not installed or elects no leader.
     pub(super) async fn start(dir: &Path) -> Result<Self, BenchError> {
         let dir = dir.join("etcd");
         fs::create_dir_all(&dir).map_err(|source| BenchError::Folder { path: dir.clone(), source })?;
@@ -59,8 +58,9 @@ impl Etcd {
         let (clients, peers) = ports.split_at(MEMBERS);
         let url = |address| format!("http://{address}");
         let names: Vec<String> = (1..=MEMBERS).map(|number| format!("member-{number}")).collect();
-        let all: Vec<String> = names.iter().zip(peers).map(|(name, peer)| format!("{name}={}", url(peer))).collect();
-        let all = all.join(",");
+        let initial_cluster: Vec<String> =
+            names.iter().zip(peers).map(|(name, peer)| format!("{name}={}", url(peer))).collect();
+        let initial_cluster = initial_cluster.join(",");
         let mut members = Vec::with_capacity(MEMBERS);
         for (name, (client, peer)) in names.iter().zip(clients.iter().zip(peers)) {
             let (client, peer, data) = (url(client), url(peer), dir.join(name));
@@ -74,7 +74,7 @@ impl Etcd {
                 ("--advertise-client-urls", &*client),
                 ("--listen-peer-urls", &*peer),
                 ("--initial-advertise-peer-urls", &*peer),
-                ("--initial-cluster", &*all),
+                ("--initial-cluster", &*initial_cluster),
                 ("--initial-cluster-state", "new"),
                 ("--heartbeat-interval", "200"),
                 ("--election-timeout", "1200"),
@@ -82,11 +82,12 @@ impl Etcd {
                 ("--log-outputs", "stdout"),
             ];
             let arguments = options.into_iter().flat_map(|(option, value)| [option, value]);
-            members
-                .push(Served::start("etcd", arguments, Stdio::from(output)).map_err(BenchError::io("setpriv etcd"))?);
+            members.push(
+                ServerProcess::start("etcd", arguments, Stdio::from(output)).map_err(BenchError::io("setpriv etcd"))?,
+            );
         }
         let mut etcd = Self { members, leader: String::new(), version: String::new(), callers: AtomicU32::new(0) };
-        let until = Instant::now() + READY;
+        let until = Instant::now() + READY_TIMEOUT;
         loop {
             for client in clients {
                 let address = url(client);
@@ -96,21 +97,21 @@ impl Etcd {
                     return Ok(etcd);
                 }
             }
-            etcd.all_alive()?;
+            etcd.check_running()?;
             if Instant::now() >= until {
-                return Err(wrong("a leader of three members", format!("none within {READY:?}")));
+                return Err(unexpected("a leader of three members", format!("none within {READY_TIMEOUT:?}")));
             }
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    fn all_alive(&mut self) -> Result<(), BenchError> {
+    fn check_running(&mut self) -> Result<(), BenchError> {
         for member in &mut self.members {
-            if let Some(status) = member.ended().map_err(BenchError::io("etcd"))? {
+            if let Some(status) = member.exit_status().map_err(BenchError::io("etcd"))? {
                 let found = format!(
-                    "the end of one, {status}; Debian has it as etcd-server, `cargo xtask peers --prepare` installs it"
+                    "an exited member ({status}); Debian has it as etcd-server, `cargo xtask peers --prepare` installs it"
                 );
-                return Err(wrong("three members that run", found));
+                return Err(unexpected("three running members", found));
             }
         }
         Ok(())
@@ -120,51 +121,51 @@ impl Etcd {
         &self.version
     }
 
-    /// A caller with a connection of its own, opened. Its keys have `key_bytes` bytes, its values `value_bytes`.
-    pub(super) async fn caller(&self, key_bytes: usize, value_bytes: usize) -> Result<Caller, LabError> {
+    /// Connects a new caller that writes keys and values of the given sizes.
+    pub(super) async fn caller(&self, key_bytes: usize, value_bytes: usize) -> Result<Caller, HarnessError> {
         let channel = connect(&self.leader).await?;
         let number = self.callers.fetch_add(1, Ordering::Relaxed);
         Ok(Caller { grpc: Grpc::new(channel), number, count: 0, key_bytes, value: vec![7; value_bytes].into() })
     }
 
-    /// What all members have used until now.
-    pub(super) fn used(&self) -> Result<Used, BenchError> {
-        self.members.iter().try_fold(Used::default(), |sum, member| Ok(sum.and(Used::by(member.pid())?)))
+    /// The total resource usage of all members so far.
+    pub(super) fn usage(&self) -> Result<Usage, BenchError> {
+        self.members.iter().try_fold(Usage::default(), |sum, member| Ok(sum.plus(Usage::of_process(member.pid())?)))
     }
 }
 
-fn wrong(expected: impl Into<String>, found: impl Into<String>) -> BenchError {
+fn unexpected(expected: impl Into<String>, found: impl Into<String>) -> BenchError {
     BenchError::Etcd { expected: expected.into(), found: found.into() }
 }
 
-async fn connect(address: &str) -> Result<Channel, LabError> {
-    let wrong = |source| LabError::Connect { address: address.to_owned(), source };
-    let endpoint = Endpoint::from_shared(address.to_owned()).map_err(wrong)?;
-    endpoint.connect_timeout(CALL).timeout(CALL).connect().await.map_err(wrong)
+async fn connect(address: &str) -> Result<Channel, HarnessError> {
+    let connect_error = |source| HarnessError::Connect { address: address.to_owned(), source };
+    let endpoint = Endpoint::from_shared(address.to_owned()).map_err(connect_error)?;
+    endpoint.connect_timeout(CALL_TIMEOUT).timeout(CALL_TIMEOUT).connect().await.map_err(connect_error)
 }
 
-async fn status(address: &str) -> Result<StatusReply, LabError> {
+async fn status(address: &str) -> Result<StatusReply, HarnessError> {
     let mut grpc = Grpc::new(connect(address).await?);
     call(&mut grpc, "/etcdserverpb.Maintenance/Status", Status {}).await
 }
 
-async fn call<M, R>(grpc: &mut Grpc<Channel>, path: &'static str, message: M) -> Result<R, LabError>
+async fn call<M, R>(grpc: &mut Grpc<Channel>, path: &'static str, message: M) -> Result<R, HarnessError>
 where
     M: prost::Message + Send + Sync + 'static,
     R: prost::Message + Default + Send + Sync + 'static,
 {
-    let broken = |source| LabError::Connect { address: "etcd".to_owned(), source };
-    grpc.ready().await.map_err(broken)?;
+    let connect_error = |source| HarnessError::Connect { address: "etcd".to_owned(), source };
+    grpc.ready().await.map_err(connect_error)?;
     let codec = ProstCodec::<M, R>::default();
     let reply = grpc.unary(Request::new(message), PathAndQuery::from_static(path), codec).await;
-    Ok(reply.map_err(LabError::call(path))?.into_inner())
+    Ok(reply.map_err(HarnessError::call(path))?.into_inner())
 }
 
-/// One caller, one call at a time. Every put has a key of its own.
+/// A sequential caller. Every put uses a new key.
 pub(super) struct Caller {
     grpc: Grpc<Channel>,
     number: u32,
-    /// Keys made so far.
+    /// The number of keys generated so far.
     count: u64,
     key_bytes: usize,
     value: Bytes,
@@ -178,31 +179,30 @@ impl Caller {
         Put { key: key.into(), value: self.value.clone() }
     }
 
-    /// One put.
-    pub(super) async fn put(&mut self) -> Result<(), LabError> {
+    pub(super) async fn put(&mut self) -> Result<(), HarnessError> {
         let put = self.next();
         let reply: PutReply = call(&mut self.grpc, "/etcdserverpb.KV/Put", put).await?;
         let revision = reply.header.map_or(0, |header| header.revision);
-        if revision > 0 { Ok(()) } else { Err(LabError::unexpected("revision of a put", "above 0", revision)) }
+        if revision > 0 { Ok(()) } else { Err(HarnessError::unexpected("revision of a put", "above 0", revision)) }
     }
 
-    /// A transaction of so many puts.
-    pub(super) async fn put_many(&mut self, count: usize) -> Result<(), LabError> {
+    /// Writes `count` keys in one transaction.
+    pub(super) async fn put_many(&mut self, count: usize) -> Result<(), HarnessError> {
         let success = (0..count).map(|_| Operation { put: Some(self.next()) }).collect();
         let reply: TxnReply = call(&mut self.grpc, "/etcdserverpb.KV/Txn", Txn { success }).await?;
         let done = reply.responses.iter().filter(|it| it.put.is_some()).count();
         if reply.succeeded && done == count {
             return Ok(());
         }
-        Err(LabError::unexpected("puts of a transaction", count, done))
+        Err(HarnessError::unexpected("puts of a transaction", count, done))
     }
 }
 
-/// Whether there is an etcd to compare with.
-pub(super) fn installed() -> Result<(), BenchError> {
+/// Fails if etcd is not installed.
+pub(super) fn check_installed() -> Result<(), BenchError> {
     match std::process::Command::new("etcd").arg("--version").output() {
         Ok(_) => Ok(()),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Err(wrong(
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Err(unexpected(
             "etcd to compare with",
             "none: Debian has it as etcd-server, `cargo xtask peers --prepare` installs it",
         )),

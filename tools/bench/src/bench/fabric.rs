@@ -1,47 +1,48 @@
-//! `quarry bench fabric`: how much of what the fabric gives arrives at the callers of puts and gets, checksums on, one copy.
+//! `quarry bench fabric`: compares puts and gets (one copy, checksums on) with raw fabric operations.
 //!
-//! The best of both: Quarry with many values in each of two calls at a time, raw operations at the depth that suits them best here. Depth one: one
-//! value per call, one operation at a time. The raw target is served as a data node is, so that only what Quarry adds makes the difference.
+//! The `best` cases compare large batches, two puts at a time, with raw operations at their fastest queue depth. The
+//! `depth1` cases compare single-value calls with one raw operation at a time. The raw target serves memory like a data
+//! node, so the difference is Quarry's overhead.
 
 use super::{
     Session,
+    bench_cluster::{BenchCluster, delete},
     error::BenchError,
-    measure::{Round, Side, alternate},
+    measure::{Round, Workload, alternate},
     raw::Raw,
     report::{Row, Unit},
-    stage::{Stage, delete},
-    values::{Source, all_put, key},
+    values::{ValueSource, check_puts, key},
 };
 use quarry_client::{Buffer, Client, Key, Namespace, PutItem, PutMode, PutTime};
-use quarry_fabric::reference::Way;
+use quarry_fabric::baseline::TransferDirection;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How values are handed over.
+/// How values are passed to the client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum How {
-    /// Many per call, as `Bytes`: each is copied once on the way.
+enum CallMode {
+    /// Batched `Bytes`, each copied once.
     Bytes,
-    /// Many per call, in registered memory: none is copied.
+    /// Batched in registered memory, without copying.
     InPlace,
     /// One per call, as `Bytes`.
     One,
 }
 
-/// Sizes of a value: name, bytes.
+/// Label and value size in bytes.
 const SIZES: [(&str, usize); 4] = [("4KiB", 4 << 10), ("64KiB", 64 << 10), ("1MiB", 1 << 20), ("4MiB", 4 << 20)];
-/// What one run may use, and how large its calls are.
+/// The memory and batch sizes of a run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Scale {
     /// Memory of the data node.
     region_bytes: u64,
-    /// Bytes of the frames of one call of the best case: what one slab holds, so that each call is one Commit, and two calls fit into the client's
-    /// window; few of the smallest values, so that a call is not all bookkeeping of this bench.
+    /// Frame bytes per call in the `best` cases. This is one slab, so each call is one commit and two calls fit in the
+    /// client's window. `call_values_max` keeps the benchmark's bookkeeping from dominating for small values.
     call_bytes: usize,
     call_values_max: usize,
-    /// Bytes that one round of puts writes at most; then they are deleted.
+    /// Maximum bytes written per round. The values are deleted after each round.
     round_bytes: usize,
-    /// Memory of the raw side, here and there.
+    /// Buffer size of both the raw client and its target.
     raw_bytes: usize,
 }
 
@@ -59,15 +60,15 @@ const TINY: Scale = Scale {
     round_bytes: 8 << 20,
     raw_bytes: 128 << 20,
 };
-/// What a slot has beyond such a payload.
-const HEADER_ROOM: usize = 128;
-/// Memory of a buffer counts in multiples of this at most.
+/// The frame header overhead per slot.
+const HEADER_BYTES: usize = 128;
+/// Upper bound on the buffer pool's allocation granularity.
 const PAGE: usize = 4096;
-/// Puts of one round at most: keys and items are made ahead, outside the time that is taken.
+/// Maximum puts per round. Keys and items are prepared before timing starts.
 const ROUND_VALUES_MAX: usize = 1 << 16;
-/// The same with one value per call.
+/// Maximum puts per round with one value per call.
 const ROUND_CALLS_MAX: usize = 4096;
-/// Longest round of gets: it stays within the leases that were taken before it.
+/// Keeps a round of gets within the leases acquired before it.
 const WARM_ROUND_MAX: Duration = Duration::from_secs(2);
 
 pub(crate) async fn run(session: &mut Session) -> Result<(), BenchError> {
@@ -81,18 +82,18 @@ pub(crate) async fn run(session: &mut Session) -> Result<(), BenchError> {
     if !session.wants_any(&names) {
         return Ok(());
     }
-    let stage = Stage::start(&session.site, 1, scale.region_bytes).await?;
-    let client = stage.client().await?;
-    let namespace = stage.namespace(&client, "fabric", 1).await?;
+    let cluster = BenchCluster::start(&session.env, 1, scale.region_bytes).await?;
+    let client = cluster.client().await?;
+    let namespace = cluster.namespace(&client, "fabric", 1).await?;
     let mut bench =
-        Bench { stage: &stage, client: &client, namespace: &namespace, raw: Raw::start(scale.raw_bytes)?, scale };
+        Bench { cluster: &cluster, client: &client, namespace: &namespace, raw: Raw::start(scale.raw_bytes)?, scale };
     for (size, bytes) in SIZES {
         Box::pin(bench.puts(session, size, bytes)).await?;
         Box::pin(bench.gets(session, size, bytes)).await?;
     }
     drop(bench);
     client.close().await?;
-    stage.end().await
+    cluster.stop().await
 }
 
 fn put_best(size: &str) -> String {
@@ -115,7 +116,7 @@ fn get_one(size: &str) -> String {
 }
 
 struct Bench<'a> {
-    stage: &'a Stage,
+    cluster: &'a BenchCluster,
     client: &'a Client,
     namespace: &'a Namespace,
     raw: Raw,
@@ -123,45 +124,54 @@ struct Bench<'a> {
 }
 
 impl Bench<'_> {
-    /// Values of one call of the best case.
-    fn many(&self, bytes: usize) -> usize {
-        (self.scale.call_bytes / (bytes + HEADER_ROOM)).clamp(1, self.scale.call_values_max)
+    /// Values per call in the `best` cases.
+    fn batch_size(&self, bytes: usize) -> usize {
+        (self.scale.call_bytes / (bytes + HEADER_BYTES)).clamp(1, self.scale.call_values_max)
     }
 
-    /// Unit, values of a call, and what the raw side does.
-    fn terms(&mut self, how: How, way: Way, bytes: usize) -> Result<(Unit, usize, usize, String), BenchError> {
-        let one = how == How::One;
-        let depth = if one { 1 } else { self.raw.best_depth(way, bytes)? };
+    /// Returns the unit, the batch size, and the queue depth and label of the raw baseline.
+    fn parameters(
+        &mut self,
+        mode: CallMode,
+        direction: TransferDirection,
+        bytes: usize,
+    ) -> Result<(Unit, usize, usize, String), BenchError> {
+        let one = mode == CallMode::One;
+        let depth = if one { 1 } else { self.raw.best_depth(direction, bytes)? };
         let unit = if one { Unit::Micros } else { Unit::GibPerSecond };
-        let batch = if one { 1 } else { self.many(bytes) };
-        Ok((unit, batch, depth, self.raw.name(way, depth)))
+        let batch = if one { 1 } else { self.batch_size(bytes) };
+        Ok((unit, batch, depth, self.raw.name(direction, depth)))
     }
 
     async fn puts(&mut self, session: &mut Session, size: &str, bytes: usize) -> Result<(), BenchError> {
-        let cases = [(put_best(size), How::Bytes), (put_in_place(size), How::InPlace), (put_one(size), How::One)];
-        for (case, how) in cases {
+        let cases = [
+            (put_best(size), CallMode::Bytes),
+            (put_in_place(size), CallMode::InPlace),
+            (put_one(size), CallMode::One),
+        ];
+        for (case, mode) in cases {
             if !session.wants(&case) {
                 continue;
             }
-            // All rounds and their rest fit beside each other, so that no round waits for space.
-            self.stage.room(self.scale.region_bytes / 2).await?;
-            let (unit, batch, depth, reference) = self.terms(how, Way::Write, bytes)?;
+            // Wait for enough space for all rounds, including quarantine, so that no round blocks on it.
+            self.cluster.wait_for_space(self.scale.region_bytes / 2).await?;
+            let (unit, batch, depth, reference) = self.parameters(mode, TransferDirection::Write, bytes)?;
             let mut ours = Puts {
                 case: &case,
                 client: self.client,
                 namespace: self.namespace,
-                source: Source::new(bytes),
-                how,
+                source: ValueSource::new(bytes),
+                mode,
                 batch,
                 round_bytes: self.scale.round_bytes,
                 round: 0,
-                spent: Spent::default(),
+                phase_times: PhaseTimes::default(),
             };
-            let raw = &mut self.raw.side(Way::Write, bytes, depth);
-            let (measured, theirs) = alternate(session.pace, &mut ours, raw).await?;
+            let raw = &mut self.raw.workload(TransferDirection::Write, bytes, depth);
+            let (measured, theirs) = alternate(session.timing, &mut ours, raw).await?;
             session.push(Row::compared(&case, unit, &measured, reference, &theirs)?);
-            if how == How::One {
-                for (part, micros) in ours.spent.parts() {
+            if mode == CallMode::One {
+                for (part, micros) in ours.phase_times.parts() {
                     session.push(Row::part(format!("{case}/{part}"), micros));
                 }
             }
@@ -170,30 +180,34 @@ impl Bench<'_> {
     }
 
     async fn gets(&mut self, session: &mut Session, size: &str, bytes: usize) -> Result<(), BenchError> {
-        let cases = [(get_best(size), How::Bytes), (get_in_place(size), How::InPlace), (get_one(size), How::One)];
-        for (case, how) in cases {
+        let cases = [
+            (get_best(size), CallMode::Bytes),
+            (get_in_place(size), CallMode::InPlace),
+            (get_one(size), CallMode::One),
+        ];
+        for (case, mode) in cases {
             if !session.wants(&case) {
                 continue;
             }
-            self.stage.room(self.scale.region_bytes / 2).await?;
-            let (unit, batch, depth, reference) = self.terms(how, Way::Read, bytes)?;
-            let source = Source::new(bytes);
-            let values = self.many(bytes);
+            self.cluster.wait_for_space(self.scale.region_bytes / 2).await?;
+            let (unit, batch, depth, reference) = self.parameters(mode, TransferDirection::Read, bytes)?;
+            let source = ValueSource::new(bytes);
+            let values = self.batch_size(bytes);
             source.write(self.namespace, &case, 0..values).await?;
             let keys: Vec<Key> = (0..values).map(|at| key(&case, at)).collect();
             let mut gets = Gets { case: &case, namespace: self.namespace, source, keys: &keys, batch, next: 0 };
-            let raw = &mut self.raw.side(Way::Read, bytes, depth);
-            let (measured, theirs) = if how == How::InPlace {
-                // Room for each beside the others, and for what the pool needs to keep them apart.
+            let raw = &mut self.raw.workload(TransferDirection::Read, bytes, depth);
+            let (measured, theirs) = if mode == CallMode::InPlace {
+                // Twice the payload size leaves room for the pool's overhead.
                 let memory =
                     self.client.buffers(2 * values * bytes.next_multiple_of(PAGE)).map_err(BenchError::Fabric)?;
                 let mut buffers = Vec::new();
                 for _ in 0..values {
                     buffers.push(memory.try_take(bytes).ok_or_else(|| BenchError::Buffers { case: case.clone() })?);
                 }
-                alternate(session.pace, &mut GetsInto { gets, buffers }, raw).await?
+                alternate(session.timing, &mut GetsInto { gets, buffers }, raw).await?
             } else {
-                alternate(session.pace, &mut gets, raw).await?
+                alternate(session.timing, &mut gets, raw).await?
             };
             session.push(Row::compared(&case, unit, &measured, reference, &theirs)?);
             delete(self.namespace, &keys).await?;
@@ -207,22 +221,23 @@ struct Puts<'a> {
     case: &'a str,
     client: &'a Client,
     namespace: &'a Namespace,
-    source: Source,
-    how: How,
+    source: ValueSource,
+    mode: CallMode,
     batch: usize,
     round_bytes: usize,
     round: usize,
-    spent: Spent,
+    phase_times: PhaseTimes,
 }
 
-impl Side for Puts<'_> {
+impl Workload for Puts<'_> {
     async fn round(&mut self, time: Duration) -> Result<Round, BenchError> {
         self.round += 1;
         let prefix = format!("{}/{}", self.case, self.round);
-        let one = self.how == How::One;
-        let most = (self.round_bytes / self.source.size()).min(if one { ROUND_CALLS_MAX } else { ROUND_VALUES_MAX });
-        // At least one call each.
-        let calls = (most / self.batch).max(2);
+        let one = self.mode == CallMode::One;
+        let values_max =
+            (self.round_bytes / self.source.size()).min(if one { ROUND_CALLS_MAX } else { ROUND_VALUES_MAX });
+        // At least one call for each of the two callers.
+        let calls = (values_max / self.batch).max(2);
         let mut items: Vec<Vec<PutItem>> =
             (0..calls).map(|call| self.source.items(&prefix, call * self.batch..(call + 1) * self.batch)).collect();
         let before = self.client.stats().put_time;
@@ -230,29 +245,29 @@ impl Side for Puts<'_> {
         let mut round = Round::default();
         let mut written = Vec::new();
         if one {
-            self.caller(items, until, &mut round, &mut written).await?;
+            self.run_calls(items, until, &mut round, &mut written).await?;
         } else {
             let (mut other, mut written_by_other) = (Round::default(), Vec::new());
             let half = items.split_off(calls / 2);
-            let begun = Instant::now();
+            let started = Instant::now();
             tokio::try_join!(
-                self.caller(items, until, &mut round, &mut written),
-                self.caller(half, until, &mut other, &mut written_by_other),
+                self.run_calls(items, until, &mut round, &mut written),
+                self.run_calls(half, until, &mut other, &mut written_by_other),
             )?;
-            round.elapsed = begun.elapsed();
+            round.elapsed = started.elapsed();
             round.amount += other.amount;
             round.latencies.extend(other.latencies);
             written.extend(written_by_other);
         }
-        self.spent.add(before, self.client.stats().put_time, written.len());
+        self.phase_times.add(before, self.client.stats().put_time, written.len());
         delete(self.namespace, &written).await?;
         Ok(round)
     }
 }
 
 impl Puts<'_> {
-    /// One call after the other until the time is over or there are no more.
-    async fn caller(
+    /// Issues `calls` sequentially until they are done or the deadline passes.
+    async fn run_calls(
         &self,
         calls: Vec<Vec<PutItem>>,
         until: Instant,
@@ -262,19 +277,19 @@ impl Puts<'_> {
         for items in calls {
             let keys: Vec<Key> = items.iter().map(|item| item.key.clone()).collect();
             let amount = (items.len() * self.source.size()) as f64;
-            let begun = Instant::now();
-            let results = match self.how {
-                How::InPlace => {
+            let started = Instant::now();
+            let results = match self.mode {
+                CallMode::InPlace => {
                     let wanted: Vec<(Key, usize)> = keys.iter().map(|key| (key.clone(), self.source.size())).collect();
                     let failed = |source| BenchError::Put { case: self.case.to_owned(), source };
-                    // Filling them is the caller's part in any store, and left out here: they hold what was in the window before.
+                    // Filling the buffers is the application's cost in any store, so it is skipped here.
                     let frames = self.namespace.reserve_many(&wanted).await.map_err(failed)?;
                     frames.put(PutMode::Create).await
                 }
-                How::Bytes | How::One => self.namespace.put_many(items).await,
+                CallMode::Bytes | CallMode::One => self.namespace.put_many(items).await,
             };
-            round.add(amount, begun.elapsed());
-            all_put(self.case, results)?;
+            round.add(amount, started.elapsed());
+            check_puts(self.case, results)?;
             written.extend(keys);
             if Instant::now() >= until {
                 break;
@@ -284,14 +299,14 @@ impl Puts<'_> {
     }
 }
 
-/// Where the time of single puts went.
+/// Accumulated time per phase of single puts.
 #[derive(Default)]
-struct Spent {
+struct PhaseTimes {
     puts: usize,
     time: PutTime,
 }
 
-impl Spent {
+impl PhaseTimes {
     fn add(&mut self, before: PutTime, after: PutTime, puts: usize) {
         self.puts += puts;
         self.time.slab += after.slab - before.slab;
@@ -302,7 +317,7 @@ impl Spent {
         self.time.commit += after.commit - before.commit;
     }
 
-    /// Means in microseconds.
+    /// The mean time of each phase in microseconds.
     fn parts(&self) -> [(&'static str, f64); 5] {
         let PutTime { slab, window, crc, build, fabric, commit } = self.time;
         [("wait", slab + window), ("crc", crc), ("build", build), ("fabric", fabric), ("commit", commit)]
@@ -310,25 +325,25 @@ impl Spent {
     }
 }
 
-/// Gets through descriptors within their leases.
+/// Gets that use cached descriptors with valid leases.
 struct Gets<'a> {
     case: &'a str,
     namespace: &'a Namespace,
-    source: Source,
+    source: ValueSource,
     keys: &'a [Key],
     batch: usize,
     next: usize,
 }
 
 impl Gets<'_> {
-    /// Renews the leases, which may have ended during the other side's round. Every value is looked at here, none while the time is taken.
+    /// Renews leases that may have expired during the baseline's round, and verifies all values outside the timing.
     async fn renew(&self) -> Result<(), BenchError> {
         let got = self.namespace.get_many(self.keys).await;
         self.source.check(self.case, self.case, 0..self.keys.len(), got)
     }
 }
 
-impl Side for Gets<'_> {
+impl Workload for Gets<'_> {
     async fn round(&mut self, time: Duration) -> Result<Round, BenchError> {
         self.renew().await?;
         let mut round = Round::default();
@@ -337,9 +352,9 @@ impl Side for Gets<'_> {
             let first = self.next;
             let keys = &self.keys[first..self.keys.len().min(first + self.batch)];
             self.next = if first + keys.len() == self.keys.len() { 0 } else { first + keys.len() };
-            let begun = Instant::now();
+            let started = Instant::now();
             let got = self.namespace.get_many(keys).await;
-            round.add((keys.len() * self.source.size()) as f64, begun.elapsed());
+            round.add((keys.len() * self.source.size()) as f64, started.elapsed());
             for (at, got) in (first..).zip(got) {
                 self.source.check_one(self.case, self.case, at, got)?;
             }
@@ -350,13 +365,13 @@ impl Side for Gets<'_> {
     }
 }
 
-/// The same into registered memory, all values in one call.
+/// Gets all values into registered memory in one call.
 struct GetsInto<'a> {
     gets: Gets<'a>,
     buffers: Vec<Buffer>,
 }
 
-impl Side for GetsInto<'_> {
+impl Workload for GetsInto<'_> {
     async fn round(&mut self, time: Duration) -> Result<Round, BenchError> {
         self.gets.renew().await?;
         let Gets { case, namespace, source, keys, .. } = &self.gets;
@@ -364,9 +379,9 @@ impl Side for GetsInto<'_> {
         let until = Instant::now() + time.min(WARM_ROUND_MAX);
         while round.latencies.is_empty() || Instant::now() < until {
             let items: Vec<(Key, Buffer)> = keys.iter().cloned().zip(self.buffers.drain(..)).collect();
-            let begun = Instant::now();
+            let started = Instant::now();
             let got = namespace.get_into_many(items).await;
-            round.add((keys.len() * source.size()) as f64, begun.elapsed());
+            round.add((keys.len() * source.size()) as f64, started.elapsed());
             for (at, (buffer, got)) in got.into_iter().enumerate() {
                 let name = || key(case, at).to_string();
                 let got = got.map_err(|source| BenchError::Get { case: (*case).to_owned(), source })?;
@@ -391,14 +406,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_call_of_the_best_case_fills_a_commit_and_two_fit_into_the_window() {
+    fn best_case_calls_fill_a_commit_and_two_fit_in_the_window() {
         let window = quarry_client::Options::default().window_bytes;
         for (_, bytes) in SIZES {
-            let values = (FULL.call_bytes / (bytes + HEADER_ROOM)).clamp(1, FULL.call_values_max);
+            let values = (FULL.call_bytes / (bytes + HEADER_BYTES)).clamp(1, FULL.call_values_max);
             assert!(values * bytes >= 32 << 20, "{bytes}");
-            assert!(2 * values * (bytes + HEADER_ROOM) <= window, "{bytes}");
+            assert!(2 * values * (bytes + HEADER_BYTES) <= window, "{bytes}");
         }
-        // What a case writes in its six rounds lies in what it waits for, beside what rests of the case before it.
+        // Six rounds must fit in the half of the region that a case waits for.
         assert!(6 * FULL.round_bytes as u64 <= FULL.region_bytes / 2);
     }
 
@@ -407,11 +422,11 @@ mod tests {
         let ms = Duration::from_millis;
         let before = PutTime { slab: ms(1), crc: ms(1), ..PutTime::default() };
         let after = PutTime { slab: ms(2), window: ms(1), crc: ms(5), commit: ms(8), ..PutTime::default() };
-        let mut spent = Spent::default();
-        spent.add(before, after, 1);
-        spent.add(after, after, 1);
+        let mut phase_times = PhaseTimes::default();
+        phase_times.add(before, after, 1);
+        phase_times.add(after, after, 1);
         let expected = [("wait", 1000.0), ("crc", 2000.0), ("build", 0.0), ("fabric", 0.0), ("commit", 4000.0)];
-        for ((part, found), (name, micros)) in spent.parts().into_iter().zip(expected) {
+        for ((part, found), (name, micros)) in phase_times.parts().into_iter().zip(expected) {
             assert_eq!(part, name);
             assert!((found - micros).abs() < 1e-9, "{part}: {found}");
         }

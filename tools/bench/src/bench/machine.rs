@@ -1,4 +1,4 @@
-//! What the figures were measured on.
+//! Describes the machine and build that produced a report.
 
 use super::error::BenchError;
 use quarry_fabric::{Provider, library_version};
@@ -6,7 +6,7 @@ use quarry_tools_common::machine;
 use serde::Serialize;
 use std::{fmt, fs, path::Path};
 
-/// A machine and a build, as far as they decide the figures.
+/// The hardware and build properties that affect the results.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub(crate) struct Machine {
     pub(crate) processor: String,
@@ -17,7 +17,7 @@ pub(crate) struct Machine {
     pub(crate) disk: String,
     pub(crate) libfabric: String,
     pub(crate) provider: String,
-    /// How TCP paces itself, which software providers run over.
+    /// The TCP congestion control algorithm, which affects software providers.
     pub(crate) congestion: String,
     /// `release` or `debug`.
     pub(crate) profile: &'static str,
@@ -25,8 +25,8 @@ pub(crate) struct Machine {
 }
 
 impl Machine {
-    /// This machine; the clusters lie in `dir`.
-    pub(crate) fn here(dir: &Path, build: &'static str) -> Result<Self, BenchError> {
+    /// Describes this machine. `dir` is where the clusters are created.
+    pub(crate) fn detect(dir: &Path, build: &'static str) -> Result<Self, BenchError> {
         let provider = Provider::detect().map_err(BenchError::Fabric)?;
         let (major, minor) = library_version();
         Ok(Self {
@@ -44,7 +44,7 @@ impl Machine {
         })
     }
 
-    /// Whether figures of this build mean anything.
+    /// Only release builds give meaningful results.
     pub(crate) fn is_meaningful(&self) -> bool {
         self.profile == "release"
     }
@@ -77,7 +77,7 @@ fn memory_gib() -> u64 {
     kib.unwrap_or(0).div_ceil(1 << 20)
 }
 
-/// The type of the file system of `dir`, by the longest mount point above it.
+/// The type of the file system that contains `dir`.
 fn file_system(dir: &Path) -> Result<String, BenchError> {
     let dir = dir.canonicalize().map_err(|source| BenchError::Folder { path: dir.to_owned(), source })?;
     machine::file_system(&dir).map_err(BenchError::io("/proc/self/mounts"))
@@ -89,7 +89,7 @@ mod tests {
 
     #[test]
     fn this_machine_is_described() {
-        let machine = Machine::here(&std::env::temp_dir(), "test").unwrap();
+        let machine = Machine::detect(&std::env::temp_dir(), "test").unwrap();
         assert!(machine.cores > 0 && machine.memory_gib > 0, "{machine:?}");
         for known in [&machine.kernel, &machine.disk, &machine.libfabric, &machine.provider] {
             assert!(!known.is_empty() && known != "unknown", "{machine:?}");
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_that_is_not_there_is_an_error() {
+    fn a_missing_folder_is_an_error() {
         assert!(matches!(file_system(Path::new("/no/such/folder")), Err(BenchError::Folder { .. })));
     }
 }

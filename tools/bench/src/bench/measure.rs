@@ -1,41 +1,40 @@
-//! How a figure comes about: rounds of both sides in turn, medians of rounds, percentiles of single calls.
+//! Runs workloads in rounds and computes median rates and latency percentiles.
 //!
-//! Both sides of a ratio alternate in one run, so that whatever else the machine does meets both. The first round of each side is warm-up and
-//! not counted.
+//! Compared workloads alternate within one run, so background load affects both. The first round of each is a warm-up
+//! and is discarded.
 
 use super::error::BenchError;
 use std::time::Duration;
 
-/// Rounds of each side that count.
+/// Measured rounds per workload.
 const ROUNDS: u32 = 5;
 
 /// How long a case is measured.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Pace {
-    /// Counted time of each side of a case.
-    pub(crate) side: Duration,
+pub(crate) struct Timing {
+    /// The total measured time per workload.
+    pub(crate) duration: Duration,
 }
 
-impl Pace {
-    /// Time of one round.
+impl Timing {
+    /// The duration of one round.
     pub(crate) fn round(self) -> Duration {
-        self.side / ROUNDS
+        self.duration / ROUNDS
     }
 }
 
-/// What one side did in one round.
+/// The result of one round of a workload.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub(crate) struct Round {
-    /// How much was done, in whatever the rate counts: bytes, values, calls.
+    /// The work done, in the unit of the rate: bytes, values or calls.
     pub(crate) amount: f64,
-    /// The time that it took.
     pub(crate) elapsed: Duration,
-    /// The time of each call.
+    /// One entry per call.
     pub(crate) latencies: Vec<Duration>,
 }
 
 impl Round {
-    /// Adds a call that did `amount` in `took`, of calls one after the other.
+    /// Records a sequential call that did `amount` of work.
     pub(crate) fn add(&mut self, amount: f64, took: Duration) {
         self.amount += amount;
         self.elapsed += took;
@@ -43,13 +42,13 @@ impl Round {
     }
 }
 
-/// One side of a comparison.
-pub(crate) trait Side {
-    /// Works for about `time`, at least one call.
+/// An operation that can be measured in rounds.
+pub(crate) trait Workload {
+    /// Runs for about `time`, making at least one call.
     async fn round(&mut self, time: Duration) -> Result<Round, BenchError>;
 }
 
-/// What one side did in all its counted rounds.
+/// The measured rounds of one workload.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub(crate) struct Measured {
     rates: Vec<f64>,
@@ -62,14 +61,14 @@ impl Measured {
         self.latencies.extend(round.latencies);
     }
 
-    /// Median over the rounds of what was done per second.
+    /// The median of the rounds' rates, per second.
     pub(crate) fn rate(&self) -> f64 {
         let mut rates = self.rates.clone();
         rates.sort_by(f64::total_cmp);
         rates.get(rates.len() / 2).copied().unwrap_or(f64::NAN)
     }
 
-    /// Microseconds below which a share of all calls stayed, `share` from 0 to 1.
+    /// The latency quantile `share` (0 to 1) in microseconds.
     pub(crate) fn percentile_us(&self, share: f64) -> f64 {
         let mut latencies = self.latencies.clone();
         latencies.sort_unstable();
@@ -84,30 +83,30 @@ impl Measured {
     }
 }
 
-/// Measures one side.
-pub(crate) async fn alone(pace: Pace, side: &mut impl Side) -> Result<Measured, BenchError> {
-    side.round(pace.round()).await?;
+/// Measures one workload.
+pub(crate) async fn alone(timing: Timing, workload: &mut impl Workload) -> Result<Measured, BenchError> {
+    workload.round(timing.round()).await?;
     let mut measured = Measured::default();
     for _ in 0..ROUNDS {
-        measured.add(side.round(pace.round()).await?);
+        measured.add(workload.round(timing.round()).await?);
     }
     Ok(measured)
 }
 
-/// Measures two sides in turn.
+/// Measures two workloads in alternating rounds.
 pub(crate) async fn alternate(
-    pace: Pace,
-    ours: &mut impl Side,
-    theirs: &mut impl Side,
+    timing: Timing,
+    ours: &mut impl Workload,
+    theirs: &mut impl Workload,
 ) -> Result<(Measured, Measured), BenchError> {
-    ours.round(pace.round()).await?;
-    theirs.round(pace.round()).await?;
-    let (mut of_ours, mut of_theirs) = (Measured::default(), Measured::default());
+    ours.round(timing.round()).await?;
+    theirs.round(timing.round()).await?;
+    let (mut our_results, mut their_results) = (Measured::default(), Measured::default());
     for _ in 0..ROUNDS {
-        of_ours.add(ours.round(pace.round()).await?);
-        of_theirs.add(theirs.round(pace.round()).await?);
+        our_results.add(ours.round(timing.round()).await?);
+        their_results.add(theirs.round(timing.round()).await?);
     }
-    Ok((of_ours, of_theirs))
+    Ok((our_results, their_results))
 }
 
 #[cfg(test)]
@@ -118,7 +117,7 @@ mod tests {
     #[derive(Default)]
     struct Growing(u64);
 
-    impl Side for Growing {
+    impl Workload for Growing {
         async fn round(&mut self, _: Duration) -> Result<Round, BenchError> {
             let mut round = Round::default();
             for _ in 0..2 {
@@ -131,8 +130,8 @@ mod tests {
 
     #[tokio::test]
     async fn warm_up_is_not_counted_and_the_rate_is_the_median_of_rounds() {
-        let pace = Pace { side: Duration::from_millis(1) };
-        let (ours, theirs) = alternate(pace, &mut Growing::default(), &mut Growing::default()).await.unwrap();
+        let timing = Timing { duration: Duration::from_millis(1) };
+        let (ours, theirs) = alternate(timing, &mut Growing::default(), &mut Growing::default()).await.unwrap();
         assert_eq!(ours, theirs);
         // Rounds of (3, 4), (5, 6), .. (11, 12) microseconds; the third is the median.
         assert_eq!(ours.calls(), 10);
@@ -140,11 +139,11 @@ mod tests {
         assert!((ours.percentile_us(0.5) - 8.0).abs() < 1e-9);
         assert!((ours.percentile_us(0.0) - 3.0).abs() < 1e-9);
         assert!((ours.percentile_us(1.0) - 12.0).abs() < 1e-9);
-        assert_eq!(alone(pace, &mut Growing::default()).await.unwrap(), ours);
+        assert_eq!(alone(timing, &mut Growing::default()).await.unwrap(), ours);
     }
 
     #[test]
-    fn nothing_measured_is_no_number() {
+    fn an_empty_measurement_is_nan() {
         assert!(Measured::default().rate().is_nan());
         assert!(Measured::default().percentile_us(0.5).is_nan());
     }

@@ -1,14 +1,16 @@
-//! `quarry bench meta`: what the control plane does per second, how long one call takes, what many shards cost, and how long a lost leader is missed.
+//! `quarry bench meta`: control plane throughput and latency, the cost of many shards, and failover time.
 //!
-//! Callers speak raw gRPC, each over connections of its own, one call at a time. Slabs are granted, armed and written before the clock runs, so
-//! that a commit is what is measured: Commit at a data node, Confirm at the other holder, Publish at the shard's leader, one entry of the log
-//! fsynced by a majority, and the outcomes. The reference of grants and commits is the disk of the same run: appends of 4 KiB with an
-//! `fdatasync` each, one after the other; their ratio says how much one of those carries. That of resolves is the smallest call to the
-//! same leader. With `--peers` commits stand beside what etcd does, in turn with it.
+//! Each caller makes sequential raw gRPC calls over its own connections. Slabs are granted, armed and written before
+//! timing starts, so only the commit is measured: Commit at a data node, Confirm at the other holder, Publish at the
+//! shard leader, and one log entry synced by a majority.
+//!
+//! The baseline for grants and commits is sequential 4 KiB appends with `fdatasync` on the same disk, so the ratio is
+//! operations per sync. The baseline for resolves is the cheapest call to the same leader. With `--peers`, commits are
+//! also compared with etcd.
 
+mod caller_pool;
 mod commits;
-mod crowd;
-pub(super) mod lab;
+pub(super) mod harness;
 mod outage;
 mod peers;
 pub(super) mod probe;
@@ -17,64 +19,63 @@ mod scale;
 use super::{
     Session,
     error::BenchError,
-    measure::{Pace, Round, Side, alternate},
+    measure::{Round, Timing, Workload, alternate},
     report::{Row, Unit},
 };
 use bytes::Bytes;
+use caller_pool::CallerPool;
 use commits::Commits;
-pub(super) use commits::written;
-use crowd::Crowd;
-pub(crate) use lab::LabError;
-use lab::{Lab, Work, Writer};
-use probe::Used;
+pub(super) use commits::populate;
+pub(crate) use harness::HarnessError;
+use harness::{Harness, Writer, WriterSpec};
+use probe::Usage;
 use quarry_wire::limits::LEASE_MAX;
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
-/// Entries of a commit, keys of a resolve.
+/// Entries per commit and keys per resolve.
 pub(super) const BATCH: usize = 100;
-/// Callers at once.
+/// The numbers of concurrent callers to measure.
 const CALLERS: [usize; 3] = [1, 16, 64];
-/// Most batches that one caller commits in a round: they must be written while their grant lives.
+/// Maximum commits per caller and round. They must finish before their grants expire.
 const BATCHES_MAX: usize = 400;
-/// Batches that resolves choose their keys from.
+/// The number of key batches that resolves cycle through.
 const RESOLVED_BATCHES: usize = 100;
-/// Slots and life of a grant that nothing is written to.
+/// Size and TTL of the unused grants in the grant cases.
 const GRANT_SLOTS: u32 = 16;
 const GRANT_TTL: Duration = Duration::from_secs(1);
 
-/// What one case is about.
+/// The operation that a case measures.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum What {
+enum Operation {
     Grant,
     Commit { copies: u8 },
     Resolve { lease: Duration, copies: u8, shuffled: bool },
 }
 
-/// A case with its name.
 struct Case {
     name: String,
     callers: usize,
-    what: What,
+    operation: Operation,
 }
 
-/// All cases, or those of a quick look.
+/// All cases, or only the single-caller ones if `tiny`.
 fn cases(tiny: bool) -> Vec<Case> {
-    let crowds = if tiny { &CALLERS[..1] } else { &CALLERS[..] };
+    let caller_counts = if tiny { &CALLERS[..1] } else { &CALLERS[..] };
     let mut cases = Vec::new();
-    for callers in crowds.iter().copied() {
-        cases.push(Case { name: format!("grant/callers{callers}"), callers, what: What::Grant });
+    for callers in caller_counts.iter().copied() {
+        cases.push(Case { name: format!("grant/callers{callers}"), callers, operation: Operation::Grant });
     }
-    for callers in crowds.iter().copied() {
+    for callers in caller_counts.iter().copied() {
         for copies in [1, 2] {
             let name = format!("commit/{BATCH}/callers{callers}/copies{copies}");
-            cases.push(Case { name, callers, what: What::Commit { copies } });
+            cases.push(Case { name, callers, operation: Operation::Commit { copies } });
         }
     }
-    for callers in crowds.iter().copied() {
+    for callers in caller_counts.iter().copied() {
         let resolve = |kind: &str, lease, copies, shuffled| Case {
             name: format!("resolve/{BATCH}/callers{callers}/{kind}"),
             callers,
-            what: What::Resolve { lease, copies, shuffled },
+            operation: Operation::Resolve { lease, copies, shuffled },
         };
         cases.push(resolve("leased", LEASE_MAX, 1, false));
         cases.push(resolve("fresh", Duration::ZERO, 1, false));
@@ -84,7 +85,7 @@ fn cases(tiny: bool) -> Vec<Case> {
     cases
 }
 
-/// Measures the cases that are wanted, on clusters of their own.
+/// Runs the selected cases.
 pub(super) async fn run(session: &mut Session) -> Result<(), BenchError> {
     if session.peers {
         Box::pin(peers::run(session)).await?;
@@ -94,58 +95,59 @@ pub(super) async fn run(session: &mut Session) -> Result<(), BenchError> {
     Box::pin(outage::run(session)).await
 }
 
-/// Each call by itself, on a cluster of one shard.
+/// Measures each operation on a single-shard cluster.
 async fn calls(session: &mut Session) -> Result<(), BenchError> {
     let cases: Vec<Case> = cases(session.tiny).into_iter().filter(|case| session.wants(&case.name)).collect();
     if cases.is_empty() {
         return Ok(());
     }
-    let lab = Arc::new(Lab::start(&session.site).await?);
+    let harness = Arc::new(Harness::start(&session.env).await?);
     for case in cases {
-        for row in Box::pin(measure(&lab, &case, session.pace)).await? {
+        for row in Box::pin(measure(&harness, &case, session.timing)).await? {
             session.push(row);
         }
     }
-    let lab = Arc::into_inner(lab).expect("whoever shared it has ended");
-    lab.end().await
+    let harness = Arc::into_inner(harness).expect("all workloads have been dropped");
+    harness.stop().await
 }
 
-async fn measure(lab: &Arc<Lab>, case: &Case, pace: Pace) -> Result<Vec<Row>, BenchError> {
-    let mut disk = Disk(lab.stage.cluster().dir().to_owned());
-    match case.what {
-        What::Grant => {
-            let mut grants = Grants(Crowd::gather(lab, case.callers, 1).await?);
-            let (ours, disk) = alternate(pace, &mut grants, &mut disk).await?;
-            Ok(vec![Row::compared(&case.name, Unit::PerSecond, &ours, Disk::SAID, &disk)?])
+async fn measure(harness: &Arc<Harness>, case: &Case, timing: Timing) -> Result<Vec<Row>, BenchError> {
+    let mut disk = Disk(harness.cluster.handle().dir().to_owned());
+    match case.operation {
+        Operation::Grant => {
+            let mut grants = Grants(CallerPool::connect(harness, case.callers, 1).await?);
+            let (ours, disk) = alternate(timing, &mut grants, &mut disk).await?;
+            Ok(vec![Row::compared(&case.name, Unit::PerSecond, &ours, Disk::LABEL, &disk)?])
         }
-        What::Commit { copies } => {
-            let mut commits = Commits::new(lab, &vec![Work::of(copies); case.callers], BATCH).await?;
-            let (ours, disk) = alternate(pace, &mut commits, &mut disk).await?;
-            let mut rows = vec![Row::compared(&case.name, Unit::PerSecond, &ours, Disk::SAID, &disk)?];
+        Operation::Commit { copies } => {
+            let mut commits =
+                Commits::new(harness, &vec![WriterSpec::with_copies(copies); case.callers], BATCH).await?;
+            let (ours, disk) = alternate(timing, &mut commits, &mut disk).await?;
+            let mut rows = vec![Row::compared(&case.name, Unit::PerSecond, &ours, Disk::LABEL, &disk)?];
             rows.extend(commits.parts(&case.name));
             Ok(rows)
         }
-        What::Resolve { lease, copies, shuffled } => {
-            let mut resolves = Resolves::new(lab, case.callers, lease, copies, shuffled).await?;
-            let mut bare = BareCalls(Crowd::gather(lab, case.callers, copies).await?);
-            let (ours, bare) = alternate(pace, &mut resolves, &mut bare).await?;
+        Operation::Resolve { lease, copies, shuffled } => {
+            let mut resolves = Resolves::new(harness, case.callers, lease, copies, shuffled).await?;
+            let mut bare = BareCalls(CallerPool::connect(harness, case.callers, copies).await?);
+            let (ours, bare) = alternate(timing, &mut resolves, &mut bare).await?;
             let mut rows =
                 vec![Row::compared(&case.name, Unit::Micros, &ours, "the smallest call to the same leader", &bare)?];
             rows.extend(resolves.per_cpu_second(&case.name));
-            resolves.end().await?;
+            resolves.stop().await?;
             Ok(rows)
         }
     }
 }
 
-/// The disk by itself.
+/// The baseline of synced appends in a directory.
 struct Disk(PathBuf);
 
 impl Disk {
-    const SAID: &'static str = "appends of 4 KiB with an fdatasync each, one after the other";
+    const LABEL: &'static str = "appends of 4 KiB with an fdatasync each, one after the other";
 }
 
-impl Side for Disk {
+impl Workload for Disk {
     async fn round(&mut self, time: Duration) -> Result<Round, BenchError> {
         let dir = self.0.clone();
         let appends = tokio::task::spawn_blocking(move || probe::appends(&dir, time)).await;
@@ -153,88 +155,96 @@ impl Side for Disk {
     }
 }
 
-/// Grants that are left to end by their time.
-struct Grants(Crowd<Writer>);
+/// Requests grants and lets them expire.
+struct Grants(CallerPool<Writer>);
 
-impl Side for Grants {
+impl Workload for Grants {
     async fn round(&mut self, time: Duration) -> Result<Round, BenchError> {
         let grant = async |mut writer: Writer, _| writer.grant(GRANT_SLOTS, GRANT_TTL).await.map(|_| writer);
         self.0.keep_calling(time, 1.0, move |writer, number| Box::pin(grant(writer, number))).await
     }
 }
 
-/// The smallest call.
-struct BareCalls(Crowd<Writer>);
+/// The baseline of minimal calls to the leader.
+struct BareCalls(CallerPool<Writer>);
 
-impl Side for BareCalls {
+impl Workload for BareCalls {
     async fn round(&mut self, time: Duration) -> Result<Round, BenchError> {
         let call = |mut writer: Writer, _| async move { writer.bare_call().await.map(|()| writer) };
         self.0.keep_calling(time, 1.0, call).await
     }
 }
 
-/// Resolves of keys that lie together, or from all over.
+/// Resolves keys from one commit batch or from many.
 struct Resolves {
-    lab: Arc<Lab>,
-    crowd: Crowd<Writer>,
+    harness: Arc<Harness>,
+    pool: CallerPool<Writer>,
     lease: Duration,
-    /// What is asked for, in turn.
-    asked: Arc<Vec<Vec<Bytes>>>,
-    /// What the leader spent in each round, and its calls.
-    spent: Vec<(Used, usize)>,
+    /// The key batches to cycle through.
+    key_batches: Arc<Vec<Vec<Bytes>>>,
+    /// The leader's resource usage and the call count of each round.
+    round_usage: Vec<(Usage, usize)>,
 }
 
 impl Resolves {
     async fn new(
-        lab: &Arc<Lab>,
+        harness: &Arc<Harness>,
         callers: usize,
         lease: Duration,
         copies: u8,
         shuffled: bool,
     ) -> Result<Self, BenchError> {
-        let mut crowd = Crowd::gather(lab, callers, copies).await?;
-        let writer = crowd.callers.first_mut().expect("there is a caller");
-        let mut asked = written(writer, RESOLVED_BATCHES, BATCH).await?;
+        let mut pool = CallerPool::connect(harness, callers, copies).await?;
+        let writer = pool.callers.first_mut().expect("there is a caller");
+        let mut key_batches = populate(writer, RESOLVED_BATCHES, BATCH).await?;
         if shuffled {
-            // Every question has one key of every batch.
-            asked = (0..BATCH).map(|key| asked.iter().map(|batch| batch[key].clone()).collect()).collect();
+            // Each request takes one key from every commit batch.
+            key_batches = (0..BATCH).map(|key| key_batches.iter().map(|batch| batch[key].clone()).collect()).collect();
         }
-        Ok(Self { lab: Arc::clone(lab), crowd, lease, asked: Arc::new(asked), spent: Vec::new() })
+        Ok(Self {
+            harness: Arc::clone(harness),
+            pool,
+            lease,
+            key_batches: Arc::new(key_batches),
+            round_usage: Vec::new(),
+        })
     }
 
-    /// What the leader has used until now.
-    async fn leader(&self) -> Result<Used, BenchError> {
-        let leader = self.lab.processes().await?.into_iter().find(|(role, _)| *role == "leader");
-        let (_, pid) = leader.ok_or_else(|| LabError::unexpected("processes", "a leader", "none"))?;
-        Used::by(pid)
+    /// The leader's resource usage so far.
+    async fn leader(&self) -> Result<Usage, BenchError> {
+        let leader = self.harness.processes().await?.into_iter().find(|(role, _)| *role == "leader");
+        let (_, pid) = leader.ok_or_else(|| HarnessError::unexpected("processes", "a leader", "none"))?;
+        Usage::of_process(pid)
     }
 
-    /// Descriptors that the leader gives for a second of processor time. The first round was warm-up.
+    /// Descriptors served per second of leader CPU time, excluding the warm-up round.
     fn per_cpu_second(&self, case: &str) -> Option<Row> {
-        let sum = |(used, calls): (Used, usize), (more, and): &(Used, usize)| (used.and(*more), calls + and);
-        let (used, calls) = self.spent.iter().skip(1).fold((Used::default(), 0), sum);
-        // What is less than the clock of the kernel shows was not measured.
-        let rate = (calls * BATCH) as f64 / used.cpu.as_secs_f64();
+        let sum = |(usage, calls): (Usage, usize), (more, more_calls): &(Usage, usize)| {
+            (usage.plus(*more), calls + more_calls)
+        };
+        let (usage, calls) = self.round_usage.iter().skip(1).fold((Usage::default(), 0), sum);
+        // The rate is infinite if the usage is below the kernel's clock resolution.
+        let rate = (calls * BATCH) as f64 / usage.cpu.as_secs_f64();
         rate.is_finite().then(|| Row::cost(case, "descriptors per cpu second/leader", Unit::PerSecond, rate))
     }
 
-    async fn end(mut self) -> Result<(), BenchError> {
-        let keys: Vec<Bytes> = self.asked.iter().flatten().cloned().collect();
-        self.crowd.callers.first_mut().expect("there is a caller").delete(&keys).await?;
+    async fn stop(mut self) -> Result<(), BenchError> {
+        let keys: Vec<Bytes> = self.key_batches.iter().flatten().cloned().collect();
+        self.pool.callers.first_mut().expect("there is a caller").delete(&keys).await?;
         Ok(())
     }
 }
 
-impl Side for Resolves {
+impl Workload for Resolves {
     async fn round(&mut self, time: Duration) -> Result<Round, BenchError> {
-        let (asked, lease) = (Arc::clone(&self.asked), self.lease);
+        let (key_batches, lease) = (Arc::clone(&self.key_batches), self.lease);
         let resolve = move |mut writer: Writer, number: usize| {
-            let keys = asked[number % asked.len()].clone();
+            let keys = key_batches[number % key_batches.len()].clone();
             async move { writer.resolve(keys, lease).await.map(|_| writer) }
         };
         let before = self.leader().await?;
-        let round = self.crowd.keep_calling(time, 1.0, resolve).await?;
-        self.spent.push((self.leader().await?.since(before), round.latencies.len()));
+        let round = self.pool.keep_calling(time, 1.0, resolve).await?;
+        self.round_usage.push((self.leader().await?.since(before), round.latencies.len()));
         Ok(round)
     }
 }

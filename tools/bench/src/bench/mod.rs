@@ -1,9 +1,10 @@
-//! `quarry bench`: what Quarry gives on this machine, against what the machine gives.
+//! `quarry bench`: compares Quarry's performance with the raw speed of this machine.
 //!
-//! Each bench starts a cluster of real processes of this binary in a folder for temporary files, measures, and removes all of it. Decides what is
-//! measured and how it is said; the figures' meaning is explained in docs/performance.md. Keeps two rules: both sides of a ratio alternate in one
-//! run, and a row that was not measured is an error, never a number.
+//! Each benchmark starts a cluster of real processes in a temporary directory and removes it afterwards. Compared
+//! workloads alternate within one run, and a failed measurement is reported as an error, never as a number.
+//! `docs/performance.md` explains the results.
 
+mod bench_cluster;
 mod calls;
 mod child;
 mod error;
@@ -18,73 +19,72 @@ mod raw;
 mod redis;
 mod report;
 mod small;
-mod stage;
 pub mod target;
 mod values;
 
 use crate::cluster::Launcher;
+use bench_cluster::ClusterEnv;
 use clap::{Args, ValueEnum};
 use error::BenchError;
 use futures::future::LocalBoxFuture;
 use machine::Machine;
-use measure::Pace;
+use measure::Timing;
 use quarry_tools_common::{
     exit::{Failure, Format},
     stderr,
     stdout::line,
 };
 use report::{Report, Row};
-use stage::Site;
 use std::{path::PathBuf, time::Duration};
 
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Which {
+pub(crate) enum Suite {
     /// Puts and gets of all sizes, against raw one-sided operations.
     Fabric,
     /// The control plane: grants, commits, resolves.
     Meta,
     /// Batches of small values, against Redis on this host.
     Small,
-    /// The calls by which other stores are measured.
+    /// Single and batched calls, for comparison with other stores.
     Calls,
-    /// What signatures, leases and pins cost.
+    /// The cost of signatures, leases and pins.
     Lifecycle,
-    /// Everything.
+    /// All benchmarks.
     All,
 }
 
 #[derive(Args, Debug)]
 pub struct BenchArgs {
-    /// What to measure.
+    /// The benchmark to run.
     #[arg(value_enum)]
-    which: Which,
-    /// Only cases whose name contains this.
+    which: Suite,
+    /// Run only the cases whose name contains this text.
     #[arg(long, value_name = "TEXT")]
     filter: Option<String>,
-    /// Counted time of each side of a case.
+    /// Measurement time for each case and for its baseline.
     #[arg(long, value_name = "SECONDS", default_value = "1", value_parser = seconds)]
     seconds: Duration,
-    /// Folder below which the cluster is made: its file system is what the meta nodes sync to. By default the one for temporary files.
+    /// Parent folder of the cluster, which selects the disk of the meta nodes. Defaults to the temporary folder.
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
-    /// Python interpreter of an environment that has Mooncake's package: bench lifecycle compares itself with its existence checks.
+    /// Python interpreter with Mooncake installed, to compare with its existence checks in the lifecycle benchmark.
     #[arg(long, value_name = "PYTHON")]
     mooncake: Option<PathBuf>,
-    /// Bench meta also compares itself with three members of etcd, which must be installed.
+    /// Also compare the meta benchmark with a three-member etcd cluster. Requires etcd.
     #[arg(long)]
     peers: bool,
-    /// Little memory and small calls: to try the bench, not the machine.
+    /// Use little memory and small calls, to test the benchmark itself.
     #[arg(long, hide = true)]
     tiny: bool,
-    /// As a table in Markdown, whatever the output.
+    /// Print a Markdown table, regardless of the output format.
     #[arg(long)]
     markdown: bool,
 }
 
 fn seconds(text: &str) -> Result<Duration, String> {
-    let wrong = || format!("expected seconds above 0, at most 600, such as 0.5 or 2, found {text:?}");
-    let seconds: f64 = text.parse().map_err(|_| wrong())?;
-    if seconds > 0.0 && seconds <= 600.0 { Ok(Duration::from_secs_f64(seconds)) } else { Err(wrong()) }
+    let invalid = || format!("expected seconds above 0, at most 600, such as 0.5 or 2, found {text:?}");
+    let seconds: f64 = text.parse().map_err(|_| invalid())?;
+    if seconds > 0.0 && seconds <= 600.0 { Ok(Duration::from_secs_f64(seconds)) } else { Err(invalid()) }
 }
 
 /// Runs the benchmarks and prints the report. Stops early and cleans up when `interrupted` completes.
@@ -103,7 +103,7 @@ async fn execute(
     launcher: Launcher,
     interrupted: LocalBoxFuture<'_, ()>,
 ) -> Result<(), Failure> {
-    // Interrupted or failed, the processes end and the folder goes with what owns them.
+    // On interruption or failure, dropping the future kills the processes and removes the directory.
     let report = tokio::select! {
         report = Box::pin(measure(args, launcher)) => report?,
         () = interrupted => return Err(Failure::error("interrupted")),
@@ -111,73 +111,73 @@ async fn execute(
     match format {
         _ if args.markdown => line(report.markdown())?,
         Format::Json => line(serde_json::to_string(&report).map_err(Failure::error)?)?,
-        Format::Text => line(report.shown())?,
+        Format::Text => line(report.to_text())?,
     }
     Ok(())
 }
 
 async fn measure(args: &BenchArgs, launcher: Launcher) -> Result<Report, BenchError> {
     let dir = args.dir.clone().unwrap_or_else(std::env::temp_dir);
-    let machine = Machine::here(&dir, launcher.build_id)?;
+    let machine = Machine::detect(&dir, launcher.build_id)?;
     stderr::line(&machine);
     let mut session = Session {
-        site: Site { dir, launcher },
-        pace: Pace { side: args.seconds },
+        env: ClusterEnv { dir, launcher },
+        timing: Timing { duration: args.seconds },
         tiny: args.tiny,
         filter: args.filter.clone(),
         mooncake: args.mooncake.clone(),
         peers: args.peers,
-        known: Vec::new(),
+        known_cases: Vec::new(),
         rows: Vec::new(),
     };
-    let wanted = |which: Which| args.which == which || args.which == Which::All;
-    if wanted(Which::Fabric) {
+    let wanted = |which: Suite| args.which == which || args.which == Suite::All;
+    if wanted(Suite::Fabric) {
         fabric::run(&mut session).await?;
     }
-    if wanted(Which::Meta) {
+    if wanted(Suite::Meta) {
         meta::run(&mut session).await?;
     }
-    if wanted(Which::Small) {
+    if wanted(Suite::Small) {
         small::run(&mut session).await?;
     }
-    if wanted(Which::Calls) {
+    if wanted(Suite::Calls) {
         calls::run(&mut session).await?;
     }
-    if wanted(Which::Lifecycle) {
+    if wanted(Suite::Lifecycle) {
         lifecycle::run(&mut session).await?;
     }
     if session.rows.is_empty() {
-        let known = session.known.join(", ");
-        return Err(BenchError::NoCase { filter: session.filter.unwrap_or_default(), known });
+        let known_cases = session.known_cases.join(", ");
+        return Err(BenchError::NoCase { filter: session.filter.unwrap_or_default(), known: known_cases });
     }
     Ok(Report { machine, rows: session.rows })
 }
 
-/// One run of the command: what is wanted, and the rows so far.
+/// The options of a run and the rows collected so far.
 #[derive(Debug)]
 struct Session {
-    site: Site,
-    pace: Pace,
-    /// Whether memory is to be spared.
+    env: ClusterEnv,
+    timing: Timing,
+    /// Whether to use small sizes.
     tiny: bool,
     filter: Option<String>,
     /// The interpreter that has Mooncake's package.
     mooncake: Option<PathBuf>,
-    /// Whether etcd is to be compared with.
+    /// Whether to compare with etcd.
     peers: bool,
-    /// Every case that was asked about.
-    known: Vec<String>,
+    /// All case names seen, for the error when the filter matches none.
+    known_cases: Vec<String>,
     rows: Vec<Row>,
 }
 
 impl Session {
-    /// Whether a case is to be measured.
+    /// Whether `case` matches the filter.
     fn wants(&mut self, case: &str) -> bool {
-        self.known.push(case.to_owned());
+        self.known_cases.push(case.to_owned());
         self.filter.as_ref().is_none_or(|filter| case.contains(filter.as_str()))
     }
 
-    /// Whether any of these is to be measured: a cluster that nobody needs is not started.
+    /// Whether any of `cases` matches the filter. Used to avoid starting an unneeded cluster.
     fn wants_any(&mut self, cases: &[String]) -> bool {
         let mut any = false;
         for case in cases {
@@ -186,9 +186,9 @@ impl Session {
         any
     }
 
-    /// Takes a row; says it to whoever waits.
+    /// Records a row and prints it to stderr as progress.
     fn push(&mut self, row: Row) {
-        stderr::line(row.sentence());
+        stderr::line(row.summary());
         self.rows.push(row);
     }
 }
@@ -200,27 +200,27 @@ mod tests {
     #[test]
     fn seconds_are_above_zero_and_may_have_a_fraction() {
         assert_eq!(seconds("0.5"), Ok(Duration::from_millis(500)));
-        for wrong in ["0", "-1", "601", "x", "NaN", "inf", ""] {
-            assert!(seconds(wrong).is_err(), "{wrong}");
+        for invalid in ["0", "-1", "601", "x", "NaN", "inf", ""] {
+            assert!(seconds(invalid).is_err(), "{invalid}");
         }
     }
 
     #[test]
-    fn a_filter_chooses_by_part_of_the_name_and_all_cases_are_known() {
+    fn the_filter_matches_substrings_and_records_all_cases() {
         let launcher =
             Launcher { build_id: "test", election_timeout_max: Duration::ZERO, create: |_, _| unreachable!() };
         let mut session = Session {
-            site: Site { dir: PathBuf::new(), launcher },
-            pace: Pace { side: Duration::from_secs(1) },
+            env: ClusterEnv { dir: PathBuf::new(), launcher },
+            timing: Timing { duration: Duration::from_secs(1) },
             tiny: true,
             filter: Some("get".to_owned()),
             mooncake: None,
             peers: false,
-            known: Vec::new(),
+            known_cases: Vec::new(),
             rows: Vec::new(),
         };
         assert!(session.wants("get/4KiB") && !session.wants("put/4KiB"));
         assert!(session.wants_any(&["get/1MiB".to_owned(), "put/1MiB".to_owned()]));
-        assert_eq!(session.known, ["get/4KiB", "put/4KiB", "get/1MiB", "put/1MiB"]);
+        assert_eq!(session.known_cases, ["get/4KiB", "put/4KiB", "get/1MiB", "put/1MiB"]);
     }
 }

@@ -1,11 +1,11 @@
-//! Mooncake Store on this host, for comparison: its batched existence check, asked through its own Python client.
+//! A local Mooncake Store, for comparison with its batched existence check. Requires `--mooncake`.
 //!
-//! A script of ours in a Python environment that has the package starts its servers and makes the calls; it times them itself, so that what lies
-//! between it and us counts for nothing. It is a reference only where such an environment is named.
+//! A Python script starts the servers and calls them through Mooncake's client. The script times the calls itself, so
+//! the pipe to this process is not measured.
 
 use super::{
     error::BenchError,
-    measure::{Round, Side},
+    measure::{Round, Workload},
 };
 use std::{
     path::{Path, PathBuf},
@@ -19,26 +19,25 @@ use tokio::{
 };
 
 const SCRIPT: &str = include_str!("mooncake_existence.py");
-/// How long its servers may take to start.
-const READY: Duration = Duration::from_secs(60);
-/// How long a round may take beyond its own time.
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a round may overrun its duration.
 const GRACE: Duration = Duration::from_secs(20);
 
-/// Its servers and its client, ended when this is dropped.
+/// The running script and its servers, stopped on drop.
 pub(super) struct Mooncake {
-    /// Ends with its input.
+    /// Exits when its stdin closes.
     _child: Child,
     pipes: Pipes,
     version: String,
 }
 
 struct Pipes {
-    ask: ChildStdin,
-    answers: Lines<BufReader<ChildStdout>>,
+    stdin: ChildStdin,
+    stdout: Lines<BufReader<ChildStdout>>,
 }
 
 impl Mooncake {
-    /// Starts it with this interpreter; its logs go to `dir`.
+    /// Runs the script with `python`. Logs go to `dir`.
     pub(super) async fn start(python: &Path, dir: &Path) -> Result<Self, BenchError> {
         let script: PathBuf = dir.join("mooncake_existence.py");
         std::fs::write(&script, SCRIPT).map_err(|source| BenchError::Folder { path: script.clone(), source })?;
@@ -47,10 +46,10 @@ impl Mooncake {
         quarry_fabric::without_our_descriptors(&mut command);
         let named = python.display();
         let mut child = Command::from(command).spawn().map_err(BenchError::io(named.to_string()))?;
-        let (ask, answers) = (child.stdin.take().expect("it is piped"), child.stdout.take().expect("it is piped"));
-        let mut pipes = Pipes { ask, answers: BufReader::new(answers).lines() };
-        let said = pipes.answer(READY).await?;
-        let version = said.strip_prefix("ready ").ok_or_else(|| unexpected("ready and its version", &said))?.to_owned();
+        let (stdin, stdout) = (child.stdin.take().expect("it is piped"), child.stdout.take().expect("it is piped"));
+        let mut pipes = Pipes { stdin, stdout: BufReader::new(stdout).lines() };
+        let line = pipes.read_line(READY_TIMEOUT).await?;
+        let version = line.strip_prefix("ready ").ok_or_else(|| unexpected("ready and its version", &line))?.to_owned();
         Ok(Self { _child: child, pipes, version })
     }
 
@@ -58,18 +57,18 @@ impl Mooncake {
         &self.version
     }
 
-    /// Its check of a hundred keys that exist.
+    /// The workload that checks 100 existing keys per call.
     pub(super) fn existence(&mut self) -> Existence<'_> {
         Existence(&mut self.pipes)
     }
 }
 
 impl Pipes {
-    async fn answer(&mut self, within: Duration) -> Result<String, BenchError> {
-        let late =
+    async fn read_line(&mut self, within: Duration) -> Result<String, BenchError> {
+        let timed_out =
             |_| BenchError::Mooncake { expected: format!("an answer within {within:?}"), found: "none".to_owned() };
-        let line = timeout(within, self.answers.next_line()).await.map_err(late)?;
-        line.map_err(BenchError::io("mooncake"))?.ok_or_else(|| unexpected("an answer", "its end"))
+        let line = timeout(within, self.stdout.next_line()).await.map_err(timed_out)?;
+        line.map_err(BenchError::io("mooncake"))?.ok_or_else(|| unexpected("a reply", "end of output"))
     }
 }
 
@@ -80,13 +79,13 @@ fn unexpected(expected: &str, found: &str) -> BenchError {
 /// Rounds of existence checks.
 pub(super) struct Existence<'a>(&'a mut Pipes);
 
-impl Side for Existence<'_> {
+impl Workload for Existence<'_> {
     async fn round(&mut self, time: Duration) -> Result<Round, BenchError> {
-        let ask = format!("{}\n", time.as_secs_f64());
-        self.0.ask.write_all(ask.as_bytes()).await.map_err(BenchError::io("mooncake"))?;
-        let said = self.0.answer(time + GRACE).await?;
+        let request = format!("{}\n", time.as_secs_f64());
+        self.0.stdin.write_all(request.as_bytes()).await.map_err(BenchError::io("mooncake"))?;
+        let line = self.0.read_line(time + GRACE).await?;
         let mut round = Round::default();
-        for word in said.split_whitespace() {
+        for word in line.split_whitespace() {
             let micros: f64 = word.parse().map_err(|_| unexpected("microseconds", word))?;
             round.add(1.0, Duration::from_secs_f64(micros / 1e6));
         }

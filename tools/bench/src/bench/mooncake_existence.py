@@ -1,8 +1,8 @@
-"""Existence checks of Mooncake Store, on command: what `quarry bench lifecycle` compares itself with.
+"""Times Mooncake Store's existence checks as a baseline for `quarry bench lifecycle`.
 
-Starts a master and a store node on loopback, writes values of 4 KiB, says "ready", and then answers each line "SECONDS" on standard input with
-one line: the microseconds of each batch_is_exist of 100 keys that it made in that time, separated by spaces. It ends with its input, and
-takes what it started with it.
+Starts a master and a store node on loopback, writes 4 KiB values and prints "ready". For each line "SECONDS" on stdin,
+it calls batch_is_exist with 100 keys for that long and prints one line of space-separated latencies in microseconds.
+When stdin closes, it kills its child processes and exits.
 """
 import os, signal, socket, subprocess, sys, time
 
@@ -21,10 +21,10 @@ def free_port():
 def store(master, segment, buffer):
     from mooncake.store import MooncakeDistributedStore
 
-    made = MooncakeDistributedStore()
-    if made.setup(HOST, "P2PHANDSHAKE", segment, buffer, "tcp", "", master):
+    instance = MooncakeDistributedStore()
+    if instance.setup(HOST, "P2PHANDSHAKE", segment, buffer, "tcp", "", master):
         sys.exit("the store could not be set up")
-    return made
+    return instance
 
 
 if sys.argv[1:2] == ["node"]:
@@ -33,8 +33,8 @@ if sys.argv[1:2] == ["node"]:
     sys.stdin.read()
     os._exit(0)
 
-# Whatever the store's libraries print must not get between the answers.
-answers = os.fdopen(os.dup(1), "w")
+# Redirect stdout so that library output cannot mix with the results.
+results = os.fdopen(os.dup(1), "w")
 os.dup2(2, 1)
 folder, children = sys.argv[1], []
 
@@ -79,22 +79,22 @@ try:
     from importlib.metadata import distributions
 
     found = [it.version for it in distributions() if it.metadata["Name"].startswith("mooncake-transfer-engine")]
-    print("ready", (found or ["of unknown version"])[0], file=answers, flush=True)
+    print("ready", (found or ["of unknown version"])[0], file=results, flush=True)
     at = 0
     for line in sys.stdin:
         until, took = time.perf_counter() + float(line), []
         while not took or time.perf_counter() < until:
-            asked = keys[at : at + BATCH]
+            batch = keys[at : at + BATCH]
             at = (at + BATCH) % KEYS
-            begun = time.perf_counter()
-            there = client.batch_is_exist(asked)
-            took.append(time.perf_counter() - begun)
-            if any(one != 1 for one in there):
+            started = time.perf_counter()
+            exists = client.batch_is_exist(batch)
+            took.append(time.perf_counter() - started)
+            if any(one != 1 for one in exists):
                 sys.exit("a key that was put does not exist")
-        print(" ".join(f"{it * 1e6:.2f}" for it in took), file=answers, flush=True)
-except BaseException as wrong:
-    print(f"mooncake: {wrong!r}", file=sys.stderr, flush=True)
+        print(" ".join(f"{it * 1e6:.2f}" for it in took), file=results, flush=True)
+except BaseException as error:
+    print(f"mooncake: {error!r}", file=sys.stderr, flush=True)
 finally:
-    # Its libraries have threads that do not end.
+    # Mooncake's threads never finish, so a normal exit would hang.
     stop()
     os._exit(0)

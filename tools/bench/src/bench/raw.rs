@@ -1,23 +1,24 @@
-//! Raw one-sided operations as a side of a comparison: plain libfabric on one thread against a process that serves its memory as a data node does.
+//! The raw fabric baseline: single-threaded libfabric operations against a process that serves memory like a data node.
 
 use super::{
     error::BenchError,
-    measure::{Round, Side},
+    measure::{Round, Workload},
     target::Target,
 };
 use quarry_fabric::{
-    OperationError, Provider, RemoteSpan, library_version,
-    reference::{Load, RawClient, Run, Way},
+    OperationError, Provider, RemoteSpan,
+    baseline::{Load, RawClient, Run, TransferDirection},
+    library_version,
 };
 use std::{
     net::{IpAddr, Ipv4Addr},
     time::Duration,
 };
 
-/// Depths that are tried for the best.
+/// The queue depths to try.
 const DEPTHS: [usize; 6] = [1, 2, 4, 8, 16, 32];
-/// How long each is tried, twice.
-const TRY: Duration = Duration::from_millis(60);
+/// The duration of one trial of a depth.
+const TRIAL_TIME: Duration = Duration::from_millis(60);
 
 /// A raw client and its target process.
 pub(crate) struct Raw {
@@ -27,7 +28,7 @@ pub(crate) struct Raw {
 }
 
 impl Raw {
-    /// Operations of one run use so many bytes here and there, from the start to the end, again and again.
+    /// Starts a client and a target with buffers of `bytes` each. Operations cycle through the buffers.
     pub(crate) fn start(bytes: usize) -> Result<Self, BenchError> {
         let target = Target::start(bytes)?;
         let provider = Provider::detect().map_err(BenchError::Fabric)?;
@@ -36,21 +37,21 @@ impl Raw {
         Ok(Self { client, target, provider })
     }
 
-    /// Operations of one size at one depth.
-    pub(crate) fn side(&mut self, way: Way, bytes: usize, depth: usize) -> RawSide<'_> {
-        let remote = match way {
-            Way::Read => self.target.readable,
-            Way::Write => self.target.writable,
+    /// A workload with a fixed operation size and queue depth.
+    pub(crate) fn workload(&mut self, direction: TransferDirection, bytes: usize, depth: usize) -> RawWorkload<'_> {
+        let remote = match direction {
+            TransferDirection::Read => self.target.readable,
+            TransferDirection::Write => self.target.writable,
         };
-        RawSide { client: &mut self.client, remote, load: Load { way, bytes, depth, time: TRY } }
+        RawWorkload { client: &mut self.client, remote, load: Load { direction, bytes, depth, time: TRIAL_TIME } }
     }
 
-    /// The depth at which most bytes are moved, at the better of two tries each.
-    pub(crate) fn best_depth(&mut self, way: Way, bytes: usize) -> Result<usize, BenchError> {
+    /// Finds the queue depth with the highest throughput, using two trials each.
+    pub(crate) fn best_depth(&mut self, direction: TransferDirection, bytes: usize) -> Result<usize, BenchError> {
         let mut best = (0.0, 1);
         for _ in 0..2 {
             for depth in DEPTHS {
-                let run = tokio::task::block_in_place(|| self.side(way, bytes, depth).run(TRY))?;
+                let run = tokio::task::block_in_place(|| self.workload(direction, bytes, depth).run(TRIAL_TIME))?;
                 let rate = run.gib_per_second();
                 if rate > best.0 {
                     best = (rate, depth);
@@ -60,11 +61,11 @@ impl Raw {
         Ok(best.1)
     }
 
-    /// What a row says about it.
-    pub(crate) fn name(&self, way: Way, depth: usize) -> String {
-        let call = match way {
-            Way::Read => "fi_read",
-            Way::Write => "fi_write",
+    /// The baseline's label in the report.
+    pub(crate) fn name(&self, direction: TransferDirection, depth: usize) -> String {
+        let call = match direction {
+            TransferDirection::Read => "fi_read",
+            TransferDirection::Write => "fi_write",
         };
         let (major, minor) = library_version();
         format!("{call} depth {depth}, {} {major}.{minor}", self.provider.name())
@@ -72,13 +73,13 @@ impl Raw {
 }
 
 /// One kind of raw operation.
-pub(crate) struct RawSide<'a> {
+pub(crate) struct RawWorkload<'a> {
     client: &'a mut RawClient,
     remote: RemoteSpan,
     load: Load,
 }
 
-impl RawSide<'_> {
+impl RawWorkload<'_> {
     fn run(&mut self, time: Duration) -> Result<Run, BenchError> {
         self.client
             .run(self.remote, Load { time, ..self.load })
@@ -86,7 +87,7 @@ impl RawSide<'_> {
     }
 }
 
-impl Side for RawSide<'_> {
+impl Workload for RawWorkload<'_> {
     async fn round(&mut self, time: Duration) -> Result<Round, BenchError> {
         let run = tokio::task::block_in_place(|| self.run(time))?;
         Ok(Round { amount: run.bytes as f64, elapsed: run.elapsed, latencies: run.latencies })

@@ -1,12 +1,12 @@
-//! Redis on this host, for comparison: one connection over loopback, one write per call, nothing kept on disk.
+//! A local Redis server for comparison, if installed: one loopback connection, one write per call, no persistence.
 //!
-//! Speaks as much of its protocol as the two calls need, and takes no reply on trust. It is a reference only where it is installed.
+//! The client implements only SET and MGET, and checks every reply against the expected bytes.
 
 use super::{
-    child::{Served, free_ports},
+    child::{ServerProcess, free_ports},
     error::BenchError,
-    measure::{Round, Side},
-    values::Source,
+    measure::{Round, Workload},
+    values::ValueSource,
 };
 use std::{
     io::{self, Read as _, Write as _},
@@ -17,44 +17,45 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// How long it may take to answer for the first time, and each call later.
-const ANSWER: Duration = Duration::from_secs(10);
-const POLL: Duration = Duration::from_millis(20);
-/// Memory that it may use for values.
+/// Timeout for startup and for each call.
+const TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The `maxmemory` setting.
 const MEMORY: &str = "1gb";
 
-/// A redis-server of ours, ended when this is dropped.
+/// A running redis-server, killed on drop.
 #[derive(Debug)]
 pub(crate) struct Redis {
-    served: Served,
+    server: ServerProcess,
     address: SocketAddr,
     version: String,
 }
 
 impl Redis {
-    /// Starts it; `None` where there is no redis-server.
+    /// Starts the server. Returns `None` if it is not installed.
     pub(crate) async fn start(dir: &Path) -> Result<Option<Self>, BenchError> {
         let version = match Command::new("redis-server").arg("--version").output() {
             Ok(output) => version(&String::from_utf8_lossy(&output.stdout)),
-            Err(wrong) if wrong.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(wrong) => return Err(BenchError::io("redis-server")(wrong)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            Err(error) => return Err(BenchError::io("redis-server")(error)),
         };
         let ports = free_ports(1).map_err(BenchError::io("a port for redis-server"))?;
         let (address, port) = (ports[0], ports[0].port().to_string());
         let dir = dir.to_string_lossy();
         let arguments = ["--bind", "127.0.0.1", "--port", &*port, "--save", "", "--appendonly", "no"];
         let arguments = arguments.into_iter().chain(["--maxmemory", MEMORY, "--dir", &*dir]);
-        let served = Served::start("redis-server", arguments, Stdio::null());
-        let served = served.map_err(BenchError::io("setpriv redis-server"))?;
-        let mut redis = Self { served, address, version };
-        let until = Instant::now() + ANSWER;
+        let server = ServerProcess::start("redis-server", arguments, Stdio::null());
+        let server = server.map_err(BenchError::io("setpriv redis-server"))?;
+        let mut redis = Self { server, address, version };
+        let until = Instant::now() + TIMEOUT;
         while redis.connect().is_err() {
-            let ended = redis.served.ended().map_err(BenchError::io("redis-server"))?;
-            if ended.is_some() || Instant::now() >= until {
-                let found = ended.map_or_else(|| "no answer".to_owned(), |status| format!("its end: {status}"));
+            let exit_status = redis.server.exit_status().map_err(BenchError::io("redis-server"))?;
+            if exit_status.is_some() || Instant::now() >= until {
+                let found =
+                    exit_status.map_or_else(|| "no answer".to_owned(), |status| format!("an exited server ({status})"));
                 return Err(BenchError::Redis { expected: "an answer to PING".to_owned(), found });
             }
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(Some(redis))
     }
@@ -66,16 +67,16 @@ impl Redis {
     fn connect(&self) -> io::Result<TcpStream> {
         let mut stream = TcpStream::connect(self.address)?;
         stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(ANSWER))?;
-        stream.set_write_timeout(Some(ANSWER))?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
+        stream.set_write_timeout(Some(TIMEOUT))?;
         stream.write_all(b"*1\r\n$4\r\nPING\r\n")?;
         let mut pong = [0; 7];
         stream.read_exact(&mut pong)?;
-        if &pong == b"+PONG\r\n" { Ok(stream) } else { Err(io::Error::other("no redis-server answers here")) }
+        if &pong == b"+PONG\r\n" { Ok(stream) } else { Err(io::Error::other("unexpected reply to PING")) }
     }
 
-    /// Sets `batch` values in a pipeline, again and again the same `batches` keys.
-    pub(crate) fn set(&self, source: &Source, batch: usize, batches: usize) -> Result<Calls, BenchError> {
+    /// A workload of `batch` pipelined SETs per call that cycles through `batches` sets of keys.
+    pub(crate) fn set(&self, source: &ValueSource, batch: usize, batches: usize) -> Result<Calls, BenchError> {
         let requests = (0..batches).map(|number| {
             let mut request = Vec::new();
             for at in number * batch..(number + 1) * batch {
@@ -86,8 +87,8 @@ impl Redis {
         self.calls("SET", requests.collect(), batch)
     }
 
-    /// Gets `batch` values in one call, of keys that [`set`](Self::set) wrote.
-    pub(crate) fn get(&self, source: &Source, batch: usize, batches: usize) -> Result<Calls, BenchError> {
+    /// A workload of MGETs of `batch` keys written by [`set`](Self::set).
+    pub(crate) fn get(&self, source: &ValueSource, batch: usize, batches: usize) -> Result<Calls, BenchError> {
         let requests = (0..batches).map(|number| {
             let keys: Vec<String> = (number * batch..(number + 1) * batch).map(key).collect();
             let mut words: Vec<&[u8]> = vec![b"MGET"];
@@ -109,7 +110,7 @@ impl Redis {
     }
 }
 
-/// Calls of one kind on a connection of their own, with the reply that each must have.
+/// Pre-encoded requests and their expected replies, with a dedicated connection.
 #[derive(Debug)]
 pub(crate) struct Calls {
     name: &'static str,
@@ -121,7 +122,7 @@ pub(crate) struct Calls {
 }
 
 impl Calls {
-    /// Makes every call once, for its effect.
+    /// Sends every request once, to populate the server.
     pub(crate) fn once_each(mut self) -> Result<(), BenchError> {
         for _ in 0..self.requests.len() {
             self.call()?;
@@ -133,20 +134,20 @@ impl Calls {
         let (request, expected) = &self.requests[self.next];
         self.next = (self.next + 1) % self.requests.len();
         self.reply.resize(expected.len(), 0);
-        let begun = Instant::now();
-        let answered = self.stream.write_all(request).and_then(|()| self.stream.read_exact(&mut self.reply));
-        let took = begun.elapsed();
-        answered.map_err(BenchError::io("redis-server"))?;
+        let started = Instant::now();
+        let result = self.stream.write_all(request).and_then(|()| self.stream.read_exact(&mut self.reply));
+        let took = started.elapsed();
+        result.map_err(BenchError::io("redis-server"))?;
         if self.reply == *expected {
             return Ok(took);
         }
         let start = self.reply.get(..64).unwrap_or(&self.reply);
         let found = String::from_utf8_lossy(start).into_owned();
-        Err(BenchError::Redis { expected: format!("the reply to {} that was set up", self.name), found })
+        Err(BenchError::Redis { expected: format!("the correct reply to {}", self.name), found })
     }
 }
 
-impl Side for Calls {
+impl Workload for Calls {
     async fn round(&mut self, time: Duration) -> Result<Round, BenchError> {
         tokio::task::block_in_place(|| {
             let mut round = Round::default();
@@ -181,8 +182,8 @@ fn bulk(into: &mut Vec<u8>, bytes: &[u8]) {
 }
 
 /// The number in `Redis server v=7.0.15 sha=..`.
-fn version(said: &str) -> String {
-    let word = said.split_whitespace().find_map(|word| word.strip_prefix("v="));
+fn version(output: &str) -> String {
+    let word = output.split_whitespace().find_map(|word| word.strip_prefix("v="));
     word.unwrap_or("of unknown version").to_owned()
 }
 
@@ -198,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn the_version_is_a_word_of_what_it_says() {
+    fn the_version_is_parsed_from_the_banner() {
         assert_eq!(version("Redis server v=7.0.15 sha=00000000:0 malloc=jemalloc-5.2.1 bits=64"), "7.0.15");
         assert_eq!(version("something else"), "of unknown version");
     }

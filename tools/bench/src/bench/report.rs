@@ -1,10 +1,10 @@
-//! What a bench prints: rows, and the machine that they were measured on.
+//! Benchmark results and their output formats.
 
 use super::{error::BenchError, machine::Machine, measure::Measured};
 use quarry_tools_common::output;
 use serde::Serialize;
 
-/// What a value counts.
+/// The unit of a row's value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 pub(crate) enum Unit {
     /// Payload bytes; more is better.
@@ -13,7 +13,7 @@ pub(crate) enum Unit {
     /// Median time of one call; less is better.
     #[serde(rename = "us")]
     Micros,
-    /// Whatever the case names, per second; more is better.
+    /// Operations per second; more is better.
     #[serde(rename = "1/s")]
     PerSecond,
     /// Bytes that one call costs; less is better.
@@ -35,7 +35,7 @@ impl Unit {
         }
     }
 
-    /// The value that a case of this unit has.
+    /// Extracts the value in this unit from a measurement.
     fn of(self, measured: &Measured) -> f64 {
         match self {
             Self::GibPerSecond => measured.rate() / f64::from(1 << 30),
@@ -45,31 +45,31 @@ impl Unit {
     }
 }
 
-/// One figure. `ratio` is value / reference_value.
+/// One result. `ratio` is `value / reference_value`.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub(crate) struct Row {
     pub(crate) case: String,
     pub(crate) value: f64,
     pub(crate) unit: Unit,
-    /// What it is compared with, or why there is nothing.
+    /// The baseline's label, or the reason why there is none.
     pub(crate) reference: Option<String>,
     pub(crate) reference_value: Option<f64>,
     pub(crate) ratio: Option<f64>,
-    /// Percentiles of our single calls.
+    /// Latency percentiles of Quarry's calls.
     pub(crate) p50_us: Option<f64>,
     pub(crate) p99_us: Option<f64>,
 }
 
-/// Calls of one side that a row needs at least.
+/// The minimum number of calls per workload for a valid row.
 const CALLS_MIN: usize = 5;
 
 impl Row {
-    /// A row of one side.
+    /// A row without a baseline.
     ///
     /// # Errors
     /// [`BenchError::TooFew`].
     pub(crate) fn alone(case: &str, unit: Unit, ours: &Measured) -> Result<Self, BenchError> {
-        enough(case, ours)?;
+        check_sample_size(case, ours)?;
         Ok(Self {
             case: case.to_owned(),
             value: unit.of(ours),
@@ -82,7 +82,7 @@ impl Row {
         })
     }
 
-    /// A row of two sides that alternated.
+    /// A row that compares two alternating workloads.
     ///
     /// # Errors
     /// [`BenchError::TooFew`].
@@ -93,48 +93,48 @@ impl Row {
         reference: impl Into<String>,
         theirs: &Measured,
     ) -> Result<Self, BenchError> {
-        enough(case, theirs)?;
+        check_sample_size(case, theirs)?;
         let row = Self::alone(case, unit, ours)?;
         Ok(row.against(reference, unit.of(theirs)))
     }
 
-    /// The same row, compared with a value of its unit that was measured in turn with it.
+    /// Adds a baseline value in the row's unit.
     pub(crate) fn against(self, reference: impl Into<String>, reference_value: f64) -> Self {
         let ratio = self.value / reference_value;
         Self { reference: Some(reference.into()), reference_value: Some(reference_value), ratio: Some(ratio), ..self }
     }
 
-    /// The same row, saying why there is nothing to compare it with.
+    /// Records why the row has no baseline.
     pub(crate) fn without_reference(self, why: impl Into<String>) -> Self {
         Self { reference: Some(why.into()), reference_value: None, ratio: None, ..self }
     }
 
-    /// A part of a call, in microseconds: a mean.
+    /// A row for the mean time of one phase of a call.
     pub(crate) fn part(case: String, micros: f64) -> Self {
         Self::plain(case, Unit::Micros, micros)
     }
 
-    /// What a call of the case `of` costs of something beside its time: a mean.
+    /// A row for the mean use of the resource `what` per call of the case `of`.
     pub(crate) fn cost(of: &str, what: &str, unit: Unit, value: f64) -> Self {
         Self::plain(format!("{of}/{what}"), unit, value)
     }
 
-    /// A figure without percentiles and without a reference.
+    /// A row without percentiles or a baseline.
     pub(crate) const fn plain(case: String, unit: Unit, value: f64) -> Self {
         Self { case, value, unit, reference: None, reference_value: None, ratio: None, p50_us: None, p99_us: None }
     }
 
-    /// One line for whoever waits.
-    pub(crate) fn sentence(&self) -> String {
-        let mut sentence = format!("{}: {} {}", self.case, number(self.value), self.unit.name());
+    /// A one-line summary for progress output.
+    pub(crate) fn summary(&self) -> String {
+        let mut summary = format!("{}: {} {}", self.case, number(self.value), self.unit.name());
         if let (Some(reference), Some(value), Some(ratio)) = (&self.reference, self.reference_value, self.ratio) {
-            sentence += &format!(", {reference} {}, ratio {}", number(value), number(ratio));
+            summary += &format!(", {reference} {}, ratio {}", number(value), number(ratio));
         }
-        sentence
+        summary
     }
 }
 
-fn enough(case: &str, measured: &Measured) -> Result<(), BenchError> {
+fn check_sample_size(case: &str, measured: &Measured) -> Result<(), BenchError> {
     let found = measured.calls();
     if found >= CALLS_MIN {
         return Ok(());
@@ -142,7 +142,7 @@ fn enough(case: &str, measured: &Measured) -> Result<(), BenchError> {
     Err(BenchError::TooFew { case: case.to_owned(), expected: CALLS_MIN, found })
 }
 
-/// All that a run measured.
+/// The results of a run.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub(crate) struct Report {
     pub(crate) machine: Machine,
@@ -150,8 +150,8 @@ pub(crate) struct Report {
 }
 
 impl Report {
-    /// For people.
-    pub(crate) fn shown(&self) -> String {
+    /// Formats the report as a text table.
+    pub(crate) fn to_text(&self) -> String {
         let mut table =
             output::table(&["case", "value", "unit", "p50 us", "p99 us", "reference", "its value", "ratio"]);
         let some = |value: Option<f64>| value.map_or_else(String::new, number);
@@ -170,7 +170,7 @@ impl Report {
         format!("{}\n{table}", self.machine)
     }
 
-    /// A section of docs/performance.md.
+    /// Formats the report for `docs/performance.md`.
     pub(crate) fn markdown(&self) -> String {
         let mut lines = vec![
             format!("{}\n", self.machine),
@@ -195,7 +195,7 @@ impl Report {
     }
 }
 
-/// Three significant digits, whole numbers from a hundred on.
+/// Formats about three significant digits, with no decimals from 100 upwards.
 fn number(value: f64) -> String {
     match value.abs() {
         at if at >= 100.0 => format!("{value:.0}"),

@@ -1,38 +1,38 @@
-//! `quarry bench small`: batches of small values, as inference servers ask for them, against Redis in the same run.
+//! `quarry bench small`: compares batches of small values, typical of inference servers, with Redis.
 
 use super::{
     Session,
+    bench_cluster::{BenchCluster, delete},
     error::BenchError,
-    measure::{Measured, Round, Side, alone, alternate},
+    measure::{Measured, Round, Workload, alone, alternate},
     redis::{Calls, Redis},
     report::{Row, Unit},
-    stage::{Stage, delete},
-    values::{Source, all_put, key},
+    values::{ValueSource, check_puts, key},
 };
 use quarry_client::{Client, Key, Namespace, Options};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Bytes of a value.
+/// Bytes per value.
 const SIZE: usize = 4 << 10;
-/// Values of a call.
+/// Values per call.
 const BATCH: usize = 100;
-/// Batches that are there to be read; more than a cold round reads.
+/// Batches written in advance; more than a cold round reads.
 const BATCHES: usize = 200;
-/// Batches that a round reads in turn while their leases last.
+/// Batches that a warm round cycles through.
 const WARM_BATCHES: usize = 20;
-/// Slabs of the shuffled batch.
+/// The number of slabs that a shuffled batch spans.
 const SLABS: usize = 100;
-/// Largest slab of its writer: a few values.
+/// The slab size limit for the shuffled case, so that each slab holds only a few values.
 const SMALL_SLAB_BYTES: u64 = 8 * (4 << 10);
-/// Values written for the shuffled batch: enough to fill that many such slabs.
+/// Enough values to fill at least [`SLABS`] small slabs.
 const SHUFFLED_VALUES: usize = 16 * SLABS;
 /// Memory of each data node.
 const REGION_BYTES: u64 = 1 << 30;
-/// The same where memory is to be spared, and the most that a case of puts may write then.
+/// The values of [`REGION_BYTES`] and [`PUT_BYTES`] with `--tiny`.
 const TINY_REGION_BYTES: u64 = 256 << 20;
 const TINY_PUT_BYTES: u64 = 8 << 20;
-/// Bytes that one case of puts may write; then what it wrote is deleted.
+/// The write limit of one put case. Its values are deleted afterwards.
 const PUT_BYTES: u64 = 256 << 20;
 const NO_REDIS: &str = "redis-server is not installed";
 
@@ -49,40 +49,40 @@ pub(crate) async fn run(session: &mut Session) -> Result<(), BenchError> {
     }
     let (region_bytes, put_bytes) =
         if session.tiny { (TINY_REGION_BYTES, TINY_PUT_BYTES) } else { (REGION_BYTES, PUT_BYTES) };
-    let stage = Stage::start(&session.site, 2, region_bytes).await?;
-    let redis = Redis::start(stage.cluster().dir()).await?;
-    let bench = Bench { stage: &stage, redis: redis.as_ref(), source: Source::new(SIZE), put_bytes };
+    let cluster = BenchCluster::start(&session.env, 2, region_bytes).await?;
+    let redis = Redis::start(cluster.handle().dir()).await?;
+    let bench = Bench { cluster: &cluster, redis: redis.as_ref(), source: ValueSource::new(SIZE), put_bytes };
     Box::pin(bench.gets(session)).await?;
     Box::pin(bench.puts(session)).await?;
     drop(redis);
-    stage.end().await
+    cluster.stop().await
 }
 
 struct Bench<'a> {
-    stage: &'a Stage,
+    cluster: &'a BenchCluster,
     redis: Option<&'a Redis>,
-    source: Source,
+    source: ValueSource,
     put_bytes: u64,
 }
 
 impl Bench<'_> {
-    /// Measures a case against Redis's call of the same kind, if there is Redis.
+    /// Measures a case against the equivalent Redis call, or alone if Redis is not installed.
     async fn against_redis(
         &self,
         session: &mut Session,
         case: &str,
-        ours: &mut impl Side,
+        ours: &mut impl Workload,
         calls: impl FnOnce(&Redis) -> Result<(Calls, &'static str), BenchError>,
     ) -> Result<(), BenchError> {
         let row = match self.redis {
             Some(redis) => {
                 let (mut theirs, call) = calls(redis)?;
-                let (ours, theirs) = alternate(session.pace, ours, &mut theirs).await?;
+                let (ours, theirs) = alternate(session.timing, ours, &mut theirs).await?;
                 let reference = format!("Redis {} {call}", redis.version());
                 Row::compared(case, Unit::Micros, &ours, reference, &theirs)?
             }
             None => {
-                let ours: Measured = alone(session.pace, ours).await?;
+                let ours: Measured = alone(session.timing, ours).await?;
                 Row::alone(case, Unit::Micros, &ours)?.without_reference(NO_REDIS)
             }
         };
@@ -95,8 +95,8 @@ impl Bench<'_> {
             redis.set(&self.source, BATCH, WARM_BATCHES)?.once_each()?;
             Ok((redis.get(&self.source, BATCH, WARM_BATCHES)?, "MGET 100"))
         };
-        let client = self.stage.client().await?;
-        let namespace = self.stage.namespace(&client, "gets", 1).await?;
+        let client = self.cluster.client().await?;
+        let namespace = self.cluster.namespace(&client, "gets", 1).await?;
         if session.wants(GET_WARM) || session.wants(GET_COLD) {
             self.source.write(&namespace, "b", 0..BATCH * BATCHES).await?;
         }
@@ -107,12 +107,12 @@ impl Bench<'_> {
         }
         if session.wants(GET_COLD) {
             self.source.write(&namespace, "warm-up", 0..1).await?;
-            let mut ours = Cold { source: &self.source, stage: self.stage };
+            let mut ours = Cold { source: &self.source, cluster: self.cluster };
             self.against_redis(session, GET_COLD, &mut ours, mget).await?;
         }
         if session.wants(GET_SHUFFLED) {
             let writer =
-                self.stage.client_with(|options| Options { slab_bytes_max: SMALL_SLAB_BYTES, ..options }).await?;
+                self.cluster.client_with(|options| Options { slab_bytes_max: SMALL_SLAB_BYTES, ..options }).await?;
             let written = writer.namespace("gets").await?;
             self.source.write(&written, "s", 0..SHUFFLED_VALUES).await?;
             writer.close().await?;
@@ -135,9 +135,9 @@ impl Bench<'_> {
             if !session.wants(case) {
                 continue;
             }
-            self.stage.room(2 * self.put_bytes).await?;
-            let client = self.stage.client().await?;
-            let namespace = self.stage.namespace(&client, &format!("puts-{copies}"), copies).await?;
+            self.cluster.wait_for_space(2 * self.put_bytes).await?;
+            let client = self.cluster.client().await?;
+            let namespace = self.cluster.namespace(&client, &format!("puts-{copies}"), copies).await?;
             let mut ours = Puts {
                 case,
                 source: &self.source,
@@ -165,30 +165,30 @@ impl Batch {
         let keys = numbers.iter().map(|at| key(prefix, *at)).collect();
         Self { prefix, numbers, keys }
     }
-    /// Neighbours, as they were written.
+    /// Consecutively written values.
     fn of(number: usize) -> Self {
         Self::new("b", (number * BATCH..(number + 1) * BATCH).collect())
     }
-    /// One value out of each of a hundred slabs, in no order.
+    /// One value from each of 100 slabs, in scrambled order.
     fn shuffled(number: usize) -> Self {
-        let apart = SHUFFLED_VALUES / SLABS;
-        // 37 and 100 have no common divisor: every slab once.
-        Self::new("s", (0..SLABS).map(|at| at * 37 % SLABS * apart + number).collect())
+        let stride = SHUFFLED_VALUES / SLABS;
+        // 37 is coprime to 100, so each slab occurs once.
+        Self::new("s", (0..SLABS).map(|at| at * 37 % SLABS * stride + number).collect())
     }
 }
 
-/// Gets through descriptors within their leases.
+/// Gets that use cached descriptors with valid leases.
 struct Warm<'a> {
     case: &'static str,
-    source: &'a Source,
+    source: &'a ValueSource,
     namespace: &'a Namespace,
     batches: Vec<Batch>,
     next: usize,
 }
 
-impl Side for Warm<'_> {
+impl Workload for Warm<'_> {
     async fn round(&mut self, time: Duration) -> Result<Round, BenchError> {
-        // Leases may have ended during the other side's round; a round is shorter than they are.
+        // Renew leases that may have expired during the baseline's round.
         for batch in &self.batches {
             let got = self.namespace.get_many(&batch.keys).await;
             self.source.check(self.case, batch.prefix, batch.numbers.iter().copied(), got)?;
@@ -198,9 +198,9 @@ impl Side for Warm<'_> {
         loop {
             let batch = &self.batches[self.next];
             self.next = (self.next + 1) % self.batches.len();
-            let begun = Instant::now();
+            let started = Instant::now();
             let got = self.namespace.get_many(&batch.keys).await;
-            round.add(BATCH as f64, begun.elapsed());
+            round.add(BATCH as f64, started.elapsed());
             self.source.check(self.case, batch.prefix, batch.numbers.iter().copied(), got)?;
             if Instant::now() >= until {
                 return Ok(round);
@@ -209,27 +209,27 @@ impl Side for Warm<'_> {
     }
 }
 
-/// Longest round that stays within the leases taken before it.
+/// Keeps a round within the leases acquired before it.
 const WARM_ROUND_MAX: Duration = Duration::from_secs(2);
 
-/// Gets of keys that a client has never asked for; its connections are open.
+/// Gets of uncached keys over already open connections.
 struct Cold<'a> {
-    source: &'a Source,
-    stage: &'a Stage,
+    source: &'a ValueSource,
+    cluster: &'a BenchCluster,
 }
 
-impl Side for Cold<'_> {
+impl Workload for Cold<'_> {
     async fn round(&mut self, time: Duration) -> Result<Round, BenchError> {
-        let client: Client = self.stage.client().await?;
+        let client: Client = self.cluster.client().await?;
         let namespace = client.namespace("gets").await?;
         self.source.check(GET_COLD, "warm-up", 0..1, namespace.get_many(&[key("warm-up", 0)]).await)?;
         let mut round = Round::default();
         let until = Instant::now() + time;
         for number in 0..BATCHES {
             let batch = Batch::of(number);
-            let begun = Instant::now();
+            let started = Instant::now();
             let got = namespace.get_many(&batch.keys).await;
-            round.add(BATCH as f64, begun.elapsed());
+            round.add(BATCH as f64, started.elapsed());
             self.source.check(GET_COLD, batch.prefix, batch.numbers, got)?;
             if Instant::now() >= until {
                 break;
@@ -243,13 +243,13 @@ impl Side for Cold<'_> {
 /// Puts of new keys.
 struct Puts<'a> {
     case: &'static str,
-    source: &'a Source,
+    source: &'a ValueSource,
     namespace: &'a Namespace,
     written: Vec<Key>,
     put_bytes: u64,
 }
 
-impl Side for Puts<'_> {
+impl Workload for Puts<'_> {
     async fn round(&mut self, time: Duration) -> Result<Round, BenchError> {
         let mut round = Round::default();
         let until = Instant::now() + time;
@@ -257,10 +257,10 @@ impl Side for Puts<'_> {
             let first = self.written.len();
             let items = self.source.items("p", first..first + BATCH);
             self.written.extend(items.iter().map(|item| item.key.clone()));
-            let begun = Instant::now();
+            let started = Instant::now();
             let results = self.namespace.put_many(items).await;
-            round.add(BATCH as f64, begun.elapsed());
-            all_put(self.case, results)?;
+            round.add(BATCH as f64, started.elapsed());
+            check_puts(self.case, results)?;
             if Instant::now() >= until || (self.written.len() * SIZE) as u64 >= self.put_bytes {
                 return Ok(round);
             }
@@ -274,18 +274,18 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn a_shuffled_batch_has_one_value_of_every_slab_and_all_batches_together_have_all_values() {
-        let apart = SHUFFLED_VALUES / SLABS;
+    fn shuffled_batches_span_all_slabs_and_cover_all_values() {
+        let stride = SHUFFLED_VALUES / SLABS;
         let mut all = BTreeSet::new();
-        for number in 0..apart {
+        for number in 0..stride {
             let numbers = Batch::shuffled(number).numbers;
-            let parts: BTreeSet<usize> = numbers.iter().map(|at| at / apart).collect();
+            let parts: BTreeSet<usize> = numbers.iter().map(|at| at / stride).collect();
             assert_eq!(parts.len(), SLABS);
             all.extend(numbers);
         }
         assert_eq!(all.len(), SHUFFLED_VALUES);
     }
 
-    // A batch takes one value of each run of so many neighbours, and a slab holds no more than such a run.
+    // A slab must hold no more values than the stride of a shuffled batch.
     const _: () = assert!(SMALL_SLAB_BYTES / SIZE as u64 <= (SHUFFLED_VALUES / SLABS) as u64);
 }

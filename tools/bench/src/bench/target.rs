@@ -1,4 +1,4 @@
-//! The process that raw operations are compared against: memory that it lends over a fabric endpoint served as a data node's is, and nothing else.
+//! The target process of the raw baseline. It only exposes memory, over the same kind of endpoint as a data node.
 
 use super::error::BenchError;
 use clap::Args;
@@ -14,21 +14,21 @@ use std::{
 
 #[derive(Args, Debug)]
 pub struct TargetArgs {
-    /// Bytes to lend.
+    /// Bytes of memory to expose.
     #[arg(long)]
     bytes: usize,
 }
 
-/// What the process says when it is ready.
+/// The connection details that the target prints when it is ready.
 #[derive(Serialize, Deserialize)]
-struct Offer {
+struct TargetInfo {
     address: String,
     base: u64,
     read_key: u64,
     write_key: u64,
 }
 
-/// Lends memory until standard input ends.
+/// Serves memory until stdin closes.
 pub fn run(args: &TargetArgs) -> Result<(), Failure> {
     let provider = Provider::detect().map_err(Failure::error)?;
     let config = EndpointConfig { provider, bind: IpAddr::V4(Ipv4Addr::LOCALHOST), port: None, spin: Duration::ZERO };
@@ -36,22 +36,22 @@ pub fn run(args: &TargetArgs) -> Result<(), Failure> {
     let memory = Memory::allocate_populated(args.bytes).map_err(Failure::error)?;
     let register = |access| endpoint.register(&memory, 0..args.bytes, access, None).map_err(Failure::error);
     let (readable, writable) = (register(Access::RemoteRead)?, register(Access::RemoteWrite)?);
-    let offer = Offer {
+    let info = TargetInfo {
         address: hex::encode(endpoint.address().as_bytes()),
         base: readable.base(),
         read_key: readable.key(),
         write_key: writable.key(),
     };
-    line(serde_json::to_string(&offer).map_err(Failure::error)?)?;
+    line(serde_json::to_string(&info).map_err(Failure::error)?)?;
     io::stdin().read_to_end(&mut Vec::new())?;
     endpoint.close();
     Ok(())
 }
 
-/// A running target; its process ends when this is dropped.
+/// A running target process, killed on drop.
 #[derive(Debug)]
 pub(crate) struct Target {
-    _running: Running,
+    _running: KillOnDrop,
     pub(crate) address: FabricAddress,
     pub(crate) readable: RemoteSpan,
     pub(crate) writable: RemoteSpan,
@@ -59,31 +59,32 @@ pub(crate) struct Target {
 
 impl Target {
     pub(crate) fn start(bytes: usize) -> Result<Self, BenchError> {
-        let failed = || BenchError::io("the process of the raw target");
+        let failed = || BenchError::io("raw target process");
         let mut command = Command::new(std::env::current_exe().map_err(failed())?);
         command.arg("bench-target").arg("--bytes").arg(bytes.to_string());
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
         quarry_fabric::without_our_descriptors(&mut command);
-        let mut running = Running(command.spawn().map_err(failed())?);
+        let mut running = KillOnDrop(command.spawn().map_err(failed())?);
         let out = running.0.stdout.take().expect("its standard output is a pipe");
-        let mut said = String::new();
-        BufReader::new(out).read_line(&mut said).map_err(failed())?;
-        let wrong = |why: String| failed()(io::Error::other(format!("expected its offer, found {said:?}: {why}")));
-        let offer: Offer = serde_json::from_str(&said).map_err(|source| wrong(source.to_string()))?;
-        let address = hex::decode(&offer.address).map_err(|source| wrong(source.to_string()))?;
+        let mut output = String::new();
+        BufReader::new(out).read_line(&mut output).map_err(failed())?;
+        let invalid =
+            |why: String| failed()(io::Error::other(format!("expected connection details, found {output:?}: {why}")));
+        let info: TargetInfo = serde_json::from_str(&output).map_err(|source| invalid(source.to_string()))?;
+        let address = hex::decode(&info.address).map_err(|source| invalid(source.to_string()))?;
         let address = FabricAddress::from_bytes(&address).map_err(BenchError::Fabric)?;
-        let span = |key| RemoteSpan { address: offer.base, key, len: bytes as u64 };
-        Ok(Self { _running: running, address, readable: span(offer.read_key), writable: span(offer.write_key) })
+        let span = |key| RemoteSpan { address: info.base, key, len: bytes as u64 };
+        Ok(Self { _running: running, address, readable: span(info.read_key), writable: span(info.write_key) })
     }
 }
 
-/// Ends the process, also when it never offered anything.
+/// Kills the process on drop, including after a failed startup.
 #[derive(Debug)]
-struct Running(Child);
+struct KillOnDrop(Child);
 
-impl Drop for Running {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
-        // It may have ended already.
+        // The process may already have exited.
         let _: io::Result<()> = self.0.kill();
         let _ = self.0.wait();
     }

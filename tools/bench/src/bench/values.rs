@@ -1,22 +1,22 @@
-//! The values that benches write and expect back: all different, and none costs a copy to make.
+//! Generates and checks benchmark values. Values are distinct slices of one buffer, so creating them copies nothing.
 
 use super::error::BenchError;
 use bytes::Bytes;
 use quarry_client::{GetError, Key, Namespace, PutError, PutItem, Value, Version};
 
-/// Values start at multiples of this in the common bytes.
+/// The distance between consecutive values in the shared buffer.
 const STEP: usize = 64;
-/// Values differ if so many of them lie between two.
+/// The number of distinct values.
 const STEPS: usize = 1 << 16;
 
-/// Where values of one size come from.
+/// Generates values of one size.
 #[derive(Clone, Debug)]
-pub(crate) struct Source {
+pub(crate) struct ValueSource {
     common: Bytes,
     size: usize,
 }
 
-impl Source {
+impl ValueSource {
     pub(crate) fn new(size: usize) -> Self {
         let mut state = 1_u64;
         let words = (size + STEP * STEPS).div_ceil(8);
@@ -36,18 +36,18 @@ impl Source {
         self.size
     }
 
-    /// The value of number `at`.
+    /// The value with index `at`.
     pub(crate) fn value(&self, at: usize) -> Bytes {
         let start = at % STEPS * STEP;
         self.common.slice(start..start + self.size)
     }
 
-    /// Items that create the keys of these numbers.
+    /// Put items that create the keys with these indices.
     pub(crate) fn items(&self, prefix: &str, numbers: impl IntoIterator<Item = usize>) -> Vec<PutItem> {
         numbers.into_iter().map(|at| PutItem::create(key(prefix, at), self.value(at))).collect()
     }
 
-    /// Checks what a get_many of these numbers answered.
+    /// Checks the contents returned by a `get_many` of these indices.
     pub(crate) fn check(
         &self,
         case: &str,
@@ -64,7 +64,7 @@ impl Source {
         Ok(())
     }
 
-    /// Checks that a get of this number found a value of the right length.
+    /// Checks that a get returned a value of the right length.
     pub(crate) fn check_one(
         &self,
         case: &str,
@@ -81,7 +81,7 @@ impl Source {
         Err(BenchError::Different { case: case.to_owned(), key: name() })
     }
 
-    /// Writes the values of these numbers.
+    /// Writes the values with these indices.
     pub(crate) async fn write(
         &self,
         namespace: &Namespace,
@@ -91,19 +91,19 @@ impl Source {
         let batch = (32_usize << 20).div_ceil(self.size).min(4096);
         for first in numbers.clone().step_by(batch) {
             let items = self.items(prefix, first..numbers.end.min(first + batch));
-            all_put("writing what is read", namespace.put_many(items).await)?;
+            check_puts("populating keys", namespace.put_many(items).await)?;
         }
         Ok(())
     }
 }
 
-/// The key of number `at`. Keys of all prefixes of a bench share a shard or not, as any keys do.
+/// The key with index `at`. Keys have no routing tag, so they spread over all shards.
 pub(crate) fn key(prefix: &str, at: usize) -> Key {
-    Key::new(format!("{prefix}/{at:07}")).expect("a short text is a key")
+    Key::new(format!("{prefix}/{at:07}")).expect("the key is short")
 }
 
-/// An error if any put of a call failed: a call that did less than it should is no measurement.
-pub(crate) fn all_put(case: &str, results: Vec<Result<Version, PutError>>) -> Result<(), BenchError> {
+/// Fails if any put failed, because a partly failed call would distort the measurement.
+pub(crate) fn check_puts(case: &str, results: Vec<Result<Version, PutError>>) -> Result<(), BenchError> {
     for result in results {
         result.map_err(|source| BenchError::Put { case: case.to_owned(), source })?;
     }
@@ -116,17 +116,17 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn values_differ_have_their_size_and_are_made_alike_again() {
-        let source = Source::new(100);
+    fn values_are_distinct_and_deterministic() {
+        let source = ValueSource::new(100);
         let values: BTreeSet<Bytes> = (0..STEPS).map(|at| source.value(at)).collect();
         assert_eq!(values.len(), STEPS);
         assert!(values.iter().all(|value| value.len() == 100));
-        assert_eq!(source.value(7), Source::new(100).value(7));
+        assert_eq!(source.value(7), ValueSource::new(100).value(7));
     }
 
     #[test]
-    fn what_was_not_found_or_is_different_is_an_error() {
-        let source = Source::new(10);
+    fn a_missing_or_different_value_is_an_error() {
+        let source = ValueSource::new(10);
         let right = || Ok(Some(Value { bytes: source.value(0), version: Version::default() }));
         assert!(source.check("c", "p", [0], vec![right()]).is_ok());
         assert!(matches!(source.check("c", "p", [1], vec![right()]), Err(BenchError::Different { .. })));

@@ -1,8 +1,8 @@
-//! What the demo writes: bytes that two processes make alike from a seed, different in every block of every round.
+//! Deterministic block contents, distinct per round and block. Writer and reader derive them from the same seed.
 
 use quarry_client::Key;
 
-/// What a block's contents are made from.
+/// The parameters of the content generator.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Content {
     pub(crate) seed: u64,
@@ -12,7 +12,7 @@ pub(crate) struct Content {
 impl Content {
     /// The bytes of block `block` of round `round`.
     pub(crate) fn of(self, round: u32, block: u32) -> Vec<u8> {
-        // SplitMix64: each block starts at a place of its own in the sequence, spread by the first step.
+        // SplitMix64, seeded per block with a hash of the round and block number.
         let mut state = self.seed ^ mix((u64::from(round) << 32) | u64::from(block));
         let mut bytes = Vec::with_capacity(self.size + 8);
         while bytes.len() < self.size {
@@ -26,7 +26,7 @@ impl Content {
 
 /// The key of a block.
 pub(crate) fn key(round: u32, block: u32) -> Key {
-    Key::new(format!("round-{round}/block-{block:07}")).expect("some twenty characters are a key")
+    Key::new(format!("round-{round}/block-{block:07}")).expect("the key is short")
 }
 
 const fn mix(value: u64) -> u64 {
@@ -41,7 +41,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn every_block_of_every_round_and_seed_differs_and_is_made_alike_again() {
+    fn blocks_are_distinct_and_deterministic() {
         let contents = |seed| {
             let content = Content { seed, size: 100 };
             (1..=2).flat_map(move |round| (0..50).map(move |block| content.of(round, block)))

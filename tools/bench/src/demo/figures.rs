@@ -1,34 +1,34 @@
-//! What the demo found, in numbers: how they are computed from the servers' counters, and whether they pass.
+//! Computes the demo's results from the servers' counters and checks them against the pass criteria.
 
-use super::verify::Found;
+use super::verify::VerifyReport;
 use quarry_tools_common::output::table;
 use quarry_tools_common::traffic::Traffic;
 use serde::Serialize;
 
 /// gRPC bytes per payload byte must be under this.
 const GRPC_SHARE_MAX: f64 = 0.01;
-/// That share is promised for blocks of this size and more, in rounds of this size and more: what a block costs over gRPC, some 350 bytes, does not
-/// depend on its size, and heartbeats do not depend on the round.
-const JUDGED_BLOCK_BYTES: u64 = 64 << 10;
-const JUDGED_BYTES: u64 = 8 << 20;
+/// Minimum block and round sizes for enforcing [`GRPC_SHARE_MAX`]. Below them fixed costs dominate: about 350 gRPC
+/// bytes per block, and heartbeats.
+const ENFORCED_BLOCK_BYTES: u64 = 64 << 10;
+const ENFORCED_ROUND_BYTES: u64 = 8 << 20;
 const GIB: f64 = (1u64 << 30) as f64;
 
-/// One measured span: what the servers counted in it, and the payload that moved.
+/// The server counters and payload of one measured phase.
 #[derive(Clone, Debug)]
-pub(crate) struct Span {
+pub(crate) struct Phase {
     pub(crate) traffic: Traffic,
     pub(crate) payload_bytes: u64,
     pub(crate) seconds: f64,
 }
 
-impl Span {
-    /// Bytes of every gRPC message that any server got or sent: calls of clients, of data nodes among each other and to meta nodes, heartbeats
-    /// and all of Raft. Each message is counted once, at its server. Calls of Admin and NodeStatus are left out: they are the measurement.
+impl Phase {
+    /// All gRPC bytes, including traffic between nodes, heartbeats and Raft. Each message counts once, at its server.
+    /// Admin and NodeStatus calls are excluded because the demo uses them to read the counters.
     fn grpc_bytes(&self) -> u64 {
         self.traffic.sum(|method| !is_measurement(method)).bytes
     }
     fn client_calls(&self) -> u64 {
-        self.traffic.sum(is_of_clients).calls
+        self.traffic.sum(is_client_call).calls
     }
     fn gib_s(&self) -> f64 {
         self.payload_bytes as f64 / GIB / self.seconds
@@ -42,9 +42,9 @@ fn is_measurement(method: &str) -> bool {
     method.contains(".Admin/") || method.ends_with("/NodeStatus")
 }
 
-/// Calls that a client makes and waits for. What data nodes ask (Confirm, Publish, the Registry) and Raft are not.
-fn is_of_clients(method: &str) -> bool {
-    const OF_CLIENTS: [&str; 9] = [
+/// Whether clients call `method`. Excludes Raft and calls made by data nodes (Confirm, Publish, Registry).
+fn is_client_call(method: &str) -> bool {
+    const CLIENT_METHODS: [&str; 9] = [
         ".Control/Describe",
         ".Control/CreateNamespace",
         ".Control/Grant",
@@ -55,27 +55,27 @@ fn is_of_clients(method: &str) -> bool {
         ".DataNode/Commit",
         ".DataNode/Close",
     ];
-    OF_CLIENTS.iter().any(|of_clients| method.ends_with(of_clients))
+    CLIENT_METHODS.iter().any(|suffix| method.ends_with(suffix))
 }
 
-/// What was measured.
+/// The raw measurements of a demo run.
 #[derive(Clone, Debug)]
 pub(crate) struct Measured {
     pub(crate) blocks: u32,
     pub(crate) size: u64,
     /// First round: written by put_many, from connecting to closing.
-    pub(crate) put: Span,
+    pub(crate) put: Phase,
     /// First round: read by another process, from connecting to closing.
-    pub(crate) get: Span,
+    pub(crate) get: Phase,
     /// From the kill of the leader to the acknowledgement of the first batch that began after it.
     pub(crate) leaderless_ms: u64,
     /// Puts that were not acknowledged, in both rounds.
     pub(crate) unacknowledged: u64,
-    /// What the readers found: round one, round two, both without a data node.
-    pub(crate) found: [Found; 3],
+    /// Verification results for round one, round two, and both rounds with one data node down.
+    pub(crate) found: [VerifyReport; 3],
 }
 
-/// The report: what `-o json` prints.
+/// The report printed by `-o json`.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub(crate) struct Figures {
     pub(crate) blocks: u32,
@@ -89,16 +89,16 @@ pub(crate) struct Figures {
     pub(crate) control_round_trips_per_block: f64,
     /// Calls of the reader per block read.
     pub(crate) control_round_trips_per_block_read: f64,
-    /// Of both spans together.
+    /// Over the write and read phases combined.
     pub(crate) grpc_bytes_per_payload_byte: f64,
     pub(crate) grpc_bytes_per_payload_byte_written: f64,
     pub(crate) grpc_bytes_per_payload_byte_read: f64,
     pub(crate) leaderless_ms: u64,
-    /// Blocks read back as they were written, of all that were asked for.
+    /// Blocks read back with the expected contents.
     pub(crate) verified: u64,
-    /// Puts not acknowledged, and blocks gone, different or unreadable.
+    /// Unacknowledged puts plus missing, corrupt or unreadable blocks.
     pub(crate) lost: u64,
-    /// What went wrong first.
+    /// The first verification error.
     pub(crate) first_problem: Option<String>,
 }
 
@@ -108,7 +108,7 @@ impl Figures {
         let per_block = |calls: u64| calls as f64 / f64::from(*blocks);
         let both = (put.grpc_bytes() + get.grpc_bytes()) as f64 / (put.payload_bytes + get.payload_bytes) as f64;
         let found = &measured.found;
-        let bad = |found: &Found| found.missing + found.different + found.failed;
+        let bad = |found: &VerifyReport| found.missing + found.different + found.failed;
         Self {
             blocks: *blocks,
             block_bytes: *size,
@@ -128,7 +128,7 @@ impl Figures {
         }
     }
 
-    /// What does not pass, one sentence each.
+    /// One message per failed criterion.
     pub(crate) fn problems(&self) -> Vec<String> {
         let mut problems = Vec::new();
         let expected = 4 * u64::from(self.blocks);
@@ -141,11 +141,11 @@ impl Figures {
             ("written", self.grpc_bytes_per_payload_byte_written),
             ("read", self.grpc_bytes_per_payload_byte_read),
         ];
-        let judged = self.block_bytes >= JUDGED_BLOCK_BYTES && self.bytes >= JUDGED_BYTES;
-        // A share that is not a number does not pass either.
+        let enforced = self.block_bytes >= ENFORCED_BLOCK_BYTES && self.bytes >= ENFORCED_ROUND_BYTES;
+        // NaN also fails.
         for (what, share) in shares
             .into_iter()
-            .filter(|_| judged)
+            .filter(|_| enforced)
             .filter(|(_, share)| !matches!(share.partial_cmp(&GRPC_SHARE_MAX), Some(std::cmp::Ordering::Less)))
         {
             problems.push(format!("gRPC moved {:.2} % of the payload ({what}), it must be under 1 %", share * 100.0));
@@ -153,12 +153,12 @@ impl Figures {
         problems
     }
 
-    /// For people.
-    pub(crate) fn shown(&self) -> String {
-        let mut shown = table(&["figure", "value", "what is counted"]);
+    /// Formats the results as a text table.
+    pub(crate) fn to_text(&self) -> String {
+        let mut output = table(&["figure", "value", "what is counted"]);
         let percent = |share: f64| format!("{:.3} %", share * 100.0);
         let mut row = |name: &str, value: String, what: &str| {
-            shown.add_row(vec![name.to_owned(), value, what.to_owned()]);
+            output.add_row(vec![name.to_owned(), value, what.to_owned()]);
         };
         let bytes = format!(
             "{:.1} MiB in {} blocks of {} bytes",
@@ -174,11 +174,11 @@ impl Figures {
         let calls = format!("{:.4}", self.control_round_trips_per_block);
         row("control round trips per block", calls, "calls of the writer, from connecting to closing");
         let calls = format!("{:.4}", self.control_round_trips_per_block_read);
-        row("the same of the reader", calls, "calls of the reader, from connecting to closing");
+        row("control round trips per block read", calls, "calls of the reader, from connecting to closing");
         let what = "all gRPC bytes at all servers: clients, data nodes, heartbeats, Raft";
         row("gRPC bytes per payload byte", percent(self.grpc_bytes_per_payload_byte), what);
-        row("of writing alone", percent(self.grpc_bytes_per_payload_byte_written), "the same while writing");
-        row("of reading alone", percent(self.grpc_bytes_per_payload_byte_read), "the same while reading");
+        row("gRPC share of writes", percent(self.grpc_bytes_per_payload_byte_written), "the same while writing");
+        row("gRPC share of reads", percent(self.grpc_bytes_per_payload_byte_read), "the same while reading");
         let leaderless = format!("{} ms", self.leaderless_ms);
         row("leaderless", leaderless, "kill of the leader to the next acknowledged batch begun after it");
         row(
@@ -187,7 +187,7 @@ impl Figures {
             "blocks read back as written: both rounds, then again without a node",
         );
         row("lost", self.lost.to_string(), "not acknowledged, gone, different or unreadable");
-        shown.to_string()
+        output.to_string()
     }
 }
 
@@ -196,7 +196,7 @@ mod tests {
     use super::*;
     use quarry_proto::v1::MethodCounter;
 
-    fn span(counters: &[(&str, u64, u64)], payload_bytes: u64) -> Span {
+    fn phase(counters: &[(&str, u64, u64)], payload_bytes: u64) -> Phase {
         let mut traffic = Traffic::default();
         let counter = |(method, calls, bytes): &(&str, u64, u64)| MethodCounter {
             method: (*method).to_owned(),
@@ -205,11 +205,11 @@ mod tests {
             sent_bytes: 0,
         };
         traffic.add(&counters.iter().map(counter).collect::<Vec<_>>());
-        Span { traffic, payload_bytes, seconds: 0.5 }
+        Phase { traffic, payload_bytes, seconds: 0.5 }
     }
 
     fn measured() -> Measured {
-        let found = |good| Found { good, seconds: 1.0, bytes: 1 << 30, ..Found::default() };
+        let found = |good| VerifyReport { good, seconds: 1.0, bytes: 1 << 30, ..VerifyReport::default() };
         let put = [
             ("/quarry.v1.Control/Grant", 4, 100),
             ("/quarry.v1.DataNode/Commit", 6, 300),
@@ -222,8 +222,8 @@ mod tests {
         Measured {
             blocks: 100,
             size: (1 << 30) / 100,
-            put: span(&put, 1 << 30),
-            get: span(&[("/quarry.v1.Control/Resolve", 2, 48)], 1 << 30),
+            put: phase(&put, 1 << 30),
+            get: phase(&[("/quarry.v1.Control/Resolve", 2, 48)], 1 << 30),
             leaderless_ms: 700,
             unacknowledged: 0,
             found: [found(100), found(100), found(200)],
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn calls_of_clients_and_bytes_of_all_are_counted_and_the_measurement_is_not() {
+    fn figures_exclude_the_measurement_traffic() {
         let figures = Figures::of(&measured());
         assert!((figures.control_round_trips_per_block - 0.1).abs() < 1e-9);
         assert!((figures.control_round_trips_per_block_read - 0.02).abs() < 1e-9);
@@ -253,7 +253,7 @@ mod tests {
         unacknowledged.unacknowledged = 1;
         assert_eq!(Figures::of(&unacknowledged).problems().len(), 1);
         let mut chatty = measured();
-        chatty.get = span(&[("/quarry.v1.Control/Resolve", 2, 100)], 10_000);
+        chatty.get = phase(&[("/quarry.v1.Control/Resolve", 2, 100)], 10_000);
         assert_eq!(Figures::of(&chatty).problems().len(), 1, "exactly 1 % does not pass");
         let mut nothing = measured();
         nothing.get.payload_bytes = 0;
@@ -262,15 +262,15 @@ mod tests {
     }
 
     #[test]
-    fn the_grpc_bytes_of_small_blocks_are_shown_and_not_judged() {
+    fn the_grpc_share_is_not_enforced_for_small_blocks() {
         let problems = |block_bytes| {
             Figures { block_bytes, grpc_bytes_per_payload_byte: 0.5, ..Figures::of(&measured()) }.problems().len()
         };
-        assert_eq!((problems(JUDGED_BLOCK_BYTES - 1), problems(JUDGED_BLOCK_BYTES)), (0, 1));
+        assert_eq!((problems(ENFORCED_BLOCK_BYTES - 1), problems(ENFORCED_BLOCK_BYTES)), (0, 1));
     }
 
     #[test]
-    fn the_json_has_the_promised_names() {
+    fn the_json_has_the_documented_keys() {
         let json = serde_json::to_value(Figures::of(&measured())).unwrap();
         for name in [
             "blocks",

@@ -1,8 +1,8 @@
-//! `quarry demo`: shows on real processes that Quarry does its job.
+//! `quarry demo`: an end-to-end run with failures on a cluster of real processes.
 //!
-//! Starts three meta nodes and two data nodes, writes a round of blocks with two copies, has another process read them back, kills the Raft
-//! leader in the middle of a second round and finishes it, kills a data node and has every block read from its other copy. The figures come
-//! from the servers' own counters.
+//! The demo starts three meta nodes and two data nodes, writes a round of blocks with two copies, and verifies them
+//! from another process. It then kills the Raft leader during a second round, kills a data node, and reads every block
+//! from its remaining copy. Traffic figures come from the servers' counters.
 
 mod content;
 mod figures;
@@ -14,7 +14,7 @@ use crate::{
 };
 use clap::Args;
 use content::Content;
-use figures::{Figures, Measured, Span};
+use figures::{Figures, Measured, Phase};
 use futures::future::LocalBoxFuture;
 use quarry_client::{Client, Cluster, Namespace, NamespaceSpec, Options, PutItem};
 use quarry_tools_common::{
@@ -29,19 +29,18 @@ use std::{
     time::Duration,
 };
 use tokio::time::Instant;
-use verify::Found;
+use verify::VerifyReport;
 
-/// How long a cluster may take to be ready.
-const READY: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Deadline of each operation: long enough for an election on a busy host.
-const OPERATION: Duration = Duration::from_secs(30);
-/// How long the reading process may take: a base and a slow 16 MiB/s.
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(30);
+/// The reader's timeout is this base plus the transfer time at 16 MiB/s.
 const VERIFY_BASE: Duration = Duration::from_secs(60);
 const VERIFY_BYTES_PER_SECOND: u64 = 16 << 20;
-/// Second round: so many batches, and the leader is killed while the middle one is under way.
+/// Batches in the second round. The leader is killed during the middle one.
 const BATCHES: u32 = 50;
-/// Smallest region of the demo: its extents hold slabs of some hundred blocks of the usual size.
-const REGION_BYTES_LEAST: u64 = 512 << 20;
+/// The minimum region size, at which an extent holds a few hundred blocks of the default size.
+const REGION_BYTES_MIN: u64 = 512 << 20;
 const NAMESPACE: &str = "demo";
 
 #[derive(Args, Debug)]
@@ -52,13 +51,13 @@ pub struct DemoArgs {
     /// Bytes per block.
     #[arg(long, value_name = "BYTES", default_value = "64KiB", value_parser = size::parse)]
     pub size: u64,
-    /// What the contents are made from.
+    /// Seed for the block contents.
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
-    /// Folder of the cluster; by default one in the folder for temporary files, removed at the end.
+    /// Folder of the cluster. Defaults to a temporary folder that is removed afterwards.
     #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,
-    /// Leave the cluster running, whole again.
+    /// Restart the killed nodes and leave the cluster running.
     #[arg(long)]
     pub keep: bool,
 }
@@ -82,11 +81,11 @@ async fn execute(
     let folder = Folder::new(args)?;
     let spec = ClusterSpec { data_nodes: 2, region_bytes: region_bytes(args)?, shards: None, detached: args.keep };
     let mut cluster = (launcher.create)(&folder.dir, spec)?;
-    // Interrupted or failed, the processes end with `cluster`.
+    // On interruption or failure, dropping `cluster` kills the processes.
     let figures = tokio::select! {
-        figures = Box::pin(show(args, &mut *cluster)) => figures?,
+        figures = Box::pin(run_phases(args, &mut *cluster)) => figures?,
         () = interrupted => {
-            // Its processes end first.
+            // Kill the processes before removing their files.
             drop(cluster);
             if folder.dir.exists() {
                 folder.remove()?;
@@ -96,7 +95,7 @@ async fn execute(
     };
     match format {
         Format::Json => line(serde_json::to_string(&figures).map_err(Failure::error)?)?,
-        Format::Text => line(figures.shown())?,
+        Format::Text => line(figures.to_text())?,
     }
     if args.keep {
         keep(cluster, folder).await?;
@@ -110,40 +109,43 @@ async fn execute(
     }
 }
 
-/// All of it, on a cluster that is not started yet.
-async fn show(args: &DemoArgs, cluster: &mut dyn ClusterHandle) -> Result<Figures, Failure> {
+/// Starts the cluster and runs all phases.
+async fn run_phases(args: &DemoArgs, cluster: &mut dyn ClusterHandle) -> Result<Figures, Failure> {
     let size = usize::try_from(args.size).map_err(Failure::error)?;
     let content = Content { seed: args.seed, size };
     let payload_bytes = u64::from(args.blocks) * args.size;
-    say("starting three meta nodes and two data nodes");
-    cluster.start(READY).await?;
+    progress("starting three meta nodes and two data nodes");
+    cluster.start(READY_TIMEOUT).await?;
     let client = connect(cluster).await?;
     client.create_namespace(NamespaceSpec::cache(NAMESPACE)).await?;
     client.close().await.map_err(Failure::error)?;
 
-    say(format!("round 1: writing {} blocks of {} bytes, two copies each", args.blocks, args.size));
+    progress(format!("round 1: writing {} blocks of {} bytes, two copies each", args.blocks, args.size));
     let before = cluster.traffic().await?;
     let (seconds, unacknowledged_first) = write_all(cluster, content, args.blocks).await?;
     let written = cluster.traffic().await?;
-    say("round 1: another process reads them back");
+    progress("round 1: another process reads them back");
     let first = read_back(args, cluster, &[1]).await?;
     let read = cluster.traffic().await?;
 
-    say("round 2: writing again, the Raft leader is killed in the middle");
-    let (leaderless, unacknowledged_second) = write_through_a_kill(cluster, content, args.blocks).await?;
-    say(format!("round 2: finished, {} ms without a leader; another process reads it back", leaderless.as_millis()));
+    progress("round 2: writing again, the Raft leader is killed in the middle");
+    let (leaderless, unacknowledged_second) = write_with_failover(cluster, content, args.blocks).await?;
+    progress(format!(
+        "round 2: finished, {} ms without a leader; another process reads it back",
+        leaderless.as_millis()
+    ));
     let second = read_back(args, cluster, &[2]).await?;
 
     let victim = *cluster.data_nodes().first().expect("the demo starts two data nodes");
-    say(format!("killing {victim}; another process reads both rounds from their other copies"));
+    progress(format!("killing {victim}; another process reads both rounds from their other copies"));
     cluster.kill(victim).await?;
     let degraded = read_back(args, cluster, &[1, 2]).await?;
 
     Ok(Figures::of(&Measured {
         blocks: args.blocks,
         size: args.size,
-        put: Span { traffic: written.since(&before), payload_bytes, seconds },
-        get: Span { traffic: read.since(&written), payload_bytes: first.bytes, seconds: first.seconds },
+        put: Phase { traffic: written.since(&before), payload_bytes, seconds },
+        get: Phase { traffic: read.since(&written), payload_bytes: first.bytes, seconds: first.seconds },
         leaderless_ms: u64::try_from(leaderless.as_millis()).unwrap_or(u64::MAX),
         unacknowledged: unacknowledged_first + unacknowledged_second,
         found: [first, second, degraded],
@@ -151,12 +153,12 @@ async fn show(args: &DemoArgs, cluster: &mut dyn ClusterHandle) -> Result<Figure
 }
 
 async fn connect(cluster: &dyn ClusterHandle) -> Result<Client, Failure> {
-    let options = Options { timeout: OPERATION, ..Options::default() };
+    let options = Options { timeout: OPERATION_TIMEOUT, ..Options::default() };
     Ok(Client::connect(Cluster::from_file(cluster.cluster_file())?, options).await?)
 }
 
-/// Round one, through a client of its own that is closed at the end, so that its seals are counted. Answers the time that the puts took and
-/// how many were not acknowledged.
+/// Writes round one and closes the client, so that its seals are counted. Returns the seconds spent in puts and the
+/// number of unacknowledged puts.
 async fn write_all(cluster: &dyn ClusterHandle, content: Content, blocks: u32) -> Result<(f64, u64), Failure> {
     let client = connect(cluster).await?;
     let namespace = client.namespace(NAMESPACE).await?;
@@ -164,17 +166,17 @@ async fn write_all(cluster: &dyn ClusterHandle, content: Content, blocks: u32) -
     let (mut seconds, mut unacknowledged) = (0.0, 0);
     for first in (0..blocks).step_by(step as usize) {
         let items = items(content, 1, first..blocks.min(first.saturating_add(step)));
-        let begun = Instant::now();
+        let started = Instant::now();
         unacknowledged += put(&namespace, items).await;
-        seconds += begun.elapsed().as_secs_f64();
+        seconds += started.elapsed().as_secs_f64();
     }
     client.close().await.map_err(Failure::error)?;
     Ok((seconds, unacknowledged))
 }
 
-/// Round two. The leader of the shard is killed while the middle batch is under way. Answers the time from the kill to the acknowledgement of
-/// the first batch that began after it, and how many puts were not acknowledged.
-async fn write_through_a_kill(
+/// Writes round two and kills the shard leader during the middle batch. Returns the time from the kill until the next
+/// batch is acknowledged, and the number of unacknowledged puts.
+async fn write_with_failover(
     cluster: &mut dyn ClusterHandle,
     content: Content,
     blocks: u32,
@@ -183,11 +185,11 @@ async fn write_through_a_kill(
     let namespace = client.namespace(NAMESPACE).await?;
     let bounds: Vec<u32> = (0..=BATCHES.min(blocks)).map(|n| share(blocks, n, BATCHES.min(blocks))).collect();
     let middle = bounds.len() / 2;
-    let (mut killed_at, mut back_after, mut unacknowledged) = (None, None, 0);
+    let (mut killed_at, mut recovery_time, mut unacknowledged) = (None, None, 0);
     for (number, bound) in bounds.windows(2).enumerate() {
         let items = items(content, 2, bound[0]..bound[1]);
         if number + 1 == middle {
-            let leader = cluster.leader(FIRST_SHARD, READY).await?;
+            let leader = cluster.leader(FIRST_SHARD, READY_TIMEOUT).await?;
             let kill = async {
                 let at = Instant::now();
                 cluster.kill(leader).await.map(|()| at)
@@ -195,21 +197,21 @@ async fn write_through_a_kill(
             let (missed, at) = tokio::join!(put(&namespace, items), kill);
             killed_at = Some(at?);
             unacknowledged += missed;
-            say(format!("round 2: killed {leader} after {} blocks", bound[0]));
+            progress(format!("round 2: killed {leader} after {} blocks", bound[0]));
         } else {
             unacknowledged += put(&namespace, items).await;
-            if let (Some(at), None) = (killed_at, back_after) {
-                back_after = Some(Instant::now().saturating_duration_since(at));
+            if let (Some(at), None) = (killed_at, recovery_time) {
+                recovery_time = Some(Instant::now().saturating_duration_since(at));
             }
         }
     }
-    // With a single batch there is none after the kill: its own end counts.
-    let back_after = back_after.or_else(|| killed_at.map(|at| Instant::now().saturating_duration_since(at)));
+    // With a single batch none follows the kill, so use the end of that batch.
+    let recovery_time = recovery_time.or_else(|| killed_at.map(|at| Instant::now().saturating_duration_since(at)));
     client.close().await.map_err(Failure::error)?;
-    Ok((back_after.unwrap_or_default(), unacknowledged))
+    Ok((recovery_time.unwrap_or_default(), unacknowledged))
 }
 
-/// Where the `n`th of `parts` equal parts of `whole` begins.
+/// The start of the `n`th of `parts` equal parts of `whole`.
 fn share(whole: u32, n: u32, parts: u32) -> u32 {
     u32::try_from(u64::from(whole) * u64::from(n) / u64::from(parts.max(1))).expect("a part is no more than the whole")
 }
@@ -218,22 +220,22 @@ fn items(content: Content, round: u32, blocks: std::ops::Range<u32>) -> Vec<PutI
     blocks.map(|block| PutItem::create(content::key(round, block), content.of(round, block))).collect()
 }
 
-/// Writes a batch; answers how many were not acknowledged, and says why the first of them was not.
+/// Writes a batch, prints the first error and returns the number of failed puts.
 async fn put(namespace: &Namespace, items: Vec<PutItem>) -> u64 {
     let results = namespace.put_many(items).await;
     let failed: Vec<_> = results.into_iter().filter_map(Result::err).collect();
     if let Some(first) = failed.first() {
-        say(format!("{} puts failed; the first: {first}", failed.len()));
+        progress(format!("{} puts failed; the first: {first}", failed.len()));
     }
     failed.len() as u64
 }
 
-/// Starts the reading process and takes what it found.
-async fn read_back(args: &DemoArgs, cluster: &dyn ClusterHandle, rounds: &[u32]) -> Result<Found, Failure> {
+/// Runs the reader process and returns its report.
+async fn read_back(args: &DemoArgs, cluster: &dyn ClusterHandle, rounds: &[u32]) -> Result<VerifyReport, Failure> {
     let binary = std::env::current_exe().map_err(Failure::error)?;
     let mut command = Command::new(binary);
     command.arg("demo-verify").arg("--cluster").arg(cluster.cluster_file()).args(["--namespace", NAMESPACE]);
-    command.arg("--timeout").arg(humantime::format_duration(OPERATION).to_string());
+    command.arg("--timeout").arg(humantime::format_duration(OPERATION_TIMEOUT).to_string());
     command.arg("--blocks").arg(args.blocks.to_string());
     command.arg("--size").arg(args.size.to_string());
     command.arg("--seed").arg(args.seed.to_string());
@@ -246,20 +248,20 @@ async fn read_back(args: &DemoArgs, cluster: &dyn ClusterHandle, rounds: &[u32])
     command.kill_on_drop(true);
     let bytes = u64::from(args.blocks) * args.size * rounds.len() as u64;
     let deadline = VERIFY_BASE + Duration::from_secs(bytes / VERIFY_BYTES_PER_SECOND);
-    let late = |_| Failure::error(format!("the reading process did not end within {deadline:?}"));
+    let timed_out = |_| Failure::error(format!("the reading process did not end within {deadline:?}"));
     let reader = command.spawn().map_err(Failure::error)?;
     let output = tokio::time::timeout(deadline, reader.wait_with_output()).await;
-    let output = output.map_err(late)?.map_err(Failure::error)?;
+    let output = output.map_err(timed_out)?.map_err(Failure::error)?;
     if !output.status.success() {
         return Err(Failure::error(format!("the reading process failed ({})", output.status)));
     }
     serde_json::from_slice(&output.stdout).map_err(Failure::error)
 }
 
-/// Memory that each data node needs: both rounds, with room for what slabs leave unused and for slots given up when the leader is killed.
+/// Memory per data node: both rounds, plus slack for unused slab space and slots abandoned during the failover.
 fn region_bytes(args: &DemoArgs) -> Result<u64, Failure> {
     let block = args.size + args.size / 4 + 4096;
-    let wanted = (block * u64::from(args.blocks) * 3).max(block * EXTENTS_PER_SMALL_REGION).max(REGION_BYTES_LEAST);
+    let wanted = (block * u64::from(args.blocks) * 3).max(block * EXTENTS_PER_SMALL_REGION).max(REGION_BYTES_MIN);
     let wanted = wanted.next_multiple_of(EXTENT_BYTES);
     if args.size == 0 || block > EXTENT_BYTES || wanted > REGION_BYTES_MAX {
         return Err(Failure::error(format!(
@@ -274,20 +276,20 @@ fn region_bytes(args: &DemoArgs) -> Result<u64, Failure> {
     Ok(wanted)
 }
 
-/// Makes the cluster whole again and leaves it.
+/// Restarts the killed nodes and leaves the cluster running.
 async fn keep(mut cluster: Box<dyn ClusterHandle>, folder: Folder) -> Result<(), Failure> {
     for member in cluster.members() {
         if cluster.pid(member).is_none() {
             cluster.restart(member)?;
         }
     }
-    cluster.wait_ready(READY).await?;
+    cluster.wait_ready(READY_TIMEOUT).await?;
     let dir = folder.dir.display();
-    say(format!("the cluster in {dir} runs on; use it:"));
-    say(format!("  export QUARRY_CLUSTER={} QUARRY_NAMESPACE={NAMESPACE}", cluster.cluster_file().display()));
-    say(format!("  quarry get {} | sha256sum", content::key(2, 0)));
-    say("and stop it:");
-    say(format!("  kill $(cat {dir}/*/pid)"));
+    progress(format!("the cluster in {dir} is still running; use it:"));
+    progress(format!("  export QUARRY_CLUSTER={} QUARRY_NAMESPACE={NAMESPACE}", cluster.cluster_file().display()));
+    progress(format!("  quarry get {} | sha256sum", content::key(2, 0)));
+    progress("and stop it:");
+    progress(format!("  kill $(cat {dir}/*/pid)"));
     cluster.leave_running();
     Ok(())
 }
@@ -295,26 +297,26 @@ async fn keep(mut cluster: Box<dyn ClusterHandle>, folder: Folder) -> Result<(),
 /// The cluster's folder.
 struct Folder {
     dir: PathBuf,
-    ours: bool,
+    temporary: bool,
 }
 
 impl Folder {
     fn new(args: &DemoArgs) -> Result<Self, Failure> {
         if let Some(dir) = &args.dir {
-            return Ok(Self { dir: dir.clone(), ours: false });
+            return Ok(Self { dir: dir.clone(), temporary: false });
         }
         let name = unique_name("quarry-demo").map_err(Failure::error)?;
-        Ok(Self { dir: std::env::temp_dir().join(name), ours: true })
+        Ok(Self { dir: std::env::temp_dir().join(name), temporary: true })
     }
-    /// Removes it if nobody asked for it. After a failure it stays, with its logs; when it was interrupted it goes.
+    /// Removes the folder unless it was given with `--dir`. Not called after an error, to preserve the logs.
     fn remove(&self) -> Result<(), Failure> {
         let remove = |dir: &Path| std::fs::remove_dir_all(dir);
-        if self.ours { remove(&self.dir).map_err(Failure::error) } else { Ok(()) }
+        if self.temporary { remove(&self.dir).map_err(Failure::error) } else { Ok(()) }
     }
 }
 
-/// Progress goes to stderr: stdout is for the answer.
-fn say(what: impl std::fmt::Display) {
+/// Progress goes to stderr because stdout carries the report.
+fn progress(what: impl std::fmt::Display) {
     stderr::line(what);
 }
 
@@ -334,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn regions_hold_both_rounds_and_what_cannot_fit_is_refused() {
+    fn regions_hold_both_rounds_and_oversized_runs_are_refused() {
         for (blocks, size) in [(1, 1), (1000, 64 << 10), (10, 48 << 20), (20_000, 64 << 10)] {
             let bytes = region_bytes(&args(blocks, size)).unwrap();
             assert!(bytes >= 2 * u64::from(blocks) * size && bytes.is_multiple_of(EXTENT_BYTES), "{blocks} {size}");

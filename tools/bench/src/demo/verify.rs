@@ -1,4 +1,4 @@
-//! The reading half of the demo: in a process of its own, it makes the expected contents from the seed, reads every block and compares.
+//! The demo's reader process: reads every block and compares it with the contents derived from the seed.
 
 use super::{content, content::Content};
 use clap::Args;
@@ -8,7 +8,7 @@ use quarry_tools_common::{exit::Failure, stdout::line};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-/// Bytes asked for in one call.
+/// Bytes requested per call.
 const CALL_BYTES: u64 = 64 << 20;
 
 #[derive(Args, Debug)]
@@ -24,23 +24,23 @@ pub struct BlockArgs {
     rounds: Vec<u32>,
 }
 
-/// What the reader found, summed over its rounds.
+/// The reader's results, summed over its rounds.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Found {
-    /// Blocks that were read and are what was written.
+pub(crate) struct VerifyReport {
+    /// Blocks with the expected contents.
     pub(crate) good: u64,
-    /// Blocks whose key is gone.
+    /// Blocks whose key was not found.
     pub(crate) missing: u64,
-    /// Blocks that were read with other bytes than were written.
+    /// Blocks with unexpected contents.
     pub(crate) different: u64,
     /// Blocks that could not be read.
     pub(crate) failed: u64,
     /// Bytes of the blocks that were read.
     pub(crate) bytes: u64,
-    /// Time that the calls took; making the expected contents and comparing is not in it.
+    /// Time spent in calls, excluding generating and comparing contents.
     pub(crate) seconds: f64,
-    /// What went wrong first.
+    /// The first verification error.
     pub(crate) first_problem: Option<String>,
 }
 
@@ -58,15 +58,15 @@ async fn execute(client: Client, namespace: &str, args: &BlockArgs) -> Result<()
     let namespace = client.namespace(namespace).await?;
     let size = usize::try_from(args.size).map_err(Failure::error)?;
     let content = Content { seed: args.seed, size };
-    let mut found = Found::default();
+    let mut found = VerifyReport::default();
     let step = per_call(args.size);
     for round in &args.rounds {
         for first in (0..args.blocks).step_by(step as usize) {
             let blocks: Vec<u32> = (first..args.blocks.min(first.saturating_add(step))).collect();
             let keys: Vec<Key> = blocks.iter().map(|block| content::key(*round, *block)).collect();
-            let begun = Instant::now();
+            let started = Instant::now();
             let results = namespace.get_many(&keys).await;
-            found.seconds += begun.elapsed().as_secs_f64();
+            found.seconds += started.elapsed().as_secs_f64();
             for ((block, key), result) in blocks.into_iter().zip(&keys).zip(results) {
                 let problem = match result {
                     Ok(Some(value)) => {
@@ -76,15 +76,15 @@ async fn execute(client: Client, namespace: &str, args: &BlockArgs) -> Result<()
                             continue;
                         }
                         found.different += 1;
-                        "holds other bytes than were written".to_owned()
+                        "differs from the written value".to_owned()
                     }
                     Ok(None) => {
                         found.missing += 1;
-                        "is gone".to_owned()
+                        "not found".to_owned()
                     }
-                    Err(wrong) => {
+                    Err(error) => {
                         found.failed += 1;
-                        wrong.to_string()
+                        error.to_string()
                     }
                 };
                 found.first_problem.get_or_insert_with(|| format!("{key}: {problem}"));

@@ -1,8 +1,8 @@
-//! As much of etcd's gRPC as the comparison needs, by the numbers of its fields (api/etcdserverpb/rpc.proto of version 3).
+//! The subset of etcd's v3 API (`api/etcdserverpb/rpc.proto`) that the comparison uses.
 
 use bytes::Bytes;
 
-/// `PutRequest`, and the same inside a transaction.
+/// `PutRequest`.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub(super) struct Put {
     #[prost(bytes = "bytes", tag = "1")]
@@ -27,14 +27,14 @@ pub(super) struct Header {
     pub(super) revision: i64,
 }
 
-/// `TxnRequest` without a condition: what is in it happens.
+/// An unconditional `TxnRequest`.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub(super) struct Txn {
     #[prost(message, repeated, tag = "2")]
     pub(super) success: Vec<Operation>,
 }
 
-/// `RequestOp` that is a put.
+/// The put variant of `RequestOp`.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub(super) struct Operation {
     #[prost(message, optional, tag = "2")]
@@ -50,7 +50,7 @@ pub(super) struct TxnReply {
     pub(super) responses: Vec<OperationReply>,
 }
 
-/// `ResponseOp` that is the answer to a put.
+/// The put variant of `ResponseOp`.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub(super) struct OperationReply {
     #[prost(message, optional, tag = "2")]
@@ -78,14 +78,14 @@ mod tests {
     use prost::Message as _;
 
     #[test]
-    fn a_put_in_a_transaction_has_the_bytes_that_etcd_reads() {
+    fn a_transaction_matches_the_etcd_encoding() {
         let put = Put { key: Bytes::from_static(b"k"), value: Bytes::from_static(b"v") };
         let txn = Txn { success: vec![Operation { put: Some(put) }] };
         assert_eq!(txn.encode_to_vec(), b"\x12\x08\x12\x06\x0a\x01k\x12\x01v");
     }
 
     #[test]
-    fn what_etcd_says_beside_what_is_needed_is_passed_over() {
+    fn unknown_reply_fields_are_ignored() {
         // cluster_id, member_id, revision, raft_term; version; dbSize; leader.
         let reply = b"\x0a\x08\x08\x01\x10\x07\x18\x09\x20\x02\x12\x06\x33.4.23\x18\x80\x01\x20\x07";
         let reply = StatusReply::decode(reply.as_slice()).unwrap();

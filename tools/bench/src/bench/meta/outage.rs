@@ -1,11 +1,11 @@
-//! How long a writer waits when the leader of its shard is killed: from the kill to the end of the first put that began after it.
+//! Measures failover: the time from killing a shard leader to the completion of the first put started afterwards.
 
 use crate::bench::{
     Session,
+    bench_cluster::BenchCluster,
     error::BenchError,
     measure::{Measured, Round},
     report::{Row, Unit},
-    stage::Stage,
 };
 use crate::cluster::FIRST_SHARD;
 use bytes::Bytes;
@@ -14,77 +14,80 @@ use std::time::Duration;
 use tokio::{sync::watch, time::Instant};
 
 const CASE: &str = "outage/leader-kill";
-/// Leaders that are killed.
-const LOSSES: u32 = 12;
-/// How long a killed node may take to be back.
-const READY: Duration = Duration::from_secs(60);
+const KILLS: u32 = 12;
+/// Timeout for the cluster to recover from a kill.
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 const REGION_BYTES: u64 = 256 << 20;
-/// How long a writer writes between two losses.
-const CALM: Duration = Duration::from_millis(500);
+/// Undisturbed writing time between kills.
+const KILL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Measures it on a cluster of its own, unless this is a quick look: losses take seconds.
+/// Runs on a dedicated cluster. Skipped with `--tiny`, because each failover takes seconds.
 pub(super) async fn run(session: &mut Session) -> Result<(), BenchError> {
     if session.tiny || !session.wants(CASE) {
         return Ok(());
     }
-    let timeout = session.site.launcher.election_timeout_max;
-    let mut stage = Stage::start_with(&session.site, 2, REGION_BYTES, Some(1)).await?;
-    let client = stage.client().await?;
-    let namespace = stage.namespace(&client, "outage", 1).await?;
+    let timeout = session.env.launcher.election_timeout_max;
+    let mut cluster = BenchCluster::start_with(&session.env, 2, REGION_BYTES, Some(1)).await?;
+    let client = cluster.client().await?;
+    let namespace = cluster.namespace(&client, "outage", 1).await?;
     let (last, puts) = watch::channel(None);
     let writer = tokio::spawn(write(namespace, last));
-    let measured = losses(&mut stage, puts).await;
+    let measured = measure_failovers(&mut cluster, puts).await;
     writer.abort();
     let measured = measured?;
     client.close().await?;
     let row = Row::alone(CASE, Unit::Micros, &measured)?;
     session.push(row.against("the longest election timeout", timeout.as_secs_f64() * 1e6));
-    stage.end().await
+    cluster.stop().await
 }
 
-/// When a put began and ended, or why it failed.
-type Put = Option<Result<(Instant, Instant), String>>;
+/// The start and end time of the latest put, or its error.
+type LastPut = Option<Result<(Instant, Instant), String>>;
 
-/// Puts small values one after the other until nobody listens any more, and tells of the last one.
-async fn write(namespace: Namespace, last: watch::Sender<Put>) {
+/// Puts small values sequentially and publishes each result. Stops on an error or when the receiver is dropped.
+async fn write(namespace: Namespace, last: watch::Sender<LastPut>) {
     for number in 0_u32.. {
-        let began = Instant::now();
+        let started = Instant::now();
         let put = namespace.put(format!("outage/{number}"), Bytes::from_static(&[7; 256])).await;
-        let said = put.map(|_| (began, Instant::now())).map_err(|error| error.to_string());
-        let failed = said.is_err();
-        if last.send(Some(said)).is_err() || failed {
+        let result = put.map(|_| (started, Instant::now())).map_err(|error| error.to_string());
+        let failed = result.is_err();
+        if last.send(Some(result)).is_err() || failed {
             break;
         }
     }
 }
 
-async fn losses(stage: &mut Stage, mut puts: watch::Receiver<Put>) -> Result<Measured, BenchError> {
+async fn measure_failovers(
+    cluster: &mut BenchCluster,
+    mut puts: watch::Receiver<LastPut>,
+) -> Result<Measured, BenchError> {
     let mut measured = Measured::default();
-    for _ in 0..LOSSES {
-        first_since(&mut puts, Instant::now() + CALM).await?;
-        let leader = stage.cluster().leader(FIRST_SHARD, READY).await?;
+    for _ in 0..KILLS {
+        first_since(&mut puts, Instant::now() + KILL_INTERVAL).await?;
+        let leader = cluster.handle().leader(FIRST_SHARD, READY_TIMEOUT).await?;
         let killed = Instant::now();
-        stage.cluster_mut().kill(leader).await?;
+        cluster.handle_mut().kill(leader).await?;
         let ended = first_since(&mut puts, killed).await?;
         let mut round = Round::default();
         round.add(1.0, ended - killed);
         measured.add(round);
-        stage.cluster_mut().restart(leader)?;
-        stage.cluster_mut().wait_ready(READY).await?;
+        cluster.handle_mut().restart(leader)?;
+        cluster.handle_mut().wait_ready(READY_TIMEOUT).await?;
     }
     Ok(measured)
 }
 
-/// When the first put ended that began at `since` or later.
-async fn first_since(puts: &mut watch::Receiver<Put>, since: Instant) -> Result<Instant, BenchError> {
-    let begun = |put: &Put| put.as_ref().is_some_and(|put| put.as_ref().map_or(true, |(began, _)| *began >= since));
-    let found = tokio::time::timeout(READY, puts.wait_for(begun)).await;
-    let said = match found {
+/// Waits for a put that started at or after `since` and returns its end time.
+async fn first_since(puts: &mut watch::Receiver<LastPut>, since: Instant) -> Result<Instant, BenchError> {
+    let started =
+        |put: &LastPut| put.as_ref().is_some_and(|put| put.as_ref().map_or(true, |(started, _)| *started >= since));
+    let found = tokio::time::timeout(READY_TIMEOUT, puts.wait_for(started)).await;
+    let result = match found {
         Ok(Ok(put)) => put.clone(),
         Ok(Err(_)) => Some(Err("the writer ended".to_owned())),
-        Err(_) => Some(Err(format!("no put within {READY:?}"))),
+        Err(_) => Some(Err(format!("no put within {READY_TIMEOUT:?}"))),
     };
-    match said {
+    match result {
         Some(Ok((_, ended))) => Ok(ended),
         Some(Err(why)) => Err(BenchError::Outage { why }),
         None => Err(BenchError::Outage { why: "no put yet".to_owned() }),

@@ -1,32 +1,31 @@
-//! The control plane beside etcd: both hold three copies of a log on the same disk and answer when two have it there.
+//! Compares the control plane with etcd. Both keep three log replicas on the same disk and reply once two have synced.
 //!
-//! Ours is the smallest thing that Quarry keeps, a commit of one slot with its key, beside a put of such a key; and a commit of a hundred beside a
-//! transaction of a hundred puts. A commit goes through a data node, which signs what it holds, and over TLS; a put goes straight to the leader.
+//! A one-slot commit is compared with a put, and a 100-slot commit with a transaction of 100 puts. A commit uses TLS
+//! and passes through a data node that signs it, while an etcd put goes directly to the leader.
 
 use super::{
     BATCH,
+    caller_pool::CallerPool,
     commits::{Commits, costs},
-    crowd::Crowd,
-    lab::{Lab, PAYLOAD_BYTES, Work},
-    probe::Used,
+    harness::{Harness, PAYLOAD_BYTES, WriterSpec},
+    probe::Usage,
 };
 use crate::bench::{
     Session,
     error::BenchError,
     etcd::{self, Etcd},
-    measure::{Pace, Round, Side, alternate},
+    measure::{Round, Timing, Workload, alternate},
     report::{Row, Unit},
 };
 use quarry_wire::limits::LANES_MAX;
 use std::{sync::Arc, time::Duration};
 
-/// Bytes of every key, of both sides.
+/// The key length for both systems.
 const KEY_BYTES: usize = 64;
-/// Callers of single puts, and of batches.
+/// The numbers of concurrent callers for single puts and for batches.
 const SINGLE: [usize; 4] = [1, 16, 64, 256];
 const BATCHED: [usize; 3] = [1, 16, 64];
 
-/// A case with its name.
 struct Case {
     name: String,
     callers: usize,
@@ -34,45 +33,45 @@ struct Case {
 }
 
 fn cases(tiny: bool) -> Vec<Case> {
-    let of = |batch: usize, crowds: &[usize]| -> Vec<Case> {
-        let crowds = if tiny { &crowds[..1] } else { crowds };
+    let of = |batch: usize, caller_counts: &[usize]| -> Vec<Case> {
+        let caller_counts = if tiny { &caller_counts[..1] } else { caller_counts };
         let named = |callers: &usize| Case { name: format!("etcd/{batch}/callers{callers}"), callers: *callers, batch };
-        crowds.iter().map(named).collect()
+        caller_counts.iter().map(named).collect()
     };
     of(1, &SINGLE).into_iter().chain(of(BATCH, &BATCHED)).collect()
 }
 
-/// Measures the cases that are wanted. The largest crowd takes all lanes of a data node, and gives them back only as its grants end: it has a
-/// cluster of its own.
+/// Runs the selected cases. The one with the most callers gets a separate cluster, because it occupies all lanes of a
+/// data node until its grants expire.
 pub(super) async fn run(session: &mut Session) -> Result<(), BenchError> {
     let wanted = cases(session.tiny).into_iter().filter(|case| session.wants(&case.name));
-    let (crowds, cases): (Vec<Case>, Vec<Case>) = wanted.partition(|case| case.callers >= LANES_MAX);
-    for cases in [cases, crowds].into_iter().filter(|cases| !cases.is_empty()) {
-        of_one_cluster(session, cases).await?;
+    let (largest, cases): (Vec<Case>, Vec<Case>) = wanted.partition(|case| case.callers >= LANES_MAX);
+    for cases in [cases, largest].into_iter().filter(|cases| !cases.is_empty()) {
+        run_on_new_cluster(session, cases).await?;
     }
     Ok(())
 }
 
-async fn of_one_cluster(session: &mut Session, cases: Vec<Case>) -> Result<(), BenchError> {
-    etcd::installed()?;
-    let lab = Arc::new(Lab::start(&session.site).await?);
-    let etcd = Etcd::start(lab.stage.cluster().dir()).await?;
+async fn run_on_new_cluster(session: &mut Session, cases: Vec<Case>) -> Result<(), BenchError> {
+    etcd::check_installed()?;
+    let harness = Arc::new(Harness::start(&session.env).await?);
+    let etcd = Etcd::start(harness.cluster.handle().dir()).await?;
     for case in cases {
-        for row in Box::pin(measure(&lab, &etcd, &case, session.pace)).await? {
+        for row in Box::pin(measure(&harness, &etcd, &case, session.timing)).await? {
             session.push(row);
         }
     }
     drop(etcd);
-    let lab = Arc::into_inner(lab).expect("whoever shared it has ended");
-    lab.end().await
+    let harness = Arc::into_inner(harness).expect("all workloads have been dropped");
+    harness.stop().await
 }
 
-async fn measure(lab: &Arc<Lab>, etcd: &Etcd, case: &Case, pace: Pace) -> Result<Vec<Row>, BenchError> {
-    let work = Work { key_bytes: KEY_BYTES, ..Work::of(1) };
-    let mut commits = Commits::new(lab, &vec![work; case.callers], case.batch).await?;
-    let crowd = Crowd::of_etcd(etcd, case.callers, (KEY_BYTES, PAYLOAD_BYTES)).await?;
-    let mut puts = Puts { etcd, crowd, batch: case.batch, spent: Vec::new() };
-    let (ours, theirs) = alternate(pace, &mut commits, &mut puts).await?;
+async fn measure(harness: &Arc<Harness>, etcd: &Etcd, case: &Case, timing: Timing) -> Result<Vec<Row>, BenchError> {
+    let spec = WriterSpec { key_bytes: KEY_BYTES, ..WriterSpec::with_copies(1) };
+    let mut commits = Commits::new(harness, &vec![spec; case.callers], case.batch).await?;
+    let pool = CallerPool::of_etcd(etcd, case.callers, (KEY_BYTES, PAYLOAD_BYTES)).await?;
+    let mut puts = Puts { etcd, pool, batch: case.batch, round_usage: Vec::new() };
+    let (ours, theirs) = alternate(timing, &mut commits, &mut puts).await?;
     let what = if case.batch == 1 { "Put".to_owned() } else { format!("Txn of {} puts", case.batch) };
     let reference = format!("etcd {} {what}", etcd.version());
     let mut rows = vec![Row::compared(&case.name, Unit::PerSecond, &ours, reference, &theirs)?];
@@ -81,18 +80,18 @@ async fn measure(lab: &Arc<Lab>, etcd: &Etcd, case: &Case, pace: Pace) -> Result
     Ok(rows)
 }
 
-/// Puts into etcd, alone or many in a transaction.
+/// Puts into etcd, singly or in transactions.
 struct Puts<'a> {
     etcd: &'a Etcd,
-    crowd: Crowd<etcd::Caller>,
+    pool: CallerPool<etcd::Caller>,
     batch: usize,
-    /// What its members spent in each round, and its calls.
-    spent: Vec<(Used, usize)>,
+    /// The members' resource usage and the call count of each round.
+    round_usage: Vec<(Usage, usize)>,
 }
 
-impl Side for Puts<'_> {
+impl Workload for Puts<'_> {
     async fn round(&mut self, time: Duration) -> Result<Round, BenchError> {
-        let before = self.etcd.used()?;
+        let before = self.etcd.usage()?;
         let batch = self.batch;
         let put = move |mut caller: etcd::Caller, _| async move {
             if batch == 1 {
@@ -102,17 +101,19 @@ impl Side for Puts<'_> {
             }
             Ok(caller)
         };
-        let round = self.crowd.keep_calling(time, batch as f64, put).await?;
-        self.spent.push((self.etcd.used()?.since(before), round.latencies.len()));
+        let round = self.pool.keep_calling(time, batch as f64, put).await?;
+        self.round_usage.push((self.etcd.usage()?.since(before), round.latencies.len()));
         Ok(round)
     }
 }
 
 impl Puts<'_> {
-    /// What one call costs all members together. The first round was warm-up.
+    /// The cost per call across all members, excluding the warm-up round.
     fn parts(&self, case: &str) -> Vec<Row> {
-        let sum = |(used, calls): (Used, usize), (more, and): &(Used, usize)| (used.and(*more), calls + and);
-        let (used, calls) = self.spent.iter().skip(1).fold((Used::default(), 0), sum);
-        costs(case, "etcd", used, calls)
+        let sum = |(usage, calls): (Usage, usize), (more, more_calls): &(Usage, usize)| {
+            (usage.plus(*more), calls + more_calls)
+        };
+        let (usage, calls) = self.round_usage.iter().skip(1).fold((Usage::default(), 0), sum);
+        costs(case, "etcd", usage, calls)
     }
 }

@@ -1,11 +1,11 @@
-//! The cables of the bench of the control plane: a cluster of its own, and writers that call its servers by raw gRPC.
+//! The harness of the control plane benchmarks: a dedicated cluster and raw gRPC writers.
 //!
-//! A writer here does what the client does for a slab (grant, arm, write, commit) without what the client adds to it: no cache, no retries.
-//! It takes the servers of the cluster that it started itself at their word; nothing here is meant for values that anybody keeps.
+//! A writer follows the client's steps (grant, arm, write, commit) without its caches and retries. It does not verify
+//! signatures, so it is not suitable for real data.
 
 use crate::bench::{
+    bench_cluster::{BenchCluster, ClusterEnv},
     error::BenchError,
-    stage::{Site, Stage},
 };
 use crate::cluster::FIRST_SHARD;
 use bytes::Bytes;
@@ -41,24 +41,23 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
-/// How long a cluster may take to be ready.
-const READY: Duration = Duration::from_secs(60);
-/// How long any one call or write may take.
-const CALL: Duration = Duration::from_secs(20);
-/// Memory of each data node: its extents are then of full size.
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout of each call and fabric write.
+const CALL_TIMEOUT: Duration = Duration::from_secs(20);
+/// Memory per data node, large enough for full-size extents.
 const REGION_BYTES: u64 = 1 << 30;
-/// Bytes of payload in each slot: what is measured here does not depend on them.
+/// Payload bytes per slot. The size does not affect the control plane.
 pub(in crate::bench) const PAYLOAD_BYTES: usize = 64;
-/// Bytes of every key, unless a case says otherwise.
+/// The default key length.
 pub(in crate::bench) const KEY_BYTES: usize = 24;
-/// What a key holds beside its number: the tag that puts it in its shard, and its writer.
+/// Length of the shard tag and writer prefix that precede a key's counter.
 const KEY_PREFIX_BYTES: usize = 14;
 
 type Link = InterceptedService<Channel, Announce>;
 
-/// Why a call of a bench did not do what it was to do.
+/// A failed raw call.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum LabError {
+pub(crate) enum HarnessError {
     #[error("connecting to {address}: {source}")]
     Connect { address: String, source: tonic::transport::Error },
     #[error("{call}: {source}")]
@@ -67,13 +66,13 @@ pub(crate) enum LabError {
     Fabric(#[from] FabricError),
     #[error("writing a slab: {0}")]
     Write(#[from] OperationError),
-    #[error("{node} is no data node of this cluster")]
+    #[error("{node} is not a data node of this cluster")]
     UnknownNode { node: NodeId },
     #[error("{what}: expected {expected}, found {found}")]
     Unexpected { what: &'static str, expected: String, found: String },
 }
 
-impl LabError {
+impl HarnessError {
     pub(in crate::bench) fn unexpected(what: &'static str, expected: impl ToString, found: impl ToString) -> Self {
         Self::Unexpected { what, expected: expected.to_string(), found: found.to_string() }
     }
@@ -82,73 +81,74 @@ impl LabError {
     }
 }
 
-/// What a writer works on.
+/// The settings of one writer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::bench) struct Work {
+pub(in crate::bench) struct WriterSpec {
     pub(in crate::bench) shard: u32,
     pub(in crate::bench) copies: u8,
     pub(in crate::bench) key_bytes: usize,
 }
 
-impl Work {
-    /// In the first shard, with short keys.
-    pub(in crate::bench) const fn of(copies: u8) -> Self {
+impl WriterSpec {
+    /// Uses the first shard and the default key length.
+    pub(in crate::bench) const fn with_copies(copies: u8) -> Self {
         Self { shard: FIRST_SHARD, copies, key_bytes: KEY_BYTES }
     }
 }
 
-/// A cluster to measure.
-pub(in crate::bench) struct Lab {
-    pub(in crate::bench) stage: Stage,
+/// A running cluster with the addresses and namespaces that raw writers need.
+pub(in crate::bench) struct Harness {
+    pub(in crate::bench) cluster: BenchCluster,
     shards: u32,
     nodes: BTreeMap<NodeId, String>,
-    /// A namespace for each number of copies.
+    /// Namespace ids by number of copies.
     namespaces: BTreeMap<u8, u32>,
     provider: Provider,
 }
 
-impl Lab {
-    /// Three meta nodes and two data nodes as processes, and a namespace with one copy and one with two. One shard: every key is sent to its leader.
-    pub(in crate::bench) async fn start(site: &Site) -> Result<Self, BenchError> {
-        Self::start_with(site, 1).await
+impl Harness {
+    /// Starts three meta nodes and two data nodes with one shard, and creates namespaces with one and two copies.
+    pub(in crate::bench) async fn start(env: &ClusterEnv) -> Result<Self, BenchError> {
+        Self::start_with(env, 1).await
     }
 
-    /// The same with so many shards.
-    pub(in crate::bench) async fn start_with(site: &Site, shards: u32) -> Result<Self, BenchError> {
-        let stage = Stage::start_with(site, 2, REGION_BYTES, Some(shards)).await?;
-        let cluster = stage.cluster();
-        let leader = cluster.address(cluster.leader(FIRST_SHARD, READY).await?);
+    /// Like [`Self::start`], with `shards` shards.
+    pub(in crate::bench) async fn start_with(env: &ClusterEnv, shards: u32) -> Result<Self, BenchError> {
+        let cluster = BenchCluster::start_with(env, 2, REGION_BYTES, Some(shards)).await?;
+        let handle = cluster.handle();
+        let leader = handle.address(handle.leader(FIRST_SHARD, READY_TIMEOUT).await?);
         let nodes: BTreeMap<NodeId, String> =
-            cluster.data_nodes().into_iter().map(|member| (member.node(), cluster.address(member))).collect();
-        let client = stage.client().await?;
+            handle.data_nodes().into_iter().map(|member| (member.node(), handle.address(member))).collect();
+        let client = cluster.client().await?;
         for copies in [1, 2] {
-            stage.namespace(&client, &format!("meta-{copies}"), copies).await?;
+            cluster.namespace(&client, &format!("meta-{copies}"), copies).await?;
         }
         client.close().await?;
         let mut control =
-            ControlClient::with_interceptor(channel(stage.cluster().trust(), Expect::META, &leader).await?, Announce);
-        let known = control.describe(v1::DescribeRequest { seen: None }).await.map_err(LabError::call("Describe"))?;
-        let known = known.into_inner().changes.unwrap_or_default().namespaces.into_iter();
-        let namespaces = known.filter_map(|it| Some((u8::try_from(it.copies).ok()?, it.id))).collect();
-        let provider = Provider::detect().map_err(LabError::from)?;
-        Ok(Self { stage, shards, nodes, namespaces, provider })
+            ControlClient::with_interceptor(channel(cluster.handle().trust(), Expect::META, &leader).await?, Announce);
+        let description =
+            control.describe(v1::DescribeRequest { seen: None }).await.map_err(HarnessError::call("Describe"))?;
+        let namespaces = description.into_inner().changes.unwrap_or_default().namespaces.into_iter();
+        let namespaces = namespaces.filter_map(|it| Some((u8::try_from(it.copies).ok()?, it.id))).collect();
+        let provider = Provider::detect().map_err(HarnessError::from)?;
+        Ok(Self { cluster, shards, nodes, namespaces, provider })
     }
 
-    /// Where the leader of `shard` is.
+    /// The address of the leader of `shard`.
     pub(in crate::bench) async fn leader(&self, shard: u32) -> Result<String, BenchError> {
-        let cluster = self.stage.cluster();
-        Ok(cluster.address(cluster.leader(shard, READY).await?))
+        let cluster = self.cluster.handle();
+        Ok(cluster.address(cluster.leader(shard, READY_TIMEOUT).await?))
     }
 
-    /// A writer of the first shard with connections of its own, opened.
+    /// Connects a new writer to the first shard.
     pub(in crate::bench) async fn writer(&self, copies: u8) -> Result<Writer, BenchError> {
-        self.writer_at(&self.leader(FIRST_SHARD).await?, Work::of(copies)).await
+        self.writer_at(&self.leader(FIRST_SHARD).await?, WriterSpec::with_copies(copies)).await
     }
 
-    /// A writer that speaks to this leader, with connections of its own, opened.
-    pub(in crate::bench) async fn writer_at(&self, leader: &str, work: Work) -> Result<Writer, BenchError> {
-        let Work { shard, copies, key_bytes } = work;
-        let trust = self.stage.cluster().trust();
+    /// Connects a new writer to `leader` and to all data nodes.
+    pub(in crate::bench) async fn writer_at(&self, leader: &str, spec: WriterSpec) -> Result<Writer, BenchError> {
+        let WriterSpec { shard, copies, key_bytes } = spec;
+        let trust = self.cluster.handle().trust();
         let mut control = ControlClient::with_interceptor(channel(trust, Expect::META, leader).await?, Announce)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
@@ -159,21 +159,21 @@ impl Lab {
                 .max_encoding_message_size(MESSAGE_BYTES_MAX);
             nodes.insert(*node, client);
         }
-        let known = control.describe(v1::DescribeRequest { seen: None }).await;
-        let (seen, applied_ms) = position(known.map_err(LabError::call("Describe"))?.get_ref(), shard);
+        let description = control.describe(v1::DescribeRequest { seen: None }).await;
+        let (seen, applied_ms) = position(description.map_err(HarnessError::call("Describe"))?.get_ref(), shard);
         let id = trust.writer(random().to_le_bytes());
         let namespace = self.namespaces.get(&copies).copied();
-        let namespace =
-            namespace.ok_or_else(|| LabError::unexpected("namespace", format!("one of {copies} copies"), "none"))?;
+        let namespace = namespace
+            .ok_or_else(|| HarnessError::unexpected("namespace", format!("one of {copies} copies"), "none"))?;
         let provider = self.provider.clone();
         let tag = tag_of(NamespaceId(namespace), shard, self.shards);
         Ok(Writer { control, nodes, provider, id, shard, tag, key_bytes, namespace, seen, applied_ms, count: 0 })
     }
 
-    /// Every process of the cluster, under what it is to a commit. Of many shards each meta node leads some.
+    /// The role and pid of every process. With several shards every meta node leads some, so all share one role.
     pub(in crate::bench) async fn processes(&self) -> Result<Vec<(&'static str, u32)>, BenchError> {
-        let cluster = self.stage.cluster();
-        let leader = cluster.leader(FIRST_SHARD, READY).await?;
+        let cluster = self.cluster.handle();
+        let leader = cluster.leader(FIRST_SHARD, READY_TIMEOUT).await?;
         let role = |member: Member| match member {
             Member::Meta(_) if self.shards > 1 => "metas",
             Member::Meta(_) if member == leader => "leader",
@@ -184,36 +184,35 @@ impl Lab {
         Ok(members.filter_map(|member| Some((role(member), cluster.pid(member)?))).collect())
     }
 
-    /// Ends all processes.
-    pub(in crate::bench) async fn end(self) -> Result<(), BenchError> {
-        self.stage.end().await
+    /// Stops the cluster.
+    pub(in crate::bench) async fn stop(self) -> Result<(), BenchError> {
+        self.cluster.stop().await
     }
 }
 
-async fn channel(trust: &Trust, expect: Expect, address: &str) -> Result<Channel, LabError> {
-    let wrong = |source| LabError::Connect { address: address.to_owned(), source };
-    let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(wrong)?;
-    let endpoint = endpoint.connect_timeout(CALL).timeout(CALL);
-    endpoint.connect_with_connector(trust.connector(expect)).await.map_err(wrong)
+async fn channel(trust: &Trust, expect: Expect, address: &str) -> Result<Channel, HarnessError> {
+    let connect_error = |source| HarnessError::Connect { address: address.to_owned(), source };
+    let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(connect_error)?;
+    let endpoint = endpoint.connect_timeout(CALL_TIMEOUT).timeout(CALL_TIMEOUT);
+    endpoint.connect_with_connector(trust.connector(expect)).await.map_err(connect_error)
 }
 
 /// A tag whose keys belong to `shard`.
 fn tag_of(namespace: NamespaceId, shard: u32, shards: u32) -> String {
     let tags = (0..=u16::MAX).map(|number| format!("{{{number:04x}}}"));
     let belongs = |tag: &String| {
-        let key = Key::new(tag).expect("a short name is a key");
+        let key = Key::new(tag).expect("the key is short");
         key.shard(namespace, shards) == ShardId(shard)
     };
-    tags.into_iter().find(belongs).expect("every shard has one of so many tags")
+    tags.into_iter().find(belongs).expect("65,536 tags cover every shard")
 }
 
-fn position(known: &v1::DescribeReply, shard: u32) -> (Option<v1::Ordinal>, u64) {
-    let seen = known.changes.as_ref().and_then(|changes| changes.at);
-    let shard = known.groups.iter().find(|group| group.group == shard);
+fn position(description: &v1::DescribeReply, shard: u32) -> (Option<v1::Ordinal>, u64) {
+    let seen = description.changes.as_ref().and_then(|changes| changes.at);
+    let shard = description.groups.iter().find(|group| group.group == shard);
     (seen, shard.map_or(0, |group| group.applied_ms))
 }
 
-/// Random bits of the operating system.
 fn random() -> u64 {
     let mut bits = [0; 8];
     let mut filled = 0;
@@ -229,44 +228,42 @@ pub(in crate::bench) struct Written {
     entries: Vec<v1::CommitEntry>,
 }
 
-/// One writer.
+/// A sequential writer with its own connections.
 pub(in crate::bench) struct Writer {
     pub(in crate::bench) control: ControlClient<Link>,
     nodes: BTreeMap<NodeId, DataNodeClient<Link>>,
     provider: Provider,
     id: WriterId,
     shard: u32,
-    /// What each of its keys begins with.
+    /// The key prefix that routes to `shard`.
     tag: String,
     key_bytes: usize,
     namespace: u32,
     seen: Option<v1::Ordinal>,
     applied_ms: u64,
-    /// Keys made so far.
+    /// The number of keys generated so far.
     count: u64,
 }
 
 impl Writer {
-    /// Who it is.
     pub(in crate::bench) fn id(&self) -> [u8; 16] {
         self.id.0
     }
 
-    /// Names the next command.
     fn request_id(&self) -> Option<v1::RequestId> {
         Some(v1::RequestId { applied_ms: self.applied_ms, random: random() })
     }
 
-    /// Whether a command was refused for its ID and can be sent again under a new one. A shard that was silent refuses the log time that it
-    /// reported, and names a later one.
+    /// Advances the stamp and returns true if `status` is a stale request refusal. An idle shard can refuse the log
+    /// time that it last reported.
     fn restamp(&mut self, status: &Status) -> bool {
         let Some(Refusal::StaleRequest(stale)) = Refusal::from_status(status) else { return false };
         self.applied_ms = stale.floor_ms + 1;
         true
     }
 
-    /// Asks for a slab.
-    pub(in crate::bench) async fn grant(&mut self, slots: u32, ttl: Duration) -> Result<(Grant, Bytes), LabError> {
+    /// Requests a grant. Returns it both decoded and encoded.
+    pub(in crate::bench) async fn grant(&mut self, slots: u32, ttl: Duration) -> Result<(Grant, Bytes), HarnessError> {
         let slot_size = frame::slot_size(self.key_bytes, PAYLOAD_BYTES as u64).expect("a small frame fits in a slot");
         let request = v1::GrantRequest {
             shard: self.shard,
@@ -283,20 +280,20 @@ impl Writer {
             let request = v1::GrantRequest { request: self.request_id(), ..request.clone() };
             match self.control.grant(with_deadline(request)).await {
                 Err(status) if self.restamp(&status) => {}
-                reply => break reply.map_err(LabError::call("Grant"))?.into_inner(),
+                reply => break reply.map_err(HarnessError::call("Grant"))?.into_inner(),
             }
         };
         self.applied_ms = reply.applied_ms;
         let decoded = Signed::<Grant>::decode(&reply.grant);
-        let grant = decoded.map_err(|why| LabError::unexpected("grant", "a signed grant", why))?.statement;
+        let grant = decoded.map_err(|why| HarnessError::unexpected("grant", "a signed grant", why))?.statement;
         Ok((grant, reply.grant))
     }
 
-    /// Gets a slab of `slots` slots and fills all of it on all its holders, under new keys.
-    pub(in crate::bench) async fn write(&mut self, slots: u32, ttl: Duration) -> Result<Written, LabError> {
+    /// Obtains a slab of `slots` slots and fills it with new keys on every holder.
+    pub(in crate::bench) async fn write(&mut self, slots: u32, ttl: Duration) -> Result<Written, HarnessError> {
         let (grant, signed) = self.grant(slots, ttl).await?;
         if grant.slots.0 < slots {
-            return Err(LabError::unexpected("slots of a slab", slots, grant.slots.0));
+            return Err(HarnessError::unexpected("slots of a slab", slots, grant.slots.0));
         }
         let (bytes, entries) = self.frames(&grant);
         let memory = Memory::allocate(bytes.len())?;
@@ -304,42 +301,43 @@ impl Writer {
         for holder in &grant.holders {
             let node = holder.region.node;
             let request = v1::ArmRequest { grant: signed.clone(), writer: Bytes::copy_from_slice(&self.id.0) };
-            let armed = self.node(node)?.arm(with_deadline(request)).await.map_err(LabError::call("Arm"))?.into_inner();
+            let armed =
+                self.node(node)?.arm(with_deadline(request)).await.map_err(HarnessError::call("Arm"))?.into_inner();
             let lane = FabricAddress::from_bytes(&armed.lane_address)?;
             let local = LocalBuffer::new(&memory, 0..bytes.len());
             let remote = RemoteSpan { address: armed.base, key: armed.write_key, len: bytes.len() as u64 };
-            // An endpoint of its own, so that none is open while commits are measured.
+            // Use a temporary endpoint so that none is open while commits are measured.
             let bind = IpAddr::V4(Ipv4Addr::LOCALHOST);
             let config = EndpointConfig { provider: self.provider.clone(), bind, port: None, spin: Duration::ZERO };
             let endpoint = ClientEndpoint::new(config);
-            let written = endpoint.write(&lane, local, remote, Instant::now() + CALL).await;
+            let written = endpoint.write(&lane, local, remote, Instant::now() + CALL_TIMEOUT).await;
             endpoint.close();
             written?;
         }
         Ok(Written { grant, entries })
     }
 
-    /// The frames of a whole slab, and what is to be said of them.
+    /// Builds the frames of a whole slab and their commit entries.
     fn frames(&mut self, grant: &Grant) -> (Vec<u8>, Vec<v1::CommitEntry>) {
         let slot = grant.slot_size.0 as usize;
         let mut bytes = vec![0; slot * grant.slots.0 as usize];
         let mut entries = Vec::with_capacity(grant.slots.0 as usize);
         let payload = [7; PAYLOAD_BYTES];
         let payload_crc = crc32c::crc32c(&payload);
-        for (number, place) in (0..grant.slots.0).zip(bytes.chunks_exact_mut(slot)) {
+        for (number, frame) in (0..grant.slots.0).zip(bytes.chunks_exact_mut(slot)) {
             self.count += 1;
             let width = self.key_bytes - KEY_PREFIX_BYTES;
             let name = format!("{}{}{:0width$x}", self.tag, hex::encode(&self.id.0[..4]), self.count);
             let header = FrameHeader {
                 namespace: grant.namespace,
-                key: Key::new(&name).expect("a short name is a key"),
+                key: Key::new(&name).expect("the key is short"),
                 version: Version { clock: HybridClock(self.count), writer: self.id },
                 kind: FrameKind::Value,
                 payload_bytes: PAYLOAD_BYTES as u64,
                 payload_crc,
             };
-            header.write_to(&mut place[..header.bytes()]);
-            place[header.bytes()..header.bytes() + PAYLOAD_BYTES].copy_from_slice(&payload);
+            header.write_to(&mut frame[..header.bytes()]);
+            frame[header.bytes()..header.bytes() + PAYLOAD_BYTES].copy_from_slice(&payload);
             entries.push(v1::CommitEntry {
                 slot: number,
                 key: name.into(),
@@ -353,22 +351,22 @@ impl Writer {
         (bytes, entries)
     }
 
-    /// Commits what was written, through the first holder.
-    pub(in crate::bench) async fn commit(&mut self, request: v1::CommitRequest) -> Result<(), LabError> {
+    /// Commits through the first holder and checks that every entry succeeded.
+    pub(in crate::bench) async fn commit(&mut self, request: v1::CommitRequest) -> Result<(), HarnessError> {
         let node = NodeId(request.written.first().copied().unwrap_or_default());
         let count = request.entries.len();
         let reply =
-            self.node(node)?.commit(with_deadline(request)).await.map_err(LabError::call("Commit"))?.into_inner();
+            self.node(node)?.commit(with_deadline(request)).await.map_err(HarnessError::call("Commit"))?.into_inner();
         if reply.outcomes.len() != count {
-            return Err(LabError::unexpected("outcomes of a commit", count, reply.outcomes.len()));
+            return Err(HarnessError::unexpected("outcomes of a commit", count, reply.outcomes.len()));
         }
         match reply.outcomes.into_iter().find(|outcome| outcome.code() != v1::commit_outcome::Code::Committed) {
             None => Ok(()),
-            Some(other) => Err(LabError::unexpected("outcome of a commit", "committed", format!("{other:?}"))),
+            Some(other) => Err(HarnessError::unexpected("outcome of a commit", "committed", format!("{other:?}"))),
         }
     }
 
-    /// The commits of a slab, `batch` slots each.
+    /// Splits a written slab into commit requests of `batch` slots.
     pub(in crate::bench) fn commits(&self, written: &Written, batch: usize) -> Vec<v1::CommitRequest> {
         let request = |entries: &[v1::CommitEntry]| v1::CommitRequest {
             grant: Some(written.grant.id.into()),
@@ -379,12 +377,12 @@ impl Writer {
         written.entries.chunks(batch).map(request).collect()
     }
 
-    /// Asks where keys are, with a lease or without.
+    /// Resolves `keys` and checks that all are found. A zero `lease` requests none.
     pub(in crate::bench) async fn resolve(
         &mut self,
         keys: Vec<Bytes>,
         lease: Duration,
-    ) -> Result<v1::ResolveReply, LabError> {
+    ) -> Result<v1::ResolveReply, HarnessError> {
         let count = keys.len();
         let request = v1::ResolveRequest {
             shard: self.shard,
@@ -394,27 +392,29 @@ impl Writer {
             stale: false,
             seen: self.seen,
         };
-        let reply = self.control.resolve(with_deadline(request)).await.map_err(LabError::call("Resolve"))?.into_inner();
+        let reply =
+            self.control.resolve(with_deadline(request)).await.map_err(HarnessError::call("Resolve"))?.into_inner();
         let found = reply.items.iter().filter(|item| item.found).count();
         let leased = lease.is_zero() || reply.lease_ms > 0;
         if found == count && leased {
             return Ok(reply);
         }
         let found = format!("{found} with {} ms of lease", reply.lease_ms);
-        Err(LabError::unexpected("keys resolved", format!("{count} under a lease of {lease:?}"), found))
+        Err(HarnessError::unexpected("keys resolved", format!("{count} under a lease of {lease:?}"), found))
     }
 
-    /// Asks which of these keys exist: all must.
-    pub(in crate::bench) async fn exists(&mut self, keys: Vec<Bytes>) -> Result<(), LabError> {
+    /// Checks that all `keys` exist.
+    pub(in crate::bench) async fn exists(&mut self, keys: Vec<Bytes>) -> Result<(), HarnessError> {
         let count = keys.len();
         let request = v1::ExistsRequest { shard: self.shard, namespace: self.namespace, keys, seen: self.seen };
-        let reply = self.control.exists(with_deadline(request)).await.map_err(LabError::call("Exists"))?.into_inner();
+        let reply =
+            self.control.exists(with_deadline(request)).await.map_err(HarnessError::call("Exists"))?.into_inner();
         let found: usize = reply.present.iter().map(|byte| byte.count_ones() as usize).sum();
-        if found == count { Ok(()) } else { Err(LabError::unexpected("keys that exist", count, found)) }
+        if found == count { Ok(()) } else { Err(HarnessError::unexpected("keys that exist", count, found)) }
     }
 
-    /// Pins the values of these keys and lets go of them again.
-    pub(in crate::bench) async fn pin(&mut self, keys: Vec<Bytes>, duration: Duration) -> Result<(), LabError> {
+    /// Pins `keys` and releases the pin.
+    pub(in crate::bench) async fn pin(&mut self, keys: Vec<Bytes>, duration: Duration) -> Result<(), HarnessError> {
         let owner = Bytes::copy_from_slice(&self.id.0);
         let request = v1::PinRequest {
             shard: self.shard,
@@ -429,19 +429,19 @@ impl Writer {
             let request = v1::PinRequest { request: self.request_id(), ..request.clone() };
             match self.control.pin(with_deadline(request)).await {
                 Err(status) if self.restamp(&status) => {}
-                reply => break reply.map_err(LabError::call("Pin"))?.into_inner(),
+                reply => break reply.map_err(HarnessError::call("Pin"))?.into_inner(),
             }
         };
-        let pin = Some(reply.pin.ok_or_else(|| LabError::unexpected("a pin", "its number", "none"))?);
+        let pin = Some(reply.pin.ok_or_else(|| HarnessError::unexpected("a pin", "its number", "none"))?);
         let release = v1::ReleasePinRequest { shard: self.shard, owner, pin };
-        let reply = self.control.release_pin(with_deadline(release)).await.map_err(LabError::call("ReleasePin"))?;
+        let reply = self.control.release_pin(with_deadline(release)).await.map_err(HarnessError::call("ReleasePin"))?;
         let reply = reply.into_inner();
         self.applied_ms = self.applied_ms.max(reply.applied_ms);
-        if reply.held { Ok(()) } else { Err(LabError::unexpected("the pin", "held until it was released", "gone")) }
+        if reply.held { Ok(()) } else { Err(HarnessError::unexpected("the pin", "held until it was released", "gone")) }
     }
 
-    /// Takes keys away again, so that the next round finds the same room.
-    pub(in crate::bench) async fn delete(&mut self, keys: &[Bytes]) -> Result<(), LabError> {
+    /// Deletes `keys` to free their space for the next round.
+    pub(in crate::bench) async fn delete(&mut self, keys: &[Bytes]) -> Result<(), HarnessError> {
         for keys in keys.chunks(quarry_wire::limits::KEYS_PER_CALL_MAX) {
             let item = |key: &Bytes| v1::DeleteItem { key: key.clone(), expected: None };
             let request = v1::DeleteRequest {
@@ -454,7 +454,7 @@ impl Writer {
                 let request = v1::DeleteRequest { request: self.request_id(), ..request.clone() };
                 match self.control.delete(with_deadline(request)).await {
                     Err(status) if self.restamp(&status) => {}
-                    reply => break reply.map_err(LabError::call("Delete"))?.into_inner(),
+                    reply => break reply.map_err(HarnessError::call("Delete"))?.into_inner(),
                 }
             };
             self.applied_ms = reply.applied_ms;
@@ -462,15 +462,15 @@ impl Writer {
         Ok(())
     }
 
-    /// The smallest call that the leader answers.
-    pub(in crate::bench) async fn bare_call(&mut self) -> Result<(), LabError> {
+    /// Makes the cheapest call that the leader serves.
+    pub(in crate::bench) async fn bare_call(&mut self) -> Result<(), HarnessError> {
         let request = v1::DescribeRequest { seen: self.seen };
-        self.control.describe(with_deadline(request)).await.map_err(LabError::call("Describe"))?;
+        self.control.describe(with_deadline(request)).await.map_err(HarnessError::call("Describe"))?;
         Ok(())
     }
 
-    fn node(&mut self, node: NodeId) -> Result<&mut DataNodeClient<Link>, LabError> {
-        self.nodes.get_mut(&node).ok_or(LabError::UnknownNode { node })
+    fn node(&mut self, node: NodeId) -> Result<&mut DataNodeClient<Link>, HarnessError> {
+        self.nodes.get_mut(&node).ok_or(HarnessError::UnknownNode { node })
     }
 }
 
@@ -478,9 +478,9 @@ fn milliseconds(span: Duration) -> u32 {
     u32::try_from(span.as_millis()).unwrap_or(u32::MAX)
 }
 
-/// A request that tells the server how long it may take, as those of the client do.
+/// Sets a request timeout, as the real client does.
 fn with_deadline<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
-    request.set_timeout(CALL);
+    request.set_timeout(CALL_TIMEOUT);
     request
 }

@@ -1,4 +1,4 @@
-//! The cluster that is measured: processes of this very binary in a folder for temporary files, gone at the end.
+//! The cluster under test: processes of the current binary in a temporary directory.
 
 use super::error::BenchError;
 use crate::{
@@ -14,115 +14,112 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// How long a cluster may take to be ready.
-const READY: Duration = Duration::from_secs(60);
-/// Deadline of each operation.
-const OPERATION: Duration = Duration::from_secs(30);
-/// How long freed memory may take to be free: a lease, the horizon ahead of it, quarantine, and slack for a busy host.
-const REST: Duration = Duration::from_secs(60);
-const POLL: Duration = Duration::from_millis(50);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for reclaiming freed memory. Covers a lease, the lease horizon, quarantine and slack for a busy host.
+const RECLAIM_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Keys deleted in one call.
-const DELETE_CALL: usize = 1000;
+const DELETE_BATCH: usize = 1000;
 
 /// Where and how the benchmarks create their clusters.
 #[derive(Debug)]
-pub(crate) struct Site {
+pub(crate) struct ClusterEnv {
     pub(crate) dir: PathBuf,
     pub(crate) launcher: Launcher,
 }
 
-/// A running cluster. Its processes end and its folder goes when it is dropped.
+/// A running cluster. Dropping it kills the processes and removes the directory.
 #[derive(Debug)]
-pub(crate) struct Stage {
-    // Before the folder: what is in it is in use until the processes have ended.
+pub(crate) struct BenchCluster {
+    // Declared before `_folder`, so that the processes exit before their files are removed.
     cluster: Box<dyn ClusterHandle>,
     region_bytes: u64,
     _folder: Folder,
 }
 
-impl Stage {
+impl BenchCluster {
     /// Starts three meta nodes and `data_nodes` data nodes with `region_bytes` each.
-    pub(crate) async fn start(site: &Site, data_nodes: u32, region_bytes: u64) -> Result<Self, BenchError> {
-        Self::start_with(site, data_nodes, region_bytes, None).await
+    pub(crate) async fn start(env: &ClusterEnv, data_nodes: u32, region_bytes: u64) -> Result<Self, BenchError> {
+        Self::start_with(env, data_nodes, region_bytes, None).await
     }
 
     /// Like [`Self::start`], but `shards` overrides this host's default number of shards.
     pub(crate) async fn start_with(
-        site: &Site,
+        env: &ClusterEnv,
         data_nodes: u32,
         region_bytes: u64,
         shards: Option<u32>,
     ) -> Result<Self, BenchError> {
-        let folder = Folder::new(&site.dir)?;
+        let folder = Folder::new(&env.dir)?;
         let spec = ClusterSpec { data_nodes, region_bytes, shards, detached: false };
-        let mut cluster = (site.launcher.create)(&folder.0.join("cluster"), spec)?;
-        cluster.start(READY).await?;
+        let mut cluster = (env.launcher.create)(&folder.0.join("cluster"), spec)?;
+        cluster.start(READY_TIMEOUT).await?;
         Ok(Self { cluster, region_bytes, _folder: folder })
     }
 
-    pub(crate) fn cluster(&self) -> &dyn ClusterHandle {
+    pub(crate) fn handle(&self) -> &dyn ClusterHandle {
         &*self.cluster
     }
 
-    /// To end its processes and start them again.
-    pub(crate) fn cluster_mut(&mut self) -> &mut dyn ClusterHandle {
+    pub(crate) fn handle_mut(&mut self) -> &mut dyn ClusterHandle {
         &mut *self.cluster
     }
 
-    /// A client of its own connections and caches.
+    /// Connects a new client with its own connections and caches.
     pub(crate) async fn client(&self) -> Result<Client, BenchError> {
         self.client_with(|options| options).await
     }
 
-    /// A client with other options than the usual ones.
+    /// Like [`Self::client`], with options adjusted by `set`.
     pub(crate) async fn client_with(&self, set: impl FnOnce(Options) -> Options) -> Result<Client, BenchError> {
-        let options = set(Options { timeout: OPERATION, ..Options::default() });
+        let options = set(Options { timeout: OPERATION_TIMEOUT, ..Options::default() });
         Ok(Client::connect(Cluster::from_file(self.cluster.cluster_file())?, options).await?)
     }
 
-    /// A new namespace of class cache.
+    /// Creates a cache namespace.
     pub(crate) async fn namespace(&self, client: &Client, name: &str, copies: u8) -> Result<Namespace, BenchError> {
         Ok(client.create_namespace(NamespaceSpec { copies, ..NamespaceSpec::cache(name) }).await?)
     }
 
-    /// Waits until every data node has `bytes` that are neither granted, nor committed, nor resting.
+    /// Waits until every data node has `bytes` that are not granted, committed or quarantined.
     ///
     /// # Errors
-    /// [`BenchError::NoRoom`].
-    pub(crate) async fn room(&self, bytes: u64) -> Result<(), BenchError> {
-        let begun = Instant::now();
+    /// [`BenchError::NoSpace`].
+    pub(crate) async fn wait_for_space(&self, bytes: u64) -> Result<(), BenchError> {
+        let started = Instant::now();
         loop {
-            let mut used_most = 0;
+            let mut usage_max = 0;
             for reply in self.cluster.meta_statuses().await {
-                let mut used = BTreeMap::<_, u64>::new();
+                let mut usage = BTreeMap::<_, u64>::new();
                 for space in reply.space {
                     let region = space.region.map(|region| (region.node, region.index));
-                    *used.entry(region).or_default() +=
+                    *usage.entry(region).or_default() +=
                         space.granted_bytes + space.committed_bytes + space.resting_bytes;
                 }
-                used_most = used.into_values().fold(used_most, u64::max);
+                usage_max = usage.into_values().fold(usage_max, u64::max);
             }
-            let free = self.region_bytes.saturating_sub(used_most);
+            let free = self.region_bytes.saturating_sub(usage_max);
             if free >= bytes {
                 return Ok(());
             }
-            let waited = begun.elapsed();
-            if waited >= REST {
-                return Err(BenchError::NoRoom { expected: bytes, free, waited });
+            let waited = started.elapsed();
+            if waited >= RECLAIM_TIMEOUT {
+                return Err(BenchError::NoSpace { expected: bytes, free, waited });
             }
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Ends the processes in good order and removes the folder.
-    pub(crate) async fn end(mut self) -> Result<(), BenchError> {
+    /// Stops the processes gracefully and removes the directory.
+    pub(crate) async fn stop(mut self) -> Result<(), BenchError> {
         Ok(self.cluster.stop().await?)
     }
 }
 
 /// Deletes keys that a round wrote.
 pub(crate) async fn delete(namespace: &Namespace, keys: &[Key]) -> Result<(), BenchError> {
-    for keys in keys.chunks(DELETE_CALL) {
+    for keys in keys.chunks(DELETE_BATCH) {
         for deleted in namespace.delete_many(keys).await {
             deleted?;
         }
@@ -130,7 +127,7 @@ pub(crate) async fn delete(namespace: &Namespace, keys: &[Key]) -> Result<(), Be
     Ok(())
 }
 
-/// A folder of ours.
+/// A temporary directory, removed on drop.
 #[derive(Debug)]
 struct Folder(PathBuf);
 
@@ -144,8 +141,8 @@ impl Folder {
 
 impl Drop for Folder {
     fn drop(&mut self) {
-        if let Err(wrong) = std::fs::remove_dir_all(&self.0) {
-            stderr::line(format_args!("quarry: {} stays: {wrong}", self.0.display()));
+        if let Err(error) = std::fs::remove_dir_all(&self.0) {
+            stderr::line(format_args!("quarry: cannot remove {}: {error}", self.0.display()));
         }
     }
 }
