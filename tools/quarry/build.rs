@@ -1,4 +1,4 @@
-//! The build id: a hash over every source that ends up in the binary, so that a test can tell a stale daemon from the one just built.
+//! Computes the build id, a hash of all sources of the binary. Tests use it to detect a stale daemon.
 
 use std::{
     env, fs,
@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Folders and files of the workspace whose contents decide what the binary does.
+/// Workspace paths that affect the binary.
 const SOURCES: &[&str] = &[
     "Cargo.toml",
     "Cargo.lock",
@@ -22,8 +22,8 @@ const SOURCES: &[&str] = &[
     "tools/quarry",
 ];
 
-/// Folders below them that do not.
-const LEFT_OUT: [&str; 4] = ["target", "tests", "examples", "benches"];
+/// Subfolders that do not affect the binary.
+const EXCLUDED: [&str; 4] = ["target", "tests", "examples", "benches"];
 
 fn main() {
     let here = PathBuf::from(env::var_os("CARGO_MANIFEST_DIR").expect("cargo sets CARGO_MANIFEST_DIR"));
@@ -35,21 +35,21 @@ fn main() {
     println!("cargo::rustc-env=QUARRY_BUILD_ID={:016x}", hash.finish());
 }
 
-/// Adds the name and contents of `path`, and of all that lies below it, in a fixed order.
+/// Hashes the names and contents of all files under `path`, in a fixed order.
 fn add(hash: &mut DefaultHasher, root: &Path, path: &Path) {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
-    if name.starts_with('.') || LEFT_OUT.contains(&&*name) {
+    if name.starts_with('.') || EXCLUDED.contains(&&*name) {
         return;
     }
     if path.is_dir() {
-        let mut below: Vec<PathBuf> =
+        let mut children: Vec<PathBuf> =
             fs::read_dir(path).into_iter().flatten().filter_map(|entry| Some(entry.ok()?.path())).collect();
-        below.sort();
-        for path in below {
+        children.sort();
+        for path in children {
             add(hash, root, &path);
         }
     } else if let Ok(contents) = fs::read(path) {
-        // File by file: a whole folder would have the tests in it. A new file comes with a line in one that was there.
+        // Watch files, because a folder would include the tests. Adding a source file also changes an existing one.
         println!("cargo::rerun-if-changed={}", path.display());
         hash.write(path.strip_prefix(root).unwrap_or(path).to_string_lossy().as_bytes());
         hash.write_usize(contents.len());

@@ -1,6 +1,6 @@
-//! How a command ends: what it prints in which form, and when it fails one sentence, what to do about it, and an exit code that scripts can act on.
+//! Output formats, error reports and exit codes that all commands share.
 //!
-//! The same for all our commands. Decides which error has which code; the commands decide what is an error.
+//! This module maps errors to exit codes and hints. Each command decides what counts as an error.
 
 use crate::stderr;
 use clap::{ValueEnum, error::ErrorKind};
@@ -9,50 +9,50 @@ use quarry_proto::{refusal::Refusal, v1::node_refused::Reason};
 use serde_json::{Value, json};
 use std::{error::Error, ffi::OsString, io, path::Path, process::ExitCode};
 
-/// The exit codes, as every help tells them.
+/// The exit code section of every `--help`.
 pub const CODES_HELP: &str = "\
 Exit codes:
   0  done
   1  error
   2  wrong usage
   3  not found: no such key, namespace, node, group or file
-  4  conflict: exists already, a number that is used up, another version is current
+  4  conflict: exists already, a node number that was used before, another version is current
   5  no space
-  6  unavailable, or not done by its deadline
+  6  unavailable, or deadline exceeded
 
 With -o json an error is one line of JSON on standard error:
   {\"error\": {\"code\": \"not_found\", \"exit_code\": 3, \"message\": .., \"hint\": .. or null}}";
 
-/// In which form a command prints.
+/// The output format of a command.
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Format {
-    /// For people.
+    /// Human-readable text.
     #[default]
     Text,
-    /// For programs: one JSON document, or one per line where there are several.
+    /// One JSON document, or one per line if there are several.
     Json,
 }
 
-/// Why a command ends without having done what was asked.
+/// The exit code of a failed command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum Code {
-    /// None of the others.
+    /// Any other error.
     Error = 1,
-    /// The command line cannot be meant.
+    /// The command line is invalid.
     Usage = 2,
     /// There is no such key, namespace, node, group or file.
     NotFound = 3,
-    /// It exists already, or its number was used, or another version is current.
+    /// The item already exists, a node number was used before, or another version is current.
     Conflict = 4,
     /// No memory or disk is left.
     NoSpace = 5,
-    /// Nobody answered in time; the same may work later.
+    /// The cluster did not reply in time; a retry may succeed.
     Unavailable = 6,
 }
 
 impl Code {
-    /// Its name in JSON.
+    /// The name of the code in JSON output.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -72,77 +72,77 @@ impl From<Code> for ExitCode {
     }
 }
 
-/// Why a command failed, and what can be done about it.
+/// A command's error, with an exit code and an optional hint.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{message}")]
 pub struct Failure {
-    /// What scripts see.
+    /// The exit code.
     pub code: Code,
     message: String,
     hint: Option<String>,
 }
 
 impl Failure {
-    /// With the hint that usually fits the code.
+    /// Creates a failure with the default hint for `code`.
     pub fn new(code: Code, message: impl ToString) -> Self {
         let hint = match code {
             Code::Unavailable => {
-                Some("quarry doctor --cluster FILE says which processes answer; --timeout waits longer".to_owned())
+                Some("quarry doctor --cluster FILE shows which processes respond; --timeout waits longer".to_owned())
             }
             Code::NoSpace => Some("quarry top shows what is free; delete values, or add data nodes".to_owned()),
             Code::Error | Code::Usage | Code::NotFound | Code::Conflict => None,
         };
         Self { code, message: message.to_string(), hint }
     }
-    /// An error without a code of its own.
+    /// Creates a failure with [`Code::Error`].
     pub fn error(message: impl ToString) -> Self {
         Self::new(Code::Error, message)
     }
-    /// An error whose code is that of what the system said, if that is its cause: a file that is missing is not found.
+    /// Derives the code from the root cause if that is an I/O error: a missing file gives [`Code::NotFound`].
     pub fn of(error: impl Error + 'static) -> Self {
         let mut deepest: &(dyn Error + 'static) = &error;
         while let Some(source) = deepest.source() {
             deepest = source;
         }
         match deepest.downcast_ref::<io::Error>() {
-            Some(wrong) => Self::of_this_machine(wrong, &error),
+            Some(cause) => Self::of_local_io(cause, &error),
             None => Self::error(&error),
         }
     }
-    /// What the system said of a file.
-    pub fn of_file(path: &Path, wrong: &io::Error) -> Self {
-        Self::of_this_machine(wrong, format!("{}: {wrong}", path.display()))
+    /// Creates a failure from an I/O error on `path`.
+    pub fn of_file(path: &Path, error: &io::Error) -> Self {
+        Self::of_local_io(error, format!("{}: {error}", path.display()))
     }
-    /// What was full is a disk here, and not the cluster.
-    fn of_this_machine(wrong: &io::Error, message: impl ToString) -> Self {
-        let failure = Self::new(of_system(wrong), message);
+    /// For a local I/O error, "no space" refers to the disk, so the default hint about the cluster is replaced.
+    fn of_local_io(error: &io::Error, message: impl ToString) -> Self {
+        let failure = Self::new(of_io_error(error), message);
         if failure.code == Code::NoSpace { failure.hint(DISK_HINT) } else { failure }
     }
-    /// A command line that cannot be meant.
+    /// Creates a failure for an invalid command line.
     pub fn usage(message: impl ToString) -> Self {
         Self::new(Code::Usage, message)
     }
-    /// Says what to do.
+    /// Sets the hint.
     #[must_use]
     pub fn hint(mut self, hint: impl ToString) -> Self {
         self.hint = Some(hint.to_string());
         self
     }
 
-    /// The same with another message, made from this one.
+    /// Rewrites the message, keeping the code and the hint.
     #[must_use]
     pub fn about(self, message: impl FnOnce(&str) -> String) -> Self {
         Self { message: message(&self.message), ..self }
     }
 
-    /// What `-o json` prints.
+    /// The error object that `-o json` prints.
     #[must_use]
     pub fn json(&self) -> Value {
         let Self { code, message, hint } = self;
         json!({ "error": { "code": code.name(), "exit_code": *code as u8, "message": message, "hint": hint } })
     }
 
-    /// Says it on standard error, and how the process is to end.
+    /// Prints the failure to standard error and returns its exit code.
     pub fn report(&self, program: &str, format: Format) -> ExitCode {
         match format {
             Format::Json => stderr::line(self.json()),
@@ -157,31 +157,31 @@ impl Failure {
     }
 }
 
-/// Says what is wrong with a command line, in the form that the line itself asks for; or prints the help or version that it asks for.
+/// Reports a parse error in the output format that the command line selects, or prints the requested help or version.
 #[must_use]
-pub fn usage(wrong: &clap::Error, program: &str) -> ExitCode {
-    if matches!(wrong.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion) {
-        // A reader of the help that went away is no error.
-        let _ = wrong.print();
+pub fn usage(error: &clap::Error, program: &str) -> ExitCode {
+    if matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion) {
+        // A closed pipe is not an error.
+        let _ = error.print();
         return ExitCode::SUCCESS;
     }
-    let said = wrong.to_string();
-    let mut failure = Failure::usage(said.trim_start_matches("error: ").trim_end());
-    if wrong.kind() == ErrorKind::MissingRequiredArgument && said.contains("--cluster") {
+    let message = error.to_string();
+    let mut failure = Failure::usage(message.trim_start_matches("error: ").trim_end());
+    if error.kind() == ErrorKind::MissingRequiredArgument && message.contains("--cluster") {
         failure = failure.hint(CLUSTER_HINT);
     }
     if wants_json(std::env::args_os()) {
         return failure.report(program, Format::Json);
     }
-    // In colours, if standard error is a terminal.
-    let _ = wrong.print();
+    // clap adds colours if standard error is a terminal.
+    let _ = error.print();
     if let Some(hint) = &failure.hint {
         stderr::line(format_args!("\n  hint: {hint}"));
     }
     Code::Usage.into()
 }
 
-/// Whether a command line that could not be understood asks for JSON.
+/// Whether a command line that failed to parse selects JSON output.
 fn wants_json(words: impl IntoIterator<Item = OsString>) -> bool {
     let mut before = OsString::new();
     for word in words {
@@ -199,15 +199,15 @@ fn wants_json(words: impl IntoIterator<Item = OsString>) -> bool {
     false
 }
 
-/// What to do without a cluster file.
+/// Hint for a missing cluster file.
 const CLUSTER_HINT: &str = "name the cluster file, or a quarry:// URL, with --cluster or QUARRY_CLUSTER; quarry up makes a cluster and prints the path of its file";
-const FABRIC_HINT: &str = "quarry doctor says what this machine lacks";
+const FABRIC_HINT: &str = "run quarry doctor: it checks this machine and suggests fixes";
 
-/// What to do when a file or standard output takes no more.
+/// Hint for a full local disk.
 const DISK_HINT: &str =
     "this machine's disk (or a quota on it) is full, not the cluster: free space there, or write elsewhere";
 
-fn of_system(error: &io::Error) -> Code {
+fn of_io_error(error: &io::Error) -> Code {
     match error.kind() {
         io::ErrorKind::NotFound => Code::NotFound,
         io::ErrorKind::AlreadyExists => Code::Conflict,
@@ -249,18 +249,17 @@ fn of_call(error: &CallError) -> Code {
     }
 }
 
-/// What is shown, with the code and the hint of the call that failed.
-fn by_call(call: &CallError, shown: &impl ToString) -> Failure {
-    let failure = Failure::new(of_call(call), shown.to_string());
+/// Creates a failure with the given message and with the code and hint of the failed call.
+fn by_call(call: &CallError, message: &impl ToString) -> Failure {
+    let failure = Failure::new(of_call(call), message.to_string());
     if failure.code == Code::NotFound {
         return failure.hint("quarry namespace create NAME makes a namespace, quarry namespace list shows all");
     }
     if let CallError::Refused(refusal) = call
         && matches!(**refusal, Refusal::TooManyRequests(_))
     {
-        return failure.hint(
-            "quarry top shows who has what; [limits] in the configuration of that node sets what clients may use up",
-        );
+        return failure
+            .hint("quarry top shows the load; [limits] in that node's configuration sets the limits for clients");
     }
     failure
 }
@@ -349,7 +348,7 @@ mod tests {
     use quarry_wire::version::Version;
 
     #[test]
-    fn the_exit_code_tells_conflicts_full_memory_and_unreachable_clusters_apart() {
+    fn exit_codes_distinguish_conflict_no_space_and_unavailable() {
         let put = |error: PutError| Failure::from(error).code;
         assert_eq!(put(PutError::Exists { current: Version::default() }), Code::Conflict);
         assert_eq!(put(PutError::NoSpace { resource: "memory".into(), retry_after: None }), Code::NoSpace);
@@ -364,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn the_hint_of_a_full_disk_is_about_the_disk_and_that_of_a_full_cluster_about_the_cluster() {
+    fn a_full_disk_and_a_full_cluster_get_different_hints() {
         let full = || io::Error::from(io::ErrorKind::StorageFull);
         let quota = io::Error::from(io::ErrorKind::QuotaExceeded);
         for failure in [Failure::from(full()), Failure::of_file(Path::new("f"), &quota)] {
@@ -375,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_is_one_line_of_json_with_what_to_do() {
+    fn a_failure_is_one_json_line_with_a_hint() {
         let json = Failure::from(PutError::Exists { current: Version::default() }).json();
         assert_eq!((&json["error"]["code"], &json["error"]["exit_code"]), (&"conflict".into(), &4.into()));
         assert!(json["error"]["hint"].as_str().unwrap().contains("--replace"), "{json}");
@@ -391,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_cannot_be_understood_may_still_ask_for_json() {
+    fn an_invalid_command_line_can_still_select_json() {
         let json = |line: &str| wants_json(line.split(' ').map(OsString::from));
         for line in ["q x -o json", "q --output json", "q -ojson x", "q --output=json", "q -o=json"] {
             assert!(json(line), "{line}");

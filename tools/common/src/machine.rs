@@ -1,11 +1,12 @@
-//! What the kernel says of this machine.
+//! Host information from `/proc` and `/sys`.
 
+use crate::output::plural;
 use std::{
     fs, io,
     path::{Path, PathBuf},
 };
 
-/// The congestion control that new TCP connections have, if the kernel tells.
+/// The default TCP congestion control algorithm, if the kernel exposes it.
 #[must_use]
 pub fn congestion_control() -> Option<String> {
     let text = fs::read_to_string("/proc/sys/net/ipv4/tcp_congestion_control").ok()?;
@@ -27,34 +28,34 @@ pub fn file_system(dir: &Path) -> io::Result<String> {
     Ok(found.max_by_key(|(depth, _)| *depth).map_or("unknown", |(_, kind)| kind).to_owned())
 }
 
-/// Bytes for people.
+/// Formats a byte count with a binary unit.
 #[must_use]
 pub fn size(bytes: u64) -> String {
     let units = [(30, "GiB"), (20, "MiB"), (10, "KiB")];
     let fits = units.iter().find(|(shift, _)| bytes >> shift > 0);
     fits.map_or_else(
-        || format!("{bytes} bytes"),
+        || plural(bytes, "byte"),
         |(shift, unit)| format!("{:.1} {unit}", bytes as f64 / f64::from(1 << shift)),
     )
 }
 
-/// Memory that the processes of this machine, or of this container, can have.
+/// The memory of this machine or container.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Memory {
-    /// All of it.
+    /// Total memory.
     pub total_bytes: u64,
-    /// What is free, or becomes free when it is needed.
+    /// Free or reclaimable memory.
     pub available_bytes: u64,
 }
 
 impl Memory {
-    /// As the kernel tells it, within the limits of the control groups that this process is in; none if it does not tell.
+    /// Reads the host's memory, capped by the cgroup limits of this process. `None` if `/proc/meminfo` is unreadable.
     #[must_use]
     pub fn here() -> Option<Self> {
         Self::under(Path::new("/"))
     }
 
-    /// The same with `proc` and `sys` in another folder.
+    /// Like [`Self::here`], with `proc` and `sys` under `root`.
     fn under(root: &Path) -> Option<Self> {
         let read = |path: &Path| fs::read_to_string(path).ok();
         let machine = read(&root.join("proc/meminfo"))?;
@@ -62,14 +63,15 @@ impl Memory {
         let mut memory =
             Self { total_bytes: machine("MemTotal:")?, available_bytes: machine("MemAvailable:").unwrap_or(u64::MAX) };
         let groups = read(&root.join("proc/self/cgroup")).unwrap_or_default();
-        for (folder, version) in groups.lines().filter_map(Version::of).flat_map(|(version, path)| {
-            // The group itself and all above it. Inside a container the path may be the host's, of which only the root is there.
+        for (folder, version) in groups.lines().filter_map(CgroupVersion::of).flat_map(|(version, path)| {
+            // Check the cgroup and all its ancestors. In a container the path may be the host's, and only its root
+            // exists.
             let top = root.join(version.mount());
             path.ancestors().map(|path| (top.join(path), version)).collect::<Vec<_>>()
         }) {
             let [limit, used, reclaimable] = version.names();
             let number = |file: &str| read(&folder.join(file))?.trim().parse::<u64>().ok();
-            // Without a limit it says "max", or a number that no machine has.
+            // An unlimited cgroup reports "max" or a huge number.
             let Some(limit) = number(limit) else { continue };
             let cached = read(&folder.join("memory.stat")).and_then(|text| field(&text, reclaimable));
             let used = number(used).unwrap_or(0).saturating_sub(cached.unwrap_or(0));
@@ -80,31 +82,31 @@ impl Memory {
         Some(memory)
     }
 
-    /// What to say before regions of so many bytes are lent, if they do not fit.
+    /// Returns a warning if regions of `region_bytes` in total exceed the available memory.
     #[must_use]
-    pub fn lacks(self, region_bytes: u64) -> Option<String> {
+    pub fn shortage_warning(self, region_bytes: u64) -> Option<String> {
         let Self { total_bytes, available_bytes } = self;
         if region_bytes <= available_bytes {
             return None;
         }
         let (regions, available) = (size(region_bytes), size(available_bytes));
-        let whole = if region_bytes > total_bytes { "can never" } else { "cannot now" };
+        let verb = if region_bytes > total_bytes { "can never" } else { "cannot now" };
         Some(format!(
-            "regions of {regions} in all {whole} be in memory: {available} of {} are available here; the system ends processes when it runs out, so lend less",
+            "regions of {regions} in all {verb} be in memory: {available} of {} are available here; use smaller regions, or the kernel may kill processes",
             size(total_bytes)
         ))
     }
 }
 
-/// Control groups as their two interfaces show them.
+/// The cgroup interface version.
 #[derive(Clone, Copy)]
-enum Version {
+enum CgroupVersion {
     One,
     Two,
 }
 
-impl Version {
-    /// Which one a line of `/proc/self/cgroup` is about, if it is about memory, and the path of the group.
+impl CgroupVersion {
+    /// Parses a line of `/proc/self/cgroup` into version and path. `None` for controllers other than memory.
     fn of(line: &str) -> Option<(Self, PathBuf)> {
         let mut parts = line.splitn(3, ':');
         let (number, controllers, path) = (parts.next()?, parts.next()?, parts.next()?);
@@ -123,7 +125,7 @@ impl Version {
         }
     }
 
-    /// The files with the limit and with what is used, and the field of `memory.stat` with what of that can be had back.
+    /// The limit file, the usage file, and the `memory.stat` field for reclaimable memory.
     const fn names(self) -> [&'static str; 3] {
         match self {
             Self::One => ["memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file"],
@@ -132,7 +134,7 @@ impl Version {
     }
 }
 
-/// The number behind a name, in a text with one of each on a line.
+/// Looks up `name` in a text of `name value` lines.
 fn field(text: &str, name: &str) -> Option<u64> {
     text.lines().find_map(|line| {
         let mut words = line.split_whitespace();
@@ -151,7 +153,7 @@ mod tests {
         assert_eq!([size(512), size(8 << 20), size(3 << 29)], ["512 bytes", "8.0 MiB", "1.5 GiB"]);
     }
 
-    /// What is read in a machine with 24 GiB, 20 GiB of them available, and these files.
+    /// Reads the memory of a fake host that has these files and 24 GiB, of which 20 GiB are available.
     fn found(files: &[(&str, &str)]) -> Memory {
         let dir = tempfile::tempdir().unwrap();
         let meminfo = ("proc/meminfo", "MemTotal:       25165824 kB\nMemFree: 1 kB\nMemAvailable:   20971520 kB\n");
@@ -164,12 +166,12 @@ mod tests {
     }
 
     #[test]
-    fn the_memory_of_a_container_is_that_of_its_control_groups() {
+    fn cgroup_limits_cap_the_memory() {
         let of = |total: u64, available: u64| Memory { total_bytes: total * GIB, available_bytes: available * GIB };
         assert_eq!(found(&[]), of(24, 20));
         let (gib8, gib5) = ((8 * GIB).to_string(), (5 * GIB).to_string());
         let stat = format!("anon 1\ninactive_file {GIB}\n");
-        // The second version, with the limit at a group above.
+        // cgroup v2, with the limit on an ancestor.
         let two = [
             ("proc/self/cgroup", "0::/pods/one\n"),
             ("sys/fs/cgroup/pods/one/memory.max", "max\n"),
@@ -178,7 +180,7 @@ mod tests {
             ("sys/fs/cgroup/pods/memory.stat", &stat),
         ];
         assert_eq!(found(&two), of(8, 4));
-        // The first, in a container that sees only its own group, and calls it as the host does.
+        // cgroup v1, in a container that mounts only its own cgroup but reports the host's path.
         let one = [
             ("proc/self/cgroup", "5:cpu,cpuacct:/\n4:memory:/docker/0a1b\n0::/\n"),
             ("sys/fs/cgroup/memory/memory.limit_in_bytes", &gib8),
@@ -194,12 +196,12 @@ mod tests {
     }
 
     #[test]
-    fn regions_that_do_not_fit_are_told_with_what_is_available() {
+    fn oversized_regions_get_a_warning() {
         let memory = Memory { total_bytes: 23 * GIB, available_bytes: 20 * GIB };
-        assert_eq!(memory.lacks(20 * GIB), None);
-        let now = memory.lacks(22 * GIB).unwrap();
+        assert_eq!(memory.shortage_warning(20 * GIB), None);
+        let now = memory.shortage_warning(22 * GIB).unwrap();
         assert!(now.contains("of 22.0 GiB in all cannot now") && now.contains("20.0 GiB of 23.0 GiB"), "{now}");
-        let never = memory.lacks(32 * GIB).unwrap();
+        let never = memory.shortage_warning(32 * GIB).unwrap();
         assert!(never.contains("of 32.0 GiB in all can never"), "{never}");
     }
 }

@@ -15,7 +15,7 @@ pub enum Member {
 }
 
 impl Member {
-    /// Its id in the cluster.
+    /// The node id.
     #[must_use]
     pub const fn node(self) -> NodeId {
         match self {

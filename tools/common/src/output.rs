@@ -1,10 +1,27 @@
-//! What commands print: tables for people, JSON for programs.
+//! Tables and counts for text output.
 
 use comfy_table::{Table, presets};
+use std::fmt::Display;
 
 /// A table with a header, without lines between rows.
 pub fn table(header: &[&str]) -> Table {
     let mut table = Table::new();
     table.load_style(presets::UTF8_FULL_CONDENSED).set_header(header.to_vec());
     table
+}
+
+/// Formats a count with a regular noun: "1 day", "2 days".
+pub fn plural<T: Display + PartialEq + From<u8>>(count: T, noun: &str) -> String {
+    let suffix = if count == T::from(1) { "" } else { "s" };
+    format!("{count} {noun}{suffix}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_count_of_one_is_singular() {
+        assert_eq!([0, 1, 2].map(|count| plural(count, "day")), ["0 days", "1 day", "2 days"]);
+    }
 }

@@ -1,8 +1,8 @@
-//! Numbers of bytes as people write them: 4096, 64KiB, 1.5GiB is not one.
+//! Parses byte sizes such as `4096` or `64KiB`. Fractions are not supported.
 
 /// Reads a whole number of bytes with an optional unit of KiB, MiB or GiB.
 pub fn parse(text: &str) -> Result<u64, String> {
-    let wrong = || format!("expected a number of bytes such as 4096, 64KiB, 16MiB or 1GiB, found {text:?}");
+    let invalid = || format!("expected a number of bytes such as 4096, 64KiB, 16MiB or 1GiB, found {text:?}");
     let digits = text.find(|letter: char| !letter.is_ascii_digit()).unwrap_or(text.len());
     let (number, unit) = text.split_at(digits);
     let shift = match unit {
@@ -10,10 +10,10 @@ pub fn parse(text: &str) -> Result<u64, String> {
         "KiB" => 10,
         "MiB" => 20,
         "GiB" => 30,
-        _ => return Err(wrong()),
+        _ => return Err(invalid()),
     };
-    let number: u64 = number.parse().map_err(|_| wrong())?;
-    number.checked_mul(1 << shift).ok_or_else(wrong)
+    let number: u64 = number.parse().map_err(|_| invalid())?;
+    number.checked_mul(1 << shift).ok_or_else(invalid)
 }
 
 #[cfg(test)]
@@ -25,8 +25,8 @@ mod tests {
         assert_eq!(parse("4096"), Ok(4096));
         assert_eq!(parse("64KiB"), Ok(65536));
         assert_eq!(parse("16GiB"), Ok(16 << 30));
-        for wrong in ["", "KiB", "64KB", "1.5GiB", "-1", "99999999999GiB", "1 MiB"] {
-            assert!(parse(wrong).is_err(), "{wrong}");
+        for invalid in ["", "KiB", "64KB", "1.5GiB", "-1", "99999999999GiB", "1 MiB"] {
+            assert!(parse(invalid).is_err(), "{invalid}");
         }
     }
 }

@@ -1,16 +1,30 @@
-//! Spans of time on command lines.
+//! Parses and formats durations for the command line.
 
 use std::time::Duration;
 
-/// Reads how long something may take, such as `3s` or `1m 30s`: a deadline of nothing would be over before anything began.
+/// Parses a timeout such as `3s` or `1m 30s`. Zero is rejected because it would expire immediately.
 ///
 /// # Errors
-/// What was expected, as a sentence.
+/// A message that describes the expected format.
 pub fn deadline(text: &str) -> Result<Duration, String> {
     match humantime::parse_duration(text) {
-        Ok(span) if span.is_zero() => Err("a deadline must be longer than nothing, such as 3s".to_owned()),
+        Ok(span) if span.is_zero() => Err("the timeout must be greater than zero, such as 3s".to_owned()),
         Ok(span) => Ok(span),
-        Err(wrong) => Err(format!("{wrong} (expected a span such as 3s or 500ms)")),
+        Err(error) => Err(format!("{error} (expected a duration such as 3s or 500ms)")),
+    }
+}
+
+/// Formats a duration for a message, rounded to milliseconds below one second and to tenths of a second otherwise.
+#[must_use]
+pub fn rounded(span: Duration) -> String {
+    let millis = (span.as_micros() + 500) / 1_000;
+    if millis < 1_000 {
+        return format!("{millis}ms");
+    }
+    let tenths = (millis + 50) / 100;
+    match (tenths / 10, tenths % 10) {
+        (seconds, 0) => format!("{seconds}s"),
+        (seconds, tenth) => format!("{seconds}.{tenth}s"),
     }
 }
 
@@ -19,10 +33,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_deadline_is_a_span_and_longer_than_nothing() {
+    fn durations_in_messages_are_rounded() {
+        let nanos = [0, 299_700_000, 999_900_000, 3_739_361_664, 9_998_000_000];
+        assert_eq!(nanos.map(Duration::from_nanos).map(rounded), ["0ms", "300ms", "1s", "3.7s", "10s"]);
+    }
+
+    #[test]
+    fn a_timeout_must_be_a_positive_duration() {
         assert_eq!(deadline("1m 30s"), Ok(Duration::from_secs(90)));
-        for wrong in ["0s", "0", "soon", ""] {
-            assert!(deadline(wrong).is_err(), "{wrong:?} was taken");
+        for invalid in ["0s", "0", "soon", ""] {
+            assert!(deadline(invalid).is_err(), "{invalid:?} was accepted");
         }
     }
 }

@@ -1,5 +1,5 @@
-//! What a command or a daemon says beside its answer. Nobody may be there to hear it (a log collector that ended, a full disk): that
-//! changes nothing else.
+//! Writes diagnostics to standard error. Write errors are ignored, so that a dead log collector or a full disk does not
+//! affect the process.
 
 use std::{
     fmt,
@@ -11,7 +11,7 @@ pub fn line(text: impl fmt::Display) {
     let _ = writeln!(io::stderr().lock(), "{text}");
 }
 
-/// Standard error as a writer that takes everything and never fails.
+/// A writer to standard error that ignores errors.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Stderr;
 

@@ -25,7 +25,7 @@ impl Traffic {
             moved.bytes += counter.received_bytes + counter.sent_bytes;
         }
     }
-    /// What was added since `before`, which must be an earlier reading of the same processes.
+    /// The increase since `before`, which must be an earlier reading of the same processes.
     #[must_use]
     pub fn since(&self, before: &Self) -> Self {
         let grown = |(method, now): (&String, &Moved)| {
@@ -36,14 +36,14 @@ impl Traffic {
         };
         Self(self.0.iter().filter_map(grown).collect())
     }
-    /// Sum over the methods that `wanted` says.
+    /// Sums the methods that `wanted` selects.
     pub fn sum(&self, wanted: impl Fn(&str) -> bool) -> Moved {
         self.0.iter().filter(|(method, _)| wanted(method)).fold(Moved::default(), |sum, (_, moved)| Moved {
             calls: sum.calls + moved.calls,
             bytes: sum.bytes + moved.bytes,
         })
     }
-    /// By method.
+    /// Iterates over the counters by method name.
     pub fn methods(&self) -> impl Iterator<Item = (&str, Moved)> {
         self.0.iter().map(|(method, moved)| (method.as_str(), *moved))
     }

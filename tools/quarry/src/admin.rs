@@ -1,6 +1,6 @@
-//! Questions to the processes of a cluster: their own counters and states, asked of each of them, with or without a leader.
+//! Admin RPCs. They address individual processes, so status calls also work without a leader.
 //!
-//! Every call has a deadline. What the answers mean together ([`leader_of`], [`Health::judge`]) is decided by pure functions.
+//! Every call has a deadline. Pure functions ([`leader_of`], [`Health::judge`]) interpret the replies.
 
 mod checkup;
 mod health;
@@ -30,63 +30,62 @@ pub use quarry_cluster::DIRECTORY;
 
 /// Raft group of the first shard.
 pub const FIRST_SHARD: u32 = 1;
-/// How long one meta node may be waited for by whoever can do without its answer: a node that is silent must not take the time of what is to be
-/// done.
-pub const LOOK: Duration = Duration::from_secs(1);
-/// How long one meta node may take to make the cluster, before another is asked: it includes the first elections.
-const BOOTSTRAP_CALL: Duration = Duration::from_secs(10);
-/// Between two rounds of asking all meta nodes of a plan.
+/// Timeout for an optional reply, so that one unresponsive meta node cannot use up the caller's deadline.
+pub const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout of a bootstrap call to one meta node. It includes the first elections.
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(10);
+/// Pause between rounds of bootstrap calls.
 const BOOTSTRAP_PAUSE: Duration = Duration::from_millis(100);
 
-/// Why a call to one process did not answer.
+/// The error of a call to one process.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum CallError {
-    /// It answered with a refusal.
+    /// The node refused the request.
     #[error("{address}: {refusal}")]
     Refused {
-        /// Who.
+        /// The node's address.
         address: String,
-        /// What it says.
+        /// The refusal.
         refusal: Box<Refusal>,
     },
-    /// Nobody answers there.
+    /// The connection failed.
     #[error("{address} does not answer: {why}")]
     Unreachable {
-        /// Where.
+        /// The node's address.
         address: String,
-        /// What the network says.
+        /// The transport error.
         why: String,
     },
-    /// No answer in time.
-    #[error("{address} did not answer within {}", humantime::format_duration(*after))]
+    /// The call timed out.
+    #[error("{address} did not answer within {}", crate::span::rounded(*after))]
     Deadline {
-        /// Who.
+        /// The node's address.
         address: String,
-        /// How long was waited.
+        /// The timeout.
         after: Duration,
     },
-    /// It failed.
+    /// The call failed with another gRPC status.
     #[error("{address}: {code:?}: {why}")]
     Failed {
-        /// Who.
+        /// The node's address.
         address: String,
         /// gRPC's code.
         code: Code,
         /// gRPC's message.
         why: String,
     },
-    /// The address cannot be one.
-    #[error("{address:?} is no address of the form host:port")]
+    /// The address is malformed.
+    #[error("{address:?} is not an address of the form host:port")]
     Address {
-        /// What was given.
+        /// The rejected address.
         address: String,
     },
-    /// Of several that were asked nobody could do it, and some did not answer.
+    /// The call failed on all nodes tried, and some of them did not reply.
     #[error("{last}; no answer from: {}", silent.join(", "))]
     Silent {
-        /// What was met last by those who answered, if any did.
+        /// The last error, from a node that replied if there was one.
         last: Box<Self>,
-        /// Who did not answer, beside whom that names.
+        /// The unresponsive nodes, except the one that `last` names.
         silent: Vec<String>,
     },
 }
@@ -104,23 +103,23 @@ impl AttemptError for CallError {
 }
 
 impl CallError {
-    /// Whether the same call may succeed a little later.
+    /// Whether a retry may succeed.
     #[must_use]
-    pub fn is_passing(&self) -> bool {
+    pub fn is_transient(&self) -> bool {
         match self {
             Self::Unreachable { .. } | Self::Deadline { .. } => true,
             Self::Refused { refusal, .. } => matches!(
                 **refusal,
                 Refusal::NotLeader(_) | Refusal::NotReady(_) | Refusal::TooManyRequests(_) | Refusal::Indeterminate(_)
             ),
-            Self::Silent { last, .. } => last.is_passing(),
+            Self::Silent { last, .. } => last.is_transient(),
             Self::Failed { .. } | Self::Address { .. } => false,
         }
     }
 
-    /// Whether nobody answered.
+    /// Whether the node was unreachable or timed out.
     #[must_use]
-    pub const fn is_silence(&self) -> bool {
+    pub const fn is_unresponsive(&self) -> bool {
         matches!(self, Self::Unreachable { .. } | Self::Deadline { .. })
     }
 
@@ -134,9 +133,9 @@ impl CallError {
         }
     }
 
-    /// The same, with those who did not answer, as far as it does not name them itself.
+    /// Adds the unresponsive nodes that the error does not already name.
     #[must_use]
-    pub(crate) fn beside(self, silent: impl IntoIterator<Item = String>) -> Self {
+    pub(crate) fn with_unresponsive(self, silent: impl IntoIterator<Item = String>) -> Self {
         let named = match &self {
             Self::Unreachable { address, .. } | Self::Deadline { address, .. } => address.clone(),
             _ => String::new(),
@@ -161,8 +160,8 @@ pub(crate) async fn call<T, F: Future<Output = Result<tonic::Response<T>, Status
         .connect_timeout(deadline)
         .timeout(deadline);
     let answer = async {
-        let channel = endpoint.connect_with_connector(trust.connector(expect)).await.map_err(|wrong| {
-            let mut deepest: &dyn std::error::Error = &wrong;
+        let channel = endpoint.connect_with_connector(trust.connector(expect)).await.map_err(|error| {
+            let mut deepest: &dyn std::error::Error = &error;
             while let Some(source) = deepest.source() {
                 deepest = source;
             }
@@ -184,7 +183,7 @@ fn failed(address: &str, after: Duration, status: &Status) -> CallError {
     match status.code() {
         Code::DeadlineExceeded | Code::Cancelled => CallError::Deadline { address, after },
         Code::Unavailable => CallError::Unreachable { address, why: status.message().to_owned() },
-        // A connection that broke while it was used. What a server says has no cause here.
+        // The connection broke during the call. A status sent by a server has no source.
         Code::Unknown | Code::Internal if std::error::Error::source(status).is_some() => {
             CallError::Unreachable { address, why: status.message().to_owned() }
         }
@@ -192,7 +191,7 @@ fn failed(address: &str, after: Duration, status: &Status) -> CallError {
     }
 }
 
-/// What the meta node at `address` knows.
+/// Fetches the status of the meta node at `address`.
 ///
 /// # Errors
 /// [`CallError`].
@@ -206,7 +205,7 @@ pub async fn status(trust: &Trust, address: &str, deadline: Duration) -> Result<
     .await
 }
 
-/// What the data node at `address` knows.
+/// Fetches the status of the data node at `address`.
 ///
 /// # Errors
 /// [`CallError`].
@@ -220,7 +219,7 @@ pub async fn node_status(trust: &Trust, address: &str, deadline: Duration) -> Re
     .await
 }
 
-/// Hash over the canonical state of each group at the meta node at `address`, as they are now, or of these groups at these indices.
+/// Fetches hashes of a meta node's canonical state: of the groups and indices in `at`, or of all groups if it is empty.
 ///
 /// # Errors
 /// [`CallError`].
@@ -231,12 +230,12 @@ pub async fn state_hash(
     deadline: Duration,
 ) -> Result<v1::StateHashReply, CallError> {
     call(trust, Expect::META, address, deadline, |calls| async {
-        v1::admin_client::AdminClient::new(calls).state_hash(asked_within(v1::StateHashRequest { at }, deadline)).await
+        v1::admin_client::AdminClient::new(calls).state_hash(with_timeout(v1::StateHashRequest { at }, deadline)).await
     })
     .await
 }
 
-/// Has the meta node at `address`, the leader of `group`, hand it to the meta node `to`; done when that one leads.
+/// Transfers the leadership of `group` from the meta node at `address` to node `to`. Returns once `to` leads.
 ///
 /// # Errors
 /// [`CallError`].
@@ -249,13 +248,13 @@ pub async fn transfer_leader(
 ) -> Result<v1::TransferLeaderReply, CallError> {
     call(trust, Expect::META, address, deadline, |calls| async move {
         v1::admin_client::AdminClient::new(calls)
-            .transfer_leader(asked_within(v1::TransferLeaderRequest { group, to }, deadline))
+            .transfer_leader(with_timeout(v1::TransferLeaderRequest { group, to }, deadline))
             .await
     })
     .await
 }
 
-/// Has the meta node at `address` give away what it leads more than others; what it tried.
+/// Makes the meta node at `address` transfer its surplus leaderships. The reply lists the attempts.
 ///
 /// # Errors
 /// [`CallError`].
@@ -266,31 +265,31 @@ pub async fn balance_leaders(
 ) -> Result<v1::BalanceLeadersReply, CallError> {
     call(trust, Expect::META, address, deadline, |calls| async move {
         v1::admin_client::AdminClient::new(calls)
-            .balance_leaders(asked_within(v1::BalanceLeadersRequest {}, deadline))
+            .balance_leaders(with_timeout(v1::BalanceLeadersRequest {}, deadline))
             .await
     })
     .await
 }
 
-/// Has the meta node at `address` give all its leaderships away and take none, or take part again; what it still leads.
+/// Drains the meta node at `address` of leaderships, or ends the drain. The reply lists the groups it still leads.
 ///
 /// # Errors
 /// [`CallError`].
 pub async fn drain(trust: &Trust, address: &str, undo: bool, deadline: Duration) -> Result<v1::DrainReply, CallError> {
     call(trust, Expect::META, address, deadline, |calls| async move {
-        v1::admin_client::AdminClient::new(calls).drain(asked_within(v1::DrainRequest { undo }, deadline)).await
+        v1::admin_client::AdminClient::new(calls).drain(with_timeout(v1::DrainRequest { undo }, deadline)).await
     })
     .await
 }
 
-/// A request whose server knows when it must have answered.
-fn asked_within<T>(request: T, deadline: Duration) -> tonic::Request<T> {
+/// Builds a request that passes its deadline to the server.
+fn with_timeout<T>(request: T, deadline: Duration) -> tonic::Request<T> {
     let mut request = tonic::Request::new(request);
     request.set_timeout(deadline);
     request
 }
 
-/// One entry that changes nothing through the log of a group, if the node at `address` leads it.
+/// Commits a no-op entry in `group`, which the node at `address` must lead.
 ///
 /// # Errors
 /// [`CallError`].
@@ -302,38 +301,38 @@ pub async fn stamp(trust: &Trust, address: &str, group: u32, deadline: Duration)
     .map(drop)
 }
 
-/// Asks all at once; one answer or error each, in order.
+/// Fetches the status of all `addresses` concurrently. The results are in the same order.
 pub async fn status_all(
     trust: &Trust,
     addresses: &[String],
     deadline: Duration,
 ) -> Vec<Result<v1::StatusReply, CallError>> {
-    let asked: Vec<_> = addresses
+    let requests: Vec<_> = addresses
         .iter()
         .map(|address| {
             let (trust, address) = (trust.clone(), address.clone());
             tokio::spawn(async move { status(&trust, &address, deadline).await })
         })
         .collect();
-    let mut answers = Vec::with_capacity(asked.len());
-    for task in asked {
-        answers.push(task.await.expect("asking for a status does not panic"));
+    let mut answers = Vec::with_capacity(requests.len());
+    for task in requests {
+        answers.push(task.await.expect("the status task does not panic"));
     }
     answers
 }
 
-/// Those of `addresses` that do not answer now, or not soon, while others do.
+/// Returns the `addresses` that fail a quick probe, provided that some other address passes it.
 pub(crate) async fn silent(trust: &Trust, addresses: &[String], deadline: Duration) -> BTreeSet<String> {
-    let answers = status_all(trust, addresses, LOOK.min(deadline)).await;
-    let asked = addresses.iter().cloned().zip(answers);
-    let is_silent = |answer: Result<_, CallError>| answer.is_err_and(|wrong| wrong.is_silence());
-    let silent: BTreeSet<_> = asked.filter_map(|(address, answer)| is_silent(answer).then_some(address)).collect();
-    // Where all are, it is not known of any.
+    let answers = status_all(trust, addresses, PROBE_TIMEOUT.min(deadline)).await;
+    let requests = addresses.iter().cloned().zip(answers);
+    let is_silent = |answer: Result<_, CallError>| answer.is_err_and(|error| error.is_unresponsive());
+    let silent: BTreeSet<_> = requests.filter_map(|(address, answer)| is_silent(answer).then_some(address)).collect();
+    // If all fail, the probe is inconclusive.
     if silent.len() < addresses.len() { silent } else { BTreeSet::new() }
 }
 
-/// Asks the meta nodes of the cluster file, and those that the cluster has beside them; one answer or error each. Nodes of the file that the cluster
-/// does not have any more, or that it knows under another address, are left out.
+/// Fetches the status of the current meta nodes: those in `addresses` and those that their replies name. Omits nodes
+/// that were removed or have moved to another address.
 pub async fn status_of_present(
     trust: &Trust,
     addresses: &[String],
@@ -345,41 +344,41 @@ pub async fn status_of_present(
     present(addresses.iter().cloned().zip(named).chain(others.into_iter().zip(answers)))
 }
 
-/// The meta nodes that the answers name and whom nobody has asked yet.
+/// The meta nodes that the replies name and that have not been called yet.
 fn others(addresses: &[String], answers: &[Result<v1::StatusReply, CallError>]) -> Vec<String> {
-    let heard = || answers.iter().filter_map(|answer| answer.as_ref().ok());
-    let retired: BTreeSet<u64> = heard().flat_map(|reply| reply.retired.iter().copied()).collect();
-    let answered: BTreeSet<u64> = heard().map(|reply| reply.node).collect();
-    let metas = heard().flat_map(|reply| &reply.metas);
+    let replies = || answers.iter().filter_map(|answer| answer.as_ref().ok());
+    let retired: BTreeSet<u64> = replies().flat_map(|reply| reply.retired.iter().copied()).collect();
+    let answered: BTreeSet<u64> = replies().map(|reply| reply.node).collect();
+    let metas = replies().flat_map(|reply| &reply.metas);
     let missing = metas.filter(|meta| !retired.contains(&meta.node) && !answered.contains(&meta.node));
     let missing: BTreeMap<u64, String> = missing.map(|meta| (meta.node, meta.address.clone())).collect();
     missing.into_values().filter(|address| !addresses.contains(address)).collect()
 }
 
-/// Leaves out nodes that were removed, and addresses where nobody answers and no meta node is said to be.
+/// Drops removed nodes, and failed addresses that no reply lists as a meta node.
 fn present(
-    asked: impl Iterator<Item = (String, Result<v1::StatusReply, CallError>)>,
+    requests: impl Iterator<Item = (String, Result<v1::StatusReply, CallError>)>,
 ) -> (Vec<String>, Vec<Result<v1::StatusReply, CallError>>) {
-    let asked: Vec<_> = asked.collect();
-    let heard = || asked.iter().filter_map(|(_, answer)| answer.as_ref().ok());
-    let retired: BTreeSet<u64> = heard().flat_map(|reply| reply.retired.iter().copied()).collect();
-    let metas: BTreeSet<String> = heard()
+    let requests: Vec<_> = requests.collect();
+    let replies = || requests.iter().filter_map(|(_, answer)| answer.as_ref().ok());
+    let retired: BTreeSet<u64> = replies().flat_map(|reply| reply.retired.iter().copied()).collect();
+    let metas: BTreeSet<String> = replies()
         .flat_map(|reply| &reply.metas)
         .filter(|it| !retired.contains(&it.node))
         .map(|it| it.address.clone())
         .collect();
-    let stays = |address: &String, answer: &Result<v1::StatusReply, CallError>| match answer {
+    let keep = |address: &String, answer: &Result<v1::StatusReply, CallError>| match answer {
         Ok(reply) => !retired.contains(&reply.node),
         Err(_) => metas.is_empty() || metas.contains(address),
     };
-    asked.into_iter().filter(|(address, answer)| stays(address, answer)).unzip()
+    requests.into_iter().filter(|(address, answer)| keep(address, answer)).unzip()
 }
 
-/// Makes the cluster of `plan`, asking its meta nodes in turn and following their hints until one has done it. Doing it again changes nothing.
+/// Bootstraps the cluster of `plan`. Tries its meta nodes in turn and follows leader hints. Idempotent.
 ///
 /// # Errors
-/// [`CallError`]: at once if time does not change it, else at the deadline the last that a node said; [`Refusal::AlreadyBootstrapped`] only if a
-/// node belongs to another cluster.
+/// A permanent [`CallError`] immediately, otherwise the last error at the deadline. [`Refusal::AlreadyBootstrapped`]
+/// only if a node belongs to another cluster.
 pub async fn bootstrap(plan: &BootstrapPlan, trust: &Trust, deadline: Duration) -> Result<(), CallError> {
     let began = tokio::time::Instant::now();
     let left = || deadline.saturating_sub(began.elapsed());
@@ -397,42 +396,42 @@ pub async fn bootstrap(plan: &BootstrapPlan, trust: &Trust, deadline: Duration) 
     let mut last = CallError::Address { address: String::new() };
     let mut hinted = None;
     while !plan.metas.is_empty() {
-        let mut turns = Turns::new(&plan.metas, hinted);
-        let (mut made, mut waits) = (false, false);
-        while let Some(meta) = turns.next() {
+        let mut order = BootstrapOrder::new(&plan.metas, hinted);
+        let (mut bootstrapped, mut pending) = (false, false);
+        while let Some(meta) = order.next() {
             let request = request.clone();
-            let answer = call(trust, Expect::META, &meta.address, BOOTSTRAP_CALL.min(left()), |calls| async {
+            let answer = call(trust, Expect::META, &meta.address, BOOTSTRAP_TIMEOUT.min(left()), |calls| async {
                 v1::admin_client::AdminClient::new(calls).bootstrap(request).await
             })
             .await;
-            let Err(wrong) = answer else { return Ok(()) };
-            if let CallError::Refused { refusal, .. } = &wrong {
+            let Err(error) = answer else { return Ok(()) };
+            if let CallError::Refused { refusal, .. } = &error {
                 match &**refusal {
                     Refusal::AlreadyBootstrapped(it) if it.cluster[..] == plan.cluster.0 => {
-                        made = true;
+                        bootstrapped = true;
                         continue;
                     }
                     Refusal::NotLeader(it) => {
                         hinted = Some(it.leader);
-                        turns.prefer(it.leader);
+                        order.prefer(it.leader);
                     }
                     _ => {}
                 }
-                waits = true;
+                pending = true;
             }
-            if !wrong.is_passing() {
-                return Err(wrong);
+            if !error.is_transient() {
+                return Err(error);
             }
-            // What a node said tells more than that another, or the same in the last moment, did not answer.
-            if matches!(wrong, CallError::Refused { .. }) || !matches!(last, CallError::Refused { .. }) {
-                last = wrong;
+            // A refusal is more informative than a later timeout or connection error.
+            if matches!(error, CallError::Refused { .. }) || !matches!(last, CallError::Refused { .. }) {
+                last = error;
             }
             if left().is_zero() {
                 return Err(last);
             }
         }
-        // A node that only knows that the cluster is there does not know whether another is still about to make it whole.
-        if made && !waits {
+        // "Already bootstrapped" from one node is not enough: another may still be completing the bootstrap.
+        if bootstrapped && !pending {
             return Ok(());
         }
         tokio::time::sleep(BOOTSTRAP_PAUSE.min(left())).await;
@@ -440,21 +439,21 @@ pub async fn bootstrap(plan: &BootstrapPlan, trust: &Trust, deadline: Duration) 
     Err(last)
 }
 
-/// The order in which the meta nodes of a plan are asked: each once, hinted ones first.
-struct Turns<'a>(VecDeque<&'a PlannedMeta>);
+/// The order of one round of bootstrap calls: each meta node once, hinted nodes first.
+struct BootstrapOrder<'a>(VecDeque<&'a PlannedMeta>);
 
-impl<'a> Turns<'a> {
+impl<'a> BootstrapOrder<'a> {
     fn new(metas: &'a [PlannedMeta], first: Option<u64>) -> Self {
-        let mut turns = Self(metas.iter().collect());
+        let mut order = Self(metas.iter().collect());
         if let Some(node) = first {
-            turns.prefer(node);
+            order.prefer(node);
         }
-        turns
+        order
     }
-    /// Asks `node` next, if it is of the plan and was not asked yet.
+    /// Moves `node` to the front if it is still queued.
     fn prefer(&mut self, node: u64) {
         if let Some(at) = self.0.iter().position(|meta| meta.node == node) {
-            let meta = self.0.remove(at).expect("it was found there");
+            let meta = self.0.remove(at).expect("the index comes from position()");
             self.0.push_front(meta);
         }
     }
@@ -463,7 +462,7 @@ impl<'a> Turns<'a> {
     }
 }
 
-/// The leader of `group` in these answers: who says so itself, in the highest generation and term.
+/// The node that reports itself as leader of `group` in the highest generation and term.
 #[must_use]
 pub fn leader_of<'a>(answers: impl IntoIterator<Item = &'a v1::StatusReply>, group: u32) -> Option<NodeId> {
     let leads = |reply: &'a v1::StatusReply| {
@@ -473,33 +472,33 @@ pub fn leader_of<'a>(answers: impl IntoIterator<Item = &'a v1::StatusReply>, gro
     answers.into_iter().filter_map(leads).max().map(|(_, node)| node)
 }
 
-/// What to do where roles forbid a question.
+/// Hint for a call that the caller's roles do not permit.
 pub const ADMINISTRATOR: &str = "this needs an administrator's credentials: --credentials or QUARRY_CREDENTIALS";
 
-/// If nobody answered and somebody said that these credentials may not ask: that is what is wrong, and no outage.
+/// Distinguishes missing permissions from an outage.
 ///
 /// # Errors
-/// What was said, with a hint.
-pub fn unless_forbidden<T>(answers: &[Result<T, CallError>]) -> Result<(), Failure> {
-    let forbidden = |wrong: &&CallError| matches!(wrong, CallError::Refused { refusal, .. } if matches!(**refusal, Refusal::Forbidden(_)));
+/// The refusal with a hint, if all calls failed and at least one was forbidden.
+pub fn check_permitted<T>(answers: &[Result<T, CallError>]) -> Result<(), Failure> {
+    let forbidden = |error: &&CallError| matches!(error, CallError::Refused { refusal, .. } if matches!(**refusal, Refusal::Forbidden(_)));
     match answers.iter().filter_map(|answer| answer.as_ref().err()).find(forbidden) {
-        Some(wrong) if answers.iter().all(Result::is_err) => Err(Failure::from(wrong.clone()).hint(ADMINISTRATOR)),
+        Some(error) if answers.iter().all(Result::is_err) => Err(Failure::from(error.clone()).hint(ADMINISTRATOR)),
         _ => Ok(()),
     }
 }
 
-/// That somebody answered.
+/// Checks that at least one call succeeded.
 ///
 /// # Errors
-/// That nobody did, with what each one met.
-pub fn is_heard<T>(answers: &[Result<T, CallError>]) -> Result<(), Failure> {
-    if answers.iter().any(Result::is_ok) { Ok(()) } else { Err(nobody(answers)) }
+/// A failure that lists the error of each call.
+pub fn require_reply<T>(answers: &[Result<T, CallError>]) -> Result<(), Failure> {
+    if answers.iter().any(Result::is_ok) { Ok(()) } else { Err(no_reply_failure(answers)) }
 }
 
-/// No meta node answers, and what each one met.
-pub fn nobody<T>(answers: &[Result<T, CallError>]) -> Failure {
-    let met: Vec<String> = answers.iter().filter_map(|answer| Some(answer.as_ref().err()?.to_string())).collect();
-    Failure::new(Exit::Unavailable, format!("no meta node answers: {}", met.join("; ")))
+/// Builds the failure for when no meta node replied, with the error of each call.
+pub fn no_reply_failure<T>(answers: &[Result<T, CallError>]) -> Failure {
+    let errors: Vec<String> = answers.iter().filter_map(|answer| Some(answer.as_ref().err()?.to_string())).collect();
+    Failure::new(Exit::Unavailable, format!("no meta node answers: {}", errors.join("; ")))
 }
 
 #[cfg(test)]
@@ -547,7 +546,7 @@ mod tests {
     }
 
     #[test]
-    fn removed_nodes_are_not_missed() {
+    fn removed_nodes_are_not_reported_as_unreachable() {
         let mut shrunk = reply(1, "leader", 3, 1);
         shrunk.retired = vec![3];
         shrunk.metas = vec![1, 2, 4, 5]
@@ -561,7 +560,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plan_survives_its_file_and_unknown_keys_are_refused() {
+    fn a_plan_round_trips_and_rejects_unknown_keys() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("bootstrap.toml");
         let root = Root::generate().unwrap();
@@ -581,21 +580,21 @@ mod tests {
     }
 
     #[test]
-    fn the_meta_nodes_of_a_plan_are_asked_once_each_and_the_hinted_one_next() {
+    fn bootstrap_tries_each_node_once_and_follows_hints() {
         let root = Root::generate().unwrap();
         let meta = |node: u64| {
             let certificate = root.certify(CertificateSerial(node), NodeId(node), Role::Meta).unwrap().certificate;
             PlannedMeta { node, address: format!("127.0.0.1:{node}"), certificate }
         };
         let metas = [meta(1), meta(2), meta(3)];
-        let mut turns = Turns::new(&metas, None);
+        let mut order = BootstrapOrder::new(&metas, None);
         let mut next = |hint| {
-            let node = turns.next().map(|meta| meta.node);
-            turns.prefer(hint);
+            let node = order.next().map(|meta| meta.node);
+            order.prefer(hint);
             node
         };
-        // Neither no leader, nor a stranger, nor one that was asked before changes the order.
+        // Hints that name no leader, an unknown node or a node already tried do not change the order.
         assert_eq!([next(3), next(1), next(0), next(9)], [Some(1), Some(3), Some(2), None]);
-        assert_eq!(Turns::new(&metas, Some(2)).0.iter().map(|meta| meta.node).collect::<Vec<_>>(), [2, 1, 3]);
+        assert_eq!(BootstrapOrder::new(&metas, Some(2)).0.iter().map(|meta| meta.node).collect::<Vec<_>>(), [2, 1, 3]);
     }
 }

@@ -1,4 +1,4 @@
-//! The command line: names, flags and what they default to. Decides nothing about clusters.
+//! Subcommands, flags and their defaults.
 
 use crate::{
     doctor::DoctorArgs,
@@ -17,7 +17,7 @@ use quarry_bench::{
 use quarry_wire::certificate::Role;
 use std::{ffi::OsString, path::PathBuf};
 
-/// What the help ends with, after the exit codes.
+/// The last section of `--help`, after the exit codes.
 const ENVIRONMENT: &str = "\
 Environment:
   QUARRY_CLUSTER         cluster file or quarry:// URL of the client commands
@@ -36,13 +36,13 @@ fn after_help() -> String {
 #[derive(Parser, Debug)]
 #[command(name = "quarry", version = VERSION, after_help = after_help(), arg_required_else_help = true)]
 pub(crate) struct Cli {
-    /// Print the build id and end.
+    /// Print the build id and exit.
     #[arg(long, hide = true)]
     pub(crate) build_id: bool,
-    /// How log lines on stderr look; by default as QUARRY_LOG_FORMAT says, else text.
+    /// Format of log lines on stderr; defaults to QUARRY_LOG_FORMAT, then to text.
     #[arg(long, value_enum, global = true)]
     pub(crate) log_format: Option<LogFormat>,
-    /// What is printed, errors too.
+    /// Format of results and errors.
     #[arg(long, short, value_enum, global = true, default_value_t)]
     pub(crate) output: Format,
     #[command(subcommand)]
@@ -57,10 +57,10 @@ pub(crate) enum Command {
     Datanode(DaemonArgs),
     /// Run a cluster on this host, in one folder, until Ctrl-C.
     Up(UpArgs),
-    /// Make the root key of a cluster, and the keys and credentials of its nodes and clients.
+    /// Create the root key of a cluster, and keys and credentials for nodes and clients.
     #[command(subcommand)]
     Keys(KeysCommand),
-    /// Make and list namespaces.
+    /// Create and list namespaces.
     #[command(subcommand)]
     Namespace(NamespaceCommand),
     /// Write values under new keys; prints their versions.
@@ -69,26 +69,26 @@ pub(crate) enum Command {
     Get(GetArgs),
     /// Write values to standard output, one after the other.
     Cat(CatArgs),
-    /// Show what is known of values: version, size, checksum, where the copies are.
+    /// Show the version, size, checksum and copy locations of values.
     Stat(StatArgs),
-    /// Print how many of the keys exist before the first that does not; not found unless all do.
+    /// Count the leading keys that exist; exits with code 3 if any key is missing.
     Exists(ExistsArgs),
-    /// List keys in the order of their bytes.
+    /// List keys in byte order.
     Ls(ListArgs),
     /// Delete keys.
     Rm(RmArgs),
-    /// Say what this machine lacks, and how to mend it.
+    /// Check this machine and suggest fixes.
     Doctor(DoctorArgs),
     /// Show all processes of a cluster in one table, refreshed every second.
     Top(TopArgs),
-    /// Measure a cluster of this machine's own, against what the machine gives.
+    /// Benchmark a local cluster against the raw speed of this machine.
     Bench(BenchArgs),
-    /// The raw target of the bench, in a process of its own.
+    /// Run the target process of the raw benchmark.
     #[command(hide = true)]
     BenchTarget(TargetArgs),
-    /// Start a cluster, show that it works, also without its leader and without a data node, and stop it.
+    /// Demonstrate a temporary cluster, including the loss of its leader and of a data node.
     Demo(DemoArgs),
-    /// The reading half of the demo, in a process of its own.
+    /// Run the reader process of the demo.
     #[command(hide = true)]
     DemoVerify(VerifyArgs),
 }
@@ -98,10 +98,10 @@ pub(crate) struct RevokeArgs {
     /// The root's key file.
     #[arg(long, value_name = "FILE")]
     pub(crate) root: PathBuf,
-    /// The revocation list; made if it is not there. Keep it: the next list must have all serials of this one.
+    /// The revocation list; created if missing. Keep it: the next list must include all serials of this one.
     #[arg(long, value_name = "FILE")]
     pub(crate) list: PathBuf,
-    /// Number the list above NUMBER, that of the cluster's list: for a file that was lost or is behind.
+    /// Give the list a number above NUMBER, the number of the cluster's list. Use this if the file is lost or outdated.
     #[arg(long, value_name = "NUMBER")]
     pub(crate) after: Option<u32>,
     /// Serials of the certificates, as raft-admin certificate list shows them.
@@ -117,15 +117,15 @@ pub(crate) struct TopArgs {
     /// Credentials of an administrator, instead of those that the cluster file names.
     #[arg(long, value_name = "FILE", env = "QUARRY_CREDENTIALS")]
     pub(crate) credentials: Option<PathBuf>,
-    /// Print one table, of one second, and end.
+    /// Sample for one second, print one table and exit.
     #[arg(long)]
     pub(crate) once: bool,
 }
 
-/// How log lines look.
+/// The format of log lines.
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     Text,
     /// One JSON object per line.
     Json,
@@ -136,19 +136,19 @@ pub(crate) struct DaemonArgs {
     /// Configuration file.
     #[arg(long, short, value_name = "FILE")]
     pub(crate) config: PathBuf,
-    /// Check the configuration and the key file, and end.
+    /// Check the configuration and the key file, then exit.
     #[arg(long)]
     pub(crate) check_config: bool,
-    /// Where to listen: node.listen.
+    /// Address to listen on: node.listen.
     #[arg(long, value_name = "HOST:PORT")]
     pub(crate) listen: Option<String>,
-    /// What others connect to: node.advertise.
+    /// Address that others connect to: node.advertise.
     #[arg(long, value_name = "HOST:PORT")]
     pub(crate) advertise: Option<String>,
-    /// Where to show metrics, health and status over HTTP: admin.listen.
+    /// HTTP address for metrics, health and status: admin.listen.
     #[arg(long, value_name = "HOST:PORT")]
     pub(crate) admin_listen: Option<String>,
-    /// Folder for what is kept: node.data_dir.
+    /// Folder for persistent data: node.data_dir.
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: Option<PathBuf>,
     /// Cluster file: node.cluster.
@@ -160,14 +160,14 @@ pub(crate) struct DaemonArgs {
     /// Credentials for connections: tls.credentials.
     #[arg(long, value_name = "FILE")]
     pub(crate) credentials: Option<PathBuf>,
-    /// Any setting; may be repeated.
+    /// Override any setting; may be repeated.
     #[arg(long = "set", value_name = "SECTION.KEY=VALUE")]
     pub(crate) settings: Vec<String>,
 }
 
 #[derive(Args, Debug)]
 pub(crate) struct UpArgs {
-    /// Folder of the cluster; made if absent, opened again if it holds a cluster.
+    /// Folder of the cluster; created if missing, reopened if it holds a cluster.
     #[arg(long, value_name = "DIR", default_value = "quarry-data")]
     pub(crate) dir: PathBuf,
     /// Meta nodes of a new cluster [default: 3]
@@ -176,39 +176,40 @@ pub(crate) struct UpArgs {
     /// Data nodes of a new cluster [default: 2]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=64))]
     pub(crate) data_nodes: Option<u32>,
-    /// Shards of a new cluster, for ever [default: 1, more from 64 processor cores on]
+    /// Shards of a new cluster; cannot be changed later [default: 1, more with 64 or more processor cores]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=i64::from(quarry_meta::SHARDS_MAX)))]
     pub(crate) shards: Option<u32>,
     /// Memory that each data node of a new cluster lends.
     #[arg(long, value_name = "BYTES", default_value = "256MiB", value_parser = region)]
     pub(crate) region: u64,
-    /// A new cluster runs without TLS: everyone on this host may do everything.
+    /// Create the cluster without TLS: every user of this host has full access.
     #[arg(long)]
     pub(crate) plaintext: bool,
-    /// File to write the path of the cluster file into when the cluster is ready; removed at the end.
+    /// Write the path of the cluster file to FILE once the cluster is ready; removed on exit.
     #[arg(long, value_name = "FILE")]
     pub(crate) ready_file: Option<PathBuf>,
 }
 
-/// For how long credentials are believed.
+/// The validity period of credentials.
 #[derive(Args, Debug)]
-pub(crate) struct Lasting {
-    /// How many days.
+pub(crate) struct ValidityArgs {
+    /// Days until the credentials expire.
     #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(u32).range(1..=36_500))]
     pub(crate) days: u32,
 }
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum KeysCommand {
-    /// Declare certificates of signing keys void: adds their serials to the revocation list. raft-admin revocation apply tells the cluster.
+    /// Revoke signing certificates by adding their serials to the revocation list. Publish the list with raft-admin
+    /// revocation apply.
     Revoke(RevokeArgs),
-    /// Make the root key of a new cluster; prints the cluster's id and the public key. Keep the file offline.
+    /// Create the root key of a new cluster; prints the cluster's id and the public key. Keep the file offline.
     Root {
-        /// The file to make.
+        /// The file to create.
         #[arg(long, value_name = "FILE", default_value = "root.key")]
         out: PathBuf,
     },
-    /// Make a node's signing key (node.key, unless there is one or --new-key) and credentials (tls.pem, new each time).
+    /// Create a node's credentials (tls.pem), and its signing key (node.key) if that is missing or --new-key is given.
     Node {
         /// The root key.
         #[arg(long, value_name = "FILE")]
@@ -216,22 +217,22 @@ pub(crate) enum KeysCommand {
         /// meta or datanode.
         #[arg(long, value_parser = node_role)]
         role: Role,
-        /// Its number; never used for another node.
+        /// The node number; never reuse it for another node.
         #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
         id: u64,
-        /// A host name or IP address of it, for other tools than ours; may be repeated.
+        /// Host name or IP address of the node, for third-party TLS clients; may be repeated.
         #[arg(long = "address", value_name = "HOST")]
         addresses: Vec<String>,
-        /// Its folder; made if absent.
+        /// The node's folder; created if missing.
         #[arg(long, value_name = "DIR")]
         out: PathBuf,
-        /// Put a new signing key in the place of the one in node.key; raft-admin node rotate-key has a running data node take it.
+        /// Replace the signing key in node.key. Load it into a running data node with raft-admin node rotate-key.
         #[arg(long)]
         new_key: bool,
         #[command(flatten)]
-        lasting: Lasting,
+        lasting: ValidityArgs,
     },
-    /// Make a client's credentials.
+    /// Create a client's credentials.
     Client {
         /// The root key.
         #[arg(long, value_name = "FILE")]
@@ -239,14 +240,14 @@ pub(crate) enum KeysCommand {
         /// writer (reads too), reader or admin; may be repeated.
         #[arg(long = "role", required = true, value_parser = client_role)]
         roles: Vec<Role>,
-        /// What it is called, in logs and refusals. Writers of one name may end each other's grants.
+        /// The client's name in logs and errors. Writers with the same name may end each other's grants.
         #[arg(long)]
         name: String,
-        /// The file to make or to replace.
+        /// The file to create or replace.
         #[arg(long, value_name = "FILE")]
         out: PathBuf,
         #[command(flatten)]
-        lasting: Lasting,
+        lasting: ValidityArgs,
     },
 }
 
@@ -274,7 +275,7 @@ pub(crate) struct InNamespace {
 
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) enum ClassArg {
-    /// May be evicted; gone when the memory of all its holders is.
+    /// May be evicted; lost if all holders lose their memory.
     #[default]
     Cache,
     /// Acknowledged only when fsynced.
@@ -283,20 +284,21 @@ pub(crate) enum ClassArg {
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum NamespaceCommand {
-    /// Make a namespace.
+    /// Create a namespace.
     Create {
-        /// Its name.
+        /// Name of the namespace.
         name: String,
-        /// May its values be evicted?
+        /// Storage class of the values.
         #[arg(long, value_enum, default_value_t)]
         class: ClassArg,
         /// Copies of each value.
         #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=3))]
         copies: u32,
-        /// Least copies to accept a value with; by default 2, or 1 if there is one copy.
+        /// Minimum number of copies for a put to succeed; defaults to 2, or to 1 with one copy.
         #[arg(long, value_parser = clap::value_parser!(u32).range(1..=3))]
         least: Option<u32>,
-        /// Most memory that its values have, all copies counted, such as 16GiB; at its limit a cache loses what was not read for longest.
+        /// Memory limit for all copies of all values, such as 16GiB; at the limit a cache evicts the least recently
+        /// read values.
         #[arg(long, value_name = "BYTES", value_parser = size::parse)]
         quota: Option<u64>,
         #[command(flatten)]
@@ -309,7 +311,7 @@ pub(crate) enum NamespaceCommand {
     },
 }
 
-/// How keys are given and printed.
+/// The encoding of keys in arguments and output.
 #[derive(Args, Debug)]
 pub(crate) struct KeyForm {
     /// Keys are given and printed in hexadecimal.
@@ -317,13 +319,13 @@ pub(crate) struct KeyForm {
     pub(crate) key_hex: bool,
 }
 
-/// What is said about work under way, on standard error.
+/// Progress reporting on standard error.
 #[derive(Args, Debug)]
-pub(crate) struct Watch {
+pub(crate) struct ProgressArgs {
     /// Show no progress; it is shown only if standard error is a terminal.
     #[arg(long)]
     pub(crate) no_progress: bool,
-    /// Say at the end how much was moved, and how fast.
+    /// Print the amount transferred and the throughput at the end.
     #[arg(long, short)]
     pub(crate) verbose: bool,
 }
@@ -336,36 +338,37 @@ pub(crate) struct PutArgs {
     /// File with the value; - is standard input.
     #[arg(value_name = "FILE|-", default_value = "-", conflicts_with = "files")]
     pub(crate) file: PathBuf,
-    /// Write many: each file under its name, or as KEY=FILE; a folder's files under their paths in it. A path that exists is that file or folder, also if
-    /// it has a `=`. Keys that exist already with the same bytes count as written.
+    /// Write several files, each under its name or as KEY=FILE; files in a folder use their relative paths. An existing
+    /// path is never split at `=`. Keys that already hold the same bytes count as written.
     #[arg(long, short, value_name = "[KEY=]FILE|DIR", num_args = 1.., conflicts_with = "key")]
     pub(crate) files: Vec<OsString>,
-    /// What the keys of --files begin with.
+    /// Prefix for the keys of --files.
     #[arg(long, value_name = "TEXT", requires = "files")]
     pub(crate) prefix: Option<OsString>,
-    /// Write also if the key exists.
+    /// Overwrite the key if it exists.
     #[arg(long)]
     pub(crate) replace: bool,
     #[command(flatten)]
     pub(crate) form: KeyForm,
     #[command(flatten)]
-    pub(crate) watch: Watch,
+    pub(crate) watch: ProgressArgs,
     #[command(flatten)]
     pub(crate) namespace: InNamespace,
 }
 
 #[derive(Args, Debug)]
 pub(crate) struct GetArgs {
-    /// Keys; several need a folder to go to.
+    /// Keys; several keys require a destination folder.
     #[arg(required = true, value_name = "KEY")]
     pub(crate) keys: Vec<OsString>,
-    /// File, or folder for files named by their keys, to write into instead of standard output. A file that is there is replaced when all bytes are.
+    /// Write to this file, or to files named after the keys in this folder. An existing file is replaced only once the
+    /// value is complete.
     #[arg(short = 'O', long, value_name = "FILE|DIR")]
     pub(crate) into: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) form: KeyForm,
     #[command(flatten)]
-    pub(crate) watch: Watch,
+    pub(crate) watch: ProgressArgs,
     #[command(flatten)]
     pub(crate) namespace: InNamespace,
 }
@@ -378,7 +381,7 @@ pub(crate) struct CatArgs {
     #[command(flatten)]
     pub(crate) form: KeyForm,
     #[command(flatten)]
-    pub(crate) watch: Watch,
+    pub(crate) watch: ProgressArgs,
     #[command(flatten)]
     pub(crate) namespace: InNamespace,
 }
@@ -407,15 +410,15 @@ pub(crate) struct ExistsArgs {
 
 #[derive(Args, Debug)]
 pub(crate) struct ListArgs {
-    /// What the keys begin with; all keys without it.
+    /// List only keys with this prefix.
     pub(crate) prefix: Option<OsString>,
-    /// At most so many keys.
+    /// Maximum number of keys.
     #[arg(long, value_name = "NUMBER")]
     pub(crate) limit: Option<usize>,
-    /// Begin behind this key.
+    /// Start after this key.
     #[arg(long, value_name = "KEY")]
     pub(crate) after: Option<OsString>,
-    /// Bytes, CRC-32C, copies and version before each key.
+    /// Print size, CRC-32C, copies and version before each key.
     #[arg(long, short)]
     pub(crate) long: bool,
     #[command(flatten)]
@@ -443,10 +446,10 @@ pub(crate) struct VerifyArgs {
     pub(crate) namespace: InNamespace,
 }
 
-/// The size of a region.
+/// Parses and validates a region size.
 fn region(text: &str) -> Result<u64, String> {
     let bytes = size::parse(text)?;
-    match quarry::config::wrong_region_bytes(bytes) {
+    match quarry::config::check_region_bytes(bytes) {
         None => Ok(bytes),
         Some(expected) => Err(format!("expected {expected}, found {bytes}")),
     }
@@ -468,7 +471,7 @@ mod tests {
     }
 
     #[test]
-    fn the_demo_is_a_thousand_blocks_of_64_kib_unless_told_otherwise() {
+    fn the_demo_defaults_to_1000_blocks_of_64_kib() {
         let Command::Demo(args) = parse("demo").unwrap() else { panic!("not the demo") };
         assert_eq!((args.blocks, args.size, args.keep), (1000, 65536, false));
         let Command::Demo(args) = parse("demo --blocks 10 --size 1MiB --keep").unwrap() else { panic!("not the demo") };
@@ -484,7 +487,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_or_impossible_is_wrong_usage() {
+    fn missing_or_invalid_arguments_are_usage_errors() {
         let kind = |line| parse(line).unwrap_err().kind();
         assert_eq!(kind("rm -n ns --cluster c.toml"), ErrorKind::MissingRequiredArgument);
         assert_eq!(kind("get k --cluster c.toml"), ErrorKind::MissingRequiredArgument);
@@ -497,7 +500,7 @@ mod tests {
     }
 
     #[test]
-    fn every_command_prints_json_when_asked_before_or_behind_its_name() {
+    fn the_output_flag_works_before_and_after_the_subcommand() {
         let format = |line: &str| Cli::try_parse_from(line.split(' ')).unwrap().output;
         for line in
             ["quarry -o json doctor", "quarry doctor -o json", "quarry meta --config c -o json", "quarry up -o json"]

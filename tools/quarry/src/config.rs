@@ -1,10 +1,13 @@
-//! Configuration of the two daemons: a TOML file, then environment, then flags; the later wins.
+//! Daemon configuration. Flags override the environment, which overrides the TOML file.
 //!
-//! A variable `QUARRY_SECTION__KEY` sets `section.key`; variables without `__` are not configuration. A flag `--set section.key=value` sets
-//! anything, read as the environment is: for what the setting is, so `12` is a number where it is a number and a text where it is a text. Space
-//! around a value is dropped, and double quotes around a text, in which `\"` and `\\` stand for themselves. Unknown keys are refused with their name, wherever they come from. Relative paths in the file and in
-//! the environment start at the file's folder, those in flags at the working folder.
-//! Decides names, defaults and units; what the values mean is the business of the daemons.
+//! The variable `QUARRY_SECTION__KEY` and the flag `--set section.key=value` both set `section.key`. Variables without
+//! `__` are not configuration. A value is parsed as the type of its setting, so `12` can be a number or a string.
+//! Surrounding whitespace and double quotes are removed; `\"` and `\\` are escapes inside quotes.
+//!
+//! Unknown keys are rejected in every source. Relative paths in the file and the environment start at the file's
+//! folder, those in flags at the working directory.
+//!
+//! This module defines names, defaults and units. The daemons interpret the values.
 
 mod layers;
 mod schema;
@@ -16,7 +19,7 @@ pub use schema::{
     MemorySection, MetaFile, MetaMembershipSection, NODE_CREDENTIALS, NodeSection, RaftSection, TlsMode, TlsSection,
     ms,
 };
-pub use validate::{ConfigFile, wrong_region_bytes};
+pub use validate::{ConfigFile, check_region_bytes};
 
 #[cfg(test)]
 #[expect(clippy::result_large_err, reason = "figment's Jail wants closures with figment's own error")]
@@ -68,7 +71,7 @@ mod tests {
             jail.create_file("typo.toml", &typo)?;
             jail.create_file("meta.toml", META)?;
             let (typo, path) = (jail.directory().join("typo.toml"), jail.directory().join("meta.toml"));
-            let unknown = |wrong: ConfigError| match wrong {
+            let unknown = |error: ConfigError| match error {
                 ConfigError::UnknownKey { key, origin, known } => {
                     assert!(!known.is_empty());
                     (key, origin)
@@ -91,25 +94,25 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_section_of_the_environment_is_refused_and_plain_variables_are_not_configuration() {
+    fn only_variables_with_a_section_are_configuration() {
         in_jail(|jail| {
             jail.create_file("meta.toml", META)?;
             let path = jail.directory().join("meta.toml");
             jail.set_env("QUARRY_CLUSTER", "cluster.toml");
             assert!(load::<MetaFile>(&path, &Overrides::default()).is_ok());
             jail.set_env("QUARRY_RAFF__SHARDS", "1");
-            let wrong = load::<MetaFile>(&path, &Overrides::default()).unwrap_err();
-            assert!(matches!(wrong, ConfigError::UnknownKey { key, .. } if key == "raff"));
+            let error = load::<MetaFile>(&path, &Overrides::default()).unwrap_err();
+            assert!(matches!(error, ConfigError::UnknownKey { key, .. } if key == "raff"));
             Ok(())
         });
     }
 
     #[test]
-    fn a_wrong_value_says_its_key_what_was_expected_and_what_was_found() {
+    fn an_invalid_value_is_reported_with_its_key() {
         in_jail(|jail| {
             jail.create_file("meta.toml", META)?;
             let path = jail.directory().join("meta.toml");
-            let wrong = |assignment: &str| {
+            let invalid = |assignment: &str| {
                 let mut flags = Overrides::default();
                 flags.set(assignment).unwrap();
                 match load::<MetaFile>(&path, &flags).unwrap_err() {
@@ -117,8 +120,8 @@ mod tests {
                     other => panic!("{other}"),
                 }
             };
-            assert_eq!(wrong("raft.shards=0"), ("raft.shards".to_owned(), "0".to_owned()));
-            assert_eq!(wrong("raft.election_ms_min=200"), ("raft.election_ms_min".to_owned(), "200".to_owned()));
+            assert_eq!(invalid("raft.shards=0"), ("raft.shards".to_owned(), "0".to_owned()));
+            assert_eq!(invalid("raft.election_ms_min=200"), ("raft.election_ms_min".to_owned(), "200".to_owned()));
             for (key, found) in [
                 ("raft.shards", "100000"),
                 ("limits.connections_max", "0"),
@@ -132,10 +135,10 @@ mod tests {
                 ("eviction.low_water_permille", "126"),
                 ("eviction.high_water_permille", "201"),
             ] {
-                assert_eq!(wrong(&format!("{key}={found}")), (key.to_owned(), found.to_owned()));
+                assert_eq!(invalid(&format!("{key}={found}")), (key.to_owned(), found.to_owned()));
             }
-            assert_eq!(wrong("version=2"), ("version".to_owned(), "2".to_owned()));
-            assert_eq!(wrong("raft.shards=many").0, "raft.shards");
+            assert_eq!(invalid("version=2"), ("version".to_owned(), "2".to_owned()));
+            assert_eq!(invalid("raft.shards=many").0, "raft.shards");
             assert!(matches!(Overrides::default().set("raft"), Err(ConfigError::Flag { .. })));
             assert!(matches!(Overrides::default().set(".x=1"), Err(ConfigError::Flag { .. })));
             Ok(())
@@ -150,14 +153,14 @@ mod tests {
             let folder = jail.directory().to_owned();
             let config = load::<MetaFile>(&folder.join("meta.toml"), &Overrides::default()).unwrap();
             assert_eq!(config.node.key, folder.join("node.key"));
-            let wrong = load::<MetaFile>(&folder.join("short.toml"), &Overrides::default()).unwrap_err();
-            assert!(matches!(wrong, ConfigError::Missing { key, .. } if key == "node.key"));
+            let error = load::<MetaFile>(&folder.join("short.toml"), &Overrides::default()).unwrap_err();
+            assert!(matches!(error, ConfigError::Missing { key, .. } if key == "node.key"));
             Ok(())
         });
     }
 
     #[test]
-    fn a_value_that_cannot_be_understood_is_named_by_its_key_wherever_it_was_set() {
+    fn a_parse_error_names_the_key_and_its_origin() {
         in_jail(|jail| {
             jail.create_file("meta.toml", META)?;
             jail.create_file("typo.toml", &META.replace("127.0.0.1:7001", "7001"))?;
@@ -168,20 +171,20 @@ mod tests {
             for (file, flags, origin) in
                 [("meta.toml", flags, "set by a flag"), ("typo.toml", Overrides::default(), "typo.toml")]
             {
-                let wrong = load::<MetaFile>(&folder.join(file), &flags).unwrap_err();
-                let said = wrong.to_string();
-                assert!(matches!(wrong, ConfigError::Unfit { key, .. } if key == "node.listen"), "{said}");
-                assert!(said.contains(origin) && !said.contains("config.rs"), "{said}");
+                let error = load::<MetaFile>(&folder.join(file), &flags).unwrap_err();
+                let outcome = error.to_string();
+                assert!(matches!(error, ConfigError::Unfit { key, .. } if key == "node.listen"), "{outcome}");
+                assert!(outcome.contains(origin) && !outcome.contains("config.rs"), "{outcome}");
             }
-            let wrong = load::<MetaFile>(&folder.join("broken.toml"), &Overrides::default()).unwrap_err();
-            let said = wrong.to_string();
-            assert!(matches!(wrong, ConfigError::Layout { .. }) && !said.contains("config.rs"), "{said}");
+            let error = load::<MetaFile>(&folder.join("broken.toml"), &Overrides::default()).unwrap_err();
+            let outcome = error.to_string();
+            assert!(matches!(error, ConfigError::Layout { .. }) && !outcome.contains("config.rs"), "{outcome}");
             Ok(())
         });
     }
 
     #[test]
-    fn keys_are_rotated_by_the_clock_only_where_a_file_says_so() {
+    fn scheduled_key_rotation_is_opt_in() {
         in_jail(|jail| {
             let node = META.split("[raft]").next().unwrap_or_default();
             jail.create_file("data.toml", &(node.to_owned() + "[memory]\nregion_bytes = [1048576]\n"))?;
@@ -228,7 +231,7 @@ mod tests {
                 ("'a'", "'a'"),
                 ("say \"a\"", "say \"a\""),
                 ("340282366920938463463374607431768211456", "340282366920938463463374607431768211456"),
-                // As an env file with CRLF has it, and quoted as in TOML.
+                // From an env file with CRLF line endings, and with TOML quoting.
                 ("12\r", "12"),
                 ("\"12\"", "12"),
                 ("\"\\\"12\\\" \"", "\"12\" "),
@@ -239,7 +242,7 @@ mod tests {
                 jail.set_env("QUARRY_LABELS__ZONE", given);
                 assert_eq!(zone(&Overrides::default()), expected, "QUARRY_LABELS__ZONE={given:?}");
             }
-            // Every other kind of text, several at once, beside settings that are numbers.
+            // The other string settings, mixed with numeric ones.
             for (name, value) in [
                 ("NODE__DATA_DIR", "2025"),
                 ("NODE__KEY", "1"),
@@ -266,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_of_another_kind_than_its_setting_is_refused_as_it_was_given() {
+    fn a_type_error_quotes_the_original_value() {
         in_jail(|jail| {
             jail.create_file("meta.toml", META)?;
             let path = jail.directory().join("meta.toml");
@@ -278,8 +281,8 @@ mod tests {
             ] {
                 let mut flags = Overrides::default();
                 flags.set(&format!("{key}={value}")).unwrap();
-                let said = load::<MetaFile>(&path, &flags).unwrap_err().to_string();
-                assert!(said.starts_with(key) && said.contains(expected), "{said}");
+                let outcome = load::<MetaFile>(&path, &flags).unwrap_err().to_string();
+                assert!(outcome.starts_with(key) && outcome.contains(expected), "{outcome}");
             }
             Ok(())
         });
@@ -296,7 +299,7 @@ mod tests {
             flags.set("memory.region_bytes=[1048576, 2097152]").unwrap();
             let config = load::<DataNodeFile>(&path, &flags).unwrap();
             assert_eq!(config.memory.region_bytes, [1 << 20, 2 << 20]);
-            for wrong in [
+            for invalid in [
                 "memory.region_bytes=[]",
                 "memory.region_bytes=[1048577]",
                 "memory.region_bytes=[1074790400]",
@@ -309,14 +312,17 @@ mod tests {
                 "fabric.bind=\"::\"",
             ] {
                 let mut flags = flags.clone();
-                flags.set(wrong).unwrap();
-                let said = load::<DataNodeFile>(&path, &flags);
-                let key = wrong.split('=').next().unwrap();
-                assert!(matches!(&said, Err(ConfigError::Value { key: it, .. }) if it == key), "{wrong}: {said:?}");
+                flags.set(invalid).unwrap();
+                let outcome = load::<DataNodeFile>(&path, &flags);
+                let key = invalid.split('=').next().unwrap();
+                assert!(
+                    matches!(&outcome, Err(ConfigError::Value { key: it, .. }) if it == key),
+                    "{invalid}: {outcome:?}"
+                );
             }
             flags.set("node.listen=\"0.0.0.0:7500\"").unwrap();
-            let said = load::<DataNodeFile>(&path, &flags);
-            assert!(matches!(&said, Err(ConfigError::Value { key, .. }) if key == "node.advertise"), "{said:?}");
+            let outcome = load::<DataNodeFile>(&path, &flags);
+            assert!(matches!(&outcome, Err(ConfigError::Value { key, .. }) if key == "node.advertise"), "{outcome:?}");
             flags.set("node.advertise=\"data-101.example:7500\"").unwrap();
             load::<DataNodeFile>(&path, &flags).unwrap();
             Ok(())

@@ -18,7 +18,7 @@ impl From<admin::CallError> for Failure {
     fn from(error: admin::CallError) -> Self {
         let code = match error.refusal() {
             Some(refusal) => of_refusal(refusal),
-            None if error.is_passing() => Code::Unavailable,
+            None if error.is_transient() => Code::Unavailable,
             None => Code::Error,
         };
         Self::new(code, error)
@@ -43,7 +43,7 @@ mod tests {
     use std::{io, path::Path};
 
     #[test]
-    fn a_refusal_of_an_administrators_command_has_the_code_of_what_it_means() {
+    fn admin_refusals_map_to_exit_codes() {
         let refused = |refusal: Refusal| {
             let refusal = Box::new(refusal);
             Failure::from(admin::CallError::Refused { address: "h:1".into(), refusal }).code
@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_missing_is_not_found_and_one_that_is_there_a_conflict() {
+    fn file_errors_map_to_exit_codes() {
         let missing = admin::BootstrapPlan::read(Path::new("/no/such/plan")).unwrap_err();
         assert_eq!(Failure::of(missing).code, Code::NotFound);
         let file = Path::new("backup").to_owned();

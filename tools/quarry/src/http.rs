@@ -1,9 +1,9 @@
-//! The admin port of a process: `/metrics`, `/livez`, `/readyz`, `/status` over HTTP; on a meta node also the status page.
+//! The read-only HTTP admin port: `/metrics`, `/livez`, `/readyz`, `/status` and, on a meta node, the status page.
 //!
-//! Serves few at a time, and each for a short time (`few.rs`). It is there before the node is, so that a supervisor can tell a process that recovers from one that hangs. Reading changes nothing.
-//! Alive: the process answers and its node has not failed for good. Ready: the node has recovered and serves.
+//! The port opens before the node starts, so that a supervisor can distinguish recovery from a hang. A node is alive
+//! unless it has failed permanently, and ready once it has recovered and serves. `http_limits.rs` limits the clients.
 
-use crate::{exit::Failure, few, page};
+use crate::{exit::Failure, http_limits, page};
 use axum::{
     Router,
     extract::State,
@@ -31,16 +31,16 @@ use tokio::{
     time::{Instant, interval},
 };
 
-/// How the text format of Prometheus is called.
+/// Content type of the Prometheus text format.
 const EXPOSITION: &str = "text/plain; version=0.0.4; charset=utf-8";
-const INDEX: &str = "/metrics  metrics, for Prometheus\n/livez    200 while the process lives\n/readyz   200 while it serves\n/status   what it is and knows, as JSON\n";
+const INDEX: &str = "/metrics  metrics, for Prometheus\n/livez    200 while the process lives\n/readyz   200 while it serves\n/status   node status, as JSON\n";
 
 /// The role that has a status page.
 pub(crate) const META: &str = "meta";
 
-/// A node that can be asked.
+/// A handle for querying the running node.
 pub(crate) enum Probe {
-    /// With what it proves who it is to the other meta nodes, which its page asks.
+    /// The status page uses the [`Trust`] to call the other meta nodes.
     Meta(MetaProbe, Trust),
     Data(DataProbe),
 }
@@ -55,7 +55,7 @@ impl Probe {
     fn failed(&self) -> Option<String> {
         match self {
             Self::Meta(probe, _) => probe.failed(),
-            // A data node has nothing that can fail for good while it lives.
+            // A running data node has no permanent failure state.
             Self::Data(_) => None,
         }
     }
@@ -91,49 +91,49 @@ impl Probe {
     }
 }
 
-/// A node's word on how it is, for whoever tells others.
+/// A handle for checking the node's liveness and readiness.
 #[derive(Clone)]
-pub(crate) struct Health(Arc<Shown>);
+pub(crate) struct Health(Arc<AdminState>);
 
 impl Health {
-    /// Whether it serves, or why not.
+    /// Returns the reason if the node is not serving.
     pub(crate) fn ready(&self) -> Result<(), String> {
         self.0.ready()
     }
-    /// Whether it has not failed for good, or how it did.
+    /// Returns the cause if the node has failed permanently.
     pub(crate) fn alive(&self) -> Result<(), String> {
         self.0.alive()
     }
-    /// Whether it runs and belongs to no cluster yet.
-    pub(crate) fn is_blank(&self) -> bool {
-        matches!(&*self.0.stage.read(), Stage::Running(Probe::Meta(probe, _)) if !probe.belongs())
+    /// Whether this is a running meta node that has not joined a cluster yet.
+    pub(crate) fn awaits_cluster(&self) -> bool {
+        matches!(&*self.0.stage.read(), Stage::Running(Probe::Meta(probe, _)) if !probe.is_bootstrapped())
     }
 }
 
-/// What the process is doing.
+/// The lifecycle stage of the process.
 enum Stage {
     Starting,
     Running(Probe),
 }
 
-struct Shown {
+struct AdminState {
     role: &'static str,
     node: NodeId,
     began: Instant,
     exporter: Exporter,
     stage: RwLock<Stage>,
-    cluster: page::Gathered,
+    cluster: page::ClusterCache,
 }
 
-impl Shown {
-    /// All metrics, as they are now.
+impl AdminState {
+    /// Refreshes and renders all metrics.
     fn metrics(&self) -> String {
         if let Stage::Running(probe) = &*self.stage.read() {
             probe.record_metrics();
         }
         self.exporter.render(self.ready().is_ok())
     }
-    /// What the process says of itself, as JSON.
+    /// Renders the JSON body of `/status`.
     fn page(&self) -> String {
         let (ready, alive) = (self.ready(), self.alive());
         let mut page = json!({
@@ -154,7 +154,7 @@ impl Shown {
     }
     fn ready(&self) -> Result<(), String> {
         match &*self.stage.read() {
-            Stage::Starting => Err("the node recovers".to_owned()),
+            Stage::Starting => Err("the node is recovering".to_owned()),
             Stage::Running(probe) => probe.ready(),
         }
     }
@@ -166,34 +166,34 @@ impl Shown {
     }
 }
 
-/// A running admin port. It ends when this is dropped.
+/// A running admin port, closed on drop.
 pub(crate) struct AdminPort {
     address: SocketAddr,
-    shown: Arc<Shown>,
+    state: Arc<AdminState>,
     _work: JoinSet<()>,
 }
 
 impl AdminPort {
-    /// Opens the port; installs the recorder of this process.
+    /// Opens the port and installs the process-wide metrics recorder.
     pub(crate) async fn open(
         role: &'static str,
         node: NodeId,
         listen: SocketAddr,
         data_dir: &Path,
     ) -> Result<Self, Failure> {
-        let failed = |wrong: &dyn ToString| Failure::error(format!("admin.listen {listen}: {}", wrong.to_string()));
-        let listener = TcpListener::bind(listen).await.map_err(|wrong| failed(&wrong))?;
-        let address = listener.local_addr().map_err(|wrong| failed(&wrong))?;
+        let failed = |error: &dyn ToString| Failure::error(format!("admin.listen {listen}: {}", error.to_string()));
+        let listener = TcpListener::bind(listen).await.map_err(|error| failed(&error))?;
+        let address = listener.local_addr().map_err(|error| failed(&error))?;
         let exporter = Exporter::install(role, node, data_dir.to_owned()).map_err(Failure::error)?;
-        let shown = Shown {
+        let state = AdminState {
             role,
             node,
             began: Instant::now(),
             exporter,
             stage: RwLock::new(Stage::Starting),
-            cluster: page::Gathered::default(),
+            cluster: page::ClusterCache::default(),
         };
-        let shown = Arc::new(shown);
+        let state = Arc::new(state);
         let front = if role == META {
             page::router().route("/cluster.json", get(cluster))
         } else {
@@ -201,13 +201,13 @@ impl AdminPort {
         };
         let router = front
             .route("/metrics", get(metrics))
-            .route("/livez", get(|State(shown): State<Arc<Shown>>| async move { said(shown.alive()) }))
-            .route("/readyz", get(|State(shown): State<Arc<Shown>>| async move { said(shown.ready()) }))
+            .route("/livez", get(|State(state): State<Arc<AdminState>>| async move { probe_response(state.alive()) }))
+            .route("/readyz", get(|State(state): State<Arc<AdminState>>| async move { probe_response(state.ready()) }))
             .route("/status", get(status))
-            .with_state(Arc::clone(&shown));
+            .with_state(Arc::clone(&state));
         let mut work = JoinSet::new();
-        work.spawn(few::serve(listener, router));
-        let upkeep = shown.exporter.clone();
+        work.spawn(http_limits::serve(listener, router));
+        let upkeep = state.exporter.clone();
         work.spawn(async move {
             let mut ticks = interval(UPKEEP);
             loop {
@@ -215,15 +215,15 @@ impl AdminPort {
                 upkeep.upkeep();
             }
         });
-        Ok(Self { address, shown, _work: work })
+        Ok(Self { address, state, _work: work })
     }
 
-    /// Where it listens.
+    /// The bound address.
     pub(crate) const fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// `host:port` at which others reach it, when this host is called as in `advertise`.
+    /// The `host:port` for others to use. A wildcard listen address takes its host from `advertise`.
     pub(crate) fn advertised(&self, advertise: Option<&str>) -> String {
         let host = advertise.and_then(|address| address.rsplit_once(':')).map(|(host, _)| host);
         match host {
@@ -232,45 +232,44 @@ impl AdminPort {
         }
     }
 
-    /// How the node is, for as long as anybody wants to know.
     pub(crate) fn health(&self) -> Health {
-        Health(Arc::clone(&self.shown))
+        Health(Arc::clone(&self.state))
     }
 
-    /// The node has started.
+    /// Marks the node as started.
     pub(crate) fn running(&self, probe: Probe) {
-        *self.shown.stage.write() = Stage::Running(probe);
+        *self.state.stage.write() = Stage::Running(probe);
     }
 }
 
-fn said(result: Result<(), String>) -> Response {
+fn probe_response(result: Result<(), String>) -> Response {
     match result {
         Ok(()) => (StatusCode::OK, "ok\n").into_response(),
         Err(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")).into_response(),
     }
 }
 
-async fn metrics(State(shown): State<Arc<Shown>>) -> Response {
-    ([(CONTENT_TYPE, EXPOSITION)], aside(move || shown.metrics()).await).into_response()
+async fn metrics(State(state): State<Arc<AdminState>>) -> Response {
+    ([(CONTENT_TYPE, EXPOSITION)], run_blocking(move || state.metrics()).await).into_response()
 }
 
-/// The whole cluster, as this meta node can find it out.
-async fn cluster(State(shown): State<Arc<Shown>>) -> Response {
-    let asked = match &*shown.stage.read() {
+/// Serves `/cluster.json`: the cluster as seen by this meta node.
+async fn cluster(State(state): State<Arc<AdminState>>) -> Response {
+    let meta = match &*state.stage.read() {
         Stage::Running(Probe::Meta(probe, trust)) => Some((probe.clone(), trust.clone())),
         _ => None,
     };
-    let Some((probe, trust)) = asked else { return said(Err("the node recovers".to_owned())) };
-    let counted = Arc::clone(&shown);
-    let page = shown.cluster.page(&probe, &trust, move || counted.metrics()).await;
+    let Some((probe, trust)) = meta else { return probe_response(Err("the node is recovering".to_owned())) };
+    let metrics_state = Arc::clone(&state);
+    let page = state.cluster.page(&probe, &trust, move || metrics_state.metrics()).await;
     ([(CONTENT_TYPE, "application/json"), (CACHE_CONTROL, "no-store")], page.to_string()).into_response()
 }
 
-/// Counting walks over all that a meta node knows: it is not for a thread that others wait for.
-async fn aside<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    tokio::task::spawn_blocking(work).await.expect("counting has no reason to panic")
+/// Collecting metrics walks a meta node's whole state, so it must not block a runtime worker.
+async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    tokio::task::spawn_blocking(work).await.expect("collecting metrics does not panic")
 }
 
-async fn status(State(shown): State<Arc<Shown>>) -> Response {
-    ([(CONTENT_TYPE, "application/json")], aside(move || shown.page()).await).into_response()
+async fn status(State(state): State<Arc<AdminState>>) -> Response {
+    ([(CONTENT_TYPE, "application/json")], run_blocking(move || state.page()).await).into_response()
 }

@@ -1,7 +1,7 @@
-//! Identities: the root key, the key and certificate of each process, and the files that they are kept in.
+//! The root key, the nodes' signing keys and certificates, and their files.
 //!
-//! Decides the layout of key files and refuses files that other users can reach (`quarry_trust::secret`). What a certificate means is the business of `quarry-wire`.
-//! Every file says its kind and the version of its layout.
+//! Every key file records its kind and format version. Files that other users can access are rejected
+//! (`quarry_trust::secret`). `quarry-wire` defines the certificates.
 
 use quarry_crashsafe as crashsafe;
 use quarry_trust::secret::{self, SecretError};
@@ -16,7 +16,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Version of the layout of every file in this module.
+/// Format version of all key files.
 pub const KEY_FILE_VERSION: u32 = 1;
 const ROOT_KIND: &str = "quarry-root-key";
 const NODE_KIND: &str = "quarry-node-key";
@@ -27,62 +27,62 @@ pub enum IdentityError {
     /// The file cannot be read or written.
     #[error("the key file {}: {source}", path.display())]
     Io {
-        /// Which file.
+        /// The file's path.
         path: PathBuf,
-        /// What the system says.
+        /// The I/O error.
         source: io::Error,
     },
-    /// Other users can reach the file.
+    /// Other users can access the file.
     #[error("the key file {} has mode {found:03o}, so other users can reach it; {}", path.display(), secret::EXPECTED)]
     Open {
-        /// Which file.
+        /// The file's path.
         path: PathBuf,
         /// Its mode.
         found: u32,
     },
-    /// The file is no key file, or of another kind or version.
+    /// A field is invalid, or the file has another kind or version.
     #[error("the key file {}: {field} must be {expected}, found {found}", path.display())]
     Field {
-        /// Which file.
+        /// The file's path.
         path: PathBuf,
-        /// Which field.
+        /// The field's name.
         field: &'static str,
-        /// What it must be.
+        /// The expected value.
         expected: String,
-        /// What it is. Never a secret.
+        /// The actual value. Never a secret.
         found: String,
     },
-    /// The file is not TOML of this layout.
-    #[error("the key file {} cannot be understood: {why}", path.display())]
+    /// The file cannot be parsed.
+    #[error("the key file {} cannot be parsed: {why}", path.display())]
     Layout {
-        /// Which file.
+        /// The file's path.
         path: PathBuf,
-        /// What the parser says, without the text of the file.
+        /// The parse error, without any contents of the file.
         why: String,
     },
-    /// A certificate cannot be made.
-    #[error("the certificate cannot be made: {0}")]
+    /// A certificate cannot be issued.
+    #[error("cannot issue the certificate: {0}")]
     Certificate(String),
-    /// The system gives no random bytes.
-    #[error("the system gives no random bytes: {0}")]
+    /// The system's random generator failed.
+    #[error("the system's random generator failed: {0}")]
     Random(io::Error),
 }
 
-/// The cluster's root: it certifies every node and is needed for nothing else.
+/// The cluster's root key. It certifies nodes; a running cluster does not need it.
 #[derive(Debug, Clone)]
 pub struct Root {
-    /// The cluster that it is the root of.
+    /// The cluster's id.
     pub cluster: ClusterUuid,
     /// The key.
     pub key: SecretKey,
 }
 
-/// What one process is: its key and the certificate that says so.
+/// A node's signing key and its certificate.
 #[derive(Debug, Clone)]
 pub struct Identity {
-    /// Its key.
+    /// The signing key.
     pub key: SecretKey,
-    /// The root's word for it.
+    /// The certificate, signed by the root key.
     pub certificate: Signed<Certificate>,
 }
 
@@ -107,7 +107,7 @@ struct NodeFile {
 }
 
 impl Root {
-    /// A new cluster's root, from the system's generator.
+    /// Generates a random cluster id and root key.
     ///
     /// # Errors
     /// [`IdentityError::Random`].
@@ -115,13 +115,13 @@ impl Root {
         Ok(Self { cluster: ClusterUuid(random()?), key: SecretKey::from_seed(&random()?) })
     }
 
-    /// The public half, which everyone may know.
+    /// The public root key.
     #[must_use]
     pub fn public(&self) -> PublicKey {
         self.key.public()
     }
 
-    /// Makes a key for `node` and certifies it. `serial` must never have been used in this cluster.
+    /// Generates and certifies a key for `node`. `serial` must never have been used in this cluster.
     ///
     /// # Errors
     /// [`IdentityError::Random`].
@@ -131,7 +131,7 @@ impl Root {
         Ok(Identity { certificate: self.key.sign_as_root(self.cluster, statement), key })
     }
 
-    /// Writes the root's file, readable by its owner alone. It must not exist.
+    /// Creates the root key file, readable only by its owner. The file must not exist.
     ///
     /// # Errors
     /// [`IdentityError::Io`].
@@ -142,13 +142,13 @@ impl Root {
             cluster: self.cluster.to_string(),
             seed: hex::encode(self.key.seed()),
         };
-        write_secret(path, &toml::to_string(&file).expect("strings and numbers are always TOML"))
+        write_secret(path, &toml::to_string(&file).expect("strings and numbers always serialize to TOML"))
     }
 
     /// Reads the root's file.
     ///
     /// # Errors
-    /// [`IdentityError`] for a file that others can read or that is not of this layout.
+    /// [`IdentityError`] if the file is malformed or readable by other users.
     pub fn read(path: &Path) -> Result<Self, IdentityError> {
         let file: RootFile = read_secret(path)?;
         expect_kind(path, file.version, &file.kind, ROOT_KIND)?;
@@ -158,13 +158,13 @@ impl Root {
 }
 
 impl Identity {
-    /// The node that it is.
+    /// The node id.
     #[must_use]
     pub const fn node(&self) -> NodeId {
         self.certificate.statement.node
     }
 
-    /// Writes the file of this identity, readable by its owner alone. It must not exist.
+    /// Creates the key file, readable only by its owner. The file must not exist.
     ///
     /// # Errors
     /// [`IdentityError::Io`].
@@ -172,7 +172,7 @@ impl Identity {
         write_secret(path, &self.text())
     }
 
-    /// The same in place of the file that is there.
+    /// Like [`Self::write`], but replaces an existing file.
     ///
     /// # Errors
     /// [`IdentityError::Io`].
@@ -189,13 +189,14 @@ impl Identity {
             seed: hex::encode(self.key.seed()),
             certificate: hex::encode(self.certificate.encode()),
         };
-        toml::to_string(&file).expect("strings and numbers are always TOML")
+        toml::to_string(&file).expect("strings and numbers always serialize to TOML")
     }
 
-    /// Reads the file of an identity that must have `role`. Checks that the certificate is this key's and signed by `root` for `cluster`.
+    /// Reads a key file. Checks that its certificate has `role`, matches the key, and is signed by `root` for
+    /// `cluster`.
     ///
     /// # Errors
-    /// [`IdentityError`] for a file that others can read, that is not of this layout, or whose parts do not belong together.
+    /// [`IdentityError`] if the file is malformed, inconsistent or readable by other users.
     pub fn read(path: &Path, role: Role, cluster: ClusterUuid, root: PublicKey) -> Result<Self, IdentityError> {
         let file: NodeFile = read_secret(path)?;
         expect_kind(path, file.version, &file.kind, NODE_KIND)?;
@@ -203,16 +204,16 @@ impl Identity {
         let bytes =
             hex::decode(&file.certificate).map_err(|_| field(path, "certificate", "hex digits", "something else"))?;
         let certificate: Signed<Certificate> =
-            Signed::decode(&bytes).map_err(|wrong| field(path, "certificate", "a signed certificate", wrong))?;
-        let said = certificate.statement;
-        if said.role != role {
-            return Err(field(path, "role", role, said.role));
+            Signed::decode(&bytes).map_err(|error| field(path, "certificate", "a signed certificate", error))?;
+        let statement = certificate.statement;
+        if statement.role != role {
+            return Err(field(path, "role", role, statement.role));
         }
-        if said.key != key.public() {
-            return Err(field(path, "certificate", "the certificate of this key", said.key));
+        if statement.key != key.public() {
+            return Err(field(path, "certificate", "the certificate of this key", statement.key));
         }
-        if said.node.0 != file.node || said.role.to_string() != file.role {
-            let expected = format!("node {} as {}, as its certificate says", said.node.0, said.role);
+        if statement.node.0 != file.node || statement.role.to_string() != file.role {
+            let expected = format!("node {} as {}, as its certificate says", statement.node.0, statement.role);
             return Err(field(path, "node and role", expected, format!("node {} as {}", file.node, file.role)));
         }
         let root_key = root.verifying().ok_or_else(|| field(path, "root", "a usable public key", root))?;
@@ -224,7 +225,7 @@ impl Identity {
     }
 }
 
-/// `N` bytes from the system's generator.
+/// Returns `N` bytes from the system's random generator.
 ///
 /// # Errors
 /// [`IdentityError::Random`].
@@ -243,7 +244,7 @@ fn write_secret(path: &Path, text: &str) -> Result<(), IdentityError> {
         .map_err(|source| IdentityError::Io { path: path.to_owned(), source })
 }
 
-/// Replaces the file at `path`, or makes it, readable by its owner alone; a crash leaves the old one or the new one.
+/// Atomically creates or replaces a file that only its owner can read.
 pub(crate) fn write_secret_over(path: &Path, text: &str) -> Result<(), IdentityError> {
     crashsafe::replace(path, crashsafe::SECRET, text)
         .map_err(|source| IdentityError::Io { path: path.to_owned(), source })
@@ -251,7 +252,7 @@ pub(crate) fn write_secret_over(path: &Path, text: &str) -> Result<(), IdentityE
 
 fn read_secret<T: for<'de> Deserialize<'de>>(path: &Path) -> Result<T, IdentityError> {
     let path_owned = || path.to_owned();
-    let bytes = secret::read(path).map_err(|wrong| match wrong {
+    let bytes = secret::read(path).map_err(|error| match error {
         SecretError::Open { found } => IdentityError::Open { path: path_owned(), found },
         SecretError::Io(source) => IdentityError::Io { path: path_owned(), source },
     })?;
@@ -259,7 +260,7 @@ fn read_secret<T: for<'de> Deserialize<'de>>(path: &Path) -> Result<T, IdentityE
         .map_err(|_| IdentityError::Layout { path: path_owned(), why: "it is not UTF-8".to_owned() })?;
     // The parser's full message quotes the line, which may hold the secret.
     toml::from_str(&text)
-        .map_err(|wrong| IdentityError::Layout { path: path.to_owned(), why: wrong.message().to_owned() })
+        .map_err(|error| IdentityError::Layout { path: path.to_owned(), why: error.message().to_owned() })
 }
 
 fn expect_kind(path: &Path, version: u32, kind: &str, expected: &str) -> Result<(), IdentityError> {

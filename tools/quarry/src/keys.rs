@@ -1,11 +1,12 @@
-//! `quarry keys`: the root key of a cluster, and what it certifies.
+//! `quarry keys`: creates the root key, and issues and revokes certificates.
 //!
-//! A node has two keys: one signs what it states (`node.key`, certified once, ended by revocation), one proves who it is to the other end of a
-//! connection (in `tls.pem`, with a certificate that ends by its date and is made anew before).
+//! A node has two keys. The signing key (`node.key`) is certified once and valid until revoked. The TLS key (`tls.pem`)
+//! authenticates connections; its certificate expires and must be renewed.
 
 use crate::{
-    cli::{KeysCommand, Lasting, RevokeArgs},
+    cli::{KeysCommand, RevokeArgs, ValidityArgs},
     exit::{Code, Failure, Format},
+    output::plural,
 };
 use quarry::{
     config::NODE_CREDENTIALS,
@@ -35,7 +36,7 @@ pub(crate) fn run(command: KeysCommand, format: Format) -> Result<(), Failure> {
         KeysCommand::Root { out } => root(&out, format),
         KeysCommand::Node { root, role, id, addresses, out, new_key, lasting } => {
             let root = read(&root)?;
-            signer(&root, role, NodeId(id), &out, new_key)?;
+            ensure_signing_key(&root, role, NodeId(id), &out, new_key)?;
             node(&root, role, NodeId(id), &addresses, &out, &lasting, format)
         }
         KeysCommand::Client { root, roles, name, out, lasting } => {
@@ -66,7 +67,7 @@ fn node(
     id: NodeId,
     addresses: &[String],
     out: &Path,
-    lasting: &Lasting,
+    lasting: &ValidityArgs,
     format: Format,
 ) -> Result<(), Failure> {
     let identity = Identity::node(root.cluster, role, id).map_err(Failure::usage)?;
@@ -75,29 +76,29 @@ fn node(
     made(&identity, &[&out.join(NODE_KEY), &file], lasting, format)
 }
 
-/// Sees to it that the folder of a node has its signing key.
-fn signer(root: &Root, role: Role, id: NodeId, out: &Path, new: bool) -> Result<(), Failure> {
-    fs::create_dir_all(out).map_err(|wrong| Failure::of_file(out, &wrong))?;
+/// Ensures that the node's folder holds a signing key.
+fn ensure_signing_key(root: &Root, role: Role, id: NodeId, out: &Path, new: bool) -> Result<(), Failure> {
+    fs::create_dir_all(out).map_err(|error| Failure::of_file(out, &error))?;
     let key = out.join(NODE_KEY);
-    let is_there = key.exists();
-    if is_there {
-        let held = Signer::read(&key, role, root.cluster, root.public()).map_err(Failure::of)?;
-        if held.node() != id {
-            let what = format!("{} is the key of {}, not of {id}", key.display(), held.node());
+    let exists = key.exists();
+    if exists {
+        let existing = Signer::read(&key, role, root.cluster, root.public()).map_err(Failure::of)?;
+        if existing.node() != id {
+            let what = format!("{} is the key of {}, not of {id}", key.display(), existing.node());
             return Err(Failure::new(Code::Conflict, what));
         }
-        // A node keeps its signing key unless it is told otherwise: what it signed stays believed.
+        // Keep the existing key by default, so that its signatures stay valid.
         if !new {
             return Ok(());
         }
     }
-    // Random, since whoever has the root key need not remember what it certified.
+    // A random serial spares the operator a record of issued certificates.
     let serial = CertificateSerial(u64::from_le_bytes(random().map_err(Failure::error)?).max(1));
     let made = root.certify(serial, id, role).map_err(Failure::error)?;
-    if is_there { made.write_over(&key) } else { made.write(&key) }.map_err(Failure::of)
+    if exists { made.write_over(&key) } else { made.write(&key) }.map_err(Failure::of)
 }
 
-/// Adds serials to the list in its file, under the next number.
+/// Adds serials to the revocation list file and advances its number.
 fn revoke(args: &RevokeArgs, format: Format) -> Result<(), Failure> {
     let root = read(&args.root)?;
     let _lock = lock_folder_of(&args.list)?;
@@ -105,9 +106,9 @@ fn revoke(args: &RevokeArgs, format: Format) -> Result<(), Failure> {
     let floor = args.after.map_or(0, u64::from);
     let list = List::after_number(before.as_ref(), floor, &root, args.serials.iter().copied().map(CertificateSerial));
     list.write(&args.list).map_err(Failure::of)?;
-    let said = &list.signed.statement;
-    let serials: Vec<u64> = said.serials.iter().map(|serial| serial.0).collect();
-    let (number, count, path) = (said.number, serials.len(), args.list.display());
+    let statement = &list.signed.statement;
+    let serials: Vec<u64> = statement.serials.iter().map(|serial| serial.0).collect();
+    let (number, count, path) = (statement.number, plural(serials.len(), "serial"), args.list.display());
     let created = before.is_none();
     let note =
         if created { "\nthe file is new: the cluster refuses it if it lacks a serial revoked earlier" } else { "" };
@@ -117,13 +118,14 @@ fn revoke(args: &RevokeArgs, format: Format) -> Result<(), Failure> {
         }
         Format::Text => {
             format!(
-                "revocation list {number} with {count} serials is in {path}; tell the cluster: raft-admin revocation apply {path}"
+                "revocation list {number} with {count} is in {path}; publish it with: raft-admin revocation apply {path}"
             ) + note
         }
     })?)
 }
 
-/// Serializes updates of a list, so that concurrent commands lose no serial. The folder is locked because an update replaces the file.
+/// Serializes updates of a list, so that concurrent commands lose no serial. The folder is locked because an update
+/// replaces the file.
 #[expect(clippy::disallowed_methods, reason = "a file lock has no timed wait, and no other task runs")]
 fn lock_folder_of(list: &Path) -> Result<fs::File, Failure> {
     let path = list.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."));
@@ -139,24 +141,24 @@ fn lock_folder_of(list: &Path) -> Result<fs::File, Failure> {
 }
 
 fn read(root: &Path) -> Result<Root, Failure> {
-    Root::read(root).map_err(|wrong| match &wrong {
+    Root::read(root).map_err(|error| match &error {
         IdentityError::Io { source, .. } if source.kind() == io::ErrorKind::NotFound => {
-            Failure::of(wrong).hint("quarry keys root makes the root key of a new cluster")
+            Failure::of(error).hint("quarry keys root makes the root key of a new cluster")
         }
-        _ => Failure::of(wrong),
+        _ => Failure::of(error),
     })
 }
 
-fn validity(lasting: &Lasting) -> Validity {
+fn validity(lasting: &ValidityArgs) -> Validity {
     Validity::lasting(SystemClock.wall_ms(), DAY * lasting.days)
 }
 
-fn made(identity: &Identity, files: &[&Path], lasting: &Lasting, format: Format) -> Result<(), Failure> {
+fn made(identity: &Identity, files: &[&Path], lasting: &ValidityArgs, format: Format) -> Result<(), Failure> {
     Ok(line(match format {
         Format::Json => json!({ "identity": identity.to_string(), "files": files, "days": lasting.days }).to_string(),
         Format::Text => {
             let files: Vec<String> = files.iter().map(|file| file.display().to_string()).collect();
-            format!("{identity}, for {} days: {}", lasting.days, files.join(" "))
+            format!("{identity}, for {}: {}", plural(lasting.days, "day"), files.join(" "))
         }
     })?)
 }

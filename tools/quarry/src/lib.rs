@@ -1,5 +1,5 @@
-//! What the `quarry` binary, the other tools and the tests share: configuration, identities, local clusters of real processes, questions to
-//! running processes, metrics.
+//! Code shared by the `quarry` binary, the other tools and the tests: configuration, identities, local clusters, admin
+//! RPCs and metrics.
 #![warn(missing_docs)]
 
 pub mod admin;

@@ -1,7 +1,7 @@
-//! Structured logs to stderr: which lines (`QUARRY_LOG`), and how they look (`--log-format`, else `QUARRY_LOG_FORMAT`).
+//! Structured logging to stderr. `QUARRY_LOG` sets the filter, and `--log-format` or `QUARRY_LOG_FORMAT` the format.
 //!
-//! Each line of a daemon carries `node`, and within a call the span's `request`, `method` and `shard`. In JSON every line is one object, with
-//! the line's own fields under `fields`, those of the innermost span under `span` and of all under `spans`.
+//! Each line of a daemon carries `node` and, within a call, `request`, `method` and `shard`. A JSON line has the
+//! event's fields under `fields`, the innermost span under `span`, and all spans under `spans`.
 
 use crate::{cli::LogFormat, exit::Failure};
 use quarry::stderr::Stderr;
@@ -17,17 +17,17 @@ use tracing_subscriber::{
     registry::LookupSpan,
 };
 
-/// What a daemon logs unless it is told otherwise. What consensus says of itself at info is for whoever works on it.
+/// Default filter of daemons. openraft's lower levels are useful only to developers.
 pub(crate) const DAEMON: &str = "info,openraft=error";
-/// What a command logs unless it is told otherwise: its errors are its output.
+/// Default filter of commands, which print their errors themselves.
 pub(crate) const COMMAND: &str = "off";
 
-/// Starts logging; to be called once, with the filter to use without `QUARRY_LOG`.
-pub(crate) fn start(node: Option<NodeId>, usual: &str, chosen: Option<LogFormat>) -> Result<(), Failure> {
+/// Installs the global subscriber; call it once. `default_filter` applies if `QUARRY_LOG` is unset.
+pub(crate) fn start(node: Option<NodeId>, default_filter: &str, chosen: Option<LogFormat>) -> Result<(), Failure> {
     let filter = match std::env::var("QUARRY_LOG") {
         Ok(text) => EnvFilter::try_new(&text)
-            .map_err(|wrong| Failure::error(format!("QUARRY_LOG is no filter ({wrong}), found {text:?}")))?,
-        Err(_) => EnvFilter::new(usual),
+            .map_err(|error| Failure::error(format!("QUARRY_LOG is not a valid filter ({error}), found {text:?}")))?,
+        Err(_) => EnvFilter::new(default_filter),
     };
     let format = match (chosen, std::env::var("QUARRY_LOG_FORMAT").as_deref()) {
         (Some(format), _) => format,
@@ -40,24 +40,24 @@ pub(crate) fn start(node: Option<NodeId>, usual: &str, chosen: Option<LogFormat>
     let logs = tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| Stderr).with_ansi(false);
     match format {
         LogFormat::Json => {
-            let lines = OfNode { inner: format::format().json(), node, json: true };
+            let lines = WithNodeId { inner: format::format().json(), node, json: true };
             logs.fmt_fields(format::JsonFields::new()).event_format(lines).init();
         }
         LogFormat::Text => {
-            logs.event_format(OfNode { inner: format::format().with_ansi(false), node, json: false }).init();
+            logs.event_format(WithNodeId { inner: format::format().with_ansi(false), node, json: false }).init();
         }
     }
     Ok(())
 }
 
-/// Lines that say of which node they are.
-struct OfNode<F> {
+/// A formatter that adds the node id to each line.
+struct WithNodeId<F> {
     inner: F,
     node: Option<NodeId>,
     json: bool,
 }
 
-impl<S, N, F> FormatEvent<S, N> for OfNode<F>
+impl<S, N, F> FormatEvent<S, N> for WithNodeId<F>
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
@@ -85,9 +85,9 @@ mod tests {
     use tracing_subscriber::fmt::MakeWriter;
 
     #[derive(Clone, Default)]
-    struct Kept(Arc<Mutex<Vec<u8>>>);
+    struct Captured(Arc<Mutex<Vec<u8>>>);
 
-    impl io::Write for Kept {
+    impl io::Write for Captured {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
             self.0.lock().unwrap().extend_from_slice(bytes);
             Ok(bytes.len())
@@ -97,7 +97,7 @@ mod tests {
         }
     }
 
-    impl MakeWriter<'_> for Kept {
+    impl MakeWriter<'_> for Captured {
         type Writer = Self;
         fn make_writer(&self) -> Self {
             self.clone()
@@ -111,11 +111,11 @@ mod tests {
 
     #[test]
     fn every_json_line_is_an_object_with_the_node_and_the_calls_request_and_shard() {
-        let kept = Kept::default();
-        let lines = OfNode { inner: format::format().json(), node: Some(NodeId(7)), json: true };
+        let captured = Captured::default();
+        let lines = WithNodeId { inner: format::format().json(), node: Some(NodeId(7)), json: true };
         let logs = tracing_subscriber::fmt().fmt_fields(format::JsonFields::new()).event_format(lines);
-        tracing::subscriber::with_default(logs.with_writer(kept.clone()).finish(), two_lines);
-        let text = String::from_utf8(kept.0.lock().unwrap().clone()).unwrap();
+        tracing::subscriber::with_default(logs.with_writer(captured.clone()).finish(), two_lines);
+        let text = String::from_utf8(captured.0.lock().unwrap().clone()).unwrap();
         let lines: Vec<serde_json::Value> = text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
         assert_eq!(lines.len(), 2, "{text}");
         assert!(lines.iter().all(|line| line["node"] == 7), "{text}");
@@ -125,11 +125,12 @@ mod tests {
 
     #[test]
     fn every_text_line_ends_with_the_node() {
-        let kept = Kept::default();
-        let lines = OfNode { inner: format::format().with_ansi(false), node: Some(NodeId(7)), json: false };
-        let logs = tracing_subscriber::fmt().with_ansi(false).event_format(lines).with_writer(kept.clone()).finish();
+        let captured = Captured::default();
+        let lines = WithNodeId { inner: format::format().with_ansi(false), node: Some(NodeId(7)), json: false };
+        let logs =
+            tracing_subscriber::fmt().with_ansi(false).event_format(lines).with_writer(captured.clone()).finish();
         tracing::subscriber::with_default(logs, two_lines);
-        let text = String::from_utf8(kept.0.lock().unwrap().clone()).unwrap();
+        let text = String::from_utf8(captured.0.lock().unwrap().clone()).unwrap();
         assert_eq!(text.lines().filter(|line| line.ends_with(" node=7")).count(), 2, "{text}");
         assert!(text.contains("request=\"abc\"") && text.contains("outside lanes=3"), "{text}");
     }

@@ -1,16 +1,16 @@
-//! The quarry command: one binary for the daemons, a local cluster, values, and what looks after them.
+//! The `quarry` binary: daemons, local clusters, client commands and diagnostics.
 
 mod cli;
 mod descriptors;
 mod doctor;
-mod few;
 mod http;
+mod http_limits;
 mod keys;
 mod launcher;
 mod logs;
 mod page;
 mod serve;
-mod supervised;
+mod service_manager;
 mod top;
 mod up;
 mod values;
@@ -22,18 +22,18 @@ use launcher::launcher;
 use quarry::{build::BUILD_ID, exit, output, size, stdout::line};
 use quarry_bench::{bench, demo};
 use serde_json::json;
-use serve::End;
+use serve::ShutdownSignals;
 use std::process::ExitCode;
 
-/// How errors begin.
+/// The prefix of error messages.
 const PROGRAM: &str = "quarry";
 
 fn main() -> ExitCode {
-    // Before there are other threads, which could read the environment.
+    // This changes the environment, so it must run before any other thread starts.
     quarry_fabric::prepare_environment();
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
-        Err(wrong) => return exit::usage(&wrong, PROGRAM),
+        Err(error) => return exit::usage(&error, PROGRAM),
     };
     if cli.build_id {
         return if line(BUILD_ID).is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE };
@@ -46,7 +46,7 @@ fn main() -> ExitCode {
     }
     let result = match runtime() {
         Ok(runtime) => runtime.block_on(Box::pin(run(command, cli.log_format, cli.output))),
-        Err(wrong) => Err(Failure::error(wrong)),
+        Err(error) => Err(Failure::error(error)),
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -54,35 +54,34 @@ fn main() -> ExitCode {
     }
 }
 
-/// The usual runtime, with as many worker threads as there are processors or the environment variable `TOKIO_WORKER_THREADS` says. Where there are two
-/// processors at most, one worker: a second would mostly be woken to find nothing left to do, and what blocks has threads of its own.
+/// Builds the Tokio runtime. With at most two processors it has one worker, unless `TOKIO_WORKER_THREADS` is set: a
+/// second worker would mostly wake up to find no work, and blocking tasks have their own threads.
 fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
-    let said = std::env::var_os("TOKIO_WORKER_THREADS").is_some();
-    if !said && few_processors() {
+    let configured = std::env::var_os("TOKIO_WORKER_THREADS").is_some();
+    if !configured && few_processors() {
         runtime.worker_threads(1);
     }
     runtime.enable_all().build()
 }
 
-/// Whether hardly two threads run at once.
 fn few_processors() -> bool {
     std::thread::available_parallelism().is_ok_and(|processors| processors.get() <= 2)
 }
 
 async fn run(command: Command, log_format: Option<LogFormat>, format: Format) -> Result<(), Failure> {
-    // Daemons log once they know which node they are.
+    // Daemons start logging once they know their node id.
     if !matches!(command, Command::Meta(_) | Command::Datanode(_)) {
         logs::start(None, logs::COMMAND, log_format)?;
     }
     match command {
         Command::Meta(args) => {
             serve::meta(&args, log_format).await?;
-            checked(&args, format)
+            report_config_check(&args, format)
         }
         Command::Datanode(args) => {
             serve::datanode(&args, log_format).await?;
-            checked(&args, format)
+            report_config_check(&args, format)
         }
         Command::Up(args) => up::up(&args, format).await,
         Command::Keys(command) => keys::run(command, format),
@@ -96,18 +95,18 @@ async fn run(command: Command, log_format: Option<LogFormat>, format: Format) ->
         Command::Rm(args) => values::rm(args, format).await,
         Command::Doctor(args) => doctor::run(&args, format).await,
         Command::Top(args) => Box::pin(top::top(&args, format)).await,
-        Command::Bench(args) => bench::run(&args, format, launcher(), Box::pin(End::new()?.wait())).await,
+        Command::Bench(args) => bench::run(&args, format, launcher(), Box::pin(ShutdownSignals::new()?.wait())).await,
         Command::BenchTarget(args) => bench::target::run(&args),
-        Command::Demo(args) => demo::run(&args, format, launcher(), Box::pin(End::new()?.wait())).await,
+        Command::Demo(args) => demo::run(&args, format, launcher(), Box::pin(ShutdownSignals::new()?.wait())).await,
         Command::DemoVerify(args) => {
-            let client = values::connect(&args.namespace.connect, values::Extent::Series).await?;
+            let client = values::connect(&args.namespace.connect, values::DeadlineScope::Series).await?;
             demo::verify::run(client, &args.namespace.namespace, &args.blocks).await
         }
     }
 }
 
-/// A configuration that was only to be checked is good.
-fn checked(args: &DaemonArgs, format: Format) -> Result<(), Failure> {
+/// Reports a successful `--check-config`.
+fn report_config_check(args: &DaemonArgs, format: Format) -> Result<(), Failure> {
     if args.check_config && format == Format::Json {
         line(json!({ "config": args.config, "valid": true }))?;
     }

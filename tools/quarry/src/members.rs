@@ -1,8 +1,8 @@
-//! Who the nodes are: changes of the meta nodes, and what data nodes are used for.
+//! Admin calls that change the meta node membership and the standing of data nodes.
 //!
 //! The directory's leader serves these calls, and `quarry-cluster` finds it. All of them are idempotent.
 
-use crate::admin::{CallError, Calls, LOOK, call, silent};
+use crate::admin::{CallError, Calls, PROBE_TIMEOUT, call, silent};
 use quarry_cluster::{AttemptLimit, Caller, DIRECTORY, LeaderSearch, Leaders};
 use quarry_proto::v1;
 use quarry_trust::{Expect, Trust};
@@ -26,11 +26,11 @@ impl Caller<CallError> for DirectoryCall<'_> {
     }
 
     fn attempt_limit(&self) -> AttemptLimit {
-        AttemptLimit::HalfOfRemaining(LOOK)
+        AttemptLimit::HalfOfRemaining(PROBE_TIMEOUT)
     }
 
     fn record(&mut self, _: &str, error: &CallError) {
-        if !error.is_silence() {
+        if !error.is_unresponsive() {
             self.refusal = Some(error.clone());
         }
     }
@@ -39,8 +39,8 @@ impl Caller<CallError> for DirectoryCall<'_> {
 /// Calls the directory's leader. It probes all nodes first, so that a hanging node cannot use up the deadline.
 ///
 /// # Errors
-/// [`CallError`]: at once if time does not change it, else at the deadline the last one, with all who did not answer.
-pub(crate) async fn at_directory<T, F: Future<Output = Result<Response<T>, Status>>>(
+/// A permanent [`CallError`] immediately, otherwise the last error at the deadline, with the unresponsive nodes.
+pub(crate) async fn call_directory_leader<T, F: Future<Output = Result<Response<T>, Status>>>(
     trust: &Trust,
     metas: &[String],
     deadline: Duration,
@@ -54,63 +54,65 @@ pub(crate) async fn at_directory<T, F: Future<Output = Result<Response<T>, Statu
     let mut caller = DirectoryCall { metas, refusal: None };
     let run = &run;
     let attempt = |address: String, until: Instant| async move {
-        // Errors print the timeout, so round it up to whole milliseconds.
+        // Round up to whole milliseconds, so that the timeout is never zero.
         let timeout = Duration::from_millis(millis(until - Instant::now()) + 1);
         call(trust, Expect::META, &address, timeout, |calls| run(calls, timeout)).await
     };
     match Leaders::default().call(DIRECTORY, until, &mut search, &mut caller, attempt).await {
         Ok(reply) => Ok(reply),
         Err(failed) if failed.is_final => Err(failed.last),
-        Err(failed) => Err(caller.refusal.unwrap_or(failed.last).beside(search.unresponsive().iter().cloned())),
+        Err(failed) => {
+            Err(caller.refusal.unwrap_or(failed.last).with_unresponsive(search.unresponsive().iter().cloned()))
+        }
     }
 }
 
-/// A message that tells the server how long its caller waits.
-pub(crate) fn request<T>(message: T, patience: Duration) -> tonic::Request<T> {
+/// Builds a request that passes its timeout to the server.
+pub(crate) fn request<T>(message: T, timeout: Duration) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
-    request.set_timeout(patience);
+    request.set_timeout(timeout);
     request
 }
 
-/// Begins a change of the meta nodes; [`crate::admin::status`] tells how far it is.
+/// Starts a membership change. [`crate::admin::status`] reports its progress.
 ///
 /// # Errors
-/// [`CallError`], with a `NodeRefused` refusal if it is unwise or impossible.
+/// [`CallError`], with a `NodeRefused` refusal if the change is unsafe or impossible.
 pub async fn change(
     trust: &Trust,
     metas: &[String],
-    asked: &v1::ChangeMembersRequest,
+    message: &v1::ChangeMembersRequest,
     deadline: Duration,
 ) -> Result<v1::ChangeMembersReply, CallError> {
-    at_directory(trust, metas, deadline, |calls, patience| async move {
-        v1::admin_client::AdminClient::new(calls).change_members(request(asked.clone(), patience)).await
+    call_directory_leader(trust, metas, deadline, |calls, timeout| async move {
+        v1::admin_client::AdminClient::new(calls).change_members(request(message.clone(), timeout)).await
     })
     .await
 }
 
-/// Says what a data node may be used for.
+/// Sets a data node to serving, draining or decommissioned.
 ///
 /// # Errors
 /// [`CallError`].
 pub async fn set_standing(
     trust: &Trust,
     metas: &[String],
-    asked: v1::SetStandingRequest,
+    message: v1::SetStandingRequest,
     deadline: Duration,
 ) -> Result<v1::SetStandingReply, CallError> {
-    at_directory(trust, metas, deadline, |calls, patience| async move {
-        v1::admin_client::AdminClient::new(calls).set_standing(request(asked, patience)).await
+    call_directory_leader(trust, metas, deadline, |calls, timeout| async move {
+        v1::admin_client::AdminClient::new(calls).set_standing(request(message, timeout)).await
     })
     .await
 }
 
-/// Has a data node forgotten.
+/// Removes a data node from the directory.
 ///
 /// # Errors
 /// [`CallError`].
 pub async fn forget(trust: &Trust, metas: &[String], node: u64, deadline: Duration) -> Result<(), CallError> {
-    at_directory(trust, metas, deadline, |calls, patience| async move {
-        v1::admin_client::AdminClient::new(calls).forget_node(request(v1::ForgetNodeRequest { node }, patience)).await
+    call_directory_leader(trust, metas, deadline, |calls, timeout| async move {
+        v1::admin_client::AdminClient::new(calls).forget_node(request(v1::ForgetNodeRequest { node }, timeout)).await
     })
     .await
     .map(drop)
@@ -126,8 +128,8 @@ mod tests {
         let mut caller = DirectoryCall { metas: &[], refusal: None };
         let refusal = Box::new(Refusal::NotLeader(v1::NotLeader::default()));
         caller.record("c", &CallError::Refused { address: "c".to_owned(), refusal });
-        caller.record("a", &CallError::Deadline { address: "a".to_owned(), after: LOOK });
-        let text = caller.refusal.unwrap().beside(["a".to_owned()]).to_string();
+        caller.record("a", &CallError::Deadline { address: "a".to_owned(), after: PROBE_TIMEOUT });
+        let text = caller.refusal.unwrap().with_unresponsive(["a".to_owned()]).to_string();
         assert!(text.starts_with("c: ") && text.ends_with("; no answer from: a"), "{text}");
     }
 }

@@ -1,8 +1,8 @@
-//! Metrics of a process: the recorder, what every metric means, and what the process itself uses.
+//! The Prometheus exporter, the metric catalogue and process metrics.
 //!
-//! The crates record through the `metrics` facade; here is the one exporter. Names are `quarry_<subsystem>_<what>_<unit>`, counters end in
-//! `_total`, units are seconds and bytes, labels are few and never a key. `docs/metrics.md` lists them all; a test keeps the list and
-//! [`catalogue`] the same.
+//! All crates record through the `metrics` facade. Names have the form `quarry_<subsystem>_<what>_<unit>`, counters end
+//! in `_total`, and units are seconds and bytes. Labels have low cardinality and never hold a key. A test checks
+//! `docs/metrics.md` against [`catalogue`].
 
 use crate::build::{BUILD_ID, VERSION};
 use metrics::{
@@ -27,7 +27,7 @@ const READY: &str = "quarry_process_ready";
 const DISK: &str = "quarry_process_disk_bytes";
 const DISK_AVAILABLE: &str = "quarry_process_disk_available_bytes";
 
-/// Samples of histograms are put into their buckets at least this often.
+/// Interval at which histogram samples are drained into their buckets.
 pub const UPKEEP: Duration = Duration::from_secs(5);
 
 /// Upper bounds of the buckets of durations, in seconds: from a single hop on this host to the longest deadline.
@@ -38,10 +38,10 @@ const SECONDS: [f64; 20] = [
 /// Upper bounds of the buckets of counts.
 const COUNTS: [f64; 8] = [1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0];
 
-/// What kind of metric one is.
+/// The type of a metric.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
-    /// Only grows, from 0 at the start of the process.
+    /// Increases monotonically from 0 at process start.
     Counter,
     /// Goes up and down.
     Gauge,
@@ -50,7 +50,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// As Prometheus calls it.
+    /// The Prometheus name of the type.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -61,7 +61,7 @@ impl Kind {
     }
 }
 
-/// What a metric means.
+/// The description of a metric.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Described {
     /// Its kind.
@@ -70,15 +70,15 @@ pub struct Described {
     pub help: String,
 }
 
-/// All metrics that any process of Quarry can show, by name.
+/// All metrics that any Quarry process exports, by name.
 #[must_use]
 pub fn catalogue() -> BTreeMap<String, Described> {
     let collector = Collector::default();
     with_local_recorder(&collector, describe_all);
-    collector.0.into_inner().expect("nobody panics while it describes a metric")
+    collector.0.into_inner().expect("describing a metric does not panic")
 }
 
-/// Says what all metrics mean, to the recorder that is installed.
+/// Registers all metric descriptions with the current recorder.
 fn describe_all() {
     quarry_raft::describe_metrics();
     quarry_proto::telemetry::describe_metrics();
@@ -91,9 +91,9 @@ fn describe_all() {
     describe_gauge!(START_TIME, Unit::Seconds, "When this process started, in seconds since 1970.");
     describe_gauge!(OPEN_FDS, Unit::Count, "Files and sockets that this process has open.");
     describe_gauge!(RESIDENT, Unit::Bytes, "Memory of this process that is in RAM, registered regions included.");
-    describe_gauge!(READY, Unit::Count, "1 while this process serves, as /readyz tells it, else 0.");
-    describe_gauge!(DISK, Unit::Bytes, "Size of the file system that this process keeps its folder on.");
-    describe_gauge!(DISK_AVAILABLE, Unit::Bytes, "What of it is left for this process.");
+    describe_gauge!(READY, Unit::Count, "1 while this process serves, as /readyz reports, else 0.");
+    describe_gauge!(DISK, Unit::Bytes, "Size of the file system that holds the data folder.");
+    describe_gauge!(DISK_AVAILABLE, Unit::Bytes, "Space available on the file system that holds the data folder.");
 }
 
 /// The recorder of this process.
@@ -110,26 +110,26 @@ impl std::fmt::Debug for Exporter {
 }
 
 impl Exporter {
-    /// Installs the recorder: once per process, before anything is counted. `data_dir` is the folder whose disk is told of.
+    /// Installs the global recorder; call it before recording any metric. Disk metrics refer to `data_dir`.
     ///
     /// # Errors
-    /// If this process has one already.
+    /// If a recorder is already installed.
     pub fn install(role: &'static str, node: NodeId, data_dir: PathBuf) -> Result<Self, BuildError> {
         let handle = builder()?.install_recorder()?;
         describe_all();
-        tell_identity(role, node);
+        record_identity(role, node);
         Ok(Self { handle, data_dir })
     }
 
-    /// All metrics, as Prometheus reads them, of a process that serves or does not.
+    /// Renders all metrics in the Prometheus text format.
     #[must_use]
     pub fn render(&self, ready: bool) -> String {
         gauge!(READY).set(if ready { 1.0 } else { 0.0 });
-        tell_use(&self.data_dir);
+        record_usage(&self.data_dir);
         self.handle.render()
     }
 
-    /// Puts samples into their buckets; to be called every [`UPKEEP`].
+    /// Drains samples into their buckets; call it every [`UPKEEP`].
     pub fn upkeep(&self) {
         self.handle.run_upkeep();
     }
@@ -142,7 +142,7 @@ fn builder() -> Result<PrometheusBuilder, BuildError> {
 }
 
 #[expect(clippy::cast_precision_loss, reason = "gauges are floating point; milliseconds since 1970 stay below 2^53")]
-fn tell_identity(role: &'static str, node: NodeId) {
+fn record_identity(role: &'static str, node: NodeId) {
     let labels = [
         ("version", VERSION.to_owned()),
         ("build", BUILD_ID.to_owned()),
@@ -153,37 +153,37 @@ fn tell_identity(role: &'static str, node: NodeId) {
     gauge!(START_TIME).set(SystemClock.wall_ms() as f64 / 1_000.0);
 }
 
-/// What the process uses now. What the system does not tell is left as it was.
+/// Updates the resource gauges. A gauge whose source is unreadable keeps its value.
 #[expect(clippy::cast_precision_loss, reason = "gauges are floating point; bytes and counts stay far below 2^53")]
-fn tell_use(data_dir: &Path) {
+fn record_usage(data_dir: &Path) {
     if let Ok(open) = fs::read_dir("/proc/self/fd") {
-        // One of them is the folder that is being read.
+        // Exclude the descriptor of this listing.
         gauge!(OPEN_FDS).set(open.count().saturating_sub(1) as f64);
     }
     if let Some(bytes) = fs::read_to_string("/proc/self/status").ok().and_then(|text| resident(&text)) {
         gauge!(RESIDENT).set(bytes as f64);
     }
-    // Not there before the node has made it.
+    // The folder may not exist yet.
     if let Ok(disk) = rustix::fs::statvfs(data_dir) {
         gauge!(DISK).set(disk.f_blocks.saturating_mul(disk.f_frsize) as f64);
         gauge!(DISK_AVAILABLE).set(disk.f_bavail.saturating_mul(disk.f_frsize) as f64);
     }
 }
 
-/// The resident bytes that `/proc/self/status` tells, in units of 1,024.
+/// Parses the resident bytes from `/proc/self/status`, which reports KiB.
 fn resident(status: &str) -> Option<u64> {
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
     Some(line.split_whitespace().next()?.parse::<u64>().ok()? * 1_024)
 }
 
-/// Keeps descriptions and counts nothing.
+/// A recorder that collects only descriptions.
 #[derive(Default)]
 struct Collector(Mutex<BTreeMap<String, Described>>);
 
 impl Collector {
     fn keep(&self, kind: Kind, name: &KeyName, help: SharedString) {
         let described = Described { kind, help: help.into_owned() };
-        let mut all = self.0.lock().expect("nobody panics while it describes a metric");
+        let mut all = self.0.lock().expect("describing a metric does not panic");
         let before = all.insert(name.as_str().to_owned(), described);
         assert!(before.is_none(), "{} is described twice", name.as_str());
     }
@@ -233,8 +233,8 @@ mod tests {
                     Kind::Histogram => histogram!(name).record(0.5),
                 }
             }
-            tell_identity("meta", NodeId(7));
-            tell_use(Path::new("/"));
+            record_identity("meta", NodeId(7));
+            record_usage(Path::new("/"));
         });
         handle.render()
     }
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_shown_has_help_and_type_for_every_metric_and_nothing_else() {
+    fn every_exported_metric_has_help_and_type() {
         let text = rendered();
         let scrape = Scrape::parse(&text).unwrap();
         let all = catalogue();
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn promtool_finds_nothing_to_complain_of() {
+    fn promtool_accepts_the_metrics() {
         let spawned = Command::new("promtool")
             .args(["check", "metrics"])
             .stdin(Stdio::piped())
@@ -290,16 +290,17 @@ mod tests {
             .spawn();
         let mut promtool = match spawned {
             Ok(promtool) => promtool,
-            Err(wrong) if wrong.kind() == std::io::ErrorKind::NotFound => {
-                eprintln!("promtool is not installed: the own format test has to do");
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+                eprintln!("promtool is not installed: skipping this check");
                 return;
             }
-            Err(wrong) => panic!("{wrong}"),
+            Err(error) => panic!("{error}"),
         };
         promtool.stdin.take().unwrap().write_all(rendered().as_bytes()).unwrap();
         let output = promtool.wait_with_output().unwrap();
-        let said = String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success() && said.trim().is_empty(), "{said}");
+        let diagnostics =
+            String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success() && diagnostics.trim().is_empty(), "{diagnostics}");
     }
 
     #[test]
@@ -314,8 +315,8 @@ mod tests {
                 (cells[0].trim_matches('`').to_owned(), format!("{} {}", cells[1], cells[3]))
             })
             .collect();
-        let told: BTreeMap<String, String> =
+        let described: BTreeMap<String, String> =
             catalogue().into_iter().map(|(name, it)| (name, format!("{} {}", it.kind.name(), it.help))).collect();
-        assert_eq!(documented, told);
+        assert_eq!(documented, described);
     }
 }

@@ -1,9 +1,9 @@
-//! The cluster that a command is about: a cluster file or a URL, and whose credentials to use.
+//! Resolves the `--cluster` and `--credentials` arguments.
 
 use quarry_client::{Cluster, ClusterError};
 use std::path::Path;
 
-/// The cluster that a file or a URL names; with these credentials, if some are given, instead of those that it names.
+/// Loads a cluster from a file or URL. `credentials`, if given, override those named there.
 ///
 /// # Errors
 /// [`ClusterError`].

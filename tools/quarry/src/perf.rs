@@ -1,4 +1,4 @@
-//! How fast a cluster commits: entries that change nothing, through the log of one group and back.
+//! Measures a group's commit latency with no-op entries.
 
 use crate::admin::{CallError, call};
 use quarry_proto::v1::{self, admin_client::AdminClient};
@@ -7,13 +7,13 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Response;
 
-/// What the last calls may take beyond the span.
+/// Extra time for the last calls to finish.
 const MARGIN: Duration = Duration::from_secs(10);
 
-/// Has `clients` propose one stamp after the other for `span`, at the node at `address`, which leads the group. Answers how long each took.
+/// Runs `clients` concurrent loops of stamps for `span` against the group's leader at `address`. Returns all latencies.
 ///
 /// # Errors
-/// [`CallError`], as soon as one call failed.
+/// [`CallError`] if any call fails.
 pub async fn stamps(
     trust: &Trust,
     address: &str,
@@ -36,7 +36,7 @@ pub async fn stamps(
         let tasks: Vec<_> = (0..clients).map(|_| tokio::spawn(one(calls.clone()))).collect();
         let mut all = Vec::new();
         for task in tasks {
-            all.extend(task.await.map_err(|wrong| tonic::Status::internal(wrong.to_string()))??);
+            all.extend(task.await.map_err(|error| tonic::Status::internal(error.to_string()))??);
         }
         Ok(Response::new(all))
     })

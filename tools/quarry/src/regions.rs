@@ -1,7 +1,7 @@
-//! Regions as the directory knows them, and new keys for them and their nodes.
+//! Lists regions, and rotates read keys and signing keys.
 //!
-//! The list is the answer of any meta node that knows the most; a new key is asked of the data node itself, which answers when the old key is
-//! dead and the directory has the record of the new one.
+//! The list comes from the most up-to-date meta node. A rotation goes to the data node, which replies once the old key
+//! is invalid and the directory has recorded the new one.
 
 use crate::admin::{CallError, call};
 use quarry_fabric::FabricAddress;
@@ -21,33 +21,33 @@ use tonic::Request;
 pub struct Regions {
     /// The data node.
     pub node: u64,
-    /// Which of its regions; none: all.
+    /// The region's index, or `None` for all regions.
     pub index: Option<u32>,
 }
 
 impl FromStr for Regions {
     type Err = String;
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || format!("expected NODE or NODE/REGION, such as 101 or 101/0, found {text:?}");
+        let error = || format!("expected NODE or NODE/REGION, such as 101 or 101/0, found {text:?}");
         let (node, index) = match text.split_once('/') {
-            Some((node, index)) => (node, Some(index.parse().map_err(|_| wrong())?)),
+            Some((node, index)) => (node, Some(index.parse().map_err(|_| error())?)),
             None => (text, None),
         };
-        Ok(Self { node: node.parse().map_err(|_| wrong())?, index })
+        Ok(Self { node: node.parse().map_err(|_| error())?, index })
     }
 }
 
-/// What a meta node knows of the regions and of the nodes that lend them.
+/// A meta node's view of the regions and their data nodes.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Known {
-    /// Their newest records, by node and index.
+    /// The latest region records, by node and index.
     pub records: Vec<RegionRecord>,
     /// The data nodes.
     pub nodes: Vec<v1::DataNodeInfo>,
 }
 
 impl Known {
-    /// What an answer says of regions. Whether records are signed is not looked at: nothing is read through them.
+    /// Decodes the region records. Signatures are not verified, because no data is read through these records.
     #[must_use]
     pub fn of(changes: v1::Changes) -> Self {
         let decode = |bytes: &bytes::Bytes| Signed::<RegionRecord>::decode(bytes).ok().map(|signed| signed.statement);
@@ -62,21 +62,21 @@ impl Known {
         self.nodes.iter().find(|it| it.node == node)
     }
 
-    /// Whether the node of a region is alive, as the directory judges.
+    /// Whether the directory considers `node` alive.
     #[must_use]
     pub fn is_alive(&self, node: NodeId) -> bool {
         self.node(node.0).is_some_and(|it| it.alive)
     }
 }
 
-/// Where a region's reader listens, for people.
+/// Formats the address of a region's read endpoint.
 #[must_use]
 pub fn reader_address(record: &RegionRecord) -> String {
     let address = FabricAddress::from_bytes(record.address.as_bytes());
     address.map_or_else(|_| hex::encode(record.address.as_bytes()), |address| address.to_string())
 }
 
-/// The regions, as the meta node knows them that knows the most.
+/// Fetches the regions from the most up-to-date meta node.
 ///
 /// # Errors
 /// The last [`CallError`] if none answered.
@@ -84,12 +84,12 @@ pub async fn known(trust: &Trust, metas: &[String], deadline: Duration) -> Resul
     newest(trust, metas, deadline).await.map(Known::of)
 }
 
-/// Asks all meta nodes at once for everything that the directory knows; the answer of the one that has followed it furthest.
+/// Fetches the directory's state from all meta nodes concurrently and returns the newest.
 ///
 /// # Errors
 /// The last [`CallError`] if none answered.
 pub async fn newest(trust: &Trust, metas: &[String], deadline: Duration) -> Result<v1::Changes, CallError> {
-    let ask = |address: &String| {
+    let describe = |address: &String| {
         let (trust, address) = (trust.clone(), address.clone());
         tokio::spawn(async move {
             call(&trust, Expect::META, &address, deadline, |calls| async {
@@ -103,11 +103,11 @@ pub async fn newest(trust: &Trust, metas: &[String], deadline: Duration) -> Resu
     };
     let mut last = CallError::Address { address: String::new() };
     let mut answers = Vec::new();
-    // All are on their way before the first is waited for.
-    for asked in metas.iter().map(ask).collect::<Vec<_>>() {
-        match asked.await.expect("asking for a description does not panic") {
+    // Collect first, so that all calls are in flight before any is awaited.
+    for task in metas.iter().map(describe).collect::<Vec<_>>() {
+        match task.await.expect("the describe task does not panic") {
             Ok(reply) => answers.push(reply),
-            Err(wrong) => last = wrong,
+            Err(error) => last = error,
         }
     }
     if answers.is_empty() { Err(last) } else { Ok(furthest(answers)) }
@@ -118,10 +118,10 @@ fn furthest(answers: Vec<v1::DescribeReply>) -> v1::Changes {
     changes.max_by_key(|changes| changes.at.map(FeedNumber::from)).unwrap_or_default()
 }
 
-/// Has a data node change the read keys of a region or of all of its regions. When this returns, the old ones are dead.
+/// Rotates the read keys of one or all regions of a data node. On return the old keys are invalid.
 ///
 /// # Errors
-/// [`CallError`]; with [`Indeterminate`](quarry_proto::refusal::Refusal::Indeterminate) the node goes on trying.
+/// [`CallError`]. After [`Indeterminate`](quarry_proto::refusal::Refusal::Indeterminate) the node keeps retrying.
 pub async fn rotate(
     trust: &Trust,
     node: u64,
@@ -138,10 +138,10 @@ pub async fn rotate(
     .await
 }
 
-/// Has a data node sign with the key that its key file has now. When this returns, nothing that is read depends on its older keys.
+/// Switches a data node to the signing key now in its key file. On return no read depends on its older keys.
 ///
 /// # Errors
-/// [`CallError`]; with [`Indeterminate`](quarry_proto::refusal::Refusal::Indeterminate) it is to be asked again.
+/// [`CallError`]. Repeat the call after [`Indeterminate`](quarry_proto::refusal::Refusal::Indeterminate).
 pub async fn rotate_key(
     trust: &Trust,
     node: u64,
@@ -165,13 +165,13 @@ mod tests {
     fn regions_are_named_by_node_and_index() {
         assert_eq!("101".parse(), Ok(Regions { node: 101, index: None }));
         assert_eq!("101/3".parse(), Ok(Regions { node: 101, index: Some(3) }));
-        for wrong in ["", "/", "101/", "/1", "a", "101/1/2", "-1", "101/-1"] {
-            assert!(wrong.parse::<Regions>().is_err(), "{wrong:?}");
+        for invalid in ["", "/", "101/", "/1", "a", "101/1/2", "-1", "101/-1"] {
+            assert!(invalid.parse::<Regions>().is_err(), "{invalid:?}");
         }
     }
 
     #[test]
-    fn the_answer_that_knows_the_most_is_told() {
+    fn the_newest_reply_is_used() {
         let reply = |number, node| v1::DescribeReply {
             changes: Some(v1::Changes {
                 at: Some(v1::Ordinal { generation: 1, number }),

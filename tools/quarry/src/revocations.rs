@@ -1,12 +1,13 @@
-//! The revocation list: the file in which the root keeps it, and how a cluster is told.
+//! The revocation list file, and publishing the list to a cluster.
 //!
 //! There is one list, which only grows: the cluster refuses a list that lacks a serial of the one that it holds.
-//! The file can be read by anybody: it is signed, not secret.
+//! The file is signed but not secret.
 
 use crate::{
     admin::CallError,
     identity::Root,
-    members::{at_directory, request},
+    members::{call_directory_leader, request},
+    output::plural,
 };
 use quarry_proto::v1;
 use quarry_trust::Trust;
@@ -23,7 +24,7 @@ use std::{
     time::Duration,
 };
 
-/// Version of the layout of the file.
+/// Format version of the file.
 pub const LIST_FILE_VERSION: u32 = 1;
 const KIND: &str = "quarry-revocations";
 
@@ -33,35 +34,35 @@ pub enum ListError {
     /// The file cannot be read or written.
     #[error("the revocation list {}: {source}", path.display())]
     Io {
-        /// Which file.
+        /// The file's path.
         path: PathBuf,
-        /// What the system says.
+        /// The I/O error.
         source: io::Error,
     },
-    /// The file is no revocation list of this cluster.
+    /// The file is not a valid revocation list for this cluster.
     #[error("the revocation list {}: {field} must be {expected}, found {found}", path.display())]
     Field {
-        /// Which file.
+        /// The file's path.
         path: PathBuf,
-        /// Which field.
+        /// The field's name.
         field: &'static str,
-        /// What it must be.
+        /// The expected value.
         expected: String,
-        /// What it is.
+        /// The actual value.
         found: String,
     },
 }
 
-/// A list as its file keeps it.
+/// A cluster's signed revocation list.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct List {
-    /// The cluster that it is for.
+    /// The cluster's id.
     pub cluster: ClusterUuid,
-    /// What the root signed.
+    /// The list, signed by the root key.
     pub signed: Signed<Revocations>,
 }
 
-/// The list and its serials for people; what counts is what is signed.
+/// The file format. `signed` is authoritative; `number` and `serials` repeat it in readable form.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct ListFile {
@@ -69,19 +70,19 @@ struct ListFile {
     kind: String,
     cluster: String,
     number: u64,
-    /// As text: TOML has no numbers of 64 bits without a sign.
+    /// Strings, because TOML has no unsigned 64-bit integers.
     serials: Vec<String>,
     signed: String,
 }
 
 impl List {
-    /// The list that follows `before`, with further serials. The first one has number 1.
+    /// Signs the successor of `before` with `serials` added. The first list has number 1.
     #[must_use]
     pub fn after(before: Option<&Self>, root: &Root, serials: impl IntoIterator<Item = CertificateSerial>) -> Self {
         Self::after_number(before, 0, root, serials)
     }
 
-    /// The same with a number above `floor` too, for a file that is behind the cluster's list.
+    /// Like [`Self::after`], but the number also exceeds `floor`. Used when the file is behind the cluster's list.
     #[must_use]
     pub fn after_number(
         before: Option<&Self>,
@@ -115,7 +116,7 @@ impl List {
             Err(source) => return Err(ListError::Io { path: path.to_owned(), source }),
         };
         let file: ListFile = toml::from_str(&text)
-            .map_err(|wrong| field("layout", "that of a revocation list", wrong.message().to_owned()))?;
+            .map_err(|error| field("layout", "that of a revocation list", error.message().to_owned()))?;
         if file.kind != KIND {
             return Err(field("kind", KIND, file.kind));
         }
@@ -127,35 +128,35 @@ impl List {
         }
         let bytes = hex::decode(&file.signed).unwrap_or_default();
         let signed: Signed<Revocations> = Signed::decode(&bytes)
-            .map_err(|wrong| field("signed", "a signed revocation list in hex", wrong.to_string()))?;
+            .map_err(|error| field("signed", "a signed revocation list in hex", error.to_string()))?;
         let root_key = root.verifying().ok_or_else(|| field("root", "a usable public key", root.to_string()))?;
         if !signed.is_signed_by(cluster, &root_key) {
             return Err(field("signed", &format!("signed by root {root}"), "another signature".to_owned()));
         }
-        let said = &signed.statement;
-        if said.number != file.number || texts(&said.serials) != file.serials {
-            let found = format!("list {} of {} serials", file.number, file.serials.len());
-            return Err(field("number and serials", &format!("those of list {} as signed", said.number), found));
+        let statement = &signed.statement;
+        if statement.number != file.number || texts(&statement.serials) != file.serials {
+            let found = format!("list {} of {}", file.number, plural(file.serials.len(), "serial"));
+            return Err(field("number and serials", &format!("those of list {} as signed", statement.number), found));
         }
         Ok(Some(Self { cluster, signed }))
     }
 
-    /// Writes the file, in place of what is there, whole or not at all.
+    /// Replaces the file atomically.
     ///
     /// # Errors
     /// [`ListError::Io`].
     pub fn write(&self, path: &Path) -> Result<(), ListError> {
         let io = |source| ListError::Io { path: path.to_owned(), source };
-        let said = &self.signed.statement;
+        let statement = &self.signed.statement;
         let file = ListFile {
             version: LIST_FILE_VERSION,
             kind: KIND.to_owned(),
             cluster: self.cluster.to_string(),
-            number: said.number,
-            serials: texts(&said.serials),
+            number: statement.number,
+            serials: texts(&statement.serials),
             signed: hex::encode(self.signed.encode()),
         };
-        let text = toml::to_string(&file).expect("texts and small numbers are always TOML");
+        let text = toml::to_string(&file).expect("texts and small numbers always serialize to TOML");
         // The list must be durable: a list number that a cluster has seen must never be reused.
         quarry_crashsafe::replace_via(path, &path.with_added_extension("new"), text.as_bytes())
             .map_err(|error| io(error.source))
@@ -166,35 +167,35 @@ fn texts(serials: &BTreeSet<CertificateSerial>) -> Vec<String> {
     serials.iter().map(|serial| serial.0.to_string()).collect()
 }
 
-/// Tells the cluster, asking its meta nodes in turn until the leader of the directory has taken the list. Telling it again changes nothing.
+/// Publishes the list through the directory leader. Idempotent.
 ///
 /// # Errors
-/// [`CallError`]: at once if time does not change it, else at the deadline the last that a node said.
+/// A permanent [`CallError`] immediately, otherwise the last error at the deadline.
 pub async fn apply(
     trust: &Trust,
     metas: &[String],
     list: &Signed<Revocations>,
     deadline: Duration,
 ) -> Result<v1::ApplyRevocationsReply, CallError> {
-    let asked = v1::ApplyRevocationsRequest { list: list.encode().into() };
-    at_directory(trust, metas, deadline, |calls, patience| {
-        let asked = request(asked.clone(), patience);
-        async move { v1::admin_client::AdminClient::new(calls).apply_revocations(asked).await }
+    let message = v1::ApplyRevocationsRequest { list: list.encode().into() };
+    call_directory_leader(trust, metas, deadline, |calls, timeout| {
+        let message = request(message.clone(), timeout);
+        async move { v1::admin_client::AdminClient::new(calls).apply_revocations(message).await }
     })
     .await
 }
 
-/// A certificate that the directory has, and whether it is void.
+/// A certificate in the directory, with its revocation status.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Admitted {
-    /// What the root says.
+    /// The certificate's contents.
     pub certificate: Certificate,
-    /// The newest revocation list names it.
+    /// Whether the latest revocation list names it.
     pub revoked: bool,
 }
 
-/// The certificates in an answer of a meta node that was asked for everything, by serial, and the number of its revocation list. Signatures are
-/// not looked at: nothing is believed because of them.
+/// Returns the certificates of a full directory description, by serial, and the number of its revocation list.
+/// Signatures are not verified, because no trust decision depends on the result.
 #[must_use]
 pub fn certificates(changes: &v1::Changes) -> (Vec<Admitted>, u64) {
     let list = Signed::<Revocations>::decode(&changes.revocations).ok().map(|signed| signed.statement);
@@ -224,17 +225,17 @@ pub fn new_key_hint(node: u64) -> String {
     )
 }
 
-/// Data nodes that announced themselves and have no certificate that `list` does not name.
+/// The registered data nodes that `list` leaves without a valid certificate.
 #[must_use]
 pub fn silenced(changes: &v1::Changes, list: &Revocations) -> Vec<u64> {
     let (certificates, _) = certificates(changes);
-    let holds = |node: u64| {
+    let has_certificate = |node: u64| {
         certificates.iter().any(|it| {
-            let said = &it.certificate;
-            said.node.0 == node && said.role == Role::DataNode && !list.serials.contains(&said.serial)
+            let statement = &it.certificate;
+            statement.node.0 == node && statement.role == Role::DataNode && !list.serials.contains(&statement.serial)
         })
     };
-    changes.data_nodes.iter().map(|it| it.node).filter(|node| !holds(*node)).collect()
+    changes.data_nodes.iter().map(|it| it.node).filter(|node| !has_certificate(*node)).collect()
 }
 
 #[cfg(test)]
@@ -242,7 +243,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_list_only_grows_and_survives_its_file() {
+    fn a_list_only_grows_and_round_trips() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("revocations.toml");
         let root = Root::generate().unwrap();
@@ -253,15 +254,15 @@ mod tests {
         assert_eq!(read().unwrap().unwrap(), first);
         let second = List::after(Some(&first), &root, [CertificateSerial(u64::MAX), CertificateSerial(7)]);
         second.write(&path).unwrap();
-        let said = read().unwrap().unwrap().signed.statement;
+        let statement = read().unwrap().unwrap().signed.statement;
         assert_eq!(
-            said,
+            statement,
             Revocations { number: 2, serials: [CertificateSerial(7), CertificateSerial(u64::MAX)].into() }
         );
     }
 
     #[test]
-    fn a_list_of_another_root_or_cluster_or_with_changed_words_is_refused() {
+    fn a_foreign_or_edited_list_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("revocations.toml");
         let (root, other) = (Root::generate().unwrap(), Root::generate().unwrap());

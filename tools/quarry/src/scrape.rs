@@ -1,6 +1,6 @@
-//! Reading what a process shows on its admin port: one HTTP request with a deadline, and the text format of metrics.
+//! A minimal HTTP client for admin ports, and a parser for the Prometheus text format.
 //!
-//! Decides nothing about what the numbers mean. Knows as much of the format as our own exporter writes.
+//! The parser supports only the subset that Quarry's exporter writes.
 
 use std::{collections::BTreeMap, time::Duration};
 use tokio::{
@@ -9,69 +9,69 @@ use tokio::{
     time::timeout,
 };
 
-/// No page of a process is longer.
+/// Maximum size of a response.
 const PAGE_BYTES_MAX: u64 = 16 << 20;
 
 /// Why a page could not be read.
 #[derive(Debug, thiserror::Error)]
 pub enum ScrapeError {
-    /// Nobody answers there, or not in time.
+    /// The request failed or timed out.
     #[error("http://{address}{path}: {why}")]
     Unreachable {
         /// `host:port`.
         address: String,
-        /// The page.
+        /// The request path.
         path: String,
-        /// What happened.
+        /// The reason.
         why: String,
     },
-    /// What came is not what the exporter writes.
-    #[error("not metrics as this build writes them: line {line} is {found:?}")]
+    /// The response is not in the exporter's format.
+    #[error("invalid metrics format: line {line} is {found:?}")]
     Format {
-        /// Which line, from 1.
+        /// The line number, starting at 1.
         line: usize,
-        /// What stands there.
+        /// The line's text.
         found: String,
     },
 }
 
-/// A page and how it was answered.
+/// An HTTP response.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Page {
     /// The HTTP status, such as 200.
     pub status: u16,
-    /// The clock of who answered, as HTTP writes it, if it said so.
+    /// The `Date` header, if present.
     pub date: Option<String>,
-    /// The text.
+    /// The response body.
     pub body: String,
 }
 
-/// Reads one page of `host:port`.
+/// Fetches `path` from the server at `address`.
 ///
 /// # Errors
 /// [`ScrapeError::Unreachable`].
-pub async fn get(address: &str, path: &str, patience: Duration) -> Result<Page, ScrapeError> {
+pub async fn get(address: &str, path: &str, limit: Duration) -> Result<Page, ScrapeError> {
     let unreachable =
         |why: String| ScrapeError::Unreachable { address: address.to_owned(), path: path.to_owned(), why };
-    let asked = async {
+    let exchange = async {
         let mut stream = TcpStream::connect(address).await?;
-        // Version 1.0: the answer ends with the connection.
+        // With HTTP/1.0 the response ends when the connection closes.
         let request = format!("GET {path} HTTP/1.0\r\nhost: {address}\r\n\r\n");
         stream.write_all(request.as_bytes()).await?;
-        let mut answer = Vec::new();
-        stream.take(PAGE_BYTES_MAX).read_to_end(&mut answer).await?;
-        Ok::<_, std::io::Error>(answer)
+        let mut response = Vec::new();
+        stream.take(PAGE_BYTES_MAX).read_to_end(&mut response).await?;
+        Ok::<_, std::io::Error>(response)
     };
-    let answer = match timeout(patience, asked).await {
-        Ok(Ok(answer)) => answer,
-        Ok(Err(wrong)) => return Err(unreachable(wrong.to_string())),
-        Err(_) => return Err(unreachable(format!("no answer within {patience:?}"))),
+    let response = match timeout(limit, exchange).await {
+        Ok(Ok(response)) => response,
+        Ok(Err(error)) => return Err(unreachable(error.to_string())),
+        Err(_) => return Err(unreachable(format!("no answer within {}", crate::span::rounded(limit)))),
     };
-    page(&String::from_utf8_lossy(&answer)).ok_or_else(|| unreachable("what answers does not speak HTTP".to_owned()))
+    page(&String::from_utf8_lossy(&response)).ok_or_else(|| unreachable("the response is not HTTP".to_owned()))
 }
 
-fn page(answer: &str) -> Option<Page> {
-    let (head, body) = answer.split_once("\r\n\r\n")?;
+fn page(response: &str) -> Option<Page> {
+    let (head, body) = response.split_once("\r\n\r\n")?;
     let status = head.strip_prefix("HTTP/1.")?.split_whitespace().nth(1)?.parse().ok()?;
     let mut fields = head.lines().filter_map(|line| line.split_once(':'));
     let date = fields.find(|(name, _)| name.eq_ignore_ascii_case("date")).map(|(_, date)| date.trim().to_owned());
@@ -104,8 +104,8 @@ impl Scrape {
     ///
     /// # Errors
     /// [`ScrapeError`].
-    pub async fn of(address: &str, patience: Duration) -> Result<Self, ScrapeError> {
-        let page = get(address, "/metrics", patience).await?;
+    pub async fn of(address: &str, limit: Duration) -> Result<Self, ScrapeError> {
+        let page = get(address, "/metrics", limit).await?;
         if page.status != 200 {
             let why = format!("answered with status {}", page.status);
             return Err(ScrapeError::Unreachable { address: address.to_owned(), path: "/metrics".to_owned(), why });
@@ -113,19 +113,19 @@ impl Scrape {
         Self::parse(&page.body)
     }
 
-    /// Understands the text format.
+    /// Parses the Prometheus text format.
     ///
     /// # Errors
     /// [`ScrapeError::Format`].
     pub fn parse(text: &str) -> Result<Self, ScrapeError> {
         let mut scrape = Self::default();
         for (line, found) in (1..).zip(text.lines()) {
-            let wrong = || ScrapeError::Format { line, found: found.to_owned() };
+            let error = || ScrapeError::Format { line, found: found.to_owned() };
             if let Some(kind) = found.strip_prefix("# TYPE ") {
-                let (name, kind) = kind.split_once(' ').ok_or_else(wrong)?;
+                let (name, kind) = kind.split_once(' ').ok_or_else(error)?;
                 scrape.kinds.insert(name.to_owned(), kind.to_owned());
             } else if !found.is_empty() && !found.starts_with('#') {
-                scrape.samples.push(sample(found).ok_or_else(wrong)?);
+                scrape.samples.push(sample(found).ok_or_else(error)?);
             }
         }
         Ok(scrape)
@@ -160,7 +160,7 @@ impl Scrape {
         values
     }
 
-    /// Samples of a histogram by upper bound: how many were at most that, ascending, the last one all.
+    /// A histogram's buckets as (upper bound, cumulative count), in ascending order.
     #[must_use]
     pub fn buckets(&self, name: &str, labels: &[(&str, &str)]) -> Vec<(f64, f64)> {
         let mut buckets: Vec<(f64, f64)> = Vec::new();
@@ -214,8 +214,8 @@ fn unquote(quoted: &str) -> Option<(String, &str)> {
     None
 }
 
-/// The value below which this share of samples lies, by the buckets of two scrapes (what came between them); none if there were no samples.
-/// Linear within a bucket, as Prometheus reckons; samples beyond the last bound count as that bound.
+/// Estimates a quantile of the samples recorded between two scrapes; `None` if there are none. Like Prometheus, it
+/// interpolates linearly within a bucket and clamps to the highest finite bound.
 #[must_use]
 pub fn quantile(share: f64, before: &[(f64, f64)], now: &[(f64, f64)]) -> Option<f64> {
     let earlier = |bound: f64| before.iter().find(|(it, _)| *it == bound).map_or(0.0, |(_, count)| *count);
@@ -271,15 +271,15 @@ h_seconds_count 4
     }
 
     #[test]
-    fn what_is_not_the_format_is_refused_with_its_line() {
+    fn a_parse_error_names_its_line() {
         for (text, at) in [("a", 1), ("a 1\nb{c=\"d} 1", 2), ("a one", 1), ("# TYPE a", 1), ("a{b} 1", 1)] {
-            let wrong = Scrape::parse(text).unwrap_err();
-            assert!(matches!(wrong, ScrapeError::Format { line, .. } if line == at), "{text:?}: {wrong}");
+            let error = Scrape::parse(text).unwrap_err();
+            assert!(matches!(error, ScrapeError::Format { line, .. } if line == at), "{text:?}: {error}");
         }
     }
 
     #[test]
-    fn a_quantile_is_reckoned_from_what_came_between_two_scrapes() {
+    fn a_quantile_covers_the_samples_between_two_scrapes() {
         let before = [(1.0, 10.0), (2.0, 10.0), (f64::INFINITY, 10.0)];
         let now = [(1.0, 12.0), (2.0, 14.0), (f64::INFINITY, 14.0)];
         assert_eq!(quantile(0.5, &before, &now), Some(1.0));
@@ -290,20 +290,20 @@ h_seconds_count 4
     }
 
     #[test]
-    fn an_answer_is_taken_apart_into_status_and_body() {
-        let answer = "HTTP/1.0 503 Service Unavailable\r\ncontent-length: 3\r\n\r\nno\n";
-        assert_eq!(page(answer), Some(Page { status: 503, date: None, body: "no\n".to_owned() }));
+    fn a_response_is_parsed_into_status_date_and_body() {
+        let response = "HTTP/1.0 503 Service Unavailable\r\ncontent-length: 3\r\n\r\nno\n";
+        assert_eq!(page(response), Some(Page { status: 503, date: None, body: "no\n".to_owned() }));
         let dated = page("HTTP/1.1 200 OK\r\nDate: Sun, 06 Nov 1994 08:49:37 GMT\r\n\r\n").unwrap();
         assert_eq!(dated.date.as_deref(), Some("Sun, 06 Nov 1994 08:49:37 GMT"));
         assert_eq!(page("SSH-2.0-OpenSSH\r\n"), None);
     }
 
     #[tokio::test]
-    async fn nobody_at_the_address_is_an_error_that_names_it() {
+    async fn a_connection_error_names_the_address() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
         drop(listener);
-        let said = get(&address, "/livez", Duration::from_secs(5)).await.unwrap_err().to_string();
-        assert!(said.contains(&address) && said.contains("/livez"), "{said}");
+        let message = get(&address, "/livez", Duration::from_secs(5)).await.unwrap_err().to_string();
+        assert!(message.contains(&address) && message.contains("/livez"), "{message}");
     }
 }

@@ -1,4 +1,5 @@
-//! The daemons: configuration in, a running node, an orderly end at SIGTERM or Ctrl-C. SIGHUP changes nothing.
+//! Runs the daemons: loads the configuration, starts the node, and shuts down on SIGTERM or Ctrl-C. SIGHUP is only
+//! logged.
 
 use crate::{
     cli::{DaemonArgs, LogFormat},
@@ -6,7 +7,7 @@ use crate::{
     exit::{Code, Failure},
     http::{AdminPort, META, Probe},
     logs,
-    supervised::Supervised,
+    service_manager::ServiceManager,
 };
 use quarry::{
     config::{DataNodeFile, MetaFile, NodeSection, Overrides, TlsMode, TlsSection, load, ms},
@@ -32,12 +33,12 @@ use std::{
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tracing::{info, warn};
 
-/// Runs a meta node until it is asked to end.
+/// Runs a meta node until a shutdown signal or a fatal fault.
 pub(crate) async fn meta(args: &DaemonArgs, log_format: Option<LogFormat>) -> Result<(), Failure> {
-    let mut end = End::of_daemon()?;
+    let mut shutdown = ShutdownSignals::of_daemon()?;
     die_with_parent().map_err(Failure::error)?;
     let file: MetaFile = load(&args.config, &overrides(args)?).map_err(Failure::of)?;
-    let (cluster, identity) = who(&file.node, Role::Meta)?;
+    let (cluster, identity) = load_identity(&file.node, Role::Meta)?;
     let node = identity.node();
     let trust = trust(&file.tls, node, Role::Meta, &cluster)?;
     let mut config = MetaConfig::new(
@@ -69,31 +70,31 @@ pub(crate) async fn meta(args: &DaemonArgs, log_format: Option<LogFormat>) -> Re
         return Ok(());
     }
     logs::start(Some(node), logs::DAEMON, log_format)?;
-    tell_of(&trust);
+    log_tls_mode(&trust);
     descriptors::fit(&mut config.limits);
-    let mut supervised = Supervised::starting();
+    let mut service_manager = ServiceManager::starting();
     let admin = AdminPort::open(META, node, file.admin.listen, &config.data_dir).await?;
     config.admin_address = Some(admin.advertised(config.advertise.as_deref()));
     let data_dir = config.data_dir.clone();
     let meta = MetaNode::start(config).await.map_err(Failure::error)?;
     admin.running(Probe::Meta(meta.probe(), trust));
-    supervised.follow(admin.health());
+    service_manager.follow(admin.health());
     info!(cluster = %cluster.uuid, address = %meta.address(), admin = %admin.address(), "the meta node serves");
     tokio::select! {
-        () = end.wait() => {}
-        // It leads nothing and acknowledges nothing any more: there is nothing to hand over or to finish.
-        fault = meta.fault() => return Err(Failure::error(must_not_go_on(&fault, &data_dir))),
+        () = shutdown.wait() => {}
+        // A failed node neither leads nor acknowledges anything, so it needs no graceful shutdown.
+        fault = meta.fault() => return Err(Failure::error(fault_message(&fault, &data_dir))),
     }
-    supervised.stopping();
+    service_manager.stopping();
     info!("the meta node drains");
     meta.shutdown().await;
     Ok(())
 }
 
-/// What a meta node that failed leaves behind: what failed, and what to do about this cause.
-fn must_not_go_on(fault: &Fault, data_dir: &Path) -> String {
+/// The exit message of a failed meta node, with a remedy for the cause.
+fn fault_message(fault: &Fault, data_dir: &Path) -> String {
     let remedy = match fault.cause {
-        FaultCause::Disk => "see to the disk of that folder, then start it again",
+        FaultCause::Disk => "check the disk of that folder, then start it again",
         FaultCause::Format => "run the newest build that any meta node runs here too, then start it again",
         // A panic, and causes that this program does not know yet.
         _ => "start it again; if it fails again, report this message with the node's log",
@@ -101,12 +102,12 @@ fn must_not_go_on(fault: &Fault, data_dir: &Path) -> String {
     format!("the meta node failed and must not go on: {fault} (folder {}); {remedy}", data_dir.display())
 }
 
-/// Runs a data node until it is asked to end.
+/// Runs a data node until a shutdown signal, or until the cluster forgets it.
 pub(crate) async fn datanode(args: &DaemonArgs, log_format: Option<LogFormat>) -> Result<(), Failure> {
-    let mut end = End::of_daemon()?;
+    let mut shutdown = ShutdownSignals::of_daemon()?;
     die_with_parent().map_err(Failure::error)?;
     let file: DataNodeFile = load(&args.config, &overrides(args)?).map_err(Failure::of)?;
-    let (cluster, identity) = who(&file.node, Role::DataNode)?;
+    let (cluster, identity) = load_identity(&file.node, Role::DataNode)?;
     let node = identity.node();
     let trust = trust(&file.tls, node, Role::DataNode, &cluster)?;
     let mut config = DataNodeConfig {
@@ -134,42 +135,42 @@ pub(crate) async fn datanode(args: &DaemonArgs, log_format: Option<LogFormat>) -
     };
     if args.check_config {
         if let Some(name) = &config.provider {
-            Provider::named(name).map_err(|wrong| Failure::error(format!("fabric.provider: {wrong}")))?;
+            Provider::named(name).map_err(|error| Failure::error(format!("fabric.provider: {error}")))?;
         }
         return Ok(());
     }
     logs::start(Some(node), logs::DAEMON, log_format)?;
-    tell_of(&trust);
+    log_tls_mode(&trust);
     let region_bytes = config.region_bytes.iter().copied().fold(0, u64::saturating_add);
-    if let Some(why) = Memory::here().and_then(|memory| memory.lacks(region_bytes)) {
+    if let Some(why) = Memory::here().and_then(|memory| memory.shortage_warning(region_bytes)) {
         warn!("{why} (memory.region_bytes)");
     }
     descriptors::fit(&mut config.limits);
-    let mut supervised = Supervised::starting();
+    let mut service_manager = ServiceManager::starting();
     let admin = AdminPort::open("datanode", node, file.admin.listen, &config.data_dir).await?;
     config.admin_address = Some(admin.advertised(config.advertise.as_deref()));
     let data_node = DataNode::start(config).await.map_err(Failure::error)?;
     admin.running(Probe::Data(data_node.probe()));
-    supervised.follow(admin.health());
+    service_manager.follow(admin.health());
     info!(cluster = %cluster.uuid, address = %data_node.address(), admin = %admin.address(), "the data node serves");
     let forgotten = tokio::select! {
-        () = end.wait() => None,
+        () = shutdown.wait() => None,
         why = data_node.forgotten() => Some(why),
     };
-    supervised.stopping();
+    service_manager.stopping();
     let Some(why) = forgotten else {
         info!("the data node drains");
         data_node.shutdown().await;
         return Ok(());
     };
-    tracing::error!(%node, why, "the data node was forgotten and stops: nobody can use what it holds");
+    tracing::error!(%node, why, "the data node was forgotten and stops: its copies are no longer usable");
     data_node.shutdown().await;
-    // A code that the unit does not start it again for: it would be told the same.
-    let hint = "quarry keys node --root ROOT.KEY --role datanode --id NEW --out DIR makes the keys of another number";
+    // The systemd unit does not restart on this exit code, because the node would be refused again.
+    let hint = "quarry keys node --root ROOT.KEY --role datanode --id NEW --out DIR makes keys for a new node number";
     Err(Failure::new(Code::Conflict, format!("the data node stops: {why}")).hint(hint))
 }
 
-/// The file that a data node's signing key is in.
+/// Reloads a data node's signing key from its file.
 #[derive(Debug)]
 struct KeyFile {
     path: PathBuf,
@@ -179,8 +180,8 @@ struct KeyFile {
 
 impl KeySource for KeyFile {
     fn read(&self) -> Result<(SecretKey, Signed<Certificate>), String> {
-        let held = Identity::read(&self.path, Role::DataNode, self.cluster, self.root);
-        held.map(|held| (held.key, held.certificate)).map_err(|wrong| wrong.to_string())
+        let identity = Identity::read(&self.path, Role::DataNode, self.cluster, self.root);
+        identity.map(|identity| (identity.key, identity.certificate)).map_err(|error| error.to_string())
     }
 }
 
@@ -199,13 +200,13 @@ fn overrides(args: &DaemonArgs) -> Result<Overrides, Failure> {
     Ok(flags)
 }
 
-fn who(node: &NodeSection, role: Role) -> Result<(Cluster, Identity), Failure> {
+fn load_identity(node: &NodeSection, role: Role) -> Result<(Cluster, Identity), Failure> {
     let cluster = Cluster::from_file(&node.cluster)?;
     let identity = Identity::read(&node.key, role, cluster.uuid, cluster.root).map_err(Failure::of)?;
     Ok((cluster, identity))
 }
 
-/// How this node proves who it is; without credentials it does not start, unless it was told to do without.
+/// Loads the node's TLS credentials. They are required unless `tls.mode` is `off`.
 fn trust(tls: &TlsSection, node: NodeId, role: Role, cluster: &Cluster) -> Result<Trust, Failure> {
     let file = match (tls.mode, &tls.credentials) {
         (TlsMode::Off, _) => return Ok(Trust::off()),
@@ -213,54 +214,54 @@ fn trust(tls: &TlsSection, node: NodeId, role: Role, cluster: &Cluster) -> Resul
         (TlsMode::Mutual, None) => return Err(Failure::error("tls.credentials is not set")),
     };
     let make = format!(
-        "quarry keys node --root ROOT.KEY --role {role} --id {} --out {} makes them; tls.mode = \"off\" does without, and lets everyone in",
+        "quarry keys node --root ROOT.KEY --role {role} --id {} --out {} makes them; tls.mode = \"off\" disables authentication",
         node.0,
         file.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or_else(|| Path::new(".")).display()
     );
-    Trust::mutual(file, cluster.uuid, cluster.root).map_err(|wrong| match &wrong {
+    Trust::mutual(file, cluster.uuid, cluster.root).map_err(|error| match &error {
         CredentialsError::Io { source, .. } if source.kind() == io::ErrorKind::NotFound => {
-            Failure::of(wrong).hint(make)
+            Failure::of(error).hint(make)
         }
-        _ => Failure::of(wrong),
+        _ => Failure::of(error),
     })
 }
 
-fn tell_of(trust: &Trust) {
+fn log_tls_mode(trust: &Trust) {
     match trust.identity() {
         Some(identity) => info!(%identity, "connections are authenticated by mutual TLS"),
         None => warn!(
-            "TLS is off: whoever reaches this port can read, write and administer (tls.mode in the configuration)"
+            "TLS is off: any client that reaches this port can read, write and administer (tls.mode in the configuration)"
         ),
     }
 }
 
-/// Signals that ask this process to end, received from the start so that none is missed.
-pub(crate) struct End {
+/// Shutdown signals. The handlers are installed early, so that no signal is missed.
+pub(crate) struct ShutdownSignals {
     terminate: Signal,
     interrupt: Signal,
     hangup: Hangup,
 }
 
-/// What SIGHUP does.
+/// The reaction to SIGHUP.
 enum Hangup {
-    /// It asks a command to end: its terminal was closed.
+    /// A command exits, because its terminal was closed.
     Ends(Signal),
-    /// Daemons go on. Log rotation sends it, and a terminal that they were started from.
+    /// A daemon keeps running, because log rotation and closing terminals send the signal.
     Logged(Signal),
-    /// It was ignored when this process started, as `nohup` has it.
+    /// The signal was already ignored at startup, as under `nohup`.
     Ignored,
 }
 
-impl End {
-    /// For a command that runs until it is asked to end.
+impl ShutdownSignals {
+    /// Installs the handlers for a long-running command.
     pub(crate) fn new() -> Result<Self, Failure> {
-        // A handler would take the place of what `nohup` asked for.
+        // Installing a handler would defeat `nohup`.
         let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
         let hangup = if ignores_hangup(&status) { Hangup::Ignored } else { Hangup::Ends(hangups()?) };
         Self::with(hangup)
     }
 
-    /// For a daemon. To be called first: before the handler is there, SIGHUP ends the process.
+    /// Installs the handlers for a daemon. Call it first: until then SIGHUP kills the process.
     pub(crate) fn of_daemon() -> Result<Self, Failure> {
         Self::with(Hangup::Logged(hangups()?))
     }
@@ -280,7 +281,7 @@ impl End {
 }
 
 impl Hangup {
-    /// Returns when a SIGHUP asks this process to end.
+    /// Completes on a SIGHUP that should stop the process.
     async fn ends(&mut self) {
         match self {
             Self::Ends(signal) => {
@@ -288,9 +289,7 @@ impl Hangup {
             }
             Self::Logged(signal) => {
                 while signal.recv().await.is_some() {
-                    info!(
-                        "SIGHUP changes nothing: new credentials are in use without it, other settings after a restart"
-                    );
+                    info!("SIGHUP ignored: credentials reload automatically, other settings need a restart");
                 }
                 std::future::pending().await
             }
@@ -326,11 +325,12 @@ mod tests {
     }
 
     #[test]
-    fn only_a_meta_node_whose_disk_failed_sends_its_operator_to_the_disk() {
-        let told = |cause, why: &str| must_not_go_on(&Fault::new(cause, why), Path::new("/data"));
-        let disk = told(FaultCause::Disk, "the log cannot be made durable: no space");
-        let panic = told(FaultCause::Panic, "the program panicked while it was to apply entry 7: index out of bounds");
-        let format = told(FaultCause::Format, "this build cannot read the state in a snapshot: version 9");
+    fn only_a_disk_fault_suggests_checking_the_disk() {
+        let message_for = |cause, why: &str| fault_message(&Fault::new(cause, why), Path::new("/data"));
+        let disk = message_for(FaultCause::Disk, "the log cannot be made durable: no space");
+        let panic =
+            message_for(FaultCause::Panic, "the program panicked while trying to apply entry 7: index out of bounds");
+        let format = message_for(FaultCause::Format, "this build cannot read the state in a snapshot: version 9");
         for (message, why) in [(&disk, "no space"), (&panic, "index out of bounds"), (&format, "version 9")] {
             assert!(message.starts_with("the meta node failed and must not go on: "), "{message}");
             assert!(message.contains(why) && message.contains("(folder /data)"), "{message}");

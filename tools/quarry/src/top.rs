@@ -1,7 +1,7 @@
 //! `quarry top`: all processes of a cluster in one table, refreshed every second.
 //!
-//! Finds the processes by the cluster file: meta nodes are asked for their status, which names the data nodes; each tells its admin port, whose
-//! metrics are read. Rates are what came between two readings. A process that cannot be read has a row that says why.
+//! The meta nodes' status replies name the data nodes, and each node reports the admin port to scrape. Rates are
+//! computed from consecutive readings. A process that cannot be scraped gets a row with the error.
 
 use crate::{
     cli::TopArgs,
@@ -22,9 +22,9 @@ use std::{
 };
 use tokio::time::{Instant, sleep_until};
 
-/// How long one process may take to answer one question.
-const PATIENCE: Duration = Duration::from_secs(2);
-const EVERY: Duration = Duration::from_secs(1);
+/// Timeout of one call to a process.
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Clears the screen and goes to its first line.
 const CLEAR: &str = "\u{1b}[2J\u{1b}[H";
 
@@ -33,7 +33,7 @@ pub(crate) async fn top(args: &TopArgs, format: Format) -> Result<(), Failure> {
     let trust = cluster.trust().map_err(Failure::of)?;
     let mut before = read(&trust, &cluster.metas).await?;
     loop {
-        sleep_until(before.at + EVERY).await;
+        sleep_until(before.at + REFRESH_INTERVAL).await;
         let now = read(&trust, &cluster.metas).await?;
         let rows = rows(&before, &now);
         match format {
@@ -47,20 +47,20 @@ pub(crate) async fn top(args: &TopArgs, format: Format) -> Result<(), Failure> {
     }
 }
 
-/// All processes at one time.
+/// One sample of all processes.
 struct Reading {
     at: Instant,
-    /// By gRPC address: what it is, and its metrics or why there are none.
+    /// Role, node id and scrape result, by gRPC address.
     processes: BTreeMap<String, (&'static str, u64, Result<Scrape, String>)>,
 }
 
 async fn read(trust: &Trust, metas: &[String]) -> Result<Reading, Failure> {
     let mut processes = BTreeMap::new();
     let mut data: BTreeSet<(u64, String)> = BTreeSet::new();
-    let (metas, answers) = admin::status_of_present(trust, metas, PATIENCE).await;
-    admin::unless_forbidden(&answers)?;
-    if let Some(Err(wrong)) = answers.iter().find(|_| answers.iter().all(Result::is_err)) {
-        return Err(Failure::new(Code::Unavailable, format!("no meta node answers; the first: {wrong}")));
+    let (metas, answers) = admin::status_of_present(trust, metas, CALL_TIMEOUT).await;
+    admin::check_permitted(&answers)?;
+    if let Some(Err(error)) = answers.iter().find(|_| answers.iter().all(Result::is_err)) {
+        return Err(Failure::new(Code::Unavailable, format!("no meta node answers; the first: {error}")));
     }
     for (address, answer) in metas.into_iter().zip(answers) {
         let process = match answer {
@@ -68,14 +68,14 @@ async fn read(trust: &Trust, metas: &[String]) -> Result<Reading, Failure> {
                 data.extend(status.data_nodes.iter().map(|node| (node.node, node.address.clone())));
                 ("meta", status.node, scrape(&status.admin_address).await)
             }
-            Err(wrong) => ("meta", 0, Err(wrong.to_string())),
+            Err(error) => ("meta", 0, Err(error.to_string())),
         };
         processes.insert(address, process);
     }
     for (node, address) in data {
-        let scraped = match admin::node_status(trust, &address, PATIENCE).await {
+        let scraped = match admin::node_status(trust, &address, CALL_TIMEOUT).await {
             Ok(status) => scrape(&status.admin_address).await,
-            Err(wrong) => Err(wrong.to_string()),
+            Err(error) => Err(error.to_string()),
         };
         processes.insert(address, ("datanode", node, scraped));
     }
@@ -84,9 +84,9 @@ async fn read(trust: &Trust, metas: &[String]) -> Result<Reading, Failure> {
 
 async fn scrape(admin: &str) -> Result<Scrape, String> {
     if admin.is_empty() {
-        return Err("it shows no metrics".to_owned());
+        return Err("the node has no admin port".to_owned());
     }
-    Scrape::of(admin, PATIENCE).await.map_err(|wrong| wrong.to_string())
+    Scrape::of(admin, CALL_TIMEOUT).await.map_err(|error| error.to_string())
 }
 
 /// One row per process, meta nodes first.
@@ -125,7 +125,7 @@ fn row(role: &str, node: u64, address: &str, before: Option<&Scrape>, now: &Scra
         .into_iter()
         .map(|group| (group, now.sum("quarry_raft_term", &[("group", group)])))
         .collect();
-    // Those that name no resource are about something else than space or load.
+    // Refusals without a resource are unrelated to space and load.
     let refusals: BTreeMap<&str, f64> = now
         .label_values("quarry_rpc_refusals_total", "resource")
         .into_iter()
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn rates_are_of_what_came_between_two_readings_and_a_restart_is_no_negative_rate() {
+    fn rates_use_two_readings_and_are_never_negative() {
         let shown = |before: Option<Scrape>, now: Scrape| row("meta", 1, "m:1", before.as_ref(), &now, 2.0);
         let one = shown(Some(scraped(10, 0)), scraped(110, 100));
         assert_eq!((one["commits_per_second"].as_f64(), &one["leads"]), (Some(50.0), &json!(["0"])));
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn evictions_and_refusals_are_told_by_resource() {
+    fn rows_show_evictions_and_refusals_by_resource() {
         let scraped = |evicted: u32, refused: u32| {
             Scrape::parse(&format!(
                 "quarry_meta_evicted_bytes_total{{shard=\"1\"}} {evicted}\n\
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_that_cannot_be_read_has_a_row_that_says_why() {
+    fn an_unreachable_process_gets_an_error_row() {
         let reading =
             |process| Reading { at: Instant::now(), processes: BTreeMap::from([("m:1".to_owned(), process)]) };
         let before = reading(("meta", 1, Ok(scraped(1, 1))));

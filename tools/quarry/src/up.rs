@@ -1,9 +1,9 @@
-//! `quarry up`: a cluster on this host until Ctrl-C, SIGTERM or the end of its terminal.
+//! `quarry up`: runs a local cluster until Ctrl-C, SIGTERM or SIGHUP.
 
 use crate::{
     cli::UpArgs,
     exit::{Failure, Format},
-    serve::End,
+    serve::ShutdownSignals,
 };
 use quarry::{
     config::RaftSection,
@@ -15,16 +15,16 @@ use quarry::{
 use serde_json::json;
 use std::{fs, io, path::Path, time::Duration};
 
-/// Meta nodes and data nodes of a new cluster.
+/// Default node counts of a new cluster.
 const METAS: u32 = 3;
 const DATA_NODES: u32 = 2;
-/// How long a cluster may take to be ready.
-const READY: Duration = Duration::from_secs(60);
-/// How often the processes are looked after.
-const LOOK: Duration = Duration::from_millis(500);
+/// Timeout for the cluster to become ready.
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Interval between checks for exited processes.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Refuses options that ask for another cluster than the folder holds.
-fn agrees(args: &UpArgs, cluster: &LocalCluster) -> Result<(), Failure> {
+/// Rejects options that contradict the existing cluster.
+fn check_options(args: &UpArgs, cluster: &LocalCluster) -> Result<(), Failure> {
     let dir = args.dir.display();
     let count = |wanted: fn(&Member) -> bool| cluster.members().iter().filter(|member| wanted(member)).count();
     let metas = count(|member| matches!(member, Member::Meta(_)));
@@ -35,9 +35,9 @@ fn agrees(args: &UpArgs, cluster: &LocalCluster) -> Result<(), Failure> {
         ("--data-nodes", args.data_nodes, data_nodes),
         ("--shards", args.shards, shards),
     ];
-    for (option, asked, found) in counts {
-        if let Some(asked) = asked.filter(|asked| usize::try_from(*asked) != Ok(found)) {
-            let message = format!("{option} {asked} is for a new cluster: {dir} holds one with {found}");
+    for (option, requested, found) in counts {
+        if let Some(requested) = requested.filter(|requested| usize::try_from(*requested) != Ok(found)) {
+            let message = format!("{option} {requested} is for a new cluster: {dir} holds one with {found}");
             return Err(Failure::usage(message).hint("leave the option out, or name another --dir"));
         }
     }
@@ -49,7 +49,7 @@ fn agrees(args: &UpArgs, cluster: &LocalCluster) -> Result<(), Failure> {
 }
 
 pub(crate) async fn up(args: &UpArgs, format: Format) -> Result<(), Failure> {
-    let mut end = End::new()?;
+    let mut shutdown = ShutdownSignals::new()?;
     let binary = std::env::current_exe().map_err(Failure::error)?;
     let default = LocalSpec::new(binary);
     let shards = args.shards.unwrap_or(default.raft.shards);
@@ -63,18 +63,18 @@ pub(crate) async fn up(args: &UpArgs, format: Format) -> Result<(), Failure> {
     };
     let mut cluster = if LocalCluster::exists(&args.dir) {
         let cluster = LocalCluster::open(&args.dir, spec)?;
-        agrees(args, &cluster)?;
+        check_options(args, &cluster)?;
         cluster
     } else {
         LocalCluster::create(&args.dir, spec)?
     };
-    // They take memory only as they are written to, so a cluster that is too large starts and fails later.
-    if let Some(warning) = Memory::here().and_then(|memory| memory.lacks(cluster.region_bytes())) {
+    // Regions are backed on first write, so an oversized cluster would start and only fail later.
+    if let Some(warning) = Memory::here().and_then(|memory| memory.shortage_warning(cluster.region_bytes())) {
         stderr::line(format_args!("warning: {warning} (--region, --data-nodes)"));
     }
     let started = tokio::select! {
-        started = cluster.start(READY) => Some(started),
-        () = end.wait() => None,
+        started = cluster.start(READY_TIMEOUT) => Some(started),
+        () = shutdown.wait() => None,
     };
     match started {
         Some(started) => started?,
@@ -84,10 +84,10 @@ pub(crate) async fn up(args: &UpArgs, format: Format) -> Result<(), Failure> {
     let dir = cluster.dir().display();
     if cluster.trust().identity().is_some() {
         stderr::line(format_args!(
-            "warning: development credentials: the root key and all credentials of this cluster lie in {dir}; whoever reads it may do everything"
+            "warning: development credentials: the root key and all credentials of this cluster are in {dir}; any user who can read them has full access"
         ));
     } else {
-        stderr::line("warning: TLS is off: whoever reaches the ports of this cluster may do everything");
+        stderr::line("warning: TLS is off: any client that reaches the ports of this cluster has full access");
     }
     for member in cluster.forgotten() {
         stderr::line(format_args!(
@@ -96,15 +96,15 @@ pub(crate) async fn up(args: &UpArgs, format: Format) -> Result<(), Failure> {
         ));
     }
     match format {
-        Format::Text => say(&cluster, &file).await?,
-        Format::Json => say_json(&cluster, &file).await?,
+        Format::Text => print_text(&cluster, &file).await?,
+        Format::Json => print_json(&cluster, &file).await?,
     }
     let ready = args.ready_file.as_deref().map(|path| ReadyFile::write(path, &file)).transpose()?;
-    let mut look = tokio::time::interval(LOOK);
+    let mut poll = tokio::time::interval(POLL_INTERVAL);
     loop {
         tokio::select! {
-            () = end.wait() => break,
-            _ = look.tick() => {
+            () = shutdown.wait() => break,
+            _ = poll.tick() => {
                 for (member, status) in cluster.ended()? {
                     stderr::line(format_args!(
                         "{member} ended ({status}); its log is {}",
@@ -116,13 +116,13 @@ pub(crate) async fn up(args: &UpArgs, format: Format) -> Result<(), Failure> {
     }
     drop(ready);
     if format == Format::Text {
-        // The terminal may be closed: the processes are stopped in order all the same.
+        // The terminal may be closed, which must not prevent a graceful shutdown.
         let _: io::Result<()> = line("stopping");
     }
     Ok(cluster.stop().await?)
 }
 
-async fn say(cluster: &LocalCluster, file: &Path) -> Result<(), Failure> {
+async fn print_text(cluster: &LocalCluster, file: &Path) -> Result<(), Failure> {
     for (member, report) in cluster.status().await {
         let pid = cluster.pid(member).unwrap_or_default();
         let admin = report.admin_address().unwrap_or_default();
@@ -140,8 +140,8 @@ async fn say(cluster: &LocalCluster, file: &Path) -> Result<(), Failure> {
     Ok(())
 }
 
-/// One document, once: a cluster that is ready.
-async fn say_json(cluster: &LocalCluster, file: &Path) -> Result<(), Failure> {
+/// Prints the ready cluster as one JSON document.
+async fn print_json(cluster: &LocalCluster, file: &Path) -> Result<(), Failure> {
     let mut processes = Vec::new();
     for (member, report) in cluster.status().await {
         processes.push(json!({
@@ -160,17 +160,18 @@ struct ReadyFile<'a>(&'a Path);
 
 impl<'a> ReadyFile<'a> {
     fn write(path: &'a Path, cluster_file: &Path) -> Result<Self, Failure> {
-        // Written aside and renamed, so that whoever waits for it finds it whole.
-        let aside = path.with_added_extension("new");
-        let written = fs::write(&aside, format!("{}\n", cluster_file.display())).and_then(|()| fs::rename(aside, path));
-        written.map_err(|wrong| Failure::of_file(path, &wrong))?;
+        // Rename a temporary file, so that a reader never sees partial contents.
+        let temporary = path.with_added_extension("new");
+        let written =
+            fs::write(&temporary, format!("{}\n", cluster_file.display())).and_then(|()| fs::rename(temporary, path));
+        written.map_err(|error| Failure::of_file(path, &error))?;
         Ok(Self(path))
     }
 }
 
 impl Drop for ReadyFile<'_> {
     fn drop(&mut self) {
-        // It may have been removed by whoever waited for it.
+        // The reader may already have removed the file.
         let _ = fs::remove_file(self.0);
     }
 }

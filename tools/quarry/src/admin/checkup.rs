@@ -1,11 +1,13 @@
-//! The full health check: the meta nodes' status replies, a new connection to each data node, and a comparison of replicas.
+//! The full health check: meta node status, a new connection to each data node, and a comparison of replicas.
 //!
-//! Heartbeats use old connections, which outlive a certificate. Only a new connection shows whether clients can still call a node.
+//! Heartbeats use old connections, which outlive a certificate. Only a new connection shows whether clients can still
+//! call a node.
 
 use super::{
     CallError, DIRECTORY, Health, State, leader_of, node_status,
     replicas::{self, Verdict},
 };
+use crate::output::plural;
 use quarry_client::{Clock as _, SystemClock};
 use quarry_proto::{refusal::Refusal, v1};
 use quarry_trust::Trust;
@@ -108,7 +110,8 @@ impl Checkup {
         // `Health::judge` reports that too few are in use at all.
         if usable < needed && needed <= in_use {
             let problem = format!(
-                "no value can be put into namespace {name}: it needs {needed} data nodes, {usable} can be called"
+                "no value can be put into namespace {name}: it needs {}, {usable} can be called",
+                plural(needed, "data node")
             );
             self.health.add(State::Unavailable, problem);
         }

@@ -1,6 +1,7 @@
-//! How a cluster does, as its meta nodes' answers show it: in one word, and in a sentence for each thing that is wrong.
+//! Derives the cluster's health and a list of problems from the meta nodes' status replies.
 
 use super::{CallError, DIRECTORY, leader_of};
+use crate::output::plural;
 use quarry_proto::v1;
 use quarry_wire::ids::NodeId;
 use serde::Serialize;
@@ -12,64 +13,71 @@ const STOPPED: &str = "stopped";
 /// The fewest voters that keep a majority when one fails.
 const VOTERS_MIN: usize = 3;
 
-/// Part of the silence after which a data node is declared dead: longer, and it is late. By default three heartbeats and three seconds of ten, so
-/// that one that is lost changes nothing.
+/// A data node is late after this many tenths of the liveness timeout. By default that is three heartbeats (3 s of 10
+/// s), so one lost heartbeat has no effect.
 const LATE_TENTHS: u64 = 3;
-/// However soon it is declared dead, it is not late before.
+/// Lower bound of the lateness threshold.
 const LATE_MS_MIN: u64 = 1_000;
-/// If nobody says when it is declared dead.
+/// The lateness threshold if the leader reports no liveness timeout.
 const LATE_MS: u64 = 3_000;
 
-/// After how many milliseconds of silence a data node is late, by what the leader of the directory says.
+/// Milliseconds without a heartbeat after which a data node is late, given the directory leader's status.
 #[must_use]
-pub fn late_after_ms(judge: &v1::StatusReply) -> u64 {
-    if judge.node_silence_ms == 0 { LATE_MS } else { (judge.node_silence_ms / 10 * LATE_TENTHS).max(LATE_MS_MIN) }
+pub fn late_after_ms(directory: &v1::StatusReply) -> u64 {
+    if directory.node_silence_ms == 0 {
+        LATE_MS
+    } else {
+        (directory.node_silence_ms / 10 * LATE_TENTHS).max(LATE_MS_MIN)
+    }
 }
 
-/// How a cluster does.
+/// The overall health of a cluster.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum State {
-    /// All is well.
+    /// No problem was found.
     Healthy,
-    /// It works, but something is missing or wrong, or it tolerates no failure.
+    /// The cluster serves requests, but has a fault or tolerates no failure.
     Degraded,
-    /// Some group has no leader, so that nothing can be written there; or too few data nodes are in use for the values of a namespace.
+    /// A group has no leader and accepts no writes, or a namespace has too few data nodes in use.
     Unavailable,
 }
 
-/// How a cluster does, and why.
+/// The health of a cluster, with the reasons.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct Health {
-    /// In one word.
+    /// The overall state.
     pub state: State,
-    /// What is wrong, one sentence each.
+    /// One sentence per problem.
     pub problems: Vec<String>,
 }
 
 impl Health {
-    /// Judges by the answers of all meta nodes of the cluster file, in its order.
+    /// Evaluates the replies of all meta nodes, given in the order of `addresses`.
     #[must_use]
     pub fn judge(addresses: &[String], answers: &[Result<v1::StatusReply, CallError>]) -> Self {
         let mut health = Self { state: State::Healthy, problems: Vec::new() };
-        let heard: Vec<&v1::StatusReply> = answers.iter().filter_map(|answer| answer.as_ref().ok()).collect();
+        let replies: Vec<&v1::StatusReply> = answers.iter().filter_map(|answer| answer.as_ref().ok()).collect();
         for (address, answer) in addresses.iter().zip(answers) {
             match answer {
-                Err(wrong) => health.add(State::Degraded, format!("meta node {wrong}")),
-                Ok(reply) if let Some(advice) = super::outsider_advice(reply, &heard) => {
+                Err(error) => health.add(State::Degraded, format!("meta node {error}")),
+                Ok(reply) if let Some(advice) = super::outsider_advice(reply, &replies) => {
                     health.add(State::Degraded, format!("meta node {address}: {advice}"));
                 }
                 Ok(reply) if reply.draining => {
                     let led = reply.groups.iter().filter(|it| it.role == "leader").count();
                     let leads = match led {
                         0 => "it leads nothing".to_owned(),
-                        led => format!("it still leads {led} of {} groups, for nobody else would", reply.groups.len()),
+                        led => format!(
+                            "it still leads {led} of {} groups: no other voter can take over",
+                            reply.groups.len()
+                        ),
                     };
-                    health.add(State::Degraded, format!("{} at {address} drains: {leads}", NodeId(reply.node)));
+                    health.add(State::Degraded, format!("{} at {address} is draining: {leads}", NodeId(reply.node)));
                 }
                 Ok(reply) => {
                     let is_cut_off = |it: &&v1::GroupStatus| {
-                        it.leader == 0 && it.role != STOPPED && leader_of(heard.iter().copied(), it.group).is_some()
+                        it.leader == 0 && it.role != STOPPED && leader_of(replies.iter().copied(), it.group).is_some()
                     };
                     if let Some(it) = reply.groups.iter().find(is_cut_off) {
                         let problem = format!(
@@ -82,11 +90,11 @@ impl Health {
                 }
             }
         }
-        let groups: BTreeSet<u32> = heard.iter().flat_map(|reply| reply.groups.iter().map(|it| it.group)).collect();
+        let groups: BTreeSet<u32> = replies.iter().flat_map(|reply| reply.groups.iter().map(|it| it.group)).collect();
         if groups.is_empty() {
             health.add(State::Unavailable, "no meta node answers for any group".to_owned());
         }
-        for reply in &heard {
+        for reply in &replies {
             for stopped in reply.groups.iter().filter(|it| it.role == STOPPED) {
                 let problem = format!("group {} has stopped on {}", stopped.group, NodeId(reply.node));
                 health.add(State::Degraded, problem);
@@ -94,39 +102,43 @@ impl Health {
         }
         let mut fewest_voters = usize::MAX;
         for group in groups {
-            let Some(leader) = leader_of(heard.iter().copied(), group) else {
+            let Some(leader) = leader_of(replies.iter().copied(), group) else {
                 health.add(State::Unavailable, format!("group {group} has no leader"));
                 continue;
             };
-            let support = Support::of(&heard, group, leader);
+            let support = Support::of(&replies, group, leader);
             let Support { voters, following } = support;
             if !support.is_majority() {
-                let problem = format!("only {following} of {voters} voters of group {group} follow {leader}");
+                let problem =
+                    format!("{leader} is followed by only {following} of {} of group {group}", plural(voters, "voter"));
                 health.add(State::Unavailable, problem);
             }
             fewest_voters = fewest_voters.min(voters);
         }
         if fewest_voters < VOTERS_MIN {
-            let voters = if fewest_voters == 1 { "1 voter".to_owned() } else { format!("{fewest_voters} voters") };
+            let voters = plural(fewest_voters, "voter");
             let problem = format!(
                 "with {voters} the cluster tolerates no meta node failure: it needs {VOTERS_MIN}; use raft-admin member add"
             );
             health.add(State::Degraded, problem);
         }
-        for change in heard.iter().filter_map(|reply| reply.change_under_way.as_ref()).take(1) {
-            health.note(format!("a change of members is under way: {}", change.what));
+        for change in replies.iter().filter_map(|reply| reply.change_under_way.as_ref()).take(1) {
+            health.note(format!("a membership change is in progress: {}", change.what));
         }
-        // The directory's leader is the judge of data nodes; without one nobody is.
-        let judge = leader_of(heard.iter().copied(), DIRECTORY);
-        let Some(judge) = heard.iter().find(|reply| Some(NodeId(reply.node)) == judge) else { return health };
-        if let Some(problem) = judge.neediest.as_ref().and_then(|needy| lacks_nodes(needy, &judge.data_nodes)) {
+        // Only the directory leader decides whether data nodes are alive.
+        let directory = leader_of(replies.iter().copied(), DIRECTORY);
+        let Some(directory) = replies.iter().find(|reply| Some(NodeId(reply.node)) == directory) else { return health };
+        if let Some(problem) =
+            directory.neediest.as_ref().and_then(|namespace| node_shortage(namespace, &directory.data_nodes))
+        {
             health.add(State::Unavailable, problem);
         }
-        if judge.neediest.is_none() && !judge.data_nodes.iter().any(|it| it.standing() == v1::Standing::Serving) {
+        if directory.neediest.is_none() && !directory.data_nodes.iter().any(|it| it.standing() == v1::Standing::Serving)
+        {
             health.add(State::Degraded, "no data node is in use, so no value can be stored: start one".to_owned());
         }
         let is_out = |node: &&v1::DataNodeStatus| node.standing() == v1::Standing::Decommissioned;
-        for node in judge.data_nodes.iter().filter(|node| !node.alive && !is_out(node)) {
+        for node in directory.data_nodes.iter().filter(|node| !node.alive && !is_out(node)) {
             let at = format!("data node {} at {}", node.node, node.address);
             let problem = if node.revoked {
                 format!(
@@ -138,37 +150,39 @@ impl Health {
             };
             health.add(State::Degraded, problem);
         }
-        let late_after = late_after_ms(judge);
+        let late_after = late_after_ms(directory);
         let is_late = |node: &&v1::DataNodeStatus| node.alive && node.silent_ms > late_after;
         let mut late = 0;
-        for node in judge.data_nodes.iter().filter(is_late).filter(|node| !is_out(node)) {
+        for node in directory.data_nodes.iter().filter(is_late).filter(|node| !is_out(node)) {
             let silent = node.silent_ms / 1_000;
             let mut problem =
                 format!("data node {} at {} does not answer: silent for {silent} s", node.node, node.address);
-            // Builds before this one do not say.
-            if judge.node_silence_ms > 0 {
-                problem += &format!(", declared dead after {} s", judge.node_silence_ms.div_ceil(1_000));
+            // Older releases do not report the timeout.
+            if directory.node_silence_ms > 0 {
+                problem += &format!(", declared dead after {} s", directory.node_silence_ms.div_ceil(1_000));
             }
             health.add(State::Degraded, problem);
             late += usize::from(node.standing() == v1::Standing::Serving);
         }
         if late > 0
-            && let Some(needy) = &judge.neediest
+            && let Some(namespace) = &directory.neediest
         {
             let serves = |node: &&v1::DataNodeStatus| node.alive && node.standing() == v1::Standing::Serving;
-            let answer = judge.data_nodes.iter().filter(serves).count() - late;
-            let needed = needy.least.max(1);
+            let answer = directory.data_nodes.iter().filter(serves).count() - late;
+            let needed = namespace.least.max(1);
             if answer < needed as usize {
-                let name = &needy.name;
-                let problem =
-                    format!("values for namespace {name} need {needed} data nodes, {answer} answer: puts may fail");
+                let name = &namespace.name;
+                let problem = format!(
+                    "values for namespace {name} need {}, {answer} responding: puts may fail",
+                    plural(needed, "data node")
+                );
                 health.add(State::Degraded, problem);
             }
         }
         health
     }
 
-    /// Something to know that is no problem.
+    /// Adds a message without changing the state.
     fn note(&mut self, note: String) {
         self.problems.push(note);
     }
@@ -210,11 +224,11 @@ impl Support {
     }
 }
 
-/// Why no value can be put into the namespace that needs the most data nodes; none if enough are in use.
-fn lacks_nodes(needy: &v1::Namespace, nodes: &[v1::DataNodeStatus]) -> Option<String> {
+/// Describes the shortage if too few data nodes are in use for the namespace that needs the most.
+fn node_shortage(namespace: &v1::Namespace, nodes: &[v1::DataNodeStatus]) -> Option<String> {
     let count = |is: &dyn Fn(&v1::DataNodeStatus) -> bool| nodes.iter().filter(|node| is(node)).count();
     let in_use = count(&|node| node.alive && node.standing() == v1::Standing::Serving);
-    let needed = needy.least.max(1) as usize;
+    let needed = namespace.least.max(1) as usize;
     if in_use >= needed {
         return None;
     }
@@ -223,12 +237,13 @@ fn lacks_nodes(needy: &v1::Namespace, nodes: &[v1::DataNodeStatus]) -> Option<St
     let why = match (drain, gone) {
         (0, 0) => "start more".to_owned(),
         (0, gone) => format!("{gone} cannot be used now"),
-        (drain, 0) => format!("{drain} drain: raft-admin node drain --undo takes that back"),
-        (drain, gone) => format!("{drain} drain, {gone} cannot be used now"),
+        (drain, 0) => format!("{drain} draining: return them to service with raft-admin node drain --undo"),
+        (drain, gone) => format!("{drain} draining, {gone} cannot be used now"),
     };
-    let name = &needy.name;
+    let name = &namespace.name;
     Some(format!(
-        "no value can be put into namespace {name}: it needs {needed} data nodes in use, there are {in_use}; {why}"
+        "no value can be put into namespace {name}: it needs {} in use, found {in_use}; {why}",
+        plural(needed, "data node")
     ))
 }
 
@@ -240,15 +255,15 @@ mod tests {
     };
 
     #[test]
-    fn health_tells_whole_degraded_and_leaderless_clusters_apart() {
-        let well = [Ok(reply(1, "leader", 3, 1)), Ok(reply(2, "follower", 3, 1)), Ok(reply(3, "follower", 3, 1))];
-        assert_eq!(Health::judge(&addresses(), &well), Health { state: State::Healthy, problems: Vec::new() });
+    fn health_distinguishes_healthy_degraded_and_leaderless_clusters() {
+        let healthy = [Ok(reply(1, "leader", 3, 1)), Ok(reply(2, "follower", 3, 1)), Ok(reply(3, "follower", 3, 1))];
+        assert_eq!(Health::judge(&addresses(), &healthy), Health { state: State::Healthy, problems: Vec::new() });
         let one_gone = [gone(), Ok(reply(2, "leader", 4, 2)), Ok(reply(3, "follower", 4, 2))];
         assert_eq!(Health::judge(&addresses(), &one_gone).state, State::Degraded);
         let old_leader = [gone(), Ok(reply(2, "follower", 3, 1)), Ok(reply(3, "candidate", 4, 0))];
         assert_eq!(Health::judge(&addresses(), &old_leader).state, State::Unavailable);
-        let lonely = [gone(), Ok(reply(2, "leader", 4, 2)), gone()];
-        assert_eq!(Health::judge(&addresses(), &lonely).state, State::Unavailable);
+        let isolated = [gone(), Ok(reply(2, "leader", 4, 2)), gone()];
+        assert_eq!(Health::judge(&addresses(), &isolated).state, State::Unavailable);
         assert_eq!(Health::judge(&addresses(), &[gone(), gone(), gone()]).state, State::Unavailable);
     }
 
@@ -275,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_that_stopped_on_one_node_degrades_a_cluster_and_on_two_of_three_ends_its_service() {
+    fn a_stopped_group_is_degraded_until_it_loses_quorum() {
         let mut stopped = reply(3, "follower", 3, 1);
         stopped.groups[1].role = STOPPED.to_owned();
         let mut other = reply(2, "follower", 3, 1);
@@ -298,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn a_data_node_that_missed_some_heartbeats_is_well_and_one_that_is_silent_longer_degrades_the_cluster() {
+    fn a_data_node_is_late_only_after_several_missed_heartbeats() {
         let with = |silent_ms: [u64; 2], standing: v1::Standing| {
             let mut leader = reply(1, "leader", 3, 1);
             leader.node_silence_ms = 10_000;
@@ -319,16 +334,16 @@ mod tests {
         let late = with([0, 4_200], v1::Standing::Serving);
         let problems = [
             "data node 102 at h:102 does not answer: silent for 4 s, declared dead after 10 s",
-            "values for namespace kv need 2 data nodes, 1 answer: puts may fail",
+            "values for namespace kv need 2 data nodes, 1 responding: puts may fail",
         ];
         assert_eq!(late, Health { state: State::Degraded, problems: problems.map(str::to_owned).to_vec() });
         let out = with([0, 4_200], v1::Standing::Decommissioned);
-        assert_eq!(out.problems.len(), 1, "nobody waits for one that is out of use: {out:?}");
+        assert_eq!(out.problems.len(), 1, "a decommissioned node is never late: {out:?}");
         assert_eq!(late_after_ms(&v1::StatusReply { node_silence_ms: 1_000, ..Default::default() }), LATE_MS_MIN);
         assert_eq!(late_after_ms(&v1::StatusReply::default()), LATE_MS);
     }
 
-    /// Three meta nodes that are well, one of which leads and says this of data nodes, of which a namespace needs two.
+    /// The health of a cluster with three healthy meta nodes, these data nodes, and a namespace that needs two.
     fn with_data_nodes(nodes: &[(bool, v1::Standing)]) -> Health {
         let mut leader = reply(1, "leader", 3, 1);
         leader.neediest = Some(v1::Namespace { name: "kv".into(), copies: 3, least: 2, ..Default::default() });
@@ -344,28 +359,28 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_whose_data_nodes_drain_takes_no_values_and_is_not_called_healthy() {
+    fn draining_too_many_data_nodes_makes_the_cluster_unavailable() {
         use v1::Standing::{Decommissioned, Draining, Serving};
         assert_eq!(with_data_nodes(&[(true, Serving), (true, Serving)]).state, State::Healthy);
         assert_eq!(with_data_nodes(&[(true, Serving), (true, Serving), (true, Draining)]).state, State::Healthy);
         let out = with_data_nodes(&[(true, Serving), (true, Serving), (false, Decommissioned)]);
-        assert_eq!(out, Health { state: State::Healthy, problems: Vec::new() }, "nobody misses one that is out of use");
+        assert_eq!(out, Health { state: State::Healthy, problems: Vec::new() }, "a decommissioned node is ignored");
         let drained = with_data_nodes(&[(true, Draining), (true, Draining)]);
         assert_eq!(drained.state, State::Unavailable);
         assert_eq!(
             drained.problems,
             [
-                "no value can be put into namespace kv: it needs 2 data nodes in use, there are 0; 2 drain: raft-admin node drain --undo takes that back"
+                "no value can be put into namespace kv: it needs 2 data nodes in use, found 0; 2 draining: return them to service with raft-admin node drain --undo"
             ]
         );
         let few = with_data_nodes(&[(true, Serving), (false, Serving), (true, Draining)]);
         assert_eq!(few.state, State::Unavailable);
-        assert!(few.problems[0].ends_with("there are 1; 1 drain, 1 cannot be used now"), "{few:?}");
+        assert!(few.problems[0].ends_with("found 1; 1 draining, 1 cannot be used now"), "{few:?}");
         assert_eq!(with_data_nodes(&[]).state, State::Unavailable, "a namespace and no data node");
     }
 
     #[test]
-    fn one_that_drains_and_leads_all_the_same_is_said_to_lead() {
+    fn a_draining_node_reports_its_remaining_leaderships() {
         let drains = |mut it: v1::StatusReply| {
             it.draining = true;
             Ok(it)

@@ -20,7 +20,7 @@ pub fn outsider_advice(reply: &StatusReply, replies: &[&StatusReply]) -> Option<
     Some(match (cluster_exists, is_member) {
         (true, true) if reply.unmarked_folder.is_empty() => format!("{node} has not received the log yet"),
         (true, true) => quarry_meta::lost_folder_advice(node),
-        (true, false) => format!("{node} is no member of the cluster: add it with raft-admin member add"),
+        (true, false) => format!("{node} is not a member of the cluster: add it with raft-admin member add"),
         (false, _) => format!(
             "{node} belongs to no cluster yet: a new cluster needs raft-admin bootstrap; \
              if the node lost its data folder, start the others and use raft-admin member replace"

@@ -1,4 +1,4 @@
-//! What a new cluster is made of, and the file that says so.
+//! The bootstrap plan and its file format.
 
 use quarry_crashsafe as crashsafe;
 use quarry_wire::{
@@ -12,23 +12,23 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// What is told to a new cluster: who it is and which meta nodes it has.
+/// The identity and initial members of a new cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BootstrapPlan {
-    /// The cluster.
+    /// The cluster's id.
     pub cluster: ClusterUuid,
-    /// Its root's public key.
+    /// The public root key.
     pub root: PublicKey,
-    /// How many shards it has for ever.
+    /// The number of shards, which cannot change later.
     pub shards: u32,
-    /// Its first meta nodes.
+    /// The initial meta nodes.
     pub metas: Vec<PlannedMeta>,
 }
 
 /// One meta node of a new cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlannedMeta {
-    /// Its id.
+    /// The node id.
     pub node: u64,
     /// host:port of its gRPC server.
     pub address: String,
@@ -36,7 +36,7 @@ pub struct PlannedMeta {
     pub certificate: Signed<Certificate>,
 }
 
-/// Version of the layout of plan files.
+/// Format version of plan files.
 pub const PLAN_VERSION: u32 = 1;
 
 #[derive(Serialize, Deserialize)]
@@ -60,32 +60,32 @@ struct PlanFileMeta {
 /// Why a plan file cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum PlanError {
-    /// It cannot be read or written.
+    /// The file cannot be read or written.
     #[error("the plan {}: {source}", path.display())]
     Io {
-        /// Which file.
+        /// The file's path.
         path: PathBuf,
-        /// What the system says.
+        /// The I/O error.
         source: io::Error,
     },
-    /// It is not TOML of this layout.
-    #[error("the plan {} cannot be understood: {why}", path.display())]
+    /// The file cannot be parsed.
+    #[error("the plan {} cannot be parsed: {why}", path.display())]
     Layout {
-        /// Which file.
+        /// The file's path.
         path: PathBuf,
-        /// What the parser says.
+        /// The parse error.
         why: String,
     },
-    /// A field does not fit.
+    /// A field has an invalid value.
     #[error("the plan {}: {field} must be {expected}, found {found}", path.display())]
     Field {
-        /// Which file.
+        /// The file's path.
         path: PathBuf,
-        /// Which field.
+        /// The field's name.
         field: &'static str,
-        /// What it must be.
+        /// The expected value.
         expected: String,
-        /// What it is.
+        /// The actual value.
         found: String,
     },
 }
@@ -108,7 +108,7 @@ impl BootstrapPlan {
             shards: self.shards,
             metas: self.metas.iter().map(meta).collect(),
         };
-        let text = toml::to_string(&file).expect("strings and numbers are always TOML");
+        let text = toml::to_string(&file).expect("strings and numbers always serialize to TOML");
         crashsafe::replace(path, crashsafe::PUBLIC, text)
             .map_err(|source| PlanError::Io { path: path.to_owned(), source })
     }
@@ -138,13 +138,13 @@ impl BootstrapPlan {
         for meta in file.metas {
             let bytes = hex::decode(&meta.certificate).unwrap_or_default();
             let certificate = Signed::decode(&bytes)
-                .map_err(|wrong| field("certificate", "a signed certificate in hex", wrong.to_string()))?;
+                .map_err(|error| field("certificate", "a signed certificate in hex", error.to_string()))?;
             metas.push(PlannedMeta { node: meta.node, address: meta.address, certificate });
         }
-        let wrong_uuid = |_| field("cluster", "32 hex digits", file.cluster.clone());
+        let invalid_uuid = |_| field("cluster", "32 hex digits", file.cluster.clone());
         let wrong_root = |_| field("root", "64 hex digits", file.root.clone());
         Ok(Self {
-            cluster: file.cluster.parse().map_err(wrong_uuid)?,
+            cluster: file.cluster.parse().map_err(invalid_uuid)?,
             root: file.root.parse().map_err(wrong_root)?,
             shards: file.shards,
             metas,

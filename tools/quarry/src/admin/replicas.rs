@@ -1,6 +1,6 @@
 //! Compares the replicas of Raft groups by the hashes of their states at one log index.
 
-use super::{CallError, DIRECTORY, LOOK, state_hash};
+use super::{CallError, DIRECTORY, PROBE_TIMEOUT, state_hash};
 use quarry_proto::v1;
 use quarry_trust::Trust;
 use std::{
@@ -9,9 +9,9 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// Keys that one round of a health check hashes at most. A million take each node over a second, and scripts poll health.
+/// Maximum keys hashed per round of a health check. A million take each node over a second, and scripts poll health.
 const SAMPLE_KEYS_MAX: u64 = 250_000;
-/// How far each round of a health check aims beyond the furthest index seen so far. Idle logs meet without a lead; busy logs need one.
+/// How far each round aims beyond the highest index seen so far. Idle logs need no lead, but busy logs do.
 const SAMPLE_LEADS: [u64; 4] = [0, 0, 32, 512];
 
 /// One node's hash of one group.
@@ -49,20 +49,20 @@ pub enum Verdict {
     },
 }
 
-/// One difference at one index is enough, wherever the others are.
+/// Compares the hashes of one group. Two hashes that differ at one index decide, whatever index the others are at.
 #[must_use]
 pub fn compare(seen: &[Seen]) -> Verdict {
-    let mut places: BTreeMap<u64, BTreeMap<&[u8], BTreeSet<u64>>> = BTreeMap::new();
+    let mut by_index: BTreeMap<u64, BTreeMap<&[u8], BTreeSet<u64>>> = BTreeMap::new();
     for it in seen {
-        places.entry(it.applied).or_default().entry(&it.hash).or_default().insert(it.node);
+        by_index.entry(it.applied).or_default().entry(&it.hash).or_default().insert(it.node);
     }
-    if let Some((applied, states)) = places.iter().find(|(_, states)| states.len() > 1) {
+    if let Some((applied, states)) = by_index.iter().find(|(_, states)| states.len() > 1) {
         let mut states: Vec<_> = states.iter().map(|(hash, nodes)| (hash.to_vec(), nodes.clone())).collect();
         states.sort_by_key(|(_, nodes)| std::cmp::Reverse(nodes.len()));
         return Verdict::Differs { applied: *applied, states };
     }
-    match places.pop_last() {
-        Some((applied, states)) if places.is_empty() => {
+    match by_index.pop_last() {
+        Some((applied, states)) if by_index.is_empty() => {
             let hash = states.keys().next().map(|hash| hash.to_vec()).unwrap_or_default();
             Verdict::Same { applied, hash }
         }
@@ -70,7 +70,7 @@ pub fn compare(seen: &[Seen]) -> Verdict {
     }
 }
 
-/// The nodes to look at: all but those of the one state that most have.
+/// The nodes that differ from the most common state, or all nodes if there is a tie.
 #[must_use]
 pub fn outliers(states: &[(Vec<u8>, BTreeSet<u64>)]) -> BTreeSet<u64> {
     let most = states.first().map_or(0, |(_, nodes)| nodes.len());
@@ -85,16 +85,16 @@ pub async fn hash_all(
     at: &[v1::GroupIndex],
     limit: Duration,
 ) -> Vec<Result<v1::StateHashReply, CallError>> {
-    let asked: Vec<_> = metas
+    let tasks: Vec<_> = metas
         .iter()
         .map(|address| {
             let (trust, address, at) = (trust.clone(), address.clone(), at.to_vec());
             tokio::spawn(async move { state_hash(&trust, &address, at, limit).await })
         })
         .collect();
-    let mut answers = Vec::with_capacity(asked.len());
-    for task in asked {
-        answers.push(task.await.expect("asking for hashes does not panic"));
+    let mut answers = Vec::with_capacity(tasks.len());
+    for task in tasks {
+        answers.push(task.await.expect("the hash task does not panic"));
     }
     answers
 }
@@ -122,7 +122,7 @@ pub(super) async fn sample(
             break;
         }
         // A node waits for an index that it lacks, which an idle log never reaches.
-        let limit = if pending.values().all(|index| *index == 0) { left } else { left.min(LOOK) };
+        let limit = if pending.values().all(|index| *index == 0) { left } else { left.min(PROBE_TIMEOUT) };
         let target = |(group, index): (u32, u64)| v1::GroupIndex { group, index: index + lead };
         let at: Vec<_> = std::mem::take(&mut pending).into_iter().map(target).collect();
         let mut seen: BTreeMap<u32, Vec<Seen>> = BTreeMap::new();

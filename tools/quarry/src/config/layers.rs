@@ -15,7 +15,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Where a setting comes from, as errors say it.
+/// Origin labels for error messages.
 const ENVIRONMENT: &str = "set in the environment";
 const FLAGS: &str = "set by a flag";
 
@@ -25,19 +25,19 @@ pub enum ConfigError {
     /// The file cannot be read.
     #[error("the configuration {}: {source}", path.display())]
     Io {
-        /// Which file.
+        /// The file's path.
         path: PathBuf,
-        /// What the system says.
+        /// The I/O error.
         source: io::Error,
     },
-    /// A key that there is not.
-    #[error("unknown key {key} ({origin}); known here are: {}", known.join(", "))]
+    /// A key is unknown.
+    #[error("unknown key {key} ({origin}); valid keys: {}", known.join(", "))]
     UnknownKey {
         /// The key, with its section.
         key: String,
-        /// Where it was set.
+        /// The source of the setting.
         origin: String,
-        /// What could have been meant.
+        /// The valid keys of the section.
         known: Vec<String>,
     },
     /// A key is absent.
@@ -45,64 +45,64 @@ pub enum ConfigError {
     Missing {
         /// The key, with its section.
         key: String,
-        /// Where it was looked for.
+        /// The source that lacks it.
         origin: String,
     },
-    /// A value that does not fit.
+    /// A value has the wrong type or is out of range.
     #[error("{key} must be {expected}, found {found} ({origin})")]
     Value {
         /// The key, with its section.
         key: String,
-        /// What it must be.
+        /// The expected value.
         expected: String,
-        /// What it is.
+        /// The actual value.
         found: String,
-        /// Where it was set.
+        /// The source of the setting.
         origin: String,
     },
-    /// A value that cannot be understood.
+    /// A value cannot be parsed.
     #[error("{key}: {why}, found {found} ({origin})")]
     Unfit {
         /// The key, with its section.
         key: String,
-        /// What is wrong with it.
+        /// The parse error.
         why: String,
-        /// What it is.
+        /// The actual value.
         found: String,
-        /// Where it was set.
+        /// The source of the setting.
         origin: String,
     },
     /// A `--set` that is not `section.key=value`.
     #[error("--set takes SECTION.KEY=VALUE, found {found:?}")]
     Flag {
-        /// What was given.
+        /// The rejected argument.
         found: String,
     },
-    /// Anything else that the parser says.
+    /// Any other parse error.
     #[error("the configuration {}: {why}", path.display())]
     Layout {
-        /// Which file.
+        /// The file's path.
         path: PathBuf,
-        /// What it says.
+        /// The parse error.
         why: String,
     },
 }
 
-/// What flags set.
+/// Settings from command-line flags.
 #[derive(Clone, Debug, Default)]
-pub struct Overrides(Vec<Given>);
+pub struct Overrides(Vec<Override>);
 
-/// A setting from outside the file, where everything is text.
+/// An untyped setting from the environment or a flag.
 #[derive(Clone, Debug)]
-struct Given {
+struct Override {
     /// `section.key`.
     key: String,
     text: String,
     value: Value,
 }
 
-impl Given {
-    /// Takes `text` for the number, boolean, list or quoted text that it looks like, until the setting turns out to be a text.
+impl Override {
+    /// Guesses the type of `text`: number, boolean, list or string. [`Self::retype_as_string`] corrects a wrong guess.
     fn read(key: &str, text: &str) -> Self {
         let text = text.trim();
         let value = match text.parse().unwrap_or_else(|never: std::convert::Infallible| match never {}) {
@@ -116,8 +116,8 @@ impl Given {
         Self { key: key.to_owned(), value: Value::from(text.as_str()), text }
     }
 
-    /// Takes it for text. Answers whether it was taken for something else.
-    fn become_text(&mut self) -> bool {
+    /// Reinterprets the value as a string. Returns whether that changed it.
+    fn retype_as_string(&mut self) -> bool {
         let was_text = self.value.as_str().is_some();
         if !was_text {
             self.value = Value::from(self.text.as_str());
@@ -126,10 +126,10 @@ impl Given {
     }
 }
 
-/// A given setting as a layer over the file.
+/// One override as a figment provider.
 struct Layer<'a> {
     origin: &'static str,
-    given: &'a Given,
+    setting: &'a Override,
 }
 
 impl Provider for Layer<'_> {
@@ -137,38 +137,38 @@ impl Provider for Layer<'_> {
         Metadata::named(self.origin)
     }
     fn data(&self) -> Result<Map<Profile, Dict>, figment::Error> {
-        Serialized::default(&self.given.key, &self.given.value).data()
+        Serialized::default(&self.setting.key, &self.setting.value).data()
     }
 }
 
 impl Overrides {
-    /// Takes `SECTION.KEY=VALUE`, the value read as the environment is: numbers, booleans and `[lists]` where the setting is one, else text.
+    /// Adds `SECTION.KEY=VALUE`. The value is parsed like an environment variable, as the type of its setting.
     ///
     /// # Errors
-    /// [`ConfigError::Flag`] for anything else.
+    /// [`ConfigError::Flag`] if `assignment` has another form.
     pub fn set(&mut self, assignment: &str) -> Result<(), ConfigError> {
-        let wrong = || ConfigError::Flag { found: assignment.to_owned() };
-        let (key, value) = assignment.split_once('=').ok_or_else(wrong)?;
+        let error = || ConfigError::Flag { found: assignment.to_owned() };
+        let (key, value) = assignment.split_once('=').ok_or_else(error)?;
         if key.is_empty() || key.split('.').any(str::is_empty) {
-            return Err(wrong());
+            return Err(error());
         }
-        self.0.push(Given::read(key, value));
+        self.0.push(Override::read(key, value));
         Ok(())
     }
-    /// Sets `key` to a text, if there is one.
+    /// Sets `key` to a string, unless `value` is `None`.
     pub fn text(&mut self, key: &str, value: Option<impl ToString>) {
         if let Some(value) = value {
-            self.0.push(Given::text(key, value.to_string()));
+            self.0.push(Override::text(key, value.to_string()));
         }
     }
-    /// Sets `key` to a path as the working folder sees it, if there is one.
+    /// Sets `key` to a path resolved against the working directory, unless `value` is `None`.
     pub fn path(&mut self, key: &str, value: Option<&Path>) {
         let absolute = value.map(|path| std::path::absolute(path).unwrap_or_else(|_| path.to_owned()));
         self.text(key, absolute.map(|path| path.display().to_string()));
     }
 }
 
-/// Reads the configuration at `path` under the environment of this process and `flags`.
+/// Loads the configuration at `path`, overridden by the environment and `flags`.
 ///
 /// # Errors
 /// [`ConfigError`], with the key and where it was set.
@@ -178,7 +178,7 @@ pub fn load<T: ConfigFile>(path: &Path, flags: &Overrides) -> Result<T, ConfigEr
 
 fn load_with<T: ConfigFile>(path: &Path, env: Env, flags: &Overrides) -> Result<T, ConfigError> {
     let text = fs::read_to_string(path).map_err(|source| ConfigError::Io { path: path.to_owned(), source })?;
-    let environment = env.iter().map(|(key, value)| Given::read(key.as_str(), &value)).collect();
+    let environment = env.iter().map(|(key, value)| Override::read(key.as_str(), &value)).collect();
     let mut config: T = extract(path, &text, environment, flags.0.clone())?;
     let origin = || path.display().to_string();
     if config.version() != CONFIG_VERSION {
@@ -186,7 +186,7 @@ fn load_with<T: ConfigFile>(path: &Path, env: Env, flags: &Overrides) -> Result<
         let expected = CONFIG_VERSION.to_string();
         return Err(ConfigError::Value { key: "version".to_owned(), expected, found, origin: origin() });
     }
-    if let Some((key, expected, found)) = config.wrong() {
+    if let Some((key, expected, found)) = config.first_invalid() {
         return Err(ConfigError::Value { key: key.to_owned(), expected, found, origin: origin() });
     }
     let folder = path.parent().unwrap_or_else(|| Path::new(""));
@@ -200,40 +200,40 @@ fn load_with<T: ConfigFile>(path: &Path, env: Env, flags: &Overrides) -> Result<
     Ok(config)
 }
 
-/// Reads the file under what was given. A given value that its setting does not take is read again as text: only the setting's type tells the
-/// number 12 from the text "12".
+/// Merges the overrides into the file. A rejected override is retried as a string, because only the setting's type
+/// distinguishes the number 12 from the string "12".
 fn extract<T: ConfigFile>(
     path: &Path,
     file: &str,
-    mut environment: Vec<Given>,
-    mut flags: Vec<Given>,
+    mut environment: Vec<Override>,
+    mut flags: Vec<Override>,
 ) -> Result<T, ConfigError> {
     let file = Figment::new().merge(Toml::string(file));
     let mut first: Option<figment::Error> = None;
     loop {
-        let of_environment = environment.iter().map(|given| Layer { origin: ENVIRONMENT, given });
-        let layers = of_environment.chain(flags.iter().map(|given| Layer { origin: FLAGS, given }));
+        let of_environment = environment.iter().map(|setting| Layer { origin: ENVIRONMENT, setting });
+        let layers = of_environment.chain(flags.iter().map(|setting| Layer { origin: FLAGS, setting }));
         let settings = layers.fold(file.clone(), Figment::merge);
-        let wrong: figment::Error = match settings.extract() {
+        let error: figment::Error = match settings.extract() {
             Ok(config) => return Ok(config),
-            Err(wrong) => wrong,
+            Err(error) => error,
         };
-        let key = wrong.path.join(".");
-        let mut given = environment.iter_mut().chain(&mut flags).filter(|given| given.key == key);
-        if given.any(Given::become_text) {
-            first = Some(wrong);
+        let key = error.path.join(".");
+        let mut setting = environment.iter_mut().chain(&mut flags).filter(|setting| setting.key == key);
+        if setting.any(Override::retype_as_string) {
+            first = Some(error);
             continue;
         }
-        // A setting that takes no text: the first error names the value as it was meant.
-        let is_no_text = matches!(wrong.kind, Kind::InvalidType(..));
-        let wrong = first.filter(|first| is_no_text && first.path == wrong.path).unwrap_or(wrong);
-        return Err(explain(path, &settings, wrong));
+        // If the setting rejects a string too, the first error describes the value better.
+        let is_no_text = matches!(error.kind, Kind::InvalidType(..));
+        let error = first.filter(|first| is_no_text && first.path == error.path).unwrap_or(error);
+        return Err(explain(path, &settings, error));
     }
 }
 
-/// Says what is wrong, by key and origin.
-fn explain(path: &Path, settings: &Figment, wrong: figment::Error) -> ConfigError {
-    let Some(first) = wrong.into_iter().next() else {
+/// Converts a figment error into one that names the key and its origin.
+fn explain(path: &Path, settings: &Figment, error: figment::Error) -> ConfigError {
+    let Some(first) = error.into_iter().next() else {
         return ConfigError::Layout { path: path.to_owned(), why: "it is empty".to_owned() };
     };
     let origin = match &first.metadata {
@@ -247,7 +247,7 @@ fn explain(path: &Path, settings: &Figment, wrong: figment::Error) -> ConfigErro
     };
     match &first.kind {
         Kind::UnknownField(name, known) => ConfigError::UnknownKey {
-            // The path ends with the unknown key itself or with its section, by where it came from.
+            // Depending on the source, the path ends with the unknown key or with its section.
             key: if first.path.last() == Some(name) { section.clone() } else { below(name) },
             origin,
             known: known.iter().map(|&name| name.to_owned()).collect(),

@@ -10,33 +10,33 @@ use std::{
     time::Duration,
 };
 
-/// Version of the layout of configuration files.
+/// Format version of configuration files.
 pub const CONFIG_VERSION: u32 = 1;
 
 /// Configuration of `quarry meta`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MetaFile {
-    /// Version of this layout.
+    /// Format version.
     pub version: u32,
-    /// Who and where.
+    /// Identity, paths and addresses.
     pub node: NodeSection,
-    /// How it proves who it is.
+    /// Authentication and encryption.
     #[serde(default)]
     pub tls: TlsSection,
     /// Consensus.
     #[serde(default)]
     pub raft: RaftSection,
-    /// Life and death of data nodes.
+    /// Failure detection for data nodes.
     #[serde(default)]
     pub membership: MetaMembershipSection,
-    /// How much room is kept by letting cache values go.
+    /// Eviction watermarks.
     #[serde(default)]
     pub eviction: EvictionSection,
-    /// What clients may use up of its gRPC server.
+    /// Resource limits of the gRPC server.
     #[serde(default)]
     pub limits: Limits,
-    /// Where it tells of itself.
+    /// The HTTP admin port.
     #[serde(default)]
     pub admin: AdminSection,
 }
@@ -45,33 +45,33 @@ pub struct MetaFile {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DataNodeFile {
-    /// Version of this layout.
+    /// Format version.
     pub version: u32,
-    /// Who and where.
+    /// Identity, paths and addresses.
     pub node: NodeSection,
-    /// How it proves who it is.
+    /// Authentication and encryption.
     #[serde(default)]
     pub tls: TlsSection,
-    /// What it shares its fate with.
+    /// Failure domains.
     #[serde(default)]
     pub labels: LabelsSection,
-    /// What it lends.
+    /// Memory regions.
     pub memory: MemorySection,
-    /// How it is reached by RMA.
+    /// RMA endpoints.
     #[serde(default)]
     pub fabric: FabricSection,
-    /// Its signs of life.
+    /// Heartbeats.
     #[serde(default)]
     pub membership: DataMembershipSection,
-    /// What clients may use up of its gRPC server.
+    /// Resource limits of the gRPC server.
     #[serde(default)]
     pub limits: Limits,
-    /// Where it tells of itself.
+    /// The HTTP admin port.
     #[serde(default)]
     pub admin: AdminSection,
 }
 
-/// Who a process is and where it listens.
+/// A node's identity, paths and addresses.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NodeSection {
@@ -79,32 +79,32 @@ pub struct NodeSection {
     pub cluster: PathBuf,
     /// The key file of this node.
     pub key: PathBuf,
-    /// Folder for what it keeps; made if absent.
+    /// Folder for persistent data; created if missing.
     pub data_dir: PathBuf,
-    /// Where its gRPC server listens.
+    /// Listen address of the gRPC server.
     pub listen: SocketAddr,
-    /// What others are told to connect to, host:port; absent: the address of `listen`.
+    /// The `host:port` that others connect to; defaults to `listen`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub advertise: Option<String>,
 }
 
-/// What a data node shares its fate with: copies of one value are put in different zones, else on different hosts, where there are enough.
+/// A data node's failure domains. Placement spreads the copies of a value over zones if it can, otherwise over hosts.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct LabelsSection {
-    /// The machine; empty: not said.
+    /// The machine; empty if unspecified.
     pub host: String,
-    /// What fails together, a rack or a room; empty: not said.
+    /// A group of machines that fail together, such as a rack; empty if unspecified.
     pub zone: String,
 }
 
-/// How a process proves who it is to the others, and whether they must.
+/// TLS settings.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct TlsSection {
     /// Whether connections are authenticated and encrypted.
     pub mode: TlsMode,
-    /// The file with its certificate and private key; absent: `tls.pem` beside the key file.
+    /// The file with the certificate and private key; defaults to `tls.pem` beside the key file.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub credentials: Option<PathBuf>,
 }
@@ -113,10 +113,10 @@ pub struct TlsSection {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum TlsMode {
-    /// Both sides prove who they are.
+    /// Both sides authenticate.
     #[default]
     Mutual,
-    /// Neither does: whoever reaches a port may do everything.
+    /// No authentication: any client that reaches a port has full access.
     Off,
 }
 
@@ -127,19 +127,19 @@ pub const NODE_CREDENTIALS: &str = "tls.pem";
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RaftSection {
-    /// A leader speaks at least this often.
+    /// The leader's heartbeat interval.
     pub heartbeat_ms: u64,
-    /// A follower that hears nothing for a random time from this ...
+    /// Lower bound of the randomized election timeout.
     pub election_ms_min: u64,
-    /// ... to this stands for election.
+    /// Upper bound of the randomized election timeout.
     pub election_ms_max: u64,
-    /// A snapshot is written every so many entries.
+    /// Log entries between snapshots.
     pub snapshot_after_entries: u64,
-    /// Entries kept in the log behind a snapshot, for followers that are a little late.
+    /// Entries retained before a snapshot's index, for lagging followers.
     pub entries_kept: u64,
-    /// How many shards the cluster has; fixed when it is made.
+    /// The number of shards, fixed at bootstrap.
     pub shards: u32,
-    /// Whether a node that leads more groups than others gives some away, at most one each second.
+    /// Whether a node transfers surplus leaderships to other nodes, at most one per second.
     pub balance: bool,
 }
 
@@ -157,7 +157,7 @@ impl Default for RaftSection {
     }
 }
 
-/// Life and death of data nodes, as a meta node judges them.
+/// Failure detection for data nodes.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct MetaMembershipSection {
@@ -171,14 +171,17 @@ impl Default for MetaMembershipSection {
     }
 }
 
-/// How much room shard leaders keep on every data node, in thousandths of what it lends to a shard. The same at all meta nodes. With more than
-/// one shard at most 125 and 200: beyond that the shards would not lend each other what they need, and values would go while memory is free.
+/// Free-space watermarks, in thousandths of a shard's memory on each data node. They must match on all meta nodes.
+///
+/// With several shards the maxima are 125 and 200. Above those, shards would withhold extents from each other and evict
+/// values while memory is free.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct EvictionSection {
-    /// With less than this free or coming back, values of class cache go, the least recently read first; 0: they stay, and a full cluster refuses.
+    /// Eviction of the least recently read cache values starts when less than this is free or about to be freed. 0
+    /// disables eviction, so a full cluster refuses puts.
     pub low_water_permille: u16,
-    /// So many go that this much is.
+    /// Eviction stops at this level.
     pub high_water_permille: u16,
 }
 
@@ -189,11 +192,11 @@ impl Default for EvictionSection {
     }
 }
 
-/// A data node's signs of life.
+/// A data node's heartbeat settings.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct DataMembershipSection {
-    /// It speaks to every meta node this often.
+    /// Interval between heartbeats to each meta node.
     pub heartbeat_ms: u64,
 }
 
@@ -203,13 +206,13 @@ impl Default for DataMembershipSection {
     }
 }
 
-/// What a data node lends.
+/// A data node's memory regions.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MemorySection {
     /// Size of each of its regions, in bytes.
     pub region_bytes: Vec<u64>,
-    /// Touch all memory at the start: no page fault later, and too little memory shows at once.
+    /// Prefaults all memory at startup, which avoids later page faults and exposes a shortage immediately.
     #[serde(default = "yes")]
     pub populate: bool,
 }
@@ -218,18 +221,19 @@ const fn yes() -> bool {
     true
 }
 
-/// How a data node is reached by RMA.
+/// A data node's RMA settings.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct FabricSection {
     /// The address that its endpoints bind to; ports are chosen by the system.
     pub bind: IpAddr,
-    /// The libfabric provider; absent: what this host has.
+    /// The libfabric provider; detected by default.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub provider: Option<String>,
-    /// Lanes open at once; beyond that writers share.
+    /// Maximum number of open lanes. Further writers share lanes.
     pub lanes_max: usize,
-    /// How long each region keeps a read key, such as "24h", a tenth more or less; absent: until `raft-admin region rotate`.
+    /// Rotation interval of each region's read key, such as "24h", with 10% jitter. By default keys change only with
+    /// `raft-admin region rotate`.
     #[serde(skip_serializing_if = "Option::is_none", with = "span")]
     pub rotate_every: Option<Duration>,
 }
@@ -240,7 +244,7 @@ impl Default for FabricSection {
     }
 }
 
-/// A span of time as people write it.
+/// Serializes durations in human-readable form.
 mod span {
     use serde::{Deserialize as _, Deserializer, Serializer, de::Error as _};
     use std::time::Duration;
@@ -256,15 +260,15 @@ mod span {
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Duration>, D::Error> {
         let Some(text) = Option::<String>::deserialize(from)? else { return Ok(None) };
         let span = humantime::parse_duration(&text);
-        span.map(Some).map_err(|wrong| D::Error::custom(format!("{text:?} is no span such as \"24h\": {wrong}")))
+        span.map(Some).map_err(|error| D::Error::custom(format!("{text:?} is not a duration such as \"24h\": {error}")))
     }
 }
 
-/// Where a process tells of itself over HTTP: metrics, health, status. There is no password: who reaches the port can read it, and change nothing.
+/// The HTTP port for metrics, health and status. It is read-only and unauthenticated.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct AdminSection {
-    /// The address that it listens on; with port 0 the system chooses one, which the log and the node's status tell.
+    /// The listen address. With port 0 the OS picks a port, which appears in the log and in the node's status.
     pub listen: SocketAddr,
 }
 
@@ -274,7 +278,7 @@ impl Default for AdminSection {
     }
 }
 
-/// Milliseconds as a span of time.
+/// Converts milliseconds to a duration.
 #[must_use]
 pub const fn ms(value: u64) -> Duration {
     Duration::from_millis(value)

@@ -1,6 +1,7 @@
 //! Checks the ranges of configuration values and the relations between them.
 
 use super::schema::{DataNodeFile, EvictionSection, MetaFile, NodeSection, TlsSection};
+use crate::output::plural;
 use quarry_meta::{Marks, SHARDS_MAX};
 use quarry_wire::limits::{
     EXTENT_BYTES, LABEL_BYTES_MAX, LANES_MAX, REGION_BYTES_FULL, REGION_BYTES_MAX, REGION_BYTES_MIN,
@@ -8,11 +9,11 @@ use quarry_wire::limits::{
 use serde::{Serialize, de::DeserializeOwned};
 use std::time::Duration;
 
-/// Longest span of a meta node's timing, in milliseconds: a day is a mistake already.
+/// Upper bound of a meta node's timing settings. Anything near a day is a mistake.
 const SPAN_MS_MAX: u64 = 24 * 60 * 60 * 1_000;
-/// Regions of one data node, at most.
+/// Maximum number of regions per data node.
 const REGIONS_MAX: usize = 64;
-/// Shortest and longest life of a read key by schedule.
+/// Bounds of the read key rotation interval.
 const ROTATE_EVERY_MIN: Duration = Duration::from_secs(1);
 const ROTATE_EVERY_MAX: Duration = Duration::from_secs(366 * 24 * 3600);
 /// Shortest and longest time between the heartbeats of a data node, in milliseconds.
@@ -20,14 +21,14 @@ const HEARTBEAT_MS: (u64, u64) = (10, 60_000);
 
 /// A daemon's configuration file.
 pub trait ConfigFile: Serialize + DeserializeOwned {
-    /// The version that it says.
+    /// The file's format version.
     fn version(&self) -> u32;
-    /// Its paths.
+    /// The `[node]` section.
     fn node(&mut self) -> &mut NodeSection;
-    /// How it proves who it is.
+    /// The `[tls]` section.
     fn tls(&mut self) -> &mut TlsSection;
-    /// Relations between its values: the key, what it must be, what it is.
-    fn wrong(&self) -> Option<(&'static str, String, String)>;
+    /// The first invalid setting, as key, expected value and actual value.
+    fn first_invalid(&self) -> Option<(&'static str, String, String)>;
 }
 
 impl ConfigFile for MetaFile {
@@ -40,7 +41,7 @@ impl ConfigFile for MetaFile {
     fn tls(&mut self) -> &mut TlsSection {
         &mut self.tls
     }
-    fn wrong(&self) -> Option<(&'static str, String, String)> {
+    fn first_invalid(&self) -> Option<(&'static str, String, String)> {
         let raft = &self.raft;
         let more_than = |than: u64| format!("more than {than}");
         let spans = [
@@ -66,8 +67,8 @@ impl ConfigFile for MetaFile {
         if !(1..=SHARDS_MAX).contains(&raft.shards) {
             return Some(("raft.shards", format!("1 to {SHARDS_MAX}"), raft.shards.to_string()));
         }
-        if let Err(wrong) = self.limits.check() {
-            return Some((wrong.name, wrong.expected, wrong.found.to_string()));
+        if let Err(error) = self.limits.check() {
+            return Some((error.name, error.expected, error.found.to_string()));
         }
         if raft.snapshot_after_entries == 0 {
             return Some(("raft.snapshot_after_entries", more_than(0), "0".to_owned()));
@@ -75,12 +76,15 @@ impl ConfigFile for MetaFile {
         let EvictionSection { low_water_permille: low, high_water_permille: high } = self.eviction;
         let most = Marks::most(raft.shards);
         if low > most.low {
-            let expected = format!("at most {} with {} shards", most.low, raft.shards);
+            let expected = format!("at most {} with {}", most.low, plural(raft.shards, "shard"));
             return Some(("eviction.low_water_permille", expected, low.to_string()));
         }
         if low > 0 && !(low.saturating_add(1)..=most.high).contains(&high) {
-            let expected =
-                format!("more than the low mark ({low}) and at most {} with {} shards", most.high, raft.shards);
+            let expected = format!(
+                "more than the low mark ({low}) and at most {} with {}",
+                most.high,
+                plural(raft.shards, "shard")
+            );
             return Some(("eviction.high_water_permille", expected, high.to_string()));
         }
         None
@@ -97,7 +101,7 @@ impl ConfigFile for DataNodeFile {
     fn tls(&mut self) -> &mut TlsSection {
         &mut self.tls
     }
-    fn wrong(&self) -> Option<(&'static str, String, String)> {
+    fn first_invalid(&self) -> Option<(&'static str, String, String)> {
         for (key, label) in [("labels.host", &self.labels.host), ("labels.zone", &self.labels.zone)] {
             if label.len() > LABEL_BYTES_MAX {
                 return Some((key, format!("at most {LABEL_BYTES_MAX} bytes"), format!("{} bytes", label.len())));
@@ -107,11 +111,11 @@ impl ConfigFile for DataNodeFile {
         if !(1..=REGIONS_MAX).contains(&regions.len()) {
             return Some(("memory.region_bytes", format!("1 to {REGIONS_MAX} regions"), regions.len().to_string()));
         }
-        if let Some((found, expected)) = regions.iter().find_map(|bytes| Some((bytes, wrong_region_bytes(*bytes)?))) {
+        if let Some((found, expected)) = regions.iter().find_map(|bytes| Some((bytes, check_region_bytes(*bytes)?))) {
             return Some(("memory.region_bytes", expected, found.to_string()));
         }
         if self.node.advertise.is_none() && self.node.listen.ip().is_unspecified() {
-            let expected = "the address of this node for others, since it listens on all of this host".to_owned();
+            let expected = "set when node.listen is a wildcard address".to_owned();
             return Some(("node.advertise", expected, "nothing".to_owned()));
         }
         if self.fabric.bind.is_unspecified() {
@@ -127,8 +131,8 @@ impl ConfigFile for DataNodeFile {
             let found = humantime::format_duration(every).to_string();
             return Some(("fabric.rotate_every", "1s to 366days".to_owned(), found));
         }
-        if let Err(wrong) = self.limits.check() {
-            return Some((wrong.name, wrong.expected, wrong.found.to_string()));
+        if let Err(error) = self.limits.check() {
+            return Some((error.name, error.expected, error.found.to_string()));
         }
         let (least, most) = HEARTBEAT_MS;
         let heartbeat = self.membership.heartbeat_ms;
@@ -139,9 +143,9 @@ impl ConfigFile for DataNodeFile {
     }
 }
 
-/// What is expected of the size of a region, if this is not it.
+/// Describes the valid region sizes if `bytes` is not one of them.
 #[must_use]
-pub fn wrong_region_bytes(bytes: u64) -> Option<String> {
+pub fn check_region_bytes(bytes: u64) -> Option<String> {
     let unit = if bytes >= REGION_BYTES_FULL { EXTENT_BYTES } else { REGION_BYTES_MIN };
     let fits = (REGION_BYTES_MIN..=REGION_BYTES_MAX).contains(&bytes) && bytes.is_multiple_of(unit);
     (!fits).then(|| {

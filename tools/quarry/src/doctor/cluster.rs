@@ -1,4 +1,4 @@
-//! A cluster as this machine sees it: each process, its release, its clock, and who leads.
+//! Checks a cluster from this machine: reachability, releases, clock skew and leaders.
 
 use super::finding::Finding;
 use quarry::{
@@ -15,36 +15,35 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
-/// What this machine runs.
+/// The release of this binary.
 const RELEASE: &str = env!("CARGO_PKG_VERSION");
-/// Leaders turn away versions that are further ahead of their clock than this.
+/// Leaders reject versions that are further ahead of their clock than this.
 const AHEAD_MAX_MS: u64 = 10 * 60 * 1000;
-/// Credentials that end within this time are warned of.
-const ENDS_SOON: Duration = Duration::from_secs(30 * 24 * 60 * 60);
-/// A clock that is read to the second, over a busy network, may seem as far off as this.
-const SKEW_SEEN_MS: u64 = 3000;
+/// Credentials that expire within this time get a warning.
+const EXPIRY_WARNING: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+/// Measurement tolerance: HTTP dates have a resolution of one second, and the network adds delay.
+const SKEW_TOLERANCE_MS: u64 = 3000;
 
 pub(super) async fn check(named: &str, credentials: Option<&Path>, timeout: Duration, findings: &mut Vec<Finding>) {
     let cluster = match quarry::named::cluster(named, credentials) {
         Ok(cluster) => cluster,
-        Err(wrong) => {
-            let remedy =
-                "name the file that quarry up or whoever made the cluster wrote, with --cluster or QUARRY_CLUSTER";
-            findings.push(Finding::fail("cluster", wrong, remedy));
+        Err(error) => {
+            let remedy = "pass the path of the cluster file with --cluster or QUARRY_CLUSTER";
+            findings.push(Finding::fail("cluster", error, remedy));
             return;
         }
     };
     let trust = match cluster.trust() {
         Ok(trust) => trust,
-        Err(wrong) => {
-            findings.push(Finding::fail(CREDENTIALS, wrong, "quarry keys client --help"));
+        Err(error) => {
+            findings.push(Finding::fail(CREDENTIALS, error, "quarry keys client --help"));
             return;
         }
     };
     findings.push(of_trust(&trust, Path::new(named)));
     let (metas, answers) = admin::status_of_present(&trust, &cluster.metas, timeout).await;
-    if let Err(wrong) = admin::unless_forbidden(&answers) {
-        findings.push(Finding::warn("cluster", wrong, admin::ADMINISTRATOR));
+    if let Err(error) = admin::check_permitted(&answers) {
+        findings.push(Finding::warn("cluster", error, admin::ADMINISTRATOR));
         return;
     }
     let replies: Vec<_> = answers.iter().flatten().collect();
@@ -65,28 +64,28 @@ pub(super) async fn check(named: &str, credentials: Option<&Path>, timeout: Dura
     }
     let checkup = Checkup::run(&trust, &metas, &answers, timeout).await;
     findings.extend(checkup.expiring.iter().map(|found| Finding::warn(CREDENTIALS, found, RENEW)));
-    findings.push(together(&checkup.health));
+    findings.push(of_health(&checkup.health));
 }
 
 const CREDENTIALS: &str = "credentials";
-const RENEW: &str = "make new credentials with quarry keys; they are taken up without a restart";
+const RENEW: &str = "make new credentials with quarry keys; they are reloaded without a restart";
 
-/// Whether connections are safe, and for how long.
+/// Checks that TLS is on, the credentials are not about to expire, and the root key is stored elsewhere.
 fn of_trust(trust: &Trust, cluster_file: &Path) -> Finding {
     let Some(identity) = trust.identity() else {
-        let found = "none: the cluster runs without TLS, whoever reaches a port may do everything";
-        return Finding::warn(CREDENTIALS, found, "make credentials with quarry keys, and take tls.mode = \"off\" out");
+        let found = "none: the cluster runs without TLS, so any client that reaches a port has full access";
+        return Finding::warn(CREDENTIALS, found, "make credentials with quarry keys, and remove tls.mode = \"off\"");
     };
-    if let Some(why) = trust.ends_within(ENDS_SOON) {
-        let found = format!("{identity}: in {} days {why}", ENDS_SOON.as_secs() / (24 * 60 * 60));
+    if let Some(why) = trust.ends_within(EXPIRY_WARNING) {
+        let found = format!("{identity}: in {} days {why}", EXPIRY_WARNING.as_secs() / (24 * 60 * 60));
         return Finding::warn(CREDENTIALS, found, RENEW);
     }
     if cluster_file.with_file_name("root.key").is_file() {
-        let found = format!("{identity}, of a development cluster: its root key lies beside the cluster file");
+        let found = format!("{identity}, of a development cluster: its root key is stored beside the cluster file");
         return Finding::warn(
             CREDENTIALS,
             found,
-            "for more than development make keys with quarry keys, and keep the root key offline",
+            "for production, create keys with quarry keys, and keep the root key offline",
         );
     }
     Finding::ok(CREDENTIALS, identity)
@@ -101,18 +100,18 @@ fn meta(
     const CHECK: &str = "meta node";
     let reply = match answer {
         Ok(reply) => reply,
-        Err(wrong) => return Finding::fail(CHECK, wrong, call_remedy(address, wrong)),
+        Err(error) => return Finding::fail(CHECK, error, call_remedy(address, error)),
     };
     if let Some(advice) = admin::outsider_advice(reply, replies) {
         return Finding::fail(CHECK, format!("{address} takes no part in the cluster"), advice);
     }
     if reply.cluster[..] != cluster.uuid.0 {
         let found = format!("{address} belongs to cluster {}, not {}", hex::encode(&reply.cluster), cluster.uuid);
-        return Finding::fail(CHECK, found, "use the cluster file of the cluster that is meant");
+        return Finding::fail(CHECK, found, "use the cluster file of the intended cluster");
     }
     let directory = reply.groups.iter().find(|it| it.group == DIRECTORY);
     let name = format!("{} at {address}", reply.node);
-    let remedy = "see that a majority of the meta nodes run and reach each other";
+    let remedy = "check that a majority of the meta nodes run and can reach each other";
     let role = match directory.map_or(0, |it| it.leader) {
         0 => return Finding::warn(CHECK, format!("{name} knows no leader of the directory"), remedy),
         node if !Support::of(replies, DIRECTORY, NodeId(node)).is_majority() => {
@@ -128,7 +127,7 @@ fn meta(
 fn call_remedy(address: &str, error: &CallError) -> String {
     match error.refusal() {
         Some(Refusal::Untrusted(_)) => format!("check the cluster file and the clocks, or {RENEW}"),
-        _ => format!("see that it runs and that {address} can be reached from here"),
+        _ => format!("check that the node runs and that {address} can be reached from here"),
     }
 }
 
@@ -136,13 +135,13 @@ fn data_node(node: u64, address: &str, answer: Result<&v1::NodeStatusReply, &Cal
     const CHECK: &str = "data node";
     match answer {
         Ok(reply) if reply.node != node => {
-            let found = format!("at {address} answers {}, not {node}", reply.node);
+            let found = format!("found node {} at {address}, expected {node}", reply.node);
             Finding::fail(CHECK, found, "give each node an address of its own: node.advertise")
         }
         Ok(reply) => {
             of_release(CHECK, format!("{node} at {address}, regions lent: {}", reply.regions.len()), &reply.build)
         }
-        Err(wrong) => Finding::fail(CHECK, format!("{node}: {wrong}"), call_remedy(address, wrong)),
+        Err(error) => Finding::fail(CHECK, format!("{node}: {error}"), call_remedy(address, error)),
     }
 }
 
@@ -154,7 +153,7 @@ fn of_release(check: &'static str, found: String, release: &str) -> Finding {
     Finding::warn(check, found, "run one release everywhere, unless an upgrade is under way")
 }
 
-/// How far the clock of a process is from ours, by the date of an answer; none if it does not say.
+/// Estimates a node's clock skew from the HTTP `Date` header, if available.
 async fn skew(admin: &str, address: &str, timeout: Duration) -> Option<Finding> {
     let page = scrape::get(admin, "/livez", timeout).await.ok()?;
     let there = httpdate::parse_http_date(page.date.as_deref()?).ok()?;
@@ -168,20 +167,18 @@ fn of_skew(address: &str, here: u64, there: u64) -> Finding {
     let remedy = "set the clocks: run chrony or systemd-timesyncd on both machines";
     let found = format!("{} s from {address}", apart / 1000);
     match apart {
-        ..=SKEW_SEEN_MS => Finding::ok(CHECK, format!("less than {} s from {address}", SKEW_SEEN_MS / 1000)),
+        ..=SKEW_TOLERANCE_MS => Finding::ok(CHECK, format!("less than {} s from {address}", SKEW_TOLERANCE_MS / 1000)),
         _ if apart < AHEAD_MAX_MS => Finding::warn(CHECK, found, remedy),
-        _ => Finding::fail(CHECK, format!("{found}: writes from the clock ahead are turned away"), remedy),
+        _ => Finding::fail(CHECK, format!("{found}: writes from the clock ahead are rejected"), remedy),
     }
 }
 
-fn together(health: &Health) -> Finding {
+fn of_health(health: &Health) -> Finding {
     const CHECK: &str = "cluster";
     let problems = health.problems.join("; ");
     match health.state {
-        State::Healthy => Finding::ok(CHECK, "every group has a leader, every node is heard"),
-        State::Degraded => {
-            Finding::warn(CHECK, problems, "fix each of these; raft-admin health tells when all is well")
-        }
+        State::Healthy => Finding::ok(CHECK, "every group has a leader and every node responds"),
+        State::Degraded => Finding::warn(CHECK, problems, "fix each of these, then check with raft-admin health"),
         State::Unavailable => {
             Finding::fail(CHECK, problems, "fix each of these, meta nodes first; then check with raft-admin health")
         }
@@ -193,13 +190,13 @@ mod tests {
     use super::{super::finding::State as Found, *};
 
     #[test]
-    fn clocks_apart_are_warned_of_and_fail_where_writes_are_turned_away() {
+    fn clock_skew_warns_and_fails_once_writes_would_be_rejected() {
         let at = |there: u64| of_skew("m:1", 10_000_000, there).state;
         assert_eq!([at(10_002_000), at(9_990_000), at(10_700_000)], [Found::Ok, Found::Warn, Found::Fail]);
     }
 
     #[test]
-    fn nodes_that_are_silent_foreign_or_of_another_release_are_told() {
+    fn unreachable_foreign_and_mismatched_nodes_are_reported() {
         let root = quarry::identity::Root::generate().unwrap();
         let cluster = Cluster::new(root.cluster, root.public(), vec!["m:1".to_owned()]).unwrap();
         let reply = |uuid: &[u8], build: &str| v1::StatusReply {

@@ -1,4 +1,4 @@
-//! The folder that a node keeps its data in: room, kind of file system, and what a sync costs.
+//! Checks the data folder: free space, file system type and sync latency.
 
 use super::{finding::Finding, machine::file_system};
 use quarry::{identity::random, machine::size};
@@ -10,18 +10,18 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// The log of the control plane, its snapshots, and room to write the next ones aside.
+/// Space for the Raft log, its snapshots, and temporary files for the next snapshots.
 const FREE_WANTED: u64 = 4 << 30;
-const FREE_LEAST: u64 = 256 << 20;
-/// Each grant and commit waits for a sync on most meta nodes.
+const FREE_MIN: u64 = 256 << 20;
+/// Each grant and commit waits for a sync on a majority of the meta nodes.
 const SYNC_SLOW: Duration = Duration::from_millis(10);
 const SYNCS: usize = 15;
 
 pub(super) fn check(dir: &Path, findings: &mut Vec<Finding>) {
     match rustix::fs::statvfs(dir) {
-        Ok(about) => findings.push(free(about.f_bavail.saturating_mul(about.f_frsize), dir)),
-        Err(wrong) => {
-            let found = format!("{}: {}", dir.display(), io::Error::from(wrong));
+        Ok(stats) => findings.push(free(stats.f_bavail.saturating_mul(stats.f_frsize), dir)),
+        Err(error) => {
+            let found = format!("{}: {}", dir.display(), io::Error::from(error));
             findings.push(Finding::fail("disk space", found, "make the folder, or name another with --data-dir"));
             return;
         }
@@ -29,8 +29,8 @@ pub(super) fn check(dir: &Path, findings: &mut Vec<Finding>) {
     findings.push(kind(file_system(dir).as_deref()));
     findings.push(match syncs(dir) {
         Ok(times) => sync(&times),
-        Err(wrong) => {
-            let found = format!("cannot write and sync a file in {}: {wrong}", dir.display());
+        Err(error) => {
+            let found = format!("cannot write and sync a file in {}: {error}", dir.display());
             Finding::fail("disk sync", found, "let the user that runs the node write there, or name another folder")
         }
     });
@@ -41,8 +41,8 @@ fn free(bytes: u64, dir: &Path) -> Finding {
     let found = format!("{} free in {}", size(bytes), dir.display());
     match bytes {
         FREE_WANTED.. => Finding::ok(CHECK, found),
-        FREE_LEAST.. => Finding::warn(CHECK, found, format!("free {} for logs and snapshots", size(FREE_WANTED))),
-        _ => Finding::fail(CHECK, found, format!("free at least {}", size(FREE_LEAST))),
+        FREE_MIN.. => Finding::warn(CHECK, found, format!("free {} for logs and snapshots", size(FREE_WANTED))),
+        _ => Finding::fail(CHECK, found, format!("free at least {}", size(FREE_MIN))),
     }
 }
 
@@ -54,7 +54,7 @@ fn kind(name: Option<&str>) -> Finding {
             Finding::warn(CHECK, format!("{it} lives in memory"), remedy)
         }
         Some(it @ ("overlay" | "aufs")) => {
-            let remedy = "mount a volume there: the layer goes with its container, and copies files up when they are first written";
+            let remedy = "mount a volume there: the layer is deleted with its container, and copies files up when they are first written";
             Finding::warn(CHECK, format!("{it} is a container's layer"), remedy)
         }
         Some(it @ ("nfs" | "nfs4" | "cifs" | "smb3" | "9p" | "fuse.sshfs")) => {
@@ -62,7 +62,7 @@ fn kind(name: Option<&str>) -> Finding {
             Finding::warn(CHECK, format!("{it} is remote"), remedy)
         }
         Some(it) => Finding::ok(CHECK, it),
-        None => Finding::warn(CHECK, "unknown", "mount /proc, which tells it"),
+        None => Finding::warn(CHECK, "unknown", "mount /proc to enable this check"),
     }
 }
 
@@ -76,15 +76,15 @@ fn sync(times: &[Duration]) -> Finding {
     if median <= SYNC_SLOW {
         return Finding::ok(CHECK, found);
     }
-    let remedy = "keep meta nodes on an SSD that nothing else fills: every grant and commit waits for a sync";
+    let remedy = "keep meta nodes on a dedicated SSD: every grant and commit waits for a sync";
     Finding::warn(CHECK, found, remedy)
 }
 
-/// How long writing and syncing a block took, each time.
+/// Measures the latency of several writes, each followed by a sync.
 fn syncs(dir: &Path) -> io::Result<Vec<Duration>> {
     let name = random::<8>().map_err(io::Error::other)?;
-    let aside = Aside(dir.join(format!(".quarry-doctor-{}", hex::encode(name))));
-    let mut file = File::options().write(true).create_new(true).open(&aside.0)?;
+    let probe = ProbeFile(dir.join(format!(".quarry-doctor-{}", hex::encode(name))));
+    let mut file = File::options().write(true).create_new(true).open(&probe.0)?;
     let block = [7; 4096];
     let mut times = Vec::with_capacity(SYNCS);
     for _ in 0..SYNCS {
@@ -96,12 +96,12 @@ fn syncs(dir: &Path) -> io::Result<Vec<Duration>> {
     Ok(times)
 }
 
-/// A file that goes with the check.
-struct Aside(PathBuf);
+/// A temporary file that is removed on drop.
+struct ProbeFile(PathBuf);
 
-impl Drop for Aside {
+impl Drop for ProbeFile {
     fn drop(&mut self) {
-        // It may never have been made.
+        // The file may never have been created.
         let _ = fs::remove_file(&self.0);
     }
 }
@@ -111,7 +111,7 @@ mod tests {
     use super::{super::finding::State, *};
 
     #[test]
-    fn a_folder_is_tried_and_left_as_it_was() {
+    fn the_disk_check_leaves_no_files() {
         let dir = tempfile::tempdir().unwrap();
         let mut findings = Vec::new();
         check(dir.path(), &mut findings);
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_container_layers_and_slow_disks_are_warned_of() {
+    fn unsuitable_file_systems_and_slow_disks_get_warnings() {
         let states = ["ext4", "tmpfs", "overlay", "nfs4"].map(|name| kind(Some(name)).state);
         assert_eq!(states, [State::Ok, State::Warn, State::Warn, State::Warn]);
         let ms = Duration::from_millis;

@@ -1,4 +1,4 @@
-//! libfabric: its version, the provider that would be used, and a round trip of real one-sided operations through it on this host.
+//! Checks libfabric: its version, the provider, and a local round trip of one-sided operations.
 
 use super::finding::Finding;
 use quarry_fabric::{
@@ -11,14 +11,14 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// What is written and read back, in operations of one block.
+/// Size of each write and read of the round trip.
 const BLOCK_BYTES: usize = 1 << 20;
 const BLOCKS: usize = 16;
 
 /// Providers that need no hardware.
 const SOFTWARE: [&str; 3] = ["net", "tcp", "sockets"];
 
-/// Whether the provider is one without hardware, which needs less of the machine.
+/// Runs the checks. Returns whether the provider is a software provider, which has lower requirements.
 pub(super) async fn check(
     named: Option<&str>,
     bind: Option<IpAddr>,
@@ -40,17 +40,17 @@ pub(super) async fn check(
     });
     let provider = match provider {
         Ok(provider) => provider,
-        Err(wrong) => {
+        Err(error) => {
             let remedy = "look at what fi_info lists, unset FI_PROVIDER, or choose another with --provider";
-            findings.push(Finding::fail("provider", wrong, remedy));
+            findings.push(Finding::fail("provider", error, remedy));
             return true;
         }
     };
     let software = SOFTWARE.contains(&provider.name());
-    let kind = if software { "one-sided operations over TCP, by software" } else { "of a card" };
+    let kind = if software { "software provider over TCP" } else { "hardware provider" };
     findings.push(Finding::ok("provider", format!("{}: {kind}", provider.name())));
     let Some(bind) = address_for(provider.is_card(), bind) else {
-        let found = "not tried: a card has no address on the loopback interface";
+        let found = "skipped: RDMA hardware cannot use the loopback interface";
         findings.push(Finding::warn("round trip", found, "name an address of the card with --bind"));
         return software;
     };
@@ -60,40 +60,38 @@ pub(super) async fn check(
             let speed = format!("write {write:.1} GiB/s, read {read:.1} GiB/s");
             Finding::ok("round trip", format!("16 MiB by fi_write and fi_read on {bind}, same bytes: {speed}{profile}"))
         }
-        Err(wrong) => Finding::fail(
+        Err(error) => Finding::fail(
             "round trip",
-            wrong,
-            format!(
-                "run with FI_LOG_LEVEL=warn to see what libfabric says; let processes of this host connect to {bind}"
-            ),
+            error,
+            format!("run with FI_LOG_LEVEL=warn to see libfabric's log; let processes of this host connect to {bind}"),
         ),
     });
     software
 }
 
-/// Where the round trip can go over, if anywhere.
+/// The bind address for the round trip. RDMA hardware has no default, because it cannot use loopback.
 fn address_for(is_card: bool, named: Option<IpAddr>) -> Option<IpAddr> {
     named.or_else(|| (!is_card).then_some(IpAddr::V4(Ipv4Addr::LOCALHOST)))
 }
 
-/// GiB per second of writing blocks into another endpoint's memory, and of reading them back.
+/// Writes blocks to another endpoint and reads them back. Returns both rates in GiB/s.
 async fn round_trip(provider: Provider, bind: IpAddr, deadline: Instant) -> Result<(f64, f64), String> {
-    let said = |wrong: &dyn std::fmt::Display| wrong.to_string();
+    let describe = |error: &dyn std::fmt::Display| error.to_string();
     let config = EndpointConfig { provider, bind, port: None, spin: Duration::ZERO };
     let bytes = BLOCK_BYTES * BLOCKS;
-    let lent = (|| {
+    let registered = (|| {
         let endpoint = Endpoint::open(config.clone())?;
         let memory = Memory::allocate_populated(bytes)?;
         let writable = endpoint.register(&memory, 0..bytes, Access::RemoteWrite, None)?;
         let readable = endpoint.register(&memory, 0..bytes, Access::RemoteRead, None)?;
         Ok::<_, FabricError>((endpoint, writable, readable))
     })();
-    let (target, writable, readable) = lent.map_err(|wrong| said(&wrong))?;
+    let (target, writable, readable) = registered.map_err(|error| describe(&error))?;
     let (from, into) = (Memory::allocate_populated(bytes), Memory::allocate_populated(bytes));
-    let (from, into) = (from.map_err(|wrong| said(&wrong))?, into.map_err(|wrong| said(&wrong))?);
-    // No two blocks alike, so that one in another's place shows.
+    let (from, into) = (from.map_err(|error| describe(&error))?, into.map_err(|error| describe(&error))?);
+    // All blocks differ, so that a misplaced block is detected.
     let pattern: Vec<u8> = (0..bytes).map(|at| (at / 251 + at).to_le_bytes()[0]).collect();
-    from.copy_in(0, &pattern).map_err(|wrong| said(&wrong))?;
+    from.copy_in(0, &pattern).map_err(|error| describe(&error))?;
     let client = ClientEndpoint::new(EndpointConfig { spin: EndpointConfig::SPIN, ..config });
     client.keep_registered(&from);
     client.keep_registered(&into);
@@ -105,24 +103,30 @@ async fn round_trip(provider: Provider, bind: IpAddr, deadline: Instant) -> Resu
         len: BLOCK_BYTES as u64,
     };
     let rate = |began: Instant| bytes as f64 / began.elapsed().as_secs_f64() / f64::from(1 << 30);
-    // The first operation connects, uncounted.
+    // The first operation sets up the connection and is not timed.
     let first = remote(writable.base(), writable.key(), 0);
-    client.write(&peer, LocalBuffer::new(&from, block(0)), first, deadline).await.map_err(|wrong| said(&wrong))?;
+    client.write(&peer, LocalBuffer::new(&from, block(0)), first, deadline).await.map_err(|error| describe(&error))?;
     let began = Instant::now();
     for at in 0..BLOCKS {
         let there = remote(writable.base(), writable.key(), at);
-        client.write(&peer, LocalBuffer::new(&from, block(at)), there, deadline).await.map_err(|wrong| said(&wrong))?;
+        client
+            .write(&peer, LocalBuffer::new(&from, block(at)), there, deadline)
+            .await
+            .map_err(|error| describe(&error))?;
     }
     let write = rate(began);
     let began = Instant::now();
     for at in 0..BLOCKS {
         let there = remote(readable.base(), readable.key(), at);
-        client.read(&peer, LocalBuffer::new(&into, block(at)), there, deadline).await.map_err(|wrong| said(&wrong))?;
+        client
+            .read(&peer, LocalBuffer::new(&into, block(at)), there, deadline)
+            .await
+            .map_err(|error| describe(&error))?;
     }
     let read = rate(began);
     client.close();
     target.close();
-    if into.copy_to_vec(0, bytes).map_err(|wrong| said(&wrong))? != pattern {
+    if into.copy_to_vec(0, bytes).map_err(|error| describe(&error))? != pattern {
         return Err("the bytes that were read back are not those that were written".to_owned());
     }
     Ok((write, read))
@@ -145,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn the_round_trip_of_a_card_goes_over_an_address_that_is_named() {
+    fn rdma_hardware_needs_an_explicit_bind_address() {
         let card = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 7));
         assert_eq!(address_for(true, Some(card)), Some(card));
         assert_eq!(address_for(true, None), None);

@@ -1,16 +1,16 @@
-//! What one check found.
+//! The result of one check.
 
 use serde::Serialize;
 use std::fmt;
 
-/// How it is.
+/// The severity of a finding.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum State {
     Ok,
-    /// Works, but slower or less safe than it could.
+    /// Quarry works, with reduced speed or safety.
     Warn,
-    /// Quarry does not work so.
+    /// Quarry cannot work.
     Fail,
 }
 
@@ -19,9 +19,9 @@ pub(super) enum State {
 pub(super) struct Finding {
     pub(super) check: &'static str,
     pub(super) state: State,
-    /// What was found.
+    /// The observation.
     pub(super) found: String,
-    /// How to mend it; absent if all is well.
+    /// The suggested fix; `None` if the check passed.
     pub(super) remedy: Option<String>,
 }
 

@@ -1,4 +1,4 @@
-//! Limits, huge pages, kernel features, TCP, ports.
+//! Checks resource limits, huge pages, kernel features, TCP settings and ports.
 
 use super::finding::Finding;
 use quarry::machine::size;
@@ -13,8 +13,8 @@ use std::{
 /// 256 lanes of a data node have 7 descriptors each; the rest is connections.
 const FILES_WANTED: u64 = 4096;
 /// A client alone needs a few dozen.
-const FILES_LEAST: u64 = 256;
-/// A small region and the windows of a client.
+const FILES_MIN: u64 = 256;
+/// Enough for a small region and a client's windows.
 const MEMLOCK_WANTED: u64 = 1 << 30;
 
 pub(super) fn check(software: bool, findings: &mut Vec<Finding>) {
@@ -28,13 +28,13 @@ pub(super) fn check(software: bool, findings: &mut Vec<Finding>) {
     }
 }
 
-/// Only of interest where the fabric runs over TCP.
+/// Relevant only if the fabric runs over TCP.
 fn congestion(control: Option<&str>) -> Finding {
     const CHECK: &str = "congestion";
     match control {
         Some(paced @ ("bbr" | "bbr2" | "bbr3")) => Finding::warn(
             CHECK,
-            format!("{paced}: paces what goes over loopback and fast networks, at half their speed"),
+            format!("{paced}: pacing halves the throughput of loopback and fast networks"),
             "sysctl -w net.ipv4.tcp_congestion_control=cubic",
         ),
         Some(other) => Finding::ok(CHECK, other),
@@ -49,7 +49,7 @@ fn memlock(limit: Option<u64>, software: bool) -> Finding {
     if bytes >= MEMLOCK_WANTED {
         Finding::ok(CHECK, shown)
     } else if software {
-        Finding::ok(CHECK, format!("{shown}: enough for this provider, which locks nothing; a card's would need more"))
+        Finding::ok(CHECK, format!("{shown}: sufficient: this provider locks no memory; RDMA hardware needs more"))
     } else {
         let remedy =
             "ulimit -l unlimited (memlock in /etc/security/limits.conf, LimitMEMLOCK=infinity in systemd units)";
@@ -63,10 +63,10 @@ fn files(limit: Option<u64>) -> Finding {
     let remedy = "ulimit -n 65536 (nofile in /etc/security/limits.conf, LimitNOFILE=65536 in systemd units)";
     match files {
         FILES_WANTED.. => Finding::ok(CHECK, files),
-        FILES_LEAST.. => {
+        FILES_MIN.. => {
             Finding::warn(CHECK, format!("{files}: a data node with many writers needs {FILES_WANTED}"), remedy)
         }
-        _ => Finding::fail(CHECK, format!("{files}: at least {FILES_LEAST} are needed"), remedy),
+        _ => Finding::fail(CHECK, format!("{files}: at least {FILES_MIN} are needed"), remedy),
     }
 }
 
@@ -103,9 +103,9 @@ fn port(address: SocketAddr) -> Finding {
     match TcpListener::bind(address) {
         Ok(_) if address.port() == 0 => Finding::ok(CHECK, format!("can listen on {}", address.ip())),
         Ok(_) => Finding::ok(CHECK, format!("can listen on {address}")),
-        Err(wrong) => {
-            let remedy = "choose another with node.listen, or end what listens there (ss -ltnp shows it)";
-            Finding::fail(CHECK, format!("cannot listen on {address}: {wrong}"), remedy)
+        Err(error) => {
+            let remedy = "choose another with node.listen, or stop the process that listens there (ss -ltnp shows it)";
+            Finding::fail(CHECK, format!("cannot listen on {address}: {error}"), remedy)
         }
     }
 }
@@ -120,7 +120,7 @@ mod tests {
     use super::{super::finding::State, *};
 
     #[test]
-    fn limits_are_judged_by_what_needs_them() {
+    fn resource_limits_are_checked_against_requirements() {
         let states =
             [memlock(None, false), memlock(Some(8 << 20), true), memlock(Some(8 << 20), false)].map(|it| it.state);
         assert_eq!(states, [State::Ok, State::Ok, State::Fail]);
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_congestion_control_that_paces_loopback_is_warned_of() {
+    fn bbr_gets_a_warning() {
         assert_eq!(
             [Some("bbr"), Some("cubic"), None].map(|it| congestion(it).state),
             [State::Warn, State::Ok, State::Ok]
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn huge_pages_are_read_from_the_kernels_own_words() {
+    fn the_huge_page_mode_is_parsed() {
         assert_eq!(huge_pages(Some("always [madvise] never\n")).state, State::Ok);
         assert_eq!(huge_pages(Some("always madvise [never]\n")).state, State::Warn);
         assert_eq!(huge_pages(None).state, State::Warn);

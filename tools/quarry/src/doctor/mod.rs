@@ -1,7 +1,7 @@
-//! `quarry doctor`: what this machine lacks, and how to mend it.
+//! `quarry doctor`: checks this machine and suggests fixes.
 //!
-//! Every finding comes from trying or reading the thing itself, with a deadline; what the readings mean is decided by pure functions. A failed
-//! check is something that Quarry cannot work without; a warning is something that makes it slower or less safe.
+//! Each check probes the real resource under a deadline, and a pure function evaluates the result. A failure means that
+//! Quarry cannot work; a warning means reduced speed or safety.
 
 mod clock;
 mod cluster;
@@ -23,22 +23,22 @@ use std::{
 
 #[derive(Args, Debug)]
 pub(crate) struct DoctorArgs {
-    /// Also ask every process of this cluster: a cluster file, or quarry://host:port,host:port?uuid=..&root=..
+    /// Also check every process of this cluster: a cluster file, or quarry://host:port,host:port?uuid=..&root=..
     #[arg(long, value_name = "FILE|URL", env = "QUARRY_CLUSTER")]
     cluster: Option<String>,
     /// Credentials of an administrator, instead of those that the cluster file names.
     #[arg(long, value_name = "FILE", env = "QUARRY_CREDENTIALS")]
     credentials: Option<PathBuf>,
-    /// The folder that a node keeps its data in; a small file is written and synced there, and removed.
+    /// The node's data folder; the check writes, syncs and removes a small file there.
     #[arg(long, value_name = "DIR", default_value = ".")]
     data_dir: PathBuf,
-    /// An address that a node is to listen on; may be repeated.
+    /// A listen address to check; may be repeated.
     #[arg(long, value_name = "IP:PORT")]
     listen: Vec<SocketAddr>,
-    /// The libfabric provider; by default the one that fits the library.
+    /// The libfabric provider; detected by default.
     #[arg(long, value_name = "NAME")]
     provider: Option<String>,
-    /// The address of this host that the round trip through libfabric goes over: 127.0.0.1, or for an RDMA card one of its own.
+    /// Local address for the libfabric round trip; defaults to 127.0.0.1. RDMA hardware needs one of its own addresses.
     #[arg(long, value_name = "IP")]
     bind: Option<IpAddr>,
     /// Deadline of each check.
@@ -69,5 +69,5 @@ pub(crate) async fn run(args: &DoctorArgs, format: Format) -> Result<(), Failure
     if failed == 0 {
         return Ok(());
     }
-    Err(Failure::error(format!("{failed} of {} checks failed", findings.len())).hint("each has its remedy beside it"))
+    Err(Failure::error(format!("{failed} of {} checks failed", findings.len())).hint("each failed check lists a fix"))
 }

@@ -7,10 +7,10 @@ use std::{
     process::Command,
 };
 
-/// The `quarry` binary that was built beside the running test or tool: in the folder of its profile.
+/// Finds the `quarry` binary in the Cargo profile folder of the running test or tool.
 ///
 /// # Errors
-/// [`LocalError::Binary`] if there is none, [`LocalError::StaleBinary`] if it is of another build than the caller.
+/// [`LocalError::Binary`] if it is missing, [`LocalError::StaleBinary`] if its build id differs from the caller's.
 pub fn built_binary() -> Result<PathBuf, LocalError> {
     let own =
         std::env::current_exe().map_err(|source| LocalError::Io { path: PathBuf::from("/proc/self/exe"), source })?;
@@ -25,7 +25,7 @@ pub fn built_binary() -> Result<PathBuf, LocalError> {
 /// Refuses a binary of another build.
 pub(super) fn check_binary(path: &Path) -> Result<(), LocalError> {
     let binary = |why: String| LocalError::Binary { path: path.to_owned(), why };
-    let output = Command::new(path).arg("--build-id").output().map_err(|wrong| binary(wrong.to_string()))?;
+    let output = Command::new(path).arg("--build-id").output().map_err(|error| binary(error.to_string()))?;
     let found = String::from_utf8_lossy(&output.stdout).trim().to_owned();
     if !output.status.success() {
         return Err(binary(format!("it ended with {}", output.status)));

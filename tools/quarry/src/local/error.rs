@@ -10,58 +10,58 @@ use quarry_tools_common::member::Member;
 use quarry_trust::CredentialsError;
 use std::{io, path::PathBuf, process::ExitStatus};
 
-/// What can go wrong with a local cluster.
+/// The error of an operation on a local cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum LocalError {
-    /// The folder holds something else.
+    /// The folder holds unrelated files.
     #[error("{} is not empty and holds no cluster made by this command: name another folder", dir.display())]
     NotEmpty {
-        /// Which folder.
+        /// The folder's path.
         dir: PathBuf,
     },
     /// The folder cannot be read or written.
     #[error("{}: {source}", path.display())]
     Io {
-        /// Which file.
+        /// The file's path.
         path: PathBuf,
-        /// What the system says.
+        /// The I/O error.
         source: io::Error,
     },
-    /// The folder's description cannot be understood.
+    /// `local.toml` is invalid.
     #[error("{}: {why}", path.display())]
     Layout {
-        /// Which file.
+        /// The file's path.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The reason.
         why: String,
     },
-    /// No ports.
+    /// Ports cannot be reserved.
     #[error("no ports for the cluster: {0}")]
     Ports(io::Error),
-    /// Keys.
+    /// A key cannot be created or read.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// Credentials.
+    /// The credentials cannot be loaded.
     #[error(transparent)]
     Credentials(#[from] CredentialsError),
-    /// The plan of the bootstrap.
+    /// The bootstrap plan cannot be read or written.
     #[error(transparent)]
     Plan(#[from] PlanError),
-    /// The cluster file.
+    /// The cluster file cannot be loaded.
     #[error(transparent)]
     Cluster(#[from] ClusterError),
-    /// The binary is not there or does not run.
+    /// The binary is missing or does not run.
     #[error("the binary {} cannot be run: {why}; build it: cargo build -p quarry", path.display())]
     Binary {
-        /// Which.
+        /// The binary's path.
         path: PathBuf,
-        /// What happened.
+        /// The reason.
         why: String,
     },
-    /// The binary is of another build.
+    /// The binary has another build id.
     #[error("{} is of build {found}, this is build {BUILD_ID}: build it again: cargo build -p quarry", path.display())]
     StaleBinary {
-        /// Which.
+        /// The binary's path.
         path: PathBuf,
         /// Its build id.
         found: String,
@@ -69,48 +69,48 @@ pub enum LocalError {
     /// A process cannot be started or signalled.
     #[error("{member}: {source}")]
     Process {
-        /// Which.
+        /// The member.
         member: Member,
-        /// What the system says.
+        /// The I/O error.
         source: io::Error,
     },
-    /// A member that should run does not.
+    /// The operation needs a running member.
     #[error("{member} is not running: restart it first")]
     NotRunning {
-        /// Which.
+        /// The member.
         member: Member,
     },
-    /// A process ended by itself.
+    /// A process exited unexpectedly.
     #[error("{member} ended ({status}); its log ends with:\n{log}")]
     Ended {
-        /// Which.
+        /// The member.
         member: Member,
-        /// How.
+        /// The exit status.
         status: ExitStatus,
-        /// Its last words.
+        /// The last lines of its log.
         log: String,
     },
-    /// Something did not happen in time.
+    /// A wait timed out.
     #[error("gave up waiting: {missing}")]
     Deadline {
-        /// What was missing.
+        /// The unmet condition.
         missing: String,
     },
-    /// Processes did not end when asked to.
-    #[error("killed, since they did not end when asked to: {}", members.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "))]
+    /// Processes did not exit after SIGTERM and were killed.
+    #[error("killed after the shutdown timeout: {}", members.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "))]
     Killed {
-        /// Which.
+        /// The killed members.
         members: Vec<Member>,
     },
-    /// The cluster cannot be made.
-    #[error("the cluster cannot be made: {0}")]
+    /// The bootstrap failed.
+    #[error("bootstrap failed: {0}")]
     Bootstrap(CallError),
-    /// A process did not answer.
+    /// A call to a process failed.
     #[error("{member}: {source}")]
     Call {
-        /// Which.
+        /// The member.
         member: Member,
-        /// Why.
+        /// The call's error.
         source: CallError,
     },
 }

@@ -1,4 +1,4 @@
-//! The folder of a local cluster: what is written into it, and read back.
+//! Creates and reopens the folder of a local cluster.
 
 use super::{
     error::LocalError,
@@ -28,20 +28,20 @@ use std::{
 };
 use toml::Spanned;
 
-/// Version of the layout of the folder.
+/// Format version of the folder.
 const LAYOUT_VERSION: u32 = 1;
-/// The cluster file as the folder of a member names it: the whole folder may be moved.
+/// Path of the cluster file from a member's folder. It is relative so that the cluster can be moved.
 const CLUSTER_OF_MEMBER: &str = "../cluster.toml";
-/// Is there while a new cluster is written into the folder.
+/// Marker file that exists while a cluster is being created.
 const UNFINISHED: &str = "unfinished";
 /// The name of the credentials of a local cluster's clients, beside its cluster file.
 const CLIENT_CREDENTIALS: &str = "client.pem";
-/// What they call themselves.
+/// The client name in those credentials.
 const DEVELOPER: &str = "dev";
-/// How long credentials last that are made at each start.
+/// Validity of the credentials, which are reissued at each start.
 const VALID_FOR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
-/// Certificates of nodes that come later have serials above this one.
+/// Nodes added after creation get certificate serials above this one.
 const LATER_SERIALS: u64 = 1_000;
 
 #[derive(Serialize, Deserialize)]
@@ -59,18 +59,18 @@ struct LayoutMember {
     address: SocketAddr,
 }
 
-/// A member's configuration, as far as it names the cluster file.
+/// The part of a member's configuration that names the cluster file.
 #[derive(Deserialize)]
-struct NamesCluster {
-    node: NodeNamesCluster,
+struct PartialConfig {
+    node: PartialNodeSection,
 }
 
 #[derive(Deserialize)]
-struct NodeNamesCluster {
+struct PartialNodeSection {
     cluster: Spanned<PathBuf>,
 }
 
-/// Removes what an attempt to make a cluster left in a folder that was empty before it.
+/// Removes the files of an interrupted creation. The folder was empty before that attempt.
 fn clear(dir: &Path) -> io::Result<()> {
     let made = ["root.key", "bootstrap.toml", "cluster.toml", CLIENT_CREDENTIALS, "local.toml", "meta-", "data-"];
     for item in fs::read_dir(dir)? {
@@ -80,11 +80,11 @@ fn clear(dir: &Path) -> io::Result<()> {
         }
         if item.file_type()?.is_dir() { fs::remove_dir_all(item.path())? } else { fs::remove_file(item.path())? }
     }
-    // Last: until then the folder is known to be unfinished.
+    // Remove the marker last, so that an interrupted cleanup is retried.
     fs::remove_file(dir.join(UNFINISHED))
 }
 
-/// The folder.
+/// The folder of a local cluster and its members.
 #[derive(Debug)]
 pub(super) struct Layout {
     dir: PathBuf,
@@ -103,7 +103,7 @@ impl Layout {
             move |source| LocalError::Io { path, source }
         };
         fs::create_dir_all(dir).map_err(io(dir))?;
-        // Absolute, since the processes and whoever reads the printed paths may work elsewhere.
+        // Child processes and users of the printed paths may have another working directory.
         let dir = fs::canonicalize(dir).map_err(io(dir))?;
         let unfinished = dir.join(UNFINISHED);
         if unfinished.exists() && !Self::exists(&dir) {
@@ -118,10 +118,10 @@ impl Layout {
                 fs::remove_file(&unfinished).map_err(io(&unfinished))?;
                 Ok(layout)
             }
-            Err(wrong) => {
-                // What cannot be removed now is removed by the next attempt.
+            Err(error) => {
+                // If the cleanup fails, the next attempt repeats it.
                 let _ = clear(&dir);
-                Err(wrong)
+                Err(error)
             }
         }
     }
@@ -162,12 +162,12 @@ impl Layout {
         let path = layout.cluster_file();
         crashsafe::replace(&path, crashsafe::PUBLIC, cluster.to_toml()).map_err(io(&path))?;
         layout.renew()?;
-        // Last: a folder with this file is whole.
+        // Write `local.toml` last: it marks the folder as complete.
         layout.write()?;
         Ok(layout)
     }
 
-    /// Takes one more meta node into the folder, with a key and a certificate of its own. The cluster does not know of it.
+    /// Creates the folder, key and certificate of another meta node. Does not add the node to the cluster's membership.
     pub(super) fn add_meta(&mut self, address: SocketAddr, spec: &LocalSpec) -> Result<Member, LocalError> {
         let last = self.members.iter().filter_map(|(member, _)| match member {
             Member::Meta(node) => Some(*node),
@@ -188,7 +188,7 @@ impl Layout {
         Ok(member)
     }
 
-    /// Makes new credentials for all connections, unless the cluster goes without. A folder of before there were any gets its first.
+    /// Reissues all TLS credentials, unless TLS is off. Also upgrades a folder that predates TLS support.
     pub(super) fn renew(&self) -> Result<(), LocalError> {
         let file = self.cluster_file();
         let cluster = Cluster::from_file(&file)?;
@@ -203,7 +203,7 @@ impl Layout {
         let root = Root::read(&self.dir.join("root.key"))?;
         let validity = Validity::lasting(SystemClock.wall_ms(), VALID_FOR);
         let hosts = ["localhost".to_owned(), "127.0.0.1".to_owned()];
-        let named = |wrong: quarry_trust::identity::IdentityError| IdentityError::Certificate(wrong.to_string());
+        let named = |error: quarry_trust::identity::IdentityError| IdentityError::Certificate(error.to_string());
         for (member, _) in self.members() {
             let role = match member {
                 Member::Meta(_) => Role::Meta,
@@ -217,16 +217,16 @@ impl Layout {
         Ok(credentials::write(&self.dir.join(CLIENT_CREDENTIALS), &root, &identity, &[], validity)?)
     }
 
-    /// Has each member read the cluster file of this folder. A configuration may have its absolute path, which names another file, or none, once
-    /// the folder was moved or copied.
-    pub(super) fn find_cluster_file(&self) -> Result<(), LocalError> {
+    /// Points each member at this folder's cluster file. An absolute path in a configuration is stale once the folder
+    /// has been moved or copied.
+    pub(super) fn repair_cluster_paths(&self) -> Result<(), LocalError> {
         for (member, _) in self.members() {
             let folder = self.member_dir(member);
             let path = folder.join("config.toml");
             let io = |source| LocalError::Io { path: path.clone(), source };
             let text = fs::read_to_string(&path).map_err(io)?;
-            // One that cannot be understood is the member's to refuse, which names the line.
-            let Ok(NamesCluster { node }) = toml::from_str(&text) else { continue };
+            // The member reports a malformed configuration itself, with the line number.
+            let Ok(PartialConfig { node }) = toml::from_str(&text) else { continue };
             let named = node.cluster.as_ref();
             if named == Path::new(CLUSTER_OF_MEMBER) || !self.replaces(&folder.join(named)) {
                 continue;
@@ -238,15 +238,15 @@ impl Layout {
         Ok(())
     }
 
-    /// Whether the cluster file of this folder is meant by a member that names this one: the same by another path, one that is gone, or the one
-    /// of another folder like this. Any other was chosen by an operator.
+    /// Whether this folder's cluster file should replace `named`: it is the same file, is missing, or belongs to
+    /// another local cluster. Any other path is an operator's choice and stays.
     fn replaces(&self, named: &Path) -> bool {
         let Ok(named) = fs::canonicalize(named) else { return true };
         fs::canonicalize(self.cluster_file()).is_ok_and(|own| own == named)
             || named.parent().is_some_and(|folder| folder != self.dir && Self::exists(folder))
     }
 
-    /// Memory that the data nodes lend, as their configurations say it; one that cannot be read counts nothing, and does not start.
+    /// Total configured region size. A data node with an unreadable configuration cannot start and counts as zero.
     pub(super) fn region_bytes(&self) -> u64 {
         let data_nodes = self.members().filter(|(member, _)| matches!(member, Member::Data(_)));
         let configs = data_nodes.map(|(member, _)| self.member_dir(member).join("config.toml"));
@@ -254,7 +254,7 @@ impl Layout {
         files.flat_map(|file| file.memory.region_bytes).fold(0, u64::saturating_add)
     }
 
-    /// How a client that may do everything proves who it is.
+    /// Loads the client credentials, which have all roles.
     pub(super) fn trust(&self) -> Result<Trust, LocalError> {
         Ok(Cluster::from_file(self.cluster_file())?.trust()?)
     }
@@ -311,18 +311,18 @@ impl Layout {
     pub(super) fn open(dir: &Path) -> Result<Self, LocalError> {
         let dir = fs::canonicalize(dir).map_err(|source| LocalError::Io { path: dir.to_owned(), source })?;
         let path = dir.join("local.toml");
-        let wrong = |why: String| LocalError::Layout { path: path.clone(), why };
+        let invalid = |why: String| LocalError::Layout { path: path.clone(), why };
         let text = fs::read_to_string(&path).map_err(|source| LocalError::Io { path: path.clone(), source })?;
-        let file: LayoutFile = toml::from_str(&text).map_err(|why| wrong(why.to_string()))?;
+        let file: LayoutFile = toml::from_str(&text).map_err(|why| invalid(why.to_string()))?;
         if file.version != LAYOUT_VERSION {
-            return Err(wrong(format!("version must be {LAYOUT_VERSION}, found {}", file.version)));
+            return Err(invalid(format!("version must be {LAYOUT_VERSION}, found {}", file.version)));
         }
         let mut members = Vec::new();
         for it in file.members {
             let member = match it.role.as_str() {
                 "meta" => Member::Meta(it.node),
                 "data" => Member::Data(it.node),
-                role => return Err(wrong(format!("role must be meta or data, found {role}"))),
+                role => return Err(invalid(format!("role must be meta or data, found {role}"))),
             };
             members.push((member, it.address));
         }
@@ -350,7 +350,7 @@ impl Layout {
 }
 
 fn text(file: &impl Serialize) -> String {
-    toml::to_string(file).expect("configuration types are always TOML")
+    toml::to_string(file).expect("configuration types always serialize to TOML")
 }
 
 #[cfg(test)]
@@ -365,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_is_read_back_as_it_was_written_and_its_parts_belong_together() {
+    fn a_reopened_folder_is_consistent() {
         let dir = tempfile::tempdir().unwrap();
         let (layout, spec) = made(dir.path());
         let opened = Layout::open(dir.path()).unwrap();
@@ -392,7 +392,7 @@ mod tests {
         }
     }
 
-    /// Where each member reads its cluster file.
+    /// The cluster file of each member.
     fn cluster_files(layout: &Layout) -> Vec<PathBuf> {
         let config = |member| layout.member_dir(member).join("config.toml");
         let read = |(member, _): (Member, SocketAddr)| match member {
@@ -403,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_that_was_moved_or_copied_is_whole_also_if_it_was_made_with_absolute_paths() {
+    fn a_moved_folder_works_even_with_old_absolute_paths() {
         let dir = fs::canonicalize(tempfile::tempdir().unwrap().keep()).unwrap();
         let (old, new) = (dir.join("old"), dir.join("new \"one\""));
         let (layout, _) = made(&old);
@@ -411,7 +411,7 @@ mod tests {
         let moved = Layout::open(&new).unwrap();
         assert_eq!(cluster_files(&moved), vec![new.join("cluster.toml"); 5]);
 
-        // As version 0.1.0 wrote it, with what an operator added.
+        // Absolute paths as version 0.1.0 wrote them, with an operator's comment.
         let absolute = format!("cluster = {:?}", old.join("cluster.toml"));
         let config = |member| moved.member_dir(member).join("config.toml");
         for (member, _) in layout.members() {
@@ -420,19 +420,19 @@ mod tests {
             assert!(text.contains(&absolute), "{text}");
             fs::write(config(member), text).unwrap();
         }
-        moved.find_cluster_file().unwrap();
+        moved.repair_cluster_paths().unwrap();
         assert_eq!(cluster_files(&moved), vec![new.join("cluster.toml"); 5]);
         assert!(
             fs::read_to_string(config(Member::Meta(1))).unwrap().contains("cluster = \"../cluster.toml\" # ours\n")
         );
 
-        // Another cluster lies where it was; and the folder was not moved.
+        // Paths to another cluster at the old location, and to this folder itself.
         made(&old);
         for named in [&old, &new] {
             let text = fs::read_to_string(config(Member::Data(101))).unwrap();
             let named = format!("cluster = {:?}", named.join("cluster.toml"));
             fs::write(config(Member::Data(101)), text.replace("cluster = \"../cluster.toml\"", &named)).unwrap();
-            moved.find_cluster_file().unwrap();
+            moved.repair_cluster_paths().unwrap();
             assert_eq!(cluster_files(&moved), vec![new.join("cluster.toml"); 5]);
         }
 
@@ -441,13 +441,13 @@ mod tests {
         fs::copy(moved.cluster_file(), &chosen).unwrap();
         let text = fs::read_to_string(config(Member::Meta(2))).unwrap();
         fs::write(config(Member::Meta(2)), text.replace("\"../cluster.toml\"", &format!("{chosen:?}"))).unwrap();
-        moved.find_cluster_file().unwrap();
+        moved.repair_cluster_paths().unwrap();
         assert_eq!(cluster_files(&moved)[1], chosen);
         fs::remove_dir_all(dir).unwrap();
     }
 
     #[test]
-    fn a_cluster_that_a_crash_left_half_made_is_made_anew_and_what_others_put_there_stays() {
+    fn an_interrupted_creation_is_retried_and_keeps_unrelated_files() {
         let dir = tempfile::tempdir().unwrap();
         let made_before = |name: &str| fs::write(dir.path().join(name), "").unwrap();
         fs::create_dir(dir.path().join("meta-1")).unwrap();

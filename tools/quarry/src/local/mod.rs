@@ -1,18 +1,18 @@
 //! A cluster of real processes on this host, in one folder.
 //!
-//! Makes keys, certificates and configurations, reserves ports, starts the processes, bootstraps, and takes processes down and up again. Used
-//! by `quarry up`, by `quarry demo` and by the tests. Whatever it started has ended when it is dropped, unless the processes are detached.
+//! Generates keys and configurations, reserves ports, bootstraps, and starts and stops the processes. Used by `quarry
+//! up`, `quarry demo` and the tests. Dropping the cluster kills its processes, unless they were left running.
 //!
 //! ```text
-//! DIR/local.toml            what this folder is: members and their addresses
+//! DIR/local.toml            members and their addresses
 //! DIR/cluster.toml          for clients: uuid, root key, meta nodes
 //! DIR/bootstrap.toml        for `raft-admin bootstrap`
 //! DIR/root.key              the cluster's root; needed to certify further nodes and clients only
 //! DIR/client.pem            credentials of a client that may write, read and administer
-//! DIR/<member>/node.key     key and certificate for what it signs
+//! DIR/<member>/node.key     signing key and certificate
 //! DIR/<member>/tls.pem      credentials for its connections
 //! DIR/<member>/config.toml  configuration
-//! DIR/<member>/data/        what the process keeps
+//! DIR/<member>/data/        persistent data
 //! DIR/<member>/log          its output
 //! DIR/<member>/pid          its process id, while it runs
 //! ```
@@ -54,25 +54,25 @@ use std::{
     time::Duration,
 };
 
-/// How long one question to a process may take.
-const ASK: Duration = Duration::from_secs(2);
-/// How long a process may take to end after SIGTERM before it is killed: longer than it drains by itself.
-const DRAIN: Duration = Duration::from_secs(20);
+/// Timeout of one status call.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+/// Grace period between SIGTERM and SIGKILL. It exceeds a daemon's own drain timeout.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL: Duration = Duration::from_millis(50);
 /// Lines of a log that an error quotes.
 const QUOTED_LINES: usize = 12;
 
-/// What one process says about itself.
+/// The status reply of one process.
 #[derive(Debug)]
 pub enum Report {
-    /// A meta node's answer.
+    /// From a meta node.
     Meta(Result<Box<v1::StatusReply>, CallError>),
-    /// A data node's answer.
+    /// From a data node.
     Data(Result<v1::NodeStatusReply, CallError>),
 }
 
 impl Report {
-    /// `host:port` where the process shows its metrics, if it answered and shows any.
+    /// The `host:port` of the admin port, if the process replied and has one.
     #[must_use]
     pub fn admin_address(&self) -> Option<&str> {
         let address = match self {
@@ -90,14 +90,14 @@ pub struct LocalCluster {
     trust: Trust,
     spec: LocalSpec,
     running: BTreeMap<Member, Process>,
-    /// Data nodes that have ended because the cluster has forgotten them.
+    /// Data nodes that exited because the cluster has forgotten them.
     forgotten: BTreeSet<Member>,
-    /// Keeps the ports ours, also while their processes are down.
+    /// Keeps the ports reserved, even while their processes are down.
     _ports: Vec<Port>,
 }
 
 impl LocalCluster {
-    /// Makes a new cluster in `dir`, which must be absent or empty. Starts nothing.
+    /// Creates a cluster in `dir`, which must be missing or empty. Starts no process.
     ///
     /// # Errors
     /// [`LocalError`], for example if the folder is in use or the binary is not of this build.
@@ -113,41 +113,40 @@ impl LocalCluster {
         Ok(Self { layout, trust, spec, running: BTreeMap::new(), forgotten: BTreeSet::new(), _ports: ports })
     }
 
-    /// The cluster that was made in `dir` before, on the same addresses, with new credentials for all connections. Starts nothing. What the folder says wins over `spec`, of which the
-    /// binary, the environment and `detached` are used.
+    /// Reopens the cluster in `dir` on the same addresses and reissues its TLS credentials. Starts no process. Only the
+    /// binary, the environment and `detached` come from `spec`; the folder provides the rest.
     ///
     /// # Errors
     /// [`LocalError`], for example if it is running.
     pub fn open(dir: &Path, mut spec: LocalSpec) -> Result<Self, LocalError> {
         check_binary(&spec.binary)?;
         let layout = Layout::open(dir)?;
-        // A meta node that is added later hosts as many.
+        // Meta nodes added later need the same shard count.
         spec.raft.shards = layout.plan()?.shards;
         let ports = layout.members().map(|(_, address)| Port::reserve_exactly(address.port()));
         let ports = ports.collect::<Result<_, _>>().map_err(LocalError::Ports)?;
-        layout.find_cluster_file()?;
+        layout.repair_cluster_paths()?;
         layout.renew()?;
         let trust = layout.trust()?;
         Ok(Self { layout, trust, spec, running: BTreeMap::new(), forgotten: BTreeSet::new(), _ports: ports })
     }
 
-    /// How many shards it has, for ever.
+    /// The number of shards, fixed at bootstrap.
     #[must_use]
     pub const fn shards(&self) -> u32 {
         self.spec.raft.shards
     }
 
-    /// Whether a cluster was made in `dir`.
+    /// Whether `dir` holds a cluster.
     #[must_use]
     pub fn exists(dir: &Path) -> bool {
         Layout::exists(dir)
     }
 
-    /// Starts all processes that are not running, makes the cluster if it is new, and waits until every data node has registered and its memory
-    /// is lent.
+    /// Starts all stopped members, bootstraps a new cluster, and waits until every data node's memory is available.
     ///
     /// # Errors
-    /// [`LocalError`], with the end of a log if a process ended.
+    /// [`LocalError`], with the tail of the log if a process exited.
     pub async fn start(&mut self, deadline: Duration) -> Result<(), LocalError> {
         let until = tokio::time::Instant::now() + deadline;
         let mut started = Vec::new();
@@ -158,15 +157,15 @@ impl LocalCluster {
             }
         }
         let (plan, trust) = (self.layout.plan()?, self.trust.clone());
-        let mut making = std::pin::pin!(admin::bootstrap(&plan, &trust, left(until)));
+        let mut bootstrap = std::pin::pin!(admin::bootstrap(&plan, &trust, left(until)));
         loop {
             self.all_alive()?;
             tokio::select! {
-                made = &mut making => match made {
+                result = &mut bootstrap => match result {
                     Ok(()) => break,
-                    Err(wrong) if !wrong.is_passing() => return Err(LocalError::Bootstrap(wrong)),
-                    Err(wrong) => {
-                        return Err(LocalError::Deadline { missing: format!("the cluster is not made yet: {wrong}") });
+                    Err(error) if !error.is_transient() => return Err(LocalError::Bootstrap(error)),
+                    Err(error) => {
+                        return Err(LocalError::Deadline { missing: format!("the cluster is not bootstrapped yet: {error}") });
                     }
                 },
                 () = tokio::time::sleep(POLL) => {}
@@ -179,8 +178,8 @@ impl LocalCluster {
         Ok(())
     }
 
-    /// Waits until a data node says that all its memory is what the directory knows: one that was known before counts as alive there until it is
-    /// back with other memory.
+    /// Waits until the directory knows the data node's current region incarnations. Liveness is not enough: a restarted
+    /// node still counts as alive with its old regions.
     async fn wait_registered(&mut self, member: Member, until: tokio::time::Instant) -> Result<(), LocalError> {
         let address = self.address(member);
         loop {
@@ -189,22 +188,23 @@ impl LocalCluster {
                 return Ok(());
             }
             let replies = self.metas_status().await;
-            let judge = admin::leader_of(&replies, admin::DIRECTORY);
-            let of_judge = replies.iter().filter(|reply| judge.is_some_and(|judge| reply.node == judge.0));
-            let mut nodes = of_judge.flat_map(|reply| &reply.data_nodes);
+            let leader = admin::leader_of(&replies, admin::DIRECTORY);
+            let leader_replies = replies.iter().filter(|reply| leader.is_some_and(|leader| reply.node == leader.0));
+            let mut nodes = leader_replies.flat_map(|reply| &reply.data_nodes);
             let known = nodes.find(|node| node.node == member.node().0).map_or(&[][..], |node| &node.regions);
-            let own = admin::node_status(&self.trust, &address, ASK).await.map(|reply| reply.regions);
-            if own.is_ok_and(|own| !own.is_empty() && own.iter().all(|life| known.contains(life))) {
+            let own = admin::node_status(&self.trust, &address, STATUS_TIMEOUT).await.map(|reply| reply.regions);
+            if own.is_ok_and(|own| !own.is_empty() && own.iter().all(|region| known.contains(region))) {
                 return Ok(());
             }
-            pause(until, &format!("{member} is not registered yet with the memory that it has now")).await?;
+            pause(until, &format!("{member} has not registered its current regions yet")).await?;
         }
     }
 
-    /// Waits until every group has a leader that every running meta node knows, and every running data node is alive with free memory.
+    /// Waits until all running meta nodes know a leader for every group, and all running data nodes are alive and have
+    /// free memory.
     ///
     /// # Errors
-    /// [`LocalError::Deadline`] says what was missing; [`LocalError::Ended`] if a process ended.
+    /// [`LocalError::Deadline`] with the unmet condition, or [`LocalError::Ended`] if a process exited.
     pub async fn wait_ready(&mut self, deadline: Duration) -> Result<(), LocalError> {
         let until = tokio::time::Instant::now() + deadline;
         loop {
@@ -215,7 +215,7 @@ impl LocalCluster {
         }
     }
 
-    /// What is missing to a ready cluster, as a sentence; none if nothing is.
+    /// Describes the first unmet readiness condition.
     fn missing(&self, replies: &[v1::StatusReply]) -> Option<String> {
         for member in self.running.keys().filter(|member| matches!(member, Member::Meta(_))) {
             let Some(reply) = replies.iter().find(|reply| reply.node == member.node().0) else {
@@ -231,21 +231,22 @@ impl LocalCluster {
                 return Some(format!("group {group} has no leader"));
             }
         }
-        let judge = admin::leader_of(replies, admin::DIRECTORY)?;
+        let leader = admin::leader_of(replies, admin::DIRECTORY)?;
         for member in self.running.keys().filter(|member| matches!(member, Member::Data(_))) {
-            let of_judge = replies.iter().filter(|reply| reply.node == judge.0);
-            let mut nodes = of_judge.flat_map(|reply| &reply.data_nodes);
+            let leader_replies = replies.iter().filter(|reply| reply.node == leader.0);
+            let mut nodes = leader_replies.flat_map(|reply| &reply.data_nodes);
             if !nodes.any(|node| node.node == member.node().0 && node.alive) {
                 return Some(format!("{member} has not registered"));
             }
-            // Free in a shard, or with the directory, to be lent. A lone shard is lent everything at once, as its leader sees it.
-            let lone = groups.len() == 2;
-            let tells = if lone { admin::leader_of(replies, admin::FIRST_SHARD)? } else { judge };
-            let rows = replies.iter().filter(|reply| reply.node == tells.0).flat_map(|reply| &reply.space);
+            // Memory may be free in a shard or in the directory. A single shard is lent all of it at once, so check its
+            // leader.
+            let single_shard = groups.len() == 2;
+            let reporter = if single_shard { admin::leader_of(replies, admin::FIRST_SHARD)? } else { leader };
+            let rows = replies.iter().filter(|reply| reply.node == reporter.0).flat_map(|reply| &reply.space);
             let is_free = |space: &v1::SpaceStatus| {
                 space.region.is_some_and(|region| region.node == member.node().0)
                     && space.free_bytes > 0
-                    && (!lone || space.shard == admin::FIRST_SHARD)
+                    && (!single_shard || space.shard == admin::FIRST_SHARD)
             };
             if !rows.into_iter().any(is_free) {
                 return Some(format!("{member} has no free memory"));
@@ -254,7 +255,7 @@ impl LocalCluster {
         None
     }
 
-    /// Makes one more meta node and starts it: it waits, with an empty folder, to be added to the cluster. Answers who it is and where it listens.
+    /// Creates and starts an empty meta node, ready to be added to the cluster. Returns the member and its address.
     ///
     /// # Errors
     /// [`LocalError`].
@@ -267,7 +268,7 @@ impl LocalCluster {
         Ok((member, address))
     }
 
-    /// The leader of `group`, waited for.
+    /// Waits until `group` has a leader and returns it.
     ///
     /// # Errors
     /// [`LocalError::Deadline`].
@@ -282,10 +283,10 @@ impl LocalCluster {
         }
     }
 
-    /// Sends `signal` to a member. After one that ends it, the end is waited for and the process reaped.
+    /// Sends `signal` to a member. After SIGKILL or SIGTERM, waits for the exit and reaps the process.
     ///
     /// # Errors
-    /// [`LocalError::NotRunning`], or [`LocalError::Deadline`] if it lives on after SIGKILL or SIGTERM.
+    /// [`LocalError::NotRunning`], or [`LocalError::Deadline`] if the process does not exit.
     pub async fn kill(&mut self, member: Member, signal: Signal) -> Result<Option<ExitStatus>, LocalError> {
         let process = self.running.get_mut(&member).ok_or(LocalError::NotRunning { member })?;
         let io = |source| LocalError::Process { member, source };
@@ -293,20 +294,20 @@ impl LocalCluster {
         if signal != Signal::KILL && signal != Signal::TERM {
             return Ok(None);
         }
-        let Some(status) = process.wait(DRAIN).await.map_err(io)? else {
+        let Some(status) = process.wait(SHUTDOWN_TIMEOUT).await.map_err(io)? else {
             return Err(LocalError::Deadline { missing: format!("{member} did not end after {signal:?}") });
         };
         self.forget(member);
         Ok(Some(status))
     }
 
-    /// Stops a member as it stands (SIGSTOP): it keeps its connections and, once this returns, answers nothing.
+    /// Suspends a member with SIGSTOP. Its connections stay open, but it sends no replies once this returns.
     ///
     /// # Errors
     /// [`LocalError::NotRunning`], or [`LocalError::Deadline`] if it does not stop.
     pub async fn pause(&mut self, member: Member) -> Result<(), LocalError> {
         self.kill(member, Signal::STOP).await?;
-        let until = tokio::time::Instant::now() + DRAIN;
+        let until = tokio::time::Instant::now() + SHUTDOWN_TIMEOUT;
         let process = self.running.get(&member).ok_or(LocalError::NotRunning { member })?;
         while !process.is_stopped().map_err(|source| LocalError::Process { member, source })? {
             pause(until, &format!("{member} did not stop")).await?;
@@ -314,7 +315,7 @@ impl LocalCluster {
         Ok(())
     }
 
-    /// Lets a paused member go on.
+    /// Resumes a paused member.
     ///
     /// # Errors
     /// [`LocalError::NotRunning`].
@@ -333,11 +334,11 @@ impl LocalCluster {
         self.spawn(member)
     }
 
-    /// Ends all processes in order: data nodes first, so that they finish their commits while the meta nodes still answer. One that does not end
-    /// in time is killed.
+    /// Stops all processes gracefully and kills those that time out. Data nodes stop first, so that they can finish
+    /// their commits while the meta nodes still run.
     ///
     /// # Errors
-    /// [`LocalError::Killed`] names those that had to be killed; all have ended in any case.
+    /// [`LocalError::Killed`] lists the killed processes. All processes have exited in that case too.
     pub async fn stop(&mut self) -> Result<(), LocalError> {
         let mut killed = Vec::new();
         for data in [true, false] {
@@ -353,7 +354,8 @@ impl LocalCluster {
             }
             for member in these {
                 let Some(process) = self.running.get_mut(&member) else { continue };
-                let ended = process.wait(DRAIN).await.map_err(|source| LocalError::Process { member, source })?;
+                let ended =
+                    process.wait(SHUTDOWN_TIMEOUT).await.map_err(|source| LocalError::Process { member, source })?;
                 if ended.is_none() {
                     killed.push(member);
                 }
@@ -363,38 +365,40 @@ impl LocalCluster {
         if killed.is_empty() { Ok(()) } else { Err(LocalError::Killed { members: killed }) }
     }
 
-    /// Lets the processes live on when this is dropped. They must have been started detached, else they end with this process all the same.
+    /// Releases the processes without stopping them. They outlive this process only if they were started detached.
     pub fn leave_running(mut self) {
         for process in std::mem::take(&mut self.running).into_values() {
             std::mem::forget(process);
         }
     }
 
-    /// What every member says about itself; members that are down are asked too.
+    /// Fetches the status of every member, including those that are down.
     pub async fn status(&self) -> BTreeMap<Member, Report> {
-        let mut asked = Vec::new();
+        let mut tasks = Vec::new();
         for (member, address) in self.layout.members() {
             let (trust, address) = (self.trust.clone(), address.to_string());
-            asked.push(tokio::spawn(async move {
+            tasks.push(tokio::spawn(async move {
                 let report = match member {
-                    Member::Meta(_) => Report::Meta(admin::status(&trust, &address, ASK).await.map(Box::new)),
-                    Member::Data(_) => Report::Data(admin::node_status(&trust, &address, ASK).await),
+                    Member::Meta(_) => {
+                        Report::Meta(admin::status(&trust, &address, STATUS_TIMEOUT).await.map(Box::new))
+                    }
+                    Member::Data(_) => Report::Data(admin::node_status(&trust, &address, STATUS_TIMEOUT).await),
                 };
                 (member, report)
             }));
         }
         let mut reports = BTreeMap::new();
-        for task in asked {
-            let (member, report) = task.await.expect("asking for a status does not panic");
+        for task in tasks {
+            let (member, report) = task.await.expect("the status task does not panic");
             reports.insert(member, report);
         }
         reports
     }
 
-    /// Calls and bytes that the servers counted, summed over all that run.
+    /// Sums the gRPC counters of all running members.
     ///
     /// # Errors
-    /// [`LocalError::Call`] if one that runs does not answer: a sum without it would be wrong.
+    /// [`LocalError::Call`] if a running member does not reply, because the sum would be incomplete.
     pub async fn traffic(&self) -> Result<Traffic, LocalError> {
         let mut traffic = Traffic::default();
         for (member, report) in self.status().await {
@@ -410,7 +414,7 @@ impl LocalCluster {
         Ok(traffic)
     }
 
-    /// Memory that all data nodes lend together.
+    /// The total region size of all data nodes.
     #[must_use]
     pub fn region_bytes(&self) -> u64 {
         self.layout.region_bytes()
@@ -451,7 +455,7 @@ impl LocalCluster {
         let found = self.layout.members().find(|(it, _)| *it == member);
         found.expect("the member is one of this cluster").1.to_string()
     }
-    /// The file that clients connect by.
+    /// The path of the cluster file.
     #[must_use]
     pub fn cluster_file(&self) -> PathBuf {
         self.layout.cluster_file()
@@ -461,7 +465,7 @@ impl LocalCluster {
     pub fn dir(&self) -> &Path {
         self.layout.dir()
     }
-    /// How a client of this cluster that may do everything proves who it is.
+    /// The credentials of a client with all roles.
     #[must_use]
     pub const fn trust(&self) -> &Trust {
         &self.trust
@@ -484,7 +488,7 @@ impl LocalCluster {
             .filter(|(it, _)| self.running.contains_key(it) && matches!(it, Member::Meta(_)))
             .map(|(_, address)| address.to_string())
             .collect();
-        admin::status_all(&self.trust, &addresses, ASK).await.into_iter().filter_map(Result::ok).collect()
+        admin::status_all(&self.trust, &addresses, STATUS_TIMEOUT).await.into_iter().filter_map(Result::ok).collect()
     }
 
     fn spawn(&mut self, member: Member) -> Result<(), LocalError> {
@@ -503,10 +507,10 @@ impl LocalCluster {
         Ok(())
     }
 
-    /// Processes that ended by themselves since this was last asked.
+    /// Reaps the processes that have exited since the last call.
     ///
     /// # Errors
-    /// [`LocalError::Process`] if the system does not say.
+    /// [`LocalError::Process`] if an exit status cannot be read.
     pub fn ended(&mut self) -> Result<Vec<(Member, ExitStatus)>, LocalError> {
         let mut ended = Vec::new();
         for (member, process) in &mut self.running {
@@ -519,7 +523,7 @@ impl LocalCluster {
         Ok(ended)
     }
 
-    /// An error if a process that should run has ended by itself. A data node that the cluster has forgotten should not.
+    /// Fails if a process has exited unexpectedly. A forgotten data node is expected to exit.
     fn all_alive(&mut self) -> Result<(), LocalError> {
         for (member, status) in self.ended()? {
             let is_forgotten = matches!(member, Member::Data(_)) && status.code() == Some(Code::Conflict as i32);
@@ -531,13 +535,13 @@ impl LocalCluster {
         Ok(())
     }
 
-    /// Data nodes that have ended because the cluster has forgotten them.
+    /// Data nodes that exited because the cluster has forgotten them.
     #[must_use]
     pub const fn forgotten(&self) -> &BTreeSet<Member> {
         &self.forgotten
     }
 
-    /// Drops the process, which ends and reaps it if it lives.
+    /// Drops the process, which kills and reaps it.
     fn forget(&mut self, member: Member) {
         if let Some(process) = self.running.remove(&member) {
             remove_pid(&self.layout.member_dir(member), process.pid());
@@ -547,7 +551,7 @@ impl LocalCluster {
 
 impl Drop for LocalCluster {
     fn drop(&mut self) {
-        // Kill all before waiting for any, so that none sees the others go.
+        // Kill all before waiting for any, so that none reacts to the others' exit.
         for process in self.running.values() {
             let _ = process.signal(Signal::KILL);
         }
@@ -557,7 +561,7 @@ impl Drop for LocalCluster {
     }
 }
 
-/// Removes the file with this process id. One that names another process is that one's: somebody started the member by hand.
+/// Removes the pid file if it holds `pid`. Another pid means that the member was restarted by hand.
 fn remove_pid(folder: &Path, pid: Pid) {
     let file = folder.join("pid");
     let held = fs::read_to_string(&file).unwrap_or_default();

@@ -1,5 +1,6 @@
-//! Loopback ports that stay ours: chosen below the range from which the system takes ports for outgoing connections, and locked against other
-//! clusters of this host by one lock file each, so that a process can be killed and restarted on its port while others start beside it.
+//! Reserves loopback ports, so that a killed process can restart on its port while other clusters start.
+//!
+//! Ports are chosen below the ephemeral range, and a lock file per port excludes other clusters on this host.
 
 use std::{
     fs::{self, File},
@@ -9,16 +10,15 @@ use std::{
     sync::atomic::{AtomicU32, Ordering},
 };
 
-/// Ports below the ephemeral range among which one is sought.
+/// Number of candidate ports below the ephemeral range.
 const SPAN: u16 = 12_000;
-/// Where the ephemeral range begins if the system does not say.
+/// Default start of the ephemeral range.
 const EPHEMERAL: u16 = 32_768;
 
-/// A port of 127.0.0.1, ours until this is dropped.
+/// A port on 127.0.0.1, reserved until dropped.
 #[derive(Debug)]
 pub(crate) struct Port {
     number: u16,
-    /// Holds the lock.
     _lock: File,
 }
 
@@ -27,14 +27,14 @@ impl Port {
         SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), self.number)
     }
 
-    /// Any free port.
+    /// Reserves any free port.
     pub(crate) fn reserve() -> io::Result<Self> {
         static TAKEN: AtomicU32 = AtomicU32::new(0);
         let end = fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").ok();
         let end = end.and_then(|text| text.split_whitespace().next()?.parse().ok()).unwrap_or(EPHEMERAL);
         let first = end.saturating_sub(SPAN).max(1024);
         let span = u32::from(end.saturating_sub(first).max(1));
-        // Processes begin at different places, so that they seldom meet; the locks decide when they do.
+        // Each process starts at a different offset to reduce lock contention.
         let start = std::process::id().wrapping_mul(97).wrapping_add(TAKEN.fetch_add(1, Ordering::Relaxed));
         for step in 0..span {
             let offset = u16::try_from(start.wrapping_add(step) % span).expect("the span is a u16");
@@ -45,7 +45,7 @@ impl Port {
         Err(io::Error::new(io::ErrorKind::AddrInUse, format!("no free port from {first} to {end} on 127.0.0.1")))
     }
 
-    /// This port.
+    /// Reserves the given port.
     pub(crate) fn reserve_exactly(number: u16) -> io::Result<Self> {
         Self::take(number)?.ok_or_else(|| {
             io::Error::new(io::ErrorKind::AddrInUse, format!("port {number} of 127.0.0.1 is in use: is it running?"))
@@ -59,7 +59,7 @@ impl Port {
         match lock.try_lock() {
             Ok(()) => {}
             Err(fs::TryLockError::WouldBlock) => return Ok(None),
-            Err(fs::TryLockError::Error(wrong)) => return Err(wrong),
+            Err(fs::TryLockError::Error(error)) => return Err(error),
         }
         let free = TcpListener::bind((Ipv4Addr::LOCALHOST, number)).is_ok();
         Ok(free.then_some(Self { number, _lock: lock }))
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_that_somebody_else_listens_on_is_not_given() {
+    fn a_port_in_use_cannot_be_reserved() {
         let taken = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         assert!(Port::reserve_exactly(taken.local_addr().unwrap().port()).is_err());
     }

@@ -1,4 +1,4 @@
-//! Child processes: started so that they die with us, signalled, waited for with a deadline, reaped.
+//! Starts, signals and reaps child processes, and ties their lifetime to the parent's.
 
 use rustix::process::{Pid, Signal};
 use std::{
@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-/// Names the process whose child this is. A daemon that finds it set asks the system to be killed when that process ends.
+/// Environment variable with the parent's pid. If it is set, a daemon arranges to be killed when that process exits.
 pub const PARENT_VARIABLE: &str = "QUARRY_PARENT";
 const POLL: Duration = Duration::from_millis(10);
 
@@ -23,8 +23,8 @@ pub(crate) struct Process {
 }
 
 impl Process {
-    /// Starts `command` in a process group of its own, so that a Ctrl-C at our terminal reaches us alone, with its output appended to `log`.
-    /// A child that is not `detached` dies with us.
+    /// Starts `command` and appends its output to `log`. The child gets its own process group, so that Ctrl-C reaches
+    /// only the parent. Unless `detached`, it dies with the parent.
     pub(crate) fn start(mut command: Command, log: &Path, detached: bool) -> io::Result<Self> {
         let out = File::options().create(true).append(true).open(log)?;
         command.stdin(Stdio::null()).stdout(out.try_clone()?).stderr(out).process_group(0);
@@ -33,7 +33,7 @@ impl Process {
         } else {
             command.env(PARENT_VARIABLE, std::process::id().to_string());
         }
-        // A test or the demo may have endpoints, whose ports a child would keep.
+        // Inherited descriptors would keep the ports of this process's fabric endpoints open.
         quarry_fabric::without_our_descriptors(&mut command);
         let child = spawn(command)?;
         let pid = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
@@ -44,7 +44,7 @@ impl Process {
         self.pid
     }
 
-    /// Sends a signal. Not an error if the process has ended: the child is not reaped yet, so its id is still its own.
+    /// Sends a signal. This is harmless after an exit, because the pid is not reused until the child is reaped.
     pub(crate) fn signal(&self, signal: Signal) -> io::Result<()> {
         match rustix::process::kill_process(self.pid, signal) {
             Ok(()) | Err(rustix::io::Errno::SRCH) => Ok(()),
@@ -52,12 +52,12 @@ impl Process {
         }
     }
 
-    /// How it ended, if it has.
+    /// The exit status, if the process has exited.
     pub(crate) fn ended(&mut self) -> io::Result<Option<ExitStatus>> {
         self.child.try_wait()
     }
 
-    /// Waits for its end; none if it lives on after `deadline`.
+    /// Waits for the exit. Returns `None` on timeout.
     pub(crate) async fn wait(&mut self, deadline: Duration) -> io::Result<Option<ExitStatus>> {
         let until = tokio::time::Instant::now() + deadline;
         loop {
@@ -71,7 +71,7 @@ impl Process {
         }
     }
 
-    /// Whether every one of its threads is stopped. A signal that stops takes effect on each thread when that one gets to it.
+    /// Whether all threads are stopped. SIGSTOP reaches each thread asynchronously.
     pub(crate) fn is_stopped(&self) -> io::Result<bool> {
         for thread in fs::read_dir(format!("/proc/{}/task", self.pid().as_raw_nonzero()))? {
             // pid (name) state ...; the name may hold anything, parentheses too.
@@ -83,7 +83,7 @@ impl Process {
         Ok(true)
     }
 
-    /// Ends it at once and reaps it.
+    /// Kills and reaps the process.
     pub(crate) fn kill(&mut self) -> io::Result<ExitStatus> {
         self.child.kill()?;
         self.child.wait()
@@ -98,20 +98,20 @@ impl Drop for Process {
     }
 }
 
-/// Starts a child from a thread that lives as long as this process: the system's parent-death signal is about the thread that started the
-/// child, and threads of a runtime come and go.
+/// Spawns from a thread that never exits. The parent-death signal fires when the spawning thread exits, and runtime
+/// threads may exit at any time.
 fn spawn(command: Command) -> io::Result<Child> {
-    type Order = (Command, mpsc::Sender<io::Result<Child>>);
-    static SPAWNER: OnceLock<mpsc::Sender<Order>> = OnceLock::new();
+    type SpawnRequest = (Command, mpsc::Sender<io::Result<Child>>);
+    static SPAWNER: OnceLock<mpsc::Sender<SpawnRequest>> = OnceLock::new();
     let spawner = SPAWNER.get_or_init(|| {
-        let (orders, inbox) = mpsc::channel::<Order>();
+        let (sender, receiver) = mpsc::channel::<SpawnRequest>();
         std::thread::spawn(move || {
-            for (mut command, reply) in inbox {
-                // Nobody waits for the reply only if the asker panicked; the child is then dropped and dies with us.
+            for (mut command, reply) in receiver {
+                // The send fails only if the caller panicked. The child then dies with this process.
                 let _ = reply.send(command.spawn());
             }
         });
-        orders
+        sender
     });
     let (reply, answer) = mpsc::channel();
     let gone = || io::Error::other("the thread that starts processes has ended");
@@ -119,10 +119,10 @@ fn spawn(command: Command) -> io::Result<Child> {
     answer.recv().map_err(|_| gone())?
 }
 
-/// To be called by a daemon first: if it was started as somebody's child, it asks to be killed when that process ends.
+/// Requests SIGKILL on the parent's exit if [`PARENT_VARIABLE`] is set. Daemons call this at startup.
 ///
 /// # Errors
-/// If the parent has ended already, or the system refuses.
+/// If the parent has already exited or the system call fails.
 pub fn die_with_parent() -> io::Result<()> {
     let Ok(parent) = std::env::var(PARENT_VARIABLE) else { return Ok(()) };
     rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_stopped_process_lives_and_a_killed_one_says_by_which_signal_it_ended() {
+    async fn wait_ignores_a_stop_and_reports_the_fatal_signal() {
         let dir = tempfile::tempdir().unwrap();
         let mut process = sleeper(&dir.path().join("log"));
         process.signal(Signal::STOP).unwrap();

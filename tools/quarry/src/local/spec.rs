@@ -6,46 +6,46 @@ use quarry_tools_common::member::Member;
 use quarry_trust::Limits;
 use std::path::PathBuf;
 
-/// Data nodes are numbered from here on, so that an id tells what its node is.
+/// Data node ids start here, so that an id reveals the node's role.
 pub(super) const FIRST_DATA_NODE: u64 = 101;
 
-/// What a local cluster is made of.
+/// The size and settings of a local cluster.
 #[derive(Clone, Debug)]
 pub struct LocalSpec {
-    /// Meta nodes.
+    /// Number of meta nodes.
     pub metas: u32,
-    /// Data nodes.
+    /// Number of data nodes.
     pub data_nodes: u32,
     /// Size of each region of each data node.
     pub region_bytes: Vec<u64>,
-    /// Whether data nodes touch all their memory at the start.
+    /// Whether data nodes prefault their memory at startup.
     pub populate: bool,
-    /// Consensus, the same at all meta nodes.
+    /// Raft settings of all meta nodes.
     pub raft: RaftSection,
-    /// When meta nodes declare a data node dead.
+    /// Time without a heartbeat after which a data node is declared dead.
     pub node_silence_ms: u64,
-    /// How much room the meta nodes keep by letting cache values go.
+    /// Eviction watermarks.
     pub eviction: EvictionSection,
-    /// How often data nodes give a sign of life.
+    /// Heartbeat interval of the data nodes.
     pub heartbeat_ms: u64,
-    /// What clients may use up of each process.
+    /// Resource limits of each process.
     pub limits: Limits,
-    /// What the data nodes share their fate with, in their order; those beyond say nothing.
+    /// Failure domains of the data nodes, in order. Nodes without an entry have no labels.
     pub labels: Vec<LabelsSection>,
-    /// The libfabric provider; none: what this host has.
+    /// The libfabric provider; detected if `None`.
     pub provider: Option<String>,
     /// The `quarry` binary that is started.
     pub binary: PathBuf,
-    /// Further environment of the processes, for example `QUARRY_SECTION__KEY` or `QUARRY_LOG`.
+    /// Extra environment variables, for example `QUARRY_SECTION__KEY` or `QUARRY_LOG`.
     pub environment: Vec<(String, String)>,
     /// Whether the processes outlive this one.
     pub detached: bool,
-    /// Whether connections go without TLS, so that everyone on this host may do everything.
+    /// Disables TLS, which gives every user of this host full access.
     pub plaintext: bool,
 }
 
 impl LocalSpec {
-    /// Three meta nodes and two data nodes with one region of 256 MiB each, run by `binary`, with as many shards as fit this host.
+    /// The defaults: three meta nodes, two data nodes with 256 MiB each, and a shard count that suits this host.
     #[must_use]
     pub fn new(binary: PathBuf) -> Self {
         Self {

@@ -1,12 +1,12 @@
-//! The status page of a meta node: the whole cluster at a glance, for whoever reaches the admin port.
+//! The read-only cluster status page on a meta node's admin port.
 //!
-//! Three static files, served as they are written here, and one JSON document that they ask for again and again. The page loads nothing from
-//! elsewhere and its policy says so to the browser; what nodes say is put into it as text, never as markup. It changes nothing.
+//! It consists of three static files that poll one JSON document. Its content security policy forbids external
+//! resources, and data from nodes is inserted as text, never as markup.
 
 mod gather;
 mod view;
 
-pub(crate) use gather::Gathered;
+pub(crate) use gather::ClusterCache;
 
 use axum::{
     Router,
@@ -22,11 +22,11 @@ const HTML: &str = include_str!("page.html");
 const STYLE: &str = include_str!("page.css");
 const SCRIPT: &str = include_str!("page.js");
 
-/// Nothing comes from anywhere but this port, nothing is run that stands in the page itself, nobody frames it.
+/// Forbids external resources, inline scripts and framing.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
-/// The static part.
+/// Routes for the static files.
 pub(crate) fn router<S: Clone + Send + Sync + 'static>() -> Router<S> {
     Router::new()
         .route("/", get(|| async { file("text/html; charset=utf-8", HTML) }))
@@ -40,7 +40,7 @@ fn file(kind: &'static str, text: &'static str) -> impl IntoResponse {
         (CONTENT_SECURITY_POLICY, POLICY),
         (X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (REFERRER_POLICY, "no-referrer"),
-        // A node of another build may answer the next time.
+        // The node may be upgraded before the next request.
         (CACHE_CONTROL, "no-cache"),
     ];
     (headers, text)
@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_page_names_nothing_from_elsewhere() {
+    fn the_page_loads_no_external_resources() {
         for text in [HTML, STYLE, SCRIPT] {
             for address in ["http:", "https:", "//cdn", "@import", "url("] {
                 assert!(!text.contains(address), "{address}");
@@ -60,8 +60,8 @@ mod tests {
     }
 
     #[test]
-    fn what_nodes_say_is_never_taken_for_markup_or_code() {
-        for way in [
+    fn the_page_never_interprets_data_as_markup_or_code() {
+        for sink in [
             "innerHTML",
             "outerHTML",
             "insertAdjacentHTML",
@@ -70,17 +70,17 @@ mod tests {
             "new Function",
             "setAttribute(\"on",
         ] {
-            assert!(!SCRIPT.contains(way), "{way}");
+            assert!(!SCRIPT.contains(sink), "{sink}");
         }
         assert!(!HTML.contains("<style") && !HTML.contains(" style=") && !HTML.contains(" onload="));
     }
 
     #[test]
     fn every_element_that_the_script_looks_for_is_in_the_page() {
-        let asked = SCRIPT.split("byId(\"").skip(1).filter_map(|rest| rest.split_once('"')).map(|(id, _)| id);
-        let asked: Vec<&str> = asked.collect();
-        assert!(asked.len() > 5, "{asked:?}");
-        for id in asked {
+        let ids = SCRIPT.split("byId(\"").skip(1).filter_map(|rest| rest.split_once('"')).map(|(id, _)| id);
+        let ids: Vec<&str> = ids.collect();
+        assert!(ids.len() > 5, "{ids:?}");
+        for id in ids {
             assert!(HTML.contains(&format!("id=\"{id}\"")), "{id}");
         }
     }

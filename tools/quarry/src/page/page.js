@@ -1,16 +1,16 @@
 "use strict";
-// Asks the node for the cluster every two seconds while somebody looks, and draws what it says. Whatever a node says goes in as text.
+// Polls cluster.json while the page is visible and renders it. Data from nodes is always inserted as text.
 
-const EVERY_MS = 2000;
-const PATIENCE_MS = 8000;
+const POLL_MS = 2000;
+const TIMEOUT_MS = 8000;
 const POINTS = 60;
-// A member this far behind what is committed is worth a look.
+// A member that lags the commit index by more entries gets a warning.
 const LAG_ENTRIES = 1000;
 const SILENT_MS = 3000;
 const STATES = [
   ["committed", "committed"], ["pinned", "kept for pins"], ["granted", "granted"],
-  ["resting", "resting"], ["free", "free"],
-  ["transit", "on its way to a shard or back"], ["unlent", "not lent"],
+  ["resting", "quarantined"], ["free", "free"],
+  ["transit", "in transit"], ["unlent", "not lent"],
 ];
 const MAP_COLUMNS = 128;
 const RATES = [
@@ -70,14 +70,14 @@ function bar(space, total, small) {
     part.style.width = (100 * held / Math.max(total, 1)) + "%";
     drawn.append(part);
   }
-  const said = words.join(", ") || "nothing is lent";
-  drawn.title = said;
+  const label = words.join(", ") || "nothing is lent";
+  drawn.title = label;
   drawn.setAttribute("role", "img");
-  drawn.setAttribute("aria-label", said);
+  drawn.setAttribute("aria-label", label);
   return drawn;
 }
 
-// What lies where in a region: cells in the order of addresses, line by line.
+// Draws a region's memory map, with the cells in address order, row by row.
 function map(found) {
   const drawn = element("canvas", null, "map");
   const cells = found.cells;
@@ -90,13 +90,13 @@ function map(found) {
     pen.fillStyle = colour.get(cells[at]);
     pen.fillRect(at % MAP_COLUMNS, Math.floor(at / MAP_COLUMNS), 1, 1);
   }
-  drawn.title = "each cell shows what most of its " + bytes(found.cell_bytes) + " are, in the order of addresses";
+  drawn.title = "each cell shows the prevailing state of " + bytes(found.cell_bytes) + ", in address order";
   drawn.setAttribute("role", "img");
   drawn.setAttribute("aria-label", "map of the region, " + cells.length + " cells of " + bytes(found.cell_bytes));
   return drawn;
 }
 
-// Sums over the meta nodes of what came since the last look; a node that restarted counts from 0 again.
+// Rates since the previous poll, summed over the meta nodes. A restarted node is skipped: its counters were reset.
 function rates(cluster, at) {
   const now = new Map(cluster.metas.filter((meta) => meta.counters).map((meta) => [meta.node, flat(meta.counters)]));
   const found = {};
@@ -171,22 +171,22 @@ function drawMemory(cluster) {
 }
 
 function drawShards(cluster) {
-  const heads = [["shard"], ["told by"], ["keys", "number"], ["grants", "number"], ["pins", "number"], ["committed", "number"], ["free", "number"], ["memory"]];
+  const heads = [["shard"], ["source"], ["keys", "number"], ["grants", "number"], ["pins", "number"], ["committed", "number"], ["free", "number"], ["memory"]];
   table("shards", heads, cluster.shards.map((shard) => {
     const total = Object.values(shard.space).reduce((sum, value) => sum + value, 0);
-    const teller = element("span", "meta " + shard.told_by + (shard.leads ? "" : ", no leader"), shard.leads ? "plain" : "warn");
-    return [shard.shard, teller, count(shard.keys), count(shard.grants), count(shard.pins), bytes(shard.space.committed), bytes(shard.space.free), bar(shard.space, total, true)];
+    const source = element("span", "meta " + shard.told_by + (shard.leads ? "" : ", no leader"), shard.leads ? "plain" : "warn");
+    return [shard.shard, source, count(shard.keys), count(shard.grants), count(shard.pins), bytes(shard.space.committed), bytes(shard.space.free), bar(shard.space, total, true)];
   }));
 }
 
 function ofMember(member) {
-  if (!member) return "no member";
+  if (!member) return "not a member";
   if (member.role === null) return element("span", "silent", "bad");
-  const said = element("span", null, "plain");
-  said.append(element("span", member.role, member.role === "leader" ? "good" : member.role === "follower" ? "" : "warn"), " " + member.applied);
-  if (member.lag > 0) said.append(element("span", " −" + member.lag, member.lag > LAG_ENTRIES ? "warn" : "dim"));
-  said.title = ["term " + member.term, "last entry " + member.last_log, "committed " + member.committed, "applied " + member.applied, "snapshot " + member.snapshot].join(", ");
-  return said;
+  const label = element("span", null, "plain");
+  label.append(element("span", member.role, member.role === "leader" ? "good" : member.role === "follower" ? "" : "warn"), " " + member.applied);
+  if (member.lag > 0) label.append(element("span", " −" + member.lag, member.lag > LAG_ENTRIES ? "warn" : "dim"));
+  label.title = ["term " + member.term, "last entry " + member.last_log, "committed " + member.committed, "applied " + member.applied, "snapshot " + member.snapshot].join(", ");
+  return label;
 }
 
 function drawGroups(cluster) {
@@ -208,16 +208,16 @@ function drawMetas(cluster) {
     const leads = cluster.groups.filter((group) => group.leader === meta.node).length;
     const counters = meta.counters;
     const since = counters ? new Date(counters.started_seconds * 1000).toISOString().slice(0, 19) + "Z" : null;
-    const wrong = element("span", meta.error || (meta.counters_error ? "no counters: " + meta.counters_error : meta.draining ? "drains: leads nothing and wants nothing" : ""), meta.error ? "bad" : "warn");
-    return [element("span", "meta " + meta.node, "plain"), meta.address, meta.build, leads, counters ? bytes(counters.resident_bytes) : null, since, wrong];
+    const problem = element("span", meta.error || (meta.counters_error ? "no counters: " + meta.counters_error : meta.draining ? "draining: accepts no leadership" : ""), meta.error ? "bad" : "warn");
+    return [element("span", "meta " + meta.node, "plain"), meta.address, meta.build, leads, counters ? bytes(counters.resident_bytes) : null, since, problem];
   }));
 }
 
 function problems(cluster) {
   if (!cluster.cluster) return { state: "bad", word: "no cluster yet", found: ["This node belongs to no cluster yet: bootstrap it."] };
   const found = [];
-  const headless = cluster.groups.filter((group) => group.leader === null).map((group) => group.group);
-  if (headless.length) found.push("No leader: group " + headless.join(", ") + ". Nothing can be written there.");
+  const leaderless = cluster.groups.filter((group) => group.leader === null).map((group) => group.group);
+  if (leaderless.length) found.push("No leader: group " + leaderless.join(", ") + ". Nothing can be written there.");
   for (const meta of cluster.metas) if (meta.error) found.push("Meta node " + meta.node + " does not answer: " + meta.error);
   for (const node of cluster.data_nodes) if (!node.alive) found.push("Data node " + node.node + " is dead: its copies are gone.");
   for (const node of cluster.data_nodes) if (node.revoked) found.push("Data node " + node.node + " signs with a key that was revoked.");
@@ -225,18 +225,18 @@ function problems(cluster) {
   if (voters < 3) found.push("With fewer than 3 voters the cluster tolerates no meta node failure.");
   if (!cluster.data_nodes.length) found.push("There is no data node, so no value can be stored.");
   const change = cluster.change;
-  if (change) found.push("A change of the meta nodes is under way (" + change.what + "): " + change.done + " of " + change.groups + " groups done" + (change.next ? ", " + change.next : "") + ".");
+  if (change) found.push("A membership change is in progress (" + change.what + "): " + change.done + " of " + change.groups + " groups done" + (change.next ? ", " + change.next : "") + ".");
   for (const group of cluster.groups) {
     for (const member of group.members) {
       if (member.role === "stopped") found.push("Meta node " + member.node + " has stopped taking part in group " + group.group + ".");
       if (member.lag > LAG_ENTRIES) found.push("Meta node " + member.node + " is " + member.lag + " entries behind in group " + group.group + ".");
     }
   }
-  const state = headless.length ? "bad" : found.length ? "warn" : "good";
+  const state = leaderless.length ? "bad" : found.length ? "warn" : "good";
   return { state, word: state === "good" ? "healthy" : state === "warn" ? "degraded" : "unavailable", found };
 }
 
-function say(state, word, found) {
+function showState(state, word, found) {
   byId("state").className = state;
   byId("state").textContent = word;
   byId("problems").replaceChildren(...found.map((problem) => element("li", problem)));
@@ -245,7 +245,7 @@ function say(state, word, found) {
 
 function draw(cluster, at) {
   const generation = cluster.cluster ? ", generation " + cluster.generation : "";
-  byId("identity").textContent = "as meta node " + cluster.node + " finds it · " + (cluster.cluster || "no cluster") + generation;
+  byId("identity").textContent = "as seen by meta node " + cluster.node + " · " + (cluster.cluster || "no cluster") + generation;
   document.title = "Quarry: meta " + cluster.node;
   drawRates(rates(cluster, at));
   drawMemory(cluster);
@@ -253,26 +253,26 @@ function draw(cluster, at) {
   drawGroups(cluster);
   drawMetas(cluster);
   const { state, word, found } = problems(cluster);
-  say(state, word, found);
+  showState(state, word, found);
 }
 
-async function look() {
+async function poll() {
   if (document.hidden) return;
   try {
-    const answer = await fetch("cluster.json", { cache: "no-store", signal: AbortSignal.timeout(PATIENCE_MS) });
+    const answer = await fetch("cluster.json", { cache: "no-store", signal: AbortSignal.timeout(TIMEOUT_MS) });
     if (!answer.ok) throw new Error((await answer.text()).trim() || "status " + answer.status);
     const cluster = await answer.json();
     lastAnswer = performance.now();
     draw(cluster, lastAnswer);
-  } catch (wrong) {
-    say("bad", "this node does not answer", [String(wrong.message || wrong)]);
+  } catch (problem) {
+    showState("bad", "this node does not answer", [String(problem.message || problem)]);
   }
 }
 
 async function watch() {
-  await look();
-  byId("age").textContent = lastAnswer === null ? "" : "asked " + ((performance.now() - lastAnswer) / 1000).toFixed(0) + " s ago";
-  setTimeout(watch, EVERY_MS);
+  await poll();
+  byId("age").textContent = lastAnswer === null ? "" : "updated " + ((performance.now() - lastAnswer) / 1000).toFixed(0) + " s ago";
+  setTimeout(watch, POLL_MS);
 }
 
 const legend = STATES.map(([state, name]) => {

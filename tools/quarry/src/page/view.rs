@@ -1,7 +1,8 @@
-//! The cluster as the status page shows it: what the meta nodes said, put together. Pure.
+//! Merges the meta nodes' replies into the status page's JSON document. Performs no I/O.
 //!
-//! Each number is somebody's: of a group's member its own, of a shard's space its leader's (or, while it has none, of whoever applied most), of
-//! a data node's silence the directory leader's. Counters are sums of `/metrics` as they are; the page makes rates of them.
+//! Each member reports its own Raft state. A shard's space comes from its leader or, without one, from the member with
+//! the highest applied index. Data node liveness comes from the directory leader. Counters are raw sums from
+//! `/metrics`; the page computes the rates.
 
 use quarry::{admin, scrape::Scrape};
 use quarry_meta::RegionMap;
@@ -10,55 +11,55 @@ use quarry_wire::ids::{NodeId, RegionId};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// One meta node and what was heard from it.
-pub(super) struct Heard {
+/// The status and metrics of one meta node.
+pub(super) struct MetaReport {
     pub(super) node: NodeId,
     pub(super) address: String,
     pub(super) status: Result<v1::StatusReply, String>,
     pub(super) counters: Result<Scrape, String>,
 }
 
-/// The whole cluster, as `own` and the others told it, and the memory as this node has it.
-pub(super) fn cluster(own: &v1::StatusReply, heard: &[Heard], maps: &BTreeMap<RegionId, RegionMap>) -> Value {
-    let mut told: Vec<&v1::StatusReply> = heard.iter().filter_map(|it| it.status.as_ref().ok()).collect();
-    if told.is_empty() {
-        told.push(own);
+/// Builds the document from the meta nodes' reports and this node's memory maps.
+pub(super) fn cluster(own: &v1::StatusReply, reports: &[MetaReport], maps: &BTreeMap<RegionId, RegionMap>) -> Value {
+    let mut replies: Vec<&v1::StatusReply> = reports.iter().filter_map(|it| it.status.as_ref().ok()).collect();
+    if replies.is_empty() {
+        replies.push(own);
     }
-    let groups: BTreeSet<u32> = told.iter().flat_map(|it| it.groups.iter().map(|group| group.group)).collect();
+    let groups: BTreeSet<u32> = replies.iter().flat_map(|it| it.groups.iter().map(|group| group.group)).collect();
     let mut shards: Vec<Shard<'_>> = Vec::new();
     for group in groups.iter().copied().filter(|group| *group != admin::DIRECTORY) {
-        if let Some((teller, leads)) = teller(&told, group) {
-            let rows = teller.space.iter().filter(|it| it.shard == group).collect();
-            shards.push(Shard { group, teller: teller.node, leads, rows });
+        if let Some((reporter, leads)) = reporter(&replies, group) {
+            let rows = reporter.space.iter().filter(|it| it.shard == group).collect();
+            shards.push(Shard { group, reporter: reporter.node, leads, rows });
         }
     }
-    let judge = teller(&told, admin::DIRECTORY).map_or(own, |(judge, _)| judge);
+    let directory = reporter(&replies, admin::DIRECTORY).map_or(own, |(directory, _)| directory);
     json!({
         "node": own.node,
         "cluster": hex::encode(&own.cluster),
         "generation": own.generation,
         "build": own.build,
-        "change": judge.change_under_way.as_ref().map(of_change),
-        "groups": groups.iter().map(|group| of_group(&told, heard, *group)).collect::<Value>(),
-        "metas": heard.iter().map(of_meta).collect::<Value>(),
+        "change": directory.change_under_way.as_ref().map(of_change),
+        "groups": groups.iter().map(|group| of_group(&replies, reports, *group)).collect::<Value>(),
+        "metas": reports.iter().map(of_meta).collect::<Value>(),
         "shards": shards.iter().map(of_shard).collect::<Value>(),
-        "data_nodes": judge.data_nodes.iter().map(|node| of_data_node(node, &judge.space, &shards, maps)).collect::<Value>(),
+        "data_nodes": directory.data_nodes.iter().map(|node| of_data_node(node, &directory.space, &shards, maps)).collect::<Value>(),
     })
 }
 
-/// What a shard's space is known from.
+/// A shard's space, and the node that reported it.
 struct Shard<'a> {
     group: u32,
-    teller: u64,
+    reporter: u64,
     leads: bool,
     rows: Vec<&'a v1::SpaceStatus>,
 }
 
-/// Who leads a group: whom a majority of its members, itself included, takes for its leader in one term. A node that was cut off goes on calling
-/// itself the leader, since it hears of no other; that is not enough.
-fn leader(told: &[&v1::StatusReply], group: u32) -> Option<u64> {
-    let leader = admin::leader_of(told.iter().copied(), group)?.0;
-    let rows: Vec<(u64, &v1::GroupStatus)> = rows(told, group).collect();
+/// The leader that a majority of voters, itself included, confirms in the same term. A node's own report is not enough,
+/// because a partitioned leader does not learn of its successor.
+fn leader(replies: &[&v1::StatusReply], group: u32) -> Option<u64> {
+    let leader = admin::leader_of(replies.iter().copied(), group)?.0;
+    let rows: Vec<(u64, &v1::GroupStatus)> = rows(replies, group).collect();
     let (_, own) = rows.iter().find(|(node, _)| *node == leader)?;
     let voters: Vec<u64> = own.members.iter().copied().filter(|node| !own.learners.contains(node)).collect();
     let follow =
@@ -66,25 +67,26 @@ fn leader(told: &[&v1::StatusReply], group: u32) -> Option<u64> {
     (rows.iter().filter(follow).count() > voters.len() / 2).then_some(leader)
 }
 
-/// What each node says of a group.
-fn rows<'a>(told: &[&'a v1::StatusReply], group: u32) -> impl Iterator<Item = (u64, &'a v1::GroupStatus)> {
-    told.iter()
+/// Each node's status of `group`.
+fn rows<'a>(replies: &[&'a v1::StatusReply], group: u32) -> impl Iterator<Item = (u64, &'a v1::GroupStatus)> {
+    replies
+        .iter()
         .flat_map(move |reply| reply.groups.iter().filter(move |it| it.group == group).map(|it| (reply.node, it)))
 }
 
-/// Whose word counts about a group, and whether that node leads it.
-fn teller<'a>(told: &[&'a v1::StatusReply], group: u32) -> Option<(&'a v1::StatusReply, bool)> {
-    let leads = leader(told, group);
-    let most = || rows(told, group).max_by_key(|(_, row)| row.applied).map(|(node, _)| node);
+/// The most authoritative reply for `group`, and whether it comes from the leader.
+fn reporter<'a>(replies: &[&'a v1::StatusReply], group: u32) -> Option<(&'a v1::StatusReply, bool)> {
+    let leads = leader(replies, group);
+    let most = || rows(replies, group).max_by_key(|(_, row)| row.applied).map(|(node, _)| node);
     let node = leads.or_else(most)?;
-    told.iter().find(|reply| reply.node == node).map(|reply| (*reply, leads.is_some()))
+    replies.iter().find(|reply| reply.node == node).map(|reply| (*reply, leads.is_some()))
 }
 
-fn of_group(told: &[&v1::StatusReply], heard: &[Heard], group: u32) -> Value {
-    let rows: BTreeMap<u64, &v1::GroupStatus> = rows(told, group).collect();
+fn of_group(replies: &[&v1::StatusReply], reports: &[MetaReport], group: u32) -> Value {
+    let rows: BTreeMap<u64, &v1::GroupStatus> = rows(replies, group).collect();
     let committed = rows.values().map(|it| it.committed).max().unwrap_or_default();
     let elections = |node: u64| {
-        let counters = heard.iter().find(|it| it.node.0 == node)?.counters.as_ref().ok()?;
+        let counters = reports.iter().find(|it| it.node.0 == node)?.counters.as_ref().ok()?;
         Some(counters.sum("quarry_raft_leader_changes_total", &[("group", &group.to_string())]))
     };
     let members: BTreeSet<u64> =
@@ -105,27 +107,27 @@ fn of_group(told: &[&v1::StatusReply], heard: &[Heard], group: u32) -> Value {
     };
     json!({
         "group": group,
-        "leader": leader(told, group),
+        "leader": leader(replies, group),
         "term": rows.values().map(|it| it.term).max(),
         "committed": committed,
         "members": members.into_iter().map(member).collect::<Value>(),
     })
 }
 
-fn of_meta(heard: &Heard) -> Value {
-    let status = heard.status.as_ref();
+fn of_meta(report: &MetaReport) -> Value {
+    let status = report.status.as_ref();
     json!({
-        "node": heard.node.0,
-        "address": heard.address,
+        "node": report.node.0,
+        "address": report.address,
         "build": status.ok().map(|it| &it.build),
         "draining": status.is_ok_and(|it| it.draining),
         "error": status.err(),
-        "counters": heard.counters.as_ref().ok().map(counters),
-        "counters_error": heard.counters.as_ref().err(),
+        "counters": report.counters.as_ref().ok().map(counters),
+        "counters_error": report.counters.as_ref().err(),
     })
 }
 
-/// A change of the meta nodes that is under way, as the node that answered sees it.
+/// The membership change in progress.
 fn of_change(change: &v1::MemberChange) -> Value {
     let wait = change.groups.iter().find(|group| !group.done);
     json!({
@@ -138,11 +140,11 @@ fn of_change(change: &v1::MemberChange) -> Value {
     })
 }
 
-/// Sums of a process's counters, by the names that the page has for them.
+/// Sums a process's counters under the names that the page uses.
 fn counters(scrape: &Scrape) -> Value {
     let sum = |name| scrape.sum(name, &[]);
     let refusals = scrape.label_values("quarry_rpc_refusals_total", "resource").into_iter();
-    // Those that name no resource are about something else than space or load: a leader asked elsewhere, a key that exists.
+    // Refusals without a resource, such as "not leader" or "key exists", are unrelated to space and load.
     let refusals = refusals.filter(|resource| !resource.is_empty());
     let refusals: BTreeMap<&str, f64> =
         refusals.map(|it| (it, scrape.sum("quarry_rpc_refusals_total", &[("resource", it)]))).collect();
@@ -163,7 +165,7 @@ fn of_shard(shard: &Shard<'_>) -> Value {
     let sum = |of: fn(&v1::SpaceStatus) -> u64| shard.rows.iter().map(|it| of(it)).sum::<u64>();
     json!({
         "shard": shard.group,
-        "told_by": shard.teller,
+        "told_by": shard.reporter,
         "leads": shard.leads,
         "grants": sum(|it| it.grants),
         "keys": sum(|it| it.keys),
@@ -185,7 +187,7 @@ fn of_space<'a>(rows: impl Iterator<Item = &'a v1::SpaceStatus> + Clone) -> Valu
 
 fn of_data_node(
     node: &v1::DataNodeStatus,
-    told: &[v1::SpaceStatus],
+    directory_space: &[v1::SpaceStatus],
     shards: &[Shard<'_>],
     maps: &BTreeMap<RegionId, RegionMap>,
 ) -> Value {
@@ -195,12 +197,12 @@ fn of_data_node(
         let is_it = move |it: &&v1::SpaceStatus| it.region.is_some_and(|it| RegionId::from(it) == region);
         let here = shards.iter().flat_map(|shard| &shard.rows).copied().filter(is_it);
         let lent: u64 = here.clone().map(lent).sum();
-        // The directory's own row: all of the region, and what it has lent to nobody.
-        let own = told.iter().filter(|it| it.shard == admin::DIRECTORY).find(is_it);
+        // The directory's row has the region's total and unlent bytes.
+        let own = directory_space.iter().filter(|it| it.shard == admin::DIRECTORY).find(is_it);
         let (total, unlent) = own.map_or((lent, 0), |it| (it.total_bytes, it.free_bytes));
         let mut space = of_space(here);
         space["unlent"] = unlent.into();
-        // Lent by the directory and not taken by its shard yet, or the other way round.
+        // Extents in transit between the directory and a shard.
         space["transit"] = total.saturating_sub(unlent + lent).into();
         json!({
             "index": region.index.0,
@@ -236,7 +238,7 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     fn group(group: u32, role: &str, term: u64, applied: u64) -> v1::GroupStatus {
-        // Node 2 leads, whoever says so.
+        // Every member names node 2 as leader.
         let (role, members, leader) = (role.to_owned(), vec![1, 2, 3], 2);
         v1::GroupStatus {
             group,
@@ -288,24 +290,24 @@ mod tests {
         }
     }
 
-    fn heard(status: Result<v1::StatusReply, &str>, node: u64, metrics: &str) -> Heard {
-        Heard {
+    fn report(status: Result<v1::StatusReply, &str>, node: u64, metrics: &str) -> MetaReport {
+        MetaReport {
             node: NodeId(node),
             address: format!("m{node}:1"),
             status: status.map_err(ToOwned::to_owned),
-            counters: Scrape::parse(metrics).map_err(|wrong| wrong.to_string()),
+            counters: Scrape::parse(metrics).map_err(|error| error.to_string()),
         }
     }
 
     #[test]
-    fn the_leaders_word_counts_and_others_lag_behind_what_is_committed() {
+    fn the_leader_is_the_source_and_followers_show_their_lag() {
         let own = reply(1, "follower", 7, 90, 5, 3 * MIB);
         let changes =
             "# TYPE quarry_raft_leader_changes_total counter\nquarry_raft_leader_changes_total{group=\"1\"} 4\n";
         let all = [
-            heard(Ok(own.clone()), 1, changes),
-            heard(Ok(reply(2, "leader", 7, 100, 40, 4 * MIB)), 2, ""),
-            heard(Err("no answer within 1s"), 3, ""),
+            report(Ok(own.clone()), 1, changes),
+            report(Ok(reply(2, "leader", 7, 100, 40, 4 * MIB)), 2, ""),
+            report(Err("no answer within 1s"), 3, ""),
         ];
         let page = cluster(&own, &all, &BTreeMap::new());
         let shard = &page["groups"][1];
@@ -328,9 +330,9 @@ mod tests {
     }
 
     #[test]
-    fn without_a_leader_whoever_applied_most_tells_of_the_space() {
+    fn without_a_leader_the_most_advanced_member_is_the_source() {
         let own = reply(1, "follower", 7, 90, 5, MIB);
-        let all = [heard(Ok(own.clone()), 1, ""), heard(Ok(reply(2, "candidate", 8, 95, 5, 2 * MIB)), 2, "")];
+        let all = [report(Ok(own.clone()), 1, ""), report(Ok(reply(2, "candidate", 8, 95, 5, 2 * MIB)), 2, "")];
         let page = cluster(&own, &all, &BTreeMap::new());
         assert_eq!(page["groups"][0]["leader"], Value::Null);
         let shard = &page["shards"][0];
@@ -341,21 +343,21 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_only_itself_takes_for_one_leads_nothing() {
+    fn a_leader_without_a_majority_is_not_shown_as_leader() {
         let alone = reply(2, "leader", 7, 100, 40, MIB);
-        let all = [heard(Err("no route"), 1, ""), heard(Ok(alone.clone()), 2, ""), heard(Err("no route"), 3, "")];
+        let all = [report(Err("no route"), 1, ""), report(Ok(alone.clone()), 2, ""), report(Err("no route"), 3, "")];
         let page = cluster(&alone, &all, &BTreeMap::new());
         assert_eq!((&page["groups"][1]["leader"], &page["shards"][0]["leads"]), (&Value::Null, &false.into()));
         assert_eq!(page["groups"][1]["members"][1]["role"], "leader");
 
-        // Nor does one of an earlier term, whom the others have left.
+        // A follower in a later term does not confirm the leader either.
         let later = reply(1, "follower", 8, 100, 40, MIB);
-        let all = [heard(Ok(later), 1, ""), heard(Ok(alone.clone()), 2, ""), heard(Err("no route"), 3, "")];
+        let all = [report(Ok(later), 1, ""), report(Ok(alone.clone()), 2, ""), report(Err("no route"), 3, "")];
         assert_eq!(cluster(&alone, &all, &BTreeMap::new())["groups"][1]["leader"], Value::Null);
     }
 
     #[test]
-    fn a_member_that_only_learns_does_not_count_for_a_majority() {
+    fn learners_do_not_count_towards_the_majority() {
         let mut own = reply(2, "leader", 7, 100, 40, MIB);
         for group in &mut own.groups {
             (group.members, group.learners) = (vec![2, 3], vec![3]);
@@ -369,7 +371,7 @@ mod tests {
             ],
             ..Default::default()
         });
-        let page = cluster(&own, &[heard(Ok(own.clone()), 2, "")], &BTreeMap::new());
+        let page = cluster(&own, &[report(Ok(own.clone()), 2, "")], &BTreeMap::new());
         assert_eq!(page["groups"][1]["leader"], 2);
         let change = &page["change"];
         assert_eq!((&change["comes"], &change["leaves"], &change["done"]), (&3.into(), &Value::Null, &1.into()));

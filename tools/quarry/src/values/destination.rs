@@ -1,8 +1,10 @@
-//! Where `get -O` writes: a regular file is written aside and then renamed, so that its name always holds the old bytes or all of the new ones.
+//! Writes the output of `get -O`. A regular file is replaced atomically by renaming a temporary file.
 //!
-//! Written in place is a file that a rename would not replace as it is: one with other hard links, with an owner or an access list that the new file
-//! cannot have, in a folder that takes no new files, or mounted by itself. Its room is reserved first, and signals wait until it is whole. Devices,
-//! pipes and the descriptors of processes (`/dev/stdout`) take the bytes directly.
+//! A file is overwritten in place if a rename cannot replace it faithfully: it has other hard links, its owner or ACL
+//! cannot be copied, its folder is not writable, or it is a mount point. In that case space is reserved first, and
+//! signals are deferred until the write completes.
+//!
+//! Devices, pipes and process descriptors (`/dev/stdout`) are written directly.
 
 use crate::exit::{Code, Failure};
 use quarry::stdout;
@@ -20,43 +22,45 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Links that lead to a file at most, as in the kernel.
+/// Maximum number of symlinks to follow, as in the kernel.
 const LINKS_MAX: usize = 40;
-/// The extended attribute that holds a file's access list.
+/// The extended attribute that holds a file's ACL.
 const ACCESS_LIST: &str = "system.posix_acl_access";
 
-/// Keeps the name of the file that is being written aside, for the signal that ends the command.
-pub(super) trait Gate {
-    /// Runs `step` while no signal can end the command. `step` may change which file must be removed when one does.
-    fn closed<T>(&self, step: impl FnOnce(&mut Option<PathBuf>) -> T) -> T;
+/// Shares the temporary file's path with the signal handler, which removes the file.
+pub(super) trait SignalGate {
+    /// Runs `step` with signal handling deferred. `step` may set or clear the path.
+    fn defer_signals<T>(&self, step: impl FnOnce(&mut Option<PathBuf>) -> T) -> T;
 }
 
-/// Writes a value to a path. With `durable` an old file outlasts a power cut too, until the new one is on disk: that takes milliseconds, too long for
-/// each of thousands of files.
-pub(super) fn write(path: &Path, bytes: &[u8], durable: bool, gate: &impl Gate) -> Result<(), Failure> {
-    let failed = |wrong: io::Error| match wrong.kind() {
+/// Writes a value to `path`. With `durable` the data is synced before it replaces an existing file, so that a power cut
+/// leaves one of the two. A sync takes milliseconds, which is too slow for thousands of files.
+pub(super) fn write(path: &Path, bytes: &[u8], durable: bool, gate: &impl SignalGate) -> Result<(), Failure> {
+    let failed = |error: io::Error| match error.kind() {
         ErrorKind::IsADirectory => in_the_way(path, "a folder"),
-        _ => Failure::of_file(path, &wrong),
+        _ => Failure::of_file(path, &error),
     };
-    match Place::of(path).map_err(failed)? {
-        Place::StandardOutput => Ok(stdout::bytes(bytes)?),
-        Place::Stream(mut stream) => stream.write_all(bytes).map_err(failed),
-        Place::New(place) => aside(&place, None, bytes, false, gate).map_err(failed),
-        Place::Old(place, old) => match aside(&place, Some(&old), bytes, durable, gate) {
-            Err(wrong) if keeps_from_renaming(&wrong) => gate.closed(|_| in_place(&old, bytes)).map_err(failed),
+    match Target::of(path).map_err(failed)? {
+        Target::StandardOutput => Ok(stdout::bytes(bytes)?),
+        Target::Stream(mut stream) => stream.write_all(bytes).map_err(failed),
+        Target::New(target) => write_and_rename(&target, None, bytes, false, gate).map_err(failed),
+        Target::Old(target, old) => match write_and_rename(&target, Some(&old), bytes, durable, gate) {
+            Err(error) if prevents_rename(&error) => {
+                gate.defer_signals(|_| write_in_place(&old, bytes)).map_err(failed)
+            }
             other => other.map_err(failed),
         },
     }
 }
 
-/// Makes the folders that a file needs.
+/// Creates `folder` and its ancestors.
 pub(super) fn make_folders(folder: &Path) -> Result<(), Failure> {
-    fs::create_dir_all(folder).map_err(|wrong| {
+    fs::create_dir_all(folder).map_err(|error| {
         let mut above: Vec<&Path> = folder.ancestors().filter(|it| !it.as_os_str().is_empty()).collect();
         above.reverse();
         match above.into_iter().find(|it| it.symlink_metadata().is_ok() && !it.is_dir()) {
-            Some(file) => in_the_way(file, "no folder"),
-            None => Failure::of_file(folder, &wrong),
+            Some(file) => in_the_way(file, "not a folder"),
+            None => Failure::of_file(folder, &error),
         }
     })
 }
@@ -66,44 +70,44 @@ fn in_the_way(path: &Path, kind: &str) -> Failure {
         .hint("remove or rename it, or write into another folder or file")
 }
 
-/// What a path leads to.
-enum Place {
+/// The target of a path after following symlinks.
+enum Target {
     StandardOutput,
     /// A device, a pipe, or a descriptor of a process.
     Stream(File),
-    /// Nothing is there.
+    /// The file does not exist yet.
     New(PathBuf),
     /// A regular file, open for writing.
     Old(PathBuf, File),
 }
 
-impl Place {
+impl Target {
     fn of(path: &Path) -> io::Result<Self> {
         let stream = |path: &Path| OpenOptions::new().write(true).truncate(true).open(path).map(Self::Stream);
-        let mut place = path.to_owned();
+        let mut target = path.to_owned();
         for _ in 0..LINKS_MAX {
-            let about = match fs::symlink_metadata(&place) {
-                Ok(about) => about,
-                Err(wrong) if wrong.kind() == ErrorKind::NotFound => return Ok(Self::New(place)),
-                Err(wrong) => return Err(wrong),
+            let metadata = match fs::symlink_metadata(&target) {
+                Ok(metadata) => metadata,
+                Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Self::New(target)),
+                Err(error) => return Err(error),
             };
-            if about.is_dir() {
+            if metadata.is_dir() {
                 return Err(ErrorKind::IsADirectory.into());
             }
-            if about.is_file() {
-                let old = OpenOptions::new().write(true).open(&place)?;
-                return Ok(Self::Old(place, old));
+            if metadata.is_file() {
+                let old = OpenOptions::new().write(true).open(&target)?;
+                return Ok(Self::Old(target, old));
             }
-            if !about.is_symlink() {
-                return stream(&place);
+            if !metadata.is_symlink() {
+                return stream(&target);
             }
-            let folder = folder_of(&place).canonicalize()?;
+            let folder = folder_of(&target).canonicalize()?;
             if folder.starts_with("/proc") {
                 let own = Path::new("/proc").join(std::process::id().to_string()).join("fd/1");
-                let name = place.file_name().unwrap_or_default();
-                return if folder.join(name) == own { Ok(Self::StandardOutput) } else { stream(&place) };
+                let name = target.file_name().unwrap_or_default();
+                return if folder.join(name) == own { Ok(Self::StandardOutput) } else { stream(&target) };
             }
-            place = folder.join(fs::read_link(&place)?);
+            target = folder.join(fs::read_link(&target)?);
         }
         Err(Errno::LOOP.into())
     }
@@ -116,86 +120,92 @@ fn folder_of(file: &Path) -> &Path {
     }
 }
 
-/// Writes beside `place` and renames.
-fn aside(place: &Path, old: Option<&File>, bytes: &[u8], durable: bool, gate: &impl Gate) -> io::Result<()> {
-    let about = old.map(File::metadata).transpose()?;
-    // After a rename the other names would still have the old bytes.
-    if about.as_ref().is_some_and(|about| about.nlink() > 1) {
+/// Writes a temporary file next to `target` and renames it.
+fn write_and_rename(
+    target: &Path,
+    old: Option<&File>,
+    bytes: &[u8],
+    durable: bool,
+    gate: &impl SignalGate,
+) -> io::Result<()> {
+    let metadata = old.map(File::metadata).transpose()?;
+    // After a rename the other hard links would keep the old contents.
+    if metadata.as_ref().is_some_and(|metadata| metadata.nlink() > 1) {
         return Err(Errno::PERM.into());
     }
-    let (path, mut file) = gate.closed(|open| {
-        let made = create(folder_of(place), if old.is_some() { 0o600 } else { 0o666 })?;
+    let (path, mut file) = gate.defer_signals(|open| {
+        let made = create(folder_of(target), if old.is_some() { 0o600 } else { 0o666 })?;
         *open = Some(made.0.clone());
         io::Result::Ok(made)
     })?;
     let written = (|| {
-        if let (Some(old), Some(about)) = (old, &about) {
-            alike(&file, old, about)?;
+        if let (Some(old), Some(metadata)) = (old, &metadata) {
+            copy_permissions(&file, old, metadata)?;
         }
         file.write_all(bytes)?;
-        // NFS may say only then that it is full.
+        // NFS may report a full disk only on sync.
         if durable || fstatfs(&file)?.f_type == NFS_SUPER_MAGIC {
             file.sync_data()?;
         }
         Ok(())
     })();
-    gate.closed(|open| {
+    gate.defer_signals(|open| {
         *open = None;
-        written.and_then(|()| fs::rename(&path, place)).inspect_err(|_| {
-            // The error that led here counts.
+        written.and_then(|()| fs::rename(&path, target)).inspect_err(|_| {
+            // Report the original error, not a failed cleanup.
             let _ = fs::remove_file(&path);
         })
     })
 }
 
-/// A new file whose name says what it is, should it ever stay.
+/// Creates a temporary file with a name that identifies it if it is left behind.
 fn create(folder: &Path, mode: u32) -> io::Result<(PathBuf, File)> {
     let mut number = 0_u32;
     loop {
         let path = folder.join(format!(".quarry-get-{}-{number}.partial", std::process::id()));
         match OpenOptions::new().write(true).create_new(true).mode(mode).open(&path) {
-            // Of a process on another host or in another container, or of one that was killed.
-            Err(wrong) if wrong.kind() == ErrorKind::AlreadyExists => number += 1,
-            Err(wrong) => return Err(wrong),
+            // The same pid may belong to another host or container, or to a killed process.
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => number += 1,
+            Err(error) => return Err(error),
             Ok(file) => return Ok((path, file)),
         }
     }
 }
 
-/// Gives a new file the owner, the access list and the permissions of the old one, but no set-user-ID bit: that was granted to other bytes.
-fn alike(file: &File, old: &File, about: &Metadata) -> io::Result<()> {
+/// Copies the owner, ACL and permissions. The set-user-ID bit is dropped, because it was granted to the old contents.
+fn copy_permissions(file: &File, old: &File, metadata: &Metadata) -> io::Result<()> {
     let new = file.metadata()?;
-    if (new.uid(), new.gid()) != (about.uid(), about.gid()) {
-        fchown(file, Some(Uid::from_raw(about.uid())), Some(Gid::from_raw(about.gid())))?;
+    if (new.uid(), new.gid()) != (metadata.uid(), metadata.gid()) {
+        fchown(file, Some(Uid::from_raw(metadata.uid())), Some(Gid::from_raw(metadata.gid())))?;
     }
     let mut list = vec![0; 64 << 10];
     match fgetxattr(old, ACCESS_LIST, &mut list[..]) {
         Ok(length) => fsetxattr(file, ACCESS_LIST, &list[..length], XattrFlags::empty())?,
         Err(Errno::NODATA) => match fremovexattr(file, ACCESS_LIST) {
             Ok(()) | Err(Errno::NODATA) => {}
-            Err(wrong) => return Err(wrong.into()),
+            Err(error) => return Err(error.into()),
         },
-        // This file system has none.
+        // The file system does not support ACLs.
         Err(_) => {}
     }
-    file.set_permissions(Permissions::from_mode(about.mode() & 0o777))
+    file.set_permissions(Permissions::from_mode(metadata.mode() & 0o777))
 }
 
-/// Whether a file can still be written where it is, though nothing can be renamed to its name.
-fn keeps_from_renaming(wrong: &io::Error) -> bool {
-    matches!(wrong.kind(), ErrorKind::PermissionDenied | ErrorKind::ResourceBusy | ErrorKind::ReadOnlyFilesystem)
+/// Whether the error rules out a rename but may still allow writing in place.
+fn prevents_rename(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::ResourceBusy | ErrorKind::ReadOnlyFilesystem)
 }
 
-/// Writes over an old file, which keeps its bytes if the disk has no room for the new ones.
-fn in_place(mut old: &File, bytes: &[u8]) -> io::Result<()> {
+/// Overwrites a file. Space is reserved first, so that a full disk leaves the old contents intact.
+fn write_in_place(mut old: &File, bytes: &[u8]) -> io::Result<()> {
     let (before, length) = (old.metadata()?.len(), bytes.len() as u64);
     if length > 0
-        && let Err(wrong @ (Errno::NOSPC | Errno::DQUOT | Errno::FBIG)) =
+        && let Err(error @ (Errno::NOSPC | Errno::DQUOT | Errno::FBIG)) =
             fallocate(old, FallocateFlags::KEEP_SIZE, 0, length)
     {
-        // Gives back what was reserved behind the end.
+        // Release any space reserved past the end.
         let _ = old.set_len(before);
-        return Err(wrong.into());
+        return Err(error.into());
     }
     old.seek(SeekFrom::Start(0))?;
     old.write_all(bytes)?;
@@ -208,7 +218,7 @@ mod tests {
     use parking_lot::Mutex;
     use std::{io::Read as _, os::unix::fs::symlink};
 
-    /// Sees the folder whenever a signal could end the command.
+    /// Records the file's contents at each point where a signal could stop the command.
     struct Watched<'a> {
         file: &'a Path,
         seen: Mutex<(Option<PathBuf>, Vec<Vec<u8>>)>,
@@ -220,10 +230,10 @@ mod tests {
         }
     }
 
-    impl Gate for Watched<'_> {
-        fn closed<T>(&self, step: impl FnOnce(&mut Option<PathBuf>) -> T) -> T {
+    impl SignalGate for Watched<'_> {
+        fn defer_signals<T>(&self, step: impl FnOnce(&mut Option<PathBuf>) -> T) -> T {
             let mut seen = self.seen.lock();
-            assert!(seen.0.as_ref().is_none_or(|file| file.exists()), "what is to be removed is there");
+            assert!(seen.0.as_ref().is_none_or(|file| file.exists()), "the registered temporary file exists");
             seen.1.push(fs::read(self.file).unwrap_or_default());
             let result = step(&mut seen.0);
             seen.1.push(fs::read(self.file).unwrap_or_default());
@@ -239,9 +249,9 @@ mod tests {
     }
 
     #[test]
-    fn a_file_has_its_old_bytes_until_it_has_all_new_ones() {
+    fn a_file_is_replaced_atomically() {
         let dir = tempfile::tempdir().unwrap();
-        // The longest name that there can be.
+        // The maximum file name length.
         let file = dir.path().join("f".repeat(255));
         fs::write(&file, b"old bytes").unwrap();
         fs::set_permissions(&file, Permissions::from_mode(0o4641)).unwrap();
@@ -255,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn links_stay_links_and_all_names_of_a_file_get_the_new_bytes() {
+    fn symlinks_and_hard_links_are_preserved() {
         let dir = tempfile::tempdir().unwrap();
         let at = |name: &str| dir.path().join(name);
         fs::create_dir(at("deep")).unwrap();
@@ -284,7 +294,7 @@ mod tests {
         let full = write(Path::new("/dev/full")).unwrap_err();
         assert_eq!(full.code, Code::NoSpace);
         assert!(full.to_string().starts_with("/dev/full: "), "{full}");
-        // A descriptor of this process, as the shell's >(command) gives one.
+        // A descriptor path, as in the shell's `>(command)`.
         let (mut reader, writer) = io::pipe().unwrap();
         let number = std::os::fd::AsRawFd::as_raw_fd(&writer);
         write(&PathBuf::from(format!("/dev/fd/{number}"))).unwrap();
@@ -296,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_in_the_way_is_named() {
+    fn a_conflict_names_the_blocking_path() {
         let dir = tempfile::tempdir().unwrap();
         let at = |name: &str| dir.path().join(name);
         fs::write(at("run"), b"").unwrap();
@@ -304,7 +314,7 @@ mod tests {
         for folder in ["run", "run/deep/er"] {
             let failure = make_folders(&at(folder)).unwrap_err();
             assert_eq!(failure.code, Code::Conflict);
-            assert_eq!(failure.to_string(), format!("{} is in the way: it is no folder", at("run").display()));
+            assert_eq!(failure.to_string(), format!("{} is in the way: it is not a folder", at("run").display()));
         }
         let failure = write(&at("folder"), b"", false, &Watched::new(&at("run"))).unwrap_err();
         assert_eq!(failure.code, Code::Conflict);

@@ -1,46 +1,45 @@
-//! How keys are written on a command line and printed: any bytes can be, one way each.
+//! Parses and prints keys, which may hold any bytes. The printed form is unambiguous.
 //!
-//! Given: the bytes of the argument, or hexadecimal digits with `--key-hex`. Printed: UTF-8 as it is, control characters and all bytes that
-//! are not UTF-8 as `\xNN`, a backslash as `\\`; in JSON `key` is the text or, if the key is not UTF-8, null, with `key_hex` beside it.
+//! An argument is taken as raw bytes, or as hexadecimal with `--key-hex`. Text output escapes control characters and
+//! invalid UTF-8 as `\xNN`, and a backslash as `\\`. In JSON, a key that is not UTF-8 has a null `key` and a `key_hex`.
 
 use crate::{cli::KeyForm, exit::Failure};
 use quarry_client::Key;
 use serde_json::{Map, Value};
 use std::{ffi::OsStr, fmt::Write as _, os::unix::ffi::OsStrExt as _};
 
-/// Letters of what was given as a key that an error shows.
+/// Maximum number of characters of an argument that an error quotes.
 const SHOWN_MAX: usize = 40;
 
 impl KeyForm {
-    /// The key that an argument means.
-    pub(super) fn read(&self, given: &OsStr) -> Result<Key, Failure> {
-        let bytes = self.bytes(given)?;
-        let shown = || shortened(&given.to_string_lossy());
-        Key::new(bytes).map_err(|wrong| Failure::usage(format!("the key {:?}: {wrong}", shown())))
+    /// Parses an argument as a key.
+    pub(super) fn read(&self, argument: &OsStr) -> Result<Key, Failure> {
+        let bytes = self.bytes(argument)?;
+        let shown = || shortened(&argument.to_string_lossy());
+        Key::new(bytes).map_err(|error| Failure::usage(format!("the key {:?}: {error}", shown())))
     }
 
-    /// The keys that arguments mean.
-    pub(super) fn read_all(&self, given: &[impl AsRef<OsStr>]) -> Result<Vec<Key>, Failure> {
-        given.iter().map(|given| self.read(given.as_ref())).collect()
+    pub(super) fn read_all(&self, argument: &[impl AsRef<OsStr>]) -> Result<Vec<Key>, Failure> {
+        argument.iter().map(|argument| self.read(argument.as_ref())).collect()
     }
 
-    /// The bytes that an argument means, for a prefix: those may be none.
-    pub(super) fn bytes(&self, given: &OsStr) -> Result<Vec<u8>, Failure> {
+    /// Decodes an argument without the length check of a key, because a prefix may be empty.
+    pub(super) fn bytes(&self, argument: &OsStr) -> Result<Vec<u8>, Failure> {
         if !self.key_hex {
-            return Ok(given.as_bytes().to_vec());
+            return Ok(argument.as_bytes().to_vec());
         }
-        hex::decode(given.as_bytes()).map_err(|wrong| {
-            let shown = shortened(&given.to_string_lossy());
-            Failure::usage(format!("expected a key in hexadecimal, found {shown:?}: {wrong}"))
+        hex::decode(argument.as_bytes()).map_err(|error| {
+            let shown = shortened(&argument.to_string_lossy());
+            Failure::usage(format!("expected a key in hexadecimal, found {shown:?}: {error}"))
         })
     }
 
-    /// The key as people see it.
+    /// Formats a key for text output.
     pub(super) fn text(&self, key: &Key) -> String {
         if self.key_hex { hex::encode(key.as_bytes()) } else { escaped(key.as_bytes()) }
     }
 
-    /// An object about a key.
+    /// Builds a JSON object from the key and the fields of `rest`.
     pub(super) fn json(&self, key: &Key, rest: Value) -> Value {
         let text = std::str::from_utf8(key.as_bytes()).ok();
         let mut object = Map::new();
@@ -55,11 +54,11 @@ impl KeyForm {
     }
 }
 
-/// What was given, as far as it fits in a message.
-fn shortened(given: &str) -> String {
-    match given.char_indices().nth(SHOWN_MAX) {
-        Some((end, _)) => format!("{}...", &given[..end]),
-        None => given.to_owned(),
+/// Truncates an argument for an error message.
+fn shortened(argument: &str) -> String {
+    match argument.char_indices().nth(SHOWN_MAX) {
+        Some((end, _)) => format!("{}...", &argument[..end]),
+        None => argument.to_owned(),
     }
 }
 
@@ -67,7 +66,7 @@ fn escaped(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     let code = |text: &mut String, bytes: &[u8]| {
         for byte in bytes {
-            write!(text, "\\x{byte:02x}").expect("a string takes everything");
+            write!(text, "\\x{byte:02x}").expect("writing to a string cannot fail");
         }
     };
     for chunk in bytes.utf8_chunks() {
@@ -92,7 +91,7 @@ mod tests {
     const HEX: KeyForm = KeyForm { key_hex: true };
 
     #[test]
-    fn every_key_is_printed_in_one_line_and_no_two_alike() {
+    fn keys_are_printed_unambiguously_on_one_line() {
         for (bytes, text) in [
             (&b"seq{42}/block-0"[..], "seq{42}/block-0"),
             ("schlüssel/鍵".as_bytes(), "schlüssel/鍵"),
@@ -109,16 +108,16 @@ mod tests {
         let key = Key::new(b"\xff\x00a").unwrap();
         assert_eq!(HEX.text(&key), "ff0061");
         assert_eq!(HEX.read(OsStr::new("ff0061")).unwrap(), key);
-        for wrong in ["f", "xx", ""] {
-            assert_eq!(HEX.read(OsStr::new(wrong)).unwrap_err().code, crate::exit::Code::Usage, "{wrong}");
+        for invalid in ["f", "xx", ""] {
+            assert_eq!(HEX.read(OsStr::new(invalid)).unwrap_err().code, crate::exit::Code::Usage, "{invalid}");
         }
     }
 
     #[test]
-    fn a_key_that_cannot_be_one_is_shown_in_short_with_the_limit_and_what_was_found() {
-        let told = |given: &str| PLAIN.read(OsStr::new(given)).unwrap_err().to_string();
-        assert_eq!(told(""), "the key \"\": a key has 1 to 512 bytes, found 0");
-        let long = told(&"ü".repeat(400));
+    fn an_invalid_key_is_reported_truncated_and_with_the_limit() {
+        let error_for = |argument: &str| PLAIN.read(OsStr::new(argument)).unwrap_err().to_string();
+        assert_eq!(error_for(""), "the key \"\": a key has 1 to 512 bytes, found 0");
+        let long = error_for(&"ü".repeat(400));
         assert_eq!(
             long,
             format!(
@@ -129,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn json_has_the_text_of_a_key_and_its_bytes_where_there_is_no_text() {
+    fn json_adds_hex_for_keys_that_are_not_utf8() {
         let json = |form: KeyForm, key: &[u8]| form.json(&Key::new(key).unwrap(), json!({ "bytes": 1 }));
         assert_eq!(json(PLAIN, b"a\n"), json!({ "key": "a\n", "bytes": 1 }));
         assert_eq!(json(PLAIN, b"\xff"), json!({ "key": null, "key_hex": "ff", "bytes": 1 }));

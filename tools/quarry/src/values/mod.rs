@@ -1,16 +1,16 @@
 //! The client commands: namespaces and values.
 
 mod destination;
+mod inspect;
 mod interrupt;
 mod keys;
-mod look;
 mod progress;
 mod read;
 mod sources;
 mod tally;
 mod write;
 
-pub(crate) use look::{exists, ls, stat};
+pub(crate) use inspect::{exists, ls, stat};
 pub(crate) use read::{cat, get};
 pub(crate) use write::put;
 
@@ -26,48 +26,48 @@ use std::time::Duration;
 use tally::{Tally, missing, of_row};
 use tokio::time::Instant;
 
-/// Whether a command is one operation, whose deadline it has as a whole, or a series of them, each with a deadline of its own.
+/// Whether `--timeout` applies to the whole command or to each operation of a series.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Extent {
+pub(crate) enum DeadlineScope {
     One,
     Series,
 }
 
-impl Extent {
-    /// Of a command that works on so many keys or files.
+impl DeadlineScope {
+    /// The scope for a command on `count` keys or files.
     const fn of(count: usize) -> Self {
         if count > 1 { Self::Series } else { Self::One }
     }
 }
 
 /// Connects to the cluster that a file or a URL names.
-pub(crate) async fn connect(args: &Connect, extent: Extent) -> Result<Client, Failure> {
+pub(crate) async fn connect(args: &Connect, scope: DeadlineScope) -> Result<Client, Failure> {
     let cluster = cluster(&args.cluster, args.credentials.as_deref())?;
-    Ok(Client::connect(cluster, options(args.timeout, extent, Instant::now())).await?)
+    Ok(Client::connect(cluster, options(args.timeout, scope, Instant::now())).await?)
 }
 
-fn options(timeout: Duration, extent: Extent, now: Instant) -> Options {
-    let until = (extent == Extent::One).then(|| now + timeout);
+fn options(timeout: Duration, scope: DeadlineScope, now: Instant) -> Options {
+    let until = (scope == DeadlineScope::One).then(|| now + timeout);
     Options { timeout, until, ..Options::default() }
 }
 
-async fn in_namespace(args: &InNamespace, extent: Extent) -> Result<(Client, Namespace), Failure> {
-    let client = connect(&args.connect, extent).await?;
+async fn in_namespace(args: &InNamespace, scope: DeadlineScope) -> Result<(Client, Namespace), Failure> {
+    let client = connect(&args.connect, scope).await?;
     let namespace = client.namespace(&args.namespace).await?;
     Ok((client, namespace))
 }
 
-/// Closes the client; what it did is done, so that a slow goodbye is no failure.
+/// Closes the client. The work is already done, so an error is printed but does not fail the command.
 async fn close(client: Client) {
-    if let Err(wrong) = client.close().await {
-        stderr::line(format_args!("quarry: {wrong}"));
+    if let Err(error) = client.close().await {
+        stderr::line(format_args!("quarry: {error}"));
     }
 }
 
 pub(crate) async fn namespace(command: NamespaceCommand, format: Format) -> Result<(), Failure> {
     match command {
         NamespaceCommand::Create { name, class, copies, least, quota, connect: to } => {
-            let client = connect(&to, Extent::One).await?;
+            let client = connect(&to, DeadlineScope::One).await?;
             let class = match class {
                 ClassArg::Cache => Class::Cache,
                 ClassArg::Durable => Class::Durable,
@@ -75,15 +75,15 @@ pub(crate) async fn namespace(command: NamespaceCommand, format: Format) -> Resu
             let small = |number: u32| u8::try_from(number).expect("the parser allows 1 to 3");
             let least = least.map(small);
             let spec = NamespaceSpec { name, class, copies: small(copies), least, quota_bytes: quota };
-            let made = client.create_namespace(spec).await?;
+            let created = client.create_namespace(spec).await?;
             match format {
-                Format::Json => line(of_namespace(made.info()))?,
-                Format::Text => line(format_args!("made {} {:?}", made.info().id, made.info().name))?,
+                Format::Json => line(of_namespace(created.info()))?,
+                Format::Text => line(format_args!("made {} {:?}", created.info().id, created.info().name))?,
             }
             close(client).await;
         }
         NamespaceCommand::List { connect: to } => {
-            let client = connect(&to, Extent::One).await?;
+            let client = connect(&to, DeadlineScope::One).await?;
             let all = client.list_namespaces().await?;
             match format {
                 Format::Json => line(Value::from_iter(all.iter().map(of_namespace)))?,
@@ -117,7 +117,7 @@ fn of_namespace(it: &NamespaceInfo) -> Value {
 
 pub(crate) async fn rm(args: RmArgs, format: Format) -> Result<(), Failure> {
     let keys = args.form.read_all(&args.keys)?;
-    let (client, namespace) = in_namespace(&args.namespace, Extent::One).await?;
+    let (client, namespace) = in_namespace(&args.namespace, DeadlineScope::One).await?;
     let results = namespace.delete_many(&keys).await;
     close(client).await;
     let mut tally = Tally::default();
@@ -131,8 +131,8 @@ pub(crate) async fn rm(args: RmArgs, format: Format) -> Result<(), Failure> {
             (Err(failure), Format::Text) => format!("{name}: {failure}"),
         })?;
         match removed {
-            Ok(_) => tally.good(),
-            Err(failure) => tally.bad(name, failure),
+            Ok(_) => tally.record_success(),
+            Err(failure) => tally.record_failure(name, failure),
         }
     }
     tally.end()
@@ -143,11 +143,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_that_is_one_operation_has_one_deadline_for_all_that_it_asks() {
+    fn a_single_operation_has_one_overall_deadline() {
         let (now, timeout) = (Instant::now(), Duration::from_secs(3));
-        assert_eq!(options(timeout, Extent::of(1), now).until, Some(now + timeout));
-        // Of a thousand files each has its own.
-        assert_eq!(options(timeout, Extent::of(1_000), now).until, None);
-        assert_eq!(options(timeout, Extent::Series, now).timeout, timeout);
+        assert_eq!(options(timeout, DeadlineScope::of(1), now).until, Some(now + timeout));
+        // With many files, each has its own deadline.
+        assert_eq!(options(timeout, DeadlineScope::of(1_000), now).until, None);
+        assert_eq!(options(timeout, DeadlineScope::Series, now).timeout, timeout);
     }
 }

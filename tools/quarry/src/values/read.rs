@@ -1,8 +1,8 @@
-//! Values out: `get` to standard output or into files, `cat` one after the other.
+//! `get` and `cat`: read values to standard output or into files.
 
 use super::{
-    Extent, close,
-    destination::{self, Gate, make_folders},
+    DeadlineScope, close,
+    destination::{self, SignalGate, make_folders},
     in_namespace,
     interrupt::on_interrupt,
     progress::Progress,
@@ -24,7 +24,7 @@ use std::{
     sync::Arc,
 };
 
-/// Keys asked for in one call at most, and the bytes that one call is meant to bring.
+/// Maximum keys and target bytes per call.
 const BATCH_MAX: usize = 512;
 const BATCH_BYTES: u64 = 16 << 20;
 
@@ -35,7 +35,7 @@ pub(crate) async fn get(args: GetArgs, format: Format) -> Result<(), Failure> {
         None => {
             let [key] = &keys[..] else {
                 let hint = "quarry cat writes several values one after the other, -O DIR writes each into a file";
-                return Err(Failure::usage("several values need a folder to go to").hint(hint));
+                return Err(Failure::usage("several values need a destination folder").hint(hint));
             };
             let progress = Progress::new(&args.watch, format, 1);
             to_stdout(&args.namespace, std::slice::from_ref(key), &[args.form.text(key)], progress).await
@@ -43,48 +43,48 @@ pub(crate) async fn get(args: GetArgs, format: Format) -> Result<(), Failure> {
     }
 }
 
-/// What a signal finds of a `get` into files.
-struct Getting {
+/// The state that a `get` into files shares with the signal handler.
+struct GetState {
     progress: Progress,
-    /// A file that is being written aside.
+    /// The temporary file being written.
     unfinished: Option<PathBuf>,
 }
 
-impl Getting {
+impl GetState {
     fn interrupted(&mut self) {
         if let Some(file) = self.unfinished.take() {
-            // Its name says what it is, should it stay.
+            // Best effort: a leftover file is recognizable by its name.
             let _ = fs::remove_file(file);
         }
         self.progress.interrupted();
     }
 }
 
-impl Gate for Mutex<Getting> {
-    fn closed<T>(&self, step: impl FnOnce(&mut Option<PathBuf>) -> T) -> T {
+impl SignalGate for Mutex<GetState> {
+    fn defer_signals<T>(&self, step: impl FnOnce(&mut Option<PathBuf>) -> T) -> T {
         step(&mut self.lock().unfinished)
     }
 }
 
-/// Each value into its file. A key that names no file in the folder leaves the others where they are.
+/// Writes each value to its file. A key that is not a valid relative path fails without affecting the others.
 async fn into_files(args: &GetArgs, keys: &[Key], target: &Path, format: Format) -> Result<(), Failure> {
     let is_folder = keys.len() > 1 || target.is_dir() || target.as_os_str().as_bytes().ends_with(b"/");
     let place = |key: &Key| match is_folder {
-        true => inside(target, key).ok_or_else(|| not_a_path(&args.form.text(key))),
+        true => path_within(target, key).ok_or_else(|| not_a_path(&args.form.text(key))),
         false => Ok(target.to_owned()),
     };
     let places: Vec<Result<PathBuf, Failure>> = keys.iter().map(place).collect();
     let wanted: Vec<Key> =
         keys.iter().zip(&places).filter(|(_, place)| place.is_ok()).map(|(key, _)| key.clone()).collect();
-    let getting = Getting { progress: Progress::new(&args.watch, format, keys.len()), unfinished: None };
-    let getting = Arc::new(Mutex::new(getting));
+    let state = GetState { progress: Progress::new(&args.watch, format, keys.len()), unfinished: None };
+    let state = Arc::new(Mutex::new(state));
     let mut tally = Tally::default();
     let mut report = |key: &Key, written: Result<(Version, usize, &Path), Failure>| {
         let name = args.form.text(key);
         let row = match (&written, format) {
             (Ok((version, bytes, path)), Format::Json) => {
-                let about = json!({ "version": version.to_string(), "bytes": bytes, "file": path.to_string_lossy() });
-                Some(args.form.json(key, about).to_string())
+                let fields = json!({ "version": version.to_string(), "bytes": bytes, "file": path.to_string_lossy() });
+                Some(args.form.json(key, fields).to_string())
             }
             (Err(failure), Format::Json) => Some(args.form.json(key, of_row(failure)).to_string()),
             (Err(failure), Format::Text) if keys.len() > 1 => Some(format!("{name}: {failure}")),
@@ -92,29 +92,29 @@ async fn into_files(args: &GetArgs, keys: &[Key], target: &Path, format: Format)
         };
         match written {
             Ok((_, bytes, _)) => {
-                tally.good();
-                getting.lock().progress.add(bytes as u64);
+                tally.record_success();
+                state.lock().progress.add(bytes as u64);
             }
-            Err(failure) => tally.bad(name, failure),
+            Err(failure) => tally.record_failure(name, failure),
         }
         if let Some(row) = row {
-            // Not held while a reader takes its time: a signal needs it.
-            getting.lock().progress.clear();
+            // Release the lock before a write that may block: the signal handler needs it.
+            state.lock().progress.clear();
             stdout::line(row)?;
         }
-        getting.lock().progress.show();
+        state.lock().progress.show();
         Ok::<(), Failure>(())
     };
     let mut rest = keys.iter().zip(&places);
     let mut connected = None;
     if !wanted.is_empty() {
-        let (client, namespace) = in_namespace(&args.namespace, Extent::of(keys.len())).await?;
+        let (client, namespace) = in_namespace(&args.namespace, DeadlineScope::of(keys.len())).await?;
         connected = Some(client);
-        on_interrupt(&getting, Getting::interrupted)?;
+        on_interrupt(&state, GetState::interrupted)?;
         let mut batches = Batches::new(&wanted);
         while let Some((_, results)) = batches.next(&namespace).await {
             for result in results {
-                // In the order of the command line.
+                // Report invalid keys in command-line order.
                 let (key, path) = loop {
                     match rest.next().expect("each wanted key has a place") {
                         (key, Ok(path)) => break (key, path),
@@ -126,7 +126,7 @@ async fn into_files(args: &GetArgs, keys: &[Key], target: &Path, format: Format)
                         if is_folder && let Some(folder) = path.parent() {
                             make_folders(folder)?;
                         }
-                        destination::write(path, &value.bytes, !is_folder, &*getting)?;
+                        destination::write(path, &value.bytes, !is_folder, &*state)?;
                         Ok((value.version, value.bytes.len(), &**path))
                     });
                 report(key, written)?;
@@ -138,7 +138,7 @@ async fn into_files(args: &GetArgs, keys: &[Key], target: &Path, format: Format)
             report(key, Err(failure.clone()))?;
         }
     }
-    getting.lock().progress.end();
+    state.lock().progress.end();
     if let Some(client) = connected {
         close(client).await;
     }
@@ -152,29 +152,29 @@ pub(crate) async fn cat(args: CatArgs, format: Format) -> Result<(), Failure> {
     to_stdout(&args.namespace, &keys, &names, progress).await
 }
 
-/// The values one after the other, as they are. One that is missing or cannot be read leaves the others where they are.
+/// Concatenates the values on standard output. A missing or unreadable value does not stop the others.
 async fn to_stdout(
     args: &crate::cli::InNamespace,
     keys: &[Key],
     names: &[String],
     mut progress: Progress,
 ) -> Result<(), Failure> {
-    let (client, namespace) = in_namespace(args, Extent::of(keys.len())).await?;
+    let (client, namespace) = in_namespace(args, DeadlineScope::of(keys.len())).await?;
     let mut tally = Tally::default();
     let mut batches = Batches::new(keys);
     'all: while let Some((range, results)) = batches.next(&namespace).await {
         for (name, result) in names[range].iter().zip(results) {
             match result.and_then(|value| value.ok_or_else(|| missing(name))) {
                 Ok(value) => {
-                    tally.good();
+                    tally.record_success();
                     progress.add(value.bytes.len() as u64);
                     progress.show();
-                    // Whoever went away has what it wanted.
+                    // Stop if the reader has closed the pipe.
                     if !stdout::part(&value.bytes)? {
                         break 'all;
                     }
                 }
-                Err(failure) => tally.bad(name.clone(), failure),
+                Err(failure) => tally.record_failure(name.clone(), failure),
             }
         }
     }
@@ -183,7 +183,7 @@ async fn to_stdout(
     tally.end()
 }
 
-/// Reads keys in order, many small ones or few large ones in a call.
+/// Reads keys in order, adapting the batch size to the size of the values.
 struct Batches<'a> {
     keys: &'a [Key],
     at: usize,
@@ -212,16 +212,16 @@ impl<'a> Batches<'a> {
     }
 }
 
-/// How many keys the next call asks for, after one for `keys` keys brought `bytes` bytes: values that follow each other tend to be alike.
+/// The size of the next batch after `keys` keys returned `bytes` bytes. Consecutive values tend to be similar in size.
 fn next_size(keys: usize, bytes: u64) -> usize {
     let each = (bytes / keys.max(1) as u64).max(1);
     let fit = usize::try_from(BATCH_BYTES / each).unwrap_or(usize::MAX);
-    // Grown step by step, so that one small value before large ones does not ask for all of them at once.
+    // Grow gradually, so that one small value does not trigger a huge batch of large ones.
     fit.clamp(1, (keys * 4).min(BATCH_MAX))
 }
 
-/// Where a key's value goes below `folder`; none if the key would lead out of it.
-fn inside(folder: &Path, key: &Key) -> Option<PathBuf> {
+/// The path for `key` under `folder`, or `None` if the key could escape the folder.
+fn path_within(folder: &Path, key: &Key) -> Option<PathBuf> {
     let bytes = key.as_bytes();
     let harmless = |part: &[u8]| !part.is_empty() && part != b"." && part != b".." && !part.contains(&0);
     bytes.split(|byte| *byte == b'/').all(harmless).then(|| folder.join(OsStr::from_bytes(bytes)))
@@ -238,7 +238,7 @@ mod tests {
 
     #[test]
     fn no_key_leads_out_of_the_folder() {
-        let at = |key: &str| inside(Path::new("/d"), &Key::new(key).unwrap());
+        let at = |key: &str| path_within(Path::new("/d"), &Key::new(key).unwrap());
         assert_eq!(at("a/b.bin"), Some(PathBuf::from("/d/a/b.bin")));
         for key in ["../a", "a/../../b", "/etc/passwd", "a//b", ".", "a/.", "a/", "a\0b"] {
             assert_eq!(at(key), None, "{key:?}");

@@ -1,7 +1,7 @@
-//! What `put` is to write: keys, and the files that hold their values.
+//! Expands the arguments of `put` into keys and files.
 //!
-//! An argument of `--files` that exists under its whole name is that file or folder, whatever characters it has; otherwise what stands before its first
-//! `=` is the key. What cannot be read or be a key is part of the answer, so that it is reported and everything else is written.
+//! A `--files` argument that exists as a path is taken literally. Otherwise the text before its first `=` is the key.
+//! Unreadable folders and invalid keys become error entries, so that the other files are still written.
 
 use crate::{cli::PutArgs, exit::Failure};
 use quarry::stderr;
@@ -15,27 +15,27 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// A value to come.
+/// One value to write.
 #[derive(Debug)]
 pub(super) struct Source {
-    /// Where it goes, or why it cannot go anywhere.
+    /// The key, or the reason why this source cannot be written.
     pub(super) key: Result<Key, Failure>,
     /// A file, `-`, or the folder that cannot be read.
     pub(super) file: PathBuf,
 }
 
-/// The bytes of a key, or what is wrong with a folder.
+/// A path with its key bytes, or with the error from reading the folder.
 type Found = (Result<Vec<u8>, Failure>, PathBuf);
 
-/// What the command line names, folders opened; each key once.
+/// Lists the sources, expanding folders. Duplicate keys are an error.
 pub(super) fn sources(args: &PutArgs) -> Result<Vec<Source>, Failure> {
     if let Some(key) = &args.key {
         return Ok(vec![Source { key: Ok(args.form.read(key)?), file: args.file.clone() }]);
     }
     let prefix = args.prefix.as_deref().map_or(&b""[..], |prefix| prefix.as_bytes());
     let mut found = Vec::new();
-    for given in &args.files {
-        let (key, file) = split(given);
+    for argument in &args.files {
+        let (key, file) = split(argument);
         match key {
             Some(key) => found.push((Ok(args.form.bytes(key)?), file.to_owned())),
             None if is_input(file) => {
@@ -71,39 +71,39 @@ pub(super) fn sources(args: &PutArgs) -> Result<Vec<Source>, Failure> {
     Ok(sources)
 }
 
-/// Whether a name means standard input. Paths compare equal to `-` that do not: `-/`.
+/// Whether `file` means standard input. Compares strings, because as a `Path` `-/` equals `-`.
 pub(super) fn is_input(file: &Path) -> bool {
     file.as_os_str() == "-"
 }
 
-/// A file or folder alone, or `KEY=FILE`.
-fn split(given: &OsStr) -> (Option<&OsStr>, &Path) {
-    match given.as_bytes().iter().position(|byte| *byte == b'=') {
-        Some(at) if !exists(Path::new(given)) => {
-            let (key, file) = given.as_bytes().split_at(at);
+/// Splits `[KEY=]FILE`.
+fn split(argument: &OsStr) -> (Option<&OsStr>, &Path) {
+    match argument.as_bytes().iter().position(|byte| *byte == b'=') {
+        Some(at) if !exists(Path::new(argument)) => {
+            let (key, file) = argument.as_bytes().split_at(at);
             (Some(OsStr::from_bytes(key)), Path::new(OsStr::from_bytes(&file[1..])))
         }
-        _ => (None, Path::new(given)),
+        _ => (None, Path::new(argument)),
     }
 }
 
-/// Whether something has this name, be it a link that leads nowhere or a file that may not be looked at.
+/// Whether the path exists. Dangling symlinks and inaccessible files count as existing.
 fn exists(path: &Path) -> bool {
     match path.symlink_metadata() {
         Ok(_) => true,
-        Err(wrong) => {
-            !matches!(wrong.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::InvalidFilename)
+        Err(error) => {
+            !matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::InvalidFilename)
         }
     }
 }
 
-/// All files below a folder, by the order of their names; the key is the path from the folder on. Links to folders are not followed; what is passed
-/// over is told.
+/// Collects the files under `folder` in name order, keyed by relative path. Symlinks to folders are not followed.
+/// Skipped entries are reported on standard error.
 fn walk(folder: &Path, above: &[u8], found: &mut Vec<Found>) {
     let entries = match entries(folder) {
         Ok(entries) => entries,
-        Err(wrong) => {
-            let failure = Failure::of(wrong).about(|why| format!("the folder cannot be read: {why}"));
+        Err(error) => {
+            let failure = Failure::of(error).about(|why| format!("the folder cannot be read: {why}"));
             return found.push((Err(failure), folder.to_owned()));
         }
     };
@@ -115,21 +115,21 @@ fn walk(folder: &Path, above: &[u8], found: &mut Vec<Found>) {
             continue;
         }
         let why = match path.metadata() {
-            Ok(about) if about.is_file() => None,
-            Ok(about) if about.is_dir() => Some("a link to a folder"),
-            Ok(_) => Some("no file"),
-            Err(wrong) if wrong.kind() == ErrorKind::NotFound => Some("a link that leads nowhere"),
-            // Reading it will say why not.
+            Ok(metadata) if metadata.is_file() => None,
+            Ok(metadata) if metadata.is_dir() => Some("a link to a folder"),
+            Ok(_) => Some("not a regular file"),
+            Err(error) if error.kind() == ErrorKind::NotFound => Some("a dangling link"),
+            // The later read reports the error.
             Err(_) => None,
         };
         match why {
             None => found.push((Ok(key), path)),
-            Some(why) => stderr::line(format_args!("quarry: {} is passed over: it is {why}", path.display())),
+            Some(why) => stderr::line(format_args!("quarry: {} is skipped: it is {why}", path.display())),
         }
     }
 }
 
-/// The names in a folder in their order, and which are folders.
+/// The sorted names in a folder, each with whether it is a folder.
 fn entries(folder: &Path) -> io::Result<Vec<(OsString, bool)>> {
     let mut names = Vec::new();
     for entry in fs::read_dir(folder)? {
@@ -151,7 +151,7 @@ mod tests {
         let cli = crate::cli::Cli::try_parse_from(start.iter().chain(line)).unwrap();
         let Some(crate::cli::Command::Put(args)) = cli.command else { panic!("not put") };
         let name =
-            |key: Result<Key, Failure>| key.map_or_else(|wrong| format!("! {wrong}"), |key| args.form.text(&key));
+            |key: Result<Key, Failure>| key.map_or_else(|error| format!("! {error}"), |key| args.form.text(&key));
         Ok(sources(&args)?.into_iter().map(|it| (name(it.key), it.file)).collect())
     }
 
@@ -185,12 +185,12 @@ mod tests {
             let line: Vec<&OsStr> = line.iter().map(OsStr::new).collect();
             assert_eq!(planned(&line).unwrap_err().code, Code::Usage, "{line:?}");
         }
-        let wrong = planned(&["--files", "a/x", "b/x"].map(OsStr::new)).unwrap_err();
-        assert_eq!(wrong.to_string(), "two values for the key x: a/x and b/x");
+        let error = planned(&["--files", "a/x", "b/x"].map(OsStr::new)).unwrap_err();
+        assert_eq!(error.to_string(), "two values for the key x: a/x and b/x");
     }
 
     #[test]
-    fn a_path_that_exists_is_a_file_or_folder_whatever_equals_signs_it_has() {
+    fn an_existing_path_is_not_split_at_equals_signs() {
         let dir = tempfile::tempdir().unwrap();
         let at = |name: &str| dir.path().join(name);
         fs::create_dir_all(at("date=2025-01-01/part=0")).unwrap();
@@ -198,10 +198,10 @@ mod tests {
             fs::write(at(name), name).unwrap();
         }
         std::os::unix::fs::symlink("nowhere", at("to=y")).unwrap();
-        let found = |given: &str| planned(&[OsStr::new("--files"), at(given).as_os_str()]).unwrap();
+        let found = |argument: &str| planned(&[OsStr::new("--files"), at(argument).as_os_str()]).unwrap();
         let named = |key: &str, file: &str| vec![(key.to_owned(), at(file))];
         assert_eq!(found("x=y"), named("x=y", "x=y"));
-        assert_eq!(found("to=y"), named("to=y", "to=y"), "a link that leads nowhere is not the file y");
+        assert_eq!(found("to=y"), named("to=y", "to=y"), "a dangling link is not the file y");
         assert_eq!(found("date=2025-01-01"), named("part=0/a=b", "date=2025-01-01/part=0/a=b"));
         assert_eq!(found("date=2025-01-01/"), named("part=0/a=b", "date=2025-01-01/part=0/a=b"));
         assert_eq!(found("date=2025-01-01/part=0/a=b"), named("a=b", "date=2025-01-01/part=0/a=b"));
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_read_or_be_a_key_leaves_the_rest_of_a_folder() {
+    fn an_invalid_entry_does_not_affect_the_rest_of_a_folder() {
         let dir = tempfile::tempdir().unwrap();
         let long = ["a", "b", "c"].map(|letter| letter.repeat(200)).join("/");
         fs::create_dir_all(dir.path().join(&long).parent().unwrap()).unwrap();
@@ -224,8 +224,8 @@ mod tests {
         }
         std::os::unix::fs::symlink("nowhere", dir.path().join("link")).unwrap();
         let found = planned(&[OsStr::new("--files"), dir.path().as_os_str()]).unwrap();
-        let wrong = "! a key has 1 to 512 bytes, found 602: shorten it, or hash its long part".to_owned();
-        assert_eq!(found, [(wrong, dir.path().join(&long)), ("good".to_owned(), dir.path().join("good"))]);
+        let error = "! a key has 1 to 512 bytes, found 602: shorten it, or hash its long part".to_owned();
+        assert_eq!(found, [(error, dir.path().join(&long)), ("good".to_owned(), dir.path().join("good"))]);
 
         let mut found = Vec::new();
         walk(&dir.path().join("gone"), b"gone/", &mut found);

@@ -1,9 +1,9 @@
-//! The end of a command on several keys: each key has its row, and the command one exit code.
+//! Combines the per-key results of a command into one exit code.
 
 use crate::exit::{Code, Failure};
 use serde_json::{Value, json};
 
-/// Counts the keys that failed and keeps the failure that decides.
+/// Counts failed keys and keeps the failure that determines the exit code.
 #[derive(Default)]
 pub(super) struct Tally {
     keys: usize,
@@ -12,22 +12,20 @@ pub(super) struct Tally {
 }
 
 impl Tally {
-    /// A key went well.
-    pub(super) fn good(&mut self) {
+    pub(super) fn record_success(&mut self) {
         self.keys += 1;
     }
 
-    /// A key failed.
-    pub(super) fn bad(&mut self, key: String, failure: Failure) {
+    pub(super) fn record_failure(&mut self, key: String, failure: Failure) {
         self.keys += 1;
         self.failed += 1;
-        // An error outweighs a key that was not there; of equals the first counts.
+        // Any other error takes precedence over "not found". Otherwise the first one wins.
         if self.worst.as_ref().is_none_or(|(_, worst)| worst.code == Code::NotFound && failure.code != Code::NotFound) {
             self.worst = Some((key, failure));
         }
     }
 
-    /// How the command ends.
+    /// The command's overall result.
     pub(super) fn end(self) -> Result<(), Failure> {
         match self.worst {
             None => Ok(()),
@@ -46,7 +44,7 @@ pub(super) fn of_row(failure: &Failure) -> Value {
     json!({ "error": error["error"].take() })
 }
 
-/// There is no such key.
+/// The failure for a missing key.
 pub(super) fn missing(key: &str) -> Failure {
     Failure::new(Code::NotFound, format!("there is no key {key}"))
 }
@@ -56,12 +54,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_error_outweighs_missing_keys_and_the_first_of_equals_decides() {
+    fn the_first_error_other_than_not_found_sets_the_exit_code() {
         let mut tally = Tally::default();
-        tally.good();
-        tally.bad("a".into(), missing("a"));
-        tally.bad("b".into(), Failure::new(Code::NoSpace, "full"));
-        tally.bad("c".into(), Failure::error("other"));
+        tally.record_success();
+        tally.record_failure("a".into(), missing("a"));
+        tally.record_failure("b".into(), Failure::new(Code::NoSpace, "full"));
+        tally.record_failure("c".into(), Failure::error("other"));
         let failure = tally.end().unwrap_err();
         assert_eq!(
             (failure.code, failure.to_string()),
@@ -72,7 +70,7 @@ mod tests {
     #[test]
     fn one_key_that_fails_is_reported_as_it_is() {
         let mut tally = Tally::default();
-        tally.bad("a".into(), missing("a"));
+        tally.record_failure("a".into(), missing("a"));
         assert_eq!(tally.end().unwrap_err().to_string(), "there is no key a");
         assert!(Tally::default().end().is_ok());
     }

@@ -1,7 +1,7 @@
-//! Values in: `put` from standard input, from files, from whole folders.
+//! `put`: writes values from standard input, files or folders.
 
 use super::{
-    Extent, close, in_namespace,
+    DeadlineScope, close, in_namespace,
     interrupt::on_interrupt,
     progress::Progress,
     sources::{Source, is_input, sources},
@@ -24,16 +24,16 @@ use std::{
     sync::Arc,
 };
 
-/// Written in one call: so many keys, or the first that bring so many bytes.
+/// A batch ends when it reaches either limit.
 const BATCH_KEYS: usize = 512;
 const BATCH_BYTES: usize = 32 << 20;
 
-/// A value that is in the cluster.
+/// The result of a successful put.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Written {
     version: Version,
     bytes: usize,
-    /// It was there before, with the same bytes.
+    /// The key already held the same bytes.
     already: bool,
 }
 
@@ -53,9 +53,9 @@ pub(crate) async fn put(args: PutArgs, format: Format) -> Result<(), Failure> {
         let items: Vec<PutItem> = batch.iter().filter_map(|item| item.as_ref().ok()).cloned().collect();
         let mut results = Vec::new();
         if !items.is_empty() {
-            // Only now, so that what cannot be read is told without a cluster.
+            // Connect lazily, so that input errors are reported even without a cluster.
             if connected.is_none() {
-                connected = Some(in_namespace(&args.namespace, Extent::of(sources.len())).await?);
+                connected = Some(in_namespace(&args.namespace, DeadlineScope::of(sources.len())).await?);
                 if !single {
                     on_interrupt(&progress, Progress::interrupted)?;
                 }
@@ -63,7 +63,7 @@ pub(crate) async fn put(args: PutArgs, format: Format) -> Result<(), Failure> {
             let (_, namespace) = connected.as_ref().expect("it was just connected");
             results = match single {
                 true => write(namespace, &items).await,
-                false => complete(namespace, &items, &mut repeated).await,
+                false => write_missing(namespace, &items, &mut repeated).await,
             };
         }
         let mut results = results.into_iter();
@@ -80,21 +80,21 @@ pub(crate) async fn put(args: PutArgs, format: Format) -> Result<(), Failure> {
                 }
                 (Ok(written), Format::Text) if single => Some(written.version.to_string()),
                 (Ok(written), Format::Text) => Some(format!("{}  {name}", written.version)),
-                // A single failure is told once, at the end.
+                // The failure of a single put is reported only on exit.
                 (Err(_), _) if single => None,
                 (Err(failure), Format::Json) => Some(row(&args, source, of_row(failure))),
                 (Err(failure), Format::Text) => Some(format!("{name}: {failure}")),
             };
             match put {
                 Ok(written) => {
-                    tally.good();
+                    tally.record_success();
                     let mut progress = progress.lock();
                     if written.already { progress.already() } else { progress.add(written.bytes as u64) }
                 }
-                Err(failure) => tally.bad(name, failure),
+                Err(failure) => tally.record_failure(name, failure),
             }
             if let Some(row) = row {
-                // Not held while a reader takes its time: a signal needs it.
+                // Release the lock before a write that may block: the signal handler needs it.
                 progress.lock().clear();
                 line(row)?;
             }
@@ -108,7 +108,7 @@ pub(crate) async fn put(args: PutArgs, format: Format) -> Result<(), Failure> {
     tally.end()
 }
 
-/// What rows and errors call a source: its key, or its file if it can have no key.
+/// The display name of a source: its key, or its path if it has no valid key.
 fn name(args: &PutArgs, source: &Source) -> String {
     match &source.key {
         Ok(key) => args.form.text(key),
@@ -133,10 +133,14 @@ async fn write(namespace: &Namespace, items: &[PutItem]) -> Vec<Result<Written, 
     results.map(|(result, item)| Ok(Written { version: result?, bytes: item.bytes.len(), already: false })).collect()
 }
 
-/// Writes values of which some may be there already: one that has the same bytes is as good as written. After a batch with such keys `repeated` is set, and
-/// the next one asks before it writes: a command that is run again sends only what is missing.
-async fn complete(namespace: &Namespace, items: &[PutItem], repeated: &mut bool) -> Vec<Result<Written, PutError>> {
-    let mut results = if *repeated { look(namespace, items).await } else { vec![None; items.len()] };
+/// Writes a batch, treating keys that already hold the same bytes as written. Existing keys set `repeated`, which makes
+/// the next batch check before writing, so that a rerun sends only the missing values.
+async fn write_missing(
+    namespace: &Namespace,
+    items: &[PutItem],
+    repeated: &mut bool,
+) -> Vec<Result<Written, PutError>> {
+    let mut results = if *repeated { check_existing(namespace, items).await } else { vec![None; items.len()] };
     *repeated = results.iter().any(Option::is_some);
     let absent: Vec<usize> = (0..items.len()).filter(|at| results[*at].is_none()).collect();
     let of = |places: &[usize]| places.iter().map(|at| items[*at].clone()).collect::<Vec<PutItem>>();
@@ -149,23 +153,23 @@ async fn complete(namespace: &Namespace, items: &[PutItem], repeated: &mut bool)
     }
     if !exist.is_empty() {
         *repeated = true;
-        for (at, found) in exist.iter().zip(look(namespace, &of(&exist)).await) {
-            // One that went meanwhile stays what it was: a conflict.
+        for (at, found) in exist.iter().zip(check_existing(namespace, &of(&exist)).await) {
+            // A key that has disappeared since the put remains a conflict.
             results[*at] = found.or_else(|| results[*at].take());
         }
     }
-    results.into_iter().map(|result| result.expect("it was there, or it was written")).collect()
+    results.into_iter().map(|result| result.expect("every item was found or written")).collect()
 }
 
-/// What creating these keys would end in, for those that exist.
-async fn look(namespace: &Namespace, items: &[PutItem]) -> Vec<Option<Result<Written, PutError>>> {
+/// Compares each item with the stored value. `None` if the key was not found.
+async fn check_existing(namespace: &Namespace, items: &[PutItem]) -> Vec<Option<Result<Written, PutError>>> {
     let keys: Vec<Key> = items.iter().map(|item| item.key.clone()).collect();
     let found = namespace.stat_many(&keys).await.into_iter().zip(items);
-    found.map(|(stat, item)| Some(compared(&stat.ok()??, &item.bytes))).collect()
+    found.map(|(stat, item)| Some(compare(&stat.ok()??, &item.bytes))).collect()
 }
 
-/// Whether a key has these bytes, by their length and checksum: the value is not read.
-fn compared(stat: &Stat, bytes: &[u8]) -> Result<Written, PutError> {
+/// Compares by length and checksum, without reading the value.
+fn compare(stat: &Stat, bytes: &[u8]) -> Result<Written, PutError> {
     if stat.payload_bytes == bytes.len() as u64 && stat.payload_crc == crc32c(bytes) {
         Ok(Written { version: stat.version, bytes: bytes.len(), already: true })
     } else {
@@ -173,7 +177,7 @@ fn compared(stat: &Stat, bytes: &[u8]) -> Result<Written, PutError> {
     }
 }
 
-/// The first values, as many as fit in one call, and the sources after them.
+/// Reads one batch of values. Also returns the remaining sources.
 fn read_batch(sources: &[Source], mode: PutMode) -> (Vec<Result<PutItem, Failure>>, &[Source]) {
     let (mut batch, mut length) = (Vec::new(), 0);
     for source in sources {
@@ -191,14 +195,14 @@ fn read_batch(sources: &[Source], mode: PutMode) -> (Vec<Result<PutItem, Failure
     (batch, later)
 }
 
-/// What a file or, for `-`, standard input holds, if no more than `limit` bytes: more is refused before it is read.
+/// Reads a file, or standard input for `-`. Input over `limit` bytes is rejected without reading all of it.
 fn read_value(file: &Path, limit: u64) -> Result<Vec<u8>, Failure> {
-    let failed = |wrong: io::Error| match wrong.kind() {
+    let failed = |error: io::Error| match error.kind() {
         ErrorKind::IsADirectory => {
             Failure::error(format!("{} is a folder, and a key has the bytes of one file", file.display()))
                 .hint("--prefix TEXT --files DIR writes the files of a folder under keys that begin with TEXT")
         }
-        _ => Failure::of_file(file, &wrong),
+        _ => Failure::of_file(file, &error),
     };
     let source: Box<dyn Read> = if is_input(file) {
         Box::new(io::stdin().lock())

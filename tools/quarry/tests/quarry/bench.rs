@@ -1,10 +1,10 @@
-//! Each bench runs to its end and prints rows that hold together. What the figures are is not tested: this build may be any.
+//! Each benchmark completes and prints consistent rows. The figures depend on the build profile and are not checked.
 
 use crate::{code, quarry, text};
 use serde_json::Value;
 use std::path::Path;
 
-/// What a bench prints in a folder of its own, with little memory and time.
+/// Runs a tiny benchmark in `dir`, validates its report and returns the rows.
 fn rows(dir: &Path, arguments: &[&str]) -> Vec<Value> {
     let mut command = quarry();
     command.arg("bench").args(arguments).args(["--tiny", "--seconds", "0.02", "-o", "json", "--dir"]).arg(dir);
@@ -18,7 +18,7 @@ fn rows(dir: &Path, arguments: &[&str]) -> Vec<Value> {
     let Value::Array(rows) = report["rows"].take() else { panic!("no rows: {report}") };
     for row in &rows {
         let number = |name: &str| row[name].as_f64();
-        // A single put waits for nothing when there is room.
+        // The wait time is zero when memory is free.
         let least = if row["case"].as_str().unwrap().ends_with("/wait") { 0.0 } else { f64::MIN_POSITIVE };
         assert!(number("value").unwrap() >= least, "{row}");
         assert!(["GiB/s", "us", "1/s", "B", "% of a core"].contains(&row["unit"].as_str().unwrap()), "{row}");
@@ -42,7 +42,7 @@ fn names(rows: &[Value]) -> Vec<&str> {
 }
 
 #[test]
-fn the_bench_of_small_values_compares_with_redis_or_says_that_there_is_none() {
+fn bench_small_compares_with_redis_if_installed() {
     let dir = tempfile::tempdir().unwrap();
     let rows = rows(dir.path(), &["small"]);
     let expected = [
@@ -61,7 +61,7 @@ fn the_bench_of_small_values_compares_with_redis_or_says_that_there_is_none() {
 }
 
 #[test]
-fn the_bench_of_the_fabric_compares_every_size_with_raw_operations() {
+fn bench_fabric_compares_with_raw_operations() {
     let dir = tempfile::tempdir().unwrap();
     let rows = rows(dir.path(), &["fabric", "--filter", "64KiB"]);
     let names = names(&rows);
@@ -86,7 +86,7 @@ fn the_bench_of_the_fabric_compares_every_size_with_raw_operations() {
 }
 
 #[test]
-fn the_bench_of_calls_has_a_row_for_each_kind_of_call() {
+fn bench_calls_has_a_row_per_kind_of_call() {
     let dir = tempfile::tempdir().unwrap();
     let rows = rows(dir.path(), &["calls", "--filter", "/4KiB/batch1/"]);
     assert_eq!(names(&rows), ["put/4KiB/batch1/copies1", "get/4KiB/batch1/cold", "get/4KiB/batch1/warm"]);
@@ -97,14 +97,14 @@ fn a_filter_that_matches_nothing_starts_nothing_and_names_the_cases() {
     let dir = tempfile::tempdir().unwrap();
     let output = quarry().args(["bench", "all", "--filter", "nonsense", "--dir"]).arg(dir.path()).output().unwrap();
     assert_eq!(code(&output), 1);
-    let said = text(&output.stderr);
-    assert!(said.contains("nonsense") && said.contains("get/4KiB/batch100/warm"), "{said}");
+    let stderr = text(&output.stderr);
+    assert!(stderr.contains("nonsense") && stderr.contains("get/4KiB/batch100/warm"), "{stderr}");
     assert!(output.stdout.is_empty());
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
 }
 
 #[test]
-fn the_bench_of_the_control_plane_measures_grants_commits_and_resolves() {
+fn bench_meta_measures_grants_commits_and_resolves() {
     let dir = tempfile::tempdir().unwrap();
     let rows = rows(dir.path(), &["meta"]);
     let names = names(&rows);
@@ -121,11 +121,11 @@ fn the_bench_of_the_control_plane_measures_grants_commits_and_resolves() {
     for case in expected {
         assert!(names.contains(&case), "no {case} in {names:?}");
     }
-    assert!(!names.iter().any(|name| name.starts_with("etcd/")), "nobody asked for peers: {names:?}");
+    assert!(!names.iter().any(|name| name.starts_with("etcd/")), "peers were not requested: {names:?}");
 }
 
 #[test]
-fn the_bench_of_the_control_plane_compares_with_etcd_or_says_how_to_get_it() {
+fn bench_meta_compares_with_etcd_or_prints_an_install_hint() {
     let dir = tempfile::tempdir().unwrap();
     let arguments = ["meta", "--peers", "--filter", "etcd/"];
     if std::process::Command::new("etcd").arg("--version").output().is_err() {
@@ -144,7 +144,7 @@ fn the_bench_of_the_control_plane_compares_with_etcd_or_says_how_to_get_it() {
 }
 
 #[test]
-fn the_bench_of_the_lifecycle_measures_signatures_leases_and_pins_and_says_where_there_is_no_peer() {
+fn bench_lifecycle_measures_signatures_leases_and_pins() {
     let dir = tempfile::tempdir().unwrap();
     let rows = rows(dir.path(), &["lifecycle"]);
     let expected = [

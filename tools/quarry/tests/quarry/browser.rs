@@ -1,6 +1,6 @@
-//! The status page in a real browser: headless Chromium, spoken to over its debugging pipe. Skipped, with a word, where there is no Chromium.
+//! Tests the status page in headless Chromium over its debugging pipe. Skipped with a notice if Chromium is missing.
 //!
-//! `QUARRY_SCREENSHOT=FILE` keeps what is seen at 1280 pixels; `cargo xtask screenshot` sets it.
+//! `QUARRY_SCREENSHOT=FILE` saves a screenshot 1280 pixels wide; `cargo xtask screenshot` sets it.
 
 use crate::{DEADLINE, eventually};
 use quarry::local::{LocalCluster, LocalSpec, Report};
@@ -15,20 +15,20 @@ use std::{
     time::Duration,
 };
 
-/// How long Chromium may take for one answer.
-const ANSWER: Duration = Duration::from_secs(60);
+/// Timeout of one request to Chromium.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Browser {
     child: Child,
     orders: File,
     answers: Receiver<Value>,
-    said: Vec<Value>,
+    events: Vec<Value>,
     session: Option<String>,
     number: u64,
 }
 
 impl Browser {
-    /// None if there is no Chromium here.
+    /// Returns `None` if Chromium is not installed.
     fn start(dir: &Path) -> Option<Self> {
         let found = ["chromium", "chromium-browser", "google-chrome"].into_iter().find(|name| {
             Command::new(name).arg("--version").stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok()
@@ -37,7 +37,8 @@ impl Browser {
         for pipe in [&orders, &answers] {
             assert!(Command::new("mkfifo").arg(pipe).status().unwrap().success());
         }
-        // The debugging pipe is descriptors 3 and 4. No sandbox, since tests run as root in containers: it sees our own page alone.
+        // The debugging pipe uses descriptors 3 and 4. The sandbox is off because tests run as root in containers; the
+        // browser loads only the status page.
         let script = format!(
             "exec {found} --headless --no-sandbox --disable-gpu --disable-dev-shm-usage --no-first-run --hide-scrollbars \
              --user-data-dir=\"$1/profile\" --remote-debugging-pipe 3<\"$1/orders\" 4>\"$1/answers\""
@@ -52,68 +53,69 @@ impl Browser {
             let mut message = Vec::new();
             while pipe.read_until(0, &mut message).is_ok_and(|length| length > 0) {
                 message.pop();
-                let Ok(said) = serde_json::from_slice(&message) else { break };
-                if sender.send(said).is_err() {
+                let Ok(event) = serde_json::from_slice(&message) else { break };
+                if sender.send(event).is_err() {
                     break;
                 }
                 message.clear();
             }
         });
-        let mut browser = Self { child, orders, answers, said: Vec::new(), session: None, number: 0 };
-        let target = browser.ask("Target.createTarget", &json!({ "url": "about:blank" }));
+        let mut browser = Self { child, orders, answers, events: Vec::new(), session: None, number: 0 };
+        let target = browser.call("Target.createTarget", &json!({ "url": "about:blank" }));
         let attach = json!({ "targetId": target["targetId"], "flatten": true });
-        let session = browser.ask("Target.attachToTarget", &attach);
+        let session = browser.call("Target.attachToTarget", &attach);
         browser.session = Some(session["sessionId"].as_str().unwrap().to_owned());
         for domain in ["Page", "Runtime", "Log"] {
-            browser.ask(&format!("{domain}.enable"), &json!({}));
+            browser.call(&format!("{domain}.enable"), &json!({}));
         }
         Some(browser)
     }
 
-    fn ask(&mut self, method: &str, parameters: &Value) -> Value {
+    fn call(&mut self, method: &str, parameters: &Value) -> Value {
         self.number += 1;
-        let mut order = json!({ "id": self.number, "method": method, "params": parameters });
+        let mut request = json!({ "id": self.number, "method": method, "params": parameters });
         if let Some(session) = &self.session {
-            order["sessionId"] = session.as_str().into();
+            request["sessionId"] = session.as_str().into();
         }
-        self.orders.write_all(format!("{order}\0").as_bytes()).unwrap();
+        self.orders.write_all(format!("{request}\0").as_bytes()).unwrap();
         loop {
-            let said = self.answers.recv_timeout(ANSWER).unwrap_or_else(|wrong| panic!("{method}: {wrong}"));
-            if said["id"] == self.number {
-                assert!(said["error"].is_null(), "{method}: {said}");
-                return said["result"].clone();
+            let event =
+                self.answers.recv_timeout(REPLY_TIMEOUT).unwrap_or_else(|problem| panic!("{method}: {problem}"));
+            if event["id"] == self.number {
+                assert!(event["error"].is_null(), "{method}: {event}");
+                return event["result"].clone();
             }
-            self.said.push(said);
+            self.events.push(event);
         }
     }
 
     /// The value of an expression in the page.
     fn value(&mut self, expression: &str) -> Value {
-        let result = self.ask("Runtime.evaluate", &json!({ "expression": expression, "returnByValue": true }));
+        let result = self.call("Runtime.evaluate", &json!({ "expression": expression, "returnByValue": true }));
         assert!(result["exceptionDetails"].is_null(), "{expression}: {result}");
         result["result"]["value"].clone()
     }
 
-    /// What the browser complained of: exceptions, errors in its log, breaches of the page's policy.
+    /// Exceptions and logged errors, including content security policy violations.
     fn complaints(&self) -> Vec<&Value> {
-        let wrong = |said: &&Value| match said["method"].as_str() {
+        let problem = |event: &&Value| match event["method"].as_str() {
             Some("Runtime.exceptionThrown") => true,
-            Some("Log.entryAdded") => said["params"]["entry"]["level"] == "error",
+            Some("Log.entryAdded") => event["params"]["entry"]["level"] == "error",
             _ => false,
         };
-        self.said.iter().filter(wrong).collect()
+        self.events.iter().filter(problem).collect()
     }
 
     fn size(&mut self, width: u32, height: u32) {
         let size = json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 600 });
-        self.ask("Emulation.setDeviceMetricsOverride", &size);
+        self.call("Emulation.setDeviceMetricsOverride", &size);
     }
 
     fn screenshot(&mut self, file: &Path) {
         self.size(1280, 200);
         let height = self.value("document.documentElement.scrollHeight").as_u64().unwrap();
         self.size(1280, u32::try_from(height).unwrap());
-        let shot = self.ask("Page.captureScreenshot", &json!({ "format": "png" }));
+        let shot = self.call("Page.captureScreenshot", &json!({ "format": "png" }));
         fs::write(file, base64(shot["data"].as_str().unwrap())).unwrap();
     }
 }
@@ -125,7 +127,7 @@ impl Drop for Browser {
     }
 }
 
-/// The bytes of a text in base 64.
+/// Decodes base64.
 fn base64(text: &str) -> Vec<u8> {
     let (mut bytes, mut bits, mut held) = (Vec::new(), 0_u32, 0_u32);
     for letter in text.bytes().filter(|letter| *letter != b'=') {
@@ -141,12 +143,12 @@ fn base64(text: &str) -> Vec<u8> {
     bytes
 }
 
-/// Writes and deletes in a namespace of its own until it is dropped.
+/// Generates puts and deletes in a new namespace until dropped.
 async fn load(cluster: Cluster, worker: usize) {
     let client = Client::connect(cluster, Options::default()).await.unwrap();
     let blocks = client.create_namespace(NamespaceSpec::cache(format!("blocks-{worker}"))).await.unwrap();
     for round in 0_usize.. {
-        // What fails here is tried again by the next round.
+        // Errors are ignored: the page only needs some traffic.
         let item = |part: usize| {
             let key = Key::new(format!("block-{round}-{part}")).unwrap();
             PutItem::create(key, vec![7; 1_000 * (1 + (round + part) % 60)])
@@ -160,13 +162,13 @@ async fn load(cluster: Cluster, worker: usize) {
 }
 
 #[tokio::test]
-async fn a_browser_shows_the_cluster_and_takes_nothing_for_markup() {
+async fn a_browser_renders_the_cluster_and_escapes_node_data() {
     let dir = tempfile::tempdir().unwrap();
     let Some(mut browser) = Browser::start(dir.path()) else {
-        eprintln!("Chromium is not installed: the page is not looked at here");
+        eprintln!("Chromium is not installed: skipping the browser test");
         return;
     };
-    let kept = std::env::var_os("QUARRY_SCREENSHOT");
+    let screenshot = std::env::var_os("QUARRY_SCREENSHOT");
     let spec =
         LocalSpec { region_bytes: vec![48 << 20, 32 << 20], ..LocalSpec::new(env!("CARGO_BIN_EXE_quarry").into()) };
     let mut cluster = LocalCluster::create(&dir.path().join("cluster"), spec).unwrap();
@@ -180,8 +182,8 @@ async fn a_browser_shows_the_cluster_and_takes_nothing_for_markup() {
     let Report::Meta(Ok(reply)) = &status[&first] else { panic!("{status:?}") };
 
     browser.size(1280, 900);
-    browser.ask("Page.navigate", &json!({ "url": format!("http://{}/", reply.admin_address) }));
-    eventually("the page to say how the cluster is", || {
+    browser.call("Page.navigate", &json!({ "url": format!("http://{}/", reply.admin_address) }));
+    eventually("the page to report a healthy cluster", || {
         (browser.value("document.getElementById('state')?.textContent") == "healthy").then_some(())
     })
     .await;
@@ -190,7 +192,7 @@ async fn a_browser_shows_the_cluster_and_takes_nothing_for_markup() {
     assert_eq!(browser.value("document.querySelectorAll('#memory .node').length"), 2);
     assert_eq!(browser.value("document.querySelectorAll('#memory .region .bar').length"), 4);
     assert_eq!(browser.value("document.querySelectorAll('#memory .region canvas.map').length"), 4);
-    // What is on the map has the colours of the legend, and more than one of them.
+    // The maps use at least two colours, all from the legend.
     let colours = "(() => { const seen = new Set(); \
         const known = new Set([...document.querySelectorAll('#legend i')].map((it) => getComputedStyle(it).backgroundColor)); \
         for (const map of document.querySelectorAll('canvas.map')) { \
@@ -203,23 +205,23 @@ async fn a_browser_shows_the_cluster_and_takes_nothing_for_markup() {
         (seen[0].as_u64() >= Some(2)).then_some(())
     })
     .await;
-    // Rates need two looks; a picture is worth a few more.
+    // Rates need two polls. A screenshot waits longer, to show a trend.
     let commits = "parseFloat(document.querySelectorAll('#rates .value')[1].textContent)";
-    let looks = if kept.is_some() { 8 } else { 1 };
+    let polls = if screenshot.is_some() { 8 } else { 1 };
     eventually("the page to show commits", || {
-        let seen = browser.value("trends.get('commits').length").as_u64() >= Some(looks);
+        let seen = browser.value("trends.get('commits').length").as_u64() >= Some(polls);
         (seen && browser.value(commits).as_f64() > Some(0.0)).then_some(())
     })
     .await;
-    if let Some(file) = kept {
+    if let Some(file) = screenshot {
         browser.screenshot(Path::new(&file));
     }
 
-    // On a phone nothing is wider than the screen, but tables that scroll by themselves.
+    // The page fits a phone screen; wide tables scroll on their own.
     browser.size(390, 800);
     assert!(browser.value("document.documentElement.scrollWidth").as_u64() <= Some(390));
 
-    // Whatever nodes call themselves is text.
+    // Strings from nodes are rendered as text.
     let poisoned = "const bad = '<img src=x onerror=alert(1)><script>alert(2)</scr' + 'ipt>'; \
         draw({ node: 1, cluster: bad, generation: 1, build: bad, shards: [], \
                groups: [{ group: 1, leader: null, term: 1, committed: 1, members: [{ node: 1, role: bad, lag: 0, applied: 1 }] }], \
@@ -232,9 +234,9 @@ async fn a_browser_shows_the_cluster_and_takes_nothing_for_markup() {
     assert_eq!(browser.value("document.getElementById('state').textContent"), "unavailable");
 
     assert!(browser.complaints().is_empty(), "{:?}", browser.complaints());
-    // A node that is gone is told, too.
+    // The page reports when its node is down.
     drop(cluster);
-    eventually("the page to say that nobody answers", || {
+    eventually("the page to report the node as down", || {
         (browser.value("document.getElementById('state').textContent") == "this node does not answer").then_some(())
     })
     .await;

@@ -29,7 +29,7 @@ fn get(cluster: &Path, key: &str) -> Child {
 }
 
 #[tokio::test]
-async fn up_serves_values_ends_in_order_and_opens_its_cluster_again() {
+async fn up_serves_values_stops_gracefully_and_reopens_its_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let mut up = Up::start(dir.path());
     let cluster = up.ready().await;
@@ -56,7 +56,7 @@ async fn up_serves_values_ends_in_order_and_opens_its_cluster_again() {
     let mut reader = get(&cluster, "large");
     reader.stdout.take().unwrap().read_exact(&mut [0; 5]).unwrap();
     let ended = reader.wait_with_output().unwrap();
-    assert_eq!((code(&ended), text(&ended.stderr)), (0, String::new()), "the reader went away with what it wanted");
+    assert_eq!((code(&ended), text(&ended.stderr)), (0, String::new()), "a closed pipe is not an error");
 
     let removed = on(&cluster, "rm greeting nothing copy -o json");
     assert_eq!(code(&removed), 3, "one of the keys is not there");
@@ -74,10 +74,10 @@ async fn up_serves_values_ends_in_order_and_opens_its_cluster_again() {
     assert!(!up.ready.exists());
     for member in ["meta-1", "data-101"] {
         let log = fs::read_to_string(up.dir.join(member).join("log")).unwrap();
-        assert!(log.contains("drains"), "{member} was killed, not asked to end:\n{log}");
+        assert!(log.contains("drains"), "{member} did not shut down gracefully:\n{log}");
     }
 
-    // The folder is moved, and one of its configurations names the cluster file as version 0.1.0 did: by its path of then.
+    // Move the folder, with one configuration naming the cluster file by absolute path as version 0.1.0 did.
     let config = up.dir.join("data-101/config.toml");
     let text = fs::read_to_string(&config).unwrap();
     fs::write(config, text.replace("\"../cluster.toml\"", &format!("{cluster:?}"))).unwrap();
@@ -105,11 +105,11 @@ async fn up_serves_values_ends_in_order_and_opens_its_cluster_again() {
     up.signal(Signal::HUP);
     let status = eventually("quarry up to end", || up.child.try_wait().unwrap()).await;
     assert!(status.success() && !up.ready.exists(), "{status}");
-    assert_eq!(["meta-1", "data-101"].map(drains), before.map(|count| count + 1), "they were asked to end");
+    assert_eq!(["meta-1", "data-101"].map(drains), before.map(|count| count + 1), "the nodes shut down gracefully");
 }
 
 #[tokio::test]
-async fn the_processes_of_up_end_also_when_it_is_killed() {
+async fn killing_up_kills_its_processes() {
     let dir = tempfile::tempdir().unwrap();
     let mut up = Up::start(dir.path());
     up.ready().await;
@@ -124,8 +124,8 @@ fn a_command_without_an_answering_cluster_ends_as_unavailable() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("cluster.toml");
     let root = quarry::identity::Root::generate().unwrap();
-    let nobody = vec!["127.0.0.1:1".to_owned()];
-    let cluster = quarry_client::Cluster::new(root.cluster, root.public(), nobody).unwrap().without_tls();
+    let unreachable = vec!["127.0.0.1:1".to_owned()];
+    let cluster = quarry_client::Cluster::new(root.cluster, root.public(), unreachable).unwrap().without_tls();
     fs::write(&file, cluster.to_toml()).unwrap();
     let output = on(&file, "get greeting --timeout 300ms");
     assert_eq!(code(&output), 6, "{}", text(&output.stderr));
@@ -138,11 +138,11 @@ fn a_file_larger_than_any_value_is_refused_before_it_is_read() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("large");
     fs::File::create(&file).unwrap().set_len(1 << 40).unwrap();
-    // No cluster is asked: the file that would name one is not there.
+    // The cluster file is missing, so the error must come before any connection.
     let refused = |output: &Output, found: &str| {
-        let said = text(&output.stderr);
-        assert_eq!(code(output), 1, "{said}");
-        assert!(said.contains("at most 67108736 bytes") && said.contains(found), "{said}");
+        let stderr = text(&output.stderr);
+        assert_eq!(code(output), 1, "{stderr}");
+        assert!(stderr.contains("at most 67108736 bytes") && stderr.contains(found), "{stderr}");
     };
     let none = dir.path().join("none");
     refused(&on(&none, &format!("put key {}", file.display())), "1099511627776");
@@ -174,14 +174,14 @@ fn check_config_accepts_what_up_wrote_and_names_an_unknown_key() {
             assert!(text(&output.stderr).contains("nonesuch"), "{}", text(&output.stderr));
         }
         fs::write(&config, fs::read_to_string(&config).unwrap() + "\n[nodes]\nid = 1\n").unwrap();
-        let (code, said) = check(daemon, &config);
+        let (code, stderr) = check(daemon, &config);
         assert_eq!(code, 1);
-        assert!(said.contains("unknown key nodes"), "{said}");
+        assert!(stderr.contains("unknown key nodes"), "{stderr}");
     }
 }
 
 #[test]
-fn the_binary_says_the_build_id_of_the_library() {
+fn the_binary_prints_the_build_id_of_the_library() {
     let output = quarry().arg("--build-id").output().unwrap();
     assert_eq!(text(&output.stdout).trim(), BUILD_ID);
     let output = quarry().arg("--version").output().unwrap();

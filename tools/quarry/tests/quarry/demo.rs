@@ -1,4 +1,4 @@
-//! The demo passes, says what it promises, and leaves nothing behind.
+//! The demo succeeds, meets its advertised figures and cleans up.
 
 use crate::{code, quarry, text};
 

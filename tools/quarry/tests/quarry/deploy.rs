@@ -1,4 +1,4 @@
-//! What is in deploy/: rules, dashboard and units name what there is, and their own tools find nothing to complain of.
+//! Checks the files in deploy/: their references resolve, and their own validators accept them.
 
 use crate::quarry;
 use quarry::{admin::BootstrapPlan, metrics::catalogue};
@@ -15,31 +15,31 @@ fn root() -> PathBuf {
 }
 
 fn read(path: &str) -> String {
-    fs::read_to_string(root().join(path)).unwrap_or_else(|wrong| panic!("{path}: {wrong}"))
+    fs::read_to_string(root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
 }
 
-/// What a tool says; none if it is not installed.
+/// Runs a tool. Returns `None` if it is not installed.
 fn tool(name: &str, arguments: &[&str], folder: &Path) -> Option<Output> {
     match Command::new(name).args(arguments).current_dir(folder).output() {
         Ok(output) => Some(output),
-        Err(wrong) if wrong.kind() == io::ErrorKind::NotFound => {
-            eprintln!("{name} is not installed: this is not checked here");
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            eprintln!("{name} is not installed: skipping this check");
             None
         }
-        Err(wrong) => panic!("{name}: {wrong}"),
+        Err(error) => panic!("{name}: {error}"),
     }
 }
 
-fn must_be_content(output: Option<Output>) {
+fn assert_success(output: Option<Output>) {
     let Some(output) = output else { return };
-    let said = String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{said}");
+    let diagnostics = String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{diagnostics}");
 }
 
-/// The strings behind `key: ` in a YAML file whose values are quoted as in JSON.
+/// The values of `key` in a YAML file whose strings are quoted as in JSON.
 fn yaml_strings(text: &str, key: &str) -> Vec<String> {
     let values = text.lines().filter_map(|line| line.trim().strip_prefix(key));
-    values.map(|value| serde_json::from_str(value).unwrap_or_else(|wrong| panic!("{key} {value}: {wrong}"))).collect()
+    values.map(|value| serde_json::from_str(value).unwrap_or_else(|error| panic!("{key} {value}: {error}"))).collect()
 }
 
 fn rule_expressions() -> Vec<String> {
@@ -68,7 +68,7 @@ fn metrics_in(expression: &str) -> BTreeSet<String> {
 }
 
 #[test]
-fn every_metric_that_rules_and_dashboard_name_is_shown_by_some_process() {
+fn rules_and_dashboard_use_only_exported_metrics() {
     let catalogue = catalogue();
     let mut named = BTreeSet::new();
     for expression in rule_expressions().iter().chain(&dashboard_expressions()) {
@@ -94,7 +94,7 @@ fn every_rule_that_is_used_is_recorded() {
 }
 
 #[test]
-fn every_alert_has_a_runbook_that_is_there() {
+fn every_alert_links_to_an_existing_runbook() {
     let rules = read("deploy/prometheus/rules.yml");
     let page = read("docs/operations.md");
     let anchors: BTreeSet<String> = page
@@ -112,16 +112,16 @@ fn every_alert_has_a_runbook_that_is_there() {
 }
 
 #[test]
-fn promtool_takes_the_rules_and_their_unit_tests_hold() {
+fn promtool_accepts_the_rules_and_their_tests_pass() {
     let folder = root().join("deploy/prometheus");
-    must_be_content(tool("promtool", &["check", "rules", "rules.yml"], &folder));
-    must_be_content(tool("promtool", &["test", "rules", "rules_test.yml"], &folder));
-    must_be_content(tool("promtool", &["check", "config", "prometheus.example.yml"], &folder));
+    assert_success(tool("promtool", &["check", "rules", "rules.yml"], &folder));
+    assert_success(tool("promtool", &["test", "rules", "rules_test.yml"], &folder));
+    assert_success(tool("promtool", &["check", "config", "prometheus.example.yml"], &folder));
 }
 
 #[test]
-fn every_expression_of_the_dashboard_is_one_for_promtool() {
-    // As rules, so that one call checks them all; what Grafana fills in is filled in.
+fn promtool_accepts_every_dashboard_expression() {
+    // Substitute Grafana's variables and wrap the expressions in rules, so that one call checks them all.
     let mut rules = "groups:\n  - name: dashboard\n    rules:\n".to_owned();
     for (number, expression) in dashboard_expressions().iter().enumerate() {
         let expression = expression.replace("$__rate_interval", "1m").replace("$cluster", ".*");
@@ -130,11 +130,11 @@ fn every_expression_of_the_dashboard_is_one_for_promtool() {
     }
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("rules.yml"), rules).unwrap();
-    must_be_content(tool("promtool", &["check", "rules", "rules.yml"], dir.path()));
+    assert_success(tool("promtool", &["check", "rules", "rules.yml"], dir.path()));
 }
 
 #[test]
-fn the_dashboard_keeps_its_name_and_asks_the_data_source_that_is_chosen() {
+fn the_dashboard_keeps_its_uid_and_uses_the_selected_data_source() {
     let dashboard = dashboard();
     assert_eq!(dashboard["uid"], "quarry");
     let variables: Vec<&str> =
@@ -149,12 +149,12 @@ fn the_dashboard_keeps_its_name_and_asks_the_data_source_that_is_chosen() {
 }
 
 #[test]
-fn kubectl_puts_the_manifests_together() {
-    must_be_content(tool("kubectl", &["kustomize", "deploy/kubernetes/base"], &root()));
+fn kustomize_builds_the_manifests() {
+    assert_success(tool("kubectl", &["kustomize", "deploy/kubernetes/base"], &root()));
 }
 
 #[test]
-fn the_nodes_of_every_example_take_their_configuration_and_the_files_that_are_made_for_them() {
+fn every_example_configuration_is_valid_with_generated_keys() {
     let dir = tempfile::tempdir().unwrap();
     let files = dir.path().join("files");
     let made = Command::new(root().join("deploy/cluster-files"))
@@ -162,7 +162,7 @@ fn the_nodes_of_every_example_take_their_configuration_and_the_files_that_are_ma
         .args(["1=meta-1:7400", "2=meta-2:7400", "3=meta-3:7400", "--", "101", "102"])
         .env("QUARRY", env!("CARGO_BIN_EXE_quarry"))
         .output();
-    must_be_content(Some(made.unwrap()));
+    assert_success(Some(made.unwrap()));
     let plan = BootstrapPlan::read(&files.join("bootstrap.toml")).unwrap();
     assert_eq!(plan.metas.iter().map(|meta| meta.node).collect::<Vec<_>>(), [1, 2, 3]);
     for (role, config, key) in [
@@ -174,21 +174,21 @@ fn the_nodes_of_every_example_take_their_configuration_and_the_files_that_are_ma
         ("datanode", "kubernetes/base/datanode.toml", "data-101"),
     ] {
         let text = read(&format!("deploy/{config}"));
-        // As many shards as the plan makes.
+        // The shard count must match the plan.
         assert!(role != "meta" || text.contains(&format!("shards = {}", plan.shards)), "{config}");
         let mut check = quarry();
         check.arg(role).arg("--check-config").arg("--config").arg(root().join("deploy").join(config));
         if !config.starts_with("systemd") {
-            // Containers are told what they are called by their environment.
+            // Containers get their advertised address from the environment.
             check.env("QUARRY_NODE__ADVERTISE", format!("{key}:7500"));
         }
         check.arg("--cluster").arg(files.join("cluster.toml")).arg("--key").arg(files.join(key).join("node.key"));
-        must_be_content(Some(check.output().unwrap()));
+        assert_success(Some(check.output().unwrap()));
     }
 }
 
 #[test]
-fn the_overlay_for_cards_selects_their_provider() {
+fn the_rdma_overlay_selects_the_verbs_provider() {
     let overlay = read("deploy/kubernetes/overlays/rdma/kustomization.yaml");
     let patch =
         "/spec/template/spec/containers/0/env/-, value: { name: QUARRY_FABRIC__PROVIDER, value: \"verbs;ofi_rxm\" }";
@@ -196,10 +196,10 @@ fn the_overlay_for_cards_selects_their_provider() {
 }
 
 #[test]
-fn systemd_takes_the_units() {
+fn systemd_accepts_the_units() {
     let dir = tempfile::tempdir().unwrap();
     for unit in ["quarry-meta@", "quarry-datanode@"] {
-        // The binary is where it was built, and the template is looked at as one of its instances.
+        // Point the unit at the built binary, and verify the template through an instance.
         let text = read(&format!("deploy/systemd/{unit}.service"));
         assert!(text.contains("Type=notify\n") && text.contains("TimeoutStartSec=infinity\n"), "{unit}");
         assert!(text.contains("\nRestart=always\n"), "{unit} starts again after any unexpected end");
@@ -210,7 +210,7 @@ fn systemd_takes_the_units() {
     }
     for unit in ["quarry-meta@1.service", "quarry-datanode@1.service"] {
         let Some(output) = tool("systemd-analyze", &["verify", &format!("./{unit}")], dir.path()) else { return };
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert!(output.status.success() && !said.contains("Unknown"), "{unit}: {said}");
+        let diagnostics = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert!(output.status.success() && !diagnostics.contains("Unknown"), "{unit}: {diagnostics}");
     }
 }

@@ -1,4 +1,4 @@
-//! The doctor looks at this machine and at a cluster.
+//! `quarry doctor` on this machine and against a cluster.
 
 use crate::{Up, code, eventually, quarry, text};
 use serde_json::Value;
@@ -21,7 +21,7 @@ fn of<'a>(report: &'a Value, check: &str) -> Vec<&'a Value> {
 }
 
 #[test]
-fn the_doctor_tries_the_fabric_the_disk_and_the_ports_and_says_what_to_do() {
+fn doctor_checks_fabric_disk_and_ports_and_suggests_fixes() {
     let dir = tempfile::tempdir().unwrap();
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap().to_string();
@@ -48,7 +48,7 @@ fn the_doctor_tries_the_fabric_the_disk_and_the_ports_and_says_what_to_do() {
 }
 
 #[tokio::test]
-async fn the_doctor_asks_every_process_of_a_cluster_and_names_the_one_that_is_gone() {
+async fn doctor_checks_every_node_and_names_a_dead_one() {
     let dir = tempfile::tempdir().unwrap();
     let mut up = Up::start(dir.path());
     let cluster = up.ready().await;
@@ -62,7 +62,7 @@ async fn the_doctor_asks_every_process_of_a_cluster_and_names_the_one_that_is_go
     let whole = of(&report, "cluster")[0];
     assert!(whole["state"] == "warn" && whole["found"].as_str().unwrap().starts_with("with 1 voter"), "{report}");
     let credentials = of(&report, "credentials")[0];
-    assert_eq!(credentials["state"], "warn", "it says that they are for development: {report}");
+    assert_eq!(credentials["state"], "warn", "development credentials get a warning: {report}");
     assert!(of(&report, "meta node")[0]["found"].as_str().unwrap().contains("leads the directory"), "{report}");
 
     let pid = up.pids()[1];

@@ -1,4 +1,4 @@
-//! Exit codes and errors: the same for every command.
+//! All commands use the same exit codes and error format.
 
 use crate::{Up, code, quarry, text};
 use serde_json::Value;
@@ -7,7 +7,7 @@ use std::{
     process::{Output, Stdio},
 };
 
-/// Every command that asks a cluster, whole enough to be understood.
+/// A minimal valid command line for each client command.
 const CLIENTS: [&str; 11] = [
     "put k /dev/null",
     "put --files k=/dev/null",
@@ -28,14 +28,14 @@ fn on(cluster: &Path, line: &str) -> Output {
     command.stdout(Stdio::piped()).stderr(Stdio::piped()).output().unwrap()
 }
 
-/// The error that a command told in JSON, which must be the last line of standard error.
-fn told(output: &Output) -> Value {
-    let said = text(&output.stderr);
-    let last = said.lines().last().unwrap_or_else(|| panic!("it said nothing"));
-    let mut value: Value = serde_json::from_str(last).unwrap_or_else(|_| panic!("no JSON: {said}"));
+/// Parses the JSON error on the last line of standard error.
+fn json_error(output: &Output) -> Value {
+    let stderr = text(&output.stderr);
+    let last = stderr.lines().last().unwrap_or_else(|| panic!("standard error is empty"));
+    let mut value: Value = serde_json::from_str(last).unwrap_or_else(|_| panic!("no JSON: {stderr}"));
     let error = value["error"].take();
-    assert_eq!(error["exit_code"], code(output), "{said}");
-    assert!(!error["message"].as_str().unwrap().is_empty(), "{said}");
+    assert_eq!(error["exit_code"], code(output), "{stderr}");
+    assert!(!error["message"].as_str().unwrap().is_empty(), "{stderr}");
     error
 }
 
@@ -45,19 +45,19 @@ fn expect(cluster: &Path, line: &str, expected: i32, name: &str) -> Value {
     let line = format!("{line} -o json");
     let output = on(cluster, &line);
     assert_eq!(code(&output), expected, "{line}: {}", text(&output.stderr));
-    let error = told(&output);
+    let error = json_error(&output);
     assert_eq!(error["code"], name, "{line}: {error}");
     error
 }
 
 #[test]
-fn every_command_tells_wrong_usage_a_missing_cluster_file_and_a_silent_cluster_apart() {
+fn commands_distinguish_bad_usage_missing_file_and_unreachable_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let none = dir.path().join("none");
     let root = quarry::identity::Root::generate().unwrap();
-    let nobody = vec!["127.0.0.1:1".to_owned()];
+    let unreachable = vec!["127.0.0.1:1".to_owned()];
     let silent = dir.path().join("cluster.toml");
-    let cluster = quarry_client::Cluster::new(root.cluster, root.public(), nobody).unwrap().without_tls();
+    let cluster = quarry_client::Cluster::new(root.cluster, root.public(), unreachable).unwrap().without_tls();
     std::fs::write(&silent, cluster.to_toml()).unwrap();
     for line in CLIENTS.into_iter().chain(["top --once"]) {
         expect(&none, &format!("{line} --no-such-flag"), 2, "usage");
@@ -89,7 +89,7 @@ fn every_command_tells_wrong_usage_a_missing_cluster_file_and_a_silent_cluster_a
 }
 
 #[tokio::test]
-async fn every_command_tells_missing_existing_and_full_apart() {
+async fn commands_distinguish_not_found_conflict_and_no_space() {
     let dir = tempfile::tempdir().unwrap();
     let mut up = Up::start(dir.path());
     let cluster = up.ready().await;
@@ -111,28 +111,28 @@ async fn every_command_tells_missing_existing_and_full_apart() {
     }
     for line in CLIENTS.into_iter().filter(|line| !line.starts_with("namespace c")) {
         let line = line.replace("put ", "put --replace ");
-        // The last that reads is the one that removes.
+        // `rm` comes after all commands that read the key.
         let output = on(&cluster, &line);
         assert_eq!(code(&output), 0, "{line}: {}", text(&output.stderr));
     }
-    // What a cache has room for goes in, for something else goes out: what can never fit does not.
+    // A cache evicts to make room, so only a value larger than the quota fails.
     let value = dir.path().join("value");
     std::fs::write(&value, vec![1; 700 << 10]).unwrap();
     assert_eq!(code(&on(&cluster, "namespace create small --copies 1 --quota 256KiB")), 0);
     let line = format!("put -o json --namespace small --timeout 3s k {}", value.display());
     let full = on(&cluster, &line);
     assert_eq!(code(&full), 5, "more than its quota was written: {}", text(&full.stderr));
-    let error = told(&full);
+    let error = json_error(&full);
     assert!(error["code"] == "no_space" && error["hint"].is_string(), "{error}");
 }
 
-/// Nobody can write there: each write fails, as on a full disk.
+/// An output on which every write fails, as on a full disk.
 fn full() -> Stdio {
     Stdio::from(std::fs::File::options().write(true).open("/dev/full").unwrap())
 }
 
 #[test]
-fn what_cannot_be_said_on_standard_error_changes_no_exit_code() {
+fn an_unwritable_stderr_does_not_change_exit_codes() {
     let none = Path::new("/no/such/file");
     for log in ["off", "debug"] {
         for command in CLIENTS {
@@ -145,7 +145,7 @@ fn what_cannot_be_said_on_standard_error_changes_no_exit_code() {
 }
 
 #[tokio::test]
-async fn commands_whose_log_has_no_reader_do_their_work() {
+async fn commands_work_when_logging_fails() {
     let dir = tempfile::tempdir().unwrap();
     let mut up = Up::start(dir.path());
     let cluster = up.ready().await;

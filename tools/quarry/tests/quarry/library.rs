@@ -1,14 +1,14 @@
-//! Commands load libfabric only to move bytes: on a machine without it the others work, and those that need it say what to install.
+//! Only commands that transfer values load libfabric. Without it they print an install hint, and the others still work.
 
 use crate::{Up, code, quarry, text};
 use std::{fs, process::Output};
 
 #[tokio::test]
-async fn without_libfabric_keys_are_listed_and_removed_and_a_get_says_what_to_install() {
+async fn only_commands_that_transfer_values_need_libfabric() {
     let dir = tempfile::tempdir().unwrap();
     let mut up = Up::start(dir.path());
     let cluster = up.ready().await;
-    // Found before the system's, and no library.
+    // An invalid file shadows the system's library.
     let broken = tempfile::tempdir().unwrap();
     fs::write(broken.path().join("libfabric.so.1"), "no library").unwrap();
     let run = |arguments: &[&str], has_library: bool| -> Output {

@@ -1,4 +1,4 @@
-//! Local clusters, as tests use them.
+//! The lifecycle of a `LocalCluster`.
 
 use crate::{DEADLINE, runs};
 use quarry::{
@@ -20,7 +20,7 @@ async fn health(cluster: &LocalCluster) -> Health {
 }
 
 #[tokio::test]
-async fn members_are_killed_paused_and_brought_back_and_nothing_outlives_the_cluster() {
+async fn members_can_be_killed_paused_and_restarted_and_exit_on_drop() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = LocalCluster::create(&dir.path().join("cluster"), spec()).unwrap();
     cluster.start(DEADLINE).await.unwrap();
@@ -49,12 +49,12 @@ async fn members_are_killed_paused_and_brought_back_and_nothing_outlives_the_clu
 }
 
 #[tokio::test]
-async fn a_process_that_cannot_start_is_reported_with_its_last_words() {
+async fn a_startup_failure_quotes_the_log() {
     let dir = tempfile::tempdir().unwrap();
     let spec = LocalSpec { environment: vec![("QUARRY_RAFT__HARTBEAT_MS".to_owned(), "1".to_owned())], ..spec() };
     let mut cluster = LocalCluster::create(&dir.path().join("cluster"), spec).unwrap();
-    let wrong = cluster.start(DEADLINE).await.unwrap_err();
-    match wrong {
+    let error = cluster.start(DEADLINE).await.unwrap_err();
+    match error {
         LocalError::Ended { member: Member::Meta(_) | Member::Data(_), log, .. } => {
             assert!(log.contains("unknown key raft"), "{log}");
         }
@@ -62,7 +62,7 @@ async fn a_process_that_cannot_start_is_reported_with_its_last_words() {
     }
 }
 
-/// Has another meta node than `not` lead the directory.
+/// Ensures that a meta node other than `not` leads the directory.
 async fn led_by_another(cluster: &LocalCluster, not: Member) -> Member {
     let leader = cluster.leader(DIRECTORY, DEADLINE).await.unwrap();
     if leader != not {
@@ -86,7 +86,7 @@ async fn led_by_another(cluster: &LocalCluster, not: Member) -> Member {
 }
 
 #[tokio::test]
-async fn a_cluster_is_bootstrapped_again_and_opened_again_whoever_leads_it() {
+async fn bootstrap_and_reopen_work_with_any_leader() {
     let dir = tempfile::tempdir().unwrap();
     let folder = dir.path().join("cluster");
     let mut cluster = LocalCluster::create(&folder, LocalSpec { data_nodes: 1, ..spec() }).unwrap();
@@ -96,16 +96,16 @@ async fn a_cluster_is_bootstrapped_again_and_opened_again_whoever_leads_it() {
     led_by_another(&cluster, first).await;
     admin::bootstrap(&plan, cluster.trust(), Duration::from_secs(20)).await.unwrap();
 
-    // With the first of the plan down, the others are asked.
+    // With the plan's first node down, bootstrap tries the others.
     cluster.kill(first, Signal::KILL).await.unwrap();
     admin::bootstrap(&plan, cluster.trust(), Duration::from_secs(20)).await.unwrap();
 
-    // Without a majority the error is what a node says of it, not that time was up.
+    // Without a majority the error is a node's refusal, not a bare timeout.
     let second = cluster.metas()[1];
     cluster.kill(second, Signal::KILL).await.unwrap();
-    let wrong = admin::bootstrap(&plan, cluster.trust(), Duration::from_secs(8)).await.unwrap_err();
-    assert!(wrong.is_passing(), "{wrong}");
-    match wrong {
+    let error = admin::bootstrap(&plan, cluster.trust(), Duration::from_secs(8)).await.unwrap_err();
+    assert!(error.is_transient(), "{error}");
+    match error {
         CallError::Refused { refusal, .. } => assert!(
             matches!(*refusal, Refusal::NotLeader(_) | Refusal::NotReady(_) | Refusal::Indeterminate(_)),
             "{refusal}"

@@ -1,5 +1,5 @@
-//! The command as its users run it: real processes, real clusters, exit codes.
-#![expect(clippy::unwrap_used, reason = "a test fails where it expected something else")]
+//! End-to-end tests of the `quarry` binary, with real processes and clusters.
+#![expect(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod bench;
 mod browser;
@@ -22,10 +22,10 @@ use std::{
     time::Duration,
 };
 
-/// Longest wait for anything that should happen.
+/// Timeout for every expected event.
 const DEADLINE: Duration = Duration::from_secs(120);
 
-/// The command under test, without the environment of whoever runs the tests.
+/// The command under test, without the caller's cluster and logging variables.
 fn quarry() -> Command {
     // A test run in the background ignores these signals, and its children would inherit that.
     let mut command = Command::new("/usr/bin/env");
@@ -37,7 +37,7 @@ fn quarry() -> Command {
     command
 }
 
-/// Waits until `found` finds something.
+/// Polls `found` until it returns a value.
 async fn eventually<T>(what: &str, mut found: impl FnMut() -> Option<T>) -> T {
     let until = tokio::time::Instant::now() + DEADLINE;
     loop {
@@ -49,7 +49,7 @@ async fn eventually<T>(what: &str, mut found: impl FnMut() -> Option<T>) -> T {
     }
 }
 
-/// A `quarry up` that ends with its test.
+/// A `quarry up` process, killed on drop.
 struct Up {
     child: Child,
     dir: PathBuf,
@@ -68,7 +68,7 @@ impl Up {
         Self { child, dir, ready }
     }
 
-    /// The path of its cluster file, when it is ready.
+    /// Waits until the cluster is ready and returns the path of its cluster file.
     async fn ready(&mut self) -> PathBuf {
         let (child, ready) = (&mut self.child, &self.ready);
         let text = eventually("quarry up to be ready", || {
@@ -105,7 +105,7 @@ fn pid(folder: &Path) -> Option<u32> {
     fs::read_to_string(folder.join("pid")).ok()?.trim().parse().ok()
 }
 
-/// Whether a process runs; one that ended and waits to be reaped does not.
+/// Whether a process exists and is not a zombie.
 fn runs(pid: u32) -> bool {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     let state = stat.rsplit_once(") ").map_or("", |(_, rest)| rest);

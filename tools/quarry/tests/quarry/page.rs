@@ -1,4 +1,4 @@
-//! The status page of meta nodes, and that its numbers are those of `/metrics`.
+//! The status page is served by meta nodes and agrees with `/metrics`.
 
 use crate::DEADLINE;
 use quarry::{
@@ -13,15 +13,15 @@ use tokio::{
     net::TcpStream,
 };
 
-const ASK: Duration = Duration::from_secs(10);
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 async fn cluster_json(admin: &str) -> Value {
-    let page = get(admin, "/cluster.json", ASK).await.unwrap();
+    let page = get(admin, "/cluster.json", CALL_TIMEOUT).await.unwrap();
     assert_eq!(page.status, 200, "{}", page.body);
     serde_json::from_str(&page.body).unwrap()
 }
 
-/// The head and the body of an answer, as they came.
+/// Fetches a response's lowercased headers and its body.
 async fn raw(admin: &str, path: &str) -> (String, String) {
     let mut stream = TcpStream::connect(admin).await.unwrap();
     stream.write_all(format!("GET {path} HTTP/1.0\r\nhost: {admin}\r\n\r\n").as_bytes()).await.unwrap();
@@ -36,17 +36,17 @@ async fn admin_ports(cluster: &LocalCluster) -> BTreeMap<Member, String> {
     reports.filter_map(|(member, report)| Some((member, report.admin_address()?.to_owned()))).collect()
 }
 
-/// What differs between the page's document and what the processes show themselves.
+/// Lists the differences between the page's document and the nodes' metrics.
 async fn differences(page: &Value, metas: &BTreeMap<Member, String>) -> Vec<String> {
     let mut found = Vec::new();
-    let mut same = |what: String, told: &Value, counted: f64| {
-        if told.as_f64() != Some(counted) {
-            found.push(format!("{what}: the page says {told}, the metrics {counted}"));
+    let mut same = |what: String, shown: &Value, counted: f64| {
+        if shown.as_f64() != Some(counted) {
+            found.push(format!("{what}: the page says {shown}, the metrics {counted}"));
         }
     };
     let mut all = Vec::new();
     for (member, admin) in metas {
-        let scrape = Scrape::of(admin, ASK).await.unwrap();
+        let scrape = Scrape::of(admin, CALL_TIMEOUT).await.unwrap();
         let node = member.node().0;
         let counters = &page["metas"].as_array().unwrap().iter().find(|it| it["node"] == node).unwrap()["counters"];
         same(
@@ -104,7 +104,7 @@ async fn differences(page: &Value, metas: &BTreeMap<Member, String>) -> Vec<Stri
 }
 
 #[tokio::test]
-async fn the_page_shows_the_numbers_of_metrics_and_goes_on_without_a_leader() {
+async fn the_page_matches_the_metrics_and_works_without_a_leader() {
     let dir = tempfile::tempdir().unwrap();
     let spec = LocalSpec { region_bytes: vec![16 << 20], ..LocalSpec::new(env!("CARGO_BIN_EXE_quarry").into()) };
     let mut cluster = LocalCluster::create(&dir.path().join("cluster"), spec).unwrap();
@@ -130,21 +130,21 @@ async fn the_page_shows_the_numbers_of_metrics_and_goes_on_without_a_leader() {
         assert!(head.starts_with("http/1.0 200") && head.contains(kind), "{path}: {head}");
     }
     let data = &ports[&cluster.data_nodes()[0]];
-    assert_eq!(get(data, "/cluster.json", ASK).await.unwrap().status, 404, "data nodes have no page");
+    assert_eq!(get(data, "/cluster.json", CALL_TIMEOUT).await.unwrap().status, 404, "data nodes have no page");
 
-    // Both are read while the cluster goes on: they agree once nothing happens in between.
+    // The two sources are read at different times, so retry until the cluster is idle in between.
     let until = tokio::time::Instant::now() + DEADLINE;
     let page = loop {
         let page = cluster_json(&metas[&any]).await;
-        let mut wrong = differences(&page, &metas).await;
+        let mut mismatches = differences(&page, &metas).await;
         let keys: u64 = page["shards"].as_array().unwrap().iter().filter_map(|it| it["keys"].as_u64()).sum();
         if keys != 6 {
-            wrong.push(format!("{keys} keys of 6"));
+            mismatches.push(format!("{keys} keys of 6"));
         }
-        if wrong.is_empty() {
+        if mismatches.is_empty() {
             break page;
         }
-        assert!(tokio::time::Instant::now() < until, "{wrong:#?}\n{page:#}");
+        assert!(tokio::time::Instant::now() < until, "{mismatches:#?}\n{page:#}");
         tokio::time::sleep(Duration::from_millis(300)).await;
     };
     for node in page["data_nodes"].as_array().unwrap() {
@@ -155,7 +155,7 @@ async fn the_page_shows_the_numbers_of_metrics_and_goes_on_without_a_leader() {
         assert!(space["committed"].as_u64() > Some(0), "{node}");
         let (cells, each) = (region["map"]["cells"].as_str().unwrap(), region["map"]["cell_bytes"].as_u64().unwrap());
         assert_eq!(cells.len() as u64 * each, 16 << 20, "{node}");
-        // Six values of 10,000 bytes are more than half of each cell of 32 KiB that they fill.
+        // Six values of 10,000 bytes fill more than half of a 32 KiB cell.
         assert!(cells.contains('c'), "{cells}");
     }
     let status = cluster.status().await;

@@ -1,4 +1,4 @@
-//! What a service manager hears: `NOTIFY_SOCKET`, as systemd gives it to units of `Type=notify`.
+//! Notifications over `NOTIFY_SOCKET`, as for systemd units of `Type=notify`.
 
 use crate::{DEADLINE, eventually, quarry};
 use quarry::{
@@ -15,13 +15,13 @@ use std::{
     time::Duration,
 };
 
-const ASK: Duration = Duration::from_secs(10);
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A service manager with one service.
+/// A fake service manager for one service.
 struct Manager {
     socket: UnixDatagram,
     path: PathBuf,
-    heard: RefCell<Vec<String>>,
+    received: RefCell<Vec<String>>,
 }
 
 impl Manager {
@@ -29,33 +29,33 @@ impl Manager {
         let path = dir.join(name);
         let socket = UnixDatagram::bind(&path).unwrap();
         socket.set_nonblocking(true).unwrap();
-        Self { socket, path, heard: RefCell::default() }
+        Self { socket, path, received: RefCell::default() }
     }
 
-    /// All that was said so far.
-    fn heard(&self) -> Vec<String> {
+    /// All messages received so far.
+    fn received(&self) -> Vec<String> {
         let mut buffer = [0; 4096];
         loop {
             match self.socket.recv(&mut buffer) {
-                Ok(length) => self.heard.borrow_mut().push(String::from_utf8(buffer[..length].to_vec()).unwrap()),
-                Err(wrong) if wrong.kind() == io::ErrorKind::WouldBlock => return self.heard.borrow().clone(),
-                Err(wrong) => panic!("{wrong}"),
+                Ok(length) => self.received.borrow_mut().push(String::from_utf8(buffer[..length].to_vec()).unwrap()),
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return self.received.borrow().clone(),
+                Err(error) => panic!("{error}"),
             }
         }
     }
 
-    /// The first message with this line, waited for.
-    async fn hears(&self, line: &str) -> String {
-        let found = || self.heard().into_iter().find(|message| message.lines().any(|it| it == line));
+    /// Waits for the first message that contains `line`.
+    async fn wait_for(&self, line: &str) -> String {
+        let found = || self.received().into_iter().find(|message| message.lines().any(|it| it == line));
         eventually(&format!("{line} in {:?}", self.path), found).await
     }
 
-    fn was_told(&self, line: &str) -> bool {
-        self.heard().iter().any(|message| message.lines().any(|it| it == line))
+    fn has_received(&self, line: &str) -> bool {
+        self.received().iter().any(|message| message.lines().any(|it| it == line))
     }
 }
 
-/// A service that ends with its test.
+/// A daemon process, killed on drop.
 struct Service(Child);
 
 impl Service {
@@ -68,7 +68,7 @@ impl Service {
         Self(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap())
     }
 
-    async fn ends_well(&mut self) {
+    async fn stop_cleanly(&mut self) {
         let pid = rustix::process::Pid::from_raw(i32::try_from(self.0.id()).unwrap()).unwrap();
         rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
         let status = eventually("the service to end", || self.0.try_wait().unwrap()).await;
@@ -84,7 +84,7 @@ impl Drop for Service {
 }
 
 #[tokio::test]
-async fn a_service_is_ready_only_when_it_serves_and_says_that_it_stops() {
+async fn daemons_notify_readiness_and_shutdown() {
     let dir = tempfile::tempdir().unwrap();
     let spec = LocalSpec {
         metas: 1,
@@ -99,27 +99,27 @@ async fn a_service_is_ready_only_when_it_serves_and_says_that_it_stops() {
     let mut meta_service = Service::start(&cluster, meta, &of_meta);
     let mut data_service = Service::start(&cluster, data, &of_data);
 
-    // A new meta node has started when it can be bootstrapped; a data node of a cluster that is not there yet has not.
-    let blank = of_meta.hears("READY=1").await;
+    // A new meta node is ready before the bootstrap, but a data node is not.
+    let blank = of_meta.wait_for("READY=1").await;
     assert!(blank.contains("STATUS=waits: ") && blank.contains("bootstrap"), "{blank}");
-    of_data.hears("WATCHDOG=1").await;
-    assert!(!of_data.was_told("READY=1"), "{:?}", of_data.heard());
+    of_data.wait_for("WATCHDOG=1").await;
+    assert!(!of_data.has_received("READY=1"), "{:?}", of_data.received());
 
     let plan = BootstrapPlan::read(&folder.join("bootstrap.toml")).unwrap();
     admin::bootstrap(&plan, cluster.trust(), DEADLINE).await.unwrap();
-    assert_eq!(of_data.hears("READY=1").await, "READY=1\nSTATUS=serves\n");
-    let status = admin::node_status(cluster.trust(), &cluster.address(data), ASK).await.unwrap();
-    assert_eq!(get(&status.admin_address, "/readyz", ASK).await.unwrap().status, 200);
-    of_meta.hears("STATUS=serves").await;
+    assert_eq!(of_data.wait_for("READY=1").await, "READY=1\nSTATUS=serves\n");
+    let status = admin::node_status(cluster.trust(), &cluster.address(data), CALL_TIMEOUT).await.unwrap();
+    assert_eq!(get(&status.admin_address, "/readyz", CALL_TIMEOUT).await.unwrap().status, 200);
+    of_meta.wait_for("STATUS=serves").await;
 
-    assert!(!of_data.was_told("STOPPING=1"));
-    data_service.ends_well().await;
-    assert!(of_data.was_told("STOPPING=1"), "{:?}", of_data.heard());
-    meta_service.ends_well().await;
-    assert!(of_meta.was_told("STOPPING=1"), "{:?}", of_meta.heard());
+    assert!(!of_data.has_received("STOPPING=1"));
+    data_service.stop_cleanly().await;
+    assert!(of_data.has_received("STOPPING=1"), "{:?}", of_data.received());
+    meta_service.stop_cleanly().await;
+    assert!(of_meta.has_received("STOPPING=1"), "{:?}", of_meta.received());
 
-    // One that is part of a cluster is ready when its groups are led again.
+    // A restarted member is ready once its groups have leaders.
     let again = Manager::new(dir.path(), "again.sock");
     let _service = Service::start(&cluster, meta, &again);
-    assert_eq!(again.hears("READY=1").await, "READY=1\nSTATUS=serves\n");
+    assert_eq!(again.wait_for("READY=1").await, "READY=1\nSTATUS=serves\n");
 }

@@ -1,7 +1,7 @@
-//! What is there, without reading values: `stat`, `ls`, `exists`.
+//! `stat`, `ls` and `exists`: commands that read only metadata.
 
 use super::{
-    Extent, close, in_namespace,
+    DeadlineScope, close, in_namespace,
     tally::{Tally, missing, of_row},
 };
 use crate::{
@@ -14,12 +14,12 @@ use quarry_wire::limits::KEYS_PER_CALL_MAX;
 use serde_json::{Value, json};
 use std::fmt::Write as _;
 
-/// Keys asked for in one call.
+/// Keys per call.
 const PAGE: usize = 1000;
 
 pub(crate) async fn stat(args: StatArgs, format: Format) -> Result<(), Failure> {
     let keys = args.form.read_all(&args.keys)?;
-    let (client, namespace) = in_namespace(&args.namespace, Extent::of(keys.len().div_ceil(PAGE))).await?;
+    let (client, namespace) = in_namespace(&args.namespace, DeadlineScope::of(keys.len().div_ceil(PAGE))).await?;
     let mut tally = Tally::default();
     'all: for keys in keys.chunks(PAGE) {
         let results = namespace.stat_many(keys).await;
@@ -33,8 +33,8 @@ pub(crate) async fn stat(args: StatArgs, format: Format) -> Result<(), Failure> 
                 (Err(failure), Format::Text) => format!("{name}: {failure}"),
             };
             match result {
-                Ok(_) => tally.good(),
-                Err(failure) => tally.bad(name, failure),
+                Ok(_) => tally.record_success(),
+                Err(failure) => tally.record_failure(name, failure),
             }
             if !stdout::part(format!("{shown}\n").as_bytes())? {
                 break 'all;
@@ -66,9 +66,9 @@ fn text_of_stat(name: &str, stat: &Stat) -> String {
     let Stat { version, payload_bytes, payload_crc, copies } = stat;
     let mut text = format!("{name}\n  version  {version}\n  bytes    {payload_bytes}\n  crc32c   {payload_crc:08x}");
     for it in copies {
-        let (node, region, life, offset) = (it.node, it.region, it.incarnation, it.offset);
-        write!(text, "\n  copy     {node}, region {region} (incarnation {life}), at byte {offset}")
-            .expect("a string takes everything");
+        let (node, region, incarnation, offset) = (it.node, it.region, it.incarnation, it.offset);
+        write!(text, "\n  copy     {node}, region {region} (incarnation {incarnation}), at byte {offset}")
+            .expect("writing to a string cannot fail");
     }
     text
 }
@@ -77,7 +77,7 @@ pub(crate) async fn ls(args: ListArgs, format: Format) -> Result<(), Failure> {
     let prefix = args.prefix.as_deref().map_or(Ok(Vec::new()), |prefix| args.form.bytes(prefix))?;
     let mut after = args.after.as_deref().map(|key| args.form.read(key)).transpose()?;
     let mut left = args.limit.unwrap_or(usize::MAX);
-    let (client, namespace) = in_namespace(&args.namespace, Extent::Series).await?;
+    let (client, namespace) = in_namespace(&args.namespace, DeadlineScope::Series).await?;
     while left > 0 {
         let page = namespace.list(&prefix, after.as_ref(), left.min(KEYS_PER_CALL_MAX)).await?;
         left -= page.entries.len().min(left);
@@ -86,7 +86,7 @@ pub(crate) async fn ls(args: ListArgs, format: Format) -> Result<(), Failure> {
             text.push_str(&row(&args, entry, format));
             text.push('\n');
         }
-        // Whoever went away has seen enough.
+        // Stop if the reader has closed the pipe.
         if !stdout::part(text.as_bytes())? {
             break;
         }
@@ -123,7 +123,7 @@ fn row(args: &ListArgs, entry: &Listed, format: Format) -> String {
 
 pub(crate) async fn exists(args: ExistsArgs, format: Format) -> Result<(), Failure> {
     let keys = args.form.read_all(&args.keys)?;
-    let (client, namespace) = in_namespace(&args.namespace, Extent::One).await?;
+    let (client, namespace) = in_namespace(&args.namespace, DeadlineScope::One).await?;
     let run = namespace.exists_many(&keys).await;
     close(client).await;
     let run = run?;
