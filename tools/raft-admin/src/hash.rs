@@ -1,9 +1,9 @@
-//! `raft-admin hash`: whether all meta nodes have the same state at the same place of each log.
+//! `raft-admin hash`: checks that all meta nodes have the same state at the same log index.
 //!
-//! What the answers mean is a pure function ([`compare`]). Logs move on while nodes are asked, so all are asked for the same index a little
-//! ahead, further ahead each time, until every node answered for the same one.
+//! Logs advance during the check, so the command requests hashes at a future index. It increases the lookahead until
+//! all nodes reply for the same index. [`compare`] evaluates the replies.
 
-use crate::Ask;
+use crate::ClusterArgs;
 use clap::Args;
 use comfy_table::{Table, presets};
 use quarry::{
@@ -22,12 +22,11 @@ use std::{
     time::Duration,
 };
 
-/// How far ahead of the furthest node the first index lies, and how much further each next one.
-const AHEAD: u64 = 32;
-const FURTHER: u64 = 4;
-/// How often it is tried.
+/// The initial lookahead beyond the most advanced node, and its growth factor per round.
+const LOOKAHEAD: u64 = 32;
+const LOOKAHEAD_FACTOR: u64 = 4;
 const ROUNDS: u32 = 6;
-/// How long a node waits for an index before it answers for where it is: all do so when nothing is written.
+/// How long a node waits for the index before it hashes its current state, as all do in an idle cluster.
 const WAIT: Duration = Duration::from_secs(2);
 
 #[derive(Args, Debug)]
@@ -36,16 +35,16 @@ pub(crate) struct Hash {
     #[arg(long, value_name = "GROUP")]
     group: Option<u32>,
     #[command(flatten)]
-    ask: Ask,
+    target: ClusterArgs,
 }
 
-pub(crate) async fn run(asked: Hash, format: Format) -> Result<ExitCode, Failure> {
-    let (named, trust) = crate::whom(&asked.ask)?;
-    let limit = asked.ask.timeout.max(WAIT);
-    let (addresses, answers) = admin::status_of_present(&trust, &named, admin::LOOK.min(limit)).await;
-    admin::unless_forbidden(&answers)?;
+pub(crate) async fn run(args: Hash, format: Format) -> Result<ExitCode, Failure> {
+    let (named, trust) = crate::configured_metas(&args.target)?;
+    let limit = args.target.timeout.max(WAIT);
+    let (addresses, answers) = admin::status_of_present(&trust, &named, admin::PROBE_TIMEOUT.min(limit)).await;
+    admin::check_permitted(&answers)?;
     let replies: Vec<_> = answers.iter().flatten().collect();
-    // A node that takes no part never reaches the index of the others.
+    // A node outside the cluster never reaches the index of the others.
     let (mut metas, mut outsiders) = (Vec::new(), Vec::new());
     for (address, answer) in addresses.into_iter().zip(&answers) {
         match answer.as_ref().ok().and_then(|reply| admin::outsider_advice(reply, &replies)) {
@@ -53,26 +52,26 @@ pub(crate) async fn run(asked: Hash, format: Format) -> Result<ExitCode, Failure
             None => metas.push(address),
         }
     }
-    if let Some(group) = asked.group {
-        let mut heard = replies.iter().peekable();
-        if heard.peek().is_some() && !heard.any(|reply| reply.groups.iter().any(|it| it.group == group)) {
+    if let Some(group) = args.group {
+        let mut responding = replies.iter().peekable();
+        if responding.peek().is_some() && !responding.any(|reply| reply.groups.iter().any(|it| it.group == group)) {
             return Err(Failure::new(Code::NotFound, format!("there is no group {group}")));
         }
     }
-    let mut at: Vec<v1::GroupIndex> = asked.group.map(|group| v1::GroupIndex { group, index: 0 }).into_iter().collect();
+    let mut at: Vec<v1::GroupIndex> = args.group.map(|group| v1::GroupIndex { group, index: 0 }).into_iter().collect();
     let mut verdicts: BTreeMap<u32, Verdict> = BTreeMap::new();
-    let mut ahead = AHEAD;
+    let mut ahead = LOOKAHEAD;
     let mut missing = Vec::new();
     for _ in 0..ROUNDS {
         let mut seen: BTreeMap<u32, Vec<Seen>> = BTreeMap::new();
         missing.clone_from(&outsiders);
         let answers = hash_all(&trust, &metas, &at, limit).await;
-        if let Some(Err(wrong)) = answers.iter().find(|it| matches!(it, Err(wrong) if !wrong.is_passing())) {
-            return Err(wrong.clone().into());
+        if let Some(Err(error)) = answers.iter().find(|it| matches!(it, Err(error) if !error.is_transient())) {
+            return Err(error.clone().into());
         }
         for answer in answers {
             match answer {
-                Err(wrong) => missing.push(wrong.to_string()),
+                Err(error) => missing.push(error.to_string()),
                 Ok(reply) => {
                     for it in reply.groups {
                         let one = Seen { node: reply.node, applied: it.applied, hash: it.hash.to_vec() };
@@ -90,12 +89,12 @@ pub(crate) async fn run(asked: Hash, format: Format) -> Result<ExitCode, Failure
         if at.is_empty() || seen.is_empty() {
             break;
         }
-        ahead *= FURTHER;
+        ahead *= LOOKAHEAD_FACTOR;
     }
-    tell(&verdicts, &missing, format)
+    print_verdicts(&verdicts, &missing, format)
 }
 
-fn tell(verdicts: &BTreeMap<u32, Verdict>, missing: &[String], format: Format) -> Result<ExitCode, Failure> {
+fn print_verdicts(verdicts: &BTreeMap<u32, Verdict>, missing: &[String], format: Format) -> Result<ExitCode, Failure> {
     line(match format {
         Format::Json => json!({
             "groups": verdicts.iter().map(|(group, verdict)| of_verdict(*group, verdict)).collect::<Value>(),
@@ -106,31 +105,31 @@ fn tell(verdicts: &BTreeMap<u32, Verdict>, missing: &[String], format: Format) -
             let mut table = Table::new();
             table.load_style(presets::UTF8_FULL_CONDENSED).set_header(["group", "applied", "states", "verdict"]);
             for (group, verdict) in verdicts {
-                let [applied, states, said] = words(verdict);
-                table.add_row([group.to_string(), applied, states, said]);
+                let [applied, states, text] = table_cells(verdict);
+                table.add_row([group.to_string(), applied, states, text]);
             }
             missing.iter().fold(table.to_string(), |text, why| format!("{text}\nnot compared: {why}"))
         }
     })?;
     if verdicts.values().any(|it| matches!(it, Verdict::Differs { .. })) {
-        // The answer was told: nodes and groups are named there.
+        // The output already names the nodes and groups.
         return Ok(Code::Error.into());
     }
     let whole = !verdicts.is_empty() && verdicts.values().all(|it| matches!(it, Verdict::Same { .. }));
     Ok(if whole && missing.is_empty() { ExitCode::SUCCESS } else { Code::Unavailable.into() })
 }
 
-fn words(verdict: &Verdict) -> [String; 3] {
+fn table_cells(verdict: &Verdict) -> [String; 3] {
     let short = |hash: &[u8]| hex::encode(&hash[..hash.len().min(8)]);
     match verdict {
         Verdict::Same { applied, hash } => [applied.to_string(), short(hash), "the same on all".to_owned()],
         Verdict::Differs { applied, states } => {
             let of = |(hash, nodes): &(Vec<u8>, BTreeSet<u64>)| format!("{} on {nodes:?}", short(hash));
-            let states_said = states.iter().map(of).collect::<Vec<_>>().join(", ");
-            [applied.to_string(), states_said, format!("DIFFERS: look at {:?}", outliers(states))]
+            let states_text = states.iter().map(of).collect::<Vec<_>>().join(", ");
+            [applied.to_string(), states_text, format!("DIFFERS: look at {:?}", outliers(states))]
         }
         Verdict::Apart { furthest } => {
-            [furthest.to_string(), "-".to_owned(), "not compared: the log moves on too fast, ask again".to_owned()]
+            [furthest.to_string(), "-".to_owned(), "not compared: the log advances too fast, try again".to_owned()]
         }
     }
 }
@@ -183,21 +182,21 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_that_went_its_own_way_is_named() {
-        // The second applied another command at the same place.
+    fn a_diverged_replica_is_named() {
+        // Node 2 applied a different command at the same index.
         let seen = [replica(1, &[5, 6]), replica(2, &[5, 9]), replica(3, &[5, 6])];
         let Verdict::Differs { applied, states } = compare(&seen) else { panic!("they differ") };
         assert_eq!((applied, outliers(&states)), (2, BTreeSet::from([2])));
-        let said = words(&Verdict::Differs { applied, states });
-        assert_eq!(said[2], "DIFFERS: look at {2}");
-        // It is found also while another node is elsewhere; of two alone, nobody knows which one is wrong.
+        let text = table_cells(&Verdict::Differs { applied, states });
+        assert_eq!(text[2], "DIFFERS: look at {2}");
+        // A lagging node does not hide the divergence. Without a majority, both nodes are suspects.
         let seen = [replica(1, &[5]), replica(2, &[5, 9]), replica(3, &[5, 6])];
         let Verdict::Differs { states, .. } = compare(&seen) else { panic!("they differ") };
         assert_eq!(outliers(&states), BTreeSet::from([2, 3]));
     }
 
     #[test]
-    fn replicas_at_different_indices_say_nothing_of_each_other() {
+    fn replicas_at_different_indices_are_not_compared() {
         let seen = [replica(1, &[5, 6]), replica(2, &[5]), replica(3, &[5])];
         assert_eq!(compare(&seen), Verdict::Apart { furthest: 2 });
         assert_eq!(compare(&[]), Verdict::Apart { furthest: 0 });

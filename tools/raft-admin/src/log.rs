@@ -1,4 +1,4 @@
-//! `raft-admin log`: what the log of a stopped meta node says, entry by entry.
+//! `raft-admin log`: prints the log entries of a stopped meta node.
 
 use clap::Subcommand;
 use quarry::{
@@ -12,7 +12,7 @@ use std::{path::PathBuf, process::ExitCode};
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum LogCommand {
-    /// The entries that the folder of a stopped meta node holds: place, kind, stamp, bytes, and which commands.
+    /// Print the log entries of a stopped meta node: position, kind, stamp, size and commands.
     Dump {
         /// The data folder of the node.
         #[arg(long, value_name = "FOLDER")]
@@ -31,15 +31,18 @@ pub(crate) enum LogCommand {
 
 pub(crate) fn run(command: LogCommand, format: Format) -> Result<ExitCode, Failure> {
     let LogCommand::Dump { dir, group, from, to } = command;
-    let there = recovery::groups(&dir).map_err(crate::snapshot::failed)?;
+    let stored = recovery::groups(&dir).map_err(crate::snapshot::recovery_failure)?;
     let groups = match group {
-        None => there,
-        Some(group) if there.contains(&group) => vec![group],
+        None => stored,
+        Some(group) if stored.contains(&group) => vec![group],
         Some(group) => {
-            return Err(Failure::new(Code::NotFound, format!("{} has no group {group}, but {there:?}", dir.display())));
+            return Err(Failure::new(
+                Code::NotFound,
+                format!("{} has no group {group}; its groups are {stored:?}", dir.display()),
+            ));
         }
     };
-    // None: whoever reads the lines has enough.
+    // Becomes `None` when the reader closes standard output.
     let mut wanted = Some(());
     for group in groups {
         let seen = recovery::dump(&dir, group, LogIndex(from), LogIndex(to), |entry| {
@@ -47,29 +50,29 @@ pub(crate) fn run(command: LogCommand, format: Format) -> Result<ExitCode, Failu
                 Format::Json => json(group, &entry),
                 Format::Text => text(group, &entry),
             };
-            let out = |source| RecoveryError::Disk { doing: "write to standard output".to_owned(), source };
+            let out = |source| RecoveryError::Disk { operation: "write to standard output".to_owned(), source };
             if wanted.is_some() && !stdout::part(format!("{text}\n").as_bytes()).map_err(out)? {
                 wanted = None;
             }
             Ok(())
         });
-        if let Some(cut) = seen.map_err(crate::snapshot::failed)? {
-            stderr::line(format_args!("group {group}: the entries up to {cut} are in the snapshot alone"));
+        if let Some(cut) = seen.map_err(crate::snapshot::recovery_failure)? {
+            stderr::line(format_args!("group {group}: the entries up to {cut} are only in the snapshot"));
         }
     }
     Ok(ExitCode::SUCCESS)
 }
 
 fn json(group: u32, entry: &LogLine) -> String {
-    let LogLine { place, kind, at_ms, bytes, says } = entry;
+    let LogLine { place, kind, at_ms, bytes, summary } = entry;
     json!({
-        "group": group, "term": place.term.0, "index": place.index.0, "kind": kind, "at_ms": at_ms, "bytes": bytes, "says": says,
+        "group": group, "term": place.term.0, "index": place.index.0, "kind": kind, "at_ms": at_ms, "bytes": bytes, "says": summary,
     })
     .to_string()
 }
 
 fn text(group: u32, entry: &LogLine) -> String {
-    let LogLine { place, kind, at_ms, bytes, says } = entry;
+    let LogLine { place, kind, at_ms, bytes, summary } = entry;
     let at = at_ms.map_or_else(|| "-".to_owned(), |at| format!("{at} ms"));
-    format!("group {group}  {}.{}  {kind}  at {at}  {bytes} B  {says}", place.term, place.index)
+    format!("group {group}  {}.{}  {kind}  at {at}  {bytes} B  {summary}", place.term, place.index)
 }

@@ -1,6 +1,6 @@
-//! Administers a cluster: make it, see how it is, tell scripts whether it is well, change keys.
+//! The cluster administration tool: bootstrap, status, health, membership, keys and backups.
 //!
-//! `status` and `health` ask every meta node of the cluster file and work without a leader.
+//! `status` and `health` query every meta node in the cluster file and work without a leader.
 
 mod check;
 mod hash;
@@ -26,12 +26,12 @@ use quarry_trust::Trust;
 use serde_json::json;
 use std::{path::PathBuf, process::ExitCode, time::Duration};
 
-/// How errors begin.
+/// The prefix of error messages.
 const PROGRAM: &str = "raft-admin";
 
 fn after_help() -> String {
     format!(
-        "{CODES_HELP}\n\nhealth: 0 all is well, 1 it works but something is missing or wrong (also: fewer than 3 voters), 6 a group has no leader or a namespace too few data nodes in use"
+        "{CODES_HELP}\n\nhealth: 0 healthy, 1 degraded (including fewer than 3 voters), 6 a group has no leader or a namespace has too few serving data nodes"
     )
 }
 
@@ -39,7 +39,7 @@ fn after_help() -> String {
 #[derive(Parser, Debug)]
 #[command(name = "raft-admin", version = VERSION, after_help = after_help())]
 struct Cli {
-    /// What is printed, errors too.
+    /// Format of output and errors.
     #[arg(long, short, value_enum, global = true, default_value_t)]
     output: Format,
     #[command(subcommand)]
@@ -48,9 +48,9 @@ struct Cli {
 
 #[derive(Subcommand, Debug)]
 enum Command {
-    /// Make a new cluster, once, when all its meta nodes are up. Doing it again changes nothing.
+    /// Initialize a new cluster once all its meta nodes are running. Safe to repeat.
     Bootstrap {
-        /// What the cluster is made of: its id, root key, shards, meta nodes and their certificates.
+        /// The cluster plan: ID, root key, shards, meta nodes and their certificates.
         #[arg(long, value_name = "FILE")]
         plan: PathBuf,
         /// Credentials of an administrator.
@@ -59,67 +59,67 @@ enum Command {
         /// The meta nodes run with tls.mode = "off".
         #[arg(long, conflicts_with = "credentials")]
         no_tls: bool,
-        /// Deadline, all attempts together.
+        /// Total timeout, including retries.
         #[arg(long, value_name = "SPAN", default_value = "30s", value_parser = quarry::span::deadline)]
         timeout: Duration,
     },
-    /// What every meta node knows, also without a leader.
-    Status(Ask),
-    /// Whether the cluster is well; the exit code says so too.
-    Health(Ask),
-    /// Who leads which group.
+    /// Show the status of every meta node; works without a leader.
+    Status(ClusterArgs),
+    /// Report cluster health, also as the exit code.
+    Health(ClusterArgs),
+    /// List, transfer and balance group leaderships.
     #[command(subcommand)]
     Leader(leader::LeaderCommand),
-    /// Have a meta node lead nothing, before it is stopped or looked into: it gives all its leaderships away and takes none until that is undone
-    /// or the node is started again. It goes on voting and keeping the log. Stopping a node in good order (SIGTERM) drains it too.
+    /// Move all leaderships off a meta node before maintenance. The node accepts none until --undo or a restart, but
+    /// still votes and replicates. A graceful stop (SIGTERM) also drains it.
     Drain {
         /// The meta node.
         node: u64,
-        /// Let it take part again.
+        /// Let the node accept leaderships again.
         #[arg(long)]
         undo: bool,
         #[command(flatten)]
-        ask: Ask,
+        target: ClusterArgs,
     },
-    /// Whom the cluster believes.
+    /// Certificates of the cluster.
     #[command(subcommand)]
     Certificate(trust::CertificateCommand),
-    /// Whom it does not believe any more.
+    /// Revoked certificates.
     #[command(subcommand)]
     Revocation(trust::RevocationCommand),
-    /// The meta nodes: who votes, who comes and who goes. One command changes all groups.
+    /// Manage which meta nodes are members. Each change applies to all groups.
     #[command(subcommand)]
     Member(member::MemberCommand),
-    /// Data nodes: what they are used for, and the keys that they sign with.
+    /// Manage data nodes and their signing keys.
     #[command(subcommand)]
     Node(node::NodeCommand),
-    /// The regions of data nodes and the keys that they are read with.
+    /// List the regions of data nodes and rotate their read keys.
     #[command(subcommand)]
     Region(region::RegionCommand),
-    /// Backups: save one, look at one, begin again from one.
+    /// Save, inspect and restore backups.
     #[command(subcommand)]
     Snapshot(snapshot::SnapshotCommand),
-    /// Go on with one stopped meta node, after a majority of them was lost for good.
+    /// Recover the cluster from one stopped meta node after permanent loss of quorum.
     Recover(recover::Recover),
     /// Compare the states of all meta nodes.
     Hash(hash::Hash),
-    /// The logs of a stopped meta node.
+    /// Inspect the logs of a stopped meta node.
     #[command(subcommand)]
     Log(log::LogCommand),
-    /// Whether a machine is fit for a meta node.
+    /// Check whether a machine is suitable for a meta node.
     #[command(subcommand)]
     Check(check::CheckCommand),
 }
 
 #[derive(Args, Debug)]
-struct Ask {
+struct ClusterArgs {
     /// Cluster file, or quarry://host:port,host:port?uuid=..&root=..
     #[arg(long, value_name = "FILE|URL", env = "QUARRY_CLUSTER")]
     cluster: String,
-    /// Credentials of an administrator, instead of those that the cluster file names.
+    /// Administrator credentials; overrides those in the cluster file.
     #[arg(long, value_name = "FILE", env = "QUARRY_CREDENTIALS")]
     credentials: Option<PathBuf>,
-    /// Deadline of each question.
+    /// Timeout of each request.
     #[arg(long, value_name = "SPAN", default_value = "3s", value_parser = quarry::span::deadline)]
     timeout: Duration,
 }
@@ -127,12 +127,12 @@ struct Ask {
 fn main() -> ExitCode {
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
-        Err(wrong) => return exit::usage(&wrong, PROGRAM),
+        Err(error) => return exit::usage(&error, PROGRAM),
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let result = match runtime {
         Ok(runtime) => runtime.block_on(Box::pin(run(cli.command, cli.output))),
-        Err(wrong) => Err(wrong.into()),
+        Err(error) => Err(error.into()),
     };
     match result {
         Ok(code) => code,
@@ -150,18 +150,18 @@ async fn run(command: Command, format: Format) -> Result<ExitCode, Failure> {
             };
             bootstrap(&plan, &trust, timeout, format).await
         }
-        Command::Status(ask) => status(&ask, format).await,
-        Command::Health(ask) => health(&ask, format).await,
+        Command::Status(target) => status(&target, format).await,
+        Command::Health(target) => health(&target, format).await,
         Command::Leader(command) => leader::run(command, format).await,
-        Command::Drain { node, undo, ask } => leader::drain(node, undo, &ask, format).await,
+        Command::Drain { node, undo, target } => leader::drain(node, undo, &target, format).await,
         Command::Certificate(command) => trust::certificate(command, format).await,
         Command::Revocation(command) => trust::revocation(command, format).await,
         Command::Member(command) => member::run(command, format).await,
         Command::Node(command) => node::run(command, format).await,
         Command::Region(command) => region::run(command, format).await,
         Command::Snapshot(command) => snapshot::run(command, format).await,
-        Command::Recover(asked) => recover::run(&asked, format),
-        Command::Hash(asked) => hash::run(asked, format).await,
+        Command::Recover(args) => recover::run(&args, format),
+        Command::Hash(args) => hash::run(args, format).await,
         Command::Log(command) => log::run(command, format),
         Command::Check(command) => check::run(command, format).await,
     }
@@ -173,51 +173,55 @@ async fn bootstrap(
     timeout: Duration,
     format: Format,
 ) -> Result<ExitCode, Failure> {
-    admin::bootstrap(plan, trust, timeout).await.map_err(|wrong| {
-        let (passing, failure) = (wrong.is_passing(), Failure::from(wrong));
-        if passing { failure.hint("start all meta nodes of the plan; --timeout waits longer") } else { failure }
+    admin::bootstrap(plan, trust, timeout).await.map_err(|error| {
+        let (transient, failure) = (error.is_transient(), Failure::from(error));
+        if transient { failure.hint("start all meta nodes of the plan; --timeout waits longer") } else { failure }
     })?;
     let (cluster, metas, shards) = (plan.cluster, plan.metas.len(), plan.shards);
     line(match format {
         Format::Json => json!({ "cluster": cluster.to_string(), "metas": metas, "shards": shards }).to_string(),
-        Format::Text => format!("cluster {cluster} has {metas} meta nodes and {shards} shards"),
+        Format::Text => format!(
+            "cluster {cluster} has {} and {}",
+            report::count(metas, "meta node", "meta nodes"),
+            report::count(shards, "shard", "shards")
+        ),
     })?;
     Ok(ExitCode::SUCCESS)
 }
 
-/// The meta nodes that are asked, and how.
-fn whom(ask: &Ask) -> Result<(Vec<String>, Trust), Failure> {
-    let cluster = named::cluster(&ask.cluster, ask.credentials.as_deref())?;
+/// The meta node addresses and TLS settings from the cluster file.
+fn configured_metas(target: &ClusterArgs) -> Result<(Vec<String>, Trust), Failure> {
+    let cluster = named::cluster(&target.cluster, target.credentials.as_deref())?;
     let trust = cluster.trust().map_err(Failure::of)?;
     Ok((cluster.metas, trust))
 }
 
-/// The same, as the cluster has them now: the cluster file may be older than the last change of members.
-async fn present(ask: &Ask) -> Result<(Vec<String>, Trust), Failure> {
-    let (named, trust) = whom(ask)?;
-    // Who they are, the others say for one that is silent.
-    let (metas, answers) = admin::status_of_present(&trust, &named, admin::LOOK.min(ask.timeout)).await;
-    admin::unless_forbidden(&answers)?;
+/// Like [`configured_metas`], but with the current members: the file may predate a membership change.
+async fn current_metas(target: &ClusterArgs) -> Result<(Vec<String>, Trust), Failure> {
+    let (named, trust) = configured_metas(target)?;
+    // A short timeout suffices, because the responding nodes also list the others.
+    let (metas, answers) = admin::status_of_present(&trust, &named, admin::PROBE_TIMEOUT.min(target.timeout)).await;
+    admin::check_permitted(&answers)?;
     Ok((metas, trust))
 }
 
-async fn status(ask: &Ask, format: Format) -> Result<ExitCode, Failure> {
-    let (metas, trust) = whom(ask)?;
-    let (metas, answers) = admin::status_of_present(&trust, &metas, ask.timeout).await;
-    admin::unless_forbidden(&answers)?;
+async fn status(target: &ClusterArgs, format: Format) -> Result<ExitCode, Failure> {
+    let (metas, trust) = configured_metas(target)?;
+    let (metas, answers) = admin::status_of_present(&trust, &metas, target.timeout).await;
+    admin::check_permitted(&answers)?;
     match format {
         Format::Json => line(report::json(&metas, &answers))?,
         Format::Text => line(report::text(&metas, &answers))?,
     }
-    admin::is_heard(&answers)?;
+    admin::require_reply(&answers)?;
     Ok(ExitCode::SUCCESS)
 }
 
-async fn health(ask: &Ask, format: Format) -> Result<ExitCode, Failure> {
-    let (metas, trust) = whom(ask)?;
-    let (metas, answers) = admin::status_of_present(&trust, &metas, ask.timeout).await;
-    admin::unless_forbidden(&answers)?;
-    let checkup = Checkup::run(&trust, &metas, &answers, ask.timeout).await;
+async fn health(target: &ClusterArgs, format: Format) -> Result<ExitCode, Failure> {
+    let (metas, trust) = configured_metas(target)?;
+    let (metas, answers) = admin::status_of_present(&trust, &metas, target.timeout).await;
+    admin::check_permitted(&answers)?;
+    let checkup = Checkup::run(&trust, &metas, &answers, target.timeout).await;
     let health = &checkup.health;
     match format {
         Format::Json => line(serde_json::to_string(&checkup).map_err(Failure::error)?)?,
@@ -235,7 +239,7 @@ async fn health(ask: &Ask, format: Format) -> Result<ExitCode, Failure> {
             }
         }
     }
-    // What is wrong was just told: it is the answer, not an error.
+    // The problems are the command's output, so no error is printed.
     Ok(match health.state {
         State::Healthy => ExitCode::SUCCESS,
         State::Degraded => Code::Error.into(),

@@ -1,6 +1,6 @@
-//! `raft-admin member`: meta nodes come, vote, go and take each other's places.
+//! `raft-admin member`: adds, promotes, removes and replaces meta nodes.
 
-use crate::{Ask, report::table};
+use crate::{ClusterArgs, report::table};
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use quarry::{
@@ -25,128 +25,135 @@ use std::{
 };
 use tokio::time::{Instant, sleep};
 
-/// Between two looks at how far a change is.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+/// The interval between progress checks.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum MemberCommand {
-    /// The meta nodes: who votes, where they are, and whether a change is under way.
-    List(Ask),
-    /// How far the change under way is, group by group.
-    Status(Ask),
-    /// Send all logs to a new node, which does not vote yet. It runs already, with an empty folder and a key of its own.
+    /// List the meta nodes with their roles and addresses, and any change in progress.
+    List(ClusterArgs),
+    /// Show the progress of the current membership change for each group.
+    Status(ClusterArgs),
+    /// Add a node as a non-voting learner. It must be running, with an empty folder and its own key.
     Add {
-        /// Its number, which no node had before.
-        #[arg(value_parser = number_of_node())]
+        /// Its node number, which must never have been used.
+        #[arg(value_parser = node_number_parser())]
         node: u64,
         /// host:port where it listens.
         address: String,
-        /// Its key file, to take the certificate from there; without it the node shows its own, which the root must have signed.
+        /// Key file to read its certificate from. By default the node presents its own, which the root must have
+        /// signed.
         #[arg(long, value_name = "FILE")]
         certificate: Option<PathBuf>,
         #[command(flatten)]
         change: ChangeArgs,
     },
-    /// Let a node vote that was added before and has caught up.
+    /// Promote a learner that has caught up to a voter.
     Promote {
         /// The node.
-        #[arg(value_parser = number_of_node())]
+        #[arg(value_parser = node_number_parser())]
         node: u64,
         #[command(flatten)]
         change: ChangeArgs,
     },
-    /// End the membership of a node, dead or alive. Its number is never used again. Refused if the others would be no majority.
+    /// Remove a node, dead or alive. Its number cannot be reused. Refused if the remaining nodes would have no quorum.
     Remove {
         /// The node.
-        #[arg(value_parser = number_of_node())]
+        #[arg(value_parser = node_number_parser())]
         node: u64,
         #[command(flatten)]
         change: ChangeArgs,
     },
-    /// Let a new node take the vote of another, which may be dead.
+    /// Replace a voter, which may be dead, with a new node.
     Replace {
-        /// The node that leaves.
-        #[arg(value_parser = number_of_node())]
+        /// The node to remove.
+        #[arg(value_parser = node_number_parser())]
         old: u64,
-        /// The number of the new one.
-        #[arg(value_parser = number_of_node())]
+        /// The number of the new node.
+        #[arg(value_parser = node_number_parser())]
         new: u64,
-        /// host:port where the new one listens.
+        /// host:port where the new node listens.
         address: String,
-        /// The key file of the new one, to take the certificate from there.
+        /// Key file to read the new node's certificate from.
         #[arg(long, value_name = "FILE")]
         certificate: Option<PathBuf>,
         #[command(flatten)]
         change: ChangeArgs,
     },
-    /// Give the change under way up; what it did stays. A removal cannot be cancelled.
-    Cancel(Ask),
+    /// Cancel the membership change in progress; completed steps are kept. A removal cannot be cancelled.
+    Cancel(ClusterArgs),
 }
 
-/// A node is numbered from 1.
-fn number_of_node() -> clap::builder::RangedU64ValueParser {
+/// Node numbers start at 1.
+fn node_number_parser() -> clap::builder::RangedU64ValueParser {
     clap::value_parser!(u64).range(1..)
 }
 
 #[derive(Args, Debug)]
 pub(crate) struct ChangeArgs {
-    /// How long to wait for the end of the change, and to ask until it begins, at least as long as --timeout; it goes on if that is not enough, and
-    /// the same command waits again.
+    /// How long to wait for the change to complete; starting it is retried for at least --timeout. The change continues
+    /// afterwards: repeat the command to wait again.
     #[arg(long, value_name = "SPAN", default_value = "60s", value_parser = humantime::parse_duration)]
     wait: Duration,
     #[command(flatten)]
-    ask: Ask,
+    target: ClusterArgs,
 }
 
 pub(crate) async fn run(command: MemberCommand, format: Format) -> Result<ExitCode, Failure> {
-    let asked = |kind: Kind, node: u64| v1::ChangeMembersRequest { kind: kind.into(), node, ..Default::default() };
+    let request = |kind: Kind, node: u64| v1::ChangeMembersRequest { kind: kind.into(), node, ..Default::default() };
     match command {
-        MemberCommand::List(ask) => list(&ask, format).await,
-        MemberCommand::Status(ask) => status(&ask, format).await,
+        MemberCommand::List(target) => list(&target, format).await,
+        MemberCommand::Status(target) => status(&target, format).await,
         MemberCommand::Add { node, address, certificate, change: args } => {
-            let certificate = read(certificate, &args.ask)?;
-            change(v1::ChangeMembersRequest { address, certificate, ..asked(Kind::Add, node) }, &args, format).await
+            let certificate = read(certificate, &args.target)?;
+            change(v1::ChangeMembersRequest { address, certificate, ..request(Kind::Add, node) }, &args, format).await
         }
-        MemberCommand::Promote { node, change: args } => change(asked(Kind::Promote, node), &args, format).await,
-        MemberCommand::Remove { node, change: args } => change(asked(Kind::Remove, node), &args, format).await,
+        MemberCommand::Promote { node, change: args } => change(request(Kind::Promote, node), &args, format).await,
+        MemberCommand::Remove { node, change: args } => change(request(Kind::Remove, node), &args, format).await,
         MemberCommand::Replace { old, new, address, certificate, change: args } => {
-            let certificate = read(certificate, &args.ask)?;
-            let asked = v1::ChangeMembersRequest { address, certificate, old, ..asked(Kind::Replace, new) };
-            change(asked, &args, format).await
+            let certificate = read(certificate, &args.target)?;
+            let request = v1::ChangeMembersRequest { address, certificate, old, ..request(Kind::Replace, new) };
+            change(request, &args, format).await
         }
-        MemberCommand::Cancel(ask) => {
-            let (metas, trust) = crate::whom(&ask)?;
-            let (metas, _) = admin::status_of_present(&trust, &metas, admin::LOOK.min(ask.timeout)).await;
-            let reply = members::change(&trust, &metas, &asked(Kind::Cancel, 0), ask.timeout).await.map_err(failure)?;
-            say(format, "cancelled", &number(reply.number), "what it did stays: see raft-admin member list")
+        MemberCommand::Cancel(target) => {
+            let (metas, trust) = crate::configured_metas(&target)?;
+            let (metas, _) = admin::status_of_present(&trust, &metas, admin::PROBE_TIMEOUT.min(target.timeout)).await;
+            let reply =
+                members::change(&trust, &metas, &request(Kind::Cancel, 0), target.timeout).await.map_err(failure)?;
+            print_result(
+                format,
+                "cancelled",
+                &number(reply.number),
+                "completed steps are kept: see raft-admin member list",
+            )
         }
     }
 }
 
 /// The certificate in a key file; empty if none is named.
-fn read(file: Option<PathBuf>, ask: &Ask) -> Result<Bytes, Failure> {
+fn read(file: Option<PathBuf>, target: &ClusterArgs) -> Result<Bytes, Failure> {
     let Some(file) = file else { return Ok(Bytes::new()) };
-    let cluster = named::cluster(&ask.cluster, ask.credentials.as_deref())?;
+    let cluster = named::cluster(&target.cluster, target.credentials.as_deref())?;
     let identity = Identity::read(&file, Role::Meta, cluster.uuid, cluster.root).map_err(Failure::of)?;
     Ok(identity.certificate.encode().into())
 }
 
-fn failure(wrong: admin::CallError) -> Failure {
-    let hint = match wrong.refusal() {
+fn failure(error: admin::CallError) -> Failure {
+    let hint = match error.refusal() {
         Some(Refusal::NodeRefused(it)) => match it.reason() {
-            Reason::UnderWay => Some("raft-admin member status tells how far it is"),
+            Reason::UnderWay => Some("check its progress with raft-admin member status"),
             Reason::Silent => {
                 Some("start it first: quarry meta with the same cluster file, a key of its own, an empty folder")
             }
             Reason::Behind => Some("--wait waits until it has caught up"),
             Reason::NoQuorum => {
-                Some("start the silent nodes again, or replace them one by one: raft-admin member replace")
+                Some("restart the unresponsive nodes, or replace them one by one: raft-admin member replace")
             }
             _ => None,
         },
         _ => None,
     };
-    let failure = Failure::from(wrong);
+    let failure = Failure::from(error);
     match hint {
         Some(hint) => failure.hint(hint),
         None => failure,
@@ -157,7 +164,7 @@ fn number(it: Option<v1::Ordinal>) -> String {
     it.map_or_else(|| "none".to_owned(), |it| format!("{}.{}", it.generation, it.number))
 }
 
-fn say(format: Format, state: &str, change: &str, text: &str) -> Result<ExitCode, Failure> {
+fn print_result(format: Format, state: &str, change: &str, text: &str) -> Result<ExitCode, Failure> {
     line(match format {
         Format::Json => json!({ "change": change, "state": state }).to_string(),
         Format::Text => format!("change {change} is {state}: {text}"),
@@ -165,86 +172,87 @@ fn say(format: Format, state: &str, change: &str, text: &str) -> Result<ExitCode
     Ok(ExitCode::SUCCESS)
 }
 
-/// Begins the change and waits for its end, telling on stderr how far it is.
-async fn change(asked: v1::ChangeMembersRequest, args: &ChangeArgs, format: Format) -> Result<ExitCode, Failure> {
-    let (file, trust) = crate::whom(&args.ask)?;
+/// Starts the change and waits for it, reporting progress on stderr.
+async fn change(request: v1::ChangeMembersRequest, args: &ChangeArgs, format: Format) -> Result<ExitCode, Failure> {
+    let (file, trust) = crate::configured_metas(&args.target)?;
     let start = Instant::now();
     let until = start + args.wait;
-    // It is asked once at least, whatever may be waited for.
-    let begin = start + args.wait.max(args.ask.timeout);
+    // Allow one full request even if --wait is shorter.
+    let begin = start + args.wait.max(args.target.timeout);
     let left = |until: Instant| until.saturating_duration_since(Instant::now());
-    let (metas, answers) = admin::status_of_present(&trust, &file, admin::LOOK.min(args.ask.timeout)).await;
-    admin::unless_forbidden(&answers)?;
+    let (metas, answers) = admin::status_of_present(&trust, &file, admin::PROBE_TIMEOUT.min(args.target.timeout)).await;
+    admin::check_permitted(&answers)?;
     if answers.iter().all(Result::is_err) {
-        // Those that are only slow have all the time that one question has.
-        admin::is_heard(&admin::status_all(&trust, &metas, args.ask.timeout).await)?;
+        // The nodes may only be slow: retry with the full timeout.
+        admin::require_reply(&admin::status_all(&trust, &metas, args.target.timeout).await)?;
     }
-    let mut said = String::new();
+    let mut last_message = String::new();
     let begun = loop {
-        match members::change(&trust, &metas, &asked, args.ask.timeout.min(left(begin))).await {
+        match members::change(&trust, &metas, &request, args.target.timeout.min(left(begin))).await {
             Ok(reply) => break reply.number,
-            // What was removed stays removed: the same command again changes nothing.
+            // Removal is idempotent.
             Err(admin::CallError::Refused { refusal, .. })
-                if asked.kind() == Kind::Remove && is(&refusal, Reason::Retired) =>
+                if request.kind() == Kind::Remove && has_reason(&refusal, Reason::Retired) =>
             {
-                return say(format, "done", "of before", &refusal.to_string());
+                return print_result(format, "done", "of before", &refusal.to_string());
             }
             Err(admin::CallError::Refused { refusal, .. })
-                if is(&refusal, Reason::Behind) && left(begin) > LOOK_EVERY =>
+                if has_reason(&refusal, Reason::Behind) && left(begin) > POLL_INTERVAL =>
             {
-                tell_once(&mut said, refusal.to_string());
-                sleep(LOOK_EVERY).await;
+                print_if_new(&mut last_message, refusal.to_string());
+                sleep(POLL_INTERVAL).await;
             }
-            // Whoever led the directory is gone, or too busy. What was asked may have begun: the same again is the same change.
-            Err(wrong) if wrong.is_passing() && left(begin) > LOOK_EVERY => {
-                tell_once(&mut said, format!("asked again: {wrong}"));
-                sleep(LOOK_EVERY).await;
+            // The directory's leader failed or is busy. A retry is safe: an identical request joins the same change.
+            Err(error) if error.is_transient() && left(begin) > POLL_INTERVAL => {
+                print_if_new(&mut last_message, format!("retrying: {error}"));
+                sleep(POLL_INTERVAL).await;
             }
-            Err(wrong) => return Err(failure(wrong)),
+            Err(error) => return Err(failure(error)),
         }
     };
-    let mut told = String::new();
+    let mut last_progress = String::new();
     loop {
-        let (_, answers) = admin::status_of_present(&trust, &metas, admin::LOOK).await;
-        let heard: Vec<&v1::StatusReply> = answers.iter().filter_map(|answer| answer.as_ref().ok()).collect();
-        if let Some(done) = heard.iter().filter_map(|it| it.change_done.as_ref()).find(|it| it.number == begun) {
-            return say(format, "done", &number(begun), &done.what);
+        let (_, answers) = admin::status_of_present(&trust, &metas, admin::PROBE_TIMEOUT).await;
+        let replies: Vec<&v1::StatusReply> = answers.iter().filter_map(|answer| answer.as_ref().ok()).collect();
+        if let Some(done) = replies.iter().filter_map(|it| it.change_done.as_ref()).find(|it| it.number == begun) {
+            return print_result(format, "done", &number(begun), &done.what);
         }
-        let under_way = judge(&heard).and_then(|it| it.change_under_way.as_ref()).filter(|it| it.number == begun);
-        if let Some(progress) = under_way.map(progress).filter(|progress| *progress != told) {
+        let in_progress =
+            directory_view(&replies).and_then(|it| it.change_under_way.as_ref()).filter(|it| it.number == begun);
+        if let Some(progress) = in_progress.map(progress).filter(|progress| *progress != last_progress) {
             stderr::line(format_args!("{progress}"));
-            told = progress;
+            last_progress = progress;
         }
         if Instant::now() >= until {
             let what = format!("change {} is not done within {}", number(begun), humantime::format_duration(args.wait));
             let hint =
-                "it goes on by itself; the same command waits for it, raft-admin member status tells how far it is";
+                "the change continues; repeat the command to wait, or check its progress with raft-admin member status";
             return Err(Failure::new(
                 Code::Unavailable,
-                if told.is_empty() { what } else { format!("{what}: {told}") },
+                if last_progress.is_empty() { what } else { format!("{what}: {last_progress}") },
             )
             .hint(hint));
         }
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Tells on stderr what was not told before.
-fn tell_once(said: &mut String, text: String) {
-    if *said != text {
+/// Prints `text` on stderr unless it repeats the previous message.
+fn print_if_new(last_message: &mut String, text: String) {
+    if *last_message != text {
         stderr::line(&text);
-        *said = text;
+        *last_message = text;
     }
 }
 
-fn is(refusal: &Refusal, reason: Reason) -> bool {
+fn has_reason(refusal: &Refusal, reason: Reason) -> bool {
     matches!(refusal, Refusal::NodeRefused(it) if it.reason() == reason)
 }
 
-/// The answer of the directory's leader, else anyone's.
-fn judge<'a>(heard: &[&'a v1::StatusReply]) -> Option<&'a v1::StatusReply> {
-    let leader = admin::leader_of(heard.iter().copied(), admin::DIRECTORY);
-    heard.iter().find(|it| Some(it.node) == leader.map(|node| node.0)).or_else(|| heard.first()).copied()
+/// The reply of the directory's leader, or else the first reply.
+fn directory_view<'a>(replies: &[&'a v1::StatusReply]) -> Option<&'a v1::StatusReply> {
+    let leader = admin::leader_of(replies.iter().copied(), admin::DIRECTORY);
+    replies.iter().find(|it| Some(it.node) == leader.map(|node| node.0)).or_else(|| replies.first()).copied()
 }
 
 fn progress(change: &v1::MemberChange) -> String {
@@ -254,13 +262,13 @@ fn progress(change: &v1::MemberChange) -> String {
     format!("{}: {done} of {} groups{next}", change.what, change.groups.len())
 }
 
-/// What is known of one meta node.
+/// One meta node in the member list.
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Row {
     node: u64,
     address: String,
     answers: bool,
-    /// In how many groups it votes, and in how many it only learns.
+    /// The number of groups in which it is a voter.
     votes: usize,
     learns: usize,
     leads: usize,
@@ -268,18 +276,18 @@ struct Row {
 
 /// One row for each node that the cluster has, by number.
 fn rows(answers: &[Result<v1::StatusReply, admin::CallError>]) -> Vec<Row> {
-    let heard: Vec<&v1::StatusReply> = answers.iter().filter_map(|answer| answer.as_ref().ok()).collect();
+    let replies: Vec<&v1::StatusReply> = answers.iter().filter_map(|answer| answer.as_ref().ok()).collect();
     let metas: BTreeMap<u64, &str> =
-        heard.iter().flat_map(|reply| &reply.metas).map(|meta| (meta.node, meta.address.as_str())).collect();
-    let retired: BTreeSet<u64> = heard.iter().flat_map(|reply| reply.retired.iter().copied()).collect();
-    let groups: BTreeSet<u32> = heard.iter().flat_map(|reply| reply.groups.iter().map(|it| it.group)).collect();
-    // Of each group the view of its leader counts, else anyone's.
+        replies.iter().flat_map(|reply| &reply.metas).map(|meta| (meta.node, meta.address.as_str())).collect();
+    let retired: BTreeSet<u64> = replies.iter().flat_map(|reply| reply.retired.iter().copied()).collect();
+    let groups: BTreeSet<u32> = replies.iter().flat_map(|reply| reply.groups.iter().map(|it| it.group)).collect();
+    // Prefer the view of each group's leader.
     let views: Vec<(&v1::GroupStatus, Option<u64>)> = groups
         .iter()
         .filter_map(|group| {
-            let leader = admin::leader_of(heard.iter().copied(), *group).map(|node| node.0);
+            let leader = admin::leader_of(replies.iter().copied(), *group).map(|node| node.0);
             let of = |reply: &&&v1::StatusReply| leader.is_none_or(|leader| reply.node == leader);
-            let view = heard.iter().find(of)?.groups.iter().find(|it| it.group == *group)?;
+            let view = replies.iter().find(of)?.groups.iter().find(|it| it.group == *group)?;
             Some((view, leader))
         })
         .collect();
@@ -291,7 +299,7 @@ fn rows(answers: &[Result<v1::StatusReply, admin::CallError>]) -> Vec<Row> {
         Row {
             node,
             address: metas.get(&node).copied().unwrap_or_default().to_owned(),
-            answers: heard.iter().any(|reply| reply.node == node),
+            answers: replies.iter().any(|reply| reply.node == node),
             votes: views.iter().filter(|(view, _)| is_member(view)).count() - learns,
             learns,
             leads: views.iter().filter(|(_, leader)| *leader == Some(node)).count(),
@@ -312,21 +320,23 @@ impl Row {
     }
 }
 
-async fn heard(ask: &Ask) -> Result<(Trust, Vec<Result<v1::StatusReply, admin::CallError>>), Failure> {
-    let (metas, trust) = crate::whom(ask)?;
-    let (_, answers) = admin::status_of_present(&trust, &metas, ask.timeout).await;
-    admin::unless_forbidden(&answers)?;
-    admin::is_heard(&answers)?;
+async fn query_status(
+    target: &ClusterArgs,
+) -> Result<(Trust, Vec<Result<v1::StatusReply, admin::CallError>>), Failure> {
+    let (metas, trust) = crate::configured_metas(target)?;
+    let (_, answers) = admin::status_of_present(&trust, &metas, target.timeout).await;
+    admin::check_permitted(&answers)?;
+    admin::require_reply(&answers)?;
     Ok((trust, answers))
 }
 
-async fn list(ask: &Ask, format: Format) -> Result<ExitCode, Failure> {
-    let (_, answers) = heard(ask).await?;
+async fn list(target: &ClusterArgs, format: Format) -> Result<ExitCode, Failure> {
+    let (_, answers) = query_status(target).await?;
     let replies: Vec<&v1::StatusReply> = answers.iter().filter_map(|answer| answer.as_ref().ok()).collect();
     let groups = replies.iter().map(|reply| reply.groups.len()).max().unwrap_or(0);
-    let judge = judge(&replies);
-    let under_way = judge.and_then(|it| it.change_under_way.as_ref());
-    let retired: Vec<u64> = judge.map(|it| it.retired.clone()).unwrap_or_default();
+    let view = directory_view(&replies);
+    let in_progress = view.and_then(|it| it.change_under_way.as_ref());
+    let retired: Vec<u64> = view.map(|it| it.retired.clone()).unwrap_or_default();
     let rows = rows(&answers);
     let problems: Vec<_> = replies.iter().filter_map(|reply| admin::outsider_advice(reply, &replies)).collect();
     line(match format {
@@ -337,7 +347,7 @@ async fn list(ask: &Ask, format: Format) -> Result<ExitCode, Failure> {
             };
             json!({ "members": rows.iter().map(row).collect::<Value>(), "groups": groups, "retired": retired,
                 "problems": problems,
-                "change": under_way.map(as_json) })
+                "change": in_progress.map(as_json) })
             .to_string()
         }
         Format::Text => {
@@ -357,7 +367,7 @@ async fn list(ask: &Ask, format: Format) -> Result<ExitCode, Failure> {
                     row.answers.to_string(),
                 ]);
             }
-            let change = under_way.map_or_else(|| "no change is under way".to_owned(), progress);
+            let change = in_progress.map_or_else(|| "no change is under way".to_owned(), progress);
             problems.iter().fold(format!("{shown}\n{change}{retired}"), |text, problem| text + "\n" + problem)
         }
     })?;
@@ -370,15 +380,15 @@ fn as_json(change: &v1::MemberChange) -> Value {
         "groups": change.groups.iter().map(group).collect::<Value>() })
 }
 
-async fn status(ask: &Ask, format: Format) -> Result<ExitCode, Failure> {
-    let (_, answers) = heard(ask).await?;
+async fn status(target: &ClusterArgs, format: Format) -> Result<ExitCode, Failure> {
+    let (_, answers) = query_status(target).await?;
     let replies: Vec<&v1::StatusReply> = answers.iter().filter_map(|answer| answer.as_ref().ok()).collect();
-    let judge = judge(&replies);
-    let (under_way, done) =
-        (judge.and_then(|it| it.change_under_way.as_ref()), judge.and_then(|it| it.change_done.as_ref()));
+    let view = directory_view(&replies);
+    let (in_progress, done) =
+        (view.and_then(|it| it.change_under_way.as_ref()), view.and_then(|it| it.change_done.as_ref()));
     line(match format {
-        Format::Json => json!({ "under_way": under_way.map(as_json), "done": done.map(as_json) }).to_string(),
-        Format::Text => match (under_way, done) {
+        Format::Json => json!({ "under_way": in_progress.map(as_json), "done": done.map(as_json) }).to_string(),
+        Format::Text => match (in_progress, done) {
             (Some(change), _) => {
                 let mut shown = format!("change {}: {}", number(change.number), change.what);
                 for it in &change.groups {
@@ -416,8 +426,8 @@ mod tests {
     }
 
     #[test]
-    fn the_leaders_view_of_its_group_is_what_is_listed() {
-        // The second node is behind: it has not heard of the fourth.
+    fn the_list_uses_the_view_of_each_groups_leader() {
+        // Node 2 lags and does not know node 4 yet.
         let answers = [reply(2, 1, &[1, 2, 3], &[]), reply(1, 1, &[1, 2, 3, 4], &[4])];
         let rows = rows(&answers);
         let roles: Vec<(u64, &str, bool)> = rows.iter().map(|row| (row.node, row.role(2), row.answers)).collect();

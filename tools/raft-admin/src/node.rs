@@ -1,6 +1,9 @@
-//! `raft-admin node`: the data nodes, what they are used for, and a new signing key for one, while all that it signed before stays readable.
+//! `raft-admin node`: lists, drains, decommissions and forgets data nodes, and rotates their signing keys.
 
-use crate::{Ask, region, report::table};
+use crate::{
+    ClusterArgs, region,
+    report::{count, table},
+};
 use clap::Subcommand;
 use quarry::{
     admin::{self, CallError},
@@ -20,119 +23,125 @@ use std::{process::ExitCode, time::Duration};
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum NodeCommand {
-    /// The data nodes: state, memory by use.
-    List(Ask),
-    /// Grant nothing new on a data node; what it holds is still read.
+    /// List the data nodes with their state and memory usage.
+    List(ClusterArgs),
+    /// Stop new grants on a data node; its values stay readable.
     Drain {
         /// The data node.
         node: u64,
-        /// Use it again. A node that was decommissioned is not used again.
+        /// Return the node to service. Not possible after decommissioning.
         #[arg(long)]
         undo: bool,
         #[command(flatten)]
-        ask: Ask,
+        target: ClusterArgs,
     },
-    /// Take a data node out of use for good: its memory is void at once. Values with a copy elsewhere keep that one; the others are lost, and for
-    /// that --yes is asked.
+    /// Permanently take a data node out of service and drop its copies at once. Values without another copy are lost,
+    /// which requires --yes.
     Decommission {
         /// The data node.
         node: u64,
-        /// Lose the values whose last copy it holds.
+        /// Accept the loss of values whose last copy is on this node.
         #[arg(long)]
         yes: bool,
         #[command(flatten)]
-        ask: Ask,
+        target: ClusterArgs,
     },
     /// Forget a data node that is dead or decommissioned. Its number is never used again.
     Forget {
         /// The data node.
         node: u64,
         #[command(flatten)]
-        ask: Ask,
+        target: ClusterArgs,
     },
-    /// Have a data node sign with the key that is in its key file now (quarry keys node --new-key puts one there), and sign again what it signed
-    /// before. When this ends well, its older certificates may be revoked. Grants that wait for it can hold this up for 30 s; doing it again
-    /// goes on where it ended.
+    /// Switch a data node to the key now in its key file (written by `quarry keys node --new-key`) and re-sign its
+    /// data. On success, its older certificates can be revoked. Open grants can delay this by 30 s; repeat the command
+    /// to resume.
     RotateKey {
         /// The data node.
         node: u64,
         /// The reason, for the data node's log.
         #[arg(long, value_name = "TEXT", default_value = "")]
         why: String,
-        /// How long the node may take; --timeout is that of the questions before and after.
+        /// Timeout of the rotation; --timeout applies to the other requests.
         #[arg(long, value_name = "SPAN", default_value = "60s", value_parser = humantime::parse_duration)]
         wait: Duration,
         #[command(flatten)]
-        ask: Ask,
+        target: ClusterArgs,
     },
 }
 
 pub(crate) async fn run(command: NodeCommand, format: Format) -> Result<ExitCode, Failure> {
     match command {
-        NodeCommand::List(ask) => list(&ask, format).await,
-        NodeCommand::Drain { node, undo, ask } => {
+        NodeCommand::List(target) => list(&target, format).await,
+        NodeCommand::Drain { node, undo, target } => {
             let standing = if undo { v1::Standing::Serving } else { v1::Standing::Draining };
-            let (metas, trust) = crate::present(&ask).await?;
-            let asked = v1::SetStandingRequest { node, standing: standing.into(), ..Default::default() };
-            let reply = set(&trust, &metas, asked, &ask).await?;
-            told(format, node, name(standing), reply)
+            let (metas, trust) = crate::current_metas(&target).await?;
+            let request = v1::SetStandingRequest { node, standing: standing.into(), ..Default::default() };
+            let reply = set(&trust, &metas, request, &target).await?;
+            print_standing(format, node, name(standing), reply)
         }
-        NodeCommand::Decommission { node, yes, ask } => decommission(node, yes, &ask, format).await,
-        NodeCommand::Forget { node, ask } => {
-            let (metas, trust) = crate::present(&ask).await?;
-            members::forget(&trust, &metas, node, ask.timeout).await.map_err(failure)?;
+        NodeCommand::Decommission { node, yes, target } => decommission(node, yes, &target, format).await,
+        NodeCommand::Forget { node, target } => {
+            let (metas, trust) = crate::current_metas(&target).await?;
+            members::forget(&trust, &metas, node, target.timeout).await.map_err(failure)?;
             line(match format {
                 Format::Json => json!({ "node": node, "state": "forgotten" }).to_string(),
                 Format::Text => format!("node {node} is forgotten; its number is never used again"),
             })?;
             Ok(ExitCode::SUCCESS)
         }
-        NodeCommand::RotateKey { node, why, wait, ask } => rotate_key(node, &why, wait, &ask, format).await,
+        NodeCommand::RotateKey { node, why, wait, target } => rotate_key(node, &why, wait, &target, format).await,
     }
 }
 
-/// A data node whose number is used up is none any more.
-fn failure(wrong: CallError) -> Failure {
-    let gone = matches!(wrong.refusal(), Some(Refusal::NodeRefused(it)) if it.reason() == Reason::Retired);
-    if gone { Failure::new(Code::NotFound, wrong) } else { wrong.into() }
+/// Reports a retired node as not found.
+fn failure(error: CallError) -> Failure {
+    let gone = matches!(error.refusal(), Some(Refusal::NodeRefused(it)) if it.reason() == Reason::Retired);
+    if gone { Failure::new(Code::NotFound, error) } else { error.into() }
 }
 
 async fn set(
     trust: &Trust,
     metas: &[String],
-    asked: v1::SetStandingRequest,
-    ask: &Ask,
+    request: v1::SetStandingRequest,
+    target: &ClusterArgs,
 ) -> Result<v1::SetStandingReply, Failure> {
-    members::set_standing(trust, metas, asked, ask.timeout).await.map_err(failure)
+    members::set_standing(trust, metas, request, target.timeout).await.map_err(failure)
 }
 
-fn told(format: Format, node: u64, state: &str, held: v1::SetStandingReply) -> Result<ExitCode, Failure> {
+fn print_standing(format: Format, node: u64, state: &str, held: v1::SetStandingReply) -> Result<ExitCode, Failure> {
     let (copies, last) = (held.copies, held.last_copies);
     line(match format {
         Format::Json => json!({ "node": node, "state": state, "copies": copies, "last_copies": last }).to_string(),
         Format::Text => {
-            format!("node {node} is {state}; it held {copies} copies of values, of {last} of them the last one")
+            format!(
+                "node {node} is {state}; it held {}, including {}",
+                count(copies, "copy", "copies"),
+                count(last, "last copy", "last copies")
+            )
         }
     })?;
     Ok(ExitCode::SUCCESS)
 }
 
-async fn decommission(node: u64, yes: bool, ask: &Ask, format: Format) -> Result<ExitCode, Failure> {
-    let (metas, trust) = crate::present(ask).await?;
-    let asked =
+async fn decommission(node: u64, yes: bool, target: &ClusterArgs, format: Format) -> Result<ExitCode, Failure> {
+    let (metas, trust) = crate::current_metas(target).await?;
+    let request =
         v1::SetStandingRequest { node, standing: v1::Standing::Decommissioned.into(), look_only: true, force: yes };
-    let held = set(&trust, &metas, asked, ask).await?;
+    let held = set(&trust, &metas, request, target).await?;
     if held.last_copies > 0 && !yes {
-        let what = format!("{} values have their last copy on node {node}: nothing was changed", held.last_copies);
+        let what = format!(
+            "{} last copy on node {node}: nothing was changed",
+            count(held.last_copies, "value has its", "values have their")
+        );
         let hint = "raft-admin node drain lets them age out; --yes loses them now";
         return Err(Failure::new(Code::Error, what).hint(hint));
     }
-    // The meta node counts again, with all that is committed, and refuses by itself.
-    let held = set(&trust, &metas, v1::SetStandingRequest { look_only: false, ..asked }, ask).await?;
-    told(format, node, name(v1::Standing::Decommissioned), held)
+    // The meta node recounts from committed state and enforces the same check.
+    let held = set(&trust, &metas, v1::SetStandingRequest { look_only: false, ..request }, target).await?;
+    print_standing(format, node, name(v1::Standing::Decommissioned), held)
 }
 
-/// A state in one word.
 const fn name(standing: v1::Standing) -> &'static str {
     match standing {
         v1::Standing::Serving => "serving",
@@ -141,7 +150,7 @@ const fn name(standing: v1::Standing) -> &'static str {
     }
 }
 
-/// In one word: what it may be used for, and whether it is there.
+/// Summarizes a node's standing and liveness in one word.
 fn state(node: &v1::DataNodeStatus, late_after_ms: u64) -> &'static str {
     match (node.standing(), node.alive) {
         (v1::Standing::Decommissioned, _) => "decommissioned",
@@ -152,18 +161,18 @@ fn state(node: &v1::DataNodeStatus, late_after_ms: u64) -> &'static str {
     }
 }
 
-async fn list(ask: &Ask, format: Format) -> Result<ExitCode, Failure> {
-    let (metas, trust) = crate::whom(ask)?;
-    let (_, answers) = admin::status_of_present(&trust, &metas, ask.timeout).await;
-    admin::unless_forbidden(&answers)?;
-    let heard: Vec<&v1::StatusReply> = answers.iter().filter_map(|answer| answer.as_ref().ok()).collect();
-    let leader = |group| admin::leader_of(heard.iter().copied(), group).map(|node| node.0);
-    let judge = heard.iter().find(|it| Some(it.node) == leader(admin::DIRECTORY)).or_else(|| heard.first());
-    let Some(judge) = judge else { return Err(admin::nobody(&answers)) };
-    let late_after_ms = admin::late_after_ms(judge);
-    // Of each shard the rows of its leader count.
+async fn list(target: &ClusterArgs, format: Format) -> Result<ExitCode, Failure> {
+    let (metas, trust) = crate::configured_metas(target)?;
+    let (_, answers) = admin::status_of_present(&trust, &metas, target.timeout).await;
+    admin::check_permitted(&answers)?;
+    let replies: Vec<&v1::StatusReply> = answers.iter().filter_map(|answer| answer.as_ref().ok()).collect();
+    let leader = |group| admin::leader_of(replies.iter().copied(), group).map(|node| node.0);
+    let view = replies.iter().find(|it| Some(it.node) == leader(admin::DIRECTORY)).or_else(|| replies.first());
+    let Some(view) = view else { return Err(admin::no_reply_failure(&answers)) };
+    let late_after_ms = admin::late_after_ms(view);
+    // Use only the rows from each shard's leader.
     let space: Vec<&v1::SpaceStatus> =
-        heard.iter().flat_map(|it| it.space.iter().filter(|row| leader(row.shard) == Some(it.node))).collect();
+        replies.iter().flat_map(|it| it.space.iter().filter(|row| leader(row.shard) == Some(it.node))).collect();
     let sum = |node: u64, of: fn(&v1::SpaceStatus) -> u64| -> u64 {
         space.iter().filter(|row| row.region.is_some_and(|region| region.node == node)).map(|row| of(row)).sum()
     };
@@ -184,7 +193,7 @@ async fn list(ask: &Ask, format: Format) -> Result<ExitCode, Failure> {
                     "regions": it.regions.len(), "free_bytes": free, "granted_bytes": granted,
                     "committed_bytes": committed, "resting_bytes": resting })
             };
-            json!({ "data_nodes": judge.data_nodes.iter().map(row).collect::<Value>() }).to_string()
+            json!({ "data_nodes": view.data_nodes.iter().map(row).collect::<Value>() }).to_string()
         }
         Format::Text => {
             let header = [
@@ -201,7 +210,7 @@ async fn list(ask: &Ask, format: Format) -> Result<ExitCode, Failure> {
                 "resting",
             ];
             let mut shown = table(&header);
-            for it in &judge.data_nodes {
+            for it in &view.data_nodes {
                 let mut row = vec![
                     it.node.to_string(),
                     it.address.clone(),
@@ -220,16 +229,25 @@ async fn list(ask: &Ask, format: Format) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
-async fn rotate_key(node: u64, why: &str, wait: Duration, ask: &Ask, format: Format) -> Result<ExitCode, Failure> {
-    let (metas, trust) = crate::whom(ask)?;
-    let known = region::known(ask, &trust, &metas).await?;
+async fn rotate_key(
+    node: u64,
+    why: &str,
+    wait: Duration,
+    target: &ClusterArgs,
+    format: Format,
+) -> Result<ExitCode, Failure> {
+    let (metas, trust) = crate::configured_metas(target)?;
+    let known = region::known(target, &trust, &metas).await?;
     let address = &region::data_node(&known, node)?.address;
     let answer = regions::rotate_key(&trust, node, address, why, wait).await;
     let rotated = answer?;
-    let newest = regions::newest(&trust, &metas, ask.timeout).await?;
+    let newest = regions::newest(&trust, &metas, target.timeout).await?;
     let is_older = |it: &Admitted| {
-        let said = it.certificate;
-        !it.revoked && said.node == NodeId(node) && said.role == Role::DataNode && said.serial.0 != rotated.serial
+        let certificate = it.certificate;
+        !it.revoked
+            && certificate.node == NodeId(node)
+            && certificate.role == Role::DataNode
+            && certificate.serial.0 != rotated.serial
     };
     let (certificates, _) = revocations::certificates(&newest);
     let older: Vec<u64> = certificates.iter().filter(|it| is_older(it)).map(|it| it.certificate.serial.0).collect();
@@ -239,8 +257,9 @@ async fn rotate_key(node: u64, why: &str, wait: Duration, ask: &Ask, format: For
         }
         Format::Text => {
             let signs = format!(
-                "node {node} signs under certificate {}, {} batches are signed again",
-                rotated.serial, rotated.resigned
+                "node {node} signs with certificate {} and re-signed {}",
+                rotated.serial,
+                count(rotated.resigned, "batch", "batches")
             );
             if older.is_empty() {
                 signs
@@ -248,7 +267,7 @@ async fn rotate_key(node: u64, why: &str, wait: Duration, ask: &Ask, format: For
                 let older: Vec<String> = older.iter().map(u64::to_string).collect();
                 let older = older.join(" ");
                 format!(
-                    "{signs}; nothing depends on its older ones any more; to end them: quarry keys revoke --root ROOT.KEY --list FILE {older}"
+                    "{signs}; its older certificates are now unused; to revoke them: quarry keys revoke --root ROOT.KEY --list FILE {older}"
                 )
             }
         }

@@ -1,6 +1,6 @@
-//! `raft-admin recover`: one meta node goes on alone, after a majority of them was lost for good.
+//! `raft-admin recover`: restarts the cluster from one meta node after permanent loss of quorum.
 
-use crate::snapshot::{failed, tell};
+use crate::snapshot::{print_report, recovery_failure};
 use clap::Args;
 use comfy_table::{Table, presets};
 use quarry::{
@@ -8,53 +8,53 @@ use quarry::{
     stderr,
     stdout::line,
 };
-use quarry_meta::recovery::{FoundGroup, Place, Survivor};
+use quarry_meta::recovery::{FoundGroup, LogPosition, Survivor};
 use quarry_wire::ids::{Generation, NodeId};
 use serde_json::{Value, json};
 use std::{io, path::PathBuf, process::ExitCode};
 
 #[derive(Args, Debug)]
 pub(crate) struct Recover {
-    /// Says that the node is stopped, and that the others will not come back.
+    /// Confirm that this node is stopped and that the other meta nodes are lost for good.
     #[arg(long, required = true)]
     offline: bool,
     /// The data folder of the node.
     #[arg(long, value_name = "FOLDER")]
     dir: PathBuf,
-    /// The node whose folder it is: the only member of all groups from here on.
+    /// The node that owns the folder; it becomes the only member of all groups.
     #[arg(long, value_name = "NODE")]
     keep_node: u64,
-    /// The UUID of the cluster, instead of typing it when asked.
+    /// The cluster's UUID, to skip the confirmation prompt.
     #[arg(long, value_name = "UUID")]
     confirm: Option<String>,
-    /// Only say what the folder holds.
+    /// Only show the folder's contents.
     #[arg(long, conflicts_with = "confirm")]
     look: bool,
-    /// The generation that begins, if the one after the node's was used already: it must be higher than any that the cluster ever was in.
+    /// The new generation, if the next one was already used. It must exceed every earlier generation of the cluster.
     #[arg(long, value_name = "NUMBER")]
     generation: Option<u32>,
 }
 
-pub(crate) fn run(asked: &Recover, format: Format) -> Result<ExitCode, Failure> {
-    let survivor = Survivor::open(&asked.dir, NodeId(asked.keep_node)).map_err(failed)?;
-    let groups = survivor.groups().map_err(failed)?;
+pub(crate) fn run(args: &Recover, format: Format) -> Result<ExitCode, Failure> {
+    let survivor = Survivor::open(&args.dir, NodeId(args.keep_node)).map_err(recovery_failure)?;
+    let groups = survivor.groups().map_err(recovery_failure)?;
     let cluster = survivor.cluster().to_string();
     let found = survivor.generation();
-    if asked.look || format == Format::Text {
+    if args.look || format == Format::Text {
         line(match format {
             Format::Json => json!({
                 "cluster": cluster,
-                "node": asked.keep_node,
+                "node": args.keep_node,
                 "generation": found.map(|it| it.0),
                 "groups": groups.iter().map(of_group).collect::<Value>(),
             })
             .to_string(),
             Format::Text => match found {
-                None => "a recovery of this folder only has to be finished".to_owned(),
+                None => "this folder holds an interrupted recovery that is ready to finish".to_owned(),
                 Some(generation) => {
                     format!(
                         "node {} of cluster {cluster}, generation {}\n{}",
-                        asked.keep_node,
+                        args.keep_node,
                         generation.0,
                         table(&groups)
                     )
@@ -62,23 +62,23 @@ pub(crate) fn run(asked: &Recover, format: Format) -> Result<ExitCode, Failure> 
             },
         })?;
     }
-    if asked.look {
+    if args.look {
         return Ok(ExitCode::SUCCESS);
     }
-    confirmed(asked, &cluster)?;
-    let begun = survivor.recover(asked.generation.map(Generation)).map_err(failed)?;
-    tell(&begun, asked.keep_node, &asked.dir, format)
+    require_confirmation(args, &cluster)?;
+    let report = survivor.recover(args.generation.map(Generation)).map_err(recovery_failure)?;
+    print_report(&report, args.keep_node, &args.dir, format)
 }
 
-/// Everything that only the other nodes had is given up: nobody does that by a slip of the hand.
-fn confirmed(asked: &Recover, cluster: &str) -> Result<(), Failure> {
-    let typed = match &asked.confirm {
+/// Requires the cluster's UUID, because recovery discards all data that only the other nodes had.
+fn require_confirmation(args: &Recover, cluster: &str) -> Result<(), Failure> {
+    let typed = match &args.confirm {
         Some(typed) => typed.clone(),
         None => {
             stderr::line(format_args!(
-                "Node {} will be the only meta node. What it does not hold is given up, and no other node of before is heard again.\n\
-                 Do this on one node only. Type the UUID of the cluster to go on:",
-                asked.keep_node
+                "Node {} will be the only meta node. Data that it does not hold is lost, and all other former meta nodes are refused.\n\
+                 Do this on one node only. Type the UUID of the cluster to continue:",
+                args.keep_node
             ));
             let mut typed = String::new();
             io::stdin().read_line(&mut typed)?;
@@ -88,12 +88,12 @@ fn confirmed(asked: &Recover, cluster: &str) -> Result<(), Failure> {
     if typed == cluster {
         return Ok(());
     }
-    let wrong = format!("not confirmed: expected the cluster's UUID {cluster}, found {typed:?}; nothing was changed");
-    Err(Failure::usage(wrong))
+    let error = format!("not confirmed: expected the cluster's UUID {cluster}, found {typed:?}; nothing was changed");
+    Err(Failure::usage(error))
 }
 
 fn of_group(it: &FoundGroup) -> Value {
-    let place = |place: Option<Place>| place.map(|it| json!({ "term": it.term.0, "index": it.index.0 }));
+    let place = |place: Option<LogPosition>| place.map(|it| json!({ "term": it.term.0, "index": it.index.0 }));
     json!({
         "group": it.group.0,
         "last": place(it.last),
@@ -105,7 +105,8 @@ fn of_group(it: &FoundGroup) -> Value {
 }
 
 fn table(groups: &[FoundGroup]) -> String {
-    let place = |place: Option<Place>| place.map_or_else(|| "-".to_owned(), |it| format!("{}.{}", it.term, it.index));
+    let place =
+        |place: Option<LogPosition>| place.map_or_else(|| "-".to_owned(), |it| format!("{}.{}", it.term, it.index));
     let mut table = Table::new();
     let head = ["group", "last log", "committed", "snapshot", "vote", "members"];
     table.load_style(presets::UTF8_FULL_CONDENSED).set_header(head);

@@ -1,6 +1,6 @@
-//! `raft-admin region`: which regions there are and under which epoch they are read, and new read keys for them.
+//! `raft-admin region`: lists regions and rotates their read keys.
 
-use crate::Ask;
+use crate::ClusterArgs;
 use clap::Subcommand;
 use comfy_table::{Table, presets};
 use quarry::{
@@ -14,9 +14,9 @@ use std::process::ExitCode;
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum RegionCommand {
-    /// All regions: their life, the epoch of their read key, where they are read.
-    List(Ask),
-    /// Give regions a new read key each. The old ones are dead when this ends well; readers go on with the new ones by themselves.
+    /// List all regions with their incarnation, read key epoch and read address.
+    List(ClusterArgs),
+    /// Rotate the read keys of regions. On success the old keys are invalid; readers switch automatically.
     Rotate {
         /// A data node, or one of its regions: NODE or NODE/REGION.
         #[arg(value_name = "NODE[/REGION]")]
@@ -25,20 +25,20 @@ pub(crate) enum RegionCommand {
         #[arg(long, value_name = "TEXT", default_value = "")]
         why: String,
         #[command(flatten)]
-        ask: Ask,
+        target: ClusterArgs,
     },
 }
 
 pub(crate) async fn run(command: RegionCommand, format: Format) -> Result<ExitCode, Failure> {
     match command {
-        RegionCommand::List(ask) => list(&ask, format).await,
-        RegionCommand::Rotate { regions, why, ask } => rotate(regions, &why, &ask, format).await,
+        RegionCommand::List(target) => list(&target, format).await,
+        RegionCommand::Rotate { regions, why, target } => rotate(regions, &why, &target, format).await,
     }
 }
 
-async fn list(ask: &Ask, format: Format) -> Result<ExitCode, Failure> {
-    let (metas, trust) = crate::whom(ask)?;
-    let known = known(ask, &trust, &metas).await?;
+async fn list(target: &ClusterArgs, format: Format) -> Result<ExitCode, Failure> {
+    let (metas, trust) = crate::configured_metas(target)?;
+    let known = known(target, &trust, &metas).await?;
     line(match format {
         Format::Json => as_json(&known).to_string(),
         Format::Text => as_text(&known),
@@ -46,7 +46,7 @@ async fn list(ask: &Ask, format: Format) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// A data node, which must be known.
+/// Finds a data node; the error lists the known ones.
 pub(crate) fn data_node(known: &Known, node: u64) -> Result<&quarry_proto::v1::DataNodeInfo, Failure> {
     known.node(node).ok_or_else(|| {
         let found: Vec<String> = known.nodes.iter().map(|it| it.node.to_string()).collect();
@@ -54,8 +54,8 @@ pub(crate) fn data_node(known: &Known, node: u64) -> Result<&quarry_proto::v1::D
     })
 }
 
-pub(crate) async fn known(ask: &Ask, trust: &Trust, metas: &[String]) -> Result<Known, Failure> {
-    Ok(regions::known(trust, metas, ask.timeout).await?)
+pub(crate) async fn known(target: &ClusterArgs, trust: &Trust, metas: &[String]) -> Result<Known, Failure> {
+    Ok(regions::known(trust, metas, target.timeout).await?)
 }
 
 fn as_json(known: &Known) -> Value {
@@ -92,24 +92,24 @@ fn as_text(known: &Known) -> String {
     table.to_string()
 }
 
-async fn rotate(regions: Regions, why: &str, ask: &Ask, format: Format) -> Result<ExitCode, Failure> {
-    let (metas, trust) = crate::whom(ask)?;
-    let known = known(ask, &trust, &metas).await?;
+async fn rotate(regions: Regions, why: &str, target: &ClusterArgs, format: Format) -> Result<ExitCode, Failure> {
+    let (metas, trust) = crate::configured_metas(target)?;
+    let known = known(target, &trust, &metas).await?;
     let node = data_node(&known, regions.node)?;
     let of_node = || known.records.iter().map(|it| it.region).filter(|it| it.node.0 == regions.node);
     if let Some(index) = regions.index.filter(|index| !of_node().any(|it| it.index.0 == *index)) {
         let found: Vec<String> = of_node().map(|it| it.index.0.to_string()).collect();
-        let what = format!("data node {} has no region {index}, but {}", regions.node, found.join(", "));
+        let what = format!("data node {} has no region {index}; its regions are {}", regions.node, found.join(", "));
         return Err(Failure::new(Code::NotFound, what));
     }
-    let answer = regions::rotate(&trust, node.node, &node.address, regions.index, why, ask.timeout).await;
+    let answer = regions::rotate(&trust, node.node, &node.address, regions.index, why, target.timeout).await;
     let rotated = answer?;
     let name = |it: &quarry_proto::v1::RegionEpoch| (it.region.unwrap_or_default(), it.incarnation.unwrap_or_default());
     line(match format {
         Format::Json => {
             let rows = rotated.regions.iter().map(|it| {
-                let (region, life) = name(it);
-                let incarnation = format!("{}.{}", life.generation, life.number);
+                let (region, ordinal) = name(it);
+                let incarnation = format!("{}.{}", ordinal.generation, ordinal.number);
                 json!({ "node": region.node, "region": region.index, "incarnation": incarnation, "epoch": it.epoch })
             });
             json!({ "regions": rows.collect::<Value>() }).to_string()
@@ -117,7 +117,10 @@ async fn rotate(regions: Regions, why: &str, ask: &Ask, format: Format) -> Resul
         Format::Text => {
             let rows = rotated.regions.iter().map(|it| {
                 let (region, _) = name(it);
-                format!("{}/{} is read in epoch {} now, all earlier keys are dead", region.node, region.index, it.epoch)
+                format!(
+                    "{}/{} is now in epoch {}; all earlier read keys are invalid",
+                    region.node, region.index, it.epoch
+                )
             });
             rows.collect::<Vec<_>>().join("\n")
         }

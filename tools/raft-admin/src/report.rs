@@ -1,4 +1,4 @@
-//! What the meta nodes answered, side by side.
+//! Renders the status replies of the meta nodes as JSON or tables.
 
 use comfy_table::{Table, presets};
 use quarry::admin::{self, CallError};
@@ -11,7 +11,7 @@ type Answer = Result<v1::StatusReply, CallError>;
 /// One object per meta node, in the order of the cluster file, and the leaders.
 pub(crate) fn json(metas: &[String], answers: &[Answer]) -> Value {
     let one = |(address, answer): (&String, &Answer)| match answer {
-        Err(wrong) => json!({ "address": address, "error": wrong.to_string() }),
+        Err(error) => json!({ "address": address, "error": error.to_string() }),
         Ok(reply) => json!({
             "address": address,
             "node": reply.node,
@@ -26,9 +26,9 @@ pub(crate) fn json(metas: &[String], answers: &[Answer]) -> Value {
             "counters": reply.counters.iter().map(of_counter).collect::<Value>(),
         }),
     };
-    let heard: Vec<&v1::StatusReply> = answers.iter().filter_map(|answer| answer.as_ref().ok()).collect();
-    let leaders = groups(&heard).into_iter().map(|group| {
-        let leader = admin::leader_of(heard.iter().copied(), group);
+    let replies: Vec<&v1::StatusReply> = answers.iter().filter_map(|answer| answer.as_ref().ok()).collect();
+    let leaders = groups(&replies).into_iter().map(|group| {
+        let leader = admin::leader_of(replies.iter().copied(), group);
         json!({ "group": group, "leader": leader.map(|node| node.0) })
     });
     json!({ "metas": metas.iter().zip(answers).map(one).collect::<Value>(), "leaders": leaders.collect::<Value>() })
@@ -53,10 +53,10 @@ fn of_group(it: &v1::GroupStatus) -> Value {
 }
 
 fn of_data_node(it: &v1::DataNodeStatus) -> Value {
-    let region = |life: &v1::RegionLife| {
-        let incarnation = life.incarnation.unwrap_or_default();
+    let region = |region: &v1::RegionLife| {
+        let incarnation = region.incarnation.unwrap_or_default();
         json!({
-            "index": life.region.unwrap_or_default().index,
+            "index": region.region.unwrap_or_default().index,
             "incarnation": format!("{}.{}", incarnation.generation, incarnation.number),
         })
     };
@@ -89,7 +89,7 @@ fn of_space(it: &v1::SpaceStatus) -> Value {
     })
 }
 
-/// Each region's bytes: *Nothing leaks* means that none is missing for longer than a message is on its way.
+/// Accounts for each region's bytes. By *Nothing leaks*, bytes are in transit only while a message is in flight.
 fn memory(reply: &v1::StatusReply) -> Value {
     let (whole, shares): (Vec<&v1::SpaceStatus>, Vec<&v1::SpaceStatus>) =
         reply.space.iter().partition(|it| it.shard == admin::DIRECTORY);
@@ -120,18 +120,18 @@ fn of_counter(it: &v1::MethodCounter) -> Value {
     })
 }
 
-fn groups(heard: &[&v1::StatusReply]) -> std::collections::BTreeSet<u32> {
-    heard.iter().flat_map(|reply| reply.groups.iter().map(|it| it.group)).collect()
+fn groups(replies: &[&v1::StatusReply]) -> std::collections::BTreeSet<u32> {
+    replies.iter().flat_map(|reply| reply.groups.iter().map(|it| it.group)).collect()
 }
 
-/// Tables for people: groups by meta node, then data nodes and space as the leaders see them.
+/// Renders tables: groups by meta node, then data nodes and space as the leaders see them.
 pub(crate) fn text(metas: &[String], answers: &[Answer]) -> String {
     let mut nodes =
         table(&["meta node", "address", "group", "role", "leader", "term", "committed", "applied", "snapshot"]);
     for (address, answer) in metas.iter().zip(answers) {
         match answer {
-            Err(wrong) => {
-                nodes.add_row(vec!["-".to_owned(), address.clone(), "-".to_owned(), wrong.to_string()]);
+            Err(error) => {
+                nodes.add_row(vec!["-".to_owned(), address.clone(), "-".to_owned(), error.to_string()]);
             }
             Ok(reply) if reply.groups.is_empty() => {
                 let words = [&reply.node.to_string(), address, "-", "in no cluster yet"];
@@ -155,10 +155,13 @@ pub(crate) fn text(metas: &[String], answers: &[Answer]) -> String {
             }
         }
     }
-    let heard: Vec<&v1::StatusReply> = answers.iter().filter_map(|answer| answer.as_ref().ok()).collect();
-    // Heartbeats reach every meta node, so that any answer tells of data nodes; the leader of the directory judges.
-    let judge = admin::leader_of(heard.iter().copied(), admin::DIRECTORY);
-    let seen = heard.iter().find(|reply| Some(reply.node) == judge.map(|node| node.0)).or_else(|| heard.first());
+    let replies: Vec<&v1::StatusReply> = answers.iter().filter_map(|answer| answer.as_ref().ok()).collect();
+    // Every meta node receives heartbeats, but the directory's leader decides liveness, so prefer its view.
+    let directory_leader = admin::leader_of(replies.iter().copied(), admin::DIRECTORY);
+    let seen = replies
+        .iter()
+        .find(|reply| Some(reply.node) == directory_leader.map(|node| node.0))
+        .or_else(|| replies.first());
     let mut data = table(&["data node", "address", "alive", "silent", "regions"]);
     for it in seen.into_iter().flat_map(|reply| &reply.data_nodes) {
         data.add_row(vec![
@@ -172,9 +175,9 @@ pub(crate) fn text(metas: &[String], answers: &[Answer]) -> String {
     let mut space =
         table(&["shard", "data node", "free", "granted", "committed", "pinned", "resting", "grants", "pins", "keys"]);
     let mib = |bytes: u64| format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20));
-    for group in groups(&heard).into_iter().filter(|group| *group != admin::DIRECTORY) {
-        let leader = admin::leader_of(heard.iter().copied(), group);
-        let of_leader = heard.iter().filter(|reply| Some(reply.node) == leader.map(|node| node.0));
+    for group in groups(&replies).into_iter().filter(|group| *group != admin::DIRECTORY) {
+        let leader = admin::leader_of(replies.iter().copied(), group);
+        let of_leader = replies.iter().filter(|reply| Some(reply.node) == leader.map(|node| node.0));
         for it in of_leader.flat_map(|reply| &reply.space).filter(|it| it.shard == group) {
             space.add_row(vec![
                 it.shard.to_string(),
@@ -191,9 +194,9 @@ pub(crate) fn text(metas: &[String], answers: &[Answer]) -> String {
         }
     }
     let mut shown = nodes.to_string();
-    if let Some(said) = generations(&heard) {
+    if let Some(summary) = generations(&replies) {
         shown.push('\n');
-        shown.push_str(&said);
+        shown.push_str(&summary);
     }
     for table in [data, space].iter().filter(|table| !table.is_empty()) {
         shown.push('\n');
@@ -202,17 +205,26 @@ pub(crate) fn text(metas: &[String], answers: &[Answer]) -> String {
     shown
 }
 
-/// The generation of the cluster; more than one if a meta node belongs to a history that was given up. None before there is a cluster.
-fn generations(heard: &[&v1::StatusReply]) -> Option<String> {
+/// Describes the cluster's generation and any meta nodes left in an older one; `None` before bootstrap.
+fn generations(replies: &[&v1::StatusReply]) -> Option<String> {
     let mut nodes: BTreeMap<u32, Vec<String>> = BTreeMap::new();
-    for reply in heard.iter().filter(|reply| !reply.cluster.is_empty()) {
+    for reply in replies.iter().filter(|reply| !reply.cluster.is_empty()) {
         nodes.entry(reply.generation).or_default().push(reply.node.to_string());
     }
     let (newest, _) = nodes.pop_last()?;
     let old = nodes.into_iter().map(|(old, nodes)| {
-        format!("; meta node {} is still of generation {old}, which was given up: stop it", nodes.join(", "))
+        nodes
+            .iter()
+            .map(|node| format!("; meta node {node} is still in obsolete generation {old}: stop it"))
+            .collect::<Vec<_>>()
+            .concat()
     });
     Some(format!("generation {newest}{}", old.collect::<String>()))
+}
+
+/// Formats a number followed by the singular or plural noun.
+pub(crate) fn count<N: std::fmt::Display + PartialEq + From<u8>>(number: N, singular: &str, plural: &str) -> String {
+    format!("{number} {}", if number == N::from(1) { singular } else { plural })
 }
 
 pub(crate) fn table(header: &[&str]) -> Table {
@@ -257,14 +269,14 @@ mod tests {
     }
 
     #[test]
-    fn a_meta_node_of_a_generation_that_was_given_up_is_named() {
+    fn a_meta_node_of_an_obsolete_generation_is_named() {
         let reply =
             |node, generation| v1::StatusReply { node, generation, cluster: vec![7; 16].into(), ..Default::default() };
         let replies = [reply(1, 2), reply(3, 1), reply(2, 2), v1::StatusReply { node: 4, ..Default::default() }];
-        let heard: Vec<_> = replies.iter().collect();
-        let said = generations(&heard).unwrap();
-        assert_eq!(said, "generation 2; meta node 3 is still of generation 1, which was given up: stop it");
-        assert_eq!(generations(&heard[..1]).unwrap(), "generation 2");
-        assert_eq!(generations(&heard[3..]), None);
+        let replies: Vec<_> = replies.iter().collect();
+        let summary = generations(&replies).unwrap();
+        assert_eq!(summary, "generation 2; meta node 3 is still in obsolete generation 1: stop it");
+        assert_eq!(generations(&replies[..1]).unwrap(), "generation 2");
+        assert_eq!(generations(&replies[3..]), None);
     }
 }

@@ -1,6 +1,6 @@
-//! `raft-admin snapshot`: the states of all groups in one file, and a cluster that begins again from it.
+//! `raft-admin snapshot`: saves, verifies and restores backups of all groups.
 
-use crate::Ask;
+use crate::{ClusterArgs, report::count};
 use clap::{Args, Subcommand};
 use comfy_table::{Table, presets};
 use quarry::{
@@ -28,26 +28,26 @@ pub(crate) enum SnapshotCommand {
     Save {
         /// The file.
         file: PathBuf,
-        /// Take each state from any node that answers, as it is there: works without leaders, and may miss the latest changes.
+        /// Read each state from any responding node. Works without leaders, but may miss the latest changes.
         #[arg(long)]
         stale: bool,
         /// Cluster file, or quarry://host:port,host:port?uuid=..&root=..
         #[arg(long, value_name = "FILE|URL", env = "QUARRY_CLUSTER")]
         cluster: String,
-        /// Credentials of an administrator, instead of those that the cluster file names.
+        /// Administrator credentials; overrides those in the cluster file.
         #[arg(long, value_name = "FILE", env = "QUARRY_CREDENTIALS")]
         credentials: Option<PathBuf>,
-        /// How long each group is tried.
+        /// Timeout for each group.
         #[arg(long, value_name = "SPAN", default_value = "1m", value_parser = quarry::span::deadline)]
         timeout: Duration,
     },
-    /// Read a whole backup, check all its checksums, and say what is in it.
+    /// Verify all checksums of a backup and show its contents.
     Status {
         /// The file.
         file: PathBuf,
     },
-    /// Make the folder of one meta node of a cluster that begins again from a backup: on every new meta node once, with the same file and the
-    /// same plan, before any of them is started.
+    /// Create the data folder of one meta node from a backup. Run it once on every new meta node, with the same file
+    /// and plan, before starting any of them.
     Restore(Box<Restore>),
 }
 
@@ -58,13 +58,13 @@ pub(crate) struct Restore {
     /// The data folder of the node; it must be empty or absent.
     #[arg(long, value_name = "FOLDER")]
     dir: PathBuf,
-    /// Which node of the plan it is.
+    /// This node's number in the plan.
     #[arg(long, value_name = "NODE")]
     node: u64,
-    /// The meta nodes of the cluster from here on: a plan file as for bootstrap.
+    /// The meta nodes of the restored cluster, in a plan file as for bootstrap.
     #[arg(long, value_name = "FILE")]
     plan: PathBuf,
-    /// The generation that begins, if the one after the backup's was used already: it must be higher than any that the cluster ever was in.
+    /// The new generation, if the next one was already used. It must exceed every earlier generation of the cluster.
     #[arg(long, value_name = "NUMBER")]
     generation: Option<u32>,
     /// A revocation list that is newer than the backup.
@@ -75,7 +75,7 @@ pub(crate) struct Restore {
 pub(crate) async fn run(command: SnapshotCommand, format: Format) -> Result<ExitCode, Failure> {
     match command {
         SnapshotCommand::Save { file, stale, cluster, credentials, timeout } => {
-            let (metas, trust) = crate::present(&Ask { cluster, credentials, timeout }).await?;
+            let (metas, trust) = crate::current_metas(&ClusterArgs { cluster, credentials, timeout }).await?;
             let saved = backups::save(&trust, &metas, &file, stale, timeout).await;
             show(&file, &saved?, "saved", format)
         }
@@ -83,7 +83,7 @@ pub(crate) async fn run(command: SnapshotCommand, format: Format) -> Result<Exit
             let backup = Backup::open(&file).map_err(Failure::of)?;
             show(&file, backup.manifest(), "whole", format)
         }
-        SnapshotCommand::Restore(asked) => restore(&asked, format),
+        SnapshotCommand::Restore(args) => restore(&args, format),
     }
 }
 
@@ -105,11 +105,11 @@ fn show(file: &Path, manifest: &Manifest, state: &str, format: Format) -> Result
                 table.add_row([group.to_string(), number(term), number(applied), time, feed, number(length), sha256]);
             }
             format!(
-                "{} is {state}: cluster {}, generation {}, {} shards, saved by build {}\n{table}",
+                "{} is {state}: cluster {}, generation {}, {}, saved by build {}\n{table}",
                 file.display(),
                 manifest.cluster,
                 manifest.generation,
-                manifest.shards,
+                count(manifest.shards, "shard", "shards"),
                 manifest.build
             )
         }
@@ -117,10 +117,10 @@ fn show(file: &Path, manifest: &Manifest, state: &str, format: Format) -> Result
     Ok(ExitCode::SUCCESS)
 }
 
-fn restore(asked: &Restore, format: Format) -> Result<ExitCode, Failure> {
-    let plan = BootstrapPlan::read(&asked.plan).map_err(Failure::of)?;
-    let backup = Backup::open(&asked.file).map_err(Failure::of)?;
-    let revocations = match &asked.revocations {
+fn restore(args: &Restore, format: Format) -> Result<ExitCode, Failure> {
+    let plan = BootstrapPlan::read(&args.plan).map_err(Failure::of)?;
+    let backup = Backup::open(&args.file).map_err(Failure::of)?;
+    let revocations = match &args.revocations {
         None => None,
         Some(file) => {
             let list = List::read(file, plan.cluster, plan.root).map_err(Failure::of)?;
@@ -139,39 +139,44 @@ fn restore(asked: &Restore, format: Format) -> Result<ExitCode, Failure> {
         root: plan.root,
         shards: plan.shards,
         metas: metas.collect(),
-        generation: asked.generation.map(Generation),
+        generation: args.generation.map(Generation),
         revocations,
     };
-    let begun = recovery::restore(&backup, &plan, &asked.dir, NodeId(asked.node)).map_err(failed)?;
-    tell(&begun, asked.node, &asked.dir, format)
+    let report = recovery::restore(&backup, &plan, &args.dir, NodeId(args.node)).map_err(recovery_failure)?;
+    print_report(&report, args.node, &args.dir, format)
 }
 
-/// What began, and what comes next.
-pub(crate) fn tell(begun: &RecoveryReport, node: u64, dir: &Path, format: Format) -> Result<ExitCode, Failure> {
-    let metas: Vec<String> = begun.metas.iter().map(|(id, address)| format!("{} at {address}", id.0)).collect();
+/// Prints the result of a restore or recovery.
+pub(crate) fn print_report(
+    report: &RecoveryReport,
+    node: u64,
+    dir: &Path,
+    format: Format,
+) -> Result<ExitCode, Failure> {
+    let metas: Vec<String> = report.metas.iter().map(|(id, address)| format!("{} at {address}", id.0)).collect();
     line(match format {
         Format::Json => json!({
-            "cluster": begun.cluster.to_string(),
+            "cluster": report.cluster.to_string(),
             "node": node,
             "dir": dir,
-            "generation": begun.generation.0,
-            "shards": begun.shards,
-            "namespaces": begun.namespaces,
-            "certificates": begun.certificates,
-            "metas": begun.metas.iter().map(|(id, address)| json!({ "node": id.0, "address": address })).collect::<Vec<_>>(),
-            "kept": begun.kept,
+            "generation": report.generation.0,
+            "shards": report.shards,
+            "namespaces": report.namespaces,
+            "certificates": report.certificates,
+            "metas": report.metas.iter().map(|(id, address)| json!({ "node": id.0, "address": address })).collect::<Vec<_>>(),
+            "kept": report.kept,
         })
         .to_string(),
         Format::Text => {
-            let kept = begun.kept.as_ref().map_or_else(String::new, |kept| format!("\nthe folder of before is {}", kept.display()));
+            let kept = report.kept.as_ref().map_or_else(String::new, |kept| format!("\nthe previous folder is kept at {}", kept.display()));
             format!(
-                "{} is node {node} of cluster {} in generation {}: {} shards, {} namespaces, {} certificates; meta nodes: {}{kept}",
+                "{} is node {node} of cluster {} in generation {}: {}, {}, {}; meta nodes: {}{kept}",
                 dir.display(),
-                begun.cluster,
-                begun.generation.0,
-                begun.shards,
-                begun.namespaces,
-                begun.certificates,
+                report.cluster,
+                report.generation.0,
+                count(report.shards, "shard", "shards"),
+                count(report.namespaces, "namespace", "namespaces"),
+                count(report.certificates, "certificate", "certificates"),
                 metas.join(", ")
             )
         }
@@ -179,21 +184,19 @@ pub(crate) fn tell(begun: &RecoveryReport, node: u64, dir: &Path, format: Format
     Ok(ExitCode::SUCCESS)
 }
 
-/// Two kinds of errors deserve a hint.
-pub(crate) fn failed(wrong: RecoveryError) -> Failure {
-    let hint = match &wrong {
-        RecoveryError::OtherCluster { .. } => {
-            Some("use the plan that the cluster was made with, its meta nodes changed")
-        }
+/// Maps a recovery error to an exit code and a hint.
+pub(crate) fn recovery_failure(error: RecoveryError) -> Failure {
+    let hint = match &error {
+        RecoveryError::OtherCluster { .. } => Some("use the cluster's bootstrap plan and change only its meta nodes"),
         RecoveryError::Generation { .. } => Some("raft-admin status shows the generation that a running cluster is in"),
         _ => None,
     };
-    let failure = match &wrong {
-        RecoveryError::NotEmpty { .. } | RecoveryError::Retired { .. } | RecoveryError::UsedUp { .. } => {
-            Failure::new(Code::Conflict, wrong)
+    let failure = match &error {
+        RecoveryError::NotEmpty { .. } | RecoveryError::Retired { .. } | RecoveryError::PlannedRetired { .. } => {
+            Failure::new(Code::Conflict, error)
         }
-        RecoveryError::NotPlanned { .. } | RecoveryError::NoGroup { .. } => Failure::new(Code::NotFound, wrong),
-        _ => Failure::of(wrong),
+        RecoveryError::NotPlanned { .. } | RecoveryError::NoGroup { .. } => Failure::new(Code::NotFound, error),
+        _ => Failure::of(error),
     };
     match hint {
         Some(hint) => failure.hint(hint),

@@ -1,6 +1,6 @@
-//! `raft-admin certificate` and `raft-admin revocation`: whom the cluster believes, and whom it does not any more.
+//! `raft-admin certificate` and `raft-admin revocation`: list and revoke certificates.
 
-use crate::Ask;
+use crate::ClusterArgs;
 use clap::Subcommand;
 use comfy_table::{Table, presets};
 use quarry::{
@@ -14,36 +14,36 @@ use std::{path::PathBuf, process::ExitCode};
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum CertificateCommand {
-    /// All certificates that the directory has, and which of them are void.
-    List(Ask),
+    /// List all certificates in the directory and whether they are revoked.
+    List(ClusterArgs),
 }
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum RevocationCommand {
-    /// Tell the cluster which certificates are void: a file that `quarry keys revoke` made. Doing it again changes nothing.
+    /// Publish a revocation list created by `quarry keys revoke`. Safe to repeat.
     Apply {
         /// The list.
         #[arg(value_name = "FILE")]
         list: PathBuf,
         #[command(flatten)]
-        ask: Ask,
+        target: ClusterArgs,
     },
 }
 
 pub(crate) async fn certificate(command: CertificateCommand, format: Format) -> Result<ExitCode, Failure> {
-    let CertificateCommand::List(ask) = command;
-    let (metas, trust) = crate::whom(&ask)?;
-    let newest = regions::newest(&trust, &metas, ask.timeout).await?;
+    let CertificateCommand::List(target) = command;
+    let (metas, trust) = crate::configured_metas(&target)?;
+    let newest = regions::newest(&trust, &metas, target.timeout).await?;
     let (certificates, number) = revocations::certificates(&newest);
     line(match format {
         Format::Json => {
             let rows = certificates.iter().map(|it| {
-                let said = &it.certificate;
+                let certificate = &it.certificate;
                 json!({
-                    "serial": said.serial.0,
-                    "node": said.node.0,
-                    "role": said.role.to_string(),
-                    "key": said.key.to_string(),
+                    "serial": certificate.serial.0,
+                    "node": certificate.node.0,
+                    "role": certificate.role.to_string(),
+                    "key": certificate.key.to_string(),
                     "revoked": it.revoked,
                 })
             });
@@ -53,12 +53,12 @@ pub(crate) async fn certificate(command: CertificateCommand, format: Format) -> 
             let mut table = Table::new();
             table.load_style(presets::UTF8_FULL_CONDENSED).set_header(["serial", "node", "role", "key", "revoked"]);
             for it in &certificates {
-                let said = &it.certificate;
+                let certificate = &it.certificate;
                 table.add_row([
-                    said.serial.0.to_string(),
-                    said.node.0.to_string(),
-                    said.role.to_string(),
-                    said.key.to_string(),
+                    certificate.serial.0.to_string(),
+                    certificate.node.0.to_string(),
+                    certificate.role.to_string(),
+                    certificate.key.to_string(),
                     it.revoked.to_string(),
                 ]);
             }
@@ -69,16 +69,16 @@ pub(crate) async fn certificate(command: CertificateCommand, format: Format) -> 
 }
 
 pub(crate) async fn revocation(command: RevocationCommand, format: Format) -> Result<ExitCode, Failure> {
-    let RevocationCommand::Apply { list: path, ask } = command;
-    let cluster = named::cluster(&ask.cluster, ask.credentials.as_deref())?;
+    let RevocationCommand::Apply { list: path, target } = command;
+    let cluster = named::cluster(&target.cluster, target.credentials.as_deref())?;
     let trust = cluster.trust().map_err(Failure::of)?;
     let list = List::read(&path, cluster.uuid, cluster.root).map_err(Failure::of)?;
     let list = list.ok_or_else(|| Failure::new(Code::NotFound, format!("there is no file {}", path.display())))?;
-    let answer = revocations::apply(&trust, &cluster.metas, &list.signed, ask.timeout).await;
+    let answer = revocations::apply(&trust, &cluster.metas, &list.signed, target.timeout).await;
     let reply = answer?;
     let serials = list.signed.statement.serials.len();
-    // The list holds, whatever can be found out about its consequences.
-    let newest = regions::newest(&trust, &cluster.metas, ask.timeout).await.ok();
+    // The list is already applied, so a failure to query its effects is not an error.
+    let newest = regions::newest(&trust, &cluster.metas, target.timeout).await.ok();
     let silenced = newest.as_ref().map(|it| revocations::silenced(it, &list.signed.statement)).unwrap_or_default();
     let unknown = newest.as_ref().map(|it| revocations::unknown(it, &list.signed.statement));
     let certificates = unknown.as_ref().map(|unknown| serials - unknown.len());
@@ -93,11 +93,11 @@ pub(crate) async fn revocation(command: RevocationCommand, format: Format) -> Re
         .to_string(),
         Format::Text => {
             let count = match certificates {
-                Some(1) => "1 certificate is void".to_owned(),
-                Some(count) => format!("{count} certificates are void"),
-                None => "raft-admin certificate list shows which certificates are void".to_owned(),
+                Some(1) => "1 certificate is revoked".to_owned(),
+                Some(count) => format!("{count} certificates are revoked"),
+                None => "raft-admin certificate list shows which certificates are revoked".to_owned(),
             };
-            let mut text = format!("revocation list {} holds, {count}", reply.number);
+            let mut text = format!("revocation list {} applied, {count}", reply.number);
             let unknown: Vec<String> = unknown.iter().flatten().map(u64::to_string).collect();
             if !unknown.is_empty() {
                 let unknown = unknown.join(" ");

@@ -1,30 +1,30 @@
 //! Exit codes and errors, with and without JSON: the same as those of `quarry`.
-#![expect(clippy::unwrap_used, reason = "a test fails where it expected something else")]
+#![expect(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
 use std::{
     path::Path,
     process::{Command, Output, Stdio},
 };
 
-fn on(cluster: &Path, line: &str) -> Output {
+fn run(cluster: &Path, line: &str) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_raft-admin"));
     command.env("QUARRY_CLUSTER", cluster).args(line.split(' ')).stdin(Stdio::null());
     command.output().unwrap()
 }
 
 fn expect(cluster: &Path, line: &str, code: i32, name: &str) -> serde_json::Value {
-    let plain = on(cluster, line);
+    let plain = run(cluster, line);
     assert_eq!(plain.status.code(), Some(code), "{line}: {}", String::from_utf8_lossy(&plain.stderr));
-    let output = on(cluster, &format!("{line} -o json"));
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(code), "{line}: {said}");
-    let error: serde_json::Value = serde_json::from_str(said.trim()).unwrap_or_else(|_| panic!("no JSON: {said}"));
-    assert_eq!((&error["error"]["code"], &error["error"]["exit_code"]), (&name.into(), &code.into()), "{said}");
+    let output = run(cluster, &format!("{line} -o json"));
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(code), "{line}: {stderr}");
+    let error: serde_json::Value = serde_json::from_str(stderr.trim()).unwrap_or_else(|_| panic!("no JSON: {stderr}"));
+    assert_eq!((&error["error"]["code"], &error["error"]["exit_code"]), (&name.into(), &code.into()), "{stderr}");
     error
 }
 
 #[test]
-fn wrong_usage_missing_files_and_silent_clusters_are_told_apart() {
+fn exit_codes_distinguish_usage_missing_files_and_unreachable_clusters() {
     let dir = tempfile::tempdir().unwrap();
     let none = dir.path().join("none");
     let root = quarry::identity::Root::generate().unwrap();
@@ -60,9 +60,9 @@ fn wrong_usage_missing_files_and_silent_clusters_are_told_apart() {
     }
     let error = expect(&silent, "status", 6, "unavailable");
     assert!(error["error"]["message"].as_str().unwrap().contains("127.0.0.1:1"), "{error}");
-    // How the cluster does is the answer of health, also when it does badly.
-    let health = on(&silent, "health -o json");
+    // An unhealthy cluster is regular output of `health`, not an error.
+    let health = run(&silent, "health -o json");
     assert_eq!(health.status.code(), Some(6));
-    let told: serde_json::Value = serde_json::from_slice(&health.stdout).unwrap();
-    assert!(told["state"] == "unavailable" && !told["problems"].as_array().unwrap().is_empty(), "{told}");
+    let report: serde_json::Value = serde_json::from_slice(&health.stdout).unwrap();
+    assert!(report["state"] == "unavailable" && !report["problems"].as_array().unwrap().is_empty(), "{report}");
 }
