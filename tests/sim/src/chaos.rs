@@ -1,9 +1,9 @@
-//! What goes wrong, and when: all of it drawn from the seed.
+//! Fault injection, driven by the seed.
 
 use crate::world::{SHARDS, Volume, World};
 use quarry_raft::{
     RaftNodeId,
-    sim::{self, Pace, Weather},
+    sim::{self, DiskProfile, NetworkFaults},
 };
 use std::{rc::Rc, time::Duration};
 use tokio::time::{Instant, sleep};
@@ -17,32 +17,32 @@ fn others(node: RaftNodeId) -> impl Iterator<Item = RaftNodeId> {
     World::ids().filter(move |other| *other != node)
 }
 
-/// Weather of some kind.
-fn weather() -> Weather {
+/// Draws a network delay and loss rate.
+fn network_faults() -> NetworkFaults {
     let lost_per_mille = [0, 0, 10, 50][usize::try_from(sim::roll(4)).expect("below four")];
     let most = [5, 10, 10, 60][usize::try_from(sim::roll(4)).expect("below four")];
-    Weather { lost_per_mille, most: Duration::from_millis(most), ..Weather::default() }
+    NetworkFaults { lost_per_mille, most: Duration::from_millis(most), ..NetworkFaults::default() }
 }
 
-/// What kind of things go wrong. One kind per seed, for what one kind shows the others hide: where nodes crash all the time, no deposed
-/// leader lives to be asked; where leaders change, log time stands still, and memory rests longer than it must.
+/// The kind of faults to inject. Each seed uses one, because they mask each other: frequent crashes remove stale
+/// leaders before clients reach them, and leader changes stall log time, which lengthens quarantines.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Climate {
-    /// A bit of everything.
+pub(crate) enum FaultProfile {
+    /// Frequent faults of all kinds.
     Mixed,
-    /// Leaders are cut off from the others, and for a while nobody tells them.
+    /// Leaders are partitioned from their peers and keep acting as leaders.
     Deposed,
-    /// The power of most machines, or of all, fails at once.
+    /// Most or all machines lose power at once.
     Power,
-    /// Something happens now and then.
+    /// Occasional faults of all kinds.
     Calm,
     /// A node starts with an empty folder, beside one that lacks committed entries.
     LostFolder,
 }
 
-impl Climate {
-    /// The first thing that is drawn from a seed, so that a seed keeps it whatever else becomes of the world.
-    pub(crate) fn drawn() -> Self {
+impl FaultProfile {
+    /// Must be the first random draw, so that a seed keeps its profile when other code changes.
+    pub(crate) fn draw() -> Self {
         match sim::roll(8) {
             0 => Self::LostFolder,
             4 => Self::Mixed,
@@ -52,7 +52,7 @@ impl Climate {
         }
     }
 
-    /// How long nothing goes wrong.
+    /// The pause between faults.
     fn pause(self) -> Duration {
         let (least, most) = match self {
             Self::Mixed => (100, 1_500),
@@ -64,31 +64,30 @@ impl Climate {
     }
 }
 
-/// Disturbs the world until `end`, and then mends it: every node up, every wire whole.
-pub(crate) async fn disturb(world: &Rc<World>, climate: Climate, end: Instant) {
-    while Instant::now() < end && !world.checks.is_broken() {
-        sleep(climate.pause()).await;
-        match climate {
-            Climate::Mixed | Climate::Calm => {
-                anything(world);
+/// Injects faults until `end`, then restarts all nodes and heals the network.
+pub(crate) async fn inject_faults(world: &Rc<World>, profile: FaultProfile, end: Instant) {
+    while Instant::now() < end && !world.checks.has_violation() {
+        sleep(profile.pause()).await;
+        match profile {
+            FaultProfile::Mixed | FaultProfile::Calm => {
+                random_fault(world);
                 if sim::chance(600) {
                     start_all(world, true).await;
                 }
             }
-            Climate::Deposed => depose(world).await,
-            Climate::Power => power(world).await,
-            Climate::LostFolder => lose_folder(world).await,
+            FaultProfile::Deposed => depose(world).await,
+            FaultProfile::Power => power(world).await,
+            FaultProfile::LostFolder => lose_folder(world).await,
         }
     }
-    sim::note(format_args!("the world is mended"));
+    sim::note(format_args!("all faults are healed"));
     world.net.heal();
-    world.net.set(Weather::default());
+    world.net.set(NetworkFaults::default());
     *world.lost_per_mille.borrow_mut() = 0;
     start_all(world, false).await;
 }
 
-/// One thing of any kind.
-fn anything(world: &World) {
+fn random_fault(world: &World) {
     match sim::roll(12) {
         0 | 1 => cut_off(world, pick()),
         2 => {
@@ -98,25 +97,25 @@ fn anything(world: &World) {
         }
         3 => {
             let node = pick();
-            sim::note(format_args!("{node} is not heard"));
+            sim::note(format_args!("messages from {node} are dropped"));
             others(node).for_each(|other| world.net.cut(node, other));
         }
         4..=6 => {
-            sim::note(format_args!("wires are whole"));
+            sim::note(format_args!("the network is healed"));
             world.net.heal();
         }
         7 | 8 => {
             world.crash(pick());
         }
         9 if sim::chance(400) => {
-            // The power of the whole room.
+            // A power loss on all machines.
             World::ids().for_each(|node| world.crash(node));
         }
         10 => {
-            let weather = weather();
-            sim::note(format_args!("{weather:?}"));
-            world.net.set(weather);
-            *world.lost_per_mille.borrow_mut() = weather.lost_per_mille;
+            let network_faults = network_faults();
+            sim::note(format_args!("{network_faults:?}"));
+            world.net.set(network_faults);
+            *world.lost_per_mille.borrow_mut() = network_faults.lost_per_mille;
         }
         _ => {}
     }
@@ -130,16 +129,16 @@ fn cut_off(world: &World, node: RaftNodeId) {
     }
 }
 
-/// The leader of some group is cut off from the others, not from clients, for long enough that another leads.
+/// Partitions a random group's leader from its peers, but not from clients, long enough for an election.
 async fn depose(world: &World) {
     let group = usize::try_from(sim::roll(u64::from(SHARDS) + 1)).expect("few groups");
     cut_off(world, world.leader(group).unwrap_or_else(pick));
     sleep(sim::between(Duration::from_secs(1), Duration::from_secs(6))).await;
-    sim::note(format_args!("wires are whole"));
+    sim::note(format_args!("the network is healed"));
     world.net.heal();
 }
 
-/// The power fails, of all machines or of all but one, and comes back soon.
+/// Briefly cuts power to all machines, or to all but one.
 async fn power(world: &Rc<World>) {
     let spared = sim::chance(500).then(pick);
     World::ids().filter(|node| Some(*node) != spared).for_each(|node| world.crash(node));
@@ -147,7 +146,8 @@ async fn power(world: &Rc<World>) {
     start_all(world, false).await;
 }
 
-/// Two nodes commit without the third. Then one of the two is cut off, and the other restarts without its disk, which is mounted again later.
+/// Two nodes commit without the third. Then one of the two is cut off, and the other restarts without its disk, which
+/// is mounted again later.
 async fn lose_folder(world: &Rc<World>) {
     let a_while = || sleep(sim::between(Duration::from_secs(2), Duration::from_secs(4)));
     let mut nodes: Vec<RaftNodeId> = World::ids().collect();
@@ -156,7 +156,7 @@ async fn lose_folder(world: &Rc<World>) {
     world.crash(lagging);
     a_while().await;
     cut_off(world, intact);
-    let volume = world.swap_volume(emptied, Volume::empty(Pace::default()));
+    let volume = world.swap_volume(emptied, Volume::empty(DiskProfile::default()));
     start_all(world, false).await;
     a_while().await;
     world.net.heal();
@@ -165,14 +165,14 @@ async fn lose_folder(world: &Rc<World>) {
     start_all(world, false).await;
 }
 
-/// Starts what is down; `some`: only some of it.
+/// Starts the stopped nodes; with `some`, only a random subset.
 async fn start_all(world: &Rc<World>, some: bool) {
     for node in World::ids().filter(|node| !world.is_up(*node)) {
         if some && sim::chance(300) {
             continue;
         }
         if let Err(why) = world.start(node).await {
-            world.checks.broken(format!("{node} does not start again: {why}"));
+            world.checks.violation(format!("{node} does not start again: {why}"));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What must hold after every entry that any replica applies, and what clients were promised.
+//! Invariants and client guarantees, checked after every entry that a replica applies.
 
 use quarry_meta::sim::{Observer, Step};
 use quarry_meta_state::{
@@ -32,7 +32,7 @@ struct Lease {
 #[derive(Default)]
 struct Seen {
     violations: Vec<String>,
-    /// Hash of the state after each entry, by the replica that came there first.
+    /// The state hash after each entry, from the first replica that applied it.
     states: BTreeMap<(GroupId, u64), [u8; 32]>,
     stamps: BTreeMap<GroupId, (u64, LogTime)>,
     /// The first outcome of each frame.
@@ -43,17 +43,17 @@ struct Seen {
     applied: u64,
 }
 
-/// Everything that was seen. One per world.
+/// The invariant checker of one simulation.
 #[derive(Default)]
 pub(crate) struct Checks(Mutex<Seen>);
 
 impl Checks {
     fn seen(&self) -> MutexGuard<'_, Seen> {
-        self.0.lock().expect("nobody panics while holding it")
+        self.0.lock().expect("the lock is not poisoned")
     }
 
-    /// Something that must not be.
-    pub(crate) fn broken(&self, what: String) {
+    /// Records a violation.
+    pub(crate) fn violation(&self, what: String) {
         sim::note(format_args!("VIOLATION {what}"));
         self.seen().violations.push(what);
     }
@@ -68,11 +68,11 @@ impl Checks {
         (seen.entries, seen.applied)
     }
 
-    pub(crate) fn is_broken(&self) -> bool {
+    pub(crate) fn has_violation(&self) -> bool {
         !self.seen().violations.is_empty()
     }
 
-    /// A client was given a lease that ends, by its own count, at `ends`.
+    /// Records a lease that expires at `ends` by the client's clock.
     pub(crate) fn lease(&self, region: RegionId, bytes: Range<u64>, ends: Duration) {
         let mut seen = self.seen();
         let now = sim::now();
@@ -80,7 +80,7 @@ impl Checks {
         seen.leases.push(Lease { region, bytes, ends });
     }
 
-    /// What holds of every entry of every group.
+    /// Checks the invariants common to all groups.
     fn entry<S, C, O>(
         &self,
         step: &Step<'_, S, C, O>,
@@ -91,11 +91,11 @@ impl Checks {
         let (node, group, index, at) = (step.node, step.group, step.index.0, step.entry.at);
         sim::note(format_args!("{node} applies {index} of group {group} at {at}: {}", hex::encode(&hash[..8])));
         if let Err(violation) = checked {
-            self.broken(format!("{node}, group {group}, entry {index}: {violation}"));
+            self.violation(format!("{node}, group {group}, entry {index}: {violation}"));
         }
-        // Log time began at 0 with the world: faster than real time is further.
+        // Log time and simulated time both start at 0, so log time must never be ahead.
         if u128::from(at.0) > sim::now().as_millis() {
-            self.broken(format!("Log time only creeps: group {group} is stamped {at} after {:?}", sim::now()));
+            self.violation(format!("Log time is monotonic: group {group} is stamped {at} after {:?}", sim::now()));
         }
         let mut broken = Vec::new();
         {
@@ -108,14 +108,14 @@ impl Checks {
             let last = seen.stamps.entry(group).or_insert((index, log_time));
             if index > last.0 {
                 if log_time < last.1 {
-                    broken.push(format!("Log time only creeps: group {group} went from {} to {log_time}", last.1));
+                    broken.push(format!("Log time is monotonic: group {group} went from {} to {log_time}", last.1));
                 }
                 *last = (index, log_time);
                 seen.entries += 1;
             }
         }
         for what in broken {
-            self.broken(what);
+            self.violation(what);
         }
     }
 
@@ -131,12 +131,12 @@ impl Checks {
         let first = *self.seen().outcomes.entry((grant, entry.slot, entry.version)).or_insert(outcome);
         if first != outcome {
             let slot = entry.slot;
-            self.broken(format!("Idempotent commits: {grant}, {slot} was {first:?} and is {outcome:?}"));
+            self.violation(format!("Idempotent commits: {grant}, {slot} was {first:?} and is {outcome:?}"));
         }
     }
 
-    /// *Fresh space*, from outside: a grant is new, or the one of this name; and no lease covers its memory, nor did one until a
-    /// quarantine ago.
+    /// Checks *Fresh space* from the client's side: a repeated grant ID denotes the same grant, and a new grant
+    /// overlaps no lease that was live within the quarantine period.
     fn granted(&self, grant: &Grant) {
         let mut broken = Vec::new();
         {
@@ -155,7 +155,7 @@ impl Checks {
                     };
                     if grant.holders.iter().any(covers) {
                         broken.push(format!(
-                            "Leases hold: {} is granted at {now:?} over {lease:?}, which has not rested for {QUARANTINE:?}",
+                            "Leases hold: {} is granted at {now:?} over {lease:?}, within its quarantine of {QUARANTINE:?}",
                             grant.id
                         ));
                     }
@@ -164,7 +164,7 @@ impl Checks {
             }
         }
         for what in broken {
-            self.broken(what);
+            self.violation(what);
         }
     }
 }

@@ -1,7 +1,7 @@
-//! Writers and readers: they ask, ask again until they are answered, and write down what they were told.
+//! Simulated clients: they issue random operations with retries and record the results.
 
 use crate::{
-    history::{Answered, Asked, Operation},
+    history::{Operation, Reply, Request},
     run::Mutant,
     world::{Failed, SHARDS, World},
 };
@@ -39,21 +39,21 @@ use tokio::time::{Instant, sleep};
 pub(crate) const NAMESPACE: NamespaceId = NamespaceId(1);
 /// How many keys are written and read.
 const KEYS: u64 = 6;
-/// So large that a slab is a whole extent: memory is scarce, and used again as soon as it may be.
+/// Makes each slab fill an extent, so that memory is scarce and reused as early as allowed.
 const SLOT_SIZE: SlotSize = SlotSize(16_384);
 const SLOTS: SlotCount = SlotCount(4);
-/// How long a client asks before it gives up.
-const STUBBORN: Duration = Duration::from_secs(8);
-/// 2026, so that versions look like versions.
+/// How long a client retries.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(8);
+/// A wall-clock time in 2026, for realistic versions.
 const WALL_MS: u64 = 1_790_000_000_000;
 
 pub(crate) fn key(number: u64) -> Key {
     Key::new(format!("key-{number}")).expect("a short key")
 }
 
-/// What clients were told.
+/// The results that all clients received.
 #[derive(Default)]
-pub(crate) struct Told {
+pub(crate) struct ClientLog {
     order: Cell<u64>,
     pub(crate) operations: RefCell<BTreeMap<u64, Vec<Operation>>>,
     /// Commits with their acknowledged outcomes.
@@ -62,14 +62,14 @@ pub(crate) struct Told {
     pub(crate) stop: Cell<bool>,
 }
 
-impl Told {
+impl ClientLog {
     fn next(&self) -> u64 {
         self.order.set(self.order.get() + 1);
         self.order.get()
     }
 
     fn record(&self, key: u64, operation: Operation) {
-        sim::note(format_args!("key {key}: {:?} {:?}", operation.asked, operation.answered));
+        sim::note(format_args!("key {key}: {:?} {:?}", operation.request, operation.reply));
         self.operations.borrow_mut().entry(key).or_default().push(operation);
     }
 }
@@ -83,8 +83,8 @@ struct Slab {
 
 pub(crate) struct Client {
     world: Rc<World>,
-    told: Rc<Told>,
-    /// Hardly ever writes: so it stays with a leader that nobody else believes in any more.
+    log: Rc<ClientLog>,
+    /// A reader rarely writes, so it keeps using a deposed leader.
     reader: bool,
     writer: WriterId,
     clock: HybridClock,
@@ -99,14 +99,14 @@ fn any_node() -> RaftNodeId {
     RaftNodeId(1 + sim::roll(crate::world::NODES))
 }
 
-/// A copy as a reader is told of it.
-type Place = (RegionId, Range<u64>);
+/// The location of a copy, as resolved by a reader.
+type CopyLocation = (RegionId, Range<u64>);
 
 impl Client {
-    pub(crate) fn new(number: u8, world: &Rc<World>, told: &Rc<Told>) -> Self {
+    pub(crate) fn new(number: u8, world: &Rc<World>, log: &Rc<ClientLog>) -> Self {
         Self {
             world: Rc::clone(world),
-            told: Rc::clone(told),
+            log: Rc::clone(log),
             reader: number.is_multiple_of(2),
             writer: WriterId([number; 16]),
             clock: HybridClock::default(),
@@ -117,9 +117,9 @@ impl Client {
         }
     }
 
-    /// Works until it is told to stop.
+    /// Issues operations until the stop flag is set.
     pub(crate) async fn work(mut self) {
-        while !self.told.stop.get() && !self.world.checks.is_broken() {
+        while !self.log.stop.get() && !self.world.checks.has_violation() {
             sleep(sim::between(Duration::from_millis(5), Duration::from_millis(150))).await;
             let number = sim::roll(KEYS);
             let lazy = self.reader && !sim::chance(100);
@@ -131,8 +131,8 @@ impl Client {
         }
     }
 
-    /// Asks until somebody answers; `None` after a while. Refusals that asking again does not change are answers.
-    pub(crate) async fn insist<T, F>(
+    /// Retries a call until it succeeds or is permanently refused; `None` on timeout.
+    pub(crate) async fn call_with_retry<T, F>(
         &mut self,
         shard: ShardId,
         work: impl Fn(Arc<SimMeta>, Instant) -> F,
@@ -140,11 +140,11 @@ impl Client {
     where
         F: Future<Output = Result<T, Refusal>>,
     {
-        let give_up = Instant::now() + STUBBORN;
+        let give_up = Instant::now() + RETRY_TIMEOUT;
         while Instant::now() < give_up {
-            // Now and then somebody else is asked, who may think that it leads, or not know that it does.
-            let asks_around = if self.reader { 20 } else { 100 };
-            let known = self.leaders.get(&shard).copied().filter(|_| !sim::chance(asks_around));
+            // Occasionally try a random node, whose view of the leadership may be stale.
+            let random_node_per_mille = if self.reader { 20 } else { 100 };
+            let known = self.leaders.get(&shard).copied().filter(|_| !sim::chance(random_node_per_mille));
             let node = known.unwrap_or_else(any_node);
             match self.world.call(node, &work).await {
                 Ok(done) => {
@@ -167,17 +167,17 @@ impl Client {
         None
     }
 
-    async fn tell(&mut self, shard: ShardId, command: ShardCommand) -> Option<ShardOutcome> {
+    async fn propose(&mut self, shard: ShardId, command: ShardCommand) -> Option<ShardOutcome> {
         let done = self
-            .insist(shard, |meta, deadline| {
+            .call_with_retry(shard, |meta, deadline| {
                 let command = command.clone();
-                async move { meta.tell(shard, command, deadline).await }
+                async move { meta.propose_to_shard(shard, command, deadline).await }
             })
             .await?;
-        self.heard(shard, done)
+        self.record_stamp(shard, done)
     }
 
-    fn heard(&mut self, shard: ShardId, done: Result<Done<ShardOutcome>, Refusal>) -> Option<ShardOutcome> {
+    fn record_stamp(&mut self, shard: ShardId, done: Result<Done<ShardOutcome>, Refusal>) -> Option<ShardOutcome> {
         match done {
             Ok(Done { at, outcome }) => {
                 let stamp = self.stamps.entry(shard).or_default();
@@ -206,32 +206,32 @@ impl Client {
         self.seen.insert(number, version);
     }
 
-    /// A slot that nothing was written to.
+    /// Takes an unused slot, requesting a grant if needed.
     async fn slot(&mut self, shard: ShardId) -> Option<(Grant, SlotIndex)> {
         let usable = self.slabs.get(&shard).is_some_and(|slab| {
-            // Sometimes too late.
+            // Occasionally use an expired grant.
             slab.used < slab.grant.slots.0 && (Instant::now() < slab.until || sim::chance(50))
         });
         if !usable {
             self.slabs.remove(&shard);
             let ttl = Duration::from_millis(2_000 + sim::roll(4_000));
-            let asked = GrantRequest {
+            let grant_request = GrantRequest {
                 request: self.request(shard),
                 writer: self.writer,
                 namespace: NAMESPACE,
                 slot_size: SLOT_SIZE,
-                // Whoever hardly writes would only keep the rest of it from the others.
+                // A reader would leave further slots unused.
                 slots: if self.reader { SlotCount(1) } else { SLOTS },
                 ttl,
             };
             let done = self
-                .insist(shard, |meta, deadline| {
-                    let asked = asked.clone();
-                    async move { meta.grant(shard, asked, deadline).await }
+                .call_with_retry(shard, |meta, deadline| {
+                    let grant_request = grant_request.clone();
+                    async move { meta.grant(shard, grant_request, deadline).await }
                 })
                 .await?;
-            let Some(ShardOutcome::Grant(Ok(grant))) = self.heard(shard, done) else { return None };
-            self.told.grants.borrow_mut().push(grant.clone());
+            let Some(ShardOutcome::Grant(Ok(grant))) = self.record_stamp(shard, done) else { return None };
+            self.log.grants.borrow_mut().push(grant.clone());
             self.slabs.insert(shard, Slab { grant, used: 0, until: Instant::now() + ttl });
         }
         let slab = self.slabs.get_mut(&shard)?;
@@ -244,12 +244,12 @@ impl Client {
         let shard = key.shard(NAMESPACE, SHARDS);
         let Some((grant, slot)) = self.slot(shard).await else { return };
         let version = self.version();
-        let (mode, asked) = match sim::roll(5) {
-            0 | 1 => (Mode::Create, Asked::Create(version)),
-            2 | 3 => (Mode::Replace, Asked::Replace(version)),
+        let (mode, request) = match sim::roll(5) {
+            0 | 1 => (Mode::Create, Request::Create(version)),
+            2 | 3 => (Mode::Replace, Request::Replace(version)),
             _ => {
                 let expected = self.seen.get(&number).copied();
-                (Mode::Compare { expected }, Asked::Compare { expected, version })
+                (Mode::Compare { expected }, Request::Compare { expected, version })
             }
         };
         let payload_crc = u32::try_from(version.clock.0 & 0xffff_ffff).expect("masked");
@@ -264,61 +264,61 @@ impl Client {
         });
         let whole = Publish { grant: grant.id, entries: vec![entry], attested: attested.collect() };
         let part = Publish { attested: whole.attested.iter().take(holders).cloned().collect(), ..whole.clone() };
-        let began = self.told.next();
+        let began = self.log.next();
         let answer = self.publish(shard, &part).await;
-        let ended = self.told.next();
+        let ended = self.log.next();
         if let Some(outcome) = answer {
-            self.told.commits.borrow_mut().push((shard, whole.clone(), outcome));
+            self.log.commits.borrow_mut().push((shard, whole.clone(), outcome));
         }
-        let answered = match answer {
+        let reply = match answer {
             Some(Ok(_)) => {
                 self.merge(number, version);
-                Answered::Committed
+                Reply::Committed
             }
             Some(Err(CommitRefusal::Exists { current })) => {
                 self.merge(number, current);
-                Answered::Exists(current)
+                Reply::Exists(current)
             }
             Some(Err(CommitRefusal::StaleVersion { current })) => {
                 self.merge(number, current);
-                Answered::Stale(current)
+                Reply::Stale(current)
             }
             Some(Err(CommitRefusal::CompareFailed { current })) => {
                 match current {
                     Some(current) => self.merge(number, current),
                     None => drop(self.seen.remove(&number)),
                 }
-                Answered::CompareFailed(current)
+                Reply::CompareFailed(current)
             }
-            // Definite, and nothing happened.
+            // A definite refusal without effect.
             Some(Err(CommitRefusal::GrantExpired { .. } | CommitRefusal::Sealed { .. })) => return,
             Some(Err(other)) => {
-                return self.world.checks.broken(format!("{} of {slot}: {other}", grant.id));
+                return self.world.checks.violation(format!("{} of {slot}: {other}", grant.id));
             }
-            None => Answered::Unknown,
+            None => Reply::Unknown,
         };
-        let ended = if answered == Answered::Unknown { u64::MAX } else { ended };
-        self.told.record(number, Operation { asked, answered, began, ended });
+        let ended = if reply == Reply::Unknown { u64::MAX } else { ended };
+        self.log.record(number, Operation { request, reply, began, ended });
         if let Some(first) = answer
             && sim::chance(150)
             && let Some(again) = self.publish(shard, &whole).await
             && again != first
         {
-            self.world.checks.broken(format!("Idempotent commits: {}, {slot}: {first:?}, then {again:?}", grant.id));
+            self.world.checks.violation(format!("Idempotent commits: {}, {slot}: {first:?}, then {again:?}", grant.id));
         }
         if sim::chance(100)
             && let Some(slab) = self.slabs.remove(&shard)
         {
-            self.tell(shard, ShardCommand::Seal { grant: slab.grant.id, fill: SlotCount(slab.used) }).await;
+            self.propose(shard, ShardCommand::Seal { grant: slab.grant.id, fill: SlotCount(slab.used) }).await;
         }
     }
 
-    /// The outcome of a commit of one entry, if there is an answer.
+    /// Commits one entry; `None` if the outcome is unknown.
     pub(crate) async fn publish(&mut self, shard: ShardId, publish: &Publish) -> Option<CommitOutcome> {
-        match self.tell(shard, ShardCommand::Publish(publish.clone())).await? {
+        match self.propose(shard, ShardCommand::Publish(publish.clone())).await? {
             ShardOutcome::Publish(outcomes) => outcomes.first().copied(),
             other => {
-                self.world.checks.broken(format!("a commit was answered with {other:?}"));
+                self.world.checks.violation(format!("a commit was answered with {other:?}"));
                 None
             }
         }
@@ -330,64 +330,64 @@ impl Client {
         let expected = if sim::chance(300) { self.seen.get(&number).copied() } else { None };
         let keys = vec![DeleteKey { key, expected }];
         let command = ShardCommand::Delete { request: self.request(shard), namespace: NAMESPACE, keys };
-        let began = self.told.next();
-        let outcome = self.tell(shard, command).await;
-        let ended = self.told.next();
-        let answered = match outcome {
-            None => Answered::Unknown,
+        let began = self.log.next();
+        let outcome = self.propose(shard, command).await;
+        let ended = self.log.next();
+        let reply = match outcome {
+            None => Reply::Unknown,
             Some(ShardOutcome::Delete(Ok(outcomes))) => match outcomes.first() {
-                Some(Ok(deleted)) => Answered::Deleted(deleted.version),
-                Some(Err(DeleteRefusal::NotFound)) => Answered::NotFound,
-                Some(Err(DeleteRefusal::CompareFailed { current, .. })) => Answered::CompareFailed(Some(*current)),
-                other => return self.world.checks.broken(format!("a delete was answered with {other:?}")),
+                Some(Ok(deleted)) => Reply::Deleted(deleted.version),
+                Some(Err(DeleteRefusal::NotFound)) => Reply::NotFound,
+                Some(Err(DeleteRefusal::CompareFailed { current, .. })) => Reply::CompareFailed(Some(*current)),
+                other => return self.world.checks.violation(format!("a delete was answered with {other:?}")),
             },
-            Some(other) => return self.world.checks.broken(format!("a delete was answered with {other:?}")),
+            Some(other) => return self.world.checks.violation(format!("a delete was answered with {other:?}")),
         };
-        if matches!(answered, Answered::Deleted(_) | Answered::NotFound) {
+        if matches!(reply, Reply::Deleted(_) | Reply::NotFound) {
             self.seen.remove(&number);
         }
-        let ended = if answered == Answered::Unknown { u64::MAX } else { ended };
-        self.told.record(number, Operation { asked: Asked::Delete { expected }, answered, began, ended });
+        let ended = if reply == Reply::Unknown { u64::MAX } else { ended };
+        self.log.record(number, Operation { request: Request::Delete { expected }, reply, began, ended });
     }
 
     async fn get(&mut self, number: u64) {
         let key = key(number);
         let shard = key.shard(NAMESPACE, SHARDS);
         let unconfirmed = self.world.mutant() == Some(Mutant::UnconfirmedReads);
-        // Often the longest, which ends right at the horizon.
+        // Often request the maximum lease, which ends exactly at the lease horizon.
         let wanted = if sim::chance(500) { LEASE_MAX } else { sim::between(Duration::from_millis(100), LEASE_MAX) };
-        let began = self.told.next();
+        let began = self.log.next();
         let checks = Arc::clone(&self.world.checks);
         let found = self
-            .insist(shard, |meta, deadline| {
+            .call_with_retry(shard, |meta, deadline| {
                 let (key, checks, sent) = (key.clone(), Arc::clone(&checks), sim::now());
                 async move {
                     let read = |state: &quarry_meta_state::Shard| {
                         let resolved = state.resolve(NAMESPACE, &key)?;
-                        let places: Vec<Place> = (resolved.copies.iter())
+                        let locations: Vec<CopyLocation> = (resolved.copies.iter())
                             .map(|copy| (copy.region, copy.offset.0..copy.offset.0 + u64::from(copy.slot_size.0)))
                             .collect();
-                        Some((resolved.version, places))
+                        Some((resolved.version, locations))
                     };
                     let (found, lease) = if unconfirmed {
                         meta.resolve_unconfirmed(shard, wanted, deadline, read).await?
                     } else {
                         meta.resolve(shard, wanted, deadline, read).await?
                     };
-                    // A client counts from sending, one percent short.
-                    for (region, bytes) in found.iter().flat_map(|(_, places)| places) {
+                    // Clients measure a lease from the send time and subtract one percent.
+                    for (region, bytes) in found.iter().flat_map(|(_, locations)| locations) {
                         checks.lease(*region, bytes.clone(), sent + lease * 99 / 100);
                     }
                     Ok(found.map(|(version, _)| version))
                 }
             })
             .await;
-        let ended = self.told.next();
+        let ended = self.log.next();
         let Some(Ok(found)) = found else { return };
         match found {
             Some(version) => self.merge(number, version),
             None => drop(self.seen.remove(&number)),
         }
-        self.told.record(number, Operation { asked: Asked::Get, answered: Answered::Found(found), began, ended });
+        self.log.record(number, Operation { request: Request::Get, reply: Reply::Found(found), began, ended });
     }
 }

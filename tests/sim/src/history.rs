@@ -1,14 +1,14 @@
-//! Whether the history of one key can be that of a register that does one thing at a time (*Linearizable*).
+//! A linearizability checker for the history of one key (*Linearizable*).
 //!
-//! Versions are unique, so nearly every answer says which state it saw, and the search for an order is short. Whatever has no answer may
-//! have taken effect at any time after it was asked, or never.
+//! Versions are unique, so most replies identify the state they observed, which keeps the search short. An operation
+//! without a reply may take effect at any time after its start, or never.
 
 use quarry_wire::version::Version;
 use std::collections::HashSet;
 
-/// What was asked of a key.
+/// A request for one key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Asked {
+pub(crate) enum Request {
     Create(Version),
     Replace(Version),
     Compare { expected: Option<Version>, version: Version },
@@ -16,12 +16,12 @@ pub(crate) enum Asked {
     Get,
 }
 
-/// What was answered.
+/// The reply to a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Answered {
+pub(crate) enum Reply {
     /// A put took effect.
     Committed,
-    /// A put was refused for what the key was: create, an older version, compare.
+    /// A create was refused because the key exists.
     Exists(Version),
     Stale(Version),
     CompareFailed(Option<Version>),
@@ -29,76 +29,76 @@ pub(crate) enum Answered {
     NotFound,
     /// A get.
     Found(Option<Version>),
-    /// Nothing was heard: it may have taken effect, or may still.
+    /// No reply: the operation may have taken effect, or may still do so.
     Unknown,
 }
 
-/// One operation; times are places in the order of everything that clients did.
+/// One operation. Its times are positions in the global order of client events.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Operation {
-    pub(crate) asked: Asked,
-    pub(crate) answered: Answered,
+    pub(crate) request: Request,
+    pub(crate) reply: Reply,
     pub(crate) began: u64,
-    /// `u64::MAX` if nothing was heard.
+    /// `u64::MAX` if there was no reply.
     pub(crate) ended: u64,
 }
 
-/// The state after `asked` if it may be answered like this in `state`.
-fn step(state: Option<Version>, asked: Asked, answered: Answered) -> Option<Option<Version>> {
+/// The next state, or `None` if `reply` is impossible in `state`.
+fn step(state: Option<Version>, request: Request, reply: Reply) -> Option<Option<Version>> {
     let fits = |holds: bool, next: Option<Version>| holds.then_some(next);
     let newer = |version: Version| state.is_none_or(|current| current < version);
-    match (asked, answered) {
-        (Asked::Create(version), Answered::Committed) => fits(state.is_none(), Some(version)),
-        (Asked::Replace(version), Answered::Committed) => fits(newer(version), Some(version)),
-        (Asked::Compare { expected, version }, Answered::Committed) => {
+    match (request, reply) {
+        (Request::Create(version), Reply::Committed) => fits(state.is_none(), Some(version)),
+        (Request::Replace(version), Reply::Committed) => fits(newer(version), Some(version)),
+        (Request::Compare { expected, version }, Reply::Committed) => {
             fits(state == expected && newer(version), Some(version))
         }
-        (Asked::Create(_), Answered::Exists(current)) => fits(state == Some(current), state),
-        (Asked::Replace(version) | Asked::Compare { version, .. }, Answered::Stale(current)) => {
+        (Request::Create(_), Reply::Exists(current)) => fits(state == Some(current), state),
+        (Request::Replace(version) | Request::Compare { version, .. }, Reply::Stale(current)) => {
             fits(state == Some(current) && current > version, state)
         }
-        (Asked::Compare { expected, .. }, Answered::CompareFailed(current)) => {
+        (Request::Compare { expected, .. }, Reply::CompareFailed(current)) => {
             fits(state == current && expected != current, state)
         }
-        (Asked::Delete { expected }, Answered::Deleted(version)) => {
+        (Request::Delete { expected }, Reply::Deleted(version)) => {
             fits(state == Some(version) && expected.is_none_or(|it| it == version), None)
         }
-        (Asked::Delete { .. }, Answered::NotFound) => fits(state.is_none(), None),
-        (Asked::Delete { expected }, Answered::CompareFailed(current)) => {
+        (Request::Delete { .. }, Reply::NotFound) => fits(state.is_none(), None),
+        (Request::Delete { expected }, Reply::CompareFailed(current)) => {
             fits(state == current && expected.is_some() && expected != current, state)
         }
-        (Asked::Get, Answered::Found(found)) => fits(state == found, state),
-        // Whatever it found, it did the one thing that it can do, or nothing.
-        (asked, Answered::Unknown) => Some(effect(state, asked)),
+        (Request::Get, Reply::Found(found)) => fits(state == found, state),
+        // Without a reply, the state alone determines the effect.
+        (request, Reply::Unknown) => Some(effect(state, request)),
         _ => None,
     }
 }
 
-/// What an unanswered operation makes of the state.
-fn effect(state: Option<Version>, asked: Asked) -> Option<Version> {
+/// The state after an operation without a reply.
+fn effect(state: Option<Version>, request: Request) -> Option<Version> {
     let newer = |version: Version| state.is_none_or(|current| current < version);
-    match asked {
-        Asked::Create(version) if state.is_none() => Some(version),
-        Asked::Replace(version) if newer(version) => Some(version),
-        Asked::Compare { expected, version } if state == expected && newer(version) => Some(version),
-        Asked::Delete { expected } if state.is_some() && expected.is_none_or(|it| Some(it) == state) => None,
+    match request {
+        Request::Create(version) if state.is_none() => Some(version),
+        Request::Replace(version) if newer(version) => Some(version),
+        Request::Compare { expected, version } if state == expected && newer(version) => Some(version),
+        Request::Delete { expected } if state.is_some() && expected.is_none_or(|it| Some(it) == state) => None,
         _ => state,
     }
 }
 
-/// Most states looked at before a history is given up as too tangled to judge.
+/// The search is inconclusive after this many states.
 const SEARCH_MAX: usize = 400_000;
 
-/// What a search found.
+/// The result of a search.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Verdict {
     Linearizable,
     Impossible,
-    TooTangled,
+    Inconclusive,
 }
 
-/// Looks for an order of `operations` in which every answer is true (Wing and Gong, with the states seen remembered).
-pub(crate) fn judge(operations: &[Operation]) -> Verdict {
+/// Searches for an order of `operations` that explains every reply (Wing and Gong, with memoization).
+pub(crate) fn check_linearizable(operations: &[Operation]) -> Verdict {
     let mut operations = operations.to_vec();
     operations.sort_by_key(|operation| operation.began);
     let words = operations.len().div_ceil(64);
@@ -107,15 +107,15 @@ pub(crate) fn judge(operations: &[Operation]) -> Verdict {
     while let Some((done, state)) = open.pop() {
         let is_done = |index: usize| done[index / 64] >> (index % 64) & 1 == 1;
         let left = || operations.iter().enumerate().filter(|(index, _)| !is_done(*index));
-        // What ended before another began comes before it.
+        // Respect real-time order: the next operation must start before any remaining one ends.
         let first_end = left().map(|(_, operation)| operation.ended).min().unwrap_or(u64::MAX);
-        if left().all(|(_, operation)| operation.answered == Answered::Unknown) {
+        if left().all(|(_, operation)| operation.reply == Reply::Unknown) {
             return Verdict::Linearizable;
         }
         for (index, operation) in left().take_while(|(_, operation)| operation.began <= first_end) {
-            let Some(next) = step(state, operation.asked, operation.answered) else { continue };
-            if operation.answered == Answered::Unknown && next == state {
-                // It may as well never happen.
+            let Some(next) = step(state, operation.request, operation.reply) else { continue };
+            if operation.reply == Reply::Unknown && next == state {
+                // Equivalent to never taking effect.
                 continue;
             }
             let mut after = done.clone();
@@ -125,7 +125,7 @@ pub(crate) fn judge(operations: &[Operation]) -> Verdict {
             }
         }
         if seen.len() > SEARCH_MAX {
-            return Verdict::TooTangled;
+            return Verdict::Inconclusive;
         }
     }
     Verdict::Impossible
@@ -140,43 +140,50 @@ mod tests {
         Version { clock: HybridClock(clock), writer: WriterId([1; 16]) }
     }
 
-    fn operation(began: u64, ended: u64, asked: Asked, answered: Answered) -> Operation {
-        Operation { asked, answered, began, ended }
+    fn operation(began: u64, ended: u64, request: Request, reply: Reply) -> Operation {
+        Operation { request, reply, began, ended }
     }
 
     #[test]
-    fn what_overlaps_may_have_happened_in_either_order_and_what_does_not_may_not() {
-        let put = |began, ended| operation(began, ended, Asked::Create(version(1)), Answered::Committed);
-        let miss = |began, ended| operation(began, ended, Asked::Get, Answered::Found(None));
-        let hit = |began, ended| operation(began, ended, Asked::Get, Answered::Found(Some(version(1))));
-        assert_eq!(judge(&[put(1, 4), miss(2, 3)]), Verdict::Linearizable);
-        assert_eq!(judge(&[put(1, 4), hit(2, 3)]), Verdict::Linearizable);
-        assert_eq!(judge(&[put(1, 2), miss(3, 4)]), Verdict::Impossible);
-        // Seen, and then not seen any more.
-        assert_eq!(judge(&[put(1, 6), hit(2, 3), miss(4, 5)]), Verdict::Impossible);
+    fn only_concurrent_operations_may_be_reordered() {
+        let put = |began, ended| operation(began, ended, Request::Create(version(1)), Reply::Committed);
+        let miss = |began, ended| operation(began, ended, Request::Get, Reply::Found(None));
+        let hit = |began, ended| operation(began, ended, Request::Get, Reply::Found(Some(version(1))));
+        assert_eq!(check_linearizable(&[put(1, 4), miss(2, 3)]), Verdict::Linearizable);
+        assert_eq!(check_linearizable(&[put(1, 4), hit(2, 3)]), Verdict::Linearizable);
+        assert_eq!(check_linearizable(&[put(1, 2), miss(3, 4)]), Verdict::Impossible);
+        // A value must not disappear after a read has seen it.
+        assert_eq!(check_linearizable(&[put(1, 6), hit(2, 3), miss(4, 5)]), Verdict::Impossible);
     }
 
     #[test]
-    fn what_was_not_answered_may_happen_late_or_never() {
-        let lost = operation(1, u64::MAX, Asked::Replace(version(7)), Answered::Unknown);
-        let found = |began, ended, it| operation(began, ended, Asked::Get, Answered::Found(it));
-        assert_eq!(judge(&[lost, found(2, 3, None), found(4, 5, Some(version(7)))]), Verdict::Linearizable);
-        assert_eq!(judge(&[lost, found(2, 3, None)]), Verdict::Linearizable);
-        let early = operation(2, u64::MAX, Asked::Replace(version(7)), Answered::Unknown);
-        assert_eq!(judge(&[found(0, 1, Some(version(7))), early]), Verdict::Impossible, "seen before it was asked");
+    fn an_operation_without_a_reply_may_apply_late_or_never() {
+        let lost = operation(1, u64::MAX, Request::Replace(version(7)), Reply::Unknown);
+        let found = |began, ended, it| operation(began, ended, Request::Get, Reply::Found(it));
+        assert_eq!(
+            check_linearizable(&[lost, found(2, 3, None), found(4, 5, Some(version(7)))]),
+            Verdict::Linearizable
+        );
+        assert_eq!(check_linearizable(&[lost, found(2, 3, None)]), Verdict::Linearizable);
+        let early = operation(2, u64::MAX, Request::Replace(version(7)), Reply::Unknown);
+        assert_eq!(
+            check_linearizable(&[found(0, 1, Some(version(7))), early]),
+            Verdict::Impossible,
+            "read before the write began"
+        );
     }
 
     #[test]
     fn refusals_must_be_true_when_they_are_given() {
-        let put = operation(1, 2, Asked::Create(version(5)), Answered::Committed);
-        let refused = |current| operation(3, 4, Asked::Create(version(6)), Answered::Exists(version(current)));
-        assert_eq!(judge(&[put, refused(5)]), Verdict::Linearizable);
-        assert_eq!(judge(&[put, refused(4)]), Verdict::Impossible);
-        let stale = operation(3, 4, Asked::Replace(version(9)), Answered::Stale(version(5)));
-        assert_eq!(judge(&[put, stale]), Verdict::Impossible, "9 is not older than 5");
-        let deleted = operation(3, 4, Asked::Delete { expected: None }, Answered::Deleted(version(5)));
-        let missing = operation(5, 6, Asked::Delete { expected: None }, Answered::NotFound);
-        assert_eq!(judge(&[put, deleted, missing]), Verdict::Linearizable);
-        assert_eq!(judge(&[put, missing]), Verdict::Impossible);
+        let put = operation(1, 2, Request::Create(version(5)), Reply::Committed);
+        let refused = |current| operation(3, 4, Request::Create(version(6)), Reply::Exists(version(current)));
+        assert_eq!(check_linearizable(&[put, refused(5)]), Verdict::Linearizable);
+        assert_eq!(check_linearizable(&[put, refused(4)]), Verdict::Impossible);
+        let stale = operation(3, 4, Request::Replace(version(9)), Reply::Stale(version(5)));
+        assert_eq!(check_linearizable(&[put, stale]), Verdict::Impossible, "9 is not older than 5");
+        let deleted = operation(3, 4, Request::Delete { expected: None }, Reply::Deleted(version(5)));
+        let missing = operation(5, 6, Request::Delete { expected: None }, Reply::NotFound);
+        assert_eq!(check_linearizable(&[put, deleted, missing]), Verdict::Linearizable);
+        assert_eq!(check_linearizable(&[put, missing]), Verdict::Impossible);
     }
 }

@@ -1,18 +1,19 @@
 //! Simulated clusters: three meta nodes in one thread, under one seed.
 //!
-//! The consensus library, our logs and snapshots, the proposers, clocks, feed and horizon of a meta node, and the pure machines are those of
-//! production; played are the disk under the log, the wire, and the clients. One seed is one history: the same seed has the same trace, in
-//! every process. After every entry that any replica applies the invariants are checked; at the end the history of every key must be
-//! linearizable, all replicas equal, and all memory free or in use by a value.
+//! Raft, logs, snapshots, proposers, clocks, the feed, the lease horizon and the state machines run the production
+//! code. The log disk, the network and the clients are simulated. A seed produces the same trace in every process.
 //!
-//! | file | what it is |
+//! Invariants are checked after every applied entry. At the end, each key's history must be linearizable, all replicas
+//! must be equal, and all memory must be free or hold a value.
+//!
+//! | module | contents |
 //! | --- | --- |
-//! | `world` | nodes that start, crash and start again; calls to them |
-//! | `chaos` | what goes wrong, and when |
-//! | `client` | writers and readers, and what they were told |
-//! | `checks` | what must hold after every step |
+//! | `world` | node lifecycle and calls to nodes |
+//! | `chaos` | fault injection |
+//! | `client` | clients and their recorded results |
+//! | `checks` | invariants checked after every step |
 //! | `history` | linearizability of one key |
-//! | `run` | one seed from beginning to end |
+//! | `run` | the phases of one run |
 
 mod chaos;
 mod checks;

@@ -1,29 +1,29 @@
-//! Lives through seeds: `quarry-sim --seeds N --from S`.
+//! Runs a range of seeds: `quarry-sim --seeds N --from S`.
 
 use clap::{Parser, ValueEnum};
 use quarry_sim::{Mutant, run};
 use std::{process::ExitCode, time::Duration};
 
-/// Simulated clusters, one per seed. Fails with the first seed that breaks an invariant, unless told to go on.
+/// Simulate one cluster per seed. By default, stops at the first seed that violates an invariant.
 #[derive(Parser, Debug)]
 #[command(name = "quarry-sim")]
 struct Cli {
-    /// How many seeds.
+    /// Number of seeds.
     #[arg(long, default_value_t = 100)]
     seeds: u64,
-    /// The first of them.
+    /// First seed.
     #[arg(long, default_value_t = 0)]
     from: u64,
-    /// Go on after a seed that fails.
+    /// Continue after a failing seed.
     #[arg(long)]
     keep_going: bool,
-    /// Print everything that happens to standard error.
+    /// Print every event to standard error.
     #[arg(long)]
     trace: bool,
     /// Print the hash of each seed's trace.
     #[arg(long)]
     hashes: bool,
-    /// Put in a fault on purpose.
+    /// Inject a known bug.
     #[arg(long)]
     mutant: Option<Fault>,
 }
@@ -47,18 +47,18 @@ impl From<Fault> for Mutant {
     }
 }
 
-#[expect(clippy::print_stdout, reason = "a command answers its user")]
+#[expect(clippy::print_stdout, reason = "command-line output")]
 fn main() -> ExitCode {
     let cli = Cli::parse();
-    let (mut failed, mut lived, mut simulated) = (0_u64, 0_u64, Duration::ZERO);
-    let (mut entries, mut operations, mut tangled) = (0, 0, 0);
+    let (mut failed, mut completed, mut simulated) = (0_u64, 0_u64, Duration::ZERO);
+    let (mut entries, mut operations, mut inconclusive) = (0, 0, 0);
     for seed in cli.from..cli.from.saturating_add(cli.seeds) {
         let report = run(seed, cli.mutant.map(Into::into), cli.trace);
-        lived += 1;
+        completed += 1;
         simulated += report.simulated;
         entries += report.entries;
         operations += report.operations;
-        tangled += report.tangled;
+        inconclusive += report.inconclusive;
         if cli.hashes {
             println!("seed {seed}: {} after {} events", report.trace, report.events);
         }
@@ -74,7 +74,7 @@ fn main() -> ExitCode {
         }
     }
     println!(
-        "{lived} seeds, {} simulated s, {entries} entries, {operations} operations judged, {tangled} keys too tangled, {failed} seeds failed",
+        "seeds: {completed}, simulated: {} s, entries: {entries}, operations checked: {operations}, inconclusive keys: {inconclusive}, failed seeds: {failed}",
         simulated.as_secs()
     );
     if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }

@@ -1,9 +1,9 @@
-//! Commands after a long silence: no replica stamps the log meanwhile, and the clock of the leader runs on.
+//! Commands after a long idle period, during which the leader's clock advances but the log is not stamped.
 
 use crate::{
     checks::Checks,
     client::{NAMESPACE, key},
-    run::make,
+    run::bootstrap,
     world::{Failed, World},
 };
 use quarry_meta::sim::{SimMeta, request_refused};
@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep};
 const SHARD: ShardId = ShardId(1);
 /// Leaders stamp the log until the last outcome is forgotten, after 120 s; that stamp is stale another 120 s later.
 const SILENCE: Duration = Duration::from_secs(250);
-const PATIENCE: Duration = Duration::from_secs(30);
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 const WRITER: WriterId = WriterId([7; 16]);
 
 /// A command that carries a request ID.
@@ -45,7 +45,7 @@ impl Kind {
         if matches!(self, Self::CreateNamespace) { 0 } else { 1 }
     }
 
-    /// Sends it to a node: the stamp of its entry, and why its ID was refused if it was.
+    /// Sends the command to a node. Returns its entry's stamp and the refusal of its request ID, if any.
     async fn send(
         self,
         meta: Arc<SimMeta>,
@@ -56,7 +56,9 @@ impl Kind {
         let command = match self {
             Self::CreateNamespace => {
                 let (name, policy) = (format!("of-{}", request.random), Policy::new(Class::Cache, 1));
-                let done = meta.direct(DirectoryCommand::CreateNamespace { request, name, policy }, deadline).await?;
+                let done = meta
+                    .propose_to_directory(DirectoryCommand::CreateNamespace { request, name, policy }, deadline)
+                    .await?;
                 return match done.outcome {
                     DirectoryOutcome::Namespace(Err(NamespaceRefusal::Request(refusal))) => {
                         Ok((done.at, Some(refusal)))
@@ -67,8 +69,9 @@ impl Kind {
             }
             Self::Grant => {
                 let (slot_size, slots, ttl) = (SlotSize(4_096), SlotCount(1), second);
-                let asked = GrantRequest { request, writer: WRITER, namespace: NAMESPACE, slot_size, slots, ttl };
-                let done = meta.grant(SHARD, asked, deadline).await?;
+                let grant_request =
+                    GrantRequest { request, writer: WRITER, namespace: NAMESPACE, slot_size, slots, ttl };
+                let done = meta.grant(SHARD, grant_request, deadline).await?;
                 return match done.outcome {
                     ShardOutcome::Grant(Err(GrantRefusal::Request(refusal))) => Ok((done.at, Some(refusal))),
                     ShardOutcome::Grant(Ok(_)) => Ok((done.at, None)),
@@ -88,20 +91,20 @@ impl Kind {
                 ShardCommand::Renew { request, owner: WRITER, pin, duration: second }
             }
         };
-        let done = meta.tell(SHARD, command, deadline).await?;
+        let done = meta.propose_to_shard(SHARD, command, deadline).await?;
         match done.outcome {
             ShardOutcome::Delete(Err(refusal))
             | ShardOutcome::Pin(Err(PinRefusal::Request(refusal)))
             | ShardOutcome::Renew(Err(RenewRefusal::Request(refusal))) => Ok((done.at, Some(refusal))),
-            // There is no such pin: the ID was good.
+            // The pin does not exist; that refusal shows that the ID was accepted.
             ShardOutcome::Delete(Ok(_)) | ShardOutcome::Pin(Ok(_)) | ShardOutcome::Renew(Err(_)) => Ok((done.at, None)),
             other => panic!("{other:?}"),
         }
     }
 
-    /// Sends it to one node after the other until the leader answers.
-    async fn ask(self, world: &World, request: RequestId) -> (LogTime, Option<RequestRefusal>) {
-        let until = Instant::now() + PATIENCE;
+    /// Tries each node in turn until the leader replies.
+    async fn send_to_leader(self, world: &World, request: RequestId) -> (LogTime, Option<RequestRefusal>) {
+        let until = Instant::now() + CALL_TIMEOUT;
         loop {
             for node in World::ids() {
                 match world.call(node, |meta, deadline| self.send(meta, deadline, request)).await {
@@ -110,28 +113,28 @@ impl Kind {
                     Err(other) => panic!("{self:?}: {other:?}"),
                 }
             }
-            assert!(Instant::now() < until, "{self:?}: no answer within {PATIENCE:?}");
+            assert!(Instant::now() < until, "{self:?}: no answer within {CALL_TIMEOUT:?}");
             sleep(Duration::from_millis(50)).await;
         }
     }
 }
 
-/// What a node tells clients of a group's log time.
-fn described(world: &World, node: RaftNodeId, group: usize) -> LogTime {
+/// The log time of a group as a node reports it to clients.
+fn reported_log_time(world: &World, node: RaftNodeId, group: usize) -> LogTime {
     let meta = world.meta(node).unwrap();
-    if group == 0 { meta.look_up(Directory::log_time) } else { meta.look(SHARD, Shard::log_time) }
+    if group == 0 { meta.read_directory(Directory::log_time) } else { meta.read_shard(SHARD, Shard::log_time) }
 }
 
-async fn story(checks: Arc<Checks>) {
+async fn scenario(checks: Arc<Checks>) {
     let world = World::new(None, checks).unwrap();
-    make(&world).await.unwrap();
+    bootstrap(&world).await.unwrap();
     sleep(SILENCE).await;
-    let heard = [0, 1].map(|group| described(&world, RaftNodeId(1), group));
+    let stale = [0, 1].map(|group| reported_log_time(&world, RaftNodeId(1), group));
     let mut new = Vec::new();
     for kind in Kind::ALL {
-        let heard = RequestId { at: heard[kind.group()], random: sim::draw() };
-        let (at, refused) = kind.ask(&world, heard).await;
-        assert!(matches!(refused, Some(RequestRefusal::Stale { .. })), "{kind:?} {heard}: {refused:?}");
+        let stale = RequestId { at: stale[kind.group()], random: sim::draw() };
+        let (at, refused) = kind.send_to_leader(&world, stale).await;
+        assert!(matches!(refused, Some(RequestRefusal::Stale { .. })), "{kind:?} {stale}: {refused:?}");
         let Refusal::StaleRequest(refused) = request_refused(refused.unwrap(), at) else { panic!("{refused:?}") };
         new.push((kind, RequestId { at: LogTime(refused.floor_ms + 1), random: sim::draw() }));
     }
@@ -140,7 +143,7 @@ async fn story(checks: Arc<Checks>) {
         let leader = world.leader(group).unwrap();
         world.crash(leader);
         for (kind, request) in new.iter().filter(|(kind, _)| kind.group() == group) {
-            assert_eq!(kind.ask(&world, *request).await.1, None, "{kind:?} {request}");
+            assert_eq!(kind.send_to_leader(&world, *request).await.1, None, "{kind:?} {request}");
         }
         world.start(leader).await.unwrap();
     }
@@ -148,8 +151,8 @@ async fn story(checks: Arc<Checks>) {
 }
 
 #[test]
-fn after_a_silence_a_command_is_refused_once_and_the_next_leader_executes_it_under_the_id_that_the_refusal_allows() {
+fn a_request_id_refreshed_after_idling_survives_a_leader_change() {
     let checks = Arc::new(Checks::default());
-    sim::run(1, false, story(Arc::clone(&checks)));
+    sim::run(1, false, scenario(Arc::clone(&checks)));
     assert_eq!(checks.violations(), Vec::<String>::new());
 }

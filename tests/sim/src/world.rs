@@ -1,4 +1,4 @@
-//! The world: three nodes that start, crash and start again, and the calls that reach them or do not.
+//! The simulated cluster: starts and crashes three nodes, and delivers client calls unreliably.
 
 use crate::{checks::Checks, run::Mutant};
 use quarry_meta::sim::SimMeta;
@@ -6,7 +6,7 @@ use quarry_meta_state::shard::Settings;
 use quarry_proto::refusal::Refusal;
 use quarry_raft::{
     FolderId, Host, HostConfig, RaftNodeId, Role, Timing,
-    sim::{self, Disk, Net, Pace},
+    sim::{self, Disk, DiskProfile, Net},
 };
 use quarry_wire::ids::Generation;
 use std::{
@@ -22,30 +22,27 @@ use tempfile::TempDir;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-/// How many nodes there are.
 pub(crate) const NODES: u64 = 3;
-/// How many shards.
 pub(crate) const SHARDS: u32 = 2;
-/// How long a client waits for one answer.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(1);
+/// The timeout of one client call.
+pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A call came to nothing.
+/// Why a call failed.
 #[derive(Debug)]
 pub(crate) enum Failed {
-    /// No answer: the call, or what it did, may have been lost on either way.
+    /// The request or its reply was lost.
     Lost,
     /// The node refused.
     Refused(Refusal),
 }
 
-/// A node that runs.
-struct Up {
+struct RunningNode {
     host: Host,
     meta: Arc<SimMeta>,
     down: CancellationToken,
 }
 
-/// What a node finds at its start.
+/// A node's persistent storage.
 pub(crate) struct Volume {
     disk: Disk,
     /// The snapshots and the mark of the last run; none before the first.
@@ -53,39 +50,39 @@ pub(crate) struct Volume {
 }
 
 impl Volume {
-    pub(crate) fn empty(pace: Pace) -> Self {
-        Self { disk: Disk::new(pace), files: None }
+    pub(crate) fn empty(disk_profile: DiskProfile) -> Self {
+        Self { disk: Disk::new(disk_profile), files: None }
     }
 }
 
 struct Node {
     volume: Volume,
-    /// How often it was started.
-    lives: u32,
-    up: Option<Up>,
+    /// The number of starts so far.
+    incarnations: u32,
+    up: Option<RunningNode>,
 }
 
-/// All of it. Everything happens in one thread.
+/// The whole simulated cluster, confined to one thread.
 pub(crate) struct World {
     pub(crate) net: Net,
     pub(crate) checks: Arc<Checks>,
     mutant: Option<Mutant>,
     folder: TempDir,
     nodes: RefCell<BTreeMap<RaftNodeId, Node>>,
-    /// Of a thousand calls of clients, so many are lost on either way.
+    /// The loss rate of client requests and replies, per thousand.
     pub(crate) lost_per_mille: RefCell<u64>,
 }
 
 impl World {
     pub(crate) fn new(mutant: Option<Mutant>, checks: Arc<Checks>) -> io::Result<Rc<Self>> {
-        let mut pace = Pace::default();
+        let mut disk_profile = DiskProfile::default();
         if mutant == Some(Mutant::AcknowledgedEarly) {
-            // It also takes its time: nobody would notice otherwise.
+            // Slow syncs widen the window in which a crash exposes the bug.
             let (least, most) = (Duration::from_millis(200), Duration::from_millis(800));
-            pace = Pace { least, most, acknowledged_early: true };
+            disk_profile = DiskProfile { least, most, acknowledged_early: true };
         }
-        let node = |id| (RaftNodeId(id), Node { volume: Volume::empty(pace), lives: 0, up: None });
-        // Snapshots are synced files: in memory, if there is such a place, so that thousands of worlds are fast.
+        let node = |id| (RaftNodeId(id), Node { volume: Volume::empty(disk_profile), incarnations: 0, up: None });
+        // Snapshots are real, synced files. Prefer tmpfs, so that thousands of seeds run fast.
         let memory = Path::new("/dev/shm");
         let folder = if memory.is_dir() { TempDir::with_prefix_in("quarry-sim-", memory)? } else { TempDir::new()? };
         Ok(Rc::new(Self {
@@ -106,7 +103,7 @@ impl World {
         (1..=NODES).map(RaftNodeId)
     }
 
-    /// What every node calls every other.
+    /// The addresses of all nodes.
     pub(crate) fn members() -> BTreeMap<RaftNodeId, String> {
         Self::ids().map(|id| (id, format!("meta-{id}:1"))).collect()
     }
@@ -119,24 +116,24 @@ impl World {
         settings
     }
 
-    fn life_folder(&self, node: RaftNodeId, life: u32) -> PathBuf {
-        self.folder.path().join(format!("node-{node}-life-{life}"))
+    fn incarnation_folder(&self, node: RaftNodeId, incarnation: u32) -> PathBuf {
+        self.folder.path().join(format!("node-{node}-incarnation-{incarnation}"))
     }
 
-    /// Starts a node that is down, with what its last life left on its disk.
+    /// Starts a stopped node from the data on its volume.
     pub(crate) async fn start(&self, node: RaftNodeId) -> Result<(), String> {
-        let (disk, files, life) = {
+        let (disk, files, incarnation) = {
             let mut nodes = self.nodes.borrow_mut();
-            let held = nodes.get_mut(&node).expect("all nodes were made with the world");
-            if held.up.is_some() {
+            let entry = nodes.get_mut(&node).expect("the node set is fixed");
+            if entry.up.is_some() {
                 return Ok(());
             }
-            held.lives += 1;
-            let files = held.volume.files.replace(self.life_folder(node, held.lives));
-            (held.volume.disk.clone(), files, held.lives)
+            entry.incarnations += 1;
+            let files = entry.volume.files.replace(self.incarnation_folder(node, entry.incarnations));
+            (entry.volume.disk.clone(), files, entry.incarnations)
         };
-        sim::note(format_args!("node {node} starts life {life}"));
-        let folder = self.life_folder(node, life);
+        sim::note(format_args!("node {node} starts incarnation {incarnation}"));
+        let folder = self.incarnation_folder(node, incarnation);
         if let Some(files) = files {
             copy_files(&files, &folder).map_err(|error| format!("copy files: {error}"))?;
         }
@@ -152,14 +149,14 @@ impl World {
         };
         let host = Host::simulated(config, &disk, &self.net).map_err(|error| error.to_string())?;
         if self.mutant != Some(Mutant::UnmarkedVoter) {
-            host.require_mark(folder_id(life)).await.map_err(|error| error.to_string())?;
+            host.require_mark(folder_id(incarnation)).await.map_err(|error| error.to_string())?;
         }
         let observer = Arc::clone(&self.checks) as Arc<dyn quarry_meta::sim::Observer>;
         let starting = timeout(Duration::from_secs(20), SimMeta::start(&host, self.settings(), observer));
         let meta =
             starting.await.map_err(|_| "not recovered in 20 s".to_owned())?.map_err(|error| error.to_string())?;
-        let up = Up { host, meta: Arc::new(meta), down: CancellationToken::new() };
-        self.nodes.borrow_mut().get_mut(&node).expect("it was there above").up = Some(up);
+        let up = RunningNode { host, meta: Arc::new(meta), down: CancellationToken::new() };
+        self.nodes.borrow_mut().get_mut(&node).expect("the node set is fixed").up = Some(up);
         Ok(())
     }
 
@@ -174,27 +171,27 @@ impl World {
         self.crash(node);
         sim::note(format_args!("node {node} gets another volume"));
         let mut nodes = self.nodes.borrow_mut();
-        std::mem::replace(&mut nodes.get_mut(&node).expect("all nodes were made with the world").volume, volume)
+        std::mem::replace(&mut nodes.get_mut(&node).expect("the node set is fixed").volume, volume)
     }
 
-    /// The process of a node ends, and the power of its machine.
+    /// Crashes a node, as in a power loss.
     pub(crate) fn crash(&self, node: RaftNodeId) {
         let mut nodes = self.nodes.borrow_mut();
-        let held = nodes.get_mut(&node).expect("all nodes were made with the world");
-        let Some(Up { host, meta, down }) = held.up.take() else { return };
+        let entry = nodes.get_mut(&node).expect("the node set is fixed");
+        let Some(RunningNode { host, meta, down }) = entry.up.take() else { return };
         sim::note(format_args!("node {node} crashes"));
         self.net.leave(node);
-        held.volume.disk.crash();
+        entry.volume.disk.crash();
         down.cancel();
         drop(meta);
-        // What is left of it can do nothing any more; it is only cleared away.
+        // The host is already disconnected from disk and network; this only frees its tasks.
         tokio::spawn(async move { host.shutdown().await });
     }
 
-    /// Stops all nodes and what they have running.
+    /// Stops all nodes and their tasks.
     pub(crate) async fn end(&self) {
-        let ups: Vec<Up> = self.nodes.borrow_mut().values_mut().filter_map(|node| node.up.take()).collect();
-        for Up { host, meta, down } in ups {
+        let ups: Vec<RunningNode> = self.nodes.borrow_mut().values_mut().filter_map(|node| node.up.take()).collect();
+        for RunningNode { host, meta, down } in ups {
             down.cancel();
             drop(meta);
             host.shutdown().await;
@@ -210,7 +207,7 @@ impl World {
         self.nodes.borrow().get(&node).is_some_and(|node| node.up.is_some())
     }
 
-    /// The node that leads a group, as far as nodes know: the latest, if several say so.
+    /// The node that claims to lead a group in the highest term.
     pub(crate) fn leader(&self, group: usize) -> Option<RaftNodeId> {
         let leading = Self::ids().filter_map(|node| {
             let status = self.meta(node)?.status().swap_remove(group);
@@ -219,7 +216,7 @@ impl World {
         leading.max().map(|(_, node)| node)
     }
 
-    /// A client calls a node. `work` is done there, and ends with the node.
+    /// Runs `work` on a node as a client call. A crash of the node cancels it.
     pub(crate) async fn call<T, F>(
         &self,
         node: RaftNodeId,
@@ -228,29 +225,29 @@ impl World {
     where
         F: Future<Output = Result<T, Refusal>>,
     {
-        let way = || sim::between(Duration::from_micros(200), Duration::from_millis(4));
-        let deadline = Instant::now() + PATIENCE;
+        let delay = || sim::between(Duration::from_micros(200), Duration::from_millis(4));
+        let deadline = Instant::now() + CALL_TIMEOUT;
         let is_lost = || sim::chance(*self.lost_per_mille.borrow());
-        sleep(way()).await;
-        let place = self
+        sleep(delay()).await;
+        let running = self
             .nodes
             .borrow()
             .get(&node)
             .and_then(|node| node.up.as_ref().map(|up| (up.meta.clone(), up.down.clone())));
-        let Some((meta, down)) = place else { return Err(Failed::Lost) };
+        let Some((meta, down)) = running else { return Err(Failed::Lost) };
         if is_lost() {
-            sleep(PATIENCE / 10).await;
+            sleep(CALL_TIMEOUT / 10).await;
             return Err(Failed::Lost);
         }
         let answer = tokio::select! {
             biased;
             () = down.cancelled() => Err(Failed::Lost),
-            done = timeout(PATIENCE, work(meta, deadline)) => match done {
+            done = timeout(CALL_TIMEOUT, work(meta, deadline)) => match done {
                 Ok(done) => done.map_err(Failed::Refused),
                 Err(_) => Err(Failed::Lost),
             },
         };
-        sleep(way()).await;
+        sleep(delay()).await;
         if is_lost() {
             return Err(Failed::Lost);
         }
@@ -258,9 +255,9 @@ impl World {
     }
 }
 
-/// The id of a folder that is new at a node's start number `life`.
-fn folder_id(life: u32) -> FolderId {
-    FolderId(u128::from(life).to_le_bytes())
+/// The ID that a new folder gets in the given incarnation of its node.
+fn folder_id(incarnation: u32) -> FolderId {
+    FolderId(u128::from(incarnation).to_le_bytes())
 }
 
 /// Copies the mark and the snapshots. They are synced before they count, so a crash leaves them whole.
@@ -275,12 +272,12 @@ fn copy_files(from: &Path, to: &Path) -> io::Result<()> {
     }
     for group in fs::read_dir(from)? {
         let group = group?;
-        let there = to.join("snapshots").join(group.file_name());
-        fs::create_dir_all(&there)?;
+        let target = to.join("snapshots").join(group.file_name());
+        fs::create_dir_all(&target)?;
         for file in fs::read_dir(group.path())? {
             let file = file?;
             if file.path().extension().is_some_and(|found| found == "snap") {
-                fs::copy(file.path(), there.join(file.file_name()))?;
+                fs::copy(file.path(), target.join(file.file_name()))?;
             }
         }
     }

@@ -1,10 +1,10 @@
-//! Followers of a silent leader stand in turn: who succeeds is known before, and when, in the time of a simulated world.
+//! After a leader fails, followers campaign in a fixed order, so the winner and the outage are predictable.
 
-#![expect(clippy::unwrap_used, reason = "a test fails where it unwraps")]
+#![expect(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
 use quarry_raft::{
     Group, GroupId, Host, HostConfig, LogIndex, Machine, RaftNodeId, Role, SnapshotWriter, Timing,
-    sim::{self, Disk, Net, Pace},
+    sim::{self, Disk, DiskProfile, Net},
 };
 use std::{collections::BTreeMap, io, time::Duration};
 use tempfile::TempDir;
@@ -16,14 +16,14 @@ const TIMING: Timing = Timing {
     election_min: Duration::from_millis(400),
     election_max: Duration::from_millis(800),
 };
-/// The longest way of a message is 10 ms: one there and back before an election, one for it, and two syncs.
+/// A pre-vote and a vote round trip at up to 10 ms per message, plus two syncs.
 const ELECTED_WITHIN: Duration = Duration::from_millis(60);
 
 /// A machine without a state.
 #[derive(Clone)]
-struct Nothing;
+struct NoopMachine;
 
-impl Machine for Nothing {
+impl Machine for NoopMachine {
     type Outcome = ();
     fn apply(&mut self, _: LogIndex, _: &[u8]) {}
     fn snapshot(&self) -> Box<dyn SnapshotWriter> {
@@ -37,18 +37,18 @@ impl Machine for Nothing {
     }
 }
 
-impl SnapshotWriter for Nothing {
+impl SnapshotWriter for NoopMachine {
     fn write_to(self: Box<Self>, _: &mut dyn io::Write) -> io::Result<()> {
         Ok(())
     }
 }
 
-type Groups = BTreeMap<u64, Group<Nothing>>;
+type Groups = BTreeMap<u64, Group<NoopMachine>>;
 
-/// The leader that these nodes know, once one of them leads.
+/// Waits for a leader among these nodes.
 async fn leader(groups: &Groups) -> u64 {
     loop {
-        let leads = |(_, group): &(&u64, &Group<Nothing>)| group.status().role == Role::Leader;
+        let leads = |(_, group): &(&u64, &Group<NoopMachine>)| group.status().role == Role::Leader;
         if let Some((node, _)) = groups.iter().filter(leads).max_by_key(|(_, group)| group.status().term) {
             return *node;
         }
@@ -56,27 +56,27 @@ async fn leader(groups: &Groups) -> u64 {
     }
 }
 
-/// Five nodes of which the leader goes, and so many of its heirs with it: who leads then, in the order of turns, and after how long.
-async fn succeeded(group: GroupId, gone: usize) -> (usize, Duration) {
+/// Disconnects the leader of five nodes and the first `gone` candidates. Returns the winner's rank and the outage.
+async fn fail_over(group: GroupId, gone: usize) -> (usize, Duration) {
     let (folder, net) = (TempDir::new().unwrap(), Net::default());
     let (mut hosts, mut groups) = (Vec::new(), Groups::new());
     for node in 1..=NODES {
         let config =
             HostConfig { timing: TIMING, ..HostConfig::new(RaftNodeId(node), folder.path().join(node.to_string())) };
-        let host = Host::simulated(config, &Disk::new(Pace::default()), &net).unwrap();
-        groups.insert(node, host.start_group(group, Nothing).await.unwrap());
+        let host = Host::simulated(config, &Disk::new(DiskProfile::default()), &net).unwrap();
+        groups.insert(node, host.start_group(group, NoopMachine).await.unwrap());
         hosts.push(host);
     }
     let members = (1..=NODES).map(|node| (RaftNodeId(node), format!("meta-{node}:1"))).collect();
     groups[&1].initialize(members).await.unwrap();
     let first = leader(&groups).await;
-    // Everybody has heard of it, and at different moments of their own beat.
+    // Let all nodes learn the leader, and randomize the phase of the heartbeat.
     sleep(TIMING.election_max + sim::between(Duration::ZERO, TIMING.heartbeat)).await;
-    assert_eq!(leader(&groups).await, first, "nothing ended its office");
-    let mut heirs: Vec<u64> = (1..=NODES).filter(|node| *node != first).collect();
-    let begins = group.0 as usize % heirs.len();
-    heirs.rotate_left(begins);
-    for node in std::iter::once(first).chain(heirs.iter().copied().take(gone)) {
+    assert_eq!(leader(&groups).await, first, "the leader is stable");
+    let mut candidates: Vec<u64> = (1..=NODES).filter(|node| *node != first).collect();
+    let begins = group.0 as usize % candidates.len();
+    candidates.rotate_left(begins);
+    for node in std::iter::once(first).chain(candidates.iter().copied().take(gone)) {
         net.leave(RaftNodeId(node));
         groups.remove(&node);
     }
@@ -86,18 +86,18 @@ async fn succeeded(group: GroupId, gone: usize) -> (usize, Duration) {
     for host in &hosts {
         host.shutdown().await;
     }
-    (heirs.iter().position(|heir| *heir == next).unwrap(), outage)
+    (candidates.iter().position(|candidate| *candidate == next).unwrap(), outage)
 }
 
 #[test]
-fn followers_of_a_silent_leader_stand_in_turn_and_the_first_that_is_there_succeeds() {
+fn the_first_live_follower_in_election_order_becomes_leader() {
     for seed in 0..6_u32 {
-        // Every other time the first heir is gone too.
+        // For odd seeds, the first candidate fails too.
         let gone = seed % 2;
         let group = GroupId(seed);
-        let (turn, outage) = sim::run(seed.into(), false, succeeded(group, gone as usize)).result;
-        assert_eq!(turn, gone as usize, "seed {seed}: after {outage:?}");
-        // Drawn lots would take up to twice the longest election timeout. Followers look at the silence once in a heartbeat.
+        let (rank, outage) = sim::run(seed.into(), false, fail_over(group, gone as usize)).result;
+        assert_eq!(rank, gone as usize, "seed {seed}: after {outage:?}");
+        // Random timeouts would take up to twice `election_max`. Followers check for a timeout once per heartbeat.
         let most = TIMING.election_max + TIMING.heartbeat / 4 + TIMING.heartbeat * (gone + 1) + ELECTED_WITHIN;
         assert!(outage <= most, "seed {seed}: {outage:?} instead of {most:?}");
     }
