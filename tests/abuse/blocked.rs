@@ -1,6 +1,6 @@
-//! A data node whose fabric is blocked while its heartbeats go on: alive for the control plane, out of reach for bytes.
+//! A data node whose fabric traffic is dropped while its heartbeats continue.
 //!
-//! The scene needs a network of its own, so the test starts itself again in one: a network namespace, which goes with its last process.
+//! The test runs itself again in a new network namespace, which disappears with its last process.
 
 use quarry::local::LocalCluster;
 use quarry_client::{GetError, Namespace, Options, PutError, PutItem};
@@ -10,7 +10,7 @@ use quarry_tests::{
     eventually,
     seed::pattern,
     soon,
-    wait::PATIENCE,
+    wait::TIMEOUT,
 };
 use quarry_wire::key::Key;
 use std::{
@@ -18,28 +18,27 @@ use std::{
     time::Duration,
 };
 
-/// Set in the network of its own.
+/// Environment variable that is set inside the network namespace.
 const INSIDE: &str = "QUARRY_ABUSE_NETWORK";
-const NAME: &str =
-    "blocked::a_node_whose_fabric_is_blocked_while_its_heartbeats_go_on_costs_no_read_and_no_write_that_needs_it_not";
+const NAME: &str = "blocked::blocked_fabric_fails_only_operations_that_need_the_node";
 const BLOCKED: Member = Member::Data(103);
-/// Where that node's fabric endpoints are; all else is at 127.0.0.1.
+/// The fabric address of the blocked node. Everything else uses 127.0.0.1.
 const FABRIC: &str = "127.0.0.2";
 const VALUES: usize = 120;
 const BYTES: usize = 20_000;
-/// Longest time for all of it.
-const WHOLE: Duration = Duration::from_secs(180);
+/// Timeout of the whole test.
+const TEST_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// Runs this test again in a network of its own.
+/// Runs this test again in a new network namespace.
 async fn run_inside() {
     let own = std::env::current_exe().unwrap();
     let mut command = tokio::process::Command::new("unshare");
-    // Somebody who is not root becomes it in there, where it hurts nobody.
+    // An unprivileged user needs a user namespace to configure the network.
     let as_root: &[&str] = if rustix::process::getuid().is_root() { &[] } else { &["--user", "--map-root-user"] };
     command.args(as_root).arg("--net").arg("--").arg(own).args([NAME, "--exact", "--nocapture"]);
     command.env(INSIDE, "1").stdin(Stdio::null()).kill_on_drop(true);
-    let output = tokio::time::timeout(WHOLE, command.output()).await.expect("it ends in time");
-    let output = output.unwrap_or_else(|wrong| panic!("unshare cannot be run ({wrong}): tools/setup installs it"));
+    let output = tokio::time::timeout(TEST_TIMEOUT, command.output()).await.expect("it ends in time");
+    let output = output.unwrap_or_else(|error| panic!("unshare cannot be run ({error}): tools/setup installs it"));
     let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
     assert!(
         output.status.success() && text.contains("1 passed"),
@@ -48,16 +47,16 @@ async fn run_inside() {
     );
 }
 
-/// Runs a command that changes this network.
+/// Runs a network configuration command.
 fn network(command: &str) {
     let mut words = command.split(' ');
     let program = words.next().unwrap();
     let output = Command::new(program).args(words).output();
-    let output = output.unwrap_or_else(|wrong| panic!("{program} cannot be run ({wrong}): tools/setup installs it"));
+    let output = output.unwrap_or_else(|error| panic!("{program} cannot be run ({error}): tools/setup installs it"));
     assert!(output.status.success(), "{command}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
-/// Drops every packet from and to the blocked node's fabric: nobody is told anything.
+/// Silently drops every packet to and from the blocked node's fabric address.
 fn block() {
     network("nft add table ip quarry");
     network("nft add chain ip quarry input { type filter hook input priority 0 ; }");
@@ -85,20 +84,20 @@ fn items(from: usize, count: usize) -> Vec<PutItem> {
     (from..from + count).map(|index| PutItem::create(key(index), pattern(index as u64, BYTES))).collect()
 }
 
-/// Reads that many values, each of which must be there.
+/// Asserts that the first `count` values are present and intact.
 async fn read_all(blocks: &Namespace, count: usize, when: &str) {
     let keys: Vec<Key> = (0..count).map(key).collect();
     for (index, result) in blocks.get_many(&keys).await.into_iter().enumerate() {
-        let value = result.unwrap_or_else(|wrong| panic!("{when}: key-{index}: {wrong}"));
+        let value = result.unwrap_or_else(|error| panic!("{when}: key-{index}: {error}"));
         let value = value.unwrap_or_else(|| panic!("{when}: key-{index} is gone"));
-        assert!(value.bytes == pattern(index as u64, BYTES), "{when}: key-{index} came back changed");
+        assert!(value.bytes == pattern(index as u64, BYTES), "{when}: key-{index} has wrong contents");
     }
 }
 
-/// Guards: an operation that is not answered ends, its node is avoided for a while, and another copy is read (`client/src/endpoints.rs`,
-/// `read/plan.rs`); a writer names nodes that it cannot reach when it asks for a grant (`client/src/write`).
+/// After a fabric timeout, the client avoids the node for a while and reads another copy (`client/src/endpoints.rs`,
+/// `read/plan.rs`). Writers exclude unreachable nodes from their grant requests (`client/src/write`).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_whose_fabric_is_blocked_while_its_heartbeats_go_on_costs_no_read_and_no_write_that_needs_it_not() {
+async fn blocked_fabric_fails_only_operations_that_need_the_node() {
     if std::env::var_os(INSIDE).is_none() {
         return run_inside().await;
     }
@@ -107,7 +106,7 @@ async fn a_node_whose_fabric_is_blocked_while_its_heartbeats_go_on_costs_no_read
         |spec| {
             let silence = spec.node_silence_ms;
             small(spec, 3, 128 << 20);
-            // A node that is not heard is soon held for dead.
+            // Keep the default liveness timeout, so that missing heartbeats would be noticed.
             spec.node_silence_ms = silence;
         },
         bind_fabric,
@@ -116,12 +115,12 @@ async fn a_node_whose_fabric_is_blocked_while_its_heartbeats_go_on_costs_no_read
     let options = || Options { timeout: Duration::from_secs(30), ..Options::default() };
     let client = cluster.client_with(options()).await;
     let blocks = create_namespace(&client, 2, None).await;
-    let lonely = create_namespace(&client, 1, None).await;
-    // Enough grants for each node to have its share of both.
+    let single_copy = create_namespace(&client, 1, None).await;
+    // Use several writers, so that every node gets values of both namespaces.
     for part in 0..6 {
         let writer = cluster.client_with(options()).await;
         let theirs = writer.namespace(&blocks.info().name).await.unwrap();
-        let singles = writer.namespace(&lonely.info().name).await.unwrap();
+        let singles = writer.namespace(&single_copy.info().name).await.unwrap();
         for result in theirs.put_many(items(part * VALUES / 6, VALUES / 6)).await {
             result.unwrap();
         }
@@ -134,50 +133,50 @@ async fn a_node_whose_fabric_is_blocked_while_its_heartbeats_go_on_costs_no_read
         let copies = raw.copies(blocks.info().id, &format!("key-{index}")).await;
         at_blocked += usize::from(copies.iter().any(|copy| copy.region.node == BLOCKED.node()));
     }
-    assert!(at_blocked > 0, "nothing lies at the node that will be blocked");
+    assert!(at_blocked > 0, "no copy is on the node that will be blocked");
     read_all(&blocks, VALUES, "before").await;
 
     block();
-    // Somebody who read from it before, from its cache and afresh; and somebody who meets it blocked.
+    // Read with an existing client, cached and fresh, and then with a new client.
     read_all(&blocks, VALUES, "blocked, cached").await;
     read_all(&blocks.fresh(), VALUES, "blocked, fresh").await;
     let newcomer = cluster.client_with(options()).await;
     let theirs = newcomer.namespace(&blocks.info().name).await.unwrap();
     read_all(&theirs, VALUES, "blocked, a new client").await;
-    // Who asks for what cannot be had is told so by the deadline.
+    // A get of an unreachable value fails within its deadline.
     let options = Options { timeout: Duration::from_secs(5), ..Options::default() };
-    let impatient = cluster.client_with(options).await;
-    let only_copies = impatient.namespace(&lonely.info().name).await.unwrap();
+    let short_timeout = cluster.client_with(options).await;
+    let only_copies = short_timeout.namespace(&single_copy.info().name).await.unwrap();
     let mut lost = 0;
     for part in 0..6 {
         match only_copies.get(format!("single-{part}")).await {
             Ok(Some(value)) => assert!(value.bytes == pattern(1, BYTES)),
-            // Its only copy is out of reach, which is not to say that it is gone.
+            // An unreachable value is an error, not a miss.
             Err(GetError::Unreachable { node, .. }) if node == BLOCKED.node() => lost += 1,
             Err(GetError::Deadline { .. }) => lost += 1,
             other => panic!("single-{part}: {other:?}"),
         }
     }
-    // Writers go on, on the other two nodes.
+    // Writes continue on the other two nodes.
     for round in 0..10 {
         for result in theirs.put_many(items(VALUES + round * 10, 10)).await {
-            result.unwrap_or_else(|wrong| panic!("blocked, round {round}: {wrong}"));
+            result.unwrap_or_else(|error| panic!("blocked, round {round}: {error}"));
         }
     }
     read_all(&blocks, VALUES + 100, "blocked, with what was written meanwhile").await;
     create_namespace(&client, 3, Some(2)).await.put("two will do", "value").await.unwrap();
-    match create_namespace(&impatient, 3, Some(3)).await.put("needs all three", "value").await {
+    match create_namespace(&short_timeout, 3, Some(3)).await.put("needs all three", "value").await {
         Err(PutError::TooFewHolders { needed: 3, .. } | PutError::Deadline { .. } | PutError::NoSpace { .. }) => {}
         other => panic!("{other:?}"),
     }
-    // All the while it was alive.
-    cluster.wait_ready(PATIENCE).await.unwrap();
+    // The control plane still considers the node alive.
+    cluster.wait_ready(TIMEOUT).await.unwrap();
     calls::node_status(&cluster.address(BLOCKED)).await.unwrap();
 
     unblock();
-    eventually(PATIENCE, "the node is read from again", async || {
+    eventually(TIMEOUT, "the node is read from again", async || {
         for part in 0..6 {
-            match lonely.get(format!("single-{part}")).await {
+            match single_copy.get(format!("single-{part}")).await {
                 Ok(Some(value)) => assert!(value.bytes == pattern(1, BYTES)),
                 Err(GetError::Unreachable { .. } | GetError::Deadline { .. }) => return None,
                 other => panic!("single-{part}: {other:?}"),

@@ -1,7 +1,7 @@
-//! Histories: who did what to which key between which moments, and whether that can be true.
+//! Records operation histories and checks them for *Linearizable*, as far as versions show it.
 //!
-//! Moments come from one counter of the test, so that "ended before the other began" is known without a clock. Keeps *Linearizable* as far as
-//! versions show it: whoever begins after an acknowledged write, or after a fresh read, sees its version or a later one.
+//! An operation that begins after an acknowledged write or a fresh read must see that version or a later one.
+//! Timestamps come from a shared counter, so the order does not depend on a clock.
 
 use quarry_wire::version::Version;
 use std::{
@@ -12,12 +12,12 @@ use std::{
     },
 };
 
-/// What came of one operation on one key.
+/// The outcome of one operation on one key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum What {
+pub(crate) enum Outcome {
     /// A create or replace of payload `attempt` was acknowledged.
     Written { attempt: u64, version: Version },
-    /// A write of payload `attempt` failed for good: nobody may ever see it.
+    /// A write of payload `attempt` definitely failed, so no read may return it.
     Refused { attempt: u64 },
     /// A create was refused because of this version.
     Existed { attempt: u64, version: Version },
@@ -25,81 +25,84 @@ pub(crate) enum What {
     Seen(Option<(u64, Version)>),
 }
 
-/// One operation: what came of it, between which moments.
+/// One operation with its start time, end time and outcome.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Event {
     pub(crate) began: u64,
     pub(crate) ended: u64,
-    pub(crate) what: What,
+    pub(crate) what: Outcome,
 }
 
-/// What happened to all keys.
+/// The events of all keys.
 #[derive(Debug, Default)]
 pub(crate) struct History {
-    moment: AtomicU64,
+    tick: AtomicU64,
     events: Mutex<BTreeMap<String, Vec<Event>>>,
 }
 
 impl History {
-    /// Now.
-    pub(crate) fn moment(&self) -> u64 {
-        self.moment.fetch_add(1, Ordering::SeqCst)
+    /// Returns the next logical timestamp.
+    pub(crate) fn tick(&self) -> u64 {
+        self.tick.fetch_add(1, Ordering::SeqCst)
     }
 
-    /// An operation on `key` that began then ended now.
-    pub(crate) fn ended(&self, key: &str, began: u64, what: What) {
-        let event = Event { began, ended: self.moment(), what };
+    /// Records an operation on `key` that started at `began` and ends now.
+    pub(crate) fn ended(&self, key: &str, began: u64, what: Outcome) {
+        let event = Event { began, ended: self.tick(), what };
         self.events.lock().unwrap().entry(key.to_owned()).or_default().push(event);
     }
 
-    /// Events of all keys.
+    /// The total number of events.
     pub(crate) fn count(&self) -> usize {
         self.events.lock().unwrap().values().map(Vec::len).sum()
     }
 
-    /// All keys.
     pub(crate) fn keys(&self) -> Vec<String> {
         self.events.lock().unwrap().keys().cloned().collect()
     }
 
-    /// What cannot be true, key by key; keys for which `create_once` holds have one version at most.
-    pub(crate) fn wrongs(&self, create_once: impl Fn(&str) -> bool) -> Vec<String> {
+    /// Returns all consistency violations. Keys that match `create_once` may have at most one version.
+    pub(crate) fn violations(&self, create_once: impl Fn(&str) -> bool) -> Vec<String> {
         let events = self.events.lock().unwrap();
-        events.iter().flat_map(|(key, of_key)| wrongs(key, of_key, create_once(key))).collect()
+        events.iter().flat_map(|(key, of_key)| violations(key, of_key, create_once(key))).collect()
     }
 }
 
 fn version(event: &Event) -> Option<Version> {
     match event.what {
-        What::Written { version, .. } | What::Existed { version, .. } | What::Seen(Some((_, version))) => Some(version),
-        What::Refused { .. } | What::Seen(None) => None,
+        Outcome::Written { version, .. } | Outcome::Existed { version, .. } | Outcome::Seen(Some((_, version))) => {
+            Some(version)
+        }
+        Outcome::Refused { .. } | Outcome::Seen(None) => None,
     }
 }
 
-fn wrongs(key: &str, events: &[Event], create_once: bool) -> Vec<String> {
-    let mut wrongs = Vec::new();
+fn violations(key: &str, events: &[Event], create_once: bool) -> Vec<String> {
+    let mut violations = Vec::new();
     let mut of_attempt: BTreeMap<u64, Version> = BTreeMap::new();
     for event in events {
-        let (What::Written { attempt, version } | What::Seen(Some((attempt, version)))) = event.what else { continue };
+        let (Outcome::Written { attempt, version } | Outcome::Seen(Some((attempt, version)))) = event.what else {
+            continue;
+        };
         let known = *of_attempt.entry(attempt).or_insert(version);
         if known != version {
-            wrongs.push(format!("{key}: one payload in two versions, {known} and {version}: {event:?}"));
+            violations.push(format!("{key}: one payload in two versions, {known} and {version}: {event:?}"));
         }
     }
     for event in events {
-        if let What::Refused { attempt } | What::Existed { attempt, .. } = event.what
+        if let Outcome::Refused { attempt } | Outcome::Existed { attempt, .. } = event.what
             && of_attempt.contains_key(&attempt)
         {
-            wrongs.push(format!("{key}: what was refused for good is there: {event:?}"));
+            violations.push(format!("{key}: a refused write is visible: {event:?}"));
         }
     }
     if create_once {
         let mut versions: Vec<Version> = events.iter().filter_map(version).collect();
         versions.sort_unstable();
         versions.dedup();
-        let winners = events.iter().filter(|event| matches!(event.what, What::Written { .. })).count();
+        let winners = events.iter().filter(|event| matches!(event.what, Outcome::Written { .. })).count();
         if versions.len() > 1 || winners > 1 {
-            wrongs.push(format!("{key}: created {winners} times, in versions {versions:?}"));
+            violations.push(format!("{key}: created {winners} times, in versions {versions:?}"));
         }
     }
     let mut by_end: Vec<&Event> = events.iter().collect();
@@ -112,16 +115,16 @@ fn wrongs(key: &str, events: &[Event], create_once: bool) -> Vec<String> {
             newest = newest.max(version(before));
         }
         let fits = match event.what {
-            What::Written { version, .. } => newest.is_none_or(|newest| version > newest),
-            What::Existed { version, .. } => newest.is_none_or(|newest| version >= newest),
-            What::Seen(seen) => seen.map(|(_, version)| version) >= newest,
-            What::Refused { .. } => true,
+            Outcome::Written { version, .. } => newest.is_none_or(|newest| version > newest),
+            Outcome::Existed { version, .. } => newest.is_none_or(|newest| version >= newest),
+            Outcome::Seen(seen) => seen.map(|(_, version)| version) >= newest,
+            Outcome::Refused { .. } => true,
         };
         if !fits {
-            wrongs.push(format!("{key}: after version {newest:?} was known, {event:?}"));
+            violations.push(format!("{key}: after version {newest:?} was known, {event:?}"));
         }
     }
-    wrongs
+    violations
 }
 
 #[cfg(test)]
@@ -132,32 +135,32 @@ mod tests {
     fn at(clock: u64) -> Version {
         Version { clock: HybridClock(clock), writer: WriterId([1; 16]) }
     }
-    fn event(began: u64, ended: u64, what: What) -> Event {
+    fn event(began: u64, ended: u64, what: Outcome) -> Event {
         Event { began, ended, what }
     }
-    fn written(attempt: u64, clock: u64) -> What {
-        What::Written { attempt, version: at(clock) }
+    fn written(attempt: u64, clock: u64) -> Outcome {
+        Outcome::Written { attempt, version: at(clock) }
     }
-    fn seen(attempt: u64, clock: u64) -> What {
-        What::Seen(Some((attempt, at(clock))))
+    fn seen(attempt: u64, clock: u64) -> Outcome {
+        Outcome::Seen(Some((attempt, at(clock))))
     }
 
     #[test]
-    fn a_history_that_can_be_true_has_no_wrongs() {
+    fn valid_history_has_no_violations() {
         let events = [
             event(0, 3, written(1, 10)),
-            event(1, 2, What::Seen(None)),
+            event(1, 2, Outcome::Seen(None)),
             event(1, 4, seen(1, 10)),
             event(4, 9, written(2, 11)),
         ];
         let concurrent = [event(5, 6, seen(2, 11)), event(7, 8, seen(2, 11)), event(10, 11, seen(2, 11))];
-        assert_eq!(wrongs("k", &[&events[..], &concurrent].concat(), false), Vec::<String>::new());
+        assert_eq!(violations("k", &[&events[..], &concurrent].concat(), false), Vec::<String>::new());
     }
 
     #[test]
-    fn every_kind_of_wrong_is_found() {
+    fn every_kind_of_violation_is_detected() {
         let cases: [(&str, Vec<Event>, bool); 7] = [
-            ("a lost value", vec![event(0, 1, written(1, 10)), event(2, 3, What::Seen(None))], false),
+            ("a lost value", vec![event(0, 1, written(1, 10)), event(2, 3, Outcome::Seen(None))], false),
             (
                 "a read that goes back",
                 vec![
@@ -169,17 +172,17 @@ mod tests {
                 false,
             ),
             ("a version that does not grow", vec![event(0, 1, written(1, 10)), event(2, 3, written(2, 9))], false),
-            ("a refused value", vec![event(0, 1, What::Refused { attempt: 1 }), event(2, 3, seen(1, 10))], false),
+            ("a refused value", vec![event(0, 1, Outcome::Refused { attempt: 1 }), event(2, 3, seen(1, 10))], false),
             ("two winners", vec![event(0, 2, written(1, 10)), event(1, 3, written(2, 11))], true),
             ("two versions of one attempt", vec![event(0, 1, written(1, 10)), event(2, 3, seen(1, 12))], false),
             (
-                "two lives",
-                vec![event(0, 2, written(1, 10)), event(1, 3, What::Existed { attempt: 2, version: at(12) })],
+                "two versions of a create-once key",
+                vec![event(0, 2, written(1, 10)), event(1, 3, Outcome::Existed { attempt: 2, version: at(12) })],
                 true,
             ),
         ];
         for (what, events, create_once) in cases {
-            assert!(!wrongs("k", &events, create_once).is_empty(), "{what} is not found");
+            assert!(!violations("k", &events, create_once).is_empty(), "{what} is not found");
         }
     }
 }

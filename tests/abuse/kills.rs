@@ -6,7 +6,7 @@ use quarry_tests::{
     Member, Seed, TestCluster, calls,
     cluster::{Space, create_namespace},
     eventually,
-    raw::{Granted, RawWriter, Wish},
+    raw::{GrantParams, Granted, RawWriter},
     rounds::rounds,
     seed::pattern,
     sockets, soon,
@@ -25,48 +25,48 @@ use tokio::{
 };
 
 const TTL: Duration = Duration::from_secs(4);
-/// Time for a grant to end, and for its space to rest: the longest rest is the lease horizon and the quarantine.
-const SPACE_IS_BACK: Duration = Duration::from_secs(60);
-/// More than the buffers of two sockets hold while nobody reads.
-const FULL: u64 = 100_000;
+/// Covers a grant's TTL, the lease horizon and the quarantine.
+const RECLAIM_TIMEOUT: Duration = Duration::from_secs(60);
+/// A send queue above this size shows that a write is blocked on a stopped receiver.
+const BLOCKED_BYTES: u64 = 100_000;
 const NODE: NodeId = NodeId(101);
 const MEMBER: Member = Member::Data(101);
 
-/// How far a writer comes before it is killed.
+/// The step at which a writer is killed.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Step {
     Granted,
     Armed,
     MidWrite,
     Written,
-    /// Its commit lies in the socket of a holder that has not looked at it.
+    /// The commit request is unread in the holder's socket.
     CommitSent,
 }
 
 const STEPS: [Step; 5] = [Step::Granted, Step::Armed, Step::MidWrite, Step::Written, Step::CommitSent];
-/// Slot of a victim: its write does not fit in the buffers of sockets.
+/// Large enough that a victim's write does not fit in the socket buffers.
 const SLOT: u32 = 4 << 20;
 const BYTES: usize = 100_000;
-/// Writers that are killed at any moment of their commit.
+/// Number of writers killed at a random point of their commit.
 const COMMITS: usize = 20;
 
 async fn victim(cluster: &TestCluster) -> Victim {
     Victim::start(env!("CARGO_BIN_EXE_raw-writer"), &cluster.cluster_file()).await
 }
 
-/// A key so long that the message that commits it is longer than all that is said before it.
+/// Returns a long key, so that the commit request is larger than all earlier traffic on its connection.
 fn key(what: &str) -> String {
     format!("{what}-{}", "k".repeat(450))
 }
 
-/// Bytes that lie in the sockets of a gRPC port.
-fn came(address: &str) -> u64 {
+/// Unread bytes in the sockets of a gRPC port.
+fn unread_bytes(address: &str) -> u64 {
     let (_, port) = address.rsplit_once(':').unwrap();
     let port: u16 = port.parse().unwrap();
     sockets::all().iter().filter(|socket| socket.port == port).map(|socket| socket.unread).sum()
 }
 
-/// Takes a new writer as far as `step` and kills it there. Answers what it wrote.
+/// Runs a new writer up to `step` and kills it. Returns its payload.
 async fn die_at(cluster: &mut TestCluster, blocks: &Namespace, step: Step, key: &str, seed: u64) -> Vec<u8> {
     let mut victim = victim(cluster).await;
     victim.grant(blocks.info().id, SLOT, 1, TTL).await;
@@ -76,34 +76,36 @@ async fn die_at(cluster: &mut TestCluster, blocks: &Namespace, step: Step, key: 
     if step == Step::MidWrite {
         cluster.pause(MEMBER).await.unwrap();
         victim.begin_write(NODE.0, 0xbb).await;
-        soon("the write fills the sockets' buffers", async || (victim.unacknowledged_bytes() > FULL).then_some(()))
-            .await;
+        soon("the write fills the sockets' buffers", async || {
+            (victim.unacknowledged_bytes() > BLOCKED_BYTES).then_some(())
+        })
+        .await;
     }
     if step >= Step::Written {
         victim.write_value(key, seed, BYTES).await;
     }
     if step == Step::CommitSent {
-        let before = came(&cluster.address(MEMBER));
+        let before = unread_bytes(&cluster.address(MEMBER));
         cluster.pause(MEMBER).await.unwrap();
         victim.begin_commit(NODE.0).await;
         let address = cluster.address(MEMBER);
-        let sent = async || (came(&address) > before + 600).then_some(());
-        soon("the commit lies in the socket of the node", sent).await;
+        let sent = async || (unread_bytes(&address) > before + 600).then_some(());
+        soon("the commit reaches the node's socket", sent).await;
     }
     victim.kill().await;
-    // A node that is not paused is told to go on, which it does.
+    // Resuming a running node has no effect.
     cluster.resume(MEMBER).await.unwrap();
     pattern(seed, BYTES)
 }
 
-/// What must be found under a key from now on.
+/// The value that a key must hold.
 struct Expected {
     key: String,
     version: Version,
     bytes: Vec<u8>,
 }
 
-/// Another writer puts the same key at once. It has it, or it is told that the dead writer's value is there, which then is whole.
+/// Puts the dead writer's key. The put must succeed or find the dead writer's complete value.
 async fn put_after(blocks: &Namespace, key: &str, theirs: &[u8], commit_sent: bool, seed: u64) -> Expected {
     let ours = pattern(seed, BYTES / 2);
     let (version, bytes) = match blocks.put(key, ours.clone()).await {
@@ -120,42 +122,42 @@ impl Expected {
     async fn check(&self, blocks: &Namespace) {
         let value = blocks.fresh().get(&self.key).await.unwrap().unwrap();
         assert_eq!(value.version, self.version, "{:.20}", self.key);
-        assert!(value.bytes == self.bytes, "{:.20} came back changed", self.key);
+        assert!(value.bytes == self.bytes, "{:.20} has wrong contents", self.key);
     }
 }
 
-/// Waits until no grant is left and nothing rests.
-async fn at_rest(cluster: &TestCluster) -> Space {
-    eventually(SPACE_IS_BACK, "the space of dead writers comes back", async || {
+/// Waits until no memory is granted or in quarantine.
+async fn wait_until_reclaimed(cluster: &TestCluster) -> Space {
+    eventually(RECLAIM_TIMEOUT, "the space of dead writers comes back", async || {
         let now = cluster.space().await;
         (now.granted == 0 && now.resting == 0).then_some(now)
     })
     .await
 }
 
-async fn nothing_leaks(cluster: &TestCluster, client: Client, blocks: &Namespace, left: &[Expected], before: Space) {
+async fn assert_no_leak(cluster: &TestCluster, client: Client, blocks: &Namespace, left: &[Expected], before: Space) {
     client.close().await.unwrap();
-    eventually(SPACE_IS_BACK, "the grants of dead writers end", async || {
+    eventually(RECLAIM_TIMEOUT, "the grants of dead writers end", async || {
         (cluster.space().await.granted == 0).then_some(())
     })
     .await;
     let other = cluster.client().await;
     let theirs = other.namespace(&blocks.info().name).await.unwrap();
     for expected in left {
-        // A commit that came late has changed nothing.
+        // Late commits must not have changed the value.
         expected.check(&theirs).await;
         assert_eq!(theirs.delete(&expected.key).await.unwrap(), Some(expected.version));
     }
-    assert_eq!(at_rest(cluster).await, before);
+    assert_eq!(wait_until_reclaimed(cluster).await, before);
 }
 
 async fn two_small_nodes() -> TestCluster {
     TestCluster::start_small(2, 128 << 20).await
 }
 
-/// Guards: grants end by their TTL (`meta/state/src/shard/grants.rs`), nothing waits for a granted slot, and a commit applies as one entry.
+/// Grants expire by TTL (`meta/state/src/shard/grants.rs`), a granted slot blocks no key, and a commit is atomic.
 #[tokio::test]
-async fn a_writer_killed_at_any_step_blocks_nobody_leaves_nothing_and_its_commit_is_whole_or_not() {
+async fn writer_killed_at_any_step_blocks_and_leaks_nothing() {
     let mut cluster = two_small_nodes().await;
     let before = cluster.space().await;
     assert_eq!((before.granted, before.committed, before.resting), (0, 0, 0), "{before:?}");
@@ -168,19 +170,19 @@ async fn a_writer_killed_at_any_step_blocks_nobody_leaves_nothing_and_its_commit
         let theirs = die_at(&mut cluster, &blocks, step, &key, seed.bits()).await;
         left.push(put_after(&blocks, &key, &theirs, step == Step::CommitSent, seed.bits()).await);
     }
-    nothing_leaks(&cluster, client, &blocks, &left, before).await;
+    assert_no_leak(&cluster, client, &blocks, &left, before).await;
 }
 
-/// Guard: a slot's outcome is recorded with the value that it makes, in one entry (`meta/state/src/shard/commits.rs`).
+/// One log entry records both a slot's outcome and its value (`meta/state/src/shard/commits.rs`).
 #[tokio::test]
-async fn a_writer_killed_at_any_moment_of_its_commit_leaves_the_value_whole_or_absent() {
+async fn commit_of_a_killed_writer_is_atomic() {
     let cluster = two_small_nodes().await;
     let before = cluster.space().await;
     let client = cluster.client().await;
     let blocks = create_namespace(&client, 2, None).await;
     let mut seed = Seed::draw();
     let mut left = Vec::new();
-    let mut theirs_won = 0;
+    let mut victim_wins = 0;
     let count = rounds(COMMITS);
     for round in 0..count {
         let key = key(&format!("key-{round}"));
@@ -190,31 +192,31 @@ async fn a_writer_killed_at_any_moment_of_its_commit_leaves_the_value_whole_or_a
         victim.write_value(&key, theirs, BYTES).await;
         victim.begin_commit(NODE.0 + u64::from(seed.below(2) == 0)).await;
         let moment = Duration::from_micros(seed.below(12_000) as u64);
-        let answered = timeout(moment, victim.answer("committed")).await;
+        let answered = timeout(moment, victim.wait_for("committed")).await;
         victim.kill().await;
         let expected = put_after(&blocks, &key, &pattern(theirs, BYTES), true, seed.bits()).await;
         let won = expected.bytes.len() == BYTES;
-        if let Ok(said) = answered {
-            assert!(said["ok"] == true && won, "{said}: what was acknowledged is there");
+        if let Ok(event) = answered {
+            assert!(event["ok"] == true && won, "{event}: the acknowledged value exists");
         }
-        theirs_won += usize::from(won);
+        victim_wins += usize::from(won);
         left.push(expected);
     }
-    eprintln!("{theirs_won} of {count} commits of killed writers took effect");
-    nothing_leaks(&cluster, client, &blocks, &left, before).await;
+    eprintln!("{victim_wins} of {count} commits of killed writers took effect");
+    assert_no_leak(&cluster, client, &blocks, &left, before).await;
 }
 
 const WRITERS_KILLED: usize = 100;
 const WRITERS_PER_WAVE: usize = 20;
-/// Time for all of a wave to be armed; one that is not in the middle of its write by then does not count.
+/// Time to arm a whole wave. A writer whose grant expires before its write starts is not counted.
 const WAVE_TTL: Duration = Duration::from_secs(20);
-/// A write that is not on its way by then has met a closed lane.
-const LATE: Duration = Duration::from_secs(10);
-/// A neighbour's slab: four slots, each wholly filled.
+/// A write that is not in flight after this time has hit a closed lane.
+const WRITE_START_TIMEOUT: Duration = Duration::from_secs(10);
+/// A neighbouring slab has four completely filled slots.
 const NEIGHBOUR_SLOT: u32 = 64 << 10;
 const NEIGHBOUR_SLOTS: u32 = 4;
 
-/// A committed slab, and all of its bytes.
+/// A committed slab and its expected contents.
 struct Neighbour {
     span: Range<u64>,
     bytes: Vec<u8>,
@@ -223,7 +225,7 @@ struct Neighbour {
 async fn granted(raw: &RawWriter, blocks: &Namespace) -> Granted {
     let (slot_size, slots) = (NEIGHBOUR_SLOT, NEIGHBOUR_SLOTS);
     let ttl = Duration::from_secs(30);
-    raw.grant(&Wish { namespace: blocks.info().id, slot_size, slots, ttl, avoid: Vec::new() }).await.unwrap()
+    raw.grant(&GrantParams { namespace: blocks.info().id, slot_size, slots, ttl, avoid: Vec::new() }).await.unwrap()
 }
 
 /// Fills a neighbour's slab and commits it.
@@ -245,17 +247,17 @@ async fn neighbour(raw: &mut RawWriter, granted: &Granted, seed: &mut Seed) -> N
     Neighbour { span: granted.grant.span(granted.grant.holder(NODE).unwrap()), bytes }
 }
 
-async fn whole(raw: &RawWriter, record: &RegionRecord, neighbours: &[Neighbour]) {
+async fn assert_intact(raw: &RawWriter, record: &RegionRecord, neighbours: &[Neighbour]) {
     for neighbour in neighbours {
         let now = raw.read(record, neighbour.span.start, neighbour.bytes.len()).await.unwrap();
         assert!(now == neighbour.bytes, "{:?}: a dead writer reached its neighbour", neighbour.span);
     }
 }
 
-/// Guards: a write region is the slab and no byte more (`datanode/src/claims`), lanes close by themselves at the end of their life (also where
-/// claims would stay open beyond their TTL: that alone does not make this fail).
+/// A write region covers exactly its slab (`datanode/src/claims`), and lanes close at the end of their lifetime.
+/// Because they do, this test cannot detect claims that only outlive their TTL.
 #[tokio::test]
-async fn a_hundred_clients_killed_in_the_middle_of_their_writes_touch_no_neighbour_and_leave_nothing_behind() {
+async fn writers_killed_mid_write_damage_no_neighbour_and_leak_nothing() {
     let mut cluster = TestCluster::start_small(1, 1 << 30).await;
     let client = cluster.client().await;
     let blocks = create_namespace(&client, 1, None).await;
@@ -274,7 +276,7 @@ async fn a_hundred_clients_killed_in_the_middle_of_their_writes_touch_no_neighbo
             let file = cluster.cluster_file();
             starting.spawn(async move { Victim::start(env!("CARGO_BIN_EXE_raw-writer"), &file).await });
         }
-        // One after the other, each between two neighbours.
+        // Grant sequentially, so that each victim's slab lies between two neighbours.
         let (mut victims, mut next_to) = (Vec::new(), vec![granted(&raw, &blocks).await]);
         let mut bases = Vec::new();
         for mut victim in starting.join_all().await {
@@ -288,7 +290,7 @@ async fn a_hundred_clients_killed_in_the_middle_of_their_writes_touch_no_neighbo
         }
         let is_next = |base: u64, it: &Neighbour| it.span.end == base || it.span.start == base + u64::from(SLOT);
         touching += bases.iter().filter(|base| neighbours.iter().any(|it| is_next(**base, it))).count();
-        // All at once, since the time of the first runs out while the last one is armed.
+        // Arm concurrently, or the first grant could expire before the last is armed.
         let arming = victims.into_iter().map(|mut victim| async move {
             victim.arm_granted().await;
             victim
@@ -298,30 +300,30 @@ async fn a_hundred_clients_killed_in_the_middle_of_their_writes_touch_no_neighbo
         for victim in &mut victims {
             victim.begin_write(NODE.0, 0xee).await;
         }
-        let late = Instant::now() + LATE;
+        let late = Instant::now() + WRITE_START_TIMEOUT;
         for victim in &mut victims {
             let full = soon("the write fills the sockets' buffers, or came too late", async || {
-                let full = victim.unacknowledged_bytes() > FULL;
+                let full = victim.unacknowledged_bytes() > BLOCKED_BYTES;
                 (full || Instant::now() > late).then_some(full)
             })
             .await;
             killed += usize::from(full);
         }
-        // Half of them die with their bytes in the sockets; the others somewhere in the middle of what lands.
+        // Kill half while their bytes are queued, and the rest while the node receives them.
         for victim in victims.split_off(WRITERS_PER_WAVE / 2) {
             victim.kill().await;
         }
         cluster.resume(MEMBER).await.unwrap();
         for mut victim in victims {
             let moment = Duration::from_micros(seed.below(3_000) as u64);
-            let _finished_before = timeout(moment, victim.answer("written")).await;
+            let _finished_before = timeout(moment, victim.wait_for("written")).await;
             victim.kill().await;
         }
-        whole(&raw, &record, &neighbours).await;
+        assert_intact(&raw, &record, &neighbours).await;
     }
     assert!(touching >= killed / 2, "only {touching} of {killed} had a neighbour");
-    // The node is the same process, and holds no lane, claim or byte of theirs.
-    let after = at_rest(&cluster).await;
+    // The node has not restarted, and has released all lanes, claims and memory of the dead writers.
+    let after = wait_until_reclaimed(&cluster).await;
     let held = neighbours.iter().map(|it| it.bytes.len() as u64).sum::<u64>();
     assert_eq!((after.committed, after.free + held), (held, before.free), "{before:?} {after:?}");
     let address = cluster.address(MEMBER);
@@ -331,7 +333,7 @@ async fn a_hundred_clients_killed_in_the_middle_of_their_writes_touch_no_neighbo
     })
     .await;
     assert_eq!((cluster.pid(MEMBER), cluster.ended().unwrap().len()), (Some(process), 0));
-    whole(&raw, &record, &neighbours).await;
+    assert_intact(&raw, &record, &neighbours).await;
     blocks.put("after", "all is well").await.unwrap();
     assert_eq!(&blocks.get("after").await.unwrap().unwrap().bytes[..], b"all is well");
 }

@@ -1,6 +1,6 @@
-//! Leaders killed again and again, under load.
+//! Repeated leader kills under load.
 
-use crate::history::{History, What};
+use crate::history::{History, Outcome};
 use quarry_client::{Namespace, PutError, PutMode};
 use quarry_tests::{
     Seed, Signal, TestCluster,
@@ -8,7 +8,7 @@ use quarry_tests::{
     rounds::rounds,
     seed::pattern,
     soon,
-    wait::PATIENCE,
+    wait::TIMEOUT,
 };
 use quarry_wire::version::Version;
 use std::sync::{
@@ -17,30 +17,29 @@ use std::sync::{
 };
 use tokio::task::JoinHandle;
 
-/// Leaders that are killed.
 const KILLS: usize = 20;
-/// Writes that must be acknowledged between two of them.
+/// Writes that must be acknowledged between two kills.
 const BETWEEN: u64 = 10;
-/// Keys that are replaced all the time.
+/// Number of keys that are replaced continuously.
 const HOT: usize = 4;
 const BYTES: usize = 700;
 
-/// The payload of an attempt: its number, then bytes that follow from it.
+/// The payload of an attempt: its number, then a pattern seeded with that number.
 fn payload(attempt: u64) -> Vec<u8> {
     let mut bytes = attempt.to_le_bytes().to_vec();
     bytes.extend(pattern(attempt, BYTES));
     bytes
 }
 
-/// The attempt whose payload this is.
+/// Verifies a payload and returns its attempt number.
 fn attempt_of(bytes: &[u8]) -> u64 {
     let attempt = u64::from_le_bytes(bytes[..8].try_into().unwrap());
-    assert!(bytes == payload(attempt), "a value came back changed");
+    assert!(bytes == payload(attempt), "a value has wrong contents");
     attempt
 }
 
-/// Writers and readers at work.
-struct Work {
+/// The running writers and readers.
+struct Workload {
     history: Arc<History>,
     attempts: Arc<AtomicU64>,
     acknowledged: Arc<AtomicU64>,
@@ -48,8 +47,8 @@ struct Work {
     tasks: Vec<JoinHandle<()>>,
 }
 
-impl Work {
-    /// Two writers race to create the same keys, two replace a few, two read: each through a client of its own.
+impl Workload {
+    /// Starts six clients: two race to create the same keys, two replace the hot keys and two read them.
     async fn start(cluster: &TestCluster, namespace: &str) -> Self {
         let mut work = Self {
             history: Arc::default(),
@@ -60,7 +59,7 @@ impl Work {
         };
         for worker in 0..6 {
             let blocks = cluster.client().await.namespace(namespace).await.unwrap();
-            let hand = Hand {
+            let recorder = Recorder {
                 blocks,
                 history: Arc::clone(&work.history),
                 attempts: Arc::clone(&work.attempts),
@@ -73,11 +72,11 @@ impl Work {
                 while !stop.load(Ordering::Relaxed) {
                     match worker {
                         0 | 1 => {
-                            hand.write(&format!("once-{next}"), PutMode::Create).await;
+                            recorder.write(&format!("once-{next}"), PutMode::Create).await;
                             next += 1;
                         }
-                        2 | 3 => hand.write(&format!("hot-{}", seed.below(HOT)), PutMode::Replace).await,
-                        _ => hand.read(&format!("hot-{}", seed.below(HOT))).await,
+                        2 | 3 => recorder.write(&format!("hot-{}", seed.below(HOT)), PutMode::Replace).await,
+                        _ => recorder.read(&format!("hot-{}", seed.below(HOT))).await,
                     }
                 }
             }));
@@ -86,7 +85,7 @@ impl Work {
     }
 
     /// Waits until `count` more writes are acknowledged.
-    async fn more(&self, count: u64) {
+    async fn wait_for_more(&self, count: u64) {
         let from = self.acknowledged.load(Ordering::Relaxed);
         soon(format!("{count} more writes are acknowledged"), async || {
             assert!(self.tasks.iter().all(|task| !task.is_finished()), "a worker has ended");
@@ -96,30 +95,30 @@ impl Work {
     }
 }
 
-/// Somebody who writes and reads, and keeps book.
-struct Hand {
+/// A client that records its operations in the history.
+struct Recorder {
     blocks: Namespace,
     history: Arc<History>,
     attempts: Arc<AtomicU64>,
     acknowledged: Arc<AtomicU64>,
 }
 
-impl Hand {
+impl Recorder {
     async fn write(&self, key: &str, mode: PutMode) {
         let attempt = self.attempts.fetch_add(1, Ordering::Relaxed);
-        let began = self.history.moment();
-        let existed = |version: Version| What::Existed { attempt, version };
+        let began = self.history.tick();
+        let existed = |version: Version| Outcome::Existed { attempt, version };
         let what = match self.blocks.put_with(key, payload(attempt), mode).await {
             Ok(version) => {
                 self.acknowledged.fetch_add(1, Ordering::Relaxed);
-                What::Written { attempt, version }
+                Outcome::Written { attempt, version }
             }
-            // It may have happened, or never: nothing follows.
+            // An unknown outcome does not constrain the history.
             Err(PutError::Indeterminate { .. }) => return,
             Err(PutError::Exists { current }) if mode == PutMode::Create => existed(current),
             Err(PutError::StaleVersion { current }) if mode == PutMode::Replace => existed(current),
             Err(PutError::Deadline { .. } | PutError::Call(_) | PutError::TooFewHolders { .. }) => {
-                What::Refused { attempt }
+                Outcome::Refused { attempt }
             }
             Err(other) => panic!("{key}: {other}"),
         };
@@ -127,42 +126,41 @@ impl Hand {
     }
 
     async fn read(&self, key: &str) {
-        let began = self.history.moment();
-        // What was not answered says nothing.
+        let began = self.history.tick();
+        // A failed read does not constrain the history.
         if let Ok(found) = self.blocks.fresh().get(key).await {
             let seen = found.map(|value| (attempt_of(&value.bytes), value.version));
-            self.history.ended(key, began, What::Seen(seen));
+            self.history.ended(key, began, Outcome::Seen(seen));
         }
     }
 }
 
-/// Twenty kills with load between them. Without the guard that a leader acknowledges only what a quorum has synced, values are lost; without
-/// a read index, fresh reads go back; without the outcomes that a shard remembers, a create that is sent again wins twice.
+/// Detects lost values if a leader acknowledges before a quorum has synced, stale reads without the read index, and
+/// duplicate creates if a shard forgets commit outcomes.
 #[tokio::test]
-async fn nothing_acknowledged_is_lost_and_no_key_goes_back_while_the_leader_is_killed_twenty_times() {
+async fn history_stays_linearizable_across_twenty_leader_kills() {
     let mut cluster = TestCluster::start().await;
     let (client, blocks) = cluster.namespace().await;
-    let work = Work::start(&cluster, &blocks.info().name).await;
-    work.more(BETWEEN).await;
+    let work = Workload::start(&cluster, &blocks.info().name).await;
+    work.wait_for_more(BETWEEN).await;
     for kill in 0..rounds(KILLS) {
-        // The shard's, and now and then the directory's.
         let group = if kill % 5 == 4 { DIRECTORY } else { SHARD };
-        let leader = cluster.leader(group, PATIENCE).await.unwrap();
+        let leader = cluster.leader(group, TIMEOUT).await.unwrap();
         cluster.kill(leader, Signal::KILL).await.unwrap();
-        // By turns it comes back at once, or when the others have gone on without it.
+        // Alternate between restarting immediately and after the other nodes have made progress.
         if kill % 2 == 0 {
-            work.more(BETWEEN).await;
+            work.wait_for_more(BETWEEN).await;
         }
         cluster.restart(leader).unwrap();
-        work.more(BETWEEN).await;
+        work.wait_for_more(BETWEEN).await;
     }
-    cluster.wait_ready(PATIENCE).await.unwrap();
+    cluster.wait_ready(TIMEOUT).await.unwrap();
     work.stop.store(true, Ordering::Relaxed);
     for task in work.tasks {
         task.await.unwrap();
     }
-    // Through a client that wrote nothing of it.
-    let hand = Hand {
+    // Read every key through a new client.
+    let recorder = Recorder {
         blocks: cluster.client().await.namespace(&blocks.info().name).await.unwrap(),
         history: Arc::clone(&work.history),
         attempts: work.attempts,
@@ -171,12 +169,12 @@ async fn nothing_acknowledged_is_lost_and_no_key_goes_back_while_the_leader_is_k
     let before = work.history.count();
     let keys = work.history.keys();
     for key in &keys {
-        hand.read(key).await;
+        recorder.read(key).await;
     }
     assert_eq!(work.history.count(), before + keys.len(), "every key can be read again");
-    let wrongs = work.history.wrongs(|key| key.starts_with("once-"));
-    assert!(wrongs.is_empty(), "of {before} operations: {wrongs:#?}");
+    let violations = work.history.violations(|key| key.starts_with("once-"));
+    assert!(violations.is_empty(), "of {before} operations: {violations:#?}");
     eprintln!("{before} operations on {} keys", keys.len());
     client.close().await.unwrap();
-    cluster.agree().await;
+    cluster.assert_converged().await;
 }

@@ -1,12 +1,13 @@
-//! Abuse: writers, readers, nodes and messages treated worse than any deployment will treat them, on real processes and real libfabric.
+//! Stress tests with hostile writers, readers, nodes and messages, on real processes and libfabric.
 //!
-//! Each test says in its comment which guard it is about. Seen to fail without it were `races`, `stopped` and `slow_readers`; the others were
-//! not tried without theirs. `QUARRY_ABUSE_TIMES=10` does everything ten times as often, `QUARRY_SEED` draws the same random numbers again. Smaller faults stand in the suites `faults` and `crash`.
-#![expect(clippy::unwrap_used, reason = "tests may fail by panicking, helpers of tests too")]
+//! Each test's comment names the safeguard that it covers. Only `races`, `stopped` and `slow_readers` were run with
+//! their safeguard removed, and they failed as expected. `QUARRY_ABUSE_TIMES=10` multiplies the iterations by ten, and
+//! `QUARRY_SEED` replays a seed. The `faults` and `crash` suites cover simpler faults.
+#![expect(clippy::unwrap_used, reason = "test helpers report failures by panicking")]
 
 mod blocked;
-mod crowds;
 mod deposed;
+mod floods;
 mod history;
 mod kills;
 mod leaders;

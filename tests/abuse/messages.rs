@@ -1,5 +1,5 @@
-//! Every message that a server accepts, cut and with flipped bits: refused with a type, or understood as what it then says; never a panic,
-//! never a hang, nothing false believed.
+//! Sends every request type truncated and with flipped bits. The server must return a typed refusal or handle the
+//! request as decoded. It must never panic, hang or accept a forged statement.
 
 use crate::mutants::mutants;
 use bytes::Bytes;
@@ -7,15 +7,15 @@ use prost::Message;
 use quarry::identity::Root;
 use quarry_proto::{
     refusal::Refusal,
-    v1::{self, commit_outcome::Code as Fate},
+    v1::{self, commit_outcome::Code as Outcome},
 };
 use quarry_tests::{
     Member, Seed, TestCluster, bare, calls,
     cluster::{DIRECTORY, SHARD, create_namespace, fresh_name},
-    raw::{Framed, Granted, RawWriter, Wish},
+    raw::{Framed, GrantParams, Granted, RawWriter},
     rounds::rounds,
     seed::{pattern, random},
-    wait::PATIENCE,
+    wait::TIMEOUT,
 };
 use quarry_wire::{
     certificate::Role,
@@ -25,11 +25,11 @@ use std::{collections::BTreeMap, time::Duration};
 use tokio::{task::JoinSet, time::timeout};
 use tonic::{Code, Status};
 
-/// Mutants of one message in the gate: all of those with less than a hundred bytes.
+/// Default limit of mutants per message. It covers all mutants of a message of up to 100 bytes.
 const MUTANTS: usize = 900;
-/// Calls under way at once.
-const AT_ONCE: usize = 48;
-/// A process may grow by this much under all of it.
+/// Concurrent calls.
+const CONCURRENCY: usize = 48;
+/// Allowed growth of a process's resident memory during a test.
 const GROWTH_MAX: u64 = 192 << 20;
 
 /// Resident bytes of a process.
@@ -39,66 +39,66 @@ fn resident(pid: u32) -> u64 {
     line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() << 10
 }
 
-/// Answers to the mutants of one message.
-struct Answers {
-    /// By what was done to the message.
-    taken: Vec<(String, Bytes)>,
+/// The server's responses to the mutants of one message.
+struct Responses {
+    /// Description and reply of each accepted mutant.
+    accepted: Vec<(String, Bytes)>,
     refused: usize,
 }
 
-/// Sends all mutants of `message`; each is answered, or refused with a type.
-async fn abuse(address: &str, method: &'static str, message: &impl Message, seed: &mut Seed) -> Answers {
-    abuse_by(address, method, message, seed, |_| true).await
+/// Sends the mutants of `message` and asserts that each gets a reply or a typed refusal.
+async fn send_mutants(address: &str, method: &'static str, message: &impl Message, seed: &mut Seed) -> Responses {
+    send_mutants_matching(address, method, message, seed, |_| true).await
 }
 
-/// Sends those mutants of `message` that `chosen` takes.
-async fn abuse_by(
+/// Like [`send_mutants`], restricted to the mutants that match `chosen`.
+async fn send_mutants_matching(
     address: &str,
     method: &'static str,
     message: &impl Message,
     seed: &mut Seed,
     chosen: impl Fn(&Bytes) -> bool,
-) -> Answers {
+) -> Responses {
     let channel = calls::channel(address).await.unwrap();
-    let mut answers = Answers { taken: Vec::new(), refused: 0 };
-    let mut under_way: JoinSet<(String, Result<Bytes, Status>)> = JoinSet::new();
+    let mut responses = Responses { accepted: Vec::new(), refused: 0 };
+    let mut in_flight: JoinSet<(String, Result<Bytes, Status>)> = JoinSet::new();
     let mut settle = |done: (String, Result<Bytes, Status>)| match done {
-        (what, Ok(reply)) => answers.taken.push((what, reply)),
+        (what, Ok(reply)) => responses.accepted.push((what, reply)),
         (what, Err(status)) => {
-            // What is no message of the method at all is turned down by the transport, before the service sees it.
+            // The transport rejects an undecodable body with `Internal` before the service sees it.
             let typed = Refusal::from_status(&status).is_some() || status.code() == Code::Internal;
             assert!(typed && !status.message().contains("panic"), "{method} {what}: {status:?}");
-            answers.refused += 1;
+            responses.refused += 1;
         }
     };
     let mutants = mutants(&message.encode_to_vec(), rounds(MUTANTS), seed);
     for mutant in mutants.into_iter().filter(|mutant| chosen(&mutant.bytes)) {
-        if under_way.len() == AT_ONCE {
-            settle(under_way.join_next().await.unwrap().unwrap());
+        if in_flight.len() == CONCURRENCY {
+            settle(in_flight.join_next().await.unwrap().unwrap());
         }
         let channel = channel.clone();
-        under_way.spawn(async move {
-            let answer = timeout(PATIENCE, bare::call(channel, method, mutant.bytes)).await;
-            let answer = answer.unwrap_or_else(|_| panic!("{method} {}: no answer", mutant.what));
-            (mutant.what, answer)
+        in_flight.spawn(async move {
+            let result = timeout(TIMEOUT, bare::call(channel, method, mutant.bytes)).await;
+            let result = result.unwrap_or_else(|_| panic!("{method} {}: no answer", mutant.what));
+            (mutant.what, result)
         });
     }
-    while let Some(done) = under_way.join_next().await {
+    while let Some(done) = in_flight.join_next().await {
         settle(done.unwrap());
     }
-    answers
+    responses
 }
 
-/// What is sent is a message that the server takes: else its mutants would prove nothing.
-async fn taken<T: Message + Default>(address: &str, method: &'static str, message: &impl Message) -> T {
+/// Asserts that the server accepts the original message. Otherwise refusing its mutants would prove nothing.
+async fn expect_reply<T: Message + Default>(address: &str, method: &'static str, message: &impl Message) -> T {
     let channel = calls::channel(address).await.unwrap();
     let body = Bytes::from(message.encode_to_vec());
-    let answer = timeout(PATIENCE, bare::call(channel, method, body)).await.unwrap();
-    T::decode(answer.unwrap_or_else(|status| panic!("{method}: {status:?}"))).unwrap()
+    let result = timeout(TIMEOUT, bare::call(channel, method, body)).await.unwrap();
+    T::decode(result.unwrap_or_else(|status| panic!("{method}: {status:?}"))).unwrap()
 }
 
-/// A cluster, and one value in it that must come through.
-struct Scene {
+/// A cluster with one value that must survive the test.
+struct Fixture {
     cluster: TestCluster,
     raw: RawWriter,
     blocks: quarry_client::Namespace,
@@ -108,7 +108,7 @@ struct Scene {
 
 const NODE: NodeId = NodeId(101);
 
-impl Scene {
+impl Fixture {
     async fn start() -> Self {
         let cluster = TestCluster::start_with(|spec| (spec.data_nodes, spec.plaintext) = (1, true)).await;
         let client = cluster.client().await;
@@ -122,7 +122,7 @@ impl Scene {
     }
 
     async fn leader(&self, group: u32) -> String {
-        self.cluster.address(self.cluster.leader(group, PATIENCE).await.unwrap())
+        self.cluster.address(self.cluster.leader(group, TIMEOUT).await.unwrap())
     }
 
     fn node(&self) -> &str {
@@ -130,17 +130,17 @@ impl Scene {
     }
 
     async fn granted(&self) -> Granted {
-        let wish = Wish {
+        let params = GrantParams {
             namespace: self.blocks.info().id,
             slot_size: 4096,
             slots: 4,
             ttl: Duration::from_secs(30),
             avoid: Vec::new(),
         };
-        self.raw.grant(&wish).await.unwrap()
+        self.raw.grant(&params).await.unwrap()
     }
 
-    /// A frame that was written under a grant of its own, and not committed.
+    /// Writes a frame under a new grant without committing it.
     async fn written(&mut self, key: &str) -> (Granted, Framed) {
         let granted = self.granted().await;
         let armed = self.raw.arm_all(&granted).await;
@@ -153,19 +153,19 @@ impl Scene {
         calls::id_bytes(self.raw.id.0)
     }
 
-    /// The same processes serve, and none has grown much; the replicas have the same state; what was written is there.
+    /// Asserts that no process has restarted or grown much, that the replicas agree and that the value is intact.
     async fn check(self) {
         let Self { mut cluster, blocks, pids, resident: before, .. } = self;
         for ((member, pid), before) in pids.into_iter().zip(before) {
-            assert_eq!(cluster.pid(member), Some(pid), "{member} lives");
+            assert_eq!(cluster.pid(member), Some(pid), "{member} is still running");
             let now = resident(pid);
             assert!(now < before + GROWTH_MAX, "{member} grew from {before} to {now} bytes");
         }
-        cluster.wait_ready(PATIENCE).await.unwrap();
+        cluster.wait_ready(TIMEOUT).await.unwrap();
         assert!(cluster.ended().unwrap().is_empty());
         assert!(blocks.fresh().get("kept").await.unwrap().unwrap().bytes == pattern(1, 5_000));
         blocks.put("after", "all that").await.unwrap();
-        cluster.agree().await;
+        cluster.assert_converged().await;
         for member in cluster.members() {
             let log = std::fs::read_to_string(cluster.log_file(member)).unwrap();
             assert!(!log.contains("panicked at"), "{member} panicked");
@@ -173,57 +173,57 @@ impl Scene {
     }
 }
 
-/// Arm and Publish believe signatures, not messages: with the check of either signature removed, a mutant of its statement is taken.
+/// Without the signature check in Arm, a mutated grant would be armed.
 #[tokio::test]
-async fn no_mutant_of_an_arm_is_armed_and_no_mutant_of_a_data_nodes_message_hurts_it() {
-    let mut scene = Scene::start().await;
+async fn data_node_survives_mutated_requests_and_arms_no_mutated_grant() {
+    let mut fixture = Fixture::start().await;
     let mut seed = Seed::draw();
-    let writer = scene.writer();
-    let node = scene.node().to_owned();
+    let writer = fixture.writer();
+    let node = fixture.node().to_owned();
 
-    let granted = scene.granted().await;
+    let granted = fixture.granted().await;
     let arm = v1::ArmRequest { grant: granted.bytes.clone(), writer: writer.clone() };
-    let answers = abuse(&node, "/quarry.v1.DataNode/Arm", &arm, &mut seed).await;
-    let armed: Vec<&String> = answers.taken.iter().map(|(what, _)| what).collect();
-    assert!(armed.is_empty() && answers.refused > 0, "a changed grant was armed: {armed:?}");
-    let _: v1::ArmReply = taken(&node, "/quarry.v1.DataNode/Arm", &arm).await;
+    let responses = send_mutants(&node, "/quarry.v1.DataNode/Arm", &arm, &mut seed).await;
+    let armed: Vec<&String> = responses.accepted.iter().map(|(what, _)| what).collect();
+    assert!(armed.is_empty() && responses.refused > 0, "a changed grant was armed: {armed:?}");
+    let _: v1::ArmReply = expect_reply(&node, "/quarry.v1.DataNode/Arm", &arm).await;
 
-    let (granted, frame) = scene.written("by-hand").await;
+    let (granted, frame) = fixture.written("by-hand").await;
     let grant = Some(granted.grant.id.into());
     let confirm = v1::ConfirmRequest { grant, writer: writer.clone(), entries: vec![frame.entry.clone()] };
-    abuse(&node, "/quarry.v1.DataNode/Confirm", &confirm, &mut seed).await;
+    send_mutants(&node, "/quarry.v1.DataNode/Confirm", &confirm, &mut seed).await;
     let commit =
         v1::CommitRequest { grant, writer: writer.clone(), written: vec![NODE.0], entries: vec![frame.entry.clone()] };
-    let first: v1::CommitReply = taken(&node, "/quarry.v1.DataNode/Commit", &commit).await;
-    assert_eq!(first.outcomes[0].code(), Fate::Committed, "{first:?}");
-    abuse(&node, "/quarry.v1.DataNode/Commit", &commit, &mut seed).await;
-    // The same outcome as before.
-    let again: v1::CommitReply = taken(&node, "/quarry.v1.DataNode/Commit", &commit).await;
+    let first: v1::CommitReply = expect_reply(&node, "/quarry.v1.DataNode/Commit", &commit).await;
+    assert_eq!(first.outcomes[0].code(), Outcome::Committed, "{first:?}");
+    send_mutants(&node, "/quarry.v1.DataNode/Commit", &commit, &mut seed).await;
+    // The mutants have not changed the recorded outcome.
+    let again: v1::CommitReply = expect_reply(&node, "/quarry.v1.DataNode/Commit", &commit).await;
     assert_eq!(again.outcomes, first.outcomes);
-    let value = scene.blocks.fresh().get("by-hand").await.unwrap().unwrap();
+    let value = fixture.blocks.fresh().get("by-hand").await.unwrap().unwrap();
     assert!(value.version == frame.version && value.bytes == pattern(2, 1_000));
 
     let close = v1::CloseRequest { grant, writer };
-    abuse(&node, "/quarry.v1.DataNode/Close", &close, &mut seed).await;
-    let _: v1::CloseReply = taken(&node, "/quarry.v1.DataNode/Close", &close).await;
-    scene.check().await;
+    send_mutants(&node, "/quarry.v1.DataNode/Close", &close, &mut seed).await;
+    let _: v1::CloseReply = expect_reply(&node, "/quarry.v1.DataNode/Close", &close).await;
+    fixture.check().await;
 }
 
-/// A mutant of a Publish is taken only if what the data node signed is untouched: with the check of the batch removed, one commits what was
-/// not attested.
+/// Publish accepts a mutant only if the signed fields are unchanged. Without the batch check, a mutant would commit an
+/// unattested entry.
 #[tokio::test]
-async fn no_mutant_of_a_publish_commits_what_was_not_attested_and_none_of_a_control_message_hurts_a_meta_node() {
-    let mut scene = Scene::start().await;
+async fn mutated_control_requests_commit_nothing_unattested() {
+    let mut fixture = Fixture::start().await;
     let mut seed = Seed::draw();
-    let writer = scene.writer();
-    let shard = scene.leader(SHARD).await;
-    let (granted, frame) = scene.written("attested").await;
+    let writer = fixture.writer();
+    let shard = fixture.leader(SHARD).await;
+    let (granted, frame) = fixture.written("attested").await;
     let confirm = v1::ConfirmRequest {
         grant: Some(granted.grant.id.into()),
         writer: writer.clone(),
         entries: vec![frame.entry.clone()],
     };
-    let confirmed: v1::ConfirmReply = taken(scene.node(), "/quarry.v1.DataNode/Confirm", &confirm).await;
+    let confirmed: v1::ConfirmReply = expect_reply(fixture.node(), "/quarry.v1.DataNode/Confirm", &confirm).await;
     let publish = v1::PublishRequest {
         grant: confirm.grant,
         writer: writer.clone(),
@@ -231,23 +231,24 @@ async fn no_mutant_of_a_publish_commits_what_was_not_attested_and_none_of_a_cont
         attested: vec![confirmed.attested],
         ..Default::default()
     };
-    // Not yet those without a statement: that nobody attests an entry is an outcome, and the first one counts.
-    let stated = |bytes: &Bytes| v1::PublishRequest::decode(bytes.clone()).is_ok_and(|it| !it.attested.is_empty());
-    // The mode is not the data node's to sign: a mutant may replace what is absent, which is this create. Whatever else one commits, or under
-    // whatever signature, shows below.
-    abuse_by(&shard, "/quarry.v1.Control/Publish", &publish, &mut seed, stated).await;
-    let published: v1::PublishReply = taken(&shard, "/quarry.v1.Control/Publish", &publish).await;
-    assert_eq!(published.outcomes[0].code(), Fate::Committed, "{published:?}");
-    abuse(&shard, "/quarry.v1.Control/Publish", &publish, &mut seed).await;
-    let again: v1::PublishReply = taken(&shard, "/quarry.v1.Control/Publish", &publish).await;
+    // Skip mutants without an attestation for now: they would record a failure, and the first outcome is final.
+    let has_attestation =
+        |bytes: &Bytes| v1::PublishRequest::decode(bytes.clone()).is_ok_and(|it| !it.attested.is_empty());
+    // The put mode is not signed, but replacing an absent key equals this create. The checks below detect any other
+    // commit.
+    send_mutants_matching(&shard, "/quarry.v1.Control/Publish", &publish, &mut seed, has_attestation).await;
+    let published: v1::PublishReply = expect_reply(&shard, "/quarry.v1.Control/Publish", &publish).await;
+    assert_eq!(published.outcomes[0].code(), Outcome::Committed, "{published:?}");
+    send_mutants(&shard, "/quarry.v1.Control/Publish", &publish, &mut seed).await;
+    let again: v1::PublishReply = expect_reply(&shard, "/quarry.v1.Control/Publish", &publish).await;
     assert_eq!(again.outcomes, published.outcomes);
-    let value = scene.blocks.fresh().get("attested").await.unwrap().unwrap();
+    let value = fixture.blocks.fresh().get("attested").await.unwrap().unwrap();
     assert!(value.version == frame.version && value.bytes == pattern(2, 1_000));
-    let listed = scene.blocks.list("", None, 100).await.unwrap();
+    let listed = fixture.blocks.list("", None, 100).await.unwrap();
     let keys: Vec<&[u8]> = listed.entries.iter().map(|it| it.key.as_bytes()).collect();
-    assert_eq!(keys, [&b"attested"[..], b"kept"], "only what was attested is there");
+    assert_eq!(keys, [&b"attested"[..], b"kept"], "only attested values exist");
 
-    let namespace = scene.blocks.info().id.0;
+    let namespace = fixture.blocks.info().id.0;
     let known = calls::describe(&shard).await.unwrap();
     let applied_ms = known.groups.iter().find(|it| it.group == SHARD).unwrap().applied_ms;
     let request = || Some(v1::RequestId { applied_ms, random: random() });
@@ -255,18 +256,18 @@ async fn no_mutant_of_a_publish_commits_what_was_not_attested_and_none_of_a_cont
     let keys = vec![key.clone(), Bytes::from_static(b"absent")];
     let seen = known.changes.and_then(|changes| changes.at);
     let describe = v1::DescribeRequest { seen };
-    abuse(&shard, "/quarry.v1.Control/Describe", &describe, &mut seed).await;
+    send_mutants(&shard, "/quarry.v1.Control/Describe", &describe, &mut seed).await;
     let resolve = v1::ResolveRequest { shard: SHARD, namespace, keys: keys.clone(), lease_ms: 500, stale: false, seen };
-    abuse(&shard, "/quarry.v1.Control/Resolve", &resolve, &mut seed).await;
-    let _: v1::ResolveReply = taken(&shard, "/quarry.v1.Control/Resolve", &resolve).await;
+    send_mutants(&shard, "/quarry.v1.Control/Resolve", &resolve, &mut seed).await;
+    let _: v1::ResolveReply = expect_reply(&shard, "/quarry.v1.Control/Resolve", &resolve).await;
     let exists = v1::ExistsRequest { shard: SHARD, namespace, keys, seen };
-    abuse(&shard, "/quarry.v1.Control/Exists", &exists, &mut seed).await;
-    let reply: v1::ExistsReply = taken(&shard, "/quarry.v1.Control/Exists", &exists).await;
+    send_mutants(&shard, "/quarry.v1.Control/Exists", &exists, &mut seed).await;
+    let reply: v1::ExistsReply = expect_reply(&shard, "/quarry.v1.Control/Exists", &exists).await;
     assert_eq!(reply.present, &b"\x01"[..]);
     let list = v1::ListRequest { shard: SHARD, namespace, prefix: key.clone(), after: Bytes::new(), limit: 9, seen };
-    abuse(&shard, "/quarry.v1.Control/List", &list, &mut seed).await;
-    let _: v1::ListReply = taken(&shard, "/quarry.v1.Control/List", &list).await;
-    // Nothing is there to be pinned, and no such pin.
+    send_mutants(&shard, "/quarry.v1.Control/List", &list, &mut seed).await;
+    let _: v1::ListReply = expect_reply(&shard, "/quarry.v1.Control/List", &list).await;
+    // Neither the key nor the pin exists.
     let owner = writer.clone();
     let pin = v1::PinRequest {
         shard: SHARD,
@@ -277,25 +278,25 @@ async fn no_mutant_of_a_publish_commits_what_was_not_attested_and_none_of_a_cont
         duration_ms: 500,
         seen,
     };
-    abuse(&shard, "/quarry.v1.Control/Pin", &pin, &mut seed).await;
-    let reply: v1::PinReply = taken(&shard, "/quarry.v1.Control/Pin", &pin).await;
+    send_mutants(&shard, "/quarry.v1.Control/Pin", &pin, &mut seed).await;
+    let reply: v1::PinReply = expect_reply(&shard, "/quarry.v1.Control/Pin", &pin).await;
     assert_eq!(reply.pin, None);
     let never = Some(v1::Ordinal { generation: 1, number: 1_000 });
     let renew =
         v1::RenewPinRequest { shard: SHARD, request: request(), owner: owner.clone(), pin: never, duration_ms: 500 };
-    abuse(&shard, "/quarry.v1.Control/RenewPin", &renew, &mut seed).await;
+    send_mutants(&shard, "/quarry.v1.Control/RenewPin", &renew, &mut seed).await;
     let release = v1::ReleasePinRequest { shard: SHARD, owner, pin: never };
-    abuse(&shard, "/quarry.v1.Control/ReleasePin", &release, &mut seed).await;
-    // Nothing is deleted in a version that is not there: whatever the mutants make of the rest.
+    send_mutants(&shard, "/quarry.v1.Control/ReleasePin", &release, &mut seed).await;
+    // The delete is conditional, so a mutant with another version deletes nothing.
     let delete = v1::DeleteRequest {
         shard: SHARD,
         request: request(),
         namespace,
         items: vec![v1::DeleteItem { key: Bytes::from_static(b"attested"), expected: Some(frame.version.into()) }],
     };
-    abuse(&shard, "/quarry.v1.Control/Delete", &delete, &mut seed).await;
+    send_mutants(&shard, "/quarry.v1.Control/Delete", &delete, &mut seed).await;
     let seal = v1::SealRequest { grant: Some(granted.grant.id.into()), fill: 1, writer: writer.clone() };
-    abuse(&shard, "/quarry.v1.Control/Seal", &seal, &mut seed).await;
+    send_mutants(&shard, "/quarry.v1.Control/Seal", &seal, &mut seed).await;
     let grant = v1::GrantRequest {
         shard: SHARD,
         request: request(),
@@ -303,33 +304,32 @@ async fn no_mutant_of_a_publish_commits_what_was_not_attested_and_none_of_a_cont
         namespace,
         slot_size: 1024,
         slots: 2,
-        // Those that are granted come back soon.
+        // Accepted mutants release their memory quickly.
         ttl_ms: 1_000,
         avoid: vec![77],
         seen,
     };
-    abuse(&shard, "/quarry.v1.Control/Grant", &grant, &mut seed).await;
-    scene.check().await;
+    send_mutants(&shard, "/quarry.v1.Control/Grant", &grant, &mut seed).await;
+    fixture.check().await;
 }
 
-/// What is not signed as it must be enters no directory: with the check of a certificate or of a record removed, a mutant is taken.
+/// Without the signature checks on certificates and region records, a mutant would enter the directory.
 #[tokio::test]
-async fn no_mutant_of_a_certificate_or_region_record_is_taken_and_none_of_a_registry_or_admin_message_hurts_a_meta_node()
- {
-    let scene = Scene::start().await;
+async fn directory_accepts_no_mutated_certificate_or_region_record() {
+    let fixture = Fixture::start().await;
     let mut seed = Seed::draw();
-    let directory = scene.leader(DIRECTORY).await;
+    let directory = fixture.leader(DIRECTORY).await;
     let known = calls::describe(&directory).await.unwrap();
     let applied_ms = known.groups.iter().find(|it| it.group == DIRECTORY).unwrap().applied_ms;
-    let records = calls::node_status(scene.node()).await.unwrap().records;
+    let records = calls::node_status(fixture.node()).await.unwrap().records;
     let record = v1::RecordRegionRequest { record: records[0].clone() };
-    let answers = abuse(&directory, "/quarry.v1.Registry/RecordRegion", &record, &mut seed).await;
-    assert!(answers.taken.is_empty(), "a changed record was taken: {:?}", answers.taken[0].0);
-    let _: v1::RecordRegionReply = taken(&directory, "/quarry.v1.Registry/RecordRegion", &record).await;
-    // Of a node that exists on paper alone.
-    let root = Root::read(&scene.cluster.dir().join("root.key")).unwrap();
-    let paper = root.certify(CertificateSerial(1_000), NodeId(177), Role::DataNode).unwrap();
-    let certificate = Bytes::from(paper.certificate.encode());
+    let responses = send_mutants(&directory, "/quarry.v1.Registry/RecordRegion", &record, &mut seed).await;
+    assert!(responses.accepted.is_empty(), "a changed record was accepted: {:?}", responses.accepted[0].0);
+    let _: v1::RecordRegionReply = expect_reply(&directory, "/quarry.v1.Registry/RecordRegion", &record).await;
+    // A valid certificate for a node that does not exist.
+    let root = Root::read(&fixture.cluster.dir().join("root.key")).unwrap();
+    let phantom = root.certify(CertificateSerial(1_000), NodeId(177), Role::DataNode).unwrap();
+    let certificate = Bytes::from(phantom.certificate.encode());
     let register = v1::RegisterRegionRequest {
         certificate: certificate.clone(),
         region: Some(v1::RegionId { node: 177, index: 0 }),
@@ -339,28 +339,28 @@ async fn no_mutant_of_a_certificate_or_region_record_is_taken_and_none_of_a_regi
         address: " ".repeat(11),
         ..Default::default()
     };
-    let answers = abuse(&directory, "/quarry.v1.Registry/RegisterRegion", &register, &mut seed).await;
-    // The certificate comes first, behind a tag and a length of two bytes.
+    let responses = send_mutants(&directory, "/quarry.v1.Registry/RegisterRegion", &register, &mut seed).await;
+    // The certificate is the first field, after a tag and a two-byte length.
     let end = 3 + certificate.len();
-    for (what, _) in &answers.taken {
+    for (what, _) in &responses.accepted {
         let byte =
             what.split_once("of byte ").map(|(_, rest)| rest.split_once(' ').unwrap().0.parse::<usize>().unwrap());
-        assert!(byte.is_none_or(|byte| byte >= end), "{what}: a changed certificate was taken");
+        assert!(byte.is_none_or(|byte| byte >= end), "{what}: a changed certificate was accepted");
     }
-    let life = v1::RegionLife {
+    let incarnation = v1::RegionLife {
         region: Some(v1::RegionId { node: 101, index: 0 }),
         incarnation: Some(v1::Ordinal { generation: 1, number: 1 }),
     };
-    let heartbeat = v1::HeartbeatRequest { node: 101, regions: vec![life], seen: None };
-    abuse(&directory, "/quarry.v1.Registry/Heartbeat", &heartbeat, &mut seed).await;
+    let heartbeat = v1::HeartbeatRequest { node: 101, regions: vec![incarnation], seen: None };
+    send_mutants(&directory, "/quarry.v1.Registry/Heartbeat", &heartbeat, &mut seed).await;
     let bootstrap = v1::BootstrapRequest {
         cluster: known.cluster.clone(),
         root: Bytes::from_static(&[7; 32]),
         shards: 1,
         metas: vec![v1::MetaMember { node: 1, address: "127.0.0.1:1".to_owned(), certificate }],
     };
-    let answers = abuse(&directory, "/quarry.v1.Admin/Bootstrap", &bootstrap, &mut seed).await;
-    assert!(answers.taken.is_empty(), "a cluster was made twice: {:?}", answers.taken[0].0);
+    let responses = send_mutants(&directory, "/quarry.v1.Admin/Bootstrap", &bootstrap, &mut seed).await;
+    assert!(responses.accepted.is_empty(), "a second bootstrap succeeded: {:?}", responses.accepted[0].0);
     let create = v1::CreateNamespaceRequest {
         request: Some(v1::RequestId { applied_ms, random: random() }),
         name: fresh_name("m"),
@@ -369,16 +369,16 @@ async fn no_mutant_of_a_certificate_or_region_record_is_taken_and_none_of_a_regi
         least: 1,
         quota_bytes: 1 << 30,
     };
-    abuse(&directory, "/quarry.v1.Control/CreateNamespace", &create, &mut seed).await;
-    // Last: it moves leaders.
+    send_mutants(&directory, "/quarry.v1.Control/CreateNamespace", &create, &mut seed).await;
+    // This runs last because it moves leaders.
     let transfer = v1::TransferLeaderRequest { group: 1, to: 1 };
-    abuse(&directory, "/quarry.v1.Admin/TransferLeader", &transfer, &mut seed).await;
-    scene.check().await;
+    send_mutants(&directory, "/quarry.v1.Admin/TransferLeader", &transfer, &mut seed).await;
+    fixture.check().await;
 }
 
-/// The paths that a mutant is sent to are those of the services: one that does not exist would be refused without being looked at.
+/// An unknown path returns `Unimplemented`, which [`send_mutants`] rejects. A typo in a path therefore fails a test.
 #[tokio::test]
-async fn a_method_that_does_not_exist_is_unimplemented_and_no_mutant_is_sent_to_one() {
+async fn unknown_method_returns_unimplemented() {
     let cluster = quarry_tests::shared_without_tls().await;
     let mut found = BTreeMap::new();
     for (member, method) in [

@@ -1,16 +1,16 @@
-//! Mutants of a message: it cut at every length, and with every bit flipped.
+//! Generates the mutants of a message: every truncation and every single-bit flip.
 
 use bytes::Bytes;
 use quarry_tests::Seed;
 
-/// One mutant, and what was done to it.
+/// A mutated message and a description of the mutation.
 #[derive(Clone, Debug)]
 pub(crate) struct Mutant {
     pub(crate) what: String,
     pub(crate) bytes: Bytes,
 }
 
-/// At most `most` mutants of `message`: all if there are no more, else some that `seed` draws.
+/// Returns all mutants of `message`, or a random sample if there are more than `most`.
 pub(crate) fn mutants(message: &[u8], most: usize, seed: &mut Seed) -> Vec<Mutant> {
     let cuts = message.len();
     let all = cuts + 8 * message.len();

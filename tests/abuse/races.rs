@@ -1,4 +1,4 @@
-//! Two writers and a reader on one key (*Linearizable*, *No half-truth*).
+//! Two writers and a reader on one key (*Linearizable*, *No partial copies*).
 
 use quarry_client::{Namespace, PutError, PutMode, Value};
 use quarry_tests::{Seed, TestCluster, rounds::rounds, seed::pattern};
@@ -13,40 +13,40 @@ use std::{
 
 const KEY: &str = "contested";
 const ROUNDS: usize = 1_000;
-/// In one round of so many both writers also replace what was created.
+/// Interval of the rounds in which both writers also replace the value.
 const REPLACED_EVERY: usize = 5;
 
-/// What the key holds, as those who write it know.
+/// The state of the key as the writers know it.
 #[derive(Clone, Copy, PartialEq, Debug)]
-enum Now {
-    /// Something about it was sent and not answered yet.
-    Moving,
+enum KeyState {
+    /// A write or delete is in flight.
+    Changing,
     Absent,
     Present(Version),
 }
 
-/// Where the writers are. A reader that finds the same `step` before and after its read knows what it must have found.
+/// The writers' progress. If `step` does not change during a read, the read must match `now`.
 #[derive(Clone, Copy, Debug)]
-struct Board {
+struct Progress {
     round: usize,
     step: usize,
-    now: Now,
+    now: KeyState,
 }
 
 #[derive(Clone, Debug)]
-struct Shared(Arc<Mutex<Board>>);
+struct Shared(Arc<Mutex<Progress>>);
 
 impl Shared {
-    fn look(&self) -> Board {
+    fn get(&self) -> Progress {
         *self.0.lock().unwrap()
     }
-    fn turn(&self, round: usize, now: Now) {
-        let mut board = self.0.lock().unwrap();
-        *board = Board { round, step: board.step + 1, now };
+    fn advance(&self, round: usize, now: KeyState) {
+        let mut progress = self.0.lock().unwrap();
+        *progress = Progress { round, step: progress.step + 1, now };
     }
 }
 
-/// The value of one writer in one round: says who wrote it, and is whole or recognizably not.
+/// Builds a payload that encodes its round and writer, so that a reader can detect a torn value.
 fn payload(round: usize, writer: u8, part: u8) -> Vec<u8> {
     let round = u64::try_from(round).unwrap();
     let length = 64 + usize::try_from(round.wrapping_mul(7_919) % 9_000).unwrap();
@@ -56,7 +56,7 @@ fn payload(round: usize, writer: u8, part: u8) -> Vec<u8> {
     bytes
 }
 
-/// The round of a value, which must be exactly one that somebody wrote in that round.
+/// Verifies a value and returns the round in which it was written.
 fn round_of(value: &Value) -> usize {
     let head: [u8; 8] = value.bytes[..8].try_into().unwrap();
     let round = usize::try_from(u64::from_le_bytes(head)).unwrap();
@@ -64,20 +64,20 @@ fn round_of(value: &Value) -> usize {
     round
 }
 
-/// Reads until told to stop, and answers the versions that it saw.
-async fn poll(blocks: Namespace, board: Shared, stop: Arc<AtomicBool>) -> BTreeSet<Version> {
+/// Reads until `stop` is set and returns the versions seen.
+async fn poll(blocks: Namespace, progress: Shared, stop: Arc<AtomicBool>) -> BTreeSet<Version> {
     let blocks = blocks.fresh();
     let mut seen = BTreeSet::new();
     let mut last: Option<Version> = None;
     while !stop.load(Ordering::Relaxed) {
-        let before = board.look();
-        // Whatever the shard says is there can be read: an error is as bad as a wrong value.
-        let found = blocks.get(KEY).await.unwrap_or_else(|wrong| panic!("round {}: {wrong}", before.round));
-        let after = board.look();
+        let before = progress.get();
+        // Every committed value must be readable, so an error fails the test.
+        let found = blocks.get(KEY).await.unwrap_or_else(|error| panic!("round {}: {error}", before.round));
+        let after = progress.get();
         if before.step == after.step {
             match (before.now, &found) {
-                (Now::Absent, None) | (Now::Moving, _) => {}
-                (Now::Present(version), Some(value)) if value.version == version => {}
+                (KeyState::Absent, None) | (KeyState::Changing, _) => {}
+                (KeyState::Present(version), Some(value)) if value.version == version => {}
                 (now, found) => panic!("round {}: {now:?}, and a fresh get found {found:?}", before.round),
             }
         }
@@ -91,7 +91,7 @@ async fn poll(blocks: Namespace, board: Shared, stop: Arc<AtomicBool>) -> BTreeS
     seen
 }
 
-/// Both write at the same time, the one or the other first.
+/// Runs both puts concurrently, spawned in random order.
 async fn race(
     seed: &mut Seed,
     writers: &[Namespace; 2],
@@ -112,9 +112,9 @@ async fn race(
     }
 }
 
-/// Guard: the shard's `create` applies only to a key that is absent (`meta/state/src/shard/commits.rs`).
+/// The shard applies a create only if the key is absent (`meta/state/src/shard/commits.rs`).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_two_writers_racing_to_create_a_key_one_wins_and_a_reader_sees_only_whole_values_that_never_go_back() {
+async fn racing_creates_have_one_winner_and_reads_are_monotonic() {
     let cluster = TestCluster::start_small(2, 256 << 20).await;
     let (_one, blocks) = cluster.namespace().await;
     let other = cluster.client().await;
@@ -122,16 +122,16 @@ async fn of_two_writers_racing_to_create_a_key_one_wins_and_a_reader_sees_only_w
     let watcher = cluster.client().await;
     let seen_by = watcher.namespace(&blocks.info().name).await.unwrap();
     let writers = [blocks, theirs];
-    let board = Shared(Arc::new(Mutex::new(Board { round: 0, step: 0, now: Now::Absent })));
+    let progress = Shared(Arc::new(Mutex::new(Progress { round: 0, step: 0, now: KeyState::Absent })));
     let stop = Arc::new(AtomicBool::new(false));
-    let reader = tokio::spawn(poll(seen_by.clone(), board.clone(), Arc::clone(&stop)));
+    let reader = tokio::spawn(poll(seen_by.clone(), progress.clone(), Arc::clone(&stop)));
     let mut seed = Seed::draw();
     let mut acknowledged = BTreeSet::new();
     let mut wins = [0, 0];
     let mut left = None;
     let count = rounds(ROUNDS);
     for round in 1..=count {
-        board.turn(round, Now::Moving);
+        progress.advance(round, KeyState::Changing);
         let created = race(&mut seed, &writers, round, 0, PutMode::Create).await;
         let (winner, mut version) = match &created {
             [Ok(version), Err(PutError::Exists { current })] if current == version => (0, *version),
@@ -140,26 +140,26 @@ async fn of_two_writers_racing_to_create_a_key_one_wins_and_a_reader_sees_only_w
         };
         wins[winner] += 1;
         acknowledged.insert(version);
-        board.turn(round, Now::Present(version));
+        progress.advance(round, KeyState::Present(version));
         if round % REPLACED_EVERY == 0 {
-            board.turn(round, Now::Moving);
+            progress.advance(round, KeyState::Changing);
             let replaced = race(&mut seed, &writers, round, 1, PutMode::Replace).await;
-            let both = replaced.map(|result| result.unwrap_or_else(|wrong| panic!("round {round}: {wrong}")));
+            let both = replaced.map(|result| result.unwrap_or_else(|error| panic!("round {round}: {error}")));
             assert!(both.iter().all(|it| *it > version) && both[0] != both[1], "round {round}: {both:?}");
             version = both[0].max(both[1]);
             acknowledged.extend(both);
-            board.turn(round, Now::Present(version));
+            progress.advance(round, KeyState::Present(version));
         }
-        // The last round's value stays.
+        // Keep the last value for the final check.
         if round == count {
             left = Some(version);
             break;
         }
         let deleter = &writers[seed.below(2)];
-        board.turn(round, Now::Moving);
+        progress.advance(round, KeyState::Changing);
         assert_eq!(deleter.delete(KEY).await.unwrap(), Some(version), "round {round}");
-        board.turn(round, Now::Absent);
-        assert!(!reader.is_finished(), "the reader met something impossible");
+        progress.advance(round, KeyState::Absent);
+        assert!(!reader.is_finished(), "the reader panicked");
     }
     stop.store(true, Ordering::Relaxed);
     let seen = reader.await.unwrap();

@@ -1,4 +1,4 @@
-//! Replies that are lost or changed on their way: one outcome per entry, nothing granted twice, nothing false believed.
+//! Lost and corrupted replies: retries are idempotent, and clients never return a wrong value.
 
 use crate::mutants::mutants;
 use bytes::Bytes;
@@ -6,10 +6,10 @@ use quarry_client::{Client, Cluster, GetError, Namespace, Options, PutItem};
 use quarry_proto::v1::{self, commit_outcome::Code};
 use quarry_tests::{
     Seed, TestCluster,
-    calls::{self, Answer, Turned},
+    calls::{self, CallFailure, CallResult},
     cluster::{SHARD, Space, create_namespace},
     raw::RawWriter,
-    relay::{Fate, Relays},
+    relay::{Delivery, Relays},
     rounds::rounds,
     seed::pattern,
     soon,
@@ -26,20 +26,20 @@ use std::{
 };
 
 const BYTES: usize = 3_000;
-/// A grant that nobody heard of ends by itself, and what it held rests for a while.
-const RETURN: Duration = Duration::from_secs(90);
+/// Covers the expiry and quarantine of a grant whose reply was lost.
+const RECLAIM_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// A cluster of one meta node and two data nodes, with relays before all of them.
+/// Starts one meta node and two data nodes, each behind a relay.
 async fn relayed() -> (TestCluster, Relays) {
     let mut relays = Relays::reserve(3).await;
     let small = |spec: &mut quarry_tests::LocalSpec| {
         spec.metas = 1;
-        // The relays between the processes are nobody's.
+        // The relays have no credentials.
         spec.plaintext = true;
-        // A data node whose connections are cut is not dead.
+        // Dropped connections must not get a data node declared dead.
         spec.node_silence_ms = 60_000;
     };
-    let cluster = TestCluster::start_prepared(small, |local| relays.stand_before(local)).await;
+    let cluster = TestCluster::start_prepared(small, |local| relays.start(local)).await;
     (cluster, relays)
 }
 
@@ -49,48 +49,48 @@ async fn client(relays: &Relays, timeout: Duration) -> Client {
     Client::connect(cluster, Options { timeout, grant_ttl, ..Options::default() }).await.unwrap()
 }
 
-/// Loses the first `times` replies to `method`; counts them, and keeps the first one.
+/// Drops the first `times` replies to `method`. Returns a counter of all its replies, and the first dropped one.
 fn lose(relays: &Relays, method: &'static str, times: usize) -> (Arc<AtomicUsize>, Arc<Mutex<Option<Bytes>>>) {
     let (lost, first) = (Arc::new(AtomicUsize::new(0)), Arc::<Mutex<Option<Bytes>>>::default());
     let (count, keep) = (Arc::clone(&lost), Arc::clone(&first));
-    relays.judge(move |it, reply| {
+    relays.set_filter(move |it, reply| {
         if it != method || count.fetch_add(1, Ordering::SeqCst) >= times {
-            return Fate::Passed;
+            return Delivery::Passed;
         }
         keep.lock().unwrap().get_or_insert_with(|| reply.clone());
-        Fate::Lost
+        Delivery::Lost
     });
     (lost, first)
 }
 
-/// Calls again and again while the reply is lost, with the same message.
-async fn until_answered<T>(mut call: impl AsyncFnMut() -> Answer<T>) -> T {
+/// Repeats `call` until a reply arrives.
+async fn retry_until_reply<T>(mut call: impl AsyncFnMut() -> CallResult<T>) -> T {
     soon("the call is answered", async || match call().await {
         Ok(reply) => Some(reply),
-        Err(Turned::Fault(_)) => None,
-        Err(Turned::Refused(refusal)) => panic!("refused: {refusal:?}"),
+        Err(CallFailure::Fault(_)) => None,
+        Err(CallFailure::Refused(refusal)) => panic!("refused: {refusal:?}"),
     })
     .await
 }
 
-/// Waits until no memory is granted or resting.
+/// Waits until no memory is granted or in quarantine.
 async fn settled(cluster: &TestCluster) -> Space {
-    eventually(RETURN, "all memory is free or holds a value", async || {
+    eventually(RECLAIM_TIMEOUT, "all memory is free or holds a value", async || {
         let space = cluster.space().await;
         (space.granted == 0 && space.resting == 0).then_some(space)
     })
     .await
 }
 
-/// Without the outcomes that a shard remembers per request, a grant whose reply was lost is given twice; without those per (grant, slot), a
-/// commit that is sent again is refused; without the claim's memory, an Arm that is sent again gets another key.
+/// The shard deduplicates Grant by request id and Commit by (grant, slot). The data node returns the claim's existing
+/// key for a repeated Arm.
 #[tokio::test]
-async fn whatever_was_answered_and_lost_is_answered_the_same_when_it_is_asked_again() {
+async fn retry_after_a_lost_reply_gets_the_same_outcome() {
     let (cluster, relays) = relayed().await;
     let blocks = create_namespace(&cluster.client().await, 2, None).await;
     let mut raw = RawWriter::connect(&relays.cluster_file()).await;
     let meta = raw.metas()[0].clone();
-    let asked = v1::GrantRequest {
+    let request = v1::GrantRequest {
         shard: SHARD,
         request: Some(raw.request().await),
         writer: calls::id_bytes(raw.id.0),
@@ -102,7 +102,8 @@ async fn whatever_was_answered_and_lost_is_answered_the_same_when_it_is_asked_ag
         seen: None,
     };
     let (lost, first) = lose(&relays, "Grant", 2);
-    let reply = until_answered(async || calls::done(calls::control(&meta).await?.grant(asked.clone())).await).await;
+    let reply =
+        retry_until_reply(async || calls::reply(calls::control(&meta).await?.grant(request.clone())).await).await;
     assert!(lost.load(Ordering::SeqCst) >= 3);
     let kept = first.lock().unwrap().take().unwrap();
     let kept = <v1::GrantReply as prost::Message>::decode(kept).unwrap();
@@ -116,7 +117,7 @@ async fn whatever_was_answered_and_lost_is_answered_the_same_when_it_is_asked_ag
     for holder in &granted.grant.holders {
         let node = holder.region.node;
         let (lost, first) = lose(&relays, "Arm", 2);
-        let reply = until_answered(async || raw.arm(node, &granted).await).await;
+        let reply = retry_until_reply(async || raw.arm(node, &granted).await).await;
         assert!(lost.load(Ordering::SeqCst) >= 3);
         let kept = first.lock().unwrap().take().unwrap();
         let kept = <v1::ArmReply as prost::Message>::decode(kept).unwrap();
@@ -125,14 +126,14 @@ async fn whatever_was_answered_and_lost_is_answered_the_same_when_it_is_asked_ag
     }
     let holders: Vec<NodeId> = armed.keys().copied().collect();
     let mut committed = 0;
-    // The last one between the data node that coordinates and the leader.
+    // Publish is the call from the coordinating data node to the leader.
     for (slot, method) in ["Commit", "Confirm", "Publish"].into_iter().enumerate() {
         let slot = u32::try_from(slot).unwrap();
         let frame = raw.frame(&granted, slot, &format!("lost-{method}"), &pattern(slot.into(), BYTES));
         raw.write_frame(&granted, &armed, &frame).await;
         let (lost, _) = lose(&relays, method, 2);
         let entries = vec![frame.entry.clone()];
-        // The entry, not only the call: a coordinator that was not heard says that it does not know.
+        // Retry on any error, because a coordinator that loses a reply reports an unknown outcome.
         let outcome = soon("the commit has an outcome", async || {
             match raw.commit(holders[0], &granted, holders.clone(), entries.clone()).await {
                 Ok(outcomes) => Some(outcomes[0].clone()),
@@ -141,8 +142,8 @@ async fn whatever_was_answered_and_lost_is_answered_the_same_when_it_is_asked_ag
         })
         .await;
         assert!(lost.load(Ordering::SeqCst) >= 1, "a reply of {method} was lost");
-        relays.be_honest();
-        // A holder that is not heard is left out: then the write has failed for good, which is an outcome like another.
+        relays.clear_filter();
+        // A holder whose Confirm reply is lost is excluded, so the commit may fail. That outcome is final too.
         let expected = if method == "Confirm" { outcome.code() } else { Code::Committed };
         assert!(matches!(expected, Code::Committed | Code::NotEnoughHolders), "{method}: {outcome:?}");
         assert_eq!(outcome.code(), expected, "{method}: {outcome:?}");
@@ -157,18 +158,18 @@ async fn whatever_was_answered_and_lost_is_answered_the_same_when_it_is_asked_ag
     }
     let (lost, _) = lose(&relays, "Seal", 2);
     let seal = v1::SealRequest { grant: Some(granted.grant.id.into()), fill: 3, writer: calls::id_bytes(raw.id.0) };
-    until_answered(async || calls::done(calls::control(&meta).await?.seal(seal.clone())).await).await;
+    retry_until_reply(async || calls::reply(calls::control(&meta).await?.seal(seal.clone())).await).await;
     assert!(lost.load(Ordering::SeqCst) >= 3);
     for holder in holders {
         raw.close(holder, &granted).await.unwrap();
     }
-    // These slots at two nodes, and nothing of a second grant.
+    // Only the committed slots remain, on two nodes. No duplicate grant holds memory.
     assert_eq!(settled(&cluster).await.committed, 2 * committed * 4096);
 }
 
-/// The same through the client, which decides by itself when to ask again: every put succeeds, under its first version, and no memory is lost.
+/// With the client's own retries, every put succeeds under its first version and no memory leaks.
 #[tokio::test]
-async fn puts_whose_replies_are_lost_succeed_once_each_and_no_memory_is_lost() {
+async fn puts_with_lost_replies_apply_once_and_leak_no_memory() {
     let (cluster, relays) = relayed().await;
     let direct = cluster.client().await;
     let blocks = create_namespace(&direct, 2, None).await;
@@ -185,7 +186,7 @@ async fn puts_whose_replies_are_lost_succeed_once_each_and_no_memory_is_lost() {
                 .put_many(items)
                 .await
                 .into_iter()
-                .map(|it| it.unwrap_or_else(|wrong| panic!("{method}: {wrong}")))
+                .map(|it| it.unwrap_or_else(|error| panic!("{method}: {error}")))
                 .collect();
             for (key, version) in keys.iter().zip(versions) {
                 let value = theirs.fresh().get(key).await.unwrap().unwrap_or_else(|| panic!("{key:?} is lost"));
@@ -195,15 +196,15 @@ async fn puts_whose_replies_are_lost_succeed_once_each_and_no_memory_is_lost() {
             number += 1;
         }
     }
-    // A slab that is in use when its client closes.
+    // Close the client while it has an open slab.
     let (lost, _) = lose(&relays, "Seal", 2);
     theirs.put("last", pattern(0, BYTES)).await.unwrap();
     client.close().await.unwrap();
     assert!(lost.load(Ordering::SeqCst) >= 1, "a client that closes seals what it has");
-    relays.be_honest();
+    relays.clear_filter();
     let mut after = settled(&cluster).await;
     assert_eq!(after.free + after.committed, before.free + before.committed, "memory is lost: {before:?}, {after:?}");
-    // A slot is not much larger than its frame: what is committed is one slot per put and copy.
+    // Each put uses one slot per copy, and a slot is at most twice the payload.
     assert!(after.committed <= 2 * (number * 8 + 1) * 2 * BYTES as u64, "more is committed than was put: {after:?}");
     let keys: Vec<Key> = blocks.list("", None, 4096).await.unwrap().entries.into_iter().map(|it| it.key).collect();
     assert_eq!(keys.len() as u64, number * 8 + 1);
@@ -211,10 +212,10 @@ async fn puts_whose_replies_are_lost_succeed_once_each_and_no_memory_is_lost() {
         assert!(result.unwrap().is_some());
     }
     after = settled(&cluster).await;
-    assert_eq!((after.committed, after.free), (0, before.free + before.committed), "all of it comes back");
+    assert_eq!((after.committed, after.free), (0, before.free + before.committed), "all memory is reclaimed");
 }
 
-/// Panics of the client's own code, in tasks that nobody waits for.
+/// Collects panics outside test code, which detached client tasks would otherwise hide.
 fn watch_panics() -> Arc<Mutex<Vec<String>>> {
     let seen = Arc::<Mutex<Vec<String>>>::default();
     let (kept, usual) = (Arc::clone(&seen), panic::take_hook());
@@ -227,18 +228,18 @@ fn watch_panics() -> Arc<Mutex<Vec<String>>> {
     seen
 }
 
-/// Changes the first reply to `method` by a mutant of it that `seed` draws; says what was done.
+/// Replaces the first reply to `method` with a random mutant. The result receives the mutant's description.
 fn change(relays: &Relays, method: &'static str, seed: &Arc<Mutex<Seed>>) -> Arc<Mutex<Option<String>>> {
     let done = Arc::<Mutex<Option<String>>>::default();
     let (note, seed) = (Arc::clone(&done), Arc::clone(seed));
-    relays.judge(move |it, reply| {
+    relays.set_filter(move |it, reply| {
         let mut note = note.lock().unwrap();
         if it != method || note.is_some() || reply.is_empty() {
-            return Fate::Passed;
+            return Delivery::Passed;
         }
         let mutant = mutants(reply, 1, &mut seed.lock().unwrap()).remove(0);
         *note = Some(mutant.what);
-        Fate::Changed(mutant.bytes)
+        Delivery::Changed(mutant.bytes)
     });
     done
 }
@@ -246,20 +247,20 @@ fn change(relays: &Relays, method: &'static str, seed: &Arc<Mutex<Seed>>) -> Arc
 async fn check_put(blocks: &Namespace, theirs: &Namespace, number: u64, what: &str) {
     let key = format!("put-{number}");
     let put = theirs.put(&key, pattern(number, BYTES)).await;
-    // What it says may be wrong, since replies are not signed; what is there is this value, or nothing.
+    // Replies are not signed, so the put's result may be wrong. The key must still hold this value or nothing.
     match blocks.fresh().get(&key).await {
         Ok(Some(value)) => assert!(value.bytes == pattern(number, BYTES), "{what}: another value was written"),
         Ok(None) => assert!(put.is_err(), "{what}: acknowledged and lost"),
-        // Where a slab lies is not signed. Who is told a wrong place writes there, if at all, into slots of the same grant.
+        // The address in an Arm reply is not signed. A wrong one can redirect the write only within the same grant.
         Err(GetError::Corrupt { .. }) if what.starts_with("Arm") => {}
         Err(other) => panic!("{what}: {other}"),
     }
 }
 
-/// Mutants of replies, one at a time: the client asks again, or says with a type what is wrong, or is right. Without the check of signatures
-/// and CRCs in the client (`read/check.rs`, `read/proof.rs`) a changed Resolve shows another value.
+/// For each mutated reply, the client retries, returns a typed error or returns the right value. Without the signature
+/// and CRC checks (`read/check.rs`, `read/proof.rs`), a mutated Resolve reply would yield another value.
 #[tokio::test]
-async fn a_client_believes_no_mutant_of_a_reply_that_would_show_it_a_wrong_value() {
+async fn mutated_replies_never_yield_a_wrong_value() {
     let panics = watch_panics();
     let (cluster, relays) = relayed().await;
     let blocks = create_namespace(&cluster.client().await, 2, None).await;
@@ -272,12 +273,12 @@ async fn a_client_believes_no_mutant_of_a_reply_that_would_show_it_a_wrong_value
     for (method, times) in
         [("Resolve", 150), ("Grant", 20), ("Arm", 12), ("Commit", 50), ("Confirm", 30), ("Publish", 30)]
     {
-        let (mut right, mut wrong, mut changed) = (0, 0, 0);
+        let (mut right, mut failed, mut changed) = (0, 0, 0);
         let mut theirs = client(&relays, brief).await.namespace(&blocks.info().name).await.unwrap();
         for time in 0..rounds(times) {
             if time % 10 == 0 || matches!(method, "Grant" | "Arm") {
-                // A new one, that has no slab, knows no record and has believed nothing.
-                relays.be_honest();
+                // A new client has no slab, region record or cached verification.
+                relays.clear_filter();
                 theirs = client(&relays, brief).await.namespace(&blocks.info().name).await.unwrap();
             }
             let done = change(&relays, method, &seed);
@@ -286,38 +287,38 @@ async fn a_client_believes_no_mutant_of_a_reply_that_would_show_it_a_wrong_value
                 let name = ["one", "two"][time % 2];
                 match theirs.fresh().get(name).await {
                     Ok(Some(value)) => {
-                        assert!(value.bytes == name.repeat(700), "{}: another value was shown", what());
+                        assert!(value.bytes == name.repeat(700), "{}: a wrong value was returned", what());
                         right += 1;
                     }
-                    // A miss cannot be signed.
-                    Ok(None) | Err(_) => wrong += 1,
+                    // Misses are not signed, so a mutant can cause one.
+                    Ok(None) | Err(_) => failed += 1,
                 }
             } else {
                 check_put(&blocks, &theirs, number, &what()).await;
                 number += 1;
             }
             changed += usize::from(done.lock().unwrap().is_some());
-            relays.be_honest();
+            relays.clear_filter();
             if time % 10 == 9 {
                 let value = theirs.fresh().get("one").await.unwrap().unwrap();
                 assert!(value.bytes == "one".repeat(700), "{} spoiled the client", what());
             }
         }
         assert!(changed > 0, "no reply of {method} was changed");
-        eprintln!("{method}: {changed} replies changed; gets {right} right, {wrong} refused or missed");
+        eprintln!("{method}: {changed} replies changed; gets {right} right, {failed} refused or missed");
     }
     assert!(panics.lock().unwrap().is_empty(), "{panics:?}");
 }
 
-/// What a client learns when it connects, changed: region records are signed, so a wrong one is not used (*Nothing unsigned*).
+/// Region records are signed, so the client rejects a mutated record in a Describe reply (*Nothing unsigned*).
 #[tokio::test]
-async fn a_client_that_is_told_a_mutant_of_the_directory_reads_right_or_not_at_all() {
+async fn mutated_describe_reply_never_yields_a_wrong_value() {
     let panics = watch_panics();
     let (cluster, relays) = relayed().await;
     let blocks = create_namespace(&cluster.client().await, 2, None).await;
     blocks.put("one", "one".repeat(700)).await.unwrap();
     let seed = Arc::new(Mutex::new(Seed::draw()));
-    let (mut right, mut wrong) = (0, 0);
+    let (mut right, mut failed) = (0, 0);
     for _ in 0..rounds(80) {
         let done = change(&relays, "Describe", &seed);
         let file = Cluster::from_file(relays.cluster_file()).unwrap();
@@ -328,15 +329,15 @@ async fn a_client_that_is_told_a_mutant_of_the_directory_reads_right_or_not_at_a
         };
         match found.await {
             Some(value) => {
-                assert!(value.bytes == "one".repeat(700), "{:?}: another value was shown", done.lock().unwrap());
+                assert!(value.bytes == "one".repeat(700), "{:?}: a wrong value was returned", done.lock().unwrap());
                 right += 1;
             }
-            None => wrong += 1,
+            None => failed += 1,
         }
-        assert!(done.lock().unwrap().is_some(), "a client asks what there is");
+        assert!(done.lock().unwrap().is_some(), "the client calls Describe");
     }
-    eprintln!("{right} read right, {wrong} did not read");
-    relays.be_honest();
+    eprintln!("{right} read right, {failed} did not read");
+    relays.clear_filter();
     let client = client(&relays, Duration::from_secs(10)).await;
     assert!(client.namespace(&blocks.info().name).await.unwrap().get("one").await.unwrap().is_some());
     assert!(panics.lock().unwrap().is_empty(), "{panics:?}");

@@ -1,7 +1,7 @@
-//! A data node that is restarted again and again while it is read from (*No wrong value*, *Epochs only grow*).
+//! Repeated restarts of a data node under read load (*No wrong value*, *Epochs are monotonic*).
 
 use quarry_client::{Namespace, PutItem};
-use quarry_tests::{Member, Seed, Signal, TestCluster, rounds::rounds, seed::pattern, soon, wait::PATIENCE};
+use quarry_tests::{Member, Seed, Signal, TestCluster, rounds::rounds, seed::pattern, soon, wait::TIMEOUT};
 use quarry_wire::{
     ids::{RegionId, RegionIndex},
     key::Key,
@@ -27,7 +27,7 @@ fn payload(index: usize) -> Vec<u8> {
     pattern(index as u64, BYTES)
 }
 
-/// Somebody who reads some of the values, again and again. Each has a live copy at any time, so each must come, and be right.
+/// A task that reads random values in a loop. Every value always has a live copy, so every read must succeed.
 struct Reader {
     gets: Arc<AtomicUsize>,
     stop: Arc<AtomicBool>,
@@ -44,9 +44,9 @@ impl Reader {
                 let indexes: Vec<usize> = (0..batch).map(|_| seed.below(VALUES)).collect();
                 let keys: Vec<Key> = indexes.iter().map(|index| key(*index)).collect();
                 for (index, result) in indexes.iter().zip(blocks.get_many(&keys).await) {
-                    let value = result.unwrap_or_else(|wrong| panic!("key-{index} has a live copy: {wrong}"));
+                    let value = result.unwrap_or_else(|error| panic!("key-{index} has a live copy: {error}"));
                     let value = value.unwrap_or_else(|| panic!("key-{index} is gone"));
-                    assert!(value.bytes == payload(*index), "key-{index} came back changed");
+                    assert!(value.bytes == payload(*index), "key-{index} has wrong contents");
                 }
                 count.fetch_add(1, Ordering::Relaxed);
             }
@@ -54,12 +54,12 @@ impl Reader {
         Self { gets, stop, task }
     }
 
-    /// Waits for that many gets that began from now on.
-    async fn more(&self, gets: usize) {
+    /// Waits for `gets` gets that start after this call.
+    async fn wait_for_more(&self, gets: usize) {
         let from = self.gets.load(Ordering::Relaxed);
-        soon("the reader goes on", async || {
+        soon("the reader makes progress", async || {
             assert!(!self.task.is_finished(), "a reader has ended");
-            // The first of them may have begun before.
+            // Wait for one extra, because the first may already be in flight.
             (self.gets.load(Ordering::Relaxed) > from + gets).then_some(())
         })
         .await;
@@ -71,10 +71,10 @@ impl Reader {
     }
 }
 
-/// Guards: a new life of a region is another incarnation with other keys (`meta/state/src/directory/regions.rs`, `datanode/src/regions.rs`), and
-/// a copy that cannot be reached or does not pass its checks makes the reader take the next one (`client/src/read/plan.rs`).
+/// A restarted region has a new incarnation and new keys (`meta/state/src/directory/regions.rs`,
+/// `datanode/src/regions.rs`). Readers skip unreachable and invalid copies (`client/src/read/plan.rs`).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_data_node_restarted_twenty_times_under_load_costs_no_read_of_a_value_with_a_live_copy() {
+async fn data_node_restarts_fail_no_read_of_a_value_with_a_live_copy() {
     let mut cluster = TestCluster::start_small(2, 128 << 20).await;
     let (client, blocks) = cluster.namespace().await;
     let items = (0..VALUES).map(|index| PutItem::create(key(index), payload(index))).collect();
@@ -93,37 +93,37 @@ async fn a_data_node_restarted_twenty_times_under_load_costs_no_read_of_a_value_
     let region = RegionId { node: RESTARTED.node(), index: RegionIndex(0) };
     let mut incarnation = raw.record(region).await.incarnation;
     for round in 0..rounds(RESTARTS) {
-        // By turns without a word and in good order.
+        // Alternate between a crash and a graceful shutdown.
         let signal = if round % 2 == 0 { Signal::KILL } else { Signal::TERM };
         cluster.kill(RESTARTED, signal).await.unwrap();
         for reader in &readers {
-            reader.more(GETS).await;
+            reader.wait_for_more(GETS).await;
         }
         cluster.restart(RESTARTED).unwrap();
-        cluster.wait_ready(PATIENCE).await.unwrap();
-        incarnation = soon("its memory is recorded in a new life", async || {
+        cluster.wait_ready(TIMEOUT).await.unwrap();
+        incarnation = soon("the region has a new incarnation", async || {
             let now = raw.record(region).await.incarnation;
-            assert!(now >= incarnation, "{incarnation:?}, then {now:?}: a life came back");
+            assert!(now >= incarnation, "{incarnation:?}, then {now:?}: the incarnation went backwards");
             (now > incarnation).then_some(now)
         })
         .await;
-        // It is written to again, and what it holds is read from it.
+        // The restarted node receives new copies.
         let key = format!("after-{round}");
         let bytes = pattern(round as u64, BYTES);
-        let version = soon("writes with two copies go on", async || blocks.put(&key, bytes.clone()).await.ok()).await;
+        let version = soon("writes with two copies succeed", async || blocks.put(&key, bytes.clone()).await.ok()).await;
         let copies = raw.copies(blocks.info().id, &key).await;
         let own = copies.iter().find(|copy| copy.region == region).unwrap_or_else(|| panic!("{key}: {copies:?}"));
         assert_eq!((copies.len(), own.incarnation), (2, incarnation));
         let value = blocks.get(&key).await.unwrap().unwrap();
         assert!(value.version == version && value.bytes == bytes);
         for reader in &readers {
-            reader.more(GETS).await;
+            reader.wait_for_more(GETS).await;
         }
     }
     for reader in readers {
         reader.end().await;
     }
     let stats = [cached.stats(), fresh.stats()];
-    assert!(stats.iter().all(|stats| stats.damaged_copies == 0), "memory of another life was read: {stats:?}");
+    assert!(stats.iter().all(|stats| stats.damaged_copies == 0), "memory of another incarnation was read: {stats:?}");
     client.close().await.unwrap();
 }

@@ -1,4 +1,4 @@
-//! Read keys that change while everybody reads (*Epochs only grow*, *No wrong value*).
+//! Read key rotation under read load (*Epochs are monotonic*, *No wrong value*).
 
 use quarry_client::{Buffers, Client, Namespace, PutItem};
 use quarry_tests::{Seed, TestCluster, cluster::create_namespace, rounds::rounds, seed::pattern, soon};
@@ -28,14 +28,14 @@ fn key(index: usize) -> Key {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Way {
+enum ReadApi {
     Get,
     GetMany,
     GetInto,
     GetIntoMany,
 }
 
-/// Somebody who reads values one way, again and again. Not one get may fail.
+/// A task that reads in a loop through one API. Every get must succeed.
 struct Reader {
     rounds: Arc<AtomicUsize>,
     stop: Arc<AtomicBool>,
@@ -43,7 +43,7 @@ struct Reader {
 }
 
 impl Reader {
-    fn start(client: &Client, blocks: Namespace, way: Way, values: &Arc<Vec<Vec<u8>>>) -> Self {
+    fn start(client: &Client, blocks: Namespace, api: ReadApi, values: &Arc<Vec<Vec<u8>>>) -> Self {
         let (rounds, stop): (Arc<AtomicUsize>, Arc<AtomicBool>) = Default::default();
         let (count, end) = (Arc::clone(&rounds), Arc::clone(&stop));
         let (buffers, values) = (client.buffers(4 << 20).unwrap(), Arc::clone(values));
@@ -51,18 +51,18 @@ impl Reader {
             let mut seed = Seed::draw();
             while !end.load(Ordering::Relaxed) {
                 let indexes: Vec<usize> = (0..WIDTH).map(|_| seed.below(VALUES)).collect();
-                read(&blocks, &buffers, way, &indexes, &values).await;
+                read(&blocks, &buffers, api, &indexes, &values).await;
                 count.fetch_add(1, Ordering::Relaxed);
             }
         });
         Self { rounds, stop, task }
     }
 
-    async fn more(&self, rounds: usize) {
+    async fn wait_for_more(&self, rounds: usize) {
         let from = self.rounds.load(Ordering::Relaxed);
-        soon("the reader goes on", async || {
+        soon("the reader makes progress", async || {
             assert!(!self.task.is_finished(), "a reader has ended");
-            // The first of them may have begun before.
+            // Wait for one extra, because the first may already be in flight.
             (self.rounds.load(Ordering::Relaxed) > from + rounds).then_some(())
         })
         .await;
@@ -74,99 +74,102 @@ impl Reader {
     }
 }
 
-async fn read(blocks: &Namespace, buffers: &Buffers, way: Way, indexes: &[usize], values: &[Vec<u8>]) {
-    let right = |index: usize, bytes: &[u8]| assert!(bytes == values[index], "key-{index} is changed");
-    match way {
-        Way::Get => {
+async fn read(blocks: &Namespace, buffers: &Buffers, api: ReadApi, indexes: &[usize], values: &[Vec<u8>]) {
+    let verify = |index: usize, bytes: &[u8]| assert!(bytes == values[index], "key-{index} is changed");
+    match api {
+        ReadApi::Get => {
             for index in indexes {
                 let value = blocks.get(key(*index).as_bytes()).await;
-                right(*index, &value.unwrap_or_else(|wrong| panic!("get of key-{index}: {wrong}")).unwrap().bytes);
+                verify(*index, &value.unwrap_or_else(|error| panic!("get of key-{index}: {error}")).unwrap().bytes);
             }
         }
-        Way::GetMany => {
+        ReadApi::GetMany => {
             let keys: Vec<Key> = indexes.iter().map(|index| key(*index)).collect();
             for (index, value) in indexes.iter().zip(blocks.get_many(&keys).await) {
-                right(*index, &value.unwrap_or_else(|wrong| panic!("get_many of key-{index}: {wrong}")).unwrap().bytes);
+                verify(
+                    *index,
+                    &value.unwrap_or_else(|error| panic!("get_many of key-{index}: {error}")).unwrap().bytes,
+                );
             }
         }
-        Way::GetInto => {
+        ReadApi::GetInto => {
             for index in indexes {
                 let buffer = buffers.take(BYTES).await.unwrap();
                 let (mut buffer, got) = blocks.get_into(key(*index).as_bytes(), buffer).await;
-                let got = got.unwrap_or_else(|wrong| panic!("get_into of key-{index}: {wrong}")).unwrap();
-                right(*index, &buffer.bytes()[..got.len]);
+                let got = got.unwrap_or_else(|error| panic!("get_into of key-{index}: {error}")).unwrap();
+                verify(*index, &buffer.bytes()[..got.len]);
             }
         }
-        Way::GetIntoMany => {
+        ReadApi::GetIntoMany => {
             let mut items = Vec::new();
             for index in indexes {
                 items.push((key(*index), buffers.take(BYTES).await.unwrap()));
             }
             for (index, (mut buffer, got)) in indexes.iter().zip(blocks.get_into_many(items).await) {
-                let got = got.unwrap_or_else(|wrong| panic!("get_into_many of key-{index}: {wrong}")).unwrap();
-                right(*index, &buffer.bytes()[..got.len]);
+                let got = got.unwrap_or_else(|error| panic!("get_into_many of key-{index}: {error}")).unwrap();
+                verify(*index, &buffer.bytes()[..got.len]);
             }
         }
     }
 }
 
-/// `raft-admin` with these words; what it printed.
-async fn raft_admin(cluster: &Path, words: &[&str]) -> serde_json::Value {
+/// Runs `raft-admin`, asserts success and returns its JSON output.
+async fn raft_admin(cluster: &Path, args: &[&str]) -> serde_json::Value {
     let tool = quarry::local::built_binary().unwrap().with_file_name("raft-admin");
     let mut command = Command::new(tool);
-    command.args(words).args(["-o", "json", "--timeout", "20s", "--cluster"]).arg(cluster);
+    command.args(args).args(["-o", "json", "--timeout", "20s", "--cluster"]).arg(cluster);
     let output = command.stdin(Stdio::null()).kill_on_drop(true).output().await.unwrap();
-    assert!(output.status.success(), "{words:?}: {}", String::from_utf8_lossy(&output.stderr));
+    assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
     serde_json::from_slice(&output.stdout).unwrap()
 }
 
-/// Guards: the reader of an epoch is closed before the record of the next one is signed (`datanode/src/holdings.rs::rotate`), and a reader that was
-/// refused looks for the new key (`client/src/read/records.rs`).
+/// The data node closes an epoch's read endpoint before it signs the next record (`datanode/src/holdings.rs`). A client
+/// whose read is refused fetches the new key (`client/src/read/records.rs`).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn twenty_rotations_under_read_load_cost_no_get_and_no_old_key_reads_once_the_command_has_returned() {
+async fn rotations_fail_no_get_and_invalidate_the_old_read_key() {
     let cluster = TestCluster::start_small(2, 128 << 20).await;
     let client = cluster.client().await;
-    let (lone, pairs) = (create_namespace(&client, 1, None).await, create_namespace(&client, 2, None).await);
+    let (single, pairs) = (create_namespace(&client, 1, None).await, create_namespace(&client, 2, None).await);
     let values: Arc<Vec<Vec<u8>>> = Arc::new((0..VALUES).map(|index| pattern(index as u64, BYTES)).collect());
-    for blocks in [&lone, &pairs] {
+    for blocks in [&single, &pairs] {
         let items = (0..VALUES).map(|index| PutItem::create(key(index), values[index].clone())).collect();
         for result in blocks.put_many(items).await {
             result.unwrap();
         }
     }
     let others = [cluster.client().await, cluster.client().await];
-    let theirs = others[0].namespace(&lone.info().name).await.unwrap();
+    let theirs = others[0].namespace(&single.info().name).await.unwrap();
     let readers = [
-        // Of values of one copy, so that there is no other to go to.
-        Reader::start(&client, lone.clone(), Way::Get, &values),
-        Reader::start(&client, lone.clone(), Way::GetIntoMany, &values),
-        Reader::start(&others[0], theirs.clone(), Way::GetMany, &values),
-        Reader::start(&others[0], theirs.fresh(), Way::GetInto, &values),
-        Reader::start(&others[1], others[1].namespace(&pairs.info().name).await.unwrap(), Way::GetMany, &values),
+        // Single-copy values leave these readers no fallback.
+        Reader::start(&client, single.clone(), ReadApi::Get, &values),
+        Reader::start(&client, single.clone(), ReadApi::GetIntoMany, &values),
+        Reader::start(&others[0], theirs.clone(), ReadApi::GetMany, &values),
+        Reader::start(&others[0], theirs.fresh(), ReadApi::GetInto, &values),
+        Reader::start(&others[1], others[1].namespace(&pairs.info().name).await.unwrap(), ReadApi::GetMany, &values),
     ];
     for reader in &readers {
-        reader.more(GETS).await;
+        reader.wait_for_more(GETS).await;
     }
     let mut epochs = [1, 1];
     for round in 0..rounds(ROTATIONS) {
         let node = NodeId(101 + (round % 2) as u64);
         let region = RegionId { node, index: RegionIndex(0) };
-        // Another each time: an endpoint that served its own reads keeps the thread busy that serves all of this process.
+        // Use a new endpoint per round: a used one would keep this process's shared fabric thread busy.
         let raw = cluster.raw().await;
         let old = raw.record(region).await;
         assert_eq!(raw.read(&old, 0, 4096).await.unwrap().len(), 4096);
-        let said =
+        let report =
             raft_admin(&cluster.cluster_file(), &["region", "rotate", &node.0.to_string(), "--why", "abuse"]).await;
-        // The very next thing that anybody does with the old key.
+        // The old key must fail as soon as the command returns.
         let late = raw.read(&old, 0, 4096).await;
         assert!(late.is_err(), "round {round}: the key of epoch {} still reads", old.epoch);
         epochs[round % 2] += 1;
-        assert_eq!(said["regions"][0]["epoch"], epochs[round % 2]);
+        assert_eq!(report["regions"][0]["epoch"], epochs[round % 2]);
         let new = raw.record(region).await;
         assert_eq!((new.incarnation, new.epoch), (old.incarnation, RegionEpoch(old.epoch.0 + 1)));
         assert!(new.read_key != old.read_key);
         for reader in &readers {
-            reader.more(GETS).await;
+            reader.wait_for_more(GETS).await;
         }
     }
     let listed = raft_admin(&cluster.cluster_file(), &["region", "list"]).await;
@@ -175,8 +178,8 @@ async fn twenty_rotations_under_read_load_cost_no_get_and_no_old_key_reads_once_
     for reader in readers {
         reader.end().await;
     }
-    // Nothing is lost by it, and everything is written and read as before.
-    let version = lone.put("after", pattern(7, BYTES)).await.unwrap();
+    // Puts and gets still work after the rotations.
+    let version = single.put("after", pattern(7, BYTES)).await.unwrap();
     let value = theirs.get("after").await.unwrap().unwrap();
     assert!(value.version == version && value.bytes == pattern(7, BYTES));
     for client in others.into_iter().chain([client]) {

@@ -1,11 +1,11 @@
-//! Writers that are stopped in the middle of a large write and wake up when their slabs belong to others (*Fenced writers*).
+//! Writers that are stopped during a large write and resume after their slabs are granted again (*Fenced writers*).
 
 use quarry_proto::v1::commit_outcome::Code;
 use quarry_tests::{
     Member, Seed, Signal, TestCluster,
     cluster::create_namespace,
     eventually,
-    raw::{Granted, RawWriter, Wish},
+    raw::{GrantParams, Granted, RawWriter},
     rounds::rounds,
     seed::pattern,
     soon,
@@ -21,57 +21,57 @@ use std::{collections::BTreeMap, ops::Range, time::Duration};
 use tokio::{task::JoinSet, time::Instant};
 
 const NODE: NodeId = NodeId(101);
-/// Times that a stopped writer's slab is granted again: so many batches of so many writers.
+/// The test runs this many batches of `WRITERS` stopped writers.
 const BATCHES: usize = 5;
 const WRITERS: usize = 10;
 const _: () = assert!(BATCHES * WRITERS == 50);
-/// The whole slab is one slot, and one write.
+/// One slot fills the slab and is written in one operation.
 const SLOT: u32 = 32 << 20;
 const SLAB: u64 = SLOT as u64;
-/// Places that are looked at to see how far a write has come.
-const LOOKS: u64 = 16;
-/// Looks without a change after which nothing more is on its way.
-const SAME: u32 = 4;
-/// Lifetime of grants that run out while their writer is stopped, which must be time for all of a batch to be stopped before.
+/// Offsets sampled to measure the progress of a write.
+const SAMPLES: u64 = 16;
+/// Polls without progress after which no more bytes are considered in flight.
+const STABLE_POLLS: u32 = 4;
+/// TTL of grants that expire while their writer is stopped. It must leave time to stop a whole batch.
 const TTL: Duration = Duration::from_secs(5);
-/// A write that is not on its way by then has met a closed lane.
-const LATE: Duration = Duration::from_secs(10);
-/// Lifetime of grants that do not run out.
-const LONG: Duration = Duration::from_secs(30);
+/// A write that is not in flight after this time has hit a closed lane.
+const WRITE_START_TIMEOUT: Duration = Duration::from_secs(10);
+/// TTL of grants that must not expire.
+const LONG_TTL: Duration = Duration::from_secs(30);
 
-struct Scene {
+struct Fixture {
     cluster: TestCluster,
     raw: RawWriter,
     namespace: NamespaceId,
     record: RegionRecord,
-    /// What the last writer wrote: the next one writes another.
+    /// The last fill byte used. Each writer gets a different one.
     byte: u8,
 }
 
 /// A writer, stopped in the middle of its write.
 struct Stopped {
     victim: Victim,
-    /// Of its slab.
+    /// Offset of the slab in the region.
     base: u64,
-    /// What it writes all over it.
+    /// The writer's fill byte.
     byte: u8,
     writer: WriterId,
     grant: GrantId,
 }
 
-impl Scene {
-    /// How many of the places in the slab at `base` hold `byte`.
+impl Fixture {
+    /// Counts the sampled offsets of the slab at `base` that hold `byte`.
     async fn landed(&self, base: u64, byte: u8) -> u64 {
         let mut count = 0;
-        for look in 0..LOOKS {
-            let at = base + (look + 1) * (SLAB / LOOKS) - 1;
+        for sample in 0..SAMPLES {
+            let at = base + (sample + 1) * (SLAB / SAMPLES) - 1;
             count += u64::from(self.raw.read(&self.record, at, 1).await.unwrap() == [byte]);
         }
         count
     }
 
-    /// New writers, each stopped in the middle of its write: the node is stopped first, so that no write can end before. None if a grant ran
-    /// out before.
+    /// Starts writers and stops each during its write. The node is paused first, so that no write completes. Returns
+    /// `None` if a grant expired too early.
     async fn stop_half_way(&mut self, ttl: Duration) -> Option<Vec<Stopped>> {
         let mut starting = JoinSet::new();
         for _ in 0..WRITERS {
@@ -84,7 +84,7 @@ impl Scene {
             self.byte = self.byte.wrapping_add(1);
             writers.push(stopped(victim, &held, self.byte));
         }
-        // All at once, since the time of the first runs out while the last one is armed.
+        // Arm concurrently, or the first grant could expire before the last is armed.
         let arming: JoinSet<Stopped> = writers
             .drain(..)
             .map(|mut writer| async move {
@@ -98,7 +98,7 @@ impl Scene {
         for writer in &mut writers {
             writer.victim.begin_write(NODE.0, writer.byte).await;
         }
-        let (mut late, until) = (false, Instant::now() + LATE);
+        let (mut late, until) = (false, Instant::now() + WRITE_START_TIMEOUT);
         for writer in &writers {
             late |= soon("the write fills the sockets' buffers, or comes too late", async || {
                 let full = writer.victim.unacknowledged_bytes() > 100_000;
@@ -114,35 +114,35 @@ impl Scene {
         }
         for writer in &writers {
             let (mut before, mut same) = (0, 0);
-            let landed = soon("the landing ends", async || {
+            let landed = soon("no more bytes arrive", async || {
                 let now = self.landed(writer.base, writer.byte).await;
                 same = if now == before { same + 1 } else { 0 };
                 before = now;
-                (same >= SAME).then_some(now)
+                (same >= STABLE_POLLS).then_some(now)
             })
             .await;
-            assert!(landed < LOOKS, "the whole write landed before the writer was stopped");
-            // A claim that ended while the node was stopped lets nothing in.
+            assert!(landed < SAMPLES, "the whole write landed before the writer was stopped");
+            // No byte arrives if the claim expired while the node was paused.
             late |= self.raw.read(&self.record, writer.base, 1).await.unwrap() != [writer.byte];
         }
         (!late).then_some(writers)
     }
 
-    /// Ends a stopped writer's grant at the shard while its claim at the node stays open, so that nothing but the later token stands between
-    /// the two writers.
+    /// Ends the grant at the shard but leaves its claim open, so that only the higher token fences the stopped writer.
     async fn seal(&mut self, writer: &Stopped) {
         let own = std::mem::replace(&mut self.raw.id, writer.writer);
         self.raw.seal_id(writer.grant, 0).await.unwrap();
         self.raw.id = own;
     }
 
-    /// Takes the slabs of all these writers again, for another writer, and commits a value in each at once. All other space is held meanwhile.
-    async fn granted_again(&mut self, writers: &[Stopped], payload: &mut [u8]) -> BTreeMap<u64, Taken> {
-        let wish = Wish { namespace: self.namespace, slot_size: SLOT, slots: 1, ttl: LONG, avoid: Vec::new() };
+    /// Acquires the writers' slabs and commits a value in each immediately, holding all other space in the meantime.
+    async fn granted_again(&mut self, writers: &[Stopped], payload: &mut [u8]) -> BTreeMap<u64, Regranted> {
+        let params =
+            GrantParams { namespace: self.namespace, slot_size: SLOT, slots: 1, ttl: LONG_TTL, avoid: Vec::new() };
         let (mut taken, mut others) = (BTreeMap::new(), Vec::new());
         eventually(Duration::from_secs(90), "the stopped writers' slabs are granted again", async || {
-            // As long as there is some, without a pause.
-            while let Ok(next) = self.raw.grant(&wish).await {
+            // Take all free memory without pausing.
+            while let Ok(next) = self.raw.grant(&params).await {
                 let base = next.grant.holders[0].base.0;
                 if writers.iter().any(|writer| writer.base == base) {
                     taken.insert(base, self.fill(&next, payload).await);
@@ -159,8 +159,8 @@ impl Scene {
         taken
     }
 
-    /// Arms a slab, writes all over it and commits. Payloads of different slabs differ in their first bytes.
-    async fn fill(&mut self, granted: &Granted, payload: &mut [u8]) -> Taken {
+    /// Arms, fills and commits a slab. Payloads of different slabs differ in their first bytes.
+    async fn fill(&mut self, granted: &Granted, payload: &mut [u8]) -> Regranted {
         let holder = granted.grant.holder(NODE).unwrap();
         let armed = self.raw.arm(NODE, granted).await.unwrap();
         let key = format!("key-{}", granted.grant.id.sequence.number);
@@ -170,12 +170,12 @@ impl Scene {
         self.raw.write(&armed, 0, &frame.bytes).await.unwrap();
         let outcomes = self.raw.commit(NODE, granted, [NODE], vec![frame.entry]).await.unwrap();
         assert_eq!(outcomes[0].code(), Code::Committed, "{outcomes:?}");
-        Taken { key: Key::new(key).unwrap(), span: granted.grant.span(holder), bytes: frame.bytes }
+        Regranted { key: Key::new(key).unwrap(), span: granted.grant.span(holder), bytes: frame.bytes }
     }
 }
 
-/// A value where a stopped writer's slab was.
-struct Taken {
+/// A value committed in a stopped writer's former slab.
+struct Regranted {
     key: Key,
     span: Range<u64>,
     /// Header and payload.
@@ -196,56 +196,56 @@ fn stopped(victim: Victim, held: &serde_json::Value, byte: u8) -> Stopped {
     }
 }
 
-/// Guard: arming a higher token closes older overlapping claims *and their lanes* (`datanode/src/claims`, `lanes.rs`). With the write region
-/// closed and the lane left open, the rest of the write still lands.
+/// Arming a higher token closes older overlapping claims *and their lanes* (`datanode/src/claims`, `lanes.rs`). If only
+/// the write region were closed, the rest of the write would still arrive.
 #[tokio::test]
-async fn a_writer_stopped_in_the_middle_of_a_write_cannot_reach_a_slab_that_was_granted_to_another() {
+async fn stopped_writer_cannot_reach_a_regranted_slab() {
     let cluster = TestCluster::start_small(1, 1 << 30).await;
     let client = cluster.client().await;
     let blocks = create_namespace(&client, 1, None).await;
     let raw = cluster.raw().await;
     let record = raw.record(RegionId { node: NODE, index: RegionIndex(0) }).await;
-    let mut scene = Scene { cluster, raw, namespace: blocks.info().id, record, byte: 0 };
+    let mut fixture = Fixture { cluster, raw, namespace: blocks.info().id, record, byte: 0 };
     let mut payload = pattern(Seed::draw().bits(), SLOT as usize);
     let batches = rounds(BATCHES);
     for batch in 0..batches {
-        // In the first batch the grants run out at the shard and at the node.
-        let runs_out = batch % BATCHES == 0;
-        let mut ttl = if runs_out { TTL } else { LONG };
+        // The first batch lets its grants expire. The others seal them.
+        let expires = batch % BATCHES == 0;
+        let mut ttl = if expires { TTL } else { LONG_TTL };
         let mut writers = loop {
-            match scene.stop_half_way(ttl).await {
+            match fixture.stop_half_way(ttl).await {
                 Some(writers) => break writers,
-                // A busy machine needs more time for it.
+                // A busy machine needs a longer TTL.
                 None => {
-                    assert!(ttl < LONG, "a grant ran out before its writer could be stopped");
-                    ttl = LONG.min(ttl * 2);
+                    assert!(ttl < LONG_TTL, "a grant ran out before its writer could be stopped");
+                    ttl = LONG_TTL.min(ttl * 2);
                 }
             }
         };
-        if !runs_out {
+        if !expires {
             for writer in &writers {
-                scene.seal(writer).await;
+                fixture.seal(writer).await;
             }
         }
-        let taken = scene.granted_again(&writers, &mut payload).await;
+        let taken = fixture.granted_again(&writers, &mut payload).await;
         for writer in &writers {
-            // One slab, one holder: the same bytes of the same node, all of them another's now.
+            // The new value covers exactly the stopped writer's slab.
             assert_eq!(taken[&writer.base].span, writer.base..writer.base + SLAB);
         }
         for writer in &writers {
             writer.victim.signal(Signal::CONT);
         }
         for writer in &mut writers {
-            let said = writer.victim.answer("written").await;
-            assert_eq!(said["ok"], false, "batch {batch}: a fenced write was acknowledged: {said}");
+            let event = writer.victim.wait_for("written").await;
+            assert_eq!(event["ok"], false, "batch {batch}: a fenced write was acknowledged: {event}");
         }
-        for Taken { span, bytes, .. } in taken.values() {
-            let now = scene.raw.read(&scene.record, span.start, bytes.len()).await.unwrap();
+        for Regranted { span, bytes, .. } in taken.values() {
+            let now = fixture.raw.read(&fixture.record, span.start, bytes.len()).await.unwrap();
             assert!(now == *bytes, "batch {batch}: a stopped writer reached the memory of another");
         }
-        for Taken { key, bytes, .. } in taken.into_values() {
+        for Regranted { key, bytes, .. } in taken.into_values() {
             if batch + 1 == batches {
-                // Only now: a lease would keep freed memory from being granted for a while.
+                // Read only in the last batch, because a lease delays the reuse of memory.
                 let value = blocks.get(&key).await.unwrap().unwrap();
                 assert!(
                     bytes.ends_with(&value.bytes)

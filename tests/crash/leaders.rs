@@ -5,30 +5,29 @@ use quarry_client::NamespaceSpec;
 use quarry_tests::{
     Signal, TestCluster,
     cluster::{DIRECTORY, SHARD, fresh_name},
-    wait::PATIENCE,
+    wait::TIMEOUT,
 };
 
 #[tokio::test]
-async fn no_acknowledged_commit_is_lost_when_the_leader_is_killed_three_times_and_all_states_are_equal() {
+async fn acknowledged_commits_survive_three_leader_kills() {
     let mut cluster = TestCluster::start().await;
     let (client, blocks) = cluster.namespace().await;
     let load = Load::start(&blocks);
-    load.more(50).await;
+    load.wait_for_more(50).await;
     let mut names = Vec::new();
     for round in 0..3 {
-        // The shard's leader, and once the directory's.
         let group = if round == 1 { DIRECTORY } else { SHARD };
-        let leader = cluster.leader(group, PATIENCE).await.unwrap();
+        let leader = cluster.leader(group, TIMEOUT).await.unwrap();
         cluster.kill(leader, Signal::KILL).await.unwrap();
-        load.more(50).await;
-        let next = cluster.leader(group, PATIENCE).await.unwrap();
+        load.wait_for_more(50).await;
+        let next = cluster.leader(group, TIMEOUT).await.unwrap();
         assert_ne!(next, leader);
         let name = fresh_name("round");
         client.create_namespace(NamespaceSpec::cache(&name)).await.unwrap();
         names.push(name);
         cluster.restart(leader).unwrap();
-        cluster.wait_ready(PATIENCE).await.unwrap();
-        load.more(50).await;
+        cluster.wait_ready(TIMEOUT).await.unwrap();
+        load.wait_for_more(50).await;
     }
     let written = load.stop().await;
     assert!(written.count() >= 300);
@@ -37,23 +36,23 @@ async fn no_acknowledged_commit_is_lost_when_the_leader_is_killed_three_times_an
     let known = other.list_namespaces().await.unwrap();
     assert!(names.iter().all(|name| known.iter().any(|it| it.name == *name)));
     client.close().await.unwrap();
-    cluster.agree().await;
+    cluster.assert_converged().await;
 }
 
 #[tokio::test]
-async fn a_leader_that_was_stopped_and_wakes_up_acknowledges_nothing_as_leader() {
+async fn resumed_leader_acknowledges_no_stale_write() {
     let mut cluster = TestCluster::start().await;
     let (client, blocks) = cluster.namespace().await;
     let load = Load::start(&blocks);
-    load.more(30).await;
-    let leader = cluster.leader(SHARD, PATIENCE).await.unwrap();
+    load.wait_for_more(30).await;
+    let leader = cluster.leader(SHARD, TIMEOUT).await.unwrap();
     cluster.pause(leader).await.unwrap();
-    load.more(30).await;
+    load.wait_for_more(30).await;
     cluster.resume(leader).await.unwrap();
-    load.more(30).await;
+    load.wait_for_more(30).await;
     let written = load.stop().await;
-    cluster.wait_ready(PATIENCE).await.unwrap();
+    cluster.wait_ready(TIMEOUT).await.unwrap();
     written.check(&cluster.client().await, &blocks.info().name).await;
     client.close().await.unwrap();
-    cluster.agree().await;
+    cluster.assert_converged().await;
 }

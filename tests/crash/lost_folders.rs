@@ -1,4 +1,5 @@
-//! Meta nodes that return with an empty folder, with one of an old generation, or after their removal: they do not vote, and every report says why.
+//! Meta nodes that restart with an empty folder, with a folder of an old generation, or after their removal. They must
+//! not vote, and every report must give the reason.
 
 use quarry::scrape::get;
 use quarry_tests::{
@@ -6,7 +7,7 @@ use quarry_tests::{
     cluster::{DIRECTORY, SHARD, create_namespace},
     soon,
     tools::run,
-    wait::PATIENCE,
+    wait::TIMEOUT,
 };
 use std::fs;
 
@@ -23,7 +24,7 @@ async fn unmount(cluster: &mut TestCluster, node: Member) {
 /// Waits until `/readyz` and the log of a node contain `text`. The node must not report ready meanwhile.
 async fn reports(cluster: &TestCluster, node: Member, text: &str) {
     soon(format!("{node} reports {text:?}"), async || {
-        let page = get(&cluster.status(node).await.ok()?.admin_address, "/readyz", PATIENCE).await.ok()?;
+        let page = get(&cluster.status(node).await.ok()?.admin_address, "/readyz", TIMEOUT).await.ok()?;
         assert_eq!(page.status, 503, "{}", page.body);
         (page.body.contains(text) && fs::read_to_string(cluster.log_file(node)).unwrap().contains(text)).then_some(())
     })
@@ -31,20 +32,20 @@ async fn reports(cluster: &TestCluster, node: Member, text: &str) {
 }
 
 async fn becomes_healthy(cluster: &TestCluster) {
-    soon("the cluster is healthy", async || cluster.raft_admin(&["health"]).await.is_well().then_some(())).await;
+    soon("the cluster is healthy", async || cluster.raft_admin(&["health"]).await.succeeded().then_some(())).await;
 }
 
 /// Starts one more meta node and returns its address once it listens.
 async fn spare(cluster: &mut TestCluster) -> String {
     let (node, address) = cluster.add_meta().unwrap();
     let address = address.to_string();
-    quarry_tests::calls::know([address.clone()], cluster.trust());
+    quarry_tests::calls::register_trust([address.clone()], cluster.trust());
     reports(cluster, node, "raft-admin member add").await;
     address
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_empty_folder_elects_no_leader_that_lacks_a_namespace_and_its_node_is_replaced() {
+async fn node_with_an_empty_folder_does_not_vote_and_can_be_replaced() {
     let mut cluster = TestCluster::start().await;
     let [intact, lagging, emptied] = METAS;
     cluster.kill(lagging, Signal::TERM).await.unwrap();
@@ -54,49 +55,49 @@ async fn an_empty_folder_elects_no_leader_that_lacks_a_namespace_and_its_node_is
     cluster.restart(lagging).unwrap();
     cluster.restart(emptied).unwrap();
 
-    // The advice appears when the lagging node has asked for a vote.
+    // The advice appears when the lagging node has requested a vote.
     reports(&cluster, emptied, ADVICE).await;
     let health = cluster.raft_admin(&["health"]).await;
-    assert!(health.code == Some(6) && health.text.contains(ADVICE), "{health:?}");
-    assert!(!health.text.contains("bootstrap"), "{health:?}");
+    assert!(health.code == Some(6) && health.stdout.contains(ADVICE), "{health:?}");
+    assert!(!health.stdout.contains("bootstrap"), "{health:?}");
 
     cluster.restart(intact).unwrap();
-    cluster.leader(DIRECTORY, PATIENCE).await.unwrap();
+    cluster.leader(DIRECTORY, TIMEOUT).await.unwrap();
     cluster.client().await.namespace(&name).await.expect("the namespace was acknowledged");
     let address = spare(&mut cluster).await;
-    cluster.raft_admin(&["member", "replace", "3", "4", &address]).await.done();
+    cluster.raft_admin(&["member", "replace", "3", "4", &address]).await.expect_success();
     cluster.kill(emptied, Signal::KILL).await.unwrap();
     becomes_healthy(&cluster).await;
-    soon("replicas agree", async || cluster.raft_admin(&["hash"]).await.is_well().then_some(())).await;
+    soon("replicas agree", async || cluster.raft_admin(&["hash"]).await.succeeded().then_some(())).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn puts_continue_beside_an_emptied_node_and_only_its_own_folder_makes_it_a_voter_again() {
+async fn emptied_node_votes_again_only_with_its_original_folder() {
     let mut cluster = TestCluster::start().await;
     let (_client, blocks) = cluster.namespace().await;
     let emptied = METAS[2];
-    cluster.raft_admin(&["leader", "transfer", "--group", &SHARD.to_string(), "--to", "3"]).await.done();
+    cluster.raft_admin(&["leader", "transfer", "--group", &SHARD.to_string(), "--to", "3"]).await.expect_success();
     unmount(&mut cluster, emptied).await;
     cluster.restart(emptied).unwrap();
     blocks.put("at once", "value").await.unwrap();
     reports(&cluster, emptied, ADVICE).await;
     let file = cluster.cluster_file();
     let doctor = run("quarry", &["doctor", "--cluster", file.to_str().unwrap()]).await;
-    assert!(doctor.text.contains(ADVICE) && !doctor.text.contains("bootstrap"), "{doctor:?}");
+    assert!(doctor.stdout.contains(ADVICE) && !doctor.stdout.contains("bootstrap"), "{doctor:?}");
 
     for command in [&["hash"][..], &["member", "list"], &["leader", "transfer", "--group", "0", "--to", "3"]] {
-        let ran = cluster.raft_admin(command).await;
-        assert!(ran.text.contains(ADVICE) || ran.said.contains(ADVICE), "{ran:?}");
+        let output = cluster.raft_admin(command).await;
+        assert!(output.stdout.contains(ADVICE) || output.stderr.contains(ADVICE), "{output:?}");
     }
 
     let mut plan = quarry::admin::BootstrapPlan::read(&cluster.dir().join("bootstrap.toml")).unwrap();
     plan.metas.reverse();
-    quarry::admin::bootstrap(&plan, cluster.trust(), PATIENCE).await.unwrap();
+    quarry::admin::bootstrap(&plan, cluster.trust(), TIMEOUT).await.unwrap();
     for command in [&["member", "add", "3", &cluster.address(emptied)][..], &["member", "promote", "3"]] {
-        let ran = cluster.raft_admin(command).await;
-        assert!(ran.code == Some(4) && ran.said.contains(ADVICE), "{ran:?}");
+        let output = cluster.raft_admin(command).await;
+        assert!(output.code == Some(4) && output.stderr.contains(ADVICE), "{output:?}");
     }
-    let removal = cluster.raft_admin(&["member", "remove", "1"]).await.refused();
+    let removal = cluster.raft_admin(&["member", "remove", "1"]).await.expect_failure();
     assert!(removal.contains("node-3"), "nodes 2 and 3 are no majority: {removal}");
     let groups = cluster.status(emptied).await.unwrap().groups;
     assert!(groups.iter().all(|group| group.term == 0 && group.last_log == 0), "{groups:?}");
@@ -111,9 +112,9 @@ async fn puts_continue_beside_an_emptied_node_and_only_its_own_folder_makes_it_a
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn folders_without_a_mark_that_hold_a_log_are_marked_and_an_empty_one_beside_them_is_not() {
+async fn unmarked_folders_are_marked_only_if_they_hold_a_log() {
     let mut cluster = TestCluster::start().await;
-    cluster.agree().await;
+    cluster.assert_converged().await;
     unmount(&mut cluster, METAS[2]).await;
     for &node in &METAS[..2] {
         cluster.kill(node, Signal::KILL).await.unwrap();
@@ -132,7 +133,7 @@ async fn a_node_that_was_removed_while_it_was_down_never_reports_ready() {
     let mut cluster = TestCluster::start_with(|spec| spec.raft.balance = false).await;
     let removed = METAS[2];
     cluster.kill(removed, Signal::TERM).await.unwrap();
-    cluster.raft_admin(&["member", "remove", "3"]).await.done();
+    cluster.raft_admin(&["member", "remove", "3"]).await.expect_success();
     cluster.restart(removed).unwrap();
     reports(&cluster, removed, "was removed from the cluster").await;
 
@@ -140,27 +141,27 @@ async fn a_node_that_was_removed_while_it_was_down_never_reports_ready() {
         cluster.kill(node, Signal::KILL).await.unwrap();
     }
     let health = cluster.raft_admin(&["health"]).await;
-    assert!(health.code == Some(6) && health.text.contains("was removed"), "{health:?}");
+    assert!(health.code == Some(6) && health.stdout.contains("was removed"), "{health:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_majority_of_the_old_generation_serves_nothing_after_a_recovery() {
     let mut cluster = TestCluster::start().await;
-    cluster.agree().await;
+    cluster.assert_converged().await;
     let uuid = hex::encode(cluster.status(METAS[0]).await.unwrap().cluster);
     for node in METAS {
         cluster.kill(node, Signal::KILL).await.unwrap();
     }
     let dir = cluster.member_dir(METAS[2]).join("data");
     let recover = ["recover", "--offline", "--dir", dir.to_str().unwrap(), "--keep-node", "3", "--confirm", &uuid];
-    run("raft-admin", &recover).await.done();
+    run("raft-admin", &recover).await.expect_success();
     cluster.restart(METAS[2]).unwrap();
-    cluster.wait_ready(PATIENCE).await.unwrap();
+    cluster.wait_ready(TIMEOUT).await.unwrap();
     for &old in &METAS[..2] {
         cluster.restart(old).unwrap();
         reports(&cluster, old, "was removed from the cluster").await;
         let refused =
-            quarry::admin::stamp(cluster.trust(), &cluster.address(old), DIRECTORY, PATIENCE).await.unwrap_err();
+            quarry::admin::stamp(cluster.trust(), &cluster.address(old), DIRECTORY, TIMEOUT).await.unwrap_err();
         assert!(refused.to_string().contains("the cluster of generation 2"), "{refused}");
     }
     let name = create_namespace(&cluster.client().await, 1, None).await.info().name.clone();
@@ -171,28 +172,28 @@ async fn a_majority_of_the_old_generation_serves_nothing_after_a_recovery() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_missed_a_restore_degrades_the_cluster_until_it_is_restored_too() {
+async fn node_that_missed_a_restore_degrades_the_cluster() {
     let mut cluster = TestCluster::start().await;
     let [backup, plan] = ["backup", "bootstrap.toml"].map(|name| cluster.dir().join(name).display().to_string());
-    cluster.raft_admin(&["snapshot", "save", &backup]).await.done();
+    cluster.raft_admin(&["snapshot", "save", &backup]).await.expect_success();
     let restore = async |cluster: &mut TestCluster, node: Member| {
         unmount(cluster, node).await;
         let (dir, number) = (cluster.member_dir(node).join("data"), node.node().0.to_string());
         let command =
             ["snapshot", "restore", &backup, "--dir", dir.to_str().unwrap(), "--node", &number, "--plan", &plan];
-        run("raft-admin", &command).await.done();
+        run("raft-admin", &command).await.expect_success();
         cluster.restart(node).unwrap();
     };
     let missed = METAS[0];
     cluster.kill(missed, Signal::KILL).await.unwrap();
     restore(&mut cluster, METAS[1]).await;
     restore(&mut cluster, METAS[2]).await;
-    cluster.wait_ready(PATIENCE).await.unwrap();
+    cluster.wait_ready(TIMEOUT).await.unwrap();
     cluster.restart(missed).unwrap();
     let advice = "node-1 is of generation 1, the cluster of generation 2";
     reports(&cluster, missed, advice).await;
     let health = cluster.raft_admin(&["health"]).await;
-    assert!(!health.is_well() && health.text.contains(advice), "{health:?}");
+    assert!(!health.succeeded() && health.stdout.contains(advice), "{health:?}");
     restore(&mut cluster, missed).await;
     becomes_healthy(&cluster).await;
 }

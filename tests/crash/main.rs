@@ -1,13 +1,13 @@
-//! Crashes of the control plane: leaders killed under load, whole clusters restarted, followers left behind, disks asked.
+//! Control plane crashes: leader kills under load, full restarts, lagging followers and lost disks.
 //!
-//! Proves that what was acknowledged is there afterwards, that all nodes come to the same state, and that nothing is acknowledged before
-//! it is on the disks of a quorum. Failures of data nodes and writers stand in the suite `faults`.
-#![expect(clippy::unwrap_used, reason = "tests may fail by panicking, helpers of tests too")]
+//! The tests check that acknowledged writes survive, that replicas converge, and that a write is acknowledged only
+//! after a quorum has synced it. The `faults` suite covers failures of data nodes and writers.
+#![expect(clippy::unwrap_used, reason = "test helpers report failures by panicking")]
 
 mod leaders;
 mod load;
 mod lost_folders;
-mod rescues;
+mod recovery;
 mod restarts;
 mod snapshots;
 mod sync;

@@ -1,11 +1,11 @@
-//! System calls: `fdatasync` precedes the acknowledgement, on a quorum.
+//! Checks with strace that a quorum calls `fdatasync` before a write is acknowledged.
 
 use quarry_proto::v1;
 use quarry_tests::{
     Member, TestCluster, calls,
     cluster::{DIRECTORY, fresh_name},
     soon,
-    wait::PATIENCE,
+    wait::TIMEOUT,
 };
 use rustix::process::{Pid, Signal};
 use std::{
@@ -22,7 +22,7 @@ use tokio::{
 const TRACED: &str =
     "trace=pwrite64,pwritev,write,writev,sendto,sendmsg,read,readv,recvfrom,recvmsg,fdatasync,fsync,sync_file_range";
 
-/// A trace of one process under way.
+/// A running strace of one process.
 struct Trace {
     strace: Child,
     file: PathBuf,
@@ -35,9 +35,9 @@ impl Trace {
         command.args(["-f", "-y", "-T", "-ttt", "-s", "200000", "-e", TRACED, "-p"]).arg(pid.to_string());
         command.arg("-o").arg(&file).stdin(Stdio::null()).stderr(Stdio::piped()).kill_on_drop(true);
         let mut strace = command.spawn().expect("strace is installed (tools/setup does it)");
-        let mut said = BufReader::new(strace.stderr.take().expect("it was piped")).lines();
+        let mut stderr = BufReader::new(strace.stderr.take().expect("it was piped")).lines();
         let attached = async {
-            while let Some(line) = said.next_line().await.unwrap() {
+            while let Some(line) = stderr.next_line().await.unwrap() {
                 if line.contains("attached") {
                     return;
                 }
@@ -45,17 +45,17 @@ impl Trace {
             }
             panic!("strace ended before it was attached");
         };
-        timeout(PATIENCE, attached).await.expect("strace attaches in time");
-        // What it says later must not block it.
-        tokio::spawn(async move { while let Ok(Some(_)) = said.next_line().await {} });
+        timeout(TIMEOUT, attached).await.expect("strace attaches in time");
+        // Keep draining the pipe, so that strace never blocks on it.
+        tokio::spawn(async move { while let Ok(Some(_)) = stderr.next_line().await {} });
         Self { strace, file }
     }
 
-    /// Detaches, and reads what was seen.
+    /// Detaches and returns the traced calls.
     async fn end(mut self) -> Vec<Call> {
         let pid = self.strace.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw).unwrap();
         rustix::process::kill_process(pid, Signal::INT).unwrap();
-        timeout(PATIENCE, self.strace.wait()).await.expect("strace detaches in time").unwrap();
+        timeout(TIMEOUT, self.strace.wait()).await.expect("strace detaches in time").unwrap();
         parse(&self.file)
     }
 }
@@ -64,7 +64,7 @@ impl Trace {
 #[derive(Clone, Debug)]
 struct Call {
     name: String,
-    /// What its first argument is: a path, or `socket:[inode]`.
+    /// The target of the file descriptor: a path or `socket:[inode]`.
     file: String,
     /// Seconds since 1970.
     began: f64,
@@ -94,7 +94,7 @@ fn parse(file: &Path) -> Vec<Call> {
     let mut open: HashMap<String, Call> = HashMap::new();
     let mut calls = Vec::new();
     for line in text.lines() {
-        // Numbers of threads are padded to the same width.
+        // strace pads thread ids to a common width.
         let Some((thread, rest)) = line.trim_start().split_once(char::is_whitespace) else { continue };
         let Some((at, rest)) = rest.trim_start().split_once(char::is_whitespace) else { continue };
         let Ok(at) = at.parse::<f64>() else { continue };
@@ -128,9 +128,9 @@ fn parse(file: &Path) -> Vec<Call> {
     calls
 }
 
-/// When the bytes that contain `name` were safe below `folder`: the end of the first successful `fdatasync` of the file they were written to
-/// that began after they were written.
-fn safe_at(calls: &[Call], name: &str, folder: &Path) -> Option<f64> {
+/// Returns when a write that contains `name` became durable under `folder`: the end of the first successful sync of
+/// that file that began after the write.
+fn durable_at(calls: &[Call], name: &str, folder: &Path) -> Option<f64> {
     let stored = calls.iter().filter(|call| call.stores(folder) && call.succeeded && call.text.contains(name));
     let synced = |stored: &Call| {
         let after = |call: &&Call| {
@@ -146,10 +146,10 @@ fn safe_at(calls: &[Call], name: &str, folder: &Path) -> Option<f64> {
 
 #[tokio::test]
 async fn fdatasync_precedes_the_acknowledgement_on_a_quorum() {
-    // The trace must show what is said.
+    // TLS would hide the payloads from the trace.
     let cluster = TestCluster::start_with(|spec| spec.plaintext = true).await;
     let folder = tempfile::tempdir().unwrap();
-    let leader = cluster.leader(DIRECTORY, PATIENCE).await.unwrap();
+    let leader = cluster.leader(DIRECTORY, TIMEOUT).await.unwrap();
     let mut traces: Vec<(Member, Trace)> = Vec::new();
     for meta in cluster.metas() {
         let trace = Trace::attach(cluster.pid(meta).unwrap(), folder.path().join(meta.to_string())).await;
@@ -157,11 +157,11 @@ async fn fdatasync_precedes_the_acknowledgement_on_a_quorum() {
     }
     let raw = cluster.raw().await;
     let name = fresh_name("traced");
-    // Attaching takes its time: the leadership may have moved.
+    // Leadership may have moved while strace attached.
     let (leader, reply) = soon("a traced leader answers", async || {
-        let leader = cluster.leader(DIRECTORY, PATIENCE).await.unwrap_or(leader);
+        let leader = cluster.leader(DIRECTORY, TIMEOUT).await.unwrap_or(leader);
         let applied_ms = raw.describe().await.groups.iter().find(|it| it.group == DIRECTORY)?.applied_ms;
-        let asked = v1::CreateNamespaceRequest {
+        let request = v1::CreateNamespaceRequest {
             request: Some(v1::RequestId { applied_ms, random: quarry_tests::seed::random() }),
             name: name.clone(),
             class: v1::Class::Cache.into(),
@@ -170,47 +170,47 @@ async fn fdatasync_precedes_the_acknowledgement_on_a_quorum() {
             quota_bytes: 0,
         };
         let mut control = calls::control(&cluster.address(leader)).await.ok()?;
-        let reply = calls::done(control.create_namespace(asked)).await.ok()?;
+        let reply = calls::reply(control.create_namespace(request)).await.ok()?;
         Some((leader, reply))
     })
     .await;
     assert_eq!(reply.namespace.unwrap().name, name);
-    // The other follower stores it too, if a little later.
-    cluster.agree().await;
+    // Wait until the slower follower has stored the entry too.
+    cluster.assert_converged().await;
     let mut seen = HashMap::new();
     for (meta, trace) in traces {
         seen.insert(meta, trace.end().await);
     }
-    let of_leader = &seen[&leader];
+    let leader_calls = &seen[&leader];
     let named = |call: &&Call| call.text.contains(&name);
     for (meta, calls) in &seen {
         for call in calls.iter().filter(named) {
             eprintln!("{meta} {:.6} to {:.6}: {} on {}", call.began, call.ended, call.name, call.file);
         }
     }
-    let asked = of_leader.iter().find(|call| call.receives() && named(call)).expect("the request is seen");
-    let answered = of_leader
+    let request = leader_calls.iter().find(|call| call.receives() && named(call)).expect("the request is seen");
+    let acknowledgement = leader_calls
         .iter()
-        .find(|call| call.sends() && call.file == asked.file && named(call))
+        .find(|call| call.sends() && call.file == request.file && named(call))
         .expect("the acknowledgement is seen on the connection of the request");
-    assert!(asked.began < answered.began);
-    let mut safe = Vec::new();
+    assert!(request.began < acknowledgement.began);
+    let mut durable = Vec::new();
     for (meta, calls) in &seen {
         let folder = cluster.member_dir(*meta).join("data");
-        let at =
-            safe_at(calls, &name, &folder).unwrap_or_else(|| panic!("{meta} stored the command and synced its file"));
-        assert!(at > asked.began);
-        safe.push((at, *meta));
+        let at = durable_at(calls, &name, &folder)
+            .unwrap_or_else(|| panic!("{meta} stored the command and synced its file"));
+        assert!(at > request.began);
+        durable.push((at, *meta));
     }
-    safe.sort_by(|one, other| one.0.total_cmp(&other.0));
-    let quorum_at = safe[1].0;
+    durable.sort_by(|one, other| one.0.total_cmp(&other.0));
+    let quorum_at = durable[1].0;
     assert!(
-        quorum_at <= answered.began,
-        "acknowledged at {:.6}, on the disks of a quorum at {quorum_at:.6}: {safe:?}",
-        answered.began
+        quorum_at <= acknowledgement.began,
+        "acknowledged at {:.6}, on the disks of a quorum at {quorum_at:.6}: {durable:?}",
+        acknowledgement.began
     );
-    // Sled's own flush is not power-safe: the proof must not rest on it.
-    assert!(of_leader.iter().any(|call| call.name == "fdatasync" && call.succeeded));
+    // Sled's own flush does not survive power loss, so an explicit `fdatasync` is required.
+    assert!(leader_calls.iter().any(|call| call.name == "fdatasync" && call.succeeded));
 }
 
 #[cfg(test)]
@@ -218,7 +218,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_trace_is_read_with_calls_that_were_interrupted_by_others() {
+    fn parser_joins_interrupted_system_calls() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("trace");
         let text = "7     100.000001 pwrite64(5</d/db>, \"..name..\", 8, 0) = 8 <0.000010>\n\
@@ -227,10 +227,10 @@ mod tests {
                     7 100.000040 <... fdatasync resumed>) = 0 <0.000020>\n";
         std::fs::write(&file, text).unwrap();
         let calls = parse(&file);
-        let at = safe_at(&calls, "name", Path::new("/d")).unwrap();
+        let at = durable_at(&calls, "name", Path::new("/d")).unwrap();
         let sent = calls.iter().find(|call| call.sends()).unwrap();
-        assert!((at - 100.000_040).abs() < 1e-7 && at > sent.began, "this trace acknowledges too early, and it shows");
+        assert!((at - 100.000_040).abs() < 1e-7 && at > sent.began, "the early acknowledgement is detected");
         std::fs::write(&file, text.replace(") = 0 ", ") = -1 EIO (Input/output error) ")).unwrap();
-        assert_eq!(safe_at(&parse(&file), "name", Path::new("/d")), None);
+        assert_eq!(durable_at(&parse(&file), "name", Path::new("/d")), None);
     }
 }

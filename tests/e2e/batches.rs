@@ -9,7 +9,7 @@ fn key(name: &str) -> Key {
 }
 
 #[tokio::test]
-async fn five_hundred_values_of_mixed_sizes_come_back_in_order_with_few_calls() {
+async fn large_batch_returns_results_in_order_with_few_calls() {
     let cluster = shared().await;
     let (client, blocks) = cluster.namespace().await;
     let mut seed = Seed::draw();
@@ -29,7 +29,7 @@ async fn five_hundred_values_of_mixed_sizes_come_back_in_order_with_few_calls() 
     assert_eq!(versions.len(), 500);
     let reader = cluster.client().await;
     let theirs = reader.namespace(&blocks.info().name).await.unwrap();
-    // Asked for in another order, with some that are not there.
+    // Read in shuffled order, including 100 missing keys.
     let mut order: Vec<usize> = (0..600).collect();
     for place in (1..order.len()).rev() {
         order.swap(place, seed.below(place + 1));
@@ -42,7 +42,7 @@ async fn five_hundred_values_of_mixed_sizes_come_back_in_order_with_few_calls() 
         match values.get(*index) {
             Some((_, expected)) => {
                 let value = value.unwrap();
-                assert!(value.bytes == *expected, "block-{index} came back changed");
+                assert!(value.bytes == *expected, "block-{index} has wrong contents");
                 assert_eq!(value.version, versions[*index]);
             }
             None => assert!(value.is_none()),
@@ -98,7 +98,7 @@ async fn the_same_key_twice_in_a_batch_is_created_once() {
 }
 
 #[tokio::test]
-async fn many_deletes_answer_each() {
+async fn delete_many_returns_a_result_per_key() {
     let cluster = shared().await;
     let (_client, blocks) = cluster.namespace().await;
     let items = (0..100).map(|index| PutItem::create(key(&format!("k{index}")), vec![1; 100])).collect();

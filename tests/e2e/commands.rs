@@ -1,4 +1,4 @@
-//! The `quarry` command: what it prints and how it ends.
+//! Output and exit codes of the `quarry` command.
 
 use quarry_tests::{cluster::fresh_name, seed::pattern, shared};
 use std::{path::Path, process::Stdio};
@@ -10,13 +10,13 @@ const NOT_FOUND: i32 = 3;
 const EXISTS: i32 = 4;
 const UNAVAILABLE: i32 = 6;
 
-struct Ran {
+struct CommandOutput {
     code: i32,
     out: Vec<u8>,
     err: String,
 }
 
-async fn quarry(cluster: Option<&Path>, arguments: &[&str], input: &[u8]) -> Ran {
+async fn quarry(cluster: Option<&Path>, arguments: &[&str], input: &[u8]) -> CommandOutput {
     let mut command = Command::new(quarry::local::built_binary().unwrap());
     command.args(arguments).env_remove("QUARRY_CLUSTER").kill_on_drop(true);
     if let Some(file) = cluster {
@@ -30,17 +30,17 @@ async fn quarry(cluster: Option<&Path>, arguments: &[&str], input: &[u8]) -> Ran
     drop(stdin);
     let output = child.wait_with_output().await.unwrap();
     let code = output.status.code().expect("it was not killed");
-    Ran { code, out: output.stdout, err: String::from_utf8_lossy(&output.stderr).into_owned() }
+    CommandOutput { code, out: output.stdout, err: String::from_utf8_lossy(&output.stderr).into_owned() }
 }
 
 #[tokio::test]
-async fn values_go_in_and_out_through_the_command_and_its_exit_codes_tell_what_happened() {
+async fn value_commands_round_trip_and_set_exit_codes() {
     let cluster = shared().await;
     let file = cluster.cluster_file();
     let folder = tempfile::tempdir().unwrap();
     let run = async |arguments: &[&str], input: &[u8]| quarry(Some(&file), arguments, input).await;
     let name = fresh_name("command");
-    let expect = |ran: &Ran, code: i32| assert_eq!(ran.code, code, "{}", ran.err);
+    let expect = |output: &CommandOutput, code: i32| assert_eq!(output.code, code, "{}", output.err);
 
     expect(&run(&["namespace", "create", &name, "--copies", "2"], b"").await, OK);
     expect(&run(&["namespace", "create", &name, "--copies", "2"], b"").await, EXISTS);
@@ -56,7 +56,7 @@ async fn values_go_in_and_out_through_the_command_and_its_exit_codes_tell_what_h
     expect(&run(&["put", "--namespace", &name, "from-input", "-"], b"hello\n").await, OK);
     let again = run(&["put", "--namespace", &name, "from-input", "-"], b"again\n").await;
     expect(&again, EXISTS);
-    assert!(!again.err.is_empty(), "it says why");
+    assert!(!again.err.is_empty(), "the error is printed");
 
     let got = run(&["get", "--namespace", &name, "from-input"], b"").await;
     expect(&got, OK);
@@ -72,21 +72,21 @@ async fn values_go_in_and_out_through_the_command_and_its_exit_codes_tell_what_h
 }
 
 #[tokio::test]
-async fn wrong_usage_and_absent_clusters_have_exit_codes_of_their_own() {
+async fn usage_errors_and_unreachable_clusters_have_distinct_exit_codes() {
     for arguments in [&["put"][..], &["no-such-command"], &["get", "--no-such-flag", "key"], &["namespace", "create"]] {
-        let ran = quarry(None, arguments, b"").await;
-        assert_eq!(ran.code, USAGE, "{arguments:?}: {}", ran.err);
+        let output = quarry(None, arguments, b"").await;
+        assert_eq!(output.code, USAGE, "{arguments:?}: {}", output.err);
     }
-    // A cluster that nobody serves: the file is right, the processes are not there.
+    // The cluster file is valid, but no process runs.
     let folder = tempfile::tempdir().unwrap();
     let spec = quarry_tests::cluster::spec();
     let local = quarry::local::LocalCluster::create(&folder.path().join("down"), spec).unwrap();
-    let ran = quarry(Some(&local.cluster_file()), &["get", "--namespace", "blocks", "key"], b"").await;
-    assert_eq!(ran.code, UNAVAILABLE, "{}", ran.err);
+    let output = quarry(Some(&local.cluster_file()), &["get", "--namespace", "blocks", "key"], b"").await;
+    assert_eq!(output.code, UNAVAILABLE, "{}", output.err);
 }
 
 #[tokio::test]
-async fn an_unknown_key_in_a_configuration_is_named_and_nothing_is_started() {
+async fn unknown_configuration_key_is_reported_and_prevents_the_start() {
     let cluster = shared().await;
     let folder = tempfile::tempdir().unwrap();
     for (member, command) in [(cluster.metas()[0], "meta"), (cluster.data_nodes()[0], "datanode")] {
@@ -96,14 +96,14 @@ async fn an_unknown_key_in_a_configuration_is_named_and_nothing_is_started() {
         let text = std::fs::read_to_string(&good).unwrap().replace("[membership]", "[membership]\nnode_silense_ms = 1");
         let bad = folder.path().join(format!("{command}.toml"));
         std::fs::write(&bad, text).unwrap();
-        let ran = quarry(None, &[command, "--config", bad.to_str().unwrap()], b"").await;
-        assert_ne!(ran.code, OK);
-        assert!(ran.err.contains("node_silense_ms"), "{}", ran.err);
+        let output = quarry(None, &[command, "--config", bad.to_str().unwrap()], b"").await;
+        assert_ne!(output.code, OK);
+        assert!(output.err.contains("node_silense_ms"), "{}", output.err);
     }
 }
 
 #[tokio::test]
 async fn the_binary_is_the_one_that_was_built_with_these_tests() {
-    let ran = quarry(None, &["--build-id"], b"").await;
-    assert_eq!((ran.code, String::from_utf8_lossy(&ran.out).trim()), (OK, quarry::build::BUILD_ID));
+    let output = quarry(None, &["--build-id"], b"").await;
+    assert_eq!((output.code, String::from_utf8_lossy(&output.out).trim()), (OK, quarry::build::BUILD_ID));
 }

@@ -1,4 +1,4 @@
-//! Commits by hand: once, twice, through the other holder, beyond the fill mark, after the end, forged.
+//! Commits at the protocol level: repeated, sent through another holder, beyond the fill mark, expired and forged.
 
 use bytes::Bytes;
 use quarry_client::Namespace;
@@ -7,8 +7,8 @@ use quarry_proto::{
     v1::{self, commit_outcome::Code},
 };
 use quarry_tests::{
-    calls::{self, Turned, id_bytes, refusal},
-    raw::{Granted, RawWriter, Wish},
+    calls::{self, CallFailure, id_bytes, refusal},
+    raw::{GrantParams, Granted, RawWriter},
     seed::pattern,
     shared, soon,
 };
@@ -19,12 +19,18 @@ const ONE: NodeId = NodeId(101);
 const OTHER: NodeId = NodeId(102);
 const BOTH: [NodeId; 2] = [ONE, OTHER];
 
-fn wish(blocks: &Namespace) -> Wish {
-    Wish { namespace: blocks.info().id, slot_size: 4096, slots: 8, ttl: Duration::from_secs(20), avoid: Vec::new() }
+fn params(blocks: &Namespace) -> GrantParams {
+    GrantParams {
+        namespace: blocks.info().id,
+        slot_size: 4096,
+        slots: 8,
+        ttl: Duration::from_secs(20),
+        avoid: Vec::new(),
+    }
 }
 
 async fn granted(raw: &RawWriter, blocks: &Namespace) -> Granted {
-    raw.grant(&wish(blocks)).await.unwrap()
+    raw.grant(&params(blocks)).await.unwrap()
 }
 
 #[tokio::test]
@@ -44,7 +50,7 @@ async fn a_commit_sent_twice_and_through_the_other_holder_has_one_outcome() {
     }
     let value = blocks.get("key").await.unwrap().unwrap();
     assert_eq!((&value.bytes[..], value.version), (&b"written by hand"[..], frame.version));
-    // Deleted meanwhile: the commit was applied once, and its repetition does not bring the value back.
+    // Repeating the commit after a delete does not restore the value.
     assert_eq!(blocks.delete("key").await.unwrap(), Some(frame.version));
     let outcomes = raw.commit(ONE, &grant, BOTH, vec![frame.entry.clone()]).await.unwrap();
     assert_eq!(outcomes[0].code(), Code::Committed);
@@ -88,7 +94,7 @@ async fn a_bad_entry_is_refused_alone() {
         raw.write_frame(&grant, &armed, &frame).await;
         entries.push(frame.entry);
     }
-    // Says something else than what lies in the slot; names a slot that there is not; names no key.
+    // A wrong CRC, a slot out of range and an empty key.
     entries[1].payload_crc ^= 1;
     entries[2].slot = 8;
     entries[3].key = Bytes::new();
@@ -104,28 +110,28 @@ async fn a_bad_entry_is_refused_alone() {
 }
 
 #[tokio::test]
-async fn nothing_is_committed_that_was_not_written_or_not_armed() {
+async fn unarmed_or_unwritten_slots_cannot_be_committed() {
     let cluster = shared().await;
     let (_client, blocks) = cluster.namespace().await;
     let mut raw = cluster.raw().await;
     let grant = granted(&raw, &blocks).await;
     let frame = raw.frame(&grant, 0, "key", b"never written");
-    // Not armed anywhere: no holder vouches for it.
+    // The grant is not armed, so no holder attests the entry.
     let unarmed = raw.commit(ONE, &grant, BOTH, vec![frame.entry.clone()]).await;
     match unarmed {
         Ok(outcomes) => assert_ne!(outcomes[0].code(), Code::Committed, "{outcomes:?}"),
-        Err(Turned::Refused(Refusal::UnknownGrant(_))) => {}
+        Err(CallFailure::Refused(Refusal::UnknownGrant(_))) => {}
         other => panic!("{other:?}"),
     }
     assert!(blocks.get("key").await.unwrap().is_none());
-    // Armed, but the slot holds nothing.
+    // The grant is armed, but the slot is empty.
     let grant = granted(&raw, &blocks).await;
     let armed = raw.arm_all(&grant).await;
     let frame = raw.frame(&grant, 0, "key", b"never written");
     let outcomes = raw.commit(ONE, &grant, BOTH, vec![frame.entry.clone()]).await.unwrap();
     assert_ne!(outcomes[0].code(), Code::Committed, "{outcomes:?}");
     assert!(blocks.get("key").await.unwrap().is_none());
-    // Written at one holder only, and named as written at both: the one that has it vouches alone, which is too few.
+    // The commit lists both holders, but only one has the frame. One attestation is not enough.
     let frame = raw.frame(&grant, 1, "key", b"written once");
     raw.write(&armed[&ONE], 4096, &frame.bytes).await.unwrap();
     let outcomes = raw.commit(ONE, &grant, BOTH, vec![frame.entry.clone()]).await.unwrap();
@@ -135,7 +141,7 @@ async fn nothing_is_committed_that_was_not_written_or_not_armed() {
 }
 
 #[tokio::test]
-async fn nobody_commits_arms_seals_or_closes_under_the_grant_of_another() {
+async fn foreign_and_forged_grants_are_refused() {
     let cluster = shared().await;
     let (_client, blocks) = cluster.namespace().await;
     let mut raw = cluster.raw().await;
@@ -149,27 +155,27 @@ async fn nobody_commits_arms_seals_or_closes_under_the_grant_of_another() {
     assert!(matches!(refusal(thief.commit(ONE, &grant, BOTH, vec![frame.entry.clone()]).await), Refusal::Untrusted(_)));
     assert!(matches!(refusal(thief.seal(&grant, 0).await), Refusal::Untrusted(_)));
     assert!(matches!(refusal(thief.close(ONE, &grant).await), Refusal::Untrusted(_)));
-    // On one connection: hundreds of handshakes would outlast the grant.
+    // Reuse one connection, because hundreds of handshakes would outlast the grant.
     let node = calls::data_node(raw.address(ONE)).await.unwrap();
     let arm = async |grant: Bytes| {
         let request = v1::ArmRequest { grant, writer: id_bytes(raw.id.0) };
-        calls::done(node.clone().arm(request)).await
+        calls::reply(node.clone().arm(request)).await
     };
-    // A grant changed to name another writer, holder or size does not carry the leader's signature any more.
+    // Changing any byte invalidates the leader's signature.
     for at in 0..grant.bytes.len() {
         let mut forged = grant.bytes.to_vec();
         forged[at] ^= 1 << (at % 8);
-        let answer = arm(forged.into()).await;
+        let result = arm(forged.into()).await;
         assert!(
-            matches!(&answer, Err(Turned::Refused(Refusal::Untrusted(_) | Refusal::Malformed(_)))),
-            "byte {at}: {answer:?}"
+            matches!(&result, Err(CallFailure::Refused(Refusal::Untrusted(_) | Refusal::Malformed(_)))),
+            "byte {at}: {result:?}"
         );
     }
-    // Nor is one that was cut off, or that has more behind it.
+    // Truncated and extended grants are malformed.
     let longer = Bytes::from([&grant.bytes[..], &[0]].concat());
     for forged in (0..grant.bytes.len()).map(|end| grant.bytes.slice(..end)).chain([longer]) {
-        let answer = arm(forged).await;
-        assert!(matches!(&answer, Err(Turned::Refused(Refusal::Malformed(_)))), "{answer:?}");
+        let result = arm(forged).await;
+        assert!(matches!(&result, Err(CallFailure::Refused(Refusal::Malformed(_)))), "{result:?}");
     }
     let outcomes = raw.commit(ONE, &grant, BOTH, vec![frame.entry]).await.unwrap();
     assert_eq!(outcomes[0].code(), Code::Committed);
@@ -178,7 +184,7 @@ async fn nobody_commits_arms_seals_or_closes_under_the_grant_of_another() {
 }
 
 #[tokio::test]
-async fn a_commit_beyond_the_fill_mark_is_told_so_and_one_below_it_is_taken() {
+async fn sealed_grant_commits_only_slots_below_the_fill_mark() {
     let cluster = shared().await;
     let (_client, blocks) = cluster.namespace().await;
     let mut raw = cluster.raw().await;
@@ -197,21 +203,21 @@ async fn a_commit_beyond_the_fill_mark_is_told_so_and_one_below_it_is_taken() {
 }
 
 #[tokio::test]
-async fn a_commit_after_the_grants_end_is_refused_and_an_earlier_outcome_is_remembered() {
+async fn expired_grant_refuses_new_commits_and_remembers_old_outcomes() {
     let cluster = shared().await;
     let (_client, blocks) = cluster.namespace().await;
     let mut raw = cluster.raw().await;
-    let wish = Wish { ttl: Duration::from_millis(1_500), ..wish(&blocks) };
-    let grant = raw.grant(&wish).await.unwrap();
+    let params = GrantParams { ttl: Duration::from_millis(1_500), ..params(&blocks) };
+    let grant = raw.grant(&params).await.unwrap();
     let armed = raw.arm_all(&grant).await;
     let (early, late) = (raw.frame(&grant, 0, "early", b"1"), raw.frame(&grant, 1, "late", b"2"));
     raw.write_frame(&grant, &armed, &early).await;
     raw.write_frame(&grant, &armed, &late).await;
     let outcomes = raw.commit(ONE, &grant, BOTH, vec![early.entry.clone()]).await.unwrap();
     assert_eq!(outcomes[0].code(), Code::Committed, "{outcomes:?}");
-    // The end is in log time: the next entry with a later stamp brings it.
+    // Grants expire in log time, which advances with the next stamped entry.
     let raw = &raw;
-    let leader_says = async |frame: &quarry_tests::raw::Framed| {
+    let commit_outcome = async |frame: &quarry_tests::raw::Framed| {
         raw.commit(ONE, &grant, BOTH, vec![frame.entry.clone()]).await.unwrap()[0].clone()
     };
     soon("the grant's writing time is over at the node", async || {
@@ -219,12 +225,12 @@ async fn a_commit_after_the_grants_end_is_refused_and_an_earlier_outcome_is_reme
     })
     .await;
     let outcome = soon("the grant has ended", async || {
-        let outcome = leader_says(&late).await;
+        let outcome = commit_outcome(&late).await;
         (outcome.code() != Code::Committed).then_some(outcome)
     })
     .await;
     assert_eq!(outcome.code(), Code::GrantExpired, "{outcome:?}");
     assert!(outcome.b >= outcome.a, "{outcome:?}");
-    assert_eq!(leader_says(&early).await.code(), Code::Committed);
+    assert_eq!(commit_outcome(&early).await.code(), Code::Committed);
     assert!(blocks.get("late").await.unwrap().is_none());
 }

@@ -1,4 +1,4 @@
-//! Dropped futures and clones: a put that nobody waits for takes effect whole or not at all, and nothing stays behind.
+//! Dropped futures and handles: a cancelled put is atomic and leaks nothing.
 
 use quarry_client::Options;
 use quarry_tests::{Seed, seed::pattern, shared, soon};
@@ -21,11 +21,11 @@ async fn a_dropped_put_leaves_its_key_absent_or_whole() {
         let value = blocks.fresh().get(&key).await.unwrap();
         if let Some(value) = value {
             present += 1;
-            assert!(value.bytes == bytes, "{key} is there, but not whole");
+            assert!(value.bytes == bytes, "{key} is incomplete");
         } else {
-            assert!(finished.is_err(), "{key} was acknowledged and is not there");
+            assert!(finished.is_err(), "{key} was acknowledged but is missing");
         }
-        // The key is not stuck: whoever comes next creates it, or finds the whole value.
+        // The key is not locked: the next put creates it or finds the complete value.
         match blocks.put(&key, bytes.clone()).await {
             Ok(_) | Err(quarry_client::PutError::Exists { .. }) => {}
             Err(other) => panic!("{other}"),
@@ -36,7 +36,7 @@ async fn a_dropped_put_leaves_its_key_absent_or_whole() {
 }
 
 #[tokio::test]
-async fn a_dropped_get_hurts_nobody() {
+async fn dropped_get_does_not_affect_later_gets() {
     let cluster = shared().await;
     let (_client, blocks) = cluster.namespace().await;
     let mut seed = Seed::draw();
@@ -49,7 +49,7 @@ async fn a_dropped_get_hurts_nobody() {
 }
 
 #[tokio::test]
-async fn a_clone_works_on_when_the_original_is_dropped() {
+async fn cloned_handle_outlives_the_original() {
     let cluster = shared().await;
     let (client, blocks) = cluster.namespace().await;
     let clone = blocks.clone();
@@ -60,7 +60,7 @@ async fn a_clone_works_on_when_the_original_is_dropped() {
 }
 
 #[tokio::test]
-async fn idle_slabs_are_sealed_and_those_of_dropped_clients_come_back() {
+async fn memory_of_dropped_clients_and_deleted_values_is_reclaimed() {
     let cluster = quarry_tests::TestCluster::start().await;
     let before = cluster.space().await;
     assert_eq!((before.granted, before.committed, before.resting), (0, 0, 0), "{before:?}");

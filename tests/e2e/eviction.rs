@@ -1,4 +1,4 @@
-//! Eviction on real processes: a cache that is written to for longer than it has memory (*Fresh space*, *No wrong value*, *Nothing leaks*).
+//! Eviction from a cache that receives more data than it can hold (*Fresh space*, *No wrong value*, *Nothing leaks*).
 
 use quarry::scrape::Scrape;
 use quarry_client::Key;
@@ -17,10 +17,10 @@ fn key(name: &str, number: u64) -> Key {
     Key::new(format!("{name}-{number}")).unwrap()
 }
 
-/// What is evicted comes back after its rest, two seconds as long as nobody reads; so most of the memory is kept free here, and what was read
-/// is written and read last.
+/// Evicted memory stays in quarantine for two seconds, and longer after a read. The test therefore keeps most memory
+/// free, and writes and reads the hot keys last.
 #[tokio::test]
-async fn a_cache_overfilled_three_times_takes_every_put_and_keeps_what_was_read_last() {
+async fn full_cache_accepts_puts_and_keeps_recently_read_values() {
     let cluster = TestCluster::start_with(|spec| {
         small(spec, 1, REGION);
         (spec.eviction.low_water_permille, spec.eviction.high_water_permille) = (500, 700);
@@ -47,21 +47,21 @@ async fn a_cache_overfilled_three_times_takes_every_put_and_keeps_what_was_read_
         found
     };
     assert_eq!(check(&hot, 1_000_000).await, hot.len());
-    // A third of the memory more: what was not read makes room for it.
+    // Write another third of the region. Unread values are evicted to make room.
     let slabs = evicted(&cluster, "slabs").await;
     let more = all + REGION / 3 / BYTES as u64;
     for number in all..more {
         blocks.put(key("cold", number), pattern(number, BYTES)).await.unwrap();
     }
     soon("slabs are evicted", async || (evicted(&cluster, "slabs").await > slabs).then_some(())).await;
-    assert_eq!(check(&hot, 1_000_000).await, hot.len(), "what was read last stays");
+    assert_eq!(check(&hot, 1_000_000).await, hot.len(), "recently read values are kept");
     let cold: Vec<Key> = (0..more).map(|number| key("cold", number)).collect();
     let found = check(&cold, 0).await;
     let fit = usize::try_from(REGION).unwrap() / BYTES;
     assert!((1..fit).contains(&found), "{found} of {more} values lie in memory for {fit}");
-    // A slab whose grant lasts is not evicted: one slot of it that was given up keeps it until then.
+    // A few old values may remain: a slab with an abandoned slot cannot be evicted until its grant expires.
     let old = check(&cold[..fit], 0).await;
-    assert!(old <= fit / 8, "{old} of the oldest {fit} are no misses");
+    assert!(old <= fit / 8, "{old} of the oldest {fit} were not evicted");
     assert!(evicted(&cluster, "values").await >= more as f64 - fit as f64);
     assert!(evicted(&cluster, "bytes").await >= 2.0 * REGION as f64);
     client.close().await.unwrap();

@@ -12,7 +12,7 @@ use quarry_tests::{
     Member, Signal, TestCluster,
     cluster::{DIRECTORY, SHARD, create_namespace},
     soon, tools,
-    wait::PATIENCE,
+    wait::TIMEOUT,
 };
 use quarry_trust::Identity;
 use quarry_wire::certificate::Role;
@@ -47,12 +47,12 @@ async fn admin_port(cluster: &TestCluster, member: Member) -> String {
 }
 
 async fn metric(admin: &str, name: &str) -> f64 {
-    Scrape::of(admin, PATIENCE).await.unwrap().first(name, &[]).unwrap()
+    Scrape::of(admin, TIMEOUT).await.unwrap().first(name, &[]).unwrap()
 }
 
 async fn wait_readyz(admin: &str, status: u16, words: &str) {
     soon(format!("/readyz is {status} with {words:?}"), async || {
-        get(admin, "/readyz", PATIENCE).await.ok().filter(|page| page.status == status && page.body.contains(words))
+        get(admin, "/readyz", TIMEOUT).await.ok().filter(|page| page.status == status && page.body.contains(words))
     })
     .await;
 }
@@ -60,16 +60,16 @@ async fn wait_readyz(admin: &str, status: u16, words: &str) {
 /// Waits until `raft-admin health` exits with `code` and prints all `words`.
 async fn wait_health(cluster: &TestCluster, code: i32, words: &[&str]) -> Value {
     soon(format!("health exits with {code} and prints {words:?}"), async || {
-        let ran = cluster.raft_admin(&["health"]).await;
-        eprint!("{}", ran.text);
-        (ran.code == Some(code) && words.iter().all(|word| ran.text.contains(word))).then(|| ran.json())
+        let output = cluster.raft_admin(&["health"]).await;
+        eprint!("{}", output.stdout);
+        (output.code == Some(code) && words.iter().all(|word| output.stdout.contains(word))).then(|| output.json())
     })
     .await
 }
 
 async fn doctor(cluster: &TestCluster) -> String {
     let file = cluster.cluster_file();
-    tools::run("quarry", &["doctor", "--cluster", text(&file), "--data-dir", text(cluster.dir())]).await.text
+    tools::run("quarry", &["doctor", "--cluster", text(&file), "--data-dir", text(cluster.dir())]).await.stdout
 }
 
 /// Writes two copies over new connections.
@@ -124,7 +124,7 @@ async fn a_data_node_certificate_is_reported_before_and_after_its_expiry() {
 #[tokio::test]
 async fn a_leader_whose_certificate_expires_leads_nothing_until_it_is_renewed() {
     let cluster = TestCluster::start().await;
-    let leader = cluster.leader(SHARD, PATIENCE).await.unwrap();
+    let leader = cluster.leader(SHARD, TIMEOUT).await.unwrap();
     let admin = admin_port(&cluster, leader).await;
     renew(&cluster, leader, &admin, 13 * DAY).await;
     wait_health(&cluster, 0, &[&format!("the certificate of meta node {} at", leader.node().0)]).await;
@@ -156,7 +156,7 @@ async fn one_or_two_voters_or_no_data_node_degrade_a_cluster() {
 #[tokio::test]
 async fn doctor_does_not_call_a_node_without_a_majority_the_leader() {
     let mut cluster = TestCluster::start().await;
-    let leader = cluster.leader(DIRECTORY, PATIENCE).await.unwrap();
+    let leader = cluster.leader(DIRECTORY, TIMEOUT).await.unwrap();
     for meta in cluster.metas().into_iter().filter(|meta| *meta != leader) {
         cluster.kill(meta, Signal::KILL).await.unwrap();
     }
@@ -171,7 +171,7 @@ async fn health_names_the_meta_node_whose_replica_differs() {
     wait_health(&cluster, 0, &[r#""unchecked":[]"#]).await;
     // Node 3 is restored with a plan that spells its address differently, so its directory differs at the same index.
     let [backup, plan, other] = ["backup", "bootstrap.toml", "other.toml"].map(|name| cluster.dir().join(name));
-    cluster.raft_admin(&["snapshot", "save", text(&backup)]).await.done();
+    cluster.raft_admin(&["snapshot", "save", text(&backup)]).await.expect_success();
     let mut changed = BootstrapPlan::read(&plan).unwrap();
     changed.metas[2].address = changed.metas[2].address.replace("127.0.0.1", "localhost");
     changed.write(&other).unwrap();
@@ -180,7 +180,7 @@ async fn health_names_the_meta_node_whose_replica_differs() {
         let (dir, node) = (cluster.member_dir(meta).join("data"), meta.node().0.to_string());
         fs::remove_dir_all(&dir).unwrap();
         let words = ["snapshot", "restore", text(&backup), "--dir", text(&dir), "--node", &node, "--plan", text(plan)];
-        tools::run("raft-admin", &words).await.done();
+        tools::run("raft-admin", &words).await.expect_success();
     }
     for meta in cluster.metas() {
         cluster.restart(meta).unwrap();

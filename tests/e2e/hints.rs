@@ -1,4 +1,4 @@
-//! Every command line that a message, a help text or a document suggests fits the grammar that the tools print with `-h`.
+//! Checks every command line suggested in messages, help texts and docs against the `-h` output of the tools.
 //!
 //! A suggestion may name a command or a flag alone. Once it gives an option a value, it must have all required options.
 
@@ -24,12 +24,12 @@ struct Syntax {
     arguments_max: usize,
 }
 
-/// All commands, by their words.
+/// Returns the syntax of every command, keyed by its full name.
 async fn grammar() -> BTreeMap<String, Syntax> {
     let (mut grammar, mut pending) = (BTreeMap::new(), vec!["quarry".to_owned(), "raft-admin".to_owned()]);
     while let Some(command) = pending.pop() {
         let words: Vec<&str> = command.split(' ').chain(["-h"]).collect();
-        let help = tools::run(words[0], &words[1..]).await.text;
+        let help = tools::run(words[0], &words[1..]).await.stdout;
         let (mut syntax, mut section) = (Syntax::default(), "");
         for line in help.lines() {
             let item = line.trim_start().split("  ").next().unwrap();
@@ -107,7 +107,7 @@ fn check(grammar: &BTreeMap<String, Syntax>, suggestion: &str) -> Result<(), Str
             }
             given.push(word);
         } else if is_word(&word) && words.peek().is_none_or(|next| !next.starts_with('-')) {
-            // The sentence goes on.
+            // The rest is prose.
             break;
         } else if !word.is_empty() && !is_word(&word) {
             arguments += 1;
@@ -166,12 +166,12 @@ async fn every_suggested_command_is_valid() {
 }
 
 #[tokio::test]
-async fn the_hint_for_missing_credentials_makes_them_when_the_configuration_is_in_the_working_directory() {
+async fn missing_credentials_hint_works_with_a_relative_config_path() {
     let dir = tempfile::tempdir().unwrap();
     let quarry = async |line: &str| {
         let mut command = tokio::process::Command::new(quarry::local::built_binary().unwrap());
         command.args(line.split_whitespace()).current_dir(dir.path()).kill_on_drop(true);
-        let output = tokio::time::timeout(quarry_tests::wait::PATIENCE, command.output()).await.unwrap().unwrap();
+        let output = tokio::time::timeout(quarry_tests::wait::TIMEOUT, command.output()).await.unwrap().unwrap();
         String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
     };
     let root = quarry("keys root --out ROOT.KEY").await;

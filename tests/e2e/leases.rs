@@ -20,8 +20,7 @@ const BYTES: usize = 100_000;
 const REGION: u64 = 4 << 20;
 
 #[tokio::test]
-async fn a_key_deleted_under_a_lease_is_created_again_at_once_elsewhere_and_the_lease_shows_the_old_value_whole_or_the_new_one()
- {
+async fn leased_reader_sees_the_old_or_new_value_of_a_recreated_key() {
     let cluster = shared().await;
     let (client, blocks) = cluster.namespace().await;
     let reader = cluster.client().await;
@@ -34,58 +33,59 @@ async fn a_key_deleted_under_a_lease_is_created_again_at_once_elsewhere_and_the_
         let places = |stat: quarry_client::Stat| stat.copies.into_iter().map(|copy| (copy.node, copy.offset));
         let before: Vec<_> = places(blocks.stat("key").await.unwrap().unwrap()).collect();
         blocks.delete("key").await.unwrap().unwrap();
-        assert!(theirs.fresh().get("key").await.unwrap().is_none(), "a fresh get asks");
+        assert!(theirs.fresh().get("key").await.unwrap().is_none(), "a fresh get bypasses the cache");
         blocks.put("key", second.clone()).await.unwrap();
         let after = places(blocks.stat("key").await.unwrap().unwrap());
-        assert!(after.into_iter().all(|place| !before.contains(&place)), "the old place rests");
-        // What the fresh get learned took the lease away; the lease of another reader goes on.
+        assert!(after.into_iter().all(|place| !before.contains(&place)), "the old location is in quarantine");
+        // The fresh get dropped this reader's old lease. Leases of other readers remain valid.
         let seen = theirs.get("key").await.unwrap();
         assert!(seen.is_none_or(|value| value.bytes == first || value.bytes == second));
         assert!(theirs.fresh().get("key").await.unwrap().unwrap().bytes == second);
-        // Now with a lease on what is deleted and created again, and no fresh get between.
+        // Repeat without a fresh get, so that the reader keeps its lease on the deleted value.
         blocks.delete("key").await.unwrap().unwrap();
         let third = blocks.put("key", first.clone()).await.unwrap();
-        let seen = theirs.get("key").await.unwrap().expect("it exists, or its lease goes on");
+        let seen = theirs.get("key").await.unwrap().expect("the new or the leased value is readable");
         assert!(if seen.version == third { seen.bytes == first } else { seen.bytes == second });
         old += u32::from(seen.version != third);
     }
-    assert!(old > 0, "no get went through a lease on what was deleted");
+    assert!(old > 0, "no get used a lease on a deleted value");
     reader.close().await.unwrap();
     client.close().await.unwrap();
 }
 
-/// The longest grant, the rest after it, and room for a busy machine.
+/// The longest grant TTL plus quarantine, with a margin for busy machines.
 const ALL_FREE_WITHIN: Duration = Duration::from_secs(90);
 
-/// A full pool under probes and under leases: probes keep nothing, leases keep it until they are over, and nobody is told that nothing comes.
+/// Probes (exists, list, stat) do not delay the reuse of memory, while leases delay it until they expire. In both cases
+/// a refused put gets a retry hint.
 #[tokio::test]
-async fn a_full_pool_comes_back_under_a_storm_of_probes_at_once_and_after_their_end_under_leases() {
+async fn leases_delay_memory_reuse_and_probes_do_not() {
     let cluster = TestCluster::start_with(|spec| {
         small(spec, 1, REGION);
-        // What is full stays full.
+        // Disables eviction.
         spec.eviction.low_water_permille = 0;
     })
     .await;
     let client = cluster.client().await;
     let blocks = create_namespace(&client, 1, None).await;
-    let hasty = cluster
+    let short_timeout = cluster
         .client_with(Options {
             timeout: Duration::from_millis(700),
             idle: Duration::from_millis(100),
             ..Options::default()
         })
         .await;
-    let fast = hasty.namespace(&blocks.info().name).await.unwrap();
+    let fast = short_timeout.namespace(&blocks.info().name).await.unwrap();
     let mut keys: Vec<Key> = Vec::new();
-    // Each round: fill, storm or read, delete all, write again.
+    // Each round fills the pool, starts probes or reads, deletes all keys and writes again.
     for leased in [false, true] {
-        // A grant whose answer came too late for the hasty client lasts until its end, and then its memory rests.
+        // If a Grant reply arrived after the client's timeout, that grant must expire and leave quarantine first.
         eventually(ALL_FREE_WITHIN, "all memory of values is free", async || {
             let space = cluster.space().await;
             (space.free > 0 && [space.committed, space.resting] == [0; 2]).then_some(())
         })
         .await;
-        // Extents are lent while it fills: full is what is refused again and again.
+        // Extents are lent on demand, so only repeated refusals show that the pool is full.
         let mut refusals = 0;
         while refusals < 3 {
             let key = Key::new(format!("{{k}}{leased}-{}", keys.len())).unwrap();
@@ -126,8 +126,9 @@ async fn a_full_pool_comes_back_under_a_storm_of_probes_at_once_and_after_their_
         keys.clear();
         let refused = fast.put("{k}early", pattern(1, BYTES)).await;
         match refused {
-            // Whatever rests is coming back.
-            Err(PutError::NoSpace { retry_after, .. }) => assert!(retry_after.is_some(), "resting space is coming"),
+            Err(PutError::NoSpace { retry_after, .. }) => {
+                assert!(retry_after.is_some(), "quarantine gives a retry hint")
+            }
             Err(PutError::Deadline { .. }) => {}
             Err(other) => panic!("{other}"),
             Ok(_) => keys.push(Key::new("{k}early").unwrap()),
@@ -135,7 +136,7 @@ async fn a_full_pool_comes_back_under_a_storm_of_probes_at_once_and_after_their_
         if leased {
             assert!(keys.is_empty(), "memory under a lease was granted");
         }
-        // Under probes while they go on; under leases when nobody asks for more.
+        // Probes may continue, but reads must stop so that their leases expire.
         if leased {
             stop.store(true, Ordering::Relaxed);
         }
@@ -150,6 +151,6 @@ async fn a_full_pool_comes_back_under_a_storm_of_probes_at_once_and_after_their_
         blocks.delete_many(&keys).await;
         keys.clear();
     }
-    hasty.close().await.unwrap();
+    short_timeout.close().await.unwrap();
     client.close().await.unwrap();
 }

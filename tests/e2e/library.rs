@@ -1,4 +1,4 @@
-//! All processes of a cluster move bytes with one and the same libfabric: the one of this run (see `cargo xtask libfabric`).
+//! Checks that all processes load the libfabric selected for this run (see `cargo xtask libfabric`).
 
 use quarry_tests::shared;
 use std::{collections::BTreeSet, fs};
@@ -13,7 +13,7 @@ fn loaded(pid: u32) -> BTreeSet<String> {
 #[tokio::test]
 async fn data_nodes_load_the_libfabric_of_their_clients() {
     let cluster = shared().await;
-    // Loads it.
+    // This call loads the library.
     let (major, minor) = quarry_fabric::library_version();
     let ours = loaded(std::process::id());
     assert_eq!(ours.len(), 1, "{ours:?}");

@@ -1,14 +1,12 @@
-//! End to end: what users of Quarry see, on a cluster of real processes that stays healthy.
+//! End-to-end tests of user-visible behaviour on a healthy cluster of real processes.
 //!
-//! Proves the outcomes of puts, gets, deletes, namespaces and commands, the limits, and that malformed requests are refused typed and change
-//! nothing. What happens when processes fail stands in the suites `faults` and `crash`. Unless a test needs a cluster of its own, all share
-//! one and take namespaces of their own.
-#![expect(clippy::unwrap_used, reason = "tests may fail by panicking, helpers of tests too")]
+//! They cover puts, gets, deletes, namespaces, commands, limits and malformed requests. The `faults` and `crash` suites
+//! cover process failures. Most tests share one cluster and use separate namespaces.
+#![expect(clippy::unwrap_used, reason = "test helpers report failures by panicking")]
 
 mod batches;
 mod commands;
 mod commits;
-mod doors;
 mod drops;
 mod eviction;
 mod health;
@@ -27,5 +25,6 @@ mod revocations;
 mod revoked;
 mod shards;
 mod trust;
+mod validation;
 mod values;
 mod versions;

@@ -1,4 +1,4 @@
-//! Moves on a cluster with mutual TLS: memory that is free in pieces becomes free as a whole, and who reads meanwhile notices nothing.
+//! Compaction on a cluster with mutual TLS: moving values frees whole extents without disturbing readers.
 
 use quarry_client::{Key, Namespace, Options, PutError};
 use quarry_tests::{TestCluster, cluster::create_namespace, seed::pattern, soon};
@@ -25,19 +25,19 @@ async fn extents_of(blocks: &Namespace, key: &Key) -> BTreeSet<Place> {
 }
 
 #[tokio::test]
-async fn values_that_are_read_all_the_time_are_moved_out_of_sparse_extents_and_no_get_fails_or_shows_other_bytes() {
+async fn compaction_does_not_disturb_readers() {
     let cluster = TestCluster::start_with(|spec| {
         spec.metas = 1;
         spec.data_nodes = NODES;
         spec.region_bytes = vec![REGION];
-        // What is moved here is not evicted.
+        // Disables eviction.
         spec.eviction.low_water_permille = 0;
     })
     .await;
-    let hasty = Options { timeout: Duration::from_millis(700), ..Options::default() };
-    let writer = cluster.client_with(hasty).await;
+    let short_timeout = Options { timeout: Duration::from_millis(700), ..Options::default() };
+    let writer = cluster.client_with(short_timeout).await;
     let blocks = create_namespace(&writer, 2, None).await;
-    // Something in every extent of both nodes.
+    // Put at least one value in every extent of both nodes.
     let mut keys: Vec<Key> = Vec::new();
     let mut seen: BTreeSet<Place> = BTreeSet::new();
     let everywhere = NODES as usize * 16;
@@ -48,21 +48,21 @@ async fn values_that_are_read_all_the_time_are_moved_out_of_sparse_extents_and_n
                 seen.append(&mut extents_of(&blocks, &key).await);
                 keys.push(key);
             }
-            // Extents are lent while it fills.
+            // Extents are lent on demand, so a put may fail temporarily.
             Err(PutError::NoSpace { .. } | PutError::Deadline { .. }) => assert!(keys.len() < 200, "{seen:?}"),
             Err(other) => panic!("{other}"),
         }
     }
-    // One value, more or less, stays in each extent. Its writer is gone, so no grant lasts.
+    // Keep about one value per extent, and close the writer so that no grant stays open.
     let mut kept: Vec<(usize, Key)> = Vec::new();
     let mut gone: Vec<Key> = Vec::new();
     let mut covered: BTreeSet<Place> = BTreeSet::new();
     for (seed, key) in keys.into_iter().enumerate() {
-        let lies_in = extents_of(&blocks, &key).await;
-        if lies_in.is_subset(&covered) {
+        let extents = extents_of(&blocks, &key).await;
+        if extents.is_subset(&covered) {
             gone.push(key);
         } else {
-            covered.extend(lies_in);
+            covered.extend(extents);
             kept.push((seed, key));
         }
     }
@@ -106,9 +106,9 @@ async fn values_that_are_read_all_the_time_are_moved_out_of_sparse_extents_and_n
         (nodes.len() == NODES as usize).then_some(after)
     })
     .await;
-    // And through every lease on the old places.
+    // Keep reading, to exercise the leases on the old locations.
     let so_far = reads.load(Ordering::Relaxed);
-    soon("reads go on", async || (reads.load(Ordering::Relaxed) > so_far + 500).then_some(())).await;
+    soon("reads continue", async || (reads.load(Ordering::Relaxed) > so_far + 500).then_some(())).await;
     stop.store(true, Ordering::Relaxed);
     for reader in readers {
         reader.await.unwrap();
@@ -116,7 +116,7 @@ async fn values_that_are_read_all_the_time_are_moved_out_of_sparse_extents_and_n
     let moved = before.iter().zip(&after).filter(|(before, after)| before.copies != after.copies).count();
     assert!(moved > 0);
     for (before, after) in before.iter().zip(&after) {
-        assert_eq!((before.version, before.copies.len()), (after.version, after.copies.len()), "moved is not replaced");
+        assert_eq!((before.version, before.copies.len()), (after.version, after.copies.len()), "a move keeps both");
     }
     assert_eq!(client.stats().damaged_copies, 0, "a place was used again while it was read");
     client.close().await.unwrap();

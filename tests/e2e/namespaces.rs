@@ -1,18 +1,18 @@
-//! Namespaces: made once, known to all.
+//! Creation, lookup and isolation of namespaces.
 
 use quarry_client::{CallError, NamespaceError, NamespaceSpec};
 use quarry_proto::{refusal::Refusal, v1};
 use quarry_tests::{
     calls::{self, at_leader, refusal},
     cluster::fresh_name,
-    raw::Wish,
+    raw::GrantParams,
     shared,
 };
 use quarry_wire::ids::NamespaceId;
 use std::time::Duration;
 
 #[tokio::test]
-async fn a_namespace_is_made_once_and_found_by_all() {
+async fn namespace_is_created_once_and_visible_to_all_clients() {
     let cluster = shared().await;
     let client = cluster.client().await;
     let name = fresh_name("once");
@@ -61,12 +61,12 @@ async fn keys_of_one_namespace_are_not_seen_in_another() {
 }
 
 #[tokio::test]
-async fn the_servers_refuse_a_namespace_number_that_was_never_given() {
+async fn servers_refuse_an_unknown_namespace_id() {
     let cluster = shared().await;
     let raw = cluster.raw().await;
     let unknown = NamespaceId(0x00ff_fff0);
-    let wish = Wish { namespace: unknown, slot_size: 4096, slots: 1, ttl: Duration::ZERO, avoid: Vec::new() };
-    assert!(matches!(refusal(raw.grant(&wish).await), Refusal::UnknownNamespace(it) if it.id == unknown.0));
+    let params = GrantParams { namespace: unknown, slot_size: 4096, slots: 1, ttl: Duration::ZERO, avoid: Vec::new() };
+    assert!(matches!(refusal(raw.grant(&params).await), Refusal::UnknownNamespace(it) if it.id == unknown.0));
     assert!(
         matches!(refusal(raw.resolve(unknown, &["key"]).await), Refusal::UnknownNamespace(it) if it.id == unknown.0)
     );
@@ -74,12 +74,12 @@ async fn the_servers_refuse_a_namespace_number_that_was_never_given() {
     let deleted = at_leader(raw.metas(), |mut control| async move {
         let items = vec![v1::DeleteItem { key: "key".into(), expected: None }];
         let request = v1::DeleteRequest { shard: 1, request: Some(request), namespace: unknown.0, items };
-        calls::done(control.delete(request)).await
+        calls::reply(control.delete(request)).await
     })
     .await;
-    // A delete of what cannot be there is refused or finds nothing; it never deletes.
+    // A delete in an unknown namespace is either refused or finds nothing.
     match deleted {
-        Err(calls::Turned::Refused(Refusal::UnknownNamespace(it))) => assert_eq!(it.id, unknown.0),
+        Err(calls::CallFailure::Refused(Refusal::UnknownNamespace(it))) => assert_eq!(it.id, unknown.0),
         Ok(reply) => assert_eq!(reply.outcomes[0].code(), v1::delete_outcome::Code::NotFound),
         other => panic!("{other:?}"),
     }

@@ -1,11 +1,11 @@
-//! What operators see of a running cluster: metrics, health, logs that follow one call.
+//! Observability: metrics, health endpoints and request ids in logs.
 
 use quarry::scrape::{Scrape, get};
-use quarry_tests::{Member, TestCluster, cluster::SHARD, eventually, soon, wait::PATIENCE};
+use quarry_tests::{Member, TestCluster, cluster::SHARD, eventually, soon, wait::TIMEOUT};
 use std::{collections::BTreeMap, collections::BTreeSet, fs, process::Stdio, time::Duration};
 use tokio::process::Command;
 
-const ASK: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The admin address of every process.
 async fn admin_ports(cluster: &TestCluster) -> BTreeMap<Member, String> {
@@ -19,27 +19,27 @@ async fn admin_ports(cluster: &TestCluster) -> BTreeMap<Member, String> {
 async fn scrape_all(ports: &BTreeMap<Member, String>) -> BTreeMap<Member, Scrape> {
     let mut all = BTreeMap::new();
     for (member, address) in ports {
-        all.insert(*member, Scrape::of(address, ASK).await.unwrap());
+        all.insert(*member, Scrape::of(address, REQUEST_TIMEOUT).await.unwrap());
     }
     all
 }
 
 #[tokio::test]
-async fn every_process_shows_documented_metrics_that_move_with_work_and_says_that_it_lives_and_serves() {
+async fn every_process_exports_health_and_documented_metrics() {
     let cluster = TestCluster::start().await;
     let ports = admin_ports(&cluster).await;
     assert_eq!(ports.len(), 5);
     for (member, address) in &ports {
         for path in ["/livez", "/readyz"] {
-            eventually(PATIENCE, &format!("{member}{path} is 200"), async || {
-                (get(address, path, ASK).await.ok()?.status == 200).then_some(())
+            eventually(TIMEOUT, &format!("{member}{path} is 200"), async || {
+                (get(address, path, REQUEST_TIMEOUT).await.ok()?.status == 200).then_some(())
             })
             .await;
         }
         let status: serde_json::Value =
-            serde_json::from_str(&get(address, "/status", ASK).await.unwrap().body).unwrap();
+            serde_json::from_str(&get(address, "/status", REQUEST_TIMEOUT).await.unwrap().body).unwrap();
         assert_eq!((&status["node"], &status["ready"]), (&member.node().0.into(), &true.into()), "{status}");
-        assert_eq!(get(address, "/nothing", ASK).await.unwrap().status, 404);
+        assert_eq!(get(address, "/nothing", REQUEST_TIMEOUT).await.unwrap().status, 404);
     }
     let before = scrape_all(&ports).await;
     let (client, blocks) = cluster.namespace().await;
@@ -47,8 +47,8 @@ async fn every_process_shows_documented_metrics_that_move_with_work_and_says_tha
         blocks.put(format!("key-{key}"), vec![7; 10_000]).await.unwrap();
         assert!(blocks.get(format!("key-{key}")).await.unwrap().is_some());
     }
-    let leader = soon("the shard has a leader", async || cluster.leader(SHARD, PATIENCE).await.ok()).await;
-    let after = eventually(PATIENCE, "the numbers of the leader show eight keys", async || {
+    let leader = soon("the shard has a leader", async || cluster.leader(SHARD, TIMEOUT).await.ok()).await;
+    let after = eventually(TIMEOUT, "the numbers of the leader show eight keys", async || {
         let now = scrape_all(&ports).await;
         (now[&leader].sum("quarry_meta_keys", &[]) >= 8.0).then_some(now)
     })
@@ -77,17 +77,17 @@ async fn every_process_shows_documented_metrics_that_move_with_work_and_says_tha
             assert!(catalogue.contains_key(name), "{member} shows {name}, which is not documented");
         }
     }
-    // What no process shows after work like this either needs an event that did not happen, or belongs to clients.
+    // Every documented metric must be exported, except client metrics and those whose event did not occur.
     let shown: BTreeSet<&str> = after.values().flat_map(Scrape::names).collect();
     let needs = ["quarry_raft_snapshot_bytes", "quarry_raft_snapshot_duration_seconds", "quarry_rpc_refusals_total"];
     for name in catalogue.keys().filter(|name| !name.starts_with("quarry_client_") && !needs.contains(&name.as_str())) {
-        assert!(shown.contains(name.as_str()), "{name} is documented and shown by nobody");
+        assert!(shown.contains(name.as_str()), "{name} is documented but not exported");
     }
     client.close().await.unwrap();
 }
 
 #[tokio::test]
-async fn one_puts_request_id_is_in_the_logs_of_the_client_the_coordinator_and_the_leader() {
+async fn request_id_appears_in_client_coordinator_and_leader_logs() {
     let cluster = TestCluster::start_with(|spec| {
         spec.environment.push(("QUARRY_LOG".to_owned(), "info,quarry_proto=debug".to_owned()));
         spec.environment.push(("QUARRY_LOG_FORMAT".to_owned(), "json".to_owned()));
@@ -105,13 +105,13 @@ async fn one_puts_request_id_is_in_the_logs_of_the_client_the_coordinator_and_th
         .await
         .unwrap();
     assert!(output.status.success(), "{output:?}");
-    let said = String::from_utf8(output.stderr).unwrap();
-    let lines: Vec<serde_json::Value> = said.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-    let put = lines.iter().find(|line| line["span"]["call"] == "put").unwrap_or_else(|| panic!("{said}"));
+    let stderr = String::from_utf8(output.stderr).unwrap();
+    let lines: Vec<serde_json::Value> = stderr.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+    let put = lines.iter().find(|line| line["span"]["call"] == "put").unwrap_or_else(|| panic!("{stderr}"));
     let id = put["span"]["request"].as_str().unwrap().to_owned();
     assert_eq!(id.len(), 16, "64 random bits: {id}");
-    let leader = soon("the shard has a leader", async || cluster.leader(SHARD, PATIENCE).await.ok()).await;
-    // Whether `member` logged a call of this method under the id, and as which node and shard.
+    let leader = soon("the shard has a leader", async || cluster.leader(SHARD, TIMEOUT).await.ok()).await;
+    // Whether `member` logged a call of `method` with the right request id, shard and node.
     let logged = |member: Member, method: &str| {
         let text = fs::read_to_string(cluster.log_file(member)).unwrap();
         let lines = text.lines().filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok());
@@ -122,7 +122,7 @@ async fn one_puts_request_id_is_in_the_logs_of_the_client_the_coordinator_and_th
                 && line["node"] == member.node().0
         })
     };
-    eventually(PATIENCE, "the leader logged grant and publish", async || {
+    eventually(TIMEOUT, "the leader logged grant and publish", async || {
         let both = ["/quarry.v1.Control/Grant", "/quarry.v1.Control/Publish"];
         both.into_iter().all(|method| logged(leader, method)).then_some(())
     })

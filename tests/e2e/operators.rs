@@ -1,84 +1,84 @@
-//! What operators do: status without a leader, draining by SIGTERM, a configuration that is refused.
+//! Operator tasks: status without a leader, leadership transfer, draining and repeated bootstrap.
 
 use quarry_client::NamespaceSpec;
 use quarry_tests::{
     Signal, TestCluster, calls,
     cluster::{DIRECTORY, SHARD, fresh_name},
     eventually, shared, tools,
-    wait::PATIENCE,
+    wait::TIMEOUT,
 };
 use std::time::Duration;
 
 #[tokio::test]
-async fn raft_admin_tells_the_status_without_a_leader_and_health_says_so() {
+async fn status_works_and_health_fails_without_a_leader() {
     let mut cluster = TestCluster::start().await;
     let file = cluster.cluster_file().display().to_string();
-    let ask = async |verb: &str| {
-        let ran = tools::run("raft-admin", &[verb, "--cluster", &file]).await;
-        (ran.is_well(), ran.text)
+    let admin = async |verb: &str| {
+        let output = tools::run("raft-admin", &[verb, "--cluster", &file]).await;
+        (output.succeeded(), output.stdout)
     };
-    let (healthy, text) = ask("health").await;
+    let (healthy, text) = admin("health").await;
     assert!(healthy, "{text}");
-    // One that leads no group stays, so that nobody leads.
-    let leaders = [cluster.leader(DIRECTORY, PATIENCE).await.unwrap(), cluster.leader(SHARD, PATIENCE).await.unwrap()];
+    // The survivor leads no group, so the cluster is left without leaders.
+    let leaders = [cluster.leader(DIRECTORY, TIMEOUT).await.unwrap(), cluster.leader(SHARD, TIMEOUT).await.unwrap()];
     let (mut killed, mut left): (Vec<_>, Vec<_>) = cluster.metas().into_iter().partition(|meta| leaders.contains(meta));
     let alone = left.pop().expect("two groups have at most two leaders");
     killed.extend(left);
     for meta in &killed {
         cluster.kill(*meta, Signal::KILL).await.unwrap();
     }
-    let (answered, text) = ask("status").await;
+    let (answered, text) = admin("status").await;
     assert!(answered && text.contains(&cluster.address(alone)), "{text}");
     let status = cluster.status(alone).await.unwrap();
     assert!(status.groups.iter().all(|group| group.role != "leader"), "{:?}", status.groups);
-    let (healthy, text) = ask("health").await;
+    let (healthy, text) = admin("health").await;
     assert!(!healthy, "{text}");
     for meta in &killed {
         cluster.restart(*meta).unwrap();
     }
-    cluster.wait_ready(PATIENCE).await.unwrap();
-    eventually(PATIENCE, "raft-admin health is good again", async || ask("health").await.0.then_some(())).await;
+    cluster.wait_ready(TIMEOUT).await.unwrap();
+    eventually(TIMEOUT, "raft-admin health is good again", async || admin("health").await.0.then_some(())).await;
 }
 
 #[tokio::test]
-async fn raft_admin_moves_leaderships_and_drains_a_meta_node_and_says_only_what_happened() {
+async fn raft_admin_transfers_leadership_and_drains_a_meta_node() {
     let cluster = TestCluster::start().await;
     let (file, metas) = (cluster.cluster_file().display().to_string(), cluster.metas());
-    let ask = async |line: &str| {
-        let words: Vec<&str> = line.split(' ').chain(["--cluster", &file]).collect();
-        let ran = tools::run("raft-admin", &words).await;
-        (ran.code, ran.text + &ran.said)
+    let admin = async |line: &str| {
+        let args: Vec<&str> = line.split(' ').chain(["--cluster", &file]).collect();
+        let output = tools::run("raft-admin", &args).await;
+        (output.code, output.stdout + &output.stderr)
     };
-    let leader = cluster.leader(SHARD, PATIENCE).await.unwrap();
+    let leader = cluster.leader(SHARD, TIMEOUT).await.unwrap();
     let to = *metas.iter().find(|meta| **meta != leader).unwrap();
-    let (code, text) = ask(&format!("leader transfer --group {SHARD} --to {} --timeout 20s", to.node().0)).await;
+    let (code, text) = admin(&format!("leader transfer --group {SHARD} --to {} --timeout 20s", to.node().0)).await;
     assert!(code == Some(0) && text.contains("now"), "{code:?} {text}");
     for unknown in ["--group 77 --to 1", "--group 0 --to 77"] {
-        assert_eq!(ask(&format!("leader transfer {unknown}")).await.0, Some(3), "{unknown}");
+        assert_eq!(admin(&format!("leader transfer {unknown}")).await.0, Some(3), "{unknown}");
     }
     for unknown in ["hash --group 77", "region rotate 101/77", "region rotate 77"] {
-        assert_eq!(ask(unknown).await.0, Some(3), "{unknown}");
+        assert_eq!(admin(unknown).await.0, Some(3), "{unknown}");
     }
 
-    // It leads nothing when the command ends, and health tells that something is missing.
-    let drained = cluster.leader(DIRECTORY, PATIENCE).await.unwrap();
-    let (code, text) = ask(&format!("drain {} --timeout 20s", drained.node().0)).await;
-    assert!(code == Some(0) && text.contains("leads nothing"), "{code:?} {text}");
+    // After the drain the node leads no group, and the cluster is degraded.
+    let drained = cluster.leader(DIRECTORY, TIMEOUT).await.unwrap();
+    let (code, text) = admin(&format!("drain {} --timeout 20s", drained.node().0)).await;
+    assert!(code == Some(0) && text.contains("leads no group"), "{code:?} {text}");
     let status = cluster.status(drained).await.unwrap();
     assert!(status.draining && status.groups.iter().all(|group| group.role != "leader"), "{:?}", status.groups);
-    let (code, text) = ask("health").await;
-    assert!(code == Some(1) && text.contains("drains"), "{code:?} {text}");
-    let (code, text) = ask(&format!("leader transfer --group {SHARD} --to {}", drained.node().0)).await;
-    assert!(code == Some(6) && text.contains("drains"), "{code:?} {text}");
-    assert_eq!(ask("drain 77").await.0, Some(3), "no such node");
-    let (code, text) = ask(&format!("drain {} --undo", drained.node().0)).await;
+    let (code, text) = admin("health").await;
+    assert!(code == Some(1) && text.contains("is draining"), "{code:?} {text}");
+    let (code, text) = admin(&format!("leader transfer --group {SHARD} --to {}", drained.node().0)).await;
+    assert!(code == Some(6) && text.contains("is draining"), "{code:?} {text}");
+    assert_eq!(admin("drain 77").await.0, Some(3), "no such node");
+    let (code, text) = admin(&format!("drain {} --undo", drained.node().0)).await;
     assert_eq!(code, Some(0), "{text}");
-    // The others hear with its next answers that it takes part again.
-    eventually(PATIENCE, "leaderships that are spread", async || {
-        let (code, text) = ask("leader balance --timeout 20s -o json").await;
-        let told: serde_json::Value = serde_json::from_str(&text).ok()?;
+    // The other nodes learn from the node's next replies that the drain has ended.
+    eventually(TIMEOUT, "leaderships that are spread", async || {
+        let (code, text) = admin("leader balance --timeout 20s -o json").await;
+        let report: serde_json::Value = serde_json::from_str(&text).ok()?;
         let led = |node: &serde_json::Value| node["leads"].as_array().map_or(0, Vec::len);
-        let loads: Vec<usize> = told["nodes"].as_array()?.iter().map(led).collect();
+        let loads: Vec<usize> = report["nodes"].as_array()?.iter().map(led).collect();
         let even = loads.len() == metas.len() && loads.iter().max()? - loads.iter().min()? <= 1;
         (code == Some(0) && even).then_some(())
     })
@@ -89,7 +89,7 @@ async fn raft_admin_moves_leaderships_and_drains_a_meta_node_and_says_only_what_
 async fn sigterm_drains_every_process_while_clients_write() {
     let mut cluster = TestCluster::start().await;
     let (client, blocks) = cluster.namespace().await;
-    // Meta nodes first, one by one: each hands its leaderships over, so that writes go on.
+    // Restart the meta nodes one at a time. Each transfers its leaderships, so writes continue.
     let writer = {
         let blocks = blocks.clone();
         tokio::spawn(async move {
@@ -106,9 +106,9 @@ async fn sigterm_drains_every_process_while_clients_write() {
         let status = cluster.kill(meta, Signal::TERM).await.unwrap().unwrap();
         assert!(status.success(), "{meta} ended with {status}");
         cluster.restart(meta).unwrap();
-        cluster.wait_ready(PATIENCE).await.unwrap();
+        cluster.wait_ready(TIMEOUT).await.unwrap();
     }
-    assert!(!writer.is_finished(), "the writer met {:?}", writer.await);
+    assert!(!writer.is_finished(), "the writer failed: {:?}", writer.await);
     writer.abort();
     let mut count = 0;
     while blocks.get(format!("key-{count}")).await.unwrap().is_some() {

@@ -1,4 +1,4 @@
-//! Pins on a real cluster: what is pinned stays while everything around it is used again (*Leases hold*, *Nothing leaks*).
+//! Pinned values survive while the memory around them is reused (*Leases hold*, *Nothing leaks*).
 
 use quarry_client::{Key, PinError, PutError};
 use quarry_tests::{
@@ -6,20 +6,20 @@ use quarry_tests::{
     cluster::{SHARD, create_namespace},
     seed::pattern,
     soon,
-    wait::PATIENCE,
+    wait::TIMEOUT,
 };
 use quarry_wire::limits::extent_bytes;
 use std::time::Duration;
 use tokio::task::JoinSet;
 
-/// One to an extent of the smallest region: a grant has one slot and is over once that is committed, so that what is deleted rests for its
-/// quarantine and not until the grant's end.
+/// One value fills an extent of the smallest region. Each grant then has one slot and ends at its commit, so deleted
+/// memory waits only for quarantine and not for the grant's expiry.
 const BYTES: usize = 50_000;
 const REGION: u64 = 1 << 20;
 
-/// All other memory of the region is used over again, under a leader that did not give the pin; then it is renewed, read and released.
+/// A new leader renews the pin and reuses all other memory of the region. The pinned value must stay readable.
 #[tokio::test]
-async fn a_pinned_value_outlives_its_key_and_its_leader_and_its_memory_comes_back_when_the_pin_ends() {
+async fn pinned_value_survives_delete_and_leader_change_until_released() {
     let mut cluster = TestCluster::start_with(|spec| {
         spec.data_nodes = 1;
         spec.region_bytes = vec![REGION];
@@ -31,15 +31,15 @@ async fn a_pinned_value_outlives_its_key_and_its_leader_and_its_memory_comes_bac
     for (seed, key) in [(1, &pinned), (2, &left)] {
         blocks.put(key, pattern(seed, BYTES)).await.unwrap();
     }
-    let pin = blocks.pin(std::slice::from_ref(&pinned), 4 * PATIENCE).await.unwrap();
-    // Of a client that is gone: nobody will release it.
+    let pin = blocks.pin(std::slice::from_ref(&pinned), 4 * TIMEOUT).await.unwrap();
+    // Simulates a crashed client, which never releases its pin.
     std::mem::forget(blocks.pin(std::slice::from_ref(&left), Duration::from_secs(2)).await.unwrap());
     let deleted = blocks.delete_many(&[pinned.clone(), left.clone()]).await;
     assert!(deleted.iter().all(|outcome| matches!(outcome, Ok(Some(_)))));
     assert!(cluster.space().await.pinned >= BYTES as u64);
-    let leader = cluster.leader(SHARD, PATIENCE).await.unwrap();
+    let leader = cluster.leader(SHARD, TIMEOUT).await.unwrap();
     cluster.kill(leader, Signal::KILL).await.unwrap();
-    pin.renew(4 * PATIENCE).await.unwrap();
+    pin.renew(4 * TIMEOUT).await.unwrap();
     let extents = REGION / extent_bytes(REGION);
     let mut written = 0;
     let mut round = 10;
@@ -47,16 +47,16 @@ async fn a_pinned_value_outlives_its_key_and_its_leader_and_its_memory_comes_bac
         let key = format!("{{k}}churn-{round}");
         match blocks.put(&key, pattern(round, BYTES)).await {
             Ok(_) => written += 1,
-            // All that is not pinned rests.
+            // All unpinned memory is in quarantine.
             Err(PutError::NoSpace { .. } | PutError::Deadline { .. }) => {}
             Err(other) => panic!("{other}"),
         }
         blocks.delete(&key).await.unwrap();
         round += 1;
     }
-    // Probes: a get with a lease would let all that rests rest for longer.
+    // Use `exists`, because the lease of a get would extend the quarantine.
     assert!(!blocks.exists(&pinned).await.unwrap());
-    assert!(pin.get(&pinned).await.unwrap().unwrap().bytes == pattern(1, BYTES), "others wrote over it");
+    assert!(pin.get(&pinned).await.unwrap().unwrap().bytes == pattern(1, BYTES), "the value was overwritten");
     let space = cluster.space().await;
     assert!(space.pinned >= BYTES as u64 && space.pinned < 2 * BYTES as u64, "the other pin is over: {space:?}");
     pin.release().await.unwrap();
@@ -68,12 +68,12 @@ async fn a_pinned_value_outlives_its_key_and_its_leader_and_its_memory_comes_bac
     })
     .await;
     cluster.restart(leader).unwrap();
-    cluster.wait_ready(PATIENCE).await.unwrap();
-    cluster.agree().await;
+    cluster.wait_ready(TIMEOUT).await.unwrap();
+    cluster.assert_converged().await;
 }
 
 #[tokio::test]
-async fn a_pin_is_bounded_by_length_and_by_number_and_says_so() {
+async fn pin_duration_and_count_are_limited() {
     let cluster = quarry_tests::cluster::shared().await;
     let (client, blocks) = cluster.namespace().await;
     let key = Key::new("key").unwrap();
@@ -82,13 +82,13 @@ async fn a_pin_is_bounded_by_length_and_by_number_and_says_so() {
     let long = blocks.pin(&names, Duration::from_secs(601)).await;
     assert!(matches!(long, Err(PinError::Duration { .. })), "{long:?}");
     let (mut pins, mut refused) = (Vec::new(), Vec::new());
-    let mut asked = JoinSet::new();
+    let mut tasks = JoinSet::new();
     for _ in 0..200 {
         let (blocks, names) = (blocks.clone(), names.clone());
-        asked.spawn(async move { blocks.pin(&names, PATIENCE).await });
+        tasks.spawn(async move { blocks.pin(&names, TIMEOUT).await });
     }
-    for answer in asked.join_all().await {
-        match answer {
+    for result in tasks.join_all().await {
+        match result {
             Ok(pin) => pins.push(pin),
             Err(error) => refused.push(error),
         }
@@ -98,17 +98,17 @@ async fn a_pin_is_bounded_by_length_and_by_number_and_says_so() {
         match refused {
             PinError::TooMany { resource, limit, retry_after } => {
                 assert_eq!((&resource[..], limit), ("pins of one client in a shard", pins.len() as u64));
-                assert!(retry_after <= PATIENCE && !retry_after.is_zero());
+                assert!(retry_after <= TIMEOUT && !retry_after.is_zero());
             }
             other => panic!("{other:?}"),
         }
     }
-    // Another client is not hurt.
+    // The limit does not affect other clients.
     let other = cluster.client().await;
     let theirs = other.namespace(&blocks.info().name).await.unwrap();
-    theirs.pin(&names, PATIENCE).await.unwrap().release().await.unwrap();
+    theirs.pin(&names, TIMEOUT).await.unwrap().release().await.unwrap();
     pins.pop().unwrap().release().await.unwrap();
-    blocks.pin(&names, PATIENCE).await.unwrap().release().await.unwrap();
+    blocks.pin(&names, TIMEOUT).await.unwrap().release().await.unwrap();
     let released: JoinSet<_> = pins.into_iter().map(quarry_client::Pin::release).collect();
     assert!(released.join_all().await.iter().all(Result::is_ok));
     other.close().await.unwrap();

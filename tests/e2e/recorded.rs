@@ -1,4 +1,4 @@
-//! What earlier builds wrote is read by this one: their files, logs and snapshots.
+//! Backward compatibility with the files, logs and snapshots of earlier builds.
 
 use quarry::local::{LocalCluster, LocalSpec, Member};
 use quarry_client::{Client, Cluster, Options};
@@ -6,7 +6,7 @@ use quarry_tests::{
     Seed, calls,
     cluster::{SHARD, spec},
     soon,
-    wait::PATIENCE,
+    wait::TIMEOUT,
 };
 use std::{
     fs,
@@ -15,14 +15,15 @@ use std::{
     process::{Command, Stdio},
 };
 
-/// A cluster's folder as version 0.1 of 30 November 2026 left it: one meta node, whose shard has a snapshot at entry 59 and a log to entry 98,
-/// two data nodes, no TLS. Values were put, replaced and deleted, a certificate was revoked, a region and a signing key were changed.
+/// A cluster folder written by version 0.1 on 30 November 2026: one meta node, two data nodes, no TLS. The shard has a
+/// snapshot at entry 59 and a log up to entry 98. The history includes puts, replaces, deletes, a revocation, and
+/// rotations of a region and a signing key.
 const RECORDED: &[u8] = include_bytes!("recorded/cluster-0.1.tar.gz");
-/// Where that folder was, and the ports of its processes.
+/// The path and ports that the recorded files refer to.
 const FOLDER: &str = "/tmp/rec2/c";
 const PORTS: [u16; 3] = [24996, 24997, 24998];
 
-/// Unpacks the folder below `dir`, for another place and other ports.
+/// Unpacks the folder under `dir` and rewrites its paths and ports.
 fn unpack(dir: &Path, ports: [u16; 3]) -> PathBuf {
     let folder = dir.join("cluster");
     fs::create_dir(&folder).unwrap();
@@ -39,36 +40,36 @@ fn unpack(dir: &Path, ports: [u16; 3]) -> PathBuf {
     ] {
         let path = folder.join(file);
         let mut text = fs::read_to_string(&path).unwrap().replace(FOLDER, folder.to_str().unwrap());
-        for (was, is) in PORTS.iter().zip(ports) {
-            text = text.replace(&format!("127.0.0.1:{was}"), &format!("127.0.0.1:{is}"));
+        for (old, new) in PORTS.iter().zip(ports) {
+            text = text.replace(&format!("127.0.0.1:{old}"), &format!("127.0.0.1:{new}"));
         }
         fs::write(&path, text).unwrap();
     }
     folder
 }
 
-/// The recorded cluster on ports that are free.
+/// Opens the recorded cluster on free ports.
 fn open(dir: &Path, spec: &LocalSpec) -> LocalCluster {
     let mut seed = Seed::draw();
     let mut last = String::new();
-    for turn in 0..20 {
+    for attempt in 0..20 {
         let first = 20_000 + u16::try_from(seed.below(10_000)).unwrap();
-        let dir = dir.join(turn.to_string());
+        let dir = dir.join(attempt.to_string());
         fs::create_dir(&dir).unwrap();
         match LocalCluster::open(&unpack(&dir, [first, first + 1, first + 2]), spec.clone()) {
             Ok(cluster) => return cluster,
-            Err(wrong) => last = wrong.to_string(),
+            Err(error) => last = error.to_string(),
         }
     }
     panic!("the recorded cluster cannot be opened: {last}");
 }
 
 #[tokio::test]
-async fn a_cluster_of_version_0_1_is_opened_with_all_that_its_log_and_snapshot_say() {
+async fn cluster_written_by_version_0_1_opens_with_its_state() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = open(dir.path(), &spec());
-    calls::know(cluster.members().into_iter().map(|member| cluster.address(member)), cluster.trust());
-    // The meta node alone: what its data nodes held is still as it was.
+    calls::register_trust(cluster.members().into_iter().map(|member| cluster.address(member)), cluster.trust());
+    // Start only the meta node, because restarting the data nodes drops the recorded copies.
     let meta = Member::Meta(1);
     cluster.restart(meta).unwrap();
     let address = cluster.address(meta);
@@ -80,16 +81,16 @@ async fn a_cluster_of_version_0_1_is_opened_with_all_that_its_log_and_snapshot_s
     .await;
     assert_eq!(listed.iter().map(|it| it.keys).sum::<u64>(), 31, "{listed:?}");
 
-    cluster.start(PATIENCE).await.unwrap();
+    cluster.start(TIMEOUT).await.unwrap();
     let client =
         Client::connect(Cluster::from_file(cluster.cluster_file()).unwrap(), Options::default()).await.unwrap();
     let known = client.list_namespaces().await.unwrap();
     let names: Vec<(&str, u8)> = known.iter().map(|it| (it.name.as_str(), it.copies)).collect();
     assert_eq!(names, [("blocks", 2), ("lone", 1)]);
-    // Memory is gone with the processes that had it, and with it what was in it.
+    // The values were in memory and did not survive the restart.
     let blocks = client.namespace("blocks").await.unwrap();
     assert!(blocks.get("k1").await.unwrap().is_none());
-    // The meta node knew these data nodes, with other memory and at other addresses, as they know it: a put waits within its deadline.
+    // The data nodes register new memory at new addresses. The put waits for that within its deadline.
     blocks.put("k1", "again").await.unwrap();
     assert_eq!(blocks.get("k1").await.unwrap().unwrap().bytes, "again");
     client.close().await.unwrap();

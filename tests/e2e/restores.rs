@@ -1,16 +1,16 @@
 //! Calls that are in flight while the cluster is restored from a backup.
 
 use quarry_client::Options;
-use quarry_tests::{Signal, TestCluster, cluster::create_namespace, soon, tools, wait::PATIENCE};
+use quarry_tests::{Signal, TestCluster, cluster::create_namespace, soon, tools, wait::TIMEOUT};
 use std::fs;
 
-/// How far the client's log time gets ahead of the backup: further than the restored shard runs before the client's next attempt.
+/// The lead of the client's log time over the backup. The restored shard cannot catch up before the client retries.
 const AHEAD_MS: u64 = 5_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_put_that_waits_during_a_restore_succeeds() {
     let mut cluster = TestCluster::start_small(2, 64 << 20).await;
-    let options = Options { timeout: PATIENCE, ..Options::default() };
+    let options = Options { timeout: TIMEOUT, ..Options::default() };
     let client = cluster.client_with(options).await;
     let blocks = create_namespace(&client, 1, None).await;
     let [backup, plan] = ["backup", "bootstrap.toml"].map(|name| cluster.dir().join(name).display().to_string());
@@ -19,7 +19,7 @@ async fn a_put_that_waits_during_a_restore_succeeds() {
         let status = cluster.status(cluster.metas()[0]).await.unwrap();
         status.groups.iter().skip(1).map(|group| group.log_time_ms).max().unwrap()
     };
-    cluster.raft_admin(&["snapshot", "save", &backup]).await.done();
+    cluster.raft_admin(&["snapshot", "save", &backup]).await.expect_success();
     let saved = log_time().await;
     soon("log time advances", async || (log_time().await > saved + AHEAD_MS).then_some(())).await;
     for meta in cluster.metas() {
@@ -30,9 +30,9 @@ async fn a_put_that_waits_during_a_restore_succeeds() {
         for meta in cluster.metas() {
             let (dir, node) = (cluster.member_dir(meta).join("data"), meta.node().0.to_string());
             fs::remove_dir_all(&dir).unwrap();
-            let words =
+            let args =
                 ["snapshot", "restore", &backup, "--dir", dir.to_str().unwrap(), "--node", &node, "--plan", &plan];
-            tools::run("raft-admin", &words).await.done();
+            tools::run("raft-admin", &args).await.expect_success();
             cluster.restart(meta).unwrap();
         }
     };

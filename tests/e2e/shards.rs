@@ -1,4 +1,4 @@
-//! Eight shards, as a cluster of some size has them: every call works across them, memory goes where it is written, and no byte is lost.
+//! Clusters with eight shards: calls span shards, memory moves to the shards that need it, and none leaks.
 
 use quarry::config::EvictionSection;
 use quarry_client::{Key, NamespaceSpec, Options, PutItem};
@@ -19,8 +19,8 @@ fn keys(name: &str, count: usize) -> Vec<Key> {
     (0..count).map(|number| Key::new(format!("{name}-{number:03}")).unwrap()).collect()
 }
 
-/// The rows of every region, once each of its bytes is where some row says.
-async fn counted(cluster: &TestCluster) -> Vec<v1::SpaceStatus> {
+/// Waits until the space rows account for every byte of every region, and returns them.
+async fn wait_until_accounted(cluster: &TestCluster) -> Vec<v1::SpaceStatus> {
     soon("every byte of every region to be accounted for", async || {
         let space = cluster.status(cluster.metas()[0]).await.ok()?.space;
         let held = |it: &v1::SpaceStatus| {
@@ -38,16 +38,16 @@ async fn counted(cluster: &TestCluster) -> Vec<v1::SpaceStatus> {
 }
 
 #[tokio::test]
-async fn what_is_written_over_eight_shards_is_found_listed_pinned_and_deleted_and_one_shard_alone_fills_all_memory() {
+async fn operations_span_shards_and_one_shard_can_use_most_memory() {
     let cluster = TestCluster::start_with(|spec| {
         small(spec, 2, REGION);
         spec.raft.shards = SHARDS;
     })
     .await;
-    // What was read a moment ago rests for up to twelve seconds before another shard can have it.
+    // Recently read memory stays in quarantine for up to twelve seconds before another shard can use it.
     let client = cluster.client_with(Options { timeout: Duration::from_secs(60), ..Options::default() }).await;
     let blocks = create_namespace(&client, 2, None).await;
-    // Everything over all shards.
+    // Run every operation across all shards.
     let all = keys("block", 64);
     let shards: BTreeSet<u32> = all.iter().map(|key| key.shard(blocks.info().id, SHARDS).0).collect();
     assert_eq!(shards.len(), SHARDS as usize);
@@ -69,11 +69,11 @@ async fn what_is_written_over_eight_shards_is_found_listed_pinned_and_deleted_an
     assert_eq!(page.entries.iter().map(|entry| entry.key.clone()).collect::<Vec<_>>(), all);
     let pin = blocks.pin(&all, Duration::from_secs(20)).await.unwrap();
     assert_eq!(blocks.delete_many(&all).await.into_iter().filter(|it| matches!(it, Ok(Some(_)))).count(), all.len());
-    assert!(pin.get(&all[7]).await.unwrap().is_some(), "pinned values are read after their keys went");
+    assert!(pin.get(&all[7]).await.unwrap().is_some(), "pinned values are read after their deletion");
     pin.release().await.unwrap();
     assert_eq!(blocks.exists_many(&all).await.unwrap(), 0);
-    counted(&cluster).await;
-    // One shard alone: all its keys have one tag. What the others still hold comes to it.
+    wait_until_accounted(&cluster).await;
+    // One tag maps all keys to one shard, which must reclaim the extents of the others.
     let most = usize::try_from(REGION).unwrap() / BYTES * 3 / 4;
     let alone = keys("{one}", most);
     for (seed, key) in (1_000..).zip(&alone) {
@@ -82,14 +82,15 @@ async fn what_is_written_over_eight_shards_is_found_listed_pinned_and_deleted_an
     for (seed, value) in (1_000..).zip(blocks.get_many(&alone).await) {
         assert!(value.unwrap().unwrap().bytes == pattern(seed, BYTES));
     }
-    counted(&cluster).await;
+    wait_until_accounted(&cluster).await;
     client.close().await.unwrap();
 }
 
-/// A cache of eight shards that keeps room by evicting. Two shards fill two thirds of the memory and are emptied, then three others do: everything
-/// fits all the time, so no value goes. (Where all eight are written, they have two extents each here, and values go before half is full.)
+/// With eviction enabled, two shards fill two thirds of the memory and are emptied, then three others do the same. The
+/// data always fits, so nothing may be evicted. Writing to all eight shards would leave each with two extents, and
+/// eviction would start below half of the capacity.
 #[tokio::test]
-async fn what_was_deleted_in_some_shards_makes_room_in_others_and_no_value_goes() {
+async fn freed_memory_moves_between_shards_without_eviction() {
     const BYTES: usize = 32 << 10;
     let cluster = TestCluster::start_with(|spec| {
         small(spec, 1, REGION);
@@ -110,17 +111,17 @@ async fn what_was_deleted_in_some_shards_makes_room_in_others_and_no_value_goes(
                 version.unwrap();
             }
         }
-        assert_eq!(blocks.exists_many(&keys).await.unwrap(), keys.len(), "nothing went");
+        assert_eq!(blocks.exists_many(&keys).await.unwrap(), keys.len(), "nothing was evicted");
         let deleted = blocks.delete_many(&keys).await.into_iter().filter(|it| matches!(it, Ok(Some(_)))).count();
         assert_eq!(deleted, keys.len());
     }
-    counted(&cluster).await;
+    wait_until_accounted(&cluster).await;
     client.close().await.unwrap();
 }
 
-/// Three times what its quota allows, put as fast as one client can: a cache lets its own values go for it, and refuses nobody.
+/// One client writes three times the quota at full speed. The namespace evicts its own values and refuses no put.
 #[tokio::test]
-async fn a_cache_at_its_quota_takes_what_a_fast_writer_puts() {
+async fn cache_at_its_quota_accepts_every_put() {
     const BYTES: usize = 8 << 10;
     const QUOTA: u64 = 8 << 20;
     let cluster = TestCluster::start_with(|spec| {
@@ -151,14 +152,14 @@ async fn a_cache_at_its_quota_takes_what_a_fast_writer_puts() {
         }
     }
     assert!(held <= fit && held >= fit / 2, "{held} values of {fit} that its quota allows");
-    counted(&cluster).await;
+    wait_until_accounted(&cluster).await;
     client.close().await.unwrap();
 }
 
-/// Values of sixteen sizes over eight shards are a slab for each size and shard, and most of each slab is granted and not used yet. That is no reason
-/// to evict: half of the memory is free.
+/// Sixteen sizes over eight shards need one slab per size and shard, each mostly unused. These grants must not trigger
+/// eviction while half of the memory is free.
 #[tokio::test]
-async fn one_large_put_of_many_sizes_keeps_all_its_values_while_half_of_the_memory_is_free() {
+async fn mixed_sizes_cause_no_eviction_while_half_the_memory_is_free() {
     const VALUES: usize = 9_000;
     let cluster = TestCluster::start_with(|spec| {
         small(spec, 2, REGION * 2);
@@ -176,7 +177,7 @@ async fn one_large_put_of_many_sizes_keeps_all_its_values_while_half_of_the_memo
             version.unwrap();
         }
     }
-    assert_eq!(blocks.exists_many(&keys).await.unwrap(), VALUES, "nothing went");
+    assert_eq!(blocks.exists_many(&keys).await.unwrap(), VALUES, "nothing was evicted");
     client.close().await.unwrap();
 }
 

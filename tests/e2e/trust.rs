@@ -1,4 +1,4 @@
-//! Trust between processes: who is let in, who may ask for what, and credentials that change under load.
+//! Authentication, authorization, and credential rotation under load.
 
 use quarry::{
     credentials::{Validity, issue, write},
@@ -8,12 +8,12 @@ use quarry_client::{CallError, Client, Clock as _, Cluster, ConnectError, GetErr
 use quarry_proto::{refusal::Refusal, v1};
 use quarry_tests::{
     LocalSpec, Member, Signal, TestCluster, bare,
-    calls::{self, Answer, Calls, refusal},
+    calls::{self, CallResult, Connection, refusal},
     cluster::create_namespace,
     eventually,
-    raw::{RawWriter, Wish},
-    shared, soon, stranger,
-    wait::PATIENCE,
+    raw::{GrantParams, RawWriter},
+    shared, soon, untrusted_client,
+    wait::TIMEOUT,
 };
 use quarry_trust::{Identity, Trust};
 use quarry_wire::{certificate::Role, ids::NodeId};
@@ -31,7 +31,7 @@ use tokio::process::Command;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// The root of a cluster, and a folder for credentials that it makes.
+/// A cluster's root key and a folder for the credentials that it issues.
 struct Authority {
     root: Root,
     folder: TempDir,
@@ -51,7 +51,7 @@ impl Authority {
         Identity::node(self.root.cluster, role, NodeId(node)).unwrap()
     }
 
-    /// A file with credentials that last for `span`.
+    /// Writes credentials that are valid for `span` and returns their path.
     fn file(&self, identity: &Identity, span: Duration) -> PathBuf {
         let path = self.folder.path().join(identity.to_string().replace([':', '/'], "-"));
         write(&path, &self.root, identity, &[], lasting(span)).unwrap();
@@ -67,31 +67,31 @@ fn lasting(span: Duration) -> Validity {
     Validity::lasting(SystemClock.wall_ms(), span)
 }
 
-fn doors(cluster: &TestCluster) -> [String; 2] {
+fn server_addresses(cluster: &TestCluster) -> [String; 2] {
     [cluster.address(cluster.metas()[0]), cluster.address(cluster.data_nodes()[0])]
 }
 
 #[tokio::test]
-async fn whoever_shows_no_certificate_of_this_cluster_and_time_is_turned_away_by_every_server() {
+async fn servers_reject_missing_expired_and_foreign_certificates() {
     let cluster = shared().await;
-    let ours = Authority::of(&cluster);
-    let writer = ours.client(&[Role::Writer], "stranger");
-    let good = issue(&ours.root, &writer, &[], lasting(DAY)).unwrap();
+    let authority = Authority::of(&cluster);
+    let writer = authority.client(&[Role::Writer], "stranger");
+    let good = issue(&authority.root, &writer, &[], lasting(DAY)).unwrap();
     let over = Validity { from_ms: 1_000, to_ms: SystemClock.wall_ms() - 1_000 };
-    let expired = issue(&ours.root, &writer, &[], over).unwrap();
+    let expired = issue(&authority.root, &writer, &[], over).unwrap();
     let later = Validity { from_ms: SystemClock.wall_ms() + 3_600_000, to_ms: SystemClock.wall_ms() + 7_200_000 };
-    let early = issue(&ours.root, &writer, &[], later).unwrap();
+    let early = issue(&authority.root, &writer, &[], later).unwrap();
     let other = Root::generate().unwrap();
     let name = Identity::client(other.cluster, &[Role::Writer], "stranger").unwrap();
     let foreign = issue(&other, &name, &[], lasting(DAY)).unwrap();
-    // Under another root that claims our name, and under our root for another cluster.
-    let impostor = Root { cluster: ours.root.cluster, key: other.key.clone() };
+    // A foreign root key with this cluster's id, and this cluster's root key with a foreign id.
+    let impostor = Root { cluster: authority.root.cluster, key: other.key.clone() };
     let forged = issue(&impostor, &writer, &[], lasting(DAY)).unwrap();
-    let sister = Root { cluster: other.cluster, key: ours.root.key.clone() };
+    let sister = Root { cluster: other.cluster, key: authority.root.key.clone() };
     let elsewhere = issue(&sister, &name, &[], lasting(DAY)).unwrap();
-    for address in doors(&cluster) {
-        let met = stranger::meet(&address, Some(&good)).await;
-        assert!(met.answer.is_ok(), "{address}: whoever belongs to the cluster is let in: {met:?}");
+    for address in server_addresses(&cluster) {
+        let attempt = untrusted_client::probe(&address, Some(&good)).await;
+        assert!(attempt.result.is_ok(), "{address}: a valid certificate is accepted: {attempt:?}");
         for (pem, alert) in [
             (None, "CertificateRequired"),
             (Some(&expired), "CertificateExpired"),
@@ -100,8 +100,8 @@ async fn whoever_shows_no_certificate_of_this_cluster_and_time_is_turned_away_by
             (Some(&forged), "DecryptError"),
             (Some(&elsewhere), "UnknownCA"),
         ] {
-            let met = stranger::meet(&address, pem.map(String::as_str)).await;
-            let why = met.answer.expect_err(alert);
+            let attempt = untrusted_client::probe(&address, pem.map(String::as_str)).await;
+            let why = attempt.result.expect_err(alert);
             assert!(why.contains(alert), "{address}: expected {alert}, found {why}");
         }
     }
@@ -111,86 +111,89 @@ async fn connect(cluster: Cluster) -> Result<Client, ConnectError> {
     Client::connect(cluster, Options { timeout: Duration::from_secs(20), ..Options::default() }).await
 }
 
-/// What a client is told that is not trusted, or does not trust.
-async fn told(cluster: Cluster) -> String {
+/// Asserts that connecting fails quickly with a trust error, and returns its message.
+async fn connect_error(cluster: Cluster) -> String {
     let began = tokio::time::Instant::now();
     let why = match connect(cluster).await {
         Err(ConnectError::Call(CallError::Untrusted { why }) | ConnectError::Credentials { why }) => why,
         other => panic!("{other:?}"),
     };
-    assert!(began.elapsed() < Duration::from_secs(15), "it gives up at once: {why}");
+    assert!(began.elapsed() < Duration::from_secs(15), "the client fails promptly: {why}");
     why
 }
 
 #[tokio::test]
-async fn a_client_that_is_not_trusted_or_does_not_trust_is_told_why_at_once() {
+async fn trust_failures_are_reported_promptly_with_a_reason() {
     let cluster = shared().await;
-    let ours = Authority::of(&cluster);
+    let authority = Authority::of(&cluster);
     let file = Cluster::from_file(cluster.cluster_file()).unwrap();
-    let writer = ours.client(&[Role::Writer], "told");
+    let writer = authority.client(&[Role::Writer], "rejected");
     let with = |path: PathBuf| file.clone().with_credentials(path);
 
-    // Its credentials end while it holds them: the servers turn it away.
-    let brief = ours.file(&writer, Duration::from_secs(3));
+    // Servers reject credentials that expire after the client has loaded them.
+    let brief = authority.file(&writer, Duration::from_secs(3));
     let trust = with(brief.clone()).trust().unwrap();
-    let [meta, data] = doors(&cluster);
+    let [meta, data] = server_addresses(&cluster);
     for address in [meta, data] {
-        let answer =
-            eventually(PATIENCE, "credentials end", async || calls::connect_as(&trust, &address).await.err()).await;
-        let Refusal::Untrusted(it) = refusal::<()>(Err(answer)) else { panic!("not told why") };
+        let result =
+            eventually(TIMEOUT, "the credentials expire", async || calls::connect_as(&trust, &address).await.err())
+                .await;
+        let Refusal::Untrusted(it) = refusal::<()>(Err(result)) else { panic!("expected Untrusted") };
         assert!(it.why.contains("expired") && it.why.contains("quarry keys"), "{}", it.why);
     }
-    // It sees so itself before it asks anybody.
-    let why = told(with(brief)).await;
+    // A new client detects the expiry before it connects.
+    let why = connect_error(with(brief)).await;
     assert!(why.contains("has expired"), "{why}");
 
-    // Of another root: neither side would believe the other, and the client looks first.
+    // With different roots both sides would reject the handshake, and the client verifies first.
     let other = Root::generate().unwrap();
-    let stranger = Identity::client(other.cluster, &[Role::Writer], "told").unwrap();
-    let path = ours.folder.path().join("other.pem");
+    let stranger = Identity::client(other.cluster, &[Role::Writer], "rejected").unwrap();
+    let path = authority.folder.path().join("other.pem");
     write(&path, &other, &stranger, &[], lasting(DAY)).unwrap();
     let of_other = Cluster::new(other.cluster, other.public(), file.metas.clone()).unwrap().with_credentials(&path);
-    let why = told(of_other).await;
-    assert!(why.contains("another root, or of another cluster"), "{why}");
-    let why = told(with(path)).await;
+    let why = connect_error(of_other).await;
+    assert!(why.contains("issued for another root"), "{why}");
+    let why = connect_error(with(path)).await;
     assert!(why.contains("another root or cluster"), "{why}");
 
-    // No credentials at all, and none where they should be.
-    let why = told(Cluster::new(file.uuid, file.root, file.metas.clone()).unwrap()).await;
+    // No credentials, a missing credentials file, and no TLS.
+    let why = connect_error(Cluster::new(file.uuid, file.root, file.metas.clone()).unwrap()).await;
     assert!(why.contains("quarry keys client"), "{why}");
-    let why = told(with(ours.folder.path().join("none.pem"))).await;
+    let why = connect_error(with(authority.folder.path().join("none.pem"))).await;
     assert!(why.contains("none.pem"), "{why}");
-    let why = told(file.clone().without_tls()).await;
+    let why = connect_error(file.clone().without_tls()).await;
     assert!(why.contains("speaks TLS"), "{why}");
 }
 
-fn forbidden<T: std::fmt::Debug>(answer: Answer<T>) -> v1::Forbidden {
-    match refusal(answer) {
+fn forbidden<T: std::fmt::Debug>(result: CallResult<T>) -> v1::Forbidden {
+    match refusal(result) {
         Refusal::Forbidden(it) => it,
         other => panic!("{other:?}"),
     }
 }
 
 #[tokio::test]
-async fn each_role_makes_its_own_calls_and_is_refused_the_others_with_both_sides_named() {
+async fn each_role_may_make_only_its_own_calls() {
     let cluster = shared().await;
-    let ours = Authority::of(&cluster);
-    let [meta, data] = doors(&cluster);
-    let as_client = |role| ours.client(&[role], "roles");
-    let calls_of =
-        async |identity: &Identity, address: &str| calls::connect_as(&ours.trust(identity), address).await.unwrap();
-    let status =
-        async |calls: Calls| calls::done(v1::admin_client::AdminClient::new(calls).status(v1::StatusRequest {})).await;
-    let grant = async |calls: Calls| {
-        calls::done(v1::control_client::ControlClient::new(calls).grant(v1::GrantRequest::default())).await
+    let authority = Authority::of(&cluster);
+    let [meta, data] = server_addresses(&cluster);
+    let as_client = |role| authority.client(&[role], "roles");
+    let calls_of = async |identity: &Identity, address: &str| {
+        calls::connect_as(&authority.trust(identity), address).await.unwrap()
     };
-    let heartbeat = async |calls: Calls, node: u64| {
+    let status = async |calls: Connection| {
+        calls::reply(v1::admin_client::AdminClient::new(calls).status(v1::StatusRequest {})).await
+    };
+    let grant = async |calls: Connection| {
+        calls::reply(v1::control_client::ControlClient::new(calls).grant(v1::GrantRequest::default())).await
+    };
+    let heartbeat = async |calls: Connection, node: u64| {
         let beat = v1::HeartbeatRequest { node, ..Default::default() };
-        calls::done(v1::registry_client::RegistryClient::new(calls).heartbeat(beat)).await
+        calls::reply(v1::registry_client::RegistryClient::new(calls).heartbeat(beat)).await
     };
 
     let (reader, writer, admin) = (as_client(Role::Reader), as_client(Role::Writer), as_client(Role::Admin));
-    let (node, leader) = (ours.node(Role::DataNode, 101), ours.node(Role::Meta, 1));
+    let (node, leader) = (authority.node(Role::DataNode, 101), authority.node(Role::Meta, 1));
     assert!(status(calls_of(&admin, &meta).await).await.is_ok());
     for identity in [&reader, &writer, &node] {
         let it = forbidden(status(calls_of(identity, &meta).await).await);
@@ -207,22 +210,23 @@ async fn each_role_makes_its_own_calls_and_is_refused_the_others_with_both_sides
     }
     let confirm = v1::ConfirmRequest::default();
     let mut by_writer = v1::data_node_client::DataNodeClient::new(calls_of(&writer, &data).await);
-    assert_eq!(forbidden(calls::done(by_writer.confirm(confirm)).await).expected, ["datanode"]);
-    // Between meta nodes nobody else is heard.
+    assert_eq!(forbidden(calls::reply(by_writer.confirm(confirm)).await).expected, ["datanode"]);
+    // Only meta nodes may call the Raft peer service.
     for identity in [&admin, &node] {
-        let channel = calls::channel_as(&ours.trust(identity), &meta).await.unwrap();
-        let answer = bare::call(channel, "/quarry.raft.v1.Peer/Link", bytes::Bytes::new()).await;
-        let it = forbidden::<bytes::Bytes>(answer.map_err(Into::into));
+        let channel = calls::channel_as(&authority.trust(identity), &meta).await.unwrap();
+        let result = bare::call(channel, "/quarry.raft.v1.Peer/Link", bytes::Bytes::new()).await;
+        let it = forbidden::<bytes::Bytes>(result.map_err(Into::into));
         assert_eq!(it.expected, ["meta"]);
     }
 
-    // The same through the client: a reader reads and writes nothing, a writer does both and administers nothing.
+    // Through the client library: a reader only reads, a writer also writes, and an admin cannot read.
     let file = Cluster::from_file(cluster.cluster_file()).unwrap();
     let everything = cluster.client().await;
     let blocks = create_namespace(&everything, 2, None).await;
     blocks.put("greeting", "hello").await.unwrap();
-    let client =
-        async |identity: &Identity| connect(file.clone().with_credentials(ours.file(identity, DAY))).await.unwrap();
+    let client = async |identity: &Identity| {
+        connect(file.clone().with_credentials(authority.file(identity, DAY))).await.unwrap()
+    };
     let read = client(&reader).await.namespace(&blocks.info().name).await.unwrap();
     assert_eq!(&read.get("greeting").await.unwrap().unwrap().bytes[..], b"hello");
     match read.put("more", "words").await {
@@ -243,36 +247,36 @@ async fn each_role_makes_its_own_calls_and_is_refused_the_others_with_both_sides
     }
 }
 
-/// A writer by hand with these credentials.
-async fn raw_writer(cluster: &TestCluster, ours: &Authority, name: &str) -> (RawWriter, Trust) {
-    let identity = ours.client(&[Role::Writer], name);
-    let path = ours.file(&identity, DAY);
+/// Connects a [`RawWriter`] with new writer credentials for `name`.
+async fn raw_writer(cluster: &TestCluster, authority: &Authority, name: &str) -> (RawWriter, Trust) {
+    let identity = authority.client(&[Role::Writer], name);
+    let path = authority.file(&identity, DAY);
     let file = Cluster::from_file(cluster.cluster_file()).unwrap().with_credentials(&path);
-    let at = ours.folder.path().join(format!("{name}.toml"));
+    let at = authority.folder.path().join(format!("{name}.toml"));
     std::fs::write(&at, file.to_toml()).unwrap();
-    (RawWriter::connect(&at).await, ours.trust(&identity))
+    (RawWriter::connect(&at).await, authority.trust(&identity))
 }
 
 #[tokio::test]
-async fn a_writer_cannot_arm_commit_close_or_seal_what_was_granted_to_another() {
+async fn writer_cannot_use_another_writers_grant() {
     let cluster = shared().await;
-    let ours = Authority::of(&cluster);
+    let authority = Authority::of(&cluster);
     let blocks = create_namespace(&cluster.client().await, 2, None).await;
-    let (alice, _) = raw_writer(&cluster, &ours, "alice").await;
-    let wish = Wish {
+    let (alice, _) = raw_writer(&cluster, &authority, "alice").await;
+    let params = GrantParams {
         namespace: blocks.info().id,
         slot_size: 4096,
         slots: 8,
         ttl: Duration::from_secs(20),
         avoid: Vec::new(),
     };
-    let granted = alice.grant(&wish).await.unwrap();
+    let granted = alice.grant(&params).await.unwrap();
     let node = granted.grant.holders[0].region.node;
     let (grant, writer) = (Some(granted.grant.id.into()), calls::id_bytes(alice.id.0));
-    let mallory = ours.trust(&ours.client(&[Role::Writer], "mallory"));
+    let mallory = authority.trust(&authority.client(&[Role::Writer], "mallory"));
     let mut theirs =
         v1::data_node_client::DataNodeClient::new(calls::connect_as(&mallory, alice.address(node)).await.unwrap());
-    // All that mallory says is true but who mallory is.
+    // The requests are valid for alice but arrive with mallory's certificate.
     let arm = v1::ArmRequest { grant: granted.bytes.clone(), writer: writer.clone() };
     let commit = v1::CommitRequest {
         grant,
@@ -282,9 +286,9 @@ async fn a_writer_cannot_arm_commit_close_or_seal_what_was_granted_to_another() 
     };
     let close = v1::CloseRequest { grant, writer: writer.clone() };
     let refusals = [
-        forbidden(calls::done(theirs.arm(arm)).await),
-        forbidden(calls::done(theirs.commit(commit)).await),
-        forbidden(calls::done(theirs.close(close)).await),
+        forbidden(calls::reply(theirs.arm(arm)).await),
+        forbidden(calls::reply(theirs.commit(commit)).await),
+        forbidden(calls::reply(theirs.close(close)).await),
     ];
     for it in refusals {
         assert!(it.found.contains("mallory") && it.expected[0].contains(&alice.id.to_string()), "{it:?}");
@@ -292,8 +296,8 @@ async fn a_writer_cannot_arm_commit_close_or_seal_what_was_granted_to_another() 
     let seal = v1::SealRequest { grant, fill: 0, writer };
     let mut control =
         v1::control_client::ControlClient::new(calls::connect_as(&mallory, &alice.metas()[0]).await.unwrap());
-    forbidden(calls::done(control.seal(seal)).await);
-    // And it still is alice's.
+    forbidden(calls::reply(control.seal(seal)).await);
+    // Alice can still use the grant.
     alice.arm_all(&granted).await;
 }
 
@@ -301,25 +305,25 @@ fn one_of_each(spec: &mut LocalSpec) {
     (spec.metas, spec.data_nodes) = (1, 1);
 }
 
-/// The certificate that the server at `address` shows now.
-async fn shown(address: &str) -> Vec<u8> {
-    stranger::meet(address, None).await.shown.expect("servers show theirs first")
+/// The certificate that the server at `address` currently presents.
+async fn server_certificate(address: &str) -> Vec<u8> {
+    untrusted_client::probe(address, None).await.server_certificate.expect("the server sends its certificate first")
 }
 
 #[tokio::test]
-async fn credentials_are_exchanged_without_a_restart_under_load_and_no_call_fails() {
+async fn credentials_rotate_under_load_without_failed_calls() {
     let cluster = TestCluster::start_with(one_of_each).await;
-    let ours = Authority::of(&cluster);
+    let authority = Authority::of(&cluster);
     let client = cluster.client().await;
     let blocks = create_namespace(&client, 1, None).await;
     blocks.put("before", "them").await.unwrap();
-    let (ends, written) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
+    let (stop, written) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
     let load = {
-        let (ends, written, file) = (Arc::clone(&ends), Arc::clone(&written), cluster.cluster_file());
+        let (stop, written, file) = (Arc::clone(&stop), Arc::clone(&written), cluster.cluster_file());
         let name = blocks.info().name.clone();
         tokio::spawn(async move {
-            while !ends.load(Ordering::SeqCst) {
-                // Each with connections of its own: handshakes go on all the time.
+            while !stop.load(Ordering::SeqCst) {
+                // A new client per round keeps handshakes running during the rotation.
                 let client = connect(Cluster::from_file(&file).unwrap()).await.unwrap();
                 let theirs = client.namespace(&name).await.unwrap();
                 let key = format!("key-{}", written.load(Ordering::SeqCst));
@@ -333,26 +337,29 @@ async fn credentials_are_exchanged_without_a_restart_under_load_and_no_call_fail
     let pids: Vec<_> = cluster.members().into_iter().map(|member| cluster.pid(member)).collect();
     for (member, role) in [(Member::Meta(1), Role::Meta), (Member::Data(101), Role::DataNode)] {
         let (address, file) = (cluster.address(member), cluster.member_dir(member).join("tls.pem"));
-        let first = shown(&address).await;
-        write(&file, &ours.root, &ours.node(role, member.node().0), &[], lasting(DAY)).unwrap();
-        let second =
-            soon("the new certificate is shown", async || Some(shown(&address).await).filter(|it| *it != first)).await;
-        // Something that is not usable changes nothing.
+        let first = server_certificate(&address).await;
+        write(&file, &authority.root, &authority.node(role, member.node().0), &[], lasting(DAY)).unwrap();
+        let second = soon("the new certificate is shown", async || {
+            Some(server_certificate(&address).await).filter(|it| *it != first)
+        })
+        .await;
+        // The server ignores an invalid credentials file.
         std::fs::write(&file, "no credentials").unwrap();
         let log = cluster.log_file(member);
-        soon("the log says so", async || {
-            let now = shown(&address).await;
+        soon("the server logs the invalid file", async || {
+            let now = server_certificate(&address).await;
             assert_eq!(now, second, "the old ones stay in use");
             std::fs::read_to_string(&log).unwrap().contains("the old ones stay in use").then_some(())
         })
         .await;
     }
-    // The client's own, and everything goes on.
+    // Rotate the client's credentials too.
     let everything = [Role::Writer, Role::Reader, Role::Admin];
-    write(&cluster.dir().join("client.pem"), &ours.root, &ours.client(&everything, "dev"), &[], lasting(DAY)).unwrap();
+    write(&cluster.dir().join("client.pem"), &authority.root, &authority.client(&everything, "dev"), &[], lasting(DAY))
+        .unwrap();
     let before = written.load(Ordering::SeqCst);
-    soon("puts go on", async || (written.load(Ordering::SeqCst) > before + 2).then_some(())).await;
-    ends.store(true, Ordering::SeqCst);
+    soon("puts continue", async || (written.load(Ordering::SeqCst) > before + 2).then_some(())).await;
+    stop.store(true, Ordering::SeqCst);
     load.await.unwrap();
     assert!(blocks.get("before").await.unwrap().is_some(), "open connections stay");
     assert_eq!(cluster.members().into_iter().map(|member| cluster.pid(member)).collect::<Vec<_>>(), pids);
@@ -362,11 +369,11 @@ async fn quarry(arguments: &[&str], environment: &[(&str, &Path)]) -> Output {
     let mut command = Command::new(quarry::local::built_binary().unwrap());
     command.args(arguments).envs(environment.iter().map(|(name, value)| (name, value)));
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
-    tokio::time::timeout(PATIENCE, command.output()).await.expect("it ends").unwrap()
+    tokio::time::timeout(TIMEOUT, command.output()).await.expect("the command exits in time").unwrap()
 }
 
 #[tokio::test]
-async fn a_node_without_credentials_does_not_start_and_names_the_command_that_makes_them() {
+async fn node_without_credentials_fails_to_start_with_a_hint() {
     let mut cluster = TestCluster::start_with(one_of_each).await;
     let blocks = create_namespace(&cluster.client().await, 1, None).await;
     let member = Member::Data(101);
@@ -379,21 +386,21 @@ async fn a_node_without_credentials_does_not_start_and_names_the_command_that_ma
     let credentials = format!("{folder}/tls.pem");
     std::fs::remove_file(&credentials).unwrap();
     let ended = starts().await;
-    let said = String::from_utf8_lossy(&ended.stderr).into_owned();
-    assert!(!ended.status.success() && said.contains("quarry keys node") && said.contains("--id 101"), "{said}");
-    // Nor with those of another.
+    let stderr = String::from_utf8_lossy(&ended.stderr).into_owned();
+    assert!(!ended.status.success() && stderr.contains("quarry keys node") && stderr.contains("--id 101"), "{stderr}");
+    // The node also refuses another node's credentials.
     std::fs::copy(cluster.member_dir(Member::Meta(1)).join("tls.pem"), &credentials).unwrap();
     let ended = quarry(&["datanode", "--config", &config], &[]).await;
-    let said = String::from_utf8_lossy(&ended.stderr).into_owned();
-    assert!(!ended.status.success() && said.contains("/meta/1"), "{said}");
+    let stderr = String::from_utf8_lossy(&ended.stderr).into_owned();
+    assert!(!ended.status.success() && stderr.contains("/meta/1"), "{stderr}");
     let made =
         quarry(&["keys", "node", "--root", root, "--role", "datanode", "--id", "101", "--out", folder], &[]).await;
     assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
     cluster.restart(member).unwrap();
-    cluster.wait_ready(PATIENCE).await.unwrap();
+    cluster.wait_ready(TIMEOUT).await.unwrap();
     blocks.put("again", "there").await.unwrap();
 
-    // And clients have theirs by the same command.
+    // The same tool issues client credentials.
     let reader = format!("{folder}/reader.pem");
     let made =
         quarry(&["keys", "client", "--root", root, "--role", "reader", "--name", "bob", "--out", &reader], &[]).await;
@@ -408,6 +415,9 @@ async fn a_node_without_credentials_does_not_start_and_names_the_command_that_ma
         String::from_utf8_lossy(&got.stderr)
     );
     let put = quarry(&["put", "-n", &name, "more", "/dev/null"], &environment).await;
-    let said = String::from_utf8_lossy(&put.stderr).into_owned();
-    assert!(!put.status.success() && said.contains("writer alone") && said.contains("reader/bob"), "{said}");
+    let stderr = String::from_utf8_lossy(&put.stderr).into_owned();
+    assert!(
+        !put.status.success() && stderr.contains("only be called by writer,") && stderr.contains("reader/bob"),
+        "{stderr}"
+    );
 }

@@ -3,9 +3,9 @@
 use quarry_client::{CallError, Client, DeleteError, GetError, Namespace, Options, PutError, PutMode, Refusal};
 use quarry_tests::{
     Seed, TestCluster,
-    calls::Turned,
+    calls::CallFailure,
     cluster::{create_namespace, fresh_name},
-    raw::{Granted, Placed},
+    raw::{CopyLocation, Granted},
     seed::pattern,
     shared, soon,
 };
@@ -36,7 +36,7 @@ async fn a_value_is_read_back_as_it_was_written_from_two_copies() {
 }
 
 #[tokio::test]
-async fn a_key_that_was_never_written_is_no_error() {
+async fn get_of_a_missing_key_returns_none() {
     let cluster = shared().await;
     let (_client, blocks) = cluster.namespace().await;
     assert!(blocks.get("nothing").await.unwrap().is_none());
@@ -56,7 +56,7 @@ async fn a_replaced_value_is_read_in_its_new_version() {
 }
 
 #[tokio::test]
-async fn creating_a_key_twice_tells_the_version_that_is_there() {
+async fn second_create_returns_the_current_version() {
     let cluster = shared().await;
     let (_client, blocks) = cluster.namespace().await;
     let first = blocks.put("key", "one").await.unwrap();
@@ -94,7 +94,7 @@ async fn values_of_all_sizes_are_read_back() {
         let key = format!("value-{length}");
         blocks.put(&key, bytes.clone()).await.unwrap();
         let value = blocks.get(&key).await.unwrap().unwrap();
-        assert!(value.bytes == bytes, "{length} bytes came back changed");
+        assert!(value.bytes == bytes, "{length} bytes has wrong contents");
     }
 }
 
@@ -113,19 +113,19 @@ async fn the_largest_value_fits_and_one_byte_more_is_refused_with_the_limit() {
     let bytes = pattern(1, largest);
     blocks.put("large", bytes.clone()).await.unwrap();
     let value = blocks.get("large").await.unwrap().unwrap();
-    assert!(value.bytes == bytes, "the largest value came back changed");
+    assert!(value.bytes == bytes, "the largest value has wrong contents");
     blocks.delete("large").await.unwrap();
 }
 
 #[tokio::test]
-async fn a_value_larger_than_every_extent_of_a_small_cluster_is_refused_with_the_limit_there() {
+async fn small_extents_lower_the_value_size_limit() {
     let region_bytes = 64 << 20;
     let cluster = TestCluster::start_with(|spec| spec.region_bytes = vec![region_bytes]).await;
     let (_client, blocks) = cluster.namespace().await;
     let largest = usize::try_from(extent_bytes(region_bytes)).unwrap() - header_bytes("large".len());
     match blocks.put("large", vec![7; largest * 2]).await {
         Err(PutError::TooLarge { limit, found }) => {
-            // Sizes of slots are rounded: not all of the extent is used.
+            // Slot sizes are rounded, so a value cannot use the whole extent.
             assert!(limit <= largest as u64 && limit > largest as u64 * 15 / 16, "{limit} of {largest}");
             assert_eq!(found, largest as u64 * 2);
             blocks.put("large", vec![7; usize::try_from(limit).unwrap()]).await.unwrap();
@@ -146,9 +146,9 @@ async fn keys_have_1_to_512_bytes_of_any_kind() {
         assert_eq!(&blocks.get(key).await.unwrap().unwrap().bytes[..], b"value");
     }
     for (key, length) in [(vec![1; KEY_BYTES_MAX + 1], KEY_BYTES_MAX + 1), (Vec::new(), 0)] {
-        assert!(matches!(blocks.put(&key, "value").await, Err(PutError::InvalidKey(wrong)) if wrong.found == length));
-        assert!(matches!(blocks.get(&key).await, Err(GetError::InvalidKey(wrong)) if wrong.found == length));
-        assert!(matches!(blocks.delete(&key).await, Err(DeleteError::InvalidKey(wrong)) if wrong.found == length));
+        assert!(matches!(blocks.put(&key, "value").await, Err(PutError::InvalidKey(error)) if error.found == length));
+        assert!(matches!(blocks.get(&key).await, Err(GetError::InvalidKey(error)) if error.found == length));
+        assert!(matches!(blocks.delete(&key).await, Err(DeleteError::InvalidKey(error)) if error.found == length));
     }
 }
 
@@ -166,7 +166,7 @@ async fn a_deleted_key_is_gone_and_can_be_created_again() {
 }
 
 #[tokio::test]
-async fn another_client_reads_what_the_first_wrote_and_fresh_sees_what_a_lease_may_hide() {
+async fn fresh_get_bypasses_the_lease_cache() {
     let cluster = shared().await;
     let (_client, blocks) = cluster.namespace().await;
     let other = cluster.client().await;
@@ -174,7 +174,7 @@ async fn another_client_reads_what_the_first_wrote_and_fresh_sees_what_a_lease_m
     let first = blocks.put("key", "one").await.unwrap();
     assert_eq!(theirs.get("key").await.unwrap().unwrap().version, first);
     let second = blocks.put_with("key", "two", PutMode::Replace).await.unwrap();
-    // Within its lease the other may still see the first version; never anything else, and with fresh() the second at once.
+    // Under its lease the other client may see either version. A fresh get sees the second immediately.
     let cached = theirs.get("key").await.unwrap().unwrap();
     assert!([first, second].contains(&cached.version));
     let fresh = theirs.fresh().get("key").await.unwrap().unwrap();
@@ -188,7 +188,7 @@ async fn another_client_reads_what_the_first_wrote_and_fresh_sees_what_a_lease_m
 }
 
 #[tokio::test]
-async fn a_closed_client_answers_closed_and_the_cluster_forgets_its_grants() {
+async fn closed_client_returns_closed() {
     let cluster = shared().await;
     let (client, blocks) = cluster.namespace().await;
     blocks.put("key", "value").await.unwrap();
@@ -198,8 +198,8 @@ async fn a_closed_client_answers_closed_and_the_cluster_forgets_its_grants() {
 }
 
 #[tokio::test]
-async fn puts_go_on_when_space_of_an_idle_slab_goes_to_another_writer() {
-    // An attempt that waits for a lane that is no more takes longer than the put has.
+async fn puts_continue_after_an_idle_slab_is_regranted() {
+    // The attempt timeout exceeds the put's, so a put that waits on a closed lane fails.
     let options = || Options {
         attempt_timeout: Duration::from_secs(60),
         timeout: Duration::from_secs(20),
@@ -212,7 +212,7 @@ async fn puts_go_on_when_space_of_an_idle_slab_goes_to_another_writer() {
     for _ in 0..4 {
         let client = cluster.client_with(options()).await;
         let blocks = client.namespace(&name).await.unwrap();
-        let lost = lane_lost_under(&cluster, &client, &blocks).await;
+        let lost = close_lane_during_puts(&cluster, &client, &blocks).await;
         client.close().await.unwrap();
         if lost {
             return;
@@ -221,9 +221,9 @@ async fn puts_go_on_when_space_of_an_idle_slab_goes_to_another_writer() {
     panic!("no lane was closed under a slab in use");
 }
 
-/// Two slabs share a lane. The one goes idle, and another writer is armed on its space, while the other slab is written to, and goes on to
-/// be. Answers whether its lane was closed, which it is not if the client had taken another in the meantime.
-async fn lane_lost_under(cluster: &TestCluster, client: &Client, blocks: &Namespace) -> bool {
+/// Sets up two slabs on one lane. One goes idle and another writer arms its space, while puts continue on the second.
+/// Returns whether a put hit the closed lane, which does not happen if the client switched lanes in the meantime.
+async fn close_lane_during_puts(cluster: &TestCluster, client: &Client, blocks: &Namespace) -> bool {
     let raw = cluster.raw().await;
     let namespace = blocks.info().id;
     let key = fresh_name("small");
@@ -233,7 +233,7 @@ async fn lane_lost_under(cluster: &TestCluster, client: &Client, blocks: &Namesp
     blocks.put_with("large", vec![0; 64 << 10], PutMode::Replace).await.unwrap();
     let mut taken: Vec<Granted> = Vec::new();
     soon("another writer has the idle slab's space", async || {
-        // Often enough for its slab to stay open, and seldom enough for its slots to last.
+        // Write often enough to keep the slab open, but not so often that its slots run out.
         if written.elapsed() > Duration::from_millis(500) {
             written = Instant::now();
             blocks.put_with("large", vec![0; 64 << 10], PutMode::Replace).await.unwrap();
@@ -243,12 +243,13 @@ async fn lane_lost_under(cluster: &TestCluster, client: &Client, blocks: &Namesp
         }
         let granted = match raw.take(namespace, 4 << 20, Duration::from_secs(20)).await {
             Ok(granted) => granted,
-            Err(Turned::Refused(Refusal::NoSpace(_))) => return None,
+            Err(CallFailure::Refused(Refusal::NoSpace(_))) => return None,
             Err(other) => panic!("{other:?}"),
         };
         let overlaps = granted.grant.holders.iter().any(|holder| {
             let span = granted.grant.span(holder);
-            let behind = |copy: &&Placed| copy.region == holder.region && span.contains(&(copy.offset + (8 << 10)));
+            let behind =
+                |copy: &&CopyLocation| copy.region == holder.region && span.contains(&(copy.offset + (8 << 10)));
             small.iter().find(behind).is_some()
         });
         taken.push(granted);
@@ -257,7 +258,7 @@ async fn lane_lost_under(cluster: &TestCluster, client: &Client, blocks: &Namesp
     .await;
     let overlapping = taken.pop().unwrap();
     raw.arm_all(&overlapping).await;
-    // Room for the slab that comes next.
+    // Free memory for the client's next slab.
     for granted in &taken {
         raw.seal(granted, 0).await.unwrap();
     }

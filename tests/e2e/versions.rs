@@ -1,4 +1,4 @@
-//! Versions on a real cluster: of another clock, in lists, and the memory of those that are not current any more.
+//! Versions: clock skew, listing, and reclaiming the memory of replaced values.
 
 use quarry_client::{Key, PutError, PutMode};
 use quarry_proto::{
@@ -7,9 +7,9 @@ use quarry_proto::{
 };
 use quarry_tests::{
     TestCluster,
-    calls::Turned,
+    calls::CallFailure,
     cluster::create_namespace,
-    raw::{Framed, Wish},
+    raw::{Framed, GrantParams},
     seed::pattern,
     shared, soon,
 };
@@ -26,21 +26,21 @@ fn ms(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap()
 }
 
-/// Guards: `meta/state/src/shard/commits.rs::judge` and `meta/src/service/publish.rs::entries`; a client merges the clock that it is told.
+/// Covers the version checks in `meta/state/src/shard/commits.rs` and `meta/src/service/publish.rs`. A client advances
+/// its clock past the version in a refusal.
 #[tokio::test]
-async fn a_version_behind_the_current_one_is_told_so_one_far_ahead_is_turned_away_and_a_client_writes_over_one_that_is_a_little_ahead()
- {
+async fn stale_and_far_future_versions_are_refused_and_small_skew_is_tolerated() {
     let cluster = shared().await;
     let (client, blocks) = cluster.namespace().await;
     let raw = cluster.raw().await;
-    let wish = Wish {
+    let params = GrantParams {
         namespace: blocks.info().id,
         slot_size: 4096,
         slots: 4,
         ttl: Duration::from_secs(20),
         avoid: Vec::new(),
     };
-    let grant = raw.grant(&wish).await.unwrap();
+    let grant = raw.grant(&params).await.unwrap();
     let armed = raw.arm_all(&grant).await;
     let replace = async |frame: &Framed| {
         raw.write_frame(&grant, &armed, frame).await;
@@ -55,9 +55,9 @@ async fn a_version_behind_the_current_one_is_told_so_one_far_ahead_is_turned_awa
     let now = current.clock.wall_ms();
     let far = HybridClock::at(now + 2 * ms(VERSION_AHEAD_MAX));
     match replace(&raw.frame_at(far, &grant, 1, "key", b"from the future")).await {
-        Err(Turned::Refused(Refusal::VersionAhead(told))) => {
-            assert_eq!((told.version_ms, told.limit_ms), (far.wall_ms(), ms(VERSION_AHEAD_MAX)));
-            assert!(told.wall_ms >= now && told.wall_ms < far.wall_ms() - told.limit_ms);
+        Err(CallFailure::Refused(Refusal::VersionAhead(refusal))) => {
+            assert_eq!((refusal.version_ms, refusal.limit_ms), (far.wall_ms(), ms(VERSION_AHEAD_MAX)));
+            assert!(refusal.wall_ms >= now && refusal.wall_ms < far.wall_ms() - refusal.limit_ms);
         }
         other => panic!("{other:?}"),
     }
@@ -67,7 +67,7 @@ async fn a_version_behind_the_current_one_is_told_so_one_far_ahead_is_turned_awa
     let ahead = raw.frame_at(HybridClock::at(now + ms(VERSION_AHEAD_MAX) / 2), &grant, 2, "key", b"ahead");
     assert_eq!(replace(&ahead).await.unwrap()[0].code(), Code::Committed);
     assert_eq!(blocks.fresh().get("key").await.unwrap().unwrap().version, ahead.version);
-    // Of a client that knows nothing of it.
+    // A client that has not seen the future version can still replace it.
     let other = cluster.client().await;
     let theirs = other.namespace(&blocks.info().name).await.unwrap();
     let over = theirs.put_with("key", "over it", PutMode::Replace).await.unwrap();
@@ -81,7 +81,7 @@ async fn a_version_behind_the_current_one_is_told_so_one_far_ahead_is_turned_awa
 }
 
 #[tokio::test]
-async fn pages_of_a_list_show_every_key_with_the_prefix_once_while_others_come_and_go() {
+async fn paged_list_returns_each_key_once_despite_concurrent_changes() {
     let cluster = shared().await;
     let (client, blocks) = cluster.namespace().await;
     let mut expected = BTreeSet::new();
@@ -103,7 +103,7 @@ async fn pages_of_a_list_show_every_key_with_the_prefix_once_while_others_come_a
         }
         pages += 1;
         let Some(last) = page.after else { break };
-        // The key that the next page begins behind goes, and one comes that would lie before it; both prefixes change.
+        // Delete the cursor key, and insert a key before the cursor and one under the other prefix.
         blocks.delete(&last).await.unwrap();
         blocks.put(format!("a/!{pages}"), "before all others").await.unwrap();
         blocks.put(format!("b/!{pages}"), "of the other prefix").await.unwrap();
@@ -116,10 +116,9 @@ async fn pages_of_a_list_show_every_key_with_the_prefix_once_while_others_come_a
     client.close().await.unwrap();
 }
 
-/// One value to a grant and an extent, so that nothing rests until a grant's end.
+/// Each value fills one grant and one extent, so freed memory never waits for a grant's expiry.
 #[tokio::test]
-async fn a_key_that_is_replaced_more_often_than_there_is_room_for_keeps_one_version_and_the_memory_of_the_others_comes_back()
- {
+async fn memory_of_replaced_versions_is_reclaimed() {
     const REGION: u64 = 1 << 20;
     let cluster = TestCluster::start_small(1, REGION).await;
     let client = cluster.client().await;
@@ -133,7 +132,7 @@ async fn a_key_that_is_replaced_more_often_than_there_is_room_for_keeps_one_vers
                 version = Some(next);
                 written += 1;
             }
-            // All older versions rest.
+            // All older versions are in quarantine.
             Err(PutError::NoSpace { .. } | PutError::Deadline { .. }) => {}
             Err(other) => panic!("{other}"),
         }

@@ -1,10 +1,10 @@
-//! Memory that lies: bits flipped under a committed value, frames in the wrong place (*No wrong value*).
+//! Memory corruption: flipped bits in committed values and misplaced frames (*No wrong value*).
 
 use quarry_client::GetError;
 use quarry_proto::v1::{self, commit_outcome::Code};
 use quarry_tests::{
     Seed,
-    raw::{Armed, Framed, Granted, RawWriter, Wish},
+    raw::{Armed, Framed, GrantParams, Granted, RawWriter},
     seed::pattern,
     shared,
     wait::soon,
@@ -30,8 +30,8 @@ impl Values {
     async fn write(cluster: &quarry_tests::TestCluster, blocks: &quarry_client::Namespace, count: u32) -> Self {
         let mut raw = cluster.raw().await;
         let ttl = Duration::from_secs(30);
-        let wish = Wish { namespace: blocks.info().id, slot_size: SLOT, slots: count, ttl, avoid: Vec::new() };
-        let granted = raw.grant(&wish).await.unwrap();
+        let params = GrantParams { namespace: blocks.info().id, slot_size: SLOT, slots: count, ttl, avoid: Vec::new() };
+        let granted = raw.grant(&params).await.unwrap();
         let armed = raw.arm_all(&granted).await;
         let mut frames = Vec::new();
         for slot in 0..count {
@@ -45,8 +45,8 @@ impl Values {
         Self { raw, granted, armed, frames }
     }
 
-    /// What a reader says who found something else in a slot.
-    fn complaint(&self, blocks: &quarry_client::Namespace, node: NodeId, slot: u32) -> v1::ReportDamageRequest {
+    /// Builds the damage report that a reader would send for `slot`.
+    fn damage_report(&self, blocks: &quarry_client::Namespace, node: NodeId, slot: u32) -> v1::ReportDamageRequest {
         let grant = &self.granted.grant;
         let holder = grant.holder(node).unwrap();
         let header = FrameHeader::read_from(&self.frames[slot as usize].bytes).unwrap();
@@ -65,7 +65,7 @@ impl Values {
         self.raw.copies(blocks.info().id, &key(slot)).await.len()
     }
 
-    /// Puts other bytes where a committed frame lies.
+    /// Overwrites a committed frame.
     async fn overwrite(&self, node: NodeId, slot: u32, bytes: &[u8]) {
         self.raw.write(&self.armed[&node], u64::from(slot) * u64::from(SLOT), bytes).await.unwrap();
     }
@@ -76,13 +76,13 @@ fn key(slot: u32) -> String {
 }
 
 #[tokio::test]
-async fn a_flipped_bit_in_one_copy_is_never_returned_and_the_other_copy_is_used() {
+async fn get_skips_a_copy_with_a_flipped_bit() {
     let cluster = shared().await;
     let (client, blocks) = cluster.namespace().await;
     let values = Values::write(&cluster, &blocks, 64).await;
     let mut seed = Seed::draw();
     for (slot, frame) in (0..).zip(&values.frames) {
-        // Every part of the frame has its turn; the node that is damaged changes too.
+        // Damage both headers and payloads, and alternate between the nodes.
         let mut bytes = frame.bytes.clone();
         let at = if slot < 16 { seed.below(128) } else { seed.below(bytes.len()) };
         bytes[at] ^= 1 << seed.below(8);
@@ -90,13 +90,13 @@ async fn a_flipped_bit_in_one_copy_is_never_returned_and_the_other_copy_is_used(
     }
     for slot in 0..64 {
         let value = blocks.get(key(slot)).await.unwrap().unwrap();
-        assert!(value.bytes == pattern(u64::from(slot), BYTES), "{} came back changed", key(slot));
+        assert!(value.bytes == pattern(u64::from(slot), BYTES), "{} has wrong contents", key(slot));
     }
-    assert!(client.stats().damaged_copies > 0, "no damaged copy was met: {:?}", client.stats());
+    assert!(client.stats().damaged_copies > 0, "no damaged copy was read: {:?}", client.stats());
 }
 
 #[tokio::test]
-async fn a_damaged_copy_is_given_up_by_its_holder_and_an_intact_one_is_not_whoever_complains() {
+async fn holder_drops_a_reported_copy_only_if_it_is_damaged() {
     let cluster = shared().await;
     let (_client, blocks) = cluster.namespace().await;
     let values = Values::write(&cluster, &blocks, 2).await;
@@ -104,36 +104,36 @@ async fn a_damaged_copy_is_given_up_by_its_holder_and_an_intact_one_is_not_whoev
     bytes[BYTES / 2] ^= 1;
     values.overwrite(NodeId(101), 1, &bytes).await;
 
-    // A liar complains of what is whole.
+    // A false report about an intact copy has no effect.
     let node = NodeId(101);
-    let complaint = values.complaint(&blocks, node, 0);
-    assert!(!values.raw.report_damage(node, complaint).await.unwrap().dropped);
+    let damage_report = values.damage_report(&blocks, node, 0);
+    assert!(!values.raw.report_damage(node, damage_report).await.unwrap().dropped);
     assert_eq!(values.copies(&blocks, 0).await, 2);
 
-    // Readers that meet the damaged copy tell, until it is gone. Which copy a client reads first is drawn by each.
+    // Each client picks its first copy at random, so add readers until one finds and reports the damaged copy.
     let mut clients = Vec::new();
     while values.copies(&blocks, 1).await == 2 {
-        assert!(clients.len() < 40, "forty clients read the other copy, or nobody told");
+        assert!(clients.len() < 40, "forty clients read the other copy, or none reported the damage");
         let reader = cluster.client().await;
         let theirs = reader.namespace(&blocks.info().name).await.unwrap();
         assert!(theirs.get(key(1)).await.unwrap().unwrap().bytes == pattern(1, BYTES));
         if reader.stats().damaged_copies > 0 {
-            soon("its holder was told", async || (reader.stats().dropped_copies == 1).then_some(())).await;
+            soon("the holder drops the copy", async || (reader.stats().dropped_copies == 1).then_some(())).await;
         }
         clients.push(reader);
     }
     assert_eq!(values.copies(&blocks, 1).await, 1);
     assert!(blocks.fresh().get(key(1)).await.unwrap().unwrap().bytes == pattern(1, BYTES));
-    // With its last copy the value is gone, and the key is free again.
+    // Dropping the last copy removes the value and frees the key.
     values.overwrite(NodeId(102), 1, &bytes).await;
-    let complaint = values.complaint(&blocks, NodeId(102), 1);
-    assert!(values.raw.report_damage(NodeId(102), complaint).await.unwrap().dropped);
+    let damage_report = values.damage_report(&blocks, NodeId(102), 1);
+    assert!(values.raw.report_damage(NodeId(102), damage_report).await.unwrap().dropped);
     assert!(blocks.fresh().get(key(1)).await.unwrap().is_none());
     blocks.put(key(1), pattern(3, BYTES)).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_value_whose_copies_are_all_damaged_is_an_error_and_shows_no_byte() {
+async fn get_fails_if_all_copies_are_damaged() {
     let cluster = shared().await;
     let (_client, blocks) = cluster.namespace().await;
     let values = Values::write(&cluster, &blocks, 8).await;
@@ -153,12 +153,12 @@ async fn a_value_whose_copies_are_all_damaged_is_an_error_and_shows_no_byte() {
 }
 
 #[tokio::test]
-async fn a_whole_frame_of_another_key_or_version_in_the_place_of_a_value_is_never_returned() {
+async fn get_rejects_a_valid_frame_of_another_key_or_version() {
     let cluster = shared().await;
     let (_client, blocks) = cluster.namespace().await;
     let mut values = Values::write(&cluster, &blocks, 4).await;
     let nodes = [NodeId(101), NodeId(102)];
-    // The neighbour's frame; the same key and payload in another version; the same key and version with another payload and its right CRC.
+    // Three valid but wrong frames: another key, another version, and another payload with a matching CRC.
     let neighbour = values.frames[1].bytes.clone();
     let version = values.raw.frame(&values.granted, 1, &key(1), &pattern(1, BYTES)).bytes;
     let mut header = FrameHeader::read_from(&values.frames[2].bytes).unwrap();
@@ -173,8 +173,8 @@ async fn a_whole_frame_of_another_key_or_version_in_the_place_of_a_value_is_neve
         values.overwrite(node, 2, &payload).await;
     }
     for slot in 0..3 {
-        let wrong = blocks.get(key(slot)).await;
-        assert!(matches!(wrong, Err(GetError::Corrupt { .. })), "{wrong:?}");
+        let result = blocks.get(key(slot)).await;
+        assert!(matches!(result, Err(GetError::Corrupt { .. })), "{result:?}");
     }
     assert!(blocks.get(key(3)).await.unwrap().unwrap().bytes == pattern(3, BYTES));
 }

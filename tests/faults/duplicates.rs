@@ -7,7 +7,7 @@ use quarry_tests::{
     Member, Signal, TestCluster, calls,
     cluster::{DIRECTORY, create_namespace},
     soon,
-    wait::PATIENCE,
+    wait::TIMEOUT,
 };
 use std::{fs, process::Stdio};
 use tempfile::TempDir;
@@ -44,7 +44,7 @@ impl Duplicate {
             Some(line.split_once("\"address\":\"")?.1.split_once('"')?.0.to_owned())
         })
         .await;
-        calls::know([&address], cluster.trust());
+        calls::register_trust([&address], cluster.trust());
         Self { process, folder, address }
     }
 
@@ -67,7 +67,7 @@ async fn start_cluster(metas: u32, node_silence_ms: u64) -> TestCluster {
 async fn readyz(address: &str, status: u16, text: &str) -> String {
     soon(format!("/readyz of {address} is {status} {text}"), async || {
         let admin = calls::node_status(address).await.ok()?.admin_address;
-        let reply = get(&admin, "/readyz", PATIENCE).await.ok()?;
+        let reply = get(&admin, "/readyz", TIMEOUT).await.ok()?;
         (reply.status == status && reply.body.contains(text)).then_some(reply.body)
     })
     .await
@@ -110,7 +110,7 @@ async fn a_duplicate_is_refused_across_a_leader_change_and_a_short_freeze() {
     assert!(message.contains(&second.address));
     assert!(second.log().lines().any(|line| line.contains(&first) && line.contains(&second.address)));
 
-    let leader = cluster.leader(DIRECTORY, PATIENCE).await.unwrap();
+    let leader = cluster.leader(DIRECTORY, TIMEOUT).await.unwrap();
     cluster.kill(leader, Signal::KILL).await.unwrap();
     // The evidence changes twice, so these refusals come from the new leader.
     cluster.pause(FIRST).await.unwrap();

@@ -1,4 +1,4 @@
-//! Keys: what one opens, and all that it does not. Lower tokens.
+//! Fencing: the scope of fabric keys, and the rejection of lower tokens.
 
 use crate::{NODE, one_node};
 use quarry_fabric::{FabricAddress, OperationError};
@@ -10,26 +10,25 @@ use quarry_tests::{
     TestCluster,
     calls::refusal,
     cluster::create_namespace,
-    raw::{Armed, Granted, RawWriter, Wish, reader},
+    raw::{Armed, GrantParams, Granted, RawWriter, reader},
     shared, soon,
 };
 use quarry_wire::{ids::NamespaceId, region::RegionRecord};
 use std::time::Duration;
 
-/// Long enough for a refusal to come back, short enough that a silent one does not hold the suite up.
+/// Long enough for a refusal to arrive, and short enough that a silently dropped write does not stall the suite.
 const REFUSED_WITHIN: Duration = Duration::from_secs(5);
-/// What refused writes would write.
+/// The fill byte of writes that must be refused.
 const REFUSED: u8 = 0xee;
 const SLOT: u32 = 4096;
 
-/// How long the grants of these tests live.
 const TTL: Duration = Duration::from_secs(20);
 
 async fn granted(raw: &RawWriter, namespace: NamespaceId) -> Granted {
-    raw.grant(&Wish { namespace, slot_size: SLOT, slots: 8, ttl: TTL, avoid: Vec::new() }).await.unwrap()
+    raw.grant(&GrantParams { namespace, slot_size: SLOT, slots: 8, ttl: TTL, avoid: Vec::new() }).await.unwrap()
 }
 
-/// Somebody with an armed grant at [`NODE`], and where that node's memory can be read.
+/// A writer with an armed grant at [`NODE`], and the region record for reading the slab back.
 struct Writer {
     raw: RawWriter,
     granted: Granted,
@@ -48,7 +47,7 @@ impl Writer {
         Self { raw, granted, armed, record, base: holder.base.0 }
     }
 
-    /// The slab. What lies behind it may belong to another test: it is only looked at for the bytes of refused writes.
+    /// Reads the slab. The memory after it may belong to another test, so it is only checked for [`REFUSED`] bytes.
     async fn memory(&self) -> Vec<u8> {
         let slab = usize::try_from(self.granted.grant.slab_bytes()).unwrap();
         let behind = self.raw.read(&self.record, self.base + slab as u64, 32).await.unwrap();
@@ -56,19 +55,19 @@ impl Writer {
         self.raw.read(&self.record, self.base, slab).await.unwrap()
     }
 
-    /// A write that must fail.
+    /// Asserts that a write fails.
     async fn refused_write(&self, peer: &FabricAddress, key: u64, address: u64, length: usize) {
         let result = self.raw.write_to(peer, key, address, &vec![REFUSED; length], REFUSED_WITHIN).await;
         assert!(is_refused(&result), "{result:?}");
     }
 
-    /// A read that must fail.
+    /// Asserts that a read fails.
     async fn refused_read(&self, peer: &FabricAddress, key: u64, address: u64) {
         let result = self.raw.read_from(peer, key, address, 64).await;
         assert!(is_refused(&result), "{result:?}");
     }
 
-    /// The control: the key does open what it is for.
+    /// Positive control: the write key works on its own slab.
     async fn works(&self) {
         self.raw.write(&self.armed, 0, &[0x11; 64]).await.unwrap();
         assert_eq!(self.raw.read(&self.record, self.base, 64).await.unwrap(), [0x11; 64]);
@@ -86,7 +85,7 @@ fn is_refused<T>(result: &Result<T, OperationError>) -> bool {
 }
 
 #[tokio::test]
-async fn a_wrong_key_and_an_address_out_of_bounds_are_refused_and_the_memory_is_untouched() {
+async fn wrong_keys_and_out_of_bounds_addresses_are_refused() {
     let cluster = shared().await;
     let (_client, blocks) = cluster.namespace().await;
     let writer = Writer::new(&cluster, blocks.info().id).await;
@@ -94,8 +93,8 @@ async fn a_wrong_key_and_an_address_out_of_bounds_are_refused_and_the_memory_is_
     let slab = writer.granted.grant.slab_bytes();
     writer.works().await;
     let before = writer.memory().await;
-    for wrong in [key ^ 1, key.rotate_left(17), 0, u64::MAX] {
-        writer.refused_write(&lane, wrong, base, 64).await;
+    for bad_key in [key ^ 1, key.rotate_left(17), 0, u64::MAX] {
+        writer.refused_write(&lane, bad_key, base, 64).await;
     }
     writer.refused_write(&lane, key, base + slab, 64).await;
     writer.refused_write(&lane, key, base + slab - 32, 64).await;
@@ -118,7 +117,7 @@ async fn a_stale_key_is_refused_and_the_memory_is_untouched() {
     writer.raw.close(NODE, &writer.granted).await.unwrap();
     let before = writer.memory().await;
     writer.refused_write(&lane, key, base, 64).await;
-    // The next lane of the same writer does not know it either.
+    // The writer's next lane rejects the old key too.
     let next = granted(&writer.raw, blocks.info().id).await;
     let armed = writer.raw.arm(NODE, &next).await.unwrap();
     writer.refused_write(&armed.lane, key, armed.base, 64).await;
@@ -126,7 +125,7 @@ async fn a_stale_key_is_refused_and_the_memory_is_untouched() {
 }
 
 #[tokio::test]
-async fn a_lanes_key_opens_nothing_at_the_reader_endpoint_nor_at_another_lane() {
+async fn write_key_works_only_on_its_own_lane() {
     let cluster = shared().await;
     let (_client, blocks) = cluster.namespace().await;
     let one = Writer::new(&cluster, blocks.info().id).await;
@@ -142,7 +141,7 @@ async fn a_lanes_key_opens_nothing_at_the_reader_endpoint_nor_at_another_lane() 
         one.refused_write(&other.armed.lane, one.armed.key, address, 64).await;
         one.refused_read(&other.armed.lane, one.armed.key, address).await;
     }
-    // The read key opens no lane, and nothing for writing.
+    // The read key allows no writes and no access through a lane.
     one.refused_write(&readers, one.record.read_key, one.record.base + one.base, 64).await;
     one.refused_write(&one.armed.lane, one.record.read_key, one.armed.base, 64).await;
     one.refused_read(&one.armed.lane, one.record.read_key, one.record.base + one.base).await;
@@ -151,8 +150,8 @@ async fn a_lanes_key_opens_nothing_at_the_reader_endpoint_nor_at_another_lane() 
     other.works().await;
 }
 
-/// A grant on bytes of `earlier` at [`NODE`], which must have been given up. Places of grants that just ended are taken last, so all others
-/// are taken and held first.
+/// Returns a grant that overlaps `earlier` at [`NODE`]. `earlier` must be sealed. The planner reuses the space of
+/// recently ended grants last, so this takes all other space first.
 async fn overlapping(raw: &RawWriter, earlier: &Granted) -> Granted {
     let span = earlier.grant.span(earlier.grant.holder(NODE).unwrap());
     let namespace = earlier.grant.namespace;
@@ -167,7 +166,7 @@ async fn overlapping(raw: &RawWriter, earlier: &Granted) -> Granted {
         None
     })
     .await;
-    // While everything is granted, values are evicted as soon as they are committed.
+    // Release the other grants: with all memory granted, values are evicted as soon as they are committed.
     for other in &others {
         raw.seal(other, 0).await.unwrap();
     }
@@ -188,7 +187,7 @@ async fn lower_and_equal_tokens_are_refused() {
     let blocks = create_namespace(&client, 1, None).await;
     let mut raw = cluster.raw().await;
 
-    // Equal: the live grant armed again is given the same key; once closed, it never arms again.
+    // Equal token: arming an open grant again returns the same key, and arming a closed one is refused.
     let live = granted(&raw, blocks.info().id).await;
     let first = raw.arm(NODE, &live).await.unwrap();
     let again = raw.arm(NODE, &live).await.unwrap();
@@ -196,25 +195,25 @@ async fn lower_and_equal_tokens_are_refused() {
     raw.close(NODE, &live).await.unwrap();
     assert_eq!(arm_refused(refusal(raw.arm(NODE, &live).await)), Reason::GrantClosed);
 
-    // Lower: a grant that was never armed is overtaken by the next one on its bytes.
+    // Lower token: a later grant on the same bytes supersedes a grant that was never armed.
     let overtaken = granted(&raw, blocks.info().id).await;
     raw.seal(&overtaken, 0).await.unwrap();
     let next = overlapping(&raw, &overtaken).await;
     let armed = raw.arm(NODE, &next).await.unwrap();
     assert_eq!(arm_refused(refusal(raw.arm(NODE, &overtaken).await)), Reason::LowerToken);
-    // The later grant does not notice.
+    // The later grant is unaffected.
     let frame = raw.frame(&next, 0, "key", b"of the later grant");
     raw.write(&armed, 0, &frame.bytes).await.unwrap();
     let outcomes = raw.commit(NODE, &next, [NODE], vec![frame.entry]).await.unwrap();
     assert_eq!(outcomes[0].code(), Code::Committed);
-    // Nor does it help to come after the later one was closed.
+    // The lower token is still refused after the later grant is closed.
     raw.close(NODE, &next).await.unwrap();
     assert_eq!(arm_refused(refusal(raw.arm(NODE, &overtaken).await)), Reason::LowerToken);
     assert_eq!(&blocks.get("key").await.unwrap().unwrap().bytes[..], b"of the later grant");
 }
 
 #[tokio::test]
-async fn a_later_grant_closes_the_lane_of_the_earlier_one_and_what_it_wrote_is_not_committed() {
+async fn later_grant_fences_the_earlier_writer() {
     let cluster = one_node().await;
     let client = cluster.client().await;
     let blocks = create_namespace(&client, 1, None).await;
@@ -223,7 +222,7 @@ async fn a_later_grant_closes_the_lane_of_the_earlier_one_and_what_it_wrote_is_n
     let armed = raw.arm(NODE, &earlier).await.unwrap();
     let frame = raw.frame(&earlier, 0, "earlier", b"too late");
     raw.write(&armed, 0, &frame.bytes).await.unwrap();
-    // The shard gives the space to the next one, while the node's claim is still open.
+    // The shard grants the space again while the data node's claim is still open.
     raw.seal(&earlier, 0).await.unwrap();
     let mut later = cluster.raw().await;
     let next = overlapping(&later, &earlier).await;

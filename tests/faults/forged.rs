@@ -1,6 +1,6 @@
-//! A meta node that lies: what it says about a value is believed only as far as a data node signed it (*Nothing unsigned*).
+//! A malicious meta node: the client accepts only descriptors that a data node signed (*Nothing unsigned*).
 //!
-//! A forger stands between a client and the real meta nodes: it passes all calls on and changes the answers to Resolve.
+//! A proxy between the client and the real meta nodes forwards all calls and modifies Resolve replies.
 
 use quarry_client::{CallError, Client, Cluster, GetError, Options};
 use quarry_proto::v1::{
@@ -8,7 +8,7 @@ use quarry_proto::v1::{
     control_server::{Control, ControlServer},
 };
 use quarry_tests::{
-    calls::{self, Answer, Calls, Turned, at_leader},
+    calls::{self, CallFailure, CallResult, Connection, at_leader},
     seed::pattern,
     shared_without_tls,
 };
@@ -52,24 +52,24 @@ impl Forger {
         (forger, running)
     }
 
-    async fn pass<T, F: Future<Output = Answer<T>>>(
+    async fn forward<T, F: Future<Output = CallResult<T>>>(
         &self,
-        call: impl FnMut(v1::control_client::ControlClient<Calls>) -> F,
+        call: impl FnMut(v1::control_client::ControlClient<Connection>) -> F,
     ) -> Result<T, Status> {
-        at_leader(&self.metas, call).await.map_err(|turned| match turned {
-            Turned::Refused(refusal) => refusal.into_status(),
-            Turned::Fault(status) => status,
+        at_leader(&self.metas, call).await.map_err(|failure| match failure {
+            CallFailure::Refused(refusal) => refusal.into_status(),
+            CallFailure::Fault(status) => status,
         })
     }
 }
 
-macro_rules! passed_on {
+macro_rules! forwarded {
     ($($name:ident: $request:ty => $reply:ty;)*) => {
         #[tonic::async_trait]
         impl Control for Forger {
-            async fn describe(&self, asked: Request<v1::DescribeRequest>) -> Result<Response<v1::DescribeReply>, Status> {
-                let asked = asked.into_inner();
-                let mut reply = self.pass(|mut control| async move { calls::done(control.describe(asked)).await }).await?;
+            async fn describe(&self, request: Request<v1::DescribeRequest>) -> Result<Response<v1::DescribeReply>, Status> {
+                let request = request.into_inner();
+                let mut reply = self.forward(|mut control| async move { calls::reply(control.describe(request)).await }).await?;
                 for group in &mut reply.groups {
                     group.address.clone_from(&self.own);
                 }
@@ -79,12 +79,12 @@ macro_rules! passed_on {
                 Ok(Response::new(reply))
             }
 
-            async fn resolve(&self, asked: Request<v1::ResolveRequest>) -> Result<Response<v1::ResolveReply>, Status> {
-                let asked = asked.into_inner();
+            async fn resolve(&self, request: Request<v1::ResolveRequest>) -> Result<Response<v1::ResolveReply>, Status> {
+                let request = request.into_inner();
                 let mut reply = self
-                    .pass(|mut control| {
-                        let asked = asked.clone();
-                        async move { calls::done(control.resolve(asked)).await }
+                    .forward(|mut control| {
+                        let request = request.clone();
+                        async move { calls::reply(control.resolve(request)).await }
                     })
                     .await?;
                 let change = *self.change.lock().unwrap();
@@ -94,12 +94,12 @@ macro_rules! passed_on {
                 Ok(Response::new(reply))
             }
 
-            $(async fn $name(&self, asked: Request<$request>) -> Result<Response<$reply>, Status> {
-                let asked = asked.into_inner();
+            $(async fn $name(&self, request: Request<$request>) -> Result<Response<$reply>, Status> {
+                let request = request.into_inner();
                 let reply = self
-                    .pass(|mut control| {
-                        let asked = asked.clone();
-                        async move { calls::done(control.$name(asked)).await }
+                    .forward(|mut control| {
+                        let request = request.clone();
+                        async move { calls::reply(control.$name(request)).await }
                     })
                     .await?;
                 Ok(Response::new(reply))
@@ -108,7 +108,7 @@ macro_rules! passed_on {
     };
 }
 
-passed_on! {
+forwarded! {
     create_namespace: v1::CreateNamespaceRequest => v1::CreateNamespaceReply;
     grant: v1::GrantRequest => v1::GrantReply;
     publish: v1::PublishRequest => v1::PublishReply;
@@ -127,7 +127,7 @@ fn flip(bytes: &bytes::Bytes, at: usize) -> bytes::Bytes {
     changed.into()
 }
 
-/// Every way in which the description of the first key's copies can be changed. The second key's are there to be taken instead.
+/// Forgeries of each field of the first key's descriptor. The second key provides a valid substitute.
 const CHANGES: [(&str, Change); 14] = [
     ("the slot", |reply| reply.items[0].copies.iter_mut().for_each(|copy| copy.slot ^= 1)),
     ("the leaf", |reply| reply.items[0].copies.iter_mut().for_each(|copy| copy.leaf ^= 1)),
@@ -156,10 +156,10 @@ const CHANGES: [(&str, Change); 14] = [
 ];
 
 #[tokio::test]
-async fn a_forged_descriptor_is_never_believed() {
+async fn client_rejects_forged_descriptors() {
     let cluster = shared_without_tls().await;
     let (_client, blocks) = cluster.namespace().await;
-    // Two values of one batch, so that there are paths and neighbours.
+    // Two values in one batch give each a Merkle path and a sibling.
     let items = ["one", "two"].map(|name| {
         let key = quarry_wire::key::Key::new(name).unwrap();
         quarry_client::PutItem::create(key, pattern(name.len() as u64 + u64::from(name == "two"), 2_000))
@@ -188,9 +188,9 @@ async fn a_forged_descriptor_is_never_believed() {
                 | GetError::Unreachable { .. }
                 | GetError::Deadline { .. },
             ) => {}
-            // The size of a slot is not signed, the place of the frame is: what does not move the frame does no harm.
+            // The frame's offset is signed, the slot size is not. A change that keeps the offset is harmless.
             Ok(Some(value)) if what == "the slot size" => assert_eq!(value, expected),
-            Ok(value) => panic!("{what} was changed and believed: {:?}", value.map(|value| value.version)),
+            Ok(value) => panic!("{what} was forged and accepted: {:?}", value.map(|value| value.version)),
             Err(other) => panic!("{what} was changed: {other:?}"),
         }
     }

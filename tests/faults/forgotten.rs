@@ -1,6 +1,6 @@
 //! A forgotten data node stops, even if most meta nodes in its cluster file no longer exist.
 
-use quarry_tests::{Member, Signal, TestCluster, soon, tools, wait::PATIENCE};
+use quarry_tests::{Member, Signal, TestCluster, soon, tools, wait::TIMEOUT};
 
 async fn exit_code(cluster: &mut TestCluster, node: Member) -> Option<i32> {
     let (member, status) = soon("the forgotten node stops", async || cluster.ended().unwrap().pop()).await;
@@ -11,23 +11,23 @@ async fn exit_code(cluster: &mut TestCluster, node: Member) -> Option<i32> {
 #[tokio::test]
 async fn a_forgotten_data_node_stops_after_a_recovery_from_a_lost_quorum() {
     let mut cluster = TestCluster::start().await;
-    cluster.agree().await;
+    cluster.assert_converged().await;
     for meta in cluster.metas() {
         cluster.kill(meta, Signal::KILL).await.unwrap();
     }
     let dir = cluster.member_dir(Member::Meta(2)).join("data");
     let recover = async |flags: &[&str]| {
         let command = ["recover", "--offline", "--dir", dir.to_str().unwrap(), "--keep-node", "2", "-o", "json"];
-        tools::run("raft-admin", &[&command[..], flags].concat()).await.done()
+        tools::run("raft-admin", &[&command[..], flags].concat()).await.expect_success()
     };
     let found = recover(&["--look"]).await;
     recover(&["--confirm", found["cluster"].as_str().unwrap()]).await;
     cluster.restart(Member::Meta(2)).unwrap();
-    cluster.wait_ready(PATIENCE).await.unwrap();
+    cluster.wait_ready(TIMEOUT).await.unwrap();
 
     let node = Member::Data(101);
-    cluster.raft_admin(&["node", "decommission", "101"]).await.done();
-    cluster.raft_admin(&["node", "forget", "101"]).await.done();
+    cluster.raft_admin(&["node", "decommission", "101"]).await.expect_success();
+    cluster.raft_admin(&["node", "forget", "101"]).await.expect_success();
     assert_eq!(exit_code(&mut cluster, node).await, Some(4));
     // The new process knows only its cluster file, and all its heartbeats are refused.
     cluster.restart(node).unwrap();

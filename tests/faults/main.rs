@@ -1,8 +1,8 @@
-//! Faults: writers and data nodes that are stopped, killed, late or forging, and memory that lies.
+//! Data plane faults: stopped, killed or late writers and data nodes, forged replies and corrupt memory.
 //!
-//! Proves *Fenced writers*, *No wrong value*, *Nothing unsigned* and *Nothing leaks* on real processes and real libfabric: what may not be
-//! reached is tried, and the memory is looked at. Failures of the control plane stand in the suite `crash`.
-#![expect(clippy::unwrap_used, reason = "tests may fail by panicking, helpers of tests too")]
+//! The tests check *Fenced writers*, *No wrong value*, *Nothing unsigned* and *Nothing leaks* on real processes and
+//! libfabric. They attempt forbidden accesses and then inspect the memory. The `crash` suite covers the control plane.
+#![expect(clippy::unwrap_used, reason = "test helpers report failures by panicking")]
 
 mod damage;
 mod duplicates;
@@ -13,7 +13,7 @@ mod nodes;
 mod rolling;
 mod writers;
 
-/// A cluster of one data node whose regions have full extents: the space that one grant leaves is where the next one is placed.
+/// Starts a cluster with one data node and full-size extents, so that later grants reuse the space of earlier ones.
 async fn one_node() -> quarry_tests::TestCluster {
     quarry_tests::TestCluster::start_with(|spec| {
         spec.data_nodes = 1;

@@ -1,8 +1,8 @@
-//! Data nodes that die, come back empty, or stay silent.
+//! Data nodes that crash, restart empty or hang.
 
 use quarry_client::{GetError, Options, PutError, PutItem};
 use quarry_tests::{
-    Member, Signal, TestCluster, cluster::create_namespace, eventually, seed::pattern, soon, wait::PATIENCE,
+    Member, Signal, TestCluster, cluster::create_namespace, eventually, seed::pattern, soon, wait::TIMEOUT,
 };
 use quarry_wire::{frame::FrameHeader, key::Key};
 use std::time::Duration;
@@ -21,23 +21,23 @@ async fn fill(blocks: &quarry_client::Namespace) {
     }
 }
 
-/// Reads all values, each of which must be there.
+/// Asserts that all values are present and intact.
 async fn read_all(blocks: &quarry_client::Namespace, when: &str) {
     let keys: Vec<Key> = (0..VALUES).map(key).collect();
     for (index, result) in (0..).zip(blocks.get_many(&keys).await) {
         let value = result.unwrap_or_else(|error| panic!("{when}: {} failed: {error}", keys[0]));
         let value = value.unwrap_or_else(|| panic!("{when}: key-{index} is gone"));
-        assert!(value.bytes == pattern(index, BYTES), "{when}: key-{index} came back changed");
+        assert!(value.bytes == pattern(index, BYTES), "{when}: key-{index} has wrong contents");
     }
 }
 
 #[tokio::test]
-async fn with_two_copies_a_killed_and_restarted_data_node_costs_no_read_and_its_old_descriptors_yield_nothing() {
+async fn data_node_restart_fails_no_read_and_fences_old_descriptors() {
     let mut cluster = TestCluster::start().await;
     let (_client, blocks) = cluster.namespace().await;
     fill(&blocks).await;
     let raw = cluster.raw().await;
-    // A reader that holds descriptors of both copies, and one copy's place by hand.
+    // Cache the descriptors of both copies in a reader, and save the location of one copy.
     let reader = cluster.client().await;
     let theirs = reader.namespace(&blocks.info().name).await.unwrap();
     read_all(&theirs, "before").await;
@@ -53,32 +53,32 @@ async fn with_two_copies_a_killed_and_restarted_data_node_costs_no_read_and_its_
     read_all(&theirs.fresh(), "while it is down").await;
 
     cluster.restart(dead).unwrap();
-    cluster.wait_ready(PATIENCE).await.unwrap();
-    let record = soon("its memory is recorded in a new life", async || {
+    cluster.wait_ready(TIMEOUT).await.unwrap();
+    let record = soon("the region has a new incarnation", async || {
         let record = raw.record(old.region).await;
         (record.incarnation > old.incarnation).then_some(record)
     })
     .await;
     read_all(&theirs, "after it came back empty, with cached descriptors").await;
     read_all(&theirs.fresh(), "after it came back empty").await;
-    // The old descriptor: its record's key and endpoint are refused; at its place in the new life lies no frame.
+    // The old record no longer gives access, and the new incarnation has no frame at the old offset.
     let by_old_record = raw.read(&old_record, old.offset, old.frame_bytes).await;
-    assert!(by_old_record.is_err(), "the old read key still opens something");
+    assert!(by_old_record.is_err(), "the old read key still works");
     let there = raw.read(&record, old.offset, old.frame_bytes).await.unwrap();
     assert!(FrameHeader::read_from(&there).is_err(), "a frame outlived its memory");
-    soon("the shard has dropped the copies of the old life", async || {
+    soon("the shard has dropped the copies of the old incarnation", async || {
         let copies = raw.copies(blocks.info().id, "key-7").await;
         copies.iter().all(|copy| copy.region.node != dead.node()).then_some(())
     })
     .await;
-    // Clients go on: new values have two copies again.
+    // New values get two copies again.
     blocks.put("after", "it came back").await.unwrap();
     assert_eq!(raw.copies(blocks.info().id, "after").await.len(), 2);
     assert_eq!(&theirs.get("after").await.unwrap().unwrap().bytes[..], b"it came back");
 }
 
 #[tokio::test]
-async fn values_with_one_copy_at_a_killed_node_are_missed_and_never_wrong() {
+async fn single_copy_values_on_a_killed_node_become_misses() {
     let mut cluster = TestCluster::start().await;
     let client = cluster.client_with(Options { timeout: Duration::from_secs(5), ..Options::default() }).await;
     let blocks = create_namespace(&client, 1, None).await;
@@ -87,18 +87,18 @@ async fn values_with_one_copy_at_a_killed_node_are_missed_and_never_wrong() {
     let dead = Member::Data(holder.0);
     cluster.kill(dead, Signal::KILL).await.unwrap();
     cluster.restart(dead).unwrap();
-    cluster.wait_ready(PATIENCE).await.unwrap();
+    cluster.wait_ready(TIMEOUT).await.unwrap();
     let keys: Vec<Key> = (0..VALUES).map(key).collect();
-    let (kept, lost) = eventually(PATIENCE, "each value is either read or missed", async || {
+    let (kept, lost) = eventually(TIMEOUT, "each value is either read or missed", async || {
         let (mut kept, mut lost) = (0, 0);
         for (index, result) in (0..).zip(blocks.get_many(&keys).await) {
             match result {
                 Ok(Some(value)) => {
-                    assert!(value.bytes == pattern(index, BYTES), "key-{index} came back changed");
+                    assert!(value.bytes == pattern(index, BYTES), "key-{index} has wrong contents");
                     kept += 1;
                 }
                 Ok(None) => lost += 1,
-                // Until the shard heard that the memory is gone.
+                // Expected until the shard learns of the new incarnation.
                 Err(GetError::Unreachable { .. } | GetError::NotResident | GetError::Deadline { .. }) => return None,
                 Err(other) => panic!("{other:?}"),
             }
@@ -107,7 +107,7 @@ async fn values_with_one_copy_at_a_killed_node_are_missed_and_never_wrong() {
     })
     .await;
     assert!(lost > 0 && kept + lost == VALUES, "{kept} kept, {lost} lost");
-    // What was lost can be created again.
+    // The lost keys can be created again.
     let items = (0..VALUES).map(|index| PutItem::create(key(index), pattern(index, BYTES))).collect();
     let mut created = 0;
     for result in blocks.put_many(items).await {
@@ -122,7 +122,7 @@ async fn values_with_one_copy_at_a_killed_node_are_missed_and_never_wrong() {
 }
 
 #[tokio::test]
-async fn a_silent_data_node_costs_no_read_and_writes_that_need_it_fail_typed() {
+async fn hung_data_node_fails_only_the_writes_that_need_it() {
     let mut cluster = TestCluster::start().await;
     let client = cluster.client_with(Options { attempt_timeout: Duration::from_secs(1), ..Options::default() }).await;
     let blocks = create_namespace(&client, 2, None).await;
@@ -138,12 +138,12 @@ async fn a_silent_data_node_costs_no_read_and_writes_that_need_it_fail_typed() {
     one_will_do.put("needs-one", "value").await.unwrap();
     assert_eq!(&one_will_do.get("needs-one").await.unwrap().unwrap().bytes[..], b"value");
     cluster.resume(silent).await.unwrap();
-    cluster.wait_ready(PATIENCE).await.unwrap();
-    eventually(PATIENCE, "writes with two copies go on", async || match blocks.put("needs-both", "value").await {
+    cluster.wait_ready(TIMEOUT).await.unwrap();
+    eventually(TIMEOUT, "writes with two copies succeed", async || match blocks.put("needs-both", "value").await {
         Ok(_) | Err(PutError::Exists { .. }) => Some(()),
         Err(_) => None,
     })
     .await;
-    read_all(&blocks, "after it spoke again").await;
+    read_all(&blocks, "after it resumed").await;
     assert_eq!(&blocks.fresh().get("needs-both").await.unwrap().unwrap().bytes[..], b"value");
 }

@@ -1,4 +1,4 @@
-//! What a rolling restart of data nodes leaves of a cache with two copies: the table in docs/operations.md.
+//! Checks the table in docs/operations.md of the values that survive a rolling restart of data nodes.
 
 use crate::duplicates::ready;
 use quarry_client::PutItem;
@@ -80,17 +80,17 @@ async fn draining_the_nodes_that_are_still_to_restart_keeps_all_later_writes() {
     }
     // With only 101 and 102 in use, every new value has a copy on the restarted node.
     for node in ["103", "104"] {
-        cache.cluster.raft_admin(&["node", "drain", node]).await.done();
+        cache.cluster.raft_admin(&["node", "drain", node]).await.expect_success();
     }
     cache.write("drained").await;
     cache.restart(102).await;
     for node in [103, 104] {
         cache.readable("before").await;
         cache.restart(node).await;
-        let listed = cache.cluster.raft_admin(&["node", "list"]).await.done();
+        let listed = cache.cluster.raft_admin(&["node", "list"]).await.expect_success();
         let row = listed["data_nodes"].as_array().unwrap().iter().find(|row| row["node"] == node).unwrap();
         assert_eq!(row["state"], "draining", "a drain outlasts the restart");
-        cache.cluster.raft_admin(&["node", "drain", &node.to_string(), "--undo"]).await.done();
+        cache.cluster.raft_admin(&["node", "drain", &node.to_string(), "--undo"]).await.expect_success();
     }
     assert_eq!(cache.readable("before").await, 0);
     assert_eq!(cache.readable("drained").await, VALUES);

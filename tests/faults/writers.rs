@@ -1,4 +1,4 @@
-//! Writers that die: their keys are free at once, their space comes back.
+//! Crashed writers: their keys are writable immediately, and their space is reclaimed.
 
 use quarry_tests::{Signal, TestCluster, cluster::create_namespace, seed::pattern, soon, victim::Victim};
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 const BYTES: usize = 100_000;
 
 #[tokio::test]
-async fn the_key_of_a_writer_killed_before_its_commit_is_free_at_once_and_its_space_comes_back() {
+async fn killed_writer_blocks_no_key_and_leaks_no_space() {
     let cluster = TestCluster::start().await;
     let client = cluster.client().await;
     let blocks = create_namespace(&client, 2, None).await;
@@ -19,7 +19,7 @@ async fn the_key_of_a_writer_killed_before_its_commit_is_free_at_once_and_its_sp
     assert_eq!(held.granted, 2 * 4 * (256 << 10), "a slab on each of two nodes: {held:?}");
     victim.signal(Signal::KILL);
     victim.kill().await;
-    // The dead writer's slab is still granted, and nobody waits for it.
+    // The dead writer's slab is still granted but blocks no other client.
     assert!(blocks.get("key").await.unwrap().is_none());
     let version = blocks.put("key", pattern(2, BYTES)).await.unwrap();
     let value = blocks.get("key").await.unwrap().unwrap();

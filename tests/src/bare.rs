@@ -1,4 +1,4 @@
-//! gRPC with bodies as bytes: what is sent need not be a message, and what comes is passed on as it is.
+//! gRPC calls with raw bodies, for sending invalid messages and for forwarding replies unchanged.
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use quarry_proto::protocol::HEADER;
@@ -12,11 +12,11 @@ use tonic::{
     transport::Channel,
 };
 
-/// Bodies as they are.
+/// A codec that passes bodies through unchanged.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Bare;
+pub struct RawCodec;
 
-impl Codec for Bare {
+impl Codec for RawCodec {
     type Encode = Bytes;
     type Decode = Bytes;
     type Encoder = Self;
@@ -30,7 +30,7 @@ impl Codec for Bare {
     }
 }
 
-impl Encoder for Bare {
+impl Encoder for RawCodec {
     type Item = Bytes;
     type Error = Status;
 
@@ -40,7 +40,7 @@ impl Encoder for Bare {
     }
 }
 
-impl Decoder for Bare {
+impl Decoder for RawCodec {
     type Item = Bytes;
     type Error = Status;
 
@@ -50,22 +50,26 @@ impl Decoder for Bare {
     }
 }
 
-/// Calls `method` (`/quarry.v1.Service/Method`) with this body, and this protocol version.
+/// Calls `method` (`/quarry.v1.Service/Method`) with `body` and the newest protocol version.
 ///
 /// # Errors
-/// What the server or the network says.
+/// If the server refuses the call or the transport fails.
 pub async fn call(channel: Channel, method: &'static str, body: Bytes) -> Result<Bytes, Status> {
     let mut request = Request::new(body);
     request.metadata_mut().insert(HEADER, MetadataValue::from(PROTOCOL_MAX));
-    Ok(pass(channel, PathAndQuery::from_static(method), request).await?.into_inner())
+    Ok(forward(channel, PathAndQuery::from_static(method), request).await?.into_inner())
 }
 
-/// Passes a request on.
+/// Forwards a request with its metadata.
 ///
 /// # Errors
-/// What the server or the network says.
-pub async fn pass(channel: Channel, method: PathAndQuery, request: Request<Bytes>) -> Result<Response<Bytes>, Status> {
+/// If the server refuses the call or the transport fails.
+pub async fn forward(
+    channel: Channel,
+    method: PathAndQuery,
+    request: Request<Bytes>,
+) -> Result<Response<Bytes>, Status> {
     let mut grpc = Grpc::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
-    grpc.ready().await.map_err(|wrong| Status::unavailable(wrong.to_string()))?;
-    grpc.unary(request, method, Bare).await
+    grpc.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
+    grpc.unary(request, method, RawCodec).await
 }

@@ -1,6 +1,6 @@
-//! gRPC by hand: one connection per call, the leader found by its hints, refusals as values.
+//! Direct gRPC calls that bypass the client library. Each call opens a connection and returns refusals as values.
 
-use crate::wait::PATIENCE;
+use crate::wait::TIMEOUT;
 use bytes::Bytes;
 use quarry_proto::{protocol::Announce, refusal::Refusal, v1};
 use quarry_trust::{Expect, Trust};
@@ -13,76 +13,76 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
-/// Longest time for one call.
-pub const CALL: Duration = Duration::from_secs(10);
+/// Timeout of one call.
+pub const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Why a call brought no reply.
+/// Why a call failed.
 #[derive(Clone, Debug)]
-pub enum Turned {
+pub enum CallFailure {
     /// The server refused.
     Refused(Refusal),
     /// The network or the process failed.
     Fault(Status),
 }
 
-/// A reply, or why there is none.
-pub type Answer<T> = Result<T, Turned>;
+/// The result of a call.
+pub type CallResult<T> = Result<T, CallFailure>;
 /// A connection that announces its protocol version.
-pub type Calls = InterceptedService<Channel, Announce>;
+pub type Connection = InterceptedService<Channel, Announce>;
 
-impl From<Status> for Turned {
+impl From<Status> for CallFailure {
     fn from(status: Status) -> Self {
         Refusal::from_status(&status).map_or(Self::Fault(status), Self::Refused)
     }
 }
 
-/// The refusal of a call that must have been refused.
+/// Unwraps the refusal of a call.
 ///
 /// # Panics
-/// If it was answered, or failed in another way.
+/// If the call succeeded or failed in another way.
 #[track_caller]
-pub fn refusal<T: std::fmt::Debug>(answer: Answer<T>) -> Refusal {
-    match answer {
-        Err(Turned::Refused(refusal)) => refusal,
+pub fn refusal<T: std::fmt::Debug>(result: CallResult<T>) -> Refusal {
+    match result {
+        Err(CallFailure::Refused(refusal)) => refusal,
         other => panic!("a refusal was expected, found {other:?}"),
     }
 }
 
-/// How the processes at these addresses are called, in all of this module, from now on.
+/// Registers the credentials that this module uses for `addresses`.
 ///
 /// # Panics
-/// Never: nobody panics while the lock is held.
-pub fn know<A: Into<String>>(addresses: impl IntoIterator<Item = A>, trust: &Trust) {
-    let mut known = KNOWN.lock().expect("nobody panics with it");
+/// If the lock is poisoned.
+pub fn register_trust<A: Into<String>>(addresses: impl IntoIterator<Item = A>, trust: &Trust) {
+    let mut known = TRUST_BY_ADDRESS.lock().expect("the lock is not poisoned");
     known.extend(addresses.into_iter().map(|address| (address.into(), trust.clone())));
 }
-static KNOWN: Mutex<BTreeMap<String, Trust>> = Mutex::new(BTreeMap::new());
+static TRUST_BY_ADDRESS: Mutex<BTreeMap<String, Trust>> = Mutex::new(BTreeMap::new());
 
-/// A connection without a protocol version: as a client that may do everything, if the address is of a cluster that asks who calls.
+/// Opens a channel that sends no protocol version. It uses the registered credentials, or plaintext if there are none.
 ///
 /// # Errors
-/// If nobody listens there.
+/// If the connection fails.
 ///
 /// # Panics
-/// Never: nobody panics while the lock is held.
-pub async fn channel(address: &str) -> Answer<Channel> {
-    let known = KNOWN.lock().expect("nobody panics with it").get(address).cloned();
+/// If the lock is poisoned.
+pub async fn channel(address: &str) -> CallResult<Channel> {
+    let known = TRUST_BY_ADDRESS.lock().expect("the lock is not poisoned").get(address).cloned();
     channel_as(&known.unwrap_or_else(Trust::off), address).await
 }
 
-/// A connection without a protocol version as somebody else.
+/// Like [`channel`], with the credentials in `trust`.
 ///
 /// # Errors
-/// If nobody listens there, or one side does not trust the other.
+/// If the connection or the TLS handshake fails.
 ///
 /// # Panics
-/// If it is no address.
-pub async fn channel_as(trust: &Trust, address: &str) -> Answer<Channel> {
+/// If `address` is not host:port.
+pub async fn channel_as(trust: &Trust, address: &str) -> CallResult<Channel> {
     let endpoint = Endpoint::from_shared(format!("http://{address}")).expect("addresses of a cluster are host:port");
-    let endpoint = endpoint.connect_timeout(CALL).timeout(CALL);
+    let endpoint = endpoint.connect_timeout(CALL_TIMEOUT).timeout(CALL_TIMEOUT);
     let connected = endpoint.connect_with_connector(trust.connector(Expect::ANY)).await;
-    connected.map_err(|wrong| {
-        let mut deepest: &dyn std::error::Error = &wrong;
+    connected.map_err(|error| {
+        let mut deepest: &dyn std::error::Error = &error;
         while let Some(source) = deepest.source() {
             deepest = source;
         }
@@ -90,27 +90,27 @@ pub async fn channel_as(trust: &Trust, address: &str) -> Answer<Channel> {
     })
 }
 
-/// A connection to `address` as somebody else.
+/// Connects to `address` with the credentials in `trust`.
 ///
 /// # Errors
 /// As [`channel_as`].
-pub async fn connect_as(trust: &Trust, address: &str) -> Answer<Calls> {
+pub async fn connect_as(trust: &Trust, address: &str) -> CallResult<Connection> {
     Ok(InterceptedService::new(channel_as(trust, address).await?, Announce))
 }
 
-/// A connection to `address`.
+/// Connects to `address` with the registered credentials.
 ///
 /// # Errors
-/// If nobody listens there.
-pub async fn connect(address: &str) -> Answer<Calls> {
+/// If the connection fails.
+pub async fn connect(address: &str) -> CallResult<Connection> {
     Ok(InterceptedService::new(channel(address).await?, Announce))
 }
 
 /// The Control service at `address`.
 ///
 /// # Errors
-/// If nobody listens there.
-pub async fn control(address: &str) -> Answer<v1::control_client::ControlClient<Calls>> {
+/// If the connection fails.
+pub async fn control(address: &str) -> CallResult<v1::control_client::ControlClient<Connection>> {
     let client = v1::control_client::ControlClient::new(connect(address).await?);
     Ok(client.max_decoding_message_size(MESSAGE_BYTES_MAX))
 }
@@ -118,73 +118,76 @@ pub async fn control(address: &str) -> Answer<v1::control_client::ControlClient<
 /// The DataNode service at `address`.
 ///
 /// # Errors
-/// If nobody listens there.
-pub async fn data_node(address: &str) -> Answer<v1::data_node_client::DataNodeClient<Calls>> {
+/// If the connection fails.
+pub async fn data_node(address: &str) -> CallResult<v1::data_node_client::DataNodeClient<Connection>> {
     let client = v1::data_node_client::DataNodeClient::new(connect(address).await?);
     Ok(client.max_decoding_message_size(MESSAGE_BYTES_MAX))
 }
 
-/// What the meta node at `address` says about itself.
+/// Returns the status of the meta node at `address`.
 ///
 /// # Errors
-/// If it does not answer.
-pub async fn status(address: &str) -> Answer<v1::StatusReply> {
+/// If the call fails.
+pub async fn status(address: &str) -> CallResult<v1::StatusReply> {
     let mut admin = v1::admin_client::AdminClient::new(connect(address).await?);
-    done(admin.status(v1::StatusRequest {})).await
+    reply(admin.status(v1::StatusRequest {})).await
 }
 
-/// Hashes of the states of the meta node at `address`.
+/// Returns the state hashes of the meta node at `address`.
 ///
 /// # Errors
-/// If it does not answer.
-pub async fn state_hash(address: &str) -> Answer<v1::StateHashReply> {
+/// If the call fails.
+pub async fn state_hash(address: &str) -> CallResult<v1::StateHashReply> {
     let mut admin = v1::admin_client::AdminClient::new(connect(address).await?);
-    done(admin.state_hash(v1::StateHashRequest::default())).await
+    reply(admin.state_hash(v1::StateHashRequest::default())).await
 }
 
-/// What the data node at `address` says about itself.
+/// Returns the status of the data node at `address`.
 ///
 /// # Errors
-/// If it does not answer.
-pub async fn node_status(address: &str) -> Answer<v1::NodeStatusReply> {
-    done(data_node(address).await?.node_status(v1::NodeStatusRequest {})).await
+/// If the call fails.
+pub async fn node_status(address: &str) -> CallResult<v1::NodeStatusReply> {
+    reply(data_node(address).await?.node_status(v1::NodeStatusRequest {})).await
 }
 
-/// What a meta node knows about the cluster.
+/// Returns the cluster description from the meta node at `address`.
 ///
 /// # Errors
-/// If it does not answer.
-pub async fn describe(address: &str) -> Answer<v1::DescribeReply> {
-    done(control(address).await?.describe(v1::DescribeRequest { seen: None })).await
+/// If the call fails.
+pub async fn describe(address: &str) -> CallResult<v1::DescribeReply> {
+    reply(control(address).await?.describe(v1::DescribeRequest { seen: None })).await
 }
 
 /// Waits for a reply.
 ///
 /// # Errors
-/// What the server or the network says.
-pub async fn done<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> Answer<T> {
+/// If the server refuses the call or the transport fails.
+pub async fn reply<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> CallResult<T> {
     Ok(call.await?.into_inner())
 }
 
-/// Asks one meta node after the other until one that leads the group answers, or refuses for another reason than not leading.
+/// Tries the meta nodes in turn, retrying on transport errors, `NotLeader` and `NotReady`.
 ///
 /// # Errors
-/// The refusal, or the last fault at the deadline.
-pub async fn at_leader<T, F: Future<Output = Answer<T>>>(
+/// Any other refusal, or the last error at the deadline.
+pub async fn at_leader<T, F: Future<Output = CallResult<T>>>(
     metas: &[String],
-    mut call: impl FnMut(v1::control_client::ControlClient<Calls>) -> F,
-) -> Answer<T> {
-    let until = Instant::now() + PATIENCE;
+    mut call: impl FnMut(v1::control_client::ControlClient<Connection>) -> F,
+) -> CallResult<T> {
+    let until = Instant::now() + TIMEOUT;
     loop {
         let mut last = None;
         for meta in metas {
-            let answer = match control(meta).await {
+            let result = match control(meta).await {
                 Ok(client) => call(client).await,
-                Err(turned) => Err(turned),
+                Err(failure) => Err(failure),
             };
-            match answer {
-                Err(turned @ (Turned::Fault(_) | Turned::Refused(Refusal::NotLeader(_) | Refusal::NotReady(_)))) => {
-                    last = Some(turned);
+            match result {
+                Err(
+                    failure @ (CallFailure::Fault(_)
+                    | CallFailure::Refused(Refusal::NotLeader(_) | Refusal::NotReady(_))),
+                ) => {
+                    last = Some(failure);
                 }
                 other => return other,
             }
@@ -196,7 +199,7 @@ pub async fn at_leader<T, F: Future<Output = Answer<T>>>(
     }
 }
 
-/// 16 bytes as a message carries them.
+/// Converts an id to its protobuf representation.
 #[must_use]
 pub fn id_bytes(id: [u8; 16]) -> Bytes {
     Bytes::copy_from_slice(&id)

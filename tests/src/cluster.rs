@@ -1,13 +1,14 @@
-//! Clusters for tests: started when asked for, at most [`CLUSTERS_MAX`] at a time, gone when dropped.
+//! Test clusters. At most [`CLUSTERS_MAX`] run at a time, and each is removed when dropped.
 //!
-//! [`TestCluster::start`] gives a cluster of one's own, to be hurt. [`shared`] gives one that tests use side by side and leave whole: each
-//! takes a namespace of its own. A test that fails finds the ends of all logs in its output; `QUARRY_KEEP=1` keeps the folder.
+//! [`TestCluster::start`] starts a private cluster for fault injection. [`shared`] returns a cluster for concurrent
+//! tests, which must use separate namespaces and keep it healthy. A failed test prints the tail of every log.
+//! `QUARRY_KEEP=1` keeps the cluster's folder.
 
 use crate::{
-    calls::{self, Answer},
+    calls::{self, CallResult},
     raw::RawWriter,
     seed,
-    wait::{PATIENCE, soon},
+    wait::{TIMEOUT, soon},
 };
 use quarry::local::{LocalCluster, LocalSpec, Member, built_binary};
 use quarry_client::{Client, Cluster, Namespace, NamespaceSpec, Options};
@@ -20,119 +21,119 @@ use std::{
 use tempfile::TempDir;
 use tokio::sync::{Mutex, Semaphore, SemaphorePermit};
 
-/// Clusters at a time in one test binary: five processes each, for machines of two cores.
+/// Concurrent clusters per test binary. A cluster has five processes, and the machine may have only two cores.
 pub const CLUSTERS_MAX: usize = 2;
 static CLUSTERS: Semaphore = Semaphore::const_new(CLUSTERS_MAX);
 /// Lines of each log that a failed test prints.
 const LOG_LINES: usize = 40;
-/// The Raft group of the only shard, in clusters as [`spec`] has them.
+/// The Raft group of the only shard of a [`spec`] cluster.
 pub const SHARD: u32 = 1;
 /// The Raft group of the directory.
 pub const DIRECTORY: u32 = 0;
 
-/// A cluster of this test alone.
+/// A running cluster in a temporary folder.
 pub struct TestCluster {
-    /// Dropped first: its processes end before their folder goes.
+    /// Declared first, so that the processes exit before their folder is removed.
     local: LocalCluster,
     folder: Option<TempDir>,
     _permit: SemaphorePermit<'static>,
 }
 
-/// The specification that tests start from: default sizes, impatient timing.
+/// The base specification for tests: default node counts and short timeouts.
 ///
 /// # Panics
-/// If the `quarry` binary is absent or of another build than this test.
+/// If the `quarry` binary is missing or comes from another build.
 #[must_use]
 pub fn spec() -> LocalSpec {
-    let binary = built_binary().unwrap_or_else(|wrong| panic!("{wrong}"));
+    let binary = built_binary().unwrap_or_else(|error| panic!("{error}"));
     let mut spec = LocalSpec::new(binary);
     spec.region_bytes = vec![1 << 30];
-    // Most tests look at the shard that has their keys; `e2e/shards.rs` is about many.
+    // Most tests inspect the shard that holds their keys. `e2e/shards.rs` covers multiple shards.
     spec.raft.shards = 1;
     spec.environment.push(("QUARRY_LOG".to_owned(), "info,openraft=warn".to_owned()));
     spec
 }
 
 impl TestCluster {
-    /// Three meta nodes and two data nodes.
+    /// Starts three meta nodes and two data nodes.
     pub async fn start() -> Self {
         Self::start_with(|_| {}).await
     }
 
-    /// A cluster that differs from [`spec`] by `change`.
+    /// Starts a cluster from [`spec`] with `change` applied.
     ///
     /// # Panics
-    /// If it is not ready in time, with what was missing.
+    /// If the cluster is not ready in time.
     pub async fn start_with(change: impl FnOnce(&mut LocalSpec)) -> Self {
         Self::start_prepared(change, |_| {}).await
     }
 
-    /// One meta node and `data_nodes` data nodes with one region of `region_bytes` each: for what is not about the control plane. A data node
-    /// may be stopped for as long as a busy machine makes a test need.
+    /// Starts one meta node and `data_nodes` data nodes with one region each, for data plane tests. The liveness
+    /// timeout is long, so a paused data node is not declared dead even on a busy machine.
     pub async fn start_small(data_nodes: u32, region_bytes: u64) -> Self {
         Self::start_with(|spec| small(spec, data_nodes, region_bytes)).await
     }
 
-    /// A cluster that differs from [`spec`] by `change`, whose folder is seen to by `prepare` before its processes start.
+    /// Like [`TestCluster::start_with`], but `prepare` can edit the cluster's files before the processes start.
     ///
     /// # Panics
-    /// If it is not ready in time, with what was missing.
+    /// If the cluster is not ready in time.
     pub async fn start_prepared(change: impl FnOnce(&mut LocalSpec), prepare: impl FnOnce(&LocalCluster)) -> Self {
         let permit = CLUSTERS.acquire().await.expect("the semaphore is never closed");
         let mut spec = spec();
         change(&mut spec);
         let folder = tempfile::Builder::new().prefix("quarry-test-").tempdir().expect("a temporary folder");
         let local =
-            LocalCluster::create(&folder.path().join("cluster"), spec).unwrap_or_else(|wrong| panic!("{wrong}"));
+            LocalCluster::create(&folder.path().join("cluster"), spec).unwrap_or_else(|error| panic!("{error}"));
         prepare(&local);
-        calls::know(local.members().into_iter().map(|member| local.address(member)), local.trust());
-        // From here on a failure shows the logs.
+        calls::register_trust(local.members().into_iter().map(|member| local.address(member)), local.trust());
+        // Constructed before the start, so that `Drop` prints the logs if the start fails.
         let mut cluster = Self { local, folder: Some(folder), _permit: permit };
-        if let Err(wrong) = cluster.local.start(PATIENCE).await {
-            panic!("{wrong}");
+        if let Err(error) = cluster.local.start(TIMEOUT).await {
+            panic!("{error}");
         }
         cluster
     }
 
-    /// A client of this cluster.
+    /// Connects a client with default options.
     pub async fn client(&self) -> Client {
         self.client_with(Options::default()).await
     }
 
-    /// A client with options of one's own.
+    /// Connects a client with `options`.
     ///
     /// # Panics
     /// If it cannot connect.
     pub async fn client_with(&self, options: Options) -> Client {
-        let cluster = Cluster::from_file(self.local.cluster_file()).expect("the cluster file is a cluster file");
-        Client::connect(cluster, options).await.expect("the cluster answers")
+        let cluster = Cluster::from_file(self.local.cluster_file()).expect("the cluster file is valid");
+        Client::connect(cluster, options).await.expect("the cluster is reachable")
     }
 
-    /// A client and a new namespace of two copies.
+    /// Connects a client and creates a namespace with two copies.
     pub async fn namespace(&self) -> (Client, Namespace) {
         let client = self.client().await;
         let namespace = create_namespace(&client, 2, None).await;
         (client, namespace)
     }
 
-    /// Somebody who writes by hand.
+    /// Connects a [`RawWriter`].
     pub async fn raw(&self) -> RawWriter {
         RawWriter::connect(&self.local.cluster_file()).await
     }
 
-    /// What one meta node says about itself.
+    /// Returns the status of one meta node.
     ///
     /// # Errors
-    /// If it does not answer.
-    pub async fn status(&self, meta: Member) -> Answer<v1::StatusReply> {
+    /// If the call fails.
+    pub async fn status(&self, meta: Member) -> CallResult<v1::StatusReply> {
         calls::status(&self.local.address(meta)).await
     }
 
-    /// Waits until every meta node that runs has applied the same entries of every group, and checks that their states are the same.
+    /// Waits until all running meta nodes reach the same applied index in every group, and compares their state hashes.
     ///
     /// # Panics
-    /// If two states differ at the same applied index, or if the nodes do not come to the same index in time.
-    pub async fn agree(&self) -> BTreeMap<u32, (u64, String)> {
+    /// If two states differ at the same index, or the nodes do not converge in time.
+    pub async fn assert_converged(&self) -> BTreeMap<u32, (u64, String)> {
         let running: Vec<Member> = self.local.metas().into_iter().filter(|meta| self.local.is_running(*meta)).collect();
         soon("all meta nodes have applied the same entries", async || {
             let mut seen: BTreeMap<u32, (u64, String)> = BTreeMap::new();
@@ -160,9 +161,9 @@ impl TestCluster {
         .await
     }
 
-    /// Bytes of the shard's memory by the leader's account, summed over all regions: (free, granted, committed, resting).
+    /// Returns the shard's memory use as its leader reports it, summed over all regions.
     pub async fn space(&self) -> Space {
-        let leader = soon("the shard has a leader", async || self.local.leader(SHARD, PATIENCE).await.ok()).await;
+        let leader = soon("the shard has a leader", async || self.local.leader(SHARD, TIMEOUT).await.ok()).await;
         let reply = self.status(leader).await.expect("the leader answers");
         let mut space = Space::default();
         for it in reply.space.iter().filter(|it| it.shard == SHARD) {
@@ -188,15 +189,15 @@ impl TestCluster {
     }
 }
 
-/// What [`TestCluster::start_small`] starts.
+/// Applies the settings of [`TestCluster::start_small`].
 pub fn small(spec: &mut LocalSpec, data_nodes: u32, region_bytes: u64) {
     spec.metas = 1;
     spec.data_nodes = data_nodes;
     spec.region_bytes = vec![region_bytes];
     spec.node_silence_ms = 120_000;
-    // What fills such a cluster is to stay, or its test says otherwise.
+    // Disables eviction. Tests that need it override this.
     spec.eviction.low_water_permille = 0;
-    // What such a cluster is used for is not about who calls, and some of it speaks by hand in the name of others.
+    // These tests do not cover authentication, and some send requests under another writer's id.
     spec.plaintext = true;
 }
 
@@ -228,28 +229,28 @@ impl Drop for TestCluster {
 /// Bytes of a shard's memory by use.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Space {
-    /// To be granted.
+    /// Available for grants.
     pub free: u64,
     /// Held by grants.
     pub granted: u64,
-    /// Under values.
+    /// Held by committed values.
     pub committed: u64,
-    /// Under values that are not current any more, kept for a pin.
+    /// Held by replaced or deleted values that are still pinned.
     pub pinned: u64,
     /// In quarantine.
     pub resting: u64,
 }
 
-/// A part in a cluster that tests share.
+/// A handle to a shared cluster.
 pub struct Shared(Arc<TestCluster>);
 
-/// The cluster that tests of this binary use side by side; started by whoever comes first, gone with the last.
+/// Returns the shared cluster of this test binary. It starts on first use and stops when the last handle is dropped.
 pub async fn shared() -> Shared {
     static SHARED: Mutex<Weak<TestCluster>> = Mutex::const_new(Weak::new());
     share(&SHARED, false).await
 }
 
-/// The same without TLS: for those who speak by hand in the name of nodes and strangers, to see what stands behind the guard.
+/// Like [`shared`] without TLS, so that tests can impersonate any peer and reach the checks behind authentication.
 pub async fn shared_without_tls() -> Shared {
     static SHARED: Mutex<Weak<TestCluster>> = Mutex::const_new(Weak::new());
     share(&SHARED, true).await
@@ -285,14 +286,14 @@ pub fn fresh_name(what: &str) -> String {
     format!("{what}-{:016x}", seed::random())
 }
 
-/// A new namespace of class `cache`; without `least` it accepts the default number of copies.
+/// Creates a `cache` namespace with a unique name. `least` overrides the minimum number of copies.
 ///
 /// # Panics
-/// If it cannot be made.
+/// If the creation fails.
 pub async fn create_namespace(client: &Client, copies: u8, least: Option<u8>) -> Namespace {
     let name = fresh_name("test");
     let mut spec = NamespaceSpec::cache(&name);
     spec.copies = copies;
     spec.least = least;
-    client.create_namespace(spec).await.expect("a new name can be taken")
+    client.create_namespace(spec).await.expect("a unique name is available")
 }

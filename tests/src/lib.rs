@@ -1,8 +1,7 @@
-//! The cluster harness of the suites `e2e`, `faults`, `crash` and `abuse`: real processes on loopback, real libfabric.
+//! The harness of the `e2e`, `faults`, `crash` and `abuse` suites, which run real processes and libfabric on loopback.
 //!
-//! Decides how clusters are started, shared, bounded and cleaned up, how conditions are waited for, and how a write is done by hand, step by
-//! step. Leaves to the suites what is proven. Nothing here sleeps for luck: a wait polls a condition and ends at a deadline that names what
-//! was missing.
+//! It starts, shares and removes clusters, and exposes the individual steps of the write protocol. It uses no fixed
+//! sleeps: every wait polls a condition and names that condition on timeout.
 
 pub mod bare;
 pub mod calls;
@@ -12,8 +11,8 @@ pub mod relay;
 pub mod rounds;
 pub mod seed;
 pub mod sockets;
-pub mod stranger;
 pub mod tools;
+pub mod untrusted_client;
 pub mod victim;
 pub mod wait;
 

@@ -1,7 +1,8 @@
-//! A writer and reader by hand: grant, arm, `fi_write`, commit, resolve, `fi_read`, each a step that a test can leave out, repeat or forge.
+//! A low-level client that exposes each protocol step (grant, arm, `fi_write`, commit, resolve, `fi_read`), so that
+//! tests can skip, repeat or forge it.
 
 use crate::{
-    calls::{self, Answer, Turned, at_leader, id_bytes},
+    calls::{self, CallFailure, CallResult, at_leader, id_bytes},
     cluster::SHARD,
     seed,
     wait::soon,
@@ -29,12 +30,12 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// Longest time for one operation that should succeed.
-pub const OPERATION: Duration = Duration::from_secs(10);
+/// Timeout of a fabric operation that is expected to succeed.
+pub const OPERATION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Somebody who writes and reads by hand.
+/// A client that performs one protocol step per call.
 pub struct RawWriter {
-    /// Who it says that it is.
+    /// The writer id sent in requests.
     pub id: WriterId,
     metas: Vec<String>,
     nodes: BTreeMap<NodeId, String>,
@@ -43,36 +44,36 @@ pub struct RawWriter {
     clock: HybridClock,
 }
 
-/// What is asked of a grant.
+/// Parameters of a grant request.
 #[derive(Clone, Debug)]
-pub struct Wish {
-    /// Of the slab.
+pub struct GrantParams {
+    /// The namespace of the slab.
     pub namespace: NamespaceId,
-    /// Header included.
+    /// Slot size in bytes, including the frame header.
     pub slot_size: u32,
-    /// How many.
+    /// Number of slots.
     pub slots: u32,
-    /// How long the writer may write; zero: the longest.
+    /// Lifetime of the grant. Zero requests the maximum.
     pub ttl: Duration,
-    /// Nodes not to be chosen.
+    /// Nodes that must not become holders.
     pub avoid: Vec<NodeId>,
 }
 
-/// A grant, and its signed bytes as they came.
+/// A grant in decoded and signed form.
 #[derive(Clone, Debug)]
 pub struct Granted {
-    /// Checked nowhere here.
+    /// The decoded grant. Its signature is not verified.
     pub grant: Grant,
-    /// What Arm is given.
+    /// The signed bytes to pass to Arm.
     pub bytes: Bytes,
 }
 
-/// Where a holder lets us write.
+/// The write target that a holder returns from Arm.
 #[derive(Clone, Debug)]
 pub struct Armed {
-    /// Our lane.
+    /// Address of the writer's lane.
     pub lane: FabricAddress,
-    /// Its write key.
+    /// Write key of the slab.
     pub key: u64,
     /// Remote address of slot 0.
     pub base: u64,
@@ -83,13 +84,13 @@ pub struct Armed {
 pub struct Framed {
     /// Header and payload.
     pub bytes: Vec<u8>,
-    /// For Commit.
+    /// The entry to pass to Commit.
     pub entry: v1::CommitEntry,
-    /// Of the value.
+    /// Version of the value.
     pub version: Version,
 }
 
-/// The fabric endpoint of tests.
+/// Creates a fabric endpoint on loopback.
 ///
 /// # Panics
 /// If this host has no provider.
@@ -105,35 +106,35 @@ pub fn endpoint() -> ClientEndpoint {
 }
 
 /// The wall clock, for versions.
-#[expect(clippy::disallowed_methods, reason = "the one place where tests look at the wall clock")]
+#[expect(clippy::disallowed_methods, reason = "the only wall clock read in the harness")]
 fn wall_ms() -> u64 {
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     u64::try_from(since.expect("it is after 1970").as_millis()).expect("milliseconds since 1970 fit in 64 bits")
 }
 
 impl RawWriter {
-    /// A writer with an id of its own.
+    /// Connects with a new writer id.
     ///
     /// # Panics
-    /// If no meta node answers.
+    /// If no meta node responds.
     pub async fn connect(cluster_file: &Path) -> Self {
-        let file = quarry_client::Cluster::from_file(cluster_file).expect("the cluster file is a cluster file");
-        let trust = file.trust().expect("its credentials are there");
-        calls::know(file.metas.clone(), &trust);
+        let file = quarry_client::Cluster::from_file(cluster_file).expect("the cluster file is valid");
+        let trust = file.trust().expect("the credentials are readable");
+        calls::register_trust(file.metas.clone(), &trust);
         let id = trust.writer(seed::random().to_le_bytes());
         let (writes, reads) = (endpoint(), endpoint());
         let mut raw =
             Self { id, metas: file.metas, nodes: BTreeMap::new(), writes, reads, clock: HybridClock::default() };
         let known = raw.describe().await.changes.unwrap_or_default().data_nodes;
-        calls::know(known.iter().map(|it| it.address.clone()), &trust);
+        calls::register_trust(known.iter().map(|it| it.address.clone()), &trust);
         raw.nodes = known.into_iter().map(|it| (NodeId(it.node), it.address)).collect();
         raw
     }
 
-    /// What the first meta node that answers knows.
+    /// Returns the cluster description from the first meta node that responds.
     ///
     /// # Panics
-    /// If none answers.
+    /// If no meta node responds.
     pub async fn describe(&self) -> v1::DescribeReply {
         for meta in &self.metas {
             if let Ok(reply) = calls::describe(meta).await {
@@ -158,84 +159,85 @@ impl RawWriter {
         &self.metas
     }
 
-    /// Asks this meta node nothing more: it is stopped, and each question would wait for it in vain.
-    pub fn pass_over(&mut self, meta: &str) {
+    /// Stops calling a paused meta node, because every call to it would time out.
+    pub fn exclude_meta(&mut self, meta: &str) {
         self.metas.retain(|known| known != meta);
     }
 
-    /// The newest region record of a region, once there is one.
+    /// Waits until `region` has a record and returns the newest one.
     pub async fn record(&self, region: RegionId) -> RegionRecord {
         soon("the region is recorded", async || {
             let changes = self.describe().await.changes?;
-            let records = changes.records.iter().map(|bytes| {
-                Signed::<RegionRecord>::decode(bytes).expect("a meta node passes on whole records").statement
-            });
+            let records = changes
+                .records
+                .iter()
+                .map(|bytes| Signed::<RegionRecord>::decode(bytes).expect("the region record decodes").statement);
             records.filter(|record| record.region == region).max_by_key(|it| (it.incarnation, it.epoch))
         })
         .await
     }
 
-    /// A request of this shard that nobody made before.
+    /// Returns a new request id for the shard.
     pub async fn request(&self) -> v1::RequestId {
         self.request_and_seen().await.0
     }
 
-    /// A request that nobody made before, and the feed number that a shard must have seen to know what we know.
+    /// Returns a new request id and the directory feed position that the shard must have reached.
     async fn request_and_seen(&self) -> (v1::RequestId, Option<v1::Ordinal>) {
         let reply = self.describe().await;
         let applied_ms = reply.groups.iter().find(|it| it.group == SHARD).map_or(0, |it| it.applied_ms);
         (v1::RequestId { applied_ms, random: seed::random() }, reply.changes.and_then(|changes| changes.at))
     }
 
-    /// Asks for a grant.
+    /// Requests a grant.
     ///
     /// # Errors
-    /// What the shard's leader refuses.
-    pub async fn grant(&self, wish: &Wish) -> Answer<Granted> {
+    /// If the shard's leader refuses the request.
+    pub async fn grant(&self, params: &GrantParams) -> CallResult<Granted> {
         let (request, seen) = self.request_and_seen().await;
         let request = v1::GrantRequest {
             shard: SHARD,
             request: Some(request),
             writer: id_bytes(self.id.0),
-            namespace: wish.namespace.0,
-            slot_size: wish.slot_size,
-            slots: wish.slots,
-            ttl_ms: u32::try_from(wish.ttl.as_millis()).expect("a TTL is short"),
-            avoid: wish.avoid.iter().map(|node| node.0).collect(),
+            namespace: params.namespace.0,
+            slot_size: params.slot_size,
+            slots: params.slots,
+            ttl_ms: u32::try_from(params.ttl.as_millis()).expect("a TTL is short"),
+            avoid: params.avoid.iter().map(|node| node.0).collect(),
             seen,
         };
         let reply = at_leader(&self.metas, |mut control| {
             let request = request.clone();
-            async move { calls::done(control.grant(request)).await }
+            async move { calls::reply(control.grant(request)).await }
         })
         .await?;
-        let grant = Signed::<Grant>::decode(&reply.grant).expect("a leader sends whole grants").statement;
+        let grant = Signed::<Grant>::decode(&reply.grant).expect("the grant decodes").statement;
         Ok(Granted { grant, bytes: reply.grant })
     }
 
-    /// Takes a piece of free memory, of `largest` bytes while there are such, then smaller ones. A single slot is granted wherever it fits; a slab
-    /// of many shrinks with what is granted already, so that taking everything would need thousands of them.
+    /// Requests one slot of `largest` bytes, falling back to smaller sizes. A single slot is granted wherever it fits.
+    /// Multi-slot slabs shrink as memory fills, so exhausting memory with them would take thousands of grants.
     ///
     /// # Errors
-    /// What the leader refuses, the lack of space for the smallest piece too.
-    pub async fn take(&self, namespace: NamespaceId, largest: u32, ttl: Duration) -> Answer<Granted> {
-        let wish = |slot_size| Wish { namespace, slot_size, slots: 1, ttl, avoid: Vec::new() };
+    /// The leader's refusal, which is `NoSpace` if even the smallest size does not fit.
+    pub async fn take(&self, namespace: NamespaceId, largest: u32, ttl: Duration) -> CallResult<Granted> {
+        let params = |slot_size| GrantParams { namespace, slot_size, slots: 1, ttl, avoid: Vec::new() };
         for slot_size in [largest, 1 << 20, 64 << 10] {
-            match self.grant(&wish(slot_size)).await {
-                Err(Turned::Refused(Refusal::NoSpace(_))) => {}
-                answer => return answer,
+            match self.grant(&params(slot_size)).await {
+                Err(CallFailure::Refused(Refusal::NoSpace(_))) => {}
+                result => return result,
             }
         }
-        self.grant(&wish(4096)).await
+        self.grant(&params(4096)).await
     }
 
     /// Arms a grant at a holder.
     ///
     /// # Errors
-    /// What the holder refuses.
-    pub async fn arm(&self, node: NodeId, granted: &Granted) -> Answer<Armed> {
+    /// If the holder refuses the request.
+    pub async fn arm(&self, node: NodeId, granted: &Granted) -> CallResult<Armed> {
         let request = v1::ArmRequest { grant: granted.bytes.clone(), writer: id_bytes(self.id.0) };
-        let reply = calls::done(calls::data_node(self.address(node)).await?.arm(request)).await?;
+        let reply = calls::reply(calls::data_node(self.address(node)).await?.arm(request)).await?;
         let lane = FabricAddress::from_bytes(&reply.lane_address).expect("a lane has an address");
         Ok(Armed { lane, key: reply.write_key, base: reply.base })
     }
@@ -243,7 +245,7 @@ impl RawWriter {
     /// Arms a grant at all its holders.
     ///
     /// # Panics
-    /// If one refuses.
+    /// If a holder refuses.
     pub async fn arm_all(&self, granted: &Granted) -> BTreeMap<NodeId, Armed> {
         let mut armed = BTreeMap::new();
         for holder in &granted.grant.holders {
@@ -256,15 +258,15 @@ impl RawWriter {
     /// Writes `bytes` at `offset` from slot 0.
     ///
     /// # Errors
-    /// What the fabric says.
+    /// If the fabric operation fails.
     pub async fn write(&self, armed: &Armed, offset: u64, bytes: &[u8]) -> Result<(), OperationError> {
-        self.write_to(&armed.lane, armed.key, armed.base + offset, bytes, OPERATION).await
+        self.write_to(&armed.lane, armed.key, armed.base + offset, bytes, OPERATION_TIMEOUT).await
     }
 
     /// Writes `bytes` to any address under any key.
     ///
     /// # Errors
-    /// What the fabric says.
+    /// If the fabric operation fails.
     pub async fn write_to(
         &self,
         peer: &FabricAddress,
@@ -281,7 +283,7 @@ impl RawWriter {
     /// Reads from any address under any key.
     ///
     /// # Errors
-    /// What the fabric says.
+    /// If the fabric operation fails.
     pub async fn read_from(
         &self,
         peer: &FabricAddress,
@@ -291,37 +293,37 @@ impl RawWriter {
     ) -> Result<Vec<u8>, OperationError> {
         let memory = Memory::allocate(length)?;
         let remote = RemoteSpan { address, key, len: length as u64 };
-        self.reads.read(peer, LocalBuffer::new(&memory, 0..length), remote, Instant::now() + OPERATION).await?;
+        self.reads.read(peer, LocalBuffer::new(&memory, 0..length), remote, Instant::now() + OPERATION_TIMEOUT).await?;
         Ok(memory.copy_to_vec(0, length)?)
     }
 
     /// Reads a span of a region by its record.
     ///
     /// # Errors
-    /// What the fabric says.
+    /// If the fabric operation fails.
     pub async fn read(&self, record: &RegionRecord, offset: u64, length: usize) -> Result<Vec<u8>, OperationError> {
         self.read_from(&reader(record), record.read_key, record.base + offset, length).await
     }
 
-    /// The frame of a value in `slot` of a grant.
+    /// Builds the frame of a value for `slot`, with a new version.
     ///
     /// # Panics
-    /// If the key cannot be one.
+    /// If the key is invalid.
     pub fn frame(&mut self, granted: &Granted, slot: u32, key: &str, payload: &[u8]) -> Framed {
         self.clock = self.clock.next(wall_ms());
         self.frame_at(self.clock, granted, slot, key, payload)
     }
 
-    /// The same of a version of this clock.
+    /// Like [`RawWriter::frame`], with the version taken from `clock`.
     ///
     /// # Panics
-    /// If the key cannot be one.
+    /// If the key is invalid.
     #[must_use]
     pub fn frame_at(&self, clock: HybridClock, granted: &Granted, slot: u32, key: &str, payload: &[u8]) -> Framed {
         let version = Version { clock, writer: self.id };
         let header = FrameHeader {
             namespace: granted.grant.namespace,
-            key: Key::new(key).expect("the test's keys can be keys"),
+            key: Key::new(key).expect("the key is valid"),
             version,
             kind: FrameKind::Value,
             payload_bytes: payload.len() as u64,
@@ -356,67 +358,71 @@ impl RawWriter {
     /// Commits through one holder.
     ///
     /// # Errors
-    /// What the holder or the shard's leader refuses as a whole.
+    /// If the holder or the shard's leader refuses the whole request.
     pub async fn commit(
         &self,
         via: NodeId,
         granted: &Granted,
         written: impl IntoIterator<Item = NodeId>,
         entries: Vec<v1::CommitEntry>,
-    ) -> Answer<Vec<v1::CommitOutcome>> {
+    ) -> CallResult<Vec<v1::CommitOutcome>> {
         let request = v1::CommitRequest {
             grant: Some(granted.grant.id.into()),
             writer: id_bytes(self.id.0),
             written: written.into_iter().map(|node| node.0).collect(),
             entries,
         };
-        let reply = calls::done(calls::data_node(self.address(via)).await?.commit(request)).await?;
+        let reply = calls::reply(calls::data_node(self.address(via)).await?.commit(request)).await?;
         Ok(reply.outcomes)
     }
 
-    /// Complains of a copy to its holder.
+    /// Reports a damaged copy to its holder.
     ///
     /// # Errors
-    /// What the holder refuses.
-    pub async fn report_damage(&self, node: NodeId, asked: v1::ReportDamageRequest) -> Answer<v1::ReportDamageReply> {
-        calls::done(calls::data_node(self.address(node)).await?.report_damage(asked)).await
+    /// If the holder refuses the request.
+    pub async fn report_damage(
+        &self,
+        node: NodeId,
+        request: v1::ReportDamageRequest,
+    ) -> CallResult<v1::ReportDamageReply> {
+        calls::reply(calls::data_node(self.address(node)).await?.report_damage(request)).await
     }
 
-    /// Tells a holder that nothing more is written under the grant.
+    /// Closes the grant's claim at a holder.
     ///
     /// # Errors
-    /// What the holder refuses.
-    pub async fn close(&self, node: NodeId, granted: &Granted) -> Answer<v1::CloseReply> {
+    /// If the holder refuses the request.
+    pub async fn close(&self, node: NodeId, granted: &Granted) -> CallResult<v1::CloseReply> {
         let request = v1::CloseRequest { grant: Some(granted.grant.id.into()), writer: id_bytes(self.id.0) };
-        calls::done(calls::data_node(self.address(node)).await?.close(request)).await
+        calls::reply(calls::data_node(self.address(node)).await?.close(request)).await
     }
 
     /// Seals the grant from slot `fill` on.
     ///
     /// # Errors
-    /// What the shard's leader refuses.
-    pub async fn seal(&self, granted: &Granted, fill: u32) -> Answer<v1::SealReply> {
+    /// If the shard's leader refuses the request.
+    pub async fn seal(&self, granted: &Granted, fill: u32) -> CallResult<v1::SealReply> {
         self.seal_id(granted.grant.id, fill).await
     }
 
-    /// Seals a grant of which only the number is known.
+    /// Seals a grant by its id.
     ///
     /// # Errors
-    /// What the shard's leader refuses.
-    pub async fn seal_id(&self, grant: GrantId, fill: u32) -> Answer<v1::SealReply> {
+    /// If the shard's leader refuses the request.
+    pub async fn seal_id(&self, grant: GrantId, fill: u32) -> CallResult<v1::SealReply> {
         let request = v1::SealRequest { grant: Some(grant.into()), fill, writer: id_bytes(self.id.0) };
         at_leader(&self.metas, |mut control| {
             let request = request.clone();
-            async move { calls::done(control.seal(request)).await }
+            async move { calls::reply(control.seal(request)).await }
         })
         .await
     }
 
-    /// Deletes keys, whatever version they have.
+    /// Deletes keys unconditionally.
     ///
     /// # Errors
-    /// What the shard's leader refuses.
-    pub async fn delete(&self, namespace: NamespaceId, keys: &[&str]) -> Answer<v1::DeleteReply> {
+    /// If the shard's leader refuses the request.
+    pub async fn delete(&self, namespace: NamespaceId, keys: &[&str]) -> CallResult<v1::DeleteReply> {
         let items =
             keys.iter().map(|key| v1::DeleteItem { key: Bytes::copy_from_slice(key.as_bytes()), expected: None });
         let request = v1::DeleteRequest {
@@ -427,16 +433,16 @@ impl RawWriter {
         };
         at_leader(&self.metas, |mut control| {
             let request = request.clone();
-            async move { calls::done(control.delete(request)).await }
+            async move { calls::reply(control.delete(request)).await }
         })
         .await
     }
 
-    /// Asks where keys are.
+    /// Resolves the locations of keys.
     ///
     /// # Errors
-    /// What the shard's leader refuses.
-    pub async fn resolve(&self, namespace: NamespaceId, keys: &[&str]) -> Answer<v1::ResolveReply> {
+    /// If the shard's leader refuses the request.
+    pub async fn resolve(&self, namespace: NamespaceId, keys: &[&str]) -> CallResult<v1::ResolveReply> {
         let request = v1::ResolveRequest {
             shard: SHARD,
             namespace: namespace.0,
@@ -447,16 +453,16 @@ impl RawWriter {
         };
         at_leader(&self.metas, |mut control| {
             let request = request.clone();
-            async move { calls::done(control.resolve(request)).await }
+            async move { calls::reply(control.resolve(request)).await }
         })
         .await
     }
 
-    /// Where the copies of one key lie: region, incarnation and offset of the frame.
+    /// Returns the location of each copy of `key`.
     ///
     /// # Panics
     /// If the shard's leader refuses.
-    pub async fn copies(&self, namespace: NamespaceId, key: &str) -> Vec<Placed> {
+    pub async fn copies(&self, namespace: NamespaceId, key: &str) -> Vec<CopyLocation> {
         let reply = self.resolve(namespace, &[key]).await.expect("a resolve of a known namespace is answered");
         let item = reply.items.first().expect("one answer per key");
         let placed = item.copies.iter().map(|copy| {
@@ -464,7 +470,7 @@ impl RawWriter {
             let region: RegionId = batch.region.expect("a batch names its region").into();
             let offset = batch.base + u64::from(copy.slot) * u64::from(batch.slot_size);
             let frame_bytes = frame::header_bytes(key.len()) as u64 + item.payload_bytes;
-            Placed {
+            CopyLocation {
                 region,
                 offset,
                 frame_bytes: usize::try_from(frame_bytes).expect("a frame fits in memory"),
@@ -477,27 +483,27 @@ impl RawWriter {
     }
 }
 
-/// Where one copy lies.
+/// The location of one copy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Placed {
+pub struct CopyLocation {
     /// The region.
     pub region: RegionId,
-    /// Its life.
+    /// The incarnation of the region.
     pub incarnation: Incarnation,
-    /// Of the frame, from the start of the region.
+    /// Offset of the frame in the region.
     pub offset: u64,
-    /// Header and payload.
+    /// Length of header and payload.
     pub frame_bytes: usize,
-    /// In its slab.
+    /// The slot within the slab.
     pub slot: SlotIndex,
-    /// Under which it was written.
+    /// The grant that the copy was written under.
     pub grant: GrantId,
 }
 
 /// The endpoint that serves reads of a region.
 ///
 /// # Panics
-/// If the record's address cannot be one.
+/// If the record's address is invalid.
 #[must_use]
 pub fn reader(record: &RegionRecord) -> FabricAddress {
     FabricAddress::from_bytes(record.address.as_bytes()).expect("a record names an address")

@@ -1,6 +1,6 @@
-//! How often a test of the suite `abuse` does what it does: short in the gate, as long as one likes elsewhere.
+//! Iteration counts of the `abuse` suite: low by default, configurable for longer runs.
 
-/// `usual` times what `QUARRY_ABUSE_TIMES` says; without it, `usual`.
+/// Returns `usual` multiplied by `QUARRY_ABUSE_TIMES`, which defaults to 1.
 ///
 /// # Panics
 /// If `QUARRY_ABUSE_TIMES` is not a number above zero.

@@ -1,4 +1,4 @@
-//! Seeds: a randomized test draws everything from one number and says which when it fails. `QUARRY_SEED=<number>` runs it again.
+//! Seeded randomness. A failed test prints its seed, and `QUARRY_SEED=<number>` replays it.
 
 /// A small generator (splitmix64) that prints its seed if the test fails.
 #[derive(Debug)]
@@ -8,10 +8,10 @@ pub struct Seed {
 }
 
 impl Seed {
-    /// The seed of the environment, else one of the system's.
+    /// Takes the seed from `QUARRY_SEED`, or from the system's generator if that is unset.
     ///
     /// # Panics
-    /// If `QUARRY_SEED` is no number.
+    /// If `QUARRY_SEED` is not a number.
     #[must_use]
     pub fn draw() -> Self {
         let given = std::env::var("QUARRY_SEED").ok();
@@ -30,11 +30,11 @@ impl Seed {
     /// # Panics
     /// If `end` is zero.
     pub fn below(&mut self, end: usize) -> usize {
-        assert!(end > 0, "nothing is below zero");
-        usize::try_from(self.bits() % end as u64).expect("it is below a usize")
+        assert!(end > 0, "the range is empty");
+        usize::try_from(self.bits() % end as u64).expect("the remainder fits in usize")
     }
 
-    /// That many bytes.
+    /// Returns `length` pseudorandom bytes.
     pub fn bytes(&mut self, length: usize) -> Vec<u8> {
         pattern(self.bits(), length)
     }
@@ -48,7 +48,7 @@ impl Drop for Seed {
     }
 }
 
-/// Bytes that follow from `seed`, all different from place to place.
+/// Returns `length` bytes that depend only on `seed` and their position.
 #[must_use]
 pub fn pattern(seed: u64, length: usize) -> Vec<u8> {
     let words = (0..length.div_ceil(8) as u64).map(|place| mix(seed ^ place.wrapping_mul(0xd6e8_feb8_6659_fd93)));
@@ -60,7 +60,7 @@ pub fn pattern(seed: u64, length: usize) -> Vec<u8> {
 /// 64 bits of the system's generator.
 ///
 /// # Panics
-/// If the system has none.
+/// If the generator is unavailable.
 #[must_use]
 pub fn random() -> u64 {
     u64::from_le_bytes(quarry::identity::random().expect("the system has a generator"))
@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_same_seed_gives_the_same_bytes_and_another_gives_others() {
+    fn pattern_depends_only_on_the_seed() {
         assert_eq!(pattern(7, 100), pattern(7, 100));
         assert_ne!(pattern(7, 100), pattern(8, 100));
         assert_eq!(pattern(7, 13), pattern(7, 100)[..13]);

@@ -1,78 +1,78 @@
-//! The commands `quarry` and `raft-admin` of this build, as operators run them.
+//! Runs the `quarry` and `raft-admin` binaries of this build.
 
 use crate::TestCluster;
 use serde_json::Value;
 use std::{process::Stdio, time::Duration};
 use tokio::{process::Command, time::timeout};
 
-/// Longest time of one command; those that wait are told to give up earlier.
+/// Upper bound for one command. Commands that wait get a shorter `--timeout`.
 const COMMAND_MAX: Duration = Duration::from_secs(90);
 
-/// What a command did.
+/// The exit code and output of a command.
 #[derive(Debug)]
-pub struct Ran {
-    /// Its exit code; none if a signal ended it.
+pub struct CommandOutput {
+    /// The exit code, or `None` if a signal ended the command.
     pub code: Option<i32>,
-    /// What it wrote to standard output.
-    pub text: String,
-    /// What it wrote to standard error.
-    pub said: String,
+    /// Standard output.
+    pub stdout: String,
+    /// Standard error.
+    pub stderr: String,
 }
 
-impl Ran {
-    /// Whether it ended well.
+impl CommandOutput {
+    /// Whether the exit code is 0.
     #[must_use]
-    pub fn is_well(&self) -> bool {
+    pub fn succeeded(&self) -> bool {
         self.code == Some(0)
     }
 
-    /// What it printed, read as JSON; nothing if it is none.
+    /// Parses standard output as JSON. Invalid JSON yields `Null`.
     #[must_use]
     pub fn json(&self) -> Value {
-        serde_json::from_str(&self.text).unwrap_or_default()
+        serde_json::from_str(&self.stdout).unwrap_or_default()
     }
 
-    /// What it printed, read as JSON.
+    /// Asserts success and parses standard output as JSON.
     ///
     /// # Panics
-    /// If it did not end well, with what it said.
-    pub fn done(self) -> Value {
-        assert!(self.is_well(), "{self:?}");
+    /// If the command failed.
+    pub fn expect_success(self) -> Value {
+        assert!(self.succeeded(), "{self:?}");
         self.json()
     }
 
-    /// What it said on standard error.
+    /// Asserts failure and returns standard error.
     ///
     /// # Panics
-    /// If it ended well.
-    pub fn refused(self) -> String {
-        assert!(!self.is_well(), "{self:?}");
-        self.said
+    /// If the command succeeded.
+    pub fn expect_failure(self) -> String {
+        assert!(!self.succeeded(), "{self:?}");
+        self.stderr
     }
 }
 
-/// Runs `quarry` or `raft-admin` with these words.
+/// Runs `quarry` or `raft-admin` to completion.
 ///
 /// # Panics
-/// If it cannot be run, or does not end.
-pub async fn run(tool: &str, words: &[&str]) -> Ran {
-    let quarry = quarry::local::built_binary().unwrap_or_else(|wrong| panic!("{wrong}"));
+/// If the command cannot start or times out.
+pub async fn run(tool: &str, args: &[&str]) -> CommandOutput {
+    let quarry = quarry::local::built_binary().unwrap_or_else(|error| panic!("{error}"));
     let mut command = Command::new(quarry.with_file_name(tool));
-    command.args(words).stdin(Stdio::null()).kill_on_drop(true);
+    command.args(args).stdin(Stdio::null()).kill_on_drop(true);
     let output = timeout(COMMAND_MAX, command.output()).await;
-    let output = output.unwrap_or_else(|_| panic!("{tool} {words:?} does not end"));
-    let output = output.unwrap_or_else(|wrong| panic!("{tool} {words:?}: {wrong}"));
+    let output = output.unwrap_or_else(|_| panic!("{tool} {args:?} timed out"));
+    let output = output.unwrap_or_else(|error| panic!("{tool} {args:?}: {error}"));
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    Ran { code: output.status.code(), text: text(&output.stdout), said: text(&output.stderr) }
+    CommandOutput { code: output.status.code(), stdout: text(&output.stdout), stderr: text(&output.stderr) }
 }
 
 impl TestCluster {
-    /// Runs `raft-admin` with these words about this cluster; it answers with JSON.
-    pub async fn raft_admin(&self, words: &[&str]) -> Ran {
+    /// Runs `raft-admin` against this cluster with JSON output.
+    pub async fn raft_admin(&self, args: &[&str]) -> CommandOutput {
         let file = self.cluster_file();
         let file = file.to_str().expect("the folder of a test has a name in UTF-8");
-        let about = ["--cluster", file, "-o", "json"];
-        let deadline = if words.contains(&"--timeout") { &[][..] } else { &["--timeout", "10s"] };
-        run("raft-admin", &[words, &about, deadline].concat()).await
+        let common = ["--cluster", file, "-o", "json"];
+        let deadline = if args.contains(&"--timeout") { &[][..] } else { &["--timeout", "10s"] };
+        run("raft-admin", &[args, &common, deadline].concat()).await
     }
 }

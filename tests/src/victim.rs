@@ -1,4 +1,4 @@
-//! A writer or reader in a process of its own, which a test stops, continues or kills in the middle of its work.
+//! A writer or reader child process that a test can stop, resume or kill during an operation.
 
 use crate::sockets;
 use quarry_wire::ids::NamespaceId;
@@ -15,18 +15,18 @@ use tokio::{
     time::timeout,
 };
 
-/// Longest time until the process says something that it should.
-const ANSWER: Duration = Duration::from_secs(60);
+/// Timeout for an expected event.
+const EVENT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The process. Killed and reaped when dropped.
+/// A handle to the child process, which is killed and reaped on drop.
 pub struct Victim {
     child: Child,
-    orders: ChildStdin,
-    answers: Lines<BufReader<ChildStdout>>,
+    commands: ChildStdin,
+    events: Lines<BufReader<ChildStdout>>,
 }
 
 impl Victim {
-    /// Starts `binary`, the `raw-writer` or the `slow-reader` of this package, and waits until it takes orders.
+    /// Starts `binary` (`raw-writer` or `slow-reader`) and waits until it accepts commands.
     ///
     /// # Panics
     /// If it cannot be started.
@@ -34,81 +34,82 @@ impl Victim {
         let mut command = Command::new(binary);
         command.arg(cluster_file).stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
         let mut child = command.spawn().expect("the binaries of this package can be started");
-        let orders = child.stdin.take().expect("its input was piped");
-        let answers = BufReader::new(child.stdout.take().expect("its output was piped")).lines();
-        let mut victim = Self { child, orders, answers };
-        victim.answer("ready").await;
+        let commands = child.stdin.take().expect("its input was piped");
+        let events = BufReader::new(child.stdout.take().expect("its output was piped")).lines();
+        let mut victim = Self { child, commands, events };
+        victim.wait_for("ready").await;
         victim
     }
 
-    /// Takes a grant, arms it on all holders and writes one byte to each, so that the connections stand. Answers the grant.
+    /// Requests a grant, arms it and writes one byte to each holder to establish the connections. Returns the grant.
     pub async fn arm(&mut self, namespace: NamespaceId, slot_size: u32, slots: u32, ttl: Duration) -> Value {
         let granted = self.grant(namespace, slot_size, slots, ttl).await;
         self.arm_granted().await;
         granted
     }
 
-    /// Arms the grant that it took, as [`Victim::arm`] does.
+    /// Arms the last grant, as [`Victim::arm`] does.
     pub async fn arm_granted(&mut self) {
-        self.order(&json!({"do": "arm"})).await;
-        self.answer("armed").await;
+        self.send(&json!({"do": "arm"})).await;
+        self.wait_for("armed").await;
     }
 
-    /// Takes a grant.
+    /// Requests a grant.
     pub async fn grant(&mut self, namespace: NamespaceId, slot_size: u32, slots: u32, ttl: Duration) -> Value {
         let ttl_ms = u64::try_from(ttl.as_millis()).expect("a TTL is short");
-        let order =
+        let command =
             json!({"do": "grant", "namespace": namespace.0, "slot_size": slot_size, "slots": slots, "ttl_ms": ttl_ms});
-        self.order(&order).await;
-        self.answer("granted").await
+        self.send(&command).await;
+        self.wait_for("granted").await
     }
 
-    /// Begins to write `byte` over the whole slab at `node`, in one operation. [`Victim::answer`] `written` says how it ended.
+    /// Starts one write that fills the slab at `node` with `byte`. The `written` event carries the result.
     pub async fn begin_write(&mut self, node: u64, byte: u8) {
-        self.order(&json!({"do": "write", "node": node, "byte": byte})).await;
-        self.answer("writing").await;
+        self.send(&json!({"do": "write", "node": node, "byte": byte})).await;
+        self.wait_for("writing").await;
     }
 
     /// Writes the frame of a value to all holders, without committing it.
     pub async fn write_value(&mut self, key: &str, payload_seed: u64, payload_bytes: usize) {
-        let order = json!({"do": "value", "key": key, "seed": payload_seed, "bytes": payload_bytes});
-        self.order(&order).await;
-        self.answer("value").await;
+        let command = json!({"do": "value", "key": key, "seed": payload_seed, "bytes": payload_bytes});
+        self.send(&command).await;
+        self.wait_for("value").await;
     }
 
-    /// Begins to commit the value that was written, through `node`. [`Victim::answer`] `committed` says what came of it.
+    /// Starts committing the written value through `node`. The `committed` event carries the result.
     pub async fn begin_commit(&mut self, node: u64) {
-        self.order(&json!({"do": "commit", "node": node})).await;
-        self.answer("committing").await;
+        self.send(&json!({"do": "commit", "node": node})).await;
+        self.wait_for("committing").await;
     }
 
-    /// Gives it an order.
+    /// Sends a command.
     ///
     /// # Panics
-    /// If it has ended.
-    pub async fn order(&mut self, order: &Value) {
-        let line = format!("{order}\n");
-        self.orders.write_all(line.as_bytes()).await.expect("it reads its orders");
+    /// If the process has exited.
+    pub async fn send(&mut self, command: &Value) {
+        let line = format!("{command}\n");
+        self.commands.write_all(line.as_bytes()).await.expect("the child's stdin is open");
     }
 
-    /// Its next answer, about `what`, if there is one already.
+    /// Like [`Victim::wait_for`], but returns `None` if no event is pending.
     ///
     /// # Panics
-    /// If it says something else, or has ended.
-    pub async fn answered(&mut self, what: &str) -> Option<Value> {
-        timeout(Duration::ZERO, self.answer(what)).await.ok()
+    /// If the process reports another event or has exited.
+    pub async fn poll_event(&mut self, what: &str) -> Option<Value> {
+        timeout(Duration::ZERO, self.wait_for(what)).await.ok()
     }
 
-    /// Its next answer, which must be about `what`.
+    /// Waits for the next event, which must be `what`.
     ///
     /// # Panics
-    /// If it says something else, ends, or stays silent.
-    pub async fn answer(&mut self, what: &str) -> Value {
-        let line = timeout(ANSWER, self.answers.next_line()).await;
-        let line = line.unwrap_or_else(|_| panic!("it did not say {what:?} in time"));
-        let line = line.expect("its output can be read").unwrap_or_else(|| panic!("it ended before it said {what:?}"));
-        let value: Value = serde_json::from_str(&line).expect("it speaks JSON");
-        assert_eq!(value["said"], what, "{value}");
+    /// If the process reports another event, exits or times out.
+    pub async fn wait_for(&mut self, what: &str) -> Value {
+        let line = timeout(EVENT_TIMEOUT, self.events.next_line()).await;
+        let line = line.unwrap_or_else(|_| panic!("timed out waiting for event {what:?}"));
+        let line =
+            line.expect("its output can be read").unwrap_or_else(|| panic!("the child exited before event {what:?}"));
+        let value: Value = serde_json::from_str(&line).expect("events are JSON");
+        assert_eq!(value["event"], what, "{value}");
         value
     }
 
@@ -116,41 +117,41 @@ impl Victim {
         i32::try_from(self.id()).ok().and_then(Pid::from_raw).expect("a process id is a positive i32")
     }
 
-    /// Sends it a signal.
+    /// Sends a signal to the process.
     ///
     /// # Panics
-    /// If it has ended.
+    /// If the process has exited.
     pub fn signal(&self, signal: Signal) {
-        rustix::process::kill_process(self.pid(), signal).expect("it can be signalled");
+        rustix::process::kill_process(self.pid(), signal).expect("the child can be signalled");
     }
 
-    /// Bytes that it has sent and that nobody took yet, over all its TCP connections.
+    /// Bytes in the send queues of all TCP connections of the process.
     ///
     /// # Panics
-    /// If it has ended.
+    /// If the process has exited.
     #[must_use]
     pub fn unacknowledged_bytes(&self) -> u64 {
         sockets::of(self.id()).iter().map(|socket| socket.unacknowledged).sum()
     }
 
-    /// Bytes that came for it and that it did not read yet, over all its TCP connections.
+    /// Bytes in the receive queues of all TCP connections of the process.
     ///
     /// # Panics
-    /// If it has ended.
+    /// If the process has exited.
     #[must_use]
     pub fn unread_bytes(&self) -> u64 {
         sockets::of(self.id()).iter().map(|socket| socket.unread).sum()
     }
 
-    /// Whether every one of its threads is stopped.
+    /// Whether all threads of the process are stopped.
     ///
     /// # Panics
-    /// If it has ended.
+    /// If the process has exited.
     #[must_use]
     pub fn is_stopped(&self) -> bool {
-        let threads = std::fs::read_dir(format!("/proc/{}/task", self.id())).expect("it runs, and is ours");
+        let threads = std::fs::read_dir(format!("/proc/{}/task", self.id())).expect("the child process is running");
         let state = |path: PathBuf| {
-            // pid (name) state ...; the name may hold anything, parentheses too.
+            // The format is "pid (name) state ...", and the name may contain parentheses.
             let stat = std::fs::read_to_string(path).ok()?;
             stat.rsplit_once(") ").map(|(_, rest)| rest.starts_with('T'))
         };
@@ -158,13 +159,13 @@ impl Victim {
     }
 
     fn id(&self) -> u32 {
-        self.child.id().expect("it runs")
+        self.child.id().expect("the child process is running")
     }
 
-    /// Kills it with SIGKILL and reaps it.
+    /// Kills the process with SIGKILL and reaps it.
     ///
     /// # Panics
-    /// If the system refuses.
+    /// If the signal cannot be sent.
     pub async fn kill(mut self) {
         self.child.kill().await.expect("a child can be killed");
     }

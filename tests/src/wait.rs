@@ -3,27 +3,26 @@
 use std::{fmt::Display, time::Duration};
 use tokio::time::{Instant, sleep};
 
-/// Time for anything that a healthy cluster does, with room for a busy machine.
-pub const PATIENCE: Duration = Duration::from_secs(30);
-/// Pause between two looks.
-const LOOK: Duration = Duration::from_millis(20);
+/// Timeout for any operation of a healthy cluster, with a margin for busy machines.
+pub const TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Looks again and again until `look` finds what it looks for.
+/// Polls `check` until it returns a value.
 ///
 /// # Panics
-/// At the deadline, naming `what` was missing.
-pub async fn eventually<T>(deadline: Duration, what: impl Display, mut look: impl AsyncFnMut() -> Option<T>) -> T {
+/// At the deadline, with `what` in the message.
+pub async fn eventually<T>(deadline: Duration, what: impl Display, mut check: impl AsyncFnMut() -> Option<T>) -> T {
     let until = Instant::now() + deadline;
     loop {
-        if let Some(found) = look().await {
+        if let Some(found) = check().await {
             return found;
         }
-        assert!(Instant::now() < until, "not within {deadline:?}: {what}");
-        sleep(LOOK).await;
+        assert!(Instant::now() < until, "timed out after {deadline:?} waiting until: {what}");
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-/// [`eventually`] within [`PATIENCE`].
-pub async fn soon<T>(what: impl Display, look: impl AsyncFnMut() -> Option<T>) -> T {
-    eventually(PATIENCE, what, look).await
+/// [`eventually`] within [`TIMEOUT`].
+pub async fn soon<T>(what: impl Display, check: impl AsyncFnMut() -> Option<T>) -> T {
+    eventually(TIMEOUT, what, check).await
 }

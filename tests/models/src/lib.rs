@@ -1,6 +1,7 @@
 //! Small models of the protocol, and a breadth-first checker that visits all their states.
 //!
-//! Try a change of the protocol here first. Each model has mutants without one guard, and a test that the checker finds each.
+//! Try a change of the protocol here first. Each model has mutants without one guard, and a test that the checker finds
+//! each.
 
 #[cfg(test)]
 mod voter;

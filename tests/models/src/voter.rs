@@ -1,7 +1,8 @@
 //! *No vote without its log*: three founders of one Raft group, of which one may lose its folder at any moment.
 //!
-//! The bootstrap may be sent to any node at any time, and its status requests interleave with everything else. A node that takes no step is
-//! down, so crashes need no action. Bounds: two terms, one entry, one lost folder. Changes of members are not modelled.
+//! The bootstrap may be sent to any node at any time, and its status requests interleave with everything else. A node
+//! that takes no step is down, so crashes need no action. Bounds: two terms, one entry, one lost folder. Changes of
+//! members are not modelled.
 
 use crate::{Model, check};
 
@@ -32,7 +33,7 @@ struct Node {
     mark: Option<Roster>,
     /// Whether this node drew up its roster itself; recorded for [`Voter::RosterNotPassedOn`] only.
     coordinated: bool,
-    /// Of a bootstrap in progress here: the replies of each founder so far, and the folders in them.
+    /// For a bootstrap in progress on this node: the reply count and the reported folder of each founder.
     replies: [u8; NODES],
     surveyed: Roster,
     term: u8,
@@ -57,7 +58,7 @@ struct State {
     committed: Option<u8>,
 }
 
-/// Of two nodes, the caller is the first.
+/// In actions with two nodes, the first is the caller.
 #[derive(Clone, Copy, Debug)]
 enum Action {
     Survey(usize, usize),

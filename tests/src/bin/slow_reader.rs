@@ -1,7 +1,8 @@
-//! A reader that takes one order per line and answers each, and stops itself (SIGSTOP) in the middle of a get: the victim of the suite `abuse`.
+//! A reader process for the `abuse` suite that stops itself (SIGSTOP) during a get. It reads one JSON command per line
+//! and reports its progress as JSON events.
 //!
-//! A get looks at its clock before every step that depends on its lease. So the reader's clock counts the looks, and stops the process right
-//! after the one that it was told, with the time of before.
+//! A get reads the clock before every step that depends on its lease. The injected clock counts these reads, stops the
+//! process after the chosen one, and then returns the time from before the stop.
 
 use quarry_client::{Buffers, Client, Clock, Cluster, Key, Namespace, Options, SystemClock};
 use serde_json::{Value, json};
@@ -15,18 +16,18 @@ use std::{
     time::Duration,
 };
 
-/// A stopped get must fail by its lease, not by a deadline of its own.
-const LONG: Duration = Duration::from_secs(300);
-/// Registered memory that values are read straight into.
+/// Long enough that a stopped get hits its lease expiry and not its timeout.
+const LONG_TIMEOUT: Duration = Duration::from_secs(300);
+/// Size of the registered memory for `get_into_many`.
 const BUFFERS_BYTES: usize = 16 << 20;
-/// The process is stopped well before this has passed, and continued well after.
+/// SIGSTOP takes effect well before this delay, and SIGCONT arrives well after it.
 const STOPPED_WITHIN: Duration = Duration::from_millis(500);
 
-/// Stops this process at one of the looks at it.
+/// A clock that stops the process at a chosen read.
 #[derive(Debug, Default)]
 struct StoppingClock {
-    looks: AtomicU64,
-    /// At which look; zero: at none.
+    clock_reads: AtomicU64,
+    /// The read to stop at, counted from 1. Zero disables the stop.
     stop_at: AtomicU64,
 }
 
@@ -36,10 +37,10 @@ impl Clock for StoppingClock {
     }
     fn boot(&self) -> Duration {
         let now = SystemClock.boot();
-        if self.looks.fetch_add(1, Ordering::SeqCst) + 1 == self.stop_at.load(Ordering::SeqCst) {
+        if self.clock_reads.fetch_add(1, Ordering::SeqCst) + 1 == self.stop_at.load(Ordering::SeqCst) {
             rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::STOP)
                 .expect("a process may stop itself");
-            // The signal may come to another thread first: this one goes no further until it has been stopped.
+            // Another thread may receive the signal first, so spin until the stop reaches this one.
             while SystemClock.boot() < now + STOPPED_WITHIN {
                 std::hint::spin_loop();
             }
@@ -50,40 +51,43 @@ impl Clock for StoppingClock {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() {
-    // The test's process group may be gone when this one wakes up again: its end ends this one too.
+    // A stopped process would otherwise outlive the test.
     rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))
-        .expect("a process may wish to die with its parent");
+        .expect("the parent death signal can be set");
     let mut arguments = std::env::args().skip(1);
     let file = arguments.next().expect("the cluster file is the first argument");
     let clock = Arc::new(StoppingClock::default());
-    let seam: Arc<dyn Clock> = Arc::clone(&clock) as Arc<dyn Clock>;
-    let options = Options { timeout: LONG, attempt_timeout: LONG, clock: seam, ..Options::default() };
-    let cluster = Cluster::from_file(Path::new(&file)).expect("the cluster file is a cluster file");
-    let client = Client::connect(cluster, options).await.expect("the cluster answers");
+    let injected: Arc<dyn Clock> = Arc::clone(&clock) as Arc<dyn Clock>;
+    let options =
+        Options { timeout: LONG_TIMEOUT, attempt_timeout: LONG_TIMEOUT, clock: injected, ..Options::default() };
+    let cluster = Cluster::from_file(Path::new(&file)).expect("the cluster file is valid");
+    let client = Client::connect(cluster, options).await.expect("the cluster is reachable");
     let buffers = client.buffers(BUFFERS_BYTES).expect("memory can be registered");
-    say(&json!({"said": "ready"}));
+    emit(&json!({"event": "ready"}));
     for line in std::io::stdin().lock().lines() {
-        let line = line.expect("orders can be read");
-        let order: Value = serde_json::from_str(&line).expect("orders are JSON");
-        let name = order["namespace"].as_str().expect("it names a namespace");
-        let blocks = client.namespace(name).await.expect("the namespace is there");
-        let blocks = if order["fresh"] == true { blocks.fresh() } else { blocks };
-        let keys = order["keys"].as_array().expect("it names keys");
+        let line = line.expect("stdin is readable");
+        let command: Value = serde_json::from_str(&line).expect("commands are JSON");
+        let name = command["namespace"].as_str().expect("the command names a namespace");
+        let blocks = client.namespace(name).await.expect("the namespace exists");
+        let blocks = if command["fresh"] == true { blocks.fresh() } else { blocks };
+        let keys = command["keys"].as_array().expect("the command names keys");
         let keys: Vec<Key> =
             keys.iter().map(|key| Key::new(key.as_str().expect("keys are text")).expect("a key")).collect();
-        say(&json!({"said": "reading"}));
-        clock.looks.store(0, Ordering::SeqCst);
-        clock.stop_at.store(order["stop_at"].as_u64().expect("it says where to stop"), Ordering::SeqCst);
-        let values = get(&blocks, &buffers, order["api"].as_str().expect("it says how"), &keys).await;
+        emit(&json!({"event": "reading"}));
+        clock.clock_reads.store(0, Ordering::SeqCst);
+        clock.stop_at.store(command["stop_at"].as_u64().expect("the command has stop_at"), Ordering::SeqCst);
+        let values = get(&blocks, &buffers, command["api"].as_str().expect("the command has api"), &keys).await;
         clock.stop_at.store(0, Ordering::SeqCst);
-        let looks = clock.looks.load(Ordering::SeqCst);
-        say(&json!({"said": "got", "looks": looks, "values": values, "damaged": client.stats().damaged_copies}));
+        let clock_reads = clock.clock_reads.load(Ordering::SeqCst);
+        emit(
+            &json!({"event": "got", "clock_reads": clock_reads, "values": values, "damaged": client.stats().damaged_copies}),
+        );
     }
 }
 
-/// Gets all keys, and answers of each what a test needs to know its value by: length and CRC of the bytes.
+/// Gets all keys and returns the length and CRC of each value.
 async fn get(blocks: &Namespace, buffers: &Buffers, api: &str, keys: &[Key]) -> Vec<Value> {
-    let told = |bytes: &[u8]| json!({"bytes": bytes.len(), "crc": crc32c::crc32c(bytes)});
+    let digest = |bytes: &[u8]| json!({"bytes": bytes.len(), "crc": crc32c::crc32c(bytes)});
     if api == "into" {
         let mut items = Vec::new();
         for key in keys {
@@ -91,9 +95,9 @@ async fn get(blocks: &Namespace, buffers: &Buffers, api: &str, keys: &[Key]) -> 
             items.push((key.clone(), buffer));
         }
         let results = blocks.get_into_many(items).await.into_iter().map(|(mut buffer, result)| match result {
-            Ok(Some(got)) => told(&buffer.bytes()[..got.len]),
+            Ok(Some(got)) => digest(&buffer.bytes()[..got.len]),
             Ok(None) => Value::Null,
-            Err(wrong) => json!({"error": wrong.to_string()}),
+            Err(error) => json!({"error": error.to_string()}),
         });
         return results.collect();
     }
@@ -106,17 +110,17 @@ async fn get(blocks: &Namespace, buffers: &Buffers, api: &str, keys: &[Key]) -> 
             results
         }
         "batch" => blocks.get_many(keys).await,
-        other => panic!("unknown way to read {other:?}"),
+        other => panic!("unknown read API {other:?}"),
     };
     let results = results.into_iter().map(|result| match result {
-        Ok(Some(value)) => told(&value.bytes),
+        Ok(Some(value)) => digest(&value.bytes),
         Ok(None) => Value::Null,
-        Err(wrong) => json!({"error": wrong.to_string()}),
+        Err(error) => json!({"error": error.to_string()}),
     });
     results.collect()
 }
 
-fn say(what: &Value) {
+fn emit(event: &Value) {
     let mut out = std::io::stdout().lock();
-    writeln!(out, "{what}").and_then(|()| out.flush()).expect("the test listens");
+    writeln!(out, "{event}").and_then(|()| out.flush()).expect("stdout is open");
 }

@@ -1,4 +1,4 @@
-//! A client that believes every server, shows whatever certificate it was given, or none, and says what came of it.
+//! A TLS client that presents an arbitrary certificate, or none, and does not verify the server.
 
 use rustls::{
     ClientConfig, DigitallySignedStruct, Error, SignatureScheme,
@@ -14,91 +14,92 @@ use tokio::{
 };
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
-/// Longest time for a server to make up its mind.
-const ANSWER: Duration = Duration::from_secs(10);
-/// What a client of HTTP/2 says first: the preface, and settings.
+/// Time for a server to accept or reject a connection.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The HTTP/2 client preface and an empty SETTINGS frame.
 pub const HELLO: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\x00\x00\x00\x04\x00\x00\x00\x00\x00";
 
-/// What a server did with the stranger.
+/// The outcome of a connection attempt.
 #[derive(Debug)]
-pub struct Met {
-    /// The certificate that the server showed, if it came so far.
-    pub shown: Option<Vec<u8>>,
-    /// Its first bytes inside, or the reason for which it hung up.
-    pub answer: Result<Vec<u8>, String>,
+pub struct ProbeResult {
+    /// The server's certificate, if the client's side of the handshake completed.
+    pub server_certificate: Option<Vec<u8>>,
+    /// The server's first application bytes, or the reason why it closed the connection.
+    pub result: Result<Vec<u8>, String>,
 }
 
-/// How a client that believes everybody shows the certificate and key of this PEM text, or none.
+/// Builds a connector that presents the credentials in `pem`, if any, and accepts every server.
 ///
 /// # Panics
 /// If the text holds no credentials.
 #[must_use]
-pub fn showing(pem: Option<&str>) -> TlsConnector {
+pub fn connector(pem: Option<&str>) -> TlsConnector {
     let provider = Arc::new(ring::default_provider());
     let config = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
         .expect("ring speaks TLS 1.3")
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(Credulous));
+        .with_custom_certificate_verifier(Arc::new(AcceptAnyServer));
     let mut config = match pem {
         None => config.with_no_client_auth(),
         Some(pem) => {
             let chain = CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<_, _>>().expect("certificates");
             let key = PrivateKeyDer::from_pem_slice(pem.as_bytes()).expect("a key");
-            config.with_client_auth_cert(chain, key).expect("they belong together")
+            config.with_client_auth_cert(chain, key).expect("the key matches the certificate")
         }
     };
     config.alpn_protocols = vec![b"h2".to_vec()];
     TlsConnector::from(Arc::new(config))
 }
 
-async fn reach(address: &str, client: &TlsConnector) -> io::Result<TlsStream<TcpStream>> {
+async fn handshake(address: &str, client: &TlsConnector) -> io::Result<TlsStream<TcpStream>> {
     let name = ServerName::try_from("stranger").expect("a name");
     client.connect(name, TcpStream::connect(address).await?).await
 }
 
-/// Connects to the server at `address` and says `words`.
+/// Connects to `address` and sends `bytes`.
 ///
 /// # Errors
-/// If the server hangs up.
-pub async fn say(address: &str, client: &TlsConnector, words: &[u8]) -> io::Result<TlsStream<TcpStream>> {
-    let mut stream = reach(address, client).await?;
-    stream.write_all(words).await?;
+/// If the connection fails or the server closes it.
+pub async fn send(address: &str, client: &TlsConnector, bytes: &[u8]) -> io::Result<TlsStream<TcpStream>> {
+    let mut stream = handshake(address, client).await?;
+    stream.write_all(bytes).await?;
     stream.flush().await?;
     Ok(stream)
 }
 
-/// Meets the server at `address` with the certificate and key of this PEM text, or with none.
+/// Connects to `address` with the credentials in `pem`, if any, and reports the server's response.
 ///
 /// # Panics
-/// If the text holds no credentials, or the server neither answers nor hangs up.
-pub async fn meet(address: &str, pem: Option<&str>) -> Met {
-    let client = showing(pem);
-    let met = async {
-        let mut stream = match reach(address, &client).await {
+/// If `pem` holds no credentials, or the server neither responds nor closes the connection.
+pub async fn probe(address: &str, pem: Option<&str>) -> ProbeResult {
+    let client = connector(pem);
+    let attempt = async {
+        let mut stream = match handshake(address, &client).await {
             Ok(stream) => stream,
-            Err(error) => return Met { shown: None, answer: Err(error.to_string()) },
+            Err(error) => return ProbeResult { server_certificate: None, result: Err(error.to_string()) },
         };
-        let shown = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first()).map(|it| it.to_vec());
-        // A server that hangs up may do so while this is under way: the reading says why.
+        let server_certificate =
+            stream.get_ref().1.peer_certificates().and_then(|chain| chain.first()).map(|it| it.to_vec());
+        // The write fails if the server rejects the client. The read below returns the reason.
         drop(stream.write_all(HELLO).await);
         drop(stream.flush().await);
         let mut first = vec![0; 64];
-        let answer = match stream.read(&mut first).await {
+        let result = match stream.read(&mut first).await {
             Ok(0) => Err("closed".to_owned()),
             Ok(length) => Ok(first[..length].to_vec()),
             Err(error) => Err(error.to_string()),
         };
-        Met { shown, answer }
+        ProbeResult { server_certificate, result }
     };
-    timeout(ANSWER, met).await.expect("a server answers or hangs up")
+    timeout(RESPONSE_TIMEOUT, attempt).await.expect("the server responds or disconnects")
 }
 
-/// Believes everything.
+/// Accepts every server certificate and signature.
 #[derive(Debug)]
-struct Credulous;
+struct AcceptAnyServer;
 
-impl ServerCertVerifier for Credulous {
+impl ServerCertVerifier for AcceptAnyServer {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,
