@@ -1,8 +1,8 @@
-# For the rehearsals of deploy/, which source it: podman with storage, configuration and a network namespace of its own, all removed at the end.
+# Sourced by the rehearsal scripts. Gives podman temporary storage, configuration and a network namespace.
 #
-# Needs root, podman, runc, netavark, aardvark-dns, iptables and iproute2; an archive of a Debian 12 root with libfabric1 and systemd in BASE_ARCHIVE
-# (mmdebstrap --variant=minbase --include=libfabric1,systemd,systemd-sysv bookworm FILE), so that nothing is fetched; the two binaries in BINARIES.
-# `cargo xtask deploy` sees to all of these.
+# Needs root, podman, runc, netavark, aardvark-dns, iptables and iproute2. BINARIES is the folder with the two binaries.
+# BASE_ARCHIVE is a Debian 12 root, so that nothing is downloaded (mmdebstrap --variant=minbase
+# --include=libfabric1,systemd,systemd-sysv bookworm FILE). `cargo xtask deploy` sets both.
 set -euo pipefail
 : "${BINARIES:?the folder of quarry and raft-admin}" "${BASE_ARCHIVE:?an archive of a Debian 12 root with libfabric1 and systemd}"
 for tool in podman runc ip iptables nsenter "$@"; do
@@ -13,7 +13,7 @@ work=$(mktemp -d /var/tmp/quarry-rehearsal-XXXXXX)
 namespace=quarry-${work##*-}
 base=localhost/quarry-base:rehearsal
 
-# runc, and limits that need no privilege to raise: containers within containers have cgroups and rights that crun does not take.
+# Use runc and unprivileged limits, because crun rejects the cgroups and capabilities of nested containers.
 mkdir -p "$work/bin"
 cat >"$work/containers.conf" <<CONF
 [engine]
@@ -33,7 +33,7 @@ export PATH="$work/bin:$PATH"
 
 began_at=$SECONDS
 step() { echo "==> $* ($((SECONDS - began_at)) s)"; }
-# Until a command succeeds, at most for so many seconds.
+# Retries a command until it succeeds or the given number of seconds has passed.
 within() {
     local until=$((SECONDS + $1)); shift
     until "$@" >"$work/last" 2>&1; do

@@ -1,4 +1,5 @@
-# Three meta nodes and two data nodes on one machine: to try Quarry, and to break it. `deploy/compose/init` makes the keys first.
+# Three meta nodes and two data nodes on one machine, for evaluation and fault testing. Run `deploy/compose/init` first
+# to generate the keys.
 #
 #   deploy/container/build && deploy/compose/init
 #   podman-compose -f deploy/compose/compose.yaml up -d          (or: docker compose -f ... up -d)
@@ -52,7 +53,7 @@ services:
     ports: ["127.0.0.1:7403:7401"]
     networks: { quarry: { ipv4_address: 10.89.74.13 } }
 
-  # A data node's memory is reached at the address that it is bound to, so that is written down.
+  # Clients reach a data node's memory at its bind address, so that address is static.
   data-101:
     <<: *datanode
     hostname: data-101
@@ -66,7 +67,7 @@ services:
     volumes: [./datanode.toml:/etc/quarry/config.toml:ro, ./files/cluster.toml:/etc/quarry/cluster.toml:ro, ./files/data-102:/etc/quarry/node:ro, data-102:/var/lib/quarry]
     networks: { quarry: { ipv4_address: 10.89.74.22 } }
 
-  # Once, when the meta nodes are up. Again, it changes nothing.
+  # Run once the meta nodes are up. Repeating it has no effect.
   bootstrap:
     <<: *node
     profiles: [tools]
@@ -75,7 +76,7 @@ services:
     command: [bootstrap, --plan, /etc/quarry/bootstrap.toml, --credentials, /etc/quarry/node/admin.pem, --timeout, 120s]
     volumes: [./files/bootstrap.toml:/etc/quarry/bootstrap.toml:ro, ./files/tools:/etc/quarry/node:ro]
     networks: [quarry]
-  # A client that stays: `exec client quarry put ...`. Its credentials may write, read and administer.
+  # A long-running container for `exec client quarry put ...`, with the writer, reader and admin roles.
   client:
     <<: *node
     entrypoint: [/usr/bin/quarry]

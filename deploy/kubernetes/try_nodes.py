@@ -1,9 +1,9 @@
 """Runs the pods of a rendered set of manifests as plain processes on this host: try_nodes.py MANIFESTS.yaml BINARIES
 
-Each pod gets its files with the owner and mode that a kubelet gives them, its init container runs, its environment is filled in, its probes are asked;
-the bootstrap job makes the cluster, and a value is put and got. What is tried is what no schema says: that a pod finds its number, its keys and its
-addresses. Runs as root in network and mount namespaces of its own, so that pods have names and addresses and nothing else is reached. Whatever it
-started has ended when it ends.
+The script emulates a kubelet: file owners and modes, init containers, environment and probes. It then runs the
+bootstrap job, and puts and gets a value. This checks what schema validation cannot: that each pod finds its number,
+keys and addresses. It runs as root in private network and mount namespaces, which give the pods names and addresses
+and isolate them. It stops all its processes on exit.
 """
 
 import base64, http.client, os, pathlib, re, shutil, signal, subprocess, sys, tempfile, time
@@ -43,7 +43,7 @@ class Cluster:
         return next(it for it in self.of_kind(kind) if it["metadata"]["name"] == name)
 
     def check_policies(self):
-        """Clients and Prometheus are let in by their own label alone: kustomize must not have added ours to what they need."""
+        """Checks that kustomize did not add Quarry's labels to the selectors for clients and Prometheus."""
         found = set()
         for policy in self.of_kind("NetworkPolicy"):
             peers = [peer["podSelector"] for rule in policy["spec"]["ingress"] for peer in rule.get("from", []) if "podSelector" in peer]
@@ -52,7 +52,7 @@ class Cluster:
                 foreign = {key for key in keys if key.startswith("quarry.io/")}
                 assert not foreign or keys == foreign, f'{policy["metadata"]["name"]} lets in only pods with {sorted(keys)}'
                 found |= foreign
-        assert found == {"quarry.io/client", "quarry.io/monitoring"}, f"who is let in: {found}"
+        assert found == {"quarry.io/client", "quarry.io/monitoring"}, f"admitted labels: {found}"
 
     def try_it(self):
         self.check_policies()
@@ -93,7 +93,7 @@ class Cluster:
         print(f"{len(self.running)} pods found their numbers, keys and addresses: {', '.join(self.running)}")
 
     def volumes(self, pod, spec):
-        """Where each volume of a pod is here, with what a kubelet puts into it."""
+        """Populates a pod's volumes as a kubelet would, and returns their host paths."""
         places = {}
         for volume in spec["volumes"]:
             place = self.folder / pod / volume["name"]
@@ -124,7 +124,7 @@ class Cluster:
 
     @staticmethod
     def moved(container, places):
-        """Replaces the paths in a container by where its volumes are here."""
+        """Maps container paths to the host paths of their volumes."""
         mounts = sorted(((it["mountPath"], str(places[it["name"]])) for it in container["volumeMounts"]), reverse=True)
 
         def move(text):
@@ -165,11 +165,11 @@ class Cluster:
             path = places["config"] / name
             path.write_text(move(path.read_text()))
         env = self.environment(container, fields)
-        # All pods share this host: each listens at its own address, at the ports that it says.
+        # All pods share this host, so each listens on its own address, with the ports from its manifest.
         ports = {port["name"]: port["containerPort"] for port in container["ports"]}
         env["QUARRY_NODE__LISTEN"] = f'{ip}:{ports["grpc"]}'
         env["QUARRY_ADMIN__LISTEN"] = f'{ip}:{ports["admin"]}'
-        # And its memory.
+        # The pods also share the host's memory.
         if "datanode" in pod:
             env["QUARRY_MEMORY__REGION_BYTES"] = "[16777216]"
         command, env = self.command(container, places, env)

@@ -1,4 +1,4 @@
-# How Prometheus finds a cluster of Quarry. The rules and the dashboard go by the job names and by the label `cluster`.
+# Example scrape configuration. The rules and the dashboard depend on the job names and the `cluster` label.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s

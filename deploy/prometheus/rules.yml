@@ -1,4 +1,5 @@
-# Recording and alert rules of Quarry. Every metric is one of docs/metrics.md, every runbook a heading of docs/operations.md; tests check both.
+# Recording and alert rules. Tests check that every metric is in docs/metrics.md and that every runbook is a heading in
+# docs/operations.md.
 groups:
   - name: quarry.recording
     rules:
@@ -20,11 +21,11 @@ groups:
         expr: "max by (cluster, group) (quarry_raft_commit_index) - on (cluster, group) group_right () quarry_raft_applied_index"
       - record: quarry:groups_led
         expr: "sum by (cluster, instance) (quarry_raft_is_leader)"
-      # How many meta nodes vote, as those that answer say, or said within three days. Not the series of up: a pod without an address has none.
-      # Meta nodes of versions that do not say it are counted by their targets.
+      # The voter count that meta nodes reported within the last three days. Counting `up` would miss pods without an
+      # address, so it is only the fallback for versions without this metric.
       - record: quarry:voters
         expr: "max by (cluster) (quarry_meta_voters) > 0 or max by (cluster) (last_over_time(quarry_meta_voters[3d])) > 0 or count by (cluster) (up{job=\"quarry-meta\"})"
-      # Those of them that answer: nodes that say that they do not vote are not counted, unless the cluster is not made yet.
+      # Voters that are up. Non-voters are subtracted, except before the bootstrap.
       - record: quarry:voters_up
         expr: "sum by (cluster) (up{job=\"quarry-meta\"}) - (count by (cluster) (quarry_meta_voters == 0 and on (cluster) max by (cluster) (last_over_time(quarry_meta_voters[3d])) > 0) or quarry:voters * 0) or quarry:voters * 0"
 
@@ -36,7 +37,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "Group {{ $labels.group }} of {{ $labels.cluster }} has no leader"
-          description: "Nothing can be written to the group, and nothing be read from it that needs a new lease."
+          description: "Writes to the group fail, and so do reads that need a new lease."
           runbook_url: docs/operations.md#quarrygroupwithoutleader
       - alert: QuarryQuorumLost
         expr: "quarry:voters_up < floor(quarry:voters / 2) + 1"
@@ -44,55 +45,55 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.cluster }} has no majority of meta nodes"
-          description: "Only {{ $value }} meta nodes answer."
+          description: "Only {{ $value }} meta nodes are up."
           runbook_url: docs/operations.md#quarryquorumlost
       - alert: QuarryQuorumAtRisk
         expr: "quarry:voters_up == floor(quarry:voters / 2) + 1 < quarry:voters"
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.cluster }} loses its majority with the next meta node"
-          description: "{{ $value }} meta nodes answer, which is the smallest majority."
+          summary: "{{ $labels.cluster }} loses its majority if one more meta node fails"
+          description: "{{ $value }} meta nodes are up, which is the smallest majority."
           runbook_url: docs/operations.md#quarryquorumatrisk
       - alert: QuarryMetaAbsent
         expr: "absent(up{job=\"quarry-meta\"})"
         for: 2m
         labels: { severity: critical }
         annotations:
-          summary: "Prometheus has no meta node to ask"
-          description: "No series of the job quarry-meta is there: all meta nodes are gone, or they are not found."
+          summary: "Prometheus has no meta node target"
+          description: "The job quarry-meta has no series: all meta nodes are gone, or service discovery is failing."
           runbook_url: docs/operations.md#quarrymetaabsent
       - alert: QuarryMetaDown
         expr: "up{job=\"quarry-meta\"} == 0"
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: "Meta node {{ $labels.instance }} does not answer"
-          description: "Its admin port has not been read for two minutes."
+          summary: "Meta node {{ $labels.instance }} is down"
+          description: "Scrapes of its admin port have failed for two minutes."
           runbook_url: docs/operations.md#quarrymetadown
       - alert: QuarryNotReady
         expr: "quarry_process_ready == 0"
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} runs and does not serve"
-          description: "Its /readyz says what it waits for."
+          summary: "{{ $labels.instance }} is running but not ready"
+          description: "Its /readyz endpoint gives the reason."
           runbook_url: docs/operations.md#quarrynotready
       - alert: QuarryDiskNearlyFull
         expr: "quarry_process_disk_available_bytes / quarry_process_disk_bytes < 0.1"
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "The disk of {{ $labels.instance }} is full but for {{ $value | humanizePercentage }}"
-          description: "A meta node that cannot write its log stops for good."
+          summary: "The disk of {{ $labels.instance }} has only {{ $value | humanizePercentage }} free"
+          description: "A meta node that cannot write its log shuts down."
           runbook_url: docs/operations.md#quarrydisknearlyfull
       - alert: QuarryDataNodeDown
         expr: "up{job=\"quarry-datanode\"} == 0"
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: "Data node {{ $labels.instance }} does not answer"
-          description: "Its admin port has not been read for two minutes."
+          summary: "Data node {{ $labels.instance }} is down"
+          description: "Scrapes of its admin port have failed for two minutes."
           runbook_url: docs/operations.md#quarrydatanodedown
       - alert: QuarryDataNodeDead
         expr: "max by (cluster) (quarry_meta_data_nodes{state=\"dead\"}) > 0"
@@ -100,7 +101,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $value }} data nodes of {{ $labels.cluster }} are declared dead"
-          description: "Their memory and the copies in it are void; values with no other copy are gone."
+          description: "Their copies are dropped; values with no other copy are lost."
           runbook_url: docs/operations.md#quarrydatanodedead
       - alert: QuarryFollowerLags
         expr: "quarry:raft_lag_entries > 5000"
@@ -108,22 +109,22 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} is {{ $value }} entries behind in group {{ $labels.group }}"
-          description: "If the others fail it must catch up before it can lead."
+          description: "The follower must catch up before it can take over as leader."
           runbook_url: docs/operations.md#quarryfollowerlags
       - alert: QuarryFsyncSlow
         expr: "quarry:raft_fsync_seconds:p99_5m > 0.05"
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "The disk of {{ $labels.instance }} takes {{ $value | humanizeDuration }} to make the log durable (p99)"
-          description: "Every commit waits for it; beyond an election timeout leaders change."
+          summary: "The disk of {{ $labels.instance }} takes {{ $value | humanizeDuration }} to sync the log (p99)"
+          description: "Every commit waits for a sync. Syncs longer than the election timeout cause leader changes."
           runbook_url: docs/operations.md#quarryfsyncslow
       - alert: QuarryLeadersChange
         expr: "max by (cluster, group) (increase(quarry_raft_leader_changes_total[15m])) > 5"
         labels: { severity: warning }
         annotations:
           summary: "Group {{ $labels.group }} of {{ $labels.cluster }} had {{ $value | humanize }} leaders in 15 minutes"
-          description: "Each change costs about an election timeout in which the group does not answer."
+          description: "Each change makes the group unavailable for about one election timeout."
           runbook_url: docs/operations.md#quarryleaderschange
       - alert: QuarryProposalsFail
         expr: "sum by (cluster, group) (rate(quarry_raft_proposals_failed_total[5m])) > 0.1"
@@ -131,14 +132,14 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Proposals to group {{ $labels.group }} of {{ $labels.cluster }} fail"
-          description: "Callers hear Indeterminate and must look before they repeat."
+          description: "Callers receive Indeterminate and must check the outcome before retrying."
           runbook_url: docs/operations.md#quarryproposalsfail
       - alert: QuarryLeadersSkewed
         expr: "max by (cluster) (quarry:groups_led) - min by (cluster) (quarry:groups_led) > 3"
         for: 15m
         labels: { severity: info }
         annotations:
-          summary: "Leaders of {{ $labels.cluster }} sit unevenly on its meta nodes"
+          summary: "Leaders of {{ $labels.cluster }} are unevenly spread over its meta nodes"
           description: "One meta node leads {{ $value }} groups more than another."
           runbook_url: docs/operations.md#quarryleadersskewed
       - alert: QuarryNoSpace
@@ -146,7 +147,7 @@ groups:
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.cluster }} refuses writes for want of {{ $labels.resource }}"
+          summary: "{{ $labels.cluster }} refuses writes for lack of {{ $labels.resource }}"
           description: "{{ $value | humanize }} refusals per second."
           runbook_url: docs/operations.md#quarrynospace
       - alert: QuarryTooManyRequests
@@ -154,7 +155,7 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} turns calls away: {{ $labels.resource }}"
+          summary: "{{ $labels.instance }} refuses calls at a limit: {{ $labels.resource }}"
           description: "{{ $value | humanize }} refusals per second; the limits are in [limits] of its configuration."
           runbook_url: docs/operations.md#quarrytoomanyrequests
       - alert: QuarryEvictionsHigh
@@ -162,15 +163,15 @@ groups:
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.cluster }} evicts all that it holds within an hour"
-          description: "Values are gone before most readers come for them: there is too little memory for this load."
+          summary: "{{ $labels.cluster }} evicts its entire contents within an hour"
+          description: "Values are evicted before most reads arrive: the cluster has too little memory for this load."
           runbook_url: docs/operations.md#quarryevictionshigh
       - alert: QuarryUntrustedCallers
         expr: "sum by (cluster, instance) (increase(quarry_rpc_refusals_total{kind=\"untrusted\"}[10m])) > 0 or sum by (cluster, instance) (increase(quarry_tls_handshakes_refused_total{reason=~\"certificate|expired|other_root\"}[10m])) > 0"
         labels: { severity: warning }
         annotations:
-          summary: "Somebody calls {{ $labels.instance }} with a certificate that does not hold"
-          description: "Revoked, expired or of another root: a node that was not given its new key, or an intruder."
+          summary: "A peer connects to {{ $labels.instance }} with an invalid certificate"
+          description: "The certificate is revoked, expired or from another root. Look for a node with an old key or an intruder."
           runbook_url: docs/operations.md#quarryuntrustedcallers
       - alert: QuarryCertificateExpires
         expr: "quarry_tls_certificate_expiry_time_seconds - time() < 14 * 86400"
@@ -199,7 +200,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} restarted {{ $value }} times within an hour"
-          description: "Its log says why it ended."
+          description: "Check its log for the cause."
           runbook_url: docs/operations.md#quarryrestarts
       - alert: QuarryFabricDeadlines
         expr: "sum by (cluster, instance) (rate(quarry_fabric_endpoints_deadline_closed_total[5m])) > 0.1"
@@ -215,5 +216,5 @@ groups:
         labels: { severity: info }
         annotations:
           summary: "{{ $labels.cluster }} runs {{ $value }} versions"
-          description: "A rolling update that was not finished."
+          description: "A rolling update is incomplete."
           runbook_url: docs/operations.md#quarryversionsmixed

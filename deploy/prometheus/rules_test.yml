@@ -4,7 +4,7 @@ evaluation_interval: 15s
 group_eval_order: [quarry.recording, quarry.alerts]
 
 tests:
-  - name: a group is without a leader until somebody leads it
+  - name: a leaderless group alerts until it elects a leader
     interval: 15s
     input_series:
       - series: 'quarry_raft_is_leader{cluster="a", instance="m1", group="1"}'
@@ -21,7 +21,7 @@ tests:
           - exp_labels: { severity: critical, cluster: a, group: "1" }
             exp_annotations:
               summary: Group 1 of a has no leader
-              description: Nothing can be written to the group, and nothing be read from it that needs a new lease.
+              description: Writes to the group fail, and so do reads that need a new lease.
               runbook_url: docs/operations.md#quarrygroupwithoutleader
       - { eval_time: 4m, alertname: QuarryGroupWithoutLeader }
 
@@ -45,8 +45,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, cluster: a }
             exp_annotations:
-              summary: a loses its majority with the next meta node
-              description: 2 meta nodes answer, which is the smallest majority.
+              summary: a loses its majority if one more meta node fails
+              description: 2 meta nodes are up, which is the smallest majority.
               runbook_url: docs/operations.md#quarryquorumatrisk
       - { eval_time: 6m, alertname: QuarryQuorumLost }
       - eval_time: 10m
@@ -55,13 +55,13 @@ tests:
           - exp_labels: { severity: critical, cluster: a }
             exp_annotations:
               summary: a has no majority of meta nodes
-              description: Only 1 meta nodes answer.
+              description: Only 1 meta nodes are up.
               runbook_url: docs/operations.md#quarryquorumlost
 
-  - name: the majority is one of the voters, also of those that Prometheus does not find
+  - name: the majority counts voters that are not scrape targets
     interval: 15s
     input_series:
-      # Pods without an address are no targets: nothing is known of them but that they vote.
+      # Pods without an address are not targets, so they appear only in the voter count.
       - series: 'up{cluster="pods", job="quarry-meta", instance="p1"}'
         values: "1x60"
       - series: 'quarry_meta_voters{cluster="pods", job="quarry-meta", instance="p1"}'
@@ -70,12 +70,12 @@ tests:
         values: "1x20 stale"
       - series: 'quarry_meta_voters{cluster="pods", job="quarry-meta", instance="p2"}'
         values: "3x20 stale"
-      # All are gone, and their targets too.
+      # All meta nodes and their targets disappear.
       - series: 'up{cluster="gone", job="quarry-meta", instance="g1"}'
         values: "1x20 stale"
       - series: 'quarry_meta_voters{cluster="gone", job="quarry-meta", instance="g1"}'
         values: "1x20 stale"
-      # One that does not vote answers beside the last voter of three.
+      # A learner and one of three voters are up.
       - series: 'up{cluster="learner", job="quarry-meta", instance="l1"}'
         values: "1x60"
       - series: 'quarry_meta_voters{cluster="learner", job="quarry-meta", instance="l1"}'
@@ -84,7 +84,7 @@ tests:
         values: "1x60"
       - series: 'quarry_meta_voters{cluster="learner", job="quarry-meta", instance="l4"}'
         values: "0x60"
-      # A cluster that is not made yet, and one whose first node of three was updated to a version that tells the voters.
+      # A cluster before its bootstrap, and one where only the first node is new enough to export the voter count.
       - series: 'up{cluster="new", job="quarry-meta", instance="n1"}'
         values: "1x60"
       - series: 'quarry_meta_voters{cluster="new", job="quarry-meta", instance="n1"}'
@@ -110,7 +110,7 @@ tests:
           - { labels: '{alertname="QuarryQuorumLost", cluster="gone"}', value: 1 }
           - { labels: '{alertname="QuarryQuorumLost", cluster="learner"}', value: 1 }
 
-  - name: a Prometheus without any meta node says so
+  - name: missing meta node targets alert
     interval: 15s
     input_series:
       - series: 'up{cluster="a", job="quarry-datanode", instance="d1"}'
@@ -122,11 +122,11 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, job: quarry-meta }
             exp_annotations:
-              summary: Prometheus has no meta node to ask
-              description: "No series of the job quarry-meta is there: all meta nodes are gone, or they are not found."
+              summary: Prometheus has no meta node target
+              description: "The job quarry-meta has no series: all meta nodes are gone, or service discovery is failing."
               runbook_url: docs/operations.md#quarrymetaabsent
 
-  - name: a slow disk and a follower behind are told by node, and what is well is not told
+  - name: a slow disk and a lagging follower alert only for the affected node
     interval: 15s
     input_series:
       - series: 'quarry_raft_fsync_duration_seconds_bucket{cluster="a", instance="m1", le="0.02"}'
@@ -161,8 +161,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, cluster: a, instance: m1 }
             exp_annotations:
-              summary: The disk of m1 takes 99.2ms to make the log durable (p99)
-              description: Every commit waits for it; beyond an election timeout leaders change.
+              summary: The disk of m1 takes 99.2ms to sync the log (p99)
+              description: Every commit waits for a sync. Syncs longer than the election timeout cause leader changes.
               runbook_url: docs/operations.md#quarryfsyncslow
       - eval_time: 5m
         alertname: QuarryFollowerLags
@@ -170,10 +170,10 @@ tests:
           - exp_labels: { severity: warning, cluster: a, instance: m2, group: "1" }
             exp_annotations:
               summary: m2 is 20000 entries behind in group 1
-              description: If the others fail it must catch up before it can lead.
+              description: The follower must catch up before it can take over as leader.
               runbook_url: docs/operations.md#quarryfollowerlags
 
-  - name: full memory, damage, a dead data node and a caller without trust are each told once
+  - name: full memory, damage, a dead data node and an untrusted caller each alert once
     interval: 15s
     input_series:
       - series: 'quarry_rpc_refusals_total{cluster="a", instance="m1", kind="no_space", resource="memory"}'
@@ -196,7 +196,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, cluster: a, resource: memory }
             exp_annotations:
-              summary: a refuses writes for want of memory
+              summary: a refuses writes for lack of memory
               description: 1 refusals per second.
               runbook_url: docs/operations.md#quarrynospace
       - { eval_time: 1m, alertname: QuarryDamagedCopies }
@@ -206,15 +206,15 @@ tests:
           - exp_labels: { severity: warning, cluster: a }
             exp_annotations:
               summary: 1 data nodes of a are declared dead
-              description: Their memory and the copies in it are void; values with no other copy are gone.
+              description: Their copies are dropped; values with no other copy are lost.
               runbook_url: docs/operations.md#quarrydatanodedead
       - eval_time: 3m
         alertname: QuarryUntrustedCallers
         exp_alerts:
           - exp_labels: { severity: warning, cluster: a, instance: m2 }
             exp_annotations:
-              summary: Somebody calls m2 with a certificate that does not hold
-              description: "Revoked, expired or of another root: a node that was not given its new key, or an intruder."
+              summary: A peer connects to m2 with an invalid certificate
+              description: "The certificate is revoked, expired or from another root. Look for a node with an old key or an intruder."
               runbook_url: docs/operations.md#quarryuntrustedcallers
       - { eval_time: 20m, alertname: QuarryUntrustedCallers }
     promql_expr_test:
@@ -222,7 +222,7 @@ tests:
         eval_time: 5m
         exp_samples: [{ labels: "{}", value: 1 }]
 
-  - name: a process that runs without serving and a disk that fills are told
+  - name: an unready process and a nearly full disk alert
     interval: 15s
     input_series:
       - series: 'quarry_process_ready{cluster="a", instance="m1"}'
@@ -244,19 +244,19 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, cluster: a, instance: m1 }
             exp_annotations:
-              summary: m1 runs and does not serve
-              description: Its /readyz says what it waits for.
+              summary: m1 is running but not ready
+              description: Its /readyz endpoint gives the reason.
               runbook_url: docs/operations.md#quarrynotready
       - eval_time: 10m
         alertname: QuarryDiskNearlyFull
         exp_alerts:
           - exp_labels: { severity: warning, cluster: a, instance: m1 }
             exp_annotations:
-              summary: The disk of m1 is full but for 5%
-              description: A meta node that cannot write its log stops for good.
+              summary: The disk of m1 has only 5% free
+              description: A meta node that cannot write its log shuts down.
               runbook_url: docs/operations.md#quarrydisknearlyfull
 
-  - name: evicting more in an hour than there is, restarting often and leading unevenly are told
+  - name: heavy eviction, frequent restarts and skewed leaders alert
     interval: 1m
     input_series:
       - series: 'up{cluster="a", job="quarry-meta", instance="m1"}'

@@ -1,4 +1,4 @@
-# Makes the cluster when its meta nodes are up. Run again, it changes nothing.
+# Bootstraps the cluster once its meta nodes are up. Repeating it has no effect.
 apiVersion: batch/v1
 kind: Job
 metadata: { name: quarry-bootstrap, labels: { app.kubernetes.io/component: bootstrap } }

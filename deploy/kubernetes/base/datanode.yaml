@@ -1,10 +1,10 @@
-# The data nodes. What they hold is in memory: a pod that comes back is empty.
+# The data nodes. They store values in memory, so a restarted pod is empty.
 apiVersion: v1
 kind: Service
 metadata: { name: quarry-datanode, labels: { app.kubernetes.io/component: datanode } }
 spec:
   clusterIP: None
-  # Readers and writers hear of data nodes from the meta nodes and connect to each by name.
+  # Clients discover data nodes through the meta nodes and connect to each by name.
   publishNotReadyAddresses: true
   selector: { app.kubernetes.io/component: datanode }
   ports:
@@ -25,13 +25,13 @@ spec:
   serviceName: quarry-datanode
   replicas: 2
   podManagementPolicy: Parallel
-  # One pod at a time, each only when the one before it is ready: that is a rolling restart.
+  # Updates restart one pod at a time and wait until it is ready.
   updateStrategy: { type: RollingUpdate }
   selector: { matchLabels: { app.kubernetes.io/component: datanode } }
   template:
     metadata: { labels: { app.kubernetes.io/component: datanode } }
     spec:
-      # SIGTERM drains, 10 s at most: no preStop is needed. The rest is for a machine that is busy.
+      # SIGTERM drains within 10 s, so no preStop hook is needed. The rest is a margin for busy machines.
       terminationGracePeriodSeconds: 45
       automountServiceAccountToken: false
       enableServiceLinks: false
@@ -52,7 +52,8 @@ spec:
               podAffinityTerm:
                 topologyKey: topology.kubernetes.io/zone
                 labelSelector: { matchLabels: { app.kubernetes.io/component: datanode } }
-      # A pod is the node of its ordinal: quarry-datanode-0 is node 101. The Secret has the keys of all pods: the node gets its own alone.
+      # The ordinal selects the node: quarry-datanode-0 is node 101. The Secret holds all pods' keys, and the node
+      # receives only its own.
       initContainers:
         - name: identity
           image: quarry
@@ -82,14 +83,14 @@ spec:
             - { name: POD_NAME, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
             - { name: POD_NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }
             - { name: POD_IP, valueFrom: { fieldRef: { fieldPath: status.podIP } } }
-            # As the plan of the bootstrap calls it: the addresses of a cluster never depend on who asks.
+            # The address must be valid for every caller, like those in the bootstrap plan.
             - { name: QUARRY_NODE__ADVERTISE, value: "$(POD_NAME).quarry-datanode.$(POD_NAMESPACE).svc:7500" }
-            # Its memory is reached where it is bound.
+            # Clients reach the node's memory at its bind address.
             - { name: QUARRY_FABRIC__BIND, value: "$(POD_IP)" }
           ports:
             - { name: grpc, containerPort: 7500 }
             - { name: admin, containerPort: 7501 }
-          # /livez answers while a node recovers, so that a long replay is not killed; /readyz says whether it serves.
+          # /livez succeeds during recovery, so a slow start is not killed. /readyz succeeds once the node serves.
           startupProbe: { httpGet: { path: /livez, port: admin }, periodSeconds: 2, failureThreshold: 150 }
           livenessProbe: { httpGet: { path: /livez, port: admin }, periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 3 }
           readinessProbe: { httpGet: { path: /readyz, port: admin }, periodSeconds: 3, timeoutSeconds: 3, failureThreshold: 2 }

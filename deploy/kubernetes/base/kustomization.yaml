@@ -1,5 +1,5 @@
-# A cluster of Quarry: three meta nodes with a disk each, data nodes with memory. An overlay names the namespace, brings the files of the cluster
-# (overlays/example) and says how large it is.
+# A Quarry cluster: three meta nodes with one disk each, and in-memory data nodes. An overlay sets the namespace, the
+# cluster's files and its size (see overlays/example).
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [meta.yaml, datanode.yaml, bootstrap.yaml, network.yaml]

@@ -1,10 +1,10 @@
-# The meta nodes: three pods with a disk each, which find each other by name whether they are ready or not.
+# The meta nodes: three pods with one disk each.
 apiVersion: v1
 kind: Service
 metadata: { name: quarry-meta, labels: { app.kubernetes.io/component: meta } }
 spec:
   clusterIP: None
-  # Before the bootstrap, and after an outage of all, nobody is ready: they must find each other to become so.
+  # Before the bootstrap and after a full outage, the pods must resolve each other to become ready.
   publishNotReadyAddresses: true
   selector: { app.kubernetes.io/component: meta }
   ports:
@@ -25,13 +25,13 @@ spec:
   serviceName: quarry-meta
   replicas: 3
   podManagementPolicy: Parallel
-  # One pod at a time, each only when the one before it is ready: that is a rolling restart.
+  # Updates restart one pod at a time and wait until it is ready.
   updateStrategy: { type: RollingUpdate }
   selector: { matchLabels: { app.kubernetes.io/component: meta } }
   template:
     metadata: { labels: { app.kubernetes.io/component: meta } }
     spec:
-      # SIGTERM drains, 10 s at most: no preStop is needed. The rest is for a machine that is busy.
+      # SIGTERM drains within 10 s, so no preStop hook is needed. The rest is a margin for busy machines.
       terminationGracePeriodSeconds: 45
       automountServiceAccountToken: false
       enableServiceLinks: false
@@ -52,7 +52,8 @@ spec:
               podAffinityTerm:
                 topologyKey: topology.kubernetes.io/zone
                 labelSelector: { matchLabels: { app.kubernetes.io/component: meta } }
-      # A pod is the node of its ordinal: quarry-meta-0 is node 1. The Secret has the keys of all pods: the node gets its own alone.
+      # The ordinal selects the node: quarry-meta-0 is node 1. The Secret holds all pods' keys, and the node receives
+      # only its own.
       initContainers:
         - name: identity
           image: quarry
@@ -82,12 +83,12 @@ spec:
             - { name: POD_NAME, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
             - { name: POD_NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }
             - { name: POD_IP, valueFrom: { fieldRef: { fieldPath: status.podIP } } }
-            # As the plan of the bootstrap calls it: the addresses of a cluster never depend on who asks.
+            # The address must match the bootstrap plan and be valid for every caller.
             - { name: QUARRY_NODE__ADVERTISE, value: "$(POD_NAME).quarry-meta.$(POD_NAMESPACE).svc:7400" }
           ports:
             - { name: grpc, containerPort: 7400 }
             - { name: admin, containerPort: 7401 }
-          # /livez answers while a node recovers, so that a long replay is not killed; /readyz says whether it serves.
+          # /livez succeeds during recovery, so a long replay is not killed. /readyz succeeds once the node serves.
           startupProbe: { httpGet: { path: /livez, port: admin }, periodSeconds: 2, failureThreshold: 150 }
           livenessProbe: { httpGet: { path: /livez, port: admin }, periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 3 }
           readinessProbe: { httpGet: { path: /readyz, port: admin }, periodSeconds: 3, timeoutSeconds: 3, failureThreshold: 2 }
@@ -105,7 +106,7 @@ spec:
         - { name: cluster, configMap: { name: quarry-cluster } }
         - { name: keys, secret: { secretName: quarry-meta-keys, defaultMode: 0440 } }
         - { name: run, emptyDir: { medium: Memory, sizeLimit: 1Mi } }
-  # The log and snapshots. It stays when pods go, and also when the set is removed.
+  # The volume for the log and snapshots. It outlives the pods and the StatefulSet.
   persistentVolumeClaimRetentionPolicy: { whenDeleted: Retain, whenScaled: Retain }
   volumeClaimTemplates:
     - metadata: { name: data }

@@ -1,6 +1,7 @@
-# Who may reach what. Control calls prove who they are; one-sided operations do not, so the pods that may reach the memory of data nodes are named:
-# those with the label quarry.io/client. The admin ports have no password: only pods with the label quarry.io/monitoring reach them, and each other's
-# meta nodes, whose status pages ask them. Labels of others stand in expressions: kustomize adds ours to every matchLabels.
+# Network policies. Control calls are authenticated but one-sided operations are not, so clients need the label
+# quarry.io/client to reach data node memory. The admin ports are unauthenticated, and open only to pods labelled
+# quarry.io/monitoring and to the meta nodes, for their status pages. Selectors for external pods use matchExpressions,
+# because kustomize adds Quarry's labels to every matchLabels.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: { name: quarry-meta }
@@ -25,7 +26,7 @@ spec:
   podSelector: { matchLabels: { app.kubernetes.io/component: datanode } }
   policyTypes: [Ingress]
   ingress:
-    # All ports: the system chooses those of the fabric's endpoints.
+    # All ports, because fabric endpoints use ephemeral ones.
     - from:
         - podSelector: { matchLabels: { app.kubernetes.io/part-of: quarry } }
         - podSelector: { matchExpressions: [{ key: quarry.io/client, operator: In, values: ["true"] }] }

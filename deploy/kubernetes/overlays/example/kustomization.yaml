@@ -1,4 +1,4 @@
-# A cluster in a namespace of its own. Its files are made beside this one first, with the names that the pods will have:
+# An example cluster in its own namespace. Generate its files first, then apply it:
 #
 #   deploy/kubernetes/overlays/example/init
 #   kubectl apply -k deploy/kubernetes/overlays/example
@@ -10,8 +10,8 @@ generatorOptions: { disableNameSuffixHash: true }
 configMapGenerator:
   - name: quarry-cluster
     files: [files/cluster.toml, files/bootstrap.toml]
-# A Secret of each role, so that no data node can take a meta node's key. Within a role each pod sees the keys of the others: where that is too much,
-# give each node a Secret and a StatefulSet of its own.
+# One Secret per role keeps meta node keys away from data nodes. Pods of one role can see each other's keys. To prevent
+# that, give each node its own Secret and StatefulSet.
 secretGenerator:
   - name: quarry-meta-keys
     files:

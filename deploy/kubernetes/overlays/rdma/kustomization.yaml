@@ -1,12 +1,13 @@
-# The example on machines with RDMA cards of InfiniBand or RoCE: data nodes use the provider verbs;ofi_rxm, the host's network, a card, huge pages, and
-# may lock memory. Never run on a card; what it needs stands in docs/operations.md, "RDMA cards". Debian 12's libfabric is too old for it: build the
-# image with BASE=docker.io/library/debian:13-slim PACKAGES=ibverbs-providers. The host's address must be the card's. The names of the card's
-# resource and of huge pages are those of your device plugin and kernel. The memory that may be locked is the container runtime's limit
-# (LimitMEMLOCK of containerd or cri-o); IPC_LOCK alone does not lift it for a user that is not root.
+# The example for InfiniBand or RoCE. Data nodes use the verbs;ofi_rxm provider, the host network, an RDMA card, huge
+# pages and locked memory. This overlay is untested on real hardware; see docs/operations.md, "RDMA cards". Debian 12's
+# libfabric is too old, so build the image with BASE=docker.io/library/debian:13-slim PACKAGES=ibverbs-providers. The
+# host's address must be the card's. Adapt the resource names of the card and of huge pages to your device plugin and
+# kernel. The container runtime limits locked memory (LimitMEMLOCK of containerd or cri-o), and IPC_LOCK alone does not
+# lift that limit for a non-root user.
 #
-# A pod in the host's network has the address of its machine, and network policies know it by no label: the meta nodes let the machines in by address
-# (10.0.0.0/16 stands for yours), and quarry-datanode covers none of these data nodes. Who reaches their ports, the fabric's among them, is for the
-# firewall of the machines' network to say.
+# Network policies cannot select host-network pods by label. The meta nodes therefore admit the hosts by address
+# (replace 10.0.0.0/16), and the quarry-datanode policy does not apply. Protect the data nodes' ports, including the
+# fabric's, with a firewall.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [../example]
