@@ -1,7 +1,7 @@
-//! The arrows between our crates, and the places where unsafe code may be.
+//! `cargo xtask arrows`: checks the dependencies between workspace crates and the location of unsafe code.
 //!
-//! `raft` uses only `crashsafe`, `meta-state` is pure, data nodes and clients know nothing of meta nodes: each holds because the crate could
-//! not name the other. Tests of a crate may use more than the crate itself.
+//! The allowed dependencies enforce the layering: `raft` uses only `crashsafe`, `meta-state` is pure, and data nodes
+//! and clients do not depend on the meta node. Dev-dependencies are exempt.
 
 use serde::Deserialize;
 use std::{
@@ -11,8 +11,8 @@ use std::{
     process::Command,
 };
 
-/// Who may use whom. A crate that is not listed is an error: it gets its line when it is made.
-const ARROWS: &[(&str, &[&str])] = &[
+/// The workspace crates that each crate may depend on. Every crate must be listed.
+const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("quarry-crashsafe", &[]),
     ("quarry-wire", &[]),
     ("quarry-proto", &["quarry-wire"]),
@@ -65,11 +65,11 @@ const ALL: &[&str] = &[
 ];
 
 /// Folders whose crates may hold unsafe code.
-const UNSAFE_HOMES: [&str; 2] = ["fabric", "client/c"];
+const UNSAFE_FOLDERS: [&str; 2] = ["fabric", "client/c"];
 
-/// Why the check could not be made, or what it found.
+/// Why the check failed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum ArrowError {
+pub(crate) enum CheckError {
     #[error("cargo metadata: {0}")]
     Cargo(String),
     #[error("{}: {source}", path.display())]
@@ -95,81 +95,81 @@ struct Dependency {
     name: String,
     /// `dev`, `build`, or absent for a normal one.
     kind: Option<String>,
-    /// Present for ours.
+    /// Set for workspace crates.
     path: Option<PathBuf>,
 }
 
 /// Checks the workspace at `root`.
-pub(crate) fn check(root: &Path) -> Result<String, ArrowError> {
+pub(crate) fn check(root: &Path) -> Result<String, CheckError> {
     let packages = metadata(root)?.packages;
-    let mut problems = wrong_arrows(&packages);
+    let mut problems = forbidden_dependencies(&packages);
     for package in &packages {
         let folder = package.manifest_path.parent().unwrap_or(root);
         let manifest = read(&package.manifest_path)?;
         if !may_be_unsafe(root, folder) && !inherits_lints(&manifest) {
-            problems.push(format!("{}: its manifest must say [lints] workspace = true", package.name));
+            problems.push(format!("{}: its manifest must contain [lints] workspace = true", package.name));
         }
     }
     for file in rust_files(root)? {
         let folder = file.parent().unwrap_or(root);
-        if !may_be_unsafe(root, folder) && lifts_the_ban(&read(&file)?) {
+        if !may_be_unsafe(root, folder) && allows_unsafe(&read(&file)?) {
             problems.push(format!(
-                "{}: unsafe code is allowed in {} alone",
+                "{}: unsafe code is allowed only in {}",
                 file.display(),
-                UNSAFE_HOMES.join(" and ")
+                UNSAFE_FOLDERS.join(" and ")
             ));
         }
     }
     if problems.is_empty() {
-        Ok(format!("{} crates, every arrow as it should be, no unsafe code outside its homes", packages.len()))
+        Ok(format!("{} crates, no forbidden dependency, no misplaced unsafe code", packages.len()))
     } else {
-        Err(ArrowError::Found(problems))
+        Err(CheckError::Found(problems))
     }
 }
 
-fn metadata(root: &Path) -> Result<Metadata, ArrowError> {
+fn metadata(root: &Path) -> Result<Metadata, CheckError> {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let output = Command::new(cargo)
         .args(["metadata", "--no-deps", "--format-version", "1", "--offline"])
         .current_dir(root)
         .output()
-        .map_err(|wrong| ArrowError::Cargo(wrong.to_string()))?;
+        .map_err(|error| CheckError::Cargo(error.to_string()))?;
     if !output.status.success() {
-        return Err(ArrowError::Cargo(String::from_utf8_lossy(&output.stderr).into_owned()));
+        return Err(CheckError::Cargo(String::from_utf8_lossy(&output.stderr).into_owned()));
     }
-    serde_json::from_slice(&output.stdout).map_err(|wrong| ArrowError::Cargo(wrong.to_string()))
+    serde_json::from_slice(&output.stdout).map_err(|error| CheckError::Cargo(error.to_string()))
 }
 
-fn wrong_arrows(packages: &[Package]) -> Vec<String> {
-    let allowed: BTreeMap<&str, &[&str]> = ARROWS.iter().copied().collect();
+fn forbidden_dependencies(packages: &[Package]) -> Vec<String> {
+    let allowed: BTreeMap<&str, &[&str]> = ALLOWED_DEPENDENCIES.iter().copied().collect();
     let mut problems = Vec::new();
     for package in packages {
         let Some(may_use) = allowed.get(package.name.as_str()) else {
-            problems.push(format!("{} is a new crate: say in xtask what it may use", package.name));
+            problems.push(format!("{} is not listed: add it to tools/xtask/src/arrows.rs", package.name));
             continue;
         };
         let used = package.dependencies.iter().filter(|it| it.path.is_some() && it.kind.as_deref() != Some("dev"));
         let used: BTreeSet<&str> = used.map(|it| it.name.as_str()).collect();
-        for wrong in used.iter().filter(|name| !may_use.contains(name)) {
-            problems.push(format!("{} must not use {wrong}; it may use {may_use:?}", package.name));
+        for forbidden in used.iter().filter(|name| !may_use.contains(name)) {
+            problems.push(format!("{} must not use {forbidden}; it may use {may_use:?}", package.name));
         }
     }
     problems
 }
 
 fn may_be_unsafe(root: &Path, folder: &Path) -> bool {
-    UNSAFE_HOMES.iter().any(|home| folder.starts_with(root.join(home)))
+    UNSAFE_FOLDERS.iter().any(|home| folder.starts_with(root.join(home)))
 }
 
-/// Whether a manifest takes the workspace's lints, of which one denies unsafe code.
+/// Whether a manifest inherits the workspace lints, which deny unsafe code.
 fn inherits_lints(manifest: &str) -> bool {
     let mut lines = manifest.lines().map(str::trim).skip_while(|line| *line != "[lints]").skip(1);
     lines.find(|line| !line.is_empty() && !line.starts_with('#')) == Some("workspace = true")
 }
 
 /// Whether a source file turns the lint against unsafe code off.
-fn lifts_the_ban(source: &str) -> bool {
-    // Written in two parts, so that this file does not find itself.
+fn allows_unsafe(source: &str) -> bool {
+    // Split so that this file does not match.
     let lint = concat!("unsafe", "_code");
     source.lines().any(|line| {
         let line = line.trim_start();
@@ -177,10 +177,10 @@ fn lifts_the_ban(source: &str) -> bool {
     })
 }
 
-fn rust_files(root: &Path) -> Result<Vec<PathBuf>, ArrowError> {
+fn rust_files(root: &Path) -> Result<Vec<PathBuf>, CheckError> {
     let (mut files, mut folders) = (Vec::new(), vec![root.to_owned()]);
     while let Some(folder) = folders.pop() {
-        let io = |source| ArrowError::Io { path: folder.clone(), source };
+        let io = |source| CheckError::Io { path: folder.clone(), source };
         for entry in fs::read_dir(&folder).map_err(io)? {
             let path = entry.map_err(io)?.path();
             let name = path.file_name().unwrap_or_default().to_string_lossy();
@@ -194,8 +194,8 @@ fn rust_files(root: &Path) -> Result<Vec<PathBuf>, ArrowError> {
     Ok(files)
 }
 
-fn read(path: &Path) -> Result<String, ArrowError> {
-    fs::read_to_string(path).map_err(|source| ArrowError::Io { path: path.to_owned(), source })
+fn read(path: &Path) -> Result<String, CheckError> {
+    fs::read_to_string(path).map_err(|source| CheckError::Io { path: path.to_owned(), source })
 }
 
 #[cfg(test)]
@@ -213,12 +213,12 @@ mod tests {
     }
 
     #[test]
-    fn a_crate_may_use_what_its_arrows_say_and_its_tests_may_use_more() {
-        assert!(wrong_arrows(&[package("quarry-meta", &[("quarry-raft", None)])]).is_empty());
-        assert!(wrong_arrows(&[package("quarry-client", &[("quarry", Some("dev"))])]).is_empty());
-        assert_eq!(wrong_arrows(&[package("quarry-client", &[("quarry-meta", None)])]).len(), 1);
-        assert_eq!(wrong_arrows(&[package("quarry-raft", &[("quarry-wire", Some("build"))])]).len(), 1);
-        assert_eq!(wrong_arrows(&[package("quarry-new", &[])]).len(), 1);
+    fn only_listed_and_dev_dependencies_are_allowed() {
+        assert!(forbidden_dependencies(&[package("quarry-meta", &[("quarry-raft", None)])]).is_empty());
+        assert!(forbidden_dependencies(&[package("quarry-client", &[("quarry", Some("dev"))])]).is_empty());
+        assert_eq!(forbidden_dependencies(&[package("quarry-client", &[("quarry-meta", None)])]).len(), 1);
+        assert_eq!(forbidden_dependencies(&[package("quarry-raft", &[("quarry-wire", Some("build"))])]).len(), 1);
+        assert_eq!(forbidden_dependencies(&[package("quarry-new", &[])]).len(), 1);
     }
 
     #[test]
@@ -231,9 +231,9 @@ mod tests {
     #[test]
     fn an_attribute_that_allows_unsafe_code_is_found() {
         let lint = concat!("unsafe", "_code");
-        assert!(lifts_the_ban(&format!("#![expect({lint}, reason = \"x\")]")));
-        assert!(lifts_the_ban(&format!("    #[allow({lint})]")));
-        assert!(!lifts_the_ban(&format!("// #[allow({lint})]")));
-        assert!(!lifts_the_ban(&format!("let what = \"{lint}\";")));
+        assert!(allows_unsafe(&format!("#![expect({lint}, reason = \"x\")]")));
+        assert!(allows_unsafe(&format!("    #[allow({lint})]")));
+        assert!(!allows_unsafe(&format!("// #[allow({lint})]")));
+        assert!(!allows_unsafe(&format!("let what = \"{lint}\";")));
     }
 }

@@ -1,8 +1,8 @@
-//! `cargo xtask bare`: does a clean clone work on a bare Debian 12?
+//! `cargo xtask bare`: tests a clean clone on a minimal Debian 12.
 //!
-//! Makes a minimal Debian root with mmdebstrap (kept for the next time), clones the repository into it, and runs `tools/setup`, `tools/test` and
-//! `tools/demo` there. The Rust toolchain and cargo's downloads are those of this machine, bound in read-only or copied over: what is tried is
-//! whether `tools/setup` installs everything else. Runs in a mount namespace of its own (`unshare`), so that nothing stays mounted.
+//! The task builds and caches a Debian root with mmdebstrap, clones the repository into it, and runs `tools/setup`,
+//! `tools/test` and `tools/demo`. The Rust toolchain and cargo's downloads come from the host, and `tools/setup` must
+//! install everything else. A private mount namespace ensures that nothing stays mounted.
 
 use crate::execute::{ExecuteError, execute};
 use clap::Args;
@@ -14,13 +14,13 @@ use std::{
 
 #[derive(Args, Debug)]
 pub(crate) struct BareArgs {
-    /// Folder for the root; several GB. Made on the first run, used again afterwards.
+    /// Folder for the Debian root (several GB), reused by later runs.
     #[arg(long, value_name = "DIR", default_value = "/var/tmp/quarry-bare")]
     dir: PathBuf,
-    /// Debian mirror; without it, the one that mmdebstrap takes.
+    /// Debian mirror; defaults to that of mmdebstrap.
     #[arg(long, value_name = "URL")]
     mirror: Option<String>,
-    /// What to run in the clone.
+    /// Shell command to run in the clone.
     #[arg(long, value_name = "COMMAND", default_value = "tools/setup && tools/test && tools/demo")]
     run: String,
     /// Remove the root first, if there is one.
@@ -28,14 +28,14 @@ pub(crate) struct BareArgs {
     fresh: bool,
 }
 
-/// Why it did not work.
+/// Why the task failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum BareError {
     #[error(transparent)]
     Execute(#[from] ExecuteError),
     #[error("{}: {source}", path.display())]
     Io { path: PathBuf, source: io::Error },
-    #[error("{name} is not set and HOME is not either: say where it is")]
+    #[error("neither {name} nor HOME is set: set one of them")]
     Home { name: &'static str },
 }
 
@@ -51,7 +51,7 @@ pub(crate) fn run(repository: &Path, args: &BareArgs) -> Result<String, BareErro
     let made = args.dir.join("made");
     if !root.exists() || !made.exists() {
         fs::create_dir_all(&args.dir).map_err(io(&args.dir))?;
-        // apt inside needs certificates for https mirrors only; everything else is left to tools/setup.
+        // apt needs CA certificates only for HTTPS mirrors. tools/setup installs everything else.
         let mut make = Command::new("mmdebstrap");
         make.args(["--variant=minbase", "bookworm"]).arg(&root).args(&args.mirror);
         execute("mmdebstrap", &mut make)?;
@@ -64,7 +64,7 @@ pub(crate) fn run(repository: &Path, args: &BareArgs) -> Result<String, BareErro
     execute("git clone", Command::new("git").args(["clone", "--quiet", "--no-hardlinks"]).arg(repository).arg(&clone))?;
     let rustup = home("RUSTUP_HOME", ".rustup")?;
     let cargo = home("CARGO_HOME", ".cargo")?;
-    // The namespace ends with the shell, and its mounts with it.
+    // The mounts disappear with the namespace when the shell exits.
     let script = r#"
         set -eu
         root=$1 rustup=$2 cargo=$3 run=$4
@@ -102,7 +102,7 @@ pub(crate) fn run(repository: &Path, args: &BareArgs) -> Result<String, BareErro
     ]);
     shell.arg(&root).arg(rustup).arg(cargo).arg(&args.run);
     execute("the run in the bare root (it needs to be root)", &mut shell)?;
-    Ok(format!("in a bare Debian 12, from a clean clone: {}: it works", args.run))
+    Ok(format!("passed from a clean clone on a minimal Debian 12: {}", args.run))
 }
 
 fn home(name: &'static str, below: &str) -> Result<PathBuf, BareError> {

@@ -1,9 +1,8 @@
-//! `cargo xtask deploy`: tries deploy/ as an operator would, where the tools for it are installed.
+//! `cargo xtask deploy`: tests the files in deploy/, and reports the parts skipped for lack of a tool.
 //!
-//! Kubernetes manifests are put together by kubectl, which needs no cluster for it, checked against the schemas of the API, and the nodes that they
-//! describe are tried on this machine. The units run under systemd in a container, the compose file under podman in a network namespace of its own
-//! (`deploy/systemd/rehearse`, `deploy/compose/rehearse`). What cannot be tried for want of a tool is named. Rules and the dashboard are checked by
-//! the tests of the crate `quarry`.
+//! The task renders the Kubernetes manifests with kubectl, validates them against the API schemas, and runs their pods
+//! as local processes. It runs the systemd units in a container (`deploy/systemd/rehearse`) and the compose file under
+//! podman (`deploy/compose/rehearse`). Tests of the `quarry` crate check the alert rules and the dashboard.
 
 use crate::execute::{ExecuteError, execute};
 use clap::Args;
@@ -15,22 +14,22 @@ use std::{
 
 #[derive(Args, Debug)]
 pub(crate) struct DeployArgs {
-    /// Folder for tools from PyPI and the root of the image; kept for the next time.
+    /// Cache folder for the PyPI tools and the base image.
     #[arg(long, value_name = "DIR", default_value = "/var/tmp/quarry-deploy")]
     dir: PathBuf,
-    /// Folder with the two binaries; without it they are built.
+    /// Folder with the two binaries; by default they are built.
     #[arg(long, value_name = "DIR")]
     binaries: Option<PathBuf>,
-    /// The manifests alone.
+    /// Test only the Kubernetes manifests.
     #[arg(long)]
     manifests: bool,
 }
 
-/// From PyPI: what validates manifests, and what runs compose files.
+/// The PyPI packages that validate manifests and run compose files.
 const PACKAGES: [&str; 2] = ["kubernetes-validate==1.37.0", "podman-compose==1.6.0"];
 const OVERLAYS: [&str; 2] = ["example", "rdma"];
 
-/// Why it did not work.
+/// Why the task failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DeployError {
     #[error(transparent)]
@@ -48,7 +47,7 @@ pub(crate) fn run(root: &Path, args: &DeployArgs) -> Result<String, DeployError>
     let tools = args.dir.join("venv");
     let ready = tools.join("ready");
     let wanted = format!("{PACKAGES:?}\n");
-    if !fs::read_to_string(&ready).is_ok_and(|there| there == wanted) {
+    if !fs::read_to_string(&ready).is_ok_and(|installed| installed == wanted) {
         execute("python3 -m venv", Command::new("python3").args(["-m", "venv", "--clear"]).arg(&tools))?;
         let mut pip = Command::new(tools.join("bin/python"));
         execute("pip install", pip.args(["-m", "pip", "install", "--quiet"]).args(PACKAGES))?;
@@ -59,22 +58,22 @@ pub(crate) fn run(root: &Path, args: &DeployArgs) -> Result<String, DeployError>
         None => build(root)?,
     };
     let mut skipped = Vec::new();
-    if is_there("kubectl") {
+    if is_installed("kubectl") {
         manifests(root, &args.dir, &tools, &binaries)?;
     } else {
         skipped.push("kubectl");
     }
     if args.manifests {
-        return Ok(said(&skipped));
+        return Ok(summary(&skipped));
     }
-    if is_there("podman") && is_there("mmdebstrap") {
+    if is_installed("podman") && is_installed("mmdebstrap") {
         let archive = args.dir.join("base.tar");
         if !archive.exists() {
-            let aside = args.dir.join("base.new.tar");
+            let temporary = args.dir.join("base.new.tar");
             let mut make = Command::new("mmdebstrap");
-            make.args(["--variant=minbase", "--include=libfabric1,systemd,systemd-sysv", "bookworm"]).arg(&aside);
+            make.args(["--variant=minbase", "--include=libfabric1,systemd,systemd-sysv", "bookworm"]).arg(&temporary);
             execute("mmdebstrap", &mut make)?;
-            fs::rename(&aside, &archive).map_err(io(&archive))?;
+            fs::rename(&temporary, &archive).map_err(io(&archive))?;
         }
         for rehearsal in ["deploy/systemd/rehearse", "deploy/compose/rehearse"] {
             let mut rehearse = Command::new(root.join(rehearsal));
@@ -84,20 +83,20 @@ pub(crate) fn run(root: &Path, args: &DeployArgs) -> Result<String, DeployError>
     } else {
         skipped.push("podman and mmdebstrap");
     }
-    Ok(said(&skipped))
+    Ok(summary(&skipped))
 }
 
-fn said(skipped: &[&str]) -> String {
-    let skipped: Vec<String> = skipped.iter().map(|it| format!("; not tried, since there is no {it}")).collect();
-    format!("deploy/ does what it says{}", skipped.concat())
+fn summary(skipped: &[&str]) -> String {
+    let skipped: Vec<String> = skipped.iter().map(|it| format!("; skipped the checks that need {it}")).collect();
+    format!("the checks of deploy/ passed{}", skipped.concat())
 }
 
-fn is_there(tool: &str) -> bool {
+fn is_installed(tool: &str) -> bool {
     let found = Command::new(tool).arg("--help").stdout(Stdio::null()).stderr(Stdio::null()).status();
-    !found.is_err_and(|wrong| wrong.kind() == io::ErrorKind::NotFound)
+    !found.is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
 }
 
-/// The binaries of a release build, where cargo puts them.
+/// Builds the release binaries and returns their folder.
 fn build(root: &Path) -> Result<PathBuf, DeployError> {
     let mut cargo = Command::new(env!("CARGO"));
     let packages = ["--package", "quarry", "--package", "raft-admin"];
@@ -106,7 +105,7 @@ fn build(root: &Path) -> Result<PathBuf, DeployError> {
     Ok(target.join("release"))
 }
 
-/// Makes the files of the example in a copy of the manifests, puts the overlays together, has them validated, and tries the nodes.
+/// Generates the example cluster in a copy of deploy/, renders and validates the overlays, and runs the pods.
 fn manifests(root: &Path, dir: &Path, tools: &Path, binaries: &Path) -> Result<(), DeployError> {
     let work = dir.join("manifests");
     if work.exists() {

@@ -1,8 +1,8 @@
-//! Running other programs, and saying which of them failed.
+//! Runs external programs and names them in errors.
 
 use std::{io, process::Command};
 
-/// Why a program did not do its part.
+/// Why a program failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ExecuteError {
     #[error("{what} cannot be run: {source}; install it")]
@@ -11,7 +11,7 @@ pub(crate) enum ExecuteError {
     Failed { what: String, status: std::process::ExitStatus },
 }
 
-/// Runs a program to its end, with our input and output.
+/// Runs a program to completion, by default with inherited standard streams.
 pub(crate) fn execute(what: &str, command: &mut Command) -> Result<(), ExecuteError> {
     let what = || what.to_owned();
     let status = command.status().map_err(|source| ExecuteError::Missing { what: what(), source })?;

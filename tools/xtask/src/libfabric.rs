@@ -1,8 +1,7 @@
-//! `cargo xtask libfabric`: do the tests of the fabric and of whole clusters pass on another libfabric than the one that we build with?
+//! `cargo xtask libfabric`: runs the fabric and cluster tests against another libfabric version.
 //!
-//! Fetches a pinned wheel of `mpich` from PyPI, which bundles libfabric 2.5, and runs the same test binaries with that library in front. What is
-//! tried is the run time: nothing is built against it. The tests are told which library to expect, in their own process and in the clusters that
-//! they start, and fail if another was loaded; so a green run proves that it was this one.
+//! The task downloads a pinned `mpich` wheel, which bundles libfabric 2.5, and puts that library first on the search
+//! path. Nothing is compiled against it. The tests fail if they or their clusters load a different library.
 
 use crate::execute::{ExecuteError, execute};
 use clap::Args;
@@ -13,30 +12,30 @@ use std::{
     process::Command,
 };
 
-/// The wheel: package, version, and what its bytes hash to.
+/// The pinned wheel.
 const PACKAGE: &str = "mpich==5.0.2";
 const PLATFORM: &str = "manylinux_2_28_x86_64";
 const SHA256: &str = "8fed465ebff269ea2ebac179a25de02671ddf8df476e0f115be089015015cfd4";
-/// Where the library lies in it, and its version.
+/// The library's folder in the wheel, and its version.
 const LIBRARY: &str = "mpich-5.0.2.data/data/lib/mpich";
 const VERSION: &str = "2.5";
-/// The suites that move bytes, in one call: cargo builds what they share once.
+/// The suites that use the fabric. One cargo call builds their shared dependencies once.
 const SUITES: &str = "test --locked --package quarry-fabric --package quarry-client --package quarry-tests --test fabric --test client --test e2e";
 
 #[derive(Args, Debug)]
 pub(crate) struct LibfabricArgs {
-    /// Take the libfabric in this folder instead of the wheel's.
+    /// Use the libfabric in this folder instead of the wheel's.
     #[arg(long, value_name = "DIR", requires = "version")]
     library: Option<PathBuf>,
-    /// Its major and minor version.
+    /// Major and minor version of that library.
     #[arg(long, value_name = "MAJOR.MINOR", requires = "library")]
     version: Option<String>,
-    /// Only tests whose name contains this.
+    /// Run only the tests whose name contains this text.
     #[arg(value_name = "FILTER")]
     filter: Option<String>,
 }
 
-/// Why it did not work.
+/// Why the task failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LibfabricError {
     #[error(transparent)]
@@ -62,7 +61,7 @@ pub(crate) fn run(repository: &Path, args: &LibfabricArgs) -> Result<String, Lib
     Ok(format!("the suites pass on libfabric {version} at {}", library.display()))
 }
 
-/// Downloads the wheel, unless that was done before, and answers the folder of its library. pip compares the hash.
+/// Downloads the wheel unless it is cached, and returns the library's folder. pip verifies the hash.
 fn fetch(repository: &Path) -> Result<PathBuf, LibfabricError> {
     let target = std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| repository.join("target"), PathBuf::from);
     let dir = target.join("libfabric-wheel");
@@ -76,7 +75,7 @@ fn fetch(repository: &Path) -> Result<PathBuf, LibfabricError> {
         move |source| LibfabricError::Io { path, source }
     };
     if dir.exists() {
-        // Half of an earlier try.
+        // Remove the remains of an interrupted run.
         fs::remove_dir_all(&dir).map_err(io(&dir))?;
     }
     fs::create_dir_all(&dir).map_err(io(&dir))?;
@@ -90,12 +89,12 @@ fn fetch(repository: &Path) -> Result<PathBuf, LibfabricError> {
     let wheel =
         entries.into_iter().map(|entry| entry.path()).find(|path| path.extension().is_some_and(|it| it == "whl"));
     let wheel = wheel.ok_or_else(|| LibfabricError::NoLibrary { dir: dir.clone() })?;
-    // Unpacked aside, so that what has its name is whole.
-    let aside = dir.join("unpacking");
+    // Extract and then rename, so that the final folder is never incomplete.
+    let temporary = dir.join("unpacking");
     let mut unzip = Command::new("python3");
-    unzip.args(["-m", "zipfile", "--extract"]).arg(&wheel).arg(&aside);
+    unzip.args(["-m", "zipfile", "--extract"]).arg(&wheel).arg(&temporary);
     execute("python3 -m zipfile", &mut unzip)?;
-    fs::rename(&aside, &unpacked).map_err(io(&unpacked))?;
+    fs::rename(&temporary, &unpacked).map_err(io(&unpacked))?;
     Ok(library)
 }
 
@@ -103,12 +102,12 @@ fn cargo(repository: &Path, words: &[&str], library: Option<(&Path, &str)>) -> R
     let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     cargo.current_dir(repository).args(words);
     if let Some((library, version)) = library {
-        let mut search = library.parent().expect("a file lies in a folder").as_os_str().to_owned();
+        let mut search = library.parent().expect("the library path has a parent").as_os_str().to_owned();
         if let Some(others) = std::env::var_os("LD_LIBRARY_PATH") {
             search = [search, OsString::from(":"), others].into_iter().collect();
         }
         cargo.env("LD_LIBRARY_PATH", search);
-        // The wheel brings providers as files, which need libraries that are not here.
+        // The wheel's provider plugins need libraries that are not installed.
         cargo.env("FI_PROVIDER_PATH", "/nonexistent");
         cargo.env("QUARRY_TEST_LIBFABRIC", library).env("QUARRY_TEST_LIBFABRIC_VERSION", version);
     }

@@ -1,4 +1,4 @@
-//! Chores of the repository; `cargo xtask help` lists them.
+//! Development tasks; `cargo xtask help` lists them.
 
 mod arrows;
 mod bare;
@@ -13,7 +13,7 @@ mod sim;
 use clap::{Parser, Subcommand};
 use std::{path::PathBuf, process::ExitCode};
 
-/// Chores of the Quarry repository.
+/// Development tasks for the Quarry repository.
 #[derive(Parser, Debug)]
 #[command(name = "xtask")]
 struct Cli {
@@ -23,25 +23,27 @@ struct Cli {
 
 #[derive(Subcommand, Debug)]
 enum Command {
-    /// Check which crate uses which, and that unsafe code stays where it may be.
+    /// Check crate dependencies and the location of unsafe code.
     Arrows,
-    /// Set up, test and run the demo from a clean clone in a bare Debian 12 root. Needs root, mmdebstrap and a Debian mirror.
-    Bare(bare::BareArgs),
-    /// Try the manifests, units and compose file of deploy/. Needs python3 with venv and PyPI; kubectl; root, podman with runc, and mmdebstrap.
+    /// Run setup, tests and demo from a clean clone on a minimal Debian 12. Needs root, mmdebstrap and a Debian mirror.
+    RawCodec(bare::BareArgs),
+    /// Test the manifests, units and compose file in deploy/. Needs python3 with venv, PyPI, kubectl, root, podman with
+    /// runc, and mmdebstrap.
     Deploy(deploy::DeployArgs),
     /// Measure in a release build and write the tables into docs/performance.md.
     Figures(figures::FiguresArgs),
-    /// Run the tests that move bytes on another libfabric: a pinned wheel's 2.5. Needs python3 with pip, and PyPI.
+    /// Run the fabric and cluster tests on libfabric 2.5 from a pinned wheel. Needs python3 with pip, and PyPI.
     Libfabric(libfabric::LibfabricArgs),
-    /// Measure Quarry and other stores one after the other. Needs python3 with venv and pip, PyPI, redis-server, and Debian's etcd-server or root to install it.
+    /// Benchmark Quarry against other stores. Needs python3 with venv and pip, PyPI, redis-server, and Debian's
+    /// etcd-server or root to install it.
     Peers(peers::PeersArgs),
-    /// Take the picture of the status page in docs/. Needs Chromium.
+    /// Update the screenshot of the status page in docs/. Needs Chromium.
     Screenshot,
-    /// Live through seeds of the simulated cluster.
+    /// Run the cluster simulation over many seeds.
     Sim(sim::SimArgs),
 }
 
-#[expect(clippy::print_stdout, reason = "a command answers its user")]
+#[expect(clippy::print_stdout, reason = "prints the result of the task")]
 fn main() -> ExitCode {
     let root = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../..");
     let result = root.canonicalize().map_err(Into::into).and_then(|root| match Cli::parse().command {
@@ -52,16 +54,16 @@ fn main() -> ExitCode {
         Command::Figures(args) => figures::run(&root, &args).map_err(Into::into),
         Command::Deploy(args) => deploy::run(&root, &args).map_err(Into::into),
         Command::Screenshot => screenshot::run(&root).map_err(Into::into),
-        Command::Bare(args) => bare::run(&root, &args).map_err(Into::into),
+        Command::RawCodec(args) => bare::run(&root, &args).map_err(Into::into),
     });
     let result: Result<String, Box<dyn std::error::Error>> = result;
     match result {
-        Ok(said) => {
-            println!("{said}");
+        Ok(summary) => {
+            println!("{summary}");
             ExitCode::SUCCESS
         }
-        Err(wrong) => {
-            eprintln!("xtask: {wrong}");
+        Err(error) => {
+            eprintln!("xtask: {error}");
             ExitCode::FAILURE
         }
     }

@@ -1,10 +1,10 @@
-//! `cargo xtask peers`: Quarry beside other stores on this machine, one after the other, in one table.
+//! `cargo xtask peers`: benchmarks Quarry and other stores on this machine and prints one table.
 //!
-//! Runs the benchmark scripts of Mooncake, Redis and NIXL that lie in a folder, each in a Python environment of its own with pinned packages, and
-//! `quarry bench calls` in a release build. A script is called as `python SCRIPT --runs N --out FILE` and leaves `{"median": [{op, size, per_call,
-//! gib_s, p50_us}, ..]}` there. Nothing else runs at the same time; what the machine does otherwise is for whoever starts it to see to.
+//! The task runs the scripts for Mooncake, Redis and NIXL, each in its own Python environment, and then `quarry bench
+//! calls` in a release build. A script is called as `python SCRIPT --runs N --out FILE` and writes `{"median": [{op,
+//! size, per_call, gib_s, p50_us}, ..]}`. The benchmarks run sequentially and need an idle machine.
 //!
-//! etcd is compared by `quarry bench meta --peers`, which starts it; it comes from Debian, and its table stands below.
+//! `quarry bench meta --peers` starts and measures Debian's etcd. Those results form a second table.
 
 use crate::execute::{ExecuteError, execute};
 use clap::Args;
@@ -17,14 +17,14 @@ use std::{
     process::{Command, Stdio},
 };
 
-/// Another store: its script, what its environment needs, and which of its operations is which of ours.
+/// A store to compare with.
 struct Peer {
     name: &'static str,
     script: &'static str,
     arguments: &'static [&'static str],
-    /// Each with its options to pip: dependencies are named where the package's own cannot be had.
+    /// Arguments of each `pip install`. Dependencies are listed explicitly where the package's own are unavailable.
     packages: &'static [&'static [&'static str]],
-    /// (our call, batch of more than one, its operation).
+    /// (Quarry call, whether it is batched, the peer's operation).
     operations: &'static [(&'static str, bool, &'static str)],
 }
 
@@ -62,18 +62,18 @@ pub(crate) struct PeersArgs {
     /// Folder with the scripts bench_mooncake.py, bench_redis.py and bench_nixl.py; etcd needs none.
     #[arg(long, value_name = "DIR")]
     from: Option<PathBuf>,
-    /// Only these: quarry, mooncake, redis, nixl, etcd. What the others left behind in an earlier run is shown with it.
+    /// Stores to measure: quarry, mooncake, redis, nixl, etcd. Earlier results of the others are still shown.
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     only: Vec<String>,
-    /// Runs of each script; the median counts.
+    /// Runs of each script; the median is reported.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=20))]
     runs: u32,
-    /// Only make what is needed; measure nothing.
+    /// Install and build, but do not measure.
     #[arg(long)]
     prepare: bool,
 }
 
-/// Why there is no table.
+/// Why the task failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PeersError {
     #[error(transparent)]
@@ -99,12 +99,12 @@ struct Figure {
     p50_us: f64,
 }
 
-/// (size, batch of more than one, call): puts after gets of the same shape do not matter, sizes in order do.
+/// (size, whether it is batched, call). Size comes first so that rows sort by it.
 type Case = (u64, bool, String);
 /// By case, then by store.
 type Table = BTreeMap<Case, BTreeMap<&'static str, Figure>>;
 
-/// The peer that is compared by our own bench.
+/// The peer that Quarry's own benchmark measures.
 const ETCD: &str = "etcd";
 
 pub(crate) fn run(repository: &Path, args: &PeersArgs) -> Result<String, PeersError> {
@@ -158,31 +158,31 @@ pub(crate) fn run(repository: &Path, args: &PeersArgs) -> Result<String, PeersEr
         bench.args(["bench", "meta", "--peers", "--filter", "etcd/", "--markdown"]).stdout(file);
         execute("quarry bench meta --peers", &mut bench)?;
     }
-    let beside_etcd = read_if_there(&out)?;
-    let parts = [(!table.is_empty()).then(|| shown(&table)), beside_etcd];
+    let beside_etcd = read_if_exists(&out)?;
+    let parts = [(!table.is_empty()).then(|| render(&table)), beside_etcd];
     let parts: Vec<String> = parts.into_iter().flatten().collect();
     if parts.is_empty() { Err(PeersError::Nothing) } else { Ok(parts.join("\n\n")) }
 }
 
-/// Where a peer's script is.
+/// Returns the path of a peer's script.
 fn script(args: &PeersArgs, peer: &Peer) -> Result<PathBuf, PeersError> {
     let dir = args.from.as_ref().ok_or(PeersError::NoFolder { script: peer.script })?;
     let script = dir.join(peer.script);
     if script.is_file() { Ok(script) } else { Err(PeersError::NoScript { script: peer.script, dir: dir.clone() }) }
 }
 
-/// Installs etcd, unless it is there. Debian starts no member of its own accord where there is no init system; where there is one, that member
-/// is idle and has other ports than those of the bench.
+/// Installs etcd if it is missing. With an init system Debian also starts a member, which stays idle and does not use
+/// the benchmark's ports.
 fn prepare_etcd() -> Result<(), PeersError> {
     match Command::new(ETCD).arg("--version").stdout(Stdio::null()).status() {
         Ok(_) => Ok(()),
-        Err(wrong) if wrong.kind() == io::ErrorKind::NotFound => {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
             let apt = |words: &[&str]| {
                 let mut command = Command::new("apt-get");
                 command.env("DEBIAN_FRONTEND", "noninteractive").arg("-qq").args(words);
                 command
             };
-            // A machine that never asked has no lists of packages, and old ones name packages that are gone.
+            // The package lists may be missing or stale.
             execute("apt-get update", &mut apt(&["update"]))?;
             let mut install = apt(&["install", "-y", "--no-install-recommends", "etcd-server"]);
             Ok(execute("apt-get install etcd-server", &mut install)?)
@@ -191,12 +191,12 @@ fn prepare_etcd() -> Result<(), PeersError> {
     }
 }
 
-/// Makes a peer's Python environment, unless it is there.
+/// Creates a peer's Python environment unless it is up to date.
 fn prepare(dir: &Path, peer: &Peer) -> Result<(), PeersError> {
     let venv = dir.join(peer.name);
     let ready = venv.join("ready");
     let wanted = format!("{:?}\n", peer.packages);
-    if fs::read_to_string(&ready).is_ok_and(|there| there == wanted) {
+    if fs::read_to_string(&ready).is_ok_and(|installed| installed == wanted) {
         return Ok(());
     }
     execute("python3 -m venv", Command::new("python3").args(["-m", "venv", "--clear"]).arg(&venv))?;
@@ -208,9 +208,9 @@ fn prepare(dir: &Path, peer: &Peer) -> Result<(), PeersError> {
     fs::write(&ready, wanted).map_err(|source| PeersError::Io { path: ready, source })
 }
 
-/// What a script leaves.
+/// The output of a peer's script.
 #[derive(Deserialize)]
-struct Left {
+struct ScriptOutput {
     median: Vec<Median>,
 }
 
@@ -224,10 +224,10 @@ struct Median {
 }
 
 fn add_peer(table: &mut Table, peer: &Peer, out: &Path) -> Result<(), PeersError> {
-    let Some(text) = read_if_there(out)? else { return Ok(()) };
-    let left: Left =
+    let Some(text) = read_if_exists(out)? else { return Ok(()) };
+    let output: ScriptOutput =
         serde_json::from_str(&text).map_err(|source| PeersError::Figures { path: out.to_owned(), source })?;
-    for row in left.median {
+    for row in output.median {
         let many = row.per_call > 1;
         let ours = peer.operations.iter().find(|(_, batch, op)| *batch == many && *op == row.op);
         if let Some((call, _, _)) = ours {
@@ -238,7 +238,7 @@ fn add_peer(table: &mut Table, peer: &Peer, out: &Path) -> Result<(), PeersError
     Ok(())
 }
 
-/// What `quarry bench` prints, as far as it is needed here.
+/// The fields of the `quarry bench` output that the table needs.
 #[derive(Deserialize)]
 struct Bench {
     rows: Vec<BenchRow>,
@@ -251,12 +251,12 @@ struct BenchRow {
     p50_us: Option<f64>,
 }
 
-/// Where Quarry's gets are shown: cold ones beside the others', warm ones in a column of their own.
+/// Column names. Cold gets are comparable with the other stores, and warm gets have a separate column.
 const COLD: &str = "quarry";
 const WARM: &str = "quarry warm";
 
 fn add_quarry(table: &mut Table, out: &Path) -> Result<(), PeersError> {
-    let Some(text) = read_if_there(out)? else { return Ok(()) };
+    let Some(text) = read_if_exists(out)? else { return Ok(()) };
     let bench: Bench =
         serde_json::from_str(&text).map_err(|source| PeersError::Figures { path: out.to_owned(), source })?;
     for row in bench.rows {
@@ -278,16 +278,16 @@ fn bytes(size: &str) -> Option<u64> {
     Some(number.parse::<u64>().ok()? << shift)
 }
 
-fn read_if_there(path: &Path) -> Result<Option<String>, PeersError> {
+fn read_if_exists(path: &Path) -> Result<Option<String>, PeersError> {
     match fs::read_to_string(path) {
         Ok(text) => Ok(Some(text)),
-        Err(wrong) if wrong.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(source) => Err(PeersError::Io { path: path.to_owned(), source }),
     }
 }
 
 /// The table in Markdown: GiB/s, and in brackets the median time of a call in microseconds.
-fn shown(table: &Table) -> String {
+fn render(table: &Table) -> String {
     let columns = [COLD, WARM].into_iter().chain(PEERS.iter().map(|peer| peer.name));
     let mut text = format!("| case | {} |\n", columns.clone().collect::<Vec<_>>().join(" | "));
     text += &format!("| --- |{}\n", " ---: |".repeat(columns.clone().count()));
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_of_one_case_stand_beside_each_other() {
+    fn results_of_one_case_share_a_row() {
         let redis = temporary(
             "redis.json",
             r#"{"median": [{"op": "SET-pipe", "size": 4096, "per_call": 100, "gib_s": 0.25, "p50_us": 1400.0, "n": 1},
@@ -334,7 +334,7 @@ mod tests {
         for path in [redis, quarry] {
             fs::remove_file(path).unwrap();
         }
-        let text = shown(&table);
+        let text = render(&table);
         let line = |start: &str| text.lines().find(|line| line.starts_with(start)).unwrap().to_owned();
         assert_eq!(line("| case"), "| case | quarry | quarry warm | mooncake | redis | nixl |");
         assert_eq!(line("| put 100 × 4 KiB"), "| put 100 × 4 KiB | 0.500 (700) |  |  | 0.250 (1400) |  |");

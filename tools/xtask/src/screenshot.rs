@@ -1,6 +1,6 @@
 //! `cargo xtask screenshot`: takes docs/status-page.png from a cluster under load, in headless Chromium.
 //!
-//! The test that looks at the page in a browser does it, so that the picture shows what is tested.
+//! The browser test takes the screenshot, so the image shows the tested page.
 
 use crate::execute::{ExecuteError, execute};
 use std::{
@@ -9,10 +9,10 @@ use std::{
     process::Command,
 };
 
-/// Larger pictures do not belong into a repository.
+/// Size limit that keeps the repository small.
 const BYTES_MAX: u64 = 300_000;
 
-/// Why there is no picture.
+/// Why the task failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ScreenshotError {
     #[error(transparent)]
@@ -25,7 +25,7 @@ pub(crate) enum ScreenshotError {
 
 pub(crate) fn run(root: &Path) -> Result<String, ScreenshotError> {
     let file = root.join("docs/status-page.png");
-    // Beside it first: a picture that was not taken must not leave the old one for a new one.
+    // Use a temporary name, so that a skipped test cannot pass the old image off as new.
     let taken = file.with_extension("new.png");
     let mut test = Command::new(env!("CARGO"));
     test.current_dir(root).args(["test", "--locked", "--package", "quarry", "--test", "quarry", "--", "browser"]);

@@ -1,4 +1,4 @@
-//! `cargo xtask sim`: lives through many seeds of the simulated cluster, in a release build.
+//! `cargo xtask sim`: runs the cluster simulation over many seeds in a release build.
 
 use clap::Args;
 use std::{
@@ -9,12 +9,12 @@ use std::{
 
 #[derive(Args, Debug)]
 pub(crate) struct SimArgs {
-    /// For the simulator: `--seeds N --from S`, `--trace`, `--keep-going`, `--mutant NAME`, `--hashes`.
+    /// Simulator arguments: `--seeds N --from S`, `--trace`, `--keep-going`, `--mutant NAME`, `--hashes`.
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "ARGUMENT")]
     arguments: Vec<String>,
 }
 
-/// Why the seeds were not lived through well.
+/// Why the task failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SimError {
     #[error("cargo cannot be started: {0}")]
