@@ -26,7 +26,7 @@ enum Command {
     /// Check crate dependencies and the location of unsafe code.
     Arrows,
     /// Run setup, tests and demo from a clean clone on a minimal Debian 12. Needs root, mmdebstrap and a Debian mirror.
-    RawCodec(bare::BareArgs),
+    Bare(bare::BareArgs),
     /// Test the manifests, units and compose file in deploy/. Needs python3 with venv, PyPI, kubectl, root, podman with
     /// runc, and mmdebstrap.
     Deploy(deploy::DeployArgs),
@@ -54,7 +54,7 @@ fn main() -> ExitCode {
         Command::Figures(args) => figures::run(&root, &args).map_err(Into::into),
         Command::Deploy(args) => deploy::run(&root, &args).map_err(Into::into),
         Command::Screenshot => screenshot::run(&root).map_err(Into::into),
-        Command::RawCodec(args) => bare::run(&root, &args).map_err(Into::into),
+        Command::Bare(args) => bare::run(&root, &args).map_err(Into::into),
     });
     let result: Result<String, Box<dyn std::error::Error>> = result;
     match result {
