@@ -194,7 +194,7 @@ impl Endpoints {
         open.iter().filter(|((_, direction), _)| *direction == Direction::Read).map(|(_, it)| Arc::clone(it)).collect()
     }
 
-    /// Avoids a node for a while.
+    /// Starts or extends the node's avoidance period.
     pub(crate) fn mark_failed(&self, node: NodeId) {
         let now = Instant::now();
         let mut failed = self.failed.lock();
@@ -223,7 +223,7 @@ impl Endpoints {
         *self.lanes.lock().entry((node, lane.clone())).or_default() += 1;
     }
 
-    /// Undoes [`Self::retain_lane`]. Disconnects only after the lane's last slab, because new connections start slowly.
+    /// Undoes [`Self::retain_lane`]. Disconnects only when no slab uses the lane, because new connections start slowly.
     pub(crate) fn release_lane(&self, node: NodeId, lane: &FabricAddress) {
         let unused = {
             let mut lanes = self.lanes.lock();

@@ -120,7 +120,7 @@ impl Namespace {
         results.pop().unwrap_or(Err(GetError::Call(CallError::Closed)))
     }
 
-    /// Reads many values. One result per key, in their order.
+    /// Reads many values. One result per key, in order.
     pub async fn get_many(&self, keys: &[Key]) -> Vec<Result<Option<Value>, GetError>> {
         let (session, began) = (&self.shared.session, Instant::now());
         calls::call(session, "get", async {
@@ -205,7 +205,7 @@ impl Namespace {
         results.pop().unwrap_or(Err(GetError::Call(CallError::Closed)))
     }
 
-    /// Like [`stat`](Self::stat) for many keys, with one call per shard. Returns one result per key, in order.
+    /// Like [`stat`](Self::stat) for many keys, batched by shard. Returns one result per key, in order.
     pub async fn stat_many(&self, keys: &[Key]) -> Vec<Result<Option<Stat>, GetError>> {
         let session = &self.shared.session;
         calls::call(session, "stat", Box::pin(read::probe::stat_many(session, self.info.id, keys))).await

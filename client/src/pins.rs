@@ -211,7 +211,7 @@ impl Pin {
         results.pop().unwrap_or(Err(GetError::Call(CallError::Closed)))
     }
 
-    /// Reads many pinned values. One result per key, in their order.
+    /// Reads many pinned values. One result per key, in order.
     pub async fn get_many(&self, keys: &[Key]) -> Vec<Result<Option<Value>, GetError>> {
         let (session, began) = (self.session(), Instant::now());
         calls::call(session, "get_pinned", async {

@@ -14,7 +14,7 @@ use quarry_wire::{
 use std::collections::BTreeMap;
 use tokio::time::Instant;
 
-/// Maximum size of one call's items. The call becomes one command, which must fit in a log entry with some margin.
+/// Maximum size of one call's items, with a margin. The call becomes one command, which must fit in a log entry.
 const CALL_BYTES_MAX: usize = COMMAND_BYTES_MAX * 3 / 4;
 /// Overhead per item: length prefixes and an expected version.
 const ITEM_BYTES: usize = 40;

@@ -42,7 +42,9 @@ impl From<StepError> for io::Error {
     }
 }
 
-/// Creates or replaces a file atomically. Follows symbolic links, and writes to a device or a pipe directly.
+/// Creates or replaces a file atomically. Writes to a device or a pipe directly.
+///
+/// Follows a symbolic link if its target exists, and replaces the link otherwise.
 ///
 /// # Errors
 /// Any I/O error. The temporary file is removed.
@@ -76,7 +78,7 @@ pub fn create(path: &Path, mode: u32, bytes: impl AsRef<[u8]>) -> io::Result<()>
 
 /// Creates or replaces a file atomically through `temp`, which must be in the same directory.
 ///
-/// The caller must be the only writer. With a fixed `temp`, the next update overwrites the leftover of a crash.
+/// The caller must be the only writer. With a fixed `temp`, the next update overwrites any file left by a crash.
 ///
 /// # Errors
 /// [`StepError`]. The temporary file may remain.

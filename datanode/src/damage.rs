@@ -1,7 +1,7 @@
 //! Handles readers' reports of damaged copies.
 //!
 //! The node does not trust the report. It reads the frame once and sends the result to the shard, which drops the copy
-//! if it differs from the committed value. A false report thus costs one frame read. Checks run one at a time.
+//! if it differs from the committed value. A false report costs one frame read and one call. Checks run one at a time.
 
 use crate::{
     meta_client::{LeaderCallError, MetaClient, with_timeout},

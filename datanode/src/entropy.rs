@@ -1,4 +1,4 @@
-//! The crate's only source of randomness, including memory keys: the operating system's generator.
+//! Randomness from the operating system. The crate uses no other source.
 
 use rustix::rand::{GetRandomFlags, getrandom};
 
@@ -21,7 +21,7 @@ pub(crate) fn bytes<const N: usize>() -> [u8; N] {
     bytes
 }
 
-/// A random key for a memory region.
+/// 64 random bits, for memory keys, IDs and jitter.
 pub(crate) fn key() -> u64 {
     u64::from_le_bytes(bytes())
 }

@@ -79,7 +79,7 @@ impl Holdings {
         Ok(record)
     }
 
-    /// Starts the next epoch: closes the reader, which ends reads in flight, and opens one with a new key.
+    /// Starts the next epoch: closes the read endpoint, which ends reads in flight, and opens one with a new key.
     ///
     /// Returns the record to sign, or `None` if the incarnation has ended. After an error the region has no reader and
     /// the caller must retry.
@@ -117,7 +117,7 @@ impl Holdings {
         true
     }
 
-    /// Ends `incarnation` if it is current. Its lanes and reader are closed on return.
+    /// Ends `incarnation` if it is current. Its lanes and read endpoint are closed on return.
     pub(crate) fn void(&mut self, at: NodeTime, index: RegionIndex, incarnation: Incarnation) -> bool {
         let Some(region) = self.regions.get_mut(&index) else { return false };
         let Some(active) = region.active.take_if(|active| active.incarnation == incarnation) else { return false };

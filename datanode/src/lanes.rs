@@ -12,7 +12,7 @@ use quarry_fabric::{Access, Endpoint, EndpointConfig, FabricError, Memory, Regis
 use quarry_wire::ids::GrantId;
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
-/// Attempts to draw an unused key. Even one collision of 64-bit keys is unlikely.
+/// Maximum attempts to draw an unused key. Even one collision of 64-bit keys is unlikely.
 const KEY_DRAWS: usize = 4;
 
 /// The parameters that a writer needs to reach its slab.
@@ -20,7 +20,7 @@ const KEY_DRAWS: usize = 4;
 pub(crate) struct WriteRegion {
     /// Address of the lane's endpoint.
     pub(crate) address: Vec<u8>,
-    /// The key that its writes must carry.
+    /// The memory key that every write must carry.
     pub(crate) key: u64,
     /// Remote address of slot 0.
     pub(crate) base: u64,

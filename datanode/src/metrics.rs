@@ -108,7 +108,6 @@ impl Meters {
         }
     }
 
-    /// Counts a read key rotation.
     pub(crate) fn rotated(&self, cause: Cause) {
         match cause {
             Cause::Command => self.rotated_on_command.increment(1),

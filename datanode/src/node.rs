@@ -32,9 +32,9 @@ use tokio::{
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-/// How long shutdown waits for calls in flight.
+/// How long shutdown waits for calls in flight, and then again for background tasks.
 const DRAIN_MAX: Duration = Duration::from_secs(5);
-/// How long the node must stay reported as forgotten before it stops, or three heartbeats if that is longer.
+/// Minimum time that a report must stand before [`DataNode::forgotten`] returns it.
 const FORGOTTEN_GRACE: Duration = Duration::from_secs(5);
 
 /// A running data node. Dropping it ends every incarnation immediately, like a crash.

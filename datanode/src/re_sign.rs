@@ -4,11 +4,12 @@
 //!
 //! 1. The directory admits the new certificate before anything is signed under it. Both keys are now trusted.
 //! 2. The node switches to the new key and publishes new region records.
-//! 3. The node re-signs every batch that the shards hold. A batch signed earlier may still be published, so the node
-//!    polls each shard until no grant from before the switch is waiting for it.
+//! 3. The node re-signs its batches on every shard. Grants from before the switch may still publish batches signed with
+//!    the old key, so the node polls each shard until no such grant remains.
 //!
 //! The old key can then be revoked. The node re-signs only batches that carry a valid signature of its own (*Nothing
-//! unsigned*). This is not enough after a leak: a leaked key is revoked immediately, with all that it signed.
+//! unsigned*). That check cannot detect forgeries made with a leaked key, so a leaked key must be revoked immediately,
+//! which invalidates everything it signed.
 //!
 //! An interrupted rotation can be requested again. It keeps completed work and resumes the wait for grants.
 
@@ -37,7 +38,7 @@ const DIRECTORY: u32 = 0;
 /// How often a shard is polled while it still expects batches signed with the old key.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Progress of a key rotation. Rotations run one at a time, because a concurrent one would invalidate the reply.
+/// Progress of a key rotation, kept across retries.
 #[derive(Debug, Default)]
 struct KeyChange {
     /// The new key's certificate.
@@ -54,7 +55,7 @@ pub(crate) struct KeyRotator {
     view: Arc<NodeView>,
     metas: Arc<MetaClient>,
     store: Arc<Store>,
-    /// Locked during a rotation.
+    /// Serialises rotations: a concurrent one would replace the key that this one reports.
     key_change: Mutex<KeyChange>,
 }
 

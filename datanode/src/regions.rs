@@ -3,9 +3,10 @@
 //!
 //! The order of the steps matters (*Epochs are monotonic*):
 //!
-//! - Lanes and reader close before the next incarnation is requested, so no old key reaches memory that is lent again.
-//! - An epoch's reader closes before the next record is signed, so an acknowledged record implies an invalid old key.
-//! - A record is sent after its reader opens, so every published record is usable.
+//! - An incarnation's endpoints close before the next is requested, so no old key reaches memory that is lent again.
+//! - An epoch's read endpoint closes before the next record is signed, so the old key is invalid by the time the
+//!   directory acknowledges that record.
+//! - A record is sent after its read endpoint opens, so every published record is usable.
 //!
 //! Between two epochs the region is unreadable until the directory stores the record, however long that takes. Writes
 //! continue meanwhile. After a crash the region gets a new incarnation.
@@ -140,7 +141,7 @@ impl Registrar {
             let rotated = self.store.lock().rotate(region.id.index, incarnation);
             match rotated {
                 Ok(record) => return record.map(|record| self.cluster.view().sign(record)),
-                // The old key is already invalid.
+                // The old key is already invalid, so the rotation cannot be abandoned.
                 Err(error) => backoff.pause(&self.store, region, error.to_string()).await,
             }
         }

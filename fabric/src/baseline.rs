@@ -113,7 +113,7 @@ impl RawClient {
         Ok(Self { raw_endpoint: Some(raw_endpoint), region: Some(region), memory, domain, peer, contexts })
     }
 
-    /// The local memory. Operation `i` of a run uses offset `i * load.bytes`, wrapping around at the end.
+    /// The local memory. Operation `i` uses offset `i * load.bytes`, wrapping when this memory or the remote span ends.
     #[must_use]
     pub fn memory(&self) -> &Arc<Memory> {
         &self.memory
@@ -124,7 +124,7 @@ impl RawClient {
     /// # Errors
     /// [`OperationError::Invalid`] if the operations do not fit the memory or `remote`, [`OperationError::NotStarted`]
     /// if the target accepts no connection for ten seconds, [`OperationError::Failed`] or [`OperationError::Deadline`].
-    /// All but the first close the client.
+    /// Every error except `Invalid` closes the client.
     pub fn run(&mut self, remote: RemoteSpan, load: Load) -> Result<Run, OperationError> {
         let outcome = self.drive(remote, load);
         if matches!(&outcome, Err(error) if !matches!(error, OperationError::Invalid(_))) {

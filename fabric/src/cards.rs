@@ -17,7 +17,7 @@ pub(crate) struct Traits {
     pub(crate) reads_back: bool,
 }
 
-/// `prov_version` of libfabric's own providers: the release without its dot, and ten times the revision.
+/// `prov_version` of libfabric's own providers. For example, 1.18.1 is release 118, revision 10.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ProviderVersion {
     pub(crate) release: u32,

@@ -174,7 +174,7 @@ impl FakeNetwork {
         Ok(Self(shared))
     }
 
-    /// Sets the faults for operations posted from now on.
+    /// Sets the faults. Delays and losses apply only to new operations; the rest also applies to those in flight.
     pub fn set(&self, faults: Faults) {
         self.state().faults = faults;
     }

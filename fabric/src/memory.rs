@@ -113,8 +113,8 @@ impl Memory {
     /// [`FabricError::OutOfRange`]. Nothing is copied.
     pub fn copy_in(&self, offset: usize, bytes: &[u8]) -> Result<(), FabricError> {
         let to = self.at(offset, bytes.len())?;
-        // SAFETY: `at` checked the range, which lives as long as `self`. The mapping is never borrowed, so `bytes`
-        // cannot overlap it.
+        // SAFETY: `at` checked the range, which lives as long as `self`. `bytes` cannot overlap it: only a pool lends
+        // out its mapping, and a pool never calls this method.
         unsafe { copy_opaque(bytes.as_ptr(), to, bytes.len()) };
         Ok(())
     }

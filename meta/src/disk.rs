@@ -15,7 +15,6 @@ use std::{
 const MAGIC: &[u8; 8] = b"QUARRYMN";
 /// Format version of all files outside the Raft folder.
 const STORAGE_VERSION: u32 = 1;
-/// The Raft folder.
 const RAFT: &str = "raft";
 /// The staging folder of a restore or a recovery.
 const STAGED: &str = "raft.next";
@@ -70,7 +69,7 @@ pub(crate) fn staged(dir: &Path) -> PathBuf {
 }
 
 /// Moves the staged folder, which must be complete and synced, into place. The current folder is renamed to `kept`;
-/// without `kept` it must not exist. Safe to repeat after a crash.
+/// without `kept` it must not exist. After a crash between the two renames, call this again without `kept`.
 pub(crate) fn install_staged(dir: &Path, kept: Option<&Path>) -> io::Result<()> {
     if let Some(kept) = kept {
         fs::rename(raft(dir), kept)?;

@@ -1,9 +1,9 @@
-//! Keeps a data node's number with one process at a time.
+//! Prevents two processes from running under the same data node number.
 //!
 //! A registration voids the region's memory, so the directory's leader must tell a restart from a second process with
 //! the same keys. The directory records the *incumbent*: its address, and its instance id within each region's boot id.
-//! Before another process replaces it, the leader probes that address. A new leader therefore needs nothing from its
-//! predecessor, and a copied folder proves nothing.
+//! Before another process replaces it, the leader probes that address. A new leader therefore needs no state from its
+//! predecessor, and a process with a copy of the incumbent's folder cannot pass for it.
 //!
 //! The check protects cached values, not safety: incarnations fence the replaced process in any case.
 
@@ -36,7 +36,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// A firewall also rejects connections, so a closed port counts only together with a missed heartbeat (one per second
 /// by default).
 const SILENCE_IF_CLOSED: Duration = Duration::from_millis(1_500);
-/// A lost machine looks like a short partition, so an unreachable incumbent gets longer.
+/// A dead machine and a short partition look alike, so an unreachable incumbent must be silent for longer.
 const SILENCE_IF_UNREACHABLE: Duration = Duration::from_secs(3);
 
 /// The process that requests a registration.
@@ -101,7 +101,7 @@ impl Incumbent {
         (!instances.is_empty()).then_some(Self { address, instances })
     }
 
-    /// Only the address identifies an older build.
+    /// Whether `applicant` is this process. Older builds send no instance id, so the address alone identifies them.
     fn is(&self, applicant: &Applicant<'_>) -> bool {
         self.address == applicant.address && applicant.instance.is_none_or(|id| self.instances.contains(&id.get()))
     }
@@ -120,12 +120,12 @@ enum Probe {
     Closed,
     /// The connection times out.
     Unreachable,
-    /// No client can have stored a value there.
+    /// The address does not parse, so no client can have stored a value there.
     InvalidAddress,
 }
 
 impl Probe {
-    /// Evidence that the incumbent is alive, given the time since its last heartbeat; none if it may be replaced.
+    /// Evidence that the incumbent is alive, given the time since its last heartbeat; `None` if it may be replaced.
     fn sign_of_life(self, silence: Duration) -> Option<&'static str> {
         match self {
             Self::Running => Some("is running"),

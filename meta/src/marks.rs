@@ -17,7 +17,7 @@ pub(crate) fn unmarked(status: &v1::StatusReply) -> Option<FolderId> {
     status.unmarked_folder[..].try_into().ok().map(FolderId)
 }
 
-/// Why `node` waits, and what the operator can do; none if its folder is marked.
+/// Why `node` waits, and what the operator can do; `None` if its folder is marked.
 pub(crate) fn waiting_reason(node: NodeId, status: MarkStatus) -> Option<String> {
     match status {
         MarkStatus::Marked => None,

@@ -198,7 +198,6 @@ impl ShardGauges {
     }
 }
 
-/// Sets the gauges of a shard.
 #[expect(clippy::cast_precision_loss, reason = "gauges are floating point; bytes and counts stay far below 2^53")]
 pub(crate) fn set_shard_gauges(shard: ShardId, gauges: &ShardGauges) {
     let id = shard.0.to_string();
@@ -241,7 +240,6 @@ fn voters_known_to(own: RaftNodeId, members: &BTreeMap<RaftNodeId, Member>) -> u
     if votes { members.values().filter(|member| member.voter).count() } else { 0 }
 }
 
-/// Sets the numbers of data nodes.
 #[expect(clippy::cast_precision_loss, reason = "gauges are floating point; a cluster has few nodes")]
 pub(crate) fn data_nodes(alive: usize, dead: usize) {
     gauge!(DATA_NODES, "state" => "alive").set(alive as f64);

@@ -50,7 +50,7 @@ impl Timekeeper {
 }
 
 /// When the next stamp is due, if a deadline is pending. A new leader resumes from the last stamp, so stamps also
-/// precede the deadline, often enough that a failover loses at most a tenth of the remaining time.
+/// precede the deadline: a failover loses at most a tenth of the remaining time or [`STAMP_GAP_MIN`], if that is more.
 pub(crate) fn stamp_due(last: LogTime, deadline: Option<LogTime>) -> Option<LogTime> {
     let deadline = deadline?;
     let gap = (deadline.since(last) / 10).clamp(STAMP_GAP_MIN, STAMP_GAP_MAX);

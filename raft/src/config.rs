@@ -44,7 +44,7 @@ pub trait DiskSync: Send + Sync + 'static {
     fn sync_data(&self, file: &File) -> io::Result<()>;
 }
 
-/// `fdatasync`.
+/// The default [`DiskSync`], which calls `fdatasync`.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct Fdatasync;
 

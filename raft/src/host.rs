@@ -26,7 +26,7 @@ use crate::transport::network::Network;
 use crate::transport::service::{GroupRegistry, PeerService, RaftService};
 use crate::transport::{MESSAGE_BYTES_MAX, MESSAGE_BYTES_TARGET, PeerHandler, snapshots};
 
-/// How many entries one append to a follower carries.
+/// Maximum entries in one append to a follower.
 const APPEND_ENTRIES_MAX: u32 = 64;
 // A message may exceed its target size by one append.
 const _: () =
@@ -139,8 +139,8 @@ impl Host {
         self.inner.registry.mark.status()
     }
 
-    /// Marks this node's folder as a founder's; its links pass the roster on to the other founders. All folders of
-    /// `founders` must have been unmarked at one instant. A marked folder keeps its roster.
+    /// Marks this node's folder with the founders' roster, which its links then send to the other founders. The caller
+    /// must ensure that all folders in `founders` were unmarked at the same time. A marked folder keeps its roster.
     ///
     /// # Errors
     /// [`RaftError::NotAMember`] if the roster does not name this folder; [`RaftError::Storage`].
@@ -150,8 +150,8 @@ impl Host {
         if marked { Ok(()) } else { Err(RaftError::NotAMember { node: self.node(), members }) }
     }
 
-    /// Marks the folder of a node that is about to join. `folder` must have existed at a time when `node` had never
-    /// been a member.
+    /// Marks the folder of a node that is about to join. The caller must ensure that `folder` was created before `node`
+    /// first became a member: a later folder could be the empty replacement of a lost one.
     ///
     /// # Errors
     /// [`RaftError::Membership`] if the node does not reply within three seconds, or has another folder.
@@ -259,7 +259,7 @@ impl Host {
     }
 
     /// The service for the node's gRPC server. The server must accept with `TCP_NODELAY` (tonic's
-    /// `TcpIncoming::with_nodelay`), or every answer waits 40 ms for a delayed acknowledgement.
+    /// `TcpIncoming::with_nodelay`), or every reply waits 40 ms for a delayed acknowledgement.
     pub fn service(&self) -> RaftService {
         RaftService::new(self.inner.service.clone())
     }

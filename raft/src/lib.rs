@@ -10,7 +10,7 @@
 //!   ([`ProposeError`]).
 //! - *Whole or absent*: a snapshot file gets its final name only when complete and synced (`store/snapshot`).
 //! - *State and index together*: a reader sees a machine and the index that it has applied ([`Group::with`]).
-//! - *No vote without its log*: a node that lost its folder answers no peer ([`Host::require_mark`]).
+//! - *No vote without its log*: a node that lost its folder refuses all peers ([`Host::require_mark`]).
 //! - A restarted leader does not lead again without an election; a group serves only after it was recovered.
 //!
 //! The application provides command semantics, time, authorization and TLS (through [`Connect`] and its server).

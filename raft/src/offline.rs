@@ -1,7 +1,7 @@
 //! Offline access: inspects the folder of a stopped node, and creates a folder from given states.
 //!
 //! This module sets the log, vote and membership of a restored group; the states are opaque to it. Inspection opens a
-//! folder like a restart does: it replays the journal and changes nothing else.
+//! folder like a restart does: it replays the journal and removes the leftovers of interrupted writes.
 //!
 //! Invariants:
 //! - *Whole or absent*: a new folder is complete and synced when [`create_folder`] returns. The caller then renames it
@@ -50,9 +50,9 @@ impl LogPosition {
 /// A stored vote.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FoundVote {
-    /// The term.
+    /// The term in which the vote was cast.
     pub term: Term,
-    /// The node.
+    /// The node that received the vote.
     pub node: RaftNodeId,
     /// Whether that node is known to have been elected.
     pub committed: bool,

@@ -35,7 +35,7 @@ pub struct Member {
     pub voter: bool,
 }
 
-/// A group as this node sees it. All indexes are of this node.
+/// A group as this node sees it. Except in `matched`, indexes refer to this node's log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GroupStatus {
     /// The group.

@@ -255,7 +255,7 @@ async fn assert_intact(raw: &RawWriter, record: &RegionRecord, neighbours: &[Nei
 }
 
 /// A write region covers exactly its slab (`datanode/src/claims`), and lanes close at the end of their lifetime.
-/// Because they do, this test cannot detect claims that only outlive their TTL.
+/// A closing lane also closes its claims, so this test cannot detect a claim that fails to expire at its TTL.
 #[tokio::test]
 async fn writers_killed_mid_write_damage_no_neighbour_and_leak_nothing() {
     let mut cluster = TestCluster::start_small(1, 1 << 30).await;

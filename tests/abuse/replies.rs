@@ -228,7 +228,8 @@ fn watch_panics() -> Arc<Mutex<Vec<String>>> {
     seen
 }
 
-/// Replaces the first reply to `method` with a random mutant. The result receives the mutant's description.
+/// Replaces the first non-empty reply to `method` with a random mutant. The returned cell then holds the mutant's
+/// description.
 fn change(relays: &Relays, method: &'static str, seed: &Arc<Mutex<Seed>>) -> Arc<Mutex<Option<String>>> {
     let done = Arc::<Mutex<Option<String>>>::default();
     let (note, seed) = (Arc::clone(&done), Arc::clone(seed));
@@ -247,7 +248,7 @@ fn change(relays: &Relays, method: &'static str, seed: &Arc<Mutex<Seed>>) -> Arc
 async fn check_put(blocks: &Namespace, theirs: &Namespace, number: u64, what: &str) {
     let key = format!("put-{number}");
     let put = theirs.put(&key, pattern(number, BYTES)).await;
-    // Replies are not signed, so the put's result may be wrong. The key must still hold this value or nothing.
+    // Replies are not signed, so a committed put may report an error. An acknowledged put must still be stored.
     match blocks.fresh().get(&key).await {
         Ok(Some(value)) => assert!(value.bytes == pattern(number, BYTES), "{what}: another value was written"),
         Ok(None) => assert!(put.is_err(), "{what}: acknowledged and lost"),

@@ -30,7 +30,7 @@ const SLOT: u32 = 32 << 20;
 const SLAB: u64 = SLOT as u64;
 /// Offsets sampled to measure the progress of a write.
 const SAMPLES: u64 = 16;
-/// Polls without progress after which no more bytes are considered in flight.
+/// After this many polls without progress, the test assumes that all sent bytes have arrived.
 const STABLE_POLLS: u32 = 4;
 /// TTL of grants that expire while their writer is stopped. It must leave time to stop a whole batch.
 const TTL: Duration = Duration::from_secs(5);
@@ -135,7 +135,8 @@ impl Fixture {
         self.raw.id = own;
     }
 
-    /// Acquires the writers' slabs and commits a value in each immediately, holding all other space in the meantime.
+    /// Requests grants until it has every writer's slab, and commits a value in each as soon as it is granted. Keeps
+    /// all other grants open until then, so that the planner must reuse those slabs.
     async fn granted_again(&mut self, writers: &[Stopped], payload: &mut [u8]) -> BTreeMap<u64, Regranted> {
         let params =
             GrantParams { namespace: self.namespace, slot_size: SLOT, slots: 1, ttl: LONG_TTL, avoid: Vec::new() };

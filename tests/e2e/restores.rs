@@ -4,7 +4,7 @@ use quarry_client::Options;
 use quarry_tests::{Signal, TestCluster, cluster::create_namespace, soon, tools, wait::TIMEOUT};
 use std::fs;
 
-/// The lead of the client's log time over the backup. The restored shard cannot catch up before the client retries.
+/// How far the client's log time is ahead of the backup. The restored shard cannot catch up before the client retries.
 const AHEAD_MS: u64 = 5_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -58,7 +58,8 @@ async fn operations_span_shards_and_one_shard_can_use_most_memory() {
     let stats = client.stats();
     for call in ["Grant", "Commit"] {
         let calls = stats.control_calls.get(call).copied().unwrap_or(0);
-        // An extent has fifteen such slots, and a slab takes at most half of what is free.
+        // A shard may need several slabs: an extent has fifteen such slots, and a slab takes at most half of the free
+        // space.
         assert!(calls <= 3 * u64::from(SHARDS), "{calls} calls of {call} for one batch over {SHARDS} shards");
     }
     for (seed, value) in (0..).zip(blocks.get_many(&all).await) {

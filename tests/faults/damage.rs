@@ -158,7 +158,8 @@ async fn get_rejects_a_valid_frame_of_another_key_or_version() {
     let (_client, blocks) = cluster.namespace().await;
     let mut values = Values::write(&cluster, &blocks, 4).await;
     let nodes = [NodeId(101), NodeId(102)];
-    // Three valid but wrong frames: another key, another version, and another payload with a matching CRC.
+    // Three well-formed but wrong frames: another key, another version, and another payload whose CRC matches the
+    // header but not the attestation.
     let neighbour = values.frames[1].bytes.clone();
     let version = values.raw.frame(&values.granted, 1, &key(1), &pattern(1, BYTES)).bytes;
     let mut header = FrameHeader::read_from(&values.frames[2].bytes).unwrap();

@@ -112,7 +112,7 @@ async fn a_duplicate_is_refused_across_a_leader_change_and_a_short_freeze() {
 
     let leader = cluster.leader(DIRECTORY, TIMEOUT).await.unwrap();
     cluster.kill(leader, Signal::KILL).await.unwrap();
-    // The evidence changes twice, so these refusals come from the new leader.
+    // Pausing and resuming the node changes the refusal's text, which proves that the new leader sent it.
     cluster.pause(FIRST).await.unwrap();
     refused(&second.address, &first, "accepts connections").await;
     cluster.resume(FIRST).await.unwrap();

@@ -486,7 +486,7 @@ impl RawWriter {
 /// The location of one copy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct CopyLocation {
-    /// The region.
+    /// The region that holds the copy.
     pub region: RegionId,
     /// The incarnation of the region.
     pub incarnation: Incarnation,

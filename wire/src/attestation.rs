@@ -1,7 +1,8 @@
 //! Attestations: a data node's statements about the copies that it holds.
 //!
 //! ```text
-//! leaf       = namespace (4) ‖ kind (1) ‖ version clock (8) ‖ version writer (16) ‖ payload length (8) ‖ payload CRC-32C (4)
+//! leaf       = namespace (4) ‖ kind (1) ‖ version clock (8) ‖ version writer (16)
+//!            ‖ payload length (8) ‖ payload CRC-32C (4)
 //!            ‖ grant: shard (4), generation (4), sequence (8) ‖ lend number: generation (4), number (8) ‖ slot (4)
 //!            ‖ region: node (8), index (4) ‖ incarnation: generation (4), number (8)
 //!            ‖ placement: 0 resident, 1 journaled (1) ‖ offset (8; zero when journaled) ‖ key length (2) ‖ key
@@ -53,7 +54,7 @@ pub struct Attestation {
     pub lend: LendNumber,
     /// Slot of the slab.
     pub slot: SlotIndex,
-    /// The region.
+    /// The region that holds the copy.
     pub region: RegionId,
     /// The region's incarnation.
     pub incarnation: Incarnation,

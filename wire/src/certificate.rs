@@ -72,11 +72,11 @@ impl std::fmt::Display for Role {
 pub struct Certificate {
     /// The serial number, never reused.
     pub serial: CertificateSerial,
-    /// The node.
+    /// The node that owns the key.
     pub node: NodeId,
     /// Determines which statements the key may sign.
     pub role: Role,
-    /// The key.
+    /// The key that verifies the node's statements.
     pub key: PublicKey,
 }
 

@@ -1,10 +1,11 @@
 //! Grants: a writer's time-limited right to fill one slab on each holder.
 //!
 //! ```text
-//! body   = shard (4) ‖ sequence: generation (4), number (8) ‖ signing meta node (8) ‖ purpose (1) ‖ writer (16) ‖ namespace (4)
-//!        ‖ class (1) ‖ least copies (1) ‖ slot size (4) ‖ slots (4) ‖ TTL in ms (4) ‖ holders (1) ‖ 3 × holder, unused ones zero
-//! holder = node (8) ‖ region index (4) ‖ incarnation: generation (4), number (8) ‖ extent (4) ‖ lend number: generation (4), number (8)
-//!        ‖ base offset (8)
+//! body   = shard (4) ‖ sequence: generation (4), number (8) ‖ signing meta node (8) ‖ purpose (1) ‖ writer (16)
+//!        ‖ namespace (4) ‖ class (1) ‖ least copies (1) ‖ slot size (4) ‖ slots (4) ‖ TTL in ms (4)
+//!        ‖ holders (1) ‖ 3 × holder, unused ones zero
+//! holder = node (8) ‖ region index (4) ‖ incarnation: generation (4), number (8) ‖ extent (4)
+//!        ‖ lend number: generation (4), number (8) ‖ base offset (8)
 //! ```
 //! Slot `i` is at `base + i * slot_size` on every holder. The data node enforces fencing: it arms a grant only if its
 //! token exceeds every token previously seen for that range (*Fenced writers*).

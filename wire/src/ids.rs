@@ -164,7 +164,7 @@ impl fmt::Display for ExtentId {
 /// Identifies a grant by its shard and sequence number.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct GrantId {
-    /// The shard.
+    /// The shard that issued the grant.
     pub shard: ShardId,
     /// Monotonic per shard.
     pub sequence: Ordinal,
@@ -192,8 +192,8 @@ impl fmt::Display for Token {
     }
 }
 
-/// Identifies a writer. Generated once per client connection from 8 random bytes and the 8-byte mark of the client's
-/// identity, which is zero without TLS.
+/// Identifies a writer. Generated once per client connection from 8 random bytes and an 8-byte *mark*: a hash of the
+/// client's cluster and name, or zero without TLS.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct WriterId(pub [u8; 16]);
 

@@ -53,7 +53,7 @@ impl Key {
         }
     }
 
-    /// The shard of this key among `shards` (at least one). Shards count from 1.
+    /// The shard that owns this key, from 1 to `shards`.
     ///
     /// # Panics
     /// If `shards` is 0, which bootstrap rejects.

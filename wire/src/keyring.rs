@@ -64,21 +64,21 @@ pub enum TrustError {
     /// The same serial was certified before with other contents.
     #[error("the certificate {serial} is already known with other contents")]
     SerialReused {
-        /// The serial.
+        /// The reused serial.
         serial: CertificateSerial,
     },
     /// The keyring holds a different revocation list with the same number.
     #[error("revocation list {number} is already known with other serials: give the next one a greater number")]
     RevocationsReused {
-        /// The number.
+        /// The number that both lists carry.
         number: u64,
     },
     /// The revocation list is older than the one held.
     #[error("revocation list {found} is older than list {held}")]
     OldRevocations {
-        /// The number held.
+        /// The number of the keyring's list.
         held: u64,
-        /// The number offered.
+        /// The number of the rejected list.
         found: u64,
     },
 }

@@ -1,7 +1,8 @@
 //! Region records: the fabric address and read key of a data node's memory.
 //!
 //! ```text
-//! body = node (8) ‖ region index (4) ‖ incarnation: generation (4), number (8) ‖ epoch (8) ‖ length (8) ‖ base (8) ‖ read key (8)
+//! body = node (8) ‖ region index (4) ‖ incarnation: generation (4), number (8) ‖ epoch (8)
+//!      ‖ length (8) ‖ base (8) ‖ read key (8)
 //!      ‖ provider name (16, zero padded) ‖ address length (1) ‖ fabric address (64, zero padded)
 //! ```
 //! A descriptor names an incarnation. Readers use that incarnation's record with the highest epoch.

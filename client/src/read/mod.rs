@@ -72,7 +72,7 @@ impl Reader {
         }
     }
 
-    /// Reads all `keys`. One result per key, in their order.
+    /// Reads all `keys`. One result per key, in order.
     pub(crate) async fn get_many(
         &self,
         namespace: NamespaceId,
@@ -85,7 +85,7 @@ impl Reader {
         gets.into_iter().map(|get| get.outcome().map(|found| found.map(value))).collect()
     }
 
-    /// Reads the values of all keys into their buffers. One result per item, in their order.
+    /// Reads the values of all keys into their buffers. One result per item, in order.
     pub(crate) async fn get_into_many(
         &self,
         namespace: NamespaceId,

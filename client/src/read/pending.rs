@@ -24,7 +24,7 @@ pub(super) struct PendingGet {
     pub(super) state: State,
     /// The error of the last copy tried.
     pub(super) last: Option<CopyError>,
-    /// How often the key was resolved.
+    /// Resolves counted against [`RESOLVES_MAX`].
     pub(super) resolves: u32,
     /// Whether the lease expired before the read completed.
     pub(super) lease_expired: bool,

@@ -1,6 +1,6 @@
-//! Resolves keys to descriptors, with one call per shard. `proof.rs` verifies the replies.
+//! Resolves keys to descriptors, batched by shard. `proof.rs` verifies the replies.
 //!
-//! A lease is timed on the boot clock from before its request was sent, less one percent (*Leases hold*).
+//! A lease starts before its request is sent, runs on the boot clock and is shortened by one percent (*Leases hold*).
 
 use crate::{
     control::Control,
@@ -46,7 +46,7 @@ pub(crate) async fn probe(session: &Session, namespace: NamespaceId, keys: &[Key
     each_shard(&session.control, namespace, keys, query).await
 }
 
-/// Queries the shards of `keys` concurrently and returns the results in key order.
+/// Queries the shards of `keys` concurrently. One result per key, in order.
 pub(super) async fn each_shard<F: Future<Output = Vec<Resolved>>>(
     control: &Control,
     namespace: NamespaceId,

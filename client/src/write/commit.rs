@@ -86,7 +86,7 @@ async fn run(session: Arc<Session>, slab: Arc<Slab>) {
     }
 }
 
-/// A batch runs in the scope of its first call, which logs the IDs of the others.
+/// A batch runs in the scope of its first call. The IDs of the other calls are logged there.
 fn shared_scope(jobs: &[Job<Arc<Reservation>>]) -> Scope {
     let scope = jobs[0].scope.clone();
     if jobs.len() > 1 && tracing::enabled!(tracing::Level::DEBUG) {

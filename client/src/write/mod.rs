@@ -72,7 +72,7 @@ impl Writer {
         self.pools.clear();
     }
 
-    /// Writes all of `items`. One result per item, in their order.
+    /// Writes all of `items`. One result per item, in order.
     pub(crate) async fn put_many(
         self: &Arc<Self>,
         namespace: NamespaceId,

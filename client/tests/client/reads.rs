@@ -28,7 +28,6 @@ pub(crate) const READ_METHODS: [ReadMethod; 4] =
     [ReadMethod::Get, ReadMethod::GetMany, ReadMethod::GetInto, ReadMethod::GetIntoMany];
 
 impl ReadMethod {
-    /// Reads `keys` with this method.
     pub(crate) async fn read(
         self,
         client: &quarry_client::Client,
@@ -163,7 +162,7 @@ async fn every_read_method_rejects_a_valid_frame_of_another_key() {
     }
 }
 
-/// A clock that jumps six seconds ahead when `readings` counts down to zero. It never jumps if that starts at zero.
+/// A clock that jumps six seconds ahead when `readings` counts down from one to zero.
 #[derive(Debug, Default)]
 pub(crate) struct JumpingClock {
     pub(crate) readings: AtomicU64,

@@ -15,7 +15,7 @@ use quarry_wire::{attestation::AttestationBatch, grant::Grant, ids::NodeId};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Arms a grant of eight slots on the holders, and writes `frames` on each.
+/// Arms `grant` and writes `frames` on each holder.
 async fn write(meta: &FakeMeta, holders: &[&TestNode], grant: &Grant, frames: &[&Frame]) {
     let (signed, peer) = (sign(meta, grant), Peer::new());
     for holder in holders {
@@ -286,7 +286,7 @@ async fn concurrent_commits_get_their_own_outcomes() {
             let grant = grant(&meta, &[a.id], u64::from(number) + 1, 7, 2 * (number - first), 2);
             let there = frame(&grant, 0, &format!("there {number}"));
             write(&meta, &[&a], &grant, &[&there]).await;
-            // The shard does not know every third grant, and every fifth commit names an unwritten frame.
+            // Every third grant is unknown to the shard, and every fifth commit names an unwritten frame.
             let frame = if number % 5 == 4 { frame(&grant, 1, "nowhere") } else { there };
             if number % 3 == 2 {
                 meta.state.lock().grants.remove(&grant.id);

@@ -1,8 +1,8 @@
 //! Loads the shared library on demand. Loading initialises every provider, which takes 0.2 s with Debian's build, so
 //! programs that transfer no data skip it.
 //!
-//! libfabric adds a symbol version whenever a structure grows (`fi_getinfo` has seven). This module always uses those
-//! of 1.17, the oldest supported release. Structures grow only at the end, and Quarry uses no newer field.
+//! libfabric adds a symbol version whenever a structure grows. This module always binds the symbol versions of 1.17,
+//! the oldest supported release. Structures grow only at the end, and Quarry uses no newer field.
 
 use crate::{fi_fabric_attr, fi_info, fid_fabric};
 use libc::{c_char, c_int, c_void};
@@ -80,12 +80,12 @@ unsafe fn find(handle: *mut c_void, name: &CStr, version: &CStr) -> Result<*mut 
 
 /// The dynamic linker's last error on this thread, or `otherwise`.
 fn last_error(otherwise: &str) -> OpenError {
-    // SAFETY: gives null or a string that is valid until this thread's next call to the dynamic linker.
+    // SAFETY: `dlerror` has no preconditions.
     let text = unsafe { libc::dlerror() };
     if text.is_null() {
         return OpenError(otherwise.to_owned());
     }
-    // SAFETY: as above; it is copied at once.
+    // SAFETY: `text` is a non-null C string, valid until this thread's next call to the dynamic linker.
     let text: CString = unsafe { CStr::from_ptr(text) }.to_owned();
     OpenError(text.to_string_lossy().into_owned())
 }

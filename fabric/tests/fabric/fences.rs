@@ -7,7 +7,7 @@ use std::sync::Arc;
 const PAGE: usize = 4 * KIB;
 const BYTES: usize = 64 * MIB;
 
-/// The number of leading pages that are filled with `byte`.
+/// The number of leading pages whose last byte is `byte`.
 fn landed(memory: &Memory, byte: u8) -> usize {
     (0..BYTES / PAGE).take_while(|page| memory.copy_to_vec(page * PAGE + PAGE - 1, 1).unwrap() == [byte]).count()
 }
@@ -20,7 +20,7 @@ fn settled(memory: &Memory, byte: u8) -> usize {
         let now = landed(memory, byte);
         same = if now == before { same + 1 } else { 0 };
         before = now;
-        // A scan takes milliseconds, far longer than the kernel needs to deliver buffered bytes.
+        // A hundred unchanged scans take far longer than the kernel needs to deliver buffered bytes.
         std::thread::park_timeout(std::time::Duration::from_millis(2));
         (same >= 100).then_some(now)
     })

@@ -71,7 +71,7 @@ impl Survivor {
     /// counts as committed. The old Raft folder is kept. Blocks.
     ///
     /// # Errors
-    /// [`RecoveryError`]; the node's folder is then unchanged.
+    /// [`RecoveryError`]. A failure may leave a staged folder, which blocks startup until a recovery completes.
     pub fn recover(self, generation: Option<Generation>) -> Result<RecoveryReport, RecoveryError> {
         let Self { dir, cluster, node, offline } = self;
         let to_error = |operation: String| move |source| RecoveryError::Disk { operation, source };

@@ -1,6 +1,6 @@
 //! `Publish`: commits attested batches as the current versions of their keys.
 //!
-//! The leader checks signatures, the shard of each key and versions from the future, which the state machine cannot.
+//! The leader checks what the state machine cannot: signatures, each key's shard, and that no version is too far ahead.
 //! Keeps *Nothing unsigned*: an attestation is proposed only if its holder signed it, in this generation, with a key
 //! that chains to the root, over exactly the leaves derived from the entries and the grant.
 
@@ -146,8 +146,8 @@ impl<'a> Batch<'a> {
         Ok(Self { shard, publish, statements })
     }
 
-    /// Proposes the batch if its signatures are valid. A failure in `verdicts` is verified again, because the keyring
-    /// may have been stale.
+    /// Proposes the batch if its signatures are valid. A signature that failed in `verdicts` is verified again, because
+    /// the keyring may have been stale.
     async fn publish(
         self,
         groups: &Groups,

@@ -13,12 +13,12 @@
 //! The directory lends extents in that order, then a few in advance. When a node has none left, donor shards return
 //! extents ([`plan_reclaim`]), in this order of preference:
 //!
-//! 1. A *reclaimable* extent, which has no live bytes: for a shard that wants or is short, and for a low shard if the
-//!    donor keeps 1/4 headroom.
-//! 2. An extent emptied by compaction: for a shard that wants if the donor keeps 1/8 headroom, and for a short shard if
-//!    it keeps 1/5.
-//! 3. As a last resort, an extent emptied by eviction: for a shard that wants, from donors with at least two more
-//!    extents, largest donor first ([`eviction_rank`]).
+//! 1. A *reclaimable* extent, which has no live bytes. It goes to a shard that wants an extent or is short. A low shard
+//!    gets it only if the donor keeps 1/4 headroom.
+//! 2. An extent emptied by compaction. The donor must keep 1/8 headroom if the requester wants an extent, and 1/5 if
+//!    the requester is only short.
+//! 3. As a last resort, an extent emptied by eviction. It goes only to a shard that wants an extent, from a donor with
+//!    a surplus ([`NodeMemory::has_surplus_over`]), largest donor first ([`eviction_rank`]).
 //!
 //! While 1 or 2 is possible on a node, shards wait instead of evicting there ([`incoming_extent`]). A shard without
 //! writers needs no headroom: it is never short, donates all its empty extents and does not evict in advance. Extents
@@ -135,8 +135,8 @@ impl NodeMemory {
     pub const fn is_short(&self) -> bool {
         self.room * SHORT_DIVISOR < self.bytes
     }
-    /// A donor to this shard keeps 1/N headroom. Unless an allocation failed, that is more than eviction frees;
-    /// otherwise two evicting shards would keep trading the memory that they just freed.
+    /// A donor to this shard keeps 1/N headroom. Unless an allocation failed, 1/N is more than eviction frees, so that
+    /// two evicting shards do not keep trading the memory that they just freed.
     const fn donor_divisor(&self) -> u64 {
         if self.wanted.is_some() { SHORT_DIVISOR } else { DONOR_DIVISOR }
     }
@@ -453,7 +453,7 @@ pub struct Account {
 /// Accounts for every region's bytes across a consistent view of the directory and all shards.
 ///
 /// # Errors
-/// Violates *Nothing leaks* if an extent has two owners or none, or if a region's bytes do not add up.
+/// A violation of *Nothing leaks* if an extent has two owners or none, or if a region's bytes do not add up.
 pub fn ledger(directory: &Directory, shards: &[&Shard]) -> Result<BTreeMap<RegionId, Account>, Violation> {
     let mut accounts: BTreeMap<RegionId, Account> = BTreeMap::new();
     for region in directory.regions() {

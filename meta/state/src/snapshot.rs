@@ -1,7 +1,7 @@
 //! Snapshots: the canonical encoding of a state machine.
 //!
 //! ```text
-//! snapshot = magic "QRYS" (4) ‖ storage version (2, little-endian) ‖ machine: 0 directory, 1 shard (1) ‖ postcard of the state
+//! snapshot = magic "QRYS" (4) ‖ storage version (2, LE) ‖ machine: 0 directory, 1 shard (1) ‖ postcard(state)
 //! ```
 //! All maps are ordered, so equal states have equal bytes and replicas can compare their SHA-256. Indexes are not
 //! stored: decoding rebuilds them and validates the state.

@@ -69,7 +69,7 @@ async fn eviction_is_lru_by_lease_and_ignores_probes_and_stale_reads() {
     read(1, 0, false).await;
     read(2, 1_000, true).await;
     assert_eq!(present(&cluster, &writer, &slabs.concat()).await, vec![true; 14 * PER_EXTENT as usize], "all are kept");
-    // One more slab crosses the watermark. Three are evicted to reach the high watermark of three sixteenths.
+    // One more slab leaves 1/16 free. The high watermark (18.8%) is just above 3/16, so three slabs are evicted.
     let last = fill_slab(&cluster, &node, &writer, "last", PER_EXTENT).await;
     wait_for_eviction(&cluster, &writer, &slabs[1..4].concat()).await;
     let kept = [&slabs[0], &slabs[4..].concat(), &last].map(Vec::as_slice).concat();

@@ -105,7 +105,7 @@ impl Net {
         self.host(own.node).is_some_and(|current| Arc::ptr_eq(&current, own))
     }
 
-    /// Sends a whole snapshot and returns the answer.
+    /// Sends a whole snapshot and returns the reply.
     pub(crate) async fn send_snapshot(
         &self,
         own: &Arc<GroupRegistry>,

@@ -215,7 +215,7 @@ impl Links {
         Ok(PeerClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX))
     }
 
-    /// Marks the folder of a joining peer, by a link whose roster names it.
+    /// Marks the folder of a joining peer by opening a link with a roster that includes `folder`.
     pub(crate) async fn invite(&self, peer: RaftNodeId, addr: &str, folder: FolderId) -> Result<(), LinkError> {
         let mut roster = self.dialer.mark.roster();
         roster.insert(peer, folder);
@@ -411,7 +411,7 @@ impl Driver {
                 Ok(()) => {}
                 Err(error) => break LinkError::Broken(error.to_string()),
             }
-            // Remove the entries of cancelled calls.
+            // Otherwise cancelled calls that never get a reply would accumulate.
             if waiting.len() > QUEUE {
                 waiting.retain(|_, answer| !answer.is_closed());
             }
@@ -423,7 +423,6 @@ impl Driver {
     }
 }
 
-/// Delivers replies to their callers.
 pub(crate) fn deliver_replies(waiting: &mut BTreeMap<u64, ReplySender>, message: pb::FromPeer) {
     for answer in message.answers {
         let Some(caller) = waiting.remove(&answer.id) else { continue };

@@ -61,11 +61,9 @@ pub(crate) type Boxed<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
 /// The interface through which the transport reaches a group.
 pub(crate) trait PeerHandler: Send + Sync {
-    /// Handles one call.
     fn call(&self, kind: pb::Kind, body: Bytes) -> Boxed<Result<Bytes, pb::Reason>>;
     /// Runs once per heartbeat interval: a leader sends heartbeats, a follower checks for a leader timeout.
     fn tick(&self);
-    /// The group's snapshots.
     fn snapshots(&self) -> Arc<Snapshots>;
     /// Installs a fully received snapshot.
     fn install(&self, vote: Vote, snapshot: SnapshotFile) -> Boxed<Result<Bytes, pb::Reason>>;

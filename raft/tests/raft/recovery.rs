@@ -34,7 +34,7 @@ fn replayed(offline: &Offline) -> (Ledger, Seed) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn recovered_groups_exclude_nodes_of_the_old_generation() {
-    // A snapshot after every tenth entry, so that a state and a tail are read.
+    // Snapshot every ten entries, so that recovery reads both a snapshot and a log tail.
     let mut cluster = Cluster::formed(3, |mut config| {
         (config.snapshot_after_entries, config.entries_kept) = (10, 2);
         config

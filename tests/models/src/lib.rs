@@ -1,7 +1,7 @@
 //! Small models of the protocol, and a breadth-first checker that visits all their states.
 //!
-//! Try a change of the protocol here first. Each model has mutants without one guard, and a test that the checker finds
-//! each.
+//! Try a protocol change here first. Each model has mutants that each omit one guard, and tests that the checker
+//! detects them.
 
 #[cfg(test)]
 mod voter;
@@ -10,7 +10,7 @@ use std::{collections::HashSet, hash::Hash};
 
 /// A state machine with an invariant.
 pub trait Model {
-    /// Everything that decides the next steps.
+    /// The state of the whole system. It alone determines which actions are enabled.
     type State: Clone + Eq + Hash;
     /// One atomic step.
     type Action: Copy;
@@ -19,7 +19,7 @@ pub trait Model {
     fn initial(&self) -> Self::State;
     /// All actions, enabled or not.
     fn actions(&self) -> Vec<Self::Action>;
-    /// The next state; none if `action` is not enabled.
+    /// The next state; `None` if `action` is not enabled.
     fn step(&self, state: &Self::State, action: Self::Action) -> Option<Self::State>;
     /// The invariant that `state` violates, if any.
     fn violation(&self, state: &Self::State) -> Option<&'static str>;

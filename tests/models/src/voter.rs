@@ -65,9 +65,9 @@ enum Action {
     MarkSelf(usize),
     Link(usize, usize),
     Campaign(usize),
-    /// With the candidate's own vote, one more is a majority.
+    /// The candidate wins the election: one vote plus its own is a majority.
     WinVote(usize, usize),
-    /// With the leader's own copy, one more commits the entry.
+    /// The leader replicates its entry to one follower, which commits the entry if it is from the leader's term.
     Append(usize, usize),
     LoseFolder,
 }

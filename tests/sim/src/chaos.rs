@@ -36,7 +36,7 @@ pub(crate) enum FaultProfile {
     Power,
     /// Occasional faults of all kinds.
     Calm,
-    /// A node starts with an empty folder, beside one that lacks committed entries.
+    /// One node restarts with an empty folder while another lacks committed entries.
     LostFolder,
 }
 
@@ -64,7 +64,7 @@ impl FaultProfile {
     }
 }
 
-/// Injects faults until `end`, then restarts all nodes and heals the network.
+/// Injects faults until `end`, then heals the network and starts the stopped nodes.
 pub(crate) async fn inject_faults(world: &Rc<World>, profile: FaultProfile, end: Instant) {
     while Instant::now() < end && !world.checks.has_violation() {
         sleep(profile.pause()).await;

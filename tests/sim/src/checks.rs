@@ -52,7 +52,6 @@ impl Checks {
         self.0.lock().expect("the lock is not poisoned")
     }
 
-    /// Records a violation.
     pub(crate) fn violation(&self, what: String) {
         sim::note(format_args!("VIOLATION {what}"));
         self.seen().violations.push(what);
@@ -62,7 +61,7 @@ impl Checks {
         self.seen().violations.clone()
     }
 
-    /// Entries in all logs, and how often any replica applied one.
+    /// The number of distinct log entries, and the number of applies summed over all replicas.
     pub(crate) fn counts(&self) -> (u64, u64) {
         let seen = self.seen();
         (seen.entries, seen.applied)
@@ -135,8 +134,8 @@ impl Checks {
         }
     }
 
-    /// Checks *Fresh space* from the client's side: a repeated grant ID denotes the same grant, and a new grant
-    /// overlaps no lease that was live within the quarantine period.
+    /// Checks that a repeated grant ID denotes the same grant (*Fresh space*), and that a new grant overlaps no lease
+    /// that was live within the quarantine period (*Leases hold*).
     fn granted(&self, grant: &Grant) {
         let mut broken = Vec::new();
         {

@@ -35,7 +35,7 @@ use std::{
 };
 use tokio::time::{Instant, sleep};
 
-/// The namespace of everything that is written.
+/// The only namespace that clients use.
 pub(crate) const NAMESPACE: NamespaceId = NamespaceId(1);
 /// How many keys are written and read.
 const KEYS: u64 = 6;

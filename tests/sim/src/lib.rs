@@ -3,8 +3,8 @@
 //! Raft, logs, snapshots, proposers, clocks, the feed, the lease horizon and the state machines run the production
 //! code. The log disk, the network and the clients are simulated. A seed produces the same trace in every process.
 //!
-//! Invariants are checked after every applied entry. At the end, each key's history must be linearizable, all replicas
-//! must be equal, and all memory must be free or hold a value.
+//! After every applied entry, the invariants must hold and the state must equal that of the other replicas at that
+//! index. At the end, each key's history must be linearizable, and all memory must be free or hold a value.
 //!
 //! | module | contents |
 //! | --- | --- |

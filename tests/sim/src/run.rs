@@ -83,7 +83,7 @@ pub struct Report {
 }
 
 thread_local! {
-    /// Panics of tasks in this thread's world, if it is in one.
+    /// The panics of the simulation on this thread; `None` outside a simulation.
     static PANICS: RefCell<Option<Vec<String>>> = const { RefCell::new(None) };
 }
 
@@ -343,7 +343,7 @@ async fn check_acknowledged(world: &Rc<World>, log: &Rc<ClientLog>) {
     }
 }
 
-/// *Linearizable*, key by key.
+/// Checks *Linearizable* for each key. Returns the numbers of operations and of inconclusive keys.
 fn check_linearizable(world: &World, log: &ClientLog) -> (usize, usize) {
     let (mut count, mut inconclusive) = (0, 0);
     for (key, operations) in log.operations.borrow().iter() {

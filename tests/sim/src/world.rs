@@ -45,7 +45,7 @@ struct RunningNode {
 /// A node's persistent storage.
 pub(crate) struct Volume {
     disk: Disk,
-    /// The snapshots and the mark of the last run; none before the first.
+    /// The folder with the snapshots and the mark of the node's latest start; `None` before its first start.
     files: Option<PathBuf>,
 }
 
@@ -260,7 +260,7 @@ fn folder_id(incarnation: u32) -> FolderId {
     FolderId(u128::from(incarnation).to_le_bytes())
 }
 
-/// Copies the mark and the snapshots. They are synced before they count, so a crash leaves them whole.
+/// Copies the mark and the snapshots. They are written atomically and synced, so a crash leaves them intact.
 fn copy_files(from: &Path, to: &Path) -> io::Result<()> {
     if from.join("MARK").exists() {
         fs::create_dir_all(to)?;

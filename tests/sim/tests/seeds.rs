@@ -45,8 +45,8 @@ fn the_same_seed_is_the_same_history_here_and_in_another_process() {
     assert!(stdout.contains(&first.trace), "{} is not in:\n{stdout}", first.trace);
 }
 
-/// Asserts that one of the seeds detects the mutant. All have the fault profile that exposes it, but which of them
-/// detect it varies with the code.
+/// Asserts that at least one seed detects the mutant. Every seed has the fault profile that exposes it; several are
+/// listed because a code change can alter which of them detect it.
 fn assert_detected<const N: usize>(mutant: Mutant, seeds: [u64; N], named: &str) {
     let report = seeds.into_iter().map(|seed| run(seed, Some(mutant), false)).find(|it| !it.violations.is_empty());
     let Report { seed, violations, simulated, .. } =

@@ -47,7 +47,7 @@ pub enum Code {
     Conflict = 4,
     /// No memory or disk is left.
     NoSpace = 5,
-    /// The cluster did not reply in time; a retry may succeed.
+    /// The cluster is unreachable, overloaded or not ready, or the deadline passed. A retry may succeed.
     Unavailable = 6,
 }
 

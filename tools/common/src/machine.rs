@@ -64,8 +64,8 @@ impl Memory {
             Self { total_bytes: machine("MemTotal:")?, available_bytes: machine("MemAvailable:").unwrap_or(u64::MAX) };
         let groups = read(&root.join("proc/self/cgroup")).unwrap_or_default();
         for (folder, version) in groups.lines().filter_map(CgroupVersion::of).flat_map(|(version, path)| {
-            // Check the cgroup and all its ancestors. In a container the path may be the host's, and only its root
-            // exists.
+            // Check the cgroup and all its ancestors. A container may report the host's cgroup path but mount its own
+            // cgroup at the top.
             let top = root.join(version.mount());
             path.ancestors().map(|path| (top.join(path), version)).collect::<Vec<_>>()
         }) {

@@ -8,9 +8,9 @@ use std::fmt;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Member {
-    /// A meta node: 1, 2, 3.
+    /// A meta node. Their ids start at 1.
     Meta(u64),
-    /// A data node: 101, 102.
+    /// A data node. Their ids start at 101.
     Data(u64),
 }
 

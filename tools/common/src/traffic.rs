@@ -3,16 +3,16 @@
 use quarry_proto::v1;
 use std::collections::BTreeMap;
 
-/// Calls and bytes by method, summed over processes; the bytes of both directions.
+/// Call and byte counts by gRPC method, summed over processes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Traffic(BTreeMap<String, Moved>);
 
-/// Calls of one method, and the bytes of their bodies in both directions.
+/// The traffic of one method.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Moved {
-    /// Calls.
+    /// The number of calls.
     pub calls: u64,
-    /// Bytes.
+    /// Bytes of request and reply bodies combined.
     pub bytes: u64,
 }
 

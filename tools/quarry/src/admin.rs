@@ -123,7 +123,7 @@ impl CallError {
         matches!(self, Self::Unreachable { .. } | Self::Deadline { .. })
     }
 
-    /// The refusal, if it was one.
+    /// The node's refusal, or `None` for any other error.
     #[must_use]
     pub fn refusal(&self) -> Option<&Refusal> {
         match self {

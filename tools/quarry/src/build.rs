@@ -1,6 +1,6 @@
 //! The build id and version.
 
-/// A hash over every source of this build. The library and the binary of one build carry the same.
+/// A hash of all sources of this build, identical in the library and the binary.
 pub const BUILD_ID: &str = env!("QUARRY_BUILD_ID");
 
 /// The output of `quarry --version`.

@@ -88,7 +88,6 @@ pub(crate) async fn serve(listener: TcpListener, router: Router) {
     }
 }
 
-/// Serves one connection.
 async fn serve_connection(socket: TcpStream, router: Router) -> hyper::Result<()> {
     let routes = TowerToHyperService::new(router);
     let service = service_fn(move |request: Request<Incoming>| {

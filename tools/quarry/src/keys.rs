@@ -76,7 +76,7 @@ fn node(
     made(&identity, &[&out.join(NODE_KEY), &file], lasting, format)
 }
 
-/// Ensures that the node's folder holds a signing key.
+/// Creates the node's signing key if it is missing, or replaces it if `new`. Refuses the key of another node.
 fn ensure_signing_key(root: &Root, role: Role, id: NodeId, out: &Path, new: bool) -> Result<(), Failure> {
     fs::create_dir_all(out).map_err(|error| Failure::of_file(out, &error))?;
     let key = out.join(NODE_KEY);
@@ -92,7 +92,7 @@ fn ensure_signing_key(root: &Root, role: Role, id: NodeId, out: &Path, new: bool
             return Ok(());
         }
     }
-    // A random serial spares the operator a record of issued certificates.
+    // The serial is random, so that the operator need not track the serials already issued.
     let serial = CertificateSerial(u64::from_le_bytes(random().map_err(Failure::error)?).max(1));
     let made = root.certify(serial, id, role).map_err(Failure::error)?;
     if exists { made.write_over(&key) } else { made.write(&key) }.map_err(Failure::of)

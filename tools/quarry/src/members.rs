@@ -11,7 +11,7 @@ use std::{future::Future, time::Duration};
 use tokio::time::Instant;
 use tonic::{Response, Status};
 
-/// A tool's side of one call to the directory's leader.
+/// The state of one admin call to the directory's leader, across retries.
 struct DirectoryCall<'a> {
     metas: &'a [String],
     /// The last refusal. It explains a failed call better than a later timeout does.

@@ -26,7 +26,8 @@ const WRITE_BYTES: usize = 256;
 const CLIENTS: usize = 16;
 /// A higher p99 sync latency delays the heartbeats of leaders.
 const SYNC_P99_MAX: Duration = Duration::from_millis(10);
-/// A commit is a sync on two nodes and a round trip: it should not take many times as long as a sync.
+/// Warning threshold for median commit latency over median sync latency. A commit needs only a round trip and a sync on
+/// a majority.
 const COMMIT_PER_SYNC_MAX: f64 = 20.0;
 
 #[derive(Subcommand, Debug)]

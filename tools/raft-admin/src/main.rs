@@ -1,6 +1,6 @@
 //! The cluster administration tool: bootstrap, status, health, membership, keys and backups.
 //!
-//! `status` and `health` query every meta node in the cluster file and work without a leader.
+//! `status` and `health` query all current meta nodes, starting from the cluster file, and work without a leader.
 
 mod check;
 mod hash;

@@ -268,13 +268,13 @@ struct Row {
     node: u64,
     address: String,
     answers: bool,
-    /// The number of groups in which it is a voter.
+    /// The numbers of groups in which the node is a voter, a learner and the leader.
     votes: usize,
     learns: usize,
     leads: usize,
 }
 
-/// One row for each node that the cluster has, by number.
+/// One row per meta node, ordered by node id.
 fn rows(answers: &[Result<v1::StatusReply, admin::CallError>]) -> Vec<Row> {
     let replies: Vec<&v1::StatusReply> = answers.iter().filter_map(|answer| answer.as_ref().ok()).collect();
     let metas: BTreeMap<u64, &str> =

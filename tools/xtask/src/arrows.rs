@@ -31,7 +31,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         &["quarry-cluster", "quarry-crashsafe", "quarry-fabric", "quarry-proto", "quarry-trust", "quarry-wire"],
     ),
     ("quarry-client", &["quarry-cluster", "quarry-fabric", "quarry-proto", "quarry-trust", "quarry-wire"]),
-    // Neither may use the daemons: a change to those must not rebuild the benchmarks.
+    // The next two crates must not depend on the daemons, so that a daemon change does not rebuild the benchmarks.
     ("quarry-tools-common", &["quarry-client", "quarry-proto", "quarry-wire"]),
     (
         "quarry-bench",
@@ -95,7 +95,7 @@ struct Dependency {
     name: String,
     /// `dev`, `build`, or absent for a normal one.
     kind: Option<String>,
-    /// Set for workspace crates.
+    /// Present only for path dependencies, which are the workspace crates.
     path: Option<PathBuf>,
 }
 

@@ -101,10 +101,10 @@ struct Figure {
 
 /// (size, whether it is batched, call). Size comes first so that rows sort by it.
 type Case = (u64, bool, String);
-/// By case, then by store.
+/// Results by case, then by store.
 type Table = BTreeMap<Case, BTreeMap<&'static str, Figure>>;
 
-/// The peer that Quarry's own benchmark measures.
+/// Not in [`PEERS`] because it has no script: `quarry bench meta --peers` measures it.
 const ETCD: &str = "etcd";
 
 pub(crate) fn run(repository: &Path, args: &PeersArgs) -> Result<String, PeersError> {

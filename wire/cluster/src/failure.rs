@@ -2,7 +2,7 @@
 
 use quarry_proto::refusal::Refusal;
 
-/// Why an attempt failed, as far as failover depends on it.
+/// Why an attempt failed, classified for failover.
 #[derive(Clone, Copy, Debug)]
 pub enum Failure<'a> {
     /// The node refused the request.
@@ -25,7 +25,7 @@ impl Failure<'_> {
         matches!(self, Self::Unreachable | Self::TimedOut)
     }
 
-    /// Whether the attempt may have taken effect. Servers send every refusal but `Indeterminate` before they act.
+    /// Whether the attempt may have taken effect. Any refusal except `Indeterminate` means that it did not.
     pub fn is_ambiguous(self) -> bool {
         match self {
             Self::Refused(refusal) => matches!(refusal, Refusal::Indeterminate(_)),

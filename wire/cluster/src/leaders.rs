@@ -19,10 +19,11 @@ use tokio::{
 
 /// The caller's side of one call, whose attempts fail with `E`.
 pub trait Caller<E> {
-    /// The longest pause of the one call per group that polls for a new leader on behalf of the others.
+    /// Maximum pause between the poller's attempts. One call per group polls for a new leader and wakes the others.
     const POLL_INTERVAL: Duration = BACKOFF_MAX;
-    /// Whether heartbeat replies keep the cache current. If so, a leader that is only busy or slow stays cached.
-    /// If not, every failure evicts it: otherwise calls with short deadlines would never leave a hanging node.
+    /// Whether heartbeat replies keep the cache current. If so, a leader stays cached when it is busy or the call's
+    /// deadline cuts an attempt short. If not, every retryable failure evicts it, so that calls with short deadlines
+    /// move on from a hanging node.
     const HAS_HEARTBEATS: bool = false;
 
     /// The meta nodes in order of preference; at least one.

@@ -5,7 +5,7 @@
 //! - [`LeaderSearch`] decides which meta node to try next, and when. It does no I/O and reads no clock.
 //! - [`Leaders`] caches the leader of each group and drives the search.
 //!
-//! Callers send the requests and word the errors.
+//! Callers send the requests and build their own error messages.
 
 #![warn(missing_docs)]
 

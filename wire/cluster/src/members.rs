@@ -40,7 +40,7 @@ impl MetaMembers {
         self.retired_addresses.contains(address)
     }
 
-    /// The members' addresses, then the other `configured` ones, where a member that moved may be.
+    /// The members' addresses, then the remaining `configured` ones, in case a member has moved to one of those.
     pub fn candidates(&self, configured: &[String]) -> Vec<String> {
         let others = configured.iter().filter(|address| !self.addresses.values().any(|member| member == *address));
         self.addresses.values().chain(others).cloned().collect()

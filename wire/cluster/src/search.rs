@@ -14,12 +14,13 @@ pub const BACKOFF_FIRST: Duration = Duration::from_millis(5);
 pub const BACKOFF_MAX: Duration = Duration::from_millis(400);
 /// Hints that one call follows without a pause.
 const IMMEDIATE_HINTS: u32 = 3;
-/// Retries after failed handshakes. One server's certificate may have expired, but a bad client fails everywhere.
+/// Retries after failed handshakes. They get past a server with an expired certificate, and are limited because a bad
+/// client certificate fails on every server.
 const UNTRUSTED_RETRIES: u32 = 2;
 /// How long a new namespace may take to reach its shard.
 const NAMESPACE_PROPAGATION: Duration = Duration::from_secs(2);
 
-/// The pause that follows `earlier` pauses.
+/// The length of the next pause, given the number of `earlier` pauses.
 pub fn backoff(earlier: u32) -> Duration {
     BACKOFF_FIRST.saturating_mul(1 << earlier.min(10)).min(BACKOFF_MAX)
 }

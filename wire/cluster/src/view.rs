@@ -57,7 +57,7 @@ impl ClusterView {
         self.data_nodes.get(&node).map(String::as_str)
     }
 
-    /// Compares `generation` with the current one and enters it if it is newer.
+    /// Compares `generation` with the current one and adopts it if it is newer.
     pub fn see_generation(&mut self, generation: Generation) -> Ordering {
         let order = generation.cmp(&self.keyring.generation());
         if order.is_gt() {
@@ -69,7 +69,7 @@ impl ClusterView {
         order
     }
 
-    /// Applies changes from the feed. Returns false if a newer reply overtook them; their addresses are then ignored.
+    /// Applies changes from the feed. If they are older than the view, ignores their addresses and returns false.
     pub fn apply(&mut self, changes: &v1::Changes) -> bool {
         self.update_keyring(changes);
         let at = changes.at.map(FeedNumber::from);

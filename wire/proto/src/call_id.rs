@@ -21,7 +21,7 @@ tokio::task_local! {
 pub struct CallId(Arc<str>);
 
 impl CallId {
-    /// An id made of 64 random bits, as 16 hexadecimal digits.
+    /// Formats `bits` as an id of 16 hexadecimal digits.
     #[must_use]
     pub fn new(bits: u64) -> Self {
         Self(format!("{bits:016x}").into())

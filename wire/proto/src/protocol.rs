@@ -11,7 +11,7 @@ use tonic::{Request, Status, metadata::AsciiMetadataValue, service::Interceptor}
 /// The header with the caller's supported versions: one version (`7`) or an inclusive range (`5-7`).
 pub const HEADER: &str = "quarry-protocol";
 
-/// Adds the versions and the request id to every call of a client.
+/// Adds the supported versions and the current [`CallId`], if any, to every call of a client.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Announce;
 

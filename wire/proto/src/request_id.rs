@@ -7,7 +7,7 @@ use crate::refusal::Refusal;
 /// The cause of a `Malformed` refusal of a request ID.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum InvalidRequestId {
-    /// The stamp is ahead of the group's log time, as after a restore from a backup.
+    /// The ID's timestamp is ahead of the group's log time, for example after a restore from a backup.
     StampAhead,
     /// The ID is missing, or belongs to a command of another kind.
     Unusable,

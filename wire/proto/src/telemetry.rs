@@ -1,4 +1,4 @@
-//! Server-side call telemetry: a log span with the request id, and metrics for calls, durations and refusals.
+//! Server-side call telemetry: a log span with the call id, and metrics for calls, durations and refusals.
 //!
 //! Label cardinality is bounded. Unknown methods count as `other`, and refusals are labelled by kind and resource,
 //! never by key.

@@ -207,7 +207,7 @@ where
             }
         };
         let requested = deadline::of(request.headers());
-        // Raft links and health watches have no time limit.
+        // Raft links and health watches stay open, so no call of these two kinds has a time limit.
         let long_lived = matches!(kind, CallKind::Raft | CallKind::Health);
         let limits = (!long_lived).then(|| {
             let limit = requested.map_or(REQUEST_MAX, |requested| requested.min(REQUEST_MAX));

@@ -203,7 +203,7 @@ impl Credentials {
         self.state.lock().reload_error.clone()
     }
 
-    /// The reason why the certificate will be invalid `ahead` from now, if any.
+    /// Verifies the certificate as of now plus `ahead`, and returns the error if that fails.
     pub(crate) fn ends_within(&self, ahead: Duration) -> Option<String> {
         let at = UnixTime::since_unix_epoch(Duration::from_secs(UnixTime::now().as_secs()) + ahead);
         verify(&self.current().certificate, self.cluster, self.root, at).err().map(|error| error.to_string())

@@ -5,8 +5,8 @@
 //! ```text
 //! quarry://<cluster: 32 hex digits>/<role>[+<role>..]/<name>
 //! ```
-//! A node has one role, and its name is its id. A client has one or several, and any name of 1 to 64 letters, digits,
-//! `-`, `_` and `.`.
+//! A node has one role, and its name is its id. A client has one or more roles, and a name of 1 to 64 ASCII letters,
+//! digits, `-`, `_` and `.`.
 
 use quarry_wire::{
     certificate::Role,

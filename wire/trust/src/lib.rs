@@ -83,7 +83,8 @@ impl Trust {
         self.credentials.as_ref().map(|it| Arc::clone(&it.current().identity))
     }
 
-    /// The reason why this process's certificate will be invalid `ahead` from now, if any. `None` without TLS.
+    /// Verifies this process's certificate as of now plus `ahead`, and returns the error if that fails. Always `None`
+    /// without TLS.
     #[must_use]
     pub fn ends_within(&self, ahead: Duration) -> Option<String> {
         self.credentials.as_ref().and_then(|it| it.ends_within(ahead))

@@ -38,7 +38,7 @@ pub(crate) const ADMIN_CALLS_MAX: usize = 64;
 pub(crate) const HEALTH_CALLS_MAX: usize = 256;
 /// Maximum header size of a call.
 pub(crate) const HEADER_BYTES_MAX: u32 = 16 << 10;
-/// Timeouts for receiving a request and for handling a call, regardless of the caller's deadline.
+/// Upper bounds for receiving a request and for handling a call. The caller's deadline cannot extend them.
 pub(crate) const REQUEST_MAX: Duration = Duration::from_secs(10);
 pub(crate) const CALL_MAX: Duration = Duration::from_secs(65);
 /// Replies up to this size are sent even if the byte budget is exhausted.

@@ -49,7 +49,7 @@ const CALLS: &[(&str, &[Role])] = &[
     ("/quarry.v1.DataNode/ReportDamage", &[Reader, Writer]),
     ("/quarry.v1.DataNode/RotateRegion", &[Admin]),
     ("/quarry.v1.DataNode/RotateKey", &[Admin]),
-    // The directory's leader probes a data node before another process takes its number.
+    // The directory's leader probes a data node before it lets another process register under the same node id.
     ("/quarry.v1.DataNode/NodeStatus", &[Admin, Meta]),
     ("/quarry.raft.v1.Peer/Link", &[Meta]),
     ("/quarry.raft.v1.Peer/AskSnapshot", &[Meta]),

@@ -29,7 +29,7 @@ pub enum SecretError {
 /// Reads the file at `path`, following symbolic links.
 ///
 /// # Errors
-/// [`SecretError`].
+/// [`SecretError`] if the file is unreadable or accessible to other users.
 pub fn read(path: &Path) -> Result<Vec<u8>, SecretError> {
     // Check the mode on the open file: the path may be replaced at any time.
     let mut file = File::open(path).map_err(SecretError::Io)?;

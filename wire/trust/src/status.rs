@@ -12,7 +12,7 @@ impl Trust {
     /// Checks that the certificate in use is valid now. Reloads the credentials if their file changed.
     ///
     /// # Errors
-    /// Why peers refuse new connections with this process, and the remedy.
+    /// If the certificate is not valid now. The message gives the cause and the remedy.
     pub fn check_validity(&self) -> Result<(), String> {
         let invalid = |why: String| Err(format!("new TLS connections fail: {why}; quarry keys renews the credentials"));
         self.ends_within(Duration::ZERO).map_or(Ok(()), invalid)

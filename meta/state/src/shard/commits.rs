@@ -7,7 +7,7 @@
 //!   incarnation that signed, and the slot must still be granted there.
 //! - *Idempotent commits*: the recorded outcome of a (grant, slot) takes precedence over all other checks.
 //!
-//! Journaled copies are planned to commit here too, with their own kind of attestation.
+//! Journaled copies (not implemented yet) will commit here too, with their own kind of attestation.
 
 use super::{
     Attested, CommitEntry, CommitOutcome, CommitRefusal, Committed, Covers, Mode, Publish, Shard, ValueRef,

@@ -1,6 +1,6 @@
 //! Deletes. A deleted key's copies are quarantined, and the key can be created again immediately.
 //!
-//! Tombstones for write-back to an origin are planned for this module.
+//! Tombstones for write-back to an origin belong here but are not implemented yet.
 
 use super::{DeleteKey, DeleteRefusal, Deleted, RequestOutcome, Shard};
 use crate::requests::{RequestId, RequestRefusal};

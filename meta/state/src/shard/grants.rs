@@ -10,8 +10,8 @@
 //! Expired, Closed ── outcome retention ends ────────────────> Forgotten
 //! Forgotten       ── last copy released ────────────────────> the slab is removed
 //! ```
-//! Move grants (`moves.rs`), whose writers are the holders themselves, have the same lifecycle. Loads and repairs are
-//! planned, each with its own [`Purpose`].
+//! Move grants (`moves.rs`), whose writers are the holders themselves, have the same lifecycle. Grants for
+//! [`Purpose::Load`] and [`Purpose::Repair`] are not implemented yet.
 
 use super::{
     BatchRef, GrantRefusal, GrantRequest, MoveRequest, Proposed, RequestOutcome, SealRefusal, Shard, ValueRef,
@@ -484,7 +484,7 @@ impl Shard {
         (slab.grant.id == grant && slab.phase != Phase::Forgotten).then(|| slab.view())
     }
 
-    /// Recomputes the granted and committed bytes per namespace.
+    /// Recomputes the granted, committed and pinned bytes per namespace.
     pub(super) fn used_of_state(&self) -> BTreeMap<NamespaceId, u64> {
         let mut used = BTreeMap::new();
         for slab in self.slabs.values() {

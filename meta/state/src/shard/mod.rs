@@ -21,7 +21,7 @@
 //! | `pins` | keeping values in place for long reads | *Leases hold*, *Nothing leaks* |
 //! | `quarantine` | quarantine and all other deadlines | *Leases hold*, *Nothing leaks* |
 //!
-//! Modules for journaled copies and objects are planned.
+//! Journaled copies and objects are not implemented yet.
 
 mod check;
 mod command;
@@ -194,7 +194,7 @@ pub struct Shard {
     /// Pending deadlines, earliest first.
     #[serde(skip)]
     deadlines: Set<(LogTime, Deadline)>,
-    /// Bytes granted and committed per namespace, all copies counted.
+    /// Bytes granted, committed and pinned per namespace, all copies counted.
     #[serde(skip)]
     used: BTreeMap<NamespaceId, u64>,
     /// Bytes granted that hold no value.

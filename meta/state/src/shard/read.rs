@@ -39,7 +39,7 @@ pub struct Resolved {
     pub copies: Vec<ResolvedCopy>,
 }
 
-/// One copy.
+/// The location of one copy and of its attestation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ResolvedCopy {
     /// The grant under which it was written.

@@ -1,4 +1,4 @@
-//! Copies that a revoked key signed: readers reject them, so they must not keep their keys occupied.
+//! Removal of copies signed with a revoked key. Readers reject them, but they would still block a create of the value.
 //!
 //! This module only plans. The shard has no revocation list: its leader passes one in and proposes ordinary commands.
 

@@ -22,7 +22,7 @@ const EXTENTS: u32 = 256;
 const SHARDS: u32 = 64;
 const SLABS: u64 = 1000;
 
-/// A shard that holds every `every`th extent and has 1,000 slabs, half of them released.
+/// A shard that holds one in `every` extents and has 1,000 slabs, half of them released.
 fn shard(id: u32, every: u32) -> Shard {
     let mut shard = Shard::new(ShardId(id), Settings::new(GEN, SHARDS));
     let policy = Policy::new(Class::Cache, 1);

@@ -198,7 +198,7 @@ struct History {
     pins: Vec<PinId>,
     /// The owner and expiry of each live pin.
     live_pins: BTreeMap<PinId, (WriterId, LogTime)>,
-    /// Everything applied, with its stamp.
+    /// Every applied command, with its stamp.
     log: Vec<(u64, ShardCommand)>,
     incarnations: [u64; 4],
 }

@@ -7,10 +7,10 @@ use serde::Serialize;
 /// The unit of a row's value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 pub(crate) enum Unit {
-    /// Payload bytes; more is better.
+    /// Payload throughput; more is better.
     #[serde(rename = "GiB/s")]
     GibPerSecond,
-    /// Median time of one call; less is better.
+    /// Time per call: the median latency, or the mean for phases and costs. Less is better.
     #[serde(rename = "us")]
     Micros,
     /// Operations per second; more is better.
@@ -114,7 +114,7 @@ impl Row {
         Self::plain(case, Unit::Micros, micros)
     }
 
-    /// A row for the mean use of the resource `what` per call of the case `of`.
+    /// A row named `{of}/{what}` for a resource figure of the case `of`.
     pub(crate) fn cost(of: &str, what: &str, unit: Unit, value: f64) -> Self {
         Self::plain(format!("{of}/{what}"), unit, value)
     }

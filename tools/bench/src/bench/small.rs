@@ -17,7 +17,7 @@ use tokio::time::Instant;
 const SIZE: usize = 4 << 10;
 /// Values per call.
 const BATCH: usize = 100;
-/// Batches written in advance; more than a cold round reads.
+/// Batches written in advance. A cold round ends early once it has read them all.
 const BATCHES: usize = 200;
 /// Batches that a warm round cycles through.
 const WARM_BATCHES: usize = 20;
@@ -32,7 +32,7 @@ const REGION_BYTES: u64 = 1 << 30;
 /// The values of [`REGION_BYTES`] and [`PUT_BYTES`] with `--tiny`.
 const TINY_REGION_BYTES: u64 = 256 << 20;
 const TINY_PUT_BYTES: u64 = 8 << 20;
-/// The write limit of one put case. Its values are deleted afterwards.
+/// Once a put case has written this much, each remaining round makes only one call.
 const PUT_BYTES: u64 = 256 << 20;
 const NO_REDIS: &str = "redis-server is not installed";
 
@@ -153,7 +153,7 @@ impl Bench<'_> {
     }
 }
 
-/// The numbers and keys of one call.
+/// The value indices and keys of one call.
 struct Batch {
     prefix: &'static str,
     numbers: Vec<usize>,

@@ -85,9 +85,9 @@ pub(crate) struct Figures {
     pub(crate) put_gib_s: f64,
     pub(crate) get_gib_s: f64,
     pub(crate) get_gib_s_without_a_data_node: f64,
-    /// Calls of the writer per block written.
+    /// The writer's calls per block written.
     pub(crate) control_round_trips_per_block: f64,
-    /// Calls of the reader per block read.
+    /// The reader's calls per block read.
     pub(crate) control_round_trips_per_block_read: f64,
     /// Over the write and read phases combined.
     pub(crate) grpc_bytes_per_payload_byte: f64,

@@ -1,7 +1,7 @@
 //! The full health check: meta node status, a new connection to each data node, and a comparison of replicas.
 //!
-//! Heartbeats use old connections, which outlive a certificate. Only a new connection shows whether clients can still
-//! call a node.
+//! Heartbeats use established connections, which stay open after a certificate expires. Only a new connection shows
+//! whether clients can still call a node.
 
 use super::{
     CallError, DIRECTORY, Health, State, leader_of, node_status,
@@ -39,7 +39,7 @@ pub struct Checkup {
 }
 
 impl Checkup {
-    /// Completes [`Health::judge`] of these answers with further calls, which take `deadline` at most.
+    /// Evaluates `answers` with [`Health::judge`], then checks credentials, data nodes and replicas within `deadline`.
     pub async fn run(
         trust: &Trust,
         addresses: &[String],
@@ -100,14 +100,14 @@ impl Checkup {
                     untrusted += serves;
                     self.health.add(State::Degraded, format!("{name} cannot be called: {error}"));
                 }
-                // Heartbeats decide whether it runs: an operator's machine may have no route to data nodes.
+                // The node still sends heartbeats, so this machine may just have no route to it.
                 Err(error) if node.alive => self.unchecked.push(format!("the credentials of {name}: {error}")),
                 Err(_) => {}
             }
         }
         let Some(namespace) = neediest else { return };
         let (name, needed, usable) = (&namespace.name, namespace.least.max(1), in_use - untrusted);
-        // `Health::judge` reports that too few are in use at all.
+        // `Health::judge` already reports the case `in_use < needed`.
         if usable < needed && needed <= in_use {
             let problem = format!(
                 "no value can be put into namespace {name}: it needs {}, {usable} can be called",

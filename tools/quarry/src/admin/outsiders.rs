@@ -1,9 +1,9 @@
-//! Meta nodes that reply but take no part in the cluster: the cause, and the command that helps.
+//! Diagnoses meta nodes that reply but take no part in the cluster, and suggests a fix.
 
 use quarry_proto::v1::StatusReply;
 use quarry_wire::ids::NodeId;
 
-/// Why the node that sent `reply` takes no part, judging by all `replies`; none if it does.
+/// Explains why the sender of `reply` takes no part in the cluster, given all `replies`. `None` if it takes part.
 #[must_use]
 pub fn outsider_advice(reply: &StatusReply, replies: &[&StatusReply]) -> Option<String> {
     let node = NodeId(reply.node);

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 /// Maximum keys hashed per round of a health check. A million take each node over a second, and scripts poll health.
 const SAMPLE_KEYS_MAX: u64 = 250_000;
-/// How far each round aims beyond the highest index seen so far. Idle logs need no lead, but busy logs do.
+/// Each round's lookahead beyond the highest index seen so far. Only busy logs need one.
 const SAMPLE_LEADS: [u64; 4] = [0, 0, 32, 512];
 
 /// One node's hash of one group.
@@ -49,7 +49,7 @@ pub enum Verdict {
     },
 }
 
-/// Compares the hashes of one group. Two hashes that differ at one index decide, whatever index the others are at.
+/// Compares the hashes of one group. A mismatch at one index counts even if other replicas are at other indices.
 #[must_use]
 pub fn compare(seen: &[Seen]) -> Verdict {
     let mut by_index: BTreeMap<u64, BTreeMap<&[u8], BTreeSet<u64>>> = BTreeMap::new();
@@ -99,7 +99,7 @@ pub async fn hash_all(
     answers
 }
 
-/// A comparison of bounded cost among the nodes that sent these replies. Groups that it skipped have no verdict.
+/// Compares the replicas on `metas` at a bounded cost. Skipped groups have no verdict.
 pub(super) async fn sample(
     trust: &Trust,
     metas: &[(&String, &v1::StatusReply)],

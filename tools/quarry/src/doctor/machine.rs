@@ -10,7 +10,7 @@ use std::{
     path::Path,
 };
 
-/// 256 lanes of a data node have 7 descriptors each; the rest is connections.
+/// Covers a data node's 256 lanes at 7 descriptors each, and its connections.
 const FILES_WANTED: u64 = 4096;
 /// A client alone needs a few dozen.
 const FILES_MIN: u64 = 256;

@@ -34,7 +34,7 @@ pub(super) trait SignalGate {
 }
 
 /// Writes a value to `path`. With `durable` the data is synced before it replaces an existing file, so that a power cut
-/// leaves one of the two. A sync takes milliseconds, which is too slow for thousands of files.
+/// leaves the old or the new contents. A sync takes milliseconds, which is too slow for thousands of files.
 pub(super) fn write(path: &Path, bytes: &[u8], durable: bool, gate: &impl SignalGate) -> Result<(), Failure> {
     let failed = |error: io::Error| match error.kind() {
         ErrorKind::IsADirectory => in_the_way(path, "a folder"),

@@ -18,7 +18,7 @@ fn rows(dir: &Path, arguments: &[&str]) -> Vec<Value> {
     let Value::Array(rows) = report["rows"].take() else { panic!("no rows: {report}") };
     for row in &rows {
         let number = |name: &str| row[name].as_f64();
-        // The wait time is zero when memory is free.
+        // A put that waits for neither a slab nor the window has a wait time of zero.
         let least = if row["case"].as_str().unwrap().ends_with("/wait") { 0.0 } else { f64::MIN_POSITIVE };
         assert!(number("value").unwrap() >= least, "{row}");
         assert!(["GiB/s", "us", "1/s", "B", "% of a core"].contains(&row["unit"].as_str().unwrap()), "{row}");

@@ -184,7 +184,6 @@ impl Harness {
         Ok(members.filter_map(|member| Some((role(member), cluster.pid(member)?))).collect())
     }
 
-    /// Stops the cluster.
     pub(in crate::bench) async fn stop(self) -> Result<(), BenchError> {
         self.cluster.stop().await
     }
@@ -254,8 +253,8 @@ impl Writer {
         Some(v1::RequestId { applied_ms: self.applied_ms, random: random() })
     }
 
-    /// Advances the stamp and returns true if `status` is a stale request refusal. An idle shard can refuse the log
-    /// time that it last reported.
+    /// If `status` refuses a request as stale, moves `applied_ms` past the shard's floor and returns true. An idle
+    /// shard can refuse even the log time that it last reported.
     fn restamp(&mut self, status: &Status) -> bool {
         let Some(Refusal::StaleRequest(stale)) = Refusal::from_status(status) else { return false };
         self.applied_ms = stale.floor_ms + 1;
