@@ -197,8 +197,8 @@ async fn fdatasync_precedes_the_acknowledgement_on_a_quorum() {
     let mut durable = Vec::new();
     for (meta, calls) in &seen {
         let folder = cluster.member_dir(*meta).join("data");
-        let at = durable_at(calls, &name, &folder)
-            .unwrap_or_else(|| panic!("{meta} stored the command and synced its file"));
+        let at =
+            durable_at(calls, &name, &folder).unwrap_or_else(|| panic!("{meta} did not store and sync the command"));
         assert!(at > request.began);
         durable.push((at, *meta));
     }

@@ -77,7 +77,7 @@ async fn a_crash_during_a_rotation_starts_a_new_incarnation() {
     let a = node(&meta, 10).await;
     let old = meta.record(a.id);
     meta.state.lock().rejects_records = true;
-    rotate(&a, Duration::from_millis(100)).await.unwrap_err();
+    rotate(&a, Duration::from_secs(2)).await.unwrap_err();
     let folder = a.folder;
     drop(a.node);
     meta.state.lock().rejects_records = false;

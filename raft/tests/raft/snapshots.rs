@@ -76,6 +76,13 @@ async fn a_snapshot_transfer_survives_disconnects_and_corruption() {
             result.unwrap();
         }
     }
+    // A snapshot that the leader finished during the transfer would be sent as well.
+    let (group, deadline) = (cluster.group(leader), test_deadline());
+    while group.status().snapshot < Some(LogIndex(LINES)) {
+        assert!(tokio::time::Instant::now() < deadline, "the leader wrote no snapshot of all entries");
+        group.trigger_snapshot().await.unwrap();
+        tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+    }
     let dropped = || cluster.group(leader).status().purged.is_some_and(|purged| purged > LogIndex(LINES - 100));
     until("the leader drops the beginning of its log", dropped).await;
     let late = RaftNodeId(2);
