@@ -151,7 +151,7 @@ fn row(role: &str, node: u64, address: &str, before: Option<&Scrape>, now: &Scra
         "rpcs_per_second": rate("quarry_rpc_requests_total", &[]),
         "connections": now.sum("quarry_listener_connections", &[("listener", "grpc")]),
         "calls_in_flight": now.sum("quarry_rpc_calls_in_flight", &[]),
-        "refusals_per_second": rate("quarry_rpc_refusals_total", &[]),
+        "rpc_refusals_per_second": rate("quarry_rpc_refusals_total", &[]),
         "connections_refused_per_second": rate("quarry_listener_connections_refused_total", &[]),
         "free_bytes": space("free"),
         "granted_bytes": space("granted"),
@@ -225,7 +225,7 @@ fn text(rows: &[Value]) -> String {
             whole("rpcs_per_second"),
             whole("connections"),
             whole("calls_in_flight"),
-            whole("refusals_per_second"),
+            whole("rpc_refusals_per_second"),
             only(meta, slots),
             only(meta, whole("pins")),
             only(meta, space.map(mib).join("/")),
@@ -278,6 +278,7 @@ mod tests {
         let shown = row("meta", 1, "m:1", Some(&scraped(0, 0)), &scraped(4 << 20, 6), 2.0);
         assert_eq!(shown["evicted_bytes_per_second"].as_f64(), Some(f64::from(2 << 20)));
         assert_eq!(shown["refusals_per_second"], json!({ "memory of data nodes": 3.0 }));
+        assert_eq!(shown["rpc_refusals_per_second"].as_f64(), Some(0.0));
         let text = text(&[shown]);
         assert!(text.contains("3 memory of data nodes"), "{text}");
     }
