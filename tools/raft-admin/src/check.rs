@@ -162,8 +162,9 @@ fn find_warnings(disk: &LatencyStats, commits: Option<&LatencyStats>) -> Vec<Str
 fn measure_disk(dir: &Path, span: Duration) -> io::Result<Option<LatencyStats>> {
     let path = dir.join(format!(".check-perf-{}", std::process::id()));
     let measured = append_and_sync(&path, span);
-    fs::remove_file(&path)?;
-    Ok(LatencyStats::of(measured?, span))
+    let removed = fs::remove_file(&path);
+    let samples = measured?;
+    removed.map(|()| LatencyStats::of(samples, span))
 }
 
 fn append_and_sync(path: &Path, span: Duration) -> io::Result<Vec<Duration>> {
