@@ -16,6 +16,7 @@ use std::{
     io::{self, Write as _},
     os::unix::fs::OpenOptionsExt as _,
     path::{Path, PathBuf},
+    sync::atomic::{AtomicU64, Ordering},
 };
 
 /// File mode that only the umask restricts.
@@ -141,7 +142,9 @@ fn step(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> StepE
 }
 
 fn write(path: &Path, mode: u32, bytes: &[u8], publish: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
-    let temp = path.with_added_extension(format!("new-{}", std::process::id()));
+    static WRITES: AtomicU64 = AtomicU64::new(0);
+    let number = WRITES.fetch_add(1, Ordering::Relaxed);
+    let temp = path.with_added_extension(format!("new-{}-{number}", std::process::id()));
     // A killed process with the same id may have left this file behind.
     match fs::remove_file(&temp) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -160,6 +163,23 @@ fn write(path: &Path, mode: u32, bytes: &[u8], publish: impl FnOnce(&Path) -> io
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn concurrent_writers_of_one_path_publish_whole_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = &dir.path().join("file");
+        std::thread::scope(|scope| {
+            for byte in 0..4_u8 {
+                scope.spawn(move || {
+                    for _ in 0..10 {
+                        replace(path, PUBLIC, [byte; 4096]).unwrap();
+                        let found = fs::read(path).unwrap();
+                        assert_eq!(found, [found[0]; 4096]);
+                    }
+                });
+            }
+        });
+    }
     use std::os::unix::fs::PermissionsExt as _;
 
     fn names(dir: &Path) -> Vec<String> {
