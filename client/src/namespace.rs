@@ -229,7 +229,7 @@ impl Namespace {
     /// Pins the current values of `keys` for `duration`, at most ten minutes. The pin can be renewed.
     ///
     /// The values stay readable through the pin even if their keys are replaced or deleted. Only reads that outlast a
-    /// lease need a pin. Keys of one shard are pinned atomically.
+    /// lease need a pin. Keys of one shard are pinned atomically if they fit one call: at most 512 keys.
     ///
     /// ```no_run
     /// # async fn example(client: quarry_client::Client) -> Result<(), Box<dyn std::error::Error>> {

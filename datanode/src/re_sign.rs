@@ -21,6 +21,7 @@ use crate::{
     store::Store,
 };
 use futures::{future::BoxFuture, future::try_join_all};
+use quarry_cluster::DIRECTORY;
 use quarry_proto::{convert, refusal::Refusal, v1};
 use quarry_wire::{
     attestation::AttestationBatch,
@@ -33,8 +34,6 @@ use tokio::{
 };
 use tonic::Status;
 
-/// The directory's Raft group.
-const DIRECTORY: u32 = 0;
 /// How often a shard is polled while it still expects batches signed with the old key.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 

@@ -21,6 +21,7 @@ use crate::{
     store::{RegionHandle, Store},
 };
 use bytes::Bytes;
+use quarry_cluster::DIRECTORY;
 use quarry_proto::{convert, refusal::Refusal, v1};
 use quarry_wire::{
     ids::{FeedNumber, Generation, Incarnation},
@@ -30,8 +31,6 @@ use quarry_wire::{
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// The directory's Raft group.
-const DIRECTORY: u32 = 0;
 /// Timeout of one call to the directory, including the leader search.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Bounds of the backoff between failed calls.

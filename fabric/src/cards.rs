@@ -44,7 +44,7 @@ pub(crate) fn traits(name: &str) -> Result<Traits, FabricError> {
     let has = |layer: &str| name.split(';').any(|part| part.eq_ignore_ascii_case(layer));
     if has("efa") || has("cxi") {
         return unsupported(
-            "it binds each memory registration to an endpoint (FI_MR_ENDPOINT), which our fences exclude",
+            "it binds each memory registration to an endpoint (FI_MR_ENDPOINT), which Quarry's write fences do not support",
         );
     }
     if has("verbs") && has("ofi_rxd") {

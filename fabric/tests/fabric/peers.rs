@@ -138,7 +138,7 @@ async fn a_dropped_future_keeps_its_buffer_until_the_operation_completed() {
         tokio::pin!(write);
         tokio::select! {
             biased;
-            outcome = &mut write => panic!("a stopped peer took it: {outcome:?}"),
+            outcome = &mut write => panic!("a write to a stopped peer ended: {outcome:?}"),
             () = wait_until("it is in flight", || client.in_flight() == 1) => {}
         }
     }
@@ -170,11 +170,11 @@ async fn an_abandoned_operation_ends_at_its_deadline() {
         tokio::pin!(write);
         tokio::select! {
             biased;
-            outcome = &mut write => panic!("a stopped peer took it: {outcome:?}"),
+            outcome = &mut write => panic!("a write to a stopped peer ended: {outcome:?}"),
             () = wait_until("it is in flight", || client.in_flight() == 1) => {}
         }
     }
-    wait_until("its endpoint is closed for it", || client.is_closed()).await;
+    wait_until("the endpoint closes", || client.is_closed()).await;
     wait_until("its buffer is free", || Arc::strong_count(&guard) == 1).await;
 }
 

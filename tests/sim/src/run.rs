@@ -275,11 +275,9 @@ async fn drain(world: &World) {
     loop {
         let mut left = Vec::new();
         for shard in (1..=SHARDS).map(ShardId) {
-            let mut times = BTreeSet::new();
             for meta in World::ids().filter_map(|node| world.meta(node)) {
                 meta.read_shard(shard, |state| {
                     let total = state.space().total;
-                    times.insert((state.log_time(), total.committed_slots));
                     let unreclaimed = total.bytes - total.free_bytes - total.committed_bytes;
                     if unreclaimed > 0 {
                         left.push(format!("{shard} at {}: {unreclaimed} of {} bytes", meta.node(), total.bytes));

@@ -12,7 +12,7 @@ use std::{
 };
 
 /// The permissions that a file with a private key must have, for error messages.
-pub const EXPECTED: &str = "expected: 600 or less (chmod 600 makes it so), or 640 or less if root owns the file, as in a Kubernetes Secret with defaultMode 0440 and the fsGroup of its pod";
+pub const EXPECTED: &str = "expected: 600 or less (run chmod 600), or 640 or less if root owns the file, as in a Kubernetes Secret with defaultMode 0440 and the fsGroup of its pod";
 
 /// Why a file with a private key was not read.
 #[derive(Debug)]
