@@ -278,7 +278,7 @@ mod tests {
         let shown = row("meta", 1, "m:1", Some(&scraped(0, 0)), &scraped(4 << 20, 6), 2.0);
         assert_eq!(shown["evicted_bytes_per_second"].as_f64(), Some(f64::from(2 << 20)));
         assert_eq!(shown["refusals_per_second"], json!({ "memory of data nodes": 3.0 }));
-        assert_eq!(shown["rpc_refusals_per_second"].as_f64(), Some(0.0));
+        assert_eq!(shown["rpc_refusals_per_second"].as_f64(), Some(6.0));
         let text = text(&[shown]);
         assert!(text.contains("3 memory of data nodes"), "{text}");
     }
