@@ -14,10 +14,11 @@
 use crate::{
     canonical::{DecodeError, Reader, Writer},
     frame::FrameKind,
-    ids::{GrantId, Incarnation, LendNumber, NamespaceId, NodeId, RegionId, SlotIndex, Token},
+    ids::{GrantId, Incarnation, LendNumber, NamespaceId, NodeId, RegionId, RegionIndex, SlotIndex, Token},
     key::Key,
     limits::COMMIT_ENTRIES_MAX,
     merkle::{self, Hash},
+    page::Page,
     signed::{Signed, Statement, StatementKind},
     units::Offset,
     version::Version,
@@ -63,6 +64,26 @@ pub struct Attestation {
 }
 
 impl Attestation {
+    /// The statement that `node` holds `page` in its journal. `incarnation` is that of the node's first region.
+    #[must_use]
+    pub fn of_page(page: &Page, node: NodeId, incarnation: Incarnation) -> Self {
+        let Page { name, content } = page;
+        Self {
+            namespace: name.namespace,
+            key: name.key.clone(),
+            kind: content.kind,
+            version: name.version,
+            payload_bytes: content.payload_bytes,
+            payload_crc: content.payload_crc,
+            grant: name.grant,
+            lend: LendNumber::default(),
+            slot: name.slot,
+            region: RegionId { node, index: RegionIndex(0) },
+            incarnation,
+            placement: Placement::Journaled,
+        }
+    }
+
     /// The token of the grant at this holder.
     #[must_use]
     pub const fn token(&self) -> Token {

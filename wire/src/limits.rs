@@ -26,6 +26,14 @@ pub const COMMIT_ENTRIES_MAX: usize = 4096;
 pub const PUBLISHES_TOGETHER_MAX: usize = 64;
 /// Maximum batches re-signed per call. They must fit in one command.
 pub const RESIGNED_PER_CALL_MAX: usize = 200;
+/// Size budget of one page report, which must fit in one command. A page costs [`PAGE_BYTES`] plus its key.
+pub const REPORT_BYTES_MAX: usize = COMMAND_BYTES_MAX - 1024;
+/// Upper bound of a page's encoded size in a command, excluding its key.
+pub const PAGE_BYTES: usize = 80;
+/// Maximum orphans decided per call. They must fit in one command.
+pub const ORPHANS_PER_CALL_MAX: usize = 48;
+/// Longest hold of a durable value.
+pub const HOLD_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 /// Maximum keys per resolve, delete or exists call.
 pub const KEYS_PER_CALL_MAX: usize = 4096;
 /// Largest Raft command, in bytes. sled would store larger values outside its synced file.

@@ -6,10 +6,12 @@ use quarry_wire::{
     frame::FrameKind,
     grant::Class,
     ids::{
-        FeedNumber, Generation, GrantId, Incarnation, LendNumber, NodeId, Ordinal, PinId, RegionId, RegionIndex,
-        ShardId, WriterId,
+        FeedNumber, Generation, GrantId, Incarnation, LendNumber, NamespaceId, NodeId, Ordinal, PinId, RegionId,
+        RegionIndex, ShardId, SlotIndex, WriterId,
     },
     key::Key,
+    limits::EXTENT_BYTES,
+    page::{Content, Page, PageName},
     signed::{Signed, Statement},
     version::{HybridClock, Version},
 };
@@ -159,5 +161,52 @@ pub fn class(number: i32) -> Result<Class, Refusal> {
         Ok(v1::Class::Cache) => Ok(Class::Cache),
         Ok(v1::Class::Durable) => Ok(Class::Durable),
         Ok(v1::Class::Unspecified) | Err(_) => Err(Refusal::malformed("class", "cache (1) or durable (2)", number)),
+    }
+}
+
+impl From<&PageName> for v1::PageName {
+    fn from(it: &PageName) -> Self {
+        Self {
+            namespace: it.namespace.0,
+            key: Bytes::copy_from_slice(it.key.as_bytes()),
+            version: Some(it.version.into()),
+            number: it.number,
+            grant: Some(it.grant.into()),
+            slot: it.slot.0,
+        }
+    }
+}
+impl TryFrom<v1::PageName> for PageName {
+    type Error = Refusal;
+    fn try_from(it: v1::PageName) -> Result<Self, Refusal> {
+        if it.number != 0 {
+            return Err(Refusal::malformed("number", "0, because a value has one page", it.number));
+        }
+        Ok(Self {
+            namespace: NamespaceId(it.namespace),
+            key: key(&it.key)?,
+            version: required("version", it.version)?.try_into()?,
+            number: it.number,
+            grant: grant_id(it.grant)?,
+            slot: SlotIndex(it.slot),
+        })
+    }
+}
+
+impl From<&Page> for v1::Page {
+    fn from(it: &Page) -> Self {
+        let Content { kind, payload_bytes, payload_crc } = it.content;
+        Self { name: Some((&it.name).into()), kind: v1::FrameKind::from(kind).into(), payload_bytes, payload_crc }
+    }
+}
+impl TryFrom<v1::Page> for Page {
+    type Error = Refusal;
+    fn try_from(it: v1::Page) -> Result<Self, Refusal> {
+        let v1::Page { name, kind, payload_bytes, payload_crc } = it;
+        if payload_bytes > EXTENT_BYTES {
+            return Err(Refusal::malformed("payload_bytes", format_args!("at most {EXTENT_BYTES}"), payload_bytes));
+        }
+        let content = Content { kind: frame_kind(kind)?, payload_bytes, payload_crc };
+        Ok(Self { name: required("name", name)?.try_into()?, content })
     }
 }

@@ -51,6 +51,18 @@ const CALLS: &[(&str, &[Role])] = &[
     ("/quarry.v1.DataNode/RotateKey", &[Admin]),
     // The directory's leader probes a data node before it lets another process register under the same node id.
     ("/quarry.v1.DataNode/NodeStatus", &[Admin, Meta]),
+    ("/quarry.v1.Durability/GrantWith", &[Writer]),
+    ("/quarry.v1.Durability/Locate", &[Reader, Writer]),
+    ("/quarry.v1.Durability/ReportPages", &[DataNode]),
+    ("/quarry.v1.Durability/Evacuate", &[Admin]),
+    ("/quarry.v1.Durability/ListOrphans", &[Admin]),
+    ("/quarry.v1.Durability/DecideOrphans", &[Admin]),
+    ("/quarry.v1.Journal/ReadPage", &[Reader, Writer]),
+    ("/quarry.v1.Journal/FetchPage", &[DataNode]),
+    ("/quarry.v1.Journal/LoadPages", &[Meta]),
+    ("/quarry.v1.Journal/RepairPages", &[Meta]),
+    ("/quarry.v1.Replenish/FetchCopies", &[Meta]),
+    ("/quarry.v1.Replenish/ReadRanges", &[DataNode]),
     ("/quarry.raft.v1.Peer/Link", &[Meta]),
     ("/quarry.raft.v1.Peer/AskSnapshot", &[Meta]),
     ("/quarry.raft.v1.Peer/SendSnapshot", &[Meta]),
@@ -158,7 +170,8 @@ mod tests {
             .map(|call| format!("/quarry.v1.Control/{call}"));
         // A damage report alone changes nothing: the data node verifies the copy itself.
         let data_node_calls = ["RegionRecord", "ReportDamage"].map(|call| format!("/quarry.v1.DataNode/{call}"));
-        let reads = [&reads[..], &data_node_calls[..]].concat();
+        let durable_calls = ["Durability/Locate", "Journal/ReadPage"].map(|call| format!("/quarry.v1.{call}"));
+        let reads = [&reads[..], &data_node_calls[..], &durable_calls[..]].concat();
         assert_eq!(allowed(Reader), reads);
         assert!(reads.iter().all(|path| allowed(Writer).contains(&path.as_str())), "a writer reads as well");
         for path in ["/quarry.v1.Control/Publish", "/quarry.v1.DataNode/Confirm", "/quarry.v1.Registry/Heartbeat"] {
