@@ -23,6 +23,8 @@ pub enum Invariant {
     NothingUnsigned,
     /// Derived indexes match the primary state.
     IndexAgrees,
+    /// The shard never gives up a journaled copy that a current value needs.
+    DurableMeansDurable,
 }
 
 impl fmt::Display for Invariant {
@@ -36,6 +38,7 @@ impl fmt::Display for Invariant {
             Self::NothingLeaks => "Nothing leaks",
             Self::LogTimeMonotonic => "Log time is monotonic",
             Self::NothingUnsigned => "Nothing unsigned",
+            Self::DurableMeansDurable => "Durable means durable",
             Self::IndexAgrees => "Indexes match the state",
         })
     }

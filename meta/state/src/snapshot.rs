@@ -3,21 +3,25 @@
 //! ```text
 //! snapshot = magic "QRYS" (4) ‖ storage version (2, LE) ‖ machine: 0 directory, 1 shard (1) ‖ postcard(state)
 //! ```
+//! In version 7, the durable part of a shard follows its other fields.
+//!
 //! All maps are ordered, so equal states have equal bytes and replicas can compare their SHA-256. Indexes are not
 //! stored: decoding rebuilds them and validates the state.
 
 use crate::invariant::Violation;
 use postcard::{de_flavors, ser_flavors};
-use serde::{Serialize, de::DeserializeOwned};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use sha2::{Digest, Sha256};
 use std::io::{self, BufRead as _, BufReader, BufWriter, Read as _, Write as _};
 
 const MAGIC: [u8; 4] = *b"QRYS";
-/// Storage version of this build's snapshots and commands; raise it when either changes. Meta nodes exchange it before
-/// they replicate. `docs/storage.md` describes how to add a version.
-pub const SNAPSHOT_VERSION: u16 = 6;
-/// The oldest version that this build reads from its own disk. The layout is the same, but some commands behaved
-/// differently, so this build does not replicate with builds of that version.
+/// The newest storage version of snapshots and commands that this build reads. Meta nodes exchange it before they
+/// replicate. `docs/storage.md` describes how to add a version.
+pub const SNAPSHOT_VERSION: u16 = 7;
+/// The version of the directory, and of a shard that has applied no durable command.
+pub const SNAPSHOT_BASE: u16 = 6;
+/// The oldest version that this build reads from its own disk. It has the layout of version 6, but some commands
+/// behaved differently, so this build does not replicate with builds of that version.
 pub const SNAPSHOT_SINCE: u16 = 5;
 /// SHA-256 over the canonical bytes of a state.
 pub type StateHash = [u8; 32];
@@ -36,6 +40,17 @@ impl Machine {
             Self::Shard => 1,
         }
     }
+}
+
+/// A state whose own serialization is the layout of [`SNAPSHOT_BASE`].
+pub(crate) trait Stored: Serialize + DeserializeOwned {
+    /// The fields that version 7 appends.
+    type Extension: Serialize + DeserializeOwned;
+
+    /// `None` while the state has the base version.
+    fn extension(&self) -> Option<&Self::Extension>;
+
+    fn extended(self, extension: Self::Extension) -> Self;
 }
 
 /// Why a snapshot cannot be loaded.
@@ -81,12 +96,16 @@ const HEAD_BYTES: usize = 7;
 const BUFFER_BYTES: usize = 64 << 10;
 
 /// Streams the canonical bytes of `state`, so the full encoding is never in memory.
-pub(crate) fn encode_to<T: Serialize>(machine: Machine, state: &T, out: impl io::Write) -> io::Result<()> {
+pub(crate) fn encode_to<T: Stored>(machine: Machine, state: &T, out: impl io::Write) -> io::Result<()> {
     let mut sink = Sink { out: BufWriter::with_capacity(BUFFER_BYTES, out), failed: None };
     sink.out.write_all(&MAGIC)?;
-    sink.out.write_all(&SNAPSHOT_VERSION.to_le_bytes())?;
+    let version = if state.extension().is_some() { SNAPSHOT_VERSION } else { SNAPSHOT_BASE };
+    sink.out.write_all(&version.to_le_bytes())?;
     sink.out.write_all(&[machine.code()])?;
-    let written = postcard::serialize_with_flavor(state, &mut sink);
+    let written = match state.extension() {
+        Some(extension) => postcard::serialize_with_flavor(&(state, extension), &mut sink),
+        None => postcard::serialize_with_flavor(state, &mut sink),
+    };
     if let Some(error) = sink.failed {
         return Err(error);
     }
@@ -95,14 +114,14 @@ pub(crate) fn encode_to<T: Serialize>(machine: Machine, state: &T, out: impl io:
 }
 
 /// Canonical bytes of `state`.
-pub(crate) fn encode<T: Serialize>(machine: Machine, state: &T) -> Vec<u8> {
+pub(crate) fn encode<T: Stored>(machine: Machine, state: &T) -> Vec<u8> {
     let mut bytes = Vec::new();
     encode_to(machine, state, &mut bytes).expect("writing to memory does not fail");
     bytes
 }
 
 /// Decodes all of `input` as a stream. The state's indexes are left empty.
-pub(crate) fn decode_from<T: DeserializeOwned>(machine: Machine, input: impl io::Read) -> Result<T, SnapshotError> {
+pub(crate) fn decode_from<T: Stored>(machine: Machine, input: impl io::Read) -> Result<T, SnapshotError> {
     let mut source = Source { input: BufReader::with_capacity(BUFFER_BYTES, input), taken: Vec::new(), failed: None };
     let mut head = [0; HEAD_BYTES];
     source.input.read_exact(&mut head).map_err(|error| {
@@ -120,7 +139,12 @@ pub(crate) fn decode_from<T: DeserializeOwned>(machine: Machine, input: impl io:
         return Err(SnapshotError::Machine { expected: machine.code(), found: head[6] });
     }
     let body = |why: String| SnapshotError::Body { why };
-    let decoded = T::deserialize(&mut postcard::Deserializer::from_flavor(&mut source));
+    let mut decoder = postcard::Deserializer::from_flavor(&mut source);
+    let decoded = if version > SNAPSHOT_BASE {
+        Deserialize::deserialize(&mut decoder).map(|(state, extension)| T::extended(state, extension))
+    } else {
+        T::deserialize(&mut decoder)
+    };
     if let Some(error) = source.failed {
         return Err(body(error.to_string()));
     }
@@ -133,7 +157,7 @@ pub(crate) fn decode_from<T: DeserializeOwned>(machine: Machine, input: impl io:
 }
 
 /// SHA-256 over the canonical bytes of `state`.
-pub(crate) fn hash<T: Serialize>(machine: Machine, state: &T) -> StateHash {
+pub(crate) fn hash<T: Stored>(machine: Machine, state: &T) -> StateHash {
     hash_written(|out| encode_to(machine, state, out)).expect("hashing does not fail")
 }
 

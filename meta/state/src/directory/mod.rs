@@ -274,6 +274,18 @@ impl Default for Directory {
     }
 }
 
+impl snapshot::Stored for Directory {
+    type Extension = ();
+
+    fn extension(&self) -> Option<&()> {
+        None
+    }
+
+    fn extended(self, (): ()) -> Self {
+        self
+    }
+}
+
 impl Directory {
     /// Creates an empty directory.
     #[must_use]

@@ -7,6 +7,7 @@ use super::{
 };
 use crate::invariant::{Invariant, Violation};
 use quarry_wire::{
+    grant::Purpose,
     ids::{ExtentId, Ordinal, SlotIndex},
     limits::{KEYS_PER_PIN_MAX, PIN_MAX, PINS_PER_OWNER_MAX, PINS_PER_SHARD_MAX},
     merkle,
@@ -29,6 +30,7 @@ impl Shard {
         self.check_batches()?;
         self.check_deadlines()?;
         self.check_pins()?;
+        self.check_durable()?;
         self.check_feed()
     }
 
@@ -113,6 +115,7 @@ impl Shard {
                 let current = value == Some(&ValueRef::new(*id, slot));
                 let is_pinned = self.is_pinned(ValueRef::new(*id, slot));
                 let fits = match record.outcome() {
+                    _ if self.is_bulk(*id) => !current,
                     Ok(Committed::Applied) if current => states.any(|state| matches!(state, Slot::Committed { .. })),
                     Ok(Committed::Applied) if is_pinned => {
                         states.all(|state| matches!(state, Slot::Gone | Slot::Pinned { .. }))
@@ -277,6 +280,7 @@ impl Shard {
         self.check_quarantine_holds(before)?;
         self.check_pins_hold(before)?;
         self.check_moves(before)?;
+        self.check_durable_step(before)?;
         self.check_freed_is_quarantined(before)
     }
 
@@ -364,6 +368,9 @@ impl Shard {
     fn check_moves(&self, before: &Self) -> Result<(), Violation> {
         for (value, old) in &before.values {
             let Some(new) = self.values.get(value).filter(|new| *new != old) else { continue };
+            if self.slabs.get(&new.grant()).is_some_and(|slab| slab.grant.purpose == Purpose::Load) {
+                continue;
+            }
             let of = |shard: &Self, at: &ValueRef| shard.slabs.get(&at.grant()).map(|slab| slab.copies(at.slot));
             let (Some(was), Some(is)) = (before.resolved(*old), self.resolved(*new)) else { continue };
             let frame = |it: &Resolved| (it.version, it.kind, it.payload_bytes, it.payload_crc);

@@ -1,5 +1,6 @@
 //! Shard commands and their outcomes; `refusal` has the errors. An entry has the same outcome on every replica.
 
+use super::durable::{DurableCommand, DurableOutcome};
 use super::{
     CommitRefusal, CopyRefusal, DeleteRefusal, DropRefusal, EvictRefusal, FeedRefusal, GrantRefusal, PinMiss,
     PinRefusal, ReSignedBatch, RenewRefusal, SealRefusal,
@@ -25,7 +26,7 @@ use std::time::Duration;
 
 /// A command for a shard.
 ///
-/// New variants (such as journaled copies and objects) go at the end, so that old entries keep their meaning.
+/// New variants go at the end, so that old entries keep their meaning.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ShardCommand {
     /// Applies directory changes from [`crate::Directory::feed_since`].
@@ -105,7 +106,7 @@ pub enum ShardCommand {
         /// The new signatures. Batches that no longer exist are skipped.
         batches: Vec<ReSignedBatch>,
     },
-    /// Evicts whole slabs of class `cache`.
+    /// Evicts whole slabs. Durable values stay in their journals.
     Evict {
         /// The grants of the slabs, each evicted or refused on its own.
         victims: Vec<GrantId>,
@@ -119,6 +120,8 @@ pub enum ShardCommand {
         /// Bytes of the slot.
         bytes: u64,
     },
+    /// A command of state version 7.
+    Durable(DurableCommand),
 }
 
 /// The result of a [`ShardCommand`].
@@ -163,6 +166,8 @@ pub enum ShardOutcome {
     DropCopy(Result<DroppedCopy, CopyRefusal>),
     /// Result of `Want`. The demand stays recorded until the shard has space on the node.
     Want,
+    /// Result of `Durable`, unless it grants a slab.
+    Durable(DurableOutcome),
 }
 
 /// The effect of evicting a slab.
@@ -196,7 +201,7 @@ pub struct CheckedCopy {
 /// The effect of dropping a damaged copy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct DroppedCopy {
-    /// Remaining copies. At zero the value is removed.
+    /// Remaining copies in memory. At zero a `cache` value is removed.
     pub left: u8,
 }
 

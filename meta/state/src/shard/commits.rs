@@ -7,7 +7,7 @@
 //!   incarnation that signed, and the slot must still be granted there.
 //! - *Idempotent commits*: the recorded outcome of a (grant, slot) takes precedence over all other checks.
 //!
-//! Journaled copies (not implemented yet) will commit here too, with their own kind of attestation.
+//! A commit under a durable write grant also lists the holders' pages (`durable/writes.rs`).
 
 use super::{
     Attested, CommitEntry, CommitOutcome, CommitRefusal, Committed, Covers, Mode, Publish, Shard, ValueRef,
@@ -83,7 +83,7 @@ pub fn leaves(
 }
 
 /// A holder's batch, accepted for the duration of one Publish.
-struct Offer {
+struct AttestedBatch {
     holder: usize,
     batch: BatchRef,
     /// Leaf of each entry.
@@ -114,20 +114,21 @@ impl Shard {
             let unknown = CommitRefusal::UnknownGrant { grant: publish.grant };
             return vec![Err(unknown); publish.entries.len()];
         }
-        let offers = self.take_offers(id, publish);
-        let outcomes = publish.entries.iter().enumerate().map(|(index, entry)| self.commit(id, index, entry, &offers));
+        let accepted = self.accept_batches(id, publish);
+        let outcomes =
+            publish.entries.iter().enumerate().map(|(index, entry)| self.commit(id, index, entry, &accepted));
         let outcomes = outcomes.collect();
-        for offer in offers {
-            self.release_leaf(offer.batch);
+        for signed in accepted {
+            self.release_leaf(signed.batch);
         }
         self.close_if_done(id);
         outcomes
     }
 
-    /// Accepts at most one batch per holder that is still in its granted incarnation. Each offer holds a reference to
+    /// Accepts at most one batch per holder that is still in its granted incarnation. Each one holds a reference to
     /// its batch until the Publish ends, because a later entry may replace an earlier entry's commit.
-    fn take_offers(&mut self, id: Ordinal, publish: &Publish) -> Vec<Offer> {
-        let mut offers = Vec::new();
+    fn accept_batches(&mut self, id: Ordinal, publish: &Publish) -> Vec<AttestedBatch> {
+        let mut accepted = Vec::new();
         let mut nodes = BTreeSet::new();
         for attested in &publish.attested {
             let grant = &self.slabs[&id].grant;
@@ -147,9 +148,9 @@ impl Shard {
             let (node, generation, serial, signature) = (*node, *generation, *serial, *signature);
             let made = Batch { node, generation, serial, signature, root, leaves, live: 1 };
             self.batches.insert(batch, CowArc::new(made));
-            offers.push(Offer { holder, batch, leaf_of });
+            accepted.push(AttestedBatch { holder, batch, leaf_of });
         }
-        offers
+        accepted
     }
 
     /// Whether the holder's region is up and in the granted incarnation. This guard against late attestations is
@@ -158,7 +159,7 @@ impl Shard {
         self.regions.get(&holder.region).is_some_and(|region| region.up && region.incarnation == holder.incarnation)
     }
 
-    fn commit(&mut self, id: Ordinal, index: usize, entry: &CommitEntry, offers: &[Offer]) -> CommitOutcome {
+    fn commit(&mut self, id: Ordinal, index: usize, entry: &CommitEntry, accepted: &[AttestedBatch]) -> CommitOutcome {
         let slab = &self.slabs[&id];
         if entry.slot.0 >= slab.grant.slots.0 {
             return Err(CommitRefusal::NoSuchSlot { slot: entry.slot, slots: slab.grant.slots });
@@ -168,19 +169,24 @@ impl Shard {
                 return Err(CommitRefusal::SlotTaken { slot: entry.slot, version: record.version });
             }
             let outcome = record.outcome();
-            self.join(id, index, entry, offers);
+            self.join(id, index, entry, accepted);
             return outcome;
         }
-        let valid_copies = self.valid_copies(id, index, entry.slot, offers);
+        let valid_copies = self.valid_copies(id, index, entry.slot, accepted);
         let outcome = self.validate_commit(id, entry, valid_copies.len());
         let slab = self.slabs.get_mut(&id).expect("the entry was looked up above");
         slab.records.insert(Record::of(entry, outcome));
+        let (value, holders) = ((slab.grant.namespace, entry.key.clone()), slab.slots.len());
         if outcome == Ok(Committed::Applied) {
-            let value = (slab.grant.namespace, entry.key.clone());
-            if let Some(old) = self.values.insert(value, ValueRef::new(id, entry.slot)) {
-                self.retire(old);
+            self.commit_pages(id, entry, valid_copies.iter().map(|copy| copy.0));
+            if !self.is_bulk(id) {
+                if let Some(old) = self.values.insert(value, ValueRef::new(id, entry.slot)) {
+                    self.retire(old);
+                }
+                self.make_copies(id, entry.slot, &valid_copies);
             }
-            self.make_copies(id, entry.slot, &valid_copies);
+        } else if self.is_bulk(id) {
+            self.settle_bulk_slot(id, entry.slot, 0..holders);
         } else {
             // The slot has been written, so this grant never reuses it for another frame.
             self.quarantine_slot(id, entry.slot);
@@ -194,12 +200,11 @@ impl Shard {
         id: Ordinal,
         index: usize,
         slot: SlotIndex,
-        offers: &[Offer],
+        accepted: &[AttestedBatch],
     ) -> Vec<(usize, BatchRef, u32)> {
-        let slab = &self.slabs[&id];
-        let granted = |offer: &&Offer| slab.slot(offer.holder, slot) == Some(Slot::Granted);
-        let leaf = |offer: &Offer| offer.leaf_of[index].map(|leaf| (offer.holder, offer.batch, leaf));
-        offers.iter().filter(granted).filter_map(leaf).collect()
+        let granted = |signed: &&AttestedBatch| self.awaits_attestation(id, signed.holder, slot);
+        let leaf = |signed: &AttestedBatch| signed.leaf_of[index].map(|leaf| (signed.holder, signed.batch, leaf));
+        accepted.iter().filter(granted).filter_map(leaf).collect()
     }
 
     fn validate_commit(&self, id: Ordinal, entry: &CommitEntry, valid_copies: usize) -> CommitOutcome {
@@ -225,7 +230,8 @@ impl Shard {
                 return self.validate_move(grant.namespace, entry, from, valid_copies);
             }
             (Purpose::Move, _) | (_, Mode::Move { .. }) => return Err(CommitRefusal::Purpose),
-            (Purpose::Write | Purpose::Load | Purpose::Repair, _) => {}
+            (Purpose::Load, _) => return self.validate_load(grant.namespace, entry, valid_copies),
+            (Purpose::Write | Purpose::Repair, _) => {}
         }
         let current = self.version(grant.namespace, &entry.key);
         if current == Some(entry.version) {
@@ -248,11 +254,12 @@ impl Shard {
 
     /// Adds late copies to a committed value if it is still current and the slot is still granted at their holders. The
     /// two checks are deliberately redundant: replacing or deleting a value quarantines its slot at every holder.
-    fn join(&mut self, id: Ordinal, index: usize, entry: &CommitEntry, offers: &[Offer]) {
+    fn join(&mut self, id: Ordinal, index: usize, entry: &CommitEntry, accepted: &[AttestedBatch]) {
         let namespace = self.slabs[&id].grant.namespace;
         let here = ValueRef::new(id, entry.slot);
+        let valid_copies = self.valid_copies(id, index, entry.slot, accepted);
+        self.join_pages(id, entry, valid_copies.iter().map(|copy| copy.0));
         if self.values.get(&(namespace, entry.key.clone())) == Some(&here) {
-            let valid_copies = self.valid_copies(id, index, entry.slot, offers);
             self.make_copies(id, entry.slot, &valid_copies);
         }
     }
@@ -265,7 +272,7 @@ impl Shard {
             assert!(was == Slot::Granted, "only a granted slot takes a value");
             let region = slab.grant.holders[holder].region;
             self.unused.remove(region, slab.grant.namespace, slab.grant.slot_size.0.into());
-            self.batches.get_mut(&batch).expect("the offer holds a reference to its batch").live += 1;
+            self.batches.get_mut(&batch).expect("the Publish holds a reference to its batch").live += 1;
         }
     }
 
@@ -283,7 +290,7 @@ impl Shard {
 
     /// Drops one reference to `batch`, and removes the batch with the last one.
     pub(super) fn release_leaf(&mut self, batch: BatchRef) {
-        let held = self.batches.get_mut(&batch).expect("a committed slot or an offer keeps its batch");
+        let held = self.batches.get_mut(&batch).expect("a committed slot or a Publish keeps its batch");
         held.live -= 1;
         if held.live == 0 {
             self.batches.remove(&batch);

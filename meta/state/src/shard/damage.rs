@@ -2,7 +2,7 @@
 //!
 //! Only the shard knows the committed frame, so it compares the two and drops the copy only if they differ. The slot is
 //! quarantined and no longer granted, which invalidates the holder's earlier attestations for it, including those in
-//! flight (*No partial copies*). Dropping the last copy removes the value.
+//! flight (*No partial copies*). Dropping the last copy removes a `cache` value.
 //!
 //! A pinned value keeps its copies, because readers still hold their addresses (*Leases hold*). A later reader reports
 //! the damage again.

@@ -34,8 +34,7 @@ impl Shard {
         if let Some(expected) = target.expected.filter(|expected| *expected != version) {
             return Err(DeleteRefusal::CompareFailed { expected, current: version });
         }
-        let old = self.values.remove(&(namespace, target.key.clone())).ok_or(DeleteRefusal::NotFound)?;
-        self.retire(old);
+        self.remove_value(&(namespace, target.key.clone()));
         Ok(Deleted { version })
     }
 }

@@ -1,6 +1,6 @@
-//! Eviction of whole slabs of class `cache`.
+//! Eviction of whole slabs. An evicted durable value stays in its journals.
 //!
-//! The leader proposes victims ([`Shard::victims`]) and apply validates each one: it must have class `cache`, an ended
+//! The leader proposes victims ([`Shard::victims`]) and apply validates each one: it must have an ended
 //! grant, no pinned value and at least one copy. Its values are removed immediately and its slots are quarantined
 //! (*Leases hold*). Adjacent slots form one span, so the freed ranges are large (*Fresh space*). Outcomes are retained
 //! as for replaced values, so a retried commit gets its original outcome (*Idempotent commits*).
@@ -22,7 +22,7 @@ impl Shard {
     fn evict_slab(&mut self, grant: GrantId) -> Result<Evicted, EvictRefusal> {
         let known = self.slabs.get(&grant.sequence).filter(|slab| slab.grant.id == grant);
         let slab = known.ok_or(EvictRefusal::UnknownSlab { grant })?;
-        if slab.grant.class != Class::Cache {
+        if !self.has_evictable_class(slab) {
             return Err(EvictRefusal::NotCache { grant, class: slab.grant.class });
         }
         if slab.phase.is_live() {
@@ -51,6 +51,11 @@ impl Shard {
         }
         self.drop_if_empty(grant.sequence);
         Ok(evicted)
+    }
+
+    /// Whether the slab's values are expendable or also in journals.
+    pub(super) fn has_evictable_class(&self, slab: &Slab) -> bool {
+        slab.grant.class == Class::Cache || self.durable.enabled
     }
 
     /// Whether any value in this slab is pinned.

@@ -81,6 +81,7 @@ impl Shard {
                 } else {
                     self.labels.insert(node, labels);
                 }
+                self.follow_journal_standing(node, standing);
                 match standing {
                     Standing::Serving => self.drained.remove(&node),
                     Standing::Draining | Standing::Decommissioned => self.drained.insert(node),
@@ -105,6 +106,7 @@ impl Shard {
         let same_incarnation = held.is_some_and(|held| held.incarnation == state.incarnation);
         self.regions.insert(state.region, state);
         if !same_incarnation {
+            self.doubt_journal(state.region.node);
             let own = self.extents.keys().filter(|extent| extent.region == state.region).copied().collect();
             self.void(&own);
         }
@@ -123,12 +125,13 @@ impl Shard {
             // A zero length stops the planner from waiting for this memory.
             region.bytes = 0;
         }
+        self.abandon_journal(node);
         self.drained.remove(&node);
         self.labels.remove(&node);
         self.wants.remove(&node);
     }
 
-    /// Invalidates all extents, slots, grants and copies. Keeps request outcomes, which only record history.
+    /// Invalidates all extents, slots, grants and copies in memory. Keeps durable values and request outcomes.
     fn begin_generation(&mut self, generation: Generation) {
         self.generation = generation;
         self.drop_pins();

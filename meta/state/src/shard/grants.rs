@@ -10,12 +10,11 @@
 //! Expired, Closed ── outcome retention ends ────────────────> Forgotten
 //! Forgotten       ── last copy released ────────────────────> the slab is removed
 //! ```
-//! Move grants (`moves.rs`), whose writers are the holders themselves, have the same lifecycle. Grants for
-//! [`Purpose::Load`] and [`Purpose::Repair`] are not implemented yet.
+//! Move and load grants, whose writers are the holders themselves, have the same lifecycle.
 
 use super::{
     BatchRef, GrantRefusal, GrantRequest, MoveRequest, Proposed, RequestOutcome, SealRefusal, Shard, ValueRef,
-    quarantine::Deadline, records::Records,
+    durable::Terms, quarantine::Deadline, records::Records,
 };
 use crate::{cow_arc::CowArc, directory::Policy, requests::RequestRefusal};
 use quarry_wire::{
@@ -169,6 +168,7 @@ impl Shard {
         meta: NodeId,
         requested: &GrantRequest,
         holders: &[Proposed],
+        terms: Terms,
     ) -> Result<Grant, GrantRefusal> {
         match self.requests.lookup(self.now, self.settings.outcome_kept, requested.request)? {
             Some(RequestOutcome::Grant(grant)) => return Ok(grant.clone()),
@@ -177,9 +177,9 @@ impl Shard {
             }
             None => {}
         }
-        self.admit_request(requested, holders.len())?;
+        self.admit_request(requested, terms, holders.len())?;
         let chosen = self.admit_places(slab_bytes(requested), holders)?;
-        let policy = self.namespaces[&requested.namespace].policy;
+        let policy = terms.applied_to(self.namespaces[&requested.namespace].policy);
         let grant = self.allocate_grant(Grant {
             id: self.next_grant(),
             meta,
@@ -193,6 +193,9 @@ impl Shard {
             ttl: requested.ttl,
             holders: chosen,
         });
+        if self.is_durable(grant.namespace) {
+            self.open_write(&grant, terms);
+        }
         self.requests.record(requested.request, RequestOutcome::Grant(grant.clone()));
         Ok(grant)
     }
@@ -284,9 +287,14 @@ impl Shard {
     }
 
     /// Runs the checks that do not depend on slab locations. The planner calls this too.
-    pub(super) fn admit_request(&self, requested: &GrantRequest, holders: usize) -> Result<(), GrantRefusal> {
+    pub(super) fn admit_request(
+        &self,
+        requested: &GrantRequest,
+        terms: Terms,
+        holders: usize,
+    ) -> Result<(), GrantRefusal> {
         let GrantRequest { namespace, slot_size, slots, ttl, .. } = *requested;
-        let policy = self.admit_slab(MoveRequest { namespace, slot_size, slots, ttl })?;
+        let policy = terms.applied_to(self.admit_slab(MoveRequest { namespace, slot_size, slots, ttl })?);
         let (least, most) = (policy.least.max(1), policy.copies);
         if holders < usize::from(least) || holders > usize::from(most) {
             let found = u32::try_from(holders).unwrap_or(u32::MAX);
@@ -298,17 +306,28 @@ impl Shard {
     /// Checks that `requested` more bytes fit in the namespace's quota share, counting `planned` as used.
     pub(super) fn admit_quota(&self, namespace: NamespaceId, requested: u64, planned: u64) -> Result<(), GrantRefusal> {
         let Some((limit, _)) = self.quota_of(namespace) else { return Ok(()) };
-        let used = self.used.get(&namespace).copied().unwrap_or(0).saturating_add(planned);
+        let used = self.quota_used(namespace).saturating_add(planned);
         if used.saturating_add(requested) > limit {
             let is_cache = self.namespaces.get(&namespace).is_some_and(|known| known.policy.class == Class::Cache);
+            // Eviction frees the quota of a cache. A durable namespace regains only the unused slots of its grants.
+            let kept = self.durable.catalog.stored_bytes(namespace);
             return Err(GrantRefusal::Quota {
                 limit,
                 used,
                 asked: requested,
-                comes_back: is_cache && requested <= limit,
+                comes_back: (is_cache || self.is_durable(namespace)) && kept.saturating_add(requested) <= limit,
             });
         }
         Ok(())
+    }
+
+    /// Bytes counted against the quota: memory for a cache, journal space and open grants for a durable namespace.
+    pub(super) fn quota_used(&self, namespace: NamespaceId) -> u64 {
+        if self.is_durable(namespace) {
+            self.durable.catalog.stored_bytes(namespace) + self.unused.of_namespace(namespace)
+        } else {
+            self.used.get(&namespace).copied().unwrap_or(0)
+        }
     }
 
     /// The namespace's quota share in this shard and its copy count; `None` if it has no quota.
@@ -334,6 +353,7 @@ impl Shard {
 
     /// Closes the grant once no slot below its fill mark is granted. The unwritten tail is freed immediately.
     pub(super) fn close_if_done(&mut self, id: Ordinal) {
+        self.free_settled_slabs(id);
         let Some(slab) = self.slabs.get(&id).filter(|slab| slab.phase.is_live()) else { return };
         if slab.has(|slot| slot == Slot::Granted, slab.fill) {
             return;
@@ -355,18 +375,23 @@ impl Shard {
         slab.phase = phase;
         slab.records.shrink();
         self.warm.ended(slab, self.now);
-        let (expires_at, writer, slots, holders) =
-            (slab.expires_at, slab.grant.writer, slab.grant.slots, slab.grant.holders.len());
+        let (expires_at, writer, holders) = (slab.expires_at, slab.grant.writer, slab.grant.holders.len());
         self.deadlines.remove(&(expires_at, Deadline::Expire(id)));
         self.deadlines.insert((self.now.after(self.settings.outcome_kept), Deadline::Forget(id)));
         self.writers.remove(&(writer, id));
+        self.durable.writes.remove(&id);
         for holder in 0..holders {
-            let granted_at = |slot: &u32| self.slabs[&id].slot(holder, SlotIndex(*slot)) == Some(Slot::Granted);
-            let slots: Vec<u32> = (0..slots.0).filter(granted_at).collect();
-            // Release adjacent slots together, so that an unused slab becomes one span.
-            for run in slots.chunk_by(|one, next| one + 1 == *next) {
-                self.release_run(id, holder, run, granted);
-            }
+            self.release_granted(id, holder, granted);
+        }
+    }
+
+    /// Releases the slots that are still granted at one holder.
+    pub(super) fn release_granted(&mut self, id: Ordinal, holder: usize, to: SlotRelease) {
+        let granted_at = |slot: &u32| self.slabs[&id].slot(holder, SlotIndex(*slot)) == Some(Slot::Granted);
+        let slots: Vec<u32> = (0..self.slabs[&id].grant.slots.0).filter(granted_at).collect();
+        // Release adjacent slots together, so that an unused slab becomes one span.
+        for run in slots.chunk_by(|one, next| one + 1 == *next) {
+            self.release_run(id, holder, run, to);
         }
     }
 

@@ -20,14 +20,14 @@
 //! | `leases` | the lease horizon | *Leases hold* |
 //! | `pins` | keeping values in place for long reads | *Leases hold*, *Nothing leaks* |
 //! | `quarantine` | quarantine and all other deadlines | *Leases hold*, *Nothing leaks* |
-//!
-//! Journaled copies and objects are not implemented yet.
+//! | [`durable`] | values in journals | *Durable means durable*, *Nothing leaks* |
 
 mod check;
 mod command;
 mod commits;
 mod damage;
 mod deletes;
+pub mod durable;
 mod evict;
 mod extents;
 mod grants;
@@ -60,13 +60,14 @@ pub use command::{
 };
 use commits::Batch;
 pub use commits::{BatchRef, leaves};
+use durable::{Durable, Terms};
 pub use grants::{GrantPhase, GrantView};
 use grants::{Phase, Slab};
 pub use moves::{CompactionRequest, PlannedMove, Sparse};
 use pins::Pin;
 use quarantine::Deadline;
 use quarry_wire::{
-    grant::Grant,
+    grant::{Grant, Purpose},
     ids::{
         ExtentId, FeedNumber, Generation, LendNumber, NamespaceId, NodeId, Ordinal, PinId, RegionId, ShardId,
         SlotIndex, WriterId,
@@ -186,6 +187,7 @@ pub struct Shard {
     slabs: Map<Ordinal, CowArc<Slab>>,
     /// Signed batches that at least one copy refers to.
     batches: Map<BatchRef, CowArc<Batch>>,
+    /// The values that have a copy in memory.
     values: Map<(NamespaceId, Key), ValueRef>,
     requests: Requests<RequestOutcome>,
     /// Number of the last pin; not reset by a new generation.
@@ -212,6 +214,21 @@ pub struct Shard {
     /// Ranges that the planner avoids when possible.
     #[serde(skip)]
     warm: Warm,
+    /// Snapshots store this field separately, and only from version 7.
+    #[serde(skip)]
+    durable: Durable,
+}
+
+impl snapshot::Stored for Shard {
+    type Extension = Durable;
+
+    fn extension(&self) -> Option<&Durable> {
+        self.durable.enabled.then_some(&self.durable)
+    }
+
+    fn extended(self, durable: Durable) -> Self {
+        Self { durable, ..self }
+    }
 }
 
 impl Shard {
@@ -252,6 +269,7 @@ impl Shard {
             pinned: Map::new(),
             pin_owners: BTreeMap::new(),
             warm: Warm::default(),
+            durable: Durable::default(),
         }
     }
 
@@ -262,10 +280,10 @@ impl Shard {
         match command {
             ShardCommand::ApplyFeed(slice) => ShardOutcome::Feed(self.apply_feed(slice)),
             ShardCommand::Grant { meta, asked, holders } => {
-                ShardOutcome::Grant(self.grant_slab(meta, &asked, &holders))
+                ShardOutcome::Grant(self.grant_slab(meta, &asked, &holders, Terms::default()))
             }
             ShardCommand::GrantMove { meta, asked, holders } => {
-                ShardOutcome::Grant(self.grant_move(meta, asked, &holders))
+                ShardOutcome::Grant(self.grant_to_holders(meta, Purpose::Move, asked, &holders))
             }
             ShardCommand::Publish(publish) => ShardOutcome::Publish(self.publish(&publish)),
             ShardCommand::Seal { grant, fill } => ShardOutcome::Seal(self.seal(grant, fill)),
@@ -286,6 +304,7 @@ impl Shard {
                 self.want(&nodes, bytes);
                 ShardOutcome::Want
             }
+            ShardCommand::Durable(command) => self.apply_durable(command),
         }
     }
 

@@ -19,7 +19,7 @@ use quarry_wire::{
     grant::{Grant, Purpose},
     ids::{ExtentId, GrantId, NamespaceId, NodeId, SlotIndex, WriterId},
     key::Key,
-    limits::{COMMAND_BYTES_MAX, GRANT_TTL_MAX, SLOTS_PER_SLAB_MAX},
+    limits::{COMMAND_BYTES_MAX, COPIES_MAX, GRANT_TTL_MAX, SLOTS_PER_SLAB_MAX},
     units::{LogTime, Offset, SlotCount, SlotSize},
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -72,24 +72,28 @@ pub struct Sparse {
 }
 
 impl Shard {
-    pub(super) fn grant_move(
+    /// Grants a slab that its holders write themselves.
+    pub(super) fn grant_to_holders(
         &mut self,
         meta: NodeId,
+        purpose: Purpose,
         requested: MoveRequest,
         holders: &[Proposed],
     ) -> Result<Grant, GrantRefusal> {
         let policy = self.admit_slab(requested)?;
-        if holders.is_empty() || holders.len() > usize::from(policy.copies) {
+        // A durable put can ask for more copies than its namespace has.
+        let most = if self.is_durable(requested.namespace) { COPIES_MAX } else { policy.copies.into() };
+        if holders.is_empty() || holders.len() > most {
             let found = u32::try_from(holders.len()).unwrap_or(u32::MAX);
             return Err(GrantRefusal::Holders { least: 1, most: policy.copies, found });
         }
-        // Moves are exempt from the quota, because the duplication is temporary.
+        // These grants add no value, so they are exempt from the quota.
         let MoveRequest { namespace, slot_size, slots, ttl } = requested;
         let chosen = self.admit_places(u64::from(slots.0) * u64::from(slot_size.0), holders)?;
         Ok(self.allocate_grant(Grant {
             id: self.next_grant(),
             meta,
-            purpose: Purpose::Move,
+            purpose,
             writer: WriterId::HOLDERS,
             namespace,
             class: policy.class,
@@ -178,7 +182,7 @@ impl Shard {
             }
         }
         groups.into_iter().find_map(|((namespace, slot_size, nodes), mut group)| {
-            group.truncate(most_slots(slot_size, &group));
+            group.truncate(most_slots(slot_size, group.iter().map(|(_, found)| &found.key)));
             let (slots, holders) = self.move_places(at, slot_size, group.len(), &nodes, excluded)?;
             group.truncate(slots.0 as usize);
             let requested = MoveRequest { namespace, slot_size, slots, ttl: GRANT_TTL_MAX };
@@ -189,7 +193,7 @@ impl Shard {
     }
 
     /// Finds space for up to `most` slots on every node, halving the count until it fits.
-    fn move_places(
+    pub(super) fn move_places(
         &self,
         at: LogTime,
         slot_size: SlotSize,
@@ -292,17 +296,17 @@ impl Shard {
     }
 }
 
-/// How many values of `group` fit in one move grant.
-fn most_slots(slot_size: SlotSize, group: &[Movable]) -> usize {
+/// How many values with these keys fit in one move or load grant.
+pub(super) fn most_slots<'a>(slot_size: SlotSize, keys: impl Iterator<Item = &'a Key>) -> usize {
     let by_bytes = (MOVE_BYTES_MAX / u64::from(slot_size.0)).clamp(1, u64::from(SLOTS_PER_SLAB_MAX));
     let mut room = MOVE_ENTRIES_BYTES;
-    let fits = |(_, found): &&Movable| {
-        let bytes = MOVE_ENTRY_BYTES + found.key.as_bytes().len();
+    let fits = |key: &&Key| {
+        let bytes = MOVE_ENTRY_BYTES + key.as_bytes().len();
         let fits = bytes <= room;
         room = room.saturating_sub(bytes);
         fits
     };
-    group.iter().take(usize::try_from(by_bytes).unwrap_or(usize::MAX)).take_while(fits).count()
+    keys.take(usize::try_from(by_bytes).unwrap_or(usize::MAX)).take_while(fits).count()
 }
 
 fn move_entry(slot: SlotIndex, (from, found): Movable) -> (CommitEntry, Vec<ResolvedCopy>) {

@@ -98,8 +98,8 @@ impl Shard {
         if shard != self.id {
             return Err(PinMiss::WrongShard { expected: shard, found: self.id });
         }
-        let value = self.values.get(&(namespace, key.clone())).copied().ok_or(PinMiss::NotFound)?;
         let current = self.version(namespace, key).ok_or(PinMiss::NotFound)?;
+        let value = self.values.get(&(namespace, key.clone())).copied().ok_or(PinMiss::NotResident)?;
         Ok((value, current))
     }
 

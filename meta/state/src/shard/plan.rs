@@ -6,6 +6,7 @@
 
 use super::{
     GrantRefusal, GrantRequest, Proposed, RequestOutcome, Shard, ShardCommand,
+    durable::{DurableCommand, Terms},
     grants::{SLOT_BYTES_MIN, Slab, slab_bytes},
     space::Ranges,
     unused::slab_bytes_max,
@@ -83,7 +84,7 @@ impl Shard {
         self.shared_by(place.extent.region.node, nodes)
     }
 
-    fn shared_by(&self, node: NodeId, others: impl Iterator<Item = NodeId>) -> SharedDomain {
+    pub(super) fn shared_by(&self, node: NodeId, others: impl Iterator<Item = NodeId>) -> SharedDomain {
         let own = self.labels.get(&node);
         let with = |other: NodeId| Some(own?.shared(self.labels.get(&other)?));
         others.filter_map(with).max().unwrap_or(SharedDomain::Nothing)
@@ -178,7 +179,43 @@ impl Planner<'_> {
     /// The [`GrantRefusal`] that apply would return, or [`GrantRefusal::NoSpace`]. A slot larger than every extent
     /// yields [`GrantRefusal::SlotSize`], because waiting cannot help. These refusals are not logged, so none is
     /// definitive for a request that was proposed before.
-    pub fn grant(&mut self, meta: NodeId, mut requested: GrantRequest) -> Result<ShardCommand, GrantRefusal> {
+    pub fn grant(&mut self, meta: NodeId, requested: GrantRequest) -> Result<ShardCommand, GrantRefusal> {
+        let (asked, holders) = self.place_slab(requested, Terms::default())?;
+        Ok(ShardCommand::Grant { meta, asked, holders })
+    }
+
+    /// Like [`Planner::grant`], for a durable namespace. The grant becomes a bulk grant if it leaves less than half of
+    /// a holder's memory free, so that durable writes never wait for the eviction and quarantine of earlier ones.
+    ///
+    /// # Errors
+    /// As for [`Planner::grant`].
+    pub fn grant_durable(
+        &mut self,
+        meta: NodeId,
+        requested: GrantRequest,
+        mut terms: Terms,
+    ) -> Result<ShardCommand, GrantRefusal> {
+        let (asked, holders) = self.place_slab(requested, terms)?;
+        terms.bulk |= holders.iter().any(|holder| self.is_half_full(holder.extent.region.node));
+        Ok(ShardCommand::Durable(DurableCommand::Grant { meta, asked, holders, terms }))
+    }
+
+    /// Whether this shard uses more than half of its memory on `node`. While the node has unlent extents, the shard's
+    /// memory is its even share of the node.
+    fn is_half_full(&self, node: NodeId) -> bool {
+        let (shard, room) = (self.shard, &self.nodes[&node]);
+        let lent: u64 = room.extents.iter().map(|extent| shard.extents[extent].bytes).sum();
+        let total: u64 = shard.regions.values().filter(|it| it.region.node == node).map(|it| it.bytes).sum();
+        let memory = if self.lendable.contains_key(&node) { total / u64::from(shard.settings.shards) } else { lent };
+        lent - room.bytes > memory / 2
+    }
+
+    /// Returns the request with the slot count that fits, and the slab's locations.
+    fn place_slab(
+        &mut self,
+        mut requested: GrantRequest,
+        terms: Terms,
+    ) -> Result<(GrantRequest, Vec<Proposed>), GrantRefusal> {
         let shard = self.shard;
         // Apply answers a duplicate with its recorded outcome, regardless of this proposal. Apply also decides on a
         // request stamped after the last applied entry, using the new entry's stamp.
@@ -187,7 +224,7 @@ impl Planner<'_> {
             // Apply refuses a stale request too, but its entry advances log time. A request ID with the new stamp is
             // then fresh under every later leader.
             Ok(Some(RequestOutcome::Grant(_))) | Err(RequestRefusal::Stale { .. }) => {
-                return Ok(ShardCommand::Grant { meta, asked: requested, holders: Vec::new() });
+                return Ok((requested, Vec::new()));
             }
             Ok(Some(RequestOutcome::Delete(_) | RequestOutcome::Pin(_) | RequestOutcome::Renew(_))) => {
                 return Err(RequestRefusal::Taken.into());
@@ -195,11 +232,11 @@ impl Planner<'_> {
             Ok(None) => {}
             Err(refusal) => return Err(refusal.into()),
         }
-        let policy = shard.namespaces.get(&requested.namespace).map(|namespace| namespace.policy);
+        let policy = shard.namespaces.get(&requested.namespace).map(|namespace| terms.applied_to(namespace.policy));
         let (least, copies) = policy.map_or((1, 1), |policy| (policy.least.max(1), policy.copies));
         let planned = self.planned.get(&requested.namespace).copied().unwrap_or(0);
         if let Some((limit, _)) = shard.quota_of(requested.namespace) {
-            let used = shard.used.get(&requested.namespace).copied().unwrap_or(0).saturating_add(planned);
+            let used = shard.quota_used(requested.namespace).saturating_add(planned);
             let one = u64::from(requested.slot_size.0) * u64::from(copies);
             if one > limit {
                 // All copies can never fit, and only a lack of nodes justifies fewer copies.
@@ -213,7 +250,7 @@ impl Planner<'_> {
             let slots = u32::try_from(most.checked_div(one).unwrap_or(0)).unwrap_or(u32::MAX).max(1);
             requested.slots = SlotCount(requested.slots.0.min(slots));
         }
-        (shard.admit_request(&requested, usize::from(least)))
+        (shard.admit_request(&requested, terms, usize::from(least)))
             .map_err(|refusal| self.adjust_quota_refusal(requested.namespace, refusal))?;
         let requested_slots = requested.slots;
         let mut holders = self.fitting(&mut requested, copies, copies);
@@ -251,7 +288,7 @@ impl Planner<'_> {
         }
         *self.planned.entry(requested.namespace).or_default() += bytes * u64::from(found);
         self.grants += 1;
-        Ok(ShardCommand::Grant { meta, asked: requested, holders })
+        Ok((requested, holders))
     }
 
     /// The slab size cap on this node, in bytes. Callers allow a single slot regardless.
@@ -404,7 +441,7 @@ impl Planner<'_> {
 
 /// Weighted rendezvous score: weight ÷ −log2(u), with u in (0, 1] hashed from the grant number and node. The logarithm
 /// is piecewise linear with 16 fractional bits, which skews weights by at most a few percent.
-fn score(number: u64, node: NodeId, room: u64) -> u128 {
+pub(super) fn score(number: u64, node: NodeId, room: u64) -> u128 {
     let digest = Sha256::new()
         .chain_update(b"quarry-rendezvous-v1")
         .chain_update(number.to_le_bytes())

@@ -37,7 +37,8 @@ impl Shard {
     pub fn next_deadline(&self) -> Option<LogTime> {
         let own = self.deadlines.first().map(|(at, _)| *at);
         let requests = self.requests.next_deadline(self.settings.outcome_kept);
-        [own, requests].into_iter().flatten().min()
+        let hold = self.durable.catalog.next_hold_end().map(|(end, _)| *end);
+        [own, requests, hold].into_iter().flatten().min()
     }
 
     /// Advances log time to `at` and processes the due deadlines.
@@ -55,6 +56,7 @@ impl Shard {
                 Deadline::Forget(grant) => self.forget(grant),
             }
         }
+        self.expire_holds();
         self.requests.forget(self.now, self.settings.outcome_kept);
     }
 

@@ -14,6 +14,7 @@ use quarry_wire::{
     ids::{ExtentIndex, GrantId, Incarnation, LendNumber, NamespaceId, NodeId, RegionId, SlotIndex},
     key::Key,
     merkle::{self, Hash},
+    page::Content,
     signed::Signed,
     units::{Offset, SlotSize},
     version::Version,
@@ -35,7 +36,7 @@ pub struct Resolved {
     pub payload_bytes: u64,
     /// CRC-32C of the payload.
     pub payload_crc: u32,
-    /// At least one copy, in the order of the grant's holders.
+    /// The copies in memory, in the order of the grant's holders. Only a durable value can have none.
     pub copies: Vec<ResolvedCopy>,
 }
 
@@ -128,14 +129,31 @@ impl Shard {
     /// The current version of `key`, if it has a value.
     #[must_use]
     pub fn version(&self, namespace: NamespaceId, key: &Key) -> Option<Version> {
-        let value = self.values.get(&(namespace, key.clone()))?;
+        let key = (namespace, key.clone());
+        let Some(value) = self.values.get(&key) else {
+            return self.durable.catalog.get(&key).map(|value| value.version);
+        };
         self.slabs.get(&value.grant())?.records.get(&value.slot).map(|record| record.version)
     }
 
     /// The current version of `key` and where its copies are.
     #[must_use]
     pub fn resolve(&self, namespace: NamespaceId, key: &Key) -> Option<Resolved> {
-        self.resolved(self.values.get(&(namespace, key.clone())).copied()?)
+        let key = (namespace, key.clone());
+        if let Some(resident) = self.values.get(&key) {
+            return self.resolved(*resident);
+        }
+        let value = self.durable.catalog.get(&key)?;
+        let Content { kind, payload_bytes, payload_crc } = value.content;
+        Some(Resolved {
+            namespace,
+            key: key.1,
+            version: value.version,
+            kind,
+            payload_bytes,
+            payload_crc,
+            copies: Vec::new(),
+        })
     }
 
     /// The value in the given slot, with the locations of its copies.
@@ -191,7 +209,8 @@ impl Shard {
     /// Whether `key` has a value.
     #[must_use]
     pub fn has(&self, namespace: NamespaceId, key: &Key) -> bool {
-        self.values.contains_key(&(namespace, key.clone()))
+        let key = (namespace, key.clone());
+        self.values.contains_key(&key) || self.durable.catalog.get(&key).is_some()
     }
 
     /// Lazily lists the keys of `namespace` that start with `prefix` and follow `after`, in order.
@@ -203,10 +222,17 @@ impl Shard {
             (Some(least), _) => Some(Bound::Included((namespace, least))),
             (None, _) => None,
         };
-        lower
+        let matches = move |(of, key): &(NamespaceId, Key)| *of == namespace && key.as_bytes().starts_with(prefix);
+        let (durable, cache) = if self.is_durable(namespace) { (lower, None) } else { (None, lower) };
+        let durable = durable
+            .into_iter()
+            .flat_map(|lower| self.durable.catalog.values().range((lower, Bound::Unbounded)))
+            .take_while(move |(key, _)| matches(key))
+            .map(|((_, key), value)| self.listed_durable(key, value));
+        cache
             .into_iter()
             .flat_map(|lower| self.values.range((lower, Bound::Unbounded)))
-            .take_while(move |((of, key), _)| *of == namespace && key.as_bytes().starts_with(prefix))
+            .take_while(move |(key, _)| matches(key))
             .filter_map(|((_, key), value)| {
                 let slab = self.slabs.get(&value.grant())?;
                 let record = slab.records.get(&value.slot)?;
@@ -219,12 +245,16 @@ impl Shard {
                     copies: slab.slots.iter().filter(resident).count(),
                 })
             })
+            .chain(durable)
     }
 
-    /// How many keys have a value.
+    /// How many keys have a value. Scans the values in memory if the shard has durable ones.
     #[must_use]
     pub fn values(&self) -> usize {
-        self.values.len()
+        match self.durable.catalog.values().len() {
+            0 => self.values.len(),
+            durable => durable + self.values.keys().filter(|(namespace, _)| !self.is_durable(*namespace)).count(),
+        }
     }
 
     /// The namespace with this ID, as of the shard's feed position.
@@ -254,8 +284,9 @@ impl Shard {
     /// Counts the current values with a copy on `node`, and those with their only copy there. Scans all slots.
     #[must_use]
     pub fn copies_on(&self, node: NodeId) -> (u64, u64) {
-        let (mut copies, mut last) = (0, 0);
-        for slab in self.slabs.values() {
+        let durable = self.pages_on(node);
+        let (mut copies, mut last) = (durable.pages, durable.last);
+        for slab in self.slabs.values().filter(|slab| !self.is_durable(slab.grant.namespace)) {
             let Some(own) = slab.grant.holders.iter().position(|holder| holder.region.node == node) else { continue };
             let is_copy = |holder: usize, slot: usize| matches!(slab.slots[holder][slot], Slot::Committed { .. });
             for slot in (0..slab.slots[own].len()).filter(|slot| is_copy(own, *slot)) {

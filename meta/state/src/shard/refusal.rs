@@ -78,6 +78,9 @@ pub enum PinMiss {
         /// This shard.
         found: ShardId,
     },
+    /// The durable value must be loaded first.
+    #[error("the value has no copy in memory")]
+    NotResident,
 }
 
 /// Why a pin was refused. Refusals change nothing and are not recorded, so a retry may succeed.

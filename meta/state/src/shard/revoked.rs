@@ -60,7 +60,8 @@ impl Shard {
             let mut revoked = self.resolved(place)?;
             let copies = revoked.copies.len();
             revoked.copies.retain(|copy| batches.contains(&copy.batch));
-            let has_valid_copy = revoked.copies.len() < copies;
+            // A durable value stays readable from its journals, so it is never deleted.
+            let has_valid_copy = revoked.copies.len() < copies || self.is_durable(revoked.namespace);
             (!revoked.copies.is_empty()).then(|| RevokedValue {
                 place,
                 revoked,

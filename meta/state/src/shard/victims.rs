@@ -21,7 +21,6 @@ use crate::{
     lending::{DONOR_DIVISOR, SHORT_DIVISOR},
 };
 use quarry_wire::{
-    grant::Class,
     ids::{ExtentId, GrantId, NamespaceId, NodeId, Ordinal, SlotIndex},
     units::{LogTime, Offset, SlotSize, millis},
 };
@@ -107,7 +106,7 @@ pub struct Room {
 }
 
 impl Room {
-    fn part(self, thousandths: u16) -> u64 {
+    pub(super) fn part(self, thousandths: u16) -> u64 {
         self.lent / 1000 * u64::from(thousandths)
     }
 }
@@ -287,13 +286,13 @@ impl Shard {
         self.slabs.contains_key(&grant)
     }
 
-    /// Whether a usable extent of at least `bytes` holds a `cache` slab that is evictable now or after its grant and
+    /// Whether a usable extent of at least `bytes` holds a slab that is evictable now or after its grant and
     /// pins end.
     pub(super) fn has_evictable_slab(&self, bytes: u64, is_usable: impl Fn(ExtentId) -> bool) -> bool {
         let is_there =
             |extent: ExtentId| is_usable(extent) && self.extents.get(&extent).is_some_and(|held| held.bytes >= bytes);
         self.slabs.values().any(|slab| {
-            slab.grant.class == Class::Cache
+            self.has_evictable_class(slab)
                 && slab.grant.holders.iter().map(Slab::extent).any(is_there)
                 && slab.has_copies()
         })
@@ -302,7 +301,7 @@ impl Shard {
     /// All evictable slabs, least recently used first.
     fn candidates(&self, leased: impl Fn(Ordinal) -> LogTime) -> Vec<Candidate<'_>> {
         let is_evictable = |(id, slab): &(&Ordinal, &CowArc<Slab>)| {
-            slab.grant.class == Class::Cache && !slab.phase.is_live() && !self.has_pinned_values(**id)
+            self.has_evictable_class(slab) && !slab.phase.is_live() && !self.has_pinned_values(**id)
         };
         let mut candidates: Vec<Candidate<'_>> = (self.slabs.iter().filter(is_evictable))
             .map(|(id, slab)| {
@@ -328,7 +327,8 @@ impl Shard {
 
     /// The namespace's remaining quota in this shard and the headroom that `mark` requires; `None` without a quota.
     fn quota_left(&self, namespace: NamespaceId, mark: u16) -> Option<(u64, u64)> {
-        let (limit, _) = self.quota_of(namespace)?;
+        // Eviction frees no quota of a durable namespace.
+        let (limit, _) = self.quota_of(namespace).filter(|_| !self.is_durable(namespace))?;
         let used = self.used.get(&namespace).copied().unwrap_or(0);
         let marked = u128::from(limit) * u128::from(mark) / 1000;
         Some((limit.saturating_sub(used), u64::try_from(marked).unwrap_or(u64::MAX).min(QUOTA_HEADROOM_MAX)))

@@ -5,7 +5,7 @@ use crate::bench::{
     region_change, writer,
 };
 use quarry_meta_state::{
-    Entry, EntryError, SNAPSHOT_SINCE, SNAPSHOT_VERSION, Shard, SnapshotError,
+    Entry, EntryError, SNAPSHOT_BASE, SNAPSHOT_SINCE, SNAPSHOT_VERSION, Shard, SnapshotError,
     directory::{FeedChange, Labels, Policy, SharedDomain, Standing},
     shard::{
         CommitRefusal, Committed, DropRefusal, GrantPhase, GrantRefusal, Mode, Proposed, SealRefusal, ShardCommand,
@@ -413,7 +413,7 @@ fn a_snapshot_with_a_wrong_header_or_body_is_rejected() {
         let refused = SnapshotError::Version { since: SNAPSHOT_SINCE, newest: SNAPSHOT_VERSION, found: other };
         assert_eq!(of_version(other), Err(refused));
     }
-    for known in SNAPSHOT_SINCE..=SNAPSHOT_VERSION {
+    for known in SNAPSHOT_SINCE..=SNAPSHOT_BASE {
         assert_eq!(of_version(known).as_ref(), Ok(&bench.shard));
     }
     let directory = quarry_meta_state::Directory::new().encode();

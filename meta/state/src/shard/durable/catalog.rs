@@ -1,0 +1,194 @@
+//! The durable values of a shard. Every change passes through this module, which keeps the totals in step.
+
+use crate::ordered::{Map, Set};
+use quarry_wire::{
+    frame,
+    ids::{Generation, GrantId, NamespaceId, NodeId, SlotIndex},
+    key::Key,
+    page::{Content, Page, PageName},
+    units::{LogTime, SlotSize},
+    version::Version,
+};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+pub(in crate::shard) type ValueKey = (NamespaceId, Key);
+
+pub(super) fn key_of(name: &PageName) -> ValueKey {
+    (name.namespace, name.key.clone())
+}
+
+/// The current version of a durable key.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(in crate::shard) struct Value {
+    pub(in crate::shard) version: Version,
+    pub(in crate::shard) content: Content,
+    /// The generation in which the value was written.
+    pub(super) generation: Generation,
+    /// The number of copies that repair maintains.
+    pub(super) wanted: u8,
+    pub(super) hold_end: Option<LogTime>,
+    /// At most one per node, ordered by node. A dead node's copy stays listed, because the node may return with it.
+    pub(super) copies: Vec<ListedCopy>,
+}
+
+/// A page of a value in one node's journal.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(super) struct ListedCopy {
+    pub(super) node: NodeId,
+    pub(super) grant: GrantId,
+    pub(super) slot: SlotIndex,
+    /// The holder's round in which it last attested or offered the page (see `holders`).
+    pub(super) round: u32,
+}
+
+impl ListedCopy {
+    pub(super) fn is(&self, node: NodeId, name: &PageName) -> bool {
+        (self.node, self.grant, self.slot) == (node, name.grant, name.slot)
+    }
+}
+
+impl Value {
+    pub(super) fn copy_on(&self, node: NodeId) -> Option<&ListedCopy> {
+        self.copies.iter().find(|copy| copy.node == node)
+    }
+
+    pub(super) fn page(&self, (namespace, key): &ValueKey, copy: &ListedCopy) -> Page {
+        let ListedCopy { grant, slot, .. } = *copy;
+        let name = PageName { namespace: *namespace, key: key.clone(), version: self.version, number: 0, grant, slot };
+        Page { name, content: self.content }
+    }
+
+    /// The smallest slot that holds the value.
+    pub(super) fn slot_size(&self, key: &Key) -> SlotSize {
+        frame::slot_size(key.as_bytes().len(), self.content.payload_bytes).unwrap_or(SlotSize(u32::MAX))
+    }
+
+    pub(super) fn spread(&self) -> Spread {
+        Spread { wanted: self.wanted, copies: self.copies.iter().map(|copy| (copy.node, copy.round)).collect() }
+    }
+
+    fn quota_bytes(&self, key: &Key) -> u64 {
+        u64::from(self.slot_size(key).0) * u64::from(self.wanted)
+    }
+}
+
+/// The holders of a value and their rounds. Values with the same spread have the same availability, so counting them
+/// by spread gives a shard's health without a scan.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) struct Spread {
+    pub(super) wanted: u8,
+    pub(super) copies: Vec<(NodeId, u32)>,
+}
+
+/// The values by key. Snapshots omit the totals.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(from = "Map<ValueKey, Value>", into = "Map<ValueKey, Value>")]
+pub(in crate::shard) struct Catalog {
+    values: Map<ValueKey, Value>,
+    spreads: Map<Spread, u64>,
+    /// Bytes per namespace, counting every wanted copy.
+    stored: BTreeMap<NamespaceId, u64>,
+    hold_ends: Set<(LogTime, ValueKey)>,
+}
+
+impl Catalog {
+    pub(in crate::shard) const fn values(&self) -> &Map<ValueKey, Value> {
+        &self.values
+    }
+
+    pub(in crate::shard) fn get(&self, key: &ValueKey) -> Option<&Value> {
+        self.values.get(key)
+    }
+
+    /// The number of values with each spread.
+    pub(super) fn spreads(&self) -> impl Iterator<Item = (&Spread, u64)> {
+        self.spreads.iter().map(|(spread, count)| (spread, *count))
+    }
+
+    pub(in crate::shard) fn stored_bytes(&self, namespace: NamespaceId) -> u64 {
+        self.stored.get(&namespace).copied().unwrap_or(0)
+    }
+
+    pub(in crate::shard) fn next_hold_end(&self) -> Option<&(LogTime, ValueKey)> {
+        self.hold_ends.first()
+    }
+
+    pub(super) fn insert(&mut self, key: ValueKey, mut value: Value) {
+        tidy(&mut value.copies);
+        self.count(&key, &value);
+        assert!(self.values.insert(key, value).is_none(), "the previous value's pages are released first");
+    }
+
+    pub(super) fn remove(&mut self, key: &ValueKey) -> Option<Value> {
+        let value = self.values.remove(key)?;
+        self.uncount_spread(&value.spread());
+        let stored = self.stored.get_mut(&key.0).expect("the value was counted");
+        *stored -= value.quota_bytes(&key.1);
+        if *stored == 0 {
+            self.stored.remove(&key.0);
+        }
+        if let Some(end) = value.hold_end {
+            self.hold_ends.remove(&(end, key.clone()));
+        }
+        Some(value)
+    }
+
+    /// Replaces or removes the copy that an existing value has on `node`.
+    pub(super) fn set_copy(&mut self, key: &ValueKey, node: NodeId, copy: Option<ListedCopy>) {
+        let value = self.values.get_mut(key).expect("the caller looked up the value");
+        let before = value.spread();
+        value.copies.retain(|listed| listed.node != node);
+        value.copies.extend(copy);
+        tidy(&mut value.copies);
+        *self.spreads.or_default(value.spread()) += 1;
+        self.uncount_spread(&before);
+    }
+
+    /// Removes the copies on `node` from before `round`. Scans all values if there are any such copies.
+    pub(super) fn unlist_before(&mut self, node: NodeId, round: u32) {
+        if !self.spreads.keys().flat_map(|spread| &spread.copies).any(|copy| copy.0 == node && copy.1 < round) {
+            return;
+        }
+        let stale = self.values.iter().filter(|(_, value)| value.copy_on(node).is_some_and(|copy| copy.round < round));
+        let keys: Vec<ValueKey> = stale.map(|(key, _)| key.clone()).collect();
+        for key in keys {
+            self.set_copy(&key, node, None);
+        }
+    }
+
+    fn count(&mut self, key: &ValueKey, value: &Value) {
+        *self.spreads.or_default(value.spread()) += 1;
+        *self.stored.entry(key.0).or_default() += value.quota_bytes(&key.1);
+        self.hold_ends.extend(value.hold_end.map(|end| (end, key.clone())));
+    }
+
+    fn uncount_spread(&mut self, spread: &Spread) {
+        let count = self.spreads.get_mut(spread).expect("the value was counted");
+        *count -= 1;
+        if *count == 0 {
+            self.spreads.remove(spread);
+        }
+    }
+}
+
+fn tidy(copies: &mut Vec<ListedCopy>) {
+    copies.sort_by_key(|copy| copy.node);
+    copies.shrink_to_fit();
+}
+
+impl From<Map<ValueKey, Value>> for Catalog {
+    fn from(values: Map<ValueKey, Value>) -> Self {
+        let mut totals = Self::default();
+        for (key, value) in &values {
+            totals.count(key, value);
+        }
+        Self { values, ..totals }
+    }
+}
+
+impl From<Catalog> for Map<ValueKey, Value> {
+    fn from(catalog: Catalog) -> Self {
+        catalog.values
+    }
+}

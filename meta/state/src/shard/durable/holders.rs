@@ -1,0 +1,157 @@
+//! The shard's record of each node's journal.
+//!
+//! A node starts a new *round* with each incarnation and each inventory, and every copy carries the round in which the
+//! node last vouched for it. A copy is *confirmed* if that round belongs to the current incarnation. A restart thus
+//! puts all of a node's copies in doubt without touching them.
+
+use super::catalog::{ListedCopy, key_of};
+use crate::{directory::Standing, ordered::Map, shard::Shard};
+use quarry_wire::{
+    ids::{Incarnation, NodeId, RegionId, RegionIndex},
+    page::PageName,
+};
+use serde::{Deserialize, Serialize};
+
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Holder {
+    pub(super) round: u32,
+    /// The first round of the current incarnation. Invariant: at most `round`.
+    first_round: u32,
+    pub(super) inventory: Inventory,
+    /// The incarnation in which the last inventory ended.
+    pub(super) recovered_in: Incarnation,
+    /// The incarnation and sequence number of the last applied report.
+    pub(super) last_report: (Incarnation, u64),
+    evacuating: bool,
+    /// Pages that the node must forget. An order stays until the node acknowledges it, and no value lists its page.
+    pub(super) orders: Map<PageName, ()>,
+}
+
+/// The progress of a node's inventory in its current incarnation.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(super) enum Inventory {
+    #[default]
+    Due,
+    Running,
+    Done,
+}
+
+impl Shard {
+    pub(super) fn holder_mut(&mut self, node: NodeId) -> &mut Holder {
+        self.durable.holders.entry(node).or_default()
+    }
+
+    pub(super) fn round_of(&self, node: NodeId) -> u32 {
+        self.durable.holders.get(&node).map_or(0, |holder| holder.round)
+    }
+
+    /// The incarnation of the node's first region, which stands for its journal; `None` if the region is down.
+    #[must_use]
+    pub fn journal_incarnation(&self, node: NodeId) -> Option<Incarnation> {
+        let first = self.regions.get(&RegionId { node, index: RegionIndex(0) })?;
+        first.up.then_some(first.incarnation)
+    }
+
+    /// Whether `node` is up and has finished an inventory in its current incarnation.
+    #[must_use]
+    pub fn is_recovered(&self, node: NodeId) -> bool {
+        self.durable.holders.get(&node).is_some_and(|it| Some(it.recovered_in) == self.journal_incarnation(node))
+    }
+
+    /// Whether `node` must begin an inventory.
+    #[must_use]
+    pub fn is_inventory_due(&self, node: NodeId) -> bool {
+        self.durable.enabled && self.durable.holders.get(&node).is_none_or(|it| it.inventory == Inventory::Due)
+    }
+
+    /// Whether repair is replacing the copies on `node`.
+    #[must_use]
+    pub fn is_evacuating(&self, node: NodeId) -> bool {
+        self.durable.holders.get(&node).is_some_and(|holder| holder.evacuating)
+    }
+
+    /// The pages that `node` must forget.
+    pub fn orders(&self, node: NodeId) -> impl Iterator<Item = &PageName> {
+        self.durable.holders.get(&node).into_iter().flat_map(|holder| holder.orders.keys())
+    }
+
+    pub(super) fn is_ordered(&self, node: NodeId, name: &PageName) -> bool {
+        self.durable.holders.get(&node).is_some_and(|holder| holder.orders.contains_key(name))
+    }
+
+    pub(super) fn is_confirmed(&self, node: NodeId, round: u32) -> bool {
+        self.journal_incarnation(node).is_some()
+            && self.durable.holders.get(&node).is_some_and(|holder| round >= holder.first_round)
+    }
+
+    /// Whether a copy counts towards its value's wanted number.
+    pub(super) fn is_counted(&self, node: NodeId, round: u32) -> bool {
+        self.is_confirmed(node, round) && !self.is_evacuating(node)
+    }
+
+    /// A copy that `node` vouches for now.
+    pub(super) fn confirmed_copy(&mut self, node: NodeId, name: &PageName) -> ListedCopy {
+        ListedCopy { node, grant: name.grant, slot: name.slot, round: self.holder_mut(node).round }
+    }
+
+    /// Lists a page of the current version, in place of any other page of that value on `node`.
+    pub(super) fn list_page(&mut self, node: NodeId, name: &PageName) {
+        let key = key_of(name);
+        let value = self.value_of(name).expect("the caller checked that the version is current");
+        if let Some(other) = value.copy_on(node).filter(|copy| !copy.is(node, name)) {
+            self.order_forget(node, value.page(&key, other).name);
+        }
+        let copy = self.confirmed_copy(node, name);
+        self.durable.catalog.set_copy(&key, node, Some(copy));
+    }
+
+    /// Voids every statement of `node` about a page, including an attestation that is still in flight.
+    pub(super) fn unlist_page(&mut self, node: NodeId, name: &PageName) {
+        if self.value_of(name).is_some_and(|value| value.copies.iter().any(|copy| copy.is(node, name))) {
+            self.durable.catalog.set_copy(&key_of(name), node, None);
+        }
+        self.unlist_orphan(node, name);
+        self.stop_awaiting(node, name);
+    }
+
+    pub(super) fn order_forget(&mut self, node: NodeId, name: PageName) {
+        self.unlist_page(node, &name);
+        self.holder_mut(node).orders.insert(name, ());
+    }
+
+    /// Removes the copies and orphans that `node` last vouched for before `round`.
+    pub(super) fn unlist_before(&mut self, node: NodeId, round: u32) {
+        self.durable.catalog.unlist_before(node, round);
+        self.unlist_orphans_before(node, round);
+    }
+
+    /// Puts the node's copies in doubt after one of its regions changed its incarnation.
+    pub(in crate::shard) fn doubt_journal(&mut self, node: NodeId) {
+        if let Some(holder) = self.durable.holders.get_mut(&node) {
+            holder.round += 1;
+            holder.first_round = holder.round;
+            holder.inventory = Inventory::Due;
+            holder.recovered_in = Incarnation::default();
+        }
+    }
+
+    pub(super) fn evacuate(&mut self, node: NodeId) {
+        if let Some(holder) = self.durable.holders.get_mut(&node) {
+            holder.evacuating = self.drained.contains(&node);
+        }
+    }
+
+    pub(in crate::shard) fn follow_journal_standing(&mut self, node: NodeId, standing: Standing) {
+        match (standing, self.durable.holders.get_mut(&node)) {
+            (Standing::Serving, Some(holder)) => holder.evacuating = false,
+            (Standing::Decommissioned, Some(_)) => self.abandon_journal(node),
+            (Standing::Draining, _) | (_, None) => {}
+        }
+    }
+
+    /// Drops the copies and orders of a node that can never register again.
+    pub(in crate::shard) fn abandon_journal(&mut self, node: NodeId) {
+        self.unlist_before(node, u32::MAX);
+        self.durable.holders.remove(&node);
+    }
+}

@@ -1,0 +1,121 @@
+//! Loads: a holder copies pages from its journal into a slab, so that readers can resolve them.
+//!
+//! A load grant is fenced like any other. Its commit applies only if the frame is still the key's current value and
+//! has no copy in memory.
+
+use super::DurableCommand;
+use crate::shard::{
+    CommitEntry, CommitOutcome, CommitRefusal, Committed, GrantRefusal, Mode, MoveRequest, Proposed, Shard,
+    ShardCommand, moves::most_slots,
+};
+use quarry_wire::{
+    grant::{Grant, Purpose},
+    ids::{ExtentId, NamespaceId, NodeId, SlotIndex},
+    key::Key,
+    limits::GRANT_TTL_MAX,
+    page::{Content, Page},
+    units::{LogTime, SlotSize},
+};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Constraints on a load.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct LoadLimits {
+    /// Unresponsive nodes.
+    pub avoid: BTreeSet<NodeId>,
+    /// Extents that must not receive values.
+    pub draining_extents: BTreeSet<ExtentId>,
+    /// The part of the shard's memory on a node that stays free for writers, in thousandths.
+    pub reserve: u16,
+}
+
+/// A load grant to propose, and the entries to publish under it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct PlannedLoad {
+    /// The `GrantLoad` command.
+    pub command: ShardCommand,
+    /// One entry per slot, in slot order.
+    pub entries: Vec<CommitEntry>,
+    /// The holder's page for each entry.
+    pub pages: Vec<Page>,
+}
+
+impl Shard {
+    pub(super) fn grant_load(
+        &mut self,
+        meta: NodeId,
+        requested: MoveRequest,
+        holder: Proposed,
+    ) -> Result<Grant, GrantRefusal> {
+        self.grant_to_holders(meta, Purpose::Load, requested, &[holder])
+    }
+
+    pub(in crate::shard) fn validate_load(
+        &self,
+        namespace: NamespaceId,
+        entry: &CommitEntry,
+        valid_copies: usize,
+    ) -> CommitOutcome {
+        let key = (namespace, entry.key.clone());
+        let current = self.durable.catalog.get(&key);
+        if !current.is_some_and(|value| value.version == entry.version && value.content == entry.content()) {
+            return Err(CommitRefusal::NotCurrent { current: current.map(|value| value.version) });
+        }
+        if self.values.contains_key(&key) {
+            return Ok(Committed::AlreadyCurrent);
+        }
+        if valid_copies == 0 {
+            return Err(CommitRefusal::NotEnoughHolders { needed: 1, attested: 0 });
+        }
+        Ok(Committed::Applied)
+    }
+
+    /// Plans one load grant for as many of the distinct `keys` as share a holder and a similar size. Returns `None` if
+    /// every key is absent or in memory, or has no available holder with room.
+    #[must_use]
+    pub fn plan_load(
+        &self,
+        meta: NodeId,
+        at: LogTime,
+        namespace: NamespaceId,
+        keys: &[Key],
+        limits: &LoadLimits,
+    ) -> Option<PlannedLoad> {
+        let rooms = self.room();
+        let spare = |node: NodeId| rooms.get(&node).map_or(0, |it| it.free.saturating_sub(it.part(limits.reserve)));
+        let mut groups: BTreeMap<(NodeId, u64), (SlotSize, Vec<Page>)> = BTreeMap::new();
+        for key in keys.iter().map(|key| (namespace, key.clone())).filter(|key| !self.values.contains_key(key)) {
+            let Some(value) = self.durable.catalog.get(&key) else { continue };
+            let usable = (value.copies.iter())
+                .filter(|copy| self.is_confirmed(copy.node, copy.round) && !limits.avoid.contains(&copy.node));
+            let Some(copy) = usable.max_by_key(|copy| (!self.is_drained(copy.node), spare(copy.node))) else {
+                continue;
+            };
+            let size = value.slot_size(&key.1);
+            let (largest, pages) = groups.entry((copy.node, size_class(size))).or_insert((size, Vec::new()));
+            *largest = size.max(*largest);
+            pages.push(value.page(&key, copy));
+        }
+        groups.into_iter().find_map(|((node, _), (slot_size, mut pages))| {
+            let fitting = usize::try_from(spare(node) / u64::from(slot_size.0)).unwrap_or(usize::MAX);
+            let most = most_slots(slot_size, pages.iter().map(|page| &page.name.key)).min(fitting);
+            let (slots, holders) = self.move_places(at, slot_size, most, &[node], &limits.draining_extents)?;
+            pages.truncate(slots.0 as usize);
+            let asked = MoveRequest { namespace, slot_size, slots, ttl: GRANT_TTL_MAX };
+            let command = ShardCommand::Durable(DurableCommand::GrantLoad { meta, asked, holder: holders[0] });
+            let entries = (0..).map(SlotIndex).zip(&pages).map(|(slot, page)| load_entry(slot, page)).collect();
+            Some(PlannedLoad { command, entries, pages })
+        })
+    }
+}
+
+/// Rounds a slot size up by at most a quarter, so that values of similar sizes share a slab.
+fn size_class(size: SlotSize) -> u64 {
+    u64::from(size.0).next_multiple_of(u64::from(size.0).next_power_of_two() / 8)
+}
+
+fn load_entry(slot: SlotIndex, Page { name, content }: &Page) -> CommitEntry {
+    let Content { kind, payload_bytes, payload_crc } = *content;
+    let (key, version) = (name.key.clone(), name.version);
+    CommitEntry { slot, key, version, kind, payload_bytes, payload_crc, mode: Mode::Replace }
+}

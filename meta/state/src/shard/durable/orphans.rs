@@ -1,0 +1,154 @@
+//! Orphans: pages from before a restore that the restored shard does not know.
+//!
+//! They may be acknowledged values that were written after the backup, or puts that never committed. The shard cannot
+//! tell which, so it keeps them until an administrator decides.
+
+use super::{
+    OrphanDecision, OrphanRefusal, VersionId,
+    catalog::{ListedCopy, Value},
+};
+use crate::shard::Shard;
+use quarry_wire::{
+    ids::NodeId,
+    page::{Content, Page, PageName},
+};
+use serde::{Deserialize, Serialize};
+use std::{collections::BTreeSet, ops::Bound};
+
+/// One node's page of an orphaned version.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(super) struct OrphanPage {
+    pub(super) copy: ListedCopy,
+    content: Content,
+}
+
+impl OrphanPage {
+    pub(super) fn name(&self, id: &VersionId) -> PageName {
+        let VersionId { namespace, ref key, version } = *id;
+        PageName { namespace, key: key.clone(), version, number: 0, grant: self.copy.grant, slot: self.copy.slot }
+    }
+}
+
+/// An orphaned version and its holders.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Orphan {
+    /// The version.
+    pub id: VersionId,
+    /// Bytes of payload.
+    pub payload_bytes: u64,
+    /// The nodes that hold it.
+    pub nodes: BTreeSet<NodeId>,
+}
+
+impl Shard {
+    /// The orphans that follow `after`, in order.
+    pub fn orphans(&self, after: Option<VersionId>) -> impl Iterator<Item = Orphan> {
+        let start = after.map_or(Bound::Unbounded, Bound::Excluded);
+        self.durable.orphans.range((start, Bound::Unbounded)).map(|(id, pages)| Orphan {
+            id: id.clone(),
+            payload_bytes: pages[0].content.payload_bytes,
+            nodes: pages.iter().map(|page| page.copy.node).collect(),
+        })
+    }
+
+    /// Whether the shard lacks the history to judge a page of a version that is not current.
+    pub(super) fn is_orphan(&self, name: &PageName) -> bool {
+        let grant = name.grant;
+        let is_own_grant = grant.shard == self.id
+            && grant.sequence.generation == self.generation
+            && grant.sequence.number <= self.sequence_last;
+        let id = VersionId::from(name);
+        self.durable.orphans.contains_key(&id) || !is_own_grant && !self.durable.removed.contains_key(&id)
+    }
+
+    pub(super) fn list_orphan(&mut self, node: NodeId, page: &Page) {
+        self.unlist_orphan(node, &page.name);
+        let copy = self.confirmed_copy(node, &page.name);
+        self.durable.orphans.or_default((&page.name).into()).push(OrphanPage { copy, content: page.content });
+    }
+
+    pub(super) fn unlist_orphan(&mut self, node: NodeId, name: &PageName) {
+        self.unlist_orphan_pages(&name.into(), |copy| copy.is(node, name));
+    }
+
+    pub(super) fn unlist_orphans_before(&mut self, node: NodeId, round: u32) {
+        let is_stale = |copy: &ListedCopy| copy.node == node && copy.round < round;
+        let stale = self.durable.orphans.iter().filter(|(_, pages)| pages.iter().any(|page| is_stale(&page.copy)));
+        let versions: Vec<VersionId> = stale.map(|(id, _)| id.clone()).collect();
+        for id in versions {
+            self.unlist_orphan_pages(&id, is_stale);
+        }
+    }
+
+    fn unlist_orphan_pages(&mut self, id: &VersionId, is_gone: impl Fn(&ListedCopy) -> bool) {
+        let Some(pages) = self.durable.orphans.get_mut(id) else { return };
+        pages.retain(|page| !is_gone(&page.copy));
+        if pages.is_empty() {
+            self.durable.orphans.remove(id);
+        }
+    }
+
+    pub(super) fn decide_orphan(&mut self, id: &VersionId, decision: OrphanDecision) -> Result<(), OrphanRefusal> {
+        match decision {
+            OrphanDecision::Adopt => self.adopt(id),
+            OrphanDecision::Discard => {
+                self.discard_orphan(id);
+                Ok(())
+            }
+        }
+    }
+
+    pub(super) fn discard_orphan(&mut self, id: &VersionId) {
+        let Some(pages) = self.durable.orphans.remove(id) else { return };
+        for page in pages {
+            self.order_forget(page.copy.node, page.name(id));
+        }
+        self.remember_removed(id.clone());
+    }
+
+    fn adopt(&mut self, id: &VersionId) -> Result<(), OrphanRefusal> {
+        if !self.is_durable(id.namespace) {
+            return Err(OrphanRefusal::UnknownNamespace { namespace: id.namespace });
+        }
+        match self.version(id.namespace, &id.key) {
+            Some(current) if current == id.version => return Ok(()),
+            Some(current) if current > id.version => return Err(OrphanRefusal::Superseded { current }),
+            Some(_) | None => {}
+        }
+        let mut pages = self.durable.orphans.remove(id).ok_or(OrphanRefusal::Unknown)?;
+        // If a node has several pages, the value keeps the one that the node vouched for last.
+        pages.sort_by_key(|page| std::cmp::Reverse(page.copy.round));
+        let mut value = Value {
+            version: id.version,
+            content: pages[0].content,
+            generation: pages[0].copy.grant.sequence.generation,
+            wanted: self.namespaces[&id.namespace].policy.copies,
+            hold_end: None,
+            copies: Vec::new(),
+        };
+        for page in pages {
+            if page.content == value.content && value.copy_on(page.copy.node).is_none() {
+                value.copies.push(page.copy);
+            } else {
+                self.order_forget(page.copy.node, page.name(id));
+            }
+        }
+        let key = (id.namespace, id.key.clone());
+        self.remove_value(&key);
+        self.durable.catalog.insert(key, value);
+        Ok(())
+    }
+
+    pub(super) fn remember_removed(&mut self, id: VersionId) {
+        self.durable.removed.insert(id, ());
+        self.forget_removed_if_all_recovered();
+    }
+
+    pub(super) fn forget_removed_if_all_recovered(&mut self) {
+        // The regions of a forgotten node have length zero.
+        if self.regions.values().all(|it| it.bytes == 0 || self.is_recovered(it.region.node)) {
+            self.durable.removed.clear();
+        }
+    }
+}

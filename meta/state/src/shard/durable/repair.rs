@@ -1,0 +1,111 @@
+//! Repair planning. It is pure and runs outside apply, because only the leader knows how long a node has been away.
+//!
+//! The target of a repair journals the page under a new name and offers it. The offer decides whether the copy is
+//! still needed, so a repair cannot conflict with a delete or a newer version.
+
+use super::catalog::{Spread, Value, ValueKey};
+use crate::shard::{Shard, plan};
+use quarry_wire::{
+    ids::{GrantId, NodeId},
+    page::Page,
+};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
+
+/// The leader's knowledge of the nodes, and the size of one plan.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct RepairLimits {
+    /// Nodes within the holder grace. Their unconfirmed copies are not replaced yet.
+    pub in_grace: BTreeSet<NodeId>,
+    /// Nodes that are past the grace but still recovering. Values with a single confirmed copy do not wait for them.
+    pub in_extended_grace: BTreeSet<NodeId>,
+    /// Unresponsive nodes, which are neither sources nor targets.
+    pub avoid: BTreeSet<NodeId>,
+    /// Free journal bytes of the nodes that accept pages.
+    pub room: BTreeMap<NodeId, u64>,
+    /// The maximum number of repairs.
+    pub pages_max: usize,
+}
+
+/// One copy to make.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct PlannedRepair {
+    /// The node that holds `page`.
+    pub source: NodeId,
+    /// The page to copy.
+    pub page: Page,
+    /// The node that receives the copy.
+    pub target: NodeId,
+}
+
+impl Shard {
+    pub(super) const fn grant_repair(&mut self) -> GrantId {
+        let grant = self.next_grant();
+        self.sequence_last = grant.sequence.number;
+        grant
+    }
+
+    /// Plans one new copy for each value that lacks any, those with the fewest copies first. Scans the values only if
+    /// a repair is due and has a target.
+    #[must_use]
+    pub fn plan_repairs(&self, limits: &RepairLimits) -> Vec<PlannedRepair> {
+        let mut room = limits.room.clone();
+        room.retain(|node, _| self.is_recovered(*node) && !self.is_drained(*node) && !limits.avoid.contains(node));
+        let mut due: BTreeMap<usize, BTreeSet<&Spread>> = BTreeMap::new();
+        for (spread, _) in self.durable.catalog.spreads() {
+            let has_target = room.keys().any(|node| spread.copies.iter().all(|copy| copy.0 != *node));
+            if let Some(copies) = self.copies_if_due(spread, limits).filter(|_| has_target) {
+                due.entry(copies).or_default().insert(spread);
+            }
+        }
+        let values = self.durable.catalog.values();
+        due.values()
+            .flat_map(|spreads| values.iter().filter(|(_, value)| spreads.contains(&value.spread())))
+            .filter_map(|(key, value)| self.plan_repair(key, value, &limits.avoid, &mut room))
+            .take(limits.pages_max)
+            .collect()
+    }
+
+    /// The number of confirmed copies, if values with this spread need another one now.
+    fn copies_if_due(&self, spread: &Spread, limits: &RepairLimits) -> Option<usize> {
+        let (confirmed, doubted): (Vec<_>, Vec<_>) =
+            spread.copies.iter().copied().partition(|(node, round)| self.is_confirmed(*node, *round));
+        let dead = doubted.iter().filter(|(node, _)| self.journal_incarnation(*node).is_none()).count();
+        let is_expected_back = |node: &NodeId| match confirmed.len() {
+            // A second death ends the grace of both nodes.
+            1 => dead < 2 && limits.in_grace.contains(node),
+            _ => limits.in_grace.contains(node) || limits.in_extended_grace.contains(node),
+        };
+        let staying = confirmed.iter().chain(doubted.iter().filter(|(node, _)| is_expected_back(node)));
+        let staying = staying.filter(|(node, _)| !self.is_evacuating(*node)).count();
+        (!confirmed.is_empty() && staying < usize::from(spread.wanted)).then_some(confirmed.len())
+    }
+
+    fn plan_repair(
+        &self,
+        key: &ValueKey,
+        value: &Value,
+        avoid: &BTreeSet<NodeId>,
+        room: &mut BTreeMap<NodeId, u64>,
+    ) -> Option<PlannedRepair> {
+        // The grant number varies the choices between plans, so that one faulty node cannot block a repair.
+        let draw = self.sequence_last ^ u64::from(value.content.payload_crc);
+        let confirmed = || value.copies.iter().filter(|copy| self.is_confirmed(copy.node, copy.round));
+        let source =
+            confirmed().filter(|it| !avoid.contains(&it.node)).max_by_key(|it| plan::score(draw, it.node, 1))?;
+        let page = value.page(key, source);
+        if room.keys().any(|node| self.awaited_holder(*node, &page.name).is_some()) {
+            return None;
+        }
+        let bytes = u64::from(value.slot_size(&key.1).0);
+        let staying = || confirmed().map(|copy| copy.node).filter(|node| !self.is_evacuating(*node));
+        let (target, free) =
+            (room.iter_mut()).filter(|(node, free)| **free >= bytes && value.copy_on(**node).is_none()).min_by_key(
+                |(node, free)| (self.shared_by(**node, staying()), Reverse(plan::score(draw, **node, **free))),
+            )?;
+        *free -= bytes;
+        Some(PlannedRepair { source: source.node, page, target: *target })
+    }
+}

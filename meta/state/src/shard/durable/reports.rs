@@ -1,0 +1,114 @@
+//! The offer dialogue: a node offers its pages, and the shard decides which of them it keeps.
+//!
+//! An offer can add a copy to the current version but never creates a value, so neither a returning node nor a late
+//! repair brings back a deleted one.
+
+use super::{InventoryStep, Report, StaleReport, Verdict, holders::Inventory};
+use crate::shard::Shard;
+use quarry_wire::{ids::NodeId, page::Page};
+
+/// What an offer does to the state.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Ruling {
+    Unchanged(Verdict),
+    List,
+    ListOrphan,
+    Order,
+}
+
+impl Shard {
+    /// The result of a report that would not change the state, so that the leader can answer it without a log entry.
+    /// The caller must have confirmed its leadership.
+    #[must_use]
+    pub fn answer_unlogged(&self, report: &Report) -> Option<Result<Vec<Verdict>, StaleReport>> {
+        if !self.is_current(report) {
+            return Some(Err(StaleReport));
+        }
+        if report.inventory.is_some() || !report.forgotten.is_empty() || !report.dropped.is_empty() {
+            return None;
+        }
+        let verdict = |page| match self.rule(report.node, page) {
+            Ruling::Unchanged(verdict) => Some(verdict),
+            Ruling::List | Ruling::ListOrphan | Ruling::Order => None,
+        };
+        report.offered.iter().map(verdict).collect::<Option<_>>().map(Ok)
+    }
+
+    pub(super) fn apply_report(&mut self, report: &Report) -> Result<Vec<Verdict>, StaleReport> {
+        if !self.is_current(report) {
+            return Err(StaleReport);
+        }
+        let node = report.node;
+        let holder = self.holder_mut(node);
+        holder.last_report = (report.incarnation, report.sequence);
+        if report.inventory == Some(InventoryStep::Begin) {
+            holder.round += 1;
+            holder.inventory = Inventory::Running;
+        }
+        for name in &report.forgotten {
+            holder.orders.remove(name);
+        }
+        // A forgotten page can be listed if its order came from the generation before a restore.
+        for name in report.forgotten.iter().chain(&report.dropped) {
+            self.unlist_page(node, name);
+        }
+        let verdicts = report.offered.iter().map(|page| self.apply_offer(node, page)).collect();
+        let holder = self.holder_mut(node);
+        if report.inventory == Some(InventoryStep::End) && holder.inventory == Inventory::Running {
+            holder.inventory = Inventory::Done;
+            holder.recovered_in = report.incarnation;
+            self.unlist_before(node, self.round_of(node));
+            self.forget_removed_if_all_recovered();
+        }
+        Ok(verdicts)
+    }
+
+    fn is_current(&self, &Report { node, incarnation, sequence, .. }: &Report) -> bool {
+        self.journal_incarnation(node) == Some(incarnation)
+            && self.durable.holders.get(&node).is_none_or(|holder| holder.last_report < (incarnation, sequence))
+    }
+
+    fn apply_offer(&mut self, node: NodeId, page: &Page) -> Verdict {
+        match self.rule(node, page) {
+            Ruling::Unchanged(verdict) => verdict,
+            Ruling::List => {
+                self.list_page(node, &page.name);
+                self.stop_awaiting(node, &page.name);
+                Verdict::Keep
+            }
+            Ruling::ListOrphan => {
+                self.list_orphan(node, page);
+                Verdict::Keep
+            }
+            Ruling::Order => {
+                self.order_forget(node, page.name.clone());
+                Verdict::Forget
+            }
+        }
+    }
+
+    fn rule(&self, node: NodeId, Page { name, content }: &Page) -> Ruling {
+        if name.key.shard(name.namespace, self.settings.shards) != self.id {
+            // The node uses the shard count from before a restore. Another shard may list this page.
+            return Ruling::Unchanged(Verdict::Undecided);
+        }
+        if self.is_ordered(node, name) {
+            return Ruling::Unchanged(Verdict::Forget);
+        }
+        if let Some(value) = self.value_of(name).filter(|value| value.content == *content) {
+            let others = value.copies.iter().filter(|it| it.node != node && self.is_counted(it.node, it.round));
+            if others.count() >= usize::from(value.wanted) {
+                return Ruling::Order;
+            }
+            return match value.copy_on(node).filter(|own| own.round == self.round_of(node)) {
+                Some(own) if own.is(node, name) => Ruling::Unchanged(Verdict::Keep),
+                Some(_) => Ruling::Order,
+                None => Ruling::List,
+            };
+        }
+        if self.awaited_holder(node, name).is_some() {
+            return Ruling::Unchanged(Verdict::Undecided);
+        }
+        if self.is_orphan(name) { Ruling::ListOrphan } else { Ruling::Order }
+    }
+}
