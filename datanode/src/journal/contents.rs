@@ -1,0 +1,235 @@
+//! The part of the journal that all threads share: the index, reads, reservations and status.
+//!
+//! The lock is never held during I/O. A read does not pin its segment: it verifies what it read, and tries again if
+//! cleaning has moved the page in the meantime.
+
+use super::{
+    buffer::Pool,
+    disk::{Disk, is_data_loss, read_range},
+    error::{JournalError, Result},
+    files::Kind,
+    index::{Entry, Index},
+    latency::Latency,
+    record::{self, Header, Salt},
+    reservation::{Ledger, Reservation},
+};
+use bytes::Bytes;
+use parking_lot::Mutex;
+use quarry_wire::page::{Content, Page, PageName};
+use std::{collections::BTreeSet, sync::Arc};
+use tracing::error;
+
+/// Whether the journal accepts writes.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Health {
+    /// It does.
+    Writable,
+    /// It does, but recent syncs were slow or one is stuck.
+    Slow,
+    /// It does not, for the given reason.
+    Failed(String),
+}
+
+/// The state of a journal. Counters start when it is opened.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Status {
+    /// Whether the journal accepts writes.
+    pub health: Health,
+    /// The configured capacity.
+    pub capacity_bytes: u64,
+    /// The size of the records of all intact pages.
+    pub live_bytes: u64,
+    /// The bytes that can still be reserved.
+    pub free_bytes: u64,
+    /// The unused part of all reservations.
+    pub reserved_bytes: u64,
+    /// Intact pages.
+    pub pages: u64,
+    /// Damaged records and files found.
+    pub damaged: u64,
+    /// Bytes written to segments.
+    pub written_bytes: u64,
+    /// The part of them that cleaning wrote.
+    pub cleaned_bytes: u64,
+    /// Syncs of segments.
+    pub syncs: u64,
+}
+
+/// The outcome of a scrub step.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Scrubbed {
+    /// The cursor for the next step, or `None` if the pass is complete.
+    pub next: Option<PageName>,
+    /// Bytes read.
+    pub bytes: u64,
+    /// Pages read.
+    pub pages: u64,
+}
+
+/// The pages and the free space of an open journal.
+#[derive(Debug)]
+pub struct Contents {
+    pub(super) disk: Arc<dyn Disk>,
+    pub(super) pool: Pool,
+    pub(super) salt: Salt,
+    pub(super) capacity_bytes: u64,
+    pub(super) state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct State {
+    pub(super) index: Index,
+    /// Pages whose damage is not on disk yet.
+    pub(super) unrecorded: BTreeSet<PageName>,
+    pub(super) failure: Option<String>,
+    pub(super) latency: Latency,
+    pub(super) reserved: Ledger,
+    pub(super) usable_bytes: u64,
+    pub(super) damaged: u64,
+    pub(super) written_bytes: u64,
+    pub(super) cleaned_bytes: u64,
+    pub(super) syncs: u64,
+}
+
+impl State {
+    pub(super) fn check_writable(&self) -> Result<()> {
+        self.failure.clone().map_or(Ok(()), |failure| Err(JournalError::Failed(failure)))
+    }
+
+    /// Reserves `bytes`, taking as many as possible out of `source`.
+    pub(super) fn reserve(&mut self, bytes: u64, source: Option<&Reservation>) -> Result<Reservation> {
+        self.check_writable()?;
+        let covered = source.map_or(0, Reservation::remaining_bytes).min(bytes);
+        let (wanted_bytes, free_bytes) = (bytes - covered, self.free_bytes());
+        if wanted_bytes > free_bytes {
+            return Err(JournalError::NoSpace { wanted_bytes, free_bytes });
+        }
+        if let Some(source) = source {
+            source.release(covered);
+        }
+        Ok(self.reserved.reserve(bytes))
+    }
+
+    fn free_bytes(&self) -> u64 {
+        let usable_bytes = if self.failure.is_some() { 0 } else { self.usable_bytes };
+        usable_bytes.saturating_sub(self.index.live_bytes() + self.reserved.bytes())
+    }
+}
+
+impl Contents {
+    /// Reserves `payload_bytes`, plus [`RECORD_OVERHEAD_BYTES`](record::RECORD_OVERHEAD_BYTES) for each page.
+    ///
+    /// # Errors
+    /// [`JournalError::NoSpace`] if that exceeds [`Status::free_bytes`], or [`JournalError::Failed`].
+    pub fn reserve(&self, payload_bytes: u64, pages: u64) -> Result<Reservation> {
+        self.state.lock().reserve(record::records_bytes_max(payload_bytes, pages), None)
+    }
+
+    /// Describes a page that is synced and not known to be damaged.
+    pub fn content(&self, name: &PageName) -> Option<Content> {
+        self.entry(name).map(|entry| entry.page.content)
+    }
+
+    /// Up to `limit` intact pages whose names follow `after`, in name order.
+    pub fn pages(&self, after: Option<&PageName>, limit: usize) -> Vec<Page> {
+        self.state.lock().index.after(after).take(limit).map(|entry| entry.page).collect()
+    }
+
+    /// Up to `limit` pages that were found damaged. A page stays listed until it is forgotten or appended again.
+    pub fn damaged(&self, limit: usize) -> Vec<PageName> {
+        self.state.lock().index.damaged().take(limit).map(|entry| entry.page.name.clone()).collect()
+    }
+
+    /// The current state. Does not wait for the disk.
+    pub fn status(&self) -> Status {
+        let now = self.disk.now();
+        let state = self.state.lock();
+        Status {
+            health: match &state.failure {
+                Some(failure) => Health::Failed(failure.clone()),
+                None if state.latency.is_slow(now) => Health::Slow,
+                None => Health::Writable,
+            },
+            capacity_bytes: self.capacity_bytes,
+            live_bytes: state.index.live_bytes(),
+            free_bytes: state.free_bytes(),
+            reserved_bytes: state.reserved.bytes(),
+            pages: state.index.pages(),
+            damaged: state.damaged,
+            written_bytes: state.written_bytes,
+            cleaned_bytes: state.cleaned_bytes,
+            syncs: state.syncs,
+        }
+    }
+
+    /// Reads and verifies a page. Returns `None` if it is unknown or damaged. Blocks on the disk.
+    ///
+    /// # Errors
+    /// [`JournalError::Io`] for an error that does not indicate damage.
+    pub fn read(&self, name: &PageName) -> Result<Option<(Content, Bytes)>> {
+        let mut suspect = None;
+        while let Some(entry) = self.entry(name) {
+            let bytes = self.read_records(&entry, &entry)?;
+            if let Some(payload) = self.verify(&entry, &bytes) {
+                return Ok(Some((entry.page.content, bytes.slice_ref(payload))));
+            }
+            // A page is given up after two failures at one position, because a read error may be transient.
+            if suspect.replace(entry.at) == Some(entry.at) {
+                self.mark_damaged(entry);
+            }
+        }
+        Ok(None)
+    }
+
+    /// Verifies the pages after `after` until it has read `bytes`, and at least one page. Blocks on the disk.
+    ///
+    /// # Errors
+    /// As [`Self::read`].
+    pub fn scrub(&self, after: Option<PageName>, bytes: u64) -> Result<Scrubbed> {
+        let mut done = Scrubbed { next: after, bytes: 0, pages: 0 };
+        while let Some(page) = self.pages(done.next.as_ref(), 1).pop() {
+            if done.bytes >= bytes.max(1) {
+                return Ok(done);
+            }
+            self.read(&page.name)?;
+            done.bytes += record::record_bytes(&page).next_multiple_of(self.disk.block_bytes());
+            done.pages += 1;
+            done.next = Some(page.name);
+        }
+        Ok(Scrubbed { next: None, ..done })
+    }
+
+    /// Reads a segment from the record of `first` through that of `last`. Lost data makes the result short.
+    pub(super) fn read_records(&self, first: &Entry, last: &Entry) -> Result<Bytes> {
+        let file = Kind::Segment.file(first.at.segment);
+        match read_range(&*self.disk, &self.pool, &file, first.at.offset..last.payload_end()) {
+            Err(error) if is_data_loss(&error) => Ok(Bytes::new()),
+            read => read.map_err(JournalError::io("read", &file)),
+        }
+    }
+
+    /// Returns the payload if `bytes` starts with the intact record of `entry`.
+    pub(super) fn verify<'a>(&self, entry: &Entry, bytes: &'a [u8]) -> Option<&'a [u8]> {
+        let header = Header::read(self.salt, entry.at, bytes)?.ok()?;
+        record::verified_payload(header.record.page().filter(|page| **page == entry.page)?, bytes)
+    }
+
+    fn entry(&self, name: &PageName) -> Option<Entry> {
+        self.state.lock().index.get(name)
+    }
+
+    /// Does nothing if the page has moved or was forgotten.
+    fn mark_damaged(&self, entry: Entry) {
+        let (name, at) = (entry.page.name.clone(), entry.at);
+        let mut state = self.state.lock();
+        if state.index.get(&name).is_some_and(|current| current.at == at) {
+            state.damaged += 1;
+            state.unrecorded.insert(name.clone());
+            state.index.insert_damaged(entry);
+            drop(state);
+            error!(page = %name, file = Kind::Segment.file(at.segment), offset = at.offset, "journal page is damaged");
+        }
+    }
+}

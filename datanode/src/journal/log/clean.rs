@@ -1,0 +1,103 @@
+//! Cleaning: copies the live pages of a segment to the head, then recycles the segment.
+//!
+//! It runs between the writer's other operations, so no forget can come between choosing a page and copying it. It
+//! keeps no state between steps: a partly cleaned segment is still the cheapest one.
+
+use super::Log;
+use crate::journal::{
+    buffer::size,
+    error::{JournalError, Result, had_space},
+    files::Reserve,
+    index::Entry,
+    space::Candidate,
+};
+use std::collections::VecDeque;
+
+/// One step reads this much of a segment, or one larger page. It bounds the delay of a waiting append.
+const STEP_BYTES: u64 = 4 << 20;
+
+impl Log {
+    /// Does one step if it copies nothing or space is getting short. Returns whether it did.
+    pub(super) fn clean_ahead(&mut self) -> Result<bool> {
+        let live_bytes = self.contents.state.lock().index.live_bytes();
+        let is_wanted = self.files.space.wants_cleaning(self.files.used_bytes(), live_bytes);
+        self.clean_step(|candidate| is_wanted || (candidate.live_bytes == 0 && !candidate.replayed))
+    }
+
+    /// Cleans until a write of `bytes` stays within the capacity, or no segment is worth cleaning.
+    pub(super) fn make_room(&mut self, bytes: u64) -> Result<()> {
+        if bytes <= self.head.room_bytes() {
+            return Ok(());
+        }
+        self.files.measure();
+        let growth = bytes.max(self.files.space.segment_bytes);
+        // A journal above a lowered capacity only has to stop growing. Background cleaning shrinks it.
+        let limit = self.files.space.used_bytes_max().max(self.files.used_bytes());
+        while self.files.used_bytes() + if bytes > self.head.room_bytes() { growth } else { 0 } > limit {
+            match self.clean_step(|_| true) {
+                Ok(true) => {}
+                Ok(false) | Err(JournalError::NoSpace { .. } | JournalError::Io(_)) => break,
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    fn clean_step(&mut self, is_eligible: impl Fn(&Candidate) -> bool) -> Result<bool> {
+        let Some(mut victim) = self.victim(is_eligible) else { return Ok(false) };
+        if victim.replayed && !had_space(self.write_checkpoint())? {
+            let no_space = JournalError::NoSpace { wanted_bytes: self.files.space.checkpoint_bytes, free_bytes: 0 };
+            victim = self.victim(|candidate| !candidate.replayed).ok_or(no_space)?;
+        }
+        if victim.live_bytes > 0 {
+            self.copy_pages(&self.first_pages(victim.segment))?;
+        } else {
+            let is_damaged = self.contents.state.lock().index.damaged_segments.remove(&victim.segment);
+            self.files.recycle(victim.segment, is_damaged)?;
+        }
+        Ok(true)
+    }
+
+    fn victim(&self, is_eligible: impl Fn(&Candidate) -> bool) -> Option<Candidate> {
+        let state = self.contents.state.lock();
+        let sealed = self.files.segments().range(..self.head.synced().segment);
+        let candidates = sealed.map(|(&segment, &file_bytes)| Candidate {
+            segment,
+            file_bytes,
+            live_bytes: state.index.live_bytes_in(segment),
+            replayed: self.checkpoint.is_none_or(|at| segment >= at.segment),
+        });
+        let (space, budget) = (&self.files.space, self.maintenance_bytes());
+        space.victim(candidates.filter(|it| it.live_bytes.min(space.segment_bytes) <= budget && is_eligible(it)))
+    }
+
+    fn first_pages(&self, segment: u64) -> Vec<Entry> {
+        let state = self.contents.state.lock();
+        let mut entries = state.index.in_segment(segment, 0);
+        let Some(first) = entries.next() else { return Vec::new() };
+        let end = first.at.offset + STEP_BYTES;
+        [first].into_iter().chain(entries.take_while(|entry| entry.payload_end() <= end)).collect()
+    }
+
+    /// Afterwards each of `entries` has either moved or is known to be damaged.
+    fn copy_pages(&mut self, entries: &[Entry]) -> Result<()> {
+        let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return Ok(()) };
+        let bytes = self.contents.read_records(first, last)?;
+        let mut packer = self.packer();
+        for entry in entries {
+            let record = bytes.get(size(entry.at.offset - first.at.offset)..).unwrap_or_default();
+            if let Some(payload) = self.contents.verify(entry, record) {
+                packer.add_page(entry.page.clone(), payload);
+            } else if let Some((_, payload)) = self.contents.read(&entry.page.name)? {
+                // One bad sector fails the whole range, but not a read of another page in it.
+                packer.add_page(entry.page.clone(), &payload);
+            }
+        }
+        let mut batches = VecDeque::from(packer.finish());
+        while !batches.is_empty() {
+            let written = self.write_group(&mut batches, Reserve::Use)?;
+            self.contents.state.lock().cleaned_bytes += written;
+        }
+        Ok(())
+    }
+}

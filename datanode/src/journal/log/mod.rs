@@ -1,0 +1,278 @@
+//! The journal's single writer. Every method blocks on the disk and is deterministic.
+
+mod clean;
+
+use super::{
+    batch::{Batch, Packer},
+    buffer::Pool,
+    checkpoint::Encoder,
+    contents::{Contents, State},
+    disk::Disk,
+    error::{JournalError, Result, had_space},
+    files::{Files, Reserve},
+    head::Head,
+    record::{Position, Record, Salt, record_bytes},
+    recover::{Depth, recover},
+    reservation::Reservation,
+};
+use quarry_wire::page::{Content, PageName};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    iter,
+    sync::Arc,
+};
+use tracing::{error, info};
+
+/// A checkpoint unlocks the index after this many pages.
+const CHECKPOINT_CHUNK_PAGES: usize = 1024;
+
+/// The synchronous core of a journal. [`Journal`](super::Journal) drives it from a thread.
+#[derive(Debug)]
+pub struct Log {
+    contents: Arc<Contents>,
+    files: Files,
+    head: Head,
+    /// The position of the checkpoint on disk.
+    checkpoint: Option<Position>,
+    /// The size of the records after the checkpoint.
+    replay_bytes: u64,
+    /// Whether the periodic checkpoint found no space, and waits for the next tick.
+    checkpoint_postponed: bool,
+    /// Whether the disk lacks a proof that the last group was synced.
+    needs_mark: bool,
+    /// Whether a segment may have become worth cleaning. It saves a search of all segments after most appends.
+    may_clean: bool,
+}
+
+impl Log {
+    /// Recovers the journal on `disk` and syncs what it accepted. A new journal takes `random` as its salt, and writes
+    /// nothing before its first append.
+    ///
+    /// # Errors
+    /// [`JournalError::Unusable`], or the error of a disk operation. Damage is logged and counted, and is no error.
+    pub fn open(disk: Arc<dyn Disk>, capacity_bytes: u64, random: u64) -> Result<Self> {
+        let found = recover(&*disk, &Pool::default(), Depth::SinceCheckpoint)?;
+        found.damage.iter().for_each(|finding| error!(%finding, "journal is damaged"));
+        found.torn_tail.iter().for_each(|finding| info!(%finding, "journal has a torn tail"));
+        let mut files = Files::new(Arc::clone(&disk), found.listing, capacity_bytes)?;
+        if found.salt.is_some() {
+            files.sync_recovered()?;
+        }
+        if found.checkpoint.is_none() {
+            files.keep_damaged_checkpoint()?;
+        }
+        let state = State { index: found.index, damaged: found.damage.len() as u64, ..State::default() };
+        let salt = found.salt.unwrap_or(Salt(random));
+        let mut log = Self {
+            contents: Arc::new(Contents { disk, pool: Pool::default(), salt, capacity_bytes, state: state.into() }),
+            files,
+            head: Head::recovered(found.end, found.head_bytes),
+            checkpoint: found.checkpoint,
+            replay_bytes: found.replayed_bytes,
+            checkpoint_postponed: false,
+            needs_mark: found.replayed_bytes > 0,
+            may_clean: true,
+        };
+        log.update_space();
+        Ok(log)
+    }
+
+    /// The side of the journal that other threads may use.
+    #[must_use]
+    pub fn contents(&self) -> &Arc<Contents> {
+        &self.contents
+    }
+
+    /// Journals batches with one sync per segment touched, and returns an outcome for each. Skips pages that the
+    /// journal holds. A batch draws from its reservation first, then from the free space. A failed batch may be partly
+    /// journaled.
+    pub fn append(&mut self, batches: Vec<(Batch, Reservation)>) -> Vec<Result<()>> {
+        let mut packer = self.packer();
+        let mut admitted = BTreeMap::new();
+        // The charges keep the space taken until the index counts the pages.
+        let charges: Vec<_> =
+            batches.into_iter().map(|(batch, source)| self.admit(batch, &source, &mut admitted, &mut packer)).collect();
+        let written = self.guarded(|log| log.write(packer, Reserve::Keep));
+        charges.into_iter().map(|charge| charge.and_then(|_| written.clone())).collect()
+    }
+
+    /// Removes pages durably, whether intact or damaged. Ignores unknown names.
+    ///
+    /// # Errors
+    /// [`JournalError::Failed`], or [`JournalError::NoSpace`] if the file system is full and the reserve is used up.
+    pub fn forget(&mut self, names: impl IntoIterator<Item = PageName>) -> Result<()> {
+        let mut packer = self.packer();
+        for name in names.into_iter().filter(|name| self.contents.state.lock().index.knows(name)) {
+            packer.add_record(Record::Forget(name));
+        }
+        self.may_clean = true;
+        self.guarded(|log| log.write(packer, Reserve::Use))
+    }
+
+    /// Makes the damage that reads have found durable.
+    ///
+    /// # Errors
+    /// As [`Self::forget`].
+    pub fn record_damage(&mut self) -> Result<()> {
+        let names = self.contents.state.lock().unrecorded.clone();
+        let mut packer = self.packer();
+        for name in names.iter().filter(|name| self.contents.state.lock().index.is_damaged(name)) {
+            packer.add_record(Record::Damaged(name.clone()));
+        }
+        self.guarded(|log| log.write(packer, Reserve::Use))?;
+        self.contents.state.lock().unrecorded.retain(|name| !names.contains(name));
+        Ok(())
+    }
+
+    /// Does one step of background work: a checkpoint or some cleaning. Returns `false` if none was due.
+    ///
+    /// # Errors
+    /// Any error. The caller should pause before the next step.
+    pub fn maintain(&mut self) -> Result<bool> {
+        self.record_damage()?;
+        self.guarded(|log| {
+            let is_due = !log.checkpoint_postponed && log.files.space.wants_checkpoint(log.replay_bytes);
+            if is_due {
+                log.checkpoint_postponed = !had_space(log.write_checkpoint())?;
+                return Ok(true);
+            }
+            log.may_clean = log.may_clean && log.clean_ahead()?;
+            Ok(log.may_clean)
+        })
+    }
+
+    /// Does the work that is due about once a second: adapts to the file system's free space, frees idle buffers, and
+    /// records that the last group was synced, so that damage in it cannot pass for a torn tail.
+    ///
+    /// # Errors
+    /// As [`Self::forget`].
+    pub fn tick(&mut self) -> Result<()> {
+        self.contents.pool.trim();
+        self.files.measure();
+        self.checkpoint_postponed = false;
+        self.may_clean = true;
+        self.guarded(|log| {
+            if log.files.restock()? && log.needs_mark {
+                let mut packer = log.packer();
+                packer.add_record(Record::Mark);
+                log.needs_mark = !had_space(log.write(packer, Reserve::Keep))?;
+            }
+            Ok(())
+        })
+    }
+
+    /// Writes a checkpoint unless the current one covers all records.
+    ///
+    /// # Errors
+    /// As [`Self::forget`].
+    pub fn checkpoint(&mut self) -> Result<()> {
+        self.record_damage()?;
+        self.guarded(|log| if log.replay_bytes > 0 { log.write_checkpoint() } else { Ok(()) })
+    }
+
+    /// Runs `change` unless the journal has failed, and makes its failure permanent. After a failed sync the kernel may
+    /// have dropped the data, and a second sync would report success.
+    fn guarded<T>(&mut self, change: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
+        self.contents.state.lock().check_writable()?;
+        let result = change(self);
+        if let Err(JournalError::Failed(reason)) = &result {
+            error!(reason, "journal failed and accepts no writes until the node restarts");
+            self.contents.state.lock().failure = Some(reason.clone());
+        }
+        self.update_space();
+        result
+    }
+
+    fn update_space(&mut self) {
+        let mut state = self.contents.state.lock();
+        self.files.space.checkpoint_bytes = state.index.checkpoint_bytes();
+        state.usable_bytes = self.files.space.usable_bytes();
+    }
+
+    /// The allocated space that cleaning and checkpoints may use. Half a segment stays for forget records, because
+    /// other processes may take all space that the journal frees.
+    fn maintenance_bytes(&self) -> u64 {
+        (self.files.spare_bytes() + self.head.room_bytes()).saturating_sub(self.files.space.segment_bytes / 2)
+    }
+
+    fn packer(&self) -> Packer {
+        Packer::new(&self.contents.pool, self.files.space.segment_bytes)
+    }
+
+    /// Packs the pages of `batch` that are neither held nor `admitted` already, and returns the space for them.
+    fn admit(
+        &self,
+        batch: Batch,
+        source: &Reservation,
+        admitted: &mut BTreeMap<PageName, Content>,
+        packer: &mut Packer,
+    ) -> Result<Reservation> {
+        let (mut new, mut wanted, mut bytes) = (BTreeMap::new(), Vec::new(), 0);
+        for page in batch.pages() {
+            let pending = admitted.get(&page.name).or_else(|| new.get(&page.name)).copied();
+            let held = pending.or_else(|| self.contents.content(&page.name));
+            wanted.push(held.is_none());
+            if held.is_none() {
+                bytes += record_bytes(page);
+                new.insert(page.name.clone(), page.content);
+            } else if held != Some(page.content) {
+                return Err(JournalError::Mismatch);
+            }
+        }
+        let charge = self.contents.state.lock().reserve(bytes, Some(source))?;
+        admitted.extend(new);
+        packer.add_batch(batch, &wanted);
+        Ok(charge)
+    }
+
+    /// Writes records, and cleans first where they would exceed the capacity.
+    fn write(&mut self, packer: Packer, reserve: Reserve) -> Result<()> {
+        let mut batches = VecDeque::from(packer.finish());
+        while let Some(first) = batches.front() {
+            self.make_room(first.padded_bytes(self.files.space.block_bytes))?;
+            self.write_group(&mut batches, reserve)?;
+        }
+        Ok(())
+    }
+
+    /// Writes the first batch, and the following ones that fit in the same segment. Returns their size.
+    fn write_group(&mut self, batches: &mut VecDeque<Batch>, reserve: Reserve) -> Result<u64> {
+        // The first checkpoint creates the folder and stores the format and the salt.
+        if self.checkpoint.is_none() {
+            self.write_checkpoint()?;
+        }
+        let block_bytes = self.files.space.block_bytes;
+        let needed = batches.front().map_or(0, |first| first.padded_bytes(block_bytes));
+        if needed > self.head.room_bytes() {
+            self.head.roll(&mut self.files, needed, reserve)?;
+            self.may_clean = true;
+        }
+        let mut room = self.head.room_bytes();
+        let fitting = iter::from_fn(|| {
+            room = room.checked_sub(batches.front()?.padded_bytes(block_bytes))?;
+            batches.pop_front()
+        });
+        let bytes = self.head.write(&self.contents, &mut fitting.collect::<Vec<_>>())?;
+        self.replay_bytes += bytes;
+        self.needs_mark = true;
+        Ok(bytes)
+    }
+
+    fn write_checkpoint(&mut self) -> Result<()> {
+        let at = self.head.synced();
+        let mut encoder = Encoder::new(self.contents.salt, at);
+        let mut cursor = None;
+        loop {
+            let mut chunk: Vec<_> =
+                self.contents.state.lock().index.after(cursor.as_ref()).take(CHECKPOINT_CHUNK_PAGES).collect();
+            chunk.iter().for_each(|entry| encoder.add_intact(entry));
+            let Some(last) = chunk.pop() else { break };
+            cursor = Some(last.page.name);
+        }
+        encoder.add_damage(&self.contents.state.lock().index);
+        self.files.write_checkpoint(&encoder.finish(), self.maintenance_bytes())?;
+        (self.checkpoint, self.replay_bytes, self.needs_mark) = (Some(at), 0, false);
+        self.may_clean = true;
+        Ok(())
+    }
+}

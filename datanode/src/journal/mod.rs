@@ -1,0 +1,60 @@
+//! The page journal: append-only, synced segment files and an index of the pages in them.
+//!
+//! The journal stores and verifies pages. The shards decide which pages it keeps. `docs/storage.md` has the layout.
+//!
+//! Invariants:
+//!
+//! - A page enters the index only after its record is synced.
+//! - No write touches a block that holds a synced record, and no process appends to a segment of an earlier process.
+//! - A segment is recycled only if it has no live page and precedes the checkpoint, so replay does not need it.
+//! - After a failed write or sync, the journal writes and acknowledges nothing.
+//!
+//! The modules form layers:
+//!
+//! 1. Bytes: `record`, `checkpoint`, `buffer` and `batch`.
+//! 2. Decisions without I/O: `index`, `scan`, `space` and `latency`.
+//! 3. The synchronous, deterministic core over a [`Disk`]: `files`, `recover`, `inspect`, `contents`, `head` and `log`.
+//! 4. The asynchronous driver: `writer` is the thread that owns the [`Log`], and `handle` sends it requests.
+
+mod batch;
+mod buffer;
+mod checkpoint;
+mod config;
+mod contents;
+mod disk;
+mod error;
+mod files;
+mod folder;
+mod handle;
+mod head;
+mod index;
+mod inspect;
+mod latency;
+mod log;
+mod record;
+mod recover;
+mod reservation;
+mod scan;
+#[cfg(any(test, feature = "sim"))]
+mod sim;
+mod space;
+#[cfg(test)]
+mod tests;
+mod writer;
+
+pub use batch::Batch;
+pub use config::JournalConfig;
+pub use contents::{Contents, Health, Scrubbed, Status};
+pub use disk::{Disk, DiskSpace};
+pub use error::JournalError;
+pub use handle::Journal;
+pub use inspect::{CheckpointReport, PageReport, Report, SegmentReport, inspect, inspect_disk};
+pub use log::Log;
+pub use record::{RECORD_OVERHEAD_BYTES, record_bytes};
+pub use recover::Finding;
+pub use reservation::Reservation;
+#[cfg(any(test, feature = "sim"))]
+pub use sim::SimDisk;
+
+/// The name of the journal's folder inside a data node's folder.
+pub const FOLDER: &str = "journal";

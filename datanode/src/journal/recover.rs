@@ -1,0 +1,215 @@
+//! Rebuilds the index from the checkpoint and the segments after it. Recovery only reads.
+//!
+//! The sectors of one group reach the disk in any order, so an intact record after a gap does not prove damage. A gap
+//! is damage only if the checkpoint or a later group states that its position was synced. Otherwise it is a torn
+//! tail. Recovery accepts every intact record in both cases: the records of one group are independent of each other.
+
+use super::{
+    buffer::{ALIGN_BYTES, Pool},
+    checkpoint::Checkpoint,
+    disk::{Disk, read_range},
+    error::{JournalError, Result},
+    files::{CHECKPOINT, Kind, Listing},
+    index::{Entry, Index},
+    record::{Position, Salt},
+    scan::{Found, Scan, scan},
+};
+use bytes::Bytes;
+use quarry_wire::canonical::DecodeError;
+use serde::Serialize;
+use std::{fmt, ops::Range};
+
+/// A place where the journal is not intact.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+#[non_exhaustive]
+pub struct Finding {
+    /// The file's name in the journal's folder.
+    pub file: String,
+    /// The offset in the file.
+    pub offset: u64,
+    /// A description for the operator.
+    pub problem: String,
+}
+
+impl fmt::Display for Finding {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} at offset {}: {}", self.file, self.offset, self.problem)
+    }
+}
+
+/// The segments that recovery verifies.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Depth {
+    SinceCheckpoint,
+    Everything,
+}
+
+#[derive(Default)]
+pub(super) struct Recovered {
+    pub(super) listing: Listing,
+    /// `None` if the journal was never written.
+    pub(super) salt: Option<Salt>,
+    pub(super) index: Index,
+    /// The position of the checkpoint, if it is intact.
+    pub(super) checkpoint: Option<Position>,
+    pub(super) checkpoint_pages: u64,
+    /// The end of the newest segment's records, or the start of its torn tail.
+    pub(super) end: Position,
+    /// The bytes in use in the newest segment, including a torn tail.
+    pub(super) head_bytes: u64,
+    pub(super) replayed_bytes: u64,
+    pub(super) torn_tail: Option<Finding>,
+    pub(super) damage: Vec<Finding>,
+}
+
+pub(super) fn recover(disk: &dyn Disk, pool: &Pool, depth: Depth) -> Result<Recovered> {
+    let mut found = Recovered { listing: Listing::read(disk)?, ..Recovered::default() };
+    found.load_checkpoint(disk, pool)?;
+    if let Some(salt) = found.salt {
+        found.replay(disk, pool, salt, depth)?;
+    }
+    found.check_files();
+    Ok(found)
+}
+
+impl Recovered {
+    fn load_checkpoint(&mut self, disk: &dyn Disk, pool: &Pool) -> Result<()> {
+        let bytes = self.listing.checkpoint_bytes.map(|bytes| read_file(disk, pool, CHECKPOINT, bytes)).transpose()?;
+        let Some(checkpoint) = bytes.as_deref().and_then(Checkpoint::read) else {
+            if bytes.is_some() || !self.listing.segments.is_empty() {
+                let state = if bytes.is_some() { "damaged" } else { "missing" };
+                let problem = format!("the checkpoint is {state}, so all segments are replayed");
+                self.damage.push(Finding { file: CHECKPOINT.to_owned(), offset: 0, problem });
+                self.salt = Some(self.salt_from_segments(disk, pool)?);
+            }
+            return Ok(());
+        };
+        let Checkpoint { salt, at, index } = checkpoint.map_err(unknown_format(CHECKPOINT))?;
+        if at.offset > 0 && self.listing.segments.range(at.segment..).next().is_none() {
+            return Err(JournalError::Unusable(format!(
+                "the checkpoint is newer than the journal: {} is missing; restore that file, or remove the file \
+                 `{CHECKPOINT}` to start with the remaining pages",
+                Kind::Segment.file(at.segment)
+            )));
+        }
+        (self.salt, self.checkpoint, self.checkpoint_pages, self.index) = (Some(salt), Some(at), index.pages(), index);
+        Ok(())
+    }
+
+    fn salt_from_segments(&self, disk: &dyn Disk, pool: &Pool) -> Result<Salt> {
+        for &segment in self.listing.segments.keys().rev() {
+            let start = read_file(disk, pool, &Kind::Segment.file(segment), ALIGN_BYTES as u64)?;
+            if let Some(salt) = Salt::of_segment(segment, &start) {
+                return Ok(salt);
+            }
+        }
+        let problem = "neither the checkpoint nor any segment has a known format; move the folder away to start empty";
+        Err(JournalError::Unusable(problem.to_owned()))
+    }
+
+    fn replay(&mut self, disk: &dyn Disk, pool: &Pool, salt: Salt, depth: Depth) -> Result<()> {
+        let first = self.checkpoint.filter(|_| depth == Depth::SinceCheckpoint).map_or(0, |at| at.segment);
+        // A segment is applied after its successor is scanned, whose first group states where it ends.
+        let mut previous = None;
+        for (segment, bytes) in self.listing.segments.clone().split_off(&first) {
+            let file = Kind::Segment.file(segment);
+            let next = scan(salt, segment, &read_file(disk, pool, &file, bytes)?).map_err(unknown_format(&file))?;
+            if let Some(previous) = previous {
+                self.apply(previous, Some(&next));
+            }
+            previous = Some(next);
+        }
+        if let Some(last) = previous {
+            self.apply(last, None);
+        }
+        Ok(())
+    }
+
+    fn apply(&mut self, scan: Scan, next: Option<&Scan>) {
+        let segment = scan.segment;
+        let checkpoint = self.checkpoint.unwrap_or_default();
+        let stated = [Some(&scan), next].into_iter().filter_map(|scan| scan?.synced.get(&segment).copied());
+        let synced = stated.chain((checkpoint.segment == segment).then_some(checkpoint.offset)).max().unwrap_or(0);
+        let mut torn = None;
+        for (range, found) in scan.items {
+            let at = Position { segment, offset: range.start };
+            if matches!(found, Found::End) {
+                self.head_bytes = at.offset.max(synced);
+            }
+            match found {
+                Found::Intact(record) if at >= checkpoint => {
+                    self.replayed_bytes += range.end - range.start;
+                    self.index.apply(at, record);
+                }
+                Found::Intact(_) => {}
+                found if at.offset < synced || !self.indexed_in(segment, &range).is_empty() => {
+                    self.apply_damage(at, &range, found);
+                }
+                Found::End => {}
+                Found::Gap | Found::BadPayload(_) => torn = torn.or(Some(at)),
+            }
+        }
+        self.end = torn.unwrap_or(Position { segment, offset: self.head_bytes });
+        self.torn_tail = torn.map(|at| finding(at, "the last write is incomplete".to_owned()));
+    }
+
+    fn apply_damage(&mut self, at: Position, range: &Range<u64>, found: Found) {
+        let mut lost = self.indexed_in(at.segment, range);
+        let problem = if let Found::BadPayload(page) = found {
+            let problem = format!("the payload of {} fails its checksum", page.name);
+            lost.extend((Some(at) >= self.checkpoint).then_some(Entry { page, at }));
+            problem
+        } else {
+            "synced records are unreadable".to_owned()
+        };
+        self.report(at, problem, lost);
+    }
+
+    /// Reports missing and truncated segments. It runs after replay, which empties the segments that were recycled.
+    fn check_files(&mut self) {
+        let newest = self.listing.newest_segment();
+        let first = self.checkpoint.map_or(newest, |at| at.segment + u64::from(at.offset == 0)).max(1);
+        let older: Vec<_> = self.index.live_segments().take_while(|segment| *segment < first).collect();
+        for segment in older.into_iter().chain(first..=newest) {
+            let bytes = self.listing.segments.get(&segment).copied();
+            let at = Position { segment, offset: bytes.unwrap_or(0) };
+            let is_cut = |entry: &Entry| entry.payload_end() > at.offset;
+            let lost: Vec<_> = self.index.in_segment(segment, 0).rev().take_while(is_cut).collect();
+            if bytes.is_none() {
+                self.report(at, "the segment is missing".to_owned(), lost);
+            } else if !lost.is_empty() {
+                self.report(at, "the segment is truncated".to_owned(), lost);
+            }
+        }
+        if self.end.segment < newest {
+            (self.end, self.head_bytes) = (Position { segment: newest, offset: 0 }, 0);
+        }
+        self.index.damaged_segments.retain(|segment| self.listing.segments.contains_key(segment));
+    }
+
+    fn indexed_in(&self, segment: u64, range: &Range<u64>) -> Vec<Entry> {
+        self.index.in_segment(segment, range.start).take_while(|entry| entry.at.offset < range.end).collect()
+    }
+
+    fn report(&mut self, at: Position, problem: String, lost: Vec<Entry>) {
+        self.damage.push(finding(at, problem));
+        self.index.damaged_segments.insert(at.segment);
+        lost.into_iter().for_each(|entry| self.index.insert_damaged(entry));
+    }
+}
+
+fn finding(at: Position, problem: String) -> Finding {
+    Finding { file: Kind::Segment.file(at.segment), offset: at.offset, problem }
+}
+
+fn unknown_format(file: &str) -> impl FnOnce(DecodeError) -> JournalError {
+    move |error| {
+        JournalError::Unusable(format!("{file} has an unknown format ({error}); use the release that wrote it"))
+    }
+}
+
+/// Reads the first `bytes` of a file. A read error fails recovery, because it may be transient and could hide the
+/// only record of a page.
+fn read_file(disk: &dyn Disk, pool: &Pool, file: &str, bytes: u64) -> Result<Bytes> {
+    read_range(disk, pool, file, 0..bytes).map_err(JournalError::io("read", file))
+}
