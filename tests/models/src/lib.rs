@@ -4,6 +4,12 @@
 //! detects them.
 
 #[cfg(test)]
+mod bulk;
+#[cfg(test)]
+mod durable;
+#[cfg(test)]
+mod set;
+#[cfg(test)]
 mod voter;
 
 use std::{collections::HashSet, hash::Hash};
@@ -59,4 +65,16 @@ pub fn check<M: Model>(model: &M) -> Result<usize, Counterexample<M::Action>> {
         index += 1;
     }
     Ok(seen.len())
+}
+
+/// Disables an action, through `?`, unless `condition` holds.
+#[cfg(test)]
+fn require(condition: bool) -> Option<()> {
+    condition.then_some(())
+}
+
+/// Whether `QUARRY_ABUSE_TIMES` asks for the wider bounds.
+#[cfg(test)]
+fn is_long_form() -> bool {
+    std::env::var("QUARRY_ABUSE_TIMES").is_ok_and(|times| times.parse::<u32>().is_ok_and(|times| times > 1))
 }

@@ -4,7 +4,7 @@
 //! that takes no step is down, so crashes need no action. Bounds: two terms, one entry, one lost folder. Changes of
 //! members are not modelled.
 
-use crate::{Model, check};
+use crate::{Model, check, require};
 
 const NODES: usize = 3;
 const TERMS: u8 = 2;
@@ -80,10 +80,6 @@ impl Voter {
     fn may_vote(self, node: &Node) -> bool {
         self == Self::NoMark || node.mark.is_some()
     }
-}
-
-fn require(condition: bool) -> Option<()> {
-    condition.then_some(())
 }
 
 fn pairs() -> impl Iterator<Item = (usize, usize)> {
