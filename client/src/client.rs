@@ -50,6 +50,11 @@ impl NamespaceSpec {
     pub fn cache(name: impl Into<String>) -> Self {
         Self { name: name.into(), class: Class::Cache, copies: 2, least: None, quota_bytes: None }
     }
+
+    /// A namespace of class durable with two copies: a put returns once two nodes have synced the value to disk.
+    pub fn durable(name: impl Into<String>) -> Self {
+        Self { class: Class::Durable, ..Self::cache(name) }
+    }
 }
 
 impl Client {

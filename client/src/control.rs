@@ -20,7 +20,10 @@ use quarry_cluster::{
 };
 use quarry_proto::{
     refusal::Refusal,
-    v1::{self, control_client::ControlClient, data_node_client::DataNodeClient},
+    v1::{
+        self, control_client::ControlClient, data_node_client::DataNodeClient, durability_client::DurabilityClient,
+        journal_client::JournalClient,
+    },
 };
 use quarry_trust::{Expect, Trust};
 use quarry_wire::{ids::NodeId, keyring::Keyring, limits::MESSAGE_BYTES_MAX};
@@ -44,6 +47,22 @@ const DESCRIBE_TIMEOUT_INITIAL: Duration = Duration::from_millis(500);
 
 pub(crate) type Meta = ControlClient<Link>;
 pub(crate) type Node = DataNodeClient<Link>;
+
+fn meta(link: Link) -> Meta {
+    ControlClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX)
+}
+
+fn data_node(link: Link) -> Node {
+    DataNodeClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX)
+}
+
+pub(crate) fn durability(link: Link) -> DurabilityClient<Link> {
+    DurabilityClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX)
+}
+
+pub(crate) fn journal(link: Link) -> JournalClient<Link> {
+    JournalClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX)
+}
 
 /// The control-plane client: channels, cached leaders and the cluster view.
 #[derive(Debug)]
@@ -102,14 +121,35 @@ impl Control {
         &self.view
     }
 
+    /// The number of shards. It changes only with a restore.
+    pub(crate) fn shards(&self) -> u32 {
+        self.view.read().shards()
+    }
+
     /// Calls the leader of `group` and retries transient failures until `deadline`.
-    pub(crate) async fn call_leader<Q, R, F>(
+    pub(crate) fn call_leader<Q, R, F>(
         &self,
         group: u32,
         method: &'static str,
         request: &Q,
         deadline: Instant,
         send: impl Fn(Meta, Request<Q>) -> F,
+    ) -> impl Future<Output = Result<R, CallError>>
+    where
+        Q: Clone,
+        F: Future<Output = Result<Response<R>, Status>>,
+    {
+        self.call_leader_over(group, method, request, deadline, move |link, request| send(meta(link), request))
+    }
+
+    /// Like [`Control::call_leader`], for any service of the node.
+    pub(crate) async fn call_leader_over<Q, R, F>(
+        &self,
+        group: u32,
+        method: &'static str,
+        request: &Q,
+        deadline: Instant,
+        send: impl Fn(Link, Request<Q>) -> F,
     ) -> Result<R, CallError>
     where
         Q: Clone,
@@ -125,7 +165,7 @@ impl Control {
         method: &'static str,
         request: &Q,
         deadline: Instant,
-        send: impl Fn(Meta, Request<Q>) -> F,
+        send: impl Fn(Link, Request<Q>) -> F,
         search: &mut LeaderSearch,
     ) -> Result<R, CallError>
     where
@@ -144,6 +184,11 @@ impl Control {
             Err(failed) => {
                 let what = format!("the leader of group {group}");
                 if failed.is_final {
+                    if matches!(&failed.last, Fault::Refused(refusal) if retry::is_misrouted(refusal)) {
+                        // The caller regroups its keys if this reveals another shard count.
+                        self.describe(deadline).await?;
+                    }
+
                     return Err(failed.last.into_error(&what));
                 }
                 Err(timeout_error(failed.last, &what, call.contacted.summary(group, &self.metas())))
@@ -173,25 +218,39 @@ impl Control {
         method: &'static str,
         message: Q,
         deadline: Instant,
-        send: &impl Fn(Meta, Request<Q>) -> F,
+        send: &impl Fn(Link, Request<Q>) -> F,
     ) -> Result<R, Fault>
     where
         F: Future<Output = Result<Response<R>, Status>>,
     {
-        let client =
-            ControlClient::new(self.channel(address, Expect::META)?).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        let link = self.channel(address, Expect::META)?;
         let until = deadline.min(Instant::now() + self.attempt);
-        self.send_once(address, method, message, until, |request| send(client.clone(), request)).await
+        self.send_once(address, method, message, until, |request| send(link.clone(), request)).await
     }
 
     /// One attempt at one data node, until `deadline`.
-    pub(crate) async fn try_node<Q, R, F>(
+    pub(crate) fn try_node<Q, R, F>(
         &self,
         node: NodeId,
         method: &'static str,
         message: Q,
         deadline: Instant,
         send: impl Fn(Node, Request<Q>) -> F,
+    ) -> impl Future<Output = Result<R, Fault>>
+    where
+        F: Future<Output = Result<Response<R>, Status>>,
+    {
+        self.try_node_over(node, method, message, deadline, move |link, request| send(data_node(link), request))
+    }
+
+    /// Like [`Control::try_node`], for any service of the node.
+    pub(crate) async fn try_node_over<Q, R, F>(
+        &self,
+        node: NodeId,
+        method: &'static str,
+        message: Q,
+        deadline: Instant,
+        send: impl Fn(Link, Request<Q>) -> F,
     ) -> Result<R, Fault>
     where
         F: Future<Output = Result<Response<R>, Status>>,
@@ -208,9 +267,8 @@ impl Control {
                 })?
             }
         };
-        let client = DataNodeClient::new(self.channel(&address, Expect::data_node(node))?)
-            .max_decoding_message_size(MESSAGE_BYTES_MAX);
-        self.send_once(&address, method, message, deadline, |request| send(client.clone(), request)).await
+        let link = self.channel(&address, Expect::data_node(node))?;
+        self.send_once(&address, method, message, deadline, |request| send(link.clone(), request)).await
     }
 
     async fn send_once<Q, R, F>(
@@ -245,7 +303,7 @@ impl Control {
         }
         let attempt = |address: String, until| async move {
             let request = v1::DescribeRequest { seen: self.view.read().seen() };
-            let send = |mut meta: Meta, request| async move { meta.describe(request).await };
+            let send = |link, request| async move { meta(link).describe(request).await };
             let reply = self.try_meta(&address, "Describe", request, until, &send).await;
             self.apply_describe(reply.map_err(DescribeError::Call)?).map_err(DescribeError::Rejected)
         };
@@ -328,7 +386,7 @@ impl Control {
     ///
     /// After an idle period the cached log time is stale and the group refuses the ID. The command is then retried
     /// under a new ID until the deadline, unless it may already have executed and a duplicate is harmful.
-    pub(crate) async fn command<Q, R, F>(
+    pub(crate) fn command<Q, R, F>(
         &self,
         group: u32,
         method: &'static str,
@@ -336,6 +394,23 @@ impl Control {
         make: impl Fn(v1::RequestId) -> Q,
         deadline: Instant,
         send: impl Fn(Meta, Request<Q>) -> F,
+    ) -> impl Future<Output = Result<R, CallError>>
+    where
+        Q: Clone,
+        F: Future<Output = Result<Response<R>, Status>>,
+    {
+        self.command_over(group, method, duplicate, make, deadline, move |link, request| send(meta(link), request))
+    }
+
+    /// Like [`Control::command`], for any service of the node.
+    pub(crate) async fn command_over<Q, R, F>(
+        &self,
+        group: u32,
+        method: &'static str,
+        duplicate: Duplicate,
+        make: impl Fn(v1::RequestId) -> Q,
+        deadline: Instant,
+        send: impl Fn(Link, Request<Q>) -> F,
     ) -> Result<R, CallError>
     where
         Q: Clone,

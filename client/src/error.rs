@@ -6,7 +6,11 @@
 use crate::provider::NotReady;
 use quarry_fabric::FabricError;
 use quarry_proto::refusal::Refusal;
-use quarry_wire::{ids::NodeId, key::KeyLengthError, version::Version};
+use quarry_wire::{
+    ids::NodeId,
+    key::{Key, KeyLengthError},
+    version::Version,
+};
 use std::time::Duration;
 
 /// A failed call to a meta or data node. The per-operation errors wrap it.
@@ -149,7 +153,7 @@ pub enum PutError {
         /// The current version, if the key exists.
         current: Option<Version>,
     },
-    /// Memory or quota is exhausted.
+    /// Memory, quota or journal space is exhausted.
     #[error("no space in {resource}{}", retry_after.map_or_else(String::new, |after| format!("; try again in {after:?}")))]
     NoSpace {
         /// The exhausted resource.
@@ -193,6 +197,16 @@ pub enum PutError {
     /// libfabric cannot be used on this machine.
     #[error(transparent)]
     Fabric(#[from] FabricError),
+    /// A [`PutOptions`](crate::PutOptions) setting is out of range, or the namespace is not durable.
+    #[error("the put option {option} needs {expected}, found {found}")]
+    InvalidOption {
+        /// The name of the option.
+        option: &'static str,
+        /// The requirement.
+        expected: &'static str,
+        /// The rejected value.
+        found: String,
+    },
 }
 
 /// Why a value was not read.
@@ -244,6 +258,18 @@ pub enum GetError {
     /// libfabric cannot be used on this machine.
     #[error(transparent)]
     Fabric(#[from] FabricError),
+    /// The durable value exists, but its holders were silent, dead or recovering until the deadline.
+    #[error("the value is waiting for a holder ({}): try again when one is back", node_list(holders))]
+    Waiting {
+        /// The nodes that hold a copy.
+        holders: Vec<NodeId>,
+    },
+    /// The durable value exists, but no node holds a copy any more.
+    #[error("version {version} is lost, no node holds a copy: replace or delete the key")]
+    Lost {
+        /// The lost version.
+        version: Version,
+    },
 }
 
 /// Why creating, renewing or releasing a pin failed.
@@ -274,6 +300,12 @@ pub enum PinError {
     /// A call to the cluster failed.
     #[error(transparent)]
     Call(CallError),
+    /// A durable value could not be loaded into memory, where a pin would keep it.
+    #[error("the value of {key} is not in memory and cannot be pinned now: pin fewer keys, or get it without a pin")]
+    NotResident {
+        /// The first such key.
+        key: Key,
+    },
 }
 
 /// Why a key was not deleted.
@@ -366,4 +398,8 @@ impl From<CallError> for DeleteError {
 
 pub(crate) fn untrusted(why: &str) -> CallError {
     CallError::Untrusted { why: why.to_owned() }
+}
+
+fn node_list(nodes: &[NodeId]) -> String {
+    nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }

@@ -26,7 +26,9 @@
 //! | data paths | `read`, `write`, `remove` | descriptors, leases and checks; slabs, frames and commits; deletes |
 //! | transports | `session`, `endpoints` | requests to the cluster; one-sided operations on the fabric |
 //!
-//! The client does not support objects larger than a slot, journaled copies or encryption.
+//! A durable value without a readable copy in memory is streamed from a holder's journal by RPC, with the same checks.
+//!
+//! The client does not support objects larger than a slot, or encryption.
 #![warn(missing_docs)]
 
 mod buffers;
@@ -44,6 +46,7 @@ mod namespace;
 mod options;
 mod pins;
 mod provider;
+mod put_options;
 mod read;
 mod remove;
 mod request_ids;
@@ -65,6 +68,7 @@ pub use metrics::describe_metrics;
 pub use namespace::Namespace;
 pub use options::Options;
 pub use pins::Pin;
+pub use put_options::PutOptions;
 pub use quarry_fabric::FabricError;
 pub use quarry_proto::refusal::Refusal;
 pub use quarry_wire::{
@@ -76,5 +80,5 @@ pub use quarry_wire::{
 };
 pub use reserve::{Reserved, ReservedMany};
 pub use stats::{PutTime, Stats};
-pub use types::{CopyStat, Got, Listed, Page, PutItem, PutMode, Stat, Value};
+pub use types::{Availability, CopyStat, Got, JournaledCopy, Listed, Page, PutItem, PutMode, Stat, Status, Value};
 pub use view::NamespaceInfo;

@@ -12,6 +12,7 @@ const PUT_VALUES: &str = "quarry_client_put_values_total";
 const GET_VALUES: &str = "quarry_client_get_values_total";
 const PUT_BYTES: &str = "quarry_client_put_bytes_total";
 const GET_BYTES: &str = "quarry_client_get_bytes_total";
+const JOURNAL_READ_BYTES: &str = "quarry_client_journal_read_bytes_total";
 const CALLS: &str = "quarry_client_calls_total";
 pub(crate) const RETRIES: &str = "quarry_client_retries_total";
 pub(crate) const WRITTEN_BYTES: &str = "quarry_client_fabric_written_bytes_total";
@@ -32,6 +33,7 @@ pub fn describe_metrics() {
     describe_counter!(GET_VALUES, Unit::Count, "Keys read, by result: found, absent, error.");
     describe_counter!(PUT_BYTES, Unit::Bytes, "Bytes of the values that were put, copies not counted.");
     describe_counter!(GET_BYTES, Unit::Bytes, "Bytes of the values read.");
+    describe_counter!(JOURNAL_READ_BYTES, Unit::Bytes, "Bytes of the values streamed from journals.");
     describe_counter!(CALLS, Unit::Count, "Calls sent to meta and data nodes, by method; every attempt counts.");
     describe_counter!(RETRIES, Unit::Count, "Attempts beyond the first, of calls and of puts.");
     describe_counter!(WRITTEN_BYTES, Unit::Bytes, "Bytes of completed one-sided writes, all copies.");
@@ -62,6 +64,7 @@ pub(crate) struct Meters {
     get_failed: Counter,
     put_bytes: Counter,
     get_bytes: Counter,
+    journal_read_bytes: Counter,
 }
 
 impl Default for Meters {
@@ -76,6 +79,7 @@ impl Default for Meters {
             get_failed: counter!(GET_VALUES, "result" => "error"),
             put_bytes: counter!(PUT_BYTES),
             get_bytes: counter!(GET_BYTES),
+            journal_read_bytes: counter!(JOURNAL_READ_BYTES),
         }
     }
 }
@@ -96,6 +100,11 @@ impl Meters {
                 }
             }
         }
+    }
+
+    /// Records a value that was streamed from a journal.
+    pub(crate) fn record_journal_read(&self, bytes: u64) {
+        self.journal_read_bytes.increment(bytes);
     }
 
     /// Records a completed get call. `results` holds the length of each value found.

@@ -5,10 +5,11 @@ use crate::{
     calls,
     error::{CallError, DeleteError, GetError, PinError, PutError},
     pins::{self, Pin},
+    put_options::PutOptions,
     read, remove,
     reserve::{self, Reserved, ReservedMany},
     shared::Shared,
-    types::{Got, Page, PutItem, PutMode, Stat, Value},
+    types::{Got, Page, PutItem, PutMode, Stat, Status, Value},
     view::NamespaceInfo,
 };
 use bytes::Bytes;
@@ -35,11 +36,12 @@ pub struct Namespace {
     shared: Arc<Shared>,
     info: Arc<NamespaceInfo>,
     fresh: bool,
+    put_options: PutOptions,
 }
 
 impl Namespace {
     pub(crate) fn new(shared: Arc<Shared>, info: NamespaceInfo) -> Self {
-        Self { shared, info: Arc::new(info), fresh: false }
+        Self { shared, info: Arc::new(info), fresh: false, put_options: PutOptions::new() }
     }
 
     /// The settings of this namespace.
@@ -52,6 +54,13 @@ impl Namespace {
     #[must_use]
     pub fn fresh(&self) -> Self {
         Self { fresh: true, ..self.clone() }
+    }
+
+    /// Returns a handle whose puts and reservations use `options`. They fail with [`PutError::InvalidOption`] if an
+    /// option is out of range, or is set for a cache namespace.
+    #[must_use]
+    pub fn with_put_options(&self, options: PutOptions) -> Self {
+        Self { put_options: options, ..self.clone() }
     }
 
     /// Writes a value under a new key. Returns its version once the copies are committed.
@@ -82,7 +91,10 @@ impl Namespace {
         let (session, began) = (&self.shared.session, Instant::now());
         let lengths: Vec<usize> = items.iter().map(|item| item.bytes.len()).collect();
         calls::call(session, "put", async {
-            let results = Box::pin(self.shared.writer.put_many(self.info.id, items)).await;
+            let results = match self.put_options.check(self.info.class) {
+                Ok(terms) => Box::pin(self.shared.writer.put_many(self.info.id, terms, items)).await,
+                Err(error) => vec![Err(error); items.len()],
+            };
             session.counters.meters.record_put(began.elapsed(), &lengths, &results);
             results
         })
@@ -97,7 +109,7 @@ impl Namespace {
     /// [`PutError::TooLarge`], [`PutError::InvalidKey`], or [`PutError::Deadline`] if the window stays full.
     pub async fn reserve(&self, key: impl AsRef<[u8]>, payload_bytes: usize) -> Result<Reserved, PutError> {
         let wanted = [(Key::new(key)?, payload_bytes)];
-        let one = reserve::reserve_many(&self.shared, self.info.id, &wanted).await?;
+        let one = self.reserve_many(&wanted).await?;
         Ok(Reserved::try_from(one).expect("one frame was requested"))
     }
 
@@ -107,10 +119,12 @@ impl Namespace {
     /// # Errors
     /// As for [`reserve`](Self::reserve), and [`PutError::WindowExceeded`] if the frames exceed the window size.
     pub async fn reserve_many(&self, wanted: &[(Key, usize)]) -> Result<ReservedMany, PutError> {
-        reserve::reserve_many(&self.shared, self.info.id, wanted).await
+        reserve::reserve_many(&self.shared, self.info.id, self.put_options.check(self.info.class)?, wanted).await
     }
 
     /// Reads a value; `None` if the key does not exist.
+    ///
+    /// A durable value without a readable copy in memory is read from a holder's journal.
     ///
     /// # Errors
     /// See [`GetError`]. Unverified data is never returned.
@@ -209,6 +223,22 @@ impl Namespace {
     pub async fn stat_many(&self, keys: &[Key]) -> Vec<Result<Option<Stat>, GetError>> {
         let session = &self.shared.session;
         calls::call(session, "stat", Box::pin(read::probe::stat_many(session, self.info.id, keys))).await
+    }
+
+    /// Returns a value's availability and holders; `None` if the key does not exist. Has the consistency of a
+    /// [`fresh`](Self::fresh) get, but neither loads the value nor waits for a holder.
+    ///
+    /// # Errors
+    /// See [`GetError`]. A waiting or lost value is not an error here.
+    pub async fn status(&self, key: impl AsRef<[u8]>) -> Result<Option<Status>, GetError> {
+        let mut results = self.status_many(&[Key::new(key)?]).await;
+        results.pop().unwrap_or(Err(GetError::Call(CallError::Closed)))
+    }
+
+    /// Like [`status`](Self::status) for many keys, batched by shard. Returns one result per key, in order.
+    pub async fn status_many(&self, keys: &[Key]) -> Vec<Result<Option<Status>, GetError>> {
+        let session = &self.shared.session;
+        calls::call(session, "status", Box::pin(read::probe::status_many(session, &self.info, keys))).await
     }
 
     /// Lists the keys that start with `prefix` and sort after `after`, in byte order.

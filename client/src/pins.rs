@@ -38,7 +38,8 @@ use tokio::time::Instant;
 /// holds cluster memory, so release it after reading. Dropping it releases it in the background;
 /// [`release`](Self::release) waits for the result.
 ///
-/// A pin does not protect copies against a restart of their holders.
+/// A pin does not protect copies against a restart of their holders. A durable value is then read from a journal as
+/// long as its pinned version is current; otherwise the read fails.
 #[derive(Debug)]
 pub struct Pin {
     shared: Arc<Shared>,
@@ -104,6 +105,23 @@ pub(crate) async fn pin(
 ) -> Result<Pin, PinError> {
     let session = &shared.session;
     let (ms, deadline) = (duration_ms(duration)?, session.deadline()?);
+    loop {
+        let shards = session.control.shards();
+        let pinned = pin_once(shared, namespace, keys, ms, deadline).await;
+        if session.control.shards() == shards {
+            return pinned;
+        }
+    }
+}
+
+async fn pin_once(
+    shared: &Arc<Shared>,
+    namespace: NamespaceId,
+    keys: &[Key],
+    ms: u32,
+    deadline: Instant,
+) -> Result<Pin, PinError> {
+    let session = &shared.session;
     let calls = group(session, namespace, keys);
     let sent = calls.into_iter().map(|batch| call(session, namespace, batch, ms, deadline));
     let mut pin = Pin { shared: Arc::clone(shared), namespace, parts: Vec::new(), positions: HashMap::new() };
@@ -119,9 +137,12 @@ pub(crate) async fn pin(
             Err(error) => failure = Some(error),
         }
     }
-    match failure {
-        // Dropping `pin` releases the parts that succeeded.
-        Some(error) => Err(error.into()),
+    // Dropping `pin` releases the parts that succeeded.
+    if let Some(error) = failure {
+        return Err(error.into());
+    }
+    match pin.parts.iter().find_map(ShardPin::unpinned_key) {
+        Some(key) => Err(PinError::NotResident { key: key.clone() }),
         None => Ok(pin),
     }
 }
@@ -331,6 +352,15 @@ impl Drop for Pin {
 }
 
 impl ShardPin {
+    /// A key that has a value, but no copy in memory for the pin to keep.
+    fn unpinned_key(&self) -> Option<&Key> {
+        self.keys
+            .iter()
+            .zip(&self.reply.items)
+            .find(|(_, item)| item.found && item.copies.is_empty())
+            .map(|(key, _)| key)
+    }
+
     /// Verifies the shard's reply under the newest revocation list. Returns one result per key.
     async fn verify(
         &self,

@@ -1,6 +1,12 @@
 //! Batched deletes. A delete with an unknown outcome is reported as indeterminate and never gets a new request ID.
 
-use crate::{error::DeleteError, read::cache::Cache, request_ids::Duplicate, session::Session};
+use crate::{
+    error::{CallError, DeleteError},
+    read::cache::Cache,
+    request_ids::Duplicate,
+    retry,
+    session::Session,
+};
 use bytes::Bytes;
 use futures::future::join_all;
 use parking_lot::Mutex;
@@ -31,7 +37,34 @@ pub(crate) async fn delete_many(
         Ok(deadline) => deadline,
         Err(error) => return items.iter().map(|_| Err(DeleteError::from(error.clone()))).collect(),
     };
-    let shards = session.control.view().read().shards();
+    let keys: Vec<Key> = items.iter().map(|(key, _)| key.clone()).collect();
+    cache.lock().invalidate(namespace, &keys, session.options.clock.boot());
+    let shards = session.control.shards();
+    let mut results = send_all(session, namespace, shards, &items, deadline).await;
+    if session.control.shards() != shards {
+        let (refused, items): (Vec<_>, Vec<_>) =
+            results.iter_mut().zip(items).filter(|(result, _)| is_misrouted(result)).unzip();
+        let repeated = send_all(session, namespace, session.control.shards(), &items, deadline).await;
+        for (result, repeated) in refused.into_iter().zip(repeated) {
+            *result = repeated;
+        }
+    }
+    cache.lock().invalidate(namespace, &keys, session.options.clock.boot());
+    results
+}
+
+fn is_misrouted(result: &Deleted) -> bool {
+    matches!(result, Err(DeleteError::Call(CallError::Refused(refusal))) if retry::is_misrouted(refusal))
+}
+
+/// Sends the items to their shards. One result per item, in order.
+async fn send_all(
+    session: &Session,
+    namespace: NamespaceId,
+    shards: u32,
+    items: &[(Key, Option<Version>)],
+    deadline: Instant,
+) -> Vec<Deleted> {
     let mut calls: Vec<Call> = Vec::new();
     let mut filling: BTreeMap<u32, usize> = BTreeMap::new();
     for (index, (key, expected)) in items.iter().enumerate() {
@@ -56,16 +89,13 @@ pub(crate) async fn delete_many(
         call.items
             .push(v1::DeleteItem { key: Bytes::copy_from_slice(key.as_bytes()), expected: expected.map(Into::into) });
     }
-    let keys: Vec<Key> = items.into_iter().map(|(key, _)| key).collect();
-    cache.lock().invalidate(namespace, &keys, session.options.clock.boot());
     let sent = calls.into_iter().map(|call| call.send(session, namespace, deadline));
-    let mut results: Vec<Option<Deleted>> = keys.iter().map(|_| None).collect();
+    let mut results: Vec<Option<Deleted>> = items.iter().map(|_| None).collect();
     for (indexes, outcomes) in join_all(sent).await {
         for (index, outcome) in indexes.into_iter().zip(outcomes) {
             results[index] = Some(outcome);
         }
     }
-    cache.lock().invalidate(namespace, &keys, session.options.clock.boot());
     let missing = || DeleteError::Indeterminate { why: "the reply has no result for this key".to_owned() };
     results.into_iter().map(|result| result.unwrap_or_else(|| Err(missing()))).collect()
 }

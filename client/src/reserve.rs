@@ -4,7 +4,7 @@
 //! so two calls cannot deadlock on partial allocations. Slots are assigned only by the put, so filling has no time
 //! limit.
 
-use crate::{calls, error::PutError, shared::Shared, types::PutMode, write::pool_key::SlabPoolKey};
+use crate::{calls, error::PutError, put_options::Terms, shared::Shared, types::PutMode, write::pool_key::SlabPoolKey};
 use quarry_fabric::SoleSpan;
 use quarry_wire::{frame::header_bytes, ids::NamespaceId, key::Key, version::Version};
 use std::{
@@ -98,14 +98,15 @@ pub struct ReservedMany {
 pub(crate) async fn reserve_many(
     shared: &Arc<Shared>,
     namespace: NamespaceId,
+    terms: Terms,
     wanted: &[(Key, usize)],
 ) -> Result<ReservedMany, PutError> {
     let (session, window) = (&shared.session, shared.writer.window());
     let deadline = session.deadline().map_err(PutError::from)?;
-    let shards = session.control.view().read().shards();
+    let shards = session.control.shards();
     let mut by_pool: BTreeMap<SlabPoolKey, Vec<usize>> = BTreeMap::new();
     for (index, (key, length)) in wanted.iter().enumerate() {
-        let pool_key = SlabPoolKey::of(namespace, key, *length as u64, shards)?;
+        let pool_key = SlabPoolKey::of(namespace, terms, key, *length as u64, shards)?;
         by_pool.entry(pool_key).or_insert_with(|| Vec::with_capacity(wanted.len() - index)).push(index);
     }
     let mut frames: Vec<(Key, Range<usize>)> = wanted.iter().map(|(key, _)| (key.clone(), 0..0)).collect();

@@ -16,8 +16,6 @@ pub(crate) use quarry_cluster::backoff as pause;
 
 /// Rewrites after `StaleVersion` before it is reported.
 const STALE_MAX: u32 = 8;
-/// Maximum slots that one put may use, even if time remains.
-const SLOTS_MAX: u32 = 16;
 
 /// Why an RPC attempt failed.
 #[derive(Clone, Debug, PartialEq)]
@@ -95,6 +93,11 @@ impl Fault {
             Self::TimedOut => CallError::Unreachable { what: what.to_owned(), last: "no answer in time".to_owned() },
         }
     }
+}
+
+/// Whether a request was refused because it assumes another shard count.
+pub(crate) fn is_misrouted(refusal: &Refusal) -> bool {
+    matches!(refusal, Refusal::WrongShard(_)) || matches!(refusal, Refusal::Malformed(it) if it.field == "shard")
 }
 
 /// What to do after a Commit call failed as a whole. The entries stay in their slots in any case.
@@ -186,6 +189,24 @@ pub(crate) enum AttemptResult {
     Resolved(Option<Version>),
 }
 
+impl AttemptResult {
+    /// Whether other slots of the same slab would probably fail too.
+    pub(crate) const fn condemns_slab(&self) -> bool {
+        match self {
+            Self::Outcome { outcome, .. } => matches!(
+                outcome,
+                Outcome::GrantExpired
+                    | Outcome::Sealed
+                    | Outcome::NotEnoughHolders { .. }
+                    | Outcome::UnknownGrant(_)
+                    | Outcome::NotConfirmed(_)
+            ),
+            Self::NoReply { .. } | Self::TooFewWritten { .. } => true,
+            Self::Resolved(_) => false,
+        }
+    }
+}
+
 /// The retry state of a put.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PutProgress {
@@ -226,12 +247,16 @@ pub(crate) fn after_put(attempt: &AttemptResult, progress: &PutProgress) -> PutS
     let own = progress.own;
     let indeterminate = |why: String| PutStep::GiveUp(PutError::Indeterminate { version: own, why });
     let retry = |after: Duration, action: RetryAction, last: String| {
-        if after >= progress.left || progress.slots >= SLOTS_MAX {
+        if after >= progress.left {
             return PutStep::GiveUp(PutError::Deadline { last });
         }
         PutStep::Retry { after, action }
     };
-    let another_grant = |last: String| retry(pause(progress.slots.saturating_sub(1)), RetryAction::NewGrant, last);
+    let another_grant = |last: String| {
+        // The backoff limits the slots that a put wastes. It shrinks towards the deadline, which alone ends the put.
+        let after = pause(progress.slots.saturating_sub(1)).min(progress.left / 2).max(BACKOFF_FIRST);
+        retry(after, RetryAction::NewGrant, last)
+    };
     let resolve = |why: String| {
         if progress.left.is_zero() {
             indeterminate(why)
@@ -431,11 +456,18 @@ mod tests {
     fn too_few_holders_lead_to_a_new_grant_within_the_retry_limits() {
         let attempt = AttemptResult::TooFewWritten { written: 1, needed: 2, last: "reset".into() };
         assert!(matches!(after_put(&attempt, &progress()), PutStep::Retry { action: RetryAction::NewGrant, .. }));
-        for done in [PutProgress { left: Duration::ZERO, ..progress() }, PutProgress { slots: SLOTS_MAX, ..progress() }]
-        {
-            let step = after_put(&attempt, &done);
-            assert!(matches!(step, PutStep::GiveUp(PutError::TooFewHolders { needed: 2, reached: 1, .. })));
+        let step = after_put(&attempt, &PutProgress { left: Duration::ZERO, ..progress() });
+        assert!(matches!(step, PutStep::GiveUp(PutError::TooFewHolders { needed: 2, reached: 1, .. })));
+    }
+
+    #[test]
+    fn a_put_backs_off_but_retries_until_its_deadline() {
+        let mut progress = PutProgress { left: Duration::from_secs(60), ..progress() };
+        while let PutStep::Retry { after, .. } = after_put(&applied(Outcome::GrantExpired), &progress) {
+            progress.left -= after;
+            progress.slots += 1;
         }
+        assert!(progress.left <= BACKOFF_FIRST && progress.slots < 170, "{progress:?}");
     }
 
     #[test]

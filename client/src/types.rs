@@ -7,6 +7,7 @@ use quarry_wire::{
     key::Key,
     version::Version,
 };
+use std::time::Duration;
 
 /// How a put takes effect on its key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -81,7 +82,8 @@ pub struct Stat {
     pub payload_bytes: u64,
     /// The CRC-32C of the payload.
     pub payload_crc: u32,
-    /// The copies, at least one. Each is verified against its holder's signature.
+    /// The copies in memory, each verified against its holder's signature. A cache value has at least one. A durable
+    /// value may have none, and the other fields are then unsigned; [`Status`] lists its journaled copies.
     pub copies: Vec<CopyStat>,
 }
 
@@ -96,6 +98,52 @@ pub struct CopyStat {
     pub incarnation: Incarnation,
     /// The byte offset of the frame in the region.
     pub offset: u64,
+}
+
+/// Whether an existing value can be read.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum Availability {
+    /// A holder has it in memory or in its journal.
+    Present,
+    /// A holder is copying it from its journal into memory. It can be read meanwhile.
+    Loading,
+    /// Every holder is silent, dead or still recovering. A get waits for one until its deadline.
+    Waiting,
+    /// No node holds a copy. The key keeps its version until it is deleted or replaced.
+    Lost,
+}
+
+/// The availability and the holders of a value, as its shard reports them.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Status {
+    /// Whether the value can be read. A cache value is present as long as it exists.
+    pub availability: Availability,
+    /// The version of the value.
+    pub version: Version,
+    /// The payload size in bytes.
+    pub payload_bytes: u64,
+    /// The CRC-32C of the payload.
+    pub payload_crc: u32,
+    /// The number of copies that repair maintains.
+    pub copies_wanted: u8,
+    /// The copies in journals; empty for a cache value.
+    pub journaled: Vec<JournaledCopy>,
+    /// The nodes that have a copy in memory.
+    pub resident: Vec<NodeId>,
+    /// The time until the value is removed, if it was put with a [hold](crate::PutOptions::hold).
+    pub hold_left: Option<Duration>,
+}
+
+/// A copy in a data node's journal.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct JournaledCopy {
+    /// The holder.
+    pub node: NodeId,
+    /// Whether the holder responds and has confirmed the copy since its last restart.
+    pub available: bool,
 }
 
 /// An entry of a list.

@@ -9,7 +9,7 @@ use quarry_cluster::{ClusterView, MetaMembers};
 use quarry_proto::{convert, refusal::Refusal, v1};
 use quarry_wire::{
     attestation::AttestationBatch,
-    grant::{Class, Grant},
+    grant::Class,
     ids::{FeedNumber, Generation, Incarnation, NamespaceId, NodeId, RegionId},
     keyring::{Keyring, TrustError, Verified},
     region::RegionRecord,
@@ -58,7 +58,10 @@ impl TryFrom<v1::Namespace> for NamespaceInfo {
 pub(crate) struct View {
     cluster: ClusterView,
     shards: u32,
+    /// The generation for which `shards` was reported. A restore may change the count.
+    shards_generation: Option<Generation>,
     namespaces: BTreeMap<String, NamespaceInfo>,
+    classes: BTreeMap<NamespaceId, Class>,
     metas: MetaMembers,
     /// The newest record of each region, by incarnation and then epoch.
     records: HashMap<RegionId, Verified<RegionRecord>>,
@@ -71,7 +74,9 @@ impl View {
         Self {
             cluster: ClusterView::new(keyring),
             shards: 0,
+            shards_generation: None,
             namespaces: BTreeMap::new(),
+            classes: BTreeMap::new(),
             metas: MetaMembers::default(),
             records: HashMap::new(),
             batches: HashSet::new(),
@@ -88,6 +93,15 @@ impl View {
         self.shards
     }
 
+    /// Whether the view has entered a generation whose shard count it does not know.
+    pub(crate) fn is_shard_count_stale(&self) -> bool {
+        self.shards_generation != Some(self.cluster.keyring().generation())
+    }
+
+    pub(crate) fn is_durable(&self, namespace: NamespaceId) -> bool {
+        self.classes.get(&namespace) == Some(&Class::Durable)
+    }
+
     pub(crate) fn namespace(&self, name: &str) -> Option<&NamespaceInfo> {
         self.namespaces.get(name)
     }
@@ -95,6 +109,7 @@ impl View {
         self.namespaces.values()
     }
     pub(crate) fn insert_namespace(&mut self, namespace: NamespaceInfo) {
+        self.classes.insert(namespace.id, namespace.class);
         self.namespaces.insert(namespace.name.clone(), namespace);
     }
 
@@ -156,16 +171,16 @@ impl View {
         if reply.shards == 0 {
             return Err(CallError::Untrusted { why: "expected at least one shard, found none".to_owned() });
         }
-        if self.shards != 0 && self.shards != reply.shards {
-            let why = format!("expected {} shards, found {}: the shard count cannot change", self.shards, reply.shards);
-            return Err(CallError::Untrusted { why });
-        }
-        self.shards = reply.shards;
         let generation = Generation(reply.generation);
         if !self.enter(generation) {
             let why = format!("expected {} or later, found {generation}", self.cluster.keyring().generation());
             return Err(CallError::Untrusted { why });
         }
+        if !self.is_shard_count_stale() && self.shards != reply.shards {
+            let why = format!("expected {} shards, found {}: only a restore changes them", self.shards, reply.shards);
+            return Err(CallError::Untrusted { why });
+        }
+        (self.shards, self.shards_generation) = (reply.shards, Some(generation));
         if let Some(changes) = reply.changes {
             self.apply_changes(changes);
         }
@@ -227,9 +242,9 @@ impl View {
         }
     }
 
-    /// Decodes and verifies a grant.
-    pub(crate) fn grant(&self, bytes: &[u8]) -> Result<Grant, VerifyError> {
-        let signed = decode::<Grant>(bytes).map_err(VerifyError::Invalid)?;
+    /// Decodes and verifies a statement that is used only once.
+    pub(crate) fn statement<S: Statement>(&self, bytes: &[u8]) -> Result<S, VerifyError> {
+        let signed = decode::<S>(bytes).map_err(VerifyError::Invalid)?;
         Ok(self.cluster.keyring().verify(signed)?.into_inner())
     }
 

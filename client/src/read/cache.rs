@@ -20,6 +20,7 @@ pub(crate) struct ValueLocation {
     pub(crate) version: Version,
     pub(crate) payload_bytes: u64,
     pub(crate) payload_crc: u32,
+    /// Empty only for a durable value. Such a location is unsigned and never cached.
     pub(crate) copies: Vec<CopyLocation>,
     /// When the resolve request was sent.
     pub(crate) sent: Duration,

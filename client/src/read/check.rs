@@ -21,6 +21,12 @@ pub(crate) enum CopyError {
     Corrupt { node: NodeId, what: String },
     /// The read window stayed full until the deadline.
     WindowFull,
+    /// The durable value has no verified copy in memory.
+    NotResident,
+    /// The holder's journal has no intact page of the value.
+    Missing { node: NodeId },
+    /// No holder of the durable value is available.
+    Waiting { holders: Vec<NodeId> },
 }
 
 /// The expected value, and the holder whose copy was read.
@@ -60,17 +66,20 @@ impl Expected<'_> {
                 expected.key, expected.version, expected.payload_bytes, found.key, found.version, found.payload_bytes
             ));
         }
-        let crc = checksum::of(payload);
-        if crc != expected.payload_crc || payload.len() as u64 != expected.payload_bytes {
-            return Err(format!(
-                "the CRC-32C of {} bytes is {crc:#010x}, but the holder signed {:#010x} of {} bytes",
-                payload.len(),
-                expected.payload_crc,
-                expected.payload_bytes
-            ));
-        }
-        Ok(())
+        check_payload(payload, expected.payload_bytes, expected.payload_crc)
     }
+}
+
+/// Verifies that `payload` has the signed length and checksum.
+pub(super) fn check_payload(payload: &[u8], signed_bytes: u64, signed_crc: u32) -> Result<(), String> {
+    let (bytes, crc) = (payload.len() as u64, checksum::of(payload));
+    if (bytes, crc) != (signed_bytes, signed_crc) {
+        return Err(format!(
+            "the CRC-32C of {bytes} bytes is {crc:#010x}, but the holder signed {signed_crc:#010x} of \
+             {signed_bytes} bytes"
+        ));
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -45,7 +45,7 @@ impl DamageReporter {
             return;
         }
         let request = v1::ReportDamageRequest {
-            shard: key.shard(namespace, self.session.control.view().read().shards()).0,
+            shard: key.shard(namespace, self.session.control.shards()).0,
             namespace: namespace.0,
             key: key.as_bytes().to_vec().into(),
             version: Some(found.version.into()),

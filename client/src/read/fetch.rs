@@ -79,7 +79,7 @@ impl Fetcher {
             let plan = {
                 let avoided = self.endpoints.avoided(Direction::Read);
                 let (now, past_deadline) = (self.session.options.clock.boot(), Instant::now() >= deadline);
-                plan(gets, &self.session.control.view().read(), &avoided, self.salt, now, past_deadline)
+                plan(namespace, gets, &self.session.control.view().read(), &avoided, self.salt, now, past_deadline)
             };
             if is_retry {
                 self.session.counters.retries.add(plan.frames.len() as u64);

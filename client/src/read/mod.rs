@@ -7,11 +7,16 @@
 //! A key is resolved on a cache miss, and once more if all its copies fail. It gets further attempts in two cases: a
 //! region's read key has changed, or its lease expired while the rest of the batch made progress. Pinned values are
 //! never resolved.
+//!
+//! A durable value that memory cannot supply falls back to `journal`, and is retried until the deadline.
 
 pub(crate) mod cache;
 mod check;
 mod damage;
 mod fetch;
+mod journal;
+mod locate;
+mod page;
 mod payload_target;
 mod pending;
 mod plan;
@@ -32,6 +37,7 @@ use cache::{Cache, Resolved, ValueLocation};
 use check::CopyError;
 use damage::DamageReporter;
 use fetch::Fetcher;
+use journal::JournalReader;
 use parking_lot::Mutex;
 use pending::{PendingGet, RESOLVES_MAX, State, VerifiedValue, final_error};
 use quarry_fabric::Pool;
@@ -52,6 +58,7 @@ pub(crate) struct Reader {
     resolves: ResolveBatcher,
     fetcher: Fetcher,
     records: RecordLookups,
+    journal: JournalReader,
 }
 
 impl Reader {
@@ -69,6 +76,7 @@ impl Reader {
             resolves: ResolveBatcher::default(),
             fetcher: Fetcher::new(Arc::clone(session), Arc::clone(endpoints), window, values, damage),
             records: RecordLookups::new(Arc::clone(endpoints)),
+            journal: JournalReader::new(Arc::clone(session)),
         }
     }
 
@@ -155,31 +163,26 @@ impl Reader {
             }
             self.session.counters.cache_hits.add(hits);
         }
+        if self.is_durable(namespace) {
+            return Box::pin(self.get_durable(namespace, gets, deadline)).await;
+        }
         loop {
             // A get that has used up its resolves stays unresolved.
             if gets.iter().any(PendingGet::needs_resolve) && Instant::now() < deadline {
                 self.resolve_pending(namespace, gets, deadline).await;
             }
-            let done = gets.iter().filter(|get| matches!(get.state, State::Done(_))).count();
+            let done = gets.iter().filter(|get| get.is_done()).count();
             if !gets.iter().any(|get| matches!(get.state, State::Found { .. })) {
                 return;
             }
             let refused = self.fetcher.fetch(namespace, gets, deadline).await;
-            if gets.iter().filter(|get| matches!(get.state, State::Done(_))).count() > done {
+            if gets.iter().filter(|get| get.is_done()).count() > done {
                 // The batch made progress. Gets whose lease expired while they were queued start over.
                 for get in gets.iter_mut().filter(|get| get.lease_expired) {
                     get.resolves = 0;
                 }
             }
-            let mut needed = FailedRegions::new();
-            for get in gets.iter_mut() {
-                if let State::Unresolved { stale } = &mut get.state
-                    && let Some(stale) = stale.take()
-                {
-                    needed.extend(failed_regions_of(&stale, &refused));
-                    self.cache.lock().forget(namespace, &get.key, &stale);
-                }
-            }
+            let needed = self.forget_failed(namespace, gets, &refused);
             // A read key rotation is not a failure: allow another attempt under a new lease.
             if self.records.any_is_newer(&self.session.control, &needed, deadline).await {
                 for get in gets.iter_mut() {
@@ -189,8 +192,44 @@ impl Reader {
         }
     }
 
+    /// Alternates between memory and journals until every get is done or time runs out.
+    async fn get_durable(&self, namespace: NamespaceId, gets: &mut [PendingGet], deadline: Instant) {
+        for round in 0.. {
+            if gets.iter().any(PendingGet::needs_resolve) {
+                self.resolve_pending(namespace, gets, deadline).await;
+            }
+            let refused = self.fetcher.fetch(namespace, gets, deadline).await;
+            // No record lookup is needed: the journal serves this get, and the shard's replies carry new read keys.
+            self.forget_failed(namespace, gets, &refused);
+            if !self.journal.round(namespace, gets, round, deadline).await {
+                return;
+            }
+            for get in gets.iter_mut() {
+                get.resolves = 0;
+            }
+        }
+    }
+
+    fn is_durable(&self, namespace: NamespaceId) -> bool {
+        self.session.control.view().read().is_durable(namespace)
+    }
+
+    /// Drops the descriptors whose reads failed. Returns the entries of `refused` that they refer to.
+    fn forget_failed(&self, namespace: NamespaceId, gets: &mut [PendingGet], refused: &FailedRegions) -> FailedRegions {
+        let mut needed = FailedRegions::new();
+        for get in gets {
+            if let State::Unresolved { stale } = &mut get.state
+                && let Some(stale) = stale.take()
+            {
+                needed.extend(failed_regions_of(&stale, refused));
+                self.cache.lock().forget(namespace, &get.key, &stale);
+            }
+        }
+        needed
+    }
+
     /// Fetches pinned values. Failed copies are retried once after a view refresh, and again whenever one of their
-    /// regions has a new read key.
+    /// regions has a new read key. Durable values then fall back to the journals.
     async fn get_all_pinned(&self, namespace: NamespaceId, gets: &mut [PendingGet]) {
         let deadline = match self.session.deadline() {
             Ok(deadline) => deadline,
@@ -232,6 +271,12 @@ impl Reader {
                 get.state = State::Done(Err(GetError::PinOver));
             }
         }
+        if self.is_durable(namespace) {
+            let mut round = 0;
+            while Box::pin(self.journal.round(namespace, gets, round, deadline)).await {
+                round += 1;
+            }
+        }
     }
 
     /// Resolves all unresolved gets in one batch.
@@ -239,18 +284,22 @@ impl Reader {
         let unresolved = |get: &&PendingGet| get.needs_resolve();
         let keys: Vec<Key> = gets.iter().filter(unresolved).map(|get| get.key.clone()).collect();
         let resolved = self.resolves.resolve(&self.session, namespace, &keys, deadline).await;
-        let now = self.session.options.clock.boot();
+        let (now, is_durable) = (self.session.options.clock.boot(), self.is_durable(namespace));
         let mut cache = self.cache.lock();
         let unresolved = |get: &&mut PendingGet| get.needs_resolve();
         for (get, resolved) in gets.iter_mut().filter(unresolved).zip(resolved) {
             get.resolves += 1;
             get.state = match resolved {
                 // The holders have just dropped all copies as corrupt. Report the corruption, not a missing key.
-                Ok(None) if matches!(get.last, Some(CopyError::Corrupt { .. })) => {
+                Ok(None) if !is_durable && matches!(get.last, Some(CopyError::Corrupt { .. })) => {
                     State::Done(Err(final_error(get.last.take())))
                 }
                 Ok(None) => State::Done(Ok(None)),
-                Err(error) => State::Done(Err(error)),
+                Err(error) => {
+                    get.fail(error);
+                    continue;
+                }
+                Ok(Some(found)) if found.copies.is_empty() => State::Unresolved { stale: None },
                 Ok(Some(found)) => {
                     cache.insert(namespace, &get.key, &found, now);
                     State::Found { found, tried: 0 }

@@ -2,7 +2,7 @@
 
 use crate::{
     buffers::Buffer,
-    error::GetError,
+    error::{CallError, GetError},
     read::{
         cache::{Resolved, ValueLocation},
         check::CopyError,
@@ -28,6 +28,8 @@ pub(super) struct PendingGet {
     pub(super) resolves: u32,
     /// Whether the lease expired before the read completed.
     pub(super) lease_expired: bool,
+    /// The only acceptable version, for a read through a pin.
+    pub(super) pinned: Option<Version>,
 }
 
 #[derive(Debug)]
@@ -55,17 +57,30 @@ pub(super) struct VerifiedValue {
 
 impl PendingGet {
     pub(super) const fn new(key: Key, into: Option<Buffer>) -> Self {
-        Self { key, into, state: State::Unresolved { stale: None }, last: None, resolves: 0, lease_expired: false }
+        Self {
+            key,
+            into,
+            state: State::Unresolved { stale: None },
+            last: None,
+            resolves: 0,
+            lease_expired: false,
+            pinned: None,
+        }
     }
 
-    /// A get for an already resolved key. A missing key or an error completes it immediately.
+    /// A get for a pinned key. A missing key or an error completes it immediately.
     pub(super) fn resolved(key: Key, into: Option<Buffer>, found: Resolved) -> Self {
+        let pinned = found.as_ref().ok().and_then(Option::as_ref).map(|found| found.version);
         let state = match found {
             Ok(Some(found)) => State::Found { found, tried: 0 },
             Ok(None) => State::Done(Ok(None)),
             Err(error) => State::Done(Err(error)),
         };
-        Self { state, ..Self::new(key, into) }
+        Self { state, pinned, ..Self::new(key, into) }
+    }
+
+    pub(super) const fn is_done(&self) -> bool {
+        matches!(self.state, State::Done(_))
     }
 
     pub(super) const fn needs_resolve(&self) -> bool {
@@ -80,6 +95,13 @@ impl PendingGet {
     pub(super) fn complete(&mut self, bytes: Bytes, len: usize) {
         let State::Found { found, .. } = &self.state else { return };
         self.state = State::Done(Ok(Some(VerifiedValue { version: found.version, len, bytes })));
+    }
+
+    /// Ends the get with `error`. A get that times out while it polls for a holder reports the wait instead.
+    pub(super) fn fail(&mut self, error: GetError) {
+        let timed_out = matches!(error, GetError::Deadline { .. } | GetError::Call(CallError::Unreachable { .. }));
+        let was_waiting = matches!(self.last, Some(CopyError::Waiting { .. }));
+        self.state = State::Done(Err(if timed_out && was_waiting { final_error(self.last.take()) } else { error }));
     }
 
     /// Records that reading a copy failed.
@@ -114,6 +136,14 @@ impl PendingGet {
     }
 }
 
+/// Checks that a payload of `needed` bytes fits the caller's buffer, if there is one.
+pub(super) fn check_fit(buffer: Option<&Buffer>, needed: u64) -> Result<(), GetError> {
+    match buffer.map(|buffer| buffer.len() as u64) {
+        Some(found) if found < needed => Err(GetError::BufferTooSmall { needed, found }),
+        _ => Ok(()),
+    }
+}
+
 pub(super) fn final_error(error: Option<CopyError>) -> GetError {
     let timed_out = |last: &str| GetError::Deadline { last: last.to_owned() };
     match error {
@@ -121,6 +151,11 @@ pub(super) fn final_error(error: Option<CopyError>) -> GetError {
         Some(CopyError::Unreachable { node, last }) => GetError::Unreachable { node, last },
         Some(CopyError::LeaseExpired) => timed_out("the lease ended before the bytes were checked"),
         Some(CopyError::WindowFull) => timed_out("waiting for room in the window"),
+        Some(CopyError::NotResident) => GetError::NotResident,
+        Some(CopyError::Missing { node }) => {
+            GetError::Unreachable { node, last: "its journal has no intact copy".to_owned() }
+        }
+        Some(CopyError::Waiting { holders }) => GetError::Waiting { holders },
         None => timed_out("resolving the key"),
     }
 }

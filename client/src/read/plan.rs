@@ -3,17 +3,16 @@
 //! The planner does no I/O and reads no clock. `fetch.rs` executes the plan.
 
 use crate::{
-    error::GetError,
     read::{
         cache::{CopyLocation, ValueLocation},
         check::CopyError,
-        pending::{PendingGet, State},
+        pending::{PendingGet, State, check_fit},
     },
     view::View,
 };
 use quarry_wire::{
     frame::header_bytes,
-    ids::{Incarnation, NodeId, RegionId},
+    ids::{Incarnation, NamespaceId, NodeId, RegionId},
 };
 use std::{collections::BTreeSet, ops::Range, time::Duration};
 
@@ -46,7 +45,7 @@ pub(crate) struct Frame {
     pub(crate) offset: u64,
     pub(crate) header: u64,
     pub(crate) payload: u64,
-    /// Whether another copy remains to be tried.
+    /// Whether another copy remains to be tried, in memory or in a journal.
     has_fallback: bool,
     /// Whether the payload has a caller's buffer or is large enough for the value pool.
     direct: bool,
@@ -75,6 +74,7 @@ pub(crate) struct Run {
 
 /// Plans one read for each located value. A get with no copy left to try becomes unresolved again.
 pub(crate) fn plan(
+    namespace: NamespaceId,
     gets: &mut [PendingGet],
     view: &View,
     avoided: &BTreeSet<NodeId>,
@@ -83,13 +83,11 @@ pub(crate) fn plan(
     past_deadline: bool,
 ) -> Plan {
     let mut plan = Plan { regions: Vec::new(), frames: Vec::with_capacity(gets.len()), runs: Vec::new() };
+    let is_journaled = view.is_durable(namespace);
     for (index, get) in gets.iter_mut().enumerate() {
         let State::Found { found, tried } = &mut get.state else { continue };
-        if let Some(buffer) = &get.into
-            && (buffer.len() as u64) < found.payload_bytes
-        {
-            let (needed, found) = (found.payload_bytes, buffer.len() as u64);
-            get.state = State::Done(Err(GetError::BufferTooSmall { needed, found }));
+        if let Err(error) = check_fit(get.into.as_ref(), found.payload_bytes) {
+            get.fail(error);
             continue;
         }
         let chosen = if past_deadline || now >= found.lease_end {
@@ -100,7 +98,7 @@ pub(crate) fn plan(
         let (location, length, has_fallback) = match chosen {
             Ok((copy, length, has_fallback)) => {
                 *tried |= 1 << copy;
-                (found.copies[copy], length, has_fallback)
+                (found.copies[copy], length, has_fallback || is_journaled)
             }
             Err(error) => {
                 get.exhaust_copies(error);
@@ -131,7 +129,7 @@ fn choose(
     salt: u64,
 ) -> Result<(usize, u64, bool), CopyError> {
     let count = found.copies.len();
-    let spread = found.copies[0].spread ^ salt;
+    let spread = found.copies.first().ok_or(CopyError::NotResident)?.spread ^ salt;
     let first = usize::try_from(spread % count as u64).expect("less than a usize");
     let known = |copy: &usize| view.record(found.copies[*copy].region, found.copies[*copy].incarnation).is_some();
     let order = || (0..count).map(|step| (first + step) % count).filter(|copy| tried >> copy & 1 == 0).filter(known);

@@ -1,4 +1,4 @@
-//! Metadata queries: exists, stat and list. They take no lease, cache nothing and do not count as a use for eviction.
+//! Metadata queries: exists, stat, status and list. They take no lease, cache nothing and do not affect eviction.
 //!
 //! This module merges the replies of the shards. Each reply is a snapshot taken during the call (*Linearizable*), but
 //! there is no common snapshot across shards.
@@ -6,14 +6,16 @@
 use crate::{
     control::Control,
     error::{CallError, GetError, untrusted},
-    read::{cache::Resolved, resolve},
+    read::{cache::Resolved, locate::locate, resolve},
     session::Session,
-    types::{CopyStat, Listed, Page, Stat},
+    types::{Availability, CopyStat, Listed, Page, Stat, Status},
+    view::NamespaceInfo,
 };
 use bytes::Bytes;
 use futures::future::join_all;
 use quarry_proto::v1;
 use quarry_wire::{
+    grant::Class,
     ids::{NamespaceId, ShardId},
     key::{Key, KeyLengthError},
     limits::{KEY_BYTES_MAX, KEYS_PER_CALL_MAX},
@@ -25,6 +27,21 @@ use tokio::time::Instant;
 /// Counts the leading keys that exist.
 pub(crate) async fn leading_run(session: &Session, namespace: NamespaceId, keys: &[Key]) -> Result<usize, CallError> {
     let deadline = session.deadline()?;
+    loop {
+        let shards = session.control.shards();
+        let run = leading_run_once(session, namespace, keys, deadline).await;
+        if session.control.shards() == shards {
+            return run;
+        }
+    }
+}
+
+async fn leading_run_once(
+    session: &Session,
+    namespace: NamespaceId,
+    keys: &[Key],
+    deadline: Instant,
+) -> Result<usize, CallError> {
     let by_shard = resolve::by_shard(&session.control, namespace, keys);
     let calls = by_shard.iter().flat_map(|(shard, indexes)| {
         indexes.chunks(KEYS_PER_CALL_MAX).map(move |indexes| async move {
@@ -114,6 +131,36 @@ fn stat(resolved: Resolved) -> Result<Option<Stat>, GetError> {
     }))
 }
 
+/// Returns the availability and the holders of each key.
+pub(crate) async fn status_many(
+    session: &Session,
+    namespace: &NamespaceInfo,
+    keys: &[Key],
+) -> Vec<Result<Option<Status>, GetError>> {
+    if namespace.class == Class::Cache {
+        let stats = stat_many(session, namespace.id, keys).await;
+        return stats.into_iter().map(|stat| Ok(stat?.map(|stat| cache_status(&stat, namespace.copies)))).collect();
+    }
+    let located = match session.deadline() {
+        Ok(deadline) => locate(&session.control, namespace.id, keys, deadline).await,
+        Err(error) => return vec![Err(error.into()); keys.len()],
+    };
+    located.into_iter().map(|located| Ok(located?.map(|located| located.status))).collect()
+}
+
+fn cache_status(stat: &Stat, copies_wanted: u8) -> Status {
+    Status {
+        availability: Availability::Present,
+        version: stat.version,
+        payload_bytes: stat.payload_bytes,
+        payload_crc: stat.payload_crc,
+        copies_wanted,
+        journaled: Vec::new(),
+        resident: stat.copies.iter().map(|copy| copy.node).collect(),
+        hold_left: None,
+    }
+}
+
 /// Lists one page of keys across all shards.
 ///
 /// Each shard first returns its expected share of the page, and is queried again only if the page would be short. The
@@ -130,8 +177,28 @@ pub(crate) async fn list(
         return Err(KeyLengthError { found: prefix.len() }.into());
     }
     let limit = limit.clamp(1, KEYS_PER_CALL_MAX);
-    let shards = session.control.view().read().shards();
-    let mut parts: Vec<Part> = (0..shards).map(|_| (Vec::new(), true)).collect();
+    loop {
+        let shards = session.control.shards();
+        let page = list_once(session, namespace, prefix, after, limit, deadline).await;
+        if page.is_ok() {
+            // List replies do not reveal that a restore has added shards, whose keys the page would lack.
+            session.control.describe(deadline).await?;
+        }
+        if session.control.shards() == shards {
+            return page;
+        }
+    }
+}
+
+async fn list_once(
+    session: &Session,
+    namespace: NamespaceId,
+    prefix: &[u8],
+    after: Option<&Key>,
+    limit: usize,
+    deadline: Instant,
+) -> Result<Page, GetError> {
+    let mut parts: Vec<Part> = (0..session.control.shards()).map(|_| (Vec::new(), true)).collect();
     for _ in 0..ROUNDS_MAX {
         let short = refill_requests(&parts, limit);
         if short.is_empty() {

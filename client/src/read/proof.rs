@@ -81,6 +81,8 @@ fn verified_batch(message: &v1::ResolvedBatch, signed: Signed<AttestationBatch>)
 /// The context for verifying the copies of one reply.
 pub(super) struct Proof<'a> {
     pub(super) namespace: NamespaceId,
+    /// Whether a value without a verified copy in memory can still be read, from a journal.
+    pub(super) is_durable: bool,
     pub(super) batches: Vec<Batch>,
     pub(super) hashes: &'a [Hash],
     pub(super) sent: Duration,
@@ -116,19 +118,18 @@ impl Proof<'_> {
                 }
             }
         }
-        match refused {
-            Some(why) if copies.is_empty() => Err(reject(&why)),
-            _ if copies.is_empty() => Err(GetError::NotResident),
-            _ => Ok(Some(Arc::new(ValueLocation {
-                version,
-                payload_bytes: item.payload_bytes,
-                payload_crc: item.payload_crc,
-                copies,
-                sent: self.sent,
-                lease_end: self.lease_end,
-                revocations: self.revocations,
-            }))),
+        if copies.is_empty() && !self.is_durable {
+            return Err(refused.map_or(GetError::NotResident, |why| reject(&why)));
         }
+        Ok(Some(Arc::new(ValueLocation {
+            version,
+            payload_bytes: item.payload_bytes,
+            payload_crc: item.payload_crc,
+            copies,
+            sent: self.sent,
+            lease_end: self.lease_end,
+            revocations: self.revocations,
+        })))
     }
 
     /// Returns the location of a copy if its holder attested to it.
@@ -235,6 +236,7 @@ mod tests {
     fn prove(item: &v1::Resolved, hashes: &[Hash], batches: Vec<Batch>) -> Resolved {
         let mut proof = Proof {
             namespace: NamespaceId(4),
+            is_durable: false,
             batches,
             hashes,
             sent: Duration::ZERO,

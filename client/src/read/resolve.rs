@@ -26,7 +26,7 @@ use tokio::time::Instant;
 
 /// Groups the indices of `keys` by shard.
 pub(crate) fn by_shard(control: &Control, namespace: NamespaceId, keys: &[Key]) -> BTreeMap<ShardId, Vec<usize>> {
-    let shards = control.view().read().shards();
+    let shards = control.shards();
     let mut by_shard: BTreeMap<ShardId, Vec<usize>> = BTreeMap::new();
     for (index, key) in keys.iter().enumerate() {
         by_shard.entry(key.shard(namespace, shards)).or_default().push(index);
@@ -46,22 +46,36 @@ pub(crate) async fn probe(session: &Session, namespace: NamespaceId, keys: &[Key
     each_shard(&session.control, namespace, keys, query).await
 }
 
-/// Queries the shards of `keys` concurrently. One result per key, in order.
-pub(super) async fn each_shard<F: Future<Output = Vec<Resolved>>>(
+/// Queries the shards of `keys` concurrently, and again if the shard count changes. One result per key, in order.
+pub(super) async fn each_shard<T, F: Future<Output = Vec<Result<T, GetError>>>>(
     control: &Control,
     namespace: NamespaceId,
     keys: &[Key],
     query: impl Fn(ShardId, Vec<Key>) -> F,
-) -> Vec<Resolved> {
+) -> Vec<Result<T, GetError>> {
+    loop {
+        let shards = control.shards();
+        let results = each_shard_once(control, namespace, keys, &query).await;
+        if control.shards() == shards {
+            return results;
+        }
+    }
+}
+
+async fn each_shard_once<T, F: Future<Output = Vec<Result<T, GetError>>>>(
+    control: &Control,
+    namespace: NamespaceId,
+    keys: &[Key],
+    query: &impl Fn(ShardId, Vec<Key>) -> F,
+) -> Vec<Result<T, GetError>> {
     let by_shard = by_shard(control, namespace, keys);
     let calls = by_shard.iter().flat_map(|(shard, indexes)| {
-        let query = &query;
         indexes.chunks(KEYS_PER_CALL_MAX).map(move |indexes| {
             let results = query(*shard, indexes.iter().map(|index| keys[*index].clone()).collect());
             async move { (indexes, results.await) }
         })
     });
-    let mut results: Vec<Option<Resolved>> = keys.iter().map(|_| None).collect();
+    let mut results: Vec<Option<_>> = keys.iter().map(|_| None).collect();
     for (indexes, resolved) in join_all(calls).await {
         for (index, resolved) in indexes.iter().zip(resolved) {
             results[*index] = Some(resolved);
@@ -146,6 +160,8 @@ pub(crate) async fn verify_reply(
     control.ensure_revocations(reply.revocations, deadline).await?;
     let revocations = control.view().read().revocation_epoch();
     let batches = batches(control, &reply.batches, deadline).await?;
-    let mut proof = Proof { namespace, batches, hashes: reply.hashes.as_chunks().0, sent, lease_end, revocations };
+    let is_durable = control.view().read().is_durable(namespace);
+    let mut proof =
+        Proof { namespace, is_durable, batches, hashes: reply.hashes.as_chunks().0, sent, lease_end, revocations };
     Ok(keys.iter().zip(&reply.items).map(|(key, item)| proof.verify_item(key, item)).collect())
 }

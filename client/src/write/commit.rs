@@ -3,9 +3,13 @@
 //! Each slab has at most one Commit in flight, and entries that arrive meanwhile share the next one. The same request
 //! goes to one holder after another until it has outcomes or all its deadlines have passed (*Idempotent commits*).
 //! `retry.rs` interprets the outcomes.
+//!
+//! A durable Commit waits for disks, and a slow disk looks like a hanging coordinator. Its attempts are therefore
+//! hedged: the next holder starts after the usual timeout, but the earlier attempt keeps running.
 
 use crate::{
     calls::Scope,
+    control::Node,
     retry::{self, AttemptResult, CommitStep, Fault, Outcome},
     session::Session,
     write::{
@@ -15,13 +19,17 @@ use crate::{
     },
 };
 use bytes::BytesMut;
+use futures::{StreamExt as _, stream::FuturesUnordered};
 use quarry_proto::v1;
-use quarry_wire::ids::NodeId;
-use std::sync::Arc;
+use quarry_wire::{grant::Class, ids::NodeId};
+use std::{collections::VecDeque, sync::Arc, time::Duration};
 use tokio::{
     sync::oneshot,
-    time::{Instant, timeout_at},
+    time::{Instant, timeout, timeout_at},
 };
+
+/// Extra time for an attempt of a durable Commit: the sync in progress and its own, at 5 s each on the slowest disk.
+const SYNC_ALLOWANCE: Duration = Duration::from_secs(10);
 
 /// The entries for values that were written to these slots. Their keys share one allocation.
 pub(crate) fn entries<'a>(written: impl Iterator<Item = (u32, &'a PendingPut)> + Clone) -> Vec<v1::CommitEntry> {
@@ -130,25 +138,18 @@ async fn send(
     loop {
         let index = first + usize::try_from(attempt).unwrap_or(0);
         let node = written[index % written.len()];
-        let until = deadline.min(Instant::now() + session.options.attempt_timeout);
-        let fault =
-            match session
-                .control
-                .try_node(node, "Commit", request.clone(), until, |mut node, request| async move {
-                    node.commit(request).await
-                })
-                .await
-            {
-                Ok(reply) if reply.outcomes.len() == count => {
-                    session.control.record_reply(shard, reply.applied_ms, None);
-                    let outcome = |it| AttemptResult::Outcome { outcome: Outcome::of(it), maybe_logged };
-                    return reply.outcomes.into_iter().map(outcome).collect();
-                }
-                Ok(reply) => {
-                    Fault::Transport(format!("expected {count} outcomes from {node}, found {}", reply.outcomes.len()))
-                }
-                Err(fault) => fault,
-            };
+        let reply = match slab.grant().class {
+            Class::Cache => send_to(session, node, &request, session.options.attempt_timeout, deadline).await,
+            Class::Durable => Box::pin(send_hedged(session, node, &request, deadline, &mut maybe_logged)).await,
+        };
+        let fault = match reply {
+            Ok(reply) => {
+                session.control.record_reply(shard, reply.applied_ms, None);
+                let outcome = |it| AttemptResult::Outcome { outcome: Outcome::of(it), maybe_logged };
+                return reply.outcomes.into_iter().map(outcome).collect();
+            }
+            Err(fault) => fault,
+        };
         maybe_logged |= fault.is_ambiguous();
         tracing::debug!(%node, %fault, "commit attempt failed");
         let step = retry::after_commit(&fault, attempt, written.len());
@@ -166,4 +167,51 @@ async fn send(
             }
         }
     }
+}
+
+/// Sends the Commit to `first`, and to one more holder after each attempt timeout. Returns the first reply, or the last
+/// fault once no attempt is running. Sets `maybe_logged` if attempts overlap.
+async fn send_hedged(
+    session: &Session,
+    first: NodeId,
+    request: &v1::CommitRequest,
+    deadline: Instant,
+    maybe_logged: &mut bool,
+) -> Result<v1::CommitReply, Fault> {
+    let interval = session.options.attempt_timeout;
+    let attempt =
+        |node| async move { (node, send_to(session, node, request, interval + SYNC_ALLOWANCE, deadline).await) };
+    let mut idle: VecDeque<NodeId> = request.written.iter().copied().map(NodeId).filter(|it| *it != first).collect();
+    let mut running = FuturesUnordered::from_iter([attempt(first)]);
+    loop {
+        match timeout(interval, running.select_next_some()).await {
+            Ok((node, Err(_))) if !running.is_empty() => idle.push_back(node),
+            Ok((_, result)) => return result,
+            Err(_) => {
+                if let Some(node) = idle.pop_front() {
+                    *maybe_logged = true;
+                    session.counters.retries.add(1);
+                    running.push(attempt(node));
+                }
+            }
+        }
+    }
+}
+
+/// One attempt of at most `limit`, with `node` as the coordinator.
+async fn send_to(
+    session: &Session,
+    node: NodeId,
+    request: &v1::CommitRequest,
+    limit: Duration,
+    deadline: Instant,
+) -> Result<v1::CommitReply, Fault> {
+    let until = deadline.min(Instant::now() + limit);
+    let send = |mut node: Node, request| async move { node.commit(request).await };
+    let reply = session.control.try_node(node, "Commit", request.clone(), until, send).await?;
+    let (expected, found) = (request.entries.len(), reply.outcomes.len());
+    if found != expected {
+        return Err(Fault::Transport(format!("expected {expected} outcomes from {node}, found {found}")));
+    }
+    Ok(reply)
 }

@@ -13,6 +13,7 @@ use crate::{
         pool_key::SlabPoolKey,
     },
 };
+use bytes::Bytes;
 use quarry_fabric::{FabricError, LocalBuffer, Pieces, Pool, Span};
 use quarry_wire::{
     frame::{FrameHeader, FrameKind, HEADER_BYTES_MAX},
@@ -74,6 +75,13 @@ pub(crate) async fn memory(
                 Err(last) => Ok(last),
             }
         }
+    }
+}
+
+/// Copies the payloads that are still in `placed` to ordinary memory, so that their values can be regrouped.
+pub(crate) fn copy_out(values: &mut [PendingPut], slot_size: usize, mut placed: Span) {
+    for (index, value) in values.iter_mut().filter(|value| matches!(value.payload, Payload::Placed)).enumerate() {
+        value.payload = Payload::Given(Bytes::copy_from_slice(&placed.bytes()[value.payload_range(index * slot_size)]));
     }
 }
 

@@ -1,11 +1,12 @@
 //! The write path.
 //!
-//! Values with the same namespace, shard and slot size share a slab pool (`slab_pool.rs`, `slab.rs`). `pipeline.rs`
-//! writes and commits each such group, and `retry.rs` interprets the outcomes.
+//! Values with the same namespace, shard, slot size and options share a slab pool (`slab_pool.rs`, `slab.rs`).
+//! `pipeline.rs` writes and commits each such group, and `retry.rs` interprets the outcomes.
 
 mod commit;
 mod commit_queue;
 mod frames;
+mod journal_room;
 mod open;
 mod pending;
 mod pipeline;
@@ -20,6 +21,7 @@ use crate::{
     calls::Scope,
     endpoints::Endpoints,
     error::PutError,
+    put_options::Terms,
     read::cache::Cache,
     session::Session,
     types::{PutItem, PutMode},
@@ -76,6 +78,7 @@ impl Writer {
     pub(crate) async fn put_many(
         self: &Arc<Self>,
         namespace: NamespaceId,
+        terms: Terms,
         items: Vec<PutItem>,
     ) -> Vec<Result<Version, PutError>> {
         let count = items.len();
@@ -84,12 +87,12 @@ impl Writer {
             Err(error) => return (0..count).map(|_| Err(PutError::from(error.clone()))).collect(),
         };
         let mut results: Vec<Option<Result<Version, PutError>>> = (0..count).map(|_| None).collect();
-        let shards = self.session.control.view().read().shards();
+        let shards = self.session.control.shards();
         let keys: Vec<Key> = items.iter().map(|item| item.key.clone()).collect();
         let mut by_pool: BTreeMap<SlabPoolKey, Vec<PendingPut>> = BTreeMap::new();
         for (index, PutItem { key, bytes, mode }) in items.into_iter().enumerate() {
             let found = bytes.len() as u64;
-            match SlabPoolKey::of(namespace, &key, found, shards) {
+            match SlabPoolKey::of(namespace, terms, &key, found, shards) {
                 Ok(pool) => {
                     let values = by_pool.entry(pool).or_insert_with(|| Vec::with_capacity(count - index));
                     values.push(PendingPut::new(self.versions.next(), index, key, Payload::Given(bytes), found, mode));
@@ -187,11 +190,20 @@ impl Writer {
         outcomes
     }
 
-    async fn run_group(self: Arc<Self>, group: PutGroup, deadline: Instant) -> Outcomes {
+    /// Writes one group. If a restore changes the shard count meanwhile, its unwritten values form new groups.
+    async fn run_group(self: Arc<Self>, mut group: PutGroup, deadline: Instant) -> Outcomes {
         let Self { session, endpoints, window, versions, pools, .. } = &*self;
-        let PutGroup { pool, values, placed, demand } = group;
-        let pipeline = PutPipeline { session, endpoints, window, versions, pools, pool: &pool, deadline };
-        pipeline.run(values, placed, demand).await
+        let mut outcomes = Outcomes::with_capacity(group.values.len());
+        let mut regrouped: BTreeMap<SlabPoolKey, Vec<PendingPut>> = BTreeMap::new();
+        loop {
+            let PutGroup { pool, values, placed, demand } = group;
+            let pipeline = PutPipeline { session, endpoints, window, versions, pools, pool: &pool, deadline };
+            for value in pipeline.run(values, placed, demand, &mut outcomes).await {
+                regrouped.entry(pool.key.resharded(&value.key, session.control.shards())).or_default().push(value);
+            }
+            let Some((pool_key, values)) = regrouped.pop_first() else { return outcomes };
+            group = PutGroup::new(pools.get(pool_key), values, None);
+        }
     }
 }
 

@@ -1,17 +1,19 @@
 //! Opens a slab: requests a grant from the shard and arms it on its holders.
 //!
 //! A holder that cannot be armed is avoided for a while, and skipped if enough others remain. The shard may grant fewer
-//! slots than requested when memory is short.
+//! slots than requested when memory is short. `journal_room.rs` handles holders that lack journal space.
 
 use crate::{
-    control::Node,
+    control::{self, Meta, Node},
     endpoints::{Direction, Endpoints},
     error::{CallError, PutError},
+    put_options::Terms,
     request_ids::Duplicate,
     retry::{self, Fault},
     session::Session,
     view::VerifyError,
     write::{
+        journal_room::JournalRoom,
         pool_key::SlabPoolKey,
         slab::{Armed, Granted, Slab, release_grant},
     },
@@ -29,6 +31,10 @@ use tokio::time::Instant;
 
 /// No write starts this close to the expiry of a grant. Capped at a quarter of the grant's TTL.
 const EXPIRY_MARGIN: Duration = Duration::from_secs(3);
+/// Longest pause that a shard can request.
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// Requests for durable memory per doubling of the pause. This keeps the pause a fraction of the time already waited.
+const POLLS_PER_DOUBLING: u32 = 4;
 
 /// Opens a slab of up to `slots` slots. Retries shortages of memory or holders until `deadline`, and reports them to
 /// `on_shortage`.
@@ -40,52 +46,141 @@ pub(crate) async fn open(
     deadline: Instant,
     on_shortage: impl Fn(&PutError),
 ) -> Result<Arc<Slab>, PutError> {
-    let mut attempt = 0;
+    let mut opener = Opener { session, endpoints, pool_key, deadline, room: JournalRoom::new(slots), attempt: 0 };
     loop {
-        let avoid = endpoints.avoided(Direction::Write);
-        let requested_at = Instant::now();
-        let (after, error) = match request_grant(session, pool_key, slots, &avoid, deadline).await {
-            Ok(grant) => {
-                let (armed, last) = arm_all(session, endpoints, &grant, deadline).await;
-                let needed = usize::from(grant.statement.least).max(1);
-                if armed.len() >= needed {
-                    let ttl = grant.statement.ttl;
-                    // Allow one percent for a holder's clock that runs fast.
-                    let write_until = requested_at + ttl - ttl / 100 - EXPIRY_MARGIN.min(ttl / 4);
-                    for holder in &armed {
-                        endpoints.retain_lane(holder.node, &holder.lane);
-                    }
-                    return Ok(Slab::new(grant, armed, write_until));
-                }
-                let reached = armed.len();
-                spawn_release(session, grant.statement, armed);
-                (retry::pause(attempt), PutError::TooFewHolders { needed, reached, last })
-            }
-            Err(CallError::Refused(refusal)) => match *refusal {
-                // Even a terminal shortage may end once the avoided nodes are eligible again.
-                Refusal::NoSpace(it) if !it.terminal || !avoid.is_empty() => {
-                    let after = Duration::from_millis(it.retry_after_ms).min(Duration::from_secs(1));
-                    (after.max(retry::pause(attempt)), CallError::Refused(Box::new(Refusal::NoSpace(it))).into())
-                }
-                Refusal::TooFewNodes(it) => {
-                    let after = Duration::from_millis(it.retry_after_ms).min(Duration::from_secs(1));
-                    let (needed, reached) = (it.needed as usize, it.found as usize);
-                    let last = Refusal::TooFewNodes(it).to_string();
-                    (after.max(retry::pause(attempt)), PutError::TooFewHolders { needed, reached, last })
-                }
-                other => return Err(CallError::Refused(Box::new(other)).into()),
-            },
-            // Nothing was written, so the put has definitely failed. The grant expires if it was issued.
-            Err(CallError::Indeterminate { why }) => return Err(PutError::Deadline { last: why }),
-            Err(error) => return Err(error.into()),
+        let (after, error) = match opener.try_open().await? {
+            Step::Opened(slab) => return Ok(slab),
+            Step::Retry(after, error) => (after, error),
         };
-        if Instant::now() + after >= deadline {
+        // Journal shortages are polled by Arm. One that the deadline cuts short would mark its holder as failed.
+        let needed = if opener.is_durable() { 2 * after } else { after };
+        if Instant::now() + needed >= deadline || session.is_closing() {
             return Err(error);
         }
         on_shortage(&error);
         session.control.pause(after).await;
-        attempt += 1;
+        if Instant::now() >= deadline {
+            return Err(error);
+        }
+        opener.attempt += 1;
     }
+}
+
+/// The attempts to open one slab.
+struct Opener<'a> {
+    session: &'a Arc<Session>,
+    endpoints: &'a Endpoints,
+    pool_key: SlabPoolKey,
+    deadline: Instant,
+    room: JournalRoom,
+    attempt: u32,
+}
+
+enum Step {
+    Opened(Arc<Slab>),
+    /// Retry after this pause, or report this shortage if time runs out.
+    Retry(Duration, PutError),
+}
+
+impl Opener<'_> {
+    fn is_durable(&self) -> bool {
+        self.session.control.view().read().is_durable(self.pool_key.namespace)
+    }
+
+    async fn try_open(&mut self) -> Result<Step, PutError> {
+        let mut avoid = self.endpoints.avoided(Direction::Write);
+        let has_failed_nodes = !avoid.is_empty();
+        avoid.extend(self.room.full_nodes());
+        let requested_at = Instant::now();
+        match request_grant(self.session, self.pool_key, self.room.slots(), &avoid, self.deadline).await {
+            Ok(grant) if self.session.control.shards() != self.pool_key.shards => {
+                // The pipeline regroups the pool's values.
+                spawn_release(self.session, grant.statement, Vec::new());
+                let refusal = Refusal::malformed("shards", self.session.control.shards(), self.pool_key.shards);
+                Err(refused(refusal))
+            }
+            Ok(grant) => Ok(self.arm_all(grant, requested_at).await),
+            Err(CallError::Refused(refusal)) => self.after_refusal(*refusal, has_failed_nodes),
+            // Nothing was written, so the put has definitely failed. The grant expires if it was issued.
+            Err(CallError::Indeterminate { why }) => Err(PutError::Deadline { last: why }),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Arms the grant on all holders concurrently. Releases it if a journal lacks room or too few holders are armed.
+    async fn arm_all(&mut self, grant: Granted, requested_at: Instant) -> Step {
+        let (session, statement) = (self.session, &grant.statement);
+        let until = self.deadline.min(Instant::now() + session.options.attempt_timeout);
+        let arms = statement.holders.iter().map(|holder| arm(session, &grant, holder.region.node, until));
+        let (mut armed, mut last, mut no_room) = (Vec::new(), String::new(), None);
+        for (outcome, holder) in join_all(arms).await.into_iter().zip(&statement.holders) {
+            let node = holder.region.node;
+            let Err(why) = outcome.map(|holder| armed.push(holder)) else { continue };
+            tracing::debug!(%node, %why, "failed to arm holder");
+            if let Fault::Refused(refusal) = &why
+                && let Refusal::NoSpace(it) = &**refusal
+            {
+                no_room = Some(self.room.record(node, statement.slots.0, it.clone()));
+            } else {
+                self.endpoints.mark_failed(node);
+                last = format!("{node}: {why}");
+            }
+        }
+        let pause = retry::pause(self.attempt);
+        if let Some(error) = no_room {
+            // Wait for the release: the next grant may need the journal space that the other holders reserved.
+            let nodes: Vec<NodeId> = armed.iter().map(|holder| holder.node).collect();
+            release_grant(session, statement, nodes.into_iter(), 0).await;
+            return Step::Retry(pause, error);
+        }
+        let (needed, reached) = (usize::from(statement.least).max(1), armed.len());
+        if reached < needed {
+            spawn_release(session, grant.statement, armed);
+            return Step::Retry(pause, PutError::TooFewHolders { needed, reached, last });
+        }
+        let ttl = statement.ttl;
+        // Allow one percent for a holder's clock that runs fast.
+        let write_until = requested_at + ttl - ttl / 100 - EXPIRY_MARGIN.min(ttl / 4);
+        for holder in &armed {
+            self.endpoints.retain_lane(holder.node, &holder.lane);
+        }
+        Step::Opened(Slab::new(grant, armed, write_until))
+    }
+
+    /// Decides whether to repeat a refused grant request. Even a terminal shortage may end once failed nodes are
+    /// eligible again.
+    fn after_refusal(&mut self, refusal: Refusal, has_failed_nodes: bool) -> Result<Step, PutError> {
+        let backoff = retry::pause(self.attempt);
+        let requested = |ms| Duration::from_millis(ms).min(PAUSE_MAX).max(backoff);
+        let may_end = match &refusal {
+            Refusal::NoSpace(it) => has_failed_nodes || !it.terminal,
+            Refusal::TooFewNodes(it) => has_failed_nodes || it.silent > 0,
+            _ => return Err(refused(refusal)),
+        };
+        match (self.room.take_shortage(may_end), &refusal) {
+            (Some(error @ PutError::NoSpace { retry_after: None, .. }), _) => Err(error),
+            (Some(error), _) => Ok(Step::Retry(backoff, error)),
+            (None, Refusal::TooFewNodes(it)) => {
+                let (needed, reached, last) = (it.needed as usize, it.found as usize, refusal.to_string());
+                Ok(Step::Retry(requested(it.retry_after_ms), PutError::TooFewHolders { needed, reached, last }))
+            }
+            (None, Refusal::NoSpace(it)) if may_end => {
+                // Any commit may free a bulk slab, long before the expiry that the shard can predict.
+
+                let after = if self.is_durable() {
+                    retry::pause(self.attempt / POLLS_PER_DOUBLING)
+                } else {
+                    requested(it.retry_after_ms)
+                };
+                Ok(Step::Retry(after, refused(refusal)))
+            }
+            (None, _) => Err(refused(refusal)),
+        }
+    }
+}
+
+fn refused(refusal: Refusal) -> PutError {
+    CallError::Refused(Box::new(refusal)).into()
 }
 
 async fn request_grant(
@@ -108,17 +203,24 @@ async fn request_grant(
         avoid: avoid.iter().map(|node| node.0).collect(),
         seen,
     };
-    let reply = session
-        .control
-        .command(shard, "Grant", Duplicate::Harmless, make, deadline, |mut meta, request| async move {
-            meta.grant(request).await
-        })
-        .await?;
+    let reply = if pool_key.terms == Terms::default() {
+        let send = |mut meta: Meta, request| async move { meta.grant(request).await };
+        session.control.command(shard, "Grant", Duplicate::Harmless, make, deadline, send).await?
+    } else {
+        let Terms { copies, hold_ms, bulk } = pool_key.terms;
+        let make = |request| v1::GrantWithRequest { grant: Some(make(request)), copies: copies.into(), hold_ms, bulk };
+        let send = |link, request| async move { control::durability(link).grant_with(request).await };
+        session.control.command_over(shard, "GrantWith", Duplicate::Harmless, make, deadline, send).await?
+    };
     session.control.record_reply(shard, reply.applied_ms, reply.changes);
+    // A grant request names no keys, so the shard cannot refuse one that assumes an old shard count.
+    if session.control.view().read().is_shard_count_stale() {
+        session.control.describe(deadline).await?;
+    }
     let statement = session
         .control
         .with_refreshed_view(deadline, |view| {
-            let grant = view.grant(&reply.grant)?;
+            let grant = view.statement(&reply.grant)?;
             check(session, pool_key, slots, &grant).map_err(VerifyError::Invalid)?;
             Ok(grant)
         })
@@ -137,25 +239,6 @@ fn check(session: &Session, pool_key: SlabPoolKey, slots: u32, grant: &Grant) ->
         ));
     }
     Ok(())
-}
-
-/// Arms the grant on all holders concurrently. Returns the armed holders and the last error.
-async fn arm_all(session: &Session, endpoints: &Endpoints, grant: &Granted, deadline: Instant) -> (Vec<Armed>, String) {
-    let until = deadline.min(Instant::now() + session.options.attempt_timeout);
-    let arms = grant.statement.holders.iter().map(|holder| arm(session, grant, holder.region.node, until));
-    let (mut armed, mut last) = (Vec::new(), String::new());
-    for (outcome, holder) in join_all(arms).await.into_iter().zip(&grant.statement.holders) {
-        match outcome {
-            Ok(holder) => armed.push(holder),
-            Err(why) => {
-                let node = holder.region.node;
-                tracing::debug!(%node, %why, "failed to arm holder");
-                endpoints.mark_failed(node);
-                last = format!("{node}: {why}");
-            }
-        }
-    }
-    (armed, last)
 }
 
 /// Arms the grant on one holder. A repeated call returns the same reply while the grant is armed, and fails afterwards.

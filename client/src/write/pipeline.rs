@@ -94,17 +94,24 @@ type WrittenPart = (Range<usize>, Result<Vec<NodeId>, AttemptResult>);
 
 impl PutPipeline<'_> {
     /// Writes and commits `values`. Those that need another attempt form the next round.
+    ///
+    /// Returns the values that need another pool because the shard count has changed.
     pub(crate) async fn run(
         &self,
         mut values: Vec<PendingPut>,
         mut placed: Option<Span>,
         mut demand: Demand,
-    ) -> Outcomes {
-        let mut outcomes = Outcomes::with_capacity(values.len());
+        outcomes: &mut Outcomes,
+    ) -> Vec<PendingPut> {
+        let mut misrouted = Vec::new();
         // Limits the bytes in flight.
         let budget = Arc::new(Semaphore::new(PERMITS));
         while !values.is_empty() {
-            let failed = self.round(&budget, &mut values, placed.take(), &mut demand).await;
+            let failed = self.round(&budget, &mut values, &mut placed, &mut demand).await;
+            let is_resharded = failed.is_some() && self.session.control.shards() != self.pool.key.shards;
+            if let Some(unused) = placed.take().filter(|_| is_resharded) {
+                frames::copy_out(&mut values, self.pool.key.slot_size as usize, unused);
+            }
             let mut retries = Vec::new();
             let mut longest = Duration::ZERO;
             for mut value in values {
@@ -113,6 +120,10 @@ impl PutPipeline<'_> {
                     // Nothing was sent for it.
                     (Some(Err(error)), _) => {
                         outcomes.push((value.index, Err(error)));
+                        continue;
+                    }
+                    (None, _) if is_resharded => {
+                        misrouted.push(value);
                         continue;
                     }
                     (None, failed) => {
@@ -136,19 +147,19 @@ impl PutPipeline<'_> {
             }
             values = retries;
         }
-        outcomes
+        misrouted
     }
 
     /// Makes one attempt for each value, in order, and stores the result in the value. Returns the error if some values
-    /// got no slot.
+    /// got no slot, and leaves their reserved memory in `placed`.
     async fn round(
         &self,
         budget: &Arc<Semaphore>,
         values: &mut [PendingPut],
-        placed: Option<Span>,
+        placed: &mut Option<Span>,
         demand: &mut Demand,
     ) -> Option<PutError> {
-        let build_lock = Arc::new(Mutex::new(placed));
+        let build_lock = Arc::new(Mutex::new(placed.take()));
         let mut batches = FuturesUnordered::new();
         let mut rest = values;
         let mut failed = None;
@@ -170,6 +181,9 @@ impl PutPipeline<'_> {
             batches.push(self.batch(budget, guard, reservation, batch));
         }
         while batches.next().await.is_some() {}
+        if failed.is_some() {
+            *placed = build_lock.lock().await.take();
+        }
         failed
     }
 
@@ -307,6 +321,9 @@ impl PutPipeline<'_> {
             async move { (parts, job.await) }
         });
         for (parts, attempts) in join_all(commits).await {
+            if attempts.iter().any(AttemptResult::condemns_slab) {
+                reservation.slab.retire();
+            }
             for (index, attempt) in parts.into_iter().flatten().zip(attempts) {
                 values[index].result = Some(Ok(attempt));
             }
@@ -316,6 +333,7 @@ impl PutPipeline<'_> {
     /// Applies the retry policy to one value until it is done or needs another write.
     async fn decide(&self, mut value: PendingPut, mut attempt: AttemptResult) -> Next {
         let pool = self.pool.key;
+        value.slots += 1;
         loop {
             let left = self.deadline.saturating_duration_since(Instant::now());
             let progress = PutProgress { own: value.version, slots: value.slots, stale: value.stale, left };

@@ -1,4 +1,5 @@
-//! Slab pools. A pool holds the open slabs for one namespace, shard and slot size, and prefetches the next one.
+//! Slab pools. A pool holds the open slabs for one namespace, shard, slot size and set of put options, and prefetches
+//! the next one.
 //!
 //! A pool opens at most one slab at a time. All callers wait for the same background task, which continues if they are
 //! cancelled.
@@ -251,7 +252,7 @@ impl SlabPool {
 
     /// Joins or starts the opening of a slab. The flag is true if this call started it.
     fn opening(self: &Arc<Self>, pools: &Arc<SlabPools>) -> (Opening, bool) {
-        let shards = pools.session.control.view().read().shards();
+        let shards = pools.session.control.shards();
         let mut state = self.state.lock();
         if let Some(opening) = &state.opening {
             return (opening.clone(), false);

@@ -1,6 +1,9 @@
 //! An in-process fake cluster with fault injection. It uses real gRPC, fabric endpoints and signatures, but no Raft. It
 //! never reuses memory.
 
+#[path = "fake_journals.rs"]
+pub(crate) mod journals;
+
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quarry_client::{Client, Cluster, Options};
@@ -15,6 +18,8 @@ use quarry_proto::{
         control_server::{Control, ControlServer},
         data_node_server::{DataNode, DataNodeServer},
         delete_outcome,
+        durability_server::DurabilityServer,
+        journal_server::JournalServer,
     },
 };
 use quarry_wire::{
@@ -93,6 +98,7 @@ pub(crate) struct Faults {
     pub(crate) pin_ms_max: Option<u32>,
     /// Overrides the requested grant TTL.
     pub(crate) ttl: Option<Duration>,
+    pub(crate) journals: journals::Journals,
 }
 
 struct Holder {
@@ -175,6 +181,8 @@ pub(crate) struct ClusterState {
     metas: Vec<SocketAddr>,
     /// The index of the leading meta server.
     leader: Mutex<usize>,
+    /// The generation and its shard count.
+    layout: Mutex<(Generation, u32)>,
     state: Mutex<State>,
     pub(crate) faults: Mutex<Faults>,
 }
@@ -236,25 +244,30 @@ impl FakeCluster {
             holders,
             metas: meta_listeners.iter().map(|listener| listener.local_addr().unwrap()).collect(),
             leader: Mutex::new(1),
+            layout: Mutex::new((GENERATION, 2)),
             state: Mutex::new(State { next_offset: 4096, ..State::default() }),
             faults: Mutex::default(),
         });
         let mut servers = Vec::new();
         for (index, listener) in meta_listeners.into_iter().enumerate() {
+            let durable = DurabilityServer::new(MetaServer { index, cluster: Arc::clone(&cluster) });
             let service = ControlServer::with_interceptor(MetaServer { index, cluster: Arc::clone(&cluster) }, Check);
             servers.push(tokio::spawn(async move {
                 Server::builder()
                     .add_service(service)
+                    .add_service(durable)
                     .serve_with_incoming(TcpListenerStream::new(listener))
                     .await
                     .unwrap();
             }));
         }
         for (index, listener) in listeners.into_iter().enumerate() {
+            let durable = JournalServer::new(NodeServer { index, cluster: Arc::clone(&cluster) });
             let service = DataNodeServer::with_interceptor(NodeServer { index, cluster: Arc::clone(&cluster) }, Check);
             servers.push(tokio::spawn(async move {
                 Server::builder()
                     .add_service(service)
+                    .add_service(durable)
                     .serve_with_incoming(TcpListenerStream::new(listener))
                     .await
                     .unwrap();
@@ -280,6 +293,13 @@ impl FakeCluster {
     pub(crate) fn transfer_leadership(&self) {
         let mut leader = self.cluster.leader.lock();
         *leader = 1 - *leader;
+    }
+
+    /// Enters a new generation with `shards` shards and closes all lanes. Only journals stay readable.
+    pub(crate) fn restore(&self, shards: u32) {
+        let generation = Generation(self.cluster.generation().0 + 1);
+        *self.cluster.layout.lock() = (generation, shards);
+        (0..self.cluster.holders.len()).for_each(|holder| self.close_lane(holder));
     }
 
     /// The fill marks of sealed grants, and the number of open grants. A fully committed grant counts as closed.
@@ -424,6 +444,19 @@ fn serial(node: NodeId) -> CertificateSerial {
 }
 
 impl ClusterState {
+    fn generation(&self) -> Generation {
+        self.layout.lock().0
+    }
+    fn shards(&self) -> u32 {
+        self.layout.lock().1
+    }
+
+    fn key_of_shard(&self, found: u32, namespace: u32, key: &[u8]) -> Result<Key, Refusal> {
+        let key = convert::key(key)?;
+        let expected = key.shard(NamespaceId(namespace), self.shards()).0;
+        if expected == found { Ok(key) } else { Err(Refusal::WrongShard(v1::WrongShard { expected, found })) }
+    }
+
     /// Hangs forever if the `silent` fault is set.
     async fn hang_if_silent(&self) {
         if self.faults.lock().silent {
@@ -449,7 +482,7 @@ impl ClusterState {
             (state.namespaces.clone(), state.revocations.clone())
         };
         v1::Changes {
-            at: Some(FeedNumber::new(GENERATION, 1).into()),
+            at: Some(FeedNumber::new(self.generation(), 1).into()),
             certificates,
             records: self.holders.iter().map(|holder| holder.read_epoch.lock().record.clone()).collect(),
             namespaces,
@@ -514,12 +547,12 @@ impl ClusterState {
             (faults.forge_grants, faults.ttl)
         };
         let grant = Grant {
-            id: GrantId { shard: ShardId(request.shard), sequence: Ordinal { generation: GENERATION, number } },
+            id: GrantId { shard: ShardId(request.shard), sequence: Ordinal { generation: self.generation(), number } },
             meta: META,
             purpose: Purpose::Write,
             writer: convert::writer_id(&request.writer)?,
             namespace: NamespaceId(request.namespace),
-            class: Class::Cache,
+            class: convert::class(namespace.class)?,
             least: u8::try_from(namespace.least).unwrap(),
             slot_size: SlotSize(request.slot_size),
             slots: SlotCount(slots),
@@ -538,8 +571,11 @@ impl ClusterState {
         let issued = IssuedGrant { grant: grant.clone(), recorded: BTreeMap::new(), sealed: None };
         state.grants.insert(number, issued);
         let key = if forged { SecretKey::from_seed(&[99; 32]) } else { self.meta_key.clone() };
-        let signed = key.sign(CLUSTER, GENERATION, serial(META), grant).encode();
-        Ok(v1::GrantReply { grant: signed.into(), applied_ms: state.now_ms, changes: None })
+        let signed = key.sign(CLUSTER, self.generation(), serial(META), grant).encode();
+        let applied_ms = state.now_ms;
+        drop(state);
+        let changes = request.seen.is_some_and(|seen| seen.generation < self.generation().0).then(|| self.changes());
+        Ok(v1::GrantReply { grant: signed.into(), applied_ms, changes })
     }
 
     /// Performs the steps of the coordinator, the confirming holders and the shard.
@@ -559,7 +595,7 @@ impl ClusterState {
             for entry in &request.entries {
                 let base = grant.holder(holder.id).unwrap().base.0;
                 let offset = base + u64::from(entry.slot) * u64::from(grant.slot_size.0);
-                let key = convert::key(&entry.key)?;
+                let key = self.key_of_shard(grant.id.shard.0, grant.namespace.0, &entry.key)?;
                 let at = usize::try_from(offset).unwrap();
                 let head = holder.memory.copy_to_vec(at, header_bytes(entry.key.len())).unwrap();
                 let header = FrameHeader::read_from(&head).expect("a committed slot holds a frame");
@@ -634,7 +670,9 @@ impl ClusterState {
         };
         let mut hashes: Vec<u8> = Vec::new();
         for key in &request.keys {
-            let Some(stored) = state.keys.get(&(request.namespace, convert::key(key)?)) else {
+            let Some(stored) =
+                state.keys.get(&(request.namespace, self.key_of_shard(request.shard, request.namespace, key)?))
+            else {
                 reply.items.push(v1::Resolved::default());
                 continue;
             };
@@ -646,7 +684,7 @@ impl ClusterState {
                 payload_crc: stored.entry.payload_crc,
                 copies: Vec::new(),
             };
-            for (node, signed, leaf, path) in &stored.copies {
+            for (node, signed, leaf, path) in stored.copies.iter().filter(|_| !self.faults.lock().journals.cold) {
                 let first = hashes.len() / 32;
                 hashes.extend(path.iter().flatten());
                 item.copies.push(v1::Copy {
@@ -678,8 +716,8 @@ impl ClusterState {
         }
         self.admit(&mut self.state.lock(), request.request)?;
         let lease_ms = request.duration_ms.min(self.faults.lock().pin_ms_max.unwrap_or(u32::MAX));
-        let (namespace, keys) = (request.namespace, request.keys.clone());
-        let values = self.resolve(&v1::ResolveRequest { namespace, keys, lease_ms, ..Default::default() })?;
+        let (shard, namespace, keys) = (request.shard, request.namespace, request.keys.clone());
+        let values = self.resolve(&v1::ResolveRequest { shard, namespace, keys, lease_ms, ..Default::default() })?;
         let mut state = self.state.lock();
         let kept = values.items.iter().filter(|item| item.found).count();
         let pin = (kept > 0).then(|| {
@@ -695,7 +733,9 @@ impl ClusterState {
         let state = self.state.lock();
         let mut present = vec![0; request.keys.len().div_ceil(8)];
         for (index, key) in request.keys.iter().enumerate() {
-            let existing = state.keys.contains_key(&(request.namespace, convert::key(key)?));
+            let existing = state
+                .keys
+                .contains_key(&(request.namespace, self.key_of_shard(request.shard, request.namespace, key)?));
             present[index / 8] |= u8::from(existing) << (index % 8);
         }
         if self.faults.lock().truncate_replies {
@@ -706,7 +746,7 @@ impl ClusterState {
 
     fn list(&self, request: &v1::ListRequest) -> v1::ListReply {
         let state = self.state.lock();
-        let of_shard = |key: &Key| key.shard(NamespaceId(request.namespace), 2).0 == request.shard;
+        let of_shard = |key: &Key| key.shard(NamespaceId(request.namespace), self.shards()).0 == request.shard;
         let mut found = state.keys.iter().filter(|((namespace, key), _)| {
             let bytes = key.as_bytes();
             *namespace == request.namespace
@@ -730,6 +770,9 @@ impl ClusterState {
     fn delete(&self, request: &v1::DeleteRequest) -> Result<v1::DeleteReply, Refusal> {
         let mut state = self.state.lock();
         self.admit(&mut state, request.request)?;
+        for item in &request.items {
+            self.key_of_shard(request.shard, request.namespace, &item.key)?;
+        }
         let mut outcomes = Vec::new();
         for item in &request.items {
             let name = (request.namespace, convert::key(&item.key)?);
@@ -786,6 +829,9 @@ impl MetaServer {
                 return Err(Status::unavailable("injected request loss"));
             }
         }
+        if group > self.cluster.shards() {
+            return Err(Refusal::malformed("shard", "an existing shard", group).into());
+        }
         let leader = *self.cluster.leader.lock();
         if leader == self.index {
             return Ok(());
@@ -800,8 +846,8 @@ impl Control for MetaServer {
     async fn describe(&self, _: Request<v1::DescribeRequest>) -> Result<Response<v1::DescribeReply>, Status> {
         Ok(Response::new(v1::DescribeReply {
             cluster: CLUSTER.0.to_vec().into(),
-            generation: GENERATION.0,
-            shards: 2,
+            generation: self.cluster.generation().0,
+            shards: self.cluster.shards(),
             groups: Vec::new(),
             changes: Some(self.cluster.changes()),
             metas: Vec::new(),
@@ -916,6 +962,9 @@ impl DataNode for NodeServer {
             return Err(Refusal::NotReady(v1::NotReady { why: "no lanes".to_owned(), retry_after_ms: 0 }).into());
         }
         let grant = convert::signed::<Grant>(&request.get_ref().grant)?.statement;
+        if grant.class == Class::Durable {
+            self.cluster.faults.lock().journals.reserve(holder.id, &grant)?;
+        }
         let span = grant.span(grant.holder(holder.id).expect("the grant lists this holder"));
         let span = usize::try_from(span.start).unwrap()..usize::try_from(span.end).unwrap();
         let lane = holder.lane.lock();
@@ -956,8 +1005,9 @@ impl DataNode for NodeServer {
             faults.lose_replies = faults.lose_replies.saturating_sub(1);
             lost
         };
+        let sync_time = self.cluster.faults.lock().journals.sync_time.get(&self.holder().id.0).copied();
         // Give concurrent puts time to queue for the next Commit.
-        tokio::time::sleep(Duration::from_millis(2)).await;
+        tokio::time::sleep(sync_time.unwrap_or(Duration::from_millis(2))).await;
         let reply = self.cluster.commit(&request)?;
         if lost {
             return Err(Status::unavailable("injected reply loss"));

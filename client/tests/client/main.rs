@@ -4,6 +4,8 @@
 
 mod basics;
 mod damage;
+mod durable_reads;
+mod durable_writes;
 mod fake_cluster;
 mod faults;
 mod lifecycle;
@@ -29,9 +31,18 @@ async fn until(what: &str, condition: impl Fn() -> bool) {
 
 /// Starts a fake cluster with `nodes` data nodes, connects a client and creates a namespace with two copies.
 async fn cluster(nodes: u64, options: Options) -> (FakeCluster, Client, Namespace) {
+    cluster_with(nodes, options, NamespaceSpec::cache("kv")).await
+}
+
+/// Like [`cluster`], with a durable namespace.
+async fn durable_cluster(nodes: u64, options: Options) -> (FakeCluster, Client, Namespace) {
+    cluster_with(nodes, options, NamespaceSpec::durable("kv")).await
+}
+
+async fn cluster_with(nodes: u64, options: Options, spec: NamespaceSpec) -> (FakeCluster, Client, Namespace) {
     let fake = FakeCluster::start(nodes).await;
     let client = fake.connect(options).await;
-    let blocks = client.create_namespace(NamespaceSpec::cache("kv")).await.unwrap();
+    let blocks = client.create_namespace(spec).await.unwrap();
     (fake, client, blocks)
 }
 
