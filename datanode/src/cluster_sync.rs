@@ -5,13 +5,13 @@
 use crate::{meta_client::MetaClient, node_view::NodeView, store::Store};
 use quarry_proto::v1;
 use quarry_wire::{
-    ids::Generation,
+    ids::{Generation, NodeId},
     keyring::{TrustError, Verified},
     signed::{Signed, Statement},
 };
 use std::{sync::Arc, time::Duration};
 use tokio::{
-    sync::Mutex,
+    sync::{Mutex, watch},
     time::{Instant, timeout_at},
 };
 
@@ -26,11 +26,13 @@ pub(crate) struct ClusterSync {
     store: Arc<Store>,
     /// When the last refresh ended. Locked during a refresh, so that concurrent callers share it.
     refreshed: Mutex<Option<Instant>>,
+    /// The newest known shard count with its generation. A restore can change the count.
+    shard_count: watch::Sender<Option<(Generation, u32)>>,
 }
 
 impl ClusterSync {
     pub(crate) fn new(view: Arc<NodeView>, metas: Arc<MetaClient>, store: Arc<Store>) -> Self {
-        Self { view, metas, store, refreshed: Mutex::default() }
+        Self { view, metas, store, refreshed: Mutex::default(), shard_count: watch::Sender::default() }
     }
 
     pub(crate) fn view(&self) -> &NodeView {
@@ -39,6 +41,18 @@ impl ClusterSync {
 
     pub(crate) fn metas(&self) -> &Arc<MetaClient> {
         &self.metas
+    }
+
+    pub(crate) fn shard_count(&self) -> watch::Receiver<Option<(Generation, u32)>> {
+        self.shard_count.subscribe()
+    }
+
+    /// Records the shard count of `generation`. Older builds send 0, which is ignored.
+    pub(crate) fn see_shard_count(&self, generation: Generation, shards: u32) {
+        self.shard_count.send_if_modified(|known| {
+            let is_current = shards > 0 && known.is_none_or(|(newest, _)| newest <= generation);
+            is_current && known.replace((generation, shards)) != Some((generation, shards))
+        });
     }
 
     /// Records a generation; a new one voids all memory. Returns false if `generation` is stale.
@@ -69,6 +83,15 @@ impl ClusterSync {
         }
     }
 
+    /// The gRPC address of a data node. Refreshes the view if the node is unknown.
+    pub(crate) async fn address_of(&self, node: NodeId, deadline: Instant) -> Option<String> {
+        if let Some(address) = self.view.address_of(node) {
+            return Some(address);
+        }
+        self.refresh(deadline).await;
+        self.view.address_of(node)
+    }
+
     /// Fetches the directory's state from a meta node, unless a refresh has just finished.
     pub(crate) async fn refresh(&self, deadline: Instant) {
         let Ok(mut refreshed) = timeout_at(deadline, self.refreshed.lock()).await else { return };
@@ -92,6 +115,7 @@ impl ClusterSync {
             tracing::debug!(generation = reply.generation, "ignoring reply from a stale generation");
             return false;
         }
+        self.see_shard_count(Generation(reply.generation), reply.shards);
         self.metas.learn_leaders(&reply.groups);
         self.metas.learn(Generation(reply.generation), &reply.metas, reply.changes.as_ref());
         if let Some(changes) = reply.changes {

@@ -5,24 +5,31 @@
 //! frame header in the slot matches the entry. Invalid entries are reported and do not affect the others.
 //!
 //! For class `cache` the payload is not read: the writer names only holders on which its writes completed, and readers
-//! check the CRC.
+//! check the CRC. Under a durable write grant, an entry is attested only once its page is synced to the journal
+//! (*Durable means durable*).
 
 use crate::{
     claims::{ConfirmRefusal, Confirmable},
+    durable::writes::PageWriter,
+    holdings::DurableSlab,
     metrics::Meters,
     node_view::NodeView,
     store::Store,
 };
 use bytes::Bytes;
+use quarry_fabric::FabricError;
 use quarry_proto::{convert, refusal::Refusal, v1};
 use quarry_wire::{
     attestation::{Attestation, AttestationBatch, Placement},
     frame::{FrameError, FrameHeader, HEADER_BYTES_MAX, header_bytes},
+    grant::Grant,
     ids::{GrantId, NodeId, SlotIndex, WriterId},
+    page::Page,
     units::{Offset, SlotSize},
     version::{HybridClock, Version},
 };
 use std::{collections::BTreeMap, sync::Arc};
+use tokio::time::{Instant, timeout_at};
 
 /// Why an entry is not confirmed here.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -54,6 +61,25 @@ pub(crate) enum EntryRefusal {
     /// The claim for the move is closed.
     #[error("the grant is closed: it expired, or a higher token claimed its bytes")]
     Closed,
+    /// The page was damaged or forgotten, or the journal could not take it.
+    #[error("the journal does not hold the page")]
+    NotJournaled,
+}
+
+/// Why no entry of a batch is confirmed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ConfirmError {
+    #[error(transparent)]
+    Refused(#[from] ConfirmRefusal),
+    /// The journaling continues, so a repeated Confirm can succeed.
+    #[error("the pages are not synced yet")]
+    Syncing,
+}
+
+impl From<FabricError> for EntryRefusal {
+    fn from(error: FabricError) -> Self {
+        Self::Unreadable(error.to_string())
+    }
 }
 
 impl EntryRefusal {
@@ -66,6 +92,7 @@ impl EntryRefusal {
                 | Self::Unreadable(_)
                 | Self::DeadlineExceeded
                 | Self::Closed
+                | Self::NotJournaled
         )
     }
 }
@@ -78,17 +105,31 @@ pub(crate) struct Verdict {
     pub(crate) refused: BTreeMap<usize, EntryRefusal>,
 }
 
+/// A batch before it is signed.
+struct Checked {
+    /// One per entry that is not refused, in order.
+    attestations: Vec<Attestation>,
+    refused: BTreeMap<usize, EntryRefusal>,
+}
+
 /// Checks frames in this node's memory and signs attestations for them.
 pub(crate) struct Attestor {
     node: NodeId,
     store: Arc<Store>,
     view: Arc<NodeView>,
+    pages: PageWriter,
     meters: Arc<Meters>,
 }
 
 impl Attestor {
-    pub(crate) fn new(node: NodeId, store: Arc<Store>, view: Arc<NodeView>, meters: Arc<Meters>) -> Self {
-        Self { node, store, view, meters }
+    pub(crate) fn new(
+        node: NodeId,
+        store: Arc<Store>,
+        view: Arc<NodeView>,
+        pages: PageWriter,
+        meters: Arc<Meters>,
+    ) -> Self {
+        Self { node, store, view, pages, meters }
     }
 
     /// The node in whose name the attestations are signed.
@@ -96,43 +137,70 @@ impl Attestor {
         self.node
     }
 
-    /// Checks that `grant` was armed on this node by `writer`.
-    pub(crate) fn check_grant(&self, grant: GrantId, writer: WriterId) -> Result<(), ConfirmRefusal> {
-        self.store.lock().confirmable(grant, writer).map(drop)
+    /// Returns the grant if `writer` armed it on this node.
+    pub(crate) fn armed_grant(&self, grant: GrantId, writer: WriterId) -> Result<Arc<Grant>, ConfirmRefusal> {
+        self.store.lock().confirmable(grant, writer).map(|claim| claim.grant)
     }
 
-    /// Checks `entries` and attests the valid ones.
+    /// Checks `entries` and attests the valid ones. Only a durable grant makes the call wait.
     ///
     /// # Errors
-    /// [`ConfirmRefusal`] if the grant is unknown or belongs to another writer.
-    pub(crate) fn confirm(
+    /// [`ConfirmError`] if the grant is unknown or belongs to another writer, or the sync outlasts `deadline`.
+    pub(crate) async fn confirm(
         &self,
         grant: GrantId,
         writer: WriterId,
         entries: &[v1::CommitEntry],
-    ) -> Result<Verdict, ConfirmRefusal> {
-        let mut attestations = Vec::with_capacity(entries.len());
-        let mut refused = BTreeMap::new();
-        {
-            // Hold the lock until the last header is read, so that no higher token is armed in between.
-            let holdings = self.store.lock();
-            let claim = holdings.confirmable(grant, writer)?;
-            let region = claim.holder.region.index;
-            for (index, entry) in entries.iter().enumerate() {
-                let checked = check_entry(&claim, writer, entry, |offset, into| {
-                    holdings.copy_out(region, offset, into).map_err(|error| EntryRefusal::Unreadable(error.to_string()))
-                });
-                match checked {
-                    Ok(attestation) => attestations.push(attestation),
-                    Err(refusal) => {
-                        refused.insert(index, refusal);
-                    }
-                }
+        deadline: Instant,
+    ) -> Result<Verdict, ConfirmError> {
+        let (mut checked, durable) = self.check_headers(grant, writer, entries)?;
+        if let Some(slab) = durable {
+            let journaled = Box::pin(timeout_at(deadline, self.journal(slab, checked)));
+            checked = journaled.await.map_err(|_| ConfirmError::Syncing)??;
+        }
+        let Checked { attestations, refused } = checked;
+        self.meters.confirmed(attestations.len(), refused.len());
+        Ok(Verdict { attested: self.sign(&attestations), refused })
+    }
+
+    /// Checks each entry against its slot. Also returns the slab if its frames must be journaled.
+    fn check_headers(
+        &self,
+        grant: GrantId,
+        writer: WriterId,
+        entries: &[v1::CommitEntry],
+    ) -> Result<(Checked, Option<DurableSlab>), ConfirmRefusal> {
+        let mut checked = Checked { attestations: Vec::with_capacity(entries.len()), refused: BTreeMap::new() };
+        // Hold the lock until the last header is read, so that no higher token is armed in between.
+        let mut holdings = self.store.lock();
+        let claim = holdings.confirmable(grant, writer)?;
+        let region = claim.holder.region.index;
+        for (index, entry) in entries.iter().enumerate() {
+            match check_entry(&claim, writer, entry, |offset, into| Ok(holdings.copy_out(region, offset, into)?)) {
+                Ok(attestation) => checked.attestations.push(attestation),
+                Err(refusal) => _ = checked.refused.insert(index, refusal),
             }
         }
-        let verdict = Verdict { attested: self.sign(&attestations), refused };
-        self.meters.confirmed(attestations.len(), verdict.refused.len());
-        Ok(verdict)
+        Ok((checked, holdings.durable_slab(claim)))
+    }
+
+    /// Journals the checked frames, and refuses those that were not synced or lost their slot meanwhile.
+    async fn journal(&self, slab: DurableSlab, mut checked: Checked) -> Result<Checked, ConfirmRefusal> {
+        let Grant { id, writer, .. } = *slab.claim.grant;
+        let candidates = std::mem::take(&mut checked.attestations);
+        let pages: Vec<Page> = candidates.iter().map(page_of).collect();
+        let synced = self.pages.journal(slab, &pages).await;
+        let claim = self.store.lock().confirmable(id, writer)?;
+        let indexes: Vec<usize> =
+            (0..).filter(|index| !checked.refused.contains_key(index)).take(pages.len()).collect();
+        for ((index, attestation), is_synced) in indexes.into_iter().zip(candidates).zip(synced) {
+            match claim.slot(attestation.slot) {
+                Ok(_) if is_synced => checked.attestations.push(attestation),
+                Ok(_) => _ = checked.refused.insert(index, EntryRefusal::NotJournaled),
+                Err(refusal) => _ = checked.refused.insert(index, refusal.into()),
+            }
+        }
+        Ok(checked)
     }
 
     /// Signs `attestations` as one batch. Returns empty bytes for an empty batch.
@@ -192,6 +260,12 @@ pub(crate) fn attestation(claim: &Confirmable, expected: FrameHeader, slot: Slot
         incarnation: claim.holder.incarnation,
         placement: Placement::Resident(offset),
     }
+}
+
+/// The page that journals an attested frame.
+fn page_of(attestation: &Attestation) -> Page {
+    let Attestation { namespace, ref key, version, grant, slot, kind, payload_bytes, payload_crc, .. } = *attestation;
+    Page::of_frame(FrameHeader { namespace, key: key.clone(), version, kind, payload_bytes, payload_crc }, grant, slot)
 }
 
 /// Compares two headers and reports the first field that differs.

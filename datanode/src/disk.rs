@@ -1,4 +1,4 @@
-//! All disk access: the data folder's owner record and its process lock.
+//! The data folder's owner record and its process lock. The journal has a subfolder of its own.
 //!
 //! ```text
 //! node  = magic "QRYD" (4) ‖ storage version (4) ‖ cluster UUID (16) ‖ node (8) ‖ CRC-32C of all before (4)

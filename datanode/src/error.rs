@@ -1,5 +1,6 @@
 //! Startup and readiness errors.
 
+use crate::journal::JournalError;
 use quarry_fabric::FabricError;
 use quarry_wire::{
     ids::{ClusterUuid, NodeId},
@@ -84,6 +85,14 @@ pub enum DataNodeError {
         expected: String,
         /// The actual content.
         found: String,
+    },
+    /// The journal's settings are invalid, or its files cannot be used.
+    #[error("cannot open the journal in {path}: {source}")]
+    Journal {
+        /// The journal's folder.
+        path: PathBuf,
+        /// The underlying error.
+        source: JournalError,
     },
     /// Not all regions were registered in time.
     #[error("not ready in time: {ready} of {regions} regions are registered with the directory ({last})")]

@@ -1,6 +1,13 @@
-//! Heartbeats to every meta node. Replies list this node's ended incarnations and the directory's changes.
+//! Heartbeats to every meta node, with the journal's status. Replies list this node's ended incarnations, the
+//! directory's changes and the shards that expect a page report.
 
-use crate::{cluster_sync::ClusterSync, meta_client::with_timeout, store::Store};
+use crate::{
+    cluster_sync::ClusterSync,
+    durable::{reporter::Reporter, upkeep},
+    journal::Journal,
+    meta_client::with_timeout,
+    store::Store,
+};
 use quarry_proto::{
     refusal::Refusal,
     v1::{self, node_refused::Reason},
@@ -22,11 +29,20 @@ pub(crate) struct Heartbeats {
     period: Duration,
     store: Arc<Store>,
     cluster: Arc<ClusterSync>,
+    journal: Journal,
+    reporter: Arc<Reporter>,
 }
 
 impl Heartbeats {
-    pub(crate) fn new(node: NodeId, period: Duration, store: Arc<Store>, cluster: Arc<ClusterSync>) -> Self {
-        Self { node, period, store, cluster }
+    pub(crate) fn new(
+        node: NodeId,
+        period: Duration,
+        store: Arc<Store>,
+        cluster: Arc<ClusterSync>,
+        journal: Journal,
+        reporter: Arc<Reporter>,
+    ) -> Self {
+        Self { node, period, store, cluster, journal, reporter }
     }
 
     /// Runs one heartbeat task per meta node, until cancelled.
@@ -84,6 +100,7 @@ impl Heartbeats {
                 })
                 .collect(),
             seen: seen.map(Into::into),
+            journal: Some(upkeep::status(&self.journal)),
         };
         let deadline = Instant::now() + self.period.max(REPLY_TIMEOUT);
         let call = async { self.cluster.metas().registry(address)?.heartbeat(with_timeout(request, deadline)).await };
@@ -117,6 +134,8 @@ impl Heartbeats {
             .filter_map(|incarnation| Some((incarnation.region?.into(), incarnation.incarnation?.into())))
             .collect();
         self.store.void(&ended, feed);
+        self.cluster.see_shard_count(Generation(reply.generation), reply.shards);
+        self.reporter.prompt(&reply.report_to);
         self.cluster.metas().learn(Generation(reply.generation), &reply.metas, reply.changes.as_ref());
         if let Some(changes) = reply.changes {
             self.cluster.view().apply(changes);

@@ -5,13 +5,19 @@
 
 use crate::{
     claims::{ArmPlan, ArmRefusal, Claims, Closing, ConfirmRefusal, Confirmable, NodeTime},
+    journal::{Journal, JournalError, RECORD_OVERHEAD_BYTES, Reservation},
     lanes::{Lanes, WriteRegion},
     readers::Reader,
+    slot_ledger::SlotLedger,
 };
 use quarry_fabric::{EndpointConfig, FabricError, Memory};
 use quarry_wire::{
-    grant::Grant,
-    ids::{FeedNumber, Generation, GrantId, Incarnation, RegionEpoch, RegionId, RegionIndex, SlotIndex, WriterId},
+    frame::header_bytes,
+    grant::{Class, Grant, Purpose},
+    ids::{
+        FeedNumber, Generation, GrantId, Incarnation, NodeId, RegionEpoch, RegionId, RegionIndex, SlotIndex, WriterId,
+    },
+    page::PageName,
     region::{FabricName, RegionRecord},
     signed::Signed,
     units::Offset,
@@ -24,6 +30,28 @@ pub(crate) struct Holdings {
     regions: BTreeMap<RegionIndex, Region>,
     claims: Claims,
     lanes: Lanes,
+    /// The journal space of the open durable claims.
+    reservations: BTreeMap<GrantId, Reservation>,
+    /// The ledgers of the retained durable claims, each created by the first Confirm.
+    ledgers: BTreeMap<GrantId, SlotLedger>,
+}
+
+/// A slab of a durable write grant, which can be journaled without the holdings lock.
+pub(crate) struct DurableSlab {
+    pub(crate) claim: Confirmable,
+    pub(crate) ledger: SlotLedger,
+    /// `None` if the claim is closed.
+    pub(crate) reservation: Option<Reservation>,
+    memory: Arc<Memory>,
+}
+
+impl DurableSlab {
+    /// Copies the payload of a frame that is known to fit its slot. The bytes are unverified.
+    pub(crate) fn copy_payload(&self, name: &PageName, into: &mut [u8]) {
+        let frame = self.claim.slot(name.slot).expect("the slot was checked against this claim");
+        let start = memory_offset(&self.memory, frame.0 + header_bytes(name.key.as_bytes().len()) as u64);
+        start.and_then(|start| self.memory.copy_out(start, into)).expect("an armed slab lies inside its region");
+    }
 }
 
 /// A region. Its memory is reused across incarnations.
@@ -55,11 +83,20 @@ pub(crate) enum ArmError {
     Refused(#[from] ArmRefusal),
     #[error(transparent)]
     Fabric(#[from] FabricError),
+    #[error("the journal of {node} cannot reserve {needed_bytes} bytes: {source}")]
+    Journal { node: NodeId, needed_bytes: u64, source: JournalError },
 }
 
 impl Holdings {
     pub(crate) fn new(claims: Claims, endpoints: EndpointConfig) -> Self {
-        Self { lanes: Lanes::new(endpoints.clone()), endpoints, regions: BTreeMap::new(), claims }
+        Self {
+            lanes: Lanes::new(endpoints.clone()),
+            endpoints,
+            regions: BTreeMap::new(),
+            claims,
+            reservations: BTreeMap::new(),
+            ledgers: BTreeMap::new(),
+        }
     }
 
     pub(crate) fn add_region(&mut self, id: RegionId, memory: Arc<Memory>) {
@@ -122,7 +159,7 @@ impl Holdings {
         let Some(region) = self.regions.get_mut(&index) else { return false };
         let Some(active) = region.active.take_if(|active| active.incarnation == incarnation) else { return false };
         let closing = self.claims.void(at, index);
-        self.lanes.apply(&closing);
+        self.apply(&closing);
         if let Some(reader) = active.reader {
             reader.close();
         }
@@ -132,6 +169,13 @@ impl Holdings {
     /// The current incarnation of each region that has one.
     pub(crate) fn incarnations(&self) -> Vec<(RegionId, Incarnation)> {
         self.regions.values().filter_map(|region| Some((region.id, region.active.as_ref()?.incarnation))).collect()
+    }
+
+    /// The incarnations in region order and the feed number of the newest record, once every region is recorded.
+    pub(crate) fn registered(&self) -> Option<(Vec<Incarnation>, FeedNumber)> {
+        let recorded = |region: &Region| region.active.as_ref().and_then(|it| Some((it.incarnation, it.recorded?)));
+        let (incarnations, feeds): (_, Vec<_>) = self.regions.values().map(recorded).collect::<Option<_>>()?;
+        Some((incarnations, feeds.into_iter().max()?))
     }
 
     /// Whether a directory report at `feed` is recent enough to concern the region's current incarnation.
@@ -167,7 +211,7 @@ impl Holdings {
             }
             ArmPlan::New { closing, lane, opens } => (closing, lane, opens),
         };
-        self.lanes.apply(&closing);
+        self.apply(&closing);
         let opened = if opens { self.lanes.open(lane) } else { Ok(()) };
         let write_region = opened.and_then(|()| {
             let holder = grant.holder(self.claims.node()).ok_or(FabricError::Closed { what: "region" })?;
@@ -184,15 +228,34 @@ impl Holdings {
         if write_region.is_err() {
             // No key was issued, but the grant still counts as armed and closed, so it cannot be armed here again.
             let closing = self.claims.force_lane_closed(at, lane);
-            self.lanes.apply(&closing);
+            self.apply(&closing);
         }
         Ok(write_region?)
+    }
+
+    /// Like [`Holdings::arm`], but first reserves journal space for a new durable grant.
+    pub(crate) fn reserve_and_arm(
+        &mut self,
+        at: NodeTime,
+        grant: &Arc<Grant>,
+        writer: WriterId,
+        journal: &Journal,
+    ) -> Result<WriteRegion, ArmError> {
+        if !is_journaled(grant) || self.claims.is_known(grant.id) {
+            return self.arm(at, grant, writer);
+        }
+        let (node, needed_bytes) = (self.claims.node(), journal_bytes(grant));
+        let reservation = journal.reserve(needed_bytes, 0);
+        let reservation = reservation.map_err(|source| ArmError::Journal { node, needed_bytes, source })?;
+        let write_region = self.arm(at, grant, writer)?;
+        self.reservations.insert(grant.id, reservation);
+        Ok(write_region)
     }
 
     /// Arms a grant for the node's own writes. Older claims and lanes are closed on return.
     pub(crate) fn arm_own(&mut self, at: NodeTime, grant: &Arc<Grant>) -> Result<(), ArmRefusal> {
         let closing = self.claims.arm_own(at, grant)?;
-        self.lanes.apply(&closing);
+        self.apply(&closing);
         Ok(())
     }
 
@@ -214,14 +277,23 @@ impl Holdings {
 
     pub(crate) fn close(&mut self, at: NodeTime, grant: GrantId, writer: WriterId) -> Result<(), ConfirmRefusal> {
         let closing = self.claims.close(at, grant, writer)?;
-        self.lanes.apply(&closing);
+        self.apply(&closing);
         Ok(())
     }
 
     /// Closes expired claims and lanes.
     pub(crate) fn expire(&mut self, at: NodeTime) {
         let closing: Closing = self.claims.expire(at);
-        self.lanes.apply(&closing);
+        self.apply(&closing);
+        self.ledgers.retain(|grant, _| self.claims.is_known(*grant));
+    }
+
+    /// Closes lanes and write regions, and releases the journal space of their claims.
+    fn apply(&mut self, closing: &Closing) {
+        self.lanes.apply(closing);
+        if !closing.is_empty() {
+            self.reservations.retain(|grant, _| self.claims.is_open(*grant));
+        }
     }
 
     /// Ends every incarnation at shutdown. Peers cannot access the memory afterwards.
@@ -233,6 +305,17 @@ impl Holdings {
 
     pub(crate) fn confirmable(&self, grant: GrantId, writer: WriterId) -> Result<Confirmable, ConfirmRefusal> {
         self.claims.confirmable(grant, writer)
+    }
+
+    /// Returns the slab of a current claim, if its frames must be journaled before they are attested.
+    pub(crate) fn durable_slab(&mut self, claim: Confirmable) -> Option<DurableSlab> {
+        let Grant { id, slots, .. } = *claim.grant;
+        is_journaled(&claim.grant).then(|| DurableSlab {
+            ledger: self.ledgers.entry(id).or_insert_with(|| SlotLedger::new(slots)).clone(),
+            reservation: self.reservations.get(&id).cloned(),
+            memory: Arc::clone(&self.regions[&claim.holder.region.index].memory),
+            claim,
+        })
     }
 
     /// Copies bytes of a region out, once.
@@ -257,6 +340,17 @@ impl Holdings {
     pub(crate) fn open_claims(&self) -> usize {
         self.claims.open_claims()
     }
+}
+
+/// Whether an attestation under `grant` states that the page is synced.
+pub(crate) fn is_journaled(grant: &Grant) -> bool {
+    grant.class == Class::Durable && grant.purpose == Purpose::Write
+}
+
+/// The journal space for a full slab. The overhead of a record grows with its key, which a small slot limits.
+fn journal_bytes(grant: &Grant) -> u64 {
+    let slot = u64::from(grant.slot_size.0);
+    u64::from(grant.slots.0) * (slot + RECORD_OVERHEAD_BYTES.min(slot))
 }
 
 /// Converts a region offset to an index into its memory.

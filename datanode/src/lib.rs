@@ -14,8 +14,8 @@
 //! 4. Process. `service` routes gRPC calls, `probe` reports status, `disk` owns the data folder, and `node` builds,
 //!    starts and stops the components.
 //!
-//! Only class `cache` is supported. Arming a durable grant is refused, because its pages need a journal. A journal
-//! would sit between `confirm`, which would copy a frame out and wait for its fsync, and `disk`, which owns all I/O.
+//! Durable values add three modules. [`journal`] stores their pages, and [`offer`] decides what the node reports about
+//! them, without I/O; both belong to the first layer. `durable` connects them to the operations of the third.
 
 pub mod claims;
 mod clock;
@@ -25,6 +25,7 @@ mod config;
 mod confirm;
 mod damage;
 mod disk;
+mod durable;
 mod entropy;
 mod error;
 #[cfg(test)]
@@ -32,12 +33,15 @@ mod fences;
 mod heartbeat;
 mod holdings;
 mod identity;
+pub mod journal;
 mod lanes;
 mod meta_client;
 mod metrics;
 mod moves;
 mod node;
 mod node_view;
+pub mod offer;
+mod own_slab;
 mod probe;
 mod publish_batcher;
 mod re_sign;
@@ -45,12 +49,15 @@ mod readers;
 mod refusals;
 mod regions;
 mod registration;
+mod replenish;
 mod rotations;
 mod service;
+mod slot_ledger;
 mod store;
 
 pub use config::{DataNodeConfig, KeySource, Labels};
 pub use error::DataNodeError;
+pub use journal::JournalConfig;
 pub use metrics::describe_metrics;
 pub use node::DataNode;
 pub use probe::DataProbe;

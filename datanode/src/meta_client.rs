@@ -7,7 +7,10 @@ use futures::future::BoxFuture;
 use quarry_cluster::{AttemptError, AttemptLimit, Caller, Failure, LeaderSearch, Leaders, Link, MetaMembers};
 use quarry_proto::{
     refusal::Refusal,
-    v1::{self, control_client::ControlClient, data_node_client::DataNodeClient, registry_client::RegistryClient},
+    v1::{
+        self, control_client::ControlClient, data_node_client::DataNodeClient, durability_client::DurabilityClient,
+        journal_client::JournalClient, registry_client::RegistryClient,
+    },
 };
 use quarry_trust::{Expect, Trust};
 use quarry_wire::{
@@ -169,6 +172,11 @@ impl MetaClient {
         Ok(client.max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX))
     }
 
+    pub(crate) fn durability(&self, address: &str) -> Result<DurabilityClient<Link>, Status> {
+        let client = DurabilityClient::new(self.channels.to(address, Expect::META)?);
+        Ok(client.max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX))
+    }
+
     pub(crate) fn learn_leaders(&self, groups: &[v1::GroupInfo]) {
         self.leaders.learn(groups);
     }
@@ -235,6 +243,12 @@ impl PublishTransport for MetaClient {
 /// A client of another data node.
 pub(crate) fn data_node(channels: &Channels, node: NodeId, address: &str) -> Result<DataNodeClient<Link>, Status> {
     let client = DataNodeClient::new(channels.to(address, Expect::data_node(node))?);
+    Ok(client.max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX))
+}
+
+/// A client of another data node's journal.
+pub(crate) fn journal(channels: &Channels, node: NodeId, address: &str) -> Result<JournalClient<Link>, Status> {
+    let client = JournalClient::new(channels.to(address, Expect::data_node(node))?);
     Ok(client.max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX))
 }
 

@@ -1,6 +1,10 @@
 //! Data node metrics, other than those of gRPC calls.
 
-use crate::{rotations::Cause, store::Store};
+use crate::{
+    journal::{Health, Status},
+    rotations::Cause,
+    store::Store,
+};
 use ::metrics::{Counter, Unit, counter, describe_counter, describe_gauge, gauge};
 
 const LANES: &str = "quarry_datanode_lanes_open";
@@ -15,6 +19,16 @@ const COMMIT_ENTRIES: &str = "quarry_datanode_commit_entries_total";
 const REPORTS: &str = "quarry_datanode_damage_reports_total";
 const MOVES: &str = "quarry_datanode_moves_total";
 const MOVED_BYTES: &str = "quarry_datanode_moved_bytes_total";
+const JOURNAL_BYTES: &str = "quarry_datanode_journal_bytes";
+const JOURNAL_PAGES: &str = "quarry_datanode_journal_pages";
+const JOURNAL_STATE: &str = "quarry_datanode_journal_state";
+const JOURNAL_WRITTEN: &str = "quarry_datanode_journal_written_bytes_total";
+const JOURNAL_CLEANED: &str = "quarry_datanode_journal_cleaned_bytes_total";
+const JOURNAL_SCRUBBED: &str = "quarry_datanode_journal_scrubbed_bytes_total";
+const JOURNAL_SYNCS: &str = "quarry_datanode_journal_syncs_total";
+const JOURNAL_DAMAGED: &str = "quarry_datanode_journal_damaged_records_total";
+const LOADS: &str = "quarry_datanode_page_loads_total";
+const REPAIRS: &str = "quarry_datanode_page_repairs_total";
 
 /// Registers the descriptions of this crate's metrics with the installed recorder.
 pub fn describe_metrics() {
@@ -46,6 +60,20 @@ pub fn describe_metrics() {
     );
     describe_counter!(MOVED_BYTES, Unit::Bytes, "Bytes of moved copies, headers included.");
     describe_counter!(COMMIT_ENTRIES, Unit::Count, "Entries of the commits that this node coordinated.");
+    describe_gauge!(JOURNAL_BYTES, Unit::Bytes, "Journal space, by kind: capacity, live, reserved, free.");
+    describe_gauge!(JOURNAL_PAGES, Unit::Count, "Pages in the journal.");
+    describe_gauge!(JOURNAL_STATE, Unit::Count, "1 for the journal's current state, else 0: writable, slow, failed.");
+    describe_counter!(JOURNAL_WRITTEN, Unit::Bytes, "Bytes written to journal segments, cleaning included.");
+    describe_counter!(JOURNAL_CLEANED, Unit::Bytes, "Bytes that cleaning wrote to journal segments.");
+    describe_counter!(JOURNAL_SCRUBBED, Unit::Bytes, "Journal bytes that the scrub verified.");
+    describe_counter!(JOURNAL_SYNCS, Unit::Count, "Syncs of the journal.");
+    describe_counter!(JOURNAL_DAMAGED, Unit::Count, "Damaged records found in the journal.");
+    describe_counter!(LOADS, Unit::Count, "Requested loads of pages into memory, by verdict: loaded, refused.");
+    describe_counter!(
+        REPAIRS,
+        Unit::Count,
+        "Requested copies of pages from other nodes, by verdict: repaired, failed."
+    );
 }
 
 /// The node's counters.
@@ -63,6 +91,11 @@ pub(crate) struct Meters {
     moved: Counter,
     not_moved: Counter,
     moved_bytes: Counter,
+    loaded: Counter,
+    not_loaded: Counter,
+    repaired: Counter,
+    not_repaired: Counter,
+    scrubbed_bytes: Counter,
 }
 
 impl Meters {
@@ -81,6 +114,11 @@ impl Meters {
             moved: counter!(MOVES, "verdict" => "moved"),
             not_moved: counter!(MOVES, "verdict" => "refused"),
             moved_bytes: counter!(MOVED_BYTES),
+            loaded: counter!(LOADS, "verdict" => "loaded"),
+            not_loaded: counter!(LOADS, "verdict" => "refused"),
+            repaired: counter!(REPAIRS, "verdict" => "repaired"),
+            not_repaired: counter!(REPAIRS, "verdict" => "failed"),
+            scrubbed_bytes: counter!(JOURNAL_SCRUBBED),
         }
     }
 
@@ -106,6 +144,22 @@ impl Meters {
         if moved > 0 {
             self.signatures.increment(1);
         }
+    }
+
+    /// Counts the pages and the signature of a load.
+    pub(crate) fn loaded(&self, loaded: usize, refused: usize) {
+        self.loaded.increment(loaded as u64);
+        self.not_loaded.increment(refused as u64);
+        self.signatures.increment(u64::from(loaded > 0));
+    }
+
+    pub(crate) fn repaired(&self, repaired: usize, failed: usize) {
+        self.repaired.increment(repaired as u64);
+        self.not_repaired.increment(failed as u64);
+    }
+
+    pub(crate) fn scrubbed(&self, bytes: u64) {
+        self.scrubbed_bytes.increment(bytes);
     }
 
     pub(crate) fn rotated(&self, cause: Cause) {
@@ -134,4 +188,21 @@ pub(crate) fn record_gauges(store: &Store) {
     gauge!(REGIONS).set(regions as f64);
     gauge!(REGISTERED, "access" => "read").set(readable as f64);
     gauge!(REGISTERED, "access" => "write").set(writable as f64);
+}
+
+/// Updates the journal's metrics from its status.
+#[expect(clippy::cast_precision_loss, reason = "gauges are floating point; bytes and counts stay far below 2^53")]
+pub(crate) fn record_journal(status: &Status) {
+    gauge!(JOURNAL_BYTES, "kind" => "capacity").set(status.capacity_bytes as f64);
+    gauge!(JOURNAL_BYTES, "kind" => "live").set(status.live_bytes as f64);
+    gauge!(JOURNAL_BYTES, "kind" => "reserved").set(status.reserved_bytes as f64);
+    gauge!(JOURNAL_BYTES, "kind" => "free").set(status.free_bytes as f64);
+    gauge!(JOURNAL_PAGES).set(status.pages as f64);
+    gauge!(JOURNAL_STATE, "state" => "writable").set(f64::from(status.health == Health::Writable));
+    gauge!(JOURNAL_STATE, "state" => "slow").set(f64::from(status.health == Health::Slow));
+    gauge!(JOURNAL_STATE, "state" => "failed").set(f64::from(matches!(status.health, Health::Failed(_))));
+    counter!(JOURNAL_WRITTEN).absolute(status.written_bytes);
+    counter!(JOURNAL_CLEANED).absolute(status.cleaned_bytes);
+    counter!(JOURNAL_SYNCS).absolute(status.syncs);
+    counter!(JOURNAL_DAMAGED).absolute(status.damaged);
 }

@@ -7,24 +7,30 @@ use crate::{
     commit::Coordinator,
     confirm::Attestor,
     damage::DamageChecker,
-    disk::DataDir,
+    durable::{
+        folder::OpenFolder, loads::Loader, reads::PageReader, repairs::Repairer, reporter::Reporter, upkeep,
+        writes::PageWriter,
+    },
     entropy,
     heartbeat::Heartbeats,
     identity::Identity,
+    journal::JournalConfig,
     meta_client::{Channels, MetaClient},
     metrics::Meters,
     moves::Mover,
     node_view::NodeView,
+    own_slab::OwnSlabs,
     probe::DataProbe,
     re_sign::KeyRotator,
     regions::Registrar,
+    replenish::Replenisher,
     service::{self, Service},
     store::Store,
 };
 use quarry_fabric::{EndpointConfig, Memory, Provider};
 use quarry_proto::counters::Counters;
 use quarry_wire::{ids::NodeId, keyring::Keyring};
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{net::SocketAddr, num::NonZeroU64, sync::Arc, time::Duration};
 use tokio::{
     net::TcpListener,
     task::JoinHandle,
@@ -37,7 +43,8 @@ const DRAIN_MAX: Duration = Duration::from_secs(5);
 /// Minimum time that a report must stand before [`DataNode::forgotten`] returns it.
 const FORGOTTEN_GRACE: Duration = Duration::from_secs(5);
 
-/// A running data node. Dropping it ends every incarnation immediately, like a crash.
+/// A running data node. Dropping it ends every incarnation immediately, like a crash, and then blocks for up to 5 s
+/// while the journal closes.
 pub struct DataNode {
     id: NodeId,
     heartbeat: Duration,
@@ -49,8 +56,8 @@ pub struct DataNode {
     /// Tells the server to finish the calls in flight and exit.
     drain: CancellationToken,
     server: JoinHandle<()>,
-    /// Holds the folder lock.
-    _data_dir: DataDir,
+    /// Holds the folder lock. `None` after a shutdown.
+    folder: Option<OpenFolder>,
 }
 
 impl DataNode {
@@ -60,6 +67,14 @@ impl DataNode {
     /// # Errors
     /// [`DataNodeError`]: a setting, the certificate, the data folder, memory, the fabric or the address is not usable.
     pub async fn start(config: DataNodeConfig) -> Result<Self, DataNodeError> {
+        Self::start_with(config, JournalConfig::default()).await
+    }
+
+    /// Like [`DataNode::start`], with settings for the journal. The journal is replayed on return.
+    ///
+    /// # Errors
+    /// As for [`DataNode::start`].
+    pub async fn start_with(config: DataNodeConfig, journal: JournalConfig) -> Result<Self, DataNodeError> {
         config.check()?;
         let keyring = Keyring::new(config.cluster, config.root)?;
         let view = Arc::new(NodeView::new(keyring, config.key.clone(), &config.certificate)?);
@@ -67,7 +82,7 @@ impl DataNode {
         let listener = listener.map_err(|source| DataNodeError::Listen { address: config.listen, source })?;
         let listening = listener.local_addr();
         let address = listening.map_err(|source| DataNodeError::Listen { address: config.listen, source })?;
-        let prepared = tokio::task::spawn_blocking(move || Prepared::of(config)).await;
+        let prepared = tokio::task::spawn_blocking(move || Prepared::of(config, &journal)).await;
         match prepared {
             Ok(prepared) => Ok(Self::spawn(prepared?, view, listener, address)),
             Err(panic) => std::panic::resume_unwind(panic.into_panic()),
@@ -76,7 +91,8 @@ impl DataNode {
 
     /// Connects the components, then spawns the background tasks and the gRPC server.
     fn spawn(prepared: Prepared, view: Arc<NodeView>, listener: TcpListener, address: SocketAddr) -> Self {
-        let Prepared { config, data_dir, provider, memories } = prepared;
+        let Prepared { config, folder, scrub_rate, provider, memories } = prepared;
+        let journal = folder.journal().clone();
         let DataNodeConfig { node: id, heartbeat, trust, .. } = config;
         let identity = Identity {
             id,
@@ -93,22 +109,65 @@ impl DataNode {
         let metas = Arc::new(MetaClient::new(config.metas, trust.clone()));
         let peers = Channels::new(trust.clone());
         let cluster = Arc::new(ClusterSync::new(Arc::clone(&view), Arc::clone(&metas), Arc::clone(&store)));
-        let attestor = Arc::new(Attestor::new(id, Arc::clone(&store), Arc::clone(&view), Arc::clone(&meters)));
-        let probe =
-            DataProbe::new(identity.clone(), Arc::clone(&store), Arc::clone(&view), trust.clone(), counters.clone());
+        let reporter = Arc::new(Reporter::new(id, journal.clone(), Arc::clone(&store), Arc::clone(&cluster)));
+        let pages = PageWriter::new(journal.clone(), Arc::clone(&store), Arc::clone(&reporter));
+        let attestor = Arc::new(Attestor::new(id, Arc::clone(&store), Arc::clone(&view), pages, Arc::clone(&meters)));
+        let probe = DataProbe::new(
+            identity.clone(),
+            Arc::clone(&store),
+            journal.clone(),
+            Arc::clone(&view),
+            trust.clone(),
+            counters.clone(),
+        );
+        let slabs = OwnSlabs::new(Arc::clone(&store), Arc::clone(&cluster), Arc::clone(&attestor));
+        let page_reader = Arc::new(PageReader::new(
+            journal.clone(),
+            Arc::clone(&store),
+            Arc::clone(&attestor),
+            Arc::clone(&reporter),
+        ));
+        // Repairs have their own connections, so that page streams do not delay Confirm calls.
+        let repairer = Repairer::new(
+            journal.clone(),
+            Arc::clone(&store),
+            Arc::clone(&cluster),
+            Channels::new(trust.clone()),
+            Arc::clone(&reporter),
+            Arc::clone(&meters),
+        );
+        let coordinator = Coordinator::new(Arc::clone(&attestor), Arc::clone(&cluster), peers, Arc::clone(&meters));
         let service = Service {
             provider: provider.name().to_owned(),
             store: Arc::clone(&store),
             cluster: Arc::clone(&cluster),
             attestor: Arc::clone(&attestor),
-            coordinator: Coordinator::new(Arc::clone(&attestor), Arc::clone(&cluster), peers, Arc::clone(&meters)),
-            mover: Mover::new(Arc::clone(&store), Arc::clone(&cluster), attestor, Arc::clone(&meters)),
+            coordinator: Arc::new(coordinator),
+            journal: journal.clone(),
+            loader: Loader::new(Arc::clone(&page_reader), slabs.clone(), Arc::clone(&meters)),
+            page_reader,
+            repairer: Arc::new(repairer),
+            mover: Mover::new(Arc::clone(&store), slabs.clone(), Arc::clone(&meters)),
+            replenisher: Replenisher::new(
+                Arc::clone(&store),
+                Arc::clone(&cluster),
+                slabs.clone(),
+                Channels::new(trust.clone()),
+            ),
             damage_checker: DamageChecker::new(Arc::clone(&store), Arc::clone(&metas), Arc::clone(&meters)),
             key_rotator: KeyRotator::new(id, config.key_source, view, metas, Arc::clone(&store)),
             probe: probe.clone(),
         };
-        let heartbeats = Arc::new(Heartbeats::new(id, heartbeat, Arc::clone(&store), Arc::clone(&cluster)));
-        let registrar = Arc::new(Registrar::new(identity, config.rotate_every, Arc::clone(&store), cluster, meters));
+        let heartbeats = Arc::new(Heartbeats::new(
+            id,
+            heartbeat,
+            Arc::clone(&store),
+            Arc::clone(&cluster),
+            journal.clone(),
+            Arc::clone(&reporter),
+        ));
+        let registrar =
+            Arc::new(Registrar::new(identity, config.rotate_every, Arc::clone(&store), cluster, Arc::clone(&meters)));
 
         let (stop, drain, tasks) = (CancellationToken::new(), CancellationToken::new(), TaskTracker::new());
         for index in 0..store.regions().len() {
@@ -116,9 +175,14 @@ impl DataNode {
         }
         tasks.spawn(stop.clone().run_until_cancelled_owned(heartbeats.run()));
         tasks.spawn(stop.clone().run_until_cancelled_owned(Arc::clone(&store).run_expiry()));
+        tasks.spawn(stop.clone().run_until_cancelled_owned(Arc::clone(&reporter).run()));
+        tasks.spawn(stop.clone().run_until_cancelled_owned(upkeep::watch_faults(journal.clone(), reporter)));
+        if let Some(rate) = scrub_rate {
+            tasks.spawn(stop.clone().run_until_cancelled_owned(upkeep::scrub(journal, rate, meters)));
+        }
         let server = tokio::spawn(service::serve(service, listener, trust, config.limits, counters, drain.clone()));
         tracing::info!(node = %id, %address, provider = %provider.name(), "data node started");
-        Self { id, heartbeat, store, probe, address, stop, tasks, drain, server, _data_dir: data_dir }
+        Self { id, heartbeat, store, probe, address, stop, tasks, drain, server, folder: Some(folder) }
     }
 
     /// The listen address of the gRPC server.
@@ -171,7 +235,7 @@ impl DataNode {
         }
     }
 
-    /// Refuses new grants, waits up to 5 s for calls in flight, and closes every endpoint.
+    /// Refuses new grants, waits up to 5 s for calls in flight, and closes every endpoint and the journal.
     pub async fn shutdown(mut self) {
         self.store.start_draining();
         self.drain.cancel();
@@ -183,6 +247,11 @@ impl DataNode {
         self.tasks.close();
         if timeout(DRAIN_MAX, self.tasks.wait()).await.is_err() {
             tracing::warn!("background tasks still running at shutdown");
+        }
+        self.store.close();
+        let folder = self.folder.take();
+        if let Err(error) = tokio::task::spawn_blocking(move || drop(folder)).await {
+            tracing::warn!(%error, "the journal was not closed");
         }
         tracing::info!(node = %self.id, "data node stopped");
     }
@@ -201,14 +270,16 @@ impl Drop for DataNode {
 /// The results of the slow, blocking startup steps.
 struct Prepared {
     config: DataNodeConfig,
-    data_dir: DataDir,
+    folder: OpenFolder,
+    /// Bytes per second; `None` if the scrub is off.
+    scrub_rate: Option<NonZeroU64>,
     provider: Provider,
     memories: Vec<Arc<Memory>>,
 }
 
 impl Prepared {
-    fn of(config: DataNodeConfig) -> Result<Self, DataNodeError> {
-        let data_dir = DataDir::open(&config.data_dir, config.cluster, config.node)?;
+    fn of(config: DataNodeConfig, journal: &JournalConfig) -> Result<Self, DataNodeError> {
+        let folder = OpenFolder::open(&config, journal)?;
         let provider = match &config.provider {
             Some(name) => Provider::named(name)?,
             None => Provider::detect()?,
@@ -218,6 +289,6 @@ impl Prepared {
             if config.populate { Memory::allocate_populated(bytes) } else { Memory::allocate(bytes) }
         };
         let memories = config.region_bytes.iter().map(allocate).collect::<Result<_, _>>()?;
-        Ok(Self { config, data_dir, provider, memories })
+        Ok(Self { config, folder, scrub_rate: NonZeroU64::new(journal.scrub_bytes_per_second), provider, memories })
     }
 }

@@ -1,6 +1,6 @@
 //! Readiness and status queries for the process that runs a data node.
 
-use crate::{identity::Identity, metrics, node_view::NodeView, store::Store};
+use crate::{durable::upkeep, identity::Identity, journal::Journal, metrics, node_view::NodeView, store::Store};
 use quarry_proto::{counters::Counters, v1};
 use quarry_trust::Trust;
 use std::sync::Arc;
@@ -13,6 +13,7 @@ pub struct DataProbe(Arc<Sources>);
 struct Sources {
     identity: Identity,
     store: Arc<Store>,
+    journal: Journal,
     view: Arc<NodeView>,
     trust: Trust,
     counters: Counters,
@@ -28,11 +29,12 @@ impl DataProbe {
     pub(crate) fn new(
         identity: Identity,
         store: Arc<Store>,
+        journal: Journal,
         view: Arc<NodeView>,
         trust: Trust,
         counters: Counters,
     ) -> Self {
-        Self(Arc::new(Sources { identity, store, view, trust, counters }))
+        Self(Arc::new(Sources { identity, store, journal, view, trust, counters }))
     }
 
     /// Checks that the TLS and signing certificates are valid, every region is registered, and the node is neither
@@ -62,7 +64,7 @@ impl DataProbe {
     /// Builds the reply to `NodeStatus`.
     #[must_use]
     pub fn status(&self) -> v1::NodeStatusReply {
-        let Sources { identity, store, trust, counters, .. } = &*self.0;
+        let Sources { identity, store, journal, trust, counters, .. } = &*self.0;
         // This may read a file, so it precedes the lock.
         let credentials = trust.status();
         let holdings = store.lock();
@@ -80,6 +82,7 @@ impl DataProbe {
             lanes: holdings.open_lanes() as u64,
             claims_open: holdings.open_claims() as u64,
             counters: counters.read(),
+            journal: Some(upkeep::status(journal)),
             credentials,
             records: holdings.records().into_iter().map(Into::into).collect(),
             admin_address: identity.admin_address.clone().unwrap_or_default(),
@@ -90,5 +93,6 @@ impl DataProbe {
     pub fn record_metrics(&self) {
         self.0.trust.record_metrics();
         metrics::record_gauges(&self.0.store);
+        metrics::record_journal(&self.0.journal.status());
     }
 }

@@ -3,12 +3,13 @@
 use crate::{
     claims::{ArmRefusal, ConfirmRefusal},
     holdings::ArmError,
+    journal::JournalError,
 };
 use quarry_proto::{
     refusal::Refusal,
     v1::{self, arm_refused::Reason},
 };
-use quarry_wire::{grant::Class, limits::COMMIT_ENTRIES_MAX};
+use quarry_wire::{ids::NodeId, limits::COMMIT_ENTRIES_MAX};
 
 /// Maximum length of the reason for a key rotation, which is logged.
 const REASON_BYTES_MAX: usize = 256;
@@ -39,17 +40,6 @@ pub(crate) fn check_reason(why: &str) -> Result<(), Refusal> {
     ))
 }
 
-/// Refuses the durable class, which needs a journal.
-pub(crate) fn cache_only(class: Class) -> Result<(), Refusal> {
-    match class {
-        Class::Cache => Ok(()),
-        Class::Durable => {
-            let expected = "cache (durable namespaces need the journal, which this node does not have)";
-            Err(Refusal::malformed("grant.class", expected, "durable"))
-        }
-    }
-}
-
 pub(crate) fn not_ready(why: &str, retry_after_ms: u64) -> Refusal {
     Refusal::NotReady(v1::NotReady { why: why.to_owned(), retry_after_ms })
 }
@@ -76,6 +66,7 @@ pub(crate) fn arm_refusal(error: &ArmError) -> Refusal {
     };
     let why = match error {
         ArmError::Refused(why) => why,
+        ArmError::Journal { node, needed_bytes, source } => return no_journal_space(*node, *needed_bytes, source),
         ArmError::Fabric(error) => {
             tracing::warn!(%error, "a lane or write region cannot be opened");
             return refused(Reason::NoLane, "a lane".to_owned(), error.to_string());
@@ -94,4 +85,13 @@ pub(crate) fn arm_refusal(error: &ArmError) -> Refusal {
         ArmRefusal::LaneClosed { .. } => refused(Reason::LaneClosed, "an open lane".to_owned(), found),
         ArmRefusal::NoLane { limit } => refused(Reason::NoLane, format!("a free lane of {limit}"), found),
     }
+}
+
+/// The refusal is never terminal: deletes free space, and another node may have room.
+fn no_journal_space(node: NodeId, needed_bytes: u64, error: &JournalError) -> Refusal {
+    let (resource, free_bytes, retry_after_ms) = match error {
+        JournalError::NoSpace { free_bytes, .. } => (format!("journal ({node})"), *free_bytes, 100),
+        fault => (format!("journal ({node}: {fault})"), 0, 1_000),
+    };
+    Refusal::NoSpace(v1::NoSpace { resource, retry_after_ms, needed_bytes, free_bytes, terminal: false })
 }

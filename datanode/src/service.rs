@@ -3,13 +3,20 @@
 use crate::{
     cluster_sync::ClusterSync,
     commit::Coordinator,
-    confirm::Attestor,
+    confirm::{Attestor, ConfirmError},
     damage::DamageChecker,
+    durable::{
+        loads::Loader,
+        reads::{PageReader, PageStream, Requester},
+        repairs::Repairer,
+    },
     entropy,
+    journal::Journal,
     moves::Mover,
     probe::DataProbe,
     re_sign::KeyRotator,
-    refusals::{arm_refusal, cache_only, check_count, confirm_refusal, not_ready, untrusted},
+    refusals::{arm_refusal, check_count, confirm_refusal, not_ready, untrusted},
+    replenish::Replenisher,
     store::Store,
 };
 use quarry_proto::{
@@ -22,6 +29,8 @@ use quarry_proto::{
     v1::{
         self,
         data_node_server::{DataNode, DataNodeServer},
+        journal_server::{self, JournalServer},
+        replenish_server::{Replenish, ReplenishServer},
     },
 };
 use quarry_trust::{Caller, Limits, Trust};
@@ -54,8 +63,13 @@ pub(crate) struct Service {
     pub(crate) store: Arc<Store>,
     pub(crate) cluster: Arc<ClusterSync>,
     pub(crate) attestor: Arc<Attestor>,
-    pub(crate) coordinator: Coordinator,
+    pub(crate) coordinator: Arc<Coordinator>,
+    pub(crate) journal: Journal,
+    pub(crate) page_reader: Arc<PageReader>,
+    pub(crate) loader: Loader,
+    pub(crate) repairer: Arc<Repairer>,
     pub(crate) mover: Mover,
+    pub(crate) replenisher: Replenisher,
     pub(crate) damage_checker: DamageChecker,
     pub(crate) key_rotator: KeyRotator,
     pub(crate) probe: DataProbe,
@@ -72,7 +86,12 @@ pub(crate) async fn serve(
 ) {
     let (health, health_server) = tonic_health::server::health_reporter();
     let store = Arc::clone(&service.store);
-    let service = DataNodeServer::new(service)
+    let service = Arc::new(service);
+    let journal = JournalServer::from_arc(Arc::clone(&service))
+        .max_decoding_message_size(MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(MESSAGE_BYTES_MAX);
+    let replenish = ReplenishServer::from_arc(Arc::clone(&service)).max_decoding_message_size(MESSAGE_BYTES_MAX);
+    let service = DataNodeServer::from_arc(service)
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let policy = trust.door(limits);
@@ -84,6 +103,8 @@ pub(crate) async fn serve(
         .layer(policy.admission())
         .add_service(health_server)
         .add_service(InterceptedService::new(service, Check))
+        .add_service(InterceptedService::new(journal, Check))
+        .add_service(InterceptedService::new(replenish, Check))
         .serve_with_incoming_shutdown(
             policy.incoming(TcpIncoming::from(listener).with_nodelay(Some(true))),
             drain.clone().cancelled_owned(),
@@ -122,9 +143,7 @@ impl DataNode for Service {
         let deadline = call_deadline(request.metadata());
         let caller = Caller::of(request.extensions());
         let request = request.into_inner();
-        if self.store.is_draining() {
-            return Err(not_ready("the node is stopping", 1_000).into());
-        }
+        self.store.check_running()?;
         let writer = convert::writer_id(&request.writer)?;
         caller.is_writer(writer, "Arm")?;
         let signed = convert::signed::<Grant>(&request.grant)?;
@@ -133,9 +152,8 @@ impl DataNode for Service {
         if grant.purpose != Purpose::Write {
             return Err(Refusal::malformed("grant.purpose", "a client's write", "one of the nodes' own").into());
         }
-        cache_only(grant.class)?;
         let grant = Arc::new(grant);
-        let armed = self.store.lock().arm(self.store.now(), &grant, writer);
+        let armed = self.store.lock().reserve_and_arm(self.store.now(), &grant, writer, &self.journal);
         let write_region = armed.map_err(|error| arm_refusal(&error))?;
         Ok(Response::new(v1::ArmReply {
             lane_address: write_region.address.into(),
@@ -154,11 +172,17 @@ impl DataNode for Service {
     }
 
     async fn confirm(&self, request: Request<v1::ConfirmRequest>) -> Result<Response<v1::ConfirmReply>, Status> {
+        // A slow holder replies well before the deadline, so that the coordinator does not take it for dead.
+        let deadline = Instant::now() + call_timeout(request.metadata()) / 2;
         let request = request.into_inner();
         let grant = convert::grant_id(request.grant)?;
         let writer = convert::writer_id(&request.writer)?;
         check_count(request.entries.len())?;
-        let verdict = self.attestor.confirm(grant, writer, &request.entries).map_err(|why| confirm_refusal(&why))?;
+        let verdict = self.attestor.confirm(grant, writer, &request.entries, deadline).await;
+        let verdict = verdict.map_err(|error| match &error {
+            ConfirmError::Refused(why) => confirm_refusal(why),
+            ConfirmError::Syncing => not_ready(&error.to_string(), 10),
+        })?;
         let refused = verdict.refused.into_keys().filter_map(|entry| u32::try_from(entry).ok()).collect();
         Ok(Response::new(v1::ConfirmReply { attested: verdict.attested, refused }))
     }
@@ -223,8 +247,62 @@ impl DataNode for Service {
     }
 }
 
+#[tonic::async_trait]
+impl Replenish for Service {
+    async fn fetch_copies(
+        &self,
+        request: Request<v1::FetchCopiesRequest>,
+    ) -> Result<Response<v1::MoveCopiesReply>, Status> {
+        let deadline = call_deadline(request.metadata());
+        Ok(Response::new(self.replenisher.fetch_copies(request.into_inner(), deadline).await?))
+    }
+
+    async fn read_ranges(
+        &self,
+        request: Request<v1::ReadRangesRequest>,
+    ) -> Result<Response<v1::ReadRangesReply>, Status> {
+        Ok(Response::new(self.replenisher.read_ranges(&request.get_ref().ranges)?))
+    }
+}
+
+#[tonic::async_trait]
+impl journal_server::Journal for Service {
+    type ReadPageStream = PageStream;
+    type FetchPageStream = PageStream;
+
+    async fn read_page(&self, request: Request<v1::ReadPageRequest>) -> Result<Response<PageStream>, Status> {
+        let deadline = call_deadline(request.metadata());
+        Ok(Response::new(self.page_reader.stream(request.into_inner(), Requester::Client, deadline).await?))
+    }
+
+    async fn fetch_page(&self, request: Request<v1::ReadPageRequest>) -> Result<Response<PageStream>, Status> {
+        let deadline = call_deadline(request.metadata());
+        Ok(Response::new(self.page_reader.stream(request.into_inner(), Requester::Cluster, deadline).await?))
+    }
+
+    async fn load_pages(
+        &self,
+        request: Request<v1::LoadPagesRequest>,
+    ) -> Result<Response<v1::MoveCopiesReply>, Status> {
+        let deadline = call_deadline(request.metadata());
+        Ok(Response::new(self.loader.load_pages(request.into_inner(), deadline).await?))
+    }
+
+    async fn repair_pages(
+        &self,
+        request: Request<v1::RepairPagesRequest>,
+    ) -> Result<Response<v1::RepairPagesReply>, Status> {
+        let deadline = call_deadline(request.metadata());
+        Ok(Response::new(self.repairer.repair_pages(request.into_inner(), deadline).await?))
+    }
+}
+
 /// The caller's deadline, less 5% for the reply to arrive.
 fn call_deadline(metadata: &MetadataMap) -> Instant {
-    let wait = deadline::of(metadata.as_ref()).unwrap_or(DEADLINE_DEFAULT).min(DEADLINE_MAX);
+    let wait = call_timeout(metadata);
     Instant::now() + wait - wait / 20
+}
+
+fn call_timeout(metadata: &MetadataMap) -> Duration {
+    deadline::of(metadata.as_ref()).unwrap_or(DEADLINE_DEFAULT).min(DEADLINE_MAX)
 }

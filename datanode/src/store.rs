@@ -97,6 +97,17 @@ impl Store {
         self.draining.load(Ordering::Acquire)
     }
 
+    /// Refuses new work once the node is stopping.
+    pub(crate) fn check_running(&self) -> Result<(), Refusal> {
+        if self.is_draining() { Err(refusals::not_ready("the node is stopping", 1_000)) } else { Ok(()) }
+    }
+
+    /// The incarnation of the first region, which stands for the journal in the node's statements.
+    pub(crate) fn journal_incarnation(&self) -> Result<Incarnation, Refusal> {
+        let current = self.lock().current_record(RegionIndex(0)).map(|(incarnation, _)| incarnation);
+        current.ok_or_else(|| refusals::not_ready("the node is not registered yet", 100))
+    }
+
     pub(crate) fn start_draining(&self) {
         self.draining.store(true, Ordering::Release);
     }

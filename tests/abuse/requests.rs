@@ -18,7 +18,7 @@ use quarry_tests::{
 };
 use quarry_wire::{
     certificate::Role,
-    grant::{Class, Grant},
+    grant::Grant,
     ids::{CertificateSerial, ClusterUuid, Generation, NodeId, WriterId},
     limits::MESSAGE_BYTES_MAX,
     signed::{SecretKey, Signed},
@@ -86,7 +86,6 @@ async fn signed_but_invalid_grant_is_not_armed() {
         ("another extent than its own", by_meta(changed(&|it| it.holders[0].extent.0 += 1))),
         ("an unknown extent", by_meta(changed(&|it| it.holders[0].extent.0 = u32::MAX))),
         ("another writer", by_meta(changed(&|it| it.writer = WriterId([5; 16])))),
-        ("a class that this node cannot keep", by_meta(changed(&|it| it.class = Class::Durable))),
         (
             "signed by a data node",
             data.key.sign(root.cluster, generation, data.certificate.statement.serial, valid_grant()),

@@ -8,6 +8,8 @@
 //!   that lane would otherwise continue. All other claims on those lanes close too (*Fenced writers*).
 //! - A closed claim never reopens. Each of its slots can be confirmed until a higher token claims the slot's bytes.
 //! - A lane closes with its last open claim.
+//! - Below the lane limit, a durable slab has a lane of its own. Its memory can be granted again as soon as its pages
+//!   are journaled, and that fence must not close the writer's other slabs.
 //! - The node's own writes (moves) are armed once, under the same rules, and need no lane. The node checks that the
 //!   claim is still open before it writes each piece ([`Claims::own_slot`]).
 //!
@@ -23,7 +25,7 @@ mod tests;
 pub use refusal::{ArmRefusal, ConfirmRefusal};
 
 use quarry_wire::{
-    grant::{Grant, GrantHolder},
+    grant::{Class, Grant, GrantHolder},
     ids::{ExtentIndex, GrantId, Incarnation, LendNumber, NodeId, RegionId, RegionIndex, SlotIndex, Token, WriterId},
     limits::{GRANT_TTL_MAX, LANE_LIFE_MAX, LANE_OPEN_TO_NEW, OUTCOME_KEPT, extent_bytes},
     units::Offset,
@@ -46,10 +48,10 @@ const _: () = assert!(CLOSED_KEPT.as_secs() > LANE_LIFE_MAX.as_secs());
 pub struct NodeTime(pub Duration);
 
 impl NodeTime {
-    fn after(self, span: Duration) -> Self {
+    pub(crate) fn after(self, span: Duration) -> Self {
         Self(self.0.saturating_add(span))
     }
-    fn since(self, earlier: Self) -> Duration {
+    pub(crate) fn since(self, earlier: Self) -> Duration {
         self.0.saturating_sub(earlier.0)
     }
 }
@@ -182,8 +184,9 @@ struct FenceSet {
 
 #[derive(Clone, Debug)]
 struct Lane {
-    /// The writer that the lane was opened for. At the lane limit, other writers may share it.
-    writer: WriterId,
+    /// The writer whose further slabs use the lane; `None` if it was opened for a durable slab. At the lane limit, any
+    /// slab may share it.
+    owner: Option<WriterId>,
     opened_at: NodeTime,
     /// The open claims on this lane.
     open: BTreeSet<GrantId>,
@@ -254,10 +257,11 @@ impl Claims {
             return claim.rearm(grant, &holder);
         }
         let older = self.fence_set(location, token, &span)?;
-        let lane = self.choose_lane(at, writer, grant.ttl, &older.lanes)?;
+        let owner = (grant.class == Class::Cache).then_some(writer);
+        let lane = self.choose_lane(at, grant, owner, &older.lanes)?;
         let closing = self.fence(at, older);
         let opens = lane.is_none();
-        let lane = lane.unwrap_or_else(|| self.open_lane(at, writer));
+        let lane = lane.unwrap_or_else(|| self.open_lane(at, owner));
         let on = self.lanes.get_mut(&lane).expect("the chosen lane is open and was not fenced");
         on.open.insert(grant.id);
         on.touched.insert(grant.id);
@@ -392,6 +396,15 @@ impl Claims {
         Ok(Confirmable { grant: Arc::clone(&claim.grant), holder: claim.holder, superseded })
     }
 
+    /// Whether the claim of `grant` is retained, open or closed.
+    pub(crate) fn is_known(&self, grant: GrantId) -> bool {
+        self.locations.contains_key(&grant)
+    }
+
+    pub(crate) fn is_open(&self, grant: GrantId) -> bool {
+        self.claim(grant).is_some_and(|claim| matches!(claim.state, State::Open { .. }))
+    }
+
     /// The number of open claims.
     #[must_use]
     pub fn open_claims(&self) -> usize {
@@ -434,13 +447,14 @@ impl Claims {
     fn choose_lane(
         &self,
         at: NodeTime,
-        writer: WriterId,
-        ttl: Duration,
+        &Grant { writer, ttl, .. }: &Grant,
+        owner: Option<WriterId>,
         fenced: &BTreeSet<LaneId>,
     ) -> Result<Option<LaneId>, ArmRefusal> {
         let remaining = || self.lanes.iter().filter(|(id, _)| !fenced.contains(id));
         let takes_new = |lane: &Lane| at.since(lane.opened_at) < LANE_OPEN_TO_NEW;
-        if let Some((own, _)) = remaining().rfind(|(_, lane)| lane.writer == writer && takes_new(lane)) {
+        if let Some((own, _)) = remaining().rfind(|(_, lane)| owner.is_some() && lane.owner == owner && takes_new(lane))
+        {
             return Ok(Some(*own));
         }
         if remaining().count() < self.lanes_max {
@@ -462,10 +476,10 @@ impl Claims {
         Ok(Some(candidates[usize::try_from(index).expect("smaller than a length")]))
     }
 
-    fn open_lane(&mut self, at: NodeTime, writer: WriterId) -> LaneId {
+    fn open_lane(&mut self, at: NodeTime, owner: Option<WriterId>) -> LaneId {
         let id = LaneId(self.next_lane);
         self.next_lane += 1;
-        self.lanes.insert(id, Lane { writer, opened_at: at, open: BTreeSet::new(), touched: BTreeSet::new() });
+        self.lanes.insert(id, Lane { owner, opened_at: at, open: BTreeSet::new(), touched: BTreeSet::new() });
         id
     }
 
@@ -600,6 +614,21 @@ impl ExtentClaims {
         let covered = |other: &Claim| {
             other.token < claim.token && claim.span.start <= other.span.start && other.span.end <= claim.span.end
         };
-        self.claims.iter().filter(|(_, other)| covered(other)).map(|(id, _)| *id).collect()
+        // Durable slabs of varying sizes reuse the same bytes many times per second, and would otherwise pile up.
+        let jointly = |other: &Claim| {
+            other.grant.class == Class::Durable && overlap(&other.span, &claim.span) && self.is_buried(other, claim)
+        };
+        self.claims.iter().filter(|(_, other)| covered(other) || jointly(other)).map(|(id, _)| *id).collect()
+    }
+
+    /// Whether `new` and the other higher claims together supersede every byte of `old`.
+    fn is_buried(&self, old: &Claim, new: &Claim) -> bool {
+        let higher = || self.claims.values().chain([new]).filter(|other| other.token > old.token);
+        let mut from = old.span.start;
+        while from < old.span.end {
+            let Some(cover) = higher().find(|other| other.span.contains(&from)) else { return false };
+            from = cover.span.end;
+        }
+        true
     }
 }

@@ -74,6 +74,34 @@ fn a_higher_token_closes_the_older_claim_and_its_lane() {
     assert_eq!(closing, Closing { claims: vec![(old_lane, id(1))], lanes: vec![old_lane] });
 }
 
+fn durable(sequence: u64, first: u64, slots: u32) -> Arc<Grant> {
+    Arc::new(Grant { class: Class::Durable, ..(*grant(sequence, 1, 1, 0, first, slots)).clone() })
+}
+
+#[test]
+fn reusing_a_durable_slab_leaves_the_other_slabs_of_its_writer_open() {
+    let mut claims = claims();
+    arm(&mut claims, at(0), &grant(1, 1, 1, 0, 0, 4)).unwrap();
+    let (lane, _) = new_lane(arm(&mut claims, at(0), &durable(2, 4, 4)));
+    arm(&mut claims, at(0), &grant(3, 1, 1, 0, 8, 4)).unwrap();
+    arm(&mut claims, at(0), &durable(4, 12, 4)).unwrap();
+    assert_eq!(claims.open_lanes(), 3);
+    let (_, closing) = new_lane(arm(&mut claims, at(0), &durable(5, 4, 4)));
+    assert_eq!(closing, Closing { claims: vec![(lane, id(2))], lanes: vec![lane] });
+    assert_eq!(claims.open_claims(), 4);
+}
+
+#[test]
+fn a_durable_claim_is_removed_once_higher_claims_together_cover_it() {
+    let mut claims = claims();
+    arm(&mut claims, at(0), &durable(1, 2, 8)).unwrap();
+    arm(&mut claims, at(0), &durable(2, 0, 6)).unwrap();
+    assert!(claims.confirmable(id(1), writer(1)).unwrap().slot(SlotIndex(7)).is_ok());
+    arm(&mut claims, at(0), &durable(3, 6, 6)).unwrap();
+    assert_eq!(claims.known_claims(), 2);
+    assert!(matches!(arm(&mut claims, at(0), &durable(1, 2, 8)), Err(ArmRefusal::LowerToken { .. })));
+}
+
 #[test]
 fn arming_over_a_closed_claim_closes_its_lane() {
     let mut claims = claims();

@@ -10,11 +10,7 @@ use quarry_proto::{
     refusal::Refusal,
     v1::{self, arm_refused::Reason, commit_outcome::Code},
 };
-use quarry_wire::{
-    frame::FrameHeader,
-    grant::{Class, Grant},
-    units::Offset,
-};
+use quarry_wire::{frame::FrameHeader, grant::Grant, units::Offset};
 use std::time::Duration;
 
 #[tokio::test]
@@ -188,7 +184,7 @@ async fn a_grant_signed_by_a_data_node_or_a_revoked_key_is_refused() {
 }
 
 #[tokio::test]
-async fn misdirected_stale_and_durable_grants_are_refused() {
+async fn misdirected_and_stale_grants_are_refused() {
     let meta = FakeMeta::start().await;
     let (a, b) = (node(&meta, 10).await, node(&meta, 11).await);
     let good = grant(&meta, &[a.id], 1, 7, 0, 8);
@@ -202,8 +198,6 @@ async fn misdirected_stale_and_durable_grants_are_refused() {
     assert_eq!(reason(arm(&a, &outside, 7).await), Reason::OutOfBounds);
     let incarnation = with(&|grant| grant.holders[0].incarnation.0.number += 1);
     assert_eq!(reason(arm(&a, &incarnation, 7).await), Reason::Incarnation);
-    let durable = with(&|grant| grant.class = Class::Durable);
-    assert!(matches!(arm(&a, &durable, 7).await, Err(Refusal::Malformed(it)) if it.field == "grant.class"));
     arm(&a, &with(&|grant| grant.holders[0].lend.0.number = 3), 7).await.unwrap();
     let old_lending = grant(&meta, &[a.id], 9, 8, 16, 8);
     assert_eq!(reason(arm(&a, &sign(&meta, &old_lending), 8).await), Reason::Lending);

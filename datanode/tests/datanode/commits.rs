@@ -1,8 +1,8 @@
 //! Commit and Confirm: each entry has one outcome, regardless of the coordinator and of failures.
 
 use crate::support::{
-    FakeMeta, Frame, Peer, PublishMode, TIMEOUT, TestNode, arm, commit, commit_as, frame, grant, node, revoke, sign,
-    until, writer,
+    FakeMeta, Frame, Peer, PublishMode, TIMEOUT, arm, commit, commit_as, frame, grant, node, revoke, sign, until,
+    write, writer,
 };
 use bytes::Bytes;
 use futures::future::join_all;
@@ -14,17 +14,6 @@ use quarry_proto::{
 use quarry_wire::{attestation::AttestationBatch, grant::Grant, ids::NodeId};
 use std::time::Duration;
 use tokio::time::Instant;
-
-/// Arms `grant` and writes `frames` on each holder.
-async fn write(meta: &FakeMeta, holders: &[&TestNode], grant: &Grant, frames: &[&Frame]) {
-    let (signed, peer) = (sign(meta, grant), Peer::new());
-    for holder in holders {
-        let armed = arm(holder, &signed, grant.writer.0[0]).await.unwrap();
-        for frame in frames {
-            peer.put(&armed, frame).await.unwrap();
-        }
-    }
-}
 
 #[tokio::test]
 async fn a_commit_sent_twice_and_through_the_other_holder_has_one_outcome() {

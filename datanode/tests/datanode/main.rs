@@ -5,6 +5,8 @@
 mod arms;
 mod commits;
 mod damage;
+mod durable;
+mod fake_shards;
 mod fencing;
 mod incarnations;
 mod keys;

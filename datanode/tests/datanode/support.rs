@@ -1,8 +1,9 @@
 //! Test helpers: a fake meta node, real data nodes, and a peer on the real fabric.
 
+use crate::fake_shards::FakeShards;
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quarry_datanode::{DataNode, DataNodeConfig, DataNodeError, KeySource};
+use quarry_datanode::{DataNode, DataNodeConfig, DataNodeError, JournalConfig, KeySource};
 use quarry_fabric::{
     Access, Endpoint, EndpointConfig, FabricAddress, LocalSpan, Memory, OperationError, Provider, RemoteSpan,
 };
@@ -15,6 +16,7 @@ use quarry_proto::{
         commit_outcome::Code,
         control_server::{Control, ControlServer},
         data_node_client::DataNodeClient,
+        durability_server::DurabilityServer,
         registry_server::{Registry, RegistryServer},
     },
 };
@@ -51,6 +53,7 @@ use tonic::{
 pub(crate) const CLUSTER: ClusterUuid = ClusterUuid([0x51; 16]);
 pub(crate) const REGION_BYTES: u64 = 4 << 20;
 pub(crate) const EXTENT_BYTES: u64 = REGION_BYTES / 16;
+pub(crate) const JOURNAL_BYTES: u64 = 16 << 20;
 pub(crate) const SLOT: u32 = 8192;
 pub(crate) const NAMESPACE: NamespaceId = NamespaceId(3);
 pub(crate) const META: NodeId = NodeId(1);
@@ -116,6 +119,10 @@ pub(crate) enum PublishMode {
 #[derive(Default)]
 pub(crate) struct FakeMetaState {
     pub(crate) generation: u32,
+    pub(crate) shards: u32,
+    pub(crate) reports: Vec<v1::ReportPagesRequest>,
+    /// The unacknowledged orders of shard 1.
+    pub(crate) orders: Vec<v1::PageName>,
     pub(crate) publish_mode: PublishMode,
     /// Simulates an older build without batched publishes.
     pub(crate) batching_unsupported: bool,
@@ -171,6 +178,7 @@ impl FakeMeta {
     pub(crate) async fn start() -> Self {
         let state = Arc::new(Mutex::new(FakeMetaState {
             generation: 1,
+            shards: 1,
             certificates: vec![certify(META, Role::Meta, &meta_key())],
             ..Default::default()
         }));
@@ -182,6 +190,7 @@ impl FakeMeta {
             if reached.lock().partitioned { Err(Status::unavailable("cut off")) } else { Check.call(request) }
         };
         let server = Server::builder()
+            .add_service(InterceptedService::new(DurabilityServer::new(FakeShards(Arc::clone(&state))), check.clone()))
             .add_service(InterceptedService::new(ControlServer::new(service.clone()), check.clone()))
             .add_service(InterceptedService::new(RegistryServer::new(service), check))
             .serve_with_incoming(TcpIncoming::from(listener).with_nodelay(Some(true)));
@@ -313,7 +322,7 @@ impl Control for FakeMetaService {
         Ok(Response::new(v1::DescribeReply {
             cluster: Bytes::copy_from_slice(&CLUSTER.0),
             generation: state.generation,
-            shards: 1,
+            shards: state.shards,
             changes: Some(state.changes()),
             ..Default::default()
         }))
@@ -506,6 +515,8 @@ impl Registry for FakeMetaService {
             generation: state.generation,
             groups: Vec::new(),
             metas: Vec::new(),
+            shards: state.shards,
+            report_to: if state.orders.is_empty() { Vec::new() } else { vec![1] },
         }))
     }
 }
@@ -560,10 +571,17 @@ pub(crate) async fn node_with(
     let folder = tempfile::tempdir().unwrap();
     let mut config = config(meta, NodeId(id), folder.path());
     change(&mut config);
-    let node = DataNode::start(config).await?;
+    node_in(config, folder).await
+}
+
+/// Starts the data node of `folder` and waits until it is registered.
+pub(crate) async fn node_in(config: DataNodeConfig, folder: tempfile::TempDir) -> Result<TestNode, DataNodeError> {
+    let mut journal = JournalConfig::default();
+    journal.capacity_bytes = JOURNAL_BYTES;
+    let node = DataNode::start_with(config, journal).await?;
     node.ready(test_deadline()).await?;
     let client = client(node.address()).await;
-    Ok(TestNode { id: NodeId(id), node, client, folder })
+    Ok(TestNode { id: node.id(), node, client, folder })
 }
 
 pub(crate) async fn node(meta: &FakeMeta, id: u64) -> TestNode {
@@ -787,6 +805,17 @@ impl Peer {
         let holder = grant.holder(record.region.node).unwrap();
         let offset = grant.offset(holder, SlotIndex(slot)).unwrap().0;
         self.read(record.address.as_bytes(), record.read_key, record.base + offset, length).await.unwrap()
+    }
+}
+
+/// Arms `grant` and writes `frames` on each holder.
+pub(crate) async fn write(meta: &FakeMeta, holders: &[&TestNode], grant: &Grant, frames: &[&Frame]) {
+    let (signed, peer) = (sign(meta, grant), Peer::new());
+    for holder in holders {
+        let armed = arm(holder, &signed, grant.writer.0[0]).await.unwrap();
+        for frame in frames {
+            peer.put(&armed, frame).await.unwrap();
+        }
     }
 }
 

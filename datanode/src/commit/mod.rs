@@ -8,11 +8,16 @@
 //! attestation: an earlier attempt may have committed them, and the shard looks up recorded outcomes first.
 //!
 //! A Publish whose reply is lost is retried with the same bytes. At the deadline the result is `Indeterminate`.
+//!
+//! A cache commit waits for all its holders. `quorum` decides how long a durable commit waits.
+
+mod quorum;
 
 use crate::{
     claims::ConfirmRefusal,
     cluster_sync::ClusterSync,
-    confirm::{Attestor, EntryRefusal},
+    confirm::{Attestor, ConfirmError, EntryRefusal},
+    holdings::is_journaled,
     meta_client::{self, Channels, LeaderCallError, MetaClient, with_timeout},
     metrics::Meters,
     publish_batcher::{ENTRY_BYTES, PublishBatcher},
@@ -52,11 +57,14 @@ const CONFIRM_SHARE: u32 = 2;
 const _: () = assert!(PART_BYTES_MAX + (4 << 10) <= quarry_wire::limits::COMMAND_BYTES_MAX);
 
 /// A validated commit request.
-struct Commit<'a> {
-    coordinator: &'a Coordinator,
+#[derive(Clone)]
+struct Commit {
+    coordinator: Arc<Coordinator>,
     grant: GrantId,
     writer: WriterId,
     holders: BTreeSet<NodeId>,
+    /// The number of holders that must sync each entry, if this node knows the grant as durable.
+    quorum: Option<usize>,
     deadline: Instant,
 }
 
@@ -73,6 +81,8 @@ enum ConfirmResult {
     Refused(String),
     /// The holder did not reply.
     NoReply(String),
+    /// The holder replied that its journal has not synced the pages yet.
+    Syncing,
 }
 
 /// Coordinates the commits that writers send to this node.
@@ -100,7 +110,7 @@ impl Coordinator {
     /// # Errors
     /// A refusal of the whole commit. No entry was applied, unless the refusal is `Indeterminate`.
     pub(crate) async fn commit(
-        &self,
+        self: &Arc<Self>,
         request: v1::CommitRequest,
         deadline: Instant,
     ) -> Result<v1::CommitReply, Refusal> {
@@ -110,7 +120,11 @@ impl Coordinator {
         reply
     }
 
-    async fn coordinate(&self, request: v1::CommitRequest, deadline: Instant) -> Result<v1::CommitReply, Refusal> {
+    async fn coordinate(
+        self: &Arc<Self>,
+        request: v1::CommitRequest,
+        deadline: Instant,
+    ) -> Result<v1::CommitReply, Refusal> {
         let grant = convert::grant_id(request.grant)?;
         tracing::Span::current().record("shard", grant.shard.0);
         let writer = convert::writer_id(&request.writer)?;
@@ -119,8 +133,13 @@ impl Coordinator {
             return Err(Refusal::malformed("written", format_args!("1 to {COPIES_MAX} holders"), holders.len()));
         }
         refusals::check_count(request.entries.len())?;
-        let commit = Commit { coordinator: self, grant, writer, holders, deadline };
-        commit.check_owner()?;
+        let quorum = match self.attestor.armed_grant(grant, writer) {
+            Ok(armed) => is_journaled(&armed).then(|| usize::from(armed.least.max(1))),
+            // Fail early: every holder and the shard would refuse too.
+            Err(refusal @ ConfirmRefusal::Writer { .. }) => return Err(refusals::untrusted(&refusal)),
+            Err(_) => None,
+        };
+        let commit = Commit { coordinator: Arc::clone(self), grant, writer, holders, quorum, deadline };
 
         let mut results: EntryResults = Vec::with_capacity(request.entries.len());
         let mut valid = Vec::with_capacity(request.entries.len());
@@ -198,29 +217,38 @@ fn malformed(why: impl ToString) -> v1::CommitOutcome {
     v1::CommitOutcome { code: Code::Malformed.into(), detail: why.to_string(), ..Default::default() }
 }
 
-impl Commit<'_> {
-    /// Fails early if the grant is known to belong to another writer. Every holder and the shard would refuse too.
-    fn check_owner(&self) -> Result<(), Refusal> {
-        match self.coordinator.attestor.check_grant(self.grant, self.writer) {
-            Err(refusal @ ConfirmRefusal::Writer { .. }) => {
-                Err(Refusal::Untrusted(v1::Untrusted { why: refusal.to_string() }))
-            }
-            Ok(()) | Err(_) => Ok(()),
-        }
-    }
+/// Refuses a part before it is published, so that the writer repeats the commit.
+fn not_ready(
+    part: Vec<IndexedEntry>,
+    why: &str,
+    confirmations: &BTreeMap<NodeId, ConfirmResult>,
+) -> (EntryResults, u64) {
+    let unfinished = confirmations.iter().filter(|(_, confirmation)| confirmation.is_unfinished());
+    let errors: Vec<String> =
+        unfinished.map(|(node, confirmation)| format!("{node}: {}", confirmation.why())).collect();
+    let refusal = refusals::not_ready(&format!("{why} ({})", errors.join("; ")), 100);
+    (part.into_iter().map(|(index, _)| (index, Err(refusal.clone()))).collect(), 0)
+}
 
+impl Commit {
     /// Confirms and publishes one part. Returns each entry's result and the latest log time in the replies.
     async fn commit_part(&self, part: Vec<IndexedEntry>) -> (EntryResults, u64) {
+        if let Some(needed) = self.quorum {
+            return Box::pin(self.commit_durable_part(part, needed)).await;
+        }
         let entries: Vec<v1::CommitEntry> = part.iter().map(|(_, entry)| entry.clone()).collect();
-        let all: Vec<usize> = (0..entries.len()).collect();
-        let mut confirmations = self.confirm_all(&self.holders, &entries).await;
+        let confirmations = self.confirm_all(&self.holders, &entries).await;
+        self.publish_part(part, confirmations).await
+    }
 
-        if confirmations.values().all(|confirmation| matches!(confirmation, ConfirmResult::NoReply(_))) {
-            let errors: Vec<String> =
-                confirmations.iter().map(|(node, confirmation)| format!("{node}: {}", confirmation.why())).collect();
-            let why = format!("no holder answered ({})", errors.join("; "));
-            let refusal = Refusal::NotReady(v1::NotReady { why, retry_after_ms: 100 });
-            return (part.into_iter().map(|(index, _)| (index, Err(refusal.clone()))).collect(), 0);
+    /// Publishes each entry of a part with the attestations that it has.
+    async fn publish_part(
+        &self,
+        part: Vec<IndexedEntry>,
+        mut confirmations: BTreeMap<NodeId, ConfirmResult>,
+    ) -> (EntryResults, u64) {
+        if confirmations.values().all(ConfirmResult::is_unfinished) {
+            return not_ready(part, "no holder answered", &confirmations);
         }
         for (holder, confirmation) in &confirmations {
             if !matches!(confirmation, ConfirmResult::Attested { .. }) {
@@ -229,7 +257,7 @@ impl Commit<'_> {
         }
         // Group entries by the holders that confirmed them: a signature must cover exactly the published entries.
         let mut groups: BTreeMap<BTreeSet<NodeId>, Vec<usize>> = BTreeMap::new();
-        for entry in all {
+        for entry in 0..part.len() {
             let signers = confirmations
                 .iter()
                 .filter(|(_, confirmation)| confirmation.attests(entry))
@@ -241,7 +269,8 @@ impl Commit<'_> {
         let mut results = EntryResults::new();
         let mut applied_ms = 0;
         for (signers, members) in groups {
-            let members: Vec<usize> = if signers.is_empty() {
+            // A durable value outlives its frame, so only the shard can tell whether such an entry was committed.
+            let members: Vec<usize> = if signers.is_empty() && self.quorum.is_none() {
                 let (invalid, rest): (Vec<usize>, Vec<usize>) =
                     members.into_iter().partition(|entry| final_local_refusal(&confirmations, own, *entry).is_some());
                 results.extend(invalid.into_iter().map(|entry| {
@@ -316,43 +345,45 @@ impl Commit<'_> {
         holders: &BTreeSet<NodeId>,
         entries: &[v1::CommitEntry],
     ) -> BTreeMap<NodeId, ConfirmResult> {
-        let left = self.deadline.saturating_duration_since(Instant::now());
-        let deadline = Instant::now() + (left / CONFIRM_SHARE).min(CONFIRM_MAX);
+        let deadline = Instant::now() + self.confirm_timeout();
         let requested = holders.iter().map(async |holder| {
-            let confirmation = if *holder == self.coordinator.attestor.node() {
-                if holders.len() > 1 {
-                    // Send the remote requests first, so that they overlap with the local check.
-                    yield_now().await;
-                }
-                self.confirm_local(entries)
-            } else {
-                match timeout_at(deadline, self.confirm_remote(*holder, entries, deadline)).await {
-                    Ok(confirmation) => confirmation,
-                    Err(_) => ConfirmResult::NoReply("no answer in time".to_owned()),
-                }
-            };
-            (*holder, confirmation)
+            if *holder == self.coordinator.attestor.node() && holders.len() > 1 {
+                // Send the remote requests first, so that they overlap with the local check.
+                yield_now().await;
+            }
+            (*holder, self.confirm_at(*holder, entries, deadline).await)
         });
         join_all(requested).await.into_iter().collect()
     }
 
-    fn confirm_local(&self, entries: &[v1::CommitEntry]) -> ConfirmResult {
-        match self.coordinator.attestor.confirm(self.grant, self.writer, entries) {
+    /// How long a holder may stay silent before it is excluded.
+    fn confirm_timeout(&self) -> Duration {
+        (self.deadline.saturating_duration_since(Instant::now()) / CONFIRM_SHARE).min(CONFIRM_MAX)
+    }
+
+    /// Requests one holder's confirmation.
+    async fn confirm_at(&self, holder: NodeId, entries: &[v1::CommitEntry], deadline: Instant) -> ConfirmResult {
+        if holder == self.coordinator.attestor.node() {
+            return self.confirm_local(entries, deadline).await;
+        }
+        let confirmation = timeout_at(deadline, self.confirm_remote(holder, entries, deadline)).await;
+        confirmation.unwrap_or_else(|_| ConfirmResult::NoReply("no answer in time".to_owned()))
+    }
+
+    async fn confirm_local(&self, entries: &[v1::CommitEntry], deadline: Instant) -> ConfirmResult {
+        match self.coordinator.attestor.confirm(self.grant, self.writer, entries, deadline).await {
             Ok(verdict) => ConfirmResult::Attested {
                 attested: verdict.attested,
                 refused: verdict.refused.into_iter().map(|(entry, why)| (entry, Some(why))).collect(),
             },
-            Err(refusal) => ConfirmResult::Refused(refusal.to_string()),
+            Err(ConfirmError::Refused(refusal)) => ConfirmResult::Refused(refusal.to_string()),
+            Err(ConfirmError::Syncing) => ConfirmResult::Syncing,
         }
     }
 
     async fn confirm_remote(&self, holder: NodeId, entries: &[v1::CommitEntry], deadline: Instant) -> ConfirmResult {
-        let Coordinator { cluster, peers, .. } = self.coordinator;
-        let mut address = cluster.view().address_of(holder);
-        if address.is_none() {
-            cluster.refresh(deadline).await;
-            address = cluster.view().address_of(holder);
-        }
+        let Coordinator { cluster, peers, .. } = &*self.coordinator;
+        let address = cluster.address_of(holder, deadline).await;
         let Some(address) = address else { return ConfirmResult::NoReply("its address is not known".to_owned()) };
         let request = v1::ConfirmRequest {
             grant: Some(self.grant.into()),
@@ -406,7 +437,7 @@ impl Commit<'_> {
             attested,
             ..Default::default()
         };
-        let Coordinator { cluster, batcher, .. } = self.coordinator;
+        let Coordinator { cluster, batcher, .. } = &*self.coordinator;
         let call = cluster.metas().call_leader(self.grant.shard.0, self.deadline, move |address, deadline| {
             Box::pin(Arc::clone(batcher).publish(address, request.clone(), deadline))
         });
@@ -429,18 +460,24 @@ impl ConfirmResult {
         matches!(self, Self::Attested { refused, .. } if !refused.contains_key(&entry))
     }
 
+    /// Whether the holder has neither attested nor refused.
+    const fn is_unfinished(&self) -> bool {
+        matches!(self, Self::NoReply(_) | Self::Syncing)
+    }
+
     fn why(&self) -> &str {
         match self {
             Self::Attested { .. } => "it refuses some entries",
+            Self::Syncing => "its journal is still syncing",
             Self::Refused(why) | Self::NoReply(why) => why,
         }
     }
 }
 
-/// Classifies a failed Confirm call as a final refusal or a missing reply.
+/// Classifies a failed Confirm call.
 fn failed_confirm(status: &Status) -> ConfirmResult {
     match Refusal::from_status(status) {
-        Some(Refusal::NotReady(it)) => ConfirmResult::NoReply(it.why),
+        Some(Refusal::NotReady(_)) => ConfirmResult::Syncing,
         Some(refusal) => ConfirmResult::Refused(refusal.to_string()),
         None => ConfirmResult::NoReply(status.message().to_owned()),
     }

@@ -1,0 +1,49 @@
+//! Ties the journal to the lock of the data folder, so that two journals never write the same files.
+
+use crate::{
+    DataNodeConfig, DataNodeError,
+    disk::DataDir,
+    journal::{self, Journal, JournalConfig},
+};
+use std::{sync::mpsc, thread, time::Duration};
+
+/// How long a drop waits for the journal to close.
+const CLOSE_MAX: Duration = Duration::from_secs(5);
+
+/// A locked data folder and its open journal. Dropping it blocks until the journal is closed, or for [`CLOSE_MAX`].
+pub(crate) struct OpenFolder {
+    journal: Journal,
+    /// `None` only during the drop.
+    lock: Option<DataDir>,
+}
+
+impl OpenFolder {
+    /// Locks the folder and replays its journal. Blocks on disk I/O.
+    pub(crate) fn open(node: &DataNodeConfig, config: &JournalConfig) -> Result<Self, DataNodeError> {
+        let lock = DataDir::open(&node.data_dir, node.cluster, node.node)?;
+        let path = node.data_dir.join(journal::FOLDER);
+        let journal = Journal::open(&path, config).map_err(|source| DataNodeError::Journal { path, source })?;
+        Ok(Self { journal, lock: Some(lock) })
+    }
+
+    pub(crate) const fn journal(&self) -> &Journal {
+        &self.journal
+    }
+}
+
+impl Drop for OpenFolder {
+    fn drop(&mut self) {
+        let (journal, lock) = (self.journal.clone(), self.lock.take());
+        let (sender, closed) = mpsc::channel();
+        // If the disk hangs, this thread keeps the lock for as long as the journal can still write.
+        thread::spawn(move || {
+            futures::executor::block_on(journal.close());
+            drop(lock);
+            // The receiver may have stopped waiting.
+            let _ = sender.send(());
+        });
+        if closed.recv_timeout(CLOSE_MAX).is_err() {
+            tracing::warn!("the journal is still closing; the data folder stays locked until then");
+        }
+    }
+}

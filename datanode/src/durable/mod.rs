@@ -1,0 +1,21 @@
+//! Connects the journal to the node's memory and to the cluster.
+//!
+//! | module | responsibility |
+//! | --- | --- |
+//! | `folder` | opening and closing the journal under the folder lock |
+//! | `reporter` | driving the offer dialogues |
+//! | `writes` | journaling the frames of a commit |
+//! | `reads` | streaming pages to readers and to other nodes |
+//! | `loads` | copying pages into memory |
+//! | `repairs` | copying pages from other nodes |
+//! | `upkeep` | status, fault reports and the scrub |
+//! | `budget` | bounding the memory of pages in transit |
+
+mod budget;
+pub(crate) mod folder;
+pub(crate) mod loads;
+pub(crate) mod reads;
+pub(crate) mod repairs;
+pub(crate) mod reporter;
+pub(crate) mod upkeep;
+pub(crate) mod writes;

@@ -1,0 +1,246 @@
+//! Repairs: fetches pages from other holders, journals them under new names and offers them.
+//!
+//! The offer decides whether a copy is still needed, so a repair cannot bring back a deleted value. Each repair grant
+//! is used once, so a repeated request cannot journal a forgotten name again.
+
+use super::{budget::ByteBudget, reporter::Reporter};
+use crate::{
+    cluster_sync::ClusterSync,
+    journal::{Batch, Journal, JournalError},
+    meta_client::{self, Channels, with_timeout},
+    metrics::Meters,
+    refusals,
+    store::Store,
+};
+use futures::{StreamExt as _, stream};
+use parking_lot::Mutex;
+use quarry_proto::{
+    convert::{self, required},
+    refusal::Refusal,
+    v1,
+};
+use quarry_wire::{
+    attestation::{Attestation, AttestationBatch},
+    ids::{GrantId, Incarnation, NodeId, Ordinal, ShardId, SlotIndex},
+    page::{Page, PageName},
+};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+use tokio::{
+    task::spawn_blocking,
+    time::{Instant, timeout_at},
+};
+use tonic::{Status, Streaming};
+
+/// Bytes of pages in transit. They occupy the journal's write buffers, most of which must stay free for commits.
+const BUDGET_BYTES: u32 = 32 << 20;
+/// Concurrent pages per request. They share the journal's syncs.
+const PAGES_IN_FLIGHT_MAX: usize = 32;
+/// The last `1 / OFFER_SHARE` of a request's time is kept for the sync and the offers.
+const OFFER_SHARE: u32 = 4;
+/// The number of used grants remembered per shard.
+const GRANTS_KEPT: usize = 256;
+
+/// Why a page was not repaired.
+#[derive(Debug, thiserror::Error)]
+enum RepairError {
+    #[error(transparent)]
+    Journal(#[from] JournalError),
+    #[error("{0}")]
+    Refused(Refusal),
+    #[error("the call to the source failed: {}", .0.message())]
+    Call(#[from] Status),
+    #[error("the source's address is not known")]
+    NoAddress,
+    #[error("the source has no intact copy")]
+    Missing,
+    #[error("the source attested or sent another page")]
+    OtherPage,
+    #[error("the page did not arrive before the deadline")]
+    DeadlineExceeded,
+    #[error("the CRC check was interrupted: {0}")]
+    Interrupted(#[from] tokio::task::JoinError),
+}
+
+impl From<Refusal> for RepairError {
+    fn from(refusal: Refusal) -> Self {
+        Self::Refused(refusal)
+    }
+}
+
+/// One page to copy.
+struct Repair {
+    source: NodeId,
+    original: Page,
+    copy: Page,
+}
+
+/// Copies pages from other nodes into this node's journal.
+pub(crate) struct Repairer {
+    journal: Journal,
+    store: Arc<Store>,
+    cluster: Arc<ClusterSync>,
+    peers: Channels,
+    reporter: Arc<Reporter>,
+    meters: Arc<Meters>,
+    budget: ByteBudget,
+    used: Mutex<UsedGrants>,
+}
+
+impl Repairer {
+    pub(crate) fn new(
+        journal: Journal,
+        store: Arc<Store>,
+        cluster: Arc<ClusterSync>,
+        peers: Channels,
+        reporter: Arc<Reporter>,
+        meters: Arc<Meters>,
+    ) -> Self {
+        let (budget, used) = (ByteBudget::new(BUDGET_BYTES), Mutex::default());
+        Self { journal, store, cluster, peers, reporter, meters, budget, used }
+    }
+
+    /// Copies the requested pages, and replies once the shard has answered their offers.
+    ///
+    /// # Errors
+    /// A refusal of the whole request. No page was journaled, unless the refusal is `Indeterminate`.
+    pub(crate) async fn repair_pages(
+        self: &Arc<Self>,
+        request: v1::RepairPagesRequest,
+        deadline: Instant,
+    ) -> Result<v1::RepairPagesReply, Refusal> {
+        let repairs = self.admit(request)?;
+        // The task survives a cancelled call, so that every journaled page is offered.
+        match timeout_at(deadline, tokio::spawn(Arc::clone(self).run(repairs, deadline))).await {
+            Ok(Ok(Some(reply))) => Ok(reply),
+            _ => {
+                let why = "the repaired pages were not synced and offered before the deadline".to_owned();
+                Err(Refusal::Indeterminate(v1::Indeterminate { why }))
+            }
+        }
+    }
+
+    /// Validates a request and marks its grant as used.
+    fn admit(&self, request: v1::RepairPagesRequest) -> Result<Vec<Repair>, Refusal> {
+        self.store.check_running()?;
+        refusals::check_count(request.sources.len())?;
+        let grant = convert::grant_id(request.grant)?;
+        tracing::Span::current().record("shard", grant.shard.0);
+        let current = self.store.journal_incarnation()?;
+        if Incarnation::from(required("incarnation", request.incarnation)?) != current {
+            return Err(Refusal::StaleIncarnation(v1::StaleIncarnation {
+                region: Some(self.store.regions()[0].id.into()),
+                expected: Some(current.into()),
+                found: request.incarnation,
+            }));
+        }
+        let parse = |(slot, held): (SlotIndex, v1::HeldPage)| {
+            let original: Page = required("page", held.page)?.try_into()?;
+            let copy = Page { name: PageName { grant, slot, ..original.name.clone() }, content: original.content };
+            Ok(Repair { source: NodeId(held.node), original, copy })
+        };
+        let repairs = (0..).map(SlotIndex).zip(request.sources).map(parse).collect::<Result<_, Refusal>>()?;
+        if !self.used.lock().insert(grant) {
+            return Err(Refusal::malformed("grant", "a recent repair grant that was not used before", grant));
+        }
+        Ok(repairs)
+    }
+
+    /// Returns `None` if the offers are unanswered at the deadline.
+    async fn run(self: Arc<Self>, repairs: Vec<Repair>, deadline: Instant) -> Option<v1::RepairPagesReply> {
+        let fetch_deadline = deadline - deadline.saturating_duration_since(Instant::now()) / OFFER_SHARE;
+        let copies = stream::iter(0..repairs.len()).map(|index| self.copy(&repairs[index], fetch_deadline));
+        let results: Vec<_> = copies.buffered(PAGES_IN_FLIGHT_MAX).collect().await;
+        let (mut names, mut failed) = (Vec::new(), Vec::new());
+        for (Repair { source, original, copy }, result) in repairs.into_iter().zip(results) {
+            match result {
+                Ok(()) => names.push(copy.name),
+                Err(error) => {
+                    // The failures of one request usually have the same cause.
+                    if failed.is_empty() {
+                        tracing::warn!(%source, page = %original.name, %error, "page not repaired");
+                    }
+                    failed.push(copy.name.slot.0);
+                }
+            }
+        }
+        self.meters.repaired(names.len(), failed.len());
+        self.reporter.repaired(names, deadline).await.then_some(v1::RepairPagesReply { failed })
+    }
+
+    /// Fetches, verifies and journals one page.
+    async fn copy(&self, repair: &Repair, deadline: Instant) -> Result<(), RepairError> {
+        let page = repair.copy.clone();
+        let _permit = self.budget.take(page.content.payload_bytes, deadline).await?;
+        let reservation = self.journal.reserve(page.content.payload_bytes, 1)?;
+        let fetched = timeout_at(deadline, self.fetch(repair, deadline)).await;
+        let mut batch = fetched.map_err(|_| RepairError::DeadlineExceeded)??;
+        let batch = spawn_blocking(move || batch.push(page, |_| {}).map(|()| batch)).await??;
+        Ok(self.journal.append(batch, &reservation).await?)
+    }
+
+    /// Receives the payload into the buffer of a new batch.
+    async fn fetch(&self, repair: &Repair, deadline: Instant) -> Result<Batch, RepairError> {
+        let address = self.cluster.address_of(repair.source, deadline).await.ok_or(RepairError::NoAddress)?;
+        let request = with_timeout(v1::ReadPageRequest { name: Some((&repair.original.name).into()) }, deadline);
+        let mut client = meta_client::journal(&self.peers, repair.source, &address)?;
+        // Take the buffer first: a stream that waits for one would block the others on its connection.
+        let mut batch = self.journal.batch(repair.copy.content.payload_bytes, 1).await;
+        let mut parts = client.fetch_page(request).await?.into_inner();
+        let first = parts.message().await?.filter(|part| !part.missing).ok_or(RepairError::Missing)?;
+        self.verify(repair, &first, deadline).await?;
+        receive(first, parts, batch.payload_mut(&repair.copy)).await?;
+        Ok(batch)
+    }
+
+    /// Checks that the source attests the page that the shard named.
+    async fn verify(&self, repair: &Repair, first: &v1::PagePart, deadline: Instant) -> Result<(), RepairError> {
+        let incarnation = required("incarnation", first.incarnation)?.into();
+        let leaf = Attestation::of_page(&repair.original, repair.source, incarnation).leaf();
+        let signed = convert::signed::<AttestationBatch>(&first.attested)?;
+        let batch = self.cluster.verify(signed, deadline).await.map_err(|error| refusals::untrusted(&error))?;
+        if batch == AttestationBatch::of(repair.source, &[leaf]) { Ok(()) } else { Err(RepairError::OtherPage) }
+    }
+}
+
+/// Fills `payload` exactly with the chunks of a stream.
+async fn receive(
+    first: v1::PagePart,
+    mut rest: Streaming<v1::PagePart>,
+    mut payload: &mut [u8],
+) -> Result<(), RepairError> {
+    let mut next = Some(first);
+    while let Some(part) = next {
+        payload.split_off_mut(..part.chunk.len()).ok_or(RepairError::OtherPage)?.copy_from_slice(&part.chunk);
+        next = rest.message().await?;
+    }
+    if payload.is_empty() { Ok(()) } else { Err(RepairError::OtherPage) }
+}
+
+/// The newest used repair grants of each shard. Older grants count as used.
+#[derive(Default)]
+struct UsedGrants(BTreeMap<ShardId, BTreeSet<Ordinal>>);
+
+impl UsedGrants {
+    /// Marks `grant` as used. Returns false if it may have been used before.
+    fn insert(&mut self, grant: GrantId) -> bool {
+        let used = self.0.entry(grant.shard).or_default();
+        used.insert(grant.sequence) && (used.len() <= GRANTS_KEPT || used.pop_first() != Some(grant.sequence))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_repair_grant_is_admitted_once_with_bounded_memory() {
+        let grant = |number| GrantId { shard: ShardId(1), sequence: Ordinal { number, ..Ordinal::default() } };
+        let mut used = UsedGrants::default();
+        assert!((0..1000).all(|number| used.insert(grant(number ^ 1))), "requests may overtake each other");
+        assert!(!(0..1000).any(|number| used.insert(grant(number))));
+        assert_eq!(used.0[&ShardId(1)].len(), GRANTS_KEPT);
+    }
+}
