@@ -172,7 +172,7 @@ impl Shard {
             self.join(id, index, entry, accepted);
             return outcome;
         }
-        let valid_copies = self.valid_copies(id, index, entry.slot, accepted);
+        let valid_copies = self.valid_copies(id, index, entry, accepted);
         let outcome = self.validate_commit(id, entry, valid_copies.len());
         let slab = self.slabs.get_mut(&id).expect("the entry was looked up above");
         slab.records.insert(Record::of(entry, outcome));
@@ -199,10 +199,12 @@ impl Shard {
         &self,
         id: Ordinal,
         index: usize,
-        slot: SlotIndex,
+        entry: &CommitEntry,
         accepted: &[AttestedBatch],
     ) -> Vec<(usize, BatchRef, u32)> {
-        let granted = |signed: &&AttestedBatch| self.awaits_attestation(id, signed.holder, slot);
+        let granted = |signed: &&AttestedBatch| {
+            self.awaits_attestation(id, signed.holder, entry.slot) && !self.is_entry_ordered(id, signed.holder, entry)
+        };
         let leaf = |signed: &AttestedBatch| signed.leaf_of[index].map(|leaf| (signed.holder, signed.batch, leaf));
         accepted.iter().filter(granted).filter_map(leaf).collect()
     }
@@ -257,7 +259,7 @@ impl Shard {
     fn join(&mut self, id: Ordinal, index: usize, entry: &CommitEntry, accepted: &[AttestedBatch]) {
         let namespace = self.slabs[&id].grant.namespace;
         let here = ValueRef::new(id, entry.slot);
-        let valid_copies = self.valid_copies(id, index, entry.slot, accepted);
+        let valid_copies = self.valid_copies(id, index, entry, accepted);
         self.join_pages(id, entry, valid_copies.iter().map(|copy| copy.0));
         if self.values.get(&(namespace, entry.key.clone())) == Some(&here) {
             self.make_copies(id, entry.slot, &valid_copies);

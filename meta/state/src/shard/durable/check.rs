@@ -36,7 +36,7 @@ impl Shard {
             let is_valid = self.is_durable(key.0)
                 && key.1.shard(key.0, self.settings.shards) == self.id
                 && (1..=COPIES_MAX).contains(&usize::from(value.wanted))
-                && value.hold_end.is_none_or(|end| end > self.now)
+                && value.hold_end.is_none_or(|end| end >= self.now)
                 && value.copies.is_sorted_by(|one, next| one.node < next.node);
             Violation::unless(is_valid, Invariant::DurableMeansDurable, || format!("{} is {value:?}", key.1))?;
             for copy in &value.copies {

@@ -7,7 +7,7 @@
 use super::catalog::{ListedCopy, key_of};
 use crate::{directory::Standing, ordered::Map, shard::Shard};
 use quarry_wire::{
-    ids::{Incarnation, NodeId, RegionId, RegionIndex},
+    ids::{Incarnation, NodeId, Ordinal, RegionId, RegionIndex},
     page::PageName,
 };
 use serde::{Deserialize, Serialize};
@@ -20,6 +20,8 @@ pub(super) struct Holder {
     pub(super) inventory: Inventory,
     /// The incarnation in which the last inventory ended.
     pub(super) recovered_in: Incarnation,
+    /// The shard's next grant when the node first finished an inventory in that grant's generation (see `orphans`).
+    pub(super) own_grants_from: Ordinal,
     /// The incarnation and sequence number of the last applied report.
     pub(super) last_report: (Incarnation, u64),
     evacuating: bool,
@@ -105,13 +107,12 @@ impl Shard {
         self.durable.catalog.set_copy(&key, node, Some(copy));
     }
 
-    /// Voids every statement of `node` about a page, including an attestation that is still in flight.
+    /// Removes a page from its value or orphan. Touches no slot, so a commit can call it midway.
     pub(super) fn unlist_page(&mut self, node: NodeId, name: &PageName) {
         if self.value_of(name).is_some_and(|value| value.copies.iter().any(|copy| copy.is(node, name))) {
             self.durable.catalog.set_copy(&key_of(name), node, None);
         }
         self.unlist_orphan(node, name);
-        self.stop_awaiting(node, name);
     }
 
     pub(super) fn order_forget(&mut self, node: NodeId, name: PageName) {

@@ -2,6 +2,10 @@
 //!
 //! They may be acknowledged values that were written after the backup, or puts that never committed. The shard cannot
 //! tell which, so it keeps them until an administrator decides.
+//!
+//! A grant's ID does not prove that this shard issued it: restoring one backup twice repeats a generation and its grant
+//! IDs. A restored shard therefore forgets an uncommitted page only if it issued the grant after the node's first
+//! inventory in this generation. That inventory has listed every older page with such an ID as an orphan.
 
 use super::{
     OrphanDecision, OrphanRefusal, VersionId,
@@ -9,7 +13,7 @@ use super::{
 };
 use crate::shard::Shard;
 use quarry_wire::{
-    ids::NodeId,
+    ids::{GrantId, NodeId},
     page::{Content, Page, PageName},
 };
 use serde::{Deserialize, Serialize};
@@ -53,13 +57,33 @@ impl Shard {
     }
 
     /// Whether the shard lacks the history to judge a page of a version that is not current.
-    pub(super) fn is_orphan(&self, name: &PageName) -> bool {
-        let grant = name.grant;
-        let is_own_grant = grant.shard == self.id
-            && grant.sequence.generation == self.generation
-            && grant.sequence.number <= self.sequence_last;
+    pub(super) fn is_orphan(&self, node: NodeId, name: &PageName) -> bool {
         let id = VersionId::from(name);
-        self.durable.orphans.contains_key(&id) || !is_own_grant && !self.durable.removed.contains_key(&id)
+        self.durable.orphans.contains_key(&id)
+            || !self.is_own_grant(node, name.grant) && !self.durable.removed.contains_key(&id)
+    }
+
+    /// Whether the pages that `node` holds under `grant`, except listed orphans, belong to this shard's history.
+    fn is_own_grant(&self, node: NodeId, GrantId { shard, sequence }: GrantId) -> bool {
+        let is_issued =
+            shard == self.id && sequence.generation == self.generation && sequence.number <= self.sequence_last;
+        let is_restored = self.generation != self.settings.generation;
+        let first = self.durable.holders.get(&node).map(|holder| holder.own_grants_from);
+        is_issued && (!is_restored || first.is_some_and(|it| it.generation == self.generation && it <= sequence))
+    }
+
+    /// Records the end of an inventory, if it is the node's first in this generation.
+    pub(super) fn begin_own_grants(&mut self, node: NodeId) {
+        let next = self.next_grant().sequence;
+        let holder = self.holder_mut(node);
+        if holder.own_grants_from.generation != next.generation {
+            holder.own_grants_from = next;
+        }
+    }
+
+    pub(super) fn is_listed_orphan(&self, node: NodeId, name: &PageName) -> bool {
+        let pages = self.durable.orphans.get(&VersionId::from(name));
+        pages.is_some_and(|pages| pages.iter().any(|page| page.copy.is(node, name)))
     }
 
     pub(super) fn list_orphan(&mut self, node: NodeId, page: &Page) {

@@ -90,6 +90,10 @@ impl Shard {
         avoid: &BTreeSet<NodeId>,
         room: &mut BTreeMap<NodeId, u64>,
     ) -> Option<PlannedRepair> {
+        let bytes = u64::from(value.slot_size(&key.1).0);
+        let fits = |node: NodeId, free: u64| free >= bytes && value.copy_on(node).is_none();
+        // While the journals are full, every plan visits every value, so this check precedes the hashing.
+        room.iter().find(|(node, free)| fits(**node, **free))?;
         // The grant number varies the choices between plans, so that one faulty node cannot block a repair.
         let draw = self.sequence_last ^ u64::from(value.content.payload_crc);
         let confirmed = || value.copies.iter().filter(|copy| self.is_confirmed(copy.node, copy.round));
@@ -99,12 +103,11 @@ impl Shard {
         if room.keys().any(|node| self.awaited_holder(*node, &page.name).is_some()) {
             return None;
         }
-        let bytes = u64::from(value.slot_size(&key.1).0);
         let staying = || confirmed().map(|copy| copy.node).filter(|node| !self.is_evacuating(*node));
         let (target, free) =
-            (room.iter_mut()).filter(|(node, free)| **free >= bytes && value.copy_on(**node).is_none()).min_by_key(
-                |(node, free)| (self.shared_by(**node, staying()), Reverse(plan::score(draw, **node, **free))),
-            )?;
+            (room.iter_mut()).filter(|(node, free)| fits(**node, **free)).min_by_key(|(node, free)| {
+                (self.shared_by(**node, staying()), Reverse(plan::score(draw, **node, **free)))
+            })?;
         *free -= bytes;
         Some(PlannedRepair { source: source.node, page, target: *target })
     }

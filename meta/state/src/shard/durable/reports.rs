@@ -51,6 +51,7 @@ impl Shard {
         // A forgotten page can be listed if its order came from the generation before a restore.
         for name in report.forgotten.iter().chain(&report.dropped) {
             self.unlist_page(node, name);
+            self.stop_awaiting(node, name);
         }
         let verdicts = report.offered.iter().map(|page| self.apply_offer(node, page)).collect();
         let holder = self.holder_mut(node);
@@ -58,6 +59,7 @@ impl Shard {
             holder.inventory = Inventory::Done;
             holder.recovered_in = report.incarnation;
             self.unlist_before(node, self.round_of(node));
+            self.begin_own_grants(node);
             self.forget_removed_if_all_recovered();
         }
         Ok(verdicts)
@@ -82,6 +84,7 @@ impl Shard {
             }
             Ruling::Order => {
                 self.order_forget(node, page.name.clone());
+                self.stop_awaiting(node, &page.name);
                 Verdict::Forget
             }
         }
@@ -90,6 +93,10 @@ impl Shard {
     fn rule(&self, node: NodeId, Page { name, content }: &Page) -> Ruling {
         if name.key.shard(name.namespace, self.settings.shards) != self.id {
             // The node uses the shard count from before a restore. Another shard may list this page.
+            return Ruling::Unchanged(Verdict::Undecided);
+        }
+        if name.number != 0 {
+            // This state version can list only values, so it leaves the pages of objects alone.
             return Ruling::Unchanged(Verdict::Undecided);
         }
         if self.is_ordered(node, name) {
@@ -106,9 +113,10 @@ impl Shard {
                 None => Ruling::List,
             };
         }
-        if self.awaited_holder(node, name).is_some() {
+        // An open grant may have reused the ID of an orphan's grant.
+        if self.awaited_holder(node, name).is_some() && !self.is_listed_orphan(node, name) {
             return Ruling::Unchanged(Verdict::Undecided);
         }
-        if self.is_orphan(name) { Ruling::ListOrphan } else { Ruling::Order }
+        if self.is_orphan(node, name) { Ruling::ListOrphan } else { Ruling::Order }
     }
 }

@@ -44,6 +44,17 @@ impl Shard {
         self.durable.writes.insert(grant.id.sequence, CowArc::new(OpenWrite { terms, settled }));
     }
 
+    /// The number of write grants that can still commit a page to `node`.
+    #[must_use]
+    pub fn open_writes_on(&self, node: NodeId) -> u64 {
+        let awaits_node = |id: &&Ordinal| {
+            let slab = &self.slabs[*id];
+            let mut rows = slab.grant.holders.iter().zip(&slab.slots);
+            rows.any(|(holder, slots)| holder.region.node == node && slots.contains(&Slot::Granted))
+        };
+        self.durable.writes.keys().filter(awaits_node).count() as u64
+    }
+
     pub(in crate::shard) fn is_bulk(&self, id: Ordinal) -> bool {
         self.durable.writes.get(&id).is_some_and(|write| write.terms.bulk)
     }
@@ -73,7 +84,11 @@ impl Shard {
         let name = entry.page_name(&self.slabs[&id].grant);
         let key = (name.namespace, entry.key.clone());
         self.remove_value(&key);
-        // A put that is retried across a restore has left its first pages as orphans.
+        // A put that is retried across a restore has left its first pages as orphans. If the restore repeated a
+        // generation, they can have the name of the new pages, which must not be forgotten.
+        for holder in holders.clone() {
+            self.unlist_orphan(self.node_of(id, holder), &name);
+        }
         self.discard_orphan(&(&name).into());
         let copies = holders.clone().map(|holder| self.confirmed_copy(self.node_of(id, holder), &name)).collect();
         let value = Value {
@@ -144,6 +159,13 @@ impl Shard {
         for holder in holders {
             self.release_granted(id, holder, SlotRelease::Free);
         }
+    }
+
+    /// Whether the holder must forget the entry's page, so that its attestation does not count. An awaited page has an
+    /// order only if its name was offered before the grant existed, for example after a repeated restore.
+    pub(in crate::shard) fn is_entry_ordered(&self, id: Ordinal, holder: usize, entry: &CommitEntry) -> bool {
+        self.durable.writes.contains_key(&id)
+            && self.is_ordered(self.node_of(id, holder), &entry.page_name(&self.slabs[&id].grant))
     }
 
     fn node_of(&self, id: Ordinal, holder: usize) -> NodeId {
