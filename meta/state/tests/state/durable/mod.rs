@@ -1,0 +1,10 @@
+//! Durable values: one scenario per rule, and random histories against model journals.
+
+mod encoding;
+mod fixture;
+mod memory;
+mod orphans;
+mod random;
+mod repair;
+mod reports;
+mod writes;
