@@ -8,7 +8,7 @@ use quarry_wire::{
 };
 use std::time::Duration;
 
-/// Options of puts into a durable namespace, set by [`Namespace::with_put_options`](crate::Namespace::with_put_options).
+/// Options of puts into a durable namespace; see [`Namespace::with_put_options`](crate::Namespace::with_put_options).
 ///
 /// Only values with equal options share a slab, so a few distinct sets of options are cheaper than one per value.
 ///

@@ -203,6 +203,10 @@ fn wants_json(words: impl IntoIterator<Item = OsString>) -> bool {
 const CLUSTER_HINT: &str = "name the cluster file, or a quarry:// URL, with --cluster or QUARRY_CLUSTER; quarry up makes a cluster and prints the path of its file";
 const FABRIC_HINT: &str = "run quarry doctor: it checks this machine and suggests fixes";
 
+/// Hints for durable values that cannot be read.
+const WAITING_HINT: &str = "start one of these data nodes with its folder; --timeout waits longer";
+const LOST_HINT: &str = "quarry put --replace writes the key again, quarry rm deletes it";
+
 /// Hint for a full local disk.
 const DISK_HINT: &str =
     "this machine's disk (or a quota on it) is full, not the cluster: free space there, or write elsewhere";
@@ -307,6 +311,7 @@ impl From<PutError> for Failure {
             }
             PutError::StaleVersion { .. } | PutError::CompareFailed { .. } => Code::Conflict,
             PutError::NoSpace { .. } => Code::NoSpace,
+            PutError::InvalidOption { .. } => Code::Usage,
             PutError::TooFewHolders { .. } | PutError::Deadline { .. } | PutError::Indeterminate { .. } => {
                 Code::Unavailable
             }
@@ -323,6 +328,8 @@ impl From<GetError> for Failure {
             GetError::Unreachable { .. } | GetError::NotResident | GetError::Deadline { .. } | GetError::PinOver => {
                 Code::Unavailable
             }
+            GetError::Waiting { .. } => return Self::new(Code::Unavailable, error).hint(WAITING_HINT),
+            GetError::Lost { .. } => return Self::error(error).hint(LOST_HINT),
             GetError::Call(call) => return by_call(call, &error),
             GetError::Fabric(_) => return Self::error(&error).hint(FABRIC_HINT),
             _ => Code::Error,
@@ -360,6 +367,8 @@ mod tests {
         assert_eq!(Failure::from(GetError::Call(unknown)).code, Code::NotFound);
         assert_eq!(Failure::from(NamespaceError::Exists { name: "kv".into() }).code, Code::Conflict);
         assert_eq!(put(PutError::TooLarge { limit: 1, found: 2 }), Code::Error);
+        assert_eq!(Failure::from(GetError::Waiting { holders: Vec::new() }).code, Code::Unavailable);
+        assert_eq!(Failure::from(GetError::Lost { version: Version::default() }).code, Code::Error);
     }
 
     #[test]
