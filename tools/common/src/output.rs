@@ -10,10 +10,14 @@ pub fn table(header: &[&str]) -> Table {
     table
 }
 
-/// Formats a count with a regular noun: "1 day", "2 days".
+/// Formats a count with a regular noun: "1 day", "2 days", "2 copies", "2 batches".
 pub fn plural<T: Display + PartialEq + From<u8>>(count: T, noun: &str) -> String {
-    let suffix = if count == T::from(1) { "" } else { "s" };
-    format!("{count} {noun}{suffix}")
+    match noun.strip_suffix('y') {
+        _ if count == T::from(1) => format!("{count} {noun}"),
+        Some(stem) if !stem.ends_with(['a', 'e', 'o', 'u']) => format!("{count} {stem}ies"),
+        _ if ["s", "x", "ch", "sh"].iter().any(|end| noun.ends_with(end)) => format!("{count} {noun}es"),
+        _ => format!("{count} {noun}s"),
+    }
 }
 
 #[cfg(test)]
@@ -23,5 +27,6 @@ mod tests {
     #[test]
     fn only_a_count_of_one_is_singular() {
         assert_eq!([0, 1, 2].map(|count| plural(count, "day")), ["0 days", "1 day", "2 days"]);
+        assert_eq!(["copy", "batch"].map(|noun| plural(2, noun)), ["2 copies", "2 batches"]);
     }
 }

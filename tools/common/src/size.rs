@@ -1,6 +1,6 @@
 //! Parses byte sizes such as `4096` or `64KiB`. Fractions are not supported.
 
-/// Reads a whole number of bytes with an optional unit of KiB, MiB or GiB.
+/// Reads a whole number of bytes with an optional unit of KiB, MiB, GiB or TiB.
 pub fn parse(text: &str) -> Result<u64, String> {
     let invalid = || format!("expected a number of bytes such as 4096, 64KiB, 16MiB or 1GiB, found {text:?}");
     let digits = text.find(|letter: char| !letter.is_ascii_digit()).unwrap_or(text.len());
@@ -10,6 +10,7 @@ pub fn parse(text: &str) -> Result<u64, String> {
         "KiB" => 10,
         "MiB" => 20,
         "GiB" => 30,
+        "TiB" => 40,
         _ => return Err(invalid()),
     };
     let number: u64 = number.parse().map_err(|_| invalid())?;

@@ -3,6 +3,7 @@
 //! Every call has a deadline. Pure functions ([`leader_of`], [`Health::judge`]) interpret the replies.
 
 mod checkup;
+pub mod durable;
 mod health;
 mod outsiders;
 mod plan;

@@ -3,9 +3,11 @@
 use crate::{
     doctor::DoctorArgs,
     exit::{CODES_HELP, Format},
+    inspect::InspectCommand,
     size,
 };
 use clap::{Args, Parser, Subcommand, ValueEnum};
+pub(crate) use quarry::key_form::KeyForm;
 use quarry::{
     build::VERSION,
     credentials::{client_role, node_role},
@@ -14,7 +16,7 @@ use quarry_bench::{
     bench::{BenchArgs, target::TargetArgs},
     demo::{DemoArgs, verify::BlockArgs},
 };
-use quarry_wire::certificate::Role;
+use quarry_wire::{certificate::Role, limits::HOLD_MAX};
 use std::{ffi::OsString, path::PathBuf};
 
 /// The last section of `--help`, after the exit codes.
@@ -69,7 +71,7 @@ pub(crate) enum Command {
     Get(GetArgs),
     /// Write values to standard output, one after the other.
     Cat(CatArgs),
-    /// Show the version, size, checksum and copy locations of values.
+    /// Show the state (present, loading, waiting for a holder, lost), version, size, checksum and holders of values.
     Stat(StatArgs),
     /// Count the leading keys that exist; exits with code 3 if any key is missing.
     Exists(ExistsArgs),
@@ -79,6 +81,9 @@ pub(crate) enum Command {
     Rm(RmArgs),
     /// Check this machine and suggest fixes.
     Doctor(DoctorArgs),
+    /// Examine the files of a stopped node.
+    #[command(subcommand)]
+    Inspect(InspectCommand),
     /// Show all processes of a cluster in one table, refreshed every second.
     Top(TopArgs),
     /// Benchmark a local cluster against the raw speed of this machine.
@@ -167,7 +172,7 @@ pub(crate) struct DaemonArgs {
 
 #[derive(Args, Debug)]
 pub(crate) struct UpArgs {
-    /// Folder of the cluster; created if missing, reopened if it holds a cluster.
+    /// Folder of the cluster; created if missing, reopened with its durable values if it holds a cluster.
     #[arg(long, value_name = "DIR", default_value = "quarry-data")]
     pub(crate) dir: PathBuf,
     /// Meta nodes of a new cluster [default: 3]
@@ -176,7 +181,7 @@ pub(crate) struct UpArgs {
     /// Data nodes of a new cluster [default: 2]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=64))]
     pub(crate) data_nodes: Option<u32>,
-    /// Shards of a new cluster; cannot be changed later [default: 1, more with 64 or more processor cores]
+    /// Shards of a new cluster; only a restore changes them [default: 1, more with 64 or more processor cores]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=i64::from(quarry_meta::SHARDS_MAX)))]
     pub(crate) shards: Option<u32>,
     /// Memory that each data node of a new cluster lends.
@@ -278,7 +283,7 @@ pub(crate) enum ClassArg {
     /// May be evicted; lost if all holders lose their memory.
     #[default]
     Cache,
-    /// Acknowledged only when fsynced.
+    /// Acknowledged once fsynced in the holders' journals; survives restarts and power loss.
     Durable,
 }
 
@@ -311,14 +316,6 @@ pub(crate) enum NamespaceCommand {
     },
 }
 
-/// The encoding of keys in arguments and output.
-#[derive(Args, Debug)]
-pub(crate) struct KeyForm {
-    /// Keys are given and printed in hexadecimal.
-    #[arg(long)]
-    pub(crate) key_hex: bool,
-}
-
 /// Progress reporting on standard error.
 #[derive(Args, Debug)]
 pub(crate) struct ProgressArgs {
@@ -348,6 +345,15 @@ pub(crate) struct PutArgs {
     /// Overwrite the key if it exists.
     #[arg(long)]
     pub(crate) replace: bool,
+    /// Journaled copies of each value, instead of the namespace's number. Needs a durable namespace.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=3))]
+    pub(crate) copies: Option<u8>,
+    /// Remove each value after this time, such as 12h; at most 30d. Needs a durable namespace.
+    #[arg(long, value_name = "SPAN", value_parser = hold)]
+    pub(crate) hold: Option<std::time::Duration>,
+    /// Keep the values only on disk until they are read. Needs a durable namespace.
+    #[arg(long)]
+    pub(crate) bulk: bool,
     #[command(flatten)]
     pub(crate) form: KeyForm,
     #[command(flatten)]
@@ -446,6 +452,12 @@ pub(crate) struct VerifyArgs {
     pub(crate) namespace: InNamespace,
 }
 
+/// Parses and validates a hold.
+fn hold(text: &str) -> Result<std::time::Duration, String> {
+    let span = humantime::parse_duration(text).ok().filter(|span| span.as_millis() > 0 && *span <= HOLD_MAX);
+    span.ok_or_else(|| "expected a duration from 1ms to 30d, such as 12h".to_owned())
+}
+
 /// Parses and validates a region size.
 fn region(text: &str) -> Result<u64, String> {
     let bytes = size::parse(text)?;
@@ -496,6 +508,9 @@ mod tests {
         assert_eq!(kind("up --metas 0"), ErrorKind::ValueValidation);
         assert_eq!(kind("demo --size 1parsec"), ErrorKind::ValueValidation);
         assert_eq!(kind("namespace create a --copies 4 --cluster c"), ErrorKind::ValueValidation);
+        assert_eq!(kind("put k --copies 0 -n ns --cluster c"), ErrorKind::ValueValidation);
+        assert_eq!(kind("put k --hold 0s -n ns --cluster c"), ErrorKind::ValueValidation);
+        assert_eq!(kind("put k --hold 31d -n ns --cluster c"), ErrorKind::ValueValidation);
         assert_eq!(kind("frobnicate"), ErrorKind::InvalidSubcommand);
     }
 

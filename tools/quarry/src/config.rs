@@ -9,17 +9,20 @@
 //!
 //! This module defines names, defaults and units. The daemons interpret the values.
 
+mod durable;
 mod layers;
 mod schema;
+mod units;
 mod validate;
 
-pub use layers::{ConfigError, Overrides, load};
+pub use durable::{JournalSection, RepairSection};
+pub use layers::{ConfigError, Overrides, load, load_section};
 pub use schema::{
     AdminSection, CONFIG_VERSION, DataMembershipSection, DataNodeFile, EvictionSection, FabricSection, LabelsSection,
     MemorySection, MetaFile, MetaMembershipSection, NODE_CREDENTIALS, NodeSection, RaftSection, TlsMode, TlsSection,
     ms,
 };
-pub use validate::{ConfigFile, check_region_bytes};
+pub use validate::{ConfigFile, Section, check_region_bytes};
 
 #[cfg(test)]
 #[expect(clippy::result_large_err, reason = "figment's Jail wants closures with figment's own error")]
@@ -179,6 +182,57 @@ mod tests {
             let error = load::<MetaFile>(&folder.join("broken.toml"), &Overrides::default()).unwrap_err();
             let outcome = error.to_string();
             assert!(matches!(error, ConfigError::Layout { .. }) && !outcome.contains("config.rs"), "{outcome}");
+            Ok(())
+        });
+    }
+
+    #[test]
+    fn journal_and_repair_settings_take_units_from_every_source() {
+        in_jail(|jail| {
+            jail.create_file("meta.toml", &format!("{META}[repair]\nholder_grace = '5m'\nrate = 0\n"))?;
+            let path = jail.directory().join("meta.toml");
+            let mut flags = Overrides::default();
+            let repair = |flags: &Overrides| {
+                load::<MetaFile>(&path, flags).unwrap();
+                let config = quarry_meta::RepairConfig::from(load_section::<RepairSection>(&path, flags).unwrap());
+                (config.holder_grace.as_secs(), config.bytes_per_second, config.cache)
+            };
+            assert_eq!(repair(&flags), (300, 0, true));
+            jail.set_env("QUARRY_REPAIR__RATE", "20MiB/s");
+            flags.set("repair.cache=false").unwrap();
+            assert_eq!(repair(&flags), (300, 20 << 20, false));
+
+            flags.set("journal.size=2TiB").unwrap();
+            flags.set("journal.scrub_rate=4096").unwrap();
+            let journal: JournalSection = load_section(&path, &flags).unwrap();
+            assert_eq!((journal.size, journal.scrub_rate), (Some(2 << 40), Some(4096)));
+            let error = load::<MetaFile>(&path, &flags).unwrap_err().to_string();
+            assert!(error.starts_with("unknown key journal") && error.ends_with(", repair"), "{error}");
+            Ok(())
+        });
+    }
+
+    #[test]
+    fn invalid_journal_and_repair_settings_are_refused_by_key() {
+        in_jail(|jail| {
+            jail.create_file("any.toml", "")?;
+            let path = jail.directory().join("any.toml");
+            for (key, values) in [
+                ("journal.size", &["0", "64", "-1", "1.5GiB", "64GB", "1GiB/s", "1025TiB", "true", ""][..]),
+                ("journal.scrub_rate", &["8", "fast"]),
+                ("journal.bytes", &["1GiB"]),
+                ("repair.rate", &["100", "2TiB/s"]),
+                ("repair.holder_grace", &["60", "25h"]),
+                ("repair.cache", &["maybe"]),
+            ] {
+                for value in values {
+                    let mut flags = Overrides::default();
+                    flags.set(&format!("{key}={value}")).unwrap();
+                    let loaded = load_section::<JournalSection>(&path, &flags)
+                        .and_then(|_| load_section::<RepairSection>(&path, &flags));
+                    assert!(loaded.as_ref().is_err_and(|it| it.to_string().contains(key)), "{key}={value}: {loaded:?}");
+                }
+            }
             Ok(())
         });
     }

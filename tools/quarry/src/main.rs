@@ -5,6 +5,7 @@ mod descriptors;
 mod doctor;
 mod http;
 mod http_limits;
+mod inspect;
 mod keys;
 mod launcher;
 mod logs;
@@ -94,6 +95,7 @@ async fn run(command: Command, log_format: Option<LogFormat>, format: Format) ->
         Command::Ls(args) => values::ls(args, format).await,
         Command::Rm(args) => values::rm(args, format).await,
         Command::Doctor(args) => doctor::run(&args, format).await,
+        Command::Inspect(command) => inspect::run(command, format),
         Command::Top(args) => Box::pin(top::top(&args, format)).await,
         Command::Bench(args) => bench::run(&args, format, launcher(), Box::pin(ShutdownSignals::new()?.wait())).await,
         Command::BenchTarget(args) => bench::target::run(&args),

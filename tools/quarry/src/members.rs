@@ -11,14 +11,14 @@ use std::{future::Future, time::Duration};
 use tokio::time::Instant;
 use tonic::{Response, Status};
 
-/// The state of one admin call to the directory's leader, across retries.
-struct DirectoryCall<'a> {
+/// The state of one admin call to a leader, across retries.
+struct LeaderCall<'a> {
     metas: &'a [String],
     /// The last refusal. It explains a failed call better than a later timeout does.
     refusal: Option<CallError>,
 }
 
-impl Caller<CallError> for DirectoryCall<'_> {
+impl Caller<CallError> for LeaderCall<'_> {
     const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
     fn candidates(&self) -> Vec<String> {
@@ -50,15 +50,28 @@ pub(crate) async fn call_directory_leader<T, F: Future<Output = Result<Response<
     if metas.is_empty() || deadline.is_zero() {
         return Err(CallError::Deadline { address: metas.join(", "), after: deadline });
     }
-    let mut search = LeaderSearch::new(silent(trust, metas, deadline / 2).await);
-    let mut caller = DirectoryCall { metas, refusal: None };
+    let search = LeaderSearch::new(silent(trust, metas, deadline / 2).await);
+    call_leader(trust, metas, &Leaders::default(), search, DIRECTORY, until, run).await
+}
+
+/// Calls the leader of `group`, with the errors of [`call_directory_leader`].
+pub(crate) async fn call_leader<T, F: Future<Output = Result<Response<T>, Status>>>(
+    trust: &Trust,
+    metas: &[String],
+    leaders: &Leaders,
+    mut search: LeaderSearch,
+    group: u32,
+    until: Instant,
+    run: impl Fn(Calls, Duration) -> F,
+) -> Result<T, CallError> {
+    let mut caller = LeaderCall { metas, refusal: None };
     let run = &run;
     let attempt = |address: String, until: Instant| async move {
         // Round up to whole milliseconds, so that the timeout is never zero.
         let timeout = Duration::from_millis(millis(until - Instant::now()) + 1);
         call(trust, Expect::META, &address, timeout, |calls| run(calls, timeout)).await
     };
-    match Leaders::default().call(DIRECTORY, until, &mut search, &mut caller, attempt).await {
+    match leaders.call(group, until, &mut search, &mut caller, attempt).await {
         Ok(reply) => Ok(reply),
         Err(failed) if failed.is_final => Err(failed.last),
         Err(failed) => {
@@ -125,7 +138,7 @@ mod tests {
 
     #[test]
     fn a_refusal_is_reported_with_the_unresponsive_nodes() {
-        let mut caller = DirectoryCall { metas: &[], refusal: None };
+        let mut caller = LeaderCall { metas: &[], refusal: None };
         let refusal = Box::new(Refusal::NotLeader(v1::NotLeader::default()));
         caller.record("c", &CallError::Refused { address: "c".to_owned(), refusal });
         caller.record("a", &CallError::Deadline { address: "a".to_owned(), after: PROBE_TIMEOUT });

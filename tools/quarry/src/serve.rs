@@ -10,7 +10,10 @@ use crate::{
     service_manager::ServiceManager,
 };
 use quarry::{
-    config::{DataNodeFile, MetaFile, NodeSection, Overrides, TlsMode, TlsSection, load, ms},
+    config::{
+        DataNodeFile, JournalSection, MetaFile, NodeSection, Overrides, RepairSection, TlsMode, TlsSection, load,
+        load_section, ms,
+    },
     identity::Identity,
     local::die_with_parent,
     machine::Memory,
@@ -37,7 +40,9 @@ use tracing::{info, warn};
 pub(crate) async fn meta(args: &DaemonArgs, log_format: Option<LogFormat>) -> Result<(), Failure> {
     let mut shutdown = ShutdownSignals::of_daemon()?;
     die_with_parent().map_err(Failure::error)?;
-    let file: MetaFile = load(&args.config, &overrides(args)?).map_err(Failure::of)?;
+    let flags = overrides(args)?;
+    let file: MetaFile = load(&args.config, &flags).map_err(Failure::of)?;
+    let repair: RepairSection = load_section(&args.config, &flags).map_err(Failure::of)?;
     let (cluster, identity) = load_identity(&file.node, Role::Meta)?;
     let node = identity.node();
     let trust = trust(&file.tls, node, Role::Meta, &cluster)?;
@@ -76,7 +81,7 @@ pub(crate) async fn meta(args: &DaemonArgs, log_format: Option<LogFormat>) -> Re
     let admin = AdminPort::open(META, node, file.admin.listen, &config.data_dir).await?;
     config.admin_address = Some(admin.advertised(config.advertise.as_deref()));
     let data_dir = config.data_dir.clone();
-    let meta = MetaNode::start(config).await.map_err(Failure::error)?;
+    let meta = MetaNode::start_with(config, repair.into()).await.map_err(Failure::error)?;
     admin.running(Probe::Meta(meta.probe(), trust));
     service_manager.follow(admin.health());
     info!(cluster = %cluster.uuid, address = %meta.address(), admin = %admin.address(), "the meta node serves");
@@ -106,7 +111,9 @@ fn fault_message(fault: &Fault, data_dir: &Path) -> String {
 pub(crate) async fn datanode(args: &DaemonArgs, log_format: Option<LogFormat>) -> Result<(), Failure> {
     let mut shutdown = ShutdownSignals::of_daemon()?;
     die_with_parent().map_err(Failure::error)?;
-    let file: DataNodeFile = load(&args.config, &overrides(args)?).map_err(Failure::of)?;
+    let flags = overrides(args)?;
+    let file: DataNodeFile = load(&args.config, &flags).map_err(Failure::of)?;
+    let journal: JournalSection = load_section(&args.config, &flags).map_err(Failure::of)?;
     let (cluster, identity) = load_identity(&file.node, Role::DataNode)?;
     let node = identity.node();
     let trust = trust(&file.tls, node, Role::DataNode, &cluster)?;
@@ -149,7 +156,7 @@ pub(crate) async fn datanode(args: &DaemonArgs, log_format: Option<LogFormat>) -
     let mut service_manager = ServiceManager::starting();
     let admin = AdminPort::open("datanode", node, file.admin.listen, &config.data_dir).await?;
     config.admin_address = Some(admin.advertised(config.advertise.as_deref()));
-    let data_node = DataNode::start(config).await.map_err(Failure::error)?;
+    let data_node = DataNode::start_with(config, journal.into()).await.map_err(Failure::error)?;
     admin.running(Probe::Data(data_node.probe()));
     service_manager.follow(admin.health());
     info!(cluster = %cluster.uuid, address = %data_node.address(), admin = %admin.address(), "the data node serves");

@@ -9,11 +9,15 @@ use crate::{
     output::table,
 };
 use quarry::{
-    admin,
+    admin::{
+        self,
+        durable::{self, DurableShard},
+    },
     named::cluster,
     scrape::{Scrape, quantile},
     stdout::line,
 };
+use quarry_proto::v1;
 use quarry_trust::Trust;
 use serde_json::{Value, json};
 use std::{
@@ -37,8 +41,16 @@ pub(crate) async fn top(args: &TopArgs, format: Format) -> Result<(), Failure> {
         let now = read(&trust, &cluster.metas).await?;
         let rows = rows(&before, &now);
         match format {
-            Format::Json => line(json!({ "processes": rows }))?,
-            Format::Text => line(format_args!("{}{}", if args.once { "" } else { CLEAR }, text(&rows)))?,
+            Format::Json => {
+                let durable: Value = now.durable.iter().map(durable::shard_json).collect();
+                line(json!({ "processes": rows, "durable": durable }))?;
+            }
+            Format::Text => {
+                line(format_args!("{}{}", if args.once { "" } else { CLEAR }, text(&rows)))?;
+                if !now.durable.is_empty() {
+                    line(durable_text(&now.durable))?;
+                }
+            }
         }
         if args.once {
             return Ok(());
@@ -52,6 +64,9 @@ struct Reading {
     at: Instant,
     /// Role, node id and scrape result, by gRPC address.
     processes: BTreeMap<String, (&'static str, u64, Result<Scrape, String>)>,
+    /// The journals of the data nodes, by gRPC address.
+    journals: BTreeMap<String, v1::JournalStatus>,
+    durable: Vec<v1::DurableStatus>,
 }
 
 async fn read(trust: &Trust, metas: &[String]) -> Result<Reading, Failure> {
@@ -62,6 +77,7 @@ async fn read(trust: &Trust, metas: &[String]) -> Result<Reading, Failure> {
     if let Some(Err(error)) = answers.iter().find(|_| answers.iter().all(Result::is_err)) {
         return Err(Failure::new(Code::Unavailable, format!("no meta node answers; the first: {error}")));
     }
+    let durable = DurableShard::all(answers.iter().flatten()).iter().map(|it| it.status.clone()).collect();
     for (address, answer) in metas.into_iter().zip(answers) {
         let process = match answer {
             Ok(status) => {
@@ -72,14 +88,18 @@ async fn read(trust: &Trust, metas: &[String]) -> Result<Reading, Failure> {
         };
         processes.insert(address, process);
     }
+    let mut journals = BTreeMap::new();
     for (node, address) in data {
         let scraped = match admin::node_status(trust, &address, CALL_TIMEOUT).await {
-            Ok(status) => scrape(&status.admin_address).await,
+            Ok(status) => {
+                journals.extend(status.journal.map(|journal| (address.clone(), journal)));
+                scrape(&status.admin_address).await
+            }
             Err(error) => Err(error.to_string()),
         };
         processes.insert(address, ("datanode", node, scraped));
     }
-    Ok(Reading { at: Instant::now(), processes })
+    Ok(Reading { at: Instant::now(), processes, journals, durable })
 }
 
 async fn scrape(admin: &str) -> Result<Scrape, String> {
@@ -99,7 +119,9 @@ fn rows(before: &Reading, now: &Reading) -> Vec<Value> {
             Err(why) => json!({ "role": role, "node": node, "address": address, "error": why }),
             Ok(scraped) => {
                 let earlier = before.processes.get(address).and_then(|(_, _, earlier)| earlier.as_ref().ok());
-                row(role, *node, address, earlier, scraped, seconds)
+                let mut row = row(role, *node, address, earlier, scraped, seconds);
+                row["journal"] = now.journals.get(address).map(durable::journal_json).into();
+                row
             }
         })
         .collect();
@@ -171,6 +193,18 @@ fn row(role: &str, node: u64, address: &str, before: Option<&Scrape>, now: &Scra
     })
 }
 
+fn durable_text(shards: &[v1::DurableStatus]) -> String {
+    let sum = |of: fn(&v1::DurableStatus) -> u64| shards.iter().map(of).sum::<u64>();
+    format!(
+        "durable values: {}, under-replicated: {}, waiting: {}, lost: {}, orphans: {}",
+        sum(|it| it.values),
+        sum(|it| it.under_replicated),
+        sum(|it| it.waiting),
+        sum(|it| it.lost),
+        sum(|it| it.orphans)
+    )
+}
+
 fn text(rows: &[Value]) -> String {
     let mut table = table(&[
         "process",
@@ -190,6 +224,7 @@ fn text(rows: &[Value]) -> String {
         "lanes",
         "MiB mr",
         "MiB rss",
+        "journal",
         "refused/s",
     ]);
     for row in rows {
@@ -233,6 +268,7 @@ fn text(rows: &[Value]) -> String {
             only(!meta, whole("lanes")),
             only(!meta, mib("registered_bytes")),
             mib("resident_bytes"),
+            row["journal"]["summary"].as_str().unwrap_or_default().to_owned(),
             refused.join(", "),
         ]);
     }
@@ -285,8 +321,12 @@ mod tests {
 
     #[test]
     fn an_unreachable_process_gets_an_error_row() {
-        let reading =
-            |process| Reading { at: Instant::now(), processes: BTreeMap::from([("m:1".to_owned(), process)]) };
+        let reading = |process| Reading {
+            at: Instant::now(),
+            processes: BTreeMap::from([("m:1".to_owned(), process)]),
+            journals: BTreeMap::new(),
+            durable: Vec::new(),
+        };
         let before = reading(("meta", 1, Ok(scraped(1, 1))));
         let rows = rows(&before, &reading(("meta", 1, Err("it does not answer".to_owned()))));
         assert!(text(&rows).contains("it does not answer"), "{}", text(&rows));

@@ -73,7 +73,7 @@ pub(crate) async fn up(args: &UpArgs, format: Format) -> Result<(), Failure> {
         stderr::line(format_args!("warning: {warning} (--region, --data-nodes)"));
     }
     let started = tokio::select! {
-        started = cluster.start(READY_TIMEOUT) => Some(started),
+        started = start(&mut cluster) => Some(started),
         () = shutdown.wait() => None,
     };
     match started {
@@ -122,6 +122,15 @@ pub(crate) async fn up(args: &UpArgs, format: Format) -> Result<(), Failure> {
     Ok(cluster.stop().await?)
 }
 
+/// Starts the cluster and waits for its durable values. A slow recovery continues in the background.
+async fn start(cluster: &mut LocalCluster) -> Result<(), Failure> {
+    cluster.start(READY_TIMEOUT).await?;
+    if let Err(error) = cluster.wait_recovered(READY_TIMEOUT).await {
+        stderr::line(format_args!("warning: some durable values may not be readable yet: {error}"));
+    }
+    Ok(())
+}
+
 async fn print_text(cluster: &LocalCluster, file: &Path) -> Result<(), Failure> {
     for (member, report) in cluster.status().await {
         let pid = cluster.pid(member).unwrap_or_default();
@@ -136,6 +145,7 @@ async fn print_text(cluster: &LocalCluster, file: &Path) -> Result<(), Failure> 
     line(format_args!("  export QUARRY_CLUSTER={} QUARRY_NAMESPACE=kv", file.display()))?;
     line(format_args!("  quarry namespace create kv --copies {}", cluster.data_nodes().len().min(2)))?;
     line("  echo hello | quarry put greeting && quarry get greeting\n")?;
+    line(format_args!("Durable values stay in {} for the next start; cache values do not.", cluster.dir().display()))?;
     line("Ctrl-C stops it.")?;
     Ok(())
 }

@@ -4,7 +4,7 @@
 //! whether clients can still call a node.
 
 use super::{
-    CallError, DIRECTORY, Health, State, leader_of, node_status,
+    CallError, DIRECTORY, Health, State, durable, leader_of, node_status,
     replicas::{self, Verdict},
 };
 use crate::output::plural;
@@ -36,6 +36,8 @@ pub struct Checkup {
     pub expiring: Vec<String>,
     /// Checks that could not be made. They do not change the state.
     pub unchecked: Vec<String>,
+    /// Journals that are slow, nearly full or have found damage. They do not change the state.
+    pub warnings: Vec<String>,
 }
 
 impl Checkup {
@@ -52,6 +54,7 @@ impl Checkup {
         let leader = leader_of(metas.iter().map(|(_, reply)| *reply), DIRECTORY);
         let leader = metas.iter().map(|(_, reply)| *reply).find(|reply| Some(NodeId(reply.node)) == leader);
         let data_nodes = leader.map_or(&[][..], |reply| &reply.data_nodes);
+        checkup.warnings = durable::warnings(data_nodes);
         let (data_nodes, verdicts) =
             tokio::join!(call_data_nodes(trust, data_nodes, deadline), replicas::sample(trust, &metas, deadline));
         let now_ms = SystemClock.wall_ms();
@@ -65,7 +68,7 @@ impl Checkup {
     }
 
     const fn new(health: Health) -> Self {
-        Self { health, expiring: Vec::new(), unchecked: Vec::new() }
+        Self { health, expiring: Vec::new(), unchecked: Vec::new(), warnings: Vec::new() }
     }
 
     fn credentials(&mut self, now_ms: u64, owner: &str, status: Option<&v1::CredentialsStatus>) {

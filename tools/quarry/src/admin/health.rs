@@ -1,6 +1,10 @@
 //! Derives the cluster's health and a list of problems from the meta nodes' status replies.
 
-use super::{CallError, DIRECTORY, leader_of};
+use super::{
+    CallError, DIRECTORY,
+    durable::{self, DurableShard},
+    leader_of,
+};
 use crate::output::plural;
 use quarry_proto::v1;
 use quarry_wire::ids::NodeId;
@@ -178,6 +182,9 @@ impl Health {
                 );
                 health.add(State::Degraded, problem);
             }
+        }
+        for problem in durable::problems(&DurableShard::all(replies.iter().copied()), &directory.data_nodes) {
+            health.add(State::Degraded, problem);
         }
         health
     }

@@ -2,7 +2,7 @@
 
 use super::{
     schema::{CONFIG_VERSION, NODE_CREDENTIALS},
-    validate::ConfigFile,
+    validate::{ConfigFile, Section},
 };
 use figment::{
     Figment, Metadata, Profile, Provider,
@@ -10,7 +10,9 @@ use figment::{
     providers::{Env, Format as _, Serialized, Toml},
     value::{Dict, Map, Value},
 };
+use serde::de::DeserializeOwned;
 use std::{
+    collections::BTreeMap,
     fs, io,
     path::{Path, PathBuf},
 };
@@ -141,6 +143,25 @@ impl Provider for Layer<'_> {
     }
 }
 
+/// Some sections of a file as a figment provider.
+struct FileLayer<'a> {
+    text: &'a str,
+    wanted: &'a dyn Fn(&str) -> bool,
+}
+
+impl Provider for FileLayer<'_> {
+    fn metadata(&self) -> Metadata {
+        Metadata::named("the file")
+    }
+    fn data(&self) -> Result<Map<Profile, Dict>, figment::Error> {
+        let mut profiles = Toml::string(self.text).data()?;
+        for sections in profiles.values_mut() {
+            sections.retain(|name, _| (self.wanted)(name));
+        }
+        Ok(profiles)
+    }
+}
+
 impl Overrides {
     /// Adds `SECTION.KEY=VALUE`. The value is parsed like an environment variable, as the type of its setting.
     ///
@@ -173,13 +194,14 @@ impl Overrides {
 /// # Errors
 /// [`ConfigError`], with the key and where it was set.
 pub fn load<T: ConfigFile>(path: &Path, flags: &Overrides) -> Result<T, ConfigError> {
-    load_with(path, Env::prefixed("QUARRY_").filter(|key| key.as_str().contains("__")).split("__"), flags)
-}
-
-fn load_with<T: ConfigFile>(path: &Path, env: Env, flags: &Overrides) -> Result<T, ConfigError> {
-    let text = fs::read_to_string(path).map_err(|source| ConfigError::Io { path: path.to_owned(), source })?;
-    let environment = env.iter().map(|(key, value)| Override::read(key.as_str(), &value)).collect();
-    let mut config: T = extract(path, &text, environment, flags.0.clone())?;
+    let mut config: T = extract(path, flags, &|name| !T::SECTIONS.contains(&name)).map_err(|mut error| {
+        if let ConfigError::UnknownKey { key, known, .. } = &mut error
+            && !key.contains('.')
+        {
+            known.extend(T::SECTIONS.iter().map(|&name| name.to_owned()));
+        }
+        error
+    })?;
     let origin = || path.display().to_string();
     if config.version() != CONFIG_VERSION {
         let found = config.version().to_string();
@@ -200,15 +222,32 @@ fn load_with<T: ConfigFile>(path: &Path, env: Env, flags: &Overrides) -> Result<
     Ok(config)
 }
 
-/// Merges the overrides into the file. A rejected override is retried as a string, because only the setting's type
-/// distinguishes the number 12 from the string "12".
-fn extract<T: ConfigFile>(
+/// Loads one [`Section`] from the same sources as [`load`].
+///
+/// # Errors
+/// [`ConfigError`], with the key and where it was set.
+pub fn load_section<S: Section>(path: &Path, flags: &Overrides) -> Result<S, ConfigError> {
+    let mut sections: BTreeMap<String, S> = extract(path, flags, &|name| name == S::NAME)?;
+    let section = sections.remove(S::NAME).unwrap_or_default();
+    let Some((key, expected, found)) = section.first_invalid() else { return Ok(section) };
+    Err(ConfigError::Value { key: key.to_owned(), expected, found, origin: path.display().to_string() })
+}
+
+/// Merges the overrides into the `wanted` sections of the file. A rejected override is retried as a string, because
+/// only the setting's type distinguishes the number 12 from the string "12".
+fn extract<T: DeserializeOwned>(
     path: &Path,
-    file: &str,
-    mut environment: Vec<Override>,
-    mut flags: Vec<Override>,
+    flags: &Overrides,
+    wanted: &dyn Fn(&str) -> bool,
 ) -> Result<T, ConfigError> {
-    let file = Figment::new().merge(Toml::string(file));
+    let text = fs::read_to_string(path).map_err(|source| ConfigError::Io { path: path.to_owned(), source })?;
+    let file = Figment::new().merge(FileLayer { text: &text, wanted });
+    let is_wanted = |setting: &Override| setting.key.split('.').next().is_some_and(wanted);
+    let variables = Env::prefixed("QUARRY_").filter(|key| key.as_str().contains("__")).split("__");
+    let mut environment: Vec<_> =
+        variables.iter().map(|(key, value)| Override::read(key.as_str(), &value)).filter(is_wanted).collect();
+    let mut flags = flags.0.clone();
+    flags.retain(is_wanted);
     let mut first: Option<figment::Error> = None;
     loop {
         let of_environment = environment.iter().map(|setting| Layer { origin: ENVIRONMENT, setting });

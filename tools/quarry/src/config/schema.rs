@@ -245,7 +245,7 @@ impl Default for FabricSection {
 }
 
 /// Serializes durations in human-readable form.
-mod span {
+pub(super) mod span {
     use serde::{Deserialize as _, Deserializer, Serializer, de::Error as _};
     use std::time::Duration;
 
@@ -257,7 +257,7 @@ mod span {
         }
     }
 
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Duration>, D::Error> {
+    pub(in crate::config) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Duration>, D::Error> {
         let Some(text) = Option::<String>::deserialize(from)? else { return Ok(None) };
         let span = humantime::parse_duration(&text);
         span.map(Some).map_err(|error| D::Error::custom(format!("{text:?} is not a duration such as \"24h\": {error}")))

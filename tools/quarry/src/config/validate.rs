@@ -1,6 +1,9 @@
 //! Checks the ranges of configuration values and the relations between them.
 
-use super::schema::{DataNodeFile, EvictionSection, MetaFile, NodeSection, TlsSection};
+use super::{
+    durable::{JournalSection, RepairSection},
+    schema::{DataNodeFile, EvictionSection, MetaFile, NodeSection, TlsSection},
+};
 use crate::output::plural;
 use quarry_meta::{Marks, SHARDS_MAX};
 use quarry_wire::limits::{
@@ -21,6 +24,9 @@ const HEARTBEAT_MS: (u64, u64) = (10, 60_000);
 
 /// A daemon's configuration file.
 pub trait ConfigFile: Serialize + DeserializeOwned {
+    /// The names of the file's [`Section`]s, which are loaded separately.
+    const SECTIONS: &'static [&'static str] = &[];
+
     /// The file's format version.
     fn version(&self) -> u32;
     /// The `[node]` section.
@@ -31,7 +37,18 @@ pub trait ConfigFile: Serialize + DeserializeOwned {
     fn first_invalid(&self) -> Option<(&'static str, String, String)>;
 }
 
+/// An optional section that is not a field of its [`ConfigFile`], whose fields are fixed since their release.
+pub trait Section: DeserializeOwned + Default {
+    /// The section's name in the file.
+    const NAME: &'static str;
+
+    /// The first invalid setting, as key, expected value and actual value.
+    fn first_invalid(&self) -> Option<(&'static str, String, String)>;
+}
+
 impl ConfigFile for MetaFile {
+    const SECTIONS: &'static [&'static str] = &[RepairSection::NAME];
+
     fn version(&self) -> u32 {
         self.version
     }
@@ -92,6 +109,8 @@ impl ConfigFile for MetaFile {
 }
 
 impl ConfigFile for DataNodeFile {
+    const SECTIONS: &'static [&'static str] = &[JournalSection::NAME];
+
     fn version(&self) -> u32 {
         self.version
     }

@@ -50,7 +50,7 @@ fn kind(name: Option<&str>) -> Finding {
     const CHECK: &str = "file system";
     match name {
         Some(it @ ("tmpfs" | "ramfs")) => {
-            let remedy = "use a folder on a disk: what a meta node acknowledged must survive a power cut";
+            let remedy = "use a folder on a disk: Raft logs and journals must survive a power cut";
             Finding::warn(CHECK, format!("{it} lives in memory"), remedy)
         }
         Some(it @ ("overlay" | "aufs")) => {

@@ -246,6 +246,22 @@ impl Layout {
             || named.parent().is_some_and(|folder| folder != self.dir && Self::exists(folder))
     }
 
+    /// Sets `section.key` in a member's configuration file. A value that is not valid TOML is taken as a string.
+    pub(super) fn configure(&self, member: Member, key: &str, value: &str) -> Result<(), LocalError> {
+        let path = self.member_dir(member).join("config.toml");
+        let io = |source| LocalError::Io { path: path.clone(), source };
+        let invalid = |why: String| LocalError::Layout { path: path.clone(), why };
+        let no_section = || invalid(format!("expected SECTION.KEY, found {key:?}"));
+        let before = fs::read_to_string(&path).map_err(io)?;
+        let mut file: toml::Table = toml::from_str(&before).map_err(|why| invalid(why.to_string()))?;
+        let (section, name) = key.split_once('.').ok_or_else(no_section)?;
+        let section = file.entry(section).or_insert_with(|| toml::Table::new().into());
+        let parsed = toml::from_str::<toml::Table>(&format!("value = {value}"));
+        let value = parsed.ok().and_then(|mut it| it.remove("value")).unwrap_or_else(|| value.into());
+        section.as_table_mut().ok_or_else(no_section)?.insert(name.to_owned(), value);
+        crashsafe::replace(&path, crashsafe::PUBLIC, text(&file)).map_err(io)
+    }
+
     /// Total configured region size. A data node with an unreadable configuration cannot start and counts as zero.
     pub(super) fn region_bytes(&self) -> u64 {
         let data_nodes = self.members().filter(|(member, _)| matches!(member, Member::Data(_)));
@@ -390,6 +406,18 @@ mod tests {
             assert_eq!(identity.node(), member.node());
             assert!(serials.insert(identity.certificate.statement.serial));
         }
+    }
+
+    #[test]
+    fn a_configuration_has_the_newer_sections_only_once_they_are_set() {
+        let dir = tempfile::tempdir().unwrap();
+        let (layout, _) = made(dir.path());
+        let read = |member| fs::read_to_string(layout.member_dir(member).join("config.toml")).unwrap();
+        assert!(!read(Member::Meta(1)).contains("repair") && !read(Member::Data(101)).contains("journal"));
+        layout.configure(Member::Meta(1), "repair.cache", "false").unwrap();
+        layout.configure(Member::Data(101), "journal.size", "8MiB").unwrap();
+        assert!(read(Member::Meta(1)).contains("[repair]\ncache = false"));
+        assert!(read(Member::Data(101)).contains("[journal]\nsize = \"8MiB\""));
     }
 
     /// The cluster file of each member.

@@ -64,6 +64,7 @@ const QUOTED_LINES: usize = 12;
 
 /// The status reply of one process.
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "the variants are public, and there is one report per process")]
 pub enum Report {
     /// From a meta node.
     Meta(Result<Box<v1::StatusReply>, CallError>),
@@ -129,6 +130,14 @@ impl LocalCluster {
         layout.renew()?;
         let trust = layout.trust()?;
         Ok(Self { layout, trust, spec, running: BTreeMap::new(), forgotten: BTreeSet::new(), _ports: ports })
+    }
+
+    /// Sets a key such as `journal.size` in a member's configuration file, for its next start. Drops comments.
+    ///
+    /// # Errors
+    /// [`LocalError`] if the file cannot be rewritten. The member validates the setting when it starts.
+    pub fn configure(&self, member: Member, key: &str, value: &str) -> Result<(), LocalError> {
+        self.layout.configure(member, key, value)
     }
 
     /// The number of shards, fixed at bootstrap.
@@ -212,6 +221,21 @@ impl LocalCluster {
             let replies = self.metas_status().await;
             let Some(missing) = self.missing(&replies) else { return Ok(()) };
             pause(until, &missing).await?;
+        }
+    }
+
+    /// Waits until the live data nodes have reported their journals, so that their durable values can be read.
+    ///
+    /// # Errors
+    /// [`LocalError::Deadline`].
+    pub async fn wait_recovered(&self, deadline: Duration) -> Result<(), LocalError> {
+        let until = tokio::time::Instant::now() + deadline;
+        loop {
+            let replies = self.metas_status().await;
+            let Some(node) = replies.iter().flat_map(|it| &it.durable).find_map(|it| it.recovering.first()) else {
+                return Ok(());
+            };
+            pause(until, &format!("{} has not reported its journal yet", Member::Data(*node))).await?;
         }
     }
 

@@ -152,6 +152,10 @@ function drawMemory(cluster) {
     if (node.revoked) head.append(element("span", "revoked", "bad"));
     head.append(element("span", node.address, "dim"));
     for (const [name, value] of Object.entries(node.labels || {})) head.append(element("span", name + " " + value, "dim"));
+    if (node.journal && cluster.durable.length) {
+      const tone = node.journal.state === "failed" ? "bad" : node.journal.state === "slow" || node.journal.damaged ? "warn" : "dim";
+      head.append(element("span", "journal " + node.journal.summary, tone));
+    }
     box.append(head);
     for (const region of node.regions) {
       const row = element("div", null, "region");
@@ -177,6 +181,13 @@ function drawShards(cluster) {
     const source = element("span", "meta " + shard.told_by + (shard.leads ? "" : ", no leader"), shard.leads ? "plain" : "warn");
     return [shard.shard, source, count(shard.keys), count(shard.grants), count(shard.pins), bytes(shard.space.committed), bytes(shard.space.free), bar(shard.space, total, true)];
   }));
+}
+
+function drawDurable(cluster) {
+  const counts = ["values", "under_replicated", "waiting", "lost", "orphans", "expired"];
+  const heads = [["shard"], ...counts.map((key) => [key.replace("_", "-"), "number"]), ["recovering data nodes"]];
+  table("durable", heads, cluster.durable.map((shard) => [shard.shard, ...counts.map((key) => count(shard[key])), shard.recovering.join(", ") || null]));
+  byId("durable-section").hidden = cluster.durable.length === 0;
 }
 
 function ofMember(member) {
@@ -219,7 +230,7 @@ function problems(cluster) {
   const leaderless = cluster.groups.filter((group) => group.leader === null).map((group) => group.group);
   if (leaderless.length) found.push("No leader: group " + leaderless.join(", ") + ". Nothing can be written there.");
   for (const meta of cluster.metas) if (meta.error) found.push("Meta node " + meta.node + " does not answer: " + meta.error);
-  for (const node of cluster.data_nodes) if (!node.alive) found.push("Data node " + node.node + " is dead: its copies are gone.");
+  for (const node of cluster.data_nodes) if (!node.alive) found.push("Data node " + node.node + " is dead: its copies in memory are gone.");
   for (const node of cluster.data_nodes) if (node.revoked) found.push("Data node " + node.node + " signs with a key that was revoked.");
   const voters = Math.min(...cluster.groups.map((group) => group.members.filter((it) => it.role !== "learner").length));
   if (voters < 3) found.push("With fewer than 3 voters the cluster tolerates no meta node failure.");
@@ -232,7 +243,10 @@ function problems(cluster) {
       if (member.lag > LAG_ENTRIES) found.push("Meta node " + member.node + " is " + member.lag + " entries behind in group " + group.group + ".");
     }
   }
+  const sentence = (text) => text[0].toUpperCase() + text.slice(1) + ".";
+  found.push(...cluster.durable_problems.map(sentence));
   const state = leaderless.length ? "bad" : found.length ? "warn" : "good";
+  found.push(...cluster.journal_warnings.map(sentence));
   return { state, word: state === "good" ? "healthy" : state === "warn" ? "degraded" : "unavailable", found };
 }
 
@@ -250,6 +264,7 @@ function draw(cluster, at) {
   drawRates(rates(cluster, at));
   drawMemory(cluster);
   drawShards(cluster);
+  drawDurable(cluster);
   drawGroups(cluster);
   drawMetas(cluster);
   const { state, word, found } = problems(cluster);

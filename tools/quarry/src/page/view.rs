@@ -4,7 +4,13 @@
 //! the highest applied index. Data node liveness comes from the directory leader. Counters are raw sums from
 //! `/metrics`; the page computes the rates.
 
-use quarry::{admin, scrape::Scrape};
+use quarry::{
+    admin::{
+        self,
+        durable::{self, DurableShard},
+    },
+    scrape::Scrape,
+};
 use quarry_meta::RegionMap;
 use quarry_proto::v1;
 use quarry_wire::ids::{NodeId, RegionId};
@@ -34,6 +40,7 @@ pub(super) fn cluster(own: &v1::StatusReply, reports: &[MetaReport], maps: &BTre
         }
     }
     let directory = reporter(&replies, admin::DIRECTORY).map_or(own, |(directory, _)| directory);
+    let durable = DurableShard::all(replies.iter().copied());
     json!({
         "node": own.node,
         "cluster": hex::encode(&own.cluster),
@@ -43,6 +50,9 @@ pub(super) fn cluster(own: &v1::StatusReply, reports: &[MetaReport], maps: &BTre
         "groups": groups.iter().map(|group| of_group(&replies, reports, *group)).collect::<Value>(),
         "metas": reports.iter().map(of_meta).collect::<Value>(),
         "shards": shards.iter().map(of_shard).collect::<Value>(),
+        "durable": durable.iter().map(|it| durable::shard_json(it.status)).collect::<Value>(),
+        "durable_problems": durable::problems(&durable, &directory.data_nodes),
+        "journal_warnings": durable::warnings(&directory.data_nodes),
         "data_nodes": directory.data_nodes.iter().map(|node| of_data_node(node, &directory.space, &shards, maps)).collect::<Value>(),
     })
 }
@@ -218,6 +228,7 @@ fn of_data_node(
         "alive": node.alive,
         "silent_ms": node.silent_ms,
         "revoked": node.revoked,
+        "journal": node.journal.as_ref().map(durable::journal_json),
         "standing": match node.standing() {
             v1::Standing::Serving => "serving",
             v1::Standing::Draining => "draining",

@@ -1,77 +1,14 @@
-//! `stat`, `ls` and `exists`: commands that read only metadata.
+//! `ls` and `exists`: commands that read only metadata.
 
-use super::{
-    DeadlineScope, close, in_namespace,
-    tally::{Tally, missing, of_row},
-};
+use super::{DeadlineScope, close, in_namespace};
 use crate::{
-    cli::{ExistsArgs, KeyForm, ListArgs, StatArgs},
+    cli::{ExistsArgs, KeyForm, ListArgs},
     exit::{Code, Failure, Format},
 };
 use quarry::stdout;
-use quarry_client::{Key, Listed, Stat};
+use quarry_client::{Key, Listed};
 use quarry_wire::limits::KEYS_PER_CALL_MAX;
 use serde_json::{Value, json};
-use std::fmt::Write as _;
-
-/// Keys per call.
-const PAGE: usize = 1000;
-
-pub(crate) async fn stat(args: StatArgs, format: Format) -> Result<(), Failure> {
-    let keys = args.form.read_all(&args.keys)?;
-    let (client, namespace) = in_namespace(&args.namespace, DeadlineScope::of(keys.len().div_ceil(PAGE))).await?;
-    let mut tally = Tally::default();
-    'all: for keys in keys.chunks(PAGE) {
-        let results = namespace.stat_many(keys).await;
-        for (key, result) in keys.iter().zip(results) {
-            let name = args.form.text(key);
-            let result = result.map_err(Failure::from).and_then(|stat| stat.ok_or_else(|| missing(&name)));
-            let shown = match (&result, format) {
-                (Ok(stat), Format::Json) => args.form.json(key, of_stat(stat)).to_string(),
-                (Ok(stat), Format::Text) => text_of_stat(&name, stat),
-                (Err(failure), Format::Json) => args.form.json(key, of_row(failure)).to_string(),
-                (Err(failure), Format::Text) => format!("{name}: {failure}"),
-            };
-            match result {
-                Ok(_) => tally.record_success(),
-                Err(failure) => tally.record_failure(name, failure),
-            }
-            if !stdout::part(format!("{shown}\n").as_bytes())? {
-                break 'all;
-            }
-        }
-    }
-    close(client).await;
-    tally.end()
-}
-
-fn of_stat(stat: &Stat) -> Value {
-    let copy = |it: &quarry_client::CopyStat| {
-        json!({
-            "node": it.node.0,
-            "region": it.region,
-            "incarnation": it.incarnation.to_string(),
-            "offset": it.offset,
-        })
-    };
-    json!({
-        "version": stat.version.to_string(),
-        "bytes": stat.payload_bytes,
-        "crc32c": format!("{:08x}", stat.payload_crc),
-        "copies": stat.copies.iter().map(copy).collect::<Value>(),
-    })
-}
-
-fn text_of_stat(name: &str, stat: &Stat) -> String {
-    let Stat { version, payload_bytes, payload_crc, copies } = stat;
-    let mut text = format!("{name}\n  version  {version}\n  bytes    {payload_bytes}\n  crc32c   {payload_crc:08x}");
-    for it in copies {
-        let (node, region, incarnation, offset) = (it.node, it.region, it.incarnation, it.offset);
-        write!(text, "\n  copy     {node}, region {region} (incarnation {incarnation}), at byte {offset}")
-            .expect("writing to a string cannot fail");
-    }
-    text
-}
 
 pub(crate) async fn ls(args: ListArgs, format: Format) -> Result<(), Failure> {
     let prefix = args.prefix.as_deref().map_or(Ok(Vec::new()), |prefix| args.form.bytes(prefix))?;

@@ -3,15 +3,16 @@
 mod destination;
 mod inspect;
 mod interrupt;
-mod keys;
 mod progress;
 mod read;
 mod sources;
+mod stat;
 mod tally;
 mod write;
 
-pub(crate) use inspect::{exists, ls, stat};
+pub(crate) use inspect::{exists, ls};
 pub(crate) use read::{cat, get};
+pub(crate) use stat::stat;
 pub(crate) use write::put;
 
 use crate::{

@@ -14,7 +14,7 @@ use crate::{
 use crc32c::crc32c;
 use parking_lot::Mutex;
 use quarry::stdout::line;
-use quarry_client::{Client, Key, Namespace, PutError, PutItem, PutMode, Stat, Version};
+use quarry_client::{Availability, Client, Key, Namespace, PutError, PutItem, PutMode, PutOptions, Status, Version};
 use quarry_wire::{frame::header_bytes, limits::EXTENT_BYTES};
 use serde_json::{Value, json};
 use std::{
@@ -55,7 +55,8 @@ pub(crate) async fn put(args: PutArgs, format: Format) -> Result<(), Failure> {
         if !items.is_empty() {
             // Connect lazily, so that input errors are reported even without a cluster.
             if connected.is_none() {
-                connected = Some(in_namespace(&args.namespace, DeadlineScope::of(sources.len())).await?);
+                let (client, namespace) = in_namespace(&args.namespace, DeadlineScope::of(sources.len())).await?;
+                connected = Some((client, namespace.with_put_options(put_options(&args))));
                 if !single {
                     on_interrupt(&progress, Progress::interrupted)?;
                 }
@@ -106,6 +107,12 @@ pub(crate) async fn put(args: PutArgs, format: Format) -> Result<(), Failure> {
         close(client).await;
     }
     tally.end()
+}
+
+fn put_options(args: &PutArgs) -> PutOptions {
+    let options = PutOptions::new().bulk(args.bulk);
+    let options = args.copies.map_or(options, |copies| options.copies(copies));
+    args.hold.map_or(options, |hold| options.hold(hold))
 }
 
 /// The display name of a source: its key, or its path if it has no valid key.
@@ -164,16 +171,17 @@ async fn write_missing(
 /// Compares each item with the stored value. `None` if the key was not found.
 async fn check_existing(namespace: &Namespace, items: &[PutItem]) -> Vec<Option<Result<Written, PutError>>> {
     let keys: Vec<Key> = items.iter().map(|item| item.key.clone()).collect();
-    let found = namespace.stat_many(&keys).await.into_iter().zip(items);
-    found.map(|(stat, item)| Some(compare(&stat.ok()??, &item.bytes))).collect()
+    let found = namespace.status_many(&keys).await.into_iter().zip(items);
+    found.map(|(status, item)| Some(compare(&status.ok()??, &item.bytes))).collect()
 }
 
-/// Compares by length and checksum, without reading the value.
-fn compare(stat: &Stat, bytes: &[u8]) -> Result<Written, PutError> {
-    if stat.payload_bytes == bytes.len() as u64 && stat.payload_crc == crc32c(bytes) {
-        Ok(Written { version: stat.version, bytes: bytes.len(), already: true })
+/// Compares by length and checksum, without reading the value. A lost value never counts as written.
+fn compare(status: &Status, bytes: &[u8]) -> Result<Written, PutError> {
+    let is_same = status.payload_bytes == bytes.len() as u64 && status.payload_crc == crc32c(bytes);
+    if is_same && status.availability != Availability::Lost {
+        Ok(Written { version: status.version, bytes: bytes.len(), already: true })
     } else {
-        Err(PutError::Exists { current: stat.version })
+        Err(PutError::Exists { current: status.version })
     }
 }
 

@@ -174,3 +174,20 @@ async fn a_closed_pipe_is_not_an_error() {
         assert_eq!((code(&ended), text(&ended.stderr)), (0, String::new()), "{line}");
     }
 }
+
+#[tokio::test]
+async fn put_options_need_a_durable_namespace_and_show_in_stat() {
+    let fixture = Fixture::new().await;
+    fixture.done("namespace create kept --class durable");
+    let put = format!("put k {} --copies 1 --hold 1h --bulk", fixture.file("value", b"bytes").display());
+    assert_eq!(code(&fixture.on(&put)), 2);
+    fixture.done(&format!("{put} -n kept"));
+
+    let stat = rows(&fixture.on("stat -n kept -o json k none").stdout);
+    assert_eq!((&stat[0]["state"], &stat[1]["state"]), (&"present".into(), &"not_found".into()));
+    assert_eq!((&stat[0]["copies_wanted"], &stat[0]["journaled"][0]["available"]), (&1.into(), &true.into()));
+    assert!(stat[0]["copies"].as_array().unwrap().is_empty(), "a bulk value is not in memory");
+    assert!((1..=3_600_000).contains(&stat[0]["hold_left_ms"].as_u64().unwrap()));
+    assert!(fixture.lines("stat -n kept k").contains(&"  holders  1 of 1 wanted".to_owned()));
+    assert_eq!(fixture.done("get -n kept k"), b"bytes");
+}

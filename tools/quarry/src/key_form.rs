@@ -3,7 +3,8 @@
 //! An argument is taken as raw bytes, or as hexadecimal with `--key-hex`. Text output escapes control characters and
 //! invalid UTF-8 as `\xNN`, and a backslash as `\\`. In JSON, a key that is not UTF-8 has a null `key` and a `key_hex`.
 
-use crate::{cli::KeyForm, exit::Failure};
+use crate::exit::Failure;
+use clap::Args;
 use quarry_client::Key;
 use serde_json::{Map, Value};
 use std::{ffi::OsStr, fmt::Write as _, os::unix::ffi::OsStrExt as _};
@@ -11,20 +12,29 @@ use std::{ffi::OsStr, fmt::Write as _, os::unix::ffi::OsStrExt as _};
 /// Maximum number of characters of an argument that an error quotes.
 const SHOWN_MAX: usize = 40;
 
+/// The encoding of keys in arguments and output.
+#[derive(Args, Debug, Default)]
+pub struct KeyForm {
+    /// Keys are given and printed in hexadecimal.
+    #[arg(long)]
+    pub key_hex: bool,
+}
+
 impl KeyForm {
     /// Parses an argument as a key.
-    pub(super) fn read(&self, argument: &OsStr) -> Result<Key, Failure> {
+    pub fn read(&self, argument: &OsStr) -> Result<Key, Failure> {
         let bytes = self.bytes(argument)?;
         let shown = || shortened(&argument.to_string_lossy());
         Key::new(bytes).map_err(|error| Failure::usage(format!("the key {:?}: {error}", shown())))
     }
 
-    pub(super) fn read_all(&self, argument: &[impl AsRef<OsStr>]) -> Result<Vec<Key>, Failure> {
+    /// Parses each argument as a key.
+    pub fn read_all(&self, argument: &[impl AsRef<OsStr>]) -> Result<Vec<Key>, Failure> {
         argument.iter().map(|argument| self.read(argument.as_ref())).collect()
     }
 
     /// Decodes an argument without the length check of a key, because a prefix may be empty.
-    pub(super) fn bytes(&self, argument: &OsStr) -> Result<Vec<u8>, Failure> {
+    pub fn bytes(&self, argument: &OsStr) -> Result<Vec<u8>, Failure> {
         if !self.key_hex {
             return Ok(argument.as_bytes().to_vec());
         }
@@ -35,12 +45,12 @@ impl KeyForm {
     }
 
     /// Formats a key for text output.
-    pub(super) fn text(&self, key: &Key) -> String {
+    pub fn text(&self, key: &Key) -> String {
         if self.key_hex { hex::encode(key.as_bytes()) } else { escaped(key.as_bytes()) }
     }
 
     /// Builds a JSON object from the key and the fields of `rest`.
-    pub(super) fn json(&self, key: &Key, rest: Value) -> Value {
+    pub fn json(&self, key: &Key, rest: Value) -> Value {
         let text = std::str::from_utf8(key.as_bytes()).ok();
         let mut object = Map::new();
         object.insert("key".to_owned(), text.into());
