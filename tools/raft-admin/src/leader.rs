@@ -6,6 +6,7 @@ use comfy_table::{Table, presets};
 use quarry::{
     admin::{self, CallError},
     exit::{Code, Failure, Format},
+    output::plural,
     stdout::line,
 };
 use quarry_proto::v1;
@@ -234,7 +235,7 @@ pub(crate) async fn drain(node: u64, undo: bool, target: &ClusterArgs, format: F
         let groups: Vec<String> = led.iter().map(|it| it.group.to_string()).collect();
         let why = format!(
             "node {node} is draining but still leads {} ({}): {}",
-            crate::report::count(groups.len(), "group", "groups"),
+            plural(groups.len(), "group"),
             groups.join(" "),
             first.why
         );

@@ -3,15 +3,18 @@
 //! `status` and `health` query all current meta nodes, starting from the cluster file, and work without a leader.
 
 mod check;
+mod evacuation;
 mod hash;
 mod leader;
 mod log;
 mod member;
 mod node;
+mod orphan;
 mod recover;
 mod region;
 mod report;
 mod snapshot;
+mod survey;
 mod trust;
 
 use clap::{Args, Parser, Subcommand};
@@ -20,6 +23,7 @@ use quarry::{
     build::VERSION,
     exit::{self, CODES_HELP, Code, Failure, Format},
     named,
+    output::plural,
     stdout::line,
 };
 use quarry_trust::Trust;
@@ -99,6 +103,9 @@ enum Command {
     /// Save, inspect and restore backups.
     #[command(subcommand)]
     Snapshot(snapshot::SnapshotCommand),
+    /// List, adopt and discard the durable values that a restored backup lacks.
+    #[command(subcommand)]
+    Orphan(orphan::OrphanCommand),
     /// Recover the cluster from one stopped meta node after permanent loss of quorum.
     Recover(recover::Recover),
     /// Compare the states of all meta nodes.
@@ -160,6 +167,7 @@ async fn run(command: Command, format: Format) -> Result<ExitCode, Failure> {
         Command::Node(command) => node::run(command, format).await,
         Command::Region(command) => region::run(command, format).await,
         Command::Snapshot(command) => snapshot::run(command, format).await,
+        Command::Orphan(command) => orphan::run(command, format).await,
         Command::Recover(args) => recover::run(&args, format),
         Command::Hash(args) => hash::run(args, format).await,
         Command::Log(command) => log::run(command, format),
@@ -180,11 +188,7 @@ async fn bootstrap(
     let (cluster, metas, shards) = (plan.cluster, plan.metas.len(), plan.shards);
     line(match format {
         Format::Json => json!({ "cluster": cluster.to_string(), "metas": metas, "shards": shards }).to_string(),
-        Format::Text => format!(
-            "cluster {cluster} has {} and {}",
-            report::count(metas, "meta node", "meta nodes"),
-            report::count(shards, "shard", "shards")
-        ),
+        Format::Text => format!("cluster {cluster} has {} and {}", plural(metas, "meta node"), plural(shards, "shard")),
     })?;
     Ok(ExitCode::SUCCESS)
 }
@@ -207,8 +211,9 @@ async fn current_metas(target: &ClusterArgs) -> Result<(Vec<String>, Trust), Fai
 
 async fn status(target: &ClusterArgs, format: Format) -> Result<ExitCode, Failure> {
     let (metas, trust) = configured_metas(target)?;
-    let (metas, answers) = admin::status_of_present(&trust, &metas, target.timeout).await;
+    let (metas, mut answers) = admin::status_of_present(&trust, &metas, target.timeout).await;
     admin::check_permitted(&answers)?;
+    answers.iter_mut().flatten().for_each(report::drop_forgotten);
     match format {
         Format::Json => line(report::json(&metas, &answers))?,
         Format::Text => line(report::text(&metas, &answers))?,
@@ -234,6 +239,9 @@ async fn health(target: &ClusterArgs, format: Format) -> Result<ExitCode, Failur
                 line(format_args!("  {warning}: renew it with quarry keys"))?;
             }
             // Scripts compare standard output with "healthy".
+            for warning in &checkup.warnings {
+                quarry::stderr::line(format_args!("warning: {warning}"));
+            }
             for check in &checkup.unchecked {
                 quarry::stderr::line(format_args!("not checked: {check}"));
             }

@@ -1,6 +1,9 @@
 //! `raft-admin member`: adds, promotes, removes and replaces meta nodes.
 
-use crate::{ClusterArgs, report::table};
+use crate::{
+    ClusterArgs,
+    report::{print_if_new, table},
+};
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use quarry::{
@@ -194,7 +197,11 @@ async fn change(request: v1::ChangeMembersRequest, args: &ChangeArgs, format: Fo
             Err(admin::CallError::Refused { refusal, .. })
                 if request.kind() == Kind::Remove && has_reason(&refusal, Reason::Retired) =>
             {
-                return print_result(format, "done", "of before", &refusal.to_string());
+                line(match format {
+                    Format::Json => json!({ "change": number(None), "state": "done" }).to_string(),
+                    Format::Text => format!("node {} was already removed", request.node),
+                })?;
+                return Ok(ExitCode::SUCCESS);
             }
             Err(admin::CallError::Refused { refusal, .. })
                 if has_reason(&refusal, Reason::Behind) && left(begin) > POLL_INTERVAL =>
@@ -234,14 +241,6 @@ async fn change(request: v1::ChangeMembersRequest, args: &ChangeArgs, format: Fo
             .hint(hint));
         }
         sleep(POLL_INTERVAL).await;
-    }
-}
-
-/// Prints `text` on stderr unless it repeats the previous message.
-fn print_if_new(last_message: &mut String, text: String) {
-    if *last_message != text {
-        stderr::line(&text);
-        *last_message = text;
     }
 }
 

@@ -1,14 +1,13 @@
 //! `raft-admin node`: lists, drains, decommissions and forgets data nodes, and rotates their signing keys.
 
-use crate::{
-    ClusterArgs, region,
-    report::{count, table},
-};
-use clap::Subcommand;
+use crate::{ClusterArgs, evacuation, region, report::table, survey::Survey};
+use clap::{Args, Subcommand};
 use quarry::{
-    admin::{self, CallError},
+    admin::{self, CallError, durable},
     exit::{Code, Failure, Format},
-    members, regions,
+    members,
+    output::plural,
+    regions,
     revocations::{self, Admitted},
     stdout::line,
 };
@@ -35,21 +34,16 @@ pub(crate) enum NodeCommand {
         #[command(flatten)]
         target: ClusterArgs,
     },
-    /// Permanently take a data node out of service and drop its copies at once. Values without another copy are lost,
-    /// which requires --yes.
-    Decommission {
-        /// The data node.
-        node: u64,
-        /// Accept the loss of values whose last copy is on this node.
-        #[arg(long)]
-        yes: bool,
-        #[command(flatten)]
-        target: ClusterArgs,
-    },
+    /// Copy a data node's durable values to other nodes, then permanently take it out of service and drop its copies.
+    /// Cache values without another copy are lost, which requires --yes. Repeat the command to resume.
+    Decommission(DecommissionArgs),
     /// Forget a data node that is dead or decommissioned. Its number is never used again.
     Forget {
         /// The data node.
         node: u64,
+        /// Accept the loss of durable values and orphans whose last copy is on this node.
+        #[arg(long)]
+        force: bool,
         #[command(flatten)]
         target: ClusterArgs,
     },
@@ -70,6 +64,23 @@ pub(crate) enum NodeCommand {
     },
 }
 
+#[derive(Args, Debug)]
+pub(crate) struct DecommissionArgs {
+    /// The data node.
+    node: u64,
+    /// Accept the loss of cache values whose last copy is on this node.
+    #[arg(long)]
+    yes: bool,
+    /// Copy nothing, and accept the loss of all values whose last copy is on this node, durable ones too.
+    #[arg(long)]
+    force: bool,
+    /// How long to wait for the copying, which continues afterwards; --timeout applies to each request.
+    #[arg(long, value_name = "SPAN", default_value = "1h", value_parser = humantime::parse_duration)]
+    wait: Duration,
+    #[command(flatten)]
+    target: ClusterArgs,
+}
+
 pub(crate) async fn run(command: NodeCommand, format: Format) -> Result<ExitCode, Failure> {
     match command {
         NodeCommand::List(target) => list(&target, format).await,
@@ -80,16 +91,8 @@ pub(crate) async fn run(command: NodeCommand, format: Format) -> Result<ExitCode
             let reply = set(&trust, &metas, request, &target).await?;
             print_standing(format, node, name(standing), reply)
         }
-        NodeCommand::Decommission { node, yes, target } => decommission(node, yes, &target, format).await,
-        NodeCommand::Forget { node, target } => {
-            let (metas, trust) = crate::current_metas(&target).await?;
-            members::forget(&trust, &metas, node, target.timeout).await.map_err(failure)?;
-            line(match format {
-                Format::Json => json!({ "node": node, "state": "forgotten" }).to_string(),
-                Format::Text => format!("node {node} is forgotten; its number is never used again"),
-            })?;
-            Ok(ExitCode::SUCCESS)
-        }
+        NodeCommand::Decommission(args) => decommission(&args, format).await,
+        NodeCommand::Forget { node, force, target } => forget(node, force, &target, format).await,
         NodeCommand::RotateKey { node, why, wait, target } => rotate_key(node, &why, wait, &target, format).await,
     }
 }
@@ -116,30 +119,62 @@ fn print_standing(format: Format, node: u64, state: &str, held: v1::SetStandingR
         Format::Text => {
             format!(
                 "node {node} is {state}; it held {}, including {}",
-                count(copies, "copy", "copies"),
-                count(last, "last copy", "last copies")
+                plural(copies, "copy"),
+                plural(last, "last copy")
             )
         }
     })?;
     Ok(ExitCode::SUCCESS)
 }
 
-async fn decommission(node: u64, yes: bool, target: &ClusterArgs, format: Format) -> Result<ExitCode, Failure> {
-    let (metas, trust) = crate::current_metas(target).await?;
+async fn decommission(args: &DecommissionArgs, format: Format) -> Result<ExitCode, Failure> {
+    let &DecommissionArgs { node, yes, force, wait, ref target } = args;
+    let survey = Survey::take(target).await?;
+    let mut state = "nothing was changed";
+    if !force && survey.is_holder(node) {
+        evacuation::check_orphans(&survey, node).await?;
+        if evacuation::count(&survey, node).await?.pages > 0 {
+            let drain = v1::SetStandingRequest { node, standing: v1::Standing::Draining.into(), ..Default::default() };
+            set(&survey.trust, &survey.metas, drain, target).await?;
+            state = "the node stays drained, and no value was lost";
+            let emptied = evacuation::empty(&survey, node, wait).await;
+            emptied.map_err(|failure| failure.about(|message| format!("{message}; {state}")))?;
+        }
+    }
+    let Survey { trust, metas, .. } = &survey;
+    let force = force || yes;
     let request =
-        v1::SetStandingRequest { node, standing: v1::Standing::Decommissioned.into(), look_only: true, force: yes };
-    let held = set(&trust, &metas, request, target).await?;
-    if held.last_copies > 0 && !yes {
-        let what = format!(
-            "{} last copy on node {node}: nothing was changed",
-            count(held.last_copies, "value has its", "values have their")
-        );
+        v1::SetStandingRequest { node, standing: v1::Standing::Decommissioned.into(), look_only: true, force };
+    let held = set(trust, metas, request, target).await?;
+    if held.last_copies > 0 && !force {
+        let have = if held.last_copies == 1 { "has its" } else { "have their" };
+        let what = format!("{} {have} last copy on node {node}: {state}", plural(held.last_copies, "value"));
         let hint = "raft-admin node drain lets them age out; --yes loses them now";
         return Err(Failure::new(Code::Error, what).hint(hint));
     }
     // The meta node recounts from committed state and enforces the same check.
-    let held = set(&trust, &metas, v1::SetStandingRequest { look_only: false, ..request }, target).await?;
+    let held = set(trust, metas, v1::SetStandingRequest { look_only: false, ..request }, target).await?;
     print_standing(format, node, name(v1::Standing::Decommissioned), held)
+}
+
+async fn forget(node: u64, force: bool, target: &ClusterArgs, format: Format) -> Result<ExitCode, Failure> {
+    let survey = Survey::take(target).await?;
+    if !force && survey.is_holder(node) {
+        evacuation::check_orphans(&survey, node).await?;
+        let last = evacuation::count(&survey, node).await?.last;
+        if last > 0 {
+            let values = plural(last, "durable value");
+            let what = format!("node {node} holds {values} with no confirmed copy elsewhere: it was not forgotten");
+            let hint = "decommission it while it runs on its own folder; if its disk is gone, --force loses the values permanently";
+            return Err(Failure::error(what).hint(hint));
+        }
+    }
+    members::forget(&survey.trust, &survey.metas, node, target.timeout).await.map_err(failure)?;
+    line(match format {
+        Format::Json => json!({ "node": node, "state": "forgotten" }).to_string(),
+        Format::Text => format!("node {node} is forgotten; its number is never used again"),
+    })?;
+    Ok(ExitCode::SUCCESS)
 }
 
 const fn name(standing: v1::Standing) -> &'static str {
@@ -191,7 +226,8 @@ async fn list(target: &ClusterArgs, format: Format) -> Result<ExitCode, Failure>
                 json!({ "node": it.node, "address": it.address, "state": state(it, late_after_ms), "silent_ms": it.silent_ms,
                     "host": it.host, "zone": it.zone,
                     "regions": it.regions.len(), "free_bytes": free, "granted_bytes": granted,
-                    "committed_bytes": committed, "resting_bytes": resting })
+                    "committed_bytes": committed, "resting_bytes": resting,
+                    "journal": it.journal.as_ref().map(durable::journal_json) })
             };
             json!({ "data_nodes": view.data_nodes.iter().map(row).collect::<Value>() }).to_string()
         }
@@ -208,6 +244,7 @@ async fn list(target: &ClusterArgs, format: Format) -> Result<ExitCode, Failure>
                 "granted",
                 "committed",
                 "resting",
+                "journal",
             ];
             let mut shown = table(&header);
             for it in &view.data_nodes {
@@ -221,6 +258,7 @@ async fn list(target: &ClusterArgs, format: Format) -> Result<ExitCode, Failure>
                     it.regions.len().to_string(),
                 ];
                 row.extend(bytes(it.node).map(|bytes| format!("{} MiB", bytes >> 20)));
+                row.extend(it.journal.as_ref().map(durable::journal_text));
                 shown.add_row(row);
             }
             shown.to_string()
@@ -259,7 +297,7 @@ async fn rotate_key(
             let signs = format!(
                 "node {node} signs with certificate {} and re-signed {}",
                 rotated.serial,
-                count(rotated.resigned, "batch", "batches")
+                plural(rotated.resigned, "batch")
             );
             if older.is_empty() {
                 signs

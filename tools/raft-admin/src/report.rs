@@ -1,7 +1,14 @@
 //! Renders the status replies of the meta nodes as JSON or tables.
 
-use comfy_table::{Table, presets};
-use quarry::admin::{self, CallError};
+use comfy_table::Table;
+pub(crate) use quarry::output::table;
+use quarry::{
+    admin::{
+        self, CallError,
+        durable::{self, DurableShard},
+    },
+    stderr,
+};
 use quarry_proto::v1;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -31,7 +38,12 @@ pub(crate) fn json(metas: &[String], answers: &[Answer]) -> Value {
         let leader = admin::leader_of(replies.iter().copied(), group);
         json!({ "group": group, "leader": leader.map(|node| node.0) })
     });
-    json!({ "metas": metas.iter().zip(answers).map(one).collect::<Value>(), "leaders": leaders.collect::<Value>() })
+    let shards = DurableShard::all(replies.iter().copied());
+    json!({
+        "metas": metas.iter().zip(answers).map(one).collect::<Value>(),
+        "leaders": leaders.collect::<Value>(),
+        "durable": shards.iter().map(|it| durable::shard_json(it.status)).collect::<Value>(),
+    })
 }
 
 fn of_group(it: &v1::GroupStatus) -> Value {
@@ -68,6 +80,7 @@ fn of_data_node(it: &v1::DataNodeStatus) -> Value {
         "silent_ms": it.silent_ms,
         "host": it.host,
         "zone": it.zone,
+        "journal": it.journal.as_ref().map(durable::journal_json),
         "regions": it.regions.iter().map(region).collect::<Value>(),
     })
 }
@@ -86,6 +99,7 @@ fn of_space(it: &v1::SpaceStatus) -> Value {
         "grants": it.grants,
         "pins": it.pins,
         "keys": it.keys,
+        "short_values": it.short_values,
     })
 }
 
@@ -162,7 +176,7 @@ pub(crate) fn text(metas: &[String], answers: &[Answer]) -> String {
         .iter()
         .find(|reply| Some(reply.node) == directory_leader.map(|node| node.0))
         .or_else(|| replies.first());
-    let mut data = table(&["data node", "address", "alive", "silent", "regions"]);
+    let mut data = table(&["data node", "address", "alive", "silent", "regions", "journal"]);
     for it in seen.into_iter().flat_map(|reply| &reply.data_nodes) {
         data.add_row(vec![
             it.node.to_string(),
@@ -170,10 +184,22 @@ pub(crate) fn text(metas: &[String], answers: &[Answer]) -> String {
             if it.revoked { "revoked".to_owned() } else { it.alive.to_string() },
             format!("{} ms", it.silent_ms),
             it.regions.len().to_string(),
+            it.journal.as_ref().map(durable::journal_text).unwrap_or_default(),
         ]);
     }
-    let mut space =
-        table(&["shard", "data node", "free", "granted", "committed", "pinned", "resting", "grants", "pins", "keys"]);
+    let mut space = table(&[
+        "shard",
+        "data node",
+        "free",
+        "granted",
+        "committed",
+        "pinned",
+        "resting",
+        "grants",
+        "pins",
+        "keys",
+        "short",
+    ]);
     let mib = |bytes: u64| format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20));
     for group in groups(&replies).into_iter().filter(|group| *group != admin::DIRECTORY) {
         let leader = admin::leader_of(replies.iter().copied(), group);
@@ -190,6 +216,7 @@ pub(crate) fn text(metas: &[String], answers: &[Answer]) -> String {
                 it.grants.to_string(),
                 it.pins.to_string(),
                 it.keys.to_string(),
+                it.short_values.to_string(),
             ]);
         }
     }
@@ -198,7 +225,7 @@ pub(crate) fn text(metas: &[String], answers: &[Answer]) -> String {
         shown.push('\n');
         shown.push_str(&summary);
     }
-    for table in [data, space].iter().filter(|table| !table.is_empty()) {
+    for table in [data, space, durable_table(&DurableShard::all(replies))].iter().filter(|table| !table.is_empty()) {
         shown.push('\n');
         shown.push_str(&table.to_string());
     }
@@ -222,15 +249,40 @@ fn generations(replies: &[&v1::StatusReply]) -> Option<String> {
     Some(format!("generation {newest}{}", old.collect::<String>()))
 }
 
-/// Formats a number followed by the singular or plural noun.
-pub(crate) fn count<N: std::fmt::Display + PartialEq + From<u8>>(number: N, singular: &str, plural: &str) -> String {
-    format!("{number} {}", if number == N::from(1) { singular } else { plural })
+fn durable_table(shards: &[DurableShard<'_>]) -> Table {
+    let mut shown =
+        table(&["shard", "durable values", "under-replicated", "waiting", "lost", "orphans", "expired", "recovering"]);
+    for it in shards.iter().map(|shard| shard.status) {
+        let counts = [it.shard.into(), it.values, it.under_replicated, it.waiting, it.lost, it.orphans, it.expired];
+        let recovering: Vec<String> = it.recovering.iter().map(u64::to_string).collect();
+        shown.add_row(counts.iter().map(u64::to_string).chain([recovering.join(" ")]));
+    }
+    shown
 }
 
-pub(crate) fn table(header: &[&str]) -> Table {
-    let mut table = Table::new();
-    table.load_style(presets::UTF8_FULL_CONDENSED).set_header(header.to_vec());
-    table
+/// Removes the empty regions of forgotten data nodes. A shard's first row carries its totals, which must stay.
+pub(crate) fn drop_forgotten(reply: &mut v1::StatusReply) {
+    let is_forgotten = |row: &mut v1::SpaceStatus| row.region.is_some_and(|it| reply.retired.contains(&it.node));
+    for gone in reply.space.extract_if(.., is_forgotten).collect::<Vec<_>>() {
+        match reply.space.iter_mut().find(|row| row.shard == gone.shard) {
+            Some(first) => {
+                first.grants += gone.grants;
+                first.pins += gone.pins;
+                first.keys += gone.keys;
+                first.short_values += gone.short_values;
+            }
+            None if gone.shard == admin::DIRECTORY => {}
+            None => reply.space.push(v1::SpaceStatus { region: None, ..gone }),
+        }
+    }
+}
+
+/// Prints `text` on stderr unless it repeats the previous message.
+pub(crate) fn print_if_new(last_message: &mut String, text: String) {
+    if *last_message != text {
+        stderr::line(&text);
+        *last_message = text;
+    }
 }
 
 #[cfg(test)]
@@ -266,6 +318,20 @@ mod tests {
         for word in ["refused", "leader", "101", "3.0 MiB"] {
             assert!(text.contains(word), "{word} is not in\n{text}");
         }
+    }
+
+    #[test]
+    fn a_forgotten_data_node_has_no_row_and_its_shard_keeps_its_totals() {
+        let row = |node, keys| v1::SpaceStatus {
+            shard: 1,
+            region: Some(v1::RegionId { node, index: 0 }),
+            keys,
+            ..Default::default()
+        };
+        let mut reply =
+            v1::StatusReply { retired: vec![101], space: vec![row(101, 7), row(102, 0)], ..Default::default() };
+        drop_forgotten(&mut reply);
+        assert_eq!(reply.space, [row(102, 7)]);
     }
 
     #[test]

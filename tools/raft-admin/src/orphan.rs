@@ -1,0 +1,283 @@
+//! `raft-admin orphan`: lists, adopts and discards the journaled versions that a restored cluster does not know.
+//!
+//! The commands work through one reply at a time, so their memory does not grow with the number of orphans.
+
+use crate::{ClusterArgs, survey::Survey};
+use clap::{Args, Subcommand};
+use quarry::{
+    exit::{Code, Failure, Format},
+    key_form::KeyForm,
+    output::plural,
+    regions, stderr,
+    stdout::line,
+};
+use quarry_proto::v1::{self, decide_orphans_request::Decision};
+use quarry_wire::{key::Key, limits::ORPHANS_PER_CALL_MAX, version::Version};
+use serde_json::json;
+use std::{collections::BTreeMap, ffi::OsString, process::ExitCode};
+
+#[derive(Subcommand, Debug)]
+pub(crate) enum OrphanCommand {
+    /// List orphans with their size, holders, version, namespace and key.
+    List(Selection),
+    /// Make the newest selected orphan of each key its current value. A newer current value is never replaced.
+    Adopt(Choice),
+    /// Permanently delete orphans from the journals.
+    Discard {
+        #[command(flatten)]
+        choice: Choice,
+        /// Confirm the deletion; without it, the command only lists the selected orphans.
+        #[arg(long)]
+        yes: bool,
+    },
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct Selection {
+    /// Select only this key.
+    #[arg(requires = "namespace")]
+    key: Option<OsString>,
+    /// Select only this namespace: its name, or its number if the backup lacks it.
+    #[arg(long, short)]
+    namespace: Option<String>,
+    /// Select only this version of the key.
+    #[arg(long, requires = "key")]
+    version: Option<String>,
+    #[command(flatten)]
+    form: KeyForm,
+    #[command(flatten)]
+    target: ClusterArgs,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct Choice {
+    #[command(flatten)]
+    selection: Selection,
+    /// Select all keys of the namespace, or of the cluster.
+    #[arg(long, required_unless_present = "key", conflicts_with_all = ["key", "version"])]
+    all: bool,
+}
+
+pub(crate) async fn run(command: OrphanCommand, format: Format) -> Result<ExitCode, Failure> {
+    let (selection, decision) = match &command {
+        OrphanCommand::List(selection) => (selection, None),
+        OrphanCommand::Adopt(choice) => (&choice.selection, Some(Decision::Adopt)),
+        OrphanCommand::Discard { choice, yes } => (&choice.selection, yes.then_some(Decision::Discard)),
+    };
+    let Tally { selected, handled, refused } = visit(selection, decision, format).await?;
+    if selected == 0 && selection.key.is_some() {
+        return Err(Failure::new(Code::NotFound, "there is no such orphan").hint("see raft-admin orphan list"));
+    }
+    if selected > 0 && matches!(command, OrphanCommand::Discard { yes: false, .. }) {
+        let message = format!("{} selected: nothing was changed", plural(selected, "orphan"));
+        return Err(Failure::error(message).hint("orphans may be acknowledged values; --yes deletes them permanently"));
+    }
+    if refused > 0 {
+        return Err(Failure::new(Code::Conflict, format!("{refused} of {} refused", plural(handled, "orphan"))));
+    }
+    if format == Format::Text && selected == 0 {
+        stderr::line("no orphans found");
+    } else if format == Format::Text && selected > handled {
+        let older = plural(selected - handled, "older version");
+        stderr::line(format_args!("{older} not adopted; to free the space, use raft-admin orphan discard"));
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+#[derive(Default)]
+struct Tally {
+    selected: usize,
+    /// The selected orphans, except those that an adoption skipped for a newer one.
+    handled: usize,
+    refused: usize,
+}
+
+/// Applies `decision` to the selected orphans of all shards, and prints a line for each.
+async fn visit(selection: &Selection, decision: Option<Decision>, format: Format) -> Result<Tally, Failure> {
+    let key = selection.key.as_deref().map(|key| selection.form.read(key)).transpose()?;
+    let survey = Survey::take(&selection.target).await?;
+    let namespaces = regions::newest(&survey.trust, &survey.metas, selection.target.timeout).await?.namespaces;
+    let names: BTreeMap<u32, String> = namespaces.into_iter().map(|it| (it.id, it.name)).collect();
+    let namespace = selection.namespace.as_deref().map(|name| namespace_id(&names, name)).transpose()?;
+    let filter = Filter { namespace, key, version: selection.version.clone() };
+    let printer = Printer { names: &names, form: &selection.form, format, decision };
+    let mut tally = Tally::default();
+    for shard in survey.durable_shards().iter().map(|it| it.status.shard) {
+        let (mut cursor, mut undecided, mut is_last) = (None, None, false);
+        while !is_last {
+            let listed = survey.durability.next_orphans(shard, &mut cursor).await?;
+            is_last = listed.is_none();
+            let mut orphans = listed.into_iter().flatten().map(Orphan::try_from).collect::<Result<Vec<_>, _>>()?;
+            orphans.retain(|it| filter.matches(it));
+            tally.selected += orphans.len();
+            if decision == Some(Decision::Adopt) {
+                orphans = newest_of_each_key(&mut undecided, orphans, is_last);
+            }
+            for chunk in orphans.chunks(ORPHANS_PER_CALL_MAX) {
+                let refusals = match decision {
+                    Some(decision) => {
+                        survey.durability.decide(shard, decision, chunk.iter().map(Orphan::id).collect()).await?
+                    }
+                    None => vec![String::new(); chunk.len()],
+                };
+                for (orphan, refusal) in chunk.iter().zip(&refusals) {
+                    line(printer.row(orphan, refusal))?;
+                    tally.handled += 1;
+                    tally.refused += usize::from(!refusal.is_empty());
+                }
+            }
+        }
+    }
+    Ok(tally)
+}
+
+fn namespace_id(names: &BTreeMap<u32, String>, name: &str) -> Result<u32, Failure> {
+    let named = names.iter().find(|(_, it)| *it == name).map(|(id, _)| *id);
+    let unnamed = name.parse().ok().filter(|id| !names.contains_key(id));
+    named.or(unnamed).ok_or_else(|| Failure::new(Code::NotFound, format!("there is no namespace {name:?}")))
+}
+
+/// Keeps the last of each key's ascending versions. The final key may continue in the next reply, so its candidate
+/// waits in `undecided`.
+fn newest_of_each_key(undecided: &mut Option<Orphan>, orphans: Vec<Orphan>, is_last: bool) -> Vec<Orphan> {
+    let mut newest = Vec::new();
+    for orphan in orphans {
+        newest.extend(undecided.take_if(|it| (it.namespace, &it.key) != (orphan.namespace, &orphan.key)));
+        *undecided = Some(orphan);
+    }
+    newest.extend(undecided.take_if(|_| is_last));
+    newest
+}
+
+#[derive(PartialEq, Eq, Debug)]
+struct Orphan {
+    namespace: u32,
+    key: Key,
+    version: Version,
+    bytes: u64,
+    nodes: Vec<u64>,
+}
+
+impl Orphan {
+    fn id(&self) -> v1::OrphanId {
+        let key = self.key.as_bytes().to_vec().into();
+        v1::OrphanId { namespace: self.namespace, key, version: Some(self.version.into()) }
+    }
+}
+
+impl TryFrom<v1::Orphan> for Orphan {
+    type Error = Failure;
+
+    fn try_from(orphan: v1::Orphan) -> Result<Self, Failure> {
+        let id = orphan.id.unwrap_or_default();
+        Ok(Self {
+            namespace: id.namespace,
+            key: Key::new(&id.key[..]).map_err(Failure::error)?,
+            version: Version::try_from(id.version.unwrap_or_default()).map_err(Failure::error)?,
+            bytes: orphan.payload_bytes,
+            nodes: orphan.nodes,
+        })
+    }
+}
+
+struct Filter {
+    namespace: Option<u32>,
+    key: Option<Key>,
+    version: Option<String>,
+}
+
+impl Filter {
+    fn matches(&self, orphan: &Orphan) -> bool {
+        self.namespace.is_none_or(|it| it == orphan.namespace)
+            && self.key.as_ref().is_none_or(|it| *it == orphan.key)
+            && self.version.as_ref().is_none_or(|it| *it == orphan.version.to_string())
+    }
+}
+
+struct Printer<'a> {
+    names: &'a BTreeMap<u32, String>,
+    form: &'a KeyForm,
+    format: Format,
+    decision: Option<Decision>,
+}
+
+impl Printer<'_> {
+    fn row(&self, Orphan { namespace, key, version, bytes, nodes }: &Orphan, refusal: &str) -> String {
+        let refusal = (!refusal.is_empty()).then_some(refusal);
+        let state = match self.decision {
+            _ if refusal.is_some() => "refused",
+            Some(Decision::Adopt) => "adopted",
+            Some(Decision::Discard) => "discarded",
+            Some(Decision::Unspecified) | None => "orphan",
+        };
+        let name = self.names.get(namespace);
+        if self.format == Format::Json {
+            let fields = json!({
+                "state": state,
+                "namespace": name,
+                "namespace_id": namespace,
+                "version": version.to_string(),
+                "bytes": bytes,
+                "nodes": nodes,
+                "refusal": refusal,
+            });
+            return self.form.json(key, fields).to_string();
+        }
+        let name = name.cloned().unwrap_or_else(|| namespace.to_string());
+        let nodes = nodes.iter().map(u64::to_string).collect::<Vec<_>>().join(",");
+        let why = refusal.map(|why| format!("\n  {why}")).unwrap_or_default();
+        format!("{state} {bytes:>10}  {nodes}  {version}  {name}  {}{why}", self.form.text(key))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use clap::Parser as _;
+    use quarry_wire::{ids::WriterId, version::HybridClock};
+
+    fn orphan(namespace: u32, key: &str, clock: u64) -> Orphan {
+        let version = Version { clock: HybridClock(clock), writer: WriterId([0; 16]) };
+        Orphan { namespace, key: Key::new(key.as_bytes()).unwrap(), version, bytes: 5, nodes: vec![101, 102] }
+    }
+
+    #[test]
+    fn adoption_takes_the_newest_version_of_a_key_that_spans_replies() {
+        let mut undecided = None;
+        let mut next = |orphans, is_last| newest_of_each_key(&mut undecided, orphans, is_last);
+        assert_eq!(next(vec![orphan(1, "a", 1), orphan(1, "a", 2), orphan(1, "b", 1)], false), [orphan(1, "a", 2)]);
+        assert_eq!(next(vec![], false), []);
+        assert_eq!(next(vec![orphan(1, "b", 2), orphan(2, "b", 1)], false), [orphan(1, "b", 2)]);
+        assert_eq!(next(vec![], true), [orphan(2, "b", 1)]);
+    }
+
+    #[test]
+    fn a_decision_needs_either_a_key_or_all() {
+        let parses = |words: &str| {
+            crate::Cli::try_parse_from(
+                ["raft-admin", "orphan"].into_iter().chain(words.split(' ')).chain(["--cluster", "c"]),
+            )
+            .is_ok()
+        };
+        for words in ["list", "adopt --all", "adopt -n kv --all", "discard -n kv k --version 1@2 --yes"] {
+            assert!(parses(words), "{words}");
+        }
+        for words in
+            ["adopt", "discard --yes", "discard -n kv", "adopt k", "adopt -n kv k --all", "discard --all --version 1"]
+        {
+            assert!(!parses(words), "{words}");
+        }
+    }
+
+    #[test]
+    fn a_row_escapes_the_key_and_shows_an_unknown_namespace_as_its_number() {
+        let names = BTreeMap::from([(1, "kv".to_owned())]);
+        let printer = Printer { names: &names, form: &KeyForm::default(), format: Format::Text, decision: None };
+        assert!(printer.row(&orphan(1, "a\n", 1), "").ends_with("  kv  a\\x0a"));
+        assert!(printer.row(&orphan(7, "a", 1), "").ends_with("  7  a"));
+        assert_eq!(
+            ["kv", "7", "1", "other"].map(|name| namespace_id(&names, name).ok()),
+            [Some(1), Some(7), None, None]
+        );
+    }
+}
