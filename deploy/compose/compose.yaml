@@ -87,6 +87,7 @@ services:
     volumes: [./files/cluster.toml:/etc/quarry/cluster.toml:ro, ./files/tools:/etc/quarry/node:ro]
     networks: [quarry]
 
+# The Raft logs and the journals of durable values. `down` keeps them, and `down -v` deletes them.
 volumes: { meta-1: {}, meta-2: {}, meta-3: {}, data-101: {}, data-102: {} }
 
 networks:

@@ -101,7 +101,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $value }} data nodes of {{ $labels.cluster }} are declared dead"
-          description: "Their copies are dropped; values with no other copy are lost."
+          description: "Their copies in memory are dropped; cache values with no other copy are lost."
           runbook_url: docs/operations.md#quarrydatanodedead
       - alert: QuarryFollowerLags
         expr: "quarry:raft_lag_entries > 5000"
@@ -195,6 +195,68 @@ groups:
           summary: "Copies of shard {{ $labels.shard }} of {{ $labels.cluster }} were damaged"
           description: "{{ $value | humanize }} copies failed their check within an hour: memory or a card is failing."
           runbook_url: docs/operations.md#quarrydamagedcopies
+      - alert: QuarryDurableValuesLost
+        expr: "sum by (cluster) (max by (cluster, shard) (quarry_meta_durable_values{state=\"lost\"})) > 0"
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $value }} durable values of {{ $labels.cluster }} are lost"
+          description: "No journal has a copy."
+          runbook_url: docs/operations.md#quarrydurablevalueslost
+      - alert: QuarryDurableValuesWaiting
+        expr: "sum by (cluster) (max by (cluster, shard) (quarry_meta_durable_values{state=\"waiting\"})) > 0"
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $value }} durable values of {{ $labels.cluster }} cannot be read"
+          description: "All holders of some values are down or recovering."
+          runbook_url: docs/operations.md#quarrydurablevalueswaiting
+      - alert: QuarryDurableValuesUnderReplicated
+        expr: "max by (cluster, shard) (quarry_meta_durable_values{state=\"under_replicated\"}) > 256 * max by (cluster, shard) (quarry_meta_grants_live)"
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} durable values in shard {{ $labels.shard }} of {{ $labels.cluster }} have too few copies"
+          description: "Repair has not caught up for 30 minutes: it lacks a target, or repair.rate is too low."
+          runbook_url: docs/operations.md#quarrydurablevaluesunderreplicated
+      - alert: QuarryOrphans
+        expr: "sum by (cluster) (max by (cluster, shard) (quarry_meta_orphans)) > 0"
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.cluster }} has {{ $value }} orphans"
+          description: "A restore left values that are neither served nor repaired."
+          runbook_url: docs/operations.md#quarryorphans
+      - alert: QuarryJournalFailed
+        expr: "quarry_datanode_journal_state{state=\"failed\"} == 1"
+        labels: { severity: critical }
+        annotations:
+          summary: "The journal of {{ $labels.instance }} has failed"
+          description: "A write or sync failed. The node accepts no durable values until it restarts."
+          runbook_url: docs/operations.md#quarryjournalfailed
+      - alert: QuarryJournalSlow
+        expr: "quarry_datanode_journal_state{state=\"slow\"} == 1"
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "The journal of {{ $labels.instance }} is slow"
+          description: "Syncs have been slow for 10 minutes, so grants avoid the node."
+          runbook_url: docs/operations.md#quarryjournalslow
+      - alert: QuarryJournalNearlyFull
+        expr: "sum by (cluster, instance) (quarry_datanode_journal_bytes{kind=~\"free|reserved\"}) < 0.1 * sum by (cluster, instance) (quarry_datanode_journal_bytes{kind=\"capacity\"}) unless on (cluster, instance) quarry_datanode_journal_state{state=\"failed\"} == 1"
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "The journal of {{ $labels.instance }} is nearly full"
+          description: "Less than 10% of the journal is left for new values and repairs."
+          runbook_url: docs/operations.md#quarryjournalnearlyfull
+      - alert: QuarryJournalDamaged
+        expr: "quarry_datanode_journal_damaged_records_total > 0"
+        labels: { severity: warning }
+        annotations:
+          summary: "The journal of {{ $labels.instance }} has found {{ $value }} damaged records"
+          description: "The disk returned wrong data. The alert lasts until the node restarts."
+          runbook_url: docs/operations.md#quarryjournaldamaged
       - alert: QuarryRestarts
         expr: "changes(quarry_process_start_time_seconds[1h]) > 2"
         labels: { severity: warning }

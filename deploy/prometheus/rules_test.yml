@@ -206,7 +206,7 @@ tests:
           - exp_labels: { severity: warning, cluster: a }
             exp_annotations:
               summary: 1 data nodes of a are declared dead
-              description: Their copies are dropped; values with no other copy are lost.
+              description: Their copies in memory are dropped; cache values with no other copy are lost.
               runbook_url: docs/operations.md#quarrydatanodedead
       - eval_time: 3m
         alertname: QuarryUntrustedCallers
@@ -318,3 +318,26 @@ tests:
               runbook_url: docs/operations.md#quarrycredentialsrejected
       - { eval_time: 12m, alertname: QuarryCertificateExpires }
       - { eval_time: 12m, alertname: QuarryCredentialsRejected }
+
+  - name: durable values and journals alert in cluster a, but not for the writes in flight of cluster b
+    interval: 1m
+    input_series:
+      - { series: 'quarry_meta_durable_values{cluster="a", shard="1", state="lost"}', values: 2x70 }
+      - { series: 'quarry_meta_durable_values{cluster="a", shard="1", state="waiting"}', values: 2x70 }
+      - { series: 'quarry_meta_durable_values{cluster="a", shard="1", state="under_replicated"}', values: 2x70 }
+      - { series: 'quarry_meta_grants_live{cluster="a", shard="1"}', values: 0x70 }
+      - { series: 'quarry_meta_orphans{cluster="a", shard="1"}', values: 2x70 }
+      - { series: 'quarry_datanode_journal_state{cluster="a", instance="d1", state="failed"}', values: 1x70 }
+      - { series: 'quarry_datanode_journal_state{cluster="a", instance="d2", state="slow"}', values: 1x70 }
+      - { series: 'quarry_datanode_journal_damaged_records_total{cluster="a", instance="d2"}', values: 2x70 }
+      - { series: 'quarry_datanode_journal_bytes{cluster="a", instance="d2", kind="capacity"}', values: 100x70 }
+      - { series: 'quarry_datanode_journal_bytes{cluster="a", instance="d2", kind="free"}', values: 5x70 }
+      - { series: 'quarry_datanode_journal_bytes{cluster="b", instance="d2", kind="capacity"}', values: 100x70 }
+      - { series: 'quarry_datanode_journal_bytes{cluster="b", instance="d2", kind="free"}', values: 5x70 }
+      - { series: 'quarry_datanode_journal_bytes{cluster="b", instance="d2", kind="reserved"}', values: 50x70 }
+      - { series: 'quarry_meta_durable_values{cluster="b", shard="1", state="under_replicated"}', values: 20x70 }
+      - { series: 'quarry_meta_grants_live{cluster="b", shard="1"}', values: 1x70 }
+    promql_expr_test:
+      - expr: count by (cluster) (ALERTS{alertstate="firing", alertname=~"Quarry(Durable|Journal|Orphans).*"})
+        eval_time: 65m
+        exp_samples: [{ labels: '{cluster="a"}', value: 8 }]

@@ -1,4 +1,4 @@
-# The data nodes. They store values in memory, so a restarted pod is empty.
+# The data nodes. A restarted pod loses its memory and recovers its durable values from the journal on its volume.
 apiVersion: v1
 kind: Service
 metadata: { name: quarry-datanode, labels: { app.kubernetes.io/component: datanode } }
@@ -108,4 +108,9 @@ spec:
         - { name: cluster, configMap: { name: quarry-cluster } }
         - { name: keys, secret: { secretName: quarry-datanode-keys, defaultMode: 0440 } }
         - { name: run, emptyDir: { medium: Memory, sizeLimit: 1Mi } }
-        - { name: data, emptyDir: { sizeLimit: 64Mi } }
+  # The claims outlive their pods. Each must be larger than journal.size in datanode.toml.
+  volumeClaimTemplates:
+    - metadata: { name: data }
+      spec:
+        accessModes: [ReadWriteOncePod]
+        resources: { requests: { storage: 20Gi } }
