@@ -152,3 +152,21 @@ impl MetaConfig {
         Ok(keyring)
     }
 }
+
+/// Settings for restoring missing copies.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct RepairConfig {
+    /// How long repair waits for a holder to return with its pages, after it was declared dead or restarted.
+    pub holder_grace: Duration,
+    /// The copy rate of each shard that this node leads. 0 disables repair.
+    pub bytes_per_second: u64,
+    /// Whether `cache` values also regain their copies, after the durable ones.
+    pub cache: bool,
+}
+
+impl Default for RepairConfig {
+    fn default() -> Self {
+        Self { holder_grace: Duration::from_secs(60), bytes_per_second: 100 << 20, cache: true }
+    }
+}

@@ -6,15 +6,19 @@
 use crate::{config::MetaConfig, rpc};
 use quarry_meta_state::{
     RequestRefusal, Shard,
-    shard::{GrantRefusal, GrantRequest, ShardCommand, plan::Bounds},
+    directory::Policy,
+    shard::{GrantRefusal, GrantRequest, ShardCommand, durable::Terms, plan::Bounds},
 };
 use quarry_proto::{refusal::Refusal, request_id::InvalidRequestId, v1};
 use quarry_wire::{
-    grant::Grant,
-    ids::{NodeId, ShardId},
+    grant::{Class, Grant},
+    ids::{NamespaceId, NodeId, ShardId},
     units::{LogTime, millis},
 };
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
+
+/// Maximum retries of a move or load after another grant took the planned location.
+pub(crate) const REPLANS_MAX: usize = 4;
 
 /// The input for planning one grant.
 #[derive(Clone, Debug)]
@@ -23,6 +27,8 @@ pub(crate) struct GrantPlanRequest {
     pub(crate) meta: NodeId,
     pub(crate) request: GrantRequest,
     pub(crate) bounds: Bounds,
+    /// Set for a durable namespace, once its shard is at state version 7.
+    pub(crate) terms: Option<Terms>,
 }
 
 /// Why a grant failed. The variant selects the remedy; the client receives the payload.
@@ -46,6 +52,21 @@ impl GrantError {
             Self::TooFewNodes(nodes) => Refusal::TooFewNodes(nodes),
             Self::Other(refusal) => refusal,
         }
+    }
+
+    /// Whether the slab found no place on the permitted nodes.
+    pub(crate) const fn is_placement(&self) -> bool {
+        matches!(self, Self::Memory(_) | Self::TooFewNodes(_))
+    }
+
+    /// Makes a placement failure retryable after `pause`.
+    pub(crate) fn retry_after(mut self, pause: Duration) -> Self {
+        match &mut self {
+            Self::Memory(shortage) => (shortage.terminal, shortage.retry_after_ms) = (false, millis(pause)),
+            Self::TooFewNodes(nodes) => nodes.retry_after_ms = millis(pause),
+            Self::Quota(_) | Self::Other(_) => {}
+        }
+        self
     }
 
     /// Whether the quota is used up and eviction can free enough of it.
@@ -73,11 +94,24 @@ pub(crate) fn plan(
         .map(|plan_request| {
             let planner =
                 planners.entry(&plan_request.bounds).or_insert_with(|| state.planner_within(at, &plan_request.bounds));
-            planner
-                .grant(plan_request.meta, plan_request.request.clone())
-                .map_err(|why| refused(why, &plan_request.request, state, at))
+            let (meta, request) = (plan_request.meta, plan_request.request.clone());
+            let planned = match plan_request.terms {
+                Some(terms) if state.is_durable(request.namespace) => planner.grant_durable(meta, request, terms),
+                None if durable_policy(state, request.namespace).is_none() => planner.grant(meta, request),
+                // The namespace arrived after the handler's check. A plain grant would bypass the catalog.
+                Some(_) | None => {
+                    let why = format!("{} is not prepared for the durable {} yet", state.id(), request.namespace);
+                    return Err(rpc::not_ready(why, rpc::RETRY).into());
+                }
+            };
+            planned.map_err(|why| refused(why, &plan_request.request, state, at))
         })
         .collect()
+}
+
+/// The policy of a durable namespace, even if the shard is still at state version 6.
+pub(crate) fn durable_policy(state: &Shard, namespace: NamespaceId) -> Option<Policy> {
+    state.namespace(namespace).map(|known| known.policy).filter(|policy| policy.class == Class::Durable)
 }
 
 /// Signs and encodes a grant. The replying node signs, because an earlier leader may have proposed the grant.
@@ -181,6 +215,8 @@ fn quota(request: &GrantRequest, state: &Shard, limit: u64, used: u64, needed: u
     );
     if needed > limit {
         text += "; it can never fit: raise the quota, or put a smaller value";
+    } else if state.is_durable(request.namespace) {
+        text += if comes_back { "; open grants return their unused slots" } else { "; delete values to make room" };
     } else if comes_back {
         text += "; values that were not read for long make room";
     }

@@ -10,7 +10,10 @@ use quarry_wire::{
     ids::{FeedNumber, NodeId, ShardId},
     keyring::Keyring,
 };
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 /// This node's replicas of all groups.
 pub(crate) struct Groups {
@@ -50,6 +53,11 @@ impl Groups {
     /// Fails until the local directory replica shows a bootstrapped cluster.
     pub(crate) fn ensure_bootstrapped(&self) -> Result<(), Refusal> {
         if self.directory.read(|directory| directory.cluster().is_some()) { Ok(()) } else { Err(not_bootstrapped()) }
+    }
+
+    /// The data nodes that have registered a region, including dead ones.
+    pub(crate) fn data_nodes(&self) -> BTreeSet<NodeId> {
+        self.directory.read(|directory| directory.regions().map(|region| region.state.region.node).collect())
     }
 
     /// The keyring of the local directory replica.

@@ -386,6 +386,30 @@ pub(crate) async fn request_extents(
         let needs_extent = |node: NodeId| !state.wants(node, bytes) && !state.has_place_on(node, bytes, &draining);
         nodes.iter().copied().filter(|node| needs_extent(*node)).collect()
     });
+    want(shard, nodes, bytes, deadline).await
+}
+
+/// Requests an extent on each of `nodes` where loads have reached the writers' reserve. A request lasts until an extent
+/// arrives, so it is made only if one is available or the shard has none on that node.
+///
+/// # Errors
+/// [`Refusal`] if this node no longer leads or the proposal fails.
+pub(crate) async fn request_extents_for_loads(
+    groups: &Groups,
+    shard: &HostedShard,
+    mut nodes: Vec<NodeId>,
+    bytes: u64,
+) -> Result<(), Refusal> {
+    let (lendable, expected) = (groups.lendable(), expected_extents(groups, shard));
+    let own = shard.reclaim.memory(&shard.hosted);
+    nodes.retain(|node| {
+        let held = own.nodes.get(node).copied().unwrap_or_default();
+        held.wanted < Some(bytes) && (held.extents == 0 || lendable.contains_key(node) || expected.contains_key(node))
+    });
+    want(shard, nodes, bytes, Instant::now() + EXTENT_PROPOSAL_TIMEOUT).await
+}
+
+async fn want(shard: &HostedShard, nodes: Vec<NodeId>, bytes: u64, deadline: Instant) -> Result<(), Refusal> {
     if nodes.is_empty() {
         return Ok(());
     }

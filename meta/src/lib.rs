@@ -14,7 +14,10 @@
 //! | `leases` | the lease horizon and lease durations | *Leases hold* |
 //! | `feed`, `lending` | updating shards, lending extents | *Nothing leaks* |
 //! | `member_change` | the steps of a membership change | *Epochs are monotonic* |
+//! | `upgrade` | entering state version 7 once all members read it | – |
 //! | `liveness` | failure detection for data nodes | – |
+//! | `journals` | journal space for durable grants | – (the data node reserves) |
+//! | `loader`, `repair` | copying pages into memory and to other journals | *Durable means durable* |
 //! | `service/publish` | verifying attestations | *Nothing unsigned* |
 //! | `service/resolve` | descriptors and their proofs | *No partial copies* |
 //!
@@ -23,15 +26,17 @@
 //! | component | owns |
 //! | --- | --- |
 //! | `Groups` | the replicas of the directory and of the shards |
-//! | `NodeLiveness` | the time of each data node's last heartbeat |
+//! | `NodeLiveness` | each data node's last heartbeat and journal status |
+//! | `Holders` | the connections to data nodes |
 //! | `Health` | the result of the latest health check |
 //! | `Leaderships` | leadership transfers: balancing and draining |
 //! | `Allocator`, `Evictor`, `Mover` | allocation, eviction and compaction of slabs |
-//! | `Gate` | the calls in progress in the three gRPC services |
+//! | `Gate` | the calls in progress in the gRPC services |
 //!
 //! Every wait has a deadline: the caller's (`grpc-timeout`), or the configured one.
 
 mod attestations;
+mod backoff;
 pub mod backup;
 mod clock;
 mod config;
@@ -45,12 +50,15 @@ mod feed;
 mod grants;
 mod groups;
 mod health;
+mod holders;
 mod hosted;
+mod journals;
 mod leader_balance;
 mod leadership;
 mod leases;
 mod lending;
 mod liveness;
+mod loader;
 mod machine;
 mod marks;
 mod member_change;
@@ -58,12 +66,15 @@ mod messages;
 mod metrics;
 mod moves;
 mod node;
+mod pacer;
 mod peers;
 mod probe;
 mod proposer;
 mod purge;
 mod recent;
 pub mod recovery;
+mod repair;
+mod replenish;
 mod revocations;
 mod rpc;
 mod service;
@@ -73,9 +84,10 @@ pub mod sim;
 mod status;
 mod timekeeper;
 mod tree;
+mod upgrade;
 
 pub use clock::WallClock;
-pub use config::{Marks, MetaConfig, SHARDS_MAX, Timing};
+pub use config::{Marks, MetaConfig, RepairConfig, SHARDS_MAX, Timing};
 pub use error::MetaError;
 pub use exclusion::old_generation_advice;
 pub use marks::lost_folder_advice;

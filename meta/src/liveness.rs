@@ -10,6 +10,7 @@ use quarry_meta_state::{
     Directory,
     directory::{DirectoryCommand, DirectoryOutcome},
 };
+use quarry_proto::v1::{self, journal_status::State};
 use quarry_raft::Term;
 use quarry_wire::{certificate::Role, ids::NodeId};
 use std::{
@@ -19,21 +20,59 @@ use std::{
 };
 use tokio::time::{Instant, sleep};
 
-/// The time of each data node's last heartbeat to this process.
+/// A data node's latest report about its journal.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum JournalReport {
+    /// This process has no report yet.
+    Pending,
+    /// The node's build has no journal.
+    Absent,
+    Status(v1::JournalStatus),
+}
+
+impl JournalReport {
+    /// The status of a journal that accepts pages while it has room.
+    pub(crate) fn writable(&self) -> Option<&v1::JournalStatus> {
+        match self {
+            Self::Status(status) if matches!(status.state(), State::Writable | State::Slow) => Some(status),
+            Self::Status(_) | Self::Pending | Self::Absent => None,
+        }
+    }
+}
+
+/// The time of each data node's last heartbeat to this process, and the status of its journal.
 pub(crate) struct NodeLiveness {
     last_heartbeat: Mutex<BTreeMap<NodeId, Instant>>,
+    journals: Mutex<BTreeMap<NodeId, JournalReport>>,
     started: Instant,
     silence: Duration,
 }
 
 impl NodeLiveness {
     pub(crate) fn new(silence: Duration, now: Instant) -> Self {
-        Self { last_heartbeat: Mutex::new(BTreeMap::new()), started: now, silence }
+        Self { last_heartbeat: Mutex::new(BTreeMap::new()), journals: Mutex::default(), started: now, silence }
     }
 
     /// Records a heartbeat of a registered node.
     pub(crate) fn record_heartbeat(&self, node: NodeId, now: Instant) {
         self.last_heartbeat.lock().insert(node, now);
+    }
+
+    /// Records the journal status of a registered node. Older builds send none.
+    pub(crate) fn record_journal(&self, node: NodeId, status: Option<v1::JournalStatus>) {
+        self.journals.lock().insert(node, status.map_or(JournalReport::Absent, JournalReport::Status));
+    }
+
+    pub(crate) fn journal_report(&self, node: NodeId) -> JournalReport {
+        self.journals.lock().get(&node).cloned().unwrap_or(JournalReport::Pending)
+    }
+
+    /// The latest journal status of `node`, if it has reported one.
+    pub(crate) fn journal(&self, node: NodeId) -> Option<v1::JournalStatus> {
+        match self.journal_report(node) {
+            JournalReport::Status(status) => Some(status),
+            JournalReport::Pending | JournalReport::Absent => None,
+        }
     }
 
     /// The time since the last heartbeat of `node`, or since startup if there was none.

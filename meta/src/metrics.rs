@@ -2,12 +2,14 @@
 //!
 //! Only a shard's leader reports its gauges and the other nodes report zero, so that sums over all nodes are correct.
 
+pub(crate) mod durable;
+
 use crate::leader_balance::Reason;
 use ::metrics::{Histogram, Unit, counter, describe_counter, describe_gauge, describe_histogram, gauge, histogram};
 use quarry_meta_state::{
     Shard,
     directory::SharedDomain,
-    shard::{Evicted, Space},
+    shard::{Evicted, Space, durable::Census},
 };
 use quarry_proto::{telemetry::outcome_name, v1};
 use quarry_raft::{GroupId, Member, RaftNodeId};
@@ -25,6 +27,8 @@ const DAMAGED: &str = "quarry_meta_damaged_copies_total";
 const GIVEN_BACK: &str = "quarry_meta_extents_given_back_total";
 const MOVED_VALUES: &str = "quarry_meta_moved_values_total";
 const MOVED_BYTES: &str = "quarry_meta_moved_bytes_total";
+const REPLENISHED: &str = "quarry_meta_replenished_copies_total";
+const SHORT_VALUES: &str = "quarry_meta_short_values";
 const GROUPS_LED: &str = "quarry_raft_groups_led";
 const LEADER_MOVES: &str = "quarry_meta_leader_moves_total";
 const SPACE_BYTES: &str = "quarry_meta_space_bytes";
@@ -38,6 +42,7 @@ const VOTERS: &str = "quarry_meta_voters";
 
 /// Registers the descriptions of this crate's metrics with the installed recorder.
 pub fn describe_metrics() {
+    durable::describe();
     describe_histogram!(PROPOSAL_COMMANDS, Unit::Count, "Commands batched into one log entry.");
     describe_counter!(
         GRANTS,
@@ -69,6 +74,16 @@ pub fn describe_metrics() {
         "Values that this node, as the shard's leader, moved to another slab on the same data nodes."
     );
     describe_counter!(MOVED_BYTES, Unit::Bytes, "Slot bytes of moved values, all copies counted.");
+    describe_counter!(
+        REPLENISHED,
+        Unit::Count,
+        "Copies of cache values that this node restored as the shard's leader."
+    );
+    describe_gauge!(
+        SHORT_VALUES,
+        Unit::Count,
+        "Cache values with fewer copies than their namespace wants. Reported by the shard's leader, 0 elsewhere."
+    );
     describe_gauge!(GROUPS_LED, Unit::Count, "Raft groups that this node leads.");
     describe_counter!(
         LEADER_MOVES,
@@ -160,6 +175,11 @@ pub(crate) fn moved(shard: ShardId, values: usize, bytes: u64) {
     counter!(MOVED_BYTES, "shard" => shard.0.to_string()).increment(bytes);
 }
 
+/// Counts restored copies of cache values.
+pub(crate) fn replenished(shard: ShardId, copies: usize) {
+    counter!(REPLENISHED, "shard" => shard.0.to_string()).increment(copies as u64);
+}
+
 /// Counts a leadership transfer.
 pub(crate) fn leader_moved(reason: Reason) {
     counter!(LEADER_MOVES, "reason" => reason.name()).increment(1);
@@ -182,7 +202,9 @@ pub(crate) struct ShardGauges {
     grants: usize,
     pins: usize,
     keys: usize,
+    short_values: usize,
     horizon: Duration,
+    census: Census,
 }
 
 impl ShardGauges {
@@ -193,7 +215,9 @@ impl ShardGauges {
             grants: state.live_grants(),
             pins: state.pins(),
             keys: state.values(),
+            short_values: state.short_values(),
             horizon: state.horizon().since(now),
+            census: state.census(),
         }
     }
 }
@@ -216,7 +240,9 @@ pub(crate) fn set_shard_gauges(shard: ShardId, gauges: &ShardGauges) {
     {
         gauge!(SLOTS, "shard" => id.clone(), "state" => state).set(slots as f64);
     }
-    for counted in [EVICTED_SLABS, EVICTED_VALUES, EVICTED_BYTES, MOVED_VALUES, MOVED_BYTES, DAMAGED, GIVEN_BACK] {
+    for counted in
+        [EVICTED_SLABS, EVICTED_VALUES, EVICTED_BYTES, MOVED_VALUES, MOVED_BYTES, REPLENISHED, DAMAGED, GIVEN_BACK]
+    {
         // Export the counter before its first event.
         counter!(counted, "shard" => id.clone()).increment(0);
     }
@@ -226,7 +252,9 @@ pub(crate) fn set_shard_gauges(shard: ShardId, gauges: &ShardGauges) {
     gauge!(GRANTS_LIVE, "shard" => id.clone()).set(gauges.grants as f64);
     gauge!(PINS, "shard" => id.clone()).set(gauges.pins as f64);
     gauge!(KEYS, "shard" => id.clone()).set(gauges.keys as f64);
+    gauge!(SHORT_VALUES, "shard" => id.clone()).set(gauges.short_values as f64);
     gauge!(HORIZON, "shard" => id).set(gauges.horizon.as_secs_f64());
+    durable::set_gauges(shard, &gauges.census);
 }
 
 /// Sets the number of voters in the directory's group, or 0 if `own` is not a voter.

@@ -10,10 +10,10 @@
 //! the extent with the fewest live bytes, at most [`ROUND_BYTES`] per round.
 
 use crate::{
-    attestations,
     config::MetaConfig,
-    grants::{is_stale_plan, sign},
+    grants::{REPLANS_MAX, is_stale_plan, sign},
     groups::Groups,
+    holders::{self, CallError, Holders},
     hosted::PROPOSAL_TIMEOUT,
     liveness::NodeLiveness,
     metrics,
@@ -23,37 +23,28 @@ use crate::{
 use futures::future::join_all;
 use quarry_meta_state::{
     Shard,
-    shard::{
-        Attested, CommitEntry, CompactionRequest, Covers, Mode, PlannedMove, Publish, ResolvedCopy, ShardCommand,
-        ShardOutcome, SlotRef, Sparse,
-    },
+    shard::{CommitEntry, CompactionRequest, Mode, PlannedMove, ResolvedCopy, ShardOutcome, SlotRef, Sparse},
 };
 use quarry_proto::{
-    convert,
     protocol::Announce,
     refusal::Refusal,
     v1::{self, data_node_client::DataNodeClient},
 };
-use quarry_trust::Expect;
 use quarry_wire::{
-    attestation::AttestationBatch,
     grant::Grant,
     ids::{ExtentId, NodeId},
     limits::MESSAGE_BYTES_MAX,
 };
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout_at};
-use tonic::{Request, transport::Endpoint};
 
 /// Maximum slot bytes moved per round, counting every copy.
 const ROUND_BYTES: u64 = 16 << 20;
-const JOB_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const JOB_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long compaction skips an extent that it failed to empty.
 const STUCK_BACKOFF: Duration = Duration::from_secs(60);
 /// Maximum candidate values per plan. Looking them up blocks applies.
 const CANDIDATES_MAX: usize = 1024;
-/// Maximum retries after another grant took the planned location.
-const REPLANS_MAX: usize = 4;
 
 // Copies made after the grant expires cannot be published.
 const _: () = assert!(JOB_TIMEOUT.as_secs() < quarry_wire::limits::GRANT_TTL_MAX.as_secs());
@@ -71,11 +62,17 @@ pub(crate) struct Mover {
     config: Arc<MetaConfig>,
     groups: Arc<Groups>,
     liveness: Arc<NodeLiveness>,
+    holders: Arc<Holders>,
 }
 
 impl Mover {
-    pub(crate) const fn new(config: Arc<MetaConfig>, groups: Arc<Groups>, liveness: Arc<NodeLiveness>) -> Self {
-        Self { config, groups, liveness }
+    pub(crate) const fn new(
+        config: Arc<MetaConfig>,
+        groups: Arc<Groups>,
+        liveness: Arc<NodeLiveness>,
+        holders: Arc<Holders>,
+    ) -> Self {
+        Self { config, groups, liveness, holders }
     }
 
     /// Moves `values` to slabs outside the `excluded` extents, until about `bytes_max` slot bytes have moved or the
@@ -143,54 +140,16 @@ impl Mover {
     ) -> Result<usize, Refusal> {
         let PlannedMove { entries, from, .. } = plan;
         let signed = sign(&self.config, grant.clone());
-        // Reserve a quarter of the time for the proposal.
-        let left = deadline.saturating_duration_since(Instant::now());
-        let reply_deadline = Instant::now() + left / 4 * 3;
+        let reply_deadline = holders::reply_deadline(deadline);
         let calls = grant.holders.iter().map(async |holder| {
             let node = holder.region.node;
-            let reply = self.call_holder(node, &signed, copies_to_move(node, &entries, &from), reply_deadline).await;
+            let message =
+                v1::MoveCopiesRequest { grant: signed.clone().into(), entries: copies_to_move(node, &entries, &from) };
+            let reply = move_at(&self.holders, node, message, reply_deadline).await;
             reply.inspect_err(|why| tracing::warn!(%node, grant = %grant.id, %why, "copy move failed at holder")).ok()
         });
         let replies: Vec<v1::MoveCopiesReply> = join_all(calls).await.into_iter().flatten().collect();
-        let mut publish = Publish { grant: grant.id, entries, attested: Vec::with_capacity(replies.len()) };
-        for reply in replies.iter().filter(|reply| !reply.attested.is_empty()) {
-            match attested(&self.groups, grant, &publish, reply, deadline).await {
-                Ok(attested) => publish.attested.push(attested),
-                Err(why) => tracing::warn!(grant = %grant.id, %why, "move attestation failed verification"),
-            }
-        }
-        // Publish even without attestations: every slot then has an outcome, which ends the grant.
-        let done = shard.hosted.propose(ShardCommand::Publish(publish), deadline).await?;
-        let ShardOutcome::Publish(outcomes) = done.outcome else { return Err(unexpected_outcome(&done.outcome)) };
-        for refusal in outcomes.iter().filter_map(|outcome| outcome.err()) {
-            tracing::debug!(grant = %grant.id, %refusal, "value not moved");
-        }
-        Ok(outcomes.iter().filter(|outcome| outcome.is_ok()).count())
-    }
-
-    async fn call_holder(
-        &self,
-        node: NodeId,
-        grant: &[u8],
-        entries: Vec<v1::MovedCopy>,
-        deadline: Instant,
-    ) -> Result<v1::MoveCopiesReply, String> {
-        let address = self.groups.directory.read(|directory| directory.node(node).map(|known| known.address.clone()));
-        let address = address.ok_or("its address is not known")?;
-        let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|error| error.to_string())?;
-        let channel = endpoint.connect_with_connector_lazy(self.config.trust.connector(Expect::data_node(node)));
-        let mut client =
-            DataNodeClient::with_interceptor(channel, Announce).max_encoding_message_size(MESSAGE_BYTES_MAX);
-        let mut request = Request::new(v1::MoveCopiesRequest { grant: grant.to_vec().into(), entries });
-        request.set_timeout(deadline.saturating_duration_since(Instant::now()));
-        match timeout_at(deadline, client.move_copies(request)).await {
-            Ok(Ok(reply)) => Ok(reply.into_inner()),
-            Ok(Err(status)) => {
-                let status = self.config.trust.explain(&address, status);
-                Err(Refusal::from_status(&status).map_or_else(|| status.to_string(), |refusal| refusal.to_string()))
-            }
-            Err(_) => Err("it did not answer in time".to_owned()),
-        }
+        self.holders.publish(shard, grant, entries, &replies, deadline).await
     }
 
     /// Compacts sparse extents of one shard while this node leads it. Runs until dropped.
@@ -244,6 +203,20 @@ impl Mover {
     }
 }
 
+/// Calls `MoveCopies` at one holder.
+pub(crate) async fn move_at(
+    holders: &Holders,
+    node: NodeId,
+    message: v1::MoveCopiesRequest,
+    deadline: Instant,
+) -> Result<v1::MoveCopiesReply, CallError> {
+    let call = holders.call(node, message, deadline, |channel, request| async move {
+        let client = DataNodeClient::with_interceptor(channel, Announce);
+        client.max_encoding_message_size(MESSAGE_BYTES_MAX).move_copies(request).await
+    });
+    call.await
+}
+
 fn origin(entry: &CommitEntry) -> Option<SlotRef> {
     match entry.mode {
         Mode::Move { from } => Some(from),
@@ -252,7 +225,7 @@ fn origin(entry: &CommitEntry) -> Option<SlotRef> {
 }
 
 /// The copies that `node` must move.
-fn copies_to_move(node: NodeId, entries: &[CommitEntry], from: &[Vec<ResolvedCopy>]) -> Vec<v1::MovedCopy> {
+pub(crate) fn copies_to_move(node: NodeId, entries: &[CommitEntry], from: &[Vec<ResolvedCopy>]) -> Vec<v1::MovedCopy> {
     let order = |(entry, copies): (&CommitEntry, &Vec<ResolvedCopy>)| {
         let copy = copies.iter().find(|copy| copy.region.node == node)?;
         Some(v1::MovedCopy {
@@ -267,23 +240,4 @@ fn copies_to_move(node: NodeId, entries: &[CommitEntry], from: &[Vec<ResolvedCop
         })
     };
     entries.iter().zip(from).filter_map(order).collect()
-}
-
-/// Verifies a holder's reply and converts it for the state machine.
-async fn attested(
-    groups: &Groups,
-    grant: &Grant,
-    publish: &Publish,
-    reply: &v1::MoveCopiesReply,
-    deadline: Instant,
-) -> Result<Attested, Refusal> {
-    let refused: BTreeSet<u32> = reply.refused.iter().copied().collect();
-    let count = u32::try_from(publish.entries.len()).unwrap_or(u32::MAX);
-    let covers = if refused.is_empty() {
-        Covers::All
-    } else {
-        Covers::Only((0..count).filter(|entry| !refused.contains(entry)).collect())
-    };
-    let statement = convert::signed::<AttestationBatch>(&reply.attested)?;
-    attestations::validate(groups, grant, publish, covers, statement, deadline).await
 }

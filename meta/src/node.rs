@@ -1,34 +1,43 @@
 //! Startup and graceful shutdown of a meta node.
 
 use crate::{
-    config::MetaConfig,
+    config::{MetaConfig, RepairConfig},
     credentials, disk,
     error::MetaError,
     eviction::Evictor,
     exclusion, feed,
     groups::Groups,
     health::{self, Health},
+    holders::Holders,
     hosted::Hosted,
+    journals::Journals,
     leadership::Leaderships,
     lending,
     liveness::NodeLiveness,
+    loader::Loader,
     machine::{Replicated, StateMachine},
     member_change,
     moves::Mover,
     probe::MetaProbe,
-    service::{AdminService, Allocator, ControlService, Gate, RegistryService},
+    repair::Repairer,
+    replenish::Replenisher,
+    service::{AdminService, Allocator, ControlService, DurabilityService, Gate, RegistryService},
     shard::HostedShard,
     status::StatusReporter,
+    upgrade::{INITIAL_VERSIONS, Upgrader},
 };
 use futures::future::select_all;
-use quarry_meta_state::{Directory, SNAPSHOT_VERSION, Shard, shard::Settings};
+use quarry_meta_state::{Directory, Shard, shard::Settings};
 use quarry_proto::{
     counters::Counters,
     protocol::Check,
     telemetry::Telemetry,
-    v1::{admin_server::AdminServer, control_server::ControlServer, registry_server::RegistryServer},
+    v1::{
+        admin_server::AdminServer, control_server::ControlServer, durability_server::DurabilityServer,
+        registry_server::RegistryServer,
+    },
 };
-use quarry_raft::{Fault, FolderId, GroupId, Host, HostConfig, ProvedPeer, RaftNodeId, StateVersions};
+use quarry_raft::{Fault, FolderId, GroupId, Host, HostConfig, ProvedPeer, RaftNodeId};
 use quarry_trust::{Caller, Expect};
 use quarry_wire::{
     certificate,
@@ -80,7 +89,15 @@ impl MetaNode {
     ///
     /// # Errors
     /// [`MetaError`].
-    pub async fn start(mut config: MetaConfig) -> Result<Self, MetaError> {
+    pub async fn start(config: MetaConfig) -> Result<Self, MetaError> {
+        Self::start_with(config, RepairConfig::default()).await
+    }
+
+    /// Like [`MetaNode::start`], with settings for repair.
+    ///
+    /// # Errors
+    /// [`MetaError`].
+    pub async fn start_with(mut config: MetaConfig, repair: RepairConfig) -> Result<Self, MetaError> {
         config.check()?;
         let (dir, cluster, node) = (config.data_dir.clone(), config.cluster, config.node);
         let raft_dir = tokio::task::spawn_blocking(move || disk::claim(&dir, cluster, node))
@@ -101,8 +118,7 @@ impl MetaNode {
             snapshot_after_entries: config.snapshot_after_entries,
             entries_kept: config.entries_kept,
             propose_deadline: config.call_deadline,
-            // Older snapshots are readable, but the builds that wrote them apply some commands differently.
-            state_versions: StateVersions::only(SNAPSHOT_VERSION.into()),
+            state_versions: INITIAL_VERSIONS,
             ..HostConfig::new(RaftNodeId(node.0), raft_dir)
         })
         .await?;
@@ -115,7 +131,7 @@ impl MetaNode {
         let recorded = directory.read(|state| state.cluster().map(|_| state.shards()));
         if let Some(shards) = recorded.filter(|shards| *shards != config.shards) {
             let configured = config.shards;
-            tracing::warn!(shards, configured, "configured shard count ignored: it is fixed at bootstrap");
+            tracing::warn!(shards, configured, "configured shard count ignored: it is fixed at bootstrap or restore");
             config.shards = shards;
             config.check()?;
         }
@@ -132,7 +148,10 @@ impl MetaNode {
 
         let config = Arc::new(config);
         let groups = Arc::new(Groups::new(directory, shards.into()));
-        spawn_memory_tasks(&config, &groups, &liveness, &mut tasks);
+        let upgrader = Upgrader::start(Arc::clone(&config), host.clone(), Arc::clone(&groups), &mut tasks);
+        let holders = Arc::new(Holders::new(Arc::clone(&config), Arc::clone(&groups)));
+        spawn_memory_tasks(&config, &groups, &liveness, &holders, &mut tasks);
+        spawn_copy_tasks(&config, repair, &groups, &liveness, &holders, &mut tasks);
 
         let health = Arc::new(Health::new());
         let leaderships = Arc::new(Leaderships::new(Arc::clone(&config), host.clone(), Arc::clone(&groups)));
@@ -165,8 +184,24 @@ impl MetaNode {
             Arc::clone(&health),
             Arc::clone(&gate),
         ));
-        let allocator = Allocator::new(Arc::clone(&config), Arc::clone(&groups), Arc::clone(&liveness));
-        let control = ControlService::new(Arc::clone(&gate), Arc::clone(&config), Arc::clone(&groups), allocator);
+        let journals = Journals::new(Arc::clone(&groups), Arc::clone(&liveness), holders);
+        let allocator = Arc::new(Allocator::new(
+            Arc::clone(&config),
+            Arc::clone(&groups),
+            Arc::clone(&liveness),
+            journals,
+            Arc::clone(&upgrader),
+        ));
+        let durability = DurabilityService::new(
+            Arc::clone(&gate),
+            repair,
+            Arc::clone(&groups),
+            Arc::clone(&liveness),
+            Arc::clone(&allocator),
+            Arc::clone(&upgrader),
+        );
+        let control =
+            ControlService::new(Arc::clone(&gate), Arc::clone(&config), Arc::clone(&groups), allocator, upgrader);
         let registry = RegistryService::new(Arc::clone(&gate), Arc::clone(&config), Arc::clone(&groups), liveness);
         let admin = AdminService::new(
             Arc::clone(&gate),
@@ -189,6 +224,10 @@ impl MetaNode {
             .add_service(InterceptedService::new(host.service(), authenticate_peer(Arc::clone(&groups.directory))))
             .add_service(InterceptedService::new(
                 ControlServer::new(control).max_decoding_message_size(MESSAGE_BYTES_MAX),
+                Check,
+            ))
+            .add_service(InterceptedService::new(
+                DurabilityServer::new(durability).max_decoding_message_size(MESSAGE_BYTES_MAX),
                 Check,
             ))
             .add_service(InterceptedService::new(
@@ -299,16 +338,37 @@ fn spawn_memory_tasks(
     config: &Arc<MetaConfig>,
     groups: &Arc<Groups>,
     liveness: &Arc<NodeLiveness>,
+    holders: &Arc<Holders>,
     tasks: &mut JoinSet<()>,
 ) {
     tasks.spawn(lending::run_lender(Arc::clone(&groups.directory), Arc::clone(&groups.shards)));
     let may_evict = config.eviction.low > 0;
     tasks.spawn(lending::run_reclaimer(Arc::clone(&groups.directory), Arc::clone(&groups.shards), may_evict));
-    let mover = Arc::new(Mover::new(Arc::clone(config), Arc::clone(groups), Arc::clone(liveness)));
+    let mover = Arc::new(Mover::new(Arc::clone(config), Arc::clone(groups), Arc::clone(liveness), Arc::clone(holders)));
     let evictor = Arc::new(Evictor::new(config.eviction, Arc::clone(groups), Arc::clone(&mover)));
     for index in 0..groups.shards.len() {
         tasks.spawn(Arc::clone(&evictor).run(index));
         tasks.spawn(Arc::clone(&mover).compact(index));
+    }
+}
+
+/// Starts loading and repair for every shard.
+fn spawn_copy_tasks(
+    config: &Arc<MetaConfig>,
+    repair: RepairConfig,
+    groups: &Arc<Groups>,
+    liveness: &Arc<NodeLiveness>,
+    holders: &Arc<Holders>,
+    tasks: &mut JoinSet<()>,
+) {
+    for index in 0..groups.shards.len() {
+        let loader =
+            Loader::new(Arc::clone(config), Arc::clone(groups), Arc::clone(liveness), Arc::clone(holders), index);
+        tasks.spawn(Arc::new(loader).run());
+        let replenisher =
+            Replenisher::new(Arc::clone(config), Arc::clone(groups), Arc::clone(liveness), Arc::clone(holders));
+        let repairer = Repairer::new(repair, Arc::clone(groups), Arc::clone(liveness), Arc::clone(holders), index);
+        tasks.spawn(repairer.run(replenisher));
     }
 }
 

@@ -9,12 +9,17 @@ use crate::{
     hosted::Hosted,
     leases, lending,
     machine::{ApplyHook, Replicated, StateMachine},
+    service,
     shard::HostedShard,
 };
 use quarry_meta_state::{
     Directory, Entry, RequestRefusal, Shard,
     directory::{DirectoryCommand, DirectoryOutcome},
-    shard::{GrantRequest, Settings, ShardCommand, ShardOutcome, plan::Bounds},
+    shard::{
+        GrantRequest, Settings, ShardCommand, ShardOutcome,
+        durable::{Report, StaleReport, Terms, Verdict},
+        plan::Bounds,
+    },
 };
 use quarry_proto::refusal::Refusal;
 use quarry_raft::{Group, GroupId, GroupStatus, Host, LogIndex, RaftError, RaftNodeId};
@@ -177,21 +182,36 @@ impl SimMeta {
         request: GrantRequest,
         deadline: Instant,
     ) -> Result<Done<ShardOutcome>, Refusal> {
+        self.grant_with(shard, request, None, &BTreeSet::new(), deadline).await
+    }
+
+    /// Like [`SimMeta::grant`], on nodes other than `avoid`. A durable namespace requires `terms`.
+    ///
+    /// # Errors
+    /// [`Refusal`].
+    pub async fn grant_with(
+        &self,
+        shard: ShardId,
+        request: GrantRequest,
+        terms: Option<Terms>,
+        avoid: &BTreeSet<NodeId>,
+        deadline: Instant,
+    ) -> Result<Done<ShardOutcome>, Refusal> {
         let shard = self.shard(shard);
         shard.hosted.leads()?;
         loop {
             let bounds = Bounds {
-                avoid: BTreeSet::new(),
+                avoid: avoid.clone(),
                 draining_extents: shard.reclaim.draining(),
                 lendable: Arc::new(self.directory.read(Directory::unlent)),
                 eviction_disabled: false,
                 cap_slab_size: true,
             };
-            let plan_request = GrantPlanRequest { meta: self.node, request: request.clone(), bounds };
+            let plan_request = GrantPlanRequest { meta: self.node, request: request.clone(), bounds, terms };
             let done = match shard.hosted.plan(plan_request, deadline).await.map_err(GrantError::into_refusal) {
                 Err(Refusal::NoSpace(shortage)) => {
                     let bytes = u64::from(request.slot_size.0);
-                    let nodes = shard.hosted.read(|state| state.lacks_place(bytes, &BTreeSet::new()));
+                    let nodes = shard.hosted.read(|state| state.lacks_place(bytes, avoid));
                     lending::request_extents(shard, &nodes, bytes, deadline).await?;
                     if self.directory.read(|directory| directory.unlent().keys().any(|node| nodes.contains(node)))
                         && lending::wait_for_room(shard, &nodes, bytes, deadline).await
@@ -209,6 +229,21 @@ impl SimMeta {
                 _ => return Ok(Done { at: done.at, outcome: done.outcome }),
             }
         }
+    }
+
+    /// Answers a data node's report as `ReportPages` does, without a log entry if it changes nothing.
+    ///
+    /// # Errors
+    /// [`Refusal`].
+    pub async fn report(
+        &self,
+        shard: ShardId,
+        report: Report,
+        deadline: Instant,
+    ) -> Result<Result<Vec<Verdict>, StaleReport>, Refusal> {
+        let shard = self.shard(shard);
+        shard.hosted.leads()?;
+        service::answer_report(shard, report, deadline).await
     }
 
     /// Reads a shard as its leader, with a lease of at most `wanted`.

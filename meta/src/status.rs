@@ -12,7 +12,7 @@ use crate::{
     messages::{data_node, namespace},
 };
 use quarry_meta_state::{
-    Directory, Shard,
+    Directory, SNAPSHOT_VERSION, Shard,
     directory::{RegionState, Standing},
 };
 use quarry_proto::{counters::Counters, v1};
@@ -69,6 +69,7 @@ impl StatusReporter {
                     standing: standing(directory.node(NodeId(info.node)).map(|it| it.standing)).into(),
                     host: labels(info.node).host,
                     zone: labels(info.node).zone,
+                    journal: self.liveness.journal(NodeId(info.node)),
                 }
             });
             let neediest = directory.namespaces().max_by_key(|it| (it.policy.least, it.policy.copies)).map(namespace);
@@ -101,6 +102,8 @@ impl StatusReporter {
             neediest,
             node_silence_ms: millis(self.config.node_silence),
             draining: self.host.is_draining(),
+            durable: self.groups.shards.iter().filter_map(|shard| shard.hosted.read(durable_status)).collect(),
+            state_version_read: SNAPSHOT_VERSION.into(),
         }
     }
 }
@@ -163,8 +166,25 @@ fn space(state: &Shard) -> Vec<v1::SpaceStatus> {
     }
     rows[0].grants = state.live_grants() as u64;
     rows[0].keys = state.values() as u64;
+    rows[0].short_values = state.short_values() as u64;
     rows[0].pins = state.pins() as u64;
     rows
+}
+
+/// The census of a shard at state version 7.
+fn durable_status(state: &Shard) -> Option<v1::DurableStatus> {
+    let census = state.is_durable_enabled().then(|| state.census())?;
+    Some(v1::DurableStatus {
+        shard: state.id().0,
+        values: census.values,
+        under_replicated: census.under_replicated,
+        waiting: census.waiting,
+        lost: census.lost,
+        orphans: census.orphans,
+        orders: census.orders,
+        expired: census.expired,
+        recovering: census.recovering.iter().map(|node| node.0).collect(),
+    })
 }
 
 fn standing(it: Option<Standing>) -> v1::Standing {

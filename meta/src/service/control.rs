@@ -13,12 +13,13 @@ use crate::{
     groups::Groups,
     messages::{self, namespace},
     rpc::{self, not_bootstrapped, unexpected_outcome},
+    upgrade::Upgrader,
 };
 use futures::future::join_all;
 use quarry_meta_state::{
     Directory,
     directory::{DirectoryCommand, DirectoryOutcome, Policy, namespaces::NamespaceRefusal},
-    shard::{DeleteKey, DeleteRefusal, SealRefusal, ShardCommand, ShardOutcome},
+    shard::{DeleteKey, DeleteRefusal, SealRefusal, ShardCommand, ShardOutcome, durable::Terms},
 };
 use quarry_proto::{
     convert,
@@ -47,7 +48,8 @@ pub(crate) struct ControlService {
     gate: Arc<Gate>,
     config: Arc<MetaConfig>,
     groups: Arc<Groups>,
-    allocator: Allocator,
+    allocator: Arc<Allocator>,
+    upgrader: Arc<Upgrader>,
 }
 
 impl ControlService {
@@ -55,9 +57,10 @@ impl ControlService {
         gate: Arc<Gate>,
         config: Arc<MetaConfig>,
         groups: Arc<Groups>,
-        allocator: Allocator,
+        allocator: Arc<Allocator>,
+        upgrader: Arc<Upgrader>,
     ) -> Self {
-        Self { gate, config, groups, allocator }
+        Self { gate, config, groups, allocator, upgrader }
     }
 }
 
@@ -72,7 +75,7 @@ impl Control for ControlService {
         request: Request<v1::CreateNamespaceRequest>,
     ) -> Result<Response<v1::CreateNamespaceReply>, Status> {
         let deadline = self.gate.deadline(&request);
-        self.gate.call(create_namespace(&self.groups, request.into_inner(), deadline)).await
+        self.gate.call(create_namespace(&self.groups, &self.upgrader, request.into_inner(), deadline)).await
     }
 
     async fn grant(&self, request: Request<v1::GrantRequest>) -> Result<Response<v1::GrantReply>, Status> {
@@ -81,7 +84,7 @@ impl Control for ControlService {
         self.gate
             .call(async {
                 caller.is_writer(convert::writer_id(&request.get_ref().writer)?, "Grant")?;
-                self.allocator.grant(request.into_inner(), deadline).await
+                self.allocator.grant(request.into_inner(), Terms::default(), deadline).await
             })
             .await
     }
@@ -174,15 +177,12 @@ fn describe(config: &MetaConfig, groups: &Groups, request: v1::DescribeRequest) 
 
 async fn create_namespace(
     groups: &Groups,
+    upgrader: &Upgrader,
     request: v1::CreateNamespaceRequest,
     deadline: Instant,
 ) -> Result<v1::CreateNamespaceReply, Refusal> {
     let (request_id, name) = (request_id(request.request, 0)?, request.name);
     let class = convert::class(request.class)?;
-    if class == Class::Durable {
-        let expected = "cache: durable namespaces need journals, which this build does not have";
-        return Err(Refusal::malformed("class", expected, "durable"));
-    }
     let mut policy = Policy::new(class, parse_u8("copies", request.copies)?);
     if request.least != 0 {
         policy.least = parse_u8("least", request.least)?;
@@ -195,6 +195,10 @@ async fn create_namespace(
     if let Some(found) = policy.quota_bytes.filter(|quota| copies_fit && *quota < least) {
         let expected = format_args!("0, or at least {least}: each of {shards} shards allows an even share of it");
         return Err(Refusal::malformed("quota_bytes", expected, found));
+    }
+    if class == Class::Durable {
+        groups.directory.leads()?;
+        upgrader.check_members(deadline).await?;
     }
     let command = DirectoryCommand::CreateNamespace { request: request_id, name: name.clone(), policy };
     let done = groups.directory.propose(command, deadline).await?;

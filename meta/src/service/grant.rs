@@ -1,17 +1,23 @@
-//! `Grant`: allocates a slab, and starts lending, eviction or compaction if there is no room for it.
+//! `Grant` and `GrantWith`: allocate a slab, and start lending, eviction or compaction if there is no room for it.
 
 use super::validate::request_id;
 use crate::{
     config::MetaConfig,
     grants::{self, GrantError, GrantPlanRequest, sign},
     groups::Groups,
+    journals::{Admission, Journals},
     lending,
     liveness::NodeLiveness,
     messages, metrics,
     rpc::{self, unexpected_outcome},
     shard::HostedShard,
+    upgrade::Upgrader,
 };
-use quarry_meta_state::shard::{GrantRequest, ShardOutcome, Shortage, plan::Bounds};
+use quarry_meta_state::{
+    Shard,
+    directory::Policy,
+    shard::{GrantRequest, ShardOutcome, Shortage, durable::Terms, plan::Bounds},
+};
 use quarry_proto::{convert, refusal::Refusal, v1};
 use quarry_wire::{
     grant::Grant,
@@ -20,26 +26,41 @@ use quarry_wire::{
     units::{SlotCount, SlotSize, millis},
 };
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 
 /// How long a grant waits for eviction to free part of an exhausted quota.
 const QUOTA_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause before a stale plan is retried.
 const REPLAN_PAUSE: Duration = Duration::from_millis(5);
+/// How long a durable grant waits for other writers to return their slabs.
+const SLAB_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Plans, proposes and signs grants.
 pub(crate) struct Allocator {
     config: Arc<MetaConfig>,
     groups: Arc<Groups>,
     liveness: Arc<NodeLiveness>,
+    journals: Journals,
+    upgrader: Arc<Upgrader>,
 }
 
 impl Allocator {
-    pub(crate) const fn new(config: Arc<MetaConfig>, groups: Arc<Groups>, liveness: Arc<NodeLiveness>) -> Self {
-        Self { config, groups, liveness }
+    pub(crate) const fn new(
+        config: Arc<MetaConfig>,
+        groups: Arc<Groups>,
+        liveness: Arc<NodeLiveness>,
+        journals: Journals,
+        upgrader: Arc<Upgrader>,
+    ) -> Self {
+        Self { config, groups, liveness, journals, upgrader }
     }
 
-    pub(super) async fn grant(&self, request: v1::GrantRequest, deadline: Instant) -> Result<v1::GrantReply, Refusal> {
+    pub(super) async fn grant(
+        &self,
+        request: v1::GrantRequest,
+        terms: Terms,
+        deadline: Instant,
+    ) -> Result<v1::GrantReply, Refusal> {
         let shard = self.groups.shard(ShardId(request.shard))?;
         shard.hosted.leads()?;
         shard.catch_up(request.seen, deadline).await?;
@@ -52,7 +73,13 @@ impl Allocator {
             slots: SlotCount(request.slots),
             ttl,
         };
-        let granted = self.plan_grant(shard, &grant_request, &request.avoid, deadline).await;
+        let granted = match shard.hosted.read(|state| policy_under(state, grant_request.namespace, terms))? {
+            None => self.plan_grant(shard, &grant_request, None, &request.avoid, deadline).await,
+            // Boxed, so that the future of a `cache` grant stays small.
+            Some(policy) => {
+                Box::pin(self.grant_durable(shard, &grant_request, terms, policy, &request.avoid, deadline)).await
+            }
+        };
         if let Err(GrantError::Memory(_) | GrantError::Quota(_)) = &granted {
             shard.moves.report_shortage(grant_request.slot_size);
         }
@@ -76,11 +103,79 @@ impl Allocator {
         })
     }
 
+    /// Grants a slab on the best journals, or on any journal with room if the best ones lack memory.
+    async fn grant_durable(
+        &self,
+        shard: &HostedShard,
+        grant_request: &GrantRequest,
+        terms: Terms,
+        policy: Policy,
+        unreachable: &[u64],
+        deadline: Instant,
+    ) -> Result<(Grant, u64), GrantError> {
+        self.upgrader.ensure_enabled(shard, deadline).await?;
+        let candidates = self.journals.candidates(shard, policy, grant_request.slot_size, deadline).await?;
+        let unreachable = unreachable.iter().copied().map(NodeId).collect();
+        let [best, all] =
+            [policy.copies.into(), usize::MAX].map(|count| candidates.best(count, grant_request.slots, &unreachable));
+        let least = usize::from(policy.least.max(1));
+        match self.grant_on(shard, grant_request, terms, &best, least, deadline).await {
+            Err(error) if error.is_placement() && best != all => {
+                self.grant_on(shard, grant_request, terms, &all, least, deadline).await
+            }
+            granted => granted,
+        }
+    }
+
+    /// Grants a durable slab on at least `least` of the admitted nodes.
+    ///
+    /// Bulk slabs are free again as soon as their pages are synced, long before the grant expiry that the planner
+    /// reports. While the shard has writers, the grant therefore waits here for the next free range.
+    async fn grant_on(
+        &self,
+        shard: &HostedShard,
+        grant_request: &GrantRequest,
+        terms: Terms,
+        admission: &Admission,
+        least: usize,
+        deadline: Instant,
+    ) -> Result<(Grant, u64), GrantError> {
+        let request = GrantRequest { slots: admission.slots, ..grant_request.clone() };
+        let excluded: Vec<u64> = self.groups.data_nodes().difference(&admission.nodes).map(|node| node.0).collect();
+        let fits = |state: &Shard| {
+            let (bytes, draining) = (request.slot_size.0.into(), shard.reclaim.draining());
+            admission.nodes.iter().filter(|node| state.has_place_on(**node, bytes, &draining)).count() >= least
+        };
+        let may_fit = |state: &Shard| admission.nodes.len() >= least && (state.is_written() || fits(state));
+        let now = Instant::now();
+        let until = now + SLAB_TIMEOUT.min(deadline.saturating_duration_since(now) / 3);
+        let mut turn = None;
+        loop {
+            let error = match self.plan_grant(shard, &request, Some(terms), &excluded, deadline).await {
+                Err(error) if error.is_placement() && shard.hosted.read(may_fit) => error,
+                granted => return granted,
+            };
+            shard
+                .eviction
+                .report_memory_shortage(Shortage { namespace: request.namespace, slot_size: request.slot_size });
+            if turn.is_some() {
+                // The range that seemed free may belong to a grant that is not applied yet.
+                sleep(REPLAN_PAUSE).await;
+            } else {
+                turn = timeout_at(until, shard.slab_queue.lock()).await.ok();
+            }
+            if until <= Instant::now() || !shard.hosted.wait_for(until, fits).await {
+                return Err(error.retry_after(REPLAN_PAUSE));
+            }
+        }
+    }
+
     /// Returns the grant and the log time of its entry.
     async fn plan_grant(
         &self,
         shard: &HostedShard,
         grant_request: &GrantRequest,
+        terms: Option<Terms>,
         unreachable: &[u64],
         deadline: Instant,
     ) -> Result<(Grant, u64), GrantError> {
@@ -88,8 +183,12 @@ impl Allocator {
         let quota_deadline = deadline.min(Instant::now() + QUOTA_TIMEOUT);
         loop {
             let bounds = self.bounds(shard, unreachable);
-            let plan_request =
-                GrantPlanRequest { meta: self.config.node, request: grant_request.clone(), bounds: bounds.clone() };
+            let plan_request = GrantPlanRequest {
+                meta: self.config.node,
+                request: grant_request.clone(),
+                bounds: bounds.clone(),
+                terms,
+            };
             let done = match shard.hosted.plan(plan_request, deadline).await {
                 Err(refusal) if refusal.is_reclaimable_quota() => {
                     if wait_for_quota(shard, shortage, quota_deadline).await {
@@ -190,6 +289,21 @@ impl Allocator {
             cap_slab_size: true,
         }
     }
+}
+
+/// The policy of a durable namespace as `terms` change it. Returns `None` for another namespace, which takes no terms.
+fn policy_under(state: &Shard, namespace: NamespaceId, terms: Terms) -> Result<Option<Policy>, Refusal> {
+    let policy = grants::durable_policy(state, namespace);
+    if policy.is_some() || terms == Terms::default() {
+        return Ok(policy.map(|policy| terms.applied_to(policy)));
+    }
+    Err(match state.namespace(namespace) {
+        Some(known) => {
+            let expected = format_args!("unset in the cache namespace {:?}", known.name);
+            Refusal::malformed("options", expected, "copies, hold or bulk, which need a durable namespace")
+        }
+        None => Refusal::UnknownNamespace(v1::UnknownNamespace { id: namespace.0, name: String::new() }),
+    })
 }
 
 /// Reports a quota shortage and waits for eviction to resolve it. Returns false on timeout.

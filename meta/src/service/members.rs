@@ -8,13 +8,15 @@ use crate::{
     config::MetaConfig,
     groups::Groups,
     marks,
-    member_change::{LAG_MAX, PEER_TIMEOUT, removed, voters_with},
-    peers::{check_group_count, collect_statuses, fetch_status},
+    member_change::{LAG_MAX, removed, voters_with},
+    peers::{check_group_count, collect_statuses, fetch_status, peer_deadline},
     rpc::{not_bootstrapped, unexpected_outcome},
+    upgrade,
 };
 use quarry_meta_state::{
     Directory,
     directory::{DirectoryCommand, DirectoryOutcome, MemberChange, Standing, members::MemberRefusal},
+    shard::durable::HeldPages,
 };
 use quarry_proto::{
     convert::{self, required},
@@ -145,6 +147,7 @@ async fn admit_joining(
         other => other,
     })?;
     check_group_count(groups, &status)?;
+    upgrade::check_joining(groups, address, &status)?;
     let has_log = status.groups.iter().any(|group| group.last_log > 0);
     if held.is_none() && has_log && !belongs_to_cluster(config, groups, &status) {
         let why = format!(
@@ -192,12 +195,6 @@ async fn mark_joining(
 
 fn lost_folder(node: NodeId) -> Refusal {
     Refusal::node_refused(Reason::AlreadyMember, node.0, marks::lost_folder_advice(node))
-}
-
-/// The deadline for a call to a peer, early enough to report a timeout to the caller.
-fn peer_deadline(deadline: Instant) -> Instant {
-    let now = Instant::now();
-    now + PEER_TIMEOUT.min(deadline.saturating_duration_since(now) / 2)
 }
 
 /// Whether the node's Raft data belongs to this cluster and generation, as after an interrupted or cancelled addition.
@@ -301,8 +298,9 @@ fn refused(refusal: &MemberRefusal) -> Refusal {
 
 /// Sets the standing of a data node and counts its copies.
 ///
-/// Without `force`, a node that holds the last copy of a value cannot be decommissioned. That count includes all
-/// commits before the call, but misses a copy lost on another node between the count and the proposal.
+/// Without `force`, a node cannot be decommissioned while it holds the last copy of a value, or a page that a durable
+/// value needs. The counts include all commits before the call, but miss a copy lost on another node between the count
+/// and the proposal.
 pub(super) async fn set_standing(
     config: &MetaConfig,
     groups: &Groups,
@@ -327,7 +325,11 @@ pub(super) async fn set_standing(
         return Ok(reply);
     }
     let already = groups.directory.read(|directory| directory.node(node).map(|it| it.standing));
-    if guards_last_copies && last_copies > 0 && already != Some(Standing::Decommissioned) {
+    let is_guarded = guards_last_copies && already != Some(Standing::Decommissioned);
+    if is_guarded {
+        check_evacuated(groups, node)?;
+    }
+    if is_guarded && last_copies > 0 {
         let why = format!("{last_copies} values have their last copy on {node}: drain it and wait, or force it");
         return Err(Refusal::node_refused(Reason::LastCopies, node.0, why));
     }
@@ -336,13 +338,47 @@ pub(super) async fn set_standing(
         v1::Standing::Draining => Standing::Draining,
         v1::Standing::Decommissioned => Standing::Decommissioned,
     };
+    let held = pages_on(groups, node);
     match groups.directory.propose(DirectoryCommand::SetStanding { node, standing }, deadline).await?.outcome {
         DirectoryOutcome::Node(Ok(_)) => {
             tracing::info!(%node, standing = standing.name(), "data node standing set");
+            if standing == Standing::Decommissioned {
+                log_abandoned(node, held);
+            }
             Ok(reply)
         }
         DirectoryOutcome::Node(Err(refusal)) => Err(node_refused(refusal)),
         other => Err(unexpected_outcome(&other)),
+    }
+}
+
+/// Checks that no durable value needs a page on `node`, and that no open grant can add one.
+fn check_evacuated(groups: &Groups, node: NodeId) -> Result<(), Refusal> {
+    // Grants are counted first, because a grant can end by committing a page.
+    let open: u64 = groups.shards.iter().map(|shard| shard.hosted.read(|state| state.open_writes_on(node))).sum();
+    let why = match pages_on(groups, node).needed {
+        0 if open == 0 => return Ok(()),
+        0 => format!("{open} grants can still write durable values to {node}: drain it and wait, or force it"),
+        needed => format!("{needed} durable values need their copy on {node}: evacuate it first, or force it"),
+    };
+    Err(Refusal::node_refused(Reason::LastCopies, node.0, why))
+}
+
+/// The pages on `node` in all shards, according to the local replicas.
+fn pages_on(groups: &Groups, node: NodeId) -> HeldPages {
+    let mut total = HeldPages::default();
+    for held in groups.shards.iter().map(|shard| shard.hosted.read(|state| state.pages_on(node))) {
+        total.pages += held.pages;
+        total.needed += held.needed;
+        total.last += held.last;
+    }
+    total
+}
+
+/// Logs the cost of giving up a node's journal for good.
+fn log_abandoned(node: NodeId, HeldPages { pages, needed, last, .. }: HeldPages) {
+    if needed > 0 {
+        tracing::warn!(%node, pages, needed, last_copies = last, "journal abandoned with pages of durable values");
     }
 }
 
@@ -372,8 +408,12 @@ pub(super) async fn forget(
     if !forgotten {
         check_data_node(groups, node)?;
     }
+    let held = pages_on(groups, node);
     match groups.directory.propose(DirectoryCommand::ForgetNode { node }, deadline).await?.outcome {
-        DirectoryOutcome::Node(Ok(_)) => Ok(v1::ForgetNodeReply {}),
+        DirectoryOutcome::Node(Ok(_)) => {
+            log_abandoned(node, held);
+            Ok(v1::ForgetNodeReply {})
+        }
         DirectoryOutcome::Node(Err(refusal)) => Err(node_refused(refusal)),
         other => Err(unexpected_outcome(&other)),
     }

@@ -2,6 +2,8 @@
 //!
 //! The reply describes the values as `Resolve` does. It may be built from a later state, because pinned values do not
 //! move. Request IDs make pins and renewals idempotent; a release needs none, because pin ids are never reused.
+//!
+//! Durable values are loaded first. One that still has no copy in memory is not pinned, and is found without copies.
 
 use super::{
     resolve::{add_directory_changes, build_reply},
@@ -12,9 +14,14 @@ use crate::{
     groups::Groups,
     messages::millis_u32,
     rpc::{self, unexpected_outcome},
+    shard::{HostedShard, loads::Demand},
 };
-use quarry_meta_state::shard::{
-    PinMiss, PinRefusal, PinRequest, Pinned, RenewRefusal, Resolved, ShardCommand, ShardOutcome,
+use quarry_meta_state::{
+    Shard,
+    shard::{
+        PinMiss, PinRefusal, PinRequest, Pinned, RenewRefusal, Resolved, ShardCommand, ShardOutcome,
+        durable::Availability,
+    },
 };
 use quarry_proto::{
     convert::{self, required},
@@ -28,8 +35,14 @@ use quarry_wire::{
     units::{LogTime, millis},
     version::Version,
 };
-use std::{collections::BTreeMap, time::Duration};
-use tokio::time::Instant;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+use tokio::time::{Instant, sleep};
+
+/// How long a pin waits for loads and for the memory that they need.
+const LOAD_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) async fn pin(groups: &Groups, request: v1::PinRequest, deadline: Instant) -> Result<v1::PinReply, Refusal> {
     let shard = groups.shard(ShardId(request.shard))?;
@@ -49,6 +62,9 @@ pub(super) async fn pin(groups: &Groups, request: v1::PinRequest, deadline: Inst
     let duration = Duration::from_millis(request.duration_ms.into());
     let command =
         PinRequest { request: request_id(request.request, 0)?, owner, namespace, keys: keys.clone(), duration };
+    if shard.hosted.read(|state| state.is_durable(namespace)) {
+        load(shard, namespace, &keys, deadline).await?;
+    }
     let done = shard.hosted.propose(ShardCommand::Pin(command), deadline).await?;
     let pinned = match done.outcome {
         ShardOutcome::Pin(Ok(pinned)) => pinned,
@@ -69,7 +85,7 @@ pub(super) async fn pin(groups: &Groups, request: v1::PinRequest, deadline: Inst
             None => Vec::new(),
         };
         let usage = Some((&shard.eviction.uses, done.at));
-        Ok(build_reply(state, &shard.trees, in_order(&keys, &pinned, kept), usage))
+        Ok(build_reply(state, &shard.trees, in_order(state, namespace, &keys, &pinned, kept), usage))
     });
     let mut values: v1::ResolveReply = values?;
     values.lease_ms = millis_u32(pinned.term.duration);
@@ -79,14 +95,54 @@ pub(super) async fn pin(groups: &Groups, request: v1::PinRequest, deadline: Inst
     Ok(v1::PinReply { pin, values: Some(values), until_ms })
 }
 
-/// The pinned values in request order. A value that has lost all its copies is `None`.
-fn in_order(keys: &[Key], pinned: &Pinned, kept: Vec<Resolved>) -> Vec<Option<Resolved>> {
+/// Loads the values that have a confirmed page but no copy in memory, as far as memory allows.
+///
+/// # Errors
+/// [`Refusal`] if a later attempt can load more of them.
+async fn load(shard: &HostedShard, namespace: NamespaceId, keys: &[Key], deadline: Instant) -> Result<(), Refusal> {
+    let now = Instant::now();
+    let until = now + LOAD_TIMEOUT.min(deadline.saturating_duration_since(now) / 2);
+    let unloaded = |state: &Shard| -> Vec<Key> {
+        let is_loadable = |key: &&Key| {
+            let located = state.locate(namespace, key, &BTreeSet::new());
+            located.is_some_and(|it| it.availability == Availability::Present && it.resident.is_empty())
+        };
+        keys.iter().filter(is_loadable).cloned().collect()
+    };
+    loop {
+        shard.loads.load(Demand::Pin, namespace, shard.hosted.read(unloaded), until).await;
+        let left = shard.hosted.read(unloaded);
+        if left.is_empty() {
+            return Ok(());
+        }
+        if until <= Instant::now() + rpc::RETRY {
+            let is_delayed = left.iter().any(|key| shard.loads.is_loading(namespace, key))
+                || shard.hosted.read(|state| state.room().values().any(|room| room.quarantined > 0));
+            let why = format!("{} values to pin are loading or waiting for memory", left.len());
+            return if is_delayed { Err(rpc::not_ready(why, rpc::RETRY)) } else { Ok(()) };
+        }
+        sleep(rpc::RETRY).await;
+    }
+}
+
+/// The pinned values in request order. A `cache` value that has lost all its copies is `None`.
+fn in_order(
+    state: &Shard,
+    namespace: NamespaceId,
+    keys: &[Key],
+    pinned: &Pinned,
+    kept: Vec<Resolved>,
+) -> Vec<Option<Resolved>> {
     let kept: BTreeMap<(Key, Version), Resolved> = (kept.into_iter())
         .filter(|value| !value.copies.is_empty())
         .map(|value| ((value.key.clone(), value.version), value))
         .collect();
     let value = |(name, outcome): (&Key, &Result<Version, PinMiss>)| {
-        outcome.ok().and_then(|version| kept.get(&(name.clone(), version)).cloned())
+        outcome.ok().and_then(|version| kept.get(&(name.clone(), version)).cloned()).or_else(|| {
+            let existed = state.is_durable(namespace) && *outcome != Err(PinMiss::NotFound);
+            // Any copy that the value has gained since is not pinned.
+            Some(Resolved { copies: Vec::new(), ..existed.then(|| state.resolve(namespace, name))?? })
+        })
     };
     keys.iter().zip(&pinned.keys).map(value).collect()
 }

@@ -3,7 +3,7 @@
 //!
 //! Both are linearizable, share read-index rounds with `Resolve`, and read at a single applied index.
 
-use super::validate::{check_namespace, key_of_shard};
+use super::validate::{check_namespace, keys_of_shard};
 use crate::{groups::Groups, rpc, shard::HostedShard};
 use quarry_meta_state::{Shard, shard::Listed};
 use quarry_proto::{convert, refusal::Refusal, v1};
@@ -26,13 +26,7 @@ pub(super) async fn exists(
 ) -> Result<v1::ExistsReply, Refusal> {
     let shard = groups.shard(ShardId(request.shard))?;
     let namespace = NamespaceId(request.namespace);
-    if request.keys.len() > KEYS_PER_CALL_MAX {
-        return Err(rpc::too_large("keys", KEYS_PER_CALL_MAX, request.keys.len()));
-    }
-    let mut keys = Vec::with_capacity(request.keys.len());
-    for bytes in &request.keys {
-        keys.push(key_of_shard(groups, shard, namespace, bytes)?);
-    }
+    let keys = keys_of_shard(groups, shard, namespace, &request.keys)?;
     let read = |state: &Shard| {
         let mut present = vec![0_u8; keys.len().div_ceil(8)];
         for (index, key) in keys.iter().enumerate() {
@@ -76,7 +70,8 @@ pub(super) async fn list(
     Ok(reply)
 }
 
-async fn at_one_index<R>(
+/// Reads the shard as its confirmed leader, after it has reached the caller's feed position.
+pub(super) async fn at_one_index<R>(
     groups: &Groups,
     shard: &HostedShard,
     seen: Option<v1::Ordinal>,

@@ -236,8 +236,10 @@ fn heartbeat(
         let is_duplicate = void.len() == reported && directory.regions_of(node).any(|region| region.state.up);
         Ok(!is_duplicate && directory.regions_of(node).next().is_some())
     })?;
+    let report_to = if request.journal.is_some() { awaiting_report(groups, node) } else { Vec::new() };
     if counts {
         liveness.record_heartbeat(node, Instant::now());
+        liveness.record_journal(node, request.journal);
     }
     Ok(v1::HeartbeatReply {
         void,
@@ -245,7 +247,18 @@ fn heartbeat(
         generation: groups.directory.read(|directory| directory.generation().0),
         groups: messages::group_infos(groups),
         metas: messages::metas(groups),
+        shards: groups.shard_count(),
+        report_to,
     })
+}
+
+/// The shards that have orders for `node` or need its inventory, according to the local replicas.
+fn awaiting_report(groups: &Groups, node: NodeId) -> Vec<u32> {
+    let awaiting = groups
+        .shards
+        .iter()
+        .filter(|shard| shard.hosted.read(|state| state.is_inventory_due(node) || state.orders(node).next().is_some()));
+    awaiting.map(|shard| shard.id.0).collect()
 }
 
 fn region_refused(refusal: RegionRefusal, region: RegionId, named: Option<Incarnation>) -> Refusal {

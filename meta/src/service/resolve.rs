@@ -3,14 +3,19 @@
 //! Calls that arrive before a read-index round starts share that round. Descriptors and the horizon are read at one
 //! applied index. A reply contains each batch and each Merkle hash only once. A leased reply records one use per slab
 //! for eviction.
+//!
+//! A leased call loads durable values that are not in memory. If that fails or is slow, they are found without copies.
 
-use super::validate::{check_namespace, key_of_shard};
+use super::validate::{check_namespace, keys_of_shard};
 use crate::{
     groups::Groups,
     leases,
     messages::{self, millis_u32},
-    rpc,
-    shard::eviction::LastUse,
+    shard::{
+        HostedShard,
+        eviction::LastUse,
+        loads::{Demand, READ_WAIT_MAX},
+    },
     tree::{Tree, TreeCache},
 };
 use quarry_meta_state::{
@@ -22,7 +27,6 @@ use quarry_wire::{
     ids::{NamespaceId, Ordinal, ShardId},
     key::Key,
     keyring::Keyring,
-    limits::KEYS_PER_CALL_MAX,
     units::LogTime,
 };
 use std::{
@@ -39,13 +43,7 @@ pub(super) async fn resolve(
 ) -> Result<v1::ResolveReply, Refusal> {
     let shard = groups.shard(ShardId(request.shard))?;
     let namespace = NamespaceId(request.namespace);
-    if request.keys.len() > KEYS_PER_CALL_MAX {
-        return Err(rpc::too_large("keys", KEYS_PER_CALL_MAX, request.keys.len()));
-    }
-    let mut keys = Vec::with_capacity(request.keys.len());
-    for bytes in &request.keys {
-        keys.push(key_of_shard(groups, shard, namespace, bytes)?);
-    }
+    let keys = keys_of_shard(groups, shard, namespace, &request.keys)?;
     groups.ensure_bootstrapped()?;
     let mut reply = if request.stale {
         shard.hosted.read(|state| resolve_keys(state, &shard.trees, namespace, &keys, None))
@@ -53,16 +51,16 @@ pub(super) async fn resolve(
         shard.hosted.leads()?;
         shard.catch_up(request.seen, deadline).await?;
         let wanted = Duration::from_millis(request.lease_ms.into());
-        if !wanted.is_zero() {
-            shard.horizon.ensure_covers(&shard.hosted, wanted, deadline).await?;
+        let reply = resolve_leased(shard, namespace, &keys, wanted, deadline).await?;
+        let is_unloaded = |item: &v1::Resolved| item.found && item.copies.is_empty();
+        if wanted.is_zero() || !reply.items.iter().any(is_unloaded) {
+            reply
+        } else {
+            let unloaded = keys.iter().zip(&reply.items).filter(|(_, item)| is_unloaded(item));
+            let unloaded = unloaded.map(|(key, _)| key.clone()).collect();
+            shard.loads.load(Demand::Read, namespace, unloaded, load_deadline(wanted, deadline)).await;
+            resolve_leased(shard, namespace, &keys, wanted, deadline).await?
         }
-        let read = |state: &Shard, now: LogTime| {
-            let lease = leases::lease(wanted, state.horizon(), now);
-            let usage = (!lease.is_zero()).then_some((&shard.eviction.uses, now));
-            let lease_ms = millis_u32(lease);
-            v1::ResolveReply { lease_ms, ..resolve_keys(state, &shard.trees, namespace, &keys, usage) }
-        };
-        shard.hosted.read_linearized(deadline, read).await?
     };
     if reply.items.iter().all(|item| !item.found) {
         // Any hit proves that the namespace exists, so only a complete miss needs this check.
@@ -70,6 +68,31 @@ pub(super) async fn resolve(
     }
     add_directory_changes(groups, &mut reply, request.seen);
     Ok(reply)
+}
+
+async fn resolve_leased(
+    shard: &HostedShard,
+    namespace: NamespaceId,
+    keys: &[Key],
+    wanted: Duration,
+    deadline: Instant,
+) -> Result<v1::ResolveReply, Refusal> {
+    if !wanted.is_zero() {
+        shard.horizon.ensure_covers(&shard.hosted, wanted, deadline).await?;
+    }
+    let read = |state: &Shard, now: LogTime| {
+        let lease = leases::lease(wanted, state.horizon(), now);
+        let usage = (!lease.is_zero()).then_some((&shard.eviction.uses, now));
+        let lease_ms = millis_u32(lease);
+        v1::ResolveReply { lease_ms, ..resolve_keys(state, &shard.trees, namespace, keys, usage) }
+    };
+    shard.hosted.read_linearized(deadline, read).await
+}
+
+/// When to stop waiting for loads. The caller needs most of its time to read, and its lease runs from its request.
+fn load_deadline(lease: Duration, deadline: Instant) -> Instant {
+    let now = Instant::now();
+    now + READ_WAIT_MAX.min(lease.min(deadline.saturating_duration_since(now)) / 4)
 }
 
 /// Adds the revocation number and the directory's changes after `seen` to a reply.

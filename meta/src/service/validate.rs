@@ -1,7 +1,11 @@
 //! Request validation and refusals that several handlers share.
 
-use crate::{groups::Groups, rpc::not_bootstrapped, shard::HostedShard};
-use quarry_meta_state::{Directory, RequestId, directory::nodes::NodeRefusal};
+use crate::{
+    groups::Groups,
+    rpc::{self, not_bootstrapped},
+    shard::HostedShard,
+};
+use quarry_meta_state::{Directory, RequestId, directory::nodes::NodeRefusal, shard::durable::Terms};
 use quarry_proto::{
     convert::{self, required},
     refusal::Refusal,
@@ -10,8 +14,10 @@ use quarry_proto::{
 use quarry_wire::{
     ids::{NamespaceId, NodeId},
     key::Key,
-    units::LogTime,
+    limits::{COPIES_MAX, HOLD_MAX, KEYS_PER_CALL_MAX},
+    units::{LogTime, millis},
 };
+use std::time::Duration;
 
 /// Parses a request ID. `part` distinguishes the commands of a request that was split.
 pub(super) fn request_id(message: Option<v1::RequestId>, part: u64) -> Result<RequestId, Refusal> {
@@ -38,6 +44,40 @@ pub(super) fn key_of_shard(
         return Err(Refusal::WrongShard(v1::WrongShard { expected: expected.0, found: shard.id.0 }));
     }
     Ok(key)
+}
+
+/// Parses the keys of a read.
+pub(super) fn keys_of_shard(
+    groups: &Groups,
+    shard: &HostedShard,
+    namespace: NamespaceId,
+    keys: &[bytes::Bytes],
+) -> Result<Vec<Key>, Refusal> {
+    if keys.len() > KEYS_PER_CALL_MAX {
+        return Err(rpc::too_large("keys", KEYS_PER_CALL_MAX, keys.len()));
+    }
+    let mut parsed = Vec::with_capacity(keys.len());
+    for bytes in keys {
+        parsed.push(key_of_shard(groups, shard, namespace, bytes)?);
+    }
+    Ok(parsed)
+}
+
+/// Parses the options of a durable grant.
+pub(super) fn terms(
+    &v1::GrantWithRequest { copies, hold_ms, bulk, .. }: &v1::GrantWithRequest,
+) -> Result<Terms, Refusal> {
+    let Some(copies) = u8::try_from(copies).ok().filter(|copies| usize::from(*copies) <= COPIES_MAX) else {
+        return Err(Refusal::malformed("copies", format_args!("at most {COPIES_MAX}"), copies));
+    };
+    if hold_ms > millis(HOLD_MAX) {
+        return Err(Refusal::malformed("hold_ms", format_args!("at most {}", millis(HOLD_MAX)), hold_ms));
+    }
+    Ok(Terms {
+        copies: (copies > 0).then_some(copies),
+        hold: (hold_ms > 0).then(|| Duration::from_millis(hold_ms)),
+        bulk,
+    })
 }
 
 /// Checks that the namespace exists.

@@ -3,6 +3,7 @@
 //! Request handlers and background tasks communicate through this state. It is lost when the process ends.
 
 pub(crate) mod eviction;
+pub(crate) mod loads;
 mod moves;
 pub(crate) mod reclaim;
 
@@ -13,6 +14,7 @@ use crate::{
     tree::TreeCache,
 };
 use eviction::Eviction;
+use loads::LoadQueue;
 use moves::MoveState;
 use quarry_meta_state::{
     Shard,
@@ -22,12 +24,12 @@ use quarry_proto::{refusal::Refusal, v1};
 use quarry_wire::ids::{FeedNumber, GrantId, ShardId};
 use reclaim::ReclaimState;
 use std::sync::Arc;
-use tokio::time::Instant;
+use tokio::{sync::Mutex, time::Instant};
 
 /// Maximum victims in one eviction command.
 pub(crate) const VICTIMS_MAX: usize = 256;
 
-/// A shard's replica and the local state for leases, proofs, eviction, moves and reclaiming.
+/// A shard's replica and the local state for leases, proofs, eviction, moves, loads and reclaiming.
 pub(crate) struct HostedShard {
     pub(crate) id: ShardId,
     pub(crate) hosted: Arc<Hosted<Shard>>,
@@ -36,6 +38,9 @@ pub(crate) struct HostedShard {
     pub(crate) eviction: Eviction,
     pub(crate) moves: MoveState,
     pub(crate) reclaim: ReclaimState,
+    pub(crate) loads: LoadQueue,
+    /// Queues the durable grants that wait for memory, so that a freed slab does not make all of them plan again.
+    pub(crate) slab_queue: Mutex<()>,
 }
 
 impl HostedShard {
@@ -48,6 +53,8 @@ impl HostedShard {
             eviction: Eviction::default(),
             moves: MoveState::default(),
             reclaim: ReclaimState::default(),
+            loads: LoadQueue::default(),
+            slab_queue: Mutex::default(),
         }
     }
 

@@ -4,7 +4,10 @@ use quarry_meta::{MetaConfig, MetaNode, Timing};
 use quarry_proto::{
     protocol::Announce,
     refusal::Refusal,
-    v1::{self, admin_client::AdminClient, control_client::ControlClient, registry_client::RegistryClient},
+    v1::{
+        self, admin_client::AdminClient, control_client::ControlClient, durability_client::DurabilityClient,
+        registry_client::RegistryClient,
+    },
 };
 use quarry_trust::Trust;
 use quarry_wire::{
@@ -124,6 +127,9 @@ impl Node {
     }
     pub(crate) fn control(&self) -> ControlClient<Link> {
         ControlClient::new(self.link())
+    }
+    pub(crate) fn durability(&self) -> DurabilityClient<Link> {
+        DurabilityClient::new(self.link())
     }
     pub(crate) fn registry(&self) -> RegistryClient<Link> {
         RegistryClient::new(self.link())

@@ -34,6 +34,8 @@ pub(crate) struct DataNode {
     address: String,
     /// The advertised failure domain.
     pub(crate) zone: String,
+    /// The journal status in heartbeats.
+    pub(crate) journal: Option<v1::JournalStatus>,
     heartbeats: JoinSet<()>,
 }
 
@@ -60,7 +62,7 @@ impl DataNode {
         let id = NodeId(id);
         let (key, certificate) = identity(id, Role::DataNode);
         let (incarnation, heartbeats, zone) = (Incarnation::default(), JoinSet::new(), String::new());
-        let mut node = Self { id, key, certificate, incarnation, address, zone, heartbeats };
+        let mut node = Self { id, key, certificate, incarnation, address, zone, journal: None, heartbeats };
         node.register(cluster, unique_number().into()).await;
         node.record(cluster).await.unwrap();
         node.start_heartbeats(cluster);
@@ -113,7 +115,7 @@ impl DataNode {
 
     pub(crate) fn heartbeat(&self) -> v1::HeartbeatRequest {
         let region = v1::RegionLife { region: Some(self.region().into()), incarnation: Some(self.incarnation.into()) };
-        v1::HeartbeatRequest { node: self.id.0, regions: vec![region], seen: None }
+        v1::HeartbeatRequest { node: self.id.0, regions: vec![region], seen: None, journal: self.journal.clone() }
     }
 
     /// Sends heartbeats to every node until [`DataNode::stop_heartbeats`].

@@ -40,19 +40,24 @@ enum Behaviour {
     Refuses,
 }
 
-/// A data node server that implements only `MoveCopies`.
+/// A data node server that implements only `MoveCopies` and the journal of `NodeStatus`.
 #[derive(Clone)]
-struct Holder {
+pub(crate) struct Holder {
     id: NodeId,
     behaviour: Arc<Mutex<Behaviour>>,
     /// The keys of each call received.
     calls: Arc<Mutex<Vec<Vec<String>>>>,
+    pub(crate) journal: Arc<Mutex<Option<v1::JournalStatus>>>,
 }
 
 impl Holder {
+    pub(crate) fn new(id: NodeId) -> Self {
+        Self { id, behaviour: Arc::new(Mutex::new(Behaviour::Honest)), calls: Arc::default(), journal: Arc::default() }
+    }
+
     /// Joins the cluster as data node `id`. Dropping `server` stops the gRPC server.
     async fn join(cluster: &Cluster, id: u64, server: &mut JoinSet<()>) -> (Self, DataNode) {
-        let holder = Self { id: NodeId(id), behaviour: Arc::new(Mutex::new(Behaviour::Honest)), calls: Arc::default() };
+        let holder = Self::new(NodeId(id));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let serving = Server::builder()
@@ -138,7 +143,7 @@ impl DataNodeService for Holder {
         Err(Status::unimplemented("not supported by the fake holder"))
     }
     async fn node_status(&self, _: Request<v1::NodeStatusRequest>) -> Result<Response<v1::NodeStatusReply>, Status> {
-        Err(Status::unimplemented("not supported by the fake holder"))
+        Ok(Response::new(v1::NodeStatusReply { journal: self.journal.lock().clone(), ..Default::default() }))
     }
 }
 

@@ -97,10 +97,6 @@ async fn an_invalid_namespace_is_refused_with_the_valid_range() {
         "quota_bytes must be 0, or at least 4224: each of 1 shards allows an even share of it, found 4096"
     );
     assert_eq!(refused(|it| it.least = 2).await, "least must be 1 to 1, the copies of the namespace, found 2");
-    assert_eq!(
-        refused(|it| it.class = v1::Class::Durable.into()).await,
-        "class must be cache: durable namespaces need journals, which this build does not have, found durable"
-    );
     assert!(cluster.describe().await.changes.unwrap().namespaces.is_empty());
 }
 
