@@ -73,7 +73,7 @@ impl Host {
             .context(|| "open the log".to_owned())??;
         let registry = GroupRegistry::new(config.node, store.generation(), config.state_versions);
         let (connect, mark) = (Arc::clone(&config.connect), Arc::clone(&registry.mark));
-        let links = Links::new(config.node, connect, store.generation(), mark, config.state_versions);
+        let links = Links::new(config.node, connect, store.generation(), mark, registry.state.clone());
         Ok(Self::of(config, Arc::new(store), links, registry))
     }
 
@@ -118,6 +118,15 @@ impl Host {
     /// generations refuse each other; an uninitialized node adopts its first caller's.
     pub fn generation(&self) -> u32 {
         self.inner.store.generation().get()
+    }
+
+    /// Raises the state version that this node proposes to at least `version`, until the host shuts down. Links with
+    /// peers that do not read it are closed and then refused.
+    ///
+    /// # Panics
+    /// If [`HostConfig::state_versions`] does not read `version`.
+    pub fn raise_proposed_version(&self, version: u32) {
+        self.inner.registry.state.raise(version);
     }
 
     /// Makes this host refuse all peers until its folder is marked. Call it before the first group starts. A new folder

@@ -4,10 +4,12 @@
 //! version.
 //!
 //! States and entries cannot be negotiated, because all replicas store the same bytes. A build proposes one version,
-//! and two builds connect only if each reads the version that the other proposes. A new version therefore takes two
-//! releases: the first reads it, and the second also proposes it.
+//! and two builds connect only if each reads the version that the other proposes. A build that adds a version starts
+//! by proposing the previous one. The application raises it once all members read the new one.
 
 use std::fmt;
+
+use tokio::sync::watch;
 
 /// The half-open version range `[since, until)`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,6 +55,32 @@ impl StateVersions {
     #[must_use]
     pub const fn only(version: u32) -> Self {
         Self { reads: Span::only(version), proposes: version }
+    }
+}
+
+/// A node's current state versions, shared by its inbound and outbound links.
+#[derive(Clone)]
+pub(crate) struct SharedVersions(watch::Sender<StateVersions>);
+
+impl SharedVersions {
+    pub(crate) fn new(versions: StateVersions) -> Self {
+        Self(watch::Sender::new(versions))
+    }
+
+    pub(crate) fn get(&self) -> StateVersions {
+        *self.0.borrow()
+    }
+
+    /// Raises the proposed version to at least `version`.
+    pub(crate) fn raise(&self, version: u32) {
+        assert!(self.get().reads.has(version), "a build proposes only versions that it reads");
+        self.0.send_modify(|versions| versions.proposes = versions.proposes.max(version));
+    }
+
+    /// Waits until this node proposes a version outside `peer_reads`.
+    pub(crate) async fn raised_beyond(&self, peer_reads: Span) {
+        let mut versions = self.0.subscribe();
+        versions.wait_for(|versions| !peer_reads.has(versions.proposes)).await.expect("`self` is a sender");
     }
 }
 

@@ -22,7 +22,7 @@ use crate::generation::FIRST;
 use crate::generation::Generation;
 use crate::ids::{GroupId, RaftNodeId};
 use crate::mark::{FolderId, Mark, Roster};
-use crate::versions::{Span, StateVersions};
+use crate::versions::{SharedVersions, Span};
 
 /// The timeout for connecting and the handshake.
 const HELLO_DEADLINE: Duration = Duration::from_secs(3);
@@ -112,7 +112,7 @@ impl Links {
         connect: Connect,
         generation: Arc<Generation>,
         mark: Arc<Mark>,
-        state: StateVersions,
+        state: SharedVersions,
     ) -> Arc<Self> {
         Arc::new(Self {
             dialer: Dialer { node, generation, mark, state, connect },
@@ -135,7 +135,7 @@ impl Links {
                 node: own.node,
                 generation: Generation::in_memory(FIRST),
                 mark: Arc::clone(&own.mark),
-                state: StateVersions::only(1),
+                state: own.state.clone(),
                 connect,
             },
             links: Mutex::new(HashMap::new()),
@@ -197,11 +197,12 @@ impl Links {
 
     /// A snapshot header with this node's identity and versions filled in.
     pub(crate) fn snapshot_start(&self, peer: RaftNodeId) -> pb::SnapshotStart {
+        let state = self.dialer.state.get();
         pb::SnapshotStart {
             protocol: PROTOCOL.until - 1,
             protocol_since: PROTOCOL.since,
-            state: Some(self.dialer.state.reads.into()),
-            state_proposed: self.dialer.state.proposes,
+            state: Some(state.reads.into()),
+            state_proposed: state.proposes,
             from: self.dialer.node.0,
             to: peer.0,
             generation: self.dialer.generation.get(),
@@ -253,7 +254,7 @@ struct Dialer {
     node: RaftNodeId,
     generation: Arc<Generation>,
     mark: Arc<Mark>,
-    state: StateVersions,
+    state: SharedVersions,
     connect: Connect,
 }
 
@@ -262,17 +263,20 @@ struct OpenLink {
     out: mpsc::Sender<pb::ToPeer>,
     answers: Streaming<pb::FromPeer>,
     draining: bool,
+    /// The state versions that the peer is known to read.
+    reads: Span,
 }
 
 impl Dialer {
     /// Opens a link: connects, sends the hello with `roster`, and waits for the welcome.
     async fn open(&self, peer: RaftNodeId, addr: &str, roster: Roster) -> Result<OpenLink, LinkError> {
         let unreachable = |error: &dyn std::fmt::Display| LinkError::Unreachable(error.to_string());
+        let state = self.state.get();
         let hello = pb::Hello {
             protocol: PROTOCOL.until - 1,
             protocol_since: PROTOCOL.since,
-            state: Some(self.state.reads.into()),
-            state_proposed: self.state.proposes,
+            state: Some(state.reads.into()),
+            state_proposed: state.proposes,
             from: self.node.0,
             to: peer.0,
             generation: self.generation.get(),
@@ -294,7 +298,8 @@ impl Dialer {
                 Some(pb::FromPeer { welcome: Some(welcome), draining, .. })
                     if PROTOCOL.common(Span::only(welcome.protocol)).is_some() && welcome.node == peer.0 =>
                 {
-                    Ok(OpenLink { out, answers, draining })
+                    let reads = welcome.state.map_or_else(|| Span::only(state.proposes), Span::from);
+                    Ok(OpenLink { out, answers, draining, reads })
                 }
                 Some(pb::FromPeer { refusal: Some(refusal), .. }) => {
                     tracing::warn!(%peer, %addr, reason = refusal.explain(), "link refused by peer");
@@ -326,10 +331,15 @@ impl Driver {
         // Dial lazily, on the first call.
         while let Some(first) = self.calls.recv().await {
             match self.dialer.open(self.peer, &self.addr, self.dialer.mark.roster()).await {
-                Ok(OpenLink { out, answers, draining }) => {
+                Ok(OpenLink { out, answers, draining, reads }) => {
                     self.record_draining(draining);
                     backoff = BACKOFF_MIN;
-                    let error = self.serve(first, out, answers).await;
+                    let state = self.dialer.state.clone();
+                    let error = tokio::select! {
+                        biased;
+                        () = state.raised_beyond(reads) => LinkError::Broken("the state version was raised".to_owned()),
+                        error = self.serve(first, out, answers) => error,
+                    };
                     self.record_draining(false);
                     tracing::debug!(peer = %self.peer, addr = %self.addr, %error, "link ended");
                 }
@@ -442,31 +452,71 @@ mod tests {
     use super::super::service::{GroupRegistry, PeerService, RaftService};
     use super::*;
     use crate::config::HostConfig;
+    use crate::versions::StateVersions;
 
-    /// The refusals that build `ours` gets from build `theirs`, for a link call and for a snapshot query.
+    const ADMITTED: &str = "the peer does not host the group";
+
+    /// The links of node 1, and the server of node 2, which hosts no groups.
+    struct Pair {
+        links: Arc<Links>,
+        callee: Arc<GroupRegistry>,
+        addr: String,
+    }
+
+    impl Pair {
+        fn start(ours: StateVersions, theirs: StateVersions) -> Self {
+            let callee = GroupRegistry::new(RaftNodeId(2), Generation::in_memory(1), theirs);
+            let incoming = TcpIncoming::bind("127.0.0.1:0".parse().unwrap()).unwrap();
+            let addr = incoming.local_addr().unwrap().to_string();
+            let service = RaftService::new(PeerService::new(Arc::clone(&callee)));
+            tokio::spawn(transport::Server::builder().add_service(service).serve_with_incoming(incoming));
+            let (connect, ours) = (HostConfig::new(RaftNodeId(1), "").connect, SharedVersions::new(ours));
+            let links = Links::new(RaftNodeId(1), connect, Generation::in_memory(1), Arc::default(), ours);
+            Self { links, callee, addr }
+        }
+
+        async fn call(&self) -> LinkError {
+            let link = self.links.to(RaftNodeId(2), &self.addr);
+            link.call(GroupId(7), pb::Kind::Append, Bytes::new(), HELLO_DEADLINE).await.unwrap_err()
+        }
+
+        /// The refusals of a link call and of a snapshot query.
+        async fn refusals(&self) -> [String; 2] {
+            let LinkError::Refused(refusal) = self.call().await else { panic!("the group is not hosted there") };
+            let start = pb::SnapshotStart { group: 7, ..self.links.snapshot_start(RaftNodeId(2)) };
+            let mut peer = self.links.dial(RaftNodeId(2), &self.addr).await.unwrap();
+            [refusal, peer.ask_snapshot(start).await.unwrap().into_inner().refusal.unwrap().explain()]
+        }
+    }
+
     async fn refusals(ours: StateVersions, theirs: StateVersions) -> [String; 2] {
-        let registry = GroupRegistry::new(RaftNodeId(2), Generation::in_memory(1), theirs);
-        let incoming = TcpIncoming::bind("127.0.0.1:0".parse().unwrap()).unwrap();
-        let addr = incoming.local_addr().unwrap().to_string();
-        let service = RaftService::new(PeerService::new(registry));
-        let server = tokio::spawn(transport::Server::builder().add_service(service).serve_with_incoming(incoming));
-        let connect = HostConfig::new(RaftNodeId(1), "").connect;
-        let links = Links::new(RaftNodeId(1), connect, Generation::in_memory(1), Arc::default(), ours);
-        let link = links.to(RaftNodeId(2), &addr);
-        let call = link.call(GroupId(7), pb::Kind::Append, Bytes::new(), HELLO_DEADLINE);
-        let Err(LinkError::Refused(refusal)) = call.await else { panic!("the group is not hosted there") };
-        let start = pb::SnapshotStart { group: 7, ..links.snapshot_start(RaftNodeId(2)) };
-        let have = links.dial(RaftNodeId(2), &addr).await.unwrap().ask_snapshot(start).await.unwrap().into_inner();
-        links.close();
-        server.abort();
-        [refusal, have.refusal.unwrap().explain()]
+        Pair::start(ours, theirs).refusals().await
+    }
+
+    #[tokio::test]
+    async fn raising_the_proposed_version_ends_only_the_links_with_older_builds() {
+        let (old, new) = (StateVersions::only(6), StateVersions { reads: Span { since: 6, until: 8 }, proposes: 6 });
+        let (to_new, to_old, from_old) = (Pair::start(new, new), Pair::start(new, old), Pair::start(old, new));
+        for pair in [&to_new, &to_old, &from_old] {
+            assert_eq!(pair.refusals().await, [ADMITTED; 2]);
+        }
+        to_new.links.dialer.state.raise(7);
+        to_new.callee.state.raise(7);
+        assert_eq!(to_new.refusals().await, [ADMITTED; 2]);
+
+        to_old.links.dialer.state.raise(7);
+        assert!(to_old.refusals().await.iter().all(|refusal| refusal.contains("this node proposes 7")));
+
+        from_old.callee.state.raise(7);
+        assert!(matches!(from_old.call().await, LinkError::Broken(_)));
+        assert!(from_old.refusals().await.iter().all(|refusal| refusal.contains("a build that reads 7")));
     }
 
     #[tokio::test]
     async fn builds_connect_only_if_each_reads_the_others_proposals() {
         let build = |since, until, proposes| StateVersions { reads: Span { since, until }, proposes };
         let (old, between, new) = (StateVersions::only(6), build(6, 8, 6), build(6, 8, 7));
-        let hosted = ["the peer does not host the group"; 2];
+        let hosted = [ADMITTED; 2];
         for (one, other) in [(old, old), (old, between), (between, new), (new, new)] {
             assert_eq!(refusals(one, other).await, hosted, "{one:?} calls {other:?}");
             assert_eq!(refusals(other, one).await, hosted, "{other:?} calls {one:?}");

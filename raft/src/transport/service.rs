@@ -23,7 +23,7 @@ use super::{
 use crate::generation::Generation;
 use crate::ids::{GroupId, RaftNodeId};
 use crate::mark::{Mark, Roster};
-use crate::versions::{Span, StateVersions};
+use crate::versions::{SharedVersions, Span, StateVersions};
 
 /// The timeout for a caller's first message.
 const HELLO_DEADLINE: Duration = Duration::from_secs(5);
@@ -35,8 +35,7 @@ pub(crate) struct GroupRegistry {
     pub(crate) node: RaftNodeId,
     pub(crate) mark: Arc<Mark>,
     generation: Arc<Generation>,
-    /// The state versions of this build.
-    state: StateVersions,
+    pub(crate) state: SharedVersions,
     groups: RwLock<BTreeMap<GroupId, Arc<dyn PeerHandler>>>,
     closed: watch::Sender<bool>,
     /// Whether this node accepts no leadership. Every reply carries the flag.
@@ -50,7 +49,7 @@ impl GroupRegistry {
             node,
             mark: Arc::default(),
             generation,
-            state,
+            state: SharedVersions::new(state),
             groups,
             closed,
             draining: AtomicBool::new(false),
@@ -112,16 +111,13 @@ impl GroupRegistry {
             return Err(pb::Refusal::mismatch(pb::Reason::WrongNode, self.node.0, caller.to));
         }
         if let Some(theirs) = caller.state {
+            let ours = self.state.get();
             // Check both directions, because either node may become leader.
-            if !self.state.reads.has(theirs.proposes) {
-                return Err(pb::Refusal::versions(pb::Reason::State, self.state.reads, Span::only(theirs.proposes)));
+            if !ours.reads.has(theirs.proposes) {
+                return Err(pb::Refusal::versions(pb::Reason::State, ours.reads, Span::only(theirs.proposes)));
             }
-            if !theirs.reads.has(self.state.proposes) {
-                return Err(pb::Refusal::versions(
-                    pb::Reason::StateProposed,
-                    Span::only(self.state.proposes),
-                    theirs.reads,
-                ));
+            if !theirs.reads.has(ours.proposes) {
+                return Err(pb::Refusal::versions(pb::Reason::StateProposed, Span::only(ours.proposes), theirs.reads));
             }
         }
         if !self.generation.accepts(caller.generation, || self.is_blank()) {
@@ -281,7 +277,8 @@ async fn serve(
     };
     let greeting = match registry.admit((&hello).into(), proved, &hello.roster()) {
         Ok(protocol) => {
-            let welcome = pb::Welcome { protocol, node: registry.node.0 };
+            let welcome =
+                pb::Welcome { protocol, node: registry.node.0, state: Some(registry.state.get().reads.into()) };
             pb::FromPeer { welcome: Some(welcome), draining: registry.is_draining(), ..Default::default() }
         }
         Err(refusal) => pb::FromPeer { refusal: Some(refusal), ..Default::default() },
@@ -294,6 +291,10 @@ async fn serve(
     let (answers, waiting) = mpsc::unbounded_channel();
     let writing = tokio::spawn(write(Arc::clone(&registry), waiting, out));
     while let Ok(Some(message)) = inbound.message().await {
+        // The proposed version may have been raised since the handshake.
+        if hello.state.is_some_and(|reads| !Span::from(reads).has(registry.state.get().proposes)) {
+            break;
+        }
         for call in message.calls {
             dispatch(&registry, call, &answers);
         }
