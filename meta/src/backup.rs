@@ -13,9 +13,9 @@
 //! verifies all checksums before it returns any data.
 //!
 //! The states are captured at different times: **shards first, the directory last**. The directory therefore contains
-//! every namespace, region and lending that a shard refers to. It also holds all data that must survive a restore:
-//! certificates, revocations, assigned numbers and removed nodes. A restore invalidates all stored values, so the
-//! shards need not be consistent about those.
+//! every namespace, region and lending that a shard refers to. A restore invalidates all memory, so the shards need not
+//! be consistent about it. Each shard lists its durable values as of its own capture; their payloads stay in the data
+//! nodes' journals.
 
 use quarry_wire::ids::FeedNumber;
 use serde::{Deserialize, Serialize};

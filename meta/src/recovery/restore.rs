@@ -5,7 +5,7 @@ use super::{
     folder::{RecoveryReport, install, is_vacant},
     state::{ClusterState, NewMeta, next_generation},
 };
-use crate::backup::Backup;
+use crate::backup::{Backup, Manifest};
 use quarry_wire::{
     certificate::Revocations,
     ids::{ClusterUuid, Generation, NodeId},
@@ -35,15 +35,42 @@ pub struct RestorePlan {
 /// # Errors
 /// [`RecoveryError`]; on an error the folder holds no node.
 pub fn restore(backup: &Backup, plan: &RestorePlan, dir: &Path, node: NodeId) -> Result<RecoveryReport, RecoveryError> {
-    let manifest = backup.manifest();
+    check_plan(backup.manifest(), plan, node)?;
+    check_same("the number of shards", plan.shards, backup.manifest().shards)?;
+    create_folder(backup, plan, dir, node)
+}
+
+/// Like [`restore`], but the plan's number of shards may differ from the backup's. Each durable value then moves to its
+/// key's new shard.
+///
+/// # Errors
+/// [`RecoveryError`], also if the number is out of range or a namespace's quota is too small to be split that often.
+pub fn restore_resharded(
+    backup: &Backup,
+    plan: &RestorePlan,
+    dir: &Path,
+    node: NodeId,
+) -> Result<RecoveryReport, RecoveryError> {
+    check_plan(backup.manifest(), plan, node)?;
+    create_folder(backup, plan, dir, node)
+}
+
+fn check_plan(manifest: &Manifest, plan: &RestorePlan, node: NodeId) -> Result<(), RecoveryError> {
     check_unique(&plan.metas)?;
     let planned = plan.metas.iter().map(|meta| meta.node);
     if !planned.clone().any(|it| it == node) {
         return Err(RecoveryError::NotPlanned { node, planned: planned.collect() });
     }
     check_same("the UUID", plan.cluster, &manifest.cluster)?;
-    check_same("the root key", plan.root, &manifest.root)?;
-    check_same("the number of shards", plan.shards, manifest.shards)?;
+    check_same("the root key", plan.root, &manifest.root)
+}
+
+fn create_folder(
+    backup: &Backup,
+    plan: &RestorePlan,
+    dir: &Path,
+    node: NodeId,
+) -> Result<RecoveryReport, RecoveryError> {
     if !is_vacant(dir).map_err(|source| RecoveryError::Disk { operation: format!("read {}", dir.display()), source })? {
         return Err(RecoveryError::NotEmpty { dir: dir.to_owned() });
     }
@@ -54,6 +81,9 @@ pub fn restore(backup: &Backup, plan: &RestorePlan, dir: &Path, node: NodeId) ->
     let generation = next_generation(state.generation(), plan.generation)?;
     let retained = plan.metas.iter().map(|meta| meta.node).collect();
     state.begin_generation(generation, &retained, &plan.metas, plan.revocations.clone())?;
+    if plan.shards != backup.manifest().shards {
+        state.reshard(plan.shards)?;
+    }
     let metas = plan.metas.iter().map(|meta| (meta.node, meta.address.clone())).collect();
     install(dir, node, generation, metas, state, None)
 }

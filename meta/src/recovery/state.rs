@@ -3,11 +3,13 @@
 use super::error::RecoveryError;
 use crate::{
     backup::{Backup, Part},
+    config::SHARDS_MAX,
+    error::MetaError,
     machine::{Frozen, Replicated},
 };
 use quarry_meta_state::{
     Directory, Entry, EntryError, Shard,
-    directory::{DirectoryCommand, DirectoryOutcome, FEED_SLICE_ENTRIES_MAX, MemberChange},
+    directory::{DirectoryCommand, DirectoryOutcome, FEED_SLICE_ENTRIES_MAX, MemberChange, Namespace},
     shard::{Settings, ShardCommand, ShardOutcome},
 };
 use quarry_raft::{FoundKind, GroupId, LogIndex, LogPosition, Offline, Seed, Term};
@@ -70,7 +72,7 @@ impl ClusterState {
         self.shards.iter().map(|(shard, _)| shard.generation()).fold(self.directory.0.generation(), Ord::max)
     }
 
-    /// Invalidates all stored values, registers `metas`, and retires every meta node that is not in `retained`.
+    /// Invalidates all memory, registers `metas`, and retires every meta node that is not in `retained`.
     pub(super) fn begin_generation(
         &mut self,
         generation: Generation,
@@ -97,8 +99,28 @@ impl ClusterState {
             let number = number.ok_or_else(|| state_error(0)(&"a removal has no number"))?;
             apply(directory, DirectoryCommand::EndChange { number, cancelled: false })?;
         }
+        self.update_shards()
+    }
+
+    /// Replaces the shards by `count` new ones with the same durable values. Must follow [`Self::begin_generation`].
+    pub(super) fn reshard(&mut self, count: u32) -> Result<(), RecoveryError> {
+        check_shard_count(self.directory.0.namespaces(), count).map_err(|why| MetaError::Settings { why })?;
+        self.directory.0.reshard(count);
+        let (old, positions): (Vec<Shard>, Vec<LogPosition>) = self.shards.drain(..).unzip();
+        // No group's term or index goes back, as in a restore that keeps the shards.
+        let later = |one: LogPosition, other: LogPosition| LogPosition {
+            term: one.term.max(other.term),
+            index: one.index.max(other.index),
+        };
+        let last = positions.into_iter().reduce(later).ok_or(RecoveryError::NoGroup { group: 1 })?;
+        self.shards = Shard::reshard(&old, count).into_iter().map(|shard| (shard, last)).collect();
+        self.update_shards()
+    }
+
+    /// Applies the rest of the feed to every shard and validates the result.
+    fn update_shards(&mut self) -> Result<(), RecoveryError> {
         for (shard, _) in &mut self.shards {
-            apply_feed(directory, shard)?;
+            apply_feed(&self.directory.0, shard)?;
         }
         self.check()
     }
@@ -128,6 +150,22 @@ impl ClusterState {
 pub(super) fn next_generation(current: Generation, requested: Option<Generation>) -> Result<Generation, RecoveryError> {
     let found = requested.unwrap_or_else(|| Generation(current.0.saturating_add(1)));
     if found > current { Ok(found) } else { Err(RecoveryError::Generation { current, found }) }
+}
+
+/// Checks that a node can host `count` shards, and that each shard's share of every quota holds a value.
+fn check_shard_count<'a>(namespaces: impl IntoIterator<Item = &'a Namespace>, count: u32) -> Result<(), String> {
+    if !(1..=SHARDS_MAX).contains(&count) {
+        return Err(format!("shards must be 1 to {SHARDS_MAX}, found {count}"));
+    }
+    let limits = namespaces.into_iter().filter_map(|Namespace { name, policy, .. }| {
+        Some(((policy.quota_bytes? / policy.quota_least(1)).max(1), name))
+    });
+    match limits.min() {
+        Some((most, name)) if most < count.into() => Err(format!(
+            "shards must be at most {most}, found {count}: a smaller share of the quota of namespace {name} holds no value"
+        )),
+        Some(_) | None => Ok(()),
+    }
 }
 
 fn state_error(group: u32) -> impl Fn(&dyn fmt::Display) -> RecoveryError {
@@ -205,6 +243,26 @@ fn replay<S: Replicated>(offline: &Offline, group: GroupId, fresh: S) -> Result<
 #[cfg(test)]
 mod tests {
     use super::*;
+    use quarry_meta_state::directory::Policy;
+    use quarry_wire::{grant::Class, ids::NamespaceId};
+
+    #[test]
+    fn the_smallest_quota_limits_the_shard_count() {
+        let policy = Policy::new(Class::Durable, 2);
+        let namespaces =
+            [("unlimited", None), ("large", Some(9)), ("small", Some(4))].map(|(name, shards)| Namespace {
+                id: NamespaceId(1),
+                name: name.to_owned(),
+                policy: Policy { quota_bytes: shards.map(|shards| policy.quota_least(shards)), ..policy },
+            });
+        assert_eq!(check_shard_count(&namespaces, 4), Ok(()));
+        for count in [5, 10] {
+            let refused = check_shard_count(&namespaces, count).unwrap_err();
+            assert!(refused.contains("at most 4") && refused.contains("namespace small"), "{refused}");
+        }
+        let accepted = [0, 1, SHARDS_MAX, SHARDS_MAX + 1].map(|count| check_shard_count([], count).is_ok());
+        assert_eq!(accepted, [false, true, true, false]);
+    }
 
     #[test]
     fn a_replay_that_ends_early_is_an_error() {

@@ -76,7 +76,8 @@ fn require_confirmation(args: &Recover, cluster: &str) -> Result<(), Failure> {
         Some(typed) => typed.clone(),
         None => {
             stderr::line(format_args!(
-                "Node {} will be the only meta node. Data that it does not hold is lost, and all other former meta nodes are refused.\n\
+                "Node {} will be the only meta node. Metadata that it does not hold is lost, and all other former meta nodes are refused.\n\
+                 Cache values are dropped. Durable values stay; those that this node does not know become orphans.\n\
                  Do this on one node only. Type the UUID of the cluster to continue:",
                 args.keep_node
             ));

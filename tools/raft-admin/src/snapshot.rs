@@ -1,16 +1,18 @@
 //! `raft-admin snapshot`: saves, verifies and restores backups of all groups.
 
-use crate::{ClusterArgs, report::count};
+use crate::ClusterArgs;
 use clap::{Args, Subcommand};
 use comfy_table::{Table, presets};
 use quarry::{
     admin::BootstrapPlan,
     backups,
     exit::{Code, Failure, Format},
+    output::plural,
     revocations::List,
     stdout::line,
 };
 use quarry_meta::{
+    SHARDS_MAX,
     backup::{Backup, Manifest, Part},
     recovery::{self, NewMeta, RecoveryError, RecoveryReport, RestorePlan},
 };
@@ -48,6 +50,9 @@ pub(crate) enum SnapshotCommand {
     },
     /// Create the data folder of one meta node from a backup. Run it once on every new meta node, with the same file
     /// and plan, before starting any of them.
+    ///
+    /// Cache values are dropped. Durable values return from the data nodes' journals; those written after the backup
+    /// become orphans.
     Restore(Box<Restore>),
 }
 
@@ -67,6 +72,9 @@ pub(crate) struct Restore {
     /// The new generation, if the next one was already used. It must exceed every earlier generation of the cluster.
     #[arg(long, value_name = "NUMBER")]
     generation: Option<u32>,
+    /// Change the number of shards, overriding the plan's. Use the same number on every node.
+    #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..=i64::from(SHARDS_MAX)))]
+    shards: Option<u32>,
     /// A revocation list that is newer than the backup.
     #[arg(long, value_name = "FILE")]
     revocations: Option<PathBuf>,
@@ -109,7 +117,7 @@ fn show(file: &Path, manifest: &Manifest, state: &str, format: Format) -> Result
                 file.display(),
                 manifest.cluster,
                 manifest.generation,
-                count(manifest.shards, "shard", "shards"),
+                plural(manifest.shards, "shard"),
                 manifest.build
             )
         }
@@ -137,12 +145,13 @@ fn restore(args: &Restore, format: Format) -> Result<ExitCode, Failure> {
     let plan = RestorePlan {
         cluster: plan.cluster,
         root: plan.root,
-        shards: plan.shards,
+        shards: args.shards.unwrap_or(plan.shards),
         metas: metas.collect(),
         generation: args.generation.map(Generation),
         revocations,
     };
-    let report = recovery::restore(&backup, &plan, &args.dir, NodeId(args.node)).map_err(recovery_failure)?;
+    let restore = if args.shards.is_some() { recovery::restore_resharded } else { recovery::restore };
+    let report = restore(&backup, &plan, &args.dir, NodeId(args.node)).map_err(recovery_failure)?;
     print_report(&report, args.node, &args.dir, format)
 }
 
@@ -174,9 +183,9 @@ pub(crate) fn print_report(
                 dir.display(),
                 report.cluster,
                 report.generation.0,
-                count(report.shards, "shard", "shards"),
-                count(report.namespaces, "namespace", "namespaces"),
-                count(report.certificates, "certificate", "certificates"),
+                plural(report.shards, "shard"),
+                plural(report.namespaces, "namespace"),
+                plural(report.certificates, "certificate"),
                 metas.join(", ")
             )
         }
@@ -187,7 +196,9 @@ pub(crate) fn print_report(
 /// Maps a recovery error to an exit code and a hint.
 pub(crate) fn recovery_failure(error: RecoveryError) -> Failure {
     let hint = match &error {
-        RecoveryError::OtherCluster { .. } => Some("use the cluster's bootstrap plan and change only its meta nodes"),
+        RecoveryError::OtherCluster { .. } => {
+            Some("use the cluster's bootstrap plan and change only its meta nodes; --shards sets the number of shards")
+        }
         RecoveryError::Generation { .. } => Some("raft-admin status shows the generation that a running cluster is in"),
         _ => None,
     };

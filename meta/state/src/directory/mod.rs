@@ -180,7 +180,7 @@ pub struct Cluster {
     pub uuid: ClusterUuid,
     /// The first generation; at least 1.
     pub generation: Generation,
-    /// Number of shards; immutable.
+    /// Number of shards. Only a restore changes it.
     pub shards: u32,
     /// The root public key.
     pub root: PublicKey,
@@ -448,6 +448,16 @@ impl Directory {
     #[must_use]
     pub fn shards(&self) -> u32 {
         self.cluster.as_ref().map_or(0, |stored| stored.first.shards)
+    }
+
+    /// Changes the number of shards offline, directly after [`DirectoryCommand::RaiseGeneration`].
+    ///
+    /// # Panics
+    /// If the cluster is not initialised, an extent is lent, or `shards` is not in `1..=SHARDS_MAX`.
+    pub fn reshard(&mut self, shards: u32) {
+        assert!((1..=SHARDS_MAX).contains(&shards), "the caller validates the shard count");
+        assert!(self.extents.values().all(|lending| lending.shard.is_none()), "a new generation ends all lendings");
+        self.cluster.as_mut().expect("a generation was raised").first.shards = shards;
     }
 
     /// Canonical bytes of the whole state.
