@@ -15,6 +15,8 @@ use std::{
 const MAGIC: &[u8; 8] = b"QUARRYMN";
 /// Format version of all files outside the Raft folder.
 const STORAGE_VERSION: u32 = 1;
+/// The same format, in a folder that may hold state version 7. Older builds refuse it before they replay the log.
+const STORAGE_VERSION_UPGRADED: u32 = 2;
 const RAFT: &str = "raft";
 /// The staging folder of a restore or a recovery.
 const STAGED: &str = "raft.next";
@@ -37,10 +39,11 @@ pub(crate) fn mark(dir: &Path, cluster: ClusterUuid, node: NodeId) -> Result<(),
     let disk =
         |operation: &str, source| MetaError::Disk { operation: format!("{operation} {}", dir.display()), source };
     let file = dir.join("node");
-    let encoded = encode(cluster, node);
+    let encoded = encode(STORAGE_VERSION, cluster, node);
+    let upgraded = encode(STORAGE_VERSION_UPGRADED, cluster, node);
     match fs::read(&file) {
         // A truncated file is safe to rewrite: the Raft folder also records its owner.
-        Ok(bytes) if bytes.len() < BYTES && encoded.starts_with(&bytes) => {
+        Ok(bytes) if bytes.len() < BYTES && (encoded.starts_with(&bytes) || upgraded.starts_with(&bytes)) => {
             write_node_file(dir, &file, &encoded).map_err(|source| disk("mark", source))
         }
         Ok(bytes) => check(dir, &file, &bytes, cluster, node),
@@ -49,6 +52,12 @@ pub(crate) fn mark(dir: &Path, cluster: ClusterUuid, node: NodeId) -> Result<(),
         }
         Err(source) => Err(disk("read", source)),
     }
+}
+
+/// Closes a claimed folder to builds that do not read state version 7.
+pub(crate) fn upgrade(dir: &Path, cluster: ClusterUuid, node: NodeId) -> io::Result<()> {
+    let (file, upgraded) = (dir.join("node"), encode(STORAGE_VERSION_UPGRADED, cluster, node));
+    if fs::read(&file)? == upgraded { Ok(()) } else { write_node_file(dir, &file, &upgraded) }
 }
 
 /// The cluster and node that own the folder.
@@ -80,10 +89,10 @@ pub(crate) fn install_staged(dir: &Path, kept: Option<&Path>) -> io::Result<()> 
     quarry_crashsafe::rename(&staged(dir), &raft(dir))
 }
 
-fn encode(cluster: ClusterUuid, node: NodeId) -> Vec<u8> {
+fn encode(version: u32, cluster: ClusterUuid, node: NodeId) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(BYTES);
     bytes.extend(MAGIC);
-    bytes.extend(STORAGE_VERSION.to_le_bytes());
+    bytes.extend(version.to_le_bytes());
     bytes.extend(cluster.0);
     bytes.extend(node.0.to_le_bytes());
     bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
@@ -115,8 +124,9 @@ fn read(file: &Path, bytes: &[u8]) -> Result<(ClusterUuid, NodeId), MetaError> {
         return Err(invalid("a valid checksum".to_owned(), "damaged bytes".to_owned()));
     }
     let version = u32::from_le_bytes(body[8..12].try_into().expect("the range has 4 bytes"));
-    if version != STORAGE_VERSION {
-        return Err(invalid(format!("storage version {STORAGE_VERSION}"), format!("storage version {version}")));
+    if !(STORAGE_VERSION..=STORAGE_VERSION_UPGRADED).contains(&version) {
+        let expected = format!("storage version {STORAGE_VERSION} or {STORAGE_VERSION_UPGRADED}");
+        return Err(invalid(expected, format!("storage version {version}")));
     }
     let owner = ClusterUuid(body[12..28].try_into().expect("the range has 16 bytes"));
     let owner_node = NodeId(u64::from_le_bytes(body[28..36].try_into().expect("the range has 8 bytes")));
@@ -141,6 +151,17 @@ mod tests {
         for (cluster, node) in [(CLUSTER, NodeId(2)), (ClusterUuid([8; 16]), NodeId(1))] {
             assert!(matches!(claim(dir.path(), cluster, node), Err(MetaError::WrongFolder { .. })));
         }
+    }
+
+    #[test]
+    fn an_upgraded_folder_opens_and_keeps_its_storage_version() {
+        let dir = tempfile::tempdir().unwrap();
+        let version = || fs::read(dir.path().join("node")).unwrap()[8];
+        claim(dir.path(), CLUSTER, NodeId(1)).unwrap();
+        assert_eq!(version(), 1);
+        upgrade(dir.path(), CLUSTER, NodeId(1)).unwrap();
+        claim(dir.path(), CLUSTER, NodeId(1)).unwrap();
+        assert_eq!(version(), 2);
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Queries the status of other meta nodes.
 
-use crate::{groups::Groups, marks, rpc};
+use crate::{groups::Groups, marks, member_change::PEER_TIMEOUT, rpc};
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use quarry_proto::{
     protocol::Announce,
@@ -11,6 +11,12 @@ use quarry_trust::{Expect, Trust};
 use quarry_wire::{ids::NodeId, limits::MESSAGE_BYTES_MAX};
 use tokio::time::{Instant, timeout_at};
 use tonic::transport::Endpoint;
+
+/// The deadline for a call to a peer, early enough to report a timeout to the caller.
+pub(crate) fn peer_deadline(deadline: Instant) -> Instant {
+    let now = Instant::now();
+    now + PEER_TIMEOUT.min(deadline.saturating_duration_since(now) / 2)
+}
 
 /// Fetches the status of a meta node and checks that the reply comes from `node`.
 pub(crate) async fn fetch_status(

@@ -2,7 +2,7 @@
 
 use crate::TestCluster;
 use serde_json::Value;
-use std::{process::Stdio, time::Duration};
+use std::{path::Path, process::Stdio, time::Duration};
 use tokio::{process::Command, time::timeout};
 
 /// Upper bound for one command. Commands that wait get a shorter `--timeout`.
@@ -57,7 +57,16 @@ impl CommandOutput {
 /// If the command cannot start or times out.
 pub async fn run(tool: &str, args: &[&str]) -> CommandOutput {
     let quarry = quarry::local::built_binary().unwrap_or_else(|error| panic!("{error}"));
-    let mut command = Command::new(quarry.with_file_name(tool));
+    run_binary(&quarry.with_file_name(tool), args).await
+}
+
+/// Like [`run`], for a binary of any build.
+///
+/// # Panics
+/// If the command cannot start or times out.
+pub async fn run_binary(binary: &Path, args: &[&str]) -> CommandOutput {
+    let tool = binary.display();
+    let mut command = Command::new(binary);
     command.args(args).stdin(Stdio::null()).kill_on_drop(true);
     let output = timeout(COMMAND_MAX, command.output()).await;
     let output = output.unwrap_or_else(|_| panic!("{tool} {args:?} timed out"));

@@ -9,6 +9,7 @@ mod libfabric;
 mod peers;
 mod screenshot;
 mod sim;
+mod upgrade;
 
 use clap::{Parser, Subcommand};
 use std::{path::PathBuf, process::ExitCode};
@@ -41,6 +42,8 @@ enum Command {
     Screenshot,
     /// Run the cluster simulation over many seeds.
     Sim(sim::SimArgs),
+    /// Build a release of state version 6 from git, and test a rolling update from it.
+    Upgrade,
 }
 
 #[expect(clippy::print_stdout, reason = "prints the result of the task")]
@@ -53,6 +56,7 @@ fn main() -> ExitCode {
         Command::Peers(args) => peers::run(&root, &args).map_err(Into::into),
         Command::Figures(args) => figures::run(&root, &args).map_err(Into::into),
         Command::Deploy(args) => deploy::run(&root, &args).map_err(Into::into),
+        Command::Upgrade => upgrade::run(&root).map_err(Into::into),
         Command::Screenshot => screenshot::run(&root).map_err(Into::into),
         Command::Bare(args) => bare::run(&root, &args).map_err(Into::into),
     });

@@ -1,0 +1,252 @@
+//! The step to state version 7.
+//!
+//! The ignored tests run a release of version 6 beside this build. `QUARRY_OLD_BINARIES` names the folder of its
+//! `quarry` and `raft-admin`; `cargo xtask upgrade` builds them and runs these tests.
+
+use crate::{
+    restores::{path, restore, wait_for_orphans},
+    support::{FIRST, SECOND, Setup, THIRD, assert_values, crash, durable, journal, put_all, wait_for_pages},
+};
+use quarry::local::built_binary;
+use quarry_client::{ NamespaceSpec, Options};
+use quarry_tests::{
+    LocalSpec, Member, Signal, TestCluster,
+    cluster::{DIRECTORY, SHARD},
+    soon,
+    tools::{self, CommandOutput},
+    wait::TIMEOUT,
+};
+use std::{
+    cell::Cell,
+    fs,
+    os::unix::fs::symlink,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+use tempfile::TempDir;
+
+const BYTES: usize = 3_000;
+
+#[derive(Clone, Copy)]
+enum Build {
+    Old,
+    New,
+}
+
+impl Build {
+    fn binary(self, name: &str) -> PathBuf {
+        match self {
+            Self::Old => {
+                Path::new(&std::env::var_os("QUARRY_OLD_BINARIES").expect("run cargo xtask upgrade")).join(name)
+            }
+            Self::New => built_binary().unwrap().with_file_name(name),
+        }
+    }
+
+    async fn run(self, cluster: &TestCluster, tool: &str, args: &[&str]) -> CommandOutput {
+        let file = cluster.cluster_file();
+        tools::run_binary(&self.binary(tool), &[args, &["--cluster", file.to_str().unwrap()]].concat()).await
+    }
+}
+
+/// The symbolic link through which a cluster starts its processes.
+struct Installation(TempDir);
+
+impl Installation {
+    /// Starts a cluster of the old build with three data nodes.
+    async fn start_old(metas: u32) -> (Self, TestCluster) {
+        let installation = Self(tempfile::tempdir().unwrap());
+        // The cluster checks the binary's build ID when it writes its configuration.
+        installation.install(Build::New);
+        let change = |spec: &mut LocalSpec| {
+            spec.binary = installation.link();
+            (spec.metas, spec.data_nodes) = (metas, 3);
+            spec.region_bytes = vec![256 << 20];
+            // Each build then reads the other's snapshots as well as its entries.
+            spec.raft.snapshot_after_entries = 50;
+            spec.raft.entries_kept = 5;
+        };
+        let cluster = TestCluster::start_prepared(change, |_| installation.install(Build::Old)).await;
+        (installation, cluster)
+    }
+
+    fn link(&self) -> PathBuf {
+        self.0.path().join("quarry")
+    }
+
+    fn install(&self, build: Build) {
+        let staged = self.0.path().join("staged");
+        symlink(build.binary("quarry"), &staged).unwrap();
+        fs::rename(staged, self.link()).unwrap();
+    }
+
+    async fn restart(&self, cluster: &mut TestCluster, member: Member, build: Build) {
+        cluster.kill(member, Signal::TERM).await.unwrap();
+        self.install(build);
+        cluster.start(TIMEOUT).await.unwrap();
+    }
+
+    /// Starts an empty meta node of the old build and tries to add it as a learner.
+    async fn add_old_meta(&self, cluster: &mut TestCluster) -> (Member, CommandOutput) {
+        self.install(Build::Old);
+        let (meta, address) = cluster.add_meta().unwrap();
+        let (node, address) = (meta.node().0.to_string(), address.to_string());
+        let output = soon("the new node answers", async || {
+            let output = cluster.raft_admin(&["member", "add", &node, &address]).await;
+            (!output.stderr.contains("does not answer")).then_some(output)
+        });
+        (meta, output.await)
+    }
+}
+
+async fn transfer_all(cluster: &TestCluster, to: Member) {
+    for group in [DIRECTORY, SHARD] {
+        let (group, node) = (group.to_string(), to.node().0.to_string());
+        let args = ["leader", "transfer", "--group", &group, "--to", &node];
+        soon(format!("{to} leads"), async || cluster.raft_admin(&args).await.succeeded().then_some(())).await;
+    }
+}
+
+/// Asserts that a durable namespace cannot be created, and waits for a refusal that contains `advice`.
+async fn assert_durable_refused(cluster: &TestCluster, advice: &str) {
+    let client = cluster.client_with(Options { timeout: Duration::from_secs(3), ..Options::default() }).await;
+    soon(format!("the refusal says {advice:?}"), async || {
+        let spec = NamespaceSpec::durable("refused");
+        client.create_namespace(spec).await.unwrap_err().to_string().contains(advice).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_the_first_durable_namespace_needs_every_meta_node() {
+    let mut cluster = Setup { change: |spec| spec.metas = 3, ..Setup::default() }.start().await;
+    cluster.kill(Member::Meta(3), Signal::TERM).await.unwrap();
+    assert_durable_refused(&cluster, "start or remove node-3").await;
+    assert_eq!(cluster.status(Member::Meta(1)).await.unwrap().durable, [], "the shard has version 6");
+
+    cluster.start(TIMEOUT).await.unwrap();
+    let client = cluster.client_with(Options { timeout: TIMEOUT, ..Options::default() }).await;
+    let leader = cluster.leader(SHARD, TIMEOUT).await.unwrap();
+    let spec = NamespaceSpec::durable("first");
+    let values = client.create_namespace(spec).await.unwrap();
+    cluster.kill(leader, Signal::KILL).await.unwrap();
+    put_all(&values, 0..4, BYTES).await;
+    durable(&cluster, 2).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the old release: cargo xtask upgrade"]
+async fn one_rolling_update_enables_durable_values() {
+    let (installation, mut cluster) = Installation::start_old(3).await;
+    let (_client, cache) = cluster.namespace().await;
+    let (written, updated) = (Cell::new(0), Cell::new(false));
+    let traffic = async {
+        while !updated.get() {
+            put_all(&cache, written.get()..written.get() + 1, BYTES).await;
+            written.set(written.get() + 1);
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    let update = async {
+        // Node 1 is rolled back once. Each node leads after its restart.
+        for (node, build, refusal) in [
+            (1, Build::New, Some("update node-2")),
+            (2, Build::New, Some("update node-3")),
+            (1, Build::Old, None),
+            (3, Build::New, Some("update node-1")),
+            (1, Build::New, None),
+        ] {
+            installation.restart(&mut cluster, Member::Meta(node), build).await;
+            transfer_all(&cluster, Member::Meta(node)).await;
+            if let Some(advice) = refusal {
+                assert_durable_refused(&cluster, advice).await;
+            }
+            let target = written.get() + 60;
+            soon("cache puts continue", async || (written.get() >= target).then_some(())).await;
+            let hashes = cluster.raft_admin(&["hash"]).await.expect_success();
+            assert!(hashes["groups"].as_array().unwrap().iter().all(|it| it["verdict"] == "same"), "{hashes}");
+        }
+        updated.set(true);
+    };
+    tokio::join!(traffic, update);
+    assert_values(&cache, 0..written.get(), BYTES).await;
+
+    let (_client, values) = durable(&cluster, 2).await;
+    let name = &values.info().name;
+    let early = ["put", "--namespace", name, "early", "-", "--timeout", "2s"];
+    Build::New.run(&cluster, "quarry", &early).await.expect_failure();
+    for node in [FIRST, SECOND] {
+        installation.restart(&mut cluster, node, Build::New).await;
+    }
+    // Each size takes a grant of its own. None of them may include the old data node.
+    for number in 0..8 {
+        put_all(&values, number..number + 1, BYTES << number).await;
+    }
+    assert_eq!((journal(&cluster, FIRST).await.pages, journal(&cluster, SECOND).await.pages), (8, 8));
+    installation.restart(&mut cluster, THIRD, Build::New).await;
+
+    let file = path(&cluster, "greeting");
+    fs::write(&file, "hello").unwrap();
+    Build::Old.run(&cluster, "quarry", &["put", "--namespace", name, "greeting", &file]).await.expect_success();
+    crash(&mut cluster).await;
+    cluster.wait_recovered(TIMEOUT).await.unwrap();
+    let read = Build::Old.run(&cluster, "quarry", &["get", "--namespace", name, "greeting"]).await;
+    assert_eq!(read.stdout, "hello", "{read:?}");
+    for number in 0..8 {
+        assert_values(&values, [number], BYTES << number).await;
+    }
+    cluster.assert_converged().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the old release: cargo xtask upgrade"]
+async fn an_old_learner_blocks_the_upgrade_and_no_old_build_returns_after_it() {
+    let (installation, mut cluster) = Installation::start_old(1).await;
+    let voter = Member::Meta(1);
+    installation.restart(&mut cluster, voter, Build::New).await;
+    let (learner, added) = installation.add_old_meta(&mut cluster).await;
+    added.expect_success();
+    assert_durable_refused(&cluster, "update node-2").await;
+    installation.restart(&mut cluster, learner, Build::New).await;
+    durable(&cluster, 2).await;
+
+    let (_, added) = installation.add_old_meta(&mut cluster).await;
+    assert!(added.code == Some(1) && added.stderr.contains("update node-3"), "{added:?}");
+
+    for meta in [learner, voter] {
+        wait_for_log(&cluster, meta, "older builds are refused").await;
+        cluster.kill(meta, Signal::TERM).await.unwrap();
+        cluster.restart(meta).unwrap();
+        wait_for_log(&cluster, meta, "found storage version 2").await;
+    }
+}
+
+async fn wait_for_log(cluster: &TestCluster, member: Member, text: &str) {
+    let is_logged = || fs::read_to_string(cluster.log_file(member)).unwrap().contains(text);
+    soon(format!("{member} logs {text:?}"), async || is_logged().then_some(())).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the old release: cargo xtask upgrade"]
+async fn a_backup_of_the_old_build_restores_after_the_upgrade() {
+    let (installation, mut cluster) = Installation::start_old(1).await;
+    let (_client, cache) = cluster.namespace().await;
+    let backup = path(&cluster, "backup");
+    Build::Old.run(&cluster, "raft-admin", &["snapshot", "save", &backup]).await.expect_success();
+    // The data nodes may also be updated first.
+    for member in [FIRST, SECOND, THIRD, Member::Meta(1)] {
+        installation.restart(&mut cluster, member, Build::New).await;
+    }
+    let (_client, values) = durable(&cluster, 2).await;
+    put_all(&values, 0..4, BYTES).await;
+
+    restore(&mut cluster, &[&backup, "--shards", "2"]).await;
+    wait_for_orphans(&cluster, 4).await;
+    cluster.raft_admin(&["orphan", "discard", "--all", "--yes"]).await.expect_success();
+    wait_for_pages(&cluster, 0).await;
+    let (client, values) = durable(&cluster, 2).await;
+    for namespace in [client.namespace(&cache.info().name).await.unwrap(), values] {
+        put_all(&namespace, 0..4, BYTES).await;
+        assert_values(&namespace, 0..4, BYTES).await;
+    }
+}

@@ -1,0 +1,47 @@
+//! `cargo xtask upgrade`: builds an earlier release from git and runs the upgrade tests against its binaries.
+
+use crate::execute::{ExecuteError, execute};
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+    process::Command,
+};
+
+/// A release that reads only state version 6.
+const RELEASE: &str = "f06f9ad";
+const BUILD: [&str; 6] = ["build", "--locked", "--package", "quarry", "--package", "raft-admin"];
+
+/// Why the task failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum UpgradeError {
+    #[error("{} cannot be created: {source}", path.display())]
+    Folder { path: PathBuf, source: io::Error },
+    #[error(transparent)]
+    Execute(#[from] ExecuteError),
+}
+
+pub(crate) fn run(root: &Path) -> Result<String, UpgradeError> {
+    let old = build_release(root)?;
+    execute("the build of this tree", cargo(root).args(BUILD))?;
+    let tests = ["test", "--locked", "--package", "quarry-tests", "--test", "durable", "--", "--ignored", "upgrade::"];
+    execute("the upgrade tests", cargo(root).args(tests).env("QUARRY_OLD_BINARIES", old))?;
+    Ok(format!("a cluster of release {RELEASE} upgrades to this build"))
+}
+
+/// Returns the folder of the release's binaries. The archive has fixed timestamps, so a second run reuses the build.
+fn build_release(root: &Path) -> Result<PathBuf, UpgradeError> {
+    let own_target = std::env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into());
+    let folder = root.join(own_target).join("upgrade").join(RELEASE);
+    let (archive, sources, target) = (folder.join("sources.tar"), folder.join("sources"), folder.join("target"));
+    fs::create_dir_all(&sources).map_err(|source| UpgradeError::Folder { path: sources.clone(), source })?;
+    execute("git archive", Command::new("git").current_dir(root).args(["archive", RELEASE, "--output"]).arg(&archive))?;
+    execute("tar", Command::new("tar").current_dir(&sources).arg("xf").arg(&archive))?;
+    execute("the build of the release", cargo(&sources).args(BUILD).arg("--target-dir").arg(&target))?;
+    Ok(target.join("debug"))
+}
+
+fn cargo(workspace: &Path) -> Command {
+    let mut command = Command::new(env!("CARGO"));
+    command.current_dir(workspace);
+    command
+}
