@@ -42,6 +42,8 @@ pub struct ClusterSpec {
 
 /// A cluster of processes on this host. Dropping it kills them.
 pub trait ClusterHandle: Debug + Send + Sync {
+    /// Sets a configuration key of a member, for its next start.
+    fn configure(&self, member: Member, key: &str, value: &str) -> Result<(), Failure>;
     /// Starts all processes and waits until the cluster is ready.
     fn start(&mut self, timeout: Duration) -> LocalBoxFuture<'_, Result<(), Failure>>;
     /// Waits until every group has a leader and every running data node has free memory.
@@ -58,6 +60,8 @@ pub trait ClusterHandle: Debug + Send + Sync {
     fn leader(&self, group: u32, timeout: Duration) -> LocalBoxFuture<'_, Result<Member, Failure>>;
     /// The status of each meta node that replies.
     fn meta_statuses(&self) -> LocalBoxFuture<'_, Vec<v1::StatusReply>>;
+    /// The status of a data node.
+    fn node_status(&self, member: Member) -> LocalBoxFuture<'_, Result<v1::NodeStatusReply, Failure>>;
     /// The gRPC counters, summed over all running processes.
     fn traffic(&self) -> LocalBoxFuture<'_, Result<Traffic, Failure>>;
     /// All members, meta nodes first.

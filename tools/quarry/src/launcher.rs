@@ -16,6 +16,8 @@ use std::{
     time::Duration,
 };
 
+const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
+
 // The benchmarks cannot import the constant from this crate.
 const _: () = assert!(FIRST_SHARD == admin::FIRST_SHARD);
 
@@ -38,6 +40,10 @@ fn create(dir: &Path, spec: ClusterSpec) -> Result<Box<dyn ClusterHandle>, Failu
 struct Handle(LocalCluster);
 
 impl ClusterHandle for Handle {
+    fn configure(&self, member: Member, key: &str, value: &str) -> Result<(), Failure> {
+        Ok(self.0.configure(member, key, value)?)
+    }
+
     fn start(&mut self, timeout: Duration) -> LocalBoxFuture<'_, Result<(), Failure>> {
         Box::pin(async move { Ok(self.0.start(timeout).await?) })
     }
@@ -73,6 +79,12 @@ impl ClusterHandle for Handle {
                 Report::Meta(Err(_)) | Report::Data(_) => None,
             };
             self.0.status().await.into_values().filter_map(reply).collect()
+        })
+    }
+
+    fn node_status(&self, member: Member) -> LocalBoxFuture<'_, Result<v1::NodeStatusReply, Failure>> {
+        Box::pin(async move {
+            admin::node_status(self.0.trust(), &self.0.address(member), STATUS_TIMEOUT).await.map_err(Failure::error)
         })
     }
 

@@ -15,7 +15,7 @@ const PAGE: &str = "docs/performance.md";
 #[derive(Args, Debug)]
 pub(crate) struct FiguresArgs {
     /// Benchmarks to run, one table each.
-    #[arg(value_name = "BENCH", default_values = ["fabric", "small", "meta", "calls", "lifecycle"])]
+    #[arg(value_name = "BENCH", default_values = ["fabric", "small", "meta", "calls", "lifecycle", "durable"])]
     benches: Vec<String>,
     /// Seconds to measure each side of a case.
     #[arg(long, default_value = "1")]

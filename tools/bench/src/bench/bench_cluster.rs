@@ -51,11 +51,27 @@ impl BenchCluster {
         region_bytes: u64,
         shards: Option<u32>,
     ) -> Result<Self, BenchError> {
+        let mut cluster = Self::create(env, data_nodes, region_bytes, shards)?;
+        cluster.launch().await?;
+        Ok(cluster)
+    }
+
+    /// Creates the cluster's files without starting it.
+    pub(crate) fn create(
+        env: &ClusterEnv,
+        data_nodes: u32,
+        region_bytes: u64,
+        shards: Option<u32>,
+    ) -> Result<Self, BenchError> {
         let folder = Folder::new(&env.dir)?;
         let spec = ClusterSpec { data_nodes, region_bytes, shards, detached: false };
-        let mut cluster = (env.launcher.create)(&folder.0.join("cluster"), spec)?;
-        cluster.start(READY_TIMEOUT).await?;
+        let cluster = (env.launcher.create)(&folder.0.join("cluster"), spec)?;
         Ok(Self { cluster, region_bytes, _folder: folder })
+    }
+
+    /// Starts all stopped processes and waits until the cluster is ready.
+    pub(crate) async fn launch(&mut self) -> Result<(), BenchError> {
+        Ok(self.cluster.start(READY_TIMEOUT).await?)
     }
 
     pub(crate) fn handle(&self) -> &dyn ClusterHandle {
@@ -129,13 +145,17 @@ pub(crate) async fn delete(namespace: &Namespace, keys: &[Key]) -> Result<(), Be
 
 /// A temporary directory, removed on drop.
 #[derive(Debug)]
-struct Folder(PathBuf);
+pub(crate) struct Folder(PathBuf);
 
 impl Folder {
-    fn new(below: &Path) -> Result<Self, BenchError> {
+    pub(crate) fn new(below: &Path) -> Result<Self, BenchError> {
         let path = below.join(unique_name("quarry-bench").map_err(BenchError::Random)?);
         std::fs::create_dir(&path).map_err(|source| BenchError::Folder { path: path.clone(), source })?;
         Ok(Self(path))
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        &self.0
     }
 }
 

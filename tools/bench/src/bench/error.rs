@@ -39,6 +39,8 @@ pub(crate) enum BenchError {
         "{free} bytes are free for values after {waited:?}, expected {expected}: another writer may be using this cluster"
     )]
     NoSpace { expected: u64, free: u64, waited: Duration },
+    #[error("waited {waited:?} for {what}")]
+    Timeout { what: &'static str, waited: Duration },
     #[error("libfabric: {0}")]
     Fabric(FabricError),
     #[error("raw fabric operation failed: {source}")]

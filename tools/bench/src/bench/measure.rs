@@ -4,7 +4,8 @@
 //! and is discarded.
 
 use super::error::BenchError;
-use std::time::Duration;
+use std::{panic::resume_unwind, thread, time::Duration};
+use tokio::time::Instant;
 
 /// Measured rounds per workload.
 const ROUNDS: u32 = 5;
@@ -40,6 +41,27 @@ impl Round {
         self.elapsed += took;
         self.latencies.push(took);
     }
+
+    /// Combines rounds that ran at the same time, within `elapsed`.
+    pub(crate) fn concurrent(rounds: Vec<Self>, elapsed: Duration) -> Self {
+        let amount = rounds.iter().map(|round| round.amount).sum();
+        Self { amount, elapsed, latencies: rounds.into_iter().flat_map(|round| round.latencies).collect() }
+    }
+}
+
+/// Runs a blocking round for each of `inputs` on its own thread, and combines them.
+pub(crate) fn in_threads<T: Send>(
+    inputs: impl IntoIterator<Item = T>,
+    run: impl Fn(T) -> Result<Round, BenchError> + Sync,
+) -> Result<Round, BenchError> {
+    let (run, started) = (&run, Instant::now());
+    let rounds: Result<_, _> = tokio::task::block_in_place(|| {
+        thread::scope(|scope| {
+            let threads: Vec<_> = inputs.into_iter().map(|input| scope.spawn(move || run(input))).collect();
+            threads.into_iter().map(|thread| thread.join().unwrap_or_else(|panic| resume_unwind(panic))).collect()
+        })
+    });
+    Ok(Round::concurrent(rounds?, started.elapsed()))
 }
 
 /// An operation that can be measured in rounds.

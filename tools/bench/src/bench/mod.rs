@@ -7,6 +7,7 @@
 mod bench_cluster;
 mod calls;
 mod child;
+mod durable;
 mod error;
 mod etcd;
 mod fabric;
@@ -31,7 +32,7 @@ use machine::Machine;
 use measure::Timing;
 use quarry_tools_common::{
     exit::{Failure, Format},
-    stderr,
+    size, stderr,
     stdout::line,
 };
 use report::{Report, Row};
@@ -49,6 +50,8 @@ pub(crate) enum Suite {
     Calls,
     /// The cost of signatures, leases and pins.
     Lifecycle,
+    /// Durable puts, streaming, restart and cleaning, against the raw disk. Needs 15 GiB of disk space.
+    Durable,
     /// All benchmarks.
     All,
 }
@@ -64,7 +67,7 @@ pub struct BenchArgs {
     /// Measurement time for each case and for its baseline.
     #[arg(long, value_name = "SECONDS", default_value = "1", value_parser = seconds)]
     seconds: Duration,
-    /// Parent folder of the cluster, which selects the disk of the meta nodes. Defaults to the temporary folder.
+    /// Parent folder of the cluster, which selects the disk of all nodes. Defaults to the temporary folder.
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
     /// Python interpreter with Mooncake installed, to compare with its existence checks in the lifecycle benchmark.
@@ -73,6 +76,9 @@ pub struct BenchArgs {
     /// Also compare the meta benchmark with a three-member etcd cluster. Requires etcd.
     #[arg(long)]
     peers: bool,
+    /// How much the durable benchmark streams through 256 MiB of memory.
+    #[arg(long, value_name = "SIZE", default_value = "4GiB", value_parser = stream_size)]
+    stream_size: usize,
     /// Use little memory and small calls, to test the benchmark itself.
     #[arg(long, hide = true)]
     tiny: bool,
@@ -85,6 +91,11 @@ fn seconds(text: &str) -> Result<Duration, String> {
     let invalid = || format!("expected seconds above 0, at most 600, such as 0.5 or 2, found {text:?}");
     let seconds: f64 = text.parse().map_err(|_| invalid())?;
     if seconds > 0.0 && seconds <= 600.0 { Ok(Duration::from_secs_f64(seconds)) } else { Err(invalid()) }
+}
+
+fn stream_size(text: &str) -> Result<usize, String> {
+    let bytes = Some(size::parse(text)?).filter(|bytes| (1 << 20..=1 << 40).contains(bytes));
+    bytes.and_then(|bytes| bytes.try_into().ok()).ok_or_else(|| format!("expected 1MiB to 1TiB, found {text:?}"))
 }
 
 /// Runs the benchmarks and prints the report. Stops early and cleans up when `interrupted` completes.
@@ -127,6 +138,7 @@ async fn measure(args: &BenchArgs, launcher: Launcher) -> Result<Report, BenchEr
         filter: args.filter.clone(),
         mooncake: args.mooncake.clone(),
         peers: args.peers,
+        stream_bytes: args.stream_size,
         known_cases: Vec::new(),
         rows: Vec::new(),
     };
@@ -145,6 +157,9 @@ async fn measure(args: &BenchArgs, launcher: Launcher) -> Result<Report, BenchEr
     }
     if wanted(Suite::Lifecycle) {
         lifecycle::run(&mut session).await?;
+    }
+    if wanted(Suite::Durable) {
+        durable::run(&mut session).await?;
     }
     if session.rows.is_empty() {
         let known_cases = session.known_cases.join(", ");
@@ -165,6 +180,8 @@ struct Session {
     mooncake: Option<PathBuf>,
     /// Whether to compare with etcd.
     peers: bool,
+    /// How much the durable benchmark streams.
+    stream_bytes: usize,
     /// All case names seen, for the error when the filter matches none.
     known_cases: Vec<String>,
     rows: Vec<Row>,
@@ -216,6 +233,7 @@ mod tests {
             filter: Some("get".to_owned()),
             mooncake: None,
             peers: false,
+            stream_bytes: 0,
             known_cases: Vec::new(),
             rows: Vec::new(),
         };

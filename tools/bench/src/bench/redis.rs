@@ -1,11 +1,11 @@
-//! A local Redis server for comparison, if installed: one loopback connection, one write per call, no persistence.
+//! A local Redis server for comparison, if installed: one loopback connection per caller, one write per call.
 //!
 //! The client implements only SET and MGET, and checks every reply against the expected bytes.
 
 use super::{
     child::{ServerProcess, free_ports},
     error::BenchError,
-    measure::{Round, Workload},
+    measure::{Round, Workload, in_threads},
     values::ValueSource,
 };
 use std::{
@@ -22,6 +22,27 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The `maxmemory` setting.
 const MEMORY: &str = "1gb";
+/// The reference of a row that lacks its comparison.
+pub(crate) const NOT_INSTALLED: &str = "redis-server is not installed";
+
+/// What the server writes to disk.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Persistence {
+    Off,
+    /// An append-only file that is synced before each reply. Rewrites are off, which favours Redis.
+    SyncAlways,
+}
+
+impl Persistence {
+    const fn arguments(self) -> &'static [&'static str] {
+        match self {
+            Self::Off => &["--appendonly", "no"],
+            Self::SyncAlways => {
+                &["--appendonly", "yes", "--appendfsync", "always", "--auto-aof-rewrite-percentage", "0"]
+            }
+        }
+    }
+}
 
 /// A running redis-server, killed on drop.
 #[derive(Debug)]
@@ -33,7 +54,7 @@ pub(crate) struct Redis {
 
 impl Redis {
     /// Starts the server. Returns `None` if it is not installed.
-    pub(crate) async fn start(dir: &Path) -> Result<Option<Self>, BenchError> {
+    pub(crate) async fn start(dir: &Path, persistence: Persistence) -> Result<Option<Self>, BenchError> {
         let version = match Command::new("redis-server").arg("--version").output() {
             Ok(output) => version(&String::from_utf8_lossy(&output.stdout)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -42,8 +63,8 @@ impl Redis {
         let ports = free_ports(1).map_err(BenchError::io("a port for redis-server"))?;
         let (address, port) = (ports[0], ports[0].port().to_string());
         let dir = dir.to_string_lossy();
-        let arguments = ["--bind", "127.0.0.1", "--port", &*port, "--save", "", "--appendonly", "no"];
-        let arguments = arguments.into_iter().chain(["--maxmemory", MEMORY, "--dir", &*dir]);
+        let arguments = ["--bind", "127.0.0.1", "--port", &*port, "--save", "", "--maxmemory", MEMORY, "--dir", &*dir];
+        let arguments = arguments.iter().chain(persistence.arguments()).copied();
         let server = ServerProcess::start("redis-server", arguments, Stdio::null());
         let server = server.map_err(BenchError::io("setpriv redis-server"))?;
         let mut redis = Self { server, address, version };
@@ -85,6 +106,17 @@ impl Redis {
             (request, b"+OK\r\n".repeat(batch))
         });
         self.calls("SET", requests.collect(), batch)
+    }
+
+    /// A workload of `writers` connections that make single SETs, at most about `values_max` per round.
+    pub(crate) fn concurrent_sets(
+        &self,
+        source: &ValueSource,
+        writers: usize,
+        values_max: usize,
+    ) -> Result<ConcurrentSets, BenchError> {
+        let connections = (0..writers).map(|_| self.set(source, 1, 1)).collect::<Result<_, _>>()?;
+        Ok(ConcurrentSets { connections, value_bytes: source.size(), calls_max: values_max.div_ceil(writers) })
     }
 
     /// A workload of MGETs of `batch` keys written by [`set`](Self::set).
@@ -130,6 +162,19 @@ impl Calls {
         Ok(())
     }
 
+    /// Makes calls until `time` has passed or `calls_max` are done.
+    fn repeat(&mut self, time: Duration, calls_max: usize) -> Result<Round, BenchError> {
+        let mut round = Round::default();
+        let until = Instant::now() + time;
+        loop {
+            let took = self.call()?;
+            round.add(self.batch as f64, took);
+            if Instant::now() >= until || round.latencies.len() >= calls_max {
+                return Ok(round);
+            }
+        }
+    }
+
     fn call(&mut self) -> Result<Duration, BenchError> {
         let (request, expected) = &self.requests[self.next];
         self.next = (self.next + 1) % self.requests.len();
@@ -149,17 +194,23 @@ impl Calls {
 
 impl Workload for Calls {
     async fn round(&mut self, time: Duration) -> Result<Round, BenchError> {
-        tokio::task::block_in_place(|| {
-            let mut round = Round::default();
-            let until = Instant::now() + time;
-            loop {
-                let took = self.call()?;
-                round.add(self.batch as f64, took);
-                if Instant::now() >= until {
-                    return Ok(round);
-                }
-            }
-        })
+        tokio::task::block_in_place(|| self.repeat(time, usize::MAX))
+    }
+}
+
+/// Concurrent SETs, measured in bytes.
+#[derive(Debug)]
+pub(crate) struct ConcurrentSets {
+    connections: Vec<Calls>,
+    value_bytes: usize,
+    /// Maximum calls per connection and round.
+    calls_max: usize,
+}
+
+impl Workload for ConcurrentSets {
+    async fn round(&mut self, time: Duration) -> Result<Round, BenchError> {
+        let round = in_threads(&mut self.connections, |calls| calls.repeat(time, self.calls_max))?;
+        Ok(Round { amount: round.amount * self.value_bytes as f64, ..round })
     }
 }
 

@@ -3,6 +3,7 @@
 use super::{error::BenchError, machine::Machine, measure::Measured};
 use quarry_tools_common::output;
 use serde::Serialize;
+use std::fmt;
 
 /// The unit of a row's value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
@@ -22,6 +23,9 @@ pub(crate) enum Unit {
     /// Share of one processor core; less is better.
     #[serde(rename = "% of a core")]
     PercentOfCore,
+    /// Bytes written per byte of payload; less is better.
+    #[serde(rename = "B/B")]
+    BytesPerByte,
 }
 
 impl Unit {
@@ -31,6 +35,7 @@ impl Unit {
             Self::Micros => "us",
             Self::PerSecond => "1/s",
             Self::Bytes => "B",
+            Self::BytesPerByte => "B/B",
             Self::PercentOfCore => "% of a core",
         }
     }
@@ -40,7 +45,33 @@ impl Unit {
         match self {
             Self::GibPerSecond => measured.rate() / f64::from(1 << 30),
             Self::Micros => measured.percentile_us(0.5),
-            Self::PerSecond | Self::Bytes | Self::PercentOfCore => measured.rate(),
+            Self::PerSecond | Self::Bytes | Self::PercentOfCore | Self::BytesPerByte => measured.rate(),
+        }
+    }
+}
+
+/// The design target of a row. Missing it is a result, not an error.
+#[derive(Clone, Copy, PartialEq, Debug, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Aim {
+    RatioAtLeast(f64),
+    ValueAtMost(f64),
+}
+
+/// An aim, and whether the row meets it.
+#[derive(Clone, Copy, PartialEq, Debug, Serialize)]
+pub(crate) struct Verdict {
+    #[serde(flatten)]
+    aim: Aim,
+    met: bool,
+}
+
+impl fmt::Display for Verdict {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let outcome = if self.met { "met" } else { "missed" };
+        match self.aim {
+            Aim::RatioAtLeast(least) => write!(f, "ratio >= {least:.2}: {outcome}"),
+            Aim::ValueAtMost(most) => write!(f, "value <= {}: {outcome}", number(most)),
         }
     }
 }
@@ -58,6 +89,8 @@ pub(crate) struct Row {
     /// Latency percentiles of Quarry's calls.
     pub(crate) p50_us: Option<f64>,
     pub(crate) p99_us: Option<f64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) aim: Option<Verdict>,
 }
 
 /// The minimum number of calls per workload for a valid row.
@@ -79,6 +112,7 @@ impl Row {
             ratio: None,
             p50_us: Some(ours.percentile_us(0.5)),
             p99_us: Some(ours.percentile_us(0.99)),
+            aim: None,
         })
     }
 
@@ -104,6 +138,31 @@ impl Row {
         Self { reference: Some(reference.into()), reference_value: Some(reference_value), ratio: Some(ratio), ..self }
     }
 
+    /// Judges the finished row against `aim`.
+    pub(crate) fn aiming(self, aim: Aim) -> Self {
+        let met = match aim {
+            Aim::RatioAtLeast(least) => self.ratio.is_some_and(|ratio| ratio >= least),
+            Aim::ValueAtMost(most) => self.value <= most,
+        };
+        Self { aim: Some(Verdict { aim, met }), ..self }
+    }
+
+    /// The cells of a table row. The last one is the aim.
+    fn cells(&self) -> [String; 9] {
+        let some = |value: Option<f64>| value.map_or_else(String::new, number);
+        [
+            self.case.clone(),
+            number(self.value),
+            self.unit.name().to_owned(),
+            some(self.p50_us),
+            some(self.p99_us),
+            self.reference.clone().unwrap_or_default(),
+            some(self.reference_value),
+            some(self.ratio),
+            self.aim.map_or_else(String::new, |aim| aim.to_string()),
+        ]
+    }
+
     /// Records why the row has no baseline.
     pub(crate) fn without_reference(self, why: impl Into<String>) -> Self {
         Self { reference: Some(why.into()), reference_value: None, ratio: None, ..self }
@@ -121,7 +180,17 @@ impl Row {
 
     /// A row without percentiles or a baseline.
     pub(crate) const fn plain(case: String, unit: Unit, value: f64) -> Self {
-        Self { case, value, unit, reference: None, reference_value: None, ratio: None, p50_us: None, p99_us: None }
+        Self {
+            case,
+            value,
+            unit,
+            reference: None,
+            reference_value: None,
+            ratio: None,
+            p50_us: None,
+            p99_us: None,
+            aim: None,
+        }
     }
 
     /// A one-line summary for progress output.
@@ -152,46 +221,33 @@ pub(crate) struct Report {
 impl Report {
     /// Formats the report as a text table.
     pub(crate) fn to_text(&self) -> String {
-        let mut table =
-            output::table(&["case", "value", "unit", "p50 us", "p99 us", "reference", "its value", "ratio"]);
-        let some = |value: Option<f64>| value.map_or_else(String::new, number);
+        let header = ["case", "value", "unit", "p50 us", "p99 us", "reference", "its value", "ratio", "aim"];
+        let mut table = output::table(self.shown(&header));
         for row in &self.rows {
-            table.add_row(vec![
-                row.case.clone(),
-                number(row.value),
-                row.unit.name().to_owned(),
-                some(row.p50_us),
-                some(row.p99_us),
-                row.reference.clone().unwrap_or_default(),
-                some(row.reference_value),
-                some(row.ratio),
-            ]);
+            table.add_row(self.shown(&row.cells()));
         }
         format!("{}\n{table}", self.machine)
     }
 
     /// Formats the report for `docs/performance.md`.
     pub(crate) fn markdown(&self) -> String {
+        let line = |cells: [&str; 9]| format!("| {} |", self.shown(&cells).join(" | "));
         let mut lines = vec![
             format!("{}\n", self.machine),
-            "| case | value | unit | p50 µs | p99 µs | reference | its value | ratio |".to_owned(),
-            "| --- | ---: | --- | ---: | ---: | --- | ---: | ---: |".to_owned(),
+            line(["case", "value", "unit", "p50 µs", "p99 µs", "reference", "its value", "ratio", "aim"]),
+            line(["---", "---:", "---", "---:", "---:", "---", "---:", "---:", "---"]),
         ];
-        let some = |value: Option<f64>| value.map_or_else(String::new, number);
         for row in &self.rows {
-            lines.push(format!(
-                "| `{}` | {} | {} | {} | {} | {} | {} | {} |",
-                row.case,
-                number(row.value),
-                row.unit.name(),
-                some(row.p50_us),
-                some(row.p99_us),
-                row.reference.as_deref().unwrap_or_default(),
-                some(row.reference_value),
-                some(row.ratio),
-            ));
+            let mut cells = row.cells();
+            cells[0] = format!("`{}`", row.case);
+            lines.push(line(cells.each_ref().map(String::as_str)));
         }
         lines.join("\n")
+    }
+
+    /// Omits the last cell if no row has an aim.
+    fn shown<'a, T>(&self, cells: &'a [T]) -> &'a [T] {
+        if self.rows.iter().any(|row| row.aim.is_some()) { cells } else { &cells[..cells.len() - 1] }
     }
 }
 

@@ -5,7 +5,7 @@ use super::{
     bench_cluster::{BenchCluster, delete},
     error::BenchError,
     measure::{Measured, Round, Workload, alone, alternate},
-    redis::{Calls, Redis},
+    redis::{Calls, NOT_INSTALLED, Persistence, Redis},
     report::{Row, Unit},
     values::{ValueSource, check_puts, key},
 };
@@ -34,7 +34,7 @@ const TINY_REGION_BYTES: u64 = 256 << 20;
 const TINY_PUT_BYTES: u64 = 8 << 20;
 /// Once a put case has written this much, each remaining round makes only one call.
 const PUT_BYTES: u64 = 256 << 20;
-const NO_REDIS: &str = "redis-server is not installed";
+const NO_REDIS: &str = NOT_INSTALLED;
 
 const GET_WARM: &str = "get/4KiB/batch100/warm";
 const GET_COLD: &str = "get/4KiB/batch100/cold";
@@ -50,7 +50,7 @@ pub(crate) async fn run(session: &mut Session) -> Result<(), BenchError> {
     let (region_bytes, put_bytes) =
         if session.tiny { (TINY_REGION_BYTES, TINY_PUT_BYTES) } else { (REGION_BYTES, PUT_BYTES) };
     let cluster = BenchCluster::start(&session.env, 2, region_bytes).await?;
-    let redis = Redis::start(cluster.handle().dir()).await?;
+    let redis = Redis::start(cluster.handle().dir(), Persistence::Off).await?;
     let bench = Bench { cluster: &cluster, redis: redis.as_ref(), source: ValueSource::new(SIZE), put_bytes };
     Box::pin(bench.gets(session)).await?;
     Box::pin(bench.puts(session)).await?;

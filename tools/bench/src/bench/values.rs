@@ -22,11 +22,8 @@ impl ValueSource {
         let words = (size + STEP * STEPS).div_ceil(8);
         let mut common = Vec::with_capacity(words * 8);
         for _ in 0..words {
-            // Xorshift: no two of the 64-byte windows are alike.
-            state ^= state << 13;
-            state ^= state >> 7;
-            state ^= state << 17;
-            common.extend(state.to_le_bytes());
+            // No two of the 64-byte windows are alike.
+            common.extend(xorshift(&mut state).to_le_bytes());
         }
         Self { common: common.into(), size }
     }
@@ -95,6 +92,14 @@ impl ValueSource {
         }
         Ok(())
     }
+}
+
+/// Advances a nonzero `state` and returns the next pseudo-random number.
+pub(crate) const fn xorshift(state: &mut u64) -> u64 {
+    *state ^= *state << 13;
+    *state ^= *state >> 7;
+    *state ^= *state << 17;
+    *state
 }
 
 /// The key with index `at`. Keys have no routing tag, so they spread over all shards.

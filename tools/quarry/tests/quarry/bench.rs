@@ -21,7 +21,7 @@ fn rows(dir: &Path, arguments: &[&str]) -> Vec<Value> {
         // A put that waits for neither a slab nor the window has a wait time of zero.
         let least = if row["case"].as_str().unwrap().ends_with("/wait") { 0.0 } else { f64::MIN_POSITIVE };
         assert!(number("value").unwrap() >= least, "{row}");
-        assert!(["GiB/s", "us", "1/s", "B", "% of a core"].contains(&row["unit"].as_str().unwrap()), "{row}");
+        assert!(["GiB/s", "us", "1/s", "B", "B/B", "% of a core"].contains(&row["unit"].as_str().unwrap()), "{row}");
         if let (Some(p50), Some(p99)) = (number("p50_us"), number("p99_us")) {
             assert!(p50 > 0.0 && p99 >= p50, "{row}");
         }
@@ -160,4 +160,23 @@ fn bench_lifecycle_measures_signatures_leases_and_pins() {
     }
     let peer = rows.iter().find(|row| row["case"] == "peer/exists100").unwrap();
     assert!(peer["reference"].as_str().unwrap().contains("--mooncake") && peer["ratio"].is_null(), "{peer}");
+}
+
+#[test]
+fn bench_durable_compares_with_the_disk_and_states_its_aims() {
+    let dir = tempfile::tempdir().unwrap();
+    let rows = rows(dir.path(), &["durable"]);
+    let row = |case: &str| {
+        rows.iter().find(|row| row["case"] == format!("durable/{case}")).unwrap_or_else(|| panic!("no {case}"))
+    };
+    for case in ["put/1MiB/copies1/best", "put/4KiB/batch100/copies1/writers64", "stream/rate", "restart/rate"] {
+        let (ratio, aim) = (row(case)["ratio"].as_f64().unwrap(), &row(case)["aim"]);
+        assert_eq!(aim["met"], ratio >= aim["ratio_at_least"].as_f64().unwrap(), "{case}");
+    }
+    for case in ["stream/journal-bytes", "cleaning/full50/journal-bytes"] {
+        assert!(row(case)["value"].as_f64().unwrap() > 1.0, "{}", row(case));
+    }
+    assert!(row("put/4MiB/copies2/writers2")["ratio"].is_number());
+    let redis = row("redis/1MiB/copies1/best");
+    assert_eq!(redis["ratio"].is_null(), redis["reference"] == "redis-server is not installed", "{redis}");
 }

@@ -1,0 +1,92 @@
+//! `quarry bench durable`: durable puts, restarts and cleaning, against the limits of the same disk.
+//!
+//! Each part starts its own cluster and removes it before the next one starts, which bounds the disk space in use.
+
+mod cleaning;
+mod disk;
+mod puts;
+mod restart;
+mod stream;
+mod writers;
+
+use super::{
+    Session,
+    bench_cluster::{BenchCluster, ClusterEnv},
+    error::BenchError,
+};
+use quarry_client::{Client, Namespace, NamespaceSpec};
+use quarry_proto::v1;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+const MIB: usize = 1 << 20;
+const NAMESPACE: &str = "durable";
+/// Timeout for recovery, and for journal space to return.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+pub(crate) async fn run(session: &mut Session) -> Result<(), BenchError> {
+    puts::run(session).await?;
+    stream::run(session).await?;
+    restart::run(session).await?;
+    cleaning::run(session).await
+}
+
+/// The size of a cluster. It has one data node per copy.
+#[derive(Clone, Copy)]
+struct Shape {
+    copies: u8,
+    region_bytes: usize,
+    journal_bytes: usize,
+}
+
+/// A cluster with a durable namespace and a client.
+struct Store {
+    cluster: BenchCluster,
+    client: Client,
+    namespace: Namespace,
+}
+
+impl Store {
+    async fn start(env: &ClusterEnv, shape: Shape) -> Result<Self, BenchError> {
+        let Shape { copies, region_bytes, journal_bytes } = shape;
+        let mut cluster = BenchCluster::create(env, copies.into(), region_bytes as u64, None)?;
+        for node in cluster.handle().data_nodes() {
+            cluster.handle().configure(node, "journal.size", &format!("{}MiB", journal_bytes.div_ceil(MIB)))?;
+        }
+        cluster.launch().await?;
+        let client = cluster.client().await?;
+        let namespace = client.create_namespace(NamespaceSpec { copies, ..NamespaceSpec::durable(NAMESPACE) }).await?;
+        Ok(Self { cluster, client, namespace })
+    }
+
+    /// The journal of the first data node. All nodes hold the same values.
+    async fn journal(&self) -> Result<v1::JournalStatus, BenchError> {
+        let handle = self.cluster.handle();
+        Ok(handle.node_status(handle.data_nodes()[0]).await?.journal.unwrap_or_default())
+    }
+
+    async fn stop(self) -> Result<(), BenchError> {
+        self.client.close().await?;
+        self.cluster.stop().await
+    }
+}
+
+/// Polls `is_done` until it returns true.
+async fn wait_until(
+    what: &'static str,
+    mut is_done: impl AsyncFnMut() -> Result<bool, BenchError>,
+) -> Result<(), BenchError> {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
+    while !is_done().await? {
+        if Instant::now() >= deadline {
+            return Err(BenchError::Timeout { what, waited: WAIT_TIMEOUT });
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+fn gib_per_second(bytes: f64, elapsed: Duration) -> f64 {
+    bytes / f64::from(1 << 30) / elapsed.as_secs_f64()
+}

@@ -1,0 +1,148 @@
+//! Durable puts with default options, in turn with raw appends of the same bytes and with Redis.
+
+use super::{MIB, Shape, Store, disk::Appends, wait_until, writers::Writers};
+use crate::bench::{
+    Session,
+    bench_cluster::{Folder, delete},
+    error::BenchError,
+    measure::{Measured, Round, Workload, alone, alternate},
+    redis::{self, Persistence, Redis},
+    report::{Aim, Row, Unit},
+    values::{ValueSource, key},
+};
+use quarry_client::Key;
+use std::time::Duration;
+
+const SIZES: [(&str, usize); 4] = [("4KiB", 4 << 10), ("64KiB", 64 << 10), ("1MiB", MIB), ("4MiB", 4 * MIB)];
+const WRITERS: [usize; 3] = [1, 16, 64];
+const BEST: &str = "durable/put/1MiB/copies1/best";
+const REDIS: &str = "durable/redis/1MiB/copies1/best";
+const BATCHES: Case = Case { size: SIZES[0], copies: 1, writers: 64, batch: 100 };
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Case {
+    size: (&'static str, usize),
+    copies: u8,
+    writers: usize,
+    batch: usize,
+}
+
+impl Case {
+    /// A case that competes for the rows [`BEST`] and [`REDIS`].
+    const fn contender(writers: usize) -> Self {
+        Self { size: SIZES[2], copies: 1, writers, batch: 1 }
+    }
+
+    fn is_contender(self) -> bool {
+        self == Self::contender(self.writers)
+    }
+
+    fn name(self) -> String {
+        let batch = if self.batch > 1 { format!("/batch{}", self.batch) } else { String::new() };
+        format!("durable/put/{}{batch}/copies{}/writers{}", self.size.0, self.copies, self.writers)
+    }
+}
+
+pub(super) async fn run(session: &mut Session) -> Result<(), BenchError> {
+    let writers: &[usize] = if session.tiny { &[2] } else { &WRITERS };
+    let region_bytes = if session.tiny { 128 * MIB } else { 1024 * MIB };
+    for copies in [1, 2] {
+        let (best, redis) = (copies == 1 && session.wants(BEST), copies == 1 && session.wants(REDIS));
+        let of_size = |size| writers.iter().map(move |&writers| Case { size, copies, writers, batch: 1 });
+        let mut cases: Vec<Case> = SIZES.into_iter().flat_map(of_size).collect();
+        cases.extend((copies == BATCHES.copies).then_some(BATCHES));
+        cases.retain(|case| session.wants(&case.name()) || best && case.is_contender());
+        if cases.is_empty() && !redis {
+            continue;
+        }
+        let store = Store::start(&session.env, Shape { copies, region_bytes, journal_bytes: 4 * region_bytes }).await?;
+        let mut contest = Contest::default();
+        for case in cases {
+            let (ours, raw) = against_disk(session, &store, case).await?;
+            if case.is_contender() {
+                contest.0.push((case.writers, ours, raw));
+            }
+        }
+        if best {
+            session.push(contest.row(BEST, "append + fdatasync")?.aiming(Aim::RatioAtLeast(0.85)));
+        }
+        if redis {
+            let row = against_redis(session, &store, writers).await?;
+            session.push(row);
+        }
+        store.stop().await?;
+    }
+    Ok(())
+}
+
+async fn against_disk(session: &mut Session, store: &Store, case: Case) -> Result<(Measured, Measured), BenchError> {
+    let mut puts = Puts::new(store, case, session.tiny);
+    let Writers { source, values_max, .. } = puts.writers.clone();
+    let group = case.writers * case.batch;
+    let mut appends = Appends { dir: &session.env.dir, source: &source, copies: case.copies, group, values_max };
+    let (ours, raw) = alternate(session.timing, &mut puts, &mut appends).await?;
+    let row = Row::compared(&case.name(), Unit::GibPerSecond, &ours, appends.label(), &raw)?;
+    session.push(if case == BATCHES { row.aiming(Aim::RatioAtLeast(1.0 / 1.3)) } else { row });
+    Ok((ours, raw))
+}
+
+async fn against_redis(session: &Session, store: &Store, writers: &[usize]) -> Result<Row, BenchError> {
+    let (mut contest, mut label) = (Contest::default(), String::new());
+    // The order matters only without Redis, when the row shows the first case alone.
+    for &count in writers.iter().rev() {
+        let mut puts = Puts::new(store, Case::contender(count), session.tiny);
+        // A new server for each case bounds its append-only file.
+        let folder = Folder::new(&session.env.dir)?;
+        let Some(redis) = Redis::start(folder.path(), Persistence::SyncAlways).await? else {
+            let ours = alone(session.timing, &mut puts).await?;
+            return Ok(Row::alone(REDIS, Unit::GibPerSecond, &ours)?.without_reference(redis::NOT_INSTALLED));
+        };
+        let mut sets = redis.concurrent_sets(&puts.writers.source, count, puts.writers.values_max)?;
+        let (ours, theirs) = alternate(session.timing, &mut puts, &mut sets).await?;
+        contest.0.push((count, ours, theirs));
+        label = format!("Redis {} appendfsync always", redis.version());
+    }
+    Ok(contest.row(REDIS, &label)?.aiming(Aim::RatioAtLeast(1.5)))
+}
+
+/// For each number of writers, the results of Quarry and of its reference.
+#[derive(Default)]
+struct Contest(Vec<(usize, Measured, Measured)>);
+
+impl Contest {
+    /// Compares the two sides, each at its best number of writers.
+    fn row(&self, case: &str, reference: &str) -> Result<Row, BenchError> {
+        let ours = self.0.iter().max_by(|one, other| one.1.rate().total_cmp(&other.1.rate()));
+        let theirs = self.0.iter().max_by(|one, other| one.2.rate().total_cmp(&other.2.rate()));
+        let ((our_writers, ours, _), (writers, _, theirs)) = ours.zip(theirs).expect("a contest has results");
+        let reference = format!("{reference}, writers: {writers} (Quarry: {our_writers})");
+        Row::compared(case, Unit::GibPerSecond, ours, reference, theirs)
+    }
+}
+
+/// The workload of one case. Each round deletes its values afterwards.
+struct Puts<'a> {
+    store: &'a Store,
+    name: String,
+    writers: Writers,
+}
+
+impl<'a> Puts<'a> {
+    fn new(store: &'a Store, case: Case, tiny: bool) -> Self {
+        let Case { size: (_, size), writers: count, batch, .. } = case;
+        let values_max = if tiny { 2 } else { 1024 * MIB / size };
+        let (namespace, source) = (store.namespace.clone(), ValueSource::new(size));
+        Self { store, name: case.name(), writers: Writers { namespace, source, count, batch, values_max } }
+    }
+}
+
+impl Workload for Puts<'_> {
+    async fn round(&mut self, time: Duration) -> Result<Round, BenchError> {
+        let has_room = async || self.store.journal().await.map(|it| it.live_bytes <= it.capacity_bytes / 4);
+        wait_until("deleted values to leave the journal", has_room).await?;
+        let (round, written) = self.writers.run(&self.name, time).await?;
+        let keys: Vec<Key> = (0..written).map(|at| key(&self.name, at)).collect();
+        delete(&self.store.namespace, &keys).await?;
+        Ok(round)
+    }
+}
