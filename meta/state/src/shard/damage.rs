@@ -59,6 +59,7 @@ impl Shard {
         let left = self.slabs[&value.grant()].copies(value.slot);
         self.drop_value_without_copy(value.grant(), value.slot);
         self.settle(value.grant());
+        self.note_short_values(value.grant());
         Ok(DroppedCopy { left: u8::try_from(left).unwrap_or(u8::MAX) })
     }
 }

@@ -54,7 +54,10 @@ impl Shard {
         match change {
             FeedChange::NewGeneration => self.begin_generation(generation),
             FeedChange::Namespace(namespace) => {
-                self.namespaces.insert(namespace.id, namespace);
+                let copies = namespace.policy.copies;
+                if self.namespaces.insert(namespace.id, namespace).is_some_and(|old| old.policy.copies < copies) {
+                    self.losses.record();
+                }
             }
             FeedChange::Region(region) => self.follow_region(region),
             FeedChange::Lent { extent, shard, lend, region_bytes } => {
@@ -179,6 +182,7 @@ impl Shard {
         }
         for id in touched {
             self.settle(id);
+            self.note_short_values(id);
         }
     }
 

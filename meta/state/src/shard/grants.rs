@@ -383,6 +383,7 @@ impl Shard {
         for holder in 0..holders {
             self.release_granted(id, holder, granted);
         }
+        self.note_short_values(id);
     }
 
     /// Releases the slots that are still granted at one holder.

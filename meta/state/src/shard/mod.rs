@@ -12,6 +12,7 @@
 //! | `commits` | each key's current slot | *No partial copies*, *Idempotent commits* |
 //! | `records` | storage of commit outcomes | |
 //! | `moves` | moving values between slabs | *No wrong value*, *Leases hold* |
+//! | [`replenish`] | planning new copies of `cache` values | |
 //! | `evict` | eviction of whole slabs | *Fresh space*, *Leases hold* |
 //! | `deletes` | removal of keys | *Linearizable* |
 //! | `damage` | removal of damaged copies | *No partial copies* |
@@ -40,6 +41,7 @@ mod re_sign;
 mod read;
 mod records;
 mod refusal;
+pub mod replenish;
 mod revoked;
 mod space;
 mod unused;
@@ -82,6 +84,7 @@ pub use refusal::{
     CommitRefusal, CopyRefusal, DeleteRefusal, DropRefusal, EvictRefusal, FeedRefusal, GrantRefusal, PinMiss,
     PinRefusal, RenewRefusal, SealRefusal,
 };
+use replenish::Losses;
 pub use revoked::RevokedValue;
 use serde::{Deserialize, Serialize};
 use space::Extent;
@@ -214,6 +217,9 @@ pub struct Shard {
     /// Ranges that the planner avoids when possible.
     #[serde(skip)]
     warm: Warm,
+    /// Counts the events that left `cache` values short of copies.
+    #[serde(skip)]
+    losses: Losses,
     /// Snapshots store this field separately, and only from version 7.
     #[serde(skip)]
     durable: Durable,
@@ -269,6 +275,7 @@ impl Shard {
             pinned: Map::new(),
             pin_owners: BTreeMap::new(),
             warm: Warm::default(),
+            losses: Losses::default(),
             durable: Durable::default(),
         }
     }

@@ -151,7 +151,7 @@ impl Shard {
     }
 
     /// The value at `place`, if it is current and not pinned.
-    fn movable(&self, place: SlotRef) -> Option<Resolved> {
+    pub(super) fn movable(&self, place: SlotRef) -> Option<Resolved> {
         let value = ValueRef::new(place.grant.sequence, place.slot);
         let found = self.resolved(value)?;
         let (_, value) = self.current_at(found.namespace, &found.key, place)?;
@@ -309,7 +309,7 @@ pub(super) fn most_slots<'a>(slot_size: SlotSize, keys: impl Iterator<Item = &'a
     keys.take(usize::try_from(by_bytes).unwrap_or(usize::MAX)).take_while(fits).count()
 }
 
-fn move_entry(slot: SlotIndex, (from, found): Movable) -> (CommitEntry, Vec<ResolvedCopy>) {
+pub(super) fn move_entry(slot: SlotIndex, (from, found): Movable) -> (CommitEntry, Vec<ResolvedCopy>) {
     let Resolved { key, version, kind, payload_bytes, payload_crc, copies, .. } = found;
     (CommitEntry { slot, key, version, kind, payload_bytes, payload_crc, mode: Mode::Move { from } }, copies)
 }

@@ -326,7 +326,7 @@ impl Shard {
     }
 
     /// The namespace's remaining quota in this shard and the headroom that `mark` requires; `None` without a quota.
-    fn quota_left(&self, namespace: NamespaceId, mark: u16) -> Option<(u64, u64)> {
+    pub(super) fn quota_left(&self, namespace: NamespaceId, mark: u16) -> Option<(u64, u64)> {
         // Eviction frees no quota of a durable namespace.
         let (limit, _) = self.quota_of(namespace).filter(|_| !self.is_durable(namespace))?;
         let used = self.used.get(&namespace).copied().unwrap_or(0);
