@@ -8,7 +8,7 @@ use crate::{
     support::{FIRST, SECOND, Setup, THIRD, assert_values, crash, durable, journal, put_all, wait_for_pages},
 };
 use quarry::local::built_binary;
-use quarry_client::{ NamespaceSpec, Options};
+use quarry_client::{NamespaceSpec, Options};
 use quarry_tests::{
     LocalSpec, Member, Signal, TestCluster,
     cluster::{DIRECTORY, SHARD},
