@@ -3,7 +3,7 @@
 use quarry_client::GetError;
 use quarry_proto::v1::{self, commit_outcome::Code};
 use quarry_tests::{
-    Seed,
+    Seed, TestCluster,
     raw::{Armed, Framed, GrantParams, Granted, RawWriter},
     seed::pattern,
     shared,
@@ -27,7 +27,7 @@ struct Values {
 }
 
 impl Values {
-    async fn write(cluster: &quarry_tests::TestCluster, blocks: &quarry_client::Namespace, count: u32) -> Self {
+    async fn write(cluster: &TestCluster, blocks: &quarry_client::Namespace, count: u32) -> Self {
         let mut raw = cluster.raw().await;
         let ttl = Duration::from_secs(30);
         let params = GrantParams { namespace: blocks.info().id, slot_size: SLOT, slots: count, ttl, avoid: Vec::new() };
@@ -97,7 +97,7 @@ async fn get_skips_a_copy_with_a_flipped_bit() {
 
 #[tokio::test]
 async fn holder_drops_a_reported_copy_only_if_it_is_damaged() {
-    let cluster = shared().await;
+    let cluster = TestCluster::start_configured(&[("repair.cache", "false")], |spec| spec.metas = 1).await;
     let (_client, blocks) = cluster.namespace().await;
     let values = Values::write(&cluster, &blocks, 2).await;
     let mut bytes = values.frames[1].bytes.clone();
@@ -130,6 +130,27 @@ async fn holder_drops_a_reported_copy_only_if_it_is_damaged() {
     assert!(values.raw.report_damage(NodeId(102), damage_report).await.unwrap().dropped);
     assert!(blocks.fresh().get(key(1)).await.unwrap().is_none());
     blocks.put(key(1), pattern(3, BYTES)).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_dropped_copy_is_restored_only_from_an_intact_one() {
+    let cluster = shared().await;
+    let (_client, blocks) = cluster.namespace().await;
+    let values = Values::write(&cluster, &blocks, 3).await;
+    for (node, slot) in [(102, 0), (101, 0), (101, 1), (101, 2)] {
+        let mut bytes = values.frames[slot as usize].bytes.clone();
+        bytes[BYTES / 2] ^= 1;
+        values.overwrite(NodeId(node), slot, &bytes).await;
+    }
+    for slot in 0..3 {
+        let report = values.damage_report(&blocks, NodeId(101), slot);
+        assert!(values.raw.report_damage(NodeId(101), report).await.unwrap().dropped);
+    }
+    for slot in [1, 2] {
+        soon("the copy is restored", async || (values.copies(&blocks, slot).await == 2).then_some(())).await;
+        assert!(blocks.get(key(slot)).await.unwrap().unwrap().bytes == pattern(slot.into(), BYTES));
+    }
+    assert_eq!(values.copies(&blocks, 0).await, 1, "a damaged frame was copied");
 }
 
 #[tokio::test]

@@ -33,7 +33,8 @@ async fn read_all(blocks: &quarry_client::Namespace, when: &str) {
 
 #[tokio::test]
 async fn data_node_restart_fails_no_read_and_fences_old_descriptors() {
-    let mut cluster = TestCluster::start().await;
+    // Restored copies would refill the memory that this test expects to be empty.
+    let mut cluster = TestCluster::start_configured(&[("repair.cache", "false")], |_| {}).await;
     let (_client, blocks) = cluster.namespace().await;
     fill(&blocks).await;
     let raw = cluster.raw().await;
