@@ -351,7 +351,7 @@ async fn directory_accepts_no_mutated_certificate_or_region_record() {
         region: Some(v1::RegionId { node: 101, index: 0 }),
         incarnation: Some(v1::Ordinal { generation: 1, number: 1 }),
     };
-    let heartbeat = v1::HeartbeatRequest { node: 101, regions: vec![incarnation], seen: None };
+    let heartbeat = v1::HeartbeatRequest { node: 101, regions: vec![incarnation], ..Default::default() };
     send_mutants(&directory, "/quarry.v1.Registry/Heartbeat", &heartbeat, &mut seed).await;
     let bootstrap = v1::BootstrapRequest {
         cluster: known.cluster.clone(),

@@ -5,18 +5,12 @@ use quarry_tests::{
     Member, TestCluster, calls,
     cluster::{DIRECTORY, fresh_name},
     soon,
+    strace::Strace,
     wait::TIMEOUT,
 };
-use rustix::process::{Pid, Signal};
 use std::{
     collections::HashMap,
     path::{Path, PathBuf},
-    process::Stdio,
-};
-use tokio::{
-    io::{AsyncBufReadExt as _, BufReader},
-    process::{Child, Command},
-    time::timeout,
 };
 
 const TRACED: &str =
@@ -24,38 +18,20 @@ const TRACED: &str =
 
 /// A running strace of one process.
 struct Trace {
-    strace: Child,
+    strace: Strace,
     file: PathBuf,
 }
 
 impl Trace {
     /// Attaches to all threads of a process.
     async fn attach(pid: u32, file: PathBuf) -> Self {
-        let mut command = Command::new("strace");
-        command.args(["-f", "-y", "-T", "-ttt", "-s", "200000", "-e", TRACED, "-p"]).arg(pid.to_string());
-        command.arg("-o").arg(&file).stdin(Stdio::null()).stderr(Stdio::piped()).kill_on_drop(true);
-        let mut strace = command.spawn().expect("strace is installed (tools/setup does it)");
-        let mut stderr = BufReader::new(strace.stderr.take().expect("it was piped")).lines();
-        let attached = async {
-            while let Some(line) = stderr.next_line().await.unwrap() {
-                if line.contains("attached") {
-                    return;
-                }
-                assert!(!line.contains("denied") && !line.contains("not permitted"), "{line}");
-            }
-            panic!("strace ended before it was attached");
-        };
-        timeout(TIMEOUT, attached).await.expect("strace attaches in time");
-        // Keep draining the pipe, so that strace never blocks on it.
-        tokio::spawn(async move { while let Ok(Some(_)) = stderr.next_line().await {} });
+        let strace = Strace::attach(pid, &file, &["-y", "-T", "-ttt", "-s", "200000", "-e", TRACED]).await;
         Self { strace, file }
     }
 
     /// Detaches and returns the traced calls.
-    async fn end(mut self) -> Vec<Call> {
-        let pid = self.strace.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw).unwrap();
-        rustix::process::kill_process(pid, Signal::INT).unwrap();
-        timeout(TIMEOUT, self.strace.wait()).await.expect("strace detaches in time").unwrap();
+    async fn end(self) -> Vec<Call> {
+        self.strace.detach().await;
         parse(&self.file)
     }
 }

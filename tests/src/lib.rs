@@ -1,4 +1,4 @@
-//! The harness of the `e2e`, `faults`, `crash` and `abuse` suites, which run real processes and libfabric on loopback.
+//! The harness of the cluster suites, which run real processes and libfabric on loopback.
 //!
 //! It starts, shares and removes clusters, and exposes the individual steps of the write protocol. It uses no fixed
 //! sleeps: every wait polls a condition and names that condition on timeout.
@@ -11,6 +11,7 @@ pub mod relay;
 pub mod rounds;
 pub mod seed;
 pub mod sockets;
+pub mod strace;
 pub mod tools;
 pub mod untrusted_client;
 pub mod victim;

@@ -52,7 +52,7 @@ impl Drop for Seed {
 #[must_use]
 pub fn pattern(seed: u64, length: usize) -> Vec<u8> {
     let words = (0..length.div_ceil(8) as u64).map(|place| mix(seed ^ place.wrapping_mul(0xd6e8_feb8_6659_fd93)));
-    let mut bytes: Vec<u8> = words.flat_map(u64::to_le_bytes).collect();
+    let mut bytes = words.map(u64::to_le_bytes).collect::<Vec<_>>().into_flattened();
     bytes.truncate(length);
     bytes
 }

@@ -1,0 +1,15 @@
+//! Durable values on real processes and disks (*Durable means durable*, *Nothing leaks*).
+//!
+//! A killed process loses its memory but not the page cache. The journal's own tests and the simulator cover the loss
+//! of unsynced writes.
+#![expect(clippy::unwrap_used, reason = "test helpers report failures by panicking")]
+
+mod commands;
+mod commits;
+mod crashes;
+mod disks;
+mod repair;
+mod restores;
+mod support;
+mod upgrade;
+mod writes;
