@@ -92,6 +92,7 @@ impl Fetcher {
                 }
                 return refused;
             }
+            let has_journals = self.session.control.view().read().is_durable(namespace);
             let sources = {
                 let view = self.session.control.view().read();
                 let source = |(region, incarnation)| {
@@ -102,7 +103,8 @@ impl Fetcher {
                 plan.regions.iter().map(|region| source(*region)).collect()
             };
             let (state, failed) = (Mutex::new((0, &mut *gets)), Mutex::new(&mut refused));
-            let execution = PlanExecution { fetcher: self, namespace, deadline, plan: &plan, sources, state, failed };
+            let execution =
+                PlanExecution { fetcher: self, namespace, deadline, has_journals, plan: &plan, sources, state, failed };
             match plan.runs.len() {
                 1 => execution.work(Wait::spinning_until).await,
                 runs => {
@@ -120,6 +122,8 @@ struct PlanExecution<'a> {
     fetcher: &'a Fetcher,
     namespace: NamespaceId,
     deadline: Instant,
+    /// Whether journals can supply the values that memory does not.
+    has_journals: bool,
     plan: &'a Plan,
     /// For each region of the plan, its read source or the reason why it has none.
     sources: Vec<Result<Source, String>>,
@@ -259,7 +263,11 @@ impl PlanExecution<'_> {
     ) -> Result<(), CopyError> {
         let source = self.sources[run.region].as_ref().map_err(|why| self.unreachable(run, why))?;
         let attempt = self.fetcher.session.options.attempt_timeout;
-        let timeout = if run.has_fallback { attempt.min(FAILOVER_TIMEOUT) } else { attempt };
+        let mut timeout = if run.has_fallback { attempt.min(FAILOVER_TIMEOUT) } else { attempt };
+        if self.has_journals {
+            // Even a short deadline must leave time for the journals.
+            timeout = timeout.min(self.deadline.saturating_duration_since(Instant::now()) / 3);
+        }
         let until = self.deadline.min(Instant::now() + timeout + transfer_time(length(run.bytes)));
         let read = self.fetcher.endpoints.read(source, run.offset, run.bytes, local, wait(until)).await;
         read.map_err(|error| {

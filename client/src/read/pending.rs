@@ -109,7 +109,10 @@ impl PendingGet {
         // Another copy would not help: all share the lease and the deadline.
         let affects_all_copies = matches!(error, CopyError::LeaseExpired | CopyError::WindowFull);
         self.lease_expired = matches!(error, CopyError::LeaseExpired);
-        self.last = Some(error);
+        // A wait for the holders explains why they are unreachable.
+        if !matches!((&self.last, &error), (Some(CopyError::Waiting { .. }), CopyError::Unreachable { .. })) {
+            self.last = Some(error);
+        }
         if affects_all_copies {
             self.discard_location();
         }
