@@ -5,7 +5,7 @@
 
 use crate::{
     claims::{ArmPlan, ArmRefusal, Claims, Closing, ConfirmRefusal, Confirmable, NodeTime},
-    journal::{Journal, JournalError, RECORD_OVERHEAD_BYTES, Reservation},
+    journal::{Journal, JournalError, Reservation},
     lanes::{Lanes, WriteRegion},
     readers::Reader,
     slot_ledger::SlotLedger,
@@ -18,6 +18,7 @@ use quarry_wire::{
         FeedNumber, Generation, GrantId, Incarnation, NodeId, RegionEpoch, RegionId, RegionIndex, SlotIndex, WriterId,
     },
     page::PageName,
+    page::slot_cost,
     region::{FabricName, RegionRecord},
     signed::Signed,
     units::Offset,
@@ -244,7 +245,7 @@ impl Holdings {
         if !is_journaled(grant) || self.claims.is_known(grant.id) {
             return self.arm(at, grant, writer);
         }
-        let (node, needed_bytes) = (self.claims.node(), journal_bytes(grant));
+        let (node, needed_bytes) = (self.claims.node(), u64::from(grant.slots.0) * slot_cost(grant.slot_size));
         let reservation = journal.reserve(needed_bytes, 0);
         let reservation = reservation.map_err(|source| ArmError::Journal { node, needed_bytes, source })?;
         let write_region = self.arm(at, grant, writer)?;
@@ -345,12 +346,6 @@ impl Holdings {
 /// Whether an attestation under `grant` states that the page is synced.
 pub(crate) fn is_journaled(grant: &Grant) -> bool {
     grant.class == Class::Durable && grant.purpose == Purpose::Write
-}
-
-/// The journal space for a full slab. The overhead of a record grows with its key, which a small slot limits.
-fn journal_bytes(grant: &Grant) -> u64 {
-    let slot = u64::from(grant.slot_size.0);
-    u64::from(grant.slots.0) * (slot + RECORD_OVERHEAD_BYTES.min(slot))
 }
 
 /// Converts a region offset to an index into its memory.

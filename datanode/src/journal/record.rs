@@ -43,6 +43,8 @@ const MARK: u8 = 4;
 
 /// The most that a page's record takes beyond its payload.
 pub const RECORD_OVERHEAD_BYTES: u64 = FIXED_BYTES + NAME_BYTES + KEY_BYTES_MAX as u64 + CONTENT_BYTES + RECORD_ALIGN;
+// Leaders must not grant slabs that a journal has no room for.
+const _: () = assert!(RECORD_OVERHEAD_BYTES == quarry_wire::page::RECORD_OVERHEAD_BYTES);
 
 /// The journal space that `page` takes.
 #[must_use]

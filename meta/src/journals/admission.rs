@@ -10,6 +10,7 @@ use quarry_proto::{
 };
 use quarry_wire::{
     ids::NodeId,
+    page::slot_cost,
     units::{SlotCount, SlotSize, millis},
 };
 use std::{
@@ -21,17 +22,8 @@ use std::{
 const JOURNALS: &str = "journals of data nodes";
 /// A slab takes at most 1/N of a journal's free space, so that concurrent writers can fill the journal completely.
 const ROOM_PARTS: u64 = 8;
-/// The most that a journal record adds to its payload. With less than the data node's figure, a full journal would
-/// receive grants that it refuses.
-pub(crate) const RECORD_OVERHEAD_BYTES: u64 = 679;
 /// Maximum nodes described in a refusal, which must fit in a gRPC trailer.
 const DESCRIBED_MAX: usize = 4;
-
-/// The journal space that a data node reserves for one slot.
-pub(super) fn slot_cost(slot_size: SlotSize) -> u64 {
-    let slot = u64::from(slot_size.0);
-    slot + RECORD_OVERHEAD_BYTES.min(slot)
-}
 
 /// The permitted holders and size of a slab.
 #[derive(Clone, PartialEq, Eq, Debug)]

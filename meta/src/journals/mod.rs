@@ -5,7 +5,7 @@
 
 mod admission;
 
-pub(crate) use admission::{Admission, Candidates, RECORD_OVERHEAD_BYTES};
+pub(crate) use admission::{Admission, Candidates};
 
 use crate::{
     groups::Groups,
@@ -81,7 +81,7 @@ impl Journals {
             .hosted
             .read(|state| nodes.retain(|node| state.journal_incarnation(*node).is_some() && !state.is_drained(*node)));
         let reports = nodes.into_iter().map(|node| (node, self.liveness.journal_report(node))).collect();
-        Candidates { reports, cost: admission::slot_cost(slot_size) }
+        Candidates { reports, cost: quarry_wire::page::slot_cost(slot_size) }
     }
 
     /// The members of `nodes` that have pages to forget in any shard.

@@ -10,8 +10,8 @@ mod job;
 mod schedule;
 
 use crate::{
-    config::RepairConfig, groups::Groups, holders::Holders, journals::RECORD_OVERHEAD_BYTES, liveness::NodeLiveness,
-    pacer::Pacer, replenish::Replenisher, shard::HostedShard,
+    config::RepairConfig, groups::Groups, holders::Holders, liveness::NodeLiveness, pacer::Pacer,
+    replenish::Replenisher, shard::HostedShard,
 };
 use alarms::Alarms;
 use grace::Grace;
@@ -20,7 +20,7 @@ use quarry_meta_state::{
     shard::durable::{Census, PlannedRepair, RepairLimits, VersionId},
 };
 use quarry_raft::Term;
-use quarry_wire::{ids::NodeId, page::Page};
+use quarry_wire::{ids::NodeId, page::Page, page::RECORD_OVERHEAD_BYTES};
 use schedule::{Job, Outcome, Schedule};
 use std::{collections::BTreeSet, num::NonZeroU64, sync::Arc, time::Duration};
 use tokio::{

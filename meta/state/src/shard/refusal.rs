@@ -329,7 +329,7 @@ pub enum GrantRefusal {
     /// The namespace has exhausted its quota share in this shard.
     #[error(
         "the namespace has {used} of its {limit} bytes in this shard in use, {asked} more were requested{}",
-        if *.comes_back { "; its least recently read values will be evicted" } else { "" }
+        if *.comes_back { "; eviction or ending grants will free some" } else { "" }
     )]
     Quota {
         /// The quota share in bytes.

@@ -82,13 +82,13 @@ impl Shard {
         limits: &LoadLimits,
     ) -> Option<PlannedLoad> {
         let rooms = self.room();
-        let spare = |node: NodeId| rooms.get(&node).map_or(0, |it| it.free.saturating_sub(it.part(limits.reserve)));
+        let room = |node: NodeId| rooms.get(&node).copied().unwrap_or_default();
         let mut groups: BTreeMap<(NodeId, u64), (SlotSize, Vec<Page>)> = BTreeMap::new();
         for key in keys.iter().map(|key| (namespace, key.clone())).filter(|key| !self.values.contains_key(key)) {
             let Some(value) = self.durable.catalog.get(&key) else { continue };
             let usable = (value.copies.iter())
                 .filter(|copy| self.is_confirmed(copy.node, copy.round) && !limits.avoid.contains(&copy.node));
-            let Some(copy) = usable.max_by_key(|copy| (!self.is_drained(copy.node), spare(copy.node))) else {
+            let Some(copy) = usable.max_by_key(|copy| (!self.is_drained(copy.node), room(copy.node).free)) else {
                 continue;
             };
             let size = value.slot_size(&key.1);
@@ -97,7 +97,9 @@ impl Shard {
             pages.push(value.page(&key, copy));
         }
         groups.into_iter().find_map(|((node, _), (slot_size, mut pages))| {
-            let fitting = usize::try_from(spare(node) / u64::from(slot_size.0)).unwrap_or(usize::MAX);
+            let reserved = room(node).part(limits.reserve).div_ceil(slot_size.0.into());
+            let fitting =
+                usize::try_from(self.free_slots(node, slot_size).saturating_sub(reserved)).unwrap_or(usize::MAX);
             let most = most_slots(slot_size, pages.iter().map(|page| &page.name.key)).min(fitting);
             let (slots, holders) = self.move_places(at, slot_size, most, &[node], &limits.draining_extents)?;
             pages.truncate(slots.0 as usize);
@@ -106,6 +108,12 @@ impl Shard {
             let entries = (0..).map(SlotIndex).zip(&pages).map(|(slot, page)| load_entry(slot, page)).collect();
             Some(PlannedLoad { command, entries, pages })
         })
+    }
+
+    /// The number of slots that fit on `node`. Free bytes would include fragments that no writer of this size can use.
+    fn free_slots(&self, node: NodeId, slot_size: SlotSize) -> u64 {
+        let extents = self.extents.iter().filter(|(extent, _)| extent.region.node == node);
+        extents.flat_map(|(_, held)| held.free.iter()).map(|(_, bytes)| bytes / u64::from(slot_size.0)).sum()
     }
 }
 
