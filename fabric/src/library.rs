@@ -16,12 +16,15 @@ struct Loaded {
 }
 
 /// Settings that libfabric and its dependencies accept only from the environment.
-const SETTINGS: [(&str, &str); 3] = [
+const SETTINGS: [(&str, &str); 4] = [
     // Stops libinfinipath and libpsm2 from installing signal handlers (see `signals.rs`).
     ("IPATH_NO_BACKTRACE", "1"),
     ("HFI_NO_BACKTRACE", "1"),
     // Disables the registration cache, so that a hardware registration has the requested access and ends on close.
     (CACHE_MONITOR, "disabled"),
+    // Shrinks the 1,024 message buffers that `tcp` allocates per domain, and so per lane, from 16 KiB each. Remote
+    // reads and writes do not need them.
+    ("FI_TCP_MAX_RX_SIZE", "128"),
 ];
 
 const CACHE_MONITOR: &str = "FI_MR_CACHE_MONITOR";

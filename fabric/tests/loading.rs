@@ -36,6 +36,7 @@ fn main() {
         assert!(prepare_environment());
         assert_eq!(env::var("FI_MR_CACHE_MONITOR").as_deref(), Ok("disabled"));
         assert_eq!(env::var("IPATH_NO_BACKTRACE").as_deref(), Ok("1"));
+        assert_eq!(env::var("FI_TCP_MAX_RX_SIZE").as_deref(), Ok("128"));
     }
     assert_ne!(library_version(), (0, 0));
     Provider::detect().unwrap();
