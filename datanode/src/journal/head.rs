@@ -19,6 +19,8 @@ const ZEROED_BLOCKS: u64 = 256;
 pub(super) struct Head {
     /// The end of the last synced group. It is in the previous segment until the current one has a group.
     synced: Position,
+    /// The position that the next group states as synced. It precedes `synced` if recovery found an empty last segment.
+    stated: Position,
     /// The position of the next group.
     next: Position,
     /// The offset at which the segment is full.
@@ -30,9 +32,10 @@ pub(super) struct Head {
 
 impl Head {
     /// A recovered segment counts as full. New groups in it could be confused with the remains of a torn one.
-    pub(super) fn recovered(synced: Position, used_bytes: u64) -> Self {
+    pub(super) fn recovered(synced: Position, records_end: Option<Position>, used_bytes: u64) -> Self {
         let next = Position { offset: used_bytes, ..synced };
-        Self { synced, next, limit: used_bytes, written_bytes: 0, small_groups: 0 }
+        let stated = records_end.unwrap_or(synced);
+        Self { synced, stated, next, limit: used_bytes, written_bytes: 0, small_groups: 0 }
     }
 
     pub(super) fn synced(&self) -> Position {
@@ -59,7 +62,7 @@ impl Head {
         let (start, mut end) = (self.next, self.next);
         let (mut headers, mut parts) = (Vec::new(), Vec::new());
         for batch in group {
-            let (sealed, blocks) = batch.seal(*salt, end, self.synced, disk.block_bytes());
+            let (sealed, blocks) = batch.seal(*salt, end, self.stated, disk.block_bytes());
             end.offset += blocks.len() as u64;
             headers.push(sealed);
             parts.push(blocks);
@@ -77,7 +80,7 @@ impl Head {
         state.lock().latency.begin(disk.now(), bytes + zero_bytes);
         disk.write(&file, start.offset, &parts).map_err(JournalError::failed("write", &file))?;
         disk.sync(&file).map_err(JournalError::failed("sync", &file))?;
-        (self.synced, self.next) = (end, end);
+        (self.synced, self.stated, self.next) = (end, end, end);
 
         let mut state = state.lock();
         state.latency.end(disk.now());

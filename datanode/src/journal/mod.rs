@@ -31,6 +31,8 @@ mod index;
 mod inspect;
 mod latency;
 mod log;
+#[cfg(feature = "sim")]
+mod mutant;
 mod record;
 mod recover;
 mod reservation;
@@ -50,6 +52,8 @@ pub use error::JournalError;
 pub use handle::Journal;
 pub use inspect::{CheckpointReport, PageReport, Report, SegmentReport, inspect, inspect_disk};
 pub use log::Log;
+#[cfg(feature = "sim")]
+pub use mutant::Mutant;
 pub use record::{RECORD_OVERHEAD_BYTES, record_bytes};
 pub use recover::Finding;
 pub use reservation::Reservation;

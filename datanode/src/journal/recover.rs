@@ -55,6 +55,8 @@ pub(super) struct Recovered {
     pub(super) checkpoint_pages: u64,
     /// The end of the newest segment's records, or the start of its torn tail.
     pub(super) end: Position,
+    /// As `end`, for the newest segment that has a record. A crash can leave later segments without one.
+    pub(super) records_end: Option<Position>,
     /// The bytes in use in the newest segment, including a torn tail.
     pub(super) head_bytes: u64,
     pub(super) replayed_bytes: u64,
@@ -109,24 +111,22 @@ impl Recovered {
 
     fn replay(&mut self, disk: &dyn Disk, pool: &Pool, salt: Salt, depth: Depth) -> Result<()> {
         let first = self.checkpoint.filter(|_| depth == Depth::SinceCheckpoint).map_or(0, |at| at.segment);
-        // A segment is applied after its successor is scanned, whose first group states where it ends.
-        let mut previous = None;
+        // A segment is applied after the next one with a record is scanned, whose first group states where it ends.
+        let mut pending = Vec::new();
         for (segment, bytes) in self.listing.segments.clone().split_off(&first) {
             let file = Kind::Segment.file(segment);
             let next = scan(salt, segment, &read_file(disk, pool, &file, bytes)?).map_err(unknown_format(&file))?;
-            if let Some(previous) = previous {
-                self.apply(previous, Some(&next));
+            if next.has_record() {
+                pending.drain(..).for_each(|scan| self.apply(scan, Some(&next)));
             }
-            previous = Some(next);
+            pending.push(next);
         }
-        if let Some(last) = previous {
-            self.apply(last, None);
-        }
+        pending.into_iter().for_each(|scan| self.apply(scan, None));
         Ok(())
     }
 
     fn apply(&mut self, scan: Scan, next: Option<&Scan>) {
-        let segment = scan.segment;
+        let (segment, has_record) = (scan.segment, scan.has_record());
         let checkpoint = self.checkpoint.unwrap_or_default();
         let stated = [Some(&scan), next].into_iter().filter_map(|scan| scan?.synced.get(&segment).copied());
         let synced = stated.chain((checkpoint.segment == segment).then_some(checkpoint.offset)).max().unwrap_or(0);
@@ -150,10 +150,17 @@ impl Recovered {
             }
         }
         self.end = torn.unwrap_or(Position { segment, offset: self.head_bytes });
+        if has_record {
+            self.records_end = Some(self.end);
+        }
         self.torn_tail = torn.map(|at| finding(at, "the last write is incomplete".to_owned()));
     }
 
     fn apply_damage(&mut self, at: Position, range: &Range<u64>, found: Found) {
+        #[cfg(feature = "sim")]
+        if super::Mutant::ReplayPastDamage.is_active() {
+            return;
+        }
         let mut lost = self.indexed_in(at.segment, range);
         let problem = if let Found::BadPayload(page) = found {
             let problem = format!("the payload of {} fails its checksum", page.name);

@@ -21,8 +21,15 @@ pub(super) struct Scan {
     pub(super) segment: u64,
     /// Adjacent ranges from offset 0. The last is [`Found::End`].
     pub(super) items: Vec<(Range<u64>, Found)>,
-    /// For this segment and its predecessor, the offset up to which the headers prove it synced.
+    /// For this segment and the last one with records before it, the offset up to which the headers prove it synced.
     pub(super) synced: BTreeMap<u64, u64>,
+}
+
+impl Scan {
+    /// Whether the segment has an intact header.
+    pub(super) fn has_record(&self) -> bool {
+        !self.synced.is_empty()
+    }
 }
 
 /// Fails if an intact header has an unknown format.

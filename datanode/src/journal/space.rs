@@ -59,6 +59,10 @@ impl Space {
 
     /// The spare bytes that appends must leave. A checkpoint can borrow them, so they grow with a large index.
     pub(super) fn reserve_bytes(&self) -> u64 {
+        #[cfg(feature = "sim")]
+        if super::Mutant::NoReserve.is_active() {
+            return 0;
+        }
         (RESERVE_SEGMENTS + self.checkpoint_bytes / self.segment_bytes) * self.segment_bytes
     }
 

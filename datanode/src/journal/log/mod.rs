@@ -66,7 +66,7 @@ impl Log {
         let mut log = Self {
             contents: Arc::new(Contents { disk, pool: Pool::default(), salt, capacity_bytes, state: state.into() }),
             files,
-            head: Head::recovered(found.end, found.head_bytes),
+            head: Head::recovered(found.end, found.records_end, found.head_bytes),
             checkpoint: found.checkpoint,
             replay_bytes: found.replayed_bytes,
             checkpoint_postponed: false,
@@ -260,6 +260,12 @@ impl Log {
 
     fn write_checkpoint(&mut self) -> Result<()> {
         let at = self.head.synced();
+        #[cfg(feature = "sim")]
+        let at = if super::Mutant::CheckpointAhead.is_active() {
+            Position { offset: at.offset + self.head.room_bytes(), ..at }
+        } else {
+            at
+        };
         let mut encoder = Encoder::new(self.contents.salt, at);
         let mut cursor = None;
         loop {

@@ -110,6 +110,16 @@ fn zeros_at_the_end_of_a_segment_are_not_taken_for_the_end_of_the_journal() {
 }
 
 #[test]
+fn damage_before_a_segment_that_a_crash_left_empty_is_reported() {
+    let mut rig = Rig::new();
+    rig.put([0], 100);
+    let mut rig = rig.restarted_with("0000000000000002.seg", |bytes| bytes.resize(4096, 0));
+    rig.put([1], 100);
+    let after = rig.restarted_with(FIRST, |bytes| bytes[size(rig.locate(0).payload_offset)] ^= 1);
+    assert_eq!((after.held(), after.damaged()), (set([1]), set([0])));
+}
+
+#[test]
 fn a_payload_that_holds_another_journal_at_the_same_offsets_yields_no_records() {
     let disk = SimDisk::new(0);
     let mut other = Rig { log: Log::open(Arc::new(disk.clone()), CAPACITY, 99).unwrap(), disk };

@@ -1,0 +1,30 @@
+//! Deliberate bugs, which prove that the simulation detects them. Requires the `sim` feature.
+
+use std::cell::Cell;
+
+thread_local! {
+    static ACTIVE: Cell<Option<Mutant>> = const { Cell::new(None) };
+}
+
+/// A bug in the journal's core.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum Mutant {
+    /// Replay skips damaged records without reporting them.
+    ReplayPastDamage,
+    /// A checkpoint claims to cover the unwritten rest of the newest segment.
+    CheckpointAhead,
+    /// Appends may take the segments that cleaning needs.
+    NoReserve,
+}
+
+impl Mutant {
+    /// Sets the bug of all journals that the calling thread drives.
+    pub fn inject(mutant: Option<Self>) {
+        ACTIVE.set(mutant);
+    }
+
+    pub(super) fn is_active(self) -> bool {
+        ACTIVE.get() == Some(self)
+    }
+}
