@@ -1,5 +1,6 @@
 //! Invariants and client guarantees, checked after every entry that a replica applies.
 
+use crate::durable::ledger::Ledger;
 use quarry_meta::sim::{Observer, Step};
 use quarry_meta_state::{
     Directory, Shard, Violation,
@@ -9,7 +10,7 @@ use quarry_meta_state::{
 use quarry_raft::{GroupId, sim};
 use quarry_wire::{
     grant::Grant,
-    ids::{GrantId, RegionId, SlotIndex},
+    ids::{GrantId, Incarnation, RegionId, SlotIndex},
     limits::QUARANTINE,
     units::LogTime,
     version::Version,
@@ -21,10 +22,11 @@ use std::{
     time::Duration,
 };
 
-/// A lease that a client holds on bytes of a region.
+/// A lease that a client holds on bytes of a region. It does not bind later incarnations, which have other keys.
 #[derive(Debug, Clone)]
 struct Lease {
     region: RegionId,
+    incarnation: Incarnation,
     bytes: Range<u64>,
     ends: Duration,
 }
@@ -41,15 +43,32 @@ struct Seen {
     leases: Vec<Lease>,
     entries: u64,
     applied: u64,
+    coverage: BTreeMap<String, u64>,
 }
 
 /// The invariant checker of one simulation.
 #[derive(Default)]
-pub(crate) struct Checks(Mutex<Seen>);
+pub(crate) struct Checks {
+    seen: Mutex<Seen>,
+    ledger: Mutex<Ledger>,
+}
 
 impl Checks {
     fn seen(&self) -> MutexGuard<'_, Seen> {
-        self.0.lock().expect("the lock is not poisoned")
+        self.seen.lock().expect("the lock is not poisoned")
+    }
+
+    pub(crate) fn ledger(&self) -> MutexGuard<'_, Ledger> {
+        self.ledger.lock().expect("the lock is not poisoned")
+    }
+
+    /// Counts an event, so that tests can tell whether the seeds reach it.
+    pub(crate) fn count(&self, event: &str) {
+        *self.seen().coverage.entry(event.to_owned()).or_default() += 1;
+    }
+
+    pub(crate) fn coverage(&self) -> BTreeMap<String, u64> {
+        self.seen().coverage.clone()
     }
 
     pub(crate) fn violation(&self, what: String) {
@@ -72,11 +91,11 @@ impl Checks {
     }
 
     /// Records a lease that expires at `ends` by the client's clock.
-    pub(crate) fn lease(&self, region: RegionId, bytes: Range<u64>, ends: Duration) {
+    pub(crate) fn lease(&self, region: RegionId, incarnation: Incarnation, bytes: Range<u64>, ends: Duration) {
         let mut seen = self.seen();
         let now = sim::now();
         seen.leases.retain(|lease| lease.ends + QUARANTINE > now);
-        seen.leases.push(Lease { region, bytes, ends });
+        seen.leases.push(Lease { region, incarnation, bytes, ends });
     }
 
     /// Checks the invariants common to all groups.
@@ -118,6 +137,30 @@ impl Checks {
         }
     }
 
+    /// Checks a shard's entry. All replicas must pass the same `hash`.
+    pub(crate) fn shard_entry(&self, step: &Step<'_, Shard, ShardCommand, ShardOutcome>, hash: [u8; 32]) {
+        let is_first = !self.seen().states.contains_key(&(step.group, step.index.0));
+        if is_first
+            && step.after.is_durable_enabled()
+            && let Err(why) = self.ledger().check_entry(step.before, step.after)
+        {
+            self.violation(format!("Durable means durable: {why}"));
+        }
+        let checked = step.after.check().and_then(|()| step.after.check_step(step.before));
+        self.entry(step, hash, checked, step.after.log_time());
+        for (command, outcome) in step.entry.commands.iter().zip(step.outcomes) {
+            match (command, outcome) {
+                (ShardCommand::Publish(publish), ShardOutcome::Publish(outcomes)) => {
+                    for (entry, outcome) in publish.entries.iter().zip(outcomes) {
+                        self.published(publish.grant, entry, *outcome);
+                    }
+                }
+                (_, ShardOutcome::Grant(Ok(grant))) => self.granted(grant),
+                _ => {}
+            }
+        }
+    }
+
     fn published(&self, grant: GrantId, entry: &quarry_meta_state::shard::CommitEntry, outcome: CommitOutcome) {
         if matches!(
             outcome,
@@ -150,7 +193,9 @@ impl Checks {
                 for lease in seen.leases.iter().filter(|lease| lease.ends + QUARANTINE > now) {
                     let covers = |holder: &quarry_wire::grant::GrantHolder| {
                         let span = grant.span(holder);
-                        holder.region == lease.region && span.start < lease.bytes.end && lease.bytes.start < span.end
+                        (holder.region, holder.incarnation) == (lease.region, lease.incarnation)
+                            && span.start < lease.bytes.end
+                            && lease.bytes.start < span.end
                     };
                     if grant.holders.iter().any(covers) {
                         broken.push(format!(
@@ -175,18 +220,6 @@ impl Observer for Checks {
     }
 
     fn shard(&self, step: Step<'_, Shard, ShardCommand, ShardOutcome>) {
-        let checked = step.after.check().and_then(|()| step.after.check_step(step.before));
-        self.entry(&step, step.after.hash(), checked, step.after.log_time());
-        for (command, outcome) in step.entry.commands.iter().zip(step.outcomes) {
-            match (command, outcome) {
-                (ShardCommand::Publish(publish), ShardOutcome::Publish(outcomes)) => {
-                    for (entry, outcome) in publish.entries.iter().zip(outcomes) {
-                        self.published(publish.grant, entry, *outcome);
-                    }
-                }
-                (_, ShardOutcome::Grant(Ok(grant))) => self.granted(grant),
-                _ => {}
-            }
-        }
+        self.shard_entry(&step, step.after.hash());
     }
 }

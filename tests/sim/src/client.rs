@@ -2,15 +2,16 @@
 
 use crate::{
     history::{Operation, Reply, Request},
+    meta::Meta,
     run::Mutant,
     world::{Failed, SHARDS, World},
 };
-use quarry_meta::sim::{Done, SimMeta};
+use quarry_meta::sim::Done;
 use quarry_meta_state::{
     RequestId,
     shard::{
         Attested, CommitEntry, CommitOutcome, CommitRefusal, Covers, DeleteKey, DeleteRefusal, GrantRequest, Mode,
-        Publish, ShardCommand, ShardOutcome,
+        Publish, ShardCommand, ShardOutcome, durable::Terms,
     },
 };
 use quarry_proto::refusal::Refusal;
@@ -18,7 +19,7 @@ use quarry_raft::{RaftNodeId, sim};
 use quarry_wire::{
     frame::FrameKind,
     grant::Grant,
-    ids::{CertificateSerial, NamespaceId, RegionId, ShardId, SlotIndex, WriterId},
+    ids::{CertificateSerial, GrantId, Incarnation, NamespaceId, NodeId, RegionId, ShardId, SlotIndex, WriterId},
     key::Key,
     limits::LEASE_MAX,
     signed::Signature,
@@ -27,7 +28,7 @@ use quarry_wire::{
 };
 use std::{
     cell::{Cell, RefCell},
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     ops::Range,
     rc::Rc,
     sync::Arc,
@@ -51,6 +52,17 @@ pub(crate) fn key(number: u64) -> Key {
     Key::new(format!("key-{number}")).expect("a short key")
 }
 
+/// A holder's attestation of all entries. The simulation verifies no signatures.
+pub(crate) fn attested(grant: GrantId, node: NodeId) -> Attested {
+    Attested {
+        node,
+        covers: Covers::All,
+        generation: grant.sequence.generation,
+        serial: CertificateSerial(node.0),
+        signature: Signature([7; 64]),
+    }
+}
+
 /// The results that all clients received.
 #[derive(Default)]
 pub(crate) struct ClientLog {
@@ -63,7 +75,7 @@ pub(crate) struct ClientLog {
 }
 
 impl ClientLog {
-    fn next(&self) -> u64 {
+    pub(crate) fn next(&self) -> u64 {
         self.order.set(self.order.get() + 1);
         self.order.get()
     }
@@ -95,12 +107,12 @@ pub(crate) struct Client {
     seen: BTreeMap<u64, Version>,
 }
 
-fn any_node() -> RaftNodeId {
+pub(crate) fn any_node() -> RaftNodeId {
     RaftNodeId(1 + sim::roll(crate::world::NODES))
 }
 
 /// The location of a copy, as resolved by a reader.
-type CopyLocation = (RegionId, Range<u64>);
+type CopyLocation = (RegionId, Incarnation, Range<u64>);
 
 impl Client {
     pub(crate) fn new(number: u8, world: &Rc<World>, log: &Rc<ClientLog>) -> Self {
@@ -115,6 +127,11 @@ impl Client {
             slabs: BTreeMap::new(),
             seen: BTreeMap::new(),
         }
+    }
+
+    /// A client for calls that belong to no history.
+    pub(crate) fn internal(world: &Rc<World>) -> Self {
+        Self::new(100, world, &Rc::default())
     }
 
     /// Issues operations until the stop flag is set.
@@ -135,7 +152,7 @@ impl Client {
     pub(crate) async fn call_with_retry<T, F>(
         &mut self,
         shard: ShardId,
-        work: impl Fn(Arc<SimMeta>, Instant) -> F,
+        work: impl Fn(Meta, Instant) -> F,
     ) -> Option<Result<T, Refusal>>
     where
         F: Future<Output = Result<T, Refusal>>,
@@ -167,7 +184,7 @@ impl Client {
         None
     }
 
-    async fn propose(&mut self, shard: ShardId, command: ShardCommand) -> Option<ShardOutcome> {
+    pub(crate) async fn propose(&mut self, shard: ShardId, command: ShardCommand) -> Option<ShardOutcome> {
         let done = self
             .call_with_retry(shard, |meta, deadline| {
                 let command = command.clone();
@@ -214,24 +231,9 @@ impl Client {
         });
         if !usable {
             self.slabs.remove(&shard);
-            let ttl = Duration::from_millis(2_000 + sim::roll(4_000));
-            let grant_request = GrantRequest {
-                request: self.request(shard),
-                writer: self.writer,
-                namespace: NAMESPACE,
-                slot_size: SLOT_SIZE,
-                // A reader would leave further slots unused.
-                slots: if self.reader { SlotCount(1) } else { SLOTS },
-                ttl,
-            };
-            let done = self
-                .call_with_retry(shard, |meta, deadline| {
-                    let grant_request = grant_request.clone();
-                    async move { meta.grant(shard, grant_request, deadline).await }
-                })
-                .await?;
-            let Some(ShardOutcome::Grant(Ok(grant))) = self.record_stamp(shard, done) else { return None };
-            self.log.grants.borrow_mut().push(grant.clone());
+            // A reader would leave further slots unused.
+            let slots = if self.reader { SlotCount(1) } else { SLOTS };
+            let (grant, ttl) = self.grant(shard, SLOT_SIZE, slots, None, &BTreeSet::new()).await?;
             self.slabs.insert(shard, Slab { grant, used: 0, until: Instant::now() + ttl });
         }
         let slab = self.slabs.get_mut(&shard)?;
@@ -243,6 +245,63 @@ impl Client {
         let key = key(number);
         let shard = key.shard(NAMESPACE, SHARDS);
         let Some((grant, slot)) = self.slot(shard).await else { return };
+        let (version, mode, request) = self.draw_put(number);
+        let payload_crc = u32::try_from(version.clock.0 & 0xffff_ffff).expect("masked");
+        let entry = CommitEntry { slot, key, version, kind: FrameKind::Value, payload_bytes: 1_000, payload_crc, mode };
+        let holders = if sim::chance(150) { 1 } else { grant.holders.len() };
+        let attested = grant.holders.iter().map(|holder| attested(grant.id, holder.region.node));
+        let whole = Publish { grant: grant.id, entries: vec![entry], attested: attested.collect() };
+        let part = Publish { attested: whole.attested.iter().take(holders).cloned().collect(), ..whole.clone() };
+        let began = self.log.next();
+        let answer = self.publish(shard, &part).await;
+        if self.record_put(number, request, began, &whole, answer).is_none() {
+            return;
+        }
+        if let Some(first) = answer
+            && sim::chance(150)
+            && let Some(again) = self.publish(shard, &whole).await
+            && again != first
+        {
+            self.world.checks.violation(format!("Idempotent commits: {}, {slot}: {first:?}, then {again:?}", grant.id));
+        }
+        if sim::chance(100)
+            && let Some(slab) = self.slabs.remove(&shard)
+        {
+            self.propose(shard, ShardCommand::Seal { grant: slab.grant.id, fill: SlotCount(slab.used) }).await;
+        }
+    }
+
+    /// Requests a slab, and returns it with its random lifetime.
+    pub(crate) async fn grant(
+        &mut self,
+        shard: ShardId,
+        slot_size: SlotSize,
+        slots: SlotCount,
+        terms: Option<Terms>,
+        avoid: &BTreeSet<NodeId>,
+    ) -> Option<(Grant, Duration)> {
+        let ttl = Duration::from_millis(2_000 + sim::roll(4_000));
+        let request = GrantRequest {
+            request: self.request(shard),
+            writer: self.writer,
+            namespace: NAMESPACE,
+            slot_size,
+            slots,
+            ttl,
+        };
+        let done = self
+            .call_with_retry(shard, |meta, deadline| {
+                let request = request.clone();
+                async move { meta.grant_with(shard, request, terms, avoid, deadline).await }
+            })
+            .await?;
+        let Some(ShardOutcome::Grant(Ok(grant))) = self.record_stamp(shard, done) else { return None };
+        self.log.grants.borrow_mut().push(grant.clone());
+        Some((grant, ttl))
+    }
+
+    /// Draws the version and the precondition of a put.
+    pub(crate) fn draw_put(&mut self, number: u64) -> (Version, Mode, Request) {
         let version = self.version();
         let (mode, request) = match sim::roll(5) {
             0 | 1 => (Mode::Create, Request::Create(version)),
@@ -252,23 +311,22 @@ impl Client {
                 (Mode::Compare { expected }, Request::Compare { expected, version })
             }
         };
-        let payload_crc = u32::try_from(version.clock.0 & 0xffff_ffff).expect("masked");
-        let entry = CommitEntry { slot, key, version, kind: FrameKind::Value, payload_bytes: 1_000, payload_crc, mode };
-        let holders = if sim::chance(150) { 1 } else { grant.holders.len() };
-        let attested = grant.holders.iter().map(|holder| Attested {
-            node: holder.region.node,
-            covers: Covers::All,
-            generation: grant.id.sequence.generation,
-            serial: CertificateSerial(holder.region.node.0),
-            signature: Signature([7; 64]),
-        });
-        let whole = Publish { grant: grant.id, entries: vec![entry], attested: attested.collect() };
-        let part = Publish { attested: whole.attested.iter().take(holders).cloned().collect(), ..whole.clone() };
-        let began = self.log.next();
-        let answer = self.publish(shard, &part).await;
+        (version, mode, request)
+    }
+
+    /// Adds a put that has just ended to the history. Returns `None` if its grant was no longer valid.
+    pub(crate) fn record_put(
+        &mut self,
+        number: u64,
+        request: Request,
+        began: u64,
+        publish: &Publish,
+        answer: Option<CommitOutcome>,
+    ) -> Option<()> {
+        let CommitEntry { slot, version, .. } = publish.entries[0];
         let ended = self.log.next();
         if let Some(outcome) = answer {
-            self.log.commits.borrow_mut().push((shard, whole.clone(), outcome));
+            self.log.commits.borrow_mut().push((publish.grant.shard, publish.clone(), outcome));
         }
         let reply = match answer {
             Some(Ok(_)) => {
@@ -291,26 +349,16 @@ impl Client {
                 Reply::CompareFailed(current)
             }
             // A definite refusal without effect.
-            Some(Err(CommitRefusal::GrantExpired { .. } | CommitRefusal::Sealed { .. })) => return,
+            Some(Err(CommitRefusal::GrantExpired { .. } | CommitRefusal::Sealed { .. })) => return None,
             Some(Err(other)) => {
-                return self.world.checks.violation(format!("{} of {slot}: {other}", grant.id));
+                self.world.checks.violation(format!("{} of {slot}: {other}", publish.grant));
+                return None;
             }
             None => Reply::Unknown,
         };
         let ended = if reply == Reply::Unknown { u64::MAX } else { ended };
         self.log.record(number, Operation { request, reply, began, ended });
-        if let Some(first) = answer
-            && sim::chance(150)
-            && let Some(again) = self.publish(shard, &whole).await
-            && again != first
-        {
-            self.world.checks.violation(format!("Idempotent commits: {}, {slot}: {first:?}, then {again:?}", grant.id));
-        }
-        if sim::chance(100)
-            && let Some(slab) = self.slabs.remove(&shard)
-        {
-            self.propose(shard, ShardCommand::Seal { grant: slab.grant.id, fill: SlotCount(slab.used) }).await;
-        }
+        Some(())
     }
 
     /// Commits one entry; `None` if the outcome is unknown.
@@ -324,7 +372,7 @@ impl Client {
         }
     }
 
-    async fn delete(&mut self, number: u64) {
+    pub(crate) async fn delete(&mut self, number: u64) {
         let key = key(number);
         let shard = key.shard(NAMESPACE, SHARDS);
         let expected = if sim::chance(300) { self.seen.get(&number).copied() } else { None };
@@ -350,7 +398,7 @@ impl Client {
         self.log.record(number, Operation { request: Request::Delete { expected }, reply, began, ended });
     }
 
-    async fn get(&mut self, number: u64) {
+    pub(crate) async fn get(&mut self, number: u64) {
         let key = key(number);
         let shard = key.shard(NAMESPACE, SHARDS);
         let unconfirmed = self.world.mutant() == Some(Mutant::UnconfirmedReads);
@@ -365,25 +413,37 @@ impl Client {
                     let read = |state: &quarry_meta_state::Shard| {
                         let resolved = state.resolve(NAMESPACE, &key)?;
                         let locations: Vec<CopyLocation> = (resolved.copies.iter())
-                            .map(|copy| (copy.region, copy.offset.0..copy.offset.0 + u64::from(copy.slot_size.0)))
+                            .map(|copy| {
+                                (
+                                    copy.region,
+                                    copy.incarnation,
+                                    copy.offset.0..copy.offset.0 + u64::from(copy.slot_size.0),
+                                )
+                            })
                             .collect();
                         Some((resolved.version, locations))
                     };
-                    let (found, lease) = if unconfirmed {
+                    let (found, lease) = if unconfirmed && let Meta::Replica(meta) = &meta {
                         meta.resolve_unconfirmed(shard, wanted, deadline, read).await?
                     } else {
                         meta.resolve(shard, wanted, deadline, read).await?
                     };
                     // Clients measure a lease from the send time and subtract one percent.
-                    for (region, bytes) in found.iter().flat_map(|(_, locations)| locations) {
-                        checks.lease(*region, bytes.clone(), sent + lease * 99 / 100);
+                    for (region, incarnation, bytes) in found.iter().flat_map(|(_, locations)| locations) {
+                        checks.lease(*region, *incarnation, bytes.clone(), sent + lease * 99 / 100);
                     }
                     Ok(found.map(|(version, _)| version))
                 }
             })
             .await;
+        if let Some(Ok(found)) = found {
+            self.record_get(number, began, found);
+        }
+    }
+
+    /// Adds a get that has just ended to the history.
+    pub(crate) fn record_get(&mut self, number: u64, began: u64, found: Option<Version>) {
         let ended = self.log.next();
-        let Some(Ok(found)) = found else { return };
         match found {
             Some(version) => self.merge(number, version),
             None => drop(self.seen.remove(&number)),

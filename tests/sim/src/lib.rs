@@ -9,19 +9,24 @@
 //! | module | contents |
 //! | --- | --- |
 //! | `world` | node lifecycle and calls to nodes |
+//! | `meta`, `unreplicated` | the receiver of a call, with or without Raft |
 //! | `chaos` | fault injection |
 //! | `client` | clients and their recorded results |
 //! | `checks` | invariants checked after every step |
 //! | `history` | linearizability of one key |
 //! | `run` | the phases of one run |
+//! | `durable` | the scenario with journals on data nodes |
 
 mod chaos;
 mod checks;
 mod client;
+mod durable;
 mod history;
+mod meta;
 mod run;
 #[cfg(test)]
 mod silence;
+mod unreplicated;
 mod world;
 
-pub use run::{Mutant, Report, run};
+pub use run::{Mutant, Report, Scenario, run, run_scenario};

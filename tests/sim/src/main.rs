@@ -1,8 +1,8 @@
 //! Runs a range of seeds: `quarry-sim --seeds N --from S`.
 
-use clap::{Parser, ValueEnum};
-use quarry_sim::{Mutant, run};
-use std::{process::ExitCode, time::Duration};
+use clap::Parser;
+use quarry_sim::{Mutant, Scenario, run_scenario};
+use std::{collections::BTreeMap, process::ExitCode, time::Duration};
 
 /// Simulate one cluster per seed. By default, stops at the first seed that violates an invariant.
 #[derive(Parser, Debug)]
@@ -14,6 +14,9 @@ struct Cli {
     /// First seed.
     #[arg(long, default_value_t = 0)]
     from: u64,
+    /// The scenario. Defaults to that of the mutant, or to `cache`.
+    #[arg(long)]
+    scenario: Option<Scenario>,
     /// Continue after a failing seed.
     #[arg(long)]
     keep_going: bool,
@@ -25,26 +28,7 @@ struct Cli {
     hashes: bool,
     /// Inject a known bug.
     #[arg(long)]
-    mutant: Option<Fault>,
-}
-
-#[derive(Clone, Copy, ValueEnum, Debug)]
-enum Fault {
-    AcknowledgedEarly,
-    UnconfirmedReads,
-    NoQuarantine,
-    UnmarkedVoter,
-}
-
-impl From<Fault> for Mutant {
-    fn from(fault: Fault) -> Self {
-        match fault {
-            Fault::AcknowledgedEarly => Self::AcknowledgedEarly,
-            Fault::UnconfirmedReads => Self::UnconfirmedReads,
-            Fault::NoQuarantine => Self::NoQuarantine,
-            Fault::UnmarkedVoter => Self::UnmarkedVoter,
-        }
-    }
+    mutant: Option<Mutant>,
 }
 
 #[expect(clippy::print_stdout, reason = "command-line output")]
@@ -52,19 +36,24 @@ fn main() -> ExitCode {
     let cli = Cli::parse();
     let (mut failed, mut completed, mut simulated) = (0_u64, 0_u64, Duration::ZERO);
     let (mut entries, mut operations, mut inconclusive) = (0, 0, 0);
+    let mut coverage = BTreeMap::<String, u64>::new();
+    let scenario = cli.scenario.unwrap_or_else(|| cli.mutant.map_or(Scenario::Cache, Mutant::scenario));
     for seed in cli.from..cli.from.saturating_add(cli.seeds) {
-        let report = run(seed, cli.mutant.map(Into::into), cli.trace);
+        let report = run_scenario(scenario, seed, cli.mutant, cli.trace);
         completed += 1;
         simulated += report.simulated;
         entries += report.entries;
         operations += report.operations;
         inconclusive += report.inconclusive;
+        for (event, count) in report.coverage {
+            *coverage.entry(event).or_default() += count;
+        }
         if cli.hashes {
             println!("seed {seed}: {} after {} events", report.trace, report.events);
         }
         if !report.violations.is_empty() {
             failed += 1;
-            println!("seed {seed} fails: repeat it with `cargo xtask sim --from {seed} --seeds 1`");
+            println!("seed {seed} fails: repeat it with `{}`", scenario.replay_command(seed));
             for violation in &report.violations {
                 println!("  {violation}");
             }
@@ -72,6 +61,9 @@ fn main() -> ExitCode {
                 break;
             }
         }
+    }
+    for (event, count) in coverage {
+        println!("{event}: {count}");
     }
     println!(
         "seeds: {completed}, simulated: {} s, entries: {entries}, operations checked: {operations}, inconclusive keys: {inconclusive}, failed seeds: {failed}",

@@ -4,6 +4,7 @@ use crate::{
     chaos::{self, FaultProfile},
     checks::Checks,
     client::{Client, ClientLog, NAMESPACE},
+    durable,
     history::{self, Verdict},
     world::{NODES, SHARDS, World},
 };
@@ -24,23 +25,23 @@ use quarry_wire::{
 };
 use std::{
     cell::RefCell,
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     panic::{AssertUnwindSafe, catch_unwind},
     rc::Rc,
     sync::{Arc, Once},
     time::Duration,
 };
 use tokio::{
-    task::LocalSet,
+    task::{JoinHandle, LocalSet},
     time::{Instant, sleep},
 };
 
 /// The data nodes. Their regions are small, to force memory reuse.
 const DATA_NODES: [u64; 2] = [11, 12];
-const REGION_BYTES: u64 = 1 << 20;
+pub(crate) const REGION_BYTES: u64 = 1 << 20;
 const CLIENTS: u8 = 4;
 /// The duration of fault injection.
-const FAULT_DURATION: Duration = Duration::from_secs(20);
+pub(crate) const FAULT_DURATION: Duration = Duration::from_secs(20);
 /// How long a healed cluster may take to elect leaders and accept commands.
 const RECOVERY: Duration = Duration::from_secs(30);
 /// How long reclaiming memory may take after the last write: the longest grant, lease horizon and quarantine.
@@ -49,7 +50,7 @@ const DRAIN: Duration = Duration::from_secs(60);
 const REPEATED_COMMITS: usize = 40;
 
 /// An injected bug that the simulation must detect.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
 pub enum Mutant {
     /// The log acknowledges writes before syncing them.
     AcknowledgedEarly,
@@ -59,6 +60,52 @@ pub enum Mutant {
     NoQuarantine,
     /// A node votes with an empty folder under its old number.
     UnmarkedVoter,
+    /// The second holder attests a page without waiting for its sync.
+    OneFsync,
+    /// Journal replay skips damaged records without reporting them.
+    ReplayPastDamage,
+    /// A holder forgets the older pages of a key as soon as it has journaled a newer one.
+    NewerPageDisplaces,
+    /// Repair commits its copy like a put, even if the value was deleted meanwhile.
+    RepairResurrects,
+    /// A checkpoint is newer than the journal: it claims records that are not written yet.
+    CheckpointAhead,
+    /// The journal keeps no free segment for cleaning.
+    NoCleaningReserve,
+    /// A holder does not report a page that it has lost, so the shard keeps counting it.
+    LostPageCounted,
+}
+
+impl Mutant {
+    /// The cheapest scenario that reaches the bug.
+    #[must_use]
+    pub const fn scenario(self) -> Scenario {
+        match self {
+            Self::AcknowledgedEarly | Self::UnconfirmedReads | Self::NoQuarantine | Self::UnmarkedVoter => {
+                Scenario::Cache
+            }
+            _ => Scenario::Journals,
+        }
+    }
+}
+
+/// The workload and the components that fail.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
+pub enum Scenario {
+    /// Cache values, with faults of the meta nodes.
+    Cache,
+    /// Durable values, with faults of the meta nodes and the data nodes.
+    Durable,
+    /// Durable values, with faults of the data nodes. The shards run without Raft, which is much faster.
+    Journals,
+}
+
+impl Scenario {
+    /// The command that replays a seed.
+    #[must_use]
+    pub fn replay_command(self, seed: u64) -> String {
+        format!("cargo xtask sim --scenario {self:?} --from {seed} --seeds 1").to_lowercase()
+    }
 }
 
 /// The result of one seed.
@@ -80,6 +127,8 @@ pub struct Report {
     pub operations: usize,
     /// The number of keys whose linearizability check hit the search limit.
     pub inconclusive: usize,
+    /// How often each fault and operation of the durable scenario occurred.
+    pub coverage: BTreeMap<String, u64>,
 }
 
 thread_local! {
@@ -107,14 +156,20 @@ fn capture_panics() {
     });
 }
 
-/// Runs one seed. `verbose` prints every event to standard error.
+/// Runs one seed with `cache` values. `verbose` prints every event to standard error.
 #[must_use]
 pub fn run(seed: u64, mutant: Option<Mutant>, verbose: bool) -> Report {
+    run_scenario(Scenario::Cache, seed, mutant, verbose)
+}
+
+/// Like [`run()`], for any scenario.
+#[must_use]
+pub fn run_scenario(scenario: Scenario, seed: u64, mutant: Option<Mutant>, verbose: bool) -> Report {
     capture_panics();
     PANICS.set(Some(Vec::new()));
     let checks = Arc::new(Checks::default());
     let checked = Arc::clone(&checks);
-    let outcome = catch_unwind(AssertUnwindSafe(|| sim::run(seed, verbose, scenario(mutant, checked))));
+    let outcome = catch_unwind(AssertUnwindSafe(|| sim::run(seed, verbose, simulate(scenario, mutant, checked))));
     let panics = PANICS.take().unwrap_or_default();
     let mut violations = checks.violations();
     violations.extend(panics.into_iter().map(|panic| format!("panic: {panic}")));
@@ -132,6 +187,7 @@ pub fn run(seed: u64, mutant: Option<Mutant>, verbose: bool) -> Report {
                 entries,
                 operations,
                 inconclusive,
+                coverage: checks.coverage(),
             }
         }
         Err(_) => {
@@ -145,12 +201,13 @@ pub fn run(seed: u64, mutant: Option<Mutant>, verbose: bool) -> Report {
                 entries,
                 operations: 0,
                 inconclusive: 0,
+                coverage: checks.coverage(),
             }
         }
     }
 }
 
-async fn scenario(mutant: Option<Mutant>, checks: Arc<Checks>) -> (usize, usize) {
+async fn simulate(scenario: Scenario, mutant: Option<Mutant>, checks: Arc<Checks>) -> (usize, usize) {
     let profile = FaultProfile::draw();
     sim::note(format_args!("fault profile: {profile:?}"));
     let world = match World::new(mutant, checks) {
@@ -158,33 +215,53 @@ async fn scenario(mutant: Option<Mutant>, checks: Arc<Checks>) -> (usize, usize)
         Err(error) => panic!("no folder for snapshots: {error}"),
     };
     let log = Rc::new(ClientLog::default());
-    if let Err(why) = bootstrap(&world).await {
-        world.checks.violation(format!("bootstrap failed: {why}"));
-    }
-    let local = LocalSet::new();
-    let clients: Vec<_> =
-        (1..=CLIENTS).map(|number| local.spawn_local(Client::new(number, &world, &log).work())).collect();
-    let checked = local.run_until(async {
-        chaos::inject_faults(&world, profile, Instant::now() + FAULT_DURATION).await;
-        recover(&world).await;
-        sleep(Duration::from_secs(1)).await;
-        log.stop.set(true);
-        for client in clients {
-            if let Err(error) = client.await {
-                world.checks.violation(format!("a client ended: {error}"));
+    if scenario == Scenario::Cache {
+        cache_scenario(&world, profile, &log).await;
+    } else {
+        let phases = async {
+            if scenario == Scenario::Journals {
+                world.start_unreplicated();
             }
-        }
-        drain(&world).await;
-        check_acknowledged(&world, &log).await;
-        check_linearizable(&world, &log)
-    });
-    let checked = checked.await;
+            durable::scenario(&world, profile, &log).await;
+        };
+        LocalSet::new().run_until(phases).await;
+    }
+    // The history of an interrupted run lacks the operations in flight.
+    let is_interrupted = scenario != Scenario::Cache && world.checks.has_violation();
+    let checked = if is_interrupted { (0, 0) } else { check_linearizable(&world, &log) };
     world.end().await;
     checked
 }
 
+async fn cache_scenario(world: &Rc<World>, profile: FaultProfile, log: &Rc<ClientLog>) {
+    if let Err(why) = bootstrap(world).await {
+        world.checks.violation(format!("bootstrap failed: {why}"));
+    }
+    let local = LocalSet::new();
+    let clients = (1..=CLIENTS).map(|number| local.spawn_local(Client::new(number, world, log).work())).collect();
+    let phases = async {
+        chaos::inject_faults(world, profile, Instant::now() + FAULT_DURATION).await;
+        finish_clients(world, log, clients).await;
+    };
+    local.run_until(phases).await;
+}
+
+/// Lets the healed cluster recover, stops the clients, and checks their memory, grants and commits.
+pub(crate) async fn finish_clients(world: &Rc<World>, log: &Rc<ClientLog>, clients: Vec<JoinHandle<()>>) {
+    recover(world).await;
+    sleep(Duration::from_secs(1)).await;
+    log.stop.set(true);
+    for client in clients {
+        if let Err(error) = client.await {
+            world.checks.violation(format!("a client ended: {error}"));
+        }
+    }
+    drain(world).await;
+    check_acknowledged(world, log).await;
+}
+
 /// Sends a directory command to each node in turn until one accepts it.
-async fn propose_to_directory(world: &World, command: DirectoryCommand) -> Result<DirectoryOutcome, String> {
+pub(crate) async fn propose_to_directory(world: &World, command: DirectoryCommand) -> Result<DirectoryOutcome, String> {
     let until = Instant::now() + RECOVERY;
     let mut node = 0;
     while Instant::now() < until {
@@ -203,16 +280,18 @@ async fn propose_to_directory(world: &World, command: DirectoryCommand) -> Resul
 
 /// Bootstraps a cluster with one namespace and two data nodes.
 pub(crate) async fn bootstrap(world: &World) -> Result<(), String> {
-    for node in World::ids() {
-        world.start(node).await?;
+    bootstrap_with(world, &DATA_NODES, Policy { least: 1, ..Policy::new(Class::Cache, 2) }).await
+}
+
+/// Bootstraps a cluster with these data nodes and one namespace.
+pub(crate) async fn bootstrap_with(world: &World, data_nodes: &[u64], policy: Policy) -> Result<(), String> {
+    if world.has_raft() {
+        form_groups(world).await?;
     }
-    let first = world.meta(quarry_raft::RaftNodeId(1)).ok_or("node 1 is down")?;
-    world.mark_founders(quarry_raft::RaftNodeId(1)).await?;
-    first.form(&World::members()).await.map_err(|error| error.to_string())?;
     let (root, uuid) = (SecretKey::from_seed(&[1; 32]), ClusterUuid([3; 16]));
     let cluster = Cluster { uuid, generation: Generation(1), shards: SHARDS, root: root.public() };
     propose_to_directory(world, DirectoryCommand::InitCluster(cluster)).await?;
-    for (number, node) in (20..).zip(DATA_NODES) {
+    for (number, &node) in (20..).zip(data_nodes) {
         let key = SecretKey::from_seed(&[number; 32]).public();
         let node = NodeId(node);
         let certificate = Certificate { serial: CertificateSerial(node.0), node, role: Certified::DataNode, key };
@@ -221,13 +300,21 @@ pub(crate) async fn bootstrap(world: &World) -> Result<(), String> {
         propose_to_directory(world, region).await?;
     }
     let request = RequestId { at: LogTime(0), random: 1 };
-    let policy = Policy { least: 1, ..Policy::new(Class::Cache, 2) };
     match propose_to_directory(world, DirectoryCommand::CreateNamespace { request, name: "blocks".to_owned(), policy })
         .await?
     {
         DirectoryOutcome::Namespace(Ok(NAMESPACE)) => Ok(()),
         other => Err(format!("the namespace: {other:?}")),
     }
+}
+
+async fn form_groups(world: &World) -> Result<(), String> {
+    for node in World::ids() {
+        world.start(node).await?;
+    }
+    let first = world.meta(quarry_raft::RaftNodeId(1)).ok_or("node 1 is down")?;
+    world.mark_founders(quarry_raft::RaftNodeId(1)).await?;
+    first.form(&World::members()).await.map_err(|error| error.to_string())
 }
 
 /// Whether every group has exactly one leader, known to all nodes.
@@ -245,7 +332,7 @@ fn has_leaders(world: &World) -> bool {
 /// Checks that the healed cluster elects leaders and makes progress.
 async fn recover(world: &Rc<World>) {
     let until = Instant::now() + RECOVERY;
-    while !has_leaders(world) {
+    while world.has_raft() && !has_leaders(world) {
         if Instant::now() >= until || world.checks.has_violation() {
             return world
                 .checks
@@ -253,9 +340,9 @@ async fn recover(world: &Rc<World>) {
         }
         sleep(Duration::from_millis(100)).await;
     }
-    for shard in (1..=SHARDS).map(ShardId) {
+    for shard in World::shards() {
         let key = Key::new("never-written-key1").expect("a short key");
-        let mut client = Client::new(100, world, &Rc::new(ClientLog::default()));
+        let mut client = Client::internal(world);
         let request = RequestId { at: LogTime(0), random: sim::draw() };
         let keys = vec![DeleteKey { key, expected: None }];
         let command = ShardCommand::Delete { request, namespace: NAMESPACE, keys };
@@ -274,8 +361,8 @@ async fn drain(world: &World) {
     let until = Instant::now() + DRAIN;
     loop {
         let mut left = Vec::new();
-        for shard in (1..=SHARDS).map(ShardId) {
-            for meta in World::ids().filter_map(|node| world.meta(node)) {
+        for shard in World::shards() {
+            for meta in world.metas() {
                 meta.read_shard(shard, |state| {
                     let total = state.space().total;
                     let unreclaimed = total.bytes - total.free_bytes - total.committed_bytes;
@@ -292,7 +379,7 @@ async fn drain(world: &World) {
                 });
             }
         }
-        for meta in World::ids().filter_map(|node| world.meta(node)) {
+        for meta in world.metas() {
             let shards: Vec<Shard> = (1..=SHARDS).map(|shard| meta.read_shard(ShardId(shard), Shard::clone)).collect();
             let counted = meta.read_directory(|directory| ledger(directory, &shards.iter().collect::<Vec<_>>()));
             match counted {
@@ -333,7 +420,7 @@ async fn check_acknowledged(world: &Rc<World>, log: &Rc<ClientLog>) {
         }
     }
     for grant in log.grants.take() {
-        for meta in World::ids().filter_map(|node| world.meta(node)) {
+        for meta in world.metas() {
             if !meta.read_shard(grant.id.shard, |state| state.grant(grant.id).is_some()) {
                 world.checks.violation(format!("{} was given, and is not known at {}", grant.id, meta.node()));
             }

@@ -3,10 +3,11 @@
 use crate::{
     checks::Checks,
     client::{NAMESPACE, key},
+    meta::Meta,
     run::bootstrap,
     world::{Failed, World},
 };
-use quarry_meta::sim::{SimMeta, request_refused};
+use quarry_meta::sim::request_refused;
 use quarry_meta_state::{
     Directory, RequestId, RequestRefusal, Shard,
     directory::{DirectoryCommand, DirectoryOutcome, Policy, namespaces::NamespaceRefusal},
@@ -48,7 +49,7 @@ impl Kind {
     /// Sends the command to a node. Returns its entry's stamp and the refusal of its request ID, if any.
     async fn send(
         self,
-        meta: Arc<SimMeta>,
+        meta: Meta,
         deadline: Instant,
         request: RequestId,
     ) -> Result<(LogTime, Option<RequestRefusal>), Refusal> {
@@ -71,7 +72,7 @@ impl Kind {
                 let (slot_size, slots, ttl) = (SlotSize(4_096), SlotCount(1), second);
                 let grant_request =
                     GrantRequest { request, writer: WRITER, namespace: NAMESPACE, slot_size, slots, ttl };
-                let done = meta.grant(SHARD, grant_request, deadline).await?;
+                let done = meta.grant_with(SHARD, grant_request, None, &Default::default(), deadline).await?;
                 return match done.outcome {
                     ShardOutcome::Grant(Err(GrantRefusal::Request(refusal))) => Ok((done.at, Some(refusal))),
                     ShardOutcome::Grant(Ok(_)) => Ok((done.at, None)),

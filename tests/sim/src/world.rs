@@ -1,6 +1,6 @@
 //! The simulated cluster: starts and crashes three nodes, and delivers client calls unreliably.
 
-use crate::{checks::Checks, run::Mutant};
+use crate::{checks::Checks, meta::Meta, run::Mutant, unreplicated::Unreplicated};
 use quarry_meta::sim::SimMeta;
 use quarry_meta_state::shard::Settings;
 use quarry_proto::refusal::Refusal;
@@ -8,9 +8,9 @@ use quarry_raft::{
     FolderId, Host, HostConfig, RaftNodeId, Role, Timing,
     sim::{self, Disk, DiskProfile, Net},
 };
-use quarry_wire::ids::Generation;
+use quarry_wire::ids::{Generation, ShardId};
 use std::{
-    cell::RefCell,
+    cell::{OnceCell, RefCell},
     collections::BTreeMap,
     fs, io,
     path::{Path, PathBuf},
@@ -69,6 +69,8 @@ pub(crate) struct World {
     mutant: Option<Mutant>,
     folder: TempDir,
     nodes: RefCell<BTreeMap<RaftNodeId, Node>>,
+    /// If set, it receives all calls, and the nodes never start.
+    unreplicated: OnceCell<Rc<RefCell<Unreplicated>>>,
     /// The loss rate of client requests and replies, per thousand.
     pub(crate) lost_per_mille: RefCell<u64>,
 }
@@ -91,6 +93,7 @@ impl World {
             mutant,
             folder,
             nodes: RefCell::new((1..=NODES).map(node).collect()),
+            unreplicated: OnceCell::new(),
             lost_per_mille: RefCell::new(0),
         }))
     }
@@ -101,6 +104,10 @@ impl World {
 
     pub(crate) fn ids() -> impl Iterator<Item = RaftNodeId> {
         (1..=NODES).map(RaftNodeId)
+    }
+
+    pub(crate) fn shards() -> impl Iterator<Item = ShardId> {
+        (1..=SHARDS).map(ShardId)
     }
 
     /// The addresses of all nodes.
@@ -160,6 +167,36 @@ impl World {
         Ok(())
     }
 
+    /// Starts an [`Unreplicated`] meta node in place of the three nodes. Requires a `LocalSet`.
+    pub(crate) fn start_unreplicated(&self) {
+        let new = || Rc::new(Unreplicated::new(self.settings(), Arc::clone(&self.checks)).into());
+        let meta = Rc::clone(self.unreplicated.get_or_init(new));
+        tokio::task::spawn_local(async move {
+            loop {
+                sleep(Duration::from_millis(100)).await;
+                meta.borrow_mut().tick();
+            }
+        });
+    }
+
+    pub(crate) fn has_raft(&self) -> bool {
+        self.unreplicated.get().is_none()
+    }
+
+    fn unreplicated(&self) -> Option<Meta> {
+        self.unreplicated.get().cloned().map(Meta::Unreplicated)
+    }
+
+    /// All running meta nodes.
+    pub(crate) fn metas(&self) -> impl Iterator<Item = Meta> {
+        Self::ids().filter_map(|node| self.meta(node)).map(Meta::Replica).chain(self.unreplicated())
+    }
+
+    /// The meta node that claims to lead a shard.
+    pub(crate) fn leading(&self, shard: ShardId) -> Option<Meta> {
+        self.unreplicated().or_else(|| self.meta(self.leader(shard.0 as usize)?).map(Meta::Replica))
+    }
+
     /// Gives one running node the roster of the folders that all nodes first started with.
     pub(crate) async fn mark_founders(&self, node: RaftNodeId) -> Result<(), String> {
         let host = self.nodes.borrow()[&node].up.as_ref().ok_or("the node is down")?.host.clone();
@@ -217,11 +254,7 @@ impl World {
     }
 
     /// Runs `work` on a node as a client call. A crash of the node cancels it.
-    pub(crate) async fn call<T, F>(
-        &self,
-        node: RaftNodeId,
-        work: impl FnOnce(Arc<SimMeta>, Instant) -> F,
-    ) -> Result<T, Failed>
+    pub(crate) async fn call<T, F>(&self, node: RaftNodeId, work: impl FnOnce(Meta, Instant) -> F) -> Result<T, Failed>
     where
         F: Future<Output = Result<T, Refusal>>,
     {
@@ -233,7 +266,8 @@ impl World {
             .nodes
             .borrow()
             .get(&node)
-            .and_then(|node| node.up.as_ref().map(|up| (up.meta.clone(), up.down.clone())));
+            .and_then(|node| node.up.as_ref().map(|up| (Meta::Replica(up.meta.clone()), up.down.clone())));
+        let running = running.or_else(|| Some((self.unreplicated()?, CancellationToken::new())));
         let Some((meta, down)) = running else { return Err(Failed::Lost) };
         if is_lost() {
             sleep(CALL_TIMEOUT / 10).await;

@@ -1,36 +1,36 @@
 //! Runs the simulation with the standard seeds, regression seeds, and seeds that detect injected bugs.
 //! Run more of them with `cargo xtask sim --seeds 1000 --from 1000`.
 
-use quarry_sim::{Mutant, Report, run};
-use std::process::Command;
+use quarry_sim::{Mutant, Report, Scenario, run, run_scenario};
+use std::{fmt::Debug, ops::Range, process::Command};
 
 /// One seed per fault profile: calm, power, mixed, deposed, lost folder.
 const STANDARD_SEEDS: [u64; 5] = [0, 1, 4, 11, 30];
+/// The seeds that must detect each mutant of durable values. The search ends at the first that does.
+const DURABLE_MUTANT_SEEDS: Range<u64> = 0..300;
 /// Seeds that once failed, each with the cause.
-const REGRESSION_SEEDS: [(u64, &str); 0] = [];
+const REGRESSION_SEEDS: [(Scenario, u64, &str); 1] =
+    [(Scenario::Journals, 31, "damage before an empty segment was taken for a torn tail")];
 
-fn assert_no_violations(report: &Report) {
-    let Report { seed, violations, .. } = report;
-    assert!(
-        violations.is_empty(),
-        "seed {seed} fails; repeat it with `cargo xtask sim --from {seed} --seeds 1`:\n{}",
-        violations.join("\n")
-    );
+fn run_without_violations(scenario: Scenario, seed: u64) -> Report {
+    let report = run_scenario(scenario, seed, None, false);
+    let (command, violations) = (scenario.replay_command(seed), report.violations.join("\n"));
+    assert!(violations.is_empty(), "seed {seed} fails; repeat it with `{command}`:\n{violations}");
+    report
 }
 
 #[test]
 fn every_invariant_holds_through_crashes_and_partitions() {
     for seed in STANDARD_SEEDS {
-        let report = run(seed, None, false);
-        assert_no_violations(&report);
+        let report = run_without_violations(Scenario::Cache, seed);
         assert!(report.operations > 50 && report.entries > 100, "hardly anything happened: {report:?}");
     }
 }
 
 #[test]
 fn seeds_that_failed_once_do_not_fail_again() {
-    for (seed, _) in REGRESSION_SEEDS {
-        assert_no_violations(&run(seed, None, false));
+    for (scenario, seed, _) in REGRESSION_SEEDS {
+        run_without_violations(scenario, seed);
     }
 }
 
@@ -45,10 +45,48 @@ fn the_same_seed_is_the_same_history_here_and_in_another_process() {
     assert!(stdout.contains(&first.trace), "{} is not in:\n{stdout}", first.trace);
 }
 
-/// Asserts that at least one seed detects the mutant. Every seed has the fault profile that exposes it; several are
-/// listed because a code change can alter which of them detect it.
-fn assert_detected<const N: usize>(mutant: Mutant, seeds: [u64; N], named: &str) {
-    let report = seeds.into_iter().map(|seed| run(seed, Some(mutant), false)).find(|it| !it.violations.is_empty());
+#[test]
+fn durable_values_survive_power_cuts_of_meta_and_data_nodes() {
+    let report = run_without_violations(Scenario::Durable, 1);
+    assert!(report.coverage.get("verified read") > Some(&10), "hardly anything happened: {report:?}");
+}
+
+#[test]
+fn durable_values_survive_every_kind_of_disk_fault() {
+    let mut missing = vec![
+        "blackout",
+        "cleaning moved pages",
+        "declared dead",
+        "failed journal",
+        "flipped bit",
+        "late report",
+        "load",
+        "lost disk",
+        "no space for append",
+        "power cut in append",
+        "power cut in checkpoint",
+        "power cut in cleaning",
+        "power cut in forget",
+        "repair",
+        "verified read",
+    ];
+    for seed in 0..12 {
+        let report = run_without_violations(Scenario::Journals, seed);
+        missing.retain(|event| !report.coverage.contains_key(*event));
+    }
+    assert!(missing.is_empty(), "no seed reached {missing:?}");
+}
+
+#[test]
+fn the_same_seed_is_the_same_history_of_the_journals() {
+    let trace = || run_without_violations(Scenario::Journals, 12).trace;
+    assert_eq!(trace(), trace());
+}
+
+/// Asserts that at least one seed detects the mutant. A code change can alter which seeds do.
+fn assert_detected(mutant: Mutant, seeds: impl IntoIterator<Item = u64> + Clone + Debug, named: &str) {
+    let run = |seed| run_scenario(mutant.scenario(), seed, Some(mutant), false);
+    let report = seeds.clone().into_iter().map(run).find(|it| !it.violations.is_empty());
     let Report { seed, violations, simulated, .. } =
         report.unwrap_or_else(|| panic!("{mutant:?} was not detected by seeds {seeds:?}"));
     let all = violations.join("\n");
@@ -75,4 +113,39 @@ fn a_skipped_quarantine_is_found() {
 #[test]
 fn a_node_that_votes_with_an_empty_folder_is_found() {
     assert_detected(Mutant::UnmarkedVoter, [30, 37, 41, 66, 69, 79, 86], "equal states");
+}
+
+#[test]
+fn an_acknowledgement_after_one_fsync_is_found() {
+    assert_detected(Mutant::OneFsync, DURABLE_MUTANT_SEEDS, "Durable means durable");
+}
+
+#[test]
+fn a_replay_that_skips_damage_is_found() {
+    assert_detected(Mutant::ReplayPastDamage, DURABLE_MUTANT_SEEDS, "Damage is reported");
+}
+
+#[test]
+fn a_newer_page_that_displaces_an_older_one_is_found() {
+    assert_detected(Mutant::NewerPageDisplaces, DURABLE_MUTANT_SEEDS, "Durable means durable");
+}
+
+#[test]
+fn a_repair_that_resurrects_a_deleted_value_is_found() {
+    assert_detected(Mutant::RepairResurrects, DURABLE_MUTANT_SEEDS, "Linearizable");
+}
+
+#[test]
+fn a_checkpoint_newer_than_the_journal_is_found() {
+    assert_detected(Mutant::CheckpointAhead, DURABLE_MUTANT_SEEDS, "Synced records survive");
+}
+
+#[test]
+fn cleaning_without_a_reserve_is_found() {
+    assert_detected(Mutant::NoCleaningReserve, DURABLE_MUTANT_SEEDS, "A full journal recovers");
+}
+
+#[test]
+fn a_counted_holder_that_lost_its_page_is_found() {
+    assert_detected(Mutant::LostPageCounted, DURABLE_MUTANT_SEEDS, "Copies are restored");
 }

@@ -9,7 +9,7 @@ use std::{
 
 #[derive(Args, Debug)]
 pub(crate) struct SimArgs {
-    /// Simulator arguments: `--seeds N --from S`, `--trace`, `--keep-going`, `--mutant NAME`, `--hashes`.
+    /// Arguments: `--seeds N --from S`, `--scenario NAME`, `--trace`, `--keep-going`, `--mutant NAME`, `--hashes`.
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "ARGUMENT")]
     arguments: Vec<String>,
 }

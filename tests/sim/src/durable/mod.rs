@@ -1,0 +1,102 @@
+//! The durable scenario: data nodes run the production journal and offer dialogue against the simulated meta nodes.
+//!
+//! | module | contents |
+//! | --- | --- |
+//! | `values` | keys and payloads |
+//! | `ledger` | the true location of each page, and checks of the shards against it |
+//! | `store` | one journal on a faulty disk, and checks of it against the ledger |
+//! | `node` | a data node's sessions, heartbeats and reports |
+//! | `cluster` | the set of data nodes |
+//! | `client` | puts, gets and loads |
+//! | `repair` | the driver of the repair planner |
+//! | `chaos` | faults of data nodes |
+//! | `settle`, `refill` | checks after the faults end |
+
+mod chaos;
+mod client;
+mod cluster;
+pub(crate) mod ledger;
+mod node;
+mod refill;
+mod repair;
+mod settle;
+mod store;
+mod values;
+
+use crate::{
+    chaos::{FaultProfile, inject_faults},
+    client::{Client, ClientLog},
+    run::{self, FAULT_DURATION, Mutant},
+    world::World,
+};
+use client::DurableClient;
+use cluster::Cluster;
+use quarry_datanode::journal;
+use quarry_meta_state::{
+    directory::Policy,
+    shard::{ShardCommand, durable::DurableCommand},
+};
+use quarry_raft::sim;
+use quarry_wire::grant::Class;
+use std::{rc::Rc, time::Duration};
+use tokio::{
+    task::spawn_local,
+    time::{Instant, timeout},
+};
+
+const CLIENTS: u8 = 3;
+
+/// Runs the scenario until its end or its first violation. Requires a `LocalSet`.
+pub(crate) async fn scenario(world: &Rc<World>, profile: FaultProfile, log: &Rc<ClientLog>) {
+    let mut phases = Box::pin(run_phases(world, profile, log));
+    while !world.checks.has_violation() && timeout(Duration::from_millis(100), &mut phases).await.is_err() {}
+}
+
+async fn run_phases(world: &Rc<World>, profile: FaultProfile, log: &Rc<ClientLog>) {
+    journal::Mutant::inject(match world.mutant() {
+        Some(Mutant::ReplayPastDamage) => Some(journal::Mutant::ReplayPastDamage),
+        Some(Mutant::CheckpointAhead) => Some(journal::Mutant::CheckpointAhead),
+        Some(Mutant::NoCleaningReserve) => Some(journal::Mutant::NoReserve),
+        _ => None,
+    });
+    let cluster = match start(world).await {
+        Ok(cluster) => cluster,
+        Err(why) => return world.checks.violation(format!("bootstrap failed: {why}")),
+    };
+    let clients = (1..=CLIENTS).map(|number| spawn_local(DurableClient::new(number, &cluster, log).work())).collect();
+    let end = Instant::now() + FAULT_DURATION;
+    if world.has_raft() {
+        tokio::join!(inject_faults(world, profile, end), chaos::inject_faults(&cluster, end));
+    } else {
+        world.lost_per_mille.replace(20);
+        chaos::inject_faults(&cluster, end).await;
+        world.lost_per_mille.replace(0);
+    }
+    run::finish_clients(world, log, clients).await;
+    settle::check_copies(&cluster).await;
+    let mut reader = DurableClient::new(CLIENTS + 1, &cluster, log);
+    for number in 0..values::KEYS {
+        reader.check_readable(number).await;
+    }
+    for node in cluster.nodes().take_while(|_| !world.checks.has_violation()) {
+        let (mut journal, disk) = node.store.borrow_mut().take_journal().expect("all nodes have recovered");
+        if let Err(why) = refill::check(&mut journal, &disk) {
+            world.checks.violation(format!("A full journal recovers: {}: {why}", node.id));
+        }
+    }
+}
+
+/// Starts a cluster with a durable namespace and three or four data nodes.
+async fn start(world: &Rc<World>) -> Result<Rc<Cluster>, String> {
+    let ids: Vec<u64> = (11..14 + sim::roll(2)).collect();
+    run::bootstrap_with(world, &ids, Policy::new(Class::Durable, 2)).await?;
+    for shard in World::shards() {
+        let enable = ShardCommand::Durable(DurableCommand::Enable);
+        Client::internal(world).propose(shard, enable).await.ok_or("a shard does not enable durable values")?;
+    }
+    let cluster = Rc::new(Cluster::start(world, &ids));
+    for shard in World::shards() {
+        spawn_local(repair::run(Rc::clone(&cluster), shard));
+    }
+    Ok(cluster)
+}
