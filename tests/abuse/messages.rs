@@ -376,6 +376,48 @@ async fn directory_accepts_no_mutated_certificate_or_region_record() {
     fixture.check().await;
 }
 
+#[tokio::test]
+async fn mutated_durable_requests_lose_no_page() {
+    let fixture = Fixture::start().await;
+    let (seed, shard, node) = (&mut Seed::draw(), &fixture.leader(SHARD).await, fixture.node());
+    let client = fixture.cluster.client().await;
+    let spec = quarry_client::NamespaceSpec { copies: 1, ..quarry_client::NamespaceSpec::durable("d") };
+    let values = client.create_namespace(spec).await.unwrap();
+    let version: Option<v1::Version> = Some(values.put("k", "value").await.unwrap().into());
+    let (namespace, key) = (values.info().id.0, Bytes::from_static(b"k"));
+
+    let locate = v1::LocateRequest { shard: SHARD, namespace, keys: vec![key.clone()], seen: None };
+    send_mutants(shard, "/quarry.v1.Durability/Locate", &locate, seed).await;
+    let before: v1::LocateReply = expect_reply(shard, "/quarry.v1.Durability/Locate", &locate).await;
+    let v1::JournaledCopy { grant, slot, .. } = before.items[0].journaled[0];
+    let name = v1::PageName { namespace, key: key.clone(), version: version.clone(), number: 0, grant, slot };
+    let read = v1::ReadPageRequest { name: Some(name.clone()) };
+    send_mutants(node, "/quarry.v1.Journal/ReadPage", &read, seed).await;
+    let page = v1::Page { name: Some(name), payload_bytes: 5, ..Default::default() };
+    // The node has used higher sequence numbers, so the shard must ignore the wrong checksum.
+    let incarnation = calls::node_status(node).await.unwrap().regions[0].incarnation;
+    let offered = vec![page.clone()];
+    let report = v1::ReportPagesRequest { shard: SHARD, node: NODE.0, incarnation, offered, ..Default::default() };
+    send_mutants(shard, "/quarry.v1.Durability/ReportPages", &report, seed).await;
+    let sources = vec![v1::HeldPage { node: NODE.0, page: Some(page) }];
+    send_mutants(node, "/quarry.v1.Journal/RepairPages", &v1::RepairPagesRequest { grant, incarnation, sources }, seed)
+        .await;
+    let ranges = v1::ReadRangesRequest { ranges: vec![v1::MemoryRange { region: 0, offset: 1 << 29, bytes: 4096 }] };
+    send_mutants(node, "/quarry.v1.Replenish/ReadRanges", &ranges, seed).await;
+    let (decision, orphans) =
+        (v1::decide_orphans_request::Decision::Discard.into(), vec![v1::OrphanId { namespace, key, version }]);
+    let discard = v1::DecideOrphansRequest { shard: SHARD, decision, orphans };
+    send_mutants(shard, "/quarry.v1.Durability/DecideOrphans", &discard, seed).await;
+    send_mutants(shard, "/quarry.v1.Durability/Evacuate", &v1::EvacuateRequest { shard: SHARD, node: NODE.0 }, seed)
+        .await;
+
+    let after: v1::LocateReply = expect_reply(shard, "/quarry.v1.Durability/Locate", &locate).await;
+    assert_eq!(after.items[0].journaled, before.items[0].journaled);
+    let part: v1::PagePart = expect_reply(node, "/quarry.v1.Journal/ReadPage", &read).await;
+    assert_eq!(part.chunk, "value");
+    fixture.check().await;
+}
+
 /// An unknown path returns `Unimplemented`, which [`send_mutants`] rejects. A typo in a path therefore fails a test.
 #[tokio::test]
 async fn unknown_method_returns_unimplemented() {

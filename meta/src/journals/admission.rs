@@ -10,8 +10,7 @@ use quarry_proto::{
 };
 use quarry_wire::{
     ids::NodeId,
-    page::slot_cost,
-    units::{SlotCount, SlotSize, millis},
+    units::{SlotCount, millis},
 };
 use std::{
     cmp::Reverse,
