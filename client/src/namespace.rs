@@ -199,7 +199,8 @@ impl Namespace {
 
     /// Counts the leading keys that exist, up to the first missing one.
     ///
-    /// Sends one concurrent call per shard and 4,096 keys. Has the consistency of a [`fresh`](Self::fresh) get.
+    /// Calls the shards concurrently, with up to 4,096 keys per call. Has the consistency of a [`fresh`](Self::fresh)
+    /// get.
     ///
     /// # Errors
     /// [`GetError::Call`] if the call for the next key of the run failed.

@@ -1,8 +1,8 @@
 //! Detects that this node is excluded from the cluster: it was removed, or a restore or a recovery began a newer
 //! generation.
 //!
-//! No peer calls such a node, so it polls them. Nodes of an old generation can still form a majority among themselves,
-//! so they also refuse calls.
+//! Peers do not call an excluded node, so the node polls them. A node of an old generation also refuses calls, because
+//! such nodes could still form a majority among themselves.
 
 use crate::{
     config::MetaConfig,

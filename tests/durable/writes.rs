@@ -55,7 +55,7 @@ async fn values_stream_through_memory_that_is_a_fraction_of_their_size() {
     assert_eq!(cluster.space().await.resting, 0, "bulk slabs need no quarantine");
     assert_values(&values, 0..batches * 32, BYTES).await;
 
-    // Loaded copies give way to other values.
+    // The shard evicts loaded copies to make room for other values.
     let (_cache_client, cache) = cluster.namespace().await;
     put_all(&cache, 0..8, BYTES).await;
 }

@@ -40,7 +40,7 @@ pub enum TrustError {
         serial: CertificateSerial,
     },
     /// The signer's role may not sign this kind of statement.
-    #[error("only a {expected} may say this, the signer is a {found}")]
+    #[error("only a {expected} may sign this statement, the signer is a {found}")]
     Role {
         /// The required role.
         expected: Role,

@@ -10,13 +10,13 @@ use crate::{
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// The most that a journal record adds to its payload.
+/// Maximum size of a journal record, excluding its payload.
 pub const RECORD_OVERHEAD_BYTES: u64 = 679;
 
 /// The journal space that a holder reserves for one slot of a durable grant. The leader plans with the same figure.
 #[must_use]
 pub fn slot_cost(slot_size: SlotSize) -> u64 {
-    // The overhead of a record grows with its key, which a small slot limits.
+    // A record's overhead grows with its key, and a small slot fits only a short key.
     let slot = u64::from(slot_size.0);
     slot + RECORD_OVERHEAD_BYTES.min(slot)
 }

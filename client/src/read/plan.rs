@@ -130,7 +130,7 @@ fn choose(
 ) -> Result<(usize, u64, bool), CopyError> {
     let count = found.copies.len();
     let spread = found.copies.first().ok_or(CopyError::NotResident)?.spread ^ salt;
-    let first = usize::try_from(spread % count as u64).expect("less than a usize");
+    let first = usize::try_from(spread % count as u64).expect("the remainder fits in a usize");
     let known = |copy: &usize| view.record(found.copies[*copy].region, found.copies[*copy].incarnation).is_some();
     let order = || (0..count).map(|step| (first + step) % count).filter(|copy| tried >> copy & 1 == 0).filter(known);
     let healthy = |copy: &usize| !avoided.contains(&found.copies[*copy].region.node);

@@ -32,7 +32,8 @@ impl VersionClock {
     /// A version later than `current`.
     pub(crate) fn above(&self, current: Version) -> Version {
         let wall_ms = self.wall.wall_ms();
-        // Follow a clock that is far ahead for this key only: adopting it would get all later versions refused.
+        // If `current` is far ahead, exceed it without advancing the client's clock. Otherwise leaders would refuse all
+        // later versions.
         if current.clock.wall_ms() > wall_ms.saturating_add(millis(VERSION_AHEAD_MAX) / 2) {
             return Version { clock: current.clock.next(wall_ms), writer: self.writer };
         }

@@ -163,7 +163,7 @@ fn a_child_process_inherits_no_sockets() {
         String::from_utf8(listing.stdout).unwrap().lines().count() - 1
     };
     let ls = || std::process::Command::new("ls");
-    assert!(descriptors(&mut ls()) > 3, "a plain child inherits what is not marked");
+    assert!(descriptors(&mut ls()) > 3, "a plain child inherits descriptors without close-on-exec");
     assert_eq!(descriptors(without_our_descriptors(&mut ls())), 3);
     drop(plain);
     assert!(!endpoint.is_closed());

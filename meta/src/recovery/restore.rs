@@ -44,7 +44,7 @@ pub fn restore(backup: &Backup, plan: &RestorePlan, dir: &Path, node: NodeId) ->
 /// key's new shard.
 ///
 /// # Errors
-/// [`RecoveryError`], also if the number is out of range or a namespace's quota is too small to be split that often.
+/// [`RecoveryError`], also if the number is out of range or a namespace's quota is too small for that many shards.
 pub fn restore_resharded(
     backup: &Backup,
     plan: &RestorePlan,

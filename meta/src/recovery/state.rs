@@ -107,7 +107,7 @@ impl ClusterState {
         check_shard_count(self.directory.0.namespaces(), count).map_err(|why| MetaError::Settings { why })?;
         self.directory.0.reshard(count);
         let (old, positions): (Vec<Shard>, Vec<LogPosition>) = self.shards.drain(..).unzip();
-        // No group's term or index goes back, as in a restore that keeps the shards.
+        // Use the highest term and index of the old shards, so that neither decreases in any group.
         let later = |one: LogPosition, other: LogPosition| LogPosition {
             term: one.term.max(other.term),
             index: one.index.max(other.index),

@@ -198,9 +198,10 @@ pub(crate) async fn is_possible(groups: &Groups, liveness: &NodeLiveness, state:
     !scan(state, RepairLimits { pages_max: 1, ..limits(groups, liveness) }).await.is_empty()
 }
 
-/// The limits that follow from heartbeats.
+/// The nodes to avoid and each journal's free space, according to heartbeats.
 fn limits(groups: &Groups, liveness: &NodeLiveness) -> RepairLimits {
-    // The plan counts only frame bytes. It would keep choosing a nearly full target that cannot take the record.
+    // Subtract the record overhead: the planner counts only frame bytes, and would otherwise keep choosing a nearly
+    // full target that cannot take the record.
     let room =
         |node| Some((node, liveness.journal_report(node).writable()?.free_bytes.checked_sub(RECORD_OVERHEAD_BYTES)?));
     RepairLimits {

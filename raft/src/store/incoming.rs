@@ -143,7 +143,7 @@ impl IncomingSnapshot {
         let opened = SnapshotFile::open(&self.path, self.group);
         match opened {
             Ok(file) if file.identity() == self.snapshot_id => Ok(Some(file)),
-            Ok(_) => self.refuse("it has another digest"),
+            Ok(_) => self.refuse("its digest differs from the announced one"),
             Err(error) if error.kind() == io::ErrorKind::InvalidData => self.refuse(&error.to_string()),
             Err(error) => Err(error),
         }
@@ -230,7 +230,7 @@ mod tests {
         assert_eq!(
             (receiver.incoming().received_bytes(first).unwrap(), partial_files(dir.path())),
             (0, 1),
-            "the sender has another now"
+            "the sender switched to another snapshot"
         );
         receiver.write(Some(&log_id(1, 5)), &StoredMembership::default(), Box::new(Bytes(Vec::new()))).unwrap();
         assert_eq!(partial_files(dir.path()), 1, "it is still arriving");

@@ -4,7 +4,7 @@
 //! In the disk model, synced data survives. Each page written later may survive in any of its versions, and a file may
 //! shrink to its synced length. Directory changes persist in order, with any delay.
 //!
-//! `QUARRY_POWER_CUTS` is the number of folders, `QUARRY_POWER_SEED` the seed.
+//! `QUARRY_POWER_CUTS` is the number of simulated power cuts, `QUARRY_POWER_SEED` the seed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -69,7 +69,7 @@ async fn traced_child() {
         let (group, step) = steps.next();
         if number >= RESTARTS[run] {
             perform(&mut logs[group], step).await;
-            // The trace shows when it was acknowledged.
+            // This write marks the step's acknowledgement in the trace.
             acks.write_all(&(number + 1).to_le_bytes()).unwrap();
         }
     }

@@ -93,7 +93,7 @@ async fn a_snapshot_transfer_survives_disconnects_and_corruption() {
     until("the snapshot is there", all).await;
     assert_eq!(cluster.nodes[&late].restored.load(Ordering::SeqCst), 1);
     let (connections, bytes) = (stats.connections.load(Ordering::SeqCst), stats.bytes.load(Ordering::SeqCst));
-    assert!(connections >= 4, "{connections} connections are too few for it to have broken");
+    assert!(connections >= 4, "the transfer reconnected too rarely: {connections} connections");
     assert!(bytes < 2 * LINES * 17_000, "{bytes} bytes: the transfer did not resume");
     cluster.shutdown().await;
 }
@@ -125,7 +125,7 @@ async fn a_group_whose_snapshots_are_damaged_does_not_start_on_the_rest_of_its_l
     for number in 0..100 {
         cluster.write(number, 50).await;
     }
-    until("a log that was cut", || cluster.group(node).status().purged > Some(LogIndex(0))).await;
+    until("the log is purged", || cluster.group(node).status().purged > Some(LogIndex(0))).await;
     cluster.stop(node).await;
     let config = cluster.config(node);
     let folder = config.dir.join(format!("snapshots/group-{GROUP}"));

@@ -307,7 +307,7 @@ impl From<PutError> for Failure {
     fn from(error: PutError) -> Self {
         let code = match &error {
             PutError::Exists { .. } => {
-                return Self::new(Code::Conflict, error).hint("--replace writes also if the key exists");
+                return Self::new(Code::Conflict, error).hint("--replace overwrites an existing key");
             }
             PutError::StaleVersion { .. } | PutError::CompareFailed { .. } => Code::Conflict,
             PutError::NoSpace { .. } => Code::NoSpace,

@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// An obstacle ends the wait after this long without progress. Elections and restarts cause shorter ones.
+/// How long an evacuation may stay blocked without progress. Long enough for an election or a restart.
 const BLOCKED_MAX: Duration = Duration::from_secs(10);
 
 /// Sums the node's pages over all shards. If the node is drained, this also starts its evacuation.
@@ -88,7 +88,7 @@ enum Step {
     Blocked,
 }
 
-/// Tells a lasting obstacle from a passing one.
+/// Tracks how long the evacuation has been blocked without progress.
 #[derive(Default)]
 struct Watch {
     needed: u64,

@@ -14,7 +14,7 @@ pub(crate) struct Survey {
     pub(crate) trust: Trust,
     pub(crate) metas: Vec<String>,
     pub(crate) durability: Durability,
-    /// Invariant: not empty, so that silence is never taken for the absence of durable values.
+    /// Invariant: not empty, so that an unreachable cluster is never mistaken for one without durable values.
     replies: Vec<v1::StatusReply>,
 }
 
@@ -30,7 +30,7 @@ impl Survey {
         DurableShard::all(&self.replies)
     }
 
-    /// Whether `node` is a data node whose journal still counts.
+    /// Whether `node` is a known data node that is not decommissioned.
     pub(crate) fn is_holder(&self, node: u64) -> bool {
         let rows = || self.replies.iter().flat_map(|it| &it.data_nodes).filter(|it| it.node == node);
         rows().next().is_some() && rows().all(|it| it.standing() != v1::Standing::Decommissioned)

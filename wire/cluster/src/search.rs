@@ -1,6 +1,6 @@
 //! Failover decisions for one call: which meta node to try next, for how long, and after which pause.
 //!
-//! The search runs in rounds. A round tries every candidate, the unresponsive ones last. A leader hint jumps the queue
+//! The search runs in rounds. A round tries every candidate, the unresponsive ones last. A leader hint takes priority
 //! unless its target hangs or has denied leading in this round. The search backs off at the end of a round,
 //! after a timeout or a stale hint, and when a node cannot serve the request yet.
 

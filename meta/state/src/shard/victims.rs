@@ -38,7 +38,7 @@ const LOW_MAX: u16 = 125;
 const HIGH_MAX: u16 = 200;
 // An evicting shard must count as short, so that other shards donate their empty extents first.
 const _: () = assert!(LOW_MAX as u64 * SHORT_DIVISOR <= 1000);
-// Eviction must free too little to donate; otherwise two shards would keep trading the freed memory.
+// Eviction must not turn a shard into a donor; otherwise two shards would keep trading the freed memory.
 const _: () = assert!(HIGH_MAX as u64 * DONOR_DIVISOR <= 1000);
 
 /// Eviction watermarks, in thousandths of the shard's memory on a node or of a namespace's quota share.
@@ -60,7 +60,7 @@ impl Marks {
 }
 
 impl Default for Marks {
-    /// From an eighth up to three sixteenths.
+    /// The low mark is an eighth, and the high mark three sixteenths.
     fn default() -> Self {
         Self { low: 125, high: 188 }
     }
@@ -316,8 +316,8 @@ impl Shard {
         candidates
     }
 
-    /// The quota bytes that one such value needs, if they exceed the remaining quota. `None` if the value fits now or
-    /// can never fit.
+    /// The quota bytes that one value of the shortage's slot size needs. `None` if the value fits the remaining quota
+    /// or can never fit.
     #[must_use]
     pub fn lacks_quota(&self, shortage: Shortage) -> Option<u64> {
         let (limit, copies) = self.quota_of(shortage.namespace)?;

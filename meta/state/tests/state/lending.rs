@@ -712,11 +712,11 @@ fn problem_with(marks: Marks) -> Option<String> {
     for extents in 1..=512 {
         let evicts = has_room(extents, part(extents, marks.low).saturating_sub(1));
         if !evicts.needs(node) {
-            return Some(format!("with {extents} extents it evicts, and others do not see that it needs any"));
+            return Some(format!("with {extents} extents an evicting shard does not count as short"));
         }
         // Compare equal shards, because a donor with a surplus always donates.
         if has_room(extents, part(extents, marks.high)).can_donate(node, &has_room(extents, 0)) {
-            return Some(format!("with {extents} extents it gives away what it has just evicted"));
+            return Some(format!("with {extents} extents a shard donates the memory that eviction just freed"));
         }
     }
     None

@@ -23,7 +23,7 @@ pub(super) struct Cluster {
     pub(super) happened: Set,
     /// The versions that were acknowledged to a client and not removed on purpose since.
     pub(super) acknowledged: Set,
-    /// The violation of an invariant about steps.
+    /// The transition invariant that a step violated, if any.
     pub(super) misstep: Option<&'static str>,
 }
 
@@ -244,7 +244,7 @@ impl Cluster {
         let before = self.shard;
         let is_final = self.shard.apply_report(scenario, at, report);
         self.nodes[at].take_reply(scenario, report, is_final);
-        // The leader answers an offer that changes nothing without a log entry, so its number is not recorded.
+        // An offer that changes nothing gets no log entry, so the shard does not record its sequence number.
         let is_logged = !matches!(report, Report::Offer(_)) || self.shard != before;
         if is_logged && !scenario.has(Mutant::IgnoresSequence) {
             self.delayed[at] = None;

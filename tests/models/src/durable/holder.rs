@@ -62,7 +62,7 @@ impl Holder {
         self.orders |= names;
     }
 
-    /// Enters a new incarnation, which voids the node's slots and puts its pages in doubt.
+    /// Enters a new incarnation, which voids the node's slots and marks its pages as unconfirmed.
     pub(super) fn doubt(&mut self, phase: Phase) {
         *self = Self { phase, awaited: Set::EMPTY, confirmed: Set::EMPTY, in_round: Set::EMPTY, ..*self };
     }

@@ -32,7 +32,7 @@ pub(super) struct Node {
 enum Inventory {
     #[default]
     Idle,
-    /// Only [`Mutant::EnumeratesBeforeBegin`] knows its pages already.
+    /// The inventory has not begun. Only [`Mutant::EnumeratesBeforeBegin`] lists the pages this early.
     Due(Option<Set>),
     /// The pages that remain to be offered.
     Running(Set),

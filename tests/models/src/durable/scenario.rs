@@ -38,7 +38,7 @@ pub(super) struct Write {
     pub(super) holders: &'static [usize],
 }
 
-/// The kinds of actions that a scenario rations.
+/// The kinds of actions whose number a scenario limits.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Event {
     Crash,

@@ -201,7 +201,7 @@ async fn a_browser_renders_the_cluster_and_escapes_node_data() {
         return [seen.size, [...seen].filter((it) => !known.has(it))]; })()";
     eventually("the maps to show memory in use", || {
         let seen = browser.value(colours);
-        assert_eq!(seen[1], json!([]), "colours that the legend does not know");
+        assert_eq!(seen[1], json!([]), "colours missing from the legend");
         (seen[0].as_u64() >= Some(2)).then_some(())
     })
     .await;

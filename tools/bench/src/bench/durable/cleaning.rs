@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 const PREFIX: &str = "durable/cleaning";
 const PERCENTS: [usize; 3] = [50, 70, 90];
-/// Small against a segment, so that segments rarely empty without cleaning.
+/// Much smaller than a segment, so that segments rarely empty without cleaning.
 const VALUE_BYTES: usize = 64 << 10;
 /// Maximum values per call.
 const BATCH: usize = 32;
