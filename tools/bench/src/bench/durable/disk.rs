@@ -1,4 +1,6 @@
-//! The disk's own limits: appends with `fdatasync`, and reads that miss the page cache.
+//! The disk's own limits: appends with `fdatasync`, and sequential reads.
+//!
+//! Both use direct I/O where the file system supports it. Allocating page cache can be slower than a fast disk.
 
 use super::MIB;
 use crate::bench::{
@@ -7,14 +9,19 @@ use crate::bench::{
     measure::{Round, Workload, in_threads},
     values::ValueSource,
 };
-use rustix::fs::{Advice, fadvise};
+use rustix::fs::{Advice, OFlags, fadvise, fcntl_setfl};
 use std::{
     fs::{self, File},
-    io::{self, BufWriter, Read as _, Write as _},
+    io::{self, Read as _, Write as _},
     path::Path,
     time::Duration,
 };
 use tokio::{task::block_in_place, time::Instant};
+
+/// The alignment for direct I/O. All value sizes are multiples of it.
+const ALIGN_BYTES: usize = 4096;
+/// Maximum bytes per system call.
+const CALL_BYTES: usize = 16 * MIB;
 
 /// An ideal group commit: appends the values of all writers to one file per copy, then syncs each file once.
 pub(super) struct Appends<'a> {
@@ -37,26 +44,39 @@ impl Appends<'_> {
         let folder = Folder::new(self.dir)?;
         let path = folder.path().join("values");
         let read = || {
-            self.append(&path, Duration::MAX)?;
+            let mut memory = Vec::new();
+            let buffer = self.aligned_values(&mut memory);
+            self.append(&path, buffer, Duration::MAX)?;
             drop_from_page_cache(&path)?;
-            let (mut file, mut buffer, started) = (File::open(&path)?, vec![0; MIB], Instant::now());
-            while file.read(&mut buffer)? > 0 {}
+            let (mut file, started) = (direct(File::open(&path)?), Instant::now());
+            while file.read(buffer)? > 0 {}
             Ok(started.elapsed())
         };
         block_in_place(read).map_err(BenchError::io("raw disk read"))
     }
 
-    fn append(&self, path: &Path, time: Duration) -> io::Result<Round> {
-        let mut file = BufWriter::with_capacity(MIB, File::create_new(path)?);
+    /// Fills an aligned part of `memory` with the values of one system call.
+    fn aligned_values<'m>(&self, memory: &'m mut Vec<u8>) -> &'m mut [u8] {
+        let bytes = CALL_BYTES.min(self.group * self.source.size());
+        memory.resize(bytes + ALIGN_BYTES, 0);
+        let start = memory.as_ptr().align_offset(ALIGN_BYTES);
+        let buffer = &mut memory[start..start + bytes];
+        for (at, value) in buffer.chunks_exact_mut(self.source.size()).enumerate() {
+            value.copy_from_slice(&self.source.value(at));
+        }
+        buffer
+    }
+
+    fn append(&self, path: &Path, buffer: &[u8], time: Duration) -> io::Result<Round> {
+        let mut file = direct(File::create_new(path)?);
         let mut round = Round::default();
         for first in (0..self.values_max).step_by(self.group) {
             let (values, started) = (first..self.values_max.min(first + self.group), Instant::now());
             let bytes = values.len() * self.source.size();
-            for at in values {
-                file.write_all(&self.source.value(at))?;
+            for done in (0..bytes).step_by(buffer.len()) {
+                file.write_all(&buffer[..buffer.len().min(bytes - done)])?;
             }
-            file.flush()?;
-            file.get_ref().sync_data()?;
+            file.sync_data()?;
             round.add(bytes as f64, started.elapsed());
             if round.elapsed >= time {
                 break;
@@ -69,8 +89,10 @@ impl Appends<'_> {
 impl Workload for Appends<'_> {
     async fn round(&mut self, time: Duration) -> Result<Round, BenchError> {
         let folder = Folder::new(self.dir)?;
+        let mut memory = Vec::new();
+        let buffer = &*self.aligned_values(&mut memory);
         let mut round = in_threads(0..self.copies, |copy| {
-            self.append(&folder.path().join(copy.to_string()), time).map_err(BenchError::io("raw disk append"))
+            self.append(&folder.path().join(copy.to_string()), buffer, time).map_err(BenchError::io("raw disk append"))
         })?;
         // Commit the removal now. Otherwise the next workload's first sync pays for it.
         drop(folder);
@@ -78,6 +100,12 @@ impl Workload for Appends<'_> {
         round.amount /= f64::from(self.copies);
         Ok(round)
     }
+}
+
+fn direct(file: File) -> File {
+    // A file system that refuses direct I/O is measured with buffered I/O, as the journal then uses.
+    let _ = fcntl_setfl(&file, OFlags::DIRECT);
+    file
 }
 
 /// Evicts a file, or all files below a folder, from the page cache.
