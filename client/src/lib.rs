@@ -14,7 +14,7 @@
 //! # }
 //! ```
 //!
-//! Payloads move directly between the registered memory of this process and that of the data nodes. RPCs only allocate
+//! Payloads move directly between the registered memory of this process and that of the data nodes. RPCs allocate
 //! slabs, commit writes and locate values. The client uses a grant or a location only if its signature chains to the
 //! cluster's root key (*Nothing unsigned*), and returns only verified data (*No wrong value*).
 //!

@@ -1,4 +1,4 @@
-//! The data folder's owner record and its process lock. The journal has a subfolder of its own.
+//! The data folder's owner record and its process lock. The journal's subfolder has a copy of the record, `owner`.
 //!
 //! ```text
 //! node  = magic "QRYD" (4) ‖ storage version (4) ‖ cluster UUID (16) ‖ node (8) ‖ CRC-32C of all before (4)
@@ -7,12 +7,13 @@
 //! A file is written under a temporary name, fsynced and renamed, and then its folder is fsynced. A crash leaves either
 //! the old or the new file intact.
 
-use crate::DataNodeError;
+use crate::{DataNodeError, journal};
 use quarry_wire::ids::{ClusterUuid, NodeId};
 use rustix::fs::{FlockOperation, flock};
 use std::{
     fs::{self, File, OpenOptions},
     io,
+    os::unix::fs::DirBuilderExt as _,
     path::{Path, PathBuf},
 };
 
@@ -38,18 +39,28 @@ impl DataDir {
     pub(crate) fn open(folder: &Path, cluster: ClusterUuid, node: NodeId) -> Result<Self, DataNodeError> {
         make_folder(folder)?;
         let lock = lock(&folder.join("lock"))?;
-        let path = folder.join("node");
-        match read(&path)? {
-            None => replace(&path, &encode(cluster, node))?,
-            Some(bytes) => {
-                let (found_cluster, found_node) = decode(&path, &bytes)?;
-                if (found_cluster, found_node) != (cluster, node) {
-                    return Err(DataNodeError::Foreign { path, node, cluster, found_node, found_cluster });
-                }
-            }
-        }
+        claim(folder.join("node"), cluster, node)?;
+        // The journal may be a volume of its own. A shard would order the pages of another cluster forgotten.
+        let journal = folder.join(journal::FOLDER);
+        make_private_folder(&journal)?;
+        quarry_crashsafe::sync_dir(folder).map_err(failed("cannot fsync", folder))?;
+        claim(journal.join("owner"), cluster, node)?;
         Ok(Self { _lock: lock })
     }
+}
+
+/// Writes the owner record at `path`, or checks the existing one.
+fn claim(path: PathBuf, cluster: ClusterUuid, node: NodeId) -> Result<(), DataNodeError> {
+    let Some(bytes) = read(&path)? else { return replace(&path, &encode(cluster, node)) };
+    let (found_cluster, found_node) = decode(&path, &bytes)?;
+    if (found_cluster, found_node) != (cluster, node) {
+        return Err(DataNodeError::Foreign { path, node, cluster, found_node, found_cluster });
+    }
+    Ok(())
+}
+
+fn make_private_folder(folder: &Path) -> Result<(), DataNodeError> {
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(folder).map_err(failed("cannot make the folder", folder))
 }
 
 fn encode(cluster: ClusterUuid, node: NodeId) -> Vec<u8> {
@@ -65,7 +76,7 @@ fn encode(cluster: ClusterUuid, node: NodeId) -> Vec<u8> {
 
 fn decode(path: &Path, bytes: &[u8]) -> Result<(ClusterUuid, NodeId), DataNodeError> {
     let damaged = |expected: String, found: String| DataNodeError::Damaged { path: path.to_owned(), expected, found };
-    // Check the magic first: the `Damaged` error suggests emptying the folder, which could destroy unrelated data.
+    // Check the magic first: the `Damaged` error suggests removing the file, which could destroy unrelated data.
     let prefix = &bytes[..MAGIC.len().min(bytes.len())];
     if !MAGIC.starts_with(prefix) {
         let found = if bytes.starts_with(META_MAGIC) {

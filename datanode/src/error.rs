@@ -77,7 +77,9 @@ pub enum DataNodeError {
         found: String,
     },
     /// The folder's owner record is corrupt.
-    #[error("{path} is damaged: expected {expected}, found {found}; restore it, or empty the folder to start anew")]
+    #[error(
+        "{path} is damaged: expected {expected}, found {found}; restore it, or remove only this file if the folder is this node's"
+    )]
     Damaged {
         /// The file.
         path: PathBuf,

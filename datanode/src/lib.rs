@@ -1,6 +1,6 @@
-//! The data node: exposes registered memory to writers and readers, fences stale writers and attests stored copies.
+//! The data node: exposes registered memory, fences stale writers, journals durable values and attests stored copies.
 //!
-//! The shards are the authority on which values exist and where, so a node's contents can be rebuilt or dropped. The
+//! The shards are the authority on which values exist and where. A node forgets an intact page only on their order. The
 //! node is the authority only on which writer can reach which bytes (*Fenced writers*).
 //!
 //! The modules form layers, and no module depends on a later layer:

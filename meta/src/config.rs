@@ -38,7 +38,7 @@ pub struct MetaConfig {
     pub trust: Trust,
     /// Resource limits for clients of the gRPC server.
     pub limits: Limits,
-    /// Number of shards. It is the same on every node and fixed at bootstrap.
+    /// Number of shards. It is the same on every node and set at bootstrap or restore.
     pub shards: u32,
     /// Raft heartbeat interval and election timeouts.
     pub timing: Timing,

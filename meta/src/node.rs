@@ -26,7 +26,7 @@ use crate::{
     status::StatusReporter,
     upgrade::{INITIAL_VERSIONS, Upgrader},
 };
-use futures::future::select_all;
+use futures::future::{BoxFuture, select_all};
 use quarry_meta_state::{Directory, Shard, shard::Settings};
 use quarry_proto::{
     counters::Counters,
@@ -97,7 +97,12 @@ impl MetaNode {
     ///
     /// # Errors
     /// [`MetaError`].
-    pub async fn start_with(mut config: MetaConfig, repair: RepairConfig) -> Result<Self, MetaError> {
+    pub fn start_with(config: MetaConfig, repair: RepairConfig) -> BoxFuture<'static, Result<Self, MetaError>> {
+        // An unboxed future is compiled in the caller's crate, together with every task that it spawns.
+        Box::pin(Self::recover_and_serve(config, repair))
+    }
+
+    async fn recover_and_serve(mut config: MetaConfig, repair: RepairConfig) -> Result<Self, MetaError> {
         config.check()?;
         let (dir, cluster, node) = (config.data_dir.clone(), config.cluster, config.node);
         let raft_dir = tokio::task::spawn_blocking(move || disk::claim(&dir, cluster, node))

@@ -1,4 +1,4 @@
-//! Removes the copies that revoked keys signed. A value that loses its last copy is not found, and its key is free.
+//! Removes the copies that revoked keys signed. A `cache` value ends with its last copy; a durable one keeps its pages.
 //!
 //! The shard plans the commands and this task proposes them. Each shard's leader reads the revocation list from its
 //! local directory replica.

@@ -130,3 +130,59 @@ async fn damage_in_the_middle_of_a_journal_is_reported_and_repaired_without_a_re
     lose_disk(&mut cluster, SECOND).await;
     assert_values(&values, 0..10, BYTES).await;
 }
+
+#[tokio::test]
+async fn a_commit_whose_writer_gave_up_is_whole_or_absent_and_leaks_no_page() {
+    let cluster = Setup::default().start().await;
+    let (_client, values) = durable(&cluster, 2).await;
+    let options = Options { timeout: Duration::from_secs(2), grant_ttl: Duration::from_secs(4), ..Options::default() };
+    let impatient = cluster.client_with(options).await;
+    let impatient = impatient.namespace(&values.info().name).await.unwrap();
+    put_all(&values, 0..1, BYTES).await;
+
+    let strace = inject(&cluster, "fdatasync:delay_enter=600s").await;
+    impatient.put(key(1), pattern(1, BYTES)).await.unwrap_err();
+    strace.detach().await;
+    soon("the grants have ended", async || (cluster.space().await.granted == 0).then_some(())).await;
+    let count = 1 + u64::from(values.exists(key(1)).await.unwrap());
+    wait_for_pages(&cluster, 2 * count).await;
+    assert_values(&values, 0..count, BYTES).await;
+}
+
+#[tokio::test]
+async fn moving_the_folder_of_a_running_node_destroys_no_page() {
+    let mut cluster = Setup { data_nodes: 1, ..Setup::default() }.start().await;
+    let (_client, values) = durable(&cluster, 1).await;
+    put_all(&values, 0..10, BYTES).await;
+    let (dir, moved) = (journal_dir(&cluster, FIRST), cluster.dir().join("moved"));
+    fs::rename(&dir, &moved).unwrap();
+    soon("the journal fails", async || (journal(&cluster, FIRST).await.state() == State::Failed).then_some(())).await;
+
+    cluster.kill(FIRST, Signal::TERM).await.unwrap();
+    fs::rename(&moved, &dir).unwrap();
+    cluster.start(TIMEOUT).await.unwrap();
+    assert_values(&values, 0..10, BYTES).await;
+}
+
+#[tokio::test]
+async fn the_copies_on_an_unreadable_disk_are_replaced_while_its_node_runs() {
+    let cluster = Setup { data_nodes: 3, ..Setup::default() }.start().await;
+    cluster.raft_admin(&["node", "drain", "103"]).await.expect_success();
+    let (_client, values) = durable(&cluster, 2).await;
+    let arguments = ["-e", "trace=pread64", "-e", "inject=pread64:error=EIO"];
+    put_all(&values, 0..10, BYTES).await;
+    let _strace = Strace::attach(cluster.pid(FIRST).unwrap(), &cluster.dir().join("trace"), &arguments).await;
+    cluster.raft_admin(&["node", "drain", "103", "--undo"]).await.expect_success();
+    wait_for_pages(&cluster, 30).await;
+    assert_eq!(journal(&cluster, FIRST).await.state(), State::Failed);
+}
+
+#[tokio::test]
+async fn a_node_refuses_the_journal_of_another_node() {
+    let mut cluster = Setup::default().start().await;
+    lose_disk(&mut cluster, FIRST).await;
+    cluster.kill(SECOND, Signal::KILL).await.unwrap();
+    fs::rename(journal_dir(&cluster, SECOND), journal_dir(&cluster, FIRST)).unwrap();
+    let error = cluster.start(TIMEOUT).await.unwrap_err().to_string();
+    assert!(error.contains("owner belongs to node-102"), "{error}");
+}

@@ -186,3 +186,46 @@ async fn a_recovery_from_a_lagging_survivor_keeps_every_value() {
     put_all(&values, 12..16, BYTES).await;
     assert_values(&values, 0..16, BYTES).await;
 }
+
+#[tokio::test]
+async fn a_new_bootstrap_over_existing_journals_keeps_their_pages_for_a_restore() {
+    let mut cluster = Setup { data_nodes: 3, ..Setup::default() }.start().await;
+    cluster.raft_admin(&["node", "drain", "103"]).await.expect_success();
+    let (_client, values) = durable(&cluster, 2).await;
+    put_all(&values, 0..10, BYTES).await;
+    let backup = save(&cluster, "backup").await;
+    kill_all(&mut cluster).await;
+    fs::remove_dir_all(data_dir(&cluster, Member::Meta(1))).unwrap();
+
+    // The new cluster reuses the old grant IDs before the holders return.
+    cluster.restart(Member::Meta(1)).unwrap();
+    cluster.restart(Member::Data(103)).unwrap();
+    let bootstrap = ["bootstrap", "--plan", &path(&cluster, "bootstrap.toml")];
+    tools::run("raft-admin", &bootstrap).await.expect_success();
+    cluster.wait_ready(TIMEOUT).await.unwrap();
+    let (_new_client, new) = durable(&cluster, 1).await;
+    put_all(&new, 100..101, BYTES).await;
+    cluster.start(TIMEOUT).await.unwrap();
+    wait_for_orphans(&cluster, 10).await;
+
+    restore(&mut cluster, &[&backup]).await;
+    assert_values(&cluster.client().await.namespace(&values.info().name).await.unwrap(), 0..10, BYTES).await;
+}
+
+#[tokio::test]
+async fn a_node_that_has_not_reported_since_a_restore_is_retired_only_by_force() {
+    let mut cluster = Setup::default().start().await;
+    durable(&cluster, 2).await;
+    let backup = save(&cluster, "backup").await;
+    kill_all(&mut cluster).await;
+    let (meta, dir) = (Member::Meta(1), data_dir(&cluster, Member::Meta(1)));
+    fs::remove_dir_all(&dir).unwrap();
+    restore_folder(&cluster, meta, &dir, &[&backup]).await.expect_success();
+    cluster.restart(meta).unwrap();
+    cluster.wait_ready(TIMEOUT).await.unwrap();
+    for command in [&["node", "forget", "101"][..], &["node", "decommission", "101", "--yes"]] {
+        let refusal = cluster.raft_admin(command).await.expect_failure();
+        assert!(refusal.contains("has not reported its journal"), "{refusal}");
+    }
+    cluster.raft_admin(&["node", "forget", "101", "--force"]).await.expect_success();
+}

@@ -4,8 +4,8 @@ use crate::support::{
     FIRST, SECOND, Setup, assert_values, crash, delete_all, durable, journal, key, put_all, wait_for_census,
     wait_for_pages,
 };
-use quarry_client::{Namespace, PutError, PutMode, PutOptions};
-use quarry_tests::{rounds::rounds, seed::pattern, soon};
+use quarry_client::{Namespace, NamespaceSpec, PutError, PutMode, PutOptions};
+use quarry_tests::{rounds::rounds, seed::pattern, soon, wait::TIMEOUT};
 use std::time::Duration;
 
 #[tokio::test]
@@ -129,4 +129,45 @@ async fn journals_fill_to_the_brim_on_every_node_and_can_be_emptied() {
     delete_all(&values, kept).await;
     wait_for_pages(&cluster, 0).await;
     assert!(fill(&values).await.abs_diff(count) <= 2, "the emptied journals hold as much as new ones");
+}
+
+#[tokio::test]
+async fn values_survive_restarts_with_more_and_fewer_regions() {
+    let mut cluster = Setup { data_nodes: 1, ..Setup::default() }.start().await;
+    let (_client, values) = durable(&cluster, 1).await;
+    put_all(&values, 0..10, 5_000).await;
+    let path = cluster.member_dir(FIRST).join("config.toml");
+    let one = std::fs::read_to_string(&path).unwrap();
+    let two = one.replace("region_bytes = [67108864]", "region_bytes = [67108864, 33554432]");
+    assert_ne!(one, two);
+    for config in [two, one] {
+        std::fs::write(&path, config).unwrap();
+        crash(&mut cluster).await;
+        assert_values(&values, 0..10, 5_000).await;
+    }
+}
+
+#[tokio::test]
+async fn metrics_do_not_grow_with_the_number_of_namespaces() {
+    let cluster = Setup::default().start().await;
+    let series = async || {
+        let mut count = 0;
+        for report in quarry::local::LocalCluster::status(&cluster).await.values() {
+            let page = quarry::scrape::get(report.admin_address().unwrap(), "/metrics", TIMEOUT).await.unwrap();
+            // Call metrics appear with the first call of each method.
+            count += page.body.lines().filter(|line| !line.starts_with('#') && !line.contains("method=")).count();
+        }
+        count
+    };
+    let client = cluster.client().await;
+    let create = async |numbers: std::ops::Range<usize>| {
+        for number in numbers {
+            put_all(&client.create_namespace(NamespaceSpec::durable(format!("n{number}"))).await.unwrap(), 0..1, 1)
+                .await;
+        }
+    };
+    create(0..20).await;
+    let before = series().await;
+    create(20..80).await;
+    assert!(series().await < before + 60);
 }

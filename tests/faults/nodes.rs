@@ -1,4 +1,4 @@
-//! Data nodes that crash, restart empty or hang.
+//! Data nodes that crash, restart with empty memory or hang.
 
 use quarry_client::{GetError, Options, PutError, PutItem};
 use quarry_tests::{

@@ -28,7 +28,7 @@ use std::{ops::Range, time::Duration};
 pub enum Class {
     /// May be evicted, and is held in memory only.
     Cache,
-    /// Never evicted before it is safe elsewhere; journaled before it is acknowledged.
+    /// Journaled before it is acknowledged. Eviction removes only its copies in memory.
     Durable,
 }
 
@@ -60,7 +60,7 @@ pub enum Purpose {
     Write,
     /// A data node moves a copy within its own memory.
     Move,
-    /// A data node loads a copy from its journal or the origin.
+    /// A data node loads a copy from its journal.
     Load,
     /// A data node restores a copy from another holder.
     Repair,

@@ -72,12 +72,14 @@ impl PageWriter {
 
     async fn write_chunk(&self, slab: &Arc<DurableSlab>, pages: Vec<Page>) {
         let slots = slots_of(&pages);
+        let attempted = pages.iter().map(|page| page.name.clone()).collect();
         let names = self.append(slab, pages).await.unwrap_or_else(|error| {
             tracing::warn!(grant = %slab.claim.grant.id, pages = slots.len(), %error, "pages not journaled");
             Vec::new()
         });
         slab.ledger.finish(&slots, names.iter().map(|name| name.slot));
-        self.reporter.journaled(names);
+        // A failed append may have journaled some pages. The dialogue offers only those that the journal holds.
+        self.reporter.journaled(attempted);
     }
 
     /// Appends the intact pages and waits for the sync. Returns their names.

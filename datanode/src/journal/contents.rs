@@ -167,17 +167,27 @@ impl Contents {
     /// Reads and verifies a page. Returns `None` if it is unknown or damaged. Blocks on the disk.
     ///
     /// # Errors
-    /// [`JournalError::Io`] for an error that does not indicate damage.
+    /// [`JournalError::Io`] if the page cannot be read. An unreadable page may be intact, so it is kept. A repeated
+    /// device error or a missing file fails the journal instead, which makes the shards replace its copies.
     pub fn read(&self, name: &PageName) -> Result<Option<(Content, Bytes)>> {
         let mut suspect = None;
         while let Some(entry) = self.entry(name) {
-            let bytes = self.read_records(&entry, &entry)?;
-            if let Some(payload) = self.verify(&entry, &bytes) {
-                return Ok(Some((entry.page.content, bytes.slice_ref(payload))));
-            }
-            // A page is given up after two failures at one position, because a read error may be transient.
-            if suspect.replace(entry.at) == Some(entry.at) {
-                self.mark_damaged(entry);
+            // A failure counts the second time at one position: it may be transient, or the page may have moved.
+            let is_repeat = suspect.replace(entry.at) == Some(entry.at);
+            let file = Kind::Segment.file(entry.at.segment);
+            match read_range(&*self.disk, &self.pool, &file, entry.at.offset..entry.payload_end()) {
+                Ok(bytes) => match self.verify(&entry, &bytes) {
+                    Some(payload) => return Ok(Some((entry.page.content, bytes.slice_ref(payload)))),
+                    None if is_repeat => self.mark_damaged(entry),
+                    None => {}
+                },
+                Err(error) if is_data_loss(&error) && (!is_repeat || self.entry(name).as_ref() != Some(&entry)) => {}
+                Err(error) => {
+                    if is_data_loss(&error) {
+                        self.state.lock().failure.get_or_insert_with(|| format!("cannot read {file}: {error}"));
+                    }
+                    return Err(JournalError::io("read", &file)(error));
+                }
             }
         }
         Ok(None)

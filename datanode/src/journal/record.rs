@@ -41,9 +41,9 @@ const FORGET: u8 = 2;
 const DAMAGED: u8 = 3;
 const MARK: u8 = 4;
 
-/// The most that a page's record takes beyond its payload.
+/// Maximum size of a page's record, excluding its payload.
 pub const RECORD_OVERHEAD_BYTES: u64 = FIXED_BYTES + NAME_BYTES + KEY_BYTES_MAX as u64 + CONTENT_BYTES + RECORD_ALIGN;
-// Leaders must not grant slabs that a journal has no room for.
+// Leaders must plan with the same overhead, or they could grant slabs that do not fit the journal.
 const _: () = assert!(RECORD_OVERHEAD_BYTES == quarry_wire::page::RECORD_OVERHEAD_BYTES);
 
 /// The journal space that `page` takes.
@@ -52,7 +52,7 @@ pub fn record_bytes(page: &Page) -> u64 {
     (payload_offset(&page.name) + page.content.payload_bytes).next_multiple_of(RECORD_ALIGN)
 }
 
-/// The most that `pages` pages with `payload_bytes` in total take.
+/// Maximum journal space for `pages` pages whose payloads total `payload_bytes`.
 pub(super) fn records_bytes_max(payload_bytes: u64, pages: u64) -> u64 {
     payload_bytes.saturating_add(pages.saturating_mul(RECORD_OVERHEAD_BYTES))
 }

@@ -63,7 +63,7 @@ pub(super) fn run(mut log: Log, requests: &Receiver<Request>) {
     }
 }
 
-/// Logs an error of background work unless it repeats. The log has reported a failure itself.
+/// Logs an error of background work unless it repeats. Skips `Failed`, which [`Log`] has already reported.
 fn report(last: &mut Option<JournalError>, error: JournalError) {
     if !matches!(error, JournalError::Failed(_)) && last.as_ref() != Some(&error) {
         warn!(%error, "journal maintenance is postponed");
@@ -71,7 +71,7 @@ fn report(last: &mut Option<JournalError>, error: JournalError) {
     *last = Some(error);
 }
 
-/// Serves requests in order. Returns the reply channels of the requests to close.
+/// Serves requests in order. Returns the reply channels of the `Close` requests.
 fn serve(log: &mut Log, requests: impl Iterator<Item = Request>) -> Vec<Reply> {
     let mut group = Group::default();
     let mut close = Vec::new();
@@ -95,7 +95,7 @@ fn serve(log: &mut Log, requests: impl Iterator<Item = Request>) -> Vec<Reply> {
     close
 }
 
-/// Consecutive requests of one kind, which share a sync. A reply to a caller that has left is discarded.
+/// Consecutive requests of one kind, which share a sync. Replies to cancelled requests are discarded.
 #[derive(Default)]
 struct Group {
     appends: Vec<((Batch, Reservation), Reply)>,
@@ -106,7 +106,7 @@ impl Group {
     fn flush_appends(&mut self, log: &mut Log) {
         if !self.appends.is_empty() {
             let (mut batches, replies): (Vec<_>, Vec<_>) = mem::take(&mut self.appends).into_iter().unzip();
-            // The log drops the batches that it copies, but their bytes stay in flight until the sync.
+            // Hold the permits until the sync: the log drops the batches that it copies before then.
             let _permits: Vec<_> = batches.iter_mut().map(|(batch, _)| batch.permit.take()).collect();
             iter::zip(replies, log.append(batches)).for_each(|(reply, outcome)| drop(reply.send(outcome)));
         }

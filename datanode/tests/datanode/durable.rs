@@ -81,7 +81,7 @@ async fn a_node_with_only_cache_values_sends_no_report_and_writes_no_journal() {
     until("some heartbeats have passed", async || meta.state.lock().heartbeats.get(&a.id) > Some(&10)).await;
     a.node.shutdown().await;
     assert!(meta.state.lock().reports.is_empty());
-    assert!(!a.folder.path().join(journal::FOLDER).exists());
+    assert!(!a.folder.path().join(journal::FOLDER).join("checkpoint").exists());
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-# A Quarry cluster: three meta nodes with one disk each, and in-memory data nodes. An overlay sets the namespace, the
+# A Quarry cluster: three meta nodes and the data nodes, with one disk each. An overlay sets the namespace, the
 # cluster's files and its size (see overlays/example).
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization

@@ -5,6 +5,7 @@
 //! leader simply plans again. A shard without missing copies is not scanned and gets no log entry.
 
 mod alarms;
+mod faulty;
 mod grace;
 mod job;
 mod schedule;
@@ -95,6 +96,7 @@ impl Repairer {
         let mut progress = Progress::new(Instant::now(), self.config.holder_grace);
         while shard.hosted.leads().is_ok_and(|current| current == term) {
             alarms.observe(Instant::now(), &shard.hosted.read(Shard::census));
+            faulty::record(&self.groups, &self.liveness, shard).await;
             let Some(pacer) = pacer else {
                 sleep(POLL).await;
                 continue;

@@ -298,9 +298,9 @@ fn refused(refusal: &MemberRefusal) -> Refusal {
 
 /// Sets the standing of a data node and counts its copies.
 ///
-/// Without `force`, a node cannot be decommissioned while it holds the last copy of a value, or a page that a durable
-/// value needs. The counts include all commits before the call, but miss a copy lost on another node between the count
-/// and the proposal.
+/// Without `force`, a node cannot be decommissioned while it holds the last copy of a value. Without
+/// `abandon_durable`, it must hold no page that a durable value needs. The counts include all commits before the call,
+/// but miss a copy lost on another node between the count and the proposal.
 pub(super) async fn set_standing(
     config: &MetaConfig,
     groups: &Groups,
@@ -311,8 +311,10 @@ pub(super) async fn set_standing(
     groups.ensure_bootstrapped()?;
     let node = NodeId(request.node);
     check_data_node(groups, node)?;
-    let guards_last_copies = request.standing() == v1::Standing::Decommissioned && !request.look_only && !request.force;
-    if guards_last_copies {
+    let decommissions = request.standing() == v1::Standing::Decommissioned && !request.look_only;
+    let guards_last_copies = decommissions && !request.force;
+    let guards_journal = decommissions && !request.abandon_durable && may_hold_pages(groups, node);
+    if guards_last_copies || guards_journal {
         crate::member_change::wait_until_applied(config, groups, deadline).await?;
     }
     let (mut copies, mut last_copies) = (0, 0);
@@ -326,7 +328,8 @@ pub(super) async fn set_standing(
     }
     let already = groups.directory.read(|directory| directory.node(node).map(|it| it.standing));
     let is_guarded = guards_last_copies && already != Some(Standing::Decommissioned);
-    if is_guarded {
+    if guards_journal {
+        check_orphans_seen(groups, node)?;
         check_evacuated(groups, node)?;
     }
     if is_guarded && last_copies > 0 {
@@ -350,6 +353,22 @@ pub(super) async fn set_standing(
         DirectoryOutcome::Node(Err(refusal)) => Err(node_refused(refusal)),
         other => Err(unexpected_outcome(&other)),
     }
+}
+
+/// Whether the cluster has durable values and has not given up the journal of `node`.
+fn may_hold_pages(groups: &Groups, node: NodeId) -> bool {
+    groups.shards.iter().any(|shard| shard.hosted.read(|state| state.is_durable_enabled()))
+        && groups
+            .directory
+            .read(|directory| directory.node(node).is_some_and(|it| it.standing != Standing::Decommissioned))
+}
+
+fn check_orphans_seen(groups: &Groups, node: NodeId) -> Result<(), Refusal> {
+    if groups.shards.iter().any(|shard| shard.hosted.read(|state| state.may_have_unseen_orphans(node))) {
+        let why = format!("{node} has not reported its journal since the restore: start it and wait, or force it");
+        return Err(Refusal::node_refused(Reason::LastCopies, node.0, why));
+    }
+    Ok(())
 }
 
 /// Checks that no durable value needs a page on `node`, and that no open grant can add one.
@@ -409,6 +428,13 @@ pub(super) async fn forget(
         check_data_node(groups, node)?;
     }
     let held = pages_on(groups, node);
+    if !request.abandon_durable && may_hold_pages(groups, node) {
+        check_orphans_seen(groups, node)?;
+        if held.last > 0 {
+            let why = format!("{} durable values have their last copy on {node}: start it, or force it", held.last);
+            return Err(Refusal::node_refused(Reason::LastCopies, node.0, why));
+        }
+    }
     match groups.directory.propose(DirectoryCommand::ForgetNode { node }, deadline).await?.outcome {
         DirectoryOutcome::Node(Ok(_)) => {
             log_abandoned(node, held);

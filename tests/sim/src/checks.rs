@@ -186,7 +186,7 @@ impl Checks {
             let named = |grant: &Grant| Grant { meta: quarry_wire::ids::NodeId(0), ..grant.clone() };
             if let Some(first) = seen.grants.get(&grant.id) {
                 if *first != named(grant) {
-                    broken.push(format!("Fresh space: {} was given twice, differently", grant.id));
+                    broken.push(format!("Fresh space: {} identifies two different grants", grant.id));
                 }
             } else {
                 let now = sim::now();

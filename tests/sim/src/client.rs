@@ -231,7 +231,7 @@ impl Client {
         });
         if !usable {
             self.slabs.remove(&shard);
-            // A reader would leave further slots unused.
+            // A reader rarely writes, so it requests only one slot.
             let slots = if self.reader { SlotCount(1) } else { SLOTS };
             let (grant, ttl) = self.grant(shard, SLOT_SIZE, slots, None, &BTreeSet::new()).await?;
             self.slabs.insert(shard, Slab { grant, used: 0, until: Instant::now() + ttl });

@@ -422,7 +422,7 @@ async fn check_acknowledged(world: &Rc<World>, log: &Rc<ClientLog>) {
     for grant in log.grants.take() {
         for meta in world.metas() {
             if !meta.read_shard(grant.id.shard, |state| state.grant(grant.id).is_some()) {
-                world.checks.violation(format!("{} was given, and is not known at {}", grant.id, meta.node()));
+                world.checks.violation(format!("acknowledged {} is missing on {}", grant.id, meta.node()));
             }
         }
     }

@@ -197,7 +197,7 @@ impl World {
         self.unreplicated().or_else(|| self.meta(self.leader(shard.0 as usize)?).map(Meta::Replica))
     }
 
-    /// Gives one running node the roster of the folders that all nodes first started with.
+    /// Sets the roster of `node`, which must be running, to each node's original folder ID.
     pub(crate) async fn mark_founders(&self, node: RaftNodeId) -> Result<(), String> {
         let host = self.nodes.borrow()[&node].up.as_ref().ok_or("the node is down")?.host.clone();
         host.mark(Self::ids().map(|node| (node, folder_id(1))).collect()).await.map_err(|error| error.to_string())

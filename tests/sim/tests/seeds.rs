@@ -90,7 +90,7 @@ fn assert_detected(mutant: Mutant, seeds: impl IntoIterator<Item = u64> + Clone 
     let Report { seed, violations, simulated, .. } =
         report.unwrap_or_else(|| panic!("{mutant:?} was not detected by seeds {seeds:?}"));
     let all = violations.join("\n");
-    assert!(all.contains(named), "seed {seed} finds {mutant:?} as something else than {named}:\n{all}");
+    assert!(all.contains(named), "seed {seed} finds {mutant:?} but does not report {named}:\n{all}");
     let first = violations[0].lines().next().unwrap_or_default();
     eprintln!("seed {seed} finds {mutant:?} within {} simulated seconds: {first}", simulated.as_secs());
 }

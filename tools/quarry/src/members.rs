@@ -124,8 +124,21 @@ pub async fn set_standing(
 /// # Errors
 /// [`CallError`].
 pub async fn forget(trust: &Trust, metas: &[String], node: u64, deadline: Duration) -> Result<(), CallError> {
+    forget_with(trust, metas, v1::ForgetNodeRequest { node, abandon_durable: false }, deadline).await
+}
+
+/// Like [`forget`], with the options of `message`.
+///
+/// # Errors
+/// [`CallError`].
+pub async fn forget_with(
+    trust: &Trust,
+    metas: &[String],
+    message: v1::ForgetNodeRequest,
+    deadline: Duration,
+) -> Result<(), CallError> {
     call_directory_leader(trust, metas, deadline, |calls, timeout| async move {
-        v1::admin_client::AdminClient::new(calls).forget_node(request(v1::ForgetNodeRequest { node }, timeout)).await
+        v1::admin_client::AdminClient::new(calls).forget_node(request(message, timeout)).await
     })
     .await
     .map(drop)

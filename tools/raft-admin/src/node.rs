@@ -142,9 +142,14 @@ async fn decommission(args: &DecommissionArgs, format: Format) -> Result<ExitCod
         }
     }
     let Survey { trust, metas, .. } = &survey;
-    let force = force || yes;
-    let request =
-        v1::SetStandingRequest { node, standing: v1::Standing::Decommissioned.into(), look_only: true, force };
+    let (abandon_durable, force) = (force, force || yes);
+    let request = v1::SetStandingRequest {
+        node,
+        standing: v1::Standing::Decommissioned.into(),
+        look_only: true,
+        force,
+        abandon_durable,
+    };
     let held = set(trust, metas, request, target).await?;
     if held.last_copies > 0 && !force {
         let have = if held.last_copies == 1 { "has its" } else { "have their" };
@@ -169,7 +174,8 @@ async fn forget(node: u64, force: bool, target: &ClusterArgs, format: Format) ->
             return Err(Failure::error(what).hint(hint));
         }
     }
-    members::forget(&survey.trust, &survey.metas, node, target.timeout).await.map_err(failure)?;
+    let request = v1::ForgetNodeRequest { node, abandon_durable: force };
+    members::forget_with(&survey.trust, &survey.metas, request, target.timeout).await.map_err(failure)?;
     line(match format {
         Format::Json => json!({ "node": node, "state": "forgotten" }).to_string(),
         Format::Text => format!("node {node} is forgotten; its number is never used again"),

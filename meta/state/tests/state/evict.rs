@@ -120,7 +120,7 @@ fn an_invalid_victim_is_refused_and_changes_nothing() {
 }
 
 #[test]
-fn durable_values_are_not_evicted() {
+fn a_shard_of_version_6_evicts_no_durable_slab() {
     let mut bench = Bench::with(1, Policy::new(Class::Durable, 1), 1);
     let mut last = filled(&mut bench, "k", 1).id;
     while bench.plan(1).is_ok() {

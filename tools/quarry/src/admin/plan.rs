@@ -19,7 +19,7 @@ pub struct BootstrapPlan {
     pub cluster: ClusterUuid,
     /// The public root key.
     pub root: PublicKey,
-    /// The number of shards, which cannot change later.
+    /// The number of shards, which only a restore can change.
     pub shards: u32,
     /// The initial meta nodes.
     pub metas: Vec<PlannedMeta>,

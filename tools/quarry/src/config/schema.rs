@@ -137,7 +137,7 @@ pub struct RaftSection {
     pub snapshot_after_entries: u64,
     /// Entries retained before a snapshot's index, for lagging followers.
     pub entries_kept: u64,
-    /// The number of shards, fixed at bootstrap.
+    /// The number of shards, set at bootstrap or restore.
     pub shards: u32,
     /// Whether a node transfers surplus leaderships to other nodes, at most one per second.
     pub balance: bool,

@@ -140,7 +140,7 @@ impl LocalCluster {
         self.layout.configure(member, key, value)
     }
 
-    /// The number of shards, fixed at bootstrap.
+    /// The number of shards, set at bootstrap or restore.
     #[must_use]
     pub const fn shards(&self) -> u32 {
         self.spec.raft.shards

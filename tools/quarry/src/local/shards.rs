@@ -1,4 +1,4 @@
-//! The default shard count of a new cluster. It is conservative because it cannot change later, and a batch costs a
+//! The default shard count of a new cluster. It is conservative because only a restore changes it, and a batch costs a
 //! grant, a commit and a log entry in every shard that it touches.
 
 use quarry_meta::SHARDS_MAX;

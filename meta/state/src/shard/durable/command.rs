@@ -55,13 +55,20 @@ pub enum DurableCommand {
         /// The orphans, each decided or refused on its own.
         versions: Vec<VersionId>,
     },
+    /// Makes repair replace the copies on a running node whose journal has failed or whose key is revoked.
+    SetFaulty {
+        /// The node.
+        node: NodeId,
+        /// Whether the fault persists.
+        faulty: bool,
+    },
 }
 
 /// The result of a [`DurableCommand`] that grants no slab.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum DurableOutcome {
-    /// Result of `Enable` and `Evacuate`.
+    /// Result of `Enable`, `Evacuate` and `SetFaulty`.
     Done,
     /// Result of `GrantRepair`.
     GrantRepair(GrantId),

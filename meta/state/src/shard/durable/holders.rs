@@ -4,7 +4,10 @@
 //! node last vouched for it. A copy is *confirmed* if that round belongs to the current incarnation. A restart thus
 //! puts all of a node's copies in doubt without touching them.
 
-use super::catalog::{ListedCopy, key_of};
+use super::{
+    DurableCommand,
+    catalog::{ListedCopy, key_of},
+};
 use crate::{directory::Standing, ordered::Map, shard::Shard};
 use quarry_wire::{
     ids::{Incarnation, NodeId, Ordinal, RegionId, RegionIndex},
@@ -25,6 +28,8 @@ pub(super) struct Holder {
     /// The incarnation and sequence number of the last applied report.
     pub(super) last_report: (Incarnation, u64),
     evacuating: bool,
+    /// Whether the journal has failed or readers reject the node's signatures, as the leader last saw it.
+    pub(super) faulty: bool,
     /// Pages that the node must forget. An order stays until the node acknowledges it, and no value lists its page.
     pub(super) orders: Map<PageName, ()>,
 }
@@ -69,7 +74,19 @@ impl Shard {
     /// Whether repair is replacing the copies on `node`.
     #[must_use]
     pub fn is_evacuating(&self, node: NodeId) -> bool {
-        self.durable.holders.get(&node).is_some_and(|holder| holder.evacuating)
+        self.durable.holders.get(&node).is_some_and(|holder| holder.evacuating || holder.faulty)
+    }
+
+    /// The command that records whether a holder is faulty, unless the state already agrees.
+    #[must_use]
+    pub fn plan_faulty(&self, node: NodeId, faulty: bool) -> Option<DurableCommand> {
+        (self.durable.holders.get(&node)?.faulty != faulty).then_some(DurableCommand::SetFaulty { node, faulty })
+    }
+
+    pub(super) fn set_faulty(&mut self, node: NodeId, faulty: bool) {
+        if let Some(holder) = self.durable.holders.get_mut(&node) {
+            holder.faulty = faulty;
+        }
     }
 
     /// The pages that `node` must forget.

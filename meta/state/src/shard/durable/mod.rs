@@ -87,6 +87,10 @@ impl Shard {
                 self.evacuate(node);
                 DurableOutcome::Done
             }
+            DurableCommand::SetFaulty { node, faulty } => {
+                self.set_faulty(node, faulty);
+                DurableOutcome::Done
+            }
             DurableCommand::DecideOrphans { decision, versions } => {
                 DurableOutcome::DecideOrphans(versions.iter().map(|id| self.decide_orphan(id, decision)).collect())
             }

@@ -67,9 +67,30 @@ impl Shard {
     fn is_own_grant(&self, node: NodeId, GrantId { shard, sequence }: GrantId) -> bool {
         let is_issued =
             shard == self.id && sequence.generation == self.generation && sequence.number <= self.sequence_last;
-        let is_restored = self.generation != self.settings.generation;
-        let first = self.durable.holders.get(&node).map(|holder| holder.own_grants_from);
-        is_issued && (!is_restored || first.is_some_and(|it| it.generation == self.generation && it <= sequence))
+        is_issued
+            && (!self.is_restored() || self.has_heard(node) && self.durable.holders[&node].own_grants_from <= sequence)
+    }
+
+    /// Whether the page is older than this shard, which was bootstrapped over existing journals. The node's first
+    /// inventory offers all such pages. Writer IDs are random, so they tell the shard's own grants from reused IDs.
+    pub(super) fn predates_bootstrap(&self, node: NodeId, name: &PageName) -> bool {
+        let is_granted = self.grant(name.grant).is_some_and(|it| it.grant.writer == name.version.writer);
+        !self.is_restored() && !self.has_heard(node) && !is_granted
+    }
+
+    /// Whether `node` may hold values from after the backup that the restored shard has not seen yet.
+    #[must_use]
+    pub fn may_have_unseen_orphans(&self, node: NodeId) -> bool {
+        self.durable.enabled && self.is_restored() && !self.has_heard(node)
+    }
+
+    fn is_restored(&self) -> bool {
+        self.generation != self.settings.generation
+    }
+
+    /// Whether `node` has finished an inventory in this generation.
+    fn has_heard(&self, node: NodeId) -> bool {
+        self.durable.holders.get(&node).is_some_and(|holder| holder.own_grants_from.generation == self.generation)
     }
 
     /// Records the end of an inventory, if it is the node's first in this generation.

@@ -60,7 +60,7 @@ pub struct JournaledCopy {
 pub struct Census {
     /// All values.
     pub values: u64,
-    /// Values that have confirmed copies, but fewer than wanted.
+    /// Values that have confirmed copies, but fewer than wanted on holders without a fault.
     pub under_replicated: u64,
     /// Values that have only unconfirmed copies.
     pub waiting: u64,
@@ -131,10 +131,12 @@ impl Shard {
             ..Census::default()
         };
         for (Spread { wanted, copies }, count) in durable.catalog.spreads() {
-            match copies.iter().filter(|(node, round)| self.is_confirmed(*node, *round)).count() {
+            let confirmed = copies.iter().filter(|(node, round)| self.is_confirmed(*node, *round));
+            let sound = confirmed.clone().filter(|(node, _)| !durable.holders[node].faulty).count();
+            match confirmed.count() {
                 0 if copies.is_empty() => census.lost += count,
                 0 => census.waiting += count,
-                confirmed if confirmed < usize::from(*wanted) => census.under_replicated += count,
+                _ if sound < usize::from(*wanted) => census.under_replicated += count,
                 _ => {}
             }
         }

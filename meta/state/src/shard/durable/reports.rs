@@ -114,6 +114,9 @@ impl Shard {
             };
         }
         // An open grant may have reused the ID of an orphan's grant.
+        if self.predates_bootstrap(node, name) {
+            return Ruling::ListOrphan;
+        }
         if self.awaited_holder(node, name).is_some() && !self.is_listed_orphan(node, name) {
             return Ruling::Unchanged(Verdict::Undecided);
         }
