@@ -224,9 +224,12 @@ async fn a_browser_renders_the_cluster_and_escapes_node_data() {
     // Strings from nodes are rendered as text.
     let poisoned = "const bad = '<img src=x onerror=alert(1)><script>alert(2)</scr' + 'ipt>'; \
         draw({ node: 1, cluster: bad, generation: 1, build: bad, shards: [], \
+               durable: [{ shard: 1, values: 1, under_replicated: 0, waiting: 0, lost: 0, orphans: 0, expired: 0, \
+                           recovering: [bad] }], durable_problems: [bad], journal_warnings: [bad], \
                groups: [{ group: 1, leader: null, term: 1, committed: 1, members: [{ node: 1, role: bad, lag: 0, applied: 1 }] }], \
                metas: [{ node: 1, address: bad, build: bad, error: bad, counters: null, counters_error: bad }], \
                data_nodes: [{ node: 101, address: bad, alive: false, silent_ms: 1, labels: { [bad]: bad }, \
+                              journal: { state: bad, summary: bad }, \
                               regions: [{ index: 0, incarnation: bad, bytes: 1, space: {} }] }] }, performance.now())";
     browser.value(&format!("(() => {{ {poisoned}; }})()"));
     assert_eq!(browser.value("document.querySelectorAll('img, body script, table script').length"), 0);
