@@ -27,6 +27,7 @@ use crate::{
     service::{self, Service},
     store::Store,
 };
+use futures::future::BoxFuture;
 use quarry_fabric::{EndpointConfig, Memory, Provider};
 use quarry_proto::counters::Counters;
 use quarry_wire::{ids::NodeId, keyring::Keyring};
@@ -74,7 +75,15 @@ impl DataNode {
     ///
     /// # Errors
     /// As for [`DataNode::start`].
-    pub async fn start_with(config: DataNodeConfig, journal: JournalConfig) -> Result<Self, DataNodeError> {
+    pub fn start_with(
+        config: DataNodeConfig,
+        journal: JournalConfig,
+    ) -> BoxFuture<'static, Result<Self, DataNodeError>> {
+        // An unboxed future is compiled in the caller's crate, together with every task that it spawns.
+        Box::pin(Self::recover_and_serve(config, journal))
+    }
+
+    async fn recover_and_serve(config: DataNodeConfig, journal: JournalConfig) -> Result<Self, DataNodeError> {
         config.check()?;
         let keyring = Keyring::new(config.cluster, config.root)?;
         let view = Arc::new(NodeView::new(keyring, config.key.clone(), &config.certificate)?);
