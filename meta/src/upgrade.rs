@@ -214,7 +214,7 @@ fn check_builds(members: &[Member]) -> Result<(), Refusal> {
     }
     let why = format!("durable values need state version {SNAPSHOT_VERSION} on every meta node: {}", advice.join("; "));
     Err(match members.iter().find(|member| member.build == Build::Older) {
-        // No released reason fits. `Behind` would make raft-admin wait for the node to catch up.
+        // No released reason fits. `Behind` would make the admin tool wait for the node to catch up.
         Some(older) => Refusal::node_refused(Reason::Unspecified, older.node.0, why),
         None => rpc::not_ready(why, SILENT_RETRY),
     })

@@ -110,7 +110,12 @@ const NODE: NodeId = NodeId(101);
 
 impl Fixture {
     async fn start() -> Self {
-        let cluster = TestCluster::start_with(|spec| (spec.data_nodes, spec.plaintext) = (1, true)).await;
+        let cluster = TestCluster::start_with(|spec| {
+            (spec.data_nodes, spec.plaintext) = (1, true);
+            // The mutants go to fixed addresses, so a busy machine must not change the leaders.
+            (spec.raft.election_ms_min, spec.raft.election_ms_max, spec.raft.balance) = (3_000, 4_000, false);
+        })
+        .await;
         let client = cluster.client().await;
         let blocks = create_namespace(&client, 1, None).await;
         blocks.put("kept", pattern(1, 5_000)).await.unwrap();

@@ -200,7 +200,8 @@ async fn a_new_bootstrap_over_existing_journals_keeps_their_pages_for_a_restore(
     // The new cluster reuses the old grant IDs before the holders return.
     cluster.restart(Member::Meta(1)).unwrap();
     cluster.restart(Member::Data(103)).unwrap();
-    let bootstrap = ["bootstrap", "--plan", &path(&cluster, "bootstrap.toml")];
+    let bootstrap =
+        ["bootstrap", "--plan", &path(&cluster, "bootstrap.toml"), "--credentials", &path(&cluster, "client.pem")];
     tools::run("raft-admin", &bootstrap).await.expect_success();
     cluster.wait_ready(TIMEOUT).await.unwrap();
     let (_new_client, new) = durable(&cluster, 1).await;

@@ -4,8 +4,8 @@ use crate::support::{
     FIRST, SECOND, Setup, assert_values, crash, delete_all, durable, journal, key, put_all, wait_for_census,
     wait_for_pages,
 };
-use quarry_client::{Namespace, NamespaceSpec, PutError, PutMode, PutOptions};
-use quarry_tests::{rounds::rounds, seed::pattern, soon, wait::TIMEOUT};
+use quarry_client::{Namespace, NamespaceSpec, Options, PutError, PutMode, PutOptions};
+use quarry_tests::{cluster::create_namespace, rounds::rounds, seed::pattern, soon, wait::TIMEOUT};
 use std::time::Duration;
 
 #[tokio::test]
@@ -55,9 +55,12 @@ async fn values_stream_through_memory_that_is_a_fraction_of_their_size() {
     assert_eq!(cluster.space().await.resting, 0, "bulk slabs need no quarantine");
     assert_values(&values, 0..batches * 32, BYTES).await;
 
-    // The shard evicts loaded copies to make room for other values.
-    let (_cache_client, cache) = cluster.namespace().await;
-    put_all(&cache, 0..8, BYTES).await;
+    // Loaded copies now fill the memory, but leave room for streams.
+    put_all(&values, batches * 32..(batches + 1) * 32, BYTES).await;
+
+    // The shard evicts them for cache values. This batch exceeds the headroom, so it can wait for several quarantines.
+    let patient = cluster.client_with(Options { timeout: Duration::from_secs(60), ..Options::default() }).await;
+    put_all(&create_namespace(&patient, 2, None).await, 0..8, BYTES).await;
 }
 
 #[tokio::test]

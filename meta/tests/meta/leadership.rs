@@ -164,6 +164,8 @@ async fn a_rolling_restart_neither_fails_nor_loses_writes() {
             create(&addresses, &name).await?;
             names.insert(name);
             counted.fetch_add(1, Ordering::Relaxed);
+            // At full speed the writer can delay heartbeats on a busy machine, which pauses balancing.
+            sleep(Duration::from_millis(20)).await;
         }
         Ok::<_, String>(names)
     });

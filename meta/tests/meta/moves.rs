@@ -224,7 +224,12 @@ async fn compaction_moves_only_correctly_attested_values() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn recently_leased_values_are_moved_before_eviction() {
-    let cluster = Cluster::with(1, |config| config.eviction = Marks { low: 500, high: 520 }).await;
+    let cluster = Cluster::with(1, |config| {
+        config.eviction = Marks { low: 500, high: 520 };
+        // Lease times are not replicated, so the leader must not change.
+        config.balance_every = None;
+    })
+    .await;
     let mut server = JoinSet::new();
     let (holder, node) = Holder::join(&cluster, 11, &mut server).await;
     let writer = Writer::new(&cluster.create_namespace("kv", 1).await);

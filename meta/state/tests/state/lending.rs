@@ -728,8 +728,8 @@ fn allowed_eviction_marks_are_compatible_with_lending() {
     assert_eq!(problem_with(Marks::default()), None);
     let Marks { low, high } = Marks::most(8);
     // Slightly higher marks break lending.
-    assert!(problem_with(Marks { low: low + 5, high }).unwrap().contains("do not see"));
-    assert!(problem_with(Marks { low, high: high + 5 }).unwrap().contains("gives away"));
+    assert!(problem_with(Marks { low: low + 5, high }).unwrap().contains("does not count as short"));
+    assert!(problem_with(Marks { low, high: high + 5 }).unwrap().contains("donates"));
     assert_eq!(Marks::most(1), Marks { low: 999, high: 1000 }, "a single shard never donates");
 }
 

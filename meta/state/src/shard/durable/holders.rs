@@ -108,7 +108,7 @@ impl Shard {
         self.is_confirmed(node, round) && !self.is_evacuating(node)
     }
 
-    /// A copy that `node` vouches for now.
+    /// A copy that `node` has confirmed in its current round.
     pub(super) fn confirmed_copy(&mut self, node: NodeId, name: &PageName) -> ListedCopy {
         ListedCopy { node, grant: name.grant, slot: name.slot, round: self.holder_mut(node).round }
     }
