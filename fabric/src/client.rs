@@ -58,7 +58,7 @@ pub struct ClientEndpoint {
 struct State {
     /// Set permanently by `close`.
     closed: bool,
-    /// Memory whose registration is cached, by start address.
+    /// Memory whose registration is cached, by [`identity`].
     kept: HashMap<usize, Arc<Memory>>,
     live: Option<Live>,
     opened: u64,
@@ -81,7 +81,7 @@ impl ClientEndpoint {
     /// Keeps `memory` registered on the current and all later endpoints. Other memory is registered per operation,
     /// which costs a microsecond on `net` and `tcp` and milliseconds on RDMA hardware.
     pub fn keep_registered(&self, memory: &Arc<Memory>) {
-        self.state.lock().kept.insert(memory.start().addr(), Arc::clone(memory));
+        self.state.lock().kept.insert(identity(memory), Arc::clone(memory));
     }
 
     /// Like [`keep_registered`](Self::keep_registered), for a pool.
@@ -97,9 +97,9 @@ impl ClientEndpoint {
     /// Undoes [`keep_registered`](Self::keep_registered); operations in flight still hold the memory.
     pub fn forget_memory(&self, memory: &Arc<Memory>) {
         let mut state = self.state.lock();
-        state.kept.remove(&memory.start().addr());
+        state.kept.remove(&identity(memory));
         if let Some(live) = &mut state.live {
-            live.registrations.remove(&memory.start().addr());
+            live.registrations.remove(&identity(memory));
         }
     }
 
@@ -182,7 +182,7 @@ impl ClientEndpoint {
         *uses += 1;
         let peer = live.peer(address, *uses)?;
         let local = local.try_map(|LocalBuffer { memory, range, span }| {
-            let at = memory.start().addr();
+            let at = identity(&memory);
             let registration = match live.registrations.get(&at) {
                 Some(registration) => Arc::clone(registration),
                 None => {
@@ -198,6 +198,11 @@ impl ClientEndpoint {
         })?;
         Ok((live.endpoint.clone(), peer, local))
     }
+}
+
+/// Identifies memory while it is alive. Its start address would not: two borrowed pools can share one.
+fn identity(memory: &Arc<Memory>) -> usize {
+    Arc::as_ptr(memory).addr()
 }
 
 impl Live {

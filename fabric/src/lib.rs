@@ -55,7 +55,7 @@ pub use error::{FabricError, OperationError};
 pub use fake::{FakeNetwork, Faults};
 pub use heap::keep_freed_memory;
 pub use library::prepare_environment;
-pub use memory::Memory;
+pub use memory::{Memory, inherit_memory_on_fork};
 pub use metrics::describe_metrics;
 pub use pieces::{PIECES_MAX, Pieces};
 pub use pool::{Pool, SPAN_ALIGN, SoleSpan, Span};

@@ -5,15 +5,35 @@
 
 use crate::FabricError;
 use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap_anonymous, munmap};
-use std::{fmt, ptr::NonNull, sync::Arc};
+use std::{
+    fmt,
+    panic::{AssertUnwindSafe, RefUnwindSafe, UnwindSafe},
+    ptr::NonNull,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
 
 /// Below this size huge pages cannot help.
 const HUGE_PAGE_BYTES: usize = 2 << 20;
+
+/// Set by [`inherit_memory_on_fork`].
+static INHERITED: AtomicBool = AtomicBool::new(false);
+
+/// Makes forked children inherit later allocations, so that they can still read the values of their parent.
+///
+/// With an RDMA card this needs Linux 5.12, which copies pinned pages at a fork instead of sharing them.
+pub fn inherit_memory_on_fork() {
+    INHERITED.store(true, Ordering::Relaxed);
+}
 
 /// Zeroed, page-aligned memory, unmapped on drop. Endpoints and operations that may access it hold an `Arc` to it.
 pub struct Memory {
     start: NonNull<u8>,
     length: usize,
+    /// Keeps the memory of a [borrowed pool](crate::Pool::borrow) alive. Such memory is not unmapped.
+    owner: Option<Box<dyn Send + Sync + UnwindSafe + RefUnwindSafe>>,
 }
 
 // SAFETY: the mapping is not tied to a thread. Shared access goes through `copy_in` and `copy_out`, whose copies are
@@ -36,15 +56,23 @@ impl Memory {
         let start = unsafe { mmap_anonymous(std::ptr::null_mut(), bytes, ProtFlags::READ | ProtFlags::WRITE, flags) }
             .map_err(|error| system("mmap", error))?;
         let start = NonNull::new(start.cast::<u8>()).expect("mmap without MAP_FIXED never returns address zero");
-        let memory = Self { start, length: bytes };
+        let memory = Self { start, length: bytes, owner: None };
         // A fork would make these pages copy-on-write, and an RDMA card would keep writing to the wrong copy.
-        memory.advise(Advice::LinuxDontFork).map_err(|error| system("madvise(MADV_DONTFORK)", error))?;
+        if !INHERITED.load(Ordering::Relaxed) {
+            memory.advise(Advice::LinuxDontFork).map_err(|error| system("madvise(MADV_DONTFORK)", error))?;
+        }
         if bytes >= HUGE_PAGE_BYTES
             && let Err(error) = memory.advise(Advice::LinuxHugepage)
         {
             tracing::debug!(%error, "no huge pages for registered memory, small ones are used");
         }
         Ok(Arc::new(memory))
+    }
+
+    /// # Safety
+    /// `bytes` is non-empty, and stays mapped and writable until `owner` is dropped.
+    pub(crate) unsafe fn borrow(bytes: NonNull<[u8]>, owner: impl Send + Sync + 'static) -> Arc<Self> {
+        Arc::new(Self { start: bytes.cast(), length: bytes.len(), owner: Some(Box::new(AssertUnwindSafe(owner))) })
     }
 
     /// Like [`allocate`](Self::allocate), but prefaults all pages, which detects a memory shortage immediately.
@@ -142,6 +170,9 @@ impl Memory {
 
 impl Drop for Memory {
     fn drop(&mut self) {
+        if self.owner.is_some() {
+            return;
+        }
         // SAFETY: `allocate` created this mapping. Every user holds an `Arc`, so none is left.
         if let Err(error) = unsafe { munmap(self.start().cast(), self.length) } {
             tracing::error!(%error, bytes = self.length, "munmap failed, the memory is lost to this process");

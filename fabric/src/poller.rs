@@ -18,7 +18,7 @@ use std::{
     mem::MaybeUninit,
     os::fd::RawFd,
     sync::{
-        Arc, OnceLock,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -61,21 +61,22 @@ pub(crate) struct Poller {
 }
 
 impl Poller {
-    /// This process's poller, started at the first call.
+    /// This process's poller, started at the first call. A forked child inherits no threads, so it starts its own.
     pub(crate) fn shared() -> Result<&'static Self, FabricError> {
-        static SHARED: OnceLock<Result<Poller, FabricError>> = OnceLock::new();
-        static STARTED: OnceLock<Result<(), FabricError>> = OnceLock::new();
-        let poller = SHARED.get_or_init(|| {
-            let epoll = epoll::create(epoll::CreateFlags::CLOEXEC).map_err(|error| system("epoll_create1", &error))?;
-            Ok(Self { epoll, endpoints: Mutex::default(), next: AtomicU64::new(0), watched: Mutex::default() })
-        });
-        let poller = poller.as_ref().map_err(Clone::clone)?;
-        STARTED
-            .get_or_init(|| {
-                let thread = std::thread::Builder::new().name("fabric-poller".to_owned());
-                thread.spawn(|| poller.run()).map(drop).map_err(|error| system("starting the poller thread", &error))
-            })
-            .clone()?;
+        static SHARED: Mutex<Option<(u32, &Poller)>> = Mutex::new(None);
+        let (process, mut shared) = (std::process::id(), SHARED.lock());
+        match *shared {
+            Some((owner, poller)) if owner == process => Ok(poller),
+            _ => Ok(shared.insert((process, Self::start()?)).1),
+        }
+    }
+
+    fn start() -> Result<&'static Self, FabricError> {
+        let epoll = epoll::create(epoll::CreateFlags::CLOEXEC).map_err(|error| system("epoll_create1", &error))?;
+        let poller = Self { epoll, endpoints: Mutex::default(), next: AtomicU64::new(0), watched: Mutex::default() };
+        let poller: &'static Self = Box::leak(Box::new(poller));
+        let thread = std::thread::Builder::new().name("fabric-poller".to_owned());
+        thread.spawn(|| poller.run()).map_err(|error| system("starting the poller thread", &error))?;
         Ok(poller)
     }
 

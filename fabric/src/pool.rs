@@ -18,6 +18,7 @@ use std::{
     collections::BTreeMap,
     fmt,
     ops::{Deref, DerefMut, Range},
+    ptr::NonNull,
     sync::Arc,
 };
 use tokio::sync::Notify;
@@ -42,6 +43,18 @@ impl FreeRanges {
             self.0.insert(start + length, free - length);
         }
         Some(start..start + length)
+    }
+
+    /// Allocates exactly `range`, if all of it is free.
+    fn take_range(&mut self, range: Range<usize>) -> Option<Range<usize>> {
+        let (start, end) = self.0.range(..=range.start).next_back().map(|(start, length)| (*start, start + length))?;
+        if range.is_empty() || range.end > end {
+            return None;
+        }
+        self.0.remove(&start);
+        let rest = [start..range.start, range.end..end];
+        self.0.extend(rest.into_iter().filter(|rest| !rest.is_empty()).map(|rest| (rest.start, rest.len())));
+        Some(range)
     }
 
     /// # Panics
@@ -82,7 +95,7 @@ pub struct Pool {
 /// Exclusively owned bytes of a pool, freed on drop. The module documentation explains why borrowing them is sound.
 pub struct Span {
     pool: Arc<Pool>,
-    /// Begins and ends at multiples of [`SPAN_ALIGN`].
+    /// Begins and ends at multiples of [`SPAN_ALIGN`], unless the pool is used with [`Pool::take_range`].
     range: Range<usize>,
     /// At most as long as `range`.
     length: usize,
@@ -97,12 +110,23 @@ impl Pool {
         let Some(bytes) = bytes.checked_next_multiple_of(SPAN_ALIGN) else {
             return Err(FabricError::OutOfRange { start: 0, end: bytes, length: usize::MAX / SPAN_ALIGN * SPAN_ALIGN });
         };
-        Ok(Arc::new(Self {
-            memory: Memory::allocate(bytes)?,
-            free: Mutex::new(FreeRanges::new(bytes)),
-            freed: Notify::new(),
-            queue_head: tokio::sync::Mutex::new(()),
-        }))
+        Ok(Self::over(Memory::allocate(bytes)?))
+    }
+
+    /// Creates a pool over existing memory, such as the buffer of another language. The last user drops `owner`, on
+    /// any thread.
+    ///
+    /// # Safety
+    /// `bytes` is non-empty, and stays mapped and writable until `owner` is dropped. While a span exists, its bytes are
+    /// accessed only through it.
+    pub unsafe fn borrow(bytes: NonNull<[u8]>, owner: impl Send + Sync + 'static) -> Arc<Self> {
+        // SAFETY: the caller guarantees the mapping.
+        Self::over(unsafe { Memory::borrow(bytes, owner) })
+    }
+
+    fn over(memory: Arc<Memory>) -> Arc<Self> {
+        let free = Mutex::new(FreeRanges::new(memory.len()));
+        Arc::new(Self { memory, free, freed: Notify::new(), queue_head: tokio::sync::Mutex::new(()) })
     }
 
     /// The pool's size in bytes.
@@ -150,6 +174,13 @@ impl Pool {
     pub fn try_take(self: &Arc<Self>, length: usize) -> Option<Span> {
         let _head = self.queue_head.try_lock().ok()?;
         if length == 0 || length > self.capacity() { None } else { self.find(length) }
+    }
+
+    /// Returns exactly the bytes `range`, unless it is empty, exceeds the pool or overlaps another span.
+    #[must_use]
+    pub fn take_range(self: &Arc<Self>, range: Range<usize>) -> Option<Span> {
+        let range = self.free.lock().take_range(range)?;
+        Some(Span { pool: Arc::clone(self), length: range.len(), range })
     }
 
     fn find(self: &Arc<Self>, length: usize) -> Option<Span> {
@@ -307,6 +338,25 @@ mod tests {
 
     proptest! {
         #[test]
+    fn a_borrowed_pool_lends_exact_ranges_once_and_keeps_its_owner() {
+        let memory = Memory::allocate(100).unwrap();
+        let bytes = NonNull::slice_from_raw_parts(NonNull::new(memory.start()).unwrap(), memory.len());
+        // SAFETY: the pool owns a reference to `memory`, which the test reads only after the spans are dropped.
+        let pool = unsafe { Pool::borrow(bytes, Arc::clone(&memory)) };
+        let mut span = pool.take_range(3..10).unwrap();
+        span.bytes().fill(7);
+        for refused in [0..4, 5..6, 9..11, 0..100, 50..50, 50..101] {
+            assert!(pool.take_range(refused.clone()).is_none(), "{refused:?}");
+        }
+        assert!(pool.take_range(0..3).is_some() && pool.take_range(10..100).is_some());
+        drop(pool);
+        assert_eq!(Arc::strong_count(&memory), 2);
+        drop(span);
+        assert_eq!(Arc::strong_count(&memory), 1);
+        assert_eq!(memory.copy_to_vec(2, 9).unwrap(), [0, 7, 7, 7, 7, 7, 7, 7, 0]);
+    }
+
+    #[test]
         fn allocated_ranges_never_overlap_and_merge_when_freed(sizes in prop::collection::vec((1usize..40, any::<bool>()), 1..200)) {
             let mut free = FreeRanges::new(256);
             let mut taken: Vec<Range<usize>> = Vec::new();
