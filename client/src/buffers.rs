@@ -18,7 +18,7 @@ pub struct Buffers {
 /// An allocation from [`Buffers`], freed on drop. No fabric operation accesses it while the caller holds it.
 pub struct Buffer {
     span: Arc<Span>,
-    _registered: Arc<RegisteredPool>,
+    _registered: Option<Arc<RegisteredPool>>,
 }
 
 /// Keeps the memory registered.
@@ -36,10 +36,9 @@ impl Drop for RegisteredPool {
 }
 
 impl Buffers {
-    pub(crate) fn new(endpoints: &Arc<Endpoints>, bytes: usize) -> Result<Self, FabricError> {
-        let pool = Pool::new(bytes)?;
+    pub(crate) fn new(endpoints: &Arc<Endpoints>, pool: Arc<Pool>) -> Self {
         endpoints.keep_pool(&pool);
-        Ok(Self { registered: Arc::new(RegisteredPool { pool, endpoints: Arc::downgrade(endpoints) }) })
+        Self { registered: Arc::new(RegisteredPool { pool, endpoints: Arc::downgrade(endpoints) }) }
     }
 
     /// Waits for `bytes` contiguous bytes, in FIFO order and without a timeout. The buffer is not zeroed.
@@ -69,7 +68,7 @@ impl Buffers {
     }
 
     fn buffer(&self, span: Span) -> Buffer {
-        Buffer { span: Arc::new(span), _registered: Arc::clone(&self.registered) }
+        Buffer { span: Arc::new(span), _registered: Some(Arc::clone(&self.registered)) }
     }
 }
 
@@ -89,6 +88,13 @@ impl Buffer {
     /// The span for fabric operations. Access is exclusive again once they complete.
     pub(crate) fn span(&self) -> &Arc<Span> {
         &self.span
+    }
+}
+
+/// Each read registers the span's pool, unless [`Client::register`](crate::Client::register) has done so.
+impl From<Span> for Buffer {
+    fn from(span: Span) -> Self {
+        Self { span: Arc::new(span), _registered: None }
     }
 }
 

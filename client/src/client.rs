@@ -14,10 +14,10 @@ use crate::{
     stats::{Counters, Stats},
     view::NamespaceInfo,
 };
-use quarry_fabric::FabricError;
+use quarry_fabric::{FabricError, Pool};
 use quarry_proto::{refusal::Refusal, v1};
 use quarry_wire::{grant::Class, ids::WriterId};
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 /// A connection to a cluster. Cloning is cheap; clones share everything.
 ///
@@ -153,7 +153,25 @@ impl Client {
     /// # Errors
     /// [`FabricError`] if the allocation fails.
     pub fn buffers(&self, bytes: usize) -> Result<Buffers, FabricError> {
-        Buffers::new(&self.shared.endpoints, bytes)
+        Ok(self.register(Pool::new(bytes)?))
+    }
+
+    /// Keeps an existing pool registered for reads until the result is dropped.
+    #[must_use]
+    pub fn register(&self, pool: Arc<Pool>) -> Buffers {
+        Buffers::new(&self.shared.endpoints, pool)
+    }
+
+    /// Ends all one-sided reads in flight, so that cancelled gets stop writing to their buffers. Other gets retry.
+    pub fn abort_reads(&self) {
+        self.shared.endpoints.abort_reads();
+    }
+
+    /// Makes reads prefer other copies for at least `period` after a data node has failed.
+    ///
+    /// By default they try the node again after 2 s, which costs another timeout if it is still stalled.
+    pub fn avoid_failed_nodes_for(&self, period: Duration) {
+        self.shared.endpoints.set_read_avoidance(period);
     }
 
     /// A snapshot of this client's counters.

@@ -46,6 +46,8 @@ pub(crate) struct Endpoints {
     counters: Arc<Counters>,
     open: Mutex<HashMap<(NodeId, Direction), Arc<ClientEndpoint>>>,
     failed: Mutex<HashMap<NodeId, NodeFailures>>,
+    /// The shortest time for which reads avoid a failed node.
+    read_avoidance: Mutex<Duration>,
     /// How many slabs are armed through each lane.
     lanes: Mutex<HashMap<(NodeId, FabricAddress), usize>>,
 }
@@ -109,6 +111,7 @@ impl Endpoints {
             counters,
             open: Mutex::default(),
             failed: Mutex::default(),
+            read_avoidance: Mutex::default(),
             lanes: Mutex::default(),
         }
     }
@@ -214,8 +217,21 @@ impl Endpoints {
     /// Nodes to avoid now.
     pub(crate) fn avoided(&self, direction: Direction) -> BTreeSet<NodeId> {
         let now = Instant::now();
-        let failed = self.failed.lock();
-        failed.iter().filter(|(_, failed)| now < failed.avoided_until(direction)).map(|(node, _)| *node).collect()
+        let least = if direction == Direction::Read { *self.read_avoidance.lock() } else { Duration::ZERO };
+        let is_avoided = |it: &NodeFailures| now < it.avoided_until(direction) || now - it.last < least;
+        self.failed.lock().iter().filter(|(_, it)| is_avoided(it)).map(|(node, _)| *node).collect()
+    }
+
+    pub(crate) fn set_read_avoidance(&self, period: Duration) {
+        *self.read_avoidance.lock() = period;
+    }
+
+    /// Closes the read endpoints. Later reads open new ones.
+    pub(crate) fn abort_reads(&self) {
+        // The lock is held throughout, so that a concurrent call also returns only after the endpoints have closed.
+        for (_, endpoint) in self.open.lock().extract_if(|(_, direction), _| *direction == Direction::Read) {
+            endpoint.close();
+        }
     }
 
     /// Records that a slab is armed through this lane.

@@ -66,7 +66,7 @@ pub use error::{CallError, CloseError, ConnectError, DeleteError, GetError, Name
 pub use host::{Clock, Entropy, SystemClock, SystemEntropy};
 pub use metrics::describe_metrics;
 pub use namespace::Namespace;
-pub use options::Options;
+pub use options::{Options, with_deadline};
 pub use pins::Pin;
 pub use put_options::PutOptions;
 pub use quarry_fabric::FabricError;

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 /// Options of a client.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Timeout of each public call.
+    /// Timeout of each public call, unless it runs in [`with_deadline`].
     pub timeout: Duration,
     /// Overall deadline for all calls including `connect`, for programs such as command-line tools. A graceful close
     /// may take 2 s longer.
@@ -62,13 +62,24 @@ impl Default for Options {
     }
 }
 
+tokio::task_local! {
+    static DEADLINE: Instant;
+}
+
+/// Runs `calls` with one `deadline` in place of [`Options::timeout`].
+///
+/// Unlike a cancelled call, one that reaches its deadline reports which items failed, and why.
+pub fn with_deadline<F: Future>(deadline: Instant, calls: F) -> impl Future<Output = F::Output> {
+    DEADLINE.scope(deadline, calls)
+}
+
 /// Shortest lifetime of a grant that leaves time to write.
 const GRANT_TTL_MIN: Duration = Duration::from_secs(1);
 
 impl Options {
     /// The deadline of a public call that begins now.
     pub(crate) fn deadline(&self) -> Instant {
-        let own = Instant::now() + self.timeout;
+        let own = DEADLINE.try_with(|deadline| *deadline).unwrap_or_else(|_| Instant::now() + self.timeout);
         self.until.map_or(own, |until| until.min(own))
     }
 
@@ -111,6 +122,13 @@ mod tests {
             [until(None), until(Some(now + second)), until(Some(now + 9 * second))],
             [3, 1, 3].map(Duration::from_secs)
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn with_deadline_shortens_or_extends_the_timeout() {
+        for deadline in [1, 100].map(|seconds| Instant::now() + Duration::from_secs(seconds)) {
+            assert_eq!(with_deadline(deadline, async { Options::default().deadline() }).await, deadline);
+        }
     }
 
     #[test]

@@ -197,7 +197,7 @@ impl SlabPool {
             if let Some(reservation) = self.reserve_now(pools, demand) {
                 return Ok(reservation);
             }
-            let (opening, started_here) = self.opening(pools);
+            let (opening, started_here) = self.opening(pools, deadline);
             match timeout_at(deadline, opening).await {
                 Ok(Ok(Ok(()))) => {}
                 Ok(Ok(Err(error))) if started_here || is_final(&error) => return Err(error),
@@ -245,13 +245,13 @@ impl SlabPool {
             reservation.slab.retire();
         }
         if fetch {
-            drop(self.opening(pools));
+            drop(self.opening(pools, now));
         }
         Some(reservation)
     }
 
     /// Joins or starts the opening of a slab. The flag is true if this call started it.
-    fn opening(self: &Arc<Self>, pools: &Arc<SlabPools>) -> (Opening, bool) {
+    fn opening(self: &Arc<Self>, pools: &Arc<SlabPools>, deadline: Instant) -> (Opening, bool) {
         let shards = pools.session.control.shards();
         let mut state = self.state.lock();
         if let Some(opening) = &state.opening {
@@ -265,8 +265,8 @@ impl SlabPool {
         drop(state);
         let (pool, opener) = (Arc::clone(self), Arc::clone(pools));
         pools.session.tasks.spawn(Scope::current().run(async move {
-            // No current caller waits longer than this.
-            let deadline = Instant::now() + opener.session.options.timeout;
+            // Other callers may join, so a short deadline of this one does not limit the attempt.
+            let deadline = deadline.max(Instant::now() + opener.session.options.timeout);
             let on_shortage = |error: &PutError| {
                 let mut state = pool.state.lock();
                 state.last_error = Some(error.clone());
