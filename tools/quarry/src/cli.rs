@@ -193,6 +193,9 @@ pub(crate) struct UpArgs {
     /// Write the path of the cluster file to FILE once the cluster is ready; removed on exit.
     #[arg(long, value_name = "FILE")]
     pub(crate) ready_file: Option<PathBuf>,
+    /// Also stop at the end of standard input, for example when the process that holds the pipe is killed.
+    #[arg(long)]
+    pub(crate) stop_on_eof: bool,
 }
 
 /// The validity period of credentials.

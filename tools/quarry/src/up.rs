@@ -50,6 +50,9 @@ fn check_options(args: &UpArgs, cluster: &LocalCluster) -> Result<(), Failure> {
 
 pub(crate) async fn up(args: &UpArgs, format: Format) -> Result<(), Failure> {
     let mut shutdown = ShutdownSignals::new()?;
+    if args.stop_on_eof {
+        std::thread::spawn(terminate_on_eof);
+    }
     let binary = std::env::current_exe().map_err(Failure::error)?;
     let default = LocalSpec::new(binary);
     let shards = args.shards.unwrap_or(default.raft.shards);
@@ -120,6 +123,12 @@ pub(crate) async fn up(args: &UpArgs, format: Format) -> Result<(), Failure> {
         let _: io::Result<()> = line("stopping");
     }
     Ok(cluster.stop().await?)
+}
+
+/// Raises SIGTERM when standard input ends or fails.
+fn terminate_on_eof() -> io::Result<()> {
+    let _: io::Result<u64> = io::copy(&mut io::stdin(), &mut io::sink());
+    Ok(rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::TERM)?)
 }
 
 /// Starts the cluster and waits for its durable values. A slow recovery continues in the background.
