@@ -4,7 +4,14 @@ Starts a master and a store node on loopback, writes 4 KiB values and prints "re
 it calls batch_is_exist with 100 keys for that long and prints one line of space-separated latencies in microseconds.
 When stdin closes, it kills its child processes and exits.
 """
-import os, signal, socket, subprocess, sys, time
+
+import os
+import signal
+import socket
+import subprocess
+import sys
+import time
+from typing import Any
 
 os.environ.setdefault("GLOG_minloglevel", "2")
 os.environ.setdefault("MC_LOG_LEVEL", "ERROR")
@@ -12,13 +19,13 @@ os.environ.setdefault("MC_TCP_BIND_ADDRESS", "127.0.0.1")
 HOST, SEGMENT, KEYS, BATCH = "127.0.0.1", 512 << 20, 2000, 100
 
 
-def free_port():
+def free_port() -> int:
     with socket.socket() as probe:
         probe.bind((HOST, 0))
-        return probe.getsockname()[1]
+        return int(probe.getsockname()[1])
 
 
-def store(master, segment, buffer):
+def store(master: str, segment: int, buffer: int) -> Any:
     from mooncake.store import MooncakeDistributedStore
 
     instance = MooncakeDistributedStore()
@@ -36,17 +43,18 @@ if sys.argv[1:2] == ["node"]:
 # Redirect stdout so that library output cannot mix with the results.
 results = os.fdopen(os.dup(1), "w")
 os.dup2(2, 1)
-folder, children = sys.argv[1], []
+folder = sys.argv[1]
+children: list[subprocess.Popen[bytes]] = []
 
 
-def start(command, name, **pipes):
-    log = open(os.path.join(folder, f"mooncake-{name}.log"), "w")
-    child = subprocess.Popen(command, stderr=log, **pipes)
+def start(command: list[str], name: str, **pipes: Any) -> Any:
+    with open(os.path.join(folder, f"mooncake-{name}.log"), "w") as log:
+        child = subprocess.Popen(command, stderr=log, **pipes)
     children.append(child)
     return child
 
 
-def stop():
+def stop() -> None:
     for child in children:
         child.send_signal(signal.SIGKILL)
         child.wait()
@@ -56,7 +64,13 @@ try:
     port, metrics = free_port(), free_port()
     master = f"{HOST}:{port}"
     binary = os.path.join(os.path.dirname(sys.executable), "mooncake_master")
-    options = [f"--rpc_port={port}", f"--rpc_address={HOST}", f"--metrics_host={HOST}", f"--metrics_port={metrics}", "--minloglevel=1"]
+    options = [
+        f"--rpc_port={port}",
+        f"--rpc_address={HOST}",
+        f"--metrics_host={HOST}",
+        f"--metrics_port={metrics}",
+        "--minloglevel=1",
+    ]
     start([binary, *options], "master", stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
     until = time.time() + 20
     while True:
@@ -82,7 +96,8 @@ try:
     print("ready", (found or ["of unknown version"])[0], file=results, flush=True)
     at = 0
     for line in sys.stdin:
-        until, took = time.perf_counter() + float(line), []
+        until = time.perf_counter() + float(line)
+        took: list[float] = []
         while not took or time.perf_counter() < until:
             batch = keys[at : at + BATCH]
             at = (at + BATCH) % KEYS
