@@ -23,7 +23,7 @@ const SOURCES: &[&str] = &[
 ];
 
 /// Subfolders that do not affect the binary.
-const EXCLUDED: [&str; 4] = ["target", "tests", "examples", "benches"];
+const EXCLUDED: [&str; 5] = ["target", "tests", "examples", "benches", "python"];
 
 fn main() {
     let here = PathBuf::from(env::var_os("CARGO_MANIFEST_DIR").expect("cargo sets CARGO_MANIFEST_DIR"));

@@ -31,6 +31,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         &["quarry-cluster", "quarry-crashsafe", "quarry-fabric", "quarry-proto", "quarry-trust", "quarry-wire"],
     ),
     ("quarry-client", &["quarry-cluster", "quarry-fabric", "quarry-proto", "quarry-trust", "quarry-wire"]),
+    ("quarry-python", &["quarry", "quarry-client", "quarry-fabric"]),
     // The next two crates must not depend on the daemons, so that a daemon change does not rebuild the benchmarks.
     ("quarry-tools-common", &["quarry-client", "quarry-proto", "quarry-wire"]),
     (
@@ -65,7 +66,7 @@ const ALL: &[&str] = &[
 ];
 
 /// Folders whose crates may hold unsafe code.
-const UNSAFE_FOLDERS: [&str; 2] = ["fabric", "client/c"];
+const UNSAFE_FOLDERS: [&str; 3] = ["fabric", "client/c", "client/python"];
 
 /// Why the check failed.
 #[derive(Debug, thiserror::Error)]

@@ -1,0 +1,131 @@
+"""The Python clients in `compare.py`, each in its own process: `quarry CLUSTER_FILE` or `mooncake MASTER`.
+
+For each input line `SIZE BATCH COUNT`, a contender puts two sets of new values, gets the first, reads the second into
+registered memory and deletes both. It prints the seconds per set as `[put, get, get_into]`. Reads are cold, and are
+verified outside the timed calls.
+"""
+
+import os
+import sys
+from collections.abc import Sequence
+from time import perf_counter
+from typing import Any
+
+import numpy as np
+
+POOL_BYTES = 100 << 20
+
+
+class Quarry:
+    def __init__(self, file: str, source: Any, target: Any) -> None:
+        import quarry_store
+
+        client = quarry_store.connect(file)
+        client.register(target)
+        self.space = client.namespace("bench")
+
+    def buffers(self, rows: Any) -> list[Any]:
+        return list(rows)
+
+    def put(self, keys: list[str], buffers: list[Any], size: int) -> None:
+        if len(keys) == 1:
+            self.space.put(keys[0], buffers[0])
+        else:
+            self.space.put_many(zip(keys, buffers, strict=True))
+
+    def get(self, keys: list[str]) -> Sequence[Any]:
+        return [self.space.get(keys[0])] if len(keys) == 1 else self.space.get_many(keys)
+
+    def get_into(self, keys: list[str], buffers: list[Any], size: int) -> None:
+        if len(keys) == 1:
+            self.space.get_into(keys[0], buffers[0])
+        else:
+            self.space.get_into_many(zip(keys, buffers, strict=True))
+
+    def delete(self, keys: list[str]) -> None:
+        self.space.delete_many(keys)
+
+
+class Mooncake:
+    """Uses Mooncake's zero-copy calls on registered memory, without its optional checksum."""
+
+    def __init__(self, master: str, source: Any, target: Any) -> None:
+        self.store = join_mooncake(master, lent_bytes=0)
+        for pool in (source, target):
+            assert self.store.register_buffer(pool.ctypes.data, pool.nbytes) == 0
+
+    def buffers(self, rows: Any) -> list[Any]:
+        return [row.ctypes.data for row in rows]
+
+    def put(self, keys: list[str], buffers: list[Any], size: int) -> None:
+        if len(keys) == 1:
+            assert self.store.put_from(keys[0], buffers[0], size) == 0
+        else:
+            assert not any(self.store.batch_put_from(keys, buffers, [size] * len(keys)))
+
+    def get(self, keys: list[str]) -> Sequence[Any]:
+        return [self.store.get(keys[0])] if len(keys) == 1 else list(self.store.get_batch(keys))
+
+    def get_into(self, keys: list[str], buffers: list[Any], size: int) -> None:
+        if len(keys) == 1:
+            self.store.get_into(keys[0], buffers[0], size)
+        else:
+            self.store.batch_get_into(keys, buffers, [size] * len(keys))
+
+    def delete(self, keys: list[str]) -> None:
+        self.store.remove_all(True)
+
+
+def join_mooncake(master: str, lent_bytes: int) -> Any:
+    from mooncake.store import MooncakeDistributedStore
+
+    store = MooncakeDistributedStore()
+    assert store.setup("127.0.0.1", "P2PHANDSHAKE", lent_bytes, 2 * POOL_BYTES, "tcp", "", master) == 0
+    return store
+
+
+def run_round(store: Quarry | Mooncake, prefix: str, source: Any, target: Any, batch: int) -> list[float]:
+    count, size = source.shape
+    first, second = ([f"{prefix}/{name}/{at}" for at in range(count)] for name in "ab")
+    calls = [slice(at, at + batch) for at in range(0, count, batch)]
+    sources, targets = store.buffers(source), store.buffers(target)
+    began = perf_counter()
+    for keys in (first, second):
+        for call in calls:
+            store.put(keys[call], sources[call], size)
+    put, get = (perf_counter() - began) / 2, 0.0
+    for call in calls:
+        began = perf_counter()
+        values = store.get(first[call])
+        get += perf_counter() - began
+        assert all(np.array_equal(np.frombuffer(it, "u1"), row) for it, row in zip(values, source[call], strict=True))
+        del values
+    began = perf_counter()
+    for call in calls:
+        store.get_into(second[call], targets[call], size)
+    get_into = perf_counter() - began
+    assert all(map(np.array_equal, source, target))
+    target.fill(0)
+    store.delete(first + second)
+    return [put, get, get_into]
+
+
+def main(role: str, address: str) -> None:
+    # Libraries write to the standard output too.
+    results = os.fdopen(os.dup(1), "w", buffering=1)
+    os.dup2(2, 1)
+    if role == "mooncake-node":
+        _node = join_mooncake(address, lent_bytes=1 << 30)
+        for _ in sys.stdin:
+            print([], file=results)
+        return
+    pools = np.resize(np.arange(251, dtype="u1"), POOL_BYTES), np.zeros(POOL_BYTES, "u1")
+    store = Quarry(address, *pools) if role == "quarry" else Mooncake(address, *pools)
+    for number, line in enumerate(sys.stdin):
+        size, batch, count = map(int, line.split())
+        source, target = (pool[: size * count].reshape(count, size) for pool in pools)
+        print(run_round(store, f"{role}/{number}", source, target, batch), file=results)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

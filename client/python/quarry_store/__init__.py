@@ -1,0 +1,60 @@
+"""The Python client of Quarry, a value store that is written and read by RDMA.
+
+`connect` reaches a cluster, and `up` starts one on this machine. The modules `lmcache`, `sglang` and `vllm` hold the
+adapters for inference engines.
+"""
+
+from ._client import AsyncClient, Client, connect, connect_async
+from ._local import LocalCluster, up
+from ._namespace import AsyncNamespace, Namespace, Stat
+from ._native import Value
+from ._pin import AsyncPin, Pin
+from .errors import (
+    AlreadyExistsError,
+    BatchError,
+    ClosedError,
+    ConfigurationError,
+    ConflictError,
+    DeadlineError,
+    IndeterminateError,
+    IntegrityError,
+    InvalidArgumentError,
+    LostError,
+    NamespaceNotFoundError,
+    NoSpaceError,
+    PinExpiredError,
+    QuarryError,
+    RefusedError,
+    UnavailableError,
+)
+
+__all__ = [
+    "AlreadyExistsError",
+    "AsyncClient",
+    "AsyncNamespace",
+    "AsyncPin",
+    "BatchError",
+    "Client",
+    "ClosedError",
+    "ConfigurationError",
+    "ConflictError",
+    "DeadlineError",
+    "IndeterminateError",
+    "IntegrityError",
+    "InvalidArgumentError",
+    "LocalCluster",
+    "LostError",
+    "Namespace",
+    "NamespaceNotFoundError",
+    "NoSpaceError",
+    "Pin",
+    "PinExpiredError",
+    "QuarryError",
+    "RefusedError",
+    "Stat",
+    "UnavailableError",
+    "Value",
+    "connect",
+    "connect_async",
+    "up",
+]

@@ -1,0 +1,58 @@
+"""The arguments and results of native batch calls."""
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, TypeAlias, TypeVar, cast
+
+from ._buffers import Data, target
+from ._calls import Steps, step
+from ._native import Call
+from .errors import BatchError, QuarryError
+
+T = TypeVar("T")
+Key: TypeAlias = str | bytes
+Items: TypeAlias = Mapping[Any, Data] | Iterable[tuple[Key, Data]]
+Lengths: TypeAlias = list[int | QuarryError | None]
+
+
+def key_list(keys: Iterable[Key]) -> list[Key]:
+    if isinstance(keys, str | bytes):
+        raise TypeError("expected a list of keys, not a single key")
+    return list(keys)
+
+
+def split(items: Items) -> tuple[list[Key], list[Data]]:
+    pairs = cast("list[tuple[Key, Data]]", list(items.items() if isinstance(items, Mapping) else items))
+    return [key for key, _ in pairs], [data for _, data in pairs]
+
+
+def single(key: Key, results: Sequence[T | QuarryError]) -> T:
+    """Returns the only result, or raises it."""
+    (result,) = results
+    if isinstance(result, QuarryError):
+        result.key = key
+        raise result
+    return result
+
+
+def checked(keys: Sequence[Key], results: Sequence[T | QuarryError]) -> list[T]:
+    """Returns the results, or raises `BatchError` if any is an error."""
+    errors = []
+    for key, result in zip(keys, results, strict=True):
+        if isinstance(result, QuarryError):
+            result.key = key
+            errors.append(result)
+    if not errors:
+        return cast("list[T]", results)
+    batch = BatchError(f"{errors[0].args[0]} ({len(errors)} of {len(keys)} items failed)")
+    batch.key, batch.results = errors[0].key, results
+    batch.retryable = all(error.retryable for error in errors)
+    raise batch from errors[0]
+
+
+def read_into(buffers: Sequence[Data], read: Callable[[list[memoryview]], Call[Lengths]]) -> Steps[Lengths]:
+    targets = [target(buffer) for buffer in buffers]
+    lengths = yield from step(read([view for view, _ in targets]))
+    for (_, copy_back), length in zip(targets, lengths, strict=True):
+        if copy_back and isinstance(length, int):
+            copy_back(length)
+    return lengths

@@ -1,0 +1,116 @@
+"""Connections and namespace management."""
+
+from typing import Self, Unpack
+
+from . import _native
+from ._buffers import Data, shared
+from ._calls import run
+from ._namespace import AsyncNamespace, Namespace
+from ._settings import Location, Options, resolve
+
+
+class _Base:
+    def __init__(self, native: _native.Client) -> None:
+        self._native = native
+
+    def register(self, buffer: Data) -> None:
+        """Registers memory with the fabric, and keeps it alive until `close`.
+
+        Reads into other memory register it each time, which costs microseconds over TCP and milliseconds with a card.
+        """
+        self._native.register(shared(buffer))
+
+
+class Client(_Base):
+    """A connection to a cluster. Threads may share it; a forked child needs its own."""
+
+    def namespace(self, name: str, *, timeout: float | None = None) -> Namespace:
+        """Opens a namespace, or raises `NamespaceNotFoundError`."""
+        return Namespace(self._native.namespace(name, timeout).wait())
+
+    def create_namespace(
+        self,
+        name: str,
+        *,
+        durable: bool = False,
+        copies: int = 2,
+        least: int | None = None,
+        quota_bytes: int | None = None,
+        exist_ok: bool = False,
+        timeout: float | None = None,
+    ) -> Namespace:
+        """Creates a namespace, which needs admin credentials.
+
+        Unless it is `durable`, its values live only in memory and may be evicted. A put needs `least` of its `copies`,
+        by default two. With `exist_ok`, an existing namespace of the same class is opened with its own settings.
+        """
+        spec = {"name": name, "durable": durable, "copies": copies, "least": least, "quota_bytes": quota_bytes}
+        return Namespace(self._native.create_namespace(spec, exist_ok, timeout).wait())
+
+    def namespaces(self, *, timeout: float | None = None) -> list[str]:
+        """Returns the names of all namespaces, sorted."""
+        return self._native.namespaces(timeout).wait()
+
+    def close(self) -> None:
+        """Returns unused memory to the cluster and disconnects, within 2 seconds. Values stay valid."""
+        self._native.close().wait()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+
+class AsyncClient(_Base):
+    """`Client` for asyncio. It is not tied to one event loop."""
+
+    async def namespace(self, name: str, *, timeout: float | None = None) -> AsyncNamespace:
+        """See `Client.namespace`."""
+        return AsyncNamespace(await run(self._native.namespace(name, timeout)))
+
+    async def create_namespace(
+        self,
+        name: str,
+        *,
+        durable: bool = False,
+        copies: int = 2,
+        least: int | None = None,
+        quota_bytes: int | None = None,
+        exist_ok: bool = False,
+        timeout: float | None = None,
+    ) -> AsyncNamespace:
+        """See `Client.create_namespace`."""
+        spec = {"name": name, "durable": durable, "copies": copies, "least": least, "quota_bytes": quota_bytes}
+        return AsyncNamespace(await run(self._native.create_namespace(spec, exist_ok, timeout)))
+
+    async def namespaces(self, *, timeout: float | None = None) -> list[str]:
+        """See `Client.namespaces`."""
+        return await run(self._native.namespaces(timeout))
+
+    async def close(self) -> None:
+        """See `Client.close`."""
+        await run(self._native.close())
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *exception: object) -> None:
+        await self.close()
+
+
+def connect(cluster: Location | None = None, **options: Unpack[Options]) -> Client:
+    """Connects through a cluster file or a `quarry://` URL, by default `$QUARRY_CLUSTER`.
+
+    Options:
+        credentials: a PEM file in place of the one that `cluster` names; by default `$QUARRY_CREDENTIALS`.
+        timeout: seconds for each call that has no `timeout` of its own; 10.
+        window_bytes: the limit of bytes in flight per direction; 128 MiB.
+        provider, fabric_bind: the libfabric provider and the local IP address; detected.
+    """
+    return Client(_native.connect(resolve(cluster, **options)).wait())
+
+
+async def connect_async(cluster: Location | None = None, **options: Unpack[Options]) -> AsyncClient:
+    """`connect` for asyncio."""
+    return AsyncClient(await run(_native.connect(resolve(cluster, **options))))

@@ -1,0 +1,120 @@
+"""A cluster on this machine, for tests and notebooks."""
+
+import atexit
+import json
+import os
+import selectors
+import subprocess
+from contextlib import ExitStack, suppress
+from importlib import metadata
+from pathlib import Path
+from shutil import rmtree, which
+from tempfile import TemporaryFile, mkdtemp
+from typing import IO, Any, Self, Unpack
+
+from . import _native
+from ._client import Client
+from ._settings import Location, Options, Settings
+from .errors import ConfigurationError, DeadlineError
+
+_STOP_TIMEOUT = 30.0
+
+
+class LocalCluster:
+    """A cluster that runs until `close`, or until this process ends."""
+
+    file: Path
+    """The cluster file, with admin credentials. Other processes can connect through it."""
+    pids: dict[str, int]
+    """The process ID of each node, by name."""
+
+    def __init__(self, report: dict[str, Any], cleanup: ExitStack) -> None:
+        self.file = Path(report["cluster"])
+        self.pids = {process["name"]: process["pid"] for process in report["processes"]}
+        self._cleanup = cleanup
+        self._owner = os.getpid()
+        atexit.register(self.close)
+
+    def connect(self, **options: Unpack[Options]) -> Client:
+        """Like `quarry_store.connect`, but ignores the environment."""
+        return Client(_native.connect(Settings(str(self.file), **options)).wait())
+
+    def close(self) -> None:
+        """Stops the nodes and removes a temporary folder. Does nothing in a forked child."""
+        if os.getpid() == self._owner:
+            self._cleanup.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+    def __repr__(self) -> str:
+        return f"<LocalCluster {str(self.file)!r}>"
+
+
+def up(
+    directory: Location | None = None,
+    *,
+    data_nodes: int | None = None,
+    memory: int | str = "256MiB",
+    timeout: float = 120.0,
+) -> LocalCluster:
+    """Starts three meta nodes and, by default, two data nodes with `memory` each. They listen on loopback.
+
+    A value must be smaller than a sixteenth of `memory`, and than 64 MiB. Without `directory` the cluster is temporary.
+    A `directory` that holds a cluster is reopened with its settings and durable values.
+    """
+    with ExitStack() as cleanup:
+        if directory is None:
+            directory = mkdtemp(prefix="quarry-")
+            cleanup.callback(rmtree, directory, ignore_errors=True)
+        command = [find_command(), "up", "--output=json", "--stop-on-eof", f"--region={memory}"]
+        command.append(f"--dir={Path(directory).expanduser().absolute()}")
+        if data_nodes is not None:
+            command.append(f"--data-nodes={data_nodes}")
+        log = cleanup.enter_context(TemporaryFile())
+        # In its own session, the cluster survives the Ctrl-C that interrupts a notebook's cell.
+        process = subprocess.Popen(
+            command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, start_new_session=True
+        )
+        cleanup.enter_context(process)
+        cleanup.callback(_stop, process)
+        return LocalCluster(_read_report(process, log, timeout), cleanup.pop_all())
+
+
+def find_command() -> str:
+    """Returns the `quarry` command of this package, which is on the PATH only in an activated environment."""
+    with suppress(metadata.PackageNotFoundError):
+        for file in metadata.files("quarry-store") or ():
+            if file.name == "quarry" and os.access(str(file.locate()), os.X_OK):
+                return str(file.locate())
+    if found := which("quarry"):
+        return found
+    raise ConfigurationError("the quarry command is missing: reinstall quarry-store, or put the command on the PATH")
+
+
+def _read_report(process: subprocess.Popen[bytes], log: IO[bytes], timeout: float) -> dict[str, Any]:
+    assert process.stdout
+    with selectors.DefaultSelector() as selector:
+        selector.register(process.stdout, selectors.EVENT_READ)
+        if not selector.select(timeout):
+            raise DeadlineError(f"the local cluster was not ready after {timeout} s")
+    line = process.stdout.readline()
+    report: dict[str, Any] = json.loads(line or "{}")
+    if "cluster" not in report:
+        log.seek(0)
+        raise ConfigurationError(
+            f"the local cluster did not start: {(line + log.read()).decode(errors='replace').strip()}"
+        )
+    return report
+
+
+def _stop(process: subprocess.Popen[bytes]) -> None:
+    process.terminate()
+    try:
+        with suppress(subprocess.TimeoutExpired):
+            process.wait(_STOP_TIMEOUT)
+    finally:
+        process.kill()

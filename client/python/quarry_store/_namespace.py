@@ -1,0 +1,220 @@
+"""The operations on values."""
+
+from collections.abc import AsyncIterator, Iterable, Iterator
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Literal
+
+from . import _native
+from ._batches import Items, Key, checked, key_list, read_into, single, split
+from ._buffers import Data, source
+from ._calls import Steps, awaitable, blocking, run, step
+from ._native import Call, Value
+from ._pin import AsyncPin, Pin
+
+
+@dataclass(frozen=True)
+class Stat:
+    """The metadata of a value."""
+
+    size: int
+    version: str
+    crc32c: int
+    state: Literal["present", "loading", "waiting", "lost"]
+    resident: list[int]
+    """The data nodes that have a copy in memory."""
+    journaled: list[int]
+    """The data nodes that have a copy on disk."""
+    hold: float | None
+    """The seconds until the value is removed, if it was put with a hold."""
+
+
+class _Base:
+    def __init__(self, native: _native.Namespace) -> None:
+        self._native = native
+        self.name = native.name
+        self.durable = native.durable
+        self.copies = native.copies
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self.name!r}, durable={self.durable}, copies={self.copies}>"
+
+    def _pin(self, keys: Key | Iterable[Key], ttl: float, timeout: float | None) -> Call[_native.Pin]:
+        return self._native.pin([keys] if isinstance(keys, str | bytes) else list(keys), ttl, timeout)
+
+
+def put(
+    self: _Base,
+    key: Key,
+    data: Data,
+    *,
+    replace: bool = False,
+    if_version: str | None = None,
+    copies: int | None = None,
+    hold: float | timedelta | None = None,
+    bulk: bool = False,
+    timeout: float | None = None,
+) -> Steps[str]:
+    """Stores the bytes of `data` and returns their version.
+
+    An existing key raises `AlreadyExistsError`, unless `replace` is set. `if_version` replaces only that version.
+
+    Durable namespaces also take `copies` (1 to 3), `hold` (remove the value after this many seconds) and `bulk` (keep
+    no copy in memory).
+    """
+    terms = {"replace": replace, "if_version": if_version, "copies": copies, "hold": _seconds(hold), "bulk": bulk}
+    return single(key, (yield from step(self._native.put([key], [source(data)], terms, timeout))))
+
+
+def put_many(
+    self: _Base,
+    items: Items,
+    *,
+    replace: bool = False,
+    copies: int | None = None,
+    hold: float | timedelta | None = None,
+    bulk: bool = False,
+    timeout: float | None = None,
+) -> Steps[list[str]]:
+    """Stores a mapping or pairs of key and data, like `put`. Items fail independently, with `BatchError`."""
+    keys, values = split(items)
+    terms = {"replace": replace, "if_version": None, "copies": copies, "hold": _seconds(hold), "bulk": bulk}
+    return checked(keys, (yield from step(self._native.put(keys, list(map(source, values)), terms, timeout))))
+
+
+def get(self: _Base, key: Key, *, fresh: bool = False, timeout: float | None = None) -> Steps[Value | None]:
+    """Returns the value, or `None` if the key does not exist.
+
+    Unless `fresh` is set, another client may have replaced or deleted it up to 5 seconds ago.
+    """
+    return single(key, (yield from step(self._native.get([key], fresh, timeout))))
+
+
+def get_many(
+    self: _Base, keys: Iterable[Key], *, fresh: bool = False, timeout: float | None = None
+) -> Steps[list[Value | None]]:
+    """Returns the result of `get` for each key. Items fail independently, with `BatchError`."""
+    keys = key_list(keys)
+    return checked(keys, (yield from step(self._native.get(keys, fresh, timeout))))
+
+
+def get_into(
+    self: _Base, key: Key, buffer: Data, *, fresh: bool = False, timeout: float | None = None
+) -> Steps[int | None]:
+    """Reads the value into the start of `buffer`. Returns its length, or `None` if the key does not exist.
+
+    Unless a length is returned, the buffer may hold unverified bytes. It is never written after the call has ended.
+    """
+    lengths = yield from read_into([buffer], lambda views: self._native.get_into([key], views, fresh, timeout))
+    return single(key, lengths)
+
+
+def get_into_many(
+    self: _Base, items: Items, *, fresh: bool = False, timeout: float | None = None
+) -> Steps[list[int | None]]:
+    """Runs `get_into` for a mapping or pairs of key and buffer. Items fail independently, with `BatchError`."""
+    keys, buffers = split(items)
+    lengths = yield from read_into(buffers, lambda views: self._native.get_into(keys, views, fresh, timeout))
+    return checked(keys, lengths)
+
+
+def exists(self: _Base, key: Key, *, timeout: float | None = None) -> Steps[bool]:
+    """Returns whether the key exists now."""
+    return single(key, (yield from step(self._native.exists(key, timeout))))
+
+
+def stat(self: _Base, key: Key, *, timeout: float | None = None) -> Steps[Stat | None]:
+    """Returns the value's metadata, or `None` if the key does not exist."""
+    fields = single(key, (yield from step(self._native.stat([key], timeout))))
+    return Stat(**fields) if fields else None
+
+
+def stat_many(self: _Base, keys: Iterable[Key], *, timeout: float | None = None) -> Steps[list[Stat | None]]:
+    """Returns the result of `stat` for each key. Items fail independently, with `BatchError`."""
+    keys = key_list(keys)
+    results = yield from step(self._native.stat(keys, timeout))
+    return checked(keys, [Stat(**result) if isinstance(result, dict) else result for result in results])
+
+
+def delete(self: _Base, key: Key, *, if_version: str | None = None, timeout: float | None = None) -> Steps[bool]:
+    """Deletes the key and returns whether it existed. A version other than `if_version` raises `ConflictError`."""
+    return single(key, (yield from step(self._native.delete(key, if_version, timeout))))
+
+
+def delete_many(self: _Base, keys: Iterable[Key], *, timeout: float | None = None) -> Steps[list[bool]]:
+    """Returns the result of `delete` for each key. Items fail independently, with `BatchError`."""
+    keys = key_list(keys)
+    return checked(keys, (yield from step(self._native.delete_many(keys, timeout))))
+
+
+class Namespace(_Base):
+    """A set of keys with one class and number of copies. Threads may share it. Timeouts are in seconds."""
+
+    put = blocking(put)
+    put_many = blocking(put_many)
+    get = blocking(get)
+    get_many = blocking(get_many)
+    get_into = blocking(get_into)
+    get_into_many = blocking(get_into_many)
+    exists = blocking(exists)
+    stat = blocking(stat)
+    stat_many = blocking(stat_many)
+    delete = blocking(delete)
+    delete_many = blocking(delete_many)
+
+    def pin(self, keys: Key | Iterable[Key], *, ttl: float = 30.0, timeout: float | None = None) -> Pin:
+        """Keeps the current values readable despite eviction, replaces and deletes.
+
+        If this process dies, the pin ends within `ttl` seconds, at most 600.
+        """
+        return Pin(self._pin(keys, ttl, timeout).wait())
+
+    def list(self, prefix: Key = "", *, timeout: float | None = None) -> Iterator[str]:
+        """Yields the keys that start with `prefix`, in byte order. `timeout` applies to each page of 4,096 keys.
+
+        Bytes that are not UTF-8 appear as surrogate escapes, as in `os.listdir`. All calls accept such keys.
+        """
+        after = None
+        while True:
+            keys, after = self._native.list(prefix, after, timeout).wait()
+            yield from map(_text, keys)
+            if after is None:
+                return
+
+
+class AsyncNamespace(_Base):
+    """`Namespace` for asyncio."""
+
+    put = awaitable(put)
+    put_many = awaitable(put_many)
+    get = awaitable(get)
+    get_many = awaitable(get_many)
+    get_into = awaitable(get_into)
+    get_into_many = awaitable(get_into_many)
+    exists = awaitable(exists)
+    stat = awaitable(stat)
+    stat_many = awaitable(stat_many)
+    delete = awaitable(delete)
+    delete_many = awaitable(delete_many)
+
+    async def pin(self, keys: Key | Iterable[Key], *, ttl: float = 30.0, timeout: float | None = None) -> AsyncPin:
+        """See `Namespace.pin`."""
+        return AsyncPin(await run(self._pin(keys, ttl, timeout)))
+
+    async def list(self, prefix: Key = "", *, timeout: float | None = None) -> AsyncIterator[str]:
+        """See `Namespace.list`."""
+        after: bytes | None = None
+        while True:
+            keys, after = await run(self._native.list(prefix, after, timeout))
+            for key in keys:
+                yield _text(key)
+            if after is None:
+                return
+
+
+def _seconds(duration: float | timedelta | None) -> float | None:
+    return duration.total_seconds() if isinstance(duration, timedelta) else duration
+
+
+def _text(key: bytes) -> str:
+    return key.decode("utf-8", "surrogateescape")

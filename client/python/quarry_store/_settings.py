@@ -1,0 +1,39 @@
+"""The settings of a connection."""
+
+import os
+from dataclasses import dataclass
+from typing import TypeAlias, TypedDict, Unpack
+
+from .errors import ConfigurationError
+
+Location: TypeAlias = str | os.PathLike[str]
+
+
+class Options(TypedDict, total=False):
+    """The keyword arguments of `connect`."""
+
+    credentials: Location | None
+    timeout: float
+    window_bytes: int
+    provider: str | None
+    fabric_bind: str | None
+
+
+@dataclass(frozen=True)
+class Settings:
+    cluster: str
+    credentials: Location | None = None
+    timeout: float = 10.0
+    window_bytes: int = 128 << 20
+    provider: str | None = None
+    fabric_bind: str | None = None
+
+
+def resolve(cluster: Location | None, **options: Unpack[Options]) -> Settings:
+    """Applies the defaults, and the environment variables that the `quarry` command also reads."""
+    cluster = cluster or os.environ.get("QUARRY_CLUSTER")
+    if not cluster:
+        raise ConfigurationError("no cluster: pass a cluster file or a quarry:// URL, or set QUARRY_CLUSTER")
+    credentials = options.get("credentials") or os.environ.get("QUARRY_CREDENTIALS")
+    options["credentials"] = os.path.expanduser(credentials) if credentials else None
+    return Settings(os.path.expanduser(cluster), **options)

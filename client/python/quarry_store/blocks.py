@@ -1,0 +1,196 @@
+"""The batch client that the engine adapters share.
+
+A job never raises an error of the cluster and never outlasts its budget: it reports misses instead. A block is one
+buffer or a list of buffers in host memory, under a key of any length. The first store of a key wins.
+"""
+
+import logging
+import math
+import os
+import select
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, Generic, Self, TypeAlias, TypeVar, Unpack
+
+from . import _native
+from ._batches import Key, key_list
+from ._buffers import Data, memory_at, shared
+from ._settings import Location, Options, resolve
+from .errors import ConfigurationError, QuarryError
+
+__all__ = ["SETTINGS", "Block", "BlockClient", "Job", "Outcome", "Queue", "memory_at"]
+
+Tag = TypeVar("Tag")
+Block: TypeAlias = Data | Sequence[Data]
+
+SETTINGS: Mapping[str, type] = {
+    "cluster": str,
+    "namespace": str,
+    "credentials": str,
+    "budget": float,
+    "lock_ttl": float,
+    "window_bytes": int,
+    "provider": str,
+    "fabric_bind": str,
+}
+"""The keys and types that `BlockClient.from_config` accepts."""
+
+_logger = logging.getLogger("quarry_store")
+_WARNING_INTERVAL = 10.0
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """The result of a job."""
+
+    ok: list[bool]
+    """For each block, whether it was found, loaded or stored. A failed load may leave any bytes in its buffers."""
+    error: QuarryError | None
+    """The first error. A missing block is not an error."""
+
+
+class _ErrorLog:
+    """Logs few warnings, because an outage fails every job."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self._warned = -math.inf
+
+    def record(self, error: QuarryError | None) -> None:
+        if error is None:
+            return
+        self.count += 1
+        if time.monotonic() - self._warned >= _WARNING_INTERVAL:
+            self._warned = time.monotonic()
+            _logger.warning("Quarry error, counted as a cache miss (%d so far): %s", self.count, error)
+
+
+class Job:
+    """A lookup, load or store. It starts when it is waited for or submitted to a `Queue`."""
+
+    def __init__(self, call: _native.Call[dict[str, Any]], errors: _ErrorLog) -> None:
+        self._call = call
+        self._errors = errors
+
+    def wait(self) -> Outcome:
+        """Runs the job on this thread, without the GIL."""
+        return self._outcome(self._call.wait())
+
+    def _outcome(self, fields: dict[str, Any]) -> Outcome:
+        outcome = Outcome(**fields)
+        self._errors.record(outcome.error)
+        return outcome
+
+
+class Queue(Generic[Tag]):
+    """Runs jobs in the background. A job no longer accesses its buffers once `drain` has returned it."""
+
+    def __init__(self) -> None:
+        self._native: _native.Queue[tuple[Tag, Job]] = _native.Queue()
+
+    def fileno(self) -> int:
+        """Returns an event fd that each finished job signals. It stays open as long as this queue exists."""
+        return self._native.fileno()
+
+    def submit(self, job: Job, tag: Tag) -> None:
+        """Starts `job` without blocking."""
+        self._native.submit(job._call, (tag, job))
+
+    def wait(self, timeout: float) -> bool:
+        """Waits for the event fd and resets it. Returns whether it was signalled."""
+        poll = select.poll()
+        poll.register(self, select.POLLIN)
+        poll.poll(max(timeout, 0) * 1000)
+        with suppress(BlockingIOError):
+            return os.eventfd_read(self.fileno()) > 0
+        return False
+
+    def drain(self) -> list[tuple[Tag, Outcome]]:
+        """Returns each finished job once. It neither blocks nor resets the event fd."""
+        return [(tag, job._outcome(job._call.result())) for tag, job in self._native.drain()]
+
+
+class BlockClient:
+    """Stores KV-cache blocks in a namespace of class cache. Threads may share it.
+
+    `budget` is the time in seconds for a lookup, and for each 32 MiB of a transfer. A lock that is never unlocked ends
+    after `lock_ttl` seconds. Wrong settings raise an error; an unreachable cluster is retried in the background.
+    """
+
+    def __init__(
+        self,
+        cluster: Location | None = None,
+        namespace: str = "kv",
+        *,
+        budget: float = 1.0,
+        lock_ttl: float = 60.0,
+        **options: Unpack[Options],
+    ) -> None:
+        self._native = _native.open_blocks(resolve(cluster, **options), namespace, budget, lock_ttl).wait()
+        self._errors = _ErrorLog()
+        self._errors.record(self.outage)
+
+    @classmethod
+    def from_config(cls, config: Mapping[str, Any]) -> Self:
+        """Connects with an engine's JSON settings. Numbers may be quoted, and null selects the default."""
+        return cls(**{name: _setting(name, value) for name, value in config.items() if value is not None})
+
+    @property
+    def locked(self) -> int:
+        """The number of locked blocks."""
+        return self._native.locked
+
+    @property
+    def outage(self) -> QuarryError | None:
+        """Why some jobs currently miss at once, if they do."""
+        return self._native.outage
+
+    @property
+    def errors(self) -> int:
+        """The number of errors that were counted as misses."""
+        return self._errors.count
+
+    def register(self, memory: Data) -> None:
+        """Registers the engine's pool once, instead of its buffers for each load. It is kept until `close`."""
+        self._native.register(shared(memory))
+
+    def lookup(self, keys: Iterable[Key]) -> Job:
+        """Finds and locks blocks. A locked block is pinned, so neither eviction nor a delete removes it."""
+        return Job(self._native.lookup(key_list(keys)), self._errors)
+
+    def unlock(self, keys: Iterable[Key]) -> None:
+        """Undoes one lookup hit per key, without blocking. A load that already exists keeps its blocks pinned."""
+        self._native.unlock(key_list(keys))
+
+    def load(self, keys: Iterable[Key], blocks: Iterable[Block]) -> Job:
+        """Reads blocks, locked or not, into buffers of the sizes that they were stored from. It does not unlock."""
+        return Job(self._native.load(key_list(keys), list(map(_views, blocks))), self._errors)
+
+    def store(self, keys: Iterable[Key], blocks: Iterable[Block]) -> Job:
+        """Writes the blocks that do not exist. An existing block counts as stored."""
+        return Job(self._native.store(key_list(keys), list(map(_views, blocks))), self._errors)
+
+    def close(self) -> None:
+        """Waits for running jobs, releases all locks and disconnects. Later jobs miss."""
+        self._native.close().wait()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+
+def _views(block: Any) -> list[memoryview]:
+    return list(map(shared, block)) if isinstance(block, list | tuple) else [shared(block)]
+
+
+def _setting(name: str, value: object) -> Any:
+    if name not in SETTINGS:
+        raise ConfigurationError(f"unknown Quarry setting {name!r}; the settings are {', '.join(SETTINGS)}")
+    try:
+        return SETTINGS[name](str(value))
+    except ValueError:
+        raise ConfigurationError(f"the Quarry setting {name} must be a number without a unit, not {value!r}") from None

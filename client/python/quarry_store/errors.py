@@ -1,0 +1,83 @@
+"""The exceptions of this package. A missing key is not an error: gets return `None`."""
+
+from collections.abc import Sequence
+
+
+class QuarryError(Exception):
+    """The base of all errors."""
+
+    key: str | bytes | None = None
+    """The key as the caller passed it, if the error concerns one."""
+    retryable: bool = False
+    """Whether the same call may succeed later."""
+
+    def __str__(self) -> str:
+        return super().__str__() if self.key is None else f"key {self.key[:100]!r}: {super().__str__()}"
+
+
+class InvalidArgumentError(QuarryError, ValueError):
+    """A key, value, buffer or option is outside its limits."""
+
+
+class ConfigurationError(QuarryError):
+    """The cluster file, the credentials, libfabric or this machine's clock is unusable."""
+
+
+class NamespaceNotFoundError(QuarryError, LookupError):
+    """The namespace does not exist."""
+
+
+class ConflictError(QuarryError):
+    """The key is not at the expected version, or concurrent writers keep winning."""
+
+
+class AlreadyExistsError(ConflictError):
+    """The key or the namespace exists."""
+
+
+class NoSpaceError(QuarryError):
+    """Memory, journals, a quota or the number of pins is exhausted."""
+
+
+class UnavailableError(QuarryError):
+    """A node that the call needs does not respond."""
+
+
+class DeadlineError(UnavailableError, TimeoutError):
+    """The timeout passed. A put wrote nothing."""
+
+
+class IndeterminateError(UnavailableError):
+    """A put or delete may or may not have taken effect."""
+
+
+class IntegrityError(QuarryError):
+    """No copy passed its checksum, or a reply failed its signature check."""
+
+
+class LostError(QuarryError):
+    """A durable value exists, but no node has a copy."""
+
+
+class PinExpiredError(QuarryError):
+    """The pin could not be renewed in time."""
+
+
+class ClosedError(QuarryError):
+    """The client or pin is closed, or belongs to the parent of a forked process."""
+
+
+class RefusedError(QuarryError):
+    """The cluster refused the request, for example because the credentials lack the role."""
+
+
+class BatchError(QuarryError):
+    """Some items of a batch failed, and the others took effect. `key` is that of the first failure."""
+
+    results: Sequence[object] = ()
+    """The result or the `QuarryError` of each item, in order."""
+
+    @property
+    def errors(self) -> list[QuarryError]:
+        """The errors in `results`."""
+        return [result for result in self.results if isinstance(result, QuarryError)]

@@ -1,0 +1,95 @@
+//! Checked conversions of Python arguments.
+
+use crate::failure::{Failure, Kind};
+use pyo3::{
+    exceptions::PyTypeError,
+    prelude::*,
+    types::{PyBytes, PyString},
+};
+use quarry_client::{Cluster, HybridClock, Key, Options, Version, WriterId};
+use std::{net::IpAddr, path::PathBuf, time::Duration};
+
+/// The longest timeout or hold.
+const DURATION_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
+
+/// Passes a key's bytes to `read`. Text is UTF-8, with Python's `surrogateescape` for other bytes.
+pub(crate) fn with_key_bytes<T>(key: &Bound<'_, PyAny>, read: impl FnOnce(&[u8]) -> T) -> PyResult<T> {
+    if let Ok(bytes) = key.cast::<PyBytes>() {
+        return Ok(read(bytes.as_bytes()));
+    }
+    let Ok(text) = key.cast::<PyString>() else {
+        return Err(PyTypeError::new_err(format!("a key must be str or bytes, not {}", key.get_type().name()?)));
+    };
+    match text.to_str() {
+        Ok(text) => Ok(read(text.as_bytes())),
+        Err(_) => {
+            let bytes = text.call_method1("encode", ("utf-8", "surrogateescape")).map_err(Failure::invalid)?;
+            Ok(read(bytes.cast::<PyBytes>()?.as_bytes()))
+        }
+    }
+}
+
+pub(crate) fn key(key: &Bound<'_, PyAny>) -> PyResult<Key> {
+    with_key_bytes(key, |bytes| Key::new(bytes))?.or_else(|error| {
+        let error = Failure::invalid(error).into_pyobject(key.py())?;
+        error.setattr("key", key)?;
+        Err(PyErr::from_value(error))
+    })
+}
+
+pub(crate) fn keys(keys: &[Bound<'_, PyAny>]) -> PyResult<Vec<Key>> {
+    keys.iter().map(key).collect()
+}
+
+pub(crate) fn seconds(name: &str, seconds: f64) -> Result<Duration, Failure> {
+    let duration = Duration::try_from_secs_f64(seconds).ok().filter(|it| !it.is_zero() && *it <= DURATION_MAX);
+    duration.ok_or_else(|| Failure::invalid(format!("{name} must be above 0 s and at most a year, found {seconds}")))
+}
+
+/// Narrows a Python integer. The client checks the exact range.
+pub(crate) fn number<T: TryFrom<i128>>(name: &str, found: i128) -> Result<T, Failure> {
+    T::try_from(found).map_err(|_| Failure::invalid(format!("{name} is out of range: {found}")))
+}
+
+/// Parses a version as [`Version`] prints it.
+pub(crate) fn version(text: &str) -> Result<Version, Failure> {
+    let parsed = text.split_once('@').and_then(|(clock, writer)| {
+        let clock = HybridClock(u64::from_str_radix(clock, 16).ok()?);
+        Some(Version { clock, writer: WriterId(hex::FromHex::from_hex(writer).ok()?) })
+    });
+    parsed.ok_or_else(|| Failure::invalid(format!("{text:?} is not a version: use one that put, get or stat returned")))
+}
+
+/// The attributes of `quarry_store._settings.Settings`.
+#[derive(FromPyObject)]
+pub(crate) struct Settings {
+    /// A path or a URL.
+    cluster: PathBuf,
+    credentials: Option<PathBuf>,
+    timeout: f64,
+    window_bytes: i128,
+    provider: Option<String>,
+    fabric_bind: Option<String>,
+}
+
+impl Settings {
+    pub(crate) fn load(self) -> Result<(Cluster, Options), Failure> {
+        let url = self.cluster.to_str().filter(|text| text.contains("://"));
+        let cluster = url.map_or_else(|| Cluster::from_file(&self.cluster), |url| Cluster::parse(url.trim()));
+        let mut cluster = cluster.map_err(|error| Failure::new(Kind::Configuration, error))?;
+        if let Some(file) = self.credentials {
+            cluster = cluster.with_credentials(file);
+        }
+        let address = |text: String| {
+            text.parse::<IpAddr>().map_err(|_| Failure::invalid(format!("fabric_bind {text:?} is not an IP address")))
+        };
+        let options = Options {
+            timeout: seconds("timeout", self.timeout)?,
+            window_bytes: number("window_bytes", self.window_bytes)?,
+            provider: self.provider,
+            fabric_bind: self.fabric_bind.map(address).transpose()?,
+            ..Options::default()
+        };
+        Ok((cluster, options))
+    }
+}

@@ -1,0 +1,84 @@
+//! Reads pinned blocks into an engine's memory.
+
+use super::{
+    guard::{Guard, Path, slices},
+    layout::Block,
+    locks::Pinned,
+    lookup::Finder,
+    outcome::Outcome,
+};
+use crate::{failure::Failure, memory::Exported, pin::RenewedPin};
+use futures::future::join_all;
+use quarry_client::{Buffer, Key};
+use std::sync::Arc;
+
+struct Part {
+    /// The index of its block in the job.
+    block: usize,
+    pin: Arc<RenewedPin>,
+    key: Key,
+    target: Exported,
+}
+
+/// Lends memory to the client.
+type Lend<'a> = &'a (dyn Fn(Exported) -> Result<Buffer, Failure> + Sync);
+
+/// Loads `blocks`. Those without an entry in `locked` are looked up first.
+pub(super) async fn load(
+    guard: &Guard,
+    finder: &Finder,
+    lend: Lend<'_>,
+    blocks: Vec<Block>,
+    locked: Vec<Option<Pinned>>,
+) -> Outcome {
+    let mut outcome = Outcome::misses(blocks.len());
+    let unlocked: Vec<Key> =
+        blocks.iter().zip(&locked).filter(|(_, it)| it.is_none()).map(|(it, _)| it.head.clone()).collect();
+    let mut found = finder.find(&unlocked, &mut outcome).await.into_iter();
+    let mut parts = Vec::new();
+    for (index, (block, locked)) in blocks.into_iter().zip(locked).enumerate() {
+        let Some(pinned) = locked.or_else(|| found.next().flatten()) else { continue };
+        if outcome.check(check_shape(&block, &pinned)).is_some() {
+            outcome.ok[index] = true;
+            let part = |(key, target)| Part { block: index, pin: Arc::clone(&pinned.pin), key, target };
+            parts.extend(pinned.parts.iter().cloned().zip(block.parts).map(part));
+        }
+    }
+    for (kib, slice) in slices(parts, |part| part.target.len()) {
+        let by_pin = slice.chunk_by(|a, b| Arc::ptr_eq(&a.pin, &b.pin));
+        let reads: Vec<_> = by_pin.map(|parts| read(guard, lend, parts)).collect();
+        let results = guard.run(Path::Load, kib, join_all(reads)).await;
+        let results = results.map_or_else(|failure| vec![Err(failure); slice.len()], |results| results.concat());
+        for (part, result) in slice.iter().zip(results) {
+            let is_read = outcome.check(result) == Some(true);
+            outcome.ok[part.block] &= is_read;
+        }
+    }
+    outcome
+}
+
+/// A shorter value would leave stale bytes in the engine's block.
+fn check_shape(block: &Block, pinned: &Pinned) -> Result<(), Failure> {
+    let stored = pinned.parts.iter().filter_map(|part| pinned.pin.payload_bytes(part));
+    let wanted = block.parts.iter().map(|part| part.len() as u64);
+    if stored.clone().eq(wanted.clone()) {
+        return Ok(());
+    }
+    let (stored, wanted): (u64, u64) = (stored.sum(), wanted.sum());
+    Err(Failure::invalid(format!(
+        "a stored block of {stored} bytes does not have the layout of its buffers of {wanted} bytes"
+    )))
+}
+
+/// Reads parts of one pin. Returns for each whether it was found.
+async fn read(guard: &Guard, lend: Lend<'_>, parts: &[Part]) -> Vec<Result<bool, Failure>> {
+    let batch = parts.iter().map(|part| Ok((part.key.clone(), lend(part.target.clone())?))).collect();
+    let results = match batch {
+        Ok(batch) => parts[0].pin.get_into_many(batch).await,
+        Err(failure) => return vec![Err(failure); parts.len()],
+    };
+    let results = parts.iter().zip(results);
+    results
+        .map(|(part, (_, it))| it.map(|got| got.is_some()).map_err(|error| guard.report(Path::Load, &part.key, error)))
+        .collect()
+}

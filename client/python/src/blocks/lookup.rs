@@ -1,0 +1,141 @@
+//! Finds complete blocks, pins them and keeps them locked.
+
+use super::{
+    guard::{Guard, Path},
+    layout::{MANIFEST_BYTES, Manifest},
+    locks::{Locks, Pinned},
+    outcome::Outcome,
+};
+use crate::{
+    failure::{Failure, Kind},
+    pin::RenewedPin,
+};
+use parking_lot::Mutex;
+use quarry_client::{Key, Namespace};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
+use tokio::{
+    sync::{Semaphore, SemaphorePermit},
+    time::{Instant, sleep, timeout},
+};
+use tokio_util::task::AbortOnDropHandle;
+
+/// How long the pins of a crashed engine keep their memory.
+const PIN_TTL: Duration = Duration::from_secs(30);
+/// A shard grants a client 128 pins, and each lookup takes its own. These limits keep many small lookups below that.
+const CONCURRENT_MAX: usize = 16;
+const SPARSE_PINS_MAX: usize = 16;
+/// A pin is sparse if fewer of its parts are locked.
+const DENSE_PARTS: usize = 128;
+
+pub(super) struct Finder {
+    namespace: Namespace,
+    guard: Arc<Guard>,
+    pub(super) locks: Arc<Mutex<Locks>>,
+    budget: Duration,
+    lock_ttl: Duration,
+    running: Semaphore,
+    lookups: AtomicUsize,
+    _expiry: AbortOnDropHandle<()>,
+}
+
+impl Finder {
+    pub(super) fn new(namespace: Namespace, guard: Arc<Guard>, budget: Duration, lock_ttl: Duration) -> Self {
+        let locks = Arc::default();
+        let expiry = AbortOnDropHandle::new(tokio::spawn(expire(Arc::clone(&locks), lock_ttl / 8)));
+        let (running, lookups) = (Semaphore::new(CONCURRENT_MAX), AtomicUsize::new(0));
+        Self { namespace, guard, locks, budget, lock_ttl, running, lookups, _expiry: expiry }
+    }
+
+    /// Locks the blocks that exist.
+    pub(super) async fn lookup(&self, heads: Vec<Key>) -> Outcome {
+        let mut outcome = Outcome::misses(heads.len());
+        let found = self.find(&heads, &mut outcome).await;
+        let (mut locks, expires) = (self.locks.lock(), Instant::now() + self.lock_ttl);
+        for ((head, block), ok) in heads.into_iter().zip(found).zip(&mut outcome.ok) {
+            if let Some(block) = block {
+                locks.lock(head, block, expires);
+                *ok = true;
+            }
+        }
+        outcome
+    }
+
+    /// Pins the blocks that exist, within one budget. Returns one entry per head, and records errors in `outcome`.
+    pub(super) async fn find(&self, heads: &[Key], outcome: &mut Outcome) -> Vec<Option<Pinned>> {
+        let mut found = vec![None; heads.len()];
+        if !heads.is_empty() {
+            let step = async {
+                let _turn = self.turn().await?;
+                let (pinned, ()) = tokio::join!(self.pin_blocks(heads, &mut found, outcome), self.merge_pins());
+                pinned.map_err(|failure| self.guard.report(Path::Lookup, &heads[0], failure))
+            };
+            let result = self.guard.run(Path::Lookup, 0, Box::pin(step)).await.flatten();
+            outcome.check(result);
+        }
+        found
+    }
+
+    /// Waits at most half the budget, so that a backlog in this process does not look like an outage.
+    async fn turn(&self) -> Result<SemaphorePermit<'_>, Failure> {
+        let turn = timeout(self.budget / 2, self.running.acquire()).await;
+        let turn = turn.map_err(|_| Failure::new(Kind::Deadline, "too many lookups are waiting"))?;
+        Ok(turn.expect("the semaphore is never closed"))
+    }
+
+    async fn pin_blocks(
+        &self,
+        heads: &[Key],
+        found: &mut [Option<Pinned>],
+        outcome: &mut Outcome,
+    ) -> Result<(), Failure> {
+        let pin = RenewedPin::new(&self.namespace, heads, PIN_TTL).await?;
+        let mut manifests = Vec::new();
+        for (index, head) in heads.iter().enumerate() {
+            match pin.payload_bytes(head) {
+                None => {}
+                Some(MANIFEST_BYTES) => manifests.push((index, head.clone())),
+                Some(_) => found[index] = Some(Pinned { pin: Arc::clone(&pin), parts: [head.clone()].into() }),
+            }
+        }
+        let keys: Vec<Key> = manifests.iter().map(|(_, head)| head.clone()).collect();
+        let mut blocks = Vec::new();
+        for ((index, head), read) in manifests.into_iter().zip(pin.get_many(&keys).await) {
+            let value = outcome.check(read.map_err(|error| self.guard.report(Path::Load, &head, error))).flatten();
+            blocks.extend(value.and_then(|it| Manifest::decode(&it.bytes)).map(|it| (index, it.part_keys())));
+        }
+        let keys: Vec<Key> = blocks.iter().flat_map(|(_, parts)| parts.clone()).collect();
+        let pin = RenewedPin::new(&self.namespace, &keys, PIN_TTL).await?;
+        for (index, parts) in blocks {
+            if parts.iter().all(|part| pin.version(part).is_some()) {
+                found[index] = Some(Pinned { pin: Arc::clone(&pin), parts: parts.into() });
+            }
+        }
+        Ok(())
+    }
+
+    /// Replaces many sparse pins by one. After a failure the blocks keep their old pins.
+    async fn merge_pins(&self) {
+        if !self.lookups.fetch_add(1, Ordering::Relaxed).is_multiple_of(SPARSE_PINS_MAX) {
+            return;
+        }
+        let sparse = self.locks.lock().sparse_pins(DENSE_PARTS);
+        if sparse.len() >= SPARSE_PINS_MAX
+            && let Ok(pin) = RenewedPin::new(&self.namespace, &sparse.concat(), PIN_TTL).await
+        {
+            self.locks.lock().move_to(&pin);
+        }
+    }
+}
+
+async fn expire(locks: Arc<Mutex<Locks>>, interval: Duration) {
+    loop {
+        sleep(interval).await;
+        locks.lock().expire(Instant::now());
+    }
+}

@@ -1,0 +1,100 @@
+//! Connections and namespace management.
+
+use crate::{
+    arguments::{Settings, number},
+    call::Call,
+    connection::{Connection, close},
+    failure::{Failure, Kind},
+    memory::Exported,
+    namespace::Namespace,
+    process::ProcessLocal,
+};
+use pyo3::prelude::*;
+use quarry_client::{Class, NamespaceError, NamespaceSpec};
+use std::sync::Arc;
+
+#[pyfunction]
+pub(crate) fn connect(settings: Settings) -> PyResult<Call> {
+    let (cluster, options) = settings.load()?;
+    Call::new(None, async move {
+        let client = Box::pin(quarry_client::Client::connect(cluster, options)).await?;
+        Ok(Client(ProcessLocal::new(Connection { client, registry: Arc::default() })))
+    })
+}
+
+#[pyclass(frozen, module = "quarry_store._native")]
+pub(crate) struct Client(ProcessLocal<Connection>);
+
+#[pymethods]
+impl Client {
+    fn namespace(&self, name: String, timeout: Option<f64>) -> PyResult<Call> {
+        let connection = self.0.get()?.clone();
+        Call::new(timeout, async move { Ok(Namespace::new(connection.client.namespace(&name).await?, connection)) })
+    }
+
+    fn create_namespace(&self, spec: Spec, exist_ok: bool, timeout: Option<f64>) -> PyResult<Call> {
+        let (connection, spec) = (self.0.get()?.clone(), NamespaceSpec::try_from(spec)?);
+        Call::new(timeout, async move {
+            let namespace = match connection.client.create_namespace(spec.clone()).await {
+                Err(NamespaceError::Exists { .. }) if exist_ok => connection.client.namespace(&spec.name).await?,
+                created => created?,
+            };
+            // A caller that asks for durable values must not get a cache.
+            if namespace.info().class != spec.class {
+                let message = format!("the namespace {:?} exists with the other class", spec.name);
+                return Err(Failure::new(Kind::AlreadyExists, message));
+            }
+            Ok(Namespace::new(namespace, connection))
+        })
+    }
+
+    fn namespaces(&self, timeout: Option<f64>) -> PyResult<Call> {
+        let client = self.0.get()?.client.clone();
+        Call::new(
+            timeout,
+            async move { Ok(Vec::from_iter(client.list_namespaces().await?.into_iter().map(|it| it.name))) },
+        )
+    }
+
+    fn register(&self, buffer: &Bound<'_, PyAny>) -> PyResult<()> {
+        self.0.get()?.registry.add(Exported::writable(buffer)?);
+        Ok(())
+    }
+
+    /// Does nothing in a forked child.
+    fn close(&self) -> PyResult<Call> {
+        let connection = self.0.get().ok().cloned();
+        Call::new(None, async move {
+            if let Some(Connection { client, registry }) = connection {
+                close(client).await;
+                registry.clear();
+            }
+            Ok(())
+        })
+    }
+}
+
+/// The settings of a new namespace, from a dictionary.
+#[derive(FromPyObject)]
+#[pyo3(from_item_all)]
+struct Spec {
+    name: String,
+    durable: bool,
+    copies: i128,
+    least: Option<i128>,
+    quota_bytes: Option<i128>,
+}
+
+impl TryFrom<Spec> for NamespaceSpec {
+    type Error = Failure;
+
+    fn try_from(spec: Spec) -> Result<Self, Failure> {
+        Ok(Self {
+            name: spec.name,
+            class: if spec.durable { Class::Durable } else { Class::Cache },
+            copies: number("copies", spec.copies)?,
+            least: spec.least.map(|it| number("least", it)).transpose()?,
+            quota_bytes: spec.quota_bytes.map(|it| number("quota_bytes", it)).transpose()?,
+        })
+    }
+}

@@ -1,0 +1,191 @@
+//! Maps the client's errors to the exceptions in `quarry_store.errors`.
+
+use pyo3::{IntoPyObjectExt as _, prelude::*};
+use quarry_client::{CallError, ConnectError, DeleteError, GetError, NamespaceError, PinError, PutError, Refusal};
+
+/// An exception class. Its Python name is the variant's name followed by `Error`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Kind {
+    AlreadyExists,
+    Closed,
+    Configuration,
+    Conflict,
+    Deadline,
+    Indeterminate,
+    Integrity,
+    InvalidArgument,
+    Lost,
+    NamespaceNotFound,
+    NoSpace,
+    PinExpired,
+    Refused,
+    Unavailable,
+}
+
+/// An exception that can be created without the GIL.
+#[derive(Clone, Debug)]
+pub(crate) struct Failure {
+    pub(crate) kind: Kind,
+    pub(crate) message: String,
+    pub(crate) retryable: bool,
+}
+
+impl Failure {
+    pub(crate) fn new(kind: Kind, message: impl ToString) -> Self {
+        let retryable = matches!(kind, Kind::Deadline | Kind::Indeterminate | Kind::Unavailable);
+        Self { kind, message: message.to_string(), retryable }
+    }
+
+    pub(crate) fn invalid(message: impl ToString) -> Self {
+        Self::new(Kind::InvalidArgument, message)
+    }
+
+    pub(crate) fn transient(kind: Kind, message: impl ToString) -> Self {
+        Self { retryable: true, ..Self::new(kind, message) }
+    }
+}
+
+impl<'py> IntoPyObject<'py> for Failure {
+    type Target = PyAny;
+    type Output = Bound<'py, PyAny>;
+    type Error = PyErr;
+
+    fn into_pyobject(self, py: Python<'py>) -> PyResult<Self::Output> {
+        let class = py.import("quarry_store.errors")?.getattr(format!("{:?}Error", self.kind))?;
+        let error = class.call1((self.message,))?;
+        error.setattr("retryable", self.retryable)?;
+        Ok(error)
+    }
+}
+
+impl From<Failure> for PyErr {
+    fn from(failure: Failure) -> Self {
+        Python::attach(|py| failure.into_pyobject(py).map_or_else(|error| error, Self::from_value))
+    }
+}
+
+/// One result of a batch. Python receives the value or an exception object.
+pub(crate) struct Item<T>(Result<T, Failure>);
+
+/// Converts the results of a batch.
+pub(crate) fn items<T, U>(
+    results: impl IntoIterator<Item = Result<T, impl Into<Failure>>>,
+    convert: impl Fn(T) -> U,
+) -> Vec<Item<U>> {
+    results.into_iter().map(|result| Item(result.map(&convert).map_err(Into::into))).collect()
+}
+
+impl<'py, T: IntoPyObject<'py>> IntoPyObject<'py> for Item<T> {
+    type Target = PyAny;
+    type Output = Bound<'py, PyAny>;
+    type Error = PyErr;
+
+    fn into_pyobject(self, py: Python<'py>) -> PyResult<Self::Output> {
+        self.0.map_or_else(|failure| failure.into_pyobject(py), |value| value.into_bound_py_any(py))
+    }
+}
+
+impl From<CallError> for Failure {
+    fn from(error: CallError) -> Self {
+        let kind = match &error {
+            CallError::Unreachable { .. } | CallError::Deadline { .. } => Kind::Deadline,
+            CallError::Indeterminate { .. } => Kind::Indeterminate,
+            CallError::Untrusted { .. } => Kind::Integrity,
+            CallError::UnknownNamespace { .. } => Kind::NamespaceNotFound,
+            CallError::Closed => Kind::Closed,
+            CallError::Refused(refusal) => match **refusal {
+                Refusal::NotLeader(_)
+                | Refusal::NotReady(_)
+                | Refusal::TooManyRequests(_)
+                | Refusal::TooFewNodes(_) => Kind::Unavailable,
+                Refusal::Indeterminate(_) => Kind::Indeterminate,
+                Refusal::UnknownNamespace(_) => Kind::NamespaceNotFound,
+                Refusal::NoSpace(_) => Kind::NoSpace,
+                _ => Kind::Refused,
+            },
+            _ => Kind::Refused,
+        };
+        Self::new(kind, error)
+    }
+}
+
+impl From<ConnectError> for Failure {
+    fn from(error: ConnectError) -> Self {
+        match error {
+            ConnectError::Call(call) => call.into(),
+            ConnectError::Option { .. } => Self::invalid(error),
+            _ => Self::new(Kind::Configuration, error),
+        }
+    }
+}
+
+impl From<NamespaceError> for Failure {
+    fn from(error: NamespaceError) -> Self {
+        match error {
+            NamespaceError::Call(call) => call.into(),
+            NamespaceError::Exists { .. } => Self::new(Kind::AlreadyExists, error),
+            _ => Self::invalid(error),
+        }
+    }
+}
+
+impl From<PutError> for Failure {
+    fn from(error: PutError) -> Self {
+        let kind = match error {
+            PutError::Call(call) => return call.into(),
+            PutError::StaleVersion { .. } => return Self::transient(Kind::Conflict, error),
+            PutError::NoSpace { retry_after: Some(_), .. } => return Self::transient(Kind::NoSpace, error),
+            PutError::NoSpace { .. } => Kind::NoSpace,
+            PutError::Exists { .. } => Kind::AlreadyExists,
+            PutError::CompareFailed { .. } => Kind::Conflict,
+            PutError::Indeterminate { .. } => Kind::Indeterminate,
+            PutError::TooFewHolders { .. } => Kind::Unavailable,
+            PutError::Deadline { .. } => Kind::Deadline,
+            PutError::ClockAhead { .. } | PutError::Fabric(_) => Kind::Configuration,
+            PutError::InvalidKey(_) | PutError::TooLarge { .. } | PutError::InvalidOption { .. } => {
+                Kind::InvalidArgument
+            }
+            _ => Kind::Refused,
+        };
+        Self::new(kind, error)
+    }
+}
+
+impl From<GetError> for Failure {
+    fn from(error: GetError) -> Self {
+        let kind = match error {
+            GetError::Call(call) => return call.into(),
+            GetError::InvalidKey(_) | GetError::BufferTooSmall { .. } => Kind::InvalidArgument,
+            GetError::Corrupt { .. } => Kind::Integrity,
+            GetError::Unreachable { .. } | GetError::NotResident | GetError::Waiting { .. } => Kind::Unavailable,
+            GetError::PinOver => Kind::PinExpired,
+            GetError::Deadline { .. } => Kind::Deadline,
+            GetError::Fabric(_) => Kind::Configuration,
+            GetError::Lost { .. } => Kind::Lost,
+            _ => Kind::Refused,
+        };
+        Self::new(kind, error)
+    }
+}
+
+impl From<PinError> for Failure {
+    fn from(error: PinError) -> Self {
+        match error {
+            PinError::Call(call) => call.into(),
+            PinError::TooMany { .. } | PinError::NotResident { .. } => Self::transient(Kind::NoSpace, error),
+            PinError::Over => Self::new(Kind::PinExpired, error),
+            _ => Self::invalid(error),
+        }
+    }
+}
+
+impl From<DeleteError> for Failure {
+    fn from(error: DeleteError) -> Self {
+        match error {
+            DeleteError::Call(call) => call.into(),
+            DeleteError::CompareFailed { .. } => Self::new(Kind::Conflict, error),
+            DeleteError::Indeterminate { .. } => Self::new(Kind::Indeterminate, error),
+            _ => Self::invalid(error),
+        }
+    }
+}

@@ -1,0 +1,40 @@
+//! `quarry_store._native`: the Rust client as a Python module. The package `quarry_store` wraps it in the public API.
+//!
+//! Every operation returns a `Call`, which Python either waits for or submits to a `Queue`. Only Python's own threads
+//! take the GIL, so a busy or exiting interpreter cannot stall a transfer.
+//!
+//! | layer | modules |
+//! | --- | --- |
+//! | operations | `client`, `namespace`, `pin`, and `blocks` for inference engines |
+//! | execution | `connection`, `call`, `queue`, `process` |
+//! | data | `memory`, `loans`, `value`, `arguments`, `failure` |
+#![expect(unsafe_code, reason = "the module shares memory with Python")]
+
+mod arguments;
+mod blocks;
+mod call;
+mod client;
+mod connection;
+mod failure;
+mod loans;
+mod memory;
+mod namespace;
+mod pin;
+mod process;
+mod queue;
+mod value;
+
+#[pyo3::pymodule]
+mod _native {
+    #[pymodule_export]
+    use crate::{
+        blocks::{Blocks, open_blocks},
+        call::Call,
+        client::{Client, connect},
+        memory::RawMemory,
+        namespace::Namespace,
+        pin::Pin,
+        queue::Queue,
+        value::Value,
+    };
+}

@@ -1,0 +1,136 @@
+//! Lends Python's memory to the client, and takes it back from a cancelled call.
+
+use crate::{failure::Failure, memory::Exported};
+use bytes::Bytes;
+use parking_lot::Mutex;
+use quarry_client::{Buffer, Buffers, Client};
+use quarry_fabric::Pool;
+use std::{
+    ops::Range,
+    sync::{Arc, Weak},
+    thread,
+    time::{Duration, Instant},
+};
+
+/// How long the reads of a cancelled call may take to complete. Aborting them makes other reads retry.
+const READ_GRACE: Duration = Duration::from_millis(20);
+/// How long an aborted task may take to finish copying a value.
+const COPY_GRACE: Duration = Duration::from_secs(1);
+
+/// Memory that is registered once instead of for each read.
+#[derive(Default)]
+pub(crate) struct Registry(Mutex<Vec<Region>>);
+
+struct Region {
+    addresses: Range<usize>,
+    pool: Arc<Pool>,
+    /// Set by the first read, because an engine may add memory before its client has connected.
+    registration: Option<Buffers>,
+}
+
+impl Region {
+    fn contains(&self, addresses: &Range<usize>) -> bool {
+        self.addresses.start <= addresses.start && addresses.end <= self.addresses.end
+    }
+}
+
+impl Registry {
+    pub(crate) fn add(&self, memory: Exported) {
+        let (addresses, mut regions) = (memory.addresses(), self.0.lock());
+        if !regions.iter().any(|region| region.contains(&addresses)) {
+            regions.extend(memory.into_pool().map(|pool| Region { addresses, pool, registration: None }));
+        }
+    }
+
+    pub(crate) fn clear(&self) {
+        self.0.lock().clear();
+    }
+
+    /// The pool that contains `addresses`, and their offset in it.
+    fn find(&self, client: &Client, addresses: &Range<usize>) -> Option<(Arc<Pool>, usize)> {
+        let mut regions = self.0.lock();
+        let region = regions.iter_mut().find(|region| region.contains(addresses))?;
+        region.registration.get_or_insert_with(|| client.register(Arc::clone(&region.pool)));
+        Some((Arc::clone(&region.pool), addresses.start - region.addresses.start))
+    }
+}
+
+/// The memory that one call has lent. Clones share the list, which keeps no memory alive.
+#[derive(Clone, Default)]
+pub(crate) struct Loans(Arc<Mutex<Lent>>);
+
+#[derive(Default)]
+struct Lent {
+    /// Each source holds a clone.
+    sources: Arc<()>,
+    targets: Vec<(Weak<Pool>, Range<usize>)>,
+    reader: Option<Client>,
+}
+
+struct Source {
+    memory: Exported,
+    _loan: Arc<()>,
+}
+
+impl AsRef<[u8]> for Source {
+    fn as_ref(&self) -> &[u8] {
+        self.memory.as_ref()
+    }
+}
+
+impl Loans {
+    /// Lends `memory` to a put.
+    pub(crate) fn source(&self, memory: Exported) -> Bytes {
+        Bytes::from_owner(Source { memory, _loan: Arc::clone(&self.0.lock().sources) })
+    }
+
+    /// Lends `memory` to a get.
+    pub(crate) fn target(&self, client: &Client, registry: &Registry, memory: Exported) -> Result<Buffer, Failure> {
+        let length = memory.len();
+        let found = registry.find(client, &memory.addresses()).or_else(|| Some((memory.into_pool()?, 0)));
+        let (pool, start) = found.ok_or_else(|| Failure::invalid("the buffer is empty"))?;
+        let range = start..start + length;
+        let span =
+            pool.take_range(range.clone()).ok_or_else(|| Failure::invalid("another read is using the buffer"))?;
+        let mut lent = self.0.lock();
+        lent.targets.push((Arc::downgrade(&pool), range));
+        lent.reader.get_or_insert_with(|| client.clone());
+        Ok(span.into())
+    }
+
+    /// Blocks until the client no longer accesses the memory. The call's future must have been dropped.
+    pub(crate) fn reclaim(&self) {
+        let lent = self.0.lock();
+        poll_for(COPY_GRACE, || Arc::strong_count(&lent.sources) == 1);
+        let is_free = |(pool, range): &(Weak<Pool>, Range<usize>)| {
+            pool.upgrade().is_none_or(|pool| pool.take_range(range.clone()).is_some())
+        };
+        if let Some(client) = &lent.reader
+            && !poll_for(READ_GRACE, || lent.targets.iter().all(is_free))
+        {
+            client.abort_reads();
+        }
+    }
+}
+
+/// Refuses overlapping targets: one read would overwrite bytes that another has verified.
+pub(crate) fn check_disjoint<'a>(targets: impl IntoIterator<Item = &'a Exported>) -> Result<(), Failure> {
+    let mut ranges: Vec<_> = targets.into_iter().map(Exported::addresses).filter(|it| !it.is_empty()).collect();
+    ranges.sort_unstable_by_key(|range| range.start);
+    if ranges.windows(2).any(|pair| pair[1].start < pair[0].end) {
+        return Err(Failure::invalid("the buffers of one call must not overlap"));
+    }
+    Ok(())
+}
+
+#[expect(clippy::disallowed_methods, reason = "it runs on a Python thread, also while the runtime is busy")]
+fn poll_for(timeout: Duration, is_done: impl Fn() -> bool) -> bool {
+    let deadline = Instant::now() + timeout;
+    while !is_done() {
+        if Instant::now() >= deadline {
+            return false;
+        }
+        thread::sleep(Duration::from_micros(200));
+    }
+    true
+}

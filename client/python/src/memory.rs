@@ -1,0 +1,122 @@
+//! Python's buffer protocol in both directions.
+//!
+//! As with `socket.recv_into`, the Python caller must not touch a buffer until the call that uses it has ended.
+
+use crate::failure::Failure;
+use pyo3::{buffer::PyUntypedBuffer, ffi, intern, prelude::*, types::PyMemoryView};
+use quarry_fabric::Pool;
+use std::{
+    ffi::c_int,
+    ops::Range,
+    ptr::{self, NonNull},
+    sync::Arc,
+};
+
+/// Contiguous bytes of a Python object, of any item type. The object cannot be freed or resized meanwhile.
+#[derive(Clone)]
+pub(crate) struct Exported {
+    addresses: Range<usize>,
+    is_writable: bool,
+    /// A private memoryview holds the export. Unlike a `PyBuffer`, it can be dropped without the GIL.
+    _view: Arc<Py<PyMemoryView>>,
+}
+
+impl Exported {
+    pub(crate) fn readable(object: &Bound<'_, PyAny>) -> PyResult<Self> {
+        let mut view = PyMemoryView::from(object)?;
+        // PyO3 refuses buffers without a shape, such as numpy's scalars.
+        if !view.getattr(intern!(object.py(), "ndim"))?.is_truthy()? {
+            view = view.call_method1("cast", ("B",))?.cast_into()?;
+        }
+        let buffer = PyUntypedBuffer::get(&view)?;
+        if !buffer.is_c_contiguous() {
+            return Err(Failure::invalid("the buffer must be C-contiguous").into());
+        }
+        let start = buffer.buf_ptr().expose_provenance();
+        let addresses = start..start + buffer.len_bytes();
+        Ok(Self { addresses, is_writable: !buffer.readonly(), _view: Arc::new(view.unbind()) })
+    }
+
+    pub(crate) fn writable(object: &Bound<'_, PyAny>) -> PyResult<Self> {
+        let exported = Self::readable(object)?;
+        if !exported.is_writable {
+            return Err(Failure::invalid("the buffer is read-only: use a bytearray, an array or a tensor").into());
+        }
+        Ok(exported)
+    }
+
+    pub(crate) fn addresses(&self) -> Range<usize> {
+        self.addresses.clone()
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.addresses.len()
+    }
+
+    /// Consecutive parts of at most `bytes`.
+    pub(crate) fn chunks(&self, bytes: usize) -> impl Iterator<Item = Self> {
+        let chunk = move |start: usize| start..self.addresses.end.min(start + bytes);
+        self.addresses().step_by(bytes).map(move |start| Self { addresses: chunk(start), ..self.clone() })
+    }
+
+    /// The bytes as a target of reads; `None` if they are empty or read-only.
+    pub(crate) fn into_pool(self) -> Option<Arc<Pool>> {
+        let bytes = self.bytes().filter(|_| self.is_writable)?;
+        // SAFETY: `self` keeps the writable export alive, and the Python caller leaves lent bytes alone.
+        Some(unsafe { Pool::borrow(bytes, self) })
+    }
+
+    fn bytes(&self) -> Option<NonNull<[u8]>> {
+        let start = NonNull::new(ptr::with_exposed_provenance_mut(self.addresses.start))?;
+        (self.len() > 0).then(|| NonNull::slice_from_raw_parts(start, self.len()))
+    }
+}
+
+impl AsRef<[u8]> for Exported {
+    fn as_ref(&self) -> &[u8] {
+        // SAFETY: `self` keeps the export alive, and the Python caller does not change lent bytes.
+        self.bytes().map_or(&[], |bytes| unsafe { bytes.as_ref() })
+    }
+}
+
+/// A writable buffer at an address, for tensors and engine pools, which lack the buffer protocol.
+#[pyclass(frozen, module = "quarry_store._native")]
+pub(crate) struct RawMemory {
+    address: usize,
+    size: usize,
+    _owner: Py<PyAny>,
+}
+
+#[pymethods]
+impl RawMemory {
+    #[new]
+    fn new(address: usize, size: usize, owner: Py<PyAny>) -> Self {
+        Self { address, size, _owner: owner }
+    }
+
+    unsafe fn __getbuffer__(this: Bound<'_, Self>, view: *mut ffi::Py_buffer, flags: c_int) -> PyResult<()> {
+        let Self { address, size, .. } = *this.get();
+        let bytes = ptr::slice_from_raw_parts_mut(ptr::with_exposed_provenance_mut(address), size);
+        // SAFETY: Python passes a valid view. The creator of `this` guarantees that its owner keeps the bytes alive.
+        unsafe { export(this.as_any(), bytes, true, view, flags) }
+    }
+}
+
+/// Fills `view` with `bytes` and a reference to `owner`.
+///
+/// # Safety
+/// `view` is the argument of `__getbuffer__`, and `bytes` stays valid as long as `owner`.
+pub(crate) unsafe fn export(
+    owner: &Bound<'_, PyAny>,
+    bytes: *mut [u8],
+    is_writable: bool,
+    view: *mut ffi::Py_buffer,
+    flags: c_int,
+) -> PyResult<()> {
+    let (length, readonly) = (bytes.len().try_into()?, c_int::from(!is_writable));
+    // SAFETY: the caller guarantees both pointers.
+    match unsafe { ffi::PyBuffer_FillInfo(view, owner.as_ptr(), bytes.cast(), length, readonly, flags) } {
+        0 => Ok(()),
+        _ => Err(PyErr::fetch(owner.py())),
+    }
+}

@@ -1,0 +1,63 @@
+//! State that belongs to one process. A forked child inherits its parent's sockets but none of its threads.
+
+use crate::failure::{Failure, Kind};
+use parking_lot::Mutex;
+use pyo3::prelude::*;
+use std::{mem::ManuallyDrop, process, thread};
+use tokio::runtime::{Builder, Runtime};
+
+/// Limits the runtime's threads, because a host runs one engine process per GPU.
+const WORKERS_MAX: usize = 4;
+
+/// This process's runtime, started at the first call. The GIL keeps a fork from copying the lock while it is held.
+pub(crate) fn runtime(_gil: Python<'_>) -> PyResult<&'static Runtime> {
+    static RUNTIME: Mutex<Option<(u32, &Runtime)>> = Mutex::new(None);
+    let mut runtime = RUNTIME.lock();
+    match *runtime {
+        Some((owner, runtime)) if owner == process::id() => Ok(runtime),
+        _ => Ok(runtime.insert((process::id(), Box::leak(Box::new(start()?)))).1),
+    }
+}
+
+fn start() -> std::io::Result<Runtime> {
+    // Large values live in registered memory, and a child may read those that it inherits.
+    quarry_fabric::inherit_memory_on_fork();
+    let workers = thread::available_parallelism().map_or(1, |cores| cores.get() / 2).clamp(1, WORKERS_MAX);
+    Builder::new_multi_thread().worker_threads(workers).thread_name("quarry").enable_all().build()
+}
+
+/// A value that a forked child neither uses nor drops, because either would disturb the parent's connections.
+pub(crate) struct ProcessLocal<T> {
+    owner: u32,
+    value: ManuallyDrop<T>,
+}
+
+impl<T> ProcessLocal<T> {
+    pub(crate) fn new(value: T) -> Self {
+        Self { owner: process::id(), value: ManuallyDrop::new(value) }
+    }
+
+    pub(crate) fn get(&self) -> Result<&T, Failure> {
+        if self.owner != process::id() {
+            return Err(Failure::new(
+                Kind::Closed,
+                "the connection belongs to the parent process: connect after a fork",
+            ));
+        }
+        Ok(&self.value)
+    }
+
+    /// The value, also in a child. Only for reading plain memory.
+    pub(crate) fn inherited(&self) -> &T {
+        &self.value
+    }
+}
+
+impl<T> Drop for ProcessLocal<T> {
+    fn drop(&mut self) {
+        if self.owner == process::id() {
+            // SAFETY: the value is dropped only here.
+            unsafe { ManuallyDrop::drop(&mut self.value) }
+        }
+    }
+}

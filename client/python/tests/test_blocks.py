@@ -1,0 +1,210 @@
+"""The batch client of the engine adapters, and its promises."""
+
+import select
+import time
+from collections.abc import Iterator
+
+import pytest
+
+import quarry_store as qs
+from quarry_store import LocalCluster, Namespace
+from quarry_store.blocks import BlockClient, Job, Outcome, Queue
+from support import MIB, damage, eventually, frozen, nodes, payload, resident_bytes
+
+SKIPPED = "skipped until the cluster responds"
+
+
+@pytest.fixture
+def blocks(cluster: LocalCluster, namespace: Namespace) -> Iterator[BlockClient]:
+    with BlockClient(cluster.file, namespace.name, budget=60) as blocks:
+        yield blocks
+
+
+def hits(count: int) -> Outcome:
+    return Outcome([True] * count, None)
+
+
+def store(blocks: BlockClient, sizes: dict[str, int]) -> None:
+    data = [payload(key, size) for key, size in sizes.items()]
+    eventually(lambda: all(blocks.store(sizes, data).wait().ok))
+
+
+def load(blocks: BlockClient, sizes: dict[str, int]) -> Outcome:
+    """Loads blocks, and checks the bytes of those that are reported as loaded."""
+    buffers = [bytearray(size) for size in sizes.values()]
+    outcome = blocks.load(sizes, buffers).wait()
+    assert all(it == payload(key, len(it)) for key, it, ok in zip(sizes, buffers, outcome.ok, strict=True) if ok)
+    return outcome
+
+
+def concurrently(jobs: list[Job]) -> list[Outcome]:
+    queue, done = Queue[int](), {}
+    for number, job in enumerate(jobs):
+        queue.submit(job, number)
+    while len(done) < len(jobs):
+        assert queue.wait(120)
+        done.update(queue.drain())
+    return [done[number] for number in range(len(jobs))]
+
+
+def test_blocks_and_keys_may_exceed_the_limits_of_values(blocks: BlockClient) -> None:
+    sizes = {"": 1, "as long as a manifest": 23, "k" * 5000: 2 * MIB, "split": 2 * MIB + 1, "huge": 80 * MIB}
+    store(blocks, sizes)
+    assert blocks.lookup([*sizes, "missing"]).wait() == Outcome([True] * 5 + [False], None)
+    assert load(blocks, sizes) == hits(5)
+
+
+def test_the_stored_layout_never_changes(blocks: BlockClient, namespace: Namespace) -> None:
+    head = "kv1/ba7816bf8f01cfea414140de5dae2223"
+    assert blocks.store(["abc"], [[b"first", b"second"]]).wait() == hits(1)
+    manifest = bytes(namespace.get(head))
+    assert manifest[16:] == b"\2\0\0\0KVM"
+    assert namespace.get_many(f"kv1/{manifest[:16].hex()}/{part}" for part in (0, 1)) == [b"first", b"second"]
+
+
+def test_the_event_fd_signals_a_finished_job(blocks: BlockClient) -> None:
+    queue = Queue[str]()
+    assert not queue.wait(0)
+    queue.submit(blocks.store(["key"], [b"1"]), "tag")
+    assert select.select([queue], [], [], 60)[0]
+    assert (queue.drain(), queue.drain()) == ([("tag", hits(1))], [])
+
+
+def test_a_block_that_lost_a_part_is_a_miss_and_can_be_stored_again(blocks: BlockClient, namespace: Namespace) -> None:
+    sizes = {"key": 5 * MIB}
+    store(blocks, sizes)
+    store(blocks, sizes)
+    (part,) = (key for key in namespace.list() if key.endswith("/1"))
+    namespace.delete(part)
+    assert blocks.lookup(sizes).wait() == Outcome([False], None)
+    store(blocks, sizes)
+    assert load(blocks, sizes) == hits(1)
+
+
+def test_wrong_settings_are_refused_at_the_start(cluster: LocalCluster, namespace: Namespace) -> None:
+    config = {"cluster": cluster.file, "namespace": namespace.name, "budget": "0.5", "provider": None}
+    BlockClient.from_config(config).close()
+    for wrong, cause in [({"budget": "1s"}, "budget"), ({"budgit": 1}, "budgit"), ({"namespace": "nope"}, "nope")]:
+        with pytest.raises(qs.QuarryError, match=cause):
+            BlockClient.from_config(config | wrong)
+
+
+def test_a_store_in_trouble_never_stops_or_slows_a_request(
+    own_cluster: LocalCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    sizes = {"key": 4096}
+    # Without the budget, a job would wait for this timeout.
+    with BlockClient(own_cluster.file, timeout=3600) as blocks:
+        store(blocks, sizes)
+        with frozen(nodes(own_cluster)):
+            assert blocks.lookup(sizes).wait().ok == [False]
+            for _ in range(100):
+                for outcome in (blocks.lookup(sizes).wait(), load(blocks, sizes), blocks.store(["new"], [b"1"]).wait()):
+                    assert outcome.ok == [False]
+                    assert SKIPPED in str(outcome.error)
+        assert 1 <= len(caplog.records) < 5
+        eventually(lambda: load(blocks, sizes) == hits(1))
+
+
+def test_an_engine_starts_while_the_cluster_is_down(own_cluster: LocalCluster) -> None:
+    with frozen(nodes(own_cluster)):
+        blocks = BlockClient(own_cluster.file, timeout=1)
+        assert blocks.outage
+        assert blocks.store(["key"], [b"1"]).wait().ok == [False]
+    with blocks:
+        store(blocks, {"key": 1})
+
+
+@pytest.mark.parametrize("name", ["kv", "single"])
+def test_a_stalled_node_costs_at_most_the_budget_once(own_cluster: LocalCluster, name: str) -> None:
+    # Each size has its own slab, so both nodes serve reads. A failover takes 0.75 s, which exceeds this budget.
+    sizes = {str(number): int(1000 * 1.3**number) for number in range(24)}
+    with BlockClient(own_cluster.file, name, budget=0.7) as blocks:
+        store(blocks, sizes)
+        eventually(lambda: blocks.lookup(sizes).wait() == hits(24))
+        outcomes, end = [], time.monotonic() + 7
+        with frozen(nodes(own_cluster, "data")[:1]):
+            eventually(lambda: outcomes.append(load(blocks, sizes)) or time.monotonic() > end)
+        assert len([it for it in outcomes if it.error and SKIPPED not in str(it.error)]) == 1
+        assert all(outcomes[-1].ok) == (name == "kv")
+
+
+def test_a_hit_is_a_hit_despite_eviction_deletes_and_stalled_meta_nodes(own_cluster: LocalCluster) -> None:
+    sizes = {"small": 4096, "split": 5 * MIB}
+    with BlockClient(own_cluster.file, budget=30) as blocks, own_cluster.connect() as client:
+        store(blocks, sizes | {"unlocked": 100_000})
+        assert blocks.lookup(sizes).wait() == hits(2)
+        space = client.namespace("kv")
+        keys = list(space.list())
+        eventually(
+            lambda: space.put(str(time.monotonic_ns()), bytes(7 * MIB), timeout=60) and None in space.stat_many(keys)
+        )
+        space.delete_many(keys)
+        with frozen(nodes(own_cluster, "meta")):
+            assert load(blocks, sizes) == hits(2)
+        blocks.unlock(sizes)
+        assert load(blocks, sizes).ok == [False, False]
+
+
+def test_a_block_stays_locked_until_every_lookup_has_unlocked_it(blocks: BlockClient) -> None:
+    store(blocks, {"key": 1})
+    assert concurrently([blocks.lookup(["key"]) for _ in range(2)]) == [hits(1)] * 2
+    for locked in (1, 0, 0):
+        blocks.unlock(["key"])
+        assert blocks.locked == locked
+
+
+def test_altered_bytes_never_reach_an_engine(own_cluster: LocalCluster) -> None:
+    sizes = {"intact": 4096, "one copy": MIB, "both copies": 4096, "both copies of a part": 5 * MIB}
+    with BlockClient(own_cluster.file, budget=30) as blocks:
+        store(blocks, sizes)
+        assert blocks.lookup(sizes).wait() == hits(4)
+        for key, copies in [("one copy", 1), ("both copies", 2), ("both copies of a part", 2)]:
+            damage(nodes(own_cluster, "data")[:copies], payload(key, sizes[key])[-32:])
+        outcome = load(blocks, sizes)
+        assert outcome.ok == [True, True, False, False]
+        assert isinstance(outcome.error, qs.IntegrityError)
+        blocks.unlock(sizes)
+        eventually(lambda: store(blocks, sizes) or load(blocks, sizes) == hits(4))
+
+
+def test_a_block_of_another_size_never_reaches_an_engine(blocks: BlockClient) -> None:
+    store(blocks, {"key": 100})
+    assert [load(blocks, {"key": size}).ok for size in (99, 100, 101)] == [[False], [True], [False]]
+
+
+def test_a_block_never_mixes_the_bytes_of_two_writers(blocks: BlockClient) -> None:
+    jobs = [blocks.store(["key"], [[bytes([writer]) * 100] * 50]) for writer in range(8)]
+    assert concurrently(jobs) == [hits(1)] * 8
+    parts = [bytearray(100) for _ in range(50)]
+    assert blocks.load(["key"], [parts]).wait() == hits(1)
+    assert len(set(b"".join(parts))) == 1
+
+
+def test_complete_hits_are_never_shortened(blocks: BlockClient, namespace: Namespace) -> None:
+    # The keys exceed one call's limit of 4,096, and the lookups exceed the limit of 128 pins.
+    sizes = {str(number): 64 for number in range(5600)}
+    store(blocks, sizes)
+    keys = list(sizes)
+    assert blocks.lookup(keys[:5000]).wait() == hits(5000)
+    assert concurrently([blocks.lookup([key]) for key in keys[5000:]]) == [hits(1)] * 600
+    namespace.delete_many(namespace.list())
+    assert load(blocks, sizes) == hits(5600)
+
+
+def test_memory_has_a_bound(own_cluster: LocalCluster) -> None:
+    block = payload(1, 8 * MIB)
+    with BlockClient(own_cluster.file, budget=5) as blocks:
+        store(blocks, {"first": 8 * MIB})
+        before = resident_bytes()
+        with frozen(nodes(own_cluster, "data")):
+            outcomes = concurrently([blocks.store([str(number)], [block]) for number in range(3000)])
+        assert resident_bytes() - before < 256 * MIB
+        assert any("jobs are unfinished" in str(outcome.error) for outcome in outcomes)
+
+
+def test_a_lock_that_is_never_unlocked_expires(cluster: LocalCluster, namespace: Namespace) -> None:
+    with BlockClient(cluster.file, namespace.name, budget=30, lock_ttl=0.5) as blocks:
+        store(blocks, {"key": 1})
+        assert blocks.lookup(["key"]).wait() == hits(1)
+        eventually(lambda: blocks.locked == 0)

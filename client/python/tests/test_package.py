@@ -1,0 +1,42 @@
+"""The docs' examples and the type stubs."""
+
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import quarry_store
+from quarry_store import LocalCluster
+from support import ROOT, code_blocks, run_python
+
+
+def test_the_first_commands_print_a_stored_value() -> None:
+    _, _, script = shlex.split(code_blocks("docs/python.md", "sh")[0].splitlines()[2])
+    assert run_python(script) == "<Value b'hello', 5 bytes>\n"
+    assert run_python(*code_blocks("README.md", "python")) == "b'hello'\n"
+
+
+@pytest.mark.parametrize("page", ["docs/python.md", "docs/engines/README.md"])
+def test_the_examples_of_a_page_run_in_order(
+    page: str, own_cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("QUARRY_CLUSTER", str(own_cluster.file))
+    assert run_python("\n".join([*code_blocks(page, "python"), "print('end')"])) == "end\n"
+
+
+def test_the_manual_names_every_error() -> None:
+    manual = (ROOT / "docs/python.md").read_text()
+    assert [name for name in quarry_store.__all__ if name.endswith("Error") and f"`{name}`" not in manual] == []
+
+
+def test_the_package_imports_no_other_library() -> None:
+    assert run_python("import quarry_store.blocks, sys; print({'numpy', 'torch'} & set(sys.modules))") == "set()\n"
+
+
+def test_the_stubs_match_the_native_module(tmp_path: Path) -> None:
+    # The buffer protocol has a method only from Python 3.12 on.
+    (tmp_path / "allowed").write_text(r".*\.__buffer__")
+    stubtest = [sys.executable, "-m", "mypy.stubtest", "--allowlist=allowed", "--ignore-unused-allowlist"]
+    assert subprocess.run([*stubtest, "quarry_store._native"], cwd=tmp_path, check=False).returncode == 0

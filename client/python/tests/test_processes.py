@@ -1,0 +1,111 @@
+"""Timeouts, signals, forks, exits and local clusters."""
+
+import os
+import signal
+import threading
+from pathlib import Path
+
+import pytest
+
+import quarry_store as qs
+from quarry_store import LocalCluster, Namespace
+from support import eventually, frozen, nodes, run_python
+
+
+def test_a_timeout_or_ctrl_c_ends_a_stalled_call_while_other_threads_run(own_cluster: LocalCluster) -> None:
+    previous = signal.signal(signal.SIGINT, signal.default_int_handler)
+    with own_cluster.connect(timeout=3600) as client:
+        space = client.namespace("kv")
+        with frozen(nodes(own_cluster)):
+            for call in (
+                space.get,
+                space.exists,
+                space.stat,
+                space.delete,
+                lambda key, **it: space.put(key, b"", **it),
+            ):
+                with pytest.raises(qs.UnavailableError) as failed:
+                    call("key", timeout=0.1)
+                assert (failed.value.key, failed.value.retryable) == ("key", True)
+            with pytest.raises(TimeoutError):
+                space.get("key", timeout=0.1)
+            # The timer's thread needs the GIL.
+            threading.Timer(0.3, os.kill, (os.getpid(), signal.SIGINT)).start()
+            with pytest.raises(KeyboardInterrupt):
+                space.get("key")
+        space.put("after", b"1")
+        assert space.get("after") == b"1"
+    signal.signal(signal.SIGINT, previous)
+
+
+def test_a_forked_child_connects_anew_and_leaves_its_parent_intact() -> None:
+    script = """
+        import asyncio, os, sys
+        import quarry_store as qs
+
+        data = os.urandom(1 << 20)
+        with qs.up() as cluster, cluster.connect() as client:
+            space = client.create_namespace("kv")
+            space.put("parent", data)
+            value, pin = space.get("parent"), space.pin("parent")
+            for child in "abc":
+                if os.fork() == 0:
+                    assert value == data
+                    try:
+                        space.get("parent")
+                    except qs.ClosedError as error:
+                        print(error)
+                    own = cluster.connect().namespace("kv")
+                    own.put(child, own.get_many(["parent"] * 4)[0])
+                    asyncio.run(qs.connect_async(cluster.file))
+                    sys.exit()
+                assert os.wait()[1] == 0
+            assert space.get_many(["a", "b", "c"]) == [data] * 3 and pin.get("parent") == data
+            space.put("later", data)
+    """
+    assert run_python(script).count("connect after a fork") == 3
+
+
+def test_the_interpreter_exits_while_threads_are_in_calls(cluster: LocalCluster, namespace: Namespace) -> None:
+    script = """
+        import sys, threading
+        import quarry_store as qs
+
+        space, busy = qs.connect(sys.argv[1]).namespace(sys.argv[2]), threading.Event()
+        space.put("key", bytes(1 << 20))
+        def read():
+            while space.get_into("key", bytearray(1 << 20)):
+                busy.set()
+        for _ in range(4):
+            threading.Thread(target=read, daemon=True).start()
+        print(busy.wait())
+    """
+    assert run_python(script, cluster.file, namespace.name) == "True\n"
+
+
+def test_a_local_cluster_ends_with_its_process_and_reopens_with_its_durable_values(tmp_path: Path) -> None:
+    script = """
+        import os, sys
+        import quarry_store as qs
+
+        cluster = qs.up(sys.argv[1])
+        cluster.connect().create_namespace("saved", durable=True).put("key", b"kept")
+        print(*cluster.pids.values(), flush=True)
+        os._exit(0)
+    """
+    folder = tmp_path / "my cluster é"
+    pids = run_python(script, folder).split()
+    eventually(lambda: not any(Path("/proc", pid).exists() for pid in pids))
+    with qs.up(folder) as cluster, cluster.connect() as client:
+        assert client.namespace("saved").get("key") == b"kept"
+
+
+def test_a_temporary_cluster_leaves_nothing_behind(own_cluster: LocalCluster) -> None:
+    own_cluster.close()
+    assert not own_cluster.file.parent.exists()
+    assert not any(Path(f"/proc/{pid}").exists() for pid in nodes(own_cluster))
+
+
+def test_a_cluster_that_cannot_start_says_why() -> None:
+    with pytest.raises(qs.ConfigurationError, match="plenty"):
+        qs.up(memory="plenty")
