@@ -1,0 +1,276 @@
+"""The LMCache adapter, driven by LMCache's storage manager and configured from its docs page."""
+
+import json
+import os
+import select
+import shlex
+import zlib
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+os.environ["LMCACHE_TRACK_USAGE"] = "false"
+os.environ["DO_NOT_TRACK"] = "1"
+
+import pytest
+import torch
+from lmcache.v1.distributed.api import GroupedObjectKeys, MemoryLayoutDesc, ObjectKey, PrefetchHandle, PrefetchTaskSpec
+from lmcache.v1.distributed.config import parse_args
+from lmcache.v1.distributed.serde import AsyncSerdeProcessor, Deserializer, Serializer, register_serde_factory
+from lmcache.v1.distributed.storage_manager import StorageManager, l1_owners_of
+from lmcache.v1.memory_management import MemoryObj
+from lmcache.v1.platform import current_device_spec
+
+from quarry_store import LocalCluster, Namespace
+from quarry_store.errors import ConfigurationError
+from quarry_store.lmcache import QuarryL2Adapter
+from support import MIB, code_blocks, damage, eventually, frozen, nodes, payload
+
+
+def layout(*shape: int, dtype: torch.dtype = torch.bfloat16) -> MemoryLayoutDesc:
+    return MemoryLayoutDesc([torch.Size(shape)], [dtype])
+
+
+QWEN = layout(2, 24, 256, 128)  # 3 MiB: K and V, layers, tokens, width.
+SMALL = layout(2, 2, 256, 64)
+
+
+def row(count: int, shape: MemoryLayoutDesc = SMALL, **fields: Any) -> GroupedObjectKeys:
+    """The first chunks of a prompt, for one rank and object group."""
+    keys = [ObjectKey(payload(index, 32), **{"model_name": "qwen", "kv_rank": 0, **fields}) for index in range(count)]
+    return GroupedObjectKeys(keys, keys[0].object_group_id, shape)
+
+
+def content(key: ObjectKey, size: int) -> bytes:
+    """Small integers in bfloat16, which survive FP8 and compress."""
+    numbers = torch.frombuffer(bytearray(payload(key, size // 2)), dtype=torch.uint8) % 16
+    return numbers.to(torch.bfloat16).view(torch.uint8).numpy().tobytes()
+
+
+class Server:
+    """The storage half of an LMCache server."""
+
+    def __init__(self, *, l1_mib: int = 64, serde: dict[str, str] | None = None, **settings: object) -> None:
+        words = shlex.split(code_blocks("docs/engines/lmcache.md", "sh")[0])
+        *arguments, text = words[words.index("server") + 1 :]
+        adapter = json.loads(text)
+        adapter["adapter_params"] |= settings
+        adapter["serde"] = serde
+        config = parse_args([*arguments, json.dumps(adapter), "--l1-size-gb", str(l1_mib / 1024)])
+        memory = config.l1_manager_configs[0].memory_config
+        memory.init_size_in_bytes = 64 * MIB  # The command line takes only whole GiB.
+        memory.shm_name = ""  # Servers in one process would share the default name.
+        self.manager = StorageManager(config)
+        [(_, self.adapter)] = self.manager.l2_adapters()
+
+    def status(self, name: str) -> Any:
+        return self.adapter.report_status()[name]
+
+    def store(self, chunks: GroupedObjectKeys) -> bool:
+        """Writes to L1, and returns the result that the store controller gets from the adapter."""
+        objects = self.manager.reserve_write(chunks.keys, chunks.layout_desc)
+        for key, chunk in objects.items():
+            chunk.byte_array.cast("B")[:] = content(key, chunk.get_size())
+        results, pop = {}, self.adapter.pop_completed_store_tasks
+
+        def observe() -> object:
+            results.update(completed := pop())
+            return completed
+
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(self.adapter, "pop_completed_store_tasks", observe)
+            self.manager.finish_write(chunks.keys, l1_owners_of(objects))
+            [result] = eventually(lambda: results).values()
+        return result.is_successful()
+
+    def submit(self, *rows: GroupedObjectKeys) -> PrefetchHandle:
+        return self.manager.submit_prefetch_task(PrefetchTaskSpec(list(rows)))
+
+    def collect(self, handle: PrefetchHandle) -> list[int]:
+        """Checks the bytes of every hit, and returns the number of hits in each row."""
+        result = eventually(lambda: self.manager.query_prefetch_status(handle))
+        keys = list(result.l1_owners)
+        with self.manager.read_prefetched_results(keys) as objects:
+            for key, chunk in zip(keys, objects, strict=True):
+                assert bytes(chunk.byte_array) == content(key, chunk.get_size())
+        self.manager.finish_read_prefetched(keys)
+        hits = [cells.popcount() for cells in result.hit_cells]
+        assert sum(hits) == len(keys)
+        return hits
+
+    def fetch(self, *rows: GroupedObjectKeys) -> list[int]:
+        hits = self.collect(self.submit(*rows))
+        assert self.status("locked") == 0
+        return hits
+
+    def before_load(self, action: Callable[[], object]) -> None:
+        submit = self.adapter.submit_load_task
+
+        def delayed(*arguments: object) -> int:
+            action()
+            return submit(*arguments)
+
+        self.adapter.submit_load_task = delayed
+
+
+Start = Callable[..., Server]
+
+
+@pytest.fixture
+def start(cluster: LocalCluster, namespace: Namespace) -> Iterator[Start]:
+    with ExitStack() as cleanup:
+
+        def start(own: LocalCluster | None = None, **options: Any) -> Server:
+            place = {"cluster": str(own.file)} if own else {"cluster": str(cluster.file), "namespace": namespace.name}
+            server = Server(**{"budget": 60, **place, **options})
+            cleanup.callback(server.manager.close)
+            return server
+
+        yield start
+
+
+def test_a_second_server_loads_all_ranks_and_groups_of_a_hybrid_model(start: Start) -> None:
+    state = MemoryLayoutDesc([torch.Size([4, 3, 500]), torch.Size([4, 16, 64])], [torch.bfloat16, torch.float32])
+    ranks = [ObjectKey.ComputeKVRank(2, rank, 2, rank) for rank in range(2)]
+    rows = [row(3, QWEN, kv_rank=rank) for rank in ranks]
+    rows += [replace(row(3, state, kv_rank=rank, object_group_id=1), sliding_window_size=1) for rank in ranks]
+    assert all(map(start().store, rows))
+    assert start().fetch(*rows) == [3, 3, 1, 1]
+
+
+def test_chunks_of_another_model_rank_group_salt_or_layout_are_separate(start: Start) -> None:
+    writer, reader = start(), start()
+    half = row(1, layout(2, 2, 256, 64, dtype=torch.float16))
+    assert writer.store(row(1))
+    for fields in ({"model_name": "llama"}, {"kv_rank": 1}, {"object_group_id": 1}, {"cache_salt": "tenant"}):
+        assert reader.fetch(row(1, **fields)) == [0]
+    assert reader.fetch(half) == reader.fetch(row(1, layout(2, 4, 256, 32))) == [0]
+    assert start().store(half)
+    assert reader.fetch(half) == reader.fetch(row(1)) == [1]
+
+
+def test_a_long_hit_is_not_shortened(start: Start) -> None:
+    assert start().store(row(1500, layout(2, 1, 16, 64)))
+    assert start().fetch(row(1600, layout(2, 1, 16, 64))) == [1500]
+
+
+def test_concurrent_requests_all_end_and_leave_no_event_fd_signalled(start: Start) -> None:
+    # The prompts differ, because LMCache drops a hit that another request brought into L1 during the lookup.
+    chunks = row(160, layout(2, 1, 16, 64))
+    assert start().store(chunks)
+    reader = start()
+    handles = [reader.submit(replace(chunks, keys=chunks.keys[first::40])) for first in range(40)]
+    assert list(map(reader.collect, handles)) == [[4]] * 40
+    assert reader.status("locked") == 0
+    assert reader.store(row(1, model_name="llama"))
+    poll = select.poll()
+    for kind in ("store", "lookup_and_lock", "load"):
+        poll.register(getattr(reader.adapter, f"get_{kind}_event_fd")(), select.POLLIN)
+    eventually(lambda: not poll.poll(0))
+
+
+def test_hits_that_are_never_loaded_are_unlocked(start: Start) -> None:
+    prompt = row(4, QWEN)
+    assert start().store(replace(prompt, keys=prompt.keys[:1] + prompt.keys[2:]))
+    assert start().fetch(prompt) == [1]
+    assert start(l1_mib=2).fetch(prompt) == [0]
+
+
+def test_a_hit_survives_a_delete_between_lookup_and_load(start: Start, namespace: Namespace) -> None:
+    assert start().store(row(2, QWEN))
+    reader = start()
+    reader.before_load(lambda: namespace.delete_many(list(namespace.list())))
+    assert reader.fetch(row(2, QWEN)) == [2]
+    assert not list(namespace.list())
+
+
+def test_a_damaged_chunk_ends_the_hit(own_cluster: LocalCluster, start: Start) -> None:
+    assert start(own_cluster).store(row(3))
+    damage(nodes(own_cluster, "data"), content(row(3).keys[1], 128))
+    assert start(own_cluster).fetch(row(3)) == [1]
+
+
+def test_a_stalled_cluster_causes_misses_until_it_resumes(own_cluster: LocalCluster, start: Start) -> None:
+    assert start(own_cluster).store(row(2))
+    server = start(own_cluster, budget=1)
+    eventually(lambda: server.fetch(row(2)) == [2])
+    with frozen(nodes(own_cluster, "data")):
+        assert server.fetch(row(2)) == [0]
+        with frozen(nodes(own_cluster, "meta")):
+            assert server.fetch(row(2)) == [0]
+            assert not server.store(row(1, model_name="llama"))
+            assert server.fetch(row(1, model_name="llama")) == [1]
+            assert server.status("errors")
+            assert server.manager.report_status()["is_healthy"]
+    # The cluster may have declared the data nodes dead and dropped their values.
+    writer = start(own_cluster)
+    eventually(lambda: writer.manager.clear(force=True) or writer.store(row(2, model_name="gemma")))
+    eventually(lambda: server.fetch(row(2, model_name="gemma")) == [2])
+
+
+class Zlib(Serializer, Deserializer):
+    """A serde whose output is shorter than its estimate, in a buffer that was used before."""
+
+    def estimate_serialized_size(self, layout_desc: MemoryLayoutDesc) -> int:
+        return 3 * layout_desc.shapes[0].numel()
+
+    def serialize(self, src: MemoryObj, dst: MemoryObj, key: ObjectKey) -> int:
+        packed, buffer = zlib.compress(src.byte_array, 1), dst.byte_array.cast("B")
+        buffer[-15:] = b"another request"
+        buffer[: len(packed)] = packed
+        return len(packed)
+
+    def deserialize(self, src: MemoryObj, dst: MemoryObj, key: ObjectKey) -> None:
+        dst.byte_array.cast("B")[:] = zlib.decompress(src.byte_array)
+
+
+register_serde_factory("zlib", lambda _: AsyncSerdeProcessor(Zlib(), Zlib()))
+
+
+@pytest.mark.parametrize("kind", ["fp8", "aesgcm", "zlib"])
+def test_serialized_chunks_load_only_through_their_serde(
+    start: Start, namespace: Namespace, tmp_path: Path, kind: str
+) -> None:
+    (tmp_path / "key").write_bytes(payload("key", 32))
+    serde = {"type": kind, "master_key_path": str(tmp_path / "key")}
+    writer = start(serde=serde)
+    assert writer.fetch(row(3)) == [0]
+    assert writer.store(row(3))
+    assert start(serde=serde).fetch(row(3)) == [3]
+    assert start().fetch(row(3)) == [0]
+    assert not any(b"another request" in bytes(value) for value in namespace.get_many(list(namespace.list())))
+
+
+def test_a_serialized_chunk_of_unknown_layout_is_not_stored(start: Start, namespace: Namespace) -> None:
+    assert not start(serde={"type": "fp8"}).store(row(1))
+    assert not list(namespace.list())
+
+
+def test_chunks_load_into_memory_that_the_lazy_allocator_added(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert start().store(row(3, QWEN))
+    # LMCache turns the lazy allocator off without a GPU. It tolerates that pinning then fails.
+    monkeypatch.setattr(type(current_device_spec), "is_pin_supported", True)
+    reader = start(l1_mib=70)
+    # The allocator rounds up, so the chunks lie inside, across and beyond the end of the registered 70 MiB.
+    eventually(lambda: reader.manager.get_l1_usage()[1] == 128 * MIB)
+    assert reader.manager.reserve_write(row(1, model_name="filler").keys, layout(66, MIB // 2))
+    assert reader.fetch(row(3, QWEN)) == [3]
+
+
+def test_abandoned_lookups_leave_bounded_state(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quarry_store.lmcache._RESULTS_MAX", 4)
+    monkeypatch.setattr("quarry_store.lmcache._LAYOUTS_MAX", 4)
+    adapter = start().adapter
+    for model in range(10):
+        task = adapter.submit_lookup_and_lock_task(row(1, model_name=str(model)).keys, {0: SMALL})
+        eventually(lambda task=task: adapter.query_lookup_and_lock_result(-1) or task in adapter._lookups._results)
+    assert len(adapter._lookups._results) == len(adapter._names._layouts) == 4
+
+
+def test_a_wrong_setting_or_an_l1_without_host_memory_is_refused(start: Start, cluster: LocalCluster) -> None:
+    with pytest.raises(ConfigurationError, match="bugdet"):
+        start(bugdet=1)
+    with pytest.raises(ConfigurationError, match="GDS"):
+        QuarryL2Adapter({"cluster": str(cluster.file)})
