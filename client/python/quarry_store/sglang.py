@@ -1,0 +1,138 @@
+"""A storage backend for SGLang's HiCache. Each page of the host pool is one block.
+
+SGLang looks up, loads and stores on three worker threads, so each call waits for its job. It does not tell a backend
+when it abandons a hit, so the lock of a page that is never loaded ends after `lock_ttl`.
+"""
+
+import json
+from collections.abc import Mapping, Sequence
+from itertools import compress
+from typing import Any, NoReturn
+
+from sglang.srt.mem_cache.hicache_storage import HiCacheStorage, HiCacheStorageConfig, PoolName
+from sglang.srt.mem_cache.pool_host import HostKVCache
+from sglang.srt.mem_cache.pool_host.mha import AsymmetricMHATokenToKVPoolHost, MHATokenToKVPoolHost
+from sglang.srt.mem_cache.pool_host.mla import MLATokenToKVPoolHost
+from sglang.srt.runtime_context import get_model, get_serving, get_spec
+from torch import Tensor
+
+from .blocks import SETTINGS, BlockClient, memory_at
+from .errors import ConfigurationError
+
+__all__ = ["QuarryStorage"]
+
+# Other subclasses are refused, because some keep a part of each page, such as its scales, in further buffers.
+_POOL_TYPES = (MHATokenToKVPoolHost, AsymmetricMHATokenToKVPoolHost, MLATokenToKVPoolHost)
+
+
+class QuarryStorage(HiCacheStorage):
+    """The zero-copy interface of a `dynamic` backend, for models with one host pool."""
+
+    def __init__(self, config: HiCacheStorageConfig, _factory_arguments: object = None) -> None:
+        self._config = config
+        self.client = BlockClient.from_config(_settings(config.extra_config))
+
+    def register_mem_pool_host(self, mem_pool_host: HostKVCache) -> None:
+        if type(mem_pool_host) not in _POOL_TYPES:
+            self._refuse(f"the host pool type {type(mem_pool_host).__name__}")
+        if mem_pool_host.kv_buffer is None:
+            self._refuse("ranks without their own host memory (MLA host deduplication)")
+        if self._config.should_split_heads:
+            self._refuse("tp_lcm_size")
+        super().register_mem_pool_host(mem_pool_host)
+        self._prefix = _key_prefix(self._config, mem_pool_host)
+        for buffer in mem_pool_host.get_hybrid_pool_buffer():
+            self.client.register(buffer)
+
+    def register_mem_host_pool_v2(self, host_pool: HostKVCache, host_pool_name: str) -> None:
+        """SGLang announces every pool here, including the one that it has already registered."""
+        if host_pool_name != PoolName.KV:
+            self._refuse(f"models with a second host pool ({host_pool_name})")
+
+    def batch_exists(self, keys: Sequence[str], extra_info: object = None) -> int:
+        """Locks the pages before the first miss and returns their number."""
+        names = self._names(keys)
+        found = self.client.lookup(names).wait().ok
+        hits = [*found, False].index(False)
+        self.client.unlock(compress(names[hits:], found[hits:]))
+        return hits
+
+    def batch_get_v1(self, keys: Sequence[str], host_indices: Tensor, extra_info: object = None) -> list[bool]:
+        """Loads and unlocks pages. SGLang recomputes from the first page that fails."""
+        names = self._names(keys)
+        try:
+            return self.client.load(names, self._pages(host_indices)).wait().ok
+        finally:
+            self.client.unlock(names)
+
+    def batch_set_v1(self, keys: Sequence[str], host_indices: Tensor, extra_info: object = None) -> list[bool]:
+        return self.client.store(self._names(keys), self._pages(host_indices)).wait().ok
+
+    def exists(self, key: str) -> bool:
+        """Leaves no lock, because no load follows."""
+        found = self.batch_exists([key]) == 1
+        if found:
+            self.client.unlock(self._names([key]))
+        return found
+
+    def clear(self) -> NoReturn:
+        """SGLang reports this error as a failed request. The inherited method would report success."""
+        raise NotImplementedError("Quarry does not clear a shared namespace; change --weight-version instead")
+
+    def close(self) -> None:
+        self.client.close()
+
+    def _copying_call(self, *arguments: object, **options: object) -> NoReturn:
+        raise NotImplementedError("Quarry implements only the zero-copy interface")
+
+    # The base class requires these, but SGLang does not call them with `interface_v1`.
+    get = set = batch_get = batch_set = _copying_call
+
+    def _names(self, keys: Sequence[str]) -> list[str]:
+        return [self._prefix + key for key in keys]
+
+    def _pages(self, host_indices: Tensor) -> list[list[memoryview]]:
+        """Returns the buffers of each page. `host_indices` has one entry per token."""
+        pool = self.mem_pool_host
+        addresses, sizes = pool.get_page_buffer_meta(host_indices)
+        views = [memory_at(address, size, pool) for address, size in zip(addresses, sizes, strict=True)]
+        if not views:
+            return []
+        per_page = len(views) * pool.page_size // len(host_indices)
+        return [views[start : start + per_page] for start in range(0, len(views), per_page)]
+
+    def _refuse(self, feature: str) -> NoReturn:
+        # SGLang does not close a backend after every failed registration.
+        self.close()
+        raise ConfigurationError(f"the Quarry backend does not support {feature}")
+
+
+def _settings(extra_config: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Quarry's settings have their own object, because SGLang adds keys to the outer one."""
+    if not extra_config.get("interface_v1"):
+        raise ConfigurationError('the Quarry backend needs "interface_v1": 1 in its extra config')
+    settings = extra_config.get("quarry", {})
+    if not isinstance(settings, Mapping) or SETTINGS.keys() & extra_config.keys():
+        raise ConfigurationError('Quarry settings belong in an object under "quarry" in the extra config')
+    return settings
+
+
+def _key_prefix(config: HiCacheStorageConfig, pool: HostKVCache) -> str:
+    """Names what determines a page's bytes. SGLang's page hash adds the tokens, the LoRA ID and the cache salt."""
+    model = get_model()
+    return json.dumps(
+        {
+            "engine": "sglang",
+            # SGLang appends the KV dtype and the page format to `model_name`.
+            "model": [config.model_name, model.model_path, model.json_model_override_args],
+            "weights": [model.revision, get_serving().weight_version],
+            "precision": [model.dtype, model.quantization, model.quantization_param_path],
+            "draft": [get_spec().speculative_draft_model_path, get_spec().speculative_draft_model_revision],
+            "page": [type(pool).__name__, pool.layout, pool.page_size, pool.size_per_token],
+            "layers": [pool.start_layer, pool.layer_num],
+            # Only rank 0 stores replicated pages, and all ranks load them.
+            "tp": None if config.is_rank_replicated else [config.tp_rank, config.tp_size],
+            "pp": [config.pp_rank, config.pp_size],
+            "cp": [config.attn_cp_rank, config.attn_cp_size],
+        }
+    )
