@@ -25,6 +25,8 @@ OPERATIONS = ["put", "get", "get_into"]
 CASES = [(64 << 10, 1, 100), (64 << 10, 100, 1000), (1 << 20, 1, 100), (1 << 20, 100, 100)]
 WARM_UP_ROUNDS = 2
 TIMEOUT = 300
+# Seconds until deleted memory can be granted again.
+QUARANTINE = 10
 
 
 class Process:
@@ -41,14 +43,17 @@ class Process:
         return list(json.loads(line))
 
 
-def start_quarry(cleanup: ExitStack, profile: str, memory: str) -> dict[str, Process]:
+def start_quarry(cleanup: ExitStack, profile: str, memory_gib: int) -> dict[str, Process]:
     example = ["--locked", "--profile", profile, "--features", "command", "--example", "rust_contender"]
     subprocess.run(["cargo", "build", *example], cwd=HERE, check=True)
-    # The first touch of memory is slow in virtual machines.
-    os.environ["QUARRY_MEMORY__POPULATE"] = "true"
-    cluster = cleanup.enter_context(quarry_store.up(data_nodes=1, memory=memory))
+    cluster = cleanup.enter_context(quarry_store.up(data_nodes=1, memory=memory_gib << 30))
     with cluster.connect() as client:
-        client.create_namespace("bench", copies=1)
+        space = client.create_namespace("bench", copies=1)
+        # The first touch of memory is slow in virtual machines, so fill most of it once.
+        keys = [str(number) for number in range(memory_gib * 850)]
+        space.put_many(dict.fromkeys(keys, bytes(1 << 20)), timeout=TIMEOUT)
+        space.delete_many(keys)
+        time.sleep(QUARANTINE)
     return {
         "Python": Process(cleanup, *CONTENDERS, "quarry", cluster.file),
         "Rust": Process(cleanup, "cargo", "run", "--quiet", *example, cluster.file),
@@ -91,10 +96,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=11)
     parser.add_argument("--profile", default="wheel", help="the Cargo profile of the Rust client")
-    parser.add_argument("--memory", default="10GiB", help="deleted values occupy it for some seconds")
+    parser.add_argument("--memory-gib", type=int, default=8, help="deleted values occupy it for some seconds")
     arguments = parser.parse_args()
     with ExitStack() as cleanup:
-        contenders = start_quarry(cleanup, arguments.profile, arguments.memory)
+        contenders = start_quarry(cleanup, arguments.profile, arguments.memory_gib)
         if (mooncake := find_spec("mooncake")) and mooncake.origin:
             contenders["Mooncake"] = start_mooncake(cleanup, Path(mooncake.origin).parent)
         compare(contenders, arguments.rounds)

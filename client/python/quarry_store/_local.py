@@ -101,14 +101,13 @@ def _read_report(process: subprocess.Popen[bytes], log: IO[bytes], timeout: floa
         selector.register(process.stdout, selectors.EVENT_READ)
         if not selector.select(timeout):
             raise DeadlineError(f"the local cluster was not ready after {timeout} s")
-    line = process.stdout.readline()
-    report: dict[str, Any] = json.loads(line or "{}")
-    if "cluster" not in report:
-        log.seek(0)
-        raise ConfigurationError(
-            f"the local cluster did not start: {(line + log.read()).decode(errors='replace').strip()}"
-        )
-    return report
+    if line := process.stdout.readline():
+        return dict(json.loads(line))
+    log.seek(0)
+    cause = log.read().decode(errors="replace").strip()
+    with suppress(ValueError, KeyError):
+        cause = json.loads(cause.rpartition("\n")[2])["error"]["message"]
+    raise ConfigurationError(f"the local cluster did not start: {cause}")
 
 
 def _stop(process: subprocess.Popen[bytes]) -> None:
