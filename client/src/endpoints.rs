@@ -48,6 +48,8 @@ pub(crate) struct Endpoints {
     failed: Mutex<HashMap<NodeId, NodeFailures>>,
     /// The shortest time for which reads avoid a failed node.
     read_avoidance: Mutex<Duration>,
+    /// Counts the calls of [`Self::abort_reads`], and is locked during each.
+    aborts: Mutex<u64>,
     /// How many slabs are armed through each lane.
     lanes: Mutex<HashMap<(NodeId, FabricAddress), usize>>,
 }
@@ -111,6 +113,7 @@ impl Endpoints {
             counters,
             open: Mutex::default(),
             failed: Mutex::default(),
+            aborts: Mutex::default(),
             read_avoidance: Mutex::default(),
             lanes: Mutex::default(),
         }
@@ -162,7 +165,13 @@ impl Endpoints {
         wait: Wait,
     ) -> Result<(), OperationError> {
         let remote = RemoteSpan { address: source.base + offset, key: source.key, len: bytes };
-        let outcome = source.endpoint.read(&source.address, local, remote, wait).await;
+        let outcome = loop {
+            let aborts = *self.aborts.lock();
+            let outcome = source.endpoint.read(&source.address, local.clone(), remote, wait).await;
+            if outcome.is_ok() || *self.aborts.lock() == aborts {
+                break outcome;
+            }
+        };
         if outcome.is_ok() {
             self.failed.lock().remove(&source.node);
             self.counters.reads.add(1);
@@ -226,12 +235,11 @@ impl Endpoints {
         *self.read_avoidance.lock() = period;
     }
 
-    /// Closes the read endpoints. Later reads open new ones.
+    /// Ends the reads in flight. Those that are still awaited start again.
     pub(crate) fn abort_reads(&self) {
-        // The lock is held throughout, so that a concurrent call also returns only after the endpoints have closed.
-        for (_, endpoint) in self.open.lock().extract_if(|(_, direction), _| *direction == Direction::Read) {
-            endpoint.close();
-        }
+        let mut aborts = self.aborts.lock();
+        *aborts += 1;
+        self.all_readers().iter().for_each(|endpoint| endpoint.abort());
     }
 
     /// Records that a slab is armed through this lane.

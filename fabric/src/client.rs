@@ -145,6 +145,14 @@ impl ClientEndpoint {
         self.state.lock().opened
     }
 
+    /// Ends the operations in flight with [`OperationError::Closed`]. The next one opens another endpoint.
+    pub fn abort(&self) {
+        let endpoint = self.state.lock().live.as_ref().map(|live| live.endpoint.clone());
+        if let Some(endpoint) = endpoint {
+            endpoint.close();
+        }
+    }
+
     /// Closes the client permanently. Operations in flight and all later ones fail with [`OperationError::Closed`].
     pub fn close(&self) {
         let live = {

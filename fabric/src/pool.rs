@@ -336,8 +336,7 @@ mod tests {
     use futures::FutureExt as _;
     use proptest::prelude::*;
 
-    proptest! {
-        #[test]
+    #[test]
     fn a_borrowed_pool_lends_exact_ranges_once_and_keeps_its_owner() {
         let memory = Memory::allocate(100).unwrap();
         let bytes = NonNull::slice_from_raw_parts(NonNull::new(memory.start()).unwrap(), memory.len());
@@ -356,7 +355,8 @@ mod tests {
         assert_eq!(memory.copy_to_vec(2, 9).unwrap(), [0, 7, 7, 7, 7, 7, 7, 7, 0]);
     }
 
-    #[test]
+    proptest! {
+        #[test]
         fn allocated_ranges_never_overlap_and_merge_when_freed(sizes in prop::collection::vec((1usize..40, any::<bool>()), 1..200)) {
             let mut free = FreeRanges::new(256);
             let mut taken: Vec<Range<usize>> = Vec::new();

@@ -1,6 +1,6 @@
 """The batch client that the engine adapters share.
 
-A job never raises an error of the cluster and never outlasts its budget: it reports misses instead. A block is one
+A job reports misses instead of raising an error of the cluster or waiting for a stalled node. A block is one
 buffer or a list of buffers in host memory, under a key of any length. The first store of a key wins.
 """
 

@@ -121,7 +121,7 @@ class QuarryTier(SecondaryTierManager):
         return self._running > 0
 
     def drain_jobs(self) -> None:
-        """Waits for all jobs. Each ends within its budget."""
+        """Waits for all jobs. Each of their steps has a deadline."""
         while self._running:
             self._queue.wait(timeout=1.0)
             self._poll()

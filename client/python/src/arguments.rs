@@ -7,6 +7,7 @@ use pyo3::{
     types::{PyBytes, PyString},
 };
 use quarry_client::{Cluster, HybridClock, Key, Options, Version, WriterId};
+use quarry_fabric::Provider;
 use std::{net::IpAddr, path::PathBuf, time::Duration};
 
 /// The longest timeout or hold.
@@ -90,6 +91,10 @@ impl Settings {
             fabric_bind: self.fabric_bind.map(address).transpose()?,
             ..Options::default()
         };
+        // Loading libfabric takes a third of a second, once. Here it counts against no timeout, and the GIL keeps a fork
+        // from inheriting a half-loaded library.
+        let provider = options.provider.as_deref().map_or_else(Provider::detect, Provider::named);
+        provider.map_err(|error| Failure::new(Kind::Configuration, error))?;
         Ok((cluster, options))
     }
 }

@@ -17,7 +17,10 @@ use std::{
     task::{Context, Poll, Waker, ready},
     time::Duration,
 };
-use tokio::time::{Instant, timeout};
+use tokio::{
+    runtime::Runtime,
+    time::{Instant, timeout},
+};
 
 /// How often a blocked thread lets Python run its signal handlers.
 const SIGNAL_INTERVAL: Duration = Duration::from_millis(50);
@@ -101,16 +104,18 @@ impl Call {
     /// Runs the operation on this thread without the GIL. An exception from a signal handler cancels it.
     fn wait(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
         let runtime = runtime(py)?;
-        loop {
-            let finished = self.finished()?;
-            if py.detach(|| runtime.block_on(async { timeout(SIGNAL_INTERVAL, finished).await.is_ok() })) {
-                return self.result(py);
-            }
+        let mut finished = self.finished()?;
+        // A task takes over a long call, because this thread may have to wait for the GIL.
+        let mut task = py.detach(|| (!finishes_soon(runtime, &mut finished)).then(|| runtime.spawn(finished)));
+        while let Some(task) = &mut task
+            && !py.detach(|| finishes_soon(runtime, task))
+        {
             if let Err(interrupt) = py.check_signals() {
                 self.cancel(py)?;
                 return Err(interrupt);
             }
         }
+        self.result(py)
     }
 
     /// Takes the result of a finished operation.
@@ -140,4 +145,8 @@ impl Call {
         });
         Ok(())
     }
+}
+
+fn finishes_soon(runtime: &Runtime, work: impl Future) -> bool {
+    runtime.block_on(async { timeout(SIGNAL_INTERVAL, work).await.is_ok() })
 }

@@ -12,7 +12,7 @@ use std::{
     sync::Arc,
 };
 
-/// Contiguous bytes of a Python object, of any item type. The object cannot be freed or resized meanwhile.
+/// Contiguous bytes of a Python object, of any item type. The export keeps the object alive.
 #[derive(Clone)]
 pub(crate) struct Exported {
     addresses: Range<usize>,

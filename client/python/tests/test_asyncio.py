@@ -50,3 +50,19 @@ def test_a_cancelled_get_never_writes_its_buffer_later(own_cluster: LocalCluster
             assert not any(buffer)
 
     asyncio.run(main())
+
+
+def test_cancelling_reads_fails_no_other_read(own_cluster: LocalCluster) -> None:
+    async def main() -> None:
+        async with await qs.connect_async(own_cluster.file, timeout=60) as client:
+            space = await client.namespace("single")
+            await space.put("key", b"value")
+            await space.get("key")
+            with frozen(nodes(own_cluster, "data")):
+                other = asyncio.create_task(space.get("key"))
+                for _ in range(5):
+                    with pytest.raises(TimeoutError):
+                        await asyncio.wait_for(space.get_into("key", bytearray(5)), 0.05)
+            assert await other == b"value"
+
+    asyncio.run(main())

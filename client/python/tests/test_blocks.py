@@ -164,8 +164,9 @@ def test_altered_bytes_never_reach_an_engine(own_cluster: LocalCluster) -> None:
         outcome = load(blocks, sizes)
         assert outcome.ok == [True, True, False, False]
         assert isinstance(outcome.error, qs.IntegrityError)
-        blocks.unlock(sizes)
-        eventually(lambda: store(blocks, sizes) or load(blocks, sizes) == hits(4))
+        # The damaged blocks can be stored again, although they are still pinned.
+        with BlockClient(own_cluster.file, budget=30) as other:
+            eventually(lambda: store(other, sizes) or load(other, sizes) == hits(4), timeout=30)
 
 
 def test_a_block_of_another_size_never_reaches_an_engine(blocks: BlockClient) -> None:

@@ -1,10 +1,13 @@
 //! Bounds what a cluster in trouble costs an engine: budgets, transfer windows and circuit breakers.
 
 use super::{breaker::Breaker, layout::head_key};
-use crate::failure::Failure;
-use quarry_client::{Key, Namespace, PutMode, with_deadline};
-use std::time::Duration;
-use tokio::{sync::Semaphore, time::Instant};
+use crate::failure::{Failure, Kind};
+use quarry_client::{GetError, Key, Namespace, PutMode, Version, with_deadline};
+use std::{slice, time::Duration};
+use tokio::{
+    sync::Semaphore,
+    time::{Instant, timeout},
+};
 
 /// A transfer proceeds in slices of at most this size. Each has its own budget, so size alone fails no transfer.
 const SLICE_KIB: u32 = 32 << 10;
@@ -12,6 +15,10 @@ const SLICE_KIB: u32 = 32 << 10;
 const PART_KIB_MIN: u32 = 32;
 /// Data in flight per direction. More would make concurrent slices exceed their budgets together.
 const WINDOW_KIB: usize = 2 * SLICE_KIB as usize;
+/// The longest wait for the window, in budgets.
+const QUEUE_BUDGETS: u32 = 10;
+/// Enough keys for a probe to reach the shards of the failed call.
+const PROBE_KEYS_MAX: usize = 256;
 const READ_PROBE_PAUSE: Duration = Duration::from_millis(100);
 /// A probe may be stored on a healthy node. By default, shards stop granting on a silent node after this long.
 const STORE_PROBE_PAUSE: Duration = Duration::from_secs(3);
@@ -44,7 +51,8 @@ impl Guard {
             budget,
             lookups: Breaker::new(budget, READ_PROBE_PAUSE),
             loads: Breaker::new(budget, READ_PROBE_PAUSE),
-            stores: Breaker::new(budget, STORE_PROBE_PAUSE),
+            // In a full cache, a healthy put may wait seconds for eviction.
+            stores: Breaker::new(Duration::MAX, STORE_PROBE_PAUSE),
             load_window: Semaphore::new(WINDOW_KIB),
             store_window: Semaphore::new(WINDOW_KIB),
         }
@@ -63,29 +71,43 @@ impl Guard {
     pub(super) async fn run<T>(&self, path: Path, kib: u32, step: impl Future<Output = T>) -> Result<T, Failure> {
         self.check(path)?;
         let window = if matches!(path, Path::Store) { &self.store_window } else { &self.load_window };
-        let _room = window.acquire_many(kib).await.expect("the window is never closed");
+        let room = timeout(QUEUE_BUDGETS * self.budget, window.acquire_many(kib)).await;
+        let _room = room.map_err(|_| Failure::new(Kind::Deadline, "too many transfers are waiting"))?;
         self.check(path)?;
         Ok(with_deadline(Instant::now() + self.budget, step).await)
     }
 
-    /// Reports an error about `key` to the breaker of `path`, and returns it.
-    pub(super) fn report(&self, path: Path, key: &Key, error: impl Into<Failure>) -> Failure {
-        let (failure, namespace, key) = (error.into(), self.namespace.clone(), key.clone());
+    /// Reports a failed read of a manifest. Only an unreachable holder may stop the loads of pinned blocks.
+    pub(super) fn report_manifest(&self, head: &Key, error: GetError) -> Failure {
+        let path = if matches!(error, GetError::Unreachable { .. }) { Path::Load } else { Path::Lookup };
+        self.report(path, slice::from_ref(head), error)
+    }
+
+    /// Deletes a damaged value in the background, so that it can be stored again. The shard would keep it while pinned.
+    pub(super) fn discard(&self, key: Key, version: Option<Version>) {
+        let namespace = self.namespace.clone();
+        tokio::spawn(async move { namespace.delete_with(key, version).await });
+    }
+
+    /// Reports the error of a call for `keys` to the breaker of `path`, and returns it.
+    pub(super) fn report(&self, path: Path, keys: &[Key], error: impl Into<Failure>) -> Failure {
+        let (failure, namespace) = (error.into(), self.namespace.clone());
+        let keys = keys[..keys.len().min(PROBE_KEYS_MAX)].to_vec();
         let breaker = match path {
             Path::Lookup => &self.lookups,
             Path::Load => &self.loads,
             Path::Store => &self.stores,
         };
-        breaker.report(&failure, move || probe(path, namespace.clone(), key.clone()));
+        breaker.report(&failure, move || probe(path, namespace.clone(), keys.clone()));
         failure
     }
 }
 
 /// Repeats the kind of call that failed, without the engine's memory.
-async fn probe(path: Path, namespace: Namespace, key: Key) -> Result<(), Failure> {
+async fn probe(path: Path, namespace: Namespace, keys: Vec<Key>) -> Result<(), Failure> {
     match path {
-        Path::Lookup => namespace.pin(&[key], Duration::from_secs(1)).await.map(drop)?,
-        Path::Load => namespace.fresh().get(key).await.map(drop)?,
+        Path::Lookup => namespace.pin(&keys, Duration::from_secs(1)).await.map(drop)?,
+        Path::Load => namespace.fresh().get_many(&keys).await.into_iter().try_for_each(|it| it.map(drop))?,
         Path::Store => namespace.put_with(head_key(b"\0probe"), "probe", PutMode::Replace).await.map(drop)?,
     }
     Ok(())

@@ -7,7 +7,6 @@ use crate::{
 };
 use parking_lot::Mutex;
 use quarry_client::{Class, Client, Cluster, Namespace, Options};
-use quarry_fabric::Provider;
 use std::{sync::Arc, time::Duration};
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
@@ -42,9 +41,6 @@ pub(super) struct Link {
 impl Link {
     /// Fails only for errors that waiting cannot cure.
     pub(super) async fn open(config: Config) -> Result<Self, Failure> {
-        // Loading libfabric takes a third of a second, which must not count against the first job's budget.
-        let provider = config.options.provider.as_deref().map_or_else(Provider::detect, Provider::named);
-        provider.map_err(|error| Failure::new(Kind::Configuration, error))?;
         let state = match connect(&config).await {
             Err(failure) if !failure.retryable => return Err(failure),
             state => Arc::new(Mutex::new(state)),

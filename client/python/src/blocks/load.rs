@@ -9,8 +9,8 @@ use super::{
 };
 use crate::{failure::Failure, memory::Exported, pin::RenewedPin};
 use futures::future::join_all;
-use quarry_client::{Buffer, Key};
-use std::sync::Arc;
+use quarry_client::{Buffer, GetError, Key};
+use std::{slice, sync::Arc};
 
 struct Part {
     /// The index of its block in the job.
@@ -44,13 +44,18 @@ pub(super) async fn load(
             parts.extend(pinned.parts.iter().cloned().zip(block.parts).map(part));
         }
     }
+    let mut is_refused = false;
     for (kib, slice) in slices(parts, |part| part.target.len()) {
-        let by_pin = slice.chunk_by(|a, b| Arc::ptr_eq(&a.pin, &b.pin));
-        let reads: Vec<_> = by_pin.map(|parts| read(guard, lend, parts)).collect();
-        let results = guard.run(Path::Load, kib, join_all(reads)).await;
-        let results = results.map_or_else(|failure| vec![Err(failure); slice.len()], |results| results.concat());
-        for (part, result) in slice.iter().zip(results) {
-            let is_read = outcome.check(result) == Some(true);
+        let mut results = Vec::new().into_iter();
+        if !is_refused {
+            let by_pin = slice.chunk_by(|a, b| Arc::ptr_eq(&a.pin, &b.pin));
+            let reads: Vec<_> = by_pin.map(|parts| read(guard, lend, parts)).collect();
+            let read = guard.run(Path::Load, kib, join_all(reads)).await;
+            is_refused = read.is_err();
+            results = outcome.check(read).unwrap_or_default().concat().into_iter();
+        }
+        for part in slice {
+            let is_read = results.next().and_then(|result| outcome.check(result)) == Some(true);
             outcome.ok[part.block] &= is_read;
         }
     }
@@ -77,8 +82,11 @@ async fn read(guard: &Guard, lend: Lend<'_>, parts: &[Part]) -> Vec<Result<bool,
         Ok(batch) => parts[0].pin.get_into_many(batch).await,
         Err(failure) => return vec![Err(failure); parts.len()],
     };
-    let results = parts.iter().zip(results);
-    results
-        .map(|(part, (_, it))| it.map(|got| got.is_some()).map_err(|error| guard.report(Path::Load, &part.key, error)))
-        .collect()
+    let report = |Part { key, pin, .. }: &Part, error| {
+        if matches!(error, GetError::Corrupt { .. }) {
+            guard.discard(key.clone(), pin.version(key));
+        }
+        guard.report(Path::Load, slice::from_ref(key), error)
+    };
+    parts.iter().zip(results).map(|(part, (_, got))| Ok(got.map_err(|error| report(part, error))?.is_some())).collect()
 }

@@ -30,8 +30,8 @@ const PIN_TTL: Duration = Duration::from_secs(30);
 /// A shard grants a client 128 pins, and each lookup takes its own. These limits keep many small lookups below that.
 const CONCURRENT_MAX: usize = 16;
 const SPARSE_PINS_MAX: usize = 16;
-/// A pin is sparse if fewer of its parts are locked.
-const DENSE_PARTS: usize = 128;
+/// A pin is sparse if fewer of its parts are locked. This is half of what fits into one.
+const DENSE_PARTS: usize = 210;
 
 pub(super) struct Finder {
     namespace: Namespace,
@@ -73,7 +73,7 @@ impl Finder {
             let step = async {
                 let _turn = self.turn().await?;
                 let (pinned, ()) = tokio::join!(self.pin_blocks(heads, &mut found, outcome), self.merge_pins());
-                pinned.map_err(|failure| self.guard.report(Path::Lookup, &heads[0], failure))
+                pinned.map_err(|failure| self.guard.report(Path::Lookup, heads, failure))
             };
             let result = self.guard.run(Path::Lookup, 0, Box::pin(step)).await.flatten();
             outcome.check(result);
@@ -106,7 +106,7 @@ impl Finder {
         let keys: Vec<Key> = manifests.iter().map(|(_, head)| head.clone()).collect();
         let mut blocks = Vec::new();
         for ((index, head), read) in manifests.into_iter().zip(pin.get_many(&keys).await) {
-            let value = outcome.check(read.map_err(|error| self.guard.report(Path::Load, &head, error))).flatten();
+            let value = outcome.check(read.map_err(|error| self.guard.report_manifest(&head, error))).flatten();
             blocks.extend(value.and_then(|it| Manifest::decode(&it.bytes)).map(|it| (index, it.part_keys())));
         }
         let keys: Vec<Key> = blocks.iter().flat_map(|(_, parts)| parts.clone()).collect();

@@ -7,6 +7,7 @@ use super::{
 };
 use crate::{failure::Failure, loans::Loans};
 use quarry_client::{GetError, Key, Namespace, PutError, PutItem, PutMode};
+use std::slice;
 
 /// Stores `blocks`: first their parts, then the manifests of the complete ones. Eviction removes abandoned parts.
 pub(super) async fn store(guard: &Guard, namespace: &Namespace, loans: &Loans, blocks: Vec<Block>) -> Outcome {
@@ -45,7 +46,7 @@ async fn write_modes(guard: &Guard, namespace: &Namespace, heads: &[Key]) -> Res
         let manifest = match read {
             Ok(value) => value.and_then(|value| Manifest::decode(&value.bytes)),
             Err(GetError::Corrupt { .. }) => None,
-            Err(error) => return Err(guard.report(Path::Load, &heads[index], error)),
+            Err(error) => return Err(guard.report_manifest(&heads[index], error)),
         };
         match manifest {
             Some(manifest) => parts.extend(manifest.part_keys()),
@@ -64,7 +65,11 @@ async fn write_modes(guard: &Guard, namespace: &Namespace, heads: &[Key]) -> Res
 async fn sizes_of(guard: &Guard, namespace: &Namespace, keys: &[Key]) -> Result<Vec<Option<u64>>, Failure> {
     let stats = keys.iter().zip(namespace.stat_many(keys).await);
     stats
-        .map(|(key, stat)| Ok(stat.map_err(|error| guard.report(Path::Lookup, key, error))?.map(|it| it.payload_bytes)))
+        .map(|(key, stat)| {
+            Ok(stat
+                .map_err(|error| guard.report(Path::Lookup, slice::from_ref(key), error))?
+                .map(|it| it.payload_bytes))
+        })
         .collect()
 }
 
@@ -87,11 +92,10 @@ async fn write(guard: &Guard, namespace: &Namespace, values: Vec<(usize, PutItem
 }
 
 async fn put(guard: &Guard, namespace: &Namespace, batch: Vec<PutItem>) -> Vec<Result<(), Failure>> {
-    let first = batch[0].key.clone();
     let check = |result| match result {
         // Another engine has stored the block meanwhile.
         Ok(_) | Err(PutError::Exists { .. } | PutError::StaleVersion { .. }) => Ok(()),
-        Err(error) => Err(guard.report(Path::Store, &first, error)),
+        Err(error) => Err(guard.report(Path::Store, &[], error)),
     };
     namespace.put_many(batch).await.into_iter().map(check).collect()
 }
