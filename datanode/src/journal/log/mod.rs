@@ -25,6 +25,8 @@ use tracing::{error, info};
 
 /// A checkpoint unlocks the index after this many pages.
 const CHECKPOINT_CHUNK_PAGES: usize = 1024;
+/// The longest duration of a [`Shortage`].
+const SHORTAGE_TICKS: u32 = 10;
 
 /// The synchronous core of a journal. [`Journal`](super::Journal) drives it from a thread.
 #[derive(Debug)]
@@ -42,6 +44,16 @@ pub struct Log {
     needs_mark: bool,
     /// Whether a segment may have become worth cleaning. It saves a search of all segments after most appends.
     may_clean: bool,
+    shortage: Option<Shortage>,
+}
+
+/// An admitted append found no space. A full file system can make dead bytes unusable, because cleaning frees only
+/// whole segments. The journal admits nothing more until its balance grows or the ticks run out.
+#[derive(Clone, Copy, Debug)]
+struct Shortage {
+    /// [`Log::balance`] after the failure.
+    balance: i128,
+    ticks_left: u32,
 }
 
 impl Log {
@@ -72,6 +84,7 @@ impl Log {
             checkpoint_postponed: false,
             needs_mark: found.replayed_bytes > 0,
             may_clean: true,
+            shortage: None,
         };
         log.update_space();
         Ok(log)
@@ -93,6 +106,10 @@ impl Log {
         let charges: Vec<_> =
             batches.into_iter().map(|(batch, source)| self.admit(batch, &source, &mut admitted, &mut packer)).collect();
         let written = self.guarded(|log| log.write(packer, Reserve::Keep));
+        if matches!(written, Err(JournalError::NoSpace { .. })) {
+            self.shortage = Some(Shortage { balance: self.balance(), ticks_left: SHORTAGE_TICKS });
+            self.update_space();
+        }
         charges.into_iter().map(|charge| charge.and_then(|_| written.clone())).collect()
     }
 
@@ -149,6 +166,7 @@ impl Log {
     pub fn tick(&mut self) -> Result<()> {
         self.contents.pool.trim();
         self.files.measure();
+        self.shortage = self.shortage.and_then(|it| Some(Shortage { ticks_left: it.ticks_left.checked_sub(1)?, ..it }));
         self.checkpoint_postponed = false;
         self.may_clean = true;
         self.guarded(|log| {
@@ -184,9 +202,15 @@ impl Log {
     }
 
     fn update_space(&mut self) {
+        self.shortage = self.shortage.filter(|it| self.balance() <= it.balance);
         let mut state = self.contents.state.lock();
         self.files.space.checkpoint_bytes = state.index.checkpoint_bytes();
-        state.usable_bytes = self.files.space.usable_bytes();
+        state.usable_bytes = if self.shortage.is_some() { 0 } else { self.files.space.usable_bytes() };
+    }
+
+    /// Usable bytes minus live bytes.
+    fn balance(&self) -> i128 {
+        i128::from(self.files.space.usable_bytes()) - i128::from(self.contents.state.lock().index.live_bytes())
     }
 
     /// The allocated space that cleaning and checkpoints may use. Half a segment stays for forget records, because

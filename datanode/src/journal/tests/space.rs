@@ -84,6 +84,27 @@ fn the_journal_leaves_space_on_a_file_system_smaller_than_its_capacity() {
 }
 
 #[test]
+fn a_journal_on_a_full_file_system_does_not_report_room_that_it_has_just_refused() {
+    const BYTES: usize = 700;
+    for step in 2..12 {
+        let disk = SimDisk::new(0);
+        disk.set_size(CAPACITY);
+        let mut rig = Rig::open(disk, CAPACITY);
+        (0..20).for_each(|id| rig.put([id], BYTES));
+        rig.disk.set_size(CAPACITY - rig.disk.space().unwrap().available_bytes);
+        rig.forget((0..20).step_by(step));
+        rig.log.tick().unwrap();
+        let refused = rig.fill(100, BYTES);
+        rig.log.tick().unwrap();
+        assert!(rig.log.contents().reserve(BYTES as u64, 1).is_err(), "{step}: {:?}", rig.status());
+
+        rig.disk.set_size(2 * CAPACITY);
+        rig.log.tick().unwrap();
+        rig.put([refused], BYTES);
+    }
+}
+
+#[test]
 fn cleaning_takes_the_segment_with_the_fewest_live_bytes_first() {
     let mut rig = Rig::new();
     (0..16).for_each(|id| rig.put([id], 1000));
