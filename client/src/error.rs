@@ -265,7 +265,9 @@ pub enum GetError {
         holders: Vec<NodeId>,
     },
     /// The durable value exists, but no node holds a copy any more.
-    #[error("version {version} is lost, no node holds a copy: replace or delete the key")]
+    #[error(
+        "version {version} is lost, no node holds a copy: look for an orphan after a restore, else replace or delete the key"
+    )]
     Lost {
         /// The lost version.
         version: Version,

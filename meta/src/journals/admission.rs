@@ -105,7 +105,9 @@ fn reason(node: NodeId, report: &JournalReport) -> String {
         JournalReport::Status(status) if status.state() == State::Failed => {
             format!("the journal of {node} has failed, check its disk and restart it: {:.200}", status.fault)
         }
-        JournalReport::Status(_) => format!("the journal of {node} is full, delete values or raise journal.size"),
+        JournalReport::Status(_) => {
+            format!("the journal of {node} is full, delete values, raise journal.size or free its file system")
+        }
     }
 }
 

@@ -61,7 +61,7 @@ pub(crate) async fn empty(survey: &Survey, node: u64, wait: Duration) -> Result<
         match progress.map_or(Step::Wait, |progress| watch.observe(began.elapsed(), &progress)) {
             Step::Done => return Ok(()),
             Step::Blocked => {
-                let hint = "start or add data nodes, or free journal space, then repeat the command; --force drops the copies instead; to keep the node, run raft-admin node drain --undo";
+                let hint = "start or add data nodes, or free journal space, then repeat the command; --force drops the copies instead; to keep the node, run raft-admin node drain NODE --undo";
                 return Err(Failure::error(format!("node {node} cannot be emptied: {report}")).hint(hint));
             }
             Step::Wait if began.elapsed() >= wait => {

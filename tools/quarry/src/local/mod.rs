@@ -259,8 +259,14 @@ impl LocalCluster {
         for member in self.running.keys().filter(|member| matches!(member, Member::Data(_))) {
             let leader_replies = replies.iter().filter(|reply| reply.node == leader.0);
             let mut nodes = leader_replies.flat_map(|reply| &reply.data_nodes);
-            if !nodes.any(|node| node.node == member.node().0 && node.alive) {
+            let node = nodes.find(|node| node.node == member.node().0);
+            let standing = node.map(v1::DataNodeStatus::standing);
+            if standing != Some(v1::Standing::Decommissioned) && !node.is_some_and(|node| node.alive) {
                 return Some(format!("{member} has not registered"));
+            }
+            if standing != Some(v1::Standing::Serving) {
+                // The shards borrow no memory from this node.
+                continue;
             }
             // Memory may be free in a shard or in the directory. A single shard is lent all of it at once, so check its
             // leader.

@@ -37,6 +37,19 @@ struct Written {
     already: bool,
 }
 
+/// How an existing value must be kept to count as written.
+#[derive(Clone, Copy)]
+struct Retention {
+    copies: u8,
+    has_hold: bool,
+}
+
+impl Retention {
+    fn of(args: &PutArgs, namespace: &Namespace) -> Self {
+        Self { copies: args.copies.unwrap_or_else(|| namespace.info().copies), has_hold: args.hold.is_some() }
+    }
+}
+
 pub(crate) async fn put(args: PutArgs, format: Format) -> Result<(), Failure> {
     let sources = sources(&args)?;
     let single = args.key.is_some();
@@ -64,7 +77,7 @@ pub(crate) async fn put(args: PutArgs, format: Format) -> Result<(), Failure> {
             let (_, namespace) = connected.as_ref().expect("it was just connected");
             results = match single {
                 true => write(namespace, &items).await,
-                false => write_missing(namespace, &items, &mut repeated).await,
+                false => write_missing(namespace, Retention::of(&args, namespace), &items, &mut repeated).await,
             };
         }
         let mut results = results.into_iter();
@@ -144,10 +157,11 @@ async fn write(namespace: &Namespace, items: &[PutItem]) -> Vec<Result<Written, 
 /// the next batch check before writing, so that a rerun sends only the missing values.
 async fn write_missing(
     namespace: &Namespace,
+    wanted: Retention,
     items: &[PutItem],
     repeated: &mut bool,
 ) -> Vec<Result<Written, PutError>> {
-    let mut results = if *repeated { check_existing(namespace, items).await } else { vec![None; items.len()] };
+    let mut results = if *repeated { check_existing(namespace, wanted, items).await } else { vec![None; items.len()] };
     *repeated = results.iter().any(Option::is_some);
     let absent: Vec<usize> = (0..items.len()).filter(|at| results[*at].is_none()).collect();
     let of = |places: &[usize]| places.iter().map(|at| items[*at].clone()).collect::<Vec<PutItem>>();
@@ -160,7 +174,7 @@ async fn write_missing(
     }
     if !exist.is_empty() {
         *repeated = true;
-        for (at, found) in exist.iter().zip(check_existing(namespace, &of(&exist)).await) {
+        for (at, found) in exist.iter().zip(check_existing(namespace, wanted, &of(&exist)).await) {
             // A key that has disappeared since the put remains a conflict.
             results[*at] = found.or_else(|| results[*at].take());
         }
@@ -169,16 +183,21 @@ async fn write_missing(
 }
 
 /// Compares each item with the stored value. `None` if the key was not found.
-async fn check_existing(namespace: &Namespace, items: &[PutItem]) -> Vec<Option<Result<Written, PutError>>> {
+async fn check_existing(
+    namespace: &Namespace,
+    wanted: Retention,
+    items: &[PutItem],
+) -> Vec<Option<Result<Written, PutError>>> {
     let keys: Vec<Key> = items.iter().map(|item| item.key.clone()).collect();
     let found = namespace.status_many(&keys).await.into_iter().zip(items);
-    found.map(|(status, item)| Some(compare(&status.ok()??, &item.bytes))).collect()
+    found.map(|(status, item)| Some(compare(&status.ok()??, &item.bytes, wanted))).collect()
 }
 
 /// Compares by length and checksum, without reading the value. A lost value never counts as written.
-fn compare(status: &Status, bytes: &[u8]) -> Result<Written, PutError> {
+fn compare(status: &Status, bytes: &[u8], wanted: Retention) -> Result<Written, PutError> {
     let is_same = status.payload_bytes == bytes.len() as u64 && status.payload_crc == crc32c(bytes);
-    if is_same && status.availability != Availability::Lost {
+    let is_kept = status.copies_wanted >= wanted.copies && status.hold_left.is_some() == wanted.has_hold;
+    if is_same && is_kept && status.availability != Availability::Lost {
         Ok(Written { version: status.version, bytes: bytes.len(), already: true })
     } else {
         Err(PutError::Exists { current: status.version })
