@@ -12,6 +12,7 @@ from ._pin import AsyncPin, Pin
 from .errors import (
     AlreadyExistsError,
     BatchError,
+    BatchUnavailableError,
     ClosedError,
     ConfigurationError,
     ConflictError,
@@ -34,6 +35,7 @@ __all__ = [
     "AsyncNamespace",
     "AsyncPin",
     "BatchError",
+    "BatchUnavailableError",
     "Client",
     "ClosedError",
     "ConfigurationError",

@@ -6,7 +6,7 @@ from typing import Any, TypeAlias, TypeVar, cast
 from ._buffers import Data, target
 from ._calls import Steps, step
 from ._native import Call
-from .errors import BatchError, QuarryError
+from .errors import BatchError, BatchUnavailableError, QuarryError, UnavailableError
 
 T = TypeVar("T")
 Key: TypeAlias = str | bytes
@@ -43,7 +43,8 @@ def checked(keys: Sequence[Key], results: Sequence[T | QuarryError]) -> list[T]:
             errors.append(result)
     if not errors:
         return cast("list[T]", results)
-    batch = BatchError(f"{errors[0].args[0]} ({len(errors)} of {len(keys)} items failed)")
+    kind = BatchUnavailableError if all(isinstance(error, UnavailableError) for error in errors) else BatchError
+    batch = kind(f"{errors[0].args[0]} ({len(errors)} of {len(keys)} items failed)")
     batch.key, batch.results = errors[0].key, results
     batch.retryable = all(error.retryable for error in errors)
     raise batch from errors[0]

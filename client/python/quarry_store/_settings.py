@@ -28,6 +28,10 @@ class Settings:
     provider: str | None = None
     fabric_bind: str | None = None
 
+    def __post_init__(self) -> None:
+        if isinstance(self.timeout, str | None) or isinstance(self.window_bytes, str | float | None):
+            raise TypeError("timeout must be a number of seconds, and window_bytes an integer")
+
 
 def resolve(cluster: Location | None, **options: Unpack[Options]) -> Settings:
     """Applies the defaults, and the environment variables that the `quarry` command also reads."""

@@ -48,7 +48,7 @@ class DeadlineError(UnavailableError, TimeoutError):
 
 
 class IndeterminateError(UnavailableError):
-    """A put or delete may or may not have taken effect."""
+    """A put, delete or pin may or may not have taken effect."""
 
 
 class IntegrityError(QuarryError):
@@ -81,3 +81,7 @@ class BatchError(QuarryError):
     def errors(self) -> list[QuarryError]:
         """The errors in `results`."""
         return [result for result in self.results if isinstance(result, QuarryError)]
+
+
+class BatchUnavailableError(BatchError, UnavailableError):
+    """A `BatchError` whose failures are all `UnavailableError`, so that one handler covers every timeout."""

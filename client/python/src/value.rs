@@ -34,6 +34,11 @@ impl Value {
         PyBytes::new(py, self.bytes())
     }
 
+    /// A value is pickled as `bytes`, so that a worker process can return it.
+    fn __reduce__<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
+        (py.get_type::<PyBytes>(), (self.__bytes__(py),)).into_bound_py_any(py)
+    }
+
     fn __eq__(&self, other: &Bound<'_, PyAny>) -> PyResult<Py<PyAny>> {
         match memory::Exported::readable(other) {
             Ok(bytes) => (bytes.as_ref() == self.bytes()).into_py_any(other.py()),

@@ -19,6 +19,7 @@ def test_a_timeout_or_ctrl_c_ends_a_stalled_call_while_other_threads_run(own_clu
         with frozen(nodes(own_cluster)):
             for call in (
                 space.get,
+                lambda key, **it: space.get_many([key], **it),
                 space.exists,
                 space.stat,
                 space.delete,

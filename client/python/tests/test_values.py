@@ -22,7 +22,7 @@ def test_a_value_is_returned_with_its_version(namespace: Namespace, size: int) -
     version = namespace.put("key", data)
     value, stat = namespace.get("key"), namespace.stat("key")
     assert (bytes(value), len(value), value.version) == (data, size, version)
-    assert value == data
+    assert value == data == pickle.loads(pickle.dumps(value))
     assert value != data + b"!"
     assert (stat.size, stat.version, stat.state, len(stat.resident), stat.journaled) == (
         size,

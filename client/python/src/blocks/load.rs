@@ -69,10 +69,9 @@ fn check_shape(block: &Block, pinned: &Pinned) -> Result<(), Failure> {
     if stored.clone().eq(wanted.clone()) {
         return Ok(());
     }
-    let (stored, wanted): (u64, u64) = (stored.sum(), wanted.sum());
-    Err(Failure::invalid(format!(
-        "a stored block of {stored} bytes does not have the layout of its buffers of {wanted} bytes"
-    )))
+    let stored = format!("{} bytes in {} parts", stored.sum::<u64>(), pinned.parts.len());
+    let wanted = format!("{} bytes in {} parts", wanted.sum::<u64>(), block.parts.len());
+    Err(Failure::invalid(format!("a block needs buffers of the sizes that it was stored from: {stored}, not {wanted}")))
 }
 
 /// Reads parts of one pin. Returns for each whether it was found.
