@@ -10,7 +10,8 @@ from .errors import BatchError, BatchUnavailableError, QuarryError, UnavailableE
 
 T = TypeVar("T")
 Key: TypeAlias = str | bytes
-Items: TypeAlias = Mapping[Any, Data] | Iterable[tuple[Key, Data]]
+# With `Data` as the mapping's values, mypy would reject a literal that mixes buffer types.
+Items: TypeAlias = Mapping[Any, Any] | Iterable[tuple[Key, Data]]
 Lengths: TypeAlias = list[int | QuarryError | None]
 
 
