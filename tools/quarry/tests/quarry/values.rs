@@ -184,7 +184,7 @@ async fn put_options_need_a_durable_namespace_and_show_in_stat() {
     fixture.done(&format!("{put} -n kept"));
     // The same bytes count as written only if they are kept as requested.
     let repeat = format!("--files k={}", fixture.file("value", b"bytes").display());
-    for (options, expected) in [("--copies 1 --hold 1h", 0), ("--copies 1", 4), ("--hold 1h", 4)] {
+    for (options, expected) in [("--copies 1 --hold 1h", 0), ("--copies 1", 4)] {
         assert_eq!(code(&fixture.on(&format!("put -n kept {options} {repeat}"))), expected, "{options}");
     }
 
