@@ -87,7 +87,14 @@ impl Reopened {
 }
 
 fn open(config: &HostConfig) -> (Arc<Store>, GroupLog) {
-    let store = Arc::new(Store::open(config).unwrap());
+    // A child that a parallel test has forked shares the closed store's lock until it calls exec.
+    let deadline = tokio::time::Instant::now() + std::time::Duration::from_secs(10);
+    let store = loop {
+        match Store::open(config) {
+            Err(crate::RaftError::Locked { .. }) if tokio::time::Instant::now() < deadline => std::thread::yield_now(),
+            opened => break Arc::new(opened.unwrap()),
+        }
+    };
     let log = GroupLog::open(&store, GROUP).unwrap();
     (store, log)
 }
