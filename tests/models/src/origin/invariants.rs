@@ -1,0 +1,73 @@
+//! What must hold in every state.
+
+use super::{
+    leader::Step,
+    scenario::{Mutant, Scenario},
+    shard::Record,
+    store::Blob,
+    system::{Action, Fill, State},
+};
+
+pub(super) const MIXED: &str = "the origin holds the bytes of another life under this version";
+pub(super) const RESURRECTED: &str = "a deleted object is in the origin although its tombstone is gone";
+pub(super) const FOREIGN_DELETED: &str = "a stranger's blob was deleted";
+pub(super) const NOT_UPLOADED: &str = "an object is uploaded, but the origin lacks it and no stranger took it";
+pub(super) const UNPINNED: &str = "an object lost its pages before its upload or its hold ended";
+pub(super) const STALE_READ: &str = "a read returns a deleted object";
+pub(super) const FALSE_MISS: &str = "a read misses an object that is in the origin";
+pub(super) const STUCK: &str = "an object does not reach its final state after the faults end";
+
+pub(super) fn violation(rules: &Scenario, state: &State) -> Option<&'static str> {
+    let State { shard, store, .. } = state;
+    let stored = if let Some(Blob::Ours { version, bytes }) = store.blob { Some((version, bytes)) } else { None };
+    let is_stored = stored.is_some_and(|(version, _)| version == shard.life);
+    let needs_pages =
+        shard.is_due() || shard.record == Record::Manual || shard.record == Record::Conflict && shard.is_held;
+    let is_deleted =
+        |blob: Blob| matches!(blob, Blob::Ours { .. }) && !(shard.is_live() && blob.has_version(shard.life));
+    let checks = [
+        (stored.is_some_and(|(version, bytes)| version != bytes), MIXED),
+        (stored.is_some() && (!is_stored || shard.record == Record::Absent), RESURRECTED),
+        (store.has_deleted_foreign, FOREIGN_DELETED),
+        (shard.record == Record::Uploaded && !is_stored && !state.is_robbed, NOT_UPLOADED),
+        (needs_pages && !shard.has_pages, UNPINNED),
+        (read_through(rules, state).any(is_deleted), STALE_READ),
+        (shard.is_live() && is_stored && !shard.has_pages && read_through(rules, state).next().is_none(), FALSE_MISS),
+    ];
+    let violated = checks.into_iter().find_map(|(is_violated, violation)| is_violated.then_some(violation));
+    violated.or_else(|| (!settles(rules, *state)).then_some(STUCK))
+}
+
+/// The blobs that a read which starts now may get from the origin, from a shared request or from the cache.
+fn read_through(rules: &Scenario, state: &State) -> impl Iterator<Item = Blob> {
+    let shard = state.shard;
+    let is_blind = shard.record == Record::Expired && rules.has(Mutant::ExpiredReadSkipsOrigin);
+    let asks_origin = !shard.has_pages && shard.record != Record::Tombstone && !is_blind;
+    let usable = |fill: Option<Fill>, mutant| fill.filter(|fill| fill.mark >= shard.mark || rules.has(mutant));
+    let fills =
+        [usable(state.fetched, Mutant::SharedRequestIgnoresMark), usable(state.cached, Mutant::CacheIgnoresMark)];
+    fills.into_iter().flatten().map(|fill| fill.blob).chain(state.store.blob).filter(move |_| asks_origin)
+}
+
+/// Ends all faults, lets one leader work, and tells whether the record is final then.
+fn settles(rules: &Scenario, mut state: State) -> bool {
+    use Step::*;
+    let steps: &[Step] = match state.shard.record {
+        Record::Absent | Record::Manual | Record::Uploaded => return true,
+        Record::Pending | Record::Uploading => &[Begin, Start, Stage, Look, TakeLease, Send, GiveBack, Look, Report],
+        Record::Expired | Record::Conflict => &[Recheck, Look, Report],
+        Record::Tombstone => &[Abort, Look, TakeLease, Send, GiveBack, Abort, Look, EndTombstone],
+    };
+    let calm = [Action::Link, Action::Leader(0, Stop), Action::LeasesEnd];
+    for action in calm.into_iter().chain(steps.iter().map(|step| Action::Leader(0, *step))) {
+        let mut next = state;
+        if next.apply(rules, action).is_some() {
+            state = next;
+        }
+    }
+    match state.shard.record {
+        Record::Absent | Record::Uploaded => true,
+        Record::Expired | Record::Conflict => !state.store.blob.is_some_and(|blob| blob.has_version(state.shard.life)),
+        Record::Manual | Record::Pending | Record::Uploading | Record::Tombstone => false,
+    }
+}

@@ -1,0 +1,166 @@
+//! The steps of a shard leader that uploads an object or ends a tombstone. Data nodes only relay its requests.
+
+use super::{
+    Life, Request, UploadId,
+    scenario::{Mutant, Scenario},
+    shard::{Record, Shard},
+    store::Store,
+};
+use crate::require;
+
+/// What a leader has done last.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Default)]
+pub(super) enum Task {
+    #[default]
+    Idle,
+    Begun {
+        life: Life,
+        upload: UploadId,
+        replaces: Option<UploadId>,
+    },
+    Started {
+        life: Life,
+        upload: UploadId,
+    },
+    Staged {
+        life: Life,
+        upload: UploadId,
+    },
+    NeedsLease(Request),
+    Leased(Request),
+    /// The origin has answered the request, or will refuse it because its lease has ended.
+    Answered(Request),
+    Verifying(Life),
+    Found {
+        life: Life,
+        is_ours: bool,
+    },
+    Aborted(Life),
+    FoundNothing(Life),
+}
+
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub(super) enum Step {
+    /// Resumes the recorded upload, or begins one.
+    Begin,
+    /// Replaces the recorded upload, as after a reply that parts are missing.
+    BeginAgain,
+    Start,
+    Stage,
+    Look,
+    TakeLease,
+    Send,
+    GiveBack,
+    Report,
+    /// A persist asks for another look at an object that is expired or in conflict.
+    Recheck,
+    Abort,
+    EndTombstone,
+    /// The leader crashes or stops waiting.
+    Stop,
+}
+
+pub(super) struct Leader<'a> {
+    pub(super) rules: &'a Scenario,
+    pub(super) index: usize,
+    pub(super) shard: &'a mut Shard,
+    pub(super) store: &'a mut Store,
+}
+
+impl Leader<'_> {
+    pub(super) fn step(&mut self, task: Task, step: Step) -> Option<Task> {
+        let (rules, record) = (self.rules, self.shard.record);
+        match (step, task) {
+            (Step::Begin | Step::BeginAgain, Task::Idle) => self.begin(step == Step::BeginAgain),
+            (Step::Start, Task::Begun { life, upload, replaces }) => {
+                self.shard.start_upload(rules, life, upload, replaces).map(|()| Task::Started { life, upload })
+            }
+            (Step::Stage, Task::Started { life, upload }) => {
+                self.store.stage(rules, life, upload).map(|()| Task::Staged { life, upload })
+            }
+            (Step::Look, _) => self.look(task),
+            (Step::TakeLease, Task::NeedsLease(request)) => {
+                self.shard.take_lease(rules, self.index, request).map(|()| Task::Leased(request))
+            }
+            (Step::Send, Task::Leased(request)) => self.send(request),
+            (Step::GiveBack, Task::Answered(request)) => {
+                self.shard.give_back(rules, self.index);
+                Some(if let Request::Commit { life, .. } = request { Task::Verifying(life) } else { Task::Idle })
+            }
+            (Step::Report, Task::Found { life, is_ours }) => {
+                self.shard.report(rules, life, is_ours).map(|()| Task::Idle)
+            }
+            (Step::Recheck, Task::Idle) if matches!(record, Record::Expired | Record::Conflict) => {
+                Some(Task::Verifying(self.shard.life))
+            }
+            (Step::Abort, Task::Idle) if record == Record::Tombstone => {
+                if let Some(upload) = self.shard.upload.filter(|_| !rules.has(Mutant::TombstoneSkipsAbort)) {
+                    self.store.abort(rules, upload);
+                }
+                Some(Task::Aborted(self.shard.life))
+            }
+            (Step::EndTombstone, Task::FoundNothing(life)) => {
+                self.shard.end_tombstone(rules, life).map(|()| Task::Idle)
+            }
+            (Step::Stop, _) => Some(self.stop(task)),
+            _ => None,
+        }
+    }
+
+    fn begin(&mut self, is_again: bool) -> Option<Task> {
+        require(self.shard.is_due())?;
+        let (rules, life, replaces) = (self.rules, self.shard.life, self.shard.upload);
+        match replaces {
+            Some(upload) if !is_again && self.store.is_open(rules, upload) => {
+                return Some(Task::Begun { life, upload, replaces });
+            }
+            Some(upload) if !rules.has(Mutant::BeginsAgainWithoutAbort) => self.store.abort(rules, upload),
+            _ => {}
+        }
+        Some(Task::Begun { life, upload: self.store.begin(rules, life), replaces })
+    }
+
+    fn look(&self, task: Task) -> Option<Task> {
+        let rules = self.rules;
+        if !rules.has(Mutant::LookIgnoresFolderLock) {
+            self.store.lock()?;
+        }
+        match (task, self.store.blob) {
+            (Task::Staged { life, upload }, None) => Some(Task::NeedsLease(Request::Commit { life, upload })),
+            (Task::Staged { life, .. } | Task::Verifying(life), Some(blob)) => {
+                Some(Task::Found { life, is_ours: blob.has_version(life) })
+            }
+            (Task::Aborted(life), Some(blob)) if blob.is_to_delete(rules, life) => {
+                Some(Task::NeedsLease(Request::Delete { life }))
+            }
+            // The leader reads the leases before the look. A commit may land, and give its lease back, just after it.
+            (Task::Aborted(life), _) => {
+                let is_last_word = !self.shard.must_wait(rules) || rules.has(Mutant::LookMayPrecedeEndOfLeases);
+                is_last_word.then_some(Task::FoundNothing(life))
+            }
+            _ => None,
+        }
+    }
+
+    fn send(&mut self, request: Request) -> Option<Task> {
+        self.store.lock()?;
+        let has_found_object = self.store.apply(self.rules, request);
+        match request {
+            Request::Commit { life, .. } if has_found_object && self.rules.has(Mutant::AnyExistingObjectIsSuccess) => {
+                Some(Task::Found { life, is_ours: true })
+            }
+            _ => Some(Task::Answered(request)),
+        }
+    }
+
+    fn stop(&mut self, task: Task) -> Task {
+        if let Task::Leased(request) = task {
+            self.store.delay(request);
+        }
+        if self.rules.has(Mutant::GivesBackUnansweredLease) {
+            self.shard.give_back(self.rules, self.index);
+        }
+        self.shard.abandon_lease(self.index);
+        Task::Idle
+    }
+}

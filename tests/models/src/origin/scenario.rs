@@ -1,0 +1,73 @@
+//! The bounds of one run, and the guards that a run can omit.
+
+use super::{Life, UploadId, store::Blob};
+
+#[derive(Clone, Copy)]
+pub(super) struct Scenario {
+    pub(super) backend: Backend,
+    pub(super) lives: Life,
+    /// The upload IDs that S3 hands out before the faults end.
+    pub(super) uploads: UploadId,
+    /// What a stranger may put under the name. With any such blob, the stranger also deletes whatever is there.
+    pub(super) strangers: &'static [Blob],
+    /// Objects may be manual, and their holds may end.
+    pub(super) has_holds: bool,
+    /// Uploaded objects may be evicted, and a data node reads through to the origin.
+    pub(super) has_reads: bool,
+    /// The shard may return to a backup from just after the publish.
+    pub(super) has_restores: bool,
+    pub(super) mutant: Option<Mutant>,
+}
+
+impl Scenario {
+    pub(super) fn has(&self, mutant: Mutant) -> bool {
+        self.mutant == Some(mutant)
+    }
+
+    pub(super) fn is_s3(&self) -> bool {
+        matches!(self.backend, Backend::S3 | Backend::VersionedS3)
+    }
+}
+
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Backend {
+    /// Nothing but its clock fences a commit. ETags are unique.
+    Azure,
+    /// An abort fences commits. An ETag derives from the bytes, and in the worst case all lives have the same bytes.
+    S3,
+    /// Like S3, but a delete names the version ID that the look found.
+    VersionedS3,
+    /// The deadline check and the link of a commit are separate steps, under a lock.
+    Folder,
+}
+
+/// The protocol without one guard.
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub(super) enum Mutant {
+    AnyExistingObjectIsSuccess,
+    BlockIdsLackVersion,
+    CommitsWithoutLease,
+    GivesBackUnansweredLease,
+    GivingBackClearsAllLeases,
+    UploadedForgetsLeases,
+    RetryForgetsThatUploadBegan,
+    TombstoneIgnoresCommits,
+    TombstoneIgnoresDeletes,
+    LookMayPrecedeEndOfLeases,
+    TombstoneIgnoresLaterLeases,
+    TombstoneSkipsAbort,
+    BeginsAgainWithoutAbort,
+    ReplacesAnyUploadId,
+    DeleteIsUnconditional,
+    DeletesEqualBytes,
+    LookIgnoresFolderLock,
+    ExpiredAndConflictAreFinal,
+    ExpiredReadSkipsOrigin,
+    HoldCutsUpload,
+    CommitUnpinsPages,
+    CacheIgnoresMark,
+    SharedRequestIgnoresMark,
+    FillTakesNewestMark,
+    RestoreForgetsThatUploadBegan,
+    RestoreForgetsLeases,
+}

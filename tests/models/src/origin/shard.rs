@@ -1,0 +1,186 @@
+//! The replicated record of the key: its manifest or tombstone, and the request leases.
+
+use super::{
+    LEADERS, Life, Request, UploadId,
+    scenario::{Backend, Mutant, Scenario},
+};
+use crate::require;
+
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Default)]
+pub(super) enum Record {
+    #[default]
+    Absent,
+    Manual,
+    Pending,
+    Uploading,
+    Uploaded,
+    Conflict,
+    Expired,
+    Tombstone,
+}
+
+/// The kinds of leases whose end the origin's clock has not passed.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Default)]
+struct Leases {
+    commit: bool,
+    delete: bool,
+    /// Stands for any request that a restore has forgotten.
+    unknown: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Default)]
+pub(super) struct Shard {
+    pub(super) life: Life,
+    pub(super) record: Record,
+    pub(super) has_pages: bool,
+    pub(super) is_held: bool,
+    /// An upload of this life has begun, so a delete needs a tombstone.
+    has_begun: bool,
+    pub(super) upload: Option<UploadId>,
+    /// The lease that each leader may still give back.
+    leased: [Leases; LEADERS],
+    unanswered: Leases,
+    /// Rises when a record is removed.
+    pub(super) mark: u8,
+}
+
+impl Shard {
+    pub(super) fn is_live(&self) -> bool {
+        !matches!(self.record, Record::Absent | Record::Tombstone)
+    }
+
+    pub(super) fn is_due(&self) -> bool {
+        matches!(self.record, Record::Pending | Record::Uploading)
+    }
+
+    pub(super) fn publish(&mut self, record: Record) -> Option<()> {
+        require(self.record == Record::Absent)?;
+        *self = Self { life: self.life + 1, record, has_pages: true, is_held: true, ..*self };
+        Some(())
+    }
+
+    pub(super) fn end_hold(&mut self, rules: &Scenario) -> Option<()> {
+        require(self.is_held)?;
+        self.is_held = false;
+        if self.record != Record::Uploading || rules.has(Mutant::HoldCutsUpload) {
+            self.expire();
+        }
+        Some(())
+    }
+
+    fn expire(&mut self) {
+        self.has_pages &= self.is_held;
+        if !self.is_held && matches!(self.record, Record::Manual | Record::Pending) {
+            self.record = Record::Expired;
+        }
+    }
+
+    /// Records the upload ID, if the leader knew the one that it replaces.
+    pub(super) fn start_upload(
+        &mut self,
+        rules: &Scenario,
+        life: Life,
+        upload: UploadId,
+        replaces: Option<UploadId>,
+    ) -> Option<()> {
+        require(life == self.life && self.is_due())?;
+        require(self.upload == replaces || rules.has(Mutant::ReplacesAnyUploadId))?;
+        *self = Self { record: Record::Uploading, has_begun: true, upload: Some(upload), ..*self };
+        Some(())
+    }
+
+    /// Ends an attempt without a result.
+    pub(super) fn postpone(&mut self, rules: &Scenario) -> Option<()> {
+        require(self.record == Record::Uploading)?;
+        self.record = Record::Pending;
+        self.has_begun &= !rules.has(Mutant::RetryForgetsThatUploadBegan);
+        self.expire();
+        Some(())
+    }
+
+    /// Records what a look has found.
+    pub(super) fn report(&mut self, rules: &Scenario, life: Life, is_ours: bool) -> Option<()> {
+        let is_revisable = matches!(self.record, Record::Expired | Record::Conflict)
+            && is_ours
+            && !rules.has(Mutant::ExpiredAndConflictAreFinal);
+        require(life == self.life && (self.is_due() || is_revisable))?;
+        self.record = if is_ours { Record::Uploaded } else { Record::Conflict };
+        if is_ours && rules.has(Mutant::UploadedForgetsLeases) {
+            self.forget_leases();
+        }
+        self.expire();
+        Some(())
+    }
+
+    pub(super) fn take_lease(&mut self, rules: &Scenario, leader: usize, request: Request) -> Option<()> {
+        match request {
+            Request::Commit { life, upload } => {
+                require(life == self.life && self.record == Record::Uploading && self.upload == Some(upload))?;
+                self.leased[leader].commit = !rules.has(Mutant::CommitsWithoutLease);
+            }
+            Request::Delete { life } => {
+                require(life == self.life && self.record == Record::Tombstone)?;
+                self.leased[leader].delete = true;
+            }
+        }
+        Some(())
+    }
+
+    pub(super) fn give_back(&mut self, rules: &Scenario, leader: usize) {
+        self.leased[leader] = Leases::default();
+        if rules.has(Mutant::GivingBackClearsAllLeases) {
+            self.forget_leases();
+        }
+        self.has_pages &= !rules.has(Mutant::CommitUnpinsPages);
+    }
+
+    /// Not a command: the leader has stopped, so its lease will never be given back.
+    pub(super) fn abandon_lease(&mut self, leader: usize) {
+        let lease = std::mem::take(&mut self.leased[leader]);
+        self.unanswered.commit |= lease.commit;
+        self.unanswered.delete |= lease.delete;
+    }
+
+    pub(super) fn forget_leases(&mut self) {
+        (self.leased, self.unanswered) = Default::default();
+    }
+
+    /// Whether a request that the origin does not fence otherwise may still take effect.
+    pub(super) fn must_wait(&self, rules: &Scenario) -> bool {
+        let for_commits = !rules.is_s3() && !rules.has(Mutant::TombstoneIgnoresCommits);
+        let for_deletes =
+            matches!(rules.backend, Backend::S3 | Backend::Folder) && !rules.has(Mutant::TombstoneIgnoresDeletes);
+        let mut leases = self.leased.iter().chain([&self.unanswered]);
+        leases.any(|lease| lease.commit && for_commits || lease.delete && for_deletes || lease.unknown)
+    }
+
+    pub(super) fn delete(&mut self) -> Option<()> {
+        require(self.is_live())?;
+        *self = Self { record: Record::Tombstone, has_pages: false, is_held: false, ..*self };
+        if !self.has_begun {
+            self.remove();
+        }
+        Some(())
+    }
+
+    pub(super) fn end_tombstone(&mut self, rules: &Scenario, life: Life) -> Option<()> {
+        require(life == self.life && self.record == Record::Tombstone)?;
+        require(!self.must_wait(rules) || rules.has(Mutant::TombstoneIgnoresLaterLeases))?;
+        self.remove();
+        Some(())
+    }
+
+    fn remove(&mut self) {
+        *self = Self { life: self.life, mark: self.mark + 1, ..Self::default() };
+    }
+
+    /// Returns to a backup from just after the publish. Anything may have happened since, and the shard assumes so.
+    pub(super) fn restore(&mut self, rules: &Scenario) -> Option<()> {
+        require(self.has_pages && self.is_held)?;
+        self.forget_leases();
+        (self.record, self.upload) = (Record::Pending, None);
+        self.has_begun = !rules.has(Mutant::RestoreForgetsThatUploadBegan);
+        self.unanswered.unknown = !rules.has(Mutant::RestoreForgetsLeases);
+        Some(())
+    }
+}

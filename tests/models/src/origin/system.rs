@@ -1,0 +1,163 @@
+//! The whole system and its actions.
+
+use super::{
+    LEADERS, Life, Request, UploadId, invariants,
+    leader::{Leader, Step, Task},
+    scenario::{Backend, Mutant, Scenario},
+    shard::{Record, Shard},
+    store::{Blob, Store},
+};
+use crate::{Model, require};
+
+/// A reply of the origin, with the shard's mark from the miss that asked for it.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) struct Fill {
+    pub(super) mark: u8,
+    pub(super) blob: Blob,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Default)]
+pub(super) struct State {
+    pub(super) shard: Shard,
+    pub(super) store: Store,
+    pub(super) tasks: [Task; LEADERS],
+    /// The mark of a reader that the shard has sent to the origin.
+    missed: Option<u8>,
+    /// A reply on its way to the data node, which later readers may share.
+    pub(super) fetched: Option<Fill>,
+    pub(super) cached: Option<Fill>,
+    /// A stranger has deleted the current life from the origin.
+    pub(super) is_robbed: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Action {
+    Put,
+    PutManual,
+    Persist,
+    Delete,
+    EndHold,
+    Postpone,
+    Evict,
+    Restore,
+    Leader(usize, Step),
+    LatePart(Life),
+    LateCommit(UploadId),
+    LateDelete(Life),
+    /// A commit that holds the folder's lock completes.
+    Link,
+    /// The origin's clock passes the end of every lease, and the margin after it.
+    LeasesEnd,
+    StrangerPuts(Blob),
+    StrangerDeletes,
+    Miss,
+    Fetch,
+    Fill,
+}
+
+impl State {
+    /// Applies `action` regardless of the scenario's bounds. A disabled action may leave the state half changed.
+    pub(super) fn apply(&mut self, rules: &Scenario, action: Action) -> Option<()> {
+        let Self { shard, store, tasks, .. } = self;
+        match action {
+            Action::Put => shard.publish(Record::Pending)?,
+            Action::PutManual => shard.publish(Record::Manual)?,
+            Action::Persist => shard.record = (shard.record == Record::Manual).then_some(Record::Pending)?,
+            Action::Delete => shard.delete()?,
+            Action::EndHold => shard.end_hold(rules)?,
+            Action::Postpone => shard.postpone(rules)?,
+            Action::Evict => shard.has_pages &= shard.record != Record::Uploaded,
+            Action::Restore => {
+                require(*tasks == [Task::Idle; LEADERS])?;
+                shard.restore(rules)?;
+            }
+            Action::Leader(index, step) => {
+                tasks[index] = Leader { rules, index, shard, store }.step(tasks[index], step)?;
+            }
+            Action::LatePart(life) => {
+                require(store.late_parts.contains(life.into()))?;
+                store.stage(rules, life, life)?;
+            }
+            Action::LateCommit(upload) => {
+                let life = store.late_commits[usize::from(upload)]?;
+                store.lock()?;
+                if rules.backend == Backend::Folder {
+                    store.linking = Some(life);
+                } else {
+                    store.apply(rules, Request::Commit { life, upload });
+                }
+            }
+            Action::LateDelete(life) => {
+                require(store.late_deletes.contains(life.into()))?;
+                store.lock()?;
+                store.apply(rules, Request::Delete { life });
+            }
+            Action::Link => {
+                let life = store.linking.take()?;
+                store.apply(rules, Request::Commit { life, upload: life });
+            }
+            Action::LeasesEnd => {
+                shard.forget_leases();
+                store.refuse_late_requests();
+                for task in tasks {
+                    if let Task::Leased(request) = *task {
+                        *task = Task::Answered(request);
+                    }
+                }
+            }
+            Action::StrangerPuts(blob) => require(store.blob.replace(blob).is_none())?,
+            Action::StrangerDeletes => self.is_robbed |= store.blob.take()?.has_version(shard.life),
+            Action::Miss => {
+                require(!shard.has_pages && shard.record != Record::Tombstone)?;
+                self.missed = Some(shard.mark);
+            }
+            Action::Fetch => self.fetched = Some(Fill { mark: self.missed.take()?, blob: store.blob? }),
+            Action::Fill => {
+                let fill = self.fetched.take()?;
+                let mark = if rules.has(Mutant::FillTakesNewestMark) { shard.mark } else { fill.mark };
+                self.cached = Some(Fill { mark, ..fill });
+            }
+        }
+        self.is_robbed &= self.shard.is_live();
+        Some(())
+    }
+}
+
+impl Model for Scenario {
+    type State = State;
+    type Action = Action;
+
+    fn initial(&self) -> State {
+        State::default()
+    }
+
+    fn actions(&self) -> Vec<Action> {
+        use Step::*;
+        let mut actions = vec![Action::Put, Action::Delete, Action::Postpone, Action::Link, Action::LeasesEnd];
+        let upload = [Begin, BeginAgain, Start, Stage, Look, TakeLease, Send, GiveBack, Report, Recheck];
+        for step in upload.into_iter().chain([Abort, EndTombstone, Stop]) {
+            actions.extend((0..LEADERS).map(|index| Action::Leader(index, step)));
+        }
+        actions.extend((1..=self.lives).flat_map(|life| [Action::LatePart(life), Action::LateDelete(life)]));
+        actions.extend((0..=self.uploads.max(self.lives)).map(Action::LateCommit));
+        actions.extend(self.strangers.iter().copied().map(Action::StrangerPuts));
+        let optional: [(bool, &[Action]); 4] = [
+            (!self.strangers.is_empty(), &[Action::StrangerDeletes]),
+            (self.has_holds, &[Action::PutManual, Action::Persist, Action::EndHold]),
+            (self.has_reads, &[Action::Evict, Action::Miss, Action::Fetch, Action::Fill]),
+            (self.has_restores, &[Action::Restore]),
+        ];
+        actions.extend(optional.into_iter().filter(|(is_on, _)| *is_on).flat_map(|(_, more)| more));
+        actions
+    }
+
+    fn step(&self, before: &State, action: Action) -> Option<State> {
+        let mut state = *before;
+        state.apply(self, action)?;
+        (state != *before && state.shard.life <= self.lives && state.store.begun <= self.uploads).then_some(state)
+    }
+
+    fn violation(&self, state: &State) -> Option<&'static str> {
+        invariants::violation(self, state)
+    }
+}

@@ -1,0 +1,133 @@
+//! Each test checks the protocol in one scenario, and then the mutants that the scenario must expose.
+
+use super::{
+    invariants::{FALSE_MISS, FOREIGN_DELETED, MIXED, NOT_UPLOADED, RESURRECTED, STALE_READ, STUCK, UNPINNED},
+    leader::Step::*,
+    scenario::{Backend, Mutant, Mutant::*, Scenario},
+    store::Blob,
+    system::Action,
+};
+use crate::{Model, check, is_long_form};
+
+const AZURE: Scenario = Scenario {
+    backend: Backend::Azure,
+    lives: 2,
+    uploads: 2,
+    strangers: &[],
+    has_holds: false,
+    has_reads: false,
+    has_restores: false,
+    mutant: None,
+};
+const S3: Scenario = Scenario { backend: Backend::S3, ..AZURE };
+const VERSIONED_S3: Scenario = Scenario { backend: Backend::VersionedS3, ..AZURE };
+const FOLDER: Scenario = Scenario { backend: Backend::Folder, ..AZURE };
+const STRANGERS: &[Blob] = &[Blob::Foreign, Blob::Twin];
+
+#[track_caller]
+fn verify(scenario: Scenario, mutants: &[(Mutant, &str)]) {
+    let states = check(&scenario).unwrap();
+    eprintln!("{states} states");
+    assert!(states > 500, "only {states} states were reached");
+    for &(mutant, expected) in mutants {
+        let found = check(&Scenario { mutant: Some(mutant), ..scenario });
+        assert!(found.as_ref().is_err_and(|it| it.violation == expected), "{mutant:?}: {found:?}");
+    }
+}
+
+#[test]
+fn on_azure_a_tombstone_outlasts_every_unanswered_commit() {
+    let mutants = [
+        (CommitsWithoutLease, RESURRECTED),
+        (GivesBackUnansweredLease, RESURRECTED),
+        (GivingBackClearsAllLeases, RESURRECTED),
+        (UploadedForgetsLeases, RESURRECTED),
+        (RetryForgetsThatUploadBegan, RESURRECTED),
+        (TombstoneIgnoresCommits, RESURRECTED),
+        (LookMayPrecedeEndOfLeases, RESURRECTED),
+        (BlockIdsLackVersion, MIXED),
+        (CommitUnpinsPages, UNPINNED),
+    ];
+    verify(AZURE, &mutants);
+}
+
+#[test]
+fn on_s3_an_abort_fences_commits_and_a_tombstone_outlasts_every_unanswered_delete() {
+    let mutants = [
+        (TombstoneSkipsAbort, RESURRECTED),
+        (BeginsAgainWithoutAbort, RESURRECTED),
+        (ReplacesAnyUploadId, RESURRECTED),
+        (TombstoneIgnoresDeletes, NOT_UPLOADED),
+        (TombstoneIgnoresLaterLeases, NOT_UPLOADED),
+    ];
+    verify(Scenario { strangers: &[Blob::Foreign], ..S3 }, &mutants);
+}
+
+#[test]
+fn in_a_folder_a_look_waits_for_a_commit_that_has_checked_its_deadline() {
+    verify(FOLDER, &[(LookIgnoresFolderLock, RESURRECTED), (TombstoneIgnoresCommits, RESURRECTED)]);
+}
+
+#[test]
+fn a_strangers_blob_is_neither_deleted_nor_taken_for_ours() {
+    let mutants = [
+        (AnyExistingObjectIsSuccess, NOT_UPLOADED),
+        (DeleteIsUnconditional, FOREIGN_DELETED),
+        (DeletesEqualBytes, FOREIGN_DELETED),
+    ];
+    for scenario in [AZURE, VERSIONED_S3] {
+        verify(Scenario { strangers: STRANGERS, ..scenario }, &mutants);
+    }
+}
+
+/// A known limit: the condition of the delete is an ETag, which equal bytes share.
+#[test]
+fn on_s3_without_versions_a_stranger_who_puts_equal_bytes_during_a_delete_loses_them() {
+    assert_eq!(check(&Scenario { strangers: STRANGERS, ..S3 }).unwrap_err().violation, FOREIGN_DELETED);
+}
+
+#[test]
+fn a_hold_waits_for_a_running_upload_and_a_late_commit_is_noticed() {
+    let mutants =
+        [(HoldCutsUpload, UNPINNED), (ExpiredAndConflictAreFinal, STUCK), (ExpiredReadSkipsOrigin, FALSE_MISS)];
+    verify(Scenario { has_holds: true, strangers: &[Blob::Foreign], ..AZURE }, &mutants);
+}
+
+#[test]
+fn a_fill_never_serves_a_deleted_object() {
+    let mutants = [CacheIgnoresMark, SharedRequestIgnoresMark, FillTakesNewestMark].map(|it| (it, STALE_READ));
+    verify(Scenario { lives: 1, has_reads: true, ..AZURE }, &mutants);
+}
+
+#[test]
+fn a_restored_shard_assumes_an_upload_with_an_unanswered_commit() {
+    let mutants = [(RestoreForgetsThatUploadBegan, RESURRECTED), (RestoreForgetsLeases, RESURRECTED)];
+    for scenario in [AZURE, S3] {
+        verify(Scenario { has_restores: true, ..scenario }, &mutants);
+    }
+}
+
+#[test]
+fn a_delete_does_not_wait_for_the_clock_if_every_request_was_answered() {
+    let upload = [Begin, Start, Stage, Look, TakeLease, Send, GiveBack, Look, Report];
+    let removal = [Abort, Look, TakeLease, Send, GiveBack, Abort, Look, EndTombstone];
+    let (upload, removal) = (upload.map(|it| Action::Leader(0, it)), removal.map(|it| Action::Leader(0, it)));
+    let path = [&[Action::Put], &upload[..], &[Action::Delete], &removal, &[Action::Put]].concat();
+    for scenario in [AZURE, S3, VERSIONED_S3, FOLDER] {
+        let step = |state, action: &Action| scenario.step(&state, *action).unwrap_or_else(|| panic!("{action:?}"));
+        let end = path.iter().fold(scenario.initial(), step);
+        assert_eq!((end.shard.life, end.store.blob), (2, None));
+    }
+}
+
+#[test]
+fn the_protocol_holds_within_wider_bounds() {
+    if !is_long_form() {
+        return;
+    }
+    for scenario in [AZURE, S3, VERSIONED_S3, FOLDER] {
+        let strangers = if scenario.backend == Backend::S3 { &[Blob::Foreign] } else { STRANGERS };
+        verify(Scenario { lives: 3, uploads: 3, strangers, has_holds: true, has_restores: true, ..scenario }, &[]);
+    }
+    verify(Scenario { has_reads: true, has_holds: true, ..AZURE }, &[]);
+}
