@@ -4,7 +4,7 @@ use crate::{
     buffers::Buffers,
     calls,
     cluster::Cluster,
-    control::{Control, DIRECTORY},
+    control::{Control, DIRECTORY, Meta},
     error::{CallError, CloseError, ConnectError, NamespaceError},
     namespace::Namespace,
     options::Options,
@@ -18,6 +18,7 @@ use quarry_fabric::{FabricError, Pool};
 use quarry_proto::{refusal::Refusal, v1};
 use quarry_wire::{grant::Class, ids::WriterId};
 use std::{sync::Arc, time::Duration};
+use tokio::time::Instant;
 
 /// A connection to a cluster. Cloning is cheap; clones share everything.
 ///
@@ -54,6 +55,17 @@ impl NamespaceSpec {
     /// A namespace of class durable with two copies: a put returns once two nodes have synced the value to disk.
     pub fn durable(name: impl Into<String>) -> Self {
         Self { class: Class::Durable, ..Self::cache(name) }
+    }
+
+    pub(crate) fn request(&self, request: v1::RequestId) -> v1::CreateNamespaceRequest {
+        v1::CreateNamespaceRequest {
+            request: Some(request),
+            name: self.name.clone(),
+            class: v1::Class::from(self.class).into(),
+            copies: u32::from(self.copies),
+            least: u32::from(self.least.unwrap_or(0)),
+            quota_bytes: self.quota_bytes.unwrap_or(0),
+        }
     }
 }
 
@@ -95,26 +107,25 @@ impl Client {
     /// # Errors
     /// [`NamespaceError::Exists`] if the name is taken.
     pub async fn create_namespace(&self, spec: NamespaceSpec) -> Result<Namespace, NamespaceError> {
-        calls::call(self.session(), "create_namespace", Box::pin(self.send_create_namespace(spec))).await
+        let session = self.session();
+        let create = async {
+            let deadline = session.deadline()?;
+            let make = |request| spec.request(request);
+            let send = |mut meta: Meta, request| async move { meta.create_namespace(request).await };
+            let sent = session.control.command(DIRECTORY, "CreateNamespace", Duplicate::Harmful, make, deadline, send);
+            self.adopt_namespace(sent.await, deadline).await
+        };
+        let info = calls::call(session, "create_namespace", Box::pin(create)).await?;
+        Ok(Namespace::new(Arc::clone(&self.shared), info))
     }
 
-    async fn send_create_namespace(&self, spec: NamespaceSpec) -> Result<Namespace, NamespaceError> {
+    /// Interprets the result of a request that creates a namespace, and adds the namespace to the view.
+    pub(crate) async fn adopt_namespace(
+        &self,
+        result: Result<v1::CreateNamespaceReply, CallError>,
+        deadline: Instant,
+    ) -> Result<NamespaceInfo, NamespaceError> {
         let session = self.session();
-        let deadline = session.deadline()?;
-        let make = |request| v1::CreateNamespaceRequest {
-            request: Some(request),
-            name: spec.name.clone(),
-            class: v1::Class::from(spec.class).into(),
-            copies: u32::from(spec.copies),
-            least: u32::from(spec.least.unwrap_or(0)),
-            quota_bytes: spec.quota_bytes.unwrap_or(0),
-        };
-        let result = session
-            .control
-            .command(DIRECTORY, "CreateNamespace", Duplicate::Harmful, make, deadline, |mut meta, request| async move {
-                meta.create_namespace(request).await
-            })
-            .await;
         let reply = match result {
             Ok(reply) => reply,
             Err(CallError::Refused(refusal)) => {
@@ -135,7 +146,7 @@ impl Client {
         session.control.view().write().insert_namespace(info.clone());
         // Fetch the new feed number. Later requests carry it, which ensures that their shard knows the namespace.
         session.control.describe(deadline).await?;
-        Ok(Namespace::new(Arc::clone(&self.shared), info))
+        Ok(info)
     }
 
     /// Lists all namespaces, sorted by name.
@@ -203,6 +214,10 @@ impl Client {
             0 => Ok(()),
             unfinished => Err(CloseError { unfinished }),
         }
+    }
+
+    pub(crate) const fn shared(&self) -> &Arc<Shared> {
+        &self.shared
     }
 
     fn session(&self) -> &Session {

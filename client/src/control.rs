@@ -22,7 +22,7 @@ use quarry_proto::{
     refusal::Refusal,
     v1::{
         self, control_client::ControlClient, data_node_client::DataNodeClient, durability_client::DurabilityClient,
-        journal_client::JournalClient,
+        journal_client::JournalClient, objects_client::ObjectsClient, origins_client::OriginsClient,
     },
 };
 use quarry_trust::{Expect, Trust};
@@ -62,6 +62,14 @@ pub(crate) fn durability(link: Link) -> DurabilityClient<Link> {
 
 pub(crate) fn journal(link: Link) -> JournalClient<Link> {
     JournalClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX)
+}
+
+pub(crate) fn objects(link: Link) -> ObjectsClient<Link> {
+    ObjectsClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX)
+}
+
+pub(crate) fn origins(link: Link) -> OriginsClient<Link> {
+    OriginsClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX)
 }
 
 /// The control-plane client: channels, cached leaders and the cluster view.

@@ -402,6 +402,6 @@ pub(crate) fn untrusted(why: &str) -> CallError {
     CallError::Untrusted { why: why.to_owned() }
 }
 
-fn node_list(nodes: &[NodeId]) -> String {
+pub(crate) fn node_list(nodes: &[NodeId]) -> String {
     nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }

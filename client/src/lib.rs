@@ -22,13 +22,13 @@
 //!
 //! | layer | modules | role |
 //! | --- | --- | --- |
-//! | handles | `client`, `namespace`, `pins`, `reserve` | the public API; `shared` owns the components below |
+//! | handles | `client`, `namespace`, `objects`, `pins`, `reserve` | the public API; `shared` owns the layers below |
 //! | data paths | `read`, `write`, `remove` | descriptors, leases and checks; slabs, frames and commits; deletes |
 //! | transports | `session`, `endpoints` | requests to the cluster; one-sided operations on the fabric |
 //!
 //! A durable value without a readable copy in memory is streamed from a holder's journal by RPC, with the same checks.
 //!
-//! The client does not support objects larger than a slot, or encryption.
+//! [`Objects`] stores byte strings of up to 1 TiB as pages, which are durable values, and reads through to an origin.
 #![warn(missing_docs)]
 
 mod buffers;
@@ -43,6 +43,7 @@ mod error;
 mod host;
 mod metrics;
 mod namespace;
+mod objects;
 mod options;
 mod pins;
 mod provider;
@@ -66,6 +67,10 @@ pub use error::{CallError, CloseError, ConnectError, DeleteError, GetError, Name
 pub use host::{Clock, Entropy, SystemClock, SystemEntropy};
 pub use metrics::describe_metrics;
 pub use namespace::Namespace;
+pub use objects::{
+    Deletion, Object, ObjectError, ObjectOptions, ObjectPage, ObjectStat, ObjectStream, ObjectWriter, Objects,
+    ObjectsSpec, OriginCheck, OriginFailure, OriginFailureKind, OriginStep, Progress,
+};
 pub use options::{Options, with_deadline};
 pub use pins::Pin;
 pub use put_options::PutOptions;
@@ -75,6 +80,10 @@ pub use quarry_wire::{
     grant::Class,
     ids::{ClusterUuid, Incarnation, NamespaceId, NodeId, WriterId},
     key::{Key, KeyLengthError},
+    object::{
+        OBJECT_BYTES_MAX, ObjectKey, ObjectKeyError, ObjectPolicy, OriginKind, OriginUrl, OriginUrlError,
+        PAGE_PAYLOAD_BYTES, UploadMode, UploadState,
+    },
     signed::PublicKey,
     version::{HybridClock, Version},
 };

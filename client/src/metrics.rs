@@ -13,6 +13,9 @@ const GET_VALUES: &str = "quarry_client_get_values_total";
 const PUT_BYTES: &str = "quarry_client_put_bytes_total";
 const GET_BYTES: &str = "quarry_client_get_bytes_total";
 const JOURNAL_READ_BYTES: &str = "quarry_client_journal_read_bytes_total";
+const OBJECT_CALLS: &str = "quarry_client_object_calls_total";
+const OBJECT_PUT_BYTES: &str = "quarry_client_object_put_bytes_total";
+const OBJECT_READ_BYTES: &str = "quarry_client_object_read_bytes_total";
 const CALLS: &str = "quarry_client_calls_total";
 pub(crate) const RETRIES: &str = "quarry_client_retries_total";
 pub(crate) const WRITTEN_BYTES: &str = "quarry_client_fabric_written_bytes_total";
@@ -34,6 +37,9 @@ pub fn describe_metrics() {
     describe_counter!(PUT_BYTES, Unit::Bytes, "Bytes of the values that were put, copies not counted.");
     describe_counter!(GET_BYTES, Unit::Bytes, "Bytes of the values read.");
     describe_counter!(JOURNAL_READ_BYTES, Unit::Bytes, "Bytes of the values streamed from journals.");
+    describe_counter!(OBJECT_CALLS, Unit::Count, "Calls on objects, by call and result: ok, error.");
+    describe_counter!(OBJECT_PUT_BYTES, Unit::Bytes, "Bytes of the pages that puts stored, copies not counted.");
+    describe_counter!(OBJECT_READ_BYTES, Unit::Bytes, "Bytes of the pages read, by source: cluster, origin.");
     describe_counter!(CALLS, Unit::Count, "Calls sent to meta and data nodes, by method; every attempt counts.");
     describe_counter!(RETRIES, Unit::Count, "Attempts beyond the first, of calls and of puts.");
     describe_counter!(WRITTEN_BYTES, Unit::Bytes, "Bytes of completed one-sided writes, all copies.");
@@ -50,6 +56,21 @@ pub fn describe_metrics() {
 /// Counts one RPC attempt.
 pub(crate) fn record_call(method: &'static str) {
     counter!(CALLS, "method" => method).increment(1);
+}
+
+/// Counts one completed call on objects.
+pub(crate) fn record_object_call(call: &'static str, is_ok: bool) {
+    counter!(OBJECT_CALLS, "call" => call, "result" => if is_ok { "ok" } else { "error" }).increment(1);
+}
+
+/// Counts one stored page of an object.
+pub(crate) fn record_page_put(bytes: u64) {
+    counter!(OBJECT_PUT_BYTES).increment(bytes);
+}
+
+/// Counts one page of an object that was read from `source`.
+pub(crate) fn record_page_read(source: &'static str, bytes: u64) {
+    counter!(OBJECT_READ_BYTES, "source" => source).increment(bytes);
 }
 
 /// The put and get metrics of one client.

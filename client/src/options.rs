@@ -73,13 +73,18 @@ pub fn with_deadline<F: Future>(deadline: Instant, calls: F) -> impl Future<Outp
     DEADLINE.scope(deadline, calls)
 }
 
+/// The deadline of the enclosing [`with_deadline`], if any.
+pub(crate) fn scoped_deadline() -> Option<Instant> {
+    DEADLINE.try_with(|deadline| *deadline).ok()
+}
+
 /// Shortest lifetime of a grant that leaves time to write.
 const GRANT_TTL_MIN: Duration = Duration::from_secs(1);
 
 impl Options {
     /// The deadline of a public call that begins now.
     pub(crate) fn deadline(&self) -> Instant {
-        let own = DEADLINE.try_with(|deadline| *deadline).unwrap_or_else(|_| Instant::now() + self.timeout);
+        let own = scoped_deadline().unwrap_or_else(|| Instant::now() + self.timeout);
         self.until.map_or(own, |until| until.min(own))
     }
 

@@ -37,6 +37,8 @@ pub(crate) struct Terms {
     pub(crate) copies: u8,
     pub(crate) hold_ms: u64,
     pub(crate) bulk: bool,
+    /// Whether the values are pages of objects, which have a grant call of their own.
+    pub(crate) pages: bool,
 }
 
 impl PutOptions {
@@ -76,6 +78,6 @@ impl PutOptions {
         if let Some(hold) = hold.filter(|hold| millis(*hold) == 0 || *hold > HOLD_MAX) {
             return invalid("hold", "a duration from 1 ms to 30 days", format!("{hold:?}"));
         }
-        Ok(Terms { copies: copies.unwrap_or(0), hold_ms: hold.map_or(0, millis), bulk })
+        Ok(Terms { copies: copies.unwrap_or(0), hold_ms: hold.map_or(0, millis), bulk, pages: false })
     }
 }

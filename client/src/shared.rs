@@ -1,10 +1,12 @@
 //! Builds the client's components and shuts them down.
 //!
-//! Only public handles (`Client`, `Namespace`, `Pin`, `ReservedMany`) hold [`Shared`]. Background tasks hold the
-//! components that they use, so dropping the last handle starts the shutdown even while tasks are running.
+//! Only public handles (`Client`, `Namespace`, `Objects` and the like) and tasks that end with them hold [`Shared`].
+//! Background tasks hold the components that they use, so dropping the last handle starts the shutdown even while
+//! tasks are running.
 
 use crate::{
     endpoints::Endpoints,
+    objects::resources::Resources,
     provider::LazyProvider,
     read::{Reader, cache::Cache},
     session::Session,
@@ -26,6 +28,7 @@ pub(crate) struct Shared {
     pub(crate) cache: Arc<Mutex<Cache>>,
     pub(crate) reader: Reader,
     pub(crate) writer: Arc<Writer>,
+    pub(crate) objects: Resources,
     /// Runs the cleanup of handles that are dropped outside a runtime.
     pub(crate) runtime: Handle,
 }
@@ -46,7 +49,8 @@ impl Shared {
         let cache = Arc::new(Mutex::new(Cache::new(options.cache_entries)));
         let reader = Reader::new(&session, &endpoints, &cache, read_window, values);
         let writer = Arc::new(Writer::new(&session, &endpoints, &cache, write_window));
-        Ok(Self { session, endpoints, cache, reader, writer, runtime: Handle::current() })
+        let objects = Resources::new(options.window_bytes);
+        Ok(Self { session, endpoints, cache, reader, writer, objects, runtime: Handle::current() })
     }
 
     /// Shuts the client down. Returns how many background tasks did not finish in time.

@@ -63,6 +63,8 @@ pub(crate) struct View {
     namespaces: BTreeMap<String, NamespaceInfo>,
     classes: BTreeMap<NamespaceId, Class>,
     metas: MetaMembers,
+    /// Whether each data node was alive and trusted when the directory last reported it.
+    liveness: BTreeMap<NodeId, bool>,
     /// The newest record of each region, by incarnation and then epoch.
     records: HashMap<RegionId, Verified<RegionRecord>>,
     /// Encoded batches that the current keyring has verified.
@@ -78,6 +80,7 @@ impl View {
             namespaces: BTreeMap::new(),
             classes: BTreeMap::new(),
             metas: MetaMembers::default(),
+            liveness: BTreeMap::new(),
             records: HashMap::new(),
             batches: HashSet::new(),
         }
@@ -116,6 +119,12 @@ impl View {
     /// The gRPC address of a data node.
     pub(crate) fn node(&self, node: NodeId) -> Option<&str> {
         self.cluster.data_node(node)
+    }
+
+    /// The data nodes that are alive and trusted, in ascending order.
+    pub(crate) fn live_nodes(&self) -> Vec<NodeId> {
+        let live = self.liveness.iter().filter(|(node, is_live)| **is_live && self.node(**node).is_some());
+        live.map(|(node, _)| *node).collect()
     }
 
     /// The gRPC addresses of the known meta nodes.
@@ -195,6 +204,9 @@ impl View {
         }
         let revocation_epoch = self.revocation_epoch();
         let is_newest = self.cluster.apply(&changes);
+        if is_newest {
+            self.liveness.extend(changes.data_nodes.iter().map(|it| (NodeId(it.node), it.alive && !it.revoked)));
+        }
         let metas = if is_newest { &changes.metas[..] } else { &[] };
         self.metas.learn(self.cluster.keyring().generation(), metas, &changes.retired);
         if self.revocation_epoch() != revocation_epoch {

@@ -25,6 +25,7 @@ use quarry_wire::{
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
+    slice,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering},
@@ -90,6 +91,15 @@ impl JournalReader {
             self.session.control.pause(pause).await;
         }
         again
+    }
+
+    /// Tries the journals once, unless a node has the value in memory or is loading it.
+    pub(super) async fn read_cold(&self, namespace: NamespaceId, get: &mut PendingGet, deadline: Instant) {
+        let located = locate(&self.session.control, namespace, slice::from_ref(&get.key), deadline).await.pop();
+        let is_cold = |it: &Located| it.status.resident.is_empty() && it.status.availability != Availability::Loading;
+        if let Some(located) = located.and_then(|located| readable(get, located)).filter(is_cold) {
+            self.read(get, located, 0, deadline).await;
+        }
     }
 
     /// Tries the available holders in turn.

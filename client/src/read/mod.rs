@@ -33,6 +33,7 @@ use crate::{
     session::Session,
     types::{Got, Value},
 };
+use bytes::Bytes;
 use cache::{Cache, Resolved, ValueLocation};
 use check::CopyError;
 use damage::DamageReporter;
@@ -49,6 +50,17 @@ use records::{FailedRegions, RecordLookups};
 use resolve_batcher::ResolveBatcher;
 use std::sync::Arc;
 use tokio::time::Instant;
+
+/// How a page of an object is read.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Access {
+    /// Like any durable value, through a cached descriptor if there is one.
+    Leased,
+    /// Likewise, but the shard confirms that the page still exists.
+    Fresh,
+    /// From a journal, unless the page is in memory already. A scan thus waits for no load and evicts nothing.
+    Scan,
+}
 
 /// The read path: locates values, fetches them and retries after failed reads.
 #[derive(Debug)]
@@ -111,6 +123,26 @@ impl Reader {
         gets.into_iter().map(result).collect()
     }
 
+    /// Reads one page of an object. Unless `is_patient`, tries each copy once and does not wait for a holder.
+    pub(crate) async fn get_page(
+        &self,
+        namespace: NamespaceId,
+        key: Key,
+        access: Access,
+        is_patient: bool,
+        deadline: Instant,
+    ) -> Result<Option<Bytes>, GetError> {
+        let mut gets = [PendingGet::new(key, None)];
+        match access {
+            Access::Leased => self.apply_cache(namespace, &mut gets),
+            Access::Fresh => {}
+            Access::Scan => self.journal.read_cold(namespace, &mut gets[0], deadline).await,
+        }
+        self.get_durable(namespace, &mut gets, if is_patient { u32::MAX } else { 1 }, deadline).await;
+        let [get] = gets;
+        Ok(get.outcome()?.map(|value| value.bytes))
+    }
+
     /// Reads pinned values, which must not be resolved again. One result per key, in order.
     pub(crate) async fn get_pinned(
         &self,
@@ -153,18 +185,10 @@ impl Reader {
             }
         };
         if !fresh {
-            let revocations = self.session.control.view().read().revocation_epoch();
-            let (cache, now, mut hits) = (self.cache.lock(), self.session.options.clock.boot(), 0);
-            for get in gets.iter_mut() {
-                if let Some(found) = cache.get(namespace, &get.key, now, revocations) {
-                    get.state = State::Found { found, tried: 0 };
-                    hits += 1;
-                }
-            }
-            self.session.counters.cache_hits.add(hits);
+            self.apply_cache(namespace, gets);
         }
         if self.is_durable(namespace) {
-            return Box::pin(self.get_durable(namespace, gets, deadline)).await;
+            return Box::pin(self.get_durable(namespace, gets, u32::MAX, deadline)).await;
         }
         loop {
             // A get that has used up its resolves stays unresolved.
@@ -192,9 +216,22 @@ impl Reader {
         }
     }
 
-    /// Alternates between memory and journals until every get is done or time runs out.
-    async fn get_durable(&self, namespace: NamespaceId, gets: &mut [PendingGet], deadline: Instant) {
-        for round in 0.. {
+    /// Locates the gets that have a leased descriptor.
+    fn apply_cache(&self, namespace: NamespaceId, gets: &mut [PendingGet]) {
+        let revocations = self.session.control.view().read().revocation_epoch();
+        let (cache, now, mut hits) = (self.cache.lock(), self.session.options.clock.boot(), 0);
+        for get in gets.iter_mut() {
+            if let Some(found) = cache.get(namespace, &get.key, now, revocations) {
+                get.state = State::Found { found, tried: 0 };
+                hits += 1;
+            }
+        }
+        self.session.counters.cache_hits.add(hits);
+    }
+
+    /// Alternates between memory and journals until every get is done, or `rounds` or the time run out.
+    async fn get_durable(&self, namespace: NamespaceId, gets: &mut [PendingGet], rounds: u32, deadline: Instant) {
+        for round in 0..rounds {
             if gets.iter().any(PendingGet::needs_resolve) {
                 self.resolve_pending(namespace, gets, deadline).await;
             }

@@ -8,6 +8,7 @@ mod commit_queue;
 mod frames;
 mod journal_room;
 mod open;
+pub(crate) mod page;
 mod pending;
 mod pipeline;
 pub(crate) mod pool_key;
@@ -68,6 +69,11 @@ impl Writer {
     /// The registered memory in which frames are built.
     pub(crate) fn window(&self) -> &Arc<Pool> {
         &self.window
+    }
+
+    /// A version above all earlier ones of this client.
+    pub(crate) fn next_version(&self) -> Version {
+        self.versions.next()
     }
 
     pub(crate) fn clear_slab_pools(&self) {

@@ -207,10 +207,17 @@ async fn request_grant(
         let send = |mut meta: Meta, request| async move { meta.grant(request).await };
         session.control.command(shard, "Grant", Duplicate::Harmless, make, deadline, send).await?
     } else {
-        let Terms { copies, hold_ms, bulk } = pool_key.terms;
+        let Terms { copies, hold_ms, bulk, pages } = pool_key.terms;
         let make = |request| v1::GrantWithRequest { grant: Some(make(request)), copies: copies.into(), hold_ms, bulk };
-        let send = |link, request| async move { control::durability(link).grant_with(request).await };
-        session.control.command_over(shard, "GrantWith", Duplicate::Harmless, make, deadline, send).await?
+        let send = |link, request| async move {
+            if pages {
+                control::objects(link).grant_pages(request).await
+            } else {
+                control::durability(link).grant_with(request).await
+            }
+        };
+        let method = if pages { "GrantPages" } else { "GrantWith" };
+        session.control.command_over(shard, method, Duplicate::Harmless, make, deadline, send).await?
     };
     session.control.record_reply(shard, reply.applied_ms, reply.changes);
     // A grant request names no keys, so the shard cannot refuse one that assumes an old shard count.

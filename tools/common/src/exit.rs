@@ -4,7 +4,10 @@
 
 use crate::stderr;
 use clap::{ValueEnum, error::ErrorKind};
-use quarry_client::{CallError, ClusterError, ConnectError, DeleteError, GetError, NamespaceError, PutError};
+use quarry_client::{
+    CallError, ClusterError, ConnectError, DeleteError, GetError, NamespaceError, ObjectError, OriginFailureKind,
+    PutError, UploadState,
+};
 use quarry_proto::{refusal::Refusal, v1::node_refused::Reason};
 use serde_json::{Value, json};
 use std::{error::Error, ffi::OsString, io, path::Path, process::ExitCode};
@@ -207,6 +210,12 @@ const FABRIC_HINT: &str = "run quarry doctor: it checks this machine and suggest
 const WAITING_HINT: &str = "start one of these data nodes with its folder; --timeout waits longer";
 const LOST_HINT: &str = "quarry put --replace writes the key again, quarry rm deletes it";
 
+/// Hints for objects.
+const ORIGIN_HINT: &str = "quarry origin check tries the origin from every data node";
+const UPLOAD_HINT: &str = "the upload continues; quarry persist waits for it, and quarry stat shows its state";
+const EXISTS_HINT: &str = "an object is created once: choose another key, or delete it first with quarry rm";
+const DELETE_PENDING_HINT: &str = "the key is free once the origin confirms the delete; --timeout waits longer";
+
 /// Hint for a full local disk.
 const DISK_HINT: &str =
     "this machine's disk (or a quota on it) is full, not the cluster: free space there, or write elsewhere";
@@ -348,6 +357,43 @@ impl From<DeleteError> for Failure {
         Self::new(code, error)
     }
 }
+impl From<ObjectError> for Failure {
+    fn from(error: ObjectError) -> Self {
+        let (code, hint) = match &error {
+            ObjectError::Put(put) => return put.clone().into(),
+            ObjectError::Get(get) => return get.clone().into(),
+            ObjectError::Namespace(namespace) => return namespace.clone().into(),
+            ObjectError::Call(call) => return by_call(call, &error),
+            ObjectError::Source(cause) => return Self::of_local_io(cause, &error),
+            ObjectError::Stored { cause, .. } => return Self::from((**cause).clone()).about(|_| error.to_string()),
+            ObjectError::InvalidKey(_) | ObjectError::InvalidOption { .. } | ObjectError::NotObjects { .. } => {
+                (Code::Usage, None)
+            }
+            ObjectError::NotFound { .. } | ObjectError::Deleted { .. } => (Code::NotFound, None),
+            ObjectError::Exists { version: Some(_), .. } => (Code::Conflict, Some(EXISTS_HINT)),
+            ObjectError::Exists { .. } | ObjectError::Changed { .. } => (Code::Conflict, None),
+            ObjectError::NotUploaded { stat } => match stat.state {
+                Some(UploadState::Conflict) => (Code::Conflict, None),
+                Some(UploadState::Failed) => (Code::Error, Some(ORIGIN_HINT)),
+                _ => (Code::Error, None),
+            },
+            ObjectError::UploadTimeout { .. } => (Code::Unavailable, Some(UPLOAD_HINT)),
+            ObjectError::DeletePending { .. } => (Code::Unavailable, Some(DELETE_PENDING_HINT)),
+            ObjectError::Waiting { .. } => (Code::Unavailable, Some(WAITING_HINT)),
+            ObjectError::Origin(failure) if failure.kind == OriginFailureKind::Unavailable => {
+                (Code::Unavailable, Some(ORIGIN_HINT))
+            }
+            ObjectError::Origin(_) => (Code::Error, Some(ORIGIN_HINT)),
+            other if other.is_retryable() => (Code::Unavailable, None),
+            _ => (Code::Error, None),
+        };
+        let failure = Self::new(code, &error);
+        match hint {
+            Some(hint) => failure.hint(hint),
+            None => failure,
+        }
+    }
+}
 
 #[cfg(test)]
 mod tests {
@@ -369,6 +415,17 @@ mod tests {
         assert_eq!(put(PutError::TooLarge { limit: 1, found: 2 }), Code::Error);
         assert_eq!(Failure::from(GetError::Waiting { holders: Vec::new() }).code, Code::Unavailable);
         assert_eq!(Failure::from(GetError::Lost { version: Version::default() }).code, Code::Error);
+    }
+
+    #[test]
+    fn errors_of_objects_get_the_codes_of_their_causes() {
+        let (code, key) = (|error| Failure::from(error).code, || quarry_client::ObjectKey::new("a").unwrap());
+        assert_eq!(code(ObjectError::Exists { key: key(), version: None }), Code::Conflict);
+        assert_eq!(code(ObjectError::NotFound { key: key() }), Code::NotFound);
+        assert_eq!(code(ObjectError::SessionEnded { key: key() }), Code::Unavailable);
+        assert_eq!(code(ObjectError::Lost { key: key(), page: 0 }), Code::Error);
+        assert_eq!(code(PutError::NoSpace { resource: "journals".into(), retry_after: None }.into()), Code::NoSpace);
+        assert_eq!(code(CallError::UnknownNamespace { what: "saved".into() }.into()), Code::NotFound);
     }
 
     #[test]

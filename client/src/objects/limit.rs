@@ -1,0 +1,60 @@
+//! The deadlines of a call that consists of many steps.
+
+use crate::options::{Options, scoped_deadline};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Longer timeouts are cut to this, so that adding them to an instant cannot overflow.
+const TIMEOUT_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+const POLL_PAUSE_FIRST: Duration = Duration::from_millis(5);
+const POLL_PAUSE_MAX: Duration = Duration::from_millis(500);
+
+/// The time limits of one call. It is a value, so that the call's tasks can share it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Limit {
+    step: Duration,
+    /// The end of the whole call, if the application has set one.
+    end: Option<Instant>,
+}
+
+impl Limit {
+    /// The limits of a call that begins now. `timeout` replaces that of `options`.
+    pub(super) fn new(options: &Options, timeout: Option<Duration>) -> Self {
+        let scoped = scoped_deadline();
+        let usual = if scoped.is_some() { TIMEOUT_MAX } else { options.timeout };
+        Self { step: timeout.unwrap_or(usual), end: scoped.into_iter().chain(options.until).min() }
+    }
+
+    /// The deadline of a step that begins now.
+    pub(super) fn step(self) -> Instant {
+        self.after(self.step)
+    }
+
+    /// The instant `period` from now, or the end of the call if that is earlier.
+    pub(super) fn after(self, period: Duration) -> Instant {
+        let own = Instant::now() + period.min(TIMEOUT_MAX);
+        self.end.map_or(own, |end| end.min(own))
+    }
+}
+
+/// The pause before the next poll of a state that has been awaited for `waited`. It delays the result by a quarter.
+pub(super) fn poll_pause(waited: Duration) -> Duration {
+    (waited / 4).clamp(POLL_PAUSE_FIRST, POLL_PAUSE_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::with_deadline;
+
+    #[tokio::test(start_paused = true)]
+    async fn each_step_gets_the_timeout_anew_until_the_end_of_the_call() {
+        let (began, second) = (Instant::now(), Duration::from_secs(1));
+        let options = Options { timeout: 3 * second, until: Some(began + 9 * second), ..Options::default() };
+        let (usual, endless) = (Limit::new(&options, None), Limit::new(&options, Some(Duration::MAX)));
+        let scoped = with_deadline(began + 8 * second, async { Limit::new(&options, None) }).await;
+        assert_eq!([usual, endless, scoped].map(|limit| (limit.step() - began).as_secs()), [3, 9, 8]);
+        tokio::time::advance(4 * second).await;
+        assert_eq!([usual, endless, scoped].map(|limit| (limit.step() - began).as_secs()), [7, 9, 8]);
+    }
+}

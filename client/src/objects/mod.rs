@@ -1,0 +1,353 @@
+//! Objects: create-once byte strings of up to 1 TiB, with an optional origin.
+//!
+//! | part | modules |
+//! | --- | --- |
+//! | put | `writer` makes pages of a `source`, `page_writer` stores them, `put_session` publishes them |
+//! | get | `object` and `stream` request pages, `page_reader` chooses between the cluster and the origin |
+//! | other calls | `list`, `persist`, `delete`, `namespaces` |
+//! | transports | `shards` for manifests; `origin` and `failover` for the data nodes' access to the origin |
+
+mod delete;
+mod error;
+mod failover;
+mod ledger;
+mod limit;
+mod list;
+mod merge;
+mod namespaces;
+mod object;
+mod options;
+mod origin;
+mod page_reader;
+mod page_writer;
+mod persist;
+mod put_session;
+mod rendezvous;
+pub(crate) mod resources;
+mod shards;
+mod source;
+mod stream;
+mod types;
+mod writer;
+
+pub use error::{ObjectError, OriginFailure, OriginFailureKind};
+pub use object::Object;
+pub use options::{ObjectOptions, ObjectsSpec, Progress};
+pub use stream::ObjectStream;
+pub use types::{Deletion, ObjectPage, ObjectStat, OriginCheck, OriginStep};
+pub use writer::ObjectWriter;
+
+use crate::{calls, error::CallError, metrics, read::Access, shared::Shared, view::NamespaceInfo};
+use bytes::Bytes;
+use limit::Limit;
+use list::Bookmarks;
+use origin::Origin;
+use page_reader::PageReader;
+use quarry_proto::v1;
+use quarry_wire::object::{ObjectKey, ObjectPolicy};
+use shards::{Lookup, Shards};
+use source::FileWindow;
+use std::{fs::File, ops::Range, sync::Arc, time::Duration};
+use tokio::{io::AsyncRead, task::JoinError, time::Instant};
+use types::Record;
+
+/// A handle to a namespace of objects. Cloning is cheap; clones share all state with their [`Client`](crate::Client).
+///
+/// ```no_run
+/// # async fn example(client: quarry_client::Client) -> Result<(), Box<dyn std::error::Error>> {
+/// use quarry_client::ObjectsSpec;
+/// use std::time::Duration;
+///
+/// let saved = client.create_objects(ObjectsSpec::new("saved").origin("s3://bucket/run-7".parse()?)).await?;
+/// let stat = saved.put("step-100/model", vec![7; 100 << 20]).await?;
+/// for result in saved.persist(&[stat.key], Duration::from_secs(600)).await {
+///     result?;
+/// }
+/// let model = saved.open("step-100/model").await?.expect("it was just written");
+/// assert_eq!(model.read(0..8).await?, [7; 8][..]);
+/// # Ok(())
+/// # }
+/// ```
+///
+/// # Timeouts
+///
+/// [`Options::timeout`](crate::Options::timeout) limits each step without progress, so a transfer may take any time.
+/// [`Options::until`](crate::Options::until) and [`with_deadline`](crate::with_deadline) limit a whole call.
+///
+/// # Dropped futures
+///
+/// A cancelled put stores the whole object or nothing. A cancelled delete or persist may still take effect.
+#[derive(Clone, Debug)]
+pub struct Objects {
+    shared: Arc<Shared>,
+    namespace: Arc<ObjectNamespace>,
+    options: Arc<ObjectOptions>,
+}
+
+#[derive(Debug)]
+struct ObjectNamespace {
+    info: NamespaceInfo,
+    policy: ObjectPolicy,
+    bookmarks: Bookmarks,
+}
+
+impl Objects {
+    fn new(shared: Arc<Shared>, info: NamespaceInfo, policy: ObjectPolicy) -> Self {
+        let namespace = Arc::new(ObjectNamespace { info, policy, bookmarks: Bookmarks::default() });
+        Self { shared, namespace, options: Arc::default() }
+    }
+
+    /// The settings that this namespace has in common with one of durable values.
+    #[must_use]
+    pub fn info(&self) -> &NamespaceInfo {
+        &self.namespace.info
+    }
+
+    /// The origin and the defaults of this namespace.
+    #[must_use]
+    pub fn policy(&self) -> &ObjectPolicy {
+        &self.namespace.policy
+    }
+
+    /// Returns a handle that uses `options`. Its puts fail with [`ObjectError::InvalidOption`] if one is invalid.
+    #[must_use]
+    pub fn with_options(&self, options: ObjectOptions) -> Self {
+        Self { options: Arc::new(options), ..self.clone() }
+    }
+
+    /// Stores `bytes` under a new key. Returns once the object is durable in the cluster.
+    ///
+    /// # Errors
+    /// As for [`create`](Self::create) and [`ObjectWriter::finish`].
+    pub async fn put(&self, key: impl AsRef<[u8]>, bytes: impl Into<Bytes>) -> Result<ObjectStat, ObjectError> {
+        let (key, bytes) = (ObjectKey::new(key), bytes.into());
+        self.call("put_object", async {
+            ledger::check_length(bytes.len() as u64)?;
+            let mut writer = ObjectWriter::open(self, key?).await?;
+            writer.append_bytes(bytes).await?;
+            writer.publish().await
+        })
+        .await
+    }
+
+    /// Like [`put`](Self::put), with all bytes up to the end of `reader`. No timeout applies while the reader waits.
+    ///
+    /// # Errors
+    /// [`ObjectError::Source`] if the reader fails; otherwise as for [`put`](Self::put).
+    pub async fn put_reader(
+        &self,
+        key: impl AsRef<[u8]>,
+        reader: impl AsyncRead + Unpin + Send,
+    ) -> Result<ObjectStat, ObjectError> {
+        let key = ObjectKey::new(key);
+        self.call("put_object", async {
+            let mut writer = ObjectWriter::open(self, key?).await?;
+            writer.append_reader(reader).await?;
+            writer.publish().await
+        })
+        .await
+    }
+
+    /// Like [`put`](Self::put), with a range of a regular file or memfd. The kernel copies the bytes directly into
+    /// registered memory. The file's position is neither used nor changed.
+    ///
+    /// # Errors
+    /// [`ObjectError::Source`] if the file is not regular, ends before the range does, or changes its length or
+    /// modification time during the put; otherwise as for [`put`](Self::put).
+    pub async fn host_write(
+        &self,
+        key: impl AsRef<[u8]>,
+        file: &File,
+        range: Range<u64>,
+    ) -> Result<ObjectStat, ObjectError> {
+        let key = ObjectKey::new(key);
+        self.call("put_object", async {
+            let window = FileWindow::open(file, range, self.limit()?.step()).await?;
+            let mut writer = ObjectWriter::open(self, key?).await?;
+            writer.append_file(&window).await?;
+            writer.publish().await
+        })
+        .await
+    }
+
+    /// Begins a put. Several puts of one key may be open, and the first to finish wins.
+    ///
+    /// # Errors
+    /// [`ObjectError::Exists`] if the cluster or the origin has the key; [`ObjectError::DeletePending`] if a delete of
+    /// the key outlasts the timeout; [`ObjectError::Origin`] if the origin cannot be asked or may not be written.
+    pub async fn create(&self, key: impl AsRef<[u8]>) -> Result<ObjectWriter, ObjectError> {
+        let key = ObjectKey::new(key);
+        self.call("create_object", async { ObjectWriter::open(self, key?).await }).await
+    }
+
+    /// Opens an object for reading; `None` if neither the cluster nor the origin has it.
+    ///
+    /// # Errors
+    /// [`ObjectError::Origin`] if the origin cannot be asked; [`ObjectError::Expired`] if the object's bytes are gone.
+    pub async fn open(&self, key: impl AsRef<[u8]>) -> Result<Option<Object>, ObjectError> {
+        let key = ObjectKey::new(key);
+        self.call("open_object", async { self.open_key(&key?).await }).await
+    }
+
+    /// Reads a whole object; `None` if it does not exist. Starts over once if the object changes meanwhile.
+    ///
+    /// # Errors
+    /// As for [`open`](Self::open) and [`Object::read`].
+    pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Bytes>, ObjectError> {
+        let key = ObjectKey::new(key);
+        self.call("get_object", async {
+            let key = key?;
+            match self.get_once(&key).await {
+                Err(ObjectError::Changed { .. } | ObjectError::Deleted { .. }) => self.get_once(&key).await,
+                result => result,
+            }
+        })
+        .await
+    }
+
+    /// Returns an object's metadata; `None` if neither the cluster nor the origin has it.
+    ///
+    /// # Errors
+    /// [`ObjectError::Origin`] if the cluster does not know the key and the origin cannot be asked.
+    pub async fn stat(&self, key: impl AsRef<[u8]>) -> Result<Option<ObjectStat>, ObjectError> {
+        let key = ObjectKey::new(key);
+        self.call("stat_object", async { Ok(self.find(&key?, self.limit()?).await?.0) }).await
+    }
+
+    /// Lists the objects of the cluster and the origin whose keys start with `prefix` and sort after `after`.
+    ///
+    /// `limit` is clamped to the range 1 to 1,000. A short page is not necessarily the last: check
+    /// [`ObjectPage::after`]. There is no common snapshot across shards, the origin or pages.
+    ///
+    /// # Errors
+    /// [`ObjectError::Origin`] or [`ObjectError::Call`] if the origin or a shard does not answer.
+    pub async fn list(
+        &self,
+        prefix: impl AsRef<[u8]>,
+        after: Option<&ObjectKey>,
+        limit: usize,
+    ) -> Result<ObjectPage, ObjectError> {
+        self.call("list_objects", list::list(self, prefix.as_ref(), after, limit)).await
+    }
+
+    /// Starts the uploads that are manual or have failed, and waits at most `timeout` until the origin has the objects.
+    ///
+    /// Returns one result per key, in order. An object that only the origin has counts as persisted. The usual errors
+    /// are [`ObjectError::NotFound`], [`ObjectError::NotUploaded`] and [`ObjectError::UploadTimeout`].
+    pub async fn persist(&self, keys: &[ObjectKey], timeout: Duration) -> Vec<Result<ObjectStat, ObjectError>> {
+        let results =
+            calls::call(&self.shared.session, "persist", Box::pin(persist::persist(self, keys, timeout))).await;
+        metrics::record_object_call("persist", results.iter().all(Result::is_ok));
+        results
+    }
+
+    /// Deletes an object from the cluster, and waits until the timeout for its removal from the origin. Idempotent.
+    ///
+    /// # Errors
+    /// [`ObjectError::OnlyInOrigin`] if the cluster has no record of writing the origin's object;
+    /// [`ObjectError::Indeterminate`] if the shard's reply was lost.
+    pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<Deletion, ObjectError> {
+        let key = ObjectKey::new(key);
+        self.call("delete_object", async { delete::delete(self, key?).await }).await
+    }
+
+    async fn get_once(&self, key: &ObjectKey) -> Result<Option<Bytes>, ObjectError> {
+        let Some(object) = self.open_key(key).await? else { return Ok(None) };
+        // The shard has just confirmed the version, and its pages never change.
+        object.collect(0..u64::MAX, Access::Leased).await.map(Some)
+    }
+
+    async fn open_key(&self, key: &ObjectKey) -> Result<Option<Object>, ObjectError> {
+        let limit = self.limit()?;
+        let (Some(stat), mark) = self.find(key, limit).await? else { return Ok(None) };
+        Ok(Some(Object::new(PageReader::open(self, stat, mark, limit).await?)))
+    }
+
+    /// Asks the shard, and the origin if the shard has neither a manifest nor a tombstone.
+    async fn find(
+        &self,
+        key: &ObjectKey,
+        limit: Limit,
+    ) -> Result<(Option<ObjectStat>, Option<v1::MissMark>), ObjectError> {
+        let Lookup { record, mark } = self.shards().stat(key, limit.step()).await?;
+        let stat = match record {
+            Some(Record::Object(stat)) => Some(stat),
+            Some(Record::Tombstone { .. }) => None,
+            None => self.stat_origin(key, mark, limit.step()).await?,
+        };
+        Ok((stat, mark))
+    }
+
+    /// What the origin stores under `key`; `None` without an origin.
+    async fn stat_origin(
+        &self,
+        key: &ObjectKey,
+        mark: Option<v1::MissMark>,
+        deadline: Instant,
+    ) -> Result<Option<ObjectStat>, ObjectError> {
+        if self.policy().origin.is_none() { Ok(None) } else { self.origin().stat(key, mark, deadline).await }
+    }
+
+    /// Runs and counts the public call `name`.
+    fn call<T>(
+        &self,
+        name: &'static str,
+        work: impl Future<Output = Result<T, ObjectError>>,
+    ) -> impl Future<Output = Result<T, ObjectError>> {
+        let work = Box::pin(work);
+        calls::call(&self.shared.session, name, async move {
+            let result = work.await;
+            metrics::record_object_call(name, result.is_ok());
+            result
+        })
+    }
+
+    /// The limits of a call that begins now. Fails once the client is closing.
+    fn limit(&self) -> Result<Limit, ObjectError> {
+        let session = &self.shared.session;
+        if session.is_closing() {
+            return Err(CallError::Closed.into());
+        }
+        Ok(Limit::new(&session.options, self.options.timeout))
+    }
+
+    fn shards(&self) -> Shards {
+        Shards { session: Arc::clone(&self.shared.session), namespace: self.info().id }
+    }
+
+    fn origin(&self) -> Origin<'_> {
+        Origin { shared: &self.shared, namespace: self.info().id }
+    }
+}
+
+/// The output of a task. A task is cancelled only when its runtime shuts down.
+fn joined<T>(result: Result<T, JoinError>) -> Result<T, ObjectError> {
+    result.map_err(|error| match error.try_into_panic() {
+        Ok(panic) => std::panic::resume_unwind(panic),
+        Err(_) => CallError::Closed.into(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Client;
+
+    fn send<T: Send>(_: T) {}
+
+    /// Compiles only if every future can move between threads.
+    fn calls(client: &Client, objects: &Objects, object: &Object, mut writer: ObjectWriter, file: &File) {
+        send(client.create_objects(ObjectsSpec::new("a")));
+        send((client.objects("a"), client.object_policy("a")));
+        send(client.check_origin(&"folder://a".parse().unwrap(), true));
+        send((objects.put("a", "b"), objects.put_reader("a", &b"b"[..]), objects.host_write("a", file, 0..1)));
+        send((objects.create("a"), objects.open("a"), objects.get("a"), objects.stat("a"), objects.delete("a")));
+        send((objects.list("", None, 1), objects.persist(&[], Duration::ZERO)));
+        send((object.read(0..1), object.read_into(0, &mut []), object.stream(0..1)));
+        send(writer.write(b"b"));
+        send(writer.write_page(0, "b"));
+        send(writer.finish());
+    }
+
+    const _: fn(&Client, &Objects, &Object, ObjectWriter, &File) = calls;
+}

@@ -1,0 +1,171 @@
+//! The client's calls that create and open namespaces of objects, and check origins.
+
+use super::{
+    Objects,
+    error::{ObjectError, OriginFailure, refuse_unimplemented},
+    failover::{Miss, ask, no_live_node},
+    options::ObjectsSpec,
+    types::{OriginCheck, OriginStep},
+};
+use crate::{
+    calls,
+    client::Client,
+    control::{self, DIRECTORY},
+    error::{CallError, NamespaceError, untrusted},
+    request_ids::Duplicate,
+    retry::Fault,
+    shared::Shared,
+    view::NamespaceInfo,
+};
+use futures::future::join_all;
+use quarry_proto::v1;
+use quarry_wire::{
+    grant::Class,
+    ids::NodeId,
+    object::{ObjectPolicy, OriginUrl},
+};
+use std::{sync::Arc, time::Duration};
+use tokio::time::Instant;
+
+impl Client {
+    /// Creates a namespace of objects. If it has an origin, a data node must be able to list that origin.
+    ///
+    /// # Errors
+    /// [`NamespaceError::Exists`] inside [`ObjectError::Namespace`] if the name is taken; [`ObjectError::Origin`] if
+    /// the check fails; [`ObjectError::InvalidOption`]; [`ObjectError::ClusterTooOld`].
+    pub async fn create_objects(&self, spec: ObjectsSpec) -> Result<Objects, ObjectError> {
+        calls::call(&self.shared().session, "create_objects", Box::pin(self.send_create_objects(spec))).await
+    }
+
+    async fn send_create_objects(&self, spec: ObjectsSpec) -> Result<Objects, ObjectError> {
+        let (shared, policy) = (self.shared(), spec.check()?);
+        let (session, control) = (&shared.session, &shared.session.control);
+        if control.view().read().namespace(&spec.namespace.name).is_some() {
+            return Err(NamespaceError::Exists { name: spec.namespace.name }.into());
+        }
+        if let Some(origin) = &policy.origin {
+            let deadline = session.deadline()?;
+            let attempt = |node| async move {
+                let steps = check(shared, node, origin, true, deadline).await?;
+                let failure = steps.into_iter().next().and_then(|list| list.failure);
+                failure.map_or(Ok(()), |failure| Err(Miss::Origin(failure)))
+            };
+            ask(shared, session.options.entropy.bits(), deadline, attempt).await?;
+        }
+        let deadline = session.deadline()?;
+        let make = |request| v1::CreateObjectNamespaceRequest {
+            namespace: Some(spec.namespace.request(request)),
+            policy: Some((&policy).into()),
+        };
+        let send = |link, request| async move {
+            control::objects(link).create_object_namespace(request).await.map_err(refuse_unimplemented)
+        };
+        let sent = control.command_over(DIRECTORY, "CreateObjectNamespace", Duplicate::Harmful, make, deadline, send);
+        let result = sent.await;
+        if matches!(result.clone().map_err(ObjectError::from), Err(ObjectError::ClusterTooOld)) {
+            return Err(ObjectError::ClusterTooOld);
+        }
+        Ok(Objects::new(Arc::clone(shared), self.adopt_namespace(result, deadline).await?, policy))
+    }
+
+    /// Opens a namespace of objects by name.
+    ///
+    /// # Errors
+    /// [`ObjectError::NotObjects`] if it holds values; [`CallError::UnknownNamespace`] inside [`ObjectError::Call`] if
+    /// it does not exist; [`ObjectError::ClusterTooOld`].
+    pub async fn objects(&self, name: &str) -> Result<Objects, ObjectError> {
+        let info = self.namespace(name).await?.info().clone();
+        let policy = self.policy_of(&info).await?.ok_or_else(|| ObjectError::NotObjects { name: name.to_owned() })?;
+        Ok(Objects::new(Arc::clone(self.shared()), info, policy))
+    }
+
+    /// The policy of a namespace of objects; `None` if the namespace holds values, as all do in an older cluster.
+    ///
+    /// # Errors
+    /// [`CallError::UnknownNamespace`] inside [`ObjectError::Call`] if the namespace does not exist.
+    pub async fn object_policy(&self, name: &str) -> Result<Option<ObjectPolicy>, ObjectError> {
+        match self.policy_of(self.namespace(name).await?.info()).await {
+            Err(ObjectError::ClusterTooOld) => Ok(None),
+            result => result,
+        }
+    }
+
+    async fn policy_of(&self, info: &NamespaceInfo) -> Result<Option<ObjectPolicy>, ObjectError> {
+        let (session, cache) = (&self.shared().session, &self.shared().objects.policies);
+        if info.class != Class::Durable {
+            return Ok(None);
+        }
+        if !cache.lock().contains_key(&info.id) {
+            calls::call(session, "object_policy", Box::pin(fetch_policies(self.shared(), session.deadline()?))).await?;
+        }
+        Ok(cache.lock().get(&info.id).cloned().flatten())
+    }
+
+    /// Lets every live data node try each kind of request on `origin`. Unless `read_only`, the nodes write and delete a
+    /// small object there. Returns one result per node, in ascending order.
+    ///
+    /// # Errors
+    /// [`ObjectError::Call`] if the cluster does not answer or has no live data node; [`ObjectError::ClusterTooOld`].
+    pub async fn check_origin(&self, origin: &OriginUrl, read_only: bool) -> Result<Vec<OriginCheck>, ObjectError> {
+        let (shared, session) = (self.shared(), &self.shared().session);
+        let work = async {
+            let deadline = session.deadline()?;
+            session.control.describe(deadline).await?;
+            let nodes = session.control.view().read().live_nodes();
+            let checks = nodes.into_iter().map(|node| async move {
+                let (steps, error) = match check(shared, node, origin, read_only, deadline).await {
+                    Ok(steps) => (steps.into_iter().map(decode_step).collect(), None),
+                    Err(fault) => (Vec::new(), Some(fault.into_error(&node.to_string()))),
+                };
+                OriginCheck { node, steps, error }
+            });
+            let checks = join_all(checks).await;
+            let is_old =
+                |it: &OriginCheck| matches!(it.error.clone().map(Into::into), Some(ObjectError::ClusterTooOld));
+            match &checks[..] {
+                [] => Err(no_live_node()),
+                all if all.iter().all(is_old) => Err(ObjectError::ClusterTooOld),
+                _ => Ok(checks),
+            }
+        };
+        calls::call(session, "check_origin", Box::pin(work)).await
+    }
+}
+
+/// Caches the policies of all namespaces in the view.
+async fn fetch_policies(shared: &Shared, deadline: Instant) -> Result<(), CallError> {
+    let control = &shared.session.control;
+    let (seen, known) = {
+        let view = control.view().read();
+        (view.seen(), view.namespaces().map(|namespace| namespace.id).collect::<Vec<_>>())
+    };
+    let send = |link, request| async move {
+        control::objects(link).describe_objects(request).await.map_err(refuse_unimplemented)
+    };
+    let request = v1::DescribeObjectsRequest { seen };
+    let mut reply = control.call_leader_over(DIRECTORY, "DescribeObjects", &request, deadline, send).await?;
+    for id in known {
+        let policy = reply.policies.remove(&id.0).map(ObjectPolicy::try_from).transpose();
+        let policy = policy.map_err(|error| untrusted(&error.to_string()))?;
+        shared.objects.policies.lock().insert(id, policy);
+    }
+    Ok(())
+}
+
+async fn check(
+    shared: &Shared,
+    node: NodeId,
+    origin: &OriginUrl,
+    read_only: bool,
+    deadline: Instant,
+) -> Result<Vec<v1::check_origin_reply::Step>, Fault> {
+    let request = v1::CheckOriginRequest { origin: origin.to_string(), read_only };
+    let send =
+        |link, request| async move { control::origins(link).check_origin(request).await.map_err(refuse_unimplemented) };
+    Ok(shared.session.control.try_node_over(node, "CheckOrigin", request, deadline, send).await?.steps)
+}
+
+fn decode_step(step: v1::check_origin_reply::Step) -> OriginStep {
+    let failure = step.failure.map(OriginFailure::from_message);
+    OriginStep { name: step.name, failure, duration: Duration::from_millis(step.took_ms) }
+}

@@ -1,0 +1,196 @@
+//! Starts uploads and waits for them. Each round asks about all unfinished keys, in batches by shard.
+
+use super::{
+    Objects,
+    error::ObjectError,
+    limit::{Limit, poll_pause},
+    shards::Lookup,
+    types::{ObjectStat, Record},
+};
+use crate::error::CallError;
+use futures::{StreamExt as _, future::join_all, stream};
+use quarry_wire::{
+    ids::ShardId,
+    object::{OBJECTS_PER_CALL_MAX, ObjectKey, UploadState},
+};
+use std::{collections::BTreeMap, time::Duration};
+use tokio::time::{Instant, sleep_until};
+
+const CALLS_AT_ONCE: usize = 4;
+
+/// The wait for one key.
+#[derive(Debug)]
+struct Wait {
+    key: ObjectKey,
+    /// The object as last seen.
+    seen: Option<ObjectStat>,
+    /// The last error that a later round may get past.
+    error: Option<ObjectError>,
+    result: Option<Result<ObjectStat, ObjectError>>,
+}
+
+pub(super) async fn persist(
+    objects: &Objects,
+    keys: &[ObjectKey],
+    timeout: Duration,
+) -> Vec<Result<ObjectStat, ObjectError>> {
+    let limit = match objects.limit() {
+        Ok(limit) => limit,
+        Err(error) => return vec![Err(error); keys.len()],
+    };
+    let mut waits: Vec<Wait> = keys.iter().map(|key| Wait::new(key.clone(), None)).collect();
+    run(objects, &mut waits, timeout, limit).await;
+    waits.into_iter().map(Wait::outcome).collect()
+}
+
+/// Waits for the upload of an object that was just published.
+pub(super) async fn await_upload(
+    objects: &Objects,
+    stat: ObjectStat,
+    timeout: Duration,
+    limit: Limit,
+) -> Result<ObjectStat, ObjectError> {
+    let mut waits = [Wait::new(stat.key.clone(), Some(stat.clone()))];
+    run(objects, &mut waits, timeout, limit).await;
+    let [wait] = waits;
+    let stat = Box::new(wait.seen.clone().unwrap_or(stat));
+    wait.outcome().map_err(|cause| ObjectError::Stored { stat, cause: Box::new(cause) })
+}
+
+async fn run(objects: &Objects, waits: &mut [Wait], timeout: Duration, limit: Limit) {
+    let (session, shards) = (&objects.shared.session, objects.shards());
+    let (began, end) = (Instant::now(), limit.after(timeout));
+    loop {
+        let round_began = Instant::now();
+        // Even a zero timeout leaves time to start the uploads and to report their states.
+        let cutoff = end.max(limit.after(session.options.attempt_timeout));
+        let mut groups: BTreeMap<(ShardId, bool), Vec<&mut Wait>> = BTreeMap::new();
+        for wait in waits.iter_mut().filter(|wait| wait.result.is_none()) {
+            groups.entry((shards.shard_of(&wait.key), wait.needs_start())).or_default().push(wait);
+        }
+        let mut calls = Vec::new();
+        for ((shard, start), waits) in &mut groups {
+            for batch in waits.chunks_mut(OBJECTS_PER_CALL_MAX) {
+                calls.push(Box::pin(poll(objects, *shard, *start, batch, limit, cutoff)));
+            }
+        }
+        stream::iter(calls).buffer_unordered(CALLS_AT_ONCE).count().await;
+        if waits.iter().all(|wait| wait.result.is_some()) || Instant::now() >= end {
+            return;
+        }
+        // Many keys make a round slow. The pause then grows with it, which limits the load on the shards.
+        let pause = poll_pause(began.elapsed()).max(round_began.elapsed().min(Duration::from_secs(5)));
+        tokio::select! {
+            () = sleep_until(end.min(Instant::now() + pause)) => {}
+            () = session.closing() => {
+                for wait in waits {
+                    wait.result.get_or_insert(Err(CallError::Closed.into()));
+                }
+                return;
+            }
+        }
+    }
+}
+
+/// Asks `shard` about one batch, and the origin about the keys that the shard does not know.
+async fn poll(objects: &Objects, shard: ShardId, start: bool, batch: &mut [&mut Wait], limit: Limit, cutoff: Instant) {
+    let (shards, deadline) = (objects.shards(), limit.step().min(cutoff));
+    let keys: Vec<&ObjectKey> = batch.iter().map(|wait| &wait.key).collect();
+    let lookups = match shards.look_up(shard, &keys, start, deadline).await {
+        Ok(lookups) => lookups,
+        Err(error) => {
+            for wait in batch {
+                let has_moved = shards.shard_of(&wait.key) != shard;
+                wait.fail(error.clone().into(), has_moved);
+            }
+            return;
+        }
+    };
+    let mut unknown = Vec::new();
+    for (wait, Lookup { record, mark }) in batch.iter_mut().zip(lookups) {
+        if record.is_some() || wait.seen.is_some() {
+            wait.observe(record);
+            continue;
+        }
+        unknown.push(async move {
+            match objects.stat_origin(&wait.key, mark, limit.step().min(cutoff)).await {
+                Ok(found) => wait.result = Some(found.ok_or_else(|| wait.not_found())),
+                Err(error) => wait.fail(error, false),
+            }
+        });
+    }
+    join_all(unknown).await;
+}
+
+impl Wait {
+    const fn new(key: ObjectKey, seen: Option<ObjectStat>) -> Self {
+        Self { key, seen, error: None, result: None }
+    }
+
+    fn needs_start(&self) -> bool {
+        self.seen.as_ref().is_none_or(|stat| stat.state == Some(UploadState::Manual))
+    }
+
+    fn observe(&mut self, record: Option<Record>) {
+        let stat = match record {
+            Some(Record::Object(stat)) if self.seen.as_ref().is_none_or(|seen| seen.version == stat.version) => stat,
+            // The object was deleted, even if its key has a successor by now.
+            _ => return self.result = Some(Err(self.not_found())),
+        };
+        self.result = match stat.state {
+            Some(UploadState::Uploaded) => Some(Ok(stat.clone())),
+            Some(UploadState::Pending | UploadState::Manual | UploadState::Uploading) => None,
+            _ => Some(Err(ObjectError::NotUploaded { stat: Box::new(stat.clone()) })),
+        };
+        self.seen = Some(stat);
+    }
+
+    fn fail(&mut self, error: ObjectError, has_moved: bool) {
+        if has_moved || error.is_retryable() {
+            self.error = Some(error);
+        } else {
+            self.result = Some(Err(error));
+        }
+    }
+
+    fn not_found(&self) -> ObjectError {
+        ObjectError::NotFound { key: self.key.clone() }
+    }
+
+    fn outcome(self) -> Result<ObjectStat, ObjectError> {
+        self.result.unwrap_or_else(|| match self.seen {
+            Some(stat) => Err(ObjectError::UploadTimeout { stat: Box::new(stat) }),
+            None => Err(self.error.expect("a round leaves a result, a state or an error")),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quarry_proto::v1;
+    use quarry_wire::version::{HybridClock, Version};
+
+    fn after(observed: &[(u64, UploadState)]) -> Result<ObjectStat, ObjectError> {
+        let key = ObjectKey::new("a").unwrap();
+        let mut wait = Wait::new(key.clone(), None);
+        for (clock, state) in observed {
+            let version = Some(Version { clock: HybridClock(*clock), ..Version::default() });
+            let blank = ObjectStat::of_origin(key.clone(), v1::OriginObject::default());
+            wait.observe(Some(Record::Object(ObjectStat { version, state: Some(*state), ..blank })));
+        }
+        wait.outcome()
+    }
+
+    #[test]
+    fn only_the_upload_of_the_first_version_seen_is_success() {
+        use UploadState::{Conflict, Expired, Failed, Never, Pending, Uploaded, Uploading};
+        after(&[(1, Pending), (1, Uploaded)]).unwrap();
+        assert!(matches!(after(&[(1, Pending), (2, Uploaded)]), Err(ObjectError::NotFound { .. })));
+        let late = after(&[(1, Pending), (1, Uploading)]);
+        assert!(matches!(late, Err(ObjectError::UploadTimeout { stat }) if stat.state == Some(Uploading)));
+        for state in [Failed, Conflict, Never, Expired] {
+            assert!(matches!(after(&[(1, state)]), Err(ObjectError::NotUploaded { .. })), "{state}");
+        }
+    }
+}

@@ -1,0 +1,73 @@
+//! What all object handles of one client share. The budgets bound its memory however many transfers run.
+
+use super::limit::Limit;
+use crate::error::PutError;
+use parking_lot::Mutex;
+use quarry_wire::{
+    ids::{NamespaceId, NodeId},
+    object::ObjectPolicy,
+};
+use std::{
+    collections::BTreeMap,
+    pin::pin,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore},
+    time::{Instant, timeout_at},
+};
+
+/// Maximum bytes of pages in flight. They also take at most half of the write window.
+const PUT_BYTES_MAX: usize = 64 << 20;
+/// Pages that all streams together may read ahead, beyond those that each stream always gets.
+const READ_AHEAD_PAGES: usize = 12;
+
+#[derive(Debug)]
+pub(crate) struct Resources {
+    /// One permit per byte of a page in flight.
+    put_bytes: Arc<Semaphore>,
+    stored_pages: AtomicU64,
+    read_ahead: Arc<Semaphore>,
+    /// The policy of each durable namespace, which never changes. `None` for a namespace of values.
+    pub(super) policies: Mutex<BTreeMap<NamespaceId, Option<ObjectPolicy>>>,
+    /// When each data node last failed to answer a call about an origin.
+    pub(super) silent_nodes: Mutex<BTreeMap<NodeId, Instant>>,
+}
+
+impl Resources {
+    pub(crate) fn new(window_bytes: usize) -> Self {
+        Self {
+            put_bytes: Arc::new(Semaphore::new(PUT_BYTES_MAX.min(window_bytes / 2))),
+            stored_pages: AtomicU64::new(0),
+            read_ahead: Arc::new(Semaphore::new(READ_AHEAD_PAGES)),
+            policies: Mutex::default(),
+            silent_nodes: Mutex::default(),
+        }
+    }
+
+    /// Waits in FIFO order until a page of `bytes` may be in flight. Times out only if no page is stored meanwhile.
+    pub(super) async fn admit_page(&self, bytes: u32, limit: Limit) -> Result<OwnedSemaphorePermit, PutError> {
+        let mut permit = pin!(Arc::clone(&self.put_bytes).acquire_many_owned(bytes));
+        loop {
+            let stored = self.stored_pages.load(Ordering::Relaxed);
+            if let Ok(permit) = timeout_at(limit.step(), &mut permit).await {
+                return Ok(permit.expect("the semaphore is never closed"));
+            }
+            if self.stored_pages.load(Ordering::Relaxed) == stored {
+                return Err(PutError::Deadline { last: "waiting for earlier pages to be stored".to_owned() });
+            }
+        }
+    }
+
+    pub(super) fn record_stored_page(&self) {
+        self.stored_pages.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Permission to read one more page ahead. It is never awaited, because an idle stream keeps its pages.
+    pub(super) fn try_read_ahead(&self) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.read_ahead).try_acquire_owned().ok()
+    }
+}

@@ -1,0 +1,142 @@
+//! The calls to the shards that keep the sessions, manifests and tombstones of one namespace.
+
+use super::types::Record;
+use crate::{
+    control::{self, Control},
+    error::{CallError, untrusted},
+    request_ids::Duplicate,
+    session::Session,
+};
+use bytes::Bytes;
+use quarry_proto::v1;
+use quarry_wire::{
+    ids::{NamespaceId, ShardId},
+    object::ObjectKey,
+    version::Version,
+};
+use std::sync::Arc;
+use tokio::time::Instant;
+
+#[derive(Clone, Debug)]
+pub(super) struct Shards {
+    pub(super) session: Arc<Session>,
+    pub(super) namespace: NamespaceId,
+}
+
+/// What a shard keeps under a key.
+#[derive(Debug)]
+pub(super) struct Lookup {
+    pub(super) record: Option<Record>,
+    /// Orders a following read of the origin after the shard's deletes.
+    pub(super) mark: Option<v1::MissMark>,
+}
+
+impl Shards {
+    pub(super) fn control(&self) -> &Control {
+        &self.session.control
+    }
+
+    pub(super) fn shard_of(&self, key: &ObjectKey) -> ShardId {
+        key.shard(self.namespace, self.control().shards())
+    }
+
+    pub(super) fn seen(&self) -> Option<v1::Ordinal> {
+        self.control().view().read().seen()
+    }
+
+    /// Calls the shard of `key`, and again if the call reveals that a restore has moved the key to another shard.
+    pub(super) async fn routed<T, F: Future<Output = Result<T, CallError>>>(
+        &self,
+        key: &ObjectKey,
+        call: impl Fn(ShardId) -> F,
+    ) -> Result<T, CallError> {
+        loop {
+            let shard = self.shard_of(key);
+            let result = Box::pin(call(shard)).await;
+            if result.is_ok() || self.shard_of(key) == shard {
+                return result;
+            }
+        }
+    }
+
+    pub(super) async fn stat(&self, key: &ObjectKey, deadline: Instant) -> Result<Lookup, CallError> {
+        let call = |shard| async move { self.look_up(shard, &[key], false, deadline).await };
+        Ok(self.routed(key, call).await?.pop().expect("there is one result per key"))
+    }
+
+    /// Looks up `keys`, which fit one call to `shard`. With `persist`, also starts their uploads.
+    pub(super) async fn look_up(
+        &self,
+        shard: ShardId,
+        keys: &[&ObjectKey],
+        persist: bool,
+        deadline: Instant,
+    ) -> Result<Vec<Lookup>, CallError> {
+        let send = |link, request| async move {
+            let mut objects = control::objects(link);
+            if persist { objects.persist_objects(request).await } else { objects.stat_objects(request).await }
+        };
+        let (method, request) = (if persist { "PersistObjects" } else { "StatObjects" }, self.keys(shard, keys));
+        let reply = self.control().call_leader_over(shard.0, method, &request, deadline, send).await?;
+        self.control().record_reply(shard.0, reply.applied_ms, reply.changes);
+        if reply.items.len() != keys.len() {
+            return Err(untrusted(&format!("expected {} results, found {}", keys.len(), reply.items.len())));
+        }
+        let decode = |(key, item): (&&ObjectKey, v1::stat_objects_reply::Item)| {
+            let record = item.info.map(Record::decode).transpose()?;
+            if record.as_ref().is_some_and(|record| record.key() != *key) {
+                return Err(untrusted(&format!("the result for {key} describes another object")));
+            }
+            Ok(Lookup { record, mark: reply.mark })
+        };
+        keys.iter().zip(reply.items).map(decode).collect()
+    }
+
+    /// Lists the records of one shard. The flag is true if more follow.
+    pub(super) async fn list(
+        &self,
+        shard: ShardId,
+        prefix: &Bytes,
+        after: Option<&ObjectKey>,
+        limit: u32,
+        deadline: Instant,
+    ) -> Result<(Vec<Record>, bool), CallError> {
+        let request = v1::ListRequest {
+            shard: shard.0,
+            namespace: self.namespace.0,
+            prefix: prefix.clone(),
+            after: after.map(key_bytes).unwrap_or_default(),
+            limit,
+            seen: self.seen(),
+        };
+        let send = |link, request| async move { control::objects(link).list_objects(request).await };
+        let reply = self.control().call_leader_over(shard.0, "ListObjects", &request, deadline, send).await?;
+        self.control().record_reply(shard.0, reply.applied_ms, None);
+        Ok((reply.entries.into_iter().map(Record::decode).collect::<Result<_, _>>()?, reply.more))
+    }
+
+    /// Deletes an object. Returns its version, or `None` if the shard does not know the key.
+    pub(super) async fn delete(&self, key: &ObjectKey, deadline: Instant) -> Result<Option<Version>, CallError> {
+        let call = |shard: ShardId| async move {
+            let keys = self.keys(shard, &[key]);
+            let make = |request| v1::DeleteObjectsRequest { keys: Some(keys.clone()), request: Some(request) };
+            let send = |link, request| async move { control::objects(link).delete_objects(request).await };
+            let control = self.control();
+            let reply =
+                control.command_over(shard.0, "DeleteObjects", Duplicate::Harmful, make, deadline, send).await?;
+            control.record_reply(shard.0, reply.applied_ms, None);
+            reply.items.into_iter().next().ok_or_else(|| untrusted("the reply has no result for this key"))
+        };
+        let version = self.routed(key, call).await?.version;
+        version.map(Version::try_from).transpose().map_err(|error| untrusted(&error.to_string()))
+    }
+
+    fn keys(&self, shard: ShardId, keys: &[&ObjectKey]) -> v1::ObjectKeys {
+        let keys = keys.iter().copied().map(key_bytes).collect();
+        v1::ObjectKeys { shard: shard.0, namespace: self.namespace.0, keys, seen: self.seen() }
+    }
+}
+
+pub(super) fn key_bytes(key: &ObjectKey) -> Bytes {
+    Bytes::copy_from_slice(key.as_ref())
+}

@@ -1,0 +1,161 @@
+//! The results of calls on objects.
+
+use super::error::OriginFailure;
+use crate::error::{CallError, untrusted};
+use quarry_proto::{convert, objects, refusal::Refusal, v1};
+use quarry_wire::{
+    ids::NodeId,
+    object::{ObjectKey, UploadState},
+    version::Version,
+};
+use std::time::Duration;
+
+/// The metadata of an object.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct ObjectStat {
+    /// The key.
+    pub key: ObjectKey,
+    /// The size in bytes.
+    pub length: u64,
+    /// The version; `None` unless Quarry wrote the object. A listing of the origin has no versions.
+    pub version: Option<Version>,
+    /// The CRC-32C of all its bytes; present together with `version`.
+    pub checksum: Option<u32>,
+    /// How far the upload is; `None` if only the origin knows the object.
+    pub state: Option<UploadState>,
+    /// The content type, if it has one.
+    pub content_type: Option<String>,
+    /// The origin's ETag, if the origin has the object.
+    pub etag: Option<String>,
+    /// The number of copies that repair maintains while `cached` is true; 0 if only the origin knows the object.
+    pub copies: u8,
+    /// Whether the journals hold its pages. Otherwise reads go to the origin.
+    pub cached: bool,
+    /// The time until its hold ends, if it has one.
+    pub hold_left: Option<Duration>,
+    /// The progress of the upload in bytes.
+    pub uploaded_bytes: u64,
+    /// The last error of the upload, or empty.
+    pub detail: String,
+}
+
+/// One page of a listing of objects.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
+pub struct ObjectPage {
+    /// The objects, sorted by key in byte order.
+    pub entries: Vec<ObjectStat>,
+    /// The `after` argument for the next page, or `None` on the last page.
+    pub after: Option<ObjectKey>,
+}
+
+/// The result of a delete.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Deletion {
+    /// The object is gone from the cluster and from the origin. The key can be used again.
+    Done,
+    /// The object is gone from the cluster, which is still removing it from the origin.
+    Pending,
+    /// There was no such object.
+    NotFound,
+}
+
+/// What one data node found when it tried an origin with its own credentials.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct OriginCheck {
+    /// The data node.
+    pub node: NodeId,
+    /// The requests in order, up to the first failure.
+    pub steps: Vec<OriginStep>,
+    /// Why the node did not reply. `steps` is then empty.
+    pub error: Option<CallError>,
+}
+
+/// One request of an [`OriginCheck`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct OriginStep {
+    /// The kind of request, such as `list`.
+    pub name: String,
+    /// Why it failed, if it did.
+    pub failure: Option<OriginFailure>,
+    /// How long it took.
+    pub duration: Duration,
+}
+
+impl OriginCheck {
+    /// Whether the node replied and every step succeeded.
+    #[must_use]
+    pub fn is_ok(&self) -> bool {
+        self.error.is_none() && self.steps.iter().all(|step| step.failure.is_none())
+    }
+}
+
+/// What a shard keeps under a key.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) enum Record {
+    Object(ObjectStat),
+    Tombstone { key: ObjectKey, version: Version, since: Duration, detail: String },
+}
+
+impl Record {
+    pub(super) fn decode(info: v1::ObjectInfo) -> Result<Self, CallError> {
+        Self::validate(info).map_err(|error| untrusted(&error.to_string()))
+    }
+
+    fn validate(info: v1::ObjectInfo) -> Result<Self, Refusal> {
+        let key = objects::key(&info.key)?;
+        let version = convert::required("version", info.version)?.try_into()?;
+        if info.deleted {
+            let since = Duration::from_millis(info.deleted_for_ms);
+            return Ok(Self::Tombstone { key, version, since, detail: info.detail });
+        }
+        Ok(Self::Object(ObjectStat {
+            key,
+            length: objects::layout(info.length)?.length(),
+            version: Some(version),
+            checksum: Some(info.checksum),
+            state: Some(objects::upload_state(info.state)?),
+            content_type: non_empty(info.content_type),
+            etag: non_empty(info.etag),
+            copies: u8::try_from(info.copies).unwrap_or(u8::MAX),
+            cached: info.has_pages,
+            hold_left: info.hold_left_ms.map(Duration::from_millis),
+            uploaded_bytes: info.uploaded_bytes,
+            detail: info.detail,
+        }))
+    }
+
+    pub(super) const fn key(&self) -> &ObjectKey {
+        match self {
+            Self::Object(ObjectStat { key, .. }) | Self::Tombstone { key, .. } => key,
+        }
+    }
+}
+
+impl ObjectStat {
+    /// Describes an object that only the origin knows.
+    pub(super) fn of_origin(key: ObjectKey, object: v1::OriginObject) -> Self {
+        let version = object.version.and_then(|version| Version::try_from(version).ok());
+        Self {
+            key,
+            length: object.length,
+            version,
+            checksum: version.map(|_| object.checksum),
+            state: None,
+            content_type: non_empty(object.content_type),
+            etag: Some(object.etag),
+            copies: 0,
+            cached: false,
+            hold_left: None,
+            uploaded_bytes: object.length,
+            detail: String::new(),
+        }
+    }
+}
+
+fn non_empty(text: String) -> Option<String> {
+    (!text.is_empty()).then_some(text)
+}

@@ -1,0 +1,110 @@
+//! Writes one page of an object: a bulk durable value that is filled in place.
+//!
+//! A page occupies its slot only until it is journaled, so pages use a few coarse slot sizes. Objects of all lengths
+//! then share a few slab pools.
+
+use super::{
+    Writer,
+    pending::{Payload, PendingPut},
+    pipeline::PutGroup,
+    pool_key::SlabPoolKey,
+};
+use crate::{error::PutError, put_options::Terms, types::PutMode};
+use quarry_fabric::SoleSpan;
+use quarry_wire::{frame::header_bytes, ids::NamespaceId, key::Key};
+use std::{ops::Range, sync::Arc};
+use tokio::time::{Instant, timeout_at};
+
+/// Room for the header of a page.
+const HEADER_ROOM: u32 = 256;
+/// The payloads that the smaller slots hold.
+const PAYLOAD_ROOMS: [u32; 5] = [4 << 10, 16 << 10, 64 << 10, 256 << 10, 1 << 20];
+/// The slot of a full page, including its header. It divides an extent.
+const FULL_SLOT_BYTES: u32 = 4 << 20;
+
+/// The slot size for a page of `payload_bytes`.
+pub(crate) fn slot_bytes(payload_bytes: usize) -> u32 {
+    let room = PAYLOAD_ROOMS.into_iter().find(|room| payload_bytes <= *room as usize);
+    room.map_or(FULL_SLOT_BYTES, |room| room + HEADER_ROOM)
+}
+
+/// The frame of a page in registered memory.
+#[derive(Debug)]
+pub(crate) struct PageFrame {
+    key: Key,
+    memory: SoleSpan,
+    payload: Range<usize>,
+}
+
+impl PageFrame {
+    /// The payload, which is not zeroed.
+    pub(crate) fn payload_mut(&mut self) -> &mut [u8] {
+        &mut self.memory[self.payload.clone()]
+    }
+}
+
+impl Writer {
+    /// Waits for room in the window for a page of `payload_bytes`.
+    pub(crate) async fn reserve_page(
+        &self,
+        key: Key,
+        payload_bytes: usize,
+        deadline: Instant,
+    ) -> Result<PageFrame, PutError> {
+        let timed_out = |_| PutError::Deadline { last: "waiting for room in the window".to_owned() };
+        let memory = timeout_at(deadline, self.window.take(slot_bytes(payload_bytes) as usize));
+        let memory = memory.await.map_err(timed_out)??.into();
+        let start = header_bytes(key.as_bytes().len());
+        Ok(PageFrame { key, memory, payload: start..start + payload_bytes })
+    }
+
+    /// Creates the page, whose payload has the checksum `crc`. Zero `copies` selects the namespace's number.
+    pub(crate) async fn put_page(
+        self: &Arc<Self>,
+        namespace: NamespaceId,
+        copies: u8,
+        PageFrame { key, memory, payload }: PageFrame,
+        crc: u32,
+        deadline: Instant,
+    ) -> Result<(), PutError> {
+        self.endpoints.ready(deadline).await?;
+        let shards = self.session.control.shards();
+        let pool = self.pools.get(SlabPoolKey {
+            namespace,
+            shard: key.shard(namespace, shards),
+            slot_size: slot_bytes(payload.len()),
+            terms: Terms { copies, hold_ms: 0, bulk: true, pages: true },
+            shards,
+        });
+        let page =
+            PendingPut::new(self.versions.next(), 0, key, Payload::Placed, payload.len() as u64, PutMode::Create);
+        let group = PutGroup::new(pool, vec![PendingPut { crc: Some(crc), ..page }], Some(memory.into()));
+        let (_, result) = self.run_groups(vec![group], deadline).await.pop().expect("one value has one outcome");
+        result.map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quarry_wire::{
+        limits::FRAME_ALIGN,
+        object::{ObjectKey, PAGE_PAYLOAD_BYTES},
+        version::Version,
+    };
+    use std::collections::BTreeSet;
+
+    #[test]
+    fn pages_of_all_lengths_fit_six_slot_sizes() {
+        let key = ObjectKey::new("a").unwrap().page(Version::default(), 0).to_key();
+        let mut sizes = BTreeSet::new();
+        for payload in (1..22).flat_map(|bits| [1 << bits, (1 << bits) + 1]).chain([PAGE_PAYLOAD_BYTES]) {
+            let payload = usize::try_from(payload).unwrap();
+            let slot = slot_bytes(payload) as usize;
+            assert!(header_bytes(key.as_bytes().len()) + payload <= slot && slot.is_multiple_of(FRAME_ALIGN));
+            assert!(slot <= 4 * payload.max(4096) + 256, "{payload} bytes take a slot of {slot}");
+            sizes.insert(slot);
+        }
+        assert_eq!(sizes.len(), 6);
+    }
+}
