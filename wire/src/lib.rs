@@ -17,6 +17,7 @@ pub mod key;
 pub mod keyring;
 pub mod limits;
 pub mod merkle;
+pub mod object;
 pub mod page;
 pub mod region;
 pub mod signed;

@@ -7,12 +7,13 @@ pub mod call_id;
 pub mod convert;
 pub mod counters;
 pub mod deadline;
+pub mod objects;
 pub mod protocol;
 pub mod refusal;
 pub mod request_id;
 pub mod telemetry;
 
-/// The generated messages and services (`proto/quarry.proto`).
+/// The generated messages and services (`proto/quarry.proto` and `proto/objects.proto`).
 #[expect(clippy::allow_attributes, clippy::use_self, unused_qualifications, reason = "generated code")]
 pub mod v1 {
     tonic::include_proto!("quarry.v1");

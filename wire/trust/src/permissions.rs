@@ -63,6 +63,28 @@ const CALLS: &[(&str, &[Role])] = &[
     ("/quarry.v1.Journal/RepairPages", &[Meta]),
     ("/quarry.v1.Replenish/FetchCopies", &[Meta]),
     ("/quarry.v1.Replenish/ReadRanges", &[DataNode]),
+    ("/quarry.v1.Objects/CreateObjectNamespace", &[Admin]),
+    ("/quarry.v1.Objects/DescribeObjects", ALL_ROLES),
+    ("/quarry.v1.Objects/OpenObject", &[Writer]),
+    ("/quarry.v1.Objects/GrantPages", &[Writer]),
+    ("/quarry.v1.Objects/RenewObject", &[Writer]),
+    ("/quarry.v1.Objects/AbortObject", &[Writer]),
+    ("/quarry.v1.Objects/PublishObject", &[Writer]),
+    ("/quarry.v1.Objects/StatObjects", &[Reader, Writer]),
+    ("/quarry.v1.Objects/ListObjects", &[Reader, Writer]),
+    ("/quarry.v1.Objects/PersistObjects", &[Writer]),
+    ("/quarry.v1.Objects/DeleteObjects", &[Writer]),
+    ("/quarry.v1.Objects/ObjectsStatus", &[Admin, Meta]),
+    ("/quarry.v1.Origins/StatOrigin", &[Reader, Writer]),
+    ("/quarry.v1.Origins/ReadOrigin", &[Reader, Writer]),
+    ("/quarry.v1.Origins/ListOrigin", &[Reader, Writer]),
+    ("/quarry.v1.Origins/CheckOrigin", &[Admin]),
+    ("/quarry.v1.Origins/Look", &[Meta]),
+    ("/quarry.v1.Origins/BeginUpload", &[Meta]),
+    ("/quarry.v1.Origins/StagePart", &[Meta]),
+    ("/quarry.v1.Origins/CommitUpload", &[Meta]),
+    ("/quarry.v1.Origins/AbortUpload", &[Meta]),
+    ("/quarry.v1.Origins/DeleteOrigin", &[Meta]),
     ("/quarry.raft.v1.Peer/Link", &[Meta]),
     ("/quarry.raft.v1.Peer/AskSnapshot", &[Meta]),
     ("/quarry.raft.v1.Peer/SendSnapshot", &[Meta]),
@@ -128,6 +150,7 @@ mod tests {
     #[test]
     fn the_table_lists_exactly_the_served_methods() {
         let mut served = calls_in(include_str!("../../proto/proto/quarry.proto"));
+        served.append(&mut calls_in(include_str!("../../proto/proto/objects.proto")));
         served.append(&mut calls_in(include_str!("../../../raft/proto/peer.proto")));
         assert!(served.len() > 20, "{served:?}");
         let listed: Vec<String> = CALLS.iter().map(|(path, _)| (*path).to_owned()).collect();
@@ -171,7 +194,10 @@ mod tests {
         // A damage report alone changes nothing: the data node verifies the copy itself.
         let data_node_calls = ["RegionRecord", "ReportDamage"].map(|call| format!("/quarry.v1.DataNode/{call}"));
         let durable_calls = ["Durability/Locate", "Journal/ReadPage"].map(|call| format!("/quarry.v1.{call}"));
-        let reads = [&reads[..], &data_node_calls[..], &durable_calls[..]].concat();
+        let object_calls =
+            ["DescribeObjects", "StatObjects", "ListObjects"].map(|call| format!("/quarry.v1.Objects/{call}"));
+        let origin_calls = ["StatOrigin", "ReadOrigin", "ListOrigin"].map(|call| format!("/quarry.v1.Origins/{call}"));
+        let reads = [&reads[..], &data_node_calls, &durable_calls, &object_calls, &origin_calls].concat();
         assert_eq!(allowed(Reader), reads);
         assert!(reads.iter().all(|path| allowed(Writer).contains(&path.as_str())), "a writer reads as well");
         for path in ["/quarry.v1.Control/Publish", "/quarry.v1.DataNode/Confirm", "/quarry.v1.Registry/Heartbeat"] {

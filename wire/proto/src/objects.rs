@@ -1,0 +1,139 @@
+//! Conversions between the messages about objects and validated types. Invalid input yields a [`Refusal`].
+
+use crate::{refusal::Refusal, v1};
+use quarry_wire::{
+    limits::HOLD_MAX,
+    object::{Layout, OBJECT_BYTES_MAX, ObjectKey, ObjectPolicy, OriginUrl, UPLOAD_PARTS_MAX, UploadMode, UploadState},
+    units::millis,
+};
+use std::time::Duration;
+
+/// A lower upload rate would let the origin's timeouts end a part.
+const UPLOAD_RATE_MIN: u64 = 64 << 10;
+
+/// Validates an object's key.
+///
+/// # Errors
+/// [`Refusal::Malformed`].
+pub fn key(bytes: &[u8]) -> Result<ObjectKey, Refusal> {
+    ObjectKey::new(bytes).map_err(|error| Refusal::malformed("key", "the key of an object", error))
+}
+
+/// Validates an object's length.
+///
+/// # Errors
+/// [`Refusal::TooLarge`].
+pub fn layout(length: u64) -> Result<Layout, Refusal> {
+    let too_large = || v1::TooLarge { what: "object".to_owned(), limit: OBJECT_BYTES_MAX, found: length };
+    Layout::new(length).ok_or_else(|| Refusal::TooLarge(too_large()))
+}
+
+/// Validates an origin URL.
+///
+/// # Errors
+/// [`Refusal::Malformed`].
+pub fn origin(text: &str) -> Result<OriginUrl, Refusal> {
+    text.parse().map_err(|error| Refusal::malformed("origin", "an origin URL", error))
+}
+
+/// Validates a hold. Zero means none.
+///
+/// # Errors
+/// [`Refusal::Malformed`].
+pub fn hold(hold_ms: u64) -> Result<Option<Duration>, Refusal> {
+    if hold_ms > millis(HOLD_MAX) {
+        return Err(Refusal::malformed("hold", "at most 30 days", format!("{hold_ms} ms")));
+    }
+    Ok((hold_ms > 0).then(|| Duration::from_millis(hold_ms)))
+}
+
+/// Validates an upload mode. Returns `None` if it is unspecified.
+///
+/// # Errors
+/// [`Refusal::Malformed`].
+pub fn upload_mode(code: i32) -> Result<Option<UploadMode>, Refusal> {
+    match v1::UploadMode::try_from(code) {
+        Ok(v1::UploadMode::Unspecified) => Ok(None),
+        Ok(v1::UploadMode::Auto) => Ok(Some(UploadMode::Auto)),
+        Ok(v1::UploadMode::Manual) => Ok(Some(UploadMode::Manual)),
+        Ok(v1::UploadMode::Never) => Ok(Some(UploadMode::Never)),
+        Err(_) => Err(Refusal::malformed("upload", "auto, manual or never", code)),
+    }
+}
+
+/// Validates an upload state.
+///
+/// # Errors
+/// [`Refusal::Malformed`].
+pub fn upload_state(code: i32) -> Result<UploadState, Refusal> {
+    let found = UploadState::ALL.into_iter().find(|state| i32::from(v1::UploadState::from(*state)) == code);
+    found.ok_or_else(|| Refusal::malformed("state", "an upload state", code))
+}
+
+impl From<UploadMode> for v1::UploadMode {
+    fn from(mode: UploadMode) -> Self {
+        match mode {
+            UploadMode::Auto => Self::Auto,
+            UploadMode::Manual => Self::Manual,
+            UploadMode::Never => Self::Never,
+            _ => Self::Unspecified,
+        }
+    }
+}
+
+impl From<UploadState> for v1::UploadState {
+    fn from(state: UploadState) -> Self {
+        match state {
+            UploadState::Pending => Self::Pending,
+            UploadState::Manual => Self::Manual,
+            UploadState::Uploading => Self::Uploading,
+            UploadState::Uploaded => Self::Uploaded,
+            UploadState::Failed => Self::Failed,
+            UploadState::Conflict => Self::Conflict,
+            UploadState::Never => Self::Never,
+            UploadState::Expired => Self::Expired,
+            _ => Self::Unspecified,
+        }
+    }
+}
+
+impl From<&ObjectPolicy> for v1::ObjectPolicy {
+    fn from(it: &ObjectPolicy) -> Self {
+        Self {
+            origin: it.origin.as_ref().map(ToString::to_string).unwrap_or_default(),
+            upload: v1::UploadMode::from(it.upload).into(),
+            hold_ms: it.hold.map_or(0, millis),
+            upload_bytes_per_second: it.upload_bytes_per_second.unwrap_or(0),
+            upload_parts: it.upload_parts,
+            revalidate_after_ms: millis(it.revalidate_after),
+        }
+    }
+}
+
+impl TryFrom<v1::ObjectPolicy> for ObjectPolicy {
+    type Error = Refusal;
+
+    fn try_from(it: v1::ObjectPolicy) -> Result<Self, Refusal> {
+        let mut policy = Self::new((!it.origin.is_empty()).then(|| origin(&it.origin)).transpose()?);
+        policy.upload = upload_mode(it.upload)?.unwrap_or(policy.upload);
+        if policy.origin.is_none() && policy.upload != UploadMode::Never {
+            return Err(Refusal::malformed("upload", "never, as the namespace has no origin", "another mode"));
+        }
+        if (1..UPLOAD_RATE_MIN).contains(&it.upload_bytes_per_second) {
+            return Err(Refusal::malformed("upload rate", "at least 64 KiB per second", it.upload_bytes_per_second));
+        }
+        if !(1..=UPLOAD_PARTS_MAX).contains(&it.upload_parts) {
+            return Err(Refusal::malformed("upload parts", "1 to 1024", it.upload_parts));
+        }
+        if it.revalidate_after_ms > millis(HOLD_MAX) {
+            return Err(Refusal::malformed("revalidate", "at most 30 days", format!("{} ms", it.revalidate_after_ms)));
+        }
+        Ok(Self {
+            hold: hold(it.hold_ms)?,
+            upload_bytes_per_second: (it.upload_bytes_per_second > 0).then_some(it.upload_bytes_per_second),
+            upload_parts: it.upload_parts,
+            revalidate_after: Duration::from_millis(it.revalidate_after_ms),
+            ..policy
+        })
+    }
+}
