@@ -26,4 +26,6 @@ pub use entry::{Entry, EntryError};
 pub use invariant::{Invariant, Violation};
 pub use requests::{RequestId, RequestRefusal};
 pub use shard::Shard;
-pub use snapshot::{SNAPSHOT_BASE, SNAPSHOT_SINCE, SNAPSHOT_VERSION, SnapshotError, StateHash, hash_written};
+pub use snapshot::{
+    SNAPSHOT_BASE, SNAPSHOT_DURABLE, SNAPSHOT_SINCE, SNAPSHOT_VERSION, SnapshotError, StateHash, hash_written,
+};

@@ -57,6 +57,12 @@ pub(crate) struct Requests<O> {
     outcomes: Map<RequestId, Arc<O>>,
 }
 
+impl<O> Default for Requests<O> {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
 impl<O> Requests<O> {
     pub(crate) fn new() -> Self {
         Self { outcomes: Map::new() }

@@ -3,7 +3,7 @@
 //! ```text
 //! snapshot = magic "QRYS" (4) ‖ storage version (2, LE) ‖ machine: 0 directory, 1 shard (1) ‖ postcard(state)
 //! ```
-//! In version 7, the durable part of a shard follows its other fields.
+//! Versions 7 and 8 each append their fields to the layout of the version before.
 //!
 //! All maps are ordered, so equal states have equal bytes and replicas can compare their SHA-256. Indexes are not
 //! stored: decoding rebuilds them and validates the state.
@@ -17,8 +17,10 @@ use std::io::{self, BufRead as _, BufReader, BufWriter, Read as _, Write as _};
 const MAGIC: [u8; 4] = *b"QRYS";
 /// The newest storage version of snapshots and commands that this build reads. Meta nodes exchange it before they
 /// replicate. `docs/storage.md` describes how to add a version.
-pub const SNAPSHOT_VERSION: u16 = 7;
-/// The version of the directory, and of a shard that has applied no durable command.
+pub const SNAPSHOT_VERSION: u16 = 8;
+/// The version of a shard that has applied a durable command, but none about objects.
+pub const SNAPSHOT_DURABLE: u16 = 7;
+/// The version of a state that has applied no command about durable values or objects.
 pub const SNAPSHOT_BASE: u16 = 6;
 /// The oldest version that this build reads from its own disk. It has the layout of version 6, but some commands
 /// behaved differently, so this build does not replicate with builds of that version.
@@ -45,12 +47,14 @@ impl Machine {
 /// A state whose own serialization is the layout of [`SNAPSHOT_BASE`].
 pub(crate) trait Stored: Serialize + DeserializeOwned {
     /// The fields that version 7 appends.
-    type Extension: Serialize + DeserializeOwned;
+    type Durable: Serialize + DeserializeOwned;
+    /// The fields that version 8 appends.
+    type Objects: Serialize + DeserializeOwned;
 
-    /// `None` while the state has the base version.
-    fn extension(&self) -> Option<&Self::Extension>;
+    /// The appended fields that the state's version has. A state with the second has the first.
+    fn extensions(&self) -> (Option<&Self::Durable>, Option<&Self::Objects>);
 
-    fn extended(self, extension: Self::Extension) -> Self;
+    fn extended(self, durable: Self::Durable, objects: Option<Self::Objects>) -> Self;
 }
 
 /// Why a snapshot cannot be loaded.
@@ -99,12 +103,17 @@ const BUFFER_BYTES: usize = 64 << 10;
 pub(crate) fn encode_to<T: Stored>(machine: Machine, state: &T, out: impl io::Write) -> io::Result<()> {
     let mut sink = Sink { out: BufWriter::with_capacity(BUFFER_BYTES, out), failed: None };
     sink.out.write_all(&MAGIC)?;
-    let version = if state.extension().is_some() { SNAPSHOT_VERSION } else { SNAPSHOT_BASE };
+    let version = match state.extensions() {
+        (None, _) => SNAPSHOT_BASE,
+        (Some(_), None) => SNAPSHOT_DURABLE,
+        (Some(_), Some(_)) => SNAPSHOT_VERSION,
+    };
     sink.out.write_all(&version.to_le_bytes())?;
     sink.out.write_all(&[machine.code()])?;
-    let written = match state.extension() {
-        Some(extension) => postcard::serialize_with_flavor(&(state, extension), &mut sink),
-        None => postcard::serialize_with_flavor(state, &mut sink),
+    let written = match state.extensions() {
+        (None, _) => postcard::serialize_with_flavor(state, &mut sink),
+        (Some(durable), None) => postcard::serialize_with_flavor(&(state, durable), &mut sink),
+        (Some(durable), Some(objects)) => postcard::serialize_with_flavor(&(state, durable, objects), &mut sink),
     };
     if let Some(error) = sink.failed {
         return Err(error);
@@ -140,10 +149,13 @@ pub(crate) fn decode_from<T: Stored>(machine: Machine, input: impl io::Read) -> 
     }
     let body = |why: String| SnapshotError::Body { why };
     let mut decoder = postcard::Deserializer::from_flavor(&mut source);
-    let decoded = if version > SNAPSHOT_BASE {
-        Deserialize::deserialize(&mut decoder).map(|(state, extension)| T::extended(state, extension))
-    } else {
-        T::deserialize(&mut decoder)
+    let decoded = match version {
+        ..=SNAPSHOT_BASE => T::deserialize(&mut decoder),
+        SNAPSHOT_DURABLE => {
+            Deserialize::deserialize(&mut decoder).map(|(state, durable)| T::extended(state, durable, None))
+        }
+        _ => Deserialize::deserialize(&mut decoder)
+            .map(|(state, durable, objects)| T::extended(state, durable, Some(objects))),
     };
     if let Some(error) = source.failed {
         return Err(body(error.to_string()));

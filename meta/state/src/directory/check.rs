@@ -3,6 +3,7 @@
 use super::{Directory, feed::Topic, namespaces::NamespaceEntry};
 use crate::invariant::{Invariant, Violation};
 use quarry_wire::{
+    grant::Class,
     ids::{ExtentId, ExtentIndex, FeedNumber},
     keyring::Keyring,
     limits::extent_bytes,
@@ -53,6 +54,10 @@ impl Directory {
             let named =
                 namespace.id == *id && self.names.get(&namespace.name) == Some(id) && *id <= self.namespace_last;
             Violation::unless(named, Invariant::IndexAgrees, || format!("the name index is wrong for {id}"))?;
+        }
+        for (id, _) in self.object_policies() {
+            let is_durable = self.namespace(id).is_some_and(|it| it.policy.class == Class::Durable);
+            Violation::unless(is_durable, Invariant::IndexAgrees, || format!("{id} has objects but is not durable"))?;
         }
         Violation::unless(self.names.len() == self.namespaces.len(), Invariant::IndexAgrees, || {
             "a name without a namespace".to_owned()

@@ -13,6 +13,7 @@ pub mod labels;
 pub mod members;
 pub mod namespaces;
 pub mod nodes;
+mod objects;
 pub mod regions;
 
 use crate::{
@@ -38,6 +39,7 @@ use quarry_wire::{
     },
     keyring::Keyring,
     limits::OUTCOME_KEPT,
+    object::ObjectPolicy,
     region::RegionRecord,
     signed::{PublicKey, Signed},
     units::LogTime,
@@ -143,6 +145,17 @@ pub enum DirectoryCommand {
         /// The new labels.
         labels: Labels,
     },
+    /// Creates a namespace of objects. The leader proposes it only if every member reads state version 8.
+    CreateObjectNamespace {
+        /// Request ID, for deduplication.
+        request: RequestId,
+        /// Name of the namespace.
+        name: String,
+        /// The policy of its pages. Their class is always durable.
+        policy: Policy,
+        /// The policy of its objects. The leader validates its ranges.
+        objects: ObjectPolicy,
+    },
 }
 
 /// The result of a [`DirectoryCommand`].
@@ -161,7 +174,7 @@ pub enum DirectoryOutcome {
     Record(Result<FeedNumber, RegionRefusal>),
     /// Result of `DeclareDead`: the regions whose incarnation ended.
     Dead(Result<Vec<RegionId>, RegionRefusal>),
-    /// Result of `CreateNamespace`: the new ID.
+    /// Result of `CreateNamespace` and `CreateObjectNamespace`: the new ID.
     Namespace(Result<NamespaceId, NamespaceRefusal>),
     /// Result of `LendExtent`: the lend number.
     Lend(Result<LendNumber, LendRefusal>),
@@ -266,6 +279,9 @@ pub struct Directory {
     index: BTreeMap<FeedNumber, Topic>,
     #[serde(skip)]
     keyring: Option<Keyring>,
+    /// `None` before state version 8. Snapshots store this field separately.
+    #[serde(skip)]
+    object_policies: Option<BTreeMap<NamespaceId, ObjectPolicy>>,
 }
 
 impl Default for Directory {
@@ -275,14 +291,15 @@ impl Default for Directory {
 }
 
 impl snapshot::Stored for Directory {
-    type Extension = ();
+    type Durable = ();
+    type Objects = BTreeMap<NamespaceId, ObjectPolicy>;
 
-    fn extension(&self) -> Option<&()> {
-        None
+    fn extensions(&self) -> (Option<&()>, Option<&Self::Objects>) {
+        (self.is_objects_enabled().then_some(&()), self.object_policies.as_ref())
     }
 
-    fn extended(self, (): ()) -> Self {
-        self
+    fn extended(self, (): (), object_policies: Option<Self::Objects>) -> Self {
+        Self { object_policies, ..self }
     }
 }
 
@@ -308,6 +325,7 @@ impl Directory {
             names: BTreeMap::new(),
             index: BTreeMap::new(),
             keyring: None,
+            object_policies: None,
         }
     }
 
@@ -345,6 +363,9 @@ impl Directory {
                 DirectoryOutcome::Node(self.set_standing(node, standing))
             }
             DirectoryCommand::ForgetNode { node } => DirectoryOutcome::Node(self.forget_node(node)),
+            DirectoryCommand::CreateObjectNamespace { request, name, policy, objects } => {
+                DirectoryOutcome::Namespace(self.create_object_namespace(request, &name, policy, objects))
+            }
         }
     }
 

@@ -26,7 +26,7 @@ pub struct Namespace {
 /// Minimum quota per shard and copy: one slot for a 4 KiB value.
 const QUOTA_SLOT_BYTES_MIN: u64 = 4096 + 128;
 
-/// A namespace's policy. Origin, hold time and encryption are planned for a later format version.
+/// A namespace's policy. A namespace of objects also has a [`quarry_wire::object::ObjectPolicy`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Policy {
     /// Whether values may be evicted.

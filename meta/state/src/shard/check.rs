@@ -31,6 +31,7 @@ impl Shard {
         self.check_deadlines()?;
         self.check_pins()?;
         self.check_durable()?;
+        self.check_objects()?;
         self.check_feed()
     }
 
@@ -281,6 +282,7 @@ impl Shard {
         self.check_pins_hold(before)?;
         self.check_moves(before)?;
         self.check_durable_step(before)?;
+        self.check_objects_step(before)?;
         self.check_freed_is_quarantined(before)
     }
 

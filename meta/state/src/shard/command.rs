@@ -120,7 +120,7 @@ pub enum ShardCommand {
         /// Bytes of the slot.
         bytes: u64,
     },
-    /// A command of state version 7.
+    /// A command of state version 7 or later.
     Durable(DurableCommand),
 }
 

@@ -239,6 +239,7 @@ impl Shard {
         if current == Some(entry.version) {
             return Ok(Committed::AlreadyCurrent);
         }
+        self.admit_page(grant, entry)?;
         let needed = grant.least.max(1);
         if valid_copies < usize::from(needed) {
             let attested = u8::try_from(valid_copies).unwrap_or(u8::MAX);

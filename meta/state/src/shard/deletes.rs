@@ -1,6 +1,6 @@
 //! Deletes. A deleted key's copies are quarantined, and the key can be created again immediately.
 //!
-//! Tombstones for write-back to an origin belong here but are not implemented yet.
+//! The pages of objects are exempt: only their session or manifest frees them.
 
 use super::{DeleteKey, DeleteRefusal, Deleted, RequestOutcome, Shard};
 use crate::requests::{RequestId, RequestRefusal};
@@ -30,7 +30,8 @@ impl Shard {
         if shard != self.id {
             return Err(DeleteRefusal::WrongShard { expected: shard, found: self.id });
         }
-        let version = self.version(namespace, &target.key).ok_or(DeleteRefusal::NotFound)?;
+        let version = self.version(namespace, &target.key).filter(|_| !self.holds_objects(namespace));
+        let version = version.ok_or(DeleteRefusal::NotFound)?;
         if let Some(expected) = target.expected.filter(|expected| *expected != version) {
             return Err(DeleteRefusal::CompareFailed { expected, current: version });
         }

@@ -146,6 +146,7 @@ impl Shard {
         for region in self.regions.values_mut() {
             region.up = false;
         }
+        self.begin_object_generation();
     }
 
     /// Discards the contents of `extents`: frees their slots immediately and removes keys that have no other copy.

@@ -309,8 +309,9 @@ impl Shard {
         let used = self.quota_used(namespace).saturating_add(planned);
         if used.saturating_add(requested) > limit {
             let is_cache = self.namespaces.get(&namespace).is_some_and(|known| known.policy.class == Class::Cache);
-            // Eviction frees the quota of a cache. A durable namespace regains only the unused slots of its grants.
-            let kept = self.durable.catalog.stored_bytes(namespace);
+            // Eviction frees the quota of a cache. A durable namespace regains only the unused slots of its grants, its
+            // tombstones and the pages of uploaded objects.
+            let kept = self.durable.catalog.stored_bytes(namespace) - self.reclaimable_bytes(namespace);
             return Err(GrantRefusal::Quota {
                 limit,
                 used,
@@ -321,10 +322,12 @@ impl Shard {
         Ok(())
     }
 
-    /// Bytes counted against the quota: memory for a cache, journal space and open grants for a durable namespace.
+    /// Bytes counted against the quota: memory for a cache; journal space, open grants and tombstones otherwise.
     pub(super) fn quota_used(&self, namespace: NamespaceId) -> u64 {
         if self.is_durable(namespace) {
-            self.durable.catalog.stored_bytes(namespace) + self.unused.of_namespace(namespace)
+            self.durable.catalog.stored_bytes(namespace)
+                + self.unused.of_namespace(namespace)
+                + self.tombstone_bytes(namespace)
         } else {
             self.used.get(&namespace).copied().unwrap_or(0)
         }

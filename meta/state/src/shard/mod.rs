@@ -22,6 +22,7 @@
 //! | `pins` | keeping values in place for long reads | *Leases hold*, *Nothing leaks* |
 //! | `quarantine` | quarantine and all other deadlines | *Leases hold*, *Nothing leaks* |
 //! | [`durable`] | values in journals | *Durable means durable*, *Nothing leaks* |
+//! | [`objects`] | sessions, manifests and tombstones of objects | *Durable means durable*, *Nothing leaks* |
 
 mod check;
 mod command;
@@ -34,6 +35,7 @@ mod extents;
 mod grants;
 mod leases;
 mod moves;
+pub mod objects;
 mod pins;
 pub mod plan;
 mod quarantine;
@@ -66,6 +68,7 @@ use durable::{Durable, Terms};
 pub use grants::{GrantPhase, GrantView};
 use grants::{Phase, Slab};
 pub use moves::{CompactionRequest, PlannedMove, Sparse};
+use objects::Objects;
 use pins::Pin;
 use quarantine::Deadline;
 use quarry_wire::{
@@ -223,17 +226,21 @@ pub struct Shard {
     /// Snapshots store this field separately, and only from version 7.
     #[serde(skip)]
     durable: Durable,
+    /// Snapshots store this field separately, and only from version 8.
+    #[serde(skip)]
+    objects: Objects,
 }
 
 impl snapshot::Stored for Shard {
-    type Extension = Durable;
+    type Durable = Durable;
+    type Objects = Objects;
 
-    fn extension(&self) -> Option<&Durable> {
-        self.durable.enabled.then_some(&self.durable)
+    fn extensions(&self) -> (Option<&Durable>, Option<&Objects>) {
+        (self.durable.enabled.then_some(&self.durable), self.objects.enabled.then_some(&self.objects))
     }
 
-    fn extended(self, durable: Durable) -> Self {
-        Self { durable, ..self }
+    fn extended(self, durable: Durable, objects: Option<Objects>) -> Self {
+        Self { durable, objects: objects.unwrap_or_default(), ..self }
     }
 }
 
@@ -277,6 +284,7 @@ impl Shard {
             warm: Warm::default(),
             losses: Losses::default(),
             durable: Durable::default(),
+            objects: Objects::default(),
         }
     }
 
@@ -386,6 +394,7 @@ impl Shard {
         state.writers = state.writers_of_state();
         (state.pinned, state.pin_owners) = state.pinned_of_state();
         state.warm = state.warm_of_state();
+        state.count_unuploaded();
         state.check()?;
         Ok(state)
     }

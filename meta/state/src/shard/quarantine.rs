@@ -38,7 +38,7 @@ impl Shard {
         let own = self.deadlines.first().map(|(at, _)| *at);
         let requests = self.requests.next_deadline(self.settings.outcome_kept);
         let hold = self.durable.catalog.next_hold_end().map(|(end, _)| *end);
-        [own, requests, hold].into_iter().flatten().min()
+        [own, requests, hold, self.next_object_deadline()].into_iter().flatten().min()
     }
 
     /// Advances log time to `at` and processes the due deadlines.
@@ -57,6 +57,7 @@ impl Shard {
             }
         }
         self.expire_holds();
+        self.advance_objects();
         self.requests.forget(self.now, self.settings.outcome_kept);
     }
 

@@ -1,21 +1,32 @@
 //! The durable values of a shard. Every change passes through this module, which keeps the totals in step.
 
+use super::unuploaded::{PutId, Unuploaded};
 use crate::ordered::{Map, Set};
 use quarry_wire::{
     frame,
     ids::{Generation, GrantId, NamespaceId, NodeId, SlotIndex},
     key::Key,
+    object::PageKey,
     page::{Content, Page, PageName},
     units::{LogTime, SlotSize},
     version::Version,
 };
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::{
+    collections::BTreeMap,
+    ops::{Bound, RangeInclusive},
+};
 
 pub(in crate::shard) type ValueKey = (NamespaceId, Key);
 
 pub(super) fn key_of(name: &PageName) -> ValueKey {
     (name.namespace, name.key.clone())
+}
+
+/// The keys that the pages of `put` can have.
+fn page_keys((namespace, anchor, version): PutId) -> RangeInclusive<ValueKey> {
+    let key = |number| (namespace, PageKey { anchor, version, number }.to_key());
+    key(0)..=key(u32::MAX)
 }
 
 /// The current version of a durable key.
@@ -26,7 +37,7 @@ pub(in crate::shard) struct Value {
     /// The generation in which the value was written.
     pub(super) generation: Generation,
     /// The number of copies that repair maintains.
-    pub(super) wanted: u8,
+    pub(in crate::shard) wanted: u8,
     pub(super) hold_end: Option<LogTime>,
     /// At most one per node, ordered by node. A dead node's copy stays listed, because the node may return with it.
     pub(super) copies: Vec<ListedCopy>,
@@ -49,6 +60,10 @@ impl ListedCopy {
 }
 
 impl Value {
+    pub(in crate::shard) const fn is_lost(&self) -> bool {
+        self.copies.is_empty()
+    }
+
     pub(super) fn copy_on(&self, node: NodeId) -> Option<&ListedCopy> {
         self.copies.iter().find(|copy| copy.node == node)
     }
@@ -68,7 +83,7 @@ impl Value {
         Spread { wanted: self.wanted, copies: self.copies.iter().map(|copy| (copy.node, copy.round)).collect() }
     }
 
-    fn quota_bytes(&self, key: &Key) -> u64 {
+    pub(in crate::shard) fn quota_bytes(&self, key: &Key) -> u64 {
         u64::from(self.slot_size(key).0) * u64::from(self.wanted)
     }
 }
@@ -90,6 +105,9 @@ pub(in crate::shard) struct Catalog {
     /// Bytes per namespace, counting every wanted copy.
     stored: BTreeMap<NamespaceId, u64>,
     hold_ends: Set<(LogTime, ValueKey)>,
+    /// The values without a copy.
+    lost: Set<ValueKey>,
+    pub(in crate::shard) unuploaded: Unuploaded,
 }
 
 impl Catalog {
@@ -114,6 +132,22 @@ impl Catalog {
         self.hold_ends.first()
     }
 
+    /// The pages of an object, in order.
+    pub(in crate::shard) fn pages_of(&self, put: PutId) -> impl Iterator<Item = (&ValueKey, &Value)> {
+        self.values.range(page_keys(put))
+    }
+
+    /// The first key of `namespace` above `after` whose value has no copy.
+    pub(in crate::shard) fn next_lost(&self, namespace: NamespaceId, after: Key) -> Option<&Key> {
+        let (of, key) = self.lost.range((Bound::Excluded((namespace, after)), Bound::Unbounded)).next()?;
+        (*of == namespace).then_some(key)
+    }
+
+    /// Sets whether the present and future pages of an object await an upload.
+    pub(in crate::shard) fn set_unuploaded(&mut self, put: PutId, counted: bool) {
+        self.unuploaded.set(put, counted, self.values.range(page_keys(put)));
+    }
+
     pub(super) fn insert(&mut self, key: ValueKey, mut value: Value) {
         tidy(&mut value.copies);
         self.count(&key, &value);
@@ -123,6 +157,10 @@ impl Catalog {
     pub(super) fn remove(&mut self, key: &ValueKey) -> Option<Value> {
         let value = self.values.remove(key)?;
         self.uncount_spread(&value.spread());
+        self.unuploaded.count_if_page(key, &value, false);
+        if value.is_lost() {
+            self.lost.remove(key);
+        }
         let stored = self.stored.get_mut(&key.0).expect("the value was counted");
         *stored -= value.quota_bytes(&key.1);
         if *stored == 0 {
@@ -138,9 +176,16 @@ impl Catalog {
     pub(super) fn set_copy(&mut self, key: &ValueKey, node: NodeId, copy: Option<ListedCopy>) {
         let value = self.values.get_mut(key).expect("the caller looked up the value");
         let before = value.spread();
+        self.unuploaded.count_if_page(key, value, false);
         value.copies.retain(|listed| listed.node != node);
         value.copies.extend(copy);
         tidy(&mut value.copies);
+        self.unuploaded.count_if_page(key, value, true);
+        if value.is_lost() {
+            self.lost.insert(key.clone());
+        } else if before.copies.is_empty() {
+            self.lost.remove(key);
+        }
         *self.spreads.or_default(value.spread()) += 1;
         self.uncount_spread(&before);
     }
@@ -161,6 +206,8 @@ impl Catalog {
         *self.spreads.or_default(value.spread()) += 1;
         *self.stored.entry(key.0).or_default() += value.quota_bytes(&key.1);
         self.hold_ends.extend(value.hold_end.map(|end| (end, key.clone())));
+        self.lost.extend(value.is_lost().then(|| key.clone()));
+        self.unuploaded.count_if_page(key, value, true);
     }
 
     fn uncount_spread(&mut self, spread: &Spread) {

@@ -12,7 +12,10 @@ impl Shard {
                 "a state of version 6 has durable values".to_owned()
             });
         }
-        let recounted = Catalog::from(durable.catalog.values().clone());
+        let mut recounted = Catalog::from(durable.catalog.values().clone());
+        for put in durable.catalog.unuploaded.puts() {
+            recounted.set_unuploaded(*put, true);
+        }
         Violation::unless(recounted == durable.catalog, Invariant::IndexAgrees, || "catalog totals".to_owned())?;
         self.check_catalog()?;
         self.check_resident_values()?;

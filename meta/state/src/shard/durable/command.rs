@@ -2,7 +2,10 @@
 
 use crate::{
     directory::Policy,
-    shard::{GrantRequest, MoveRequest, Proposed},
+    shard::{
+        GrantRequest, MoveRequest, Proposed,
+        objects::{ObjectCommand, ObjectResult},
+    },
 };
 use quarry_wire::{
     ids::{GrantId, Incarnation, NamespaceId, NodeId},
@@ -62,6 +65,8 @@ pub enum DurableCommand {
         /// Whether the fault persists.
         faulty: bool,
     },
+    /// A command of state version 8.
+    Object(Box<ObjectCommand>),
 }
 
 /// The result of a [`DurableCommand`] that grants no slab.
@@ -76,6 +81,8 @@ pub enum DurableOutcome {
     Report(Result<Vec<Verdict>, StaleReport>),
     /// Result of `DecideOrphans`: one outcome per version.
     DecideOrphans(Vec<Result<(), OrphanRefusal>>),
+    /// Result of `Object`.
+    Object(ObjectResult),
 }
 
 /// The options of the values written under one durable grant. The leader validates their ranges.
@@ -188,4 +195,7 @@ pub enum OrphanRefusal {
         /// The key's current version.
         current: Version,
     },
+    /// The page would have no session or manifest.
+    #[error("the orphan is a page of an object that the backup does not have: discard it")]
+    ObjectPage,
 }

@@ -6,6 +6,7 @@
 //! | module | responsibility |
 //! | --- | --- |
 //! | `catalog` | the values with their journaled copies, and totals |
+//! | `unuploaded` | the bytes of pages that await an upload |
 //! | `holders` | which copies each node has confirmed |
 //! | `writes` | grants and commits |
 //! | `reports` | the offer dialogue |
@@ -28,6 +29,7 @@ mod read;
 mod repair;
 mod reports;
 mod reshard;
+mod unuploaded;
 mod writes;
 
 pub use command::{
@@ -38,6 +40,7 @@ pub use loads::{LoadLimits, PlannedLoad};
 pub use orphans::Orphan;
 pub use read::{Availability, Census, HeldPages, JournaledCopy, Located};
 pub use repair::{PlannedRepair, RepairLimits};
+pub(super) use unuploaded::PutId;
 
 use super::{Shard, ShardOutcome};
 use crate::{cow_arc::CowArc, ordered::Map};
@@ -94,6 +97,7 @@ impl Shard {
             DurableCommand::DecideOrphans { decision, versions } => {
                 DurableOutcome::DecideOrphans(versions.iter().map(|id| self.decide_orphan(id, decision)).collect())
             }
+            DurableCommand::Object(command) => DurableOutcome::Object(self.apply_object(*command)),
         };
         ShardOutcome::Durable(outcome)
     }

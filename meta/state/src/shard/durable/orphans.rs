@@ -158,6 +158,7 @@ impl Shard {
         }
         match self.version(id.namespace, &id.key) {
             Some(current) if current == id.version => return Ok(()),
+            _ if self.holds_objects(id.namespace) => return Err(OrphanRefusal::ObjectPage),
             Some(current) if current > id.version => return Err(OrphanRefusal::Superseded { current }),
             Some(_) | None => {}
         }

@@ -160,7 +160,10 @@ impl Shard {
 
     pub(in crate::shard) fn listed_durable<'a>(&self, key: &'a Key, value: &Value) -> Listed<'a> {
         let Content { payload_bytes, payload_crc, .. } = value.content;
-        let copies = value.copies.iter().filter(|copy| self.is_confirmed(copy.node, copy.round)).count();
-        Listed { key, version: value.version, payload_bytes, payload_crc, copies }
+        Listed { key, version: value.version, payload_bytes, payload_crc, copies: self.confirmed_copies(value) }
+    }
+
+    pub(in crate::shard) fn confirmed_copies(&self, value: &Value) -> usize {
+        value.copies.iter().filter(|copy| self.is_confirmed(copy.node, copy.round)).count()
     }
 }

@@ -96,7 +96,7 @@ impl Shard {
             return Ruling::Unchanged(Verdict::Undecided);
         }
         if name.number != 0 {
-            // This state version can list only values, so it leaves the pages of objects alone.
+            // The catalog lists only page 0 of a key. Each page of an object has a key of its own.
             return Ruling::Unchanged(Verdict::Undecided);
         }
         if self.is_ordered(node, name) {

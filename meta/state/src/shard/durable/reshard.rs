@@ -7,7 +7,7 @@ use quarry_wire::{
 };
 
 impl Shard {
-    /// Builds `count` shards with the durable values and pending orders of all `old` ones.
+    /// Builds `count` shards with the durable values, objects and pending orders of all `old` ones.
     ///
     /// The caller must then apply the whole feed of a new generation, which leaves every copy unconfirmed. The nodes'
     /// inventories confirm the copies and find the orphans again.
@@ -42,7 +42,9 @@ impl Shard {
             for id in from.durable.removed.keys() {
                 new[home(id.namespace, &id.key)].durable.removed.insert(id.clone(), ());
             }
+            from.reshard_objects(&mut new);
         }
+        new.iter_mut().for_each(Self::count_unuploaded);
         new
     }
 }

@@ -55,6 +55,11 @@ impl Shard {
         self.durable.writes.keys().filter(awaits_node).count() as u64
     }
 
+    /// The terms of an open durable write grant.
+    pub(in crate::shard) fn write_terms(&self, id: Ordinal) -> Option<Terms> {
+        self.durable.writes.get(&id).map(|write| write.terms)
+    }
+
     pub(in crate::shard) fn is_bulk(&self, id: Ordinal) -> bool {
         self.durable.writes.get(&id).is_some_and(|write| write.terms.bulk)
     }
@@ -80,7 +85,7 @@ impl Shard {
         entry: &CommitEntry,
         holders: impl Iterator<Item = usize> + Clone,
     ) {
-        let Some(terms) = self.durable.writes.get(&id).map(|write| write.terms) else { return };
+        let Some(terms) = self.write_terms(id) else { return };
         let name = entry.page_name(&self.slabs[&id].grant);
         let key = (name.namespace, entry.key.clone());
         self.remove_value(&key);

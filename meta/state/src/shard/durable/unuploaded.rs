@@ -1,0 +1,68 @@
+//! The journal bytes of pages that await an upload, by node. The catalog keeps them in step with its copies.
+
+use super::catalog::{Value, ValueKey};
+use crate::ordered::Map;
+use quarry_wire::{
+    ids::{NamespaceId, NodeId},
+    object::{Anchor, PageKey},
+    version::Version,
+};
+use std::collections::BTreeMap;
+
+/// Identifies the pages of one version of an object.
+pub(in crate::shard) type PutId = (NamespaceId, Anchor, Version);
+
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(in crate::shard) struct Unuploaded {
+    puts: Map<PutId, ()>,
+    bytes: BTreeMap<NodeId, u64>,
+}
+
+impl Unuploaded {
+    pub(in crate::shard) fn puts(&self) -> impl Iterator<Item = &PutId> {
+        self.puts.keys()
+    }
+
+    pub(in crate::shard) fn bytes_on(&self, node: NodeId) -> u64 {
+        self.bytes.get(&node).copied().unwrap_or(0)
+    }
+
+    /// Starts or stops counting `put`, whose current pages are `pages`.
+    pub(super) fn set<'a>(
+        &mut self,
+        put: PutId,
+        counted: bool,
+        pages: impl Iterator<Item = (&'a ValueKey, &'a Value)>,
+    ) {
+        if self.puts.contains_key(&put) == counted {
+            return;
+        }
+        if counted {
+            self.puts.insert(put, ())
+        } else {
+            self.puts.remove(&put)
+        };
+        for (key, page) in pages {
+            self.count(key, page, counted);
+        }
+    }
+
+    /// Adds or subtracts the copies of a value, if it is a page of a counted put.
+    pub(super) fn count_if_page(&mut self, key: &ValueKey, value: &Value, add: bool) {
+        let page = if self.puts.is_empty() { None } else { PageKey::parse(&key.1) };
+        if page.is_some_and(|page| self.puts.contains_key(&(key.0, page.anchor, page.version))) {
+            self.count(key, value, add);
+        }
+    }
+
+    fn count(&mut self, key: &ValueKey, page: &Value, add: bool) {
+        let bytes = u64::from(page.slot_size(&key.1).0);
+        for copy in &page.copies {
+            let total = self.bytes.entry(copy.node).or_default();
+            *total = if add { *total + bytes } else { *total - bytes };
+            if *total == 0 {
+                self.bytes.remove(&copy.node);
+            }
+        }
+    }
+}

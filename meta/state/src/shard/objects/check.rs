@@ -1,0 +1,82 @@
+//! Invariant checks for objects.
+
+use super::{ObjectRecord, Objects, sessions::Sessions, table::Table};
+use crate::{Invariant, Violation, shard::Shard};
+use quarry_wire::object::{Layout, UploadState};
+
+impl Shard {
+    pub(in crate::shard) fn check_objects(&self) -> Result<(), Violation> {
+        let objects = &self.objects;
+        let is_versioned = if objects.enabled { self.durable.enabled } else { *objects == Objects::default() };
+        Violation::unless(is_versioned, Invariant::IndexAgrees, || "an older state has objects".to_owned())?;
+        let is_indexed = Table::from(Vec::from(objects.table.clone())) == objects.table
+            && Sessions::from(Vec::from(objects.sessions.clone())) == objects.sessions
+            && self.durable.catalog.unuploaded.puts().eq(&objects.unuploaded_puts());
+        Violation::unless(is_indexed, Invariant::IndexAgrees, || "object indexes".to_owned())?;
+        for (put, session) in objects.sessions.by_put() {
+            let is_valid = self.admit_object(put.0, &session.id.key).is_ok()
+                && session.end > self.now
+                && objects.table.owner_of(put).is_none();
+            Violation::unless(is_valid, Invariant::NothingLeaks, || format!("invalid {session:?}"))?;
+        }
+        objects.table.records().values().try_for_each(|record| self.check_record(record))?;
+        self.check_page_owners()
+    }
+
+    fn check_record(&self, record: &ObjectRecord) -> Result<(), Violation> {
+        let invalid = || format!("invalid {record:?}");
+        let needs_leader = record.wants_upload() || record.is_abandoned() && record.exposed;
+        let is_scheduled = if needs_leader { record.due_at.is_some() } else { record.due_at.is_none() };
+        // A persist can ask for one more look.
+        let is_valid = (is_scheduled || record.is_abandoned() && !record.exposed)
+            && self.admit_object(record.id.namespace, &record.id.key).is_ok()
+            && (record.exposed || record.manifest.is_some() && record.leases.is_empty() && record.upload_id.is_empty());
+        Violation::unless(is_valid, Invariant::NothingLeaks, invalid)?;
+        let Some(manifest) = &record.manifest else { return Ok(()) };
+        let is_pinned = record.awaits_upload() || manifest.state == UploadState::Never;
+        let are_pages_right = if manifest.has_pages {
+            manifest.state != UploadState::Expired
+                && manifest.hold_end.is_none_or(|end| end > self.now || manifest.state == UploadState::Uploading)
+                && self.verify_pages(&record.id, manifest.length, manifest.checksum) == Ok(manifest.quota_bytes)
+        } else {
+            !is_pinned && manifest.hold_end.is_none() && Layout::new(manifest.length).is_some()
+        };
+        Violation::unless(are_pages_right, Invariant::DurableMeansDurable, invalid)
+    }
+
+    /// *Nothing leaks*: every value in a namespace of objects is a page of a session or a manifest.
+    fn check_page_owners(&self) -> Result<(), Violation> {
+        let sessions = self.objects.sessions.by_put().keys().copied();
+        let records = self.objects.table.records().values().filter(|it| it.has_pages()).map(|it| it.id.put());
+        let owned: usize = sessions.chain(records).map(|put| self.durable.catalog.pages_of(put).count()).sum();
+        let listed: usize = self.object_namespaces().map(|namespace| self.list(namespace, b"", None).count()).sum();
+        let are_durable = self.object_namespaces().all(|namespace| self.is_durable(namespace));
+        Violation::unless(are_durable && owned == listed, Invariant::NothingLeaks, || {
+            format!("sessions and manifests own {owned} of {listed} pages")
+        })
+    }
+
+    /// A manifest keeps its contents, stays uploaded, and keeps its pages until its upload or the end of its hold.
+    pub(in crate::shard) fn check_objects_step(&self, before: &Self) -> Result<(), Violation> {
+        Violation::unless(self.miss_mark() >= before.miss_mark(), Invariant::EpochsMonotonic, || {
+            "the miss mark decreased".to_owned()
+        })?;
+        for record in before.objects.table.records().values() {
+            let holds = match (&record.manifest, self.object_version(&record.id).map(|new| &new.manifest)) {
+                (_, None) | (None, Some(Some(_))) => self.miss_mark() > before.miss_mark(),
+                (_, Some(None)) => true,
+                (Some(old), Some(Some(new))) => {
+                    let is_uploaded = new.state == UploadState::Uploaded;
+                    let may_lose_pages = is_uploaded || old.hold_end.is_some_and(|end| end <= self.now);
+                    (new.length, new.checksum) == (old.length, old.checksum)
+                        && (is_uploaded || old.state != UploadState::Uploaded)
+                        && (new.has_pages == old.has_pages || old.has_pages && may_lose_pages)
+                }
+            };
+            Violation::unless(holds, Invariant::DurableMeansDurable, || {
+                format!("{record:?} became {:?}", self.object(record.id.namespace, &record.id.key))
+            })?;
+        }
+        Ok(())
+    }
+}

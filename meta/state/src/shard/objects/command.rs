@@ -1,0 +1,272 @@
+//! The commands of state version 8 and their outcomes.
+
+use super::{LeaseId, ObjectRecord, OriginRequest};
+use crate::{
+    requests::{RequestId, RequestRefusal},
+    shard::{
+        ShardCommand, ShardOutcome,
+        durable::{DurableCommand, DurableOutcome},
+    },
+};
+use quarry_wire::{
+    ids::{NamespaceId, ShardId},
+    object::{ORIGIN_TOKEN_BYTES_MAX, ObjectKey, UploadMode, UploadState},
+    version::Version,
+};
+use serde::{Deserialize, Serialize};
+use std::{sync::Arc, time::Duration};
+
+/// Longest [`Detail`], in bytes.
+pub const DETAIL_BYTES_MAX: usize = 512;
+
+/// One life of a key: a session, and later its manifest and tombstone.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
+pub struct ObjectId {
+    /// Namespace of the key.
+    pub namespace: NamespaceId,
+    /// The key.
+    pub key: ObjectKey,
+    /// The version that the writer chose.
+    pub version: Version,
+}
+
+/// A command about objects. The leader proposes one only if every member reads state version 8.
+///
+/// The leader's own statements name a version, so a late one cannot affect a later life of the key.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum ObjectCommand {
+    /// Records that a durable namespace holds objects, as the directory states. Idempotent.
+    Enable {
+        /// The namespace. The shard must know it from the feed.
+        namespace: NamespaceId,
+    },
+    /// Starts a session, in which the object's pages can be committed.
+    Open {
+        /// Request ID, so that a late duplicate cannot reopen a session that has ended.
+        request: RequestId,
+        /// The object to be written.
+        object: ObjectId,
+        /// Its options, with the namespace's defaults filled in.
+        terms: ObjectTerms,
+    },
+    /// Extends a session by [`quarry_wire::object::SESSION_TTL`] from now.
+    Renew(ObjectId),
+    /// Ends a session and frees its pages. Idempotent.
+    Abort(ObjectId),
+    /// Turns a session into a manifest. Idempotent.
+    Publish {
+        /// The session.
+        object: ObjectId,
+        /// The object's length in bytes.
+        length: u64,
+        /// The CRC-32C of the whole object.
+        checksum: u32,
+    },
+    /// Makes objects due at once. Those that are manual, failed, or in conflict with their pages become pending.
+    Persist(Vec<ObjectId>),
+    /// Removes objects and frees their pages. A tombstone remains if the origin may hold the object.
+    Delete {
+        /// Request ID, for deduplication.
+        request: RequestId,
+        /// Namespace of the keys.
+        namespace: NamespaceId,
+        /// The keys.
+        keys: Vec<ObjectKey>,
+    },
+    /// Makes a pending, failed or uploading object uploading. It precedes the first staged part.
+    BeginUpload {
+        /// The object.
+        object: ObjectId,
+        /// The origin's ID of the upload. It replaces any earlier one.
+        upload_id: String,
+    },
+    /// Records the result of an attempt, which need not have reached `BeginUpload`.
+    EndUpload {
+        /// The object.
+        object: ObjectId,
+        /// The result.
+        end: UploadEnd,
+    },
+    /// Records that one request may reach the origin until `not_after_ms`. It precedes that request.
+    TakeLease {
+        /// An uploading object for a commit, a tombstone for a delete.
+        object: ObjectId,
+        /// The request.
+        request: OriginRequest,
+        /// The origin time from which the origin refuses the request.
+        not_after_ms: u64,
+    },
+    /// Records that the request of a lease was answered or never sent. Idempotent.
+    ReturnLease {
+        /// The object, which may have become a tombstone meanwhile.
+        object: ObjectId,
+        /// The lease.
+        lease: LeaseId,
+    },
+    /// Postpones the next look for a tombstone, or for an object that is in conflict or expired.
+    Defer {
+        /// The object.
+        object: ObjectId,
+        /// If set, the record must still have this revision. `None` counts as a failure.
+        revision: Option<u64>,
+        /// The delay.
+        after: Duration,
+        /// The reason. Only a tombstone keeps it.
+        detail: Detail,
+    },
+    /// States that the origin does not hold the object and cannot receive it any more. Ends a tombstone, or the looks
+    /// for an object that is in conflict or expired.
+    Settle {
+        /// The object.
+        object: ObjectId,
+        /// The revision that the record had before the look.
+        revision: u64,
+    },
+    /// Frees the pages of uploaded objects. Other objects are skipped.
+    Evict(Vec<ObjectId>),
+}
+
+impl From<ObjectCommand> for ShardCommand {
+    fn from(command: ObjectCommand) -> Self {
+        Self::Durable(DurableCommand::Object(Box::new(command)))
+    }
+}
+
+/// The options of a put. The leader validates their ranges.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ObjectTerms {
+    /// When the object is uploaded.
+    pub upload: UploadMode,
+    /// The pages are freed this long after the publish, in log time.
+    pub hold: Option<Duration>,
+    /// Overrides the namespace's number of copies, as in the session's page grants.
+    pub copies: Option<u8>,
+    /// Empty if it has none.
+    pub content_type: String,
+}
+
+/// The result of an upload attempt.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum UploadEnd {
+    /// A look found the object. This also applies to one that is in conflict or expired.
+    Uploaded {
+        /// Its ETag.
+        etag: String,
+    },
+    /// A look found another object.
+    Conflict(Detail),
+    /// The origin or a holder is unavailable.
+    Pending {
+        /// The delay until the next attempt.
+        after: Duration,
+        /// The cause.
+        detail: Detail,
+    },
+    /// The origin refused the upload, or a page is lost.
+    Failed {
+        /// The delay until the next attempt.
+        after: Duration,
+        /// The cause.
+        detail: Detail,
+    },
+}
+
+/// An error text of at most [`DETAIL_BYTES_MAX`] bytes, without control characters.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Detail(String);
+
+impl Detail {
+    /// Truncates `text` and replaces its control characters with spaces.
+    #[must_use]
+    pub fn new(text: impl AsRef<str>) -> Self {
+        let text = text.as_ref();
+        let fitting = text.char_indices().take_while(|(at, it)| at + it.len_utf8() <= DETAIL_BYTES_MAX);
+        Self(fitting.map(|(_, it)| if it.is_control() { ' ' } else { it }).collect())
+    }
+
+    /// The text.
+    #[must_use]
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+/// The result of an [`ObjectCommand`].
+pub type ObjectResult = Result<ObjectOutcome, ObjectRefusal>;
+
+/// A command took effect.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum ObjectOutcome {
+    /// Result of every command that has no variant of its own.
+    Done,
+    /// Result of `Publish`.
+    Published(Arc<ObjectRecord>),
+    /// Result of `Delete`: for each key the version of its manifest or tombstone, if it had one.
+    Deleted(Vec<Option<Version>>),
+    /// Result of `TakeLease`.
+    Leased(LeaseId),
+}
+
+impl ShardOutcome {
+    /// The result of an [`ObjectCommand`]; `None` for that of any other command.
+    #[must_use]
+    pub fn into_object(self) -> Option<ObjectResult> {
+        if let Self::Durable(DurableOutcome::Object(result)) = self { Some(result) } else { None }
+    }
+}
+
+/// Why an [`ObjectCommand`] was refused. Only `Exists` from a `Publish` changes the state: it ends the session.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum ObjectRefusal {
+    /// The request ID was rejected.
+    #[error(transparent)]
+    Request(#[from] RequestRefusal),
+    /// `Enable` found no durable namespace, or another command preceded `Enable`.
+    #[error("the shard does not know {0} as a namespace of objects")]
+    UnknownNamespace(NamespaceId),
+    /// The key belongs to another shard.
+    #[error("the key belongs to {expected}, this is {found}")]
+    WrongShard {
+        /// The key's shard.
+        expected: ShardId,
+        /// This shard.
+        found: ShardId,
+    },
+    /// The key has this manifest or tombstone.
+    #[error("the key has an object of version {}, or its tombstone", .0.id.version)]
+    Exists(Arc<ObjectRecord>),
+    /// Two keys with the same `{tag}` and version would share their pages.
+    #[error("another key with the same tag uses this version: choose a new version for each put")]
+    VersionTaken,
+    /// The session, manifest or tombstone of this version does not exist.
+    #[error("the session has ended, or the object was deleted")]
+    Ended,
+    /// The length exceeds [`quarry_wire::object::OBJECT_BYTES_MAX`].
+    #[error("an object has at most 1 TiB, not {0} bytes")]
+    TooLarge(u64),
+    /// This page prevents the publish.
+    #[error("page {0} is missing, lost, surplus or of another length")]
+    WrongPage(u32),
+    /// This page prevents the publish until its holders have recovered or it is repaired.
+    #[error("too few holders have confirmed page {0}: try again")]
+    UnconfirmedPage(u32),
+    /// The pages add up to another checksum.
+    #[error("the pages have the checksum {found:08x}")]
+    WrongChecksum {
+        /// The checksum of the pages.
+        found: u32,
+    },
+    /// The statement does not apply to the record as it is now.
+    #[error("the object has changed since the leader read it")]
+    Outdated {
+        /// The object's state; `None` for a tombstone.
+        state: Option<UploadState>,
+    },
+    /// An ETag or upload ID is too long.
+    #[error("the origin returned an ETag or upload ID of {0} bytes, the limit is {ORIGIN_TOKEN_BYTES_MAX}")]
+    LongToken(u64),
+}

@@ -1,0 +1,90 @@
+//! What a look at the origin means for an object. The meta nodes and the simulator share these decisions.
+//!
+//! For each due record, the leader reads the record, aborts its upload if [`ObjectRecord::needs_abort`], looks at the
+//! origin, and calls [`ObjectRecord::judge`], in this order. No reply to a commit or a delete decides anything: only a
+//! look does.
+
+use super::{Detail, ObjectCommand, ObjectRecord, OriginRequest, OriginRules, UploadEnd};
+use quarry_wire::{units::LogTime, version::Version};
+use std::time::Duration;
+
+/// The longest pause between looks while a request may still land. It bounds how long a late commit goes unnoticed.
+const LOOK_INTERVAL_MAX: Duration = Duration::from_secs(60);
+
+/// A successful look at one key.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Seen {
+    /// The leader's log clock before it sent the look.
+    pub sent_at: LogTime,
+    /// The origin's time at or before the look.
+    pub origin_ms: u64,
+    /// What the origin stores under the key.
+    pub object: Option<SeenObject>,
+}
+
+/// An object in an origin.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct SeenObject {
+    /// Its ETag.
+    pub etag: String,
+    /// Its S3 version ID; empty if it has none.
+    pub version_id: String,
+    /// Its length in bytes.
+    pub length: u64,
+    /// The version and checksum in its metadata, if Quarry uploaded it.
+    pub uploaded_as: Option<(Version, u32)>,
+}
+
+/// What the leader does after a look.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum NextStep {
+    /// The name is free: go on with the upload.
+    Upload,
+    /// Delete the object that the look found, under a lease for this request. Then start again.
+    Delete(OriginRequest),
+    /// Propose this command, which ends the attempt.
+    Propose(ObjectCommand),
+}
+
+impl ObjectRecord {
+    /// Decides the next step for a due record. `self` must have been read before the abort and the look.
+    #[must_use]
+    pub fn judge(&self, seen: &Seen, rules: &OriginRules) -> NextStep {
+        let end = |end| NextStep::Propose(ObjectCommand::EndUpload { object: self.id.clone(), end });
+        match (&self.manifest, &seen.object) {
+            (None, Some(found)) if found.uploaded_as.is_some_and(|(version, _)| version == self.id.version) => {
+                // A bucket with suspended versioning gives every new object the ID "null".
+                let has_version_id = !matches!(found.version_id.as_str(), "" | "null");
+                NextStep::Delete(if has_version_id { OriginRequest::DeleteVersion } else { OriginRequest::Delete })
+            }
+            (Some(own), Some(found))
+                if found.uploaded_as == Some((self.id.version, own.checksum)) && found.length == own.length =>
+            {
+                end(UploadEnd::Uploaded { etag: found.etag.clone() })
+            }
+            _ if self.is_abandoned() => NextStep::Propose(self.settle_or_defer(seen, rules)),
+            (_, Some(found)) => end(UploadEnd::Conflict(describe(found))),
+            (_, None) => NextStep::Upload,
+        }
+    }
+
+    /// The command that follows a look which did not find the object.
+    fn settle_or_defer(&self, seen: &Seen, rules: &OriginRules) -> ObjectCommand {
+        let (object, revision) = (self.id.clone(), self.revision);
+        let wait = self.leases.wait(rules, seen.origin_ms, seen.sent_at);
+        if wait.is_zero() {
+            return ObjectCommand::Settle { object, revision };
+        }
+        let seconds = wait.as_millis().div_ceil(1000);
+        let detail = Detail::new(format!("a request without a reply may still reach the origin for {seconds} s"));
+        ObjectCommand::Defer { object, revision: Some(revision), after: wait.min(LOOK_INTERVAL_MAX), detail }
+    }
+}
+
+fn describe(SeenObject { etag, length, uploaded_as, .. }: &SeenObject) -> Detail {
+    let writer = uploaded_as.map_or_else(
+        || "that Quarry did not write".to_owned(),
+        |(version, checksum)| format!("with version {version} and checksum {checksum:08x}"),
+    );
+    Detail::new(format!("the origin has another object of this name, {writer}: {length} bytes, ETag {etag}"))
+}

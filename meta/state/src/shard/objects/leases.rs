@@ -1,0 +1,136 @@
+//! Request leases: the commits and deletes that may still reach an origin.
+//!
+//! A paused sender or a slow network can deliver a request after any deadline of Quarry's. Each request is therefore
+//! signed to end at a time of the origin's own clock, and that time is replicated before the request is sent.
+
+use quarry_wire::{
+    object::OriginKind,
+    units::{LogTime, millis},
+};
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+/// The leader's settings for one origin.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct OriginRules {
+    /// The kind of origin.
+    pub kind: OriginKind,
+    /// How long a commit or delete is valid, by the origin's clock.
+    pub request_ttl: Duration,
+    /// The most that the clocks of two servers of the origin differ.
+    pub clock_margin: Duration,
+}
+
+impl OriginRules {
+    /// The end of a request that follows a look dated `origin_ms`.
+    #[must_use]
+    pub fn not_after_ms(&self, origin_ms: u64) -> u64 {
+        origin_ms.saturating_add(millis(self.request_ttl))
+    }
+
+    /// A folder checks the deadline and acts under one lock, by the clock that also dates its looks.
+    fn margin(&self) -> Duration {
+        if self.kind == OriginKind::Folder { Duration::ZERO } else { self.clock_margin }
+    }
+}
+
+/// A request that changes an origin.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum OriginRequest {
+    /// A create-once commit.
+    Commit {
+        /// The upload, which must be the object's current one.
+        upload_id: String,
+    },
+    /// A delete on condition of an ETag.
+    Delete,
+    /// A delete that names an S3 version ID.
+    DeleteVersion,
+}
+
+/// Identifies a lease within one life of a key.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct LeaseId(pub(super) u64);
+
+/// What, besides its deadline, can stop a request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+enum Fence {
+    /// A commit of the current upload, which S3 refuses after the abort.
+    Abort,
+    /// A commit of a replaced upload. Its ID is forgotten, so it cannot be aborted.
+    None,
+    /// A delete by ETag. Azure never repeats an ETag, but S3 derives it from the bytes.
+    Etag,
+    /// A delete by version ID, which cannot affect another object.
+    VersionId,
+}
+
+impl Fence {
+    const fn holds(self, kind: OriginKind) -> bool {
+        matches!((self, kind), (Self::Abort, OriginKind::S3) | (Self::Etag, OriginKind::Azure) | (Self::VersionId, _))
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+struct Lease {
+    /// `None` once it can no longer be returned.
+    id: Option<LeaseId>,
+    fence: Fence,
+    not_after_ms: u64,
+}
+
+/// The unanswered requests of one object. Only the newest can be returned, and of the others only the last to end is
+/// kept for each fence, so the list has at most five entries.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Leases {
+    unanswered: Vec<Lease>,
+    /// The start of the last generation, before which leases may have been taken that the restored shard lacks.
+    pub(super) restored_at: Option<LogTime>,
+}
+
+impl Leases {
+    pub(super) const fn is_empty(&self) -> bool {
+        self.unanswered.is_empty() && self.restored_at.is_none()
+    }
+
+    pub(super) fn take(&mut self, id: LeaseId, request: &OriginRequest, not_after_ms: u64) {
+        let fence = match request {
+            OriginRequest::Commit { .. } => Fence::Abort,
+            OriginRequest::Delete => Fence::Etag,
+            OriginRequest::DeleteVersion => Fence::VersionId,
+        };
+        for lease in std::mem::take(&mut self.unanswered) {
+            match self.unanswered.iter_mut().find(|kept| kept.fence == lease.fence) {
+                Some(kept) => kept.not_after_ms = kept.not_after_ms.max(lease.not_after_ms),
+                None => self.unanswered.push(Lease { id: None, ..lease }),
+            }
+        }
+        self.unanswered.push(Lease { id: Some(id), fence, not_after_ms });
+    }
+
+    /// Returns whether the lease could still be returned.
+    pub(super) fn give_back(&mut self, id: LeaseId) -> bool {
+        let returned = self.unanswered.pop_if(|newest| newest.id == Some(id));
+        self.unanswered.shrink_to_fit();
+        returned.is_some()
+    }
+
+    /// Records that the upload of all commits so far has been replaced.
+    pub(super) fn replace_upload(&mut self) {
+        for lease in self.unanswered.iter_mut().filter(|lease| lease.fence == Fence::Abort) {
+            lease.fence = Fence::None;
+        }
+    }
+
+    /// How long a request may still take effect after a look that was sent at `sent_at` and is dated `origin_ms`. The
+    /// current upload was aborted before that look.
+    pub(super) fn wait(&self, rules: &OriginRules, origin_ms: u64, sent_at: LogTime) -> Duration {
+        let unfenced = self.unanswered.iter().filter(|lease| !lease.fence.holds(rules.kind));
+        let end = unfenced.map(|lease| lease.not_after_ms.saturating_add(millis(rules.margin()))).max();
+        let known = Duration::from_millis(end.unwrap_or(0).saturating_sub(origin_ms));
+        // Log time never runs faster than real time, so it measures the life of a forgotten lease.
+        let forgotten = self.restored_at.map(|at| at.after(rules.request_ttl).after(rules.margin()).since(sent_at));
+        known.max(forgotten.unwrap_or_default())
+    }
+}

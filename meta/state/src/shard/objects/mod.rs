@@ -1,0 +1,213 @@
+//! Objects: sessions, manifests and tombstones. Their pages are durable values, which each of them owns.
+//!
+//! The shard never contacts an origin. It records what the leader states about one, and decides when pages may go.
+//!
+//! | module | responsibility |
+//! | --- | --- |
+//! | `sessions` | opening and publishing, and which pages may be committed |
+//! | `record`, `table` | manifests and tombstones, with their indexes |
+//! | `uploads` | the states of an upload, holds and eviction |
+//! | `tombstones` | deletes |
+//! | `leases` | requests that may still reach the origin |
+//! | `judge` | the leader's decisions after a look at the origin |
+//! | `restore` | new generations and resharding |
+//! | `read` | queries |
+//!
+//! Keeps *Nothing leaks*: every page has a session or a manifest. Keeps *Durable means durable*: an object loses its
+//! pages only after its upload, its hold or its delete.
+
+mod check;
+mod command;
+mod judge;
+mod leases;
+mod read;
+mod record;
+mod restore;
+mod sessions;
+mod table;
+mod tombstones;
+mod uploads;
+
+pub use command::{
+    DETAIL_BYTES_MAX, Detail, ObjectCommand, ObjectId, ObjectOutcome, ObjectRefusal, ObjectResult, ObjectTerms,
+    UploadEnd,
+};
+pub use judge::{NextStep, Seen, SeenObject};
+pub use leases::{LeaseId, OriginRequest, OriginRules};
+pub use read::{ObjectCount, ObjectTotals};
+pub use record::{Manifest, ObjectRecord};
+pub use tombstones::TOMBSTONE_QUOTA_BYTES;
+
+use super::{Shard, durable::PutId};
+use crate::requests::Requests;
+use leases::Leases;
+use quarry_wire::{
+    ids::NamespaceId,
+    key::Key,
+    object::{ObjectKey, UploadState},
+    units::LogTime,
+};
+use serde::{Deserialize, Serialize};
+use sessions::Sessions;
+use std::{collections::BTreeSet, sync::Arc};
+use table::Table;
+
+/// The part of a shard's state that version 8 adds.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Objects {
+    /// Set by the first [`ObjectCommand`]. Until then, all other fields are empty and snapshots omit them.
+    pub(super) enabled: bool,
+    namespaces: BTreeSet<NamespaceId>,
+    sessions: Sessions,
+    table: Table,
+    /// The outcomes of opens and deletes.
+    requests: Requests<ObjectOutcome>,
+    counters: Counters,
+}
+
+/// Events since the shard was created.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+struct Counters {
+    /// Records removed.
+    removals: u64,
+    uploads: u64,
+    expiries: u64,
+    conflicts: u64,
+}
+
+impl ObjectId {
+    fn put(&self) -> PutId {
+        (self.namespace, self.key.anchor(), self.version)
+    }
+}
+
+impl Shard {
+    pub(super) fn apply_object(&mut self, command: ObjectCommand) -> ObjectResult {
+        self.objects.enabled = true;
+        let done = |()| ObjectOutcome::Done;
+        let result = match command {
+            ObjectCommand::Enable { namespace } => self.enable_objects(namespace).map(done),
+            ObjectCommand::Open { request, object, terms } => self.open_session(request, object, terms),
+            ObjectCommand::Renew(object) => self.renew_session(&object).map(done),
+            ObjectCommand::Abort(object) => {
+                self.end_session(&object);
+                Ok(ObjectOutcome::Done)
+            }
+            ObjectCommand::Publish { object, length, checksum } => {
+                self.publish_object(&object, length, checksum).map(ObjectOutcome::Published)
+            }
+            ObjectCommand::Persist(objects) => {
+                objects.iter().for_each(|object| self.persist(object));
+                Ok(ObjectOutcome::Done)
+            }
+            ObjectCommand::Delete { request, namespace, keys } => self.delete_objects(request, namespace, &keys),
+            ObjectCommand::BeginUpload { object, upload_id } => self.begin_upload(&object, upload_id).map(done),
+            ObjectCommand::EndUpload { object, end } => self.end_upload(&object, end).map(done),
+            ObjectCommand::TakeLease { object, request, not_after_ms } => {
+                self.take_lease(&object, &request, not_after_ms).map(ObjectOutcome::Leased)
+            }
+            ObjectCommand::ReturnLease { object, lease } => self.return_lease(&object, lease).map(done),
+            ObjectCommand::Defer { object, revision, after, detail } => {
+                self.defer(&object, revision, after, detail).map(done)
+            }
+            ObjectCommand::Settle { object, revision } => self.settle_object(&object, revision).map(done),
+            ObjectCommand::Evict(objects) => {
+                objects.iter().for_each(|object| self.evict_pages(object));
+                Ok(ObjectOutcome::Done)
+            }
+        };
+        // The command may have ended the upload that a hold was waiting for.
+        self.end_object_holds();
+        result
+    }
+
+    /// Processes the deadlines of objects that are due.
+    pub(super) fn advance_objects(&mut self) {
+        self.expire_sessions();
+        self.end_object_holds();
+        self.objects.requests.forget(self.now, self.settings.outcome_kept);
+    }
+
+    pub(super) fn next_object_deadline(&self) -> Option<LogTime> {
+        let Objects { sessions, table, requests, .. } = &self.objects;
+        let (session, hold) = (sessions.next_end().map(|it| it.end), table.next_hold_end().map(|(end, _)| end));
+        [session, hold, requests.next_deadline(self.settings.outcome_kept)].into_iter().flatten().min()
+    }
+
+    fn enable_objects(&mut self, namespace: NamespaceId) -> Result<(), ObjectRefusal> {
+        if !self.is_durable(namespace) {
+            return Err(ObjectRefusal::UnknownNamespace(namespace));
+        }
+        if self.objects.namespaces.insert(namespace) {
+            // A restored shard may have adopted orphaned pages before it knew what they are.
+            let strays: Vec<Key> = self.list(namespace, b"", None).map(|listed| listed.key.clone()).collect();
+            for key in strays {
+                self.remove_value(&(namespace, key));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that this shard is the one to store the object `key`.
+    fn admit_object(&self, namespace: NamespaceId, key: &ObjectKey) -> Result<(), ObjectRefusal> {
+        if !self.holds_objects(namespace) {
+            return Err(ObjectRefusal::UnknownNamespace(namespace));
+        }
+        let shard = key.shard(namespace, self.settings.shards);
+        if shard == self.id { Ok(()) } else { Err(ObjectRefusal::WrongShard { expected: shard, found: self.id }) }
+    }
+
+    /// A copy of the record of `id` for [`Shard::store`], if the statement `applies` to it.
+    fn edit(&self, id: &ObjectId, applies: impl FnOnce(&ObjectRecord) -> bool) -> Result<ObjectRecord, ObjectRefusal> {
+        let record = self.object_version(id).ok_or(ObjectRefusal::Ended)?;
+        if applies(record) { Ok((**record).clone()) } else { Err(ObjectRefusal::Outdated { state: record.state() }) }
+    }
+
+    /// Inserts or replaces a record, and frees its pages if it no longer has them.
+    fn store(&mut self, mut record: ObjectRecord) -> Arc<ObjectRecord> {
+        record.revision += 1;
+        let record = Arc::new(record);
+        let old = self.objects.table.insert(Arc::clone(&record));
+        if record.has_pages() {
+            self.durable.catalog.set_unuploaded(record.id.put(), record.awaits_upload());
+        } else if old.as_ref().is_some_and(|old| old.has_pages()) {
+            self.free_pages(record.id.put());
+        }
+        let entered = |state| record.state() == Some(state) && old.as_ref().is_some_and(|it| it.state() != Some(state));
+        let counters = &mut self.objects.counters;
+        counters.uploads += u64::from(entered(UploadState::Uploaded));
+        counters.expiries += u64::from(entered(UploadState::Expired));
+        counters.conflicts += u64::from(entered(UploadState::Conflict));
+        record
+    }
+
+    fn remove_record(&mut self, id: &ObjectId) {
+        if self.objects.table.remove(id).is_some_and(|record| record.has_pages()) {
+            self.free_pages(id.put());
+        }
+        self.objects.counters.removals += 1;
+    }
+
+    fn free_pages(&mut self, put: PutId) {
+        self.durable.catalog.set_unuploaded(put, false);
+        let keys: Vec<_> = self.durable.catalog.pages_of(put).map(|(key, _)| key.clone()).collect();
+        for key in keys {
+            self.remove_value(&key);
+        }
+    }
+
+    /// Tells the catalog whose pages await an upload. Snapshots omit this.
+    pub(super) fn count_unuploaded(&mut self) {
+        for put in self.objects.unuploaded_puts() {
+            self.durable.catalog.set_unuploaded(put, true);
+        }
+    }
+}
+
+impl Objects {
+    fn unuploaded_puts(&self) -> BTreeSet<PutId> {
+        let sessions = self.sessions.by_put().values().filter(|it| it.awaits_upload()).map(|it| it.id.put());
+        let records = self.table.records().values().filter(|it| it.awaits_upload()).map(|it| it.id.put());
+        sessions.chain(records).collect()
+    }
+}

@@ -1,0 +1,49 @@
+//! Objects across a restore or recovery. The cluster may have gone on after the backup: it may have uploaded any
+//! object and taken leases that the restored shard lacks.
+
+use super::{ObjectId, ObjectRecord, sessions::Session};
+use crate::shard::Shard;
+use quarry_wire::{object::UploadState, units::LogTime};
+use std::sync::Arc;
+
+impl Shard {
+    /// Ends all sessions, and assumes the worst about every object that may be uploaded.
+    pub(in crate::shard) fn begin_object_generation(&mut self) {
+        for session in Vec::<Session>::from(self.objects.sessions.clone()) {
+            self.end_session(&session.id);
+        }
+        let records = self.objects.table.records().clone();
+        for record in records.values().filter(|record| record.state() != Some(UploadState::Never)) {
+            let mut record = ObjectRecord::clone(record);
+            (record.exposed, record.leases.restored_at) = (true, Some(self.now));
+            if record.is_abandoned() || record.wants_upload() {
+                record.make_due(self.now);
+            }
+            self.store(record);
+        }
+    }
+
+    /// Moves this shard's objects to the `new` shards, which already have their pages. Keeps the rest of each delay.
+    pub(in crate::shard) fn reshard_objects(&self, new: &mut [Self]) {
+        let (now, count) = (new[0].now, new[0].settings.shards);
+        let shift = |at: LogTime| at.after(now.since(self.now));
+        let home = |ObjectId { namespace, key, .. }: &ObjectId| key.shard(*namespace, count).0 as usize - 1;
+        for to in &mut *new {
+            to.objects.enabled |= self.objects.enabled;
+            to.objects.namespaces.extend(self.object_namespaces());
+        }
+        // The sessions own their pages until the new generation ends both.
+        for mut session in Vec::<Session>::from(self.objects.sessions.clone()) {
+            session.end = shift(session.end);
+            new[home(&session.id)].objects.sessions.insert(session);
+        }
+        for record in self.objects.table.records().values() {
+            let mut record = ObjectRecord::clone(record);
+            (record.since, record.due_at) = (shift(record.since), record.due_at.map(shift));
+            if let Some(manifest) = &mut record.manifest {
+                manifest.hold_end = manifest.hold_end.map(shift);
+            }
+            new[home(&record.id)].objects.table.insert(Arc::new(record));
+        }
+    }
+}

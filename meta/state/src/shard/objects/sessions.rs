@@ -1,0 +1,237 @@
+//! Sessions: a put owns its pages from its open until it publishes, aborts or expires.
+//!
+//! A key can have several sessions, so a dead writer never blocks its successor. The first to publish wins.
+
+use super::{
+    Detail, Leases, Manifest, ObjectId, ObjectOutcome, ObjectRecord, ObjectRefusal, ObjectResult, ObjectTerms,
+};
+use crate::{
+    ordered::{Map, Set},
+    requests::{RequestId, RequestRefusal},
+    shard::{
+        CommitEntry, CommitRefusal, Shard,
+        durable::{PutId, Terms},
+    },
+};
+use quarry_wire::{
+    grant::Grant,
+    object::{Checksum, Layout, OBJECT_BYTES_MAX, PageKey, SESSION_TTL, UploadMode, UploadState},
+    units::LogTime,
+};
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+
+const LARGEST: Layout = Layout::new(OBJECT_BYTES_MAX).expect("the limit is a valid length");
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(super) struct Session {
+    pub(super) id: ObjectId,
+    terms: ObjectTerms,
+    pub(super) end: LogTime,
+}
+
+impl Session {
+    pub(super) fn awaits_upload(&self) -> bool {
+        self.terms.upload != UploadMode::Never
+    }
+}
+
+/// The open sessions. Snapshots omit the index of their ends.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(from = "Vec<Session>", into = "Vec<Session>")]
+pub(super) struct Sessions {
+    by_put: Map<PutId, Session>,
+    ends: Set<(LogTime, PutId)>,
+}
+
+impl Sessions {
+    pub(super) const fn by_put(&self) -> &Map<PutId, Session> {
+        &self.by_put
+    }
+
+    pub(super) fn get(&self, id: &ObjectId) -> Option<&Session> {
+        self.by_put.get(&id.put()).filter(|session| session.id == *id)
+    }
+
+    pub(super) fn next_end(&self) -> Option<&Session> {
+        self.ends.first().map(|(_, put)| &self.by_put[put])
+    }
+
+    pub(super) fn insert(&mut self, session: Session) {
+        let (put, end) = (session.id.put(), session.end);
+        if let Some(old) = self.by_put.insert(put, session) {
+            self.ends.remove(&(old.end, put));
+        }
+        self.ends.insert((end, put));
+    }
+
+    fn remove(&mut self, id: &ObjectId) -> Option<Session> {
+        let (put, end) = (id.put(), self.get(id)?.end);
+        self.ends.remove(&(end, put));
+        self.by_put.remove(&put)
+    }
+}
+
+impl From<Vec<Session>> for Sessions {
+    fn from(list: Vec<Session>) -> Self {
+        let mut sessions = Self::default();
+        for session in list {
+            sessions.insert(session);
+        }
+        sessions
+    }
+}
+
+impl From<Sessions> for Vec<Session> {
+    fn from(sessions: Sessions) -> Self {
+        sessions.by_put.values().cloned().collect()
+    }
+}
+
+impl Shard {
+    pub(super) fn open_session(&mut self, request: RequestId, id: ObjectId, terms: ObjectTerms) -> ObjectResult {
+        match self.objects.requests.lookup(self.now, self.settings.outcome_kept, request)? {
+            Some(ObjectOutcome::Done) => return Ok(ObjectOutcome::Done),
+            Some(_) => return Err(RequestRefusal::Taken.into()),
+            None => {}
+        }
+        self.admit_object(id.namespace, &id.key)?;
+        if let Some(record) = self.object(id.namespace, &id.key) {
+            return Err(ObjectRefusal::Exists(Arc::clone(record)));
+        }
+        let put = id.put();
+        let is_taken = self.objects.sessions.by_put.get(&put).is_some_and(|other| other.id != id);
+        if is_taken || self.objects.table.owner_of(&put).is_some() {
+            return Err(ObjectRefusal::VersionTaken);
+        }
+        let session = Session { id, terms, end: self.now.after(SESSION_TTL) };
+        self.durable.catalog.set_unuploaded(put, session.awaits_upload());
+        self.objects.sessions.insert(session);
+        self.objects.requests.record(request, ObjectOutcome::Done);
+        Ok(ObjectOutcome::Done)
+    }
+
+    pub(super) fn renew_session(&mut self, id: &ObjectId) -> Result<(), ObjectRefusal> {
+        let session = self.objects.sessions.get(id).ok_or(ObjectRefusal::Ended)?.clone();
+        self.objects.sessions.insert(Session { end: self.now.after(SESSION_TTL), ..session });
+        Ok(())
+    }
+
+    pub(super) fn end_session(&mut self, id: &ObjectId) {
+        if self.objects.sessions.remove(id).is_some() {
+            self.free_pages(id.put());
+        }
+    }
+
+    pub(super) fn expire_sessions(&mut self) {
+        while let Some(id) = self.objects.sessions.next_end().filter(|it| it.end <= self.now).map(|it| it.id.clone()) {
+            self.end_session(&id);
+        }
+    }
+
+    /// Refuses a write to a namespace of objects unless it is a page of an open session. An ended session is a failed
+    /// precondition. The other refusals are errors of the writer.
+    pub(in crate::shard) fn admit_page(&self, grant: &Grant, entry: &CommitEntry) -> Result<(), CommitRefusal> {
+        if !self.holds_objects(grant.namespace) {
+            return Ok(());
+        }
+        let page = PageKey::parse(&entry.key).ok_or(CommitRefusal::Purpose)?;
+        let room = LARGEST.page(page.number);
+        let is_unheld = self.write_terms(grant.id.sequence).is_some_and(|terms| terms.hold.is_none());
+        if !is_unheld || !(1..=room.end - room.start).contains(&entry.payload_bytes) {
+            return Err(CommitRefusal::Purpose);
+        }
+        let is_open = self.objects.sessions.by_put.contains_key(&(grant.namespace, page.anchor, page.version));
+        if is_open { Ok(()) } else { Err(CommitRefusal::CompareFailed { current: None }) }
+    }
+
+    /// Predicts whether a publish would be refused for its pages, so that the leader can answer without a log entry.
+    ///
+    /// # Errors
+    /// `TooLarge`, `WrongPage`, `WrongChecksum` or `UnconfirmedPage`. Only the publish itself finds other refusals.
+    pub fn check_publish(&self, id: &ObjectId, length: u64, checksum: u32) -> Result<(), ObjectRefusal> {
+        let session = self.objects.sessions.get(id).filter(|_| self.object(id.namespace, &id.key).is_none());
+        session.map_or(Ok(()), |session| self.manifest_of(session, length, checksum).map(drop))
+    }
+
+    pub(super) fn publish_object(
+        &mut self,
+        id: &ObjectId,
+        length: u64,
+        checksum: u32,
+    ) -> Result<Arc<ObjectRecord>, ObjectRefusal> {
+        if let Some(own) = self.object_version(id) {
+            return own.manifest.as_ref().map(|_| Arc::clone(own)).ok_or(ObjectRefusal::Ended);
+        }
+        if let Some(other) = self.object(id.namespace, &id.key).cloned() {
+            self.end_session(id);
+            return Err(ObjectRefusal::Exists(other));
+        }
+        let session = self.objects.sessions.get(id).ok_or(ObjectRefusal::Ended)?;
+        let manifest = self.manifest_of(session, length, checksum)?;
+        self.objects.sessions.remove(id);
+        Ok(self.store(ObjectRecord {
+            id: id.clone(),
+            revision: 0,
+            since: self.now,
+            due_at: (manifest.state == UploadState::Pending).then_some(self.now),
+            manifest: Some(manifest),
+            failures: 0,
+            detail: Detail::default(),
+            upload_id: String::new(),
+            exposed: false,
+            leases: Leases::default(),
+        }))
+    }
+
+    /// Verifies a session's pages and returns its manifest.
+    fn manifest_of(&self, session: &Session, length: u64, checksum: u32) -> Result<Manifest, ObjectRefusal> {
+        let Session { id, terms, .. } = session;
+        let quota_bytes = self.verify_pages(id, length, checksum)?;
+        let policy = Terms { copies: terms.copies, ..Terms::default() };
+        let policy = policy.applied_to(self.namespaces[&id.namespace].policy);
+        let pages = || (0..).zip(self.durable.catalog.pages_of(id.put()).map(|(_, page)| page));
+        if let Some((number, _)) = pages().find(|(_, page)| page.is_lost() || page.wanted < policy.least) {
+            return Err(ObjectRefusal::WrongPage(number));
+        }
+        if let Some((number, _)) = pages().find(|(_, page)| self.confirmed_copies(page) < policy.least.into()) {
+            return Err(ObjectRefusal::UnconfirmedPage(number));
+        }
+        let state = match terms.upload {
+            UploadMode::Auto => UploadState::Pending,
+            UploadMode::Manual => UploadState::Manual,
+            UploadMode::Never | _ => UploadState::Never,
+        };
+        Ok(Manifest {
+            length,
+            checksum,
+            content_type: terms.content_type.clone(),
+            copies: policy.copies,
+            state,
+            has_pages: true,
+            hold_end: terms.hold.map(|hold| self.now.after(hold)),
+            etag: String::new(),
+            quota_bytes,
+        })
+    }
+
+    /// Checks that the catalog has exactly the pages of this length and checksum. Returns their quota bytes.
+    pub(super) fn verify_pages(&self, id: &ObjectId, length: u64, checksum: u32) -> Result<u64, ObjectRefusal> {
+        let layout = Layout::new(length).ok_or(ObjectRefusal::TooLarge(length))?;
+        let (mut next, mut sum, mut quota_bytes) = (0, Checksum::default(), 0);
+        for ((_, key), page) in self.durable.catalog.pages_of(id.put()) {
+            let number = PageKey::parse(key).map_or(next, |page| page.number);
+            let bytes = layout.page(next);
+            if number != next || bytes.is_empty() || page.content.payload_bytes != bytes.end - bytes.start {
+                return Err(ObjectRefusal::WrongPage(if bytes.is_empty() { number } else { next }));
+            }
+            sum = sum.append(page.content.payload_crc, page.content.payload_bytes);
+            quota_bytes += page.quota_bytes(key);
+            next += 1;
+        }
+        if next < layout.pages() {
+            return Err(ObjectRefusal::WrongPage(next));
+        }
+        if sum.0 == checksum { Ok(quota_bytes) } else { Err(ObjectRefusal::WrongChecksum { found: sum.0 }) }
+    }
+}

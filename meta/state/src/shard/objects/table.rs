@@ -1,0 +1,165 @@
+//! The manifests and tombstones of a shard. Every change passes through this module, which keeps the indexes in step.
+
+use super::{ObjectCount, ObjectId, ObjectRecord};
+use crate::{
+    ordered::{Map, Set},
+    shard::durable::PutId,
+};
+use quarry_wire::{ids::NamespaceId, key::Key, object::UploadState, units::LogTime};
+use serde::{Deserialize, Serialize};
+use std::{collections::BTreeMap, sync::Arc};
+
+type RecordKey = (NamespaceId, Key);
+/// Records by namespace and time, so that a backlog in one namespace does not hide the work of another.
+type Queue = Set<(NamespaceId, LogTime, Key)>;
+
+/// The first key in byte order.
+pub(super) fn lowest_key() -> Key {
+    Key::new([0]).expect("one byte is a valid key")
+}
+
+fn key_of(id: &ObjectId) -> RecordKey {
+    (id.namespace, id.key.clone().into())
+}
+
+/// The records by key. Snapshots omit the indexes.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(from = "Vec<Arc<ObjectRecord>>", into = "Vec<Arc<ObjectRecord>>")]
+pub(super) struct Table {
+    records: Map<RecordKey, Arc<ObjectRecord>>,
+    /// The records that have pages.
+    owners: Map<PutId, Key>,
+    /// The ends of holds, except those that wait for an upload.
+    holds: Set<(LogTime, RecordKey)>,
+    pub(super) uploads: Queue,
+    pub(super) looks: Queue,
+    pub(super) evictable: Queue,
+    /// The objects that want an upload, by age.
+    pub(super) backlog: Set<(LogTime, RecordKey)>,
+    /// The tombstones by age.
+    pub(super) tombstones: Set<(LogTime, RecordKey)>,
+    pub(super) states: BTreeMap<UploadState, ObjectCount>,
+    usage: BTreeMap<NamespaceId, Usage>,
+}
+
+/// A namespace's part in the quota, beyond what the catalog counts.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(super) struct Usage {
+    pub(super) tombstones: u64,
+    /// The quota bytes of the pages that can be evicted now or after their upload.
+    pub(super) reclaimable_bytes: u64,
+}
+
+impl Table {
+    pub(super) const fn records(&self) -> &Map<RecordKey, Arc<ObjectRecord>> {
+        &self.records
+    }
+
+    /// The manifest that has the pages of `put`.
+    pub(super) fn owner_of(&self, put: &PutId) -> Option<&Arc<ObjectRecord>> {
+        self.records.get(&(put.0, self.owners.get(put)?.clone()))
+    }
+
+    pub(super) fn next_hold_end(&self) -> Option<(LogTime, &ObjectRecord)> {
+        self.holds.first().map(|(end, key)| (*end, &*self.records[key]))
+    }
+
+    pub(super) fn usage(&self, namespace: NamespaceId) -> Usage {
+        self.usage.get(&namespace).copied().unwrap_or_default()
+    }
+
+    pub(super) fn queued<'a>(
+        &'a self,
+        queue: &'a Queue,
+        namespace: NamespaceId,
+    ) -> impl Iterator<Item = &'a Arc<ObjectRecord>> {
+        let own = queue.range((namespace, LogTime(0), lowest_key())..).take_while(move |entry| entry.0 == namespace);
+        own.map(move |(_, _, key)| &self.records[&(namespace, key.clone())])
+    }
+
+    /// Returns the record that it replaces.
+    pub(super) fn insert(&mut self, record: Arc<ObjectRecord>) -> Option<Arc<ObjectRecord>> {
+        let old = self.remove(&record.id);
+        self.index(&record, true);
+        self.records.insert(key_of(&record.id), record);
+        old
+    }
+
+    pub(super) fn remove(&mut self, id: &ObjectId) -> Option<Arc<ObjectRecord>> {
+        let record = self.records.remove(&key_of(id))?;
+        self.index(&record, false);
+        Some(record)
+    }
+
+    /// Adds a record to the indexes, or removes it.
+    fn index(&mut self, record: &ObjectRecord, add: bool) {
+        let (namespace, key) = key_of(&record.id);
+        let queued = |at| (namespace, at, key.clone());
+        let timed = |at| (at, (namespace, key.clone()));
+        if let Some(due_at) = record.due_at {
+            toggle(if record.wants_upload() { &mut self.uploads } else { &mut self.looks }, queued(due_at), add);
+        }
+        if record.wants_upload() {
+            toggle(&mut self.backlog, timed(record.since), add);
+        }
+        let Some(manifest) = &record.manifest else {
+            toggle(&mut self.tombstones, timed(record.since), add);
+            return adjust(&mut self.usage, namespace, |usage| count(&mut usage.tombstones, 1, add));
+        };
+        adjust(&mut self.states, manifest.state, |total| {
+            count(&mut total.objects, 1, add);
+            count(&mut total.bytes, manifest.length, add);
+        });
+        if let Some(end) = manifest.hold_end.filter(|_| manifest.state != UploadState::Uploading) {
+            toggle(&mut self.holds, timed(end), add);
+        }
+        if !manifest.has_pages {
+            return;
+        }
+        if add {
+            self.owners.insert(record.id.put(), key.clone());
+        } else {
+            self.owners.remove(&record.id.put());
+        }
+        if manifest.state == UploadState::Uploaded {
+            toggle(&mut self.evictable, queued(record.since), add);
+        }
+        if matches!(manifest.state, UploadState::Pending | UploadState::Uploading | UploadState::Uploaded) {
+            adjust(&mut self.usage, namespace, |usage| count(&mut usage.reclaimable_bytes, manifest.quota_bytes, add));
+        }
+    }
+}
+
+fn toggle<T: Ord + Clone>(set: &mut Set<T>, entry: T, add: bool) {
+    if add { set.insert(entry) } else { set.remove(&entry) }
+}
+
+/// Wraps, because a damaged snapshot is indexed before it is checked.
+const fn count(total: &mut u64, amount: u64, add: bool) {
+    *total = if add { total.wrapping_add(amount) } else { total.wrapping_sub(amount) };
+}
+
+/// Changes a total, and drops it at zero so that equal contents give equal tables.
+fn adjust<K: Ord + Copy, V: Default + PartialEq>(totals: &mut BTreeMap<K, V>, key: K, change: impl FnOnce(&mut V)) {
+    let total = totals.entry(key).or_default();
+    change(total);
+    if *total == V::default() {
+        totals.remove(&key);
+    }
+}
+
+impl From<Vec<Arc<ObjectRecord>>> for Table {
+    fn from(records: Vec<Arc<ObjectRecord>>) -> Self {
+        let mut table = Self::default();
+        for record in records {
+            table.insert(record);
+        }
+        table
+    }
+}
+
+impl From<Table> for Vec<Arc<ObjectRecord>> {
+    fn from(table: Table) -> Self {
+        table.records.values().cloned().collect()
+    }
+}

@@ -1,0 +1,89 @@
+//! Deletes. If the origin may hold the object, a tombstone keeps its key until the leader has shown that the origin
+//! neither holds it nor can still receive it. Until then the key reads as absent and cannot be created.
+
+use super::{Detail, Leases, ObjectId, ObjectOutcome, ObjectRefusal, ObjectResult};
+use crate::{
+    requests::{RequestId, RequestRefusal},
+    shard::Shard,
+};
+use quarry_wire::{ids::NamespaceId, object::ObjectKey, version::Version};
+use std::time::Duration;
+
+/// What a tombstone counts against its namespace's quota, in bytes.
+pub const TOMBSTONE_QUOTA_BYTES: u64 = 1024;
+
+impl Shard {
+    pub(super) fn delete_objects(
+        &mut self,
+        request: RequestId,
+        namespace: NamespaceId,
+        keys: &[ObjectKey],
+    ) -> ObjectResult {
+        match self.objects.requests.lookup(self.now, self.settings.outcome_kept, request)? {
+            Some(outcome @ ObjectOutcome::Deleted(_)) => return Ok(outcome.clone()),
+            Some(_) => return Err(RequestRefusal::Taken.into()),
+            None => {}
+        }
+        keys.iter().try_for_each(|key| self.admit_object(namespace, key))?;
+        let outcome = ObjectOutcome::Deleted(keys.iter().map(|key| self.delete_object(namespace, key)).collect());
+        self.objects.requests.record(request, outcome.clone());
+        Ok(outcome)
+    }
+
+    fn delete_object(&mut self, namespace: NamespaceId, key: &ObjectKey) -> Option<Version> {
+        let mut record = (**self.object(namespace, key)?).clone();
+        let version = record.id.version;
+        if !record.exposed {
+            self.remove_record(&record.id);
+            return Some(version);
+        }
+        if record.manifest.take().is_some() {
+            record.restart(self.now);
+        }
+        // A repeated delete ends the backoff, as a persist does for an upload.
+        if record.due_at.is_none_or(|due_at| due_at > self.now) {
+            record.make_due(self.now);
+            self.store(record);
+        }
+        Some(version)
+    }
+
+    pub(super) fn defer(
+        &mut self,
+        id: &ObjectId,
+        revision: Option<u64>,
+        after: Duration,
+        detail: Detail,
+    ) -> Result<(), ObjectRefusal> {
+        let mut record = self.edit(id, |it| it.is_abandoned() && revision.is_none_or(|read| read == it.revision))?;
+        record.due_at = Some(self.now.after(after));
+        record.failures = if revision.is_some() { 0 } else { record.failures.saturating_add(1) };
+        if record.manifest.is_none() {
+            record.detail = detail;
+        }
+        self.store(record);
+        Ok(())
+    }
+
+    pub(super) fn settle_object(&mut self, id: &ObjectId, revision: u64) -> Result<(), ObjectRefusal> {
+        let mut record = self.edit(id, |it| it.is_abandoned() && it.revision == revision)?;
+        if record.manifest.is_none() {
+            self.remove_record(id);
+            return Ok(());
+        }
+        (record.exposed, record.leases, record.upload_id) = (false, Leases::default(), String::new());
+        (record.due_at, record.failures) = (None, 0);
+        self.store(record);
+        Ok(())
+    }
+
+    /// The quota bytes of the tombstones of `namespace`.
+    pub(in crate::shard) fn tombstone_bytes(&self, namespace: NamespaceId) -> u64 {
+        self.objects.table.usage(namespace).tombstones * TOMBSTONE_QUOTA_BYTES
+    }
+
+    /// The quota bytes of `namespace` that eviction can free, now or after the uploads that are under way.
+    pub(in crate::shard) fn reclaimable_bytes(&self, namespace: NamespaceId) -> u64 {
+        self.objects.table.usage(namespace).reclaimable_bytes
+    }
+}
