@@ -13,10 +13,8 @@ use crate::{error::GetError, metrics, read::Access};
 use bytes::Bytes;
 use quarry_proto::v1;
 use quarry_wire::object::{Layout, OBJECT_BYTES_MAX, UploadState};
-use std::sync::{
-    OnceLock,
-    atomic::{AtomicBool, Ordering},
-};
+use std::sync::OnceLock;
+use tokio::time::Instant;
 
 #[derive(Debug)]
 pub(super) struct PageReader {
@@ -24,8 +22,6 @@ pub(super) struct PageReader {
     /// The object when it was opened.
     pub(super) stat: ObjectStat,
     pub(super) layout: Layout,
-    /// Whether the origin can stand in for a holder that is away.
-    is_uploaded: AtomicBool,
     /// Set once the cluster has no pages.
     origin_etag: OnceLock<String>,
 }
@@ -41,8 +37,7 @@ impl PageReader {
         let layout = layout.ok_or(ObjectError::TooLarge { limit: OBJECT_BYTES_MAX, found: stat.length })?;
         let origin_etag =
             if stat.cached { OnceLock::new() } else { etag_of(objects, &stat, mark, limit).await?.into() };
-        let is_uploaded = AtomicBool::new(stat.state == Some(UploadState::Uploaded));
-        Ok(Self { objects: objects.clone(), stat, layout, is_uploaded, origin_etag })
+        Ok(Self { objects: objects.clone(), stat, layout, origin_etag })
     }
 
     /// Reads and verifies page `number`.
@@ -50,30 +45,46 @@ impl PageReader {
         if let Some(etag) = self.origin_etag.get() {
             return self.read_origin(etag, number, limit).await;
         }
-        let (shared, key) = (&self.objects.shared, &self.stat.key);
-        let page = key.page(self.stat.version.expect("an object with pages has a version"), number).to_key();
-        let is_patient = !self.is_uploaded.load(Ordering::Relaxed);
-        let read = shared.reader.get_page(self.objects.info().id, page, access, is_patient, limit.step());
-        let error = match Box::pin(read).await {
-            Ok(Some(bytes)) => return self.check_length(number, bytes),
-            Ok(None) | Err(GetError::Lost { .. }) => ObjectError::Lost { key: key.clone(), page: number },
-            Err(GetError::Waiting { holders }) => ObjectError::Waiting { key: key.clone(), page: number, holders },
-            Err(error @ (GetError::Call(_) | GetError::Fabric(_))) => return Err(error.into()),
-            Err(error) => error.into(),
-        };
-        let (now, mark) = match self.look_again(limit).await {
-            Ok(found) => found,
-            // An absent page is lost only if the shard still lists it.
-            Err(ObjectError::Call(_)) if !matches!(error, ObjectError::Lost { .. }) => return Err(error),
-            Err(other) => return Err(other),
-        };
-        if now.cached && now.state != Some(UploadState::Uploaded) {
-            return Err(error);
+        // The first pass waits for no holder, because the origin may have the object by now.
+        let (deadline, mut is_patient) = (limit.step(), false);
+        loop {
+            let error = match self.read_cluster(number, access, is_patient, deadline).await {
+                Err(error) if !matches!(error, ObjectError::Call(_) | ObjectError::Get(GetError::Fabric(_))) => error,
+                result => return result,
+            };
+            let (now, mark) = match self.look_again(limit).await {
+                Ok(found) => found,
+                // An absent page is lost only if the shard still lists it.
+                Err(ObjectError::Call(_)) if !matches!(error, ObjectError::Lost { .. }) => return Err(error),
+                Err(other) => return Err(other),
+            };
+            if !now.cached || now.state == Some(UploadState::Uploaded) {
+                let etag = etag_of(&self.objects, &now, mark, limit).await?;
+                let etag = if now.cached { &etag } else { self.origin_etag.get_or_init(|| etag) };
+                return self.read_origin(etag, number, limit).await;
+            }
+            if is_patient || !error.is_retryable() || Instant::now() >= deadline {
+                return Err(error);
+            }
+            is_patient = true;
         }
-        let etag = etag_of(&self.objects, &now, mark, limit).await?;
-        self.is_uploaded.store(true, Ordering::Relaxed);
-        let etag = if now.cached { &etag } else { self.origin_etag.get_or_init(|| etag) };
-        self.read_origin(etag, number, limit).await
+    }
+
+    async fn read_cluster(
+        &self,
+        number: u32,
+        access: Access,
+        is_patient: bool,
+        deadline: Instant,
+    ) -> Result<Bytes, ObjectError> {
+        let (reader, key) = (&self.objects.shared.reader, &self.stat.key);
+        let page = key.page(self.stat.version.expect("an object with pages has a version"), number).to_key();
+        match Box::pin(reader.get_page(self.objects.info().id, page, access, is_patient, deadline)).await {
+            Ok(Some(bytes)) => self.check_length(number, bytes),
+            Ok(None) | Err(GetError::Lost { .. }) => Err(ObjectError::Lost { key: key.clone(), page: number }),
+            Err(GetError::Waiting { holders }) => Err(ObjectError::Waiting { key: key.clone(), page: number, holders }),
+            Err(error) => Err(error.into()),
+        }
     }
 
     async fn read_origin(&self, etag: &str, number: u32, limit: Limit) -> Result<Bytes, ObjectError> {
