@@ -170,3 +170,39 @@ impl Default for RepairConfig {
         Self { holder_grace: Duration::from_secs(60), bytes_per_second: 100 << 20, cache: true }
     }
 }
+
+/// Settings for objects and their uploads.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct ObjectsConfig {
+    /// The share of a journal, from 1 to 100, that may hold pages which await an upload.
+    pub unuploaded_percent: u8,
+    /// How long the origin accepts a commit or a delete, by its own clock.
+    pub request_ttl: Duration,
+    /// How far the clocks of an origin's servers may differ. A delete waits this long for an unanswered request.
+    pub clock_margin: Duration,
+}
+
+impl Default for ObjectsConfig {
+    fn default() -> Self {
+        Self { unuploaded_percent: 80, request_ttl: Duration::from_secs(60), clock_margin: Duration::from_secs(1800) }
+    }
+}
+
+impl ObjectsConfig {
+    pub(crate) fn check(&self) -> Result<(), MetaError> {
+        const HOUR: Duration = Duration::from_secs(3600);
+        let Self { unuploaded_percent, request_ttl, clock_margin } = *self;
+        let why = if !(1..=100).contains(&unuploaded_percent) {
+            format!("objects.unuploaded_share must be 1 to 100, found {unuploaded_percent}")
+        } else if !(Duration::from_secs(2)..=HOUR).contains(&request_ttl) {
+            // Origins report their time in whole seconds.
+            format!("objects.request_ttl must be 2s to 1h, found {request_ttl:?}")
+        } else if clock_margin > 24 * HOUR {
+            format!("objects.clock_margin must be at most 24h, found {clock_margin:?}")
+        } else {
+            return Ok(());
+        };
+        Err(MetaError::Settings { why })
+    }
+}

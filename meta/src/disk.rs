@@ -9,6 +9,7 @@ use crate::error::MetaError;
 use quarry_wire::ids::{ClusterUuid, NodeId};
 use std::{
     fs, io,
+    ops::RangeInclusive,
     path::{Path, PathBuf},
 };
 
@@ -16,7 +17,10 @@ const MAGIC: &[u8; 8] = b"QUARRYMN";
 /// Format version of all files outside the Raft folder.
 const STORAGE_VERSION: u32 = 1;
 /// The same format, in a folder that may hold state version 7. Older builds refuse it before they replay the log.
-const STORAGE_VERSION_UPGRADED: u32 = 2;
+pub(crate) const STORAGE_VERSION_DURABLE: u32 = 2;
+/// The same for state version 8.
+pub(crate) const STORAGE_VERSION_OBJECTS: u32 = 3;
+const STORAGE_VERSIONS: RangeInclusive<u32> = STORAGE_VERSION..=STORAGE_VERSION_OBJECTS;
 const RAFT: &str = "raft";
 /// The staging folder of a restore or a recovery.
 const STAGED: &str = "raft.next";
@@ -40,10 +44,10 @@ pub(crate) fn mark(dir: &Path, cluster: ClusterUuid, node: NodeId) -> Result<(),
         |operation: &str, source| MetaError::Disk { operation: format!("{operation} {}", dir.display()), source };
     let file = dir.join("node");
     let encoded = encode(STORAGE_VERSION, cluster, node);
-    let upgraded = encode(STORAGE_VERSION_UPGRADED, cluster, node);
+    let is_start = |bytes: &[u8]| STORAGE_VERSIONS.into_iter().any(|it| encode(it, cluster, node).starts_with(bytes));
     match fs::read(&file) {
         // A truncated file is safe to rewrite: the Raft folder also records its owner.
-        Ok(bytes) if bytes.len() < BYTES && (encoded.starts_with(&bytes) || upgraded.starts_with(&bytes)) => {
+        Ok(bytes) if bytes.len() < BYTES && is_start(&bytes) => {
             write_node_file(dir, &file, &encoded).map_err(|source| disk("mark", source))
         }
         Ok(bytes) => check(dir, &file, &bytes, cluster, node),
@@ -54,10 +58,14 @@ pub(crate) fn mark(dir: &Path, cluster: ClusterUuid, node: NodeId) -> Result<(),
     }
 }
 
-/// Closes a claimed folder to builds that do not read state version 7.
-pub(crate) fn upgrade(dir: &Path, cluster: ClusterUuid, node: NodeId) -> io::Result<()> {
-    let (file, upgraded) = (dir.join("node"), encode(STORAGE_VERSION_UPGRADED, cluster, node));
-    if fs::read(&file)? == upgraded { Ok(()) } else { write_node_file(dir, &file, &upgraded) }
+/// Raises the storage version of a claimed folder to at least `version`, which closes it to older builds.
+pub(crate) fn upgrade(dir: &Path, cluster: ClusterUuid, node: NodeId, version: u32) -> io::Result<()> {
+    let file = dir.join("node");
+    let found = fs::read(&file)?;
+    if (version..=*STORAGE_VERSIONS.end()).any(|version| encode(version, cluster, node) == found) {
+        return Ok(());
+    }
+    write_node_file(dir, &file, &encode(version, cluster, node))
 }
 
 /// The cluster and node that own the folder.
@@ -124,8 +132,8 @@ fn read(file: &Path, bytes: &[u8]) -> Result<(ClusterUuid, NodeId), MetaError> {
         return Err(invalid("a valid checksum".to_owned(), "damaged bytes".to_owned()));
     }
     let version = u32::from_le_bytes(body[8..12].try_into().expect("the range has 4 bytes"));
-    if !(STORAGE_VERSION..=STORAGE_VERSION_UPGRADED).contains(&version) {
-        let expected = format!("storage version {STORAGE_VERSION} or {STORAGE_VERSION_UPGRADED}");
+    if !STORAGE_VERSIONS.contains(&version) {
+        let expected = format!("storage version {STORAGE_VERSION} to {}", STORAGE_VERSIONS.end());
         return Err(invalid(expected, format!("storage version {version}")));
     }
     let owner = ClusterUuid(body[12..28].try_into().expect("the range has 16 bytes"));
@@ -159,9 +167,11 @@ mod tests {
         let version = || fs::read(dir.path().join("node")).unwrap()[8];
         claim(dir.path(), CLUSTER, NodeId(1)).unwrap();
         assert_eq!(version(), 1);
-        upgrade(dir.path(), CLUSTER, NodeId(1)).unwrap();
-        claim(dir.path(), CLUSTER, NodeId(1)).unwrap();
-        assert_eq!(version(), 2);
+        for (requested, expected) in [(2, 2), (3, 3), (2, 3)] {
+            upgrade(dir.path(), CLUSTER, NodeId(1), requested).unwrap();
+            claim(dir.path(), CLUSTER, NodeId(1)).unwrap();
+            assert_eq!(version(), expected);
+        }
     }
 
     #[test]

@@ -215,6 +215,8 @@ fn quota(request: &GrantRequest, state: &Shard, limit: u64, used: u64, needed: u
     );
     if needed > limit {
         text += "; it can never fit: raise the quota, or put a smaller value";
+    } else if state.holds_objects(request.namespace) {
+        text += if comes_back { "; uploads make room" } else { "; persist or delete objects to make room" };
     } else if state.is_durable(request.namespace) {
         text += if comes_back { "; open grants return their unused slots" } else { "; delete values to make room" };
     } else if comes_back {

@@ -14,10 +14,11 @@
 //! | `leases` | the lease horizon and lease durations | *Leases hold* |
 //! | `feed`, `lending` | updating shards, lending extents | *Nothing leaks* |
 //! | `member_change` | the steps of a membership change | *Epochs are monotonic* |
-//! | `upgrade` | entering state version 7 once all members read it | – |
+//! | `upgrade` | entering state versions 7 and 8 once all members read them | – |
 //! | `liveness` | failure detection for data nodes | – |
 //! | `journals` | journal space for durable grants | – (the data node reserves) |
 //! | `loader`, `repair` | copying pages into memory and to other journals | *Durable means durable* |
+//! | `objects` | uploads, deletes in the origin, eviction of uploaded pages | *Deleted stays deleted* |
 //! | `service/publish` | verifying attestations | *Nothing unsigned* |
 //! | `service/resolve` | descriptors and their proofs | *No partial copies* |
 //!
@@ -28,6 +29,7 @@
 //! | `Groups` | the replicas of the directory and of the shards |
 //! | `NodeLiveness` | each data node's last heartbeat and journal status |
 //! | `Holders` | the connections to data nodes |
+//! | `Origins` | the calls that data nodes relay to origins |
 //! | `Health` | the result of the latest health check |
 //! | `Leaderships` | leadership transfers: balancing and draining |
 //! | `Allocator`, `Evictor`, `Mover` | allocation, eviction and compaction of slabs |
@@ -66,6 +68,7 @@ mod messages;
 mod metrics;
 mod moves;
 mod node;
+mod objects;
 mod pacer;
 mod peers;
 mod probe;
@@ -87,7 +90,7 @@ mod tree;
 mod upgrade;
 
 pub use clock::WallClock;
-pub use config::{Marks, MetaConfig, RepairConfig, SHARDS_MAX, Timing};
+pub use config::{Marks, MetaConfig, ObjectsConfig, RepairConfig, SHARDS_MAX, Timing};
 pub use error::MetaError;
 pub use exclusion::old_generation_advice;
 pub use marks::lost_folder_advice;

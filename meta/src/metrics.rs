@@ -3,6 +3,7 @@
 //! Only a shard's leader reports its gauges and the other nodes report zero, so that sums over all nodes are correct.
 
 pub(crate) mod durable;
+pub(crate) mod objects;
 
 use crate::leader_balance::Reason;
 use ::metrics::{Histogram, Unit, counter, describe_counter, describe_gauge, describe_histogram, gauge, histogram};
@@ -43,6 +44,7 @@ const VOTERS: &str = "quarry_meta_voters";
 /// Registers the descriptions of this crate's metrics with the installed recorder.
 pub fn describe_metrics() {
     durable::describe();
+    objects::describe();
     describe_histogram!(PROPOSAL_COMMANDS, Unit::Count, "Commands batched into one log entry.");
     describe_counter!(
         GRANTS,

@@ -1,7 +1,7 @@
 //! Startup and graceful shutdown of a meta node.
 
 use crate::{
-    config::{MetaConfig, RepairConfig},
+    config::{MetaConfig, ObjectsConfig, RepairConfig},
     credentials, disk,
     error::MetaError,
     eviction::Evictor,
@@ -18,10 +18,11 @@ use crate::{
     machine::{Replicated, StateMachine},
     member_change,
     moves::Mover,
+    objects::{Origins, Uploader, run_journal_evictor},
     probe::MetaProbe,
     repair::Repairer,
     replenish::Replenisher,
-    service::{AdminService, Allocator, ControlService, DurabilityService, Gate, RegistryService},
+    service::{AdminService, Allocator, ControlService, DurabilityService, Gate, ObjectsService, RegistryService},
     shard::HostedShard,
     status::StatusReporter,
     upgrade::{INITIAL_VERSIONS, Upgrader},
@@ -34,7 +35,7 @@ use quarry_proto::{
     telemetry::Telemetry,
     v1::{
         admin_server::AdminServer, control_server::ControlServer, durability_server::DurabilityServer,
-        registry_server::RegistryServer,
+        objects_server::ObjectsServer, registry_server::RegistryServer,
     },
 };
 use quarry_raft::{Fault, FolderId, GroupId, Host, HostConfig, ProvedPeer, RaftNodeId};
@@ -98,12 +99,29 @@ impl MetaNode {
     /// # Errors
     /// [`MetaError`].
     pub fn start_with(config: MetaConfig, repair: RepairConfig) -> BoxFuture<'static, Result<Self, MetaError>> {
-        // An unboxed future is compiled in the caller's crate, together with every task that it spawns.
-        Box::pin(Self::recover_and_serve(config, repair))
+        Self::start_with_objects(config, repair, ObjectsConfig::default())
     }
 
-    async fn recover_and_serve(mut config: MetaConfig, repair: RepairConfig) -> Result<Self, MetaError> {
+    /// Like [`MetaNode::start_with`], with settings for objects.
+    ///
+    /// # Errors
+    /// [`MetaError`].
+    pub fn start_with_objects(
+        config: MetaConfig,
+        repair: RepairConfig,
+        objects: ObjectsConfig,
+    ) -> BoxFuture<'static, Result<Self, MetaError>> {
+        // An unboxed future is compiled in the caller's crate, together with every task that it spawns.
+        Box::pin(Self::recover_and_serve(config, repair, objects))
+    }
+
+    async fn recover_and_serve(
+        mut config: MetaConfig,
+        repair: RepairConfig,
+        objects: ObjectsConfig,
+    ) -> Result<Self, MetaError> {
         config.check()?;
+        objects.check()?;
         let (dir, cluster, node) = (config.data_dir.clone(), config.cluster, config.node);
         let raft_dir = tokio::task::spawn_blocking(move || disk::claim(&dir, cluster, node))
             .await
@@ -189,7 +207,9 @@ impl MetaNode {
             Arc::clone(&health),
             Arc::clone(&gate),
         ));
-        let journals = Journals::new(Arc::clone(&groups), Arc::clone(&liveness), holders);
+        let journals = Arc::new(Journals::new(Arc::clone(&groups), Arc::clone(&liveness), holders));
+        let origins = Arc::new(Origins::new(Arc::clone(&config), Arc::clone(&groups), Arc::clone(&liveness)));
+        spawn_object_tasks(objects, &groups, &origins, &journals, &upgrader, &mut tasks);
         let allocator = Arc::new(Allocator::new(
             Arc::clone(&config),
             Arc::clone(&groups),
@@ -205,6 +225,15 @@ impl MetaNode {
             Arc::clone(&allocator),
             Arc::clone(&upgrader),
         );
+        let objects = ObjectsService {
+            gate: Arc::clone(&gate),
+            config: Arc::clone(&config),
+            settings: objects,
+            groups: Arc::clone(&groups),
+            allocator: Arc::clone(&allocator),
+            upgrader: Arc::clone(&upgrader),
+            origins,
+        };
         let control =
             ControlService::new(Arc::clone(&gate), Arc::clone(&config), Arc::clone(&groups), allocator, upgrader);
         let registry = RegistryService::new(Arc::clone(&gate), Arc::clone(&config), Arc::clone(&groups), liveness);
@@ -233,6 +262,10 @@ impl MetaNode {
             ))
             .add_service(InterceptedService::new(
                 DurabilityServer::new(durability).max_decoding_message_size(MESSAGE_BYTES_MAX),
+                Check,
+            ))
+            .add_service(InterceptedService::new(
+                ObjectsServer::new(objects).max_decoding_message_size(MESSAGE_BYTES_MAX),
                 Check,
             ))
             .add_service(InterceptedService::new(
@@ -374,6 +407,22 @@ fn spawn_copy_tasks(
             Replenisher::new(Arc::clone(config), Arc::clone(groups), Arc::clone(liveness), Arc::clone(holders));
         let repairer = Repairer::new(repair, Arc::clone(groups), Arc::clone(liveness), Arc::clone(holders), index);
         tasks.spawn(repairer.run(replenisher));
+    }
+}
+
+/// Starts the eviction of uploaded objects, and an uploader for every shard.
+fn spawn_object_tasks(
+    config: ObjectsConfig,
+    groups: &Arc<Groups>,
+    origins: &Arc<Origins>,
+    journals: &Arc<Journals>,
+    upgrader: &Arc<Upgrader>,
+    tasks: &mut JoinSet<()>,
+) {
+    tasks.spawn(run_journal_evictor(Arc::clone(groups), Arc::clone(journals)));
+    for index in 0..groups.shards.len() {
+        let (groups, origins, upgrader) = (Arc::clone(groups), Arc::clone(origins), Arc::clone(upgrader));
+        tasks.spawn(Uploader { config, groups, origins, upgrader, index }.run());
     }
 }
 

@@ -2,7 +2,10 @@
 
 use crate::{config::MetaConfig, groups::Groups, health::Health, leadership, metrics, status::StatusReporter};
 use parking_lot::Mutex;
-use quarry_meta_state::map::{Maps, RegionMap};
+use quarry_meta_state::{
+    Shard,
+    map::{Maps, RegionMap},
+};
 use quarry_proto::v1;
 use quarry_raft::Host;
 use quarry_wire::ids::{NodeId, RegionId};
@@ -109,6 +112,9 @@ impl MetaProbe {
         for shard in self.groups.shards.iter() {
             let gauges = shard.hosted.log_now().map(|now| metrics::ShardGauges::measure(&shard.hosted.frozen(), now));
             metrics::set_shard_gauges(shard.id, &gauges.unwrap_or_default());
+            let totals = shard.hosted.log_now().map(|now| (shard.hosted.read(Shard::object_totals), now));
+            let (totals, now) = totals.unwrap_or_default();
+            metrics::objects::set_gauges(shard.id, &totals, now, shard.objects.staged_bytes_total());
         }
         let (alive, all) = self.groups.directory.read(|directory| {
             let up = |node: NodeId| directory.regions_of(node).any(|region| region.state.up);

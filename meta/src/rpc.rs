@@ -34,6 +34,14 @@ pub(crate) fn indeterminate(why: impl Into<String>) -> Refusal {
     Refusal::Indeterminate(v1::Indeterminate { why: why.into() })
 }
 
+/// Converts the failure of a preparatory proposal. The caller's own command was not proposed, so it is safe to repeat.
+pub(crate) fn not_proposed(refusal: Refusal) -> Refusal {
+    match refusal {
+        Refusal::Indeterminate(unknown) => not_ready(unknown.why, RETRY),
+        definite => definite,
+    }
+}
+
 /// The refusal of a node that belongs to no cluster yet.
 pub(crate) fn not_bootstrapped() -> Refusal {
     not_ready(

@@ -1,10 +1,10 @@
-//! The step from state version 6 to 7, which adds durable values.
+//! The steps from state version 6 to 7, which adds durable values, and to 8, which adds objects.
 //!
-//! A cluster stays at version 6, and can be rolled back, until it needs durable values. It is *upgraded* once the
-//! directory has a durable namespace or a shard has applied a durable command. Either is proposed only after every
-//! member has reported that it reads version 7, so an upgraded cluster never queries its members again.
+//! A cluster keeps its version, and can be rolled back, until it needs a [`Feature`]. It *uses* the feature once the
+//! directory has a namespace for it or a shard has applied one of its commands. Either is proposed only after every
+//! member has reported that it reads the feature's version, so the cluster never queries its members for it again.
 //!
-//! A node that learns of the upgrade excludes older builds: its links refuse them, and they cannot open its folder.
+//! A node that learns of an upgrade excludes older builds: its links refuse them, and they cannot open its folder.
 
 use crate::{
     config::MetaConfig,
@@ -17,19 +17,22 @@ use crate::{
 };
 use futures::future::join_all;
 use quarry_meta_state::{
-    Directory, SNAPSHOT_BASE, SNAPSHOT_VERSION, Shard,
+    Directory, SNAPSHOT_BASE, SNAPSHOT_DURABLE, SNAPSHOT_VERSION, Shard,
     directory::MemberChange,
-    shard::{ShardCommand, durable::DurableCommand},
+    shard::{ShardCommand, durable::DurableCommand, objects::ObjectCommand},
 };
 use quarry_proto::{
     refusal::Refusal,
     v1::{self, node_refused::Reason},
 };
 use quarry_raft::{Host, Span, StateVersions};
-use quarry_wire::{grant::Class, ids::NodeId};
+use quarry_wire::{
+    grant::Class,
+    ids::{NamespaceId, NodeId},
+};
 use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 use tokio::{
-    sync::OnceCell,
+    sync::Mutex,
     task::JoinSet,
     time::{Instant, sleep},
 };
@@ -43,44 +46,83 @@ pub(crate) const INITIAL_VERSIONS: StateVersions = StateVersions {
 /// Retry delay while a member does not reply. Each attempt makes all other members collect their status.
 const SILENT_RETRY: Duration = Duration::from_secs(1);
 
-/// Decides when the shards may enter state version 7.
+/// What a state version adds, oldest first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum Feature {
+    DurableValues,
+    Objects,
+}
+
+impl Feature {
+    const fn state_version(self) -> u32 {
+        match self {
+            Self::DurableValues => SNAPSHOT_DURABLE as u32,
+            Self::Objects => SNAPSHOT_VERSION as u32,
+        }
+    }
+
+    const fn storage_version(self) -> u32 {
+        match self {
+            Self::DurableValues => disk::STORAGE_VERSION_DURABLE,
+            Self::Objects => disk::STORAGE_VERSION_OBJECTS,
+        }
+    }
+
+    const fn name(self) -> &'static str {
+        match self {
+            Self::DurableValues => "durable values",
+            Self::Objects => "objects",
+        }
+    }
+}
+
+/// Decides when the groups may enter a newer state version.
 pub(crate) struct Upgrader {
     config: Arc<MetaConfig>,
     host: Host,
     groups: Arc<Groups>,
-    folder_upgraded: OnceCell<()>,
+    /// The newest feature for which this process has upgraded the folder.
+    folder: Mutex<Option<Feature>>,
 }
 
 impl Upgrader {
-    /// Spawns one task per shard. Call it before the node serves, so that an upgraded node never admits an older build.
+    /// Spawns its tasks. Call it before the node serves, so that an upgraded node never admits an older build.
     pub(crate) fn start(
         config: Arc<MetaConfig>,
         host: Host,
         groups: Arc<Groups>,
         tasks: &mut JoinSet<()>,
     ) -> Arc<Self> {
-        if is_upgraded(&groups) {
-            host.raise_proposed_version(SNAPSHOT_VERSION.into());
+        if let Some(feature) = in_use(&groups) {
+            host.raise_proposed_version(feature.state_version());
         }
-        let upgrader = Arc::new(Self { config, host, groups, folder_upgraded: OnceCell::new() });
+        let upgrader = Arc::new(Self { config, host, groups, folder: Mutex::default() });
         for index in 0..upgrader.groups.shards.len() {
             tasks.spawn(Arc::clone(&upgrader).follow(index));
         }
+        tasks.spawn(Arc::clone(&upgrader).follow_objects());
         upgrader
     }
 
-    /// Checks that every voter, learner and joining node reads version 7. Sends nothing in an upgraded cluster.
-    pub(crate) async fn check_members(&self, deadline: Instant) -> Result<(), Refusal> {
-        if is_upgraded(&self.groups) {
+    /// Checks that every voter, learner and joining node supports `feature`. Sends nothing once it is in use.
+    pub(crate) async fn check_members(&self, feature: Feature, deadline: Instant) -> Result<(), Refusal> {
+        if in_use(&self.groups) >= Some(feature) {
             return Ok(());
         }
         let deadline = peer_deadline(deadline);
         let others = members(&self.groups).into_iter().filter(|(node, _)| *node != self.config.node);
         let queries = others.map(|(node, address)| async move {
             let status = fetch_status(&self.config.trust, node, &address, deadline).await;
-            Member { node, address, build: status.as_ref().map_or(Build::Unknown, Build::of) }
+            Member { node, address, reads: status.ok().map(|status| status.state_version_read) }
         });
-        check_builds(&join_all(queries).await)
+        check_builds(feature, &join_all(queries).await)
+    }
+
+    /// Prepares this node to propose the commands of `feature`.
+    pub(crate) async fn enter(&self, feature: Feature, deadline: Instant) -> Result<(), Refusal> {
+        self.check_members(feature, deadline).await?;
+        self.exclude_older_builds(feature).await;
+        Ok(())
     }
 
     /// Raises `shard` to version 7, unless it has that version. Raising it requires its leadership.
@@ -94,13 +136,40 @@ impl Upgrader {
     }
 
     async fn enable(&self, shard: &HostedShard, deadline: Instant) -> Result<(), Refusal> {
-        self.check_members(deadline).await?;
-        self.exclude_older_builds().await;
-        match shard.hosted.propose(ShardCommand::Durable(DurableCommand::Enable), deadline).await {
-            // The caller's own command has not been proposed, so its request is safe to repeat.
-            Err(Refusal::Indeterminate(unknown)) => Err(rpc::not_ready(unknown.why, rpc::RETRY)),
-            result => result.map(drop),
+        self.enter(Feature::DurableValues, deadline).await?;
+        let command = ShardCommand::Durable(DurableCommand::Enable);
+        shard.hosted.propose(command, deadline).await.map(drop).map_err(rpc::not_proposed)
+    }
+
+    /// Tells `shard` that `namespace` holds objects, unless it knows. The directory must have the namespace's policy.
+    pub(crate) async fn ensure_objects(
+        &self,
+        shard: &HostedShard,
+        namespace: NamespaceId,
+        deadline: Instant,
+    ) -> Result<(), Refusal> {
+        if shard.hosted.read(|state| state.holds_objects(namespace)) {
+            return Ok(());
         }
+        let enable = async {
+            shard.catch_up(Some(self.groups.directory.read(Directory::feed_position).into()), deadline).await?;
+            self.enter(Feature::Objects, deadline).await?;
+            let done = shard.propose_object(ObjectCommand::Enable { namespace }, deadline).await;
+            let outcome = done.map_err(rpc::not_proposed)?.outcome;
+            outcome.map(drop).map_err(|refusal| rpc::not_ready(refusal.to_string(), rpc::RETRY))
+        };
+        Box::pin(enable).await
+    }
+
+    /// Waits for a namespace of objects. Returns when older builds are excluded or the directory stops.
+    async fn follow_objects(self: Arc<Self>) {
+        let mut status = self.groups.directory.watch();
+        while !self.groups.directory.read(Directory::is_objects_enabled) {
+            if status.changed().await.is_err() {
+                return;
+            }
+        }
+        self.exclude_older_builds(Feature::Objects).await;
     }
 
     /// Waits for a durable namespace and then enables one shard, if this node leads it. Returns when the shard is
@@ -110,7 +179,7 @@ impl Upgrader {
         let (mut directory_status, mut shard_status) = (self.groups.directory.watch(), shard.hosted.watch());
         while !is_enabled(shard) {
             if self.groups.directory.read(has_durable_namespace) {
-                self.exclude_older_builds().await;
+                self.exclude_older_builds(Feature::DurableValues).await;
                 if let Err(refusal) = self.ensure_enabled(shard, Instant::now() + PROPOSAL_TIMEOUT).await {
                     tracing::debug!(shard = shard.id.0, %refusal, "durable values not enabled");
                     sleep(rpc::RETRY).await;
@@ -127,35 +196,42 @@ impl Upgrader {
                 changed = shard_changed => if changed.is_err() { return },
             }
         }
-        self.exclude_older_builds().await;
+        self.exclude_older_builds(Feature::DurableValues).await;
     }
 
-    async fn exclude_older_builds(&self) {
-        self.host.raise_proposed_version(SNAPSHOT_VERSION.into());
-        let upgrade_folder = || async {
-            let config = Arc::clone(&self.config);
-            let written =
-                tokio::task::spawn_blocking(move || disk::upgrade(&config.data_dir, config.cluster, config.node));
-            match written.await.map_err(io::Error::from).flatten() {
-                Ok(()) => tracing::info!(version = SNAPSHOT_VERSION, "state version raised: older builds are refused"),
-                // The next start tries again. Until then, an older build stops at the first entry of version 7.
-                Err(error) => tracing::warn!(%error, "state version not recorded in the data folder"),
-            }
-        };
-        self.folder_upgraded.get_or_init(upgrade_folder).await;
+    async fn exclude_older_builds(&self, feature: Feature) {
+        let version = feature.state_version();
+        self.host.raise_proposed_version(version);
+        let mut folder = self.folder.lock().await;
+        if *folder >= Some(feature) {
+            return;
+        }
+        let config = Arc::clone(&self.config);
+        let upgrade = move || disk::upgrade(&config.data_dir, config.cluster, config.node, feature.storage_version());
+        match tokio::task::spawn_blocking(upgrade).await.map_err(io::Error::from).flatten() {
+            Ok(()) => tracing::info!(version, "state version raised: older builds are refused"),
+            // The next start tries again. Until then, an older build stops at the first entry that it cannot read.
+            Err(error) => tracing::warn!(%error, "state version not recorded in the data folder"),
+        }
+        *folder = Some(feature);
     }
 }
 
-/// Refuses a joining node that cannot read the states of an upgraded cluster.
+/// Refuses a joining node that cannot read the cluster's states.
 pub(crate) fn check_joining(groups: &Groups, address: &str, status: &v1::StatusReply) -> Result<(), Refusal> {
-    if !is_upgraded(groups) {
-        return Ok(());
-    }
-    check_builds(&[Member { node: NodeId(status.node), address: address.to_owned(), build: Build::of(status) }])
+    let Some(feature) = in_use(groups) else { return Ok(()) };
+    let (node, reads) = (NodeId(status.node), Some(status.state_version_read));
+    check_builds(feature, &[Member { node, address: address.to_owned(), reads }])
 }
 
-fn is_upgraded(groups: &Groups) -> bool {
-    groups.shards.iter().any(is_enabled) || groups.directory.read(has_durable_namespace)
+/// The newest feature that the cluster uses.
+fn in_use(groups: &Groups) -> Option<Feature> {
+    let has_objects = |shard: &HostedShard| shard.hosted.read(Shard::is_objects_enabled);
+    if groups.directory.read(Directory::is_objects_enabled) || groups.shards.iter().any(has_objects) {
+        return Some(Feature::Objects);
+    }
+    let has_durable = groups.shards.iter().any(is_enabled) || groups.directory.read(has_durable_namespace);
+    has_durable.then_some(Feature::DurableValues)
 }
 
 fn is_enabled(shard: &HostedShard) -> bool {
@@ -182,38 +258,25 @@ fn members(groups: &Groups) -> BTreeMap<NodeId, String> {
 struct Member {
     node: NodeId,
     address: String,
-    build: Build,
-}
-
-/// Whether a member reads version 7.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Build {
-    Current,
-    Older,
-    /// The member did not reply.
-    Unknown,
-}
-
-impl Build {
-    fn of(status: &v1::StatusReply) -> Self {
-        if status.state_version_read >= SNAPSHOT_VERSION.into() { Self::Current } else { Self::Older }
-    }
+    /// The newest state version that it reads; `None` if it did not reply.
+    reads: Option<u32>,
 }
 
 /// An older build needs an operator, so its refusal is final. A silent member may only be restarting.
-fn check_builds(members: &[Member]) -> Result<(), Refusal> {
+fn check_builds(feature: Feature, members: &[Member]) -> Result<(), Refusal> {
+    let version = feature.state_version();
     let advice: Vec<String> = (members.iter())
-        .filter_map(|Member { node, address, build }| match build {
-            Build::Current => None,
-            Build::Older => Some(format!("update {node} at {address}")),
-            Build::Unknown => Some(format!("start or remove {node} at {address}, which does not answer")),
+        .filter_map(|Member { node, address, reads }| match reads {
+            Some(reads) if *reads >= version => None,
+            Some(_) => Some(format!("update {node} at {address}")),
+            None => Some(format!("start or remove {node} at {address}, which does not answer")),
         })
         .collect();
     if advice.is_empty() {
         return Ok(());
     }
-    let why = format!("durable values need state version {SNAPSHOT_VERSION} on every meta node: {}", advice.join("; "));
-    Err(match members.iter().find(|member| member.build == Build::Older) {
+    let why = format!("{} need state version {version} on every meta node: {}", feature.name(), advice.join("; "));
+    Err(match members.iter().find(|member| member.reads.is_some_and(|reads| reads < version)) {
         // No released reason fits. `Behind` would make the admin tool wait for the node to catch up.
         Some(older) => Refusal::node_refused(Reason::Unspecified, older.node.0, why),
         None => rpc::not_ready(why, SILENT_RETRY),
@@ -225,20 +288,22 @@ mod tests {
     use super::*;
 
     /// Checks nodes 1, 2, .. that report these versions, or do not reply.
+    fn check_for(feature: Feature, versions: &[Option<u32>]) -> Result<(), Refusal> {
+        let member = |(node, &reads)| Member { node: NodeId(node), address: format!("host-{node}:7001"), reads };
+        check_builds(feature, &(1..).zip(versions).map(member).collect::<Vec<_>>())
+    }
+
     fn check(versions: &[Option<u32>]) -> Result<(), Refusal> {
-        let build = |state_version_read| Build::of(&v1::StatusReply { state_version_read, ..Default::default() });
-        let members = (1..).zip(versions).map(|(node, version)| Member {
-            node: NodeId(node),
-            address: format!("host-{node}:7001"),
-            build: version.map_or(Build::Unknown, build),
-        });
-        check_builds(&members.collect::<Vec<_>>())
+        check_for(Feature::DurableValues, versions)
     }
 
     #[test]
-    fn members_that_read_version_7_or_later_allow_the_upgrade() {
+    fn durable_values_need_version_7_and_objects_version_8() {
         assert_eq!(check(&[]), Ok(()));
         assert_eq!(check(&[Some(7), Some(8)]), Ok(()));
+        assert_eq!(check_for(Feature::Objects, &[Some(8), Some(9)]), Ok(()));
+        let refusal = check_for(Feature::Objects, &[Some(8), Some(7)]).unwrap_err().to_string();
+        assert!(refusal.contains("objects need state version 8 on every meta node: update node-2"), "{refusal}");
     }
 
     #[test]

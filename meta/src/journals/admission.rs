@@ -19,6 +19,8 @@ use std::{
 
 /// Prefix of `NoSpace::resource` if too few journals accept a slab.
 const JOURNALS: &str = "journals of data nodes";
+/// Prefix of `NoSpace::resource` if too few journals have room in their share for pages that await an upload.
+const UNUPLOADED: &str = "journal share of unuploaded objects";
 /// A slab takes at most 1/N of a journal's free space, so that concurrent writers can fill the journal completely.
 const ROOM_PARTS: u64 = 8;
 /// Maximum nodes described in a refusal, which must fit in a gRPC trailer.
@@ -65,6 +67,40 @@ impl Candidates {
         }
         let slots = ranked.iter().map(|((_, Reverse(slots)), _)| SlotCount(*slots)).min().unwrap_or(wanted);
         Admission { nodes: ranked.into_iter().map(|(_, node)| node).collect(), slots }
+    }
+
+    /// Lowers each journal's free space to what `unuploaded` leaves of `percent` of its capacity.
+    ///
+    /// # Errors
+    /// [`Refusal`] if too few journals then accept a slot. It is terminal unless uploads `may_free` the share.
+    pub(super) fn limit_unuploaded(
+        &mut self,
+        policy: Policy,
+        percent: u8,
+        unuploaded: &BTreeMap<NodeId, u64>,
+        may_free: bool,
+    ) -> Result<(), Refusal> {
+        let mut reasons = Vec::new();
+        for (node, report) in &mut self.reports {
+            let JournalReport::Status(status) = report else { continue };
+            let (share, used) = (status.capacity_bytes / 100 * u64::from(percent), unuploaded[node]);
+            status.free_bytes = status.free_bytes.min(share.saturating_sub(used));
+            if share.saturating_sub(used) < self.cost && reasons.len() < DESCRIBED_MAX {
+                reasons.push(format!("{node} holds {used} of {share} bytes"));
+            }
+        }
+        if !self.is_short(policy) {
+            return Ok(());
+        }
+        let advice = if may_free { "wait for uploads" } else { "persist or delete objects" };
+        let reasons = reasons.join(", ");
+        Err(Refusal::NoSpace(v1::NoSpace {
+            resource: format!("{UNUPLOADED} ({reasons}; {advice}, or raise journal.size or objects.unuploaded_share)"),
+            retry_after_ms: if may_free { millis(rpc::RETRY) } else { 0 },
+            needed_bytes: self.cost,
+            free_bytes: self.refusing().filter_map(|(_, it)| Some(it.writable()?.free_bytes)).max().unwrap_or(0),
+            terminal: !may_free,
+        }))
     }
 
     /// Whether journals prevent a commit. If the nodes themselves are too few, the planner reports that instead.
@@ -157,6 +193,22 @@ mod tests {
         let last = candidates([free(100), free(100), free(0)]);
         assert!(!last.is_short(Policy::new(Class::Durable, 2)));
         assert_eq!(last.best(2, SlotCount(64), &nodes(&[])).slots, SlotCount(1));
+    }
+
+    #[test]
+    fn the_share_of_unuploaded_pages_refuses_a_grant_only_if_too_few_other_journals_have_room() {
+        let (policy, full) = (Policy::new(Class::Durable, 2), 1 << 19);
+        let limited = |used: [u64; 3], may_free| {
+            let mut all = candidates([free(90_000), free(90_000), free(90_000)]);
+            all.limit_unuploaded(policy, 50, &(1..).map(NodeId).zip(used).collect(), may_free)?;
+            Ok(all.best(usize::MAX, SlotCount(64), &nodes(&[])).nodes)
+        };
+        assert_eq!(limited([full, 0, 0], false), Ok(nodes(&[2, 3])));
+        for may_free in [true, false] {
+            let refusal: Refusal = limited([full, full, 0], may_free).unwrap_err();
+            assert_eq!(refusal.resource(), UNUPLOADED);
+            assert!(matches!(refusal, Refusal::NoSpace(it) if it.terminal != may_free));
+        }
     }
 
     #[test]

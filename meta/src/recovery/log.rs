@@ -127,26 +127,27 @@ fn kinds<C: fmt::Debug>(commands: &[C]) -> String {
 
 /// The variant name of a command, taken from its `Debug` output without formatting the possibly long rest.
 fn kind(command: &impl fmt::Debug) -> String {
-    struct Name(String);
-    impl fmt::Write for Name {
+    struct Head(String);
+    impl fmt::Write for Head {
         fn write_str(&mut self, text: &str) -> fmt::Result {
-            let letters = text.chars().take_while(|letter| letter.is_alphanumeric());
-            let before = self.0.len();
-            self.0.extend(letters);
-            // Stop formatting at the first character after the name.
-            if self.0.len() - before == text.len() { Ok(()) } else { Err(fmt::Error) }
+            self.0.push_str(text);
+            if self.0.len() < 64 { Ok(()) } else { Err(fmt::Error) }
         }
     }
-    let mut name = Name(String::new());
-    // The error is how `Name` stops the formatter.
-    let _ = write!(name, "{command:?}");
-    name.0
+    let mut head = Head(String::new());
+    // The error is how `Head` stops the formatter.
+    let _ = write!(head, "{command:?}");
+    let name = |text: &str| text.chars().take_while(|letter| letter.is_alphanumeric()).collect::<String>();
+    head.0.strip_prefix("Durable(Object(").map_or_else(|| name(&head.0), |inner| format!("Object.{}", name(inner)))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quarry_meta_state::directory::DirectoryCommand;
+    use quarry_meta_state::{
+        directory::DirectoryCommand,
+        shard::{ShardCommand, durable::DurableCommand, objects::ObjectCommand},
+    };
     use quarry_wire::ids::NodeId;
 
     #[test]
@@ -157,6 +158,8 @@ mod tests {
             DirectoryCommand::Tick,
         ];
         assert_eq!(kinds(&commands), "AnnounceNode x1, Tick x2");
+        let commands = [ShardCommand::Durable(DurableCommand::Enable), ObjectCommand::Evict(Vec::new()).into()];
+        assert_eq!(kinds(&commands), "Durable x1, Object.Evict x1");
     }
 
     #[test]

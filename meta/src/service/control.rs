@@ -1,26 +1,21 @@
-//! The `Control` service. This file handles describe, namespaces, seals and deletes; the other calls have their own
-//! modules.
+//! The `Control` service. This file handles describe, seals and deletes; the other calls have their own modules.
 
 use super::{
     gate::Gate,
-    grant::Allocator,
-    pins, probe, publish, resolve,
-    validate::{key_of_shard, parse_u8, request_id},
+    grant::{Allocator, Contents},
+    namespaces, pins, probe, publish, resolve,
+    validate::{check_values, key_of_shard, request_id},
 };
 use crate::{
     config::MetaConfig,
     grants::request_refused,
     groups::Groups,
-    messages::{self, namespace},
-    rpc::{self, not_bootstrapped, unexpected_outcome},
+    messages,
+    rpc::{self, unexpected_outcome},
     upgrade::Upgrader,
 };
 use futures::future::join_all;
-use quarry_meta_state::{
-    Directory,
-    directory::{DirectoryCommand, DirectoryOutcome, Policy, namespaces::NamespaceRefusal},
-    shard::{DeleteKey, DeleteRefusal, SealRefusal, ShardCommand, ShardOutcome, durable::Terms},
-};
+use quarry_meta_state::shard::{DeleteKey, DeleteRefusal, SealRefusal, ShardCommand, ShardOutcome, durable::Terms};
 use quarry_proto::{
     convert,
     refusal::Refusal,
@@ -28,9 +23,8 @@ use quarry_proto::{
 };
 use quarry_trust::Caller;
 use quarry_wire::{
-    grant::Class,
     ids::{NamespaceId, ShardId},
-    limits::{COMMAND_BYTES_MAX, COPIES_MAX, KEYS_PER_CALL_MAX, NAMESPACE_NAME_BYTES_MAX},
+    limits::{COMMAND_BYTES_MAX, KEYS_PER_CALL_MAX},
     units::SlotCount,
     version::Version,
 };
@@ -75,7 +69,7 @@ impl Control for ControlService {
         request: Request<v1::CreateNamespaceRequest>,
     ) -> Result<Response<v1::CreateNamespaceReply>, Status> {
         let deadline = self.gate.deadline(&request);
-        self.gate.call(create_namespace(&self.groups, &self.upgrader, request.into_inner(), deadline)).await
+        self.gate.call(namespaces::create(&self.groups, &self.upgrader, request.into_inner(), deadline)).await
     }
 
     async fn grant(&self, request: Request<v1::GrantRequest>) -> Result<Response<v1::GrantReply>, Status> {
@@ -84,7 +78,7 @@ impl Control for ControlService {
         self.gate
             .call(async {
                 caller.is_writer(convert::writer_id(&request.get_ref().writer)?, "Grant")?;
-                self.allocator.grant(request.into_inner(), Terms::default(), deadline).await
+                self.allocator.grant(request.into_inner(), Terms::default(), Contents::Values, deadline).await
             })
             .await
     }
@@ -175,65 +169,6 @@ fn describe(config: &MetaConfig, groups: &Groups, request: v1::DescribeRequest) 
     })
 }
 
-async fn create_namespace(
-    groups: &Groups,
-    upgrader: &Upgrader,
-    request: v1::CreateNamespaceRequest,
-    deadline: Instant,
-) -> Result<v1::CreateNamespaceReply, Refusal> {
-    let (request_id, name) = (request_id(request.request, 0)?, request.name);
-    let class = convert::class(request.class)?;
-    let mut policy = Policy::new(class, parse_u8("copies", request.copies)?);
-    if request.least != 0 {
-        policy.least = parse_u8("least", request.least)?;
-    }
-    policy.quota_bytes = (request.quota_bytes > 0).then_some(request.quota_bytes);
-    let shards = groups.directory.read(Directory::shards);
-    let least = policy.quota_least(shards);
-    // The directory reports an invalid number of copies.
-    let copies_fit = usize::from(policy.copies) <= COPIES_MAX;
-    if let Some(found) = policy.quota_bytes.filter(|quota| copies_fit && *quota < least) {
-        let expected = format_args!("0, or at least {least}: each of {shards} shards allows an even share of it");
-        return Err(Refusal::malformed("quota_bytes", expected, found));
-    }
-    if class == Class::Durable {
-        groups.directory.leads()?;
-        upgrader.check_members(deadline).await?;
-    }
-    let command = DirectoryCommand::CreateNamespace { request: request_id, name: name.clone(), policy };
-    let done = groups.directory.propose(command, deadline).await?;
-    let id = match done.outcome {
-        DirectoryOutcome::Namespace(Ok(id)) => id,
-        DirectoryOutcome::Namespace(Err(refusal)) => {
-            return Err(match refusal {
-                NamespaceRefusal::Request(refusal) => request_refused(refusal, done.at),
-                NamespaceRefusal::NotInitialised => not_bootstrapped(),
-                NamespaceRefusal::Exists { id } => Refusal::NamespaceExists(v1::NamespaceExists { id: id.0, name }),
-                NamespaceRefusal::Name { found } => {
-                    let characters = "ASCII letters, digits, '-', '_' and '.'";
-                    let expected = format_args!("1 to {NAMESPACE_NAME_BYTES_MAX} of {characters}");
-                    Refusal::malformed("name", expected, format_args!("{found:?}"))
-                }
-                NamespaceRefusal::Copies { copies, .. } if !(1..=COPIES_MAX).contains(&copies.into()) => {
-                    Refusal::malformed("copies", format_args!("1 to {COPIES_MAX}"), copies)
-                }
-                NamespaceRefusal::Copies { copies, least } => {
-                    Refusal::malformed("least", format_args!("1 to {copies}, the copies of the namespace"), least)
-                }
-                NamespaceRefusal::TooMany { most } => Refusal::TooManyRequests(v1::TooManyRequests {
-                    resource: "namespaces of this generation".to_owned(),
-                    limit: most.into(),
-                    found: u64::from(most) + 1,
-                    retry_after_ms: 0,
-                }),
-            });
-        }
-        other => return Err(unexpected_outcome(&other)),
-    };
-    let created = groups.directory.read(|directory| directory.namespace(id).map(namespace));
-    Ok(v1::CreateNamespaceReply { namespace: created, applied_ms: done.at.0 })
-}
-
 async fn seal(groups: &Groups, request: v1::SealRequest, deadline: Instant) -> Result<v1::SealReply, Refusal> {
     let grant = convert::grant_id(request.grant)?;
     let shard = groups.shard(grant.shard)?;
@@ -263,6 +198,7 @@ async fn delete(groups: &Groups, request: v1::DeleteRequest, deadline: Instant) 
     if request.items.len() > KEYS_PER_CALL_MAX {
         return Err(rpc::too_large("items", KEYS_PER_CALL_MAX, request.items.len()));
     }
+    groups.directory.read(|directory| check_values(directory, namespace))?;
     let mut parts: Vec<Vec<DeleteKey>> = Vec::new();
     let mut bytes = usize::MAX;
     for item in request.items {

@@ -2,11 +2,11 @@
 
 use super::{
     gate::Gate,
-    grant::Allocator,
+    grant::{Allocator, Contents},
     orphans,
     probe::at_one_index,
     reports,
-    validate::{check_namespace, keys_of_shard, terms},
+    validate::{check_readable, keys_of_shard, terms},
 };
 use crate::{config::RepairConfig, groups::Groups, liveness::NodeLiveness, messages, repair, upgrade::Upgrader};
 use quarry_meta_state::{
@@ -65,7 +65,7 @@ impl DurabilityService {
         let (found, applied_ms) = at_one_index(groups, shard, request.seen, deadline, read).await?;
         if found.iter().all(Option::is_none) {
             // Any hit proves that the namespace exists, so only a complete miss needs this check.
-            groups.directory.read(|directory| check_namespace(directory, namespace))?;
+            groups.directory.read(|directory| check_readable(directory, namespace, &keys))?;
         }
         let now = shard.hosted.log_now()?;
         let item = |(key, found): (&Key, Option<Located>)| match found {
@@ -120,7 +120,7 @@ impl Durability for DurabilityService {
                 let terms = terms(request.get_ref())?;
                 let grant = required("grant", request.into_inner().grant)?;
                 caller.is_writer(convert::writer_id(&grant.writer)?, "GrantWith")?;
-                self.allocator.grant(grant, terms, deadline).await
+                self.allocator.grant(grant, terms, Contents::Values, deadline).await
             })
             .await
     }

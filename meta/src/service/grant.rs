@@ -1,14 +1,16 @@
-//! `Grant` and `GrantWith`: allocate a slab, and start lending, eviction or compaction if there is no room for it.
+//! `Grant`, `GrantWith` and `GrantPages`: allocate a slab, and start lending, eviction or compaction if there is no
+//! room for it.
 
-use super::validate::request_id;
+use super::validate::{holds_objects, request_id};
 use crate::{
     config::MetaConfig,
     grants::{self, GrantError, GrantPlanRequest, sign},
     groups::Groups,
-    journals::{Admission, Journals},
+    journals::{Admission, Candidates, Journals},
     lending,
     liveness::NodeLiveness,
     messages, metrics,
+    objects::evict_for_quota,
     rpc::{self, unexpected_outcome},
     shard::HostedShard,
     upgrade::Upgrader,
@@ -35,12 +37,22 @@ const REPLAN_PAUSE: Duration = Duration::from_millis(5);
 /// How long a durable grant waits for other writers to return their slabs.
 const SLAB_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// What a slab is for.
+#[derive(Clone, Copy)]
+pub(super) enum Contents {
+    Values,
+    /// The pages of objects, which may fill this share of a journal before they are uploaded.
+    Pages {
+        unuploaded_percent: Option<u8>,
+    },
+}
+
 /// Plans, proposes and signs grants.
 pub(crate) struct Allocator {
     config: Arc<MetaConfig>,
     groups: Arc<Groups>,
     liveness: Arc<NodeLiveness>,
-    journals: Journals,
+    journals: Arc<Journals>,
     upgrader: Arc<Upgrader>,
 }
 
@@ -49,7 +61,7 @@ impl Allocator {
         config: Arc<MetaConfig>,
         groups: Arc<Groups>,
         liveness: Arc<NodeLiveness>,
-        journals: Journals,
+        journals: Arc<Journals>,
         upgrader: Arc<Upgrader>,
     ) -> Self {
         Self { config, groups, liveness, journals, upgrader }
@@ -59,6 +71,7 @@ impl Allocator {
         &self,
         request: v1::GrantRequest,
         terms: Terms,
+        contents: Contents,
         deadline: Instant,
     ) -> Result<v1::GrantReply, Refusal> {
         let shard = self.groups.shard(ShardId(request.shard))?;
@@ -77,7 +90,13 @@ impl Allocator {
             None => self.plan_grant(shard, &grant_request, None, &request.avoid, deadline).await,
             // Boxed, so that the future of a `cache` grant stays small.
             Some(policy) => {
-                Box::pin(self.grant_durable(shard, &grant_request, terms, policy, &request.avoid, deadline)).await
+                Box::pin(async {
+                    let candidates = self.candidates(shard, &grant_request, policy, contents, deadline).await?;
+                    let unreachable = request.avoid.iter().copied().map(NodeId).collect();
+                    let admit = |count| candidates.best(count, grant_request.slots, &unreachable);
+                    self.grant_durable(shard, &grant_request, terms, policy, admit, deadline).await
+                })
+                .await
             }
         };
         if let Err(GrantError::Memory(_) | GrantError::Quota(_)) = &granted {
@@ -103,6 +122,31 @@ impl Allocator {
         })
     }
 
+    /// Prepares the shard for a durable grant and finds the journals with room for it.
+    async fn candidates(
+        &self,
+        shard: &HostedShard,
+        &GrantRequest { namespace, slot_size, .. }: &GrantRequest,
+        policy: Policy,
+        contents: Contents,
+        deadline: Instant,
+    ) -> Result<Candidates, Refusal> {
+        if matches!(contents, Contents::Values) {
+            // The shard learns later than the directory that a namespace holds objects.
+            self.groups.directory.read(|directory| match directory.namespace(namespace) {
+                Some(known) if directory.object_policy(namespace).is_some() => Err(holds_objects(known)),
+                Some(_) => Ok(()),
+                None => Err(rpc::not_ready(format!("the directory replica lacks {namespace}"), rpc::RETRY)),
+            })?;
+        }
+        self.upgrader.ensure_enabled(shard, deadline).await?;
+        let mut candidates = self.journals.candidates(shard, policy, slot_size, deadline).await?;
+        if let Contents::Pages { unuploaded_percent: Some(percent) } = contents {
+            self.journals.limit_unuploaded(&mut candidates, policy, percent)?;
+        }
+        Ok(candidates)
+    }
+
     /// Grants a slab on the best journals, or on any journal with room if the best ones lack memory.
     async fn grant_durable(
         &self,
@@ -110,14 +154,10 @@ impl Allocator {
         grant_request: &GrantRequest,
         terms: Terms,
         policy: Policy,
-        unreachable: &[u64],
+        admit: impl Fn(usize) -> Admission,
         deadline: Instant,
     ) -> Result<(Grant, u64), GrantError> {
-        self.upgrader.ensure_enabled(shard, deadline).await?;
-        let candidates = self.journals.candidates(shard, policy, grant_request.slot_size, deadline).await?;
-        let unreachable = unreachable.iter().copied().map(NodeId).collect();
-        let [best, all] =
-            [policy.copies.into(), usize::MAX].map(|count| candidates.best(count, grant_request.slots, &unreachable));
+        let [best, all] = [policy.copies.into(), usize::MAX].map(admit);
         let least = usize::from(policy.least.max(1));
         match self.grant_on(shard, grant_request, terms, &best, least, deadline).await {
             Err(error) if error.is_placement() && best != all => {
@@ -182,6 +222,9 @@ impl Allocator {
         let shortage = Shortage { namespace: grant_request.namespace, slot_size: grant_request.slot_size };
         let quota_deadline = deadline.min(Instant::now() + QUOTA_TIMEOUT);
         loop {
+            if let Some(terms) = terms {
+                Box::pin(free_quota(shard, shortage, terms, deadline)).await?;
+            }
             let bounds = self.bounds(shard, unreachable);
             let plan_request = GrantPlanRequest {
                 meta: self.config.node,
@@ -306,8 +349,20 @@ fn policy_under(state: &Shard, namespace: NamespaceId, terms: Terms) -> Result<O
     })
 }
 
+/// Evicts uploaded objects until the quota has room for one slot.
+async fn free_quota(shard: &HostedShard, slot: Shortage, terms: Terms, deadline: Instant) -> Result<(), Refusal> {
+    let policy =
+        |state: &Shard| grants::durable_policy(state, slot.namespace).filter(|_| state.holds_objects(slot.namespace));
+    let Some(policy) = shard.hosted.read(policy) else { return Ok(()) };
+    let bytes = u64::from(slot.slot_size.0) * u64::from(terms.applied_to(policy).copies);
+    evict_for_quota(shard, slot.namespace, bytes, deadline).await.map_err(rpc::not_proposed)
+}
+
 /// Reports a quota shortage and waits for eviction to resolve it. Returns false on timeout.
 async fn wait_for_quota(shard: &HostedShard, shortage: Shortage, deadline: Instant) -> bool {
     shard.eviction.report_quota_shortage(shortage);
-    shard.hosted.wait_for(deadline, |state| state.lacks_quota(shortage).is_none()).await && Instant::now() < deadline
+    let may_fit = |state: &Shard| {
+        state.lacks_quota(shortage).is_none() || state.evictable_objects(shortage.namespace).next().is_some()
+    };
+    shard.hosted.wait_for(deadline, may_fit).await && Instant::now() < deadline
 }

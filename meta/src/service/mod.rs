@@ -1,5 +1,5 @@
-//! The gRPC services of a meta node: `admin`, `control`, `durability` and `registry`. The other modules hold the larger
-//! handlers and shared helpers.
+//! The gRPC services of a meta node: `admin`, `control`, `durability`, `objects` and `registry`. The other modules hold
+//! the larger handlers and shared helpers.
 
 mod admin;
 mod backup;
@@ -10,6 +10,8 @@ mod durability;
 mod gate;
 mod grant;
 mod members;
+mod namespaces;
+mod objects;
 mod orphans;
 mod pins;
 mod probe;
@@ -26,6 +28,7 @@ pub(crate) use control::ControlService;
 pub(crate) use durability::DurabilityService;
 pub(crate) use gate::Gate;
 pub(crate) use grant::Allocator;
+pub(crate) use objects::ObjectsService;
 pub(crate) use registry::RegistryService;
 #[cfg(feature = "sim")]
 pub(crate) use reports::answer as answer_report;

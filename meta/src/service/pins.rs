@@ -7,7 +7,7 @@
 
 use super::{
     resolve::{add_directory_changes, build_reply},
-    validate::{check_namespace, key_of_shard, request_id},
+    validate::{check_readable, key_of_shard, request_id},
 };
 use crate::{
     grants::request_refused,
@@ -77,7 +77,7 @@ pub(super) async fn pin(groups: &Groups, request: v1::PinRequest, deadline: Inst
         }
     }
     if pinned.pin.is_none() {
-        groups.directory.read(|directory| check_namespace(directory, namespace))?;
+        groups.directory.read(|directory| check_readable(directory, namespace, &keys))?;
     }
     let values = shard.hosted.read(|state| {
         let kept = match pinned.pin {

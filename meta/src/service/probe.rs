@@ -3,10 +3,10 @@
 //!
 //! Both are linearizable, share read-index rounds with `Resolve`, and read at a single applied index.
 
-use super::validate::{check_namespace, keys_of_shard};
-use crate::{groups::Groups, rpc, shard::HostedShard};
+use super::validate::{check_namespace, check_readable, check_values, keys_of_shard, list_bounds};
+use crate::{groups::Groups, shard::HostedShard};
 use quarry_meta_state::{Shard, shard::Listed};
-use quarry_proto::{convert, refusal::Refusal, v1};
+use quarry_proto::{refusal::Refusal, v1};
 use quarry_wire::{
     ids::{NamespaceId, ShardId},
     limits::{KEY_BYTES_MAX, KEYS_PER_CALL_MAX, MESSAGE_BYTES_MAX},
@@ -37,7 +37,7 @@ pub(super) async fn exists(
     let reply = at_one_index(groups, shard, request.seen, deadline, read).await?;
     if reply.present.iter().all(|bits| *bits == 0) {
         // Any hit proves that the namespace exists, so only a complete miss needs this check.
-        groups.directory.read(|directory| check_namespace(directory, namespace))?;
+        groups.directory.read(|directory| check_readable(directory, namespace, &keys))?;
     }
     Ok(reply)
 }
@@ -49,14 +49,8 @@ pub(super) async fn list(
 ) -> Result<v1::ListReply, Refusal> {
     let shard = groups.shard(ShardId(request.shard))?;
     let namespace = NamespaceId(request.namespace);
-    if request.prefix.len() > KEY_BYTES_MAX {
-        return Err(rpc::too_large("prefix", KEY_BYTES_MAX, request.prefix.len()));
-    }
-    let after = if request.after.is_empty() { None } else { Some(convert::key(&request.after)?) };
-    let limit = usize::try_from(request.limit).unwrap_or(usize::MAX);
-    if !(1..=KEYS_PER_CALL_MAX).contains(&limit) {
-        return Err(Refusal::malformed("limit", format_args!("1 to {KEYS_PER_CALL_MAX}"), limit));
-    }
+    let (after, limit) = list_bounds(&request)?;
+    groups.directory.read(|directory| check_values(directory, namespace))?;
     let read = |state: &Shard| {
         let mut found = state.list(namespace, &request.prefix, after.as_ref());
         let entries: Vec<v1::Listed> = found.by_ref().take(limit).map(listed).collect();

@@ -4,7 +4,7 @@
 //! Keeps *Nothing unsigned*: an attestation is proposed only if its holder signed it, in this generation, with a key
 //! that chains to the root, over exactly the leaves derived from the entries and the grant.
 
-use super::validate::key_of_shard;
+use super::validate::{check_version, key_of_shard};
 use crate::{
     attestations,
     config::MetaConfig,
@@ -29,9 +29,8 @@ use quarry_wire::{
     grant::Grant,
     ids::{NamespaceId, SlotIndex, WriterId},
     keyring::TrustError,
-    limits::{COMMIT_ENTRIES_MAX, COPIES_MAX, PUBLISHES_TOGETHER_MAX, VERSION_AHEAD_MAX},
+    limits::{COMMIT_ENTRIES_MAX, COPIES_MAX, PUBLISHES_TOGETHER_MAX},
     signed::Signed,
-    units::millis,
     version::{HybridClock, Version},
 };
 use tokio::time::Instant;
@@ -198,12 +197,8 @@ fn entries(
         };
         let clock = HybridClock(message.clock);
         let current = || namespace.and_then(|it| shard.hosted.read(|state| state.version(it, &key)));
-        if clock.too_far_ahead(wall_ms, None) && clock.too_far_ahead(wall_ms, current().map(|version| version.clock)) {
-            return Err(Refusal::VersionAhead(v1::VersionAhead {
-                version_ms: clock.wall_ms(),
-                wall_ms,
-                limit_ms: millis(VERSION_AHEAD_MAX),
-            }));
+        if clock.too_far_ahead(wall_ms, None) {
+            check_version(clock, wall_ms, current().map(|version| version.clock))?;
         }
         entries.push(CommitEntry {
             slot: SlotIndex(message.slot),

@@ -6,7 +6,7 @@
 //!
 //! A leased call loads durable values that are not in memory. If that fails or is slow, they are found without copies.
 
-use super::validate::{check_namespace, keys_of_shard};
+use super::validate::{check_readable, keys_of_shard};
 use crate::{
     groups::Groups,
     leases,
@@ -64,7 +64,7 @@ pub(super) async fn resolve(
     };
     if reply.items.iter().all(|item| !item.found) {
         // Any hit proves that the namespace exists, so only a complete miss needs this check.
-        groups.directory.read(|directory| check_namespace(directory, namespace))?;
+        groups.directory.read(|directory| check_readable(directory, namespace, &keys))?;
     }
     add_directory_changes(groups, &mut reply, request.seen);
     Ok(reply)

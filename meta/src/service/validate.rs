@@ -5,7 +5,11 @@ use crate::{
     rpc::{self, not_bootstrapped},
     shard::HostedShard,
 };
-use quarry_meta_state::{Directory, RequestId, directory::nodes::NodeRefusal, shard::durable::Terms};
+use quarry_meta_state::{
+    Directory, RequestId,
+    directory::{Namespace, nodes::NodeRefusal},
+    shard::durable::Terms,
+};
 use quarry_proto::{
     convert::{self, required},
     refusal::Refusal,
@@ -14,8 +18,10 @@ use quarry_proto::{
 use quarry_wire::{
     ids::{NamespaceId, NodeId},
     key::Key,
-    limits::{COPIES_MAX, HOLD_MAX, KEYS_PER_CALL_MAX},
+    limits::{COPIES_MAX, HOLD_MAX, KEY_BYTES_MAX, KEYS_PER_CALL_MAX, VERSION_AHEAD_MAX},
+    object::PageKey,
     units::{LogTime, millis},
+    version::HybridClock,
 };
 use std::time::Duration;
 
@@ -67,17 +73,58 @@ pub(super) fn keys_of_shard(
 pub(super) fn terms(
     &v1::GrantWithRequest { copies, hold_ms, bulk, .. }: &v1::GrantWithRequest,
 ) -> Result<Terms, Refusal> {
-    let Some(copies) = u8::try_from(copies).ok().filter(|copies| usize::from(*copies) <= COPIES_MAX) else {
-        return Err(Refusal::malformed("copies", format_args!("at most {COPIES_MAX}"), copies));
-    };
+    let copies = self::copies(copies)?;
     if hold_ms > millis(HOLD_MAX) {
         return Err(Refusal::malformed("hold_ms", format_args!("at most {}", millis(HOLD_MAX)), hold_ms));
     }
-    Ok(Terms {
-        copies: (copies > 0).then_some(copies),
-        hold: (hold_ms > 0).then(|| Duration::from_millis(hold_ms)),
-        bulk,
-    })
+    Ok(Terms { copies, hold: (hold_ms > 0).then(|| Duration::from_millis(hold_ms)), bulk })
+}
+
+/// Parses a number of copies. Zero stands for the namespace's.
+pub(super) fn copies(copies: u32) -> Result<Option<u8>, Refusal> {
+    match u8::try_from(copies) {
+        Ok(copies) if usize::from(copies) <= COPIES_MAX => Ok((copies > 0).then_some(copies)),
+        Ok(_) | Err(_) => Err(Refusal::malformed("copies", format_args!("at most {COPIES_MAX}"), copies)),
+    }
+}
+
+/// Checks that a version is not too far ahead of this node's wall clock, unless it directly follows `current`.
+pub(super) fn check_version(clock: HybridClock, wall_ms: u64, current: Option<HybridClock>) -> Result<(), Refusal> {
+    if !clock.too_far_ahead(wall_ms, current) {
+        return Ok(());
+    }
+    let (version_ms, limit_ms) = (clock.wall_ms(), millis(VERSION_AHEAD_MAX));
+    Err(Refusal::VersionAhead(v1::VersionAhead { version_ms, wall_ms, limit_ms }))
+}
+
+/// Validates a listing. Returns its exclusive lower bound and its maximum entries.
+pub(super) fn list_bounds(request: &v1::ListRequest) -> Result<(Option<Key>, usize), Refusal> {
+    if request.prefix.len() > KEY_BYTES_MAX {
+        return Err(rpc::too_large("prefix", KEY_BYTES_MAX, request.prefix.len()));
+    }
+    let after = if request.after.is_empty() { None } else { Some(convert::key(&request.after)?) };
+    let limit = usize::try_from(request.limit).unwrap_or(usize::MAX);
+    if !(1..=KEYS_PER_CALL_MAX).contains(&limit) {
+        return Err(Refusal::malformed("limit", format_args!("1 to {KEYS_PER_CALL_MAX}"), limit));
+    }
+    Ok((after, limit))
+}
+
+/// Refuses a call about values in a namespace of objects.
+pub(super) fn check_values(directory: &Directory, namespace: NamespaceId) -> Result<(), Refusal> {
+    let known = directory.object_policy(namespace).and_then(|_| directory.namespace(namespace));
+    known.map_or(Ok(()), |known| Err(holds_objects(known)))
+}
+
+/// Checks that `keys` can name values of `namespace`. In a namespace of objects, only the keys of pages can.
+pub(super) fn check_readable(directory: &Directory, namespace: NamespaceId, keys: &[Key]) -> Result<(), Refusal> {
+    check_namespace(directory, namespace)?;
+    let are_pages = || keys.iter().all(|key| PageKey::parse(key).is_some());
+    check_values(directory, namespace).or_else(|refusal| if are_pages() { Ok(()) } else { Err(refusal) })
+}
+
+pub(super) fn holds_objects(namespace: &Namespace) -> Refusal {
+    Refusal::malformed("namespace", "a namespace of values", format_args!("{:?}, which holds objects", namespace.name))
 }
 
 /// Checks that the namespace exists.

@@ -5,20 +5,27 @@
 pub(crate) mod eviction;
 pub(crate) mod loads;
 mod moves;
+pub(crate) mod objects;
 pub(crate) mod reclaim;
 
 use crate::{
     hosted::{Hosted, PROPOSAL_TIMEOUT},
     leases::Horizon,
-    metrics, rpc,
+    metrics,
+    proposer::AppliedCommand,
+    rpc,
     tree::TreeCache,
 };
 use eviction::Eviction;
 use loads::LoadQueue;
 use moves::MoveState;
+use objects::ObjectWork;
 use quarry_meta_state::{
     Shard,
-    shard::{ShardCommand, ShardOutcome},
+    shard::{
+        ShardCommand, ShardOutcome,
+        objects::{ObjectCommand, ObjectResult},
+    },
 };
 use quarry_proto::{refusal::Refusal, v1};
 use quarry_wire::ids::{FeedNumber, GrantId, ShardId};
@@ -29,7 +36,7 @@ use tokio::{sync::Mutex, time::Instant};
 /// Maximum victims in one eviction command.
 pub(crate) const VICTIMS_MAX: usize = 256;
 
-/// A shard's replica and the local state for leases, proofs, eviction, moves, loads and reclaiming.
+/// A shard's replica and the local state for leases, proofs, eviction, moves, loads, uploads and reclaiming.
 pub(crate) struct HostedShard {
     pub(crate) id: ShardId,
     pub(crate) hosted: Arc<Hosted<Shard>>,
@@ -39,6 +46,7 @@ pub(crate) struct HostedShard {
     pub(crate) moves: MoveState,
     pub(crate) reclaim: ReclaimState,
     pub(crate) loads: LoadQueue,
+    pub(crate) objects: ObjectWork,
     /// Queues the durable grants that wait for memory, so that a freed slab does not make all of them plan again.
     pub(crate) slab_queue: Mutex<()>,
 }
@@ -54,6 +62,7 @@ impl HostedShard {
             moves: MoveState::default(),
             reclaim: ReclaimState::default(),
             loads: LoadQueue::default(),
+            objects: ObjectWork::default(),
             slab_queue: Mutex::default(),
         }
     }
@@ -66,6 +75,17 @@ impl HostedShard {
         }
         let position = self.hosted.read(Shard::feed_position);
         Err(rpc::not_ready(format!("{} is at {position}, the request has seen {seen}", self.id), rpc::RETRY))
+    }
+
+    /// Proposes a command of state version 8 and waits until it is applied.
+    pub(crate) async fn propose_object(
+        &self,
+        command: ObjectCommand,
+        deadline: Instant,
+    ) -> Result<AppliedCommand<ObjectResult>, Refusal> {
+        let AppliedCommand { at, outcome } = self.hosted.propose(command.into(), deadline).await?;
+        let outcome = outcome.into_object().ok_or_else(|| rpc::unexpected_outcome(&"that of a value command"))?;
+        Ok(AppliedCommand { at, outcome })
     }
 
     /// Evicts these slabs. Returns false if a proposal fails.

@@ -6,7 +6,7 @@ use quarry_proto::{
     refusal::Refusal,
     v1::{
         self, admin_client::AdminClient, control_client::ControlClient, durability_client::DurabilityClient,
-        registry_client::RegistryClient,
+        objects_client::ObjectsClient, registry_client::RegistryClient,
     },
 };
 use quarry_trust::Trust;
@@ -130,6 +130,9 @@ impl Node {
     }
     pub(crate) fn durability(&self) -> DurabilityClient<Link> {
         DurabilityClient::new(self.link())
+    }
+    pub(crate) fn objects(&self) -> ObjectsClient<Link> {
+        ObjectsClient::new(self.link())
     }
     pub(crate) fn registry(&self) -> RegistryClient<Link> {
         RegistryClient::new(self.link())

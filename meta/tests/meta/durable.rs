@@ -2,7 +2,7 @@
 
 use crate::{
     cluster::{Cluster, Node, UUID, identity, unique_number, until},
-    fakes::{DataNode, Writer, attestation, entry, proven_copies},
+    fakes::{DataNode, REGION_BYTES, Writer, attestation, entry, proven_copies},
     moves::Holder,
 };
 use futures::future::join_all;
@@ -30,6 +30,7 @@ use std::sync::Arc;
 use tokio::{net::TcpListener, task::JoinSet};
 use tonic::{
     Request, Response, Status,
+    service::Routes,
     transport::{Server, server::TcpIncoming},
 };
 
@@ -88,8 +89,8 @@ impl Journal for FakeJournal {
 }
 
 /// A fake data node with a journal.
-struct Journaled {
-    node: DataNode,
+pub(crate) struct Journaled {
+    pub(crate) node: DataNode,
     holder: Holder,
     journal: Arc<FakeJournal>,
     _server: JoinSet<()>,
@@ -98,26 +99,42 @@ struct Journaled {
 impl Journaled {
     /// Joins the cluster and finishes an empty inventory.
     async fn join(cluster: &Cluster, id: u64) -> Self {
+        Self::join_with(cluster, id, REGION_BYTES, Routes::default()).await
+    }
+
+    /// Like [`Journaled::join`], with this much memory and further services.
+    pub(crate) async fn join_with(cluster: &Cluster, id: u64, region_bytes: u64, services: Routes) -> Self {
         let holder = Holder::new(NodeId(id));
         let (disk, loaded, repaired) = Default::default();
         let journal = Arc::new(FakeJournal { id: NodeId(id), disk, loaded, repaired });
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let serving = Server::builder()
+            .add_routes(services)
             .add_service(DataNodeServer::new(holder.clone()))
             .add_service(JournalServer::from_arc(Arc::clone(&journal)))
             .serve_with_incoming(TcpIncoming::from(listener));
         let mut server = JoinSet::new();
         server.spawn(async { serving.await.unwrap() });
-        let mut joined = Self { node: DataNode::join_at(cluster, id, address).await, holder, journal, _server: server };
+        let mut joined = Self {
+            node: DataNode::join_sized(cluster, id, address, region_bytes).await,
+            holder,
+            journal,
+            _server: server,
+        };
         joined.set_status(cluster, writable(1 << 30)).await;
-        for step in [Inventory::Begin, Inventory::End] {
-            assert!(!joined.report(cluster, |it| it.set_inventory(step)).await.unwrap().stale);
-        }
+        joined.finish_inventory(cluster).await;
         joined
     }
 
-    async fn set_status(&mut self, cluster: &Cluster, status: v1::JournalStatus) {
+    /// Reports an empty journal.
+    pub(crate) async fn finish_inventory(&self, cluster: &Cluster) {
+        for step in [Inventory::Begin, Inventory::End] {
+            assert!(!self.report(cluster, |it| it.set_inventory(step)).await.unwrap().stale);
+        }
+    }
+
+    pub(crate) async fn set_status(&mut self, cluster: &Cluster, status: v1::JournalStatus) {
         self.node.stop_heartbeats();
         self.node.journal = Some(status.clone());
         *self.holder.journal.lock() = Some(status);
@@ -148,7 +165,11 @@ impl Journaled {
 
     /// Commits `key` in a bulk grant.
     async fn publish(&self, cluster: &Cluster, writer: &Writer, grant: &Grant, key: &str) {
-        let entries = [entry(0, key)];
+        self.commit(cluster, writer, grant, entry(0, key)).await;
+    }
+
+    pub(crate) async fn commit(&self, cluster: &Cluster, writer: &Writer, grant: &Grant, entry: v1::CommitEntry) {
+        let entries = [entry];
         let request = writer.publish(grant, &entries, &[self.node.attest(grant, &entries)]);
         let reply = cluster.call_leader(async |node: &Node| node.control().publish(request.clone()).await).await;
         assert_eq!(reply.unwrap().outcomes[0].code(), v1::commit_outcome::Code::Committed);
@@ -159,7 +180,7 @@ impl Journaled {
     }
 }
 
-fn writable(free_bytes: u64) -> v1::JournalStatus {
+pub(crate) fn writable(free_bytes: u64) -> v1::JournalStatus {
     v1::JournalStatus { state: State::Writable.into(), capacity_bytes: 1 << 30, free_bytes, ..Default::default() }
 }
 

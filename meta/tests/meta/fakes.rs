@@ -22,7 +22,7 @@ use quarry_wire::{
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::{task::JoinSet, time::sleep};
 
-const REGION_BYTES: u64 = 16 << 20;
+pub(crate) const REGION_BYTES: u64 = 16 << 20;
 
 /// A data node with one region.
 pub(crate) struct DataNode {
@@ -30,6 +30,7 @@ pub(crate) struct DataNode {
     key: SecretKey,
     certificate: Signed<Certificate>,
     pub(crate) incarnation: Incarnation,
+    region_bytes: u64,
     /// The advertised server address.
     address: String,
     /// The advertised failure domain.
@@ -59,10 +60,16 @@ impl DataNode {
 
     /// Like [`DataNode::join`], with the given server address.
     pub(crate) async fn join_at(cluster: &Cluster, id: u64, address: String) -> Self {
+        Self::join_sized(cluster, id, address, REGION_BYTES).await
+    }
+
+    /// Like [`DataNode::join_at`], with a region of this size.
+    pub(crate) async fn join_sized(cluster: &Cluster, id: u64, address: String, region_bytes: u64) -> Self {
         let id = NodeId(id);
         let (key, certificate) = identity(id, Role::DataNode);
         let (incarnation, heartbeats, zone) = (Incarnation::default(), JoinSet::new(), String::new());
-        let mut node = Self { id, key, certificate, incarnation, address, zone, journal: None, heartbeats };
+        let mut node =
+            Self { id, key, certificate, incarnation, region_bytes, address, zone, journal: None, heartbeats };
         node.register(cluster, unique_number().into()).await;
         node.record(cluster).await.unwrap();
         node.start_heartbeats(cluster);
@@ -81,7 +88,7 @@ impl DataNode {
         v1::RegisterRegionRequest {
             certificate: self.certificate.encode().into(),
             region: Some(self.region().into()),
-            length: REGION_BYTES,
+            length: self.region_bytes,
             boot: boot.to_le_bytes().to_vec().into(),
             address: self.address.clone(),
             host: format!("host-{}", self.id.0),
@@ -102,7 +109,7 @@ impl DataNode {
             region: self.region(),
             incarnation: self.incarnation,
             epoch: RegionEpoch(1),
-            length: REGION_BYTES,
+            length: self.region_bytes,
             base: 0,
             read_key: 7,
             provider: "tcp".to_owned(),

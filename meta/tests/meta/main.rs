@@ -12,6 +12,8 @@ mod lending;
 mod members;
 mod moves;
 mod nodes;
+mod objects;
+mod origin;
 mod pins;
 mod recovery;
 mod stale_requests;

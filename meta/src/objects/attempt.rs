@@ -1,0 +1,295 @@
+//! One attempt to bring the origin in line with a manifest or a tombstone.
+//!
+//! Looks and changes alternate, and [`ObjectRecord::judge`] decides after each look. A commit or a delete is sent once,
+//! after its request lease is replicated. A delete of the object does not interrupt it, so that an answered request
+//! always returns its lease.
+
+use super::{
+    failure::{Cause, Failure, backoff},
+    origins::{CALL_TIMEOUT, Origins},
+    queue::{Outcome, Start},
+    staging::{Receipts, Staging, receipt},
+};
+use crate::{
+    holders::CallError,
+    hosted::PROPOSAL_TIMEOUT,
+    metrics,
+    shard::{HostedShard, objects::Progress},
+};
+use quarry_meta_state::shard::objects::{
+    Detail, NextStep, ObjectCommand, ObjectId, ObjectOutcome, ObjectRecord, ObjectRefusal, OriginRequest, OriginRules,
+    Seen, SeenObject, UploadEnd,
+};
+use quarry_proto::{
+    refusal::Refusal,
+    v1::{self, change_reply, origin_failure::Kind},
+};
+use quarry_wire::{ids::NodeId, object::UploadState};
+use std::sync::Arc;
+use tokio::time::Instant;
+
+/// A changed error text is logged after this many retries. Texts with a request ID change every time.
+const RETRIES_PER_DETAIL: u32 = 4;
+
+/// An attempt for one object.
+pub(super) struct Attempt<'a> {
+    pub(super) shard: &'a HostedShard,
+    pub(super) origins: &'a Origins,
+    pub(super) rules: OriginRules,
+    /// The namespace's limit per node.
+    pub(super) upload_parts: u32,
+    pub(super) id: &'a ObjectId,
+}
+
+/// Why an attempt ended early.
+enum Stop {
+    /// The record has changed, or a proposal failed.
+    Outdated,
+    Failed(Failure),
+}
+
+impl From<Failure> for Stop {
+    fn from(failure: Failure) -> Self {
+        Self::Failed(failure)
+    }
+}
+
+/// What precedes the next look.
+enum Phase {
+    Started,
+    Staged {
+        target: v1::UploadTarget,
+        receipts: Vec<String>,
+    },
+    /// The upload has ended. It failed in this way unless the look finds the object.
+    Tried(Failure),
+    /// A delete was sent. It failed in this way if the look still finds the object.
+    Deleted(Failure),
+}
+
+struct Look {
+    /// The record as it was before the look.
+    record: Arc<ObjectRecord>,
+    node: NodeId,
+    seen: Seen,
+}
+
+impl Attempt<'_> {
+    pub(super) async fn run(&self, start: &Start) -> Outcome {
+        let outcome = match self.reconcile().await {
+            Ok(()) => Ok(Outcome::Done),
+            Err(Stop::Failed(failure)) => self.postpone(failure, start).await,
+            Err(stop) => Err(stop),
+        };
+        outcome.unwrap_or_else(|_| Outcome::Dropped { hold: backoff(start.retries) })
+    }
+
+    async fn reconcile(&self) -> Result<(), Stop> {
+        let progress = self.shard.objects.progress(self.id);
+        let (mut phase, mut may_restart) = (Phase::Started, true);
+        loop {
+            let look = self.look().await?;
+            phase = match (look.record.judge(&look.seen, &self.rules), phase) {
+                (NextStep::Propose(command), _) => return self.conclude(command).await,
+                (NextStep::Upload, Phase::Started) => self.stage(&look, true, &progress).await?,
+                (NextStep::Upload, Phase::Staged { target, receipts }) => self.commit(&look, target, receipts).await?,
+                (NextStep::Upload, Phase::Tried(failure)) if may_restart && lacks_parts(&failure) => {
+                    may_restart = false;
+                    self.stage(&look, false, &progress).await?
+                }
+                (NextStep::Upload, Phase::Tried(failure)) | (_, Phase::Deleted(failure)) => return Err(failure.into()),
+                (NextStep::Delete(request), _) => self.delete(look, request).await?,
+            };
+        }
+    }
+
+    async fn look(&self) -> Result<Look, Stop> {
+        let record = self.record()?;
+        if record.needs_abort() {
+            self.origins.abort(target(&record)).await?;
+        }
+        let sent_at = self.shard.hosted.log_now().map_err(|_| Stop::Outdated)?;
+        let (node, reply) = self.origins.look(self.id, false, Instant::now() + CALL_TIMEOUT).await?;
+        let object = reply.object.map(|object| SeenObject {
+            etag: object.etag,
+            version_id: reply.version_id,
+            length: object.length,
+            uploaded_as: object.version.and_then(|version| Some((version.try_into().ok()?, object.checksum))),
+        });
+        Ok(Look { record, node, seen: Seen { sent_at, origin_ms: reply.origin_ms, object } })
+    }
+
+    /// Stages all parts, under the record's upload ID if `resume` is set and the origin still knows it.
+    async fn stage(&self, look: &Look, resume: bool, progress: &Progress<'_>) -> Result<Phase, Stop> {
+        let (&Self { shard, origins, id, upload_parts, .. }, record) = (self, &look.record);
+        let layout = record.manifest.as_ref().ok_or(Stop::Outdated)?.layout();
+        let staging = Staging { shard, origins, id, layout, upload_parts };
+        let mut target = target(record);
+        let resumed = match resume && !target.upload_id.is_empty() {
+            true => origins.begin(look.node, target.clone()).await.map(|reply| Some(reply.staged)),
+            false => Ok(None),
+        };
+        let resumed = resumed.or_else(|failure| if lacks_parts(&failure) { Ok(None) } else { Err(failure) })?;
+        let is_new = resumed.is_none();
+        let staged = resumed.into_iter().flatten().filter(|part| part.number < layout.parts());
+        let receipts: Receipts = staged.filter_map(|part| Some((part.number, receipt(part).ok()?))).collect();
+        staging.check_pages(&receipts).await?;
+        if is_new {
+            // The shard keeps one upload ID, so no later delete could abort the replaced one.
+            if !target.upload_id.is_empty() {
+                origins.abort(target.clone()).await?;
+                target.upload_id.clear();
+            }
+            target.upload_id = origins.begin(look.node, target.clone()).await?.upload_id;
+        }
+        if is_new || record.state() != Some(UploadState::Uploading) {
+            self.record_begin(&target, is_new).await?;
+        }
+        match staging.run(&target, receipts, progress).await {
+            Ok(Some(receipts)) => Ok(Phase::Staged { target, receipts }),
+            Ok(None) => Err(Stop::Outdated),
+            // S3 also reports this after a late commit has landed, so a look comes first.
+            Err(failure) if lacks_parts(&failure) => Ok(Phase::Tried(failure)),
+            Err(failure) => Err(failure.into()),
+        }
+    }
+
+    async fn record_begin(&self, target: &v1::UploadTarget, is_new: bool) -> Result<(), Stop> {
+        let command = ObjectCommand::BeginUpload { object: self.id.clone(), upload_id: target.upload_id.clone() };
+        let result = self.shard.propose_object(command, Instant::now() + PROPOSAL_TIMEOUT).await;
+        let Err(refusal) = result.map_err(|_| Stop::Outdated)?.outcome else { return Ok(()) };
+        if is_new && let Err(Failure { why, .. }) = self.origins.abort(target.clone()).await {
+            tracing::debug!(shard = self.shard.id.0, why, "unused upload not aborted");
+        }
+        Err(refused(&refusal))
+    }
+
+    async fn commit(&self, look: &Look, target: v1::UploadTarget, receipts: Vec<String>) -> Result<Phase, Stop> {
+        let request = OriginRequest::Commit { upload_id: target.upload_id.clone() };
+        let not_after_ms = self.rules.not_after_ms(look.seen.origin_ms);
+        let message = v1::CommitUploadRequest { target: Some(target), receipts, not_after_ms };
+        let send =
+            |deadline| {
+                self.origins
+                    .call(look.node, message, deadline, |mut client, it| async move { client.commit_upload(it).await })
+            };
+        let failure = self.under_lease(look.node, request, not_after_ms, send).await?;
+        Ok(Phase::Tried(failure.unwrap_or_else(|| without_effect("the origin does not have the committed object"))))
+    }
+
+    async fn delete(&self, look: Look, request: OriginRequest) -> Result<Phase, Stop> {
+        let SeenObject { etag, version_id, .. } = look.seen.object.ok_or(Stop::Outdated)?;
+        let (node, not_after_ms) = (look.node, self.rules.not_after_ms(look.seen.origin_ms));
+        let (namespace, key) = (self.id.namespace.0, self.id.key.to_string().into());
+        let message = v1::DeleteOriginRequest { namespace, key, etag, version_id, not_after_ms };
+        let send = |deadline| {
+            self.origins.call(node, message, deadline, |mut client, it| async move { client.delete_origin(it).await })
+        };
+        let failure = self.under_lease(node, request, not_after_ms, send).await?;
+        Ok(Phase::Deleted(failure.unwrap_or_else(|| without_effect("the origin still has the deleted object"))))
+    }
+
+    /// Sends one commit or delete under a lease, and returns the lease if the request cannot take effect later.
+    async fn under_lease<F: Future<Output = Result<v1::ChangeReply, CallError>>>(
+        &self,
+        node: NodeId,
+        request: OriginRequest,
+        not_after_ms: u64,
+        send: impl FnOnce(Instant) -> F,
+    ) -> Result<Option<Failure>, Stop> {
+        let take = ObjectCommand::TakeLease { object: self.id.clone(), request, not_after_ms };
+        let ObjectOutcome::Leased(lease) = self.propose(take).await? else { return Err(Stop::Outdated) };
+        // An origin can take long to assemble many parts, and an unanswered commit delays a later delete.
+        let result = send(Instant::now() + 2 * CALL_TIMEOUT).await;
+        if is_answered(&result) {
+            self.propose(ObjectCommand::ReturnLease { object: self.id.clone(), lease }).await?;
+        }
+        Ok(result.map_or_else(|error| Some(Failure::unreachable(node, &error)), |reply| reply.failure.map(Into::into)))
+    }
+
+    async fn conclude(&self, command: ObjectCommand) -> Result<(), Stop> {
+        let outcome = match &command {
+            ObjectCommand::EndUpload { end: UploadEnd::Uploaded { .. }, .. } => Some("uploaded"),
+            ObjectCommand::EndUpload { end: UploadEnd::Conflict(_), .. } => Some("conflict"),
+            _ => None,
+        };
+        self.propose(command).await?;
+        if let Some(outcome) = outcome {
+            metrics::objects::attempted(self.shard.id, outcome, 1);
+        }
+        Ok(())
+    }
+
+    /// Delays the next attempt. A failure that the record already shows gets no log entry.
+    async fn postpone(&self, failure: Failure, start: &Start) -> Result<Outcome, Stop> {
+        let (record, cause, detail) = (self.record()?, failure.cause, Detail::new(&failure.why));
+        tracing::debug!(shard = self.shard.id.0, version = %self.id.version, why = failure.why, "attempt failed");
+        let (object, after) = (self.id.clone(), cause.delay(record.failures.saturating_add(start.retries)));
+        let has_old_detail = record.detail != detail && start.retries >= RETRIES_PER_DETAIL;
+        let (state, command) = if record.is_abandoned() {
+            (record.state(), ObjectCommand::Defer { object, revision: None, after, detail })
+        } else if cause.is_lasting() {
+            metrics::objects::attempted(self.shard.id, "failed", 1);
+            (Some(UploadState::Failed), ObjectCommand::EndUpload { object, end: UploadEnd::Failed { after, detail } })
+        } else {
+            metrics::objects::attempted(self.shard.id, "retried", 1);
+            (Some(UploadState::Pending), ObjectCommand::EndUpload { object, end: UploadEnd::Pending { after, detail } })
+        };
+        if start.may_hold && record.failures > 0 && record.state() == state && !has_old_detail {
+            return Ok(Outcome::Failed { failure, hold: Some(after) });
+        }
+        self.propose(command).await?;
+        Ok(Outcome::Failed { failure, hold: None })
+    }
+
+    fn record(&self) -> Result<Arc<ObjectRecord>, Stop> {
+        let record = self.shard.hosted.read(|state| state.object_version(self.id).cloned());
+        record.filter(|record| record.due_at.is_some()).ok_or(Stop::Outdated)
+    }
+
+    async fn propose(&self, command: ObjectCommand) -> Result<ObjectOutcome, Stop> {
+        let result = self.shard.propose_object(command, Instant::now() + PROPOSAL_TIMEOUT).await;
+        result.map_err(|_| Stop::Outdated)?.outcome.map_err(|refusal| refused(&refusal))
+    }
+}
+
+fn refused(refusal: &ObjectRefusal) -> Stop {
+    match refusal {
+        ObjectRefusal::Outdated { .. } | ObjectRefusal::Ended => Stop::Outdated,
+        _ => Failure::new(Cause::Origin(Kind::Refused), refusal.to_string()).into(),
+    }
+}
+
+fn lacks_parts(failure: &Failure) -> bool {
+    failure.cause == Cause::Origin(Kind::PartsMissing)
+}
+
+fn without_effect(why: &str) -> Failure {
+    Failure::new(Cause::Origin(Kind::Changed), why)
+}
+
+/// Whether a commit or a delete has taken effect or never will.
+fn is_answered(result: &Result<v1::ChangeReply, CallError>) -> bool {
+    match result {
+        Ok(reply) => reply.outcome() != change_reply::Outcome::Unanswered,
+        Err(CallError::NoAddress) => true,
+        Err(CallError::Refused(refusal)) => {
+            matches!(refusal, Refusal::NotReady(_) | Refusal::TooManyRequests(_) | Refusal::Forbidden(_))
+        }
+        Err(CallError::Failed(_) | CallError::TimedOut) => false,
+    }
+}
+
+/// Describes an upload. For a tombstone, only the fields that an abort needs are set.
+fn target(record: &ObjectRecord) -> v1::UploadTarget {
+    let manifest = record.manifest.as_ref();
+    v1::UploadTarget {
+        namespace: record.id.namespace.0,
+        key: record.id.key.to_string().into(),
+        version: Some(record.id.version.into()),
+        length: manifest.map_or(0, |it| it.length),
+        checksum: manifest.map_or(0, |it| it.checksum),
+        content_type: manifest.map(|it| it.content_type.clone()).unwrap_or_default(),
+        upload_id: record.upload_id.clone(),
+    }
+}

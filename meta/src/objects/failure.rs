@@ -1,0 +1,73 @@
+//! Why an attempt failed, and what follows from it.
+
+use crate::holders::CallError;
+use quarry_proto::v1::{self, origin_failure::Kind};
+use quarry_wire::ids::NodeId;
+use std::time::Duration;
+
+pub(super) const RETRY_MIN: Duration = Duration::from_millis(250);
+const RETRY_MAX: Duration = Duration::from_secs(16);
+/// The delay after a failure that needs an operator.
+const RETRY_SLOW: Duration = Duration::from_secs(60);
+
+/// A failed step of an upload, a delete or a look.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Failure {
+    pub(crate) cause: Cause,
+    /// Free of secrets.
+    pub(crate) why: String,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Cause {
+    /// A data node relayed this failure.
+    Origin(Kind),
+    /// No data node took the call.
+    Unreachable,
+    /// The holders of a page are away.
+    PageWaiting,
+    /// No journal holds a page.
+    PageLost,
+}
+
+impl Failure {
+    pub(super) fn new(cause: Cause, why: impl Into<String>) -> Self {
+        Self { cause, why: why.into() }
+    }
+
+    pub(super) fn unreachable(node: NodeId, error: &CallError) -> Self {
+        Self::new(Cause::Unreachable, format!("the call to {node} failed: {error}"))
+    }
+
+    /// Fails if a reply has a failure.
+    pub(super) fn check(failure: Option<v1::OriginFailure>) -> Result<(), Self> {
+        failure.map_or(Ok(()), |failure| Err(failure.into()))
+    }
+}
+
+impl From<v1::OriginFailure> for Failure {
+    fn from(failure: v1::OriginFailure) -> Self {
+        Self::new(Cause::Origin(failure.kind()), failure.why)
+    }
+}
+
+impl Cause {
+    /// Whether a retry is unlikely to help before an operator acts. An upload is then `failed` instead of `pending`.
+    pub(super) const fn is_lasting(self) -> bool {
+        matches!(self, Self::Origin(Kind::Denied | Kind::NoContainer | Kind::Refused) | Self::PageLost)
+    }
+
+    /// Whether the other objects of the namespace would probably fail in the same way.
+    pub(super) const fn is_outage(self) -> bool {
+        matches!(self, Self::Origin(Kind::Unavailable | Kind::Denied | Kind::NoContainer) | Self::Unreachable)
+    }
+
+    /// The delay until the next attempt, after `failures` earlier ones.
+    pub(super) fn delay(self, failures: u32) -> Duration {
+        if self.is_lasting() { RETRY_SLOW } else { backoff(failures) }
+    }
+}
+
+pub(super) fn backoff(failures: u32) -> Duration {
+    RETRY_MIN.saturating_mul(2_u32.saturating_pow(failures)).min(RETRY_MAX)
+}

@@ -1,0 +1,227 @@
+//! Uploads objects, deletes them from their origin, and evicts their pages.
+//!
+//! Each shard has one [`Uploader`], active only on its leader. The shard lists the objects that are due, so a new
+//! leader simply continues.
+//!
+//! | module | responsibility |
+//! | --- | --- |
+//! | `queue` | which due objects get an attempt |
+//! | `attempt` | the steps for one object |
+//! | `staging` | distributing its parts over the holders |
+//! | `origins` | calls to the data nodes |
+//! | `failure` | causes and delays |
+//! | `eviction` | freeing the pages of uploaded objects |
+//! | `alarms` | warnings |
+
+mod alarms;
+mod attempt;
+mod eviction;
+mod failure;
+mod origins;
+mod queue;
+mod staging;
+
+pub(crate) use eviction::{evict_for_quota, run_journal_evictor};
+pub(crate) use failure::{Cause, Failure};
+pub(crate) use origins::Origins;
+
+use crate::{config::ObjectsConfig, groups::Groups, hosted::PROPOSAL_TIMEOUT, shard::HostedShard, upgrade::Upgrader};
+use alarms::Alarms;
+use attempt::Attempt;
+use eviction::LostPages;
+use quarry_meta_state::{
+    Directory, Shard,
+    shard::objects::{ObjectId, ObjectRecord, OriginRules},
+};
+use quarry_raft::Term;
+use quarry_wire::{ids::NamespaceId, units::LogTime};
+use queue::{Outcome, Queue, Start};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    panic::resume_unwind,
+    sync::Arc,
+    time::Duration,
+};
+use tokio::{
+    task::{JoinError, JoinSet},
+    time::{Instant, sleep, sleep_until},
+};
+
+/// Interval of the check for a new leadership.
+const FOLLOWER_POLL: Duration = Duration::from_secs(1);
+/// Interval of a leader's check for alarms, lost pages and delays that have ended. New work wakes it at once.
+const POLL: Duration = Duration::from_millis(250);
+/// The attempts of all shards, which the queues with work share evenly, within the two bounds below.
+const ATTEMPTS: usize = 1024;
+const ATTEMPTS_PER_QUEUE_MIN: usize = 4;
+const ATTEMPTS_PER_QUEUE_MAX: usize = 64;
+
+/// Runs the uploads and deletes of one shard.
+pub(crate) struct Uploader {
+    pub(crate) config: ObjectsConfig,
+    pub(crate) groups: Arc<Groups>,
+    pub(crate) origins: Arc<Origins>,
+    pub(crate) upgrader: Arc<Upgrader>,
+    pub(crate) index: usize,
+}
+
+/// Each namespace has a queue of either kind, so that long uploads delay no delete.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum Work {
+    Uploads,
+    Looks,
+}
+
+type QueueId = (NamespaceId, Work);
+type Finished = (QueueId, Start, Outcome);
+
+/// The attempts of one term. Dropping it cancels them.
+#[derive(Default)]
+struct Attempts {
+    queues: BTreeMap<QueueId, Queue>,
+    running: BTreeSet<ObjectId>,
+    tasks: JoinSet<Finished>,
+}
+
+impl Uploader {
+    fn shard(&self) -> &HostedShard {
+        &self.groups.shards[self.index]
+    }
+
+    /// Runs until dropped.
+    pub(crate) async fn run(self) {
+        let shard = self.shard();
+        loop {
+            let alarms = Alarms::new(Instant::now(), shard.id, &self.config, &shard.hosted.read(Shard::object_totals));
+            tokio::select! {
+                () = sleep(FOLLOWER_POLL) => {}
+                () = shard.objects.wake.notified() => {}
+            }
+            if let Ok(term) = shard.hosted.leads()
+                && self.groups.directory.read(Directory::is_objects_enabled)
+            {
+                self.lead(term, alarms).await;
+            }
+        }
+    }
+
+    /// Runs until `term` ends.
+    async fn lead(&self, term: Term, mut alarms: Alarms) {
+        let shard = self.shard();
+        let (mut attempts, mut lost, mut poll_at) = (Attempts::default(), LostPages::default(), Instant::now());
+        while let Ok(log_now) = shard.hosted.log_now()
+            && shard.hosted.leads().is_ok_and(|current| current == term)
+        {
+            if poll_at <= Instant::now() {
+                alarms.observe(Instant::now(), log_now, &shard.hosted.read(Shard::object_totals));
+                self.enable_namespaces().await;
+                lost.evict(shard).await;
+                shard.hosted.read(|state| attempts.update_queues(state));
+                poll_at = Instant::now() + POLL;
+            }
+            self.start(&mut attempts, log_now);
+            tokio::select! {
+                Some(finished) = attempts.tasks.join_next() => attempts.finish(shard, finished),
+                () = shard.objects.wake.notified() => {}
+                () = sleep_until(poll_at) => {}
+            }
+            while let Some(finished) = attempts.tasks.try_join_next() {
+                attempts.finish(shard, finished);
+            }
+        }
+    }
+
+    /// Tells the shard about the directory's new namespaces of objects.
+    async fn enable_namespaces(&self) {
+        let shard = self.shard();
+        let mut new: Vec<NamespaceId> =
+            self.groups.directory.read(|directory| directory.object_policies().map(|(id, _)| id).collect());
+        shard.hosted.read(|state| new.retain(|id| state.namespace(*id).is_some() && !state.holds_objects(*id)));
+        for namespace in new {
+            if let Err(refusal) =
+                self.upgrader.ensure_objects(shard, namespace, Instant::now() + PROPOSAL_TIMEOUT).await
+            {
+                tracing::debug!(shard = shard.id.0, %namespace, %refusal, "objects not enabled");
+                return;
+            }
+        }
+    }
+
+    /// Starts the attempts that the queues select.
+    fn start(&self, Attempts { queues, running, tasks }: &mut Attempts, log_now: LogTime) {
+        let shard = self.shard();
+        for id in shard.objects.take_requested() {
+            if let Some(work) = shard.hosted.read(|state| Work::of(state.object_version(&id)?)) {
+                queues.entry((id.namespace, work)).or_default().request(id);
+            }
+        }
+        let share = ATTEMPTS / self.groups.shards.len() / queues.len().max(1);
+        let (now, limit) = (Instant::now(), share.clamp(ATTEMPTS_PER_QUEUE_MIN, ATTEMPTS_PER_QUEUE_MAX));
+        for (&queue_id @ (namespace, work), queue) in queues {
+            // The local directory replica may lag behind the shard.
+            let Some((rules, upload_parts)) = self.settings(namespace) else { continue };
+            let starts = shard.hosted.read(|state| {
+                let due = work.listed(state, namespace).take_while(|it| it.due_at.is_some_and(|at| at <= log_now));
+                queue.select(now, due.map(|record| &record.id), |id| running.contains(id), limit)
+            });
+            for start in starts {
+                running.insert(start.id.clone());
+                let (groups, origins, index) = (Arc::clone(&self.groups), Arc::clone(&self.origins), self.index);
+                tasks.spawn(async move {
+                    let shard = &groups.shards[index];
+                    let attempt = Attempt { shard, origins: &origins, rules, upload_parts, id: &start.id };
+                    let outcome = attempt.run(&start).await;
+                    (queue_id, start, outcome)
+                });
+            }
+        }
+    }
+
+    /// The rules of a namespace's origin, and its limit of parts per node.
+    fn settings(&self, namespace: NamespaceId) -> Option<(OriginRules, u32)> {
+        let ObjectsConfig { request_ttl, clock_margin, .. } = self.config;
+        self.groups.directory.read(|directory| {
+            let policy = directory.object_policy(namespace)?;
+            Some((OriginRules { kind: policy.origin.as_ref()?.kind(), request_ttl, clock_margin }, policy.upload_parts))
+        })
+    }
+}
+
+impl Attempts {
+    /// Keeps exactly the queues that have work.
+    fn update_queues(&mut self, state: &Shard) {
+        let has_work = |&(namespace, work): &QueueId| work.listed(state, namespace).next().is_some();
+        self.queues.retain(|id, queue| !queue.is_idle() || has_work(id));
+        let all =
+            state.object_namespaces().flat_map(|namespace| [(namespace, Work::Uploads), (namespace, Work::Looks)]);
+        for id in all.filter(has_work) {
+            self.queues.entry(id).or_default();
+        }
+    }
+
+    fn finish(&mut self, shard: &HostedShard, finished: Result<Finished, JoinError>) {
+        let (id @ (namespace, work), start, outcome) = match finished.map_err(JoinError::try_into_panic) {
+            Ok(finished) => finished,
+            Err(Ok(panic)) => resume_unwind(panic),
+            // The runtime is shutting down.
+            Err(Err(_)) => return,
+        };
+        self.running.remove(&start.id);
+        let queue = self.queues.get_mut(&id).expect("a queue with a running attempt is kept");
+        if let Some(Failure { why, .. }) = queue.finish(Instant::now(), start, outcome) {
+            tracing::warn!(shard = shard.id.0, %namespace, ?work, why, "origin request failed: retrying with backoff");
+        }
+    }
+}
+
+impl Work {
+    fn of(record: &ObjectRecord) -> Option<Self> {
+        record.due_at.map(|_| if record.wants_upload() { Self::Uploads } else { Self::Looks })
+    }
+
+    fn listed(self, state: &Shard, namespace: NamespaceId) -> impl Iterator<Item = &Arc<ObjectRecord>> {
+        let uploads = (self == Self::Uploads).then(|| state.due_uploads(namespace));
+        let looks = (self == Self::Looks).then(|| state.due_looks(namespace));
+        uploads.into_iter().flatten().chain(looks.into_iter().flatten())
+    }
+}

@@ -1,0 +1,171 @@
+//! Calls to the data nodes' `Origins` service. A meta node has no credentials and never contacts an origin itself.
+
+use super::failure::{Cause, Failure};
+use crate::{
+    config::MetaConfig,
+    groups::Groups,
+    holders::{CallError, Holders},
+    liveness::NodeLiveness,
+};
+use futures::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
+use parking_lot::Mutex;
+use quarry_meta_state::shard::objects::ObjectId;
+use quarry_proto::{
+    protocol::Announce,
+    v1::{self, origin_failure::Kind, origins_client::OriginsClient},
+};
+use quarry_wire::ids::{NamespaceId, NodeId};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
+use tokio::{
+    sync::Semaphore,
+    time::{Instant, timeout},
+};
+use tonic::{Request, Response, Status, service::interceptor::InterceptedService, transport::Channel};
+
+/// Timeout of the leader's own calls. A part may take longer: its holder then asks for the call to be repeated.
+pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// A node may have stopped, so a second one gets the same call after a third of its time, within these bounds.
+const HEDGE_MIN: Duration = Duration::from_millis(100);
+const HEDGE_MAX: Duration = Duration::from_secs(2);
+/// A data node runs no more parts of one namespace at once.
+const PARTS_PER_NODE_MAX: u32 = 32;
+
+type Client = OriginsClient<InterceptedService<Channel, Announce>>;
+
+/// The data nodes as gateways to the origins.
+pub(crate) struct Origins {
+    groups: Arc<Groups>,
+    liveness: Arc<NodeLiveness>,
+    /// Separate connections, so that calls to a hanging origin cannot use up the streams that loads need.
+    holders: Holders,
+    turn: AtomicUsize,
+    part_slots: Mutex<BTreeMap<(NamespaceId, NodeId), Weak<Semaphore>>>,
+}
+
+impl Origins {
+    pub(crate) fn new(config: Arc<MetaConfig>, groups: Arc<Groups>, liveness: Arc<NodeLiveness>) -> Self {
+        let holders = Holders::new(config, Arc::clone(&groups));
+        Self { groups, liveness, holders, turn: AtomicUsize::new(0), part_slots: Mutex::default() }
+    }
+
+    /// What the origin stores under the object's key, and the node that looked.
+    pub(crate) async fn look(
+        &self,
+        id: &ObjectId,
+        writable: bool,
+        deadline: Instant,
+    ) -> Result<(NodeId, v1::LookReply), Failure> {
+        let message = &v1::LookRequest { namespace: id.namespace.0, key: id.key.to_string().into(), writable };
+        let look = |node| async move {
+            let call = self
+                .call(node, message.clone(), deadline, |mut client, request| async move { client.look(request).await });
+            let mut reply = call.await.map_err(|error| Failure::unreachable(node, &error))?;
+            Failure::check(reply.failure.take()).map(|()| reply)
+        };
+        self.on_any_node(deadline, look).await
+    }
+
+    pub(super) async fn abort(&self, target: v1::UploadTarget) -> Result<(), Failure> {
+        let (message, deadline) = (&v1::AbortUploadRequest { target: Some(target) }, Instant::now() + CALL_TIMEOUT);
+        let abort = |node| async move {
+            let call = self.call(node, message.clone(), deadline, |mut client, request| async move {
+                client.abort_upload(request).await
+            });
+            Failure::check(call.await.map_err(|error| Failure::unreachable(node, &error))?.failure)
+        };
+        self.on_any_node(deadline, abort).await.map(drop)
+    }
+
+    /// Starts an upload, or lists its staged parts if `target` has an upload ID.
+    pub(super) async fn begin(&self, node: NodeId, target: v1::UploadTarget) -> Result<v1::BeginUploadReply, Failure> {
+        let (message, deadline) = (v1::BeginUploadRequest { target: Some(target) }, Instant::now() + CALL_TIMEOUT);
+        let call =
+            self.call(node, message, deadline, |mut client, request| async move { client.begin_upload(request).await });
+        let mut reply = call.await.map_err(|error| Failure::unreachable(node, &error))?;
+        Failure::check(reply.failure.take()).map(|()| reply)
+    }
+
+    /// Sends `message` to `node`, once.
+    pub(super) async fn call<M, R, F: Future<Output = Result<Response<R>, Status>>>(
+        &self,
+        node: NodeId,
+        message: M,
+        deadline: Instant,
+        send: impl FnOnce(Client, Request<M>) -> F,
+    ) -> Result<R, CallError> {
+        let send = |channel, request| send(OriginsClient::with_interceptor(channel, Announce), request);
+        self.holders.call(node, message, deadline, send).await
+    }
+
+    /// Makes an idempotent call on one live node after another, until one succeeds or the origin is to blame.
+    async fn on_any_node<R, F: Future<Output = Result<R, Failure>>>(
+        &self,
+        deadline: Instant,
+        call: impl Fn(NodeId) -> F,
+    ) -> Result<(NodeId, R), Failure> {
+        let mut nodes = self.live_nodes();
+        let first = self.turn.fetch_add(1, Ordering::Relaxed) % nodes.len().max(1);
+        nodes.rotate_left(first);
+        let (mut nodes, mut calls) = (nodes.into_iter(), FuturesUnordered::new());
+        let hedge_after = (deadline.saturating_duration_since(Instant::now()) / 3).clamp(HEDGE_MIN, HEDGE_MAX);
+        let mut failure = Failure::new(Cause::Unreachable, "no data node is available to contact the origin");
+        loop {
+            if calls.len() < 2
+                && Instant::now() < deadline
+                && let Some(node) = nodes.next()
+            {
+                calls.push(call(node).map(move |result| (node, result)));
+            }
+            let Ok(finished) = timeout(hedge_after, calls.next()).await else { continue };
+            let is_first = failure.cause == Cause::Unreachable;
+            match finished {
+                None => return Err(failure),
+                Some((node, Ok(reply))) => return Ok((node, reply)),
+                Some((_, Err(next))) if next.cause == Cause::Origin(Kind::Unavailable) => return Err(next),
+                // A refusal may come from one node's own credentials, so it needs a second opinion.
+                Some((_, Err(next))) if is_first => failure = next,
+                Some((_, Err(next))) if next.cause == Cause::Unreachable => {}
+                Some((_, Err(_))) => return Err(failure),
+            }
+        }
+    }
+
+    /// The data nodes that are up, certified and not silent.
+    pub(super) fn live_nodes(&self) -> Vec<NodeId> {
+        let up: BTreeSet<NodeId> = self
+            .groups
+            .directory
+            .read(|directory| directory.regions().filter(|it| it.state.up).map(|it| it.state.region.node).collect());
+        up.difference(&self.silent_nodes()).copied().collect()
+    }
+
+    pub(super) fn silent_nodes(&self) -> BTreeSet<NodeId> {
+        self.liveness.unusable_nodes(&self.groups.directory, &[])
+    }
+
+    /// The first of `nodes` with the fewest running and waiting parts of `namespace`, and the slots for those parts. A
+    /// part counts for as long as it keeps the result.
+    pub(super) fn least_busy(
+        &self,
+        namespace: NamespaceId,
+        nodes: impl Iterator<Item = NodeId>,
+        upload_parts: u32,
+    ) -> Option<(NodeId, Arc<Semaphore>)> {
+        let mut all = self.part_slots.lock();
+        let node = nodes.min_by_key(|node| all.get(&(namespace, *node)).map_or(0, Weak::strong_count))?;
+        if let Some(slots) = all.get(&(namespace, node)).and_then(Weak::upgrade) {
+            return Some((node, slots));
+        }
+        all.retain(|_, slots| slots.strong_count() > 0);
+        let slots = Arc::new(Semaphore::new(upload_parts.clamp(1, PARTS_PER_NODE_MAX) as usize));
+        all.insert((namespace, node), Arc::downgrade(&slots));
+        Some((node, slots))
+    }
+}

@@ -1,0 +1,253 @@
+//! Has the holders stage the parts of one upload, all holders at once.
+//!
+//! Staging has no time limit. Each call has one, and a holder fails a part that makes no progress.
+
+use super::{
+    failure::{Cause, Failure, RETRY_MIN, backoff},
+    origins::{CALL_TIMEOUT, Origins},
+};
+use crate::{
+    holders::CallError,
+    shard::{HostedShard, objects::Progress},
+};
+use futures::{StreamExt as _, stream::FuturesUnordered};
+use quarry_meta_state::{
+    Shard,
+    shard::{
+        durable::{Availability, Located},
+        objects::ObjectId,
+    },
+};
+use quarry_proto::{
+    refusal::Refusal,
+    v1::{self, origin_failure::Kind, stage_part_reply::Outcome, stage_part_request::Source},
+};
+use quarry_wire::{
+    ids::NodeId,
+    object::{Layout, UploadState},
+    page::Page,
+};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+use tokio::{
+    task::yield_now,
+    time::{Instant, sleep, timeout},
+};
+
+/// This many parts per data node keep all holders busy.
+const PARTS_PER_NODE: usize = 10;
+const PARTS_IN_FLIGHT_MAX: usize = 256;
+/// Tries per part, over all its holders. A single server error must not interrupt the other parts.
+const PART_TRIES: u32 = 4;
+/// Interval of the checks for a delete and for silent holders.
+const POLL: Duration = Duration::from_millis(250);
+const RETRY_AFTER_MIN: Duration = Duration::from_millis(5);
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(10);
+/// A commit with the most parts and the longest receipts must fit in a message.
+const RECEIPT_BYTES_MAX: usize = 200;
+
+/// The receipts of the staged parts, by number.
+pub(super) type Receipts = BTreeMap<u32, String>;
+
+/// One object's parts.
+pub(super) struct Staging<'a> {
+    pub(super) shard: &'a HostedShard,
+    pub(super) origins: &'a Origins,
+    pub(super) id: &'a ObjectId,
+    pub(super) layout: Layout,
+    /// The namespace's limit per node.
+    pub(super) upload_parts: u32,
+}
+
+impl Staging<'_> {
+    /// Checks that every part without a receipt can be read.
+    pub(super) async fn check_pages(&self, receipts: &Receipts) -> Result<(), Failure> {
+        let (silent, mut result) = (self.origins.silent_nodes(), Ok(()));
+        for number in (0..self.layout.parts()).filter(|number| !receipts.contains_key(number)) {
+            match self.sources(number, &silent) {
+                Err(failure) if failure.cause == Cause::PageLost => return Err(failure),
+                Err(failure) if result.is_ok() => result = Err(failure),
+                Ok(_) | Err(_) => {}
+            }
+            yield_now().await;
+        }
+        result
+    }
+
+    /// Stages the parts without a receipt and returns all receipts. Returns `None` once the object stops uploading.
+    pub(super) async fn run(
+        &self,
+        target: &v1::UploadTarget,
+        mut receipts: Receipts,
+        progress: &Progress<'_>,
+    ) -> Result<Option<Vec<String>>, Failure> {
+        let bytes_of = |number: u32| {
+            let bytes = self.layout.bytes_of(self.layout.part(number));
+            bytes.end - bytes.start
+        };
+        let is_uploading = |state: &Shard| {
+            state.object_version(self.id).and_then(|record| record.state()) == Some(UploadState::Uploading)
+        };
+        let mut staged_bytes = receipts.keys().copied().map(bytes_of).sum();
+        let mut missing: Vec<u32> = (0..self.layout.parts()).rev().filter(|it| !receipts.contains_key(it)).collect();
+        let width = (self.origins.live_nodes().len().max(1) * PARTS_PER_NODE).min(PARTS_IN_FLIGHT_MAX);
+        let mut parts = FuturesUnordered::new();
+        loop {
+            progress.set(staged_bytes);
+            while parts.len() < width
+                && let Some(number) = missing.pop()
+            {
+                parts.push(async move { (number, self.stage(target, number).await) });
+            }
+            let finished = timeout(POLL, parts.next()).await;
+            if !self.shard.hosted.read(is_uploading) {
+                return Ok(None);
+            }
+            match finished {
+                Ok(Some((number, receipt))) => {
+                    receipts.insert(number, receipt?);
+                    staged_bytes += bytes_of(number);
+                }
+                Ok(None) => return Ok(Some(receipts.into_values().collect())),
+                Err(_) => {}
+            }
+        }
+    }
+
+    /// Stages one part on the best holder, or else on the others. Returns its receipt.
+    async fn stage(&self, target: &v1::UploadTarget, number: u32) -> Result<String, Failure> {
+        let (mut tried, mut tries) = (BTreeSet::new(), 0);
+        loop {
+            let pages = self.sources(number, &self.origins.silent_nodes())?;
+            let mut held = pages_by_node(&pages);
+            if pages.is_empty() {
+                held.extend(self.origins.live_nodes().into_iter().map(|node| (node, 0)));
+            }
+            let candidates = best_holders(&held, &tried);
+            let Some((node, slots)) = self.origins.least_busy(self.id.namespace, candidates, self.upload_parts) else {
+                return Err(Failure::new(Cause::Unreachable, "no data node is available to contact the origin"));
+            };
+            let message = v1::StagePartRequest { target: Some(target.clone()), number, pages };
+            let send = async {
+                let _slot = slots.acquire().await;
+                self.send(node, message).await
+            };
+            let failure = tokio::select! {
+                result = send => match result {
+                    Ok(receipt) => return Ok(receipt),
+                    Err(failure) => failure,
+                },
+                () = self.until_away(node) => Failure::new(Cause::PageWaiting, format!("{node} stopped answering")),
+            };
+            tried.insert(node);
+            tries += 1;
+            let has_other = held.keys().any(|node| !tried.contains(node));
+            let is_final = failure.cause.is_lasting() && !has_other;
+            if tries == PART_TRIES || is_final || failure.cause == Cause::Origin(Kind::PartsMissing) {
+                return Err(failure);
+            }
+            if !has_other {
+                sleep(backoff(tries - 1)).await;
+            }
+        }
+    }
+
+    /// Repeats the call for as long as the node asks for that.
+    async fn send(&self, node: NodeId, message: v1::StagePartRequest) -> Result<String, Failure> {
+        let number = message.number;
+        let waiting = |why: &dyn std::fmt::Display| {
+            Failure::new(Cause::PageWaiting, format!("{node} did not upload part {number}: {why}"))
+        };
+        loop {
+            let deadline = Instant::now() + CALL_TIMEOUT;
+            let call = self.origins.call(node, message.clone(), deadline, |mut client, request| async move {
+                client.stage_part(request).await
+            });
+            let retry_after = match call.await.map(|reply| reply.outcome) {
+                Ok(Some(Outcome::Staged(part))) => return receipt(part),
+                Ok(Some(Outcome::Failure(failure))) => return Err(failure.into()),
+                Ok(Some(Outcome::RetryAfterMs(millis))) => Duration::from_millis(millis),
+                Err(CallError::Refused(Refusal::TooManyRequests(_))) => RETRY_MIN,
+                Ok(Some(Outcome::Unavailable(_))) => return Err(waiting(&"no holder supplied one of its pages")),
+                Ok(None) => return Err(waiting(&"the reply has no outcome")),
+                Err(error) => return Err(waiting(&error)),
+            };
+            sleep(retry_after.clamp(RETRY_AFTER_MIN, RETRY_AFTER_MAX)).await;
+        }
+    }
+
+    async fn until_away(&self, node: NodeId) {
+        loop {
+            sleep(4 * POLL).await;
+            if !self.origins.live_nodes().contains(&node) {
+                return;
+            }
+        }
+    }
+
+    /// The available copies of each page of a part.
+    fn sources(&self, part: u32, silent: &BTreeSet<NodeId>) -> Result<Vec<Source>, Failure> {
+        let pages = self.layout.part(part);
+        let located: Vec<_> =
+            self.shard.hosted.read(|state| state.locate_pages(self.id, pages.clone(), silent).collect());
+        pages.zip(located).map(|(number, page)| source(number, page)).collect()
+    }
+}
+
+/// Validates a receipt.
+pub(super) fn receipt(part: v1::StagedPart) -> Result<String, Failure> {
+    if part.receipt.len() <= RECEIPT_BYTES_MAX {
+        return Ok(part.receipt);
+    }
+    let why = format!("the origin's receipt for part {} is longer than {RECEIPT_BYTES_MAX} bytes", part.number);
+    Err(Failure::new(Cause::Origin(Kind::Refused), why))
+}
+
+fn source(number: u32, page: Option<Located>) -> Result<Source, Failure> {
+    let Some(Located { content, journaled, .. }) = page.filter(|page| page.availability != Availability::Lost) else {
+        return Err(Failure::new(Cause::PageLost, format!("page {number} is lost: no journal holds it")));
+    };
+    let available = journaled.into_iter().filter(|copy| copy.available);
+    let holders: Vec<_> = available
+        .map(|copy| v1::HeldPage { node: copy.node.0, page: Some((&Page { name: copy.name, content }).into()) })
+        .collect();
+    if holders.is_empty() {
+        return Err(Failure::new(Cause::PageWaiting, format!("the holders of page {number} are down or recovering")));
+    }
+    Ok(Source { holders })
+}
+
+fn pages_by_node(pages: &[Source]) -> BTreeMap<NodeId, usize> {
+    let mut held = BTreeMap::new();
+    for holder in pages.iter().flat_map(|page| &page.holders) {
+        *held.entry(NodeId(holder.node)).or_default() += 1;
+    }
+    held
+}
+
+/// The nodes that hold the most pages of a part. A node that has failed it ranks below all others.
+fn best_holders<'a>(held: &'a BTreeMap<NodeId, usize>, tried: &'a BTreeSet<NodeId>) -> impl Iterator<Item = NodeId> {
+    let rank = |(node, pages): (&NodeId, &usize)| (!tried.contains(node), *pages);
+    let best = held.iter().map(rank).max();
+    held.iter().filter(move |holder| Some(rank(*holder)) == best).map(|(node, _)| *node)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_part_goes_to_the_nodes_with_most_of_its_pages_and_then_to_the_others() {
+        let page = |nodes: [u64; 2]| Source { holders: nodes.map(|node| v1::HeldPage { node, page: None }).into() };
+        let held = pages_by_node(&[[1, 2], [1, 2], [1, 3], [2, 4]].map(page));
+        let best = |tried: &[u64]| -> Vec<u64> {
+            best_holders(&held, &tried.iter().copied().map(NodeId).collect()).map(|node| node.0).collect()
+        };
+        assert_eq!(best(&[]), [1, 2]);
+        assert_eq!(best(&[1]), [2]);
+        assert_eq!(best(&[1, 2]), [3, 4]);
+        assert_eq!(best(&[1, 2, 3, 4]), [1, 2]);
+    }
+}

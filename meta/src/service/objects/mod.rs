@@ -1,0 +1,218 @@
+//! The `Objects` service. `sessions` handles the calls of a put, and `records` those about published objects.
+
+mod records;
+mod sessions;
+
+use super::{
+    gate::Gate,
+    grant::{Allocator, Contents},
+    namespaces,
+    validate::{check_namespace, terms},
+};
+use crate::{
+    config::{MetaConfig, ObjectsConfig},
+    grants::request_refused,
+    groups::Groups,
+    objects::Origins,
+    rpc::{self, unexpected_outcome},
+    shard::HostedShard,
+    upgrade::Upgrader,
+};
+use quarry_meta_state::shard::objects::ObjectRefusal;
+use quarry_proto::{
+    convert::{self, required},
+    refusal::Refusal,
+    v1::{self, objects_server::Objects},
+};
+use quarry_trust::Caller;
+use quarry_wire::{
+    ids::{FeedNumber, NamespaceId, ShardId},
+    object::{ObjectKey, ObjectPolicy},
+    units::LogTime,
+};
+use std::sync::Arc;
+use tokio::time::Instant;
+use tonic::{Request, Response, Status};
+
+/// The gRPC service for objects.
+pub(crate) struct ObjectsService {
+    pub(crate) gate: Arc<Gate>,
+    pub(crate) config: Arc<MetaConfig>,
+    pub(crate) settings: ObjectsConfig,
+    pub(crate) groups: Arc<Groups>,
+    pub(crate) allocator: Arc<Allocator>,
+    pub(crate) upgrader: Arc<Upgrader>,
+    pub(crate) origins: Arc<Origins>,
+}
+
+impl ObjectsService {
+    /// Waits until the local directory replica reaches the caller's feed position.
+    async fn catch_up(&self, seen: Option<v1::Ordinal>, deadline: Instant) -> Result<(), Refusal> {
+        self.groups.ensure_bootstrapped()?;
+        let seen = seen.map(FeedNumber::from).unwrap_or_default();
+        if self.groups.directory.wait_for(deadline, |directory| directory.feed_position() >= seen).await {
+            return Ok(());
+        }
+        Err(rpc::not_ready(format!("the directory replica has not reached {seen}"), rpc::RETRY))
+    }
+
+    /// Prepares a shard that this node leads for a call about `namespace`, and returns it with the policy.
+    async fn enter(
+        &self,
+        shard: u32,
+        namespace: NamespaceId,
+        seen: Option<v1::Ordinal>,
+        deadline: Instant,
+    ) -> Result<(&HostedShard, ObjectPolicy), Refusal> {
+        let shard = self.groups.shard(ShardId(shard))?;
+        shard.hosted.leads()?;
+        self.catch_up(seen, deadline).await?;
+        let policy = self.groups.directory.read(|directory| {
+            check_namespace(directory, namespace)?;
+            let policy = directory.object_policy(namespace).cloned();
+            policy.ok_or_else(|| Refusal::malformed("namespace", "a namespace of objects", "one that holds values"))
+        })?;
+        self.upgrader.ensure_objects(shard, namespace, deadline).await?;
+        Ok((shard, policy))
+    }
+
+    /// Parses a key and checks that it belongs to `shard`.
+    fn key(&self, shard: &HostedShard, namespace: NamespaceId, bytes: &[u8]) -> Result<ObjectKey, Refusal> {
+        let key = quarry_proto::objects::key(bytes)?;
+        let expected = key.shard(namespace, self.groups.shard_count());
+        if expected != shard.id {
+            return Err(Refusal::WrongShard(v1::WrongShard { expected: expected.0, found: shard.id.0 }));
+        }
+        Ok(key)
+    }
+
+    async fn describe(
+        &self,
+        seen: Option<v1::Ordinal>,
+        deadline: Instant,
+    ) -> Result<v1::DescribeObjectsReply, Refusal> {
+        self.catch_up(seen, deadline).await?;
+        let policies = self.groups.directory.read(|directory| {
+            directory.object_policies().map(|(namespace, policy)| (namespace.0, policy.into())).collect()
+        });
+        Ok(v1::DescribeObjectsReply { policies })
+    }
+
+    async fn grant(
+        &self,
+        request: v1::GrantWithRequest,
+        caller: Caller,
+        deadline: Instant,
+    ) -> Result<v1::GrantReply, Refusal> {
+        if request.hold_ms != 0 {
+            return Err(Refusal::malformed("hold_ms", "0: the hold belongs to the object", request.hold_ms));
+        }
+        let (terms, grant) = (terms(&request)?, required("grant", request.grant)?);
+        caller.is_writer(convert::writer_id(&grant.writer)?, "GrantPages")?;
+        let (_, policy) = self.enter(grant.shard, NamespaceId(grant.namespace), grant.seen, deadline).await?;
+        let unuploaded_percent = policy.origin.map(|_| self.settings.unuploaded_percent);
+        self.allocator.grant(grant, terms, Contents::Pages { unuploaded_percent }, deadline).await
+    }
+}
+
+/// Converts a refusal that has no outcome of its own in the reply. `at` is the stamp of its entry.
+fn refused(refusal: ObjectRefusal, at: LogTime) -> Refusal {
+    match refusal {
+        ObjectRefusal::Request(refusal) => request_refused(refusal, at),
+        ObjectRefusal::UnknownNamespace(id) => {
+            Refusal::UnknownNamespace(v1::UnknownNamespace { id: id.0, name: String::new() })
+        }
+        ObjectRefusal::VersionTaken => Refusal::malformed("version", "a new one for each put", "that of another key"),
+        other => unexpected_outcome(&other),
+    }
+}
+
+#[tonic::async_trait]
+impl Objects for ObjectsService {
+    async fn create_object_namespace(
+        &self,
+        request: Request<v1::CreateObjectNamespaceRequest>,
+    ) -> Result<Response<v1::CreateNamespaceReply>, Status> {
+        let deadline = self.gate.deadline(&request);
+        self.gate.call(namespaces::create_objects(&self.groups, &self.upgrader, request.into_inner(), deadline)).await
+    }
+
+    async fn describe_objects(
+        &self,
+        request: Request<v1::DescribeObjectsRequest>,
+    ) -> Result<Response<v1::DescribeObjectsReply>, Status> {
+        let deadline = self.gate.deadline(&request);
+        self.gate.call(self.describe(request.into_inner().seen, deadline)).await
+    }
+
+    async fn open_object(
+        &self,
+        request: Request<v1::OpenObjectRequest>,
+    ) -> Result<Response<v1::OpenObjectReply>, Status> {
+        let (deadline, caller) = (self.gate.deadline(&request), Caller::of(request.extensions()));
+        self.gate.call(self.open(request.into_inner(), caller, deadline)).await
+    }
+
+    async fn grant_pages(&self, request: Request<v1::GrantWithRequest>) -> Result<Response<v1::GrantReply>, Status> {
+        let (deadline, caller) = (self.gate.deadline(&request), Caller::of(request.extensions()));
+        self.gate.call(self.grant(request.into_inner(), caller, deadline)).await
+    }
+
+    async fn renew_object(
+        &self,
+        request: Request<v1::ObjectSession>,
+    ) -> Result<Response<v1::RenewObjectReply>, Status> {
+        let (deadline, caller) = (self.gate.deadline(&request), Caller::of(request.extensions()));
+        self.gate.call(self.renew(request.into_inner(), caller, deadline)).await
+    }
+
+    async fn abort_object(
+        &self,
+        request: Request<v1::ObjectSession>,
+    ) -> Result<Response<v1::AbortObjectReply>, Status> {
+        let (deadline, caller) = (self.gate.deadline(&request), Caller::of(request.extensions()));
+        self.gate.call(self.abort(request.into_inner(), caller, deadline)).await
+    }
+
+    async fn publish_object(
+        &self,
+        request: Request<v1::PublishObjectRequest>,
+    ) -> Result<Response<v1::PublishObjectReply>, Status> {
+        let (deadline, caller) = (self.gate.deadline(&request), Caller::of(request.extensions()));
+        self.gate.call(self.publish(request.into_inner(), caller, deadline)).await
+    }
+
+    async fn stat_objects(&self, request: Request<v1::ObjectKeys>) -> Result<Response<v1::StatObjectsReply>, Status> {
+        let deadline = self.gate.deadline(&request);
+        self.gate.call(self.stat(request.into_inner(), deadline)).await
+    }
+
+    async fn list_objects(&self, request: Request<v1::ListRequest>) -> Result<Response<v1::ListObjectsReply>, Status> {
+        let deadline = self.gate.deadline(&request);
+        self.gate.call(self.list(request.into_inner(), deadline)).await
+    }
+
+    async fn persist_objects(
+        &self,
+        request: Request<v1::ObjectKeys>,
+    ) -> Result<Response<v1::StatObjectsReply>, Status> {
+        let deadline = self.gate.deadline(&request);
+        self.gate.call(self.persist(request.into_inner(), deadline)).await
+    }
+
+    async fn delete_objects(
+        &self,
+        request: Request<v1::DeleteObjectsRequest>,
+    ) -> Result<Response<v1::DeleteObjectsReply>, Status> {
+        let deadline = self.gate.deadline(&request);
+        self.gate.call(self.delete(request.into_inner(), deadline)).await
+    }
+
+    async fn objects_status(
+        &self,
+        _: Request<v1::ObjectsStatusRequest>,
+    ) -> Result<Response<v1::ObjectsStatusReply>, Status> {
+        let shards = async { Ok(self.groups.shards.iter().filter_map(records::status).collect()) };
+        Ok(self.gate.call(shards).await?.map(|shards| v1::ObjectsStatusReply { shards }))
+    }
+}

@@ -1,0 +1,191 @@
+//! The calls about manifests and tombstones. The reads share read-index rounds with `Resolve`.
+
+use super::{ObjectsService, refused};
+use crate::{
+    messages,
+    rpc::{self, unexpected_outcome},
+    service::validate::{list_bounds, request_id},
+    shard::HostedShard,
+};
+use quarry_meta_state::{
+    Shard,
+    shard::objects::{ObjectCommand, ObjectCount, ObjectId, ObjectOutcome, ObjectRecord},
+};
+use quarry_proto::{
+    convert::required,
+    refusal::Refusal,
+    v1::{self, delete_objects_reply, shard_objects::Count, stat_objects_reply::Item},
+};
+use quarry_wire::{
+    ids::NamespaceId,
+    limits::MESSAGE_BYTES_MAX,
+    object::{OBJECTS_PER_CALL_MAX, ObjectKey, UploadState},
+    units::{LogTime, millis},
+};
+use tokio::time::Instant;
+
+/// A listing ends once it has this many bytes. Its last entry has a few KiB at most.
+const LIST_BYTES: usize = MESSAGE_BYTES_MAX / 2;
+/// Maximum bytes of an entry besides its texts.
+const LISTED_OVERHEAD: usize = 128;
+
+/// The validated keys of a call.
+struct Keys<'a> {
+    shard: &'a HostedShard,
+    namespace: NamespaceId,
+    keys: Vec<ObjectKey>,
+    seen: Option<v1::Ordinal>,
+}
+
+impl ObjectsService {
+    pub(super) async fn stat(
+        &self,
+        request: v1::ObjectKeys,
+        deadline: Instant,
+    ) -> Result<v1::StatObjectsReply, Refusal> {
+        self.stat_keys(&self.keys(request, deadline).await?, deadline).await
+    }
+
+    pub(super) async fn persist(
+        &self,
+        request: v1::ObjectKeys,
+        deadline: Instant,
+    ) -> Result<v1::StatObjectsReply, Refusal> {
+        use UploadState::{Conflict, Expired, Failed, Manual, Pending};
+        let keys = self.keys(request, deadline).await?;
+        let read = |state: &Shard, _| {
+            let in_states = |states: &[UploadState]| -> Vec<ObjectId> {
+                let records = keys.keys.iter().filter_map(|key| state.object(keys.namespace, key));
+                let records = records.filter(|record| record.state().is_some_and(|state| states.contains(&state)));
+                records.map(|record| record.id.clone()).collect()
+            };
+            (in_states(&[Manual, Failed, Conflict, Expired]), in_states(&[Pending]))
+        };
+        let (stopped, pending) = keys.shard.hosted.read_linearized(deadline, read).await?;
+        if !stopped.is_empty() {
+            let done = keys.shard.propose_object(ObjectCommand::Persist(stopped.clone()), deadline).await?;
+            done.outcome.map_err(|refusal| refused(refusal, done.at))?;
+        }
+        keys.shard.objects.request(stopped.into_iter().chain(pending));
+        self.stat_keys(&keys, deadline).await
+    }
+
+    pub(super) async fn delete(
+        &self,
+        request: v1::DeleteObjectsRequest,
+        deadline: Instant,
+    ) -> Result<v1::DeleteObjectsReply, Refusal> {
+        let request_id = request_id(request.request, 0)?;
+        let Keys { shard, namespace, keys, .. } = self.keys(required("keys", request.keys)?, deadline).await?;
+        let command = ObjectCommand::Delete { request: request_id, namespace, keys: keys.clone() };
+        let done = shard.propose_object(command, deadline).await?;
+        let versions = match done.outcome.map_err(|refusal| refused(refusal, done.at))? {
+            ObjectOutcome::Deleted(versions) => versions,
+            other => return Err(unexpected_outcome(&other)),
+        };
+        let deleted = |(key, version): (ObjectKey, &Option<_>)| Some(ObjectId { namespace, key, version: (*version)? });
+        shard.objects.request(keys.into_iter().zip(&versions).filter_map(deleted));
+        let items = versions.into_iter().map(|version| delete_objects_reply::Item { version: version.map(Into::into) });
+        Ok(v1::DeleteObjectsReply { items: items.collect(), applied_ms: done.at.0 })
+    }
+
+    pub(super) async fn list(
+        &self,
+        request: v1::ListRequest,
+        deadline: Instant,
+    ) -> Result<v1::ListObjectsReply, Refusal> {
+        let (namespace, (after, limit)) = (NamespaceId(request.namespace), list_bounds(&request)?);
+        let (shard, _) = self.enter(request.shard, namespace, request.seen, deadline).await?;
+        let read = |state: &Shard, now| {
+            let mut found = state.list_objects(namespace, &request.prefix, after.as_ref());
+            let (mut entries, mut bytes) = (Vec::new(), 0);
+            while entries.len() < limit
+                && bytes < LIST_BYTES
+                && let Some(record) = found.next()
+            {
+                let entry = info(shard, record, now);
+                bytes += LISTED_OVERHEAD + entry.key.len() + entry.content_type.len() + entry.detail.len();
+                bytes += entry.etag.len();
+                entries.push(entry);
+            }
+            v1::ListObjectsReply { entries, more: found.next().is_some(), applied_ms: state.log_time().0 }
+        };
+        shard.hosted.read_linearized(deadline, read).await
+    }
+
+    async fn keys(&self, request: v1::ObjectKeys, deadline: Instant) -> Result<Keys<'_>, Refusal> {
+        if request.keys.len() > OBJECTS_PER_CALL_MAX {
+            return Err(rpc::too_large("keys", OBJECTS_PER_CALL_MAX, request.keys.len()));
+        }
+        let namespace = NamespaceId(request.namespace);
+        let (shard, _) = self.enter(request.shard, namespace, request.seen, deadline).await?;
+        let keys = request.keys.iter().map(|key| self.key(shard, namespace, key)).collect::<Result<_, _>>()?;
+        Ok(Keys { shard, namespace, keys, seen: request.seen })
+    }
+
+    async fn stat_keys(&self, keys: &Keys<'_>, deadline: Instant) -> Result<v1::StatObjectsReply, Refusal> {
+        let Keys { shard, namespace, ref keys, seen } = *keys;
+        let read = |state: &Shard, now| {
+            let item = |key| Item { info: state.object(namespace, key).map(|record| info(shard, record, now)) };
+            let mark = v1::MissMark { shard: shard.id.0, deletes: Some(state.miss_mark().into()) };
+            (keys.iter().map(item).collect(), mark, state.log_time().0)
+        };
+        let (items, mark, applied_ms) = shard.hosted.read_linearized(deadline, read).await?;
+        let changes = messages::changes_since(&self.groups, seen);
+        Ok(v1::StatObjectsReply { items, mark: Some(mark), changes, applied_ms })
+    }
+}
+
+/// Describes a manifest or tombstone at the leader's clock `now`.
+pub(super) fn info(shard: &HostedShard, record: &ObjectRecord, now: LogTime) -> v1::ObjectInfo {
+    let common = v1::ObjectInfo {
+        key: record.id.key.to_string().into(),
+        version: Some(record.id.version.into()),
+        detail: record.detail.as_str().to_owned(),
+        ..Default::default()
+    };
+    let Some(manifest) = &record.manifest else {
+        return v1::ObjectInfo { deleted: true, deleted_for_ms: millis(now.since(record.since)), ..common };
+    };
+    v1::ObjectInfo {
+        length: manifest.length,
+        checksum: manifest.checksum,
+        content_type: manifest.content_type.clone(),
+        state: v1::UploadState::from(manifest.state).into(),
+        copies: manifest.copies.into(),
+        has_pages: manifest.has_pages,
+        etag: manifest.etag.clone(),
+        hold_left_ms: manifest.hold_end.map(|end| millis(end.since(now))),
+        uploaded_bytes: match manifest.state {
+            UploadState::Uploaded => manifest.length,
+            UploadState::Uploading => shard.objects.staged_bytes(&record.id),
+            _ => 0,
+        },
+        ..common
+    }
+}
+
+/// Counts the objects of the local replica. `None` if the shard has no namespace of objects.
+pub(super) fn status(shard: &HostedShard) -> Option<v1::ShardObjects> {
+    let (totals, applied_at, applied) = shard.hosted.group.with(|machine, applied| {
+        let state = machine.state();
+        state.is_objects_enabled().then(|| (state.object_totals(), state.log_time(), applied.0))
+    })?;
+    let now = shard.hosted.log_now().unwrap_or(applied_at);
+    let age = |since: Option<LogTime>| since.map_or(0, |since| millis(now.since(since)));
+    let count = |(state, &ObjectCount { objects, bytes, .. }): (&UploadState, &ObjectCount)| Count {
+        state: v1::UploadState::from(*state).into(),
+        objects,
+        bytes,
+    };
+    Some(v1::ShardObjects {
+        shard: shard.id.0,
+        applied,
+        counts: totals.states.iter().map(count).collect(),
+        sessions: totals.sessions,
+        tombstones: totals.tombstones,
+        oldest_due_ms: age(totals.oldest_due),
+        oldest_tombstone_ms: age(totals.oldest_tombstone),
+        staged_bytes: shard.objects.staged_bytes_total(),
+    })
+}

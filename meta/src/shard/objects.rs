@@ -1,0 +1,64 @@
+//! What the `Objects` service and a shard's uploader tell each other.
+
+use parking_lot::Mutex;
+use quarry_meta_state::shard::objects::ObjectId;
+use std::{collections::BTreeMap, mem};
+use tokio::sync::Notify;
+
+/// Maximum requests that wait for the uploader. Further objects wait for their turn in the shard's own queue.
+pub(crate) const REQUESTED_MAX: usize = 4096;
+
+/// The requests to the uploader of one shard, and its progress.
+#[derive(Default)]
+pub(crate) struct ObjectWork {
+    requested: Mutex<Vec<ObjectId>>,
+    pub(crate) wake: Notify,
+    /// The staged bytes of each running upload.
+    staged: Mutex<BTreeMap<ObjectId, u64>>,
+    /// Held while an eviction is proposed.
+    pub(crate) evicting: tokio::sync::Mutex<()>,
+}
+
+/// Reports the progress of one upload until it is dropped.
+pub(crate) struct Progress<'a> {
+    work: &'a ObjectWork,
+    id: &'a ObjectId,
+}
+
+impl ObjectWork {
+    /// Requests one attempt for each object that a caller has just published, persisted or deleted.
+    pub(crate) fn request(&self, objects: impl IntoIterator<Item = ObjectId>) {
+        let mut requested = self.requested.lock();
+        let room = REQUESTED_MAX - requested.len();
+        requested.extend(objects.into_iter().take(room));
+        self.wake.notify_one();
+    }
+
+    pub(crate) fn take_requested(&self) -> Vec<ObjectId> {
+        mem::take(&mut self.requested.lock())
+    }
+
+    pub(crate) const fn progress<'a>(&'a self, id: &'a ObjectId) -> Progress<'a> {
+        Progress { work: self, id }
+    }
+
+    pub(crate) fn staged_bytes(&self, id: &ObjectId) -> u64 {
+        self.staged.lock().get(id).copied().unwrap_or(0)
+    }
+
+    pub(crate) fn staged_bytes_total(&self) -> u64 {
+        self.staged.lock().values().sum()
+    }
+}
+
+impl Progress<'_> {
+    pub(crate) fn set(&self, staged_bytes: u64) {
+        self.work.staged.lock().insert(self.id.clone(), staged_bytes);
+    }
+}
+
+impl Drop for Progress<'_> {
+    fn drop(&mut self) {
+        self.work.staged.lock().remove(self.id);
+    }
+}

@@ -1,0 +1,357 @@
+//! The leader's side of objects, against fake journals and a fake origin.
+
+use crate::{
+    cluster::{Cluster, Node, refusal, unique_number, until},
+    durable::{Journaled, writable},
+    fakes::{DataNode, Writer, entry, wall_ms},
+    origin::{self, Store},
+};
+use parking_lot::Mutex;
+use quarry_proto::{
+    convert,
+    refusal::Refusal,
+    v1::{
+        self, UploadMode, UploadState, open_object_reply::Outcome as Opened, origin_failure::Kind,
+        publish_object_reply::Outcome as Published,
+    },
+};
+use quarry_wire::{
+    grant::Grant,
+    ids::NodeId,
+    object::{Checksum, Layout, ObjectKey, PAGE_PAYLOAD_BYTES},
+    version::{HybridClock, Version},
+};
+use std::{fs, sync::Arc};
+
+const PAGE_SLOT: u32 = 4 << 20;
+
+/// A cluster with one data node and a namespace of objects with one copy.
+struct Fixture {
+    cluster: Cluster,
+    node: Journaled,
+    writer: Writer,
+    store: Arc<Mutex<Store>>,
+}
+
+async fn create_request(cluster: &Cluster, name: &str, quota_bytes: u64) -> v1::CreateObjectNamespaceRequest {
+    let (request, class) = (Some(cluster.request(0).await), v1::Class::Durable.into());
+    let namespace = v1::CreateNamespaceRequest { request, name: name.into(), class, copies: 1, least: 0, quota_bytes };
+    let policy = v1::ObjectPolicy { origin: "az://account/saved".into(), upload_parts: 4, ..Default::default() };
+    v1::CreateObjectNamespaceRequest { namespace: Some(namespace), policy: Some(policy) }
+}
+
+async fn create(cluster: &Cluster, name: &str, quota_bytes: u64) -> Result<v1::CreateNamespaceReply, Refusal> {
+    let request = create_request(cluster, name, quota_bytes).await;
+    cluster.call_leader(async |node: &Node| node.objects().create_object_namespace(request.clone()).await).await
+}
+
+impl Fixture {
+    async fn start(metas: u64, quota_bytes: u64) -> Self {
+        let cluster = Cluster::blank_of(metas, 1, |_| {}).await;
+        cluster.bootstrap().await;
+        let writer = Writer::new(&create(&cluster, "saved", quota_bytes).await.unwrap().namespace.unwrap());
+        let store = Arc::default();
+        let node = Journaled::join_with(&cluster, 101, 1 << 30, origin::service(&store)).await;
+        Self { cluster, node, writer, store }
+    }
+
+    async fn seen(&self) -> Option<v1::Ordinal> {
+        self.cluster.describe().await.changes.unwrap().at
+    }
+
+    async fn open_request(&self, key: &str, upload: UploadMode) -> v1::OpenObjectRequest {
+        let clock = HybridClock(HybridClock::at(wall_ms()).0 + unique_number());
+        let (namespace, version) = (self.writer.namespace.0, Some(Version { clock, writer: self.writer.id }.into()));
+        v1::OpenObjectRequest {
+            session: Some(v1::ObjectSession { shard: 1, namespace, key: key.to_owned().into(), version }),
+            request: Some(self.cluster.request(1).await),
+            upload: upload.into(),
+            seen: self.seen().await,
+            ..Default::default()
+        }
+    }
+
+    async fn open(&self, request: &v1::OpenObjectRequest) -> Result<Opened, Refusal> {
+        let reply = self.cluster.call_leader(async |node: &Node| node.objects().open_object(request.clone()).await);
+        Ok(reply.await?.outcome.unwrap())
+    }
+
+    async fn grant(&self) -> Result<Grant, Refusal> {
+        let grant =
+            v1::GrantRequest { slots: 1, slot_size: PAGE_SLOT, ..self.writer.grant_request(&self.cluster, 1).await };
+        let request = v1::GrantWithRequest { grant: Some(grant), copies: 0, hold_ms: 0, bulk: true };
+        let reply = self.cluster.call_leader(async |node: &Node| node.objects().grant_pages(request.clone()).await);
+        Ok(convert::signed::<Grant>(&reply.await?.grant)?.statement)
+    }
+
+    /// Publishes an object of full pages.
+    async fn put(&self, key: &str, pages: u32, upload: UploadMode) {
+        let request = self.open_request(key, upload).await;
+        assert!(matches!(self.open(&request).await, Ok(Opened::TtlMs(_))));
+        let version = request.session.clone().unwrap().version.unwrap().try_into().unwrap();
+        let mut checksum = Checksum::default();
+        for number in 0..pages {
+            let page = ObjectKey::new(key).unwrap().page(version, number).to_key();
+            let entry = entry(0, str::from_utf8(page.as_bytes()).unwrap());
+            checksum = checksum.append(entry.payload_crc, PAGE_PAYLOAD_BYTES);
+            let grant = until("a grant", async || self.grant().await.ok()).await;
+            let entry = v1::CommitEntry { payload_bytes: PAGE_PAYLOAD_BYTES, ..entry };
+            self.node.commit(&self.cluster, &self.writer, &grant, entry).await;
+        }
+        let length = u64::from(pages) * PAGE_PAYLOAD_BYTES;
+        let request = v1::PublishObjectRequest { session: request.session, length, checksum: checksum.0 };
+        let reply = self.cluster.call_leader(async |node: &Node| node.objects().publish_object(request.clone()).await);
+        assert!(matches!(reply.await.unwrap().outcome, Some(Published::Published(_))));
+    }
+
+    async fn keys(&self, key: &str) -> v1::ObjectKeys {
+        let keys = vec![key.to_owned().into()];
+        v1::ObjectKeys { shard: 1, namespace: self.writer.namespace.0, keys, seen: self.seen().await }
+    }
+
+    async fn stat(&self, key: &str) -> Option<v1::ObjectInfo> {
+        let keys = self.keys(key).await;
+        let reply = self.cluster.call_leader(async |node: &Node| node.objects().stat_objects(keys.clone()).await);
+        reply.await.unwrap().items.remove(0).info
+    }
+
+    async fn wait_for(&self, key: &str, holds: impl Fn(&v1::ObjectInfo) -> bool) -> v1::ObjectInfo {
+        until("the object's state", async || self.stat(key).await.filter(&holds)).await
+    }
+
+    async fn wait_uploaded(&self, key: &str) {
+        self.wait_for(key, |info| info.state() == UploadState::Uploaded).await;
+    }
+
+    async fn persist(&self, key: &str) {
+        let keys = self.keys(key).await;
+        self.cluster.call_leader(async |node: &Node| node.objects().persist_objects(keys.clone()).await).await.unwrap();
+    }
+
+    async fn delete(&self, key: &str) {
+        let (keys, request) = (Some(self.keys(key).await), Some(self.cluster.request(1).await));
+        let request = v1::DeleteObjectsRequest { keys, request };
+        let reply = self.cluster.call_leader(async |node: &Node| node.objects().delete_objects(request.clone()).await);
+        reply.await.unwrap();
+    }
+
+    async fn wait_gone(&self, key: &str) {
+        until("the end of the tombstone", async || self.stat(key).await.is_none().then_some(())).await;
+    }
+}
+
+#[track_caller]
+fn assert_malformed(refusal: &Refusal, field: &str) {
+    assert!(matches!(refusal, Refusal::Malformed(it) if it.field == field), "{refusal}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_an_accepted_namespace_of_objects_raises_the_state_version() {
+    let cluster = Cluster::blank_of(1, 1, |_| {}).await;
+    cluster.bootstrap().await;
+    let folder_version = || fs::read(cluster.nodes[0].dir.path().join("node")).unwrap()[8];
+    let namespace = cluster.create_namespace("values", 1).await.id;
+    assert!(matches!(create(&cluster, "values", 0).await, Err(Refusal::NamespaceExists(_))));
+    assert_malformed(&create(&cluster, "no name", 0).await.unwrap_err(), "name");
+    cluster.leader(1).await;
+    let session = v1::ObjectSession { shard: 1, namespace, key: "a".into(), version: Some(Version::default().into()) };
+    let renewed = cluster.call_leader(async |node: &Node| node.objects().renew_object(session.clone()).await).await;
+    assert_eq!(renewed.unwrap().ttl_ms, 0);
+    let mut objects = cluster.nodes[0].objects();
+    let keys = v1::ObjectKeys { shard: 1, namespace, keys: vec!["a".into()], seen: None };
+    assert_malformed(&refusal(objects.persist_objects(keys).await), "namespace");
+    assert_eq!(objects.objects_status(v1::ObjectsStatusRequest {}).await.unwrap().into_inner().shards, []);
+    assert_eq!(folder_version(), 1);
+
+    create(&cluster, "saved", 0).await.unwrap();
+    assert_eq!(folder_version(), 3);
+    let status = async || objects.clone().objects_status(v1::ObjectsStatusRequest {}).await.unwrap().into_inner();
+    until("the shard's upgrade", async || status().await.shards.pop()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_the_first_namespace_of_objects_needs_every_meta_node() {
+    let mut cluster = Cluster::new().await;
+    cluster.node(NodeId(3)).kill();
+    until("the refusal", async || {
+        let request = create_request(&cluster, "first", 0).await;
+        let leader = cluster.leader(0).await;
+        let reply = cluster.running().find(|node| node.id == leader)?.objects().create_object_namespace(request).await;
+        reply.unwrap_err().message().contains("version 8 on every meta node: start or remove node-3").then_some(())
+    })
+    .await;
+    cluster.restart(NodeId(3)).await;
+    create(&cluster, "first", 0).await.unwrap();
+    let is_upgraded = |node: &Node| fs::read(node.dir.path().join("node")).unwrap()[8] == 3;
+    until("all folders", async || cluster.nodes.iter().all(is_upgraded).then_some(())).await;
+    cluster.node(NodeId(3)).kill();
+    create(&cluster, "second", 0).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn invalid_puts_and_calls_about_values_are_refused() {
+    let fixture = Fixture::start(1, 0).await;
+    // The looks must also succeed when it is this node's turn.
+    let _unreachable = DataNode::join_at(&fixture.cluster, 102, String::from("no address")).await;
+    fixture.put("taken", 0, UploadMode::Manual).await;
+    let open = async |key| fixture.open(&fixture.open_request(key, UploadMode::Auto).await).await;
+    assert!(matches!(open("taken").await, Ok(Opened::Exists(_))));
+    fixture.store.lock().objects.insert(b"foreign".to_vec(), v1::OriginObject::default());
+    assert!(matches!(open("foreign").await, Ok(Opened::InOrigin(_))));
+    fixture.store.lock().failure = Some(Kind::Denied);
+    assert!(matches!(open("a").await, Ok(Opened::OriginFailure(it)) if it.kind() == Kind::Denied));
+    fixture.put("local", 0, UploadMode::Never).await;
+
+    assert_malformed(&open("a//b").await.unwrap_err(), "key");
+    let valid = fixture.open_request("a", UploadMode::Never).await;
+    for (field, request) in [
+        ("content_type", v1::OpenObjectRequest { content_type: "a\r\nb: c".into(), ..valid.clone() }),
+        ("copies", v1::OpenObjectRequest { copies: 4, ..valid.clone() }),
+        ("hold", v1::OpenObjectRequest { hold_ms: u64::MAX, ..valid.clone() }),
+    ] {
+        assert_malformed(&fixture.open(&request).await.unwrap_err(), field);
+    }
+    let mut ahead = valid;
+    ahead.session.as_mut().unwrap().version =
+        Some(Version { clock: HybridClock(u64::MAX), ..Default::default() }.into());
+    assert!(matches!(fixture.open(&ahead).await, Err(Refusal::VersionAhead(_))));
+
+    let (Fixture { cluster, writer, .. }, mut control) = (&fixture, fixture.cluster.nodes[0].control());
+    let (shard, namespace, request) = (1, writer.namespace.0, Some(cluster.request(1).await));
+    let keys = vec!["taken".into()];
+    let items = vec![v1::DeleteItem { key: "taken".into(), expected: None }];
+    for refusal in [
+        refusal(control.grant(writer.grant_request(cluster, 1).await).await),
+        refusal(control.resolve(writer.resolve(&["taken"], 0)).await),
+        refusal(control.exists(v1::ExistsRequest { shard, namespace, keys, seen: None }).await),
+        refusal(control.list(v1::ListRequest { shard, namespace, limit: 1, ..Default::default() }).await),
+        refusal(control.delete(v1::DeleteRequest { shard, request, namespace, items }).await),
+    ] {
+        assert_malformed(&refusal, "namespace");
+        assert!(refusal.to_string().contains("holds objects"), "{refusal}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_leader_stages_only_the_missing_parts() {
+    let mut fixture = Fixture::start(3, 0).await;
+    fixture.store.lock().parts_allowed = Some(1);
+    fixture.put("a", 5, UploadMode::Auto).await;
+    let layout = Layout::new(5 * PAGE_PAYLOAD_BYTES).unwrap();
+    let is_half_done = |info: &v1::ObjectInfo| info.uploaded_bytes == layout.bytes_of(layout.part(0)).end;
+    fixture.wait_for("a", is_half_done).await;
+    let leader = fixture.cluster.leader(1).await;
+    fixture.cluster.node(leader).kill();
+    fixture.wait_for("a", is_half_done).await;
+    fixture.store.lock().parts_allowed = None;
+    fixture.wait_uploaded("a").await;
+    let store = fixture.store.lock();
+    // A change of leader before the first part can leave an unused upload, and one during a part can repeat that part.
+    assert_eq!(store.uploads.values().filter(|parts| !parts.is_empty()).count(), 1);
+    assert_eq!(store.staged.iter().skip_while(|part| **part == 0).find(|part| **part == 0), None);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lost_parts_are_staged_again_and_a_delete_ends_an_upload() {
+    let fixture = Fixture::start(1, 0).await;
+    fixture.store.lock().parts_allowed = Some(1);
+    fixture.put("a", 5, UploadMode::Auto).await;
+    until("the first part", async || (fixture.store.lock().staged == [0]).then_some(())).await;
+    fixture.store.lock().uploads.clear();
+    until("the first part again", async || (fixture.store.lock().staged == [0, 0]).then_some(())).await;
+    fixture.delete("a").await;
+    fixture.wait_gone("a").await;
+    assert!(fixture.store.lock().uploads.is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_tombstone_outlives_an_unanswered_commit_and_deletes_its_object() {
+    let fixture = Fixture::start(1, 0).await;
+    fixture.store.lock().delays_commits = true;
+    fixture.put("a", 1, UploadMode::Auto).await;
+    let commit = until("a commit", async || fixture.store.lock().delayed.pop()).await;
+    fixture.delete("a").await;
+    fixture.wait_for("a", |info| info.deleted && info.detail.contains("may still reach")).await;
+
+    // A repeated delete causes a look at once.
+    let not_after_ms = commit.not_after_ms;
+    fixture.store.lock().commit(commit);
+    fixture.delete("a").await;
+    until("the delete", async || fixture.store.lock().objects.is_empty().then_some(())).await;
+    fixture.store.lock().now_ms = not_after_ms + 1_799_000;
+    fixture.delete("a").await;
+    fixture.wait_for("a", |info| info.detail.ends_with("for 1 s")).await;
+    fixture.store.lock().now_ms += 1000;
+    fixture.wait_gone("a").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn retries_during_an_outage_get_no_log_entry_and_a_persist_retries_a_failed_upload() {
+    let fixture = Fixture::start(1, 0).await;
+    fixture.put("a", 1, UploadMode::Manual).await;
+    fixture.store.lock().failure = Some(Kind::Unavailable);
+    fixture.persist("a").await;
+    fixture.wait_for("a", |info| info.state() == UploadState::Pending && info.detail.contains("UNAVAILABLE")).await;
+    let applied = async || {
+        let status = fixture.cluster.nodes[0].objects().objects_status(v1::ObjectsStatusRequest {}).await;
+        (status.unwrap().into_inner().shards[0].applied, fixture.store.lock().looks)
+    };
+    let before = applied().await;
+    let after = until("100 retries", async || {
+        fixture.persist("a").await;
+        Some(applied().await).filter(|(_, looks)| *looks >= before.1 + 100)
+    });
+    // Ticks are entries too.
+    assert!(after.await.0 < before.0 + 100);
+
+    for (failure, state) in [(Some(Kind::Denied), UploadState::Failed), (None, UploadState::Uploaded)] {
+        fixture.store.lock().failure = failure;
+        fixture.persist("a").await;
+        fixture.wait_for("a", |info| info.state() == state).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unuploaded_pages_are_limited_to_their_share_and_uploaded_ones_yield_to_a_filling_journal() {
+    let mut fixture = Fixture::start(1, 0).await;
+    let status = v1::JournalStatus { capacity_bytes: 12 << 20, ..writable(12 << 20) };
+    fixture.node.set_status(&fixture.cluster, status.clone()).await;
+    fixture.put("a", 1, UploadMode::Manual).await;
+    fixture.put("b", 1, UploadMode::Manual).await;
+    let is_terminal = async || match fixture.grant().await {
+        Err(Refusal::NoSpace(it)) if it.resource.starts_with("journal share") => it.terminal,
+        other => panic!("{other:?}"),
+    };
+    assert!(is_terminal().await);
+    fixture.store.lock().parts_allowed = Some(0);
+    fixture.persist("a").await;
+    assert!(!is_terminal().await, "the upload will make room");
+    fixture.store.lock().parts_allowed = None;
+    fixture.wait_uploaded("a").await;
+    fixture.put("c", 1, UploadMode::Manual).await;
+    assert!(fixture.stat("a").await.unwrap().has_pages);
+
+    fixture
+        .node
+        .set_status(&fixture.cluster, v1::JournalStatus { free_bytes: 0, live_bytes: 12 << 20, ..status })
+        .await;
+    fixture.wait_for("a", |info| !info.has_pages).await;
+    assert!(fixture.stat("b").await.unwrap().has_pages);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_uploaded_object_loses_its_pages_to_the_quota_or_with_one_lost_page() {
+    let mut fixture = Fixture::start(1, 3 * u64::from(PAGE_SLOT)).await;
+    for (key, pages) in [("old", 1), ("damaged", 1), ("new", 2)] {
+        fixture.put(key, pages, UploadMode::Auto).await;
+        fixture.wait_uploaded(key).await;
+    }
+    assert!(!fixture.stat("old").await.unwrap().has_pages && fixture.stat("damaged").await.unwrap().has_pages);
+
+    // The node returns with an empty journal.
+    fixture.node.node.register(&fixture.cluster, unique_number().into()).await;
+    fixture.node.finish_inventory(&fixture.cluster).await;
+    for key in ["damaged", "new"] {
+        assert_eq!(fixture.wait_for(key, |info| !info.has_pages).await.state(), UploadState::Uploaded);
+    }
+}
