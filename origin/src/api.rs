@@ -1,0 +1,184 @@
+//! The trait of an origin, with its arguments and results.
+
+use bytes::Bytes;
+use futures::{future::BoxFuture, stream::BoxStream};
+use quarry_wire::{
+    object::{Checksum, Layout, ObjectKey},
+    version::Version,
+};
+use std::{fmt, ops::Range};
+
+/// The result of a request. Dropping the future cancels it; the caller sets the deadline.
+pub type Reply<'a, T> = BoxFuture<'a, Result<T, OriginError>>;
+
+/// One container of an object store, or a prefix in it.
+pub trait Origin: fmt::Debug + Send + Sync {
+    /// What is stored under `key`. A missing container is an error.
+    fn look<'a>(&'a self, key: &'a ObjectKey) -> Reply<'a, Look>;
+
+    /// Reads bytes of the object with this ETag; [`FailureKind::Changed`] if it has another or is gone.
+    fn read<'a>(&'a self, key: &'a ObjectKey, etag: &'a str, bytes: Range<u64>) -> Reply<'a, Bytes>;
+
+    /// Lists keys in byte order.
+    fn list<'a>(&'a self, request: ListRequest<'a>) -> Reply<'a, Listing>;
+
+    /// Checks that these credentials can upload, without creating an object.
+    fn check_writable(&self) -> Reply<'_, ()>;
+
+    /// Starts an upload and returns its ID, which is never empty. `upload.id` is ignored.
+    fn begin<'a>(&'a self, upload: &'a Upload) -> Reply<'a, String>;
+
+    /// The numbers and receipts of the parts that are staged.
+    fn staged<'a>(&'a self, upload: &'a Upload) -> Reply<'a, Vec<(u32, String)>>;
+
+    /// Stages one part and returns its receipt. Staging a part again is harmless.
+    fn stage<'a>(&'a self, upload: &'a Upload, part: Part) -> Reply<'a, String>;
+
+    /// Creates the object from its parts unless one exists. Sends the request once, and the origin refuses it from
+    /// `not_after` on.
+    fn commit<'a>(&'a self, upload: &'a Upload, receipts: &'a [String], not_after: OriginTime)
+    -> BoxFuture<'a, Change>;
+
+    /// Discards the staged parts where the origin can. Idempotent.
+    fn abort<'a>(&'a self, upload: &'a Upload) -> Reply<'a, ()>;
+
+    /// Deletes the object that a look found, and no other. Sends the request once, like [`Origin::commit`].
+    fn delete<'a>(&'a self, key: &'a ObjectKey, found: Revision<'a>, not_after: OriginTime) -> BoxFuture<'a, Change>;
+}
+
+/// Milliseconds since 1970 by the origin's clock.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct OriginTime(pub u64);
+
+/// The reply to a look.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Look {
+    /// `None` if no object has this key.
+    pub object: Option<Stored>,
+    /// The origin's time, at or before the moment at which it looked.
+    pub at: OriginTime,
+}
+
+/// An object in an origin.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Stored {
+    /// Changes when the object's bytes do.
+    pub etag: String,
+    /// Set in an S3 bucket with versioning.
+    pub version_id: Option<String>,
+    /// Its length in bytes.
+    pub length: u64,
+    /// Empty if it has none.
+    pub content_type: String,
+    /// The version and checksum in its metadata, if Quarry uploaded it.
+    pub uploaded_as: Option<(Version, Checksum)>,
+}
+
+/// The condition of a delete, from [`Stored`].
+#[derive(Clone, Copy, Debug)]
+pub struct Revision<'a> {
+    /// The object's ETag.
+    pub etag: &'a str,
+    /// The object's version ID.
+    pub version_id: Option<&'a str>,
+}
+
+/// Which keys to list.
+#[derive(Clone, Copy, Debug)]
+pub struct ListRequest<'a> {
+    /// The start of all listed keys.
+    pub prefix: &'a str,
+    /// Exclusive lower bound; empty to list from the start.
+    pub after: &'a str,
+    /// The previous [`Listing::resume`]. It saves time in an origin that cannot seek to `after`.
+    pub resume: Option<&'a str>,
+    /// Maximum entries, from 1 to 1,000.
+    pub limit: u32,
+}
+
+/// One page of a listing. Names that are not valid keys are left out, so it may be empty although keys follow.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Listing {
+    /// The objects in byte order of their keys.
+    pub entries: Vec<Entry>,
+    /// `None` if no keys follow.
+    pub resume: Option<String>,
+}
+
+/// A listed object.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Entry {
+    /// Its key, without the origin's prefix.
+    pub key: ObjectKey,
+    /// As in [`Stored::etag`].
+    pub etag: String,
+    /// Its length in bytes.
+    pub length: u64,
+}
+
+/// The object that an upload creates.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Upload {
+    /// Its key.
+    pub key: ObjectKey,
+    /// Its version, which the metadata and the block IDs carry.
+    pub version: Version,
+    /// Its length and parts.
+    pub layout: Layout,
+    /// Its checksum, which the metadata carries.
+    pub checksum: Checksum,
+    /// Empty if it has none.
+    pub content_type: String,
+    /// The result of [`Origin::begin`].
+    pub id: String,
+}
+
+/// One part of an upload. It is streamed, because it has up to 108 MiB.
+pub struct Part {
+    /// Its number in the [`Layout`], which also gives its length.
+    pub number: u32,
+    /// The CRC-32C of its bytes.
+    pub crc: u32,
+    /// Its bytes. An error ends the request before the part is complete.
+    pub body: BoxStream<'static, std::io::Result<Bytes>>,
+}
+
+/// The result of a commit or a delete.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Change {
+    /// It took effect.
+    Done,
+    /// A commit found an object, or a delete did not find its object. Only a look tells whose object is there.
+    ConditionFailed,
+    /// It was not sent, or the origin refused it. It cannot take effect later.
+    Failed(OriginError),
+    /// It may have taken effect, or may still do so.
+    Unanswered(OriginError),
+}
+
+/// A failed request.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{why}")]
+pub struct OriginError {
+    /// The cause.
+    pub kind: FailureKind,
+    /// What failed and what to do about it. Never holds a credential or a signed URL.
+    pub why: String,
+}
+
+/// The cause of a failed request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum FailureKind {
+    /// No reply, throttling or a server error. A retry may succeed.
+    Unavailable,
+    /// Credentials are missing, or lack the right.
+    Denied,
+    /// The bucket, container or folder does not exist.
+    NoContainer,
+    /// The object is gone or has another ETag.
+    Changed,
+    /// The origin has lost staged parts or the upload's ID.
+    PartsMissing,
+    /// Any other refusal that a retry will not change.
+    Refused,
+}

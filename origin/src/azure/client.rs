@@ -1,0 +1,142 @@
+//! Signs requests to one container. A commit or a delete carries a SAS that ends at its deadline.
+
+use super::account;
+use crate::{
+    FailureKind, OriginError, OriginTime, Settings,
+    cloud::{Element, Lost, Request, Response, Ring, Transport, context, credential_error, malformed},
+};
+use bytes::Bytes;
+use http::{Method, request::Parts};
+use quarry_wire::object::OriginUrl;
+use reqsign_azure_storage::{Credential, RequestSigner, ServiceSasResource, ServiceSharedAccessSignature};
+use reqsign_core::{
+    Signer,
+    hash::{base64_decode, base64_hmac_sha256},
+    time::Timestamp,
+};
+use std::{fmt, sync::Arc, time::Duration};
+use tokio::sync::Mutex;
+
+const API_VERSION: &str = "2021-12-02";
+/// It determines the fields that a SAS signs.
+const SAS_VERSION: &str = "2020-12-06";
+/// How far a user delegation key reaches into the past and the future. It exceeds the skew of Azure's clocks.
+const KEY_SPAN: Duration = Duration::from_secs(3_600);
+
+pub(super) struct Client {
+    pub(super) transport: Arc<Transport>,
+    account: String,
+    container: String,
+    account_url: String,
+    signer: Signer<Credential>,
+    /// The reply that holds the user delegation key, and the key's end.
+    delegation: Mutex<Option<(Arc<Element>, Timestamp)>>,
+}
+
+impl Client {
+    pub(super) fn new(url: &OriginUrl, settings: &Settings) -> Result<Self, OriginError> {
+        let (account_url, chain) = account::find(url.account(), settings)?;
+        let transport = Transport::new(settings);
+        let signer = Signer::new(context(settings, &transport), chain, RequestSigner::new());
+        let (account, container) = (url.account().to_owned(), url.container().to_owned());
+        Ok(Self { transport, account, container, account_url, signer, delegation: Mutex::new(None) })
+    }
+
+    pub(super) async fn send(&self, request: Request) -> Result<Response, OriginError> {
+        Ok(self.transport.send(self.sign(request).await?, Bytes::new()).await?)
+    }
+
+    pub(super) async fn sign(&self, request: Request) -> Result<Parts, OriginError> {
+        self.authorize(self.head(request)?).await
+    }
+
+    /// Sends a request once, under a SAS with one `permission` on `blob` that Azure refuses from `not_after` on.
+    pub(super) async fn send_until(
+        &self,
+        request: Request,
+        body: Bytes,
+        (blob, permission): (&str, &str),
+        not_after: OriginTime,
+    ) -> Result<Response, Lost> {
+        let end = i64::try_from(not_after.0 / 1_000).ok().and_then(|second| Timestamp::from_second(second).ok());
+        let end = end.ok_or_else(|| FailureKind::Refused.because("the request's deadline is not a valid time"))?;
+        let fields = match self.signer.credential_for(None).await.map_err(|error| credential_error(&error))? {
+            Credential::SharedKey { account_name, account_key } => {
+                let blob = ServiceSasResource::Blob { container: self.container.clone(), blob: blob.to_owned() };
+                ServiceSharedAccessSignature::new(account_name, account_key, blob, permission.into(), end).token(&Ring)
+            }
+            Credential::BearerToken { .. } => {
+                let resource = format!("/blob/{}/{}/{blob}", self.account, self.container);
+                delegated_sas(&*self.delegation_key(end).await?, &resource, permission, end)
+            }
+            Credential::SasToken { .. } => {
+                let why = "a fixed SAS token only allows reads: each commit needs a SAS that ends at its deadline, so \
+                           give the data node the account key or an identity";
+                return Err(FailureKind::Denied.because(why).into());
+            }
+        };
+        let fields = fields.map_err(|error| credential_error(&error))?;
+        let request = fields.iter().fold(request, |request, (name, value)| request.query(name, value));
+        self.transport.send(self.head(request)?, body).await
+    }
+
+    fn head(&self, request: Request) -> Result<Parts, OriginError> {
+        request.header("x-ms-version", API_VERSION).head(&format!("{}/{}", self.account_url, self.container))
+    }
+
+    async fn authorize(&self, mut head: Parts) -> Result<Parts, OriginError> {
+        let credential = self.signer.credential_for(None).await.map_err(|error| credential_error(&error))?;
+        if matches!(credential, Credential::BearerToken { .. }) && head.uri.scheme_str() != Some("https") {
+            return Err(FailureKind::Denied.because("an identity's token is sent only to an https:// endpoint"));
+        }
+        self.signer.sign_with_credential(&mut head, &credential, None).await.map_err(|it| credential_error(&it))?;
+        Ok(head)
+    }
+
+    /// A key that is valid until `end`.
+    async fn delegation_key(&self, end: Timestamp) -> Result<Arc<Element>, OriginError> {
+        let mut cached = self.delegation.lock().await;
+        if let Some((key, _)) = cached.as_ref().filter(|(_, key_end)| *key_end > end) {
+            return Ok(Arc::clone(key));
+        }
+        let now = Timestamp::now();
+        let key_end = end.max(now).saturating_add(KEY_SPAN);
+        let (start, expiry) = ((now - KEY_SPAN).format_rfc3339_zulu(), key_end.format_rfc3339_zulu());
+        let body = format!("<KeyInfo><Start>{start}</Start><Expiry>{expiry}</Expiry></KeyInfo>");
+        let request = Request::new(Method::POST, "/".to_owned()).query("restype", "service");
+        let request = request.query("comp", "userdelegationkey").header("content-type", "application/xml");
+        let head = self.authorize(request.header("x-ms-version", API_VERSION).head(&self.account_url)?).await?;
+        let reply = self.transport.send(head, body.into()).await?;
+        let asked = format!("the account {}, asked for a user delegation key,", self.account);
+        let key = Arc::new(reply.success(&asked)?.document("UserDelegationKey").await?);
+        if key.get("Value").is_empty() {
+            return Err(malformed("user delegation key"));
+        }
+        *cached = Some((Arc::clone(&key), key_end - Duration::from_secs(1)));
+        Ok(key)
+    }
+}
+
+impl fmt::Debug for Client {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Client").field("account_url", &self.account_url).finish_non_exhaustive()
+    }
+}
+
+/// The fields of a user delegation SAS. The library's signer cannot be used: it counts the end from this host's clock.
+fn delegated_sas(
+    key: &Element,
+    resource: &str,
+    permission: &str,
+    end: Timestamp,
+) -> reqsign_core::Result<Vec<(String, String)>> {
+    let end = end.format_rfc3339_zulu();
+    let of_key = ["SignedOid", "SignedTid", "SignedStart", "SignedExpiry", "SignedService", "SignedVersion"];
+    let of_key = of_key.map(|name| key.get(name));
+    // The empty fields are the start; three IDs, the address and the protocol; the snapshot, the scope and five headers.
+    let signed = [&[permission, "", &end, resource][..], &of_key, &[""; 5], &[SAS_VERSION, "b"], &[""; 7]].concat();
+    let signature = base64_hmac_sha256(&Ring, &base64_decode(key.get("Value"))?, signed.join("\n").as_bytes())?;
+    let own = [("sv", SAS_VERSION), ("sr", "b"), ("sp", permission), ("se", &end), ("sig", &signature)];
+    let fields = ["skoid", "sktid", "skt", "ske", "sks", "skv"].into_iter().zip(of_key).chain(own);
+    Ok(fields.map(|(name, value)| (name.to_owned(), value.to_owned())).collect())
+}

@@ -1,0 +1,204 @@
+//! The Azure Blob origin. An upload stages blocks and commits their list under `If-None-Match`.
+//!
+//! A block's ID is the version and the part's number, so every uploader stages the same bytes under the same ID. The ID
+//! is also the receipt. Azure refuses an empty block, so an empty object is an empty list.
+
+mod account;
+mod client;
+mod list;
+
+use crate::{
+    Change, FailureKind, ListRequest, Listing, Look, Origin, OriginError, OriginTime, Part, Reply, Revision, Settings,
+    Stored, Upload,
+    cloud::{self, Element, Lost, PROBE_NAME, Request, Response, escape_path, quoted},
+    common::{CheckedPart, crc_text, random, uploaded_as, version_text},
+};
+use bytes::Bytes;
+use client::Client;
+use crc_fast::{CrcAlgorithm, Digest};
+use futures::future::BoxFuture;
+use http::Method;
+use parking_lot::Mutex;
+use quarry_wire::object::{ObjectKey, OriginUrl};
+use reqsign_core::hash::{base64_decode, base64_encode};
+use std::{ops::Range, sync::Arc};
+
+const VERSION: &str = "x-ms-meta-quarryversion";
+const CHECKSUM: &str = "x-ms-meta-quarrycrc32c";
+/// The probe's SAS must be valid whatever the skew of the clocks.
+const PROBE_TTL_MS: u64 = 30 * 60_000;
+
+#[derive(Debug)]
+pub(crate) struct Azure {
+    /// The URL, for messages.
+    name: String,
+    prefix: String,
+    client: Client,
+}
+
+impl Azure {
+    pub(crate) fn new(url: &OriginUrl, settings: &Settings) -> Result<Self, OriginError> {
+        Ok(Self { name: url.to_string(), prefix: url.prefix().to_owned(), client: Client::new(url, settings)? })
+    }
+
+    fn request(&self, method: Method, key: &str) -> Request {
+        Request::new(method, escape_path(&self.prefix, key))
+    }
+
+    async fn put_block_list(
+        &self,
+        key: &str,
+        request: Request,
+        ids: impl Iterator<Item = String>,
+        not_after: OriginTime,
+    ) -> Result<Response, Lost> {
+        let blocks: String = ids.map(|id| format!("<Latest>{id}</Latest>")).collect();
+        let body = format!("<?xml version=\"1.0\" encoding=\"utf-8\"?><BlockList>{blocks}</BlockList>");
+        let request = request.query("comp", "blocklist").header("if-none-match", "*");
+        self.client.send_until(request, body.into(), (&format!("{}{key}", self.prefix), "w"), not_after).await
+    }
+
+    async fn put_block(&self, upload: &Upload, part: Part) -> Result<String, OriginError> {
+        let id = block_id(upload, part.number);
+        let part = CheckedPart::new(upload, part)?;
+        if part.length == 0 {
+            return Ok(id);
+        }
+        let request = self.request(Method::PUT, upload.key.as_str()).query("comp", "block").query("blockid", &id);
+        let head = self.client.sign(request.clone().header("content-length", part.length)).await?;
+        // Azure's checksum is not known before the bytes are sent, so the one in the reply is compared.
+        let (sent, length) = (Arc::new(Mutex::new(Digest::new(CrcAlgorithm::Crc64Nvme))), part.length);
+        let digest = Arc::clone(&sent);
+        let reply = self.client.transport.send_part(head, part, move |chunk| digest.lock().update(chunk)).await?;
+        let reply = reply.success(&self.name)?;
+        let received = reply.header("x-ms-content-crc64");
+        if received.is_empty() || received == base64_encode(&sent.lock().finalize().to_le_bytes()) {
+            return Ok(id);
+        }
+        // A block cannot be removed, but one of another length does not count as staged.
+        let filler = Bytes::from(vec![0; if length == 1 { 2 } else { 1 }]);
+        let head = self.client.sign(request.header("content-length", filler.len())).await?;
+        self.client.transport.send(head, filler).await?.success(&self.name)?;
+        Err(FailureKind::Unavailable.because(format!("{} received a part with another checksum", self.name)))
+    }
+}
+
+impl Origin for Azure {
+    fn look<'a>(&'a self, key: &'a ObjectKey) -> Reply<'a, Look> {
+        Box::pin(async move {
+            let reply = self.client.send(self.request(Method::HEAD, key.as_str())).await?;
+            if reply.is_missing_object() {
+                return Ok(Look { object: None, at: reply.handled_after()? });
+            }
+            let reply = reply.success(&self.name)?;
+            let object = Stored {
+                etag: reply.etag()?,
+                version_id: None,
+                length: reply.object_length()?,
+                content_type: reply.content_type(),
+                uploaded_as: uploaded_as(reply.header(VERSION), reply.header(CHECKSUM)),
+            };
+            Ok(Look { object: Some(object), at: reply.handled_after()? })
+        })
+    }
+
+    fn read<'a>(&'a self, key: &'a ObjectKey, etag: &'a str, bytes: Range<u64>) -> Reply<'a, Bytes> {
+        Box::pin(async move {
+            if bytes.is_empty() {
+                return cloud::read_nothing(self, key, etag).await;
+            }
+            let request = self.request(Method::GET, key.as_str()).reading(etag, &bytes);
+            self.client.send(request).await?.range(etag, bytes, &self.name).await
+        })
+    }
+
+    fn list<'a>(&'a self, request: ListRequest<'a>) -> Reply<'a, Listing> {
+        Box::pin(async move {
+            let reply = self.client.send(list::request(&self.prefix, &request)).await?.success(&self.name)?;
+            Ok(list::listing(&self.prefix, &request, &reply.document("EnumerationResults").await?))
+        })
+    }
+
+    fn check_writable(&self) -> Reply<'_, ()> {
+        Box::pin(async move {
+            // Azure looks for a block only after it has authorised the commit.
+            let (request, unknown) = (self.request(Method::PUT, PROBE_NAME), base64_encode(&random::<54>()));
+            let end = OriginTime(OriginTime::local().0 + PROBE_TTL_MS);
+            let reply = self.put_block_list(PROBE_NAME, request, [unknown].into_iter(), end).await?;
+            if reply.code == "InvalidBlockList" { Ok(()) } else { Err(reply.error(&self.name)) }
+        })
+    }
+
+    fn begin<'a>(&'a self, upload: &'a Upload) -> Reply<'a, String> {
+        Box::pin(async move { Ok(version_text(upload.version)) })
+    }
+
+    fn staged<'a>(&'a self, upload: &'a Upload) -> Reply<'a, Vec<(u32, String)>> {
+        Box::pin(async move {
+            let request = self.request(Method::GET, upload.key.as_str()).query("comp", "blocklist");
+            let reply = self.client.send(request.query("blocklisttype", "uncommitted")).await?;
+            if reply.is_missing_object() {
+                return Ok(Vec::new());
+            }
+            let blocks = reply.success(&self.name)?.document("BlockList").await?;
+            let version = version_text(upload.version);
+            let ours = |block: &Element| {
+                let id = String::from_utf8(base64_decode(block.get("Name")).ok()?).ok()?;
+                let number = id.strip_prefix(&version)?.strip_prefix('-')?.parse().ok()?;
+                upload.has_part(number, block.get("Size")).then(|| (number, block_id(upload, number)))
+            };
+            let blocks = blocks.all("UncommittedBlocks").flat_map(|list| list.all("Block"));
+            let mut staged: Vec<_> = blocks.filter_map(ours).collect();
+            staged.sort();
+            staged.dedup();
+            Ok(staged)
+        })
+    }
+
+    fn stage<'a>(&'a self, upload: &'a Upload, part: Part) -> Reply<'a, String> {
+        Box::pin(self.put_block(upload, part))
+    }
+
+    fn commit<'a>(
+        &'a self,
+        upload: &'a Upload,
+        receipts: &'a [String],
+        not_after: OriginTime,
+    ) -> BoxFuture<'a, Change> {
+        Box::pin(async move {
+            if let Err(error) = upload.check_receipts(receipts) {
+                return Change::Failed(error);
+            }
+            let key = upload.key.as_str();
+            let request = self.request(Method::PUT, key).content_type("x-ms-blob-content-type", &upload.content_type);
+            let request = request.header(VERSION, version_text(upload.version));
+            let request = request.header(CHECKSUM, crc_text(upload.checksum.0));
+            let blocks = if upload.layout.length() == 0 { 0 } else { upload.layout.parts() };
+            let ids = (0..blocks).map(|number| block_id(upload, number));
+            let reply = self.put_block_list(key, request, ids, not_after).await;
+            reply.map_or_else(Change::from, |reply| reply.change(&self.name, not_after))
+        })
+    }
+
+    /// Azure has no such request. It drops uncommitted blocks after a week, or at the next commit of their blob.
+    fn abort<'a>(&'a self, _: &'a Upload) -> Reply<'a, ()> {
+        Box::pin(async { Ok(()) })
+    }
+
+    fn delete<'a>(&'a self, key: &'a ObjectKey, found: Revision<'a>, not_after: OriginTime) -> BoxFuture<'a, Change> {
+        Box::pin(async move {
+            let request = self.request(Method::DELETE, key.as_str()).header("if-match", quoted(found.etag));
+            let blob = format!("{}{key}", self.prefix);
+            match self.client.send_until(request, Bytes::new(), (&blob, "d"), not_after).await {
+                Ok(reply) if reply.is_missing_object() => Change::ConditionFailed,
+                Ok(reply) => reply.change(&self.name, not_after),
+                Err(lost) => lost.into(),
+            }
+        })
+    }
+}
+
+/// All blocks of a blob need IDs of one length, at most 64 bytes. These have 54.
+fn block_id(upload: &Upload, number: u32) -> String {
+    base64_encode(format!("{}-{number:05}", version_text(upload.version)).as_bytes())
+}

@@ -1,0 +1,131 @@
+//! Tries each kind of request against an origin, for `quarry origin check`.
+
+use crate::{
+    Change, FailureKind, ListRequest, Look, Origin, OriginError, OriginTime, Part, Revision, Upload, common::random,
+};
+use bytes::Bytes;
+use futures::{StreamExt as _, stream};
+use quarry_wire::{
+    ids::WriterId,
+    object::{Checksum, Layout, ObjectKey},
+    version::{HybridClock, Version},
+};
+use std::time::Duration;
+use tokio::time::{Instant, timeout};
+
+const STEP_TIMEOUT: Duration = Duration::from_secs(15);
+const REQUEST_TTL_MS: u64 = 60_000;
+const PROBE: &[u8] = b"Quarry wrote this object to check its origin. It can be deleted.\n";
+
+/// The outcome of one step of [`check`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Step {
+    /// `list`, `upload`, `commit`, `create-once`, `read` or `delete`.
+    pub name: &'static str,
+    /// Why it failed, if it did.
+    pub result: Result<(), OriginError>,
+    /// Its duration.
+    pub took: Duration,
+}
+
+/// Lists the origin. Unless `read_only`, it then creates a small object with a random name, tries to create it again,
+/// reads it and deletes it. After a failure it only cleans up. Each step has a deadline.
+pub async fn check(origin: &dyn Origin, read_only: bool) -> Vec<Step> {
+    let mut steps = Steps(Vec::new());
+    let list = async { origin.list(ListRequest { prefix: "", after: "", resume: None, limit: 1 }).await.map(drop) };
+    if steps.run("list", list).await.is_none() || read_only {
+        return steps.0;
+    }
+    let key = ObjectKey::new(format!("quarry-check-{}", hex::encode(random::<16>()))).expect("the name is valid");
+    let (mut first, mut second) = (probe(&key), probe(&key));
+    let upload = async {
+        origin.check_writable().await?;
+        stage(origin, &mut first).await
+    };
+    if let Some(receipt) = steps.run("upload", upload).await {
+        let create = async { done(commit(origin, &first, receipt).await?, "an object has the probe's name") };
+        let create_again = async {
+            let receipt = stage(origin, &mut second).await?;
+            match commit(origin, &second, receipt).await? {
+                Change::ConditionFailed => Ok(()),
+                Change::Done => Err(refused("the origin replaced an object: it does not support conditional writes")),
+                Change::Failed(error) | Change::Unanswered(error) => Err(error),
+            }
+        };
+        if steps.run("commit", create).await.is_some() && steps.run("create-once", create_again).await.is_some() {
+            steps.run("read", read(origin, &first)).await;
+        }
+        steps.run("delete", delete(origin, &key)).await;
+    }
+    for upload in [&first, &second].into_iter().filter(|upload| !upload.id.is_empty()) {
+        // A failure leaves only a small staged part.
+        let _ = timeout(STEP_TIMEOUT, origin.abort(upload)).await;
+    }
+    steps.0
+}
+
+struct Steps(Vec<Step>);
+
+impl Steps {
+    async fn run<T>(&mut self, name: &'static str, work: impl Future<Output = Result<T, OriginError>>) -> Option<T> {
+        let start = Instant::now();
+        let silent = |_| Err(FailureKind::Unavailable.because(format!("no reply within {STEP_TIMEOUT:?}")));
+        let result = timeout(STEP_TIMEOUT, work).await.unwrap_or_else(silent);
+        self.0.push(Step { name, result: result.as_ref().map(drop).map_err(Clone::clone), took: start.elapsed() });
+        result.ok()
+    }
+}
+
+fn probe(key: &ObjectKey) -> Upload {
+    Upload {
+        key: key.clone(),
+        version: Version { clock: HybridClock::at(OriginTime::local().0), writer: WriterId(random()) },
+        layout: Layout::new(PROBE.len() as u64).expect("the probe is small"),
+        checksum: Checksum(crc_fast::crc32_iscsi(PROBE)),
+        content_type: "text/plain".to_owned(),
+        id: String::new(),
+    }
+}
+
+async fn stage(origin: &dyn Origin, upload: &mut Upload) -> Result<String, OriginError> {
+    upload.id = origin.begin(upload).await?;
+    let body = stream::iter([Ok(Bytes::from_static(PROBE))]).boxed();
+    origin.stage(upload, Part { number: 0, crc: upload.checksum.0, body }).await
+}
+
+async fn commit(origin: &dyn Origin, upload: &Upload, receipt: String) -> Result<Change, OriginError> {
+    let look = origin.look(&upload.key).await?;
+    Ok(origin.commit(upload, &[receipt], not_after(&look)).await)
+}
+
+async fn read(origin: &dyn Origin, upload: &Upload) -> Result<(), OriginError> {
+    let found = origin.look(&upload.key).await?.object;
+    let ours = found.filter(|found| found.uploaded_as == Some((upload.version, upload.checksum)));
+    let ours = ours.ok_or_else(|| refused("the origin did not keep the object or its metadata"))?;
+    let bytes = origin.read(&upload.key, &ours.etag, 1..upload.layout.length()).await?;
+    if bytes == PROBE[1..] { Ok(()) } else { Err(refused("the origin returned other bytes")) }
+}
+
+async fn delete(origin: &dyn Origin, key: &ObjectKey) -> Result<(), OriginError> {
+    let look = origin.look(key).await?;
+    let Some(found) = &look.object else { return Ok(()) };
+    let revision = Revision { etag: &found.etag, version_id: found.version_id.as_deref() };
+    done(origin.delete(key, revision, not_after(&look)).await, "the probe changed")
+        .map_err(|error| error.kind.because(format!("{error}; the object {key} may remain")))
+}
+
+const fn not_after(look: &Look) -> OriginTime {
+    OriginTime(look.at.0.saturating_add(REQUEST_TTL_MS))
+}
+
+fn done(change: Change, condition: &str) -> Result<(), OriginError> {
+    match change {
+        Change::Done => Ok(()),
+        Change::ConditionFailed => Err(refused(condition)),
+        Change::Failed(error) | Change::Unanswered(error) => Err(error),
+    }
+}
+
+fn refused(why: &str) -> OriginError {
+    FailureKind::Refused.because(why)
+}

@@ -1,0 +1,99 @@
+//! Gives the credential library its environment, files, commands, HTTP and cryptography.
+
+use super::{Response, Transport};
+use crate::{OriginError, Settings};
+use bytes::Bytes;
+use reqsign_core::{
+    CommandExecute, CommandOutput, Context, Error, FileRead, HttpSend, Result, StaticEnv, crypto::CryptoProvider,
+};
+use ring::{digest, hmac, rand::SystemRandom, rsa, signature::RSA_PKCS1_SHA256};
+use rustls::pki_types::{PrivateKeyDer, pem::PemObject as _};
+use std::{path::PathBuf, process::Stdio, sync::Arc, time::Duration};
+use tokio::{process::Command, task::spawn_blocking};
+
+pub(crate) fn context(settings: &Settings, transport: &Arc<Transport>) -> Context {
+    let env = StaticEnv { home_dir: settings.variable(&["HOME"]).map(PathBuf::from), envs: settings.variables.clone() };
+    let host = Host { settings: settings.clone(), transport: Arc::clone(transport) };
+    let context = Context::new().with_env(env).with_crypto(Ring).with_file_read(host.clone());
+    context.with_command_execute(host.clone()).with_http_send(host)
+}
+
+#[derive(Clone, Debug)]
+struct Host {
+    settings: Settings,
+    transport: Arc<Transport>,
+}
+
+impl FileRead for Host {
+    async fn file_read(&self, path: &str) -> Result<Vec<u8>> {
+        let path = path.to_owned();
+        Ok(spawn_blocking(move || std::fs::read(path)).await.map_err(std::io::Error::other)??)
+    }
+}
+
+impl CommandExecute for Host {
+    /// Discards the standard error, because the library would put it into its messages.
+    async fn command_execute(&self, program: &str, args: &[&str]) -> Result<CommandOutput> {
+        let mut command = Command::new(program);
+        command.args(args).env_clear().envs(&self.settings.variables).kill_on_drop(true);
+        let child = command.stdin(Stdio::null()).stderr(Stdio::null()).stdout(Stdio::piped()).spawn();
+        let child = child.map_err(|error| Error::config_invalid(format!("cannot run {program}: {error}")))?;
+        let output = child.wait_with_output().await?;
+        Ok(CommandOutput { status: output.status.code().unwrap_or(-1), stdout: output.stdout, stderr: Vec::new() })
+    }
+}
+
+impl HttpSend for Host {
+    async fn http_send(&self, request: http::Request<Bytes>) -> Result<http::Response<Bytes>> {
+        let transient = |error: OriginError| Error::unexpected(error.why).set_retryable(true);
+        let (head, body) = request.into_parts();
+        let host = head.uri.host().unwrap_or_default().to_owned();
+        let reply = self.transport.exchange_bytes(head, body).await.map_err(|lost| transient(lost.into()))?;
+        // The library would quote the body of a failure, so it gets only the status and the error code.
+        let mut reply = Response::new(reply, Duration::ZERO).await;
+        if !reply.status().is_success() {
+            let message = format!("{host} answered {} {}", reply.status().as_u16(), reply.code);
+            let is_transient = reply.status().is_server_error() || reply.status() == 429;
+            return Err(Error::credential_invalid(message.trim_end()).set_retryable(is_transient));
+        }
+        Ok(http::Response::new(reply.bytes().await.map_err(transient)?))
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct Ring;
+
+impl CryptoProvider for Ring {
+    fn sha1(&self, input: &[u8]) -> Result<[u8; 20]> {
+        Ok(array(digest::digest(&digest::SHA1_FOR_LEGACY_USE_ONLY, input)))
+    }
+
+    fn sha256(&self, input: &[u8]) -> Result<[u8; 32]> {
+        Ok(array(digest::digest(&digest::SHA256, input)))
+    }
+
+    fn hmac_sha1(&self, key: &[u8], input: &[u8]) -> Result<[u8; 20]> {
+        Ok(array(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, key), input)))
+    }
+
+    fn hmac_sha256(&self, key: &[u8], input: &[u8]) -> Result<[u8; 32]> {
+        Ok(array(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), input)))
+    }
+
+    fn rsa_pkcs1v15_sha256_sign(&self, private_key_pem: &[u8], message: &[u8]) -> Result<Vec<u8>> {
+        let invalid = || Error::credential_invalid("the private key is not an unencrypted RSA key");
+        let key = match PrivateKeyDer::from_pem_slice(private_key_pem) {
+            Ok(PrivateKeyDer::Pkcs1(key)) => rsa::KeyPair::from_der(key.secret_pkcs1_der()),
+            Ok(PrivateKeyDer::Pkcs8(key)) => rsa::KeyPair::from_pkcs8(key.secret_pkcs8_der()),
+            _ => return Err(invalid()),
+        };
+        let key = key.map_err(|_| invalid())?;
+        let mut signature = vec![0; key.public().modulus_len()];
+        key.sign(&RSA_PKCS1_SHA256, &SystemRandom::new(), message, &mut signature).map_err(|_| invalid())?;
+        Ok(signature)
+    }
+}
+
+fn array<const N: usize>(output: impl AsRef<[u8]>) -> [u8; N] {
+    output.as_ref().try_into().expect("the algorithm has this output length")
+}

@@ -1,0 +1,181 @@
+//! Reads replies and classifies failures. A message names the status and the error code but never quotes the body,
+//! which can repeat a signature or a token.
+
+use super::{Element, malformed, transport::causes, unquoted};
+use crate::{Change, FailureKind, OriginError, OriginTime};
+use bytes::{Bytes, BytesMut};
+use http::{StatusCode, response::Parts};
+use http_body_util::BodyExt as _;
+use hyper::body::Incoming;
+use quarry_wire::{
+    object::{ORIGIN_TOKEN_BYTES_MAX, is_content_type},
+    units::millis,
+};
+use std::{ops::Range, time::Duration};
+
+/// The longest reply is a page of 5,000 blobs, each with an escaped name.
+const DOCUMENT_BYTES_MAX: u64 = 32 << 20;
+
+pub(crate) struct Response {
+    head: Parts,
+    body: Incoming,
+    round_trip: Duration,
+    /// The origin's error code; empty unless the request failed.
+    pub(crate) code: String,
+    /// The region that S3 names for the bucket; often empty.
+    pub(crate) region: String,
+}
+
+impl Response {
+    /// Reads the body only if it describes a failure.
+    pub(super) async fn new(response: http::Response<Incoming>, round_trip: Duration) -> Self {
+        let (head, body) = response.into_parts();
+        let mut response = Self { head, body, round_trip, code: String::new(), region: String::new() };
+        if !response.status().is_success() {
+            let document = response.bytes().await.ok().and_then(|bytes| Element::parse(&bytes));
+            response.note_error(&document.unwrap_or_default());
+        }
+        response
+    }
+
+    pub(crate) fn note_error(&mut self, document: &Element) {
+        let is_word = |text: &&str| {
+            (1..=64).contains(&text.len()) && text.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'-')
+        };
+        let word =
+            |header, name| [self.header(header), document.get(name)].into_iter().find(is_word).map(str::to_owned);
+        let (code, region) = (word("x-ms-error-code", "Code"), word("x-amz-bucket-region", "Region"));
+        (self.code, self.region) = (code.unwrap_or_default(), region.unwrap_or_default());
+    }
+
+    pub(crate) const fn status(&self) -> StatusCode {
+        self.head.status
+    }
+
+    /// Empty if it is missing or is not ASCII.
+    pub(crate) fn header(&self, name: &str) -> &str {
+        self.head.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
+    }
+
+    pub(crate) fn etag(&self) -> Result<String, OriginError> {
+        let etag = unquoted(self.header("etag"));
+        (1..=ORIGIN_TOKEN_BYTES_MAX).contains(&etag.len()).then(|| etag.to_owned()).ok_or_else(|| malformed("ETag"))
+    }
+
+    /// Empty if another program stored one that Quarry cannot pass on.
+    pub(crate) fn content_type(&self) -> String {
+        Some(self.header("content-type")).filter(|text| is_content_type(text)).unwrap_or_default().to_owned()
+    }
+
+    /// The length of the whole object.
+    pub(crate) fn object_length(&self) -> Result<u64, OriginError> {
+        let total = self.header("content-range").rsplit_once('/').map(|(_, total)| total);
+        total.unwrap_or_else(|| self.header("content-length")).parse().map_err(|_| malformed("length"))
+    }
+
+    pub(crate) fn date(&self) -> Option<OriginTime> {
+        httpdate::parse_http_date(self.header("date")).ok().map(OriginTime::of)
+    }
+
+    /// A time before the origin handled the request. The date of a reply may be later, but not by more than the round
+    /// trip.
+    pub(crate) fn handled_after(&self) -> Result<OriginTime, OriginError> {
+        let date = self.date().ok_or_else(|| malformed("date"))?;
+        Ok(OriginTime(date.0.saturating_sub(millis(self.round_trip) + 1)))
+    }
+
+    pub(crate) async fn bytes(&mut self) -> Result<Bytes, OriginError> {
+        self.collect(0, DOCUMENT_BYTES_MAX).await
+    }
+
+    /// The document of a successful reply, whose root must be `name`.
+    pub(crate) async fn document(mut self, name: &str) -> Result<Element, OriginError> {
+        Element::parse(&self.bytes().await?).filter(|root| root.name == name).ok_or_else(|| malformed(name))
+    }
+
+    /// The bytes that a conditional read of `range` returned.
+    pub(crate) async fn range(mut self, etag: &str, range: Range<u64>, origin: &str) -> Result<Bytes, OriginError> {
+        let changed = || FailureKind::Changed.because(format!("the object in {origin} has changed or is gone"));
+        if self.status() == StatusCode::PRECONDITION_FAILED || self.is_missing_object() {
+            return Err(changed());
+        }
+        self = self.success(origin)?;
+        // This also covers a server that ignores the condition.
+        if self.etag()? != etag {
+            return Err(changed());
+        }
+        let total = self.object_length()?;
+        if range.end > total {
+            return Err(FailureKind::Refused.because(format!("the object in {origin} ends before byte {}", range.end)));
+        }
+        let is_whole = self.status() == StatusCode::OK && range == (0..total);
+        if !is_whole && self.header("content-range") != format!("bytes {}-{}/{total}", range.start, range.end - 1) {
+            return Err(malformed("range"));
+        }
+        let length = range.end - range.start;
+        self.collect(length, length).await
+    }
+
+    async fn collect(&mut self, least: u64, most: u64) -> Result<Bytes, OriginError> {
+        let mut bytes = BytesMut::with_capacity(usize::try_from(least).expect("usize has 64 bits"));
+        while let Some(frame) = self.body.frame().await {
+            let cut = |error| FailureKind::Unavailable.because(format!("a reply was cut short: {}", causes(&error)));
+            bytes.extend_from_slice(&frame.map_err(cut)?.into_data().unwrap_or_default());
+            if bytes.len() as u64 > most {
+                return Err(malformed("length"));
+            }
+        }
+        if (bytes.len() as u64) < least { Err(malformed("length")) } else { Ok(bytes.freeze()) }
+    }
+
+    /// A 404 alone does not say so: the container may be missing, or the endpoint may be another server.
+    pub(crate) fn is_missing_object(&self) -> bool {
+        matches!(self.code.as_str(), "NoSuchKey" | "NoSuchVersion" | "BlobNotFound")
+    }
+
+    pub(crate) fn success(self, origin: &str) -> Result<Self, OriginError> {
+        if self.status().is_success() { Ok(self) } else { Err(self.error(origin)) }
+    }
+
+    pub(crate) fn error(&self, origin: &str) -> OriginError {
+        let (kind, advice) = classify(self.status().as_u16(), &self.code);
+        let reply = format!("{} {}", self.status().as_u16(), self.code);
+        kind.because(format!("{origin} answered {}{advice}", reply.trim_end()))
+    }
+
+    /// The outcome of a commit or a delete that was valid until `not_after`.
+    pub(crate) fn change(&self, origin: &str, not_after: OriginTime) -> Change {
+        // Signatures end at a whole second, and dates are rounded down.
+        let is_late = self.date().is_some_and(|date| date.0 + 2_000 >= not_after.0);
+        match (self.status().as_u16(), self.code.as_str()) {
+            (200 | 201 | 202 | 204, "") => Change::Done,
+            (412, _) | (_, "BlobAlreadyExists" | "PreconditionFailed") => Change::ConditionFailed,
+            (403, _) if is_late => Change::Failed(crate::common::too_late()),
+            (..=299 | 408 | 500.., _) => Change::Unanswered(self.error(origin)),
+            _ => Change::Failed(self.error(origin)),
+        }
+    }
+}
+
+fn classify(status: u16, code: &str) -> (FailureKind, &'static str) {
+    use FailureKind::{Denied, NoContainer, PartsMissing, Refused, Unavailable};
+    match (status, code) {
+        (_, "NoSuchBucket" | "ContainerNotFound" | "ContainerBeingDeleted") => {
+            (NoContainer, ": create the bucket or container, or correct its name")
+        }
+        (_, "NoSuchUpload" | "InvalidPart" | "InvalidBlockList") => (PartsMissing, ": the staged parts are gone"),
+        (_, "RequestTimeTooSkewed") => (Unavailable, ": check the data node's clock"),
+        (_, "BadDigest" | "IncompleteBody" | "RequestTimeout" | "ConditionalRequestConflict" | "OperationAborted") => {
+            (Unavailable, "")
+        }
+        (_, "InvalidObjectState" | "BlobArchived") => (Refused, ": the object is archived"),
+        (_, "InvalidBlobOrBlock") => (Refused, ": another program may have staged blocks under this name"),
+        (401 | 403, _) | (_, "ExpiredToken" | "InvalidToken" | "InvalidAuthenticationInfo") => {
+            (Denied, ": check the data node's credentials and their rights")
+        }
+        (501, _) => (Refused, ": the store lacks a feature that Quarry needs"),
+        (200 | 408 | 429 | 500.., _) => (Unavailable, ""),
+        (300..=399, _) | (404, "") => (Refused, ": check the endpoint"),
+        _ => (Refused, ""),
+    }
+}

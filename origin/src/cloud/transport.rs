@@ -1,0 +1,185 @@
+//! The HTTP client. It follows no redirect and repeats no request of which a byte was sent.
+
+use super::Response;
+use crate::{Change, FailureKind, OriginError, Settings, common::CheckedPart};
+use bytes::Bytes;
+use futures::{TryFutureExt as _, future::BoxFuture, stream};
+use http::{Uri, header::CONTENT_LENGTH, request::Parts};
+use http_body::Frame;
+use http_body_util::{BodyExt as _, Full, StreamBody, combinators::UnsyncBoxBody};
+use hyper::body::Incoming;
+use hyper_rustls::HttpsConnector;
+use hyper_util::{
+    client::{
+        legacy::{
+            Client,
+            connect::{HttpConnector, proxy::Tunnel},
+        },
+        proxy::matcher::Matcher,
+    },
+    rt::{TokioExecutor, TokioIo, TokioTimer},
+};
+use rustls::{ClientConfig, RootCertStore};
+use std::{
+    error::Error,
+    path::{Path, PathBuf},
+    sync::Arc,
+    task::{Context, Poll},
+    time::Duration,
+};
+use tokio::{net::TcpStream, sync::OnceCell, task::spawn_blocking, time::Instant};
+use tower::Service;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// S3 closes idle connections after a few seconds. A commit sent at that moment would count as unanswered.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
+
+type Body = UnsyncBoxBody<Bytes, OriginError>;
+type BoxError = Box<dyn Error + Send + Sync>;
+
+#[derive(Debug)]
+pub(crate) struct Transport {
+    settings: Settings,
+    client: OnceCell<Client<HttpsConnector<Connector>, Body>>,
+}
+
+/// A request without a reply.
+pub(crate) struct Lost {
+    error: OriginError,
+    maybe_sent: bool,
+}
+
+impl From<OriginError> for Lost {
+    fn from(error: OriginError) -> Self {
+        Self { error, maybe_sent: false }
+    }
+}
+
+impl From<Lost> for OriginError {
+    fn from(lost: Lost) -> Self {
+        lost.error
+    }
+}
+
+impl From<Lost> for Change {
+    fn from(lost: Lost) -> Self {
+        if lost.maybe_sent { Self::Unanswered(lost.error) } else { Self::Failed(lost.error) }
+    }
+}
+
+impl Transport {
+    pub(crate) fn new(settings: &Settings) -> Arc<Self> {
+        Arc::new(Self { settings: settings.clone(), client: OnceCell::new() })
+    }
+
+    pub(crate) async fn send(&self, head: Parts, body: Bytes) -> Result<Response, Lost> {
+        let start = Instant::now();
+        let response = self.exchange_bytes(head, body).await?;
+        Ok(Response::new(response, start.elapsed()).await)
+    }
+
+    /// Streams a part, and shows each chunk to `observe`. The head must have the length.
+    pub(crate) async fn send_part(
+        &self,
+        head: Parts,
+        part: CheckedPart,
+        observe: impl FnMut(&[u8]) + Send + 'static,
+    ) -> Result<Response, Lost> {
+        let frames = stream::try_unfold((part, observe), |(mut part, mut observe)| async move {
+            let chunk = part.next().await?.inspect(|chunk| observe(chunk));
+            Ok(chunk.map(|chunk| (Frame::data(chunk), (part, observe))))
+        });
+        let start = Instant::now();
+        let response = self.exchange(head, StreamBody::new(frames).boxed_unsync()).await?;
+        Ok(Response::new(response, start.elapsed()).await)
+    }
+
+    pub(super) async fn exchange_bytes(&self, mut head: Parts, body: Bytes) -> Result<http::Response<Incoming>, Lost> {
+        if matches!(head.method.as_str(), "PUT" | "POST") {
+            head.headers.insert(CONTENT_LENGTH, body.len().into());
+        }
+        self.exchange(head, Full::new(body).map_err(|never| match never {}).boxed_unsync()).await
+    }
+
+    async fn exchange(&self, head: Parts, body: Body) -> Result<http::Response<Incoming>, Lost> {
+        let client = self.client.get_or_try_init(|| connect_with(&self.settings)).await?;
+        // The rest of the URL may hold a signature.
+        let host = head.uri.host().unwrap_or_default().to_owned();
+        client.request(http::Request::from_parts(head, body)).await.map_err(|error| Lost {
+            maybe_sent: !error.is_connect(),
+            error: FailureKind::Unavailable.because(format!("no reply from {host}: {}", causes(&error))),
+        })
+    }
+}
+
+pub(super) fn causes(error: &(dyn Error + 'static)) -> String {
+    let chain = std::iter::successors(Some(error), |&error| error.source());
+    chain.map(ToString::to_string).collect::<Vec<_>>().join(": ")
+}
+
+async fn connect_with(settings: &Settings) -> Result<Client<HttpsConnector<Connector>, Body>, OriginError> {
+    let file = settings.variable(&["SSL_CERT_FILE"]).map(PathBuf::from);
+    let extra = settings.variable(&["AWS_CA_BUNDLE"]).map(PathBuf::from);
+    let roots = spawn_blocking(move || roots(file.as_deref(), extra.as_deref())).await;
+    let roots = roots.map_err(|_| FailureKind::Unavailable.because("the data node is stopping"))??;
+    let tls = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let tls = tls.with_safe_default_protocol_versions().expect("ring supports them");
+
+    let mut tcp = HttpConnector::new();
+    tcp.enforce_http(false);
+    tcp.set_nodelay(true);
+    tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
+    tcp.set_keepalive(Some(Duration::from_secs(30)));
+    let variable = |names| settings.variable(names).unwrap_or_default();
+    let proxies = Matcher::builder().https(variable(&["HTTPS_PROXY", "https_proxy"]));
+    let proxies = Arc::new(proxies.no(variable(&["NO_PROXY", "no_proxy"])).build());
+
+    let tls = tls.with_root_certificates(roots).with_no_client_auth();
+    let connector = HttpsConnector::from((Connector { tcp, proxies }, tls));
+    let mut builder = Client::builder(TokioExecutor::new());
+    Ok(builder.pool_timer(TokioTimer::new()).pool_idle_timeout(IDLE_TIMEOUT).build(connector))
+}
+
+/// The system's root certificates or those in `file`, and those in `extra`.
+fn roots(file: Option<&Path>, extra: Option<&Path>) -> Result<RootCertStore, OriginError> {
+    let mut roots = RootCertStore::empty();
+    if file.is_none() {
+        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    }
+    for path in file.into_iter().chain(extra) {
+        let found = rustls_native_certs::load_certs_from_paths(Some(path), None);
+        if roots.add_parsable_certificates(found.certs).0 == 0 {
+            return Err(FailureKind::Refused.because(format!("cannot read root certificates from {}", path.display())));
+        }
+    }
+    Ok(roots)
+}
+
+/// Opens a TCP connection, for HTTPS through the proxy if there is one.
+#[derive(Clone, Debug)]
+struct Connector {
+    tcp: HttpConnector,
+    proxies: Arc<Matcher>,
+}
+
+impl Service<Uri> for Connector {
+    type Response = TokioIo<TcpStream>;
+    type Error = BoxError;
+    type Future = BoxFuture<'static, Result<Self::Response, BoxError>>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
+        self.tcp.poll_ready(context).map_err(Into::into)
+    }
+
+    fn call(&mut self, target: Uri) -> Self::Future {
+        let Some(proxy) = self.proxies.intercept(&target) else { return Box::pin(self.tcp.call(target).err_into()) };
+        if proxy.uri().scheme_str() != Some("http") {
+            return Box::pin(async { Err("HTTPS_PROXY must start with http://".into()) });
+        }
+        let mut tunnel = Tunnel::new(proxy.uri().clone(), self.tcp.clone());
+        if let Some(authorization) = proxy.basic_auth() {
+            tunnel = tunnel.with_auth(authorization.clone());
+        }
+        Box::pin(tunnel.call(target).err_into())
+    }
+}

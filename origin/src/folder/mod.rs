@@ -1,0 +1,221 @@
+//! The folder origin. This module waits for locks and moves the file operations off the runtime.
+//!
+//! A commit or a delete checks its deadline and acts under one lock, and a look reads the clock before it takes that
+//! lock. A look that is dated after a deadline therefore sees every change made under it.
+
+mod dir;
+mod list;
+mod staging;
+mod tree;
+
+use crate::{
+    Change, FailureKind, ListRequest, Listing, Look, Origin, OriginTime, Part, Reply, Revision, Settings, Upload,
+    common::{CheckedPart, crc_text},
+};
+use bytes::Bytes;
+use dir::{Result, failure};
+use futures::future::BoxFuture;
+use quarry_wire::object::{ObjectKey, OriginUrl};
+use std::{
+    fs::{File, TryLockError},
+    ops::Range,
+    sync::Arc,
+    time::Duration,
+};
+use tokio::{
+    sync::RwLock,
+    task::spawn_blocking,
+    time::{sleep, timeout},
+};
+use tree::Tree;
+
+const LOCK_TIMEOUT: Duration = Duration::from_secs(20);
+const LOCK_POLL_MAX: Duration = Duration::from_millis(16);
+
+#[derive(Debug)]
+pub(crate) struct Folder {
+    tree: Arc<Tree>,
+    /// Queues this process's requests for the lock file, so that looks cannot starve a commit.
+    queue: RwLock<()>,
+}
+
+#[derive(Clone, Copy)]
+enum Sharing {
+    Shared,
+    Alone,
+}
+
+impl Folder {
+    pub(crate) fn new(url: &OriginUrl, settings: &Settings) -> Result<Self> {
+        let unset = || FailureKind::Refused.because("the data node serves no folder origins: set its origin.folder");
+        let root = settings.folder.clone().ok_or_else(unset)?;
+        let tree = Tree { root, name: url.container().to_owned(), prefix: url.prefix().to_owned() };
+        Ok(Self { tree: Arc::new(tree), queue: RwLock::new(()) })
+    }
+
+    /// Runs `work` to its end, even if the caller stops waiting.
+    async fn run<T: Send + 'static>(&self, work: impl FnOnce(&Tree) -> Result<T> + Send + 'static) -> Result<T> {
+        let tree = Arc::clone(&self.tree);
+        match spawn_blocking(move || work(&tree)).await {
+            Ok(result) => result,
+            Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+            Err(_) => Err(FailureKind::Unavailable.because("the data node is stopping")),
+        }
+    }
+
+    /// Waits for a lock, which ends when the file is dropped.
+    async fn lock(&self, mut file: File, sharing: Sharing) -> Result<File> {
+        let mut pause = Duration::from_millis(1);
+        loop {
+            let attempt = move |_: &Tree| match sharing {
+                Sharing::Shared => Ok((file.try_lock_shared(), file)),
+                Sharing::Alone => Ok((file.try_lock(), file)),
+            };
+            file = match self.run(attempt).await? {
+                (Ok(()), file) => return Ok(file),
+                (Err(TryLockError::WouldBlock), file) => file,
+                (Err(TryLockError::Error(error)), _) => return Err(failure("lock a file in", &self.tree.root, error)),
+            };
+            sleep(pause).await;
+            pause = LOCK_POLL_MAX.min(pause * 2);
+        }
+    }
+
+    /// Runs `work` under the folder's lock.
+    async fn locked<T: Send + 'static>(
+        &self,
+        sharing: Sharing,
+        work: impl FnOnce(&Tree) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let acquire = async {
+            let (turn, file) = match sharing {
+                Sharing::Shared => ((Some(self.queue.read().await), None), self.run(Tree::existing_lock).await?),
+                Sharing::Alone => ((None, Some(self.queue.write().await)), Some(self.run(Tree::writable_lock).await?)),
+            };
+            let Some(file) = file else { return Ok((turn, None)) };
+            self.lock(file, sharing).await.map(|file| (turn, Some(file)))
+        };
+        let (_turn, lock) = timeout(LOCK_TIMEOUT, acquire).await.map_err(|_| {
+            let path = self.tree.root.join(&self.tree.name);
+            FailureKind::Unavailable.because(format!("{} stayed locked for {LOCK_TIMEOUT:?}", path.display()))
+        })??;
+        self.run(move |tree| {
+            let _lock = lock;
+            work(tree)
+        })
+        .await
+    }
+
+    fn id(&self, upload: &Upload) -> String {
+        self.tree.upload_id(&upload.key, upload.version)
+    }
+
+    async fn stage_part(&self, upload: &Upload, part: Part) -> Result<String> {
+        let (id, number, receipt) = (self.id(upload), part.number, crc_text(part.crc));
+        let mut part = CheckedPart::new(upload, part)?;
+        let open = move |tree: &Tree| tree.staging(&id).and_then(|staging| Ok((staging.part_file(number)?, staging)));
+        let (file, staging) = self.run(open).await?;
+        let Ok(file) = timeout(LOCK_TIMEOUT, self.lock(file, Sharing::Alone)).await else {
+            // A stopped writer may continue at any time, so only a new file is safe from it.
+            self.abort(upload).await?;
+            return Err(FailureKind::PartsMissing.because(format!("another writer of part {number} does not finish")));
+        };
+        // Each operation shares the part's lock, which must outlast it if this future is dropped.
+        let held = Arc::new((staging, file?));
+        let writer = Arc::clone(&held);
+        match self.run(move |_| writer.0.receipt(number)).await? {
+            Some(found) if found == receipt => return Ok(receipt),
+            Some(_) => return Err(FailureKind::Refused.because(format!("part {number} is staged with other bytes"))),
+            None => {}
+        }
+        let mut offset = upload.part_bytes(number).start;
+        while let Some(chunk) = part.next().await? {
+            let (writer, length) = (Arc::clone(&held), chunk.len() as u64);
+            self.run(move |_| writer.0.write(offset, &chunk)).await?;
+            offset += length;
+        }
+        self.run(move |_| held.0.confirm(&held.1, &receipt).map(|()| receipt)).await
+    }
+
+    async fn commit_parts(&self, upload: &Upload, receipts: &[String], not_after: OriginTime) -> Result<Change> {
+        let (id, sealed, receipts) = (self.id(upload), upload.clone(), receipts.to_vec());
+        let seal = move |tree: &Tree| {
+            if tree.look(&sealed.key)?.is_some() {
+                return Ok(None);
+            }
+            let staging = tree.staging(&id)?;
+            Ok(Some((staging.seal(&sealed, &receipts)?, staging)))
+        };
+        let key = upload.key.clone();
+        let change = match self.run(seal).await? {
+            Some((metadata, staging)) => {
+                self.locked(Sharing::Alone, move |tree| tree.commit(&key, &staging, &metadata, not_after)).await?
+            }
+            // The commit that made the object may still have to sync it, and a look waits for that.
+            None => self.look(&key).await.map(|_| Change::ConditionFailed)?,
+        };
+        if matches!(change, Change::Done | Change::ConditionFailed) {
+            // The outcome stands even if the parts remain.
+            let _ = self.abort(upload).await;
+        }
+        Ok(change)
+    }
+}
+
+impl Origin for Folder {
+    fn look<'a>(&'a self, key: &'a ObjectKey) -> Reply<'a, Look> {
+        Box::pin(async move {
+            let (at, key) = (OriginTime::local(), key.clone());
+            Ok(Look { object: self.locked(Sharing::Shared, move |tree| tree.look(&key)).await?, at })
+        })
+    }
+
+    fn read<'a>(&'a self, key: &'a ObjectKey, etag: &'a str, bytes: Range<u64>) -> Reply<'a, Bytes> {
+        let (key, etag) = (key.clone(), etag.to_owned());
+        Box::pin(self.run(move |tree| tree.read(&key, &etag, bytes)))
+    }
+
+    fn list<'a>(&'a self, request: ListRequest<'a>) -> Reply<'a, Listing> {
+        let after = request.after.max(request.resume.unwrap_or_default()).to_owned();
+        let (prefix, limit) = (request.prefix.to_owned(), request.limit.max(1) as usize);
+        Box::pin(self.run(move |tree| tree.list(&prefix, &after, limit)))
+    }
+
+    fn check_writable(&self) -> Reply<'_, ()> {
+        Box::pin(self.run(Tree::check_writable))
+    }
+
+    fn begin<'a>(&'a self, upload: &'a Upload) -> Reply<'a, String> {
+        let (key, version) = (upload.key.clone(), upload.version);
+        Box::pin(self.run(move |tree| tree.begin(&key, version)))
+    }
+
+    fn staged<'a>(&'a self, upload: &'a Upload) -> Reply<'a, Vec<(u32, String)>> {
+        let id = self.id(upload);
+        Box::pin(self.run(move |tree| tree.staging(&id)?.receipts()))
+    }
+
+    fn stage<'a>(&'a self, upload: &'a Upload, part: Part) -> Reply<'a, String> {
+        Box::pin(self.stage_part(upload, part))
+    }
+
+    fn commit<'a>(
+        &'a self,
+        upload: &'a Upload,
+        receipts: &'a [String],
+        not_after: OriginTime,
+    ) -> BoxFuture<'a, Change> {
+        Box::pin(async move { self.commit_parts(upload, receipts, not_after).await.unwrap_or_else(Change::Failed) })
+    }
+
+    fn abort<'a>(&'a self, upload: &'a Upload) -> Reply<'a, ()> {
+        let id = self.id(upload);
+        Box::pin(self.run(move |tree| tree.discard(&id)))
+    }
+
+    fn delete<'a>(&'a self, key: &'a ObjectKey, found: Revision<'a>, not_after: OriginTime) -> BoxFuture<'a, Change> {
+        let (key, etag) = (key.clone(), found.etag.to_owned());
+        let delete = self.locked(Sharing::Alone, move |tree| tree.delete(&key, &etag, not_after));
+        Box::pin(async move { delete.await.unwrap_or_else(Change::Failed) })
+    }
+}

@@ -1,0 +1,149 @@
+//! The parts of one upload.
+//!
+//! ```text
+//! .quarry/uploads/ID/data      the object, each part at its offset; a commit links this file under the key
+//! .quarry/uploads/ID/NUMBER    the lock of a part's writer, and its receipt once the part is synced
+//! ```
+//! A part is written only under its lock and while it has no receipt. A commit needs all receipts, so no writer can
+//! change a committed object.
+
+use super::dir::{Dir, Result, etag};
+use crate::{
+    FailureKind, OriginError, Upload,
+    common::{crc_text, random, version_text},
+};
+use rustix::{
+    fs::{self, AtFlags, OFlags},
+    io::Errno,
+};
+use std::{
+    fs::File,
+    os::unix::fs::FileExt as _,
+    time::{Duration, UNIX_EPOCH},
+};
+
+const UPLOADS: &str = ".quarry/uploads";
+const TRASH: &str = ".quarry/trash";
+const DATA: &str = "data";
+const RECEIPT_BYTES: usize = 8;
+
+pub(super) struct Staging {
+    dir: Dir,
+    data: File,
+}
+
+impl Staging {
+    /// Creates the upload unless it exists.
+    pub(super) fn create(container: &Dir, id: &str) -> Result<()> {
+        let dir = container.ensure(&format!("{UPLOADS}/{id}"))?;
+        dir.open(DATA, OFlags::WRONLY | OFlags::CREATE)?.ok_or_else(gone)?;
+        dir.sync()
+    }
+
+    pub(super) fn open(container: &Dir, id: &str) -> Result<Self> {
+        let dir = container.find(&format!("{UPLOADS}/{id}"))?.ok_or_else(gone)?;
+        let data = dir.open(DATA, OFlags::WRONLY)?.ok_or_else(gone)?;
+        Ok(Self { dir, data })
+    }
+
+    pub(super) fn exists(container: &Dir, id: &str) -> Result<bool> {
+        Ok(container.find(&format!("{UPLOADS}/{id}"))?.is_some())
+    }
+
+    /// Removes the upload. A rename comes first, so that a new upload with this ID finds no old receipt.
+    pub(super) fn discard(container: &Dir, id: &str) -> Result<()> {
+        let Some(uploads) = container.find(UPLOADS)? else { return Ok(()) };
+        let trash = container.ensure(TRASH)?;
+        match fs::renameat(&uploads.file, id, &trash.file, hex::encode(random::<16>())) {
+            Ok(()) | Err(Errno::NOENT) => {}
+            Err(error) => return Err(uploads.failure("remove", id, error)),
+        }
+        // This includes the remains of a crash.
+        for (name, _) in trash.entries()? {
+            let Some(dir) = trash.child(&name)? else { continue };
+            dir.entries()?.iter().try_for_each(|(file, _)| dir.unlink(file))?;
+            trash.remove_if_empty(&name);
+        }
+        Ok(())
+    }
+
+    pub(super) fn receipts(&self) -> Result<Vec<(u32, String)>> {
+        let mut receipts = Vec::new();
+        for number in self.dir.entries()?.iter().filter_map(|(name, _)| name.parse().ok()) {
+            receipts.extend(self.receipt(number)?.map(|receipt| (number, receipt)));
+        }
+        receipts.sort();
+        Ok(receipts)
+    }
+
+    pub(super) fn receipt(&self, number: u32) -> Result<Option<String>> {
+        let is_whole = |text: &String| text.len() == RECEIPT_BYTES && text.bytes().all(|it| it.is_ascii_hexdigit());
+        Ok(Some(self.dir.read(&number.to_string())?).filter(is_whole))
+    }
+
+    /// The file to lock before writing a part.
+    pub(super) fn part_file(&self, number: u32) -> Result<File> {
+        self.dir.open(&number.to_string(), OFlags::RDWR | OFlags::CREATE)?.ok_or_else(gone)
+    }
+
+    pub(super) fn write(&self, offset: u64, bytes: &[u8]) -> Result<()> {
+        self.data.write_all_at(bytes, offset).map_err(|error| self.dir.failure("write", DATA, error))
+    }
+
+    /// Syncs the data and then records the receipt in the part's file.
+    pub(super) fn confirm(&self, part_file: &File, receipt: &str) -> Result<()> {
+        self.data.sync_data().map_err(|error| self.dir.failure("fsync", DATA, error))?;
+        let written = part_file.write_all_at(receipt.as_bytes(), 0).and_then(|()| part_file.sync_data());
+        written.map_err(|error| self.dir.failure("write a receipt beside", DATA, error))
+    }
+
+    /// Verifies the parts, fixes the ETag and writes the metadata. Returns the name of the metadata's file.
+    pub(super) fn seal(&self, upload: &Upload, receipts: &[String]) -> Result<String> {
+        upload.check_receipts(receipts)?;
+        for (number, receipt) in (0..).zip(receipts) {
+            if self.receipt(number)?.as_ref() != Some(receipt) {
+                return Err(FailureKind::PartsMissing.because(format!("part {number} is not staged")));
+            }
+        }
+        // The kernel's times are coarse, and inode numbers are reused. With a time from the version, another file cannot
+        // get this ETag by chance, and two commits of this upload agree on it.
+        let [low, high, ..] = upload.version.writer.0;
+        let nanos = (u64::from(u16::from_le_bytes([low, high])) + upload.version.clock.0 % 65_536) | 1;
+        let time = UNIX_EPOCH + Duration::from_millis(upload.version.clock.wall_ms()) + Duration::from_nanos(nanos);
+        let failed = |error: std::io::Error| self.dir.failure("seal", DATA, error);
+        self.data.set_modified(time).and_then(|()| self.data.sync_all()).map_err(failed)?;
+        let stat = fs::fstat(&self.data).map_err(|error| failed(error.into()))?;
+        if stat.st_size.cast_unsigned() != upload.layout.length() {
+            return Err(FailureKind::Refused.because("the staged file has another length than the object"));
+        }
+        let (version, checksum) = (version_text(upload.version), crc_text(upload.checksum.0));
+        let text = format!("{}\n{version}\n{checksum}\n{}\n", etag(&stat), upload.content_type);
+        let name = format!("metadata-{}", hex::encode(random::<8>()));
+        let file = self.dir.open(&name, OFlags::WRONLY | OFlags::CREATE)?.ok_or_else(gone)?;
+        file.write_all_at(text.as_bytes(), 0).and_then(|()| file.sync_data()).map_err(failed)?;
+        Ok(name)
+    }
+
+    /// Moves the metadata's file to its place, durably.
+    pub(super) fn move_metadata(&self, from: &str, dir: &Dir, name: &str) -> Result<()> {
+        match fs::renameat(&self.dir.file, from, &dir.file, name) {
+            Ok(()) => dir.sync(),
+            Err(Errno::NOENT) => Err(gone()),
+            Err(error) => Err(dir.failure("write", name, error)),
+        }
+    }
+
+    /// Links the data under `name` unless the name is taken, and tells whether it did.
+    pub(super) fn link(&self, dir: &Dir, name: &str) -> Result<bool> {
+        match fs::linkat(&self.dir.file, DATA, &dir.file, name, AtFlags::empty()) {
+            Ok(()) => Ok(true),
+            Err(Errno::EXIST) => Ok(false),
+            Err(Errno::NOENT) => Err(gone()),
+            Err(error) => Err(dir.failure("create the hard link", name, error)),
+        }
+    }
+}
+
+pub(super) fn gone() -> OriginError {
+    FailureKind::PartsMissing.because("the folder no longer has this upload")
+}

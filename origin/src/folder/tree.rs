@@ -1,0 +1,220 @@
+//! The objects in a folder. Every function blocks on the disk.
+//!
+//! ```text
+//! ROOT/NAME/PREFIX/KEY              an object: a plain file
+//! ROOT/NAME/.quarry/lock            commits and deletes hold it alone, looks share it
+//! ROOT/NAME/.quarry/metadata/XX/ID  four lines: ETag, version, checksum, content type; ID is a hash of PREFIX/KEY
+//! ```
+//! Metadata counts only while its ETag is that of the file, so it never describes another program's file.
+
+use super::{
+    dir::{Dir, Result, etag},
+    list::list,
+    staging::{Staging, gone},
+};
+use crate::{
+    Change, FailureKind, Listing, OriginTime, Stored,
+    common::{too_late, uploaded_as, version_text},
+};
+use bytes::Bytes;
+use quarry_wire::{object::ObjectKey, version::Version};
+use ring::digest::{SHA256, digest};
+use rustix::fs::{self, Access, AtFlags, OFlags};
+use std::{fs::File, ops::Range, os::unix::fs::FileExt as _, path::PathBuf};
+
+const OWN: &str = ".quarry";
+const LOCK: &str = "lock";
+
+#[derive(Debug)]
+pub(super) struct Tree {
+    pub(super) root: PathBuf,
+    pub(super) name: String,
+    pub(super) prefix: String,
+}
+
+impl Tree {
+    /// `None` before the first write.
+    pub(super) fn container(&self) -> Result<Option<Dir>> {
+        let root = Dir::root(&self.root)?;
+        if root.regular(&self.name)?.is_some() {
+            return Err(root.collision(&self.name, "a file, but the origin needs a folder there"));
+        }
+        root.child(&self.name)
+    }
+
+    pub(super) fn upload_id(&self, key: &ObjectKey, version: Version) -> String {
+        format!("{}-{}", self.hash(key), version_text(version))
+    }
+
+    /// The lock file for a look. Without one, no commit or delete has begun.
+    pub(super) fn existing_lock(&self) -> Result<Option<File>> {
+        let Some(container) = self.container()? else { return Ok(None) };
+        container.child(OWN)?.map_or(Ok(None), |own| own.open(LOCK, OFlags::RDONLY))
+    }
+
+    pub(super) fn writable_lock(&self) -> Result<File> {
+        let own = Dir::root(&self.root)?.ensure(&self.name)?.ensure(OWN)?;
+        own.open(LOCK, OFlags::RDWR | OFlags::CREATE)?.ok_or_else(gone)
+    }
+
+    pub(super) fn check_writable(&self) -> Result<()> {
+        self.writable_lock()?;
+        let top = Dir::root(&self.root)?.ensure(&self.name)?.ensure(&self.prefix)?;
+        fs::accessat(&top.file, ".", Access::WRITE_OK, AtFlags::empty())
+            .map_err(|error| top.failure("write", "", error))
+    }
+
+    pub(super) fn look(&self, key: &ObjectKey) -> Result<Option<Stored>> {
+        let Some((container, parent)) = self.parent(key)? else { return Ok(None) };
+        let Some(stat) = parent.regular(file_name(key))? else { return Ok(None) };
+        let (etag, length) = (etag(&stat), stat.st_size.cast_unsigned());
+        let mut stored = Stored { etag, version_id: None, length, content_type: String::new(), uploaded_as: None };
+        let (path, name) = self.metadata_place(key);
+        let text = container.find(&path)?.map(|dir| dir.read(&name)).transpose()?.unwrap_or_default();
+        if let [etag, version, checksum, content_type] = text.lines().collect::<Vec<_>>()[..]
+            && etag == stored.etag
+        {
+            stored.uploaded_as = uploaded_as(version, checksum);
+            content_type.clone_into(&mut stored.content_type);
+        }
+        // A commit that was killed after its link may not have synced it, and this reply lets the cluster drop its pages.
+        if let Some((version, _)) = stored.uploaded_as
+            && Staging::exists(&container, &self.upload_id(key, version))?
+        {
+            parent.sync()?;
+        }
+        Ok(Some(stored))
+    }
+
+    pub(super) fn read(&self, key: &ObjectKey, expected: &str, range: Range<u64>) -> Result<Bytes> {
+        let changed = || FailureKind::Changed.because(format!("{key} has changed or is gone"));
+        let (name, (_, parent)) = (file_name(key), self.parent(key)?.ok_or_else(changed)?);
+        let stat = parent.regular(name)?.filter(|stat| etag(stat) == expected).ok_or_else(changed)?;
+        if range.end > stat.st_size.cast_unsigned() {
+            return Err(FailureKind::Refused.because(format!("{key} ends before byte {}", range.end)));
+        }
+        let file = parent.open(name, OFlags::RDONLY)?.ok_or_else(changed)?;
+        let length = usize::try_from(range.end.saturating_sub(range.start)).expect("usize has 64 bits");
+        let mut bytes = vec![0; length];
+        let read = file.read_exact_at(&mut bytes, range.start);
+        // Another program may have written to the file meanwhile.
+        if etag(&fs::fstat(&file).map_err(|error| parent.failure("inspect", name, error))?) != expected {
+            return Err(changed());
+        }
+        read.map(|()| bytes.into()).map_err(|error| parent.failure("read", name, error))
+    }
+
+    pub(super) fn list(&self, prefix: &str, after: &str, limit: usize) -> Result<Listing> {
+        let top = self.container()?.map(|container| container.find(&self.prefix)).transpose()?.flatten();
+        top.map_or_else(|| Ok(Listing::default()), |top| list(&top, prefix, after, limit))
+    }
+
+    pub(super) fn begin(&self, key: &ObjectKey, version: Version) -> Result<String> {
+        let container = Dir::root(&self.root)?.ensure(&self.name)?;
+        // Refuse a key that cannot be a file here before any part is written.
+        let mut found = container.find("")?;
+        for name in self.parent_path(key).split_terminator('/') {
+            let Some(dir) = found else { break };
+            if dir.regular(name)?.is_some() {
+                return Err(dir.collision(name, "a file, but the key needs a folder there"));
+            }
+            found = dir.child(name)?;
+        }
+        found.map(|parent| is_taken(&parent, file_name(key))).transpose()?;
+        let id = self.upload_id(key, version);
+        Staging::create(&container, &id).map(|()| id)
+    }
+
+    pub(super) fn staging(&self, id: &str) -> Result<Staging> {
+        Staging::open(&self.container()?.ok_or_else(gone)?, id)
+    }
+
+    pub(super) fn discard(&self, id: &str) -> Result<()> {
+        self.container()?.map_or(Ok(()), |container| Staging::discard(&container, id))
+    }
+
+    /// Creates the object from a sealed upload. The caller holds the lock alone.
+    pub(super) fn commit(&self, key: &ObjectKey, staging: &Staging, metadata: &str, end: OriginTime) -> Result<Change> {
+        if OriginTime::local() >= end {
+            return Err(too_late());
+        }
+        let container = self.container()?.ok_or_else(gone)?;
+        let parent = container.ensure(&self.parent_path(key))?;
+        if is_taken(&parent, file_name(key))? {
+            return Ok(Change::ConditionFailed);
+        }
+        let (path, name) = self.metadata_place(key);
+        staging.move_metadata(metadata, &container.ensure(&path)?, &name)?;
+        Ok(match staging.link(&parent, file_name(key)) {
+            Ok(true) => parent.sync().map_or_else(Change::Unanswered, |()| Change::Done),
+            Ok(false) => Change::ConditionFailed,
+            // A network file system may report an error for a link that it makes.
+            Err(error) if error.kind == FailureKind::Unavailable => Change::Unanswered(error),
+            Err(error) => Change::Failed(error),
+        })
+    }
+
+    /// The caller holds the lock alone.
+    pub(super) fn delete(&self, key: &ObjectKey, expected: &str, end: OriginTime) -> Result<Change> {
+        if OriginTime::local() >= end {
+            return Err(too_late());
+        }
+        let Some((container, parent)) = self.parent(key)? else { return Ok(Change::ConditionFailed) };
+        if parent.regular(file_name(key))?.is_none_or(|stat| etag(&stat) != expected) {
+            return Ok(Change::ConditionFailed);
+        }
+        parent.unlink(file_name(key))?;
+        if let Err(error) = parent.sync() {
+            return Ok(Change::Unanswered(error));
+        }
+        // The object is gone, and the remains do no harm.
+        let _ = self.tidy(&container, key);
+        Ok(Change::Done)
+    }
+
+    /// Removes the metadata of a deleted object and its empty directories, whose names can then be keys.
+    fn tidy(&self, container: &Dir, key: &ObjectKey) -> Result<()> {
+        let (path, name) = self.metadata_place(key);
+        container.find(&path)?.map(|dir| dir.unlink(&name)).transpose()?;
+        let mut path = key.as_str();
+        while let Some((dir, _)) = path.rsplit_once('/') {
+            let (above, name) = dir.rsplit_once('/').unwrap_or(("", dir));
+            if !container.find(&format!("{}{above}", self.prefix))?.is_some_and(|above| above.remove_if_empty(name)) {
+                break;
+            }
+            path = dir;
+        }
+        Ok(())
+    }
+
+    /// The container and the directory that would hold the object.
+    fn parent(&self, key: &ObjectKey) -> Result<Option<(Dir, Dir)>> {
+        let Some(container) = self.container()? else { return Ok(None) };
+        Ok(container.find(&self.parent_path(key))?.map(|parent| (container, parent)))
+    }
+
+    fn parent_path(&self, key: &ObjectKey) -> String {
+        format!("{}{}", self.prefix, key.as_str().rsplit_once('/').map_or("", |(path, _)| path))
+    }
+
+    fn metadata_place(&self, key: &ObjectKey) -> (String, String) {
+        let hash = self.hash(key);
+        (format!("{OWN}/metadata/{}", &hash[..2]), hash)
+    }
+
+    fn hash(&self, key: &ObjectKey) -> String {
+        hex::encode(digest(&SHA256, format!("{}{key}", self.prefix).as_bytes()))
+    }
+}
+
+fn file_name(key: &ObjectKey) -> &str {
+    key.as_str().rsplit('/').next().expect("a split has a last item")
+}
+
+/// Whether an object has this name. Any other entry under it is an error.
+fn is_taken(parent: &Dir, name: &str) -> Result<bool> {
+    if parent.child(name)?.is_some() {
+        return Err(parent.collision(name, "a folder, but the key needs a file there"));
+    }
+    Ok(parent.regular(name)?.is_some())
+}

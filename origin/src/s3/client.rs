@@ -1,0 +1,171 @@
+//! Finds a bucket's endpoint, region and credentials, and signs requests.
+
+use crate::{
+    FailureKind, OriginError, OriginTime, Settings,
+    cloud::{Chain, Lost, Request, Response, Transport, context, credential_error, endpoint},
+    common::{CheckedPart, too_late},
+};
+use bytes::Bytes;
+use http::request::Parts;
+use parking_lot::Mutex;
+use reqsign_aws_v4::{
+    AssumeRoleWithWebIdentityCredentialProvider, Credential, DefaultCredentialProvider, ECSCredentialProvider,
+    IMDSv2CredentialProvider, ProcessCredentialProvider, RequestSigner, SharedConfig,
+};
+use reqsign_core::{Context, ProvideCredential, Signer, time::Timestamp};
+use std::{sync::Arc, time::Duration};
+
+/// Temporary credentials are renewed two minutes before they expire, and must outlast a signature.
+const SIGNATURE_TTL_MAX: Duration = Duration::from_secs(100);
+
+#[derive(Debug)]
+pub(super) struct Client {
+    bucket: String,
+    context: Context,
+    transport: Arc<Transport>,
+    signer: Signer<Credential>,
+    /// Set by the first request, and again when S3 names another region.
+    place: Mutex<Option<Place>>,
+}
+
+#[derive(Clone, Debug)]
+struct Place {
+    endpoint: Option<String>,
+    region: String,
+}
+
+impl Client {
+    pub(super) fn new(bucket: &str, settings: &Settings) -> Self {
+        let transport = Transport::new(settings);
+        let context = context(settings, &transport);
+        let mut chain = Chain::new("set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY or AWS_PROFILE, or give it a role");
+        let profile = DefaultCredentialProvider::builder().no_web_identity().no_process().no_ecs().no_imds();
+        chain.push("the AWS profile", profile.build());
+        chain.push("the web identity", AssumeRoleWithWebIdentityCredentialProvider::default());
+        chain.push("credential_process", ConfiguredProcess);
+        chain.push("the container's role", ECSCredentialProvider::default());
+        chain.push_guess("the instance's role", IMDSv2CredentialProvider::default());
+        // Each request replaces the region.
+        let signer = Signer::new(context.clone(), chain, RequestSigner::new("s3", ""));
+        Self { bucket: bucket.to_owned(), context, transport, signer, place: Mutex::new(None) }
+    }
+
+    /// Sends a request without a body. If S3 names another region, it sends the request there.
+    pub(super) async fn send(&self, request: &Request) -> Result<Response, OriginError> {
+        let attempt = async || {
+            let (head, region) = self.sign(request, None).await?;
+            let reply = self.transport.send(head, Bytes::new()).await?;
+            Ok::<_, OriginError>(self.follow(&region, reply))
+        };
+        match attempt().await? {
+            Ok(reply) => Ok(reply),
+            Err(_) => attempt().await?,
+        }
+    }
+
+    pub(super) async fn send_part(&self, request: &Request, part: CheckedPart) -> Result<Response, OriginError> {
+        let (head, region) = self.sign(request, None).await?;
+        self.follow(&region, self.transport.send_part(head, part, |_| {}).await?)
+    }
+
+    /// Sends a request once, with a signature that S3 refuses from `not_after` on.
+    pub(super) async fn send_until(&self, request: &Request, body: Bytes, end: OriginTime) -> Result<Response, Lost> {
+        let (head, region) = self.sign(request, Some(end)).await?;
+        Ok(self.follow(&region, self.transport.send(head, body).await?)?)
+    }
+
+    async fn sign(&self, request: &Request, not_after: Option<OriginTime>) -> Result<(Parts, String), OriginError> {
+        let place = self.place().await?;
+        let mut head = request.head(&place.bucket_url(&self.bucket))?;
+        let signer = self.signer.clone().with_request_signer(RequestSigner::new("s3", &place.region));
+        let credential = signer.credential_for(None).await.map_err(|error| credential_error(&error))?;
+        // The spare second covers the time until the library reads the clock.
+        let left = |end: OriginTime| match end.0.saturating_sub(OriginTime::local().0) / 1_000 {
+            0 | 1 => Err(too_late()),
+            seconds => Ok(SIGNATURE_TTL_MAX.min(Duration::from_secs(seconds - 1))),
+        };
+        let signing = signer.sign_with_credential(&mut head, &credential, not_after.map(left).transpose()?);
+        signing.await.map_err(|error| credential_error(&error))?;
+        // This process may have been paused for longer.
+        if not_after.is_some_and(|end| signature_end(&head).is_none_or(|signed| signed > end)) {
+            return Err(too_late());
+        }
+        Ok((head, place.region))
+    }
+
+    /// Fails if the reply names another region than `used`, which later requests then use.
+    fn follow(&self, used: &str, reply: Response) -> Result<Response, OriginError> {
+        if !matches!(reply.status().as_u16(), 301 | 307 | 400) || reply.region.is_empty() || reply.region == used {
+            return Ok(reply);
+        }
+        if let Some(place) = self.place.lock().as_mut() {
+            place.region.clone_from(&reply.region);
+        }
+        Err(FailureKind::Unavailable.because(format!("the bucket is in the region {}, not {used}", reply.region)))
+    }
+
+    async fn place(&self) -> Result<Place, OriginError> {
+        if let Some(place) = self.place.lock().clone() {
+            return Ok(place);
+        }
+        let profile = SharedConfig::new().load(&self.context).await.map_err(|error| credential_error(&error))?;
+        let custom = self.context.env_var("AWS_ENDPOINT_URL_S3").or_else(|| profile.endpoint_url().map(str::to_owned));
+        let endpoint = custom.map(|text| endpoint(&text, "AWS_ENDPOINT_URL_S3 or AWS_ENDPOINT_URL")).transpose()?;
+        let region = profile.region().unwrap_or("us-east-1").to_owned();
+        if !region.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte)) {
+            return Err(FailureKind::Refused.because("AWS_REGION must be a name such as eu-west-1"));
+        }
+        Ok(self.place.lock().get_or_insert(Place { endpoint, region }).clone())
+    }
+}
+
+impl Place {
+    fn bucket_url(&self, bucket: &str) -> String {
+        let region = &self.region;
+        let domain = if region.starts_with("cn-") { "amazonaws.com.cn" } else { "amazonaws.com" };
+        // S3's certificate covers a bucket's host only if the name is one label.
+        let is_label = bucket.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'));
+        match &self.endpoint {
+            Some(endpoint) => format!("{endpoint}/{bucket}"),
+            None if is_label => format!("https://{bucket}.s3.{region}.{domain}"),
+            None => format!("https://s3.{region}.{domain}/{bucket}"),
+        }
+    }
+}
+
+/// The time at which a presigned request expires.
+fn signature_end(head: &Parts) -> Option<OriginTime> {
+    let field = |name| head.uri.query()?.split('&').find_map(|pair| pair.strip_prefix(name));
+    let signed = u64::try_from(field("X-Amz-Date=")?.parse::<Timestamp>().ok()?.as_second()).ok()?;
+    Some(OriginTime((signed + field("X-Amz-Expires=")?.parse::<u64>().ok()?) * 1_000))
+}
+
+/// The library's provider fails if the profile has no `credential_process`. This one then yields nothing.
+#[derive(Debug)]
+struct ConfiguredProcess;
+
+impl ProvideCredential for ConfiguredProcess {
+    type Credential = Credential;
+
+    async fn provide_credential(&self, context: &Context) -> reqsign_core::Result<Option<Credential>> {
+        match SharedConfig::new().load(context).await?.get("credential_process") {
+            Some(command) => ProcessCredentialProvider::new().with_command(command).provide_credential(context).await,
+            None => Ok(None),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_bucket_has_its_own_host_only_at_aws_and_without_dots() {
+        let url = |endpoint: Option<&str>, region: &str, bucket| {
+            Place { endpoint: endpoint.map(str::to_owned), region: region.to_owned() }.bucket_url(bucket)
+        };
+        assert_eq!(url(None, "eu-west-1", "saved"), "https://saved.s3.eu-west-1.amazonaws.com");
+        assert_eq!(url(None, "cn-north-1", "my.saved"), "https://s3.cn-north-1.amazonaws.com.cn/my.saved");
+        assert_eq!(url(Some("http://store:9000"), "auto", "saved"), "http://store:9000/saved");
+    }
+}

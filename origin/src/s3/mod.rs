@@ -1,0 +1,252 @@
+//! The S3 origin. An upload is a multipart upload with a CRC-32C for each part, completed under `If-None-Match`.
+//!
+//! A receipt is the part's CRC in Base64, a space and its ETag.
+
+mod client;
+
+use crate::{
+    Change, FailureKind, ListRequest, Listing, Look, Origin, OriginError, OriginTime, Part, Reply, Revision, Settings,
+    Stored, Upload,
+    cloud::{self, Element, Lost, PROBE_NAME, Request, Response, escape_path, escape_xml, malformed, quoted, unquoted},
+    common::{CheckedPart, crc_text, uploaded_as, version_text},
+};
+use bytes::Bytes;
+use client::Client;
+use futures::future::BoxFuture;
+use http::{Method, StatusCode};
+use percent_encoding::percent_decode_str;
+use quarry_wire::object::{ORIGIN_TOKEN_BYTES_MAX, ObjectKey, OriginUrl};
+use reqsign_core::hash::base64_encode;
+use std::ops::Range;
+
+const VERSION: &str = "x-amz-meta-quarry-version";
+const CHECKSUM: &str = "x-amz-meta-quarry-crc32c";
+
+#[derive(Debug)]
+pub(crate) struct S3 {
+    /// The URL, for messages.
+    name: String,
+    prefix: String,
+    client: Client,
+}
+
+impl S3 {
+    pub(crate) fn new(url: &OriginUrl, settings: &Settings) -> Self {
+        Self { name: url.to_string(), prefix: url.prefix().to_owned(), client: Client::new(url.container(), settings) }
+    }
+
+    fn request(&self, method: Method, key: &str) -> Request {
+        Request::new(method, escape_path(&self.prefix, key))
+    }
+
+    fn upload_request(&self, method: Method, key: &str, id: &str) -> Result<Request, OriginError> {
+        // Without an ID, a server could take the request for one on the object.
+        if id.is_empty() {
+            return Err(FailureKind::PartsMissing.because("the upload has not begun"));
+        }
+        Ok(self.request(method, key).query("uploadId", id))
+    }
+
+    async fn call(&self, request: &Request) -> Result<Response, OriginError> {
+        self.client.send(request).await?.success(&self.name)
+    }
+
+    async fn create_upload(&self, request: Request) -> Result<String, OriginError> {
+        let request = request.query("uploads", "").header("x-amz-checksum-algorithm", "CRC32C");
+        let created = self.call(&request).await?.document("InitiateMultipartUploadResult").await?;
+        let id = created.get("UploadId");
+        (1..=ORIGIN_TOKEN_BYTES_MAX).contains(&id.len()).then(|| id.to_owned()).ok_or_else(|| malformed("upload ID"))
+    }
+
+    async fn abort_upload(&self, key: &str, id: &str) -> Result<(), OriginError> {
+        let Ok(request) = self.upload_request(Method::DELETE, key, id) else { return Ok(()) };
+        let reply = self.client.send(&request).await?;
+        if reply.code == "NoSuchUpload" { Ok(()) } else { reply.success(&self.name).map(drop) }
+    }
+
+    async fn complete(&self, upload: &Upload, receipts: &[String], not_after: OriginTime) -> Result<Change, Lost> {
+        upload.check_receipts(receipts)?;
+        let request = self.upload_request(Method::POST, upload.key.as_str(), &upload.id)?;
+        let request = request.header("if-none-match", "*").header("content-type", "application/xml");
+        let mut reply = self.client.send_until(&request, part_list(receipts).into(), not_after).await?;
+        // S3 sends the status 200 before it knows the outcome.
+        if reply.status().is_success() {
+            let document = reply.bytes().await.ok().and_then(|bytes| Element::parse(&bytes)).unwrap_or_default();
+            if document.name == "CompleteMultipartUploadResult" {
+                return Ok(Change::Done);
+            }
+            reply.note_error(&document);
+            if reply.code.is_empty() {
+                let why = format!("the reply of {} to a commit was cut short", self.name);
+                return Ok(Change::Unanswered(FailureKind::Unavailable.because(why)));
+            }
+        }
+        // A concurrent delete or write has spoilt the upload, and S3 requires a new one.
+        if reply.code == "ConditionalRequestConflict" || reply.is_missing_object() {
+            // If the abort fails, the next commit gets the same reply.
+            let _ = self.abort(upload).await;
+            return Ok(Change::Failed(FailureKind::PartsMissing.because(reply.error(&self.name).why)));
+        }
+        Ok(reply.change(&self.name, not_after))
+    }
+}
+
+impl Origin for S3 {
+    fn look<'a>(&'a self, key: &'a ObjectKey) -> Reply<'a, Look> {
+        Box::pin(async move {
+            // The reply to a HEAD has no body, so it cannot tell a missing key from a missing bucket.
+            let first_byte = self.request(Method::GET, key.as_str()).header("range", "bytes=0-0");
+            let mut reply = self.client.send(&first_byte).await?;
+            let mut is_missing = reply.is_missing_object();
+            // An empty or archived object has no byte to read.
+            if reply.status() == StatusCode::RANGE_NOT_SATISFIABLE || reply.code == "InvalidObjectState" {
+                reply = self.client.send(&self.request(Method::HEAD, key.as_str())).await?;
+                is_missing = reply.status() == StatusCode::NOT_FOUND;
+            }
+            if is_missing {
+                return Ok(Look { object: None, at: reply.handled_after()? });
+            }
+            let mut reply = reply.success(&self.name)?;
+            // A bucket with suspended versioning gives every new object the ID "null".
+            let version_id = Some(reply.header("x-amz-version-id")).filter(|id| !matches!(*id, "" | "null"));
+            let object = Stored {
+                etag: reply.etag()?,
+                version_id: version_id.map(str::to_owned),
+                length: reply.object_length()?,
+                content_type: reply.content_type(),
+                uploaded_as: uploaded_as(reply.header(VERSION), reply.header(CHECKSUM)),
+            };
+            if reply.status() == StatusCode::PARTIAL_CONTENT {
+                // Reading the byte keeps the connection open.
+                reply.bytes().await?;
+            }
+            Ok(Look { object: Some(object), at: reply.handled_after()? })
+        })
+    }
+
+    fn read<'a>(&'a self, key: &'a ObjectKey, etag: &'a str, bytes: Range<u64>) -> Reply<'a, Bytes> {
+        Box::pin(async move {
+            if bytes.is_empty() {
+                return cloud::read_nothing(self, key, etag).await;
+            }
+            let request = self.request(Method::GET, key.as_str()).reading(etag, &bytes);
+            self.client.send(&request).await?.range(etag, bytes, &self.name).await
+        })
+    }
+
+    fn list<'a>(&'a self, list: ListRequest<'a>) -> Reply<'a, Listing> {
+        Box::pin(async move {
+            let mut request = Request::new(Method::GET, "/".to_owned()).query("list-type", 2);
+            request = request.query("encoding-type", "url").query("max-keys", list.limit.max(1));
+            request = request.optional_query("prefix", &format!("{}{}", self.prefix, list.prefix));
+            request = match list.resume {
+                Some(token) => request.query("continuation-token", token),
+                None if list.after.is_empty() => request,
+                None => request.query("start-after", format!("{}{}", self.prefix, list.after)),
+            };
+            let page = self.call(&request).await?.document("ListBucketResult").await?;
+            let is_escaped = page.get("EncodingType") == "url";
+            let entry = |object: &Element| {
+                let name = if is_escaped { unescape(object.get("Key"))? } else { object.get("Key").to_owned() };
+                cloud::entry(&list, name.strip_prefix(&self.prefix)?, object.get("ETag"), object.get("Size"))
+            };
+            let resume = match (page.get("IsTruncated"), page.get("NextContinuationToken")) {
+                ("true", "") => return Err(malformed("continuation token")),
+                ("true", token) => Some(token.to_owned()),
+                _ => None,
+            };
+            Ok(Listing { entries: page.all("Contents").filter_map(entry).collect(), resume })
+        })
+    }
+
+    fn check_writable(&self) -> Reply<'_, ()> {
+        Box::pin(async move {
+            let id = self.create_upload(self.request(Method::POST, PROBE_NAME)).await?;
+            self.abort_upload(PROBE_NAME, &id).await
+        })
+    }
+
+    fn begin<'a>(&'a self, upload: &'a Upload) -> Reply<'a, String> {
+        let request =
+            self.request(Method::POST, upload.key.as_str()).content_type("content-type", &upload.content_type);
+        let request = request.header(VERSION, version_text(upload.version));
+        Box::pin(self.create_upload(request.header(CHECKSUM, crc_text(upload.checksum.0))))
+    }
+
+    fn staged<'a>(&'a self, upload: &'a Upload) -> Reply<'a, Vec<(u32, String)>> {
+        Box::pin(async move {
+            let request = self.upload_request(Method::GET, upload.key.as_str(), &upload.id)?;
+            let whole = |part: &Element| {
+                let number = part.get("PartNumber").parse::<u32>().ok()?.checked_sub(1)?;
+                let receipt = format!("{} {}", part.get("ChecksumCRC32C"), unquoted(part.get("ETag")));
+                upload.has_part(number, part.get("Size")).then_some((number, receipt))
+            };
+            let (mut staged, mut after) = (Vec::new(), 0);
+            loop {
+                let request = request.clone().query("part-number-marker", after);
+                let page = self.call(&request).await?.document("ListPartsResult").await?;
+                staged.extend(page.all("Part").filter_map(whole));
+                match page.get("NextPartNumberMarker").parse::<u16>() {
+                    Ok(next) if page.get("IsTruncated") == "true" && next > after => after = next,
+                    _ => return Ok(staged),
+                }
+            }
+        })
+    }
+
+    fn stage<'a>(&'a self, upload: &'a Upload, part: Part) -> Reply<'a, String> {
+        Box::pin(async move {
+            let (number, crc) = (part.number, base64_encode(&part.crc.to_be_bytes()));
+            let part = CheckedPart::new(upload, part)?;
+            let request = self.upload_request(Method::PUT, upload.key.as_str(), &upload.id)?;
+            let request = request.query("partNumber", number + 1).header("content-length", part.length);
+            let reply = self.client.send_part(&request.header("x-amz-checksum-crc32c", &crc), part).await?;
+            Ok(format!("{crc} {}", reply.success(&self.name)?.etag()?))
+        })
+    }
+
+    fn commit<'a>(
+        &'a self,
+        upload: &'a Upload,
+        receipts: &'a [String],
+        not_after: OriginTime,
+    ) -> BoxFuture<'a, Change> {
+        Box::pin(async move { self.complete(upload, receipts, not_after).await.unwrap_or_else(Change::from) })
+    }
+
+    fn abort<'a>(&'a self, upload: &'a Upload) -> Reply<'a, ()> {
+        Box::pin(self.abort_upload(upload.key.as_str(), &upload.id))
+    }
+
+    fn delete<'a>(&'a self, key: &'a ObjectKey, found: Revision<'a>, not_after: OriginTime) -> BoxFuture<'a, Change> {
+        Box::pin(async move {
+            let request = self.request(Method::DELETE, key.as_str());
+            let request = match found.version_id.filter(|id| !id.is_empty()) {
+                Some(id) => request.query("versionId", id),
+                None => request.header("if-match", quoted(found.etag)),
+            };
+            match self.client.send_until(&request, Bytes::new(), not_after).await {
+                Ok(reply) if reply.is_missing_object() => Change::ConditionFailed,
+                Ok(reply) => reply.change(&self.name, not_after),
+                Err(lost) => lost.into(),
+            }
+        })
+    }
+}
+
+fn part_list(receipts: &[String]) -> String {
+    let part = |(number, receipt): (u32, &String)| {
+        let (crc, etag) = receipt.split_once(' ').unwrap_or(("", receipt));
+        // Some stores list parts without their checksums.
+        let crc = Some(escape_xml(crc)).filter(|crc| !crc.is_empty());
+        let crc = crc.map(|crc| format!("<ChecksumCRC32C>{crc}</ChecksumCRC32C>")).unwrap_or_default();
+        format!("<Part>{crc}<ETag>\"{}\"</ETag><PartNumber>{number}</PartNumber></Part>", escape_xml(etag))
+    };
+    let parts: String = (1..).zip(receipts).map(part).collect();
+    let namespace = "http://s3.amazonaws.com/doc/2006-03-01/";
+    format!("<CompleteMultipartUpload xmlns=\"{namespace}\">{parts}</CompleteMultipartUpload>")
+}
+
+fn unescape(name: &str) -> Option<String> {
+    percent_decode_str(&name.replace('+', " ")).decode_utf8().ok().map(Into::into)
+}
