@@ -8,7 +8,11 @@ from ._client import AsyncClient, Client, connect, connect_async
 from ._local import LocalCluster, up
 from ._namespace import AsyncNamespace, Namespace, Stat
 from ._native import Value
+from ._object_stat import ObjectStat
+from ._objects import AsyncObjects, Objects
 from ._pin import AsyncPin, Pin
+from ._reader import AsyncObjectReader, ObjectReader
+from ._writer import AsyncObjectWriter, ObjectWriter
 from .errors import (
     AlreadyExistsError,
     BatchError,
@@ -23,16 +27,23 @@ from .errors import (
     LostError,
     NamespaceNotFoundError,
     NoSpaceError,
+    ObjectNotFoundError,
+    OriginError,
     PinExpiredError,
     QuarryError,
     RefusedError,
     UnavailableError,
+    UploadError,
+    UploadTimeoutError,
 )
 
 __all__ = [
     "AlreadyExistsError",
     "AsyncClient",
     "AsyncNamespace",
+    "AsyncObjectReader",
+    "AsyncObjectWriter",
+    "AsyncObjects",
     "AsyncPin",
     "BatchError",
     "BatchUnavailableError",
@@ -49,12 +60,20 @@ __all__ = [
     "Namespace",
     "NamespaceNotFoundError",
     "NoSpaceError",
+    "ObjectNotFoundError",
+    "ObjectReader",
+    "ObjectStat",
+    "ObjectWriter",
+    "Objects",
+    "OriginError",
     "Pin",
     "PinExpiredError",
     "QuarryError",
     "RefusedError",
     "Stat",
     "UnavailableError",
+    "UploadError",
+    "UploadTimeoutError",
     "Value",
     "connect",
     "connect_async",

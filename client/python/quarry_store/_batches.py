@@ -1,6 +1,7 @@
 """The arguments and results of native batch calls."""
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any, TypeAlias, TypeVar, cast
 
 from ._buffers import Data, target
@@ -24,6 +25,17 @@ def key_list(keys: Iterable[Key]) -> list[Key]:
 def split(items: Items) -> tuple[list[Key], list[Data]]:
     pairs = cast("list[tuple[Key, Data]]", list(items.items() if isinstance(items, Mapping) else items))
     return [key for key, _ in pairs], [data for _, data in pairs]
+
+
+@contextmanager
+def about(key: Key) -> Iterator[None]:
+    """Sets the key of an error that has none."""
+    try:
+        yield
+    except QuarryError as error:
+        if error.key is None:
+            error.key = key
+        raise
 
 
 def single(key: Key, results: Sequence[T | QuarryError]) -> T:

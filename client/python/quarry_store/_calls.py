@@ -1,6 +1,6 @@
 """Derives the blocking and the asyncio form of a method from one definition.
 
-A definition is a generator that yields native calls and receives their results.
+A definition is a generator that yields native calls and receives their results or exceptions.
 """
 
 import asyncio
@@ -8,14 +8,22 @@ import functools
 import inspect
 import os
 from collections.abc import Callable, Coroutine, Generator
-from typing import Any, ParamSpec, TypeAlias, TypeVar, get_args
+from typing import Any, NamedTuple, ParamSpec, TypeAlias, TypeVar, get_args
 from weakref import WeakKeyDictionary
 
 from ._native import Call, Queue
 
 P = ParamSpec("P")
 T = TypeVar("T")
-Steps: TypeAlias = Generator[Call[Any], Any, T]
+
+
+class Blocking(NamedTuple):
+    """A step that runs the caller's code, such as a file's `read`. Asyncio runs it in a thread."""
+
+    wait: Callable[[], Any]
+
+
+Steps: TypeAlias = Generator[Call[Any] | Blocking, Any, T]
 
 _queues: WeakKeyDictionary[asyncio.AbstractEventLoop, Queue[asyncio.Future[None]]] = WeakKeyDictionary()
 
@@ -26,15 +34,41 @@ def step(call: Call[T]) -> Steps[T]:
     return result
 
 
+def complete(steps: Steps[T]) -> T:
+    """Runs `steps` on this thread."""
+    try:
+        call = next(steps)
+        while True:
+            try:
+                reply = call.wait()
+            except BaseException as error:
+                call = steps.throw(error)
+            else:
+                call = steps.send(reply)
+    except StopIteration as end:
+        result: T = end.value
+        return result
+
+
+async def complete_async(steps: Steps[T]) -> T:
+    """Runs `steps` without blocking the event loop."""
+    try:
+        call = next(steps)
+        while True:
+            try:
+                reply = await (asyncio.to_thread(call.wait) if isinstance(call, Blocking) else run(call))
+            except BaseException as error:
+                call = steps.throw(error)
+            else:
+                call = steps.send(reply)
+    except StopIteration as end:
+        result: T = end.value
+        return result
+
+
 def blocking(definition: Callable[P, Steps[T]]) -> Callable[P, T]:
     def method(*args: P.args, **kwargs: P.kwargs) -> T:
-        steps, reply = definition(*args, **kwargs), None
-        try:
-            while True:
-                reply = steps.send(reply).wait()
-        except StopIteration as end:
-            result: T = end.value
-            return result
+        return complete(definition(*args, **kwargs))
 
     _describe(method, definition)
     return method
@@ -42,13 +76,7 @@ def blocking(definition: Callable[P, Steps[T]]) -> Callable[P, T]:
 
 def awaitable(definition: Callable[P, Steps[T]]) -> Callable[P, Coroutine[Any, Any, T]]:
     async def method(*args: P.args, **kwargs: P.kwargs) -> T:
-        steps, reply = definition(*args, **kwargs), None
-        try:
-            while True:
-                reply = await run(steps.send(reply))
-        except StopIteration as end:
-            result: T = end.value
-            return result
+        return await complete_async(definition(*args, **kwargs))
 
     _describe(method, definition)
     return method

@@ -4,8 +4,10 @@ from typing import Self, Unpack
 
 from . import _native
 from ._buffers import Data, shared
-from ._calls import run
+from ._calls import complete, complete_async, run
 from ._namespace import AsyncNamespace, Namespace
+from ._object_options import ObjectsOptions
+from ._objects import AsyncObjects, Objects, create_objects
 from ._settings import Location, Options, resolve
 
 
@@ -47,6 +49,25 @@ class Client(_Base):
         spec = {"name": name, "durable": durable, "copies": copies, "least": least, "quota_bytes": quota_bytes}
         return Namespace(self._native.create_namespace(spec, exist_ok, timeout).wait())
 
+    def objects(self, name: str, *, timeout: float | None = None) -> Objects:
+        """Opens a namespace of objects, or raises `NamespaceNotFoundError`."""
+        return Objects(self._native.objects(name, timeout).wait())
+
+    def create_objects(
+        self, name: str, *, exist_ok: bool = False, timeout: float | None = None, **settings: Unpack[ObjectsOptions]
+    ) -> Objects:
+        """Creates a namespace of objects, which needs admin credentials. `exist_ok` opens an existing one as it is.
+
+        Settings, which never change:
+            origin: `s3://BUCKET`, `az://ACCOUNT/CONTAINER` or `folder://NAME`, each with an optional `/PREFIX`; `None`
+                for no origin. By default the folder with the namespace's name.
+            copies, least, quota_bytes: as in `create_namespace`.
+            upload, hold: the defaults of `Objects.put`; "auto" with an origin, and no hold.
+            upload_rate, upload_parts: the bytes per second and parts at once that one node uploads; no limit and 16.
+            revalidate_after: the seconds for which a node relies on the origin's metadata; 5.
+        """
+        return Objects(complete(create_objects(self._native, name, settings, exist_ok, timeout)))
+
     def namespaces(self, *, timeout: float | None = None) -> list[str]:
         """Returns the names of all namespaces, sorted."""
         return self._native.namespaces(timeout).wait()
@@ -83,6 +104,16 @@ class AsyncClient(_Base):
         """See `Client.create_namespace`."""
         spec = {"name": name, "durable": durable, "copies": copies, "least": least, "quota_bytes": quota_bytes}
         return AsyncNamespace(await run(self._native.create_namespace(spec, exist_ok, timeout)))
+
+    async def objects(self, name: str, *, timeout: float | None = None) -> AsyncObjects:
+        """See `Client.objects`."""
+        return AsyncObjects(await run(self._native.objects(name, timeout)))
+
+    async def create_objects(
+        self, name: str, *, exist_ok: bool = False, timeout: float | None = None, **settings: Unpack[ObjectsOptions]
+    ) -> AsyncObjects:
+        """See `Client.create_objects`."""
+        return AsyncObjects(await complete_async(create_objects(self._native, name, settings, exist_ok, timeout)))
 
     async def namespaces(self, *, timeout: float | None = None) -> list[str]:
         """See `Client.namespaces`."""

@@ -25,11 +25,14 @@ class LocalCluster:
 
     file: Path
     """The cluster file, with admin credentials. Other processes can connect through it."""
+    origin_folder: Path
+    """The root of `folder://` origins: `folder://NAME` uploads an object to `origin_folder / NAME / KEY`."""
     pids: dict[str, int]
     """The process ID of each node, by name."""
 
     def __init__(self, report: dict[str, Any], cleanup: ExitStack) -> None:
         self.file = Path(report["cluster"])
+        self.origin_folder = Path(report["origin_folder"])
         self.pids = {process["name"]: process["pid"] for process in report["processes"]}
         self._cleanup = cleanup
         self._owner = os.getpid()
@@ -64,7 +67,7 @@ def up(
     """Starts three meta nodes and, by default, two data nodes with `memory` each. They listen on loopback.
 
     A value must be smaller than a sixteenth of `memory`, and than 64 MiB. Without `directory` the cluster is temporary.
-    A `directory` that holds a cluster is reopened with its settings and durable values.
+    A `directory` that holds a cluster is reopened with its settings, durable values and objects.
     """
     with ExitStack() as cleanup:
         if directory is None:

@@ -10,6 +10,7 @@ from ._batches import Items, Key, checked, key_list, read_into, single, split
 from ._buffers import Data, source
 from ._calls import Steps, awaitable, blocking, run, step
 from ._native import Call, Value
+from ._object_options import seconds
 from ._pin import AsyncPin, Pin
 
 
@@ -62,7 +63,7 @@ def put(
     Durable namespaces also take `copies` (1 to 3), `hold` (remove the value after this many seconds) and `bulk` (keep
     no copy in memory).
     """
-    terms = {"replace": replace, "if_version": if_version, "copies": copies, "hold": _seconds(hold), "bulk": bulk}
+    terms = {"replace": replace, "if_version": if_version, "copies": copies, "hold": seconds(hold), "bulk": bulk}
     return single(key, (yield from step(self._native.put([key], [source(data)], terms, timeout))))
 
 
@@ -78,7 +79,7 @@ def put_many(
 ) -> Steps[list[str]]:
     """Stores a mapping or pairs of key and data, like `put`. Items fail independently, with `BatchError`."""
     keys, values = split(items)
-    terms = {"replace": replace, "if_version": None, "copies": copies, "hold": _seconds(hold), "bulk": bulk}
+    terms = {"replace": replace, "if_version": None, "copies": copies, "hold": seconds(hold), "bulk": bulk}
     return checked(keys, (yield from step(self._native.put(keys, list(map(source, values)), terms, timeout))))
 
 
@@ -210,10 +211,6 @@ class AsyncNamespace(_Base):
                 yield _text(key)
             if after is None:
                 return
-
-
-def _seconds(duration: float | timedelta | None) -> float | None:
-    return duration.total_seconds() if isinstance(duration, timedelta) else duration
 
 
 def _text(key: bytes) -> str:

@@ -27,8 +27,12 @@ class NamespaceNotFoundError(QuarryError, LookupError):
     """The namespace does not exist."""
 
 
+class ObjectNotFoundError(QuarryError, LookupError):
+    """The object to open, stream or persist does not exist."""
+
+
 class ConflictError(QuarryError):
-    """The key is not at the expected version, or concurrent writers keep winning."""
+    """The key is not at the expected version, its delete is pending, or concurrent writers keep winning."""
 
 
 class AlreadyExistsError(ConflictError):
@@ -40,7 +44,7 @@ class NoSpaceError(QuarryError):
 
 
 class UnavailableError(QuarryError):
-    """A node that the call needs does not respond."""
+    """A node or origin that the call needs does not respond."""
 
 
 class DeadlineError(UnavailableError, TimeoutError):
@@ -51,12 +55,24 @@ class IndeterminateError(UnavailableError):
     """A put, delete or pin may or may not have taken effect."""
 
 
+class OriginError(QuarryError):
+    """The origin refused a data node's request, or its bucket, container or folder does not exist."""
+
+
+class UploadError(QuarryError):
+    """The cluster has the object, but it was not uploaded. Its `stat` has the state and the cause."""
+
+
+class UploadTimeoutError(UploadError, UnavailableError, TimeoutError):
+    """The wait for an upload ended. The upload continues."""
+
+
 class IntegrityError(QuarryError):
     """No copy passed its checksum, or a reply failed its signature check."""
 
 
 class LostError(QuarryError):
-    """A durable value exists, but no node has a copy."""
+    """A durable value or an object exists, but no node has a copy."""
 
 
 class PinExpiredError(QuarryError):
@@ -64,7 +80,7 @@ class PinExpiredError(QuarryError):
 
 
 class ClosedError(QuarryError):
-    """The client or pin is closed, or belongs to the parent of a forked process."""
+    """The client, pin or writer is closed, or belongs to the parent of a forked process."""
 
 
 class RefusedError(QuarryError):

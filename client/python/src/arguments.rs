@@ -31,11 +31,7 @@ pub(crate) fn with_key_bytes<T>(key: &Bound<'_, PyAny>, read: impl FnOnce(&[u8])
 }
 
 pub(crate) fn key(key: &Bound<'_, PyAny>) -> PyResult<Key> {
-    with_key_bytes(key, |bytes| Key::new(bytes))?.or_else(|error| {
-        let error = Failure::invalid(error).into_pyobject(key.py())?;
-        error.setattr("key", key)?;
-        Err(PyErr::from_value(error))
-    })
+    with_key_bytes(key, |bytes| Key::new(bytes))?.map_err(|error| Failure::invalid(error).about(key))
 }
 
 pub(crate) fn keys(keys: &[Bound<'_, PyAny>]) -> PyResult<Vec<Key>> {

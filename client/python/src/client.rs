@@ -7,8 +7,10 @@ use crate::{
     failure::{Failure, Kind},
     memory::Exported,
     namespace::Namespace,
+    objects::{self, Objects},
     process::ProcessLocal,
 };
+use futures::FutureExt as _;
 use pyo3::prelude::*;
 use quarry_client::{Class, NamespaceError, NamespaceSpec};
 use std::sync::Arc;
@@ -46,6 +48,16 @@ impl Client {
             }
             Ok(Namespace::new(namespace, connection))
         })
+    }
+
+    fn objects(&self, name: String, timeout: Option<f64>) -> PyResult<Call> {
+        let client = self.0.get()?.client.clone();
+        Call::new(timeout, async move { Ok(Objects::new(client.objects(&name).await?)) }.boxed())
+    }
+
+    fn create_objects(&self, spec: objects::Spec, timeout: Option<f64>) -> PyResult<Call> {
+        let (client, spec) = (self.0.get()?.client.clone(), spec.try_into()?);
+        Call::new(timeout, async move { Ok(Objects::new(client.create_objects(spec).await?)) }.boxed())
     }
 
     fn namespaces(&self, timeout: Option<f64>) -> PyResult<Call> {

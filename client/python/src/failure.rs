@@ -1,7 +1,9 @@
 //! Maps the client's errors to the exceptions in `quarry_store.errors`.
 
 use pyo3::{IntoPyObjectExt as _, prelude::*};
-use quarry_client::{CallError, ConnectError, DeleteError, GetError, NamespaceError, PinError, PutError, Refusal};
+use quarry_client::{
+    CallError, ConnectError, DeleteError, GetError, NamespaceError, ObjectError, PinError, PutError, Refusal,
+};
 
 /// An exception class. Its Python name is the variant's name followed by `Error`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -17,9 +19,13 @@ pub(crate) enum Kind {
     Lost,
     NamespaceNotFound,
     NoSpace,
+    ObjectNotFound,
+    Origin,
     PinExpired,
     Refused,
     Unavailable,
+    Upload,
+    UploadTimeout,
 }
 
 /// An exception that can be created without the GIL.
@@ -42,6 +48,12 @@ impl Failure {
 
     pub(crate) fn transient(kind: Kind, message: impl ToString) -> Self {
         Self { retryable: true, ..Self::new(kind, message) }
+    }
+
+    /// The exception, with `key` as its attribute.
+    pub(crate) fn about(self, key: &Bound<'_, PyAny>) -> PyErr {
+        let error = PyErr::from(self);
+        error.value(key.py()).setattr("key", key).err().unwrap_or(error)
     }
 }
 
@@ -187,5 +199,37 @@ impl From<DeleteError> for Failure {
             DeleteError::Indeterminate { .. } => Self::new(Kind::Indeterminate, error),
             _ => Self::invalid(error),
         }
+    }
+}
+
+impl From<ObjectError> for Failure {
+    fn from(error: ObjectError) -> Self {
+        let retryable = error.is_retryable();
+        let kind = match error {
+            ObjectError::Call(call) => return call.into(),
+            ObjectError::Put(put) => return put.into(),
+            ObjectError::Get(get) => return get.into(),
+            ObjectError::Namespace(namespace) => return namespace.into(),
+            ObjectError::InvalidKey(_)
+            | ObjectError::InvalidOption { .. }
+            | ObjectError::TooLarge { .. }
+            | ObjectError::NotObjects { .. }
+            | ObjectError::Source(_) => Kind::InvalidArgument,
+            ObjectError::Exists { .. } => Kind::AlreadyExists,
+            ObjectError::DeletePending { .. } | ObjectError::Deleted { .. } | ObjectError::Changed { .. } => {
+                Kind::Conflict
+            }
+            ObjectError::Indeterminate { .. } => Kind::Indeterminate,
+            ObjectError::NotFound { .. } => Kind::ObjectNotFound,
+            ObjectError::UploadTimeout { .. } => Kind::UploadTimeout,
+            ObjectError::Stored { ref cause, .. } if cause.is_retryable() => Kind::UploadTimeout,
+            ObjectError::Stored { .. } | ObjectError::NotUploaded { .. } => Kind::Upload,
+            ObjectError::Expired { .. } | ObjectError::Lost { .. } => Kind::Lost,
+            ObjectError::Corrupt { .. } => Kind::Integrity,
+            _ if retryable => Kind::Unavailable,
+            ObjectError::Origin(_) => Kind::Origin,
+            _ => Kind::Refused,
+        };
+        Self { retryable, ..Self::new(kind, error) }
     }
 }

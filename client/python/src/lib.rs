@@ -5,7 +5,7 @@
 //!
 //! | layer | modules |
 //! | --- | --- |
-//! | operations | `client`, `namespace`, `pin`, and `blocks` for inference engines |
+//! | operations | `client`, `namespace`, `pin`, `objects`, and `blocks` for inference engines |
 //! | execution | `connection`, `call`, `queue`, `process` |
 //! | data | `memory`, `loans`, `value`, `arguments`, `failure` |
 #![expect(unsafe_code, reason = "the module shares memory with Python")]
@@ -19,6 +19,7 @@ mod failure;
 mod loans;
 mod memory;
 mod namespace;
+mod objects;
 mod pin;
 mod process;
 mod queue;
@@ -33,8 +34,12 @@ mod _native {
         client::{Client, connect},
         memory::RawMemory,
         namespace::Namespace,
+        objects::{Objects, Reader, Writer},
         pin::Pin,
         queue::Queue,
         value::Value,
     };
+
+    #[pymodule_export]
+    const PAGE_BYTES: u64 = quarry_client::PAGE_PAYLOAD_BYTES;
 }

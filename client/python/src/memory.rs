@@ -3,7 +3,12 @@
 //! As with `socket.recv_into`, the Python caller must not touch a buffer until the call that uses it has ended.
 
 use crate::failure::Failure;
-use pyo3::{buffer::PyUntypedBuffer, ffi, intern, prelude::*, types::PyMemoryView};
+use pyo3::{
+    buffer::PyUntypedBuffer,
+    ffi, intern,
+    prelude::*,
+    types::{PyBytes, PyMemoryView},
+};
 use quarry_fabric::Pool;
 use std::{
     ffi::c_int,
@@ -43,6 +48,27 @@ impl Exported {
             return Err(Failure::invalid("the buffer is read-only: use a bytearray, an array or a tensor").into());
         }
         Ok(exported)
+    }
+
+    /// A new `bytes` object of zeros, and its memory as a target. The kernel supplies the pages of a large one on first
+    /// use, which happens without the GIL.
+    pub(crate) fn new_bytes(py: Python<'_>, length: usize) -> PyResult<(Bound<'_, PyAny>, Self)> {
+        // CPython shares only the empty result of this call.
+        let bytes = py.get_type::<PyBytes>().call1((length,))?;
+        let target = Self { is_writable: true, ..Self::readable(&bytes)? };
+        Ok((bytes, target))
+    }
+
+    /// At most the first `length` bytes.
+    pub(crate) fn truncated(mut self, length: usize) -> Self {
+        self.addresses.end = self.addresses.start + length.min(self.len());
+        self
+    }
+
+    /// The bytes as a target of copies; empty if they are read-only.
+    pub(crate) fn as_mut_slice(&mut self) -> &mut [u8] {
+        // SAFETY: `self` keeps the writable export alive, and the Python caller leaves lent bytes alone.
+        self.bytes().filter(|_| self.is_writable).map_or(&mut [], |mut bytes| unsafe { bytes.as_mut() })
     }
 
     pub(crate) fn addresses(&self) -> Range<usize> {

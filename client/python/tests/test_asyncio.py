@@ -10,7 +10,8 @@ from support import MIB, frozen, nodes, payload
 
 
 def test_async_classes_have_the_methods_of_the_blocking_ones() -> None:
-    for pair in [(qs.Client, qs.AsyncClient), (qs.Namespace, qs.AsyncNamespace), (qs.Pin, qs.AsyncPin)]:
+    for name in ["Client", "Namespace", "Pin", "Objects"]:
+        pair = getattr(qs, name), getattr(qs, f"Async{name}")
         blocking, awaitable = ({name for name in dir(it) if not name.startswith("_")} for it in pair)
         assert blocking == awaitable
 

@@ -1,5 +1,7 @@
 """Checked by mypy, not run: the types that a user's program sees."""
 
+import io
+import pickle
 from typing import assert_type
 
 import numpy as np
@@ -20,3 +22,23 @@ def blocking(space: qs.Namespace) -> None:
 
 async def awaitable(space: qs.AsyncNamespace) -> None:
     assert_type(await space.stat("key", timeout=1), qs.Stat | None)
+
+
+def objects(client: qs.Client) -> None:
+    saved = client.create_objects("saved", origin=None, hold=60)
+    assert_type(saved.put("array", np.zeros(4), upload="never"), qs.ObjectStat)
+    assert_type(saved.get("array", 0, 8), bytes | None)
+    assert_type(saved.persist(saved.list(), timeout=5), list[qs.ObjectStat])
+    with open("file", "rb") as file, saved.create("copy") as writer:
+        saved.put("file", file, wait_for_origin=True)
+        saved.host_write("window", file, 4, 8)
+        pickle.dump(1, writer)
+    pickle.load(saved.open("copy"))
+    saved.put("text", io.StringIO())  # type: ignore[arg-type]
+    saved.put("key", b"", upload="later")  # type: ignore[arg-type]
+
+
+async def awaitable_objects(saved: qs.AsyncObjects) -> None:
+    async with await saved.create("key") as writer:
+        assert_type(await writer.write(b""), int)
+    assert_type([chunk async for chunk in saved.stream("key")], list[bytes])

@@ -1,0 +1,72 @@
+"""The settings of a namespace of objects, and the options of its calls."""
+
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Literal, TypeAlias, TypedDict
+
+Seconds: TypeAlias = float | timedelta
+Upload: TypeAlias = Literal["auto", "manual", "never"]
+
+UPLOAD_TIMEOUT = 3600.0
+"""The default wait for an upload, in seconds."""
+
+
+class ObjectsOptions(TypedDict, total=False):
+    """The settings of `create_objects`."""
+
+    origin: str | None
+    copies: int
+    least: int | None
+    quota_bytes: int | None
+    upload: Upload | None
+    hold: Seconds | None
+    upload_rate: int | None
+    upload_parts: int | None
+    revalidate_after: Seconds | None
+
+
+class PutOptions(TypedDict, total=False):
+    """The keyword arguments of `put`, `host_write` and `create`."""
+
+    copies: int | None
+    upload: Upload | None
+    hold: Seconds | None
+    content_type: str | None
+    wait_for_origin: bool | Seconds | None
+    timeout: float | None
+
+
+@dataclass
+class Spec:
+    name: str
+    origin: str | None = None
+    copies: int = 2
+    least: int | None = None
+    quota_bytes: int | None = None
+    upload: Upload | None = None
+    hold: Seconds | None = None
+    upload_rate: int | None = None
+    upload_parts: int | None = None
+    revalidate_after: Seconds | None = None
+
+    def __post_init__(self) -> None:
+        self.hold, self.revalidate_after = seconds(self.hold), seconds(self.revalidate_after)
+
+
+@dataclass
+class Terms:
+    copies: int | None = None
+    upload: Upload | None = None
+    hold: Seconds | None = None
+    content_type: str | None = None
+    wait_for_origin: bool | Seconds | None = None
+    timeout: float | None = None
+
+    def __post_init__(self) -> None:
+        if isinstance(self.wait_for_origin, bool):
+            self.wait_for_origin = UPLOAD_TIMEOUT if self.wait_for_origin else None
+        self.hold, self.wait_for_origin = seconds(self.hold), seconds(self.wait_for_origin)
+
+
+def seconds(duration: Seconds | None) -> float | None:
+    return duration.total_seconds() if isinstance(duration, timedelta) else duration

@@ -1,0 +1,259 @@
+"""The operations on objects."""
+
+import io
+import mmap
+import operator
+import os
+from collections.abc import AsyncIterator, Iterable, Iterator
+from contextlib import ExitStack
+from typing import Literal, Protocol, Unpack
+
+from . import _native
+from ._batches import Key, about, checked, key_list
+from ._buffers import Data, source
+from ._calls import Blocking, Steps, awaitable, blocking, complete, complete_async, run, step
+from ._native import PAGE_BYTES
+from ._object_options import UPLOAD_TIMEOUT, ObjectsOptions, PutOptions, Spec, Terms
+from ._object_stat import ObjectStat
+from ._reader import AsyncObjectReader, ObjectReader, Opened
+from ._settings import Location
+from ._writer import AsyncObjectWriter, ObjectWriter, Put
+from .errors import AlreadyExistsError, InvalidArgumentError, ObjectNotFoundError
+
+
+class _Readable(Protocol):
+    def read(self, size: int, /) -> bytes | None: ...
+
+
+class _File(Protocol):
+    def fileno(self) -> int: ...
+
+
+def create_objects(
+    client: _native.Client, name: str, options: ObjectsOptions, exist_ok: bool, timeout: float | None
+) -> Steps[_native.Objects]:
+    options.setdefault("origin", f"folder://{name}")
+    try:
+        return (yield from step(client.create_objects(Spec(name, **options), timeout)))
+    except AlreadyExistsError:
+        if not exist_ok:
+            raise
+    return (yield from step(client.objects(name, timeout)))
+
+
+class _Base:
+    def __init__(self, native: _native.Objects) -> None:
+        self._native = native
+        self.name = native.name
+        self.origin = native.origin
+        self.copies = native.copies
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self.name!r}, origin={self.origin!r}, copies={self.copies}>"
+
+    def _with(self, **options: Unpack[PutOptions]) -> _native.Objects:
+        return self._native.with_options(Terms(**options))
+
+    def _create(self, key: Key, options: PutOptions) -> Steps[Put]:
+        with about(key):
+            return Put((yield from step(self._with(**options).create(key))), key)
+
+    def _find(self, key: Key, timeout: float | None) -> Steps[Opened | None]:
+        with about(key):
+            native = yield from step(self._with(timeout=timeout).open(key))
+        return Opened(native, key) if native else None
+
+    def _open(self, key: Key, timeout: float | None) -> Steps[Opened]:
+        if opened := (yield from self._find(key, timeout)):
+            return opened
+        with about(key):
+            raise ObjectNotFoundError("there is no such object")
+
+
+def put(self: _Base, key: Key, data: Data | _Readable, **options: Unpack[PutOptions]) -> Steps[ObjectStat]:
+    """Stores bytes, an array, a tensor or the rest of a binary file. An existing key raises `AlreadyExistsError`.
+
+    Options, whose defaults are the namespace's:
+        copies: 1 to 3.
+        upload: "auto", "manual" (after `persist`) or "never".
+        hold: frees the object's pages after this many seconds, even if it is not uploaded by then.
+        content_type: its media type in the origin.
+        wait_for_origin: returns only after the upload. `True` waits an hour, a number that many seconds.
+        timeout: seconds for each step of the transfer.
+    """
+    if not hasattr(data, "read") or isinstance(data, mmap.mmap):
+        with about(key):
+            return ObjectStat(**(yield from step(self._with(**options).put(key, source(data)))))
+    if isinstance(data, io.TextIOBase):
+        raise TypeError('expected a binary file: open it with mode "rb"')
+    writer = yield from self._create(key, options)
+    try:
+        while (chunk := (yield Blocking(lambda: data.read(PAGE_BYTES)))) != b"":
+            if chunk is None:
+                raise BlockingIOError("the file has no data yet: a put needs a blocking file")
+            yield from writer.write(chunk)
+        return (yield from writer.finish())
+    finally:
+        writer.end("aborted")
+
+
+def host_write(
+    self: _Base,
+    key: Key,
+    file: int | _File | Location,
+    offset: int = 0,
+    length: int | None = None,
+    **options: Unpack[PutOptions],
+) -> Steps[ObjectStat]:
+    """Like `put`, for `length` bytes of a regular file or memfd, by default all after `offset`.
+
+    `file` is a path, a descriptor or a file object, whose position stays as it is. The bytes never enter Python.
+    """
+    with about(key), ExitStack() as cleanup:
+        descriptor = _descriptor(file, cleanup)
+        size, start = os.fstat(descriptor).st_size, operator.index(offset)
+        end = size if length is None else start + operator.index(length)
+        if not 0 <= start <= end <= size:
+            raise InvalidArgumentError(f"the file has {size} bytes, found offset {offset} and length {length}")
+        return ObjectStat(**(yield from step(self._with(**options).host_write(key, descriptor, start, end))))
+
+
+def _descriptor(file: int | _File | Location, cleanup: ExitStack) -> int:
+    if isinstance(file, int):
+        return file
+    if isinstance(file, str | os.PathLike):
+        # A blocking open of a pipe would wait for its writer.
+        descriptor = os.open(file, os.O_RDONLY | os.O_NONBLOCK)
+        cleanup.callback(os.close, descriptor)
+        return descriptor
+    if not hasattr(file, "fileno"):
+        raise TypeError(f"expected a path, a descriptor or a file, not {type(file).__name__}")
+    if flush := getattr(file, "flush", None):
+        flush()
+    return file.fileno()
+
+
+def get(
+    self: _Base, key: Key, start: int = 0, end: int | None = None, *, timeout: float | None = None
+) -> Steps[bytes | None]:
+    """Returns the object's bytes from `start` up to `end` or its own end, or `None` if the key does not exist."""
+    opened = yield from self._find(key, timeout)
+    return (yield from opened.read(opened.clip(start, end))) if opened else None
+
+
+def get_into(
+    self: _Base, key: Key, buffer: Data, start: int = 0, end: int | None = None, *, timeout: float | None = None
+) -> Steps[int | None]:
+    """Like `get`, into the start of `buffer`, which must be large enough. Returns the number of bytes."""
+    opened = yield from self._find(key, timeout)
+    return (yield from opened.read_into(opened.clip(start, end), buffer)) if opened else None
+
+
+def stat(self: _Base, key: Key, *, timeout: float | None = None) -> Steps[ObjectStat | None]:
+    """Returns the object's metadata, or `None` if neither the cluster nor the origin has the key."""
+    with about(key):
+        fields = yield from step(self._with(timeout=timeout).stat(key))
+    return ObjectStat(**fields) if fields else None
+
+
+def persist(self: _Base, keys: Key | Iterable[Key], timeout: float = UPLOAD_TIMEOUT) -> Steps[list[ObjectStat]]:
+    """Starts the uploads that wait or have failed, and waits up to `timeout` seconds until the origin has the objects.
+
+    Items fail independently, with `BatchError`. Uploads continue after the timeout.
+    """
+    keys = [keys] if isinstance(keys, str | bytes) else key_list(keys)
+    results = yield from step(self._native.persist(keys, timeout))
+    return checked(keys, [ObjectStat(**result) if isinstance(result, dict) else result for result in results])
+
+
+def delete(self: _Base, key: Key, *, timeout: float | None = None) -> Steps[Literal["done", "pending"] | None]:
+    """Deletes the object here and in the origin. Returns `None` if the key does not exist.
+
+    After "pending" the cluster is still removing it from the origin, and refuses puts of the key until then.
+    """
+    with about(key):
+        return (yield from step(self._with(timeout=timeout).delete(key)))
+
+
+class Objects(_Base):
+    """A namespace of objects. Threads may share it. A `timeout` bounds each step of a transfer, in seconds."""
+
+    put = blocking(put)
+    host_write = blocking(host_write)
+    get = blocking(get)
+    get_into = blocking(get_into)
+    stat = blocking(stat)
+    persist = blocking(persist)
+    delete = blocking(delete)
+
+    def create(self, key: Key, **options: Unpack[PutOptions]) -> ObjectWriter:
+        """Starts a put with the options of `put`, and returns a binary file for its bytes."""
+        return ObjectWriter(complete(self._create(key, options)))
+
+    def open(self, key: Key, *, timeout: float | None = None) -> ObjectReader:
+        """Returns the object as a seekable binary file, or raises `ObjectNotFoundError`."""
+        return ObjectReader(complete(self._open(key, timeout)))
+
+    def stream(
+        self, key: Key, start: int = 0, end: int | None = None, *, timeout: float | None = None
+    ) -> Iterator[bytes]:
+        """Yields the result of `get` in chunks of up to 32 MiB, or raises `ObjectNotFoundError`."""
+        opened = complete(self._open(key, timeout))
+        for span in opened.chunks(opened.clip(start, end)):
+            yield complete(opened.read(span))
+
+    def scan(self, prefix: Key = "", *, timeout: float | None = None) -> Iterator[ObjectStat]:
+        """Yields the objects of the cluster and the origin whose keys start with `prefix`, in byte order."""
+        native, after = self._with(timeout=timeout), None
+        while True:
+            entries, after = native.list(prefix, after).wait()
+            yield from (ObjectStat(**fields) for fields in entries)
+            if after is None:
+                return
+
+    def list(self, prefix: Key = "", *, timeout: float | None = None) -> Iterator[str]:
+        """Yields the keys of `scan`."""
+        return (entry.key for entry in self.scan(prefix, timeout=timeout))
+
+
+class AsyncObjects(_Base):
+    """`Objects` for asyncio. A put reads a file object in a thread."""
+
+    put = awaitable(put)
+    host_write = awaitable(host_write)
+    get = awaitable(get)
+    get_into = awaitable(get_into)
+    stat = awaitable(stat)
+    persist = awaitable(persist)
+    delete = awaitable(delete)
+
+    async def create(self, key: Key, **options: Unpack[PutOptions]) -> AsyncObjectWriter:
+        """See `Objects.create`."""
+        return AsyncObjectWriter(await complete_async(self._create(key, options)))
+
+    async def open(self, key: Key, *, timeout: float | None = None) -> AsyncObjectReader:
+        """See `Objects.open`."""
+        return AsyncObjectReader(await complete_async(self._open(key, timeout)))
+
+    async def stream(
+        self, key: Key, start: int = 0, end: int | None = None, *, timeout: float | None = None
+    ) -> AsyncIterator[bytes]:
+        """See `Objects.stream`."""
+        opened = await complete_async(self._open(key, timeout))
+        for span in opened.chunks(opened.clip(start, end)):
+            yield await complete_async(opened.read(span))
+
+    async def scan(self, prefix: Key = "", *, timeout: float | None = None) -> AsyncIterator[ObjectStat]:
+        """See `Objects.scan`."""
+        native = self._with(timeout=timeout)
+        after: str | None = None
+        while True:
+            entries, after = await run(native.list(prefix, after))
+            for fields in entries:
+                yield ObjectStat(**fields)
+            if after is None:
+                return
+
+    def list(self, prefix: Key = "", *, timeout: float | None = None) -> AsyncIterator[str]:
+        """See `Objects.list`."""
+        return (entry.key async for entry in self.scan(prefix, timeout=timeout))

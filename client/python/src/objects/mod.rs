@@ -1,0 +1,164 @@
+//! The operations on objects. Files, ranges and iteration are left to `quarry_store`.
+//!
+//! No call has a deadline of its own, because a transfer may take hours. The handle's timeout bounds each step.
+//! Futures are boxed, so that `Call` is compiled once per type of result.
+
+mod reader;
+mod terms;
+mod writer;
+
+pub(crate) use reader::Reader;
+pub(crate) use terms::Spec;
+pub(crate) use writer::Writer;
+
+use crate::{
+    arguments::{self, with_key_bytes},
+    call::Call,
+    failure::{Failure, items},
+    loans::Loans,
+    memory::Exported,
+    process::ProcessLocal,
+};
+use futures::FutureExt as _;
+use pyo3::prelude::*;
+use quarry_client::{Deletion, ObjectKey, ObjectStat, UploadState};
+use std::{
+    fs::File,
+    os::fd::{BorrowedFd, RawFd},
+};
+use terms::Terms;
+
+/// Entries per page of a listing.
+const LIST_LIMIT: usize = 1000;
+
+#[pyclass(frozen, module = "quarry_store._native")]
+pub(crate) struct Objects(ProcessLocal<quarry_client::Objects>);
+
+impl Objects {
+    pub(crate) fn new(objects: quarry_client::Objects) -> Self {
+        Self(ProcessLocal::new(objects))
+    }
+
+    fn with_key(&self, key: &Bound<'_, PyAny>) -> PyResult<(quarry_client::Objects, ObjectKey)> {
+        Ok((self.0.get()?.clone(), object_key(key)?))
+    }
+}
+
+#[pymethods]
+impl Objects {
+    #[getter]
+    fn name(&self) -> &str {
+        &self.0.inherited().info().name
+    }
+
+    #[getter]
+    fn copies(&self) -> u8 {
+        self.0.inherited().info().copies
+    }
+
+    #[getter]
+    fn origin(&self) -> Option<String> {
+        self.0.inherited().policy().origin.as_ref().map(ToString::to_string)
+    }
+
+    fn with_options(&self, terms: Terms) -> PyResult<Self> {
+        Ok(Self::new(self.0.get()?.with_options(terms.try_into()?)))
+    }
+
+    fn put(&self, key: &Bound<'_, PyAny>, data: &Bound<'_, PyAny>) -> PyResult<Call> {
+        let ((objects, key), loans) = (self.with_key(key)?, Loans::default());
+        let bytes = loans.source(Exported::readable(data)?);
+        Call::lending(loans, None, async move { Ok(Stat::from(objects.put(key, bytes).await?)) }.boxed())
+    }
+
+    fn host_write(&self, key: &Bound<'_, PyAny>, fd: RawFd, start: u64, end: u64) -> PyResult<Call> {
+        let (objects, key) = self.with_key(key)?;
+        // SAFETY: the Python caller has checked that the descriptor is open, and keeps it open during this method.
+        let file = File::from(unsafe { BorrowedFd::borrow_raw(fd) }.try_clone_to_owned()?);
+        Call::new(None, async move { Ok(Stat::from(objects.host_write(key, &file, start..end).await?)) }.boxed())
+    }
+
+    fn create(&self, key: &Bound<'_, PyAny>) -> PyResult<Call> {
+        let (objects, key) = self.with_key(key)?;
+        Call::new(None, async move { Ok(Writer::new(objects.create(key).await?)) }.boxed())
+    }
+
+    fn open(&self, key: &Bound<'_, PyAny>) -> PyResult<Call> {
+        let (objects, key) = self.with_key(key)?;
+        Call::new(None, async move { Ok(objects.open(key).await?.map(Reader::new)) }.boxed())
+    }
+
+    fn stat(&self, key: &Bound<'_, PyAny>) -> PyResult<Call> {
+        let (objects, key) = self.with_key(key)?;
+        Call::new(None, async move { Ok(objects.stat(key).await?.map(Stat::from)) }.boxed())
+    }
+
+    /// One page of objects, and the `after` of the next page.
+    fn list(&self, prefix: &Bound<'_, PyAny>, after: Option<Bound<'_, PyAny>>) -> PyResult<Call> {
+        let (objects, prefix) = (self.0.get()?.clone(), with_key_bytes(prefix, <[u8]>::to_vec)?);
+        let after = after.as_ref().map(object_key).transpose()?;
+        let list = async move {
+            let page = objects.list(prefix, after.as_ref(), LIST_LIMIT).await?;
+            Ok((Vec::from_iter(page.entries.into_iter().map(Stat::from)), page.after.map(|key| key.to_string())))
+        };
+        Call::new(None, list.boxed())
+    }
+
+    fn persist(&self, keys: Vec<Bound<'_, PyAny>>, timeout: f64) -> PyResult<Call> {
+        let (objects, timeout) = (self.0.get()?.clone(), arguments::seconds("timeout", timeout)?);
+        let keys = keys.iter().map(object_key).collect::<PyResult<Vec<_>>>()?;
+        Call::new(None, async move { Ok(items(objects.persist(&keys, timeout).await, Stat::from)) }.boxed())
+    }
+
+    fn delete(&self, key: &Bound<'_, PyAny>) -> PyResult<Call> {
+        let (objects, key) = self.with_key(key)?;
+        let delete = async move {
+            Ok(match objects.delete(key).await? {
+                Deletion::Done => Some("done"),
+                Deletion::Pending => Some("pending"),
+                Deletion::NotFound => None,
+            })
+        };
+        Call::new(None, delete.boxed())
+    }
+}
+
+fn object_key(key: &Bound<'_, PyAny>) -> PyResult<ObjectKey> {
+    with_key_bytes(key, |bytes| ObjectKey::new(bytes))?.map_err(|error| Failure::invalid(error).about(key))
+}
+
+/// The fields of `quarry_store.ObjectStat`, as a dictionary.
+#[derive(IntoPyObject)]
+struct Stat {
+    key: String,
+    size: u64,
+    state: Option<&'static str>,
+    version: Option<String>,
+    crc32c: Option<u32>,
+    content_type: Option<String>,
+    etag: Option<String>,
+    copies: u8,
+    cached: bool,
+    hold: Option<f64>,
+    uploaded_bytes: u64,
+    detail: String,
+}
+
+impl From<ObjectStat> for Stat {
+    fn from(stat: ObjectStat) -> Self {
+        Self {
+            key: stat.key.to_string(),
+            size: stat.length,
+            state: stat.state.map(UploadState::name),
+            version: stat.version.map(|version| version.to_string()),
+            crc32c: stat.checksum,
+            content_type: stat.content_type,
+            etag: stat.etag,
+            copies: stat.copies,
+            cached: stat.cached,
+            hold: stat.hold_left.map(|left| left.as_secs_f64()),
+            uploaded_bytes: stat.uploaded_bytes,
+            detail: stat.detail,
+        }
+    }
+}

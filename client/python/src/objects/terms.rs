@@ -1,0 +1,101 @@
+//! The settings of a namespace of objects, and the options of its calls.
+
+use crate::{
+    arguments::{number, seconds},
+    failure::Failure,
+};
+use pyo3::prelude::*;
+use quarry_client::{ObjectOptions, ObjectsSpec, UploadMode};
+
+/// The attributes of `quarry_store._object_options.Spec`.
+#[derive(FromPyObject)]
+pub(crate) struct Spec {
+    name: String,
+    origin: Option<String>,
+    copies: i128,
+    least: Option<i128>,
+    quota_bytes: Option<i128>,
+    upload: Option<String>,
+    hold: Option<f64>,
+    upload_rate: Option<i128>,
+    upload_parts: Option<i128>,
+    revalidate_after: Option<f64>,
+}
+
+impl TryFrom<Spec> for ObjectsSpec {
+    type Error = Failure;
+
+    fn try_from(from: Spec) -> Result<Self, Failure> {
+        let mut spec = Self::new(from.name).copies(number("copies", from.copies)?);
+        if let Some(origin) = from.origin {
+            spec = spec.origin(origin.parse().map_err(Failure::invalid)?);
+        }
+        if let Some(least) = from.least {
+            spec = spec.least(number("least", least)?);
+        }
+        if let Some(bytes) = from.quota_bytes {
+            spec = spec.quota_bytes(number("quota_bytes", bytes)?);
+        }
+        if let Some(upload) = from.upload {
+            spec = spec.upload(upload_mode(&upload)?);
+        }
+        if let Some(hold) = from.hold {
+            spec = spec.hold(seconds("hold", hold)?);
+        }
+        if let Some(rate) = from.upload_rate {
+            spec = spec.upload_rate(number("upload_rate", rate)?);
+        }
+        if let Some(parts) = from.upload_parts {
+            spec = spec.upload_parts(number("upload_parts", parts)?);
+        }
+        Ok(match from.revalidate_after {
+            None => spec,
+            Some(0.0) => spec.revalidate_after(std::time::Duration::ZERO),
+            Some(period) => spec.revalidate_after(seconds("revalidate_after", period)?),
+        })
+    }
+}
+
+/// The attributes of `quarry_store._object_options.Terms`.
+#[derive(FromPyObject)]
+pub(super) struct Terms {
+    copies: Option<i128>,
+    upload: Option<String>,
+    hold: Option<f64>,
+    content_type: Option<String>,
+    wait_for_origin: Option<f64>,
+    timeout: Option<f64>,
+}
+
+impl TryFrom<Terms> for ObjectOptions {
+    type Error = Failure;
+
+    fn try_from(terms: Terms) -> Result<Self, Failure> {
+        let mut options = Self::new().content_type(terms.content_type.unwrap_or_default());
+        if let Some(copies) = terms.copies {
+            options = options.copies(number("copies", copies)?);
+        }
+        if let Some(upload) = terms.upload {
+            options = options.upload(upload_mode(&upload)?);
+        }
+        if let Some(hold) = terms.hold {
+            options = options.hold(seconds("hold", hold)?);
+        }
+        if let Some(wait) = terms.wait_for_origin {
+            options = options.wait_for_origin(seconds("wait_for_origin", wait)?);
+        }
+        if let Some(timeout) = terms.timeout {
+            options = options.timeout(seconds("timeout", timeout)?);
+        }
+        Ok(options)
+    }
+}
+
+fn upload_mode(name: &str) -> Result<UploadMode, Failure> {
+    match name {
+        "auto" => Ok(UploadMode::Auto),
+        "manual" => Ok(UploadMode::Manual),
+        "never" => Ok(UploadMode::Never),
+        _ => Err(Failure::invalid(format!("upload must be auto, manual or never, found {name:?}"))),
+    }
+}

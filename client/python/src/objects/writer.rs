@@ -1,0 +1,61 @@
+//! A put that receives its bytes in pieces.
+
+use super::Stat;
+use crate::{
+    call::Call,
+    failure::{Failure, Kind},
+    memory::Exported,
+    process::{ProcessLocal, runtime},
+};
+use futures::FutureExt as _;
+use pyo3::prelude::*;
+use quarry_client::ObjectWriter;
+use std::sync::Arc;
+use tokio::sync::Mutex;
+
+/// A write takes the client's writer and returns it on success. A failed or cancelled write thus drops it, which aborts
+/// the put: the object cannot be published with a gap.
+#[pyclass(frozen, module = "quarry_store._native")]
+pub(crate) struct Writer(ProcessLocal<Arc<Mutex<Option<ObjectWriter>>>>);
+
+impl Writer {
+    pub(super) fn new(writer: ObjectWriter) -> Self {
+        Self(ProcessLocal::new(Arc::new(Mutex::new(Some(writer)))))
+    }
+}
+
+#[pymethods]
+impl Writer {
+    fn write(&self, data: &Bound<'_, PyAny>) -> PyResult<Call> {
+        let (slot, data) = (Arc::clone(self.0.get()?), Exported::readable(data)?);
+        let write = async move {
+            let mut slot = slot.lock().await;
+            let mut writer = slot.take().ok_or_else(ended)?;
+            writer.write(data.as_ref()).await?;
+            *slot = Some(writer);
+            Ok(data.len())
+        };
+        Call::new(None, write.boxed())
+    }
+
+    fn finish(&self) -> PyResult<Call> {
+        let slot = Arc::clone(self.0.get()?);
+        let finish = async move {
+            let writer = slot.lock().await.take().ok_or_else(ended)?;
+            Ok(Stat::from(writer.finish().await?))
+        };
+        Call::new(None, finish.boxed())
+    }
+
+    /// Ends the put in the background. Does nothing in a forked child.
+    fn abort(&self, py: Python<'_>) -> PyResult<()> {
+        if let Ok(slot) = self.0.get().map(Arc::clone) {
+            runtime(py)?.spawn(async move { drop(slot.lock().await.take()) });
+        }
+        Ok(())
+    }
+}
+
+fn ended() -> Failure {
+    Failure::new(Kind::Closed, "the put has ended")
+}
