@@ -16,6 +16,7 @@
 //!
 //! Durable values add three modules. [`journal`] stores their pages, and [`offer`] decides what the node reports about
 //! them, without I/O; both belong to the first layer. `durable` connects them to the operations of the third.
+//! `origins`, in the third layer, uploads the pages of objects to object stores and reads objects from them.
 
 pub mod claims;
 mod clock;
@@ -24,6 +25,7 @@ mod commit;
 mod config;
 mod confirm;
 mod damage;
+mod deadlines;
 mod disk;
 mod durable;
 mod entropy;
@@ -41,6 +43,7 @@ mod moves;
 mod node;
 mod node_view;
 pub mod offer;
+mod origins;
 mod own_slab;
 mod probe;
 mod publish_batcher;
@@ -60,4 +63,5 @@ pub use error::DataNodeError;
 pub use journal::JournalConfig;
 pub use metrics::describe_metrics;
 pub use node::DataNode;
+pub use origins::OriginConfig;
 pub use probe::DataProbe;

@@ -9,7 +9,7 @@ use quarry_proto::{
     refusal::Refusal,
     v1::{
         self, control_client::ControlClient, data_node_client::DataNodeClient, durability_client::DurabilityClient,
-        journal_client::JournalClient, registry_client::RegistryClient,
+        journal_client::JournalClient, objects_client::ObjectsClient, registry_client::RegistryClient,
     },
 };
 use quarry_trust::{Expect, Trust};
@@ -175,6 +175,11 @@ impl MetaClient {
     pub(crate) fn durability(&self, address: &str) -> Result<DurabilityClient<Link>, Status> {
         let client = DurabilityClient::new(self.channels.to(address, Expect::META)?);
         Ok(client.max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX))
+    }
+
+    pub(crate) fn objects(&self, address: &str) -> Result<ObjectsClient<Link>, Status> {
+        let client = ObjectsClient::new(self.channels.to(address, Expect::META)?);
+        Ok(client.max_decoding_message_size(MESSAGE_BYTES_MAX))
     }
 
     pub(crate) fn learn_leaders(&self, groups: &[v1::GroupInfo]) {

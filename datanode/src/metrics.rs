@@ -2,6 +2,7 @@
 
 use crate::{
     journal::{Health, Status},
+    origins,
     rotations::Cause,
     store::Store,
 };
@@ -74,6 +75,7 @@ pub fn describe_metrics() {
         Unit::Count,
         "Requested copies of pages from other nodes, by verdict: repaired, failed."
     );
+    origins::metrics::describe();
 }
 
 /// The node's counters.

@@ -19,6 +19,7 @@ use crate::{
     metrics::Meters,
     moves::Mover,
     node_view::NodeView,
+    origins::{OriginConfig, OriginService, PageCache, PageSources},
     own_slab::OwnSlabs,
     probe::DataProbe,
     re_sign::KeyRotator,
@@ -31,7 +32,7 @@ use futures::future::BoxFuture;
 use quarry_fabric::{EndpointConfig, Memory, Provider};
 use quarry_proto::counters::Counters;
 use quarry_wire::{ids::NodeId, keyring::Keyring};
-use std::{net::SocketAddr, num::NonZeroU64, sync::Arc, time::Duration};
+use std::{net::SocketAddr, num::NonZeroU64, path::PathBuf, sync::Arc, time::Duration};
 use tokio::{
     net::TcpListener,
     task::JoinHandle,
@@ -79,11 +80,27 @@ impl DataNode {
         config: DataNodeConfig,
         journal: JournalConfig,
     ) -> BoxFuture<'static, Result<Self, DataNodeError>> {
-        // An unboxed future is compiled in the caller's crate, together with every task that it spawns.
-        Box::pin(Self::recover_and_serve(config, journal))
+        Self::start_with_origins(config, journal, OriginConfig::default())
     }
 
-    async fn recover_and_serve(config: DataNodeConfig, journal: JournalConfig) -> Result<Self, DataNodeError> {
+    /// Like [`DataNode::start_with`], with settings for the origins of objects.
+    ///
+    /// # Errors
+    /// As for [`DataNode::start`].
+    pub fn start_with_origins(
+        config: DataNodeConfig,
+        journal: JournalConfig,
+        origins: OriginConfig,
+    ) -> BoxFuture<'static, Result<Self, DataNodeError>> {
+        // An unboxed future is compiled in the caller's crate, together with every task that it spawns.
+        Box::pin(Self::recover_and_serve(config, journal, origins))
+    }
+
+    async fn recover_and_serve(
+        config: DataNodeConfig,
+        journal: JournalConfig,
+        origins: OriginConfig,
+    ) -> Result<Self, DataNodeError> {
         config.check()?;
         let keyring = Keyring::new(config.cluster, config.root)?;
         let view = Arc::new(NodeView::new(keyring, config.key.clone(), &config.certificate)?);
@@ -91,7 +108,7 @@ impl DataNode {
         let listener = listener.map_err(|source| DataNodeError::Listen { address: config.listen, source })?;
         let listening = listener.local_addr();
         let address = listening.map_err(|source| DataNodeError::Listen { address: config.listen, source })?;
-        let prepared = tokio::task::spawn_blocking(move || Prepared::of(config, &journal)).await;
+        let prepared = tokio::task::spawn_blocking(move || Prepared::of(config, &journal, origins)).await;
         match prepared {
             Ok(prepared) => Ok(Self::spawn(prepared?, view, listener, address)),
             Err(panic) => std::panic::resume_unwind(panic.into_panic()),
@@ -100,7 +117,7 @@ impl DataNode {
 
     /// Connects the components, then spawns the background tasks and the gRPC server.
     fn spawn(prepared: Prepared, view: Arc<NodeView>, listener: TcpListener, address: SocketAddr) -> Self {
-        let Prepared { config, folder, scrub_rate, provider, memories } = prepared;
+        let Prepared { config, folder, scrub_rate, origin_folder, page_cache, provider, memories } = prepared;
         let journal = folder.journal().clone();
         let DataNodeConfig { node: id, heartbeat, trust, .. } = config;
         let identity = Identity {
@@ -145,6 +162,11 @@ impl DataNode {
             Arc::clone(&reporter),
             Arc::clone(&meters),
         );
+        let (stop, drain, tasks) = (CancellationToken::new(), CancellationToken::new(), TaskTracker::new());
+        let sources =
+            PageSources::new(id, journal.clone(), Arc::clone(&page_reader), Arc::clone(&cluster), trust.clone());
+        let origins =
+            OriginService::new(Arc::clone(&cluster), origin_folder, sources, Arc::clone(&page_cache), stop.clone());
         let coordinator = Coordinator::new(Arc::clone(&attestor), Arc::clone(&cluster), peers, Arc::clone(&meters));
         let service = Service {
             provider: provider.name().to_owned(),
@@ -178,7 +200,6 @@ impl DataNode {
         let registrar =
             Arc::new(Registrar::new(identity, config.rotate_every, Arc::clone(&store), cluster, Arc::clone(&meters)));
 
-        let (stop, drain, tasks) = (CancellationToken::new(), CancellationToken::new(), TaskTracker::new());
         for index in 0..store.regions().len() {
             tasks.spawn(stop.clone().run_until_cancelled_owned(Arc::clone(&registrar).run(index)));
         }
@@ -186,10 +207,12 @@ impl DataNode {
         tasks.spawn(stop.clone().run_until_cancelled_owned(Arc::clone(&store).run_expiry()));
         tasks.spawn(stop.clone().run_until_cancelled_owned(Arc::clone(&reporter).run()));
         tasks.spawn(stop.clone().run_until_cancelled_owned(upkeep::watch_faults(journal.clone(), reporter)));
+        tasks.spawn(stop.clone().run_until_cancelled_owned(page_cache.trim()));
         if let Some(rate) = scrub_rate {
             tasks.spawn(stop.clone().run_until_cancelled_owned(upkeep::scrub(journal, rate, meters)));
         }
-        let server = tokio::spawn(service::serve(service, listener, trust, config.limits, counters, drain.clone()));
+        let server =
+            tokio::spawn(service::serve(service, origins, listener, trust, config.limits, counters, drain.clone()));
         tracing::info!(node = %id, %address, provider = %provider.name(), "data node started");
         Self { id, heartbeat, store, probe, address, stop, tasks, drain, server, folder: Some(folder) }
     }
@@ -282,13 +305,16 @@ struct Prepared {
     folder: OpenFolder,
     /// Bytes per second; `None` if the scrub is off.
     scrub_rate: Option<NonZeroU64>,
+    origin_folder: Option<PathBuf>,
+    page_cache: Arc<PageCache>,
     provider: Provider,
     memories: Vec<Arc<Memory>>,
 }
 
 impl Prepared {
-    fn of(config: DataNodeConfig, journal: &JournalConfig) -> Result<Self, DataNodeError> {
+    fn of(config: DataNodeConfig, journal: &JournalConfig, origins: OriginConfig) -> Result<Self, DataNodeError> {
         let folder = OpenFolder::open(&config, journal)?;
+        let page_cache = Arc::new(PageCache::open(&config.data_dir, origins.cache_bytes, folder.journal().clone()));
         let provider = match &config.provider {
             Some(name) => Provider::named(name)?,
             None => Provider::detect()?,
@@ -298,6 +324,7 @@ impl Prepared {
             if config.populate { Memory::allocate_populated(bytes) } else { Memory::allocate(bytes) }
         };
         let memories = config.region_bytes.iter().map(allocate).collect::<Result<_, _>>()?;
-        Ok(Self { config, folder, scrub_rate: NonZeroU64::new(journal.scrub_bytes_per_second), provider, memories })
+        let scrub_rate = NonZeroU64::new(journal.scrub_bytes_per_second);
+        Ok(Self { config, folder, scrub_rate, origin_folder: origins.folder, page_cache, provider, memories })
     }
 }

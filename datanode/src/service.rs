@@ -5,6 +5,7 @@ use crate::{
     commit::Coordinator,
     confirm::{Attestor, ConfirmError},
     damage::DamageChecker,
+    deadlines::{DEADLINE_MAX, call_deadline, call_timeout},
     durable::{
         loads::Loader,
         reads::{PageReader, PageStream, Requester},
@@ -13,6 +14,7 @@ use crate::{
     entropy,
     journal::Journal,
     moves::Mover,
+    origins::OriginService,
     probe::DataProbe,
     re_sign::KeyRotator,
     refusals::{arm_refusal, check_count, confirm_refusal, not_ready, untrusted},
@@ -22,7 +24,6 @@ use crate::{
 use quarry_proto::{
     convert,
     counters::Counters,
-    deadline,
     protocol::Check,
     refusal::Refusal,
     telemetry::Telemetry,
@@ -30,6 +31,7 @@ use quarry_proto::{
         self,
         data_node_server::{DataNode, DataNodeServer},
         journal_server::{self, JournalServer},
+        origins_server::OriginsServer,
         replenish_server::{Replenish, ReplenishServer},
     },
 };
@@ -39,22 +41,14 @@ use quarry_wire::{
     ids::RegionIndex,
     limits::MESSAGE_BYTES_MAX,
 };
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 use tokio::{
     net::TcpListener,
     time::{Instant, sleep},
 };
 use tokio_util::sync::CancellationToken;
-use tonic::{
-    Request, Response, Status, metadata::MetadataMap, service::interceptor::InterceptedService,
-    transport::server::TcpIncoming,
-};
+use tonic::{Request, Response, Status, service::interceptor::InterceptedService, transport::server::TcpIncoming};
 use tonic_health::server::HealthReporter;
-
-/// Timeout of a call that has no deadline.
-const DEADLINE_DEFAULT: Duration = Duration::from_secs(10);
-/// Upper bound of a caller's timeout.
-const DEADLINE_MAX: Duration = Duration::from_secs(60);
 
 /// Routes each gRPC call to the component that handles it.
 pub(crate) struct Service {
@@ -78,6 +72,7 @@ pub(crate) struct Service {
 /// Serves until `drain` is cancelled, then finishes the calls in flight.
 pub(crate) async fn serve(
     service: Service,
+    origins: OriginService,
     listener: TcpListener,
     trust: Trust,
     limits: Limits,
@@ -91,6 +86,9 @@ pub(crate) async fn serve(
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let replenish = ReplenishServer::from_arc(Arc::clone(&service)).max_decoding_message_size(MESSAGE_BYTES_MAX);
+    let origins = OriginsServer::new(origins)
+        .max_decoding_message_size(MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let service = DataNodeServer::from_arc(service)
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
@@ -105,6 +103,7 @@ pub(crate) async fn serve(
         .add_service(InterceptedService::new(service, Check))
         .add_service(InterceptedService::new(journal, Check))
         .add_service(InterceptedService::new(replenish, Check))
+        .add_service(InterceptedService::new(origins, Check))
         .serve_with_incoming_shutdown(
             policy.incoming(TcpIncoming::from(listener).with_nodelay(Some(true))),
             drain.clone().cancelled_owned(),
@@ -295,14 +294,4 @@ impl journal_server::Journal for Service {
         let deadline = call_deadline(request.metadata());
         Ok(Response::new(self.repairer.repair_pages(request.into_inner(), deadline).await?))
     }
-}
-
-/// The caller's deadline, less 5% for the reply to arrive.
-fn call_deadline(metadata: &MetadataMap) -> Instant {
-    let wait = call_timeout(metadata);
-    Instant::now() + wait - wait / 20
-}
-
-fn call_timeout(metadata: &MetadataMap) -> Duration {
-    deadline::of(metadata.as_ref()).unwrap_or(DEADLINE_DEFAULT).min(DEADLINE_MAX)
 }

@@ -6,12 +6,16 @@
 //! | `reporter` | driving the offer dialogues |
 //! | `writes` | journaling the frames of a commit |
 //! | `reads` | streaming pages to readers and to other nodes |
+//! | `chunks` | splitting a page into a stream |
+//! | `fetch` | receiving a page from another holder |
 //! | `loads` | copying pages into memory |
 //! | `repairs` | copying pages from other nodes |
 //! | `upkeep` | status, fault reports and the scrub |
 //! | `budget` | bounding the memory of pages in transit |
 
-mod budget;
+pub(crate) mod budget;
+pub(crate) mod chunks;
+pub(crate) mod fetch;
 pub(crate) mod folder;
 pub(crate) mod loads;
 pub(crate) mod reads;

@@ -3,11 +3,15 @@
 //! The offer decides whether a copy is still needed, so a repair cannot bring back a deleted value. Each repair grant
 //! is used once, so a repeated request cannot journal a forgotten name again.
 
-use super::{budget::ByteBudget, reporter::Reporter};
+use super::{
+    budget::ByteBudget,
+    fetch::{self, FetchError, Incoming},
+    reporter::Reporter,
+};
 use crate::{
     cluster_sync::ClusterSync,
-    journal::{Batch, Journal, JournalError},
-    meta_client::{self, Channels, with_timeout},
+    journal::{Batch, Journal},
+    meta_client::Channels,
     metrics::Meters,
     refusals,
     store::Store,
@@ -20,7 +24,6 @@ use quarry_proto::{
     v1,
 };
 use quarry_wire::{
-    attestation::{Attestation, AttestationBatch},
     ids::{GrantId, Incarnation, NodeId, Ordinal, ShardId, SlotIndex},
     page::{Page, PageName},
 };
@@ -32,7 +35,6 @@ use tokio::{
     task::spawn_blocking,
     time::{Instant, timeout_at},
 };
-use tonic::{Status, Streaming};
 
 /// Bytes of pages in transit. They occupy the journal's write buffers, most of which must stay free for commits.
 const BUDGET_BYTES: u32 = 32 << 20;
@@ -42,33 +44,6 @@ const PAGES_IN_FLIGHT_MAX: usize = 32;
 const OFFER_SHARE: u32 = 4;
 /// The number of used grants remembered per shard.
 const GRANTS_KEPT: usize = 256;
-
-/// Why a page was not repaired.
-#[derive(Debug, thiserror::Error)]
-enum RepairError {
-    #[error(transparent)]
-    Journal(#[from] JournalError),
-    #[error("{0}")]
-    Refused(Refusal),
-    #[error("the call to the source failed: {}", .0.message())]
-    Call(#[from] Status),
-    #[error("the source's address is not known")]
-    NoAddress,
-    #[error("the source has no intact copy")]
-    Missing,
-    #[error("the source attested or sent another page")]
-    OtherPage,
-    #[error("the page did not arrive before the deadline")]
-    DeadlineExceeded,
-    #[error("the CRC check was interrupted: {0}")]
-    Interrupted(#[from] tokio::task::JoinError),
-}
-
-impl From<Refusal> for RepairError {
-    fn from(refusal: Refusal) -> Self {
-        Self::Refused(refusal)
-    }
-}
 
 /// One page to copy.
 struct Repair {
@@ -171,52 +146,25 @@ impl Repairer {
     }
 
     /// Fetches, verifies and journals one page.
-    async fn copy(&self, repair: &Repair, deadline: Instant) -> Result<(), RepairError> {
+    async fn copy(&self, repair: &Repair, deadline: Instant) -> Result<(), FetchError> {
         let page = repair.copy.clone();
         let _permit = self.budget.take(page.content.payload_bytes, deadline).await?;
         let reservation = self.journal.reserve(page.content.payload_bytes, 1)?;
         let fetched = timeout_at(deadline, self.fetch(repair, deadline)).await;
-        let mut batch = fetched.map_err(|_| RepairError::DeadlineExceeded)??;
+        let mut batch = fetched.map_err(|_| FetchError::DeadlineExceeded)??;
         let batch = spawn_blocking(move || batch.push(page, |_| {}).map(|()| batch)).await??;
         Ok(self.journal.append(batch, &reservation).await?)
     }
 
     /// Receives the payload into the buffer of a new batch.
-    async fn fetch(&self, repair: &Repair, deadline: Instant) -> Result<Batch, RepairError> {
-        let address = self.cluster.address_of(repair.source, deadline).await.ok_or(RepairError::NoAddress)?;
-        let request = with_timeout(v1::ReadPageRequest { name: Some((&repair.original.name).into()) }, deadline);
-        let mut client = meta_client::journal(&self.peers, repair.source, &address)?;
-        // Take the buffer first: a stream that waits for one would block the others on its connection.
+    async fn fetch(&self, repair: &Repair, deadline: Instant) -> Result<Batch, FetchError> {
+        let address = fetch::address(&self.cluster, repair.source, deadline).await?;
         let mut batch = self.journal.batch(repair.copy.content.payload_bytes, 1).await;
-        let mut parts = client.fetch_page(request).await?.into_inner();
-        let first = parts.message().await?.filter(|part| !part.missing).ok_or(RepairError::Missing)?;
-        self.verify(repair, &first, deadline).await?;
-        receive(first, parts, batch.payload_mut(&repair.copy)).await?;
+        let incoming = Incoming::request(&self.peers, repair.source, &address, &repair.original, deadline).await?;
+        incoming.attestation()?.verify(&self.cluster, deadline).await?;
+        incoming.receive(batch.payload_mut(&repair.copy)).await?;
         Ok(batch)
     }
-
-    /// Checks that the source attests the page that the shard named.
-    async fn verify(&self, repair: &Repair, first: &v1::PagePart, deadline: Instant) -> Result<(), RepairError> {
-        let incarnation = required("incarnation", first.incarnation)?.into();
-        let leaf = Attestation::of_page(&repair.original, repair.source, incarnation).leaf();
-        let signed = convert::signed::<AttestationBatch>(&first.attested)?;
-        let batch = self.cluster.verify(signed, deadline).await.map_err(|error| refusals::untrusted(&error))?;
-        if batch == AttestationBatch::of(repair.source, &[leaf]) { Ok(()) } else { Err(RepairError::OtherPage) }
-    }
-}
-
-/// Fills `payload` exactly with the chunks of a stream.
-async fn receive(
-    first: v1::PagePart,
-    mut rest: Streaming<v1::PagePart>,
-    mut payload: &mut [u8],
-) -> Result<(), RepairError> {
-    let mut next = Some(first);
-    while let Some(part) = next {
-        payload.split_off_mut(..part.chunk.len()).ok_or(RepairError::OtherPage)?.copy_from_slice(&part.chunk);
-        next = rest.message().await?;
-    }
-    if payload.is_empty() { Ok(()) } else { Err(RepairError::OtherPage) }
 }
 
 /// The newest used repair grants of each shard. Older grants count as used.

@@ -226,7 +226,7 @@ impl Contents {
         record::verified_payload(header.record.page().filter(|page| **page == entry.page)?, bytes)
     }
 
-    fn entry(&self, name: &PageName) -> Option<Entry> {
+    pub(super) fn entry(&self, name: &PageName) -> Option<Entry> {
         self.state.lock().index.get(name)
     }
 

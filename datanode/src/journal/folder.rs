@@ -63,11 +63,7 @@ impl Disk for Folder {
     }
 
     fn space(&self) -> io::Result<DiskSpace> {
-        let existing = self.dir.ancestors().find(|dir| dir.exists()).unwrap_or_else(|| Path::new("."));
-        let found = rustix::fs::statvfs(existing)?;
-        // File systems without a size limit report no blocks.
-        let bytes = |blocks: u64| if found.f_blocks == 0 { u64::MAX } else { blocks.saturating_mul(found.f_frsize) };
-        Ok(DiskSpace { total_bytes: bytes(found.f_blocks), available_bytes: bytes(found.f_bavail) })
+        space_of(&self.dir)
     }
 
     fn list(&self) -> io::Result<BTreeMap<String, u64>> {
@@ -150,4 +146,13 @@ impl Disk for Folder {
         let temp = path.with_added_extension("new");
         Ok(quarry_crashsafe::replace_via(&path, &temp, bytes).inspect_err(|_| drop(fs::remove_file(&temp)))?)
     }
+}
+
+/// The size of the file system that holds `dir`, or would hold it.
+pub(crate) fn space_of(dir: &Path) -> io::Result<DiskSpace> {
+    let existing = dir.ancestors().find(|dir| dir.exists()).unwrap_or_else(|| Path::new("."));
+    let found = rustix::fs::statvfs(existing)?;
+    // File systems without a size limit report no blocks.
+    let bytes = |blocks: u64| if found.f_blocks == 0 { u64::MAX } else { blocks.saturating_mul(found.f_frsize) };
+    Ok(DiskSpace { total_bytes: bytes(found.f_blocks), available_bytes: bytes(found.f_bavail) })
 }

@@ -7,6 +7,7 @@ use super::{
     disk::Disk,
     error::{JournalError, Result},
     folder::Folder,
+    located::Located,
     log::Log,
     record::records_bytes_max,
     reservation::Reservation,
@@ -125,6 +126,12 @@ impl Journal {
             self.record_damage().await;
         }
         Ok(page)
+    }
+
+    /// Looks up the position of `page`, if the journal has it intact.
+    pub(crate) fn locate(&self, page: &Page) -> Option<Located> {
+        let entry = self.contents.entry(&page.name).filter(|entry| entry.page == *page)?;
+        Some(Located { contents: Arc::clone(&self.contents), entry })
     }
 
     /// Verifies about `bytes` of the pages after `after`. The caller paces the steps.

@@ -15,6 +15,7 @@
 //! 2. Decisions without I/O: `index`, `scan`, `space` and `latency`.
 //! 3. The synchronous, deterministic core over a [`Disk`]: `files`, `recover`, `inspect`, `contents`, `head` and `log`.
 //! 4. The asynchronous driver: `writer` is the thread that owns the [`Log`], and `handle` sends it requests.
+//!    `located` reads a page without taking a lock.
 
 mod batch;
 mod buffer;
@@ -30,6 +31,7 @@ mod head;
 mod index;
 mod inspect;
 mod latency;
+mod located;
 mod log;
 #[cfg(feature = "sim")]
 mod mutant;
@@ -49,11 +51,14 @@ pub use config::JournalConfig;
 pub use contents::{Contents, Health, Scrubbed, Status};
 pub use disk::{Disk, DiskSpace};
 pub use error::JournalError;
+pub(crate) use folder::space_of;
 pub use handle::Journal;
 pub use inspect::{CheckpointReport, PageReport, Report, SegmentReport, inspect, inspect_disk};
+pub(crate) use located::Located;
 pub use log::Log;
 #[cfg(feature = "sim")]
 pub use mutant::Mutant;
+pub(crate) use record::checksum;
 pub use record::{RECORD_OVERHEAD_BYTES, record_bytes};
 pub use recover::Finding;
 pub use reservation::Reservation;

@@ -72,7 +72,7 @@ pub(super) fn verified_payload<'a>(page: &Page, bytes: &'a [u8]) -> Option<&'a [
     (checksum(payload) == page.content.payload_crc).then_some(payload)
 }
 
-pub(super) fn checksum(bytes: &[u8]) -> u32 {
+pub(crate) fn checksum(bytes: &[u8]) -> u32 {
     u32::try_from(crc_fast::checksum(CrcAlgorithm::Crc32Iscsi, bytes)).expect("a CRC-32 has 32 bits")
 }
 

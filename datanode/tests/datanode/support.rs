@@ -1,6 +1,6 @@
 //! Test helpers: a fake meta node, real data nodes, and a peer on the real fabric.
 
-use crate::fake_shards::FakeShards;
+use crate::{fake_objects::FakeObjects, fake_shards::FakeShards};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quarry_datanode::{DataNode, DataNodeConfig, DataNodeError, JournalConfig, KeySource};
@@ -17,6 +17,7 @@ use quarry_proto::{
         control_server::{Control, ControlServer},
         data_node_client::DataNodeClient,
         durability_server::DurabilityServer,
+        objects_server::ObjectsServer,
         registry_server::{Registry, RegistryServer},
     },
 };
@@ -123,6 +124,9 @@ pub(crate) struct FakeMetaState {
     pub(crate) reports: Vec<v1::ReportPagesRequest>,
     /// The unacknowledged orders of shard 1.
     pub(crate) orders: Vec<v1::PageName>,
+    pub(crate) policies: BTreeMap<u32, v1::ObjectPolicy>,
+    /// The number of DescribeObjects calls.
+    pub(crate) policy_fetches: u64,
     pub(crate) publish_mode: PublishMode,
     /// Simulates an older build without batched publishes.
     pub(crate) batching_unsupported: bool,
@@ -191,6 +195,7 @@ impl FakeMeta {
         };
         let server = Server::builder()
             .add_service(InterceptedService::new(DurabilityServer::new(FakeShards(Arc::clone(&state))), check.clone()))
+            .add_service(InterceptedService::new(ObjectsServer::new(FakeObjects(Arc::clone(&state))), check.clone()))
             .add_service(InterceptedService::new(ControlServer::new(service.clone()), check.clone()))
             .add_service(InterceptedService::new(RegistryServer::new(service), check))
             .serve_with_incoming(TcpIncoming::from(listener).with_nodelay(Some(true)));

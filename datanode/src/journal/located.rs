@@ -1,0 +1,34 @@
+//! Reads a page without the journal's locks, for threads of low priority.
+
+use super::{
+    buffer::{ALIGN_BYTES, Pool, size},
+    contents::Contents,
+    disk::read_range,
+    files::Kind,
+    index::Entry,
+};
+use bytes::Bytes;
+use std::sync::Arc;
+
+/// The position that a page had when it was looked up.
+pub(crate) struct Located {
+    pub(super) contents: Arc<Contents>,
+    pub(super) entry: Entry,
+}
+
+impl Located {
+    /// Reads and verifies the page on a blocking thread of the current runtime. Returns `None` if it has moved or is
+    /// damaged or unreadable, which only an ordinary read tells apart.
+    pub(crate) async fn read(self) -> Option<Bytes> {
+        let Self { contents, entry } = self;
+        // Allocate here: the allocator keeps freed memory per thread, and there are many more blocking threads.
+        let pool = Pool::default();
+        drop(pool.take(size(entry.bytes()) + ALIGN_BYTES));
+        let read = move || {
+            let file = Kind::Segment.file(entry.at.segment);
+            let bytes = read_range(&*contents.disk, &pool, &file, entry.at.offset..entry.payload_end()).ok()?;
+            contents.verify(&entry, &bytes).map(|payload| bytes.slice_ref(payload))
+        };
+        tokio::task::spawn_blocking(read).await.ok()?
+    }
+}

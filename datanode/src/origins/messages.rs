@@ -1,0 +1,89 @@
+//! Conversions between the service's messages and the types of `quarry-origin`.
+
+use super::{failure, metadata::Mark};
+use bytes::Bytes;
+use quarry_origin::{Change, Listing, Look, Stored, Upload};
+use quarry_proto::{
+    convert::required,
+    objects,
+    refusal::Refusal,
+    v1::{self, change_reply::Outcome},
+};
+use quarry_wire::{
+    ids::{NamespaceId, ShardId},
+    object::{Checksum, ORIGIN_TOKEN_BYTES_MAX, is_content_type},
+};
+use std::str;
+
+/// Validates a target whose upload may not have started.
+pub(super) fn new_upload(target: Option<v1::UploadTarget>) -> Result<(NamespaceId, Upload), Refusal> {
+    let target = required("target", target)?;
+    if !is_content_type(&target.content_type) {
+        return Err(Refusal::malformed("content_type", "at most 256 printable ASCII characters", "another text"));
+    }
+    let upload = Upload {
+        key: objects::key(&target.key)?,
+        version: required("version", target.version)?.try_into()?,
+        layout: objects::layout(target.length)?,
+        checksum: Checksum(target.checksum),
+        content_type: target.content_type,
+        id: target.upload_id,
+    };
+    Ok((NamespaceId(target.namespace), upload))
+}
+
+/// Validates the target of an upload that has started.
+pub(super) fn upload(target: Option<v1::UploadTarget>) -> Result<(NamespaceId, Upload), Refusal> {
+    let (namespace, upload) = new_upload(target)?;
+    check_token("upload_id", &upload.id)?;
+    Ok((namespace, upload))
+}
+
+/// Validates an ETag or an upload ID.
+pub(super) fn check_token(field: &str, token: &str) -> Result<(), Refusal> {
+    if !(1..=ORIGIN_TOKEN_BYTES_MAX).contains(&token.len()) {
+        return Err(Refusal::malformed(field, "1 to 2048 bytes", format_args!("{} bytes", token.len())));
+    }
+    match token.chars().find(|it| it.is_control()) {
+        Some(found) => Err(Refusal::malformed(field, "no control character", format_args!("{found:?}"))),
+        None => Ok(()),
+    }
+}
+
+pub(super) fn text<'a>(field: &str, bytes: &'a [u8]) -> Result<&'a str, Refusal> {
+    str::from_utf8(bytes).map_err(|error| Refusal::malformed(field, "UTF-8 text", error))
+}
+
+pub(super) fn mark(mark: Option<v1::MissMark>) -> Result<Mark, Refusal> {
+    let mark = required("mark", mark)?;
+    Ok(Mark { shard: ShardId(mark.shard), deletes: mark.deletes.unwrap_or_default().into() })
+}
+
+pub(super) fn look_reply(look: Look) -> v1::LookReply {
+    let mut reply = v1::LookReply { origin_ms: look.at.0, ..Default::default() };
+    if let Some(Stored { etag, version_id, length, content_type, uploaded_as }) = look.object {
+        let (version, checksum) = uploaded_as.map_or((None, 0), |(version, sum)| (Some(version.into()), sum.0));
+        reply.object = Some(v1::OriginObject { etag, length, content_type, version, checksum });
+        reply.version_id = version_id.unwrap_or_default();
+    }
+    reply
+}
+
+pub(super) fn list_reply(listing: Listing) -> v1::ListOriginReply {
+    let entries = listing.entries.into_iter().map(|entry| v1::list_origin_reply::Entry {
+        key: Bytes::copy_from_slice(entry.key.as_ref()),
+        etag: entry.etag,
+        length: entry.length,
+    });
+    v1::ListOriginReply { failure: None, entries: entries.collect(), resume: listing.resume.unwrap_or_default().into() }
+}
+
+pub(super) fn change_reply(change: Change) -> v1::ChangeReply {
+    let (outcome, error) = match change {
+        Change::Done => (Outcome::Done, None),
+        Change::ConditionFailed => (Outcome::ConditionFailed, None),
+        Change::Failed(error) => (Outcome::Failed, Some(error)),
+        Change::Unanswered(error) => (Outcome::Unanswered, Some(error)),
+    };
+    v1::ChangeReply { outcome: outcome.into(), failure: error.map(failure::message) }
+}

@@ -1,0 +1,148 @@
+//! The metrics of requests to origins. Recording takes the recorder's locks, so the upload threads record nothing.
+
+use ::metrics::{Gauge, Unit, counter, describe_counter, describe_gauge, gauge};
+use quarry_origin::{FailureKind, OriginError};
+
+const REQUESTS: &str = "quarry_origin_requests_total";
+const UPLOADED: &str = "quarry_origin_uploaded_bytes_total";
+const READ: &str = "quarry_origin_read_bytes_total";
+const FETCHED: &str = "quarry_origin_fetched_bytes_total";
+const DEFERRED: &str = "quarry_origin_parts_deferred_total";
+const PARTS: &str = "quarry_origin_parts_in_flight";
+const LOOKUPS: &str = "quarry_origin_cache_lookups_total";
+const CACHED: &str = "quarry_origin_cache_bytes";
+
+pub(crate) fn describe() {
+    describe_counter!(
+        REQUESTS,
+        Unit::Count,
+        "Requests to origins, by operation (look, read, list, check, begin, stage, commit, abort, delete) and result \
+         (ok, changed, unavailable, denied, failed)."
+    );
+    describe_counter!(UPLOADED, Unit::Bytes, "Bytes of the parts that this node staged in origins.");
+    describe_counter!(READ, Unit::Bytes, "Bytes that this node read from origins.");
+    describe_counter!(FETCHED, Unit::Bytes, "Bytes that this node fetched from other nodes to upload them.");
+    describe_counter!(DEFERRED, Unit::Count, "Parts that this node deferred because of an upload limit.");
+    describe_gauge!(PARTS, Unit::Count, "Parts that this node is uploading.");
+    describe_counter!(
+        LOOKUPS,
+        Unit::Count,
+        "Read-through lookups, by kind (metadata, page) and result (hit, miss, shared, damaged)."
+    );
+    describe_gauge!(CACHED, Unit::Bytes, "Disk space of the pages in the read-through cache.");
+}
+
+/// Exports one series of every metric, so that a node shows them before its first request.
+pub(super) fn register() {
+    for name in [UPLOADED, READ, FETCHED, DEFERRED] {
+        counter!(name).increment(0);
+    }
+    counter!(REQUESTS, "operation" => "look", "result" => "ok").increment(0);
+    counter!(LOOKUPS, "kind" => "page", "result" => "hit").increment(0);
+    for name in [PARTS, CACHED] {
+        gauge!(name).increment(0);
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Operation {
+    Look,
+    Read,
+    List,
+    Check,
+    Begin,
+    Stage,
+    Commit,
+    Abort,
+    Delete,
+}
+
+#[derive(Clone, Copy)]
+pub(super) enum Lookup {
+    Hit,
+    Miss,
+    /// The caller joined another caller's request.
+    Shared,
+    Damaged,
+}
+
+pub(super) fn requested(operation: Operation, error: Option<&OriginError>) {
+    let operation = match operation {
+        Operation::Look => "look",
+        Operation::Read => "read",
+        Operation::List => "list",
+        Operation::Check => "check",
+        Operation::Begin => "begin",
+        Operation::Stage => "stage",
+        Operation::Commit => "commit",
+        Operation::Abort => "abort",
+        Operation::Delete => "delete",
+    };
+    let result = match error.map(|error| error.kind) {
+        None => "ok",
+        Some(FailureKind::Changed) => "changed",
+        Some(FailureKind::Unavailable) => "unavailable",
+        Some(FailureKind::Denied) => "denied",
+        Some(FailureKind::NoContainer | FailureKind::PartsMissing | FailureKind::Refused) => "failed",
+    };
+    if let Some(error) = error {
+        tracing::debug!(operation, %error, "origin request failed");
+    }
+    counter!(REQUESTS, "operation" => operation, "result" => result).increment(1);
+}
+
+pub(super) fn metadata_lookup(result: Lookup) {
+    lookup("metadata", result);
+}
+
+pub(super) fn page_lookup(result: Lookup) {
+    lookup("page", result);
+}
+
+fn lookup(kind: &'static str, result: Lookup) {
+    let result = match result {
+        Lookup::Hit => "hit",
+        Lookup::Miss => "miss",
+        Lookup::Shared => "shared",
+        Lookup::Damaged => "damaged",
+    };
+    counter!(LOOKUPS, "kind" => kind, "result" => result).increment(1);
+}
+
+pub(super) fn uploaded(bytes: u64) {
+    counter!(UPLOADED).increment(bytes);
+}
+
+pub(super) fn read(bytes: u64) {
+    counter!(READ).increment(bytes);
+}
+
+pub(super) fn fetched(bytes: u64) {
+    counter!(FETCHED).increment(bytes);
+}
+
+pub(super) fn deferred() {
+    counter!(DEFERRED).increment(1);
+}
+
+#[expect(clippy::cast_precision_loss, reason = "gauges are floating point; bytes stay far below 2^53")]
+pub(super) fn cached(bytes: u64) {
+    gauge!(CACHED).set(bytes as f64);
+}
+
+/// Counts a part as in flight until it is dropped.
+pub(super) struct PartInFlight(Gauge);
+
+impl PartInFlight {
+    pub(super) fn new() -> Self {
+        let parts = gauge!(PARTS);
+        parts.increment(1);
+        Self(parts)
+    }
+}
+
+impl Drop for PartInFlight {
+    fn drop(&mut self) {
+        self.0.decrement(1);
+    }
+}

@@ -1,0 +1,41 @@
+//! The `Origins` service: the node's requests to the object stores behind namespaces.
+//!
+//! The shard leaders decide what is uploaded and deleted. Nothing here is replicated or survives a restart.
+//!
+//! | module | responsibility |
+//! | --- | --- |
+//! | `service` | routing the gRPC calls |
+//! | `namespaces` | fetching policies, and the clients and limits of each namespace |
+//! | `requests` | the calls that map to one request: looks, listings, and the start and end of an upload |
+//! | `staging` | admitting and supervising the uploads of parts |
+//! | `part` | streaming one part from the journal and from other holders |
+//! | `background` | the low-priority threads that parts run on |
+//! | `read_through` | sharing and caching reads of the origin |
+//! | `page_cache` | the files of cached pages |
+//! | `flights` | sharing one request among concurrent callers |
+//! | `lru`, `metadata`, `pacer` | decisions without I/O |
+//!
+//! Pages take at most 40 MiB of memory in uploads, 32 MiB in reads of origins and 16 MiB in reads of the cache. No task
+//! waits for one of these budgets while it holds another, and repairs have their own.
+
+mod background;
+mod config;
+mod failure;
+mod flights;
+mod lru;
+mod messages;
+mod metadata;
+pub(crate) mod metrics;
+mod namespaces;
+mod pacer;
+mod page_cache;
+mod part;
+mod read_through;
+mod requests;
+mod service;
+mod staging;
+
+pub use config::OriginConfig;
+pub(crate) use page_cache::PageCache;
+pub(crate) use part::PageSources;
+pub(crate) use service::OriginService;

@@ -1,0 +1,215 @@
+//! The namespaces that have an origin: their policies, clients and limits.
+//!
+//! A policy never changes, so the node fetches it once. A restore can give a namespace's ID to another namespace, so a
+//! new generation starts with none.
+
+use super::{
+    failure::{Failure, timed_out, unavailable},
+    flights::Flights,
+    pacer::Pacer,
+};
+use crate::{cluster_sync::ClusterSync, durable::budget::ByteBudget, meta_client::with_timeout, refusals};
+use futures::{StreamExt as _, stream::FuturesUnordered};
+use parking_lot::Mutex;
+use quarry_origin::{Origin, OriginError, Settings};
+use quarry_proto::{refusal::Refusal, v1};
+use quarry_wire::{
+    ids::{Generation, NamespaceId},
+    object::{ObjectPolicy, OriginUrl},
+};
+use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
+use tokio::{
+    sync::{OnceCell, Semaphore, SemaphorePermit},
+    task::spawn_blocking,
+    time::{Instant, timeout_at},
+};
+use tonic::Status;
+
+const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Readers' looks and listings at once, per namespace. Each may need a connection.
+const LOOKUPS_MAX: usize = 64;
+/// One namespace's share of the node's memory for uploads and for reads. The rest serves the other namespaces while its
+/// origin hangs.
+pub(super) const UPLOAD_SHARE_BYTES: u32 = 32 << 20;
+pub(super) const READ_SHARE_BYTES: u32 = 24 << 20;
+
+/// Identifies a namespace for the life of the process.
+pub(super) type Scope = (Generation, NamespaceId);
+
+/// A namespace with an origin.
+pub(super) struct Namespace {
+    pub(super) scope: Scope,
+    pub(super) revalidate_after: Duration,
+    /// For all requests but parts.
+    pub(super) client: LazyOrigin,
+    /// For parts. The background threads drive its connections.
+    pub(super) upload_client: LazyOrigin,
+    pub(super) parts: Semaphore,
+    pub(super) pacer: Arc<Mutex<Pacer>>,
+    pub(super) upload_share: ByteBudget,
+    pub(super) read_share: ByteBudget,
+    lookups: Semaphore,
+    /// When the node last found that it can write to the origin.
+    pub(super) writable_at: Mutex<Option<Instant>>,
+    pub(super) write_check: Flights<(), ()>,
+}
+
+impl Namespace {
+    /// Returns `None` if the policy has no origin.
+    fn new(scope: Scope, policy: ObjectPolicy, folder: Option<&PathBuf>) -> Option<Self> {
+        let url = policy.origin?;
+        let pacer = Pacer::new(Instant::now(), policy.upload_bytes_per_second);
+        let parts = usize::try_from(pacer.parts_max().min(policy.upload_parts.into())).expect("at most 1,024 parts");
+        Some(Self {
+            scope,
+            revalidate_after: policy.revalidate_after,
+            client: LazyOrigin::new(url.clone(), folder.cloned()),
+            upload_client: LazyOrigin::new(url, folder.cloned()),
+            parts: Semaphore::new(parts),
+            pacer: Arc::new(Mutex::new(pacer)),
+            upload_share: ByteBudget::new(UPLOAD_SHARE_BYTES),
+            read_share: ByteBudget::new(READ_SHARE_BYTES),
+            lookups: Semaphore::new(LOOKUPS_MAX),
+            writable_at: Mutex::default(),
+            write_check: Flights::default(),
+        })
+    }
+
+    /// Waits until a reader's look or listing may be sent.
+    pub(super) async fn admit_lookup(&self, deadline: Instant) -> Result<SemaphorePermit<'_>, OriginError> {
+        let permit = timeout_at(deadline, self.lookups.acquire()).await.map_err(|_| timed_out())?;
+        Ok(permit.expect("the semaphore is never closed"))
+    }
+}
+
+/// A client of an origin that is made on first use. A failure is not kept.
+pub(super) struct LazyOrigin {
+    url: OriginUrl,
+    folder: Option<PathBuf>,
+    opened: OnceCell<Arc<dyn Origin>>,
+}
+
+impl LazyOrigin {
+    pub(super) fn new(url: OriginUrl, folder: Option<PathBuf>) -> Self {
+        Self { url, folder, opened: OnceCell::new() }
+    }
+
+    pub(super) async fn get(&self, deadline: Instant) -> Result<&Arc<dyn Origin>, OriginError> {
+        let opened = self.opened.get_or_try_init(|| {
+            let (url, folder) = (self.url.clone(), self.folder.clone());
+            // A cloud client reads certificates and profiles from disk.
+            let task = spawn_blocking(move || quarry_origin::open(&url, &Settings::new(folder)));
+            async { task.await.map_err(|error| unavailable(format!("cannot open the origin: {error}")))? }
+        });
+        timeout_at(deadline, opened).await.map_err(|_| timed_out())?
+    }
+}
+
+/// Looks up namespaces, and fetches their policies from the meta nodes.
+pub(super) struct Namespaces {
+    cluster: Arc<ClusterSync>,
+    folder: Option<PathBuf>,
+    /// `None` for a namespace without an origin.
+    known: Mutex<BTreeMap<Scope, Option<Arc<Namespace>>>>,
+    /// The last fetch that waited for all meta nodes. Locked during a fetch, so that concurrent callers share it.
+    fetched: tokio::sync::Mutex<Option<Fetch>>,
+}
+
+struct Fetch {
+    started: Instant,
+    /// The error of a meta node that did not reply.
+    error: Option<String>,
+}
+
+impl Namespaces {
+    pub(super) fn new(cluster: Arc<ClusterSync>, folder: Option<PathBuf>) -> Self {
+        Self { cluster, folder, known: Mutex::default(), fetched: tokio::sync::Mutex::default() }
+    }
+
+    /// A client of an origin that no namespace needs to have.
+    pub(super) fn client_of(&self, url: OriginUrl) -> LazyOrigin {
+        LazyOrigin::new(url, self.folder.clone())
+    }
+
+    pub(super) async fn get(&self, id: NamespaceId, deadline: Instant) -> Result<Arc<Namespace>, Failure> {
+        let scope = (self.cluster.view().generation(), id);
+        let found = match self.lookup(scope) {
+            Some(found) => found,
+            None => timeout_at(deadline, self.discover(scope)).await.map_err(|_| {
+                refusals::not_ready("the namespace's policy was not fetched before the deadline", 100)
+            })??,
+        };
+        Ok(found.ok_or_else(|| Refusal::malformed("namespace", "one with an origin", id))?)
+    }
+
+    fn lookup(&self, scope: Scope) -> Option<Option<Arc<Namespace>>> {
+        self.known.lock().get(&scope).cloned()
+    }
+
+    async fn discover(&self, scope: Scope) -> Result<Option<Arc<Namespace>>, Refusal> {
+        let called = Instant::now();
+        let mut fetched = self.fetched.lock().await;
+        loop {
+            if let Some(found) = self.lookup(scope) {
+                return Ok(found);
+            }
+            // A fetch that started before this call may be older than the namespace.
+            match fetched.as_ref().filter(|fetch| fetch.started >= called).map(|fetch| &fetch.error) {
+                Some(Some(error)) => {
+                    return Err(refusals::not_ready(&format!("cannot fetch the namespace's policy: {error}"), 100));
+                }
+                Some(None) => {
+                    return Err(Refusal::UnknownNamespace(v1::UnknownNamespace { id: scope.1.0, name: String::new() }));
+                }
+                None => *fetched = self.fetch(scope).await,
+            }
+        }
+    }
+
+    /// Asks all meta nodes at once, because a replica may lag. Returns `None` as soon as one knows `wanted`.
+    async fn fetch(&self, wanted: Scope) -> Option<Fetch> {
+        let mut fetch = Fetch { started: Instant::now(), error: None };
+        let (addresses, deadline) = (self.cluster.metas().heartbeat_targets(), fetch.started + DESCRIBE_TIMEOUT);
+        let mut replies: FuturesUnordered<_> = addresses.iter().map(|it| self.describe(it, deadline)).collect();
+        while let Some(reply) = replies.next().await {
+            if let Err(error) = reply.and_then(|reply| self.learn(wanted.0, reply)) {
+                fetch.error = Some(error);
+            }
+            if self.lookup(wanted).is_some() {
+                return None;
+            }
+        }
+        Some(fetch)
+    }
+
+    async fn describe(&self, address: &str, deadline: Instant) -> Result<v1::DescribeObjectsReply, String> {
+        let request = v1::DescribeObjectsRequest { seen: self.cluster.view().seen().map(Into::into) };
+        let call = async {
+            let mut client = self.cluster.metas().objects(address)?;
+            client.describe_objects(with_timeout(request, deadline)).await
+        };
+        let reply = timeout_at(deadline, call).await.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer")));
+        reply.map(tonic::Response::into_inner).map_err(|status| format!("{address}: {}", status.message()))
+    }
+
+    fn learn(&self, generation: Generation, reply: v1::DescribeObjectsReply) -> Result<(), String> {
+        if generation != self.cluster.view().generation() {
+            return Err("the cluster was restored".to_owned());
+        }
+        let mut known = self.known.lock();
+        known.retain(|scope, _| scope.0 == generation);
+        let mut result = Ok(());
+        for (id, policy) in reply.policies {
+            let scope = (generation, NamespaceId(id));
+            match ObjectPolicy::try_from(policy) {
+                Ok(policy) => {
+                    let open = || Namespace::new(scope, policy, self.folder.as_ref()).map(Arc::new);
+                    known.entry(scope).or_insert_with(open);
+                }
+                // A newer meta node may know more kinds of origin.
+                Err(refusal) => result = Err(format!("this node cannot use the policy of {}: {refusal}", scope.1)),
+            }
+        }
+        result
+    }
+}

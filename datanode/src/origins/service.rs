@@ -1,0 +1,109 @@
+//! Routes the calls of the `Origins` service, and puts an origin's errors into their replies.
+
+use super::{
+    failure::respond,
+    messages::change_reply,
+    metrics,
+    namespaces::Namespaces,
+    page_cache::PageCache,
+    part::PageSources,
+    read_through::{PageStream, ReadThrough},
+    requests,
+    staging::Stager,
+};
+use crate::{cluster_sync::ClusterSync, deadlines::call_deadline};
+use futures::{StreamExt as _, stream};
+use quarry_proto::v1::{self, origins_server::Origins, stage_part_reply::Outcome};
+use std::{path::PathBuf, sync::Arc};
+use tokio_util::sync::CancellationToken;
+use tonic::{Request, Response, Status};
+
+type Reply<T> = Result<Response<T>, Status>;
+
+/// The `Origins` service.
+pub(crate) struct OriginService {
+    namespaces: Namespaces,
+    stager: Arc<Stager>,
+    read_through: Arc<ReadThrough>,
+}
+
+impl OriginService {
+    /// `folder` is the root of folder origins, and `stop` cancels the running parts.
+    pub(crate) fn new(
+        cluster: Arc<ClusterSync>,
+        folder: Option<PathBuf>,
+        sources: PageSources,
+        cache: Arc<PageCache>,
+        stop: CancellationToken,
+    ) -> Self {
+        metrics::register();
+        Self {
+            namespaces: Namespaces::new(cluster, folder),
+            stager: Arc::new(Stager::new(sources, stop)),
+            read_through: Arc::new(ReadThrough::new(cache)),
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl Origins for OriginService {
+    type ReadOriginStream = PageStream;
+
+    async fn stat_origin(&self, request: Request<v1::StatOriginRequest>) -> Reply<v1::LookReply> {
+        let deadline = call_deadline(request.metadata());
+        let result = self.read_through.stat(&self.namespaces, request.into_inner(), deadline).await;
+        respond(result, |failure| v1::LookReply { failure, ..Default::default() })
+    }
+
+    async fn read_origin(&self, request: Request<v1::ReadOriginRequest>) -> Reply<PageStream> {
+        let deadline = call_deadline(request.metadata());
+        let result = self.read_through.read(&self.namespaces, request.into_inner(), deadline).await;
+        respond(result, |failure| stream::iter([Ok(v1::OriginPagePart { failure, ..Default::default() })]).boxed())
+    }
+
+    async fn list_origin(&self, request: Request<v1::ListOriginRequest>) -> Reply<v1::ListOriginReply> {
+        let deadline = call_deadline(request.metadata());
+        let result = requests::list(&self.namespaces, request.into_inner(), deadline).await;
+        respond(result, |failure| v1::ListOriginReply { failure, ..Default::default() })
+    }
+
+    async fn check_origin(&self, request: Request<v1::CheckOriginRequest>) -> Reply<v1::CheckOriginReply> {
+        let deadline = call_deadline(request.metadata());
+        Ok(Response::new(requests::check(&self.namespaces, request.into_inner(), deadline).await?))
+    }
+
+    async fn look(&self, request: Request<v1::LookRequest>) -> Reply<v1::LookReply> {
+        let deadline = call_deadline(request.metadata());
+        let result = requests::look(&self.namespaces, request.into_inner(), deadline).await;
+        respond(result, |failure| v1::LookReply { failure, ..Default::default() })
+    }
+
+    async fn begin_upload(&self, request: Request<v1::BeginUploadRequest>) -> Reply<v1::BeginUploadReply> {
+        let deadline = call_deadline(request.metadata());
+        let result = requests::begin(&self.namespaces, request.into_inner(), deadline).await;
+        respond(result, |failure| v1::BeginUploadReply { failure, ..Default::default() })
+    }
+
+    async fn stage_part(&self, request: Request<v1::StagePartRequest>) -> Reply<v1::StagePartReply> {
+        let deadline = call_deadline(request.metadata());
+        let result = self.stager.stage_part(&self.namespaces, request.into_inner(), deadline).await;
+        let result = result.map(|outcome| v1::StagePartReply { outcome: Some(outcome) });
+        respond(result, |failure| v1::StagePartReply { outcome: failure.map(Outcome::Failure) })
+    }
+
+    async fn commit_upload(&self, request: Request<v1::CommitUploadRequest>) -> Reply<v1::ChangeReply> {
+        let deadline = call_deadline(request.metadata());
+        Ok(Response::new(change_reply(requests::commit(&self.namespaces, request.into_inner(), deadline).await?)))
+    }
+
+    async fn abort_upload(&self, request: Request<v1::AbortUploadRequest>) -> Reply<v1::AbortUploadReply> {
+        let deadline = call_deadline(request.metadata());
+        let result = requests::abort(&self.namespaces, request.into_inner(), deadline).await;
+        respond(result, |failure| v1::AbortUploadReply { failure })
+    }
+
+    async fn delete_origin(&self, request: Request<v1::DeleteOriginRequest>) -> Reply<v1::ChangeReply> {
+        let deadline = call_deadline(request.metadata());
+        Ok(Response::new(change_reply(requests::delete(&self.namespaces, request.into_inner(), deadline).await?)))
+    }
+}
