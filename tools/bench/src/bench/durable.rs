@@ -3,7 +3,7 @@
 //! Each part starts its own cluster and removes it before the next one starts, which bounds the disk space in use.
 
 mod cleaning;
-mod disk;
+pub(super) mod disk;
 mod puts;
 mod restart;
 mod stream;
@@ -19,7 +19,7 @@ use quarry_proto::v1;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-const MIB: usize = 1 << 20;
+pub(super) const MIB: usize = 1 << 20;
 const NAMESPACE: &str = "durable";
 /// Timeout for recovery, and for journal space to return.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
@@ -34,21 +34,21 @@ pub(crate) async fn run(session: &mut Session) -> Result<(), BenchError> {
 
 /// The size of a cluster. It has one data node per copy.
 #[derive(Clone, Copy)]
-struct Shape {
-    copies: u8,
-    region_bytes: usize,
-    journal_bytes: usize,
+pub(super) struct Shape {
+    pub(super) copies: u8,
+    pub(super) region_bytes: usize,
+    pub(super) journal_bytes: usize,
 }
 
 /// A cluster with a durable namespace and a client.
-struct Store {
-    cluster: BenchCluster,
-    client: Client,
+pub(super) struct Store {
+    pub(super) cluster: BenchCluster,
+    pub(super) client: Client,
     namespace: Namespace,
 }
 
 impl Store {
-    async fn start(env: &ClusterEnv, shape: Shape) -> Result<Self, BenchError> {
+    pub(super) async fn start(env: &ClusterEnv, shape: Shape) -> Result<Self, BenchError> {
         let Shape { copies, region_bytes, journal_bytes } = shape;
         let mut cluster = BenchCluster::create(env, copies.into(), region_bytes as u64, None)?;
         for node in cluster.handle().data_nodes() {
@@ -61,19 +61,19 @@ impl Store {
     }
 
     /// The journal of the first data node. All nodes hold the same values.
-    async fn journal(&self) -> Result<v1::JournalStatus, BenchError> {
+    pub(super) async fn journal(&self) -> Result<v1::JournalStatus, BenchError> {
         let handle = self.cluster.handle();
         Ok(handle.node_status(handle.data_nodes()[0]).await?.journal.unwrap_or_default())
     }
 
-    async fn stop(self) -> Result<(), BenchError> {
+    pub(super) async fn stop(self) -> Result<(), BenchError> {
         self.client.close().await?;
         self.cluster.stop().await
     }
 }
 
 /// Polls `is_done` until it returns true.
-async fn wait_until(
+pub(super) async fn wait_until(
     what: &'static str,
     mut is_done: impl AsyncFnMut() -> Result<bool, BenchError>,
 ) -> Result<(), BenchError> {

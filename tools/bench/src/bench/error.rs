@@ -1,9 +1,11 @@
 //! Benchmark errors. A failed measurement produces an error, never a row.
 
 use quarry_client::{
-    CallError, CloseError, ClusterError, ConnectError, DeleteError, GetError, NamespaceError, PutError,
+    CallError, CloseError, ClusterError, ConnectError, DeleteError, GetError, NamespaceError, ObjectError,
+    OriginUrlError, PutError,
 };
 use quarry_fabric::{FabricError, OperationError};
+use quarry_origin::OriginError;
 use quarry_tools_common::exit::{Code, Failure};
 use std::{io, path::PathBuf, time::Duration};
 
@@ -27,6 +29,12 @@ pub(crate) enum BenchError {
     Different { case: String, key: String },
     #[error("deleting benchmark values: {0}")]
     Delete(#[from] DeleteError),
+    #[error("a call on objects failed: {0}")]
+    Object(#[from] ObjectError),
+    #[error(transparent)]
+    OriginUrl(#[from] OriginUrlError),
+    #[error("the plain client of the origin: {0}")]
+    Origin(#[from] OriginError),
     #[error("a call failed: {0}")]
     Call(#[from] CallError),
     #[error("closing a client: {0}")]

@@ -65,7 +65,7 @@ fn unknown() -> String {
     "unknown".to_owned()
 }
 
-fn value_of(file: &str, name: &str) -> Option<String> {
+pub(super) fn value_of(file: &str, name: &str) -> Option<String> {
     let text = fs::read_to_string(file).ok()?;
     let value = text.lines().find_map(|line| line.strip_prefix(name))?;
     Some(value.trim_start_matches([' ', '\t', ':']).trim().to_owned())

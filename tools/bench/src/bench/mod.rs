@@ -16,6 +16,7 @@ mod machine;
 mod measure;
 mod meta;
 mod mooncake;
+mod object;
 mod raw;
 mod redis;
 mod report;
@@ -30,6 +31,7 @@ use error::BenchError;
 use futures::future::LocalBoxFuture;
 use machine::Machine;
 use measure::Timing;
+use object::ObjectArgs;
 use quarry_tools_common::{
     exit::{Failure, Format},
     size, stderr,
@@ -52,6 +54,8 @@ pub(crate) enum Suite {
     Lifecycle,
     /// Durable puts, streaming, restart and cleaning, against the raw disk. Needs 15 GiB of disk space.
     Durable,
+    /// Objects, uploads and quarry cp, against the raw fabric and disk and a plain client. Needs 10 GiB of disk space.
+    Object,
     /// All benchmarks.
     All,
 }
@@ -79,6 +83,8 @@ pub struct BenchArgs {
     /// How much the durable benchmark streams through 256 MiB of memory.
     #[arg(long, value_name = "SIZE", default_value = "4GiB", value_parser = stream_size)]
     stream_size: usize,
+    #[command(flatten)]
+    object: ObjectArgs,
     /// Use little memory and small calls, to test the benchmark itself.
     #[arg(long, hide = true)]
     tiny: bool,
@@ -128,6 +134,8 @@ async fn execute(
 }
 
 async fn measure(args: &BenchArgs, launcher: Launcher) -> Result<Report, BenchError> {
+    // A mistyped origin fails now, not after the other benchmarks.
+    args.object.origin()?;
     let dir = args.dir.clone().unwrap_or_else(std::env::temp_dir);
     let machine = Machine::detect(&dir, launcher.build_id)?;
     stderr::line(&machine);
@@ -139,6 +147,7 @@ async fn measure(args: &BenchArgs, launcher: Launcher) -> Result<Report, BenchEr
         mooncake: args.mooncake.clone(),
         peers: args.peers,
         stream_bytes: args.stream_size,
+        object: args.object.clone(),
         known_cases: Vec::new(),
         rows: Vec::new(),
     };
@@ -161,6 +170,9 @@ async fn measure(args: &BenchArgs, launcher: Launcher) -> Result<Report, BenchEr
     if wanted(Suite::Durable) {
         durable::run(&mut session).await?;
     }
+    if wanted(Suite::Object) {
+        object::run(&mut session).await?;
+    }
     if session.rows.is_empty() {
         let known_cases = session.known_cases.join(", ");
         return Err(BenchError::NoCase { filter: session.filter.unwrap_or_default(), known: known_cases });
@@ -182,6 +194,7 @@ struct Session {
     peers: bool,
     /// How much the durable benchmark streams.
     stream_bytes: usize,
+    object: ObjectArgs,
     /// All case names seen, for the error when the filter matches none.
     known_cases: Vec<String>,
     rows: Vec<Row>,
@@ -234,6 +247,7 @@ mod tests {
             mooncake: None,
             peers: false,
             stream_bytes: 0,
+            object: ObjectArgs::default(),
             known_cases: Vec::new(),
             rows: Vec::new(),
         };

@@ -41,7 +41,7 @@ impl Unit {
     }
 
     /// Extracts the value in this unit from a measurement.
-    fn of(self, measured: &Measured) -> f64 {
+    pub(crate) fn of(self, measured: &Measured) -> f64 {
         match self {
             Self::GibPerSecond => measured.rate() / f64::from(1 << 30),
             Self::Micros => measured.percentile_us(0.5),
@@ -55,6 +55,7 @@ impl Unit {
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Aim {
     RatioAtLeast(f64),
+    RatioAtMost(f64),
     ValueAtMost(f64),
 }
 
@@ -71,6 +72,7 @@ impl fmt::Display for Verdict {
         let outcome = if self.met { "met" } else { "missed" };
         match self.aim {
             Aim::RatioAtLeast(least) => write!(f, "ratio >= {least:.2}: {outcome}"),
+            Aim::RatioAtMost(most) => write!(f, "ratio <= {most:.2}: {outcome}"),
             Aim::ValueAtMost(most) => write!(f, "value <= {}: {outcome}", number(most)),
         }
     }
@@ -142,6 +144,7 @@ impl Row {
     pub(crate) fn aiming(self, aim: Aim) -> Self {
         let met = match aim {
             Aim::RatioAtLeast(least) => self.ratio.is_some_and(|ratio| ratio >= least),
+            Aim::RatioAtMost(most) => self.ratio.is_some_and(|ratio| ratio <= most),
             Aim::ValueAtMost(most) => self.value <= most,
         };
         Self { aim: Some(Verdict { aim, met }), ..self }

@@ -24,14 +24,14 @@ const ALIGN_BYTES: usize = 4096;
 const CALL_BYTES: usize = 16 * MIB;
 
 /// An ideal group commit: appends the values of all writers to one file per copy, then syncs each file once.
-pub(super) struct Appends<'a> {
-    pub(super) dir: &'a Path,
-    pub(super) source: &'a ValueSource,
-    pub(super) copies: u8,
+pub(crate) struct Appends<'a> {
+    pub(crate) dir: &'a Path,
+    pub(crate) source: &'a ValueSource,
+    pub(crate) copies: u8,
     /// Values per sync.
-    pub(super) group: usize,
+    pub(crate) group: usize,
     /// A round ends after this many values at the latest.
-    pub(super) values_max: usize,
+    pub(crate) values_max: usize,
 }
 
 impl Appends<'_> {
@@ -40,7 +40,7 @@ impl Appends<'_> {
     }
 
     /// Writes all values to one file and returns the time that a sequential read from the disk takes.
-    pub(super) fn read_back(&self) -> Result<Duration, BenchError> {
+    pub(crate) fn read_back(&self) -> Result<Duration, BenchError> {
         let folder = Folder::new(self.dir)?;
         let path = folder.path().join("values");
         let read = || {

@@ -1,0 +1,54 @@
+//! The p99 of single cache reads during an upload without a rate limit, and for the same time without one.
+
+use super::Bench;
+use crate::bench::{
+    Session,
+    error::BenchError,
+    measure::{Measured, Round},
+    report::{Aim, Row, Unit},
+    values::{ValueSource, key},
+};
+use quarry_client::Namespace;
+use std::cell::Cell;
+use tokio::time::Instant;
+
+pub(super) const ROW: &str = "object/foreground/64KiB/p99";
+const VALUES: usize = 64;
+
+pub(super) async fn run(session: &mut Session, bench: &Bench) -> Result<(), BenchError> {
+    let namespace = bench.store.cluster.namespace(&bench.store.client, "cache", 1).await?;
+    let source = ValueSource::new(64 << 10);
+    source.write(&namespace, ROW, 0..VALUES).await?;
+    let (mut busy, mut idle) = (Measured::default(), Measured::default());
+    for round in 0..bench.rounds {
+        let key = bench.put(ROW, round).await?;
+        // This pass fetches the descriptors.
+        reads(&namespace, &source, |_| true).await?;
+        let is_uploaded = Cell::new(false);
+        let upload = async { bench.upload(&key).await.map(|()| is_uploaded.set(true)) };
+        let ((), during) = tokio::try_join!(upload, reads(&namespace, &source, |_| is_uploaded.get()))?;
+        idle.add(reads(&namespace, &source, |round| round.elapsed >= during.elapsed).await?);
+        busy.add(during);
+        bench.delete(&[key]).await?;
+    }
+    let row = Row { value: busy.percentile_us(0.99), ..Row::alone(ROW, Unit::Micros, &busy)? };
+    session.push(row.against("without an upload", idle.percentile_us(0.99)).aiming(Aim::RatioAtMost(1.2)));
+    Ok(())
+}
+
+/// Reads each value once, and then continues until `is_done`.
+async fn reads(
+    namespace: &Namespace,
+    source: &ValueSource,
+    is_done: impl Fn(&Round) -> bool,
+) -> Result<Round, BenchError> {
+    let mut round = Round::default();
+    while round.latencies.len() < VALUES || !is_done(&round) {
+        let at = round.latencies.len() % VALUES;
+        let (key, started) = (key(ROW, at), Instant::now());
+        let got = namespace.get(key).await;
+        round.add(1.0, started.elapsed());
+        source.check_one(ROW, ROW, at, got)?;
+    }
+    Ok(round)
+}

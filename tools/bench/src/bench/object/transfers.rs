@@ -1,0 +1,95 @@
+//! Puts and gets of objects, in turn with the raw fabric and the raw disk. The aim refers to the slower of the two.
+
+use super::{Bench, COPIES, key, rate, rate_row, read};
+use crate::bench::{
+    Session,
+    durable::{MIB, disk::Appends},
+    error::BenchError,
+    measure::{Measured, Workload as _},
+    raw::Raw,
+    report::Aim,
+    values::ValueSource,
+};
+use quarry_client::ObjectKey;
+use quarry_fabric::baseline::TransferDirection::{Read, Write};
+use std::time::Duration;
+use tokio::task::JoinSet;
+
+/// The put and the get of each number of [`STREAMS`].
+pub(super) const ROWS: [&str; 4] =
+    ["object/put/streams1", "object/get/streams1", "object/put/streams8", "object/get/streams8"];
+const STREAMS: [usize; 2] = [1, 8];
+/// The size of a raw fabric operation: a page's slot.
+const OPERATION_BYTES: usize = 4 * MIB;
+/// MiB per sync of the raw disk.
+const GROUP: usize = 64;
+
+pub(super) async fn run(session: &mut Session, bench: &Bench) -> Result<(), BenchError> {
+    let mut raw = Raw::start(128 * MIB)?;
+    let (write_depth, read_depth) = (raw.best_depth(Write, OPERATION_BYTES)?, raw.best_depth(Read, OPERATION_BYTES)?);
+    let (dir, source, time) = (session.env.dir.clone(), ValueSource::new(MIB), session.timing.round());
+    let values_max = bench.data.len() / MIB;
+    let mut disk = Appends { dir: &dir, source: &source, copies: COPIES, group: GROUP, values_max };
+
+    for (streams, &[put_row, get_row]) in STREAMS.into_iter().zip(ROWS.as_chunks().0) {
+        if !session.wants(put_row) && !session.wants(get_row) {
+            continue;
+        }
+        let (mut put, mut get) = (Sides::default(), Sides::default());
+        for round in 0..bench.rounds {
+            let keys: Vec<_> = (0..streams).map(|stream| key(put_row, round * streams + stream)).collect();
+            put.ours.add(bench.timed(put_all(bench, &keys)).await?);
+            get.ours.add(bench.timed(get_all(bench, &keys)).await?);
+            bench.delete(&keys).await?;
+
+            // The client sends each copy itself.
+            let mut writes = raw.workload(Write, OPERATION_BYTES, write_depth).round(time).await?;
+            writes.amount /= f64::from(COPIES);
+            put.fabric.add(writes);
+            get.fabric.add(raw.workload(Read, OPERATION_BYTES, read_depth).round(time).await?);
+            put.disk.add(disk.round(Duration::MAX).await?);
+            get.disk.add(bench.round(disk.read_back()?));
+        }
+        let twice = |label: String| format!("{label}, {COPIES} copies");
+        put.report(session, put_row, twice(raw.name(Write, write_depth)), twice("append + fdatasync".to_owned()));
+        get.report(session, get_row, raw.name(Read, read_depth), "sequential read".to_owned());
+    }
+    Ok(())
+}
+
+/// Puts an equal share of the data under each key, all at once.
+async fn put_all(bench: &Bench, keys: &[ObjectKey]) -> Result<(), BenchError> {
+    let mut tasks = JoinSet::new();
+    for (key, share) in keys.iter().cloned().zip(bench.data.chunks(bench.data.len() / keys.len())) {
+        let (objects, share) = (bench.objects.clone(), bench.data.slice_ref(share));
+        tasks.spawn(async move { objects.put(key, share).await.map(drop) });
+    }
+    Ok(tasks.join_all().await.into_iter().collect::<Result<(), _>>()?)
+}
+
+async fn get_all(bench: &Bench, keys: &[ObjectKey]) -> Result<(), BenchError> {
+    let (mut tasks, length) = (JoinSet::new(), bench.data.len() / keys.len());
+    for key in keys.iter().cloned() {
+        let objects = bench.objects.clone();
+        tasks.spawn(async move { read(&objects, key, length).await });
+    }
+    tasks.join_all().await.into_iter().collect()
+}
+
+/// The rounds of one case and of its two references.
+#[derive(Default)]
+struct Sides {
+    ours: Measured,
+    fabric: Measured,
+    disk: Measured,
+}
+
+impl Sides {
+    fn report(&self, session: &mut Session, case: &str, fabric_label: String, disk_label: String) {
+        let slower = rate(&self.fabric).min(rate(&self.disk));
+        let row = rate_row(case, &self.ours).against("the slower of fabric and disk", slower);
+        session.push(row.aiming(Aim::RatioAtLeast(0.8)));
+        session.push(rate_row(&format!("{case}/fabric"), &self.ours).against(fabric_label, rate(&self.fabric)));
+        session.push(rate_row(&format!("{case}/disk"), &self.ours).against(disk_label, rate(&self.disk)));
+    }
+}
