@@ -212,7 +212,7 @@ def test_persist_has_a_result_per_key(objects: Objects, origin: Path) -> None:
 
 def test_a_wait_for_a_slow_upload_ends_with_the_object_stored(client: Client) -> None:
     slow = client.create_objects(uuid.uuid4().hex, upload_rate=64 << 10)
-    with pytest.raises(qs.UploadTimeoutError, match="stored in the cluster") as late:
+    with pytest.raises(qs.UploadTimeoutError, match="is stored") as late:
         slow.put("key", DATA, wait_for_origin=0.2)
     assert not late.value.retryable
     with pytest.raises(qs.UnavailableError) as late:
