@@ -4,6 +4,7 @@ import io
 import mmap
 import operator
 import os
+import re
 from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import ExitStack
 from typing import Literal, Protocol, Unpack
@@ -32,7 +33,8 @@ class _File(Protocol):
 def create_objects(
     client: _native.Client, name: str, options: ObjectsOptions, exist_ok: bool, timeout: float | None
 ) -> Steps[_native.Objects]:
-    options.setdefault("origin", f"folder://{name}")
+    # The error for an invalid name should be about the name, not about the origin that is derived from it.
+    options.setdefault("origin", f"folder://{name}" if re.fullmatch(r"[\w.-]{1,64}", name, re.ASCII) else "folder://_")
     try:
         return (yield from step(client.create_objects(Spec(name, **options), timeout)))
     except AlreadyExistsError:

@@ -249,6 +249,7 @@ def test_namespaces_and_arguments_are_checked(client: Client, namespace: Namespa
     for call, cause in [
         (lambda: client.objects(namespace.name), "holds values"),
         (lambda: client.create_objects("refused", origin="/tmp/folder"), "invalid origin"),
+        (lambda: client.create_objects("my runs"), "name must be"),
         (lambda: local.put("other", b"", wait_for_origin=True), "origin"),
         (lambda: objects.put("../key", b""), r"key '\.\./key'"),
         (lambda: objects.persist(["a", "b//c"]), "key 'b//c'"),
