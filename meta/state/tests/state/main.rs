@@ -12,6 +12,7 @@ mod grants;
 mod lending;
 mod members;
 mod moves;
+mod objects;
 mod pins;
 mod random_cluster;
 mod random_shard;

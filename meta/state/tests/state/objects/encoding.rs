@@ -1,0 +1,97 @@
+//! Snapshots of version 8, and the size of its commands.
+
+use super::fixture::{LENGTH, Store, failed, found, id, terms};
+use crate::{
+    bench::{SPACE, version},
+    directory::Bench as DirectoryBench,
+};
+use quarry_meta_state::{
+    Directory, Entry, RequestId, Shard,
+    directory::{DirectoryCommand, DirectoryOutcome, Policy, namespaces::NamespaceRefusal},
+    shard::{
+        ShardCommand,
+        objects::{ObjectCommand, ObjectId, OriginRequest},
+    },
+};
+use quarry_wire::{
+    grant::Class,
+    ids::NamespaceId,
+    limits::KEY_BYTES_MAX,
+    object::{
+        OBJECTS_PER_CALL_MAX, ObjectKey, ObjectPolicy,
+        UploadMode::{Manual, Never},
+    },
+    units::LogTime,
+};
+
+#[test]
+fn a_shard_writes_version_7_until_its_first_object_command() {
+    let mut store = Store::before_objects(Policy::new(Class::Durable, 2), 1);
+    let before = store.shard.encode();
+    store.run(ObjectCommand::Enable { namespace: SPACE }).unwrap();
+    let after = store.shard.encode();
+    assert_eq!((before[4], after[4]), (7, 8));
+    assert!(after[6..].starts_with(&before[6..]), "version 8 only appends");
+    let old = Shard::decode(&before).unwrap();
+    assert!(!old.is_objects_enabled() && !Shard::reshard(&[old], 2)[0].is_objects_enabled());
+}
+
+fn create(random: u64, name: &str, objects: &ObjectPolicy) -> DirectoryCommand {
+    let (request, policy) = (RequestId { at: LogTime(0), random }, Policy::new(Class::Cache, 2));
+    DirectoryCommand::CreateObjectNamespace { request, name: name.into(), policy, objects: objects.clone() }
+}
+
+#[test]
+fn the_directory_writes_version_6_until_its_first_namespace_of_objects() {
+    let mut bench = DirectoryBench::new(1);
+    let (request, policy) = (RequestId { at: LogTime(0), random: 1 }, Policy::new(Class::Durable, 2));
+    bench.apply(DirectoryCommand::CreateNamespace { request, name: "values".into(), policy });
+    assert_eq!(bench.directory.encode()[4], 6);
+
+    let (objects, other) =
+        (ObjectPolicy::new(Some("az://account/saved/run".parse().unwrap())), ObjectPolicy::new(None));
+    let (values, saved) = (NamespaceId(1), NamespaceId(2));
+    assert_eq!(bench.apply(create(2, "saved", &objects)), DirectoryOutcome::Namespace(Ok(saved)));
+    assert_eq!(bench.apply(create(2, "saved", &other)), DirectoryOutcome::Namespace(Ok(saved)));
+    assert_eq!(bench.apply(create(1, "values", &other)), DirectoryOutcome::Namespace(Ok(values)));
+    let exists = DirectoryOutcome::Namespace(Err(NamespaceRefusal::Exists { id: values }));
+    assert_eq!(bench.apply(create(3, "values", &other)), exists);
+    let bytes = bench.directory.encode();
+    let decoded = Directory::decode(&bytes).unwrap();
+    assert_eq!((bytes[4], Vec::from_iter(decoded.object_policies())), (8, vec![(saved, &objects)]));
+    assert_eq!(decoded.namespace(saved).unwrap().policy.class, Class::Durable);
+    // A different hash means that the snapshot format changed, which requires a new storage version.
+    assert_eq!(hex::encode(decoded.hash()), "fff02a2312527060dd890f0793aa36a0b16c5a8577bc4a24dd54a77ec4d2be05");
+}
+
+#[test]
+fn the_bytes_of_a_known_state_of_version_8_never_change() {
+    let (mut store, open) = (Store::new(), id("open", 1));
+    store.put("never", 1, Never, None);
+    store.put("manual", 1, Manual, Some(5_000));
+    let [refused, done, deleted] = ["failed", "uploaded", "deleted"].map(|name| store.put_uploading(name, 1));
+    store.restore(store.shard.clone());
+    store.end(&refused, failed(100)).unwrap();
+    store.end(&done, found()).unwrap();
+    store.lease_commit(&deleted, 7).unwrap();
+    store.begin(&deleted, "u2").unwrap();
+    store.lease(&deleted, OriginRequest::Commit { upload_id: "u2".into() }, 8).unwrap();
+    store.remove(&deleted);
+    store.lease(&deleted, OriginRequest::Delete, 9).unwrap();
+    store.lease(&deleted, OriginRequest::DeleteVersion, 10).unwrap();
+    store.open(&open, terms(Manual, Some(1))).unwrap();
+    store.write(&open, 0, LENGTH).unwrap();
+    let bytes = store.shard.encode();
+    assert!((0..bytes.len()).all(|kept| Shard::decode(&bytes[..kept]).is_err()));
+    // A different hash means that the snapshot format changed, which requires a new storage version.
+    assert_eq!(hex::encode(store.shard.hash()), "d1d6a51f4bb6b45ffdd4aee947d0a775569a1356bf4e36bfc2cdc63a0dd5e2c4");
+}
+
+#[test]
+fn the_most_objects_of_one_call_fit_in_an_entry() {
+    let key = ObjectKey::new(format!("{}kk", "k/".repeat(KEY_BYTES_MAX / 2 - 1))).unwrap();
+    let widest = ObjectId { namespace: NamespaceId(u32::MAX), key, version: version(u64::MAX) };
+    let command: ShardCommand = ObjectCommand::Persist(vec![widest; OBJECTS_PER_CALL_MAX]).into();
+    let entry = Entry { at: LogTime(u64::MAX), commands: vec![command] };
+    assert_eq!(Entry::decode(&entry.encode().unwrap()), Ok(entry));
+}

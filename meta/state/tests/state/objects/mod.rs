@@ -1,0 +1,9 @@
+//! Objects: one scenario per rule, and random histories.
+
+mod encoding;
+mod fixture;
+mod random;
+mod restores;
+mod sessions;
+mod tombstones;
+mod uploads;
