@@ -15,6 +15,7 @@ const SOURCES: &[&str] = &[
     "fabric",
     "raft",
     "meta",
+    "origin",
     "datanode",
     "client",
     "tools/bench",
@@ -23,7 +24,7 @@ const SOURCES: &[&str] = &[
 ];
 
 /// Subfolders that do not affect the binary.
-const EXCLUDED: [&str; 5] = ["target", "tests", "examples", "benches", "python"];
+const EXCLUDED: [&str; 6] = ["target", "tests", "examples", "benches", "python", "emulators"];
 
 fn main() {
     let here = PathBuf::from(env::var_os("CARGO_MANIFEST_DIR").expect("cargo sets CARGO_MANIFEST_DIR"));

@@ -5,12 +5,14 @@
 mod checkup;
 pub mod durable;
 mod health;
+mod objects;
 mod outsiders;
 mod plan;
 pub mod replicas;
 
 pub use checkup::Checkup;
 pub use health::{Health, State, Support, late_after_ms};
+pub use objects::ObjectCounts;
 pub use outsiders::outsider_advice;
 pub use plan::{BootstrapPlan, PLAN_VERSION, PlanError, PlannedMeta};
 

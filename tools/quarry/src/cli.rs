@@ -1,5 +1,9 @@
 //! Subcommands, flags and their defaults.
 
+mod objects;
+
+pub(crate) use objects::{ByteRange, CopyArgs, OriginCommand, PersistArgs, PolicyArgs, UploadArgs};
+
 use crate::{
     doctor::DoctorArgs,
     exit::{CODES_HELP, Format},
@@ -24,7 +28,7 @@ const ENVIRONMENT: &str = "\
 Environment:
   QUARRY_CLUSTER         cluster file or quarry:// URL of the client commands
   QUARRY_CREDENTIALS     credentials of the client commands, instead of those that the cluster file names
-  QUARRY_NAMESPACE       namespace of put, get, cat, stat, exists, ls and rm
+  QUARRY_NAMESPACE       namespace of put, get, cat, stat, exists, ls, rm and persist
   QUARRY_LOG             what is logged to stderr, for example info or quarry_meta=debug; without it
                          daemons log info and commands nothing
   QUARRY_LOG_FORMAT      text or json
@@ -71,7 +75,7 @@ pub(crate) enum Command {
     Get(GetArgs),
     /// Write values to standard output, one after the other.
     Cat(CatArgs),
-    /// Show the state (present, loading, waiting for a holder, lost), version, size, checksum and holders of values.
+    /// Show the state, version, size, checksum and holders of values, or the upload state of objects.
     Stat(StatArgs),
     /// Count the leading keys that exist; exits with code 3 if any key is missing.
     Exists(ExistsArgs),
@@ -79,6 +83,13 @@ pub(crate) enum Command {
     Ls(ListArgs),
     /// Delete keys.
     Rm(RmArgs),
+    /// Copy files, folders and objects into, out of and between namespaces of objects.
+    Cp(CopyArgs),
+    /// Start the upload of objects and wait until their origin has them.
+    Persist(PersistArgs),
+    /// Check the object store behind a namespace.
+    #[command(subcommand)]
+    Origin(OriginCommand),
     /// Check this machine and suggest fixes.
     Doctor(DoctorArgs),
     /// Examine the files of a stopped node.
@@ -281,13 +292,14 @@ pub(crate) struct InNamespace {
     pub(crate) connect: Connect,
 }
 
-#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ClassArg {
     /// May be evicted; lost if all holders lose their memory.
-    #[default]
     Cache,
     /// Acknowledged once fsynced in the holders' journals; survives restarts and power loss.
     Durable,
+    /// Create-once objects of up to 1 TiB, journaled like durable values and uploaded to an origin.
+    Objects,
 }
 
 #[derive(Subcommand, Debug)]
@@ -296,9 +308,9 @@ pub(crate) enum NamespaceCommand {
     Create {
         /// Name of the namespace.
         name: String,
-        /// Storage class of the values.
-        #[arg(long, value_enum, default_value_t)]
-        class: ClassArg,
+        /// Storage class [default: cache; objects with --origin]
+        #[arg(long, value_enum)]
+        class: Option<ClassArg>,
         /// Copies of each value.
         #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=3))]
         copies: u32,
@@ -309,6 +321,8 @@ pub(crate) enum NamespaceCommand {
         /// read values.
         #[arg(long, value_name = "BYTES", value_parser = size::parse)]
         quota: Option<u64>,
+        #[command(flatten)]
+        policy: Box<PolicyArgs>,
         #[command(flatten)]
         connect: Connect,
     },
@@ -357,6 +371,8 @@ pub(crate) struct PutArgs {
     /// Keep the values only on disk until they are read. Needs a durable namespace.
     #[arg(long)]
     pub(crate) bulk: bool,
+    #[command(flatten)]
+    pub(crate) upload: UploadArgs,
     #[command(flatten)]
     pub(crate) form: KeyForm,
     #[command(flatten)]
@@ -427,7 +443,7 @@ pub(crate) struct ListArgs {
     /// Start after this key.
     #[arg(long, value_name = "KEY")]
     pub(crate) after: Option<OsString>,
-    /// Print size, CRC-32C, copies and version before each key.
+    /// Print size, CRC-32C, copies (of an object: its state) and version before each key.
     #[arg(long, short)]
     pub(crate) long: bool,
     #[command(flatten)]

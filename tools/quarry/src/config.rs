@@ -11,12 +11,14 @@
 
 mod durable;
 mod layers;
+mod objects;
 mod schema;
 mod units;
 mod validate;
 
 pub use durable::{JournalSection, RepairSection};
 pub use layers::{ConfigError, Overrides, load, load_section};
+pub use objects::{ObjectsSection, OriginSection};
 pub use schema::{
     AdminSection, CONFIG_VERSION, DataMembershipSection, DataNodeFile, EvictionSection, FabricSection, LabelsSection,
     MemorySection, MetaFile, MetaMembershipSection, NODE_CREDENTIALS, NodeSection, RaftSection, TlsMode, TlsSection,
@@ -207,7 +209,7 @@ mod tests {
             let journal: JournalSection = load_section(&path, &flags).unwrap();
             assert_eq!((journal.size, journal.scrub_rate), (Some(2 << 40), Some(4096)));
             let error = load::<MetaFile>(&path, &flags).unwrap_err().to_string();
-            assert!(error.starts_with("unknown key journal") && error.ends_with(", repair"), "{error}");
+            assert!(error.starts_with("unknown key journal") && error.ends_with(", repair, objects"), "{error}");
             Ok(())
         });
     }
@@ -231,6 +233,38 @@ mod tests {
                     let loaded = load_section::<JournalSection>(&path, &flags)
                         .and_then(|_| load_section::<RepairSection>(&path, &flags));
                     assert!(loaded.as_ref().is_err_and(|it| it.to_string().contains(key)), "{key}={value}: {loaded:?}");
+                }
+            }
+            Ok(())
+        });
+    }
+
+    #[test]
+    fn origin_and_objects_settings_are_loaded_and_invalid_ones_are_refused_by_key() {
+        in_jail(|jail| {
+            let text =
+                "[origin]\nfolder = 'saved'\ncache = '2GiB'\n[objects]\nunuploaded_share = 50\nrequest_ttl = '5s'";
+            jail.create_file("any.toml", text)?;
+            let path = jail.directory().join("any.toml");
+            let load = |flags: &Overrides| {
+                let origin = quarry_datanode::OriginConfig::from(load_section::<OriginSection>(&path, flags)?);
+                let objects = quarry_meta::ObjectsConfig::from(load_section::<ObjectsSection>(&path, flags)?);
+                Ok::<_, ConfigError>((origin, objects))
+            };
+            let (origin, objects) = load(&Overrides::default()).unwrap();
+            assert_eq!((origin.folder, origin.cache_bytes), (Some(jail.directory().join("saved")), 2 << 30));
+            assert_eq!((objects.unuploaded_percent, objects.request_ttl.as_secs()), (50, 5));
+            for (key, values) in [
+                ("origin.folder", &["", "s3://bucket"][..]),
+                ("origin.cache", &["64", "1GB"]),
+                ("objects.unuploaded_share", &["0", "101", "0.8", "80%"]),
+                ("objects.request_ttl", &["60", "1s", "2h"]),
+                ("objects.clock_margin", &["25h"]),
+            ] {
+                for value in values {
+                    let mut flags = Overrides::default();
+                    flags.set(&format!("{key}={value}")).unwrap();
+                    assert!(load(&flags).is_err_and(|it| it.to_string().contains(key)), "{key}={value}");
                 }
             }
             Ok(())

@@ -8,9 +8,21 @@ use std::path::Path;
 /// # Errors
 /// [`ClusterError`].
 pub fn cluster(named: &str, credentials: Option<&Path>) -> Result<Cluster, ClusterError> {
+    if names_an_object(named) {
+        let expected =
+            "a file or quarry://HOST:PORT,HOST:PORT?uuid=..&root=.. (quarry://NAMESPACE/KEY names an object)";
+        return Err(ClusterError::Value { what: "the cluster", expected, found: named.to_owned() });
+    }
     let cluster = if named.starts_with("quarry://") { Cluster::parse(named) } else { Cluster::from_file(named) }?;
     Ok(match credentials {
         Some(file) => cluster.with_credentials(file),
         None => cluster,
     })
+}
+
+/// Whether `text` is `quarry://NAMESPACE/KEY`. A cluster URL has ports or parameters where that has the namespace.
+#[must_use]
+pub fn names_an_object(text: &str) -> bool {
+    let first = text.strip_prefix("quarry://").and_then(|rest| rest.split('/').next());
+    first.is_some_and(|first| !first.contains([':', ',', '?']))
 }

@@ -11,11 +11,11 @@ use crate::{
 };
 use quarry::{
     config::{
-        DataNodeFile, JournalSection, MetaFile, NodeSection, Overrides, RepairSection, TlsMode, TlsSection, load,
-        load_section, ms,
+        DataNodeFile, JournalSection, MetaFile, NodeSection, ObjectsSection, OriginSection, Overrides, RepairSection,
+        TlsMode, TlsSection, load, load_section, ms,
     },
     identity::Identity,
-    local::die_with_parent,
+    local::{LocalCluster, die_with_parent},
     machine::Memory,
 };
 use quarry_client::Cluster;
@@ -43,6 +43,7 @@ pub(crate) async fn meta(args: &DaemonArgs, log_format: Option<LogFormat>) -> Re
     let flags = overrides(args)?;
     let file: MetaFile = load(&args.config, &flags).map_err(Failure::of)?;
     let repair: RepairSection = load_section(&args.config, &flags).map_err(Failure::of)?;
+    let objects: ObjectsSection = load_section(&args.config, &flags).map_err(Failure::of)?;
     let (cluster, identity) = load_identity(&file.node, Role::Meta)?;
     let node = identity.node();
     let trust = trust(&file.tls, node, Role::Meta, &cluster)?;
@@ -81,7 +82,7 @@ pub(crate) async fn meta(args: &DaemonArgs, log_format: Option<LogFormat>) -> Re
     let admin = AdminPort::open(META, node, file.admin.listen, &config.data_dir).await?;
     config.admin_address = Some(admin.advertised(config.advertise.as_deref()));
     let data_dir = config.data_dir.clone();
-    let meta = MetaNode::start_with(config, repair.into()).await.map_err(Failure::error)?;
+    let meta = MetaNode::start_with_objects(config, repair.into(), objects.into()).await.map_err(Failure::error)?;
     admin.running(Probe::Meta(meta.probe(), trust));
     service_manager.follow(admin.health());
     info!(cluster = %cluster.uuid, address = %meta.address(), admin = %admin.address(), "the meta node serves");
@@ -114,6 +115,8 @@ pub(crate) async fn datanode(args: &DaemonArgs, log_format: Option<LogFormat>) -
     let flags = overrides(args)?;
     let file: DataNodeFile = load(&args.config, &flags).map_err(Failure::of)?;
     let journal: JournalSection = load_section(&args.config, &flags).map_err(Failure::of)?;
+    let mut origin: OriginSection = load_section(&args.config, &flags).map_err(Failure::of)?;
+    origin.folder = origin.folder.or_else(|| LocalCluster::origin_folder_of(&file.node.cluster));
     let (cluster, identity) = load_identity(&file.node, Role::DataNode)?;
     let node = identity.node();
     let trust = trust(&file.tls, node, Role::DataNode, &cluster)?;
@@ -156,7 +159,8 @@ pub(crate) async fn datanode(args: &DaemonArgs, log_format: Option<LogFormat>) -
     let mut service_manager = ServiceManager::starting();
     let admin = AdminPort::open("datanode", node, file.admin.listen, &config.data_dir).await?;
     config.admin_address = Some(admin.advertised(config.advertise.as_deref()));
-    let data_node = DataNode::start_with(config, journal.into()).await.map_err(Failure::error)?;
+    let data_node =
+        DataNode::start_with_origins(config, journal.into(), origin.into()).await.map_err(Failure::error)?;
     admin.running(Probe::Data(data_node.probe()));
     service_manager.follow(admin.health());
     info!(cluster = %cluster.uuid, address = %data_node.address(), admin = %admin.address(), "the data node serves");

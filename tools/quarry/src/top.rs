@@ -10,9 +10,10 @@ use crate::{
 };
 use quarry::{
     admin::{
-        self,
+        self, ObjectCounts,
         durable::{self, DurableShard},
     },
+    machine::size,
     named::cluster,
     scrape::{Scrape, quantile},
     stdout::line,
@@ -43,12 +44,19 @@ pub(crate) async fn top(args: &TopArgs, format: Format) -> Result<(), Failure> {
         match format {
             Format::Json => {
                 let durable: Value = now.durable.iter().map(durable::shard_json).collect();
-                line(json!({ "processes": rows, "durable": durable }))?;
+                line(
+                    json!({ "processes": rows, "durable": durable, "objects": now.objects.as_ref().ok().map(ObjectCounts::json) }),
+                )?;
             }
             Format::Text => {
                 line(format_args!("{}{}", if args.once { "" } else { CLEAR }, text(&rows)))?;
                 if !now.durable.is_empty() {
                     line(durable_text(&now.durable))?;
+                }
+                match now.objects.as_ref().map(ObjectCounts::text) {
+                    Ok(Some(text)) => line(format_args!("{text}, rate: {}/s", size(upload_rate(&rows))))?,
+                    Ok(None) => {}
+                    Err(error) => line(format_args!("objects: {error}"))?,
                 }
             }
         }
@@ -67,6 +75,7 @@ struct Reading {
     /// The journals of the data nodes, by gRPC address.
     journals: BTreeMap<String, v1::JournalStatus>,
     durable: Vec<v1::DurableStatus>,
+    objects: Result<ObjectCounts, admin::CallError>,
 }
 
 async fn read(trust: &Trust, metas: &[String]) -> Result<Reading, Failure> {
@@ -78,6 +87,8 @@ async fn read(trust: &Trust, metas: &[String]) -> Result<Reading, Failure> {
         return Err(Failure::new(Code::Unavailable, format!("no meta node answers; the first: {error}")));
     }
     let durable = DurableShard::all(answers.iter().flatten()).iter().map(|it| it.status.clone()).collect();
+    let replies = metas.iter().zip(&answers).filter_map(|(address, it)| Some((address, it.as_ref().ok()?)));
+    let objects = ObjectCounts::fetch(trust, replies, CALL_TIMEOUT).await;
     for (address, answer) in metas.into_iter().zip(answers) {
         let process = match answer {
             Ok(status) => {
@@ -99,7 +110,7 @@ async fn read(trust: &Trust, metas: &[String]) -> Result<Reading, Failure> {
         };
         processes.insert(address, ("datanode", node, scraped));
     }
-    Ok(Reading { at: Instant::now(), processes, journals, durable })
+    Ok(Reading { at: Instant::now(), processes, journals, durable, objects })
 }
 
 async fn scrape(admin: &str) -> Result<Scrape, String> {
@@ -189,8 +200,15 @@ fn row(role: &str, node: u64, address: &str, before: Option<&Scrape>, now: &Scra
         "pins": now.sum("quarry_meta_pins", &[]),
         "lanes": now.sum("quarry_datanode_lanes_open", &[]),
         "registered_bytes": now.sum("quarry_datanode_mr_registered_bytes", &[]),
+        "uploaded_bytes_per_second": rate("quarry_origin_uploaded_bytes_total", &[]),
         "resident_bytes": now.sum("quarry_process_resident_bytes", &[]),
     })
+}
+
+/// The bytes per second that all data nodes upload.
+#[expect(clippy::cast_possible_truncation, reason = "fractions of a byte are not shown")]
+fn upload_rate(rows: &[Value]) -> u64 {
+    rows.iter().filter_map(|row| row["uploaded_bytes_per_second"].as_f64()).sum::<f64>() as u64
 }
 
 fn durable_text(shards: &[v1::DurableStatus]) -> String {
@@ -326,6 +344,7 @@ mod tests {
             processes: BTreeMap::from([("m:1".to_owned(), process)]),
             journals: BTreeMap::new(),
             durable: Vec::new(),
+            objects: Ok(ObjectCounts::default()),
         };
         let before = reading(("meta", 1, Ok(scraped(1, 1))));
         let rows = rows(&before, &reading(("meta", 1, Err("it does not answer".to_owned()))));

@@ -155,6 +155,10 @@ async fn print_text(cluster: &LocalCluster, file: &Path) -> Result<(), Failure> 
     line(format_args!("  quarry namespace create kv --copies {}", cluster.data_nodes().len().min(2)))?;
     line("  echo hello | quarry put greeting && quarry get greeting\n")?;
     line(format_args!("Durable values stay in {} for the next start; cache values do not.", cluster.dir().display()))?;
+    line(format_args!(
+        "Objects are uploaded to {}, unless their namespace names another origin.",
+        cluster.origin_folder().display()
+    ))?;
     line("Ctrl-C stops it.")?;
     Ok(())
 }
@@ -171,7 +175,7 @@ async fn print_json(cluster: &LocalCluster, file: &Path) -> Result<(), Failure> 
             "log": cluster.log_file(member),
         }));
     }
-    Ok(line(json!({ "cluster": file, "processes": processes }))?)
+    Ok(line(json!({ "cluster": file, "origin_folder": cluster.origin_folder(), "processes": processes }))?)
 }
 
 /// A file that exists while the cluster is ready.

@@ -1,10 +1,10 @@
-//! The full health check: meta node status, a new connection to each data node, and a comparison of replicas.
+//! The full health check: meta node status, a new connection to each data node, objects and replicas.
 //!
 //! Heartbeats use established connections, which stay open after a certificate expires. Only a new connection shows
 //! whether clients can still call a node.
 
 use super::{
-    CallError, DIRECTORY, Health, State, durable, leader_of, node_status,
+    CallError, DIRECTORY, Health, ObjectCounts, State, durable, leader_of, node_status,
     replicas::{self, Verdict},
 };
 use crate::output::plural;
@@ -41,7 +41,7 @@ pub struct Checkup {
 }
 
 impl Checkup {
-    /// Evaluates `answers` with [`Health::judge`], then checks credentials, data nodes and replicas within `deadline`.
+    /// Evaluates `answers` with [`Health::judge`], then checks credentials, data nodes, objects and replicas.
     pub async fn run(
         trust: &Trust,
         addresses: &[String],
@@ -55,8 +55,15 @@ impl Checkup {
         let leader = metas.iter().map(|(_, reply)| *reply).find(|reply| Some(NodeId(reply.node)) == leader);
         let data_nodes = leader.map_or(&[][..], |reply| &reply.data_nodes);
         checkup.warnings = durable::warnings(data_nodes);
-        let (data_nodes, verdicts) =
-            tokio::join!(call_data_nodes(trust, data_nodes, deadline), replicas::sample(trust, &metas, deadline));
+        let (data_nodes, verdicts, objects) = tokio::join!(
+            call_data_nodes(trust, data_nodes, deadline),
+            replicas::sample(trust, &metas, deadline),
+            ObjectCounts::fetch(trust, metas.clone(), deadline),
+        );
+        match objects {
+            Ok(objects) => objects.problems().into_iter().for_each(|it| checkup.health.add(State::Degraded, it)),
+            Err(error) => checkup.unchecked.push(format!("the states of objects: {error}")),
+        }
         let now_ms = SystemClock.wall_ms();
         for (address, reply) in metas {
             checkup.credentials(now_ms, &format!("meta node {} at {address}", reply.node), reply.credentials.as_ref());

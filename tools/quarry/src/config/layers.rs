@@ -228,9 +228,12 @@ pub fn load<T: ConfigFile>(path: &Path, flags: &Overrides) -> Result<T, ConfigEr
 /// [`ConfigError`], with the key and where it was set.
 pub fn load_section<S: Section>(path: &Path, flags: &Overrides) -> Result<S, ConfigError> {
     let mut sections: BTreeMap<String, S> = extract(path, flags, &|name| name == S::NAME)?;
-    let section = sections.remove(S::NAME).unwrap_or_default();
-    let Some((key, expected, found)) = section.first_invalid() else { return Ok(section) };
-    Err(ConfigError::Value { key: key.to_owned(), expected, found, origin: path.display().to_string() })
+    let mut section = sections.remove(S::NAME).unwrap_or_default();
+    if let Some((key, expected, found)) = section.first_invalid() {
+        return Err(ConfigError::Value { key: key.to_owned(), expected, found, origin: path.display().to_string() });
+    }
+    section.resolve_paths(path.parent().unwrap_or_else(|| Path::new("")));
+    Ok(section)
 }
 
 /// Merges the overrides into the `wanted` sections of the file. A rejected override is retried as a string, because

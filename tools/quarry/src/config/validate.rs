@@ -2,6 +2,7 @@
 
 use super::{
     durable::{JournalSection, RepairSection},
+    objects::{ObjectsSection, OriginSection},
     schema::{DataNodeFile, EvictionSection, MetaFile, NodeSection, TlsSection},
 };
 use crate::output::plural;
@@ -10,7 +11,7 @@ use quarry_wire::limits::{
     EXTENT_BYTES, LABEL_BYTES_MAX, LANES_MAX, REGION_BYTES_FULL, REGION_BYTES_MAX, REGION_BYTES_MIN,
 };
 use serde::{Serialize, de::DeserializeOwned};
-use std::time::Duration;
+use std::{path::Path, time::Duration};
 
 /// Upper bound of a meta node's timing settings. Anything near a day is a mistake.
 const SPAN_MS_MAX: u64 = 24 * 60 * 60 * 1_000;
@@ -44,10 +45,13 @@ pub trait Section: DeserializeOwned + Default {
 
     /// The first invalid setting, as key, expected value and actual value.
     fn first_invalid(&self) -> Option<(&'static str, String, String)>;
+
+    /// Makes the section's relative paths start at `base`, the folder of the file.
+    fn resolve_paths(&mut self, _base: &Path) {}
 }
 
 impl ConfigFile for MetaFile {
-    const SECTIONS: &'static [&'static str] = &[RepairSection::NAME];
+    const SECTIONS: &'static [&'static str] = &[RepairSection::NAME, ObjectsSection::NAME];
 
     fn version(&self) -> u32 {
         self.version
@@ -109,7 +113,7 @@ impl ConfigFile for MetaFile {
 }
 
 impl ConfigFile for DataNodeFile {
-    const SECTIONS: &'static [&'static str] = &[JournalSection::NAME];
+    const SECTIONS: &'static [&'static str] = &[JournalSection::NAME, OriginSection::NAME];
 
     fn version(&self) -> u32 {
         self.version

@@ -36,6 +36,8 @@ const CLUSTER_OF_MEMBER: &str = "../cluster.toml";
 const UNFINISHED: &str = "unfinished";
 /// The name of the credentials of a local cluster's clients, beside its cluster file.
 const CLIENT_CREDENTIALS: &str = "client.pem";
+/// The root of `folder://` origins.
+const ORIGIN: &str = "origin";
 /// The client name in those credentials.
 const DEVELOPER: &str = "dev";
 /// Validity of the credentials, which are reissued at each start.
@@ -260,6 +262,21 @@ impl Layout {
         let value = parsed.ok().and_then(|mut it| it.remove("value")).unwrap_or_else(|| value.into());
         section.as_table_mut().ok_or_else(no_section)?.insert(name.to_owned(), value);
         crashsafe::replace(&path, crashsafe::PUBLIC, text(&file)).map_err(io)
+    }
+
+    /// Creates the root of `folder://` origins, which the folders of older builds lack.
+    pub(super) fn make_origin_folder(&self) -> Result<(), LocalError> {
+        let path = Self::origin_folder(&self.dir);
+        // An operator's link stays, even while its disk is not mounted.
+        if path.symlink_metadata().is_ok() {
+            return Ok(());
+        }
+        let made = fs::create_dir(&path).and_then(|()| fs::File::open(&self.dir)?.sync_all());
+        made.map_err(|source| LocalError::Io { path, source })
+    }
+
+    pub(super) fn origin_folder(dir: &Path) -> PathBuf {
+        dir.join(ORIGIN)
     }
 
     /// Total configured region size. A data node with an unreadable configuration cannot start and counts as zero.

@@ -9,6 +9,7 @@
 //! DIR/bootstrap.toml        for `raft-admin bootstrap`
 //! DIR/root.key              the cluster's root; needed to certify further nodes and clients only
 //! DIR/client.pem            credentials of a client that may write, read and administer
+//! DIR/origin/               the root of `folder://` origins
 //! DIR/<member>/node.key     signing key and certificate
 //! DIR/<member>/tls.pem      credentials for its connections
 //! DIR/<member>/config.toml  configuration
@@ -110,6 +111,7 @@ impl LocalCluster {
         }
         let addresses = ports.iter().map(Port::address).collect::<Vec<_>>();
         let layout = Layout::create(dir, &spec, &addresses)?;
+        layout.make_origin_folder()?;
         let trust = layout.trust()?;
         Ok(Self { layout, trust, spec, running: BTreeMap::new(), forgotten: BTreeSet::new(), _ports: ports })
     }
@@ -127,6 +129,7 @@ impl LocalCluster {
         let ports = layout.members().map(|(_, address)| Port::reserve_exactly(address.port()));
         let ports = ports.collect::<Result<_, _>>().map_err(LocalError::Ports)?;
         layout.repair_cluster_paths()?;
+        layout.make_origin_folder()?;
         layout.renew()?;
         let trust = layout.trust()?;
         Ok(Self { layout, trust, spec, running: BTreeMap::new(), forgotten: BTreeSet::new(), _ports: ports })
@@ -494,6 +497,19 @@ impl LocalCluster {
     #[must_use]
     pub fn dir(&self) -> &Path {
         self.layout.dir()
+    }
+    /// The root of `folder://` origins, unless a data node's configuration sets another `origin.folder`.
+    #[must_use]
+    pub fn origin_folder(&self) -> PathBuf {
+        Layout::origin_folder(self.dir())
+    }
+    /// The [origin folder](Self::origin_folder) of the local cluster that `cluster_file` belongs to, if there is one.
+    ///
+    /// Data nodes take it as their default. A generated setting would keep older builds from starting in the folder.
+    #[must_use]
+    pub fn origin_folder_of(cluster_file: &Path) -> Option<PathBuf> {
+        let file = fs::canonicalize(cluster_file).ok()?;
+        file.parent().filter(|dir| Self::exists(dir)).map(Layout::origin_folder)
     }
     /// The credentials of a client with all roles.
     #[must_use]

@@ -5,7 +5,7 @@
 
 use super::view::{self, MetaReport};
 use quarry::{
-    admin,
+    admin::{self, ObjectCounts},
     scrape::{Scrape, get},
 };
 use quarry_meta::MetaProbe;
@@ -80,12 +80,16 @@ async fn gather(
         statuses.push((node, address, status));
         scrapes.push(task);
     }
+    let replies: Vec<_> = statuses.iter().filter_map(|(_, address, it)| Some((address, it.as_ref().ok()?))).collect();
+    let objects = ObjectCounts::fetch(trust, replies, CALL_TIMEOUT).await;
     let mut all = Vec::new();
     for ((node, address, status), task) in statuses.into_iter().zip(scrapes) {
         let counters = task.await.expect("reading counters does not panic");
         all.push(MetaReport { node, address, status, counters });
     }
-    view::cluster(&own, &all, &maps)
+    let mut page = view::cluster(&own, &all, &maps);
+    view::add_objects(&mut page, objects);
+    page
 }
 
 /// Scrapes a meta node and checks the node id: a remote node's loopback address may reach a different process here.

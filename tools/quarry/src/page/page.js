@@ -190,6 +190,16 @@ function drawDurable(cluster) {
   byId("durable-section").hidden = cluster.durable.length === 0;
 }
 
+function drawObjects(cluster) {
+  const states = ["pending", "manual", "uploading", "uploaded", "failed", "conflict", "never", "expired"];
+  const heads = [["shard"], ...[...states, "backlog", "staged", "oldest", "open puts", "tombstones"].map((name) => [name, "number"])];
+  table("objects", heads, cluster.objects.map((shard) => [
+    shard.shard, ...states.map((state) => count(shard.states[state].objects)), bytes(shard.backlog_bytes),
+    bytes(shard.staged_bytes), Math.floor(shard.oldest_due_ms / 1000) + " s", count(shard.sessions), count(shard.tombstones),
+  ]));
+  byId("objects-section").hidden = cluster.objects.length === 0;
+}
+
 function ofMember(member) {
   if (!member) return "not a member";
   if (member.role === null) return element("span", "silent", "bad");
@@ -244,7 +254,7 @@ function problems(cluster) {
     }
   }
   const sentence = (text) => text[0].toUpperCase() + text.slice(1) + ".";
-  found.push(...cluster.durable_problems.map(sentence));
+  found.push(...cluster.durable_problems.map(sentence), ...cluster.object_problems.map(sentence));
   const state = leaderless.length ? "bad" : found.length ? "warn" : "good";
   found.push(...cluster.journal_warnings.map(sentence));
   return { state, word: state === "good" ? "healthy" : state === "warn" ? "degraded" : "unavailable", found };
@@ -265,6 +275,7 @@ function draw(cluster, at) {
   drawMemory(cluster);
   drawShards(cluster);
   drawDurable(cluster);
+  drawObjects(cluster);
   drawGroups(cluster);
   drawMetas(cluster);
   const { state, word, found } = problems(cluster);

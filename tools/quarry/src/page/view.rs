@@ -6,7 +6,7 @@
 
 use quarry::{
     admin::{
-        self,
+        self, CallError, ObjectCounts,
         durable::{self, DurableShard},
     },
     scrape::Scrape,
@@ -55,6 +55,14 @@ pub(super) fn cluster(own: &v1::StatusReply, reports: &[MetaReport], maps: &BTre
         "journal_warnings": durable::warnings(&directory.data_nodes),
         "data_nodes": directory.data_nodes.iter().map(|node| of_data_node(node, &directory.space, &shards, maps)).collect::<Value>(),
     })
+}
+
+/// Adds the counts of objects to the document, or the reason why they are unknown.
+pub(super) fn add_objects(page: &mut Value, objects: Result<ObjectCounts, CallError>) {
+    (page["objects"], page["object_problems"]) = match objects {
+        Ok(objects) => (objects.json(), objects.problems().into()),
+        Err(error) => (json!([]), json!([format!("the states of objects are unknown: {error}")])),
+    };
 }
 
 /// A shard's space, and the node that reported it.

@@ -20,6 +20,7 @@ use std::{
     io::{self, ErrorKind, Seek as _, SeekFrom, Write as _},
     os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _},
     path::{Path, PathBuf},
+    sync::atomic::{AtomicU32, Ordering},
 };
 
 /// Maximum number of symlinks to follow, as in the kernel.
@@ -65,13 +66,13 @@ pub(super) fn make_folders(folder: &Path) -> Result<(), Failure> {
     })
 }
 
-fn in_the_way(path: &Path, kind: &str) -> Failure {
+pub(super) fn in_the_way(path: &Path, kind: &str) -> Failure {
     Failure::new(Code::Conflict, format!("{} is in the way: it is {kind}", path.display()))
         .hint("remove or rename it, or write into another folder or file")
 }
 
 /// The target of a path after following symlinks.
-enum Target {
+pub(super) enum Target {
     StandardOutput,
     /// A device, a pipe, or a descriptor of a process.
     Stream(File),
@@ -82,7 +83,7 @@ enum Target {
 }
 
 impl Target {
-    fn of(path: &Path) -> io::Result<Self> {
+    pub(super) fn of(path: &Path) -> io::Result<Self> {
         let stream = |path: &Path| OpenOptions::new().write(true).truncate(true).open(path).map(Self::Stream);
         let mut target = path.to_owned();
         for _ in 0..LINKS_MAX {
@@ -113,7 +114,7 @@ impl Target {
     }
 }
 
-fn folder_of(file: &Path) -> &Path {
+pub(super) fn folder_of(file: &Path) -> &Path {
     match file.parent() {
         Some(folder) if !folder.as_os_str().is_empty() => folder,
         _ => Path::new("."),
@@ -159,13 +160,14 @@ fn write_and_rename(
 }
 
 /// Creates a temporary file with a name that identifies it if it is left behind.
-fn create(folder: &Path, mode: u32) -> io::Result<(PathBuf, File)> {
-    let mut number = 0_u32;
+pub(super) fn create(folder: &Path, mode: u32) -> io::Result<(PathBuf, File)> {
+    static NEXT: AtomicU32 = AtomicU32::new(0);
     loop {
+        let number = NEXT.fetch_add(1, Ordering::Relaxed);
         let path = folder.join(format!(".quarry-get-{}-{number}.partial", std::process::id()));
         match OpenOptions::new().write(true).create_new(true).mode(mode).open(&path) {
             // The same pid may belong to another host or container, or to a killed process.
-            Err(error) if error.kind() == ErrorKind::AlreadyExists => number += 1,
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
             Err(error) => return Err(error),
             Ok(file) => return Ok((path, file)),
         }
@@ -173,7 +175,7 @@ fn create(folder: &Path, mode: u32) -> io::Result<(PathBuf, File)> {
 }
 
 /// Copies the owner, ACL and permissions. The set-user-ID bit is dropped, because it was granted to the old contents.
-fn copy_permissions(file: &File, old: &File, metadata: &Metadata) -> io::Result<()> {
+pub(super) fn copy_permissions(file: &File, old: &File, metadata: &Metadata) -> io::Result<()> {
     let new = file.metadata()?;
     if (new.uid(), new.gid()) != (metadata.uid(), metadata.gid()) {
         fchown(file, Some(Uid::from_raw(metadata.uid())), Some(Gid::from_raw(metadata.gid())))?;

@@ -1,6 +1,6 @@
 //! `ls` and `exists`: commands that read only metadata.
 
-use super::{DeadlineScope, close, in_namespace};
+use super::{DeadlineScope, Opened, close, in_namespace, objects};
 use crate::{
     cli::{ExistsArgs, KeyForm, ListArgs},
     exit::{Code, Failure, Format},
@@ -14,7 +14,10 @@ pub(crate) async fn ls(args: ListArgs, format: Format) -> Result<(), Failure> {
     let prefix = args.prefix.as_deref().map_or(Ok(Vec::new()), |prefix| args.form.bytes(prefix))?;
     let mut after = args.after.as_deref().map(|key| args.form.read(key)).transpose()?;
     let mut left = args.limit.unwrap_or(usize::MAX);
-    let (client, namespace) = in_namespace(&args.namespace, DeadlineScope::Series).await?;
+    let (client, namespace) = match in_namespace(&args.namespace, DeadlineScope::Series).await? {
+        Opened::Values(client, namespace) => (client, namespace),
+        Opened::Objects(opened) => return objects::ls(opened, &args, &prefix, after, format).await,
+    };
     while left > 0 {
         let page = namespace.list(&prefix, after.as_ref(), left.min(KEYS_PER_CALL_MAX)).await?;
         left -= page.entries.len().min(left);
@@ -60,8 +63,10 @@ fn row(args: &ListArgs, entry: &Listed, format: Format) -> String {
 
 pub(crate) async fn exists(args: ExistsArgs, format: Format) -> Result<(), Failure> {
     let keys = args.form.read_all(&args.keys)?;
-    let (client, namespace) = in_namespace(&args.namespace, DeadlineScope::One).await?;
-    let run = namespace.exists_many(&keys).await;
+    let (client, run) = match in_namespace(&args.namespace, DeadlineScope::One).await? {
+        Opened::Values(client, namespace) => (client, namespace.exists_many(&keys).await.map_err(Failure::from)),
+        Opened::Objects((client, objects)) => (client, objects::exists(&objects, &keys).await),
+    };
     close(client).await;
     let run = run?;
     let (of, next) = (keys.len(), keys.get(run));

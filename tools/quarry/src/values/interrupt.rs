@@ -3,21 +3,24 @@
 
 use parking_lot::Mutex;
 use signal_hook::low_level::emulate_default_handler;
-use std::{fs, io, os::raw::c_int, sync::Arc};
-use tokio::signal::unix::{SignalKind, signal};
+use std::{
+    fs, io,
+    os::raw::c_int,
+    sync::{Arc, atomic::AtomicBool},
+    time::Duration,
+};
+use tokio::{
+    signal::unix::{Signal, SignalKind, signal},
+    sync::mpsc,
+};
 
 const TERMINATION_SIGNALS: [SignalKind; 3] = [SignalKind::interrupt(), SignalKind::hangup(), SignalKind::terminate()];
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Installs handlers that call `cleanup` and terminate the process. A handler keeps `work` locked until the exit.
 pub(super) fn on_interrupt<T: Send + 'static>(work: &Arc<Mutex<T>>, cleanup: fn(&mut T)) -> io::Result<()> {
-    let ignored = ignored(&fs::read_to_string("/proc/self/status").unwrap_or_default());
-    for kind in TERMINATION_SIGNALS {
-        let number = kind.as_raw_value();
-        // Respect signals that were ignored at startup, as under nohup or in a script's background job.
-        if ignored & (1 << (number - 1)) != 0 {
-            continue;
-        }
-        let (work, mut signals) = (Arc::clone(work), signal(kind)?);
+    for (number, mut signals) in listen()? {
+        let work = Arc::clone(work);
         tokio::spawn(async move {
             if signals.recv().await.is_some() {
                 let mut work = work.lock();
@@ -29,7 +32,34 @@ pub(super) fn on_interrupt<T: Send + 'static>(work: &Arc<Mutex<T>>, cleanup: fn(
     Ok(())
 }
 
-fn end(signal: c_int) {
+/// Installs handlers that set `flag` at once and then pass the signal to the caller, which cleans up and calls [`end`].
+/// A second signal, or a cleanup that outlasts [`CLEANUP_TIMEOUT`], terminates the process.
+pub(super) fn interruption(flag: &Arc<AtomicBool>) -> io::Result<mpsc::UnboundedReceiver<c_int>> {
+    let (sender, receiver) = mpsc::unbounded_channel();
+    for (number, mut signals) in listen()? {
+        signal_hook::flag::register(number, Arc::clone(flag))?;
+        let sender = sender.clone();
+        tokio::spawn(async move {
+            if signals.recv().await.is_some() {
+                if sender.send(number).is_ok() {
+                    let _ = tokio::time::timeout(CLEANUP_TIMEOUT, signals.recv()).await;
+                }
+                end(number);
+            }
+        });
+    }
+    Ok(receiver)
+}
+
+/// Listens for the termination signals, except those ignored at startup, as under nohup or in a background job.
+fn listen() -> io::Result<Vec<(c_int, Signal)>> {
+    let ignored = ignored(&fs::read_to_string("/proc/self/status").unwrap_or_default());
+    let kinds = TERMINATION_SIGNALS.into_iter().filter(|kind| ignored & (1 << (kind.as_raw_value() - 1)) == 0);
+    kinds.map(|kind| Ok((kind.as_raw_value(), signal(kind)?))).collect()
+}
+
+/// Terminates the process with `signal`.
+pub(super) fn end(signal: c_int) {
     if emulate_default_handler(signal).is_err() {
         std::process::abort();
     }

@@ -1,8 +1,10 @@
-//! The client commands: namespaces and values.
+//! The client commands: namespaces, values and objects.
 
 mod destination;
 mod inspect;
 mod interrupt;
+mod namespaces;
+mod objects;
 mod progress;
 mod read;
 mod sources;
@@ -11,18 +13,19 @@ mod tally;
 mod write;
 
 pub(crate) use inspect::{exists, ls};
+pub(crate) use namespaces::namespace;
+pub(crate) use objects::{cp, origin, persist};
 pub(crate) use read::{cat, get};
 pub(crate) use stat::stat;
 pub(crate) use write::put;
 
 use crate::{
-    cli::{ClassArg, Connect, InNamespace, NamespaceCommand, RmArgs},
+    cli::{Connect, InNamespace, RmArgs},
     exit::{Failure, Format},
-    output::table,
 };
 use quarry::{named::cluster, stderr, stdout::line};
-use quarry_client::{Class, Client, Namespace, NamespaceInfo, NamespaceSpec, Options};
-use serde_json::{Value, json};
+use quarry_client::{Class, Client, Namespace, Objects, Options};
+use serde_json::json;
 use std::time::Duration;
 use tally::{Tally, missing, of_row};
 use tokio::time::Instant;
@@ -43,8 +46,12 @@ impl DeadlineScope {
 
 /// Connects to the cluster that a file or a URL names.
 pub(crate) async fn connect(args: &Connect, scope: DeadlineScope) -> Result<Client, Failure> {
+    connect_with_timeout(args, args.timeout, scope).await
+}
+
+async fn connect_with_timeout(args: &Connect, timeout: Duration, scope: DeadlineScope) -> Result<Client, Failure> {
     let cluster = cluster(&args.cluster, args.credentials.as_deref())?;
-    Ok(Client::connect(cluster, options(args.timeout, scope, Instant::now())).await?)
+    Ok(Client::connect(cluster, options(timeout, scope, Instant::now())).await?)
 }
 
 fn options(timeout: Duration, scope: DeadlineScope, now: Instant) -> Options {
@@ -52,10 +59,26 @@ fn options(timeout: Duration, scope: DeadlineScope, now: Instant) -> Options {
     Options { timeout, until, ..Options::default() }
 }
 
-async fn in_namespace(args: &InNamespace, scope: DeadlineScope) -> Result<(Client, Namespace), Failure> {
-    let client = connect(&args.connect, scope).await?;
+/// An open namespace and its client.
+enum Opened {
+    Values(Client, Namespace),
+    Objects((Client, Objects)),
+}
+
+/// Opens a namespace of either kind. Only a durable one costs a further call, which asks whether it holds objects.
+async fn in_namespace(args: &InNamespace, scope: DeadlineScope) -> Result<Opened, Failure> {
+    let mut client = connect(&args.connect, scope).await?;
     let namespace = client.namespace(&args.namespace).await?;
-    Ok((client, namespace))
+    if namespace.info().class == Class::Cache || client.object_policy(&args.namespace).await?.is_none() {
+        return Ok(Opened::Values(client, namespace));
+    }
+    if scope == DeadlineScope::One {
+        // A client keeps its overall deadline, which would cut a long transfer.
+        close(client).await;
+        client = connect(&args.connect, DeadlineScope::Series).await?;
+    }
+    let objects = client.objects(&args.namespace).await?;
+    Ok(Opened::Objects((client, objects)))
 }
 
 /// Closes the client. The work is already done, so an error is printed but does not fail the command.
@@ -65,60 +88,12 @@ async fn close(client: Client) {
     }
 }
 
-pub(crate) async fn namespace(command: NamespaceCommand, format: Format) -> Result<(), Failure> {
-    match command {
-        NamespaceCommand::Create { name, class, copies, least, quota, connect: to } => {
-            let client = connect(&to, DeadlineScope::One).await?;
-            let class = match class {
-                ClassArg::Cache => Class::Cache,
-                ClassArg::Durable => Class::Durable,
-            };
-            let small = |number: u32| u8::try_from(number).expect("the parser allows 1 to 3");
-            let least = least.map(small);
-            let spec = NamespaceSpec { name, class, copies: small(copies), least, quota_bytes: quota };
-            let created = client.create_namespace(spec).await?;
-            match format {
-                Format::Json => line(of_namespace(created.info()))?,
-                Format::Text => line(format_args!("made {} {:?}", created.info().id, created.info().name))?,
-            }
-            close(client).await;
-        }
-        NamespaceCommand::List { connect: to } => {
-            let client = connect(&to, DeadlineScope::One).await?;
-            let all = client.list_namespaces().await?;
-            match format {
-                Format::Json => line(Value::from_iter(all.iter().map(of_namespace)))?,
-                Format::Text => {
-                    let mut shown = table(&["id", "name", "class", "copies", "least", "quota"]);
-                    for it in &all {
-                        let class = format!("{:?}", it.class).to_lowercase();
-                        shown.add_row(vec![
-                            it.id.to_string(),
-                            it.name.clone(),
-                            class,
-                            it.copies.to_string(),
-                            it.least.to_string(),
-                            it.quota_bytes.map_or_else(|| "none".to_owned(), |bytes| format!("{bytes} B")),
-                        ]);
-                    }
-                    line(&shown)?;
-                }
-            }
-            close(client).await;
-        }
-    }
-    Ok(())
-}
-
-fn of_namespace(it: &NamespaceInfo) -> Value {
-    let class = format!("{:?}", it.class).to_lowercase();
-    json!({ "id": it.id.0, "name": it.name, "class": class, "copies": it.copies, "least": it.least,
-        "quota_bytes": it.quota_bytes })
-}
-
 pub(crate) async fn rm(args: RmArgs, format: Format) -> Result<(), Failure> {
     let keys = args.form.read_all(&args.keys)?;
-    let (client, namespace) = in_namespace(&args.namespace, DeadlineScope::One).await?;
+    let (client, namespace) = match in_namespace(&args.namespace, DeadlineScope::One).await? {
+        Opened::Values(client, namespace) => (client, namespace),
+        Opened::Objects(opened) => return objects::rm(opened, &args.form, &keys, format).await,
+    };
     let results = namespace.delete_many(&keys).await;
     close(client).await;
     let mut tally = Tally::default();

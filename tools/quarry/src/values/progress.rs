@@ -15,12 +15,14 @@ use tokio::time::Instant;
 
 /// Delay before progress first appears.
 const INITIAL_DELAY: Duration = Duration::from_millis(700);
-const REFRESH_INTERVAL: Duration = Duration::from_millis(200);
+pub(super) const REFRESH_INTERVAL: Duration = Duration::from_millis(200);
 /// Returns to the start of the line and clears it.
 const CLEAR_LINE: &str = "\r\u{1b}[K";
 
 /// Counts the transferred keys and bytes.
 pub(super) struct Progress {
+    /// What the user does after a signal.
+    pub(super) rerun_hint: &'static str,
     enabled: bool,
     verbose: bool,
     format: Format,
@@ -44,6 +46,7 @@ impl Progress {
     pub(super) fn new(watch: &ProgressArgs, format: Format, of: usize) -> Self {
         let began = Instant::now();
         Self {
+            rerun_hint: "run the same command again to finish",
             enabled: !watch.no_progress && format == Format::Text && io::stderr().is_terminal(),
             verbose: watch.verbose,
             format,
@@ -58,6 +61,11 @@ impl Progress {
     pub(super) fn add(&mut self, bytes: u64) {
         self.done.keys += 1;
         self.done.bytes += bytes;
+    }
+
+    /// Sets the bytes so far, including those of unfinished transfers.
+    pub(super) fn set_bytes(&mut self, bytes: u64) {
+        self.done.bytes = bytes;
     }
 
     /// Counts a key that already had the same value.
@@ -105,7 +113,7 @@ impl Progress {
         match self.format {
             Format::Text => {
                 stderr::line(format_args!("quarry: interrupted: {}", self.done.summary(elapsed)));
-                stderr::line("  hint: run the same command again to finish");
+                stderr::line(format_args!("  hint: {}", self.rerun_hint));
             }
             Format::Json => {
                 let mut summary = self.done.json(elapsed);

@@ -1,10 +1,11 @@
 //! `get` and `cat`: read values to standard output or into files.
 
 use super::{
-    DeadlineScope, close,
+    DeadlineScope, Opened, close,
     destination::{self, SignalGate, make_folders},
     in_namespace,
     interrupt::on_interrupt,
+    objects,
     progress::Progress,
     tally::{Tally, missing, of_row},
 };
@@ -108,7 +109,10 @@ async fn into_files(args: &GetArgs, keys: &[Key], target: &Path, format: Format)
     let mut rest = keys.iter().zip(&places);
     let mut connected = None;
     if !wanted.is_empty() {
-        let (client, namespace) = in_namespace(&args.namespace, DeadlineScope::of(keys.len())).await?;
+        let (client, namespace) = match in_namespace(&args.namespace, DeadlineScope::of(keys.len())).await? {
+            Opened::Values(client, namespace) => (client, namespace),
+            Opened::Objects(opened) => return objects::get(opened, args, keys, target, is_folder, format).await,
+        };
         connected = Some(client);
         on_interrupt(&state, GetState::interrupted)?;
         let mut batches = Batches::new(&wanted);
@@ -159,7 +163,10 @@ async fn to_stdout(
     names: &[String],
     mut progress: Progress,
 ) -> Result<(), Failure> {
-    let (client, namespace) = in_namespace(args, DeadlineScope::of(keys.len())).await?;
+    let (client, namespace) = match in_namespace(args, DeadlineScope::of(keys.len())).await? {
+        Opened::Values(client, namespace) => (client, namespace),
+        Opened::Objects(opened) => return objects::to_stdout(opened, keys, names, progress).await,
+    };
     let mut tally = Tally::default();
     let mut batches = Batches::new(keys);
     'all: while let Some((range, results)) = batches.next(&namespace).await {

@@ -6,6 +6,7 @@
 use crate::{cli::PutArgs, exit::Failure};
 use quarry::stderr;
 use quarry_client::Key;
+use serde_json::Value;
 use std::{
     collections::BTreeMap,
     ffi::{OsStr, OsString},
@@ -42,7 +43,7 @@ pub(super) fn sources(args: &PutArgs) -> Result<Vec<Source>, Failure> {
                 let hint = "KEY=- gives it one; a file of that name is ./-";
                 return Err(Failure::usage("standard input has no name to make a key from").hint(hint));
             }
-            None if file.is_dir() => walk(file, b"", &mut found),
+            None if file.is_dir() => walk(file, b"", &mut found, &skip),
             None => {
                 let name = file.file_name().ok_or_else(|| {
                     Failure::usage(format!("{} has no name to make a key from", file.display()))
@@ -69,6 +70,26 @@ pub(super) fn sources(args: &PutArgs) -> Result<Vec<Source>, Failure> {
         sources.push(Source { key, file });
     }
     Ok(sources)
+}
+
+/// The display name of a source: its key, or its path if it has no valid key.
+pub(super) fn name(args: &PutArgs, source: &Source) -> String {
+    match &source.key {
+        Ok(key) => args.form.text(key),
+        Err(_) => source.file.display().to_string(),
+    }
+}
+
+/// A row of JSON about a source.
+pub(super) fn row(args: &PutArgs, source: &Source, mut about: Value) -> String {
+    match &source.key {
+        Ok(key) => args.form.json(key, about).to_string(),
+        Err(_) => {
+            about["key"] = Value::Null;
+            about["file"] = source.file.to_string_lossy().into();
+            about.to_string()
+        }
+    }
 }
 
 /// Whether `file` means standard input. Compares strings, because as a `Path` `-/` equals `-`.
@@ -98,8 +119,13 @@ fn exists(path: &Path) -> bool {
 }
 
 /// Collects the files under `folder` in name order, keyed by relative path. Symlinks to folders are not followed.
-/// Skipped entries are reported on standard error.
-fn walk(folder: &Path, above: &[u8], found: &mut Vec<Found>) {
+/// `other` gets each entry that is no file, with what it is, and may return a failure to list for it.
+pub(super) fn walk(
+    folder: &Path,
+    above: &[u8],
+    found: &mut Vec<Found>,
+    other: &dyn Fn(&Path, &str) -> Option<Failure>,
+) {
     let entries = match entries(folder) {
         Ok(entries) => entries,
         Err(error) => {
@@ -111,7 +137,7 @@ fn walk(folder: &Path, above: &[u8], found: &mut Vec<Found>) {
         let path = folder.join(&name);
         let key = [above, name.as_bytes()].concat();
         if is_folder {
-            walk(&path, &[&key[..], b"/"].concat(), found);
+            walk(&path, &[&key[..], b"/"].concat(), found, other);
             continue;
         }
         let why = match path.metadata() {
@@ -124,9 +150,14 @@ fn walk(folder: &Path, above: &[u8], found: &mut Vec<Found>) {
         };
         match why {
             None => found.push((Ok(key), path)),
-            Some(why) => stderr::line(format_args!("quarry: {} is skipped: it is {why}", path.display())),
+            Some(why) => found.extend(other(&path, why).map(|failure| (Err(failure), path))),
         }
     }
+}
+
+fn skip(path: &Path, why: &str) -> Option<Failure> {
+    stderr::line(format_args!("quarry: {} is skipped: it is {why}", path.display()));
+    None
 }
 
 /// The sorted names in a folder, each with whether it is a folder.
@@ -228,7 +259,7 @@ mod tests {
         assert_eq!(found, [(error, dir.path().join(&long)), ("good".to_owned(), dir.path().join("good"))]);
 
         let mut found = Vec::new();
-        walk(&dir.path().join("gone"), b"gone/", &mut found);
+        walk(&dir.path().join("gone"), b"gone/", &mut found, &skip);
         let [(Err(failure), file)] = &found[..] else { panic!("{found:?}") };
         assert_eq!((failure.code, file), (Code::NotFound, &dir.path().join("gone")));
         assert!(failure.to_string().starts_with("the folder cannot be read: "), "{failure}");

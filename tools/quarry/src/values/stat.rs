@@ -1,7 +1,7 @@
 //! `stat`: the state, metadata and holders of values.
 
 use super::{
-    DeadlineScope, close, in_namespace,
+    DeadlineScope, Opened, close, in_namespace, objects,
     tally::{Tally, missing, of_row},
 };
 use crate::{
@@ -18,7 +18,11 @@ const PAGE: usize = 1000;
 
 pub(crate) async fn stat(args: StatArgs, format: Format) -> Result<(), Failure> {
     let keys = args.form.read_all(&args.keys)?;
-    let (client, namespace) = in_namespace(&args.namespace, DeadlineScope::of(keys.len().div_ceil(PAGE))).await?;
+    let scope = DeadlineScope::of(keys.len().div_ceil(PAGE));
+    let (client, namespace) = match in_namespace(&args.namespace, scope).await? {
+        Opened::Values(client, namespace) => (client, namespace),
+        Opened::Objects(opened) => return objects::stat(opened, &args.form, &keys, format).await,
+    };
     let mut tally = Tally::default();
     'all: for keys in keys.chunks(PAGE) {
         for (key, result) in keys.iter().zip(describe(&namespace, keys).await) {

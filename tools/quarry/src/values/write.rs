@@ -1,26 +1,29 @@
 //! `put`: writes values from standard input, files or folders.
 
 use super::{
-    DeadlineScope, close, in_namespace,
+    DeadlineScope, Opened, close, in_namespace,
     interrupt::on_interrupt,
+    objects::{self, Started},
     progress::Progress,
-    sources::{Source, is_input, sources},
+    sources::{Source, is_input, name, row, sources},
     tally::{Tally, of_row},
 };
 use crate::{
-    cli::PutArgs,
-    exit::{Failure, Format},
+    cli::{PutArgs, UploadArgs},
+    exit::{Code, Failure, Format},
 };
+use bytes::Bytes;
 use crc32c::crc32c;
 use parking_lot::Mutex;
 use quarry::stdout::line;
 use quarry_client::{Availability, Client, Key, Namespace, PutError, PutItem, PutMode, PutOptions, Status, Version};
 use quarry_wire::{frame::header_bytes, limits::EXTENT_BYTES};
-use serde_json::{Value, json};
+use serde_json::json;
 use std::{
+    collections::BTreeMap,
     fs,
     io::{self, ErrorKind, Read},
-    path::Path,
+    path::{Path, PathBuf},
     sync::Arc,
 };
 
@@ -35,6 +38,15 @@ struct Written {
     bytes: usize,
     /// The key already held the same bytes.
     already: bool,
+}
+
+/// What a put of objects needs to know of a batch that was read as values.
+#[derive(Default)]
+struct ReadAhead {
+    /// The pipes and devices, which cannot be read again.
+    streams: BTreeMap<PathBuf, Started>,
+    /// Whether some input is too large for a value.
+    has_oversized: bool,
 }
 
 /// How an existing value must be kept to count as written.
@@ -60,20 +72,31 @@ pub(crate) async fn put(args: PutArgs, format: Format) -> Result<(), Failure> {
     let mut repeated = false;
     let mut rest = &sources[..];
     while !rest.is_empty() {
-        let (batch, later) = read_batch(rest, mode);
+        let (mut ahead, unwritten) = (ReadAhead::default(), rest);
+        let (batch, later) = read_batch(rest, mode, &mut ahead);
         let named = &rest[..rest.len() - later.len()];
         rest = later;
         let items: Vec<PutItem> = batch.iter().filter_map(|item| item.as_ref().ok()).cloned().collect();
         let mut results = Vec::new();
-        if !items.is_empty() {
-            // Connect lazily, so that input errors are reported even without a cluster.
-            if connected.is_none() {
-                let (client, namespace) = in_namespace(&args.namespace, DeadlineScope::of(sources.len())).await?;
-                connected = Some((client, namespace.with_put_options(put_options(&args))));
-                if !single {
-                    on_interrupt(&progress, Progress::interrupted)?;
+        // Connect lazily, so that input errors are reported even without a cluster.
+        if connected.is_none() && (!items.is_empty() || ahead.has_oversized) {
+            match in_namespace(&args.namespace, DeadlineScope::of(sources.len())).await {
+                Ok(Opened::Objects(opened)) => {
+                    drop((batch, items));
+                    return objects::put(opened, &args, unwritten, ahead.streams, tally, format).await;
                 }
+                Ok(Opened::Values(client, namespace)) => {
+                    connected = Some((client, namespace.with_put_options(put_options(&args)?)));
+                    if !single {
+                        on_interrupt(&progress, Progress::interrupted)?;
+                    }
+                }
+                // Without such a cluster or namespace, the input is no object either.
+                Err(failure) if items.is_empty() && failure.code == Code::NotFound => {}
+                Err(failure) => return Err(failure),
             }
+        }
+        if !items.is_empty() {
             let (_, namespace) = connected.as_ref().expect("it was just connected");
             results = match single {
                 true => write(namespace, &items).await,
@@ -122,30 +145,13 @@ pub(crate) async fn put(args: PutArgs, format: Format) -> Result<(), Failure> {
     tally.end()
 }
 
-fn put_options(args: &PutArgs) -> PutOptions {
+fn put_options(args: &PutArgs) -> Result<PutOptions, Failure> {
+    if args.upload != UploadArgs::default() {
+        return Err(Failure::usage("--upload, --content-type and --wait-origin need a namespace of objects"));
+    }
     let options = PutOptions::new().bulk(args.bulk);
     let options = args.copies.map_or(options, |copies| options.copies(copies));
-    args.hold.map_or(options, |hold| options.hold(hold))
-}
-
-/// The display name of a source: its key, or its path if it has no valid key.
-fn name(args: &PutArgs, source: &Source) -> String {
-    match &source.key {
-        Ok(key) => args.form.text(key),
-        Err(_) => source.file.display().to_string(),
-    }
-}
-
-/// A row of JSON about a source.
-fn row(args: &PutArgs, source: &Source, mut about: Value) -> String {
-    match &source.key {
-        Ok(key) => args.form.json(key, about).to_string(),
-        Err(_) => {
-            about["key"] = Value::Null;
-            about["file"] = source.file.to_string_lossy().into();
-            about.to_string()
-        }
-    }
+    Ok(args.hold.map_or(options, |hold| options.hold(hold)))
 }
 
 async fn write(namespace: &Namespace, items: &[PutItem]) -> Vec<Result<Written, PutError>> {
@@ -205,15 +211,19 @@ fn compare(status: &Status, bytes: &[u8], wanted: Retention) -> Result<Written, 
 }
 
 /// Reads one batch of values. Also returns the remaining sources.
-fn read_batch(sources: &[Source], mode: PutMode) -> (Vec<Result<PutItem, Failure>>, &[Source]) {
+fn read_batch<'a>(
+    sources: &'a [Source],
+    mode: PutMode,
+    ahead: &mut ReadAhead,
+) -> (Vec<Result<PutItem, Failure>>, &'a [Source]) {
     let (mut batch, mut length) = (Vec::new(), 0);
     for source in sources {
         if batch.len() == BATCH_KEYS || length >= BATCH_BYTES {
             break;
         }
         let item = source.key.clone().and_then(|key| {
-            let bytes = read_value(&source.file, EXTENT_BYTES - header_bytes(key.as_bytes().len()) as u64)?;
-            Ok(PutItem { key, bytes: bytes.into(), mode })
+            let bytes = read_value(&source.file, EXTENT_BYTES - header_bytes(key.as_bytes().len()) as u64, ahead)?;
+            Ok(PutItem { key, bytes, mode })
         });
         length += item.as_ref().map_or(0, |item| item.bytes.len());
         batch.push(item);
@@ -223,7 +233,7 @@ fn read_batch(sources: &[Source], mode: PutMode) -> (Vec<Result<PutItem, Failure
 }
 
 /// Reads a file, or standard input for `-`. Input over `limit` bytes is rejected without reading all of it.
-fn read_value(file: &Path, limit: u64) -> Result<Vec<u8>, Failure> {
+fn read_value(file: &Path, limit: u64, ahead: &mut ReadAhead) -> Result<Bytes, Failure> {
     let failed = |error: io::Error| match error.kind() {
         ErrorKind::IsADirectory => {
             Failure::error(format!("{} is a folder, and a key has the bytes of one file", file.display()))
@@ -231,19 +241,26 @@ fn read_value(file: &Path, limit: u64) -> Result<Vec<u8>, Failure> {
         }
         _ => Failure::of_file(file, &error),
     };
-    let source: Box<dyn Read> = if is_input(file) {
-        Box::new(io::stdin().lock())
+    let (mut source, is_stream): (Box<dyn Read + Send>, bool) = if is_input(file) {
+        (Box::new(io::stdin()), true)
     } else {
         let opened = fs::File::open(file).map_err(failed)?;
         let about = opened.metadata().map_err(failed)?;
         if about.is_file() && about.len() > limit {
+            ahead.has_oversized = true;
             return Err(PutError::TooLarge { limit, found: about.len() }.into());
         }
-        Box::new(opened)
+        (Box::new(opened), !about.is_file())
     };
     let mut bytes = Vec::new();
-    source.take(limit + 1).read_to_end(&mut bytes).map_err(failed)?;
-    if bytes.len() as u64 > limit {
+    source.by_ref().take(limit + 1).read_to_end(&mut bytes).map_err(failed)?;
+    let (is_oversized, bytes) = (bytes.len() as u64 > limit, Bytes::from(bytes));
+    if is_stream {
+        let rest = if is_oversized { source } else { Box::new(io::empty()) };
+        ahead.streams.insert(file.to_owned(), Started { head: bytes.clone(), rest });
+    }
+    if is_oversized {
+        ahead.has_oversized = true;
         let message =
             format!("a value under this key has at most {limit} bytes, {} has more: split it", file.display());
         return Err(Failure::error(message));

@@ -226,6 +226,8 @@ async fn a_browser_renders_the_cluster_and_escapes_node_data() {
         draw({ node: 1, cluster: bad, generation: 1, build: bad, shards: [], \
                durable: [{ shard: 1, values: 1, under_replicated: 0, waiting: 0, lost: 0, orphans: 0, expired: 0, \
                            recovering: [bad] }], durable_problems: [bad], journal_warnings: [bad], \
+               objects: [{ shard: bad, states: new Proxy({}, { get: () => ({ objects: 1 }) }), backlog_bytes: 1, \
+                           staged_bytes: 1, oldest_due_ms: 1, sessions: 1, tombstones: 1 }], object_problems: [bad], \
                groups: [{ group: 1, leader: null, term: 1, committed: 1, members: [{ node: 1, role: bad, lag: 0, applied: 1 }] }], \
                metas: [{ node: 1, address: bad, build: bad, error: bad, counters: null, counters_error: bad }], \
                data_nodes: [{ node: 101, address: bad, alive: false, silent_ms: 1, labels: { [bad]: bad }, \

@@ -11,6 +11,7 @@ mod exits;
 mod files;
 mod library;
 mod local;
+mod objects;
 mod page;
 mod service;
 mod values;

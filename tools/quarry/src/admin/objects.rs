@@ -1,0 +1,165 @@
+//! Fetches and interprets the counts of objects: their states, the upload backlog and the tombstones.
+
+use super::{CallError, call};
+use crate::{machine::size, output::plural};
+use futures::future::join_all;
+use quarry_proto::v1::{self, objects_client::ObjectsClient};
+use quarry_trust::{Expect, Trust};
+use quarry_wire::object::UploadState;
+use serde_json::{Map, Value, json};
+use std::{collections::BTreeMap, time::Duration};
+use tonic::Code;
+
+/// The states of objects that the cluster still has to upload.
+const DUE: [UploadState; 3] = [UploadState::Pending, UploadState::Uploading, UploadState::Failed];
+
+/// The objects of a cluster, each shard as its most advanced replica reports it.
+#[derive(Clone, Debug, Default)]
+pub struct ObjectCounts {
+    /// In shard order. Only shards that can hold objects appear.
+    shards: Vec<v1::ShardObjects>,
+}
+
+impl ObjectCounts {
+    /// Asks the meta nodes that have sent these status replies. A cluster without durable shards gets no call.
+    ///
+    /// # Errors
+    /// The first [`CallError`] if no node replies. A node of a build without objects counts as one that has none.
+    pub async fn fetch<'a>(
+        trust: &Trust,
+        metas: impl IntoIterator<Item = (&'a String, &'a v1::StatusReply)>,
+        deadline: Duration,
+    ) -> Result<Self, CallError> {
+        let mut metas: Vec<_> = metas.into_iter().collect();
+        let generation = metas.iter().map(|(_, reply)| reply.generation).max();
+        metas.retain(|(_, reply)| Some(reply.generation) == generation && !reply.durable.is_empty());
+        let calls: Vec<_> = metas.into_iter().map(|(address, _)| status(trust, address, deadline)).collect();
+        Self::merge(join_all(calls).await)
+    }
+
+    fn merge(answers: Vec<Result<v1::ObjectsStatusReply, CallError>>) -> Result<Self, CallError> {
+        let is_older =
+            |answer: &Result<_, _>| matches!(answer, Err(CallError::Failed { code: Code::Unimplemented, .. }));
+        let answers: Vec<_> = answers.into_iter().filter(|answer| !is_older(answer)).collect();
+        if let Some(Err(error)) = answers.first().filter(|_| answers.iter().all(Result::is_err)) {
+            return Err(error.clone());
+        }
+        let mut rows: Vec<_> = answers.into_iter().flatten().flat_map(|reply| reply.shards).collect();
+        rows.sort_by_key(|row| row.applied);
+        let mut shards = BTreeMap::<u32, v1::ShardObjects>::new();
+        for mut row in rows {
+            // Only the leader knows the progress, and a follower may have been asked later.
+            row.staged_bytes = row.staged_bytes.max(shards.get(&row.shard).map_or(0, |older| older.staged_bytes));
+            shards.insert(row.shard, row);
+        }
+        Ok(Self { shards: shards.into_values().collect() })
+    }
+
+    /// The findings that degrade a cluster, each with its remedy.
+    #[must_use]
+    pub fn problems(&self) -> Vec<String> {
+        let findings = [
+            (UploadState::Expired, "the hold ended before an upload, and the bytes are gone; delete the keys"),
+            (UploadState::Conflict, "the origin has another object of that name; save the bytes and delete the keys"),
+            (UploadState::Failed, "the origin refused the upload, or a page is lost; quarry stat shows the reason"),
+        ];
+        let found = findings.into_iter().filter_map(|(state, advice)| {
+            let (objects, _) = count(&self.shards, &[state]);
+            (objects > 0).then(|| format!("{} in state {state}: {advice}", plural(objects, "object")))
+        });
+        found.collect()
+    }
+
+    /// One JSON object per shard.
+    #[must_use]
+    pub fn json(&self) -> Value {
+        let shard = |shard: &v1::ShardObjects| {
+            let count = |states: &[UploadState]| count(std::slice::from_ref(shard), states);
+            let state = |state: UploadState| {
+                let (objects, bytes) = count(&[state]);
+                (state.name().to_owned(), json!({ "objects": objects, "bytes": bytes }))
+            };
+            json!({
+                "shard": shard.shard,
+                "states": UploadState::ALL.into_iter().map(state).collect::<Map<_, _>>(),
+                "backlog_bytes": count(&DUE).1,
+                "staged_bytes": shard.staged_bytes,
+                "oldest_due_ms": shard.oldest_due_ms,
+                "sessions": shard.sessions,
+                "tombstones": shard.tombstones,
+                "oldest_tombstone_ms": shard.oldest_tombstone_ms,
+            })
+        };
+        self.shards.iter().map(shard).collect()
+    }
+
+    /// Two lines about all shards: the states, and the backlog. `None` if no shard can hold objects.
+    #[must_use]
+    pub fn text(&self) -> Option<String> {
+        let all = |of: fn(&v1::ShardObjects) -> u64| self.shards.iter().map(of);
+        let oldest = Duration::from_secs(all(|it| it.oldest_due_ms).max()? / 1_000);
+        let mut parts = vec![format!("objects: {}", count(&self.shards, &UploadState::ALL).0)];
+        for state in UploadState::ALL {
+            let (objects, _) = count(&self.shards, &[state]);
+            parts.extend((objects > 0).then(|| format!("{state}: {objects}")));
+        }
+        Some(format!(
+            "{}, open puts: {}, tombstones: {}\nupload backlog: {}, staged: {}, oldest: {}",
+            parts.join(", "),
+            all(|it| it.sessions).sum::<u64>(),
+            all(|it| it.tombstones).sum::<u64>(),
+            size(count(&self.shards, &DUE).1),
+            size(all(|it| it.staged_bytes).sum()),
+            humantime::format_duration(oldest),
+        ))
+    }
+}
+
+async fn status(trust: &Trust, address: &str, deadline: Duration) -> Result<v1::ObjectsStatusReply, CallError> {
+    call(trust, Expect::META, address, deadline, |calls| async {
+        ObjectsClient::new(calls).objects_status(v1::ObjectsStatusRequest {}).await
+    })
+    .await
+}
+
+/// The objects in any of `states`, and their bytes.
+fn count(shards: &[v1::ShardObjects], states: &[UploadState]) -> (u64, u64) {
+    let counts = shards.iter().flat_map(|shard| &shard.counts);
+    let counts = counts.filter(|it| states.iter().any(|state| it.state() == (*state).into()));
+    counts.fold((0, 0), |(objects, bytes), it| (objects + it.objects, bytes + it.bytes))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn reply(applied: u64, staged_bytes: u64, states: &[UploadState]) -> v1::ObjectsStatusReply {
+        let count = |state: &UploadState| v1::shard_objects::Count {
+            state: v1::UploadState::from(*state).into(),
+            objects: 2,
+            bytes: 1 << 20,
+        };
+        let counts = states.iter().map(count).collect();
+        let shard = v1::ShardObjects { shard: 1, applied, staged_bytes, counts, ..Default::default() };
+        v1::ObjectsStatusReply { shards: vec![shard] }
+    }
+
+    #[test]
+    fn the_most_advanced_replica_counts_and_the_leader_adds_the_progress() {
+        let answers = vec![Ok(reply(9, 0, &UploadState::ALL)), Ok(reply(8, 1024, &[UploadState::Pending]))];
+        let counts = ObjectCounts::merge(answers).unwrap();
+        assert!(counts.text().unwrap().ends_with("upload backlog: 3.0 MiB, staged: 1.0 KiB, oldest: 0s"));
+        let problems = counts.problems();
+        let found: Vec<_> = problems.iter().filter_map(|it| it.split(':').next()).collect();
+        assert_eq!(found, ["expired", "conflict", "failed"].map(|state| format!("2 objects in state {state}")));
+    }
+
+    #[test]
+    fn an_older_meta_node_has_no_objects_and_a_silent_one_leaves_them_unknown() {
+        let older = || Err(CallError::Failed { address: "m:1".into(), code: Code::Unimplemented, why: String::new() });
+        let silent = || Err(CallError::Unreachable { address: "m:2".into(), why: "no route".into() });
+        assert_eq!(ObjectCounts::merge(vec![older()]).unwrap().text(), None);
+        assert!(ObjectCounts::merge(vec![older(), silent()]).is_err());
+        assert!(ObjectCounts::merge(vec![silent(), Ok(reply(1, 0, &[]))]).unwrap().problems().is_empty());
+    }
+}

@@ -1,0 +1,194 @@
+//! The arguments of the commands on objects.
+
+use super::{Connect, InNamespace, ProgressArgs, hold};
+use crate::size;
+use clap::{Args, Subcommand, ValueEnum};
+use quarry::span::deadline;
+use quarry_client::UploadMode;
+use quarry_wire::object::{UPLOAD_PARTS_MAX, is_content_type};
+use std::{ffi::OsString, ops::Range, time::Duration};
+
+const CP_HELP: &str = "\
+A destination is a folder if it ends with a slash, is a whole namespace or an existing local folder, or follows several
+sources. A source that ends with /. stands for the contents of its folder.
+
+An existing object with the same length and checksum counts as copied, and any other is a conflict.";
+
+#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum UploadArg {
+    /// In the background, right after the put.
+    Auto,
+    /// After a persist.
+    Manual,
+    /// Not at all.
+    Never,
+}
+
+impl From<UploadArg> for UploadMode {
+    fn from(upload: UploadArg) -> Self {
+        match upload {
+            UploadArg::Auto => Self::Auto,
+            UploadArg::Manual => Self::Manual,
+            UploadArg::Never => Self::Never,
+        }
+    }
+}
+
+/// The policy of a new namespace of objects.
+#[derive(Args, PartialEq, Eq, Debug, Default)]
+pub(crate) struct PolicyArgs {
+    // Not parsed here: clap's errors repeat the text, which may hold a secret.
+    /// Objects: s3://BUCKET, az://ACCOUNT/CONTAINER or folder://NAME, with an optional /PREFIX [default: folder://NAME]
+    #[arg(long, value_name = "URL|none")]
+    pub(crate) origin: Option<String>,
+    /// Objects: when they are uploaded [default: auto; never without an origin]
+    #[arg(long, value_enum, value_name = "MODE")]
+    pub(crate) upload: Option<UploadArg>,
+    /// Objects: free each one's pages after this time, uploaded or not; at most 30d.
+    #[arg(long, value_name = "SPAN", value_parser = hold)]
+    pub(crate) hold: Option<Duration>,
+    /// Objects: the most that one data node uploads, such as 100MiB/s; at least 64KiB/s.
+    #[arg(long, value_name = "RATE", value_parser = rate)]
+    pub(crate) upload_rate: Option<u64>,
+    /// Objects: the parts that one data node uploads at once [default: 16]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(UPLOAD_PARTS_MAX)))]
+    pub(crate) upload_parts: Option<u32>,
+    /// Objects: how long data nodes rely on what they have read from the origin [default: 5s]
+    #[arg(long, value_name = "SPAN", value_parser = humantime::parse_duration)]
+    pub(crate) revalidate: Option<Duration>,
+}
+
+/// The options of a put that only objects have.
+#[derive(Args, PartialEq, Eq, Debug, Default)]
+pub(crate) struct UploadArgs {
+    /// When the objects are uploaded, instead of the namespace's mode.
+    #[arg(long, value_enum, value_name = "MODE")]
+    pub(crate) upload: Option<UploadArg>,
+    /// Content type of the objects, such as application/json.
+    #[arg(long, value_name = "TYPE", value_parser = content_type)]
+    pub(crate) content_type: Option<String>,
+    /// Succeed only once the origin has the objects.
+    #[arg(long)]
+    pub(crate) wait_origin: bool,
+    /// The longest wait for the upload of one object [default: 1h]
+    #[arg(long, value_name = "SPAN", requires = "wait_origin", value_parser = deadline)]
+    pub(crate) origin_timeout: Option<Duration>,
+}
+
+#[derive(Args, Debug)]
+#[command(after_help = CP_HELP)]
+#[command(mut_arg("timeout", |it| it.help("Deadline of each step of a transfer, not of the whole.")))]
+pub(crate) struct CopyArgs {
+    /// The sources, then the destination: files, folders, quarry://NAMESPACE/KEY, or - for standard input or output.
+    #[arg(required = true, value_name = "PATH")]
+    pub(crate) paths: Vec<OsString>,
+    /// Copy folders, and all objects whose keys begin with KEY and a slash.
+    #[arg(long, short, short_alias = 'R')]
+    pub(crate) recursive: bool,
+    /// Make the destination the copy of the source, even if it is an existing folder.
+    #[arg(long, short = 'T')]
+    pub(crate) no_target_directory: bool,
+    /// Copy only these bytes of one file or object, counted from 0: FIRST-LAST (inclusive), FIRST-, or the last -COUNT.
+    #[arg(long, value_name = "RANGE", allow_hyphen_values = true, conflicts_with = "recursive", value_parser = range)]
+    pub(crate) range: Option<ByteRange>,
+    /// Journaled copies of each object, instead of the namespace's number.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=3))]
+    pub(crate) copies: Option<u8>,
+    /// Free each object's pages after this time, uploaded or not; at most 30d.
+    #[arg(long, value_name = "SPAN", value_parser = hold)]
+    pub(crate) hold: Option<Duration>,
+    #[command(flatten)]
+    pub(crate) upload: UploadArgs,
+    #[command(flatten)]
+    pub(crate) watch: ProgressArgs,
+    #[command(flatten)]
+    pub(crate) connect: Connect,
+}
+
+#[derive(Args, Debug)]
+#[command(mut_arg("timeout", |it| it.default_value("10m").help("The longest wait; the uploads continue after it.")))]
+pub(crate) struct PersistArgs {
+    /// Keys.
+    #[arg(required_unless_present = "prefix", value_name = "KEY")]
+    pub(crate) keys: Vec<OsString>,
+    /// Persist all objects whose keys begin with this text.
+    #[arg(long, value_name = "TEXT", conflicts_with = "keys")]
+    pub(crate) prefix: Option<OsString>,
+    #[command(flatten)]
+    pub(crate) namespace: InNamespace,
+}
+
+#[derive(Subcommand, Debug)]
+pub(crate) enum OriginCommand {
+    /// Try each kind of request on an origin, from every live data node with its own credentials.
+    #[command(mut_arg("timeout", |it| it.default_value("60s")))]
+    Check {
+        /// The origin; defaults to that of the namespace.
+        #[arg(value_name = "URL", required_unless_present = "namespace")]
+        origin: Option<String>,
+        /// Namespace.
+        #[arg(long, short, env = "QUARRY_NAMESPACE")]
+        namespace: Option<String>,
+        /// Leave out the steps that write and delete a test object.
+        #[arg(long)]
+        read_only: bool,
+        #[command(flatten)]
+        connect: Connect,
+    },
+}
+
+/// Some bytes of a source whose length is not known yet, as in HTTP.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum ByteRange {
+    /// Both ends are inclusive.
+    Between(u64, u64),
+    Last(u64),
+}
+
+impl ByteRange {
+    /// The bytes of a source of `length` bytes; `None` if the range starts past its end.
+    pub(crate) fn within(self, length: u64) -> Option<Range<u64>> {
+        match self {
+            Self::Between(first, last) => (first <= length).then(|| first..last.saturating_add(1).min(length)),
+            Self::Last(count) => Some(length.saturating_sub(count)..length),
+        }
+    }
+}
+
+fn range(text: &str) -> Result<ByteRange, String> {
+    let range = match text.split_once('-') {
+        None | Some(("", "")) => None,
+        Some(("", count)) => Some(ByteRange::Last(size::parse(count)?)),
+        Some((first, "")) => Some(ByteRange::Between(size::parse(first)?, u64::MAX)),
+        Some((first, last)) => {
+            let (first, last) = (size::parse(first)?, size::parse(last)?);
+            (first <= last).then_some(ByteRange::Between(first, last))
+        }
+    };
+    range.ok_or_else(|| "expected FIRST-LAST in ascending order, FIRST- or -COUNT, such as 0-4095".to_owned())
+}
+
+fn rate(text: &str) -> Result<u64, String> {
+    size::parse(text.strip_suffix("/s").unwrap_or(text))
+}
+
+fn content_type(text: &str) -> Result<String, String> {
+    let text = text.trim();
+    let expected = || "expected at most 256 printable ASCII characters".to_owned();
+    is_content_type(text).then(|| text.to_owned()).ok_or_else(expected)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_range_includes_its_last_byte_and_ends_with_the_source() {
+        let of = |text| range(text).unwrap().within(2048);
+        assert_eq!(["0-0", "10-4KiB", "1KiB-", "2048-"].map(of), [0..1, 10..2048, 1024..2048, 2048..2048].map(Some));
+        assert_eq!(["-8", "-1GiB", "2049-"].map(of), [Some(2040..2048), Some(0..2048), None]);
+        for invalid in ["", "-", "7", "9-1", "1-2-3", "1..2", "a-b"] {
+            assert!(range(invalid).is_err(), "{invalid}");
+        }
+    }
+}

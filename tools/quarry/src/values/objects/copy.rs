@@ -1,0 +1,185 @@
+//! `cp`: expands its sources and gives each file or object its target.
+
+use super::{
+    super::{
+        DeadlineScope, connect,
+        progress::Progress,
+        sources::walk,
+        tally::{Tally, of_row},
+    },
+    input::Source,
+    list_all,
+    location::{Location, join, path_of, url},
+    parse_key, printable, stat_json,
+    transfer::{Copied, Job, Target, Transfers},
+};
+use crate::{
+    cli::{CopyArgs, UploadArgs},
+    exit::{Failure, Format},
+};
+use quarry_client::{Client, Objects};
+use std::{collections::BTreeMap, path::Path};
+
+const RECURSIVE_HINT: &str = "-r copies a folder, or all objects under a prefix";
+
+/// One file or object of a source.
+struct Entry {
+    name: String,
+    /// Its path in the source; empty if it is the source itself.
+    relative: Vec<u8>,
+    source: Result<Source, Failure>,
+}
+
+pub(crate) async fn cp(args: CopyArgs, format: Format) -> Result<(), Failure> {
+    let locations = args.paths.iter().map(|path| Location::parse(path)).collect::<Result<Vec<_>, _>>()?;
+    let (destination, sources) = locations.split_last().expect("the parser requires a path");
+    let into_folder = !args.no_target_directory && (sources.len() > 1 || destination.is_folder());
+    check(&args, sources, destination, into_folder)?;
+    let client = connect(&args.connect, DeadlineScope::Series).await?;
+    let mut namespaces = BTreeMap::new();
+    for location in &locations {
+        if let Location::Remote { namespace, .. } = location
+            && !namespaces.contains_key(namespace)
+        {
+            namespaces.insert(namespace.clone(), open(&client, namespace).await?);
+        }
+    }
+    let (mut jobs, mut names, mut sources_by_target) = (Vec::new(), Vec::new(), BTreeMap::new());
+    for source in sources {
+        let above = if into_folder { source.name() } else { b"" };
+        for Entry { name, relative, source } in expand(source, args.recursive, &namespaces).await {
+            let (shown, target) = target(destination, &join(above, &relative), &namespaces);
+            let plan = source.and_then(|source| Ok((source, target?)));
+            if matches!(plan, Ok((_, Target::Object(..) | Target::InFolder(..))))
+                && let Some(other) = sources_by_target.insert(shown.clone(), name.clone())
+            {
+                return Err(Failure::usage(printable(&format!("two sources for {shown}: {other} and {name}"))));
+            }
+            jobs.push(Job { name: printable(&name), plan });
+            names.push((name, shown));
+        }
+    }
+    let mut progress = Progress::new(&args.watch, format, jobs.len());
+    if matches!(destination, Location::Local(_)) && args.recursive && !into_folder && !args.no_target_directory {
+        progress.rerun_hint = "run the same command with -T to finish, because the folder exists now";
+    }
+    let mut transfers = Transfers::with_put_options(args.copies, args.hold, &args.upload);
+    (transfers.skip_same, transfers.range) = (true, args.range);
+    let has_rows = *destination != Location::Standard;
+    let row = |index: usize, result: &_| row(&names[index], result, format, names.len()).filter(|_| has_rows);
+    transfers.run(client, jobs, progress, Tally::default(), row).await
+}
+
+/// Refuses the combinations that make no sense, before any connection.
+fn check(args: &CopyArgs, sources: &[Location], destination: &Location, into_folder: bool) -> Result<(), Failure> {
+    let is_remote = |location: &Location| matches!(location, Location::Remote { .. });
+    let has_put_options = args.copies.is_some() || args.hold.is_some() || args.upload != UploadArgs::default();
+    let problem = if sources.is_empty() {
+        "the destination is missing"
+    } else if !is_remote(destination) && !sources.iter().all(is_remote) {
+        "either all sources or the destination must be quarry://NAMESPACE/KEY"
+    } else if sources.len() > 1 && (args.range.is_some() || args.no_target_directory) {
+        "--range and -T take one source"
+    } else if into_folder && sources.contains(&Location::Standard) {
+        "standard input has no name: the destination must be a whole key"
+    } else if has_put_options && !is_remote(destination) {
+        "--copies, --hold, --upload, --content-type and --wait-origin need a destination in a namespace"
+    } else {
+        return Ok(());
+    };
+    Err(Failure::usage(problem))
+}
+
+async fn open(client: &Client, namespace: &str) -> Result<Objects, Failure> {
+    client.objects(namespace).await.map_err(|error| match error {
+        quarry_client::ObjectError::NotObjects { .. } => Failure::from(error).hint("use put and get for values"),
+        other => other.into(),
+    })
+}
+
+async fn expand(source: &Location, recursive: bool, namespaces: &BTreeMap<String, Objects>) -> Vec<Entry> {
+    let (name, source) = match source {
+        Location::Standard => ("-".to_owned(), Ok(Source::File("-".into()))),
+        Location::Local(folder) if folder.is_dir() && recursive => return files_in(folder),
+        Location::Local(path) => {
+            let source = if path.is_dir() { Err(is_a_folder(path.display())) } else { Ok(Source::File(path.clone())) };
+            (path.display().to_string(), source)
+        }
+        Location::Remote { namespace, path, .. } => {
+            let (objects, name) = (&namespaces[namespace], url(namespace, path.as_bytes()));
+            let found = if recursive { objects_in(objects, path).await } else { Ok(Vec::new()) };
+            let source = match found {
+                Ok(entries) if !entries.is_empty() => return entries,
+                Err(failure) => Err(failure),
+                Ok(_) if !source.is_folder() => parse_key(path).map(|key| Source::Object(objects.clone(), key)),
+                Ok(_) if recursive => Err(Failure::new(crate::exit::Code::NotFound, format!("{name} has no objects"))),
+                Ok(_) => Err(is_a_folder(&name)),
+            };
+            (name, source)
+        }
+    };
+    vec![Entry { name, relative: Vec::new(), source }]
+}
+
+fn is_a_folder(name: impl std::fmt::Display) -> Failure {
+    Failure::usage(format!("{name} is a folder")).hint(RECURSIVE_HINT)
+}
+
+/// The files under `folder`. Any other entry is a failure, so that exit code 0 means a complete copy.
+fn files_in(folder: &Path) -> Vec<Entry> {
+    let mut found = Vec::new();
+    walk(folder, b"", &mut found, &|_, why| Some(Failure::error(format!("it is {why}, and is not copied"))));
+    let entry = |(relative, path): (Result<Vec<u8>, Failure>, std::path::PathBuf)| {
+        let name = path.display().to_string();
+        match relative {
+            Ok(relative) => Entry { name, relative, source: Ok(Source::File(path)) },
+            Err(failure) => Entry { name, relative: Vec::new(), source: Err(failure) },
+        }
+    };
+    found.into_iter().map(entry).collect()
+}
+
+async fn objects_in(objects: &Objects, folder: &str) -> Result<Vec<Entry>, Failure> {
+    let prefix = if folder.is_empty() { String::new() } else { format!("{folder}/") };
+    let entries = list_all(objects, prefix.as_bytes()).await?.into_iter().filter_map(|stat| {
+        let relative = stat.key.as_str().strip_prefix(&prefix)?.into();
+        let name = url(&objects.info().name, stat.key.as_ref());
+        Some(Entry { name, relative, source: Ok(Source::Object(objects.clone(), stat.key)) })
+    });
+    Ok(entries.collect())
+}
+
+/// The target at `relative` in the destination, with its name.
+fn target(
+    destination: &Location,
+    relative: &[u8],
+    namespaces: &BTreeMap<String, Objects>,
+) -> (String, Result<Target, Failure>) {
+    match destination {
+        Location::Standard => ("-".to_owned(), Ok(Target::Stdout)),
+        Location::Local(path) if relative.is_empty() => (path.display().to_string(), Ok(Target::File(path.clone()))),
+        Location::Local(root) => {
+            let relative = path_of(relative);
+            (root.join(relative).display().to_string(), Ok(Target::InFolder(root.clone(), relative.to_owned())))
+        }
+        Location::Remote { namespace, path, .. } => {
+            let key = join(path.as_bytes(), relative);
+            (url(namespace, &key), parse_key(&key).map(|key| Target::Object(namespaces[namespace].clone(), key)))
+        }
+    }
+}
+
+fn row(names: &(String, String), result: &Result<Copied, Failure>, format: Format, jobs: usize) -> Option<String> {
+    let mut row = match (result, format) {
+        (Err(failure), Format::Text) if jobs > 1 => return Some(printable(&format!("{}: {failure}", names.0))),
+        (_, Format::Text) => return None,
+        (Err(failure), Format::Json) => of_row(failure),
+        (Ok(Copied { stat, bytes, already }), Format::Json) => {
+            let mut row = stat_json(stat);
+            (row["bytes"], row["already_there"]) = ((*bytes).into(), (*already).into());
+            row
+        }
+    };
+    (row["source"], row["destination"]) = (names.0.as_str().into(), names.1.as_str().into());
+    Some(row.to_string())
+}

@@ -1,0 +1,240 @@
+//! Runs transfers concurrently and reports them in order. A signal aborts the unfinished ones.
+
+use super::{
+    super::{
+        close,
+        interrupt::{end, interruption},
+        progress::{Progress, REFRESH_INTERVAL},
+        tally::Tally,
+    },
+    input::{Input, Source},
+    output::{Output, prepare},
+    state_name,
+};
+use crate::{
+    cli::{ByteRange, UploadArgs},
+    exit::Failure,
+};
+use futures::{StreamExt as _, stream};
+use quarry::stdout::line;
+use quarry_client::{Client, ObjectError, ObjectKey, ObjectOptions, ObjectStat, Objects, UploadMode, UploadState};
+use std::{
+    cell::Cell,
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+use tokio::sync::Semaphore;
+
+/// The most transfers at once. Each takes a slot per MiB, and at most half of them, which bounds the memory.
+const SLOTS: u32 = 64;
+const ORIGIN_TIMEOUT: Duration = Duration::from_secs(3600);
+
+pub(super) enum Target {
+    Object(Objects, ObjectKey),
+    /// The file that the user named.
+    File(PathBuf),
+    /// A relative path in the folder that the user named.
+    InFolder(PathBuf, PathBuf),
+    Stdout,
+}
+
+/// One transfer, or the reason why it cannot start.
+pub(super) struct Job {
+    /// The name in messages.
+    pub(super) name: String,
+    pub(super) plan: Result<(Source, Target), Failure>,
+}
+
+/// The result of a transfer.
+pub(super) struct Copied {
+    /// The target if that is an object, else the source.
+    pub(super) stat: ObjectStat,
+    pub(super) bytes: u64,
+    /// The target had these bytes before.
+    pub(super) already: bool,
+}
+
+/// The settings and shared counters of one command's transfers.
+#[derive(Default)]
+pub(super) struct Transfers {
+    /// Whether a target that has the same bytes counts as copied.
+    pub(super) skip_same: bool,
+    pub(super) range: Option<ByteRange>,
+    options: ObjectOptions,
+    has_content_type: bool,
+    wait_origin: Option<Duration>,
+    stored: quarry_client::Progress,
+    downloaded: Cell<u64>,
+    is_pipe_closed: Cell<bool>,
+    is_interrupted: Arc<AtomicBool>,
+}
+
+impl Transfers {
+    pub(super) fn with_put_options(copies: Option<u8>, hold: Option<Duration>, args: &UploadArgs) -> Self {
+        let wait_origin = args.wait_origin.then(|| args.origin_timeout.unwrap_or(ORIGIN_TIMEOUT));
+        // A wait needs an upload, also where the namespace's default is manual.
+        let upload = args.upload.map(Into::into).or_else(|| wait_origin.map(|_| UploadMode::Auto));
+        let options = copies.into_iter().fold(ObjectOptions::new(), ObjectOptions::copies);
+        let options = hold.into_iter().fold(options, ObjectOptions::hold);
+        let options = upload.into_iter().fold(options, ObjectOptions::upload);
+        let options = args.content_type.iter().fold(options, ObjectOptions::content_type);
+        let options = wait_origin.into_iter().fold(options, ObjectOptions::wait_for_origin);
+        Self { options, has_content_type: args.content_type.is_some(), wait_origin, ..Self::default() }
+    }
+
+    /// Runs `jobs`, prints what `row` returns for each job's index and result, and closes the client.
+    pub(super) async fn run(
+        self,
+        client: Client,
+        jobs: Vec<Job>,
+        mut progress: Progress,
+        mut tally: Tally,
+        row: impl Fn(usize, &Result<Copied, Failure>) -> Option<String>,
+    ) -> Result<(), Failure> {
+        let mut interrupted = interruption(&self.is_interrupted)?;
+        let concatenates = jobs.iter().any(|job| matches!(job.plan, Ok((_, Target::Stdout))));
+        let slots = Semaphore::new(SLOTS as usize);
+        let start = |(index, Job { name, plan })| {
+            let (transfers, slots) = (&self, &slots);
+            async move { (index, name, Box::pin(transfers.copy(plan, slots)).await) }
+        };
+        let width = if concatenates { 1 } else { SLOTS as usize };
+        let mut results = stream::iter(jobs).enumerate().map(start).buffered(width);
+        let mut refresh = tokio::time::interval(REFRESH_INTERVAL);
+        let mut printed = Ok(());
+        let signal = loop {
+            tokio::select! {
+                Some(signal) = interrupted.recv() => break Some(signal),
+                _ = refresh.tick() => {}
+                next = results.next() => {
+                    let Some((index, name, result)) = next else { break None };
+                    if let Some(row) = row(index, &result) {
+                        progress.clear();
+                        printed = line(row);
+                    }
+                    match &result {
+                        Ok(Copied { already: true, .. }) => progress.already(),
+                        Ok(_) => progress.add(0),
+                        Err(_) => {}
+                    }
+                    match result {
+                        Ok(_) => tally.record_success(),
+                        Err(failure) => tally.record_failure(name, failure),
+                    }
+                }
+            }
+            progress.set_bytes(self.stored.bytes() + self.downloaded.get());
+            if printed.is_err() || self.is_pipe_closed.get() {
+                break None;
+            }
+            progress.show();
+        };
+        // This removes the temporary files and starts to abort the sessions. The close waits for the aborts.
+        drop(results);
+        close(client).await;
+        if let Some(signal) = signal {
+            progress.interrupted();
+            end(signal);
+        }
+        progress.end();
+        printed?;
+        tally.end()
+    }
+
+    async fn copy(&self, plan: Result<(Source, Target), Failure>, slots: &Semaphore) -> Result<Copied, Failure> {
+        let (source, target) = plan?;
+        let input = Input::open(source, self.range).await?;
+        let mebibytes = input.length.and_then(|length| u32::try_from(length >> 20).ok()).unwrap_or(u32::MAX);
+        let _slots = slots.acquire_many(mebibytes.clamp(1, SLOTS / 2)).await.map_err(Failure::error)?;
+        match target {
+            Target::Object(objects, key) => self.upload(input, &objects, key).await,
+            Target::File(path) => self.download(input, Some(&path)).await,
+            Target::InFolder(root, relative) => self.download(input, Some(&prepare(&root, &relative)?)).await,
+            Target::Stdout => self.download(input, None).await,
+        }
+    }
+
+    async fn upload(&self, mut input: Input, objects: &Objects, key: ObjectKey) -> Result<Copied, Failure> {
+        let inherited = input.stat.as_ref().and_then(|stat| stat.content_type.as_ref());
+        let inherited = inherited.filter(|text| !self.has_content_type && quarry_wire::object::is_content_type(text));
+        let options = inherited.into_iter().fold(self.options.clone(), ObjectOptions::content_type);
+        let objects = objects.with_options(options.progress(self.stored.clone()));
+        let exists = match write(&mut input, &objects, &key, &self.is_interrupted).await? {
+            Ok(stat) => return Ok(Copied { bytes: stat.length, stat, already: false }),
+            Err(error @ ObjectError::Exists { .. }) => Failure::from(error),
+            Err(error) => return Err(error.into()),
+        };
+        let found = if self.skip_same { objects.stat(&key).await? } else { None };
+        let Some((checksum, mut stat)) = found.and_then(|stat| Some((stat.checksum?, stat))) else {
+            return Err(exists);
+        };
+        if matches!(stat.state, Some(UploadState::Expired | UploadState::Conflict)) {
+            return Err(exists.about(|message| format!("{message}, in state {}", state_name(&stat))));
+        }
+        if !input.matches(stat.length, checksum).await? {
+            let message = format!("the object {key} exists with other bytes");
+            return Err(exists.about(|_| message));
+        }
+        if let Some(timeout) = self.wait_origin {
+            stat = objects.persist(&[key], timeout).await.pop().expect("persist has a result for each key")?;
+        }
+        Ok(Copied { bytes: stat.length, stat, already: true })
+    }
+
+    /// Writes an object to `path`, or to standard output.
+    async fn download(&self, mut input: Input, path: Option<&Path>) -> Result<Copied, Failure> {
+        let stat = input.stat.clone().expect("a local target has an object as its source");
+        if let Some(path) = path.filter(|path| self.skip_same && path.is_file())
+            && let (Some(checksum), Ok(mut old)) = (input.whole_checksum(), Input::file(path, None))
+            && old.matches(stat.length, checksum).await.unwrap_or(false)
+        {
+            return Ok(Copied { bytes: stat.length, stat, already: true });
+        }
+        // Fetch first, so that an unreadable object does not open a pipe or truncate a device.
+        let (mut next, mut bytes) = (input.next().await?, 0);
+        let output = path.map_or_else(|| Ok(Output::standard()), Output::open)?;
+        while let Some(chunk) = next {
+            let length = chunk.len() as u64;
+            let (written, read) = tokio::join!(output.write(chunk), input.next());
+            if !written? {
+                self.is_pipe_closed.set(true);
+                break;
+            }
+            bytes += length;
+            self.downloaded.update(|downloaded| downloaded + length);
+            next = read?;
+        }
+        output.finish().await?;
+        Ok(Copied { stat, bytes, already: false })
+    }
+}
+
+/// Stores `input` under `key`. The outer error is that of the source.
+async fn write(
+    input: &mut Input,
+    objects: &Objects,
+    key: &ObjectKey,
+    is_interrupted: &AtomicBool,
+) -> Result<Result<ObjectStat, ObjectError>, Failure> {
+    if let Some((file, range)) = &input.window {
+        return Ok(objects.host_write(key, file, range.clone()).await);
+    }
+    let mut writer = match objects.create(key).await {
+        Ok(writer) => writer,
+        Err(error) => return Ok(Err(error)),
+    };
+    while let Some(chunk) = input.next().await? {
+        if let Err(error) = writer.write(&chunk).await {
+            return Ok(Err(error));
+        }
+    }
+    // Ctrl-C also kills the writer of a pipe, and that end of input may arrive before the signal is handled.
+    if is_interrupted.load(Ordering::SeqCst) {
+        std::future::pending::<()>().await;
+    }
+    Ok(writer.finish().await)
+}

@@ -1,0 +1,298 @@
+//! The commands on objects, against a local cluster and its folder origin.
+
+use crate::{DEADLINE, code, eventually, signal, text, values::Fixture};
+use quarry::scrape::get;
+use rustix::process::Signal;
+use serde_json::Value;
+use std::{
+    collections::BTreeMap,
+    ffi::OsStr,
+    fs,
+    io::{Read as _, Write as _},
+    os::unix::{ffi::OsStrExt as _, fs::symlink, process::ExitStatusExt as _},
+    path::{Path, PathBuf},
+    process::{Command, Output, Stdio},
+};
+
+/// A cluster with the namespace of objects `saved`. Commands run in the fixture's folder.
+struct Saved(Fixture);
+
+impl Saved {
+    async fn new(options: &str) -> Self {
+        let saved = Self(Fixture::new().await);
+        saved.run(&format!("namespace create saved --class objects --copies 1 {options}"), 0);
+        saved
+    }
+
+    fn command(&self, line: &str) -> Command {
+        let mut command = self.0.command(line.split_whitespace());
+        command.env("QUARRY_NAMESPACE", "saved").current_dir(self.0.dir.path());
+        command
+    }
+
+    #[track_caller]
+    fn run(&self, line: &str, expected: i32) -> Output {
+        let output = self.command(line).output().unwrap();
+        let shown = text(&output.stdout[..output.stdout.len().min(2000)]);
+        assert_eq!(code(&output), expected, "{line}: {shown} {}", text(&output.stderr));
+        output
+    }
+
+    #[track_caller]
+    fn refuses(&self, line: &str, expected: i32, cause: &str) {
+        let error = text(&self.run(line, expected).stderr);
+        assert!(error.contains(cause), "{line}: {error}");
+    }
+
+    #[track_caller]
+    fn rows(&self, line: &str, expected: i32) -> Vec<Value> {
+        let output = text(&self.run(&format!("{line} -o json"), expected).stdout);
+        output.lines().map(|row| serde_json::from_str(row).unwrap()).collect()
+    }
+
+    fn pipe(&self, line: &str, input: &[u8]) -> Output {
+        let mut child = self.command(line).stdin(Stdio::piped()).spawn().unwrap();
+        let written = child.stdin.take().unwrap().write_all(input);
+        let output = child.wait_with_output().unwrap();
+        assert!(written.is_ok(), "{line}: {}", text(&output.stderr));
+        output
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.0.dir.path().join(name)
+    }
+
+    fn in_origin(&self, key: &str) -> PathBuf {
+        self.path("cluster/origin/saved").join(key)
+    }
+
+    fn state(&self, key: &str) -> String {
+        self.rows(&format!("stat {key}"), 0)[0]["state"].as_str().unwrap().to_owned()
+    }
+
+    fn open_puts(&self) -> u64 {
+        let top = self.rows("top --once", 0).remove(0);
+        top["objects"].as_array().unwrap().iter().map(|shard| shard["sessions"].as_u64().unwrap()).sum()
+    }
+}
+
+/// Bytes that differ from page to page.
+fn pattern(length: usize) -> Vec<u8> {
+    let mut bytes = (0..251).collect::<Vec<u8>>().repeat(length / 251 + 1);
+    bytes.truncate(length);
+    bytes
+}
+
+/// All files under `folder`, by relative path.
+fn tree(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let mut files = BTreeMap::new();
+    for entry in fs::read_dir(folder).unwrap().map(Result::unwrap) {
+        let name = PathBuf::from(entry.file_name());
+        if entry.file_type().unwrap().is_dir() {
+            files.extend(tree(&entry.path()).into_iter().map(|(below, bytes)| (name.join(below), bytes)));
+        } else {
+            files.insert(name, fs::read(entry.path()).unwrap());
+        }
+    }
+    files
+}
+
+#[tokio::test]
+async fn a_folder_reaches_the_origin_and_comes_back_and_a_rerun_copies_only_the_rest() {
+    let saved = Saved::new("").await;
+    for name in ["a b", "größe/%2F?#=&+", "-", ".hidden", "{tag}/x:y", "deep/er/\"quoted\" <b>"] {
+        saved.0.file(&format!("run/{name}"), name.as_bytes());
+    }
+    saved.0.file("run/empty", b"");
+    saved.0.file("run/large", &pattern(9 << 20));
+    (0..80).for_each(|number| drop(saved.0.file(&format!("run/small/{number}"), &pattern(number))));
+    let files = tree(&saved.path("run"));
+
+    let rows = saved.rows("cp -r run quarry://saved/one --wait-origin", 0);
+    assert!(rows.len() == 88 && rows.iter().all(|row| row["state"] == "uploaded"), "{rows:?}");
+    assert!(tree(&saved.in_origin("one")) == files);
+    saved.run("cp -r quarry://saved/one out", 0);
+    assert!(tree(&saved.path("out")) == files);
+    saved.run("namespace create other --origin none --copies 1", 0);
+    saved.run("cp -r quarry://saved/one/deep quarry://saved/one/large quarry://other/two", 0);
+    saved.run("cp -r quarry://other/two/. again/", 0);
+    assert!(tree(&saved.path("again/deep")) == tree(&saved.path("run/deep")));
+    assert!(fs::read(saved.path("again/large")).unwrap() == files[Path::new("large")]);
+
+    let changed = |rows: Vec<Value>| {
+        let rows = rows.into_iter().filter(|row| row["already_there"] != true);
+        let row = |row: Value| format!("{} {}", row["destination"].as_str().unwrap(), row["error"]["exit_code"]);
+        rows.map(row).collect::<Vec<_>>()
+    };
+    saved.0.file("run/new", b"new");
+    saved.0.file("run/a b", b"a c");
+    let rows = changed(saved.rows("cp -r run quarry://saved/one", 4));
+    assert_eq!(rows, ["quarry://saved/one/a b 4", "quarry://saved/one/new null"]);
+    saved.0.file("out/a b", b"a d");
+    assert_eq!(changed(saved.rows("cp -r -T quarry://saved/one out", 0)), ["out/a b null", "out/new null"]);
+    assert_eq!(fs::read(saved.path("out/a b")).unwrap(), b"a b");
+}
+
+#[tokio::test]
+async fn bad_names_links_and_arguments_are_refused_with_their_cause() {
+    let saved = Saved::new("").await;
+    for name in ["line\nbreak", "back\\slash", "dot.", "good", "sub/file"] {
+        saved.0.file(&format!("run/{name}"), b"bytes");
+    }
+    fs::write(saved.path("run").join(OsStr::from_bytes(b"latin-\xe9")), b"bytes").unwrap();
+    symlink("loop", saved.path("run/loop")).unwrap();
+    symlink("..", saved.path("run/sub/up")).unwrap();
+    let failures = text(&saved.run("cp -r run quarry://saved/", 2).stdout);
+    let causes = ["backslash", "ends with a dot", "UTF-8", "line\\nbreak", "levels of symbolic", "link to a folder"];
+    assert!(
+        failures.lines().count() == 6 && failures.lines().zip(causes).all(|(it, cause)| it.contains(cause)),
+        "{failures}"
+    );
+    assert_eq!(text(&saved.run("ls", 0).stdout), "run/good\nrun/sub/file\n");
+
+    // Links in the destination lead no download out of it.
+    let outside = saved.0.file("outside/good", b"untouched");
+    fs::create_dir(saved.path("out")).unwrap();
+    symlink(&outside, saved.path("out/good")).unwrap();
+    symlink(saved.path("outside"), saved.path("out/sub")).unwrap();
+    saved.refuses("cp -r quarry://saved/run/. out", 4, "2 of 2 keys failed");
+    assert_eq!(tree(&saved.path("outside")), BTreeMap::from([("good".into(), b"untouched".to_vec())]));
+
+    for (line, expected, cause) in [
+        ("cp run quarry://saved/x", 2, "-r copies a folder"),
+        ("cp run/good copy", 2, "must be quarry://NAMESPACE/KEY"),
+        ("cp quarry://saved/run/good", 2, "destination is missing"),
+        ("cp - quarry://saved/x/", 2, "standard input has no name"),
+        ("cp run/good outside/good quarry://saved/x/", 2, "two sources"),
+        ("cp run/good quarry://127.0.0.1:1?uuid=1", 2, "URL of a cluster"),
+        ("cp quarry://saved/run/good copy --hold 1h", 2, "need a destination in a namespace"),
+        ("cp run/good quarry://saved/x --upload never --wait-origin", 2, "auto"),
+        ("ls --cluster quarry://saved/run", 1, "names an object"),
+        ("cp none quarry://saved/x", 3, "none: No such file"),
+        ("cp quarry://saved/none copy", 3, "no key none"),
+        ("cp -r quarry://saved/none/ copy", 3, "has no objects"),
+        ("cp run/good quarry://none/x", 3, "namespace"),
+        ("cp quarry://saved/run/good /dev/full", 5, "No space left"),
+        ("put run/good run/good", 4, "created once"),
+        ("put --replace run/good run/good", 2, "never overwritten"),
+        ("put -n kv x run/good --wait-origin", 2, "need a namespace of objects"),
+        ("persist --prefix none", 3, "no object's key"),
+        ("namespace create x --class durable --hold 1h", 2, "need --class objects"),
+        ("namespace create x --origin gs://bucket", 2, "scheme is unknown"),
+    ] {
+        saved.refuses(line, expected, cause);
+    }
+    assert!(text(&saved.0.on("cp - quarry://kv/x").stderr).contains("holds values"));
+    assert!(!saved.path("copy").exists());
+}
+
+#[tokio::test]
+async fn streams_and_ranges_carry_more_than_a_value_can_hold() {
+    let saved = Saved::new("--origin none").await;
+    let bytes = pattern((64 << 20) + 12_345);
+    let put = saved.pipe("put large --content-type application/x-test", &bytes);
+    assert_eq!(code(&put), 0, "{}", text(&put.stderr));
+    let stat = saved.rows("stat large", 0).remove(0);
+    assert_eq!(stat["crc32c"], format!("{:08x}", crc32c::crc32c(&bytes)));
+    assert_eq!((&stat["state"], &stat["content_type"]), (&"never".into(), &"application/x-test".into()));
+
+    // The reader holds the transfer up for longer than the timeout, which is for each step.
+    let mut slow = saved.command("get large --timeout 4s").spawn().unwrap();
+    let mut read = vec![0];
+    slow.stdout.as_mut().unwrap().read_exact(&mut read).unwrap();
+    tokio::time::sleep(std::time::Duration::from_millis(4_100)).await;
+    let slow = slow.wait_with_output().unwrap();
+    assert!(code(&slow) == 0 && [read, slow.stdout].concat() == bytes, "{}", text(&slow.stderr));
+
+    let end = bytes.len();
+    for (range, expected) in
+        [("4190000-8400000", 4_190_000..8_400_001), ("64MiB-", 64 << 20..end), ("-7", end - 7..end)]
+    {
+        assert!(
+            saved.run(&format!("cp --range {range} quarry://saved/large -"), 0).stdout == bytes[expected],
+            "{range}"
+        );
+    }
+    saved.refuses("cp --range 1GiB- quarry://saved/large -", 2, "past the end");
+    saved.0.file("digits", b"0123456789");
+    saved.run("cp --range 2-4 digits quarry://saved/window", 0);
+    saved.run("cp --range 1-2 quarry://saved/large quarry://saved/piece", 0);
+    assert_eq!(saved.rows("stat piece", 0)[0]["content_type"], "application/x-test");
+    assert_eq!([b"ab", b"ab", b"ac"].map(|it| code(&saved.pipe("cp - quarry://saved/piped", it))), [0, 0, 4]);
+    assert_eq!(saved.run("cat window piece none piped", 3).stdout, b"234\x01\x02ab");
+    saved.run("get window piped -O got", 0);
+    assert_eq!(tree(&saved.path("got")).into_values().collect::<Vec<_>>(), [&b"ab"[..], b"234"]);
+
+    let mut closed = saved.command("cat large large").spawn().unwrap();
+    closed.stdout.take().unwrap().read_exact(&mut [0; 5]).unwrap();
+    let closed = closed.wait_with_output().unwrap();
+    assert_eq!((code(&closed), text(&closed.stderr)), (0, String::new()), "a closed pipe is not an error");
+}
+
+#[tokio::test]
+async fn ctrl_c_aborts_the_put_and_leaves_no_object() {
+    let saved = Saved::new("").await;
+    let mut child = saved.command("cp - quarry://saved/cut").stdin(Stdio::piped()).spawn().unwrap();
+    let mut input = child.stdin.take().unwrap();
+    input.write_all(&pattern(6 << 20)).unwrap();
+    assert_eq!(saved.open_puts(), 1);
+    signal(child.id(), Signal::INT);
+    let output = child.wait_with_output().unwrap();
+    assert_eq!(output.status.signal(), Some(Signal::INT.as_raw()), "{}", text(&output.stderr));
+    assert!(text(&output.stderr).contains("interrupted: 0 of 1 key"), "{}", text(&output.stderr));
+    assert_eq!(saved.open_puts(), 0, "the session does not wait for its expiry");
+    saved.run("stat cut", 3);
+}
+
+#[tokio::test]
+async fn every_command_shows_the_states_of_objects() {
+    let saved = Saved::new("--upload manual --revalidate 0s").await;
+    let listed = saved.rows("namespace list", 0).remove(0);
+    assert_eq!((&listed[0]["class"], &listed[1]["class"]), (&"cache".into(), &"objects".into()));
+    assert_eq!((&listed[1]["origin"], &listed[1]["upload"]), (&"folder://saved".into(), &"manual".into()));
+    let check = saved.rows("origin check", 0).remove(0);
+    assert_eq!((&check["nodes"][0]["ok"], &check["nodes"][0]["steps"][0]["name"]), (&true.into(), &"list".into()));
+
+    saved.0.file("file", b"ours");
+    saved.run("put --files run/a=file run/b=file taken=file", 0);
+    saved.run("put scratch file --upload never", 0);
+    saved.run("put late file --hold 1ms", 0);
+    assert_eq!(["run/a", "scratch"].map(|key| saved.state(key)), ["manual", "never"]);
+    assert!(!saved.in_origin("run/a").exists());
+    assert_eq!(text(&saved.run("persist --prefix run/", 0).stdout), "run/a: uploaded\nrun/b: uploaded\n");
+    assert_eq!(fs::read(saved.in_origin("run/a")).unwrap(), b"ours");
+
+    for key in ["taken", "foreign"] {
+        fs::write(saved.in_origin(key), b"theirs").unwrap();
+    }
+    let rows = saved.rows("persist taken none run/a", 4);
+    assert_eq!((&rows[1]["error"]["exit_code"], &rows[2]["state"]), (&3.into(), &"uploaded".into()));
+    eventually("the hold to end", || (saved.state("late") == "expired").then_some(())).await;
+    let rows = saved.rows("ls", 0);
+    let states: Vec<_> = rows.iter().map(|row| row["state"].as_str().unwrap()).collect();
+    assert_eq!(states, ["origin", "expired", "uploaded", "uploaded", "never", "conflict"]);
+    assert!(text(&saved.run("stat taken", 0).stdout).contains("state    conflict"));
+    assert_eq!(saved.run("cat foreign taken", 0).stdout, b"theirsours");
+    assert_eq!(text(&saved.run("exists run/a foreign none run/b", 3).stdout), "2\n");
+    saved.refuses("cp file quarry://saved/late", 4, "in state expired");
+
+    let top = text(&saved.run("top --once", 0).stdout);
+    assert!(top.contains("objects: 5, uploaded: 2, conflict: 1, never: 1, expired: 1,"), "{top}");
+    assert!(top.contains("upload backlog: 0 bytes"), "{top}");
+    let doctor = text(&saved.command("doctor").output().unwrap().stdout);
+    assert!(doctor.contains("1 object in state conflict") && doctor.contains("1 object in state expired"), "{doctor}");
+    let cluster = quarry_client::Cluster::from_file(&saved.0.cluster).unwrap();
+    let status = quarry::admin::status(&cluster.trust().unwrap(), &cluster.metas[0], DEADLINE).await.unwrap();
+    let page = get(&status.admin_address, "/cluster.json", DEADLINE).await.unwrap();
+    let page: Value = serde_json::from_str(&page.body).unwrap();
+    assert_eq!(page["object_problems"].as_array().unwrap().len(), 2, "{page}");
+
+    saved.run("rm run/a taken late", 0);
+    eventually("the origin's copy to go", || (!saved.in_origin("run/a").exists()).then_some(())).await;
+    assert_eq!(fs::read(saved.in_origin("taken")).unwrap(), b"theirs");
+    saved.run("get run/a", 3);
+
+    fs::rename(saved.path("cluster/origin"), saved.path("unmounted")).unwrap();
+    let check = saved.command("origin check folder://saved -o json").output().unwrap();
+    assert!(code(&check) != 0 && text(&check.stdout).contains("no_container"), "{}", text(&check.stdout));
+}
