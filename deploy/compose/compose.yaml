@@ -28,6 +28,8 @@ x-meta: &meta
 x-datanode: &datanode
   <<: *node
   command: [datanode, --config, /etc/quarry/config.toml]
+  # For an origin in S3 or Azure, put the AWS_* or AZURE_* variables into this file:
+  # env_file: [./files/origin.env]
   healthcheck: { test: [CMD, quarry-ready, "7501"], interval: 5s, timeout: 4s, retries: 3, start_period: 60s }
 
 services:
@@ -58,13 +60,13 @@ services:
     <<: *datanode
     hostname: data-101
     environment: { QUARRY_NODE__ADVERTISE: "data-101:7500", QUARRY_FABRIC__BIND: 10.89.74.21 }
-    volumes: [./datanode.toml:/etc/quarry/config.toml:ro, ./files/cluster.toml:/etc/quarry/cluster.toml:ro, ./files/data-101:/etc/quarry/node:ro, data-101:/var/lib/quarry]
+    volumes: [./datanode.toml:/etc/quarry/config.toml:ro, ./files/cluster.toml:/etc/quarry/cluster.toml:ro, ./files/data-101:/etc/quarry/node:ro, data-101:/var/lib/quarry, origin:/srv/quarry-origin]
     networks: { quarry: { ipv4_address: 10.89.74.21 } }
   data-102:
     <<: *datanode
     hostname: data-102
     environment: { QUARRY_NODE__ADVERTISE: "data-102:7500", QUARRY_FABRIC__BIND: 10.89.74.22 }
-    volumes: [./datanode.toml:/etc/quarry/config.toml:ro, ./files/cluster.toml:/etc/quarry/cluster.toml:ro, ./files/data-102:/etc/quarry/node:ro, data-102:/var/lib/quarry]
+    volumes: [./datanode.toml:/etc/quarry/config.toml:ro, ./files/cluster.toml:/etc/quarry/cluster.toml:ro, ./files/data-102:/etc/quarry/node:ro, data-102:/var/lib/quarry, origin:/srv/quarry-origin]
     networks: { quarry: { ipv4_address: 10.89.74.22 } }
 
   # Run once the meta nodes are up. Repeating it has no effect.
@@ -87,8 +89,8 @@ services:
     volumes: [./files/cluster.toml:/etc/quarry/cluster.toml:ro, ./files/tools:/etc/quarry/node:ro]
     networks: [quarry]
 
-# The Raft logs and the journals of durable values. `down` keeps them, and `down -v` deletes them.
-volumes: { meta-1: {}, meta-2: {}, meta-3: {}, data-101: {}, data-102: {} }
+# The Raft logs, the journals and the folder origin. `down` keeps them, and `down -v` deletes them.
+volumes: { meta-1: {}, meta-2: {}, meta-3: {}, data-101: {}, data-102: {}, origin: {} }
 
 networks:
   quarry:

@@ -257,6 +257,46 @@ groups:
           summary: "The journal of {{ $labels.instance }} has found {{ $value }} damaged records"
           description: "The disk returned wrong data. The alert lasts until the node restarts."
           runbook_url: docs/operations.md#quarryjournaldamaged
+      - alert: QuarryUploadsBehind
+        expr: "max by (cluster) (quarry_objects_oldest_due_seconds) > 3600"
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "An object of {{ $labels.cluster }} has awaited its upload for {{ $value | humanizeDuration }}"
+          description: "The origin is unavailable, or writers outpace the uploads."
+          runbook_url: docs/operations.md#quarryuploadsbehind
+      - alert: QuarryUploadsFailed
+        expr: "sum by (cluster) (max by (cluster, shard) (quarry_objects_stored{state=\"failed\"})) > 0"
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} objects of {{ $labels.cluster }} cannot be uploaded"
+          description: "The origin refuses them, or a page is lost."
+          runbook_url: docs/operations.md#quarryuploadsfailed
+      - alert: QuarryObjectsInConflict
+        expr: "sum by (cluster) (max by (cluster, shard) (quarry_objects_stored{state=\"conflict\"})) > 0"
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $value }} objects of {{ $labels.cluster }} conflict with their origin"
+          description: "The origin has other objects of these names, so these are not uploaded."
+          runbook_url: docs/operations.md#quarryobjectsinconflict
+      - alert: QuarryObjectsExpired
+        expr: "sum by (cluster) (max by (cluster, shard) (quarry_objects_stored{state=\"expired\"})) > 0"
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $value }} objects of {{ $labels.cluster }} expired before their upload"
+          description: "Their holds ended, and their bytes are gone."
+          runbook_url: docs/operations.md#quarryobjectsexpired
+      - alert: QuarryDeletesPending
+        expr: "max by (cluster) (quarry_objects_oldest_tombstone_seconds) > 7200"
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "A delete of {{ $labels.cluster }} has been pending for {{ $value | humanizeDuration }}"
+          description: "The origin may still hold the object, and its key cannot be used again."
+          runbook_url: docs/operations.md#quarrydeletespending
       - alert: QuarryRestarts
         expr: "changes(quarry_process_start_time_seconds[1h]) > 2"
         labels: { severity: warning }

@@ -341,3 +341,29 @@ tests:
       - expr: count by (cluster) (ALERTS{alertstate="firing", alertname=~"Quarry(Durable|Journal|Orphans).*"})
         eval_time: 65m
         exp_samples: [{ labels: '{cluster="a"}', value: 8 }]
+
+  - name: objects alert in cluster a until they are dealt with, but not for the ordinary backlog of cluster b
+    interval: 1m
+    input_series:
+      - { series: 'quarry_objects_stored{cluster="a", shard="1", state="failed"}', values: 2x20 0x10 }
+      - { series: 'quarry_objects_stored{cluster="a", shard="1", state="conflict"}', values: 2x20 0x10 }
+      - { series: 'quarry_objects_stored{cluster="a", shard="1", state="expired"}', values: 2x20 0x10 }
+      - { series: 'quarry_objects_oldest_due_seconds{cluster="a", shard="1"}', values: 3600+60x20 0x10 }
+      - { series: 'quarry_objects_oldest_tombstone_seconds{cluster="a", shard="1"}', values: 7200+60x20 0x10 }
+      - { series: 'quarry_objects_stored{cluster="b", shard="1", state="pending"}', values: 500x30 }
+      - { series: 'quarry_objects_stored{cluster="b", shard="1", state="manual"}', values: 500x30 }
+      - { series: 'quarry_objects_oldest_due_seconds{cluster="b", shard="1"}', values: 600x30 }
+      # An unanswered request delays a delete by half an hour.
+      - { series: 'quarry_objects_oldest_tombstone_seconds{cluster="b", shard="1"}', values: 0+60x30 }
+    promql_expr_test:
+      - expr: count by (alertname, cluster) (ALERTS{alertstate="firing", alertname=~"Quarry(Uploads|Objects|Deletes).*"})
+        eval_time: 15m
+        exp_samples:
+          - { labels: '{alertname="QuarryUploadsBehind", cluster="a"}', value: 1 }
+          - { labels: '{alertname="QuarryUploadsFailed", cluster="a"}', value: 1 }
+          - { labels: '{alertname="QuarryObjectsInConflict", cluster="a"}', value: 1 }
+          - { labels: '{alertname="QuarryObjectsExpired", cluster="a"}', value: 1 }
+          - { labels: '{alertname="QuarryDeletesPending", cluster="a"}', value: 1 }
+      - expr: ALERTS{alertname=~"Quarry(Uploads|Objects|Deletes).*"}
+        eval_time: 30m
+        exp_samples: []

@@ -87,6 +87,9 @@ spec:
             - { name: QUARRY_NODE__ADVERTISE, value: "$(POD_NAME).quarry-datanode.$(POD_NAMESPACE).svc:7500" }
             # Clients reach the node's memory at its bind address.
             - { name: QUARRY_FABRIC__BIND, value: "$(POD_IP)" }
+          # The AWS_* or AZURE_* variables for origins. A change needs a pod restart.
+          envFrom:
+            - secretRef: { name: quarry-origin, optional: true }
           ports:
             - { name: grpc, containerPort: 7500 }
             - { name: admin, containerPort: 7501 }
@@ -108,7 +111,7 @@ spec:
         - { name: cluster, configMap: { name: quarry-cluster } }
         - { name: keys, secret: { secretName: quarry-datanode-keys, defaultMode: 0440 } }
         - { name: run, emptyDir: { medium: Memory, sizeLimit: 1Mi } }
-  # The claims outlive their pods. Each must be larger than journal.size in datanode.toml.
+  # The claims outlive their pods. Each must be larger than journal.size plus origin.cache in datanode.toml.
   volumeClaimTemplates:
     - metadata: { name: data }
       spec:

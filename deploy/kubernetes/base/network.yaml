@@ -2,6 +2,9 @@
 # quarry.io/client to reach data node memory. The admin ports are unauthenticated, and open only to pods labelled
 # quarry.io/monitoring and to the meta nodes, for their status pages. Selectors for external pods use matchExpressions,
 # because kustomize adds Quarry's labels to every matchLabels.
+#
+# Egress is not restricted. If another policy denies it, allow the data nodes to reach DNS, their origins (port 443)
+# and the endpoint that issues their credentials.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: { name: quarry-meta }
