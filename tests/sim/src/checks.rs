@@ -1,6 +1,9 @@
 //! Invariants and client guarantees, checked after every entry that a replica applies.
 
-use crate::durable::ledger::Ledger;
+use crate::{
+    durable::ledger::Ledger,
+    objects::oracle::{Oracle, Verdict},
+};
 use quarry_meta::sim::{Observer, Step};
 use quarry_meta_state::{
     Directory, Shard, Violation,
@@ -51,6 +54,7 @@ struct Seen {
 pub(crate) struct Checks {
     seen: Mutex<Seen>,
     ledger: Mutex<Ledger>,
+    objects: Mutex<Oracle>,
 }
 
 impl Checks {
@@ -60,6 +64,17 @@ impl Checks {
 
     pub(crate) fn ledger(&self) -> MutexGuard<'_, Ledger> {
         self.ledger.lock().expect("the lock is not poisoned")
+    }
+
+    pub(crate) fn objects(&self) -> MutexGuard<'_, Oracle> {
+        self.objects.lock().expect("the lock is not poisoned")
+    }
+
+    /// Records the violation in `verdict`, if any.
+    pub(crate) fn expect(&self, verdict: Verdict) {
+        if let Err(what) = verdict {
+            self.violation(what);
+        }
     }
 
     /// Counts an event, so that tests can tell whether the seeds reach it.
@@ -145,6 +160,10 @@ impl Checks {
             && let Err(why) = self.ledger().check_entry(step.before, step.after)
         {
             self.violation(format!("Durable means durable: {why}"));
+        }
+        if is_first && step.after.is_objects_enabled() {
+            let findings = self.objects().check_entry(step.before, &step.entry.commands, step.after);
+            findings.into_iter().for_each(|finding| self.expect(finding.map(|event| self.count(event))));
         }
         let checked = step.after.check().and_then(|()| step.after.check_step(step.before));
         self.entry(step, hash, checked, step.after.log_time());

@@ -36,7 +36,7 @@ use std::{
 };
 use tokio::time::{Instant, sleep};
 
-/// The only namespace that clients use.
+/// The namespace of values.
 pub(crate) const NAMESPACE: NamespaceId = NamespaceId(1);
 /// How many keys are written and read.
 const KEYS: u64 = 6;
@@ -99,6 +99,8 @@ pub(crate) struct Client {
     /// A reader rarely writes, so it keeps using a deposed leader.
     reader: bool,
     writer: WriterId,
+    /// The namespace of its grants.
+    namespace: NamespaceId,
     clock: HybridClock,
     leaders: BTreeMap<ShardId, RaftNodeId>,
     stamps: BTreeMap<ShardId, LogTime>,
@@ -121,12 +123,17 @@ impl Client {
             log: Rc::clone(log),
             reader: number.is_multiple_of(2),
             writer: WriterId([number; 16]),
+            namespace: NAMESPACE,
             clock: HybridClock::default(),
             leaders: BTreeMap::new(),
             stamps: BTreeMap::new(),
             slabs: BTreeMap::new(),
             seen: BTreeMap::new(),
         }
+    }
+
+    pub(crate) fn in_namespace(self, namespace: NamespaceId) -> Self {
+        Self { namespace, ..self }
     }
 
     /// A client for calls that belong to no history.
@@ -208,11 +215,11 @@ impl Client {
         }
     }
 
-    fn request(&self, shard: ShardId) -> RequestId {
+    pub(crate) fn request(&self, shard: ShardId) -> RequestId {
         RequestId { at: self.stamps.get(&shard).copied().unwrap_or_default(), random: sim::draw() }
     }
 
-    fn version(&mut self) -> Version {
+    pub(crate) fn version(&mut self) -> Version {
         let now = u64::try_from(sim::now().as_millis()).unwrap_or(u64::MAX);
         self.clock = self.clock.next(WALL_MS + now);
         Version { clock: self.clock, writer: self.writer }
@@ -284,7 +291,7 @@ impl Client {
         let request = GrantRequest {
             request: self.request(shard),
             writer: self.writer,
-            namespace: NAMESPACE,
+            namespace: self.namespace,
             slot_size,
             slots,
             ttl,

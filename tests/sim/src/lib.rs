@@ -16,6 +16,7 @@
 //! | `history` | linearizability of one key |
 //! | `run` | the phases of one run |
 //! | `durable` | the scenario with journals on data nodes |
+//! | `objects` | the scenarios with objects and their origin |
 
 mod chaos;
 mod checks;
@@ -23,6 +24,7 @@ mod client;
 mod durable;
 mod history;
 mod meta;
+mod objects;
 mod run;
 #[cfg(test)]
 mod silence;

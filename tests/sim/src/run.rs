@@ -6,6 +6,7 @@ use crate::{
     client::{Client, ClientLog, NAMESPACE},
     durable,
     history::{self, Verdict},
+    objects,
     world::{NODES, SHARDS, World},
 };
 use quarry_meta_state::{
@@ -74,6 +75,16 @@ pub enum Mutant {
     NoCleaningReserve,
     /// A holder does not report a page that it has lost, so the shard keeps counting it.
     LostPageCounted,
+    /// An uploader takes "already exists" for the success of its commit.
+    TrustAny409,
+    /// Block IDs lack the object's version, so the lives of a key share their staged blocks.
+    UnversionedBlocks,
+    /// An uploader frees the pages when it sends the commit, without a look that confirms the object.
+    UnpinAtCommit,
+    /// A delete ends as soon as the origin lacks the object, although a commit may still arrive.
+    NoTombstone,
+    /// A data node serves a cached reply of the origin that is older than a delete.
+    StaleFill,
 }
 
 impl Mutant {
@@ -83,6 +94,9 @@ impl Mutant {
         match self {
             Self::AcknowledgedEarly | Self::UnconfirmedReads | Self::NoQuarantine | Self::UnmarkedVoter => {
                 Scenario::Cache
+            }
+            Self::TrustAny409 | Self::UnversionedBlocks | Self::UnpinAtCommit | Self::NoTombstone | Self::StaleFill => {
+                Scenario::Objects
             }
             _ => Scenario::Journals,
         }
@@ -98,6 +112,10 @@ pub enum Scenario {
     Durable,
     /// Durable values, with faults of the data nodes. The shards run without Raft, which is much faster.
     Journals,
+    /// Objects, with faults of the origin and the uploaders. The shards run without Raft.
+    Objects,
+    /// Like `objects`, with Raft and faults of the meta nodes.
+    Uploads,
 }
 
 impl Scenario {
@@ -127,7 +145,7 @@ pub struct Report {
     pub operations: usize,
     /// The number of keys whose linearizability check hit the search limit.
     pub inconclusive: usize,
-    /// How often each fault and operation of the durable scenario occurred.
+    /// How often each fault and operation occurred. The cache scenario counts none.
     pub coverage: BTreeMap<String, u64>,
 }
 
@@ -219,10 +237,14 @@ async fn simulate(scenario: Scenario, mutant: Option<Mutant>, checks: Arc<Checks
         cache_scenario(&world, profile, &log).await;
     } else {
         let phases = async {
-            if scenario == Scenario::Journals {
+            if matches!(scenario, Scenario::Journals | Scenario::Objects) {
                 world.start_unreplicated();
             }
-            durable::scenario(&world, profile, &log).await;
+            if matches!(scenario, Scenario::Objects | Scenario::Uploads) {
+                objects::scenario(&world, profile, &log).await;
+            } else {
+                durable::scenario(&world, profile, &log).await;
+            }
         };
         LocalSet::new().run_until(phases).await;
     }

@@ -6,8 +6,8 @@ use std::{fmt::Debug, ops::Range, process::Command};
 
 /// One seed per fault profile: calm, power, mixed, deposed, lost folder.
 const STANDARD_SEEDS: [u64; 5] = [0, 1, 4, 11, 30];
-/// The seeds that must detect each mutant of durable values. The search ends at the first that does.
-const DURABLE_MUTANT_SEEDS: Range<u64> = 0..300;
+/// The seeds that must detect each mutant of durable values and objects. The search ends at the first that does.
+const MUTANT_SEEDS: Range<u64> = 0..300;
 /// Seeds that once failed, each with the cause.
 const REGRESSION_SEEDS: [(Scenario, u64, &str); 1] =
     [(Scenario::Journals, 31, "damage before an empty segment was taken for a torn tail")];
@@ -83,6 +83,32 @@ fn the_same_seed_is_the_same_history_of_the_journals() {
     assert_eq!(trace(), trace());
 }
 
+#[test]
+fn objects_are_created_once_and_stay_deleted_through_every_fault_of_every_origin() {
+    let origins = ["folder", "Azure", "S3", "S3 with versions"];
+    let faults = ["server error", "denied", "slow", "cut short", "lost reply", "stale list", "late request"];
+    let leaders = ["deposed uploader", "paused uploader", "waited for a lease", "request refused as late"];
+    let results = ["uploaded", "failed", "conflict", "expired", "tombstone ended", "read of the origin", "cache hit"];
+    let mut missing = [&origins[..], &faults, &leaders, &results].concat();
+    for seed in 0..20 {
+        let report = run_without_violations(Scenario::Objects, seed);
+        missing.retain(|event| !report.coverage.contains_key(*event));
+    }
+    assert!(missing.is_empty(), "no seed reached {missing:?}");
+}
+
+#[test]
+fn uploads_and_deletes_survive_faults_of_the_meta_nodes() {
+    let report = run_without_violations(Scenario::Uploads, 1);
+    assert!(report.coverage.contains_key("tombstone ended"), "hardly anything happened: {report:?}");
+}
+
+#[test]
+fn the_same_seed_is_the_same_history_of_the_objects() {
+    let trace = || run_without_violations(Scenario::Objects, 20).trace;
+    assert_eq!(trace(), trace());
+}
+
 /// Asserts that at least one seed detects the mutant. A code change can alter which seeds do.
 fn assert_detected(mutant: Mutant, seeds: impl IntoIterator<Item = u64> + Clone + Debug, named: &str) {
     let run = |seed| run_scenario(mutant.scenario(), seed, Some(mutant), false);
@@ -117,35 +143,60 @@ fn a_node_that_votes_with_an_empty_folder_is_found() {
 
 #[test]
 fn an_acknowledgement_after_one_fsync_is_found() {
-    assert_detected(Mutant::OneFsync, DURABLE_MUTANT_SEEDS, "Durable means durable");
+    assert_detected(Mutant::OneFsync, MUTANT_SEEDS, "Durable means durable");
 }
 
 #[test]
 fn a_replay_that_skips_damage_is_found() {
-    assert_detected(Mutant::ReplayPastDamage, DURABLE_MUTANT_SEEDS, "Damage is reported");
+    assert_detected(Mutant::ReplayPastDamage, MUTANT_SEEDS, "Damage is reported");
 }
 
 #[test]
 fn a_newer_page_that_displaces_an_older_one_is_found() {
-    assert_detected(Mutant::NewerPageDisplaces, DURABLE_MUTANT_SEEDS, "Durable means durable");
+    assert_detected(Mutant::NewerPageDisplaces, MUTANT_SEEDS, "Durable means durable");
 }
 
 #[test]
 fn a_repair_that_resurrects_a_deleted_value_is_found() {
-    assert_detected(Mutant::RepairResurrects, DURABLE_MUTANT_SEEDS, "Linearizable");
+    assert_detected(Mutant::RepairResurrects, MUTANT_SEEDS, "Linearizable");
 }
 
 #[test]
 fn a_checkpoint_newer_than_the_journal_is_found() {
-    assert_detected(Mutant::CheckpointAhead, DURABLE_MUTANT_SEEDS, "Synced records survive");
+    assert_detected(Mutant::CheckpointAhead, MUTANT_SEEDS, "Synced records survive");
 }
 
 #[test]
 fn cleaning_without_a_reserve_is_found() {
-    assert_detected(Mutant::NoCleaningReserve, DURABLE_MUTANT_SEEDS, "A full journal recovers");
+    assert_detected(Mutant::NoCleaningReserve, MUTANT_SEEDS, "A full journal recovers");
 }
 
 #[test]
 fn a_counted_holder_that_lost_its_page_is_found() {
-    assert_detected(Mutant::LostPageCounted, DURABLE_MUTANT_SEEDS, "Copies are restored");
+    assert_detected(Mutant::LostPageCounted, MUTANT_SEEDS, "Copies are restored");
+}
+
+#[test]
+fn an_uploader_that_trusts_any_conflict_reply_is_found() {
+    assert_detected(Mutant::TrustAny409, MUTANT_SEEDS, "States are true");
+}
+
+#[test]
+fn a_block_id_without_the_version_is_found() {
+    assert_detected(Mutant::UnversionedBlocks, MUTANT_SEEDS, "Create once");
+}
+
+#[test]
+fn an_unpin_at_the_commit_is_found() {
+    assert_detected(Mutant::UnpinAtCommit, MUTANT_SEEDS, "Pages are pinned");
+}
+
+#[test]
+fn a_delete_without_a_tombstone_is_found() {
+    assert_detected(Mutant::NoTombstone, MUTANT_SEEDS, "Deleted stays deleted");
+}
+
+#[test]
+fn a_stale_fill_is_found() {
+    assert_detected(Mutant::StaleFill, MUTANT_SEEDS, "Deleted stays deleted: a read");
 }

@@ -1,0 +1,94 @@
+//! The way to the origin. A request can be refused, delayed, cut short, or take effect after its caller gave up.
+
+use super::{origin::Origin, pause};
+use crate::checks::Checks;
+use quarry_raft::sim;
+use std::{
+    cell::{Cell, RefCell, RefMut},
+    rc::Rc,
+    sync::Arc,
+};
+use tokio::task::spawn_local;
+
+/// The longest delay of a request whose caller gave up. It exceeds the life of a lease and the clock margin.
+const LATE_MS_MAX: u64 = 5_000;
+
+/// Why a request has no result.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Failure {
+    /// The origin refused it.
+    Denied,
+    /// It may have taken effect, or may still do so.
+    Unanswered,
+}
+
+#[derive(Clone)]
+pub(super) struct Link {
+    origin: Rc<RefCell<Origin>>,
+    is_faulty: Rc<Cell<bool>>,
+    checks: Arc<Checks>,
+}
+
+impl Link {
+    pub(super) fn new(origin: Origin, checks: Arc<Checks>) -> Self {
+        Self { origin: Rc::new(RefCell::new(origin)), is_faulty: Rc::new(Cell::new(true)), checks }
+    }
+
+    /// The origin itself, without a request.
+    pub(super) fn origin(&self) -> RefMut<'_, Origin> {
+        self.origin.borrow_mut()
+    }
+
+    pub(super) fn heal(&self) {
+        self.is_faulty.set(false);
+    }
+
+    /// Draws whether `fault` occurs, and counts it.
+    pub(super) fn injects(&self, fault: &str, per_mille: u64) -> bool {
+        let occurs = self.is_faulty.get() && sim::chance(per_mille);
+        if occurs {
+            self.checks.count(fault);
+        }
+        occurs
+    }
+
+    /// Sends a request that only reads.
+    pub(super) async fn read<R>(&self, request: impl FnOnce(&mut Origin) -> R) -> Result<R, Failure> {
+        self.deliver(request, 30).await
+    }
+
+    /// Sends a request that changes the origin, once.
+    pub(super) async fn write<R>(&self, request: impl FnOnce(&mut Origin) -> R + 'static) -> Result<R, Failure> {
+        if !self.injects("late request", 150) {
+            return self.deliver(request, 80).await;
+        }
+        let link = self.clone();
+        spawn_local(async move {
+            pause(200, LATE_MS_MAX).await;
+            request(&mut link.origin());
+        });
+        pause(50, 150).await;
+        Err(Failure::Unanswered)
+    }
+
+    async fn deliver<R>(&self, request: impl FnOnce(&mut Origin) -> R, lost_per_mille: u64) -> Result<R, Failure> {
+        self.travel().await;
+        if self.injects("denied", 15) {
+            return Err(Failure::Denied);
+        }
+        if self.injects("server error", 40) {
+            return Err(Failure::Unanswered);
+        }
+        let reply = request(&mut self.origin());
+        self.travel().await;
+        if self.injects("lost reply", lost_per_mille) { Err(Failure::Unanswered) } else { Ok(reply) }
+    }
+
+    async fn travel(&self) {
+        if self.injects("slow", 30) { pause(200, 1_500).await } else { pause(1, 15).await }
+    }
+
+    pub(super) async fn wait_for_late_requests(&self) {
+        pause(LATE_MS_MAX, LATE_MS_MAX).await;
+    }
+}

@@ -1,0 +1,160 @@
+//! The true history of every object, from the shards' entries and the origin's changes.
+//!
+//! | invariant | meaning |
+//! | --- | --- |
+//! | *Create once* | only a delete ends a life, and the origin stores a version only with that version's bytes |
+//! | *Deleted stays deleted* | once its record is gone, the origin never holds a version; no later read returns it |
+//! | *Only deleted objects are removed* | Quarry removes neither a stranger's object nor a live one |
+//! | *States are true* | `uploaded` and `conflict` follow what the origin held |
+//! | *Pages are pinned* | an object keeps its pages until the origin has it, its hold ends, or it is deleted |
+
+use super::{OBJECTS, origin::Blob};
+use quarry_meta_state::{
+    Shard,
+    shard::{
+        ShardCommand,
+        durable::DurableCommand,
+        objects::{Manifest, ObjectCommand, ObjectId},
+    },
+};
+use quarry_raft::sim;
+use quarry_wire::{
+    object::{ObjectKey, UploadState},
+    units::LogTime,
+    version::Version,
+};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+/// `Err` describes a violation.
+pub(crate) type Verdict = Result<(), String>;
+
+fn require(holds: bool, violation: impl FnOnce() -> String) -> Verdict {
+    if holds { Ok(()) } else { Err(violation()) }
+}
+
+/// One published version.
+struct Life {
+    key: ObjectKey,
+    hold_end: Option<LogTime>,
+    /// Whether the origin has ever held it.
+    landed: bool,
+    /// Whether the origin has held another object under its key since its publish.
+    contested: bool,
+    deleted_at: Option<Duration>,
+    /// Whether its record is gone.
+    ended: bool,
+}
+
+#[derive(Default)]
+pub(crate) struct Oracle {
+    lives: BTreeMap<Version, Life>,
+    /// The version of each object in the origin; `None` for the stranger's.
+    stored: BTreeMap<ObjectKey, Option<Version>>,
+}
+
+impl Oracle {
+    pub(super) fn created(&mut self, key: &ObjectKey, blob: &Blob) -> Verdict {
+        let version = blob.uploaded_as.map(|(version, _)| version);
+        self.stored.insert(key.clone(), version);
+        for (own, life) in self.lives.iter_mut().filter(|(_, life)| life.key == *key) {
+            life.landed |= version == Some(*own);
+            life.contested |= version != Some(*own);
+        }
+        let Some((version, checksum)) = blob.uploaded_as else { return Ok(()) };
+        require(blob.bytes == checksum, || format!("Create once: {key} has the bytes of another life: {blob:?}"))?;
+        require(!self.lives[&version].ended, || format!("Deleted stays deleted: {key} is back as {version}"))
+    }
+
+    pub(super) fn removed(&mut self, key: &ObjectKey, blob: &Blob, by_quarry: bool) -> Verdict {
+        self.stored.remove(key);
+        let is_deleted = blob.uploaded_as.is_some_and(|(version, _)| self.lives[&version].deleted_at.is_some());
+        require(is_deleted || !by_quarry, || format!("Only deleted objects are removed: {key} was {blob:?}"))
+    }
+
+    /// Checks a read that `began` at that time and returned `version`.
+    pub(super) fn read(&self, version: Version, began: Duration) -> Verdict {
+        let Life { key, deleted_at, .. } = &self.lives[&version];
+        require(deleted_at.is_none_or(|at| at >= began), || {
+            format!("Deleted stays deleted: a read of {key} at {began:?} returns {version}, deleted at {deleted_at:?}")
+        })
+    }
+
+    /// Checks an entry when the first replica applies it. Returns the events that it caused, or violations.
+    pub(crate) fn check_entry(
+        &mut self,
+        before: &Shard,
+        commands: &[ShardCommand],
+        after: &Shard,
+    ) -> Vec<Result<&'static str, String>> {
+        let mut findings = Vec::new();
+        let deleted: BTreeSet<&ObjectKey> = commands.iter().flat_map(deleted_keys).collect();
+        for old in before.list_objects(OBJECTS, b"", None) {
+            let new = after.object_version(&old.id);
+            if let Some(manifest) = &old.manifest
+                && new.is_none_or(|new| new.manifest.is_none())
+            {
+                let verdict = self.delete(&old.id, manifest, deleted.contains(&old.id.key), after.log_time());
+                findings.push(verdict.map(|()| "deleted"));
+            }
+            if new.is_none() {
+                findings.push(
+                    self.end(&old.id).map(|()| if old.manifest.is_none() { "tombstone ended" } else { "removed" }),
+                );
+            }
+        }
+        for new in after.list_objects(OBJECTS, b"", None) {
+            let Some(manifest) = &new.manifest else { continue };
+            let old = before.object_version(&new.id).and_then(|old| old.manifest.as_ref());
+            let life = self.lives.entry(new.id.version).or_insert_with(|| Life {
+                key: new.id.key.clone(),
+                hold_end: manifest.hold_end,
+                landed: false,
+                contested: self.stored.contains_key(&new.id.key),
+                deleted_at: None,
+                ended: false,
+            });
+            if old.is_none_or(|old| old.state != manifest.state) {
+                let is_true = (life.landed || manifest.state != UploadState::Uploaded)
+                    && (life.contested || manifest.state != UploadState::Conflict);
+                let verdict = require(is_true, || format!("States are true: {:?} is not {}", new.id, manifest.state));
+                findings.push(verdict.map(|()| manifest.state.name()));
+            }
+            if old.is_some_and(|old| old.has_pages) && !manifest.has_pages {
+                let may_go = life.landed || life.hold_end.is_some_and(|end| end <= after.log_time());
+                let verdict = require(may_go, || format!("Pages are pinned: {:?} has lost its pages", new.id));
+                findings.push(verdict.map(|()| "pages freed"));
+            }
+        }
+        findings
+    }
+
+    fn delete(&mut self, id: &ObjectId, manifest: &Manifest, was_requested: bool, now: LogTime) -> Verdict {
+        self.life(id).deleted_at = Some(sim::now());
+        let has_lapsed = manifest.state == UploadState::Never && manifest.hold_end.is_some_and(|end| end <= now);
+        require(was_requested || has_lapsed, || format!("Create once: {id:?} is gone without a delete"))
+    }
+
+    fn end(&mut self, id: &ObjectId) -> Verdict {
+        self.life(id).ended = true;
+        require(self.stored.get(&id.key) != Some(&Some(id.version)), || {
+            format!("Deleted stays deleted: the record of {id:?} is gone, but the origin holds it")
+        })
+    }
+
+    fn life(&mut self, id: &ObjectId) -> &mut Life {
+        self.lives.get_mut(&id.version).expect("the oracle saw the publish")
+    }
+}
+
+fn deleted_keys(command: &ShardCommand) -> &[ObjectKey] {
+    match command {
+        ShardCommand::Durable(DurableCommand::Object(command)) => match &**command {
+            ObjectCommand::Delete { keys, .. } => keys,
+            _ => &[],
+        },
+        _ => &[],
+    }
+}

@@ -1,0 +1,217 @@
+//! A model of the three kinds of origin. It keeps exactly the promises that Quarry relies on.
+
+use crate::checks::Checks;
+use quarry_meta_state::shard::objects::{ObjectId, OriginRules, SeenObject};
+use quarry_raft::sim;
+use quarry_wire::{
+    object::{ObjectKey, OriginKind},
+    units::millis,
+    version::Version,
+};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+/// The length of every object.
+pub(super) const LENGTH: u64 = 1_000;
+const REQUEST_TTL: Duration = Duration::from_secs(2);
+const CLOCK_MARGIN: Duration = Duration::from_secs(1);
+
+/// The bytes of an object, represented by their CRC.
+pub(super) type Bytes = u32;
+
+/// An object in the origin.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct Blob {
+    pub(super) etag: String,
+    version_id: String,
+    pub(super) bytes: Bytes,
+    /// The version and checksum in its metadata; `None` for the stranger's.
+    pub(super) uploaded_as: Option<(Version, u32)>,
+}
+
+impl Blob {
+    pub(super) fn seen(self) -> SeenObject {
+        SeenObject { etag: self.etag, version_id: self.version_id, length: LENGTH, uploaded_as: self.uploaded_as }
+    }
+}
+
+/// One upload of an object.
+#[derive(Clone, Debug)]
+pub(super) struct Upload {
+    pub(super) object: ObjectId,
+    pub(super) checksum: u32,
+    pub(super) id: String,
+}
+
+/// The reply to a commit.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Commit {
+    Created,
+    Exists,
+    PartsMissing,
+    TooLate,
+}
+
+pub(super) struct Origin {
+    pub(super) rules: OriginRules,
+    /// Whether it is an S3 bucket with versioning.
+    versioned: bool,
+    unversioned_blocks: bool,
+    blobs: BTreeMap<ObjectKey, Blob>,
+    /// The staged parts by block ID.
+    staged: BTreeMap<(ObjectKey, String), Bytes>,
+    /// The blocks that were ever staged, which a stale listing can show.
+    ever_staged: BTreeSet<(ObjectKey, String)>,
+    /// The S3 uploads that are neither completed nor aborted.
+    open: BTreeSet<String>,
+    serial: u64,
+    checks: Arc<Checks>,
+}
+
+impl Origin {
+    /// An empty origin of a random kind.
+    pub(super) fn draw(checks: Arc<Checks>, unversioned_blocks: bool) -> Self {
+        let (name, kind, versioned) = match sim::roll(4) {
+            0 => ("folder", OriginKind::Folder, false),
+            1 => ("Azure", OriginKind::Azure, false),
+            2 => ("S3", OriginKind::S3, false),
+            _ => ("S3 with versions", OriginKind::S3, true),
+        };
+        sim::note(format_args!("origin: {name}"));
+        checks.count(name);
+        Self {
+            rules: OriginRules { kind, request_ttl: REQUEST_TTL, clock_margin: CLOCK_MARGIN },
+            versioned,
+            unversioned_blocks,
+            blobs: BTreeMap::new(),
+            staged: BTreeMap::new(),
+            ever_staged: BTreeSet::new(),
+            open: BTreeSet::new(),
+            serial: 0,
+            checks,
+        }
+    }
+
+    fn is_s3(&self) -> bool {
+        self.rules.kind == OriginKind::S3
+    }
+
+    /// The clock of the server that takes a request. Servers differ by up to the margin, but a folder has one clock.
+    fn clock_ms(&self) -> u64 {
+        let skew = if self.rules.kind == OriginKind::Folder { 0 } else { sim::roll(2) * millis(CLOCK_MARGIN) };
+        1_790_000_000_000 + millis(sim::now()) + skew
+    }
+
+    fn next_serial(&mut self) -> String {
+        self.serial += 1;
+        self.serial.to_string()
+    }
+
+    fn block(&self, Upload { object, id, .. }: &Upload) -> (ObjectKey, String) {
+        let is_shared = self.unversioned_blocks && !self.is_s3();
+        (object.key.clone(), if is_shared { String::new() } else { id.clone() })
+    }
+
+    /// The origin's time and what it stores under `key`.
+    pub(super) fn look(&self, key: &ObjectKey) -> (u64, Option<Blob>) {
+        (self.clock_ms(), self.blobs.get(key).cloned())
+    }
+
+    pub(super) fn holds(&self, id: &ObjectId) -> bool {
+        self.blobs.get(&id.key).and_then(|blob| blob.uploaded_as).is_some_and(|(version, _)| version == id.version)
+    }
+
+    /// Starts an upload and returns its ID. Only S3 remembers it.
+    pub(super) fn begin(&mut self, object: &ObjectId) -> String {
+        if !self.is_s3() {
+            return object.version.to_string();
+        }
+        let id = self.next_serial();
+        self.open.insert(id.clone());
+        id
+    }
+
+    /// Whether the upload's part is staged; `None` if the upload is closed. A `stale` listing may be wrong either way.
+    pub(super) fn is_staged(&self, upload: &Upload, stale: bool) -> Option<bool> {
+        let block = self.block(upload);
+        let listed = if stale {
+            self.ever_staged.contains(&block) && sim::chance(500)
+        } else {
+            self.staged.contains_key(&block)
+        };
+        (!self.is_s3() || self.open.contains(&upload.id)).then_some(listed)
+    }
+
+    pub(super) fn stage(&mut self, upload: &Upload, bytes: Bytes) {
+        if !self.is_s3() || self.open.contains(&upload.id) {
+            self.staged.insert(self.block(upload), bytes);
+            self.ever_staged.insert(self.block(upload));
+        }
+    }
+
+    pub(super) fn commit(&mut self, upload: &Upload, not_after_ms: u64) -> Commit {
+        let key = &upload.object.key;
+        if self.clock_ms() >= not_after_ms {
+            self.checks.count("request refused as late");
+            return Commit::TooLate;
+        }
+        if self.blobs.contains_key(key) {
+            return Commit::Exists;
+        }
+        let Some(bytes) = self.staged.remove(&self.block(upload)) else { return Commit::PartsMissing };
+        self.open.remove(&upload.id);
+        self.create(key, bytes, Some((upload.object.version, upload.checksum)));
+        Commit::Created
+    }
+
+    /// Azure cannot discard staged blocks, and only S3 refuses later parts.
+    pub(super) fn abort(&mut self, upload: &Upload) {
+        if self.rules.kind != OriginKind::Azure {
+            self.staged.remove(&self.block(upload));
+            self.open.remove(&upload.id);
+        }
+    }
+
+    /// Deletes the object if it has the version ID of `seen`, or without versioning its ETag.
+    pub(super) fn delete(&mut self, key: &ObjectKey, seen: &SeenObject, not_after_ms: u64) {
+        let matches = |blob: &Blob| blob.etag == seen.etag && blob.version_id == seen.version_id;
+        if self.clock_ms() >= not_after_ms {
+            self.checks.count("request refused as late");
+        } else if self.blobs.get(key).is_some_and(matches) {
+            self.remove(key, true);
+        }
+    }
+
+    pub(super) fn create_foreign(&mut self, key: &ObjectKey) {
+        if !self.blobs.contains_key(key) {
+            // Its bytes differ from Quarry's: S3 without versions cannot tell equal objects apart.
+            self.create(key, Bytes::MAX, None);
+        }
+    }
+
+    pub(super) fn remove_as_stranger(&mut self, key: &ObjectKey, even_ours: bool) {
+        if self.blobs.get(key).is_some_and(|blob| even_ours || blob.uploaded_as.is_none()) {
+            self.remove(key, false);
+        }
+    }
+
+    fn create(&mut self, key: &ObjectKey, bytes: Bytes, uploaded_as: Option<(Version, u32)>) {
+        let serial = self.next_serial();
+        let etag = if self.is_s3() { format!("{bytes:x}") } else { serial.clone() };
+        let blob = Blob { etag, version_id: if self.versioned { serial } else { String::new() }, bytes, uploaded_as };
+        sim::note(format_args!("the origin creates {key}: {blob:?}"));
+        let verdict = self.checks.objects().created(key, &blob);
+        self.checks.expect(verdict);
+        self.blobs.insert(key.clone(), blob);
+    }
+
+    fn remove(&mut self, key: &ObjectKey, by_quarry: bool) {
+        let blob = self.blobs.remove(key).expect("the caller found the object");
+        sim::note(format_args!("the origin removes {key}: {blob:?}"));
+        let verdict = self.checks.objects().removed(key, &blob, by_quarry);
+        self.checks.expect(verdict);
+    }
+}
