@@ -133,7 +133,7 @@ fn delegated_sas(
     let end = end.format_rfc3339_zulu();
     let of_key = ["SignedOid", "SignedTid", "SignedStart", "SignedExpiry", "SignedService", "SignedVersion"];
     let of_key = of_key.map(|name| key.get(name));
-    // The empty fields are the start; three IDs, the address and the protocol; the snapshot, the scope and five headers.
+    // Empty: the start; three IDs, the address and the protocol; the snapshot, the scope and five headers.
     let signed = [&[permission, "", &end, resource][..], &of_key, &[""; 5], &[SAS_VERSION, "b"], &[""; 7]].concat();
     let signature = base64_hmac_sha256(&Ring, &base64_decode(key.get("Value"))?, signed.join("\n").as_bytes())?;
     let own = [("sv", SAS_VERSION), ("sr", "b"), ("sp", permission), ("se", &end), ("sig", &signature)];

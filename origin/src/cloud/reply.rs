@@ -88,9 +88,11 @@ impl Response {
         self.collect(0, DOCUMENT_BYTES_MAX).await
     }
 
-    /// The document of a successful reply, whose root must be `name`.
+    /// The document of a successful reply, whose root must start with `name`. Stores differ in the rest.
     pub(crate) async fn document(mut self, name: &str) -> Result<Element, OriginError> {
-        Element::parse(&self.bytes().await?).filter(|root| root.name == name).ok_or_else(|| malformed(name))
+        Element::parse(&self.bytes().await?)
+            .filter(|root| root.name.starts_with(name))
+            .ok_or_else(|| malformed("document"))
     }
 
     /// The bytes that a conditional read of `range` returned.

@@ -53,7 +53,6 @@ impl Request {
         let mark = if self.query.is_empty() { "" } else { "?" };
         let uri = format!("{base}{}{mark}{}", self.path, self.query.join("&"));
         let builder = http::Request::builder().method(&self.method).uri(uri);
-        let builder = builder.header("user-agent", concat!("quarry/", env!("CARGO_PKG_VERSION")));
         let request = self.headers.iter().fold(builder, |builder, (name, value)| builder.header(*name, value)).body(());
         let invalid = |error| FailureKind::Refused.because(format!("cannot form a request to the origin: {error}"));
         Ok(request.map_err(invalid)?.into_parts().0)

@@ -4,7 +4,11 @@ use super::Response;
 use crate::{Change, FailureKind, OriginError, Settings, common::CheckedPart};
 use bytes::Bytes;
 use futures::{TryFutureExt as _, future::BoxFuture, stream};
-use http::{Uri, header::CONTENT_LENGTH, request::Parts};
+use http::{
+    HeaderValue, Uri,
+    header::{CONTENT_LENGTH, USER_AGENT},
+    request::Parts,
+};
 use http_body::Frame;
 use http_body_util::{BodyExt as _, Full, StreamBody, combinators::UnsyncBoxBody};
 use hyper::body::Incoming;
@@ -46,7 +50,7 @@ pub(crate) struct Transport {
 /// A request without a reply.
 pub(crate) struct Lost {
     error: OriginError,
-    maybe_sent: bool,
+    pub(crate) maybe_sent: bool,
 }
 
 impl From<OriginError> for Lost {
@@ -101,7 +105,8 @@ impl Transport {
         self.exchange(head, Full::new(body).map_err(|never| match never {}).boxed_unsync()).await
     }
 
-    async fn exchange(&self, head: Parts, body: Body) -> Result<http::Response<Incoming>, Lost> {
+    async fn exchange(&self, mut head: Parts, body: Body) -> Result<http::Response<Incoming>, Lost> {
+        head.headers.insert(USER_AGENT, HeaderValue::from_static(concat!("quarry/", env!("CARGO_PKG_VERSION"))));
         let client = self.client.get_or_try_init(|| connect_with(&self.settings)).await?;
         // The rest of the URL may hold a signature.
         let host = head.uri.host().unwrap_or_default().to_owned();

@@ -105,8 +105,8 @@ impl Staging {
                 return Err(FailureKind::PartsMissing.because(format!("part {number} is not staged")));
             }
         }
-        // The kernel's times are coarse, and inode numbers are reused. With a time from the version, another file cannot
-        // get this ETag by chance, and two commits of this upload agree on it.
+        // The kernel's times are coarse, and inode numbers are reused. With a time from the version, no other file
+        // gets this ETag by chance, and two commits of this upload agree on it.
         let [low, high, ..] = upload.version.writer.0;
         let nanos = (u64::from(u16::from_le_bytes([low, high])) + upload.version.clock.0 % 65_536) | 1;
         let time = UNIX_EPOCH + Duration::from_millis(upload.version.clock.wall_ms()) + Duration::from_nanos(nanos);

@@ -77,7 +77,7 @@ impl Tree {
             stored.uploaded_as = uploaded_as(version, checksum);
             content_type.clone_into(&mut stored.content_type);
         }
-        // A commit that was killed after its link may not have synced it, and this reply lets the cluster drop its pages.
+        // A killed commit may not have synced its link, and this reply lets the cluster drop the pages.
         if let Some((version, _)) = stored.uploaded_as
             && Staging::exists(&container, &self.upload_id(key, version))?
         {

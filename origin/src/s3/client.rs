@@ -6,7 +6,7 @@ use crate::{
     common::{CheckedPart, too_late},
 };
 use bytes::Bytes;
-use http::request::Parts;
+use http::{Method, request::Parts};
 use parking_lot::Mutex;
 use reqsign_aws_v4::{
     AssumeRoleWithWebIdentityCredentialProvider, Credential, DefaultCredentialProvider, ECSCredentialProvider,
@@ -65,10 +65,15 @@ impl Client {
 
     pub(super) async fn send_part(&self, request: &Request, part: CheckedPart) -> Result<Response, OriginError> {
         let (head, region) = self.sign(request, None).await?;
-        self.follow(&region, self.transport.send_part(head, part, |_| {}).await?)
+        let sent = self.transport.send_part(head, part, |_| {}).await;
+        // S3 may cut off a part for the wrong region before its reply arrives. A short request gets that reply.
+        if sent.as_ref().is_err_and(|lost| lost.maybe_sent) {
+            let _ = self.send(&Request::new(Method::HEAD, "/".to_owned())).await;
+        }
+        self.follow(&region, sent?)
     }
 
-    /// Sends a request once, with a signature that S3 refuses from `not_after` on.
+    /// Sends a request once, with a signature that S3 refuses from `end` on.
     pub(super) async fn send_until(&self, request: &Request, body: Bytes, end: OriginTime) -> Result<Response, Lost> {
         let (head, region) = self.sign(request, Some(end)).await?;
         Ok(self.follow(&region, self.transport.send(head, body).await?)?)

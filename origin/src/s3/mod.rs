@@ -53,7 +53,7 @@ impl S3 {
 
     async fn create_upload(&self, request: Request) -> Result<String, OriginError> {
         let request = request.query("uploads", "").header("x-amz-checksum-algorithm", "CRC32C");
-        let created = self.call(&request).await?.document("InitiateMultipartUploadResult").await?;
+        let created = self.call(&request).await?.document("InitiateMultipartUpload").await?;
         let id = created.get("UploadId");
         (1..=ORIGIN_TOKEN_BYTES_MAX).contains(&id.len()).then(|| id.to_owned()).ok_or_else(|| malformed("upload ID"))
     }
@@ -144,7 +144,7 @@ impl Origin for S3 {
                 None if list.after.is_empty() => request,
                 None => request.query("start-after", format!("{}{}", self.prefix, list.after)),
             };
-            let page = self.call(&request).await?.document("ListBucketResult").await?;
+            let page = self.call(&request).await?.document("ListBucket").await?;
             let is_escaped = page.get("EncodingType") == "url";
             let entry = |object: &Element| {
                 let name = if is_escaped { unescape(object.get("Key"))? } else { object.get("Key").to_owned() };
@@ -184,7 +184,7 @@ impl Origin for S3 {
             let (mut staged, mut after) = (Vec::new(), 0);
             loop {
                 let request = request.clone().query("part-number-marker", after);
-                let page = self.call(&request).await?.document("ListPartsResult").await?;
+                let page = self.call(&request).await?.document("ListParts").await?;
                 staged.extend(page.all("Part").filter_map(whole));
                 match page.get("NextPartNumberMarker").parse::<u16>() {
                     Ok(next) if page.get("IsTruncated") == "true" && next > after => after = next,

@@ -1,0 +1,288 @@
+//! What every origin must do. The cases of one store share its server, each under its own prefix.
+
+use crate::fixture::{CONTAINER, Object, Store, delete, key, later, list, look, now, open, passes_check, revision};
+use bytes::Bytes;
+use futures::{FutureExt as _, StreamExt as _, stream};
+use quarry_origin::{Change, FailureKind, ListRequest, OriginTime, Part};
+use quarry_origin_emulators::{Emulator, Kind};
+use quarry_wire::object::PAGE_PAYLOAD_BYTES;
+use std::{io, panic::AssertUnwindSafe};
+
+#[tokio::test]
+async fn a_folder_conforms() {
+    conforms(&Store::folder()).await;
+}
+
+#[tokio::test]
+async fn azurite_conforms() {
+    let mut store = Store::cloud(Kind::Azurite);
+    conforms(&store).await;
+    let Store::Cloud(emulator) = &mut store else { unreachable!() };
+    failures_have_their_kinds(emulator).await;
+}
+
+#[tokio::test]
+async fn moto_conforms() {
+    let mut store = Store::cloud(Kind::Moto);
+    conforms(&store).await;
+    let Store::Cloud(emulator) = &mut store else { unreachable!() };
+    a_delete_by_version_spares_the_next_life_with_equal_bytes(emulator).await;
+    failures_have_their_kinds(emulator).await;
+}
+
+async fn conforms(store: &Store) {
+    let cases = [
+        small_objects_keep_their_bytes_and_metadata(store).boxed_local(),
+        two_uploaders_share_the_parts_of_one_object(store).boxed_local(),
+        the_first_commit_wins(store).boxed_local(),
+        a_foreign_object_is_neither_replaced_nor_taken_for_ours(store).boxed_local(),
+        late_requests_are_refused(store).boxed_local(),
+        a_delete_removes_only_the_object_that_was_seen(store).boxed_local(),
+        a_part_with_wrong_bytes_is_not_staged(store).boxed_local(),
+        odd_keys_are_stored_under_their_own_names(store).boxed_local(),
+        listings_are_in_byte_order_at_any_page_size(store).boxed_local(),
+        the_check_passes_and_leaves_no_object(store).boxed_local(),
+    ];
+    let mut failures = 0;
+    for case in cases {
+        failures += u32::from(AssertUnwindSafe(case).catch_unwind().await.is_err());
+    }
+    assert_eq!(failures, 0, "cases failed");
+}
+
+async fn small_objects_keep_their_bytes_and_metadata(store: &Store) {
+    let origin = &*store.open("small");
+    for (name, bytes) in [("empty", ""), ("one", "1"), ("deep/er/ten", "0123456789")] {
+        assert_eq!(look(origin, name).await, None);
+        let mut object = Object::new(name, bytes);
+        let stored = object.put(origin).await;
+        assert_eq!((stored.length, stored.uploaded_as), (bytes.len() as u64, object.identity()));
+        assert_eq!(stored.content_type, object.upload.content_type);
+        assert_eq!(origin.read(&key(name), &stored.etag, 0..stored.length).await, Ok(object.bytes));
+        assert_eq!(store.get(&format!("small/{name}")), Some(bytes.into()));
+    }
+    let (ten, etag) = (key("deep/er/ten"), look(origin, "deep/er/ten").await.expect("it exists").etag);
+    assert_eq!(origin.read(&ten, &etag, 3..7).await, Ok("3456".into()));
+    assert_eq!(origin.read(&ten, &etag, 3..11).await.map_err(|error| error.kind), Err(FailureKind::Refused));
+    assert_eq!(look(origin, "deep/er").await, None);
+    assert_eq!(look(origin, "one/below").await, None);
+}
+
+async fn two_uploaders_share_the_parts_of_one_object(store: &Store) {
+    let (one, other) = (&*store.open("parts"), &*store.open("parts"));
+    let part = usize::try_from(4 * PAGE_PAYLOAD_BYTES).expect("16 MiB");
+    let mut bytes = (0..251).collect::<Vec<u8>>().repeat(2 * part / 251 + 1);
+    bytes.extend(b"the end");
+    let mut object = Object::new("model", bytes);
+    object.begin(one).await;
+    let upload = &object.upload;
+    assert_eq!((upload.layout.parts(), one.staged(upload).await), (3, Ok(vec![])));
+
+    let staging = tokio::try_join!(
+        other.stage(upload, object.part(2)),
+        one.stage(upload, object.part(2)),
+        one.stage(upload, object.part(0))
+    );
+    let (last, again, first) = staging.expect("the parts are staged");
+    assert_eq!(last, again);
+    let early = object.commit(one, &[first.clone(), first.clone(), last]).await;
+    assert!(matches!(&early, Change::Failed(error) if error.kind == FailureKind::PartsMissing), "{early:?}");
+
+    // A new leader learns what is staged, and commits with the receipts from that list.
+    let staged = other.staged(upload).await.expect("the parts are listed");
+    let [(0, first), (2, last)] = &staged[..] else { panic!("{staged:?}") };
+    let middle = other.stage(upload, object.part(1)).await.expect("the part is staged");
+    assert_eq!(look(one, "model").await, None);
+    assert!(list(one, "", "", 10).await.is_empty());
+    assert_eq!(object.commit(other, &[first.clone(), middle, last.clone()]).await, Change::Done);
+
+    let stored = look(one, "model").await.expect("it exists");
+    let across = one.read(&upload.key, &stored.etag, part as u64 - 5..part as u64 + 5).await;
+    assert_eq!(across, Ok(object.bytes.slice(part - 5..part + 5)));
+    // A paused uploader sends its part after the commit. It may fail, but must not change the object.
+    let _ = one.stage(upload, object.part(2)).await;
+    assert_eq!(look(one, "model").await, Some(stored));
+    assert!(store.get("parts/model").is_some_and(|found| found == object.bytes));
+}
+
+async fn the_first_commit_wins(store: &Store) {
+    let (one, other) = (&*store.open("once"), &*store.open("once"));
+    let (mut a, mut b) = (Object::new("key", "aaaa"), Object::new("key", "bbbb"));
+    let (of_a, of_b) = (a.stage(one).await, b.stage(other).await);
+    // The emulators do not serialise commits as the services do.
+    let changes = match store {
+        Store::Folder(_) => tokio::join!(a.commit(one, &of_a), b.commit(other, &of_b)),
+        Store::Cloud(_) => (a.commit(one, &of_a).await, b.commit(other, &of_b).await),
+    };
+    let (winner, receipts) = match changes {
+        (Change::Done, Change::ConditionFailed) => (a, of_a),
+        (Change::ConditionFailed, Change::Done) => (b, of_b),
+        changes => panic!("{changes:?}"),
+    };
+    let stored = look(one, "key").await.expect("it exists");
+    assert_eq!((stored.uploaded_as, store.get("once/key")), (winner.identity(), Some(winner.bytes.to_vec())));
+    // S3 repeats its reply to a completed upload.
+    let repeated = if store.is(Kind::Moto) { Change::Done } else { Change::ConditionFailed };
+    assert_eq!(winner.commit(one, &receipts).await, repeated);
+    assert_eq!(look(one, "key").await, Some(stored));
+}
+
+async fn a_foreign_object_is_neither_replaced_nor_taken_for_ours(store: &Store) {
+    let origin = &*store.open("foreign");
+    store.put("foreign/theirs", b"theirs");
+    let mut object = Object::new("theirs", "ours");
+    let receipts = object.stage(origin).await;
+    assert_eq!(object.commit(origin, &receipts).await, Change::ConditionFailed);
+    assert_eq!(store.get("foreign/theirs"), Some(b"theirs".into()));
+    assert_eq!(look(origin, "theirs").await.map(|found| (found.length, found.uploaded_as)), Some((6, None)));
+
+    let ours = Object::new("replaced", "ours").put(origin).await;
+    store.put("foreign/replaced", b"THEM");
+    assert_eq!(look(origin, "replaced").await.map(|found| found.uploaded_as), Some(None));
+    for (name, range) in [("replaced", 0..4), ("replaced", 0..0), ("absent", 0..4)] {
+        assert_eq!(origin.read(&key(name), &ours.etag, range).await.map_err(|it| it.kind), Err(FailureKind::Changed));
+    }
+}
+
+async fn late_requests_are_refused(store: &Store) {
+    let origin = &*store.open("late");
+    let is_late = |change: &Change| matches!(change, Change::Failed(error) if error.kind == FailureKind::Unavailable);
+    let past = OriginTime(now(origin).await.0 - 1);
+    let mut object = Object::new("key", "bytes");
+    let receipts = object.stage(origin).await;
+    let change = origin.commit(&object.upload, &receipts, past).await;
+    assert!(is_late(&change) && look(origin, "key").await.is_none(), "{change:?}");
+
+    assert_eq!(object.commit(origin, &receipts).await, Change::Done);
+    let stored = look(origin, "key").await.expect("it exists");
+    let change = origin.delete(&key("key"), revision(&stored), past).await;
+    assert!(is_late(&change) && look(origin, "key").await.is_some(), "{change:?}");
+
+    let mut aborted = Object::new("aborted", "bytes");
+    let receipts = aborted.stage(origin).await;
+    assert_eq!((origin.abort(&aborted.upload).await, origin.abort(&aborted.upload).await), (Ok(()), Ok(())));
+    // Only the deadline fences a commit on Azure.
+    if !store.is(Kind::Azurite) {
+        assert_eq!(origin.staged(&aborted.upload).await.map_err(|error| error.kind), Err(FailureKind::PartsMissing));
+        assert_ne!(aborted.commit(origin, &receipts).await, Change::Done);
+        assert_eq!(look(origin, "aborted").await, None);
+    }
+}
+
+async fn a_delete_removes_only_the_object_that_was_seen(store: &Store) {
+    let origin = &*store.open("delete");
+    let first = Object::new("a/b/key", "first").put(origin).await;
+    assert_eq!(delete(origin, "a/b/key", &first).await, Change::Done);
+    assert_eq!(store.get("delete/a/b/key"), None);
+    assert_eq!(delete(origin, "a/b/key", &first).await, Change::ConditionFailed);
+
+    let second = Object::new("a/b/key", "again").put(origin).await;
+    assert_eq!(delete(origin, "a/b/key", &first).await, Change::ConditionFailed);
+    assert_eq!(store.get("delete/a/b/key"), Some(b"again".into()));
+    assert_eq!(delete(origin, "a/b/key", &second).await, Change::Done);
+    assert_eq!(Object::new("a", "no longer a folder").put(origin).await.length, 18);
+}
+
+async fn a_part_with_wrong_bytes_is_not_staged(store: &Store) {
+    let origin = &*store.open("wrong");
+    let mut object = Object::new("key", "0123456789");
+    object.begin(origin).await;
+    let chunk = |text: &'static str| Ok(Bytes::from(text));
+    for (chunks, cause) in [
+        (vec![chunk("01234"), chunk("5678X")], "checksum"),
+        (vec![chunk("01234")], "length"),
+        (vec![chunk("0123456789"), chunk("0")], "length"),
+        (vec![Err(io::Error::other("the disk failed"))], "the disk failed"),
+    ] {
+        let part = Part { body: stream::iter(chunks).boxed(), ..object.part(0) };
+        let error = origin.stage(&object.upload, part).await.expect_err("the part is refused");
+        assert!(error.why.contains(cause), "{error}");
+        assert_eq!(origin.staged(&object.upload).await, Ok(vec![]));
+    }
+    let receipt = origin.stage(&object.upload, object.part(0)).await.expect("the part is staged");
+    assert_eq!(object.commit(origin, &[receipt]).await, Change::Done);
+    assert_eq!(store.get("wrong/key"), Some(b"0123456789".into()));
+}
+
+async fn odd_keys_are_stored_under_their_own_names(store: &Store) {
+    let origin = &*store.open("odd +%41ä");
+    let long = "x".repeat(255);
+    let mut names = [" a b ", "a+b", "%2F%", "a?b=c#d", "&amp;<x>\"'", "größe/日本語/😀", "{tag}/~*:;,@$!()[]", &long];
+    names.sort_unstable();
+    let mut objects = Vec::new();
+    for name in names {
+        let stored = Object::new(name, name.to_owned()).put(origin).await;
+        assert_eq!(store.get(&format!("odd +%41ä/{name}")), Some(name.into()), "{name}");
+        assert_eq!(origin.read(&key(name), &stored.etag, 0..stored.length).await, Ok(name.to_owned().into()));
+        assert_eq!(list(origin, name, "", 5).await, [name]);
+        objects.push((name, stored));
+    }
+    assert_eq!(list(origin, "", "", 1).await, names);
+    assert_eq!(list(origin, "", "a+b", 1_000).await, names[4..]);
+    for (name, stored) in objects {
+        assert_eq!(delete(origin, name, &stored).await, Change::Done, "{name}");
+    }
+}
+
+async fn listings_are_in_byte_order_at_any_page_size(store: &Store) {
+    let origin = &*store.open("list");
+    let names = ["B", "a-b", "a.b/c", "a/b/c", "a/b0", "a/c", "a0", "b", "z/z/z"];
+    for name in names.iter().chain(&["a/invalid.b./c", ".quarry/own"]) {
+        store.put(&format!("list/{name}"), name.as_bytes());
+    }
+    store.put("list0", b"outside the prefix");
+    for limit in [1, 4, 1_000] {
+        for (prefix, after) in [("", ""), ("a", ""), ("a/", ""), ("a/b", "a"), ("", "a/b"), ("a", "a/c"), ("c", "")] {
+            let expected: Vec<_> = names.into_iter().filter(|it| it.starts_with(prefix) && *it > after).collect();
+            assert_eq!(list(origin, prefix, after, limit).await, expected, "{prefix:?} after {after:?} by {limit}");
+        }
+    }
+    let page = origin.list(ListRequest { prefix: "a0", after: "", resume: None, limit: 9 }).await.expect("a page");
+    let stored = look(origin, "a0").await.expect("it exists");
+    assert_eq!((&page.entries[0].etag, page.entries[0].length), (&stored.etag, 2));
+}
+
+async fn the_check_passes_and_leaves_no_object(store: &Store) {
+    let origin = &*store.open("check");
+    passes_check(origin).await;
+    assert!(list(origin, "", "", 10).await.is_empty());
+    assert_eq!(store.get("check/.quarry/probe"), None);
+    assert_eq!(quarry_origin::check(origin, true).await.len(), 1);
+}
+
+async fn a_delete_by_version_spares_the_next_life_with_equal_bytes(emulator: &mut Emulator) {
+    let origin = &*open(&emulator.create_container("versioned"), emulator.environment());
+    emulator.enable_versioning("versioned");
+    let first = Object::new("key", "equal").put(origin).await;
+    assert_eq!(delete(origin, "key", &first).await, Change::Done);
+    let second = Object::new("key", "equal").put(origin).await;
+    assert!(first.etag == second.etag && first.version_id != second.version_id);
+    delete(origin, "key", &first).await;
+    assert_eq!(look(origin, "key").await, Some(second));
+}
+
+async fn failures_have_their_kinds(emulator: &mut Emulator) {
+    let kinds = async |url: &str, environment| {
+        let (origin, key) = (open(url, environment), key("key"));
+        let list = origin.list(ListRequest { prefix: "", after: "", resume: None, limit: 1 }).await.err();
+        let (look, read) = (origin.look(&key).await.err(), origin.read(&key, "etag", 0..1).await.err());
+        [list, look, read, origin.check_writable().await.err()].map(|error| error.map(|error| error.kind))
+    };
+    let url = emulator.url(CONTAINER);
+    let origin = &*open(&url, emulator.environment());
+    emulator.put_parts(CONTAINER, "plain", &[&vec![1; 5 << 20], b"end"], 2);
+    assert_eq!(look(origin, "plain").await.map(|found| found.length), Some((5 << 20) + 3));
+    emulator.delete(CONTAINER, "plain");
+    assert_eq!(look(origin, "plain").await, None);
+    let mut object = Object::new("key", "bytes");
+    let (receipts, not_after) = (object.stage(origin).await, later(origin).await);
+
+    assert_eq!(kinds(&emulator.url("absent"), emulator.environment()).await, [Some(FailureKind::NoContainer); 4]);
+    assert_eq!(kinds(&url, emulator.refuse_credentials()).await, [Some(FailureKind::Denied); 4]);
+    emulator.kill();
+    assert_eq!(kinds(&url, emulator.environment()).await, [Some(FailureKind::Unavailable); 4]);
+    let unsent = open(&url, emulator.environment()).commit(&object.upload, &receipts, not_after).await;
+    assert!(matches!(unsent, Change::Failed(_)), "{unsent:?}");
+    emulator.restart();
+    passes_check(&*open(&url, emulator.environment())).await;
+}

@@ -1,0 +1,166 @@
+//! Replies that the real services give and the emulators do not.
+
+use crate::{
+    fixture::{Object, key, open, variables},
+    scripted::{Scripted, failure, reply},
+};
+use quarry_origin::{Change, FailureKind, Origin, OriginTime, Revision};
+use reqsign_core::{hash::base64_encode, time::Timestamp};
+use std::sync::Arc;
+
+const COMPLETED: &str = "<CompleteMultipartUploadResult/>";
+
+async fn scripted(url: &str, replies: &[String]) -> (Arc<dyn Origin>, Scripted) {
+    let server = Scripted::start(replies).await;
+    let environment = variables(&[
+        ("AWS_ENDPOINT_URL", &server.url),
+        ("AWS_ACCESS_KEY_ID", "id"),
+        ("AWS_SECRET_ACCESS_KEY", "secret"),
+        ("AWS_EC2_METADATA_DISABLED", "true"),
+        ("AZURE_STORAGE_SERVICE_ENDPOINT", &server.url),
+        ("AZURE_STORAGE_KEY", "c2VjcmV0"),
+    ]);
+    (open(url, environment), server)
+}
+
+fn in_a_minute() -> OriginTime {
+    OriginTime(Timestamp::now().as_second().cast_unsigned() * 1_000 + 60_000)
+}
+
+async fn commit(origin: &dyn Origin, not_after: OriginTime) -> Change {
+    origin.commit(&Object::new("key", "bytes").upload, &["crc= etag".to_owned()], not_after).await
+}
+
+fn outcome(change: &Change) -> String {
+    assert!(!format!("{change:?}").contains("PRIVATE"));
+    match change {
+        Change::Failed(error) => format!("Failed {:?}", error.kind),
+        Change::Unanswered(_) => "Unanswered".to_owned(),
+        change => format!("{change:?}"),
+    }
+}
+
+#[tokio::test]
+async fn a_commit_or_delete_is_sent_once_and_is_unanswered_unless_it_was_refused() {
+    for url in ["s3://saved", "az://account/saved"] {
+        for (answer, expected) in [
+            (String::new(), "Unanswered"),
+            (failure(500, "InternalError"), "Unanswered"),
+            (failure(503, "ServerBusy"), "Unanswered"),
+            (reply(504, "", "<html>"), "Unanswered"),
+            (failure(429, "TooManyRequests"), "Failed Unavailable"),
+            (failure(403, "AccessDenied"), "Failed Denied"),
+            (failure(412, "ConditionNotMet"), "ConditionFailed"),
+            (reply(307, "location: /other\r\n", ""), "Failed Refused"),
+            (reply(404, "", "<html>"), "Failed Refused"),
+        ] {
+            let (origin, server) = scripted(url, std::slice::from_ref(&answer)).await;
+            let deleted = origin.delete(&key("key"), Revision { etag: "e", version_id: None }, in_a_minute()).await;
+            let committed = commit(&*origin, in_a_minute()).await;
+            assert_eq!([outcome(&deleted), outcome(&committed)], [expected; 2], "{url}: {answer}");
+            assert_eq!(server.requests().len(), 2);
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_status_200_of_an_s3_commit_does_not_decide_its_outcome() {
+    for (answer, expected) in [
+        (reply(200, "", &format!("<?xml version=\"1.0\"?>\n   \n{COMPLETED}")), "Done"),
+        (failure(200, "InternalError"), "Unanswered"),
+        (failure(200, "PreconditionFailed"), "ConditionFailed"),
+        (reply(200, "", "   "), "Unanswered"),
+        (reply(200, "", COMPLETED).replace("Result/>", ""), "Unanswered"),
+        (failure(404, "NoSuchUpload"), "Failed PartsMissing"),
+    ] {
+        let (origin, _server) = scripted("s3://saved", std::slice::from_ref(&answer)).await;
+        assert_eq!(outcome(&commit(&*origin, in_a_minute()).await), expected, "{answer}");
+    }
+}
+
+#[tokio::test]
+async fn a_conflicting_s3_commit_ends_its_upload() {
+    let replies = [failure(409, "ConditionalRequestConflict"), reply(204, "", "")];
+    let (origin, server) = scripted("s3://saved", &replies).await;
+    assert_eq!(outcome(&commit(&*origin, in_a_minute()).await), "Failed PartsMissing");
+    assert!(server.requests()[1].starts_with("DELETE /saved/key?uploadId=unset "));
+}
+
+#[tokio::test]
+async fn an_s3_commit_carries_its_condition_its_checksums_and_a_signature_that_ends_in_time() {
+    let (origin, server) = scripted("s3://saved", &[reply(200, "etag: \"e\"\r\n", COMPLETED)]).await;
+    let (object, not_after) = (Object::new("key", "123456789"), in_a_minute());
+    let receipt = origin.stage(&object.upload, object.part(0)).await.unwrap();
+    assert_eq!(origin.commit(&object.upload, &[receipt], not_after).await, Change::Done);
+    let [part, commit] = &server.requests()[..] else { panic!("two requests") };
+    // The check value of CRC-32C is e3069283.
+    assert!(part.contains("x-amz-checksum-crc32c: 4waSgw==") && commit.contains("<ChecksumCRC32C>4waSgw==<"));
+    assert!(commit.contains("if-none-match: *"));
+    let field = |name| commit.split(['&', ' ']).find_map(|pair| pair.strip_prefix(name)).unwrap();
+    let signed = field("X-Amz-Date=").parse::<Timestamp>().unwrap().as_second().cast_unsigned();
+    assert!((signed + field("X-Amz-Expires=").parse::<u64>().unwrap()) * 1_000 <= not_after.0);
+}
+
+#[tokio::test]
+async fn s3_requests_move_to_the_region_that_the_bucket_names() {
+    let replies = [reply(301, "x-amz-bucket-region: eu-west-3\r\n", ""), failure(404, "NoSuchKey")];
+    let (origin, server) = scripted("s3://saved", &replies).await;
+    for _ in 0..2 {
+        let look = origin.look(&key("key")).await.unwrap();
+        assert!(look.object.is_none() && look.at < OriginTime(1_735_689_600_000), "{look:?}");
+    }
+    let moved: Vec<_> = server.requests().iter().map(|request| request.contains("/eu-west-3/s3/")).collect();
+    assert_eq!(moved, [false, true, true]);
+}
+
+#[tokio::test]
+async fn a_part_that_s3_cuts_off_is_followed_by_a_request_for_the_region() {
+    let replies = [String::new(), reply(301, "x-amz-bucket-region: eu-west-3\r\n", ""), reply(200, "etag: e\r\n", "")];
+    let (origin, server) = scripted("s3://saved", &replies).await;
+    let object = Object::new("key", "bytes");
+    assert_eq!(origin.stage(&object.upload, object.part(0)).await.unwrap_err().kind, FailureKind::Unavailable);
+    origin.stage(&object.upload, object.part(0)).await.unwrap();
+    assert!(server.requests().last().unwrap().contains("/eu-west-3/s3/"));
+}
+
+#[tokio::test]
+async fn the_staged_parts_of_s3_are_listed_across_pages() {
+    let page = |rest: &str, number: u32, size: u32| {
+        let part = format!("<PartNumber>{number}</PartNumber><ETag>&quot;e&quot;</ETag><Size>{size}</Size>");
+        let part = format!("<Part>{part}<ChecksumCRC32C>crc=</ChecksumCRC32C></Part>");
+        reply(200, "", &format!("<ListPartsResult>{rest}{part}</ListPartsResult>"))
+    };
+    let more = "<IsTruncated>true</IsTruncated><NextPartNumberMarker>1</NextPartNumberMarker>";
+    let (origin, server) = scripted("s3://saved", &[page(more, 1, 7), page("", 2, 16_384)]).await;
+    let object = Object::new("key", vec![0; 16 << 20]);
+    assert_eq!(origin.staged(&object.upload).await, Ok(vec![(1, "crc= e".to_owned())]));
+    assert!(server.requests()[1].contains("part-number-marker=1 "));
+}
+
+#[tokio::test]
+async fn a_read_returns_exactly_its_range_or_fails() {
+    let partial =
+        |etag, range, body| reply(206, &format!("etag: \"{etag}\"\r\ncontent-range: bytes {range}\r\n"), body);
+    for (answer, expected) in [
+        (partial("e", "2-5/10", "2345"), Ok("2345".into())),
+        (partial("other", "2-5/10", "2345"), Err(FailureKind::Changed)),
+        (partial("e", "0-3/10", "0123"), Err(FailureKind::Unavailable)),
+        (partial("e", "2-5/10", "234"), Err(FailureKind::Unavailable)),
+        (partial("e", "2-5/10", "2345").replace("2345", "23"), Err(FailureKind::Unavailable)),
+        (reply(200, "etag: \"e\"\r\n", "0123456789"), Err(FailureKind::Unavailable)),
+    ] {
+        let (origin, _server) = scripted("az://account/saved", std::slice::from_ref(&answer)).await;
+        assert_eq!(origin.read(&key("key"), "e", 2..6).await.map_err(|error| error.kind), expected, "{answer}");
+    }
+}
+
+#[tokio::test]
+async fn an_azure_block_that_arrives_with_another_checksum_is_overwritten() {
+    let staged = |crc: u64| reply(201, &format!("x-ms-content-crc64: {}\r\n", base64_encode(&crc.to_le_bytes())), "");
+    // The check value of CRC-64/NVME.
+    let (origin, server) = scripted("az://account/saved", &[staged(0xae8b_1486_0a79_9888), staged(1)]).await;
+    let object = Object::new("key", "123456789");
+    assert!(origin.stage(&object.upload, object.part(0)).await.is_ok());
+    assert!(origin.stage(&object.upload, object.part(0)).await.unwrap_err().why.contains("checksum"));
+    assert!(server.requests()[2].ends_with("\r\n\r\n\0"));
+}

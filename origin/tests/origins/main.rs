@@ -1,0 +1,10 @@
+//! Tests of the origins against a real folder, Azurite, moto and a scripted server, all on loopback.
+//!
+//! Every origin gets an explicit environment, so no test can reach a metadata service or a public host.
+
+mod conformance;
+mod credentials;
+mod faults;
+mod fixture;
+mod folder;
+mod scripted;

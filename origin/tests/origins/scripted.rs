@@ -1,0 +1,63 @@
+//! A server on loopback that gives prepared replies, for the failures and services that no emulator has.
+
+use parking_lot::Mutex;
+use std::{io, sync::Arc};
+use tokio::{
+    io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader},
+    net::{TcpListener, TcpStream},
+    task::JoinHandle,
+};
+
+pub(crate) struct Scripted {
+    pub(crate) url: String,
+    requests: Arc<Mutex<Vec<String>>>,
+    task: JoinHandle<()>,
+}
+
+impl Scripted {
+    /// Gives one reply per connection, and repeats the last one.
+    pub(crate) async fn start(replies: &[String]) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+        let url = format!("http://{}", listener.local_addr().expect("it is bound"));
+        let (replies, requests) = (replies.to_vec(), Arc::new(Mutex::new(Vec::new())));
+        let seen = Arc::clone(&requests);
+        let task = tokio::spawn(async move {
+            while let Ok((mut stream, _)) = listener.accept().await {
+                let Ok(request) = read_request(&mut stream).await else { continue };
+                let index = seen.lock().len().min(replies.len() - 1);
+                seen.lock().push(request);
+                let _ = stream.write_all(replies[index].as_bytes()).await;
+            }
+        });
+        Self { url, requests, task }
+    }
+
+    /// The heads and bodies so far.
+    pub(crate) fn requests(&self) -> Vec<String> {
+        self.requests.lock().clone()
+    }
+}
+
+impl Drop for Scripted {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+async fn read_request(stream: &mut TcpStream) -> io::Result<String> {
+    let (mut reader, mut request) = (BufReader::new(stream), String::new());
+    while reader.read_line(&mut request).await? > 2 {}
+    let length = request.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
+    reader.take(length.unwrap_or(0)).read_to_string(&mut request).await?;
+    Ok(request)
+}
+
+/// Each of `headers` ends with a line break.
+pub(crate) fn reply(status: u16, headers: &str, body: &str) -> String {
+    let fixed = "connection: close\r\ndate: Wed, 01 Jan 2025 00:00:00 GMT";
+    format!("HTTP/1.1 {status} X\r\n{fixed}\r\ncontent-length: {}\r\n{headers}\r\n{body}", body.len())
+}
+
+pub(crate) fn failure(status: u16, code: &str) -> String {
+    reply(status, "", &format!("<Error><Code>{code}</Code><Message>the request had a PRIVATE</Message></Error>"))
+}
