@@ -356,7 +356,7 @@ tests:
       # An unanswered request delays a delete by half an hour.
       - { series: 'quarry_objects_oldest_tombstone_seconds{cluster="b", shard="1"}', values: 0+60x30 }
     promql_expr_test:
-      - expr: count by (alertname, cluster) (ALERTS{alertstate="firing", alertname=~"Quarry(Uploads|Objects|Deletes).*"})
+      - expr: count by (alertname, cluster) (ALERTS{alertstate="firing", alertname!="QuarryMetaAbsent"})
         eval_time: 15m
         exp_samples:
           - { labels: '{alertname="QuarryUploadsBehind", cluster="a"}', value: 1 }

@@ -43,10 +43,9 @@ pub(crate) async fn top(args: &TopArgs, format: Format) -> Result<(), Failure> {
         let rows = rows(&before, &now);
         match format {
             Format::Json => {
+                let objects = now.objects.as_ref().ok().map(ObjectCounts::json);
                 let durable: Value = now.durable.iter().map(durable::shard_json).collect();
-                line(
-                    json!({ "processes": rows, "durable": durable, "objects": now.objects.as_ref().ok().map(ObjectCounts::json) }),
-                )?;
+                line(json!({ "processes": rows, "durable": durable, "objects": objects }))?;
             }
             Format::Text => {
                 line(format_args!("{}{}", if args.once { "" } else { CLEAR }, text(&rows)))?;

@@ -192,10 +192,12 @@ function drawDurable(cluster) {
 
 function drawObjects(cluster) {
   const states = ["pending", "manual", "uploading", "uploaded", "failed", "conflict", "never", "expired"];
-  const heads = [["shard"], ...[...states, "backlog", "staged", "oldest", "open puts", "tombstones"].map((name) => [name, "number"])];
+  const numbers = [...states, "backlog", "staged", "oldest", "open puts", "tombstones"];
+  const heads = [["shard"], ...numbers.map((name) => [name, "number"])];
   table("objects", heads, cluster.objects.map((shard) => [
     shard.shard, ...states.map((state) => count(shard.states[state].objects)), bytes(shard.backlog_bytes),
-    bytes(shard.staged_bytes), Math.floor(shard.oldest_due_ms / 1000) + " s", count(shard.sessions), count(shard.tombstones),
+    bytes(shard.staged_bytes), Math.floor(shard.oldest_due_ms / 1000) + " s",
+    count(shard.sessions), count(shard.tombstones),
   ]));
   byId("objects-section").hidden = cluster.objects.length === 0;
 }

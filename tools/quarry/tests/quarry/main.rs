@@ -60,10 +60,14 @@ struct Up {
 impl Up {
     /// One meta node and one data node in `dir/cluster`.
     fn start(dir: &Path) -> Self {
+        Self::with_region(dir, "16MiB")
+    }
+
+    fn with_region(dir: &Path, region: &str) -> Self {
         let (ready, log, dir) = (dir.join("ready"), dir.join("up.log"), dir.join("cluster"));
         let log = fs::File::options().create(true).append(true).open(log).unwrap();
         let mut command = quarry();
-        command.args(["up", "--metas", "1", "--data-nodes", "1", "--region", "16MiB"]);
+        command.args(["up", "--metas", "1", "--data-nodes", "1", "--region", region]);
         command.arg("--dir").arg(&dir).arg("--ready-file").arg(&ready);
         let child = command.stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap();
         Self { child, dir, ready }

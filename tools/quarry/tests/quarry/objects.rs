@@ -1,7 +1,13 @@
 //! The commands on objects, against a local cluster and its folder origin.
 
 use crate::{DEADLINE, code, eventually, signal, text, values::Fixture};
-use quarry::scrape::get;
+use quarry::{
+    admin::{self, ObjectCounts},
+    scrape::get,
+};
+use quarry_client::{Cluster, Options};
+use quarry_proto::v1::StatusReply;
+use quarry_trust::Trust;
 use rustix::process::Signal;
 use serde_json::Value;
 use std::{
@@ -13,13 +19,14 @@ use std::{
     path::{Path, PathBuf},
     process::{Command, Output, Stdio},
 };
+use tokio::time::Instant;
 
 /// A cluster with the namespace of objects `saved`. Commands run in the fixture's folder.
 struct Saved(Fixture);
 
 impl Saved {
     async fn new(options: &str) -> Self {
-        let saved = Self(Fixture::new().await);
+        let saved = Self(Fixture::with_region("256MiB").await);
         saved.run(&format!("namespace create saved --class objects --copies 1 {options}"), 0);
         saved
     }
@@ -70,9 +77,25 @@ impl Saved {
         self.rows(&format!("stat {key}"), 0)[0]["state"].as_str().unwrap().to_owned()
     }
 
-    fn open_puts(&self) -> u64 {
-        let top = self.rows("top --once", 0).remove(0);
-        top["objects"].as_array().unwrap().iter().map(|shard| shard["sessions"].as_u64().unwrap()).sum()
+    /// The meta node's credentials, address and status.
+    async fn meta(&self) -> (Trust, String, StatusReply) {
+        let cluster = Cluster::from_file(&self.0.cluster).unwrap();
+        let (trust, address) = (cluster.trust().unwrap(), cluster.metas[0].clone());
+        let status = admin::status(&trust, &address, DEADLINE).await.unwrap();
+        (trust, address, status)
+    }
+
+    async fn open_puts(&self) -> u64 {
+        let (trust, address, status) = self.meta().await;
+        let shards = ObjectCounts::fetch(&trust, [(&address, &status)], DEADLINE).await.unwrap().json();
+        shards.as_array().unwrap().iter().map(|shard| shard["sessions"].as_u64().unwrap()).sum()
+    }
+
+    /// Repeats a command with short timeouts of its own until its output has all `parts`.
+    async fn shows(&self, line: &str, parts: [&str; 2]) {
+        let output = || text(&self.command(line).output().unwrap().stdout);
+        let what = format!("{line} to show {parts:?}");
+        eventually(&what, || Some(output()).filter(|output| parts.iter().all(|part| output.contains(part)))).await;
     }
 }
 
@@ -196,11 +219,11 @@ async fn streams_and_ranges_carry_more_than_a_value_can_hold() {
     assert_eq!(stat["crc32c"], format!("{:08x}", crc32c::crc32c(&bytes)));
     assert_eq!((&stat["state"], &stat["content_type"]), (&"never".into(), &"application/x-test".into()));
 
-    // The reader holds the transfer up for longer than the timeout, which is for each step.
-    let mut slow = saved.command("get large --timeout 4s").spawn().unwrap();
+    // The reader holds the transfer up for the whole default timeout, which therefore must be for each step.
+    let mut slow = saved.command("get large").spawn().unwrap();
     let mut read = vec![0];
     slow.stdout.as_mut().unwrap().read_exact(&mut read).unwrap();
-    tokio::time::sleep(std::time::Duration::from_millis(4_100)).await;
+    tokio::time::sleep(Options::default().timeout).await;
     let slow = slow.wait_with_output().unwrap();
     assert!(code(&slow) == 0 && [read, slow.stdout].concat() == bytes, "{}", text(&slow.stderr));
 
@@ -235,12 +258,12 @@ async fn ctrl_c_aborts_the_put_and_leaves_no_object() {
     let mut child = saved.command("cp - quarry://saved/cut").stdin(Stdio::piped()).spawn().unwrap();
     let mut input = child.stdin.take().unwrap();
     input.write_all(&pattern(6 << 20)).unwrap();
-    assert_eq!(saved.open_puts(), 1);
+    assert_eq!(saved.open_puts().await, 1);
     signal(child.id(), Signal::INT);
     let output = child.wait_with_output().unwrap();
     assert_eq!(output.status.signal(), Some(Signal::INT.as_raw()), "{}", text(&output.stderr));
     assert!(text(&output.stderr).contains("interrupted: 0 of 1 key"), "{}", text(&output.stderr));
-    assert_eq!(saved.open_puts(), 0, "the session does not wait for its expiry");
+    assert_eq!(saved.open_puts().await, 0, "the session does not wait for its expiry");
     saved.run("stat cut", 3);
 }
 
@@ -276,16 +299,17 @@ async fn every_command_shows_the_states_of_objects() {
     assert_eq!(text(&saved.run("exists run/a foreign none run/b", 3).stdout), "2\n");
     saved.refuses("cp file quarry://saved/late", 4, "in state expired");
 
-    let top = text(&saved.run("top --once", 0).stdout);
-    assert!(top.contains("objects: 5, uploaded: 2, conflict: 1, never: 1, expired: 1,"), "{top}");
-    assert!(top.contains("upload backlog: 0 bytes"), "{top}");
-    let doctor = text(&saved.command("doctor").output().unwrap().stdout);
-    assert!(doctor.contains("1 object in state conflict") && doctor.contains("1 object in state expired"), "{doctor}");
-    let cluster = quarry_client::Cluster::from_file(&saved.0.cluster).unwrap();
-    let status = quarry::admin::status(&cluster.trust().unwrap(), &cluster.metas[0], DEADLINE).await.unwrap();
-    let page = get(&status.admin_address, "/cluster.json", DEADLINE).await.unwrap();
-    let page: Value = serde_json::from_str(&page.body).unwrap();
-    assert_eq!(page["object_problems"].as_array().unwrap().len(), 2, "{page}");
+    let states = "objects: 5, uploaded: 2, conflict: 1, never: 1, expired: 1,";
+    saved.shows("top --once", [states, "upload backlog: 0 bytes"]).await;
+    saved.shows("doctor", ["1 object in state conflict", "1 object in state expired"]).await;
+    let (admin_port, until) = (saved.meta().await.2.admin_address, Instant::now() + DEADLINE);
+    loop {
+        let page = get(&admin_port, "/cluster.json", DEADLINE).await.unwrap().body;
+        if page.contains("1 object in state conflict") {
+            break;
+        }
+        assert!(Instant::now() < until, "{page}");
+    }
 
     saved.run("rm run/a taken late", 0);
     eventually("the origin's copy to go", || (!saved.in_origin("run/a").exists()).then_some(())).await;

@@ -21,8 +21,12 @@ pub(crate) struct Fixture {
 
 impl Fixture {
     pub(crate) async fn new() -> Self {
+        Self::with_region("16MiB").await
+    }
+
+    pub(crate) async fn with_region(region: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let mut up = Up::start(dir.path());
+        let mut up = Up::with_region(dir.path(), region);
         let cluster = up.ready().await;
         let fixture = Self { _up: up, dir, cluster };
         fixture.done("namespace create kv --copies 1");
