@@ -4,17 +4,16 @@ use super::{Response, Transport};
 use crate::{OriginError, Settings};
 use bytes::Bytes;
 use reqsign_core::{
-    CommandExecute, CommandOutput, Context, Error, FileRead, HttpSend, Result, StaticEnv, crypto::CryptoProvider,
+    CommandExecute, CommandOutput, Context, Env, Error, FileRead, HttpSend, Result, crypto::CryptoProvider,
 };
 use ring::{digest, hmac, rand::SystemRandom, rsa, signature::RSA_PKCS1_SHA256};
 use rustls::pki_types::{PrivateKeyDer, pem::PemObject as _};
-use std::{path::PathBuf, process::Stdio, sync::Arc, time::Duration};
+use std::{collections::HashMap, path::PathBuf, process::Stdio, sync::Arc, time::Duration};
 use tokio::{process::Command, task::spawn_blocking};
 
 pub(crate) fn context(settings: &Settings, transport: &Arc<Transport>) -> Context {
-    let env = StaticEnv { home_dir: settings.variable(&["HOME"]).map(PathBuf::from), envs: settings.variables.clone() };
     let host = Host { settings: settings.clone(), transport: Arc::clone(transport) };
-    let context = Context::new().with_env(env).with_crypto(Ring).with_file_read(host.clone());
+    let context = Context::new().with_env(host.clone()).with_crypto(Ring).with_file_read(host.clone());
     context.with_command_execute(host.clone()).with_http_send(host)
 }
 
@@ -22,6 +21,21 @@ pub(crate) fn context(settings: &Settings, transport: &Arc<Transport>) -> Contex
 struct Host {
     settings: Settings,
     transport: Arc<Transport>,
+}
+
+/// The library's own `StaticEnv` shows every value in its `Debug` output.
+impl Env for Host {
+    fn var(&self, key: &str) -> Option<String> {
+        self.settings.variables.get(key).cloned()
+    }
+
+    fn vars(&self) -> HashMap<String, String> {
+        self.settings.variables.clone()
+    }
+
+    fn home_dir(&self) -> Option<PathBuf> {
+        self.var("HOME").map(PathBuf::from)
+    }
 }
 
 impl FileRead for Host {
