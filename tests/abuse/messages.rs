@@ -12,6 +12,7 @@ use quarry_proto::{
 use quarry_tests::{
     Member, Seed, TestCluster, bare, calls,
     cluster::{DIRECTORY, SHARD, create_namespace, fresh_name},
+    memory::resident,
     raw::{Framed, GrantParams, Granted, RawWriter},
     rounds::rounds,
     seed::{pattern, random},
@@ -31,13 +32,6 @@ const MUTANTS: usize = 900;
 const CONCURRENCY: usize = 48;
 /// Allowed growth of a process's resident memory during a test.
 const GROWTH_MAX: u64 = 192 << 20;
-
-/// Resident bytes of a process.
-fn resident(pid: u32) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
-    line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() << 10
-}
 
 /// The server's responses to the mutants of one message.
 struct Responses {
@@ -420,6 +414,153 @@ async fn mutated_durable_requests_lose_no_page() {
     assert_eq!(after.items[0].journaled, before.items[0].journaled);
     let part: v1::PagePart = expect_reply(node, "/quarry.v1.Journal/ReadPage", &read).await;
     assert_eq!(part.chunk, "value");
+    fixture.check().await;
+}
+
+/// Sends the mutants of `message`, and then the message itself, which the server must accept.
+async fn send_with_mutants(address: &str, method: &'static str, message: &impl Message, seed: &mut Seed) {
+    send_mutants(address, method, message, seed).await;
+    let () = expect_reply(address, method, message).await;
+}
+
+/// A namespace with a folder origin and the uploaded object "k". No single flipped bit names another kind of origin.
+async fn uploaded_object(fixture: &Fixture) -> (quarry_client::Objects, quarry_client::ObjectStat) {
+    std::fs::create_dir_all(fixture.cluster.origin_folder().join("o")).unwrap();
+    let spec = quarry_client::ObjectsSpec::new("o").copies(1).origin("folder://o".parse().unwrap());
+    let objects = fixture.cluster.client().await.create_objects(spec).await.unwrap();
+    let waiting = objects.with_options(quarry_client::ObjectOptions::new().wait_for_origin(TIMEOUT));
+    let stat = waiting.put("k", "object").await.unwrap();
+    (objects, stat)
+}
+
+async fn assert_object_is_unchanged(
+    fixture: &Fixture,
+    objects: &quarry_client::Objects,
+    stat: quarry_client::ObjectStat,
+) {
+    assert_eq!(objects.list("", None, 9).await.unwrap().entries, [stat]);
+    assert_eq!(objects.get("k").await.unwrap().unwrap(), "object");
+    assert_eq!(std::fs::read(fixture.cluster.origin_folder().join("o/k")).unwrap(), b"object");
+}
+
+#[tokio::test]
+async fn mutated_object_requests_publish_and_remove_nothing() {
+    let fixture = Fixture::start().await;
+    let (seed, shard, directory) = (&mut Seed::draw(), &fixture.leader(SHARD).await, &fixture.leader(DIRECTORY).await);
+    let (objects, stat) = uploaded_object(&fixture).await;
+    let known = calls::describe(shard).await.unwrap();
+    let request = |group| {
+        let applied_ms = known.groups.iter().find(|it| it.group == group).unwrap().applied_ms;
+        Some(v1::RequestId { applied_ms, random: random() })
+    };
+    // A feed number from the future makes a call wait, so only one request has one.
+    let (namespace, seen) = (objects.info().id.0, None);
+    let keys = |key: &'static str| v1::ObjectKeys { shard: SHARD, namespace, keys: vec![key.into()], seen };
+
+    let describe = v1::DescribeObjectsRequest { seen: known.changes.and_then(|changes| changes.at) };
+    send_with_mutants(shard, "/quarry.v1.Objects/DescribeObjects", &describe, seed).await;
+    send_with_mutants(shard, "/quarry.v1.Objects/StatObjects", &keys("k"), seed).await;
+    send_with_mutants(shard, "/quarry.v1.Objects/PersistObjects", &keys("k"), seed).await;
+    let list = v1::ListRequest { shard: SHARD, namespace, prefix: "k".into(), after: "a".into(), limit: 9, seen };
+    send_with_mutants(shard, "/quarry.v1.Objects/ListObjects", &list, seed).await;
+    let delete = v1::DeleteObjectsRequest { keys: Some(keys("absent")), request: request(SHARD) };
+    send_with_mutants(shard, "/quarry.v1.Objects/DeleteObjects", &delete, seed).await;
+
+    let version = Some(v1::Version { writer: fixture.writer(), ..stat.version.unwrap().into() });
+    let session = v1::ObjectSession { shard: SHARD, namespace, key: "open".into(), version };
+    let open = v1::OpenObjectRequest {
+        session: Some(session.clone()),
+        request: request(SHARD),
+        upload: v1::UploadMode::Manual.into(),
+        hold_ms: 1_000,
+        copies: 1,
+        content_type: "a/b".to_owned(),
+        seen,
+    };
+    let opened: v1::OpenObjectReply = expect_reply(shard, "/quarry.v1.Objects/OpenObject", &open).await;
+    assert!(matches!(opened.outcome, Some(v1::open_object_reply::Outcome::TtlMs(_))), "{opened:?}");
+    send_mutants(shard, "/quarry.v1.Objects/OpenObject", &open, seed).await;
+    send_with_mutants(shard, "/quarry.v1.Objects/RenewObject", &session, seed).await;
+    // The session has no pages, so only a length of 0 could publish it.
+    let publish = v1::PublishObjectRequest { session: Some(session.clone()), length: 7, checksum: 7 };
+    let has_length = |bytes: &Bytes| v1::PublishObjectRequest::decode(bytes.clone()).map_or(true, |it| it.length > 0);
+    send_mutants_matching(shard, "/quarry.v1.Objects/PublishObject", &publish, seed, has_length).await;
+    send_with_mutants(shard, "/quarry.v1.Objects/AbortObject", &session, seed).await;
+    let grant = v1::GrantRequest {
+        shard: SHARD,
+        request: request(SHARD),
+        writer: fixture.writer(),
+        namespace,
+        slot_size: 1024,
+        slots: 2,
+        ttl_ms: 1_000,
+        avoid: vec![77],
+        seen,
+    };
+    let grant = v1::GrantWithRequest { grant: Some(grant), copies: 1, hold_ms: 0, bulk: true };
+    send_mutants(shard, "/quarry.v1.Objects/GrantPages", &grant, seed).await;
+
+    let namespace = v1::CreateNamespaceRequest {
+        request: request(DIRECTORY),
+        name: "m".to_owned(),
+        class: v1::Class::Durable.into(),
+        copies: 1,
+        least: 1,
+        quota_bytes: 1 << 30,
+    };
+    let create = v1::CreateObjectNamespaceRequest { namespace: Some(namespace), policy: Some(objects.policy().into()) };
+    send_mutants(directory, "/quarry.v1.Objects/CreateObjectNamespace", &create, seed).await;
+    assert_object_is_unchanged(&fixture, &objects, stat).await;
+    fixture.check().await;
+}
+
+#[tokio::test]
+async fn mutated_origin_requests_neither_replace_nor_delete_an_object() {
+    let fixture = Fixture::start().await;
+    let (seed, node) = (&mut Seed::draw(), fixture.node());
+    let (objects, stat) = uploaded_object(&fixture).await;
+    let (namespace, key, etag) = (objects.info().id.0, Bytes::from_static(b"k"), stat.etag.clone().unwrap());
+
+    let mark = Some(v1::MissMark { shard: SHARD, deletes: Some(v1::Ordinal { generation: 1, number: 1 }) });
+    let request = v1::StatOriginRequest { namespace, key: key.clone(), mark };
+    send_with_mutants(node, "/quarry.v1.Origins/StatOrigin", &request, seed).await;
+    let read = v1::ReadOriginRequest { namespace, key: key.clone(), etag, length: stat.length, page: 0 };
+    send_mutants(node, "/quarry.v1.Origins/ReadOrigin", &read, seed).await;
+    let part: v1::OriginPagePart = expect_reply(node, "/quarry.v1.Origins/ReadOrigin", &read).await;
+    assert_eq!(part.chunk, "object", "a mutant has left other bytes in the cache");
+    let list =
+        v1::ListOriginRequest { namespace, prefix: key.clone(), after: "a".into(), limit: 9, resume: "a".into() };
+    send_with_mutants(node, "/quarry.v1.Origins/ListOrigin", &list, seed).await;
+    let check = v1::CheckOriginRequest { origin: "folder://o".to_owned(), read_only: true };
+    send_with_mutants(node, "/quarry.v1.Origins/CheckOrigin", &check, seed).await;
+    let look = v1::LookRequest { namespace, key: key.clone(), writable: true };
+    send_with_mutants(node, "/quarry.v1.Origins/Look", &look, seed).await;
+
+    // An upload of another version under the same key. Its page does not exist.
+    let version = Some(v1::Version { writer: fixture.writer(), ..stat.version.unwrap().into() });
+    let mut target = v1::UploadTarget { namespace, key: key.clone(), version, length: 7, ..Default::default() };
+    let begin = v1::BeginUploadRequest { target: Some(target.clone()) };
+    send_mutants(node, "/quarry.v1.Origins/BeginUpload", &begin, seed).await;
+    let begun: v1::BeginUploadReply = expect_reply(node, "/quarry.v1.Origins/BeginUpload", &begin).await;
+    assert_eq!(begun.failure, None);
+    target.upload_id = begun.upload_id;
+    let page = stat.key.page(target.version.clone().unwrap().try_into().unwrap(), 0).to_key();
+    let (page, version) = (Bytes::copy_from_slice(page.as_bytes()), target.version.clone());
+    let grant = Some(fixture.granted().await.grant.id.into());
+    let name = Some(v1::PageName { namespace, key: page, version, number: 0, grant, slot: 0 });
+    let page = Some(v1::Page { name, payload_bytes: 7, ..Default::default() });
+    let pages = vec![v1::stage_part_request::Source { holders: vec![v1::HeldPage { node: NODE.0, page }] }];
+    let (target, not_after_ms) = (Some(target), u64::MAX / 2);
+    let stage = v1::StagePartRequest { target: target.clone(), number: 0, pages };
+    send_with_mutants(node, "/quarry.v1.Origins/StagePart", &stage, seed).await;
+    let commit = v1::CommitUploadRequest { target: target.clone(), receipts: vec!["0".to_owned()], not_after_ms };
+    send_with_mutants(node, "/quarry.v1.Origins/CommitUpload", &commit, seed).await;
+    send_with_mutants(node, "/quarry.v1.Origins/AbortUpload", &v1::AbortUploadRequest { target }, seed).await;
+    let delete =
+        v1::DeleteOriginRequest { namespace, key, etag: "other".to_owned(), not_after_ms, ..Default::default() };
+    send_with_mutants(node, "/quarry.v1.Origins/DeleteOrigin", &delete, seed).await;
+
+    assert_object_is_unchanged(&fixture, &objects, stat).await;
     fixture.check().await;
 }
 

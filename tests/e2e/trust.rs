@@ -247,6 +247,70 @@ async fn each_role_may_make_only_its_own_calls() {
     }
 }
 
+#[tokio::test]
+async fn readers_only_read_objects_and_only_meta_nodes_change_an_origin() {
+    let cluster = shared().await;
+    let authority = Authority::of(&cluster);
+    let [meta, data] = server_addresses(&cluster);
+    let [reader, writer, admin] =
+        [Role::Reader, Role::Writer, Role::Admin].map(|it| authority.client(&[it], "objects"));
+    let node = authority.node(Role::DataNode, 101);
+    let refused = [
+        (&meta, "/quarry.v1.Objects/CreateObjectNamespace", &writer, "admin"),
+        (&meta, "/quarry.v1.Objects/OpenObject", &reader, "writer"),
+        (&meta, "/quarry.v1.Objects/GrantPages", &reader, "writer"),
+        (&meta, "/quarry.v1.Objects/RenewObject", &reader, "writer"),
+        (&meta, "/quarry.v1.Objects/AbortObject", &reader, "writer"),
+        (&meta, "/quarry.v1.Objects/PublishObject", &reader, "writer"),
+        (&meta, "/quarry.v1.Objects/PersistObjects", &reader, "writer"),
+        (&meta, "/quarry.v1.Objects/DeleteObjects", &admin, "writer"),
+        (&meta, "/quarry.v1.Objects/StatObjects", &admin, "reader"),
+        (&meta, "/quarry.v1.Objects/ListObjects", &node, "reader"),
+        (&meta, "/quarry.v1.Objects/ObjectsStatus", &writer, "admin"),
+        (&data, "/quarry.v1.Origins/StatOrigin", &admin, "reader"),
+        (&data, "/quarry.v1.Origins/ReadOrigin", &admin, "reader"),
+        (&data, "/quarry.v1.Origins/ListOrigin", &node, "reader"),
+        (&data, "/quarry.v1.Origins/CheckOrigin", &writer, "admin"),
+        (&data, "/quarry.v1.Origins/Look", &reader, "meta"),
+        (&data, "/quarry.v1.Origins/BeginUpload", &writer, "meta"),
+        (&data, "/quarry.v1.Origins/StagePart", &node, "meta"),
+        (&data, "/quarry.v1.Origins/CommitUpload", &writer, "meta"),
+        (&data, "/quarry.v1.Origins/AbortUpload", &writer, "meta"),
+        (&data, "/quarry.v1.Origins/DeleteOrigin", &admin, "meta"),
+    ];
+    for (address, method, identity, needed) in refused {
+        let channel = calls::channel_as(&authority.trust(identity), address).await.unwrap();
+        let it = forbidden(bare::call(channel, method, bytes::Bytes::new()).await.map_err(Into::into));
+        assert!(it.expected.iter().any(|role| role == needed), "{method}: {it:?}");
+    }
+
+    // Each role suffices for its part: the admin creates, the writer puts, and the reader also reads through.
+    let name = quarry_tests::cluster::fresh_name("objects");
+    let folder = cluster.origin_folder().join(&name);
+    std::fs::create_dir_all(&folder).unwrap();
+    std::fs::write(folder.join("theirs"), "found").unwrap();
+    let file = Cluster::from_file(cluster.cluster_file()).unwrap();
+    let client = async |identity| connect(file.clone().with_credentials(authority.file(identity, DAY))).await.unwrap();
+    let spec = quarry_client::ObjectsSpec::new(&name).origin(format!("folder://{name}").parse().unwrap());
+    client(&admin).await.create_objects(spec).await.unwrap();
+    let written = client(&writer).await.objects(&name).await.unwrap();
+    written.put("ours", "stored").await.unwrap();
+    let read = client(&reader).await.objects(&name).await.unwrap();
+    assert_eq!(read.get("ours").await.unwrap().unwrap(), "stored");
+    assert_eq!(read.get("theirs").await.unwrap().unwrap(), "found");
+    assert!(!read.delete("ours").await.unwrap_err().is_retryable());
+
+    // A writer cannot touch the session of another.
+    let open = written.create("open").await.unwrap();
+    let (namespace, version) = (written.info().id.0, Some(open.version().into()));
+    let session = v1::ObjectSession { shard: quarry_tests::cluster::SHARD, namespace, key: "open".into(), version };
+    let leader = cluster.address(cluster.leader(session.shard, TIMEOUT).await.unwrap());
+    let other =
+        calls::connect_as(&authority.trust(&authority.client(&[Role::Writer], "other")), &leader).await.unwrap();
+    forbidden(calls::reply(v1::objects_client::ObjectsClient::new(other).abort_object(session)).await);
+    open.finish().await.unwrap();
+}
+
 /// Connects a [`RawWriter`] with new writer credentials for `name`.
 async fn raw_writer(cluster: &TestCluster, authority: &Authority, name: &str) -> (RawWriter, Trust) {
     let identity = authority.client(&[Role::Writer], name);

@@ -74,14 +74,16 @@ impl TestCluster {
         Self::start_with(|spec| small(spec, data_nodes, region_bytes)).await
     }
 
-    /// Like [`TestCluster::start_with`], with `journal.*` settings for the data nodes and others for the meta nodes.
+    /// Like [`TestCluster::start_with`], with settings: `journal.*` and `origin.*` for the data nodes, and all others
+    /// for the meta nodes.
     ///
     /// # Panics
     /// If a setting is invalid, or the cluster is not ready in time.
     pub async fn start_configured(settings: &[(&str, &str)], change: impl FnOnce(&mut LocalSpec)) -> Self {
         let configure = |local: &LocalCluster| {
             for (key, value) in settings {
-                for member in if key.starts_with("journal.") { local.data_nodes() } else { local.metas() } {
+                let is_for_data_nodes = key.starts_with("journal.") || key.starts_with("origin.");
+                for member in if is_for_data_nodes { local.data_nodes() } else { local.metas() } {
                     local.configure(member, key, value).unwrap_or_else(|error| panic!("{error}"));
                 }
             }

@@ -1,4 +1,4 @@
-//! Iteration counts of the `abuse` and `durable` suites: low by default, configurable for longer runs.
+//! Iteration counts of the `abuse`, `durable` and `objects` suites: low by default, configurable for longer runs.
 
 /// Returns `usual` multiplied by `QUARRY_ABUSE_TIMES`, which defaults to 1.
 ///

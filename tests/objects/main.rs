@@ -1,0 +1,16 @@
+//! Objects on real processes, with a folder, Azurite and moto as origins (*Create-once*, *Whole or absent*, *Deleted
+//! stays deleted*, *Pinned until uploaded*, *One version per read*).
+#![expect(clippy::unwrap_used, reason = "test helpers report failures by panicking")]
+
+mod crashes;
+mod deletes;
+mod life;
+mod outages;
+mod proxy;
+mod reads;
+mod rig;
+mod site;
+mod space;
+mod store;
+mod uploads;
+mod writes;

@@ -1,0 +1,153 @@
+//! Origins that are down or refuse the data nodes, and holds that end meanwhile (*Pinned until uploaded*).
+
+use crate::{
+    proxy::Step,
+    rig::{Rig, Setup},
+    site::{PATIENCE, SMALL, assert_fails, content},
+    store::{Backend, Cloud},
+};
+use futures::future::join_all;
+use quarry_client::{
+    Deletion, ObjectError, ObjectOptions, ObjectPolicy, ObjectStat, ObjectsSpec, OriginFailureKind, OriginUrl,
+    UploadMode, UploadState,
+};
+use quarry_origin_emulators::{AWS_SECRET, AZURE_KEY};
+use quarry_proto::v1;
+use quarry_tests::{
+    calls,
+    cluster::{DIRECTORY, fresh_name},
+    eventually,
+    rounds::rounds,
+    seed::random,
+    soon,
+};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// With `QUARRY_ABUSE_TIMES=60` the outage lasts three minutes.
+#[tokio::test]
+async fn uploads_outlast_an_outage_and_resume_by_themselves() {
+    let rig = Rig::shared().await;
+    let check = async |backend| {
+        let site = rig.site(backend).await;
+        let waiting = site.objects.with_options(ObjectOptions::new().wait_for_origin(Duration::from_millis(500)));
+        let mut writer = waiting.create("key").await.unwrap();
+        writer.write(&content("key", SMALL)).await.unwrap();
+        site.store.set_down(true);
+        assert_fails!(writer.finish().await, ObjectError::Stored { .. });
+
+        let (outage, started) = (Duration::from_secs(rounds(3) as u64), Instant::now());
+        eventually(outage + PATIENCE, "the upload has been retried for the length of the outage", async || {
+            let stat = site.stat("key").await;
+            assert!(matches!(stat.state, Some(UploadState::Pending | UploadState::Uploading)), "{stat:?}");
+            (started.elapsed() > outage && stat.detail.contains("503")).then_some(())
+        })
+        .await;
+        site.assert_reads("key", SMALL).await;
+        let requests: usize = [Step::Look, Step::Begin, Step::Stage].map(|it| site.store.count(it, "key")).iter().sum();
+        assert!(requests as u64 <= 40 + 2 * started.elapsed().as_secs(), "{requests} requests show no backoff");
+
+        site.store.set_down(false);
+        assert_eq!(site.assert_uploads("key", SMALL).await.detail, "");
+    };
+    join_all(Backend::CLOUDS.map(check)).await;
+}
+
+#[tokio::test]
+async fn wrong_credentials_are_refused_before_any_byte_moves_and_appear_in_no_message() {
+    let clouds = join_all(Backend::CLOUDS.map(Cloud::refusing)).await;
+    let rig = Setup { clouds, ..Setup::default() }.start().await;
+    let (client, mut messages) = (rig.client().await, String::new());
+    for cloud in &rig.clouds {
+        let (name, origin) = (fresh_name("denied"), cloud.url("denied"));
+        let created = client.create_objects(ObjectsSpec::new(&name).origin(origin.clone())).await;
+        create_without_check(&rig, &name, origin).await;
+        let objects = soon("the client knows the namespace", async || client.objects(&name).await.ok()).await;
+        for result in [created.map(drop), objects.create("key").await.map(drop), objects.get("key").await.map(drop)] {
+            messages += &format!("{result:?}");
+            assert_fails!(result, ObjectError::Origin(it) if it.kind == OriginFailureKind::Denied);
+        }
+    }
+    messages += &rig.logs();
+    for secret in [&AZURE_KEY[4..], AWS_SECRET, "sig=", "Signature="] {
+        assert!(!messages.contains(secret), "{secret} is in a log or an error");
+    }
+}
+
+/// Creates a namespace as if its credentials had been valid then.
+async fn create_without_check(rig: &Rig, name: &str, origin: OriginUrl) {
+    let meta = rig.cluster.address(rig.leader().await);
+    let groups = calls::describe(&meta).await.unwrap().groups;
+    let applied_ms = groups.iter().find(|it| it.group == DIRECTORY).unwrap().applied_ms;
+    let namespace = v1::CreateNamespaceRequest {
+        request: Some(v1::RequestId { applied_ms, random: random() }),
+        name: name.to_owned(),
+        class: v1::Class::Durable.into(),
+        copies: 2,
+        least: 2,
+        quota_bytes: 1 << 30,
+    };
+    let policy = Some((&ObjectPolicy::new(Some(origin))).into());
+    let mut objects = v1::objects_client::ObjectsClient::new(calls::connect(&meta).await.unwrap());
+    let request = v1::CreateObjectNamespaceRequest { namespace: Some(namespace), policy };
+    objects.create_object_namespace(request).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_hold_that_ends_in_an_outage_leaves_an_expired_object_and_an_alarm() {
+    let rig = Setup::with_clouds().await.start().await;
+    let check = async |backend| {
+        let site = rig.site_with(backend, |spec| spec.hold(Duration::from_secs(1))).await;
+        let mut writer = site.objects.create("key").await.unwrap();
+        writer.write(b"never arrives").await.unwrap();
+        site.store.set_down(true);
+        writer.finish().await.unwrap();
+        assert!(!site.wait_for("key", UploadState::Expired).await.cached);
+
+        site.store.set_down(false);
+        assert_fails!(site.objects.get("key").await, ObjectError::Expired { .. });
+        assert_fails!(site.persist("key").await, ObjectError::NotUploaded { .. });
+        assert_fails!(site.objects.create("key").await, ObjectError::Exists { .. });
+        site
+    };
+    let sites = join_all(Backend::CLOUDS.map(check)).await;
+    rig.wait_for_pages(0).await;
+    soon("an alarm is logged", async || rig.logs().contains("objects expired").then_some(())).await;
+    for site in sites {
+        assert_eq!(site.objects.delete("key").await.unwrap(), Deletion::Done);
+        site.put_with("key", SMALL, ObjectOptions::new().hold(PATIENCE)).await;
+        site.assert_uploads("key", SMALL).await;
+    }
+}
+
+#[tokio::test]
+async fn a_hold_that_ends_during_an_upload_waits_for_it() {
+    let rig = Rig::shared().await;
+    let check = async |backend| {
+        let site = rig.site(backend).await;
+        // On a busy machine a hold may end before its upload begins. Each attempt doubles the hold.
+        for seconds in [1, 2, 4, 8, 16, 32] {
+            let (key, hold) = (&format!("held-{seconds}"), Duration::from_secs(seconds));
+            let trap = site.store.trap(Step::Stage, key);
+            site.put_with(key, SMALL, ObjectOptions::new().hold(hold)).await;
+            let stage = tokio::select! {
+                stage = trap.sprung() => stage,
+                _ = site.wait_for(key, UploadState::Expired) => continue,
+            };
+            // A hold of the same length that starts later shows that the shard has dealt with the first.
+            site.put_with("clock", 1, ObjectOptions::new().hold(hold).upload(UploadMode::Manual)).await;
+            site.wait_for("clock", UploadState::Expired).await;
+            let stat = site.stat(key).await;
+            // If the held request has timed out, another holder has finished the upload.
+            assert!(stat.state == Some(UploadState::Uploading) && stat.cached || stat.etag.is_some(), "{stat:?}");
+            site.assert_reads(key, SMALL).await;
+
+            stage.release().await;
+            site.assert_uploads(key, SMALL).await;
+            site.wait_until(key, "loses its pages", |stat: &ObjectStat| !stat.cached).await;
+            return site.assert_reads(key, SMALL).await;
+        }
+        panic!("no upload began within its hold");
+    };
+    join_all(Backend::CLOUDS.map(check)).await;
+}
