@@ -180,3 +180,11 @@ fn bench_durable_compares_with_the_disk_and_states_its_aims() {
     let redis = row("redis/1MiB/copies1/best");
     assert_eq!(redis["ratio"].is_null(), redis["reference"] == "redis-server is not installed", "{redis}");
 }
+
+#[test]
+fn bench_object_compares_with_its_references() {
+    let dir = tempfile::tempdir().unwrap();
+    let rows = rows(dir.path(), &["object"]);
+    let compared = rows.iter().filter(|row| row["ratio"].is_number()).count();
+    assert_eq!((rows.len(), compared), (19, 16), "{:?}", names(&rows));
+}
