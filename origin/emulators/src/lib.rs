@@ -221,6 +221,16 @@ impl Emulator {
     }
 }
 
+impl Drop for Emulator {
+    fn drop(&mut self) {
+        if thread::panicking() {
+            let log = fs::read_to_string(self.folder.path().join("log")).unwrap_or_default();
+            let lines: Vec<&str> = log.lines().collect();
+            eprintln!("the end of {:?}'s log:\n{}", self.kind, lines[lines.len().saturating_sub(30)..].join("\n"));
+        }
+    }
+}
+
 fn path(container: &str, name: &str) -> String {
     format!("{container}/{}", encode(name))
 }

@@ -3,7 +3,7 @@
 use std::{
     env,
     fs::{self, File},
-    net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream},
+    net::{Ipv4Addr, SocketAddr, TcpListener},
     path::Path,
     process::{self, Command, Stdio},
     sync::mpsc::{self, RecvTimeoutError},
@@ -41,7 +41,9 @@ impl Server {
         });
         let server = Self { stop, keeper: Some(keeper) };
         for _ in 0..POLLS_MAX {
-            if TcpStream::connect(address).is_ok() {
+            // A connection proves nothing: another thread's new child may still hold the probe of `Port::reserve`.
+            let text = fs::read_to_string(log).unwrap_or_default();
+            if text.contains("successfully listens on") || text.contains("Running on") {
                 return server;
             }
             if ended.recv_timeout(POLL) != Err(RecvTimeoutError::Timeout) {
