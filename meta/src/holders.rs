@@ -33,6 +33,17 @@ pub(crate) enum CallError {
     TimedOut,
 }
 
+impl CallError {
+    /// The cause without the transport's internals, for a text that users see.
+    pub(crate) fn summary(&self) -> String {
+        match self {
+            Self::Failed(status) if status.message().is_empty() => status.code().description().to_owned(),
+            Self::Failed(status) => status.message().to_owned(),
+            Self::NoAddress | Self::Refused(_) | Self::TimedOut => self.to_string(),
+        }
+    }
+}
+
 /// The connections to data nodes.
 pub(crate) struct Holders {
     config: Arc<MetaConfig>,

@@ -84,8 +84,11 @@ impl Candidates {
         for (node, report) in &mut self.reports {
             let JournalReport::Status(status) = report else { continue };
             let (share, used) = (status.capacity_bytes / 100 * u64::from(percent), unuploaded[node]);
-            status.free_bytes = status.free_bytes.min(share.saturating_sub(used));
-            if share.saturating_sub(used) < self.cost && reasons.len() < DESCRIBED_MAX {
+            let room = share.saturating_sub(used);
+            // Open grants may hold values or stay unused, so they shrink a slab but do not refuse it.
+            let unreserved = room.saturating_sub(status.reserved_bytes).max(room.min(self.cost));
+            status.free_bytes = status.free_bytes.min(unreserved);
+            if room < self.cost && reasons.len() < DESCRIBED_MAX {
                 reasons.push(format!("{node} holds {used} of {share} bytes"));
             }
         }

@@ -36,7 +36,7 @@ impl Failure {
     }
 
     pub(super) fn unreachable(node: NodeId, error: &CallError) -> Self {
-        Self::new(Cause::Unreachable, format!("the call to {node} failed: {error}"))
+        Self::new(Cause::Unreachable, format!("the call to {node} failed: {}", error.summary()))
     }
 
     /// Fails if a reply has a failure.

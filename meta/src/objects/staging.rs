@@ -157,9 +157,8 @@ impl Staging<'_> {
     /// Repeats the call for as long as the node asks for that.
     async fn send(&self, node: NodeId, message: v1::StagePartRequest) -> Result<String, Failure> {
         let number = message.number;
-        let waiting = |why: &dyn std::fmt::Display| {
-            Failure::new(Cause::PageWaiting, format!("{node} did not upload part {number}: {why}"))
-        };
+        let waiting =
+            |why: &str| Failure::new(Cause::PageWaiting, format!("{node} did not upload part {number}: {why}"));
         loop {
             let deadline = Instant::now() + CALL_TIMEOUT;
             let call = self.origins.call(node, message.clone(), deadline, |mut client, request| async move {
@@ -170,9 +169,9 @@ impl Staging<'_> {
                 Ok(Some(Outcome::Failure(failure))) => return Err(failure.into()),
                 Ok(Some(Outcome::RetryAfterMs(millis))) => Duration::from_millis(millis),
                 Err(CallError::Refused(Refusal::TooManyRequests(_))) => RETRY_MIN,
-                Ok(Some(Outcome::Unavailable(_))) => return Err(waiting(&"no holder supplied one of its pages")),
-                Ok(None) => return Err(waiting(&"the reply has no outcome")),
-                Err(error) => return Err(waiting(&error)),
+                Ok(Some(Outcome::Unavailable(_))) => return Err(waiting("no holder supplied one of its pages")),
+                Ok(None) => return Err(waiting("the reply has no outcome")),
+                Err(error) => return Err(waiting(&error.summary())),
             };
             sleep(retry_after.clamp(RETRY_AFTER_MIN, RETRY_AFTER_MAX)).await;
         }
