@@ -1,14 +1,15 @@
-//! The step to state version 7.
+//! The steps to state versions 7 and 8.
 //!
-//! The ignored tests run a release of version 6 beside this build. `QUARRY_OLD_BINARIES` names the folder of its
-//! `quarry` and `raft-admin`; `cargo xtask upgrade` builds them and runs these tests.
+//! The ignored tests run a release of version 6 or 7 beside this build. `QUARRY_OLD_BINARIES` and
+//! `QUARRY_DURABLE_BINARIES` name the folders of their `quarry` and `raft-admin`; `cargo xtask upgrade` builds them and
+//! runs these tests.
 
 use crate::{
     restores::{path, restore, wait_for_orphans},
     support::{FIRST, SECOND, Setup, THIRD, assert_values, crash, durable, journal, put_all, wait_for_pages},
 };
 use quarry::local::built_binary;
-use quarry_client::{NamespaceSpec, Options};
+use quarry_client::{NamespaceSpec, ObjectsSpec, Options};
 use quarry_tests::{
     LocalSpec, Member, Signal, TestCluster,
     cluster::{DIRECTORY, SHARD},
@@ -29,16 +30,19 @@ const BYTES: usize = 3_000;
 
 #[derive(Clone, Copy)]
 enum Build {
+    /// State version 6.
     Old,
+    /// State version 7.
+    Durable,
     New,
 }
 
 impl Build {
     fn binary(self, name: &str) -> PathBuf {
+        let in_folder = |variable| Path::new(&std::env::var_os(variable).expect("run cargo xtask upgrade")).join(name);
         match self {
-            Self::Old => {
-                Path::new(&std::env::var_os("QUARRY_OLD_BINARIES").expect("run cargo xtask upgrade")).join(name)
-            }
+            Self::Old => in_folder("QUARRY_OLD_BINARIES"),
+            Self::Durable => in_folder("QUARRY_DURABLE_BINARIES"),
             Self::New => built_binary().unwrap().with_file_name(name),
         }
     }
@@ -53,8 +57,8 @@ impl Build {
 struct Installation(TempDir);
 
 impl Installation {
-    /// Starts a cluster of the old build with three data nodes.
-    async fn start_old(metas: u32) -> (Self, TestCluster) {
+    /// Starts a cluster of `build` with three data nodes.
+    async fn start(build: Build, metas: u32) -> (Self, TestCluster) {
         let installation = Self(tempfile::tempdir().unwrap());
         // The cluster checks the binary's build ID when it writes its configuration.
         installation.install(Build::New);
@@ -66,7 +70,7 @@ impl Installation {
             spec.raft.snapshot_after_entries = 50;
             spec.raft.entries_kept = 5;
         };
-        let cluster = TestCluster::start_prepared(change, |_| installation.install(Build::Old)).await;
+        let cluster = TestCluster::start_prepared(change, |_| installation.install(build)).await;
         (installation, cluster)
     }
 
@@ -137,7 +141,7 @@ async fn only_the_first_durable_namespace_needs_every_meta_node() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the old release: cargo xtask upgrade"]
 async fn one_rolling_update_enables_durable_values() {
-    let (installation, mut cluster) = Installation::start_old(3).await;
+    let (installation, mut cluster) = Installation::start(Build::Old, 3).await;
     let (_client, cache) = cluster.namespace().await;
     let (written, updated) = (Cell::new(0), Cell::new(false));
     let traffic = async {
@@ -201,7 +205,7 @@ async fn one_rolling_update_enables_durable_values() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the old release: cargo xtask upgrade"]
 async fn an_old_learner_blocks_the_upgrade_and_no_old_build_returns_after_it() {
-    let (installation, mut cluster) = Installation::start_old(1).await;
+    let (installation, mut cluster) = Installation::start(Build::Old, 1).await;
     let voter = Member::Meta(1);
     installation.restart(&mut cluster, voter, Build::New).await;
     let (learner, added) = installation.add_old_meta(&mut cluster).await;
@@ -229,7 +233,7 @@ async fn wait_for_log(cluster: &TestCluster, member: Member, text: &str) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the old release: cargo xtask upgrade"]
 async fn a_backup_of_the_old_build_restores_after_the_upgrade() {
-    let (installation, mut cluster) = Installation::start_old(1).await;
+    let (installation, mut cluster) = Installation::start(Build::Old, 1).await;
     let (_client, cache) = cluster.namespace().await;
     let backup = path(&cluster, "backup");
     Build::Old.run(&cluster, "raft-admin", &["snapshot", "save", &backup]).await.expect_success();
@@ -249,4 +253,45 @@ async fn a_backup_of_the_old_build_restores_after_the_upgrade() {
         put_all(&namespace, 0..4, BYTES).await;
         assert_values(&namespace, 0..4, BYTES).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the old release: cargo xtask upgrade"]
+async fn a_cluster_with_durable_values_can_be_rolled_back_until_it_has_objects() {
+    let (installation, mut cluster) = Installation::start(Build::Durable, 3).await;
+    let (client, values) = durable(&cluster, 2).await;
+    let first = Member::Meta(1);
+    for (round, build) in (0..).zip([Build::New, Build::Durable, Build::New]) {
+        installation.restart(&mut cluster, first, build).await;
+        transfer_all(&cluster, first).await;
+        // Enough entries for a snapshot, which the next build reads.
+        for number in round * 60..(round + 1) * 60 {
+            put_all(&values, number..number + 1, BYTES).await;
+        }
+        if matches!(build, Build::New) {
+            durable(&cluster, 2).await;
+            let refusal = client.create_objects(ObjectsSpec::new("saved")).await.unwrap_err().to_string();
+            // The client may reach an old node first, which lacks the service.
+            assert!(refusal.contains("update node-2") || refusal.contains("too old for objects"), "{refusal}");
+        }
+    }
+    for member in [Member::Meta(2), Member::Meta(3), FIRST, SECOND, THIRD] {
+        installation.restart(&mut cluster, member, Build::New).await;
+    }
+    cluster.wait_recovered(TIMEOUT).await.unwrap();
+    let objects = client.create_objects(ObjectsSpec::new("saved")).await.unwrap();
+    objects.put("greeting", "hello").await.unwrap();
+    assert_eq!(objects.get("greeting").await.unwrap().unwrap(), "hello");
+    assert_values(&values, 0..180, BYTES).await;
+    cluster.assert_converged().await;
+
+    soon("the folder is upgraded", async || {
+        let log = fs::read_to_string(cluster.log_file(first)).unwrap();
+        log.lines().any(|line| line.contains("older builds are refused") && line.contains("version=8")).then_some(())
+    })
+    .await;
+    cluster.kill(first, Signal::TERM).await.unwrap();
+    installation.install(Build::Durable);
+    cluster.restart(first).unwrap();
+    wait_for_log(&cluster, first, "found storage version 3").await;
 }

@@ -1,4 +1,4 @@
-//! `cargo xtask upgrade`: builds an earlier release from git and runs the upgrade tests against its binaries.
+//! `cargo xtask upgrade`: builds earlier releases from git and runs the upgrade tests against their binaries.
 
 use crate::execute::{ExecuteError, execute};
 use std::{
@@ -9,6 +9,8 @@ use std::{
 
 /// A release that reads only state version 6.
 const RELEASE: &str = "f06f9ad";
+/// A release that reads versions 6 and 7.
+const DURABLE_RELEASE: &str = "c8f53eb";
 const BUILD: [&str; 6] = ["build", "--locked", "--package", "quarry", "--package", "raft-admin"];
 
 /// Why the task failed.
@@ -21,20 +23,23 @@ pub(crate) enum UpgradeError {
 }
 
 pub(crate) fn run(root: &Path) -> Result<String, UpgradeError> {
-    let old = build_release(root)?;
+    let binaries = [
+        ("QUARRY_OLD_BINARIES", build_release(root, RELEASE)?),
+        ("QUARRY_DURABLE_BINARIES", build_release(root, DURABLE_RELEASE)?),
+    ];
     execute("the build of this tree", cargo(root).args(BUILD))?;
     let tests = ["test", "--locked", "--package", "quarry-tests", "--test", "durable", "--", "--ignored", "upgrade::"];
-    execute("the upgrade tests", cargo(root).args(tests).env("QUARRY_OLD_BINARIES", old))?;
-    Ok(format!("a cluster of release {RELEASE} upgrades to this build"))
+    execute("the upgrade tests", cargo(root).args(tests).envs(binaries))?;
+    Ok(format!("clusters of the releases {RELEASE} and {DURABLE_RELEASE} upgrade to this build"))
 }
 
 /// Returns the folder of the release's binaries. The archive has fixed timestamps, so a second run reuses the build.
-fn build_release(root: &Path) -> Result<PathBuf, UpgradeError> {
+fn build_release(root: &Path, release: &str) -> Result<PathBuf, UpgradeError> {
     let own_target = std::env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into());
-    let folder = root.join(own_target).join("upgrade").join(RELEASE);
+    let folder = root.join(own_target).join("upgrade").join(release);
     let (archive, sources, target) = (folder.join("sources.tar"), folder.join("sources"), folder.join("target"));
     fs::create_dir_all(&sources).map_err(|source| UpgradeError::Folder { path: sources.clone(), source })?;
-    execute("git archive", Command::new("git").current_dir(root).args(["archive", RELEASE, "--output"]).arg(&archive))?;
+    execute("git archive", Command::new("git").current_dir(root).args(["archive", release, "--output"]).arg(&archive))?;
     execute("tar", Command::new("tar").current_dir(&sources).arg("xf").arg(&archive))?;
     execute("the build of the release", cargo(&sources).args(BUILD).arg("--target-dir").arg(&target))?;
     Ok(target.join("debug"))
