@@ -258,7 +258,7 @@ mod tests {
                 ("origin.folder", &["", "s3://bucket"][..]),
                 ("origin.cache", &["64", "1GB"]),
                 ("objects.unuploaded_share", &["0", "101", "0.8", "80%"]),
-                ("objects.request_ttl", &["60", "1s", "2h"]),
+                ("objects.request_ttl", &["60", "4s", "2h"]),
                 ("objects.clock_margin", &["25h"]),
             ] {
                 for value in values {

@@ -15,7 +15,7 @@ use std::{
 };
 
 const CACHE_BYTES: RangeInclusive<u64> = (4 << 20)..=(1 << 50);
-const REQUEST_TTL: RangeInclusive<Duration> = Duration::from_secs(2)..=Duration::from_secs(3600);
+const REQUEST_TTL: RangeInclusive<Duration> = Duration::from_secs(5)..=Duration::from_secs(3600);
 const CLOCK_MARGIN_MAX: Duration = Duration::from_secs(24 * 3600);
 
 // A smaller cache would hold no full page.
@@ -86,7 +86,7 @@ impl Section for ObjectsSection {
             return Some(("objects.unuploaded_share", "a percentage from 1 to 100".to_owned(), share.to_string()));
         }
         if let Some(ttl) = self.request_ttl.filter(|ttl| !REQUEST_TTL.contains(ttl)) {
-            return Some(("objects.request_ttl", "2s to 1h".to_owned(), text(ttl)));
+            return Some(("objects.request_ttl", "5s to 1h".to_owned(), text(ttl)));
         }
         let margin = self.clock_margin.filter(|margin| *margin > CLOCK_MARGIN_MAX)?;
         Some(("objects.clock_margin", "at most 24h".to_owned(), text(margin)))
