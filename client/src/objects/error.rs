@@ -140,7 +140,7 @@ pub enum ObjectError {
         key: ObjectKey,
     },
     /// The origin's object was replaced or removed after it was opened or uploaded.
-    #[error("{key} has changed in the origin")]
+    #[error("another program has replaced or removed {key} in the origin")]
     Changed {
         /// The key.
         key: ObjectKey,

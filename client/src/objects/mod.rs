@@ -44,7 +44,7 @@ use list::Bookmarks;
 use origin::Origin;
 use page_reader::PageReader;
 use quarry_proto::v1;
-use quarry_wire::object::{ObjectKey, ObjectPolicy};
+use quarry_wire::object::{ObjectKey, ObjectPolicy, UploadState};
 use shards::{Lookup, Shards};
 use source::FileWindow;
 use std::{fs::File, ops::Range, sync::Arc, time::Duration};
@@ -271,6 +271,9 @@ impl Objects {
     ) -> Result<(Option<ObjectStat>, Option<v1::MissMark>), ObjectError> {
         let Lookup { record, mark } = self.shards().stat(key, limit.step()).await?;
         let stat = match record {
+            Some(Record::Object(stat)) if stat.state == Some(UploadState::Uploaded) && !stat.cached => {
+                Some(Box::pin(self.origin().revalidate(stat, mark, limit.step())).await?)
+            }
             Some(Record::Object(stat)) => Some(stat),
             Some(Record::Tombstone { .. }) => None,
             None => self.stat_origin(key, mark, limit.step()).await?,

@@ -16,6 +16,8 @@ use quarry_wire::{
 };
 use tokio::time::{Instant, timeout_at};
 
+const REMOVED: &str = "another program has removed it from the origin: delete the key to use it again";
+
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Origin<'a> {
     pub(super) shared: &'a Shared,
@@ -30,8 +32,47 @@ impl Origin<'_> {
         mark: Option<v1::MissMark>,
         deadline: Instant,
     ) -> Result<Option<ObjectStat>, ObjectError> {
+        self.look(key, mark, false, deadline).await
+    }
+
+    /// Like [`stat`](Self::stat), but the data node does not answer from its cache.
+    pub(super) async fn stat_fresh(
+        self,
+        key: &ObjectKey,
+        mark: Option<v1::MissMark>,
+        deadline: Instant,
+    ) -> Result<Option<ObjectStat>, ObjectError> {
+        self.look(key, mark, true, deadline).await
+    }
+
+    /// What readers get for an uploaded object without pages: another program may have replaced or removed it.
+    pub(super) async fn revalidate(
+        self,
+        uploaded: ObjectStat,
+        mark: Option<v1::MissMark>,
+        deadline: Instant,
+    ) -> Result<ObjectStat, ObjectError> {
+        let mut found = self.stat(&uploaded.key, mark, deadline).await?;
+        if !found.as_ref().is_some_and(|found| found.is_same_object(&uploaded)) {
+            // The cached reply may be older than the upload.
+            found = self.stat_fresh(&uploaded.key, mark, deadline).await?;
+        }
+        Ok(match found {
+            Some(found) if found.is_same_object(&uploaded) => ObjectStat { etag: found.etag, ..uploaded },
+            Some(other) => other,
+            None => ObjectStat { detail: REMOVED.to_owned(), ..uploaded },
+        })
+    }
+
+    async fn look(
+        self,
+        key: &ObjectKey,
+        mark: Option<v1::MissMark>,
+        fresh: bool,
+        deadline: Instant,
+    ) -> Result<Option<ObjectStat>, ObjectError> {
         let attempt = |node| async move {
-            let request = v1::StatOriginRequest { namespace: self.namespace.0, key: key_bytes(key), mark };
+            let request = v1::StatOriginRequest { namespace: self.namespace.0, key: key_bytes(key), mark, fresh };
             let send = |link, request| async move {
                 control::origins(link).stat_origin(request).await.map_err(refuse_unimplemented)
             };

@@ -135,6 +135,6 @@ async fn etag_of(
     }
     // A commit whose reply was lost may have stored it after all.
     let found = objects.stat_origin(key, mark, limit.step()).await?;
-    let ours = found.filter(|it| (it.version, it.checksum, it.length) == (stat.version, stat.checksum, stat.length));
+    let ours = found.filter(|it| it.is_same_object(stat));
     ours.and_then(|it| it.etag).ok_or_else(|| ObjectError::Expired { key: key.clone(), state })
 }

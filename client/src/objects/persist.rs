@@ -92,7 +92,7 @@ async fn run(objects: &Objects, waits: &mut [Wait], timeout: Duration, limit: Li
     }
 }
 
-/// Asks `shard` about one batch, and the origin about the keys that the shard does not know.
+/// Asks `shard` about one batch, and the origin about the keys that are unknown or were uploaded before this call.
 async fn poll(objects: &Objects, shard: ShardId, start: bool, batch: &mut [&mut Wait], limit: Limit, cutoff: Instant) {
     let (shards, deadline) = (objects.shards(), limit.step().min(cutoff));
     let keys: Vec<&ObjectKey> = batch.iter().map(|wait| &wait.key).collect();
@@ -106,20 +106,26 @@ async fn poll(objects: &Objects, shard: ShardId, start: bool, batch: &mut [&mut 
             return;
         }
     };
-    let mut unknown = Vec::new();
+    let mut looks = Vec::new();
     for (wait, Lookup { record, mark }) in batch.iter_mut().zip(lookups) {
-        if record.is_some() || wait.seen.is_some() {
-            wait.observe(record);
-            continue;
-        }
-        unknown.push(async move {
-            match objects.stat_origin(&wait.key, mark, limit.step().min(cutoff)).await {
-                Ok(found) => wait.result = Some(found.ok_or_else(|| wait.not_found())),
+        let uploaded = match record {
+            None if wait.seen.is_none() && objects.policy().origin.is_some() => None,
+            Some(Record::Object(stat)) if wait.seen.is_none() && stat.state == Some(UploadState::Uploaded) => {
+                Some(stat)
+            }
+            record => {
+                wait.observe(record);
+                continue;
+            }
+        };
+        looks.push(async move {
+            match objects.origin().stat_fresh(&wait.key, mark, limit.step().min(cutoff)).await {
+                Ok(found) => wait.confirm(uploaded, found),
                 Err(error) => wait.fail(error, false),
             }
         });
     }
-    join_all(unknown).await;
+    join_all(looks).await;
 }
 
 impl Wait {
@@ -143,6 +149,15 @@ impl Wait {
             _ => Some(Err(ObjectError::NotUploaded { stat: Box::new(stat.clone()) })),
         };
         self.seen = Some(stat);
+    }
+
+    /// Compares the shard's uploaded object, if it has one, with what was `found` in the origin.
+    fn confirm(&mut self, uploaded: Option<ObjectStat>, found: Option<ObjectStat>) {
+        self.result = Some(match uploaded {
+            None => found.ok_or_else(|| self.not_found()),
+            Some(stat) if found.is_some_and(|found| found.is_same_object(&stat)) => Ok(stat),
+            Some(stat) => Err(ObjectError::Changed { key: stat.key }),
+        });
     }
 
     fn fail(&mut self, error: ObjectError, has_moved: bool) {

@@ -136,6 +136,11 @@ impl Record {
 }
 
 impl ObjectStat {
+    /// Whether both describe the result of one put.
+    pub(super) fn is_same_object(&self, other: &Self) -> bool {
+        (self.version, self.checksum, self.length) == (other.version, other.checksum, other.length)
+    }
+
     /// Describes an object that only the origin knows.
     pub(super) fn of_origin(key: ObjectKey, object: v1::OriginObject) -> Self {
         let version = object.version.and_then(|version| Version::try_from(version).ok());

@@ -84,6 +84,9 @@ impl ReadThrough {
     ) -> Result<v1::LookReply, Failure> {
         let (key, mark) = (objects::key(&request.key)?, messages::mark(request.mark)?);
         let namespace = namespaces.get(NamespaceId(request.namespace), deadline).await?;
+        if request.fresh {
+            return self.fresh_look(&namespace, key, mark).await.map(messages::look_reply);
+        }
         if let Some(look) = self.cached_look(&namespace, &key, mark) {
             return Ok(messages::look_reply(look));
         }
@@ -109,6 +112,10 @@ impl ReadThrough {
         if let Some(look) = self.cached_look(&namespace, &key, mark) {
             return Ok(look);
         }
+        self.fresh_look(&namespace, key, mark).await
+    }
+
+    async fn fresh_look(&self, namespace: &Namespace, key: ObjectKey, mark: Mark) -> Result<Look, Failure> {
         metrics::metadata_lookup(Lookup::Miss);
         let queued_until = Instant::now() + QUEUE_TIMEOUT;
         let origin = namespace.client.get(queued_until).await?;

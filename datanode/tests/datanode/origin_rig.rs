@@ -224,7 +224,12 @@ impl Node {
     /// Asks as a reader whose shard has seen `deletes` deletes.
     pub(crate) async fn stat(&self, key: &str, deletes: u64) -> Result<Option<v1::OriginObject>, Kind> {
         let mark = v1::MissMark { shard: 1, deletes: Some(v1::Ordinal { generation: 1, number: deletes }) };
-        let request = v1::StatOriginRequest { namespace: NAMESPACE.0, key: key.to_owned().into(), mark: Some(mark) };
+        let request = v1::StatOriginRequest {
+            namespace: NAMESPACE.0,
+            key: key.to_owned().into(),
+            mark: Some(mark),
+            fresh: false,
+        };
         let reply = self.client().stat_origin(call(request)).await.unwrap().into_inner();
         reply.failure.map_or(Ok(reply.object), |failure| Err(failure.kind()))
     }
