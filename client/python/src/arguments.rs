@@ -40,7 +40,8 @@ pub(crate) fn keys(keys: &[Bound<'_, PyAny>]) -> PyResult<Vec<Key>> {
 
 pub(crate) fn seconds(name: &str, seconds: f64) -> Result<Duration, Failure> {
     let duration = Duration::try_from_secs_f64(seconds).ok().filter(|it| !it.is_zero() && *it <= DURATION_MAX);
-    duration.ok_or_else(|| Failure::invalid(format!("{name} must be above 0 s and at most a year, found {seconds}")))
+    let problem = if seconds > 1.0 { "is longer than a year" } else { "must be above 0 s" };
+    duration.ok_or_else(|| Failure::invalid(format!("{name} {problem}: found {seconds}")))
 }
 
 /// Narrows a Python integer. The client checks the exact range.

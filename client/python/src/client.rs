@@ -31,7 +31,12 @@ pub(crate) struct Client(ProcessLocal<Connection>);
 impl Client {
     fn namespace(&self, name: String, timeout: Option<f64>) -> PyResult<Call> {
         let connection = self.0.get()?.clone();
-        Call::new(timeout, async move { Ok(Namespace::new(connection.client.namespace(&name).await?, connection)) })
+        Call::new(timeout, async move {
+            if connection.client.object_policy(&name).await?.is_some() {
+                return Err(Failure::invalid(format!("the namespace {name:?} holds objects: open it with objects()")));
+            }
+            Ok(Namespace::new(connection.client.namespace(&name).await?, connection))
+        })
     }
 
     fn create_namespace(&self, spec: Spec, exist_ok: bool, timeout: Option<f64>) -> PyResult<Call> {

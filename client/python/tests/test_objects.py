@@ -248,6 +248,7 @@ def test_namespaces_and_arguments_are_checked(client: Client, namespace: Namespa
     assert (local.origin, local.copies, local.put("key", b"1").state) == (None, 1, "never")
     for call, cause in [
         (lambda: client.objects(namespace.name), "holds values"),
+        (lambda: client.namespace(objects.name), "holds objects"),
         (lambda: client.create_objects("refused", origin="/tmp/folder"), "invalid origin"),
         (lambda: client.create_objects("my runs"), "name must be"),
         (lambda: local.put("other", b"", wait_for_origin=True), "origin"),
