@@ -320,3 +320,49 @@ async fn every_command_shows_the_states_of_objects() {
     let check = saved.command("origin check folder://saved -o json").output().unwrap();
     assert!(code(&check) != 0 && text(&check.stdout).contains("no_container"), "{}", text(&check.stdout));
 }
+
+#[tokio::test]
+async fn a_repeated_copy_with_stronger_options_is_a_conflict() {
+    let saved = Saved::new("").await;
+    saved.0.file("file", b"ours");
+    for (index, (first, second, cause)) in [
+        ("--upload never", "", "is never uploaded"),
+        ("--upload manual", "", "waits for a persist"),
+        ("--upload never --hold 1h", "--upload never", "another hold"),
+        ("--upload never", "--upload never --copies 2", "fewer copies"),
+        ("--content-type a/b", "--content-type a/c", "another content type"),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let copy = |options| format!("cp file quarry://saved/{index} {options}");
+        saved.run(&copy(first), 0);
+        saved.refuses(&copy(second), 4, cause);
+        assert_eq!(saved.rows(&copy(first), 0)[0]["already_there"], true);
+    }
+    saved.refuses("ls quarry://saved/", 2, "not a URL");
+}
+
+#[tokio::test]
+async fn an_uploaded_object_that_another_program_changed_is_not_persisted_and_reads_follow_the_origin() {
+    let saved = Saved::new("--upload manual --revalidate 1h").await;
+    saved.0.file("file", b"ours");
+    saved.run("cp file quarry://saved/cached --wait-origin", 0);
+    fs::remove_file(saved.in_origin("cached")).unwrap();
+    saved.refuses("persist cached", 4, "replaced or removed");
+    saved.refuses("cp file quarry://saved/cached --wait-origin", 4, "replaced or removed");
+    assert_eq!(saved.run("get cached", 0).stdout, b"ours");
+
+    // The quota holds one object of this size, so each put evicts the pages of the previous one.
+    saved.run("namespace create small --class objects --copies 1 --quota 5MiB --revalidate 0s", 0);
+    saved.0.file("large", &pattern(3 << 20));
+    for key in ["replaced", "removed", "last"] {
+        saved.run(&format!("cp large quarry://small/{key} --wait-origin"), 0);
+    }
+    let origin = saved.path("cluster/origin/small");
+    fs::write(origin.join("replaced"), b"theirs").unwrap();
+    fs::remove_file(origin.join("removed")).unwrap();
+    assert_eq!(saved.run("get -n small replaced", 0).stdout, b"theirs");
+    assert!(text(&saved.run("stat -n small removed", 0).stdout).contains("has removed it from the origin"));
+    saved.refuses("get -n small removed", 4, "replaced or removed");
+}

@@ -151,6 +151,9 @@ pub(in crate::values) async fn ls(
     after: Option<Key>,
     format: Format,
 ) -> Result<(), Failure> {
+    if prefix.starts_with(b"quarry://") {
+        return Err(Failure::usage("ls takes the start of a key, not a URL: select the namespace with --namespace"));
+    }
     let after = after.map(|key| parse_key(key.as_bytes())).transpose();
     let mut after = after.map_err(|failure| failure.about(|why| format!("--after: {why}")))?;
     let mut left = args.limit.unwrap_or(usize::MAX);

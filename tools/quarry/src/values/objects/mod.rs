@@ -6,6 +6,7 @@ mod location;
 mod metadata;
 mod origin;
 mod output;
+mod requested;
 mod transfer;
 mod value_commands;
 

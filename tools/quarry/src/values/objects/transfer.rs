@@ -9,6 +9,7 @@ use super::{
     },
     input::{Input, Source},
     output::{Output, prepare},
+    requested::Requested,
     state_name,
 };
 use crate::{
@@ -65,7 +66,7 @@ pub(super) struct Transfers {
     pub(super) skip_same: bool,
     pub(super) range: Option<ByteRange>,
     options: ObjectOptions,
-    has_content_type: bool,
+    requested: Requested,
     wait_origin: Option<Duration>,
     stored: quarry_client::Progress,
     downloaded: Cell<u64>,
@@ -83,7 +84,8 @@ impl Transfers {
         let options = upload.into_iter().fold(options, ObjectOptions::upload);
         let options = args.content_type.iter().fold(options, ObjectOptions::content_type);
         let options = wait_origin.into_iter().fold(options, ObjectOptions::wait_for_origin);
-        Self { options, has_content_type: args.content_type.is_some(), wait_origin, ..Self::default() }
+        let requested = Requested { copies, hold, upload, content_type: args.content_type.clone() };
+        Self { options, requested, wait_origin, ..Self::default() }
     }
 
     /// Runs `jobs`, prints what `row` returns for each job's index and result, and closes the client.
@@ -160,7 +162,8 @@ impl Transfers {
 
     async fn upload(&self, mut input: Input, objects: &Objects, key: ObjectKey) -> Result<Copied, Failure> {
         let inherited = input.stat.as_ref().and_then(|stat| stat.content_type.as_ref());
-        let inherited = inherited.filter(|text| !self.has_content_type && quarry_wire::object::is_content_type(text));
+        let inherits = self.requested.content_type.is_none();
+        let inherited = inherited.filter(|text| inherits && quarry_wire::object::is_content_type(text));
         let options = inherited.into_iter().fold(self.options.clone(), ObjectOptions::content_type);
         let objects = objects.with_options(options.progress(self.stored.clone()));
         let exists = match write(&mut input, &objects, &key, &self.is_interrupted).await? {
@@ -177,6 +180,10 @@ impl Transfers {
         }
         if !input.matches(stat.length, checksum).await? {
             let message = format!("the object {key} exists with other bytes");
+            return Err(exists.about(|_| message));
+        }
+        if let Some(difference) = self.requested.difference(&objects, &stat, self.wait_origin.is_some()) {
+            let message = format!("the object {key} exists with the same bytes, but {difference}");
             return Err(exists.about(|_| message));
         }
         if let Some(timeout) = self.wait_origin {

@@ -1,0 +1,35 @@
+//! Decides whether an existing object has the options that a repeated put asks for.
+
+use quarry_client::{ObjectStat, Objects, UploadMode, UploadState};
+use std::time::Duration;
+
+/// The options on the command line. The namespace supplies the others.
+#[derive(Default)]
+pub(super) struct Requested {
+    pub(super) copies: Option<u8>,
+    pub(super) hold: Option<Duration>,
+    pub(super) upload: Option<UploadMode>,
+    pub(super) content_type: Option<String>,
+}
+
+impl Requested {
+    /// How `found` falls short of the request, if it does. `persists` tells that the command starts a manual upload.
+    pub(super) fn difference(&self, objects: &Objects, found: &ObjectStat, persists: bool) -> Option<&'static str> {
+        let (policy, copies) = (objects.policy(), self.copies.unwrap_or_else(|| objects.info().copies));
+        let upload = self.upload.unwrap_or(policy.upload);
+        if self.content_type.is_some() && self.content_type != found.content_type {
+            return Some("with another content type: delete it first");
+        }
+        match found.state {
+            // Holds and copies do not decide whether an object survives once the origin has it.
+            None | Some(UploadState::Uploaded) => None,
+            Some(UploadState::Never) if upload != UploadMode::Never => Some("is never uploaded: delete it first"),
+            Some(UploadState::Manual) if upload == UploadMode::Auto && !persists => Some("waits for a persist"),
+            _ if found.hold_left.is_some() != self.hold.or(policy.hold).is_some() => {
+                Some("with another hold: delete it first")
+            }
+            _ if found.copies < copies => Some("with fewer copies: delete it first"),
+            _ => None,
+        }
+    }
+}
