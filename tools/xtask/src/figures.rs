@@ -11,11 +11,12 @@ use std::{
 };
 
 const PAGE: &str = "docs/performance.md";
+const BENCHES: [&str; 7] = ["fabric", "small", "meta", "calls", "lifecycle", "durable", "object"];
 
 #[derive(Args, Debug)]
 pub(crate) struct FiguresArgs {
     /// Benchmarks to run, one table each.
-    #[arg(value_name = "BENCH", default_values = ["fabric", "small", "meta", "calls", "lifecycle", "durable"])]
+    #[arg(value_name = "BENCH", default_values = BENCHES)]
     benches: Vec<String>,
     /// Seconds to measure each side of a case.
     #[arg(long, default_value = "1")]
