@@ -92,7 +92,7 @@ impl Namespace {
         let lengths: Vec<usize> = items.iter().map(|item| item.bytes.len()).collect();
         calls::call(session, "put", async {
             let results = match self.put_options.check(self.info.class) {
-                Ok(terms) => Box::pin(self.shared.writer.put_many(self.info.id, terms, items)).await,
+                Ok(terms) => self.shared.writer.put_many(self.info.id, terms, items).await,
                 Err(error) => vec![Err(error); items.len()],
             };
             session.counters.meters.record_put(began.elapsed(), &lengths, &results);
@@ -138,7 +138,7 @@ impl Namespace {
     pub async fn get_many(&self, keys: &[Key]) -> Vec<Result<Option<Value>, GetError>> {
         let (session, began) = (&self.shared.session, Instant::now());
         calls::call(session, "get", async {
-            let results = Box::pin(self.shared.reader.get_many(self.info.id, keys, self.fresh)).await;
+            let results = self.shared.reader.get_many(self.info.id, keys, self.fresh).await;
             let length = |value: &Option<Value>| value.as_ref().map(|value| value.bytes.len());
             session.counters.meters.record_get(began.elapsed(), results.iter().map(|it| it.as_ref().map(length)));
             results
@@ -181,7 +181,7 @@ impl Namespace {
     pub async fn get_into_many(&self, items: Vec<(Key, Buffer)>) -> Vec<(Buffer, Result<Option<Got>, GetError>)> {
         let (session, began) = (&self.shared.session, Instant::now());
         calls::call(session, "get_into", async {
-            let results = Box::pin(self.shared.reader.get_into_many(self.info.id, items, self.fresh)).await;
+            let results = self.shared.reader.get_into_many(self.info.id, items, self.fresh).await;
             let length = |got: &Option<Got>| got.map(|got| got.len);
             session.counters.meters.record_get(began.elapsed(), results.iter().map(|(_, it)| it.as_ref().map(length)));
             results

@@ -238,7 +238,7 @@ impl Pin {
         calls::call(session, "get_pinned", async {
             let found = self.find(keys.iter()).await;
             let items = keys.iter().cloned().zip(found).collect();
-            let results = Box::pin(self.shared.reader.get_pinned(self.namespace, items)).await;
+            let results = self.shared.reader.get_pinned(self.namespace, items).await;
             let length = |value: &Option<Value>| value.as_ref().map(|value| value.bytes.len());
             session.counters.meters.record_get(began.elapsed(), results.iter().map(|it| it.as_ref().map(length)));
             results
@@ -265,7 +265,7 @@ impl Pin {
         calls::call(session, "get_pinned", async {
             let found = self.find(items.iter().map(|(key, _)| key)).await;
             let items = items.into_iter().zip(found).map(|((key, buffer), found)| (key, buffer, found)).collect();
-            let results = Box::pin(self.shared.reader.get_pinned_into(self.namespace, items)).await;
+            let results = self.shared.reader.get_pinned_into(self.namespace, items).await;
             let length = |got: &Option<Got>| got.map(|got| got.len);
             session.counters.meters.record_get(began.elapsed(), results.iter().map(|(_, it)| it.as_ref().map(length)));
             results

@@ -38,6 +38,7 @@ use cache::{Cache, Resolved, ValueLocation};
 use check::CopyError;
 use damage::DamageReporter;
 use fetch::Fetcher;
+use futures::future::BoxFuture;
 use journal::JournalReader;
 use parking_lot::Mutex;
 use pending::{PendingGet, RESOLVES_MAX, State, VerifiedValue, final_error};
@@ -51,6 +52,9 @@ use resolve_batcher::ResolveBatcher;
 use std::sync::Arc;
 use tokio::time::Instant;
 
+/// A caller's buffer, and the result of the get into it.
+type Filled = (Buffer, Result<Option<Got>, GetError>);
+
 /// How a page of an object is read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Access {
@@ -63,6 +67,8 @@ pub(crate) enum Access {
 }
 
 /// The read path: locates values, fetches them and retries after failed reads.
+///
+/// Gets return boxed futures. The path is thus compiled once, with this crate's settings, and not in each caller.
 #[derive(Debug)]
 pub(crate) struct Reader {
     session: Arc<Session>,
@@ -93,34 +99,38 @@ impl Reader {
     }
 
     /// Reads all `keys`. One result per key, in order.
-    pub(crate) async fn get_many(
-        &self,
+    pub(crate) fn get_many<'a>(
+        &'a self,
         namespace: NamespaceId,
-        keys: &[Key],
+        keys: &'a [Key],
         fresh: bool,
-    ) -> Vec<Result<Option<Value>, GetError>> {
-        let mut gets: Vec<PendingGet> = keys.iter().map(|key| PendingGet::new(key.clone(), None)).collect();
-        self.get_all(namespace, &mut gets, fresh).await;
-        let value = |it: VerifiedValue| Value { bytes: it.bytes, version: it.version };
-        gets.into_iter().map(|get| get.outcome().map(|found| found.map(value))).collect()
+    ) -> BoxFuture<'a, Vec<Result<Option<Value>, GetError>>> {
+        Box::pin(async move {
+            let mut gets: Vec<PendingGet> = keys.iter().map(|key| PendingGet::new(key.clone(), None)).collect();
+            self.get_all(namespace, &mut gets, fresh).await;
+            let value = |it: VerifiedValue| Value { bytes: it.bytes, version: it.version };
+            gets.into_iter().map(|get| get.outcome().map(|found| found.map(value))).collect()
+        })
     }
 
     /// Reads the values of all keys into their buffers. One result per item, in order.
-    pub(crate) async fn get_into_many(
+    pub(crate) fn get_into_many(
         &self,
         namespace: NamespaceId,
         items: Vec<(Key, Buffer)>,
         fresh: bool,
-    ) -> Vec<(Buffer, Result<Option<Got>, GetError>)> {
-        let mut gets: Vec<PendingGet> =
-            items.into_iter().map(|(key, buffer)| PendingGet::new(key, Some(buffer))).collect();
-        self.get_all(namespace, &mut gets, fresh).await;
-        let got = |it: VerifiedValue| Got { len: it.len, version: it.version };
-        let result = |mut get: PendingGet| {
-            let buffer = get.into.take().expect("a get holds its buffer except during an operation");
-            (buffer, get.outcome().map(|found| found.map(got)))
-        };
-        gets.into_iter().map(result).collect()
+    ) -> BoxFuture<'_, Vec<Filled>> {
+        Box::pin(async move {
+            let mut gets: Vec<PendingGet> =
+                items.into_iter().map(|(key, buffer)| PendingGet::new(key, Some(buffer))).collect();
+            self.get_all(namespace, &mut gets, fresh).await;
+            let got = |it: VerifiedValue| Got { len: it.len, version: it.version };
+            let result = |mut get: PendingGet| {
+                let buffer = get.into.take().expect("a get holds its buffer except during an operation");
+                (buffer, get.outcome().map(|found| found.map(got)))
+            };
+            gets.into_iter().map(result).collect()
+        })
     }
 
     /// Reads one page of an object. Unless `is_patient`, tries each copy once and does not wait for a holder.
@@ -144,33 +154,37 @@ impl Reader {
     }
 
     /// Reads pinned values, which must not be resolved again. One result per key, in order.
-    pub(crate) async fn get_pinned(
+    pub(crate) fn get_pinned(
         &self,
         namespace: NamespaceId,
         items: Vec<(Key, Resolved)>,
-    ) -> Vec<Result<Option<Value>, GetError>> {
-        let mut gets: Vec<PendingGet> =
-            items.into_iter().map(|(key, found)| PendingGet::resolved(key, None, found)).collect();
-        self.get_all_pinned(namespace, &mut gets).await;
-        let value = |it: VerifiedValue| Value { bytes: it.bytes, version: it.version };
-        gets.into_iter().map(|get| get.outcome().map(|found| found.map(value))).collect()
+    ) -> BoxFuture<'_, Vec<Result<Option<Value>, GetError>>> {
+        Box::pin(async move {
+            let mut gets: Vec<PendingGet> =
+                items.into_iter().map(|(key, found)| PendingGet::resolved(key, None, found)).collect();
+            self.get_all_pinned(namespace, &mut gets).await;
+            let value = |it: VerifiedValue| Value { bytes: it.bytes, version: it.version };
+            gets.into_iter().map(|get| get.outcome().map(|found| found.map(value))).collect()
+        })
     }
 
     /// Like [`Self::get_pinned`], but reads into the caller's buffers.
-    pub(crate) async fn get_pinned_into(
+    pub(crate) fn get_pinned_into(
         &self,
         namespace: NamespaceId,
         items: Vec<(Key, Buffer, Resolved)>,
-    ) -> Vec<(Buffer, Result<Option<Got>, GetError>)> {
-        let get = |(key, buffer, found)| PendingGet::resolved(key, Some(buffer), found);
-        let mut gets: Vec<PendingGet> = items.into_iter().map(get).collect();
-        self.get_all_pinned(namespace, &mut gets).await;
-        let got = |it: VerifiedValue| Got { len: it.len, version: it.version };
-        let result = |mut get: PendingGet| {
-            let buffer = get.into.take().expect("a get holds its buffer except during an operation");
-            (buffer, get.outcome().map(|found| found.map(got)))
-        };
-        gets.into_iter().map(result).collect()
+    ) -> BoxFuture<'_, Vec<Filled>> {
+        Box::pin(async move {
+            let get = |(key, buffer, found)| PendingGet::resolved(key, Some(buffer), found);
+            let mut gets: Vec<PendingGet> = items.into_iter().map(get).collect();
+            self.get_all_pinned(namespace, &mut gets).await;
+            let got = |it: VerifiedValue| Got { len: it.len, version: it.version };
+            let result = |mut get: PendingGet| {
+                let buffer = get.into.take().expect("a get holds its buffer except during an operation");
+                (buffer, get.outcome().map(|found| found.map(got)))
+            };
+            gets.into_iter().map(result).collect()
+        })
     }
 
     /// Resolves and fetches until every get is done or out of attempts.

@@ -27,6 +27,7 @@ use crate::{
     session::Session,
     types::{PutItem, PutMode},
 };
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use pending::{Payload, PendingPut};
 use pipeline::{Outcomes, PutGroup, PutPipeline};
@@ -80,8 +81,17 @@ impl Writer {
         self.pools.clear();
     }
 
-    /// Writes all of `items`. One result per item, in order.
-    pub(crate) async fn put_many(
+    /// Writes all of `items`. One result per item, in order. Boxed for the same reason as a get.
+    pub(crate) fn put_many(
+        self: &Arc<Self>,
+        namespace: NamespaceId,
+        terms: Terms,
+        items: Vec<PutItem>,
+    ) -> BoxFuture<'_, Vec<Result<Version, PutError>>> {
+        Box::pin(self.put_given(namespace, terms, items))
+    }
+
+    async fn put_given(
         self: &Arc<Self>,
         namespace: NamespaceId,
         terms: Terms,
