@@ -3,6 +3,7 @@
 //! A commit or a delete checks its deadline and acts under one lock, and a look reads the clock before it takes that
 //! lock. A look that is dated after a deadline therefore sees every change made under it.
 
+mod blocks;
 mod dir;
 mod list;
 mod staging;
@@ -12,6 +13,7 @@ use crate::{
     Change, FailureKind, ListRequest, Listing, Look, Origin, OriginTime, Part, Reply, Revision, Settings, Upload,
     common::{CheckedPart, crc_text},
 };
+use blocks::Block;
 use bytes::Bytes;
 use dir::{Result, failure};
 use futures::future::BoxFuture;
@@ -128,12 +130,20 @@ impl Folder {
             Some(_) => return Err(FailureKind::Refused.because(format!("part {number} is staged with other bytes"))),
             None => {}
         }
-        let mut offset = upload.part_bytes(number).start;
+        let write = |mut block: Block| {
+            let writer = Arc::clone(&held);
+            self.run(move |_| writer.0.write(&block).map(|()| block.advance()).map(|()| block))
+        };
+        let bytes = upload.part_bytes(number);
+        let mut block = Block::new(bytes.start, bytes.end - bytes.start);
         while let Some(chunk) = part.next().await? {
-            let (writer, length) = (Arc::clone(&held), chunk.len() as u64);
-            self.run(move |_| writer.0.write(offset, &chunk)).await?;
-            offset += length;
+            let mut rest = block.fill(&chunk);
+            while !rest.is_empty() {
+                block = write(block).await?;
+                rest = block.fill(rest);
+            }
         }
+        write(block).await?;
         self.run(move |_| held.0.confirm(&held.1, &receipt).map(|()| receipt)).await
     }
 

@@ -7,7 +7,10 @@
 //! A part is written only under its lock and while it has no receipt. A commit needs all receipts, so no writer can
 //! change a committed object.
 
-use super::dir::{Dir, Result, etag};
+use super::{
+    blocks::{ALIGN_BYTES, Block},
+    dir::{Dir, Result, etag},
+};
 use crate::{
     FailureKind, OriginError, Upload,
     common::{crc_text, random, version_text},
@@ -18,6 +21,7 @@ use rustix::{
 };
 use std::{
     fs::File,
+    io::ErrorKind,
     os::unix::fs::FileExt as _,
     time::{Duration, UNIX_EPOCH},
 };
@@ -30,6 +34,8 @@ const RECEIPT_BYTES: usize = 8;
 pub(super) struct Staging {
     dir: Dir,
     data: File,
+    /// The same file for direct I/O, if the file system has it.
+    direct: Option<File>,
 }
 
 impl Staging {
@@ -43,7 +49,8 @@ impl Staging {
     pub(super) fn open(container: &Dir, id: &str) -> Result<Self> {
         let dir = container.find(&format!("{UPLOADS}/{id}"))?.ok_or_else(gone)?;
         let data = dir.open(DATA, OFlags::WRONLY)?.ok_or_else(gone)?;
-        Ok(Self { dir, data })
+        let direct = dir.open(DATA, OFlags::WRONLY | OFlags::DIRECT).ok().flatten();
+        Ok(Self { dir, data, direct })
     }
 
     pub(super) fn exists(container: &Dir, id: &str) -> Result<bool> {
@@ -86,8 +93,18 @@ impl Staging {
         self.dir.open(&number.to_string(), OFlags::RDWR | OFlags::CREATE)?.ok_or_else(gone)
     }
 
-    pub(super) fn write(&self, offset: u64, bytes: &[u8]) -> Result<()> {
-        self.data.write_all_at(bytes, offset).map_err(|error| self.dir.failure("write", DATA, error))
+    /// Bypasses the page cache if possible. Filling it would evict other data, and delays the reads that this host serves.
+    pub(super) fn write(&self, block: &Block) -> Result<()> {
+        let (bytes, offset) = (block.bytes(), block.offset());
+        let failed = |error| self.dir.failure("write", DATA, error);
+        let aligned = &bytes[..bytes.len() / ALIGN_BYTES * ALIGN_BYTES];
+        let written = match self.direct.as_ref().map(|file| file.write_all_at(aligned, offset)) {
+            Some(Ok(())) => aligned.len(),
+            Some(Err(error)) if error.kind() != ErrorKind::InvalidInput => return Err(failed(error)),
+            // The file system has no direct I/O, or needs a larger alignment.
+            Some(Err(_)) | None => 0,
+        };
+        self.data.write_all_at(&bytes[written..], offset + written as u64).map_err(failed)
     }
 
     /// Syncs the data and then records the receipt in the part's file.
