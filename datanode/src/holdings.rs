@@ -104,6 +104,11 @@ impl Holdings {
         self.regions.insert(id.index, Region { id, memory, active: None });
     }
 
+    /// How often the node's CPU has served the current readers.
+    pub(crate) fn reader_wake_ups(&self) -> u64 {
+        self.regions.values().filter_map(|region| region.active.as_ref()?.reader.as_ref()).map(Reader::wake_ups).sum()
+    }
+
     /// Starts an incarnation and opens its reader with a new key. Returns the record to sign.
     pub(crate) fn begin(&mut self, index: RegionIndex, incarnation: Incarnation) -> Result<RegionRecord, FabricError> {
         let region = self.regions.get_mut(&index).expect("all regions are added at startup");

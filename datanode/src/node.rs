@@ -19,7 +19,7 @@ use crate::{
     metrics::Meters,
     moves::Mover,
     node_view::NodeView,
-    origins::{OriginConfig, OriginService, PageCache, PageSources},
+    origins::{OriginConfig, OriginService, PageCache, PageSources, Throttle},
     own_slab::OwnSlabs,
     probe::DataProbe,
     re_sign::KeyRotator,
@@ -165,8 +165,15 @@ impl DataNode {
         let (stop, drain, tasks) = (CancellationToken::new(), CancellationToken::new(), TaskTracker::new());
         let sources =
             PageSources::new(id, journal.clone(), Arc::clone(&page_reader), Arc::clone(&cluster), trust.clone());
-        let origins =
-            OriginService::new(Arc::clone(&cluster), origin_folder, sources, Arc::clone(&page_cache), stop.clone());
+        let throttle = Throttle::new(Arc::clone(&store));
+        let origins = OriginService::new(
+            Arc::clone(&cluster),
+            origin_folder,
+            sources,
+            throttle,
+            Arc::clone(&page_cache),
+            stop.clone(),
+        );
         let coordinator = Coordinator::new(Arc::clone(&attestor), Arc::clone(&cluster), peers, Arc::clone(&meters));
         let service = Service {
             provider: provider.name().to_owned(),

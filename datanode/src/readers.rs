@@ -48,6 +48,11 @@ impl Reader {
         self.readable.len() as u64
     }
 
+    /// How often the node's CPU has served this reader.
+    pub(crate) fn wake_ups(&self) -> u64 {
+        self.endpoint.times_polled()
+    }
+
     /// Ends the epoch. On return, reads in flight have stopped and the key is invalid.
     pub(crate) fn close(self) {
         self.readable.close();

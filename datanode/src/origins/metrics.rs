@@ -8,6 +8,7 @@ const UPLOADED: &str = "quarry_origin_uploaded_bytes_total";
 const READ: &str = "quarry_origin_read_bytes_total";
 const FETCHED: &str = "quarry_origin_fetched_bytes_total";
 const DEFERRED: &str = "quarry_origin_parts_deferred_total";
+const THROTTLED: &str = "quarry_origin_throttled_intervals_total";
 const PARTS: &str = "quarry_origin_parts_in_flight";
 const LOOKUPS: &str = "quarry_origin_cache_lookups_total";
 const CACHED: &str = "quarry_origin_cache_bytes";
@@ -23,6 +24,7 @@ pub(crate) fn describe() {
     describe_counter!(READ, Unit::Bytes, "Bytes that this node read from origins.");
     describe_counter!(FETCHED, Unit::Bytes, "Bytes that this node fetched from other nodes to upload them.");
     describe_counter!(DEFERRED, Unit::Count, "Parts that this node deferred because of an upload limit.");
+    describe_counter!(THROTTLED, Unit::Count, "Intervals of 100 ms in which uploads yielded to reads.");
     describe_gauge!(PARTS, Unit::Count, "Parts that this node is uploading.");
     describe_counter!(
         LOOKUPS,
@@ -34,7 +36,7 @@ pub(crate) fn describe() {
 
 /// Exports one series of every metric, so that a node shows them before its first request.
 pub(super) fn register() {
-    for name in [UPLOADED, READ, FETCHED, DEFERRED] {
+    for name in [UPLOADED, READ, FETCHED, DEFERRED, THROTTLED] {
         counter!(name).increment(0);
     }
     counter!(REQUESTS, "operation" => "look", "result" => "ok").increment(0);
@@ -119,6 +121,10 @@ pub(super) fn read(bytes: u64) {
 
 pub(super) fn fetched(bytes: u64) {
     counter!(FETCHED).increment(bytes);
+}
+
+pub(super) fn throttled() {
+    counter!(THROTTLED).increment(1);
 }
 
 pub(super) fn deferred() {

@@ -10,6 +10,7 @@
 //! | `staging` | admitting and supervising the uploads of parts |
 //! | `part` | streaming one part from the journal and from other holders |
 //! | `background` | the low-priority threads that parts run on |
+//! | `throttle` | slowing parts down while reads need the CPU |
 //! | `read_through` | sharing and caching reads of the origin |
 //! | `page_cache` | the files of cached pages |
 //! | `flights` | sharing one request among concurrent callers |
@@ -34,8 +35,10 @@ mod read_through;
 mod requests;
 mod service;
 mod staging;
+mod throttle;
 
 pub use config::OriginConfig;
 pub(crate) use page_cache::PageCache;
 pub(crate) use part::PageSources;
 pub(crate) use service::OriginService;
+pub(crate) use throttle::Throttle;

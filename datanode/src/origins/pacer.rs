@@ -25,6 +25,10 @@ impl Pacer {
         Self { rate, paid_at: now }
     }
 
+    pub(super) const fn has_rate(&self) -> bool {
+        self.rate.is_some()
+    }
+
     /// The bytes to send at a time.
     pub(super) fn chunk_bytes(&self) -> usize {
         let bytes = self.rate.map_or(CHUNK_BYTES_MAX, |rate| (rate / CHUNKS_PER_SECOND_MIN).clamp(1, CHUNK_BYTES_MAX));

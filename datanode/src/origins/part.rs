@@ -3,7 +3,7 @@
 //! A part has one verified page in memory at a time. It hands every step that needs a lock of the journal or of the
 //! cluster view to the node's main runtime.
 
-use super::{metrics, pacer::Pacer};
+use super::{metrics, pacer::Pacer, throttle::Throttle};
 use crate::{
     cluster_sync::ClusterSync,
     durable::{
@@ -72,6 +72,12 @@ impl PartPlan {
         let range = self.upload.layout.bytes_of(self.upload.layout.part(self.number));
         range.end - range.start
     }
+}
+
+/// What limits the rate of a part: its namespace's rate if there is one, and else the node's throttle.
+pub(super) struct Pace {
+    pub(super) namespace: Arc<Mutex<Pacer>>,
+    pub(super) node: Arc<Throttle>,
 }
 
 /// How far a part has come.
@@ -154,11 +160,11 @@ impl PageSources {
         self: Arc<Self>,
         origin: Arc<dyn Origin>,
         plan: PartPlan,
-        pacer: Arc<Mutex<Pacer>>,
+        pace: Pace,
         progress: Arc<Progress>,
     ) -> Result<String, PartError> {
         let pages = (0..).zip(plan.pages).collect::<Vec<_>>().into_iter();
-        let body = Body { sources: self, pages, page: Bytes::new(), pacer, progress: Arc::clone(&progress) };
+        let body = Body { sources: self, pages, page: Bytes::new(), pace, progress: Arc::clone(&progress) };
         let body = stream::try_unfold(body, |mut body| async { Ok(body.next().await?.map(|chunk| (chunk, body))) });
         let part = Part { number: plan.number, crc: plan.crc.0, body: body.fuse().boxed() };
         origin.stage(&plan.upload, part).await.map_err(|error| match progress.unavailable.get() {
@@ -234,7 +240,7 @@ struct Body {
     pages: vec::IntoIter<(u32, Copies)>,
     /// The rest of the current page.
     page: Bytes,
-    pacer: Arc<Mutex<Pacer>>,
+    pace: Pace,
     progress: Arc<Progress>,
 }
 
@@ -252,9 +258,9 @@ impl Body {
         }
         let now = Instant::now();
         let (bytes, due) = {
-            let mut pacer = self.pacer.lock();
+            let mut pacer = self.pace.namespace.lock();
             let bytes = pacer.chunk_bytes().min(self.page.len());
-            (bytes, pacer.admit(now, bytes))
+            (bytes, if pacer.has_rate() { pacer.admit(now, bytes) } else { self.pace.node.admit(now, bytes) })
         };
         if due > now {
             sleep_until(due).await;

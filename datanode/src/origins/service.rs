@@ -10,6 +10,7 @@ use super::{
     read_through::{PageStream, ReadThrough},
     requests,
     staging::Stager,
+    throttle::Throttle,
 };
 use crate::{cluster_sync::ClusterSync, deadlines::call_deadline};
 use futures::{StreamExt as _, stream};
@@ -33,13 +34,14 @@ impl OriginService {
         cluster: Arc<ClusterSync>,
         folder: Option<PathBuf>,
         sources: PageSources,
+        throttle: Throttle,
         cache: Arc<PageCache>,
         stop: CancellationToken,
     ) -> Self {
         metrics::register();
         Self {
             namespaces: Namespaces::new(cluster, folder),
-            stager: Arc::new(Stager::new(sources, stop)),
+            stager: Arc::new(Stager::new(sources, throttle, stop)),
             read_through: Arc::new(ReadThrough::new(cache)),
         }
     }

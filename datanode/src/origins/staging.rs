@@ -10,7 +10,8 @@ use super::{
     messages,
     metrics::{self, Operation, PartInFlight},
     namespaces::{Namespace, Namespaces, Scope, UPLOAD_SHARE_BYTES},
-    part::{PageSources, PartError, PartPlan, Progress},
+    part::{Pace, PageSources, PartError, PartPlan, Progress},
+    throttle::Throttle,
 };
 use crate::durable::budget::ByteBudget;
 use futures::{
@@ -50,6 +51,7 @@ type Task = BoxFuture<'static, Outcome>;
 /// Uploads parts.
 pub(super) struct Stager {
     sources: Arc<PageSources>,
+    throttle: Arc<Throttle>,
     background: Background,
     budget: ByteBudget,
     running: Mutex<BTreeMap<PartId, WeakShared<Task>>>,
@@ -57,9 +59,16 @@ pub(super) struct Stager {
 }
 
 impl Stager {
-    pub(super) fn new(sources: PageSources, stop: CancellationToken) -> Self {
+    pub(super) fn new(sources: PageSources, throttle: Throttle, stop: CancellationToken) -> Self {
         let (sources, budget) = (Arc::new(sources), ByteBudget::new(BUDGET_BYTES));
-        Self { sources, background: Background::default(), budget, running: Mutex::default(), stop }
+        Self {
+            sources,
+            throttle: Arc::new(throttle),
+            background: Background::default(),
+            budget,
+            running: Mutex::default(),
+            stop,
+        }
     }
 
     pub(super) async fn stage_part(
@@ -114,7 +123,12 @@ impl Stager {
             return Outcome::RetryAfterMs(RETRY_AFTER_MS);
         };
         let _in_flight = PartInFlight::new();
-        match self.supervise(&namespace, plan).await {
+        let staged = tokio::select! {
+            biased;
+            never = self.throttle.watch() => match never {},
+            staged = self.supervise(&namespace, plan) => staged,
+        };
+        match staged {
             Ok(receipt) => {
                 metrics::requested(Operation::Stage, None);
                 metrics::uploaded(bytes);
@@ -133,8 +147,9 @@ impl Stager {
     async fn supervise(&self, namespace: &Namespace, plan: PartPlan) -> Result<String, PartError> {
         let fault = |why: String| PartError::Origin(unavailable(why));
         let origin = namespace.upload_client.get(Instant::now() + STALL_INTERVAL).await.map_err(PartError::Origin)?;
-        let (pacer, progress) = (Arc::clone(&namespace.pacer), Arc::<Progress>::default());
-        let stage = Arc::clone(&self.sources).stage(Arc::clone(origin), plan, pacer, Arc::clone(&progress));
+        let pace = Pace { namespace: Arc::clone(&namespace.pacer), node: Arc::clone(&self.throttle) };
+        let progress = Arc::<Progress>::default();
+        let stage = Arc::clone(&self.sources).stage(Arc::clone(origin), plan, pace, Arc::clone(&progress));
         let task = self.background.spawn(stage);
         let mut task = task.map_err(|error| fault(format!("cannot start the upload threads: {error}")))?;
         loop {

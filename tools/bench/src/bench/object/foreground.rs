@@ -1,6 +1,7 @@
 //! The p99 of single cache reads during an upload without a rate limit, and for the same time without one.
+//! A second row has the rate of that upload.
 
-use super::Bench;
+use super::{Bench, rate_row};
 use crate::bench::{
     Session,
     error::BenchError,
@@ -13,26 +14,32 @@ use std::cell::Cell;
 use tokio::time::Instant;
 
 pub(super) const ROW: &str = "object/foreground/64KiB/p99";
+const UPLOAD_ROW: &str = "object/foreground/upload";
 const VALUES: usize = 64;
+/// Uploads may yield to the reads, so a larger object would take minutes.
+const OBJECT_BYTES_MAX: usize = 128 << 20;
 
 pub(super) async fn run(session: &mut Session, bench: &Bench) -> Result<(), BenchError> {
     let namespace = bench.store.cluster.namespace(&bench.store.client, "cache", 1).await?;
     let source = ValueSource::new(64 << 10);
     source.write(&namespace, ROW, 0..VALUES).await?;
-    let (mut busy, mut idle) = (Measured::default(), Measured::default());
+    let data = bench.data.slice(..bench.data.len().min(OBJECT_BYTES_MAX));
+    let [mut busy, mut idle, mut uploads] = <[Measured; 3]>::default();
     for round in 0..bench.rounds {
-        let key = bench.put(ROW, round).await?;
+        let key = bench.objects.put(super::key(ROW, round), data.clone()).await?.key;
         // This pass fetches the descriptors.
         reads(&namespace, &source, |_| true).await?;
         let is_uploaded = Cell::new(false);
-        let upload = async { bench.upload(&key).await.map(|()| is_uploaded.set(true)) };
-        let ((), during) = tokio::try_join!(upload, reads(&namespace, &source, |_| is_uploaded.get()))?;
+        let upload = async { bench.timed(bench.upload(&key)).await.inspect(|_| is_uploaded.set(true)) };
+        let (upload, during) = tokio::try_join!(upload, reads(&namespace, &source, |_| is_uploaded.get()))?;
         idle.add(reads(&namespace, &source, |round| round.elapsed >= during.elapsed).await?);
         busy.add(during);
+        uploads.add(Round { amount: data.len() as f64, ..upload });
         bench.delete(&[key]).await?;
     }
     let row = Row { value: busy.percentile_us(0.99), ..Row::alone(ROW, Unit::Micros, &busy)? };
     session.push(row.against("without an upload", idle.percentile_us(0.99)).aiming(Aim::RatioAtMost(1.2)));
+    session.push(rate_row(UPLOAD_ROW, &uploads));
     Ok(())
 }
 
