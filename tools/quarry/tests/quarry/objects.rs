@@ -311,7 +311,8 @@ async fn every_command_shows_the_states_of_objects() {
         assert!(Instant::now() < until, "{page}");
     }
 
-    saved.run("rm run/a taken late", 0);
+    let removed = saved.rows("rm run/a taken late", 0);
+    assert!(removed.iter().map(|row| row["foreign_object_stays"] == true).eq([false, true, false]), "{removed:?}");
     eventually("the origin's copy to go", || (!saved.in_origin("run/a").exists()).then_some(())).await;
     assert_eq!(fs::read(saved.in_origin("taken")).unwrap(), b"theirs");
     saved.run("get run/a", 3);

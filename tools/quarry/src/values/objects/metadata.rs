@@ -66,7 +66,14 @@ pub(in crate::values) async fn rm(
 ) -> Result<(), Failure> {
     let row = async |key: &Key| {
         let name = form.text(key);
+        // The delete has succeeded even if this look fails.
+        let is_foreign =
+            async || objects.stat(key.as_bytes()).await.ok().flatten().is_some_and(|it| it.state.is_none());
         let (deletion, text) = match objects.delete(key.as_bytes()).await? {
+            Deletion::Done if is_foreign().await => {
+                let text = format!("{name}: deleted; another program's object of this name stays in the origin");
+                return Ok((json!({ "deletion": "done", "foreign_object_stays": true }), text));
+            }
             Deletion::Done => ("done", "deleted"),
             Deletion::Pending => ("pending", "deleted; the cluster is still removing it from the origin"),
             Deletion::NotFound => return Err(missing(&name)),
