@@ -6,7 +6,7 @@ use crate::{
     rpc,
     timekeeper::{Timekeeper, stamp_due},
 };
-use quarry_proto::refusal::Refusal;
+use quarry_proto::{confirmation::Confirmation, refusal::Refusal};
 use quarry_raft::{Group, GroupId, GroupStatus, Term};
 use quarry_wire::units::LogTime;
 use std::{sync::Arc, time::Duration};
@@ -50,7 +50,21 @@ impl<S: Replicated> Hosted<S> {
         deadline: Instant,
         read: impl FnOnce(&S, LogTime) -> R,
     ) -> Result<R, Refusal> {
-        self.group.read_index(deadline).await.map_err(|error| rpc::read_refused(self.id(), error))?;
+        self.read_confirmed(Confirmation::Majority, deadline, read).await
+    }
+
+    /// Like [`Self::read_linearized`], with a choice of confirmation.
+    pub(crate) async fn read_confirmed<R>(
+        &self,
+        confirmation: Confirmation,
+        deadline: Instant,
+        read: impl FnOnce(&S, LogTime) -> R,
+    ) -> Result<R, Refusal> {
+        let confirmed = match confirmation {
+            Confirmation::LeaderLease => self.group.lease_read(deadline).await,
+            _ => self.group.read_index(deadline).await,
+        };
+        confirmed.map_err(|error| rpc::read_refused(self.id(), error))?;
         let term = self.leads()?;
         Ok(self.group.with(|machine, _| read(machine.state(), self.stamp(term, machine.state()))))
     }
@@ -75,6 +89,11 @@ impl<S: Replicated> Hosted<S> {
     pub(crate) fn log_now(&self) -> Result<LogTime, Refusal> {
         let term = self.leads()?;
         Ok(self.group.with(|machine, _| self.stamp(term, machine.state())))
+    }
+
+    #[cfg(feature = "sim")]
+    pub(crate) fn keeper(&self) -> &Timekeeper {
+        &self.keeper
     }
 
     fn stamp(&self, term: Term, state: &S) -> LogTime {

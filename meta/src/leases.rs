@@ -2,7 +2,7 @@
 //!
 //! The replicated horizon runs a few seconds ahead of log time, so a lease needs no log entry. A lease request raises
 //! the horizon when less than half of that margin remains. Keeps *Leases hold*: a lease ends no later than the horizon,
-//! on the clock of a leader that was confirmed after the call arrived.
+//! on the clock of a node that led after the call arrived.
 
 use crate::{
     hosted::{Hosted, PROPOSAL_TIMEOUT},

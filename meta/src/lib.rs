@@ -85,6 +85,7 @@ mod shard;
 #[cfg(feature = "sim")]
 pub mod sim;
 mod status;
+mod suspend;
 mod timekeeper;
 mod tree;
 mod upgrade;

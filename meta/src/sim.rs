@@ -21,7 +21,7 @@ use quarry_meta_state::{
         plan::Bounds,
     },
 };
-use quarry_proto::refusal::Refusal;
+use quarry_proto::{confirmation::Confirmation, refusal::Refusal};
 use quarry_raft::{Group, GroupId, GroupStatus, Host, LogIndex, RaftError, RaftNodeId};
 use quarry_wire::{
     ids::{NodeId, ShardId},
@@ -134,6 +134,14 @@ impl SimMeta {
             shard.hosted.group.initialize(members.clone()).await?;
         }
         Ok(())
+    }
+
+    /// Makes log time pass at `rate` times the simulated time while this node leads. Only the first call counts.
+    pub fn set_clock_rate(&self, rate: f64) {
+        let shards = self.shards.iter().map(|shard| shard.hosted.keeper());
+        for keeper in shards.chain([self.directory.keeper()]) {
+            keeper.rate.get_or_init(|| rate);
+        }
     }
 
     /// This node.
@@ -257,11 +265,26 @@ impl SimMeta {
         deadline: Instant,
         read: impl FnOnce(&Shard) -> R,
     ) -> Result<(R, Duration), Refusal> {
+        self.resolve_with(shard, wanted, Confirmation::Majority, deadline, read).await
+    }
+
+    /// Like [`SimMeta::resolve`], with a choice of confirmation.
+    ///
+    /// # Errors
+    /// [`Refusal`].
+    pub async fn resolve_with<R>(
+        &self,
+        shard: ShardId,
+        wanted: Duration,
+        confirmation: Confirmation,
+        deadline: Instant,
+        read: impl FnOnce(&Shard) -> R,
+    ) -> Result<(R, Duration), Refusal> {
         let shard = self.shard(shard);
         shard.hosted.leads()?;
         shard.horizon.ensure_covers(&shard.hosted, wanted, deadline).await?;
         let read_with_lease = |state: &Shard, now: LogTime| (read(state), leases::lease(wanted, state.horizon(), now));
-        shard.hosted.read_linearized(deadline, read_with_lease).await
+        shard.hosted.read_confirmed(confirmation, deadline, read_with_lease).await
     }
 
     /// A deliberately broken [`SimMeta::resolve`] that skips the quorum check, to prove that the simulation detects it.

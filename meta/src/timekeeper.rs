@@ -19,7 +19,12 @@ const STAMP_GAP_MIN: Duration = Duration::from_secs(1);
 
 /// The clock of one group while this node leads it.
 #[derive(Debug, Default)]
-pub(crate) struct Timekeeper(Mutex<Option<LeaderClock>>);
+pub(crate) struct Timekeeper {
+    clock: Mutex<Option<LeaderClock>>,
+    /// The rate of a simulated clock that drifts.
+    #[cfg(feature = "sim")]
+    pub(crate) rate: std::sync::OnceLock<f64>,
+}
 
 #[derive(Debug, Clone, Copy)]
 struct LeaderClock {
@@ -35,7 +40,7 @@ impl Timekeeper {
     /// The stamp of an entry that the leader of `term` proposes at `now`. `log_time` is called once per term and must
     /// reflect all entries that earlier leaders committed.
     pub(crate) fn stamp(&self, term: Term, now: Instant, log_time: impl FnOnce() -> LogTime) -> LogTime {
-        let mut clock = self.0.lock();
+        let mut clock = self.clock.lock();
         let clock = match &mut *clock {
             Some(clock) if clock.term == term => clock,
             other => {
@@ -43,8 +48,10 @@ impl Timekeeper {
                 other.insert(LeaderClock { term, base, began: now, last: base })
             }
         };
-        let running = clock.base.after(now.saturating_duration_since(clock.began));
-        clock.last = clock.last.max(running);
+        let elapsed = now.saturating_duration_since(clock.began);
+        #[cfg(feature = "sim")]
+        let elapsed = self.rate.get().map_or(elapsed, |rate| elapsed.mul_f64(*rate));
+        clock.last = clock.last.max(clock.base.after(elapsed));
         clock.last
     }
 }

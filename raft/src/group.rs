@@ -14,10 +14,12 @@ use openraft::errors::{
 };
 use openraft::impls::ProgressResponder;
 use openraft::raft::ReadPolicy;
+use openraft::raft::linearizable_read::LinearizerOption;
 use openraft::{BasicNode, Raft};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
+use crate::config::HostConfig;
 use crate::error::{LeaderHint, ProposeError, RaftError, ReadError};
 use crate::fault::Fault;
 use crate::group_handler::LeaderContact;
@@ -134,6 +136,7 @@ struct Inner<M: Machine> {
     /// Serializes membership changes: concurrent ones could leave the group in a joint configuration.
     changes: tokio::sync::Mutex<()>,
     propose_deadline: Duration,
+    leader_lease: Duration,
     meters: Arc<GroupMeters>,
     leader_contact: LeaderContact,
     /// Whether this node may start elections. Shared with the group's peer handler.
@@ -143,11 +146,10 @@ struct Inner<M: Machine> {
 impl<M: Machine> Group<M> {
     pub(crate) fn new(
         id: GroupId,
-        node: RaftNodeId,
+        config: &HostConfig,
         raft: Node<M>,
         cell: Arc<Cell<M>>,
         store: Arc<Store>,
-        propose_deadline: Duration,
         (leader_contact, may_campaign): (LeaderContact, Arc<AtomicBool>),
     ) -> Self {
         let mut metrics = raft.metrics();
@@ -202,14 +204,15 @@ impl<M: Machine> Group<M> {
         Self {
             inner: Arc::new(Inner {
                 id,
-                node,
+                node: config.node,
                 raft,
                 cell,
                 store,
                 status,
                 rounds,
                 changes,
-                propose_deadline,
+                propose_deadline: config.propose_deadline,
+                leader_lease: config.timing.leader_lease(),
                 meters,
                 leader_contact,
                 may_campaign,
@@ -376,14 +379,33 @@ impl<M: Machine> Group<M> {
                 }
             }
         };
+        let read = async { self.wait_until_applied(self.inner.rounds.join(round).await?).await };
+        timeout_at(deadline, read).await.unwrap_or(Err(ReadError::DeadlinePassed))
+    }
+
+    /// Like [`Group::read_index`], but sends no message during the [leader lease](crate::Timing::leader_lease).
+    ///
+    /// The read is linearizable if this node's monotonic clock runs at least half as fast as every other member's. That
+    /// clock stops while the host is suspended, so callers must use `read_index` for one lease after a resume.
+    ///
+    /// # Errors
+    /// See [`ReadError`].
+    pub async fn lease_read(&self, deadline: Instant) -> Result<LogIndex, ReadError> {
+        let lease = LinearizerOption::new(Some(self.inner.leader_lease), false).with_wait_timeout(Duration::ZERO);
         let read = async {
-            let index = self.inner.rounds.join(round).await?;
-            // The sender lives in the cell that this handle holds.
-            let mut applied = self.inner.cell.watch_applied();
-            applied.wait_for(|applied| *applied >= index).await.map_err(|_| ReadError::ShuttingDown)?;
-            Ok(LogIndex(index))
+            match self.inner.raft.get_read_linearizer(lease).await {
+                Ok(linearizer) => self.wait_until_applied(linearizer.read_log_id().log_id().index()).await,
+                Err(_) => self.read_index(deadline).await,
+            }
         };
         timeout_at(deadline, read).await.unwrap_or(Err(ReadError::DeadlinePassed))
+    }
+
+    async fn wait_until_applied(&self, index: u64) -> Result<LogIndex, ReadError> {
+        // The sender lives in the cell that this handle holds.
+        let mut applied = self.inner.cell.watch_applied();
+        applied.wait_for(|applied| *applied >= index).await.map_err(|_| ReadError::ShuttingDown)?;
+        Ok(LogIndex(index))
     }
 
     /// Reads the state machine together with its applied index. `read` blocks the apply loop, so it should be short and
@@ -586,7 +608,8 @@ impl<M: Machine> Group<M> {
         self.inner.raft.runtime_config().elect(allow);
     }
 
-    /// Starts an election now, subject to a pre-vote.
+    /// Starts an election now, subject to a pre-vote. This node's vote for itself ignores the leader lease, so a group
+    /// that serves [lease reads](Group::lease_read) must use [`Group::transfer_leader`] instead.
     ///
     /// # Errors
     /// [`RaftError::Failed`], [`RaftError::ShuttingDown`].

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::future::join_all;
+use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::{Config, Raft, SnapshotPolicy};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::sleep;
@@ -15,6 +16,7 @@ use crate::error::{IoContext, RaftError};
 use crate::group::Group;
 use crate::group_handler::{GroupHandler, LeaderContact};
 use crate::ids::{GroupId, RaftNodeId};
+use crate::lease;
 use crate::machine::{MAX_COMMAND_BYTES, Machine};
 use crate::mark::{FolderId, MarkStatus, Roster};
 use crate::replica::{Cell, Replica, blocking};
@@ -205,6 +207,7 @@ impl Host {
         // The core replies only after it has loaded the recovered state and published its first status.
         raft.is_initialized().await.map_err(|fatal| RaftError::Failed { why: fatal.to_string() })?;
         let (leader_contact, may_campaign) = (LeaderContact::new(), Arc::new(AtomicBool::new(true)));
+        let had_leader = raft.metrics().borrow_watched().vote.is_committed();
         let handler = GroupHandler {
             raft: raft.clone(),
             snapshots,
@@ -213,6 +216,7 @@ impl Host {
             timing: inner.config.timing,
             may_campaign: Arc::clone(&may_campaign),
             last_campaign: parking_lot::Mutex::new(None),
+            first_vote: lease::first_vote(inner.config.timing, tokio::time::Instant::now(), had_leader),
         };
         let added = inner.registry.add(id, Arc::new(handler));
         assert!(added, "groups are started one after the other");
@@ -222,15 +226,7 @@ impl Host {
             return Err(fault);
         }
         let store = Arc::clone(&inner.store);
-        Ok(Group::new(
-            id,
-            inner.config.node,
-            raft,
-            cell,
-            store,
-            inner.config.propose_deadline,
-            (leader_contact, may_campaign),
-        ))
+        Ok(Group::new(id, &inner.config, raft, cell, store, (leader_contact, may_campaign)))
     }
 
     /// The peer handler of a group.

@@ -24,6 +24,7 @@ mod group;
 mod group_handler;
 mod host;
 mod ids;
+mod lease;
 mod machine;
 mod mark;
 mod metrics;

@@ -12,11 +12,13 @@ use crate::{
     groups::Groups,
     messages,
     rpc::{self, unexpected_outcome},
+    suspend::SuspendWatch,
     upgrade::Upgrader,
 };
 use futures::future::join_all;
 use quarry_meta_state::shard::{DeleteKey, DeleteRefusal, SealRefusal, ShardCommand, ShardOutcome, durable::Terms};
 use quarry_proto::{
+    confirmation::Confirmation,
     convert,
     refusal::Refusal,
     v1::{self, control_server::Control},
@@ -44,17 +46,19 @@ pub(crate) struct ControlService {
     groups: Arc<Groups>,
     allocator: Arc<Allocator>,
     upgrader: Arc<Upgrader>,
+    suspend: SuspendWatch,
 }
 
 impl ControlService {
-    pub(crate) const fn new(
+    pub(crate) fn new(
         gate: Arc<Gate>,
         config: Arc<MetaConfig>,
         groups: Arc<Groups>,
         allocator: Arc<Allocator>,
         upgrader: Arc<Upgrader>,
     ) -> Self {
-        Self { gate, config, groups, allocator, upgrader }
+        let suspend = SuspendWatch::new(config.timing.leader_lease());
+        Self { gate, config, groups, allocator, upgrader, suspend }
     }
 }
 
@@ -106,7 +110,9 @@ impl Control for ControlService {
 
     async fn resolve(&self, request: Request<v1::ResolveRequest>) -> Result<Response<v1::ResolveReply>, Status> {
         let deadline = self.gate.deadline(&request);
-        self.gate.call(resolve::resolve(&self.groups, request.into_inner(), deadline)).await
+        let confirmation =
+            if self.suspend.has_just_resumed() { Confirmation::Majority } else { Confirmation::of(request.metadata()) };
+        self.gate.call(resolve::resolve(&self.groups, request.into_inner(), confirmation, deadline)).await
     }
 
     async fn pin(&self, request: Request<v1::PinRequest>) -> Result<Response<v1::PinReply>, Status> {

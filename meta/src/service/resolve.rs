@@ -1,8 +1,8 @@
 //! `Resolve`: returns descriptors with a lease.
 //!
-//! Calls that arrive before a read-index round starts share that round. Descriptors and the horizon are read at one
-//! applied index. A reply contains each batch and each Merkle hash only once. A leased reply records one use per slab
-//! for eviction.
+//! A call that accepts the leader lease needs no message to a follower. Others share the next read-index round.
+//! Descriptors and the horizon are read at one applied index. A reply contains each batch and each Merkle hash only
+//! once. A leased reply records one use per slab for eviction.
 //!
 //! A leased call loads durable values that are not in memory. If that fails or is slow, they are found without copies.
 
@@ -22,7 +22,7 @@ use quarry_meta_state::{
     Shard,
     shard::{BatchRef, Resolved, ResolvedCopy},
 };
-use quarry_proto::{refusal::Refusal, v1};
+use quarry_proto::{confirmation::Confirmation, refusal::Refusal, v1};
 use quarry_wire::{
     ids::{NamespaceId, Ordinal, ShardId},
     key::Key,
@@ -39,6 +39,7 @@ use tokio::time::Instant;
 pub(super) async fn resolve(
     groups: &Groups,
     request: v1::ResolveRequest,
+    confirmation: Confirmation,
     deadline: Instant,
 ) -> Result<v1::ResolveReply, Refusal> {
     let shard = groups.shard(ShardId(request.shard))?;
@@ -51,7 +52,7 @@ pub(super) async fn resolve(
         shard.hosted.leads()?;
         shard.catch_up(request.seen, deadline).await?;
         let wanted = Duration::from_millis(request.lease_ms.into());
-        let reply = resolve_leased(shard, namespace, &keys, wanted, deadline).await?;
+        let reply = resolve_leased(shard, namespace, &keys, wanted, confirmation, deadline).await?;
         let is_unloaded = |item: &v1::Resolved| item.found && item.copies.is_empty();
         if wanted.is_zero() || !reply.items.iter().any(is_unloaded) {
             reply
@@ -59,7 +60,7 @@ pub(super) async fn resolve(
             let unloaded = keys.iter().zip(&reply.items).filter(|(_, item)| is_unloaded(item));
             let unloaded = unloaded.map(|(key, _)| key.clone()).collect();
             shard.loads.load(Demand::Read, namespace, unloaded, load_deadline(wanted, deadline)).await;
-            resolve_leased(shard, namespace, &keys, wanted, deadline).await?
+            resolve_leased(shard, namespace, &keys, wanted, confirmation, deadline).await?
         }
     };
     if reply.items.iter().all(|item| !item.found) {
@@ -75,6 +76,7 @@ async fn resolve_leased(
     namespace: NamespaceId,
     keys: &[Key],
     wanted: Duration,
+    confirmation: Confirmation,
     deadline: Instant,
 ) -> Result<v1::ResolveReply, Refusal> {
     if !wanted.is_zero() {
@@ -86,7 +88,7 @@ async fn resolve_leased(
         let lease_ms = millis_u32(lease);
         v1::ResolveReply { lease_ms, ..resolve_keys(state, &shard.trees, namespace, keys, usage) }
     };
-    shard.hosted.read_linearized(deadline, read).await
+    shard.hosted.read_confirmed(confirmation, deadline, read).await
 }
 
 /// When to stop waiting for loads. The caller needs most of its time to read, and its lease runs from its request.

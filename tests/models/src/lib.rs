@@ -8,6 +8,8 @@ mod bulk;
 #[cfg(test)]
 mod durable;
 #[cfg(test)]
+mod lease;
+#[cfg(test)]
 mod origin;
 #[cfg(test)]
 mod set;

@@ -14,7 +14,7 @@ use quarry_meta_state::{
         Publish, ShardCommand, ShardOutcome, durable::Terms,
     },
 };
-use quarry_proto::refusal::Refusal;
+use quarry_proto::{confirmation::Confirmation, refusal::Refusal};
 use quarry_raft::{RaftNodeId, sim};
 use quarry_wire::{
     frame::FrameKind,
@@ -411,6 +411,7 @@ impl Client {
         let unconfirmed = self.world.mutant() == Some(Mutant::UnconfirmedReads);
         // Often request the maximum lease, which ends exactly at the lease horizon.
         let wanted = if sim::chance(500) { LEASE_MAX } else { sim::between(Duration::from_millis(100), LEASE_MAX) };
+        let confirmation = if sim::chance(250) { Confirmation::Majority } else { Confirmation::LeaderLease };
         let began = self.log.next();
         let checks = Arc::clone(&self.world.checks);
         let found = self
@@ -433,7 +434,7 @@ impl Client {
                     let (found, lease) = if unconfirmed && let Meta::Replica(meta) = &meta {
                         meta.resolve_unconfirmed(shard, wanted, deadline, read).await?
                     } else {
-                        meta.resolve(shard, wanted, deadline, read).await?
+                        meta.resolve(shard, wanted, confirmation, deadline, read).await?
                     };
                     // Clients measure a lease from the send time and subtract one percent.
                     for (region, incarnation, bytes) in found.iter().flat_map(|(_, locations)| locations) {

@@ -10,7 +10,7 @@ use quarry_meta_state::{
         durable::{Report, StaleReport, Terms, Verdict},
     },
 };
-use quarry_proto::refusal::Refusal;
+use quarry_proto::{confirmation::Confirmation, refusal::Refusal};
 use quarry_wire::ids::{NodeId, ShardId};
 use std::{cell::RefCell, collections::BTreeSet, rc::Rc, sync::Arc, time::Duration};
 use tokio::time::Instant;
@@ -81,11 +81,12 @@ impl Meta {
         &self,
         shard: ShardId,
         wanted: Duration,
+        confirmation: Confirmation,
         deadline: Instant,
         read: impl FnOnce(&Shard) -> R,
     ) -> Result<(R, Duration), Refusal> {
         match self {
-            Self::Replica(meta) => meta.resolve(shard, wanted, deadline, read).await,
+            Self::Replica(meta) => meta.resolve_with(shard, wanted, confirmation, deadline, read).await,
             Self::Unreplicated(meta) => Ok((read(meta.borrow_mut().leased(shard, wanted)), wanted)),
         }
     }

@@ -234,6 +234,10 @@ async fn simulate(scenario: Scenario, mutant: Option<Mutant>, checks: Arc<Checks
     };
     let log = Rc::new(ClientLog::default());
     if scenario == Scenario::Cache {
+        // Slow clocks lengthen quarantines, which would hide some mutants.
+        if mutant.is_none() && sim::chance(500) {
+            world.draw_clock_rates();
+        }
         cache_scenario(&world, profile, &log).await;
     } else {
         let phases = async {

@@ -26,6 +26,8 @@ pub(crate) const NODES: u64 = 3;
 pub(crate) const SHARDS: u32 = 2;
 /// The timeout of one client call.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(1);
+/// Rates of drifting clocks. The slowest is close to the limit of the leader lease, which is half the fastest.
+const CLOCK_RATES: [f64; 4] = [0.55, 0.8, 1.0, 1.0];
 
 /// Why a call failed.
 #[derive(Debug)]
@@ -59,6 +61,8 @@ struct Node {
     volume: Volume,
     /// The number of starts so far.
     incarnations: u32,
+    /// The rate of its clock. That of the clients is 1.
+    clock_rate: f64,
     up: Option<RunningNode>,
 }
 
@@ -83,7 +87,9 @@ impl World {
             let (least, most) = (Duration::from_millis(200), Duration::from_millis(800));
             disk_profile = DiskProfile { least, most, acknowledged_early: true };
         }
-        let node = |id| (RaftNodeId(id), Node { volume: Volume::empty(disk_profile), incarnations: 0, up: None });
+        let node = |id| {
+            (RaftNodeId(id), Node { volume: Volume::empty(disk_profile), incarnations: 0, clock_rate: 1.0, up: None })
+        };
         // Snapshots are real, synced files. Prefer tmpfs, so that thousands of seeds run fast.
         let memory = Path::new("/dev/shm");
         let folder = if memory.is_dir() { TempDir::with_prefix_in("quarry-sim-", memory)? } else { TempDir::new()? };
@@ -96,6 +102,14 @@ impl World {
             unreplicated: OnceCell::new(),
             lost_per_mille: RefCell::new(0),
         }))
+    }
+
+    /// Gives each node a clock of its own rate. Must precede the first start.
+    pub(crate) fn draw_clock_rates(&self) {
+        for (id, node) in self.nodes.borrow_mut().iter_mut() {
+            node.clock_rate = CLOCK_RATES[usize::try_from(sim::roll(CLOCK_RATES.len() as u64)).expect("few rates")];
+            sim::note(format_args!("the clock of node {id} runs at {}", node.clock_rate));
+        }
     }
 
     pub(crate) fn mutant(&self) -> Option<Mutant> {
@@ -129,7 +143,7 @@ impl World {
 
     /// Starts a stopped node from the data on its volume.
     pub(crate) async fn start(&self, node: RaftNodeId) -> Result<(), String> {
-        let (disk, files, incarnation) = {
+        let (disk, files, incarnation, clock_rate) = {
             let mut nodes = self.nodes.borrow_mut();
             let entry = nodes.get_mut(&node).expect("the node set is fixed");
             if entry.up.is_some() {
@@ -137,19 +151,17 @@ impl World {
             }
             entry.incarnations += 1;
             let files = entry.volume.files.replace(self.incarnation_folder(node, entry.incarnations));
-            (entry.volume.disk.clone(), files, entry.incarnations)
+            (entry.volume.disk.clone(), files, entry.incarnations, entry.clock_rate)
         };
         sim::note(format_args!("node {node} starts incarnation {incarnation}"));
         let folder = self.incarnation_folder(node, incarnation);
         if let Some(files) = files {
             copy_files(&files, &folder).map_err(|error| format!("copy files: {error}"))?;
         }
+        // A slow clock stretches every timer of Raft.
+        let timer = |millis| Duration::from_millis(millis).div_f64(clock_rate);
         let config = HostConfig {
-            timing: Timing {
-                heartbeat: Duration::from_millis(100),
-                election_min: Duration::from_millis(400),
-                election_max: Duration::from_millis(800),
-            },
+            timing: Timing { heartbeat: timer(100), election_min: timer(400), election_max: timer(800) },
             snapshot_after_entries: 150,
             entries_kept: 20,
             ..HostConfig::new(node, folder)
@@ -162,6 +174,7 @@ impl World {
         let starting = timeout(Duration::from_secs(20), SimMeta::start(&host, self.settings(), observer));
         let meta =
             starting.await.map_err(|_| "not recovered in 20 s".to_owned())?.map_err(|error| error.to_string())?;
+        meta.set_clock_rate(clock_rate);
         let up = RunningNode { host, meta: Arc::new(meta), down: CancellationToken::new() };
         self.nodes.borrow_mut().get_mut(&node).expect("the node set is fixed").up = Some(up);
         Ok(())

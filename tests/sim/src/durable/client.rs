@@ -16,6 +16,7 @@ use quarry_meta_state::{
         durable::{Availability, LoadLimits, Located, Terms},
     },
 };
+use quarry_proto::confirmation::Confirmation;
 use quarry_raft::sim;
 use quarry_wire::{
     grant::Grant,
@@ -176,7 +177,7 @@ impl DurableClient {
         let (shard, began) = (shard_of(number), self.log.next());
         let locate = move |state: &Shard| state.locate(NAMESPACE, &key(number), &BTreeSet::new());
         let call = self.client.call_with_retry(shard, |meta, deadline| async move {
-            meta.resolve(shard, Duration::ZERO, deadline, locate).await
+            meta.resolve(shard, Duration::ZERO, Confirmation::Majority, deadline, locate).await
         });
         let Some(Ok((found, _))) = call.await else { return Err(None) };
         self.client.record_get(number, began, found.as_ref().map(|value| value.version));

@@ -21,6 +21,7 @@ use quarry_meta_state::{
         objects::{ObjectCommand, ObjectId, ObjectRecord, ObjectTerms},
     },
 };
+use quarry_proto::confirmation::Confirmation;
 use quarry_raft::sim;
 use quarry_wire::{
     frame::FrameKind,
@@ -139,7 +140,7 @@ impl ObjectClient {
     async fn stat(&mut self, key: &ObjectKey) -> Option<(Option<Arc<ObjectRecord>>, Ordinal)> {
         let (shard, read) = (shard_of(key), |state: &Shard| (state.object(OBJECTS, key).cloned(), state.miss_mark()));
         let stat = self.client.call_with_retry(shard, |meta, deadline| async move {
-            meta.resolve(shard, Duration::from_millis(100), deadline, read).await
+            meta.resolve(shard, Duration::from_millis(100), Confirmation::Majority, deadline, read).await
         });
         stat.await?.ok().map(|(found, _)| found)
     }

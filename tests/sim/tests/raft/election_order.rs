@@ -1,60 +1,17 @@
 //! After a leader fails, followers campaign in a fixed order, so the winner and the outage are predictable.
 
-#![expect(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
-
+use crate::{Groups, NoopMachine, TIMING, leader};
 use quarry_raft::{
-    Group, GroupId, Host, HostConfig, LogIndex, Machine, RaftNodeId, Role, SnapshotWriter, Timing,
+    GroupId, Host, HostConfig, RaftNodeId,
     sim::{self, Disk, DiskProfile, Net},
 };
-use std::{collections::BTreeMap, io, time::Duration};
+use std::time::Duration;
 use tempfile::TempDir;
 use tokio::time::sleep;
 
 const NODES: u64 = 5;
-const TIMING: Timing = Timing {
-    heartbeat: Duration::from_millis(100),
-    election_min: Duration::from_millis(400),
-    election_max: Duration::from_millis(800),
-};
 /// A pre-vote and a vote round trip at up to 10 ms per message, plus two syncs.
 const ELECTED_WITHIN: Duration = Duration::from_millis(60);
-
-/// A machine without a state.
-#[derive(Clone)]
-struct NoopMachine;
-
-impl Machine for NoopMachine {
-    type Outcome = ();
-    fn apply(&mut self, _: LogIndex, _: &[u8]) {}
-    fn snapshot(&self) -> Box<dyn SnapshotWriter> {
-        Box::new(Self)
-    }
-    fn restore(&mut self, _: &mut dyn io::Read) -> io::Result<()> {
-        Ok(())
-    }
-    fn hash(&self) -> [u8; 32] {
-        [0; 32]
-    }
-}
-
-impl SnapshotWriter for NoopMachine {
-    fn write_to(self: Box<Self>, _: &mut dyn io::Write) -> io::Result<()> {
-        Ok(())
-    }
-}
-
-type Groups = BTreeMap<u64, Group<NoopMachine>>;
-
-/// Waits for a leader among these nodes.
-async fn leader(groups: &Groups) -> u64 {
-    loop {
-        let leads = |(_, group): &(&u64, &Group<NoopMachine>)| group.status().role == Role::Leader;
-        if let Some((node, _)) = groups.iter().filter(leads).max_by_key(|(_, group)| group.status().term) {
-            return *node;
-        }
-        sleep(Duration::from_millis(1)).await;
-    }
-}
 
 /// Disconnects the leader of five nodes and the first `gone` candidates. Returns the winner's rank and the outage.
 async fn fail_over(group: GroupId, gone: usize) -> (usize, Duration) {

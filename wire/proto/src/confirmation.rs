@@ -1,0 +1,48 @@
+//! The `quarry-confirmation` header, by which a `Resolve` accepts the leader lease in place of a read-index round.
+
+use tonic::metadata::{MetadataMap, MetadataValue};
+
+/// The header's name.
+pub const HEADER: &str = "quarry-confirmation";
+const LEADER_LEASE: &str = "leader-lease";
+
+/// How a shard leader establishes that it still leads before it answers a read.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum Confirmation {
+    /// A majority replies after the call has arrived. This depends on no clock.
+    Majority,
+    /// A majority has replied within the leader lease, or else replies now.
+    LeaderLease,
+}
+
+impl Confirmation {
+    /// What a call accepts. An absent or unknown header asks for a majority.
+    #[must_use]
+    pub fn of(headers: &MetadataMap) -> Self {
+        if headers.get(HEADER).is_some_and(|value| value == LEADER_LEASE) { Self::LeaderLease } else { Self::Majority }
+    }
+
+    /// Adds the header to a call.
+    pub fn attach(self, headers: &mut MetadataMap) {
+        if self == Self::LeaderLease {
+            headers.insert(HEADER, MetadataValue::from_static(LEADER_LEASE));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_exact_header_accepts_the_leader_lease() {
+        for confirmation in [Confirmation::Majority, Confirmation::LeaderLease] {
+            let mut headers = MetadataMap::new();
+            confirmation.attach(&mut headers);
+            assert_eq!(Confirmation::of(&headers), confirmation);
+            headers.insert(HEADER, MetadataValue::from_static("none"));
+            assert_eq!(Confirmation::of(&headers), Confirmation::Majority);
+        }
+    }
+}
