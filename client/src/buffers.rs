@@ -85,6 +85,11 @@ impl Buffer {
         self.span.len()
     }
 
+    /// Whether an operation still holds the memory.
+    pub(crate) fn is_in_use(&mut self) -> bool {
+        Arc::get_mut(&mut self.span).is_none()
+    }
+
     /// The span for fabric operations. Access is exclusive again once they complete.
     pub(crate) fn span(&self) -> &Arc<Span> {
         &self.span

@@ -11,7 +11,7 @@ use crate::{
     request_ids::Duplicate,
     session::Session,
     shared::Shared,
-    stats::{Counters, Stats},
+    stats::{Counters, HedgeStats, Stats},
     view::NamespaceInfo,
 };
 use quarry_fabric::{FabricError, Pool};
@@ -189,6 +189,12 @@ impl Client {
     #[must_use]
     pub fn stats(&self) -> Stats {
         self.session().counters.read()
+    }
+
+    /// A snapshot of this client's counters of hedged reads.
+    #[must_use]
+    pub fn hedge_stats(&self) -> HedgeStats {
+        self.session().counters.read_hedges()
     }
 
     /// The writer ID of this connection.

@@ -48,7 +48,7 @@ pub(crate) struct Endpoints {
     failed: Mutex<HashMap<NodeId, NodeFailures>>,
     /// The shortest time for which reads avoid a failed node.
     read_avoidance: Mutex<Duration>,
-    /// Counts the calls of [`Self::abort_reads`], and is locked during each.
+    /// Counts the aborts of reads, and is locked during each.
     aborts: Mutex<u64>,
     /// How many slabs are armed through each lane.
     lanes: Mutex<HashMap<(NodeId, FabricAddress), usize>>,
@@ -240,6 +240,13 @@ impl Endpoints {
         let mut aborts = self.aborts.lock();
         *aborts += 1;
         self.all_readers().iter().for_each(|endpoint| endpoint.abort());
+    }
+
+    /// Like [`Self::abort_reads`], for one node.
+    pub(crate) fn abort_reads_from(&self, source: &Source) {
+        let mut aborts = self.aborts.lock();
+        *aborts += 1;
+        source.endpoint.abort();
     }
 
     /// Records that a slab is armed through this lane.

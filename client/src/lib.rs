@@ -88,6 +88,6 @@ pub use quarry_wire::{
     version::{HybridClock, Version},
 };
 pub use reserve::{Reserved, ReservedMany};
-pub use stats::{PutTime, Stats};
+pub use stats::{HedgeStats, PutTime, Stats};
 pub use types::{Availability, CopyStat, Got, JournaledCopy, Listed, Page, PutItem, PutMode, Stat, Status, Value};
 pub use view::NamespaceInfo;

@@ -25,6 +25,9 @@ pub(crate) const READS: &str = "quarry_client_fabric_reads_total";
 pub(crate) const FAILURES: &str = "quarry_client_fabric_failures_total";
 pub(crate) const LOST_LANE_WRITES: &str = "quarry_client_lost_lane_writes_total";
 pub(crate) const CACHE_HITS: &str = "quarry_client_cache_hits_total";
+pub(crate) const HEDGES: &str = "quarry_client_hedged_reads_total";
+pub(crate) const HEDGED_BYTES: &str = "quarry_client_hedged_read_bytes_total";
+pub(crate) const HEDGE_WINS: &str = "quarry_client_hedge_wins_total";
 pub(crate) const DAMAGED: &str = "quarry_client_damaged_copies_total";
 pub(crate) const DROPPED: &str = "quarry_client_dropped_copies_total";
 
@@ -49,6 +52,9 @@ pub fn describe_metrics() {
     describe_counter!(FAILURES, Unit::Count, "One-sided operations that failed.");
     describe_counter!(LOST_LANE_WRITES, Unit::Count, "Writes that failed because their data node had closed the lane.");
     describe_counter!(CACHE_HITS, Unit::Count, "Keys read through a cached descriptor.");
+    describe_counter!(HEDGES, Unit::Count, "Late reads that were also sent to another copy.");
+    describe_counter!(HEDGED_BYTES, Unit::Bytes, "Bytes that hedged reads asked of other copies.");
+    describe_counter!(HEDGE_WINS, Unit::Count, "Hedged reads that the other copy completed first.");
     describe_counter!(DAMAGED, Unit::Count, "Copies that failed verification.");
     describe_counter!(DROPPED, Unit::Count, "Damaged copies that their holder dropped after a report.");
 }

@@ -55,6 +55,18 @@ pub struct PutTime {
     pub commit: Duration,
 }
 
+/// The hedged reads of one client since it connected.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
+pub struct HedgeStats {
+    /// Late reads that were also sent to another copy.
+    pub reads: u64,
+    /// Bytes that they asked of other copies.
+    pub bytes: u64,
+    /// Hedged reads that the other copy completed first.
+    pub wins: u64,
+}
+
 impl Stats {
     /// The number of RPC attempts across all methods.
     #[must_use]
@@ -75,6 +87,9 @@ pub(crate) struct Counters {
     pub(crate) failures: Counter,
     pub(crate) lost_lane_writes: Counter,
     pub(crate) cache_hits: Counter,
+    pub(crate) hedges: Counter,
+    pub(crate) hedged_bytes: Counter,
+    pub(crate) hedge_wins: Counter,
     pub(crate) damaged: Counter,
     pub(crate) dropped: Counter,
     pub(crate) awaiting_slab: Timer,
@@ -98,6 +113,9 @@ impl Default for Counters {
             failures: Counter::exported_as(metrics::FAILURES),
             lost_lane_writes: Counter::exported_as(metrics::LOST_LANE_WRITES),
             cache_hits: Counter::exported_as(metrics::CACHE_HITS),
+            hedges: Counter::exported_as(metrics::HEDGES),
+            hedged_bytes: Counter::exported_as(metrics::HEDGED_BYTES),
+            hedge_wins: Counter::exported_as(metrics::HEDGE_WINS),
             damaged: Counter::exported_as(metrics::DAMAGED),
             dropped: Counter::exported_as(metrics::DROPPED),
             awaiting_slab: Timer::default(),
@@ -149,6 +167,10 @@ impl Counters {
     pub(crate) fn record_call(&self, method: &'static str) {
         *self.calls.lock().entry(method).or_default() += 1;
         metrics::record_call(method);
+    }
+
+    pub(crate) fn read_hedges(&self) -> HedgeStats {
+        HedgeStats { reads: self.hedges.read(), bytes: self.hedged_bytes.read(), wins: self.hedge_wins.read() }
     }
 
     pub(crate) fn read(&self) -> Stats {

@@ -9,6 +9,7 @@ mod duplicates;
 mod fences;
 mod forged;
 mod forgotten;
+mod hedges;
 mod nodes;
 mod rolling;
 mod writers;

@@ -117,7 +117,7 @@ def test_an_engine_starts_while_the_cluster_is_down(own_cluster: LocalCluster) -
 
 @pytest.mark.parametrize("name", ["kv", "single"])
 def test_a_stalled_node_costs_at_most_the_budget_once(own_cluster: LocalCluster, name: str) -> None:
-    # Each size has its own slab, so both nodes serve reads. A failover takes 0.75 s, which exceeds this budget.
+    # Each size has its own slab, so both nodes serve reads. Without a hedge, a failover exceeds this budget.
     sizes = {str(number): int(1000 * 1.3**number) for number in range(24)}
     with BlockClient(own_cluster.file, name, budget=0.7) as blocks:
         store(blocks, sizes)
@@ -125,7 +125,8 @@ def test_a_stalled_node_costs_at_most_the_budget_once(own_cluster: LocalCluster,
         outcomes, end = [], time.monotonic() + 7
         with frozen(nodes(own_cluster, "data")[:1]):
             eventually(lambda: outcomes.append(load(blocks, sizes)) or time.monotonic() > end)
-        assert len([it for it in outcomes if it.error and SKIPPED not in str(it.error)]) == 1
+        timeouts = len([it for it in outcomes if it.error and SKIPPED not in str(it.error)])
+        assert timeouts == 1 or (name == "kv" and timeouts == 0)
         assert all(outcomes[-1].ok) == (name == "kv")
 
 

@@ -13,7 +13,9 @@
 pub(crate) mod cache;
 mod check;
 mod damage;
+mod execution;
 mod fetch;
+mod hedge;
 mod journal;
 mod locate;
 mod page;
@@ -25,6 +27,7 @@ mod proof;
 mod records;
 pub(crate) mod resolve;
 mod resolve_batcher;
+mod value_pools;
 
 use crate::{
     buffers::Buffer,
@@ -43,6 +46,7 @@ use journal::JournalReader;
 use parking_lot::Mutex;
 use pending::{PendingGet, RESOLVES_MAX, State, VerifiedValue, final_error};
 use quarry_fabric::Pool;
+use quarry_proto::confirmation::Confirmation;
 use quarry_wire::{
     ids::{Incarnation, NamespaceId, RegionEpoch, RegionId},
     key::Key,
@@ -148,7 +152,8 @@ impl Reader {
             Access::Fresh => {}
             Access::Scan => self.journal.read_cold(namespace, &mut gets[0], deadline).await,
         }
-        self.get_durable(namespace, &mut gets, if is_patient { u32::MAX } else { 1 }, deadline).await;
+        let rounds = if is_patient { u32::MAX } else { 1 };
+        self.get_durable(namespace, &mut gets, confirmation(access == Access::Fresh), rounds, deadline).await;
         let [get] = gets;
         Ok(get.outcome()?.map(|value| value.bytes))
     }
@@ -202,12 +207,12 @@ impl Reader {
             self.apply_cache(namespace, gets);
         }
         if self.is_durable(namespace) {
-            return Box::pin(self.get_durable(namespace, gets, u32::MAX, deadline)).await;
+            return Box::pin(self.get_durable(namespace, gets, confirmation(fresh), u32::MAX, deadline)).await;
         }
         loop {
             // A get that has used up its resolves stays unresolved.
             if gets.iter().any(PendingGet::needs_resolve) && Instant::now() < deadline {
-                self.resolve_pending(namespace, gets, deadline).await;
+                self.resolve_pending(namespace, gets, confirmation(fresh), deadline).await;
             }
             let done = gets.iter().filter(|get| get.is_done()).count();
             if !gets.iter().any(|get| matches!(get.state, State::Found { .. })) {
@@ -244,10 +249,17 @@ impl Reader {
     }
 
     /// Alternates between memory and journals until every get is done, or `rounds` or the time run out.
-    async fn get_durable(&self, namespace: NamespaceId, gets: &mut [PendingGet], rounds: u32, deadline: Instant) {
+    async fn get_durable(
+        &self,
+        namespace: NamespaceId,
+        gets: &mut [PendingGet],
+        confirmation: Confirmation,
+        rounds: u32,
+        deadline: Instant,
+    ) {
         for round in 0..rounds {
             if gets.iter().any(PendingGet::needs_resolve) {
-                self.resolve_pending(namespace, gets, deadline).await;
+                self.resolve_pending(namespace, gets, confirmation, deadline).await;
             }
             let refused = self.fetcher.fetch(namespace, gets, deadline).await;
             // No record lookup is needed: the journal serves this get, and the shard's replies carry new read keys.
@@ -331,10 +343,16 @@ impl Reader {
     }
 
     /// Resolves all unresolved gets in one batch.
-    async fn resolve_pending(&self, namespace: NamespaceId, gets: &mut [PendingGet], deadline: Instant) {
+    async fn resolve_pending(
+        &self,
+        namespace: NamespaceId,
+        gets: &mut [PendingGet],
+        confirmation: Confirmation,
+        deadline: Instant,
+    ) {
         let unresolved = |get: &&PendingGet| get.needs_resolve();
         let keys: Vec<Key> = gets.iter().filter(unresolved).map(|get| get.key.clone()).collect();
-        let resolved = self.resolves.resolve(&self.session, namespace, &keys, deadline).await;
+        let resolved = self.resolves.resolve(&self.session, namespace, &keys, confirmation, deadline).await;
         let (now, is_durable) = (self.session.options.clock.boot(), self.is_durable(namespace));
         let mut cache = self.cache.lock();
         let unresolved = |get: &&mut PendingGet| get.needs_resolve();
@@ -358,6 +376,11 @@ impl Reader {
             };
         }
     }
+}
+
+/// A fresh get depends on no clock. Any other accepts a cached descriptor, and so the leader lease as well.
+const fn confirmation(fresh: bool) -> Confirmation {
+    if fresh { Confirmation::Majority } else { Confirmation::LeaderLease }
 }
 
 /// The entries of `refused` whose regions hold a copy of this value.

@@ -97,6 +97,15 @@ impl PendingGet {
         self.state = State::Done(Ok(Some(VerifiedValue { version: found.version, len, bytes })));
     }
 
+    /// Gives back the caller's buffer after a direct read, and moves into it a value that a hedge has read meanwhile.
+    pub(super) fn return_buffer(&mut self, mut buffer: Buffer) {
+        if let State::Done(Ok(Some(value))) = &mut self.state {
+            let bytes = std::mem::take(&mut value.bytes);
+            buffer.bytes()[..bytes.len()].copy_from_slice(&bytes);
+        }
+        self.into = Some(buffer);
+    }
+
     /// Ends the get with `error`. A get that times out while it polls for a holder reports the wait instead.
     pub(super) fn fail(&mut self, error: GetError) {
         let timed_out = matches!(error, GetError::Deadline { .. } | GetError::Call(CallError::Unreachable { .. }));
@@ -115,6 +124,13 @@ impl PendingGet {
         }
         if affects_all_copies {
             self.discard_location();
+        }
+    }
+
+    /// Lets the next plan choose again a copy that this one did not read.
+    pub(super) const fn postpone(&mut self, copy: usize) {
+        if let State::Found { tried, .. } = &mut self.state {
+            *tried &= !(1 << copy);
         }
     }
 

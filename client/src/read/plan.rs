@@ -1,6 +1,6 @@
 //! Chooses a copy of each value and coalesces adjacent frames into single reads.
 //!
-//! The planner does no I/O and reads no clock. `fetch.rs` executes the plan.
+//! The planner does no I/O and reads no clock. `execution.rs` executes the plan.
 
 use crate::{
     read::{
@@ -14,7 +14,7 @@ use quarry_wire::{
     frame::header_bytes,
     ids::{Incarnation, NamespaceId, NodeId, RegionId},
 };
-use std::{collections::BTreeSet, ops::Range, time::Duration};
+use std::{collections::BTreeMap, ops::Range, time::Duration};
 
 /// Maximum size of one read, unless a single frame is larger.
 pub(crate) const RUN_BYTES: u64 = 1 << 20;
@@ -24,6 +24,13 @@ pub(crate) const DIRECT_BYTES: u64 = 256 << 10;
 /// Two frames are coalesced if the gap between them is at most `frame length / GAP_DIVISOR + GAP_BYTES`.
 const GAP_DIVISOR: u64 = 8;
 const GAP_BYTES: u64 = 512;
+
+/// Why a node's copies are read last. A failed node comes after a slow one.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum Trouble {
+    Slow,
+    Failed,
+}
 
 /// The reads of one round.
 #[derive(Debug, Default)]
@@ -39,6 +46,8 @@ pub(crate) struct Plan {
 pub(crate) struct Frame {
     /// Index into the gets.
     pub(crate) get: usize,
+    /// Index into the value's copies.
+    pub(crate) copy: usize,
     /// Index into [`Plan::regions`].
     region: usize,
     /// Offset within the region.
@@ -77,7 +86,7 @@ pub(crate) fn plan(
     namespace: NamespaceId,
     gets: &mut [PendingGet],
     view: &View,
-    avoided: &BTreeSet<NodeId>,
+    avoided: &BTreeMap<NodeId, Trouble>,
     salt: u64,
     now: Duration,
     past_deadline: bool,
@@ -95,10 +104,10 @@ pub(crate) fn plan(
         } else {
             choose(found, *tried, view, avoided, salt)
         };
-        let (location, length, has_fallback) = match chosen {
+        let (copy, location, length, has_fallback) = match chosen {
             Ok((copy, length, has_fallback)) => {
                 *tried |= 1 << copy;
-                (found.copies[copy], length, has_fallback || is_journaled)
+                (copy, found.copies[copy], length, has_fallback || is_journaled)
             }
             Err(error) => {
                 get.exhaust_copies(error);
@@ -114,10 +123,45 @@ pub(crate) fn plan(
         }
         let region = plan.region(&location);
         let direct = get.into.is_some() || payload >= DIRECT_BYTES;
-        plan.frames.push(Frame { get: index, region, offset: location.offset, header, payload, has_fallback, direct });
+        plan.frames.push(Frame {
+            get: index,
+            copy,
+            region,
+            offset: location.offset,
+            header,
+            payload,
+            has_fallback,
+            direct,
+        });
     }
     plan.join();
     plan
+}
+
+/// Plans second reads for the unfinished gets among `frames`, if each has an untried copy on a node that has not failed.
+///
+/// These copies do not count as tried. They go through the window, because the first read holds the destination.
+pub(crate) fn plan_hedge(
+    frames: &[Frame],
+    gets: &[PendingGet],
+    view: &View,
+    avoided: &BTreeMap<NodeId, Trouble>,
+    salt: u64,
+) -> Option<Plan> {
+    let mut plan = Plan::default();
+    for frame in frames {
+        let State::Found { found, tried } = &gets[frame.get].state else { continue };
+        let (copy, length, _) = choose(found, *tried, view, avoided, salt).ok()?;
+        let location = found.copies[copy];
+        let is_inside = location.offset.checked_add(frame.header + frame.payload).is_some_and(|end| end <= length);
+        if !is_inside || avoided.get(&location.region.node) == Some(&Trouble::Failed) {
+            return None;
+        }
+        let region = plan.region(&location);
+        plan.frames.push(Frame { copy, region, offset: location.offset, has_fallback: true, direct: false, ..*frame });
+    }
+    plan.join();
+    Some(plan)
 }
 
 /// The copy to read next, the length of its region, and whether there is another copy to try after it.
@@ -125,7 +169,7 @@ fn choose(
     found: &ValueLocation,
     tried: u32,
     view: &View,
-    avoided: &BTreeSet<NodeId>,
+    avoided: &BTreeMap<NodeId, Trouble>,
     salt: u64,
 ) -> Result<(usize, u64, bool), CopyError> {
     let count = found.copies.len();
@@ -133,8 +177,7 @@ fn choose(
     let first = usize::try_from(spread % count as u64).expect("the remainder fits in a usize");
     let known = |copy: &usize| view.record(found.copies[*copy].region, found.copies[*copy].incarnation).is_some();
     let order = || (0..count).map(|step| (first + step) % count).filter(|copy| tried >> copy & 1 == 0).filter(known);
-    let healthy = |copy: &usize| !avoided.contains(&found.copies[*copy].region.node);
-    let Some(copy) = order().find(healthy).or_else(|| order().next()) else {
+    let Some(copy) = order().min_by_key(|copy| avoided.get(&found.copies[*copy].region.node)) else {
         let node = found.copies[first].region.node;
         return Err(CopyError::Unreachable {
             node,
@@ -195,7 +238,7 @@ mod tests {
     use proptest::prelude::*;
 
     fn frame(get: usize, region: usize, offset: u64, payload: u64, direct: bool) -> Frame {
-        Frame { get, region, offset, header: 128, payload, has_fallback: get.is_multiple_of(2), direct }
+        Frame { get, copy: 0, region, offset, header: 128, payload, has_fallback: get.is_multiple_of(2), direct }
     }
     fn joined(frames: Vec<Frame>) -> Plan {
         let mut plan = Plan { regions: Vec::new(), frames, runs: Vec::new() };

@@ -3,7 +3,7 @@
 //! A lease starts before its request is sent, runs on the boot clock and is shortened by one percent (*Leases hold*).
 
 use crate::{
-    control::Control,
+    control::{Control, Meta},
     error::{CallError, GetError, untrusted},
     read::{
         cache::Resolved,
@@ -13,7 +13,7 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::future::join_all;
-use quarry_proto::v1;
+use quarry_proto::{confirmation::Confirmation, v1};
 use quarry_wire::{
     ids::{NamespaceId, ShardId},
     key::Key,
@@ -23,6 +23,18 @@ use quarry_wire::{
 };
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;
+use tonic::Request;
+
+/// What a resolve asks for.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Terms {
+    pub(super) lease: Duration,
+    pub(super) confirmation: Confirmation,
+}
+
+impl Terms {
+    const PROBE: Self = Self { lease: Duration::ZERO, confirmation: Confirmation::Majority };
+}
 
 /// Groups the indices of `keys` by shard.
 pub(crate) fn by_shard(control: &Control, namespace: NamespaceId, keys: &[Key]) -> BTreeMap<ShardId, Vec<usize>> {
@@ -38,7 +50,7 @@ pub(crate) fn by_shard(control: &Control, namespace: NamespaceId, keys: &[Key]) 
 pub(crate) async fn probe(session: &Session, namespace: NamespaceId, keys: &[Key], deadline: Instant) -> Vec<Resolved> {
     let query = |shard, keys: Vec<Key>| async move {
         let key_refs: Vec<&Key> = keys.iter().collect();
-        match call(session, namespace, shard, &key_refs, Duration::ZERO, deadline).await {
+        match call(session, namespace, shard, &key_refs, Terms::PROBE, deadline).await {
             Ok(resolved) => resolved,
             Err(error) => keys.iter().map(|_| Err(error.clone().into())).collect(),
         }
@@ -93,7 +105,7 @@ pub(crate) async fn current_version(
     key: &Key,
     deadline: Instant,
 ) -> Result<Option<Version>, CallError> {
-    let reply = send_resolve(control, namespace, shard, &[key], Duration::ZERO, deadline).await?;
+    let reply = send_resolve(control, namespace, shard, &[key], Terms::PROBE, deadline).await?;
     match reply.items.into_iter().next() {
         Some(item) if item.found => {
             let version = item.version.ok_or_else(|| untrusted("a key without a version"))?;
@@ -109,23 +121,22 @@ async fn send_resolve(
     namespace: NamespaceId,
     shard: ShardId,
     keys: &[&Key],
-    lease: Duration,
+    terms: Terms,
     deadline: Instant,
 ) -> Result<v1::ResolveReply, CallError> {
     let request = v1::ResolveRequest {
         shard: shard.0,
         namespace: namespace.0,
         keys: keys.iter().map(|key| Bytes::copy_from_slice(key.as_bytes())).collect(),
-        lease_ms: u32::try_from(millis(lease)).unwrap_or(0),
+        lease_ms: u32::try_from(millis(terms.lease)).unwrap_or(0),
         stale: false,
         seen: control.view().read().seen(),
     };
-    let mut reply =
-        control
-            .call_leader(shard.0, "Resolve", &request, deadline, |mut meta, request| async move {
-                meta.resolve(request).await
-            })
-            .await?;
+    let send = |mut meta: Meta, mut request: Request<_>| async move {
+        terms.confirmation.attach(request.metadata_mut());
+        meta.resolve(request).await
+    };
+    let mut reply = control.call_leader(shard.0, "Resolve", &request, deadline, send).await?;
     control.record_reply(shard.0, reply.applied_ms, reply.changes.take());
     Ok(reply)
 }
@@ -136,12 +147,12 @@ pub(super) async fn call(
     namespace: NamespaceId,
     shard: ShardId,
     keys: &[&Key],
-    lease: Duration,
+    terms: Terms,
     deadline: Instant,
 ) -> Result<Vec<Resolved>, CallError> {
     let sent = session.options.clock.boot();
-    let reply = send_resolve(&session.control, namespace, shard, keys, lease, deadline).await?;
-    let lease = Duration::from_millis(u64::from(reply.lease_ms)).min(lease);
+    let reply = send_resolve(&session.control, namespace, shard, keys, terms, deadline).await?;
+    let lease = Duration::from_millis(u64::from(reply.lease_ms)).min(terms.lease);
     verify_reply(&session.control, namespace, keys, &reply, (sent, sent + lease - lease / 100), deadline).await
 }
 

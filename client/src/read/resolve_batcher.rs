@@ -6,10 +6,14 @@
 
 use crate::{
     error::{CallError, GetError},
-    read::{cache::Resolved, resolve},
+    read::{
+        cache::Resolved,
+        resolve::{self, Terms},
+    },
     session::Session,
 };
 use parking_lot::Mutex;
+use quarry_proto::confirmation::Confirmation;
 use quarry_wire::{
     ids::{NamespaceId, ShardId},
     key::Key,
@@ -39,6 +43,7 @@ struct Queue {
 #[derive(Debug)]
 struct PendingResolve {
     keys: Vec<Key>,
+    confirmation: Confirmation,
     answer: Mutex<Option<Vec<Resolved>>>,
 }
 
@@ -55,9 +60,10 @@ impl ResolveBatcher {
         session: &Session,
         namespace: NamespaceId,
         keys: &[Key],
+        confirmation: Confirmation,
         deadline: Instant,
     ) -> Vec<Resolved> {
-        let request = |shard, keys| self.resolve_in_shard(session, namespace, shard, keys, deadline);
+        let request = |shard, keys| self.resolve_in_shard(session, namespace, shard, keys, confirmation, deadline);
         resolve::each_shard(&session.control, namespace, keys, request).await
     }
 
@@ -68,10 +74,11 @@ impl ResolveBatcher {
         namespace: NamespaceId,
         shard: ShardId,
         keys: Vec<Key>,
+        confirmation: Confirmation,
         deadline: Instant,
     ) -> Vec<Resolved> {
         let queue = Arc::clone(self.0.lock().entry((shard, namespace)).or_default());
-        let request = Arc::new(PendingResolve { keys, answer: Mutex::new(None) });
+        let request = Arc::new(PendingResolve { keys, confirmation, answer: Mutex::new(None) });
         queue.waiting.lock().push_back(Arc::clone(&request));
         // Let concurrent callers join the batch.
         yield_now().await;
@@ -85,7 +92,8 @@ impl ResolveBatcher {
             }
             let batch = queue.take();
             let (keys, indexes) = batch.keys();
-            match resolve::call(session, namespace, shard, &keys, session.options.lease, deadline).await {
+            let terms = Terms { lease: session.options.lease, confirmation: batch.confirmation() };
+            match resolve::call(session, namespace, shard, &keys, terms, deadline).await {
                 Ok(resolved) => batch.answer(&resolved, &indexes),
                 Err(error) => batch.fail(&error, &request),
             }
@@ -131,6 +139,12 @@ impl InFlightBatch<'_> {
         });
         let indexes = indexes.collect();
         (keys, indexes)
+    }
+
+    /// The strictest confirmation among the requests.
+    fn confirmation(&self) -> Confirmation {
+        let accepts_lease = self.requests.iter().all(|request| request.confirmation == Confirmation::LeaderLease);
+        if accepts_lease { Confirmation::LeaderLease } else { Confirmation::Majority }
     }
 
     fn answer(&self, resolved: &[Resolved], indexes: &[usize]) {

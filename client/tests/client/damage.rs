@@ -98,8 +98,8 @@ async fn an_unreachable_holder_costs_one_timeout_per_batch() {
     for (value, number) in blocks.get_many(&keys).await.into_iter().zip(0..) {
         assert!(value.unwrap().unwrap().bytes == content(number, BYTES));
     }
-    let failures = client.stats().fabric_failures;
-    assert!((1..=8).contains(&failures), "{failures}: only the first concurrent reads fail");
+    let waits = client.stats().fabric_failures + client.hedge_stats().wins;
+    assert!((1..=8).contains(&waits), "{waits}: only the first concurrent reads fail or lose to a hedge");
     client.close().await.unwrap();
 }
 

@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use quarry_client::{Client, Cluster, Options};
 use quarry_fabric::{Access, Endpoint, EndpointConfig, FabricAddress, Memory, Provider, Registration};
 use quarry_proto::{
+    confirmation::Confirmation,
     convert,
     protocol::Check,
     refusal::Refusal,
@@ -185,6 +186,8 @@ pub(crate) struct ClusterState {
     layout: Mutex<(Generation, u32)>,
     state: Mutex<State>,
     pub(crate) faults: Mutex<Faults>,
+    /// What each resolve accepted.
+    pub(crate) confirmations: Mutex<Vec<Confirmation>>,
 }
 
 /// A running fake cluster. Dropping it stops the servers.
@@ -247,6 +250,7 @@ impl FakeCluster {
             layout: Mutex::new((GENERATION, 2)),
             state: Mutex::new(State { next_offset: 4096, ..State::default() }),
             faults: Mutex::default(),
+            confirmations: Mutex::default(),
         });
         let mut servers = Vec::new();
         for (index, listener) in meta_listeners.into_iter().enumerate() {
@@ -899,6 +903,7 @@ impl Control for MetaServer {
 
     async fn resolve(&self, request: Request<v1::ResolveRequest>) -> Result<Response<v1::ResolveReply>, Status> {
         self.check_leader(request.get_ref().shard).await?;
+        self.cluster.confirmations.lock().push(Confirmation::of(request.metadata()));
         Ok(Response::new(self.cluster.resolve(request.get_ref())?))
     }
 

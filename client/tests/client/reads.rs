@@ -3,6 +3,7 @@
 use crate::{cluster, content, fake_cluster::FakeCluster, until};
 use futures::future::{FutureExt as _, join_all};
 use quarry_client::{Buffer, Clock, GetError, Got, Key, Namespace, NamespaceSpec, Options, PutItem, SystemClock};
+use quarry_proto::confirmation::Confirmation;
 use std::{
     sync::{
         Arc,
@@ -350,6 +351,36 @@ async fn cancelling_a_get_does_not_fail_others_that_share_its_resolve() {
     fake.faults().silent = false;
     for (value, seed) in join_all(reads).await.into_iter().zip(1..) {
         assert!(value.unwrap().unwrap().bytes == content(seed, SMALL));
+    }
+    client.close().await.unwrap();
+}
+
+#[tokio::test]
+async fn only_a_resolve_without_a_fresh_get_accepts_the_leader_lease() {
+    let (fake, client, blocks) = cluster(1, Options { cache_entries: 0, ..Options::default() }).await;
+    let (keys, fresh) = (put(&blocks, 1, SMALL).await, blocks.fresh());
+    for handles in [vec![&blocks], vec![&fresh], vec![&blocks, &fresh]] {
+        fake.cluster.confirmations.lock().clear();
+        let results = join_all(handles.iter().map(|handle| handle.get_many(&keys))).await;
+        assert!(results.iter().flatten().all(|result| matches!(result, Ok(Some(_)))));
+        let is_fresh = handles.iter().any(|handle| std::ptr::eq(*handle, &raw const fresh));
+        let expected = if is_fresh { Confirmation::Majority } else { Confirmation::LeaderLease };
+        assert_eq!(*fake.cluster.confirmations.lock(), [expected]);
+    }
+    client.close().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn values_that_outgrow_every_pool_stay_intact_while_they_are_held() {
+    let (_fake, client, blocks) = cluster(1, Options { window_bytes: 64 << 20, ..Options::default() }).await;
+    let keys = put(&blocks, 2, 4 << 20).await;
+    let expected = [0, 1].map(|seed| content(seed, 4 << 20));
+    // Four pools hold 64 of these values.
+    let many: Vec<Key> = keys.iter().cycle().take(70).cloned().collect();
+    for _ in 0..2 {
+        for (value, expected) in blocks.get_many(&many).await.into_iter().zip(expected.iter().cycle()) {
+            assert!(value.unwrap().unwrap().bytes == *expected);
+        }
     }
     client.close().await.unwrap();
 }

@@ -1,0 +1,66 @@
+//! Registered memory for the large values that gets return.
+//!
+//! Fresh memory costs a page fault per page, so a batch that outgrows the first pool adds more and later batches reuse
+//! them. Callers may keep values indefinitely, so a read never waits for these pools.
+
+use crate::{endpoints::Endpoints, session::Session};
+use parking_lot::Mutex;
+use quarry_fabric::{Pool, Span};
+use std::{mem, sync::Arc, time::Duration};
+use tokio::time::timeout;
+
+const EXTRA_POOLS_MAX: usize = 3;
+/// An extra pool is freed once it is empty and has not been used for one whole period.
+const IDLE_PERIOD: Duration = Duration::from_secs(5);
+
+#[derive(Debug)]
+pub(super) struct ValuePools {
+    session: Arc<Session>,
+    endpoints: Arc<Endpoints>,
+    first: Arc<Pool>,
+    /// A task frees these for as long as there are any.
+    extra: Mutex<Vec<Extra>>,
+}
+
+#[derive(Debug)]
+struct Extra {
+    pool: Arc<Pool>,
+    was_used: bool,
+}
+
+impl ValuePools {
+    pub(super) fn new(session: Arc<Session>, endpoints: Arc<Endpoints>, first: Arc<Pool>) -> Arc<Self> {
+        Arc::new(Self { session, endpoints, first, extra: Mutex::default() })
+    }
+
+    /// Returns `None` if all pools are full.
+    pub(super) fn try_take(self: &Arc<Self>, bytes: usize) -> Option<Span> {
+        self.first.try_take(bytes).or_else(|| self.take_extra(bytes))
+    }
+
+    fn take_extra(self: &Arc<Self>, bytes: usize) -> Option<Span> {
+        let mut extra = self.extra.lock();
+        let span = extra.iter_mut().find_map(|it| it.pool.try_take(bytes).inspect(|_| it.was_used = true));
+        if span.is_some() || extra.len() == EXTRA_POOLS_MAX {
+            return span;
+        }
+        let pool = Pool::new(self.first.capacity()).ok()?;
+        self.endpoints.keep_pool(&pool);
+        if extra.is_empty() {
+            self.session.tasks.spawn(Arc::clone(self).free_idle_pools());
+        }
+        extra.push(Extra { pool: Arc::clone(&pool), was_used: true });
+        pool.try_take(bytes)
+    }
+
+    async fn free_idle_pools(self: Arc<Self>) {
+        while timeout(IDLE_PERIOD, self.session.closing()).await.is_err() {
+            let mut extra = self.extra.lock();
+            let is_idle = |it: &mut Extra| !mem::take(&mut it.was_used) && it.pool.free_bytes() == it.pool.capacity();
+            extra.extract_if(.., is_idle).for_each(|it| self.endpoints.forget_pool(&it.pool));
+            if extra.is_empty() {
+                return;
+            }
+        }
+    }
+}
