@@ -6,13 +6,14 @@
 use super::{
     Session,
     bench_cluster::{BenchCluster, delete},
+    cpu::CpuMeter,
     error::BenchError,
     measure::{Round, Workload, alone},
     report::{Row, Unit},
     values::{ValueSource, check_puts, key},
 };
 use quarry_client::{Key, Namespace};
-use std::time::Duration;
+use std::{ops::Range, time::Duration};
 use tokio::time::Instant;
 
 /// Label, value size in bytes, and maximum values per round.
@@ -55,6 +56,9 @@ pub(crate) async fn run(session: &mut Session) -> Result<(), BenchError> {
     let cluster = BenchCluster::start(&session.env, 1, region_bytes).await?;
     let client = cluster.client().await?;
     let namespace = cluster.namespace(&client, "calls", 1).await?;
+    // A writer's own puts change its descriptor cache, so cold gets have a client of their own.
+    let reader = cluster.client().await?;
+    let cold = reader.namespace("calls").await?;
     for (name, size, count) in SIZES {
         for batch in BATCHES {
             for kind in kinds {
@@ -65,8 +69,9 @@ pub(crate) async fn run(session: &mut Session) -> Result<(), BenchError> {
                     let source = ValueSource::new(size);
                     let mut workload = Calls {
                         case: &case,
-                        cluster: &cluster,
-                        namespace: &namespace,
+                        writer: &namespace,
+                        reader: if kind == Kind::Cold { &cold } else { &namespace },
+                        cpu: CpuMeter::new(cluster.handle()).await?,
                         source,
                         kind,
                         count,
@@ -74,11 +79,13 @@ pub(crate) async fn run(session: &mut Session) -> Result<(), BenchError> {
                         round: 0,
                     };
                     let measured = alone(session.timing, &mut workload).await?;
-                    session.push(Row::alone(&case, Unit::GibPerSecond, &measured)?);
+                    session
+                        .push(Row { cpu_us: workload.cpu.cost(), ..Row::alone(&case, Unit::GibPerSecond, &measured)? });
                 }
             }
         }
     }
+    reader.close().await?;
     client.close().await?;
     cluster.stop().await
 }
@@ -86,8 +93,9 @@ pub(crate) async fn run(session: &mut Session) -> Result<(), BenchError> {
 /// The workload of one case.
 struct Calls<'a> {
     case: &'a str,
-    cluster: &'a BenchCluster,
-    namespace: &'a Namespace,
+    writer: &'a Namespace,
+    reader: &'a Namespace,
+    cpu: CpuMeter,
     source: ValueSource,
     kind: Kind,
     count: usize,
@@ -98,85 +106,50 @@ struct Calls<'a> {
 impl Workload for Calls<'_> {
     async fn round(&mut self, time: Duration) -> Result<Round, BenchError> {
         self.round += 1;
-        let prefix = format!("{}/{}", self.case, self.round);
-        let (round, written) = match self.kind {
-            Kind::Put => self.puts(&prefix, time).await?,
-            Kind::Cold => {
-                self.source.write(self.namespace, &prefix, 0..self.count).await?;
-                let client = self.cluster.client().await?;
-                let namespace = client.namespace("calls").await?;
-                // Open the connections with the first key, which the measurement then skips.
-                self.get(&namespace, &prefix, 0..1).await?;
-                let round = self.gets(&namespace, &prefix, 1, time).await?;
-                client.close().await?;
-                (round, self.count)
-            }
-            Kind::Warm => {
-                self.source.write(self.namespace, &prefix, 0..self.count).await?;
-                self.get(self.namespace, &prefix, 0..self.count).await?;
-                (self.gets(self.namespace, &prefix, 0, time).await?, self.count)
-            }
-        };
-        let keys: Vec<Key> = (0..written).map(|at| key(&prefix, at)).collect();
-        delete(self.namespace, &keys).await?;
+        let (prefix, count) = (format!("{}/{}", self.case, self.round), self.count);
+        if self.kind != Kind::Put {
+            self.source.write(self.writer, &prefix, 0..count).await?;
+        }
+        if self.kind == Kind::Warm {
+            self.source.check(self.case, &prefix, 0..count, self.reader.get_many(&keys(&prefix, 0..count)).await)?;
+        }
+        let (mut round, mut done) = (Round::default(), 0);
+        self.cpu.begin();
+        let until = Instant::now() + time;
+        while done < count && (done == 0 || Instant::now() < until) {
+            let numbers = done..count.min(done + self.batch);
+            let bytes = numbers.len() * self.source.size();
+            done = numbers.end;
+            round.add(bytes as f64, self.call(&prefix, numbers).await?);
+        }
+        self.cpu.end();
+        if self.round == 1 {
+            self.cpu.reset();
+        }
+        delete(self.writer, &keys(&prefix, 0..if self.kind == Kind::Put { done } else { count })).await?;
         Ok(round)
     }
 }
 
 impl Calls<'_> {
-    async fn puts(&self, prefix: &str, time: Duration) -> Result<(Round, usize), BenchError> {
-        let mut round = Round::default();
-        let until = Instant::now() + time;
-        let mut written = 0;
-        while written < self.count {
-            let items = self.source.items(prefix, written..self.count.min(written + self.batch));
-            let (count, started) = (items.len(), Instant::now());
-            let results = self.namespace.put_many(items).await;
-            round.add((count * self.source.size()) as f64, started.elapsed());
-            check_puts(self.case, results)?;
-            written += count;
-            if Instant::now() >= until {
-                break;
-            }
+    /// Makes one call, checks its results, and returns its time.
+    async fn call(&mut self, prefix: &str, numbers: Range<usize>) -> Result<Duration, BenchError> {
+        if self.kind == Kind::Put {
+            let put = self.writer.put_many(self.source.items(prefix, numbers));
+            let (results, took) = self.cpu.call(timed(put)).await;
+            return check_puts(self.case, results).map(|()| took);
         }
-        Ok((round, written))
+        let keys = keys(prefix, numbers.clone());
+        let (got, took) = self.cpu.call(timed(self.reader.get_many(&keys))).await;
+        self.source.check(self.case, prefix, numbers, got).map(|()| took)
     }
+}
 
-    /// Reads each value once, in the order of writing.
-    async fn gets(
-        &self,
-        namespace: &Namespace,
-        prefix: &str,
-        first: usize,
-        time: Duration,
-    ) -> Result<Round, BenchError> {
-        let mut round = Round::default();
-        let until = Instant::now() + time;
-        let mut at = first;
-        while at < self.count {
-            let numbers = at..self.count.min(at + self.batch);
-            at = numbers.end;
-            let count = numbers.len();
-            let took = self.get(namespace, prefix, numbers).await?;
-            round.add((count * self.source.size()) as f64, took);
-            if Instant::now() >= until {
-                break;
-            }
-        }
-        Ok(round)
-    }
+async fn timed<T>(call: impl Future<Output = T>) -> (T, Duration) {
+    let (started, result) = (Instant::now(), call.await);
+    (result, started.elapsed())
+}
 
-    async fn get(
-        &self,
-        namespace: &Namespace,
-        prefix: &str,
-        numbers: std::ops::Range<usize>,
-    ) -> Result<Duration, BenchError> {
-        let keys: Vec<Key> = numbers.clone().map(|at| key(prefix, at)).collect();
-        let started = Instant::now();
-        let got = namespace.get_many(&keys).await;
-        let took = started.elapsed();
-        self.source.check(self.case, prefix, numbers, got)?;
-        Ok(took)
-    }
+fn keys(prefix: &str, numbers: Range<usize>) -> Vec<Key> {
+    numbers.map(|at| key(prefix, at)).collect()
 }

@@ -7,10 +7,12 @@
 mod bench_cluster;
 mod calls;
 mod child;
+mod cpu;
 mod durable;
 mod error;
 mod etcd;
 mod fabric;
+mod frozen;
 mod lifecycle;
 mod machine;
 mod measure;
@@ -48,7 +50,7 @@ pub(crate) enum Suite {
     Meta,
     /// Batches of small values, against Redis on this host.
     Small,
-    /// Single and batched calls, for comparison with other stores.
+    /// Single and batched calls and their CPU cost, for comparison with other stores; gets past a frozen node.
     Calls,
     /// The cost of signatures, leases and pins.
     Lifecycle,
@@ -163,6 +165,7 @@ async fn measure(args: &BenchArgs, launcher: Launcher) -> Result<Report, BenchEr
     }
     if wanted(Suite::Calls) {
         calls::run(&mut session).await?;
+        frozen::run(&mut session).await?;
     }
     if wanted(Suite::Lifecycle) {
         lifecycle::run(&mut session).await?;

@@ -1,6 +1,6 @@
 //! Benchmark results and their output formats.
 
-use super::{error::BenchError, machine::Machine, measure::Measured};
+use super::{cpu::CpuCost, error::BenchError, machine::Machine, measure::Measured};
 use quarry_tools_common::output;
 use serde::Serialize;
 use std::fmt;
@@ -93,6 +93,8 @@ pub(crate) struct Row {
     pub(crate) p99_us: Option<f64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) aim: Option<Verdict>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) cpu_us: Option<CpuCost>,
 }
 
 /// The minimum number of calls per workload for a valid row.
@@ -115,6 +117,7 @@ impl Row {
             p50_us: Some(ours.percentile_us(0.5)),
             p99_us: Some(ours.percentile_us(0.99)),
             aim: None,
+            cpu_us: None,
         })
     }
 
@@ -150,9 +153,10 @@ impl Row {
         Self { aim: Some(Verdict { aim, met }), ..self }
     }
 
-    /// The cells of a table row. The last one is the aim.
-    fn cells(&self) -> [String; 9] {
+    /// The cells of a table row.
+    fn cells(&self) -> [String; COLUMNS] {
         let some = |value: Option<f64>| value.map_or_else(String::new, number);
+        let cpu = |of: fn(CpuCost) -> f64| some(self.cpu_us.map(of));
         [
             self.case.clone(),
             number(self.value),
@@ -163,6 +167,10 @@ impl Row {
             some(self.reference_value),
             some(self.ratio),
             self.aim.map_or_else(String::new, |aim| aim.to_string()),
+            cpu(|it| it.client),
+            cpu(|it| it.data_node),
+            cpu(|it| it.leader),
+            cpu(|it| it.followers),
         ]
     }
 
@@ -193,6 +201,7 @@ impl Row {
             p50_us: None,
             p99_us: None,
             aim: None,
+            cpu_us: None,
         }
     }
 
@@ -221,36 +230,56 @@ pub(crate) struct Report {
     pub(crate) rows: Vec<Row>,
 }
 
+const COLUMNS: usize = 13;
+/// Later columns are omitted if they are empty.
+const FIXED_COLUMNS: usize = 8;
+/// The title of each column, and whether it holds numbers.
+const HEADER: [(&str, bool); COLUMNS] = [
+    ("case", false),
+    ("value", true),
+    ("unit", false),
+    ("p50 us", true),
+    ("p99 us", true),
+    ("reference", false),
+    ("its value", true),
+    ("ratio", true),
+    ("aim", false),
+    ("client CPU us", true),
+    ("data node CPU us", true),
+    ("leader CPU us", true),
+    ("followers CPU us", true),
+];
+
 impl Report {
     /// Formats the report as a text table.
     pub(crate) fn to_text(&self) -> String {
-        let header = ["case", "value", "unit", "p50 us", "p99 us", "reference", "its value", "ratio", "aim"];
-        let mut table = output::table(self.shown(&header));
+        let mut table = output::table(&self.shown(HEADER.map(|(title, _)| title)));
         for row in &self.rows {
-            table.add_row(self.shown(&row.cells()));
+            table.add_row(self.shown(row.cells()));
         }
         format!("{}\n{table}", self.machine)
     }
 
     /// Formats the report for `docs/performance.md`.
     pub(crate) fn markdown(&self) -> String {
-        let line = |cells: [&str; 9]| format!("| {} |", self.shown(&cells).join(" | "));
+        let line = |cells: [String; COLUMNS]| format!("| {} |", self.shown(cells).join(" | "));
         let mut lines = vec![
             format!("{}\n", self.machine),
-            line(["case", "value", "unit", "p50 µs", "p99 µs", "reference", "its value", "ratio", "aim"]),
-            line(["---", "---:", "---", "---:", "---:", "---", "---:", "---:", "---"]),
+            line(HEADER.map(|(title, _)| title.replace(" us", " µs"))),
+            line(HEADER.map(|(_, is_number)| if is_number { "---:" } else { "---" }.to_owned())),
         ];
         for row in &self.rows {
             let mut cells = row.cells();
             cells[0] = format!("`{}`", row.case);
-            lines.push(line(cells.each_ref().map(String::as_str)));
+            lines.push(line(cells));
         }
         lines.join("\n")
     }
 
-    /// Omits the last cell if no row has an aim.
-    fn shown<'a, T>(&self, cells: &'a [T]) -> &'a [T] {
-        if self.rows.iter().any(|row| row.aim.is_some()) { cells } else { &cells[..cells.len() - 1] }
+    fn shown<T>(&self, cells: [T; COLUMNS]) -> Vec<T> {
+        let is_shown =
+            |column: usize| column < FIXED_COLUMNS || self.rows.iter().any(|row| !row.cells()[column].is_empty());
+        cells.into_iter().enumerate().filter(|(column, _)| is_shown(*column)).map(|(_, cell)| cell).collect()
     }
 }
 

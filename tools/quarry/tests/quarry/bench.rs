@@ -90,6 +90,15 @@ fn bench_calls_has_a_row_per_kind_of_call() {
     let dir = tempfile::tempdir().unwrap();
     let rows = rows(dir.path(), &["calls", "--filter", "/4KiB/batch1/"]);
     assert_eq!(names(&rows), ["put/4KiB/batch1/copies1", "get/4KiB/batch1/cold", "get/4KiB/batch1/warm"]);
+    for process in ["client", "data_node", "leader", "followers"] {
+        assert!(rows[0]["cpu_us"][process].as_f64().unwrap() > 0.0, "{}", rows[0]);
+    }
+}
+
+#[test]
+fn bench_calls_reads_past_a_frozen_node() {
+    let dir = tempfile::tempdir().unwrap();
+    assert_eq!(names(&rows(dir.path(), &["calls", "--filter", "frozen"])), ["frozen/64KiB/batch100/p99.9"]);
 }
 
 #[test]
@@ -186,5 +195,5 @@ fn bench_object_compares_with_its_references() {
     let dir = tempfile::tempdir().unwrap();
     let rows = rows(dir.path(), &["object"]);
     let compared = rows.iter().filter(|row| row["ratio"].is_number()).count();
-    assert_eq!((rows.len(), compared), (19, 16), "{:?}", names(&rows));
+    assert_eq!((rows.len(), compared), (20, 16), "{:?}", names(&rows));
 }

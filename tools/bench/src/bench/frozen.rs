@@ -1,0 +1,103 @@
+//! The time of a batch of gets when one of its two data nodes freezes in the middle of it.
+
+use super::{
+    Session,
+    bench_cluster::BenchCluster,
+    error::BenchError,
+    measure::{Measured, Round},
+    report::{Aim, Row, Unit},
+    values::{ValueSource, key, xorshift},
+};
+use quarry_client::{Client, Key, Namespace};
+use rustix::process::{Pid, Signal, kill_process};
+use std::{io, time::Duration};
+use tokio::time::Instant;
+
+const ROW: &str = "frozen/64KiB/batch100/p99.9";
+const VALUES: usize = 100;
+const REGION_BYTES: u64 = 256 << 20;
+/// Freezes that a batch must have met, per second of `--seconds`.
+const FREEZES_PER_SECOND: f64 = 100.0;
+const FREEZES_MIN: f64 = 5.0;
+/// Healthy batches between two freezes. They outlast the client's avoidance of the node.
+const RECOVERY: Duration = Duration::from_millis(70);
+/// A client that prefers the other node is replaced after this many freezes in a row that it did not meet.
+const MISSES_MAX: u32 = 5;
+const CLIENTS_MAX: u32 = 1_000;
+
+pub(super) async fn run(session: &mut Session) -> Result<(), BenchError> {
+    if !session.wants(ROW) {
+        return Ok(());
+    }
+    let cluster = BenchCluster::start(&session.env, 2, REGION_BYTES).await?;
+    let (writer, source) = (cluster.client().await?, ValueSource::new(64 << 10));
+    source.write(&cluster.namespace(&writer, "frozen", 2).await?, ROW, 0..VALUES).await?;
+    writer.close().await?;
+    let pids = cluster.handle().data_nodes().into_iter().filter_map(|node| cluster.handle().pid(node));
+    let pids: Vec<Pid> = pids.filter_map(|pid| Pid::from_raw(pid.cast_signed())).collect();
+    let wanted = FREEZES_MIN.max(session.timing.duration.as_secs_f64() * FREEZES_PER_SECOND);
+    let (mut frozen, mut healthy, mut random) = (Round::default(), Round::default(), 1);
+    for pid in pids.into_iter().cycle().take(CLIENTS_MAX as usize) {
+        let client = cluster.client().await?;
+        let batch = Batch { namespace: client.namespace("frozen").await?, client: &client, source: &source };
+        let mut misses = 0;
+        while misses < MISSES_MAX && frozen.amount < wanted {
+            let (until, mut usual) = (Instant::now() + RECOVERY, Duration::ZERO);
+            while Instant::now() < until {
+                usual = batch.read().await?;
+                healthy.add(1.0, usual);
+            }
+            let after = usual * u32::try_from(xorshift(&mut random) % 100).expect("below 100") / 100;
+            match batch.read_and_freeze(pid, after).await? {
+                Some(took) => {
+                    frozen.add(1.0, took);
+                    misses = 0;
+                }
+                None => misses += 1,
+            }
+        }
+        client.close().await?;
+        if frozen.amount >= wanted {
+            break;
+        }
+    }
+    let (mut ours, mut reference) = (Measured::default(), Measured::default());
+    ours.add(frozen);
+    reference.add(healthy);
+    let row = Row { value: ours.percentile_us(0.999), ..Row::alone(ROW, Unit::Micros, &ours)? };
+    let row = row.against(format!("healthy nodes; {} freezes", ours.calls()), reference.percentile_us(0.999));
+    session.push(row.aiming(Aim::ValueAtMost(50_000.0)));
+    cluster.stop().await
+}
+
+struct Batch<'a> {
+    client: &'a Client,
+    namespace: Namespace,
+    source: &'a ValueSource,
+}
+
+impl Batch<'_> {
+    /// Reads and checks all values, and returns the time of the call.
+    async fn read(&self) -> Result<Duration, BenchError> {
+        let keys: Vec<Key> = (0..VALUES).map(|at| key(ROW, at)).collect();
+        let (started, got) = (Instant::now(), self.namespace.get_many(&keys).await);
+        let took = started.elapsed();
+        self.source.check(ROW, ROW, 0..VALUES, got).map(|()| took)
+    }
+
+    /// Stops the process `after` the start of the batch. Returns `None` if no read was left waiting for it.
+    async fn read_and_freeze(&self, pid: Pid, after: Duration) -> Result<Option<Duration>, BenchError> {
+        let signal = move |signal| kill_process(pid, signal).map_err(io::Error::from);
+        let met = || self.client.hedge_stats().wins + self.client.stats().fabric_failures;
+        let met_before = met();
+        let freeze = tokio::task::spawn_blocking(move || {
+            #[expect(clippy::disallowed_methods, reason = "the runtime's timers are too coarse for one batch")]
+            std::thread::sleep(after);
+            signal(Signal::STOP)
+        });
+        let took = self.read().await;
+        let stopped = freeze.await.map_err(io::Error::from).flatten();
+        stopped.and_then(|()| signal(Signal::CONT)).map_err(BenchError::io("a signal to a data node"))?;
+        Ok(Some(took?).filter(|_| met() > met_before))
+    }
+}
