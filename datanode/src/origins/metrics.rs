@@ -8,7 +8,7 @@ const UPLOADED: &str = "quarry_origin_uploaded_bytes_total";
 const READ: &str = "quarry_origin_read_bytes_total";
 const FETCHED: &str = "quarry_origin_fetched_bytes_total";
 const DEFERRED: &str = "quarry_origin_parts_deferred_total";
-const THROTTLED: &str = "quarry_origin_throttled_intervals_total";
+const THROTTLED: &str = "quarry_origin_throttled_seconds_total";
 const PARTS: &str = "quarry_origin_parts_in_flight";
 const LOOKUPS: &str = "quarry_origin_cache_lookups_total";
 const CACHED: &str = "quarry_origin_cache_bytes";
@@ -24,7 +24,7 @@ pub(crate) fn describe() {
     describe_counter!(READ, Unit::Bytes, "Bytes that this node read from origins.");
     describe_counter!(FETCHED, Unit::Bytes, "Bytes that this node fetched from other nodes to upload them.");
     describe_counter!(DEFERRED, Unit::Count, "Parts that this node deferred because of an upload limit.");
-    describe_counter!(THROTTLED, Unit::Count, "Intervals of 100 ms in which uploads yielded to reads.");
+    describe_counter!(THROTTLED, Unit::Seconds, "Time in which uploads yielded to reads.");
     describe_gauge!(PARTS, Unit::Count, "Parts that this node is uploading.");
     describe_counter!(
         LOOKUPS,
@@ -123,8 +123,8 @@ pub(super) fn fetched(bytes: u64) {
     counter!(FETCHED).increment(bytes);
 }
 
-pub(super) fn throttled() {
-    counter!(THROTTLED).increment(1);
+pub(super) fn throttled(seconds: u64) {
+    counter!(THROTTLED).increment(seconds);
 }
 
 pub(super) fn deferred() {

@@ -21,12 +21,14 @@ use std::{
 use tokio::time::{Instant, sleep_until};
 
 /// The node's rate while it is throttled. It keeps the p99 of reads within a fifth on two cores.
-const BYTES_PER_SECOND: u64 = 4 << 20;
+const BYTES_PER_SECOND: u64 = 8 << 20;
 /// The node counts as serving reads from this many wake-ups per second.
 const WAKE_UPS_PER_SECOND_MIN: f64 = 1_000.0;
 /// With this many cores left by foreground work, uploads and reads do not meet.
 const SPARE_CORES: f64 = 2.0;
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
+/// Samples are rarer while the throttle is on, because each can delay a read.
+const HOLD: Duration = Duration::from_secs(1);
 /// `USER_HZ`, the fixed unit of `/proc/stat`.
 const TICKS_PER_SECOND: f64 = 100.0;
 
@@ -61,7 +63,6 @@ impl Throttle {
     /// Keeps the throttle up to date. Each running part polls this on the main runtime, so an idle node samples nothing.
     pub(super) async fn watch(&self) -> Infallible {
         loop {
-            // All parts wake together, because each wake-up can delay a read.
             sleep_until(self.update()).await;
         }
     }
@@ -69,15 +70,16 @@ impl Throttle {
     /// Returns when the next sample is due.
     fn update(&self) -> Instant {
         let mut last = self.last.lock();
-        if last.at.elapsed() >= SAMPLE_INTERVAL {
+        let interval = || if self.is_on.load(Ordering::Relaxed) { HOLD } else { SAMPLE_INTERVAL };
+        if last.at.elapsed() >= interval() {
             let now = Sample::take(&self.store);
             let is_on = is_contended(std::mem::replace(&mut *last, now), now, self.cores);
             if is_on {
-                metrics::throttled();
+                metrics::throttled(HOLD.as_secs());
             }
             self.is_on.store(is_on, Ordering::Relaxed);
         }
-        last.at + SAMPLE_INTERVAL
+        last.at + interval()
     }
 
     /// Admits a chunk, and returns when it may be sent.
