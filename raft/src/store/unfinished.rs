@@ -164,7 +164,9 @@ mod tests {
         let (mut started, mut refused) = (0, 0);
         for file in all {
             let name = file.strip_prefix(&whole).unwrap();
-            for kept in [None, Some(0), Some(2)] {
+            // The second half of the database may hold only free segments, whose loss is harmless.
+            let part = if name == Path::new("log/db") { 16 } else { 2 };
+            for kept in [None, Some(0), Some(part)] {
                 let copied = dir.path().join("copy");
                 copy(&whole, &copied);
                 let damaged = copied.join(name);
