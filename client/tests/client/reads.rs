@@ -357,7 +357,7 @@ async fn cancelling_a_get_does_not_fail_others_that_share_its_resolve() {
 
 #[tokio::test]
 async fn only_a_resolve_without_a_fresh_get_accepts_the_leader_lease() {
-    let (fake, client, blocks) = cluster(1, Options { cache_entries: 0, ..Options::default() }).await;
+    let (fake, client, blocks) = cluster(2, Options { cache_entries: 0, ..Options::default() }).await;
     let (keys, fresh) = (put(&blocks, 1, SMALL).await, blocks.fresh());
     for handles in [vec![&blocks], vec![&fresh], vec![&blocks, &fresh]] {
         fake.cluster.confirmations.lock().clear();
@@ -372,7 +372,7 @@ async fn only_a_resolve_without_a_fresh_get_accepts_the_leader_lease() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn values_that_outgrow_every_pool_stay_intact_while_they_are_held() {
-    let (_fake, client, blocks) = cluster(1, Options { window_bytes: 64 << 20, ..Options::default() }).await;
+    let (_fake, client, blocks) = cluster(2, Options { window_bytes: 64 << 20, ..Options::default() }).await;
     let keys = put(&blocks, 2, 4 << 20).await;
     let expected = [0, 1].map(|seed| content(seed, 4 << 20));
     // Four pools hold 64 of these values.

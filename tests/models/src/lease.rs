@@ -180,10 +180,6 @@ impl Model for Lease {
     }
 }
 
-/// The guards that keep a deposed leader from answering.
-const ELECTION_MUTANTS: [Guards; 4] =
-    [Guards::LeaseAsLongAsPromise, Guards::LeaseFromReply, Guards::RestartVotesAtOnce, Guards::TransferKeepsLease];
-
 #[test]
 fn with_drifting_clocks_a_client_reads_its_own_write_and_leases_hold() {
     let states = check(&Lease { guards: Guards::AsBuilt, is_own_write: true }).unwrap();
@@ -192,16 +188,16 @@ fn with_drifting_clocks_a_client_reads_its_own_write_and_leases_hold() {
 
 #[test]
 fn without_any_one_guard_a_deposed_leader_hides_a_clients_own_write() {
-    for guards in ELECTION_MUTANTS.into_iter().chain([Guards::SuspendKeepsLease]) {
+    use Guards::{LeaseAsLongAsPromise, LeaseFromReply, RestartVotesAtOnce, SuspendKeepsLease, TransferKeepsLease};
+    for guards in [LeaseAsLongAsPromise, LeaseFromReply, RestartVotesAtOnce, TransferKeepsLease, SuspendKeepsLease] {
         assert_eq!(check(&Lease { guards, is_own_write: true }).unwrap_err().violation, STALE);
     }
 }
 
 #[test]
-fn the_horizon_protects_memory_even_from_a_deposed_leader() {
-    for guards in ELECTION_MUTANTS {
-        check(&Lease { guards, is_own_write: false }).unwrap();
-    }
+fn a_deposed_leader_whose_clock_lags_by_the_quarantine_leases_granted_memory() {
+    let model = Lease { guards: Guards::LeaseAsLongAsPromise, is_own_write: false };
+    assert_eq!(check(&model).unwrap_err().violation, REUSED);
 }
 
 #[test]

@@ -411,7 +411,8 @@ impl Client {
         let unconfirmed = self.world.mutant() == Some(Mutant::UnconfirmedReads);
         // Often request the maximum lease, which ends exactly at the lease horizon.
         let wanted = if sim::chance(500) { LEASE_MAX } else { sim::between(Duration::from_millis(100), LEASE_MAX) };
-        let confirmation = if sim::chance(250) { Confirmation::Majority } else { Confirmation::LeaderLease };
+        let accepts_lease = self.world.has_raft() && !sim::chance(250);
+        let confirmation = if accepts_lease { Confirmation::LeaderLease } else { Confirmation::Majority };
         let began = self.log.next();
         let checks = Arc::clone(&self.world.checks);
         let found = self
