@@ -15,10 +15,12 @@ use futures::{Stream, StreamExt as _, stream};
 use quarry::stdout;
 use quarry_client::{Client, Deletion, Key, ObjectError, ObjectKey, ObjectStat, Objects, Options, UploadState};
 use serde_json::{Value, json};
-use std::{os::unix::ffi::OsStrExt as _, pin::pin};
+use std::{os::unix::ffi::OsStrExt as _, pin::pin, time::Duration};
+use tokio::time::timeout;
 
 /// The most calls at once.
 const CALLS_MAX: usize = 32;
+const LOOK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The result for one key, as JSON fields and as text.
 type Row = Result<(Value, String), Failure>;
@@ -66,11 +68,8 @@ pub(in crate::values) async fn rm(
 ) -> Result<(), Failure> {
     let row = async |key: &Key| {
         let name = form.text(key);
-        // The delete has succeeded even if this look fails.
-        let is_foreign =
-            async || objects.stat(key.as_bytes()).await.ok().flatten().is_some_and(|it| it.state.is_none());
         let (deletion, text) = match objects.delete(key.as_bytes()).await? {
-            Deletion::Done if is_foreign().await => {
+            Deletion::Done if is_foreign(&objects, key).await => {
                 let text = format!("{name}: deleted; another program's object of this name stays in the origin");
                 return Ok((json!({ "deletion": "done", "foreign_object_stays": true }), text));
             }
@@ -83,6 +82,11 @@ pub(in crate::values) async fn rm(
     let result = report(form, keys, stream::iter(keys).map(&row).buffered(CALLS_MAX), format).await;
     close(client).await;
     result
+}
+
+/// Whether only the origin has `key`. A delete has succeeded even if this look fails, so the look is brief.
+async fn is_foreign(objects: &Objects, key: &Key) -> bool {
+    matches!(timeout(LOOK_TIMEOUT, objects.stat(key.as_bytes())).await, Ok(Ok(Some(stat))) if stat.state.is_none())
 }
 
 pub(crate) async fn persist(args: PersistArgs, format: Format) -> Result<(), Failure> {
