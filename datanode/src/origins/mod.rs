@@ -17,7 +17,8 @@
 //! | `lru`, `metadata`, `pacer` | decisions without I/O |
 //!
 //! Pages take at most 40 MiB of memory in uploads, 32 MiB in reads of origins and 16 MiB in reads of the cache. No task
-//! waits for one of these budgets while it holds another, and repairs have their own.
+//! waits for one of these budgets while it holds another, and repairs have their own. A part for a folder origin
+//! also has a buffer of up to 1 MiB.
 
 mod background;
 mod config;

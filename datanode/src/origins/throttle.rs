@@ -1,8 +1,8 @@
 //! Slows uploads down while they would take CPU time from reads.
 //!
 //! With a socket provider, the node's CPU serves every read. A low priority does not protect those reads on a host
-//! without spare cores: an upload's system calls and interrupts delay them anyway. An RDMA card serves reads without
-//! waking the node, so it never triggers the throttle.
+//! without spare cores: an upload's system calls and interrupts delay them anyway. The throttle counts the reader
+//! endpoints' wake-ups, so reads that need no CPU do not trigger it.
 
 use super::{metrics, pacer::Pacer};
 use crate::store::Store;
@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep_until};
 const BYTES_PER_SECOND: u64 = 8 << 20;
 /// The node counts as serving reads from this many wake-ups per second.
 const WAKE_UPS_PER_SECOND_MIN: f64 = 1_000.0;
-/// With this many cores left by foreground work, uploads and reads do not meet.
+/// One core for the uploads and one for bursts of reads. This is an estimate: only two-core hosts were measured.
 const SPARE_CORES: f64 = 2.0;
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 /// Samples are rarer while the throttle is on, because each can delay a read.
@@ -98,7 +98,7 @@ impl Sample {
     }
 }
 
-/// The host's CPU time that is idle, waits for a disk, or runs at a low priority as uploads do.
+/// The host's CPU time that is idle, waits for a disk, or runs user code at a low priority as uploads do.
 fn spare_ticks(proc_stat: &str) -> Option<u64> {
     let fields: Vec<&str> = proc_stat.lines().next()?.strip_prefix("cpu ")?.split_whitespace().collect();
     let [_user, nice, _system, idle, iowait, ..] = fields[..] else { return None };

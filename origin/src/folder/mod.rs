@@ -132,7 +132,11 @@ impl Folder {
         }
         let write = |mut block: Block| {
             let writer = Arc::clone(&held);
-            self.run(move |_| writer.0.write(&block).map(|()| block.advance()).map(|()| block))
+            self.run(move |_| {
+                writer.0.write(&block)?;
+                block.advance();
+                Ok(block)
+            })
         };
         let bytes = upload.part_bytes(number);
         let mut block = Block::new(bytes.start, bytes.end - bytes.start);

@@ -93,7 +93,7 @@ impl Staging {
         self.dir.open(&number.to_string(), OFlags::RDWR | OFlags::CREATE)?.ok_or_else(gone)
     }
 
-    /// Bypasses the page cache if possible. Filling it would evict other data, and delays the reads that this host serves.
+    /// Bypasses the page cache if possible. Filling it would evict other data for bytes that are not read again.
     pub(super) fn write(&self, block: &Block) -> Result<()> {
         let (bytes, offset) = (block.bytes(), block.offset());
         let failed = |error| self.dir.failure("write", DATA, error);
