@@ -1,6 +1,7 @@
 //! The peer transport: one link per ordered pair of nodes for all groups, and separate streams for snapshots.
 //! openraft's messages are opaque bodies. They carry no version, because the link's handshake fixes it.
 
+mod appends;
 pub(crate) mod link;
 pub(crate) mod network;
 pub(crate) mod service;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::{Stream, StreamExt, stream};
+use futures::Stream;
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{RPCOption, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
@@ -18,13 +18,10 @@ use serde::de::DeserializeOwned;
 use tokio::sync::Semaphore;
 
 use super::link::{Link, LinkError, Links};
-use super::{decode, encode, pb, snapshots};
+use super::{appends, decode, encode, pb, snapshots};
 use crate::ids::{GroupId, RaftNodeId};
 use crate::store::snapshot::SnapshotFile;
-use crate::types::{LogId, Snapshot, Types, Vote};
-
-/// The maximum number of appends in flight per follower.
-const PIPELINE: usize = 16;
+use crate::types::{Snapshot, Types, Vote};
 
 /// Creates a group's connections to its peers.
 pub(crate) struct Network {
@@ -96,26 +93,6 @@ impl PeerNetwork {
             decode(&body).map_err(|error| RPCError::Network(NetworkError::new(&error)))
         }
     }
-
-    /// Queues an append. The future yields openraft's stream item and whether all entries were accepted.
-    fn append(
-        &self,
-        request: &AppendEntriesRequest<Types>,
-        limit: Duration,
-    ) -> impl Future<Output = Result<(StreamAppendResult<Types>, bool), RPCError<Types>>> + Send + use<> {
-        let prev = request.prev_log_id;
-        let last: Option<LogId> = request.entries.last().map(|entry| entry.log_id).or(prev);
-        let answer = self.call::<_, AppendEntriesResponse<Types>>(pb::Kind::Append, request, limit);
-        async move {
-            let answer = answer.await?;
-            let whole = match &answer {
-                AppendEntriesResponse::Success => true,
-                AppendEntriesResponse::PartialSuccess(upto) => *upto == last,
-                AppendEntriesResponse::Conflict | AppendEntriesResponse::HigherVote(_) => false,
-            };
-            Ok((answer.into_stream_result(prev, last), whole))
-        }
-    }
 }
 
 impl RaftNetworkV2<Types> for PeerNetwork {
@@ -129,7 +106,6 @@ impl RaftNetworkV2<Types> for PeerNetwork {
         self.call(pb::Kind::Append, &request, option.soft_ttl().max(self.append_limit)).await
     }
 
-    /// Pipelines appends. Replies keep the request order, and the stream ends at the first that is not a full success.
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
@@ -140,15 +116,8 @@ impl RaftNetworkV2<Types> for PeerNetwork {
     {
         let limit = option.soft_ttl().max(self.append_limit);
         let this = &*self;
-        let answers = input.map(move |request| this.append(&request, limit)).buffered(PIPELINE);
-        let until_failure = stream::unfold(Some(Box::pin(answers)), |answers| async move {
-            let mut answers = answers?;
-            match answers.next().await? {
-                Ok((result, whole)) => Some((Ok(result), whole.then_some(answers))),
-                Err(error) => Some((Err(error), None)),
-            }
-        });
-        Box::pin(async move { Ok(Box::pin(until_failure) as BoxStream<'s, _>) })
+        let replies = appends::pipeline(input, move |request| this.call(pb::Kind::Append, request, limit));
+        Box::pin(async move { Ok(Box::pin(replies) as BoxStream<'s, _>) })
     }
 
     async fn vote(

@@ -3,7 +3,7 @@
 use crate::{Groups, NoopMachine, TIMING, leader};
 use quarry_raft::{
     GroupId, Host, HostConfig, RaftNodeId, Role,
-    sim::{self, Disk, DiskProfile, Net},
+    sim::{self, Disk, DiskProfile, Net, NetworkFaults},
 };
 use std::{collections::BTreeMap, time::Duration};
 use tempfile::TempDir;
@@ -114,6 +114,31 @@ fn a_transfer_ends_the_lease() {
         cluster.net.cut(RaftNodeId(third), RaftNodeId(old));
         assert!(cluster.groups[&old].transfer_leader(RaftNodeId(successor), Instant::now() + MS).await.is_err());
         cluster.expect_succession(old, successor).await;
+        cluster.stop().await;
+    });
+}
+
+/// The first reply commits the entry, which makes the leader send the commit index. The second reply is older than
+/// that message, and must not count as its acknowledgement.
+#[test]
+fn late_replies_to_an_entry_confirm_neither_a_later_read_nor_a_lease() {
+    sim::run(4, false, async {
+        let (cluster, [old, first, second]) = Cluster::start().await;
+        let delay = |least, most| cluster.net.set(NetworkFaults { least, most, lost_per_mille: 0 });
+        let group = &cluster.groups[&old];
+        delay(10 * MS, 10 * MS);
+        let late_read = async {
+            sleep(5 * MS).await;
+            delay(TIMING.election_min, TIMING.election_min + 100 * MS);
+            sleep(10 * MS).await;
+            // The entry has arrived. No later request does.
+            cluster.net.cut(RaftNodeId(old), RaftNodeId(first));
+            cluster.net.cut(RaftNodeId(old), RaftNodeId(second));
+            group.read_index(Instant::now() + TIMING.election_min + 150 * MS).await
+        };
+        let (written, read) = tokio::join!(group.propose("entry".into()), late_read);
+        assert!(written.is_ok() && read.is_err(), "{written:?}, {read:?}");
+        assert!(!cluster.serves_alone(old).await);
         cluster.stop().await;
     });
 }
