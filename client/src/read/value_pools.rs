@@ -28,6 +28,13 @@ struct Extra {
     was_used: bool,
 }
 
+impl Extra {
+    /// Starts the next period, and returns whether the pool can be freed.
+    fn end_period(&mut self) -> bool {
+        !mem::take(&mut self.was_used) && self.pool.free_bytes() == self.pool.capacity()
+    }
+}
+
 impl ValuePools {
     pub(super) fn new(session: Arc<Session>, endpoints: Arc<Endpoints>, first: Arc<Pool>) -> Arc<Self> {
         Arc::new(Self { session, endpoints, first, extra: Mutex::default() })
@@ -56,11 +63,25 @@ impl ValuePools {
     async fn free_idle_pools(self: Arc<Self>) {
         while timeout(IDLE_PERIOD, self.session.closing()).await.is_err() {
             let mut extra = self.extra.lock();
-            let is_idle = |it: &mut Extra| !mem::take(&mut it.was_used) && it.pool.free_bytes() == it.pool.capacity();
-            extra.extract_if(.., is_idle).for_each(|it| self.endpoints.forget_pool(&it.pool));
+            extra.extract_if(.., Extra::end_period).for_each(|it| self.endpoints.forget_pool(&it.pool));
             if extra.is_empty() {
                 return;
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_extra_pool_is_freed_only_when_it_is_empty_and_was_unused_for_a_whole_period() {
+        let mut extra = Extra { pool: Pool::new(1 << 20).unwrap(), was_used: true };
+        assert_eq!([extra.end_period(), extra.end_period()], [false, true]);
+        let value = extra.pool.try_take(4096).unwrap();
+        assert!(!extra.end_period());
+        drop(value);
+        assert!(extra.end_period());
     }
 }
