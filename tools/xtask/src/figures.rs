@@ -43,9 +43,8 @@ pub(crate) enum FiguresError {
 
 pub(crate) fn run(repository: &Path, args: &FiguresArgs) -> Result<String, FiguresError> {
     let page = repository.join(PAGE);
-    let read = || fs::read_to_string(&page).map_err(|source| FiguresError::Io { path: page.clone(), source });
     // Check the markers first, so that a missing one does not waste a measurement.
-    let text = read()?;
+    let text = fs::read_to_string(&page).map_err(|source| FiguresError::Io { path: page, source })?;
     for bench in &args.benches {
         replace_table(&text, bench, "")?;
     }
@@ -65,11 +64,17 @@ pub(crate) fn run(repository: &Path, args: &FiguresArgs) -> Result<String, Figur
         if !output.status.success() {
             return Err(FiguresError::Failed { bench: bench.clone(), status: output.status });
         }
-        let table = String::from_utf8_lossy(&output.stdout);
-        let text = replace_table(&read()?, bench, &table)?;
-        fs::write(&page, text).map_err(|source| FiguresError::Io { path: page.clone(), source })?;
+        write_table(repository, bench, &String::from_utf8_lossy(&output.stdout))?;
     }
     Ok(format!("wrote {} into {PAGE}", args.benches.join(", ")))
+}
+
+/// Replaces the page's table of this name.
+pub(crate) fn write_table(repository: &Path, name: &str, table: &str) -> Result<(), FiguresError> {
+    let page = repository.join(PAGE);
+    let failed = |source| FiguresError::Io { path: page.clone(), source };
+    let text = replace_table(&fs::read_to_string(&page).map_err(failed)?, name, table)?;
+    fs::write(&page, text).map_err(failed)
 }
 
 /// Returns `page` with `table` between the markers of `bench`.

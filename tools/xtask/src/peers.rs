@@ -6,7 +6,10 @@
 //!
 //! `quarry bench meta --peers` starts and measures Debian's etcd. Those results form a second table.
 
-use crate::execute::{ExecuteError, execute};
+use crate::{
+    execute::{ExecuteError, execute},
+    figures::{FiguresError, write_table},
+};
 use clap::Args;
 use serde::Deserialize;
 use std::{
@@ -71,6 +74,9 @@ pub(crate) struct PeersArgs {
     /// Install and build, but do not measure.
     #[arg(long)]
     prepare: bool,
+    /// Also write the tables into docs/performance.md.
+    #[arg(long)]
+    write: bool,
 }
 
 /// Why the task failed.
@@ -78,6 +84,8 @@ pub(crate) struct PeersArgs {
 pub(crate) enum PeersError {
     #[error(transparent)]
     Execute(#[from] ExecuteError),
+    #[error(transparent)]
+    Page(#[from] FiguresError),
     #[error("{}: {source}", path.display())]
     Io { path: PathBuf, source: io::Error },
     #[error("{}: {source}", path.display())]
@@ -158,9 +166,15 @@ pub(crate) fn run(repository: &Path, args: &PeersArgs) -> Result<String, PeersEr
         bench.args(["bench", "meta", "--peers", "--filter", "etcd/", "--markdown"]).stdout(file);
         execute("quarry bench meta --peers", &mut bench)?;
     }
-    let beside_etcd = read_if_exists(&out)?;
-    let parts = [(!table.is_empty()).then(|| render(&table)), beside_etcd];
-    let parts: Vec<String> = parts.into_iter().flatten().collect();
+    let tables = [("peers", (!table.is_empty()).then(|| render(&table))), (ETCD, read_if_exists(&out)?)];
+    let mut parts = Vec::new();
+    for (name, text) in tables {
+        let Some(text) = text else { continue };
+        if args.write {
+            write_table(repository, name, &text)?;
+        }
+        parts.push(text);
+    }
     if parts.is_empty() { Err(PeersError::Nothing) } else { Ok(parts.join("\n\n")) }
 }
 
@@ -289,8 +303,8 @@ fn read_if_exists(path: &Path) -> Result<Option<String>, PeersError> {
 /// The table in Markdown: GiB/s, and in brackets the median time of a call in microseconds.
 fn render(table: &Table) -> String {
     let columns = [COLD, WARM].into_iter().chain(PEERS.iter().map(|peer| peer.name));
-    let mut text = format!("| case | {} |\n", columns.clone().collect::<Vec<_>>().join(" | "));
-    text += &format!("| --- |{}\n", " ---: |".repeat(columns.clone().count()));
+    let mut text = format!("| case | {} | ratio |\n", columns.clone().collect::<Vec<_>>().join(" | "));
+    text += &format!("| --- |{}\n", " ---: |".repeat(columns.clone().count() + 1));
     for ((size, many, call), figures) in table {
         let size = if *size < 1 << 20 { format!("{} KiB", size >> 10) } else { format!("{} MiB", size >> 20) };
         let _ = write!(text, "| {call} {} {size} |", if *many { "100 ×" } else { "1 ×" });
@@ -298,9 +312,16 @@ fn render(table: &Table) -> String {
             let cell = figures.get(column).map_or_else(String::new, |it| format!("{:.3} ({:.0})", it.gib_s, it.p50_us));
             let _ = write!(text, " {cell} |");
         }
-        text.push('\n');
+        let ratio = ratio_to_best_store(figures).map_or_else(String::new, |ratio| format!("{ratio:.2}"));
+        let _ = writeln!(text, " {ratio} |");
     }
-    text + "\nGiB/s, in brackets the median time of a call in µs."
+    text + "\nGiB/s, in brackets the median time of a call in µs. The ratio is quarry ÷ the faster of mooncake and redis."
+}
+
+/// NIXL does not count: it stores nothing.
+fn ratio_to_best_store(figures: &BTreeMap<&'static str, Figure>) -> Option<f64> {
+    let stores = ["mooncake", "redis"].into_iter().filter_map(|store| Some(figures.get(store)?.gib_s));
+    Some(figures.get(COLD)?.gib_s / stores.reduce(f64::max)?)
 }
 
 #[cfg(test)]
@@ -336,10 +357,10 @@ mod tests {
         }
         let text = render(&table);
         let line = |start: &str| text.lines().find(|line| line.starts_with(start)).unwrap().to_owned();
-        assert_eq!(line("| case"), "| case | quarry | quarry warm | mooncake | redis | nixl |");
-        assert_eq!(line("| put 100 × 4 KiB"), "| put 100 × 4 KiB | 0.500 (700) |  |  | 0.250 (1400) |  |");
-        assert_eq!(line("| put 1 × 4 KiB"), "| put 1 × 4 KiB |  |  |  | 0.050 (70) |  |");
-        assert_eq!(line("| get 1 × 1 MiB"), "| get 1 × 1 MiB | 2.000 (400) | 4.000 (200) |  |  |  |");
+        assert_eq!(line("| case"), "| case | quarry | quarry warm | mooncake | redis | nixl | ratio |");
+        assert_eq!(line("| put 100 × 4 KiB"), "| put 100 × 4 KiB | 0.500 (700) |  |  | 0.250 (1400) |  | 2.00 |");
+        assert_eq!(line("| put 1 × 4 KiB"), "| put 1 × 4 KiB |  |  |  | 0.050 (70) |  |  |");
+        assert_eq!(line("| get 1 × 1 MiB"), "| get 1 × 1 MiB | 2.000 (400) | 4.000 (200) |  |  |  |  |");
         assert!(!text.contains('9'), "{text}");
     }
 
