@@ -77,6 +77,19 @@ async fn a_changed_origin_object_is_revalidated_and_never_mixed_with_its_older_s
     }
 }
 
+/// The node that caches a key's metadata is not always the one that finds a page changed.
+#[tokio::test]
+async fn a_get_that_meets_a_changed_page_reads_the_new_object() {
+    let rig = Rig::shared().await;
+    let site = rig.site_with(Backend::Folder, |spec| spec.revalidate_after(Duration::from_secs(3600))).await;
+    for key in (0..12).map(|number| format!("key-{number}")) {
+        site.store.put(&key, content("old", SMALL)).await;
+        site.objects.stat(&key).await.unwrap().unwrap();
+        site.store.put(&key, content("new", SMALL + 1)).await;
+        assert!(site.objects.get(&key).await.unwrap().unwrap() == content("new", SMALL + 1), "{key}");
+    }
+}
+
 #[tokio::test]
 async fn an_origin_error_is_not_a_miss_and_uploaded_pages_go_on_serving() {
     let rig = Rig::shared().await;

@@ -3,7 +3,7 @@
 //! | part | modules |
 //! | --- | --- |
 //! | put | `writer` makes pages of a `source`, `page_writer` stores them, `put_session` publishes them |
-//! | get | `object` and `stream` request pages, `page_reader` chooses between the cluster and the origin |
+//! | get | `object` and `stream` request pages, `page_reader` chooses their source, `tally` sums their CRCs |
 //! | other calls | `list`, `persist`, `delete`, `namespaces` |
 //! | transports | `shards` for manifests; `origin` and `failover` for the data nodes' access to the origin |
 
@@ -27,6 +27,7 @@ pub(crate) mod resources;
 mod shards;
 mod source;
 mod stream;
+mod tally;
 mod types;
 mod writer;
 

@@ -7,10 +7,12 @@ use super::{
     error::ObjectError,
     limit::Limit,
     shards::Lookup,
+    tally::Tally,
     types::{ObjectStat, Record},
 };
 use crate::{error::GetError, metrics, read::Access};
 use bytes::Bytes;
+use parking_lot::Mutex;
 use quarry_proto::v1;
 use quarry_wire::object::{Layout, OBJECT_BYTES_MAX, UploadState};
 use std::sync::OnceLock;
@@ -22,6 +24,9 @@ pub(super) struct PageReader {
     /// The object when it was opened.
     pub(super) stat: ObjectStat,
     pub(super) layout: Layout,
+    /// The pages that ranged reads have returned.
+    pub(super) tally: Mutex<Tally>,
+    mark: Option<v1::MissMark>,
     /// Set once the cluster has no pages.
     origin_etag: OnceLock<String>,
 }
@@ -37,7 +42,7 @@ impl PageReader {
         let layout = layout.ok_or(ObjectError::TooLarge { limit: OBJECT_BYTES_MAX, found: stat.length })?;
         let origin_etag =
             if stat.cached { OnceLock::new() } else { etag_of(objects, &stat, mark, limit).await?.into() };
-        Ok(Self { objects: objects.clone(), stat, layout, origin_etag })
+        Ok(Self { objects: objects.clone(), stat, layout, tally: Mutex::default(), mark, origin_etag })
     }
 
     /// Reads and verifies page `number`.
@@ -91,11 +96,15 @@ impl PageReader {
         let result = self.objects.origin().read(&self.stat.key, etag, self.layout, number, limit.step()).await;
         match &result {
             Ok(bytes) => metrics::record_page_read("origin", bytes.len() as u64),
-            // A delete through Quarry also removes the origin's object.
-            Err(ObjectError::Changed { .. }) if self.stat.state.is_some() => {
-                if let Err(deleted @ ObjectError::Deleted { .. }) = self.look_again(limit).await {
+            Err(ObjectError::Changed { .. }) => {
+                // A delete through Quarry also removes the origin's object.
+                if self.stat.state.is_some()
+                    && let Err(deleted @ ObjectError::Deleted { .. }) = self.look_again(limit).await
+                {
                     return Err(deleted);
                 }
+                // Another node caches the metadata, and would name the old ETag to the next open.
+                drop(self.objects.origin().stat_fresh(&self.stat.key, self.mark, limit.step()).await);
             }
             Err(_) => {}
         }

@@ -2,7 +2,7 @@
 //!
 //! Each page is read by a task of its own, so that its deadline does not depend on the pace of the consumer.
 
-use super::{error::ObjectError, limit::Limit, page_reader::PageReader};
+use super::{error::ObjectError, limit::Limit, page_reader::PageReader, tally::Tally};
 use crate::{calls::Scope, checksum, read::Access};
 use bytes::Bytes;
 use futures::{FutureExt as _, Stream};
@@ -26,6 +26,7 @@ const SCAN_PAGES: usize = 8;
 /// The bytes of a range of an object, in chunks of at most one page; see [`Object::stream`](crate::Object::stream).
 ///
 /// The stream ends after an error. A stream of the whole object verifies the object's checksum before the last chunk.
+/// Shorter reads of one [`Object`](crate::Object) verify it once they have covered every page.
 #[derive(Debug)]
 #[must_use = "streams do nothing unless polled"]
 pub struct ObjectStream {
@@ -35,8 +36,8 @@ pub struct ObjectStream {
     /// The pages that are not started yet.
     pages: Range<u32>,
     ahead: VecDeque<PageTask>,
-    /// The checksum of the pages returned so far, if it is to be verified.
-    checksum: Option<Checksum>,
+    /// The pages that a stream of the whole object has returned. Other streams share the reader's tally.
+    tally: Option<Tally>,
     /// The bytes that follow the range in its last page.
     pub(super) surplus: Bytes,
 }
@@ -53,9 +54,8 @@ impl ObjectStream {
     pub(super) fn new(reader: Arc<PageReader>, range: Range<u64>, access: Access) -> Self {
         let pages = reader.layout.pages_of(range.clone());
         let access = if pages.len() > SCAN_PAGES { Access::Scan } else { access };
-        let is_whole = pages == (0..reader.layout.pages());
-        let checksum = reader.stat.checksum.filter(|_| is_whole).map(|_| Checksum::default());
-        Self { reader, range, access, pages, ahead: VecDeque::new(), checksum, surplus: Bytes::new() }
+        let tally = (pages == (0..reader.layout.pages())).then(Tally::default);
+        Self { reader, range, access, pages, ahead: VecDeque::new(), tally, surplus: Bytes::new() }
     }
 
     fn read_ahead(&mut self, limit: Limit) {
@@ -67,10 +67,10 @@ impl ObjectStream {
                 return;
             }
             let number = self.pages.next().expect("a page is left");
-            let (reader, access, needs_crc) = (Arc::clone(&self.reader), self.access, self.checksum.is_some());
+            let (reader, access) = (Arc::clone(&self.reader), self.access);
             let task = shared.runtime.spawn(Scope::current().run(async move {
                 let bytes = reader.read(number, access, limit).await?;
-                let crc = if needs_crc { checksum::of(&bytes) } else { 0 };
+                let crc = if reader.stat.checksum.is_some() { checksum::of(&bytes) } else { 0 };
                 Ok((bytes, crc))
             }));
             self.ahead.push_back(PageTask { number, task: AbortOnDropHandle::new(task), permit });
@@ -84,7 +84,7 @@ impl ObjectStream {
         let (number, (page, crc)) = (first.number, super::joined(ready!(first.task.poll_unpin(context)))??);
         self.ahead.pop_front();
         self.read_ahead(limit);
-        self.verify(crc, page.len() as u64)?;
+        self.verify(number, crc)?;
         let held = self.reader.layout.page(number);
         let index = |offset: u64| {
             usize::try_from(offset.clamp(held.start, held.end) - held.start).expect("a page fits in memory")
@@ -93,10 +93,14 @@ impl ObjectStream {
         Poll::Ready(Ok(page.slice(index(self.range.start)..index(self.range.end))))
     }
 
-    fn verify(&mut self, crc: u32, bytes: u64) -> Result<(), ObjectError> {
-        self.checksum = self.checksum.map(|checksum| checksum.append(crc, bytes));
-        match self.checksum.zip(self.reader.stat.checksum) {
-            Some((Checksum(found), expected)) if self.ahead.is_empty() && found != expected => {
+    fn verify(&mut self, number: u32, crc: u32) -> Result<(), ObjectError> {
+        let Some(expected) = self.reader.stat.checksum else { return Ok(()) };
+        let found = match &mut self.tally {
+            Some(tally) => tally.add(self.reader.layout, number, crc),
+            None => self.reader.tally.lock().add(self.reader.layout, number, crc),
+        };
+        match found {
+            Some(Checksum(found)) if found != expected => {
                 let what = format!("its bytes have the checksum {found:08x}, not {expected:08x}");
                 Err(ObjectError::Corrupt { key: self.reader.stat.key.clone(), what })
             }
