@@ -99,7 +99,7 @@ pub enum FabricError {
 pub enum OperationError {
     /// The operation started but missed its deadline, so its bytes may or may not have moved. The endpoint is now
     /// closed, which stops the transfer and releases the buffer.
-    #[error("not completed by its deadline; its endpoint was closed, open another")]
+    #[error("not completed by its deadline; its endpoint was closed")]
     Deadline,
     /// The peer was unreachable or the queue was full until the deadline. No bytes moved, and the endpoint stays open.
     #[error("not started by its deadline: the peer cannot be reached or the queue stayed full")]

@@ -109,7 +109,8 @@ impl Transport {
         head.headers.insert(USER_AGENT, HeaderValue::from_static(concat!("quarry/", env!("CARGO_PKG_VERSION"))));
         let client = self.client.get_or_try_init(|| connect_with(&self.settings)).await?;
         // The rest of the URL may hold a signature.
-        let host = head.uri.host().unwrap_or_default().to_owned();
+        let port = head.uri.port().map(|port| format!(":{port}")).unwrap_or_default();
+        let host = format!("{}{port}", head.uri.host().unwrap_or_default());
         client.request(http::Request::from_parts(head, body)).await.map_err(|error| Lost {
             maybe_sent: !error.is_connect(),
             error: FailureKind::Unavailable.because(format!("no reply from {host}: {}", causes(&error))),

@@ -367,3 +367,15 @@ async fn an_uploaded_object_that_another_program_changed_is_not_persisted_and_re
     assert!(text(&saved.run("stat -n small removed", 0).stdout).contains("has removed it from the origin"));
     saved.refuses("get -n small removed", 4, "replaced or removed");
 }
+
+#[tokio::test]
+async fn a_download_into_a_file_starts_over_if_the_origins_object_was_replaced() {
+    let saved = Saved::new("--revalidate 1h").await;
+    let (object, new) = (saved.in_origin("theirs"), pattern(5 << 20));
+    fs::create_dir_all(object.parent().unwrap()).unwrap();
+    fs::write(&object, vec![0; 6 << 20]).unwrap();
+    assert_eq!(saved.run("cp --range 0-1 quarry://saved/theirs -", 0).stdout, [0; 2]);
+    fs::write(&object, &new).unwrap();
+    saved.run("cp quarry://saved/theirs copy", 0);
+    assert!(fs::read(saved.path("copy")).unwrap() == new);
+}

@@ -42,7 +42,7 @@ impl Location {
             }
             // The rest of the URL may hold a secret.
             Some((scheme, _)) => Err(Failure::usage(format!(
-                "expected a file or quarry://NAMESPACE/KEY, found a URL that begins with {scheme}:/"
+                "expected a file or quarry://NAMESPACE/KEY, found a URL with the scheme {scheme}"
             ))
             .hint("a namespace with that --origin reaches an object store; ./ before a name makes it a file")),
         }
@@ -125,8 +125,8 @@ mod tests {
     fn other_urls_and_invalid_keys_are_refused_with_their_cause() {
         for (text, cause) in [
             ("quarry://meta-1:7400,meta-2:7400?uuid=1&credentials=/secret", "URL of a cluster"),
-            ("s3://id:secret@bucket/key", "begins with s3:/"),
-            ("quarry:/saved/key", "begins with quarry:/"),
+            ("s3://id:secret@bucket/key", "the scheme s3"),
+            ("quarry:/saved/key", "the scheme quarry"),
             ("quarry:///key", "no namespace"),
             ("quarry://saved//key", "double slash"),
             ("quarry://saved/../key", "ends with a dot"),

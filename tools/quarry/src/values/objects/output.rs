@@ -56,6 +56,10 @@ impl Output {
         copied.map(|()| output)
     }
 
+    pub(super) const fn is_temporary(&self) -> bool {
+        self.rename.is_some()
+    }
+
     /// Appends `chunk`. Returns `false` if the reader of standard output has closed the pipe.
     pub(super) async fn write(&self, chunk: Bytes) -> Result<bool, Failure> {
         let Some(file) = self.file.clone() else {

@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     cli::{ByteRange, UploadArgs},
-    exit::Failure,
+    exit::{Code, Failure},
 };
 use futures::{StreamExt as _, stream};
 use quarry::stdout::line;
@@ -149,14 +149,26 @@ impl Transfers {
 
     async fn copy(&self, plan: Result<(Source, Target), Failure>, slots: &Semaphore) -> Result<Copied, Failure> {
         let (source, target) = plan?;
+        let object = match &source {
+            Source::Object(objects, key) => Some(Source::Object(objects.clone(), key.clone())),
+            Source::File(_) | Source::Started(..) => None,
+        };
         let input = Input::open(source, self.range).await?;
         let mebibytes = input.length.and_then(|length| u32::try_from(length >> 20).ok()).unwrap_or(u32::MAX);
         let _slots = slots.acquire_many(mebibytes.clamp(1, SLOTS / 2)).await.map_err(Failure::error)?;
-        match target {
-            Target::Object(objects, key) => self.upload(input, &objects, key).await,
-            Target::File(path) => self.download(input, Some(&path)).await,
-            Target::InFolder(root, relative) => self.download(input, Some(&prepare(&root, &relative)?)).await,
-            Target::Stdout => self.download(input, None).await,
+        let path = match target {
+            Target::Object(objects, key) => return self.upload(input, &objects, key).await,
+            Target::File(path) => Some(path),
+            Target::InFolder(root, relative) => Some(prepare(&root, &relative)?),
+            Target::Stdout => None,
+        };
+        let mut is_visible = false;
+        match (self.download(input, path.as_deref(), &mut is_visible).await, object) {
+            // Another program has replaced the origin's object.
+            (Err(failure), Some(object)) if failure.code == Code::Conflict && !is_visible => {
+                self.download(Input::open(object, self.range).await?, path.as_deref(), &mut is_visible).await
+            }
+            (result, _) => result,
         }
     }
 
@@ -192,8 +204,8 @@ impl Transfers {
         Ok(Copied { bytes: stat.length, stat, already: true })
     }
 
-    /// Writes an object to `path`, or to standard output.
-    async fn download(&self, mut input: Input, path: Option<&Path>) -> Result<Copied, Failure> {
+    /// Writes an object to `path`, or to standard output. Sets `is_visible` if a failure would leave bytes there.
+    async fn download(&self, mut input: Input, path: Option<&Path>, is_visible: &mut bool) -> Result<Copied, Failure> {
         let stat = input.stat.clone().expect("a local target has an object as its source");
         if let Some(path) = path.filter(|path| self.skip_same && path.is_file())
             && let (Some(checksum), Ok(mut old)) = (input.whole_checksum(), Input::file(path, None))
@@ -204,6 +216,7 @@ impl Transfers {
         // Fetch first, so that an unreadable object does not open a pipe or truncate a device.
         let (mut next, mut bytes) = (input.next().await?, 0);
         let output = path.map_or_else(|| Ok(Output::standard()), Output::open)?;
+        *is_visible = !output.is_temporary();
         while let Some(chunk) = next {
             let length = chunk.len() as u64;
             let (written, read) = tokio::join!(output.write(chunk), input.next());
