@@ -61,7 +61,10 @@ async fn operations_span_shards_and_one_shard_can_use_most_memory() {
         let calls = stats.control_calls.get(call).copied().unwrap_or(0);
         // A shard may need several slabs: an extent has fifteen such slots, and a slab takes at most half of the free
         // space.
-        assert!(calls <= 3 * per_slab * u64::from(SHARDS), "{calls} calls of {call} for one batch over {SHARDS} shards");
+        assert!(
+            calls <= 3 * per_slab * u64::from(SHARDS),
+            "{calls} calls of {call} for one batch over {SHARDS} shards"
+        );
     }
     for (seed, value) in (0..).zip(blocks.get_many(&all).await) {
         assert!(value.unwrap().unwrap().bytes == pattern(seed, BYTES));

@@ -33,7 +33,7 @@ PAGE_BYTES: Final[int]
 
 @final
 class Value:
-    """Verified, read-only bytes. `memoryview` and `numpy.frombuffer` share them; `bytes` copies them."""
+    """Verified, read-only bytes. `memoryview` shares them, also with numpy; `bytes` copies them."""
 
     __hash__: ClassVar[None]  # type: ignore[assignment]
     @property

@@ -5,9 +5,10 @@ import mmap
 import operator
 import os
 import re
-from collections.abc import AsyncIterator, Iterable, Iterator
-from contextlib import ExitStack
-from typing import Literal, Protocol, Unpack
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from contextlib import ExitStack, suppress
+from stat import S_ISREG
+from typing import Literal, Protocol, TypeVar, Unpack
 
 from . import _native
 from ._batches import Key, about, checked, key_list
@@ -19,7 +20,9 @@ from ._object_stat import ObjectStat
 from ._reader import AsyncObjectReader, ObjectReader, Opened
 from ._settings import Location
 from ._writer import AsyncObjectWriter, ObjectWriter, Put
-from .errors import AlreadyExistsError, InvalidArgumentError, ObjectNotFoundError
+from .errors import AlreadyExistsError, ConflictError, InvalidArgumentError, ObjectNotFoundError
+
+T = TypeVar("T")
 
 
 class _Readable(Protocol):
@@ -64,6 +67,14 @@ class _Base:
         with about(key):
             native = yield from step(self._with(timeout=timeout).open(key))
         return Opened(native, key) if native else None
+
+    def _read(self, key: Key, timeout: float | None, read: Callable[[Opened], Steps[T]]) -> Steps[T | None]:
+        """Opens and reads an object. Starts over once if it changes meanwhile."""
+        with suppress(ConflictError):
+            opened = yield from self._find(key, timeout)
+            return (yield from read(opened)) if opened else None
+        opened = yield from self._find(key, timeout)
+        return (yield from read(opened)) if opened else None
 
     def _open(self, key: Key, timeout: float | None) -> Steps[Opened]:
         if opened := (yield from self._find(key, timeout)):
@@ -113,7 +124,10 @@ def host_write(
     """
     with about(key), ExitStack() as cleanup:
         descriptor = _descriptor(file, cleanup)
-        size, start = os.fstat(descriptor).st_size, operator.index(offset)
+        status = os.fstat(descriptor)
+        if not S_ISREG(status.st_mode):
+            raise InvalidArgumentError("host_write needs a regular file or memfd: use put for a stream")
+        size, start = status.st_size, operator.index(offset)
         end = size if length is None else start + operator.index(length)
         if not 0 <= start <= end <= size:
             raise InvalidArgumentError(f"the file has {size} bytes, found offset {offset} and length {length}")
@@ -139,16 +153,14 @@ def get(
     self: _Base, key: Key, start: int = 0, end: int | None = None, *, timeout: float | None = None
 ) -> Steps[bytes | None]:
     """Returns the object's bytes from `start` up to `end` or its own end, or `None` if the key does not exist."""
-    opened = yield from self._find(key, timeout)
-    return (yield from opened.read(opened.clip(start, end))) if opened else None
+    return (yield from self._read(key, timeout, lambda opened: opened.read(opened.clip(start, end))))
 
 
 def get_into(
     self: _Base, key: Key, buffer: Data, start: int = 0, end: int | None = None, *, timeout: float | None = None
 ) -> Steps[int | None]:
     """Like `get`, into the start of `buffer`, which must be large enough. Returns the number of bytes."""
-    opened = yield from self._find(key, timeout)
-    return (yield from opened.read_into(opened.clip(start, end), buffer)) if opened else None
+    return (yield from self._read(key, timeout, lambda opened: opened.read_into(opened.clip(start, end), buffer)))
 
 
 def stat(self: _Base, key: Key, *, timeout: float | None = None) -> Steps[ObjectStat | None]:

@@ -184,7 +184,11 @@ impl From<PinError> for Failure {
     fn from(error: PinError) -> Self {
         match error {
             PinError::Call(call) => call.into(),
-            PinError::TooMany { .. } | PinError::NotResident { .. } => Self::transient(Kind::NoSpace, error),
+            // Python's pins renew themselves, so waiting frees none.
+            PinError::TooMany { resource, limit, .. } => {
+                Self::new(Kind::NoSpace, format_args!("{resource} are limited to {limit}: release some"))
+            }
+            PinError::NotResident { .. } => Self::transient(Kind::NoSpace, error),
             PinError::Over => Self::new(Kind::PinExpired, error),
             _ => Self::invalid(error),
         }

@@ -4,7 +4,7 @@ use crate::{memory, process::ProcessLocal};
 use pyo3::{IntoPyObjectExt as _, ffi, prelude::*, types::PyBytes};
 use std::{ffi::c_int, ptr};
 
-/// Verified, read-only bytes. `memoryview` and `numpy.frombuffer` share them; `bytes` copies them.
+/// Verified, read-only bytes. `memoryview` shares them, also with numpy; `bytes` copies them.
 #[pyclass(frozen, module = "quarry_store")]
 pub(crate) struct Value(ProcessLocal<quarry_client::Value>);
 

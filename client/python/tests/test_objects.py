@@ -8,6 +8,7 @@ import mmap
 import os
 import pickle
 import random
+import shutil
 import signal
 import threading
 import uuid
@@ -335,3 +336,22 @@ def test_a_forked_child_leaves_the_put_of_its_parent_intact(cluster: LocalCluste
     """
     assert "connect after a fork" in run_python(script, cluster.file, objects.name)
     assert objects.get("key") == b"before after"
+
+
+def test_a_get_starts_over_if_the_origins_object_was_replaced(objects: Objects, origin: Path) -> None:
+    origin.mkdir(exist_ok=True)
+    (origin / "key").write_bytes(bytes(2 * PAGE))
+    assert objects.get("key", 0, 2) == bytes(2)
+    (origin / "key").write_bytes(DATA)
+    assert objects.get("key") == DATA
+
+
+def test_a_file_that_is_read_in_pieces_reports_damage_in_the_origin(objects: Objects, origin: Path) -> None:
+    objects.put("key", DATA, hold=1, wait_for_origin=True)
+    eventually(lambda: not objects.stat("key").cached)
+    before = (origin / "key").stat()
+    with (origin / "key").open("r+b") as file:
+        file.write(bytes([DATA[0] ^ 1]))
+    os.utime(origin / "key", ns=(before.st_atime_ns, before.st_mtime_ns))
+    with pytest.raises(qs.IntegrityError, match="checksum"), objects.open("key") as file:
+        shutil.copyfileobj(file, io.BytesIO())

@@ -1,5 +1,6 @@
 """The blocking API on a healthy cluster."""
 
+import contextlib
 import pickle
 import time
 import tomllib
@@ -191,3 +192,11 @@ def test_collected_pins_do_not_count_against_the_limit_of_128(namespace: Namespa
     namespace.put("key", b"1")
     for _ in range(200):
         assert namespace.pin("key", ttl=600).get("key") == b"1"
+
+
+def test_a_pin_beyond_the_limit_asks_for_a_release_and_not_a_retry(namespace: Namespace) -> None:
+    namespace.put("key", b"1")
+    with contextlib.ExitStack() as pins, pytest.raises(qs.NoSpaceError, match="128: release some$") as refused:
+        for _ in range(129):
+            pins.enter_context(namespace.pin("key"))
+    assert not refused.value.retryable
