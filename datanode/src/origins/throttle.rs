@@ -21,7 +21,9 @@ use std::{
 use tokio::time::{Instant, sleep_until};
 
 /// The node's rate while it is throttled. It keeps the p99 of reads within a fifth on two cores.
-const BYTES_PER_SECOND: u64 = 8 << 20;
+const BYTES_PER_SECOND: u64 = 4 << 20;
+/// A chunk that is due sooner goes at once. Each wake-up delays a read, so chunks leave in bursts.
+const PAUSE_MIN: Duration = Duration::from_millis(250);
 /// The node counts as serving reads from this many wake-ups per second.
 const WAKE_UPS_PER_SECOND_MIN: f64 = 1_000.0;
 /// One core for the uploads and one for bursts of reads. This is an estimate: only two-core hosts were measured.
@@ -87,7 +89,8 @@ impl Throttle {
         if !self.is_on.load(Ordering::Relaxed) {
             return now;
         }
-        self.pacer.lock().admit(now, bytes)
+        let due = self.pacer.lock().admit(now, bytes);
+        if due < now + PAUSE_MIN { now } else { due }
     }
 }
 

@@ -16,8 +16,9 @@ use tokio::time::Instant;
 pub(super) const ROW: &str = "object/foreground/64KiB/p99";
 const UPLOAD_ROW: &str = "object/foreground/upload";
 const VALUES: usize = 64;
-/// Uploads may yield to the reads, so a larger object would take minutes.
-const OBJECT_BYTES_MAX: usize = 128 << 20;
+/// An upload that yields to the reads takes four seconds. The host's speed drifts, so short turns compare better.
+const OBJECT_BYTES_MAX: usize = 32 << 20;
+const TURNS_PER_ROUND: usize = 4;
 
 pub(super) async fn run(session: &mut Session, bench: &Bench) -> Result<(), BenchError> {
     let namespace = bench.store.cluster.namespace(&bench.store.client, "cache", 1).await?;
@@ -25,7 +26,7 @@ pub(super) async fn run(session: &mut Session, bench: &Bench) -> Result<(), Benc
     source.write(&namespace, ROW, 0..VALUES).await?;
     let data = bench.data.slice(..bench.data.len().min(OBJECT_BYTES_MAX));
     let [mut busy, mut idle, mut uploads] = <[Measured; 3]>::default();
-    for round in 0..bench.rounds {
+    for round in 0..bench.rounds * TURNS_PER_ROUND {
         let key = bench.objects.put(super::key(ROW, round), data.clone()).await?.key;
         // This pass fetches the descriptors.
         reads(&namespace, &source, |_| true).await?;
