@@ -90,14 +90,13 @@ impl Measured {
         rates.get(rates.len() / 2).copied().unwrap_or(f64::NAN)
     }
 
-    /// The latency quantile `share` (0 to 1) in microseconds.
+    /// The latency within which `share` (0 to 1) of the calls ended, in microseconds.
     pub(crate) fn percentile_us(&self, share: f64) -> f64 {
         let mut latencies = self.latencies.clone();
         latencies.sort_unstable();
-        let last = latencies.len().saturating_sub(1);
         #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a share of a small count")]
-        let at = (latencies.len() as f64 * share) as usize;
-        latencies.get(at.min(last)).map_or(f64::NAN, |latency| latency.as_secs_f64() * 1e6)
+        let rank = (latencies.len() as f64 * share).ceil() as usize;
+        latencies.get(rank.saturating_sub(1)).map_or(f64::NAN, |latency| latency.as_secs_f64() * 1e6)
     }
 
     pub(crate) fn calls(&self) -> usize {
@@ -158,7 +157,7 @@ mod tests {
         // Rounds of (3, 4), (5, 6), .. (11, 12) microseconds; the third is the median.
         assert_eq!(ours.calls(), 10);
         assert!((ours.rate() - 2.0 / 15e-6).abs() < 1.0, "{}", ours.rate());
-        assert!((ours.percentile_us(0.5) - 8.0).abs() < 1e-9);
+        assert!((ours.percentile_us(0.5) - 7.0).abs() < 1e-9);
         assert!((ours.percentile_us(0.0) - 3.0).abs() < 1e-9);
         assert!((ours.percentile_us(1.0) - 12.0).abs() < 1e-9);
         assert_eq!(alone(timing, &mut Growing::default()).await.unwrap(), ours);
