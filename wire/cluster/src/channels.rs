@@ -11,6 +11,8 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
+/// The largest HTTP/2 frame that a server may send. Each frame of a page stream costs it a system call.
+const FRAME_BYTES_MAX: u32 = 256 << 10;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -52,6 +54,7 @@ impl Channels {
         let mut endpoint = Endpoint::from_shared(format!("http://{address}"))
             .map_err(|error| Status::invalid_argument(format!("{address:?} is not host:port: {error}")))?
             .connect_timeout(self.connect_timeout)
+            .max_frame_size(FRAME_BYTES_MAX)
             .tcp_nodelay(true);
         if self.keepalive {
             endpoint = endpoint.http2_keep_alive_interval(KEEPALIVE_INTERVAL).keep_alive_timeout(KEEPALIVE_TIMEOUT);
