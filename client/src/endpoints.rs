@@ -1,4 +1,5 @@
-//! Fabric endpoints and node health. Each data node gets one write and one read endpoint, opened on first use.
+//! Fabric endpoints and node health. Each data node gets one write endpoint and one read endpoint per stripe, opened
+//! on first use.
 //!
 //! Writes and reads are separate because a rejected write tears down its connection. Nodes are separate because an
 //! unresponsive peer closes the endpoint for all its users.
@@ -44,7 +45,8 @@ pub(crate) struct Endpoints {
     /// Pools that reads may target: the client's own and those created by callers.
     readers: Mutex<Vec<Arc<Pool>>>,
     counters: Arc<Counters>,
-    open: Mutex<HashMap<(NodeId, Direction), Arc<ClientEndpoint>>>,
+    /// By node, direction and stripe.
+    open: Mutex<HashMap<(NodeId, Direction, usize), Arc<ClientEndpoint>>>,
     failed: Mutex<HashMap<NodeId, NodeFailures>>,
     /// The shortest time for which reads avoid a failed node.
     read_avoidance: Mutex<Duration>,
@@ -89,8 +91,8 @@ pub(crate) struct Source {
     node: NodeId,
     /// The epoch of the region record that supplied the address and key.
     pub(crate) epoch: RegionEpoch,
-    endpoint: Arc<ClientEndpoint>,
-    address: FabricAddress,
+    /// The local endpoint and the remote address of each stripe.
+    stripes: Vec<(Arc<ClientEndpoint>, FabricAddress)>,
     /// Remote address of the region's first byte.
     base: u64,
     key: u64,
@@ -136,7 +138,7 @@ impl Endpoints {
     ) -> Result<(), OperationError> {
         let bytes = bytes as u64;
         let (local, remote) = (pieces.clone(), RemoteSpan { address: target.at, key: target.key, len: bytes });
-        let outcome = match self.endpoint(target.node, target.address, target.provider, Direction::Write) {
+        let outcome = match self.endpoint(target.node, target.address, target.provider, Direction::Write, 0) {
             Ok(endpoint) => endpoint.write(target.address, local, remote, wait).await,
             Err(error) => Err(error.into()),
         };
@@ -148,26 +150,38 @@ impl Endpoints {
         outcome
     }
 
-    /// Prepares to read the region that `record` describes.
-    pub(crate) fn source(&self, record: &RegionRecord) -> Result<Source, FabricError> {
-        let (node, address) = (record.region.node, FabricAddress::from_bytes(record.address.as_bytes())?);
-        let endpoint = self.endpoint(node, &address, &record.provider, Direction::Read)?;
-        Ok(Source { node, epoch: record.epoch, endpoint, address, base: record.base, key: record.read_key })
+    /// Over how many stripes this client can read the region of `record`.
+    pub(crate) fn stripes(&self, record: &RegionRecord) -> usize {
+        let own = self.provider.get().ok().filter(|own| is_same_provider(own, &record.provider));
+        own.map_or(1, |own| own.stripes())
+    }
+
+    /// Prepares to read the region that `record` describes, also through its `further` stripes.
+    pub(crate) fn source(&self, record: &RegionRecord, further: Vec<FabricAddress>) -> Result<Source, FabricError> {
+        let (node, first) = (record.region.node, FabricAddress::from_bytes(record.address.as_bytes())?);
+        let open = |(stripe, address)| {
+            Ok((self.endpoint(node, &address, &record.provider, Direction::Read, stripe)?, address))
+        };
+        let stripes = [first].into_iter().chain(further).enumerate().map(open).collect::<Result<_, FabricError>>()?;
+        Ok(Source { node, epoch: record.epoch, stripes, base: record.base, key: record.read_key })
     }
 
     /// Reads `bytes` bytes at `offset` into `local`, which must have that length. The data is not verified.
+    /// Workers with consecutive numbers use different stripes.
     pub(crate) async fn read(
         &self,
         source: &Source,
+        worker: usize,
         offset: u64,
         bytes: u64,
         local: Pieces<LocalBuffer>,
         wait: Wait,
     ) -> Result<(), OperationError> {
         let remote = RemoteSpan { address: source.base + offset, key: source.key, len: bytes };
+        let (endpoint, address) = &source.stripes[worker % source.stripes.len()];
         let outcome = loop {
             let aborts = *self.aborts.lock();
-            let outcome = source.endpoint.read(&source.address, local.clone(), remote, wait).await;
+            let outcome = endpoint.read(address, local.clone(), remote, wait).await;
             if outcome.is_ok() || *self.aborts.lock() == aborts {
                 break outcome;
             }
@@ -203,7 +217,10 @@ impl Endpoints {
 
     fn all_readers(&self) -> Vec<Arc<ClientEndpoint>> {
         let open = self.open.lock();
-        open.iter().filter(|((_, direction), _)| *direction == Direction::Read).map(|(_, it)| Arc::clone(it)).collect()
+        open.iter()
+            .filter(|((_, direction, _), _)| *direction == Direction::Read)
+            .map(|(_, it)| Arc::clone(it))
+            .collect()
     }
 
     /// Starts or extends the node's avoidance period.
@@ -246,7 +263,7 @@ impl Endpoints {
     pub(crate) fn abort_reads_from(&self, source: &Source) {
         let mut aborts = self.aborts.lock();
         *aborts += 1;
-        source.endpoint.abort();
+        source.stripes.iter().for_each(|(endpoint, _)| endpoint.abort());
     }
 
     /// Records that a slab is armed through this lane.
@@ -272,7 +289,7 @@ impl Endpoints {
 
     /// Disconnects from a closed or unused lane.
     pub(crate) fn forget_lane(&self, node: NodeId, lane: &FabricAddress) {
-        let endpoint = self.open.lock().get(&(node, Direction::Write)).cloned();
+        let endpoint = self.open.lock().get(&(node, Direction::Write, 0)).cloned();
         if let Some(endpoint) = endpoint {
             endpoint.disconnect(lane);
         }
@@ -291,11 +308,12 @@ impl Endpoints {
         address: &FabricAddress,
         provider: &str,
         direction: Direction,
+        stripe: usize,
     ) -> Result<Arc<ClientEndpoint>, FabricError> {
         // Always lock `readers` before `open`, so that a new endpoint cannot miss a concurrently registered pool.
         let readers = self.readers.lock();
         let mut open = self.open.lock();
-        if let Some(endpoint) = open.get(&(node, direction)) {
+        if let Some(endpoint) = open.get(&(node, direction, stripe)) {
             return Ok(Arc::clone(endpoint));
         }
         let config = EndpointConfig {
@@ -304,23 +322,26 @@ impl Endpoints {
             port: None,
             spin: EndpointConfig::SPIN,
         };
-        let endpoint = Arc::new(ClientEndpoint::new(config));
+        let endpoint = Arc::new(ClientEndpoint::of_stripe(config, stripe));
         match direction {
             Direction::Write => endpoint.keep_pool(&self.write_window),
             Direction::Read => readers.iter().for_each(|pool| endpoint.keep_pool(pool)),
         }
-        open.insert((node, direction), Arc::clone(&endpoint));
+        open.insert((node, direction, stripe), Arc::clone(&endpoint));
         Ok(endpoint)
     }
 
-    /// Maps a peer's provider name to a local provider. libfabric 1.18 renamed `net` to `tcp`, so the two are
-    /// equivalent.
+    /// Maps a peer's provider name to a local provider.
     fn provider_for(&self, named: &str) -> Result<Provider, FabricError> {
-        let sockets = ["net", "tcp"];
         let own = self.provider.get()?;
-        let same = named == own.name() || sockets.contains(&named) && sockets.contains(&own.name());
-        if same { Ok(own) } else { Provider::named(named) }
+        if is_same_provider(&own, named) { Ok(own) } else { Provider::named(named) }
     }
+}
+
+/// libfabric 1.18 renamed `net` to `tcp`, so the two are equivalent.
+fn is_same_provider(own: &Provider, named: &str) -> bool {
+    let sockets = ["net", "tcp"];
+    named == own.name() || sockets.contains(&named) && sockets.contains(&own.name())
 }
 
 const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);

@@ -10,7 +10,7 @@ use crate::{
     readers::Reader,
     slot_ledger::SlotLedger,
 };
-use quarry_fabric::{EndpointConfig, FabricError, Memory};
+use quarry_fabric::{EndpointConfig, FabricAddress, FabricError, Memory};
 use quarry_wire::{
     frame::header_bytes,
     grant::{Class, Grant, Purpose},
@@ -69,8 +69,8 @@ struct ActiveIncarnation {
     epoch: RegionEpoch,
     /// `None` between two epochs.
     reader: Option<Reader>,
-    /// The port of the current or previous reader.
-    port: Option<u16>,
+    /// The ports of the previous reader.
+    ports: Vec<u16>,
     /// The record of the newest epoch, once the directory has it.
     record: Option<Signed<RegionRecord>>,
     /// The feed number at which the directory stored the record. Older reports concern earlier incarnations.
@@ -112,13 +112,12 @@ impl Holdings {
     /// Starts an incarnation and opens its reader with a new key. Returns the record to sign.
     pub(crate) fn begin(&mut self, index: RegionIndex, incarnation: Incarnation) -> Result<RegionRecord, FabricError> {
         let region = self.regions.get_mut(&index).expect("all regions are added at startup");
-        let reader = Reader::open(&self.endpoints, &region.memory, None)?;
+        let reader = Reader::open(&self.endpoints, &region.memory, &[])?;
         let epoch = RegionEpoch(1);
         let record = record(region, incarnation, epoch, &reader, &self.endpoints)?;
         self.claims.begin(index, incarnation, region.memory.len() as u64);
-        let port = reader.address().port();
-        region.active =
-            Some(ActiveIncarnation { incarnation, epoch, reader: Some(reader), port, record: None, recorded: None });
+        let (reader, ports) = (Some(reader), Vec::new());
+        region.active = Some(ActiveIncarnation { incarnation, epoch, reader, ports, record: None, recorded: None });
         Ok(record)
     }
 
@@ -138,15 +137,24 @@ impl Holdings {
         active.record = None;
         active.epoch = RegionEpoch(active.epoch.0 + 1);
         if let Some(reader) = active.reader.take() {
-            reader.close();
+            active.ports = reader.close();
         }
-        let (epoch, port) = (active.epoch, active.port);
-        let reader = Reader::open(&self.endpoints, &region.memory, port)?;
+        let (epoch, reader) = (active.epoch, Reader::open(&self.endpoints, &region.memory, &active.ports)?);
         let record = record(region, incarnation, epoch, &reader, &self.endpoints)?;
         let active = region.active.as_mut().expect("checked above");
-        active.port = reader.address().port();
         active.reader = Some(reader);
         Ok(Some(record))
+    }
+
+    /// Opens up to `wanted` stripes of a region's reader. Returns the addresses of all but the first.
+    pub(crate) fn open_stripes(&mut self, index: RegionIndex, wanted: usize) -> Vec<FabricAddress> {
+        let Some(Region { memory, active: Some(ActiveIncarnation { reader: Some(reader), .. }), .. }) =
+            self.regions.get_mut(&index)
+        else {
+            return Vec::new();
+        };
+        reader.open_stripes(&self.endpoints, memory, wanted, &[]);
+        reader.addresses().skip(1).collect()
     }
 
     /// Notes that the directory has stored `record`. Returns false if its incarnation has ended.

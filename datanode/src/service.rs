@@ -33,6 +33,7 @@ use quarry_proto::{
         journal_server::{self, JournalServer},
         origins_server::OriginsServer,
         replenish_server::{Replenish, ReplenishServer},
+        stripes_server::{Stripes, StripesServer},
     },
 };
 use quarry_trust::{Caller, Limits, Trust};
@@ -86,6 +87,7 @@ pub(crate) async fn serve(
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let replenish = ReplenishServer::from_arc(Arc::clone(&service)).max_decoding_message_size(MESSAGE_BYTES_MAX);
+    let stripes = StripesServer::from_arc(Arc::clone(&service)).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let origins = OriginsServer::new(origins)
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
@@ -103,6 +105,7 @@ pub(crate) async fn serve(
         .add_service(InterceptedService::new(service, Check))
         .add_service(InterceptedService::new(journal, Check))
         .add_service(InterceptedService::new(replenish, Check))
+        .add_service(InterceptedService::new(stripes, Check))
         .add_service(InterceptedService::new(origins, Check))
         .serve_with_incoming_shutdown(
             policy.incoming(TcpIncoming::from(listener).with_nodelay(Some(true))),
@@ -243,6 +246,19 @@ impl DataNode for Service {
 
     async fn node_status(&self, _: Request<v1::NodeStatusRequest>) -> Result<Response<v1::NodeStatusReply>, Status> {
         Ok(Response::new(self.probe.status()))
+    }
+}
+
+#[tonic::async_trait]
+impl Stripes for Service {
+    async fn open_stripes(
+        &self,
+        request: Request<v1::OpenStripesRequest>,
+    ) -> Result<Response<v1::OpenStripesReply>, Status> {
+        let v1::OpenStripesRequest { region, stripes } = request.into_inner();
+        let addresses = self.store.lock().open_stripes(RegionIndex(region), stripes as usize);
+        let addresses = addresses.iter().map(|address| address.as_bytes().to_vec().into()).collect();
+        Ok(Response::new(v1::OpenStripesReply { addresses }))
     }
 }
 

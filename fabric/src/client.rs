@@ -51,6 +51,7 @@ impl fmt::Debug for LocalBuffer {
 /// An endpoint for outgoing operations that reopens after a missed deadline.
 pub struct ClientEndpoint {
     config: EndpointConfig,
+    stripe: usize,
     state: Mutex<State>,
 }
 
@@ -75,7 +76,13 @@ impl ClientEndpoint {
     /// Creates a client. The first operation opens the endpoint.
     #[must_use]
     pub fn new(config: EndpointConfig) -> Self {
-        Self { config, state: Mutex::default() }
+        Self::of_stripe(config, 0)
+    }
+
+    /// Like [`new`](Self::new); see [`Endpoint::open_stripe`].
+    #[must_use]
+    pub fn of_stripe(config: EndpointConfig, stripe: usize) -> Self {
+        Self { config, stripe, state: Mutex::default() }
     }
 
     /// Keeps `memory` registered on the current and all later endpoints. Other memory is registered per operation,
@@ -182,7 +189,7 @@ impl ClientEndpoint {
         let live = match live {
             Some(live) => live,
             None => {
-                let endpoint = Endpoint::open(self.config.clone())?;
+                let endpoint = Endpoint::open_stripe(self.config.clone(), self.stripe)?;
                 *opened += 1;
                 live.insert(Live { endpoint, registrations: HashMap::new(), peers: HashMap::new() })
             }

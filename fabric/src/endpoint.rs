@@ -82,7 +82,7 @@ impl EndpointConfig {
     pub const SPIN: Duration = Duration::from_micros(100);
 }
 
-/// A libfabric endpoint with its own domain. The process's poller thread drives it until it is closed.
+/// A libfabric endpoint with its own domain. A poller thread drives it until it is closed.
 ///
 /// Clones share the endpoint. Dropping the last clone closes it.
 #[derive(Clone)]
@@ -154,11 +154,19 @@ impl Endpoint {
     /// [`FabricError::AddressInUse`], [`FabricError::BindUnspecified`], [`FabricError::NoProvider`],
     /// [`FabricError::Library`].
     pub fn open(config: EndpointConfig) -> Result<Self, FabricError> {
+        Self::open_stripe(config, 0)
+    }
+
+    /// Like [`open`](Self::open). Different threads drive the endpoints of different [stripes](Provider::stripes).
+    ///
+    /// # Errors
+    /// As for [`open`](Self::open).
+    pub fn open_stripe(config: EndpointConfig, stripe: usize) -> Result<Self, FabricError> {
         let EndpointConfig { provider, bind, port, spin } = config;
         if bind.is_unspecified() {
             return Err(FabricError::BindUnspecified { ip: bind });
         }
-        let poller = Poller::shared()?;
+        let poller = Poller::shared(stripe)?;
         let source = BindAddress { ip: bind, port };
         let domain = Arc::new(Domain::open(&provider, &source)?);
         let raw_endpoint = RawEndpoint::open(&domain, &source)?;

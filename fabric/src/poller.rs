@@ -1,7 +1,7 @@
-//! The progress thread. One per process drives all endpoints.
+//! The progress threads. One per process drives all endpoints, except that each further stripe has its own.
 //!
-//! It polls an endpoint when its descriptor is ready, and all endpoints every [`SWEEP`], which bounds the delay of a
-//! missed wake-up. A descriptor is watched permanently ([`Watch::Always`]) or only while a task sleeps
+//! A poller polls an endpoint when its descriptor is ready, and all its endpoints every [`SWEEP`], which bounds the
+//! delay of a missed wake-up. A descriptor is watched permanently ([`Watch::Always`]) or only while a task sleeps
 //! ([`Watch::OnRequest`]). The latter keeps the poller from contending with a spinning task for the same completion.
 //!
 //! An endpoint is removed from the poller before it is closed. The thread may still hold it briefly and finds it
@@ -29,6 +29,8 @@ use tokio::time::Instant;
 const SWEEP: Duration = Duration::from_millis(100);
 /// How often armed [`Watch::OnRequest`] endpoints are polled.
 const SWEEP_WATCHED: Duration = Duration::from_millis(1);
+/// The number of stripes, and thus of pollers, at most.
+pub(crate) const STRIPES_MAX: usize = 4;
 /// Maximum events per `epoll_wait`.
 const EVENTS: usize = 64;
 
@@ -61,10 +63,10 @@ pub(crate) struct Poller {
 }
 
 impl Poller {
-    /// This process's poller, started at the first call. A forked child inherits no threads, so it starts its own.
-    pub(crate) fn shared() -> Result<&'static Self, FabricError> {
-        static SHARED: Mutex<Option<(u32, &Poller)>> = Mutex::new(None);
-        let (process, mut shared) = (std::process::id(), SHARED.lock());
+    /// The poller of `stripe`, started at the first call. A forked child inherits no threads, so it starts its own.
+    pub(crate) fn shared(stripe: usize) -> Result<&'static Self, FabricError> {
+        static SHARED: Mutex<[Option<(u32, &Poller)>; STRIPES_MAX]> = Mutex::new([None; STRIPES_MAX]);
+        let (process, shared) = (std::process::id(), &mut SHARED.lock()[stripe % STRIPES_MAX]);
         match *shared {
             Some((owner, poller)) if owner == process => Ok(poller),
             _ => Ok(shared.insert((process, Self::start()?)).1),

@@ -7,9 +7,14 @@ use crate::{
     FabricError,
     cards::{self, ProviderVersion, Traits},
     library::{cache_monitor, library},
+    poller::STRIPES_MAX,
     raw::{self, BindAddress},
 };
-use std::net::{IpAddr, Ipv4Addr};
+use std::{
+    net::{IpAddr, Ipv4Addr},
+    sync::LazyLock,
+    thread::available_parallelism,
+};
 
 /// An available provider. The default is `net` on libfabric 1.17 and `tcp` (the same code, renamed) from 1.18 on.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -89,6 +94,14 @@ impl Provider {
     #[must_use]
     pub fn is_card(&self) -> bool {
         self.traits.is_card
+    }
+
+    /// Over how many endpoints a large transfer should be spread. With sockets, one thread copies all bytes of an
+    /// endpoint. A card or a single core gains nothing from more than one.
+    #[must_use]
+    pub fn stripes(&self) -> usize {
+        static HAS_CORES: LazyLock<bool> = LazyLock::new(|| available_parallelism().is_ok_and(|cores| cores.get() > 1));
+        if self.is_card() || !*HAS_CORES { 1 } else { STRIPES_MAX }
     }
 
     /// The provider's name in libfabric.

@@ -403,6 +403,7 @@ async fn mutated_durable_requests_lose_no_page() {
         .await;
     let ranges = v1::ReadRangesRequest { ranges: vec![v1::MemoryRange { region: 0, offset: 1 << 29, bytes: 4096 }] };
     send_mutants(node, "/quarry.v1.Replenish/ReadRanges", &ranges, seed).await;
+    send_mutants(node, "/quarry.v1.Stripes/OpenStripes", &v1::OpenStripesRequest { region: 0, stripes: 2 }, seed).await;
     let (decision, orphans) =
         (v1::decide_orphans_request::Decision::Discard.into(), vec![v1::OrphanId { namespace, key, version }]);
     let discard = v1::DecideOrphansRequest { shard: SHARD, decision, orphans };

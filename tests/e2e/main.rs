@@ -24,6 +24,7 @@ mod restores;
 mod revocations;
 mod revoked;
 mod shards;
+mod stripes;
 mod trust;
 mod validation;
 mod values;

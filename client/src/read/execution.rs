@@ -15,6 +15,7 @@ use crate::{
         pending::{PendingGet, State},
         plan::{Frame, Plan, RUN_BYTES, Run, plan_hedge},
         records::FailedRegions,
+        stripes::STRIPED_BYTES_MIN,
     },
 };
 use bytes::Bytes;
@@ -68,6 +69,13 @@ pub(super) struct Execution<'e, 'a> {
     late: Mutex<Vec<usize>>,
 }
 
+/// One of a plan's concurrent readers.
+#[derive(Clone, Copy)]
+struct Worker {
+    number: usize,
+    wait: fn(Instant) -> Wait,
+}
+
 /// Which read supplied the values of a run.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Winner {
@@ -79,25 +87,31 @@ enum Winner {
 impl<'e, 'a> Execution<'e, 'a> {
     pub(super) fn new(batch: &'e Batch<'a>, plan: &'e Plan) -> Self {
         let view = batch.fetcher.session.control.view().read();
-        let source = |(region, incarnation)| {
+        let Fetcher { endpoints, stripes, .. } = batch.fetcher;
+        let mut bytes = vec![0; plan.regions.len()];
+        plan.runs.iter().for_each(|run| bytes[run.region] += run.bytes);
+        let source = |(&(region, incarnation), bytes): (_, u64)| {
             let record = view.record(region, incarnation).ok_or("the region incarnation that held the copy is gone")?;
-            batch.fetcher.endpoints.source(record).map_err(|error| error.to_string())
+            let wanted = if bytes >= STRIPED_BYTES_MIN && plan.runs.len() > 1 { endpoints.stripes(record) } else { 1 };
+            let further = if wanted > 1 { stripes.of(record, wanted) } else { Vec::new() };
+            endpoints.source(record, further).map_err(|error| error.to_string())
         };
-        let sources = plan.regions.iter().map(|region| source(*region)).collect();
+        let sources = plan.regions.iter().zip(bytes).map(source).collect();
         Self { batch, plan, sources, next: AtomicUsize::new(0), is_hedge: false, late: Mutex::default() }
     }
 
     pub(super) async fn run(&self) {
         if self.plan.runs.len() == 1 && !self.is_hedge {
-            return self.work(Wait::spinning_until).await;
+            return self.work(Worker { number: 0, wait: Wait::spinning_until }).await;
         }
         let workers = 0..self.plan.runs.len().min(CONCURRENT_READS_MAX);
-        let mut workers: FuturesUnordered<_> = workers.map(|_| self.work(Wait::until)).collect();
+        let mut workers: FuturesUnordered<_> =
+            workers.map(|number| self.work(Worker { number, wait: Wait::until })).collect();
         while workers.next().await.is_some() {}
     }
 
     /// One worker: claims and executes runs until none is left.
-    async fn work(&self, wait: fn(Instant) -> Wait) {
+    async fn work(&self, worker: Worker) {
         // The worker's reusable part of the read window.
         let mut window = None;
         while let Some(run) = self.plan.runs.get(self.next.fetch_add(1, Ordering::Relaxed)) {
@@ -109,8 +123,8 @@ impl<'e, 'a> Execution<'e, 'a> {
             }
             let outcome = match self.reason_to_skip(run) {
                 Some(error) => Err(error),
-                None if run.direct => self.read_direct(run, &mut window, wait).await,
-                None => self.read_window(run, &mut window, wait).await,
+                None if run.direct => self.read_direct(run, &mut window, worker).await,
+                None => self.read_window(run, &mut window, worker).await,
             };
             if let Err(error) = outcome {
                 let mut gets = self.batch.gets.lock();
@@ -132,15 +146,10 @@ impl<'e, 'a> Execution<'e, 'a> {
     }
 
     /// Reads whole frames into the window and copies their payloads out.
-    async fn read_window(
-        &self,
-        run: &Run,
-        window: &mut Option<Arc<Span>>,
-        wait: fn(Instant) -> Wait,
-    ) -> Result<(), CopyError> {
+    async fn read_window(&self, run: &Run, window: &mut Option<Arc<Span>>, worker: Worker) -> Result<(), CopyError> {
         let bytes = length(run.bytes);
         let local = self.part(run, self.window_span(window, bytes).await?, bytes)?;
-        if self.race(run, Pieces::one(local), wait).await? == Winner::Hedge {
+        if self.race(run, Pieces::one(local), worker).await? == Winner::Hedge {
             *window = None;
             return Ok(());
         }
@@ -165,18 +174,13 @@ impl<'e, 'a> Execution<'e, 'a> {
 
     /// Reads one frame: the header into the window, the payload into its destination. Falls back to the window if the
     /// value pools are full.
-    async fn read_direct(
-        &self,
-        run: &Run,
-        window: &mut Option<Arc<Span>>,
-        wait: fn(Instant) -> Wait,
-    ) -> Result<(), CopyError> {
+    async fn read_direct(&self, run: &Run, window: &mut Option<Arc<Span>>, worker: Worker) -> Result<(), CopyError> {
         let frame = self.plan.frames[run.frames.start];
         let (header, payload) = (length(frame.header), length(frame.payload));
         let buffered = self.batch.gets.lock()[frame.get].into.is_some();
         let pooled = if buffered { None } else { self.batch.fetcher.values.try_take(payload) };
         if !buffered && pooled.is_none() {
-            return self.read_window(run, window, wait).await;
+            return self.read_window(run, window, worker).await;
         }
         let head = self.part(run, self.window_span(window, HEADER_BYTES_MAX).await?, header)?;
         // Cancellation drops the buffer, but the operation keeps its memory alive until completion.
@@ -186,7 +190,7 @@ impl<'e, 'a> Execution<'e, 'a> {
         // The fabric does not accept empty pieces.
         let pieces = |body| if payload == 0 { Pieces::one(head) } else { Pieces::from([head, body]) };
         let outcome = match self.part(run, target.span(), payload).map(pieces) {
-            Ok(pieces) => self.race(run, pieces, wait).await,
+            Ok(pieces) => self.race(run, pieces, worker).await,
             Err(error) => Err(error),
         };
         if outcome == Ok(Winner::Hedge) {
@@ -224,12 +228,7 @@ impl<'e, 'a> Execution<'e, 'a> {
     }
 
     /// Reads `run` into `local`, and from other copies as well once it is late.
-    async fn race(
-        &self,
-        run: &Run,
-        local: Pieces<LocalBuffer>,
-        wait: fn(Instant) -> Wait,
-    ) -> Result<Winner, CopyError> {
+    async fn race(&self, run: &Run, local: Pieces<LocalBuffer>, worker: Worker) -> Result<Winner, CopyError> {
         let (began, hedging) = (Instant::now(), &self.batch.fetcher.hedging);
         let hedge = async {
             let delay = hedging.lock().delay(run.bytes).filter(|_| run.has_fallback && !self.is_hedge)?;
@@ -238,7 +237,7 @@ impl<'e, 'a> Execution<'e, 'a> {
         };
         tokio::select! {
             biased;
-            read = self.post_read(run, local, wait) => {
+            read = self.post_read(run, local, worker) => {
                 read?;
                 hedging.lock().record_read(self.node(run), run.bytes, began.elapsed());
                 Ok(Winner::First)
@@ -271,12 +270,7 @@ impl<'e, 'a> Execution<'e, 'a> {
         })
     }
 
-    async fn post_read(
-        &self,
-        run: &Run,
-        local: Pieces<LocalBuffer>,
-        wait: fn(Instant) -> Wait,
-    ) -> Result<(), CopyError> {
+    async fn post_read(&self, run: &Run, local: Pieces<LocalBuffer>, worker: Worker) -> Result<(), CopyError> {
         let source = self.sources[run.region].as_ref().map_err(|why| self.unreachable(run, why))?;
         let attempt = self.batch.fetcher.session.options.attempt_timeout;
         let mut timeout = if run.has_fallback { attempt.min(FAILOVER_TIMEOUT) } else { attempt };
@@ -285,8 +279,9 @@ impl<'e, 'a> Execution<'e, 'a> {
             timeout = timeout.min(self.batch.deadline.saturating_duration_since(Instant::now()) / 3);
         }
         let until = self.batch.deadline.min(Instant::now() + timeout + transfer_time(length(run.bytes)));
-        let read = self.batch.fetcher.endpoints.read(source, run.offset, run.bytes, local, wait(until)).await;
-        read.map_err(|error| {
+        let (Fetcher { endpoints, stripes, .. }, wait) = (self.batch.fetcher, (worker.wait)(until));
+        endpoints.read(source, worker.number, run.offset, run.bytes, local, wait).await.map_err(|error| {
+            stripes.forget(self.plan.regions[run.region].0);
             self.batch.failed.lock().insert(self.plan.regions[run.region], source.epoch);
             self.unreachable(run, &error)
         })

@@ -9,6 +9,7 @@ use crate::{
         pending::{PendingGet, State},
         plan::{Trouble, plan},
         records::FailedRegions,
+        stripes::Stripes,
         value_pools::ValuePools,
     },
     session::Session,
@@ -27,6 +28,7 @@ pub(super) struct Fetcher {
     /// Registered memory for frames in flight.
     pub(super) window: Arc<Pool>,
     pub(super) values: Arc<ValuePools>,
+    pub(super) stripes: Arc<Stripes>,
     pub(super) damage: DamageReporter,
     pub(super) hedging: Mutex<HedgePolicy>,
     /// Makes different clients prefer different holders.
@@ -43,7 +45,8 @@ impl Fetcher {
     ) -> Self {
         let salt = session.options.entropy.bits();
         let values = ValuePools::new(Arc::clone(&session), Arc::clone(&endpoints), values);
-        Self { session, endpoints, window, values, damage, hedging: Mutex::new(HedgePolicy::new()), salt }
+        let (stripes, hedging) = (Stripes::new(Arc::clone(&session)), Mutex::new(HedgePolicy::new()));
+        Self { session, endpoints, window, values, stripes, damage, hedging, salt }
     }
 
     /// The nodes whose copies are read last.

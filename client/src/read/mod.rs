@@ -27,6 +27,7 @@ mod proof;
 mod records;
 pub(crate) mod resolve;
 mod resolve_batcher;
+mod stripes;
 mod value_pools;
 
 use crate::{

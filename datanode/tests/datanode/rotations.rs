@@ -5,9 +5,16 @@ use crate::support::{
     test_deadline, until,
 };
 use quarry_datanode::DataNode;
-use quarry_proto::{refusal::Refusal, v1, v1::commit_outcome::Code};
+use quarry_fabric::Provider;
+use quarry_proto::{
+    protocol::Announce,
+    refusal::Refusal,
+    v1,
+    v1::{commit_outcome::Code, stripes_client::StripesClient},
+};
 use quarry_wire::{ids::RegionEpoch, region::RegionRecord};
 use std::time::Duration;
+use tonic::transport::Endpoint;
 
 async fn region_record(node: &TestNode) -> v1::RegionRecordReply {
     node.client.clone().region_record(v1::RegionRecordRequest { region: 0 }).await.unwrap().into_inner()
@@ -47,6 +54,32 @@ async fn a_rotation_invalidates_old_read_keys_without_affecting_writers() {
     let second = frame(&granted, 1, "after");
     peer.put(&armed, &second).await.unwrap();
     assert_eq!(commit(&a, &granted, &[&first, &second]).await.unwrap(), [Code::Committed; 2]);
+}
+
+#[tokio::test]
+async fn stripes_share_the_read_key_and_end_with_its_epoch() {
+    let meta = FakeMeta::start().await;
+    let a = node(&meta, 10).await;
+    let channel = Endpoint::from_shared(format!("http://{}", a.node.address())).unwrap().connect_lazy();
+    let open = async |region, stripes| {
+        let mut client = StripesClient::with_interceptor(channel.clone(), Announce);
+        client.open_stripes(v1::OpenStripesRequest { region, stripes }).await.unwrap().into_inner().addresses
+    };
+    assert!(open(0, 1).await.is_empty() && open(7, 4).await.is_empty());
+    let (old, stripes) = (meta.record(a.id), open(0, u32::MAX).await);
+    assert_eq!(1 + stripes.len(), Provider::detect().unwrap().stripes());
+    assert_eq!(open(0, u32::MAX).await, stripes);
+    for address in &stripes {
+        Peer::new().read(address, old.read_key, old.base, 64).await.unwrap();
+    }
+    rotate(&a, TIMEOUT).await.unwrap();
+    let now = meta.record(a.id);
+    for address in &stripes {
+        Peer::new().read(address, old.read_key, old.base, 64).await.unwrap_err();
+    }
+    for address in &open(0, u32::MAX).await {
+        Peer::new().read(address, now.read_key, now.base, 64).await.unwrap();
+    }
 }
 
 #[tokio::test]

@@ -61,6 +61,7 @@ const CALLS: &[(&str, &[Role])] = &[
     ("/quarry.v1.Journal/FetchPage", &[DataNode]),
     ("/quarry.v1.Journal/LoadPages", &[Meta]),
     ("/quarry.v1.Journal/RepairPages", &[Meta]),
+    ("/quarry.v1.Stripes/OpenStripes", &[Reader, Writer]),
     ("/quarry.v1.Replenish/FetchCopies", &[Meta]),
     ("/quarry.v1.Replenish/ReadRanges", &[DataNode]),
     ("/quarry.v1.Objects/CreateObjectNamespace", &[Admin]),
