@@ -275,7 +275,7 @@ fn add_quarry(table: &mut Table, out: &Path) -> Result<(), PeersError> {
         serde_json::from_str(&text).map_err(|source| PeersError::Figures { path: out.to_owned(), source })?;
     for row in bench.rows {
         let words: Vec<&str> = row.case.split('/').collect();
-        let &[call, size, batch, how] = words.as_slice() else { continue };
+        let &[call @ ("put" | "get"), size, batch, how] = words.as_slice() else { continue };
         let (Some(size), Some(p50_us)) = (bytes(size), row.p50_us) else { continue };
         let column = if how == "warm" { WARM } else { COLD };
         let figure = Figure { gib_s: row.value, p50_us };
@@ -345,6 +345,7 @@ mod tests {
         let quarry = temporary(
             "quarry.json",
             r#"{"rows": [{"case": "put/4KiB/batch100/copies1", "value": 0.5, "p50_us": 700.0},
+                {"case": "frozen/64KiB/batch100/p99.9", "value": 9.0, "p50_us": 9.0},
                 {"case": "get/1MiB/batch1/cold", "value": 2.0, "p50_us": 400.0},
                 {"case": "get/1MiB/batch1/warm", "value": 4.0, "p50_us": 200.0}]}"#,
         );
