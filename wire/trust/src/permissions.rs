@@ -195,10 +195,12 @@ mod tests {
         // A damage report alone changes nothing: the data node verifies the copy itself.
         let data_node_calls = ["RegionRecord", "ReportDamage"].map(|call| format!("/quarry.v1.DataNode/{call}"));
         let durable_calls = ["Durability/Locate", "Journal/ReadPage"].map(|call| format!("/quarry.v1.{call}"));
+        // This opens a bounded number of read-only endpoints.
+        let stripes = ["/quarry.v1.Stripes/OpenStripes".to_owned()];
         let object_calls =
             ["DescribeObjects", "StatObjects", "ListObjects"].map(|call| format!("/quarry.v1.Objects/{call}"));
         let origin_calls = ["StatOrigin", "ReadOrigin", "ListOrigin"].map(|call| format!("/quarry.v1.Origins/{call}"));
-        let reads = [&reads[..], &data_node_calls, &durable_calls, &object_calls, &origin_calls].concat();
+        let reads = [&reads[..], &data_node_calls, &durable_calls, &stripes, &object_calls, &origin_calls].concat();
         assert_eq!(allowed(Reader), reads);
         assert!(reads.iter().all(|path| allowed(Writer).contains(&path.as_str())), "a writer reads as well");
         for path in ["/quarry.v1.Control/Publish", "/quarry.v1.DataNode/Confirm", "/quarry.v1.Registry/Heartbeat"] {
