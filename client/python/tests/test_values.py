@@ -196,7 +196,9 @@ def test_collected_pins_do_not_count_against_the_limit_of_128(namespace: Namespa
 
 def test_a_pin_beyond_the_limit_asks_for_a_release_and_not_a_retry(namespace: Namespace) -> None:
     namespace.put("key", b"1")
-    with contextlib.ExitStack() as pins, pytest.raises(qs.NoSpaceError, match="128: release some$") as refused:
-        for _ in range(129):
+    with contextlib.ExitStack() as pins:
+        for _ in range(128):
             pins.enter_context(namespace.pin("key"))
+        with pytest.raises(qs.NoSpaceError, match=r"128: release some$") as refused:
+            namespace.pin("key")
     assert not refused.value.retryable
