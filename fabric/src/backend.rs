@@ -185,13 +185,13 @@ impl RawEndpoint {
         }
     }
 
-    /// Closes the endpoint and appends the remaining completions to `late`. On error the endpoint stays open.
-    pub(crate) fn close(self, late: &mut Vec<Completion>) -> Result<(), FabricError> {
+    /// Closes the endpoint and discards its unread completions. On error the endpoint stays open.
+    pub(crate) fn close(self) -> Result<(), FabricError> {
         match self {
-            Self::Library(raw_endpoint) => raw_endpoint.close(late),
+            Self::Library(raw_endpoint) => raw_endpoint.close(),
             #[cfg(feature = "fake")]
             Self::Fake(raw_endpoint) => {
-                late.extend(raw_endpoint.close());
+                drop(raw_endpoint);
                 Ok(())
             }
         }

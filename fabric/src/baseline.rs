@@ -217,7 +217,7 @@ impl RawClient {
     /// Closes the endpoint, after which libfabric no longer accesses the memory or the contexts.
     fn close(&mut self) {
         let Some(raw_endpoint) = self.raw_endpoint.take() else { return };
-        if let Err(error) = raw_endpoint.close(&mut Vec::new()) {
+        if let Err(error) = raw_endpoint.close() {
             tracing::error!(%error, "a raw endpoint cannot be closed, its memory is never freed");
             std::mem::forget((self.region.take(), Arc::clone(&self.memory), std::mem::take(&mut self.contexts)));
         }

@@ -635,20 +635,19 @@ impl Core {
     }
 
     pub(crate) fn close(&self) {
-        let mut late = Vec::new();
         {
             let mut gate = self.gate.write();
             let Some(raw_endpoint) = gate.take() else { return };
             self.closed.store(true, Ordering::Release);
             self.meters.closed.increment(1);
             self.poller.remove(self.number, raw_endpoint.descriptor());
-            if let Err(error) = raw_endpoint.close(&mut late) {
+            if let Err(error) = raw_endpoint.close() {
                 tracing::error!(%error, address = %self.address, "failed to close an endpoint, aborting to preserve its fence");
                 std::process::abort();
             }
         }
         self.depth.close();
-        self.pending.abandon(late, Instant::now());
+        self.pending.abandon(Instant::now());
         self.progressed.notify_waiters();
         let exposed = std::mem::take(&mut *self.exposed.lock());
         drop(exposed);

@@ -469,7 +469,7 @@ impl RawEndpoint {
 
     fn with<R>(&self, work: impl FnOnce(&mut FakeEndpoint) -> R) -> R {
         let mut state = self.network.state();
-        work(state.endpoints.get_mut(&self.number).expect("the endpoint exists until close consumes it"))
+        work(state.endpoints.get_mut(&self.number).expect("the endpoint exists until it is dropped"))
     }
 
     pub(crate) fn insert(&self, address: &FabricAddress) -> u64 {
@@ -535,23 +535,14 @@ impl RawEndpoint {
             true
         })
     }
-
-    /// Stops all transfers through this endpoint and returns its remaining completions.
-    pub(crate) fn close(self) -> Vec<Completion> {
-        self.unregister()
-    }
-
-    fn unregister(&self) -> Vec<Completion> {
-        let mut state = self.network.state();
-        let Some(endpoint) = state.endpoints.remove(&self.number) else { return Vec::new() };
-        state.addresses.remove(&endpoint.address);
-        state.transfers.retain(|_, transfer| transfer.from != self.number);
-        endpoint.completions.into_iter().map(|(_, completion)| completion).collect()
-    }
 }
 
 impl Drop for RawEndpoint {
+    /// Stops all transfers through this endpoint.
     fn drop(&mut self) {
-        drop(self.unregister());
+        let mut state = self.network.state();
+        let Some(endpoint) = state.endpoints.remove(&self.number) else { return };
+        state.addresses.remove(&endpoint.address);
+        state.transfers.retain(|_, transfer| transfer.from != self.number);
     }
 }

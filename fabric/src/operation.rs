@@ -178,15 +178,9 @@ impl Pending {
         finished
     }
 
-    /// Finishes all operations after the endpoint has closed. Only those with a successful completion in `late`
-    /// succeed.
-    pub(crate) fn abandon(&self, late: Vec<Completion>, now: Instant) {
-        let mut operations = std::mem::take(&mut *self.operations.lock());
-        for completion in late.into_iter().filter(|completion| completion.outcome.is_ok()) {
-            if let Some(op) = operations.remove(&completion.context) {
-                op.finish(Ok(()));
-            }
-        }
+    /// Fails all operations after the endpoint has closed.
+    pub(crate) fn abandon(&self, now: Instant) {
+        let operations = std::mem::take(&mut *self.operations.lock());
         for op in operations.into_values() {
             let error = if op.deadline <= now { OperationError::Deadline } else { OperationError::Closed };
             op.finish(Err(error));

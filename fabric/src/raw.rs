@@ -570,22 +570,14 @@ impl RawEndpoint {
         unsafe { ffi::fi_trywait(self.resources.domain.fabric.raw(), &raw mut fid, 1) == 0 }
     }
 
-    /// Closes the endpoint and its connections, appends the remaining completions to `late`, and closes the other
-    /// resources. On error the endpoint stays open.
-    pub(crate) fn close(self, late: &mut Vec<Completion>) -> Result<(), FabricError> {
+    /// Closes the endpoint and its connections, and then the other resources. On error the endpoint stays open.
+    ///
+    /// The queue must not be polled afterwards, so unread completions are lost. `net` keeps the sockets of unfinished
+    /// handshakes, and a poll would continue them on the freed endpoint.
+    pub(crate) fn close(self) -> Result<(), FabricError> {
         let Self { endpoint, resources } = self;
-        {
-            let _guard = resources.domain.calls.lock();
-            check("fi_close (endpoint)", endpoint.close())?;
-        }
-        loop {
-            let before = late.len();
-            late.extend(resources.progress());
-            if late.len() == before {
-                break;
-            }
-        }
-        Ok(())
+        let _guard = resources.domain.calls.lock();
+        check("fi_close (endpoint)", endpoint.close())
     }
 }
 
@@ -643,4 +635,40 @@ pub(crate) fn strerror(errno: i32) -> String {
     let text = unsafe { (library.fi_strerror)(errno) };
     // SAFETY: NUL-terminated and static.
     unsafe { CStr::from_ptr(text) }.to_string_lossy().into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Access, Memory, Provider};
+    use std::net::Ipv4Addr;
+
+    /// No poller drives these endpoints, so the test decides how far each handshake gets.
+    #[test]
+    fn an_endpoint_closes_at_every_step_of_a_peers_handshake() {
+        let source = BindAddress { ip: Ipv4Addr::LOCALHOST.into(), port: None };
+        let (provider, memory) = (Provider::detect().unwrap(), Memory::allocate(1).unwrap());
+        let open = || {
+            let domain = Arc::new(Domain::open(discover(provider.name(), Some(&source)).unwrap()).unwrap());
+            (RawEndpoint::open(Arc::clone(&domain), &source, WaitObject::Descriptor).unwrap(), domain)
+        };
+        for polls in (0..4).cycle().take(20) {
+            let ((target, _), (peer, domain)) = (open(), open());
+            let region = domain.register(memory.start(), 1, Access::Local.flags(), 1).unwrap();
+            let mut context = ffi::fi_context2::default();
+            let request = PostRequest {
+                direction: Direction::Read,
+                peer: peer.insert(&target.address().unwrap()).unwrap(),
+                remote_address: 0,
+                remote_key: 0,
+                context: (&raw mut context).cast(),
+            };
+            let piece = Piece { start: memory.start(), length: 1, descriptor: region.descriptor() };
+            assert_eq!(peer.post(&request, std::iter::once(piece)), -libc::EAGAIN, "the post only starts to connect");
+            assert_eq!(peer.progress().count(), 0);
+            (0..polls).for_each(|_| assert_eq!(target.progress().count(), 0));
+            target.close().unwrap();
+            peer.close().unwrap();
+        }
+    }
 }
