@@ -128,7 +128,8 @@ impl ClientEndpoint {
     /// See [`Endpoint::read`]. Connects to the peer if necessary.
     ///
     /// # Errors
-    /// See [`OperationError`]; after [`OperationError::Deadline`] the next operation opens another endpoint.
+    /// See [`OperationError`]. After [`OperationError::Deadline`] the next operation opens another endpoint, and also
+    /// after [`OperationError::NotStarted`] if no operation is in flight.
     pub async fn read(
         &self,
         peer: &FabricAddress,
@@ -137,7 +138,20 @@ impl ClientEndpoint {
         wait: impl Into<Wait>,
     ) -> Result<(), OperationError> {
         let (endpoint, peer, local) = self.prepare(peer, local.into())?;
-        endpoint.read(&peer, local, remote, wait).await
+        let outcome = endpoint.read(&peer, local, remote, wait).await;
+        if outcome == Err(OperationError::NotStarted) {
+            self.retire_if_idle();
+        }
+        outcome
+    }
+
+    /// Gives up the connection attempts of an idle endpoint. Tasks that still wait to post keep it until they end.
+    ///
+    /// A target that closes during a handshake leaves the socket open, and `net` would wait on it forever, even after
+    /// the target has reopened at the same address. Only endpoints that serve reads reopen at their old port.
+    fn retire_if_idle(&self) {
+        let retired = self.state.lock().live.take_if(|live| live.endpoint.in_flight() == 0);
+        drop(retired);
     }
 
     /// Removes a peer, such as a closed lane, from the cache. Operations in flight to it continue.

@@ -2,7 +2,7 @@
 
 use crate::support::{Buffer, KIB, MIB, PeerProcess, TIMEOUT, config, open, pattern, test_deadline, wait_until};
 use quarry_fabric::{ClientEndpoint, LocalBuffer, Memory, OperationError};
-use std::{sync::Arc, time::Duration};
+use std::{net::TcpListener, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
 #[tokio::test]
@@ -118,6 +118,24 @@ async fn a_client_endpoint_opens_again_after_a_deadline_closed_it() {
     silent.resume();
     client.write(&silent.address, local(), silent.writable(0..4 * KIB), test_deadline()).await.unwrap();
     assert_eq!(client.times_opened(), 2);
+}
+
+#[tokio::test]
+async fn reads_recover_from_a_handshake_that_the_target_abandoned() {
+    // The listener stands in for a target that accepts a connection and closes without closing that socket.
+    let first = PeerProcess::start(KIB, None);
+    let (address, stale) = (first.address.clone(), first.readable(0..KIB));
+    drop(first);
+    let listener = TcpListener::bind((address.ip().unwrap(), address.port().unwrap())).unwrap();
+    let (client, memory) = (ClientEndpoint::new(config()), Memory::allocate(KIB).unwrap());
+    let read = |remote, deadline| client.read(&address, LocalBuffer::new(&memory, 0..KIB), remote, deadline);
+    assert_eq!(read(stale, Instant::now() + Duration::from_secs(2)).await, Err(OperationError::NotStarted));
+    listener.set_nonblocking(true).unwrap();
+    let _abandoned = listener.accept().unwrap();
+    drop(listener);
+
+    let next = PeerProcess::start(KIB, address.port());
+    read(next.readable(0..KIB), test_deadline()).await.unwrap();
 }
 
 #[tokio::test]
