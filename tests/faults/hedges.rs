@@ -4,8 +4,6 @@ use quarry_client::{Client, Key, Namespace, PutItem};
 use quarry_tests::{Member, TestCluster, seed::pattern};
 
 const FROZEN: Member = Member::Data(102);
-/// Completed reads after which a client knows its usual latency.
-const WARM_UP_READS: u64 = 32;
 
 struct Values {
     keys: Vec<Key>,
@@ -41,13 +39,13 @@ async fn every_kind_of_read_is_hedged_past_a_frozen_node() {
     let (_writer, blocks) = cluster.namespace().await;
     // Small values go through the window, and large ones directly into a pool or the caller's buffers.
     for values in [Values::write(&blocks, 100, 64 << 10).await, Values::write(&blocks, 12, 320 << 10).await] {
-        for into_buffers in [false, true] {
+        for (into_buffers, is_connected) in [(false, true), (true, true), (false, false), (true, false)] {
             // A client may prefer the other holder, and a busy host can delay a hedge past the timeout.
             let mut is_hedged = false;
             for _ in 0..40 {
                 let client = cluster.client().await;
                 let theirs = client.namespace(&blocks.info().name).await.unwrap();
-                while client.stats().fabric_reads < WARM_UP_READS {
+                if is_connected {
                     values.read(&client, &theirs, into_buffers).await;
                 }
                 let wins = client.hedge_stats().wins;
@@ -61,7 +59,7 @@ async fn every_kind_of_read_is_hedged_past_a_frozen_node() {
                     break;
                 }
             }
-            assert!(is_hedged, "no read of {} values was hedged", values.keys.len());
+            assert!(is_hedged, "no read of {} values was hedged (connected: {is_connected})", values.keys.len());
         }
     }
 }

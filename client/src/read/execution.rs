@@ -110,6 +110,12 @@ impl<'e, 'a> Execution<'e, 'a> {
         while workers.next().await.is_some() {}
     }
 
+    /// The nodes whose reads have lost to a hedge.
+    pub(super) fn into_late_nodes(self) -> impl Iterator<Item = NodeId> {
+        let plan = self.plan;
+        self.late.into_inner().into_iter().map(|region| plan.regions[region].0.node)
+    }
+
     /// One worker: claims and executes runs until none is left.
     async fn work(&self, worker: Worker) {
         // The worker's reusable part of the read window.
@@ -164,7 +170,7 @@ impl<'e, 'a> Execution<'e, 'a> {
                         buffer.bytes()[..payload.len()].copy_from_slice(payload);
                         Bytes::new()
                     }
-                    None => Bytes::copy_from_slice(payload),
+                    None => self.batch.fetcher.values.copy_of(payload),
                 };
                 get.complete(bytes, payload.len());
             }
@@ -231,7 +237,7 @@ impl<'e, 'a> Execution<'e, 'a> {
     async fn race(&self, run: &Run, local: Pieces<LocalBuffer>, worker: Worker) -> Result<Winner, CopyError> {
         let (began, hedging) = (Instant::now(), &self.batch.fetcher.hedging);
         let hedge = async {
-            let delay = hedging.lock().delay(run.bytes).filter(|_| run.has_fallback && !self.is_hedge)?;
+            let delay = hedging.lock().delay(run.bytes);
             sleep_until(began + delay).await;
             self.hedge(run).await
         };
@@ -242,7 +248,7 @@ impl<'e, 'a> Execution<'e, 'a> {
                 hedging.lock().record_read(self.node(run), run.bytes, began.elapsed());
                 Ok(Winner::First)
             }
-            Some(()) = hedge => {
+            Some(()) = hedge, if run.has_fallback && !self.is_hedge => {
                 hedging.lock().record_win(self.node(run), Instant::now());
                 self.batch.fetcher.session.counters.hedge_wins.add(1);
                 self.late.lock().push(run.region);

@@ -75,10 +75,14 @@ impl Fetcher {
             }
             return refused;
         }
-        let mut is_retry = false;
+        // A round can outlast the avoidance of a slow node, so the call keeps its own list.
+        let (mut is_retry, mut late) = (false, Vec::new());
         loop {
             let plan = {
-                let avoided = self.avoided();
+                let mut avoided = self.avoided();
+                for node in &late {
+                    avoided.entry(*node).or_insert(Trouble::Slow);
+                }
                 let (now, past_deadline) = (self.session.options.clock.boot(), Instant::now() >= deadline);
                 plan(namespace, gets, &self.session.control.view().read(), &avoided, self.salt, now, past_deadline)
             };
@@ -96,7 +100,9 @@ impl Fetcher {
             let has_journals = self.session.control.view().read().is_durable(namespace);
             let (gets, failed) = (Mutex::new(&mut *gets), Mutex::new(&mut refused));
             let batch = Batch { fetcher: self, namespace, deadline, has_journals, gets, failed };
-            Execution::new(&batch, &plan).run().await;
+            let execution = Execution::new(&batch, &plan);
+            execution.run().await;
+            late.extend(execution.into_late_nodes());
         }
     }
 }

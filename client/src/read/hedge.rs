@@ -1,7 +1,10 @@
 //! Decides when a late read is also sent to another copy, and bounds that extra load. No I/O and no clock.
 //!
-//! A read is late after twice the smoothed latency plus four deviations, as TCP estimates them. Latencies count per
-//! started MiB, so that one estimate serves reads of all sizes.
+//! A read is late after three times the upper quartile of recent latencies. Latencies count per started MiB, so that one
+//! estimate serves reads of all sizes.
+//!
+//! Each read moves the estimate by a small step, however long it took. A mean would not do: one stall delays all
+//! concurrent reads, and would postpone the next hedges by several times its length.
 
 use quarry_wire::ids::NodeId;
 use std::{collections::BTreeMap, time::Duration};
@@ -9,8 +12,14 @@ use tokio::time::Instant;
 
 /// No read is late sooner, because a busy host delays any thread by a few milliseconds.
 const DELAY_MIN: Duration = Duration::from_millis(10);
-/// Reads that must complete before the estimate is used.
-const SAMPLES_MIN: u32 = 16;
+/// The delay of a new client, whose first reads also open connections.
+const DELAY_FIRST: Duration = Duration::from_millis(30);
+/// The delay, as a multiple of the upper quartile.
+const DELAY_FACTOR: u32 = 3;
+/// A read above the quartile raises the delay by one part in this many.
+const RISE_DIVISOR: u32 = 32;
+/// Any other read lowers it by a third of that, so the steps cancel when one read in four is above.
+const FALL_DIVISOR: u32 = 3 * RISE_DIVISOR;
 const UNIT_BYTES: u64 = 1 << 20;
 /// Each completed read adds one in this many of its bytes to the budget for hedges.
 const BUDGET_DIVISOR: u64 = 10;
@@ -24,9 +33,8 @@ const AVOID_MAX: Duration = Duration::from_secs(16);
 /// The hedging state of one client.
 #[derive(Debug)]
 pub(super) struct HedgePolicy {
-    samples: u32,
-    latency: Duration,
-    deviation: Duration,
+    /// After how long a read of up to one MiB is late.
+    unit_delay: Duration,
     budget_bytes: u64,
     /// The start and the length of each slow node's avoidance.
     slow: BTreeMap<NodeId, (Instant, Duration)>,
@@ -34,25 +42,21 @@ pub(super) struct HedgePolicy {
 
 impl HedgePolicy {
     pub(super) const fn new() -> Self {
-        let (latency, deviation) = (Duration::ZERO, Duration::ZERO);
-        Self { samples: 0, latency, deviation, budget_bytes: BUDGET_BYTES_MAX, slow: BTreeMap::new() }
+        Self { unit_delay: DELAY_FIRST, budget_bytes: BUDGET_BYTES_MAX, slow: BTreeMap::new() }
     }
 
-    /// After how long a read of `bytes` is late; `None` while the usual latency is unknown.
-    pub(super) fn delay(&self, bytes: u64) -> Option<Duration> {
-        (self.samples >= SAMPLES_MIN).then(|| self.unit_delay() * units(bytes))
-    }
-
-    fn unit_delay(&self) -> Duration {
-        (2 * self.latency + 4 * self.deviation).max(DELAY_MIN)
+    /// After how long a read of `bytes` is late.
+    pub(super) fn delay(&self, bytes: u64) -> Duration {
+        self.unit_delay * units(bytes)
     }
 
     pub(super) fn record_read(&mut self, node: NodeId, bytes: u64, took: Duration) {
-        // One stall must not postpone the hedges of the following reads by as much.
-        let sample = (took / units(bytes)).min(2 * self.unit_delay());
-        self.deviation = (3 * self.deviation + sample.abs_diff(self.latency)) / 4;
-        self.latency = (7 * self.latency + sample) / 8;
-        self.samples = self.samples.saturating_add(1);
+        let delay = self.unit_delay;
+        self.unit_delay = if DELAY_FACTOR * took > self.delay(bytes) {
+            delay + delay / RISE_DIVISOR
+        } else {
+            DELAY_MIN.max(delay - delay / FALL_DIVISOR)
+        };
         self.budget_bytes = BUDGET_BYTES_MAX.min(self.budget_bytes + bytes.max(CHARGE_BYTES_MIN) / BUDGET_DIVISOR);
         self.slow.remove(&node);
     }
@@ -96,16 +100,24 @@ mod tests {
 
     #[test]
     fn the_delay_follows_the_usual_latency_and_the_size() {
-        assert_eq!(after(15, MS).delay(4096), None);
-        assert_eq!([4096, 4 << 20].map(|bytes| after(16, MS / 10).delay(bytes)), [Some(10 * MS), Some(40 * MS)]);
-        assert!((199 * MS..210 * MS).contains(&after(100, 100 * MS).delay(4096).unwrap()));
+        assert_eq!(HedgePolicy::new().delay(4096), 30 * MS);
+        assert_eq!([4096, 4 << 20].map(|bytes| after(110, MS).delay(bytes)), [10 * MS, 40 * MS]);
+        assert!((290 * MS..310 * MS).contains(&after(100, 100 * MS).delay(4096)));
     }
 
     #[test]
-    fn one_stall_barely_raises_the_delay() {
-        let mut policy = after(100, MS);
-        policy.record_read(NODE, 4096, 700 * MS);
-        assert!(policy.delay(4096).unwrap() < 30 * MS);
+    fn the_delay_settles_at_three_times_the_upper_quartile() {
+        let mut policy = HedgePolicy::new();
+        // Every latency from 0 to 99 ms, in a scattered order.
+        (0..2_000).for_each(|read| policy.record_read(NODE, 4096, read * 37 % 100 * MS));
+        assert!((210 * MS..240 * MS).contains(&policy.delay(4096)), "{:?}", policy.delay(4096));
+    }
+
+    #[test]
+    fn a_stall_of_eight_concurrent_reads_barely_raises_the_delay() {
+        let mut policy = after(200, MS);
+        (0..8).for_each(|_| policy.record_read(NODE, 4096, 700 * MS));
+        assert!(policy.delay(4096) < 13 * MS);
     }
 
     #[test]

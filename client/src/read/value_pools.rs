@@ -1,15 +1,18 @@
-//! Registered memory for the large values that gets return.
+//! Registered memory for the values that gets return, except small ones.
 //!
 //! Fresh memory costs a page fault per page, so a batch that outgrows the first pool adds more and later batches reuse
 //! them. Callers may keep values indefinitely, so a read never waits for these pools.
 
 use crate::{endpoints::Endpoints, session::Session};
+use bytes::Bytes;
 use parking_lot::Mutex;
 use quarry_fabric::{Pool, Span};
 use std::{mem, sync::Arc, time::Duration};
 use tokio::time::timeout;
 
 const EXTRA_POOLS_MAX: usize = 3;
+/// Smaller values are copied to the heap. This bounds the number of free ranges that a pool searches.
+const POOLED_COPY_BYTES_MIN: usize = 16 << 10;
 /// An extra pool is freed once it is empty and has not been used for one whole period.
 const IDLE_PERIOD: Duration = Duration::from_secs(5);
 
@@ -43,6 +46,15 @@ impl ValuePools {
     /// Returns `None` if all pools are full.
     pub(super) fn try_take(self: &Arc<Self>, bytes: usize) -> Option<Span> {
         self.first.try_take(bytes).or_else(|| self.take_extra(bytes))
+    }
+
+    /// Copies a value out of the read window, into the first pool if it has room. The heap is slower, because glibc
+    /// returns a dropped batch to the kernel and the next batch faults every page in again.
+    pub(super) fn copy_of(&self, payload: &[u8]) -> Bytes {
+        let span = if payload.len() >= POOLED_COPY_BYTES_MIN { self.first.try_take(payload.len()) } else { None };
+        let Some(mut span) = span else { return Bytes::copy_from_slice(payload) };
+        span.bytes().copy_from_slice(payload);
+        span.into_bytes()
     }
 
     fn take_extra(self: &Arc<Self>, bytes: usize) -> Option<Span> {

@@ -119,6 +119,16 @@ async fn a_block_costs_one_allocation_at_most_and_none_if_read_into_a_buffer() {
     let (of_100, of_200) = (get_many(100).await, get_many(200).await);
     assert_allocations("get_many", of_100, of_200, 1.0);
 
+    // A larger block goes to pooled memory.
+    blocks.put("{tag}large", vec![7; 64 << 10]).await.unwrap();
+    let mut heap_bytes = usize::MAX;
+    for _ in 0..ROUNDS {
+        let region = Region::new(ALLOCATOR);
+        assert_eq!(blocks.get("{tag}large").await.unwrap().unwrap().bytes.len(), 64 << 10);
+        heap_bytes = heap_bytes.min(region.change().bytes_allocated);
+    }
+    assert!(heap_bytes < 16 << 10, "a get of 64 KiB allocated {heap_bytes} bytes");
+
     let buffers = client.buffers(200 * BLOCK_BYTES).unwrap();
     let get_into_many = async |count: usize| {
         let mut items: Vec<(Key, Buffer)> = Vec::new();

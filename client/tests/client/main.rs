@@ -39,6 +39,11 @@ async fn durable_cluster(nodes: u64, options: Options) -> (FakeCluster, Client, 
     cluster_with(nodes, options, NamespaceSpec::durable("kv")).await
 }
 
+/// A namespace with one copy, for tests that count reads. On a busy host, hedges would add to the count.
+fn unhedged() -> NamespaceSpec {
+    NamespaceSpec { copies: 1, ..NamespaceSpec::cache("kv") }
+}
+
 async fn cluster_with(nodes: u64, options: Options, spec: NamespaceSpec) -> (FakeCluster, Client, Namespace) {
     let fake = FakeCluster::start(nodes).await;
     let client = fake.connect(options).await;

@@ -1,6 +1,6 @@
 //! Pinning, renewal, expiry and release.
 
-use crate::{cluster, content, fake_cluster::FakeCluster, reads::JumpingClock, until};
+use crate::{cluster, content, fake_cluster::FakeCluster, reads::JumpingClock, unhedged, until};
 use quarry_client::{
     CallError, Client, Clock, GetError, Key, Namespace, NamespaceSpec, Options, PinError, PutItem, PutMode, Refusal,
 };
@@ -24,7 +24,7 @@ fn calls(client: &Client, method: &str) -> u64 {
 async fn cluster_with_clock() -> (FakeCluster, Client, Namespace, Arc<JumpingClock>) {
     let (fake, clock) = (FakeCluster::start(2).await, Arc::new(JumpingClock::default()));
     let client = fake.connect(Options { clock: Arc::clone(&clock) as Arc<dyn Clock>, ..Options::default() }).await;
-    let blocks = client.create_namespace(NamespaceSpec::cache("kv")).await.unwrap();
+    let blocks = client.create_namespace(unhedged()).await.unwrap();
     (fake, client, blocks, clock)
 }
 

@@ -1,6 +1,6 @@
 //! Reads into caller-owned buffers, and properties that all read methods share.
 
-use crate::{cluster, content, fake_cluster::FakeCluster, until};
+use crate::{cluster, cluster_with, content, fake_cluster::FakeCluster, unhedged, until};
 use futures::future::{FutureExt as _, join_all};
 use quarry_client::{Buffer, Clock, GetError, Got, Key, Namespace, NamespaceSpec, Options, PutItem, SystemClock};
 use quarry_proto::confirmation::Confirmation;
@@ -97,7 +97,7 @@ async fn get_into_reads_values_of_every_size() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn many_values_are_read_in_order_and_neighbours_together() {
-    let (_fake, client, blocks) = cluster(2, Options::default()).await;
+    let (_fake, client, blocks) = cluster_with(2, Options::default(), unhedged()).await;
     let keys = put(&blocks, 100, SMALL).await;
     for method in [ReadMethod::GetMany, ReadMethod::GetIntoMany] {
         let before = client.stats();
@@ -190,7 +190,7 @@ async fn lease_expiry_at_any_step_of_a_read_forces_a_new_resolve() {
         let clock = Arc::new(JumpingClock::default());
         let fake = FakeCluster::start(2).await;
         let client = fake.connect(Options { clock: Arc::clone(&clock) as Arc<dyn Clock>, ..Options::default() }).await;
-        let blocks = client.create_namespace(NamespaceSpec::cache("kv")).await.unwrap();
+        let blocks = client.create_namespace(unhedged()).await.unwrap();
         let keys = put(&blocks, 1, length).await;
         let resolves = || client.stats().control_calls.get("Resolve").copied().unwrap_or(0);
         for method in READ_METHODS {
@@ -383,4 +383,22 @@ async fn values_that_outgrow_every_pool_stay_intact_while_they_are_held() {
         }
     }
     client.close().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn copied_values_outlive_a_full_pool_and_their_client() {
+    const BYTES: usize = 200_000;
+    let (_fake, client, blocks) = cluster(2, Options { window_bytes: 64 << 20, ..Options::default() }).await;
+    let keys = put(&blocks, 10, BYTES).await;
+    // The first pool holds 335 of these values.
+    let mut held = Vec::new();
+    for _ in 0..35 {
+        held.extend(blocks.get_many(&keys).await);
+    }
+    client.close().await.unwrap();
+    drop(blocks);
+    let expected: Vec<_> = (0..10).map(|seed| content(seed, BYTES)).collect();
+    for (value, expected) in held.into_iter().zip(expected.iter().cycle()) {
+        assert!(value.unwrap().unwrap().bytes == *expected);
+    }
 }
