@@ -19,6 +19,8 @@ const REGION_BYTES: u64 = 256 << 20;
 /// Freezes that a batch must have met, per second of `--seconds`.
 const FREEZES_PER_SECOND: f64 = 100.0;
 const FREEZES_MIN: f64 = 5.0;
+/// Fewer freezes have no 99.9th percentile, so the row then shows their maximum and no verdict.
+const VERDICT_FREEZES_MIN: f64 = 1_000.0;
 /// Healthy batches between two freezes. They outlast the client's avoidance of the node.
 const RECOVERY: Duration = Duration::from_millis(70);
 /// A client that prefers the other node is replaced after this many freezes in a row that it did not meet.
@@ -61,12 +63,13 @@ pub(super) async fn run(session: &mut Session) -> Result<(), BenchError> {
             break;
         }
     }
+    let has_verdict = frozen.amount >= VERDICT_FREEZES_MIN;
     let (mut ours, mut reference) = (Measured::default(), Measured::default());
     ours.add(frozen);
     reference.add(healthy);
     let row = Row { value: ours.percentile_us(0.999), ..Row::alone(ROW, Unit::Micros, &ours)? };
     let row = row.against(format!("healthy nodes; {} freezes", ours.calls()), reference.percentile_us(0.999));
-    session.push(row.aiming(Aim::ValueAtMost(50_000.0)));
+    session.push(if has_verdict { row.aiming(Aim::ValueAtMost(50_000.0)) } else { row });
     cluster.stop().await
 }
 
