@@ -4,43 +4,21 @@ The contenders take turns. Each cell is the median of the rounds. Needs numpy, a
 """
 
 import argparse
-import json
-import os
-import select
-import socket
 import subprocess
-import sys
 import time
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from importlib.util import find_spec
-from pathlib import Path
 from statistics import median
 
 import quarry_store
+from processes import CONTENDERS, HERE, TIMEOUT, Process, start_mooncake
 
-HERE = Path(__file__).absolute().parent
-CONTENDERS = [sys.executable, str(HERE / "contenders.py")]
 OPERATIONS = ["put", "get", "get_into"]
 # Value size, values per call and values per round.
 CASES = [(64 << 10, 1, 100), (64 << 10, 100, 1000), (1 << 20, 1, 100), (1 << 20, 100, 100)]
 WARM_UP_ROUNDS = 2
-TIMEOUT = 300
 # Seconds until deleted memory can be granted again.
 QUARANTINE = 10
-
-
-class Process:
-    def __init__(self, cleanup: ExitStack, *command: str | Path) -> None:
-        self.child = subprocess.Popen(command, cwd=HERE, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-        cleanup.enter_context(self.child)
-        cleanup.callback(self.child.kill)
-
-    def request(self, *case: int) -> list[float]:
-        assert self.child.stdout
-        print(*case, file=self.child.stdin, flush=True)
-        if not select.select([self.child.stdout], [], [], TIMEOUT)[0] or not (line := self.child.stdout.readline()):
-            raise SystemExit(f"no reply from {self.child.args!r}")
-        return list(json.loads(line))
 
 
 def start_quarry(cleanup: ExitStack, profile: str, memory_gib: int) -> dict[str, Process]:
@@ -58,20 +36,6 @@ def start_quarry(cleanup: ExitStack, profile: str, memory_gib: int) -> dict[str,
         "Python": Process(cleanup, *CONTENDERS, "quarry", cluster.file),
         "Rust": Process(cleanup, "cargo", "run", "--quiet", *example, cluster.file),
     }
-
-
-def start_mooncake(cleanup: ExitStack, package: Path) -> Process:
-    os.environ.update(GLOG_minloglevel="2", MC_LOG_LEVEL="ERROR", MC_TCP_BIND_ADDRESS="127.0.0.1")
-    with socket.create_server(("127.0.0.1", 0)) as first, socket.create_server(("127.0.0.1", 0)) as second:
-        port, metrics = first.getsockname()[1], second.getsockname()[1]
-    listen = [f"--rpc_port={port}", "--rpc_address=127.0.0.1", f"--metrics_port={metrics}", "--metrics_host=127.0.0.1"]
-    Process(cleanup, package / "mooncake_master", *listen)
-    for _ in range(10 * TIMEOUT):
-        with suppress(ConnectionRefusedError), socket.create_connection(("127.0.0.1", port), TIMEOUT):
-            break
-        time.sleep(0.1)
-    Process(cleanup, *CONTENDERS, "mooncake-node", f"127.0.0.1:{port}").request()
-    return Process(cleanup, *CONTENDERS, "mooncake", f"127.0.0.1:{port}")
 
 
 def compare(contenders: dict[str, Process], rounds: int) -> None:
@@ -100,8 +64,8 @@ def main() -> None:
     arguments = parser.parse_args()
     with ExitStack() as cleanup:
         contenders = start_quarry(cleanup, arguments.profile, arguments.memory_gib)
-        if (mooncake := find_spec("mooncake")) and mooncake.origin:
-            contenders["Mooncake"] = start_mooncake(cleanup, Path(mooncake.origin).parent)
+        if find_spec("mooncake"):
+            contenders["Mooncake"] = Process(cleanup, *CONTENDERS, "mooncake", start_mooncake(cleanup))
         compare(contenders, arguments.rounds)
 
 

@@ -50,7 +50,7 @@ class Mooncake:
     """Uses Mooncake's zero-copy calls on registered memory, without its optional checksum."""
 
     def __init__(self, master: str, source: Any, target: Any) -> None:
-        self.store = join_mooncake(master, lent_bytes=0)
+        self.store = join_mooncake(master, lent_bytes=0, buffer_bytes=2 * target.nbytes)
         for pool in (source, target):
             assert self.store.register_buffer(pool.ctypes.data, pool.nbytes) == 0
 
@@ -76,11 +76,11 @@ class Mooncake:
         self.store.remove_all(True)
 
 
-def join_mooncake(master: str, lent_bytes: int) -> Any:
+def join_mooncake(master: str, lent_bytes: int, buffer_bytes: int) -> Any:
     from mooncake.store import MooncakeDistributedStore
 
     store = MooncakeDistributedStore()
-    assert store.setup("127.0.0.1", "P2PHANDSHAKE", lent_bytes, 2 * POOL_BYTES, "tcp", "", master) == 0
+    assert store.setup("127.0.0.1", "P2PHANDSHAKE", lent_bytes, buffer_bytes, "tcp", "", master) == 0
     return store
 
 
@@ -115,7 +115,7 @@ def main(role: str, address: str) -> None:
     results = os.fdopen(os.dup(1), "w", buffering=1)
     os.dup2(2, 1)
     if role == "mooncake-node":
-        _node = join_mooncake(address, lent_bytes=1 << 30)
+        _node = join_mooncake(address, lent_bytes=1 << 30, buffer_bytes=0)
         for _ in sys.stdin:
             print([], file=results)
         return

@@ -62,7 +62,7 @@ const PEERS: [Peer; 3] = [
 
 #[derive(Args, Debug)]
 pub(crate) struct PeersArgs {
-    /// Folder with the scripts bench_mooncake.py, bench_redis.py and bench_nixl.py; etcd needs none.
+    /// Folder with the scripts bench_mooncake.py, bench_redis.py and bench_nixl.py [default: client/python/bench].
     #[arg(long, value_name = "DIR")]
     from: Option<PathBuf>,
     /// Stores to measure: quarry, mooncake, redis, nixl, etcd. Earlier results of the others are still shown.
@@ -92,8 +92,6 @@ pub(crate) enum PeersError {
     Figures { path: PathBuf, source: serde_json::Error },
     #[error("there is no {} in {}: name the folder of the peers' scripts", script, dir.display())]
     NoScript { script: &'static str, dir: PathBuf },
-    #[error("{script} is needed: name the folder of the peers' scripts with --from, or choose others with --only")]
-    NoFolder { script: &'static str },
     #[error("unknown peer {found:?}: expected quarry, mooncake, redis, nixl or etcd")]
     Unknown { found: String },
     #[error("nothing was measured")]
@@ -114,6 +112,10 @@ type Table = BTreeMap<Case, BTreeMap<&'static str, Figure>>;
 
 /// Not in [`PEERS`] because it has no script: `quarry bench meta --peers` measures it.
 const ETCD: &str = "etcd";
+/// The default folder of the scripts, within the repository.
+const SCRIPTS: &str = "client/python/bench";
+/// (peer, program, Debian package) of the servers that pip does not install.
+const SERVERS: [(&str, &str, &str); 2] = [(ETCD, ETCD, "etcd-server"), ("redis", "redis-server", "redis-server")];
 
 pub(crate) fn run(repository: &Path, args: &PeersArgs) -> Result<String, PeersError> {
     let known = |name: &str| ["quarry", ETCD].contains(&name) || PEERS.iter().any(|peer| peer.name == name);
@@ -124,12 +126,13 @@ pub(crate) fn run(repository: &Path, args: &PeersArgs) -> Result<String, PeersEr
     let target = std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| repository.join("target"), PathBuf::from);
     let dir = target.join("peers");
     fs::create_dir_all(&dir).map_err(|source| PeersError::Io { path: dir.clone(), source })?;
+    let scripts = args.from.clone().unwrap_or_else(|| repository.join(SCRIPTS));
     for peer in PEERS.iter().filter(|peer| wanted(peer.name)) {
+        script(&scripts, peer)?;
         prepare(&dir, peer)?;
-        script(args, peer)?;
     }
-    if wanted(ETCD) {
-        prepare_etcd()?;
+    for (_, program, package) in SERVERS.into_iter().filter(|(name, ..)| wanted(name)) {
+        prepare_server(program, package)?;
     }
     if wanted("quarry") || wanted(ETCD) {
         let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
@@ -145,7 +148,7 @@ pub(crate) fn run(repository: &Path, args: &PeersArgs) -> Result<String, PeersEr
         let out = dir.join(format!("{}.json", peer.name));
         if wanted(peer.name) {
             let mut python = Command::new(dir.join(peer.name).join("bin/python"));
-            python.arg(script(args, peer)?).args(peer.arguments).arg("--runs").arg(args.runs.to_string());
+            python.arg(script(&scripts, peer)?).args(peer.arguments).arg("--runs").arg(args.runs.to_string());
             python.arg("--out").arg(&out).stdout(Stdio::null());
             execute(peer.script, &mut python)?;
         }
@@ -179,16 +182,15 @@ pub(crate) fn run(repository: &Path, args: &PeersArgs) -> Result<String, PeersEr
 }
 
 /// Returns the path of a peer's script.
-fn script(args: &PeersArgs, peer: &Peer) -> Result<PathBuf, PeersError> {
-    let dir = args.from.as_ref().ok_or(PeersError::NoFolder { script: peer.script })?;
+fn script(dir: &Path, peer: &Peer) -> Result<PathBuf, PeersError> {
     let script = dir.join(peer.script);
-    if script.is_file() { Ok(script) } else { Err(PeersError::NoScript { script: peer.script, dir: dir.clone() }) }
+    if script.is_file() { Ok(script) } else { Err(PeersError::NoScript { script: peer.script, dir: dir.to_owned() }) }
 }
 
-/// Installs etcd if it is missing. With an init system Debian also starts a member, which stays idle and does not use
-/// the benchmark's ports.
-fn prepare_etcd() -> Result<(), PeersError> {
-    match Command::new(ETCD).arg("--version").stdout(Stdio::null()).status() {
+/// Installs a server if it is missing. With an init system Debian also starts an instance, which stays idle and does
+/// not use the benchmark's ports.
+fn prepare_server(program: &str, package: &str) -> Result<(), PeersError> {
+    match Command::new(program).arg("--version").stdout(Stdio::null()).status() {
         Ok(_) => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             let apt = |words: &[&str]| {
@@ -198,10 +200,10 @@ fn prepare_etcd() -> Result<(), PeersError> {
             };
             // The package lists may be missing or stale.
             execute("apt-get update", &mut apt(&["update"]))?;
-            let mut install = apt(&["install", "-y", "--no-install-recommends", "etcd-server"]);
-            Ok(execute("apt-get install etcd-server", &mut install)?)
+            let mut install = apt(&["install", "-y", "--no-install-recommends", package]);
+            Ok(execute(&format!("apt-get install {package}"), &mut install)?)
         }
-        Err(source) => Err(ExecuteError::Missing { what: ETCD.to_owned(), source }.into()),
+        Err(source) => Err(ExecuteError::Missing { what: program.to_owned(), source }.into()),
     }
 }
 
@@ -363,6 +365,13 @@ mod tests {
         assert_eq!(line("| put 1 × 4 KiB"), "| put 1 × 4 KiB |  |  |  | 0.050 (70) |  |  |");
         assert_eq!(line("| get 1 × 1 MiB"), "| get 1 × 1 MiB | 2.000 (400) | 4.000 (200) |  |  |  |  |");
         assert!(!text.contains('9'), "{text}");
+    }
+
+    #[test]
+    fn the_repository_has_a_script_for_every_peer() {
+        let scripts = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(SCRIPTS);
+        assert!(PEERS.iter().all(|peer| script(&scripts, peer).is_ok()));
+        assert!(matches!(script(Path::new("/no/such/folder"), &PEERS[0]), Err(PeersError::NoScript { .. })));
     }
 
     #[test]
