@@ -19,8 +19,8 @@ pub struct Options {
     /// Timeout of one RPC attempt or one-sided operation, excluding transfer time. After it the client fails over.
     pub attempt_timeout: Duration,
     /// Maximum bytes in flight per direction, at least 64 MiB. Each direction reserves this much address space and uses
-    /// memory on demand. Up to four more pools of this size back the values of 16 KiB or more that gets return, until
-    /// the caller drops them. Three of these are freed when idle. Without room, a value is allocated on the heap.
+    /// memory on demand. Up to four more pools of this size back large values that gets return, until the caller drops
+    /// them. Three of these are freed when idle. When all are full, values are allocated on the heap.
     pub window_bytes: usize,
     /// Maximum slab size to request, in bytes; at most one extent (64 MiB).
     pub slab_bytes_max: u64,

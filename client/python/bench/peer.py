@@ -28,7 +28,7 @@ class Store(Protocol):
 
 def argument_parser(description: str | None) -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(description=description)
-    parser.add_argument("--runs", type=int, default=3)
+    parser.add_argument("--runs", type=int, choices=range(1, 21), metavar="1..20", default=3)
     parser.add_argument("--out", type=Path, required=True, help="the JSON file to write")
     return parser
 
