@@ -69,6 +69,13 @@ impl Memory {
         Ok(Arc::new(memory))
     }
 
+    /// Like [`allocate`](Self::allocate), but forked children always inherit the memory.
+    pub(crate) fn allocate_inherited(bytes: usize) -> Result<Arc<Self>, FabricError> {
+        let memory = Self::allocate(bytes)?;
+        memory.advise(Advice::LinuxDoFork).map_err(|error| system("madvise(MADV_DOFORK)", error))?;
+        Ok(memory)
+    }
+
     /// # Safety
     /// `bytes` is non-empty, and stays mapped and writable until `owner` is dropped.
     pub(crate) unsafe fn borrow(bytes: NonNull<[u8]>, owner: impl Send + Sync + 'static) -> Arc<Self> {

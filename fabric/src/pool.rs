@@ -113,6 +113,14 @@ impl Pool {
         Ok(Self::over(Memory::allocate(bytes)?))
     }
 
+    /// Creates a pool that forked children inherit, as they do the heap. Do not use it for operations on an RDMA card.
+    ///
+    /// # Errors
+    /// As [`Memory::allocate`].
+    pub fn inherited(bytes: usize) -> Result<Arc<Self>, FabricError> {
+        Memory::allocate_inherited(bytes).map(Self::over)
+    }
+
     /// Creates a pool over existing memory, such as the buffer of another language. The last user drops `owner`, on
     /// any thread.
     ///
@@ -466,5 +474,19 @@ mod tests {
         assert_eq!((part.as_ref(), pool.free_bytes()), ([7; 10].as_slice(), 0));
         drop(part);
         assert_eq!(pool.free_bytes(), 256);
+    }
+
+    #[test]
+    fn only_an_inherited_pool_is_mapped_in_forked_children() {
+        let is_inherited = |pool: Arc<Pool>| {
+            let (start, maps) = (pool.memory.start().addr(), std::fs::read_to_string("/proc/self/smaps").unwrap());
+            let holds_pool = |line: &str| {
+                let mut bounds = line.split(['-', ' ']).map(|bound| usize::from_str_radix(bound, 16));
+                matches!((bounds.next(), bounds.next()), (Some(Ok(from)), Some(Ok(to))) if (from..to).contains(&start))
+            };
+            let mut lines = maps.lines().skip_while(|line| !holds_pool(line));
+            !lines.find(|line| line.starts_with("VmFlags:")).unwrap().contains(" dc")
+        };
+        assert!(is_inherited(Pool::inherited(4096).unwrap()) && !is_inherited(Pool::new(4096).unwrap()));
     }
 }

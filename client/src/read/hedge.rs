@@ -1,7 +1,7 @@
 //! Decides when a late read is also sent to another copy, and bounds that extra load. No I/O and no clock.
 //!
-//! A read is late after three times the upper quartile of recent latencies. Latencies count per started MiB, so that one
-//! estimate serves reads of all sizes.
+//! A read is late after three times the upper quartile of recent latencies. Latencies count per started MiB, so that
+//! one estimate serves reads of all sizes.
 //!
 //! Each read moves the estimate by a small step, however long it took. A mean would not do: one stall delays all
 //! concurrent reads, and would postpone the next hedges by several times its length.

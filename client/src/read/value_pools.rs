@@ -1,4 +1,4 @@
-//! Registered memory for the values that gets return, except small ones.
+//! Memory for the values that gets return: registered pools for large values, and one pool for copies of medium ones.
 //!
 //! Fresh memory costs a page fault per page, so a batch that outgrows the first pool adds more and later batches reuse
 //! them. Callers may keep values indefinitely, so a read never waits for these pools.
@@ -7,12 +7,17 @@ use crate::{endpoints::Endpoints, session::Session};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quarry_fabric::{Pool, Span};
-use std::{mem, sync::Arc, time::Duration};
+use std::{
+    mem,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 use tokio::time::timeout;
 
 const EXTRA_POOLS_MAX: usize = 3;
 /// Smaller values are copied to the heap. This bounds the number of free ranges that a pool searches.
 const POOLED_COPY_BYTES_MIN: usize = 16 << 10;
+const COPY_POOL_BYTES: usize = 32 << 20;
 /// An extra pool is freed once it is empty and has not been used for one whole period.
 const IDLE_PERIOD: Duration = Duration::from_secs(5);
 
@@ -23,6 +28,8 @@ pub(super) struct ValuePools {
     first: Arc<Pool>,
     /// A task frees these for as long as there are any.
     extra: Mutex<Vec<Extra>>,
+    /// Mapped on first use. `None` if that failed.
+    copies: OnceLock<Option<Arc<Pool>>>,
 }
 
 #[derive(Debug)]
@@ -40,7 +47,7 @@ impl Extra {
 
 impl ValuePools {
     pub(super) fn new(session: Arc<Session>, endpoints: Arc<Endpoints>, first: Arc<Pool>) -> Arc<Self> {
-        Arc::new(Self { session, endpoints, first, extra: Mutex::default() })
+        Arc::new(Self { session, endpoints, first, extra: Mutex::default(), copies: OnceLock::new() })
     }
 
     /// Returns `None` if all pools are full.
@@ -48,10 +55,12 @@ impl ValuePools {
         self.first.try_take(bytes).or_else(|| self.take_extra(bytes))
     }
 
-    /// Copies a value out of the read window, into the first pool if it has room. The heap is slower, because glibc
+    /// Copies a value out of the read window, into the copy pool if it has room. The heap is slower, because glibc
     /// returns a dropped batch to the kernel and the next batch faults every page in again.
     pub(super) fn copy_of(&self, payload: &[u8]) -> Bytes {
-        let span = if payload.len() >= POOLED_COPY_BYTES_MIN { self.first.try_take(payload.len()) } else { None };
+        let take =
+            || self.copies.get_or_init(|| Pool::inherited(COPY_POOL_BYTES).ok()).as_ref()?.try_take(payload.len());
+        let span = if payload.len() >= POOLED_COPY_BYTES_MIN { take() } else { None };
         let Some(mut span) = span else { return Bytes::copy_from_slice(payload) };
         span.bytes().copy_from_slice(payload);
         span.into_bytes()

@@ -388,11 +388,11 @@ async fn values_that_outgrow_every_pool_stay_intact_while_they_are_held() {
 #[tokio::test(flavor = "multi_thread")]
 async fn copied_values_outlive_a_full_pool_and_their_client() {
     const BYTES: usize = 200_000;
-    let (_fake, client, blocks) = cluster(2, Options { window_bytes: 64 << 20, ..Options::default() }).await;
+    let (_fake, client, blocks) = cluster(2, Options::default()).await;
     let keys = put(&blocks, 10, BYTES).await;
-    // The first pool holds 335 of these values.
+    // The copy pool holds 167 of these values.
     let mut held = Vec::new();
-    for _ in 0..35 {
+    for _ in 0..18 {
         held.extend(blocks.get_many(&keys).await);
     }
     client.close().await.unwrap();
