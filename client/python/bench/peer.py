@@ -26,10 +26,16 @@ class Store(Protocol):
     def delete(self, keys: list[str]) -> None: ...
 
 
+def output_file(text: str) -> Path:
+    if not Path(text).parent.is_dir():
+        raise argparse.ArgumentTypeError(f"there is no folder {Path(text).parent}")
+    return Path(text)
+
+
 def argument_parser(description: str | None) -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(description=description)
     parser.add_argument("--runs", type=int, choices=range(1, 21), metavar="1..20", default=3)
-    parser.add_argument("--out", type=Path, required=True, help="the JSON file to write")
+    parser.add_argument("--out", type=output_file, required=True, help="the JSON file to write")
     return parser
 
 
