@@ -22,8 +22,8 @@ use quarry_proto::{
     refusal::Refusal,
     v1::{
         self, control_client::ControlClient, data_node_client::DataNodeClient, durability_client::DurabilityClient,
-        journal_client::JournalClient, objects_client::ObjectsClient, origins_client::OriginsClient,
-        stripes_client::StripesClient,
+        fabric_client::FabricClient, journal_client::JournalClient, objects_client::ObjectsClient,
+        origins_client::OriginsClient, stripes_client::StripesClient,
     },
 };
 use quarry_trust::{Expect, Trust};
@@ -71,6 +71,10 @@ pub(crate) fn objects(link: Link) -> ObjectsClient<Link> {
 
 pub(crate) fn origins(link: Link) -> OriginsClient<Link> {
     OriginsClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX)
+}
+
+pub(crate) fn fabric(link: Link) -> FabricClient<Link> {
+    FabricClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX)
 }
 
 pub(crate) fn stripes(link: Link) -> StripesClient<Link> {

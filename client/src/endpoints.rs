@@ -2,16 +2,19 @@
 //! on first use.
 //!
 //! Writes and reads are separate because a rejected write tears down its connection. Nodes are separate because an
-//! unresponsive peer closes the endpoint for all its users.
+//! unresponsive peer closes the endpoint for all its users. On an RDMA card they share one domain, which pins each window
+//! once. A [local fault](FabricError::is_local) never counts against a node.
 
 use crate::{
+    peer_settings::PeerSettings,
     provider::{LazyProvider, NotReady},
+    session::Session,
     stats::Counters,
 };
 use parking_lot::Mutex;
 use quarry_fabric::{
     ClientEndpoint, EndpointConfig, FabricAddress, FabricError, LocalBuffer, OperationError, Pieces, Pool, Provider,
-    RemoteSpan, Wait,
+    RemoteSpan, SharedDomains, Wait,
 };
 use quarry_wire::{
     ids::{NodeId, RegionEpoch},
@@ -20,6 +23,7 @@ use quarry_wire::{
 use std::{
     collections::{BTreeSet, HashMap},
     net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket},
+    pin::pin,
     sync::Arc,
     time::Duration,
 };
@@ -45,6 +49,8 @@ pub(crate) struct Endpoints {
     /// Pools that reads may target: the client's own and those created by callers.
     readers: Mutex<Vec<Arc<Pool>>>,
     counters: Arc<Counters>,
+    domains: Arc<SharedDomains>,
+    settings: PeerSettings,
     /// By node, direction and stripe.
     open: Mutex<HashMap<(NodeId, Direction, usize), Arc<ClientEndpoint>>>,
     failed: Mutex<HashMap<NodeId, NodeFailures>>,
@@ -104,7 +110,7 @@ impl Endpoints {
         bind: Option<IpAddr>,
         write_window: Arc<Pool>,
         readers: [Arc<Pool>; 2],
-        counters: Arc<Counters>,
+        session: &Arc<Session>,
     ) -> Self {
         let readers = Mutex::new(readers.into());
         Self {
@@ -112,7 +118,9 @@ impl Endpoints {
             bind,
             write_window,
             readers,
-            counters,
+            counters: Arc::clone(&session.counters),
+            domains: Arc::default(),
+            settings: PeerSettings::new(Arc::clone(session)),
             open: Mutex::default(),
             failed: Mutex::default(),
             aborts: Mutex::default(),
@@ -139,7 +147,10 @@ impl Endpoints {
         let bytes = bytes as u64;
         let (local, remote) = (pieces.clone(), RemoteSpan { address: target.at, key: target.key, len: bytes });
         let outcome = match self.endpoint(target.node, target.address, target.provider, Direction::Write, 0) {
-            Ok(endpoint) => endpoint.write(target.address, local, remote, wait).await,
+            Ok(endpoint) => {
+                let write = pin!(endpoint.write(target.address, local, remote, wait));
+                self.settings.guard(target.node, &endpoint, write).await
+            }
             Err(error) => Err(error.into()),
         };
         if outcome.is_ok() {
@@ -181,7 +192,8 @@ impl Endpoints {
         let (endpoint, address) = &source.stripes[worker % source.stripes.len()];
         let outcome = loop {
             let aborts = *self.aborts.lock();
-            let outcome = endpoint.read(address, local.clone(), remote, wait).await;
+            let read = pin!(endpoint.read(address, local.clone(), remote, wait));
+            let outcome = self.settings.guard(source.node, endpoint, read).await;
             if outcome.is_ok() || *self.aborts.lock() == aborts {
                 break outcome;
             }
@@ -192,7 +204,9 @@ impl Endpoints {
             self.counters.read_bytes.add(bytes);
         } else {
             self.counters.failures.add(1);
-            self.mark_failed(source.node);
+            if outcome.as_ref().is_err_and(|error| error.local_cause().is_none()) {
+                self.mark_failed(source.node);
+            }
         }
         outcome
     }
@@ -225,6 +239,7 @@ impl Endpoints {
 
     /// Starts or extends the node's avoidance period.
     pub(crate) fn mark_failed(&self, node: NodeId) {
+        self.settings.forget(node);
         let now = Instant::now();
         let mut failed = self.failed.lock();
         let entry = failed.entry(node).or_insert(NodeFailures { last: now, consecutive: 0 });
@@ -316,13 +331,14 @@ impl Endpoints {
         if let Some(endpoint) = open.get(&(node, direction, stripe)) {
             return Ok(Arc::clone(endpoint));
         }
+        let used = open.values().map(|endpoint| endpoint.provider()).find(|used| used.name() == provider);
         let config = EndpointConfig {
-            provider: self.provider_for(provider)?,
+            provider: used.cloned().map_or_else(|| self.provider_for(provider), Ok)?,
             bind: self.bind.or_else(|| address.ip().and_then(local_address_towards)).unwrap_or(LOOPBACK),
             port: None,
             spin: EndpointConfig::SPIN,
         };
-        let endpoint = Arc::new(ClientEndpoint::of_stripe(config, stripe));
+        let endpoint = Arc::new(ClientEndpoint::of_stripe(config, stripe).sharing(&self.domains));
         match direction {
             Direction::Write => endpoint.keep_pool(&self.write_window),
             Direction::Read => readers.iter().for_each(|pool| endpoint.keep_pool(pool)),

@@ -45,6 +45,7 @@ mod metrics;
 mod namespace;
 mod objects;
 mod options;
+mod peer_settings;
 mod pins;
 mod provider;
 mod put_options;

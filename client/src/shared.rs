@@ -44,7 +44,7 @@ impl Shared {
             options.fabric_bind,
             Arc::clone(&write_window),
             [&read_window, &values].map(Arc::clone),
-            Arc::clone(&session.counters),
+            &session,
         ));
         let cache = Arc::new(Mutex::new(Cache::new(options.cache_entries)));
         let reader = Reader::new(&session, &endpoints, &cache, read_window, values);

@@ -4,9 +4,10 @@
 //! The cluster tests repeat the write case on the real provider, with a stopped writer process.
 
 use crate::{
-    claims::{ArmPlan, Claims, Closing, NodeTime},
-    holdings::Holdings,
+    claims::{ArmPlan, ArmRefusal, Claims, Closing, NodeTime},
+    holdings::{ArmError, Holdings},
     lanes::{Lanes, WriteRegion},
+    readers::{Previous, Reader},
 };
 use quarry_fabric::{
     Access, Endpoint, EndpointConfig, FabricAddress, FakeNetwork, Faults, LocalSpan, Memory, OperationError, Peer,
@@ -15,9 +16,10 @@ use quarry_fabric::{
 use quarry_wire::{
     grant::{Class, Grant, GrantHolder, Purpose},
     ids::{
-        ExtentIndex, Generation, GrantId, Incarnation, LendNumber, NamespaceId, NodeId, Ordinal, RegionEpoch, RegionId,
-        RegionIndex, ShardId, WriterId,
+        ExtentIndex, Generation, GrantId, Incarnation, LendNumber, NamespaceId, NodeId, Ordinal, RegionId, RegionIndex,
+        ShardId, WriterId,
     },
+    region::RegionRecord,
     units::{Offset, SlotCount, SlotSize},
 };
 use std::{
@@ -67,6 +69,19 @@ fn config(network: &FakeNetwork) -> EndpointConfig {
     EndpointConfig { provider: Provider::fake(network), bind, port: None, spin: Duration::ZERO }
 }
 
+fn begun(network: &FakeNetwork, memory: &Arc<Memory>) -> (Holdings, RegionRecord) {
+    let mut holdings = Holdings::new(Claims::new(REGION.node, 8), config(network));
+    holdings.add_region(REGION, Arc::clone(memory));
+    let reader = Reader::open(&config(network), memory, &Previous::default()).unwrap();
+    let record = holdings.begin(REGION.index, INCARNATION, reader).unwrap();
+    (holdings, record)
+}
+
+fn arm(holdings: &mut Holdings, sequence: u64) -> WriteRegion {
+    let opening = holdings.arm(at(sequence), &grant(sequence), grant(sequence).writer).unwrap();
+    holdings.issue(at(sequence), &opening, opening.open()).unwrap()
+}
+
 /// A client that fills the slab with one byte value.
 struct Writer {
     endpoint: Endpoint,
@@ -109,11 +124,9 @@ async fn a_late_write_never_lands_in_regranted_memory() {
         let (delay_most, step_gap) = (Duration::from_micros(500), Duration::from_micros(20));
         network.set(Faults { delay_most, step_bytes: 1_000, step_gap, ..Faults::default() });
         let memory = Memory::allocate(REGION_BYTES).unwrap();
-        let mut holdings = Holdings::new(Claims::new(REGION.node, 8), config(&network));
-        holdings.add_region(REGION, Arc::clone(&memory));
-        holdings.begin(REGION.index, INCARNATION).unwrap();
+        let (mut holdings, _) = begun(&network, &memory);
 
-        let old = holdings.arm(at(0), &grant(1), grant(1).writer).unwrap();
+        let old = arm(&mut holdings, 1);
         let old_address = FabricAddress::from_bytes(&old.address).unwrap();
         // One old write stalls halfway. The others arrive at random times, some after the fence.
         let stopped = Writer::new(&network, &old, OLD);
@@ -125,7 +138,7 @@ async fn a_late_write_never_lands_in_regranted_memory() {
         };
         let fence = async {
             wait_for_write(&network, &old).await;
-            let new = holdings.arm(at(1), &grant(2), grant(2).writer).unwrap();
+            let new = arm(&mut holdings, 2);
             let writer = Writer::new(&network, &new, NEW);
             assert_eq!(writer.write().await, Ok(()), "seed {seed}");
             network.release(&old_address);
@@ -134,6 +147,20 @@ async fn a_late_write_never_lands_in_regranted_memory() {
         assert!(std::iter::once(first).chain(others).any(|ended| ended.is_err()), "seed {seed}: no old write was late");
         let found = memory.copy_to_vec(0, SLAB_BYTES).unwrap();
         assert!(found == [NEW; SLAB_BYTES], "seed {seed}: late bytes landed");
+    }
+}
+
+#[test]
+fn a_grant_that_is_fenced_while_its_slab_is_registered_gets_no_key() {
+    for is_open_at_the_fence in [false, true] {
+        let (network, memory) = (FakeNetwork::new(1).unwrap(), Memory::allocate(REGION_BYTES).unwrap());
+        let (mut holdings, _) = begun(&network, &memory);
+        let old = holdings.arm(at(1), &grant(1), grant(1).writer).unwrap();
+        let early = is_open_at_the_fence.then(|| old.open());
+        let new = arm(&mut holdings, 2);
+        let refused = holdings.issue(at(2), &old, early.unwrap_or_else(|| old.open()));
+        assert!(matches!(refused, Err(ArmError::Refused(ArmRefusal::LaneClosed { .. }))), "{refused:?}");
+        assert_eq!(arm(&mut holdings, 2), new, "the new owner keeps its key");
     }
 }
 
@@ -150,9 +177,10 @@ async fn after_a_late_write(fence: impl Fn(&mut Lanes, &Closing)) -> Vec<u8> {
         let ArmPlan::New { closing, lane, opens } = plan else { panic!("it was never armed") };
         fence(&mut lanes, &closing);
         if opens {
-            lanes.open(lane).unwrap();
+            lanes.add(lane);
         }
-        lanes.open_write_region(lane, grant.id, &memory, 0..SLAB_BYTES).unwrap()
+        lanes.add_write_region(lane, grant.id, &memory, 0..SLAB_BYTES);
+        lanes.opening(lane, grant.id).unwrap().open().unwrap()
     };
     let old = arm(1);
     let old_address = FabricAddress::from_bytes(&old.address).unwrap();
@@ -184,9 +212,7 @@ async fn late_read(meanwhile: impl FnOnce(&mut Holdings)) -> Result<Vec<u8>, Ope
     network.set(Faults { step_bytes: 1_000, ..Faults::default() });
     let memory = Memory::allocate(REGION_BYTES).unwrap();
     memory.copy_in(0, &[OLD; SLAB_BYTES]).unwrap();
-    let mut holdings = Holdings::new(Claims::new(REGION.node, 8), config(&network));
-    holdings.add_region(REGION, Arc::clone(&memory));
-    let record = holdings.begin(REGION.index, INCARNATION).unwrap();
+    let (mut holdings, record) = begun(&network, &memory);
     let address = FabricAddress::from_bytes(record.address.as_bytes()).unwrap();
     let endpoint = Endpoint::open(config(&network)).unwrap();
     let peer = endpoint.connect(&address).unwrap();
@@ -214,9 +240,11 @@ async fn late_read(meanwhile: impl FnOnce(&mut Holdings)) -> Result<Vec<u8>, Ope
 async fn a_read_in_flight_fails_when_its_epoch_ends() {
     let undisturbed = late_read(|_| {}).await.unwrap();
     assert!(undisturbed.contains(&NEW), "control: without a rotation the read returns newer bytes");
+    let mut kept = None;
     let late = late_read(|holdings| {
-        let next = holdings.rotate(REGION.index, INCARNATION).unwrap().unwrap();
-        assert_eq!(next.epoch, RegionEpoch(2));
+        // The old reader is still registered, as it is until the store has dropped it.
+        kept = holdings.end_epoch(REGION.index, INCARNATION);
     });
     assert!(late.await.is_err(), "the read survived the rotation");
+    assert!(matches!(kept, Some((_, Some(_)))));
 }

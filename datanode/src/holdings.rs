@@ -1,13 +1,13 @@
 //! The node's regions, the claims on them, and the endpoints that enforce the claims.
 //!
 //! One lock (in `store.rs`) makes each decision atomic with its fence, so a fenced claim is never observed with its
-//! lane still open.
+//! lane still open. Memory is registered outside that lock.
 
 use crate::{
     claims::{ArmPlan, ArmRefusal, Claims, Closing, ConfirmRefusal, Confirmable, NodeTime},
     journal::{Journal, JournalError, Reservation},
-    lanes::{Lanes, WriteRegion},
-    readers::Reader,
+    lanes::{Lanes, Opening, WriteRegion},
+    readers::{Previous, Reader},
     slot_ledger::SlotLedger,
 };
 use quarry_fabric::{EndpointConfig, FabricAddress, FabricError, Memory};
@@ -69,8 +69,7 @@ struct ActiveIncarnation {
     epoch: RegionEpoch,
     /// `None` between two epochs.
     reader: Option<Reader>,
-    /// The ports of the previous reader.
-    ports: Vec<u16>,
+    previous: Previous,
     /// The record of the newest epoch, once the directory has it.
     record: Option<Signed<RegionRecord>>,
     /// The feed number at which the directory stored the record. Older reports concern earlier incarnations.
@@ -109,40 +108,55 @@ impl Holdings {
         self.regions.values().filter_map(|region| region.active.as_ref()?.reader.as_ref()).map(Reader::wake_ups).sum()
     }
 
-    /// Starts an incarnation and opens its reader with a new key. Returns the record to sign.
-    pub(crate) fn begin(&mut self, index: RegionIndex, incarnation: Incarnation) -> Result<RegionRecord, FabricError> {
-        let region = self.regions.get_mut(&index).expect("all regions are added at startup");
-        let reader = Reader::open(&self.endpoints, &region.memory, &[])?;
-        let epoch = RegionEpoch(1);
-        let record = record(region, incarnation, epoch, &reader, &self.endpoints)?;
-        self.claims.begin(index, incarnation, region.memory.len() as u64);
-        let (reader, ports) = (Some(reader), Vec::new());
-        region.active = Some(ActiveIncarnation { incarnation, epoch, reader, ports, record: None, recorded: None });
-        Ok(record)
-    }
-
-    /// Starts the next epoch: closes the read endpoint, which ends reads in flight, and opens one with a new key.
-    ///
-    /// Returns the record to sign, or `None` if the incarnation has ended. After an error the region has no reader and
-    /// the caller must retry.
-    pub(crate) fn rotate(
+    /// Starts an incarnation with a new `reader`. Returns the record to sign.
+    pub(crate) fn begin(
         &mut self,
         index: RegionIndex,
         incarnation: Incarnation,
+        reader: Reader,
+    ) -> Result<RegionRecord, FabricError> {
+        let region = self.regions.get_mut(&index).expect("all regions are added at startup");
+        let epoch = RegionEpoch(1);
+        let record = record(region, incarnation, epoch, &reader, &self.endpoints)?;
+        self.claims.begin(index, incarnation, region.memory.len() as u64);
+        let (reader, previous) = (Some(reader), Previous::default());
+        region.active = Some(ActiveIncarnation { incarnation, epoch, reader, previous, record: None, recorded: None });
+        Ok(record)
+    }
+
+    /// Ends the current epoch: closes the read endpoints, which ends reads in flight.
+    ///
+    /// Returns `None` if the incarnation has ended. Otherwise the caller drops the old reader outside the lock, and
+    /// retries until [`Holdings::begin_epoch`] succeeds.
+    pub(crate) fn end_epoch(
+        &mut self,
+        index: RegionIndex,
+        incarnation: Incarnation,
+    ) -> Option<(Previous, Option<Reader>)> {
+        let active = self.regions.get_mut(&index)?.active.as_mut().filter(|it| it.incarnation == incarnation)?;
+        active.record = None;
+        let reader = active.reader.take();
+        if let Some(reader) = &reader {
+            active.previous = reader.close();
+        }
+        Some((active.previous.clone(), reader))
+    }
+
+    /// Starts the next epoch with `reader`. Returns the record to sign, or `None` if the incarnation has ended.
+    pub(crate) fn begin_epoch(
+        &mut self,
+        index: RegionIndex,
+        incarnation: Incarnation,
+        reader: Reader,
     ) -> Result<Option<RegionRecord>, FabricError> {
         let region = self.regions.get_mut(&index).expect("all regions are added at startup");
         let Some(active) = region.active.as_mut().filter(|active| active.incarnation == incarnation) else {
             return Ok(None);
         };
-        active.record = None;
         active.epoch = RegionEpoch(active.epoch.0 + 1);
-        if let Some(reader) = active.reader.take() {
-            active.ports = reader.close();
-        }
-        let (epoch, reader) = (active.epoch, Reader::open(&self.endpoints, &region.memory, &active.ports)?);
+        let epoch = active.epoch;
         let record = record(region, incarnation, epoch, &reader, &self.endpoints)?;
-        let active = region.active.as_mut().expect("checked above");
-        active.reader = Some(reader);
+        region.active.as_mut().expect("checked above").reader = Some(reader);
         Ok(Some(record))
     }
 
@@ -216,35 +230,42 @@ impl Holdings {
         self.regions.values().filter_map(record).collect()
     }
 
-    /// Arms a grant whose signature was checked. Older claims and lanes are closed before the new write region exists.
-    pub(crate) fn arm(&mut self, at: NodeTime, grant: &Arc<Grant>, writer: WriterId) -> Result<WriteRegion, ArmError> {
-        let (closing, lane, opens) = match self.claims.arm(at, grant, writer)? {
-            ArmPlan::Again { lane } => {
-                let write_region = self.lanes.write_region(lane, grant.id);
-                return write_region.ok_or(ArmError::Refused(ArmRefusal::LaneClosed { grant: grant.id }));
+    /// Arms a grant whose signature was checked. Older claims and lanes are closed on return. The caller opens the
+    /// write region outside the lock, and passes the result to [`Holdings::issue`].
+    pub(crate) fn arm(&mut self, at: NodeTime, grant: &Arc<Grant>, writer: WriterId) -> Result<Opening, ArmError> {
+        let lane = match self.claims.arm(at, grant, writer)? {
+            ArmPlan::Again { lane } => lane,
+            ArmPlan::New { closing, lane, opens } => {
+                self.apply(&closing);
+                if opens {
+                    self.lanes.add(lane);
+                }
+                let holder = grant.holder(self.claims.node()).expect("an armed grant names this node");
+                let (memory, span) = (&self.regions[&holder.region.index].memory, grant.span(holder));
+                let offset = |offset| memory_offset(memory, offset).expect("an armed slab lies inside its region");
+                self.lanes.add_write_region(lane, grant.id, memory, offset(span.start)..offset(span.end));
+                lane
             }
-            ArmPlan::New { closing, lane, opens } => (closing, lane, opens),
         };
-        self.apply(&closing);
-        let opened = if opens { self.lanes.open(lane) } else { Ok(()) };
-        let write_region = opened.and_then(|()| {
-            let holder = grant.holder(self.claims.node()).ok_or(FabricError::Closed { what: "region" })?;
-            let region = self.regions.get(&holder.region.index).ok_or(FabricError::Closed { what: "region" })?;
-            let span = grant.span(holder);
-            let memory = &region.memory;
-            self.lanes.open_write_region(
-                lane,
-                grant.id,
-                memory,
-                memory_offset(memory, span.start)?..memory_offset(memory, span.end)?,
-            )
-        });
-        if write_region.is_err() {
+        Ok(self.lanes.opening(lane, grant.id).ok_or(ArmRefusal::LaneClosed { grant: grant.id })?)
+    }
+
+    /// Releases the key of a write region, unless its claim was closed while it was being `opened`.
+    pub(crate) fn issue(
+        &mut self,
+        at: NodeTime,
+        opening: &Opening,
+        opened: Result<WriteRegion, FabricError>,
+    ) -> Result<WriteRegion, ArmError> {
+        if self.lanes.opening(opening.lane, opening.grant).is_none() {
+            return Err(ArmRefusal::LaneClosed { grant: opening.grant }.into());
+        }
+        if opened.is_err() {
             // No key was issued, but the grant still counts as armed and closed, so it cannot be armed here again.
-            let closing = self.claims.force_lane_closed(at, lane);
+            let closing = self.claims.force_lane_closed(at, opening.lane);
             self.apply(&closing);
         }
-        Ok(write_region?)
+        Ok(opened?)
     }
 
     /// Like [`Holdings::arm`], but first reserves journal space for a new durable grant.
@@ -254,16 +275,16 @@ impl Holdings {
         grant: &Arc<Grant>,
         writer: WriterId,
         journal: &Journal,
-    ) -> Result<WriteRegion, ArmError> {
+    ) -> Result<Opening, ArmError> {
         if !is_journaled(grant) || self.claims.is_known(grant.id) {
             return self.arm(at, grant, writer);
         }
         let (node, needed_bytes) = (self.claims.node(), u64::from(grant.slots.0) * slot_cost(grant.slot_size));
         let reservation = journal.reserve(needed_bytes, 0);
         let reservation = reservation.map_err(|source| ArmError::Journal { node, needed_bytes, source })?;
-        let write_region = self.arm(at, grant, writer)?;
+        let opening = self.arm(at, grant, writer)?;
         self.reservations.insert(grant.id, reservation);
-        Ok(write_region)
+        Ok(opening)
     }
 
     /// Arms a grant for the node's own writes. Older claims and lanes are closed on return.

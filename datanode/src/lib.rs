@@ -37,6 +37,7 @@ mod holdings;
 mod identity;
 pub mod journal;
 mod lanes;
+mod lock_budget;
 mod meta_client;
 mod metrics;
 mod moves;

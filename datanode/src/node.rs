@@ -15,6 +15,7 @@ use crate::{
     heartbeat::Heartbeats,
     identity::Identity,
     journal::JournalConfig,
+    lock_budget::LockBudget,
     meta_client::{Channels, MetaClient},
     metrics::Meters,
     moves::Mover,
@@ -29,7 +30,7 @@ use crate::{
     store::Store,
 };
 use futures::future::BoxFuture;
-use quarry_fabric::{EndpointConfig, Memory, Provider};
+use quarry_fabric::{Endpoint, EndpointConfig, FabricError, Memory, Provider, lock_limit};
 use quarry_proto::counters::Counters;
 use quarry_wire::{ids::NodeId, keyring::Keyring};
 use std::{net::SocketAddr, num::NonZeroU64, path::PathBuf, sync::Arc, time::Duration};
@@ -176,7 +177,7 @@ impl DataNode {
         );
         let coordinator = Coordinator::new(Arc::clone(&attestor), Arc::clone(&cluster), peers, Arc::clone(&meters));
         let service = Service {
-            provider: provider.name().to_owned(),
+            provider: provider.clone(),
             store: Arc::clone(&store),
             cluster: Arc::clone(&cluster),
             attestor: Arc::clone(&attestor),
@@ -319,13 +320,19 @@ struct Prepared {
 }
 
 impl Prepared {
-    fn of(config: DataNodeConfig, journal: &JournalConfig, origins: OriginConfig) -> Result<Self, DataNodeError> {
+    fn of(mut config: DataNodeConfig, journal: &JournalConfig, origins: OriginConfig) -> Result<Self, DataNodeError> {
         let folder = OpenFolder::open(&config, journal)?;
         let page_cache = Arc::new(PageCache::open(&config.data_dir, origins.cache_bytes, folder.journal().clone()));
         let provider = match &config.provider {
             Some(name) => Provider::named(name)?,
             None => Provider::detect()?,
         };
+        if provider.is_card() {
+            config.lanes_max = lanes_on_card(&config, &provider)?;
+            // Report a wrong address or setting now. The registration of a region would retry forever.
+            let (provider, bind) = (provider.clone(), config.fabric_bind);
+            Endpoint::open(EndpointConfig { provider, bind, port: None, spin: Duration::ZERO })?.close();
+        }
         let allocate = |bytes: &u64| {
             let bytes = usize::try_from(*bytes).expect("checked with the settings");
             if config.populate { Memory::allocate_populated(bytes) } else { Memory::allocate(bytes) }
@@ -334,4 +341,20 @@ impl Prepared {
         let scrub_rate = NonZeroU64::new(journal.scrub_bytes_per_second);
         Ok(Self { config, folder, scrub_rate, origin_folder: origins.folder, page_cache, provider, memories })
     }
+}
+
+/// The number of lanes that fit into the limit of locked memory.
+fn lanes_on_card(config: &DataNodeConfig, provider: &Provider) -> Result<usize, FabricError> {
+    let Some(limit) = lock_limit() else { return Ok(config.lanes_max) };
+    let budget = LockBudget { region_bytes: &config.region_bytes, endpoint_bytes: provider.endpoint_locked_bytes() };
+    let (lanes, peak) = (budget.lanes(config.lanes_max, limit)?, budget.peak(config.lanes_max));
+    if limit < peak {
+        tracing::warn!(
+            limit_bytes = limit,
+            wanted_bytes = peak,
+            lanes,
+            "the limit of locked memory restricts concurrent writers; raise it (ulimit -l, LimitMEMLOCK)"
+        );
+    }
+    Ok(lanes)
 }

@@ -13,12 +13,28 @@ pub(crate) struct Reader {
     stripes: Vec<(Endpoint, Registration)>,
 }
 
+/// What a reader needs to know of the one before it.
+#[derive(Clone, Default)]
+pub(crate) struct Previous {
+    ports: Vec<u16>,
+    key: Option<u64>,
+}
+
 impl Reader {
-    /// Opens a reader over all of `memory` with a random key, and a stripe for each of `ports`. Uses those ports if
-    /// they are free, so that a read with the previous key is refused at once.
-    pub(crate) fn open(endpoints: &EndpointConfig, memory: &Arc<Memory>, ports: &[u16]) -> Result<Self, FabricError> {
+    /// Opens a reader over all of `memory` with a new key, and as many stripes as the `previous` one had. Uses their
+    /// ports if they are free, so that a read with the previous key is refused at once.
+    pub(crate) fn open(
+        endpoints: &EndpointConfig,
+        memory: &Arc<Memory>,
+        previous: &Previous,
+    ) -> Result<Self, FabricError> {
+        let Previous { ports, key } = previous;
         let endpoint = open_endpoint(endpoints, 0, ports)?;
         let readable = lanes::register(&endpoint, memory, 0..memory.len(), Access::RemoteRead)?;
+        // A card chooses its own keys, and may reuse one that was just released.
+        if Some(readable.key()) == *key {
+            return Err(FabricError::KeyInUse { key: readable.key() });
+        }
         let mut reader = Self { stripes: vec![(endpoint, readable)] };
         reader.open_stripes(endpoints, memory, ports.len(), ports);
         Ok(reader)
@@ -72,14 +88,11 @@ impl Reader {
         self.stripes.iter().map(|(endpoint, _)| endpoint.times_polled()).sum()
     }
 
-    /// Ends the epoch and returns the ports. On return, reads in flight have stopped and the key is invalid.
-    pub(crate) fn close(self) -> Vec<u16> {
-        let ports = self.addresses().filter_map(|address| address.port()).collect();
-        for (endpoint, readable) in self.stripes {
-            readable.close();
-            endpoint.close();
-        }
-        ports
+    /// Ends the epoch. On return, reads in flight have stopped and no endpoint accepts the key. The memory stays
+    /// registered until the reader is dropped.
+    pub(crate) fn close(&self) -> Previous {
+        self.stripes.iter().for_each(|(endpoint, _)| endpoint.close());
+        Previous { ports: self.addresses().filter_map(|address| address.port()).collect(), key: Some(self.key()) }
     }
 }
 

@@ -137,7 +137,7 @@ impl Registrar {
         backoff: &mut RetryBackoff,
     ) -> Option<Signed<RegionRecord>> {
         loop {
-            let rotated = self.store.lock().rotate(region.id.index, incarnation);
+            let rotated = self.store.rotate(region, incarnation).await;
             match rotated {
                 Ok(record) => return record.map(|record| self.cluster.view().sign(record)),
                 // The old key is already invalid, so the rotation cannot be abandoned.
@@ -174,7 +174,7 @@ impl Registrar {
             return Err("a meta node replied with a stale generation".to_owned());
         }
         let incarnation = convert::required("incarnation", reply.incarnation).map_err(|error| error.to_string())?;
-        let begun = self.store.lock().begin(region.id.index, Incarnation::from(incarnation));
+        let begun = self.store.begin(region, Incarnation::from(incarnation)).await;
         begun.map(|record| self.cluster.view().sign(record)).map_err(|error| error.to_string())
     }
 

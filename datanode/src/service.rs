@@ -21,6 +21,7 @@ use crate::{
     replenish::Replenisher,
     store::Store,
 };
+use quarry_fabric::Provider;
 use quarry_proto::{
     convert,
     counters::Counters,
@@ -30,6 +31,7 @@ use quarry_proto::{
     v1::{
         self,
         data_node_server::{DataNode, DataNodeServer},
+        fabric_server::{Fabric, FabricServer},
         journal_server::{self, JournalServer},
         origins_server::OriginsServer,
         replenish_server::{Replenish, ReplenishServer},
@@ -53,8 +55,8 @@ use tonic_health::server::HealthReporter;
 
 /// Routes each gRPC call to the component that handles it.
 pub(crate) struct Service {
-    /// Name of the fabric provider that writers must use.
-    pub(crate) provider: String,
+    /// The fabric provider that clients must use.
+    pub(crate) provider: Provider,
     pub(crate) store: Arc<Store>,
     pub(crate) cluster: Arc<ClusterSync>,
     pub(crate) attestor: Arc<Attestor>,
@@ -88,6 +90,7 @@ pub(crate) async fn serve(
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let replenish = ReplenishServer::from_arc(Arc::clone(&service)).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let stripes = StripesServer::from_arc(Arc::clone(&service)).max_decoding_message_size(MESSAGE_BYTES_MAX);
+    let fabric = FabricServer::from_arc(Arc::clone(&service)).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let origins = OriginsServer::new(origins)
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
@@ -106,6 +109,7 @@ pub(crate) async fn serve(
         .add_service(InterceptedService::new(journal, Check))
         .add_service(InterceptedService::new(replenish, Check))
         .add_service(InterceptedService::new(stripes, Check))
+        .add_service(InterceptedService::new(fabric, Check))
         .add_service(InterceptedService::new(origins, Check))
         .serve_with_incoming_shutdown(
             policy.incoming(TcpIncoming::from(listener).with_nodelay(Some(true))),
@@ -155,13 +159,13 @@ impl DataNode for Service {
             return Err(Refusal::malformed("grant.purpose", "a client's write", "one of the nodes' own").into());
         }
         let grant = Arc::new(grant);
-        let armed = self.store.lock().reserve_and_arm(self.store.now(), &grant, writer, &self.journal);
+        let armed = self.store.arm(&grant, writer, &self.journal).await;
         let write_region = armed.map_err(|error| arm_refusal(&error))?;
         Ok(Response::new(v1::ArmReply {
             lane_address: write_region.address.into(),
             write_key: write_region.key,
             base: write_region.base,
-            provider: self.provider.clone(),
+            provider: self.provider.name().to_owned(),
         }))
     }
 
@@ -259,6 +263,18 @@ impl Stripes for Service {
         let addresses = self.store.lock().open_stripes(RegionIndex(region), stripes as usize);
         let addresses = addresses.iter().map(|address| address.as_bytes().to_vec().into()).collect();
         Ok(Response::new(v1::OpenStripesReply { addresses }))
+    }
+}
+
+#[tonic::async_trait]
+impl Fabric for Service {
+    async fn describe_fabric(
+        &self,
+        _: Request<v1::DescribeFabricRequest>,
+    ) -> Result<Response<v1::DescribeFabricReply>, Status> {
+        let setting = |(variable, value): (&str, _)| v1::FabricSetting { variable: variable.to_owned(), value };
+        let settings = self.provider.shared_settings().into_iter().map(setting).collect();
+        Ok(Response::new(v1::DescribeFabricReply { settings }))
     }
 }
 

@@ -2,19 +2,27 @@
 //!
 //! The store makes no network calls. It wakes the task of a region (`regions`) when the region needs a new incarnation
 //! or read key. The holdings lock is never held across an `await` or while the registration is updated.
+//! Nor is it held while a slab or a region is registered with the fabric, which takes a card milliseconds to seconds.
 
 use crate::{
     claims::{Claims, NodeTime},
     clock::Clock,
-    holdings::Holdings,
+    holdings::{ArmError, Holdings},
+    journal::Journal,
+    lanes::WriteRegion,
+    readers::{Previous, Reader},
     refusals,
     registration::RegistrationStatus,
     rotations::{Rotated, Rotations},
 };
 use parking_lot::{Mutex, MutexGuard};
-use quarry_fabric::{EndpointConfig, Memory};
+use quarry_fabric::{EndpointConfig, FabricError, Memory};
 use quarry_proto::{refusal::Refusal, v1};
-use quarry_wire::ids::{FeedNumber, Generation, Incarnation, RegionId, RegionIndex};
+use quarry_wire::{
+    grant::Grant,
+    ids::{FeedNumber, Generation, Incarnation, RegionId, RegionIndex, WriterId},
+    region::RegionRecord,
+};
 use std::{
     sync::{
         Arc,
@@ -33,6 +41,7 @@ const EXPIRY_INTERVAL: Duration = Duration::from_millis(200);
 /// The regions of this node and the claims on them.
 pub(crate) struct Store {
     holdings: Mutex<Holdings>,
+    endpoints: EndpointConfig,
     clock: Clock,
     regions: Vec<RegionHandle>,
     registration: watch::Sender<RegistrationStatus>,
@@ -44,6 +53,7 @@ pub(crate) struct Store {
 pub(crate) struct RegionHandle {
     pub(crate) id: RegionId,
     pub(crate) length: u64,
+    memory: Arc<Memory>,
     pub(crate) rotations: Rotations,
     /// Wakes the region's task when the incarnation ends or a rotation is requested.
     pub(crate) wake: Notify,
@@ -53,13 +63,14 @@ impl Store {
     /// Creates one unregistered region for each of `memories`.
     pub(crate) fn new(claims: Claims, endpoints: EndpointConfig, memories: Vec<Arc<Memory>>) -> Self {
         let node = claims.node();
-        let mut holdings = Holdings::new(claims, endpoints);
+        let mut holdings = Holdings::new(claims, endpoints.clone());
         let mut regions = Vec::with_capacity(memories.len());
         for (index, memory) in (0..).map(RegionIndex).zip(memories) {
             let id = RegionId { node, index };
             regions.push(RegionHandle {
                 id,
                 length: memory.len() as u64,
+                memory: Arc::clone(&memory),
                 rotations: Rotations::default(),
                 wake: Notify::new(),
             });
@@ -68,6 +79,7 @@ impl Store {
 
         Self {
             holdings: Mutex::new(holdings),
+            endpoints,
             clock: Clock::start(),
             regions,
             registration: watch::Sender::default(),
@@ -82,6 +94,72 @@ impl Store {
     /// The time for calls of [`Holdings`]. Read it under the lock, so that the claims never see it go backwards.
     pub(crate) fn now(&self) -> NodeTime {
         self.clock.now()
+    }
+
+    /// Arms a grant whose signature was checked, and opens its write region.
+    pub(crate) async fn arm(
+        self: &Arc<Self>,
+        grant: &Arc<Grant>,
+        writer: WriterId,
+        journal: &Journal,
+    ) -> Result<WriteRegion, ArmError> {
+        let opening = self.lock().reserve_and_arm(self.now(), grant, writer, journal)?;
+        let store = Arc::clone(self);
+        self.registering(move || {
+            let opened = opening.open();
+            store.lock().issue(store.now(), &opening, opened)
+        })
+        .await
+    }
+
+    /// Starts an incarnation of `region`. Returns the record to sign.
+    pub(crate) async fn begin(
+        &self,
+        region: &RegionHandle,
+        incarnation: Incarnation,
+    ) -> Result<RegionRecord, FabricError> {
+        let reader = self.open_reader(region, Previous::default(), None).await?;
+        self.lock().begin(region.id.index, incarnation, reader)
+    }
+
+    /// Replaces the read key of `region`. Returns the record to sign, or `None` if the incarnation has ended. After an
+    /// error the region has no reader and the caller must retry.
+    pub(crate) async fn rotate(
+        &self,
+        region: &RegionHandle,
+        incarnation: Incarnation,
+    ) -> Result<Option<RegionRecord>, FabricError> {
+        let Some((previous, closed)) = self.lock().end_epoch(region.id.index, incarnation) else { return Ok(None) };
+        let reader = self.open_reader(region, previous, closed).await?;
+        self.lock().begin_epoch(region.id.index, incarnation, reader)
+    }
+
+    async fn open_reader(
+        &self,
+        region: &RegionHandle,
+        previous: Previous,
+        closed: Option<Reader>,
+    ) -> Result<Reader, FabricError> {
+        let (endpoints, memory) = (self.endpoints.clone(), Arc::clone(&region.memory));
+        self.registering(move || {
+            // Both registrations would count against the limit of locked memory.
+            drop(closed);
+            Reader::open(&endpoints, &memory, &previous)
+        })
+        .await
+    }
+
+    /// Runs `work`, which registers memory, on a blocking thread. With sockets it takes less time than that detour.
+    async fn registering<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
+        if !self.endpoints.provider.is_card() {
+            return work();
+        }
+        match tokio::task::spawn_blocking(work).await {
+            Ok(result) => result,
+            Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+            // The runtime is shutting down, and drops this task too.
+            Err(_) => std::future::pending().await,
+        }
     }
 
     pub(crate) fn regions(&self) -> &[RegionHandle] {

@@ -3,7 +3,7 @@
 #[cfg(feature = "fake")]
 use crate::fake;
 use crate::{
-    Access, FabricAddress, FabricError, Provider,
+    Access, FabricAddress, FabricError, Provider, SharedDomains, locked,
     raw::{self, BindAddress, Completion, Piece, PostRequest, WaitObject},
 };
 use std::{os::fd::RawFd, sync::Arc};
@@ -20,15 +20,6 @@ pub(crate) enum Domain {
 }
 
 impl Domain {
-    pub(crate) fn open(provider: &Provider, source: &BindAddress) -> Result<Self, FabricError> {
-        #[cfg(feature = "fake")]
-        if let Some(network) = provider.network() {
-            return Ok(Self::Fake(network.open_domain()));
-        }
-        let domain = raw::Domain::open(raw::discover(provider.name(), Some(source))?)?;
-        Ok(Self::Library { domain: Arc::new(domain), reads_back: provider.reads_back() })
-    }
-
     /// Registers `length` bytes at `start`. The caller must keep them mapped until the registration *and* every
     /// endpoint of this domain are closed.
     pub(crate) fn register(
@@ -111,14 +102,35 @@ pub(crate) enum RawEndpoint {
 }
 
 impl RawEndpoint {
-    pub(crate) fn open(domain: &Domain, source: &BindAddress) -> Result<Self, FabricError> {
-        match domain {
+    /// Opens an endpoint in a new domain, or in one of `shared`.
+    pub(crate) fn open(
+        provider: &Provider,
+        source: &BindAddress,
+        shared: Option<&SharedDomains>,
+    ) -> Result<(Self, Arc<Domain>), FabricError> {
+        #[cfg(feature = "fake")]
+        if let Some(network) = provider.network() {
+            let domain = network.open_domain();
+            return Ok((Self::Fake(domain.open_endpoint(source)?), Arc::new(Domain::Fake(domain))));
+        }
+        // An endpoint that fails to lock its buffers cannot be closed.
+        if let Some(shortage) = provider.is_card().then(|| locked::shortage(provider.endpoint_locked_bytes())).flatten()
+        {
+            return Err(shortage);
+        }
+        let (info, reads_back) = (Arc::new(provider.discover_at(source)?), provider.reads_back());
+        let domain = match shared {
+            Some(shared) => shared.domain(&info, reads_back)?,
+            None => Arc::new(Domain::Library { domain: Arc::new(raw::Domain::open(Arc::clone(&info))?), reads_back }),
+        };
+        let opened = match &*domain {
             Domain::Library { domain, .. } => {
-                raw::RawEndpoint::open(Arc::clone(domain), source, WaitObject::Descriptor).map(Self::Library)
+                raw::RawEndpoint::open_at(Arc::clone(domain), &info, source, WaitObject::Descriptor)
             }
             #[cfg(feature = "fake")]
-            Domain::Fake(domain) => domain.open_endpoint(source).map(Self::Fake),
-        }
+            Domain::Fake(_) => unreachable!("libfabric opened the domain"),
+        };
+        Ok((Self::Library(opened.map_err(|error| provider.explain(error))?), domain))
     }
 
     /// The file descriptor that signals pending work. Call [`may_sleep`](Self::may_sleep) before waiting on it.

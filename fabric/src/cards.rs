@@ -1,12 +1,16 @@
 //! Requirements that a provider must meet for this crate's guarantees.
 //!
-//! The checks use only name, version and settings, so they can be tested without RDMA hardware. The rules for hardware
-//! come from libfabric's documentation and source and have never been run on a real card.
+//! The checks use only name, version and settings, so they can be tested without RDMA hardware. The rules for cards
+//! were run on Linux's software card, and never on hardware.
 
-use crate::FabricError;
+use crate::{FabricError, library::SHARED_RECEIVE};
+use std::fmt;
 
 /// The first `ofi_rxm` version (1.18.1) whose endpoints reconnect after a refused operation.
 const RECONNECTS_SINCE: ProviderVersion = ProviderVersion { release: 118, revision: 10 };
+
+/// The provider for RDMA cards.
+pub(crate) const VERBS: &str = "verbs;ofi_rxm";
 
 /// Provider properties that need special handling.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -31,7 +35,14 @@ impl ProviderVersion {
 
     /// The highest provider version for this major and minor library version.
     pub(crate) fn latest_of((major, minor): (u32, u32)) -> Self {
-        Self { release: major * 100 + minor, revision: 90 }
+        Self { release: major * 100 + minor, revision: u32::MAX }
+    }
+}
+
+impl fmt::Display for ProviderVersion {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}", self.release / 100, self.release % 100)?;
+        if self.revision == u32::MAX { Ok(()) } else { write!(f, ".{}", self.revision / 10) }
     }
 }
 
@@ -54,8 +65,8 @@ pub(crate) fn traits(name: &str) -> Result<Traits, FabricError> {
     Ok(Traits { is_card, reads_back: is_card })
 }
 
-/// Checks that a hardware provider supports fencing. `cache_monitor` is the value of `FI_MR_CACHE_MONITOR` when
-/// libfabric was loaded.
+/// Checks that a hardware provider supports fencing. `cache_monitor` is the value that the program gave
+/// `FI_MR_CACHE_MONITOR`.
 ///
 /// # Errors
 /// [`FabricError::ProviderTooOld`], [`FabricError::RegistrationCache`].
@@ -69,22 +80,35 @@ pub(crate) fn check(
         return Ok(());
     }
     if found < RECONNECTS_SINCE {
-        let (release, revision) = (found.release, found.revision);
-        let found = format!("{}.{}.{}", release / 100, release % 100, revision / 10);
-        return Err(FabricError::ProviderTooOld { name: name.to_owned(), found, needed: "1.18.1" });
+        return Err(FabricError::ProviderTooOld { name: name.to_owned(), found: found.to_string(), needed: "1.18.1" });
     }
-    if cache_monitor != Some("disabled") {
-        let found = cache_monitor.unwrap_or("unset").to_owned();
-        return Err(FabricError::RegistrationCache { name: name.to_owned(), found });
+    if let Some(found) = cache_monitor.filter(|monitor| *monitor != "disabled") {
+        return Err(FabricError::RegistrationCache { name: name.to_owned(), found: found.to_owned() });
     }
     Ok(())
+}
+
+/// Checks the value of `FI_OFI_RXM_USE_SRX`, which libfabric reads for every endpoint.
+///
+/// # Errors
+/// [`FabricError::UnsafeSetting`].
+pub(crate) fn check_shared_receive(value: Option<&str>) -> Result<(), FabricError> {
+    if value.is_some_and(|value| ["1", "true", "yes", "on"].iter().any(|on| value.eq_ignore_ascii_case(on))) {
+        return Ok(());
+    }
+    let found = value.unwrap_or("unset").to_owned();
+    Err(FabricError::UnsafeSetting {
+        variable: SHARED_RECEIVE,
+        needed: "1",
+        found,
+        why: "closing an endpoint can crash",
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const VERBS: &str = "verbs;ofi_rxm";
     const CURRENT: ProviderVersion = ProviderVersion { release: 205, revision: 10 };
 
     #[test]
@@ -101,7 +125,8 @@ mod tests {
         let traits = traits(VERBS).unwrap();
         assert!(traits.is_card && traits.reads_back);
         assert_eq!(check(VERBS, traits, CURRENT, Some("disabled")), Ok(()));
-        for monitor in [None, Some("memhooks"), Some("userfaultfd"), Some("")] {
+        assert_eq!(check(VERBS, traits, CURRENT, None), Ok(()));
+        for monitor in [Some("memhooks"), Some("userfaultfd"), Some("")] {
             let refused = check(VERBS, traits, CURRENT, monitor).unwrap_err();
             assert!(matches!(refused, FabricError::RegistrationCache { .. }), "{refused}");
             assert!(refused.to_string().contains("FI_MR_CACHE_MONITOR=disabled"), "{refused}");
@@ -114,9 +139,20 @@ mod tests {
         let at = |release, revision| check(VERBS, traits, ProviderVersion { release, revision }, Some("disabled"));
         let refused = at(117, 0).unwrap_err().to_string();
         assert!(refused.contains("1.17.0") && refused.contains("1.18.1"), "{refused}");
+        let unpatched = check(VERBS, traits, ProviderVersion::latest_of((1, 17)), None).unwrap_err().to_string();
+        assert!(unpatched.contains("of version 1.17 is"), "{unpatched}");
         assert!(at(118, 0).is_err());
         assert_eq!(at(118, 10), Ok(()));
         assert_eq!(at(200, 0), Ok(()));
+    }
+
+    #[test]
+    fn verbs_starts_only_with_a_shared_receive_queue() {
+        assert_eq!([Some("1"), Some("Yes")].map(check_shared_receive), [Ok(()), Ok(())]);
+        for value in [None, Some("0"), Some("")] {
+            let refused = check_shared_receive(value).unwrap_err().to_string();
+            assert!(refused.contains("FI_OFI_RXM_USE_SRX=1"), "{refused}");
+        }
     }
 
     #[test]

@@ -8,7 +8,7 @@
 
 use crate::{
     Access, Endpoint, EndpointConfig, FabricAddress, FabricError, LocalSpan, Memory, OperationError, Peer, Pieces,
-    Pool, Registration, RemoteSpan, Span, Wait,
+    Pool, Provider, Registration, RemoteSpan, SharedDomains, Span, Wait,
 };
 use parking_lot::Mutex;
 use std::{collections::HashMap, fmt, ops::Range, sync::Arc};
@@ -52,6 +52,8 @@ impl fmt::Debug for LocalBuffer {
 pub struct ClientEndpoint {
     config: EndpointConfig,
     stripe: usize,
+    /// Set only on an RDMA card.
+    shared: Option<Arc<SharedDomains>>,
     state: Mutex<State>,
 }
 
@@ -82,7 +84,19 @@ impl ClientEndpoint {
     /// Like [`new`](Self::new); see [`Endpoint::open_stripe`].
     #[must_use]
     pub fn of_stripe(config: EndpointConfig, stripe: usize) -> Self {
-        Self { config, stripe, state: Mutex::default() }
+        Self { config, stripe, shared: None, state: Mutex::default() }
+    }
+
+    /// On an RDMA card, shares registrations with the other endpoints that use `domains`.
+    #[must_use]
+    pub fn sharing(self, domains: &Arc<SharedDomains>) -> Self {
+        Self { shared: self.config.provider.is_card().then(|| Arc::clone(domains)), ..self }
+    }
+
+    /// The provider of this endpoint.
+    #[must_use]
+    pub fn provider(&self) -> &Provider {
+        &self.config.provider
     }
 
     /// Keeps `memory` registered on the current and all later endpoints. Other memory is registered per operation,
@@ -160,6 +174,12 @@ impl ClientEndpoint {
         drop(forgotten);
     }
 
+    /// The number of operations that have started and not ended.
+    #[must_use]
+    pub fn in_flight(&self) -> usize {
+        self.state.lock().live.as_ref().map_or(0, |live| live.endpoint.in_flight())
+    }
+
     /// The number of endpoints opened so far.
     #[must_use]
     pub fn times_opened(&self) -> u64 {
@@ -197,15 +217,16 @@ impl ClientEndpoint {
         if *closed {
             return Err(OperationError::Closed);
         }
-        if live.as_ref().is_some_and(|live| live.endpoint.is_closed()) {
-            *live = None;
-        }
+        // The registrations in a shared domain outlive their endpoint, which saves pinning the memory again.
+        let ended = live.take_if(|live| live.endpoint.is_closed()).filter(|_| self.shared.is_some());
+        let mut registrations = ended.map(|ended| ended.registrations).unwrap_or_default();
         let live = match live {
             Some(live) => live,
             None => {
-                let endpoint = Endpoint::open_stripe(self.config.clone(), self.stripe)?;
+                let endpoint = Endpoint::open_in(self.config.clone(), self.stripe, self.shared.as_deref())?;
+                registrations.retain(|_, registration| registration.belongs_to(endpoint.domain()));
                 *opened += 1;
-                live.insert(Live { endpoint, registrations: HashMap::new(), peers: HashMap::new() })
+                live.insert(Live { endpoint, registrations, peers: HashMap::new() })
             }
         };
         *uses += 1;
@@ -215,8 +236,10 @@ impl ClientEndpoint {
             let registration = match live.registrations.get(&at) {
                 Some(registration) => Arc::clone(registration),
                 None => {
-                    let whole = 0..memory.len();
-                    let registration = Arc::new(live.endpoint.register(&memory, whole, Access::Local, None)?);
+                    let registration = match &self.shared {
+                        Some(shared) => shared.register(live.endpoint.domain(), &memory)?,
+                        None => Arc::new(live.endpoint.register(&memory, 0..memory.len(), Access::Local, None)?),
+                    };
                     if kept.contains_key(&at) {
                         live.registrations.insert(at, Arc::clone(&registration));
                     }

@@ -3,13 +3,14 @@
 //! This module posts operations, limits their number and duration, and closes endpoints. `poller.rs` waits for network
 //! events, `client.rs` reopens endpoints, and callers retry failed operations.
 //!
-//! Calls into libfabric hold `gate` for reading and `close` takes it for writing, so no call overlaps or follows the
+//! Calls on the endpoint hold `gate` for reading and `close` takes it for writing, so no call overlaps or follows the
 //! close. Code that could re-enter (wakers, peer destructors) never runs while `gate` is held.
 
 use crate::{
     Access, FabricAddress, FabricError, LocalSpan, Memory, OperationError, Pieces, Pool, PoolRegistration, Provider,
-    Registration, RemoteSpan, Wait,
+    Registration, RemoteSpan, SharedDomains, Wait,
     backend::{Domain, RawEndpoint},
+    locked,
     metrics::Meters,
     operation::{Op, Outcome, Pending, Permits},
     poller::{Poller, WakeReason, Watch},
@@ -131,6 +132,8 @@ pub(crate) struct Core {
     next_local_key: AtomicU64,
     /// Receives the last byte of each write, on providers that need a read-back.
     echo: Option<Arc<Registration>>,
+    /// The bytes that a card must still lock for the first operation. Zero once one has started.
+    unlocked_bytes: AtomicU64,
     meters: Meters,
 }
 
@@ -162,14 +165,22 @@ impl Endpoint {
     /// # Errors
     /// As for [`open`](Self::open).
     pub fn open_stripe(config: EndpointConfig, stripe: usize) -> Result<Self, FabricError> {
+        Self::open_in(config, stripe, None)
+    }
+
+    /// Like [`open_stripe`](Self::open_stripe). An endpoint in one of the `shared` domains must not serve peers.
+    pub(crate) fn open_in(
+        config: EndpointConfig,
+        stripe: usize,
+        shared: Option<&SharedDomains>,
+    ) -> Result<Self, FabricError> {
         let EndpointConfig { provider, bind, port, spin } = config;
         if bind.is_unspecified() {
             return Err(FabricError::BindUnspecified { ip: bind });
         }
         let poller = Poller::shared(stripe)?;
         let source = BindAddress { ip: bind, port };
-        let domain = Arc::new(Domain::open(&provider, &source)?);
-        let raw_endpoint = RawEndpoint::open(&domain, &source)?;
+        let (raw_endpoint, domain) = RawEndpoint::open(&provider, &source, shared)?;
         let descriptor = raw_endpoint.descriptor();
         let echo = || {
             let memory = Memory::allocate(ECHO_BYTES)?;
@@ -178,6 +189,7 @@ impl Endpoint {
         let echo = provider.reads_back().then(echo).transpose()?;
         let core = Arc::new(Core {
             echo,
+            unlocked_bytes: AtomicU64::new(provider.endpoint_locked_bytes()),
             closed: AtomicBool::new(false),
             address: raw_endpoint.address()?,
             number: poller.number(),
@@ -225,12 +237,14 @@ impl Endpoint {
         key: Option<u64>,
     ) -> Result<Registration, FabricError> {
         let core = self.core();
+        let key = key.unwrap_or_else(|| core.next_local_key.fetch_add(1, Ordering::Relaxed));
+        // A card takes milliseconds to register. A fence must not wait for that, so the gate is checked afterwards.
+        let registration = Registration::new(&core.domain, memory, range, access, key);
         let gate = core.gate.read();
         if gate.is_none() {
             return Err(FabricError::Closed { what: "endpoint" });
         }
-        let key = key.unwrap_or_else(|| core.next_local_key.fetch_add(1, Ordering::Relaxed));
-        let registration = Registration::new(&core.domain, memory, range, access, key)?;
+        let registration = registration?;
         if access != Access::Local {
             core.exposed.lock().entry(memory.start().addr()).or_insert_with(|| Arc::clone(memory));
             core.serves.store(true, Ordering::SeqCst);
@@ -347,6 +361,10 @@ impl Endpoint {
         self.core().found_by_sweep.load(Ordering::Relaxed)
     }
 
+    pub(crate) fn domain(&self) -> &Arc<Domain> {
+        &self.core().domain
+    }
+
     fn core(&self) -> &Arc<Core> {
         &self.owner.core
     }
@@ -416,6 +434,8 @@ impl Core {
             if self.post(&op, &request(&op), &local, permits)? == Posted::Started {
                 break;
             }
+            // Measure between two refused posts. Another task that locks the buffers meanwhile lets the second succeed.
+            let shortage = self.lock_shortage();
             let permits = self.acquire_permits(&peer.entry, deadline).await?;
             let progressed = self.progressed.notified();
             tokio::pin!(progressed);
@@ -423,6 +443,9 @@ impl Core {
             progressed.as_mut().enable();
             if self.post(&op, &request(&op), &local, permits)? == Posted::Started {
                 break;
+            }
+            if let Some(shortage) = shortage.filter(|_| self.unlocked_bytes.load(Ordering::Relaxed) > 0) {
+                return Err(shortage.into());
             }
             self.ensure_watched();
             // Use a timer as well: without a connection, no completion would wake this task.
@@ -450,6 +473,12 @@ impl Core {
         tracing::warn!(peer = %peer.entry.address, "an operation did not complete by its deadline, closing its endpoint");
         self.close_overdue();
         op.take().unwrap_or(Err(OperationError::Deadline))
+    }
+
+    /// rxm reports buffers that it cannot lock as a full queue, forever.
+    fn lock_shortage(&self) -> Option<FabricError> {
+        let bytes = self.unlocked_bytes.load(Ordering::Relaxed);
+        if bytes == 0 { None } else { locked::shortage(bytes) }
     }
 
     /// Polls briefly for the completion of `op`. Skipped if recent spins failed, or if other operations are in flight:
@@ -581,6 +610,7 @@ impl Core {
         drop(gate);
         if rc == 0 {
             op.set_posted();
+            self.unlocked_bytes.store(0, Ordering::Relaxed);
             return Ok(Posted::Started);
         }
         self.pending.forget(op);
@@ -589,6 +619,9 @@ impl Core {
             // The provider may need a poll to make progress.
             self.progress();
             return Ok(Posted::Again);
+        }
+        if matches!(-rc, libc::ENOMEM | libc::EMFILE | libc::ENFILE) {
+            return Err(raw::library_error("starting an operation", -rc).into());
         }
         Err(OperationError::Failed { errno: -rc, provider_errno: 0, text: raw::strerror(-rc) })
     }

@@ -42,6 +42,29 @@ pub enum FabricError {
          its registration cache, closed keys still allow writes"
     )]
     RegistrationCache { name: String, found: String },
+    /// An environment variable has a value that this crate cannot work with.
+    #[error(
+        "libfabric needs the environment variable {variable}={needed} on an RDMA card, found {found}: otherwise {why}"
+    )]
+    UnsafeSetting { variable: &'static str, needed: &'static str, found: String, why: &'static str },
+    /// A setting differs from a peer's, so the peer would reject every connection.
+    #[error(
+        "this process has {variable}={ours}, but the data node has {theirs} and accepts only the same: start this process with \
+         {variable}={theirs}"
+    )]
+    SettingDiffers { variable: &'static str, ours: String, theirs: String },
+    /// An RDMA card cannot pin more memory for this process.
+    #[error(
+        "the RDMA card must lock {} MiB for this process, but its limit is {} KiB: raise the limit (ulimit -l, LimitMEMLOCK in a systemd unit)",
+        needed.div_ceil(1 << 20),
+        limit >> 10
+    )]
+    LockLimit { needed: u64, limit: u64 },
+    /// No RDMA card has the address.
+    #[error(
+        "no RDMA card of this host has the address {ip}: bind to the address of a card's network interface (rdma link lists them)"
+    )]
+    NotACardAddress { ip: IpAddr },
     /// The provider name contains a NUL byte.
     #[error("`{name}` is not the name of a libfabric provider; use `net` (libfabric 1.17) or `tcp` (later)")]
     BadProviderName { name: String },
@@ -92,6 +115,29 @@ pub enum FabricError {
     Closed { what: &'static str },
 }
 
+impl FabricError {
+    /// Whether the cause lies in this process or on its host, so that no peer is to blame and a retry does not help.
+    #[must_use]
+    pub fn is_local(&self) -> bool {
+        match self {
+            // This call fails on an address that a peer supplied.
+            Self::Library { call, .. } => *call != "fi_av_insert",
+            Self::LibraryMissing { .. }
+            | Self::LibraryTooOld { .. }
+            | Self::NoCard { .. }
+            | Self::ProviderTooOld { .. }
+            | Self::RegistrationCache { .. }
+            | Self::UnsafeSetting { .. }
+            | Self::SettingDiffers { .. }
+            | Self::LockLimit { .. }
+            | Self::NotACardAddress { .. }
+            | Self::BindUnspecified { .. }
+            | Self::System { .. } => true,
+            _ => false,
+        }
+    }
+}
+
 /// The failure of an operation.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
@@ -114,6 +160,17 @@ pub enum OperationError {
     /// The operation was rejected before anything was sent.
     #[error(transparent)]
     Invalid(#[from] FabricError),
+}
+
+impl OperationError {
+    /// The cause, if it [is local](FabricError::is_local).
+    #[must_use]
+    pub fn local_cause(&self) -> Option<&FabricError> {
+        match self {
+            Self::Invalid(error) if error.is_local() => Some(error),
+            _ => None,
+        }
+    }
 }
 
 /// The symbolic name of an error number, which makes messages searchable.
@@ -174,6 +231,11 @@ mod tests {
             FabricError::NoProvider { asked: "tcp".into(), found: "tcp;ofi_rxm".into(), version: "1.17".into() };
         let text = missing.to_string();
         assert!(text.contains("`tcp`") && text.contains("tcp;ofi_rxm") && text.contains("install libfabric"), "{text}");
+        assert!(!missing.is_local(), "a peer may have named the provider");
+        let limit = FabricError::LockLimit { needed: (128 << 20) + 1, limit: 8 << 20 };
+        assert!(
+            limit.is_local() && limit.to_string().contains("lock 129 MiB for this process, but its limit is 8192 KiB")
+        );
         assert_eq!(errno_name(libc::ECANCELED), "ECANCELED");
         assert!(errno_hint(libc::EMFILE).contains("ulimit -n"));
     }

@@ -11,8 +11,8 @@
 //!   Memory that peers can reach is copied, never borrowed ([`Memory`]). Peers cannot reach a [`Pool`], so the owner of
 //!   a [`Span`] may borrow its bytes while no operation uses them.
 //! - **Closing an endpoint is the fence** (*Fenced writers*): no remote write lands after [`Endpoint::close`]. Closing
-//!   a [`Registration`] is *not* a fence, because operations in flight continue. Each endpoint has its own libfabric
-//!   domain, because a key is valid on every endpoint of its domain.
+//!   a [`Registration`] is *not* a fence, because operations in flight continue. Each endpoint that serves peers has
+//!   its own libfabric domain, because a key is valid on every endpoint of its domain.
 //! - **Every operation ends.** One that misses its deadline closes its endpoint, which releases its buffer. Other
 //!   operations on the endpoint fail with [`OperationError::Closed`]. [`ClientEndpoint`] then opens a new one.
 //! - **Memory outlives remote access.** An endpoint keeps remotely accessible memory alive until it is closed, even
@@ -34,6 +34,7 @@ mod error;
 mod fake;
 mod heap;
 mod library;
+mod locked;
 mod memory;
 mod metrics;
 mod operation;
@@ -43,6 +44,7 @@ mod pool;
 mod provider;
 mod raw;
 mod registration;
+mod shared_domains;
 mod signals;
 mod wait;
 
@@ -55,11 +57,13 @@ pub use error::{FabricError, OperationError};
 pub use fake::{FakeNetwork, Faults};
 pub use heap::keep_freed_memory;
 pub use library::prepare_environment;
+pub use locked::lock_limit;
 pub use memory::{Memory, inherit_memory_on_fork};
 pub use metrics::describe_metrics;
 pub use pieces::{PIECES_MAX, Pieces};
 pub use pool::{Pool, SPAN_ALIGN, SoleSpan, Span};
 pub use provider::{Provider, library_version};
 pub use registration::{Access, LocalSpan, PoolRegistration, Registration, RemoteSpan};
+pub use shared_domains::SharedDomains;
 pub use signals::reclaim_signals;
 pub use wait::Wait;

@@ -1,4 +1,4 @@
-//! The progress threads. One per process drives all endpoints, except that each further stripe has its own.
+//! The progress threads. Each stripe has its own, and endpoints belong to the first unless they name another.
 //!
 //! A poller polls an endpoint when its descriptor is ready, and all its endpoints every [`SWEEP`], which bounds the
 //! delay of a missed wake-up. A descriptor is watched permanently ([`Watch::Always`]) or only while a task sleeps

@@ -4,26 +4,71 @@
 #[cfg(feature = "fake")]
 use crate::FakeNetwork;
 use crate::{
-    FabricError,
-    cards::{self, ProviderVersion, Traits},
-    library::{cache_monitor, library},
+    Access, FabricError, Memory,
+    cards::{self, ProviderVersion, Traits, VERBS},
+    library::{SHARED_RECEIVE, cache_monitor, library},
+    locked,
     poller::STRIPES_MAX,
-    raw::{self, BindAddress},
+    raw::{self, BindAddress, Info},
 };
 use std::{
     net::{IpAddr, Ipv4Addr},
-    sync::LazyLock,
+    sync::{Arc, LazyLock},
     thread::available_parallelism,
 };
+
+/// The variable that sets the size of rxm's message buffers. rxm rejects a peer that has another size.
+const BUFFER_SIZE: &str = "FI_OFI_RXM_BUFFER_SIZE";
+/// rxm's default, with which older clients connect.
+const BUFFER_BYTES_DEFAULT: u64 = 16 << 10;
+/// rxm allocates and pins this many buffers at a time, whatever the length of its queues.
+const BUFFERS_PER_POOL: u64 = 1024;
+/// An upper bound of the bytes that rxm adds to each buffer.
+const BUFFER_HEADER_BYTES: u64 = 1024;
 
 /// An available provider. The default is `net` on libfabric 1.17 and `tcp` (the same code, renamed) from 1.18 on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Provider {
     name: String,
     traits: Traits,
+    card: Option<Card>,
     /// If set, replaces libfabric.
     #[cfg(feature = "fake")]
     network: Option<FakeNetwork>,
+}
+
+/// The properties of the provider for RDMA cards.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Card {
+    /// An address of the first card.
+    ip: Option<IpAddr>,
+    buffer_bytes: u64,
+}
+
+impl Card {
+    /// Checks libfabric's settings. It may have read them before this crate loaded it, so the environment does not tell
+    /// whether it caches registrations. A cache gives two registrations of the same bytes the same key.
+    fn inspect(name: &str, info: Info) -> Result<Self, FabricError> {
+        cards::check_shared_receive(std::env::var(SHARED_RECEIVE).ok().as_deref())?;
+        let card = Self { ip: info.source_ip(), buffer_bytes: buffer_bytes() };
+        let (memory, domain) = (Memory::allocate(1)?, Arc::new(raw::Domain::open(info)?));
+        let register = || domain.register(memory.start(), memory.len(), Access::RemoteRead.flags(), 0);
+        let (first, second) = (register()?, register()?);
+        if first.key() == second.key() {
+            let found = "that the program has already used libfabric without it".to_owned();
+            return Err(FabricError::RegistrationCache { name: name.to_owned(), found });
+        }
+        Ok(card)
+    }
+}
+
+/// The size of rxm's buffers, which libfabric does not report.
+fn buffer_bytes() -> u64 {
+    let parse = |text: String| match text.trim().strip_prefix("0x") {
+        Some(digits) => u32::from_str_radix(digits, 16).ok(),
+        None => text.trim().parse().ok(),
+    };
+    std::env::var(BUFFER_SIZE).ok().and_then(parse).map_or(BUFFER_BYTES_DEFAULT, u64::from)
 }
 
 impl Provider {
@@ -41,13 +86,14 @@ impl Provider {
         }
     }
 
-    /// Returns the provider `name`, for example one for RDMA hardware.
+    /// Returns the provider `name`, for example one for RDMA hardware. `verbs` is short for `verbs;ofi_rxm`.
     ///
     /// # Errors
     /// [`FabricError::NoProvider`] or [`FabricError::NoCard`] if libfabric does not return exactly this provider.
-    /// [`FabricError::ProviderUnsupported`], [`FabricError::ProviderTooOld`] or [`FabricError::RegistrationCache`] if
-    /// it cannot support fencing.
+    /// [`FabricError::ProviderUnsupported`], [`FabricError::ProviderTooOld`], [`FabricError::RegistrationCache`] or
+    /// [`FabricError::UnsafeSetting`] if it cannot support fencing.
     pub fn named(name: &str) -> Result<Self, FabricError> {
+        let name = if name == "verbs" { VERBS } else { name };
         let traits = cards::traits(name)?;
         library()?;
         // Check the library first, so that its problems are reported even on a host without a card.
@@ -63,6 +109,7 @@ impl Provider {
         Ok(Self {
             name: name.to_owned(),
             traits,
+            card: traits.is_card.then(|| Card::inspect(name, found)).transpose()?,
             #[cfg(feature = "fake")]
             network: None,
         })
@@ -72,12 +119,55 @@ impl Provider {
     #[cfg(feature = "fake")]
     #[must_use]
     pub fn fake(network: &FakeNetwork) -> Self {
-        Self { name: "fake".to_owned(), traits: Traits::default(), network: Some(network.clone()) }
+        Self { name: "fake".to_owned(), traits: Traits::default(), card: None, network: Some(network.clone()) }
     }
 
     #[cfg(feature = "fake")]
     pub(crate) fn network(&self) -> Option<&FakeNetwork> {
         self.network.as_ref()
+    }
+
+    /// Queries libfabric for this provider at a local address.
+    pub(crate) fn discover_at(&self, source: &BindAddress) -> Result<Info, FabricError> {
+        let not_a_card = FabricError::NotACardAddress { ip: source.ip };
+        if self.is_card() && source.ip.is_loopback() {
+            return Err(not_a_card);
+        }
+        raw::discover(&self.name, Some(source)).map_err(|error| match error {
+            FabricError::NoProvider { .. } if self.is_card() => not_a_card,
+            other => other,
+        })
+    }
+
+    /// Names the cause of a failure to open an endpoint on a card, where libfabric returns only an error number.
+    pub(crate) fn explain(&self, mut error: FabricError) -> FabricError {
+        let FabricError::Library { call, errno, hint, .. } = &mut error else { return error };
+        if !self.is_card() {
+            return error;
+        }
+        if (*call, *errno) == ("fi_enable", libc::EINVAL) {
+            *hint = "; the card may not have queues this long: start the process with FI_UNIVERSE_SIZE=64";
+            return error;
+        }
+        locked::shortage(self.endpoint_locked_bytes()).unwrap_or(error)
+    }
+
+    /// An upper bound of the memory that an endpoint locks for its own buffers. Its first operation locks as much again.
+    #[must_use]
+    pub fn endpoint_locked_bytes(&self) -> u64 {
+        self.card.map_or(0, |card| BUFFERS_PER_POOL * (card.buffer_bytes + BUFFER_HEADER_BYTES))
+    }
+
+    /// The settings that a peer must share to connect, by the names of their environment variables.
+    #[must_use]
+    pub fn shared_settings(&self) -> Vec<(&'static str, String)> {
+        self.card.iter().map(|card| (BUFFER_SIZE, card.buffer_bytes.to_string())).collect()
+    }
+
+    /// A local address for endpoints whose peers all run on this host: loopback, or an address of the first card.
+    #[must_use]
+    pub fn local_address(&self) -> Option<IpAddr> {
+        self.card.map_or(Some(IpAddr::V4(Ipv4Addr::LOCALHOST)), |card| card.ip)
     }
 
     pub(crate) fn reads_back(&self) -> bool {
@@ -100,8 +190,14 @@ impl Provider {
     /// endpoint. A card or a single core gains nothing from more than one.
     #[must_use]
     pub fn stripes(&self) -> usize {
-        static HAS_CORES: LazyLock<bool> = LazyLock::new(|| available_parallelism().is_ok_and(|cores| cores.get() > 1));
-        if self.is_card() || !*HAS_CORES { 1 } else { STRIPES_MAX }
+        if self.is_card() || self.pollers() == 1 { 1 } else { STRIPES_MAX }
+    }
+
+    /// Over how many threads independent endpoints should be spread, as stripes `0..pollers()`.
+    #[must_use]
+    pub fn pollers(&self) -> usize {
+        static CORES: LazyLock<usize> = LazyLock::new(|| available_parallelism().map_or(1, usize::from));
+        STRIPES_MAX.min(*CORES)
     }
 
     /// The provider's name in libfabric.
@@ -132,9 +228,10 @@ mod tests {
     #[test]
     fn library_problems_are_reported_before_a_missing_card() {
         let refused = Provider::named("verbs;ofi_rxm").map(|provider| provider.name);
+        assert_eq!(Provider::named("verbs").map(|provider| provider.name), refused);
         if library_version() == (1, 17) {
             assert!(matches!(refused, Err(FabricError::ProviderTooOld { .. })), "{refused:?}");
-        } else if cache_monitor() != Some("disabled") {
+        } else if cache_monitor().is_some_and(|monitor| monitor != "disabled") {
             assert!(matches!(refused, Err(FabricError::RegistrationCache { .. })), "{refused:?}");
         } else {
             assert!(matches!(refused, Ok(_) | Err(FabricError::NoCard { .. })), "{refused:?}");

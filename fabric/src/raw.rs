@@ -7,19 +7,21 @@
 //! Despite `FI_THREAD_SAFE`, [`Domain::calls`] serialises calls that change registrations or drive endpoints. `net` in
 //! libfabric 1.17 modifies its key tree and reads queue state without a lock, which caused crashes and hangs (fixed
 //! upstream in 2023: <https://github.com/ofiwg/libfabric/issues/9148>). The lock costs little, because the provider
-//! already serialises posting and progress within a domain.
+//! already serialises posting and progress within a domain. Registrations on a card do not take it: they last
+//! milliseconds, and would stall the poller.
 
 use crate::{
     FabricAddress, FabricError, OperationError, PIECES_MAX,
     address::ADDRESS_BYTES_MAX,
-    cards::ProviderVersion,
+    cards::{self, ProviderVersion},
     error::{errno_hint, errno_name},
     library::{library, loaded},
+    locked,
 };
 use libfabric_sys as ffi;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use std::{
-    ffi::{CStr, CString, c_void},
+    ffi::{CStr, CString, c_char, c_void},
     net::IpAddr,
     os::fd::RawFd,
     ptr::{self, NonNull},
@@ -141,6 +143,29 @@ impl Info {
     fn provider_name(&self) -> String {
         // SAFETY: libfabric always fills in this attribute.
         let name = unsafe { (*self.fabric_attr()).prov_name };
+        self.text(name)
+    }
+
+    /// The name of the network interface or RDMA card.
+    pub(crate) fn domain_name(&self) -> String {
+        // SAFETY: libfabric always fills in this attribute.
+        let name = unsafe { (*self.domain_attr()).name };
+        self.text(name)
+    }
+
+    /// The local IP address, if the provider names one.
+    pub(crate) fn source_ip(&self) -> Option<IpAddr> {
+        // SAFETY: libfabric allocated the `fi_info`, and it lives as long as `self`.
+        let start = NonNull::new(unsafe { (*self.raw()).src_addr })?;
+        // SAFETY: as above.
+        let length = unsafe { (*self.raw()).src_addrlen };
+        // SAFETY: the address has this length and lives as long as the `fi_info`.
+        let bytes = unsafe { std::slice::from_raw_parts(start.as_ptr().cast(), length) };
+        FabricAddress::from_bytes(bytes).ok()?.ip()
+    }
+
+    /// Copies `name`, which is a string of this `fi_info`.
+    fn text(&self, name: *const c_char) -> String {
         if name.is_null() {
             return String::new();
         }
@@ -238,13 +263,15 @@ pub(crate) fn version() -> (u32, u32) {
 pub(crate) struct Domain {
     domain: Handle<ffi::fid_domain>,
     fabric: Handle<ffi::fid_fabric>,
-    pub(crate) info: Info,
+    pub(crate) info: Arc<Info>,
+    is_card: bool,
     /// Held while registering or deregistering memory, adding or removing peers, posting, polling and in `fi_trywait`.
     calls: Mutex<()>,
 }
 
 impl Domain {
-    pub(crate) fn open(info: Info) -> Result<Self, FabricError> {
+    pub(crate) fn open(info: impl Into<Arc<Info>>) -> Result<Self, FabricError> {
+        let info: Arc<Info> = info.into();
         let attributes = info.fabric_attr();
         let fabric = Handle::open("fi_fabric", |out| {
             // SAFETY: the attributes live as long as `info`.
@@ -254,7 +281,12 @@ impl Domain {
             // SAFETY: the fabric is open and `info` is valid.
             unsafe { ffi::fi_domain(fabric.raw(), info.raw(), out, ptr::null_mut()) }
         })?;
-        Ok(Self { domain, fabric, info, calls: Mutex::new(()) })
+        let is_card = cards::traits(&info.provider_name())?.is_card;
+        Ok(Self { domain, fabric, info, is_card, calls: Mutex::new(()) })
+    }
+
+    fn lock_registrations(&self) -> Option<MutexGuard<'_, ()>> {
+        (!self.is_card).then(|| self.calls.lock())
     }
 
     /// Registers `length` bytes at `start`. The caller must keep them mapped until the registration *and* every
@@ -266,7 +298,7 @@ impl Domain {
         access: u64,
         key: u64,
     ) -> Result<Region, FabricError> {
-        let _guard = self.calls.lock();
+        let _guard = self.lock_registrations();
         let region = Handle::open("fi_mr_reg", |out| {
             // SAFETY: the domain is open; the caller keeps the memory.
             unsafe {
@@ -285,6 +317,7 @@ impl Domain {
         })
         .map_err(|error| match error {
             FabricError::Library { errno: ffi::errno::ENOKEY, .. } => FabricError::KeyInUse { key },
+            other if self.is_card => locked::shortage(length as u64).unwrap_or(other),
             other => other,
         })?;
         // SAFETY: the region is open.
@@ -318,7 +351,7 @@ impl Region {
 
 impl Drop for Region {
     fn drop(&mut self) {
-        let _guard = self.domain.calls.lock();
+        let _guard = self.domain.lock_registrations();
         drop(self.region.take());
     }
 }
@@ -410,6 +443,17 @@ pub(crate) enum WaitObject {
 
 impl RawEndpoint {
     pub(crate) fn open(domain: Arc<Domain>, source: &BindAddress, wait: WaitObject) -> Result<Self, FabricError> {
+        let info = Arc::clone(&domain.info);
+        Self::open_at(domain, &info, source, wait)
+    }
+
+    /// Like [`open`](Self::open), at the address in `info`, which may differ from the domain's on the same card.
+    pub(crate) fn open_at(
+        domain: Arc<Domain>,
+        info: &Info,
+        source: &BindAddress,
+        wait: WaitObject,
+    ) -> Result<Self, FabricError> {
         let mut attributes = ffi::fi_av_attr { type_: ffi::FI_AV_TABLE, count: 64, ..Default::default() };
         let addresses = Handle::open("fi_av_open", |out| {
             // SAFETY: the domain is open, the attributes live across the call.
@@ -435,8 +479,8 @@ impl RawEndpoint {
             other => other,
         };
         let endpoint = Handle::open("fi_endpoint", |out| {
-            // SAFETY: the domain is open and its `fi_info` is valid.
-            unsafe { ffi::fi_endpoint(domain.domain.raw(), domain.info.raw(), out, ptr::null_mut()) }
+            // SAFETY: the domain is open and `info` is valid.
+            unsafe { ffi::fi_endpoint(domain.domain.raw(), info.raw(), out, ptr::null_mut()) }
         })
         .map_err(in_use)?;
         // From here on an early return must close the endpoint before the rest, as dropping `RawEndpoint` does.
@@ -451,7 +495,14 @@ impl RawEndpoint {
         check("fi_ep_bind (queue)", rc)?;
         // SAFETY: the endpoint is open and bound.
         let rc = unsafe { ffi::fi_enable(raw_endpoint.endpoint.raw()) };
-        check("fi_enable", rc).map_err(in_use)?;
+        if let Err(error) = check("fi_enable", rc) {
+            // rxm frees its receive context when it cannot post buffers or listen, and again when it closes. Queues that
+            // are too long (EINVAL) fail before that.
+            if raw_endpoint.resources.domain.is_card && rc != -libc::EINVAL {
+                std::mem::forget(raw_endpoint);
+            }
+            return Err(in_use(error));
+        }
         if wait == WaitObject::None {
             return Ok(raw_endpoint);
         }

@@ -17,6 +17,8 @@ pub(crate) enum CopyError {
     LeaseExpired,
     /// The holder was unreachable or rejected the read.
     Unreachable { node: NodeId, last: String },
+    /// This process or its host cannot use the fabric.
+    Local(Box<quarry_fabric::FabricError>),
     /// The data does not match the descriptor.
     Corrupt { node: NodeId, what: String },
     /// The read window stayed full until the deadline.

@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 use quarry_fabric::{LocalBuffer, Pieces, Span, Wait};
 use quarry_wire::{
     frame::HEADER_BYTES_MAX,
-    ids::{NamespaceId, NodeId},
+    ids::{NamespaceId, NodeId, RegionId},
 };
 use std::{
     sync::{
@@ -60,7 +60,7 @@ pub(super) struct Execution<'e, 'a> {
     batch: &'e Batch<'a>,
     plan: &'e Plan,
     /// For each region of the plan, its read source or the reason why it has none.
-    sources: Vec<Result<Source, String>>,
+    sources: Vec<Result<Source, CopyError>>,
     /// The index of the next unclaimed run.
     next: AtomicUsize,
     /// A hedge is not hedged again.
@@ -90,11 +90,15 @@ impl<'e, 'a> Execution<'e, 'a> {
         let Fetcher { endpoints, stripes, .. } = batch.fetcher;
         let mut bytes = vec![0; plan.regions.len()];
         plan.runs.iter().for_each(|run| bytes[run.region] += run.bytes);
-        let source = |(&(region, incarnation), bytes): (_, u64)| {
-            let record = view.record(region, incarnation).ok_or("the region incarnation that held the copy is gone")?;
+        let source = |(&(region, incarnation), bytes): (&(RegionId, _), u64)| {
+            let unreachable = |last: &str| CopyError::Unreachable { node: region.node, last: last.to_owned() };
+            let record = view.record(region, incarnation);
+            let record = record.ok_or_else(|| unreachable("the region incarnation that held the copy is gone"))?;
             let wanted = if bytes >= STRIPED_BYTES_MIN && plan.runs.len() > 1 { endpoints.stripes(record) } else { 1 };
             let further = if wanted > 1 { stripes.of(record, wanted) } else { Vec::new() };
-            endpoints.source(record, further).map_err(|error| error.to_string())
+            endpoints.source(record, further).map_err(|error| {
+                if error.is_local() { CopyError::Local(Box::new(error)) } else { unreachable(&error.to_string()) }
+            })
         };
         let sources = plan.regions.iter().zip(bytes).map(source).collect();
         Self { batch, plan, sources, next: AtomicUsize::new(0), is_hedge: false, late: Mutex::default() }
@@ -277,7 +281,7 @@ impl<'e, 'a> Execution<'e, 'a> {
     }
 
     async fn post_read(&self, run: &Run, local: Pieces<LocalBuffer>, worker: Worker) -> Result<(), CopyError> {
-        let source = self.sources[run.region].as_ref().map_err(|why| self.unreachable(run, why))?;
+        let source = self.sources[run.region].as_ref().map_err(Clone::clone)?;
         let attempt = self.batch.fetcher.session.options.attempt_timeout;
         let mut timeout = if run.has_fallback { attempt.min(FAILOVER_TIMEOUT) } else { attempt };
         if self.batch.has_journals {
@@ -287,6 +291,9 @@ impl<'e, 'a> Execution<'e, 'a> {
         let until = self.batch.deadline.min(Instant::now() + timeout + transfer_time(length(run.bytes)));
         let (Fetcher { endpoints, stripes, .. }, wait) = (self.batch.fetcher, (worker.wait)(until));
         endpoints.read(source, worker.number, run.offset, run.bytes, local, wait).await.map_err(|error| {
+            if let Some(cause) = error.local_cause() {
+                return CopyError::Local(Box::new(cause.clone()));
+            }
             stripes.forget(self.plan.regions[run.region].0);
             self.batch.failed.lock().insert(self.plan.regions[run.region], source.epoch);
             self.unreachable(run, &error)

@@ -168,6 +168,7 @@ pub(super) fn final_error(error: Option<CopyError>) -> GetError {
     match error {
         Some(CopyError::Corrupt { node, what }) => GetError::Corrupt { node, what },
         Some(CopyError::Unreachable { node, last }) => GetError::Unreachable { node, last },
+        Some(CopyError::Local(error)) => GetError::Fabric(*error),
         Some(CopyError::LeaseExpired) => timed_out("the lease ended before the bytes were checked"),
         Some(CopyError::WindowFull) => timed_out("waiting for room in the window"),
         Some(CopyError::NotResident) => GetError::NotResident,

@@ -89,8 +89,8 @@ pub(crate) struct PutPipeline<'a> {
 /// Lets one batch at a time build parts. Guards the reserved memory of the values that are not built yet.
 type BuildGuard = OwnedMutexGuard<Option<Span>>;
 
-/// A part's index range in its batch, with the sorted holders that stored it or the failure if too few did.
-type WrittenPart = (Range<usize>, Result<Vec<NodeId>, AttemptResult>);
+/// A part's index range in its batch, with the sorted holders that stored it or its values' result if too few did.
+type WrittenPart = (Range<usize>, Result<Vec<NodeId>, Result<AttemptResult, PutError>>);
 
 impl PutPipeline<'_> {
     /// Writes and commits `values`. Those that need another attempt form the next round.
@@ -117,7 +117,7 @@ impl PutPipeline<'_> {
             for mut value in values {
                 let attempt = match (value.result.take(), &failed) {
                     (Some(Ok(attempt)), _) => attempt,
-                    // Nothing was sent for it.
+                    // No commit was sent for it.
                     (Some(Err(error)), _) => {
                         outcomes.push((value.index, Err(error)));
                         continue;
@@ -255,7 +255,7 @@ impl PutPipeline<'_> {
         let slab = &reservation.slab;
         if !slab.may_write() {
             let last = "the grant is about to expire".to_owned();
-            return (values, Err(AttemptResult::TooFewWritten { written: 0, needed: slab.needed(), last }));
+            return (values, Err(Ok(AttemptResult::TooFewWritten { written: 0, needed: slab.needed(), last })));
         }
         let began = Instant::now();
         let until = self.deadline.min(began + self.session.options.attempt_timeout + transfer_time(frames.bytes()));
@@ -275,7 +275,7 @@ impl PutPipeline<'_> {
             [only] => vec![write(only).await],
             several => join_all(several.iter().map(|holder| write(holder))).await,
         };
-        let (mut written, mut last) = (Vec::with_capacity(holders.len()), None);
+        let (mut written, mut last, mut local) = (Vec::with_capacity(holders.len()), None, None);
         for (node, outcome) in holders.iter().map(|holder| holder.node).zip(outcomes) {
             match outcome {
                 Ok(()) => written.push(node),
@@ -283,6 +283,7 @@ impl PutPipeline<'_> {
                     tracing::debug!(%node, %error, "a write failed");
                     slab.holder_failed(node);
                     last = Some(format!("{node}: {error}"));
+                    local = error.local_cause().cloned().or(local);
                 }
             }
         }
@@ -291,7 +292,11 @@ impl PutPipeline<'_> {
         if written.len() < slab.needed() {
             slab.retire();
             let last = last.unwrap_or_else(|| "no holder is left".to_owned());
-            return (values, Err(AttemptResult::TooFewWritten { written: written.len(), needed: slab.needed(), last }));
+            let too_few = AttemptResult::TooFewWritten { written: written.len(), needed: slab.needed(), last };
+            return (values, Err(local.map_or(Ok(too_few), |error| Err(PutError::Fabric(error)))));
+        }
+        if let Some(error) = local {
+            tracing::warn!(%error, "a fault of this host costs values a copy");
         }
         (values, Ok(written))
     }
@@ -302,7 +307,7 @@ impl PutPipeline<'_> {
         for (part, outcome) in written {
             match outcome {
                 Ok(holders) => by_holders.entry(holders).or_default().push(part),
-                Err(failure) => values[part].iter_mut().for_each(|value| value.result = Some(Ok(failure.clone()))),
+                Err(failure) => values[part].iter_mut().for_each(|value| value.result = Some(failure.clone())),
             }
         }
         // Leave time to resolve the key if the Commit returns no outcome.

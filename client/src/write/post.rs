@@ -3,7 +3,7 @@
 //! A data node force-closes a lane without notice when it reassigns memory. To the writer this looks like a dead node.
 //! The writer distinguishes the two by repeating the Arm call, which returns the same reply while the grant is armed. A
 //! lost lane retires all its slabs but does not count against the node. A node is avoided only if it does not reply, or
-//! if writes fail although the grant is armed.
+//! if writes fail although the grant is armed. A fault of this host, such as its lock limit, never counts against it.
 //!
 //! *Fresh space* holds: the slot of an abandoned write is never reused, and a retry writes the same frame to the same
 //! slot.
@@ -18,7 +18,7 @@ use crate::{
         slab::{Armed, Slab},
     },
 };
-use quarry_fabric::{OperationError, Wait};
+use quarry_fabric::{FabricError, OperationError, Wait};
 use quarry_proto::refusal::Refusal;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
@@ -42,6 +42,16 @@ pub(crate) enum WriteFailure {
     NodeUnreachable(String),
     #[error(transparent)]
     Operation(#[from] OperationError),
+}
+
+impl WriteFailure {
+    /// The cause, if it lies in this process or on its host.
+    pub(crate) fn local_cause(&self) -> Option<&FabricError> {
+        match self {
+            Self::Operation(error) => error.local_cause(),
+            Self::LaneLost(_) | Self::NodeUnreachable(_) => None,
+        }
+    }
 }
 
 /// The result of probing a holder for an armed grant.
@@ -108,6 +118,7 @@ impl HolderWriter<'_> {
                 }
                 // Retry once: another rejected write may have torn down the shared connection.
                 (_, Some(ArmStatus::Armed)) if !repeated => repeated = true,
+                (error, _) if error.local_cause().is_some() => return Err(error),
                 (error, _) => {
                     endpoints.mark_failed(holder.node);
                     return Err(error);

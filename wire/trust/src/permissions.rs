@@ -62,6 +62,7 @@ const CALLS: &[(&str, &[Role])] = &[
     ("/quarry.v1.Journal/LoadPages", &[Meta]),
     ("/quarry.v1.Journal/RepairPages", &[Meta]),
     ("/quarry.v1.Stripes/OpenStripes", &[Reader, Writer]),
+    ("/quarry.v1.Fabric/DescribeFabric", &[Reader, Writer]),
     ("/quarry.v1.Replenish/FetchCopies", &[Meta]),
     ("/quarry.v1.Replenish/ReadRanges", &[DataNode]),
     ("/quarry.v1.Objects/CreateObjectNamespace", &[Admin]),
@@ -195,8 +196,8 @@ mod tests {
         // A damage report alone changes nothing: the data node verifies the copy itself.
         let data_node_calls = ["RegionRecord", "ReportDamage"].map(|call| format!("/quarry.v1.DataNode/{call}"));
         let durable_calls = ["Durability/Locate", "Journal/ReadPage"].map(|call| format!("/quarry.v1.{call}"));
-        // This opens a bounded number of read-only endpoints.
-        let stripes = ["/quarry.v1.Stripes/OpenStripes".to_owned()];
+        // The first opens a bounded number of read-only endpoints.
+        let stripes = ["Stripes/OpenStripes", "Fabric/DescribeFabric"].map(|call| format!("/quarry.v1.{call}"));
         let object_calls =
             ["DescribeObjects", "StatObjects", "ListObjects"].map(|call| format!("/quarry.v1.Objects/{call}"));
         let origin_calls = ["StatOrigin", "ReadOrigin", "ListOrigin"].map(|call| format!("/quarry.v1.Origins/{call}"));

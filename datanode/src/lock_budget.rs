@@ -1,0 +1,59 @@
+//! Fits a data node on an RDMA card into its limit of locked memory.
+//!
+//! The card locks each region for its readers, each armed slab again for its writer, and the buffers of every endpoint.
+
+use quarry_fabric::FabricError;
+use quarry_wire::limits::extent_bytes;
+
+/// The memory that a data node locks.
+pub(crate) struct LockBudget<'a> {
+    pub(crate) region_bytes: &'a [u64],
+    /// The buffers of one endpoint.
+    pub(crate) endpoint_bytes: u64,
+}
+
+impl LockBudget<'_> {
+    /// The bytes that the node locks at most with `lanes` lanes.
+    pub(crate) fn peak(&self, lanes: usize) -> u64 {
+        self.idle() + self.region_bytes.iter().sum::<u64>() + lanes as u64 * self.endpoint_bytes
+    }
+
+    /// How many of `wanted` lanes fit into `limit`. Below the peak, each lane is budgeted with one slab of the largest size.
+    ///
+    /// # Errors
+    /// [`FabricError::LockLimit`] with the peak, if not even one fits.
+    pub(crate) fn lanes(&self, wanted: usize, limit: u64) -> Result<usize, FabricError> {
+        let needed = self.peak(wanted);
+        if limit >= needed {
+            return Ok(wanted);
+        }
+        let slab = self.region_bytes.iter().copied().map(extent_bytes).max().unwrap_or(0);
+        match limit.saturating_sub(self.idle()) / (self.endpoint_bytes + slab) {
+            0 => Err(FabricError::LockLimit { needed, limit }),
+            fit => Ok(usize::try_from(fit).map_or(wanted, |fit| fit.min(wanted))),
+        }
+    }
+
+    /// The regions and their readers.
+    fn idle(&self) -> u64 {
+        self.region_bytes.iter().map(|bytes| bytes + self.endpoint_bytes).sum()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn a_low_limit_costs_lanes_and_one_without_room_for_a_lane_is_refused() {
+        let budget = LockBudget { region_bytes: &[256 * MIB], endpoint_bytes: 17 * MIB };
+        let needed = (2 * 256 + 257 * 17) * MIB;
+        assert_eq!(budget.lanes(256, needed), Ok(256));
+        assert_eq!(budget.lanes(256, 1024 * MIB), Ok(22));
+        assert_eq!(budget.lanes(4, 500 * MIB), Ok(4));
+        assert_eq!(budget.lanes(256, (256 + 17 + 17 + 16) * MIB), Ok(1));
+        assert_eq!(budget.lanes(256, 264 * MIB), Err(FabricError::LockLimit { needed, limit: 264 * MIB }));
+    }
+}
