@@ -8,4 +8,5 @@
 pub mod bench;
 pub mod cluster;
 pub mod demo;
+pub mod fabric_args;
 mod scratch;

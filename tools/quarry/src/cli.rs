@@ -207,6 +207,8 @@ pub(crate) struct UpArgs {
     /// Also stop at the end of standard input, for example when the process that holds the pipe is killed.
     #[arg(long)]
     pub(crate) stop_on_eof: bool,
+    #[command(flatten)]
+    pub(crate) fabric: quarry_bench::fabric_args::FabricArgs,
 }
 
 /// The validity period of credentials.

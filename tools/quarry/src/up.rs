@@ -64,6 +64,7 @@ pub(crate) async fn up(args: &UpArgs, format: Format) -> Result<(), Failure> {
         plaintext: args.plaintext,
         ..default
     };
+    let settings = args.fabric.settings()?;
     let mut cluster = if LocalCluster::exists(&args.dir) {
         let cluster = LocalCluster::open(&args.dir, spec)?;
         check_options(args, &cluster)?;
@@ -71,6 +72,9 @@ pub(crate) async fn up(args: &UpArgs, format: Format) -> Result<(), Failure> {
     } else {
         LocalCluster::create(&args.dir, spec)?
     };
+    for (key, value) in &settings {
+        cluster.data_nodes().into_iter().try_for_each(|member| cluster.configure(member, key, value))?;
+    }
     // Regions are backed on first write, so an oversized cluster would start and only fail later.
     if let Some(warning) = Memory::here().and_then(|memory| memory.shortage_warning(cluster.region_bytes())) {
         stderr::line(format_args!("warning: {warning} (--region, --data-nodes)"));

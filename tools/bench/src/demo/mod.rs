@@ -10,6 +10,7 @@ pub mod verify;
 
 use crate::{
     cluster::{ClusterHandle, ClusterSpec, FIRST_SHARD, Launcher},
+    fabric_args::FabricArgs,
     scratch::unique_name,
 };
 use clap::Args;
@@ -60,6 +61,8 @@ pub struct DemoArgs {
     /// Restart the killed nodes and leave the cluster running.
     #[arg(long)]
     pub keep: bool,
+    #[command(flatten)]
+    pub fabric: FabricArgs,
 }
 
 /// Runs the demo and prints its figures. Stops early and cleans up when `interrupted` completes.
@@ -78,9 +81,13 @@ async fn execute(
     launcher: Launcher,
     interrupted: LocalBoxFuture<'_, ()>,
 ) -> Result<(), Failure> {
-    let folder = Folder::new(args)?;
+    let (folder, settings) = (Folder::new(args)?, args.fabric.settings()?);
     let spec = ClusterSpec { data_nodes: 2, region_bytes: region_bytes(args)?, shards: None, detached: args.keep };
     let mut cluster = (launcher.create)(&folder.dir, spec)?;
+    for (key, value) in &settings {
+        progress(format!("{key} = {value}"));
+        cluster.data_nodes().into_iter().try_for_each(|member| cluster.configure(member, key, value))?;
+    }
     // On interruption or failure, dropping `cluster` kills the processes.
     let figures = tokio::select! {
         figures = Box::pin(run_phases(args, &mut *cluster)) => figures?,
@@ -325,7 +332,7 @@ mod tests {
     use super::*;
 
     fn args(blocks: u32, size: u64) -> DemoArgs {
-        DemoArgs { blocks, size, seed: 1, dir: None, keep: false }
+        DemoArgs { blocks, size, seed: 1, dir: None, keep: false, fabric: FabricArgs::default() }
     }
 
     #[test]

@@ -5,10 +5,7 @@ use quarry_fabric::{
     Access, ClientEndpoint, Endpoint, EndpointConfig, FabricError, LocalBuffer, Memory, Provider, RemoteSpan,
     library_version,
 };
-use std::{
-    net::{IpAddr, Ipv4Addr},
-    time::Duration,
-};
+use std::{net::IpAddr, time::Duration};
 use tokio::time::Instant;
 
 /// Size of each write and read of the round trip.
@@ -47,10 +44,10 @@ pub(super) async fn check(
         }
     };
     let software = SOFTWARE.contains(&provider.name());
-    let kind = if software { "software provider over TCP" } else { "hardware provider" };
+    let kind = if software { "software provider over TCP" } else { "RDMA card" };
     findings.push(Finding::ok("provider", format!("{}: {kind}", provider.name())));
-    let Some(bind) = address_for(provider.is_card(), bind) else {
-        let found = "skipped: RDMA hardware cannot use the loopback interface";
+    let Some(bind) = bind.or_else(|| provider.local_address()) else {
+        let found = "skipped: the RDMA card has no IP address";
         findings.push(Finding::warn("round trip", found, "name an address of the card with --bind"));
         return software;
     };
@@ -67,11 +64,6 @@ pub(super) async fn check(
         ),
     });
     software
-}
-
-/// The bind address for the round trip. RDMA hardware has no default, because it cannot use loopback.
-fn address_for(is_card: bool, named: Option<IpAddr>) -> Option<IpAddr> {
-    named.or_else(|| (!is_card).then_some(IpAddr::V4(Ipv4Addr::LOCALHOST)))
 }
 
 /// Writes blocks to another endpoint and reads them back. Returns both rates in GiB/s.
@@ -146,13 +138,5 @@ mod tests {
         check(Some("nonesuch"), None, Duration::from_secs(1), &mut findings).await;
         let last = findings.last().unwrap();
         assert!(last.state == State::Fail && last.found.contains("nonesuch"), "{last:?}");
-    }
-
-    #[test]
-    fn rdma_hardware_needs_an_explicit_bind_address() {
-        let card = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 7));
-        assert_eq!(address_for(true, Some(card)), Some(card));
-        assert_eq!(address_for(true, None), None);
-        assert_eq!(address_for(false, None), Some(IpAddr::V4(Ipv4Addr::LOCALHOST)));
     }
 }

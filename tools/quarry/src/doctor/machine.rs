@@ -2,7 +2,7 @@
 
 use super::finding::Finding;
 use quarry::machine::size;
-use quarry_fabric::Memory;
+use quarry_fabric::{Memory, lock_limit};
 use rustix::process::{Resource, getrlimit};
 use std::{
     fs,
@@ -18,7 +18,7 @@ const FILES_MIN: u64 = 256;
 const MEMLOCK_WANTED: u64 = 1 << 30;
 
 pub(super) fn check(software: bool, findings: &mut Vec<Finding>) {
-    findings.push(memlock(getrlimit(Resource::Memlock).current, software));
+    findings.push(memlock(lock_limit(), software));
     findings.push(files(getrlimit(Resource::Nofile).current));
     findings.push(huge_pages(fs::read_to_string("/sys/kernel/mm/transparent_hugepage/enabled").ok().as_deref()));
     let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();

@@ -19,6 +19,7 @@
 //! ```
 
 mod binary;
+mod environment;
 mod error;
 mod layout;
 mod ports;
@@ -546,6 +547,12 @@ impl LocalCluster {
         });
         command.arg("--config").arg(folder.join("config.toml"));
         command.envs(self.spec.environment.iter().map(|(name, value)| (name, value)));
+        let names = std::env::vars_os().map(|(name, _)| name);
+        for name in names.chain(self.spec.environment.iter().map(|(name, _)| name.into())) {
+            if environment::is_foreign(member, &name) {
+                command.env_remove(name);
+            }
+        }
         let io = |source| LocalError::Process { member, source };
         let process = Process::start(command, &folder.join("log"), self.spec.detached).map_err(io)?;
         fs::write(folder.join("pid"), format!("{}\n", process.pid().as_raw_nonzero())).map_err(io)?;

@@ -1,0 +1,30 @@
+//! The options that choose the fabric of a local cluster, for `quarry up` and `quarry demo`.
+
+use clap::Args;
+use quarry_fabric::Provider;
+use quarry_tools_common::exit::Failure;
+use std::net::IpAddr;
+
+#[derive(Args, Debug, Default)]
+pub struct FabricArgs {
+    /// The libfabric provider of the data nodes: `verbs` for an RDMA card [default: TCP]
+    #[arg(long, value_name = "NAME")]
+    pub provider: Option<String>,
+    /// The address at which the data nodes' memory is read and written [default: 127.0.0.1, or that of the first card]
+    #[arg(long, value_name = "IP")]
+    pub bind: Option<IpAddr>,
+}
+
+impl FabricArgs {
+    /// The configuration keys and values for each data node. Fails if this host lacks the provider.
+    pub fn settings(&self) -> Result<Vec<(&'static str, String)>, Failure> {
+        let unusable = |error| Failure::error(format!("--provider: {error}"));
+        let provider = self.provider.as_deref().map(Provider::named).transpose().map_err(unusable)?;
+        let bind = self.bind.or_else(|| provider.as_ref()?.local_address());
+        if provider.is_some() && bind.is_none() {
+            return Err(Failure::usage("the RDMA card has no IP address").hint("name one with --bind"));
+        }
+        let provider = provider.map(|provider| ("fabric.provider", provider.name().to_owned()));
+        Ok(provider.into_iter().chain(bind.map(|bind| ("fabric.bind", bind.to_string()))).collect())
+    }
+}
