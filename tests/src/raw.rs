@@ -131,6 +131,12 @@ impl RawWriter {
         raw
     }
 
+    /// Transfers through endpoints of `config` instead of TCP on loopback.
+    #[must_use]
+    pub fn with_endpoints(self, config: &EndpointConfig) -> Self {
+        Self { writes: ClientEndpoint::new(config.clone()), reads: ClientEndpoint::new(config.clone()), ..self }
+    }
+
     /// Returns the cluster description from the first meta node that responds.
     ///
     /// # Panics

@@ -16,7 +16,6 @@ patches:
     patch: |
       - { op: add, path: /spec/template/spec/hostNetwork, value: true }
       - { op: add, path: /spec/template/spec/containers/0/env/-, value: { name: QUARRY_FABRIC__PROVIDER, value: "verbs;ofi_rxm" } }
-      - { op: add, path: /spec/template/spec/containers/0/env/-, value: { name: FI_MR_CACHE_MONITOR, value: disabled } }
       - { op: add, path: /spec/template/spec/dnsPolicy, value: ClusterFirstWithHostNet }
       - { op: add, path: /spec/template/spec/containers/0/resources/limits/rdma~1hca, value: "1" }
       - { op: add, path: /spec/template/spec/containers/0/resources/limits/hugepages-2Mi, value: 1Gi }

@@ -1,0 +1,40 @@
+"""A user's program for the verbs suite (tests/verbs), which runs it on an RDMA card with a cluster file as argument."""
+
+import ctypes
+import os
+import sys
+import threading
+import time
+
+import quarry_store
+
+
+def transfers(cluster: str) -> None:
+    # Like an inference engine, the program has threads before it connects.
+    threading.Thread(target=threading.Event().wait, daemon=True).start()
+    with quarry_store.connect(cluster, window_bytes=64 << 20) as client:
+        blocks = client.create_namespace("python")
+        small, large = os.urandom(100), os.urandom(1 << 20)
+        blocks.put_many({"small": small, "large": large})
+        assert blocks.get_many(["small", "large"]) == [small, large]
+        into = bytearray(len(large))
+        blocks.get_into("large", into)
+        assert into == large
+
+
+def after_another_user_of_libfabric(cluster: str) -> None:
+    # Any query initialises libfabric, here with its registration cache.
+    parameters, count = ctypes.c_void_p(), ctypes.c_int()
+    assert ctypes.CDLL("libfabric.so.1").fi_getparams(ctypes.byref(parameters), ctypes.byref(count)) == 0
+    with quarry_store.connect(cluster, timeout=60) as client:
+        blocks, began = client.create_namespace("preloaded"), time.monotonic()
+        try:
+            blocks.put("key", b"value")
+        except quarry_store.ConfigurationError as error:
+            assert time.monotonic() - began < 30
+            print(error)
+
+
+if __name__ == "__main__":
+    assert not [name for name in os.environ if name.startswith("FI_")]
+    {"transfers": transfers, "preloaded": after_another_user_of_libfabric}[sys.argv[1]](sys.argv[2])
