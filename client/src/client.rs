@@ -185,6 +185,14 @@ impl Client {
         self.shared.endpoints.set_read_avoidance(period);
     }
 
+    /// Whether any put of this client has waited for memory, quota or journal space since `start`.
+    ///
+    /// A timeout after such a wait indicates a full namespace rather than a failed node.
+    #[must_use]
+    pub fn has_waited_for_space_since(&self, start: Instant) -> bool {
+        self.session().counters.has_waited_for_space(start.elapsed())
+    }
+
     /// A snapshot of this client's counters.
     #[must_use]
     pub fn stats(&self) -> Stats {

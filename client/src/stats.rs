@@ -7,6 +7,7 @@ use std::{
     sync::atomic::{AtomicU64, Ordering},
     time::Duration,
 };
+use tokio::time::Instant;
 
 /// The counters of one client since it connected.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -79,6 +80,8 @@ impl Stats {
 #[derive(Debug)]
 pub(crate) struct Counters {
     calls: Mutex<BTreeMap<&'static str, u64>>,
+    /// The end of the latest pause that a shortage of space imposed on a put.
+    space_wait_end: Mutex<Option<Instant>>,
     pub(crate) retries: Counter,
     pub(crate) written_bytes: Counter,
     pub(crate) writes: Counter,
@@ -105,6 +108,7 @@ impl Default for Counters {
     fn default() -> Self {
         Self {
             calls: Mutex::default(),
+            space_wait_end: Mutex::default(),
             retries: Counter::exported_as(metrics::RETRIES),
             written_bytes: Counter::exported_as(metrics::WRITTEN_BYTES),
             writes: Counter::exported_as(metrics::WRITES),
@@ -167,6 +171,16 @@ impl Counters {
     pub(crate) fn record_call(&self, method: &'static str) {
         *self.calls.lock().entry(method).or_default() += 1;
         metrics::record_call(method);
+    }
+
+    pub(crate) fn record_space_wait(&self, pause: Duration) {
+        let mut end = self.space_wait_end.lock();
+        *end = end.max(Some(Instant::now() + pause));
+    }
+
+    /// Whether a put has waited for space within the last `period`.
+    pub(crate) fn has_waited_for_space(&self, period: Duration) -> bool {
+        self.space_wait_end.lock().is_some_and(|end| end.elapsed() <= period)
     }
 
     pub(crate) fn read_hedges(&self) -> HedgeStats {

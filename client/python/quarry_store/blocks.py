@@ -2,6 +2,8 @@
 
 A job reports misses instead of raising an error of the cluster or waiting for a stalled node. A block is one
 buffer or a list of buffers in host memory, under a key of any length. The first store of a key wins.
+
+Blocks that are stored with a `group`, such as a model's name, can be cleared together. The group is no part of a key.
 """
 
 import logging
@@ -156,21 +158,28 @@ class BlockClient:
         """Registers the engine's pool once, instead of its buffers for each load. It is kept until `close`."""
         self._native.register(shared(memory))
 
-    def lookup(self, keys: Iterable[Key]) -> Job:
+    def lookup(self, keys: Iterable[Key], *, group: Key | None = None) -> Job:
         """Finds and locks blocks. A locked block is pinned, so neither eviction nor a delete removes it."""
-        return Job(self._native.lookup(key_list(keys)), self._errors)
+        return Job(self._native.lookup(key_list(keys), group), self._errors)
 
     def unlock(self, keys: Iterable[Key]) -> None:
         """Undoes one lookup hit per key, without blocking. A load that already exists keeps its blocks pinned."""
         self._native.unlock(key_list(keys))
 
-    def load(self, keys: Iterable[Key], blocks: Iterable[Block]) -> Job:
+    def load(self, keys: Iterable[Key], blocks: Iterable[Block], *, group: Key | None = None) -> Job:
         """Reads blocks, locked or not, into buffers of the sizes that they were stored from. It does not unlock."""
-        return Job(self._native.load(key_list(keys), list(map(_views, blocks))), self._errors)
+        return Job(self._native.load(key_list(keys), list(map(_views, blocks)), group), self._errors)
 
-    def store(self, keys: Iterable[Key], blocks: Iterable[Block]) -> Job:
+    def store(self, keys: Iterable[Key], blocks: Iterable[Block], *, group: Key | None = None) -> Job:
         """Writes the blocks that do not exist. An existing block counts as stored."""
-        return Job(self._native.store(key_list(keys), list(map(_views, blocks))), self._errors)
+        return Job(self._native.store(key_list(keys), list(map(_views, blocks)), group), self._errors)
+
+    def clear(self, group: Key) -> None:
+        """Deletes the blocks of `group`, or raises an error. Locked blocks stay loadable until they are unlocked.
+
+        Afterwards, jobs that name the group also miss the blocks that were stored without it.
+        """
+        self._native.clear(group).wait()
 
     def close(self) -> None:
         """Waits for running jobs, releases all locks and disconnects. Later jobs miss."""

@@ -2,7 +2,9 @@
 
 import select
 import time
+import uuid
 from collections.abc import Iterator
+from contextlib import ExitStack
 
 import pytest
 
@@ -79,6 +81,79 @@ def test_a_block_that_lost_a_part_is_a_miss_and_can_be_stored_again(blocks: Bloc
     assert blocks.lookup(sizes).wait() == Outcome([False], None)
     store(blocks, sizes)
     assert load(blocks, sizes) == hits(1)
+
+
+@pytest.mark.parametrize("is_damaged", [False, True], ids=["new", "lost a part"])
+def test_engines_that_lose_a_race_free_their_parts(
+    cluster: LocalCluster, namespace: Namespace, is_damaged: bool
+) -> None:
+    keys, block = [str(number) for number in range(16)], [b"keys", b"values"]
+    with ExitStack() as cleanup:
+        engines = [cleanup.enter_context(BlockClient(cluster.file, namespace.name, budget=60)) for _ in range(4)]
+        if is_damaged:
+            assert engines[0].store(keys, [block] * 16).wait() == hits(16)
+            namespace.delete_many([key for key in namespace.list() if key.endswith("/1")])
+        assert concurrently([engine.store(keys, [block] * 16) for engine in engines]) == [hits(16)] * 4
+        assert engines[0].lookup(keys).wait() == hits(16)
+    assert len(list(namespace.list())) == 16 * 3
+
+
+def test_a_block_that_does_not_fit_leaves_no_parts(cluster: LocalCluster, client: qs.Client) -> None:
+    space = client.create_namespace(uuid.uuid4().hex, copies=1, quota_bytes=MIB)
+    with BlockClient(cluster.file, space.name, budget=60) as blocks:
+        assert blocks.store(["key"], [[b"fits", bytes(2 * MIB)]]).wait().ok == [False]
+    assert not list(space.list())
+
+
+def test_a_full_cache_is_no_outage() -> None:
+    with qs.up(data_nodes=1, memory="64MiB") as cluster, cluster.connect(timeout=60) as client:
+        space = client.create_namespace("kv", copies=1)
+        with BlockClient(cluster.file, budget=3) as blocks:
+            store(blocks, {"first": MIB})
+            errors, keys, locked = [], [], []
+
+            def stores_more() -> bool:
+                keys[:] = (uuid.uuid4().hex for _ in range(8))
+                if error := blocks.store(keys, [bytes(MIB)] * 8).wait().error:
+                    errors.append(error)
+                return not error
+
+            for _ in range(2):
+                # Locked blocks fill the cache. Their memory returns after the quarantine, in the middle of a store.
+                while stores_more():
+                    blocks.lookup(keys).wait()
+                    locked += keys
+                blocks.unlock(locked)
+                space.delete_many(space.list())
+                eventually(stores_more)
+    assert {type(error) for error in errors} == {qs.NoSpaceError}, errors
+
+
+def test_clearing_a_group_leaves_other_blocks(blocks: BlockClient, namespace: Namespace) -> None:
+    # The parts exceed one page of a listing.
+    keys = [str(number) for number in range(1100)]
+    assert blocks.store(keys, [b"1"] * 1100, group="a").wait() == hits(1100)
+    assert blocks.store(["b"], [b"2"], group="b").wait() == blocks.store(["none"], [b"3"]).wait() == hits(1)
+    blocks.clear("a")
+    assert not any(blocks.lookup(keys).wait().ok)
+    assert blocks.lookup(["b"], group="b").wait() == blocks.lookup(["none"]).wait() == hits(1)
+    assert blocks.store(keys, [b"4"] * 1100, group="a").wait() == blocks.lookup(keys, group="a").wait() == hits(1100)
+
+
+def test_a_group_uses_blocks_without_a_group_until_it_is_cleared(blocks: BlockClient) -> None:
+    keys, buffers = ["whole", "split"], [[bytearray(3)], [bytearray(3), bytearray(3)]]
+    assert blocks.store(keys, [[b"old"], [b"old"] * 2]).wait() == hits(2)
+    assert blocks.load(keys, buffers, group="a").wait() == hits(2)
+    blocks.clear("a")
+    assert blocks.lookup(keys, group="a").wait() == Outcome([False, False], None)
+    assert blocks.store(keys, [[b"new"], [b"new"] * 2], group="a").wait() == hits(2)
+    assert blocks.load(keys, buffers).wait() == hits(2)
+    assert buffers == [[b"new"], [b"new"] * 2]
+
+
+def test_a_failed_clear_raises_an_error(own_cluster: LocalCluster) -> None:
+    with BlockClient(own_cluster.file, timeout=2) as blocks, frozen(nodes(own_cluster)), pytest.raises(qs.QuarryError):
+        blocks.clear("a")
 
 
 def test_wrong_settings_are_refused_at_the_start(cluster: LocalCluster, namespace: Namespace) -> None:

@@ -57,6 +57,9 @@ pub(crate) async fn open(
         if Instant::now() + needed >= deadline || session.is_closing() {
             return Err(error);
         }
+        if matches!(error, PutError::NoSpace { .. }) {
+            session.counters.record_space_wait(after);
+        }
         on_shortage(&error);
         session.control.pause(after).await;
         if Instant::now() >= deadline {

@@ -119,6 +119,13 @@ impl HolderWriter<'_> {
                 // Retry once: another rejected write may have torn down the shared connection.
                 (_, Some(ArmStatus::Armed)) if !repeated => repeated = true,
                 (error, _) if error.local_cause().is_some() => return Err(error),
+                // Waiting for space may have left the write too little time. The next Arm finds a stalled node.
+                (error, _)
+                    if Instant::now() >= until
+                        && session.counters.has_waited_for_space(session.options.attempt_timeout) =>
+                {
+                    return Err(error);
+                }
                 (error, _) => {
                     endpoints.mark_failed(holder.node);
                     return Err(error);

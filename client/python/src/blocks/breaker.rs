@@ -51,6 +51,6 @@ impl Breaker {
     }
 }
 
-fn is_outage(failure: &Failure) -> bool {
+pub(super) fn is_outage(failure: &Failure) -> bool {
     matches!(failure.kind, Kind::Deadline | Kind::Indeterminate | Kind::Unavailable)
 }

@@ -1,8 +1,11 @@
 //! Bounds what a cluster in trouble costs an engine: budgets, transfer windows and circuit breakers.
 
-use super::{breaker::Breaker, layout::head_key};
+use super::{
+    breaker::{Breaker, is_outage},
+    layout::head_key,
+};
 use crate::failure::{Failure, Kind};
-use quarry_client::{GetError, Key, Namespace, PutMode, Version, with_deadline};
+use quarry_client::{Client, GetError, Key, Namespace, PutError, PutMode, Version, with_deadline};
 use std::{slice, time::Duration};
 use tokio::{
     sync::Semaphore,
@@ -35,6 +38,7 @@ pub(super) enum Path {
 }
 
 pub(super) struct Guard {
+    client: Client,
     namespace: Namespace,
     budget: Duration,
     lookups: Breaker,
@@ -45,8 +49,9 @@ pub(super) struct Guard {
 }
 
 impl Guard {
-    pub(super) fn new(namespace: Namespace, budget: Duration) -> Self {
+    pub(super) fn new(client: Client, namespace: Namespace, budget: Duration) -> Self {
         Self {
+            client,
             namespace,
             budget,
             lookups: Breaker::new(budget, READ_PROBE_PAUSE),
@@ -83,6 +88,11 @@ impl Guard {
         self.report(path, slice::from_ref(head), error)
     }
 
+    /// Reports a failed put that started at `began`.
+    pub(super) fn report_put(&self, began: Instant, error: PutError) -> Failure {
+        self.report(Path::Store, &[], put_failure(&self.client, began, error))
+    }
+
     /// Deletes a damaged value in the background, so that it can be stored again. The shard would keep it while pinned.
     pub(super) fn discard(&self, key: Key, version: Option<Version>) {
         let namespace = self.namespace.clone();
@@ -91,24 +101,37 @@ impl Guard {
 
     /// Reports the error of a call for `keys` to the breaker of `path`, and returns it.
     pub(super) fn report(&self, path: Path, keys: &[Key], error: impl Into<Failure>) -> Failure {
-        let (failure, namespace) = (error.into(), self.namespace.clone());
+        let (failure, client, namespace) = (error.into(), self.client.clone(), self.namespace.clone());
         let keys = keys[..keys.len().min(PROBE_KEYS_MAX)].to_vec();
         let breaker = match path {
             Path::Lookup => &self.lookups,
             Path::Load => &self.loads,
             Path::Store => &self.stores,
         };
-        breaker.report(&failure, move || probe(path, namespace.clone(), keys.clone()));
+        breaker.report(&failure, move || probe(path, client.clone(), namespace.clone(), keys.clone()));
         failure
     }
 }
 
+/// A put that waited for memory had only a part of its time for the transfer, so its timeout indicates no outage.
+fn put_failure(client: &Client, began: Instant, error: PutError) -> Failure {
+    let failure = Failure::from(error);
+    if is_outage(&failure) && client.has_waited_for_space_since(began) {
+        return Failure::transient(Kind::NoSpace, format!("the cache is full: {}", failure.message));
+    }
+    failure
+}
+
 /// Repeats the kind of call that failed, without the engine's memory.
-async fn probe(path: Path, namespace: Namespace, keys: Vec<Key>) -> Result<(), Failure> {
+async fn probe(path: Path, client: Client, namespace: Namespace, keys: Vec<Key>) -> Result<(), Failure> {
     match path {
         Path::Lookup => namespace.pin(&keys, Duration::from_secs(1)).await.map(drop)?,
         Path::Load => namespace.fresh().get_many(&keys).await.into_iter().try_for_each(|it| it.map(drop))?,
-        Path::Store => namespace.put_with(head_key(b"\0probe"), "probe", PutMode::Replace).await.map(drop)?,
+        Path::Store => {
+            let began = Instant::now();
+            let put = namespace.put_with(head_key(b"\0probe"), "probe", PutMode::Replace).await;
+            put.map_err(|error| put_failure(&client, began, error))?;
+        }
     }
     Ok(())
 }

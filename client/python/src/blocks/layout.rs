@@ -7,7 +7,11 @@
 //! head key = "kv1/" ‖ first 16 bytes of SHA-256(the engine's key), in hex
 //! part key = "kv1/" ‖ ID in hex ‖ "/" ‖ part number in decimal
 //! manifest = ID (16) ‖ number of parts (4, little-endian) ‖ "KVM"
+//! marker   = "kv1/cleared/" ‖ the group's tag in hex
 //! ```
+//!
+//! A block of a *group* always has a manifest, and its ID starts with the group's tag: the first 6 bytes of the SHA-256
+//! of the group's name. One listing therefore finds the parts of a group.
 //!
 //! The length tells a manifest from a block, so a block of exactly that length also gets a manifest.
 
@@ -20,6 +24,7 @@ const PART_BYTES: usize = 2 << 20;
 const PARTS_MAX: u32 = 4096;
 const MAGIC: &[u8] = b"KVM";
 pub(super) const MANIFEST_BYTES: u64 = 23;
+const TAG_BYTES: usize = 6;
 
 /// The key and memory of a block to store or load.
 pub(super) struct Block {
@@ -39,13 +44,16 @@ impl Block {
         Ok(Self { head, parts })
     }
 
-    /// A manifest with a new ID, unless the block fits under its head key.
-    pub(super) fn new_manifest(&self) -> Option<Manifest> {
-        if matches!(&self.parts[..], [part] if part.len() as u64 != MANIFEST_BYTES) {
+    /// A manifest with a new ID, unless the block has no group and fits under its head key.
+    pub(super) fn new_manifest(&self, group: Option<Group>) -> Option<Manifest> {
+        if group.is_none() && matches!(&self.parts[..], [part] if part.len() as u64 != MANIFEST_BYTES) {
             return None;
         }
-        let id = u128::from(SystemEntropy.bits()) << 64 | u128::from(SystemEntropy.bits());
-        Some(Manifest { id: id.to_le_bytes(), parts: self.parts.len().try_into().expect("`new` limits the parts") })
+        let mut id = (u128::from(SystemEntropy.bits()) << 64 | u128::from(SystemEntropy.bits())).to_le_bytes();
+        if let Some(Group(tag)) = group {
+            id[..TAG_BYTES].copy_from_slice(&tag);
+        }
+        Some(Manifest { id, parts: self.parts.len().try_into().expect("`new` limits the parts") })
     }
 }
 
@@ -56,6 +64,25 @@ pub(super) fn head_key(name: &[u8]) -> Key {
 
 fn key(suffix: &str) -> Key {
     Key::new(format!("kv1/{suffix}")).expect("the key has under 50 bytes")
+}
+
+/// Blocks that are cleared together, such as those of one model.
+#[derive(Clone, Copy)]
+pub(super) struct Group([u8; TAG_BYTES]);
+
+impl Group {
+    pub(super) fn new(name: &[u8]) -> Self {
+        Self(*Sha256::digest(name).first_chunk().expect("a digest is longer than a tag"))
+    }
+
+    pub(super) fn part_prefix(self) -> Key {
+        key(&hex::encode(self.0))
+    }
+
+    /// The key that exists once the group has been cleared.
+    pub(super) fn marker_key(self) -> Key {
+        key(&format!("cleared/{}", hex::encode(self.0)))
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -73,6 +100,10 @@ impl Manifest {
 
     pub(super) fn encode(self) -> Vec<u8> {
         [&self.id[..], &self.parts.to_le_bytes(), MAGIC].concat()
+    }
+
+    pub(super) fn is_in(self, group: Group) -> bool {
+        self.id.starts_with(&group.0)
     }
 
     pub(super) fn part_keys(self) -> Vec<Key> {

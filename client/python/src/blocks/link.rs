@@ -84,7 +84,7 @@ async fn connect(config: &Config) -> State {
             format!("the namespace {:?} is durable and would never evict blocks: use class cache", config.namespace);
         return Err(Failure::new(Kind::Configuration, message));
     }
-    let guard = Arc::new(Guard::new(namespace.clone(), config.budget));
+    let guard = Arc::new(Guard::new(client.clone(), namespace.clone(), config.budget));
     let finder = Finder::new(namespace.clone(), Arc::clone(&guard), config.budget, config.lock_ttl);
     Ok(Arc::new(Connected { client, namespace, guard, finder }))
 }

@@ -2,7 +2,7 @@
 
 use super::{
     guard::{Guard, Path, slices},
-    layout::Block,
+    layout::{Block, Group},
     locks::Pinned,
     lookup::Finder,
     outcome::Outcome,
@@ -30,11 +30,12 @@ pub(super) async fn load(
     lend: Lend<'_>,
     blocks: Vec<Block>,
     locked: Vec<Option<Pinned>>,
+    group: Option<Group>,
 ) -> Outcome {
     let mut outcome = Outcome::misses(blocks.len());
     let unlocked: Vec<Key> =
         blocks.iter().zip(&locked).filter(|(_, it)| it.is_none()).map(|(it, _)| it.head.clone()).collect();
-    let mut found = finder.find(&unlocked, &mut outcome).await.into_iter();
+    let mut found = finder.find(&unlocked, group, &mut outcome).await.into_iter();
     let mut parts = Vec::new();
     for (index, (block, locked)) in blocks.into_iter().zip(locked).enumerate() {
         let Some(pinned) = locked.or_else(|| found.next().flatten()) else { continue };

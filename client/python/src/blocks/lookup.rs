@@ -1,8 +1,9 @@
 //! Finds complete blocks, pins them and keeps them locked.
 
 use super::{
+    clear::accepts,
     guard::{Guard, Path},
-    layout::{MANIFEST_BYTES, Manifest},
+    layout::{Group, MANIFEST_BYTES, Manifest},
     locks::{Locks, Pinned},
     outcome::Outcome,
 };
@@ -53,9 +54,9 @@ impl Finder {
     }
 
     /// Locks the blocks that exist.
-    pub(super) async fn lookup(&self, heads: Vec<Key>) -> Outcome {
+    pub(super) async fn lookup(&self, heads: Vec<Key>, group: Option<Group>) -> Outcome {
         let mut outcome = Outcome::misses(heads.len());
-        let found = self.find(&heads, &mut outcome).await;
+        let found = self.find(&heads, group, &mut outcome).await;
         let (mut locks, expires) = (self.locks.lock(), Instant::now() + self.lock_ttl);
         for ((head, block), ok) in heads.into_iter().zip(found).zip(&mut outcome.ok) {
             if let Some(block) = block {
@@ -67,12 +68,12 @@ impl Finder {
     }
 
     /// Pins the blocks that exist, within one budget. Returns one entry per head, and records errors in `outcome`.
-    pub(super) async fn find(&self, heads: &[Key], outcome: &mut Outcome) -> Vec<Option<Pinned>> {
+    pub(super) async fn find(&self, heads: &[Key], group: Option<Group>, outcome: &mut Outcome) -> Vec<Option<Pinned>> {
         let mut found = vec![None; heads.len()];
         if !heads.is_empty() {
             let step = async {
                 let _turn = self.turn().await?;
-                let (pinned, ()) = tokio::join!(self.pin_blocks(heads, &mut found, outcome), self.merge_pins());
+                let (pinned, ()) = tokio::join!(self.pin_blocks(heads, group, &mut found, outcome), self.merge_pins());
                 pinned.map_err(|failure| self.guard.report(Path::Lookup, heads, failure))
             };
             let result = self.guard.run(Path::Lookup, 0, Box::pin(step)).await.flatten();
@@ -91,27 +92,36 @@ impl Finder {
     async fn pin_blocks(
         &self,
         heads: &[Key],
+        group: Option<Group>,
         found: &mut [Option<Pinned>],
         outcome: &mut Outcome,
     ) -> Result<(), Failure> {
         let pin = RenewedPin::new(&self.namespace, heads, PIN_TTL).await?;
-        let mut manifests = Vec::new();
+        let (mut blocks, mut manifests) = (Vec::new(), Vec::new());
         for (index, head) in heads.iter().enumerate() {
             match pin.payload_bytes(head) {
                 None => {}
                 Some(MANIFEST_BYTES) => manifests.push((index, head.clone())),
-                Some(_) => found[index] = Some(Pinned { pin: Arc::clone(&pin), parts: [head.clone()].into() }),
+                Some(_) => blocks.push((index, None)),
             }
         }
         let keys: Vec<Key> = manifests.iter().map(|(_, head)| head.clone()).collect();
-        let mut blocks = Vec::new();
         for ((index, head), read) in manifests.into_iter().zip(pin.get_many(&keys).await) {
             let value = outcome.check(read.map_err(|error| self.guard.report_manifest(&head, error))).flatten();
-            blocks.extend(value.and_then(|it| Manifest::decode(&it.bytes)).map(|it| (index, it.part_keys())));
+            blocks.extend(value.and_then(|it| Manifest::decode(&it.bytes)).map(|it| (index, Some(it))));
         }
-        let keys: Vec<Key> = blocks.iter().flat_map(|(_, parts)| parts.clone()).collect();
+        let manifests: Vec<_> = blocks.iter().map(|(_, manifest)| *manifest).collect();
+        let accepted = accepts(&self.namespace, group, &manifests).await?;
+        let mut split = Vec::new();
+        for ((index, manifest), _) in blocks.into_iter().zip(accepted).filter(|(_, is_accepted)| *is_accepted) {
+            match manifest {
+                Some(manifest) => split.push((index, manifest.part_keys())),
+                None => found[index] = Some(Pinned { pin: Arc::clone(&pin), parts: [heads[index].clone()].into() }),
+            }
+        }
+        let keys: Vec<Key> = split.iter().flat_map(|(_, parts)| parts.clone()).collect();
         let pin = RenewedPin::new(&self.namespace, &keys, PIN_TTL).await?;
-        for (index, parts) in blocks {
+        for (index, parts) in split {
             if parts.iter().all(|part| pin.version(part).is_some()) {
                 found[index] = Some(Pinned { pin: Arc::clone(&pin), parts: parts.into() });
             }

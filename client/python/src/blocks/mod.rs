@@ -1,8 +1,10 @@
 //! The batch client behind all engine adapters. Its jobs never fail: an error counts as a miss.
 //!
-//! `layout` maps blocks to values; `lookup`, `load` and `store` run the jobs; `guard` limits their time.
+//! `layout` maps blocks to values; `lookup`, `load` and `store` run the jobs; `guard` limits their time; `clear`
+//! deletes groups of blocks.
 
 mod breaker;
+mod clear;
 mod guard;
 mod layout;
 mod link;
@@ -21,7 +23,7 @@ use crate::{
     process::ProcessLocal,
 };
 use guard::Path;
-use layout::{Block, head_key};
+use layout::{Block, Group, head_key};
 use link::{Config, Connected, Link};
 use outcome::Outcome;
 use pyo3::prelude::*;
@@ -91,9 +93,9 @@ impl Blocks {
         Ok(())
     }
 
-    fn lookup(&self, keys: Vec<Bound<'_, PyAny>>) -> PyResult<Call> {
+    fn lookup(&self, keys: Vec<Bound<'_, PyAny>>, group: Option<Group>) -> PyResult<Call> {
         let heads = heads(&keys)?;
-        self.job(Path::Lookup, heads.len(), |it, _| async move { it.finder.lookup(heads).await })
+        self.job(Path::Lookup, heads.len(), move |it, _| async move { it.finder.lookup(heads, group).await })
     }
 
     fn unlock(&self, keys: Vec<Bound<'_, PyAny>>) -> PyResult<()> {
@@ -106,22 +108,38 @@ impl Blocks {
     }
 
     /// The job takes its own reference to the pins of locked blocks, so they may be unlocked as soon as it exists.
-    fn load(&self, keys: Vec<Bound<'_, PyAny>>, buffers: Vec<Vec<Bound<'_, PyAny>>>) -> PyResult<Call> {
+    fn load(
+        &self,
+        keys: Vec<Bound<'_, PyAny>>,
+        buffers: Vec<Vec<Bound<'_, PyAny>>>,
+        group: Option<Group>,
+    ) -> PyResult<Call> {
         let (shared, blocks) = (self.0.get()?, blocks(&keys, &buffers, Exported::writable)?);
         check_disjoint(blocks.iter().flat_map(|block| &block.parts))?;
         let (connected, registry) = (shared.link.get().ok(), Arc::clone(&shared.registry));
         let locked = blocks.iter().map(|block| connected.as_ref()?.finder.locks.lock().get(&block.head)).collect();
-        self.job(Path::Load, blocks.len(), |it, loans| async move {
+        self.job(Path::Load, blocks.len(), move |it, loans| async move {
             let lend = |memory| loans.target(&it.client, &registry, memory);
-            load::load(&it.guard, &it.finder, &lend, blocks, locked).await
+            load::load(&it.guard, &it.finder, &lend, blocks, locked, group).await
         })
     }
 
-    fn store(&self, keys: Vec<Bound<'_, PyAny>>, buffers: Vec<Vec<Bound<'_, PyAny>>>) -> PyResult<Call> {
+    fn store(
+        &self,
+        keys: Vec<Bound<'_, PyAny>>,
+        buffers: Vec<Vec<Bound<'_, PyAny>>>,
+        group: Option<Group>,
+    ) -> PyResult<Call> {
         let blocks = blocks(&keys, &buffers, Exported::readable)?;
-        self.job(Path::Store, blocks.len(), |it, loans| async move {
-            store::store(&it.guard, &it.namespace, &loans, blocks).await
+        self.job(Path::Store, blocks.len(), move |it, loans| async move {
+            store::store(&it.guard, &it.namespace, &loans, blocks, group).await
         })
+    }
+
+    /// Unlike a job, this call raises its errors.
+    fn clear(&self, group: Group) -> PyResult<Call> {
+        let shared = Arc::clone(self.0.get()?);
+        Call::new(None, async move { Box::pin(clear::clear(&shared.link.get()?.namespace, group)).await })
     }
 
     /// The number of locked blocks.
@@ -147,6 +165,14 @@ impl Blocks {
             }
             Ok(())
         })
+    }
+}
+
+impl FromPyObject<'_, '_> for Group {
+    type Error = PyErr;
+
+    fn extract(name: Borrowed<'_, '_, PyAny>) -> PyResult<Self> {
+        with_key_bytes(&name, Self::new)
     }
 }
 

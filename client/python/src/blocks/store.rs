@@ -1,101 +1,176 @@
-//! Writes the blocks that the cluster does not have yet.
+//! Writes the blocks that the cluster does not have yet, and frees the parts that no manifest names.
 
 use super::{
+    clear::accepts,
     guard::{Guard, Path, slices},
-    layout::{Block, MANIFEST_BYTES, Manifest},
+    layout::{Block, Group, MANIFEST_BYTES, Manifest},
     outcome::Outcome,
 };
 use crate::{failure::Failure, loans::Loans};
-use quarry_client::{GetError, Key, Namespace, PutError, PutItem, PutMode};
+use quarry_client::{GetError, Key, Namespace, PutError, PutItem, PutMode, Stat};
 use std::slice;
+use tokio::time::Instant;
 
-/// Stores `blocks`: first their parts, then the manifests of the complete ones. Eviction removes abandoned parts.
-pub(super) async fn store(guard: &Guard, namespace: &Namespace, loans: &Loans, blocks: Vec<Block>) -> Outcome {
+/// The state of a block's head key.
+#[derive(Clone)]
+enum Head {
+    Complete,
+    /// The head is absent, or its block is unusable. Of several writers, `mode` lets one succeed.
+    Vacant {
+        mode: PutMode,
+        remains: Vec<Key>,
+    },
+}
+
+/// The result of writing one value.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Written {
+    Yes,
+    No,
+    /// Another engine has stored the block meanwhile.
+    Preceded,
+    Maybe,
+}
+
+/// A block to write.
+struct Plan {
+    /// Its index in the job.
+    index: usize,
+    /// The value of its head key.
+    head: PutItem,
+    parts: Vec<Key>,
+    /// The parts of the block that it replaces.
+    remains: Vec<Key>,
+}
+
+/// Stores `blocks`: first their parts, then the heads of the complete ones.
+pub(super) async fn store(
+    guard: &Guard,
+    namespace: &Namespace,
+    loans: &Loans,
+    blocks: Vec<Block>,
+    group: Option<Group>,
+) -> Outcome {
     let mut outcome = Outcome::misses(blocks.len());
-    let heads: Vec<Key> = blocks.iter().map(|block| block.head.clone()).collect();
-    let modes = guard.run(Path::Store, 0, Box::pin(write_modes(guard, namespace, &heads))).await.flatten();
-    let Some(modes) = outcome.check(modes) else { return outcome };
-    outcome.ok.fill(true);
-    let (mut parts, mut manifests) = (Vec::new(), Vec::new());
-    for (index, (block, mode)) in blocks.into_iter().zip(modes).enumerate() {
-        let Some(mode) = mode else { continue };
-        let (keys, mode) = match block.new_manifest() {
-            None => (vec![block.head], mode),
-            Some(manifest) => {
-                manifests.push((index, PutItem { key: block.head, bytes: manifest.encode().into(), mode }));
-                (manifest.part_keys(), PutMode::Create)
-            }
+    let keys: Vec<Key> = blocks.iter().map(|block| block.head.clone()).collect();
+    let heads = guard.run(Path::Store, 0, Box::pin(inspect(guard, namespace, &keys, group))).await.flatten();
+    let Some(heads) = outcome.check(heads) else { return outcome };
+    let (mut plans, mut parts) = (Vec::new(), Vec::new());
+    for (index, (block, head)) in blocks.into_iter().zip(heads).enumerate() {
+        let Head::Vacant { mode, remains } = head else {
+            outcome.ok[index] = true;
+            continue;
         };
-        let item = |(key, part)| (index, PutItem { key, bytes: loans.source(part), mode });
-        parts.extend(keys.into_iter().zip(block.parts).map(item));
+        let manifest = block.new_manifest(group);
+        let keys = manifest.map_or_else(Vec::new, Manifest::part_keys);
+        let mut sources = block.parts.into_iter().map(|part| loans.source(part));
+        let bytes = manifest.map_or_else(|| sources.next().expect("a block has a part"), |it| it.encode().into());
+        parts.extend(keys.iter().cloned().zip(sources).map(|(key, bytes)| PutItem {
+            key,
+            bytes,
+            mode: PutMode::Create,
+        }));
+        plans.push(Plan { index, head: PutItem { key: block.head, bytes, mode }, parts: keys, remains });
     }
-    write(guard, namespace, parts, &mut outcome).await;
-    manifests.retain(|(index, _)| outcome.ok[*index]);
-    write(guard, namespace, manifests, &mut outcome).await;
+
+    let mut results = write(guard, namespace, parts, &mut outcome).await.into_iter();
+    let (complete, incomplete): (Vec<Plan>, Vec<Plan>) = plans
+        .into_iter()
+        .partition(|plan| results.by_ref().take(plan.parts.len()).filter(|it| *it != Written::Yes).count() == 0);
+    let mut unused: Vec<Key> = incomplete.into_iter().flat_map(|plan| plan.parts).collect();
+    let results = write(guard, namespace, complete.iter().map(|plan| plan.head.clone()).collect(), &mut outcome).await;
+    for (plan, written) in complete.into_iter().zip(results) {
+        outcome.ok[plan.index] = matches!(written, Written::Yes | Written::Preceded);
+        match written {
+            Written::Yes => unused.extend(plan.remains),
+            Written::No | Written::Preceded => unused.extend(plan.parts),
+            Written::Maybe => {}
+        }
+    }
+    if !unused.is_empty() {
+        // Eviction removes the parts that this fails to delete.
+        drop(guard.run(Path::Store, 0, Box::pin(namespace.delete_many(&unused))).await);
+    }
     outcome
 }
 
-/// How to write each head: `None` if its block is complete, and `Replace` if its manifest has outlived a part.
-async fn write_modes(guard: &Guard, namespace: &Namespace, heads: &[Key]) -> Result<Vec<Option<PutMode>>, Failure> {
-    let sizes = sizes_of(guard, namespace, heads).await?;
-    let mut modes: Vec<_> = sizes.iter().map(|size| size.is_none().then_some(PutMode::Create)).collect();
-    let indices: Vec<usize> = (0..heads.len()).filter(|index| sizes[*index] == Some(MANIFEST_BYTES)).collect();
-    let keys: Vec<Key> = indices.iter().map(|index| heads[*index].clone()).collect();
-    let (mut owners, mut parts) = (Vec::new(), Vec::new());
-    for (index, read) in indices.into_iter().zip(namespace.fresh().get_many(&keys).await) {
-        let manifest = match read {
-            Ok(value) => value.and_then(|value| Manifest::decode(&value.bytes)),
-            Err(GetError::Corrupt { .. }) => None,
-            Err(error) => return Err(guard.report_manifest(&heads[index], error)),
-        };
-        match manifest {
-            Some(manifest) => parts.extend(manifest.part_keys()),
-            None => modes[index] = Some(PutMode::Replace),
-        }
-        owners.resize(parts.len(), index);
-    }
-    for (index, size) in owners.into_iter().zip(sizes_of(guard, namespace, &parts).await?) {
-        if size.is_none() {
-            modes[index] = Some(PutMode::Replace);
+/// Finds the state of each head. A manifest is unusable if it has outlived a part, or if its group was cleared.
+async fn inspect(
+    guard: &Guard,
+    namespace: &Namespace,
+    keys: &[Key],
+    group: Option<Group>,
+) -> Result<Vec<Head>, Failure> {
+    let vacant = |version, remains| Head::Vacant { mode: PutMode::Compare(Some(version)), remains };
+    let mut heads = vec![Head::Vacant { mode: PutMode::Create, remains: Vec::new() }; keys.len()];
+    // The index, version and manifest of each existing block.
+    let (mut found, mut unread) = (Vec::new(), Vec::new());
+    for (index, stat) in stats(guard, namespace, keys).await?.into_iter().enumerate() {
+        match stat {
+            None => {}
+            Some(stat) if stat.payload_bytes == MANIFEST_BYTES => unread.push(index),
+            Some(stat) => found.push((index, stat.version, None)),
         }
     }
-    Ok(modes)
-}
-
-async fn sizes_of(guard: &Guard, namespace: &Namespace, keys: &[Key]) -> Result<Vec<Option<u64>>, Failure> {
-    let stats = keys.iter().zip(namespace.stat_many(keys).await);
-    stats
-        .map(|(key, stat)| {
-            Ok(stat
-                .map_err(|error| guard.report(Path::Lookup, slice::from_ref(key), error))?
-                .map(|it| it.payload_bytes))
-        })
-        .collect()
-}
-
-/// Writes values, each with the index of its block. Stops at the first failed slice, so a job loses one budget at most.
-async fn write(guard: &Guard, namespace: &Namespace, values: Vec<(usize, PutItem)>, outcome: &mut Outcome) {
-    let mut has_failed = false;
-    for (kib, slice) in slices(values, |(_, item)| item.bytes.len()) {
-        let (blocks, batch): (Vec<usize>, Vec<PutItem>) = slice.into_iter().unzip();
-        let mut results = Vec::new().into_iter();
-        if !has_failed {
-            let written = guard.run(Path::Store, kib, put(guard, namespace, batch)).await;
-            results = outcome.check(written).unwrap_or_default().into_iter();
-        }
-        for block in blocks {
-            if results.next().and_then(|result| outcome.check(result)).is_none() {
-                (outcome.ok[block], has_failed) = (false, true);
+    let manifest_keys: Vec<Key> = unread.iter().map(|index| keys[*index].clone()).collect();
+    for (index, read) in unread.into_iter().zip(namespace.fresh().get_many(&manifest_keys).await) {
+        match read {
+            Ok(None) => {}
+            Ok(Some(value)) => match Manifest::decode(&value.bytes) {
+                Some(manifest) => found.push((index, value.version, Some(manifest))),
+                None => heads[index] = vacant(value.version, Vec::new()),
+            },
+            // The shard may drop the damaged value at any time, so its version is no condition.
+            Err(GetError::Corrupt { .. }) => {
+                heads[index] = Head::Vacant { mode: PutMode::Replace, remains: Vec::new() };
             }
+            Err(error) => return Err(guard.report_manifest(&keys[index], error)),
         }
     }
+    let manifests: Vec<_> = found.iter().map(|(.., manifest)| *manifest).collect();
+    let accepted = accepts(namespace, group, &manifests).await.map_err(|it| guard.report(Path::Lookup, keys, it))?;
+    let parts: Vec<Vec<Key>> = manifests.iter().map(|it| it.map_or_else(Vec::new, Manifest::part_keys)).collect();
+    let mut stats = stats(guard, namespace, &parts.concat()).await?.into_iter();
+    for (((index, version, _), parts), is_accepted) in found.into_iter().zip(parts).zip(accepted) {
+        let missing = stats.by_ref().take(parts.len()).filter(Option::is_none).count();
+        heads[index] = if is_accepted && missing == 0 { Head::Complete } else { vacant(version, parts) };
+    }
+    Ok(heads)
 }
 
-async fn put(guard: &Guard, namespace: &Namespace, batch: Vec<PutItem>) -> Vec<Result<(), Failure>> {
-    let check = |result| match result {
-        // Another engine has stored the block meanwhile.
-        Ok(_) | Err(PutError::Exists { .. } | PutError::StaleVersion { .. }) => Ok(()),
-        Err(error) => Err(guard.report(Path::Store, &[], error)),
-    };
-    namespace.put_many(batch).await.into_iter().map(check).collect()
+async fn stats(guard: &Guard, namespace: &Namespace, keys: &[Key]) -> Result<Vec<Option<Stat>>, Failure> {
+    let stats = keys.iter().zip(namespace.stat_many(keys).await);
+    stats.map(|(key, stat)| stat.map_err(|error| guard.report(Path::Lookup, slice::from_ref(key), error))).collect()
+}
+
+/// Writes `values`. Stops at the first failed slice, so that a job does not lose a budget for each.
+async fn write(guard: &Guard, namespace: &Namespace, values: Vec<PutItem>, outcome: &mut Outcome) -> Vec<Written> {
+    let (count, mut written) = (values.len(), Vec::new());
+    for (kib, slice) in slices(values, |item| item.bytes.len()) {
+        let put = async { (Instant::now(), namespace.put_many(slice).await) };
+        let Some((began, results)) = outcome.check(guard.run(Path::Store, kib, put).await) else { break };
+        let first = written.len();
+        for result in results {
+            written.push(match result {
+                Ok(_) => Written::Yes,
+                Err(
+                    PutError::Exists { .. }
+                    | PutError::StaleVersion { .. }
+                    | PutError::CompareFailed { current: Some(_) },
+                ) => Written::Preceded,
+                Err(error) => {
+                    let state =
+                        if matches!(error, PutError::Indeterminate { .. }) { Written::Maybe } else { Written::No };
+                    let failure = guard.report_put(began, error);
+                    outcome.error.get_or_insert(failure);
+                    state
+                }
+            });
+        }
+        if written[first..].iter().any(|it| matches!(it, Written::No | Written::Maybe)) {
+            break;
+        }
+    }
+    written.resize(count, Written::No);
+    written
 }

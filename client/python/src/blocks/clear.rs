@@ -1,0 +1,42 @@
+//! Clears a group of blocks.
+//!
+//! Deleting the parts makes the blocks miss. Their manifests remain until a store replaces them or they are evicted.
+//! A block that was stored without its group cannot be listed, so the group's marker hides it instead.
+
+use super::layout::{Group, Manifest};
+use crate::failure::Failure;
+use quarry_client::{GetError, Key, Namespace, PutMode};
+
+const PAGE_KEYS: usize = 1024;
+
+/// Clears the blocks that were stored before this call. Each step has the client's timeout.
+pub(super) async fn clear(namespace: &Namespace, group: Group) -> Result<(), Failure> {
+    let mut after = None;
+    loop {
+        let page = namespace.list(group.part_prefix(), after.as_ref(), PAGE_KEYS).await?;
+        let keys: Vec<Key> = page.entries.into_iter().map(|entry| entry.key).collect();
+        namespace.delete_many(&keys).await.into_iter().try_for_each(|it| it.map(drop))?;
+        after = page.after;
+        if after.is_none() {
+            break;
+        }
+    }
+    // The marker comes last, because a full cache may have no room for it before the deletes.
+    namespace.put_with(group.marker_key(), "cleared", PutMode::Replace).await?;
+    Ok(())
+}
+
+/// For each existing block, given by its manifest if it has one, whether a job of `group` may use it.
+pub(super) async fn accepts(
+    namespace: &Namespace,
+    group: Option<Group>,
+    blocks: &[Option<Manifest>],
+) -> Result<Vec<bool>, GetError> {
+    let Some(group) = group else { return Ok(vec![true; blocks.len()]) };
+    let mut accepted: Vec<bool> = blocks.iter().map(|it| it.is_some_and(|manifest| manifest.is_in(group))).collect();
+    // Reading the marker keeps it from eviction while it hides blocks.
+    if accepted.contains(&false) && namespace.fresh().get(group.marker_key()).await?.is_none() {
+        accepted.fill(true);
+    }
+    Ok(accepted)
+}
