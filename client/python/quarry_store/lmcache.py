@@ -6,6 +6,7 @@ LMCache's controllers reset the event fds, unlock every hit and never retry a ta
 import ctypes
 import itertools
 import json
+import logging
 import threading
 from collections import OrderedDict
 from collections.abc import Mapping
@@ -27,6 +28,8 @@ _LAYOUTS_MAX = 4096
 # Far above the number of concurrent requests, because a request whose result is dropped would never end.
 _RESULTS_MAX = 65536
 
+_logger = logging.getLogger("quarry_store")
+
 
 class QuarryL2Adapter(L2AdapterInterface):
     """The class that an adapter of type `plugin` names. `settings` are its `adapter_params`.
@@ -38,10 +41,10 @@ class QuarryL2Adapter(L2AdapterInterface):
         super().__init__()
         if l1_memory_desc is None:
             raise ConfigurationError("Quarry needs LMCache's L1 in host memory; a GDS L1 is not supported")
-        self._client = BlockClient.from_config(settings)
+        self._client = BlockClient.from_config({name: value for name, value in settings.items() if name != "salt"})
         # The lazy allocator also reserves its final size at once. LMCache closes its adapters before it frees L1.
         self._client.register(memory_at(l1_memory_desc.ptr, l1_memory_desc.size, l1_memory_desc))
-        self._names = _Names()
+        self._names = _Names(_salt(settings))
         self._store_ids = itertools.count()
         self._stores: Queue[tuple[int, L2StoreResult]] = Queue()
         self._lookups = _BitmapTasks()
@@ -116,7 +119,8 @@ class _Names:
     assumes that a server has one layout per model at a time. A lock that spans a change ends after `lock_ttl`.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, salt: str) -> None:
+        self._salt = [salt] if salt else []
         # Only the prefetch thread writes it.
         self._layouts: OrderedDict[tuple[str, int, int], str] = OrderedDict()
 
@@ -134,7 +138,8 @@ class _Names:
         return _describe(chunk.get_shapes(), chunk.get_dtypes())
 
     def of(self, key: ObjectKey, chunk: MemoryObj | None = None) -> str:
-        return json.dumps(["lmcache", *_shard(key), self.layout(key, chunk), key.cache_salt, key.chunk_hash.hex()])
+        layout = self.layout(key, chunk)
+        return json.dumps(["lmcache", *_shard(key), layout, key.cache_salt, key.chunk_hash.hex(), *self._salt])
 
 
 class _BitmapTasks:
@@ -164,6 +169,18 @@ class _BitmapTasks:
             while len(self._results) > _RESULTS_MAX:
                 self._results.popitem(last=False)
             return result
+
+
+def _salt(settings: Mapping[str, Any]) -> str:
+    salt = settings.get("salt")
+    if salt in (None, ""):
+        _logger.warning(
+            "LMCache's keys name neither the weights nor vLLM's LoRA adapters, so Quarry would share their blocks. "
+            'Set "salt" in adapter_params to the version of the weights, and send the name of the LoRA adapter as '
+            '"cache_salt" with each request that uses one.'
+        )
+        return ""
+    return str(salt)
 
 
 def _shard(key: ObjectKey) -> tuple[str, int, int]:

@@ -4,7 +4,6 @@ SGLang looks up, loads and stores on three worker threads, so each call waits fo
 when it abandons a hit, so the lock of a page that is never loaded ends after `lock_ttl`.
 """
 
-import json
 from collections.abc import Mapping, Sequence
 from itertools import compress
 from typing import Any, NoReturn
@@ -13,9 +12,10 @@ from sglang.srt.mem_cache.hicache_storage import HiCacheStorage, HiCacheStorageC
 from sglang.srt.mem_cache.pool_host import HostKVCache
 from sglang.srt.mem_cache.pool_host.mha import AsymmetricMHATokenToKVPoolHost, MHATokenToKVPoolHost
 from sglang.srt.mem_cache.pool_host.mla import MLATokenToKVPoolHost
-from sglang.srt.runtime_context import get_model, get_serving, get_spec
 from torch import Tensor
 
+from ._intercept import Method, intercept
+from ._sglang_keys import Keys, Scope
 from .blocks import SETTINGS, BlockClient, memory_at
 from .errors import ConfigurationError
 
@@ -39,8 +39,11 @@ class QuarryStorage(HiCacheStorage):
             self._refuse("ranks without their own host memory (MLA host deduplication)")
         if self._config.should_split_heads:
             self._refuse("tp_lcm_size")
+        if self._config.dcp_size > 1:
+            # Each rank holds other tokens of a page, although SGLang reports the pages as replicated.
+            self._refuse("--dcp-size above 1")
         super().register_mem_pool_host(mem_pool_host)
-        self._prefix = _key_prefix(self._config, mem_pool_host)
+        self._keys = Keys(self._config, mem_pool_host)
         for buffer in mem_pool_host.get_hybrid_pool_buffer():
             self.client.register(buffer)
 
@@ -51,33 +54,35 @@ class QuarryStorage(HiCacheStorage):
 
     def batch_exists(self, keys: Sequence[str], extra_info: object = None) -> int:
         """Locks the pages before the first miss and returns their number."""
-        names = self._names(keys)
-        found = self.client.lookup(names).wait().ok
+        names, group = self._names(keys)
+        found = self.client.lookup(names, group=group).wait().ok
         hits = [*found, False].index(False)
         self.client.unlock(compress(names[hits:], found[hits:]))
         return hits
 
     def batch_get_v1(self, keys: Sequence[str], host_indices: Tensor, extra_info: object = None) -> list[bool]:
         """Loads and unlocks pages. SGLang recomputes from the first page that fails."""
-        names = self._names(keys)
+        names, group = self._names(keys)
         try:
-            return self.client.load(names, self._pages(host_indices)).wait().ok
+            return self.client.load(names, self._pages(host_indices), group=group).wait().ok
         finally:
             self.client.unlock(names)
 
     def batch_set_v1(self, keys: Sequence[str], host_indices: Tensor, extra_info: object = None) -> list[bool]:
-        return self.client.store(self._names(keys), self._pages(host_indices)).wait().ok
+        names, group = self._names(keys)
+        return self.client.store(names, self._pages(host_indices), group=group).wait().ok
 
     def exists(self, key: str) -> bool:
         """Leaves no lock, because no load follows."""
-        found = self.batch_exists([key]) == 1
+        names, group = self._names([key])
+        [found] = self.client.lookup(names, group=group).wait().ok
         if found:
-            self.client.unlock(self._names([key]))
+            self.client.unlock(names)
         return found
 
-    def clear(self) -> NoReturn:
-        """SGLang reports this error as a failed request. The inherited method would report success."""
-        raise NotImplementedError("Quarry does not clear a shared namespace; change --weight-version instead")
+    def clear(self) -> None:
+        """Deletes the pages of this model and weight version, for all servers. SGLang only logs an error."""
+        self.client.clear(self._keys.scope().group)
 
     def close(self) -> None:
         self.client.close()
@@ -88,8 +93,10 @@ class QuarryStorage(HiCacheStorage):
     # The base class requires these, but SGLang does not call them with `interface_v1`.
     get = set = batch_get = batch_set = _copying_call
 
-    def _names(self, keys: Sequence[str]) -> list[str]:
-        return [self._prefix + key for key in keys]
+    def _names(self, keys: Sequence[str]) -> tuple[list[str], str]:
+        """Returns the names of one operation's pages, and their group."""
+        scope = keys[0].scope if keys and isinstance(keys[0], _QueuedKey) else self._keys.scope()
+        return [scope.prefix + key for key in keys], scope.group
 
     def _pages(self, host_indices: Tensor) -> list[list[memoryview]]:
         """Returns the buffers of each page. `host_indices` has one entry per token."""
@@ -107,6 +114,31 @@ class QuarryStorage(HiCacheStorage):
         raise ConfigurationError(f"the Quarry backend does not support {feature}")
 
 
+class _QueuedKey(str):
+    """A page's hash, with the scope at the time when its store was queued."""
+
+    scope: Scope
+
+
+@intercept("sglang.srt.managers.cache_controller:HiCacheController", "write_storage")
+@intercept("sglang.srt.mem_cache.hybrid_cache.hybrid_cache_controller:HybridCacheController", "write_storage")
+def _queue_store(
+    original: Method,
+    controller: Any,
+    host_indices: Tensor,
+    token_ids: Any,
+    hash_value: Any = None,
+    *rest: Any,
+    **options: Any,
+) -> Any:
+    """The weights may change before SGLang's thread passes these keys to the backend."""
+    if hash_value and isinstance(backend := controller.storage_backend, QuarryStorage):
+        scope, hash_value = backend._keys.scope(), list(map(_QueuedKey, hash_value))
+        for key in hash_value:
+            key.scope = scope
+    return original(controller, host_indices, token_ids, hash_value, *rest, **options)
+
+
 def _settings(extra_config: Mapping[str, Any]) -> Mapping[str, Any]:
     """Quarry's settings have their own object, because SGLang adds keys to the outer one."""
     if not extra_config.get("interface_v1"):
@@ -115,24 +147,3 @@ def _settings(extra_config: Mapping[str, Any]) -> Mapping[str, Any]:
     if not isinstance(settings, Mapping) or SETTINGS.keys() & extra_config.keys():
         raise ConfigurationError('Quarry settings belong in an object under "quarry" in the extra config')
     return settings
-
-
-def _key_prefix(config: HiCacheStorageConfig, pool: HostKVCache) -> str:
-    """Names what determines a page's bytes. SGLang's page hash adds the tokens, the LoRA ID and the cache salt."""
-    model = get_model()
-    return json.dumps(
-        {
-            "engine": "sglang",
-            # SGLang appends the KV dtype and the page format to `model_name`.
-            "model": [config.model_name, model.model_path, model.json_model_override_args],
-            "weights": [model.revision, get_serving().weight_version],
-            "precision": [model.dtype, model.quantization, model.quantization_param_path],
-            "draft": [get_spec().speculative_draft_model_path, get_spec().speculative_draft_model_revision],
-            "page": [type(pool).__name__, pool.layout, pool.page_size, pool.size_per_token],
-            "layers": [pool.start_layer, pool.layer_num],
-            # Only rank 0 stores replicated pages, and all ranks load them.
-            "tp": None if config.is_rank_replicated else [config.tp_rank, config.tp_size],
-            "pp": [config.pp_rank, config.pp_size],
-            "cp": [config.attn_cp_rank, config.attn_cp_size],
-        }
-    )

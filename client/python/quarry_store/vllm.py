@@ -5,12 +5,10 @@ step's new keys, looks them up in one background job, and keeps the answers unti
 vLLM serializes all calls, and only `drain_jobs` and `shutdown` wait.
 """
 
-import hashlib
-import json
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
@@ -23,10 +21,10 @@ from vllm.v1.kv_offload.base import (
     ReqContext,
     ScheduleEndContext,
 )
-from vllm.v1.kv_offload.file_mapper import FileMapper
 from vllm.v1.kv_offload.tiering.backpressure import BackpressureDetector
 from vllm.v1.kv_offload.tiering.base import JobResult, SecondaryTierManager, TransferJob
 
+from ._vllm_keys import Keys
 from .blocks import BlockClient, Job, Outcome, Queue
 
 __all__ = ["QuarryTier"]
@@ -64,7 +62,7 @@ class QuarryTier(SecondaryTierManager):
     ) -> None:
         super().__init__(offloading_spec, primary_kv_view, tier_type, backpressure_detector, access_mode)
         self.locality = Locality(locality)
-        self._prefix = _key_prefix(offloading_spec, self.block_size_bytes, salt)
+        self._keys = Keys(offloading_spec, self.block_size_bytes, salt)
         self.client = BlockClient.from_config(settings)
         self._pool = primary_kv_view.cast("B")
         self.client.register(self._pool)
@@ -76,6 +74,7 @@ class QuarryTier(SecondaryTierManager):
         self._step_hits: list[tuple[_Request, OffloadKey]] = []
 
     def lookup(self, key: OffloadKey, req_context: ReqContext) -> LookupResult:
+        self._keys.holds_kv = True
         request = self._request(req_context)
         if key not in request.answers:
             request.answers[key] = LookupResult.RETRY
@@ -92,10 +91,12 @@ class QuarryTier(SecondaryTierManager):
         self._submit(load, partial(self._finish_load, request, job_metadata))
 
     def submit_store(self, job_metadata: TransferJob) -> None:
+        self._keys.holds_kv = True
         store = self.client.store(self._names(job_metadata.keys), self._chunks(job_metadata))
         self._submit(store, partial(self._report, job_metadata))
 
     def on_schedule_end(self, context: ScheduleEndContext) -> None:
+        self._keys.holds_kv |= bool(context.new_req_ids)
         # vLLM has started to load every hit that fits into the CPU tier. If the others were reported again, they would
         # evict the start of their own prefix.
         for request, key in self._step_hits:
@@ -184,7 +185,8 @@ class QuarryTier(SecondaryTierManager):
         request.answers.update(misses)
 
     def _names(self, keys: Iterable[OffloadKey]) -> list[bytes]:
-        return [self._prefix + key for key in keys]
+        prefix = self._keys.prefix()
+        return [prefix + key for key in keys]
 
     def _chunks(self, job: TransferJob) -> list[memoryview]:
         size = self.block_size_bytes
@@ -194,17 +196,3 @@ class QuarryTier(SecondaryTierManager):
 
 def _successful_keys(job: TransferJob, outcome: Outcome) -> list[OffloadKey]:
     return [key for key, ok in zip(job.keys, outcome.ok, strict=True) if ok]
-
-
-def _key_prefix(spec: OffloadingSpec, chunk_bytes: int, salt: str) -> bytes:
-    """Identifies a chunk's format. vLLM's key adds the tokens, cache group, LoRA adapter and the request's salt."""
-    config = spec.config
-    identity = {
-        # What vLLM's file tier distinguishes: model, dtype, block sizes, parallelism and canonical format.
-        "run": FileMapper.from_offloading_spec("", spec, config.cache.blocks_per_chunk).get_run_config(),
-        "rank": config.parallel.rank,
-        "groups": [asdict(group) for group in config.groups],
-        "layout": [config.kv_cache_layout, config.replicated_layout, config.worker_kv_bytes_per_block, chunk_bytes],
-        "salt": salt,
-    }
-    return b"vllm/" + hashlib.sha256(json.dumps(identity, sort_keys=True).encode()).digest()

@@ -151,6 +151,16 @@ def test_chunks_of_another_model_rank_group_salt_or_layout_are_separate(start: S
     assert reader.fetch(half) == reader.fetch(row(1)) == [1]
 
 
+def test_servers_share_chunks_only_with_the_same_salt_and_warn_without_one(
+    start: Start, caplog: pytest.LogCaptureFixture
+) -> None:
+    assert start(salt="1").store(row(1))
+    assert [start(salt=salt).fetch(row(1)) for salt in (1, "2", None)] == [[1], [0], [0]]
+    [warning] = [it.getMessage() for it in caplog.records if it.name == "quarry_store"]
+    assert "LoRA" in warning
+    assert "cache_salt" in warning
+
+
 def test_a_long_hit_is_not_shortened(start: Start) -> None:
     assert start().store(row(1500, layout(2, 1, 16, 64)))
     assert start().fetch(row(1600, layout(2, 1, 16, 64))) == [1500]

@@ -6,11 +6,15 @@ import json
 import os
 import shlex
 import sysconfig
+import threading
 import uuid
 from array import array
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 os.environ.update(HF_HUB_OFFLINE="1", HF_HUB_DISABLE_TELEMETRY="1", DO_NOT_TRACK="1", VLLM_NO_USAGE_STATS="1")
 
@@ -24,11 +28,14 @@ from sglang.srt.mem_cache.memory_pool import DSATokenToKVPool, MHATokenToKVPool,
 from sglang.srt.mem_cache.radix_cache import RadixKey
 from sglang.srt.mem_cache.unified_radix_cache import UnifiedRadixCache
 from sglang.srt.mem_cache.utils import get_storage_hash_str
-from sglang.srt.runtime_context import SpawnRanks, publish, reset_context
+from sglang.srt.model_executor.model_runner_components.weight_updater import WeightUpdater
+from sglang.srt.runtime_context import SpawnRanks, get_context, publish, reset_context
 from sglang.srt.server_args import ServerArgs
 
 from quarry_store import LocalCluster, Namespace
+from quarry_store.blocks import BlockClient
 from quarry_store.errors import ConfigurationError
+from quarry_store.sglang import QuarryStorage
 from support import code_blocks, damage, eventually, frozen, nodes, payload
 
 PAGE = 64
@@ -114,6 +121,17 @@ class Engine:
         eventually(step)
         length = self.cache.match_prefix(MatchPrefixParams(key=RadixKey(self.tokens))).host_hit_length
         return self.read(self.operation.host_indices[:length]) if length else []
+
+    def update(self, version: str | None = None) -> None:
+        """Runs an update session on a model without layers."""
+        runner = Mock(token_to_kv_pool_allocator=self.cache.token_to_kv_pool_allocator)
+        unused = ["model_config", "custom_weight_loaders", "update_model_fields", "recapture_cuda_graph"]
+        place = {"tp_rank": 0, "device": "cpu", "gpu_id": 0, **dict.fromkeys(unused)}
+        updater = WeightUpdater(get_model=torch.nn.Module, get_model_runner=lambda: runner, **place)
+        updater.begin_weight_update()
+        if version:
+            get_context().override("scheduler.weight_version", weight_version=version)
+        updater.end_weight_update(run_post_load=False)
 
     def read(self, indices: torch.Tensor) -> list[bytes]:
         """Copies pages by indexing, independently of the addresses that the backend uses."""
@@ -236,6 +254,8 @@ def test_a_stalled_cluster_causes_misses_until_it_recovers(
         ({}, {"flags": "--revision other"}),
         ({}, {"flags": "--weight-version 2"}),
         ({}, {"flags": "--quantization fp8"}),
+        ({}, {"flags": "--load-format dummy"}),
+        ({}, {"flags": "--modelopt-quant fp8"}),
         ({}, {"flags": "--hicache-mem-layout page_head"}),
         ({}, {"flags": "--tp-size 2"}),
         ({"dtype": torch.float8_e5m2}, {"dtype": torch.float8_e4m3fn}),
@@ -262,8 +282,87 @@ def test_every_mla_rank_loads_the_pages_of_rank_zero(start: Start) -> None:
     assert reader.load() == pages
 
 
-def test_a_request_to_clear_the_storage_reports_failure(start: Start) -> None:
-    assert start().cache.clear_storage_backend() is False
+def test_decode_context_parallelism_is_refused_by_sglang_and_by_the_backend(start: Start) -> None:
+    engine = start("--tp-size 2", model="mla")
+    backend = QuarryStorage(replace(engine.controller.storage_config, dcp_size=2, logical_page_size=2 * PAGE))
+    with pytest.raises(ConfigurationError, match="--dcp-size"):
+        backend.register_mem_pool_host(engine.pool)
+    with pytest.raises(NotImplementedError, match="DCP"):
+        start("--tp-size 2 --dcp-size 2", model="mla")
+
+
+def test_the_keys_of_versioned_weights_never_change(start: Start, cluster: LocalCluster, namespace: Namespace) -> None:
+    engine = start(model="narrow")
+    assert engine.store()
+    prefix = (
+        '{"engine": "sglang", "model": ["dtype_bfloat16", "dummy", "{}"], "weights": [null, "1"], '
+        '"precision": ["auto", null, null], "draft": [null, null], '
+        '"page": ["MHATokenToKVPoolHost", "page_first", 64, 256], "layers": [0, 4], '
+        '"tp": [0, 1], "pp": [0, 1], "cp": [0, 1]}'
+    )
+    with BlockClient(cluster.file, namespace.name, budget=30) as blocks:
+        assert all(blocks.lookup(prefix + key for key in engine.keys).wait().ok)
+
+
+def test_keys_follow_an_update_and_a_queued_store_keeps_its_version(start: Start) -> None:
+    writer, is_updated = start(model="narrow"), threading.Event()
+    store = writer.controller.page_set_func
+    writer.controller.page_set_func = lambda *arguments: is_updated.wait(60) and store(*arguments)
+    writer.controller.write_storage(writer.pool.alloc(4 * PAGE), writer.tokens, writer.keys[:4])
+    writer.update("2")
+    is_updated.set()
+    assert writer.controller.ack_backup_queue.get(timeout=60).completed_tokens == 4 * PAGE
+    # Until the flush, SGLang may store KV of either version.
+    assert writer.store()
+    writer.cache.reset()
+    assert writer.store(slice(0, 5))
+    assert [start(f"--weight-version {version}", model="narrow").lookup() for version in "12"] == [4, 5]
+
+
+def test_an_update_of_an_empty_cache_needs_no_flush(start: Start) -> None:
+    writer = start(model="narrow")
+    writer.update("2")
+    assert writer.store()
+    assert start("--weight-version 2", model="narrow").lookup() == 6
+
+
+def test_an_update_without_a_version_ends_sharing_with_a_warning(
+    start: Start, caplog: pytest.LogCaptureFixture
+) -> None:
+    assert start(model="narrow").store(slice(0, 4))
+    engine = start(model="narrow")
+    engine.update()
+    assert engine.lookup() == 0
+    assert engine.store()
+    assert caplog.text.count("their version is still '1'") == 1
+    get_context().override("scheduler.weight_version", weight_version="2")
+    assert engine.store(slice(0, 5))
+    assert [start(f"--weight-version {version}", model="narrow").lookup() for version in "12"] == [4, 5]
+
+
+def test_weights_without_a_version_are_told_apart_by_their_files_or_cause_a_warning(
+    start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    def engine(weights: bytes) -> Engine:
+        Path("dummy/model.safetensors").write_bytes(weights)
+        return start("--weight-version default", model="narrow")
+
+    monkeypatch.chdir(tmp_path)
+    start("--weight-version default", model="narrow")
+    Path("dummy").mkdir()
+    assert engine(b"first").store()
+    assert [engine(weights).lookup() for weights in (b"other", b"first")] == [0, 6]
+    assert caplog.text.count("only by its name") == 1
+
+
+def test_a_request_to_clear_the_storage_deletes_the_pages_of_this_model_on_all_ranks(start: Start) -> None:
+    def rank_one(flags: str) -> Engine:
+        return start(f"--tp-size 2 {flags}", model="narrow", rank=1)
+
+    models = ["", "--served-model-name other", "--weight-version 2"]
+    assert all(rank_one(flags).store() for flags in models)
+    assert start("--tp-size 2", model="narrow").cache.clear_storage_backend() is True
+    assert [rank_one(flags).lookup() for flags in models] == [0, 6, 6]
 
 
 @pytest.mark.parametrize(

@@ -7,6 +7,7 @@ import uuid
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack
 from dataclasses import replace
+from pathlib import Path
 from unittest.mock import Mock, patch
 
 os.environ.update(VLLM_NO_USAGE_STATS="1", DO_NOT_TRACK="1", HF_HUB_OFFLINE="1")
@@ -25,6 +26,7 @@ from vllm.utils.hashing import sha256
 from vllm.v1.core import kv_cache_planning, kv_cache_utils
 from vllm.v1.core.sched.scheduler import Scheduler
 from vllm.v1.core.single_type_kv_cache_manager import FullAttentionManager, SlidingWindowManager
+from vllm.v1.engine.core import EngineCore
 from vllm.v1.kv_cache_interface import AttentionSpec, KVCacheLayerConfig
 from vllm.v1.kv_offload.base import LookupResult, ReqContext, ScheduleEndContext
 from vllm.v1.kv_offload.tiering.spec import TieringOffloadingSpec
@@ -98,6 +100,9 @@ class Engine:
         (self.tier,) = self.manager.secondary_tiers
         self.stored = []
         self.cached_tokens = {}
+        # The constructor would start workers.
+        self.core = EngineCore.__new__(EngineCore)
+        self.core.vllm_config, self.core.scheduler, self.core.model_executor = scheduler.vllm_config, scheduler, Mock()
 
     def add(self, prompt: range = PROMPT) -> str:
         hasher = kv_cache_utils.get_request_block_hasher(BLOCK_TOKENS, sha256, 0)
@@ -128,6 +133,16 @@ class Engine:
 
     def run(self, prompt: range = PROMPT) -> int | None:
         return self.finish(self.add(prompt))
+
+    def update(self, version: str | None = None) -> None:
+        for method in ("start_weight_update", "update_weights", "finish_weight_update"):
+            self.core.collective_rpc(method)
+        if version:
+            self.core.set_weight_version(version)
+
+    def reset(self) -> None:
+        assert self.core.reset_prefix_cache(reset_connector=True)
+        eventually(self.step)
 
     def _transfer(self, jobs: OffloadingConnectorMetadata) -> KVConnectorOutput:
         for key, chunk in self._chunks(jobs.store_jobs):
@@ -290,6 +305,45 @@ def test_only_engines_with_the_same_format_and_salt_share_chunks(start: Start) -
     assert not finds(kv_cache_layout="LBHNC")
     assert not finds(canonical_layout=True)
     assert start(salt="weights-2").run() == 0
+
+
+def test_models_without_a_salt_are_told_apart_by_their_files_or_cause_a_warning(
+    start: Start, model: ModelConfig, caplog: pytest.LogCaptureFixture
+) -> None:
+    def run(weights: bytes, salt: str = "") -> int | None:
+        file.write_bytes(weights)
+        return start(salt=salt).run()
+
+    assert start(salt="").run() == 0
+    file = Path(model.model) / "model.safetensors"
+    assert [run(b"first"), run(b"other"), run(b"first")] == [0, 0, 4 * CHUNK_TOKENS]
+    assert [run(b"first", "1"), run(b"other", "1")] == [0, 4 * CHUNK_TOKENS]
+    assert caplog.text.count("only by its name") == 1
+
+
+@pytest.mark.parametrize("order", [("reset", "update"), ("update", "reset")], ids=" then ".join)
+def test_keys_follow_an_update(start: Start, order: tuple[str, str]) -> None:
+    first, second, third = start(), start(), start()
+    assert first.run() == 0
+    for step in order:
+        first.reset() if step == "reset" else first.update("2")
+    assert first.run(range(6 * CHUNK_TOKENS + 1)) == 0
+    second.update("2")
+    assert [it.run(range(6 * CHUNK_TOKENS + 1)) for it in (second, third)] == [6 * CHUNK_TOKENS, 4 * CHUNK_TOKENS]
+
+
+def test_an_update_without_a_version_or_a_reset_ends_sharing_with_a_warning(
+    start: Start, caplog: pytest.LogCaptureFixture
+) -> None:
+    unreset, unversioned, updated = start(), start(), start()
+    unreset.run()
+    unreset.update("2")
+    unreset.run(range(6 * CHUNK_TOKENS + 1))
+    unversioned.update()
+    updated.update("2")
+    assert unversioned.run() == 0
+    assert updated.run(range(6 * CHUNK_TOKENS + 1)) == 0
+    assert caplog.text.count("still holds KV") == caplog.text.count("their version is still 'default'") == 1
 
 
 def test_a_read_only_tier_stores_nothing(start: Start, namespace: Namespace) -> None:

@@ -1,0 +1,58 @@
+"""Identifies a local model by its files, because different models are often mounted at the same path."""
+
+import hashlib
+import logging
+import math
+import re
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+
+_WEIGHTS = re.compile(r"(?!\.|optimizer|scheduler|rng_state|training_args).*\.(safetensors|bin|pt|pth|gguf)")
+_DEFINITIONS = re.compile(r"(?!\.)((adapter_|.*quant.*)?config\.json|params\.json|.*\.py)")
+_SNAPSHOT = re.compile(r".*/models--[^/]+/snapshots/[0-9a-f]{40}(/.*)?")
+_SPAN_BYTES = 4 << 20
+_READ_BYTES_MAX = 16 << 30
+_THREADS = 8
+
+_logger = logging.getLogger("quarry_store")
+
+
+def is_snapshot(path: str) -> bool:
+    """Whether the path is in Hugging Face's cache, where it already names a commit."""
+    return _SNAPSHOT.fullmatch(path) is not None
+
+
+def fingerprint(path: str) -> str | None:
+    """Hashes the weights and configuration in a folder, or one file. Returns None if there are no weights to read.
+
+    The start of an engine waits for this, so of a model above 16 GiB it reads only the start of every 4 MiB.
+    """
+    try:
+        files = _files(Path(path).expanduser())
+        if not files:
+            return None
+        piece_bytes = _SPAN_BYTES // max(1, math.ceil(sum(file.stat().st_size for file in files) / _READ_BYTES_MAX))
+        with ThreadPoolExecutor(_THREADS) as threads:
+            return hashlib.sha256(b"".join(threads.map(partial(_digest, piece_bytes), files))).hexdigest()
+    except OSError as error:
+        _logger.warning("Quarry cannot read the model's files: %s", error)
+        return None
+
+
+def _files(path: Path) -> list[Path]:
+    if not path.is_dir():
+        return [path] if path.is_file() else []
+    files = sorted(file for file in path.iterdir() if file.is_file())
+    weights = [file for file in files if _WEIGHTS.fullmatch(file.name)]
+    return weights and weights + [file for file in files if _DEFINITIONS.fullmatch(file.name)]
+
+
+def _digest(piece_bytes: int, file: Path) -> bytes:
+    size = file.stat().st_size
+    digest = hashlib.sha256(size.to_bytes(8, "little"))
+    with file.open("rb") as stream:
+        for start in range(0, size, _SPAN_BYTES):
+            stream.seek(start)
+            digest.update(stream.read(piece_bytes))
+    return digest.digest()

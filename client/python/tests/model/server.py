@@ -1,0 +1,98 @@
+"""An SGLang server on the CPU, started with the command of the docs."""
+
+import json
+import os
+import shlex
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
+from http import HTTPStatus
+from http.client import HTTPConnection
+from pathlib import Path
+from tempfile import NamedTemporaryFile
+from typing import Any, NamedTuple
+
+from support import code_blocks, eventually
+
+HERE = Path(__file__).parent
+# The tests run one server at a time, in their own network namespace.
+HOST, PORT = "127.0.0.1", 30000
+TIMEOUT = 900
+# SGLang refuses weight updates without one.
+ADMIN_KEY = "test"
+FLAGS = f"""
+    --host {HOST} --port {PORT} --device cpu --attention-backend torch_native --dtype float32 --grammar-backend none
+    --max-total-tokens 4096 --context-length 2048 --disable-overlap-schedule --skip-server-warmup --sleep-on-idle
+    --hicache-storage-prefetch-policy wait_complete --weight-version default --admin-api-key {ADMIN_KEY}
+"""
+ENVIRONMENT = {
+    "DO_NOT_TRACK": "1",
+    "GLOO_SOCKET_IFNAME": "lo",
+    "HF_HUB_DISABLE_TELEMETRY": "1",
+    "HF_HUB_OFFLINE": "1",
+    "MASTER_ADDR": HOST,
+    "OMP_NUM_THREADS": "1",
+    # Without bytecode, each of its processes compiles torch and SGLang anew.
+    "PYTHONDONTWRITEBYTECODE": "",
+    "PYTHONPATH": str(HERE / "stand_ins"),
+    "SGLANG_HOST_IP": HOST,
+    "SGLANG_USE_CPU_ENGINE": "1",
+}
+
+
+class Answer(NamedTuple):
+    tokens: list[int]
+    loaded: int
+    """The number of the prompt's tokens that came from Quarry."""
+
+
+class Server:
+    def __init__(self, log: Path) -> None:
+        self.log = log
+
+    def post(self, path: str, **fields: object) -> bytes:
+        status, body = self._request(path, fields)
+        assert status == HTTPStatus.OK, body
+        return body
+
+    def ask(self, prompt: str) -> Answer:
+        """Generates an answer, and then empties SGLang's own cache. SGLang refuses that until its stores have ended."""
+        sampling = {"temperature": 0, "max_new_tokens": 12}
+        reply = json.loads(self.post("/generate", text=prompt, sampling_params=sampling))
+        eventually(lambda: self._request("/flush_cache", {})[0] == HTTPStatus.OK, TIMEOUT)
+        answer = Answer(reply["output_ids"], (reply["meta_info"].get("cached_tokens_details") or {}).get("storage", 0))
+        print(f"{answer.loaded} of {reply['meta_info']['prompt_tokens']} tokens from Quarry: {reply['text']!r}")
+        return answer
+
+    def _request(self, path: str, fields: dict[str, Any]) -> tuple[int, bytes]:
+        with closing(HTTPConnection(HOST, PORT, timeout=TIMEOUT)) as connection:
+            headers = {"Authorization": f"Bearer {ADMIN_KEY}", "Content-Type": "application/json"}
+            connection.request("POST", path, json.dumps(fields), headers)
+            response = connection.getresponse()
+            return response.status, response.read()
+
+
+@contextmanager
+def serve(model: Path, cluster: Path) -> Iterator[Server]:
+    _, _, _, *flags, text = shlex.split(code_blocks("docs/engines/sglang.md", "sh")[0].replace("\\\n", ""))
+    config = json.loads(text)
+    config["quarry"].update(cluster=str(cluster), budget=60)
+    command = [sys.executable, str(HERE / "launch_on_cpu.py"), *flags, json.dumps(config), *FLAGS.split()]
+    command += ["--model-path", str(model)]
+    with (
+        NamedTemporaryFile() as log,
+        subprocess.Popen(command, env=os.environ | ENVIRONMENT, stdout=log, stderr=log, process_group=0) as process,
+    ):
+        server = Server(Path(log.name))
+        try:
+            eventually(lambda: process.poll() is not None or "fired up" in server.log.read_text(), TIMEOUT)
+            assert process.poll() is None
+            yield server
+        except BaseException:
+            print(server.log.read_text())
+            raise
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
