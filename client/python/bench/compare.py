@@ -11,14 +11,12 @@ from importlib.util import find_spec
 from statistics import median
 
 import quarry_store
-from processes import CONTENDERS, HERE, TIMEOUT, Process, start_mooncake
+from processes import CONTENDERS, HERE, QUARANTINE, TIMEOUT, Process, start_mooncake
 
 OPERATIONS = ["put", "get", "get_into"]
 # Value size, values per call and values per round.
 CASES = [(64 << 10, 1, 100), (64 << 10, 100, 1000), (1 << 20, 1, 100), (1 << 20, 100, 100)]
 WARM_UP_ROUNDS = 2
-# Seconds until deleted memory can be granted again.
-QUARANTINE = 10
 
 
 def start_quarry(cleanup: ExitStack, profile: str, memory_gib: int) -> dict[str, Process]:

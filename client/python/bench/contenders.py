@@ -20,12 +20,15 @@ class Quarry:
     def __init__(self, file: str, source: Any, target: Any) -> None:
         import quarry_store
 
-        client = quarry_store.connect(file)
-        client.register(target)
-        self.space = client.namespace("bench")
+        self.client = quarry_store.connect(file)
+        self.client.register(target)
+        self.space = self.client.namespace("bench")
+        self.batch_error = quarry_store.BatchError
 
     def buffers(self, rows: Any) -> list[Any]:
         return list(rows)
+
+    targets = buffers
 
     def put(self, keys: list[str], buffers: list[Any], size: int) -> None:
         if len(keys) == 1:
@@ -36,11 +39,20 @@ class Quarry:
     def get(self, keys: list[str]) -> Sequence[Any]:
         return [self.space.get(keys[0])] if len(keys) == 1 else self.space.get_many(keys)
 
-    def get_into(self, keys: list[str], buffers: list[Any], size: int) -> None:
+    def get_into(self, keys: list[str], buffers: list[Any], size: int) -> list[bool]:
         if len(keys) == 1:
-            self.space.get_into(keys[0], buffers[0])
-        else:
-            self.space.get_into_many(zip(keys, buffers, strict=True))
+            return [self.space.get_into(keys[0], buffers[0]) is not None]
+        return [it is not None for it in self.space.get_into_many(zip(keys, buffers, strict=True))]
+
+    def offer(self, keys: list[str], buffers: list[Any], size: int) -> int:
+        try:
+            self.space.put_many(zip(keys, buffers, strict=True))
+        except self.batch_error as error:
+            return len(keys) - len(error.errors)
+        return len(keys)
+
+    def count(self, keys: list[str]) -> int:
+        return sum(1 for _ in self.space.list())
 
     def delete(self, keys: list[str]) -> None:
         self.space.delete_many(keys)
@@ -57,6 +69,8 @@ class Mooncake:
     def buffers(self, rows: Any) -> list[Any]:
         return [row.ctypes.data for row in rows]
 
+    targets = buffers
+
     def put(self, keys: list[str], buffers: list[Any], size: int) -> None:
         if len(keys) == 1:
             assert self.store.put_from(keys[0], buffers[0], size) == 0
@@ -66,11 +80,17 @@ class Mooncake:
     def get(self, keys: list[str]) -> Sequence[Any]:
         return [self.store.get(keys[0])] if len(keys) == 1 else list(self.store.get_batch(keys))
 
-    def get_into(self, keys: list[str], buffers: list[Any], size: int) -> None:
+    def get_into(self, keys: list[str], buffers: list[Any], size: int) -> list[bool]:
         if len(keys) == 1:
-            self.store.get_into(keys[0], buffers[0], size)
-        else:
-            self.store.batch_get_into(keys, buffers, [size] * len(keys))
+            return [self.store.get_into(keys[0], buffers[0], size) == size]
+        return [it == size for it in self.store.batch_get_into(keys, buffers, [size] * len(keys))]
+
+    def offer(self, keys: list[str], buffers: list[Any], size: int) -> int:
+        return sum(it == 0 for it in self.store.batch_put_from(keys, buffers, [size] * len(keys)))
+
+    def count(self, keys: list[str]) -> int:
+        batches = (keys[at : at + 1000] for at in range(0, len(keys), 1000))
+        return sum(it == 1 for batch in batches for it in self.store.batch_is_exist(batch))
 
     def delete(self, keys: list[str]) -> None:
         self.store.remove_all(True)
@@ -110,12 +130,12 @@ def run_round(store: Quarry | Mooncake, prefix: str, source: Any, target: Any, b
     return [put, get, get_into]
 
 
-def main(role: str, address: str) -> None:
+def main(role: str, address: str, lent_bytes: str = "0") -> None:
     # Libraries write to the standard output too.
     results = os.fdopen(os.dup(1), "w", buffering=1)
     os.dup2(2, 1)
     if role == "mooncake-node":
-        _node = join_mooncake(address, lent_bytes=1 << 30, buffer_bytes=0)
+        _node = join_mooncake(address, int(lent_bytes), buffer_bytes=0)
         for _ in sys.stdin:
             print([], file=results)
         return

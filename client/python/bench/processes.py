@@ -15,6 +15,8 @@ HERE = Path(__file__).absolute().parent
 CONTENDERS = [sys.executable, str(HERE / "contenders.py")]
 TIMEOUT = 300
 LOOPBACK = "127.0.0.1"
+# Seconds until Quarry can grant deleted memory again.
+QUARANTINE = 10
 
 
 class Process:
@@ -44,7 +46,7 @@ def free_ports(count: int) -> list[int]:
         return [sockets.enter_context(socket.create_server((LOOPBACK, 0))).getsockname()[1] for _ in range(count)]
 
 
-def start_mooncake(cleanup: ExitStack) -> str:
+def start_mooncake(cleanup: ExitStack, memory_bytes: int = 1 << 30) -> str:
     """Starts a master and one store node, and returns the master's address."""
     package = find_spec("mooncake")
     assert package
@@ -54,5 +56,5 @@ def start_mooncake(cleanup: ExitStack) -> str:
     rpc = [f"--rpc_port={port}", f"--rpc_address={LOOPBACK}"]
     master = Path(package.origin).with_name("mooncake_master")
     Process(cleanup, master, *rpc, f"--metrics_port={metrics}", f"--metrics_host={LOOPBACK}").wait_for_port(port)
-    Process(cleanup, *CONTENDERS, "mooncake-node", f"{LOOPBACK}:{port}").request()
+    Process(cleanup, *CONTENDERS, "mooncake-node", f"{LOOPBACK}:{port}", str(memory_bytes)).request()
     return f"{LOOPBACK}:{port}"

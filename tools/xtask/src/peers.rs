@@ -1,10 +1,13 @@
-//! `cargo xtask peers`: benchmarks Quarry and other stores on this machine and prints one table.
+//! `cargo xtask peers`: benchmarks Quarry and other stores on this machine and prints the tables.
 //!
 //! The task runs the scripts for Mooncake, Redis and NIXL, each in its own Python environment, and then `quarry bench
 //! calls` in a release build. A script is called as `python SCRIPT --runs N --out FILE` and writes `{"median": [{op,
 //! size, per_call, gib_s, p50_us}, ..]}`. The benchmarks run sequentially and need an idle machine.
 //!
-//! `quarry bench meta --peers` starts and measures Debian's etcd. Those results form a second table.
+//! `quarry bench meta --peers` starts and measures Debian's etcd. Those results form a second table, and
+//! [`full`] measures a third.
+
+mod full;
 
 use crate::{
     execute::{ExecuteError, execute},
@@ -62,10 +65,12 @@ const PEERS: [Peer; 3] = [
 
 #[derive(Args, Debug)]
 pub(crate) struct PeersArgs {
-    /// Folder with the scripts bench_mooncake.py, bench_redis.py and bench_nixl.py [default: client/python/bench].
+    /// Folder with the scripts bench_mooncake.py, bench_redis.py, bench_nixl.py and full.py
+    /// [default: client/python/bench].
     #[arg(long, value_name = "DIR")]
     from: Option<PathBuf>,
-    /// Stores to measure: quarry, mooncake, redis, nixl, etcd. Earlier results of the others are still shown.
+    /// Stores to measure: quarry, mooncake, redis, nixl, etcd; or `full`, the first three as a full cache. Earlier
+    /// results of the others are still shown.
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     only: Vec<String>,
     /// Runs of each script; the median is reported.
@@ -77,6 +82,8 @@ pub(crate) struct PeersArgs {
     /// Also write the tables into docs/performance.md.
     #[arg(long)]
     write: bool,
+    #[command(flatten)]
+    full: full::FullArgs,
 }
 
 /// Why the task failed.
@@ -92,7 +99,7 @@ pub(crate) enum PeersError {
     Figures { path: PathBuf, source: serde_json::Error },
     #[error("there is no {} in {}: name the folder of the peers' scripts", script, dir.display())]
     NoScript { script: &'static str, dir: PathBuf },
-    #[error("unknown peer {found:?}: expected quarry, mooncake, redis, nixl or etcd")]
+    #[error("unknown peer {found:?}: expected quarry, mooncake, redis, nixl, etcd or full")]
     Unknown { found: String },
     #[error("nothing was measured")]
     Nothing,
@@ -115,10 +122,14 @@ const ETCD: &str = "etcd";
 /// The default folder of the scripts, within the repository.
 const SCRIPTS: &str = "client/python/bench";
 /// (peer, program, Debian package) of the servers that pip does not install.
-const SERVERS: [(&str, &str, &str); 2] = [(ETCD, ETCD, "etcd-server"), ("redis", "redis-server", "redis-server")];
+const SERVERS: [(&str, &str, &str); 3] = [
+    (ETCD, ETCD, "etcd-server"),
+    ("redis", "redis-server", "redis-server"),
+    (full::NAME, "redis-server", "redis-server"),
+];
 
 pub(crate) fn run(repository: &Path, args: &PeersArgs) -> Result<String, PeersError> {
-    let known = |name: &str| ["quarry", ETCD].contains(&name) || PEERS.iter().any(|peer| peer.name == name);
+    let known = |name: &str| ["quarry", ETCD, full::NAME].contains(&name) || PEERS.iter().any(|peer| peer.name == name);
     if let Some(found) = args.only.iter().find(|name| !known(name)) {
         return Err(PeersError::Unknown { found: found.clone() });
     }
@@ -128,11 +139,14 @@ pub(crate) fn run(repository: &Path, args: &PeersArgs) -> Result<String, PeersEr
     fs::create_dir_all(&dir).map_err(|source| PeersError::Io { path: dir.clone(), source })?;
     let scripts = args.from.clone().unwrap_or_else(|| repository.join(SCRIPTS));
     for peer in PEERS.iter().filter(|peer| wanted(peer.name)) {
-        script(&scripts, peer)?;
-        prepare(&dir, peer)?;
+        script(&scripts, peer.script)?;
+        prepare_environment(&dir, peer.name, peer.packages)?;
     }
     for (_, program, package) in SERVERS.into_iter().filter(|(name, ..)| wanted(name)) {
         prepare_server(program, package)?;
+    }
+    if wanted(full::NAME) {
+        full::prepare(repository, &dir, &scripts, &args.full)?;
     }
     if wanted("quarry") || wanted(ETCD) {
         let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
@@ -148,7 +162,7 @@ pub(crate) fn run(repository: &Path, args: &PeersArgs) -> Result<String, PeersEr
         let out = dir.join(format!("{}.json", peer.name));
         if wanted(peer.name) {
             let mut python = Command::new(dir.join(peer.name).join("bin/python"));
-            python.arg(script(&scripts, peer)?).args(peer.arguments).arg("--runs").arg(args.runs.to_string());
+            python.arg(script(&scripts, peer.script)?).args(peer.arguments).arg("--runs").arg(args.runs.to_string());
             python.arg("--out").arg(&out).stdout(Stdio::null());
             execute(peer.script, &mut python)?;
         }
@@ -169,7 +183,16 @@ pub(crate) fn run(repository: &Path, args: &PeersArgs) -> Result<String, PeersEr
         bench.args(["bench", "meta", "--peers", "--filter", "etcd/", "--markdown"]).stdout(file);
         execute("quarry bench meta --peers", &mut bench)?;
     }
-    let tables = [("peers", (!table.is_empty()).then(|| render(&table))), (ETCD, read_if_exists(&out)?)];
+    let full_out = dir.join("full.md");
+    if wanted(full::NAME) {
+        let text = full::measure(&dir, &scripts, args.runs, &args.full)?;
+        fs::write(&full_out, text).map_err(|source| PeersError::Io { path: full_out.clone(), source })?;
+    }
+    let tables = [
+        ("peers", (!table.is_empty()).then(|| render(&table))),
+        (ETCD, read_if_exists(&out)?),
+        (full::TABLE, read_if_exists(&full_out)?),
+    ];
     let mut parts = Vec::new();
     for (name, text) in tables {
         let Some(text) = text else { continue };
@@ -181,10 +204,10 @@ pub(crate) fn run(repository: &Path, args: &PeersArgs) -> Result<String, PeersEr
     if parts.is_empty() { Err(PeersError::Nothing) } else { Ok(parts.join("\n\n")) }
 }
 
-/// Returns the path of a peer's script.
-fn script(dir: &Path, peer: &Peer) -> Result<PathBuf, PeersError> {
-    let script = dir.join(peer.script);
-    if script.is_file() { Ok(script) } else { Err(PeersError::NoScript { script: peer.script, dir: dir.to_owned() }) }
+/// Returns the path of a script.
+fn script(dir: &Path, name: &'static str) -> Result<PathBuf, PeersError> {
+    let script = dir.join(name);
+    if script.is_file() { Ok(script) } else { Err(PeersError::NoScript { script: name, dir: dir.to_owned() }) }
 }
 
 /// Installs a server if it is missing. With an init system Debian also starts an instance, which stays idle and does
@@ -208,18 +231,18 @@ fn prepare_server(program: &str, package: &str) -> Result<(), PeersError> {
 }
 
 /// Creates a peer's Python environment unless it is up to date.
-fn prepare(dir: &Path, peer: &Peer) -> Result<(), PeersError> {
-    let venv = dir.join(peer.name);
+fn prepare_environment(dir: &Path, name: &str, installs: &[&[&str]]) -> Result<(), PeersError> {
+    let venv = dir.join(name);
     let ready = venv.join("ready");
-    let wanted = format!("{:?}\n", peer.packages);
+    let wanted = format!("{installs:?}\n");
     if fs::read_to_string(&ready).is_ok_and(|installed| installed == wanted) {
         return Ok(());
     }
     execute("python3 -m venv", Command::new("python3").args(["-m", "venv", "--clear"]).arg(&venv))?;
-    for packages in peer.packages {
+    for packages in installs {
         let mut pip = Command::new(venv.join("bin/python"));
         pip.args(["-m", "pip", "install", "--quiet"]).args(*packages);
-        execute(&format!("pip install for {}", peer.name), &mut pip)?;
+        execute(&format!("pip install for {name}"), &mut pip)?;
     }
     fs::write(&ready, wanted).map_err(|source| PeersError::Io { path: ready, source })
 }
@@ -370,8 +393,8 @@ mod tests {
     #[test]
     fn the_repository_has_a_script_for_every_peer() {
         let scripts = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(SCRIPTS);
-        assert!(PEERS.iter().all(|peer| script(&scripts, peer).is_ok()));
-        assert!(matches!(script(Path::new("/no/such/folder"), &PEERS[0]), Err(PeersError::NoScript { .. })));
+        assert!(PEERS.iter().all(|peer| script(&scripts, peer.script).is_ok()));
+        assert!(matches!(script(Path::new("/no/such/folder"), PEERS[0].script), Err(PeersError::NoScript { .. })));
     }
 
     #[test]
