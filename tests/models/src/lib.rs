@@ -6,6 +6,10 @@
 #[cfg(test)]
 mod bulk;
 #[cfg(test)]
+mod cold;
+#[cfg(test)]
+mod drain;
+#[cfg(test)]
 mod durable;
 #[cfg(test)]
 mod lease;
