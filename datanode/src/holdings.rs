@@ -310,8 +310,15 @@ impl Holdings {
         Ok(true)
     }
 
-    pub(crate) fn close(&mut self, at: NodeTime, grant: GrantId, writer: WriterId) -> Result<(), ConfirmRefusal> {
-        let closing = self.claims.close(at, grant, writer)?;
+    pub(crate) fn close(
+        &mut self,
+        at: NodeTime,
+        grant: GrantId,
+        writer: WriterId,
+        is_drained: bool,
+    ) -> Result<(), ConfirmRefusal> {
+        let close = if is_drained { Claims::close_drained } else { Claims::close };
+        let closing = close(&mut self.claims, at, grant, writer)?;
         self.apply(&closing);
         Ok(())
     }

@@ -84,7 +84,7 @@ impl OwnSlab<'_> {
     pub(crate) fn attest(self, frames: Vec<Option<WrittenFrame>>) -> Result<v1::MoveCopiesReply, Refusal> {
         let Grant { id, writer, .. } = *self.grant;
         let mut holdings = self.store.lock();
-        let claim = holdings.close(self.store.now(), id, writer).and_then(|()| holdings.confirmable(id, writer));
+        let claim = holdings.close(self.store.now(), id, writer, true).and_then(|()| holdings.confirmable(id, writer));
         drop(holdings);
         let claim = claim.map_err(|why| refusals::confirm_refusal(&why))?;
         let (mut attestations, mut refused) = (Vec::with_capacity(frames.len()), Vec::new());

@@ -207,7 +207,7 @@ impl DataNode for Service {
         let grant = convert::grant_id(request.grant)?;
         let writer = convert::writer_id(&request.writer)?;
         caller.is_writer(writer, "Close")?;
-        let closed = self.store.lock().close(self.store.now(), grant, writer);
+        let closed = self.store.lock().close(self.store.now(), grant, writer, request.drained);
         closed.map_err(|why| confirm_refusal(&why))?;
         Ok(Response::new(v1::CloseReply {}))
     }

@@ -52,6 +52,8 @@ pub struct MetaConfig {
     pub node_silence: Duration,
     /// Eviction watermarks, in thousandths of a shard's memory on a data node. `low: 0` disables eviction.
     pub eviction: Marks,
+    /// Whether a bootstrap enters the newest state version. Tests of updated clusters turn this off.
+    pub bootstraps_newest_version: bool,
     /// Interval between compaction rounds of a shard. A round moves at most 16 MiB of slots.
     pub compact_every: Duration,
     /// Timeout of calls that specify none.
@@ -94,6 +96,7 @@ impl MetaConfig {
             balance_every: Some(Duration::from_secs(1)),
             node_silence: Duration::from_secs(10),
             eviction: Marks::default(),
+            bootstraps_newest_version: true,
             compact_every: Duration::from_secs(1),
             call_deadline: Duration::from_secs(10),
             drain: Duration::from_secs(10),

@@ -20,7 +20,9 @@ const STORAGE_VERSION: u32 = 1;
 pub(crate) const STORAGE_VERSION_DURABLE: u32 = 2;
 /// The same for state version 8.
 pub(crate) const STORAGE_VERSION_OBJECTS: u32 = 3;
-const STORAGE_VERSIONS: RangeInclusive<u32> = STORAGE_VERSION..=STORAGE_VERSION_OBJECTS;
+/// The same for state version 9.
+pub(crate) const STORAGE_VERSION_COLD: u32 = 4;
+const STORAGE_VERSIONS: RangeInclusive<u32> = STORAGE_VERSION..=STORAGE_VERSION_COLD;
 const RAFT: &str = "raft";
 /// The staging folder of a restore or a recovery.
 const STAGED: &str = "raft.next";

@@ -1,19 +1,20 @@
 //! Keeps memory free on every data node by evicting the least recently used cache slabs.
 //!
 //! Each shard has one task, active only on its leader. The task runs when the shard changes or a grant reports a
-//! shortage. [`Shard::victims`] selects the slabs, and the state machine validates them. Last-use times are not
-//! replicated: a new leader treats every slab as used at the start of its term, so a failover changes the eviction
-//! order but causes no extra eviction.
+//! shortage. [`Shard::cold_victims`] selects the slabs, or [`Shard::victims`] before state version 9, and the state
+//! machine validates them. Leases are not replicated: a new leader treats every slab as leased until the horizon that
+//! it inherits.
 //!
 //! Eviction is deferred while memory is available without it: unlent extents, or extents that other shards can return
-//! or compact ([`lending::expected_extents`]). The wait is bounded, so that a stalled donor cannot block another shard.
+//! or compact ([`lending::expected_extents`]). The wait is bounded, so that a stalled donor cannot block another shard,
+//! and a shard that already evicts does not stop its writers for a donor.
 //! Proactive eviction skips a shard without writes (unless it is the only shard) and quotas that were not exhausted
 //! recently.
 //!
 //! A slab counts as used when `Resolve` or `Pin` leases a descriptor of it. `Exists`, `List` and stale reads do not
 //! count.
 //!
-//! Before a recently used slab is evicted, its recently leased values move to another slab, provided that they are at
+//! Before a slab that is not cold is evicted, its recently leased values move to another slab, provided that they are at
 //! most half of its values and no writer is waiting for memory.
 
 use crate::{
@@ -23,17 +24,13 @@ use crate::{
     moves::Mover,
     recent::RecentLeases,
     rpc,
-    shard::{
-        HostedShard, VICTIMS_MAX,
-        eviction::{LastUse, Shortages},
-    },
+    shard::{HostedShard, VICTIMS_MAX, eviction::Shortages},
 };
 use quarry_meta_state::{
     Shard,
     lending::IncomingExtent,
-    shard::{Need, Shortage, SlotRef, Victim},
+    shard::{Need, REACTION, Shortage, SlotRef, Victim},
 };
-use quarry_raft::Term;
 use quarry_wire::{
     ids::{GrantId, NamespaceId, NodeId},
     limits::{COMMAND_BYTES_MAX, LEASE_MAX, QUARANTINE},
@@ -44,12 +41,14 @@ use std::{
     sync::Arc,
     time::Duration,
 };
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
-/// Minimum pause between two scans of a shard.
+/// Minimum pause between two scans of a shard, unless a writer reports a shortage.
 const PAUSE: Duration = Duration::from_millis(20);
 /// Scanning a large shard takes milliseconds, so the pause is also at least this multiple of the scan time.
 const PAUSE_FACTOR: u32 = 20;
+/// The pause before a shortage is served, as a multiple of the scan time.
+const SHORTAGE_PAUSE_FACTOR: u32 = 2;
 /// Interval at which the last-use times of removed slabs are pruned.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum slots evicted by one command, so that it applies within a few milliseconds.
@@ -123,13 +122,6 @@ impl RecentShortages {
     }
 }
 
-/// The term in which this node leads, and its start in log time.
-#[derive(Clone, Copy)]
-struct LeaderTerm {
-    term: Term,
-    since: LogTime,
-}
-
 /// Evicts slabs in the shards that this node leads.
 pub(crate) struct Evictor {
     marks: Marks,
@@ -146,7 +138,6 @@ impl Evictor {
     pub(crate) async fn run(self: Arc<Self>, index: usize) {
         let shard = &self.groups.shards[index];
         let mut watch = shard.hosted.watch();
-        let mut leader_term: Option<LeaderTerm> = None;
         let mut prune_at = Instant::now() + PRUNE_INTERVAL;
         let mut recent = RecentShortages::default();
         let mut waits = ReclaimWaits::default();
@@ -158,21 +149,22 @@ impl Evictor {
             let Ok(term) = shard.hosted.leads() else {
                 // The writers retry at the new leader.
                 shard.eviction.take_shortages();
-                leader_term = None;
                 continue;
             };
-            let now = shard.hosted.log_now().unwrap_or(LogTime(0));
-            let since = leader_term.filter(|known| known.term == term).map_or(now, |known| known.since);
-            leader_term = Some(LeaderTerm { term, since });
+            shard.settle_leases(term).await;
             let reported = shard.eviction.take_shortages();
             recent.record(&reported, Instant::now());
             let shortages = &reported.memory | &reported.quota;
-            let scan_time = self.make_room(shard, &shortages, &recent, since, &mut waits).await;
+            let scan_time = self.make_room(shard, &shortages, &recent, &mut waits).await;
             if prune_at <= Instant::now() {
-                shard.hosted.read(|state| shard.eviction.uses.retain(|slab| state.has_slab(slab)));
+                shard.hosted.read(|state| shard.leases.prune(state));
                 prune_at = Instant::now() + PRUNE_INTERVAL;
             }
-            sleep(PAUSE.max(scan_time * PAUSE_FACTOR)).await;
+            let shortest = scan_time * SHORTAGE_PAUSE_FACTOR;
+            sleep(shortest).await;
+            if timeout(PAUSE.max(scan_time * PAUSE_FACTOR) - shortest, shard.eviction.reported()).await.is_ok() {
+                shard.eviction.request_round();
+            }
         }
     }
 
@@ -182,7 +174,6 @@ impl Evictor {
         shard: &HostedShard,
         shortages: &BTreeSet<Shortage>,
         recent: &RecentShortages,
-        since: LogTime,
         waits: &mut ReclaimWaits,
     ) -> Duration {
         let (marks, lendable) = (self.marks, self.groups.lendable());
@@ -192,12 +183,7 @@ impl Evictor {
         let wanted = recent.wanted.map(|(size, _)| size);
         let at_quota = recent.at_quota.keys().copied().collect();
         let select_victims = |incoming: &BTreeMap<NodeId, u64>| {
-            victims(
-                &state,
-                &shard.eviction.uses,
-                Need { marks, shortages, wanted, at_quota: &at_quota, incoming },
-                since,
-            )
+            victims(shard, &state, Need { marks, shortages, wanted, at_quota: &at_quota, incoming })
         };
         let mut victims = select_victims(&lendable);
         if victims.is_empty() {
@@ -205,7 +191,9 @@ impl Evictor {
             return began.elapsed();
         }
         let mut expected = lending::expected_extents(&self.groups, shard);
-        if shortages.is_empty() && wanted.is_none() {
+        if state.is_evicting() {
+            expected.clear();
+        } else if shortages.is_empty() && wanted.is_none() {
             let own = state.memory();
             expected.retain(|node, _| own.needs(*node));
         }
@@ -233,7 +221,7 @@ impl Evictor {
     /// Moves recently leased values out of the victims.
     async fn move_leased_values(&self, shard: &HostedShard, victims: &[Victim]) {
         let Ok(now) = shard.hosted.log_now() else { return };
-        let values = shard.hosted.read(|state| recently_leased(state, &shard.eviction.uses.values, victims, now));
+        let values = shard.hosted.read(|state| recently_leased(state, &shard.eviction.leased_values, victims, now));
         if values.is_empty() {
             return;
         }
@@ -248,9 +236,10 @@ impl Evictor {
 }
 
 /// The recently leased values of each victim, if they are at most half of its values. Moving a slab that is read as a
-/// whole gains nothing.
+/// whole gains nothing, and neither does moving out of a cold one: the old slots would wait for the horizon.
 fn recently_leased(state: &Shard, values: &RecentLeases, victims: &[Victim], now: LogTime) -> Vec<SlotRef> {
-    let recent = victims.iter().filter(|victim| victim.last_used.after(RECENT_LEASE_WINDOW) > now);
+    let is_cold = |victim: &Victim| state.is_cold_enabled() && victim.wait <= REACTION;
+    let recent = victims.iter().filter(|victim| victim.last_used.after(RECENT_LEASE_WINDOW) > now && !is_cold(victim));
     let leased = recent.map(|victim| {
         let all = state.places_in(victim.grant);
         let is_leased = |place: &SlotRef| values.was_leased(place.grant, place.slot, now, RECENT_LEASE_WINDOW);
@@ -260,12 +249,14 @@ fn recently_leased(state: &Shard, values: &RecentLeases, victims: &[Victim], now
     leased.flatten().collect()
 }
 
-/// The slabs to evict, least recently used first.
-fn victims(state: &Shard, uses: &LastUse, need: Need<'_>, since: LogTime) -> Vec<Victim> {
-    if need.marks.low == 0 {
-        return Vec::new();
+/// The slabs to evict, in order.
+fn victims(shard: &HostedShard, state: &Shard, need: Need<'_>) -> Vec<Victim> {
+    let Some(now) = shard.hosted.log_now().ok().filter(|_| need.marks.low > 0) else { return Vec::new() };
+    if state.is_cold_enabled() {
+        state.cold_victims(need, shard.eviction.pace(now), &shard.reclaim.draining(), |slab| shard.leases.of(slab))
+    } else {
+        state.victims(need, |slab| shard.leases.of(slab).last_used)
     }
-    state.victims(need, |slab| uses.last(slab).max(since))
 }
 
 /// Splits the victims into commands of bounded size and apply time.
@@ -295,7 +286,13 @@ mod tests {
     }
 
     fn victim(number: u64, slots: u32) -> Victim {
-        Victim { grant: GrantId { shard: ShardId(1), sequence: slab(number) }, last_used: LogTime(0), slots, bytes: 1 }
+        Victim {
+            grant: GrantId { shard: ShardId(1), sequence: slab(number) },
+            last_used: LogTime(0),
+            wait: Duration::ZERO,
+            slots,
+            bytes: 1,
+        }
     }
 
     #[test]

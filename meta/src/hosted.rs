@@ -106,7 +106,17 @@ impl<S: Replicated> Hosted<S> {
         command: S::Command,
         deadline: Instant,
     ) -> Result<AppliedCommand<S::Outcome>, Refusal> {
-        self.proposer.propose(command, deadline).await
+        self.proposer.propose(command, None, deadline).await
+    }
+
+    /// Like [`Self::propose`], for a command that is valid only in `term`.
+    pub(crate) async fn propose_in(
+        &self,
+        term: Term,
+        command: S::Command,
+        deadline: Instant,
+    ) -> Result<AppliedCommand<S::Outcome>, Refusal> {
+        self.proposer.propose(command, Some(term), deadline).await
     }
 
     /// Plans a command when its entry is built, proposes it and waits until it is applied.

@@ -3,14 +3,18 @@
 //! The replicated horizon runs a few seconds ahead of log time, so a lease needs no log entry. A lease request raises
 //! the horizon when less than half of that margin remains. Keeps *Leases hold*: a lease ends no later than the horizon,
 //! on the clock of a node that led after the call arrived.
+//!
+//! The leader also records each lease by slab (`shard/slab_leases.rs`). While writers wait for memory, leases are short.
 
 use crate::{
     hosted::{Hosted, PROPOSAL_TIMEOUT},
     rpc,
+    shard::HostedShard,
 };
 use quarry_meta_state::{Shard, shard::ShardCommand};
-use quarry_proto::refusal::Refusal;
+use quarry_proto::{confirmation::Confirmation, refusal::Refusal};
 use quarry_wire::{
+    ids::Ordinal,
     limits::{HORIZON_AHEAD, LEASE_MAX},
     units::LogTime,
 };
@@ -19,6 +23,54 @@ use tokio::{
     sync::Mutex,
     time::{Instant, timeout_at},
 };
+
+/// The lease while writers wait, and the slowest transfer of a value that it still covers.
+const LEASE_SHORT: Duration = Duration::from_secs(1);
+const SLOW_READ_BYTES_PER_MS: u64 = 16 << 10;
+
+/// The memory that a reply lets its reader access.
+#[derive(Default)]
+pub(crate) struct Leased {
+    pub(crate) slabs: Vec<Ordinal>,
+    /// Payload bytes of the largest value.
+    pub(crate) largest: u64,
+}
+
+/// Reads the shard as its leader, and leases the memory that `read` names for at most `wanted`.
+///
+/// Waits while that memory is about to be evicted, and then reads again.
+pub(crate) async fn read_leased<R>(
+    shard: &HostedShard,
+    wanted: Duration,
+    confirmation: Confirmation,
+    deadline: Instant,
+    read: impl Fn(&Shard, LogTime) -> (R, Leased),
+) -> Result<(R, Duration), Refusal> {
+    let read_and_lease = |state: &Shard, now: LogTime| {
+        let (reply, Leased { slabs, largest }) = read(state, now);
+        let most = if shard.eviction.writers_wait() { short_lease(largest) } else { LEASE_MAX };
+        let lease = lease(wanted.min(most), state.horizon(), now);
+        (lease.is_zero() || shard.leases.lease(state, &slabs, now, lease).is_ok()).then_some((reply, lease))
+    };
+    loop {
+        if !wanted.is_zero() {
+            shard.horizon.ensure_covers(&shard.hosted, wanted, deadline).await?;
+        }
+        let unblocked = shard.leases.unblocked();
+        if let Some(leased) = shard.hosted.read_confirmed(confirmation, deadline, read_and_lease).await? {
+            return Ok(leased);
+        }
+        // The timeout lets the next read notice that the leadership has ended.
+        if timeout_at(deadline.min(Instant::now() + rpc::RETRY), unblocked).await.is_err() && deadline <= Instant::now()
+        {
+            return Err(rpc::not_ready("the values are being evicted", rpc::RETRY));
+        }
+    }
+}
+
+fn short_lease(payload_bytes: u64) -> Duration {
+    LEASE_SHORT.max(Duration::from_millis(payload_bytes / SLOW_READ_BYTES_PER_MS))
+}
 
 /// Raises the horizon of one shard, one raise at a time.
 #[derive(Default)]
@@ -74,6 +126,11 @@ pub(crate) fn lease(requested: Duration, horizon: LogTime, now: LogTime) -> Dura
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_short_lease_covers_a_slow_read_of_a_large_value() {
+        assert_eq!([0, 16_384_000, 64 << 20].map(|bytes| short_lease(bytes).as_millis()), [1_000, 1_000, 4_096]);
+    }
 
     #[test]
     fn a_lease_never_passes_the_horizon() {

@@ -319,8 +319,8 @@ async fn evict_extent(shard: &HostedShard, node: NodeId, least: u64) {
     if in_progress {
         return;
     }
-    let uses = &shard.eviction.uses;
-    let victims = shard.hosted.read(|state| state.victims_of_an_extent(node, least, |slab| uses.last(slab)));
+    let last_used = |slab| shard.leases.of(slab).last_used;
+    let victims = shard.hosted.read(|state| state.victims_of_an_extent(node, least, last_used));
     let Some((extent, victims)) = victims else {
         return;
     };
@@ -478,6 +478,7 @@ mod tests {
             nodes: Arc::new(nodes.iter().map(|(id, held)| (node(*id), *held)).collect()),
             has_grants: true,
             is_written: true,
+            is_evicting: false,
         };
         let full = held(2, 0, 0);
         let all = [

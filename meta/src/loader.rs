@@ -173,13 +173,17 @@ impl Loader {
             shard.hosted.read(|state| state.plan_load(self.config.node, at, namespace, keys, &limits))
         };
         Ok(match demand {
-            Demand::Read => plan(self.avoided_nodes(), writers_reserve(self.config.eviction)),
+            Demand::Read => {
+                let marks = shard.hosted.read(|state| state.marks_at(self.config.eviction, shard.eviction.pace(at)));
+                plan(self.avoided_nodes(), writers_reserve(marks))
+            }
             Demand::Pin => plan(self.avoided_nodes(), 0).or_else(|| plan(self.failing_nodes(), 0)),
         })
     }
 
     async fn run_job(self: Arc<Self>, node: NodeId, grant: Grant, PlannedLoad { entries, pages, .. }: PlannedLoad) {
         let (shard, deadline) = (self.shard(), Instant::now() + JOB_TIMEOUT);
+        shard.eviction.record_grant(&grant);
         let signed = sign(&self.config, grant.clone());
         let message = v1::LoadPagesRequest { grant: signed.into(), pages: pages.iter().map(Into::into).collect() };
         let call = self.holders.call(node, message, holders::reply_deadline(deadline), |channel, request| async move {

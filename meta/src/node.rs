@@ -234,8 +234,13 @@ impl MetaNode {
             upgrader: Arc::clone(&upgrader),
             origins,
         };
-        let control =
-            ControlService::new(Arc::clone(&gate), Arc::clone(&config), Arc::clone(&groups), allocator, upgrader);
+        let control = ControlService::new(
+            Arc::clone(&gate),
+            Arc::clone(&config),
+            Arc::clone(&groups),
+            allocator,
+            Arc::clone(&upgrader),
+        );
         let registry = RegistryService::new(Arc::clone(&gate), Arc::clone(&config), Arc::clone(&groups), liveness);
         let admin = AdminService::new(
             Arc::clone(&gate),
@@ -244,6 +249,7 @@ impl MetaNode {
             Arc::clone(&groups),
             Arc::clone(&leaderships),
             Arc::clone(&status),
+            upgrader,
         );
 
         let stop = CancellationToken::new();

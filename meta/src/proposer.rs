@@ -51,7 +51,8 @@ pub(crate) struct AppliedCommand<O> {
 type ReplySender<S> = oneshot::Sender<Result<AppliedCommand<<S as Replicated>::Outcome>, <S as Replicated>::Error>>;
 
 enum SubmissionKind<S: Replicated> {
-    Command(S::Command),
+    /// A command, and the only term in which it may enter the log.
+    Command(S::Command, Option<Term>),
     PlanRequest(S::PlanRequest),
 }
 
@@ -64,6 +65,7 @@ struct Submission<S: Replicated> {
 /// A command waiting for an entry.
 struct EncodedCommand<S: Replicated> {
     command: Vec<u8>,
+    term: Option<Term>,
     reply: ReplySender<S>,
 }
 
@@ -106,13 +108,14 @@ impl<S: Replicated> Proposer<S> {
         (Self { submissions, group }, driver.run())
     }
 
-    /// Proposes one command and waits until it is applied.
+    /// Proposes one command, in `term` or in any, and waits until it is applied.
     pub(crate) async fn propose(
         &self,
         command: S::Command,
+        term: Option<Term>,
         deadline: Instant,
     ) -> Result<AppliedCommand<S::Outcome>, Refusal> {
-        self.submit(SubmissionKind::Command(command), deadline).await.map_err(S::refusal)
+        self.submit(SubmissionKind::Command(command, term), deadline).await.map_err(S::refusal)
     }
 
     /// Plans a command when its entry is built, and proposes it.
@@ -200,15 +203,14 @@ impl<S: Replicated> Driver<S> {
                 rpc::not_ready("the deadline passed while the request was queued", rpc::RETRY),
             );
         }
-        let command = match submission.kind {
-            SubmissionKind::Command(command) => command,
-            SubmissionKind::PlanRequest(_) => return self.plan_requests.push_back(submission),
-        };
-        self.buffer(&command, submission.reply);
+        match submission.kind {
+            SubmissionKind::Command(command, term) => self.buffer(&command, term, submission.reply),
+            SubmissionKind::PlanRequest(_) => self.plan_requests.push_back(submission),
+        }
     }
 
-    fn buffer(&mut self, command: &S::Command, reply: ReplySender<S>) {
-        if let Some(ready) = encode_or_refuse(command, reply) {
+    fn buffer(&mut self, command: &S::Command, term: Option<Term>, reply: ReplySender<S>) {
+        if let Some(ready) = encode_or_refuse(command, term, reply) {
             self.buffered_bytes += ready.command.len();
             self.buffered.push_back(ready);
         }
@@ -237,8 +239,12 @@ impl<S: Replicated> Driver<S> {
         let has_planned = !entry.is_empty();
         let mut bytes = ENTRY_OVERHEAD + entry.iter().map(|ready| ready.command.len()).sum::<usize>();
         while let Some(ready) = self.buffered.pop_front_if(|ready| bytes + ready.command.len() <= COMMAND_BYTES_MAX) {
-            bytes += ready.command.len();
             self.buffered_bytes -= ready.command.len();
+            if ready.term.is_some_and(|only| only != term) {
+                refuse(ready.reply, rpc::not_ready("the term of the command has ended", rpc::RETRY));
+                continue;
+            }
+            bytes += ready.command.len();
             entry.push(ready);
         }
         if !entry.is_empty() {
@@ -267,7 +273,7 @@ impl<S: Replicated> Driver<S> {
                     plan_requests.push(plan_request);
                     replies.push(submission.reply);
                 }
-                SubmissionKind::Command(command) => self.buffer(&command, submission.reply),
+                SubmissionKind::Command(command, term) => self.buffer(&command, term, submission.reply),
             }
         }
         let (at, plans) = self.group.with(|machine, _| {
@@ -278,7 +284,7 @@ impl<S: Replicated> Driver<S> {
         let mut planned = Vec::new();
         for (plan, reply) in plans.into_iter().zip(replies) {
             match plan {
-                Ok(command) => planned.extend(encode_or_refuse(&command, reply)),
+                Ok(command) => planned.extend(encode_or_refuse(&command, None, reply)),
                 Err(error) => drop(reply.send(Err(error))),
             }
         }
@@ -349,7 +355,11 @@ async fn leading_term<S: Replicated>(group: Group<StateMachine<S>>) -> Result<Te
 }
 
 /// Encodes a command, or refuses it if it cannot fit in an entry.
-fn encode_or_refuse<S: Replicated>(command: &S::Command, reply: ReplySender<S>) -> Option<EncodedCommand<S>> {
+fn encode_or_refuse<S: Replicated>(
+    command: &S::Command,
+    term: Option<Term>,
+    reply: ReplySender<S>,
+) -> Option<EncodedCommand<S>> {
     let command = match entry::encode_command(command) {
         Ok(command) => command,
         Err(error) => {
@@ -361,7 +371,7 @@ fn encode_or_refuse<S: Replicated>(command: &S::Command, reply: ReplySender<S>) 
         refuse(reply, rpc::too_large("command", COMMAND_BYTES_MAX - ENTRY_OVERHEAD, command.len()));
         return None;
     }
-    Some(EncodedCommand { command, reply })
+    Some(EncodedCommand { command, term, reply })
 }
 
 fn refuse<T, E: From<Refusal>>(reply: oneshot::Sender<Result<T, E>>, refusal: Refusal) {

@@ -7,7 +7,8 @@ use crate::{
     feed,
     grants::{self, GrantError, GrantPlanRequest},
     hosted::Hosted,
-    leases, lending,
+    leases::{self, Leased},
+    lending,
     machine::{ApplyHook, Replicated, StateMachine},
     service,
     shard::HostedShard,
@@ -16,7 +17,7 @@ use quarry_meta_state::{
     Directory, Entry, RequestRefusal, Shard,
     directory::{DirectoryCommand, DirectoryOutcome},
     shard::{
-        GrantRequest, Settings, ShardCommand, ShardOutcome,
+        GrantRequest, Resolved, Settings, ShardCommand, ShardOutcome,
         durable::{Report, StaleReport, Terms, Verdict},
         plan::Bounds,
     },
@@ -24,7 +25,8 @@ use quarry_meta_state::{
 use quarry_proto::{confirmation::Confirmation, refusal::Refusal};
 use quarry_raft::{Group, GroupId, GroupStatus, Host, LogIndex, RaftError, RaftNodeId};
 use quarry_wire::{
-    ids::{NodeId, ShardId},
+    ids::{GrantId, NamespaceId, NodeId, ShardId},
+    key::Key,
     units::LogTime,
 };
 use std::{
@@ -285,6 +287,44 @@ impl SimMeta {
         shard.horizon.ensure_covers(&shard.hosted, wanted, deadline).await?;
         let read_with_lease = |state: &Shard, now: LogTime| (read(state), leases::lease(wanted, state.horizon(), now));
         shard.hosted.read_confirmed(confirmation, deadline, read_with_lease).await
+    }
+
+    /// Resolves one key as `Resolve` does, with its lease in the leader's record.
+    ///
+    /// # Errors
+    /// [`Refusal`].
+    pub async fn resolve_key(
+        &self,
+        shard: ShardId,
+        (namespace, key): (NamespaceId, &Key),
+        wanted: Duration,
+        confirmation: Confirmation,
+        deadline: Instant,
+    ) -> Result<(Option<Resolved>, Duration), Refusal> {
+        let read = |state: &Shard, _| {
+            let found = state.resolve(namespace, key);
+            let slabs = found.iter().flat_map(|it| &it.copies).map(|copy| copy.grant.sequence).collect();
+            (found, Leased { slabs, largest: 0 })
+        };
+        let shard = self.shard(shard);
+        shard.hosted.leads()?;
+        leases::read_leased(shard, wanted, confirmation, deadline, read).await
+    }
+
+    /// Runs the steps of an eviction round for `victims`.
+    ///
+    /// # Errors
+    /// [`Refusal`].
+    pub async fn evict(
+        &self,
+        shard: ShardId,
+        victims: &[GrantId],
+        deadline: Instant,
+    ) -> Result<Done<ShardOutcome>, Refusal> {
+        let shard = self.shard(shard);
+        shard.settle_leases(shard.hosted.leads()?).await;
+        let done = shard.propose_eviction(victims, deadline).await?;
+        Ok(Done { at: done.at, outcome: done.outcome })
     }
 
     /// A deliberately broken [`SimMeta::resolve`] that skips the quorum check, to prove that the simulation detects it.

@@ -104,6 +104,7 @@ impl StatusReporter {
             draining: self.host.is_draining(),
             durable: self.groups.shards.iter().filter_map(|shard| shard.hosted.read(durable_status)).collect(),
             state_version_read: SNAPSHOT_VERSION.into(),
+            upgrade_unfinished: bootstrapped && !crate::upgrade::is_finished(&self.groups),
         }
     }
 }

@@ -1,8 +1,11 @@
-//! The steps from state version 6 to 7, which adds durable values, and to 8, which adds objects.
+//! The steps from state version 6 to 7, which adds durable values, to 8, which adds objects, and to 9, which
+//! evicts cold slabs at once.
 //!
 //! A cluster keeps its version, and can be rolled back, until it needs a [`Feature`]. It *uses* the feature once the
 //! directory has a namespace for it or a shard has applied one of its commands. Either is proposed only after every
 //! member has reported that it reads the feature's version, so the cluster never queries its members for it again.
+//!
+//! Version 9 has no first use. A bootstrap enters it, and an updated cluster does on an administrator's command.
 //!
 //! A node that learns of an upgrade excludes older builds: its links refuse them, and they cannot open its folder.
 
@@ -17,9 +20,9 @@ use crate::{
 };
 use futures::future::join_all;
 use quarry_meta_state::{
-    Directory, SNAPSHOT_BASE, SNAPSHOT_DURABLE, SNAPSHOT_VERSION, Shard,
-    directory::MemberChange,
-    shard::{ShardCommand, durable::DurableCommand, objects::ObjectCommand},
+    Directory, SNAPSHOT_BASE, SNAPSHOT_COLD, SNAPSHOT_DURABLE, SNAPSHOT_OBJECTS, SNAPSHOT_VERSION, Shard,
+    directory::{DirectoryCommand, MemberChange},
+    shard::{ColdCommand, ShardCommand, durable::DurableCommand, objects::ObjectCommand},
 };
 use quarry_proto::{
     refusal::Refusal,
@@ -51,13 +54,15 @@ const SILENT_RETRY: Duration = Duration::from_secs(1);
 pub(crate) enum Feature {
     DurableValues,
     Objects,
+    ColdEviction,
 }
 
 impl Feature {
     const fn state_version(self) -> u32 {
         match self {
             Self::DurableValues => SNAPSHOT_DURABLE as u32,
-            Self::Objects => SNAPSHOT_VERSION as u32,
+            Self::Objects => SNAPSHOT_OBJECTS as u32,
+            Self::ColdEviction => SNAPSHOT_COLD as u32,
         }
     }
 
@@ -65,6 +70,7 @@ impl Feature {
         match self {
             Self::DurableValues => disk::STORAGE_VERSION_DURABLE,
             Self::Objects => disk::STORAGE_VERSION_OBJECTS,
+            Self::ColdEviction => disk::STORAGE_VERSION_COLD,
         }
     }
 
@@ -72,6 +78,7 @@ impl Feature {
         match self {
             Self::DurableValues => "durable values",
             Self::Objects => "objects",
+            Self::ColdEviction => "fast evictions",
         }
     }
 }
@@ -99,6 +106,7 @@ impl Upgrader {
         let upgrader = Arc::new(Self { config, host, groups, folder: Mutex::default() });
         for index in 0..upgrader.groups.shards.len() {
             tasks.spawn(Arc::clone(&upgrader).follow(index));
+            tasks.spawn(Arc::clone(&upgrader).follow_cold(index));
         }
         tasks.spawn(Arc::clone(&upgrader).follow_objects());
         upgrader
@@ -123,6 +131,54 @@ impl Upgrader {
         self.check_members(feature, deadline).await?;
         self.exclude_older_builds(feature).await;
         Ok(())
+    }
+
+    /// Raises the directory to the newest state version, which ends rollback. The shards' leaders follow.
+    pub(crate) async fn finish(&self, deadline: Instant) -> Result<(), Refusal> {
+        self.groups.directory.leads()?;
+        if !self.groups.directory.read(Directory::is_cold_enabled) {
+            self.enter(Feature::ColdEviction, deadline).await?;
+            self.groups.directory.propose(DirectoryCommand::EnableCold, deadline).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until the local replicas of all shards have the newest state version.
+    pub(crate) async fn wait_until_finished(&self, deadline: Instant) -> Result<(), Refusal> {
+        for shard in self.groups.shards.iter() {
+            if !shard.hosted.wait_for(deadline, Shard::is_cold_enabled).await {
+                let why = format!("{} has not entered state version {SNAPSHOT_VERSION} yet", shard.id);
+                return Err(rpc::not_ready(why, rpc::RETRY));
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits for the directory to enter version 9 and then raises one shard, if this node leads it. Returns when the
+    /// shard has that version or the directory stops.
+    async fn follow_cold(self: Arc<Self>, index: usize) {
+        let shard = &self.groups.shards[index];
+        let mut status = self.groups.directory.watch();
+        while !self.groups.directory.read(Directory::is_cold_enabled) {
+            if status.changed().await.is_err() {
+                return;
+            }
+        }
+        self.exclude_older_builds(Feature::ColdEviction).await;
+        let mut status = shard.hosted.watch();
+        while !shard.hosted.read(Shard::is_cold_enabled) {
+            if shard.hosted.leads().is_err() {
+                if status.changed().await.is_err() {
+                    return;
+                }
+                continue;
+            }
+            let enable = ShardCommand::Cold(ColdCommand::Enable);
+            if let Err(refusal) = shard.hosted.propose(enable, Instant::now() + PROPOSAL_TIMEOUT).await {
+                tracing::debug!(shard = shard.id.0, %refusal, "state version not raised");
+                sleep(rpc::RETRY).await;
+            }
+        }
     }
 
     /// Raises `shard` to version 7, unless it has that version. Raising it requires its leadership.
@@ -226,12 +282,22 @@ pub(crate) fn check_joining(groups: &Groups, address: &str, status: &v1::StatusR
 
 /// The newest feature that the cluster uses.
 fn in_use(groups: &Groups) -> Option<Feature> {
+    let is_cold = |shard: &HostedShard| shard.hosted.read(Shard::is_cold_enabled);
+    if groups.directory.read(Directory::is_cold_enabled) || groups.shards.iter().any(is_cold) {
+        return Some(Feature::ColdEviction);
+    }
     let has_objects = |shard: &HostedShard| shard.hosted.read(Shard::is_objects_enabled);
     if groups.directory.read(Directory::is_objects_enabled) || groups.shards.iter().any(has_objects) {
         return Some(Feature::Objects);
     }
     let has_durable = groups.shards.iter().any(is_enabled) || groups.directory.read(has_durable_namespace);
     has_durable.then_some(Feature::DurableValues)
+}
+
+/// Whether every local replica has the newest state version.
+pub(crate) fn is_finished(groups: &Groups) -> bool {
+    groups.directory.read(Directory::is_cold_enabled)
+        && groups.shards.iter().all(|shard| shard.hosted.read(Shard::is_cold_enabled))
 }
 
 fn is_enabled(shard: &HostedShard) -> bool {

@@ -202,7 +202,7 @@ async fn data_node_survives_mutated_requests_and_arms_no_mutated_grant() {
     let value = fixture.blocks.fresh().get("by-hand").await.unwrap().unwrap();
     assert!(value.version == frame.version && value.bytes == pattern(2, 1_000));
 
-    let close = v1::CloseRequest { grant, writer };
+    let close = v1::CloseRequest { grant, writer, drained: false };
     send_mutants(&node, "/quarry.v1.DataNode/Close", &close, &mut seed).await;
     let _: v1::CloseReply = expect_reply(&node, "/quarry.v1.DataNode/Close", &close).await;
     fixture.check().await;
@@ -294,9 +294,15 @@ async fn mutated_control_requests_commit_nothing_unattested() {
         items: vec![v1::DeleteItem { key: Bytes::from_static(b"attested"), expected: Some(frame.version.into()) }],
     };
     send_mutants(&shard, "/quarry.v1.Control/Delete", &delete, &mut seed).await;
-    let seal = v1::SealRequest { grant: Some(granted.grant.id.into()), fill: 1, writer: writer.clone() };
+    let seal = v1::SealRequest {
+        grant: Some(granted.grant.id.into()),
+        fill: 1,
+        writer: writer.clone(),
+        abandoned: Vec::new(),
+    };
     send_mutants(&shard, "/quarry.v1.Control/Seal", &seal, &mut seed).await;
     let grant = v1::GrantRequest {
+        needed_slots: 1,
         shard: SHARD,
         request: request(),
         writer,
@@ -497,6 +503,7 @@ async fn mutated_object_requests_publish_and_remove_nothing() {
         ttl_ms: 1_000,
         avoid: vec![77],
         seen,
+        needed_slots: 0,
     };
     let grant = v1::GrantWithRequest { grant: Some(grant), copies: 1, hold_ms: 0, bulk: true };
     send_mutants(shard, "/quarry.v1.Objects/GrantPages", &grant, seed).await;

@@ -100,6 +100,7 @@ async fn retry_after_a_lost_reply_gets_the_same_outcome() {
         ttl_ms: 20_000,
         avoid: Vec::new(),
         seen: None,
+        needed_slots: 0,
     };
     let (lost, first) = lose(&relays, "Grant", 2);
     let reply =
@@ -157,7 +158,12 @@ async fn retry_after_a_lost_reply_gets_the_same_outcome() {
         }
     }
     let (lost, _) = lose(&relays, "Seal", 2);
-    let seal = v1::SealRequest { grant: Some(granted.grant.id.into()), fill: 3, writer: calls::id_bytes(raw.id.0) };
+    let seal = v1::SealRequest {
+        grant: Some(granted.grant.id.into()),
+        fill: 3,
+        writer: calls::id_bytes(raw.id.0),
+        abandoned: Vec::new(),
+    };
     retry_until_reply(async || calls::reply(calls::control(&meta).await?.seal(seal.clone())).await).await;
     assert!(lost.load(Ordering::SeqCst) >= 3);
     for holder in holders {

@@ -1,8 +1,8 @@
-//! The steps to state versions 7 and 8.
+//! The steps to state versions 7, 8 and 9.
 //!
-//! The ignored tests run a release of version 6 or 7 beside this build. `QUARRY_OLD_BINARIES` and
-//! `QUARRY_DURABLE_BINARIES` name the folders of their `quarry` and `raft-admin`; `cargo xtask upgrade` builds them and
-//! runs these tests.
+//! The ignored tests run a release of version 6, 7 or 8 beside this build. `QUARRY_OLD_BINARIES`,
+//! `QUARRY_DURABLE_BINARIES` and `QUARRY_OBJECTS_BINARIES` name the folders of their `quarry` and `raft-admin`;
+//! `cargo xtask upgrade` builds them and runs these tests.
 
 use crate::{
     restores::{path, restore, wait_for_orphans},
@@ -34,6 +34,8 @@ enum Build {
     Old,
     /// State version 7.
     Durable,
+    /// State version 8.
+    Objects,
     New,
 }
 
@@ -43,6 +45,7 @@ impl Build {
         match self {
             Self::Old => in_folder("QUARRY_OLD_BINARIES"),
             Self::Durable => in_folder("QUARRY_DURABLE_BINARIES"),
+            Self::Objects => in_folder("QUARRY_OBJECTS_BINARIES"),
             Self::New => built_binary().unwrap().with_file_name(name),
         }
     }
@@ -122,13 +125,9 @@ async fn assert_durable_refused(cluster: &TestCluster, advice: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_the_first_durable_namespace_needs_every_meta_node() {
+async fn the_first_durable_namespace_survives_the_loss_of_the_leader() {
     let mut cluster = Setup { change: |spec| spec.metas = 3, ..Setup::default() }.start().await;
-    cluster.kill(Member::Meta(3), Signal::TERM).await.unwrap();
-    assert_durable_refused(&cluster, "start or remove node-3").await;
-    assert_eq!(cluster.status(Member::Meta(1)).await.unwrap().durable, [], "the shard has version 6");
-
-    cluster.start(TIMEOUT).await.unwrap();
+    assert_eq!(cluster.status(Member::Meta(1)).await.unwrap().durable, [], "the shard has no catalog");
     let client = cluster.client_with(Options { timeout: TIMEOUT, ..Options::default() }).await;
     let leader = cluster.leader(SHARD, TIMEOUT).await.unwrap();
     let spec = NamespaceSpec::durable("first");
@@ -294,4 +293,41 @@ async fn a_cluster_with_durable_values_can_be_rolled_back_until_it_has_objects()
     installation.install(Build::Durable);
     cluster.restart(first).unwrap();
     wait_for_log(&cluster, first, "found storage version 3").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the old release: cargo xtask upgrade"]
+async fn a_cluster_with_objects_can_be_rolled_back_until_its_upgrade_is_finished() {
+    let (installation, mut cluster) = Installation::start(Build::Objects, 3).await;
+    let (client, values) = durable(&cluster, 2).await;
+    let objects = client.create_objects(ObjectsSpec::new("saved")).await.unwrap();
+    objects.put("greeting", "hello").await.unwrap();
+    let first = Member::Meta(1);
+    for (round, build) in (0..).zip([Build::New, Build::Objects, Build::New]) {
+        installation.restart(&mut cluster, first, build).await;
+        transfer_all(&cluster, first).await;
+        for number in round * 60..(round + 1) * 60 {
+            put_all(&values, number..number + 1, BYTES).await;
+        }
+    }
+    let refused = cluster.raft_admin(&["finish-upgrade"]).await;
+    assert!(!refused.succeeded() && refused.stderr.contains("update node-2"), "{refused:?}");
+    for member in [Member::Meta(2), Member::Meta(3), FIRST, SECOND, THIRD] {
+        installation.restart(&mut cluster, member, Build::New).await;
+    }
+    cluster.wait_recovered(TIMEOUT).await.unwrap();
+    assert_eq!(cluster.raft_admin(&["finish-upgrade"]).await.expect_success()["state_version"], 9);
+    // Enough entries for a snapshot of version 9, which the restart reads.
+    for number in 180..240 {
+        put_all(&values, number..number + 1, BYTES).await;
+    }
+    installation.restart(&mut cluster, first, Build::New).await;
+    assert_eq!(objects.get("greeting").await.unwrap().unwrap(), "hello");
+    assert_values(&values, 0..240, BYTES).await;
+    cluster.assert_converged().await;
+
+    cluster.kill(first, Signal::TERM).await.unwrap();
+    installation.install(Build::Objects);
+    cluster.restart(first).unwrap();
+    wait_for_log(&cluster, first, "found storage version 4").await;
 }

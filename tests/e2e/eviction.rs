@@ -1,7 +1,7 @@
 //! Eviction from a cache that receives more data than it can hold (*Fresh space*, *No wrong value*, *Nothing leaks*).
 
-use quarry::scrape::Scrape;
-use quarry_client::Key;
+use quarry::{config::EvictionSection, scrape::Scrape};
+use quarry_client::{Key, PutItem};
 use quarry_tests::{
     Member, TestCluster,
     cluster::{create_namespace, small},
@@ -17,8 +17,7 @@ fn key(name: &str, number: u64) -> Key {
     Key::new(format!("{name}-{number}")).unwrap()
 }
 
-/// Evicted memory stays in quarantine for two seconds, and longer after a read. The test therefore keeps most memory
-/// free, and writes and reads the hot keys last.
+/// Marks other than the defaults keep their share of the memory free.
 #[tokio::test]
 async fn full_cache_accepts_puts_and_keeps_recently_read_values() {
     let cluster = TestCluster::start_with(|spec| {
@@ -65,6 +64,34 @@ async fn full_cache_accepts_puts_and_keeps_recently_read_values() {
     assert!(evicted(&cluster, "values").await >= more as f64 - fit as f64);
     assert!(evicted(&cluster, "bytes").await >= 2.0 * REGION as f64);
     client.close().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn memory_is_reused_many_times_under_a_reader_and_no_write_loses_its_lane() {
+    let cluster = TestCluster::start_with(|spec| {
+        small(spec, 2, 4 * REGION);
+        spec.eviction = EvictionSection::default();
+    })
+    .await;
+    let (writer, reader) = (cluster.client().await, cluster.client().await);
+    let blocks = create_namespace(&writer, 2, None).await;
+    let read = reader.namespace(&blocks.info().name).await.unwrap();
+    let value = |number: u64| pattern(number % 32, BYTES);
+    let values: Vec<bytes::Bytes> = (0..32).map(|number| value(number).into()).collect();
+    let hot: Vec<Key> = (0..32).map(|number| key("0", number)).collect();
+    for round in 0..5 * 4 * REGION / (32 * BYTES as u64) {
+        let item =
+            |(number, value): (u64, &bytes::Bytes)| PutItem::create(key(&round.to_string(), number), value.clone());
+        assert!(blocks.put_many((0..).zip(&values).map(item).collect()).await.iter().all(Result::is_ok));
+        for (value, found) in values.iter().zip(read.get_many(&hot).await) {
+            assert!(
+                found.unwrap().is_some_and(|it| it.bytes == value),
+                "a hot value is gone or wrong in round {round}"
+            );
+        }
+    }
+    assert!(evicted(&cluster, "bytes").await >= 4.0 * 2.0 * 4.0 * REGION as f64);
+    assert_eq!((writer.stats().lost_lane_writes, reader.stats().damaged_copies), (0, 0));
 }
 
 async fn evicted(cluster: &TestCluster, what: &str) -> f64 {

@@ -5,7 +5,7 @@ use quarry_client::{Client, Cluster, Options};
 use quarry_tests::{
     Seed, calls,
     cluster::{SHARD, spec},
-    soon,
+    soon, tools,
     wait::TIMEOUT,
 };
 use std::{
@@ -92,6 +92,17 @@ async fn cluster_written_by_version_0_1_opens_with_its_state() {
     assert!(blocks.get("k1").await.unwrap().is_none());
     // The data nodes register new memory at new addresses. The put waits for that within its deadline.
     blocks.put("k1", "again").await.unwrap();
+    assert_eq!(blocks.get("k1").await.unwrap().unwrap().bytes, "again");
+
+    // Neither the start nor its repeated bootstrap has ended rollback.
+    let (file, node_file) = (cluster.cluster_file(), cluster.dir().join("meta-1/data/node"));
+    let admin = async |command| tools::run("raft-admin", &[command, "--cluster", file.to_str().unwrap()]).await;
+    assert_eq!(fs::read(&node_file).unwrap()[8], 1);
+    assert!(admin("health").await.stderr.contains("run raft-admin finish-upgrade"));
+    let finished = admin("finish-upgrade").await;
+    assert!(finished.succeeded() && finished.stdout.contains('9'), "{finished:?}");
+    assert!(!admin("health").await.stderr.contains("finish-upgrade"));
+    assert_eq!(fs::read(&node_file).unwrap()[8], 4);
     assert_eq!(blocks.get("k1").await.unwrap().unwrap().bytes, "again");
     client.close().await.unwrap();
     cluster.stop().await.unwrap();

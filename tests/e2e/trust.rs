@@ -348,7 +348,7 @@ async fn writer_cannot_use_another_writers_grant() {
         written: vec![node.0],
         entries: vec![v1::CommitEntry::default()],
     };
-    let close = v1::CloseRequest { grant, writer: writer.clone() };
+    let close = v1::CloseRequest { grant, writer: writer.clone(), drained: false };
     let refusals = [
         forbidden(calls::reply(theirs.arm(arm)).await),
         forbidden(calls::reply(theirs.commit(commit)).await),
@@ -357,7 +357,7 @@ async fn writer_cannot_use_another_writers_grant() {
     for it in refusals {
         assert!(it.found.contains("mallory") && it.expected[0].contains(&alice.id.to_string()), "{it:?}");
     }
-    let seal = v1::SealRequest { grant, fill: 0, writer };
+    let seal = v1::SealRequest { grant, fill: 0, writer, abandoned: Vec::new() };
     let mut control =
         v1::control_client::ControlClient::new(calls::connect_as(&mallory, &alice.metas()[0]).await.unwrap());
     forbidden(calls::reply(control.seal(seal)).await);

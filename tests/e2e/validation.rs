@@ -75,7 +75,7 @@ async fn data_node_refuses_malformed_requests() {
         assert!(matches!(&result, Refusal::Malformed(it) if it.field == "writer"), "{result:?}");
     }
     for id in [None, Some(v1::GrantId { shard: 1, sequence: None })] {
-        let request = v1::CloseRequest { grant: id, writer: writer.clone() };
+        let request = v1::CloseRequest { grant: id, writer: writer.clone(), drained: false };
         let result = refusal(calls::reply(node.close(request)).await);
         assert!(matches!(&result, Refusal::Malformed(it) if it.field.contains("grant")), "{result:?}");
     }
@@ -123,6 +123,7 @@ async fn meta_nodes_refuse_malformed_requests() {
         ttl_ms: 1_000,
         avoid: Vec::new(),
         seen: None,
+        needed_slots: 0,
     };
     let bad = [
         v1::GrantRequest { request: None, ..good.clone() },

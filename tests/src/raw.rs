@@ -211,6 +211,7 @@ impl RawWriter {
             ttl_ms: u32::try_from(params.ttl.as_millis()).expect("a TTL is short"),
             avoid: params.avoid.iter().map(|node| node.0).collect(),
             seen,
+            needed_slots: 0,
         };
         let reply = at_leader(&self.metas, |mut control| {
             let request = request.clone();
@@ -399,7 +400,8 @@ impl RawWriter {
     /// # Errors
     /// If the holder refuses the request.
     pub async fn close(&self, node: NodeId, granted: &Granted) -> CallResult<v1::CloseReply> {
-        let request = v1::CloseRequest { grant: Some(granted.grant.id.into()), writer: id_bytes(self.id.0) };
+        let request =
+            v1::CloseRequest { grant: Some(granted.grant.id.into()), writer: id_bytes(self.id.0), drained: false };
         calls::reply(calls::data_node(self.address(node)).await?.close(request)).await
     }
 
@@ -416,7 +418,8 @@ impl RawWriter {
     /// # Errors
     /// If the shard's leader refuses the request.
     pub async fn seal_id(&self, grant: GrantId, fill: u32) -> CallResult<v1::SealReply> {
-        let request = v1::SealRequest { grant: Some(grant.into()), fill, writer: id_bytes(self.id.0) };
+        let request =
+            v1::SealRequest { grant: Some(grant.into()), fill, writer: id_bytes(self.id.0), abandoned: Vec::new() };
         at_leader(&self.metas, |mut control| {
             let request = request.clone();
             async move { calls::reply(control.seal(request)).await }

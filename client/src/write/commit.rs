@@ -62,6 +62,7 @@ pub(crate) async fn commit(
 ) -> Vec<AttemptResult> {
     let slab = Arc::clone(&reservation.slab);
     let count = entries.len();
+    slab.record_commit(entries.iter().map(|entry| entry.slot));
     let (sender, receiver) = oneshot::channel();
     let job = Job { entries, written, deadline, scope: Scope::current(), sender, _reservation: reservation };
     if slab.queue.push(job) {

@@ -15,7 +15,8 @@ use crate::{
     write::{
         journal_room::JournalRoom,
         pool_key::SlabPoolKey,
-        slab::{Armed, Granted, Slab, release_grant},
+        slab::{Armed, Granted, Slab, SlabUsage, release_grant},
+        slots::SlabRequest,
     },
 };
 use futures::future::join_all;
@@ -36,17 +37,18 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// Requests for durable memory per doubling of the pause. This keeps the pause a fraction of the time already waited.
 const POLLS_PER_DOUBLING: u32 = 4;
 
-/// Opens a slab of up to `slots` slots. Retries shortages of memory or holders until `deadline`, and reports them to
+/// Opens a slab of up to the requested slots. Retries shortages of memory or holders until `deadline`, and reports them to
 /// `on_shortage`.
 pub(crate) async fn open(
     session: &Arc<Session>,
     endpoints: &Endpoints,
     pool_key: SlabPoolKey,
-    slots: u32,
+    SlabRequest { slots, needed }: SlabRequest,
     deadline: Instant,
     on_shortage: impl Fn(&PutError),
 ) -> Result<Arc<Slab>, PutError> {
-    let mut opener = Opener { session, endpoints, pool_key, deadline, room: JournalRoom::new(slots), attempt: 0 };
+    let mut opener =
+        Opener { session, endpoints, pool_key, deadline, room: JournalRoom::new(slots), needed, attempt: 0 };
     loop {
         let (after, error) = match opener.try_open().await? {
             Step::Opened(slab) => return Ok(slab),
@@ -76,6 +78,8 @@ struct Opener<'a> {
     pool_key: SlabPoolKey,
     deadline: Instant,
     room: JournalRoom,
+    /// See [`SlabRequest::needed`].
+    needed: u32,
     attempt: u32,
 }
 
@@ -95,7 +99,8 @@ impl Opener<'_> {
         let has_failed_nodes = !avoid.is_empty();
         avoid.extend(self.room.full_nodes());
         let requested_at = Instant::now();
-        match request_grant(self.session, self.pool_key, self.room.slots(), &avoid, self.deadline).await {
+        let request = SlabRequest { slots: self.room.slots(), needed: self.needed };
+        match request_grant(self.session, self.pool_key, request, &avoid, self.deadline).await {
             Ok(grant) if self.session.control.shards() != self.pool_key.shards => {
                 // The pipeline regroups the pool's values.
                 spawn_release(self.session, grant.statement, Vec::new());
@@ -133,7 +138,7 @@ impl Opener<'_> {
         if let Some(error) = no_room {
             // Wait for the release: the next grant may need the journal space that the other holders reserved.
             let nodes: Vec<NodeId> = armed.iter().map(|holder| holder.node).collect();
-            release_grant(session, statement, nodes.into_iter(), 0).await;
+            release_grant(session, statement, nodes.into_iter(), SlabUsage::default()).await;
             return Step::Retry(pause, error);
         }
         let (needed, reached) = (usize::from(statement.least).max(1), armed.len());
@@ -189,7 +194,7 @@ fn refused(refusal: Refusal) -> PutError {
 async fn request_grant(
     session: &Session,
     pool_key: SlabPoolKey,
-    slots: u32,
+    SlabRequest { slots, needed }: SlabRequest,
     avoid: &BTreeSet<NodeId>,
     deadline: Instant,
 ) -> Result<Granted, CallError> {
@@ -205,6 +210,7 @@ async fn request_grant(
         ttl_ms: u32::try_from(millis(session.options.grant_ttl)).unwrap_or(0),
         avoid: avoid.iter().map(|node| node.0).collect(),
         seen,
+        needed_slots: needed.clamp(1, slots),
     };
     let reply = if pool_key.terms == Terms::default() {
         let send = |mut meta: Meta, request| async move { meta.grant(request).await };
@@ -276,6 +282,6 @@ pub(crate) async fn arm(session: &Session, grant: &Granted, node: NodeId, until:
 fn spawn_release(session: &Arc<Session>, grant: Grant, armed: Vec<Armed>) {
     let task = Arc::clone(session);
     session.tasks.spawn(async move {
-        release_grant(&task, &grant, armed.iter().map(|holder| holder.node), 0).await;
+        release_grant(&task, &grant, armed.iter().map(|holder| holder.node), SlabUsage::default()).await;
     });
 }

@@ -88,6 +88,7 @@ impl HolderWriter<'_> {
         let mut repeated = false;
         loop {
             let transfer = transfer_time(frames.bytes());
+            slab.begin_write(holder.node);
             let outcome = tokio::select! {
                 biased;
                 () = slab.lost(holder.node) => Err(WriteFailure::LaneLost("detected by another write".to_owned())),
@@ -97,7 +98,7 @@ impl HolderWriter<'_> {
             };
             let error = match outcome {
                 Ok(()) => {
-                    slab.record_contact(holder.node);
+                    slab.finish_write(holder.node);
                     return Ok(());
                 }
                 Err(error) => error,

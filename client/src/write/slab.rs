@@ -3,13 +3,16 @@
 //! A slab is finished when it is full, its pool is idle, too few holders remain, its grant is about to expire, or the
 //! client closes. Its keeper task then waits for outstanding reservations, closes the claims and reports the fill mark
 //! to the shard. Each slot is allocated only once (*Fresh space*).
+//!
+//! A claim whose writes have all completed is closed as drained, so that the reuse of its memory does not close the lane
+//! under the writer's other slabs. A write that failed or was cancelled may still land, so it keeps the fence.
 
 use crate::{
     endpoints::{Endpoints, Target},
     session::Session,
     write::{commit_queue::CommitQueue, slots::Fill},
 };
-use futures::future::join_all;
+use futures::{FutureExt as _, future::join_all};
 use parking_lot::Mutex;
 use quarry_fabric::FabricAddress;
 use quarry_proto::v1;
@@ -22,11 +25,14 @@ use std::{
 };
 use tokio::{
     sync::Notify,
-    time::{Instant, sleep_until, timeout_at},
+    time::{Instant, sleep_until, timeout, timeout_at},
 };
 
 /// Timeout for closing the claims and sealing the slab.
 const SEAL_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a seal waits for the closes. The memory that it frees can be granted at once, and an open claim on it would
+/// cost the lane.
+const CLOSE_LEAD: Duration = Duration::from_millis(100);
 
 /// A verified grant and its signed encoding.
 #[derive(Debug)]
@@ -70,6 +76,20 @@ struct State {
     lost: BTreeSet<NodeId>,
     /// When each holder last completed a write or was probed.
     last_contact: BTreeMap<NodeId, Instant>,
+    /// Writes that were started and have not succeeded, by holder.
+    unfinished: BTreeMap<NodeId, u32>,
+    /// Whether each slot was named in a commit.
+    is_sent: Vec<bool>,
+}
+
+/// What a writer did with a slab. The default is a slab that it never used.
+#[derive(Debug, Default)]
+pub(crate) struct SlabUsage {
+    fill: u32,
+    /// The slots below the fill mark that no commit names.
+    abandoned: Vec<u32>,
+    /// The holders at which a write may still land.
+    undrained: BTreeSet<NodeId>,
 }
 
 /// A range of slots. The slab is not sealed while a reservation exists.
@@ -101,6 +121,8 @@ impl Slab {
             failed: BTreeSet::new(),
             lost: BTreeSet::new(),
             last_contact: BTreeMap::new(),
+            unfinished: BTreeMap::new(),
+            is_sent: vec![false; granted.statement.slots.0 as usize],
         };
         Arc::new(Self {
             granted,
@@ -198,7 +220,25 @@ impl Slab {
         }
     }
 
-    /// Records that a holder completed a write or is being probed.
+    /// Records that a write to `node` is about to be posted.
+    pub(crate) fn begin_write(&self, node: NodeId) {
+        *self.state.lock().unfinished.entry(node).or_default() += 1;
+    }
+
+    /// Records that a write is in the memory of `node`.
+    pub(crate) fn finish_write(&self, node: NodeId) {
+        let mut state = self.state.lock();
+        *state.unfinished.get_mut(&node).expect("the write was begun") -= 1;
+        state.last_contact.insert(node, Instant::now());
+    }
+
+    /// Records that `slots` are about to be committed.
+    pub(crate) fn record_commit(&self, slots: impl Iterator<Item = u32>) {
+        let mut state = self.state.lock();
+        slots.for_each(|slot| state.is_sent[slot as usize] = true);
+    }
+
+    /// Records that a holder is being probed.
     pub(crate) fn record_contact(&self, node: NodeId) {
         self.state.lock().last_contact.insert(node, Instant::now());
     }
@@ -253,26 +293,45 @@ impl Slab {
         }
     }
 
+    fn usage(&self) -> SlabUsage {
+        let state = self.state.lock();
+        // A reservation that outlives the seal may still write and commit its slots.
+        let is_in_use = state.outstanding > 0;
+        let is_undrained = |node: &NodeId| is_in_use || state.unfinished.get(node).is_some_and(|writes| *writes > 0);
+        let fill = state.fill.mark();
+        SlabUsage {
+            fill,
+            abandoned: (0..fill).filter(|slot| !is_in_use && !state.is_sent[*slot as usize]).collect(),
+            undrained: self.armed.iter().map(|holder| holder.node).filter(is_undrained).collect(),
+        }
+    }
+
     /// Waits for the reservations of a retired slab, then releases its grant and lanes.
     pub(crate) async fn seal(&self, session: &Session, endpoints: &Endpoints) {
         // Reservations end by their callers' deadlines. Sealing cannot harm one that outlives the grant.
         let _ = timeout_at(self.write_until + session.options.timeout, self.settled()).await;
-        let fill = self.state.lock().fill.mark();
-        release_grant(session, self.grant(), self.armed.iter().map(|holder| holder.node), fill).await;
+        let usage = self.usage();
+        release_grant(session, self.grant(), self.armed.iter().map(|holder| holder.node), usage).await;
         for holder in &self.armed {
             endpoints.release_lane(holder.node, &holder.lane);
         }
     }
 }
 
-/// Closes the claims of a grant and seals its slab. A full slab needs no seal, because its last commit closes the
-/// grant. This is best effort: on unreachable nodes the grant expires.
-pub(crate) async fn release_grant(session: &Session, grant: &Grant, armed: impl Iterator<Item = NodeId>, fill: u32) {
+/// Closes the claims of a grant and seals its slab. A slab whose slots are all committed needs no seal, because its
+/// last commit closes the grant. This is best effort: on unreachable nodes the grant expires.
+pub(crate) async fn release_grant(
+    session: &Session,
+    grant: &Grant,
+    armed: impl Iterator<Item = NodeId>,
+    usage: SlabUsage,
+) {
+    let SlabUsage { fill, abandoned, undrained } = usage;
     let deadline = Instant::now() + SEAL_TIMEOUT.min(session.options.timeout);
     let id = v1::GrantId::from(grant.id);
     let writer = session.writer_bytes.clone();
     let closes = armed.map(|node| {
-        let request = v1::CloseRequest { grant: Some(id), writer: writer.clone() };
+        let request = v1::CloseRequest { grant: Some(id), writer: writer.clone(), drained: !undrained.contains(&node) };
         async move {
             let closed = session.control.try_node(node, "Close", request, deadline, |mut node, request| async move {
                 node.close(request).await
@@ -282,11 +341,13 @@ pub(crate) async fn release_grant(session: &Session, grant: &Grant, armed: impl 
             }
         }
     });
+    let closes = join_all(closes).shared();
     let seal = async {
-        if fill == grant.slots.0 {
+        if fill == grant.slots.0 && abandoned.is_empty() {
             return;
         }
-        let request = v1::SealRequest { grant: Some(id), fill, writer: writer.clone() };
+        let _ = timeout(CLOSE_LEAD, closes.clone()).await;
+        let request = v1::SealRequest { grant: Some(id), fill, writer: writer.clone(), abandoned };
         let shard = grant.id.shard.0;
         let sealed = session
             .control
@@ -297,5 +358,63 @@ pub(crate) async fn release_grant(session: &Session, grant: &Grant, armed: impl 
             Err(error) => tracing::debug!(%error, "slab not sealed, its grant will expire"),
         }
     };
-    tokio::join!(join_all(closes), seal);
+    tokio::join!(closes.clone(), seal);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quarry_wire::{
+        grant::{Class, Purpose},
+        ids::{GrantId, NamespaceId, Ordinal, ShardId, WriterId},
+        units::{SlotCount, SlotSize},
+    };
+
+    const HOLDERS: [NodeId; 2] = [NodeId(1), NodeId(2)];
+
+    fn slab() -> Arc<Slab> {
+        let statement = Grant {
+            id: GrantId { shard: ShardId(1), sequence: Ordinal::default() },
+            meta: NodeId(9),
+            purpose: Purpose::Write,
+            writer: WriterId([1; 16]),
+            namespace: NamespaceId(1),
+            class: Class::Cache,
+            least: 1,
+            slot_size: SlotSize(128),
+            slots: SlotCount(8),
+            ttl: Duration::from_secs(30),
+            holders: Vec::new(),
+        };
+        let lane = FabricAddress::from_bytes(&[2, 0, 0, 1, 127, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0]).unwrap();
+        let armed = HOLDERS.map(|node| Armed { node, lane: lane.clone(), provider: String::new(), key: 0, base: 0 });
+        let until = Instant::now() + statement.ttl;
+        Slab::new(Granted { statement, signed: bytes::Bytes::new() }, armed.to_vec(), until)
+    }
+
+    #[test]
+    fn a_claim_is_drained_only_if_all_its_writes_have_succeeded() {
+        let slab = slab();
+        let reservation = slab.reserve(1);
+        // The first write to the second holder fails, and its repetition succeeds.
+        slab.begin_write(HOLDERS[1]);
+        for node in HOLDERS {
+            slab.begin_write(node);
+            slab.finish_write(node);
+        }
+        assert_eq!(slab.usage().undrained, HOLDERS.into(), "the reservation may write again");
+        drop(reservation);
+        assert_eq!(slab.usage().undrained, [HOLDERS[1]].into());
+    }
+
+    #[test]
+    fn reserved_slots_that_no_commit_names_are_abandoned() {
+        let slab = slab();
+        let reservation = slab.reserve(4);
+        slab.record_commit([0, 2].into_iter());
+        assert!(slab.usage().abandoned.is_empty(), "the reservation may still commit them");
+        drop(reservation);
+        let SlabUsage { fill, abandoned, .. } = slab.usage();
+        assert_eq!((fill, abandoned), (4, vec![1, 3]));
+    }
 }

@@ -13,7 +13,7 @@ use crate::{
         open,
         pool_key::SlabPoolKey,
         slab::{Reservation, Slab},
-        slots::{PoolUsage, PrefetchState, slots_to_request},
+        slots::{PoolUsage, PrefetchState, SlabRequest, slots_to_request},
     },
 };
 use futures::{FutureExt as _, future::Shared};
@@ -259,6 +259,7 @@ impl SlabPool {
         }
         let (size, most) = (self.key.slot_size, pools.session.options.slab_bytes_max);
         let slots = slots_to_request(state.usage, state.demand, size, most, shards);
+        let request = SlabRequest { slots, needed: state.demand };
         let (sender, receiver) = oneshot::channel();
         let opening = receiver.shared();
         state.opening = Some(opening.clone());
@@ -276,7 +277,7 @@ impl SlabPool {
                     opener.release_unused();
                 }
             };
-            let outcome = open::open(&opener.session, &opener.endpoints, pool.key, slots, deadline, on_shortage)
+            let outcome = open::open(&opener.session, &opener.endpoints, pool.key, request, deadline, on_shortage)
                 .await
                 .map(|slab| pool.add(&opener, slab));
             if let Err(error) = &outcome {

@@ -78,6 +78,14 @@ pub(crate) struct PoolUsage {
     pub(crate) taken: u32,
 }
 
+/// The size of a slab to request.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SlabRequest {
+    pub(crate) slots: u32,
+    /// The slots that pending puts need. The shard may cut the others, which only anticipate later puts.
+    pub(crate) needed: u32,
+}
+
 /// The slot count of the next slab. It starts small, grows with use and covers the known demand, within
 /// `slab_bytes_max` but at least one.
 ///

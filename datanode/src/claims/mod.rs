@@ -6,6 +6,10 @@
 //! - A grant is armed only if its token exceeds every token ever armed on its bytes, including those of closed claims.
 //! - Arming closes every older overlapping claim and every lane that such a claim used, because a write in flight on
 //!   that lane would otherwise continue. All other claims on those lanes close too (*Fenced writers*).
+//! - A claim that its writer closed as *drained*, with all its writes completed, has left its lane. Its bytes are reused
+//!   without a fence (`tests/models/src/drain.rs`).
+//! - While `cache` memory is reused within seconds, any other close retires the lane: it takes no new slabs, so it ends
+//!   before the fence comes. Writers that never report a drained claim rely on this.
 //! - A closed claim never reopens. Each of its slots can be confirmed until a higher token claims the slot's bytes.
 //! - A lane closes with its last open claim.
 //! - Below the lane limit, a durable slab has a lane of its own. Its memory can be granted again as soon as its pages
@@ -39,6 +43,9 @@ use std::{
 
 /// Retention of a closed claim. A commit may be retried for as long as the shard retains its outcome.
 const CLOSED_KEPT: Duration = Duration::from_secs(OUTCOME_KEPT.as_secs() + GRANT_TTL_MAX.as_secs());
+
+/// Memory that is reused this soon after its claim closed may find the lane still in use.
+const FAST_REUSE: Duration = LANE_OPEN_TO_NEW.saturating_mul(2);
 
 // A claim must outlive its lane. Otherwise, arming over its bytes would leave the lane open.
 const _: () = assert!(CLOSED_KEPT.as_secs() > LANE_LIFE_MAX.as_secs());
@@ -138,6 +145,8 @@ pub struct Claims {
     /// Open lanes. Invariant: each has an open claim.
     lanes: BTreeMap<LaneId, Lane>,
     next_lane: u64,
+    /// When a grant last reused `cache` memory whose claim had just closed.
+    reused_at: Option<NodeTime>,
 }
 
 /// The claims of a region's current incarnation.
@@ -164,7 +173,7 @@ struct Claim {
     holder: GrantHolder,
     token: Token,
     span: Range<u64>,
-    /// The claim's lane, for as long as that lane is open. `None` for the node's own writes.
+    /// The claim's lane, for as long as a write may arrive through it. `None` for the node's own writes.
     lane: Option<LaneId>,
     state: State,
 }
@@ -184,13 +193,13 @@ struct FenceSet {
 
 #[derive(Clone, Debug)]
 struct Lane {
-    /// The writer whose further slabs use the lane; `None` if it was opened for a durable slab. At the lane limit, any
-    /// slab may share it.
+    /// The writer whose further slabs use the lane; `None` if it was opened for a durable slab or is retired. At the
+    /// lane limit, any slab may share it.
     owner: Option<WriterId>,
     opened_at: NodeTime,
     /// The open claims on this lane.
     open: BTreeSet<GrantId>,
-    /// All retained claims that used this lane, open or closed.
+    /// All retained claims that used this lane, open or closed, unless they were drained.
     touched: BTreeSet<GrantId>,
 }
 
@@ -210,6 +219,7 @@ impl Claims {
             own: BTreeSet::new(),
             lanes: BTreeMap::new(),
             next_lane: 0,
+            reused_at: None,
         }
     }
 
@@ -312,6 +322,13 @@ impl Claims {
 
     fn fence(&mut self, at: NodeTime, older: FenceSet) -> Closing {
         let mut closing = Closing::default();
+        let is_recent = |claim: &Claim| {
+            claim.grant.class == Class::Cache
+                && matches!(claim.state, State::Closed { at: closed, .. } if at.since(closed) < FAST_REUSE)
+        };
+        if older.claims.iter().filter_map(|id| self.claim(*id)).any(is_recent) {
+            self.reused_at = Some(at);
+        }
         for id in older.claims {
             self.close_claim(at, id, &mut closing);
         }
@@ -340,9 +357,29 @@ impl Claims {
     /// # Errors
     /// [`ConfirmRefusal::UnknownGrant`], [`ConfirmRefusal::Writer`].
     pub fn close(&mut self, at: NodeTime, grant: GrantId, writer: WriterId) -> Result<Closing, ConfirmRefusal> {
+        let lane = self.owned(grant, writer)?.lane;
+        let mut closing = Closing::default();
+        self.close_claim(at, grant, &mut closing);
+        if self.reused_at.is_some_and(|reused| at.since(reused) < LANE_LIFE_MAX)
+            && let Some(lane) = lane.and_then(|lane| self.lanes.get_mut(&lane))
+        {
+            lane.owner = None;
+        }
+        Ok(closing)
+    }
+
+    /// Like [`Claims::close`], for a writer whose writes to the slab have all completed.
+    ///
+    /// # Errors
+    /// As for [`Claims::close`].
+    pub fn close_drained(&mut self, at: NodeTime, grant: GrantId, writer: WriterId) -> Result<Closing, ConfirmRefusal> {
         self.owned(grant, writer)?;
         let mut closing = Closing::default();
         self.close_claim(at, grant, &mut closing);
+        let lane = self.claim_mut(grant).and_then(|claim| claim.lane.take());
+        if let Some(lane) = lane.and_then(|lane| self.lanes.get_mut(&lane)) {
+            lane.touched.remove(&grant);
+        }
         Ok(closing)
     }
 
@@ -614,10 +651,8 @@ impl ExtentClaims {
         let covered = |other: &Claim| {
             other.token < claim.token && claim.span.start <= other.span.start && other.span.end <= claim.span.end
         };
-        // Durable slabs of varying sizes reuse the same bytes many times per second, and would otherwise pile up.
-        let jointly = |other: &Claim| {
-            other.grant.class == Class::Durable && overlap(&other.span, &claim.span) && self.is_buried(other, claim)
-        };
+        // Slabs of varying sizes reuse the same bytes within seconds, and would otherwise pile up.
+        let jointly = |other: &Claim| overlap(&other.span, &claim.span) && self.is_buried(other, claim);
         self.claims.iter().filter(|(_, other)| covered(other) || jointly(other)).map(|(id, _)| *id).collect()
     }
 

@@ -118,6 +118,36 @@ fn arming_over_a_closed_claim_closes_its_lane() {
 }
 
 #[test]
+fn arming_over_a_drained_claim_leaves_its_lane_open() {
+    let mut claims = claims();
+    let (lane, _) = new_lane(arm(&mut claims, at(0), &grant(1, 1, 1, 0, 0, 4)));
+    arm(&mut claims, at(0), &grant(2, 1, 1, 0, 4, 4)).unwrap();
+    let closing = claims.close_drained(at(1), id(1), writer(1)).unwrap();
+    assert_eq!(closing, Closing { claims: vec![(lane, id(1))], lanes: vec![] }, "the write key ends");
+    let (_, closing) = new_lane(arm(&mut claims, at(2), &grant(3, 1, 2, 0, 0, 2)));
+    assert!(closing.is_empty());
+    assert_eq!(arm(&mut claims, at(2), &grant(2, 1, 1, 0, 4, 4)), Ok(ArmPlan::Again { lane }));
+    assert!(arm(&mut claims, at(2), &grant(1, 1, 1, 0, 0, 4)).is_err(), "a drained claim never reopens");
+    assert!(claims.close_drained(at(2), id(2), writer(2)).is_err(), "only its writer drains a claim");
+}
+
+#[test]
+fn under_fast_reuse_a_writer_that_never_drains_moves_on_to_new_lanes() {
+    let mut claims = claims();
+    // The writer has two slabs open at a time, in a ring of four.
+    let slab = |number: u64| grant(number + 1, 1, 1, 0, number % 4 * 4, 4);
+    let mut cut_off = Vec::new();
+    for number in 0..40 {
+        arm(&mut claims, at(0), &slab(number)).unwrap();
+        if number > 0 {
+            cut_off.extend((!claims.is_open(slab(number - 1).id)).then_some(number));
+            let _ = claims.close(at(0), slab(number - 1).id, writer(1)).unwrap();
+        }
+    }
+    assert_eq!(cut_off, [4], "only the first reuse finds a lane in use");
+}
+
+#[test]
 fn lower_and_equal_tokens_are_refused_also_after_the_claim_closed() {
     let mut claims = claims();
     let _ = new_lane(arm(&mut claims, at(0), &grant(5, 2, 1, 0, 0, 4)));

@@ -60,6 +60,7 @@ async fn lower_and_equal_tokens_are_refused_also_after_the_grant_was_closed() {
         assert_eq!(reason(arm(&a, &early, 8).await), Reason::LowerToken, "round {round}");
         assert_eq!(reason(arm(&a, &equal, 8).await), Reason::LowerToken, "round {round}");
         let close = v1::CloseRequest {
+            drained: false,
             grant: Some(grant(&meta, &[a.id], 5, 7, 0, 8).id.into()),
             writer: Bytes::copy_from_slice(&writer(7).0),
         };
@@ -141,7 +142,7 @@ async fn another_writer_can_neither_arm_nor_commit_nor_close() {
     let stolen = commit_as(&a, &grant, 8, &[a.id], vec![frame.entry()], TIMEOUT).await;
     assert!(matches!(stolen, Err(Refusal::Untrusted(_))), "{stolen:?}");
     let (id, other_writer) = (Some(grant.id.into()), Bytes::copy_from_slice(&writer(8).0));
-    let close = v1::CloseRequest { grant: id, writer: other_writer.clone() };
+    let close = v1::CloseRequest { grant: id, writer: other_writer.clone(), drained: false };
     let closed = a.client.clone().close(close).await.unwrap_err();
     assert!(matches!(refusal(&closed), Refusal::Untrusted(_)));
     let confirm = v1::ConfirmRequest { grant: id, writer: other_writer, entries: vec![frame.entry()] };

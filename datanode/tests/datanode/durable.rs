@@ -47,7 +47,11 @@ async fn confirms(node: &TestNode, grant: &Grant, frame: &Frame) -> bool {
 }
 
 async fn close(node: &TestNode, grant: &Grant) {
-    let request = v1::CloseRequest { grant: Some(grant.id.into()), writer: Bytes::copy_from_slice(&grant.writer.0) };
+    let request = v1::CloseRequest {
+        grant: Some(grant.id.into()),
+        writer: Bytes::copy_from_slice(&grant.writer.0),
+        drained: false,
+    };
     node.client.clone().close(request).await.unwrap();
 }
 

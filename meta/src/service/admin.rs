@@ -2,8 +2,10 @@
 
 use super::{backup, bootstrap::bootstrap, gate::Gate, members};
 use crate::{
-    config::MetaConfig, groups::Groups, leader_balance::LeaderTransfer, leadership::Leaderships, status::StatusReporter,
+    config::MetaConfig, groups::Groups, leader_balance::LeaderTransfer, leadership::Leaderships,
+    status::StatusReporter, upgrade::Upgrader,
 };
+use quarry_meta_state::SNAPSHOT_VERSION;
 use quarry_proto::{
     convert::required,
     refusal::Refusal,
@@ -23,6 +25,7 @@ pub(crate) struct AdminService {
     groups: Arc<Groups>,
     leaderships: Arc<Leaderships>,
     status: Arc<StatusReporter>,
+    upgrader: Arc<Upgrader>,
     /// Admits one `SaveGroup` at a time, because each encodes a whole state twice.
     saving: Arc<Semaphore>,
 }
@@ -35,8 +38,9 @@ impl AdminService {
         groups: Arc<Groups>,
         leaderships: Arc<Leaderships>,
         status: Arc<StatusReporter>,
+        upgrader: Arc<Upgrader>,
     ) -> Self {
-        Self { gate, config, host, groups, leaderships, status, saving: Arc::new(Semaphore::new(1)) }
+        Self { gate, config, host, groups, leaderships, status, upgrader, saving: Arc::new(Semaphore::new(1)) }
     }
 }
 
@@ -44,9 +48,22 @@ impl AdminService {
 impl Admin for AdminService {
     async fn bootstrap(&self, request: Request<v1::BootstrapRequest>) -> Result<Response<v1::BootstrapReply>, Status> {
         let deadline = self.gate.deadline(&request);
-        self.gate
-            .call(bootstrap(&self.config, &self.host, &self.groups, &self.leaderships, request.into_inner(), deadline))
-            .await
+        let Self { config, host, groups, leaderships, upgrader, .. } = self;
+        self.gate.call(bootstrap(config, host, groups, leaderships, upgrader, request.into_inner(), deadline)).await
+    }
+
+    async fn finish_upgrade(
+        &self,
+        request: Request<v1::FinishUpgradeRequest>,
+    ) -> Result<Response<v1::FinishUpgradeReply>, Status> {
+        let deadline = self.gate.deadline(&request);
+        let finish = async {
+            self.groups.ensure_bootstrapped()?;
+            self.upgrader.finish(deadline).await?;
+            self.upgrader.wait_until_finished(deadline).await?;
+            Ok(v1::FinishUpgradeReply { state_version: SNAPSHOT_VERSION.into() })
+        };
+        self.gate.call(finish).await
     }
 
     async fn status(&self, _: Request<v1::StatusRequest>) -> Result<Response<v1::StatusReply>, Status> {

@@ -10,9 +10,13 @@ use crate::{
     marks,
     peers::{check_group_count, fetch_status},
     rpc::{self, unexpected_outcome},
+    upgrade::Upgrader,
 };
 use futures::future::{join_all, try_join_all};
-use quarry_meta_state::directory::{Cluster, DirectoryCommand, DirectoryOutcome, InitRefusal};
+use quarry_meta_state::{
+    Directory,
+    directory::{Cluster, DirectoryCommand, DirectoryOutcome, InitRefusal},
+};
 use quarry_proto::{convert, refusal::Refusal, v1};
 use quarry_raft::{Host, RaftError, RaftNodeId, Roster};
 use quarry_wire::{
@@ -95,6 +99,7 @@ pub(super) async fn bootstrap(
     host: &Host,
     groups: &Groups,
     leaderships: &Leaderships,
+    upgrader: &Upgrader,
     request: v1::BootstrapRequest,
     deadline: Instant,
 ) -> Result<v1::BootstrapReply, Refusal> {
@@ -110,6 +115,12 @@ pub(super) async fn bootstrap(
     }
     // Only the directory's leader can continue. Any other node redirects the caller.
     wait_for_leader(&groups.directory, deadline).await?;
+    // A repeated bootstrap of an updated cluster must not end its rollback.
+    if config.bootstraps_newest_version
+        && groups.directory.read_linearized(deadline, |directory, _| directory.cluster().is_none()).await?
+    {
+        upgrader.finish(deadline).await?;
+    }
     match groups.directory.propose(DirectoryCommand::InitCluster(plan.cluster), deadline).await?.outcome {
         DirectoryOutcome::Init(Ok(())) => {}
         DirectoryOutcome::Init(Err(InitRefusal::AlreadyInitialised { existing })) => {
@@ -129,6 +140,9 @@ pub(super) async fn bootstrap(
     check_outcomes(join_all(announcing).await)?;
     for shard in groups.shards.iter() {
         wait_for_leader(&shard.hosted, deadline).await?;
+    }
+    if groups.directory.read(Directory::is_cold_enabled) {
+        upgrader.wait_until_finished(deadline).await?;
     }
     leaderships.balance_new_cluster(deadline.min(Instant::now() + 2 * config.timing.election_max)).await;
     Ok(v1::BootstrapReply {})

@@ -16,7 +16,10 @@ use crate::{
     upgrade::Upgrader,
 };
 use futures::future::join_all;
-use quarry_meta_state::shard::{DeleteKey, DeleteRefusal, SealRefusal, ShardCommand, ShardOutcome, durable::Terms};
+use quarry_meta_state::{
+    Shard,
+    shard::{ColdCommand, DeleteKey, DeleteRefusal, SealRefusal, ShardCommand, ShardOutcome, durable::Terms},
+};
 use quarry_proto::{
     confirmation::Confirmation,
     convert,
@@ -25,8 +28,8 @@ use quarry_proto::{
 };
 use quarry_trust::Caller;
 use quarry_wire::{
-    ids::{NamespaceId, ShardId},
-    limits::{COMMAND_BYTES_MAX, KEYS_PER_CALL_MAX},
+    ids::{NamespaceId, ShardId, SlotIndex},
+    limits::{COMMAND_BYTES_MAX, KEYS_PER_CALL_MAX, SLOTS_PER_SLAB_MAX},
     units::SlotCount,
     version::Version,
 };
@@ -183,7 +186,17 @@ async fn seal(groups: &Groups, request: v1::SealRequest, deadline: Instant) -> R
     if shard.hosted.read(|state| state.grant(grant).is_some_and(|held| held.grant.writer != writer)) {
         return Err(Refusal::Untrusted(v1::Untrusted { why: format!("{grant} belongs to another writer") }));
     }
-    let command = ShardCommand::Seal { grant, fill: SlotCount(request.fill) };
+    if request.abandoned.len() > SLOTS_PER_SLAB_MAX as usize {
+        return Err(rpc::too_large("abandoned", SLOTS_PER_SLAB_MAX as usize, request.abandoned.len()));
+    }
+    let fill = SlotCount(request.fill);
+    // Before state version 9, abandoned slots wait for the grant's expiry.
+    let command = if request.abandoned.is_empty() || !shard.hosted.read(Shard::is_cold_enabled) {
+        ShardCommand::Seal { grant, fill }
+    } else {
+        let abandoned = request.abandoned.into_iter().map(SlotIndex).collect();
+        ShardCommand::Cold(ColdCommand::Seal { grant, fill, abandoned })
+    };
     let done = shard.hosted.propose(command, deadline).await?;
     match done.outcome {
         ShardOutcome::Seal(Ok(_)) => Ok(v1::SealReply { applied_ms: done.at.0 }),

@@ -36,6 +36,8 @@ const QUOTA_TIMEOUT: Duration = Duration::from_secs(1);
 const REPLAN_PAUSE: Duration = Duration::from_millis(5);
 /// How long a durable grant waits for other writers to return their slabs.
 const SLAB_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a `cache` grant waits for eviction. A longer wait means that the victims are not cold.
+const EVICTION_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// What a slab is for.
 #[derive(Clone, Copy)]
@@ -87,7 +89,11 @@ impl Allocator {
             ttl,
         };
         let granted = match shard.hosted.read(|state| policy_under(state, grant_request.namespace, terms))? {
-            None => self.plan_grant(shard, &grant_request, None, &request.avoid, deadline).await,
+            None => {
+                let slots = self.slots_of_cache_slab(shard, &grant_request, request.needed_slots)?;
+                let grant_request = GrantRequest { slots, ..grant_request.clone() };
+                self.plan_grant(shard, &grant_request, None, &request.avoid, deadline).await
+            }
             // Boxed, so that the future of a `cache` grant stays small.
             Some(policy) => {
                 Box::pin(async {
@@ -112,6 +118,7 @@ impl Allocator {
             _ => {}
         }
         let (grant, applied_ms) = granted.map_err(GrantError::into_refusal)?;
+        shard.eviction.record_grant(&grant);
         let shared = shard.hosted.read(|state| state.shared_domain(&grant));
         let signed = sign(&self.config, grant);
         metrics::granted(shard.id, shared);
@@ -120,6 +127,27 @@ impl Allocator {
             applied_ms,
             changes: messages::changes_since(&self.groups, request.seen),
         })
+    }
+
+    /// Whether eviction frees memory within milliseconds, as long as some slabs are cold.
+    fn evicts_cold_slabs(&self, shard: &HostedShard) -> bool {
+        self.config.eviction.low > 0 && shard.hosted.read(Shard::is_cold_enabled)
+    }
+
+    /// Limits the slots that a writer requests in advance, because slabs are evicted whole. A writer that does not
+    /// state its need gets what it requests.
+    fn slots_of_cache_slab(
+        &self,
+        shard: &HostedShard,
+        request: &GrantRequest,
+        needed: u32,
+    ) -> Result<SlotCount, Refusal> {
+        if needed == 0 || !self.evicts_cold_slabs(shard) {
+            return Ok(request.slots);
+        }
+        let pace = shard.eviction.pace(shard.hosted.log_now()?);
+        let fitting = shard.hosted.read(|state| state.slab_bytes_at(pace)).div_ceil(request.slot_size.0.max(1).into());
+        Ok(request.slots.min(SlotCount(u32::try_from(fitting).unwrap_or(u32::MAX).max(needed))))
     }
 
     /// Prepares the shard for a durable grant and finds the journals with room for it.
@@ -221,6 +249,7 @@ impl Allocator {
     ) -> Result<(Grant, u64), GrantError> {
         let shortage = Shortage { namespace: grant_request.namespace, slot_size: grant_request.slot_size };
         let quota_deadline = deadline.min(Instant::now() + QUOTA_TIMEOUT);
+        let mut eviction_deadline = None;
         loop {
             if let Some(terms) = terms {
                 Box::pin(free_quota(shard, shortage, terms, deadline)).await?;
@@ -241,9 +270,21 @@ impl Allocator {
                     }
                     return Err(refusal);
                 }
-                Err(refusal @ (GrantError::Memory(_) | GrantError::TooFewNodes(_))) => {
+                Err(mut refusal @ (GrantError::Memory(_) | GrantError::TooFewNodes(_))) => {
                     if self.borrow_extents(shard, grant_request, &bounds, deadline).await? {
                         continue;
+                    }
+                    if let GrantError::Memory(no_space @ v1::NoSpace { terminal: false, .. }) = &mut refusal
+                        && terms.is_none()
+                        && self.evicts_cold_slabs(shard)
+                    {
+                        let until =
+                            *eviction_deadline.get_or_insert_with(|| deadline.min(Instant::now() + EVICTION_TIMEOUT));
+                        if wait_for_eviction(shard, shortage, &bounds, until).await {
+                            continue;
+                        }
+                        // A slab may go cold at any time.
+                        no_space.retry_after_ms = no_space.retry_after_ms.min(millis(rpc::RETRY));
                     }
                     return Err(match refusal {
                         GrantError::Memory(shortage) => GrantError::Memory(self.retryable_if_reclaimable(
@@ -293,7 +334,11 @@ impl Allocator {
         }
         let full_nodes = shard.hosted.read(|state| state.lacks_place(bytes, &bounds.avoid));
         lending::request_extents(shard, &full_nodes, bytes, deadline).await?;
-        let (lendable, expected) = (self.groups.lendable(), lending::expected_extents(&self.groups, shard));
+        let (lendable, mut expected) = (self.groups.lendable(), lending::expected_extents(&self.groups, shard));
+        if shard.hosted.read(Shard::is_evicting) {
+            // Its own cold slabs are free sooner than a donor's extent.
+            expected.clear();
+        }
         let is_expected = |node: &NodeId| {
             let given = expected.get(node).and_then(|(incoming, _)| incoming.reclaimable_bytes());
             lendable.get(node).copied().max(given).is_some_and(|largest| largest >= bytes)
@@ -356,6 +401,23 @@ async fn free_quota(shard: &HostedShard, slot: Shortage, terms: Terms, deadline:
     let Some(policy) = shard.hosted.read(policy) else { return Ok(()) };
     let bytes = u64::from(slot.slot_size.0) * u64::from(terms.applied_to(policy).copies);
     evict_for_quota(shard, slot.namespace, bytes, deadline).await.map_err(rpc::not_proposed)
+}
+
+/// Reports a memory shortage and waits until one more node has room. Returns false on timeout.
+async fn wait_for_eviction(shard: &HostedShard, shortage: Shortage, bounds: &Bounds, deadline: Instant) -> bool {
+    let full_nodes = shard.hosted.read(|state| state.lacks_place(shortage.slot_size.0.into(), &bounds.avoid));
+    shard.eviction.report_memory_shortage(shortage);
+    if full_nodes.is_empty() {
+        // Room has appeared since the plan, or belongs to a draining extent.
+        sleep(REPLAN_PAUSE).await;
+    } else {
+        lending::wait_for_room(shard, &full_nodes, shortage.slot_size.0.into(), deadline).await;
+    }
+    let is_in_time = Instant::now() < deadline;
+    if !is_in_time {
+        shard.eviction.record_wait();
+    }
+    is_in_time
 }
 
 /// Reports a quota shortage and waits for eviction to resolve it. Returns false on timeout.

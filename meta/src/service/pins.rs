@@ -84,8 +84,10 @@ pub(super) async fn pin(groups: &Groups, request: v1::PinRequest, deadline: Inst
             Some(pin) => state.pinned(owner, pin).ok_or_else(|| unknown(pin))?,
             None => Vec::new(),
         };
-        let usage = Some((&shard.eviction.uses, done.at));
-        Ok(build_reply(state, &shard.trees, in_order(state, namespace, &keys, &pinned, kept), usage))
+        let usage = Some((&shard.eviction.leased_values, done.at));
+        let (reply, leased) = build_reply(state, &shard.trees, in_order(state, namespace, &keys, &pinned, kept), usage);
+        shard.leases.touch(&leased.slabs, done.at);
+        Ok(reply)
     });
     let mut values: v1::ResolveReply = values?;
     values.lease_ms = millis_u32(pinned.term.duration);

@@ -2,18 +2,18 @@
 //!
 //! A call that accepts the leader lease needs no message to a follower. Others share the next read-index round.
 //! Descriptors and the horizon are read at one applied index. A reply contains each batch and each Merkle hash only
-//! once. A leased reply records one use per slab for eviction.
+//! once. A leased reply names its slabs to the leader's record of leases.
 //!
 //! A leased call loads durable values that are not in memory. If that fails or is slow, they are found without copies.
 
 use super::validate::{check_readable, keys_of_shard};
 use crate::{
     groups::Groups,
-    leases,
+    leases::{self, Leased},
     messages::{self, millis_u32},
+    recent::RecentLeases,
     shard::{
         HostedShard,
-        eviction::LastUse,
         loads::{Demand, READ_WAIT_MAX},
     },
     tree::{Tree, TreeCache},
@@ -24,7 +24,7 @@ use quarry_meta_state::{
 };
 use quarry_proto::{confirmation::Confirmation, refusal::Refusal, v1};
 use quarry_wire::{
-    ids::{NamespaceId, Ordinal, ShardId},
+    ids::{NamespaceId, ShardId},
     key::Key,
     keyring::Keyring,
     units::LogTime,
@@ -47,7 +47,7 @@ pub(super) async fn resolve(
     let keys = keys_of_shard(groups, shard, namespace, &request.keys)?;
     groups.ensure_bootstrapped()?;
     let mut reply = if request.stale {
-        shard.hosted.read(|state| resolve_keys(state, &shard.trees, namespace, &keys, None))
+        shard.hosted.read(|state| resolve_keys(state, &shard.trees, namespace, &keys, None)).0
     } else {
         shard.hosted.leads()?;
         shard.catch_up(request.seen, deadline).await?;
@@ -79,16 +79,12 @@ async fn resolve_leased(
     confirmation: Confirmation,
     deadline: Instant,
 ) -> Result<v1::ResolveReply, Refusal> {
-    if !wanted.is_zero() {
-        shard.horizon.ensure_covers(&shard.hosted, wanted, deadline).await?;
-    }
     let read = |state: &Shard, now: LogTime| {
-        let lease = leases::lease(wanted, state.horizon(), now);
-        let usage = (!lease.is_zero()).then_some((&shard.eviction.uses, now));
-        let lease_ms = millis_u32(lease);
-        v1::ResolveReply { lease_ms, ..resolve_keys(state, &shard.trees, namespace, keys, usage) }
+        let usage = (!wanted.is_zero()).then_some((&shard.eviction.leased_values, now));
+        resolve_keys(state, &shard.trees, namespace, keys, usage)
     };
-    shard.hosted.read_confirmed(confirmation, deadline, read).await
+    let (reply, lease) = leases::read_leased(shard, wanted, confirmation, deadline, read).await?;
+    Ok(v1::ResolveReply { lease_ms: millis_u32(lease), ..reply })
 }
 
 /// When to stop waiting for loads. The caller needs most of its time to read, and its lease runs from its request.
@@ -110,24 +106,24 @@ fn resolve_keys(
     namespace: NamespaceId,
     keys: &[Key],
     usage: Option<Use<'_>>,
-) -> v1::ResolveReply {
+) -> (v1::ResolveReply, Leased) {
     build_reply(state, trees, keys.iter().map(|key| state.resolve(namespace, key)), usage)
 }
 
 /// Where to record the use of the returned values, and its log time.
-pub(super) type Use<'a> = (&'a LastUse, LogTime);
+pub(super) type Use<'a> = (&'a RecentLeases, LogTime);
 
-/// Builds the reply for these values. The caller sets the lease.
+/// Builds the reply for these values, and names the memory that it describes. The caller sets the lease.
 pub(super) fn build_reply(
     state: &Shard,
     trees: &TreeCache,
     values: impl IntoIterator<Item = Option<Resolved>>,
     usage: Option<Use<'_>>,
-) -> v1::ResolveReply {
+) -> (v1::ResolveReply, Leased) {
     let values = values.into_iter();
     let reply = v1::ResolveReply { items: Vec::with_capacity(values.size_hint().0), ..Default::default() };
     let (batches, bytes) = (HashMap::new(), Vec::new());
-    let mut builder = ReplyBuilder { state, trees, usage, last_used: None, batches, hashes: 0, bytes, reply };
+    let mut builder = ReplyBuilder { state, trees, usage, leased: Leased::default(), batches, hashes: 0, bytes, reply };
     for value in values {
         let item = value.map_or_else(v1::Resolved::default, |value| builder.item(&value));
         builder.reply.items.push(item);
@@ -135,15 +131,14 @@ pub(super) fn build_reply(
     let mut reply = builder.reply;
     reply.hashes = builder.bytes.into();
     reply.applied_ms = state.log_time().0;
-    reply
+    (reply, builder.leased)
 }
 
 struct ReplyBuilder<'a> {
     state: &'a Shard,
     trees: &'a TreeCache,
     usage: Option<Use<'a>>,
-    /// The slab whose use was recorded last. The batches of its other holders follow and need no second record.
-    last_used: Option<Ordinal>,
+    leased: Leased,
     batches: HashMap<BatchRef, SharedBatch>,
     /// The number of hashes in `bytes`.
     hashes: u32,
@@ -163,8 +158,14 @@ struct SharedBatch {
 impl ReplyBuilder<'_> {
     fn item(&mut self, resolved: &Resolved) -> v1::Resolved {
         // All copies of a value have the same grant and slot.
-        if let (Some((uses, at)), Some(copy)) = (self.usage, resolved.copies.first()) {
-            uses.values.touch(copy.grant, copy.slot, at);
+        if let Some(copy) = resolved.copies.first() {
+            if let Some((values, at)) = self.usage {
+                values.touch(copy.grant, copy.slot, at);
+            }
+            if self.leased.slabs.last() != Some(&copy.grant.sequence) {
+                self.leased.slabs.push(copy.grant.sequence);
+            }
+            self.leased.largest = self.leased.largest.max(resolved.payload_bytes);
         }
         let copies = resolved.copies.iter().filter_map(|copy| self.copy(copy)).collect();
         v1::Resolved {
@@ -182,11 +183,6 @@ impl ReplyBuilder<'_> {
             Entry::Occupied(held) => held.into_mut(),
             Entry::Vacant(place) => {
                 let batch = self.state.batch(copy.batch)?;
-                if let Some((uses, at)) = self.usage
-                    && self.last_used.replace(copy.grant.sequence) != Some(copy.grant.sequence)
-                {
-                    uses.touch(copy.grant.sequence, at);
-                }
                 let index = u32::try_from(self.reply.batches.len()).ok()?;
                 self.reply.batches.push(v1::ResolvedBatch {
                     signed: batch.signed().encode().into(),

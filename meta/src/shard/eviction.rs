@@ -1,31 +1,35 @@
-//! Input to a shard's eviction task: reported shortages and the last use of each slab.
+//! Input to a shard's eviction task: reported shortages, the rate of grants and the recently leased values.
 
 use crate::recent::RecentLeases;
-use parking_lot::{Mutex, RwLock};
-use quarry_meta_state::shard::Shortage;
-use quarry_wire::{ids::Ordinal, units::LogTime};
-use std::{
-    collections::{BTreeSet, HashMap},
-    mem,
-    sync::atomic::{AtomicU64, Ordering},
-};
-use tokio::sync::Notify;
+use parking_lot::Mutex;
+use quarry_meta_state::shard::{Pace, Shortage};
+use quarry_wire::{grant::Grant, limits::LEASE_MAX, units::LogTime};
+use std::{collections::BTreeSet, mem, time::Duration};
+use tokio::{sync::Notify, time::Instant};
 
-/// Lock stripes of [`LastUse`], to reduce contention.
-const STRIPES: usize = 16;
+/// The time constant of the rate of grants.
+const RATE_WINDOW: Duration = Duration::from_millis(500);
 
 /// The leader's eviction state for one shard.
 #[derive(Default)]
 pub(crate) struct Eviction {
-    pub(crate) uses: LastUse,
+    pub(crate) leased_values: RecentLeases,
     shortages: Mutex<Shortages>,
+    granted: Mutex<Rate>,
+    /// When a writer last waited in vain for eviction.
+    writer_waited: Mutex<Option<Instant>>,
     wake: Notify,
 }
 
 impl Eviction {
-    /// Waits for the next report of a shortage.
+    /// Waits for the next report of a shortage, or another reason for a round.
     pub(crate) async fn reported(&self) {
         self.wake.notified().await;
+    }
+
+    /// Wakes the eviction task.
+    pub(crate) fn request_round(&self) {
+        self.wake.notify_one();
     }
 
     /// Removes and returns the shortages reported so far.
@@ -36,13 +40,33 @@ impl Eviction {
     /// Reports a failed allocation and wakes the eviction task.
     pub(crate) fn report_memory_shortage(&self, shortage: Shortage) {
         self.shortages.lock().memory.insert(shortage);
-        self.wake.notify_one();
+        self.request_round();
     }
 
     /// Reports an exhausted quota that eviction can free, and wakes the eviction task.
     pub(crate) fn report_quota_shortage(&self, shortage: Shortage) {
         self.shortages.lock().quota.insert(shortage);
-        self.wake.notify_one();
+        self.request_round();
+    }
+
+    /// Adds a grant to the rate.
+    pub(crate) fn record_grant(&self, grant: &Grant) {
+        self.granted.lock().add(grant.slab_bytes() * grant.holders.len() as u64, Instant::now());
+    }
+
+    /// The load on the shard, at the leader's log time `now`.
+    pub(crate) fn pace(&self, now: LogTime) -> Pace {
+        Pace { now, bytes_per_second: self.granted.lock().per_second(Instant::now()) }
+    }
+
+    /// Records that eviction did not free a writer's memory in time.
+    pub(crate) fn record_wait(&self) {
+        *self.writer_waited.lock() = Some(Instant::now());
+    }
+
+    /// Whether writers wait for memory. One wait counts for a lease, because short leases take that long to help.
+    pub(crate) fn writers_wait(&self) -> bool {
+        self.writer_waited.lock().is_some_and(|at| at.elapsed() < LEASE_MAX)
     }
 }
 
@@ -55,60 +79,47 @@ pub(crate) struct Shortages {
     pub(crate) quota: BTreeSet<Shortage>,
 }
 
-/// The time of the last lease on each slab.
+/// An exponential moving average of bytes per second.
 #[derive(Default)]
-pub(crate) struct LastUse {
-    /// Recent leases of individual values.
-    pub(crate) values: RecentLeases,
-    stripes: [RwLock<HashMap<Ordinal, AtomicU64>>; STRIPES],
-}
+struct Rate(Option<(f64, Instant)>);
 
-impl LastUse {
-    fn stripe(&self, slab: Ordinal) -> &RwLock<HashMap<Ordinal, AtomicU64>> {
-        &self.stripes[usize::try_from(slab.number % STRIPES as u64).expect("the index is below STRIPES")]
+impl Rate {
+    fn at(&self, now: Instant) -> f64 {
+        self.0.map_or(0.0, |(rate, at)| rate * (-(now - at).div_duration_f64(RATE_WINDOW)).exp())
     }
 
-    /// Records a lease on this slab. Called once per slab and reply; usually costs a read lock and one atomic update.
-    pub(crate) fn touch(&self, slab: Ordinal, at: LogTime) {
-        let stripe = self.stripe(slab);
-        if let Some(last) = stripe.read().get(&slab) {
-            last.fetch_max(at.0, Ordering::Relaxed);
-            return;
-        }
-        stripe.write().entry(slab).or_default().fetch_max(at.0, Ordering::Relaxed);
+    fn add(&mut self, bytes: u64, now: Instant) {
+        self.0 = Some((self.at(now) + bytes as f64 / RATE_WINDOW.as_secs_f64(), now));
     }
 
-    /// The time of the last lease, or zero if there was none.
-    pub(crate) fn last(&self, slab: Ordinal) -> LogTime {
-        self.stripe(slab).read().get(&slab).map_or(LogTime(0), |last| LogTime(last.load(Ordering::Relaxed)))
-    }
-
-    pub(crate) fn retain(&self, exists: impl Fn(Ordinal) -> bool) {
-        for stripe in &self.stripes {
-            stripe.write().retain(|slab, _| exists(*slab));
-        }
+    #[expect(clippy::cast_possible_truncation, reason = "an estimate")]
+    fn per_second(&self, now: Instant) -> u64 {
+        self.at(now) as u64
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quarry_wire::ids::Generation;
-
-    fn slab(number: u64) -> Ordinal {
-        Ordinal { generation: Generation(1), number }
-    }
 
     #[test]
-    fn the_last_use_of_a_slab_never_goes_back() {
-        let uses = LastUse::default();
-        assert_eq!(uses.last(slab(5)), LogTime(0));
-        for at in [7, 3, 9, 8] {
-            uses.touch(slab(5), LogTime(at));
-            uses.touch(slab(5 + STRIPES as u64), LogTime(1));
+    fn the_rate_follows_steady_grants_and_fades_without_them() {
+        let (mut rate, start) = (Rate::default(), Instant::now());
+        for step in 0..=300 {
+            rate.add(1_000, start + Duration::from_millis(10 * step));
         }
-        assert_eq!((uses.last(slab(5)), uses.last(slab(5 + STRIPES as u64))), (LogTime(9), LogTime(1)));
-        uses.retain(|kept| kept != slab(5));
-        assert_eq!((uses.last(slab(5)), uses.last(slab(5 + STRIPES as u64))), (LogTime(0), LogTime(1)));
+        let after = |seconds| rate.per_second(start + Duration::from_secs(seconds));
+        assert!((98_000..103_000).contains(&after(3)), "{}", after(3));
+        assert!(after(6) < 1_000);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn writers_count_as_waiting_for_one_lease() {
+        let eviction = Eviction::default();
+        assert!(!eviction.writers_wait());
+        eviction.record_wait();
+        assert!(eviction.writers_wait());
+        tokio::time::advance(LEASE_MAX).await;
+        assert!(!eviction.writers_wait());
     }
 }

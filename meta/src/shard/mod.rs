@@ -7,6 +7,7 @@ pub(crate) mod loads;
 mod moves;
 pub(crate) mod objects;
 pub(crate) mod reclaim;
+mod slab_leases;
 
 use crate::{
     hosted::{Hosted, PROPOSAL_TIMEOUT},
@@ -23,13 +24,15 @@ use objects::ObjectWork;
 use quarry_meta_state::{
     Shard,
     shard::{
-        ShardCommand, ShardOutcome,
+        ColdCommand, ShardCommand, ShardOutcome,
         objects::{ObjectCommand, ObjectResult},
     },
 };
 use quarry_proto::{refusal::Refusal, v1};
+use quarry_raft::Term;
 use quarry_wire::ids::{FeedNumber, GrantId, ShardId};
 use reclaim::ReclaimState;
+use slab_leases::SlabLeases;
 use std::sync::Arc;
 use tokio::{sync::Mutex, time::Instant};
 
@@ -41,6 +44,7 @@ pub(crate) struct HostedShard {
     pub(crate) id: ShardId,
     pub(crate) hosted: Arc<Hosted<Shard>>,
     pub(crate) horizon: Horizon,
+    pub(crate) leases: SlabLeases,
     pub(crate) trees: TreeCache,
     pub(crate) eviction: Eviction,
     pub(crate) moves: MoveState,
@@ -57,6 +61,7 @@ impl HostedShard {
             id,
             hosted,
             horizon: Horizon::default(),
+            leases: SlabLeases::default(),
             trees: TreeCache::default(),
             eviction: Eviction::default(),
             moves: MoveState::default(),
@@ -91,8 +96,7 @@ impl HostedShard {
     /// Evicts these slabs. Returns false if a proposal fails.
     pub(crate) async fn evict(&self, victims: Vec<GrantId>) -> bool {
         for victims in victims.chunks(VICTIMS_MAX) {
-            let command = ShardCommand::Evict { victims: victims.to_vec() };
-            match self.hosted.propose(command, Instant::now() + PROPOSAL_TIMEOUT).await.map(|done| done.outcome) {
+            match self.propose_eviction(victims, Instant::now() + PROPOSAL_TIMEOUT).await.map(|done| done.outcome) {
                 Ok(ShardOutcome::Evict(outcomes)) => {
                     for outcome in outcomes {
                         match outcome {
@@ -110,5 +114,52 @@ impl HostedShard {
             }
         }
         true
+    }
+
+    /// Proposes the eviction command of the shard's state version.
+    pub(crate) async fn propose_eviction(
+        &self,
+        victims: &[GrantId],
+        deadline: Instant,
+    ) -> Result<AppliedCommand<ShardOutcome>, Refusal> {
+        if !self.hosted.read(Shard::is_cold_enabled) {
+            return self.hosted.propose(ShardCommand::Evict { victims: victims.to_vec() }, deadline).await;
+        }
+        let term = self.hosted.leads()?;
+        let blocked = self.hosted.read(|state| self.leases.block(term, state, victims));
+        let blocked = blocked.ok_or_else(|| rpc::not_ready("the leader's term has ended", rpc::RETRY))?;
+        let command = ShardCommand::Cold(ColdCommand::Evict { victims: blocked });
+        self.propose_and_unblock(term, command, victims.to_vec(), deadline).await
+    }
+
+    /// Follows the leadership in `term`: starts its record of leases, and settles the evictions that failed in it.
+    pub(crate) async fn settle_leases(&self, term: Term) {
+        self.hosted.read(|state| self.leases.enter(term, state));
+        let victims = self.leases.take_in_doubt(term);
+        if victims.is_empty() {
+            return;
+        }
+        // Entries keep the order of their proposals, so this one is applied after the failed ones, if they ever are.
+        let (barrier, deadline) = (ShardCommand::Tick { horizon: None }, Instant::now() + PROPOSAL_TIMEOUT);
+        if let Err(refusal) = self.propose_and_unblock(term, barrier, victims, deadline).await {
+            tracing::debug!(shard = self.id.0, %refusal, "failed eviction not settled");
+        }
+    }
+
+    async fn propose_and_unblock(
+        &self,
+        term: Term,
+        command: ShardCommand,
+        victims: Vec<GrantId>,
+        deadline: Instant,
+    ) -> Result<AppliedCommand<ShardOutcome>, Refusal> {
+        let done = self.hosted.propose_in(term, command, deadline).await;
+        if done.is_ok() {
+            self.leases.unblock(term, &victims);
+        } else {
+            self.leases.doubt(term, victims);
+            self.eviction.request_round();
+        }
+        done
     }
 }

@@ -17,8 +17,9 @@
 //!    gets it only if the donor keeps 1/4 headroom.
 //! 2. An extent emptied by compaction. The donor must keep 1/8 headroom if the requester wants an extent, and 1/5 if
 //!    the requester is only short.
-//! 3. As a last resort, an extent emptied by eviction. It goes only to a shard that wants an extent, from a donor with
-//!    a surplus ([`NodeMemory::has_surplus_over`]), largest donor first ([`eviction_rank`]).
+//! 3. As a last resort, an extent emptied by eviction. It goes only to a shard that wants an extent or evicts its
+//!    own values, from a donor with a surplus ([`NodeMemory::has_surplus_over`]), largest donor first
+//!    ([`eviction_rank`]).
 //!
 //! While 1 or 2 is possible on a node, shards wait instead of evicting there ([`incoming_extent`]). A shard without
 //! writers needs no headroom: it is never short, donates all its empty extents and does not evict in advance. Extents
@@ -62,6 +63,8 @@ pub struct ShardMemory {
     pub has_grants: bool,
     /// Whether a writer holds an open grant, in which case the shard needs headroom.
     pub is_written: bool,
+    /// Whether the shard has just evicted values. Cold slabs are free at once, so its allocations rarely fail.
+    pub is_evicting: bool,
 }
 
 impl ShardMemory {
@@ -92,11 +95,15 @@ impl ShardMemory {
             && local.keeps_headroom(requester.on(node).donor_divisor())
     }
 
-    /// Whether an allocation failed on `node`, or the shard has writers and is short there.
+    /// Whether the shard is starved on `node`, or has writers and is short there.
     #[must_use]
     pub fn needs(&self, node: NodeId) -> bool {
-        let local = self.on(node);
-        local.wanted.is_some() || self.is_written && local.is_short()
+        self.is_starved(node) || self.is_written && self.on(node).is_short()
+    }
+
+    /// Whether an allocation failed on `node`, or only eviction prevents that.
+    fn is_starved(&self, node: NodeId) -> bool {
+        self.on(node).wanted.is_some() || self.is_evicting && self.is_low(node)
     }
 
     fn is_low(&self, node: NodeId) -> bool {
@@ -232,9 +239,9 @@ pub fn plan_reclaim(own: &ShardMemory, all: &[ShardMemory], node: NodeId, unlent
     if keeps_reclaimable || offered >= requesters.len() {
         return ReclaimAction::Keep;
     }
-    // Evict only for an allocation failure, never for headroom.
+    // Evict only for a starved shard, never for headroom.
     let may_evict =
-        |requester: &&ShardMemory| requester.on(node).wanted.is_some() && local.has_surplus_over(&requester.on(node));
+        |requester: &&ShardMemory| requester.is_starved(node) && local.has_surplus_over(&requester.on(node));
     let can_compact = |requester: &&ShardMemory| own.can_compact(node, requester);
     match (requesters.iter().any(can_compact), requesters.iter().any(may_evict)) {
         (true, may_fall_back) => ReclaimAction::Compacted { may_fall_back },

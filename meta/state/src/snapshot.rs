@@ -3,7 +3,8 @@
 //! ```text
 //! snapshot = magic "QRYS" (4) ‖ storage version (2, LE) ‖ machine: 0 directory, 1 shard (1) ‖ postcard(state)
 //! ```
-//! Versions 7 and 8 each append their fields to the layout of the version before.
+//! Versions 7 and 8 each append their fields to the layout of the version before. Version 9 appends the fields of both,
+//! which may be unused, and its own.
 //!
 //! All maps are ordered, so equal states have equal bytes and replicas can compare their SHA-256. Indexes are not
 //! stored: decoding rebuilds them and validates the state.
@@ -17,7 +18,11 @@ use std::io::{self, BufRead as _, BufReader, BufWriter, Read as _, Write as _};
 const MAGIC: [u8; 4] = *b"QRYS";
 /// The newest storage version of snapshots and commands that this build reads. Meta nodes exchange it before they
 /// replicate. `docs/storage.md` describes how to add a version.
-pub const SNAPSHOT_VERSION: u16 = 8;
+pub const SNAPSHOT_VERSION: u16 = SNAPSHOT_COLD;
+/// The version of a state that evicts cold slabs without waiting for the lease horizon.
+pub const SNAPSHOT_COLD: u16 = 9;
+/// The version of a state that has applied a command about objects, but none of version 9.
+pub const SNAPSHOT_OBJECTS: u16 = 8;
 /// The version of a shard that has applied a durable command, but none about objects.
 pub const SNAPSHOT_DURABLE: u16 = 7;
 /// The version of a state that has applied no command about durable values or objects.
@@ -50,11 +55,18 @@ pub(crate) trait Stored: Serialize + DeserializeOwned {
     type Durable: Serialize + DeserializeOwned;
     /// The fields that version 8 appends.
     type Objects: Serialize + DeserializeOwned;
+    /// All fields that version 9 appends to the layout of [`SNAPSHOT_BASE`].
+    type Cold: DeserializeOwned;
 
     /// The appended fields that the state's version has. A state with the second has the first.
     fn extensions(&self) -> (Option<&Self::Durable>, Option<&Self::Objects>);
 
     fn extended(self, durable: Self::Durable, objects: Option<Self::Objects>) -> Self;
+
+    /// The fields of [`Stored::Cold`], if the state has version 9.
+    fn cold_extension(&self) -> Option<impl Serialize>;
+
+    fn cold_extended(self, cold: Self::Cold) -> Self;
 }
 
 /// Why a snapshot cannot be loaded.
@@ -103,17 +115,22 @@ const BUFFER_BYTES: usize = 64 << 10;
 pub(crate) fn encode_to<T: Stored>(machine: Machine, state: &T, out: impl io::Write) -> io::Result<()> {
     let mut sink = Sink { out: BufWriter::with_capacity(BUFFER_BYTES, out), failed: None };
     sink.out.write_all(&MAGIC)?;
-    let version = match state.extensions() {
-        (None, _) => SNAPSHOT_BASE,
-        (Some(_), None) => SNAPSHOT_DURABLE,
-        (Some(_), Some(_)) => SNAPSHOT_VERSION,
+    let cold = state.cold_extension();
+    let version = match (&cold, state.extensions()) {
+        (Some(_), _) => SNAPSHOT_COLD,
+        (None, (None, _)) => SNAPSHOT_BASE,
+        (None, (Some(_), None)) => SNAPSHOT_DURABLE,
+        (None, (Some(_), Some(_))) => SNAPSHOT_OBJECTS,
     };
     sink.out.write_all(&version.to_le_bytes())?;
     sink.out.write_all(&[machine.code()])?;
-    let written = match state.extensions() {
-        (None, _) => postcard::serialize_with_flavor(state, &mut sink),
-        (Some(durable), None) => postcard::serialize_with_flavor(&(state, durable), &mut sink),
-        (Some(durable), Some(objects)) => postcard::serialize_with_flavor(&(state, durable, objects), &mut sink),
+    let written = match (cold, state.extensions()) {
+        (Some(cold), _) => postcard::serialize_with_flavor(&(state, cold), &mut sink),
+        (None, (None, _)) => postcard::serialize_with_flavor(state, &mut sink),
+        (None, (Some(durable), None)) => postcard::serialize_with_flavor(&(state, durable), &mut sink),
+        (None, (Some(durable), Some(objects))) => {
+            postcard::serialize_with_flavor(&(state, durable, objects), &mut sink)
+        }
     };
     if let Some(error) = sink.failed {
         return Err(error);
@@ -154,8 +171,9 @@ pub(crate) fn decode_from<T: Stored>(machine: Machine, input: impl io::Read) -> 
         SNAPSHOT_DURABLE => {
             Deserialize::deserialize(&mut decoder).map(|(state, durable)| T::extended(state, durable, None))
         }
-        _ => Deserialize::deserialize(&mut decoder)
+        SNAPSHOT_OBJECTS => Deserialize::deserialize(&mut decoder)
             .map(|(state, durable, objects)| T::extended(state, durable, Some(objects))),
+        _ => Deserialize::deserialize(&mut decoder).map(|(state, cold)| T::cold_extended(state, cold)),
     };
     if let Some(error) = source.failed {
         return Err(body(error.to_string()));

@@ -344,3 +344,8 @@ pub(crate) async fn until<T>(what: &str, call: impl AsyncFn() -> Option<T>) -> T
 pub(crate) fn refusal<T: std::fmt::Debug>(result: Result<Response<T>, Status>) -> Refusal {
     Refusal::from_status(&result.unwrap_err()).expect("a typed refusal")
 }
+
+/// Starts a cluster at state version 6, like one that was updated from an older build.
+pub(crate) const fn as_updated(config: &mut MetaConfig) {
+    config.bootstraps_newest_version = false;
+}

@@ -1,12 +1,14 @@
 //! Eviction: use tracking, victim order, and the refusals that writers get when memory is short.
 
 use crate::{
-    cluster::{Cluster, Node, until},
+    cluster::{Cluster, Node, as_updated, until},
     fakes::{DataNode, Writer, entry},
 };
 use bytes::Bytes;
 use quarry_meta::Marks;
 use quarry_proto::{refusal::Refusal, v1};
+use quarry_wire::ids::NodeId;
+use std::fs;
 
 /// Eight slots fill the 1 MiB extent of a fake data node.
 const SLOT: u32 = 128 << 10;
@@ -50,13 +52,19 @@ async fn request_slot(cluster: &Cluster, writer: &Writer, slot_size: u32) -> Res
 
 #[tokio::test(flavor = "multi_thread")]
 async fn eviction_is_lru_by_lease_and_ignores_probes_and_stale_reads() {
-    let cluster = Cluster::new().await;
-    let node = DataNode::join(&cluster, 11).await;
+    let before_version_9 = Cluster::with(1, as_updated).await;
+    assert_lru_by_lease(&before_version_9).await;
+    let with_fixed_marks = Cluster::with(1, |config| config.eviction = Marks { low: 125, high: 189 }).await;
+    assert_lru_by_lease(&with_fixed_marks).await;
+}
+
+async fn assert_lru_by_lease(cluster: &Cluster) {
+    let node = DataNode::join(cluster, 11).await;
     let writer = Writer::new(&cluster.create_namespace("kv", 1).await);
     let mut slabs = Vec::new();
     // Leave an eighth free, which is the low watermark.
     for number in 0..14 {
-        slabs.push(fill_slab(&cluster, &node, &writer, &format!("{number}"), PER_EXTENT).await);
+        slabs.push(fill_slab(cluster, &node, &writer, &format!("{number}"), PER_EXTENT).await);
     }
     let first = |slab: usize| slabs[slab][0].as_str();
     let read = async |slab: usize, lease_ms: u32, stale: bool| {
@@ -68,18 +76,22 @@ async fn eviction_is_lru_by_lease_and_ignores_probes_and_stale_reads() {
     read(0, 1_000, false).await;
     read(1, 0, false).await;
     read(2, 1_000, true).await;
-    assert_eq!(present(&cluster, &writer, &slabs.concat()).await, vec![true; 14 * PER_EXTENT as usize], "all are kept");
+    assert_eq!(present(cluster, &writer, &slabs.concat()).await, vec![true; 14 * PER_EXTENT as usize], "all are kept");
     // One more slab leaves 1/16 free. The high watermark (18.8%) is just above 3/16, so three slabs are evicted.
-    let last = fill_slab(&cluster, &node, &writer, "last", PER_EXTENT).await;
-    wait_for_eviction(&cluster, &writer, &slabs[1..4].concat()).await;
+    let last = fill_slab(cluster, &node, &writer, "last", PER_EXTENT).await;
+    wait_for_eviction(cluster, &writer, &slabs[1..4].concat()).await;
     let kept = [&slabs[0], &slabs[4..].concat(), &last].map(Vec::as_slice).concat();
-    assert_eq!(present(&cluster, &writer, &kept).await, vec![true; kept.len()]);
+    assert_eq!(present(cluster, &writer, &kept).await, vec![true; kept.len()]);
     cluster.assert_equal_hashes(1).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failed_allocation_evicts_to_free_a_contiguous_range() {
-    let cluster = Cluster::with(1, |config| config.eviction = Marks { low: 1, high: 2 }).await;
+    let cluster = Cluster::with(1, |config| {
+        as_updated(config);
+        config.eviction = Marks { low: 1, high: 2 };
+    })
+    .await;
     let node = DataNode::join(&cluster, 11).await;
     let writer = Writer::new(&cluster.create_namespace("kv", 1).await);
     let mut halves = Vec::new();
@@ -146,4 +158,80 @@ async fn a_namespace_at_its_quota_evicts_only_its_own_values() {
     let found = 16 * PER_EXTENT * SLOT;
     let end = format!(" in 1 copies of {found}; it can never fit: raise the quota, or put a smaller value)");
     assert!(text.ends_with(&end), "{text}");
+}
+
+/// Resolves `keys` and returns the lease in milliseconds.
+async fn lease(cluster: &Cluster, writer: &Writer, keys: &[String]) -> u32 {
+    let request = writer.resolve(&keys.iter().map(String::as_str).collect::<Vec<_>>(), 5_000);
+    cluster.call_leader(async |node: &Node| node.control().resolve(request.clone()).await).await.unwrap().lease_ms
+}
+
+/// The memory in quarantine.
+async fn resting_bytes(cluster: &Cluster) -> u64 {
+    let leader = cluster.leader(1).await;
+    let mut admin = cluster.running().find(|node| node.id == leader).unwrap().admin();
+    admin.status(v1::StatusRequest {}).await.unwrap().into_inner().space.iter().map(|it| it.resting_bytes).sum()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unread_slabs_are_reused_without_quarantine_while_another_is_leased() {
+    let cluster = Cluster::new().await;
+    let node = DataNode::join(&cluster, 11).await;
+    let writer = Writer::new(&cluster.create_namespace("kv", 1).await);
+    let hot = fill_slab(&cluster, &node, &writer, "hot", PER_EXTENT).await;
+    for number in 0..3 * EXTENTS {
+        lease(&cluster, &writer, &hot).await;
+        fill_slab(&cluster, &node, &writer, &format!("{number}"), PER_EXTENT).await;
+        assert_eq!(resting_bytes(&cluster).await, 0);
+    }
+    assert_eq!(present(&cluster, &writer, &hot).await, vec![true; hot.len()]);
+    cluster.assert_equal_hashes(1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn leases_are_short_only_while_a_writer_waits_for_leased_memory() {
+    // Nothing is evicted until an allocation fails.
+    let cluster = Cluster::with(1, |config| config.eviction = Marks { low: 1, high: 2 }).await;
+    let node = DataNode::join(&cluster, 11).await;
+    let writer = Writer::new(&cluster.create_namespace("kv", 1).await);
+    let mut keys = Vec::new();
+    for number in 0..EXTENTS {
+        keys.extend(fill_slab(&cluster, &node, &writer, &format!("{number}"), PER_EXTENT).await);
+        assert!(lease(&cluster, &writer, &keys).await > 1_000);
+    }
+    until("a short lease", async || {
+        let refused = request_slot(&cluster, &writer, PER_EXTENT * SLOT).await;
+        assert!(matches!(&refused, Err(Refusal::NoSpace(it)) if !it.terminal), "{refused:?}");
+        (lease(&cluster, &writer, &keys).await == 1_000).then_some(())
+    })
+    .await;
+    until("a long lease", async || (lease(&cluster, &writer, &keys).await > 1_000).then_some(())).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_updated_cluster_enters_version_9_by_a_command_that_needs_every_meta_node() {
+    let mut cluster = Cluster::with(2, as_updated).await;
+    let finish = async |node: &Node| node.admin().finish_upgrade(v1::FinishUpgradeRequest {}).await;
+    let has_version = async |cluster: &Cluster, folder: u8, is_unfinished: bool| {
+        for node in &cluster.nodes {
+            let status = node.admin().status(v1::StatusRequest {}).await.ok()?.into_inner();
+            let found = (fs::read(node.dir.path().join("node")).unwrap()[8], status.upgrade_unfinished);
+            (found == (folder, is_unfinished)).then_some(())?;
+        }
+        Some(())
+    };
+    cluster.node(NodeId(3)).kill();
+    until("the refusal", async || {
+        let leader = cluster.leader(0).await;
+        let refusal = finish(cluster.running().find(|node| node.id == leader)?).await.unwrap_err();
+        refusal.message().contains("version 9 on every meta node: start or remove node-3").then_some(())
+    })
+    .await;
+    cluster.restart(NodeId(3)).await;
+    until("version 6", async || has_version(&cluster, 1, true).await).await;
+    for _ in 0..2 {
+        assert_eq!(cluster.call_leader(finish).await.unwrap().state_version, 9);
+    }
+    until("version 9", async || has_version(&cluster, 4, false).await).await;
+    cluster.assert_equal_hashes(2).await;
 }

@@ -23,7 +23,12 @@ async fn granted(cluster: &Cluster, writer: &Writer, shard: u32) -> Result<Grant
 
 /// Releases an unused slab.
 async fn release(cluster: &Cluster, writer: &Writer, grant: &Grant) {
-    let request = v1::SealRequest { grant: Some(grant.id.into()), fill: 0, writer: writer.id.0.to_vec().into() };
+    let request = v1::SealRequest {
+        grant: Some(grant.id.into()),
+        fill: 0,
+        writer: writer.id.0.to_vec().into(),
+        abandoned: Vec::new(),
+    };
     cluster.call_leader(async |node: &Node| node.control().seal(request.clone()).await).await.unwrap();
 }
 

@@ -1,7 +1,7 @@
 //! The leader's side of moves, against a fake holder that attests or refuses without copying.
 
 use crate::{
-    cluster::{Cluster, Node, UUID, identity, until},
+    cluster::{Cluster, Node, UUID, as_updated, identity, until},
     fakes::{DataNode, Writer, entry, proven_copies},
 };
 use parking_lot::Mutex;
@@ -158,7 +158,12 @@ async fn put(cluster: &Cluster, writer: &Writer, node: &DataNode, slots: (u32, u
     let reply = cluster.call_leader(async |node: &Node| node.control().publish(request.clone()).await).await.unwrap();
     assert!(reply.outcomes.iter().all(|outcome| outcome.code() == Code::Committed), "{:?}", reply.outcomes);
     let fill = u32::try_from(keys.len()).unwrap();
-    let seal = v1::SealRequest { grant: Some(grant.id.into()), fill, writer: writer.id.0.to_vec().into() };
+    let seal = v1::SealRequest {
+        grant: Some(grant.id.into()),
+        fill,
+        writer: writer.id.0.to_vec().into(),
+        abandoned: Vec::new(),
+    };
     cluster.call_leader(async |node: &Node| node.control().seal(seal.clone()).await).await.unwrap();
 }
 
@@ -225,6 +230,8 @@ async fn compaction_moves_only_correctly_attested_values() {
 #[tokio::test(flavor = "multi_thread")]
 async fn recently_leased_values_are_moved_before_eviction() {
     let cluster = Cluster::with(1, |config| {
+        // From state version 9 on, the newer slabs would go first.
+        as_updated(config);
         config.eviction = Marks { low: 500, high: 520 };
         // Lease times are not replicated, so the leader must not change.
         config.balance_every = None;

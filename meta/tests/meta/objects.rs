@@ -1,7 +1,7 @@
 //! The leader's side of objects, against fake journals and a fake origin.
 
 use crate::{
-    cluster::{Cluster, Node, refusal, unique_number, until},
+    cluster::{Cluster, Node, as_updated, refusal, unique_number, until},
     durable::{Journaled, writable},
     fakes::{DataNode, Writer, entry, wall_ms},
     origin::{self, Store},
@@ -147,7 +147,7 @@ fn assert_malformed(refusal: &Refusal, field: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_an_accepted_namespace_of_objects_raises_the_state_version() {
-    let cluster = Cluster::blank_of(1, 1, |_| {}).await;
+    let cluster = Cluster::blank_of(1, 1, as_updated).await;
     cluster.bootstrap().await;
     let folder_version = || fs::read(cluster.nodes[0].dir.path().join("node")).unwrap()[8];
     let namespace = cluster.create_namespace("values", 1).await.id;
@@ -171,7 +171,7 @@ async fn only_an_accepted_namespace_of_objects_raises_the_state_version() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_the_first_namespace_of_objects_needs_every_meta_node() {
-    let mut cluster = Cluster::new().await;
+    let mut cluster = Cluster::with(1, as_updated).await;
     cluster.node(NodeId(3)).kill();
     until("the refusal", async || {
         let request = create_request(&cluster, "first", 0).await;
@@ -186,6 +186,35 @@ async fn only_the_first_namespace_of_objects_needs_every_meta_node() {
     until("all folders", async || cluster.nodes.iter().all(is_upgraded).then_some(())).await;
     cluster.node(NodeId(3)).kill();
     create(&cluster, "second", 0).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_the_first_durable_namespace_of_an_updated_cluster_needs_every_meta_node() {
+    let mut cluster = Cluster::with(1, as_updated).await;
+    let request = async |cluster: &Cluster, name: &str| v1::CreateNamespaceRequest {
+        request: Some(cluster.request(0).await),
+        name: name.to_owned(),
+        class: v1::Class::Durable.into(),
+        copies: 1,
+        ..Default::default()
+    };
+    let create = async |cluster: &Cluster, name| {
+        let request = request(cluster, name).await;
+        cluster.call_leader(async |node: &Node| node.control().create_namespace(request.clone()).await).await.unwrap();
+    };
+    cluster.node(NodeId(3)).kill();
+    until("the refusal", async || {
+        let (request, leader) = (request(&cluster, "first").await, cluster.leader(0).await);
+        let reply = cluster.running().find(|node| node.id == leader)?.control().create_namespace(request).await;
+        reply.unwrap_err().message().contains("version 7 on every meta node: start or remove node-3").then_some(())
+    })
+    .await;
+    cluster.restart(NodeId(3)).await;
+    create(&cluster, "first").await;
+    let is_upgraded = |node: &Node| fs::read(node.dir.path().join("node")).unwrap()[8] == 2;
+    until("all folders", async || cluster.nodes.iter().all(is_upgraded).then_some(())).await;
+    cluster.node(NodeId(3)).kill();
+    create(&cluster, "second").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

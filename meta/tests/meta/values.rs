@@ -259,7 +259,12 @@ async fn commit_outcomes_name_the_conflict() {
     let ahead = send(v1::CommitEntry { clock: far.0, ..entry(5, "key") }).await;
     assert!(matches!(ahead, Err(Refusal::VersionAhead(_))), "{ahead:?}");
 
-    let seal = v1::SealRequest { grant: Some(grant.id.into()), fill: 6, writer: writer.id.0.to_vec().into() };
+    let seal = v1::SealRequest {
+        grant: Some(grant.id.into()),
+        fill: 6,
+        writer: writer.id.0.to_vec().into(),
+        abandoned: Vec::new(),
+    };
     cluster.call_leader(async |node: &Node| node.control().seal(seal.clone()).await).await.unwrap();
     let sealed = send(entry(7, "late")).await.unwrap();
     assert_eq!((sealed.code(), sealed.a), (Code::Sealed, 6));

@@ -16,7 +16,10 @@ pub use objects::ObjectCounts;
 pub use outsiders::outsider_advice;
 pub use plan::{BootstrapPlan, PLAN_VERSION, PlanError, PlannedMeta};
 
-use crate::exit::{Code as Exit, Failure};
+use crate::{
+    exit::{Code as Exit, Failure},
+    members,
+};
 use bytes::Bytes;
 use quarry_cluster::{AttemptError, Failure as AttemptFailure};
 use quarry_proto::{protocol::Announce, refusal::Refusal, v1};
@@ -375,6 +378,19 @@ fn present(
         Err(_) => metas.is_empty() || metas.contains(address),
     };
     requests.into_iter().filter(|(address, answer)| keep(address, answer)).unzip()
+}
+
+/// Raises the cluster to the newest state version and returns that version. Idempotent.
+///
+/// # Errors
+/// A permanent [`CallError`] immediately, such as for a meta node of an older build, otherwise the last error at the
+/// deadline.
+pub async fn finish_upgrade(trust: &Trust, metas: &[String], deadline: Duration) -> Result<u32, CallError> {
+    let reply = members::call_directory_leader(trust, metas, deadline, |calls, timeout| async move {
+        let request = members::request(v1::FinishUpgradeRequest {}, timeout);
+        v1::admin_client::AdminClient::new(calls).finish_upgrade(request).await
+    });
+    Ok(reply.await?.state_version)
 }
 
 /// Bootstraps the cluster of `plan`. Tries its meta nodes in turn and follows leader hints. Idempotent.

@@ -85,6 +85,8 @@ enum Command {
         #[command(flatten)]
         target: ClusterArgs,
     },
+    /// Enter the newest state version after all nodes are updated. Older builds cannot run afterwards. Safe to repeat.
+    FinishUpgrade(ClusterArgs),
     /// Certificates of the cluster.
     #[command(subcommand)]
     Certificate(trust::CertificateCommand),
@@ -161,6 +163,7 @@ async fn run(command: Command, format: Format) -> Result<ExitCode, Failure> {
         Command::Health(target) => health(&target, format).await,
         Command::Leader(command) => leader::run(command, format).await,
         Command::Drain { node, undo, target } => leader::drain(node, undo, &target, format).await,
+        Command::FinishUpgrade(target) => finish_upgrade(&target, format).await,
         Command::Certificate(command) => trust::certificate(command, format).await,
         Command::Revocation(command) => trust::revocation(command, format).await,
         Command::Member(command) => member::run(command, format).await,
@@ -189,6 +192,16 @@ async fn bootstrap(
     line(match format {
         Format::Json => json!({ "cluster": cluster.to_string(), "metas": metas, "shards": shards }).to_string(),
         Format::Text => format!("cluster {cluster} has {} and {}", plural(metas, "meta node"), plural(shards, "shard")),
+    })?;
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn finish_upgrade(target: &ClusterArgs, format: Format) -> Result<ExitCode, Failure> {
+    let (metas, trust) = current_metas(target).await?;
+    let version = admin::finish_upgrade(&trust, &metas, target.timeout).await?;
+    line(match format {
+        Format::Json => json!({ "state_version": version }).to_string(),
+        Format::Text => format!("the cluster has state version {version}"),
     })?;
     Ok(ExitCode::SUCCESS)
 }

@@ -11,6 +11,8 @@ use std::{
 const RELEASE: &str = "f06f9ad";
 /// A release that reads versions 6 and 7.
 const DURABLE_RELEASE: &str = "c8f53eb";
+/// A release that reads versions 6 to 8.
+const OBJECTS_RELEASE: &str = "5d360e5";
 const BUILD: [&str; 6] = ["build", "--locked", "--package", "quarry", "--package", "raft-admin"];
 
 /// Why the task failed.
@@ -26,11 +28,12 @@ pub(crate) fn run(root: &Path) -> Result<String, UpgradeError> {
     let binaries = [
         ("QUARRY_OLD_BINARIES", build_release(root, RELEASE)?),
         ("QUARRY_DURABLE_BINARIES", build_release(root, DURABLE_RELEASE)?),
+        ("QUARRY_OBJECTS_BINARIES", build_release(root, OBJECTS_RELEASE)?),
     ];
     execute("the build of this tree", cargo(root).args(BUILD))?;
     let tests = ["test", "--locked", "--package", "quarry-tests", "--test", "durable", "--", "--ignored", "upgrade::"];
     execute("the upgrade tests", cargo(root).args(tests).envs(binaries))?;
-    Ok(format!("clusters of the releases {RELEASE} and {DURABLE_RELEASE} upgrade to this build"))
+    Ok(format!("clusters of the releases {RELEASE}, {DURABLE_RELEASE} and {OBJECTS_RELEASE} upgrade to this build"))
 }
 
 /// Returns the folder of the release's binaries. The archive has fixed timestamps, so a second run reuses the build.

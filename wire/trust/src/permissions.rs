@@ -40,6 +40,7 @@ const CALLS: &[(&str, &[Role])] = &[
     ("/quarry.v1.Admin/ChangeMembers", &[Admin]),
     ("/quarry.v1.Admin/SetStanding", &[Admin]),
     ("/quarry.v1.Admin/ForgetNode", &[Admin]),
+    ("/quarry.v1.Admin/FinishUpgrade", &[Admin]),
     ("/quarry.v1.DataNode/Arm", &[Writer]),
     ("/quarry.v1.DataNode/Commit", &[Writer]),
     ("/quarry.v1.DataNode/Confirm", &[DataNode]),

@@ -156,6 +156,9 @@ pub enum DirectoryCommand {
         /// The policy of its objects. The leader validates its ranges.
         objects: ObjectPolicy,
     },
+    /// Raises the directory to state version 9, after which each shard's leader raises its shard. The leader proposes
+    /// it only if every member reads that version.
+    EnableCold,
 }
 
 /// The result of a [`DirectoryCommand`].
@@ -184,6 +187,8 @@ pub enum DirectoryOutcome {
     Tick,
     /// Result of `BeginChange` and `EndChange`: the number of the change.
     Member(Result<Ordinal, MemberRefusal>),
+    /// Result of `EnableCold`.
+    Enabled,
 }
 
 /// The parameters that a cluster is created with.
@@ -282,6 +287,9 @@ pub struct Directory {
     /// `None` before state version 8. Snapshots store this field separately.
     #[serde(skip)]
     object_policies: Option<BTreeMap<NamespaceId, ObjectPolicy>>,
+    /// Whether the state has version 9. A snapshot's version stores this field.
+    #[serde(skip)]
+    is_cold_enabled: bool,
 }
 
 impl Default for Directory {
@@ -293,6 +301,7 @@ impl Default for Directory {
 impl snapshot::Stored for Directory {
     type Durable = ();
     type Objects = BTreeMap<NamespaceId, ObjectPolicy>;
+    type Cold = Option<Self::Objects>;
 
     fn extensions(&self) -> (Option<&()>, Option<&Self::Objects>) {
         (self.is_objects_enabled().then_some(&()), self.object_policies.as_ref())
@@ -300,6 +309,14 @@ impl snapshot::Stored for Directory {
 
     fn extended(self, (): (), object_policies: Option<Self::Objects>) -> Self {
         Self { object_policies, ..self }
+    }
+
+    fn cold_extension(&self) -> Option<impl Serialize> {
+        self.is_cold_enabled.then_some(&self.object_policies)
+    }
+
+    fn cold_extended(self, object_policies: Self::Cold) -> Self {
+        Self { object_policies, is_cold_enabled: true, ..self }
     }
 }
 
@@ -326,6 +343,7 @@ impl Directory {
             index: BTreeMap::new(),
             keyring: None,
             object_policies: None,
+            is_cold_enabled: false,
         }
     }
 
@@ -366,7 +384,17 @@ impl Directory {
             DirectoryCommand::CreateObjectNamespace { request, name, policy, objects } => {
                 DirectoryOutcome::Namespace(self.create_object_namespace(request, &name, policy, objects))
             }
+            DirectoryCommand::EnableCold => {
+                self.is_cold_enabled = true;
+                DirectoryOutcome::Enabled
+            }
         }
+    }
+
+    /// Whether the cluster has entered state version 9.
+    #[must_use]
+    pub const fn is_cold_enabled(&self) -> bool {
+        self.is_cold_enabled
     }
 
     fn init(&mut self, cluster: Cluster) -> Result<(), InitRefusal> {

@@ -32,6 +32,7 @@ impl Shard {
         self.check_pins()?;
         self.check_durable()?;
         self.check_objects()?;
+        self.check_cold()?;
         self.check_feed()
     }
 
@@ -384,10 +385,17 @@ impl Shard {
         Ok(())
     }
 
-    /// *Leases hold*: every freed copy is quarantined past the lease horizon.
+    /// *Leases hold*: every freed copy is quarantined past the lease horizon. The state does not know the leases of a
+    /// cold victim, so it must only outlast its pins.
     fn check_freed_is_quarantined(&self, before: &Self) -> Result<(), Violation> {
-        let until = self.now.max(before.horizon).after(self.settings.quarantine);
+        let past_horizon = self.now.max(before.horizon).after(self.settings.quarantine);
+        let has_evicted = self.cold.evictions > before.cold.evictions;
         for (id, slab) in &before.slabs {
+            let is_victim = has_evicted && !self.slabs.get(id).is_some_and(|slab| slab.has_copies());
+            let until = if is_victim { before.free_at(*id, None) } else { past_horizon };
+            if is_victim && until <= self.now {
+                continue;
+            }
             for (place, (holder, slots)) in slab.grant.holders.iter().zip(&slab.slots).enumerate() {
                 let extent = Slab::extent(holder);
                 if !self.is_same_memory(before, extent) {

@@ -2,8 +2,8 @@
 
 use super::durable::{DurableCommand, DurableOutcome};
 use super::{
-    CommitRefusal, CopyRefusal, DeleteRefusal, DropRefusal, EvictRefusal, FeedRefusal, GrantRefusal, PinMiss,
-    PinRefusal, ReSignedBatch, RenewRefusal, SealRefusal,
+    ColdCommand, CommitRefusal, CopyRefusal, DeleteRefusal, DropRefusal, EvictRefusal, FeedRefusal, GrantRefusal,
+    PinMiss, PinRefusal, ReSignedBatch, RenewRefusal, SealRefusal,
 };
 use crate::{
     directory::FeedSlice,
@@ -122,6 +122,8 @@ pub enum ShardCommand {
     },
     /// A command of state version 7 or later.
     Durable(DurableCommand),
+    /// A command of state version 9.
+    Cold(ColdCommand),
 }
 
 /// The result of a [`ShardCommand`].
@@ -168,6 +170,8 @@ pub enum ShardOutcome {
     Want,
     /// Result of `Durable`, unless it grants a slab.
     Durable(DurableOutcome),
+    /// Result of [`ColdCommand::Enable`].
+    Enabled,
 }
 
 /// The effect of evicting a slab.
@@ -175,7 +179,7 @@ pub enum ShardOutcome {
 pub struct Evicted {
     /// Number of values removed.
     pub values: u32,
-    /// Bytes quarantined, across all copies.
+    /// Bytes released, across all copies.
     pub bytes: u64,
 }
 

@@ -2,7 +2,8 @@
 //!
 //! The leader proposes victims ([`Shard::victims`]) and apply validates each one: it must have an ended
 //! grant, no pinned value and at least one copy. Its values are removed immediately and its slots are quarantined
-//! (*Leases hold*). Adjacent slots form one span, so the freed ranges are large (*Fresh space*). Outcomes are retained
+//! past the lease horizon, or past the slab's own leases (`cold.rs`), which keeps *Leases hold*.
+//! Adjacent slots form one span, so the freed ranges are large (*Fresh space*). Outcomes are retained
 //! as for replaced values, so a retried commit gets its original outcome (*Idempotent commits*).
 
 use super::{
@@ -16,10 +17,11 @@ use quarry_wire::{
 
 impl Shard {
     pub(super) fn evict(&mut self, victims: &[GrantId]) -> Vec<Result<Evicted, EvictRefusal>> {
-        victims.iter().map(|victim| self.evict_slab(*victim)).collect()
+        let release = SlotRelease::Quarantine(self.now.max(self.horizon).after(self.settings.quarantine));
+        victims.iter().map(|victim| self.evict_slab(*victim, release)).collect()
     }
 
-    fn evict_slab(&mut self, grant: GrantId) -> Result<Evicted, EvictRefusal> {
+    pub(super) fn evict_slab(&mut self, grant: GrantId, release: SlotRelease) -> Result<Evicted, EvictRefusal> {
         let known = self.slabs.get(&grant.sequence).filter(|slab| slab.grant.id == grant);
         let slab = known.ok_or(EvictRefusal::UnknownSlab { grant })?;
         if !self.has_evictable_class(slab) {
@@ -34,7 +36,6 @@ impl Shard {
         if !slab.has_copies() {
             return Err(EvictRefusal::Empty { grant });
         }
-        let until = self.quarantine_until(slab);
         let values: Vec<_> = slab.values().map(|(_, record)| (slab.grant.namespace, record.key.clone())).collect();
         let runs: Vec<_> = (0..slab.slots.len()).map(|holder| (holder, slab.runs_of_copies(holder))).collect();
         let mut evicted = Evicted { values: u32::try_from(values.len()).unwrap_or(u32::MAX), bytes: 0 };
@@ -46,7 +47,7 @@ impl Shard {
             for run in runs {
                 let slot_size = u64::from(self.slabs[&grant.sequence].grant.slot_size.0);
                 evicted.bytes += slot_size * run.len() as u64;
-                self.release_run(grant.sequence, holder, &run, SlotRelease::Quarantine(until));
+                self.release_run(grant.sequence, holder, &run, release);
             }
         }
         self.drop_if_empty(grant.sequence);

@@ -312,7 +312,15 @@ impl Shard {
         }
         let has_grants = !self.writers.is_empty();
         let is_written = self.is_written();
-        ShardMemory { shard: self.id, generation: self.generation, nodes: Arc::new(nodes), has_grants, is_written }
+        let is_evicting = self.is_evicting();
+        ShardMemory {
+            shard: self.id,
+            generation: self.generation,
+            nodes: Arc::new(nodes),
+            has_grants,
+            is_written,
+            is_evicting,
+        }
     }
 
     /// Whether a slot of `bytes` fits on `node`, outside `draining_extents`.

@@ -152,7 +152,7 @@ pub enum GrantPhase {
 pub(super) enum SlotRelease {
     /// Quarantine it until this time, because it may still be accessed.
     Quarantine(LogTime),
-    /// Free it immediately, because it was never readable.
+    /// Free it immediately, because no reader can access it.
     Free,
     /// Do nothing, because the caller frees the whole extent.
     Void,
@@ -454,6 +454,7 @@ impl Shard {
     pub(super) fn drop_if_empty(&mut self, id: Ordinal) {
         if self.slabs.get(&id).is_some_and(|slab| slab.phase == Phase::Forgotten && !slab.has_copies()) {
             self.slabs.remove(&id);
+            self.cold.unpinned.remove(&id);
         }
     }
 

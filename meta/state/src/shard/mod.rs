@@ -14,6 +14,8 @@
 //! | `moves` | moving values between slabs | *No wrong value*, *Leases hold* |
 //! | [`replenish`] | planning new copies of `cache` values | |
 //! | `evict` | eviction of whole slabs | *Fresh space*, *Leases hold* |
+//! | `cold` | a quarantine that counts from the slab's own last lease | *Leases hold* |
+//! | `victims`, `headroom`, `candidates` | choosing the slabs to evict | |
 //! | `deletes` | removal of keys | *Linearizable* |
 //! | `damage` | removal of damaged copies | *No partial copies* |
 //! | `re_sign` | replacing signatures after key rotation | *Nothing unsigned* |
@@ -24,7 +26,9 @@
 //! | [`durable`] | values in journals | *Durable means durable*, *Nothing leaks* |
 //! | [`objects`] | sessions, manifests and tombstones of objects | *Durable means durable*, *Nothing leaks* |
 
+mod candidates;
 mod check;
+mod cold;
 mod command;
 mod commits;
 mod damage;
@@ -33,6 +37,7 @@ pub mod durable;
 mod evict;
 mod extents;
 mod grants;
+mod headroom;
 mod leases;
 mod moves;
 pub mod objects;
@@ -57,6 +62,9 @@ use crate::{
     requests::Requests,
     snapshot::{self, Machine, SnapshotError, StateHash},
 };
+pub use candidates::SlabUse;
+use cold::Cold;
+pub use cold::{ColdCommand, ColdVictim};
 pub use command::{
     Attested, CheckedCopy, CommitEntry, CommitOutcome, Committed, Covers, DeleteKey, Deleted, DroppedCopy, Evicted,
     GrantRequest, Mode, MoveRequest, PinRequest, PinTerm, Pinned, Proposed, Publish, ShardCommand, ShardOutcome,
@@ -67,6 +75,7 @@ pub use commits::{BatchRef, leaves};
 use durable::{Durable, Terms};
 pub use grants::{GrantPhase, GrantView};
 use grants::{Phase, Slab};
+pub use headroom::{Pace, REACTION};
 pub use moves::{CompactionRequest, PlannedMove, Sparse};
 use objects::Objects;
 use pins::Pin;
@@ -229,11 +238,15 @@ pub struct Shard {
     /// Snapshots store this field separately, and only from version 8.
     #[serde(skip)]
     objects: Objects,
+    /// Snapshots store this field separately, and only from version 9.
+    #[serde(skip)]
+    cold: Cold,
 }
 
 impl snapshot::Stored for Shard {
     type Durable = Durable;
     type Objects = Objects;
+    type Cold = (Durable, Objects, Cold);
 
     fn extensions(&self) -> (Option<&Durable>, Option<&Objects>) {
         (self.durable.enabled.then_some(&self.durable), self.objects.enabled.then_some(&self.objects))
@@ -241,6 +254,14 @@ impl snapshot::Stored for Shard {
 
     fn extended(self, durable: Durable, objects: Option<Objects>) -> Self {
         Self { durable, objects: objects.unwrap_or_default(), ..self }
+    }
+
+    fn cold_extension(&self) -> Option<impl Serialize> {
+        self.is_cold_enabled().then_some((&self.durable, &self.objects, &self.cold))
+    }
+
+    fn cold_extended(self, (durable, objects, cold): Self::Cold) -> Self {
+        Self { durable, objects, cold, ..self }
     }
 }
 
@@ -285,6 +306,7 @@ impl Shard {
             losses: Losses::default(),
             durable: Durable::default(),
             objects: Objects::default(),
+            cold: Cold::default(),
         }
     }
 
@@ -320,6 +342,7 @@ impl Shard {
                 ShardOutcome::Want
             }
             ShardCommand::Durable(command) => self.apply_durable(command),
+            ShardCommand::Cold(command) => self.apply_cold(command),
         }
     }
 

@@ -163,6 +163,7 @@ impl Shard {
             *pins -= 1;
             if *pins == 0 {
                 self.pinned.remove(&value);
+                self.record_unpinned(value.grant());
                 self.release_unpinned(value);
             }
         }

@@ -128,8 +128,12 @@ impl Extent {
     }
     /// The union of the free and quarantined ranges.
     pub(super) fn free_after_quarantine(&self) -> Ranges {
+        self.free_by(LogTime(u64::MAX))
+    }
+    /// The ranges that are free at `time`.
+    pub(super) fn free_by(&self, time: LogTime) -> Ranges {
         let mut free = self.free.clone();
-        for (start, range) in &self.quarantined {
+        for (start, range) in self.quarantined.iter().filter(|(_, range)| range.until <= time) {
             free.put(*start, range.bytes);
         }
         free

@@ -1,37 +1,32 @@
 //! Victim selection for eviction. It is pure and runs outside apply, because only the leader knows the lease times.
 //! Replicas only validate (`evict.rs`).
 //!
-//! Slabs are evicted in LRU order, by the later of their last lease and their grant; ties go to the older slab.
+//! `candidates.rs` orders the slabs.
 //!
-//! - A node below its low-water mark evicts up to its high-water mark.
+//! - A node below its low-water mark evicts up to its high-water mark. From state version 9 on, `headroom.rs` does that.
 //! - A namespace at its quota evicts its own slabs.
 //! - An allocation that failed from fragmentation clears the contiguous range with the least recently used slabs.
 //!
 //! Quarantined memory counts as free, so one shortage never causes two evictions. Granted but unused memory also
 //! counts, up to the planner's limit (`unused.rs`).
 
-use super::{
-    Shard,
-    grants::{Row, Slab},
-    space::Ranges,
-    unused::headroom,
-};
-use crate::{
-    cow_arc::CowArc,
-    lending::{DONOR_DIVISOR, SHORT_DIVISOR},
-};
+use super::{Shard, candidates::Candidate, grants::Slab, space::Ranges, unused::headroom};
+use crate::lending::{DONOR_DIVISOR, SHORT_DIVISOR};
 use quarry_wire::{
-    ids::{ExtentId, GrantId, NamespaceId, NodeId, Ordinal, SlotIndex},
-    units::{LogTime, Offset, SlotSize, millis},
+    ids::{ExtentId, GrantId, NamespaceId, NodeId, Ordinal},
+    units::{LogTime, SlotSize},
 };
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 /// Maximum quota headroom in bytes, so that a large namespace does not give up an eighth of its values.
 const QUOTA_HEADROOM_MAX: u64 = 1 << 30;
 
 /// Contiguous headroom to keep, in slots of the size that failed, capped by the marks. It is small because contiguous
 /// space costs more evictions.
-const HEADROOM_SLOTS: u64 = 16;
+pub(super) const HEADROOM_SLOTS: u64 = 16;
 
 /// Upper limits of the marks in a cluster with several shards, in thousandths.
 const LOW_MAX: u16 = 125;
@@ -107,8 +102,12 @@ pub struct Room {
 
 impl Room {
     pub(super) fn part(self, thousandths: u16) -> u64 {
-        self.lent / 1000 * u64::from(thousandths)
+        part(self.lent, thousandths)
     }
+}
+
+pub(super) fn part(bytes: u64, thousandths: u16) -> u64 {
+    bytes / 1000 * u64::from(thousandths)
 }
 
 /// A slab chosen for eviction.
@@ -118,25 +117,12 @@ pub struct Victim {
     pub grant: GrantId,
     /// The later of the slab's last lease and its grant.
     pub last_used: LogTime,
+    /// How long its memory will stay in quarantine. Zero before state version 9, where the horizon decides.
+    pub wait: Duration,
     /// Slot count across all holders, which measures the cost of applying the eviction.
     pub slots: u32,
     /// Total size of its copies.
     pub bytes: u64,
-}
-
-/// An evictable slab.
-struct Candidate<'a> {
-    id: Ordinal,
-    last_used: LogTime,
-    slab: &'a Slab,
-    /// Bytes of copies per holder.
-    bytes: Vec<u64>,
-}
-
-impl Candidate<'_> {
-    fn total(&self) -> u64 {
-        self.bytes.iter().sum()
-    }
 }
 
 impl Shard {
@@ -163,16 +149,16 @@ impl Shard {
         }
     }
 
-    fn is_up(&self, extent: ExtentId) -> bool {
+    pub(super) fn is_up(&self, extent: ExtentId) -> bool {
         self.regions.get(&extent.region).is_some_and(|region| region.up)
     }
 
-    /// The slabs to evict, in order. `leased` returns a slab's last lease time as known to the leader. Scans all slabs
-    /// unless there is enough space.
+    /// The slabs to evict before state version 9, in order. `leased` returns a slab's last lease time as known to the
+    /// leader. Scans all slabs unless there is enough space.
     #[must_use]
     pub fn victims(&self, need: Need<'_>, leased: impl Fn(Ordinal) -> LogTime) -> Vec<Victim> {
         let marks = self.marks_now(&need);
-        let Need { shortages, wanted, at_quota, incoming, .. } = need;
+        let Need { shortages, wanted, .. } = need;
         let mut rooms = self.room();
         if let Some(wanted) = wanted {
             self.count_contiguous(wanted, &mut rooms);
@@ -183,32 +169,18 @@ impl Shard {
             headroom(room.free, unused[node]) + room.quarantined < room.part(mark)
                 || room.contiguous < room.part(mark).min(enough)
         };
-        // Evicting on a drained node gains nothing, because the freed memory returns to the directory.
-        let needs_headroom = |node: &NodeId| !incoming.contains_key(node) && !self.drained.contains(node);
-        let low = rooms.iter().filter(|(node, room)| is_short(node, room, marks.low) && needs_headroom(node));
+        let low =
+            rooms.iter().filter(|(node, room)| is_short(node, room, marks.low) && self.needs_headroom(**node, &need));
         let mut short: BTreeSet<NodeId> = low.map(|(node, _)| *node).collect();
-        let is_near = |namespace: &&NamespaceId| {
-            self.quota_left(**namespace, marks.low)
-                .is_some_and(|(left, low)| headroom(left, self.unused.of_namespace(**namespace)) < low)
-        };
-        let near_quota: Vec<NamespaceId> = at_quota.iter().filter(is_near).copied().collect();
+        let near_quota = self.near_quota(&need);
         if short.is_empty() && shortages.is_empty() && near_quota.is_empty() {
             return Vec::new();
         }
-        let candidates = self.candidates(leased);
-        let mut chosen = BTreeSet::new();
-        for namespace in near_quota {
-            self.victims_for_quota(namespace, marks, 0, &candidates, &mut chosen);
-        }
-        for shortage in shortages {
-            if let Some(one) = self.lacks_quota(*shortage) {
-                self.victims_for_quota(shortage.namespace, marks, one, &candidates, &mut chosen);
-            }
-            self.victims_for_contiguous(*shortage, &candidates, incoming, &mut chosen);
-        }
+        let candidates = self.candidates_by_use(leased);
+        let mut chosen = self.victims_for_shortages(&need, &near_quota, &candidates);
         let credit = |rooms: &mut BTreeMap<NodeId, Room>, candidate: &Candidate<'_>| {
-            for (holder, bytes) in candidate.slab.grant.holders.iter().zip(&candidate.bytes) {
-                if let Some(room) = rooms.get_mut(&holder.region.node) {
+            for (node, bytes) in candidate.on_nodes() {
+                if let Some(room) = rooms.get_mut(&node) {
                     room.quarantined += bytes;
                     room.contiguous += bytes;
                 }
@@ -222,27 +194,51 @@ impl Shard {
             if short.is_empty() {
                 break;
             }
-            let on = candidate.slab.grant.holders.iter().zip(&candidate.bytes);
-            if on.into_iter().any(|(holder, bytes)| *bytes > 0 && short.contains(&holder.region.node))
-                && chosen.insert(candidate.id)
-            {
+            if candidate.on_nodes().any(|(node, _)| short.contains(&node)) && chosen.insert(candidate.id) {
                 credit(&mut rooms, candidate);
             }
         }
-        let victims = candidates.iter().filter(|candidate| chosen.contains(&candidate.id));
-        let slots = |slab: &Slab| slab.slots.iter().map(|slots| u32::try_from(slots.len()).unwrap_or(u32::MAX)).sum();
-        let victim = |candidate: &Candidate<'_>| Victim {
-            grant: candidate.slab.grant.id,
-            last_used: candidate.last_used,
-            slots: slots(candidate.slab),
-            bytes: candidate.total(),
+        victims_among(&candidates, &chosen)
+    }
+
+    /// Evicting on a drained node gains nothing, because the freed memory returns to the directory.
+    pub(super) fn needs_headroom(&self, node: NodeId, need: &Need<'_>) -> bool {
+        !need.incoming.contains_key(&node) && !self.drained.contains(&node)
+    }
+
+    /// The namespaces of [`Need::at_quota`] whose remaining quota is below the low mark.
+    pub(super) fn near_quota(&self, need: &Need<'_>) -> Vec<NamespaceId> {
+        let mark = self.marks_now(need).low;
+        let is_near = |namespace: &NamespaceId| {
+            self.quota_left(*namespace, mark)
+                .is_some_and(|(left, low)| headroom(left, self.unused.of_namespace(*namespace)) < low)
         };
-        victims.map(victim).collect()
+        need.at_quota.iter().copied().filter(is_near).collect()
+    }
+
+    /// Chooses the slabs that quotas and failed allocations require.
+    pub(super) fn victims_for_shortages(
+        &self,
+        need: &Need<'_>,
+        near_quota: &[NamespaceId],
+        candidates: &[Candidate<'_>],
+    ) -> BTreeSet<Ordinal> {
+        let (marks, mut chosen) = (self.marks_now(need), BTreeSet::new());
+        for namespace in near_quota {
+            self.victims_for_quota(*namespace, marks, 0, candidates, &mut chosen);
+        }
+        for shortage in need.shortages {
+            if let Some(one) = self.lacks_quota(*shortage) {
+                self.victims_for_quota(shortage.namespace, marks, one, candidates, &mut chosen);
+            }
+            self.victims_for_contiguous(*shortage, candidates, need.incoming, &mut chosen);
+        }
+        chosen
     }
 
     /// A shard without writers or recent allocation failures keeps no headroom, so other shards can use the memory. A
     /// cluster's only shard always keeps it.
-    fn marks_now(&self, need: &Need<'_>) -> Marks {
+    pub(super) fn marks_now(&self, need: &Need<'_>) -> Marks {
         let keeps_room = self.is_written() || need.wanted.is_some() || self.settings.shards == 1;
         if keeps_room { need.marks } else { Marks { low: 0, high: 0 } }
     }
@@ -265,7 +261,7 @@ impl Shard {
             slabs: Vec<GrantId>,
         }
         let mut evictable: BTreeMap<ExtentId, Evictable> = BTreeMap::new();
-        for candidate in self.candidates(leased) {
+        for candidate in self.candidates_by_use(leased) {
             for (extent, _, bytes) in candidate.slab.spans_of_copies().into_iter().filter(|(extent, ..)| here(extent)) {
                 let it = evictable.entry(extent).or_default();
                 it.bytes += bytes;
@@ -296,24 +292,6 @@ impl Shard {
                 && slab.grant.holders.iter().map(Slab::extent).any(is_there)
                 && slab.has_copies()
         })
-    }
-
-    /// All evictable slabs, least recently used first.
-    fn candidates(&self, leased: impl Fn(Ordinal) -> LogTime) -> Vec<Candidate<'_>> {
-        let is_evictable = |(id, slab): &(&Ordinal, &CowArc<Slab>)| {
-            self.has_evictable_class(slab) && !slab.phase.is_live() && !self.has_pinned_values(**id)
-        };
-        let mut candidates: Vec<Candidate<'_>> = (self.slabs.iter().filter(is_evictable))
-            .map(|(id, slab)| {
-                let granted = LogTime(slab.expires_at.0.saturating_sub(millis(slab.grant.ttl)));
-                let copies = |slots: &Row| slots.iter().filter(|slot| slot.is_copy()).count() as u64;
-                let bytes = slab.slots.iter().map(|slots| copies(slots) * u64::from(slab.grant.slot_size.0)).collect();
-                Candidate { id: *id, last_used: leased(*id).max(granted), slab, bytes }
-            })
-            .filter(|candidate| candidate.total() > 0)
-            .collect();
-        candidates.sort_by_key(|candidate| (candidate.last_used, candidate.id));
-        candidates
     }
 
     /// The quota bytes that one value of the shortage's slot size needs. `None` if the value fits the remaining quota
@@ -426,16 +404,15 @@ fn cheapest_victims(
     None
 }
 
-impl Slab {
-    /// The `(extent, start, bytes)` spans of the slab's copies, with adjacent slots merged.
-    fn spans_of_copies(&self) -> Vec<(ExtentId, u64, u64)> {
-        let mut spans = Vec::new();
-        for (index, holder) in self.grant.holders.iter().enumerate() {
-            for run in self.runs_of_copies(index) {
-                let Some(Offset(start)) = self.grant.offset(holder, SlotIndex(run[0])) else { continue };
-                spans.push((Self::extent(holder), start, u64::from(self.grant.slot_size.0) * run.len() as u64));
-            }
-        }
-        spans
-    }
+/// The `chosen` candidates, in order.
+pub(super) fn victims_among(candidates: &[Candidate<'_>], chosen: &BTreeSet<Ordinal>) -> Vec<Victim> {
+    let slots = |slab: &Slab| slab.slots.iter().map(|slots| u32::try_from(slots.len()).unwrap_or(u32::MAX)).sum();
+    let victim = |candidate: &Candidate<'_>| Victim {
+        grant: candidate.slab.grant.id,
+        last_used: candidate.last_used,
+        wait: candidate.wait,
+        slots: slots(candidate.slab),
+        bytes: candidate.total(),
+    };
+    candidates.iter().filter(|candidate| chosen.contains(&candidate.id)).map(victim).collect()
 }

@@ -489,6 +489,7 @@ fn shards(held: &[NodeMemory], is_written: bool) -> Vec<ShardMemory> {
         nodes: Arc::new(BTreeMap::from([(NodeId(1), *held)])),
         has_grants: is_written,
         is_written,
+        is_evicting: false,
     };
     (1..).zip(held).map(with).collect()
 }
@@ -497,6 +498,18 @@ fn shards(held: &[NodeMemory], is_written: bool) -> Vec<ShardMemory> {
 fn action_of(is_written: bool, all: &[NodeMemory]) -> ReclaimAction {
     let all = shards(all, is_written);
     plan_reclaim(&all[0], &all, NodeId(1), None)
+}
+
+#[test]
+fn a_shard_that_evicts_its_own_values_gets_an_extent_from_a_larger_one() {
+    let action = |extents: [u32; 2], is_evicting| {
+        let mut all = shards(&extents.map(|extents| held(extents, 10, 0, None)), true);
+        all[1].is_evicting = is_evicting;
+        plan_reclaim(&all[0], &all, NodeId(1), None)
+    };
+    assert_eq!(action([5, 1], false), ReclaimAction::Keep);
+    assert_eq!(action([5, 1], true), ReclaimAction::Evicted);
+    assert_eq!(action([3, 2], true), ReclaimAction::Keep, "the extent would only go back");
 }
 
 #[test]

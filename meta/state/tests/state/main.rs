@@ -2,6 +2,7 @@
 #![expect(clippy::unwrap_used, reason = "clippy allows unwrap in #[test] functions but not in their helpers")]
 
 mod bench;
+mod cold;
 mod commits;
 mod damage;
 mod directory;

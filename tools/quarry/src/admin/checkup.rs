@@ -22,6 +22,8 @@ use tokio::task::JoinSet;
 /// Certificates that expire within this time get a warning. The alert `QuarryCertificateExpires` uses the same span.
 const EXPIRY_WARNING_MS: u64 = 14 * 24 * 60 * 60 * 1_000;
 
+const UPGRADE_UNFINISHED: &str = "the upgrade is not finished, so a full cache takes stores slowly: once all nodes are updated and no rollback is needed, run raft-admin finish-upgrade";
+
 /// A data node as the directory knows it, and its own reply.
 type DataReply = (v1::DataNodeStatus, Result<v1::NodeStatusReply, CallError>);
 
@@ -36,7 +38,8 @@ pub struct Checkup {
     pub expiring: Vec<String>,
     /// Checks that could not be made. They do not change the state.
     pub unchecked: Vec<String>,
-    /// Journals that are slow, nearly full or have found damage. They do not change the state.
+    /// Journals that are slow, nearly full or have found damage, and an upgrade that is not finished. They do not change
+    /// the state.
     pub warnings: Vec<String>,
 }
 
@@ -55,6 +58,9 @@ impl Checkup {
         let leader = metas.iter().map(|(_, reply)| *reply).find(|reply| Some(NodeId(reply.node)) == leader);
         let data_nodes = leader.map_or(&[][..], |reply| &reply.data_nodes);
         checkup.warnings = durable::warnings(data_nodes);
+        if !metas.is_empty() && metas.iter().all(|(_, reply)| reply.upgrade_unfinished) {
+            checkup.warnings.push(UPGRADE_UNFINISHED.to_owned());
+        }
         let (data_nodes, verdicts, objects) = tokio::join!(
             call_data_nodes(trust, data_nodes, deadline),
             replicas::sample(trust, &metas, deadline),

@@ -274,6 +274,7 @@ impl Writer {
             ttl_ms: milliseconds(ttl),
             avoid: Vec::new(),
             seen: self.seen,
+            needed_slots: 0,
         };
         let reply = loop {
             let request = v1::GrantRequest { request: self.request_id(), ..request.clone() };

@@ -1,0 +1,215 @@
+//! The leader's record of the leases on each slab, from which a victim's quarantine counts.
+//!
+//! Keeps *Leases hold* (`tests/models/src/cold.rs`):
+//!
+//! - A lease end is a true upper bound. The horizon at the start of the term stands for the leases of earlier leaders.
+//! - A victim gets no lease from the moment that its lease end is read until its entry is applied or can never be. A
+//!   block outlasts the leadership, because a resolve that was confirmed earlier may still read the old state. The next
+//!   term of this node ends it.
+//!
+//! Methods that take the [`Shard`] must run under the lock of the replica, so that no entry is applied meanwhile.
+
+use parking_lot::Mutex;
+use quarry_meta_state::{
+    Shard,
+    shard::{ColdVictim, SlabUse},
+};
+use quarry_raft::Term;
+use quarry_wire::{
+    ids::{GrantId, Ordinal},
+    units::LogTime,
+};
+use std::{
+    collections::{BTreeMap, HashMap},
+    mem,
+    time::Duration,
+};
+use tokio::sync::{Notify, futures::Notified};
+
+/// The leases on the slabs of one shard.
+#[derive(Default)]
+pub(crate) struct SlabLeases {
+    ledger: Mutex<Ledger>,
+    unblocked: Notify,
+}
+
+/// A victim cannot be leased now.
+pub(crate) struct Blocked;
+
+#[derive(Default)]
+struct Ledger {
+    /// The last term in which this node led.
+    term: Option<Term>,
+    /// What counts for every slab: the start of the term, and the horizon at that time.
+    inherited: SlabUse,
+    slabs: HashMap<Ordinal, SlabUse>,
+    /// The number of pending evictions of each victim.
+    blocked: BTreeMap<Ordinal, u32>,
+    /// Victims of proposals that failed, and may still be applied.
+    in_doubt: Vec<GrantId>,
+}
+
+impl Ledger {
+    fn of(&self, slab: Ordinal) -> SlabUse {
+        let own = self.slabs.get(&slab).copied().unwrap_or_default();
+        SlabUse {
+            last_used: own.last_used.max(self.inherited.last_used),
+            leased_until: own.leased_until.max(self.inherited.leased_until),
+        }
+    }
+
+    fn record(&mut self, slabs: &[Ordinal], at: LogTime, leased_until: Option<LogTime>) {
+        for slab in slabs {
+            let known = self.slabs.entry(*slab).or_default();
+            known.last_used = known.last_used.max(at);
+            known.leased_until = known.leased_until.max(leased_until);
+        }
+    }
+}
+
+impl SlabLeases {
+    /// Starts the record of `term`, unless it has begun. This node must have applied the entries of earlier terms.
+    pub(crate) fn enter(&self, term: Term, state: &Shard) {
+        let mut ledger = self.ledger.lock();
+        if ledger.term < Some(term) {
+            let leased_until = Some(state.horizon()).filter(|horizon| *horizon > LogTime(0));
+            let inherited = SlabUse { last_used: state.log_time(), leased_until };
+            *ledger = Ledger { term: Some(term), inherited, ..Ledger::default() };
+            self.unblocked.notify_waiters();
+        }
+    }
+
+    /// Records a lease on `slabs`, which the caller has just read from the state.
+    pub(crate) fn lease(&self, _: &Shard, slabs: &[Ordinal], now: LogTime, lease: Duration) -> Result<(), Blocked> {
+        let mut ledger = self.ledger.lock();
+        if slabs.iter().any(|slab| ledger.blocked.contains_key(slab)) {
+            return Err(Blocked);
+        }
+        ledger.record(slabs, now, Some(now.after(lease)));
+        Ok(())
+    }
+
+    /// Records a use that only affects the order of victims. The state itself protects a pin.
+    pub(crate) fn touch(&self, slabs: &[Ordinal], at: LogTime) {
+        self.ledger.lock().record(slabs, at, None);
+    }
+
+    pub(crate) fn of(&self, slab: Ordinal) -> SlabUse {
+        self.ledger.lock().of(slab)
+    }
+
+    /// Stops leasing `victims` and returns their lease ends. Returns `None` if `term` is over.
+    pub(crate) fn block(&self, term: Term, state: &Shard, victims: &[GrantId]) -> Option<Vec<ColdVictim>> {
+        self.enter(term, state);
+        let mut ledger = self.ledger.lock();
+        if ledger.term != Some(term) {
+            return None;
+        }
+        let block = |grant: &GrantId| {
+            *ledger.blocked.entry(grant.sequence).or_default() += 1;
+            ColdVictim { grant: *grant, leased_until: ledger.of(grant.sequence).leased_until }
+        };
+        Some(victims.iter().map(block).collect())
+    }
+
+    /// Ends a block of `term`. Its entry, or a later one of that term, must have been applied.
+    pub(crate) fn unblock(&self, term: Term, victims: &[GrantId]) {
+        let mut ledger = self.ledger.lock();
+        if ledger.term != Some(term) {
+            return;
+        }
+        for slab in victims.iter().map(|victim| victim.sequence) {
+            let count = ledger.blocked.get_mut(&slab).expect("each block of a term ends once");
+            *count -= 1;
+            if *count == 0 {
+                ledger.blocked.remove(&slab);
+            }
+        }
+        self.unblocked.notify_waiters();
+    }
+
+    /// Keeps `victims` blocked after their proposal has failed.
+    pub(crate) fn doubt(&self, term: Term, victims: Vec<GrantId>) {
+        let mut ledger = self.ledger.lock();
+        if ledger.term == Some(term) {
+            ledger.in_doubt.extend(victims);
+        }
+    }
+
+    /// The victims in doubt. The caller must unblock them or doubt them again.
+    pub(crate) fn take_in_doubt(&self, term: Term) -> Vec<GrantId> {
+        let mut ledger = self.ledger.lock();
+        if ledger.term == Some(term) { mem::take(&mut ledger.in_doubt) } else { Vec::new() }
+    }
+
+    /// Completes when a block ends after this call.
+    pub(crate) fn unblocked(&self) -> Notified<'_> {
+        self.unblocked.notified()
+    }
+
+    /// Drops the records of slabs that are gone.
+    pub(crate) fn prune(&self, state: &Shard) {
+        self.ledger.lock().slabs.retain(|slab, _| state.has_slab(*slab));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quarry_meta_state::shard::{Settings, ShardCommand};
+    use quarry_wire::ids::{Generation, ShardId};
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn grant(number: u64) -> GrantId {
+        GrantId { shard: ShardId(1), sequence: Ordinal { generation: Generation(1), number } }
+    }
+
+    fn shard(horizon: u64) -> Shard {
+        let mut shard = Shard::new(ShardId(1), Settings::new(Generation(1), 1));
+        shard.apply(LogTime(0), ShardCommand::Tick { horizon: Some(LogTime(horizon)) });
+        shard
+    }
+
+    fn ends(victims: Option<Vec<ColdVictim>>) -> Vec<Option<u64>> {
+        victims.unwrap().iter().map(|victim| victim.leased_until.map(|end| end.0)).collect()
+    }
+
+    #[test]
+    fn a_victim_names_its_longest_lease_or_the_inherited_horizon() {
+        let (leases, state, both) = (SlabLeases::default(), shard(0), [grant(1), grant(2)]);
+        leases.enter(Term(1), &state);
+        assert!(leases.lease(&state, &[grant(1).sequence], LogTime(1_000), 5 * SECOND).is_ok());
+        assert!(leases.lease(&state, &[grant(1).sequence], LogTime(2_000), SECOND).is_ok());
+        leases.touch(&[grant(2).sequence], LogTime(3_000));
+        assert_eq!(ends(leases.block(Term(1), &shard(10_000), &both)), [Some(6_000), None]);
+        assert_eq!(ends(leases.block(Term(3), &shard(12_000), &both)), [Some(12_000), Some(12_000)]);
+        assert!(leases.block(Term(1), &state, &both).is_none(), "that term is over");
+    }
+
+    #[test]
+    fn a_victim_is_not_leased_until_all_its_evictions_are_settled() {
+        let (leases, state, victim) = (SlabLeases::default(), shard(0), [grant(1)]);
+        let is_leased = |number| leases.lease(&state, &[grant(number).sequence], LogTime(0), SECOND).is_ok();
+        leases.block(Term(1), &state, &victim);
+        leases.block(Term(1), &state, &victim);
+        assert!(!is_leased(1) && is_leased(2));
+        leases.unblock(Term(1), &victim);
+        leases.doubt(Term(1), victim.to_vec());
+        assert!(!is_leased(1));
+        leases.unblock(Term(1), &leases.take_in_doubt(Term(1)));
+        assert!(is_leased(1));
+    }
+
+    #[test]
+    fn the_next_term_ends_a_block_and_an_earlier_term_does_not() {
+        let (leases, state, victim) = (SlabLeases::default(), shard(0), [grant(1)]);
+        let is_leased = || leases.lease(&state, &[grant(1).sequence], LogTime(0), SECOND).is_ok();
+        leases.block(Term(1), &state, &victim);
+        leases.enter(Term(3), &state);
+        assert!(is_leased());
+        leases.block(Term(3), &state, &victim);
+        leases.unblock(Term(1), &victim);
+        assert!(!is_leased());
+    }
+}

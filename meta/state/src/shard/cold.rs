@@ -1,0 +1,140 @@
+//! State version 9: an evicted slab serves its quarantine while it is cold.
+//!
+//! The quarantine of a victim counts from its own last lease, so a slab that was last read long ago is free at once.
+//! Only the leader knows the leases, and its command names their end. Pins are replicated, so this module remembers
+//! when they ended and apply enforces their quarantine itself (*Leases hold*).
+
+use super::{EvictRefusal, Evicted, SealRefusal, Shard, ShardOutcome, grants::SlotRelease};
+use crate::{
+    invariant::{Invariant, Violation},
+    ordered::Map,
+};
+use quarry_wire::{
+    grant::Class,
+    ids::{GrantId, Ordinal, SlotIndex},
+    units::{LogTime, SlotCount},
+};
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+/// A shard counts as evicting for this long after an eviction.
+const EVICTING_FOR: Duration = Duration::from_secs(10);
+
+/// A command of state version 9. Any of them raises the shard to that version.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum ColdCommand {
+    /// Only raises the version.
+    Enable,
+    /// Like [`super::ShardCommand::Evict`], with a quarantine per slab.
+    ///
+    /// The leader must propose it in the term in which it read the lease ends, and lease no victim meanwhile.
+    Evict {
+        /// The slabs, each evicted or refused on its own.
+        victims: Vec<ColdVictim>,
+    },
+    /// Like [`super::ShardCommand::Seal`], and gives up slots below the fill mark, so that the grant can close.
+    Seal {
+        /// The grant.
+        grant: GrantId,
+        /// The fill mark.
+        fill: SlotCount,
+        /// The slots that the writer will never commit. Ignored for a durable grant.
+        abandoned: Vec<SlotIndex>,
+    },
+}
+
+/// A slab to evict.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ColdVictim {
+    /// The slab's grant.
+    pub grant: GrantId,
+    /// No lease on the slab ends after this time. `None` if it was never leased.
+    pub leased_until: Option<LogTime>,
+}
+
+/// The part of a shard's state that version 9 adds.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Cold {
+    /// When the shard entered version 9. Earlier pins have no record in `unpinned`.
+    pub(super) since: Option<LogTime>,
+    /// When the last pin on each slab ended. Invariant: every key is a slab.
+    pub(super) unpinned: Map<Ordinal, LogTime>,
+    /// The number of [`ColdCommand::Evict`] commands.
+    pub(super) evictions: u64,
+    evicted_at: Option<LogTime>,
+}
+
+impl Shard {
+    pub(super) fn apply_cold(&mut self, command: ColdCommand) -> ShardOutcome {
+        self.cold.since.get_or_insert(self.now);
+        match command {
+            ColdCommand::Enable => ShardOutcome::Enabled,
+            ColdCommand::Evict { victims } => ShardOutcome::Evict(self.evict_cold(&victims)),
+            ColdCommand::Seal { grant, fill, abandoned } => ShardOutcome::Seal(self.abandon(grant, fill, &abandoned)),
+        }
+    }
+
+    /// Whether the shard has applied a [`ColdCommand`], which builds of state version 8 cannot read.
+    #[must_use]
+    pub const fn is_cold_enabled(&self) -> bool {
+        self.cold.since.is_some()
+    }
+
+    /// Whether the shard has just evicted values.
+    #[must_use]
+    pub fn is_evicting(&self) -> bool {
+        self.cold.evicted_at.is_some_and(|at| self.now < at.after(EVICTING_FOR))
+    }
+
+    fn evict_cold(&mut self, victims: &[ColdVictim]) -> Vec<Result<Evicted, EvictRefusal>> {
+        self.cold.evictions += 1;
+        self.cold.evicted_at = Some(self.now);
+        let evict = |victim: &ColdVictim| {
+            let until = self.free_at(victim.grant.sequence, victim.leased_until);
+            let release = if until > self.now { SlotRelease::Quarantine(until) } else { SlotRelease::Free };
+            self.evict_slab(victim.grant, release)
+        };
+        victims.iter().map(evict).collect()
+    }
+
+    /// When the memory of `slab` is free after an eviction. The time may have passed.
+    pub(super) fn free_at(&self, slab: Ordinal, leased_until: Option<LogTime>) -> LogTime {
+        // The horizon bounds every lease, so a wrong claim cannot block memory for longer.
+        let lease = leased_until.map(|until| until.min(self.horizon));
+        let unrecorded_pin = self.cold.since.filter(|_| self.pin_last > 0);
+        let pin = self.cold.unpinned.get(&slab).copied().or(unrecorded_pin);
+        lease.max(pin).map_or(LogTime(0), |end| end.after(self.settings.quarantine))
+    }
+
+    /// Records that a pin on `slab` ends now.
+    pub(super) fn record_unpinned(&mut self, slab: Ordinal) {
+        if self.is_cold_enabled() && self.slabs.contains_key(&slab) {
+            self.cold.unpinned.insert(slab, self.now);
+        }
+    }
+
+    fn abandon(&mut self, grant: GrantId, fill: SlotCount, slots: &[SlotIndex]) -> Result<SlotCount, SealRefusal> {
+        let fill = self.seal(grant, fill)?;
+        let id = grant.sequence;
+        if self.slabs[&id].grant.class != Class::Cache {
+            return Ok(fill);
+        }
+        // As at an expiry, these slots were never readable but may have a write in flight.
+        let release = SlotRelease::Quarantine(self.now.after(self.settings.quarantine));
+        for slot in slots.iter().filter(|slot| slot.0 < fill.0) {
+            if self.slabs[&id].records.get(slot).is_none() {
+                for holder in 0..self.slabs[&id].grant.holders.len() {
+                    self.release_slot(id, holder, *slot, release);
+                }
+            }
+        }
+        self.close_if_done(id);
+        Ok(fill)
+    }
+
+    /// *Nothing leaks*: the ends of pins go with their slabs.
+    pub(super) fn check_cold(&self) -> Result<(), Violation> {
+        let stray = self.cold.unpinned.keys().find(|slab| !self.slabs.contains_key(slab));
+        Violation::unless(stray.is_none(), Invariant::NothingLeaks, || format!("{stray:?} has a pin's end and no slab"))
+    }
+}

@@ -1,0 +1,238 @@
+//! State version 9: the quarantine of cold victims, their selection, and seals that abandon slots.
+
+use crate::bench::{Bench, GEN, SLOT, attested, entry};
+use quarry_meta_state::{
+    Directory, SNAPSHOT_COLD, Shard,
+    directory::DirectoryCommand,
+    shard::{
+        ColdCommand, ColdVictim, Committed, EvictRefusal, Evicted, GrantPhase, Marks, Mode, Need, Pace, Settings,
+        ShardCommand, ShardOutcome, SlabUse, durable::DurableCommand,
+    },
+};
+use quarry_wire::{
+    grant::Grant,
+    ids::{GrantId, ShardId, SlotIndex},
+    limits::QUARANTINE,
+    units::{LogTime, SlotCount, millis},
+};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The memory of one node, in slots.
+const SLOTS: u64 = 256;
+
+fn cold_bench() -> Bench {
+    let mut bench = Bench::new(1);
+    assert_eq!(bench.apply(ShardCommand::Cold(ColdCommand::Enable)), ShardOutcome::Enabled);
+    bench
+}
+
+fn filled(bench: &mut Bench, name: &str, slots: u32) -> Grant {
+    let grant = bench.grant(slots);
+    let entries = (0..slots).map(|slot| entry(slot, &format!("{name}-{slot}"), 5, Mode::Create)).collect();
+    assert!(bench.publish_with(&grant, entries, vec![attested(1)]).iter().all(Result::is_ok));
+    grant
+}
+
+/// Fills all memory with slabs of two slots, and returns them oldest first.
+fn full(bench: &mut Bench) -> Vec<GrantId> {
+    (0..SLOTS / 2).map(|number| filled(bench, &number.to_string(), 2).id).collect()
+}
+
+fn evict(bench: &mut Bench, grant: GrantId, leased_until: Option<u64>) -> Result<Evicted, EvictRefusal> {
+    let victims = vec![ColdVictim { grant, leased_until: leased_until.map(LogTime) }];
+    match bench.apply(ShardCommand::Cold(ColdCommand::Evict { victims })) {
+        ShardOutcome::Evict(mut outcomes) => outcomes.remove(0),
+        other => panic!("{other:?}"),
+    }
+}
+
+fn assert_free_in(bench: &mut Bench, ms: u64) {
+    let resting = |bench: &Bench| bench.shard.space().total.resting_bytes;
+    bench.wait(ms - 1);
+    assert!(resting(bench) > 0, "free before {ms} ms");
+    bench.wait(1);
+    assert_eq!(resting(bench), 0, "not free after {ms} ms");
+}
+
+/// The victims at a rate in slots per second, if the leases of slabs end at these times.
+fn victims(bench: &Bench, marks: Marks, slots_per_second: u64, leases: &BTreeMap<GrantId, u64>) -> Vec<GrantId> {
+    let (shortages, at_quota, incoming) = (&BTreeSet::new(), &BTreeSet::new(), &BTreeMap::new());
+    let need = Need { marks, shortages, wanted: None, at_quota, incoming };
+    let pace = Pace { now: LogTime(bench.at), bytes_per_second: slots_per_second * u64::from(SLOT) };
+    let uses = |slab| {
+        let end = leases.iter().find(|(grant, _)| grant.sequence == slab).map(|(_, end)| LogTime(*end));
+        SlabUse { last_used: LogTime(0), leased_until: end }
+    };
+    bench.shard.cold_victims(need, pace, &BTreeSet::new(), uses).into_iter().map(|victim| victim.grant).collect()
+}
+
+#[test]
+fn a_slab_without_a_recent_lease_is_free_at_once() {
+    let mut bench = cold_bench();
+    let all = bench.free_bytes();
+    let (unread, read) = (filled(&mut bench, "unread", 4), filled(&mut bench, "read", 4));
+    bench.wait(10_000);
+    bench.tick(Some(bench.at + 10_000));
+    assert_eq!(evict(&mut bench, unread.id, None), Ok(Evicted { values: 4, bytes: 4 * u64::from(SLOT) }));
+    let ended = bench.at - millis(QUARANTINE);
+    evict(&mut bench, read.id, Some(ended)).unwrap();
+    assert_eq!((bench.free_bytes(), bench.shard.values()), (all, 0));
+    bench.drain();
+}
+
+#[test]
+fn a_leased_slab_is_free_one_quarantine_after_its_own_lease() {
+    let mut bench = cold_bench();
+    let (leased, overstated) = (filled(&mut bench, "a", 4), filled(&mut bench, "b", 4));
+    let horizon = bench.tick(Some(bench.at + 10_000)).0;
+    let until = bench.at + 3_000;
+    evict(&mut bench, leased.id, Some(until)).unwrap();
+    assert_free_in(&mut bench, 3_000 + millis(QUARANTINE));
+    evict(&mut bench, overstated.id, Some(u64::MAX)).unwrap();
+    let left = horizon + millis(QUARANTINE) - bench.at;
+    assert_free_in(&mut bench, left);
+}
+
+#[test]
+fn a_slab_is_quarantined_after_its_last_pin_even_in_a_restored_snapshot() {
+    let mut bench = cold_bench();
+    let (released, expired) = (filled(&mut bench, "released", 2), filled(&mut bench, "expired", 2));
+    bench.wait(10_000);
+    let pin = bench.pin(1, &["released-0"], 60_000);
+    assert_eq!(evict(&mut bench, released.id, None), Err(EvictRefusal::Pinned { grant: released.id }));
+    bench.release(1, pin);
+    bench.wait(500);
+    bench.shard = Shard::decode(&bench.shard.encode()).unwrap();
+    evict(&mut bench, released.id, None).unwrap();
+    assert_free_in(&mut bench, millis(QUARANTINE) - 500);
+    bench.pin(1, &["expired-1"], 1_000);
+    bench.wait(1_000);
+    evict(&mut bench, expired.id, None).unwrap();
+    assert_free_in(&mut bench, millis(QUARANTINE));
+    bench.drain();
+}
+
+#[test]
+fn a_pin_that_ended_before_version_9_keeps_its_quarantine() {
+    let mut bench = Bench::new(1);
+    let grant = filled(&mut bench, "k", 2);
+    let pin = bench.pin(1, &["k-0"], 60_000);
+    bench.release(1, pin);
+    evict(&mut bench, grant.id, None).unwrap();
+    assert_free_in(&mut bench, millis(QUARANTINE));
+}
+
+#[test]
+fn a_seal_that_names_its_abandoned_slots_closes_the_grant() {
+    let mut bench = cold_bench();
+    let grant = bench.grant(6);
+    for slot in [0, 2] {
+        bench.commit(&grant, entry(slot, &format!("k{slot}"), 5, Mode::Create)).unwrap();
+    }
+    // Slot 2 has a value, slot 3 is still to be committed, and slot 99 does not exist.
+    let abandoned = [1, 2, 99].map(SlotIndex).to_vec();
+    let seal = ShardCommand::Cold(ColdCommand::Seal { grant: grant.id, fill: SlotCount(4), abandoned });
+    for _ in 0..2 {
+        assert_eq!(bench.apply(seal.clone()), ShardOutcome::Seal(Ok(SlotCount(4))));
+        assert_eq!(bench.shard.grant(grant.id).unwrap().phase, GrantPhase::Sealed);
+    }
+    assert_eq!(bench.commit(&grant, entry(3, "k3", 5, Mode::Create)), Ok(Committed::Applied));
+    assert_eq!(bench.shard.grant(grant.id).unwrap().phase, GrantPhase::Closed);
+    assert!(bench.commit(&grant, entry(1, "k1", 5, Mode::Create)).is_err());
+    assert_eq!(bench.shard.values(), 3);
+    assert_free_in(&mut bench, millis(QUARANTINE));
+    bench.drain();
+}
+
+#[test]
+fn cold_slabs_go_before_older_leased_ones() {
+    let mut bench = cold_bench();
+    let slabs = full(&mut bench);
+    bench.tick(Some(bench.at + 10_000));
+    let leases = slabs[..8].iter().map(|slab| (*slab, bench.at + 5_000)).collect();
+    assert_eq!(victims(&bench, Marks::default(), 0, &leases), slabs[8..16], "16 slots are the least headroom");
+}
+
+#[test]
+fn the_default_marks_follow_the_rate_and_others_stay() {
+    let mut bench = cold_bench();
+    let slabs = full(&mut bench);
+    let marks = |bench: &Bench, configured, slots: u64| {
+        bench.shard.marks_at(configured, Pace { now: LogTime(0), bytes_per_second: slots * u64::from(SLOT) })
+    };
+    assert_eq!(marks(&bench, Marks::default(), 0), Marks { low: 15, high: 22 });
+    assert_eq!(marks(&bench, Marks::default(), SLOTS / 2), Marks { low: 75, high: 112 });
+    assert_eq!(marks(&bench, Marks::default(), 100 * SLOTS), Marks::default());
+    assert_eq!(marks(&Bench::new(1), Marks::default(), 0), Marks::default(), "before version 9");
+    assert_eq!(victims(&bench, Marks::default(), 100 * SLOTS, &BTreeMap::new()), slabs[..25]);
+    assert_eq!(victims(&bench, Marks { low: 500, high: 750 }, 0, &BTreeMap::new()), slabs[..96]);
+}
+
+#[test]
+fn slabs_grow_with_the_rate_of_the_cluster() {
+    let mib = |shards, mib_per_second: u64| {
+        let shard = Shard::new(ShardId(1), Settings::new(GEN, shards));
+        shard.slab_bytes_at(Pace { now: LogTime(0), bytes_per_second: mib_per_second << 20 }) >> 20
+    };
+    assert_eq!([0, 100, 400, 1_300, 100_000].map(|rate| mib(1, rate)), [4, 4, 16, 64, 64]);
+    assert_eq!(mib(8, 50), 16);
+}
+
+#[test]
+fn leased_slabs_go_in_the_order_of_their_ends_and_before_values_that_await_their_first_read() {
+    let mut bench = cold_bench();
+    let slabs = full(&mut bench);
+    bench.tick(Some(bench.at + 10_000));
+    let (read, new) = slabs.split_at(slabs.len() - 16);
+    let leases = (0..).zip(read).map(|(number, slab)| (*slab, bench.at + 5_000 - number)).collect();
+    let last_leased_first: Vec<GrantId> = read.iter().rev().copied().collect();
+    assert_eq!(victims(&bench, Marks::default(), 0, &leases), last_leased_first[..8]);
+    assert_eq!(victims(&bench, Marks::default(), SLOTS, &leases), last_leased_first[..25], "up to the high mark");
+    bench.wait(7_000);
+    let leases = read.iter().map(|slab| (*slab, bench.at + 1_000)).collect();
+    assert_eq!(victims(&bench, Marks::default(), 0, &leases), new[..8], "their readers have not come");
+}
+
+#[test]
+fn memory_in_a_long_quarantine_is_no_headroom_until_it_is_half_of_all() {
+    let mut bench = cold_bench();
+    let slabs = full(&mut bench);
+    bench.tick(Some(bench.at + 10_000));
+    let delete = |bench: &mut Bench, slabs: std::ops::Range<u64>| {
+        for name in slabs.flat_map(|slab| [format!("{slab}-0"), format!("{slab}-1")]) {
+            bench.delete(&name).unwrap();
+        }
+    };
+    delete(&mut bench, 0..32);
+    assert_eq!(victims(&bench, Marks::default(), 0, &BTreeMap::new()), slabs[32..40]);
+    delete(&mut bench, 32..64);
+    assert_eq!(victims(&bench, Marks::default(), 0, &BTreeMap::new()), []);
+}
+
+#[test]
+fn version_9_has_fixed_bytes_and_keeps_the_earlier_versions_apart() {
+    let version = |bytes: &[u8]| u16::from_le_bytes([bytes[4], bytes[5]]);
+    let mut bench = cold_bench();
+    for is_durable in [false, true] {
+        let bytes = bench.shard.encode();
+        let decoded = Shard::decode(&bytes).unwrap();
+        assert_eq!((version(&bytes), decoded.is_durable_enabled()), (SNAPSHOT_COLD, is_durable));
+        assert_eq!(decoded, bench.shard);
+        bench.apply(ShardCommand::Durable(DurableCommand::Enable));
+    }
+    let mut directory = Directory::new();
+    directory.apply(LogTime(0), DirectoryCommand::EnableCold);
+    let decoded = Directory::decode(&directory.encode()).unwrap();
+    assert!(decoded.is_cold_enabled() && !decoded.is_objects_enabled());
+    assert_eq!(version(&decoded.encode()), SNAPSHOT_COLD);
+
+    let grant = bench.grant(1).id;
+    let commands = [
+        ColdCommand::Enable,
+        ColdCommand::Evict { victims: vec![ColdVictim { grant, leased_until: Some(LogTime(7)) }] },
+        ColdCommand::Seal { grant, fill: SlotCount(3), abandoned: vec![SlotIndex(2)] },
+    ];
+    let encoded = commands.map(|it| quarry_meta_state::entry::encode_command(&ShardCommand::Cold(it)).unwrap());
+    assert_eq!(encoded, [&[16, 0][..], &[16, 1, 1, 1, 1, 1, 1, 7], &[16, 2, 1, 1, 1, 3, 1, 2]]);
+    assert_eq!(quarry_meta_state::entry::encode_command(&DirectoryCommand::EnableCold).unwrap(), [18]);
+}
