@@ -19,7 +19,7 @@ use quarry_raft::{RaftNodeId, sim};
 use quarry_wire::{
     frame::FrameKind,
     grant::Grant,
-    ids::{CertificateSerial, GrantId, Incarnation, NamespaceId, NodeId, RegionId, ShardId, SlotIndex, WriterId},
+    ids::{CertificateSerial, GrantId, NamespaceId, NodeId, ShardId, SlotIndex, WriterId},
     key::Key,
     limits::LEASE_MAX,
     signed::Signature,
@@ -29,7 +29,6 @@ use quarry_wire::{
 use std::{
     cell::{Cell, RefCell},
     collections::{BTreeMap, BTreeSet},
-    ops::Range,
     rc::Rc,
     sync::Arc,
     time::Duration,
@@ -39,7 +38,7 @@ use tokio::time::{Instant, sleep};
 /// The namespace of values.
 pub(crate) const NAMESPACE: NamespaceId = NamespaceId(1);
 /// How many keys are written and read.
-const KEYS: u64 = 6;
+pub(crate) const KEYS: u64 = 6;
 /// Makes each slab fill an extent, so that memory is scarce and reused as early as allowed.
 const SLOT_SIZE: SlotSize = SlotSize(16_384);
 const SLOTS: SlotCount = SlotCount(4);
@@ -113,9 +112,6 @@ pub(crate) fn any_node() -> RaftNodeId {
     RaftNodeId(1 + sim::roll(crate::world::NODES))
 }
 
-/// The location of a copy, as resolved by a reader.
-type CopyLocation = (RegionId, Incarnation, Range<u64>);
-
 impl Client {
     pub(crate) fn new(number: u8, world: &Rc<World>, log: &Rc<ClientLog>) -> Self {
         Self {
@@ -141,11 +137,11 @@ impl Client {
         Self::new(100, world, &Rc::default())
     }
 
-    /// Issues operations until the stop flag is set.
-    pub(crate) async fn work(mut self) {
+    /// Issues operations on this many keys until the stop flag is set.
+    pub(crate) async fn work(mut self, keys: u64) {
         while !self.log.stop.get() && !self.world.checks.has_violation() {
             sleep(sim::between(Duration::from_millis(5), Duration::from_millis(150))).await;
-            let number = sim::roll(KEYS);
+            let number = sim::roll(keys);
             let lazy = self.reader && !sim::chance(100);
             match if lazy { 9 } else { sim::roll(10) } {
                 0..=3 => self.put(number).await,
@@ -408,7 +404,7 @@ impl Client {
     pub(crate) async fn get(&mut self, number: u64) {
         let key = key(number);
         let shard = key.shard(NAMESPACE, SHARDS);
-        let unconfirmed = self.world.mutant() == Some(Mutant::UnconfirmedReads);
+        let mutant = self.world.mutant();
         // Often request the maximum lease, which ends exactly at the lease horizon.
         let wanted = if sim::chance(500) { LEASE_MAX } else { sim::between(Duration::from_millis(100), LEASE_MAX) };
         let accepts_lease = self.world.has_raft() && !sim::chance(250);
@@ -419,29 +415,24 @@ impl Client {
             .call_with_retry(shard, |meta, deadline| {
                 let (key, checks, sent) = (key.clone(), Arc::clone(&checks), sim::now());
                 async move {
-                    let read = |state: &quarry_meta_state::Shard| {
-                        let resolved = state.resolve(NAMESPACE, &key)?;
-                        let locations: Vec<CopyLocation> = (resolved.copies.iter())
-                            .map(|copy| {
-                                (
-                                    copy.region,
-                                    copy.incarnation,
-                                    copy.offset.0..copy.offset.0 + u64::from(copy.slot_size.0),
-                                )
-                            })
-                            .collect();
-                        Some((resolved.version, locations))
-                    };
-                    let (found, lease) = if unconfirmed && let Meta::Replica(meta) = &meta {
-                        meta.resolve_unconfirmed(shard, wanted, deadline, read).await?
-                    } else {
-                        meta.resolve(shard, wanted, confirmation, deadline, read).await?
+                    let read = |state: &quarry_meta_state::Shard| state.resolve(NAMESPACE, &key);
+                    let (found, lease) = match (&meta, mutant) {
+                        (Meta::Replica(meta), Some(Mutant::UnconfirmedReads)) => {
+                            meta.resolve_unconfirmed(shard, wanted, deadline, read).await?
+                        }
+                        (Meta::Unreplicated(_), _) | (_, Some(Mutant::UnrecordedLeases)) => {
+                            meta.resolve(shard, wanted, confirmation, deadline, read).await?
+                        }
+                        (Meta::Replica(meta), _) => {
+                            meta.resolve_key(shard, (NAMESPACE, &key), wanted, confirmation, deadline).await?
+                        }
                     };
                     // Clients measure a lease from the send time and subtract one percent.
-                    for (region, incarnation, bytes) in found.iter().flat_map(|(_, locations)| locations) {
-                        checks.lease(*region, *incarnation, bytes.clone(), sent + lease * 99 / 100);
+                    for copy in found.iter().flat_map(|resolved| &resolved.copies) {
+                        let bytes = copy.offset.0..copy.offset.0 + u64::from(copy.slot_size.0);
+                        checks.lease(copy.region, copy.incarnation, bytes, sent + lease * 99 / 100);
                     }
-                    Ok(found.map(|(version, _)| version))
+                    Ok(found.map(|resolved| resolved.version))
                 }
             })
             .await;

@@ -22,6 +22,7 @@ mod chaos;
 mod checks;
 mod client;
 mod durable;
+mod eviction;
 mod history;
 mod meta;
 mod objects;

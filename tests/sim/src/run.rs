@@ -3,8 +3,8 @@
 use crate::{
     chaos::{self, FaultProfile},
     checks::Checks,
-    client::{Client, ClientLog, NAMESPACE},
-    durable,
+    client::{Client, ClientLog, KEYS, NAMESPACE},
+    durable, eviction,
     history::{self, Verdict},
     objects,
     world::{NODES, SHARDS, World},
@@ -85,6 +85,8 @@ pub enum Mutant {
     NoTombstone,
     /// A data node serves a cached reply of the origin that is older than a delete.
     StaleFill,
+    /// Leaders give leases that eviction does not know of.
+    UnrecordedLeases,
 }
 
 impl Mutant {
@@ -98,6 +100,7 @@ impl Mutant {
             Self::TrustAny409 | Self::UnversionedBlocks | Self::UnpinAtCommit | Self::NoTombstone | Self::StaleFill => {
                 Scenario::Objects
             }
+            Self::UnrecordedLeases => Scenario::Eviction,
             _ => Scenario::Journals,
         }
     }
@@ -116,6 +119,8 @@ pub enum Scenario {
     Objects,
     /// Like `objects`, with Raft and faults of the meta nodes.
     Uploads,
+    /// Like `cache`, while slabs are evicted with a quarantine that counts from their own leases.
+    Eviction,
 }
 
 impl Scenario {
@@ -233,12 +238,12 @@ async fn simulate(scenario: Scenario, mutant: Option<Mutant>, checks: Arc<Checks
         Err(error) => panic!("no folder for snapshots: {error}"),
     };
     let log = Rc::new(ClientLog::default());
-    if scenario == Scenario::Cache {
+    if matches!(scenario, Scenario::Cache | Scenario::Eviction) {
         // Slow clocks lengthen quarantines, which would hide some mutants.
         if mutant.is_none() && sim::chance(500) {
             world.draw_clock_rates();
         }
-        cache_scenario(&world, profile, &log).await;
+        cache_scenario(&world, profile, &log, scenario == Scenario::Eviction).await;
     } else {
         let phases = async {
             if matches!(scenario, Scenario::Journals | Scenario::Objects) {
@@ -254,17 +259,23 @@ async fn simulate(scenario: Scenario, mutant: Option<Mutant>, checks: Arc<Checks
     }
     // The history of an interrupted run lacks the operations in flight.
     let is_interrupted = scenario != Scenario::Cache && world.checks.has_violation();
-    let checked = if is_interrupted { (0, 0) } else { check_linearizable(&world, &log) };
+    let checked =
+        if is_interrupted || scenario == Scenario::Eviction { (0, 0) } else { check_linearizable(&world, &log) };
     world.end().await;
     checked
 }
 
-async fn cache_scenario(world: &Rc<World>, profile: FaultProfile, log: &Rc<ClientLog>) {
+async fn cache_scenario(world: &Rc<World>, profile: FaultProfile, log: &Rc<ClientLog>, evicts: bool) {
     if let Err(why) = bootstrap(world).await {
         world.checks.violation(format!("bootstrap failed: {why}"));
     }
     let local = LocalSet::new();
-    let clients = (1..=CLIENTS).map(|number| local.spawn_local(Client::new(number, world, log).work())).collect();
+    let keys = if evicts { eviction::KEYS } else { KEYS };
+    let mut clients: Vec<_> =
+        (1..=CLIENTS).map(|number| local.spawn_local(Client::new(number, world, log).work(keys))).collect();
+    if evicts {
+        clients.push(local.spawn_local(eviction::evict(Rc::clone(world), Rc::clone(log))));
+    }
     let phases = async {
         chaos::inject_faults(world, profile, Instant::now() + FAULT_DURATION).await;
         finish_clients(world, log, clients).await;

@@ -28,6 +28,16 @@ fn every_invariant_holds_through_crashes_and_partitions() {
 }
 
 #[test]
+fn leases_hold_while_cold_slabs_are_reused_at_once() {
+    let mut missing = vec!["cold victim", "leased victim", "eviction in doubt"];
+    for seed in STANDARD_SEEDS {
+        let report = run_without_violations(Scenario::Eviction, seed);
+        missing.retain(|event| !report.coverage.contains_key(*event));
+    }
+    assert!(missing.is_empty(), "no seed reached {missing:?}");
+}
+
+#[test]
 fn seeds_that_failed_once_do_not_fail_again() {
     for (scenario, seed, _) in REGRESSION_SEEDS {
         run_without_violations(scenario, seed);
@@ -134,6 +144,11 @@ fn a_leader_that_answers_reads_without_a_majority_is_found() {
 #[test]
 fn a_skipped_quarantine_is_found() {
     assert_detected(Mutant::NoQuarantine, [0, 5, 7, 10, 43, 59, 20, 21], "Leases hold");
+}
+
+#[test]
+fn a_lease_that_eviction_does_not_know_of_is_found() {
+    assert_detected(Mutant::UnrecordedLeases, 0..20, "Leases hold");
 }
 
 #[test]
