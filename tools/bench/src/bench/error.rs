@@ -27,6 +27,8 @@ pub(crate) enum BenchError {
     Lost { case: String, key: String },
     #[error("{case}: {key} differs from the written value")]
     Different { case: String, key: String },
+    #[error("{case}: {writes} writes lost their lane, expected none")]
+    LaneLost { case: String, writes: u64 },
     #[error("deleting benchmark values: {0}")]
     Delete(#[from] DeleteError),
     #[error("a call on objects failed: {0}")]

@@ -13,6 +13,7 @@ mod error;
 mod etcd;
 mod fabric;
 mod frozen;
+mod full;
 mod lifecycle;
 mod machine;
 mod measure;
@@ -52,6 +53,8 @@ pub(crate) enum Suite {
     Small,
     /// Single and batched calls and their CPU cost, for comparison with other stores; gets past a frozen node.
     Calls,
+    /// Stores into a full cache against an empty one, and hit rates against an ideal LRU. Needs 6 GiB of memory.
+    Full,
     /// The cost of signatures, leases and pins.
     Lifecycle,
     /// Durable puts, streaming, restart and cleaning, against the raw disk. Needs 15 GiB of disk space.
@@ -166,6 +169,9 @@ async fn measure(args: &BenchArgs, launcher: Launcher) -> Result<Report, BenchEr
     if wanted(Suite::Calls) {
         calls::run(&mut session).await?;
         frozen::run(&mut session).await?;
+    }
+    if wanted(Suite::Full) {
+        full::run(&mut session).await?;
     }
     if wanted(Suite::Lifecycle) {
         lifecycle::run(&mut session).await?;

@@ -26,6 +26,9 @@ pub(crate) enum Unit {
     /// Bytes written per byte of payload; less is better.
     #[serde(rename = "B/B")]
     BytesPerByte,
+    /// A hit rate or a share of the memory; more is better.
+    #[serde(rename = "%")]
+    Percent,
 }
 
 impl Unit {
@@ -37,6 +40,7 @@ impl Unit {
             Self::Bytes => "B",
             Self::BytesPerByte => "B/B",
             Self::PercentOfCore => "% of a core",
+            Self::Percent => "%",
         }
     }
 
@@ -45,7 +49,7 @@ impl Unit {
         match self {
             Self::GibPerSecond => measured.rate() / f64::from(1 << 30),
             Self::Micros => measured.percentile_us(0.5),
-            Self::PerSecond | Self::Bytes | Self::PercentOfCore | Self::BytesPerByte => measured.rate(),
+            Self::PerSecond | Self::Bytes | Self::PercentOfCore | Self::BytesPerByte | Self::Percent => measured.rate(),
         }
     }
 }
@@ -57,6 +61,7 @@ pub(crate) enum Aim {
     RatioAtLeast(f64),
     RatioAtMost(f64),
     ValueAtMost(f64),
+    ValueAtLeast(f64),
 }
 
 /// An aim, and whether the row meets it.
@@ -74,6 +79,7 @@ impl fmt::Display for Verdict {
             Aim::RatioAtLeast(least) => write!(f, "ratio >= {least:.2}: {outcome}"),
             Aim::RatioAtMost(most) => write!(f, "ratio <= {most:.2}: {outcome}"),
             Aim::ValueAtMost(most) => write!(f, "value <= {}: {outcome}", number(most)),
+            Aim::ValueAtLeast(least) => write!(f, "value >= {}: {outcome}", number(least)),
         }
     }
 }
@@ -149,6 +155,7 @@ impl Row {
             Aim::RatioAtLeast(least) => self.ratio.is_some_and(|ratio| ratio >= least),
             Aim::RatioAtMost(most) => self.ratio.is_some_and(|ratio| ratio <= most),
             Aim::ValueAtMost(most) => self.value <= most,
+            Aim::ValueAtLeast(least) => self.value >= least,
         };
         Self { aim: Some(Verdict { aim, met }), ..self }
     }

@@ -21,7 +21,10 @@ fn rows(dir: &Path, arguments: &[&str]) -> Vec<Value> {
         // A put that waits for neither a slab nor the window has a wait time of zero.
         let least = if row["case"].as_str().unwrap().ends_with("/wait") { 0.0 } else { f64::MIN_POSITIVE };
         assert!(number("value").unwrap() >= least, "{row}");
-        assert!(["GiB/s", "us", "1/s", "B", "B/B", "% of a core"].contains(&row["unit"].as_str().unwrap()), "{row}");
+        assert!(
+            ["GiB/s", "us", "1/s", "B", "B/B", "% of a core", "%"].contains(&row["unit"].as_str().unwrap()),
+            "{row}"
+        );
         if let (Some(p50), Some(p99)) = (number("p50_us"), number("p99_us")) {
             assert!(p50 > 0.0 && p99 >= p50, "{row}");
         }
@@ -57,6 +60,16 @@ fn bench_small_compares_with_redis_if_installed() {
         let reference = row["reference"].as_str().unwrap();
         assert_eq!(reference.starts_with("Redis "), row["reference_value"].is_number(), "{row}");
         assert!(reference.starts_with("Redis ") || reference == "redis-server is not installed", "{row}");
+    }
+}
+
+#[test]
+fn bench_full_compares_with_an_empty_cache_and_an_ideal_one() {
+    let dir = tempfile::tempdir().unwrap();
+    for (case, row, reference) in [("full/1MiB", 0, "empty"), ("full/chats", 2, "ideal LRU")] {
+        let rows = rows(dir.path(), &["full", "--filter", case]);
+        assert_eq!(names(&rows)[..4], ["put", "slowest", "hits", "memory"].map(|name| format!("{case}/{name}")));
+        assert_eq!(rows[row]["reference"], reference);
     }
 }
 

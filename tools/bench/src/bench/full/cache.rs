@@ -1,0 +1,138 @@
+//! The cache under test, with one writer and one reader, and the tally of their calls.
+
+use crate::bench::{
+    bench_cluster::{BenchCluster, ClusterEnv},
+    error::BenchError,
+    report::{Aim, Row, Unit},
+    values::{ValueSource, check_puts, key},
+};
+use quarry_client::{Client, Key, Namespace, NamespaceSpec};
+use std::time::Duration;
+use tokio::time::Instant;
+
+const NAME: &str = "full";
+const SLOWEST_US_MAX: f64 = 100_000.0;
+
+/// The size and layout of a cache.
+#[derive(Clone, Copy)]
+pub(super) struct Shape {
+    /// Bytes for one copy of the values.
+    pub(super) memory: usize,
+    pub(super) value_bytes: usize,
+    /// Each copy has a data node of its own.
+    pub(super) copies: u8,
+    pub(super) shards: u32,
+    /// Whether a quota sets the size. The data node then has half as much again.
+    pub(super) is_quota: bool,
+}
+
+impl Shape {
+    /// How many values an ideal cache of this size holds.
+    pub(super) const fn values(self) -> usize {
+        self.memory / self.value_bytes
+    }
+}
+
+/// The calls since the tally was last taken.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Tally {
+    pub(super) stored: usize,
+    pub(super) hits: usize,
+    pub(super) gets: usize,
+    pub(super) slowest: Duration,
+}
+
+impl Tally {
+    pub(super) fn hits_row(&self, case: &str) -> Row {
+        Row::cost(case, "hits", Unit::Percent, percent(self.hits, self.gets))
+    }
+}
+
+pub(super) fn percent(part: usize, whole: usize) -> f64 {
+    100.0 * part as f64 / whole as f64
+}
+
+pub(super) fn slowest_row(case: &str, slowest: Duration) -> Row {
+    Row::cost(case, "slowest", Unit::Micros, slowest.as_secs_f64() * 1e6).aiming(Aim::ValueAtMost(SLOWEST_US_MAX))
+}
+
+pub(super) struct Cache {
+    case: &'static str,
+    shape: Shape,
+    cluster: BenchCluster,
+    clients: [Client; 2],
+    writer: Namespace,
+    reader: Namespace,
+    source: ValueSource,
+    pub(super) tally: Tally,
+}
+
+impl Cache {
+    /// Starts an empty cache whose memory has been touched.
+    pub(super) async fn start(env: &ClusterEnv, case: &'static str, shape: Shape) -> Result<Self, BenchError> {
+        let memory = shape.memory as u64;
+        let (region, quota_bytes) = if shape.is_quota { (memory / 2 * 3, Some(memory)) } else { (memory, None) };
+        let cluster = BenchCluster::start_with(env, shape.copies.into(), region, Some(shape.shards)).await?;
+        let clients = [cluster.client().await?, cluster.client().await?];
+        let spec = NamespaceSpec { copies: shape.copies, quota_bytes, ..NamespaceSpec::cache(NAME) };
+        let writer = clients[0].create_namespace(spec).await?;
+        let reader = clients[1].namespace(NAME).await?;
+        let source = ValueSource::new(shape.value_bytes);
+        Ok(Self { case, shape, cluster, clients, writer, reader, source, tally: Tally::default() })
+    }
+
+    /// Stores the values with these numbers in one call.
+    pub(super) async fn put(&mut self, numbers: &[usize]) -> Result<(), BenchError> {
+        let items = self.source.items(NAME, numbers.iter().copied());
+        let began = Instant::now();
+        let results = self.writer.put_many(items).await;
+        self.tally.slowest = self.tally.slowest.max(began.elapsed());
+        self.tally.stored += numbers.len();
+        check_puts(self.case, results)
+    }
+
+    /// Reads the values with these distinct numbers in one call, and stores the misses in another.
+    pub(super) async fn get_or_put(&mut self, numbers: &[usize]) -> Result<(), BenchError> {
+        let keys: Vec<Key> = numbers.iter().map(|number| key(NAME, *number)).collect();
+        let began = Instant::now();
+        let results = self.reader.get_many(&keys).await;
+        self.tally.slowest = self.tally.slowest.max(began.elapsed());
+        let (misses, hits): (Vec<_>, Vec<_>) =
+            numbers.iter().copied().zip(results).partition(|(_, got)| matches!(got, Ok(None)));
+        self.tally.gets += numbers.len();
+        self.tally.hits += hits.len();
+        let (found, values): (Vec<usize>, Vec<_>) = hits.into_iter().unzip();
+        self.source.check(self.case, NAME, found, values)?;
+        if misses.is_empty() {
+            return Ok(());
+        }
+        self.put(&misses.iter().map(|(number, _)| *number).collect::<Vec<_>>()).await
+    }
+
+    /// The share of the memory that holds values, in percent.
+    pub(super) async fn held(&self) -> f64 {
+        let statuses = self.cluster.handle().meta_statuses().await;
+        let bytes: u64 = statuses.iter().take(1).flat_map(|it| &it.space).map(|it| it.committed_bytes).sum();
+        100.0 * bytes as f64 / (self.shape.memory as f64 * f64::from(self.shape.copies))
+    }
+
+    /// The writer's grant calls so far.
+    pub(super) fn grants(&self) -> u64 {
+        self.clients[0].stats().control_calls.get("Grant").copied().unwrap_or(0)
+    }
+
+    pub(super) fn gib_per_second(&self, values: usize, elapsed: Duration) -> f64 {
+        (values * self.shape.value_bytes) as f64 / f64::from(1 << 30) / elapsed.as_secs_f64()
+    }
+
+    pub(super) async fn stop(self) -> Result<(), BenchError> {
+        let writes = self.clients[0].stats().lost_lane_writes;
+        if writes > 0 {
+            return Err(BenchError::LaneLost { case: self.case.to_owned(), writes });
+        }
+        for client in self.clients {
+            client.close().await?;
+        }
+        self.cluster.stop().await
+    }
+}
