@@ -96,9 +96,10 @@ fn add_to_environment(settings: &[(&str, &str)]) {
         CString::new(entry).expect("the environment holds C strings").into_raw()
     });
     let array = entries.chain([ptr::null_mut()]).collect::<Vec<_>>().leak();
+    let slot = &raw mut environ;
     // SAFETY: `environ` is an aligned pointer that lives as long as the process. A reader sees the old or the new array,
     // and both stay valid. POSIX allows a program to replace it.
-    unsafe { AtomicPtr::from_ptr(&raw mut environ) }.store(array.as_mut_ptr(), Ordering::Release);
+    unsafe { AtomicPtr::from_ptr(slot) }.store(array.as_mut_ptr(), Ordering::Release);
 }
 
 /// The value that the program gave `FI_MR_CACHE_MONITOR` before this crate loaded the library.

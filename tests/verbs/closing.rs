@@ -32,7 +32,7 @@ async fn either_side_closes_under_load_and_releases_its_memory() {
             if is_connected {
                 soon("writes are in flight", async || (client.in_flight() > 0).then_some(())).await;
             }
-            if round % 2 == 0 { target.close() } else { client.close() }
+            if round.is_multiple_of(2) { target.close() } else { client.close() }
         };
         tokio::time::timeout(TIMEOUT, async { tokio::join!(load, close) }).await.expect("the close ends the load");
     }

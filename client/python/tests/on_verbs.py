@@ -16,10 +16,10 @@ def transfers(cluster: str) -> None:
         blocks = client.create_namespace("python")
         small, large = os.urandom(100), os.urandom(1 << 20)
         blocks.put_many({"small": small, "large": large})
-        assert blocks.get_many(["small", "large"]) == [small, large]
+        assert [bytes(value or b"") for value in blocks.get_many(["small", "large"])] == [small, large]
         into = bytearray(len(large))
         blocks.get_into("large", into)
-        assert into == large
+        assert bytes(into) == large
 
 
 def after_another_user_of_libfabric(cluster: str) -> None:

@@ -7,10 +7,10 @@ use std::net::IpAddr;
 
 #[derive(Args, Debug, Default)]
 pub struct FabricArgs {
-    /// The libfabric provider of the data nodes: `verbs` for an RDMA card [default: TCP]
+    /// The libfabric provider of the data nodes: `verbs` for an RDMA card; TCP by default.
     #[arg(long, value_name = "NAME")]
     pub provider: Option<String>,
-    /// The address at which the data nodes' memory is read and written [default: 127.0.0.1, or that of the first card]
+    /// The address at which the data nodes' memory is read and written; by default 127.0.0.1, or that of the first card.
     #[arg(long, value_name = "IP")]
     pub bind: Option<IpAddr>,
 }
