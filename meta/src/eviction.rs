@@ -193,7 +193,8 @@ impl Evictor {
         let mut expected = lending::expected_extents(&self.groups, shard);
         if state.is_evicting() {
             expected.clear();
-        } else if shortages.is_empty() && wanted.is_none() {
+        } else if shortages.is_empty() && wanted.is_none() && !state.is_cold_enabled() {
+            // From version 9 on, a shard can be below its mark before it counts as short, and still waits for donors.
             let own = state.memory();
             expected.retain(|node, _| own.needs(*node));
         }
