@@ -502,7 +502,8 @@ impl History {
             let writes = claims.own_slot(one.grant.id, SlotIndex(0)).is_some();
             assert_eq!(writes, one.open && one.lane.is_none(), "the node writes exactly while its claim is open");
             let confirmable = claims.confirmable(one.grant.id, one.grant.writer);
-            let covered = later.iter().any(|by| by.span.start <= one.span.start && one.span.end <= by.span.end);
+            let mut slots = (0..u64::from(one.grant.slots.0)).map(|slot| one.span.start + slot * SLOT);
+            let covered = slots.all(|start| later.iter().any(|by| by.span.contains(&start)));
             let old = !one.open && now.since(one.closed_at) >= CLOSED_KEPT;
             let Ok(confirmable) = confirmable else {
                 assert!(covered || old, "forgotten too early");
