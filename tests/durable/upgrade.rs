@@ -311,7 +311,7 @@ async fn a_cluster_with_objects_can_be_rolled_back_until_its_upgrade_is_finished
         }
     }
     let refused = cluster.raft_admin(&["finish-upgrade"]).await;
-    assert!(!refused.succeeded() && refused.stderr.contains("update node-2"), "{refused:?}");
+    assert!(!refused.succeeded() && refused.stderr.contains("must be updated"), "{refused:?}");
     for member in [Member::Meta(2), Member::Meta(3), FIRST, SECOND, THIRD] {
         installation.restart(&mut cluster, member, Build::New).await;
     }

@@ -198,7 +198,9 @@ async fn bootstrap(
 
 async fn finish_upgrade(target: &ClusterArgs, format: Format) -> Result<ExitCode, Failure> {
     let (metas, trust) = current_metas(target).await?;
-    let version = admin::finish_upgrade(&trust, &metas, target.timeout).await?;
+    // A node of an older build only replies that it does not know the call.
+    let explain = |error: admin::CallError| Failure::from(error).hint("every meta node must be updated and running");
+    let version = admin::finish_upgrade(&trust, &metas, target.timeout).await.map_err(explain)?;
     line(match format {
         Format::Json => json!({ "state_version": version }).to_string(),
         Format::Text => format!("the cluster has state version {version}"),
