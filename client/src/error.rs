@@ -3,7 +3,7 @@
 //! A missing key is not an error: gets return `None`. A failed put wrote nothing unless the error is
 //! [`PutError::Indeterminate`]. The same holds for deletes.
 
-use crate::provider::NotReady;
+use crate::endpoints::provider::NotReady;
 use quarry_fabric::FabricError;
 use quarry_proto::refusal::Refusal;
 use quarry_wire::{

@@ -31,50 +31,35 @@
 //! [`Objects`] stores byte strings of up to 1 TiB as pages, which are durable values, and reads through to an origin.
 #![warn(missing_docs)]
 
-mod buffers;
-mod calls;
 mod checksum;
 mod client;
-mod cluster;
-mod contacted;
-mod control;
 mod endpoints;
 mod error;
-mod host;
 mod metrics;
 mod namespace;
 mod objects;
 mod options;
-mod peer_settings;
-mod pins;
-mod provider;
-mod put_options;
 mod read;
-mod remove;
-mod request_ids;
-mod reserve;
-mod retry;
 mod session;
-mod shared;
 mod stats;
 mod types;
-mod view;
 mod write;
 
-pub use buffers::{Buffer, Buffers};
+pub use client::cluster::{Cluster, ClusterError, Tls};
+pub use client::host::{Clock, Entropy, SystemClock, SystemEntropy};
 pub use client::{Client, NamespaceSpec};
-pub use cluster::{Cluster, ClusterError, Tls};
 pub use error::{CallError, CloseError, ConnectError, DeleteError, GetError, NamespaceError, PinError, PutError};
-pub use host::{Clock, Entropy, SystemClock, SystemEntropy};
 pub use metrics::describe_metrics;
 pub use namespace::Namespace;
+pub use namespace::buffers::{Buffer, Buffers};
+pub use namespace::pins::Pin;
+pub use namespace::put_options::PutOptions;
+pub use namespace::reserve::{Reserved, ReservedMany};
 pub use objects::{
     Deletion, Object, ObjectError, ObjectOptions, ObjectPage, ObjectStat, ObjectStream, ObjectWriter, Objects,
     ObjectsSpec, OriginCheck, OriginFailure, OriginFailureKind, OriginStep, Progress,
 };
 pub use options::{Options, with_deadline};
-pub use pins::Pin;
-pub use put_options::PutOptions;
 pub use quarry_fabric::FabricError;
 pub use quarry_proto::refusal::Refusal;
 pub use quarry_wire::{
@@ -88,7 +73,6 @@ pub use quarry_wire::{
     signed::PublicKey,
     version::{HybridClock, Version},
 };
-pub use reserve::{Reserved, ReservedMany};
+pub use session::view::NamespaceInfo;
 pub use stats::{HedgeStats, PutTime, Stats};
 pub use types::{Availability, CopyStat, Got, JournaledCopy, Listed, Page, PutItem, PutMode, Stat, Status, Value};
-pub use view::NamespaceInfo;

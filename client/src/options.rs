@@ -1,8 +1,8 @@
 //! Client options. Every option has a default, and `Client::connect` validates them.
 
 use crate::{
+    client::host::{Clock, Entropy, SystemClock, SystemEntropy},
     error::ConnectError,
-    host::{Clock, Entropy, SystemClock, SystemEntropy},
 };
 use quarry_wire::limits::{EXTENT_BYTES, GRANT_TTL_MAX, LEASE_MAX};
 use std::{net::IpAddr, sync::Arc, time::Duration};

@@ -18,51 +18,25 @@
 //! them, without I/O; both belong to the first layer. `durable` connects them to the operations of the third.
 //! `origins`, in the third layer, uploads the pages of objects to object stores and reads objects from them.
 
-pub mod claims;
-mod clock;
-mod cluster_sync;
+mod cluster;
 mod commit;
 mod config;
-mod confirm;
-mod damage;
-mod deadlines;
-mod disk;
+mod copies;
 mod durable;
-mod entropy;
 mod error;
-#[cfg(test)]
-mod fences;
-mod heartbeat;
-mod holdings;
-mod identity;
 pub mod journal;
-mod lanes;
-mod lock_budget;
-mod meta_client;
+mod memory;
 mod metrics;
-mod moves;
 mod node;
-mod node_view;
-pub mod offer;
 mod origins;
-mod own_slab;
-mod probe;
-mod publish_batcher;
-mod re_sign;
-mod readers;
-mod refusals;
-mod regions;
-mod registration;
-mod replenish;
-mod rotations;
 mod service;
-mod slot_ledger;
-mod store;
 
 pub use config::{DataNodeConfig, KeySource, Labels};
+pub use durable::offer;
 pub use error::DataNodeError;
 pub use journal::JournalConfig;
+pub use memory::claims;
 pub use metrics::describe_metrics;
 pub use node::DataNode;
+pub use node::probe::DataProbe;
 pub use origins::OriginConfig;
-pub use probe::DataProbe;

@@ -2,9 +2,8 @@
 
 use crate::{
     journal::{Health, Status},
+    memory::{rotations::Cause, store::Store},
     origins,
-    rotations::Cause,
-    store::Store,
 };
 use ::metrics::{Counter, Unit, counter, describe_counter, describe_gauge, gauge};
 

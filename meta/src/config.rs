@@ -1,6 +1,6 @@
 //! Configuration of a meta node.
 
-use crate::{clock::WallClock, error::MetaError};
+use crate::{error::MetaError, node::clock::WallClock};
 pub use quarry_meta_state::shard::Marks;
 pub use quarry_raft::Timing;
 use quarry_trust::{Limits, Trust};

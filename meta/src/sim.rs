@@ -4,14 +4,18 @@
 //! Requires the `sim` feature.
 
 use crate::{
-    feed,
-    grants::{self, GrantError, GrantPlanRequest},
-    hosted::Hosted,
-    leases::{self, Leased},
-    lending,
-    machine::{ApplyHook, Replicated, StateMachine},
+    groups::{
+        feed,
+        hosted::Hosted,
+        leases::{self, Leased},
+        machine::{ApplyHook, Replicated, StateMachine},
+    },
     service,
     shard::HostedShard,
+    space::{
+        grants::{self, GrantError, GrantPlanRequest},
+        lending,
+    },
 };
 use quarry_meta_state::{
     Directory, Entry, RequestRefusal, Shard,

@@ -3,7 +3,7 @@
 //! The server bounds handshakes and drops the slowest (`wire/trust/src/accept.rs`), gives clients a separate connection
 //! limit (`connections.rs`), and bounds the resources of unfinished requests and unread replies (`admission.rs`).
 
-use quarry::scrape::Scrape;
+use quarry::admin::scrape::Scrape;
 use quarry_proto::protocol::HEADER;
 use quarry_tests::{
     Member, TestCluster,

@@ -123,8 +123,8 @@ async fn raft_admin(cluster: &Path, args: &[&str]) -> serde_json::Value {
     serde_json::from_slice(&output.stdout).unwrap()
 }
 
-/// The data node closes an epoch's read endpoint before it signs the next record (`datanode/src/holdings.rs`). A client
-/// whose read is refused fetches the new key (`client/src/read/records.rs`).
+/// The data node closes an epoch's read endpoint before it signs the next record (`datanode/src/memory/holdings.rs`). A client
+/// whose read is refused fetches the new key (`client/src/read/fetch/records.rs`).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rotations_fail_no_get_and_invalidate_the_old_read_key() {
     let cluster = TestCluster::start_small(2, 128 << 20).await;

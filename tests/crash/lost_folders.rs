@@ -1,7 +1,7 @@
 //! Meta nodes that restart with an empty folder, with a folder of an old generation, or after their removal. They must
 //! not vote, and every report must give the reason.
 
-use quarry::scrape::get;
+use quarry::admin::scrape::get;
 use quarry_tests::{
     Member, Signal, TestCluster,
     cluster::{DIRECTORY, SHARD, create_namespace},

@@ -1,6 +1,6 @@
 //! Eviction from a cache that receives more data than it can hold (*Fresh space*, *No wrong value*, *Nothing leaks*).
 
-use quarry::{config::EvictionSection, scrape::Scrape};
+use quarry::{admin::scrape::Scrape, config::EvictionSection};
 use quarry_client::{Key, PutItem};
 use quarry_tests::{
     Member, TestCluster,

@@ -1,11 +1,13 @@
 //! What `health`, `doctor`, `/readyz` and metrics report about bad credentials, too few nodes and replicas that differ.
 
 use quarry::{
-    admin::BootstrapPlan,
+    admin::{
+        BootstrapPlan,
+        scrape::{Scrape, get},
+    },
     credentials::{Validity, write},
     identity::Root,
     local::LocalCluster,
-    scrape::{Scrape, get},
 };
 use quarry_client::{Clock as _, SystemClock};
 use quarry_tests::{

@@ -1,6 +1,6 @@
 //! Observability: metrics, health endpoints and request ids in logs.
 
-use quarry::scrape::{Scrape, get};
+use quarry::admin::scrape::{Scrape, get};
 use quarry_tests::{Member, TestCluster, cluster::SHARD, eventually, soon, wait::TIMEOUT};
 use std::{collections::BTreeMap, collections::BTreeSet, fs, process::Stdio, time::Duration};
 use tokio::process::Command;

@@ -1,8 +1,8 @@
 //! Revocations are permanent, and the copies that a revoked key signed are removed.
 
 use quarry::{
+    admin::revocations::{self, List},
     identity::Root,
-    revocations::{self, List},
 };
 use quarry_client::{Cluster, Key};
 use quarry_tests::{TestCluster, cluster::create_namespace, soon, tools, wait::TIMEOUT};

@@ -1,6 +1,6 @@
 //! Two processes with one data node's number: the registered one keeps it while it is alive.
 
-use quarry::{local::built_binary, scrape::get};
+use quarry::{admin::scrape::get, local::built_binary};
 use quarry_client::Namespace;
 use quarry_proto::v1;
 use quarry_tests::{

@@ -10,7 +10,7 @@ use crate::error::CallError;
 use quarry_wire::object::ObjectKey;
 use tokio::time::{Instant, sleep};
 
-pub(super) async fn delete(objects: &Objects, key: ObjectKey) -> Result<Deletion, ObjectError> {
+pub(crate) async fn delete(objects: &Objects, key: ObjectKey) -> Result<Deletion, ObjectError> {
     let (shards, began, deadline) = (objects.shards(), Instant::now(), objects.limit()?.step());
     let deleted = match shards.delete(&key, deadline).await {
         Ok(Some(version)) => version,

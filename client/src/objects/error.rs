@@ -240,24 +240,24 @@ impl ObjectError {
         }
     }
 
-    pub(super) fn invalid(option: &str, expected: &str, found: impl fmt::Display) -> Self {
+    pub(crate) fn invalid(option: &str, expected: &str, found: impl fmt::Display) -> Self {
         Self::InvalidOption { option: option.to_owned(), expected: expected.to_owned(), found: found.to_string() }
     }
 }
 
 /// Turns an older node's reply to an unknown method into a refusal, which ends the retries.
-pub(super) fn refuse_unimplemented(status: Status) -> Status {
+pub(crate) fn refuse_unimplemented(status: Status) -> Status {
     if status.code() != Code::Unimplemented {
         return status;
     }
     Refusal::malformed(UNKNOWN_METHOD, "one that the node's release has", "a method for objects").into()
 }
 
-pub(super) fn is_unimplemented(refusal: &Refusal) -> bool {
+pub(crate) fn is_unimplemented(refusal: &Refusal) -> bool {
     matches!(refusal, Refusal::Malformed(it) if it.field == UNKNOWN_METHOD)
 }
 
-pub(super) fn is_transient(error: &CallError) -> bool {
+pub(crate) fn is_transient(error: &CallError) -> bool {
     match error {
         CallError::Unreachable { .. } | CallError::Deadline { .. } | CallError::Indeterminate { .. } => true,
         CallError::Refused(refusal) => {
@@ -311,7 +311,7 @@ impl From<io::Error> for ObjectError {
 }
 
 impl OriginFailure {
-    pub(super) fn from_message(message: v1::OriginFailure) -> Self {
+    pub(crate) fn from_message(message: v1::OriginFailure) -> Self {
         use v1::origin_failure::Kind;
         let kind = match message.kind() {
             Kind::Unavailable => OriginFailureKind::Unavailable,

@@ -11,7 +11,7 @@ const POLL_PAUSE_MAX: Duration = Duration::from_millis(500);
 
 /// The time limits of one call. It is a value, so that the call's tasks can share it.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Limit {
+pub(crate) struct Limit {
     step: Duration,
     /// The end of the whole call, if the application has set one.
     end: Option<Instant>,
@@ -19,26 +19,26 @@ pub(super) struct Limit {
 
 impl Limit {
     /// The limits of a call that begins now. `timeout` replaces that of `options`.
-    pub(super) fn new(options: &Options, timeout: Option<Duration>) -> Self {
+    pub(crate) fn new(options: &Options, timeout: Option<Duration>) -> Self {
         let scoped = scoped_deadline();
         let usual = if scoped.is_some() { TIMEOUT_MAX } else { options.timeout };
         Self { step: timeout.unwrap_or(usual), end: scoped.into_iter().chain(options.until).min() }
     }
 
     /// The deadline of a step that begins now.
-    pub(super) fn step(self) -> Instant {
+    pub(crate) fn step(self) -> Instant {
         self.after(self.step)
     }
 
     /// The instant `period` from now, or the end of the call if that is earlier.
-    pub(super) fn after(self, period: Duration) -> Instant {
+    pub(crate) fn after(self, period: Duration) -> Instant {
         let own = Instant::now() + period.min(TIMEOUT_MAX);
         self.end.map_or(own, |end| end.min(own))
     }
 }
 
 /// The pause before the next poll of a state that has been awaited for `waited`. It delays the result by a quarter.
-pub(super) fn poll_pause(waited: Duration) -> Duration {
+pub(crate) fn poll_pause(waited: Duration) -> Duration {
     (waited / 4).clamp(POLL_PAUSE_FIRST, POLL_PAUSE_MAX)
 }
 

@@ -2,52 +2,48 @@
 //!
 //! | part | modules |
 //! | --- | --- |
-//! | put | `writer` makes pages of a `source`, `page_writer` stores them, `put_session` publishes them |
+//! | put | `writer` makes pages of a `source`, `page_writer` stores them, `session` publishes them |
 //! | get | `object` and `stream` request pages, `page_reader` chooses their source, `tally` sums their CRCs |
 //! | other calls | `list`, `persist`, `delete`, `namespaces` |
 //! | transports | `shards` for manifests; `origin` and `failover` for the data nodes' access to the origin |
 
 mod delete;
 mod error;
-mod failover;
-mod ledger;
+mod get;
 mod limit;
 mod list;
-mod merge;
 mod namespaces;
-mod object;
 mod options;
 mod origin;
-mod page_reader;
-mod page_writer;
 mod persist;
-mod put_session;
-mod rendezvous;
+mod put;
 pub(crate) mod resources;
 mod shards;
-mod source;
-mod stream;
-mod tally;
 mod types;
-mod writer;
 
 pub use error::{ObjectError, OriginFailure, OriginFailureKind};
-pub use object::Object;
+pub use get::object::Object;
+pub use get::stream::ObjectStream;
 pub use options::{ObjectOptions, ObjectsSpec, Progress};
-pub use stream::ObjectStream;
+pub use put::writer::ObjectWriter;
 pub use types::{Deletion, ObjectPage, ObjectStat, OriginCheck, OriginStep};
-pub use writer::ObjectWriter;
 
-use crate::{calls, error::CallError, metrics, read::Access, shared::Shared, view::NamespaceInfo};
+use crate::{
+    client::shared::Shared,
+    error::CallError,
+    metrics,
+    read::Access,
+    session::{calls, view::NamespaceInfo},
+};
 use bytes::Bytes;
+use get::page_reader::PageReader;
 use limit::Limit;
 use list::Bookmarks;
 use origin::Origin;
-use page_reader::PageReader;
+use put::source::FileWindow;
 use quarry_proto::v1;
 use quarry_wire::object::{ObjectKey, ObjectPolicy, UploadState};
 use shards::{Lookup, Shards};
-use source::FileWindow;
 use std::{fs::File, ops::Range, sync::Arc, time::Duration};
 use tokio::{io::AsyncRead, task::JoinError, time::Instant};
 use types::Record;
@@ -123,7 +119,7 @@ impl Objects {
     pub async fn put(&self, key: impl AsRef<[u8]>, bytes: impl Into<Bytes>) -> Result<ObjectStat, ObjectError> {
         let (key, bytes) = (ObjectKey::new(key), bytes.into());
         self.call("put_object", async {
-            ledger::check_length(bytes.len() as u64)?;
+            put::ledger::check_length(bytes.len() as u64)?;
             let mut writer = ObjectWriter::open(self, key?).await?;
             writer.append_bytes(bytes).await?;
             writer.publish().await

@@ -3,19 +3,20 @@
 use super::{
     Objects,
     error::{ObjectError, OriginFailure, refuse_unimplemented},
-    failover::{Miss, ask, no_live_node},
     options::ObjectsSpec,
+    origin::failover::{Miss, ask, no_live_node},
     types::{OriginCheck, OriginStep},
 };
 use crate::{
-    calls,
-    client::Client,
-    control::{self, DIRECTORY},
+    client::{Client, shared::Shared},
     error::{CallError, NamespaceError, untrusted},
-    request_ids::Duplicate,
-    retry::Fault,
-    shared::Shared,
-    view::NamespaceInfo,
+    session::{
+        calls,
+        control::{self, DIRECTORY},
+        request_ids::Duplicate,
+        retry::Fault,
+        view::NamespaceInfo,
+    },
 };
 use futures::future::join_all;
 use quarry_proto::v1;

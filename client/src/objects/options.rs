@@ -20,7 +20,7 @@ use std::{
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[must_use]
 pub struct ObjectsSpec {
-    pub(super) namespace: NamespaceSpec,
+    pub(crate) namespace: NamespaceSpec,
     policy: ObjectPolicy,
     upload: Option<UploadMode>,
 }
@@ -86,7 +86,7 @@ impl ObjectsSpec {
     }
 
     /// Validates the policy by the cluster's rules.
-    pub(super) fn check(&self) -> Result<ObjectPolicy, ObjectError> {
+    pub(crate) fn check(&self) -> Result<ObjectPolicy, ObjectError> {
         check_hold(self.policy.hold)?;
         if self.policy.upload_bytes_per_second == Some(0) {
             return Err(ObjectError::invalid("upload rate", "at least 64 KiB per second", 0));
@@ -104,13 +104,13 @@ impl ObjectsSpec {
 #[derive(Clone, Debug, Default)]
 #[must_use]
 pub struct ObjectOptions {
-    pub(super) copies: Option<u8>,
-    pub(super) wait_for_origin: Option<Duration>,
-    pub(super) upload: Option<UploadMode>,
-    pub(super) hold: Option<Duration>,
-    pub(super) content_type: String,
-    pub(super) progress: Option<Progress>,
-    pub(super) timeout: Option<Duration>,
+    pub(crate) copies: Option<u8>,
+    pub(crate) wait_for_origin: Option<Duration>,
+    pub(crate) upload: Option<UploadMode>,
+    pub(crate) hold: Option<Duration>,
+    pub(crate) content_type: String,
+    pub(crate) progress: Option<Progress>,
+    pub(crate) timeout: Option<Duration>,
 }
 
 impl ObjectOptions {
@@ -164,7 +164,7 @@ impl ObjectOptions {
     }
 
     /// Validates the options for a namespace with `policy`.
-    pub(super) fn check(&self, policy: &ObjectPolicy) -> Result<(), ObjectError> {
+    pub(crate) fn check(&self, policy: &ObjectPolicy) -> Result<(), ObjectError> {
         if let Some(copies) = self.copies.filter(|copies| !(1..=COPIES_MAX).contains(&usize::from(*copies))) {
             return Err(ObjectError::invalid("copies", "a number from 1 to 3", copies));
         }
@@ -214,7 +214,7 @@ impl Progress {
         self.0.load(Ordering::Relaxed)
     }
 
-    pub(super) fn add(&self, bytes: u64) {
+    pub(crate) fn add(&self, bytes: u64) {
         self.0.fetch_add(bytes, Ordering::Relaxed);
     }
 }

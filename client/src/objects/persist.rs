@@ -29,7 +29,7 @@ struct Wait {
     result: Option<Result<ObjectStat, ObjectError>>,
 }
 
-pub(super) async fn persist(
+pub(crate) async fn persist(
     objects: &Objects,
     keys: &[ObjectKey],
     timeout: Duration,
@@ -44,7 +44,7 @@ pub(super) async fn persist(
 }
 
 /// Waits for the upload of an object that was just published.
-pub(super) async fn await_upload(
+pub(crate) async fn await_upload(
     objects: &Objects,
     stat: ObjectStat,
     timeout: Duration,

@@ -32,9 +32,9 @@ pub(crate) struct Resources {
     stored_pages: AtomicU64,
     read_ahead: Arc<Semaphore>,
     /// The policy of each durable namespace, which never changes. `None` for a namespace of values.
-    pub(super) policies: Mutex<BTreeMap<NamespaceId, Option<ObjectPolicy>>>,
+    pub(crate) policies: Mutex<BTreeMap<NamespaceId, Option<ObjectPolicy>>>,
     /// When each data node last failed to answer a call about an origin.
-    pub(super) silent_nodes: Mutex<BTreeMap<NodeId, Instant>>,
+    pub(crate) silent_nodes: Mutex<BTreeMap<NodeId, Instant>>,
 }
 
 impl Resources {
@@ -49,7 +49,7 @@ impl Resources {
     }
 
     /// Waits in FIFO order until a page of `bytes` may be in flight. Times out only if no page is stored meanwhile.
-    pub(super) async fn admit_page(&self, bytes: u32, limit: Limit) -> Result<OwnedSemaphorePermit, PutError> {
+    pub(crate) async fn admit_page(&self, bytes: u32, limit: Limit) -> Result<OwnedSemaphorePermit, PutError> {
         let mut permit = pin!(Arc::clone(&self.put_bytes).acquire_many_owned(bytes));
         loop {
             let stored = self.stored_pages.load(Ordering::Relaxed);
@@ -62,12 +62,12 @@ impl Resources {
         }
     }
 
-    pub(super) fn record_stored_page(&self) {
+    pub(crate) fn record_stored_page(&self) {
         self.stored_pages.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Permission to read one more page ahead. It is never awaited, because an idle stream keeps its pages.
-    pub(super) fn try_read_ahead(&self) -> Option<OwnedSemaphorePermit> {
+    pub(crate) fn try_read_ahead(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.read_ahead).try_acquire_owned().ok()
     }
 }

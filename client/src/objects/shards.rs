@@ -2,10 +2,12 @@
 
 use super::types::Record;
 use crate::{
-    control::{self, Control},
     error::{CallError, untrusted},
-    request_ids::Duplicate,
-    session::Session,
+    session::{
+        Session,
+        control::{self, Control},
+        request_ids::Duplicate,
+    },
 };
 use bytes::Bytes;
 use quarry_proto::v1;
@@ -18,34 +20,34 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 #[derive(Clone, Debug)]
-pub(super) struct Shards {
-    pub(super) session: Arc<Session>,
-    pub(super) namespace: NamespaceId,
+pub(crate) struct Shards {
+    pub(crate) session: Arc<Session>,
+    pub(crate) namespace: NamespaceId,
 }
 
 /// What a shard keeps under a key.
 #[derive(Debug)]
-pub(super) struct Lookup {
-    pub(super) record: Option<Record>,
+pub(crate) struct Lookup {
+    pub(crate) record: Option<Record>,
     /// Orders a following read of the origin after the shard's deletes.
-    pub(super) mark: Option<v1::MissMark>,
+    pub(crate) mark: Option<v1::MissMark>,
 }
 
 impl Shards {
-    pub(super) fn control(&self) -> &Control {
+    pub(crate) fn control(&self) -> &Control {
         &self.session.control
     }
 
-    pub(super) fn shard_of(&self, key: &ObjectKey) -> ShardId {
+    pub(crate) fn shard_of(&self, key: &ObjectKey) -> ShardId {
         key.shard(self.namespace, self.control().shards())
     }
 
-    pub(super) fn seen(&self) -> Option<v1::Ordinal> {
+    pub(crate) fn seen(&self) -> Option<v1::Ordinal> {
         self.control().view().read().seen()
     }
 
     /// Calls the shard of `key`, and again if the call reveals that a restore has moved the key to another shard.
-    pub(super) async fn routed<T, F: Future<Output = Result<T, CallError>>>(
+    pub(crate) async fn routed<T, F: Future<Output = Result<T, CallError>>>(
         &self,
         key: &ObjectKey,
         call: impl Fn(ShardId) -> F,
@@ -59,13 +61,13 @@ impl Shards {
         }
     }
 
-    pub(super) async fn stat(&self, key: &ObjectKey, deadline: Instant) -> Result<Lookup, CallError> {
+    pub(crate) async fn stat(&self, key: &ObjectKey, deadline: Instant) -> Result<Lookup, CallError> {
         let call = |shard| async move { self.look_up(shard, &[key], false, deadline).await };
         Ok(self.routed(key, call).await?.pop().expect("there is one result per key"))
     }
 
     /// Looks up `keys`, which fit one call to `shard`. With `persist`, also starts their uploads.
-    pub(super) async fn look_up(
+    pub(crate) async fn look_up(
         &self,
         shard: ShardId,
         keys: &[&ObjectKey],
@@ -93,7 +95,7 @@ impl Shards {
     }
 
     /// Lists the records of one shard. The flag is true if more follow.
-    pub(super) async fn list(
+    pub(crate) async fn list(
         &self,
         shard: ShardId,
         prefix: &Bytes,
@@ -116,7 +118,7 @@ impl Shards {
     }
 
     /// Deletes an object. Returns its version, or `None` if the shard does not know the key.
-    pub(super) async fn delete(&self, key: &ObjectKey, deadline: Instant) -> Result<Option<Version>, CallError> {
+    pub(crate) async fn delete(&self, key: &ObjectKey, deadline: Instant) -> Result<Option<Version>, CallError> {
         let call = |shard: ShardId| async move {
             let keys = self.keys(shard, &[key]);
             let make = |request| v1::DeleteObjectsRequest { keys: Some(keys.clone()), request: Some(request) };
@@ -137,6 +139,6 @@ impl Shards {
     }
 }
 
-pub(super) fn key_bytes(key: &ObjectKey) -> Bytes {
+pub(crate) fn key_bytes(key: &ObjectKey) -> Bytes {
     Bytes::copy_from_slice(key.as_ref())
 }

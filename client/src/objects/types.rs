@@ -95,13 +95,13 @@ impl OriginCheck {
 
 /// What a shard keeps under a key.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Record {
+pub(crate) enum Record {
     Object(ObjectStat),
     Tombstone { key: ObjectKey, version: Version, since: Duration, detail: String },
 }
 
 impl Record {
-    pub(super) fn decode(info: v1::ObjectInfo) -> Result<Self, CallError> {
+    pub(crate) fn decode(info: v1::ObjectInfo) -> Result<Self, CallError> {
         Self::validate(info).map_err(|error| untrusted(&error.to_string()))
     }
 
@@ -128,7 +128,7 @@ impl Record {
         }))
     }
 
-    pub(super) const fn key(&self) -> &ObjectKey {
+    pub(crate) const fn key(&self) -> &ObjectKey {
         match self {
             Self::Object(ObjectStat { key, .. }) | Self::Tombstone { key, .. } => key,
         }
@@ -137,12 +137,12 @@ impl Record {
 
 impl ObjectStat {
     /// Whether both describe the result of one put.
-    pub(super) fn is_same_object(&self, other: &Self) -> bool {
+    pub(crate) fn is_same_object(&self, other: &Self) -> bool {
         (self.version, self.checksum, self.length) == (other.version, other.checksum, other.length)
     }
 
     /// Describes an object that only the origin knows.
-    pub(super) fn of_origin(key: ObjectKey, object: v1::OriginObject) -> Self {
+    pub(crate) fn of_origin(key: ObjectKey, object: v1::OriginObject) -> Self {
         let version = object.version.and_then(|version| Version::try_from(version).ok());
         Self {
             key,

@@ -3,7 +3,7 @@
 //! - *No wrong value*: the header must equal the expected one byte for byte, and the payload must have the signed CRC.
 //! - *Leases hold*: the lease is checked last, so it covers both the read and the verification.
 
-use crate::{checksum, host::Clock, read::cache::ValueLocation};
+use crate::{checksum, client::host::Clock, read::resolve::cache::ValueLocation};
 use quarry_wire::{
     frame::{FrameHeader, FrameKind, HEADER_BYTES_MAX},
     ids::{NamespaceId, NodeId},
@@ -73,7 +73,7 @@ impl Expected<'_> {
 }
 
 /// Verifies that `payload` has the signed length and checksum.
-pub(super) fn check_payload(payload: &[u8], signed_bytes: u64, signed_crc: u32) -> Result<(), String> {
+pub(crate) fn check_payload(payload: &[u8], signed_bytes: u64, signed_crc: u32) -> Result<(), String> {
     let (bytes, crc) = (payload.len() as u64, checksum::of(payload));
     if (bytes, crc) != (signed_bytes, signed_crc) {
         return Err(format!(

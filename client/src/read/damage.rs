@@ -4,9 +4,8 @@
 //! skipped, since a later read finds the damage again.
 
 use crate::{
-    control::Node,
-    read::cache::{Cache, ValueLocation},
-    session::Session,
+    read::resolve::cache::{Cache, ValueLocation},
+    session::{Session, control::Node},
 };
 use parking_lot::Mutex;
 use quarry_proto::v1;
@@ -18,7 +17,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use tokio::time::Instant;
 
 #[derive(Debug)]
-pub(super) struct DamageReporter {
+pub(crate) struct DamageReporter {
     session: Arc<Session>,
     cache: Arc<Mutex<Cache>>,
     /// Nodes with a report in flight.
@@ -26,12 +25,12 @@ pub(super) struct DamageReporter {
 }
 
 impl DamageReporter {
-    pub(super) fn new(session: Arc<Session>, cache: Arc<Mutex<Cache>>) -> Self {
+    pub(crate) fn new(session: Arc<Session>, cache: Arc<Mutex<Cache>>) -> Self {
         Self { session, cache, in_flight: Arc::default() }
     }
 
     /// Reports a damaged copy to its holder and drops the cached location, so that the next get resolves the key.
-    pub(super) fn report(
+    pub(crate) fn report(
         &self,
         namespace: NamespaceId,
         key: &Key,

@@ -10,38 +10,28 @@
 //!
 //! A durable value that memory cannot supply falls back to `journal`, and is retried until the deadline.
 
-pub(crate) mod cache;
 mod check;
 mod damage;
-mod execution;
 mod fetch;
-mod hedge;
 mod journal;
-mod locate;
-mod page;
 mod payload_target;
 mod pending;
-mod plan;
 pub(crate) mod probe;
-mod proof;
-mod records;
 pub(crate) mod resolve;
-mod resolve_batcher;
-mod stripes;
 mod value_pools;
 
 use crate::{
-    buffers::Buffer,
     endpoints::Endpoints,
     error::GetError,
+    namespace::buffers::Buffer,
     session::Session,
     types::{Got, Value},
 };
 use bytes::Bytes;
-use cache::{Cache, Resolved, ValueLocation};
 use check::CopyError;
 use damage::DamageReporter;
 use fetch::Fetcher;
+use fetch::records::{FailedRegions, RecordLookups};
 use futures::future::BoxFuture;
 use journal::JournalReader;
 use parking_lot::Mutex;
@@ -52,8 +42,8 @@ use quarry_wire::{
     ids::{Incarnation, NamespaceId, RegionEpoch, RegionId},
     key::Key,
 };
-use records::{FailedRegions, RecordLookups};
-use resolve_batcher::ResolveBatcher;
+use resolve::batcher::ResolveBatcher;
+use resolve::cache::{Cache, Resolved, ValueLocation};
 use std::sync::Arc;
 use tokio::time::Instant;
 

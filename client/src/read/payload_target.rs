@@ -1,6 +1,6 @@
 //! The destination of a zero-copy read.
 
-use crate::buffers::Buffer;
+use crate::namespace::buffers::Buffer;
 use bytes::Bytes;
 use quarry_fabric::Span;
 use std::sync::Arc;

@@ -1,11 +1,11 @@
 //! The state of one key during a get.
 
 use crate::{
-    buffers::Buffer,
     error::{CallError, GetError},
+    namespace::buffers::Buffer,
     read::{
-        cache::{Resolved, ValueLocation},
         check::CopyError,
+        resolve::cache::{Resolved, ValueLocation},
     },
 };
 use bytes::Bytes;
@@ -13,27 +13,27 @@ use quarry_wire::{key::Key, version::Version};
 use std::{sync::Arc, time::Duration};
 
 /// Maximum resolves per key and call. The count restarts if a lease expires while other keys make progress.
-pub(super) const RESOLVES_MAX: u32 = 2;
+pub(crate) const RESOLVES_MAX: u32 = 2;
 
 /// A get in progress.
 #[derive(Debug)]
-pub(super) struct PendingGet {
-    pub(super) key: Key,
+pub(crate) struct PendingGet {
+    pub(crate) key: Key,
     /// The caller's buffer for the payload, if any.
-    pub(super) into: Option<Buffer>,
-    pub(super) state: State,
+    pub(crate) into: Option<Buffer>,
+    pub(crate) state: State,
     /// The error of the last copy tried.
-    pub(super) last: Option<CopyError>,
+    pub(crate) last: Option<CopyError>,
     /// Resolves counted against [`RESOLVES_MAX`].
-    pub(super) resolves: u32,
+    pub(crate) resolves: u32,
     /// Whether the lease expired before the read completed.
-    pub(super) lease_expired: bool,
+    pub(crate) lease_expired: bool,
     /// The only acceptable version, for a read through a pin.
-    pub(super) pinned: Option<Version>,
+    pub(crate) pinned: Option<Version>,
 }
 
 #[derive(Debug)]
-pub(super) enum State {
+pub(crate) enum State {
     /// The key needs a resolve. `stale` is the previous descriptor, if reading through it failed.
     Unresolved {
         stale: Option<Arc<ValueLocation>>,
@@ -48,15 +48,15 @@ pub(super) enum State {
 
 /// A value that passed every check.
 #[derive(Debug)]
-pub(super) struct VerifiedValue {
-    pub(super) version: Version,
-    pub(super) len: usize,
+pub(crate) struct VerifiedValue {
+    pub(crate) version: Version,
+    pub(crate) len: usize,
     /// The payload; empty if it was read into the caller's buffer.
-    pub(super) bytes: Bytes,
+    pub(crate) bytes: Bytes,
 }
 
 impl PendingGet {
-    pub(super) const fn new(key: Key, into: Option<Buffer>) -> Self {
+    pub(crate) const fn new(key: Key, into: Option<Buffer>) -> Self {
         Self {
             key,
             into,
@@ -69,7 +69,7 @@ impl PendingGet {
     }
 
     /// A get for a pinned key. A missing key or an error completes it immediately.
-    pub(super) fn resolved(key: Key, into: Option<Buffer>, found: Resolved) -> Self {
+    pub(crate) fn resolved(key: Key, into: Option<Buffer>, found: Resolved) -> Self {
         let pinned = found.as_ref().ok().and_then(Option::as_ref).map(|found| found.version);
         let state = match found {
             Ok(Some(found)) => State::Found { found, tried: 0 },
@@ -79,26 +79,26 @@ impl PendingGet {
         Self { state, pinned, ..Self::new(key, into) }
     }
 
-    pub(super) const fn is_done(&self) -> bool {
+    pub(crate) const fn is_done(&self) -> bool {
         matches!(self.state, State::Done(_))
     }
 
-    pub(super) const fn needs_resolve(&self) -> bool {
+    pub(crate) const fn needs_resolve(&self) -> bool {
         matches!(self.state, State::Unresolved { .. }) && self.resolves < RESOLVES_MAX
     }
 
-    pub(super) fn is_lease_expired(&self, now: Duration) -> bool {
+    pub(crate) fn is_lease_expired(&self, now: Duration) -> bool {
         matches!(&self.state, State::Found { found, .. } if now >= found.lease_end)
     }
 
     /// Completes the get with a verified payload.
-    pub(super) fn complete(&mut self, bytes: Bytes, len: usize) {
+    pub(crate) fn complete(&mut self, bytes: Bytes, len: usize) {
         let State::Found { found, .. } = &self.state else { return };
         self.state = State::Done(Ok(Some(VerifiedValue { version: found.version, len, bytes })));
     }
 
     /// Gives back the caller's buffer after a direct read, and moves into it a value that a hedge has read meanwhile.
-    pub(super) fn return_buffer(&mut self, mut buffer: Buffer) {
+    pub(crate) fn return_buffer(&mut self, mut buffer: Buffer) {
         if let State::Done(Ok(Some(value))) = &mut self.state {
             let bytes = std::mem::take(&mut value.bytes);
             buffer.bytes()[..bytes.len()].copy_from_slice(&bytes);
@@ -107,14 +107,14 @@ impl PendingGet {
     }
 
     /// Ends the get with `error`. A get that times out while it polls for a holder reports the wait instead.
-    pub(super) fn fail(&mut self, error: GetError) {
+    pub(crate) fn fail(&mut self, error: GetError) {
         let timed_out = matches!(error, GetError::Deadline { .. } | GetError::Call(CallError::Unreachable { .. }));
         let was_waiting = matches!(self.last, Some(CopyError::Waiting { .. }));
         self.state = State::Done(Err(if timed_out && was_waiting { final_error(self.last.take()) } else { error }));
     }
 
     /// Records that reading a copy failed.
-    pub(super) fn record_failure(&mut self, error: CopyError) {
+    pub(crate) fn record_failure(&mut self, error: CopyError) {
         // Another copy would not help: all share the lease and the deadline.
         let affects_all_copies = matches!(error, CopyError::LeaseExpired | CopyError::WindowFull);
         self.lease_expired = matches!(error, CopyError::LeaseExpired);
@@ -128,14 +128,14 @@ impl PendingGet {
     }
 
     /// Lets the next plan choose again a copy that this one did not read.
-    pub(super) const fn postpone(&mut self, copy: usize) {
+    pub(crate) const fn postpone(&mut self, copy: usize) {
         if let State::Found { tried, .. } = &mut self.state {
             *tried &= !(1 << copy);
         }
     }
 
     /// Records that no copy is left to try. An earlier error takes precedence over `why`.
-    pub(super) fn exhaust_copies(&mut self, why: CopyError) {
+    pub(crate) fn exhaust_copies(&mut self, why: CopyError) {
         self.lease_expired = matches!(why, CopyError::LeaseExpired);
         self.last.get_or_insert(why);
         self.discard_location();
@@ -147,7 +147,7 @@ impl PendingGet {
         }
     }
 
-    pub(super) fn outcome(self) -> Result<Option<VerifiedValue>, GetError> {
+    pub(crate) fn outcome(self) -> Result<Option<VerifiedValue>, GetError> {
         match self.state {
             State::Done(outcome) => outcome,
             State::Unresolved { .. } | State::Found { .. } => Err(final_error(self.last)),
@@ -156,14 +156,14 @@ impl PendingGet {
 }
 
 /// Checks that a payload of `needed` bytes fits the caller's buffer, if there is one.
-pub(super) fn check_fit(buffer: Option<&Buffer>, needed: u64) -> Result<(), GetError> {
+pub(crate) fn check_fit(buffer: Option<&Buffer>, needed: u64) -> Result<(), GetError> {
     match buffer.map(|buffer| buffer.len() as u64) {
         Some(found) if found < needed => Err(GetError::BufferTooSmall { needed, found }),
         _ => Ok(()),
     }
 }
 
-pub(super) fn final_error(error: Option<CopyError>) -> GetError {
+pub(crate) fn final_error(error: Option<CopyError>) -> GetError {
     let timed_out = |last: &str| GetError::Deadline { last: last.to_owned() };
     match error {
         Some(CopyError::Corrupt { node, what }) => GetError::Corrupt { node, what },

@@ -4,12 +4,13 @@
 //! there is no common snapshot across shards.
 
 use crate::{
-    control::Control,
     error::{CallError, GetError, untrusted},
-    read::{cache::Resolved, locate::locate, resolve},
-    session::Session,
+    read::{
+        journal::locate::locate,
+        resolve::{self, cache::Resolved},
+    },
+    session::{Session, control::Control, view::NamespaceInfo},
     types::{Availability, CopyStat, Listed, Page, Stat, Status},
-    view::NamespaceInfo,
 };
 use bytes::Bytes;
 use futures::future::join_all;
@@ -117,7 +118,7 @@ pub(crate) async fn stat_many(
 
 fn stat(resolved: Resolved) -> Result<Option<Stat>, GetError> {
     let Some(found) = resolved? else { return Ok(None) };
-    let copy = |location: &crate::read::cache::CopyLocation| CopyStat {
+    let copy = |location: &resolve::cache::CopyLocation| CopyStat {
         node: location.region.node,
         region: location.region.index.0,
         incarnation: location.incarnation,

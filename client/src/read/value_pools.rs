@@ -22,7 +22,7 @@ const COPY_POOL_BYTES: usize = 32 << 20;
 const IDLE_PERIOD: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
-pub(super) struct ValuePools {
+pub(crate) struct ValuePools {
     session: Arc<Session>,
     endpoints: Arc<Endpoints>,
     first: Arc<Pool>,
@@ -46,18 +46,18 @@ impl Extra {
 }
 
 impl ValuePools {
-    pub(super) fn new(session: Arc<Session>, endpoints: Arc<Endpoints>, first: Arc<Pool>) -> Arc<Self> {
+    pub(crate) fn new(session: Arc<Session>, endpoints: Arc<Endpoints>, first: Arc<Pool>) -> Arc<Self> {
         Arc::new(Self { session, endpoints, first, extra: Mutex::default(), copies: OnceLock::new() })
     }
 
     /// Returns `None` if all pools are full.
-    pub(super) fn try_take(self: &Arc<Self>, bytes: usize) -> Option<Span> {
+    pub(crate) fn try_take(self: &Arc<Self>, bytes: usize) -> Option<Span> {
         self.first.try_take(bytes).or_else(|| self.take_extra(bytes))
     }
 
     /// Copies a value out of the read window, into the copy pool if it has room. The heap is slower, because glibc
     /// returns a dropped batch to the kernel and the next batch faults every page in again.
-    pub(super) fn copy_of(&self, payload: &[u8]) -> Bytes {
+    pub(crate) fn copy_of(&self, payload: &[u8]) -> Bytes {
         let take =
             || self.copies.get_or_init(|| Pool::inherited(COPY_POOL_BYTES).ok()).as_ref()?.try_take(payload.len());
         let span = if payload.len() >= POOLED_COPY_BYTES_MIN { take() } else { None };

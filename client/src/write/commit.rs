@@ -8,10 +8,12 @@
 //! hedged: the next holder starts after the usual timeout, but the earlier attempt keeps running.
 
 use crate::{
-    calls::Scope,
-    control::Node,
-    retry::{self, AttemptResult, CommitStep, Fault, Outcome},
-    session::Session,
+    session::{
+        Session,
+        calls::Scope,
+        control::Node,
+        retry::{self, AttemptResult, CommitStep, Fault, Outcome},
+    },
     write::{
         commit_queue::Job,
         pending::PendingPut,

@@ -1,6 +1,6 @@
 //! The group-commit queue of one slab. At most one task drains it; `commit.rs` runs that task.
 
-use crate::{calls::Scope, retry::AttemptResult};
+use crate::session::{calls::Scope, retry::AttemptResult};
 use parking_lot::Mutex;
 use quarry_proto::v1;
 use quarry_wire::ids::NodeId;

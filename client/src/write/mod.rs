@@ -19,12 +19,11 @@ mod slots;
 mod versions;
 
 use crate::{
-    calls::Scope,
     endpoints::Endpoints,
     error::PutError,
-    put_options::Terms,
-    read::cache::Cache,
-    session::Session,
+    namespace::put_options::Terms,
+    read::resolve::cache::Cache,
+    session::{Session, calls::Scope},
     types::{PutItem, PutMode},
 };
 use futures::future::BoxFuture;

@@ -4,14 +4,16 @@
 //! slots than requested when memory is short. `journal_room.rs` handles holders that lack journal space.
 
 use crate::{
-    control::{self, Meta, Node},
     endpoints::{Direction, Endpoints},
     error::{CallError, PutError},
-    put_options::Terms,
-    request_ids::Duplicate,
-    retry::{self, Fault},
-    session::Session,
-    view::VerifyError,
+    namespace::put_options::Terms,
+    session::{
+        Session,
+        control::{self, Meta, Node},
+        request_ids::Duplicate,
+        retry::{self, Fault},
+        view::VerifyError,
+    },
     write::{
         journal_room::JournalRoom,
         pool_key::SlabPoolKey,

@@ -1,6 +1,6 @@
 //! The state of one value during a put.
 
-use crate::{error::PutError, retry::AttemptResult, types::PutMode};
+use crate::{error::PutError, session::retry::AttemptResult, types::PutMode};
 use bytes::Bytes;
 use quarry_fabric::Span;
 use quarry_wire::{frame::header_bytes, key::Key, version::Version};

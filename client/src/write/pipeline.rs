@@ -9,8 +9,10 @@ use crate::{
     endpoints::{Endpoints, transfer_time},
     error::PutError,
     read::resolve,
-    retry::{self, AttemptResult, PutProgress, PutStep, RetryAction},
-    session::Session,
+    session::{
+        Session,
+        retry::{self, AttemptResult, PutProgress, PutStep, RetryAction},
+    },
     write::{
         commit,
         frames::{self, Frames},

@@ -10,8 +10,7 @@
 
 use crate::{
     endpoints::{Endpoints, transfer_time},
-    retry::Fault,
-    session::Session,
+    session::{Session, retry::Fault},
     write::{
         frames::Frames,
         open,

@@ -5,10 +5,9 @@
 //! cancelled.
 
 use crate::{
-    calls::Scope,
     endpoints::Endpoints,
     error::PutError,
-    session::Session,
+    session::{Session, calls::Scope},
     write::{
         open,
         pool_key::SlabPoolKey,

@@ -11,20 +11,24 @@
 //!
 //! A cache commit waits for all its holders. `quorum` decides how long a durable commit waits.
 
+pub(crate) mod confirm;
+pub(crate) mod publish_batcher;
 mod quorum;
+pub(crate) mod slot_ledger;
 
 use crate::{
-    claims::ConfirmRefusal,
-    cluster_sync::ClusterSync,
-    confirm::{Attestor, ConfirmError, EntryRefusal},
-    holdings::is_journaled,
-    meta_client::{self, Channels, LeaderCallError, MetaClient, with_timeout},
+    cluster::{
+        meta_client::{self, Channels, LeaderCallError, MetaClient, with_timeout},
+        sync::ClusterSync,
+    },
+    memory::{claims::ConfirmRefusal, holdings::is_journaled},
     metrics::Meters,
-    publish_batcher::{ENTRY_BYTES, PublishBatcher},
-    refusals,
+    service::refusals,
 };
 use bytes::Bytes;
+use confirm::{Attestor, ConfirmError, EntryRefusal};
 use futures::{StreamExt as _, future::join_all, stream};
+use publish_batcher::{ENTRY_BYTES, PublishBatcher};
 use quarry_proto::{
     convert,
     refusal::Refusal,

@@ -1,6 +1,6 @@
 //! Bounds the memory of pages in transit.
 
-use crate::refusals;
+use crate::service::refusals;
 use quarry_proto::refusal::Refusal;
 use std::sync::Arc;
 use tokio::{

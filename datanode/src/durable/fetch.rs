@@ -1,10 +1,12 @@
 //! Fetches a page from another holder. The caller checks the payload's CRC.
 
 use crate::{
-    cluster_sync::ClusterSync,
+    cluster::{
+        meta_client::{self, Channels, with_timeout},
+        sync::ClusterSync,
+    },
     journal::JournalError,
-    meta_client::{self, Channels, with_timeout},
-    refusals,
+    service::refusals,
 };
 use quarry_proto::{
     convert::{self, required},

@@ -2,8 +2,8 @@
 
 use crate::{
     DataNodeConfig, DataNodeError,
-    disk::DataDir,
     journal::{self, Journal, JournalConfig},
+    node::disk::DataDir,
 };
 use std::{sync::mpsc, thread, time::Duration};
 

@@ -2,10 +2,10 @@
 
 use super::reads::{PageReader, Requester};
 use crate::{
-    confirm::EntryRefusal,
+    commit::confirm::EntryRefusal,
+    copies::own_slab::{self, OwnSlab, OwnSlabs, WrittenFrame},
     metrics::Meters,
-    own_slab::{self, OwnSlab, OwnSlabs, WrittenFrame},
-    refusals,
+    service::refusals,
 };
 use futures::{StreamExt as _, stream};
 use quarry_proto::{refusal::Refusal, v1};

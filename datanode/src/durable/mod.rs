@@ -18,6 +18,7 @@ pub(crate) mod chunks;
 pub(crate) mod fetch;
 pub(crate) mod folder;
 pub(crate) mod loads;
+pub mod offer;
 pub(crate) mod reads;
 pub(crate) mod repairs;
 pub(crate) mod reporter;

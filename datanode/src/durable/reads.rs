@@ -4,7 +4,7 @@
 //! module charges each page to a budget of its own.
 
 use super::{budget::ByteBudget, chunks, reporter::Reporter};
-use crate::{confirm::Attestor, journal::Journal, refusals, store::Store};
+use crate::{commit::confirm::Attestor, journal::Journal, memory::store::Store, service::refusals};
 use bytes::Bytes;
 use futures::{
     StreamExt as _, TryStreamExt as _,

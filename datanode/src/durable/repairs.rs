@@ -9,12 +9,11 @@ use super::{
     reporter::Reporter,
 };
 use crate::{
-    cluster_sync::ClusterSync,
+    cluster::{meta_client::Channels, sync::ClusterSync},
     journal::{Batch, Journal},
-    meta_client::Channels,
+    memory::store::Store,
     metrics::Meters,
-    refusals,
-    store::Store,
+    service::refusals,
 };
 use futures::{StreamExt as _, stream};
 use parking_lot::Mutex;

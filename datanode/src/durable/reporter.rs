@@ -1,15 +1,14 @@
-//! Drives one offer dialogue ([`crate::offer`]) per shard, and routes the journal's events to them.
+//! Drives one offer dialogue ([`crate::durable::offer`]) per shard, and routes the journal's events to them.
 //!
 //! The dialogues belong to a *session*, which lasts while all regions keep their recorded incarnations. Events between
 //! two sessions are discarded, because the next session begins with an inventory.
 
 use crate::{
-    cluster_sync::ClusterSync,
+    cluster::{meta_client::with_timeout, sync::ClusterSync},
+    durable::offer::{Dialogue, PageIndex, Reply, Report, Step},
     journal::Journal,
-    meta_client::with_timeout,
-    offer::{Dialogue, PageIndex, Reply, Report, Step},
-    refusals,
-    store::Store,
+    memory::store::Store,
+    service::refusals,
 };
 use futures::future::join_all;
 use parking_lot::Mutex;

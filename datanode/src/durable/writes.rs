@@ -8,9 +8,8 @@
 
 use super::reporter::Reporter;
 use crate::{
-    holdings::DurableSlab,
     journal::{Batch, Journal, JournalError},
-    store::Store,
+    memory::{holdings::DurableSlab, store::Store},
 };
 use futures::{StreamExt as _, stream};
 use quarry_wire::{

@@ -4,13 +4,11 @@
 //! cleaning has moved the page in the meantime.
 
 use super::{
-    buffer::Pool,
-    disk::{Disk, is_data_loss, read_range},
+    disk::{Disk, buffer::Pool, is_data_loss, latency::Latency, read_range},
     error::{JournalError, Result},
-    files::Kind,
+    format::record::{self, Header, Salt},
     index::{Entry, Index},
-    latency::Latency,
-    record::{self, Header, Salt},
+    log::files::Kind,
     reservation::{Ledger, Reservation},
 };
 use bytes::Bytes;
@@ -71,35 +69,35 @@ pub struct Scrubbed {
 /// The pages and the free space of an open journal.
 #[derive(Debug)]
 pub struct Contents {
-    pub(super) disk: Arc<dyn Disk>,
-    pub(super) pool: Pool,
-    pub(super) salt: Salt,
-    pub(super) capacity_bytes: u64,
-    pub(super) state: Mutex<State>,
+    pub(crate) disk: Arc<dyn Disk>,
+    pub(crate) pool: Pool,
+    pub(crate) salt: Salt,
+    pub(crate) capacity_bytes: u64,
+    pub(crate) state: Mutex<State>,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct State {
-    pub(super) index: Index,
+pub(crate) struct State {
+    pub(crate) index: Index,
     /// Pages whose damage is not on disk yet.
-    pub(super) unrecorded: BTreeSet<PageName>,
-    pub(super) failure: Option<String>,
-    pub(super) latency: Latency,
-    pub(super) reserved: Ledger,
-    pub(super) usable_bytes: u64,
-    pub(super) damaged: u64,
-    pub(super) written_bytes: u64,
-    pub(super) cleaned_bytes: u64,
-    pub(super) syncs: u64,
+    pub(crate) unrecorded: BTreeSet<PageName>,
+    pub(crate) failure: Option<String>,
+    pub(crate) latency: Latency,
+    pub(crate) reserved: Ledger,
+    pub(crate) usable_bytes: u64,
+    pub(crate) damaged: u64,
+    pub(crate) written_bytes: u64,
+    pub(crate) cleaned_bytes: u64,
+    pub(crate) syncs: u64,
 }
 
 impl State {
-    pub(super) fn check_writable(&self) -> Result<()> {
+    pub(crate) fn check_writable(&self) -> Result<()> {
         self.failure.clone().map_or(Ok(()), |failure| Err(JournalError::Failed(failure)))
     }
 
     /// Reserves `bytes`, taking as many as possible out of `source`.
-    pub(super) fn reserve(&mut self, bytes: u64, source: Option<&Reservation>) -> Result<Reservation> {
+    pub(crate) fn reserve(&mut self, bytes: u64, source: Option<&Reservation>) -> Result<Reservation> {
         self.check_writable()?;
         let covered = source.map_or(0, Reservation::remaining_bytes).min(bytes);
         let (wanted_bytes, free_bytes) = (bytes - covered, self.free_bytes());
@@ -212,7 +210,7 @@ impl Contents {
     }
 
     /// Reads a segment from the record of `first` through that of `last`. Lost data makes the result short.
-    pub(super) fn read_records(&self, first: &Entry, last: &Entry) -> Result<Bytes> {
+    pub(crate) fn read_records(&self, first: &Entry, last: &Entry) -> Result<Bytes> {
         let file = Kind::Segment.file(first.at.segment);
         match read_range(&*self.disk, &self.pool, &file, first.at.offset..last.payload_end()) {
             Err(error) if is_data_loss(&error) => Ok(Bytes::new()),
@@ -221,12 +219,12 @@ impl Contents {
     }
 
     /// Returns the payload if `bytes` starts with the intact record of `entry`.
-    pub(super) fn verify<'a>(&self, entry: &Entry, bytes: &'a [u8]) -> Option<&'a [u8]> {
+    pub(crate) fn verify<'a>(&self, entry: &Entry, bytes: &'a [u8]) -> Option<&'a [u8]> {
         let header = Header::read(self.salt, entry.at, bytes)?.ok()?;
         record::verified_payload(header.record.page().filter(|page| **page == entry.page)?, bytes)
     }
 
-    pub(super) fn entry(&self, name: &PageName) -> Option<Entry> {
+    pub(crate) fn entry(&self, name: &PageName) -> Option<Entry> {
         self.state.lock().index.get(name)
     }
 

@@ -35,19 +35,19 @@ pub enum JournalError {
 }
 
 impl JournalError {
-    pub(super) fn io(verb: &str, file: &str) -> impl FnOnce(io::Error) -> Self {
+    pub(crate) fn io(verb: &str, file: &str) -> impl FnOnce(io::Error) -> Self {
         move |error| Self::Io(format!("cannot {verb} {file}: {error}"))
     }
 
-    pub(super) fn failed(verb: &str, file: &str) -> impl FnOnce(io::Error) -> Self {
+    pub(crate) fn failed(verb: &str, file: &str) -> impl FnOnce(io::Error) -> Self {
         move |error| Self::Failed(format!("cannot {verb} {file}: {error}"))
     }
 }
 
-pub(super) type Result<T, E = JournalError> = std::result::Result<T, E>;
+pub(crate) type Result<T, E = JournalError> = std::result::Result<T, E>;
 
 /// Turns a lack of space into `false`, for callers that can continue without the operation.
-pub(super) fn had_space(result: Result<()>) -> Result<bool> {
+pub(crate) fn had_space(result: Result<()>) -> Result<bool> {
     match result {
         Err(JournalError::NoSpace { .. }) => Ok(false),
         result => result.map(|()| true),

@@ -1,19 +1,19 @@
 //! The asynchronous interface of the journal.
 
 use super::{
-    batch::Batch,
     config::JournalConfig,
     contents::{Contents, Scrubbed, Status},
-    disk::Disk,
+    disk::{Disk, folder::Folder},
     error::{JournalError, Result},
-    folder::Folder,
+    format::{batch::Batch, record::records_bytes_max},
     located::Located,
-    log::Log,
-    record::records_bytes_max,
+    log::{
+        Log,
+        writer::{self, Operation, Request},
+    },
     reservation::Reservation,
-    writer::{self, Operation, Request},
 };
-use crate::entropy;
+use crate::node::entropy;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quarry_wire::page::{Content, Page, PageName};

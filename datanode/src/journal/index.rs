@@ -1,6 +1,6 @@
 //! The pages that the journal holds, by name and by position. The index has no size limit of its own.
 
-use super::record::{self, Position, Record};
+use super::format::record::{self, Position, Record};
 use quarry_wire::page::{Content, Page, PageName};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,24 +10,24 @@ use std::{
 
 /// A page and the position of its record.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Entry {
-    pub(super) page: Page,
-    pub(super) at: Position,
+pub(crate) struct Entry {
+    pub(crate) page: Page,
+    pub(crate) at: Position,
 }
 
 impl Entry {
-    pub(super) fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         record::record_bytes(&self.page)
     }
 
-    pub(super) fn payload_end(&self) -> u64 {
+    pub(crate) fn payload_end(&self) -> u64 {
         self.at.offset + record::payload_offset(&self.page.name) + self.page.content.payload_bytes
     }
 }
 
 /// A name is either intact, damaged or unknown.
 #[derive(Debug, Default)]
-pub(super) struct Index {
+pub(crate) struct Index {
     by_name: BTreeMap<Arc<PageName>, (Content, Position)>,
     by_position: BTreeMap<Position, Arc<PageName>>,
     /// The live bytes of each segment that has any.
@@ -36,11 +36,11 @@ pub(super) struct Index {
     header_bytes: u64,
     damaged: BTreeMap<PageName, Entry>,
     /// Segments in which damage was found. Cleaning keeps their files as evidence.
-    pub(super) damaged_segments: BTreeSet<u64>,
+    pub(crate) damaged_segments: BTreeSet<u64>,
 }
 
 impl Index {
-    pub(super) fn apply(&mut self, at: Position, record: Record) {
+    pub(crate) fn apply(&mut self, at: Position, record: Record) {
         match record {
             Record::Page(page) => self.insert(Entry { page, at }),
             Record::Forget(name) => self.forget(&name),
@@ -53,7 +53,7 @@ impl Index {
         }
     }
 
-    pub(super) fn insert(&mut self, entry: Entry) {
+    pub(crate) fn insert(&mut self, entry: Entry) {
         self.forget(&entry.page.name);
         *self.live.entry(entry.at.segment).or_default() += entry.bytes();
         self.live_bytes += entry.bytes();
@@ -63,7 +63,7 @@ impl Index {
         self.by_name.insert(name, (entry.page.content, entry.at));
     }
 
-    pub(super) fn insert_damaged(&mut self, entry: Entry) {
+    pub(crate) fn insert_damaged(&mut self, entry: Entry) {
         self.forget(&entry.page.name);
         self.damaged_segments.insert(entry.at.segment);
         self.damaged.insert(entry.page.name.clone(), entry);
@@ -82,52 +82,52 @@ impl Index {
         };
     }
 
-    pub(super) fn get(&self, name: &PageName) -> Option<Entry> {
+    pub(crate) fn get(&self, name: &PageName) -> Option<Entry> {
         self.by_name.get(name).map(|held| entry(name, *held))
     }
 
-    pub(super) fn is_damaged(&self, name: &PageName) -> bool {
+    pub(crate) fn is_damaged(&self, name: &PageName) -> bool {
         self.damaged.contains_key(name)
     }
 
-    pub(super) fn knows(&self, name: &PageName) -> bool {
+    pub(crate) fn knows(&self, name: &PageName) -> bool {
         self.by_name.contains_key(name) || self.is_damaged(name)
     }
 
     /// The intact pages after `name`, in name order.
-    pub(super) fn after(&self, name: Option<&PageName>) -> impl Iterator<Item = Entry> {
+    pub(crate) fn after(&self, name: Option<&PageName>) -> impl Iterator<Item = Entry> {
         let range = (name.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
         self.by_name.range::<PageName, _>(range).map(|(name, held)| entry(name, *held))
     }
 
     /// The intact pages of a segment that start at or after `offset`, in file order.
-    pub(super) fn in_segment(&self, segment: u64, offset: u64) -> impl DoubleEndedIterator<Item = Entry> {
+    pub(crate) fn in_segment(&self, segment: u64, offset: u64) -> impl DoubleEndedIterator<Item = Entry> {
         let range = Position { segment, offset }..=Position { segment, offset: u64::MAX };
         self.by_position.range(range).filter_map(|(_, name)| self.get(name))
     }
 
-    pub(super) fn damaged(&self) -> impl Iterator<Item = &Entry> {
+    pub(crate) fn damaged(&self) -> impl Iterator<Item = &Entry> {
         self.damaged.values()
     }
 
-    pub(super) fn live_segments(&self) -> impl Iterator<Item = u64> {
+    pub(crate) fn live_segments(&self) -> impl Iterator<Item = u64> {
         self.live.keys().copied()
     }
 
-    pub(super) fn live_bytes_in(&self, segment: u64) -> u64 {
+    pub(crate) fn live_bytes_in(&self, segment: u64) -> u64 {
         self.live.get(&segment).copied().unwrap_or(0)
     }
 
-    pub(super) fn live_bytes(&self) -> u64 {
+    pub(crate) fn live_bytes(&self) -> u64 {
         self.live_bytes
     }
 
     /// A generous estimate of a checkpoint's size: an entry is shorter than its record's header.
-    pub(super) fn checkpoint_bytes(&self) -> u64 {
+    pub(crate) fn checkpoint_bytes(&self) -> u64 {
         self.header_bytes
     }
 
-    pub(super) fn pages(&self) -> u64 {
+    pub(crate) fn pages(&self) -> u64 {
         self.by_name.len() as u64
     }
 }

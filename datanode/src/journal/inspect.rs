@@ -2,13 +2,11 @@
 
 use super::{
     FOLDER,
-    buffer::Pool,
-    disk::Disk,
+    disk::{Disk, buffer::Pool, folder::Folder},
     error::{JournalError, Result},
-    files::Kind,
-    folder::Folder,
+    format::record::payload_offset,
     index::Entry,
-    record::payload_offset,
+    log::files::Kind,
     recover::{Depth, Finding, recover},
 };
 use quarry_wire::page::Page;

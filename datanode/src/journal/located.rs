@@ -1,19 +1,21 @@
 //! Reads a page without the journal's locks, for threads of low priority.
 
 use super::{
-    buffer::{ALIGN_BYTES, Pool, size},
     contents::Contents,
-    disk::read_range,
-    files::Kind,
+    disk::{
+        buffer::{ALIGN_BYTES, Pool, size},
+        read_range,
+    },
     index::Entry,
+    log::files::Kind,
 };
 use bytes::Bytes;
 use std::sync::Arc;
 
 /// The position that a page had when it was looked up.
 pub(crate) struct Located {
-    pub(super) contents: Arc<Contents>,
-    pub(super) entry: Entry,
+    pub(crate) contents: Arc<Contents>,
+    pub(crate) entry: Entry,
 }
 
 impl Located {

@@ -17,53 +17,41 @@
 //! 4. The asynchronous driver: `writer` is the thread that owns the [`Log`], and `handle` sends it requests.
 //!    `located` reads a page without taking a lock.
 
-mod batch;
-mod buffer;
-mod checkpoint;
 mod config;
 mod contents;
 mod disk;
 mod error;
-mod files;
-mod folder;
+mod format;
 mod handle;
-mod head;
 mod index;
 mod inspect;
-mod latency;
 mod located;
 mod log;
 #[cfg(feature = "sim")]
 mod mutant;
-mod record;
 mod recover;
 mod reservation;
-mod scan;
-#[cfg(any(test, feature = "sim"))]
-mod sim;
-mod space;
 #[cfg(test)]
 mod tests;
-mod writer;
 
-pub use batch::Batch;
 pub use config::JournalConfig;
 pub use contents::{Contents, Health, Scrubbed, Status};
+pub(crate) use disk::folder::space_of;
+#[cfg(any(test, feature = "sim"))]
+pub use disk::sim::SimDisk;
 pub use disk::{Disk, DiskSpace};
 pub use error::JournalError;
-pub(crate) use folder::space_of;
+pub use format::batch::Batch;
+pub(crate) use format::record::checksum;
+pub use format::record::{RECORD_OVERHEAD_BYTES, record_bytes};
 pub use handle::Journal;
 pub use inspect::{CheckpointReport, PageReport, Report, SegmentReport, inspect, inspect_disk};
 pub(crate) use located::Located;
 pub use log::Log;
 #[cfg(feature = "sim")]
 pub use mutant::Mutant;
-pub(crate) use record::checksum;
-pub use record::{RECORD_OVERHEAD_BYTES, record_bytes};
 pub use recover::Finding;
 pub use reservation::Reservation;
-#[cfg(any(test, feature = "sim"))]
-pub use sim::SimDisk;
 
 /// The name of the journal's folder inside a data node's folder.
 pub const FOLDER: &str = "journal";

@@ -24,7 +24,7 @@ impl Mutant {
         ACTIVE.set(mutant);
     }
 
-    pub(super) fn is_active(self) -> bool {
+    pub(crate) fn is_active(self) -> bool {
         ACTIVE.get() == Some(self)
     }
 }

@@ -5,14 +5,19 @@
 //! tail. Recovery accepts every intact record in both cases: the records of one group are independent of each other.
 
 use super::{
-    buffer::{ALIGN_BYTES, Pool},
-    checkpoint::Checkpoint,
-    disk::{Disk, read_range},
+    disk::{
+        Disk,
+        buffer::{ALIGN_BYTES, Pool},
+        read_range,
+    },
     error::{JournalError, Result},
-    files::{CHECKPOINT, Kind, Listing},
+    format::{
+        checkpoint::Checkpoint,
+        record::{Position, Salt},
+        scan::{Found, Scan, scan},
+    },
     index::{Entry, Index},
-    record::{Position, Salt},
-    scan::{Found, Scan, scan},
+    log::files::{CHECKPOINT, Kind, Listing},
 };
 use bytes::Bytes;
 use quarry_wire::canonical::DecodeError;
@@ -39,32 +44,32 @@ impl fmt::Display for Finding {
 
 /// The segments that recovery verifies.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Depth {
+pub(crate) enum Depth {
     SinceCheckpoint,
     Everything,
 }
 
 #[derive(Default)]
-pub(super) struct Recovered {
-    pub(super) listing: Listing,
+pub(crate) struct Recovered {
+    pub(crate) listing: Listing,
     /// `None` if the journal was never written.
-    pub(super) salt: Option<Salt>,
-    pub(super) index: Index,
+    pub(crate) salt: Option<Salt>,
+    pub(crate) index: Index,
     /// The position of the checkpoint, if it is intact.
-    pub(super) checkpoint: Option<Position>,
-    pub(super) checkpoint_pages: u64,
+    pub(crate) checkpoint: Option<Position>,
+    pub(crate) checkpoint_pages: u64,
     /// The end of the newest segment's records, or the start of its torn tail.
-    pub(super) end: Position,
+    pub(crate) end: Position,
     /// As `end`, for the newest segment that has a record. A crash can leave later segments without one.
-    pub(super) records_end: Option<Position>,
+    pub(crate) records_end: Option<Position>,
     /// The bytes in use in the newest segment, including a torn tail.
-    pub(super) head_bytes: u64,
-    pub(super) replayed_bytes: u64,
-    pub(super) torn_tail: Option<Finding>,
-    pub(super) damage: Vec<Finding>,
+    pub(crate) head_bytes: u64,
+    pub(crate) replayed_bytes: u64,
+    pub(crate) torn_tail: Option<Finding>,
+    pub(crate) damage: Vec<Finding>,
 }
 
-pub(super) fn recover(disk: &dyn Disk, pool: &Pool, depth: Depth) -> Result<Recovered> {
+pub(crate) fn recover(disk: &dyn Disk, pool: &Pool, depth: Depth) -> Result<Recovered> {
     let mut found = Recovered { listing: Listing::read(disk)?, ..Recovered::default() };
     found.load_checkpoint(disk, pool)?;
     if let Some(salt) = found.salt {

@@ -23,7 +23,7 @@ impl Reservation {
     }
 
     /// Frees `bytes`, which must not exceed the remaining bytes.
-    pub(super) fn release(&self, bytes: u64) {
+    pub(crate) fn release(&self, bytes: u64) {
         self.0.bytes.fetch_sub(bytes, SeqCst);
         self.0.ledger.0.fetch_sub(bytes, SeqCst);
     }
@@ -37,15 +37,15 @@ impl Drop for Share {
 
 /// The sum of a journal's reservations.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Ledger(Arc<AtomicU64>);
+pub(crate) struct Ledger(Arc<AtomicU64>);
 
 impl Ledger {
-    pub(super) fn reserve(&self, bytes: u64) -> Reservation {
+    pub(crate) fn reserve(&self, bytes: u64) -> Reservation {
         self.0.fetch_add(bytes, SeqCst);
         Reservation(Arc::new(Share { bytes: bytes.into(), ledger: self.clone() }))
     }
 
-    pub(super) fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.0.load(SeqCst)
     }
 }

@@ -11,7 +11,7 @@ use tonic::{Response, Status};
 
 /// Why a call has no result.
 #[derive(Clone, Debug)]
-pub(super) enum Failure {
+pub(crate) enum Failure {
     /// The origin failed. The reply carries the error.
     Origin(OriginError),
     /// This node refuses the call.
@@ -31,7 +31,7 @@ impl From<Refusal> for Failure {
 }
 
 /// Converts the result of a call. `failed` makes the reply that carries an origin's error.
-pub(super) fn respond<T>(
+pub(crate) fn respond<T>(
     result: Result<T, Failure>,
     failed: impl FnOnce(Option<v1::OriginFailure>) -> T,
 ) -> Result<Response<T>, Status> {
@@ -42,7 +42,7 @@ pub(super) fn respond<T>(
     }
 }
 
-pub(super) fn message(error: OriginError) -> v1::OriginFailure {
+pub(crate) fn message(error: OriginError) -> v1::OriginFailure {
     let kind = match error.kind {
         FailureKind::Unavailable => Kind::Unavailable,
         FailureKind::Denied => Kind::Denied,
@@ -54,16 +54,16 @@ pub(super) fn message(error: OriginError) -> v1::OriginFailure {
     v1::OriginFailure { kind: kind.into(), why: error.why }
 }
 
-pub(super) fn unavailable(why: impl Into<String>) -> OriginError {
+pub(crate) fn unavailable(why: impl Into<String>) -> OriginError {
     OriginError { kind: FailureKind::Unavailable, why: why.into() }
 }
 
-pub(super) fn timed_out() -> OriginError {
+pub(crate) fn timed_out() -> OriginError {
     unavailable("the origin did not reply before the deadline")
 }
 
 /// Runs one request to an origin until `deadline`, and counts it.
-pub(super) async fn send<T>(
+pub(crate) async fn send<T>(
     operation: Operation,
     deadline: Instant,
     request: impl Future<Output = Result<T, OriginError>>,

@@ -1,6 +1,6 @@
 //! Conversions between the service's messages and the types of `quarry-origin`.
 
-use super::{failure, metadata::Mark};
+use super::{failure, read_through::metadata::Mark};
 use bytes::Bytes;
 use quarry_origin::{Change, Listing, Look, Stored, Upload};
 use quarry_proto::{
@@ -16,7 +16,7 @@ use quarry_wire::{
 use std::str;
 
 /// Validates a target whose upload may not have started.
-pub(super) fn new_upload(target: Option<v1::UploadTarget>) -> Result<(NamespaceId, Upload), Refusal> {
+pub(crate) fn new_upload(target: Option<v1::UploadTarget>) -> Result<(NamespaceId, Upload), Refusal> {
     let target = required("target", target)?;
     if !is_content_type(&target.content_type) {
         return Err(Refusal::malformed("content_type", "at most 256 printable ASCII characters", "another text"));
@@ -33,14 +33,14 @@ pub(super) fn new_upload(target: Option<v1::UploadTarget>) -> Result<(NamespaceI
 }
 
 /// Validates the target of an upload that has started.
-pub(super) fn upload(target: Option<v1::UploadTarget>) -> Result<(NamespaceId, Upload), Refusal> {
+pub(crate) fn upload(target: Option<v1::UploadTarget>) -> Result<(NamespaceId, Upload), Refusal> {
     let (namespace, upload) = new_upload(target)?;
     check_token("upload_id", &upload.id)?;
     Ok((namespace, upload))
 }
 
 /// Validates an ETag or an upload ID.
-pub(super) fn check_token(field: &str, token: &str) -> Result<(), Refusal> {
+pub(crate) fn check_token(field: &str, token: &str) -> Result<(), Refusal> {
     if !(1..=ORIGIN_TOKEN_BYTES_MAX).contains(&token.len()) {
         return Err(Refusal::malformed(field, "1 to 2048 bytes", format_args!("{} bytes", token.len())));
     }
@@ -50,16 +50,16 @@ pub(super) fn check_token(field: &str, token: &str) -> Result<(), Refusal> {
     }
 }
 
-pub(super) fn text<'a>(field: &str, bytes: &'a [u8]) -> Result<&'a str, Refusal> {
+pub(crate) fn text<'a>(field: &str, bytes: &'a [u8]) -> Result<&'a str, Refusal> {
     str::from_utf8(bytes).map_err(|error| Refusal::malformed(field, "UTF-8 text", error))
 }
 
-pub(super) fn mark(mark: Option<v1::MissMark>) -> Result<Mark, Refusal> {
+pub(crate) fn mark(mark: Option<v1::MissMark>) -> Result<Mark, Refusal> {
     let mark = required("mark", mark)?;
     Ok(Mark { shard: ShardId(mark.shard), deletes: mark.deletes.unwrap_or_default().into() })
 }
 
-pub(super) fn look_reply(look: Look) -> v1::LookReply {
+pub(crate) fn look_reply(look: Look) -> v1::LookReply {
     let mut reply = v1::LookReply { origin_ms: look.at.0, ..Default::default() };
     if let Some(Stored { etag, version_id, length, content_type, uploaded_as }) = look.object {
         let (version, checksum) = uploaded_as.map_or((None, 0), |(version, sum)| (Some(version.into()), sum.0));
@@ -69,7 +69,7 @@ pub(super) fn look_reply(look: Look) -> v1::LookReply {
     reply
 }
 
-pub(super) fn list_reply(listing: Listing) -> v1::ListOriginReply {
+pub(crate) fn list_reply(listing: Listing) -> v1::ListOriginReply {
     let entries = listing.entries.into_iter().map(|entry| v1::list_origin_reply::Entry {
         key: Bytes::copy_from_slice(entry.key.as_ref()),
         etag: entry.etag,
@@ -78,7 +78,7 @@ pub(super) fn list_reply(listing: Listing) -> v1::ListOriginReply {
     v1::ListOriginReply { failure: None, entries: entries.collect(), resume: listing.resume.unwrap_or_default().into() }
 }
 
-pub(super) fn change_reply(change: Change) -> v1::ChangeReply {
+pub(crate) fn change_reply(change: Change) -> v1::ChangeReply {
     let (outcome, error) = match change {
         Change::Done => (Outcome::Done, None),
         Change::ConditionFailed => (Outcome::ConditionFailed, None),

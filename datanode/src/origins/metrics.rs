@@ -35,7 +35,7 @@ pub(crate) fn describe() {
 }
 
 /// Exports one series of every metric, so that a node shows them before its first request.
-pub(super) fn register() {
+pub(crate) fn register() {
     for name in [UPLOADED, READ, FETCHED, DEFERRED, THROTTLED] {
         counter!(name).increment(0);
     }
@@ -47,7 +47,7 @@ pub(super) fn register() {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Operation {
+pub(crate) enum Operation {
     Look,
     Read,
     List,
@@ -60,7 +60,7 @@ pub(super) enum Operation {
 }
 
 #[derive(Clone, Copy)]
-pub(super) enum Lookup {
+pub(crate) enum Lookup {
     Hit,
     Miss,
     /// The caller joined another caller's request.
@@ -68,7 +68,7 @@ pub(super) enum Lookup {
     Damaged,
 }
 
-pub(super) fn requested(operation: Operation, error: Option<&OriginError>) {
+pub(crate) fn requested(operation: Operation, error: Option<&OriginError>) {
     let operation = match operation {
         Operation::Look => "look",
         Operation::Read => "read",
@@ -93,11 +93,11 @@ pub(super) fn requested(operation: Operation, error: Option<&OriginError>) {
     counter!(REQUESTS, "operation" => operation, "result" => result).increment(1);
 }
 
-pub(super) fn metadata_lookup(result: Lookup) {
+pub(crate) fn metadata_lookup(result: Lookup) {
     lookup("metadata", result);
 }
 
-pub(super) fn page_lookup(result: Lookup) {
+pub(crate) fn page_lookup(result: Lookup) {
     lookup("page", result);
 }
 
@@ -111,36 +111,36 @@ fn lookup(kind: &'static str, result: Lookup) {
     counter!(LOOKUPS, "kind" => kind, "result" => result).increment(1);
 }
 
-pub(super) fn uploaded(bytes: u64) {
+pub(crate) fn uploaded(bytes: u64) {
     counter!(UPLOADED).increment(bytes);
 }
 
-pub(super) fn read(bytes: u64) {
+pub(crate) fn read(bytes: u64) {
     counter!(READ).increment(bytes);
 }
 
-pub(super) fn fetched(bytes: u64) {
+pub(crate) fn fetched(bytes: u64) {
     counter!(FETCHED).increment(bytes);
 }
 
-pub(super) fn throttled(seconds: u64) {
+pub(crate) fn throttled(seconds: u64) {
     counter!(THROTTLED).increment(seconds);
 }
 
-pub(super) fn deferred() {
+pub(crate) fn deferred() {
     counter!(DEFERRED).increment(1);
 }
 
 #[expect(clippy::cast_precision_loss, reason = "gauges are floating point; bytes stay far below 2^53")]
-pub(super) fn cached(bytes: u64) {
+pub(crate) fn cached(bytes: u64) {
     gauge!(CACHED).set(bytes as f64);
 }
 
 /// Counts a part as in flight until it is dropped.
-pub(super) struct PartInFlight(Gauge);
+pub(crate) struct PartInFlight(Gauge);
 
 impl PartInFlight {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let parts = gauge!(PARTS);
         parts.increment(1);
         Self(parts)

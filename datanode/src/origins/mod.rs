@@ -20,26 +20,18 @@
 //! waits for one of these budgets while it holds another, and repairs have their own. A part for a folder origin
 //! also has a buffer of up to 1 MiB.
 
-mod background;
 mod config;
 mod failure;
-mod flights;
-mod lru;
 mod messages;
-mod metadata;
 pub(crate) mod metrics;
 mod namespaces;
-mod pacer;
-mod page_cache;
-mod part;
 mod read_through;
 mod requests;
 mod service;
-mod staging;
-mod throttle;
+mod upload;
 
 pub use config::OriginConfig;
-pub(crate) use page_cache::PageCache;
-pub(crate) use part::PageSources;
+pub(crate) use read_through::page_cache::PageCache;
 pub(crate) use service::OriginService;
-pub(crate) use throttle::Throttle;
+pub(crate) use upload::part::PageSources;
+pub(crate) use upload::throttle::Throttle;

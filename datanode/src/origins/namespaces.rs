@@ -5,10 +5,14 @@
 
 use super::{
     failure::{Failure, timed_out, unavailable},
-    flights::Flights,
-    pacer::Pacer,
+    read_through::flights::Flights,
+    upload::pacer::Pacer,
 };
-use crate::{cluster_sync::ClusterSync, durable::budget::ByteBudget, meta_client::with_timeout, refusals};
+use crate::{
+    cluster::{meta_client::with_timeout, sync::ClusterSync},
+    durable::budget::ByteBudget,
+    service::refusals,
+};
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use parking_lot::Mutex;
 use quarry_origin::{Origin, OriginError, Settings};
@@ -30,28 +34,28 @@ const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(3);
 const LOOKUPS_MAX: usize = 64;
 /// One namespace's share of the node's memory for uploads and for reads. The rest serves the other namespaces while its
 /// origin hangs.
-pub(super) const UPLOAD_SHARE_BYTES: u32 = 32 << 20;
-pub(super) const READ_SHARE_BYTES: u32 = 24 << 20;
+pub(crate) const UPLOAD_SHARE_BYTES: u32 = 32 << 20;
+pub(crate) const READ_SHARE_BYTES: u32 = 24 << 20;
 
 /// Identifies a namespace for the life of the process.
-pub(super) type Scope = (Generation, NamespaceId);
+pub(crate) type Scope = (Generation, NamespaceId);
 
 /// A namespace with an origin.
-pub(super) struct Namespace {
-    pub(super) scope: Scope,
-    pub(super) revalidate_after: Duration,
+pub(crate) struct Namespace {
+    pub(crate) scope: Scope,
+    pub(crate) revalidate_after: Duration,
     /// For all requests but parts.
-    pub(super) client: LazyOrigin,
+    pub(crate) client: LazyOrigin,
     /// For parts. The background threads drive its connections.
-    pub(super) upload_client: LazyOrigin,
-    pub(super) parts: Semaphore,
-    pub(super) pacer: Arc<Mutex<Pacer>>,
-    pub(super) upload_share: ByteBudget,
-    pub(super) read_share: ByteBudget,
+    pub(crate) upload_client: LazyOrigin,
+    pub(crate) parts: Semaphore,
+    pub(crate) pacer: Arc<Mutex<Pacer>>,
+    pub(crate) upload_share: ByteBudget,
+    pub(crate) read_share: ByteBudget,
     lookups: Semaphore,
     /// When the node last found that it can write to the origin.
-    pub(super) writable_at: Mutex<Option<Instant>>,
-    pub(super) write_check: Flights<(), ()>,
+    pub(crate) writable_at: Mutex<Option<Instant>>,
+    pub(crate) write_check: Flights<(), ()>,
 }
 
 impl Namespace {
@@ -76,25 +80,25 @@ impl Namespace {
     }
 
     /// Waits until a reader's look or listing may be sent.
-    pub(super) async fn admit_lookup(&self, deadline: Instant) -> Result<SemaphorePermit<'_>, OriginError> {
+    pub(crate) async fn admit_lookup(&self, deadline: Instant) -> Result<SemaphorePermit<'_>, OriginError> {
         let permit = timeout_at(deadline, self.lookups.acquire()).await.map_err(|_| timed_out())?;
         Ok(permit.expect("the semaphore is never closed"))
     }
 }
 
 /// A client of an origin that is made on first use. A failure is not kept.
-pub(super) struct LazyOrigin {
+pub(crate) struct LazyOrigin {
     url: OriginUrl,
     folder: Option<PathBuf>,
     opened: OnceCell<Arc<dyn Origin>>,
 }
 
 impl LazyOrigin {
-    pub(super) fn new(url: OriginUrl, folder: Option<PathBuf>) -> Self {
+    pub(crate) fn new(url: OriginUrl, folder: Option<PathBuf>) -> Self {
         Self { url, folder, opened: OnceCell::new() }
     }
 
-    pub(super) async fn get(&self, deadline: Instant) -> Result<&Arc<dyn Origin>, OriginError> {
+    pub(crate) async fn get(&self, deadline: Instant) -> Result<&Arc<dyn Origin>, OriginError> {
         let opened = self.opened.get_or_try_init(|| {
             let (url, folder) = (self.url.clone(), self.folder.clone());
             // A cloud client reads certificates and profiles from disk.
@@ -106,7 +110,7 @@ impl LazyOrigin {
 }
 
 /// Looks up namespaces, and fetches their policies from the meta nodes.
-pub(super) struct Namespaces {
+pub(crate) struct Namespaces {
     cluster: Arc<ClusterSync>,
     folder: Option<PathBuf>,
     /// `None` for a namespace without an origin.
@@ -122,16 +126,16 @@ struct Fetch {
 }
 
 impl Namespaces {
-    pub(super) fn new(cluster: Arc<ClusterSync>, folder: Option<PathBuf>) -> Self {
+    pub(crate) fn new(cluster: Arc<ClusterSync>, folder: Option<PathBuf>) -> Self {
         Self { cluster, folder, known: Mutex::default(), fetched: tokio::sync::Mutex::default() }
     }
 
     /// A client of an origin that no namespace needs to have.
-    pub(super) fn client_of(&self, url: OriginUrl) -> LazyOrigin {
+    pub(crate) fn client_of(&self, url: OriginUrl) -> LazyOrigin {
         LazyOrigin::new(url, self.folder.clone())
     }
 
-    pub(super) async fn get(&self, id: NamespaceId, deadline: Instant) -> Result<Arc<Namespace>, Failure> {
+    pub(crate) async fn get(&self, id: NamespaceId, deadline: Instant) -> Result<Arc<Namespace>, Failure> {
         let scope = (self.cluster.view().generation(), id);
         let found = match self.lookup(scope) {
             Some(found) => found,

@@ -18,7 +18,7 @@ const WRITABLE_FOR: Duration = Duration::from_secs(60);
 const WRITE_CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 const LIST_LIMIT_MAX: u32 = 1000;
 
-pub(super) async fn look(
+pub(crate) async fn look(
     namespaces: &Namespaces,
     request: v1::LookRequest,
     deadline: Instant,
@@ -45,7 +45,7 @@ async fn check_writable(shared: &Arc<Namespace>, origin: &Arc<dyn Origin>, deadl
     shared.write_check.join((), |()| true, check, deadline).await.0
 }
 
-pub(super) async fn list(
+pub(crate) async fn list(
     namespaces: &Namespaces,
     request: v1::ListOriginRequest,
     deadline: Instant,
@@ -65,7 +65,7 @@ pub(super) async fn list(
     Ok(messages::list_reply(send(Operation::List, deadline, origin.list(list)).await?))
 }
 
-pub(super) async fn check(
+pub(crate) async fn check(
     namespaces: &Namespaces,
     request: v1::CheckOriginRequest,
     deadline: Instant,
@@ -90,7 +90,7 @@ pub(super) async fn check(
     Ok(v1::CheckOriginReply { steps: steps.collect() })
 }
 
-pub(super) async fn begin(
+pub(crate) async fn begin(
     namespaces: &Namespaces,
     request: v1::BeginUploadRequest,
     deadline: Instant,
@@ -107,7 +107,7 @@ pub(super) async fn begin(
     Ok(v1::BeginUploadReply { failure: None, upload_id: upload.id, staged })
 }
 
-pub(super) async fn abort(
+pub(crate) async fn abort(
     namespaces: &Namespaces,
     request: v1::AbortUploadRequest,
     deadline: Instant,
@@ -118,7 +118,7 @@ pub(super) async fn abort(
     Ok(v1::AbortUploadReply::default())
 }
 
-pub(super) async fn commit(
+pub(crate) async fn commit(
     namespaces: &Namespaces,
     request: v1::CommitUploadRequest,
     deadline: Instant,
@@ -135,7 +135,7 @@ pub(super) async fn commit(
     Ok(change(Operation::Commit, deadline, commit).await)
 }
 
-pub(super) async fn delete(
+pub(crate) async fn delete(
     namespaces: &Namespaces,
     request: v1::DeleteOriginRequest,
     deadline: Instant,

@@ -5,14 +5,11 @@ use super::{
     messages::change_reply,
     metrics,
     namespaces::Namespaces,
-    page_cache::PageCache,
-    part::PageSources,
-    read_through::{PageStream, ReadThrough},
+    read_through::{PageStream, ReadThrough, page_cache::PageCache},
     requests,
-    staging::Stager,
-    throttle::Throttle,
+    upload::{part::PageSources, staging::Stager, throttle::Throttle},
 };
-use crate::{cluster_sync::ClusterSync, deadlines::call_deadline};
+use crate::{cluster::sync::ClusterSync, service::deadlines::call_deadline};
 use futures::{StreamExt as _, stream};
 use quarry_proto::v1::{self, origins_server::Origins, stage_part_reply::Outcome};
 use std::{path::PathBuf, sync::Arc};

@@ -11,8 +11,8 @@ use super::{
     staging::{Receipts, Staging, receipt},
 };
 use crate::{
-    holders::CallError,
-    hosted::PROPOSAL_TIMEOUT,
+    datanodes::holders::CallError,
+    groups::hosted::PROPOSAL_TIMEOUT,
     metrics,
     shard::{HostedShard, objects::Progress},
 };

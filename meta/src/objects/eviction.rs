@@ -4,11 +4,11 @@
 //! proposes those of the shards that it leads.
 
 use crate::{
-    groups::Groups,
-    hosted::PROPOSAL_TIMEOUT,
-    journals::{Journals, Shortfalls},
-    metrics, rpc,
+    groups::{Groups, hosted::PROPOSAL_TIMEOUT},
+    metrics,
+    service::rpc,
     shard::HostedShard,
+    space::journals::{Journals, Shortfalls},
 };
 use quarry_meta_state::{
     Directory, Shard,

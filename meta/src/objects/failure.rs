@@ -1,6 +1,6 @@
 //! Why an attempt failed, and what follows from it.
 
-use crate::holders::CallError;
+use crate::datanodes::holders::CallError;
 use quarry_proto::v1::{self, origin_failure::Kind};
 use quarry_wire::ids::NodeId;
 use std::time::Duration;

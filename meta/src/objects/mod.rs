@@ -25,7 +25,12 @@ pub(crate) use eviction::{evict_for_quota, run_journal_evictor};
 pub(crate) use failure::{Cause, Failure};
 pub(crate) use origins::Origins;
 
-use crate::{config::ObjectsConfig, groups::Groups, hosted::PROPOSAL_TIMEOUT, shard::HostedShard, upgrade::Upgrader};
+use crate::{
+    config::ObjectsConfig,
+    groups::{Groups, hosted::PROPOSAL_TIMEOUT},
+    members::upgrade::Upgrader,
+    shard::HostedShard,
+};
 use alarms::Alarms;
 use attempt::Attempt;
 use eviction::LostPages;

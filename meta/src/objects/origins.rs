@@ -3,9 +3,11 @@
 use super::failure::{Cause, Failure};
 use crate::{
     config::MetaConfig,
+    datanodes::{
+        holders::{CallError, Holders},
+        liveness::NodeLiveness,
+    },
     groups::Groups,
-    holders::{CallError, Holders},
-    liveness::NodeLiveness,
 };
 use futures::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
 use parking_lot::Mutex;

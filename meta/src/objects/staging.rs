@@ -7,7 +7,7 @@ use super::{
     origins::{CALL_TIMEOUT, Origins},
 };
 use crate::{
-    holders::CallError,
+    datanodes::holders::CallError,
     shard::{HostedShard, objects::Progress},
 };
 use futures::{StreamExt as _, stream::FuturesUnordered};

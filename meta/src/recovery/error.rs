@@ -1,6 +1,6 @@
 //! Errors of restore, recovery and log inspection.
 
-use crate::{backup::BackupError, error::MetaError};
+use crate::{error::MetaError, recovery::backup::BackupError};
 use quarry_raft::{LogIndex, RaftError};
 use quarry_wire::ids::{Generation, NodeId};
 use std::{io, path::PathBuf};

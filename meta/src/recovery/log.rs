@@ -1,7 +1,7 @@
 //! Lists the Raft log entries of a stopped meta node.
 
 use super::{error::RecoveryError, folder::check_exists};
-use crate::{disk, machine::Replicated};
+use crate::{groups::machine::Replicated, node::disk};
 use quarry_meta_state::{Directory, Entry, Shard};
 use quarry_raft::{FoundEntry, FoundKind, GroupId, LogIndex, LogPosition, Member, Offline, RaftNodeId};
 use std::{

@@ -8,6 +8,7 @@
 //! Keeps *Whole or absent*: the new folder is staged next to the old one and replaces it when complete. A crash leaves
 //! either the old folder or a state that a second run finishes. A node refuses to start in that state.
 
+pub mod backup;
 mod error;
 mod folder;
 mod log;

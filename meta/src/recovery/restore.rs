@@ -5,7 +5,7 @@ use super::{
     folder::{RecoveryReport, install, is_vacant},
     state::{ClusterState, NewMeta, next_generation},
 };
-use crate::backup::{Backup, Manifest};
+use crate::recovery::backup::{Backup, Manifest};
 use quarry_wire::{
     certificate::Revocations,
     ids::{ClusterUuid, Generation, NodeId},

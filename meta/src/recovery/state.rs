@@ -2,10 +2,10 @@
 
 use super::error::RecoveryError;
 use crate::{
-    backup::{Backup, Part},
     config::SHARDS_MAX,
     error::MetaError,
-    machine::{Frozen, Replicated},
+    groups::machine::{Frozen, Replicated},
+    recovery::backup::{Backup, Part},
 };
 use quarry_meta_state::{
     Directory, Entry, EntryError, Shard,
@@ -86,7 +86,7 @@ impl ClusterState {
         let is_dropped = |node: &NodeId| !retained.contains(node) && directory.regions_of(*node).next().is_none();
         let dropped: Vec<NodeId> = directory.metas().map(|meta| meta.id).filter(is_dropped).collect();
         if let Some(list) = revocations {
-            crate::revocations::check_successor(directory.revocations(), &list.statement)?;
+            crate::datanodes::revocations::check_successor(directory.revocations(), &list.statement)?;
             apply(directory, DirectoryCommand::Revoke(list))?;
         }
         for NewMeta { node, address, certificate } in metas {

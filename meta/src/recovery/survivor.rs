@@ -5,7 +5,7 @@ use super::{
     folder::{RecoveryReport, check_exists, install, report},
     state::{ClusterState, next_generation},
 };
-use crate::disk;
+use crate::node::disk;
 use quarry_raft::{FoundGroup, GroupId, Offline, RaftNodeId};
 use quarry_wire::ids::{ClusterUuid, Generation, NodeId};
 use std::{

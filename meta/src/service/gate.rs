@@ -1,6 +1,6 @@
 //! Admits calls, assigns their deadlines and tracks them for shutdown.
 
-use crate::rpc;
+use crate::service::rpc;
 use quarry_proto::refusal::Refusal;
 use std::{
     sync::{
@@ -28,7 +28,7 @@ impl Gate {
     }
 
     /// The deadline of a call: from its `grpc-timeout` header, or the default.
-    pub(super) fn deadline<T>(&self, request: &Request<T>) -> Instant {
+    pub(crate) fn deadline<T>(&self, request: &Request<T>) -> Instant {
         rpc::deadline(request, self.default_timeout)
     }
 
@@ -38,7 +38,7 @@ impl Gate {
     }
 
     /// Runs a call unless the gate is closed or fenced.
-    pub(super) async fn call<T>(&self, work: impl Future<Output = Result<T, Refusal>>) -> Result<Response<T>, Status> {
+    pub(crate) async fn call<T>(&self, work: impl Future<Output = Result<T, Refusal>>) -> Result<Response<T>, Status> {
         let _token = self.enter()?;
         if let Some(reason) = self.fenced.get() {
             return Err(rpc::not_ready(reason, rpc::RETRY).into());

@@ -2,33 +2,21 @@
 //! the larger handlers and shared helpers.
 
 mod admin;
-mod backup;
-mod bootstrap;
-mod control;
-mod damage;
+pub(crate) mod control;
 mod durability;
 mod gate;
-mod grant;
-mod members;
-mod namespaces;
+pub(crate) mod messages;
 mod objects;
-mod orphans;
-mod pins;
-mod probe;
-mod publish;
-mod re_sign;
 mod registry;
-mod reports;
-mod resolve;
-mod revoke;
+pub(crate) mod rpc;
 mod validate;
 
 pub(crate) use admin::AdminService;
 pub(crate) use control::ControlService;
+pub(crate) use control::grant::Allocator;
 pub(crate) use durability::DurabilityService;
+#[cfg(feature = "sim")]
+pub(crate) use durability::reports::answer as answer_report;
 pub(crate) use gate::Gate;
-pub(crate) use grant::Allocator;
 pub(crate) use objects::ObjectsService;
 pub(crate) use registry::RegistryService;
-#[cfg(feature = "sim")]
-pub(crate) use reports::answer as answer_report;

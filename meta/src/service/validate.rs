@@ -2,7 +2,7 @@
 
 use crate::{
     groups::Groups,
-    rpc::{self, not_bootstrapped},
+    service::rpc::{self, not_bootstrapped},
     shard::HostedShard,
 };
 use quarry_meta_state::{
@@ -26,19 +26,19 @@ use quarry_wire::{
 use std::time::Duration;
 
 /// Parses a request ID. `part` distinguishes the commands of a request that was split.
-pub(super) fn request_id(message: Option<v1::RequestId>, part: u64) -> Result<RequestId, Refusal> {
+pub(crate) fn request_id(message: Option<v1::RequestId>, part: u64) -> Result<RequestId, Refusal> {
     let it = required("request", message)?;
     // An odd multiplier gives each part a distinct ID, and a large one makes collisions with other requests unlikely.
     let random = it.random.wrapping_add(part.wrapping_mul(0x9e37_79b9_7f4a_7c15));
     Ok(RequestId { at: LogTime(it.applied_ms), random })
 }
 
-pub(super) fn parse_u8(field: &str, number: u32) -> Result<u8, Refusal> {
+pub(crate) fn parse_u8(field: &str, number: u32) -> Result<u8, Refusal> {
     u8::try_from(number).map_err(|_| Refusal::malformed(field, "at most 255", number))
 }
 
 /// Parses a key and checks that it belongs to this shard.
-pub(super) fn key_of_shard(
+pub(crate) fn key_of_shard(
     groups: &Groups,
     shard: &HostedShard,
     namespace: NamespaceId,
@@ -53,7 +53,7 @@ pub(super) fn key_of_shard(
 }
 
 /// Parses the keys of a read.
-pub(super) fn keys_of_shard(
+pub(crate) fn keys_of_shard(
     groups: &Groups,
     shard: &HostedShard,
     namespace: NamespaceId,
@@ -70,7 +70,7 @@ pub(super) fn keys_of_shard(
 }
 
 /// Parses the options of a durable grant.
-pub(super) fn terms(
+pub(crate) fn terms(
     &v1::GrantWithRequest { copies, hold_ms, bulk, .. }: &v1::GrantWithRequest,
 ) -> Result<Terms, Refusal> {
     let copies = self::copies(copies)?;
@@ -81,7 +81,7 @@ pub(super) fn terms(
 }
 
 /// Parses a number of copies. Zero stands for the namespace's.
-pub(super) fn copies(copies: u32) -> Result<Option<u8>, Refusal> {
+pub(crate) fn copies(copies: u32) -> Result<Option<u8>, Refusal> {
     match u8::try_from(copies) {
         Ok(copies) if usize::from(copies) <= COPIES_MAX => Ok((copies > 0).then_some(copies)),
         Ok(_) | Err(_) => Err(Refusal::malformed("copies", format_args!("at most {COPIES_MAX}"), copies)),
@@ -89,7 +89,7 @@ pub(super) fn copies(copies: u32) -> Result<Option<u8>, Refusal> {
 }
 
 /// Checks that a version is not too far ahead of this node's wall clock, unless it directly follows `current`.
-pub(super) fn check_version(clock: HybridClock, wall_ms: u64, current: Option<HybridClock>) -> Result<(), Refusal> {
+pub(crate) fn check_version(clock: HybridClock, wall_ms: u64, current: Option<HybridClock>) -> Result<(), Refusal> {
     if !clock.too_far_ahead(wall_ms, current) {
         return Ok(());
     }
@@ -98,7 +98,7 @@ pub(super) fn check_version(clock: HybridClock, wall_ms: u64, current: Option<Hy
 }
 
 /// Validates a listing. Returns its exclusive lower bound and its maximum entries.
-pub(super) fn list_bounds(request: &v1::ListRequest) -> Result<(Option<Key>, usize), Refusal> {
+pub(crate) fn list_bounds(request: &v1::ListRequest) -> Result<(Option<Key>, usize), Refusal> {
     if request.prefix.len() > KEY_BYTES_MAX {
         return Err(rpc::too_large("prefix", KEY_BYTES_MAX, request.prefix.len()));
     }
@@ -111,38 +111,38 @@ pub(super) fn list_bounds(request: &v1::ListRequest) -> Result<(Option<Key>, usi
 }
 
 /// Refuses a call about values in a namespace of objects.
-pub(super) fn check_values(directory: &Directory, namespace: NamespaceId) -> Result<(), Refusal> {
+pub(crate) fn check_values(directory: &Directory, namespace: NamespaceId) -> Result<(), Refusal> {
     let known = directory.object_policy(namespace).and_then(|_| directory.namespace(namespace));
     known.map_or(Ok(()), |known| Err(holds_objects(known)))
 }
 
 /// Checks that `keys` can name values of `namespace`. In a namespace of objects, only the keys of pages can.
-pub(super) fn check_readable(directory: &Directory, namespace: NamespaceId, keys: &[Key]) -> Result<(), Refusal> {
+pub(crate) fn check_readable(directory: &Directory, namespace: NamespaceId, keys: &[Key]) -> Result<(), Refusal> {
     check_namespace(directory, namespace)?;
     let are_pages = || keys.iter().all(|key| PageKey::parse(key).is_some());
     check_values(directory, namespace).or_else(|refusal| if are_pages() { Ok(()) } else { Err(refusal) })
 }
 
-pub(super) fn holds_objects(namespace: &Namespace) -> Refusal {
+pub(crate) fn holds_objects(namespace: &Namespace) -> Refusal {
     Refusal::malformed("namespace", "a namespace of values", format_args!("{:?}, which holds objects", namespace.name))
 }
 
 /// Checks that the namespace exists.
-pub(super) fn check_namespace(directory: &Directory, namespace: NamespaceId) -> Result<(), Refusal> {
+pub(crate) fn check_namespace(directory: &Directory, namespace: NamespaceId) -> Result<(), Refusal> {
     match directory.namespace(namespace) {
         Some(_) => Ok(()),
         None => Err(Refusal::UnknownNamespace(v1::UnknownNamespace { id: namespace.0, name: String::new() })),
     }
 }
 
-pub(super) fn forgotten(node: NodeId) -> Refusal {
+pub(crate) fn forgotten(node: NodeId) -> Refusal {
     let why =
         format!("{node} was forgotten, its number is never used again: give it another number, with a key of its own");
     Refusal::node_refused(v1::node_refused::Reason::Retired, node.0, why)
 }
 
 /// Converts the directory's refusal of a node command to its wire form.
-pub(super) fn node_refused(refusal: NodeRefusal) -> Refusal {
+pub(crate) fn node_refused(refusal: NodeRefusal) -> Refusal {
     match refusal {
         NodeRefusal::NotInitialised => not_bootstrapped(),
         NodeRefusal::Untrusted { why } => Refusal::Untrusted(v1::Untrusted { why }),

@@ -10,12 +10,13 @@ pub(crate) mod reclaim;
 mod slab_leases;
 
 use crate::{
-    hosted::{Hosted, PROPOSAL_TIMEOUT},
-    leases::Horizon,
+    groups::{
+        hosted::{Hosted, PROPOSAL_TIMEOUT},
+        leases::Horizon,
+        proposer::AppliedCommand,
+    },
     metrics,
-    proposer::AppliedCommand,
-    rpc,
-    tree::TreeCache,
+    service::{control::tree::TreeCache, rpc},
 };
 use eviction::Eviction;
 use loads::LoadQueue;

@@ -1,8 +1,7 @@
 //! Maps this crate's errors to exit codes.
 
 use crate::{
-    admin,
-    backups::SaveError,
+    admin::{self, backups::SaveError},
     exit::{Code, Failure, of_refusal},
     local::LocalError,
 };

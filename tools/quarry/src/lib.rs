@@ -3,21 +3,14 @@
 #![warn(missing_docs)]
 
 pub mod admin;
-pub mod backups;
 pub mod build;
 pub mod config;
 pub mod credentials;
-pub mod durability;
 mod failures;
 pub mod identity;
 pub mod key_form;
 pub mod local;
-pub mod members;
 pub mod metrics;
 pub mod named;
-pub mod perf;
-pub mod regions;
-pub mod revocations;
-pub mod scrape;
 
 pub use quarry_tools_common::{exit, machine, output, size, span, stderr, stdout};

@@ -1,29 +1,17 @@
 //! The `quarry` binary: daemons, local clusters, client commands and diagnostics.
 
 mod cli;
-mod descriptors;
-mod doctor;
-mod http;
-mod http_limits;
-mod inspect;
-mod keys;
-mod launcher;
-mod logs;
-mod page;
-mod serve;
-mod service_manager;
-mod top;
-mod up;
-mod values;
+mod commands;
+mod daemon;
 
 use clap::Parser as _;
 use cli::{Cli, Command, DaemonArgs, LogFormat};
+use commands::launcher::launcher;
+use daemon::serve::ShutdownSignals;
 use exit::{Failure, Format};
-use launcher::launcher;
 use quarry::{build::BUILD_ID, exit, output, size, stdout::line};
 use quarry_bench::{bench, demo};
 use serde_json::json;
-use serve::ShutdownSignals;
 use std::process::ExitCode;
 
 /// The prefix of error messages.
@@ -73,38 +61,39 @@ fn few_processors() -> bool {
 async fn run(command: Command, log_format: Option<LogFormat>, format: Format) -> Result<(), Failure> {
     // Daemons start logging once they know their node id.
     if !matches!(command, Command::Meta(_) | Command::Datanode(_)) {
-        logs::start(None, logs::COMMAND, log_format)?;
+        daemon::logs::start(None, daemon::logs::COMMAND, log_format)?;
     }
     match command {
         Command::Meta(args) => {
-            serve::meta(&args, log_format).await?;
+            daemon::serve::meta(&args, log_format).await?;
             report_config_check(&args, format)
         }
         Command::Datanode(args) => {
-            serve::datanode(&args, log_format).await?;
+            daemon::serve::datanode(&args, log_format).await?;
             report_config_check(&args, format)
         }
-        Command::Up(args) => up::up(&args, format).await,
-        Command::Keys(command) => keys::run(command, format),
-        Command::Namespace(command) => values::namespace(command, format).await,
-        Command::Put(args) => values::put(args, format).await,
-        Command::Get(args) => values::get(args, format).await,
-        Command::Cat(args) => values::cat(args, format).await,
-        Command::Stat(args) => values::stat(args, format).await,
-        Command::Exists(args) => values::exists(args, format).await,
-        Command::Ls(args) => values::ls(args, format).await,
-        Command::Rm(args) => values::rm(args, format).await,
-        Command::Cp(args) => values::cp(args, format).await,
-        Command::Persist(args) => values::persist(args, format).await,
-        Command::Origin(command) => values::origin(command, format).await,
-        Command::Doctor(args) => doctor::run(&args, format).await,
-        Command::Inspect(command) => inspect::run(command, format),
-        Command::Top(args) => Box::pin(top::top(&args, format)).await,
+        Command::Up(args) => commands::up::up(&args, format).await,
+        Command::Keys(command) => commands::keys::run(command, format),
+        Command::Namespace(command) => commands::values::namespace(command, format).await,
+        Command::Put(args) => commands::values::put(args, format).await,
+        Command::Get(args) => commands::values::get(args, format).await,
+        Command::Cat(args) => commands::values::cat(args, format).await,
+        Command::Stat(args) => commands::values::stat(args, format).await,
+        Command::Exists(args) => commands::values::exists(args, format).await,
+        Command::Ls(args) => commands::values::ls(args, format).await,
+        Command::Rm(args) => commands::values::rm(args, format).await,
+        Command::Cp(args) => commands::values::cp(args, format).await,
+        Command::Persist(args) => commands::values::persist(args, format).await,
+        Command::Origin(command) => commands::values::origin(command, format).await,
+        Command::Doctor(args) => commands::doctor::run(&args, format).await,
+        Command::Inspect(command) => commands::inspect::run(command, format),
+        Command::Top(args) => Box::pin(commands::top::top(&args, format)).await,
         Command::Bench(args) => bench::run(&args, format, launcher(), Box::pin(ShutdownSignals::new()?.wait())).await,
         Command::BenchTarget(args) => bench::target::run(&args),
         Command::Demo(args) => demo::run(&args, format, launcher(), Box::pin(ShutdownSignals::new()?.wait())).await,
         Command::DemoVerify(args) => {
-            let client = values::connect(&args.namespace.connect, values::DeadlineScope::Series).await?;
+            let client =
+                commands::values::connect(&args.namespace.connect, commands::values::DeadlineScope::Series).await?;
             demo::verify::run(client, &args.namespace.namespace, &args.blocks).await
         }
     }

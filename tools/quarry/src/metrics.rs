@@ -213,7 +213,7 @@ impl Recorder for Collector {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::scrape::Scrape;
+    use crate::admin::scrape::Scrape;
     use metrics::{counter, histogram};
     use std::{
         io::Write as _,

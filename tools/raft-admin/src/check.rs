@@ -5,9 +5,8 @@
 use crate::ClusterArgs;
 use clap::Subcommand;
 use quarry::{
-    admin,
+    admin::{self, perf},
     exit::{Code, Failure, Format},
-    perf,
     stdout::line,
 };
 use serde_json::{Value, json};

@@ -7,10 +7,10 @@ use crate::{
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use quarry::{
-    admin,
+    admin::{self, members},
     exit::{Code, Failure, Format},
     identity::Identity,
-    members, named, stderr,
+    named, stderr,
     stdout::line,
 };
 use quarry_proto::{

@@ -3,12 +3,12 @@
 use crate::{ClusterArgs, evacuation, region, report::table, survey::Survey};
 use clap::{Args, Subcommand};
 use quarry::{
-    admin::{self, CallError, durable},
+    admin::{
+        self, CallError, durable, members, regions,
+        revocations::{self, Admitted},
+    },
     exit::{Code, Failure, Format},
-    members,
     output::plural,
-    regions,
-    revocations::{self, Admitted},
     stdout::line,
 };
 use quarry_proto::{

@@ -5,10 +5,11 @@
 use crate::{ClusterArgs, survey::Survey};
 use clap::{Args, Subcommand};
 use quarry::{
+    admin::regions,
     exit::{Code, Failure, Format},
     key_form::KeyForm,
     output::plural,
-    regions, stderr,
+    stderr,
     stdout::line,
 };
 use quarry_proto::v1::{self, decide_orphans_request::Decision};

@@ -4,8 +4,8 @@ use crate::ClusterArgs;
 use clap::Subcommand;
 use comfy_table::{Table, presets};
 use quarry::{
+    admin::regions::{self, Known, Regions},
     exit::{Code, Failure, Format},
-    regions::{self, Known, Regions},
     stdout::line,
 };
 use quarry_trust::Trust;

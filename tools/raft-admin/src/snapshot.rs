@@ -4,11 +4,9 @@ use crate::ClusterArgs;
 use clap::{Args, Subcommand};
 use comfy_table::{Table, presets};
 use quarry::{
-    admin::BootstrapPlan,
-    backups,
+    admin::{BootstrapPlan, backups, revocations::List},
     exit::{Code, Failure, Format},
     output::plural,
-    revocations::List,
     stdout::line,
 };
 use quarry_meta::{

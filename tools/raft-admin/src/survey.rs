@@ -2,8 +2,7 @@
 
 use crate::ClusterArgs;
 use quarry::{
-    admin::{self, durable::DurableShard},
-    durability::Durability,
+    admin::{self, durability::Durability, durable::DurableShard},
     exit::Failure,
 };
 use quarry_proto::v1;

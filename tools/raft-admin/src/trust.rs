@@ -4,9 +4,12 @@ use crate::ClusterArgs;
 use clap::Subcommand;
 use comfy_table::{Table, presets};
 use quarry::{
+    admin::{
+        regions,
+        revocations::{self, List},
+    },
     exit::{Code, Failure, Format},
-    named, regions,
-    revocations::{self, List},
+    named,
     stdout::line,
 };
 use serde_json::{Value, json};

@@ -5,11 +5,10 @@
 
 use super::Log;
 use crate::journal::{
-    buffer::size,
+    disk::buffer::size,
     error::{JournalError, Result, had_space},
-    files::Reserve,
     index::Entry,
-    space::Candidate,
+    log::{files::Reserve, space::Candidate},
 };
 use std::collections::VecDeque;
 
@@ -18,14 +17,14 @@ const STEP_BYTES: u64 = 4 << 20;
 
 impl Log {
     /// Does one step if it copies nothing or space is getting short. Returns whether it did.
-    pub(super) fn clean_ahead(&mut self) -> Result<bool> {
+    pub(crate) fn clean_ahead(&mut self) -> Result<bool> {
         let live_bytes = self.contents.state.lock().index.live_bytes();
         let is_wanted = self.files.space.wants_cleaning(self.files.used_bytes(), live_bytes);
         self.clean_step(|candidate| is_wanted || (candidate.live_bytes == 0 && !candidate.replayed))
     }
 
     /// Cleans until a write of `bytes` stays within the capacity, or no segment is worth cleaning.
-    pub(super) fn make_room(&mut self, bytes: u64) -> Result<()> {
+    pub(crate) fn make_room(&mut self, bytes: u64) -> Result<()> {
         if bytes <= self.head.room_bytes() {
             return Ok(());
         }

@@ -1,20 +1,25 @@
 //! The journal's single writer. Every method blocks on the disk and is deterministic.
 
 mod clean;
+pub(crate) mod files;
+pub(crate) mod head;
+pub(crate) mod space;
+pub(crate) mod writer;
 
 use super::{
-    batch::{Batch, Packer},
-    buffer::Pool,
-    checkpoint::Encoder,
     contents::{Contents, State},
-    disk::Disk,
+    disk::{Disk, buffer::Pool},
     error::{JournalError, Result, had_space},
-    files::{Files, Reserve},
-    head::Head,
-    record::{Position, Record, Salt, record_bytes},
+    format::{
+        batch::{Batch, Packer},
+        checkpoint::Encoder,
+        record::{Position, Record, Salt, record_bytes},
+    },
     recover::{Depth, recover},
     reservation::Reservation,
 };
+use files::{Files, Reserve};
+use head::Head;
 use quarry_wire::page::{Content, PageName};
 use std::{
     collections::{BTreeMap, VecDeque},

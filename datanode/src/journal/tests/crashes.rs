@@ -1,7 +1,10 @@
 //! Failed operations, kills and power cuts during appends, checkpoints and cleaning.
 
 use super::rig::*;
-use crate::journal::{buffer::size, sim::Random, *};
+use crate::journal::{
+    disk::{buffer::size, sim::Random},
+    *,
+};
 use std::{collections::BTreeSet, io::ErrorKind, time::Duration};
 
 /// A random workload, and the pages that its acknowledgements require and allow.

@@ -1,7 +1,7 @@
 //! Flipped, torn, misplaced and missing bytes.
 
 use super::rig::*;
-use crate::journal::{buffer::size, record::checksum, *};
+use crate::journal::{disk::buffer::size, format::record::checksum, *};
 use std::{ops::Range, sync::Arc};
 
 const FIRST: &str = "0000000000000001.seg";

@@ -1,6 +1,6 @@
 //! Numbered pages, and a [`Log`] on a simulated disk.
 
-use crate::journal::{record::checksum, *};
+use crate::journal::{format::record::checksum, *};
 use quarry_wire::{
     frame::FrameKind,
     ids::{Generation, GrantId, NamespaceId, Ordinal, ShardId, SlotIndex, WriterId},
@@ -11,9 +11,9 @@ use quarry_wire::{
 use std::{collections::BTreeSet, sync::Arc};
 
 /// Nine segments of 4 KiB on the simulated disk.
-pub(super) const CAPACITY: u64 = 36 << 10;
+pub(crate) const CAPACITY: u64 = 36 << 10;
 
-pub(super) fn name(id: u32) -> PageName {
+pub(crate) fn name(id: u32) -> PageName {
     PageName {
         namespace: NamespaceId(1),
         key: Key::new(format!("key-{}", id % 3)).unwrap(),
@@ -24,82 +24,82 @@ pub(super) fn name(id: u32) -> PageName {
     }
 }
 
-pub(super) fn payload(id: u32, bytes: usize) -> Vec<u8> {
+pub(crate) fn payload(id: u32, bytes: usize) -> Vec<u8> {
     let mut payload = format!("<{id}>").repeat(bytes.div_ceil(3)).into_bytes();
     payload.truncate(bytes);
     payload
 }
 
-pub(super) fn page(id: u32, payload: &[u8]) -> Page {
+pub(crate) fn page(id: u32, payload: &[u8]) -> Page {
     let (payload_bytes, payload_crc) = (payload.len() as u64, checksum(payload));
     Page { name: name(id), content: Content { kind: FrameKind::Value, payload_bytes, payload_crc } }
 }
 
-pub(super) fn push(batch: &mut Batch, id: u32, payload: &[u8]) {
+pub(crate) fn push(batch: &mut Batch, id: u32, payload: &[u8]) {
     batch.push(page(id, payload), |into| into.copy_from_slice(payload)).unwrap();
 }
 
-pub(super) fn batch(ids: impl IntoIterator<Item = u32>, bytes: usize) -> Batch {
+pub(crate) fn batch(ids: impl IntoIterator<Item = u32>, bytes: usize) -> Batch {
     let mut batch = Batch::default();
     ids.into_iter().for_each(|id| push(&mut batch, id, &payload(id, bytes)));
     batch
 }
 
-pub(super) fn set(ids: impl IntoIterator<Item = u32>) -> BTreeSet<u32> {
+pub(crate) fn set(ids: impl IntoIterator<Item = u32>) -> BTreeSet<u32> {
     ids.into_iter().collect()
 }
 
-pub(super) struct Rig {
-    pub(super) disk: SimDisk,
-    pub(super) log: Log,
+pub(crate) struct Rig {
+    pub(crate) disk: SimDisk,
+    pub(crate) log: Log,
 }
 
 impl Rig {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self::open(SimDisk::new(0), CAPACITY)
     }
 
-    pub(super) fn open(disk: SimDisk, capacity_bytes: u64) -> Self {
+    pub(crate) fn open(disk: SimDisk, capacity_bytes: u64) -> Self {
         Self { log: Log::open(Arc::new(disk.clone()), capacity_bytes, 0x5a17).unwrap(), disk }
     }
 
-    pub(super) fn restarted(&self) -> Self {
+    pub(crate) fn restarted(&self) -> Self {
         Self::open(self.disk.after_power_cut(), self.status().capacity_bytes)
     }
 
     /// Restarts a copy of the journal in which `file` was changed.
-    pub(super) fn restarted_with(&self, file: &str, change: impl FnOnce(&mut Vec<u8>)) -> Self {
+    pub(crate) fn restarted_with(&self, file: &str, change: impl FnOnce(&mut Vec<u8>)) -> Self {
         let disk = self.disk.after_power_cut();
         disk.edit(file, change);
         Self::open(disk, self.status().capacity_bytes)
     }
 
-    pub(super) fn append(&mut self, batch: Batch) -> Result<(), JournalError> {
+    pub(crate) fn append(&mut self, batch: Batch) -> Result<(), JournalError> {
         self.log.append(vec![(batch, self.log.contents().reserve(0, 0)?)]).remove(0)
     }
 
     /// Appends the pages in one group.
-    pub(super) fn put(&mut self, ids: impl IntoIterator<Item = u32>, bytes: usize) {
+    pub(crate) fn put(&mut self, ids: impl IntoIterator<Item = u32>, bytes: usize) {
         self.append(batch(ids, bytes)).unwrap();
     }
 
-    pub(super) fn forget(&mut self, ids: impl IntoIterator<Item = u32>) {
+    pub(crate) fn forget(&mut self, ids: impl IntoIterator<Item = u32>) {
         self.log.forget(ids.into_iter().map(name)).unwrap();
     }
 
     /// Appends pages from `first` on until there is no space, and returns the first id that was refused.
-    pub(super) fn fill(&mut self, first: u32, bytes: usize) -> u32 {
+    pub(crate) fn fill(&mut self, first: u32, bytes: usize) -> u32 {
         let refused = (first..first + 10_000).find_map(|id| Some((id, self.append(batch([id], bytes)).err()?)));
         let Some((id, JournalError::NoSpace { .. })) = refused else { panic!("{refused:?}") };
         id
     }
 
-    pub(super) fn settle(&mut self) {
+    pub(crate) fn settle(&mut self) {
         assert!((0..1000).any(|_| !self.log.maintain().unwrap()), "background work never ends");
     }
 
     /// The enumerated pages, each of which must read back exactly.
-    pub(super) fn held(&self) -> BTreeSet<u32> {
+    pub(crate) fn held(&self) -> BTreeSet<u32> {
         let check = |page: Page| {
             let (content, bytes) = self.log.contents().read(&page.name).unwrap().unwrap();
             assert_eq!(content, page.content);
@@ -109,30 +109,30 @@ impl Rig {
         self.log.contents().pages(None, usize::MAX).into_iter().map(check).collect()
     }
 
-    pub(super) fn damaged(&self) -> BTreeSet<u32> {
+    pub(crate) fn damaged(&self) -> BTreeSet<u32> {
         self.log.contents().damaged(usize::MAX).iter().map(|name| name.slot.0).collect()
     }
 
-    pub(super) fn status(&self) -> Status {
+    pub(crate) fn status(&self) -> Status {
         self.log.contents().status()
     }
 
-    pub(super) fn report(&self) -> Report {
+    pub(crate) fn report(&self) -> Report {
         inspect_disk(&self.disk).unwrap()
     }
 
-    pub(super) fn locate(&self, id: u32) -> PageReport {
+    pub(crate) fn locate(&self, id: u32) -> PageReport {
         self.report().pages.into_iter().find(|found| found.page.name == name(id)).unwrap()
     }
 
-    pub(super) fn file(&self, file: &str) -> Vec<u8> {
+    pub(crate) fn file(&self, file: &str) -> Vec<u8> {
         let mut copy = Vec::new();
         self.disk.edit(file, |bytes| copy.clone_from(bytes));
         copy
     }
 
     /// The size of the segments and spares.
-    pub(super) fn allocated_bytes(&self) -> u64 {
+    pub(crate) fn allocated_bytes(&self) -> u64 {
         self.disk.list().unwrap().iter().filter(|(file, _)| *file != "checkpoint").map(|(_, bytes)| bytes).sum()
     }
 }

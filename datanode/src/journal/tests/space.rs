@@ -1,7 +1,10 @@
 //! Admission, cleaning and full file systems.
 
 use super::rig::*;
-use crate::journal::{buffer::size, sim::Random, *};
+use crate::journal::{
+    disk::{buffer::size, sim::Random},
+    *,
+};
 
 #[test]
 fn reservations_agree_with_the_status_and_return_their_unused_part() {

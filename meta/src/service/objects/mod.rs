@@ -4,19 +4,21 @@ mod records;
 mod sessions;
 
 use super::{
+    control::{
+        grant::{Allocator, Contents},
+        namespaces,
+    },
     gate::Gate,
-    grant::{Allocator, Contents},
-    namespaces,
     validate::{check_namespace, terms},
 };
 use crate::{
     config::{MetaConfig, ObjectsConfig},
-    grants::request_refused,
     groups::Groups,
+    members::upgrade::Upgrader,
     objects::Origins,
-    rpc::{self, unexpected_outcome},
+    service::rpc::{self, unexpected_outcome},
     shard::HostedShard,
-    upgrade::Upgrader,
+    space::grants::request_refused,
 };
 use quarry_meta_state::shard::objects::ObjectRefusal;
 use quarry_proto::{

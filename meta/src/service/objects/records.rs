@@ -2,9 +2,11 @@
 
 use super::{ObjectsService, refused};
 use crate::{
-    messages,
-    rpc::{self, unexpected_outcome},
-    service::validate::{list_bounds, request_id},
+    service::{
+        messages,
+        rpc::{self, unexpected_outcome},
+        validate::{list_bounds, request_id},
+    },
     shard::HostedShard,
 };
 use quarry_meta_state::{
@@ -38,7 +40,7 @@ struct Keys<'a> {
 }
 
 impl ObjectsService {
-    pub(super) async fn stat(
+    pub(crate) async fn stat(
         &self,
         request: v1::ObjectKeys,
         deadline: Instant,
@@ -46,7 +48,7 @@ impl ObjectsService {
         self.stat_keys(&self.keys(request, deadline).await?, deadline).await
     }
 
-    pub(super) async fn persist(
+    pub(crate) async fn persist(
         &self,
         request: v1::ObjectKeys,
         deadline: Instant,
@@ -70,7 +72,7 @@ impl ObjectsService {
         self.stat_keys(&keys, deadline).await
     }
 
-    pub(super) async fn delete(
+    pub(crate) async fn delete(
         &self,
         request: v1::DeleteObjectsRequest,
         deadline: Instant,
@@ -89,7 +91,7 @@ impl ObjectsService {
         Ok(v1::DeleteObjectsReply { items: items.collect(), applied_ms: done.at.0 })
     }
 
-    pub(super) async fn list(
+    pub(crate) async fn list(
         &self,
         request: v1::ListRequest,
         deadline: Instant,
@@ -137,7 +139,7 @@ impl ObjectsService {
 }
 
 /// Describes a manifest or tombstone at the leader's clock `now`.
-pub(super) fn info(shard: &HostedShard, record: &ObjectRecord, now: LogTime) -> v1::ObjectInfo {
+pub(crate) fn info(shard: &HostedShard, record: &ObjectRecord, now: LogTime) -> v1::ObjectInfo {
     let common = v1::ObjectInfo {
         key: record.id.key.to_string().into(),
         version: Some(record.id.version.into()),
@@ -166,7 +168,7 @@ pub(super) fn info(shard: &HostedShard, record: &ObjectRecord, now: LogTime) -> 
 }
 
 /// Counts the objects of the local replica. `None` if the shard has no namespace of objects.
-pub(super) fn status(shard: &HostedShard) -> Option<v1::ShardObjects> {
+pub(crate) fn status(shard: &HostedShard) -> Option<v1::ShardObjects> {
     let (totals, applied_at, applied) = shard.hosted.group.with(|machine, applied| {
         let state = machine.state();
         state.is_objects_enabled().then(|| (state.object_totals(), state.log_time(), applied.0))

@@ -2,11 +2,13 @@
 
 use super::{ObjectsService, records::info, refused};
 use crate::{
-    holders::reply_deadline,
+    datanodes::holders::reply_deadline,
+    groups::proposer::AppliedCommand,
     objects::{Cause, Failure},
-    proposer::AppliedCommand,
-    rpc::{self, unexpected_outcome},
-    service::validate::{check_version, copies, request_id},
+    service::{
+        rpc::{self, unexpected_outcome},
+        validate::{check_version, copies, request_id},
+    },
     shard::HostedShard,
 };
 use quarry_meta_state::{
@@ -29,7 +31,7 @@ use quarry_wire::{
 use tokio::time::Instant;
 
 impl ObjectsService {
-    pub(super) async fn open(
+    pub(crate) async fn open(
         &self,
         mut request: v1::OpenObjectRequest,
         caller: Caller,
@@ -85,7 +87,7 @@ impl ObjectsService {
         }
     }
 
-    pub(super) async fn renew(
+    pub(crate) async fn renew(
         &self,
         session: v1::ObjectSession,
         caller: Caller,
@@ -100,7 +102,7 @@ impl ObjectsService {
         }
     }
 
-    pub(super) async fn abort(
+    pub(crate) async fn abort(
         &self,
         session: v1::ObjectSession,
         caller: Caller,
@@ -114,7 +116,7 @@ impl ObjectsService {
         }
     }
 
-    pub(super) async fn publish(
+    pub(crate) async fn publish(
         &self,
         v1::PublishObjectRequest { session, length, checksum }: v1::PublishObjectRequest,
         caller: Caller,

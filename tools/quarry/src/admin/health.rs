@@ -147,7 +147,7 @@ impl Health {
             let problem = if node.revoked {
                 format!(
                     "{at}: its certificate is revoked, nothing that it holds can be read; make another with {}",
-                    crate::revocations::new_key_hint(node.node)
+                    crate::admin::revocations::new_key_hint(node.node)
                 )
             } else {
                 format!("{at} is silent for {} ms and declared dead", node.silent_ms)

@@ -1,10 +1,7 @@
 //! The commands on objects, against a local cluster and its folder origin.
 
 use crate::{DEADLINE, code, eventually, signal, text, values::Fixture};
-use quarry::{
-    admin::{self, ObjectCounts},
-    scrape::get,
-};
+use quarry::admin::{self, ObjectCounts, scrape::get};
 use quarry_client::{Cluster, Options};
 use quarry_proto::v1::StatusReply;
 use quarry_trust::Trust;

@@ -2,8 +2,8 @@
 
 use crate::DEADLINE;
 use quarry::{
+    admin::scrape::{Scrape, get},
     local::{LocalCluster, LocalSpec, Member, Report, Signal},
-    scrape::{Scrape, get},
 };
 use quarry_client::{Client, Cluster, NamespaceSpec, Options};
 use serde_json::Value;

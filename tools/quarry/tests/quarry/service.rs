@@ -2,9 +2,8 @@
 
 use crate::{DEADLINE, eventually, quarry};
 use quarry::{
-    admin::{self, BootstrapPlan},
+    admin::{self, BootstrapPlan, scrape::get},
     local::{LocalCluster, LocalSpec, Member, PARENT_VARIABLE},
-    scrape::get,
 };
 use std::{
     cell::RefCell,

@@ -1,0 +1,249 @@
+//! The client handle: connecting, namespace management, statistics and shutdown.
+
+pub(crate) mod cluster;
+pub(crate) mod host;
+pub(crate) mod shared;
+
+use crate::{
+    error::{CallError, CloseError, ConnectError, NamespaceError},
+    namespace::{Namespace, buffers::Buffers},
+    options::Options,
+    session::{
+        Session, calls,
+        control::{Control, DIRECTORY, Meta},
+        request_ids::Duplicate,
+        view::NamespaceInfo,
+    },
+    stats::{Counters, HedgeStats, Stats},
+};
+use cluster::Cluster;
+use quarry_fabric::{FabricError, Pool};
+use quarry_proto::{refusal::Refusal, v1};
+use quarry_wire::{grant::Class, ids::WriterId};
+use shared::Shared;
+use std::{sync::Arc, time::Duration};
+use tokio::time::Instant;
+
+/// A connection to a cluster. Cloning is cheap; clones share everything.
+///
+/// The client needs a tokio runtime with the timer enabled. Its background tasks (open slabs, in-flight commits) run
+/// while any clone of the client or of its namespaces exists. [`close`](Self::close) shuts them down gracefully.
+/// Dropping the last clone does the same, provided that the runtime keeps running.
+#[derive(Clone, Debug)]
+pub struct Client {
+    shared: Arc<Shared>,
+}
+
+/// The settings of a new namespace.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct NamespaceSpec {
+    /// The name, 1 to 64 bytes.
+    pub name: String,
+    /// Whether its values may be evicted.
+    pub class: Class,
+    /// Copies of each value, 1 to 3.
+    pub copies: u8,
+    /// Minimum number of copies for a put to succeed. Defaults to two, or to one if `copies` is one.
+    pub least: Option<u8>,
+    /// Memory quota in bytes, counting all copies; unlimited by default. At the quota, a cache namespace evicts its
+    /// least recently read values.
+    pub quota_bytes: Option<u64>,
+}
+
+impl NamespaceSpec {
+    /// A namespace of class cache with two copies.
+    pub fn cache(name: impl Into<String>) -> Self {
+        Self { name: name.into(), class: Class::Cache, copies: 2, least: None, quota_bytes: None }
+    }
+
+    /// A namespace of class durable with two copies: a put returns once two nodes have synced the value to disk.
+    pub fn durable(name: impl Into<String>) -> Self {
+        Self { class: Class::Durable, ..Self::cache(name) }
+    }
+
+    pub(crate) fn request(&self, request: v1::RequestId) -> v1::CreateNamespaceRequest {
+        v1::CreateNamespaceRequest {
+            request: Some(request),
+            name: self.name.clone(),
+            class: v1::Class::from(self.class).into(),
+            copies: u32::from(self.copies),
+            least: u32::from(self.least.unwrap_or(0)),
+            quota_bytes: self.quota_bytes.unwrap_or(0),
+        }
+    }
+}
+
+impl Client {
+    /// Connects to the cluster through any of its meta nodes.
+    ///
+    /// libfabric is loaded on the first read or write, so metadata calls work without it.
+    ///
+    /// # Errors
+    /// [`ConnectError`] if no meta node replies within [`Options::timeout`], the reply comes from another cluster,
+    /// either side rejects the other's certificate, or an option is invalid.
+    pub async fn connect(cluster: Cluster, options: Options) -> Result<Self, ConnectError> {
+        options.check()?;
+        let deadline = options.deadline();
+        let trust = cluster.trust().map_err(|error| ConnectError::Credentials { why: error.to_string() })?;
+        let counters = Arc::new(Counters::default());
+        let control = Control::new(cluster, trust, &options, Arc::clone(&counters))?;
+        control.describe(deadline).await?;
+        let shared = Shared::new(Session::new(options, control, counters))?;
+        Ok(Self { shared: Arc::new(shared) })
+    }
+
+    /// Opens a namespace by name.
+    ///
+    /// # Errors
+    /// [`CallError::UnknownNamespace`] inside [`NamespaceError::Call`] if it does not exist.
+    pub async fn namespace(&self, name: &str) -> Result<Namespace, NamespaceError> {
+        let deadline = self.session().deadline()?;
+        if let Some(found) = self.cached_namespace(name) {
+            return Ok(found);
+        }
+        calls::call(self.session(), "namespace", self.session().control.describe(deadline)).await?;
+        let unknown = || CallError::UnknownNamespace { what: name.to_owned() };
+        self.cached_namespace(name).ok_or_else(|| unknown().into())
+    }
+
+    /// Creates a namespace.
+    ///
+    /// # Errors
+    /// [`NamespaceError::Exists`] if the name is taken.
+    pub async fn create_namespace(&self, spec: NamespaceSpec) -> Result<Namespace, NamespaceError> {
+        let session = self.session();
+        let create = async {
+            let deadline = session.deadline()?;
+            let make = |request| spec.request(request);
+            let send = |mut meta: Meta, request| async move { meta.create_namespace(request).await };
+            let sent = session.control.command(DIRECTORY, "CreateNamespace", Duplicate::Harmful, make, deadline, send);
+            self.adopt_namespace(sent.await, deadline).await
+        };
+        let info = calls::call(session, "create_namespace", Box::pin(create)).await?;
+        Ok(Namespace::new(Arc::clone(&self.shared), info))
+    }
+
+    /// Interprets the result of a request that creates a namespace, and adds the namespace to the view.
+    pub(crate) async fn adopt_namespace(
+        &self,
+        result: Result<v1::CreateNamespaceReply, CallError>,
+        deadline: Instant,
+    ) -> Result<NamespaceInfo, NamespaceError> {
+        let session = self.session();
+        let reply = match result {
+            Ok(reply) => reply,
+            Err(CallError::Refused(refusal)) => {
+                return Err(match *refusal {
+                    Refusal::NamespaceExists(it) => NamespaceError::Exists { name: it.name },
+                    Refusal::Malformed(it) => {
+                        NamespaceError::Invalid { field: it.field, expected: it.expected, found: it.found }
+                    }
+                    other => CallError::Refused(Box::new(other)).into(),
+                });
+            }
+            Err(error) => return Err(error.into()),
+        };
+        session.control.record_reply(DIRECTORY, reply.applied_ms, None);
+        let message =
+            reply.namespace.ok_or_else(|| CallError::Untrusted { why: "no namespace in the reply".to_owned() })?;
+        let info = NamespaceInfo::try_from(message).map_err(|error| CallError::Untrusted { why: error.to_string() })?;
+        session.control.view().write().insert_namespace(info.clone());
+        // Fetch the new feed number. Later requests carry it, which ensures that their shard knows the namespace.
+        session.control.describe(deadline).await?;
+        Ok(info)
+    }
+
+    /// Lists all namespaces, sorted by name.
+    ///
+    /// # Errors
+    /// [`NamespaceError::Call`] if the cluster does not answer.
+    pub async fn list_namespaces(&self) -> Result<Vec<NamespaceInfo>, NamespaceError> {
+        let session = self.session();
+        calls::call(session, "list_namespaces", session.control.describe(session.deadline()?)).await?;
+        Ok(session.control.view().read().namespaces().cloned().collect())
+    }
+
+    /// Creates a pool of registered memory for [`Namespace::get_into`]. Pages are faulted in on first access.
+    ///
+    /// # Errors
+    /// [`FabricError`] if the allocation fails.
+    pub fn buffers(&self, bytes: usize) -> Result<Buffers, FabricError> {
+        Ok(self.register(Pool::new(bytes)?))
+    }
+
+    /// Keeps an existing pool registered for reads until the result is dropped.
+    #[must_use]
+    pub fn register(&self, pool: Arc<Pool>) -> Buffers {
+        Buffers::new(&self.shared.endpoints, pool)
+    }
+
+    /// Ends all one-sided reads in flight, so that cancelled gets stop writing to their buffers. Other gets retry.
+    pub fn abort_reads(&self) {
+        self.shared.endpoints.abort_reads();
+    }
+
+    /// Makes reads prefer other copies for at least `period` after a data node has failed.
+    ///
+    /// By default they try the node again after 2 s, which costs another timeout if it is still stalled.
+    pub fn avoid_failed_nodes_for(&self, period: Duration) {
+        self.shared.endpoints.set_read_avoidance(period);
+    }
+
+    /// Whether any put of this client has waited for memory, quota or journal space since `start`.
+    ///
+    /// A timeout after such a wait indicates a full namespace rather than a failed node.
+    #[must_use]
+    pub fn has_waited_for_space_since(&self, start: Instant) -> bool {
+        self.session().counters.has_waited_for_space(start.elapsed())
+    }
+
+    /// A snapshot of this client's counters.
+    #[must_use]
+    pub fn stats(&self) -> Stats {
+        self.session().counters.read()
+    }
+
+    /// A snapshot of this client's counters of hedged reads.
+    #[must_use]
+    pub fn hedge_stats(&self) -> HedgeStats {
+        self.session().counters.read_hedges()
+    }
+
+    /// The writer ID of this connection.
+    #[must_use]
+    pub fn writer(&self) -> WriterId {
+        self.session().writer
+    }
+
+    /// The number of running background tasks, such as those that open, commit and seal slabs.
+    #[must_use]
+    pub fn background_tasks(&self) -> usize {
+        self.session().tasks.len()
+    }
+
+    /// Shuts down the client and all its clones: seals open slabs and waits for background tasks.
+    ///
+    /// Later calls fail with [`CallError::Closed`]. Calls in progress continue, but fail if they still need the fabric.
+    ///
+    /// # Errors
+    /// [`CloseError`] if background tasks did not finish by the deadline. The client is closed regardless.
+    pub async fn close(self) -> Result<(), CloseError> {
+        match self.shared.close().await {
+            0 => Ok(()),
+            unfinished => Err(CloseError { unfinished }),
+        }
+    }
+
+    pub(crate) const fn shared(&self) -> &Arc<Shared> {
+        &self.shared
+    }
+
+    fn session(&self) -> &Session {
+        &self.shared.session
+    }
+
+    fn cached_namespace(&self, name: &str) -> Option<Namespace> {
+        let info = self.session().control.view().read().namespace(name).cloned()?;
+        Some(Namespace::new(Arc::clone(&self.shared), info))
+    }
+}

@@ -1,0 +1,82 @@
+//! Builds the client's components and shuts them down.
+//!
+//! Only public handles (`Client`, `Namespace`, `Objects` and the like) and tasks that end with them hold [`Shared`].
+//! Background tasks hold the components that they use, so dropping the last handle starts the shutdown even while
+//! tasks are running.
+
+use crate::{
+    endpoints::{Endpoints, provider::LazyProvider},
+    objects::resources::Resources,
+    read::{Reader, resolve::cache::Cache},
+    session::Session,
+    write::Writer,
+};
+use parking_lot::Mutex;
+use quarry_fabric::{FabricError, Pool};
+use std::{sync::Arc, time::Duration};
+use tokio::{runtime::Handle, time::Instant};
+
+/// Grace period for background tasks when the client is dropped, or is closed after its overall deadline.
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
+
+#[derive(Debug)]
+pub(crate) struct Shared {
+    pub(crate) session: Arc<Session>,
+    pub(crate) endpoints: Arc<Endpoints>,
+    /// Leased descriptors. Gets fill the cache; puts and deletes invalidate it.
+    pub(crate) cache: Arc<Mutex<Cache>>,
+    pub(crate) reader: Reader,
+    pub(crate) writer: Arc<Writer>,
+    pub(crate) objects: Resources,
+    /// Runs the cleanup of handles that are dropped outside a runtime.
+    pub(crate) runtime: Handle,
+}
+
+impl Shared {
+    pub(crate) fn new(session: Session) -> Result<Self, FabricError> {
+        let session = Arc::new(session);
+        let options = &session.options;
+        let pool = || Pool::new(options.window_bytes);
+        let (write_window, read_window, values) = (pool()?, pool()?, pool()?);
+        let endpoints = Arc::new(Endpoints::new(
+            LazyProvider::new(options.provider.clone()),
+            options.fabric_bind,
+            Arc::clone(&write_window),
+            [&read_window, &values].map(Arc::clone),
+            &session,
+        ));
+        let cache = Arc::new(Mutex::new(Cache::new(options.cache_entries)));
+        let reader = Reader::new(&session, &endpoints, &cache, read_window, values);
+        let writer = Arc::new(Writer::new(&session, &endpoints, &cache, write_window));
+        let objects = Resources::new(options.window_bytes);
+        Ok(Self { session, endpoints, cache, reader, writer, objects, runtime: Handle::current() })
+    }
+
+    /// Shuts the client down. Returns how many background tasks did not finish in time.
+    pub(crate) async fn close(&self) -> usize {
+        let options = &self.session.options;
+        let deadline = options.deadline().max(Instant::now() + SHUTDOWN_GRACE.min(options.timeout));
+        shut_down(&self.session, &self.endpoints, &self.writer, deadline).await
+    }
+}
+
+impl Drop for Shared {
+    fn drop(&mut self) {
+        if self.session.is_closing() {
+            return;
+        }
+        let session = Arc::clone(&self.session);
+        let endpoints = Arc::clone(&self.endpoints);
+        let writer = Arc::clone(&self.writer);
+        self.runtime
+            .spawn(async move { shut_down(&session, &endpoints, &writer, Instant::now() + SHUTDOWN_GRACE).await });
+    }
+}
+
+async fn shut_down(session: &Session, endpoints: &Endpoints, writer: &Writer, deadline: Instant) -> usize {
+    // The session closes first: sealing a slab waits for its in-flight writes, which need the endpoints.
+    let unfinished = session.close(deadline).await;
+    endpoints.close();
+    writer.clear_slab_pools();
+    unfinished
+}

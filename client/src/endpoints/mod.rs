@@ -1,0 +1,380 @@
+//! Fabric endpoints and node health. Each data node gets one write endpoint and one read endpoint per stripe, opened
+//! on first use.
+//!
+//! Writes and reads are separate because a rejected write tears down its connection. Nodes are separate because an
+//! unresponsive peer closes the endpoint for all its users. On an RDMA card they share one domain, which pins each window
+//! once. A [local fault](FabricError::is_local) never counts against a node.
+
+pub(crate) mod peer_settings;
+pub(crate) mod provider;
+
+use crate::{session::Session, stats::Counters};
+use parking_lot::Mutex;
+use peer_settings::PeerSettings;
+use provider::{LazyProvider, NotReady};
+use quarry_fabric::{
+    ClientEndpoint, EndpointConfig, FabricAddress, FabricError, LocalBuffer, OperationError, Pieces, Pool, Provider,
+    RemoteSpan, SharedDomains, Wait,
+};
+use quarry_wire::{
+    ids::{NodeId, RegionEpoch},
+    region::RegionRecord,
+};
+use std::{
+    collections::{BTreeSet, HashMap},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket},
+    pin::pin,
+    sync::Arc,
+    time::Duration,
+};
+use tokio::time::Instant;
+
+/// How long a failed node is avoided if an alternative exists.
+const AVOID_PERIOD: Duration = Duration::from_secs(2);
+/// For reads, which can use other copies, the period doubles with each consecutive failure up to this limit.
+const AVOID_PERIOD_MAX: Duration = Duration::from_secs(16);
+
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub(crate) enum Direction {
+    Write,
+    Read,
+}
+
+#[derive(Debug)]
+pub(crate) struct Endpoints {
+    provider: LazyProvider,
+    /// The local address to bind. If unset, the route to each peer determines it.
+    bind: Option<IpAddr>,
+    write_window: Arc<Pool>,
+    /// Pools that reads may target: the client's own and those created by callers.
+    readers: Mutex<Vec<Arc<Pool>>>,
+    counters: Arc<Counters>,
+    domains: Arc<SharedDomains>,
+    settings: PeerSettings,
+    /// By node, direction and stripe.
+    open: Mutex<HashMap<(NodeId, Direction, usize), Arc<ClientEndpoint>>>,
+    failed: Mutex<HashMap<NodeId, NodeFailures>>,
+    /// The shortest time for which reads avoid a failed node.
+    read_avoidance: Mutex<Duration>,
+    /// Counts the aborts of reads, and is locked during each.
+    aborts: Mutex<u64>,
+    /// How many slabs are armed through each lane.
+    lanes: Mutex<HashMap<(NodeId, FabricAddress), usize>>,
+}
+
+/// The recent failures of one node.
+#[derive(Clone, Copy, Debug)]
+struct NodeFailures {
+    last: Instant,
+    /// Consecutive failures, counted at most once per avoidance period.
+    consecutive: u32,
+}
+
+impl NodeFailures {
+    fn avoided_until(&self, direction: Direction) -> Instant {
+        let doublings = match direction {
+            Direction::Write => 0,
+            Direction::Read => self.consecutive.saturating_sub(1).min(8),
+        };
+        self.last + AVOID_PERIOD.saturating_mul(1 << doublings).min(AVOID_PERIOD_MAX)
+    }
+}
+
+/// The remote side of a write.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Target<'a> {
+    pub(crate) node: NodeId,
+    pub(crate) address: &'a FabricAddress,
+    pub(crate) provider: &'a str,
+    /// Remote address of the first byte.
+    pub(crate) at: u64,
+    pub(crate) key: u64,
+}
+
+/// A region to read from.
+#[derive(Debug)]
+pub(crate) struct Source {
+    node: NodeId,
+    /// The epoch of the region record that supplied the address and key.
+    pub(crate) epoch: RegionEpoch,
+    /// The local endpoint and the remote address of each stripe.
+    stripes: Vec<(Arc<ClientEndpoint>, FabricAddress)>,
+    /// Remote address of the region's first byte.
+    base: u64,
+    key: u64,
+}
+
+impl Endpoints {
+    pub(crate) fn new(
+        provider: LazyProvider,
+        bind: Option<IpAddr>,
+        write_window: Arc<Pool>,
+        readers: [Arc<Pool>; 2],
+        session: &Arc<Session>,
+    ) -> Self {
+        let readers = Mutex::new(readers.into());
+        Self {
+            provider,
+            bind,
+            write_window,
+            readers,
+            counters: Arc::clone(&session.counters),
+            domains: Arc::default(),
+            settings: PeerSettings::new(Arc::clone(session)),
+            open: Mutex::default(),
+            failed: Mutex::default(),
+            aborts: Mutex::default(),
+            read_avoidance: Mutex::default(),
+            lanes: Mutex::default(),
+        }
+    }
+
+    /// Waits until libfabric is loaded. Every transfer calls this first because loading blocks.
+    pub(crate) async fn ready(&self, deadline: Instant) -> Result<(), NotReady> {
+        self.provider.ready(deadline).await
+    }
+
+    /// Writes `pieces`, `bytes` in total, to `target`. On success the data is visible there.
+    ///
+    /// A failure does not mark the node as failed: the caller must first rule out a closed lane.
+    pub(crate) async fn write(
+        &self,
+        target: &Target<'_>,
+        pieces: &Pieces<LocalBuffer>,
+        bytes: usize,
+        wait: Wait,
+    ) -> Result<(), OperationError> {
+        let bytes = bytes as u64;
+        let (local, remote) = (pieces.clone(), RemoteSpan { address: target.at, key: target.key, len: bytes });
+        let outcome = match self.endpoint(target.node, target.address, target.provider, Direction::Write, 0) {
+            Ok(endpoint) => {
+                let write = pin!(endpoint.write(target.address, local, remote, wait));
+                self.settings.guard(target.node, &endpoint, write).await
+            }
+            Err(error) => Err(error.into()),
+        };
+        if outcome.is_ok() {
+            self.failed.lock().remove(&target.node);
+            self.counters.writes.add(1);
+            self.counters.written_bytes.add(bytes);
+        }
+        outcome
+    }
+
+    /// Over how many stripes this client can read the region of `record`.
+    pub(crate) fn stripes(&self, record: &RegionRecord) -> usize {
+        let own = self.provider.get().ok().filter(|own| is_same_provider(own, &record.provider));
+        own.map_or(1, |own| own.stripes())
+    }
+
+    /// Prepares to read the region that `record` describes, also through its `further` stripes.
+    pub(crate) fn source(&self, record: &RegionRecord, further: Vec<FabricAddress>) -> Result<Source, FabricError> {
+        let (node, first) = (record.region.node, FabricAddress::from_bytes(record.address.as_bytes())?);
+        let open = |(stripe, address)| {
+            Ok((self.endpoint(node, &address, &record.provider, Direction::Read, stripe)?, address))
+        };
+        let stripes = [first].into_iter().chain(further).enumerate().map(open).collect::<Result<_, FabricError>>()?;
+        Ok(Source { node, epoch: record.epoch, stripes, base: record.base, key: record.read_key })
+    }
+
+    /// Reads `bytes` bytes at `offset` into `local`, which must have that length. The data is not verified.
+    /// Workers with consecutive numbers use different stripes.
+    pub(crate) async fn read(
+        &self,
+        source: &Source,
+        worker: usize,
+        offset: u64,
+        bytes: u64,
+        local: Pieces<LocalBuffer>,
+        wait: Wait,
+    ) -> Result<(), OperationError> {
+        let remote = RemoteSpan { address: source.base + offset, key: source.key, len: bytes };
+        let (endpoint, address) = &source.stripes[worker % source.stripes.len()];
+        let outcome = loop {
+            let aborts = *self.aborts.lock();
+            let read = pin!(endpoint.read(address, local.clone(), remote, wait));
+            let outcome = self.settings.guard(source.node, endpoint, read).await;
+            if outcome.is_ok() || *self.aborts.lock() == aborts {
+                break outcome;
+            }
+        };
+        if outcome.is_ok() {
+            self.failed.lock().remove(&source.node);
+            self.counters.reads.add(1);
+            self.counters.read_bytes.add(bytes);
+        } else {
+            self.counters.failures.add(1);
+            if outcome.as_ref().is_err_and(|error| error.local_cause().is_none()) {
+                self.mark_failed(source.node);
+            }
+        }
+        outcome
+    }
+
+    /// Registers a caller's pool with all current and future read endpoints.
+    pub(crate) fn keep_pool(&self, pool: &Arc<Pool>) {
+        let mut readers = self.readers.lock();
+        readers.push(Arc::clone(pool));
+        for endpoint in self.all_readers() {
+            endpoint.keep_pool(pool);
+        }
+    }
+
+    /// Undoes [`keep_pool`](Self::keep_pool).
+    pub(crate) fn forget_pool(&self, pool: &Arc<Pool>) {
+        let mut readers = self.readers.lock();
+        readers.retain(|kept| !Arc::ptr_eq(kept, pool));
+        for endpoint in self.all_readers() {
+            endpoint.forget_pool(pool);
+        }
+    }
+
+    fn all_readers(&self) -> Vec<Arc<ClientEndpoint>> {
+        let open = self.open.lock();
+        open.iter()
+            .filter(|((_, direction, _), _)| *direction == Direction::Read)
+            .map(|(_, it)| Arc::clone(it))
+            .collect()
+    }
+
+    /// Starts or extends the node's avoidance period.
+    pub(crate) fn mark_failed(&self, node: NodeId) {
+        self.settings.forget(node);
+        let now = Instant::now();
+        let mut failed = self.failed.lock();
+        let entry = failed.entry(node).or_insert(NodeFailures { last: now, consecutive: 0 });
+        // Concurrent operations fail together and count as one failure.
+        if entry.consecutive == 0 || now >= entry.avoided_until(Direction::Read) {
+            entry.consecutive = entry.consecutive.saturating_add(1);
+        }
+        entry.last = now;
+    }
+
+    /// Stops avoiding a node.
+    pub(crate) fn clear_failures(&self, node: NodeId) {
+        self.failed.lock().remove(&node);
+    }
+
+    /// Nodes to avoid now.
+    pub(crate) fn avoided(&self, direction: Direction) -> BTreeSet<NodeId> {
+        let now = Instant::now();
+        let least = if direction == Direction::Read { *self.read_avoidance.lock() } else { Duration::ZERO };
+        let is_avoided = |it: &NodeFailures| now < it.avoided_until(direction) || now - it.last < least;
+        self.failed.lock().iter().filter(|(_, it)| is_avoided(it)).map(|(node, _)| *node).collect()
+    }
+
+    pub(crate) fn set_read_avoidance(&self, period: Duration) {
+        *self.read_avoidance.lock() = period;
+    }
+
+    /// Ends the reads in flight. Those that are still awaited start again.
+    pub(crate) fn abort_reads(&self) {
+        let mut aborts = self.aborts.lock();
+        *aborts += 1;
+        self.all_readers().iter().for_each(|endpoint| endpoint.abort());
+    }
+
+    /// Like [`Self::abort_reads`], for one node.
+    pub(crate) fn abort_reads_from(&self, source: &Source) {
+        let mut aborts = self.aborts.lock();
+        *aborts += 1;
+        source.stripes.iter().for_each(|(endpoint, _)| endpoint.abort());
+    }
+
+    /// Records that a slab is armed through this lane.
+    pub(crate) fn retain_lane(&self, node: NodeId, lane: &FabricAddress) {
+        *self.lanes.lock().entry((node, lane.clone())).or_default() += 1;
+    }
+
+    /// Undoes [`Self::retain_lane`]. Disconnects only when no slab uses the lane, because new connections start slowly.
+    pub(crate) fn release_lane(&self, node: NodeId, lane: &FabricAddress) {
+        let unused = {
+            let mut lanes = self.lanes.lock();
+            let name = (node, lane.clone());
+            let uses = lanes.get_mut(&name).map_or(0, |uses| {
+                *uses -= 1;
+                *uses
+            });
+            uses == 0 && lanes.remove(&name).is_some()
+        };
+        if unused {
+            self.forget_lane(node, lane);
+        }
+    }
+
+    /// Disconnects from a closed or unused lane.
+    pub(crate) fn forget_lane(&self, node: NodeId, lane: &FabricAddress) {
+        let endpoint = self.open.lock().get(&(node, Direction::Write, 0)).cloned();
+        if let Some(endpoint) = endpoint {
+            endpoint.disconnect(lane);
+        }
+    }
+
+    pub(crate) fn close(&self) {
+        let all: Vec<_> = self.open.lock().drain().map(|(_, endpoint)| endpoint).collect();
+        for endpoint in all {
+            endpoint.close();
+        }
+    }
+
+    fn endpoint(
+        &self,
+        node: NodeId,
+        address: &FabricAddress,
+        provider: &str,
+        direction: Direction,
+        stripe: usize,
+    ) -> Result<Arc<ClientEndpoint>, FabricError> {
+        // Always lock `readers` before `open`, so that a new endpoint cannot miss a concurrently registered pool.
+        let readers = self.readers.lock();
+        let mut open = self.open.lock();
+        if let Some(endpoint) = open.get(&(node, direction, stripe)) {
+            return Ok(Arc::clone(endpoint));
+        }
+        let used = open.values().map(|endpoint| endpoint.provider()).find(|used| used.name() == provider);
+        let config = EndpointConfig {
+            provider: used.cloned().map_or_else(|| self.provider_for(provider), Ok)?,
+            bind: self.bind.or_else(|| address.ip().and_then(local_address_towards)).unwrap_or(LOOPBACK),
+            port: None,
+            spin: EndpointConfig::SPIN,
+        };
+        let endpoint = Arc::new(ClientEndpoint::of_stripe(config, stripe).sharing(&self.domains));
+        match direction {
+            Direction::Write => endpoint.keep_pool(&self.write_window),
+            Direction::Read => readers.iter().for_each(|pool| endpoint.keep_pool(pool)),
+        }
+        open.insert((node, direction, stripe), Arc::clone(&endpoint));
+        Ok(endpoint)
+    }
+
+    /// Maps a peer's provider name to a local provider.
+    fn provider_for(&self, named: &str) -> Result<Provider, FabricError> {
+        let own = self.provider.get()?;
+        if is_same_provider(&own, named) { Ok(own) } else { Provider::named(named) }
+    }
+}
+
+/// libfabric 1.18 renamed `net` to `tcp`, so the two are equivalent.
+fn is_same_provider(own: &Provider, named: &str) -> bool {
+    let sockets = ["net", "tcp"];
+    named == own.name() || sockets.contains(&named) && sockets.contains(&own.name())
+}
+
+const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+
+/// The local address that routes to `peer`. Sends no packets.
+fn local_address_towards(peer: IpAddr) -> Option<IpAddr> {
+    let any = if peer.is_ipv4() { IpAddr::V4(Ipv4Addr::UNSPECIFIED) } else { IpAddr::V6(Ipv6Addr::UNSPECIFIED) };
+    let socket = UdpSocket::bind((any, 0)).ok()?;
+    // The port does not matter: connecting a datagram socket only chooses a route.
+    socket.connect((peer, 9)).ok()?;
+    Some(socket.local_addr().ok()?.ip())
+}
+
+/// The minimum throughput that operation timeouts allow for.
+const SLOWEST_BYTES_PER_SECOND: u64 = 32 << 20;
+
+/// How long `bytes` may take on the slowest fabric.
+pub(crate) fn transfer_time(bytes: usize) -> Duration {
+    Duration::from_millis(bytes as u64 * 1000 / SLOWEST_BYTES_PER_SECOND)
+}

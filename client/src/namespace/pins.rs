@@ -1,0 +1,432 @@
+//! Pins keep values in place for reads that outlast a lease.
+//!
+//! Like a lease, a pin is timed on the boot clock from when its request was sent, less one percent (*Leases hold*).
+//! Pinned reads use the normal read path but never resolve, so they cannot return another version. The shard's reply is
+//! kept so that it can be verified again after a revocation.
+
+use crate::{
+    client::shared::Shared,
+    error::{CallError, GetError, PinError},
+    namespace::buffers::Buffer,
+    read::{
+        self,
+        resolve::cache::{Resolved, ValueLocation},
+    },
+    session::{Session, calls, request_ids::Duplicate},
+    types::{Got, Value},
+};
+use bytes::Bytes;
+use futures::future::join_all;
+use parking_lot::Mutex;
+use quarry_proto::{refusal::Refusal, v1};
+use quarry_wire::{
+    ids::{NamespaceId, ShardId},
+    key::Key,
+    limits::{KEYS_PER_PIN_MAX, PIN_KEY_BYTES_MAX, PIN_MAX},
+    units::millis,
+    version::Version,
+};
+use std::{collections::HashMap, sync::Arc, time::Duration};
+use tokio::time::Instant;
+
+/// A snapshot of values, created by [`Namespace::pin`](crate::Namespace::pin). Their memory is not reused until the pin
+/// expires, even if their keys are replaced or deleted.
+///
+/// The pin expires after the requested duration, counted from the request, unless it is [renewed](Self::renew). It
+/// holds cluster memory, so release it after reading. Dropping it releases it in the background;
+/// [`release`](Self::release) waits for the result.
+///
+/// A pin does not protect copies against a restart of their holders. A durable value is then read from a journal as
+/// long as its pinned version is current; otherwise the read fails.
+#[derive(Debug)]
+pub struct Pin {
+    shared: Arc<Shared>,
+    namespace: NamespaceId,
+    parts: Vec<ShardPin>,
+    /// Maps each key to its index in `parts` and its index within that part.
+    positions: HashMap<Key, (usize, usize)>,
+}
+
+/// The keys that one shard pins under one pin ID.
+#[derive(Debug)]
+struct ShardPin {
+    shard: ShardId,
+    /// The pin ID. `None` if no key had a value.
+    pin: Option<v1::Ordinal>,
+    /// When the request was sent, on the boot clock.
+    sent: Duration,
+    /// When the pin expires, on the boot clock.
+    end: Mutex<Duration>,
+    keys: Vec<Key>,
+    /// The shard's unverified reply.
+    reply: v1::ResolveReply,
+    /// `None` until the reply is first verified.
+    verified: Mutex<Option<VerifiedReply>>,
+}
+
+/// The result of verifying a shard's reply.
+#[derive(Clone, Debug)]
+struct VerifiedReply {
+    /// The revocation epoch at verification.
+    revocations: u64,
+    /// One result per key.
+    values: Arc<[Resolved]>,
+}
+
+/// The keys of one call.
+struct PinBatch {
+    shard: ShardId,
+    bytes: usize,
+    keys: Vec<Key>,
+}
+
+/// Validates a pin duration and converts it to milliseconds.
+fn duration_ms(duration: Duration) -> Result<u32, PinError> {
+    let ms = millis(duration);
+    if ms == 0 || duration > PIN_MAX {
+        return Err(PinError::Duration { most: PIN_MAX, found: duration });
+    }
+    Ok(u32::try_from(ms).expect("PIN_MAX in milliseconds fits in a u32"))
+}
+
+/// The local expiry time of a pin requested at `sent`.
+fn end(sent: Duration, ms: u32) -> Duration {
+    let duration = Duration::from_millis(ms.into());
+    sent + duration - duration / 100
+}
+
+pub(crate) async fn pin(
+    shared: &Arc<Shared>,
+    namespace: NamespaceId,
+    keys: &[Key],
+    duration: Duration,
+) -> Result<Pin, PinError> {
+    let session = &shared.session;
+    let (ms, deadline) = (duration_ms(duration)?, session.deadline()?);
+    loop {
+        let shards = session.control.shards();
+        let pinned = pin_once(shared, namespace, keys, ms, deadline).await;
+        if session.control.shards() == shards {
+            return pinned;
+        }
+    }
+}
+
+async fn pin_once(
+    shared: &Arc<Shared>,
+    namespace: NamespaceId,
+    keys: &[Key],
+    ms: u32,
+    deadline: Instant,
+) -> Result<Pin, PinError> {
+    let session = &shared.session;
+    let calls = group(session, namespace, keys);
+    let sent = calls.into_iter().map(|batch| call(session, namespace, batch, ms, deadline));
+    let mut pin = Pin { shared: Arc::clone(shared), namespace, parts: Vec::new(), positions: HashMap::new() };
+    let mut failure = None;
+    for result in join_all(sent).await {
+        match result {
+            Ok(part) => {
+                let position = pin.parts.len();
+                pin.positions.extend(part.keys.iter().cloned().zip((0..).map(|index| (position, index))));
+                failure = part.verify(session, namespace, deadline).await.err().or(failure);
+                pin.parts.push(part);
+            }
+            Err(error) => failure = Some(error),
+        }
+    }
+    // Dropping `pin` releases the parts that succeeded.
+    if let Some(error) = failure {
+        return Err(error.into());
+    }
+    match pin.parts.iter().find_map(ShardPin::unpinned_key) {
+        Some(key) => Err(PinError::NotResident { key: key.clone() }),
+        None => Ok(pin),
+    }
+}
+
+/// Groups keys by shard into batches that fit the limits of one pin.
+fn group(session: &Session, namespace: NamespaceId, keys: &[Key]) -> Vec<PinBatch> {
+    let mut calls: Vec<PinBatch> = Vec::new();
+    for (shard, positions) in read::resolve::by_shard(&session.control, namespace, keys) {
+        let first = calls.len();
+        for key in positions.into_iter().map(|position| &keys[position]) {
+            let length = key.as_bytes().len();
+            let has_room =
+                |call: &&mut PinBatch| call.keys.len() < KEYS_PER_PIN_MAX && call.bytes + length <= PIN_KEY_BYTES_MAX;
+            match calls[first..].last_mut().filter(has_room) {
+                Some(call) => {
+                    call.bytes += length;
+                    call.keys.push(key.clone());
+                }
+                None => calls.push(PinBatch { shard, bytes: length, keys: vec![key.clone()] }),
+            }
+        }
+    }
+    calls
+}
+
+async fn call(
+    session: &Session,
+    namespace: NamespaceId,
+    batch: PinBatch,
+    ms: u32,
+    deadline: Instant,
+) -> Result<ShardPin, CallError> {
+    let PinBatch { shard, keys, .. } = batch;
+    let seen = session.control.view().read().seen();
+    let make = |request| v1::PinRequest {
+        shard: shard.0,
+        request: Some(request),
+        owner: session.writer_bytes.clone(),
+        namespace: namespace.0,
+        keys: keys.iter().map(|key| Bytes::copy_from_slice(key.as_bytes())).collect(),
+        duration_ms: ms,
+        seen,
+    };
+    // Read the clock before the first attempt, so that `sent` precedes whichever attempt executes.
+    let sent = session.options.clock.boot();
+    let reply = session
+        .control
+        .command(shard.0, "Pin", Duplicate::Harmful, make, deadline, |mut meta, request| async move {
+            meta.pin(request).await
+        })
+        .await?;
+    let pin = reply.pin;
+    let mut reply = reply.values.unwrap_or_default();
+    session.control.record_reply(shard.0, reply.applied_ms, reply.changes.take());
+    let end = Mutex::new(end(sent, ms.min(reply.lease_ms)));
+    let unverified = Mutex::new(None);
+    Ok(ShardPin { shard, pin, sent, end, keys, reply, verified: unverified })
+}
+
+impl Pin {
+    /// The pinned version of `key`; `None` if the key had no value or is not part of the pin.
+    #[must_use]
+    pub fn version(&self, key: &Key) -> Option<Version> {
+        self.location(key).map(|found| found.version)
+    }
+
+    /// The size in bytes of the pinned value of `key`.
+    #[must_use]
+    pub fn payload_bytes(&self, key: &Key) -> Option<u64> {
+        self.location(key).map(|found| found.payload_bytes)
+    }
+
+    /// The time until the first part of the pin expires.
+    #[must_use]
+    pub fn remaining(&self) -> Duration {
+        let ends = self.parts.iter().filter(|part| part.pin.is_some()).map(|part| *part.end.lock());
+        ends.min().map_or(Duration::ZERO, |end| end.saturating_sub(self.session().options.clock.boot()))
+    }
+
+    /// Reads a pinned value; `None` if the key had no value or is not part of the pin.
+    ///
+    /// # Errors
+    /// [`GetError::PinOver`] if the pin expired before the data was verified; otherwise see [`GetError`].
+    pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Value>, GetError> {
+        let keys = [Key::new(key)?];
+        let mut results = self.get_many(&keys).await;
+        results.pop().unwrap_or(Err(GetError::Call(CallError::Closed)))
+    }
+
+    /// Reads many pinned values. One result per key, in order.
+    pub async fn get_many(&self, keys: &[Key]) -> Vec<Result<Option<Value>, GetError>> {
+        let (session, began) = (self.session(), Instant::now());
+        calls::call(session, "get_pinned", async {
+            let found = self.find(keys.iter()).await;
+            let items = keys.iter().cloned().zip(found).collect();
+            let results = self.shared.reader.get_pinned(self.namespace, items).await;
+            let length = |value: &Option<Value>| value.as_ref().map(|value| value.bytes.len());
+            session.counters.meters.record_get(began.elapsed(), results.iter().map(|it| it.as_ref().map(length)));
+            results
+        })
+        .await
+    }
+
+    /// Reads a pinned value directly into `buffer`, like [`Namespace::get_into`](crate::Namespace::get_into).
+    ///
+    /// # Errors
+    /// As [`get`](Self::get), and [`GetError::BufferTooSmall`].
+    pub async fn get_into(&self, key: impl AsRef<[u8]>, buffer: Buffer) -> (Buffer, Result<Option<Got>, GetError>) {
+        let key = match Key::new(key) {
+            Ok(key) => key,
+            Err(error) => return (buffer, Err(error.into())),
+        };
+        let mut results = self.get_into_many(vec![(key, buffer)]).await;
+        results.pop().expect("one result per item")
+    }
+
+    /// Like [`get_into`](Self::get_into) for many values. Returns one result per item, in order.
+    pub async fn get_into_many(&self, items: Vec<(Key, Buffer)>) -> Vec<(Buffer, Result<Option<Got>, GetError>)> {
+        let (session, began) = (self.session(), Instant::now());
+        calls::call(session, "get_pinned", async {
+            let found = self.find(items.iter().map(|(key, _)| key)).await;
+            let items = items.into_iter().zip(found).map(|((key, buffer), found)| (key, buffer, found)).collect();
+            let results = self.shared.reader.get_pinned_into(self.namespace, items).await;
+            let length = |got: &Option<Got>| got.map(|got| got.len);
+            session.counters.meters.record_get(began.elapsed(), results.iter().map(|(_, it)| it.as_ref().map(length)));
+            results
+        })
+        .await
+    }
+
+    /// Extends the pin to at least `duration` from now. Renewal never shortens a pin.
+    ///
+    /// # Errors
+    /// [`PinError::Over`] if a part of the pin has expired; earlier reads and the other parts stay valid. After any
+    /// other [`PinError`] the pin may be partly renewed.
+    pub async fn renew(&self, duration: Duration) -> Result<(), PinError> {
+        let session = self.session();
+        let (ms, deadline) = (duration_ms(duration)?, session.deadline()?);
+        let work = join_all(self.parts.iter().map(|part| part.renew(session, ms, deadline)));
+        calls::call(session, "renew_pin", work).await.into_iter().collect()
+    }
+
+    /// Releases the pin and waits for the shards to confirm.
+    ///
+    /// # Errors
+    /// [`PinError::Call`] if the call to a shard failed. That shard's part remains until it expires.
+    pub async fn release(mut self) -> Result<(), PinError> {
+        let session = self.session();
+        let deadline = session.deadline()?;
+        let work = join_all(self.parts.iter().map(|part| part.release(session, deadline)));
+        let released: Result<(), CallError> = calls::call(session, "release_pin", work).await.into_iter().collect();
+        // Keep `Drop` from releasing the parts again.
+        self.parts.clear();
+        Ok(released?)
+    }
+
+    fn session(&self) -> &Arc<Session> {
+        &self.shared.session
+    }
+
+    /// The pinned location of `key`.
+    fn location(&self, key: &Key) -> Option<Arc<ValueLocation>> {
+        let (part, position) = *self.positions.get(key)?;
+        match self.parts[part].verified.lock().as_ref()?.values.get(position)? {
+            Ok(found) => found.clone(),
+            Err(_) => None,
+        }
+    }
+
+    /// The locations of `keys`, each leased until its part of the pin expires.
+    async fn find(&self, keys: impl Iterator<Item = &Key>) -> Vec<Resolved> {
+        let session = self.session();
+        let verified = match session.deadline() {
+            Ok(deadline) => {
+                join_all(self.parts.iter().map(|part| part.verify(session, self.namespace, deadline))).await
+            }
+            Err(error) => vec![Err(error); self.parts.len()],
+        };
+        let find = |key: &Key| {
+            let Some((part, position)) = self.positions.get(key) else { return Ok(None) };
+            let values = verified[*part].clone()?;
+            let lease_end = *self.parts[*part].end.lock();
+            let renewed = |found: Arc<ValueLocation>| Arc::new(ValueLocation { lease_end, ..(*found).clone() });
+            values[*position].clone().map(|found| found.map(renewed))
+        };
+        keys.map(find).collect()
+    }
+}
+
+impl Drop for Pin {
+    fn drop(&mut self) {
+        let parts: Vec<ShardPin> = self.parts.drain(..).filter(|part| part.pin.is_some()).collect();
+        if parts.is_empty() {
+            return;
+        }
+        let session = Arc::clone(self.session());
+        let deadline = Instant::now() + session.options.timeout;
+        let tasks = session.tasks.clone();
+        self.shared.runtime.spawn(tasks.track_future(async move {
+            for outcome in join_all(parts.iter().map(|part| part.release(&session, deadline))).await {
+                if let Err(error) = outcome {
+                    tracing::debug!(%error, "pin not released, it will expire");
+                }
+            }
+        }));
+    }
+}
+
+impl ShardPin {
+    /// A key that has a value, but no copy in memory for the pin to keep.
+    fn unpinned_key(&self) -> Option<&Key> {
+        self.keys
+            .iter()
+            .zip(&self.reply.items)
+            .find(|(_, item)| item.found && item.copies.is_empty())
+            .map(|(key, _)| key)
+    }
+
+    /// Verifies the shard's reply under the newest revocation list. Returns one result per key.
+    async fn verify(
+        &self,
+        session: &Session,
+        namespace: NamespaceId,
+        deadline: Instant,
+    ) -> Result<Arc<[Resolved]>, CallError> {
+        let revocations = session.control.view().read().revocation_epoch();
+        if let Some(verified) = self.verified.lock().as_ref().filter(|verified| verified.revocations >= revocations) {
+            return Ok(Arc::clone(&verified.values));
+        }
+        let (keys, end): (Vec<&Key>, _) = (self.keys.iter().collect(), *self.end.lock());
+        let values =
+            read::resolve::verify_reply(&session.control, namespace, &keys, &self.reply, (self.sent, end), deadline)
+                .await?;
+        let values: Arc<[Resolved]> = values.into();
+        *self.verified.lock() = Some(VerifiedReply { revocations, values: Arc::clone(&values) });
+        Ok(values)
+    }
+
+    async fn renew(&self, session: &Session, ms: u32, deadline: Instant) -> Result<(), PinError> {
+        if self.pin.is_none() {
+            return Ok(());
+        }
+        let shard = self.shard.0;
+        let make = |request| v1::RenewPinRequest {
+            shard,
+            request: Some(request),
+            owner: session.writer_bytes.clone(),
+            pin: self.pin,
+            duration_ms: ms,
+        };
+        let sent = session.options.clock.boot();
+        let send = |mut meta: crate::session::control::Meta, request| async move { meta.renew_pin(request).await };
+        let reply = session.control.command(shard, "RenewPin", Duplicate::Harmful, make, deadline, send).await?;
+        session.control.record_reply(shard, reply.applied_ms, None);
+        let renewed = end(sent, ms.min(reply.duration_ms));
+        let mut end = self.end.lock();
+        *end = renewed.max(*end);
+        Ok(())
+    }
+
+    async fn release(&self, session: &Session, deadline: Instant) -> Result<(), CallError> {
+        if self.pin.is_none() {
+            return Ok(());
+        }
+        let shard = self.shard.0;
+        let request = v1::ReleasePinRequest { shard, owner: session.writer_bytes.clone(), pin: self.pin };
+        let send = |mut meta: crate::session::control::Meta, request| async move { meta.release_pin(request).await };
+        let reply = session.control.call_leader(shard, "ReleasePin", &request, deadline, send).await?;
+        session.control.record_reply(shard, reply.applied_ms, None);
+        Ok(())
+    }
+}
+
+impl From<CallError> for PinError {
+    fn from(error: CallError) -> Self {
+        match error {
+            CallError::Refused(refusal) => match *refusal {
+                Refusal::UnknownPin(_) => Self::Over,
+                Refusal::TooManyRequests(it) => Self::TooMany {
+                    resource: it.resource,
+                    limit: it.limit,
+                    retry_after: Duration::from_millis(it.retry_after_ms),
+                },
+                other => Self::Call(CallError::Refused(Box::new(other))),
+            },
+            other => Self::Call(other),
+        }
+    }
+}

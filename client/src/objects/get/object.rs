@@ -1,0 +1,119 @@
+//! The handle of an opened object.
+
+use super::{page_reader::PageReader, stream::ObjectStream};
+use crate::{
+    objects::{error::ObjectError, types::ObjectStat},
+    read::Access,
+};
+use bytes::Bytes;
+use futures::TryStreamExt as _;
+use parking_lot::Mutex;
+use std::{fmt, mem, ops::Range, sync::Arc};
+
+/// One version of an object; see [`Objects::open`](crate::Objects::open). Cloning is cheap.
+///
+/// Every read returns bytes of this version or fails. A range is cut at the end of the object, like that of a file, so
+/// `0..u64::MAX` is the whole object. A read fetches and verifies the whole pages that it touches.
+#[derive(Clone)]
+pub struct Object {
+    reader: Arc<PageReader>,
+    /// The offset at which the last read ended, and the rest of that page. It serves small sequential reads.
+    rest: Arc<Mutex<(u64, Bytes)>>,
+}
+
+impl Object {
+    pub(crate) fn new(reader: PageReader) -> Self {
+        Self { reader: Arc::new(reader), rest: Arc::default() }
+    }
+
+    /// The object's metadata when it was opened.
+    #[must_use]
+    pub fn stat(&self) -> &ObjectStat {
+        &self.reader.stat
+    }
+
+    /// Reads a range into one buffer.
+    ///
+    /// # Errors
+    /// [`ObjectError::OutOfMemory`] if the buffer cannot be allocated; [`ObjectError::Deleted`] or
+    /// [`ObjectError::Changed`] if this version is gone; otherwise see [`ObjectError`].
+    pub async fn read(&self, range: Range<u64>) -> Result<Bytes, ObjectError> {
+        self.reader.objects.call("read_object", self.collect(range, Access::Fresh)).await
+    }
+
+    /// Fills `buffer` from `offset` on. Returns the number of bytes read, which is less only at the end of the object.
+    ///
+    /// # Errors
+    /// As for [`read`](Self::read). The contents of the buffer are then undefined.
+    pub async fn read_into(&self, offset: u64, buffer: &mut [u8]) -> Result<usize, ObjectError> {
+        let (range, mut filled) = (self.clamp(offset..offset.saturating_add(buffer.len() as u64)), 0);
+        let copy = |chunk: Bytes| {
+            buffer[filled..][..chunk.len()].copy_from_slice(&chunk);
+            filled += chunk.len();
+        };
+        self.reader.objects.call("read_object", self.for_each_chunk(range, Access::Fresh, copy)).await?;
+        Ok(filled)
+    }
+
+    /// Streams a range. The stream reads a few pages ahead, so it needs little memory for a range of any size.
+    pub fn stream(&self, range: Range<u64>) -> ObjectStream {
+        ObjectStream::new(Arc::clone(&self.reader), self.clamp(range), Access::Fresh)
+    }
+
+    pub(crate) async fn collect(&self, range: Range<u64>, access: Access) -> Result<Bytes, ObjectError> {
+        let (range, layout) = (self.clamp(range), self.reader.layout);
+        if layout.page(layout.pages_of(range.clone()).start) == range {
+            let mut page = Bytes::new();
+            self.for_each_chunk(range, access, |chunk| page = chunk).await?;
+            return Ok(page);
+        }
+        // A part of a page is copied as well, because a slice would keep the whole page in memory.
+        let (bytes, mut all) = (range.end - range.start, Vec::new());
+        let reserved = usize::try_from(bytes).ok().and_then(|bytes| all.try_reserve_exact(bytes).ok());
+        reserved.ok_or(ObjectError::OutOfMemory { bytes })?;
+        self.for_each_chunk(range, access, |chunk| all.extend_from_slice(&chunk)).await?;
+        Ok(all.into())
+    }
+
+    async fn for_each_chunk(
+        &self,
+        mut range: Range<u64>,
+        access: Access,
+        mut take: impl FnMut(Bytes),
+    ) -> Result<(), ObjectError> {
+        if let Some(chunk) = self.take_rest(&range) {
+            range.start += chunk.len() as u64;
+            take(chunk);
+        }
+        if range.is_empty() {
+            return Ok(());
+        }
+        let mut stream = ObjectStream::new(Arc::clone(&self.reader), range.clone(), access);
+        while let Some(chunk) = stream.try_next().await? {
+            take(chunk);
+        }
+        *self.rest.lock() = (range.end, mem::take(&mut stream.surplus));
+        Ok(())
+    }
+
+    /// The start of `range`, if it lies in the rest of the last page read.
+    fn take_rest(&self, range: &Range<u64>) -> Option<Bytes> {
+        let (offset, rest) = &mut *self.rest.lock();
+        let skipped = usize::try_from(range.start.checked_sub(*offset)?).ok().filter(|it| *it < rest.len())?;
+        let wanted = usize::try_from(range.end - range.start).unwrap_or(usize::MAX);
+        let end = skipped.saturating_add(wanted).min(rest.len());
+        *offset += end as u64;
+        Some(rest.split_to(end).slice(skipped..))
+    }
+
+    fn clamp(&self, range: Range<u64>) -> Range<u64> {
+        let end = range.end.min(self.stat().length);
+        range.start.min(end)..end
+    }
+}
+
+impl fmt::Debug for Object {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Object").field(self.stat()).finish()
+    }
+}

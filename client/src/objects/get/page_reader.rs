@@ -1,0 +1,153 @@
+//! Reads the pages of one version of an object: from the cluster while it has them, and then from the origin.
+//!
+//! A page key names the version, and an origin read names one ETag, so a read never mixes two objects.
+
+use super::tally::Tally;
+use crate::{
+    error::GetError,
+    metrics,
+    objects::{
+        Objects,
+        error::ObjectError,
+        limit::Limit,
+        shards::Lookup,
+        types::{ObjectStat, Record},
+    },
+    read::Access,
+};
+use bytes::Bytes;
+use parking_lot::Mutex;
+use quarry_proto::v1;
+use quarry_wire::object::{Layout, OBJECT_BYTES_MAX, UploadState};
+use std::sync::OnceLock;
+use tokio::time::Instant;
+
+#[derive(Debug)]
+pub(crate) struct PageReader {
+    pub(crate) objects: Objects,
+    /// The object when it was opened.
+    pub(crate) stat: ObjectStat,
+    pub(crate) layout: Layout,
+    /// The pages that ranged reads have returned.
+    pub(crate) tally: Mutex<Tally>,
+    mark: Option<v1::MissMark>,
+    /// Set once the cluster has no pages.
+    origin_etag: OnceLock<String>,
+}
+
+impl PageReader {
+    pub(crate) async fn open(
+        objects: &Objects,
+        stat: ObjectStat,
+        mark: Option<v1::MissMark>,
+        limit: Limit,
+    ) -> Result<Self, ObjectError> {
+        let layout = Layout::new(stat.length);
+        let layout = layout.ok_or(ObjectError::TooLarge { limit: OBJECT_BYTES_MAX, found: stat.length })?;
+        let origin_etag =
+            if stat.cached { OnceLock::new() } else { etag_of(objects, &stat, mark, limit).await?.into() };
+        Ok(Self { objects: objects.clone(), stat, layout, tally: Mutex::default(), mark, origin_etag })
+    }
+
+    /// Reads and verifies page `number`.
+    pub(crate) async fn read(&self, number: u32, access: Access, limit: Limit) -> Result<Bytes, ObjectError> {
+        if let Some(etag) = self.origin_etag.get() {
+            return self.read_origin(etag, number, limit).await;
+        }
+        // The first pass waits for no holder, because the origin may have the object by now.
+        let (deadline, mut is_patient) = (limit.step(), false);
+        loop {
+            let error = match self.read_cluster(number, access, is_patient, deadline).await {
+                Err(error) if !matches!(error, ObjectError::Call(_) | ObjectError::Get(GetError::Fabric(_))) => error,
+                result => return result,
+            };
+            let (now, mark) = match self.look_again(limit).await {
+                Ok(found) => found,
+                // An absent page is lost only if the shard still lists it.
+                Err(ObjectError::Call(_)) if !matches!(error, ObjectError::Lost { .. }) => return Err(error),
+                Err(other) => return Err(other),
+            };
+            if !now.cached || now.state == Some(UploadState::Uploaded) {
+                let etag = etag_of(&self.objects, &now, mark, limit).await?;
+                let etag = if now.cached { &etag } else { self.origin_etag.get_or_init(|| etag) };
+                return self.read_origin(etag, number, limit).await;
+            }
+            if is_patient || !error.is_retryable() || Instant::now() >= deadline {
+                return Err(error);
+            }
+            is_patient = true;
+        }
+    }
+
+    async fn read_cluster(
+        &self,
+        number: u32,
+        access: Access,
+        is_patient: bool,
+        deadline: Instant,
+    ) -> Result<Bytes, ObjectError> {
+        let (reader, key) = (&self.objects.shared.reader, &self.stat.key);
+        let page = key.page(self.stat.version.expect("an object with pages has a version"), number).to_key();
+        match Box::pin(reader.get_page(self.objects.info().id, page, access, is_patient, deadline)).await {
+            Ok(Some(bytes)) => self.check_length(number, bytes),
+            Ok(None) | Err(GetError::Lost { .. }) => Err(ObjectError::Lost { key: key.clone(), page: number }),
+            Err(GetError::Waiting { holders }) => Err(ObjectError::Waiting { key: key.clone(), page: number, holders }),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    async fn read_origin(&self, etag: &str, number: u32, limit: Limit) -> Result<Bytes, ObjectError> {
+        let result = self.objects.origin().read(&self.stat.key, etag, self.layout, number, limit.step()).await;
+        match &result {
+            Ok(bytes) => metrics::record_page_read("origin", bytes.len() as u64),
+            Err(ObjectError::Changed { .. }) => {
+                // A delete through Quarry also removes the origin's object.
+                if self.stat.state.is_some()
+                    && let Err(deleted @ ObjectError::Deleted { .. }) = self.look_again(limit).await
+                {
+                    return Err(deleted);
+                }
+                // Another node caches the metadata, and would name the old ETag to the next open.
+                drop(self.objects.origin().stat_fresh(&self.stat.key, self.mark, limit.step()).await);
+            }
+            Err(_) => {}
+        }
+        result
+    }
+
+    /// The current manifest of this version.
+    async fn look_again(&self, limit: Limit) -> Result<(ObjectStat, Option<v1::MissMark>), ObjectError> {
+        match self.objects.shards().stat(&self.stat.key, limit.step()).await? {
+            Lookup { record: Some(Record::Object(now)), mark } if now.version == self.stat.version => Ok((now, mark)),
+            _ => Err(ObjectError::Deleted { key: self.stat.key.clone() }),
+        }
+    }
+
+    fn check_length(&self, number: u32, bytes: Bytes) -> Result<Bytes, ObjectError> {
+        let range = self.layout.page(number);
+        let (expected, found) = (range.end - range.start, bytes.len() as u64);
+        if found != expected {
+            let what = format!("page {number} has {found} bytes, not {expected}");
+            return Err(ObjectError::Corrupt { key: self.stat.key.clone(), what });
+        }
+        metrics::record_page_read("cluster", found);
+        Ok(bytes)
+    }
+}
+
+/// The ETag under which the origin has this version of the object.
+async fn etag_of(
+    objects: &Objects,
+    stat: &ObjectStat,
+    mark: Option<v1::MissMark>,
+    limit: Limit,
+) -> Result<String, ObjectError> {
+    let (key, state) = (&stat.key, stat.state.unwrap_or(UploadState::Uploaded));
+    if let Some(etag) = stat.etag.clone().filter(|_| state == UploadState::Uploaded) {
+        return Ok(etag);
+    }
+    // A commit whose reply was lost may have stored it after all.
+    let found = objects.stat_origin(key, mark, limit.step()).await?;
+    let ours = found.filter(|it| it.is_same_object(stat));
+    ours.and_then(|it| it.etag).ok_or_else(|| ObjectError::Expired { key: key.clone(), state })
+}

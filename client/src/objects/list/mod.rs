@@ -1,0 +1,156 @@
+//! Lists the objects of a namespace: those of every shard, and those of the origin.
+
+pub(crate) mod merge;
+
+use super::{
+    Objects,
+    error::ObjectError,
+    limit::Limit,
+    shards::key_bytes,
+    types::{ObjectPage, Record},
+};
+use crate::error::untrusted;
+use bytes::Bytes;
+use futures::future::{try_join, try_join_all};
+use merge::{Listing, merge};
+use parking_lot::Mutex;
+use quarry_proto::v1;
+use quarry_wire::{ids::ShardId, limits::KEY_BYTES_MAX, object::ObjectKey};
+use std::{collections::VecDeque, time::Duration};
+use tokio::time::Instant;
+
+const ENTRIES_MAX: u32 = 1000;
+const BOOKMARKS_MAX: usize = 16;
+/// An old token could skip objects that were added to the origin since.
+const BOOKMARK_LIFE: Duration = Duration::from_secs(30);
+
+/// The origin's latest continuation tokens. Without one, some origins list from the start for every page.
+#[derive(Debug, Default)]
+pub(crate) struct Bookmarks(Mutex<VecDeque<Bookmark>>);
+
+#[derive(Debug)]
+struct Bookmark {
+    prefix: Bytes,
+    /// The token continues after this key.
+    key: ObjectKey,
+    token: Bytes,
+    made: Instant,
+}
+
+impl Bookmarks {
+    /// The token that is closest before `after`, or an empty one.
+    fn find(&self, prefix: &Bytes, after: Option<&ObjectKey>) -> Bytes {
+        let mut all = self.0.lock();
+        all.retain(|it| it.made.elapsed() < BOOKMARK_LIFE);
+        let usable = all.iter().filter(|it| it.prefix == prefix && Some(&it.key) <= after);
+        usable.max_by_key(|it| &it.key).map(|it| it.token.clone()).unwrap_or_default()
+    }
+
+    fn add(&self, prefix: Bytes, key: ObjectKey, token: Bytes) {
+        let mut all = self.0.lock();
+        all.retain(|it| it.prefix != prefix || it.key != key);
+        all.truncate(BOOKMARKS_MAX - 1);
+        all.push_front(Bookmark { prefix, key, token, made: Instant::now() });
+    }
+}
+
+pub(crate) async fn list(
+    objects: &Objects,
+    prefix: &[u8],
+    after: Option<&ObjectKey>,
+    entries: usize,
+) -> Result<ObjectPage, ObjectError> {
+    if prefix.len() > KEY_BYTES_MAX || str::from_utf8(prefix).is_err() {
+        let found =
+            format!("{} bytes that start with \"{}\"", prefix.len(), prefix[..prefix.len().min(32)].escape_ascii());
+        return Err(ObjectError::invalid("the prefix", "UTF-8 text of at most 512 bytes", found));
+    }
+    let entries = u32::try_from(entries).unwrap_or(u32::MAX).clamp(1, ENTRIES_MAX);
+    let (prefix, limit) = (Bytes::copy_from_slice(prefix), objects.limit()?);
+    let mut query = Query { objects, prefix, after: after.cloned(), entries, limit };
+    let control = &objects.shared.session.control;
+    loop {
+        let shards = control.shards();
+        let page = query.page(shards).await;
+        if page.is_ok() {
+            // List replies do not reveal that a restore has added shards, whose keys the page would lack.
+            control.describe(limit.step()).await?;
+        }
+        match page {
+            _ if control.shards() != shards => {}
+            Ok(ObjectPage { entries, after: after @ Some(_) }) if entries.is_empty() => query.after = after,
+            page => return page,
+        }
+    }
+}
+
+struct Query<'a> {
+    objects: &'a Objects,
+    prefix: Bytes,
+    after: Option<ObjectKey>,
+    entries: u32,
+    limit: Limit,
+}
+
+impl Query<'_> {
+    async fn page(&self, shards: u32) -> Result<ObjectPage, ObjectError> {
+        let shards = try_join_all((1..=shards).map(|shard| self.of_shard(ShardId(shard))));
+        let (mut listings, origin) = try_join(shards, self.of_origin()).await?;
+        listings.extend(origin);
+        Ok(merge(listings, self.entries as usize))
+    }
+
+    async fn of_shard(&self, shard: ShardId) -> Result<Listing, ObjectError> {
+        let (shards, after) = (self.objects.shards(), self.after.as_ref());
+        let (records, more) = shards.list(shard, &self.prefix, after, self.entries, self.limit.step()).await?;
+        Ok(Listing::new(records, more, &self.prefix, after)?)
+    }
+
+    async fn of_origin(&self) -> Result<Option<Listing>, ObjectError> {
+        if self.objects.policy().origin.is_none() {
+            return Ok(None);
+        }
+        let (bookmarks, after) = (&self.objects.namespace.bookmarks, self.after.as_ref());
+        let mut request = v1::ListOriginRequest {
+            namespace: self.objects.info().id.0,
+            prefix: self.prefix.clone(),
+            after: after.map(key_bytes).unwrap_or_default(),
+            limit: self.entries,
+            resume: bookmarks.find(&self.prefix, after),
+        };
+        loop {
+            let (entries, resume) = self.objects.origin().list(&request, self.limit.step()).await?;
+            let more = !resume.is_empty();
+            match entries.last() {
+                Some(last) if more => bookmarks.add(self.prefix.clone(), last.key.clone(), resume),
+                None if more && resume == request.resume => {
+                    return Err(untrusted("the origin's listing does not advance").into());
+                }
+                None if more => {
+                    request.resume = resume;
+                    continue;
+                }
+                Some(_) | None => {}
+            }
+            let records = entries.into_iter().map(Record::Object).collect();
+            return Ok(Some(Listing::new(records, more, &self.prefix, after)?));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_token_is_used_only_for_its_prefix_after_its_key_and_while_it_is_recent() {
+        let (bookmarks, key) = (Bookmarks::default(), |text| ObjectKey::new(text).unwrap());
+        bookmarks.add("a".into(), key("a3"), "third".into());
+        bookmarks.add("a".into(), key("a6"), "sixth".into());
+        let find = |prefix: &'static str, after| bookmarks.find(&prefix.into(), Some(&key(after)));
+        assert_eq!([find("a", "a2"), find("a", "a5"), find("a", "a6"), find("", "a6")], ["", "third", "sixth", ""]);
+        assert_eq!(bookmarks.find(&"a".into(), None), "");
+        tokio::time::advance(BOOKMARK_LIFE).await;
+        assert_eq!(find("a", "a6"), "");
+    }
+}

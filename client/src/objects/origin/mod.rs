@@ -1,0 +1,175 @@
+//! Reads a namespace's origin through the data nodes, which hold the credentials and the cache.
+
+pub(crate) mod failover;
+pub(crate) mod rendezvous;
+
+use super::{
+    error::{ObjectError, refuse_unimplemented},
+    shards::key_bytes,
+    types::ObjectStat,
+};
+use crate::{
+    checksum,
+    client::shared::Shared,
+    error::untrusted,
+    session::{control, retry::Fault},
+};
+use bytes::Bytes;
+use failover::{Miss, ask};
+use quarry_proto::v1::{self, origin_failure::Kind};
+use quarry_wire::{
+    ids::{NamespaceId, NodeId},
+    object::{Layout, ObjectKey},
+};
+use tokio::time::{Instant, timeout_at};
+
+const REMOVED: &str = "another program has removed it from the origin: delete the key to use it again";
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Origin<'a> {
+    pub(crate) shared: &'a Shared,
+    pub(crate) namespace: NamespaceId,
+}
+
+impl Origin<'_> {
+    /// What the origin stores under `key`, no older than the shard's `mark`.
+    pub(crate) async fn stat(
+        self,
+        key: &ObjectKey,
+        mark: Option<v1::MissMark>,
+        deadline: Instant,
+    ) -> Result<Option<ObjectStat>, ObjectError> {
+        self.look(key, mark, false, deadline).await
+    }
+
+    /// Like [`stat`](Self::stat), but the data node does not answer from its cache.
+    pub(crate) async fn stat_fresh(
+        self,
+        key: &ObjectKey,
+        mark: Option<v1::MissMark>,
+        deadline: Instant,
+    ) -> Result<Option<ObjectStat>, ObjectError> {
+        self.look(key, mark, true, deadline).await
+    }
+
+    /// What readers get for an uploaded object without pages: another program may have replaced or removed it.
+    pub(crate) async fn revalidate(
+        self,
+        uploaded: ObjectStat,
+        mark: Option<v1::MissMark>,
+        deadline: Instant,
+    ) -> Result<ObjectStat, ObjectError> {
+        let mut found = self.stat(&uploaded.key, mark, deadline).await?;
+        if !found.as_ref().is_some_and(|found| found.is_same_object(&uploaded)) {
+            // The cached reply may be older than the upload.
+            found = self.stat_fresh(&uploaded.key, mark, deadline).await?;
+        }
+        Ok(match found {
+            Some(found) if found.is_same_object(&uploaded) => ObjectStat { etag: found.etag, ..uploaded },
+            Some(other) => other,
+            None => ObjectStat { detail: REMOVED.to_owned(), ..uploaded },
+        })
+    }
+
+    async fn look(
+        self,
+        key: &ObjectKey,
+        mark: Option<v1::MissMark>,
+        fresh: bool,
+        deadline: Instant,
+    ) -> Result<Option<ObjectStat>, ObjectError> {
+        let attempt = |node| async move {
+            let request = v1::StatOriginRequest { namespace: self.namespace.0, key: key_bytes(key), mark, fresh };
+            let send = |link, request| async move {
+                control::origins(link).stat_origin(request).await.map_err(refuse_unimplemented)
+            };
+            let reply = self.shared.session.control.try_node_over(node, "StatOrigin", request, deadline, send).await?;
+            reply.failure.map_or(Ok(reply.object), |failure| Err(Miss::Origin(failure)))
+        };
+        let item = rendezvous::item(self.namespace, key.as_ref(), None);
+        let object = Box::pin(ask(self.shared, item, deadline, attempt)).await?;
+        Ok(object.map(|object| ObjectStat::of_origin(key.clone(), object)))
+    }
+
+    /// Lists keys in byte order. Returns them with the token that continues the listing, which is empty at its end.
+    pub(crate) async fn list(
+        self,
+        request: &v1::ListOriginRequest,
+        deadline: Instant,
+    ) -> Result<(Vec<ObjectStat>, Bytes), ObjectError> {
+        let attempt = |node| async move {
+            let send = |link, request| async move {
+                control::origins(link).list_origin(request).await.map_err(refuse_unimplemented)
+            };
+            let control = &self.shared.session.control;
+            let reply = control.try_node_over(node, "ListOrigin", request.clone(), deadline, send).await?;
+            reply.failure.map_or(Ok((reply.entries, reply.resume)), |failure| Err(Miss::Origin(failure)))
+        };
+        let item = rendezvous::item(self.namespace, &request.prefix, None);
+        let (entries, resume) = Box::pin(ask(self.shared, item, deadline, attempt)).await?;
+        let decode = |v1::list_origin_reply::Entry { key, etag, length }| {
+            let key = ObjectKey::new(key).map_err(|error| untrusted(&format!("invalid list entry: {error}")))?;
+            Ok(ObjectStat::of_origin(key, v1::OriginObject { etag, length, ..Default::default() }))
+        };
+        Ok((entries.into_iter().map(decode).collect::<Result<_, ObjectError>>()?, resume))
+    }
+
+    /// Reads one page of the object with this `etag`, and verifies its length and CRC.
+    pub(crate) async fn read(
+        self,
+        key: &ObjectKey,
+        etag: &str,
+        layout: Layout,
+        page: u32,
+        deadline: Instant,
+    ) -> Result<Bytes, ObjectError> {
+        let request = &v1::ReadOriginRequest {
+            namespace: self.namespace.0,
+            key: key_bytes(key),
+            etag: etag.to_owned(),
+            length: layout.length(),
+            page,
+        };
+        let range = layout.page(page);
+        let bytes = usize::try_from(range.end - range.start).expect("a page fits in memory");
+        let attempt = |node| async move {
+            match timeout_at(deadline, self.read_from(node, request.clone(), bytes, deadline)).await {
+                Ok(Err(Miss::Origin(failure))) if failure.kind() == Kind::Changed => {
+                    Err(Miss::Final(ObjectError::Changed { key: key.clone() }))
+                }
+                Ok(result) => result,
+                Err(_) => Err(Fault::TimedOut.into()),
+            }
+        };
+        Box::pin(ask(self.shared, rendezvous::item(self.namespace, key.as_ref(), Some(page)), deadline, attempt)).await
+    }
+
+    async fn read_from(
+        self,
+        node: NodeId,
+        request: v1::ReadOriginRequest,
+        bytes: usize,
+        deadline: Instant,
+    ) -> Result<Bytes, Miss> {
+        let send = |link, request| async move {
+            control::origins(link).read_origin(request).await.map_err(refuse_unimplemented)
+        };
+        let mut parts = self.shared.session.control.try_node_over(node, "ReadOrigin", request, deadline, send).await?;
+        let (mut page, mut crc) = (Vec::with_capacity(bytes), None);
+        while let Some(part) = parts.message().await.map_err(|status| Fault::of(&status))? {
+            if let Some(failure) = part.failure {
+                return Err(Miss::Origin(failure));
+            }
+            crc.get_or_insert(part.crc);
+            if page.len() + part.chunk.len() > bytes {
+                return Err(Fault::Untrusted(format!("{node} sent more than the page's {bytes} bytes")).into());
+            }
+            page.extend_from_slice(&part.chunk);
+        }
+        if page.len() != bytes || crc != Some(checksum::of(&page)) {
+            self.shared.session.counters.damaged.add(1);
+            return Err(Fault::Untrusted(format!("the page from {node} has the wrong length or CRC")).into());
+        }
+        Ok(page.into())
+    }
+}

@@ -1,0 +1,181 @@
+//! Stores the pages of one put, each in a task of its own. The first failure ends the put.
+//!
+//! Only this put writes its page keys, and each with one content. An attempt with an unknown outcome is therefore
+//! repeated, and a page that exists already is stored.
+
+use super::{
+    ledger::Ledger,
+    session::PutSession,
+    source::{self, Source},
+};
+use crate::{
+    client::shared::Shared,
+    error::{CallError, PutError},
+    metrics,
+    objects::{
+        error::ObjectError,
+        limit::Limit,
+        options::{ObjectOptions, Progress},
+    },
+    session::{calls::Scope, retry},
+    write::page::slot_bytes,
+};
+use parking_lot::Mutex;
+use quarry_wire::object::Checksum;
+use std::sync::{
+    Arc, OnceLock,
+    atomic::{AtomicU64, Ordering},
+};
+use tokio::{task::JoinHandle, time::Instant};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+
+#[derive(Debug)]
+pub(crate) struct PageWriter {
+    shared: Arc<Shared>,
+    pub(crate) session: PutSession,
+    copies: u8,
+    progress: Option<Progress>,
+    ledger: Mutex<Ledger>,
+    stored_pages: AtomicU64,
+    tasks: TaskTracker,
+    pub(crate) halt: Arc<Halt>,
+}
+
+/// Ends the tasks of a put, and keeps the first reason.
+#[derive(Debug, Default)]
+pub(crate) struct Halt {
+    reason: OnceLock<ObjectError>,
+    token: CancellationToken,
+}
+
+impl Halt {
+    pub(crate) fn fail(&self, error: ObjectError) {
+        self.reason.get_or_init(|| error);
+        self.token.cancel();
+    }
+
+    pub(crate) fn check(&self) -> Result<(), ObjectError> {
+        self.reason.get().cloned().map_or(Ok(()), Err)
+    }
+
+    /// Runs `work` unless the put fails first.
+    pub(crate) async fn guard<T>(&self, work: impl Future<Output = T>) -> Result<T, ObjectError> {
+        let output = self.token.run_until_cancelled(work).await;
+        self.check()?;
+        Ok(output.expect("the reason is set before the token is cancelled"))
+    }
+}
+
+impl PageWriter {
+    pub(crate) fn new(shared: Arc<Shared>, session: PutSession, options: &ObjectOptions) -> Self {
+        Self {
+            shared,
+            session,
+            copies: options.copies.unwrap_or(0),
+            progress: options.progress.clone(),
+            ledger: Mutex::default(),
+            stored_pages: AtomicU64::new(0),
+            tasks: TaskTracker::new(),
+            halt: Arc::default(),
+        }
+    }
+
+    /// Waits for the client's budget, then starts to store a page. If this is cancelled, the page is not accepted.
+    pub(crate) async fn start(
+        self: &Arc<Self>,
+        number: u32,
+        source: Source,
+        limit: Limit,
+    ) -> Result<JoinHandle<()>, ObjectError> {
+        let permit = self.halt.guard(self.shared.objects.admit_page(slot_bytes(source.len()), limit)).await?;
+        let permit = match permit {
+            Ok(permit) => permit,
+            Err(error) => {
+                // The pages in flight are about to time out as well, and their errors name the cause.
+                let grace = limit.after(self.shared.session.options.attempt_timeout);
+                if !self.tasks.is_empty() {
+                    let _ = tokio::time::timeout_at(grace, self.halt.token.cancelled()).await;
+                }
+                self.halt.check()?;
+                return Err(error.into());
+            }
+        };
+        self.ledger.lock().accept(number, source.len() as u64)?;
+        let this = Arc::clone(self);
+        let task = async move {
+            if let Ok(Err(error)) = this.halt.guard(Box::pin(this.store(number, &source, limit))).await {
+                this.halt.fail(error);
+            }
+            drop((source, permit));
+        };
+        Ok(self.tasks.spawn_on(Scope::current().run(task), &self.shared.runtime))
+    }
+
+    /// Waits for all pages, and returns the object's length and checksum.
+    pub(crate) async fn drain(&self) -> Result<(u64, Checksum), ObjectError> {
+        self.tasks.close();
+        self.halt.guard(self.tasks.wait()).await?;
+        self.ledger.lock().total()
+    }
+
+    /// Retries until the deadline, which starts anew whenever the put has stored another page.
+    async fn store(&self, number: u32, source: &Source, limit: Limit) -> Result<(), ObjectError> {
+        let (mut deadline, mut crc, mut attempts) = (limit.step(), None, 0);
+        loop {
+            let stored = self.stored_pages.load(Ordering::Relaxed);
+            let error = match self.attempt(number, source, &mut crc, deadline).await {
+                Ok(()) => break,
+                Err(error) => error,
+            };
+            tracing::debug!(key = %self.session.key, number, %error, "page not stored");
+            if self.stored_pages.load(Ordering::Relaxed) != stored {
+                deadline = limit.step();
+            }
+            let pause = retry::pause(attempts);
+            if !error.is_retryable() || Instant::now() + 2 * pause >= deadline {
+                return Err(error);
+            }
+            self.shared.session.control.pause(pause).await;
+            attempts += 1;
+        }
+        self.ledger.lock().stored(number, crc.expect("the page was filled"));
+        self.stored_pages.fetch_add(1, Ordering::Relaxed);
+        self.shared.objects.record_stored_page();
+        metrics::record_page_put(source.len() as u64);
+        if let Some(progress) = &self.progress {
+            progress.add(source.len() as u64);
+        }
+        Ok(())
+    }
+
+    /// One attempt. `first_crc` is the checksum that the first attempt found.
+    async fn attempt(
+        &self,
+        number: u32,
+        source: &Source,
+        first_crc: &mut Option<u32>,
+        deadline: Instant,
+    ) -> Result<(), ObjectError> {
+        let (writer, PutSession { shards, key, version }) = (&self.shared.writer, &self.session);
+        if self.shared.session.is_closing() {
+            return Err(CallError::Closed.into());
+        }
+        let frame = writer.reserve_page(key.page(*version, number).to_key(), source.len(), deadline).await?;
+        let (frame, crc) = source.fill(frame, deadline).await?;
+        if *first_crc.get_or_insert(crc) != crc {
+            return Err(source::changed().into());
+        }
+        match writer.put_page(shards.namespace, self.copies, frame, crc, deadline).await {
+            Ok(()) | Err(PutError::Exists { .. }) => Ok(()),
+            Err(PutError::CompareFailed { .. }) => Err(self.session.ended()),
+            // No object exists without a publish, so this failure is definite for the user.
+            Err(PutError::Indeterminate { why, .. }) => Err(PutError::Deadline { last: why }.into()),
+            Err(PutError::TooLarge { .. }) => {
+                let slot = slot_bytes(source.len());
+                let resource = format!("the data nodes' memory: a page needs regions of 16 slots of {slot} bytes");
+                Err(PutError::NoSpace { resource, retry_after: None }.into())
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+}

@@ -1,0 +1,243 @@
+//! The session of one put: it is opened, renewed in the background, and published or aborted.
+//!
+//! A shard ignores the abort of a published session, so no order of lost replies and aborts harms an object.
+
+use crate::{
+    error::{CallError, PutError, untrusted},
+    objects::{
+        error::{ObjectError, OriginFailure, is_transient},
+        limit::poll_pause,
+        options::ObjectOptions,
+        shards::{Shards, key_bytes},
+        types::{ObjectStat, Record},
+    },
+    session::{calls::Scope, control, request_ids::Duplicate},
+};
+use quarry_proto::v1::{self, open_object_reply, publish_object_reply};
+use quarry_wire::{
+    ids::ShardId,
+    object::{Checksum, ObjectKey, SESSION_TTL},
+    units::millis,
+    version::Version,
+};
+use std::time::Duration;
+use tokio::{
+    sync::oneshot,
+    time::{Instant, sleep, sleep_until},
+};
+
+/// Several renewals may fail before the session expires.
+const RENEW_PERIOD: Duration = Duration::from_secs(SESSION_TTL.as_secs() / 6);
+/// Timeout of the abort of a dropped session. A session that is not aborted expires.
+const ABORT_TIMEOUT: Duration = Duration::from_secs(3);
+
+#[derive(Clone, Debug)]
+pub(crate) struct PutSession {
+    pub(crate) shards: Shards,
+    pub(crate) key: ObjectKey,
+    pub(crate) version: Version,
+}
+
+/// Keeps a session open. Dropping it aborts the session.
+#[derive(Debug)]
+pub(crate) struct Keeper(oneshot::Sender<()>);
+
+impl Keeper {
+    /// Stops the renewals without an abort.
+    pub(crate) fn release(self) {
+        // The task has ended if the session has.
+        let _ = self.0.send(());
+    }
+}
+
+impl PutSession {
+    /// Opens the session. Waits until `deadline` for a pending delete of the key and for an unavailable origin.
+    pub(crate) async fn open(&self, options: &ObjectOptions, deadline: Instant) -> Result<(), ObjectError> {
+        let attempt = || async {
+            match self.send_open(options, deadline).await? {
+                open_object_reply::Outcome::TtlMs(_) => Ok(Ok(())),
+                open_object_reply::Outcome::Exists(info) => Ok(Err(self.taken(Record::decode(info)?))),
+                open_object_reply::Outcome::InOrigin(_) => {
+                    Ok(Err(ObjectError::Exists { key: self.key.clone(), version: None }))
+                }
+                open_object_reply::Outcome::OriginFailure(it) => Ok(Err(OriginFailure::from_message(it).into())),
+            }
+        };
+        let (began, mut last) = (Instant::now(), None);
+        loop {
+            let error: ObjectError = match attempt().await {
+                Ok(Ok(())) => return Ok(()),
+                Ok(Err(error)) => error,
+                // The earlier reply says more than a call that the deadline cut short.
+                Err(error) if is_transient(&error) => return Err(last.unwrap_or_else(|| not_opened(error))),
+                Err(error) => return Err(error.into()),
+            };
+            if !error.is_retryable() || !self.pause(began, deadline).await {
+                return Err(error);
+            }
+            last = Some(error);
+        }
+    }
+
+    async fn send_open(
+        &self,
+        options: &ObjectOptions,
+        deadline: Instant,
+    ) -> Result<open_object_reply::Outcome, CallError> {
+        let control = self.shards.control();
+        let call = |shard: ShardId| async move {
+            let make = |request| v1::OpenObjectRequest {
+                session: Some(self.message(shard)),
+                request: Some(request),
+                upload: options.upload.map_or(v1::UploadMode::Unspecified, Into::into).into(),
+                hold_ms: options.hold.map_or(0, millis),
+                copies: options.copies.map_or(0, Into::into),
+                content_type: options.content_type.clone(),
+                seen: self.shards.seen(),
+            };
+            let send = |link, request| async move { control::objects(link).open_object(request).await };
+            let reply = control.command_over(shard.0, "OpenObject", Duplicate::Harmless, make, deadline, send).await?;
+            control.record_reply(shard.0, reply.applied_ms, None);
+            reply.outcome.ok_or_else(|| untrusted("the reply has no outcome"))
+        };
+        self.shards.routed(&self.key, call).await
+    }
+
+    /// Starts the task that renews the session. It calls `on_end` if the session ends or the client closes.
+    pub(crate) fn keep(&self, on_end: impl FnOnce(ObjectError) + Send + 'static) -> Keeper {
+        let (sender, released) = oneshot::channel();
+        let this = self.clone();
+        self.shards.session.tasks.spawn(Scope::current().run(async move {
+            let session = &this.shards.session;
+            let renewals = async {
+                sleep(RENEW_PERIOD).await;
+                loop {
+                    let next = Instant::now() + RENEW_PERIOD;
+                    match this.renew(next).await {
+                        Ok(true) => {}
+                        Ok(false) => return,
+                        Err(error) => tracing::debug!(key = %this.key, %error, "session not renewed"),
+                    }
+                    sleep_until(next).await;
+                }
+            };
+            tokio::select! {
+                biased;
+                released = released => if released.is_ok() { return },
+                () = session.closing() => on_end(CallError::Closed.into()),
+                () = renewals => return on_end(this.ended()),
+            }
+            if let Err(error) = this.abort(Instant::now() + ABORT_TIMEOUT.min(session.options.timeout)).await {
+                tracing::debug!(key = %this.key, %error, "session not aborted, it will expire");
+            }
+        }));
+        Keeper(sender)
+    }
+
+    /// Extends the session. Returns false if it has ended.
+    async fn renew(&self, deadline: Instant) -> Result<bool, CallError> {
+        let call = |shard: ShardId| async move {
+            let send = |link, request| async move { control::objects(link).renew_object(request).await };
+            self.shards.control().call_leader_over(shard.0, "RenewObject", &self.message(shard), deadline, send).await
+        };
+        Ok(self.shards.routed(&self.key, call).await?.ttl_ms > 0)
+    }
+
+    pub(crate) async fn abort(&self, deadline: Instant) -> Result<(), CallError> {
+        let call = |shard: ShardId| async move {
+            let send = |link, request| async move { control::objects(link).abort_object(request).await };
+            self.shards.control().call_leader_over(shard.0, "AbortObject", &self.message(shard), deadline, send).await
+        };
+        self.shards.routed(&self.key, call).await.map(drop)
+    }
+
+    /// Makes the stored pages an object. Waits until `deadline` for restarted holders to confirm their pages.
+    pub(crate) async fn publish(
+        &self,
+        length: u64,
+        checksum: Checksum,
+        deadline: Instant,
+    ) -> Result<ObjectStat, ObjectError> {
+        use publish_object_reply::Outcome;
+        let (began, key) = (Instant::now(), self.key.clone());
+        loop {
+            let outcome = match self.send_publish(length, checksum, deadline).await {
+                Ok(outcome) => outcome,
+                Err(error) if is_transient(&error) => {
+                    return Err(ObjectError::Indeterminate { key, why: error.to_string() });
+                }
+                Err(error) => return Err(error.into()),
+            };
+            return match outcome {
+                Outcome::Published(info) | Outcome::Exists(info) => match Record::decode(info)? {
+                    Record::Object(stat) if stat.version == Some(self.version) => Ok(stat),
+                    Record::Tombstone { version, .. } if version == self.version => Err(self.ended()),
+                    other => Err(self.taken(other)),
+                },
+                Outcome::Ended(_) => Err(self.ended()),
+                Outcome::WrongPage(page) => Err(ObjectError::Lost { key, page }),
+                Outcome::WrongChecksum(it) => {
+                    let what = format!("its pages have the checksum {:08x}, not {:08x}", it.found, checksum.0);
+                    Err(ObjectError::Corrupt { key, what })
+                }
+                Outcome::UnconfirmedPage(_) if self.pause(began, deadline).await => continue,
+                Outcome::UnconfirmedPage(page) => {
+                    let last = format!("too few holders of page {page} have confirmed it since their restart");
+                    Err(PutError::Deadline { last }.into())
+                }
+            };
+        }
+    }
+
+    async fn send_publish(
+        &self,
+        length: u64,
+        Checksum(checksum): Checksum,
+        deadline: Instant,
+    ) -> Result<publish_object_reply::Outcome, CallError> {
+        let control = self.shards.control();
+        let call = |shard: ShardId| async move {
+            let request = v1::PublishObjectRequest { session: Some(self.message(shard)), length, checksum };
+            let send = |link, request| async move { control::objects(link).publish_object(request).await };
+            let reply = control.call_leader_over(shard.0, "PublishObject", &request, deadline, send).await?;
+            control.record_reply(shard.0, reply.applied_ms, None);
+            reply.outcome.ok_or_else(|| untrusted("the reply has no outcome"))
+        };
+        self.shards.routed(&self.key, call).await
+    }
+
+    /// Pauses before another attempt. Returns false if that attempt would be short of time.
+    async fn pause(&self, began: Instant, deadline: Instant) -> bool {
+        let pause = poll_pause(began.elapsed());
+        let has_time = Instant::now() + 2 * pause < deadline && !self.shards.session.is_closing();
+        if has_time {
+            self.shards.control().pause(pause).await;
+        }
+        has_time
+    }
+
+    pub(crate) fn ended(&self) -> ObjectError {
+        ObjectError::SessionEnded { key: self.key.clone() }
+    }
+
+    fn taken(&self, record: Record) -> ObjectError {
+        let key = self.key.clone();
+        match record {
+            Record::Object(stat) => ObjectError::Exists { key, version: stat.version },
+            Record::Tombstone { since, detail, .. } => ObjectError::DeletePending { key, since, detail },
+        }
+    }
+
+    fn message(&self, shard: ShardId) -> v1::ObjectSession {
+        let (namespace, version) = (self.shards.namespace.0, Some(self.version.into()));
+        v1::ObjectSession { shard: shard.0, namespace, key: key_bytes(&self.key), version }
+    }
+}
+
+/// A session that may have opened has no pages and expires, so the put has definitely failed.
+fn not_opened(error: CallError) -> ObjectError {
+    match error {
+        CallError::Indeterminate { why } => CallError::Deadline { last: why }.into(),
+        other => other.into(),
+    }
+}

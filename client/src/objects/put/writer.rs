@@ -1,0 +1,238 @@
+//! The handle of one put. It divides its input into pages and publishes them.
+
+use super::{
+    page_writer::PageWriter,
+    session::{Keeper, PutSession},
+    source::{FileWindow, Source},
+};
+use crate::objects::{Objects, error::ObjectError, limit::Limit, persist, types::ObjectStat};
+use bytes::{BufMut as _, Bytes};
+use quarry_wire::{
+    object::{ObjectKey, PAGE_PAYLOAD_BYTES},
+    version::Version,
+};
+use std::{
+    fmt, io, mem,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
+use tokio::io::{AsyncRead, AsyncReadExt as _};
+
+#[expect(clippy::cast_possible_truncation, reason = "a page has less than 4 MiB")]
+const PAGE_BYTES: usize = PAGE_PAYLOAD_BYTES as usize;
+/// The buffer starts with this size, so that a small object takes little memory.
+const BUFFER_BYTES_FIRST: usize = 64 << 10;
+
+/// A put in progress; see [`Objects::create`]. The object appears, whole, with [`finish`](Self::finish).
+///
+/// Use either [`write`](Self::write) or [`write_page`](Self::write_page). Once a page could not be stored, all further
+/// calls return that error. Dropping the writer aborts the put.
+pub struct ObjectWriter {
+    objects: Objects,
+    pages: Arc<PageWriter>,
+    /// `None` once the session needs no abort.
+    keeper: Option<Keeper>,
+    /// The start of page `next`; shorter than a page between calls.
+    buffer: Vec<u8>,
+    next: u32,
+    /// Set during a write. If it stays set, that write took an unknown part of its bytes.
+    is_interrupted: bool,
+    has_numbered_pages: AtomicBool,
+}
+
+impl ObjectWriter {
+    pub(crate) async fn open(objects: &Objects, key: ObjectKey) -> Result<Self, ObjectError> {
+        let (shared, options) = (&objects.shared, &objects.options);
+        options.check(objects.policy())?;
+        let session = PutSession { shards: objects.shards(), key, version: shared.writer.next_version() };
+        session.open(options, objects.limit()?.step()).await?;
+        let pages = Arc::new(PageWriter::new(Arc::clone(shared), session, options));
+        let halt = Arc::clone(&pages.halt);
+        Ok(Self {
+            objects: objects.clone(),
+            keeper: Some(pages.session.keep(move |error| halt.fail(error))),
+            pages,
+            buffer: Vec::new(),
+            next: 0,
+            is_interrupted: false,
+            has_numbered_pages: AtomicBool::new(false),
+        })
+    }
+
+    /// The object's key.
+    #[must_use]
+    pub fn key(&self) -> &ObjectKey {
+        &self.pages.session.key
+    }
+
+    /// The version that the object will have.
+    #[must_use]
+    pub fn version(&self) -> Version {
+        self.pages.session.version
+    }
+
+    /// Appends `bytes`. Full pages are stored in the background; the call waits only while too many are in flight.
+    ///
+    /// A write that fails or is cancelled ends the put.
+    ///
+    /// # Errors
+    /// [`ObjectError::TooLarge`], or the error of an earlier page.
+    pub async fn write(&mut self, mut bytes: &[u8]) -> Result<(), ObjectError> {
+        let limit = self.usable()?;
+        if *self.has_numbered_pages.get_mut() {
+            return Err(mixed(self.next));
+        }
+        self.is_interrupted = true;
+        while !bytes.is_empty() {
+            let (taken, rest) = bytes.split_at(bytes.len().min(PAGE_BYTES - self.buffer.len()));
+            self.make_room(taken.len());
+            self.buffer.extend_from_slice(taken);
+            bytes = rest;
+            if self.buffer.len() == PAGE_BYTES {
+                self.flush(limit).await?;
+            }
+        }
+        self.is_interrupted = false;
+        Ok(())
+    }
+
+    /// Stores page `number`, counted from 0, and returns when it is durable. Pages may be written in any order and
+    /// concurrently, each once. Every page but the last has [`PAGE_PAYLOAD_BYTES`], and none is empty.
+    ///
+    /// # Errors
+    /// [`ObjectError::InvalidPage`], after which the put may continue, or the error of any page.
+    pub async fn write_page(&self, number: u32, bytes: impl Into<Bytes>) -> Result<(), ObjectError> {
+        let (source, limit) = (Source::Memory(bytes.into()), self.usable()?);
+        if self.next > 0 || !self.buffer.is_empty() {
+            return Err(mixed(number));
+        }
+        let task = self.pages.start(number, source, limit).await?;
+        self.has_numbered_pages.store(true, Ordering::Relaxed);
+        crate::objects::joined(task.await)?;
+        self.pages.halt.check()
+    }
+
+    /// Waits for all pages and publishes the object.
+    ///
+    /// # Errors
+    /// [`ObjectError::InvalidPage`] if a page is missing, [`ObjectError::Exists`] if another put of the key finished
+    /// first; otherwise see [`ObjectError`].
+    pub async fn finish(self) -> Result<ObjectStat, ObjectError> {
+        let objects = self.objects.clone();
+        objects.call("finish_object", self.publish()).await
+    }
+
+    /// Ends the put and frees its pages.
+    ///
+    /// # Errors
+    /// [`ObjectError::Call`] if the shard did not reply. It then frees the pages within a minute.
+    pub async fn abort(mut self) -> Result<(), ObjectError> {
+        let session = &self.pages.session;
+        self.pages.halt.fail(session.ended());
+        let result = session.abort(self.objects.limit()?.step()).await;
+        self.release();
+        Ok(result?)
+    }
+
+    pub(crate) async fn append_bytes(&mut self, mut bytes: Bytes) -> Result<(), ObjectError> {
+        let limit = self.usable()?;
+        while !bytes.is_empty() {
+            self.append(Source::Memory(bytes.split_to(bytes.len().min(PAGE_BYTES))), limit).await?;
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn append_reader(&mut self, mut reader: impl AsyncRead + Unpin) -> Result<(), ObjectError> {
+        let limit = self.usable()?;
+        loop {
+            self.make_room(1);
+            let room = PAGE_BYTES - self.buffer.len();
+            match self.pages.halt.guard(reader.read_buf(&mut (&mut self.buffer).limit(room))).await? {
+                Ok(0) => return Ok(()),
+                Ok(read) if read == room => self.flush(limit).await?,
+                Err(error) if error.kind() != io::ErrorKind::Interrupted => return Err(error.into()),
+                Ok(_) | Err(_) => {}
+            }
+        }
+    }
+
+    pub(crate) async fn append_file(&mut self, window: &FileWindow) -> Result<(), ObjectError> {
+        let limit = self.usable()?;
+        for page in window.pages(PAGE_BYTES) {
+            self.append(page, limit).await?;
+        }
+        self.pages.drain().await?;
+        Ok(window.check_unchanged(limit.step()).await?)
+    }
+
+    pub(crate) async fn publish(mut self) -> Result<ObjectStat, ObjectError> {
+        let limit = self.usable()?;
+        if !self.buffer.is_empty() {
+            self.flush(limit).await?;
+        }
+        let (length, checksum) = self.pages.drain().await?;
+        let result = self.pages.session.publish(length, checksum, limit.step()).await;
+        // A publish that is still on its way may succeed.
+        if matches!(result, Ok(_) | Err(ObjectError::Indeterminate { .. })) {
+            self.release();
+        }
+        match self.objects.options.wait_for_origin {
+            Some(timeout) => persist::await_upload(&self.objects, result?, timeout, limit).await,
+            None => result,
+        }
+    }
+
+    /// The limits of a call that begins now, unless the put has failed.
+    fn usable(&self) -> Result<Limit, ObjectError> {
+        self.pages.halt.check()?;
+        if self.is_interrupted {
+            let why = "is incomplete, because a write failed or was cancelled: put the object again".to_owned();
+            return Err(ObjectError::InvalidPage { number: self.next, why });
+        }
+        self.objects.limit()
+    }
+
+    /// Grows the buffer in at most two steps to a whole page.
+    fn make_room(&mut self, bytes: usize) {
+        let is_small = self.next == 0 && self.buffer.len() + bytes <= BUFFER_BYTES_FIRST;
+        self.buffer.reserve_exact(if is_small { BUFFER_BYTES_FIRST } else { PAGE_BYTES } - self.buffer.len());
+    }
+
+    async fn flush(&mut self, limit: Limit) -> Result<(), ObjectError> {
+        let page = mem::take(&mut self.buffer);
+        self.append(Source::Memory(page.into()), limit).await
+    }
+
+    async fn append(&mut self, page: Source, limit: Limit) -> Result<(), ObjectError> {
+        self.pages.start(self.next, page, limit).await?;
+        self.next += 1;
+        Ok(())
+    }
+
+    fn release(&mut self) {
+        if let Some(keeper) = self.keeper.take() {
+            keeper.release();
+        }
+    }
+}
+
+impl Drop for ObjectWriter {
+    fn drop(&mut self) {
+        self.pages.halt.fail(self.pages.session.ended());
+    }
+}
+
+impl fmt::Debug for ObjectWriter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ObjectWriter")
+            .field("key", self.key())
+            .field("version", &self.version())
+            .finish_non_exhaustive()
+    }
+}
+
+fn mixed(number: u32) -> ObjectError {
+    ObjectError::InvalidPage { number, why: "mixes write and write_page: use one of them for an object".to_owned() }
+}

@@ -1,0 +1,114 @@
+//! Reads located values over the fabric: plans a round of reads, executes it, and repeats for the copies that failed.
+
+pub(crate) mod execution;
+pub(crate) mod hedge;
+pub(crate) mod plan;
+pub(crate) mod records;
+pub(crate) mod stripes;
+
+use crate::{
+    endpoints::{Direction, Endpoints},
+    read::{
+        damage::DamageReporter,
+        pending::{PendingGet, State},
+        value_pools::ValuePools,
+    },
+    session::Session,
+};
+use execution::{Batch, Execution};
+use hedge::HedgePolicy;
+use parking_lot::Mutex;
+use plan::{Trouble, plan};
+use quarry_fabric::Pool;
+use quarry_wire::ids::{NamespaceId, NodeId};
+use records::FailedRegions;
+use std::{collections::BTreeMap, sync::Arc};
+use stripes::Stripes;
+use tokio::time::Instant;
+
+/// Reads copies over the fabric and verifies them.
+#[derive(Debug)]
+pub(crate) struct Fetcher {
+    pub(crate) session: Arc<Session>,
+    pub(crate) endpoints: Arc<Endpoints>,
+    /// Registered memory for frames in flight.
+    pub(crate) window: Arc<Pool>,
+    pub(crate) values: Arc<ValuePools>,
+    pub(crate) stripes: Arc<Stripes>,
+    pub(crate) damage: DamageReporter,
+    pub(crate) hedging: Mutex<HedgePolicy>,
+    /// Makes different clients prefer different holders.
+    pub(crate) salt: u64,
+}
+
+impl Fetcher {
+    pub(crate) fn new(
+        session: Arc<Session>,
+        endpoints: Arc<Endpoints>,
+        window: Arc<Pool>,
+        values: Arc<Pool>,
+        damage: DamageReporter,
+    ) -> Self {
+        let salt = session.options.entropy.bits();
+        let values = ValuePools::new(Arc::clone(&session), Arc::clone(&endpoints), values);
+        let (stripes, hedging) = (Stripes::new(Arc::clone(&session)), Mutex::new(HedgePolicy::new()));
+        Self { session, endpoints, window, values, stripes, damage, hedging, salt }
+    }
+
+    /// The nodes whose copies are read last.
+    pub(crate) fn avoided(&self) -> BTreeMap<NodeId, Trouble> {
+        let mut avoided: BTreeMap<_, _> =
+            self.hedging.lock().slow_nodes(Instant::now()).map(|node| (node, Trouble::Slow)).collect();
+        avoided.extend(self.endpoints.avoided(Direction::Read).into_iter().map(|node| (node, Trouble::Failed)));
+        avoided
+    }
+
+    /// Reads every located value, trying its copies in turn. Afterwards each get is done or unresolved again.
+    /// Returns the regions in which a read failed.
+    pub(crate) async fn fetch(
+        &self,
+        namespace: NamespaceId,
+        gets: &mut [PendingGet],
+        deadline: Instant,
+    ) -> FailedRegions {
+        let mut refused = FailedRegions::new();
+        let is_found = |get: &&mut PendingGet| matches!(get.state, State::Found { .. });
+        if gets.iter_mut().any(|get| is_found(&get))
+            && let Err(error) = self.endpoints.ready(deadline).await
+        {
+            for get in gets.iter_mut().filter(is_found) {
+                get.state = State::Done(Err(error.clone().into()));
+            }
+            return refused;
+        }
+        // A round can outlast the avoidance of a slow node, so the call keeps its own list.
+        let (mut is_retry, mut late) = (false, Vec::new());
+        loop {
+            let plan = {
+                let mut avoided = self.avoided();
+                for node in &late {
+                    avoided.entry(*node).or_insert(Trouble::Slow);
+                }
+                let (now, past_deadline) = (self.session.options.clock.boot(), Instant::now() >= deadline);
+                plan(namespace, gets, &self.session.control.view().read(), &avoided, self.salt, now, past_deadline)
+            };
+            if is_retry {
+                self.session.counters.retries.add(plan.frames.len() as u64);
+            }
+            is_retry = true;
+            if plan.runs.is_empty() {
+                // A get whose copy the planner rejected may have another copy to try.
+                if gets.iter().any(|get| matches!(get.state, State::Found { .. })) {
+                    continue;
+                }
+                return refused;
+            }
+            let has_journals = self.session.control.view().read().is_durable(namespace);
+            let (gets, failed) = (Mutex::new(&mut *gets), Mutex::new(&mut refused));
+            let batch = Batch { fetcher: self, namespace, deadline, has_journals, gets, failed };
+            let execution = Execution::new(&batch, &plan);
+            execution.run().await;
+            late.extend(execution.into_late_nodes());
+        }
+    }
+}

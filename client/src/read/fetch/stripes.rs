@@ -1,0 +1,79 @@
+//! Finds the further stripes of the regions that large batches read.
+//!
+//! A stripe is one of a region's reader endpoints, with a connection and a thread of its own at both ends. A batch
+//! never waits for a lookup: it reads through the endpoint of the region record until the others are known.
+
+use crate::session::{Session, control, retry::Fault};
+use parking_lot::Mutex;
+use quarry_fabric::FabricAddress;
+use quarry_proto::v1;
+use quarry_wire::{
+    ids::{Incarnation, RegionEpoch, RegionId},
+    region::RegionRecord,
+};
+use std::{collections::HashMap, sync::Arc, time::Duration};
+use tokio::time::Instant;
+
+/// A batch uses stripes if it reads at least this much from one region.
+pub(crate) const STRIPED_BYTES_MIN: u64 = 8 << 20;
+/// How long a region is read without stripes after its node had none, or after a failure.
+const RETRY_AFTER: Duration = Duration::from_secs(30);
+
+#[derive(Debug)]
+pub(crate) struct Stripes {
+    session: Arc<Session>,
+    regions: Mutex<HashMap<RegionId, Known>>,
+}
+
+#[derive(Debug)]
+struct Known {
+    epoch: (Incarnation, RegionEpoch),
+    addresses: Vec<FabricAddress>,
+    since: Instant,
+}
+
+impl Stripes {
+    pub(crate) fn new(session: Arc<Session>) -> Arc<Self> {
+        Arc::new(Self { session, regions: Mutex::default() })
+    }
+
+    /// The known stripes besides the record's. Starts a lookup of `wanted` stripes if one is due.
+    pub(crate) fn of(self: &Arc<Self>, record: &RegionRecord, wanted: usize) -> Vec<FabricAddress> {
+        let (region, epoch, mut regions) = (record.region, (record.incarnation, record.epoch), self.regions.lock());
+        if let Some(known) = regions.get(&region).filter(|known| known.epoch == epoch)
+            && (!known.addresses.is_empty() || known.since.elapsed() < RETRY_AFTER)
+        {
+            return known.addresses.clone();
+        }
+        regions.insert(region, Known { epoch, addresses: Vec::new(), since: Instant::now() });
+        let this = Arc::clone(self);
+        self.session.tasks.spawn(async move {
+            tokio::select! {
+                () = this.session.closing() => {}
+                result = this.look_up(region, epoch, wanted) => tracing::debug!(%region, ?result, "stripe lookup ended"),
+            }
+        });
+        Vec::new()
+    }
+
+    /// Stops using a region's stripes, so that a retry needs only the record's endpoint.
+    pub(crate) fn forget(&self, region: RegionId) {
+        if let Some(known) = self.regions.lock().get_mut(&region) {
+            (known.addresses, known.since) = (Vec::new(), Instant::now());
+        }
+    }
+
+    async fn look_up(&self, region: RegionId, epoch: (Incarnation, RegionEpoch), wanted: usize) -> Result<(), Fault> {
+        let stripes = u32::try_from(wanted).expect("a provider has few stripes");
+        let request = v1::OpenStripesRequest { region: region.index.0, stripes };
+        let send = |link, request| async move { control::stripes(link).open_stripes(request).await };
+        let until = Instant::now() + self.session.options.attempt_timeout;
+        let reply = self.session.control.try_node_over(region.node, "OpenStripes", request, until, send).await?;
+        let addresses = reply.addresses.iter().take(wanted - 1).map(|address| FabricAddress::from_bytes(address));
+        let addresses = addresses.collect::<Result<_, _>>().map_err(|error| Fault::Untrusted(error.to_string()))?;
+        if let Some(known) = self.regions.lock().get_mut(&region).filter(|known| known.epoch == epoch) {
+            known.addresses = addresses;
+        }
+        Ok(())
+    }
+}

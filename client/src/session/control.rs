@@ -1,0 +1,643 @@
+//! Calls to meta and data nodes.
+//!
+//! `quarry-cluster` handles failover and `view.rs` verifies replies. This module adds request IDs, counters and the
+//! client's errors. Every call carries a deadline. Only idempotent requests may use [`Control::call_leader`].
+
+use crate::{
+    client::{
+        cluster::Cluster,
+        host::{Clock, Entropy},
+    },
+    error::CallError,
+    options::Options,
+    session::{
+        contacted::ContactedNodes,
+        request_ids::{self, Attempts, Duplicate, IdStep},
+        retry::{self, Fault},
+        view::View,
+    },
+    stats::Counters,
+};
+use parking_lot::{Mutex, RwLock};
+use quarry_cluster::{
+    AttemptError, AttemptLimit, Caller, Channels, Failure, LeaderSearch, Leaders, Link, with_timeout,
+};
+use quarry_proto::{
+    refusal::Refusal,
+    v1::{
+        self, control_client::ControlClient, data_node_client::DataNodeClient, durability_client::DurabilityClient,
+        fabric_client::FabricClient, journal_client::JournalClient, objects_client::ObjectsClient,
+        origins_client::OriginsClient, stripes_client::StripesClient,
+    },
+};
+use quarry_trust::{Expect, Trust};
+use quarry_wire::{ids::NodeId, keyring::Keyring, limits::MESSAGE_BYTES_MAX};
+use std::{
+    cell::OnceCell,
+    collections::HashMap,
+    future::Future,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
+use tokio::time::{Instant, sleep, timeout_at};
+use tonic::{Request, Response, Status};
+
+pub(crate) use quarry_cluster::DIRECTORY;
+
+/// Timeout of the first `Describe` attempt. It doubles with each retry.
+const DESCRIBE_TIMEOUT_INITIAL: Duration = Duration::from_millis(500);
+
+pub(crate) type Meta = ControlClient<Link>;
+pub(crate) type Node = DataNodeClient<Link>;
+
+fn meta(link: Link) -> Meta {
+    ControlClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX)
+}
+
+fn data_node(link: Link) -> Node {
+    DataNodeClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX)
+}
+
+pub(crate) fn durability(link: Link) -> DurabilityClient<Link> {
+    DurabilityClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX)
+}
+
+pub(crate) fn journal(link: Link) -> JournalClient<Link> {
+    JournalClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX)
+}
+
+pub(crate) fn objects(link: Link) -> ObjectsClient<Link> {
+    ObjectsClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX)
+}
+
+pub(crate) fn origins(link: Link) -> OriginsClient<Link> {
+    OriginsClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX)
+}
+
+pub(crate) fn fabric(link: Link) -> FabricClient<Link> {
+    FabricClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX)
+}
+
+pub(crate) fn stripes(link: Link) -> StripesClient<Link> {
+    StripesClient::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX)
+}
+
+/// The control-plane client: channels, cached leaders and the cluster view.
+#[derive(Debug)]
+pub(crate) struct Control {
+    cluster: Cluster,
+    /// Timeout of one attempt.
+    attempt: Duration,
+    clock: Arc<dyn Clock>,
+    entropy: Arc<dyn Entropy>,
+    counters: Arc<Counters>,
+    trust: Trust,
+    channels: Channels,
+    leaders: Leaders,
+    /// The last error of each group's leader search. Reported only while the group has no known leader.
+    leader_errors: Mutex<HashMap<u32, String>>,
+    /// Latest log time that a group's replies carried, in milliseconds.
+    applied_ms: Mutex<HashMap<u32, u64>>,
+    view: RwLock<View>,
+    next_meta: AtomicUsize,
+}
+
+impl Control {
+    pub(crate) fn new(
+        cluster: Cluster,
+        trust: Trust,
+        options: &Options,
+        counters: Arc<Counters>,
+    ) -> Result<Self, CallError> {
+        let (clock, entropy) = (Arc::clone(&options.clock), Arc::clone(&options.entropy));
+        let keyring = Keyring::new(cluster.uuid, cluster.root)
+            .map_err(|error| CallError::Untrusted { why: error.to_string() })?;
+        // Start at a random meta node to spread the load.
+        let next_meta = AtomicUsize::new(usize::try_from(entropy.bits() % 1024).expect("below 1024"));
+        Ok(Self {
+            cluster,
+            attempt: options.attempt_timeout,
+            clock,
+            entropy,
+            counters,
+            channels: Channels::for_client(trust.clone(), options.attempt_timeout),
+            trust,
+            leaders: Leaders::default(),
+            leader_errors: Mutex::default(),
+            applied_ms: Mutex::default(),
+            view: RwLock::new(View::new(keyring)),
+            next_meta,
+        })
+    }
+
+    pub(crate) fn trust(&self) -> &Trust {
+        &self.trust
+    }
+
+    /// The verified cluster view. The lock must not be held across an await.
+    pub(crate) fn view(&self) -> &RwLock<View> {
+        &self.view
+    }
+
+    /// The number of shards. It changes only with a restore.
+    pub(crate) fn shards(&self) -> u32 {
+        self.view.read().shards()
+    }
+
+    /// Calls the leader of `group` and retries transient failures until `deadline`.
+    pub(crate) fn call_leader<Q, R, F>(
+        &self,
+        group: u32,
+        method: &'static str,
+        request: &Q,
+        deadline: Instant,
+        send: impl Fn(Meta, Request<Q>) -> F,
+    ) -> impl Future<Output = Result<R, CallError>>
+    where
+        Q: Clone,
+        F: Future<Output = Result<Response<R>, Status>>,
+    {
+        self.call_leader_over(group, method, request, deadline, move |link, request| send(meta(link), request))
+    }
+
+    /// Like [`Control::call_leader`], for any service of the node.
+    pub(crate) async fn call_leader_over<Q, R, F>(
+        &self,
+        group: u32,
+        method: &'static str,
+        request: &Q,
+        deadline: Instant,
+        send: impl Fn(Link, Request<Q>) -> F,
+    ) -> Result<R, CallError>
+    where
+        Q: Clone,
+        F: Future<Output = Result<Response<R>, Status>>,
+    {
+        self.call_with_search(group, method, request, deadline, send, &mut LeaderSearch::default()).await
+    }
+
+    /// Like [`Control::call_leader`], but `search` records whether a failed attempt may have taken effect.
+    async fn call_with_search<Q, R, F>(
+        &self,
+        group: u32,
+        method: &'static str,
+        request: &Q,
+        deadline: Instant,
+        send: impl Fn(Link, Request<Q>) -> F,
+        search: &mut LeaderSearch,
+    ) -> Result<R, CallError>
+    where
+        Q: Clone,
+        F: Future<Output = Result<Response<R>, Status>>,
+    {
+        let mut call = MetaCall::new(self, group);
+        let send = &send;
+        let attempt =
+            |address: String, until| async move { self.try_meta(&address, method, request.clone(), until, send).await };
+        match self.leaders.call(group, deadline, search, &mut call, attempt).await {
+            Ok(reply) => {
+                self.leader_errors.lock().remove(&group);
+                Ok(reply)
+            }
+            Err(failed) => {
+                let what = format!("the leader of group {group}");
+                if failed.is_final {
+                    if matches!(&failed.last, Fault::Refused(refusal) if retry::is_misrouted(refusal)) {
+                        // The caller regroups its keys if this reveals another shard count.
+                        self.describe(deadline).await?;
+                    }
+
+                    return Err(failed.last.into_error(&what));
+                }
+                Err(timeout_error(failed.last, &what, call.contacted.summary(group, &self.metas())))
+            }
+        }
+    }
+
+    /// Describes the leader state of `group` for a put that times out while its grant request is still in flight.
+    pub(crate) fn leader_summary(&self, group: u32) -> String {
+        if let Some(address) = self.leaders.get(group) {
+            return format!("no grant in time from {address}, the last known leader of group {group}");
+        }
+        let unknown = || format!("group {group} has no known leader among {}", self.metas().join(", "));
+        self.leader_errors.lock().get(&group).cloned().unwrap_or_else(unknown)
+    }
+
+    /// The meta nodes that the cluster reported, or the configured ones if it has reported none.
+    fn metas(&self) -> Vec<String> {
+        let described: Vec<String> = self.view.read().metas().map(str::to_owned).collect();
+        if described.is_empty() { self.cluster.metas.clone() } else { described }
+    }
+
+    /// One attempt at one meta node.
+    async fn try_meta<Q, R, F>(
+        &self,
+        address: &str,
+        method: &'static str,
+        message: Q,
+        deadline: Instant,
+        send: &impl Fn(Link, Request<Q>) -> F,
+    ) -> Result<R, Fault>
+    where
+        F: Future<Output = Result<Response<R>, Status>>,
+    {
+        let link = self.channel(address, Expect::META)?;
+        let until = deadline.min(Instant::now() + self.attempt);
+        self.send_once(address, method, message, until, |request| send(link.clone(), request)).await
+    }
+
+    /// One attempt at one data node, until `deadline`.
+    pub(crate) fn try_node<Q, R, F>(
+        &self,
+        node: NodeId,
+        method: &'static str,
+        message: Q,
+        deadline: Instant,
+        send: impl Fn(Node, Request<Q>) -> F,
+    ) -> impl Future<Output = Result<R, Fault>>
+    where
+        F: Future<Output = Result<Response<R>, Status>>,
+    {
+        self.try_node_over(node, method, message, deadline, move |link, request| send(data_node(link), request))
+    }
+
+    /// Like [`Control::try_node`], for any service of the node.
+    pub(crate) async fn try_node_over<Q, R, F>(
+        &self,
+        node: NodeId,
+        method: &'static str,
+        message: Q,
+        deadline: Instant,
+        send: impl Fn(Link, Request<Q>) -> F,
+    ) -> Result<R, Fault>
+    where
+        F: Future<Output = Result<Response<R>, Status>>,
+    {
+        let known = self.view.read().node(node).map(str::to_owned);
+        let address = match known {
+            Some(address) => address,
+            None => {
+                let described = self.describe(deadline).await;
+                let found = self.view.read().node(node).map(str::to_owned);
+                found.ok_or_else(|| {
+                    let why = described.err().map_or_else(String::new, |error| format!(" ({error})"));
+                    Fault::Transport(format!("the address of {node} is not known{why}"))
+                })?
+            }
+        };
+        let link = self.channel(&address, Expect::data_node(node))?;
+        self.send_once(&address, method, message, deadline, |request| send(link.clone(), request)).await
+    }
+
+    async fn send_once<Q, R, F>(
+        &self,
+        address: &str,
+        method: &'static str,
+        message: Q,
+        until: Instant,
+        send: impl Fn(Request<Q>) -> F,
+    ) -> Result<R, Fault>
+    where
+        F: Future<Output = Result<Response<R>, Status>>,
+    {
+        let request = with_timeout(message, until);
+        self.counters.record_call(method);
+        match timeout_at(until, send(request)).await {
+            Ok(Ok(reply)) => Ok(reply.into_inner()),
+            Ok(Err(status)) => Err(match self.trust.distrust(address, &status) {
+                Some(why) => Fault::Untrusted(why),
+                None => Fault::of(&status),
+            }),
+            Err(_) => Err(Fault::TimedOut),
+        }
+    }
+
+    /// Refreshes the view from the directory leader, or from any meta node if no leader is known.
+    pub(crate) async fn describe(&self, deadline: Instant) -> Result<(), CallError> {
+        // Any node may reply, so this call must not update the shared leader cache.
+        let leaders = Leaders::default();
+        if let Some(leader) = self.leaders.get(DIRECTORY) {
+            leaders.set(DIRECTORY, leader);
+        }
+        let attempt = |address: String, until| async move {
+            let request = v1::DescribeRequest { seen: self.view.read().seen() };
+            let send = |link, request| async move { meta(link).describe(request).await };
+            let reply = self.try_meta(&address, "Describe", request, until, &send).await;
+            self.apply_describe(reply.map_err(DescribeError::Call)?).map_err(DescribeError::Rejected)
+        };
+        let (mut search, mut call) = (LeaderSearch::default(), MetaCall::new(self, DIRECTORY));
+        // Boxed to keep this rare path out of the futures of reads and writes.
+        let result = Box::pin(leaders.call(DIRECTORY, deadline, &mut search, &mut call, attempt)).await;
+        result.map_err(|failed| match failed.last {
+            DescribeError::Call(fault) => fault.into_error(&call.contacted.unreachable()),
+            DescribeError::Rejected(error) => error,
+        })
+    }
+
+    fn apply_describe(&self, mut reply: v1::DescribeReply) -> Result<(), CallError> {
+        let groups = std::mem::take(&mut reply.groups);
+        self.view.write().apply_describe(reply)?;
+        self.leaders.learn(&groups);
+        for group in groups {
+            self.record_log_time(group.group, group.applied_ms);
+        }
+        Ok(())
+    }
+
+    /// Runs `check` on the view. If a stale view could explain its failure, refreshes the view and retries once.
+    pub(crate) async fn with_refreshed_view<T>(
+        &self,
+        deadline: Instant,
+        mut check: impl FnMut(&mut View) -> Result<T, crate::session::view::VerifyError>,
+    ) -> Result<T, CallError> {
+        let first = check(&mut self.view.write());
+        let error = match first {
+            Ok(found) => return Ok(found),
+            Err(error) => error,
+        };
+        if error.may_need_refresh() {
+            self.view.write().forget_seen();
+            self.describe(deadline).await?;
+            if let Ok(found) = check(&mut self.view.write()) {
+                return Ok(found);
+            }
+        }
+        Err(CallError::Untrusted { why: error.to_string() })
+    }
+
+    /// Ensures that the view has revocation list `number` or a later one.
+    pub(crate) async fn ensure_revocations(&self, number: u64, deadline: Instant) -> Result<(), CallError> {
+        if self.view.read().revocations() >= number {
+            return Ok(());
+        }
+        self.view.write().forget_seen();
+        self.describe(deadline).await?;
+        let held = self.view.read().revocations();
+        if held >= number {
+            return Ok(());
+        }
+        let why = format!("a reply names revocation list {number}, but the directory has list {held}: try again");
+        Err(CallError::Untrusted { why })
+    }
+
+    /// Records the log time and the directory changes that a reply carries.
+    pub(crate) fn record_reply(&self, group: u32, applied_ms: u64, changes: Option<v1::Changes>) {
+        self.record_log_time(group, applied_ms);
+        if let Some(changes) = changes {
+            self.view.write().apply_changes(changes);
+        }
+    }
+
+    fn record_log_time(&self, group: u32, applied_ms: u64) {
+        let mut all = self.applied_ms.lock();
+        let latest = all.entry(group).or_default();
+        *latest = applied_ms.max(*latest);
+    }
+
+    /// Creates a request ID for a new command to `group`.
+    pub(crate) fn request_id(&self, group: u32) -> v1::RequestId {
+        let applied_ms = self.applied_ms.lock().get(&group).copied().unwrap_or(0);
+        v1::RequestId { applied_ms, random: self.entropy.bits() }
+    }
+
+    /// Sends a command with a request ID to the leader of `group`.
+    ///
+    /// After an idle period the cached log time is stale and the group refuses the ID. The command is then retried
+    /// under a new ID until the deadline, unless it may already have executed and a duplicate is harmful.
+    pub(crate) fn command<Q, R, F>(
+        &self,
+        group: u32,
+        method: &'static str,
+        duplicate: Duplicate,
+        make: impl Fn(v1::RequestId) -> Q,
+        deadline: Instant,
+        send: impl Fn(Meta, Request<Q>) -> F,
+    ) -> impl Future<Output = Result<R, CallError>>
+    where
+        Q: Clone,
+        F: Future<Output = Result<Response<R>, Status>>,
+    {
+        self.command_over(group, method, duplicate, make, deadline, move |link, request| send(meta(link), request))
+    }
+
+    /// Like [`Control::command`], for any service of the node.
+    pub(crate) async fn command_over<Q, R, F>(
+        &self,
+        group: u32,
+        method: &'static str,
+        duplicate: Duplicate,
+        make: impl Fn(v1::RequestId) -> Q,
+        deadline: Instant,
+        send: impl Fn(Link, Request<Q>) -> F,
+    ) -> Result<R, CallError>
+    where
+        Q: Clone,
+        F: Future<Output = Result<Response<R>, Status>>,
+    {
+        let (mut refused, mut restamps) = (0, 0);
+        loop {
+            let request = make(self.request_id(group));
+            let (mut search, sent) = (LeaderSearch::default(), self.clock.boot());
+            let error = match self.call_with_search(group, method, &request, deadline, &send, &mut search).await {
+                Ok(reply) => return Ok(reply),
+                Err(error) => error,
+            };
+            let is_ambiguous = search.is_ambiguous();
+            let refusal = match error {
+                CallError::Refused(refusal) => refusal,
+                CallError::Unreachable { last, .. } | CallError::Deadline { last } if is_ambiguous => {
+                    return Err(CallError::Indeterminate { why: last });
+                }
+                other => return Err(other),
+            };
+            let is_ambiguous = is_ambiguous && duplicate == Duplicate::Harmful;
+            let attempts = Attempts { is_ambiguous, elapsed: self.clock.boot().saturating_sub(sent) };
+            // Retry immediately the first time: after an idle period, one new ID is enough.
+            let after = if refused == 0 { Duration::ZERO } else { retry::pause(refused) };
+            match request_ids::after_refusal(&refusal, attempts, restamps) {
+                IdStep::Unknown => {
+                    let cause = request_ids::explain(&refusal);
+                    let why =
+                        format!("an attempt may have been executed, and its outcome is no longer recorded ({cause})");
+                    return Err(CallError::Indeterminate { why });
+                }
+                IdStep::Relearn if Instant::now() + after >= deadline => {
+                    return Err(CallError::Deadline { last: request_ids::explain(&refusal) });
+                }
+                IdStep::Restamp(_) if Instant::now() + after >= deadline => {
+                    return Err(CallError::Refused(refusal));
+                }
+                IdStep::Restamp(stamp) => {
+                    restamps += 1;
+                    self.record_log_time(group, stamp);
+                }
+                IdStep::Relearn => {
+                    self.applied_ms.lock().remove(&group);
+                    self.describe(deadline).await?;
+                }
+                IdStep::Report => return Err(CallError::Refused(refusal)),
+            }
+            self.pause(after).await;
+            refused += 1;
+        }
+    }
+
+    /// Sleeps for `after` plus jitter, so that clients do not retry in lockstep.
+    pub(crate) async fn pause(&self, after: Duration) {
+        if !after.is_zero() {
+            sleep(self.begin_pause(after)).await;
+        }
+    }
+
+    /// Counts a retry and returns its pause with up to 25% jitter.
+    fn begin_pause(&self, pause: Duration) -> Duration {
+        if pause.is_zero() {
+            return pause;
+        }
+        self.counters.retries.add(1);
+        let jitter = u32::try_from(self.entropy.bits() % 256).expect("below 256");
+        pause + pause / 4 * jitter / 256
+    }
+
+    fn channel(&self, address: &str, expect: Expect) -> Result<Link, Fault> {
+        self.channels.to(address, expect).map_err(|status| Fault::Transport(status.message().to_owned()))
+    }
+}
+
+/// The client's side of one call to the meta nodes.
+struct MetaCall<'a> {
+    control: &'a Control,
+    group: u32,
+    /// Where this call starts in the list of meta nodes. Successive searches start at successive nodes.
+    offset: OnceCell<usize>,
+    contacted: ContactedNodes,
+}
+
+impl<'a> MetaCall<'a> {
+    fn new(control: &'a Control, group: u32) -> Self {
+        Self { control, group, offset: OnceCell::new(), contacted: ContactedNodes::default() }
+    }
+
+    fn rotated_candidates(&self) -> Vec<String> {
+        let mut candidates = self.control.view.read().candidates(&self.control.cluster.metas);
+        let offset = self.offset.get_or_init(|| self.control.next_meta.fetch_add(1, Ordering::Relaxed));
+        let first = offset % candidates.len();
+        candidates.rotate_left(first);
+        candidates
+    }
+}
+
+impl Caller<Fault> for MetaCall<'_> {
+    fn candidates(&self) -> Vec<String> {
+        self.rotated_candidates()
+    }
+
+    fn attempt_limit(&self) -> AttemptLimit {
+        AttemptLimit::Fixed(self.control.attempt)
+    }
+
+    fn record(&mut self, address: &str, fault: &Fault) {
+        self.contacted.record(address, fault);
+        let summary = self.contacted.summary(self.group, &self.control.metas());
+        let error = summary.map_or_else(|| fault.to_string(), |summary| format!("{summary}; {fault}"));
+        self.control.leader_errors.lock().insert(self.group, error);
+    }
+
+    fn pause(&self, pause: Duration, remaining: Duration) -> Option<Duration> {
+        (pause < remaining).then(|| self.control.begin_pause(pause))
+    }
+}
+
+impl Caller<DescribeError> for MetaCall<'_> {
+    fn candidates(&self) -> Vec<String> {
+        self.rotated_candidates()
+    }
+
+    fn attempt_limit(&self) -> AttemptLimit {
+        AttemptLimit::Doubling(DESCRIBE_TIMEOUT_INITIAL)
+    }
+
+    fn record(&mut self, address: &str, error: &DescribeError) {
+        if let DescribeError::Call(fault) = error {
+            self.contacted.record(address, fault);
+        }
+    }
+
+    fn pause(&self, pause: Duration, remaining: Duration) -> Option<Duration> {
+        Caller::<Fault>::pause(self, pause, remaining)
+    }
+}
+
+/// Why one `Describe` attempt failed.
+enum DescribeError {
+    Call(Fault),
+    /// The view rejected the reply, for example because the node is not bootstrapped or lags a generation behind.
+    Rejected(CallError),
+}
+
+impl AttemptError for DescribeError {
+    fn failure(&self) -> Failure<'_> {
+        match self {
+            Self::Call(fault) => fault.failure(),
+            Self::Rejected(_) => Failure::BadReply,
+        }
+    }
+}
+
+/// The error for a call whose retries ran out of time.
+fn timeout_error(fault: Fault, what: &str, contacted: Option<String>) -> CallError {
+    let with =
+        |last: String| contacted.as_ref().map_or_else(|| last.clone(), |contacted| format!("{contacted}; {last}"));
+    match fault.into_error(what) {
+        // `TooManyRequests` stays a refusal because it carries a retry delay.
+        CallError::Refused(refusal) if !matches!(*refusal, Refusal::TooManyRequests(_)) => {
+            CallError::Deadline { last: with(refusal.to_string()) }
+        }
+        CallError::Unreachable { what, last } => CallError::Unreachable { what, last: with(last) },
+        CallError::Indeterminate { why } => CallError::Indeterminate { why: with(why) },
+        error => error,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quarry_wire::{ids::ClusterUuid, signed::SecretKey};
+
+    fn control(metas: &[&str]) -> Control {
+        let root = SecretKey::from_seed(&[1; 32]).public();
+        let metas = metas.iter().map(|meta| (*meta).to_owned()).collect();
+        let cluster = Cluster::new(ClusterUuid([7; 16]), root, metas).unwrap();
+        let options = Options { attempt_timeout: Duration::from_millis(50), ..Options::default() };
+        Control::new(cluster, Trust::off(), &options, Arc::new(Counters::default())).unwrap()
+    }
+
+    // Paused time keeps a slow machine from shortening the attempt.
+    #[tokio::test(start_paused = true)]
+    async fn a_hanging_node_is_evicted_as_leader_of_all_its_groups() {
+        // This listener accepts connections but never replies.
+        let unresponsive = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let unresponsive = unresponsive.local_addr().unwrap().to_string();
+        let control = control(&["one:1", &unresponsive, "two:1"]);
+        for group in 0..3 {
+            control.leaders.set(group, unresponsive.clone());
+        }
+        control.leaders.set(3, "one:1".to_owned());
+        let send = |mut meta: Meta, request| async move { meta.describe(request).await };
+        // Time for one attempt and no pause after it.
+        let deadline = Instant::now() + Duration::from_millis(52);
+        let result = control.call_leader(1, "Describe", &v1::DescribeRequest::default(), deadline, send).await;
+        assert!(matches!(result, Err(CallError::Unreachable { .. })), "{result:?}");
+        assert_eq!([0, 1, 2, 3].map(|group| control.leaders.get(group)), [None, None, None, Some("one:1".to_owned())]);
+        let summary = control.leader_summary(1);
+        assert!(summary.starts_with("meta nodes for group 1: reached none, not reached 127.0.0.1:"), "{summary}");
+        assert_eq!(
+            control.leader_summary(2),
+            format!("group 2 has no known leader among one:1, {unresponsive}, two:1")
+        );
+        assert_eq!(control.leader_summary(3), "no grant in time from one:1, the last known leader of group 3");
+    }
+}

@@ -1,0 +1,71 @@
+//! The client's control-plane session: its identity, its connection to the cluster and its background tasks.
+//!
+//! Operations that only send requests (delete, probe, pin, commit) run on a session. It has no access to the fabric.
+
+pub(crate) mod calls;
+pub(crate) mod contacted;
+pub(crate) mod control;
+pub(crate) mod request_ids;
+pub(crate) mod retry;
+pub(crate) mod view;
+
+use crate::{error::CallError, options::Options, stats::Counters};
+use bytes::Bytes;
+use control::Control;
+use quarry_wire::ids::WriterId;
+use std::sync::Arc;
+use tokio::time::{Instant, timeout_at};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+
+#[derive(Debug)]
+pub(crate) struct Session {
+    pub(crate) options: Options,
+    pub(crate) control: Control,
+    pub(crate) counters: Arc<Counters>,
+    /// The identity that owns this client's grants, versions and pins.
+    pub(crate) writer: WriterId,
+    /// `writer`, encoded once for all requests.
+    pub(crate) writer_bytes: Bytes,
+    /// Background tasks that [`Self::close`] waits for.
+    pub(crate) tasks: TaskTracker,
+    closing: CancellationToken,
+}
+
+impl Session {
+    pub(crate) fn new(options: Options, control: Control, counters: Arc<Counters>) -> Self {
+        let writer = control.trust().writer(options.entropy.bits().to_le_bytes());
+        Self {
+            options,
+            control,
+            counters,
+            writer,
+            writer_bytes: Bytes::copy_from_slice(&writer.0),
+            tasks: TaskTracker::new(),
+            closing: CancellationToken::new(),
+        }
+    }
+
+    /// The deadline of a public call that starts now. Fails once the session is closing.
+    pub(crate) fn deadline(&self) -> Result<Instant, CallError> {
+        if self.is_closing() {
+            return Err(CallError::Closed);
+        }
+        Ok(self.options.deadline())
+    }
+
+    pub(crate) fn is_closing(&self) -> bool {
+        self.closing.is_cancelled()
+    }
+
+    /// Completes when the session starts to close.
+    pub(crate) async fn closing(&self) {
+        self.closing.cancelled().await;
+    }
+
+    /// Rejects new calls and waits for the background tasks. Returns how many still run at `deadline`.
+    pub(crate) async fn close(&self, deadline: Instant) -> usize {
+        self.closing.cancel();
+        self.tasks.close();
+        if timeout_at(deadline, self.tasks.wait()).await.is_ok() { 0 } else { self.tasks.len() }
+    }
+}

@@ -1,0 +1,175 @@
+//! Heartbeats to every meta node, with the journal's status. Replies list this node's ended incarnations, the
+//! directory's changes and the shards that expect a page report.
+
+use crate::{
+    cluster::{meta_client::with_timeout, sync::ClusterSync},
+    durable::{reporter::Reporter, upkeep},
+    journal::Journal,
+    memory::store::Store,
+};
+use quarry_proto::{
+    refusal::Refusal,
+    v1::{self, node_refused::Reason},
+};
+use quarry_wire::ids::{FeedNumber, Generation, Incarnation, NodeId, RegionId};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use tokio::{
+    task::JoinSet,
+    time::{Instant, MissedTickBehavior, interval, timeout_at},
+};
+use tonic::Status;
+
+/// Timeout of a heartbeat, unless the heartbeat period is longer.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Reports this node's incarnations to the meta nodes and applies their replies.
+pub(crate) struct Heartbeats {
+    node: NodeId,
+    period: Duration,
+    store: Arc<Store>,
+    cluster: Arc<ClusterSync>,
+    journal: Journal,
+    reporter: Arc<Reporter>,
+}
+
+impl Heartbeats {
+    pub(crate) fn new(
+        node: NodeId,
+        period: Duration,
+        store: Arc<Store>,
+        cluster: Arc<ClusterSync>,
+        journal: Journal,
+        reporter: Arc<Reporter>,
+    ) -> Self {
+        Self { node, period, store, cluster, journal, reporter }
+    }
+
+    /// Runs one heartbeat task per meta node, until cancelled.
+    pub(crate) async fn run(self: Arc<Self>) {
+        let mut watch = self.cluster.metas().watch();
+        let mut tasks: BTreeMap<String, JoinSet<()>> = BTreeMap::new();
+        loop {
+            watch.mark_unchanged();
+            let heartbeat_targets = self.cluster.metas().heartbeat_targets();
+            tasks.retain(|address, _| heartbeat_targets.contains(address));
+            for address in heartbeat_targets {
+                tasks.entry(address.clone()).or_insert_with(|| {
+                    let mut task = JoinSet::new();
+                    task.spawn(Arc::clone(&self).run_for_meta(address));
+                    task
+                });
+            }
+            if watch.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Sends heartbeats to the meta node at `address`, until cancelled.
+    async fn run_for_meta(self: Arc<Self>, address: String) {
+        let mut ticks = interval(self.period);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut reachable = true;
+        loop {
+            ticks.tick().await;
+            match self.send_heartbeat(&address).await {
+                Ok(()) if !reachable => {
+                    tracing::info!(meta = address, "the meta node answers heartbeats again");
+                    reachable = true;
+                }
+                Err(error) if reachable => {
+                    tracing::warn!(meta = address, %error, "the meta node does not answer heartbeats");
+                    reachable = false;
+                }
+                Ok(()) | Err(_) => {}
+            }
+        }
+    }
+
+    async fn send_heartbeat(&self, address: &str) -> Result<(), Status> {
+        let incarnations = self.store.lock().incarnations();
+        let seen = self.cluster.view().seen();
+        let request = v1::HeartbeatRequest {
+            node: self.node.0,
+            regions: incarnations
+                .into_iter()
+                .map(|(region, incarnation)| v1::RegionLife {
+                    region: Some(region.into()),
+                    incarnation: Some(incarnation.into()),
+                })
+                .collect(),
+            seen: seen.map(Into::into),
+            journal: Some(upkeep::status(&self.journal)),
+        };
+        let deadline = Instant::now() + self.period.max(REPLY_TIMEOUT);
+        let call = async { self.cluster.metas().registry(address)?.heartbeat(with_timeout(request, deadline)).await };
+        let reply = timeout_at(deadline, call).await;
+        let reply = reply.unwrap_or_else(|_| Err(Status::deadline_exceeded("no reply in time")));
+        if let Err(error) = &reply {
+            let report = match Refusal::from_status(error) {
+                Some(Refusal::NodeRefused(it)) if it.reason() == Reason::Retired => Some(Some(it.why)),
+                _ => None,
+            };
+            if report.is_some() {
+                self.learn_members(address).await;
+            }
+            self.record_reply(address, report);
+        }
+        let reply = reply?.into_inner();
+        if !self.cluster.see_generation(Generation(reply.generation)) {
+            // This meta node missed a restore, so its reply describes memory that was voided.
+            self.record_reply(address, None);
+            return Err(Status::failed_precondition(format!(
+                "the meta node is in stale generation {}",
+                reply.generation
+            )));
+        }
+        self.record_reply(address, Some(None));
+        self.cluster.metas().learn_leaders(&reply.groups);
+        let feed = reply.changes.as_ref().and_then(|changes| changes.at).map(FeedNumber::from);
+        let ended: Vec<(RegionId, Incarnation)> = reply
+            .void
+            .into_iter()
+            .filter_map(|incarnation| Some((incarnation.region?.into(), incarnation.incarnation?.into())))
+            .collect();
+        self.store.void(&ended, feed);
+        self.cluster.see_shard_count(Generation(reply.generation), reply.shards);
+        self.reporter.prompt(&reply.report_to);
+        self.cluster.metas().learn(Generation(reply.generation), &reply.metas, reply.changes.as_ref());
+        if let Some(changes) = reply.changes {
+            self.cluster.view().apply(changes);
+        }
+        Ok(())
+    }
+
+    /// Fetches the meta members. A node that starts after it was forgotten needs them to count a majority, and refusals
+    /// do not list them.
+    async fn learn_members(&self, address: &str) {
+        let deadline = Instant::now() + REPLY_TIMEOUT;
+        let request = with_timeout(v1::DescribeRequest { seen: self.cluster.view().seen().map(Into::into) }, deadline);
+        let call = async { self.cluster.metas().control(address)?.describe(request).await };
+        // After a failure the next heartbeat tries again.
+        if let Ok(Ok(reply)) = timeout_at(deadline, call).await {
+            self.cluster.apply_description(reply.into_inner());
+        }
+    }
+
+    /// Records whether a meta node considers this node forgotten. A forgotten node must stop serving, and may have
+    /// missed being declared dead.
+    ///
+    /// `report` is `None` without a usable reply, `Some(None)` if accepted, and `Some(Some(reason))` if forgotten.
+    fn record_reply(&self, address: &str, report: Option<Option<String>>) {
+        let (heartbeat_targets, members) = (self.cluster.metas().heartbeat_targets(), self.cluster.metas().members());
+        self.store.registration().send_if_modified(|registration| {
+            let before = registration.forgotten().map(str::to_owned);
+            registration.meta_replies.retain(|address, _| heartbeat_targets.contains(address));
+            match report {
+                Some(retired) => registration.meta_replies.insert(address.to_owned(), retired),
+                None => registration.meta_replies.remove(address),
+            };
+            registration.metas_polled = heartbeat_targets.len();
+            registration.members = members;
+            before.as_deref() != registration.forgotten()
+        });
+    }
+}

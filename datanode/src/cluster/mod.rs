@@ -1,0 +1,8 @@
+//! The node's relation to the meta nodes: registration, heartbeats, keys and its view of the cluster.
+
+pub(crate) mod heartbeat;
+pub(crate) mod meta_client;
+pub(crate) mod re_sign;
+pub(crate) mod registration;
+pub(crate) mod sync;
+pub(crate) mod view;

@@ -1,0 +1,6 @@
+//! The bytes of the journal on disk.
+
+pub(crate) mod batch;
+pub(crate) mod checkpoint;
+pub(crate) mod record;
+pub(crate) mod scan;

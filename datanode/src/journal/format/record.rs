@@ -1,0 +1,280 @@
+//! The layout of a record. A segment is a sequence of records. Integers are little-endian.
+//!
+//! ```text
+//!  0  u32  CRC-32C of the rest of the header
+//!  4  u16  header length
+//!  6  u8   format
+//!  7  u8   kind: 1 page, 2 forget, 3 damaged, 4 mark
+//!  8  u64  marker: the journal's salt, mixed with the segment number
+//! 16  u64  segment, u64 offset: the record's own position
+//! 32  u64  segment, u64 offset: the end of the last group that was synced before this record was written
+//! 48  u64  distance to the next record
+//! 56  name (not in a mark): u32 namespace, u64 clock, [16] writer, u32 page number,
+//!          u32 shard, u32 generation, u64 grant number, u32 slot, u16 key length, key
+//!     page only: u8 frame kind, u64 payload length, u32 payload CRC-32C,
+//!          u64 offset in the object (0), u32 encryption key id (0)
+//! the payload of a page, then zeros up to the next record
+//! ```
+
+use crate::journal::disk::buffer::size;
+use crc_fast::CrcAlgorithm;
+use quarry_wire::{
+    canonical::{DecodeError, Reader, Writer},
+    frame::FrameKind,
+    ids::{Generation, GrantId, NamespaceId, Ordinal, ShardId, SlotIndex, WriterId},
+    key::Key,
+    limits::KEY_BYTES_MAX,
+    page::{Content, Page, PageName},
+    version::{HybridClock, Version},
+};
+
+/// The version of the record and checkpoint layouts.
+pub(crate) const FORMAT: u8 = 1;
+/// Records start at multiples of this.
+pub(crate) const RECORD_ALIGN: u64 = 32;
+const FIXED_BYTES: u64 = 56;
+const NAME_BYTES: u64 = 54;
+const CONTENT_BYTES: u64 = 25;
+
+const PAGE: u8 = 1;
+const FORGET: u8 = 2;
+const DAMAGED: u8 = 3;
+const MARK: u8 = 4;
+
+/// Maximum size of a page's record, excluding its payload.
+pub const RECORD_OVERHEAD_BYTES: u64 = FIXED_BYTES + NAME_BYTES + KEY_BYTES_MAX as u64 + CONTENT_BYTES + RECORD_ALIGN;
+// Leaders must plan with the same overhead, or they could grant slabs that do not fit the journal.
+const _: () = assert!(RECORD_OVERHEAD_BYTES == quarry_wire::page::RECORD_OVERHEAD_BYTES);
+
+/// The journal space that `page` takes.
+#[must_use]
+pub fn record_bytes(page: &Page) -> u64 {
+    (payload_offset(&page.name) + page.content.payload_bytes).next_multiple_of(RECORD_ALIGN)
+}
+
+/// Maximum journal space for `pages` pages whose payloads total `payload_bytes`.
+pub(crate) fn records_bytes_max(payload_bytes: u64, pages: u64) -> u64 {
+    payload_bytes.saturating_add(pages.saturating_mul(RECORD_OVERHEAD_BYTES))
+}
+
+/// The distance from the start of a page's record to its payload.
+pub(crate) fn payload_offset(name: &PageName) -> u64 {
+    FIXED_BYTES + name_bytes(name) + CONTENT_BYTES
+}
+
+fn name_bytes(name: &PageName) -> u64 {
+    NAME_BYTES + name.key.as_bytes().len() as u64
+}
+
+/// Returns the payload of the record at the start of `bytes`, if it is complete and matches the checksum of `page`.
+pub(crate) fn verified_payload<'a>(page: &Page, bytes: &'a [u8]) -> Option<&'a [u8]> {
+    let payload = bytes.get(size(payload_offset(&page.name))..)?.get(..size(page.content.payload_bytes))?;
+    (checksum(payload) == page.content.payload_crc).then_some(payload)
+}
+
+pub(crate) fn checksum(bytes: &[u8]) -> u32 {
+    u32::try_from(crc_fast::checksum(CrcAlgorithm::Crc32Iscsi, bytes)).expect("a CRC-32 has 32 bits")
+}
+
+/// A place in the journal. Segment numbers start at 1 and are never reused, so a position is also a sequence number.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub(crate) struct Position {
+    pub(crate) segment: u64,
+    pub(crate) offset: u64,
+}
+
+impl Position {
+    pub(crate) fn write(self, out: &mut Writer) {
+        out.u64(self.segment);
+        out.u64(self.offset);
+    }
+
+    pub(crate) fn read(from: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        Ok(Self { segment: from.u64()?, offset: from.u64()? })
+    }
+}
+
+/// A journal's random identity. Clients never see it, so a payload cannot imitate a record.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Salt(pub(crate) u64);
+
+impl Salt {
+    fn marker(self, segment: u64) -> u64 {
+        self.0 ^ segment.wrapping_mul(0x9e37_79b9_7f4a_7c15)
+    }
+
+    /// Recovers the salt from the start of a segment, where no payload can be.
+    pub(crate) fn of_segment(segment: u64, bytes: &[u8]) -> Option<Self> {
+        // Mixing is its own inverse.
+        let salt = Self(Self(word(bytes, 1)?).marker(segment));
+        Header::read(salt, Position { segment, offset: 0 }, bytes).map(|_| salt)
+    }
+}
+
+fn word(bytes: &[u8], index: usize) -> Option<u64> {
+    bytes.get(8 * index..)?.first_chunk().map(|word| u64::from_le_bytes(*word))
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum Record {
+    Page(Page),
+    Forget(PageName),
+    /// Forgets a page's payload and keeps its name, which the node has yet to report.
+    Damaged(PageName),
+    /// Has no effect. Its header proves that the preceding group was synced.
+    Mark,
+}
+
+impl Record {
+    fn header_bytes(&self) -> u64 {
+        match self {
+            Self::Page(page) => payload_offset(&page.name),
+            Self::Forget(name) | Self::Damaged(name) => FIXED_BYTES + name_bytes(name),
+            Self::Mark => FIXED_BYTES,
+        }
+    }
+
+    pub(crate) fn unpadded_bytes(&self) -> u64 {
+        self.header_bytes() + self.page().map_or(0, |page| page.content.payload_bytes)
+    }
+
+    pub(crate) fn bytes(&self) -> u64 {
+        self.unpadded_bytes().next_multiple_of(RECORD_ALIGN)
+    }
+
+    pub(crate) fn page(&self) -> Option<&Page> {
+        if let Self::Page(page) = self { Some(page) } else { None }
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Header {
+    pub(crate) at: Position,
+    /// An invalid record before this position, in the position's segment, is damaged and not torn.
+    pub(crate) synced: Position,
+    /// The distance to the next record.
+    pub(crate) span: u64,
+    pub(crate) record: Record,
+}
+
+impl Header {
+    pub(crate) fn write(&self, salt: Salt, into: &mut [u8]) {
+        let mut out = Writer::new();
+        out.u16(u16::try_from(self.record.header_bytes()).expect("a key has a bounded length"));
+        out.u8(FORMAT);
+        out.u8(match self.record {
+            Record::Page(_) => PAGE,
+            Record::Forget(_) => FORGET,
+            Record::Damaged(_) => DAMAGED,
+            Record::Mark => MARK,
+        });
+        out.u64(salt.marker(self.at.segment));
+        self.at.write(&mut out);
+        self.synced.write(&mut out);
+        out.u64(self.span);
+        match &self.record {
+            Record::Page(page) => write_page(page, &mut out),
+            Record::Forget(name) | Record::Damaged(name) => write_name(name, &mut out),
+            Record::Mark => {}
+        }
+        let fields = out.finish();
+        into[..4].copy_from_slice(&checksum(&fields).to_le_bytes());
+        into[4..size(self.record.header_bytes())].copy_from_slice(&fields);
+    }
+
+    /// Returns `None` unless `bytes` starts with an intact header that this journal wrote at `at`, and an error if
+    /// that header has an unknown format.
+    pub(crate) fn read(salt: Salt, at: Position, bytes: &[u8]) -> Option<Result<Self, DecodeError>> {
+        if !has_marker(salt, at, bytes) || !has_position(at, bytes) {
+            return None;
+        }
+        let mut from = Reader::new("journal record", bytes);
+        let crc = from.u32().ok()?;
+        let fields = bytes.get(4..usize::from(from.u16().ok()?).max(size(FIXED_BYTES)))?;
+        (checksum(fields) == crc).then(|| Self::decode(Reader::new("journal record", &fields[2..])))
+    }
+
+    /// Whether `bytes` starts with at least a part of a header for `at`, as opposed to zeros or stale contents.
+    pub(crate) fn has_trace(salt: Salt, at: Position, bytes: &[u8]) -> bool {
+        has_marker(salt, at, bytes) || has_position(at, bytes)
+    }
+
+    fn decode(mut from: Reader<'_>) -> Result<Self, DecodeError> {
+        read_format(&mut from)?;
+        let (kind, _marker) = (from.u8()?, from.u64()?);
+        let (at, synced, span) = (Position::read(&mut from)?, Position::read(&mut from)?, from.u64()?);
+        let record = match kind {
+            PAGE => Record::Page(read_page(&mut from)?),
+            FORGET => Record::Forget(read_name(&mut from)?),
+            DAMAGED => Record::Damaged(read_name(&mut from)?),
+            MARK => Record::Mark,
+            _ => return Err(from.field("kind", kind.into())),
+        };
+        if !(record.bytes()..=u32::MAX.into()).contains(&span) {
+            return Err(from.field("span", span));
+        }
+        from.finish().map(|()| Self { at, synced, span, record })
+    }
+}
+
+fn has_marker(salt: Salt, at: Position, bytes: &[u8]) -> bool {
+    word(bytes, 1) == Some(salt.marker(at.segment))
+}
+
+fn has_position(at: Position, bytes: &[u8]) -> bool {
+    word(bytes, 2) == Some(at.segment) && word(bytes, 3) == Some(at.offset)
+}
+
+pub(crate) fn read_format(from: &mut Reader<'_>) -> Result<(), DecodeError> {
+    match from.u8()? {
+        FORMAT => Ok(()),
+        found => Err(from.field("format", found.into())),
+    }
+}
+
+pub(crate) fn write_name(name: &PageName, out: &mut Writer) {
+    out.u32(name.namespace.0);
+    out.u64(name.version.clock.0);
+    out.bytes(&name.version.writer.0);
+    out.u32(name.number);
+    out.u32(name.grant.shard.0);
+    out.u32(name.grant.sequence.generation.0);
+    out.u64(name.grant.sequence.number);
+    out.u32(name.slot.0);
+    out.u16(u16::try_from(name.key.as_bytes().len()).expect("a key has a bounded length"));
+    out.bytes(name.key.as_bytes());
+}
+
+pub(crate) fn read_name(from: &mut Reader<'_>) -> Result<PageName, DecodeError> {
+    let namespace = NamespaceId(from.u32()?);
+    let version = Version { clock: HybridClock(from.u64()?), writer: WriterId(from.array()?) };
+    let number = from.u32()?;
+    let shard = ShardId(from.u32()?);
+    let sequence = Ordinal { generation: Generation(from.u32()?), number: from.u64()? };
+    let slot = SlotIndex(from.u32()?);
+    let key_bytes = from.u16()?;
+    let key = Key::new(from.bytes(key_bytes.into())?).map_err(|_| from.field("key length", key_bytes.into()))?;
+    Ok(PageName { namespace, key, version, number, grant: GrantId { shard, sequence }, slot })
+}
+
+pub(crate) fn write_page(page: &Page, out: &mut Writer) {
+    write_name(&page.name, out);
+    out.u8(page.content.kind.code());
+    out.u64(page.content.payload_bytes);
+    out.u32(page.content.payload_crc);
+    out.u64(0); // offset in the object
+    out.u32(0); // encryption key id
+}
+
+pub(crate) fn read_page(from: &mut Reader<'_>) -> Result<Page, DecodeError> {
+    let name = read_name(from)?;
+    let code = from.u8()?;
+    let kind = FrameKind::from_code(code).ok_or_else(|| from.field("frame kind", code.into()))?;
+    let content = Content { kind, payload_bytes: from.u64()?, payload_crc: from.u32()? };
+    if content.payload_bytes > u32::MAX.into() {
+        return Err(from.field("payload length", content.payload_bytes));
+    }
+    from.zeros("object offset", 8)?;
+    from.zeros("encryption key id", 4)?;
+    Ok(Page { name, content })
+}

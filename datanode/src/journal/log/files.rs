@@ -1,0 +1,321 @@
+//! The journal's files and their life cycle: a spare becomes a segment, and an emptied segment becomes a spare.
+//!
+//! Blocks are allocated before records are written, so a full file system refuses an allocation and not a write.
+
+use super::space::Space;
+use crate::journal::{
+    disk::{Disk, is_full},
+    error::{JournalError, Result, had_space},
+};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    sync::Arc,
+};
+use tracing::warn;
+
+pub(crate) const CHECKPOINT: &str = "checkpoint";
+const DAMAGED_CHECKPOINT: &str = "checkpoint.damaged";
+const EVIDENCE_FILES_MAX: usize = 2;
+
+/// The kinds of numbered files.
+#[derive(Clone, Copy)]
+pub(crate) enum Kind {
+    Segment,
+    /// Allocated space with meaningless contents.
+    Spare,
+    /// An empty file with the number of the newest segment, which reveals the loss of that segment.
+    Newest,
+    /// An emptied segment in which damage was found.
+    Evidence,
+}
+
+impl Kind {
+    pub(crate) fn file(self, number: u64) -> String {
+        let extension = match self {
+            Self::Segment => "seg",
+            Self::Spare => "spare",
+            Self::Newest => "newest",
+            Self::Evidence => "damaged",
+        };
+        format!("{number:016x}.{extension}")
+    }
+
+    /// The numbers and lengths of the files of this kind.
+    fn among(self, files: &BTreeMap<String, u64>) -> impl Iterator<Item = (u64, u64)> {
+        files.iter().filter_map(move |(file, bytes)| {
+            let number = u64::from_str_radix(file.split_once('.')?.0, 16).ok()?;
+            (self.file(number) == *file).then_some((number, *bytes))
+        })
+    }
+}
+
+/// Ordered so that the best spare to write to is the greatest.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct Spare {
+    pub(crate) bytes: u64,
+    /// The prefix whose blocks are known to have been written before.
+    pub(crate) written_bytes: u64,
+    number: u64,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Listing {
+    /// The length of each segment file.
+    pub(crate) segments: BTreeMap<u64, u64>,
+    pub(crate) spares: BTreeSet<Spare>,
+    pub(crate) checkpoint_bytes: Option<u64>,
+    newest: Option<u64>,
+    evidence: BTreeSet<u64>,
+}
+
+impl Listing {
+    pub(crate) fn read(disk: &dyn Disk) -> Result<Self> {
+        let files = disk.list().map_err(JournalError::io("list", "the folder"))?;
+        Ok(Self {
+            segments: Kind::Segment.among(&files).collect(),
+            spares: Kind::Spare
+                .among(&files)
+                .map(|(number, bytes)| Spare { bytes, written_bytes: 0, number })
+                .collect(),
+            checkpoint_bytes: files.get(CHECKPOINT).copied(),
+            newest: Kind::Newest.among(&files).map(|(number, _)| number).max(),
+            evidence: Kind::Evidence.among(&files).map(|(number, _)| number).collect(),
+        })
+    }
+
+    /// The highest segment number that was used, or 0.
+    pub(crate) fn newest_segment(&self) -> u64 {
+        self.segments.keys().next_back().copied().max(self.newest).unwrap_or(0)
+    }
+}
+
+/// Whether a write may use up the reserve.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Reserve {
+    Keep,
+    Use,
+}
+
+#[derive(Debug)]
+pub(crate) struct Files {
+    disk: Arc<dyn Disk>,
+    listing: Listing,
+    pub(crate) space: Space,
+}
+
+impl Files {
+    pub(crate) fn new(disk: Arc<dyn Disk>, listing: Listing, capacity_bytes: u64) -> Result<Self> {
+        let found = disk.space().map_err(JournalError::io("measure", "the file system"))?;
+        let mut files = Self { space: Space::new(capacity_bytes, disk.block_bytes(), found), disk, listing };
+        files.space.measure(files.own_bytes(), found);
+        Ok(files)
+    }
+
+    /// Updates the room from the file system. The previous value stays if that fails.
+    pub(crate) fn measure(&mut self) {
+        if let Ok(found) = self.disk.space() {
+            self.space.measure(self.own_bytes(), found);
+        }
+    }
+
+    pub(crate) fn segments(&self) -> &BTreeMap<u64, u64> {
+        &self.listing.segments
+    }
+
+    pub(crate) fn used_bytes(&self) -> u64 {
+        self.listing.segments.values().sum()
+    }
+
+    pub(crate) fn spare_bytes(&self) -> u64 {
+        self.listing.spares.iter().map(|spare| spare.bytes).sum()
+    }
+
+    fn own_bytes(&self) -> u64 {
+        self.used_bytes() + self.spare_bytes()
+    }
+
+    /// Syncs what a killed process may have left unsynced: the newest segment and the folder.
+    pub(crate) fn sync_recovered(&self) -> Result<()> {
+        if let Some(segment) = self.listing.segments.keys().next_back() {
+            let file = Kind::Segment.file(*segment);
+            self.disk.sync(&file).map_err(JournalError::io("sync", &file))?;
+        }
+        self.disk.sync_folder().map_err(JournalError::io("sync", "the folder"))
+    }
+
+    /// Keeps the next checkpoint from overwriting a damaged one.
+    pub(crate) fn keep_damaged_checkpoint(&mut self) -> Result<()> {
+        self.listing.checkpoint_bytes.take().map_or(Ok(()), |_| self.rename(CHECKPOINT, DAMAGED_CHECKPOINT))
+    }
+
+    /// Replaces the checkpoint. On a full file system, spares give up at most `lendable_bytes` for it.
+    pub(crate) fn write_checkpoint(&mut self, checkpoint: &[u8], lendable_bytes: u64) -> Result<()> {
+        let bytes = (checkpoint.len() as u64).next_multiple_of(self.space.block_bytes);
+        let mut written = self.disk.replace(CHECKPOINT, checkpoint);
+        if written.as_ref().is_err_and(is_full) && bytes <= lendable_bytes.min(self.spare_bytes()) {
+            self.shrink_spares_to(self.spare_bytes() - bytes)?;
+            written = self.disk.replace(CHECKPOINT, checkpoint);
+        }
+        written.map_err(|error| self.allocation_error(CHECKPOINT, bytes, error))
+    }
+
+    /// Turns a spare into `segment`, with room for at least `bytes`. Returns the spare.
+    pub(crate) fn start_segment(&mut self, segment: u64, bytes: u64, reserve: Reserve) -> Result<Spare> {
+        if self.listing.newest.is_none() {
+            self.resize(&Kind::Newest.file(segment - 1), 0)?;
+            self.listing.newest = Some(segment - 1);
+        }
+        let spare = self.prepare_spare(bytes, reserve)?;
+        self.rename(&Kind::Spare.file(spare.number), &Kind::Segment.file(segment))?;
+        self.listing.spares.remove(&spare);
+        self.listing.segments.insert(segment, spare.bytes);
+        if let Some(previous) = self.listing.newest.replace(segment) {
+            self.rename(&Kind::Newest.file(previous), &Kind::Newest.file(segment))?;
+        }
+        self.shed_spares().map(|()| spare)
+    }
+
+    fn prepare_spare(&mut self, bytes: u64, reserve: Reserve) -> Result<Spare> {
+        let wanted = self.space.reserve_bytes() + self.space.segment_bytes;
+        let stocked = had_space(self.grow_spares_to(wanted))?;
+        let best = self.listing.spares.last().copied().filter(|_| stocked || reserve == Reserve::Use);
+        let best = best.ok_or(JournalError::NoSpace { wanted_bytes: bytes, free_bytes: 0 })?;
+        if best.bytes >= bytes {
+            return Ok(best);
+        }
+        // The record is larger than a segment, and gets a file of its own size. Surplus spares pay for it.
+        self.shrink_spares_to(self.spare_bytes().saturating_sub(bytes - best.bytes).max(wanted + best.bytes))?;
+        self.resize_spare(best, bytes)
+    }
+
+    /// Returns the unused end of a segment to the file system.
+    pub(crate) fn trim(&mut self, segment: u64, bytes: u64) -> Result<()> {
+        if self.listing.segments.get(&segment).is_some_and(|length| *length > bytes) {
+            self.resize(&Kind::Segment.file(segment), bytes)?;
+            self.listing.segments.insert(segment, bytes);
+        }
+        Ok(())
+    }
+
+    /// Retires a segment that has no live page and that replay does not read.
+    pub(crate) fn recycle(&mut self, segment: u64, is_damaged: bool) -> Result<()> {
+        let file = Kind::Segment.file(segment);
+        let is_evidence = is_damaged && self.restock()?;
+        let Some(bytes) = self.listing.segments.remove(&segment) else { return Ok(()) };
+        let spare = Spare { bytes, written_bytes: bytes, ..self.new_spare() };
+        let target = if is_evidence { Kind::Evidence.file(segment) } else { Kind::Spare.file(spare.number) };
+        match self.disk.rename(&file, &target) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                warn!(file, "journal segment is missing");
+                return Ok(());
+            }
+            renamed => renamed.map_err(JournalError::failed("rename", &file))?,
+        }
+        if is_evidence {
+            return self.add_evidence(segment);
+        }
+        if is_damaged {
+            warn!(file, "reusing a damaged journal segment because the file system is full");
+        }
+        self.listing.spares.insert(spare);
+        had_space(self.resize_spare(spare, self.space.segment_bytes).map(drop))?;
+        self.shed_spares()
+    }
+
+    fn add_evidence(&mut self, segment: u64) -> Result<()> {
+        warn!(file = Kind::Evidence.file(segment), "keeping a damaged journal segment as evidence");
+        if self.listing.evidence.len() >= EVIDENCE_FILES_MAX
+            && let Some(oldest) = self.listing.evidence.pop_first()
+        {
+            let file = Kind::Evidence.file(oldest);
+            warn!(file, "removing the oldest damaged journal segment");
+            self.remove(&file)?;
+        }
+        self.listing.evidence.insert(segment);
+        Ok(())
+    }
+
+    /// Refills the reserve of a journal that is in use. Returns whether the file system had the space.
+    pub(crate) fn restock(&mut self) -> Result<bool> {
+        Ok(self.listing.segments.is_empty() || had_space(self.grow_spares_to(self.space.reserve_bytes()))?)
+    }
+
+    /// Allocates spares until they hold `bytes`. Short spares are completed first.
+    fn grow_spares_to(&mut self, bytes: u64) -> Result<()> {
+        let full = self.space.segment_bytes;
+        // A spare from a larger capacity would take the whole reserve with it when it becomes a segment.
+        while let Some(spare) = self.listing.spares.last().copied().filter(|spare| spare.bytes > full) {
+            self.resize_spare(spare, full)?;
+        }
+        while self.spare_bytes() < bytes {
+            let short = self.listing.spares.iter().rfind(|spare| spare.bytes < full).copied();
+            self.resize_spare(short.unwrap_or_else(|| self.new_spare()), full)?;
+        }
+        Ok(())
+    }
+
+    /// Removes the spares that exceed the limit entirely.
+    fn shed_spares(&mut self) -> Result<()> {
+        let limit = self.space.spare_bytes_max(self.used_bytes());
+        while let Some(worst) = self.listing.spares.first().copied()
+            && self.spare_bytes() - worst.bytes >= limit
+        {
+            self.remove_spare(worst)?;
+        }
+        Ok(())
+    }
+
+    fn shrink_spares_to(&mut self, bytes: u64) -> Result<()> {
+        while let Some(worst) = self.listing.spares.first().copied()
+            && self.spare_bytes() > bytes
+        {
+            match worst.bytes.saturating_sub(self.spare_bytes() - bytes) {
+                0 => self.remove_spare(worst)?,
+                left => _ = self.resize_spare(worst, left)?,
+            }
+        }
+        Ok(())
+    }
+
+    fn new_spare(&self) -> Spare {
+        let number = self.listing.spares.iter().map(|spare| spare.number + 1).max().unwrap_or(0);
+        Spare { bytes: 0, written_bytes: 0, number }
+    }
+
+    fn resize_spare(&mut self, spare: Spare, bytes: u64) -> Result<Spare> {
+        self.resize(&Kind::Spare.file(spare.number), bytes)?;
+        let resized = Spare { bytes, written_bytes: spare.written_bytes.min(bytes), ..spare };
+        self.listing.spares.remove(&spare);
+        self.listing.spares.insert(resized);
+        Ok(resized)
+    }
+
+    fn remove_spare(&mut self, spare: Spare) -> Result<()> {
+        self.listing.spares.remove(&spare);
+        self.remove(&Kind::Spare.file(spare.number))
+    }
+
+    fn resize(&mut self, file: &str, bytes: u64) -> Result<()> {
+        self.disk.resize(file, bytes).map_err(|error| self.allocation_error(file, bytes, error))
+    }
+
+    fn rename(&self, from: &str, to: &str) -> Result<()> {
+        self.disk.rename(from, to).map_err(JournalError::failed("rename", from))
+    }
+
+    fn remove(&self, file: &str) -> Result<()> {
+        match self.disk.remove(file) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            removed => removed.map_err(JournalError::failed("remove", file)),
+        }
+    }
+
+    fn allocation_error(&mut self, file: &str, wanted_bytes: u64, error: io::Error) -> JournalError {
+        if !is_full(&error) {
+            return JournalError::failed("write", file)(error);
+        }
+        self.space.limit_to(self.own_bytes());
+        JournalError::NoSpace { wanted_bytes, free_bytes: 0 }
+    }
+}

@@ -1,0 +1,250 @@
+//! Fencing tests that run the production claims, lanes and readers on the fake fabric, with delayed writes (*Fenced
+//! writers*) and delayed reads (*Epochs are monotonic*).
+//!
+//! The cluster tests repeat the write case on the real provider, with a stopped writer process.
+
+use crate::memory::{
+    claims::{ArmPlan, ArmRefusal, Claims, Closing, NodeTime},
+    holdings::{ArmError, Holdings},
+    lanes::{Lanes, WriteRegion},
+    readers::{Previous, Reader},
+};
+use quarry_fabric::{
+    Access, Endpoint, EndpointConfig, FabricAddress, FakeNetwork, Faults, LocalSpan, Memory, OperationError, Peer,
+    Provider, RemoteSpan,
+};
+use quarry_wire::{
+    grant::{Class, Grant, GrantHolder, Purpose},
+    ids::{
+        ExtentIndex, Generation, GrantId, Incarnation, LendNumber, NamespaceId, NodeId, Ordinal, RegionId, RegionIndex,
+        ShardId, WriterId,
+    },
+    region::RegionRecord,
+    units::{Offset, SlotCount, SlotSize},
+};
+use std::{
+    net::{IpAddr, Ipv4Addr},
+    sync::Arc,
+    time::Duration,
+};
+use tokio::time::Instant;
+
+const REGION: RegionId = RegionId { node: NodeId(4), index: RegionIndex(0) };
+const GENERATION: Generation = Generation(1);
+const INCARNATION: Incarnation = Incarnation::new(GENERATION, 1);
+const REGION_BYTES: usize = 1 << 20;
+const SLAB_BYTES: usize = 16 << 10;
+const OLD: u8 = 0x11;
+const NEW: u8 = 0x22;
+
+/// A grant over the first slab. The writer id is derived from `sequence`.
+fn grant(sequence: u64) -> Arc<Grant> {
+    Arc::new(Grant {
+        id: GrantId { shard: ShardId(1), sequence: Ordinal { generation: GENERATION, number: sequence } },
+        meta: NodeId(1),
+        purpose: Purpose::Write,
+        writer: WriterId([u8::try_from(sequence).unwrap(); 16]),
+        namespace: NamespaceId(1),
+        class: Class::Cache,
+        least: 1,
+        slot_size: SlotSize(4096),
+        slots: SlotCount(4),
+        ttl: Duration::from_secs(30),
+        holders: vec![GrantHolder {
+            region: REGION,
+            incarnation: INCARNATION,
+            extent: ExtentIndex(0),
+            lend: LendNumber::new(GENERATION, 1),
+            base: Offset(0),
+        }],
+    })
+}
+
+fn at(seconds: u64) -> NodeTime {
+    NodeTime(Duration::from_secs(seconds))
+}
+
+fn config(network: &FakeNetwork) -> EndpointConfig {
+    let bind = IpAddr::V4(Ipv4Addr::LOCALHOST);
+    EndpointConfig { provider: Provider::fake(network), bind, port: None, spin: Duration::ZERO }
+}
+
+fn begun(network: &FakeNetwork, memory: &Arc<Memory>) -> (Holdings, RegionRecord) {
+    let mut holdings = Holdings::new(Claims::new(REGION.node, 8), config(network));
+    holdings.add_region(REGION, Arc::clone(memory));
+    let reader = Reader::open(&config(network), memory, &Previous::default()).unwrap();
+    let record = holdings.begin(REGION.index, INCARNATION, reader).unwrap();
+    (holdings, record)
+}
+
+fn arm(holdings: &mut Holdings, sequence: u64) -> WriteRegion {
+    let opening = holdings.arm(at(sequence), &grant(sequence), grant(sequence).writer).unwrap();
+    holdings.issue(at(sequence), &opening, opening.open()).unwrap()
+}
+
+/// A client that fills the slab with one byte value.
+struct Writer {
+    endpoint: Endpoint,
+    peer: Peer,
+    local: LocalSpan,
+    remote: RemoteSpan,
+}
+
+impl Writer {
+    fn new(network: &FakeNetwork, region: &WriteRegion, byte: u8) -> Self {
+        let endpoint = Endpoint::open(config(network)).unwrap();
+        let peer = endpoint.connect(&FabricAddress::from_bytes(&region.address).unwrap()).unwrap();
+        let memory = Memory::allocate(SLAB_BYTES).unwrap();
+        memory.copy_in(0, &[byte; SLAB_BYTES]).unwrap();
+        let local = Arc::new(endpoint.register(&memory, 0..SLAB_BYTES, Access::Local, None).unwrap());
+        let local = LocalSpan::new(&local, 0..SLAB_BYTES).unwrap();
+        let remote = RemoteSpan { address: region.base, key: region.key, len: SLAB_BYTES as u64 };
+        Self { endpoint, peer, local, remote }
+    }
+
+    async fn write(&self) -> Result<(), OperationError> {
+        let deadline = Instant::now() + Duration::from_secs(30);
+        self.endpoint.write(&self.peer, self.local.clone(), self.remote, deadline).await
+    }
+}
+
+async fn wait_for_write(network: &FakeNetwork, region: &WriteRegion) {
+    let address = FabricAddress::from_bytes(&region.address).unwrap();
+    let deadline = Instant::now() + Duration::from_secs(30);
+    while network.transfers_in_flight(&address) == 0 {
+        assert!(Instant::now() < deadline, "the old write never begins");
+        tokio::time::sleep(Duration::from_micros(100)).await;
+    }
+}
+
+#[tokio::test]
+async fn a_late_write_never_lands_in_regranted_memory() {
+    for seed in 0..30 {
+        let network = FakeNetwork::new(seed).unwrap();
+        let (delay_most, step_gap) = (Duration::from_micros(500), Duration::from_micros(20));
+        network.set(Faults { delay_most, step_bytes: 1_000, step_gap, ..Faults::default() });
+        let memory = Memory::allocate(REGION_BYTES).unwrap();
+        let (mut holdings, _) = begun(&network, &memory);
+
+        let old = arm(&mut holdings, 1);
+        let old_address = FabricAddress::from_bytes(&old.address).unwrap();
+        // One old write stalls halfway. The others arrive at random times, some after the fence.
+        let stopped = Writer::new(&network, &old, OLD);
+        let racing: Vec<Writer> = (0..4).map(|_| Writer::new(&network, &old, OLD)).collect();
+        network.hold(&old_address);
+        let old_writes = async {
+            let racing = futures::future::join_all(racing.iter().map(Writer::write));
+            tokio::join!(stopped.write(), racing)
+        };
+        let fence = async {
+            wait_for_write(&network, &old).await;
+            let new = arm(&mut holdings, 2);
+            let writer = Writer::new(&network, &new, NEW);
+            assert_eq!(writer.write().await, Ok(()), "seed {seed}");
+            network.release(&old_address);
+        };
+        let ((first, others), ()) = tokio::join!(old_writes, fence);
+        assert!(std::iter::once(first).chain(others).any(|ended| ended.is_err()), "seed {seed}: no old write was late");
+        let found = memory.copy_to_vec(0, SLAB_BYTES).unwrap();
+        assert!(found == [NEW; SLAB_BYTES], "seed {seed}: late bytes landed");
+    }
+}
+
+#[test]
+fn a_grant_that_is_fenced_while_its_slab_is_registered_gets_no_key() {
+    for is_open_at_the_fence in [false, true] {
+        let (network, memory) = (FakeNetwork::new(1).unwrap(), Memory::allocate(REGION_BYTES).unwrap());
+        let (mut holdings, _) = begun(&network, &memory);
+        let old = holdings.arm(at(1), &grant(1), grant(1).writer).unwrap();
+        let early = is_open_at_the_fence.then(|| old.open());
+        let new = arm(&mut holdings, 2);
+        let refused = holdings.issue(at(2), &old, early.unwrap_or_else(|| old.open()));
+        assert!(matches!(refused, Err(ArmError::Refused(ArmRefusal::LaneClosed { .. }))), "{refused:?}");
+        assert_eq!(arm(&mut holdings, 2), new, "the new owner keeps its key");
+    }
+}
+
+/// Stalls a write, regrants its slab using `fence`, resumes the write and returns the slab's contents.
+async fn after_a_late_write(fence: impl Fn(&mut Lanes, &Closing)) -> Vec<u8> {
+    let network = FakeNetwork::new(1).unwrap();
+    network.set(Faults { step_bytes: 1_000, ..Faults::default() });
+    let memory = Memory::allocate(REGION_BYTES).unwrap();
+    let (mut claims, mut lanes) = (Claims::new(REGION.node, 8), Lanes::new(config(&network)));
+    claims.begin(REGION.index, INCARNATION, REGION_BYTES as u64);
+    let mut arm = |sequence| {
+        let grant = grant(sequence);
+        let plan = claims.arm(at(sequence), &grant, grant.writer).unwrap();
+        let ArmPlan::New { closing, lane, opens } = plan else { panic!("it was never armed") };
+        fence(&mut lanes, &closing);
+        if opens {
+            lanes.add(lane);
+        }
+        lanes.add_write_region(lane, grant.id, &memory, 0..SLAB_BYTES);
+        lanes.opening(lane, grant.id).unwrap().open().unwrap()
+    };
+    let old = arm(1);
+    let old_address = FabricAddress::from_bytes(&old.address).unwrap();
+    network.hold(&old_address);
+    let late = Writer::new(&network, &old, OLD);
+    let regrant = async {
+        wait_for_write(&network, &old).await;
+        let new = arm(2);
+        Writer::new(&network, &new, NEW).write().await.unwrap();
+        network.release(&old_address);
+    };
+    drop(tokio::join!(late.write(), regrant));
+    memory.copy_to_vec(0, SLAB_BYTES).unwrap()
+}
+
+#[tokio::test]
+async fn closing_the_write_region_alone_would_let_a_late_write_land() {
+    assert!(after_a_late_write(Lanes::apply).await == [NEW; SLAB_BYTES], "the full fence stops the write");
+    let no_lanes = |lanes: &mut Lanes, closing: &Closing| {
+        lanes.apply(&Closing { claims: closing.claims.clone(), lanes: Vec::new() });
+    };
+    let found = after_a_late_write(no_lanes).await;
+    assert!(found.contains(&OLD), "control: the late write lands if the lane stays open");
+}
+
+/// Stalls a read, runs `meanwhile`, overwrites the memory, resumes the read and returns its result.
+async fn late_read(meanwhile: impl FnOnce(&mut Holdings)) -> Result<Vec<u8>, OperationError> {
+    let network = FakeNetwork::new(1).unwrap();
+    network.set(Faults { step_bytes: 1_000, ..Faults::default() });
+    let memory = Memory::allocate(REGION_BYTES).unwrap();
+    memory.copy_in(0, &[OLD; SLAB_BYTES]).unwrap();
+    let (mut holdings, record) = begun(&network, &memory);
+    let address = FabricAddress::from_bytes(record.address.as_bytes()).unwrap();
+    let endpoint = Endpoint::open(config(&network)).unwrap();
+    let peer = endpoint.connect(&address).unwrap();
+    let landed = Memory::allocate(SLAB_BYTES).unwrap();
+    let local = Arc::new(endpoint.register(&landed, 0..SLAB_BYTES, Access::Local, None).unwrap());
+    let local = LocalSpan::new(&local, 0..SLAB_BYTES).unwrap();
+    let remote = RemoteSpan { address: record.base, key: record.read_key, len: SLAB_BYTES as u64 };
+    network.hold(&address);
+    let rotation = async {
+        let deadline = Instant::now() + Duration::from_secs(30);
+        while network.transfers_in_flight(&address) == 0 {
+            assert!(Instant::now() < deadline, "the read never begins");
+            tokio::time::sleep(Duration::from_micros(100)).await;
+        }
+        meanwhile(&mut holdings);
+        memory.copy_in(0, &[NEW; SLAB_BYTES]).unwrap();
+        network.release(&address);
+    };
+    let read = endpoint.read(&peer, local, remote, Instant::now() + Duration::from_secs(30));
+    let (outcome, ()) = tokio::join!(read, rotation);
+    outcome.map(|()| landed.copy_to_vec(0, SLAB_BYTES).unwrap())
+}
+
+#[tokio::test]
+async fn a_read_in_flight_fails_when_its_epoch_ends() {
+    let undisturbed = late_read(|_| {}).await.unwrap();
+    assert!(undisturbed.contains(&NEW), "control: without a rotation the read returns newer bytes");
+    let mut kept = None;
+    let late = late_read(|holdings| {
+        // The old reader is still registered, as it is until the store has dropped it.
+        kept = holdings.end_epoch(REGION.index, INCARNATION);
+    });
+    assert!(late.await.is_err(), "the read survived the rotation");
+    assert!(matches!(kept, Some((_, Some(_)))));
+}

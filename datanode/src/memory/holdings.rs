@@ -1,0 +1,424 @@
+//! The node's regions, the claims on them, and the endpoints that enforce the claims.
+//!
+//! One lock (in `store.rs`) makes each decision atomic with its fence, so a fenced claim is never observed with its
+//! lane still open. Memory is registered outside that lock.
+
+use crate::{
+    commit::slot_ledger::SlotLedger,
+    journal::{Journal, JournalError, Reservation},
+    memory::{
+        claims::{ArmPlan, ArmRefusal, Claims, Closing, ConfirmRefusal, Confirmable, NodeTime},
+        lanes::{Lanes, Opening, WriteRegion},
+        readers::{Previous, Reader},
+    },
+};
+use quarry_fabric::{EndpointConfig, FabricAddress, FabricError, Memory};
+use quarry_wire::{
+    frame::header_bytes,
+    grant::{Class, Grant, Purpose},
+    ids::{
+        FeedNumber, Generation, GrantId, Incarnation, NodeId, RegionEpoch, RegionId, RegionIndex, SlotIndex, WriterId,
+    },
+    page::PageName,
+    page::slot_cost,
+    region::{FabricName, RegionRecord},
+    signed::Signed,
+    units::Offset,
+};
+use std::{collections::BTreeMap, sync::Arc};
+
+/// The state behind the store's lock.
+pub(crate) struct Holdings {
+    endpoints: EndpointConfig,
+    regions: BTreeMap<RegionIndex, Region>,
+    claims: Claims,
+    lanes: Lanes,
+    /// The journal space of the open durable claims.
+    reservations: BTreeMap<GrantId, Reservation>,
+    /// The ledgers of the retained durable claims, each created by the first Confirm.
+    ledgers: BTreeMap<GrantId, SlotLedger>,
+}
+
+/// A slab of a durable write grant, which can be journaled without the holdings lock.
+pub(crate) struct DurableSlab {
+    pub(crate) claim: Confirmable,
+    pub(crate) ledger: SlotLedger,
+    /// `None` if the claim is closed.
+    pub(crate) reservation: Option<Reservation>,
+    memory: Arc<Memory>,
+}
+
+impl DurableSlab {
+    /// Copies the payload of a frame that is known to fit its slot. The bytes are unverified.
+    pub(crate) fn copy_payload(&self, name: &PageName, into: &mut [u8]) {
+        let frame = self.claim.slot(name.slot).expect("the slot was checked against this claim");
+        let start = memory_offset(&self.memory, frame.0 + header_bytes(name.key.as_bytes().len()) as u64);
+        start.and_then(|start| self.memory.copy_out(start, into)).expect("an armed slab lies inside its region");
+    }
+}
+
+/// A region. Its memory is reused across incarnations.
+struct Region {
+    id: RegionId,
+    memory: Arc<Memory>,
+    active: Option<ActiveIncarnation>,
+}
+
+/// A region's current incarnation.
+struct ActiveIncarnation {
+    incarnation: Incarnation,
+    /// The latest epoch. Monotonic.
+    epoch: RegionEpoch,
+    /// `None` between two epochs.
+    reader: Option<Reader>,
+    previous: Previous,
+    /// The record of the newest epoch, once the directory has it.
+    record: Option<Signed<RegionRecord>>,
+    /// The feed number at which the directory stored the record. Older reports concern earlier incarnations.
+    recorded: Option<FeedNumber>,
+}
+
+/// Why a grant could not be armed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ArmError {
+    #[error(transparent)]
+    Refused(#[from] ArmRefusal),
+    #[error(transparent)]
+    Fabric(#[from] FabricError),
+    #[error("the journal of {node} cannot reserve {needed_bytes} bytes: {source}")]
+    Journal { node: NodeId, needed_bytes: u64, source: JournalError },
+}
+
+impl Holdings {
+    pub(crate) fn new(claims: Claims, endpoints: EndpointConfig) -> Self {
+        Self {
+            lanes: Lanes::new(endpoints.clone()),
+            endpoints,
+            regions: BTreeMap::new(),
+            claims,
+            reservations: BTreeMap::new(),
+            ledgers: BTreeMap::new(),
+        }
+    }
+
+    pub(crate) fn add_region(&mut self, id: RegionId, memory: Arc<Memory>) {
+        self.regions.insert(id.index, Region { id, memory, active: None });
+    }
+
+    /// How often the node's CPU has served the current readers.
+    pub(crate) fn reader_wake_ups(&self) -> u64 {
+        self.regions.values().filter_map(|region| region.active.as_ref()?.reader.as_ref()).map(Reader::wake_ups).sum()
+    }
+
+    /// Starts an incarnation with a new `reader`. Returns the record to sign.
+    pub(crate) fn begin(
+        &mut self,
+        index: RegionIndex,
+        incarnation: Incarnation,
+        reader: Reader,
+    ) -> Result<RegionRecord, FabricError> {
+        let region = self.regions.get_mut(&index).expect("all regions are added at startup");
+        let epoch = RegionEpoch(1);
+        let record = record(region, incarnation, epoch, &reader, &self.endpoints)?;
+        self.claims.begin(index, incarnation, region.memory.len() as u64);
+        let (reader, previous) = (Some(reader), Previous::default());
+        region.active = Some(ActiveIncarnation { incarnation, epoch, reader, previous, record: None, recorded: None });
+        Ok(record)
+    }
+
+    /// Ends the current epoch: closes the read endpoints, which ends reads in flight.
+    ///
+    /// Returns `None` if the incarnation has ended. Otherwise the caller drops the old reader outside the lock, and
+    /// retries until [`Holdings::begin_epoch`] succeeds.
+    pub(crate) fn end_epoch(
+        &mut self,
+        index: RegionIndex,
+        incarnation: Incarnation,
+    ) -> Option<(Previous, Option<Reader>)> {
+        let active = self.regions.get_mut(&index)?.active.as_mut().filter(|it| it.incarnation == incarnation)?;
+        active.record = None;
+        let reader = active.reader.take();
+        if let Some(reader) = &reader {
+            active.previous = reader.close();
+        }
+        Some((active.previous.clone(), reader))
+    }
+
+    /// Starts the next epoch with `reader`. Returns the record to sign, or `None` if the incarnation has ended.
+    pub(crate) fn begin_epoch(
+        &mut self,
+        index: RegionIndex,
+        incarnation: Incarnation,
+        reader: Reader,
+    ) -> Result<Option<RegionRecord>, FabricError> {
+        let region = self.regions.get_mut(&index).expect("all regions are added at startup");
+        let Some(active) = region.active.as_mut().filter(|active| active.incarnation == incarnation) else {
+            return Ok(None);
+        };
+        active.epoch = RegionEpoch(active.epoch.0 + 1);
+        let epoch = active.epoch;
+        let record = record(region, incarnation, epoch, &reader, &self.endpoints)?;
+        region.active.as_mut().expect("checked above").reader = Some(reader);
+        Ok(Some(record))
+    }
+
+    /// Opens up to `wanted` stripes of a region's reader. Returns the addresses of all but the first.
+    pub(crate) fn open_stripes(&mut self, index: RegionIndex, wanted: usize) -> Vec<FabricAddress> {
+        let Some(Region { memory, active: Some(ActiveIncarnation { reader: Some(reader), .. }), .. }) =
+            self.regions.get_mut(&index)
+        else {
+            return Vec::new();
+        };
+        reader.open_stripes(&self.endpoints, memory, wanted, &[]);
+        reader.addresses().skip(1).collect()
+    }
+
+    /// Notes that the directory has stored `record`. Returns false if its incarnation has ended.
+    pub(crate) fn recorded(&mut self, index: RegionIndex, record: Signed<RegionRecord>, feed: FeedNumber) -> bool {
+        let active = self.regions.get_mut(&index).and_then(|region| region.active.as_mut());
+        let Some(active) = active.filter(|active| active.incarnation == record.statement.incarnation) else {
+            return false;
+        };
+        active.record = Some(record);
+        active.recorded = Some(feed);
+        true
+    }
+
+    /// Ends `incarnation` if it is current. Its lanes and read endpoint are closed on return.
+    pub(crate) fn void(&mut self, at: NodeTime, index: RegionIndex, incarnation: Incarnation) -> bool {
+        let Some(region) = self.regions.get_mut(&index) else { return false };
+        let Some(active) = region.active.take_if(|active| active.incarnation == incarnation) else { return false };
+        let closing = self.claims.void(at, index);
+        self.apply(&closing);
+        if let Some(reader) = active.reader {
+            reader.close();
+        }
+        true
+    }
+
+    /// The current incarnation of each region that has one.
+    pub(crate) fn incarnations(&self) -> Vec<(RegionId, Incarnation)> {
+        self.regions.values().filter_map(|region| Some((region.id, region.active.as_ref()?.incarnation))).collect()
+    }
+
+    /// The incarnations in region order and the feed number of the newest record, once every region is recorded.
+    pub(crate) fn registered(&self) -> Option<(Vec<Incarnation>, FeedNumber)> {
+        let recorded = |region: &Region| region.active.as_ref().and_then(|it| Some((it.incarnation, it.recorded?)));
+        let (incarnations, feeds): (_, Vec<_>) = self.regions.values().map(recorded).collect::<Option<_>>()?;
+        Some((incarnations, feeds.into_iter().max()?))
+    }
+
+    /// Whether a directory report at `feed` is recent enough to concern the region's current incarnation.
+    pub(crate) fn is_feed_current(&self, index: RegionIndex, feed: Option<FeedNumber>) -> bool {
+        let active = self.regions.get(&index).and_then(|region| region.active.as_ref());
+        let Some(recorded) = active.and_then(|active| active.recorded) else { return true };
+        feed.is_none_or(|feed| feed >= recorded)
+    }
+
+    /// The current incarnations that predate `generation`.
+    pub(crate) fn incarnations_before(&self, generation: Generation) -> Vec<(RegionId, Incarnation)> {
+        self.incarnations().into_iter().filter(|(_, active)| active.0.generation < generation).collect()
+    }
+
+    /// A region's current incarnation, and the record of its latest epoch once the directory has stored it.
+    pub(crate) fn current_record(&self, index: RegionIndex) -> Option<(Incarnation, Option<&Signed<RegionRecord>>)> {
+        let active = self.regions.get(&index)?.active.as_ref()?;
+        Some((active.incarnation, active.record.as_ref()))
+    }
+
+    /// The encoded records that the directory has stored.
+    pub(crate) fn records(&self) -> Vec<Vec<u8>> {
+        let record = |region: &Region| Some(region.active.as_ref()?.record.as_ref()?.encode());
+        self.regions.values().filter_map(record).collect()
+    }
+
+    /// Arms a grant whose signature was checked. Older claims and lanes are closed on return. The caller opens the
+    /// write region outside the lock, and passes the result to [`Holdings::issue`].
+    pub(crate) fn arm(&mut self, at: NodeTime, grant: &Arc<Grant>, writer: WriterId) -> Result<Opening, ArmError> {
+        let lane = match self.claims.arm(at, grant, writer)? {
+            ArmPlan::Again { lane } => lane,
+            ArmPlan::New { closing, lane, opens } => {
+                self.apply(&closing);
+                if opens {
+                    self.lanes.add(lane);
+                }
+                let holder = grant.holder(self.claims.node()).expect("an armed grant names this node");
+                let (memory, span) = (&self.regions[&holder.region.index].memory, grant.span(holder));
+                let offset = |offset| memory_offset(memory, offset).expect("an armed slab lies inside its region");
+                self.lanes.add_write_region(lane, grant.id, memory, offset(span.start)..offset(span.end));
+                lane
+            }
+        };
+        Ok(self.lanes.opening(lane, grant.id).ok_or(ArmRefusal::LaneClosed { grant: grant.id })?)
+    }
+
+    /// Releases the key of a write region, unless its claim was closed while it was being `opened`.
+    pub(crate) fn issue(
+        &mut self,
+        at: NodeTime,
+        opening: &Opening,
+        opened: Result<WriteRegion, FabricError>,
+    ) -> Result<WriteRegion, ArmError> {
+        if self.lanes.opening(opening.lane, opening.grant).is_none() {
+            return Err(ArmRefusal::LaneClosed { grant: opening.grant }.into());
+        }
+        if opened.is_err() {
+            // No key was issued, but the grant still counts as armed and closed, so it cannot be armed here again.
+            let closing = self.claims.force_lane_closed(at, opening.lane);
+            self.apply(&closing);
+        }
+        Ok(opened?)
+    }
+
+    /// Like [`Holdings::arm`], but first reserves journal space for a new durable grant.
+    pub(crate) fn reserve_and_arm(
+        &mut self,
+        at: NodeTime,
+        grant: &Arc<Grant>,
+        writer: WriterId,
+        journal: &Journal,
+    ) -> Result<Opening, ArmError> {
+        if !is_journaled(grant) || self.claims.is_known(grant.id) {
+            return self.arm(at, grant, writer);
+        }
+        let (node, needed_bytes) = (self.claims.node(), u64::from(grant.slots.0) * slot_cost(grant.slot_size));
+        let reservation = journal.reserve(needed_bytes, 0);
+        let reservation = reservation.map_err(|source| ArmError::Journal { node, needed_bytes, source })?;
+        let opening = self.arm(at, grant, writer)?;
+        self.reservations.insert(grant.id, reservation);
+        Ok(opening)
+    }
+
+    /// Arms a grant for the node's own writes. Older claims and lanes are closed on return.
+    pub(crate) fn arm_own(&mut self, at: NodeTime, grant: &Arc<Grant>) -> Result<(), ArmRefusal> {
+        let closing = self.claims.arm_own(at, grant)?;
+        self.apply(&closing);
+        Ok(())
+    }
+
+    /// Writes `bytes` at offset `from` within a slot of a grant armed by `arm_own`. Returns false if the claim is
+    /// closed.
+    pub(crate) fn write_own(
+        &mut self,
+        grant: &Grant,
+        slot: SlotIndex,
+        from: u64,
+        bytes: &[u8],
+    ) -> Result<bool, FabricError> {
+        let Some(start) = self.claims.own_slot(grant.id, slot) else { return Ok(false) };
+        let holder = grant.holder(self.claims.node()).ok_or(FabricError::Closed { what: "region" })?;
+        let region = self.regions.get(&holder.region.index).ok_or(FabricError::Closed { what: "region" })?;
+        region.memory.copy_in(memory_offset(&region.memory, start.0.saturating_add(from))?, bytes)?;
+        Ok(true)
+    }
+
+    pub(crate) fn close(
+        &mut self,
+        at: NodeTime,
+        grant: GrantId,
+        writer: WriterId,
+        is_drained: bool,
+    ) -> Result<(), ConfirmRefusal> {
+        let close = if is_drained { Claims::close_drained } else { Claims::close };
+        let closing = close(&mut self.claims, at, grant, writer)?;
+        self.apply(&closing);
+        Ok(())
+    }
+
+    /// Closes expired claims and lanes.
+    pub(crate) fn expire(&mut self, at: NodeTime) {
+        let closing: Closing = self.claims.expire(at);
+        self.apply(&closing);
+        self.ledgers.retain(|grant, _| self.claims.is_known(*grant));
+    }
+
+    /// Closes lanes and write regions, and releases the journal space of their claims.
+    fn apply(&mut self, closing: &Closing) {
+        self.lanes.apply(closing);
+        if !closing.is_empty() {
+            self.reservations.retain(|grant, _| self.claims.is_open(*grant));
+        }
+    }
+
+    /// Ends every incarnation at shutdown. Peers cannot access the memory afterwards.
+    pub(crate) fn void_all(&mut self, at: NodeTime) {
+        for (region, active) in self.incarnations() {
+            self.void(at, region.index, active);
+        }
+    }
+
+    pub(crate) fn confirmable(&self, grant: GrantId, writer: WriterId) -> Result<Confirmable, ConfirmRefusal> {
+        self.claims.confirmable(grant, writer)
+    }
+
+    /// Returns the slab of a current claim, if its frames must be journaled before they are attested.
+    pub(crate) fn durable_slab(&mut self, claim: Confirmable) -> Option<DurableSlab> {
+        let Grant { id, slots, .. } = *claim.grant;
+        is_journaled(&claim.grant).then(|| DurableSlab {
+            ledger: self.ledgers.entry(id).or_insert_with(|| SlotLedger::new(slots)).clone(),
+            reservation: self.reservations.get(&id).cloned(),
+            memory: Arc::clone(&self.regions[&claim.holder.region.index].memory),
+            claim,
+        })
+    }
+
+    /// Copies bytes of a region out, once.
+    pub(crate) fn copy_out(&self, region: RegionIndex, offset: Offset, into: &mut [u8]) -> Result<(), FabricError> {
+        let region = self.regions.get(&region).ok_or(FabricError::Closed { what: "region" })?;
+        region.memory.copy_out(memory_offset(&region.memory, offset.0)?, into)
+    }
+
+    /// The bytes registered for remote reads and for remote writes. Overlapping ranges count separately.
+    pub(crate) fn registered_bytes(&self) -> (u64, u64) {
+        let incarnations = self.regions.values().filter_map(|region| region.active.as_ref());
+        (
+            incarnations.filter_map(|active| active.reader.as_ref()).map(Reader::bytes).sum(),
+            self.lanes.registered_bytes(),
+        )
+    }
+
+    pub(crate) fn open_lanes(&self) -> usize {
+        self.claims.open_lanes()
+    }
+
+    pub(crate) fn open_claims(&self) -> usize {
+        self.claims.open_claims()
+    }
+}
+
+/// Whether an attestation under `grant` states that the page is synced.
+pub(crate) fn is_journaled(grant: &Grant) -> bool {
+    grant.class == Class::Durable && grant.purpose == Purpose::Write
+}
+
+/// Converts a region offset to an index into its memory.
+fn memory_offset(memory: &Memory, offset: u64) -> Result<usize, FabricError> {
+    usize::try_from(offset).map_err(|_| FabricError::OutOfRange {
+        start: usize::MAX,
+        end: usize::MAX,
+        length: memory.len(),
+    })
+}
+
+/// Builds the record that tells clients how to read `region` through `reader`.
+fn record(
+    region: &Region,
+    incarnation: Incarnation,
+    epoch: RegionEpoch,
+    reader: &Reader,
+    endpoints: &EndpointConfig,
+) -> Result<RegionRecord, FabricError> {
+    Ok(RegionRecord {
+        region: region.id,
+        incarnation,
+        epoch,
+        length: region.memory.len() as u64,
+        base: reader.base(),
+        read_key: reader.key(),
+        provider: endpoints.provider.name().to_owned(),
+        address: FabricName::new(reader.address().as_bytes()).map_err(|error| FabricError::BadAddress {
+            expected: "an address that fits in a region record".to_owned(),
+            found: format!("{} bytes", error.found),
+        })?,
+    })
+}

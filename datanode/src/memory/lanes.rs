@@ -1,0 +1,176 @@
+//! Lanes: the endpoints through which writers reach this node's memory.
+//!
+//! This module enforces the decisions of [`crate::memory::claims`]. Closing a write region does not stop a write in flight;
+//! only closing the endpoint does (*Fenced writers*). Each lane has its own libfabric domain, because a key is valid on
+//! every endpoint of its domain.
+//!
+//! An RDMA card takes milliseconds to open an endpoint or to register a slab, so an [`Opening`] does both without the
+//! store's lock. A fence does not wait for it: its key is issued only if the write region is still listed afterwards.
+
+use crate::{
+    memory::claims::{Closing, LaneId},
+    node::entropy,
+};
+use quarry_fabric::{Access, Endpoint, EndpointConfig, FabricError, Memory, Registration};
+use quarry_wire::ids::GrantId;
+use std::{
+    collections::BTreeMap,
+    ops::Range,
+    sync::{Arc, OnceLock},
+};
+
+/// Maximum attempts to draw an unused key. Even one collision of 64-bit keys is unlikely.
+const KEY_DRAWS: usize = 4;
+
+/// The parameters that a writer needs to reach its slab.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct WriteRegion {
+    /// Address of the lane's endpoint.
+    pub(crate) address: Vec<u8>,
+    /// The memory key that every write must carry.
+    pub(crate) key: u64,
+    /// Remote address of slot 0.
+    pub(crate) base: u64,
+}
+
+/// The open lanes.
+pub(crate) struct Lanes {
+    config: EndpointConfig,
+    open: BTreeMap<LaneId, Lane>,
+}
+
+struct Lane {
+    endpoint: Arc<LaneEndpoint>,
+    writes: BTreeMap<GrantId, Arc<Slab>>,
+}
+
+/// A lane's endpoint, which the first [`Opening`] opens.
+struct LaneEndpoint {
+    config: EndpointConfig,
+    /// The stripe whose thread serves the lane.
+    poller: usize,
+    opened: OnceLock<Result<Endpoint, FabricError>>,
+}
+
+/// The memory of a write region, which the first [`Opening`] registers.
+struct Slab {
+    memory: Arc<Memory>,
+    span: Range<usize>,
+    registered: OnceLock<Result<Registration, FabricError>>,
+}
+
+/// A write region that may still have to be opened.
+pub(crate) struct Opening {
+    pub(crate) lane: LaneId,
+    pub(crate) grant: GrantId,
+    endpoint: Arc<LaneEndpoint>,
+    slab: Arc<Slab>,
+}
+
+impl Opening {
+    /// Opens the lane and registers the slab under a random key, or waits for the call that does.
+    pub(crate) fn open(&self) -> Result<WriteRegion, FabricError> {
+        let (LaneEndpoint { config, poller, opened }, Slab { memory, span, registered }) =
+            (&*self.endpoint, &*self.slab);
+        let endpoint = opened.get_or_init(|| {
+            let endpoint = Endpoint::open_stripe(config.clone(), *poller)?;
+            tracing::debug!(lane = self.lane.0, address = %endpoint.address(), poller, "lane opened");
+            Ok(endpoint)
+        });
+        let endpoint = endpoint.as_ref().map_err(Clone::clone)?;
+        let registration = registered.get_or_init(|| register(endpoint, memory, span.clone(), Access::RemoteWrite));
+        let registration = registration.as_ref().map_err(Clone::clone)?;
+        let address = endpoint.address().as_bytes().to_vec();
+        Ok(WriteRegion { address, key: registration.key(), base: registration.base() })
+    }
+}
+
+impl Lanes {
+    pub(crate) fn new(config: EndpointConfig) -> Self {
+        Self { config, open: BTreeMap::new() }
+    }
+
+    /// Closes the given lanes and write regions. On return, no write can land through a closed lane. One that is still
+    /// opening has issued no key, and closes with its last [`Opening`].
+    pub(crate) fn apply(&mut self, closing: &Closing) {
+        for id in &closing.lanes {
+            if let Some(lane) = self.open.remove(id)
+                && let Some(Ok(endpoint)) = lane.endpoint.opened.get()
+            {
+                endpoint.close();
+                tracing::debug!(lane = id.0, "lane closed");
+            }
+        }
+        for (lane, grant) in &closing.claims {
+            if let Some(slab) = self.open.get_mut(lane).and_then(|lane| lane.writes.remove(grant))
+                && let Some(Ok(registration)) = slab.registered.get()
+            {
+                registration.close();
+            }
+        }
+    }
+
+    /// Adds a lane, served by the thread that has the fewest.
+    pub(crate) fn add(&mut self, lane: LaneId) {
+        let served = |poller: &usize| self.open.values().filter(|lane| lane.endpoint.poller == *poller).count();
+        let poller = (0..self.config.provider.pollers()).min_by_key(served).unwrap_or(0);
+        let endpoint = Arc::new(LaneEndpoint { config: self.config.clone(), poller, opened: OnceLock::new() });
+        self.open.insert(lane, Lane { endpoint, writes: BTreeMap::new() });
+    }
+
+    /// Adds a write region over `span` of `memory` to a lane.
+    pub(crate) fn add_write_region(&mut self, lane: LaneId, grant: GrantId, memory: &Arc<Memory>, span: Range<usize>) {
+        if let Some(on) = self.open.get_mut(&lane) {
+            on.writes.insert(grant, Arc::new(Slab { memory: Arc::clone(memory), span, registered: OnceLock::new() }));
+        }
+    }
+
+    /// Bytes of all write regions.
+    pub(crate) fn registered_bytes(&self) -> u64 {
+        self.open.values().flat_map(|lane| lane.writes.values()).map(|slab| slab.span.len() as u64).sum()
+    }
+
+    /// The write region of `grant`, unless it or its lane is closed.
+    pub(crate) fn opening(&self, lane: LaneId, grant: GrantId) -> Option<Opening> {
+        let on = self.open.get(&lane)?;
+        Some(Opening { lane, grant, endpoint: Arc::clone(&on.endpoint), slab: Arc::clone(on.writes.get(&grant)?) })
+    }
+}
+
+/// Registers memory for remote access under a random key.
+pub(crate) fn register(
+    endpoint: &Endpoint,
+    memory: &Arc<Memory>,
+    range: Range<usize>,
+    access: Access,
+) -> Result<Registration, FabricError> {
+    let mut last = None;
+    for _ in 0..KEY_DRAWS {
+        match endpoint.register(memory, range.clone(), access, Some(entropy::key())) {
+            Err(error @ FabricError::KeyInUse { .. }) => last = Some(error),
+            other => return other,
+        }
+    }
+    Err(last.expect("the loop repeats only after an error"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quarry_fabric::{FakeNetwork, Provider};
+    use std::{net::Ipv4Addr, time::Duration};
+
+    #[test]
+    fn a_new_lane_goes_to_the_poller_with_the_fewest() {
+        let provider = Provider::fake(&FakeNetwork::new(1).unwrap());
+        let pollers = provider.pollers();
+        let mut lanes =
+            Lanes::new(EndpointConfig { provider, bind: Ipv4Addr::LOCALHOST.into(), port: None, spin: Duration::ZERO });
+        let last = LaneId(2 * pollers as u64 - 1);
+        (0..=last.0).for_each(|lane| lanes.add(LaneId(lane)));
+        lanes.apply(&Closing { claims: Vec::new(), lanes: vec![last] });
+        lanes.add(LaneId(100));
+        let found: Vec<usize> = lanes.open.values().map(|lane| lane.endpoint.poller).collect();
+        assert_eq!(found, (0..pollers).chain(0..pollers).collect::<Vec<_>>());
+    }
+}

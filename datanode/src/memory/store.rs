@@ -1,0 +1,278 @@
+//! The node's memory as shared state: the lock around [`Holdings`], and the registration of its regions.
+//!
+//! The store makes no network calls. It wakes the task of a region (`regions`) when the region needs a new incarnation
+//! or read key. The holdings lock is never held across an `await` or while the registration is updated.
+//! Nor is it held while a slab or a region is registered with the fabric, which takes a card milliseconds to seconds.
+
+use crate::{
+    cluster::registration::RegistrationStatus,
+    journal::Journal,
+    memory::{
+        claims::{Claims, NodeTime},
+        clock::Clock,
+        holdings::{ArmError, Holdings},
+        lanes::WriteRegion,
+        readers::{Previous, Reader},
+        rotations::{Rotated, Rotations},
+    },
+    service::refusals,
+};
+use parking_lot::{Mutex, MutexGuard};
+use quarry_fabric::{EndpointConfig, FabricError, Memory};
+use quarry_proto::{refusal::Refusal, v1};
+use quarry_wire::{
+    grant::Grant,
+    ids::{FeedNumber, Generation, Incarnation, RegionId, RegionIndex, WriterId},
+    region::RegionRecord,
+};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+use tokio::{
+    sync::{Notify, watch},
+    time::{Instant, MissedTickBehavior, interval, timeout_at},
+};
+
+/// How often expired claims are closed. Expiry only frees resources, so it need not be exact.
+const EXPIRY_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The regions of this node and the claims on them.
+pub(crate) struct Store {
+    holdings: Mutex<Holdings>,
+    endpoints: EndpointConfig,
+    clock: Clock,
+    regions: Vec<RegionHandle>,
+    registration: watch::Sender<RegistrationStatus>,
+    /// Set once, when the node begins to stop.
+    draining: AtomicBool,
+}
+
+/// The part of a region that is accessible without the holdings lock.
+pub(crate) struct RegionHandle {
+    pub(crate) id: RegionId,
+    pub(crate) length: u64,
+    memory: Arc<Memory>,
+    pub(crate) rotations: Rotations,
+    /// Wakes the region's task when the incarnation ends or a rotation is requested.
+    pub(crate) wake: Notify,
+}
+
+impl Store {
+    /// Creates one unregistered region for each of `memories`.
+    pub(crate) fn new(claims: Claims, endpoints: EndpointConfig, memories: Vec<Arc<Memory>>) -> Self {
+        let node = claims.node();
+        let mut holdings = Holdings::new(claims, endpoints.clone());
+        let mut regions = Vec::with_capacity(memories.len());
+        for (index, memory) in (0..).map(RegionIndex).zip(memories) {
+            let id = RegionId { node, index };
+            regions.push(RegionHandle {
+                id,
+                length: memory.len() as u64,
+                memory: Arc::clone(&memory),
+                rotations: Rotations::default(),
+                wake: Notify::new(),
+            });
+            holdings.add_region(id, memory);
+        }
+
+        Self {
+            holdings: Mutex::new(holdings),
+            endpoints,
+            clock: Clock::start(),
+            regions,
+            registration: watch::Sender::default(),
+            draining: AtomicBool::new(false),
+        }
+    }
+
+    pub(crate) fn lock(&self) -> MutexGuard<'_, Holdings> {
+        self.holdings.lock()
+    }
+
+    /// The time for calls of [`Holdings`]. Read it under the lock, so that the claims never see it go backwards.
+    pub(crate) fn now(&self) -> NodeTime {
+        self.clock.now()
+    }
+
+    /// Arms a grant whose signature was checked, and opens its write region.
+    pub(crate) async fn arm(
+        self: &Arc<Self>,
+        grant: &Arc<Grant>,
+        writer: WriterId,
+        journal: &Journal,
+    ) -> Result<WriteRegion, ArmError> {
+        let opening = self.lock().reserve_and_arm(self.now(), grant, writer, journal)?;
+        let store = Arc::clone(self);
+        self.registering(move || {
+            let opened = opening.open();
+            store.lock().issue(store.now(), &opening, opened)
+        })
+        .await
+    }
+
+    /// Starts an incarnation of `region`. Returns the record to sign.
+    pub(crate) async fn begin(
+        &self,
+        region: &RegionHandle,
+        incarnation: Incarnation,
+    ) -> Result<RegionRecord, FabricError> {
+        let reader = self.open_reader(region, Previous::default(), None).await?;
+        self.lock().begin(region.id.index, incarnation, reader)
+    }
+
+    /// Replaces the read key of `region`. Returns the record to sign, or `None` if the incarnation has ended. After an
+    /// error the region has no reader and the caller must retry.
+    pub(crate) async fn rotate(
+        &self,
+        region: &RegionHandle,
+        incarnation: Incarnation,
+    ) -> Result<Option<RegionRecord>, FabricError> {
+        let Some((previous, closed)) = self.lock().end_epoch(region.id.index, incarnation) else { return Ok(None) };
+        let reader = self.open_reader(region, previous, closed).await?;
+        self.lock().begin_epoch(region.id.index, incarnation, reader)
+    }
+
+    async fn open_reader(
+        &self,
+        region: &RegionHandle,
+        previous: Previous,
+        closed: Option<Reader>,
+    ) -> Result<Reader, FabricError> {
+        let (endpoints, memory) = (self.endpoints.clone(), Arc::clone(&region.memory));
+        self.registering(move || {
+            // Both registrations would count against the limit of locked memory.
+            drop(closed);
+            Reader::open(&endpoints, &memory, &previous)
+        })
+        .await
+    }
+
+    /// Runs `work`, which registers memory, on a blocking thread. With sockets it takes less time than that detour.
+    async fn registering<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
+        if !self.endpoints.provider.is_card() {
+            return work();
+        }
+        match tokio::task::spawn_blocking(work).await {
+            Ok(result) => result,
+            Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+            // The runtime is shutting down, and drops this task too.
+            Err(_) => std::future::pending().await,
+        }
+    }
+
+    pub(crate) fn regions(&self) -> &[RegionHandle] {
+        &self.regions
+    }
+
+    pub(crate) fn registration(&self) -> &watch::Sender<RegistrationStatus> {
+        &self.registration
+    }
+
+    /// Whether the node is stopping and must refuse new grants.
+    pub(crate) fn is_draining(&self) -> bool {
+        self.draining.load(Ordering::Acquire)
+    }
+
+    /// Refuses new work once the node is stopping.
+    pub(crate) fn check_running(&self) -> Result<(), Refusal> {
+        if self.is_draining() { Err(refusals::not_ready("the node is stopping", 1_000)) } else { Ok(()) }
+    }
+
+    /// The incarnation of the first region, which stands for the journal in the node's statements.
+    pub(crate) fn journal_incarnation(&self) -> Result<Incarnation, Refusal> {
+        let current = self.lock().current_record(RegionIndex(0)).map(|(incarnation, _)| incarnation);
+        current.ok_or_else(|| refusals::not_ready("the node is not registered yet", 100))
+    }
+
+    pub(crate) fn start_draining(&self) {
+        self.draining.store(true, Ordering::Release);
+    }
+
+    /// Ends every incarnation and closes its endpoints, without waking the region tasks.
+    pub(crate) fn close(&self) {
+        self.holdings.lock().void_all(self.clock.now());
+    }
+
+    /// Ends the incarnations that a meta node reports as over, unless `feed` predates their registration.
+    pub(crate) fn void(&self, ended: &[(RegionId, Incarnation)], feed: Option<FeedNumber>) {
+        for (region, ended) in ended {
+            let mut holdings = self.holdings.lock();
+            let incarnations = holdings.incarnations();
+            let Some((_, current)) = incarnations.into_iter().find(|(id, current)| id == region && ended >= current)
+            else {
+                continue;
+            };
+            if !holdings.is_feed_current(region.index, feed) {
+                continue;
+            }
+            let voided = holdings.void(self.clock.now(), region.index, current);
+            drop(holdings);
+            if voided {
+                tracing::warn!(%region, %current, "region incarnation ended, lanes and reader closed");
+                self.registration.send_modify(|registration| {
+                    registration.recorded.remove(&region.index);
+                });
+                if let Some(handle) = self.regions.iter().find(|handle| handle.id == *region) {
+                    handle.wake.notify_one();
+                }
+            }
+        }
+    }
+
+    /// Ends the incarnations of generations before `generation`.
+    pub(crate) fn void_before(&self, generation: Generation) {
+        let old = self.holdings.lock().incarnations_before(generation);
+        self.void(&old, None);
+    }
+
+    /// Requests new read keys and waits until the directory has stored their records.
+    pub(crate) async fn rotate_read_keys(
+        &self,
+        request: v1::RotateRegionRequest,
+        deadline: Instant,
+    ) -> Result<v1::RotateRegionReply, Refusal> {
+        refusals::check_reason(&request.why)?;
+        let wanted = |handle: &&RegionHandle| request.region.is_none_or(|index| handle.id.index == RegionIndex(index));
+        let handles: Vec<&RegionHandle> = self.regions.iter().filter(wanted).collect();
+        if handles.is_empty() {
+            let expected = format_args!("0 to {}", self.regions.len() - 1);
+            return Err(Refusal::malformed("region", expected, request.region.unwrap_or_default()));
+        }
+        let mut done = Vec::with_capacity(handles.len());
+        for handle in handles {
+            tracing::info!(region = %handle.id, why = request.why, "read key rotation requested");
+            done.push((handle.id, handle.rotations.request()));
+            handle.wake.notify_one();
+        }
+        let mut regions = Vec::with_capacity(done.len());
+        for (region, done) in done {
+            let Ok(Ok(Rotated { incarnation, epoch })) = timeout_at(deadline, done).await else {
+                let last = self.registration.borrow().last.clone();
+                let why = format!(
+                    "the directory does not have the new key of {region} yet, the node keeps retrying; last status: {last}"
+                );
+                return Err(Refusal::Indeterminate(v1::Indeterminate { why }));
+            };
+            regions.push(v1::RegionEpoch {
+                region: Some(region.into()),
+                incarnation: Some(incarnation.into()),
+                epoch: epoch.0,
+            });
+        }
+        Ok(v1::RotateRegionReply { regions })
+    }
+
+    /// Closes expired claims and lanes periodically, until cancelled.
+    pub(crate) async fn run_expiry(self: Arc<Self>) {
+        let mut ticks = interval(EXPIRY_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            ticks.tick().await;
+            self.holdings.lock().expire(self.clock.now());
+        }
+    }
+}

@@ -1,0 +1,359 @@
+//! Builds the components of a data node, starts its tasks and stops them.
+
+pub(crate) mod disk;
+pub(crate) mod entropy;
+pub(crate) mod identity;
+pub(crate) mod probe;
+
+use crate::{
+    DataNodeConfig, DataNodeError,
+    cluster::{
+        heartbeat::Heartbeats,
+        meta_client::{Channels, MetaClient},
+        re_sign::KeyRotator,
+        sync::ClusterSync,
+        view::NodeView,
+    },
+    commit::{Coordinator, confirm::Attestor},
+    copies::{damage::DamageChecker, moves::Mover, own_slab::OwnSlabs, replenish::Replenisher},
+    durable::{
+        folder::OpenFolder, loads::Loader, reads::PageReader, repairs::Repairer, reporter::Reporter, upkeep,
+        writes::PageWriter,
+    },
+    journal::JournalConfig,
+    memory::{claims::Claims, lock_budget::LockBudget, regions::Registrar, store::Store},
+    metrics::Meters,
+    origins::{OriginConfig, OriginService, PageCache, PageSources, Throttle},
+    service::{self, Service},
+};
+use futures::future::BoxFuture;
+use identity::Identity;
+use probe::DataProbe;
+use quarry_fabric::{Endpoint, EndpointConfig, FabricError, Memory, Provider, lock_limit};
+use quarry_proto::counters::Counters;
+use quarry_wire::{ids::NodeId, keyring::Keyring};
+use std::{net::SocketAddr, num::NonZeroU64, path::PathBuf, sync::Arc, time::Duration};
+use tokio::{
+    net::TcpListener,
+    task::JoinHandle,
+    time::{Instant, timeout, timeout_at},
+};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+
+/// How long shutdown waits for calls in flight, and then again for background tasks.
+const DRAIN_MAX: Duration = Duration::from_secs(5);
+/// Minimum time that a report must stand before [`DataNode::forgotten`] returns it.
+const FORGOTTEN_GRACE: Duration = Duration::from_secs(5);
+
+/// A running data node. Dropping it ends every incarnation immediately, like a crash, and then blocks for up to 5 s
+/// while the journal closes.
+pub struct DataNode {
+    id: NodeId,
+    heartbeat: Duration,
+    store: Arc<Store>,
+    probe: DataProbe,
+    address: SocketAddr,
+    stop: CancellationToken,
+    tasks: TaskTracker,
+    /// Tells the server to finish the calls in flight and exit.
+    drain: CancellationToken,
+    server: JoinHandle<()>,
+    /// Holds the folder lock. `None` after a shutdown.
+    folder: Option<OpenFolder>,
+}
+
+impl DataNode {
+    /// Starts a data node. The gRPC server accepts calls on return. The regions register with the directory in the
+    /// background and retry indefinitely (see [`DataNode::ready`]).
+    ///
+    /// # Errors
+    /// [`DataNodeError`]: a setting, the certificate, the data folder, memory, the fabric or the address is not usable.
+    pub async fn start(config: DataNodeConfig) -> Result<Self, DataNodeError> {
+        Self::start_with(config, JournalConfig::default()).await
+    }
+
+    /// Like [`DataNode::start`], with settings for the journal. The journal is replayed on return.
+    ///
+    /// # Errors
+    /// As for [`DataNode::start`].
+    pub fn start_with(
+        config: DataNodeConfig,
+        journal: JournalConfig,
+    ) -> BoxFuture<'static, Result<Self, DataNodeError>> {
+        Self::start_with_origins(config, journal, OriginConfig::default())
+    }
+
+    /// Like [`DataNode::start_with`], with settings for the origins of objects.
+    ///
+    /// # Errors
+    /// As for [`DataNode::start`].
+    pub fn start_with_origins(
+        config: DataNodeConfig,
+        journal: JournalConfig,
+        origins: OriginConfig,
+    ) -> BoxFuture<'static, Result<Self, DataNodeError>> {
+        // An unboxed future is compiled in the caller's crate, together with every task that it spawns.
+        Box::pin(Self::recover_and_serve(config, journal, origins))
+    }
+
+    async fn recover_and_serve(
+        config: DataNodeConfig,
+        journal: JournalConfig,
+        origins: OriginConfig,
+    ) -> Result<Self, DataNodeError> {
+        config.check()?;
+        let keyring = Keyring::new(config.cluster, config.root)?;
+        let view = Arc::new(NodeView::new(keyring, config.key.clone(), &config.certificate)?);
+        let listener = quarry_trust::listen(config.listen);
+        let listener = listener.map_err(|source| DataNodeError::Listen { address: config.listen, source })?;
+        let listening = listener.local_addr();
+        let address = listening.map_err(|source| DataNodeError::Listen { address: config.listen, source })?;
+        let prepared = tokio::task::spawn_blocking(move || Prepared::of(config, &journal, origins)).await;
+        match prepared {
+            Ok(prepared) => Ok(Self::spawn(prepared?, view, listener, address)),
+            Err(panic) => std::panic::resume_unwind(panic.into_panic()),
+        }
+    }
+
+    /// Connects the components, then spawns the background tasks and the gRPC server.
+    fn spawn(prepared: Prepared, view: Arc<NodeView>, listener: TcpListener, address: SocketAddr) -> Self {
+        let Prepared { config, folder, scrub_rate, origin_folder, page_cache, provider, memories } = prepared;
+        let journal = folder.journal().clone();
+        let DataNodeConfig { node: id, heartbeat, trust, .. } = config;
+        let identity = Identity {
+            id,
+            instance: entropy::key().max(1),
+            address: config.advertise.unwrap_or_else(|| address.to_string()),
+            admin_address: config.admin_address,
+            labels: config.labels,
+        };
+        let endpoints =
+            EndpointConfig { provider: provider.clone(), bind: config.fabric_bind, port: None, spin: Duration::ZERO };
+        let (meters, counters) = (Arc::new(Meters::new()), Counters::default());
+
+        let store = Arc::new(Store::new(Claims::new(id, config.lanes_max), endpoints, memories));
+        let metas = Arc::new(MetaClient::new(config.metas, trust.clone()));
+        let peers = Channels::new(trust.clone());
+        let cluster = Arc::new(ClusterSync::new(Arc::clone(&view), Arc::clone(&metas), Arc::clone(&store)));
+        let reporter = Arc::new(Reporter::new(id, journal.clone(), Arc::clone(&store), Arc::clone(&cluster)));
+        let pages = PageWriter::new(journal.clone(), Arc::clone(&store), Arc::clone(&reporter));
+        let attestor = Arc::new(Attestor::new(id, Arc::clone(&store), Arc::clone(&view), pages, Arc::clone(&meters)));
+        let probe = DataProbe::new(
+            identity.clone(),
+            Arc::clone(&store),
+            journal.clone(),
+            Arc::clone(&view),
+            trust.clone(),
+            counters.clone(),
+        );
+        let slabs = OwnSlabs::new(Arc::clone(&store), Arc::clone(&cluster), Arc::clone(&attestor));
+        let page_reader = Arc::new(PageReader::new(
+            journal.clone(),
+            Arc::clone(&store),
+            Arc::clone(&attestor),
+            Arc::clone(&reporter),
+        ));
+        // Repairs have their own connections, so that page streams do not delay Confirm calls.
+        let repairer = Repairer::new(
+            journal.clone(),
+            Arc::clone(&store),
+            Arc::clone(&cluster),
+            Channels::new(trust.clone()),
+            Arc::clone(&reporter),
+            Arc::clone(&meters),
+        );
+        let (stop, drain, tasks) = (CancellationToken::new(), CancellationToken::new(), TaskTracker::new());
+        let sources =
+            PageSources::new(id, journal.clone(), Arc::clone(&page_reader), Arc::clone(&cluster), trust.clone());
+        let throttle = Throttle::new(Arc::clone(&store));
+        let origins = OriginService::new(
+            Arc::clone(&cluster),
+            origin_folder,
+            sources,
+            throttle,
+            Arc::clone(&page_cache),
+            stop.clone(),
+        );
+        let coordinator = Coordinator::new(Arc::clone(&attestor), Arc::clone(&cluster), peers, Arc::clone(&meters));
+        let service = Service {
+            provider: provider.clone(),
+            store: Arc::clone(&store),
+            cluster: Arc::clone(&cluster),
+            attestor: Arc::clone(&attestor),
+            coordinator: Arc::new(coordinator),
+            journal: journal.clone(),
+            loader: Loader::new(Arc::clone(&page_reader), slabs.clone(), Arc::clone(&meters)),
+            page_reader,
+            repairer: Arc::new(repairer),
+            mover: Mover::new(Arc::clone(&store), slabs.clone(), Arc::clone(&meters)),
+            replenisher: Replenisher::new(
+                Arc::clone(&store),
+                Arc::clone(&cluster),
+                slabs.clone(),
+                Channels::new(trust.clone()),
+            ),
+            damage_checker: DamageChecker::new(Arc::clone(&store), Arc::clone(&metas), Arc::clone(&meters)),
+            key_rotator: KeyRotator::new(id, config.key_source, view, metas, Arc::clone(&store)),
+            probe: probe.clone(),
+        };
+        let heartbeats = Arc::new(Heartbeats::new(
+            id,
+            heartbeat,
+            Arc::clone(&store),
+            Arc::clone(&cluster),
+            journal.clone(),
+            Arc::clone(&reporter),
+        ));
+        let registrar =
+            Arc::new(Registrar::new(identity, config.rotate_every, Arc::clone(&store), cluster, Arc::clone(&meters)));
+
+        for index in 0..store.regions().len() {
+            tasks.spawn(stop.clone().run_until_cancelled_owned(Arc::clone(&registrar).run(index)));
+        }
+        tasks.spawn(stop.clone().run_until_cancelled_owned(heartbeats.run()));
+        tasks.spawn(stop.clone().run_until_cancelled_owned(Arc::clone(&store).run_expiry()));
+        tasks.spawn(stop.clone().run_until_cancelled_owned(Arc::clone(&reporter).run()));
+        tasks.spawn(stop.clone().run_until_cancelled_owned(upkeep::watch_faults(journal.clone(), reporter)));
+        tasks.spawn(stop.clone().run_until_cancelled_owned(page_cache.trim()));
+        if let Some(rate) = scrub_rate {
+            tasks.spawn(stop.clone().run_until_cancelled_owned(upkeep::scrub(journal, rate, meters)));
+        }
+        let server =
+            tokio::spawn(service::serve(service, origins, listener, trust, config.limits, counters, drain.clone()));
+        tracing::info!(node = %id, %address, provider = %provider.name(), "data node started");
+        Self { id, heartbeat, store, probe, address, stop, tasks, drain, server, folder: Some(folder) }
+    }
+
+    /// The listen address of the gRPC server.
+    #[must_use]
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// The node's id.
+    #[must_use]
+    pub fn id(&self) -> NodeId {
+        self.id
+    }
+
+    /// Returns a handle for status queries.
+    #[must_use]
+    pub fn probe(&self) -> DataProbe {
+        self.probe.clone()
+    }
+
+    /// Waits until the directory has a record of every region.
+    ///
+    /// # Errors
+    /// [`DataNodeError::NotReady`] if `deadline` passes first.
+    pub async fn ready(&self, deadline: Instant) -> Result<(), DataNodeError> {
+        let regions = self.store.regions().len();
+        let mut registration = self.store.registration().subscribe();
+        let all = registration.wait_for(|registration| registration.recorded.len() == regions);
+        if let Ok(Ok(_)) = timeout_at(deadline, all).await {
+            return Ok(());
+        }
+        let registration = self.store.registration().borrow().clone();
+        Err(DataNodeError::NotReady { ready: registration.recorded.len(), regions, last: registration.last })
+    }
+
+    /// Waits until the cluster has forgotten this node, and returns the reason. The node is then permanently unusable
+    /// and should be stopped. A grace period lets other meta nodes contradict the report first.
+    pub async fn forgotten(&self) -> String {
+        const SENDER_ALIVE: &str = "the node keeps the sending half";
+        let mut registration = self.store.registration().subscribe();
+        loop {
+            let status =
+                registration.wait_for(|registration| registration.forgotten().is_some()).await.expect(SENDER_ALIVE);
+            let why = status.forgotten().expect("checked by wait_for").to_owned();
+            drop(status);
+            let retracted = registration.wait_for(|registration| registration.forgotten().is_none());
+            if timeout(FORGOTTEN_GRACE.max(self.heartbeat * 3), retracted).await.is_err() {
+                return why;
+            }
+        }
+    }
+
+    /// Refuses new grants, waits up to 5 s for calls in flight, and closes every endpoint and the journal.
+    pub async fn shutdown(mut self) {
+        self.store.start_draining();
+        self.drain.cancel();
+        if timeout(DRAIN_MAX, &mut self.server).await.is_err() {
+            tracing::warn!("calls still in flight at shutdown");
+            self.server.abort();
+        }
+        self.stop.cancel();
+        self.tasks.close();
+        if timeout(DRAIN_MAX, self.tasks.wait()).await.is_err() {
+            tracing::warn!("background tasks still running at shutdown");
+        }
+        self.store.close();
+        let folder = self.folder.take();
+        if let Err(error) = tokio::task::spawn_blocking(move || drop(folder)).await {
+            tracing::warn!(%error, "the journal was not closed");
+        }
+        tracing::info!(node = %self.id, "data node stopped");
+    }
+}
+
+impl Drop for DataNode {
+    fn drop(&mut self) {
+        self.store.start_draining();
+        self.stop.cancel();
+        // The server exits on its own. It accepts no new connections, and calls on open ones find no claims.
+        self.drain.cancel();
+        self.store.close();
+    }
+}
+
+/// The results of the slow, blocking startup steps.
+struct Prepared {
+    config: DataNodeConfig,
+    folder: OpenFolder,
+    /// Bytes per second; `None` if the scrub is off.
+    scrub_rate: Option<NonZeroU64>,
+    origin_folder: Option<PathBuf>,
+    page_cache: Arc<PageCache>,
+    provider: Provider,
+    memories: Vec<Arc<Memory>>,
+}
+
+impl Prepared {
+    fn of(mut config: DataNodeConfig, journal: &JournalConfig, origins: OriginConfig) -> Result<Self, DataNodeError> {
+        let folder = OpenFolder::open(&config, journal)?;
+        let page_cache = Arc::new(PageCache::open(&config.data_dir, origins.cache_bytes, folder.journal().clone()));
+        let provider = match &config.provider {
+            Some(name) => Provider::named(name)?,
+            None => Provider::detect()?,
+        };
+        if provider.is_card() {
+            config.lanes_max = lanes_on_card(&config, &provider)?;
+            // Report a wrong address or setting now. The registration of a region would retry forever.
+            let (provider, bind) = (provider.clone(), config.fabric_bind);
+            Endpoint::open(EndpointConfig { provider, bind, port: None, spin: Duration::ZERO })?.close();
+        }
+        let allocate = |bytes: &u64| {
+            let bytes = usize::try_from(*bytes).expect("checked with the settings");
+            if config.populate { Memory::allocate_populated(bytes) } else { Memory::allocate(bytes) }
+        };
+        let memories = config.region_bytes.iter().map(allocate).collect::<Result<_, _>>()?;
+        let scrub_rate = NonZeroU64::new(journal.scrub_bytes_per_second);
+        Ok(Self { config, folder, scrub_rate, origin_folder: origins.folder, page_cache, provider, memories })
+    }
+}
+
+/// The number of lanes that fit into the limit of locked memory.
+fn lanes_on_card(config: &DataNodeConfig, provider: &Provider) -> Result<usize, FabricError> {
+    let Some(limit) = lock_limit() else { return Ok(config.lanes_max) };
+    let budget = LockBudget { region_bytes: &config.region_bytes, endpoint_bytes: provider.endpoint_locked_bytes() };
+    let (lanes, peak) = (budget.lanes(config.lanes_max, limit)?, budget.peak(config.lanes_max));
+    if limit < peak {
+        tracing::warn!(
+            limit_bytes = limit,
+            wanted_bytes = peak,
+            lanes,
+            "the limit of locked memory restricts concurrent writers; raise it (ulimit -l, LimitMEMLOCK)"
+        );
+    }
+    Ok(lanes)
+}

@@ -1,0 +1,100 @@
+//! Readiness and status queries for the process that runs a data node.
+
+use crate::{
+    cluster::view::NodeView, durable::upkeep, journal::Journal, memory::store::Store, metrics, node::identity::Identity,
+};
+use quarry_proto::{counters::Counters, v1};
+use quarry_trust::Trust;
+use std::sync::Arc;
+
+/// A handle for querying a running [`DataNode`](crate::DataNode). Cloning is cheap.
+#[derive(Clone)]
+pub struct DataProbe(Arc<Sources>);
+
+/// The state that a probe reads.
+struct Sources {
+    identity: Identity,
+    store: Arc<Store>,
+    journal: Journal,
+    view: Arc<NodeView>,
+    trust: Trust,
+    counters: Counters,
+}
+
+impl std::fmt::Debug for DataProbe {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("DataProbe").field(&self.0.identity.id).finish()
+    }
+}
+
+impl DataProbe {
+    pub(crate) fn new(
+        identity: Identity,
+        store: Arc<Store>,
+        journal: Journal,
+        view: Arc<NodeView>,
+        trust: Trust,
+        counters: Counters,
+    ) -> Self {
+        Self(Arc::new(Sources { identity, store, journal, view, trust, counters }))
+    }
+
+    /// Checks that the TLS and signing certificates are valid, every region is registered, and the node is neither
+    /// forgotten nor stopping.
+    ///
+    /// # Errors
+    /// A message that explains why the node is not ready.
+    pub fn ready(&self) -> Result<(), String> {
+        self.0.trust.check_validity()?;
+        let registration = self.0.store.registration().borrow();
+        if let Some(forgotten) = registration.forgotten() {
+            return Err(forgotten.to_owned());
+        }
+        if self.0.store.is_draining() {
+            return Err("the node is draining".to_owned());
+        }
+        if let Some(serial) = self.0.view.revoked() {
+            return Err(format!("certificate {serial}, which the node signs under, is revoked"));
+        }
+        let (recorded, regions) = (registration.recorded.len(), self.0.store.regions().len());
+        if registration.serves(regions) {
+            return Ok(());
+        }
+        Err(format!("{recorded} of {regions} regions are registered; last status: {:?}", registration.last))
+    }
+
+    /// Builds the reply to `NodeStatus`.
+    #[must_use]
+    pub fn status(&self) -> v1::NodeStatusReply {
+        let Sources { identity, store, journal, trust, counters, .. } = &*self.0;
+        // This may read a file, so it precedes the lock.
+        let credentials = trust.status();
+        let holdings = store.lock();
+        let regions = holdings.incarnations().into_iter();
+        v1::NodeStatusReply {
+            node: identity.id.0,
+            instance: identity.instance,
+            build: env!("CARGO_PKG_VERSION").to_owned(),
+            regions: regions
+                .map(|(region, incarnation)| v1::RegionLife {
+                    region: Some(region.into()),
+                    incarnation: Some(incarnation.into()),
+                })
+                .collect(),
+            lanes: holdings.open_lanes() as u64,
+            claims_open: holdings.open_claims() as u64,
+            counters: counters.read(),
+            journal: Some(upkeep::status(journal)),
+            credentials,
+            records: holdings.records().into_iter().map(Into::into).collect(),
+            admin_address: identity.admin_address.clone().unwrap_or_default(),
+        }
+    }
+
+    /// Updates the node's gauges. Call this before exporting metrics.
+    pub fn record_metrics(&self) {
+        self.0.trust.record_metrics();
+        metrics::record_gauges(&self.0.store);
+        metrics::record_journal(&self.0.journal.status());
+    }
+}

@@ -1,0 +1,208 @@
+//! Read-through: serves an origin's metadata and pages, with one request for all concurrent callers.
+//!
+//! A page is read and cached under its ETag, so the bytes of two revisions of an object never mix.
+
+pub(crate) mod flights;
+pub(crate) mod lru;
+pub(crate) mod metadata;
+pub(crate) mod page_cache;
+
+use super::{
+    failure::{Failure, send},
+    messages,
+    metrics::{self, Lookup, Operation},
+    namespaces::{Namespace, Namespaces, READ_SHARE_BYTES, Scope},
+};
+use crate::{
+    durable::{budget::ByteBudget, chunks},
+    journal,
+};
+use bytes::Bytes;
+use flights::Flights;
+use futures::{
+    StreamExt as _, TryStreamExt as _,
+    stream::{self, BoxStream},
+};
+use metadata::{Mark, MetadataCache, Requested};
+use page_cache::{PageCache, PageId};
+use parking_lot::Mutex;
+use quarry_origin::{FailureKind, Look, OriginError, OriginTime};
+use quarry_proto::{objects, refusal::Refusal, v1};
+use quarry_wire::{ids::NamespaceId, object::ObjectKey};
+use std::{sync::Arc, time::Duration};
+use tokio::{
+    sync::OwnedSemaphorePermit,
+    task::spawn_blocking,
+    time::{Instant, timeout},
+};
+use tonic::Status;
+
+/// Bytes of pages in memory that come from origins, and from the cache. A slow origin does not delay cached pages.
+const ORIGIN_BUDGET_BYTES: u32 = 32 << 20;
+const CACHE_BUDGET_BYTES: u32 = 16 << 20;
+/// How long a flight waits for its turn, and then for the origin. Its callers have their own deadlines.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(20);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a flight waits for the cache's disk before it goes on without it.
+const DISK_TIMEOUT: Duration = Duration::from_secs(5);
+
+// A namespace whose origin hangs must leave room for a page of another.
+const _: () = assert!(READ_SHARE_BYTES + (4 << 20) <= ORIGIN_BUDGET_BYTES);
+
+pub(crate) type PageStream = BoxStream<'static, Result<v1::OriginPagePart, Status>>;
+
+/// A page in memory. It is charged to its budgets until the last caller has it.
+#[derive(Clone)]
+struct LoadedPage {
+    bytes: Bytes,
+    crc: u32,
+    permits: Arc<[OwnedSemaphorePermit]>,
+}
+
+/// Reads origins for clients.
+pub(crate) struct ReadThrough {
+    metadata: Mutex<MetadataCache<(Scope, ObjectKey)>>,
+    pages: Arc<PageCache>,
+    looks: Flights<(Scope, ObjectKey, Mark), Look>,
+    loads: Flights<PageId, LoadedPage>,
+    origin_budget: ByteBudget,
+    cache_budget: ByteBudget,
+}
+
+impl ReadThrough {
+    pub(crate) fn new(pages: Arc<PageCache>) -> Self {
+        Self {
+            metadata: Mutex::default(),
+            pages,
+            looks: Flights::default(),
+            loads: Flights::default(),
+            origin_budget: ByteBudget::new(ORIGIN_BUDGET_BYTES),
+            cache_budget: ByteBudget::new(CACHE_BUDGET_BYTES),
+        }
+    }
+
+    pub(crate) async fn stat(
+        self: &Arc<Self>,
+        namespaces: &Namespaces,
+        request: v1::StatOriginRequest,
+        deadline: Instant,
+    ) -> Result<v1::LookReply, Failure> {
+        let (key, mark) = (objects::key(&request.key)?, messages::mark(request.mark)?);
+        let namespace = namespaces.get(NamespaceId(request.namespace), deadline).await?;
+        if request.fresh {
+            return self.fresh_look(&namespace, key, mark).await.map(messages::look_reply);
+        }
+        if let Some(look) = self.cached_look(&namespace, &key, mark) {
+            return Ok(messages::look_reply(look));
+        }
+        let scope = namespace.scope;
+        let fits = |flight: &(Scope, ObjectKey, Mark)| (flight.0, &flight.1) == (scope, &key) && flight.2.covers(mark);
+        let look = Arc::clone(self).look(namespace, key.clone(), mark);
+        let (look, is_shared) = self.looks.join((scope, key.clone(), mark), fits, look, deadline).await;
+        if is_shared {
+            metrics::metadata_lookup(Lookup::Shared);
+        }
+        look.map(messages::look_reply)
+    }
+
+    fn cached_look(&self, namespace: &Namespace, key: &ObjectKey, mark: Mark) -> Option<Look> {
+        let (key, caller) = ((namespace.scope, key.clone()), Requested { at: Instant::now(), mark });
+        let (object, origin_ms) = self.metadata.lock().get(&key, caller, namespace.revalidate_after)?;
+        metrics::metadata_lookup(Lookup::Hit);
+        Some(Look { object: Some(object), at: OriginTime(origin_ms) })
+    }
+
+    async fn look(self: Arc<Self>, namespace: Arc<Namespace>, key: ObjectKey, mark: Mark) -> Result<Look, Failure> {
+        // Another flight may have ended since the caller missed the cache.
+        if let Some(look) = self.cached_look(&namespace, &key, mark) {
+            return Ok(look);
+        }
+        self.fresh_look(&namespace, key, mark).await
+    }
+
+    async fn fresh_look(&self, namespace: &Namespace, key: ObjectKey, mark: Mark) -> Result<Look, Failure> {
+        metrics::metadata_lookup(Lookup::Miss);
+        let queued_until = Instant::now() + QUEUE_TIMEOUT;
+        let origin = namespace.client.get(queued_until).await?;
+        let _permit = namespace.admit_lookup(queued_until).await?;
+        let requested = Requested { at: Instant::now(), mark };
+        let look = send(Operation::Look, requested.at + REQUEST_TIMEOUT, origin.look(&key)).await?;
+        self.metadata.lock().record((namespace.scope, key), requested, look.object.as_ref(), look.at.0);
+        Ok(look)
+    }
+
+    pub(crate) async fn read(
+        self: &Arc<Self>,
+        namespaces: &Namespaces,
+        request: v1::ReadOriginRequest,
+        deadline: Instant,
+    ) -> Result<PageStream, Failure> {
+        let (key, layout) = (objects::key(&request.key)?, objects::layout(request.length)?);
+        messages::check_token("etag", &request.etag)?;
+        if request.page >= layout.pages() {
+            return Err(Refusal::malformed("page", format_args!("below {}", layout.pages()), request.page).into());
+        }
+        let namespace = namespaces.get(NamespaceId(request.namespace), deadline).await?;
+        let range = layout.page(request.page);
+        let (offset, bytes) = (range.start, range.end - range.start);
+        let id = PageId { scope: namespace.scope, key, etag: request.etag, offset, bytes };
+        let load = Arc::clone(self).load(namespace, id.clone());
+        let (page, is_shared) = self.loads.join(id.clone(), |running| *running == id, load, deadline).await;
+        if is_shared {
+            metrics::page_lookup(Lookup::Shared);
+        }
+        let LoadedPage { bytes, crc, permits } = page?;
+        let (chunk, rest) = chunks::split(bytes, permits, deadline);
+        let rest = rest.map_ok(|chunk| v1::OriginPagePart { chunk, ..Default::default() });
+        Ok(stream::iter([Ok(v1::OriginPagePart { failure: None, crc, chunk })]).chain(rest).boxed())
+    }
+
+    async fn load(self: Arc<Self>, namespace: Arc<Namespace>, id: PageId) -> Result<LoadedPage, Failure> {
+        if let Some(page) = self.load_cached(&id).await? {
+            metrics::page_lookup(Lookup::Hit);
+            return Ok(page);
+        }
+        metrics::page_lookup(Lookup::Miss);
+        let page = self.fetch(&namespace, &id).await?;
+        let (cache, stored) = (Arc::clone(&self.pages), page.clone());
+        let write = spawn_blocking(move || {
+            let _permits = stored.permits;
+            cache.write(id, &stored.bytes, stored.crc);
+        });
+        // The flight lasts until the page is cached, so that the next caller finds one or the other.
+        drop(timeout(DISK_TIMEOUT, write).await);
+        Ok(page)
+    }
+
+    async fn load_cached(&self, id: &PageId) -> Result<Option<LoadedPage>, Refusal> {
+        let Some(page) = self.pages.find(id) else { return Ok(None) };
+        let permit = self.cache_budget.take(id.bytes, Instant::now() + QUEUE_TIMEOUT).await?;
+        // The allocator keeps freed memory per thread, and there are many more blocking threads than workers.
+        let buffer = Vec::with_capacity(usize::try_from(id.bytes).expect("a page fits in memory"));
+        let (cache, id) = (Arc::clone(&self.pages), id.clone());
+        let read = spawn_blocking(move || {
+            let bytes = cache.read(&id, page, buffer)?;
+            Some(LoadedPage { bytes, crc: page.crc, permits: Arc::new([permit]) })
+        });
+        Ok(timeout(DISK_TIMEOUT, read).await.ok().and_then(Result::ok).flatten())
+    }
+
+    async fn fetch(&self, namespace: &Namespace, id: &PageId) -> Result<LoadedPage, Failure> {
+        let queued_until = Instant::now() + QUEUE_TIMEOUT;
+        let origin = namespace.client.get(queued_until).await?;
+        let share = namespace.read_share.take(id.bytes, queued_until).await?;
+        let permit = self.origin_budget.take(id.bytes, queued_until).await?;
+        let read = origin.read(&id.key, &id.etag, id.offset..id.offset + id.bytes);
+        let bytes = send(Operation::Read, Instant::now() + REQUEST_TIMEOUT, read).await.inspect_err(|error| {
+            if error.kind == FailureKind::Changed {
+                self.metadata.lock().changed(&(id.scope, id.key.clone()), &id.etag);
+            }
+        })?;
+        metrics::read(bytes.len() as u64);
+        if bytes.len() as u64 != id.bytes {
+            let why = format!("the origin sent {} bytes of a page of {}", bytes.len(), id.bytes);
+            return Err(OriginError { kind: FailureKind::Unavailable, why }.into());
+        }
+        Ok(LoadedPage { crc: journal::checksum(&bytes), bytes, permits: Arc::new([share, permit]) })
+    }
+}

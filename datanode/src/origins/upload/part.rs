@@ -1,0 +1,272 @@
+//! Streams one part to an origin, page by page, on the background threads.
+//!
+//! A part has one verified page in memory at a time. It hands every step that needs a lock of the journal or of the
+//! cluster view to the node's main runtime.
+
+use super::{pacer::Pacer, throttle::Throttle};
+use crate::{
+    cluster::{meta_client::Channels, sync::ClusterSync},
+    durable::{
+        fetch::{self, FetchError, Incoming},
+        reads::{PageReader, Requester},
+    },
+    journal::{self, Journal, Located},
+    origins::metrics,
+};
+use bytes::Bytes;
+use futures::{StreamExt as _, stream};
+use parking_lot::Mutex;
+use quarry_origin::{Origin, OriginError, Part, Upload};
+use quarry_proto::{convert::required, refusal::Refusal, v1};
+use quarry_trust::Trust;
+use quarry_wire::{
+    ids::{NamespaceId, NodeId},
+    object::Checksum,
+    page::Page,
+};
+use std::{
+    io,
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+    vec,
+};
+use tokio::{
+    runtime::Handle,
+    time::{Instant, sleep_until, timeout_at},
+};
+
+/// How long one holder may take to supply a page. S3 closes a connection after 20 idle seconds.
+const HOLDER_TIMEOUT: Duration = Duration::from_secs(8);
+/// The last holder gets more time, because the part fails without it.
+const LAST_HOLDER_TIMEOUT: Duration = Duration::from_secs(40);
+
+/// Why a part was not staged.
+#[derive(Clone, Debug)]
+pub(crate) enum PartError {
+    Origin(OriginError),
+    /// No holder supplied the page with this index in the part.
+    PageUnavailable(u32),
+}
+
+/// The copies of one page of a part.
+pub(crate) struct Copies {
+    /// This node comes first.
+    holders: Vec<(NodeId, Page)>,
+    /// The position of this node's copy.
+    located: Option<Located>,
+}
+
+/// A validated part whose pages all have a holder.
+pub(crate) struct PartPlan {
+    pub(crate) upload: Upload,
+    pub(crate) number: u32,
+    crc: Checksum,
+    pages: Vec<Copies>,
+}
+
+impl PartPlan {
+    pub(crate) fn bytes(&self) -> u64 {
+        let range = self.upload.layout.bytes_of(self.upload.layout.part(self.number));
+        range.end - range.start
+    }
+}
+
+/// What limits the rate of a part: its namespace's rate if there is one, and else the node's throttle.
+pub(crate) struct Pace {
+    pub(crate) namespace: Arc<Mutex<Pacer>>,
+    pub(crate) node: Arc<Throttle>,
+}
+
+/// How far a part has come.
+#[derive(Default)]
+pub(crate) struct Progress {
+    sent_bytes: AtomicU64,
+    unavailable: OnceLock<u32>,
+}
+
+impl Progress {
+    pub(crate) fn sent_bytes(&self) -> u64 {
+        self.sent_bytes.load(Ordering::Relaxed)
+    }
+}
+
+/// Supplies pages from this node's journal and from other holders.
+pub(crate) struct PageSources {
+    node: NodeId,
+    journal: Journal,
+    reader: Arc<PageReader>,
+    cluster: Arc<ClusterSync>,
+    /// The background threads drive these connections, so nothing else may use them.
+    peers: Channels,
+    main: Handle,
+}
+
+impl PageSources {
+    /// Must be called on the node's main runtime.
+    pub(crate) fn new(
+        node: NodeId,
+        journal: Journal,
+        reader: Arc<PageReader>,
+        cluster: Arc<ClusterSync>,
+        trust: Trust,
+    ) -> Self {
+        // A thread of low priority would miss the short timeouts of connections between nodes.
+        let peers = Channels::for_client(trust, HOLDER_TIMEOUT);
+        Self { node, journal, reader, cluster, peers, main: Handle::current() }
+    }
+
+    /// Checks that `sources` are the pages of this part, and finds this node's copies.
+    pub(crate) fn plan(
+        &self,
+        (namespace, upload): (NamespaceId, Upload),
+        number: u32,
+        sources: Vec<v1::stage_part_request::Source>,
+    ) -> Result<Result<PartPlan, PartError>, Refusal> {
+        let (layout, numbers) = (upload.layout, upload.layout.part(number));
+        if number >= layout.parts() {
+            return Err(Refusal::malformed("number", format_args!("below {}", layout.parts()), number));
+        }
+        if sources.len() != numbers.len() {
+            return Err(Refusal::malformed("pages", numbers.len(), sources.len()));
+        }
+        let (mut crc, mut pages) = (Checksum::default(), Vec::new());
+        for (page_number, source) in numbers.clone().zip(sources) {
+            let parse = |held: v1::HeldPage| Ok((NodeId(held.node), required("page", held.page)?.try_into()?));
+            let mut holders = source.holders.into_iter().map(parse).collect::<Result<Vec<(_, Page)>, Refusal>>()?;
+            holders.sort_by_key(|(node, _)| *node != self.node);
+            let Some((node, first)) = holders.first() else {
+                return Ok(Err(PartError::PageUnavailable(page_number - numbers.start)));
+            };
+            let (key, range) = (upload.key.page(upload.version, page_number).to_key(), layout.page(page_number));
+            let fits = |page: &Page| {
+                (page.name.namespace, &page.name.key, page.content) == (namespace, &key, first.content)
+                    && page.content.payload_bytes == range.end - range.start
+            };
+            if let Some((_, other)) = holders.iter().find(|(_, page)| !fits(page)) {
+                return Err(Refusal::malformed("pages", format_args!("page {page_number} of the object"), &other.name));
+            }
+            crc = crc.append(first.content.payload_crc, first.content.payload_bytes);
+            let located = if *node == self.node { self.journal.locate(first) } else { None };
+            pages.push(Copies { holders, located });
+        }
+        Ok(Ok(PartPlan { upload, number, crc, pages }))
+    }
+
+    /// Stages a part and returns its receipt.
+    pub(crate) async fn stage(
+        self: Arc<Self>,
+        origin: Arc<dyn Origin>,
+        plan: PartPlan,
+        pace: Pace,
+        progress: Arc<Progress>,
+    ) -> Result<String, PartError> {
+        let pages = (0..).zip(plan.pages).collect::<Vec<_>>().into_iter();
+        let body = Body { sources: self, pages, page: Bytes::new(), pace, progress: Arc::clone(&progress) };
+        let body = stream::try_unfold(body, |mut body| async { Ok(body.next().await?.map(|chunk| (chunk, body))) });
+        let part = Part { number: plan.number, crc: plan.crc.0, body: body.fuse().boxed() };
+        origin.stage(&plan.upload, part).await.map_err(|error| match progress.unavailable.get() {
+            Some(index) => PartError::PageUnavailable(*index),
+            None => PartError::Origin(error),
+        })
+    }
+
+    /// Returns the page from the first holder that has it intact.
+    async fn load(&self, copies: Copies) -> Option<Bytes> {
+        if let Some(located) = copies.located
+            && let Some(bytes) = located.read().await
+        {
+            return Some(bytes);
+        }
+        let mut holders = copies.holders.into_iter().peekable();
+        while let Some((node, page)) = holders.next() {
+            let deadline = Instant::now() + holders.peek().map_or(LAST_HOLDER_TIMEOUT, |_| HOLDER_TIMEOUT);
+            let copy = async {
+                if node == self.node {
+                    self.read(&page, deadline).await
+                } else {
+                    self.fetch(node, &page, deadline).await
+                }
+            };
+            match timeout_at(deadline, copy).await.unwrap_or(Err(FetchError::DeadlineExceeded)) {
+                Ok(bytes) => return Some(bytes),
+                Err(error) => {
+                    let log = async move { tracing::debug!(%node, page = %page.name, %error, "page not supplied") };
+                    self.main.spawn(log);
+                }
+            }
+        }
+        None
+    }
+
+    /// The ordinary read follows a page that cleaning has moved, and reports one that is damaged or missing.
+    async fn read(&self, page: &Page, deadline: Instant) -> Result<Bytes, FetchError> {
+        let (reader, page) = (Arc::clone(&self.reader), page.clone());
+        let read = self.main.spawn(async move {
+            let payload = reader.read(&page.name, Requester::Cluster, deadline).await?.ok_or(FetchError::Missing)?;
+            if payload.content != page.content {
+                return Err(FetchError::OtherPage);
+            }
+            // The journal's buffer takes a lock when it is dropped.
+            Ok(Bytes::copy_from_slice(&payload.bytes))
+        });
+        read.await?
+    }
+
+    async fn fetch(&self, node: NodeId, page: &Page, deadline: Instant) -> Result<Bytes, FetchError> {
+        let cluster = Arc::clone(&self.cluster);
+        let address = self.main.spawn(async move { fetch::address(&cluster, node, deadline).await }).await??;
+        let incoming = Incoming::request(&self.peers, node, &address, page, deadline).await?;
+        let (cluster, attestation) = (Arc::clone(&self.cluster), incoming.attestation()?);
+        let bytes = page.content.payload_bytes;
+        let verify = async move { attestation.verify(&cluster, deadline).await.inspect(|()| metrics::fetched(bytes)) };
+        self.main.spawn(verify).await??;
+        let mut payload = vec![0; usize::try_from(bytes).expect("a page fits in memory")];
+        incoming.receive(&mut payload).await?;
+        if journal::checksum(&payload) == page.content.payload_crc {
+            Ok(payload.into())
+        } else {
+            Err(FetchError::OtherPage)
+        }
+    }
+}
+
+/// The state of a part's stream.
+struct Body {
+    sources: Arc<PageSources>,
+    /// The pages after the current one, with their indexes.
+    pages: vec::IntoIter<(u32, Copies)>,
+    /// The rest of the current page.
+    page: Bytes,
+    pace: Pace,
+    progress: Arc<Progress>,
+}
+
+impl Body {
+    async fn next(&mut self) -> io::Result<Option<Bytes>> {
+        if self.page.is_empty() {
+            // An empty slice may still hold its page.
+            self.page = Bytes::new();
+            let Some((index, copies)) = self.pages.next() else { return Ok(None) };
+            let Some(page) = self.sources.load(copies).await else {
+                self.progress.unavailable.get_or_init(|| index);
+                return Err(io::Error::other("no holder supplied a page of the part"));
+            };
+            self.page = page;
+        }
+        let now = Instant::now();
+        let (bytes, due) = {
+            let mut pacer = self.pace.namespace.lock();
+            let bytes = pacer.chunk_bytes().min(self.page.len());
+            (bytes, if pacer.has_rate() { pacer.admit(now, bytes) } else { self.pace.node.admit(now, bytes) })
+        };
+        if due > now {
+            sleep_until(due).await;
+        }
+        self.progress.sent_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        // A copy, because a slice in the connection's buffer would keep this page in memory beside the next.
+        Ok(Some(Bytes::copy_from_slice(&self.page.split_to(bytes))))
+    }
+}

@@ -1,0 +1,330 @@
+//! The gRPC server: routes requests to the components and converts refusals to statuses.
+
+pub(crate) mod deadlines;
+pub(crate) mod refusals;
+
+use crate::{
+    cluster::{re_sign::KeyRotator, sync::ClusterSync},
+    commit::{
+        Coordinator,
+        confirm::{Attestor, ConfirmError},
+    },
+    copies::{damage::DamageChecker, moves::Mover, replenish::Replenisher},
+    durable::{
+        loads::Loader,
+        reads::{PageReader, PageStream, Requester},
+        repairs::Repairer,
+    },
+    journal::Journal,
+    memory::store::Store,
+    node::{entropy, probe::DataProbe},
+    origins::OriginService,
+};
+use deadlines::{DEADLINE_MAX, call_deadline, call_timeout};
+use quarry_fabric::Provider;
+use quarry_proto::{
+    convert,
+    counters::Counters,
+    protocol::Check,
+    refusal::Refusal,
+    telemetry::Telemetry,
+    v1::{
+        self,
+        data_node_server::{DataNode, DataNodeServer},
+        fabric_server::{Fabric, FabricServer},
+        journal_server::{self, JournalServer},
+        origins_server::OriginsServer,
+        replenish_server::{Replenish, ReplenishServer},
+        stripes_server::{Stripes, StripesServer},
+    },
+};
+use quarry_trust::{Caller, Limits, Trust};
+use quarry_wire::{
+    grant::{Grant, Purpose},
+    ids::RegionIndex,
+    limits::MESSAGE_BYTES_MAX,
+};
+use refusals::{arm_refusal, check_count, confirm_refusal, not_ready, untrusted};
+use std::sync::Arc;
+use tokio::{
+    net::TcpListener,
+    time::{Instant, sleep},
+};
+use tokio_util::sync::CancellationToken;
+use tonic::{Request, Response, Status, service::interceptor::InterceptedService, transport::server::TcpIncoming};
+use tonic_health::server::HealthReporter;
+
+/// Routes each gRPC call to the component that handles it.
+pub(crate) struct Service {
+    /// The fabric provider that clients must use.
+    pub(crate) provider: Provider,
+    pub(crate) store: Arc<Store>,
+    pub(crate) cluster: Arc<ClusterSync>,
+    pub(crate) attestor: Arc<Attestor>,
+    pub(crate) coordinator: Arc<Coordinator>,
+    pub(crate) journal: Journal,
+    pub(crate) page_reader: Arc<PageReader>,
+    pub(crate) loader: Loader,
+    pub(crate) repairer: Arc<Repairer>,
+    pub(crate) mover: Mover,
+    pub(crate) replenisher: Replenisher,
+    pub(crate) damage_checker: DamageChecker,
+    pub(crate) key_rotator: KeyRotator,
+    pub(crate) probe: DataProbe,
+}
+
+/// Serves until `drain` is cancelled, then finishes the calls in flight.
+pub(crate) async fn serve(
+    service: Service,
+    origins: OriginService,
+    listener: TcpListener,
+    trust: Trust,
+    limits: Limits,
+    counters: Counters,
+    drain: CancellationToken,
+) {
+    let (health, health_server) = tonic_health::server::health_reporter();
+    let store = Arc::clone(&service.store);
+    let service = Arc::new(service);
+    let journal = JournalServer::from_arc(Arc::clone(&service))
+        .max_decoding_message_size(MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(MESSAGE_BYTES_MAX);
+    let replenish = ReplenishServer::from_arc(Arc::clone(&service)).max_decoding_message_size(MESSAGE_BYTES_MAX);
+    let stripes = StripesServer::from_arc(Arc::clone(&service)).max_decoding_message_size(MESSAGE_BYTES_MAX);
+    let fabric = FabricServer::from_arc(Arc::clone(&service)).max_decoding_message_size(MESSAGE_BYTES_MAX);
+    let origins = OriginsServer::new(origins)
+        .max_decoding_message_size(MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(MESSAGE_BYTES_MAX);
+    let service = DataNodeServer::from_arc(service)
+        .max_decoding_message_size(MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(MESSAGE_BYTES_MAX);
+    let policy = trust.door(limits);
+    let server = policy
+        .server()
+        .layer(Telemetry::new(entropy::key()))
+        .layer(counters)
+        .layer(policy.guard())
+        .layer(policy.admission())
+        .add_service(health_server)
+        .add_service(InterceptedService::new(service, Check))
+        .add_service(InterceptedService::new(journal, Check))
+        .add_service(InterceptedService::new(replenish, Check))
+        .add_service(InterceptedService::new(stripes, Check))
+        .add_service(InterceptedService::new(fabric, Check))
+        .add_service(InterceptedService::new(origins, Check))
+        .serve_with_incoming_shutdown(
+            policy.incoming(TcpIncoming::from(listener).with_nodelay(Some(true))),
+            drain.clone().cancelled_owned(),
+        );
+    let health_task = tokio::spawn(report_health(store, health, drain));
+    if let Err(error) = server.await {
+        tracing::error!(%error, "the gRPC server ended");
+    }
+    health_task.abort();
+}
+
+/// Reports SERVING while every region is registered and the node is not stopping.
+async fn report_health(store: Arc<Store>, health: HealthReporter, drain: CancellationToken) {
+    let mut registration = store.registration().subscribe();
+    loop {
+        let ready = registration.borrow_and_update().serves(store.regions().len());
+        let status = if ready && !drain.is_cancelled() {
+            tonic_health::ServingStatus::Serving
+        } else {
+            tonic_health::ServingStatus::NotServing
+        };
+        for name in ["", <DataNodeServer<Service> as tonic::server::NamedService>::NAME] {
+            health.set_service_status(name, status).await;
+        }
+        tokio::select! {
+            changed = registration.changed() => if changed.is_err() { return },
+            () = drain.cancelled(), if !drain.is_cancelled() => {}
+            () = sleep(DEADLINE_MAX) => {}
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl DataNode for Service {
+    async fn arm(&self, request: Request<v1::ArmRequest>) -> Result<Response<v1::ArmReply>, Status> {
+        let deadline = call_deadline(request.metadata());
+        let caller = Caller::of(request.extensions());
+        let request = request.into_inner();
+        self.store.check_running()?;
+        let writer = convert::writer_id(&request.writer)?;
+        caller.is_writer(writer, "Arm")?;
+        let signed = convert::signed::<Grant>(&request.grant)?;
+        tracing::Span::current().record("shard", signed.statement.id.shard.0);
+        let grant = self.cluster.verify(signed, deadline).await.map_err(|error| untrusted(&error))?;
+        if grant.purpose != Purpose::Write {
+            return Err(Refusal::malformed("grant.purpose", "a client's write", "one of the nodes' own").into());
+        }
+        let grant = Arc::new(grant);
+        let armed = self.store.arm(&grant, writer, &self.journal).await;
+        let write_region = armed.map_err(|error| arm_refusal(&error))?;
+        Ok(Response::new(v1::ArmReply {
+            lane_address: write_region.address.into(),
+            write_key: write_region.key,
+            base: write_region.base,
+            provider: self.provider.name().to_owned(),
+        }))
+    }
+
+    async fn commit(&self, request: Request<v1::CommitRequest>) -> Result<Response<v1::CommitReply>, Status> {
+        let deadline = call_deadline(request.metadata());
+        let caller = Caller::of(request.extensions());
+        let request = request.into_inner();
+        caller.is_writer(convert::writer_id(&request.writer)?, "Commit")?;
+        Ok(Response::new(self.coordinator.commit(request, deadline).await?))
+    }
+
+    async fn confirm(&self, request: Request<v1::ConfirmRequest>) -> Result<Response<v1::ConfirmReply>, Status> {
+        // A slow holder replies well before the deadline, so that the coordinator does not take it for dead.
+        let deadline = Instant::now() + call_timeout(request.metadata()) / 2;
+        let request = request.into_inner();
+        let grant = convert::grant_id(request.grant)?;
+        let writer = convert::writer_id(&request.writer)?;
+        check_count(request.entries.len())?;
+        let verdict = self.attestor.confirm(grant, writer, &request.entries, deadline).await;
+        let verdict = verdict.map_err(|error| match &error {
+            ConfirmError::Refused(why) => confirm_refusal(why),
+            ConfirmError::Syncing => not_ready(&error.to_string(), 10),
+        })?;
+        let refused = verdict.refused.into_keys().filter_map(|entry| u32::try_from(entry).ok()).collect();
+        Ok(Response::new(v1::ConfirmReply { attested: verdict.attested, refused }))
+    }
+
+    async fn move_copies(
+        &self,
+        request: Request<v1::MoveCopiesRequest>,
+    ) -> Result<Response<v1::MoveCopiesReply>, Status> {
+        let deadline = call_deadline(request.metadata());
+        Ok(Response::new(self.mover.move_copies(request.into_inner(), deadline).await?))
+    }
+
+    async fn close(&self, request: Request<v1::CloseRequest>) -> Result<Response<v1::CloseReply>, Status> {
+        let caller = Caller::of(request.extensions());
+        let request = request.into_inner();
+        let grant = convert::grant_id(request.grant)?;
+        let writer = convert::writer_id(&request.writer)?;
+        caller.is_writer(writer, "Close")?;
+        let closed = self.store.lock().close(self.store.now(), grant, writer, request.drained);
+        closed.map_err(|why| confirm_refusal(&why))?;
+        Ok(Response::new(v1::CloseReply {}))
+    }
+
+    async fn region_record(
+        &self,
+        request: Request<v1::RegionRecordRequest>,
+    ) -> Result<Response<v1::RegionRecordReply>, Status> {
+        let index = RegionIndex(request.into_inner().region);
+        let holdings = self.store.lock();
+        let (incarnation, record) = holdings.current_record(index).unzip();
+        Ok(Response::new(v1::RegionRecordReply {
+            incarnation: incarnation.map(Into::into),
+            record: record.flatten().map(|record| record.encode().into()).unwrap_or_default(),
+        }))
+    }
+
+    async fn report_damage(
+        &self,
+        request: Request<v1::ReportDamageRequest>,
+    ) -> Result<Response<v1::ReportDamageReply>, Status> {
+        let deadline = call_deadline(request.metadata());
+        Ok(Response::new(self.damage_checker.report(request.into_inner(), deadline).await?))
+    }
+
+    // For administrators.
+    async fn rotate_region(
+        &self,
+        request: Request<v1::RotateRegionRequest>,
+    ) -> Result<Response<v1::RotateRegionReply>, Status> {
+        let deadline = call_deadline(request.metadata());
+        Ok(Response::new(self.store.rotate_read_keys(request.into_inner(), deadline).await?))
+    }
+
+    // For administrators.
+    async fn rotate_key(&self, request: Request<v1::RotateKeyRequest>) -> Result<Response<v1::RotateKeyReply>, Status> {
+        let deadline = call_deadline(request.metadata());
+        Ok(Response::new(self.key_rotator.rotate_key(request.into_inner().why, deadline).await?))
+    }
+
+    async fn node_status(&self, _: Request<v1::NodeStatusRequest>) -> Result<Response<v1::NodeStatusReply>, Status> {
+        Ok(Response::new(self.probe.status()))
+    }
+}
+
+#[tonic::async_trait]
+impl Stripes for Service {
+    async fn open_stripes(
+        &self,
+        request: Request<v1::OpenStripesRequest>,
+    ) -> Result<Response<v1::OpenStripesReply>, Status> {
+        let v1::OpenStripesRequest { region, stripes } = request.into_inner();
+        let addresses = self.store.lock().open_stripes(RegionIndex(region), stripes as usize);
+        let addresses = addresses.iter().map(|address| address.as_bytes().to_vec().into()).collect();
+        Ok(Response::new(v1::OpenStripesReply { addresses }))
+    }
+}
+
+#[tonic::async_trait]
+impl Fabric for Service {
+    async fn describe_fabric(
+        &self,
+        _: Request<v1::DescribeFabricRequest>,
+    ) -> Result<Response<v1::DescribeFabricReply>, Status> {
+        let setting = |(variable, value): (&str, _)| v1::FabricSetting { variable: variable.to_owned(), value };
+        let settings = self.provider.shared_settings().into_iter().map(setting).collect();
+        Ok(Response::new(v1::DescribeFabricReply { settings }))
+    }
+}
+
+#[tonic::async_trait]
+impl Replenish for Service {
+    async fn fetch_copies(
+        &self,
+        request: Request<v1::FetchCopiesRequest>,
+    ) -> Result<Response<v1::MoveCopiesReply>, Status> {
+        let deadline = call_deadline(request.metadata());
+        Ok(Response::new(self.replenisher.fetch_copies(request.into_inner(), deadline).await?))
+    }
+
+    async fn read_ranges(
+        &self,
+        request: Request<v1::ReadRangesRequest>,
+    ) -> Result<Response<v1::ReadRangesReply>, Status> {
+        Ok(Response::new(self.replenisher.read_ranges(&request.get_ref().ranges)?))
+    }
+}
+
+#[tonic::async_trait]
+impl journal_server::Journal for Service {
+    type ReadPageStream = PageStream;
+    type FetchPageStream = PageStream;
+
+    async fn read_page(&self, request: Request<v1::ReadPageRequest>) -> Result<Response<PageStream>, Status> {
+        let deadline = call_deadline(request.metadata());
+        Ok(Response::new(self.page_reader.stream(request.into_inner(), Requester::Client, deadline).await?))
+    }
+
+    async fn fetch_page(&self, request: Request<v1::ReadPageRequest>) -> Result<Response<PageStream>, Status> {
+        let deadline = call_deadline(request.metadata());
+        Ok(Response::new(self.page_reader.stream(request.into_inner(), Requester::Cluster, deadline).await?))
+    }
+
+    async fn load_pages(
+        &self,
+        request: Request<v1::LoadPagesRequest>,
+    ) -> Result<Response<v1::MoveCopiesReply>, Status> {
+        let deadline = call_deadline(request.metadata());
+        Ok(Response::new(self.loader.load_pages(request.into_inner(), deadline).await?))
+    }
+
+    async fn repair_pages(
+        &self,
+        request: Request<v1::RepairPagesRequest>,
+    ) -> Result<Response<v1::RepairPagesReply>, Status> {
+        let deadline = call_deadline(request.metadata());
+        Ok(Response::new(self.repairer.repair_pages(request.into_inner(), deadline).await?))
+    }
+}

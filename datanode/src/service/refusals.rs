@@ -1,0 +1,99 @@
+//! Request checks and refusals that several gRPC handlers share.
+
+use crate::{
+    journal::JournalError,
+    memory::{
+        claims::{ArmRefusal, ConfirmRefusal},
+        holdings::ArmError,
+    },
+};
+use quarry_proto::{
+    refusal::Refusal,
+    v1::{self, arm_refused::Reason},
+};
+use quarry_wire::{ids::NodeId, limits::COMMIT_ENTRIES_MAX};
+
+/// Maximum length of the reason for a key rotation, which is logged.
+const REASON_BYTES_MAX: usize = 256;
+
+/// Refuses empty and oversized batches.
+pub(crate) fn check_count(entries: usize) -> Result<(), Refusal> {
+    if entries == 0 {
+        return Err(Refusal::malformed("entries", "at least one", "none"));
+    }
+    if entries > COMMIT_ENTRIES_MAX {
+        return Err(Refusal::TooLarge(v1::TooLarge {
+            what: "commit batch".to_owned(),
+            limit: COMMIT_ENTRIES_MAX as u64,
+            found: entries as u64,
+        }));
+    }
+    Ok(())
+}
+
+pub(crate) fn check_reason(why: &str) -> Result<(), Refusal> {
+    if why.len() <= REASON_BYTES_MAX {
+        return Ok(());
+    }
+    Err(Refusal::malformed(
+        "why",
+        format_args!("at most {REASON_BYTES_MAX} bytes"),
+        format_args!("{} bytes", why.len()),
+    ))
+}
+
+pub(crate) fn not_ready(why: &str, retry_after_ms: u64) -> Refusal {
+    Refusal::NotReady(v1::NotReady { why: why.to_owned(), retry_after_ms })
+}
+
+pub(crate) fn untrusted(why: &dyn ToString) -> Refusal {
+    Refusal::Untrusted(v1::Untrusted { why: why.to_string() })
+}
+
+pub(crate) fn confirm_refusal(why: &ConfirmRefusal) -> Refusal {
+    match why {
+        ConfirmRefusal::UnknownGrant { grant } => {
+            Refusal::UnknownGrant(v1::UnknownGrant { grant: Some((*grant).into()) })
+        }
+        ConfirmRefusal::Writer { .. } => untrusted(why),
+        ConfirmRefusal::NoSuchSlot { .. } | ConfirmRefusal::Superseded { .. } => {
+            Refusal::malformed("slot", "one that the grant still holds", why)
+        }
+    }
+}
+
+pub(crate) fn arm_refusal(error: &ArmError) -> Refusal {
+    let refused = |reason: Reason, expected: String, found: String| {
+        Refusal::ArmRefused(v1::ArmRefused { reason: reason.into(), expected, found })
+    };
+    let why = match error {
+        ArmError::Refused(why) => why,
+        ArmError::Journal { node, needed_bytes, source } => return no_journal_space(*node, *needed_bytes, source),
+        ArmError::Fabric(error) => {
+            tracing::warn!(%error, "a lane or write region cannot be opened");
+            return refused(Reason::NoLane, "a lane".to_owned(), error.to_string());
+        }
+    };
+    let found = why.to_string();
+    match why {
+        ArmRefusal::NotAHolder { grant, .. } => refused(Reason::NotAHolder, format!("a holder of {grant}"), found),
+        ArmRefusal::Writer { owner, .. } => refused(Reason::Writer, owner.to_string(), found),
+        ArmRefusal::NoIncarnation { .. } => not_ready(&found, 100),
+        ArmRefusal::Incarnation { current, .. } => refused(Reason::Incarnation, current.to_string(), found),
+        ArmRefusal::OutOfBounds { extent, .. } => refused(Reason::OutOfBounds, format!("within {extent:?}"), found),
+        ArmRefusal::Lending { current, .. } => refused(Reason::Lending, format!("{current} or later"), found),
+        ArmRefusal::LowerToken { highest, .. } => refused(Reason::LowerToken, format!("above {highest}"), found),
+        ArmRefusal::Closed { .. } => refused(Reason::GrantClosed, "a grant not yet closed".to_owned(), found),
+        ArmRefusal::LaneClosed { .. } => refused(Reason::LaneClosed, "an open lane".to_owned(), found),
+        ArmRefusal::NoLane { limit } => refused(Reason::NoLane, format!("a free lane of {limit}"), found),
+    }
+}
+
+/// The refusal is never terminal: deletes free space, and another node may have room.
+fn no_journal_space(node: NodeId, needed_bytes: u64, error: &JournalError) -> Refusal {
+    let (resource, free_bytes, retry_after_ms) = match error {
+        JournalError::NoSpace { free_bytes, .. } => (format!("journal ({node})"), *free_bytes, 100),
+        fault => (format!("journal ({node}: {fault})"), 0, 1_000),
+    };
+    Refusal::NoSpace(v1::NoSpace { resource, retry_after_ms, needed_bytes, free_bytes, terminal: false })
+}

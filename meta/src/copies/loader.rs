@@ -1,0 +1,248 @@
+//! Copies durable values from journals into memory when they are read.
+//!
+//! Each shard has one task. It grants one slab at a time, so that its plans do not overlap and the requests that arrive
+//! meanwhile share the next slab. The holders fill several slabs concurrently. A load never waits for memory and is
+//! never retried: a reader that gets no copy streams the value from a journal.
+
+use crate::{
+    config::{Marks, MetaConfig},
+    copies::backoff::Backoff,
+    datanodes::{
+        holders::{self, Holders},
+        liveness::NodeLiveness,
+    },
+    groups::{Groups, hosted::PROPOSAL_TIMEOUT},
+    metrics,
+    service::rpc::unexpected_outcome,
+    shard::{
+        HostedShard,
+        loads::{Demand, READ_WAIT_MAX},
+    },
+    space::{
+        grants::{REPLANS_MAX, is_stale_plan, sign},
+        lending,
+    },
+};
+use parking_lot::Mutex;
+use quarry_meta_state::{
+    Shard,
+    shard::{
+        ShardOutcome, Shortage,
+        durable::{LoadLimits, PlannedLoad},
+    },
+};
+use quarry_proto::{
+    protocol::Announce,
+    refusal::Refusal,
+    v1::{self, journal_client::JournalClient},
+};
+use quarry_wire::{
+    frame,
+    grant::Grant,
+    ids::{GrantId, NamespaceId, NodeId, RegionId, RegionIndex},
+    key::Key,
+    limits::{GRANT_TTL_MAX, extent_bytes},
+    units::SlotSize,
+};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+use tokio::{
+    task::JoinSet,
+    time::{Instant, timeout_at},
+};
+
+/// Maximum jobs in flight, excluding overdue ones.
+const JOBS_MAX: usize = 8;
+const JOB_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum keys per plan. Looking them up blocks applies.
+const CANDIDATES_MAX: usize = 512;
+
+// Copies made after the grant expires cannot be published.
+const _: () = assert!(JOB_TIMEOUT.as_secs() < GRANT_TTL_MAX.as_secs());
+
+/// Serves the load queue of one shard.
+pub(crate) struct Loader {
+    config: Arc<MetaConfig>,
+    groups: Arc<Groups>,
+    liveness: Arc<NodeLiveness>,
+    holders: Arc<Holders>,
+    index: usize,
+    /// The holder of each job in flight, and when the job becomes overdue. Readers do not wait for such a holder again.
+    running: Mutex<BTreeMap<GrantId, (NodeId, Instant)>>,
+    backoff: Mutex<Backoff>,
+}
+
+impl Loader {
+    pub(crate) fn new(
+        config: Arc<MetaConfig>,
+        groups: Arc<Groups>,
+        liveness: Arc<NodeLiveness>,
+        holders: Arc<Holders>,
+        index: usize,
+    ) -> Self {
+        Self { config, groups, liveness, holders, index, running: Mutex::default(), backoff: Mutex::default() }
+    }
+
+    fn shard(&self) -> &HostedShard {
+        &self.groups.shards[self.index]
+    }
+
+    /// Runs until dropped.
+    pub(crate) async fn run(self: Arc<Self>) {
+        let (shard, mut jobs) = (self.shard(), JoinSet::new());
+        loop {
+            for ((demand, namespace), keys) in shard.loads.take().await {
+                for keys in keys.chunks(CANDIDATES_MAX) {
+                    let mut keys = keys.to_vec();
+                    let started = self.start_jobs(demand, namespace, &mut keys, &mut jobs).await;
+                    shard.loads.finish(namespace, keys.iter().cloned());
+                    match started {
+                        Ok(()) if keys.is_empty() => {}
+                        Ok(()) => self.request_room(namespace, &keys).await,
+                        Err(refusal) => tracing::debug!(shard = shard.id.0, %refusal, "load not started"),
+                    }
+                }
+            }
+        }
+    }
+
+    /// Starts jobs for `keys`, and leaves in it those that get no slot.
+    async fn start_jobs(
+        self: &Arc<Self>,
+        demand: Demand,
+        namespace: NamespaceId,
+        keys: &mut Vec<Key>,
+        jobs: &mut JoinSet<()>,
+    ) -> Result<(), Refusal> {
+        let (shard, mut replans) = (self.shard(), 0);
+        while !keys.is_empty() {
+            while jobs.try_join_next().is_some() {}
+            shard.loads.finish_unwanted(namespace, keys, Instant::now());
+            let Some(plan) = self.plan(demand, namespace, keys)? else { break };
+            if let Some(until) = self.busy_until(Instant::now()) {
+                // A timeout makes a job overdue, which also admits the next one.
+                drop(timeout_at(until, jobs.join_next()).await);
+                continue;
+            }
+            match shard.hosted.propose(plan.command.clone(), Instant::now() + PROPOSAL_TIMEOUT).await?.outcome {
+                ShardOutcome::Grant(Ok(grant)) => {
+                    let taken: BTreeSet<Key> = plan.entries.iter().map(|entry| entry.key.clone()).collect();
+                    keys.retain(|key| !taken.contains(key));
+                    let node = grant.holders[0].region.node;
+                    self.running.lock().insert(grant.id, (node, Instant::now() + READ_WAIT_MAX));
+                    jobs.spawn(Arc::clone(self).run_job(node, grant, plan));
+                    replans = 0;
+                }
+                ShardOutcome::Grant(Err(refusal)) if is_stale_plan(&refusal) && replans < REPLANS_MAX => replans += 1,
+                ShardOutcome::Grant(Err(refusal)) => {
+                    tracing::debug!(shard = shard.id.0, %refusal, "no slab for a load");
+                    break;
+                }
+                other => return Err(unexpected_outcome(&other)),
+            }
+        }
+        Ok(())
+    }
+
+    /// When the next job becomes overdue, if no further job may start now.
+    fn busy_until(&self, now: Instant) -> Option<Instant> {
+        let running = self.running.lock();
+        let timely = running.values().map(|(_, overdue_at)| *overdue_at).filter(|overdue_at| now < *overdue_at);
+        timely.clone().min().filter(|_| timely.count() >= JOBS_MAX)
+    }
+
+    /// The nodes that are silent or have just failed a load.
+    fn failing_nodes(&self) -> BTreeSet<NodeId> {
+        let mut nodes = self.liveness.unusable_nodes(&self.groups.directory, &[]);
+        nodes.extend(self.backoff.lock().paused(Instant::now()));
+        nodes
+    }
+
+    /// The failing nodes and those with an overdue job.
+    fn avoided_nodes(&self) -> BTreeSet<NodeId> {
+        let (mut nodes, now) = (self.failing_nodes(), Instant::now());
+        nodes.extend(self.running.lock().values().filter(|(_, overdue_at)| *overdue_at <= now).map(|(node, _)| *node));
+        nodes
+    }
+
+    fn plan(&self, demand: Demand, namespace: NamespaceId, keys: &[Key]) -> Result<Option<PlannedLoad>, Refusal> {
+        let shard = self.shard();
+        let at = shard.hosted.log_now()?;
+        let plan = |avoid, reserve| {
+            let limits = LoadLimits { avoid, draining_extents: shard.reclaim.draining(), reserve };
+            shard.hosted.read(|state| state.plan_load(self.config.node, at, namespace, keys, &limits))
+        };
+        Ok(match demand {
+            Demand::Read => {
+                let marks = shard.hosted.read(|state| state.marks_at(self.config.eviction, shard.eviction.pace(at)));
+                plan(self.avoided_nodes(), writers_reserve(marks))
+            }
+            Demand::Pin => plan(self.avoided_nodes(), 0).or_else(|| plan(self.failing_nodes(), 0)),
+        })
+    }
+
+    async fn run_job(self: Arc<Self>, node: NodeId, grant: Grant, PlannedLoad { entries, pages, .. }: PlannedLoad) {
+        let (shard, deadline) = (self.shard(), Instant::now() + JOB_TIMEOUT);
+        shard.eviction.record_grant(&grant);
+        let signed = sign(&self.config, grant.clone());
+        let message = v1::LoadPagesRequest { grant: signed.into(), pages: pages.iter().map(Into::into).collect() };
+        let call = self.holders.call(node, message, holders::reply_deadline(deadline), |channel, request| async move {
+            JournalClient::with_interceptor(channel, Announce).load_pages(request).await
+        });
+        let reply =
+            call.await.inspect_err(|why| tracing::warn!(%node, grant = %grant.id, %why, "load failed at holder")).ok();
+        let published = self.holders.publish(shard, &grant, entries, reply.as_slice(), deadline).await;
+        let loaded = published
+            .inspect_err(|refusal| tracing::debug!(grant = %grant.id, %refusal, "load not published"))
+            .unwrap_or(0);
+        // A reply may refuse every page without any fault of the holder, because the values were deleted meanwhile.
+        match reply {
+            Some(_) => self.backoff.lock().record_success(node),
+            None => self.backoff.lock().record_failure(node, Instant::now()),
+        }
+        metrics::durable::loaded(shard.id, loaded, pages.len() - loaded, grant.slot_size);
+        self.running.lock().remove(&grant.id);
+        shard.loads.finish(grant.namespace, pages.into_iter().map(|page| page.name.key));
+    }
+
+    /// Starts lending and eviction for the values that found no room, so that a later read can load them.
+    async fn request_room(&self, namespace: NamespaceId, keys: &[Key]) {
+        let (shard, avoid) = (self.shard(), self.avoided_nodes());
+        let needs: Vec<_> = shard
+            .hosted
+            .read(|state| keys.iter().filter_map(|key| needed_slot(state, namespace, key, &avoid)).collect());
+        metrics::durable::loads_without_room(shard.id, needs.len());
+        let Some((slot_size, nodes)) = needs.into_iter().max() else { return };
+        shard.eviction.report_memory_shortage(Shortage { namespace, slot_size });
+        if let Err(refusal) = lending::request_extents_for_loads(&self.groups, shard, nodes, slot_size.0.into()).await {
+            tracing::debug!(shard = shard.id.0, %refusal, "extents for loads not requested");
+        }
+    }
+}
+
+/// The memory that loads for readers leave free, in thousandths. It lies below the low mark, so that loads trigger
+/// eviction before they stop. Without eviction, loaded values stay in memory, so they get only half of it.
+const fn writers_reserve(marks: Marks) -> u16 {
+    if marks.low == 0 { 500 } else { marks.low / 2 }
+}
+
+/// The slot size of a value that is not in memory, and the holders that could load it if they had room.
+fn needed_slot(
+    state: &Shard,
+    namespace: NamespaceId,
+    key: &Key,
+    avoid: &BTreeSet<NodeId>,
+) -> Option<(SlotSize, Vec<NodeId>)> {
+    let located = state.locate(namespace, key, avoid).filter(|it| it.resident.is_empty())?;
+    let slot_size = frame::slot_size(key.as_bytes().len(), located.content.payload_bytes)?;
+    let can_get_room = |&node: &NodeId| {
+        let region = state.region(RegionId { node, index: RegionIndex(0) });
+        !state.is_drained(node) && region.is_some_and(|region| extent_bytes(region.bytes) >= u64::from(slot_size.0))
+    };
+    let available = located.journaled.iter().filter(|copy| copy.available).map(|copy| copy.node);
+    let nodes: Vec<NodeId> = available.filter(can_get_room).collect();
+    (!nodes.is_empty()).then_some((slot_size, nodes))
+}

@@ -1,0 +1,244 @@
+//! Moves values to other slabs on the same data nodes, to free large contiguous ranges.
+//!
+//! A job uses one move grant. The leader plans, commits and signs the grant, sends each holder the frames to copy, and
+//! publishes the holders' attestations. It keeps no job state: after a failure the grant expires and the values stay in
+//! place. Each shard runs one job at a time, and each data node enforces the same limit. Readers only see a new
+//! location at their next resolve.
+//!
+//! Moves are started by [`crate::space::eviction`] and by [`Mover::compact`]. Compaction runs when another shard needs an
+//! extent, or when a node has two extents' worth of free memory but no extent that is free or about to be. It empties
+//! the extent with the fewest live bytes, at most [`ROUND_BYTES`] per round.
+
+use crate::{
+    config::MetaConfig,
+    datanodes::{
+        holders::{self, CallError, Holders},
+        liveness::NodeLiveness,
+    },
+    groups::{Groups, hosted::PROPOSAL_TIMEOUT},
+    metrics,
+    service::rpc::{self, unexpected_outcome},
+    shard::HostedShard,
+    space::grants::{REPLANS_MAX, is_stale_plan, sign},
+};
+use futures::future::join_all;
+use quarry_meta_state::{
+    Shard,
+    shard::{CommitEntry, CompactionRequest, Mode, PlannedMove, ResolvedCopy, ShardOutcome, SlotRef, Sparse},
+};
+use quarry_proto::{
+    protocol::Announce,
+    refusal::Refusal,
+    v1::{self, data_node_client::DataNodeClient},
+};
+use quarry_wire::{
+    grant::Grant,
+    ids::{ExtentId, NodeId},
+    limits::MESSAGE_BYTES_MAX,
+};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use tokio::time::{Instant, sleep, timeout_at};
+
+/// Maximum slot bytes moved per round, counting every copy.
+const ROUND_BYTES: u64 = 16 << 20;
+pub(crate) const JOB_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long compaction skips an extent that it failed to empty.
+const STUCK_BACKOFF: Duration = Duration::from_secs(60);
+/// Maximum candidate values per plan. Looking them up blocks applies.
+const CANDIDATES_MAX: usize = 1024;
+
+// Copies made after the grant expires cannot be published.
+const _: () = assert!(JOB_TIMEOUT.as_secs() < quarry_wire::limits::GRANT_TTL_MAX.as_secs());
+
+/// The totals of a move.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Moved {
+    pub(crate) values: usize,
+    /// Slot bytes, counting every copy.
+    pub(crate) bytes: u64,
+}
+
+/// Moves values between slabs, for compaction and ahead of eviction.
+pub(crate) struct Mover {
+    config: Arc<MetaConfig>,
+    groups: Arc<Groups>,
+    liveness: Arc<NodeLiveness>,
+    holders: Arc<Holders>,
+}
+
+impl Mover {
+    pub(crate) const fn new(
+        config: Arc<MetaConfig>,
+        groups: Arc<Groups>,
+        liveness: Arc<NodeLiveness>,
+        holders: Arc<Holders>,
+    ) -> Self {
+        Self { config, groups, liveness, holders }
+    }
+
+    /// Moves `values` to slabs outside the `excluded` extents, until about `bytes_max` slot bytes have moved or the
+    /// deadline passes. Skips values that have changed, are pinned, fit nowhere else or are not attested by a holder.
+    ///
+    /// # Errors
+    /// [`Refusal`] if this node no longer leads or a proposal fails.
+    pub(crate) async fn move_values(
+        &self,
+        shard: &HostedShard,
+        mut values: Vec<SlotRef>,
+        excluded: &BTreeSet<ExtentId>,
+        bytes_max: u64,
+        deadline: Instant,
+    ) -> Result<Moved, Refusal> {
+        let Ok(_guard) = timeout_at(deadline, shard.moves.job.lock()).await else {
+            return Err(rpc::not_ready("another move is in progress", rpc::RETRY));
+        };
+        let mut moved = Moved::default();
+        let mut replans = 0;
+        while !values.is_empty() && moved.bytes < bytes_max && Instant::now() < deadline {
+            let (at, avoid) = (shard.hosted.log_now()?, self.liveness.unusable_nodes(&self.groups.directory, &[]));
+            let next = values.len().min(CANDIDATES_MAX);
+            let excluded = excluded | &shard.reclaim.draining();
+            let plan =
+                shard.hosted.read(|state| state.plan_move(self.config.node, at, &values[..next], &excluded, &avoid));
+            let Some(plan) = plan else {
+                values.drain(..next);
+                continue;
+            };
+            let until = deadline.min(Instant::now() + JOB_TIMEOUT);
+            let done = shard.hosted.propose(plan.command.clone(), until).await?;
+            let grant = match done.outcome {
+                ShardOutcome::Grant(Ok(grant)) => grant,
+                ShardOutcome::Grant(Err(refusal)) if is_stale_plan(&refusal) && replans < REPLANS_MAX => {
+                    replans += 1;
+                    continue;
+                }
+                ShardOutcome::Grant(Err(refusal)) => {
+                    tracing::debug!(shard = shard.id.0, %refusal, "no slab for a move");
+                    break;
+                }
+                other => return Err(unexpected_outcome(&other)),
+            };
+            let taken: BTreeSet<SlotRef> = plan.entries.iter().filter_map(origin).collect();
+            values.retain(|value| !taken.contains(value));
+            let bytes_per_value = u64::from(grant.slot_size.0) * grant.holders.len() as u64;
+            let count = self.run_job(shard, &grant, plan, until).await?;
+            moved.values += count;
+            moved.bytes += count as u64 * bytes_per_value;
+        }
+        if moved.values > 0 {
+            metrics::moved(shard.id, moved.values, moved.bytes);
+        }
+        Ok(moved)
+    }
+
+    /// Sends the copy requests to the holders and publishes their attestations. Returns the number of moved values.
+    async fn run_job(
+        &self,
+        shard: &HostedShard,
+        grant: &Grant,
+        plan: PlannedMove,
+        deadline: Instant,
+    ) -> Result<usize, Refusal> {
+        let PlannedMove { entries, from, .. } = plan;
+        let signed = sign(&self.config, grant.clone());
+        let reply_deadline = holders::reply_deadline(deadline);
+        let calls = grant.holders.iter().map(async |holder| {
+            let node = holder.region.node;
+            let message =
+                v1::MoveCopiesRequest { grant: signed.clone().into(), entries: copies_to_move(node, &entries, &from) };
+            let reply = move_at(&self.holders, node, message, reply_deadline).await;
+            reply.inspect_err(|why| tracing::warn!(%node, grant = %grant.id, %why, "copy move failed at holder")).ok()
+        });
+        let replies: Vec<v1::MoveCopiesReply> = join_all(calls).await.into_iter().flatten().collect();
+        self.holders.publish(shard, grant, entries, &replies, deadline).await
+    }
+
+    /// Compacts sparse extents of one shard while this node leads it. Runs until dropped.
+    pub(crate) async fn compact(self: Arc<Self>, index: usize) {
+        let shard = &self.groups.shards[index];
+        let mut stuck: BTreeSet<ExtentId> = BTreeSet::new();
+        let mut retry_stuck_at = Instant::now() + STUCK_BACKOFF;
+        loop {
+            sleep(self.config.compact_every).await;
+            if retry_stuck_at <= Instant::now() {
+                stuck.clear();
+                retry_stuck_at = Instant::now() + STUCK_BACKOFF;
+            }
+            if shard.hosted.leads().is_err() {
+                continue;
+            }
+            // If eviction is enabled, it frees a contiguous range sooner than compaction.
+            let wanted = Some(shard.moves.take_shortage());
+            let wanted = wanted.filter(|bytes| *bytes > 0 && self.config.eviction.low == 0);
+            let (reclaim_nodes, avoid, draining_extents) = (
+                shard.reclaim.compacting(),
+                self.liveness.unusable_nodes(&self.groups.directory, &[]),
+                shard.reclaim.draining(),
+            );
+            let request = CompactionRequest { wanted, reclaim_nodes, avoid, stuck: stuck.clone(), draining_extents };
+            let state: Shard = shard.hosted.frozen();
+            let Some(Sparse { extent, live_bytes, values }) = state.sparse_extent(&request) else { continue };
+            let excluded = BTreeSet::from([extent]);
+            let for_other_shard =
+                request.reclaim_nodes.contains(&extent.region.node) && !request.draining_extents.contains(&extent);
+            if for_other_shard {
+                shard.reclaim.start_drain(extent);
+            }
+            match self.move_values(shard, values, &excluded, ROUND_BYTES, Instant::now() + PROPOSAL_TIMEOUT).await {
+                Ok(Moved { values: 0, .. }) => {
+                    tracing::warn!(shard = shard.id.0, %extent, live_bytes, "sparse extent cannot be compacted");
+                    stuck.insert(extent);
+                    shard.reclaim.cancel_drain(extent);
+                }
+                Ok(Moved { values, bytes }) => {
+                    tracing::debug!(shard = shard.id.0, %extent, live_bytes, values, bytes, "sparse extent compacted");
+                }
+                Err(refusal) => {
+                    tracing::debug!(shard = shard.id.0, %refusal, "compaction failed");
+                    if for_other_shard {
+                        shard.reclaim.cancel_drain(extent);
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Calls `MoveCopies` at one holder.
+pub(crate) async fn move_at(
+    holders: &Holders,
+    node: NodeId,
+    message: v1::MoveCopiesRequest,
+    deadline: Instant,
+) -> Result<v1::MoveCopiesReply, CallError> {
+    let call = holders.call(node, message, deadline, |channel, request| async move {
+        let client = DataNodeClient::with_interceptor(channel, Announce);
+        client.max_encoding_message_size(MESSAGE_BYTES_MAX).move_copies(request).await
+    });
+    call.await
+}
+
+fn origin(entry: &CommitEntry) -> Option<SlotRef> {
+    match entry.mode {
+        Mode::Move { from } => Some(from),
+        Mode::Create | Mode::Replace | Mode::Compare { .. } => None,
+    }
+}
+
+/// The copies that `node` must move.
+pub(crate) fn copies_to_move(node: NodeId, entries: &[CommitEntry], from: &[Vec<ResolvedCopy>]) -> Vec<v1::MovedCopy> {
+    let order = |(entry, copies): (&CommitEntry, &Vec<ResolvedCopy>)| {
+        let copy = copies.iter().find(|copy| copy.region.node == node)?;
+        Some(v1::MovedCopy {
+            slot: entry.slot.0,
+            region: copy.region.index.0,
+            offset: copy.offset.0,
+            key: bytes::Bytes::copy_from_slice(entry.key.as_bytes()),
+            version: Some(entry.version.into()),
+            kind: v1::FrameKind::from(entry.kind).into(),
+            payload_bytes: entry.payload_bytes,
+            payload_crc: entry.payload_crc,
+        })
+    };
+    entries.iter().zip(from).filter_map(order).collect()
+}

@@ -1,0 +1,65 @@
+//! Executes one repair job. The target offers the new pages itself, so the leader publishes nothing.
+
+use super::schedule::{Job, Outcome, Route, cost};
+use crate::{
+    datanodes::holders::Holders, groups::hosted::PROPOSAL_TIMEOUT, metrics, service::rpc::unexpected_outcome,
+    shard::HostedShard,
+};
+use quarry_meta_state::shard::{
+    ShardCommand, ShardOutcome,
+    durable::{DurableCommand, DurableOutcome},
+};
+use quarry_proto::{
+    protocol::Announce,
+    refusal::Refusal,
+    v1::{self, journal_client::JournalClient},
+};
+use quarry_wire::ids::GrantId;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Long enough to copy the largest page between slow disks.
+const JOB_TIMEOUT: Duration = Duration::from_secs(30);
+
+pub(super) async fn run(shard: &HostedShard, holders: &Holders, job: &Job) -> Outcome {
+    let Route { source, target } = job.route;
+    let Some(incarnation) = shard.hosted.read(|state| state.journal_incarnation(target)) else {
+        return Outcome::TargetFailed;
+    };
+    let grant = match grant(shard).await {
+        Ok(grant) => grant,
+        Err(refusal) => {
+            tracing::debug!(shard = shard.id.0, %refusal, "no grant for a repair");
+            return Outcome::NotStarted;
+        }
+    };
+    let sources = job.pages.iter().map(|page| v1::HeldPage { node: source.0, page: Some(page.into()) }).collect();
+    let message = v1::RepairPagesRequest { grant: Some(grant.into()), incarnation: Some(incarnation.into()), sources };
+    let call = holders.call(target, message, Instant::now() + JOB_TIMEOUT, |channel, request| async move {
+        JournalClient::with_interceptor(channel, Announce).repair_pages(request).await
+    });
+    let reply = match call.await {
+        Ok(reply) => reply,
+        Err(why) => {
+            tracing::warn!(%grant, node = %target, %why, "repair failed at its target");
+            metrics::durable::repaired(shard.id, 0, job.pages.len(), 0);
+            return Outcome::TargetFailed;
+        }
+    };
+    let copied = (0..).zip(&job.pages).filter(|(index, _)| !reply.failed.contains(index));
+    let (count, bytes) = copied.fold((0, 0), |(count, bytes), (_, page)| (count + 1, bytes + cost(page)));
+    metrics::durable::repaired(shard.id, count, job.pages.len() - count, bytes);
+    if count == 0 {
+        tracing::warn!(%grant, from = %source, to = %target, "repair copied no page");
+        return Outcome::SourceFailed;
+    }
+    Outcome::Copied
+}
+
+async fn grant(shard: &HostedShard) -> Result<GrantId, Refusal> {
+    let command = ShardCommand::Durable(DurableCommand::GrantRepair);
+    match shard.hosted.propose(command, Instant::now() + PROPOSAL_TIMEOUT).await?.outcome {
+        ShardOutcome::Durable(DurableOutcome::GrantRepair(grant)) => Ok(grant),
+        other => Err(unexpected_outcome(&other)),
+    }
+}

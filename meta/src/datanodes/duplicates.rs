@@ -1,0 +1,201 @@
+//! Prevents two processes from running under the same data node number.
+//!
+//! A registration voids the region's memory, so the directory's leader must tell a restart from a second process with
+//! the same keys. The directory records the *incumbent*: its address, and its instance id within each region's boot id.
+//! Before another process replaces it, the leader probes that address. A new leader therefore needs no state from its
+//! predecessor, and a process with a copy of the incumbent's folder cannot pass for it.
+//!
+//! The check protects cached values, not safety: incarnations fence the replaced process in any case.
+
+use crate::{datanodes::liveness::NodeLiveness, groups::hosted::Hosted, service::rpc};
+use parking_lot::Mutex;
+use quarry_meta_state::Directory;
+use quarry_proto::{
+    protocol::Announce,
+    refusal::Refusal,
+    v1::{self, data_node_client::DataNodeClient, node_refused::Reason},
+};
+use quarry_trust::{Expect, Trust};
+use quarry_wire::ids::NodeId;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    num::NonZeroU64,
+    sync::Arc,
+    time::Duration,
+};
+use tokio::{
+    net::TcpStream,
+    sync::OwnedMutexGuard,
+    time::{Instant, sleep, timeout, timeout_at},
+};
+use tonic::transport::Endpoint;
+
+/// Timeouts of a probe's two steps. Together they fit into one registration attempt of a data node (3 s).
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+/// A firewall also rejects connections, so a closed port counts only together with a missed heartbeat (one per second
+/// by default).
+const SILENCE_IF_CLOSED: Duration = Duration::from_millis(1_500);
+/// A dead machine and a short partition look alike, so an unreachable incumbent must be silent for longer.
+const SILENCE_IF_UNREACHABLE: Duration = Duration::from_secs(3);
+
+/// The process that requests a registration.
+pub(crate) struct Applicant<'a> {
+    pub(crate) node: NodeId,
+    pub(crate) address: &'a str,
+    /// Random per process. Older builds send none.
+    pub(crate) instance: Option<NonZeroU64>,
+}
+
+/// Serializes the registrations of each node: otherwise two processes that start together both find the number free.
+#[derive(Default)]
+pub(crate) struct Registrations(Mutex<BTreeMap<NodeId, Arc<tokio::sync::Mutex<()>>>>);
+
+impl Registrations {
+    /// Refuses `applicant` while another process holds its number. The caller keeps the guard until the registration is
+    /// applied.
+    pub(crate) async fn admit(
+        &self,
+        applicant: &Applicant<'_>,
+        directory: &Hosted<Directory>,
+        liveness: &NodeLiveness,
+        trust: &Trust,
+        deadline: Instant,
+    ) -> Result<OwnedMutexGuard<()>, Refusal> {
+        let node = applicant.node;
+        let rival = || directory.read(|directory| Incumbent::of(directory, node)).filter(|it| !it.is(applicant));
+        let lock = Arc::clone(self.0.lock().entry(node).or_default());
+        let admission = async {
+            loop {
+                // Probe outside the lock, so that a duplicate cannot delay the incumbent's own registrations.
+                let probed = rival();
+                if let Some(incumbent) = &probed {
+                    ensure_gone(&incumbent.address, applicant, liveness, trust).await?;
+                }
+                let guard = Arc::clone(&lock).lock_owned().await;
+                let current = rival();
+                if current.is_none() || current == probed {
+                    return Ok::<_, Refusal>(guard);
+                }
+            }
+        };
+        timeout_at(deadline, admission).await.unwrap_or_else(|_| {
+            Err(rpc::not_ready(format!("timed out checking whether another process runs as {node}"), rpc::RETRY))
+        })
+    }
+}
+
+/// The process whose regions are up in the directory.
+#[derive(PartialEq, Eq, Debug)]
+struct Incumbent {
+    address: String,
+    /// More than one while a restarted process has registered only some regions.
+    instances: BTreeSet<u64>,
+}
+
+impl Incumbent {
+    fn of(directory: &Directory, node: NodeId) -> Option<Self> {
+        #[expect(clippy::cast_possible_truncation, reason = "the low half of a boot id is the instance id")]
+        let instances: BTreeSet<u64> = directory.boot_ids(node).map(|boot| boot as u64).collect();
+        let address = directory.node(node)?.address.clone();
+        (!instances.is_empty()).then_some(Self { address, instances })
+    }
+
+    /// Whether `applicant` is this process. Older builds send no instance id, so the address alone identifies them.
+    fn is(&self, applicant: &Applicant<'_>) -> bool {
+        self.address == applicant.address && applicant.instance.is_none_or(|id| self.instances.contains(&id.get()))
+    }
+}
+
+/// What the leader finds at the incumbent's address.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Probe {
+    /// The applicant itself replies: it restarted there.
+    Applicant,
+    /// Another process replies under this number.
+    Running,
+    /// The port accepts connections but no reply comes: the process is frozen or overloaded.
+    Unresponsive,
+    /// The connection fails, or the port belongs to something else.
+    Closed,
+    /// The connection times out.
+    Unreachable,
+    /// The address does not parse, so no client can have stored a value there.
+    InvalidAddress,
+}
+
+impl Probe {
+    /// Evidence that the incumbent is alive, given the time since its last heartbeat; `None` if it may be replaced.
+    fn sign_of_life(self, silence: Duration) -> Option<&'static str> {
+        match self {
+            Self::Running => Some("is running"),
+            Self::Unresponsive => Some("accepts connections and is not declared dead yet"),
+            Self::Closed if silence < SILENCE_IF_CLOSED => Some("sent a heartbeat recently"),
+            Self::Unreachable if silence < SILENCE_IF_UNREACHABLE => Some("sent a heartbeat recently"),
+            Self::Applicant | Self::InvalidAddress | Self::Closed | Self::Unreachable => None,
+        }
+    }
+}
+
+async fn ensure_gone(
+    address: &str,
+    applicant: &Applicant<'_>,
+    liveness: &NodeLiveness,
+    trust: &Trust,
+) -> Result<(), Refusal> {
+    let node = applicant.node;
+    let silence = || liveness.silent_for(node, Instant::now());
+    let found = probe(address, applicant, trust).await;
+    if found == Probe::Closed {
+        // Most likely a restart on another address: wait for the missed heartbeat instead of reporting a duplicate.
+        sleep(SILENCE_IF_CLOSED.saturating_sub(silence())).await;
+    }
+    let Some(evidence) = found.sign_of_life(silence()) else { return Ok(()) };
+    let why = format!(
+        "{node} is already in use: the process at {address} {evidence}, so the process that advertises {} is refused; \
+         stop one of them, or give it another number and its own keys",
+        applicant.address
+    );
+    Err(Refusal::node_refused(Reason::Duplicate, node.0, why))
+}
+
+async fn probe(address: &str, applicant: &Applicant<'_>, trust: &Trust) -> Probe {
+    let Ok(endpoint) = Endpoint::from_shared(format!("http://{address}")) else { return Probe::InvalidAddress };
+    let channel = endpoint.connect_with_connector_lazy(trust.connector(Expect::data_node(applicant.node)));
+    let mut client = DataNodeClient::with_interceptor(channel, Announce);
+    let Ok(reply) = timeout(STATUS_TIMEOUT, client.node_status(v1::NodeStatusRequest {})).await else {
+        let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
+        return if matches!(connected, Ok(Ok(_))) { Probe::Unresponsive } else { Probe::Unreachable };
+    };
+    match reply.map(tonic::Response::into_inner) {
+        Ok(status) if status.node != applicant.node.0 => Probe::Closed,
+        Ok(status) if applicant.instance.is_some_and(|id| id.get() == status.instance) => Probe::Applicant,
+        Ok(_) => Probe::Running,
+        // A refusal is a reply too: older builds allow this call only to administrators.
+        Err(status) if Refusal::from_status(&status).is_some() => Probe::Running,
+        Err(_) => Probe::Closed,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn address_and_instance_identify_the_incumbent() {
+        let incumbent = Incumbent { address: "a:1".to_owned(), instances: [7].into() };
+        let is = |address, id| incumbent.is(&Applicant { node: NodeId(101), address, instance: NonZeroU64::new(id) });
+        assert!(is("a:1", 7) && !is("a:1", 8) && !is("b:1", 7));
+        assert!(is("a:1", 0) && !is("b:1", 0), "an older build has no instance id");
+    }
+
+    #[test]
+    fn a_failed_probe_frees_the_number_only_after_heartbeats_stop() {
+        let free = |probe: Probe| [0, 2, 60].map(|secs| probe.sign_of_life(Duration::from_secs(secs)).is_none());
+        assert_eq!(free(Probe::Applicant), [true; 3]);
+        assert_eq!(free(Probe::Closed), [false, true, true]);
+        assert_eq!(free(Probe::Unreachable), [false, false, true]);
+        assert_eq!(free(Probe::Unresponsive), [false; 3]);
+        assert_eq!(free(Probe::Running), [false; 3]);
+    }
+}

@@ -1,0 +1,85 @@
+//! Removes the copies that revoked keys signed. A `cache` value ends with its last copy; a durable one keeps its pages.
+//!
+//! The shard plans the commands and this task proposes them. Each shard's leader reads the revocation list from its
+//! local directory replica.
+
+use crate::groups::hosted::{Hosted, PROPOSAL_TIMEOUT};
+use futures::future::join_all;
+use quarry_meta_state::{Directory, Shard, shard::RevokedValue};
+use quarry_proto::refusal::Refusal;
+use std::{sync::Arc, time::Duration};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+/// Interval of the check for a new leadership, and the first pause between two scans.
+const POLL: Duration = Duration::from_millis(200);
+/// Longest pause between two scans while revoked copies remain.
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(2);
+/// Longest pause between two scans that find none.
+const SCAN_PAUSE_MAX: Duration = Duration::from_secs(600);
+/// Pause between two scans of [`wait`].
+const WAIT_PAUSE: Duration = Duration::from_millis(25);
+/// Values that are removed at once. The proposer's queue keeps room for clients.
+const VALUES_IN_FLIGHT: usize = 256;
+
+/// Purges a shard while this node leads it. Ends with the directory's group.
+///
+/// A new list or term starts a scan at once. Scans repeat with backoff, because a commit that was verified before the
+/// revocation can be applied after it.
+pub(crate) async fn run(directory: Arc<Hosted<Directory>>, shard: Arc<Hosted<Shard>>) {
+    let mut changes = directory.watch();
+    let (mut scanned, mut pause, mut due) = (None, POLL, Instant::now());
+    loop {
+        changes.mark_unchanged();
+        let number = directory.read(|state| state.revocations().map(|list| list.statement.number));
+        let current = number.and_then(|number| Some((number, shard.leads().ok()?)));
+        if current != scanned {
+            (scanned, pause, due) = (current, POLL, Instant::now());
+        }
+        if current.is_some() && due <= Instant::now() {
+            let values = scan(&directory, &shard).await;
+            if let Err(refusal) = remove(&shard, &values).await {
+                tracing::debug!(group = %shard.id(), %refusal, "failed to remove revoked copies");
+            }
+            pause = pause.min(if values.is_empty() { SCAN_PAUSE_MAX } else { RETRY_PAUSE_MAX });
+            due = Instant::now() + pause;
+            pause *= 2;
+        }
+        let idle = if number.is_some() { POLL } else { SCAN_PAUSE_MAX };
+        if let Ok(Err(_)) = timeout(idle, changes.changed()).await {
+            return;
+        }
+    }
+}
+
+/// Waits until this node's replica of the shard is purged. Returns false at the deadline.
+pub(crate) async fn wait(directory: &Hosted<Directory>, shard: &Hosted<Shard>, deadline: Instant) -> bool {
+    let purged = async {
+        while !scan(directory, shard).await.iter().all(RevokedValue::is_deferred) {
+            sleep(WAIT_PAUSE).await;
+        }
+    };
+    timeout_at(deadline, purged).await.is_ok()
+}
+
+async fn scan(directory: &Hosted<Directory>, shard: &Hosted<Shard>) -> Vec<RevokedValue> {
+    let serials = directory.read(|state| state.revocations().map(|list| list.statement.serials.clone()));
+    let (serials, state) = (serials.unwrap_or_default(), shard.frozen());
+    // The task is cancelled only when the runtime shuts down.
+    tokio::task::spawn_blocking(move || state.revoked_values(&serials)).await.unwrap_or_default()
+}
+
+async fn remove(shard: &Hosted<Shard>, values: &[RevokedValue]) -> Result<(), Refusal> {
+    for chunk in values.chunks(VALUES_IN_FLIGHT) {
+        let (at, deadline) = (shard.log_now()?, Instant::now() + PROPOSAL_TIMEOUT);
+        let commands: Vec<_> = chunk.iter().flat_map(|value| value.removal(at)).collect();
+        // The shard refuses a command if the value changed since the scan. The next scan finds any copy that remains.
+        for result in join_all(commands.into_iter().map(|command| shard.propose(command, deadline))).await {
+            result?;
+        }
+    }
+    let values = values.iter().filter(|value| !value.is_deferred()).count();
+    if values > 0 {
+        tracing::warn!(group = %shard.id(), values, "removed copies signed by revoked keys");
+    }
+    Ok(())
+}

@@ -1,0 +1,143 @@
+//! Read leases and the lease horizon that bounds them.
+//!
+//! The replicated horizon runs a few seconds ahead of log time, so a lease needs no log entry. A lease request raises
+//! the horizon when less than half of that margin remains. Keeps *Leases hold*: a lease ends no later than the horizon,
+//! on the clock of a node that led after the call arrived.
+//!
+//! The leader also records each lease by slab (`shard/slab_leases.rs`). While writers wait for memory, leases are short.
+
+use crate::{
+    groups::hosted::{Hosted, PROPOSAL_TIMEOUT},
+    service::rpc,
+    shard::HostedShard,
+};
+use quarry_meta_state::{Shard, shard::ShardCommand};
+use quarry_proto::{confirmation::Confirmation, refusal::Refusal};
+use quarry_wire::{
+    ids::Ordinal,
+    limits::{HORIZON_AHEAD, LEASE_MAX},
+    units::LogTime,
+};
+use std::{sync::Arc, time::Duration};
+use tokio::{
+    sync::Mutex,
+    time::{Instant, timeout_at},
+};
+
+/// The lease while writers wait, and the slowest transfer of a value that it still covers.
+const LEASE_SHORT: Duration = Duration::from_secs(1);
+const SLOW_READ_BYTES_PER_MS: u64 = 16 << 10;
+
+/// The memory that a reply lets its reader access.
+#[derive(Default)]
+pub(crate) struct Leased {
+    pub(crate) slabs: Vec<Ordinal>,
+    /// Payload bytes of the largest value.
+    pub(crate) largest: u64,
+}
+
+/// Reads the shard as its leader, and leases the memory that `read` names for at most `wanted`.
+///
+/// Waits while that memory is about to be evicted, and then reads again.
+pub(crate) async fn read_leased<R>(
+    shard: &HostedShard,
+    wanted: Duration,
+    confirmation: Confirmation,
+    deadline: Instant,
+    read: impl Fn(&Shard, LogTime) -> (R, Leased),
+) -> Result<(R, Duration), Refusal> {
+    let read_and_lease = |state: &Shard, now: LogTime| {
+        let (reply, Leased { slabs, largest }) = read(state, now);
+        let most = if shard.eviction.writers_wait() { short_lease(largest) } else { LEASE_MAX };
+        let lease = lease(wanted.min(most), state.horizon(), now);
+        (lease.is_zero() || shard.leases.lease(state, &slabs, now, lease).is_ok()).then_some((reply, lease))
+    };
+    loop {
+        if !wanted.is_zero() {
+            shard.horizon.ensure_covers(&shard.hosted, wanted, deadline).await?;
+        }
+        let unblocked = shard.leases.unblocked();
+        if let Some(leased) = shard.hosted.read_confirmed(confirmation, deadline, read_and_lease).await? {
+            return Ok(leased);
+        }
+        // The timeout lets the next read notice that the leadership has ended.
+        if timeout_at(deadline.min(Instant::now() + rpc::RETRY), unblocked).await.is_err() && deadline <= Instant::now()
+        {
+            return Err(rpc::not_ready("the values are being evicted", rpc::RETRY));
+        }
+    }
+}
+
+fn short_lease(payload_bytes: u64) -> Duration {
+    LEASE_SHORT.max(Duration::from_millis(payload_bytes / SLOW_READ_BYTES_PER_MS))
+}
+
+/// Raises the horizon of one shard, one raise at a time.
+#[derive(Default)]
+pub(crate) struct Horizon(Arc<Mutex<()>>);
+
+impl Horizon {
+    /// Raises the horizon if necessary to cover a lease of `requested`, capped at [`LEASE_MAX`].
+    pub(crate) async fn ensure_covers(
+        &self,
+        shard: &Arc<Hosted<Shard>>,
+        requested: Duration,
+        deadline: Instant,
+    ) -> Result<(), Refusal> {
+        let requested = requested.min(LEASE_MAX);
+        let current_margin = |shard: &Hosted<Shard>| Ok(shard.read(Shard::horizon).since(shard.log_now()?));
+        let margin = current_margin(shard)?;
+        if margin >= HORIZON_AHEAD / 2 {
+            return Ok(());
+        }
+        if margin >= requested {
+            // This lease is covered. Raise the horizon in the background for later ones.
+            if let Ok(guard) = Arc::clone(&self.0).try_lock_owned() {
+                let shard = Arc::clone(shard);
+                tokio::spawn(async move {
+                    if let Err(refusal) = raise(&shard, Instant::now() + PROPOSAL_TIMEOUT).await {
+                        tracing::debug!(group = %shard.id(), %refusal, "lease horizon not raised");
+                    }
+                    drop(guard);
+                });
+            }
+            return Ok(());
+        }
+        let Ok(_guard) = timeout_at(deadline, self.0.lock()).await else {
+            return Err(rpc::not_ready("the lease horizon was not raised in time", rpc::RETRY));
+        };
+        if current_margin(shard)? < requested {
+            raise(shard, deadline).await?;
+        }
+        Ok(())
+    }
+}
+
+async fn raise(shard: &Hosted<Shard>, deadline: Instant) -> Result<(), Refusal> {
+    let horizon = Some(shard.log_now()?.after(HORIZON_AHEAD));
+    shard.propose(ShardCommand::Tick { horizon }, deadline).await.map(drop)
+}
+
+/// The duration of a lease that starts at log time `now`.
+pub(crate) fn lease(requested: Duration, horizon: LogTime, now: LogTime) -> Duration {
+    requested.min(LEASE_MAX).min(horizon.since(now))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_short_lease_covers_a_slow_read_of_a_large_value() {
+        assert_eq!([0, 16_384_000, 64 << 20].map(|bytes| short_lease(bytes).as_millis()), [1_000, 1_000, 4_096]);
+    }
+
+    #[test]
+    fn a_lease_never_passes_the_horizon() {
+        let second = Duration::from_secs(1);
+        assert_eq!(lease(second, LogTime(10_000), LogTime(2_000)), second);
+        assert_eq!(lease(60 * second, LogTime(10_000), LogTime(2_000)), LEASE_MAX);
+        assert_eq!(lease(60 * second, LogTime(10_000), LogTime(9_999)), Duration::from_millis(1));
+        assert_eq!(lease(60 * second, LogTime(10_000), LogTime(10_001)), Duration::ZERO);
+    }
+}

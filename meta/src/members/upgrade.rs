@@ -1,0 +1,386 @@
+//! The steps from state version 6 to 7, which adds durable values, to 8, which adds objects, and to 9, which
+//! evicts cold slabs at once.
+//!
+//! A cluster keeps its version, and can be rolled back, until it needs a [`Feature`]. It *uses* the feature once the
+//! directory has a namespace for it or a shard has applied one of its commands. Either is proposed only after every
+//! member has reported that it reads the feature's version, so the cluster never queries its members for it again.
+//!
+//! Version 9 has no first use. A bootstrap enters it, and an updated cluster does on an administrator's command.
+//!
+//! A node that learns of an upgrade excludes older builds: its links refuse them, and they cannot open its folder.
+
+use crate::{
+    config::MetaConfig,
+    groups::{Groups, hosted::PROPOSAL_TIMEOUT},
+    members::peers::{fetch_status, peer_deadline},
+    node::disk,
+    service::rpc,
+    shard::HostedShard,
+};
+use futures::future::join_all;
+use quarry_meta_state::{
+    Directory, SNAPSHOT_BASE, SNAPSHOT_COLD, SNAPSHOT_DURABLE, SNAPSHOT_OBJECTS, SNAPSHOT_VERSION, Shard,
+    directory::{DirectoryCommand, MemberChange},
+    shard::{ColdCommand, ShardCommand, durable::DurableCommand, objects::ObjectCommand},
+};
+use quarry_proto::{
+    refusal::Refusal,
+    v1::{self, node_refused::Reason},
+};
+use quarry_raft::{Host, Span, StateVersions};
+use quarry_wire::{
+    grant::Class,
+    ids::{NamespaceId, NodeId},
+};
+use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
+use tokio::{
+    sync::Mutex,
+    task::JoinSet,
+    time::{Instant, sleep},
+};
+
+/// The versions that a node announces before the upgrade. It also reads older snapshots from its own disk, but the
+/// builds that wrote them apply some commands differently.
+pub(crate) const INITIAL_VERSIONS: StateVersions = StateVersions {
+    reads: Span { since: SNAPSHOT_BASE as u32, until: SNAPSHOT_VERSION as u32 + 1 },
+    proposes: SNAPSHOT_BASE as u32,
+};
+/// Retry delay while a member does not reply. Each attempt makes all other members collect their status.
+const SILENT_RETRY: Duration = Duration::from_secs(1);
+
+/// What a state version adds, oldest first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum Feature {
+    DurableValues,
+    Objects,
+    ColdEviction,
+}
+
+impl Feature {
+    const fn state_version(self) -> u32 {
+        match self {
+            Self::DurableValues => SNAPSHOT_DURABLE as u32,
+            Self::Objects => SNAPSHOT_OBJECTS as u32,
+            Self::ColdEviction => SNAPSHOT_COLD as u32,
+        }
+    }
+
+    const fn storage_version(self) -> u32 {
+        match self {
+            Self::DurableValues => disk::STORAGE_VERSION_DURABLE,
+            Self::Objects => disk::STORAGE_VERSION_OBJECTS,
+            Self::ColdEviction => disk::STORAGE_VERSION_COLD,
+        }
+    }
+
+    const fn name(self) -> &'static str {
+        match self {
+            Self::DurableValues => "durable values",
+            Self::Objects => "objects",
+            Self::ColdEviction => "fast evictions",
+        }
+    }
+}
+
+/// Decides when the groups may enter a newer state version.
+pub(crate) struct Upgrader {
+    config: Arc<MetaConfig>,
+    host: Host,
+    groups: Arc<Groups>,
+    /// The newest feature for which this process has upgraded the folder.
+    folder: Mutex<Option<Feature>>,
+}
+
+impl Upgrader {
+    /// Spawns its tasks. Call it before the node serves, so that an upgraded node never admits an older build.
+    pub(crate) fn start(
+        config: Arc<MetaConfig>,
+        host: Host,
+        groups: Arc<Groups>,
+        tasks: &mut JoinSet<()>,
+    ) -> Arc<Self> {
+        if let Some(feature) = in_use(&groups) {
+            host.raise_proposed_version(feature.state_version());
+        }
+        let upgrader = Arc::new(Self { config, host, groups, folder: Mutex::default() });
+        for index in 0..upgrader.groups.shards.len() {
+            tasks.spawn(Arc::clone(&upgrader).follow(index));
+            tasks.spawn(Arc::clone(&upgrader).follow_cold(index));
+        }
+        tasks.spawn(Arc::clone(&upgrader).follow_objects());
+        upgrader
+    }
+
+    /// Checks that every voter, learner and joining node supports `feature`. Sends nothing once it is in use.
+    pub(crate) async fn check_members(&self, feature: Feature, deadline: Instant) -> Result<(), Refusal> {
+        if in_use(&self.groups) >= Some(feature) {
+            return Ok(());
+        }
+        let deadline = peer_deadline(deadline);
+        let others = members(&self.groups).into_iter().filter(|(node, _)| *node != self.config.node);
+        let queries = others.map(|(node, address)| async move {
+            let status = fetch_status(&self.config.trust, node, &address, deadline).await;
+            Member { node, address, reads: status.ok().map(|status| status.state_version_read) }
+        });
+        check_builds(feature, &join_all(queries).await)
+    }
+
+    /// Prepares this node to propose the commands of `feature`.
+    pub(crate) async fn enter(&self, feature: Feature, deadline: Instant) -> Result<(), Refusal> {
+        self.check_members(feature, deadline).await?;
+        self.exclude_older_builds(feature).await;
+        Ok(())
+    }
+
+    /// Raises the directory to the newest state version, which ends rollback. The shards' leaders follow.
+    pub(crate) async fn finish(&self, deadline: Instant) -> Result<(), Refusal> {
+        self.groups.directory.leads()?;
+        if !self.groups.directory.read(Directory::is_cold_enabled) {
+            self.enter(Feature::ColdEviction, deadline).await?;
+            self.groups.directory.propose(DirectoryCommand::EnableCold, deadline).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until the local replicas of all shards have the newest state version.
+    pub(crate) async fn wait_until_finished(&self, deadline: Instant) -> Result<(), Refusal> {
+        for shard in self.groups.shards.iter() {
+            if !shard.hosted.wait_for(deadline, Shard::is_cold_enabled).await {
+                let why = format!("{} has not entered state version {SNAPSHOT_VERSION} yet", shard.id);
+                return Err(rpc::not_ready(why, rpc::RETRY));
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits for the directory to enter version 9 and then raises one shard, if this node leads it. Returns when the
+    /// shard has that version or the directory stops.
+    async fn follow_cold(self: Arc<Self>, index: usize) {
+        let shard = &self.groups.shards[index];
+        let mut status = self.groups.directory.watch();
+        while !self.groups.directory.read(Directory::is_cold_enabled) {
+            if status.changed().await.is_err() {
+                return;
+            }
+        }
+        self.exclude_older_builds(Feature::ColdEviction).await;
+        let mut status = shard.hosted.watch();
+        while !shard.hosted.read(Shard::is_cold_enabled) {
+            if shard.hosted.leads().is_err() {
+                if status.changed().await.is_err() {
+                    return;
+                }
+                continue;
+            }
+            let enable = ShardCommand::Cold(ColdCommand::Enable);
+            if let Err(refusal) = shard.hosted.propose(enable, Instant::now() + PROPOSAL_TIMEOUT).await {
+                tracing::debug!(shard = shard.id.0, %refusal, "state version not raised");
+                sleep(rpc::RETRY).await;
+            }
+        }
+    }
+
+    /// Raises `shard` to version 7, unless it has that version. Raising it requires its leadership.
+    pub(crate) async fn ensure_enabled(&self, shard: &HostedShard, deadline: Instant) -> Result<(), Refusal> {
+        if is_enabled(shard) {
+            return Ok(());
+        }
+        shard.hosted.leads()?;
+        // Boxed, because this rare step would otherwise enlarge the future of every caller.
+        Box::pin(self.enable(shard, deadline)).await
+    }
+
+    async fn enable(&self, shard: &HostedShard, deadline: Instant) -> Result<(), Refusal> {
+        self.enter(Feature::DurableValues, deadline).await?;
+        let command = ShardCommand::Durable(DurableCommand::Enable);
+        shard.hosted.propose(command, deadline).await.map(drop).map_err(rpc::not_proposed)
+    }
+
+    /// Tells `shard` that `namespace` holds objects, unless it knows. The directory must have the namespace's policy.
+    pub(crate) async fn ensure_objects(
+        &self,
+        shard: &HostedShard,
+        namespace: NamespaceId,
+        deadline: Instant,
+    ) -> Result<(), Refusal> {
+        if shard.hosted.read(|state| state.holds_objects(namespace)) {
+            return Ok(());
+        }
+        let enable = async {
+            shard.catch_up(Some(self.groups.directory.read(Directory::feed_position).into()), deadline).await?;
+            self.enter(Feature::Objects, deadline).await?;
+            let done = shard.propose_object(ObjectCommand::Enable { namespace }, deadline).await;
+            let outcome = done.map_err(rpc::not_proposed)?.outcome;
+            outcome.map(drop).map_err(|refusal| rpc::not_ready(refusal.to_string(), rpc::RETRY))
+        };
+        Box::pin(enable).await
+    }
+
+    /// Waits for a namespace of objects. Returns when older builds are excluded or the directory stops.
+    async fn follow_objects(self: Arc<Self>) {
+        let mut status = self.groups.directory.watch();
+        while !self.groups.directory.read(Directory::is_objects_enabled) {
+            if status.changed().await.is_err() {
+                return;
+            }
+        }
+        self.exclude_older_builds(Feature::Objects).await;
+    }
+
+    /// Waits for a durable namespace and then enables one shard, if this node leads it. Returns when the shard is
+    /// enabled or a group stops.
+    async fn follow(self: Arc<Self>, index: usize) {
+        let shard = &self.groups.shards[index];
+        let (mut directory_status, mut shard_status) = (self.groups.directory.watch(), shard.hosted.watch());
+        while !is_enabled(shard) {
+            if self.groups.directory.read(has_durable_namespace) {
+                self.exclude_older_builds(Feature::DurableValues).await;
+                if let Err(refusal) = self.ensure_enabled(shard, Instant::now() + PROPOSAL_TIMEOUT).await {
+                    tracing::debug!(shard = shard.id.0, %refusal, "durable values not enabled");
+                    sleep(rpc::RETRY).await;
+                }
+                continue;
+            }
+            // The pause keeps a busy shard from waking this task with every entry.
+            let shard_changed = async {
+                sleep(rpc::RETRY).await;
+                shard_status.changed().await
+            };
+            tokio::select! {
+                changed = directory_status.changed() => if changed.is_err() { return },
+                changed = shard_changed => if changed.is_err() { return },
+            }
+        }
+        self.exclude_older_builds(Feature::DurableValues).await;
+    }
+
+    async fn exclude_older_builds(&self, feature: Feature) {
+        let version = feature.state_version();
+        self.host.raise_proposed_version(version);
+        let mut folder = self.folder.lock().await;
+        if *folder >= Some(feature) {
+            return;
+        }
+        let config = Arc::clone(&self.config);
+        let upgrade = move || disk::upgrade(&config.data_dir, config.cluster, config.node, feature.storage_version());
+        match tokio::task::spawn_blocking(upgrade).await.map_err(io::Error::from).flatten() {
+            Ok(()) => tracing::info!(version, "state version raised: older builds are refused"),
+            // The next start tries again. Until then, an older build stops at the first entry that it cannot read.
+            Err(error) => tracing::warn!(%error, "state version not recorded in the data folder"),
+        }
+        *folder = Some(feature);
+    }
+}
+
+/// Refuses a joining node that cannot read the cluster's states.
+pub(crate) fn check_joining(groups: &Groups, address: &str, status: &v1::StatusReply) -> Result<(), Refusal> {
+    let Some(feature) = in_use(groups) else { return Ok(()) };
+    let (node, reads) = (NodeId(status.node), Some(status.state_version_read));
+    check_builds(feature, &[Member { node, address: address.to_owned(), reads }])
+}
+
+/// The newest feature that the cluster uses.
+fn in_use(groups: &Groups) -> Option<Feature> {
+    let is_cold = |shard: &HostedShard| shard.hosted.read(Shard::is_cold_enabled);
+    if groups.directory.read(Directory::is_cold_enabled) || groups.shards.iter().any(is_cold) {
+        return Some(Feature::ColdEviction);
+    }
+    let has_objects = |shard: &HostedShard| shard.hosted.read(Shard::is_objects_enabled);
+    if groups.directory.read(Directory::is_objects_enabled) || groups.shards.iter().any(has_objects) {
+        return Some(Feature::Objects);
+    }
+    let has_durable = groups.shards.iter().any(is_enabled) || groups.directory.read(has_durable_namespace);
+    has_durable.then_some(Feature::DurableValues)
+}
+
+/// Whether every local replica has the newest state version.
+pub(crate) fn is_finished(groups: &Groups) -> bool {
+    groups.directory.read(Directory::is_cold_enabled)
+        && groups.shards.iter().all(|shard| shard.hosted.read(Shard::is_cold_enabled))
+}
+
+fn is_enabled(shard: &HostedShard) -> bool {
+    shard.hosted.read(Shard::is_durable_enabled)
+}
+
+fn has_durable_namespace(directory: &Directory) -> bool {
+    directory.namespaces().any(|namespace| namespace.policy.class == Class::Durable)
+}
+
+/// The addresses of the members of all groups, and of the node that a membership change is adding.
+fn members(groups: &Groups) -> BTreeMap<NodeId, String> {
+    let joining = groups.directory.read(|directory| match &directory.change_under_way()?.change {
+        MemberChange::Add { node, address } | MemberChange::Replace { new: node, address, .. } => {
+            Some((*node, address.clone()))
+        }
+        MemberChange::Promote { .. } | MemberChange::Remove { .. } => None,
+    });
+    let shards = groups.shards.iter().map(|shard| shard.hosted.group.status());
+    let members = std::iter::once(groups.directory.group.status()).chain(shards).flat_map(|status| status.members);
+    members.map(|(node, member)| (NodeId(node.0), member.addr)).chain(joining).collect()
+}
+
+struct Member {
+    node: NodeId,
+    address: String,
+    /// The newest state version that it reads; `None` if it did not reply.
+    reads: Option<u32>,
+}
+
+/// An older build needs an operator, so its refusal is final. A silent member may only be restarting.
+fn check_builds(feature: Feature, members: &[Member]) -> Result<(), Refusal> {
+    let version = feature.state_version();
+    let advice: Vec<String> = (members.iter())
+        .filter_map(|Member { node, address, reads }| match reads {
+            Some(reads) if *reads >= version => None,
+            Some(_) => Some(format!("update {node} at {address}")),
+            None => Some(format!("start or remove {node} at {address}, which does not answer")),
+        })
+        .collect();
+    if advice.is_empty() {
+        return Ok(());
+    }
+    let why = format!("{} need state version {version} on every meta node: {}", feature.name(), advice.join("; "));
+    Err(match members.iter().find(|member| member.reads.is_some_and(|reads| reads < version)) {
+        // No released reason fits. `Behind` would make the admin tool wait for the node to catch up.
+        Some(older) => Refusal::node_refused(Reason::Unspecified, older.node.0, why),
+        None => rpc::not_ready(why, SILENT_RETRY),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Checks nodes 1, 2, .. that report these versions, or do not reply.
+    fn check_for(feature: Feature, versions: &[Option<u32>]) -> Result<(), Refusal> {
+        let member = |(node, &reads)| Member { node: NodeId(node), address: format!("host-{node}:7001"), reads };
+        check_builds(feature, &(1..).zip(versions).map(member).collect::<Vec<_>>())
+    }
+
+    fn check(versions: &[Option<u32>]) -> Result<(), Refusal> {
+        check_for(Feature::DurableValues, versions)
+    }
+
+    #[test]
+    fn durable_values_need_version_7_and_objects_version_8() {
+        assert_eq!(check(&[]), Ok(()));
+        assert_eq!(check(&[Some(7), Some(8)]), Ok(()));
+        assert_eq!(check_for(Feature::Objects, &[Some(8), Some(9)]), Ok(()));
+        let refusal = check_for(Feature::Objects, &[Some(8), Some(7)]).unwrap_err().to_string();
+        assert!(refusal.contains("objects need state version 8 on every meta node: update node-2"), "{refusal}");
+    }
+
+    #[test]
+    fn the_refusal_names_every_older_or_silent_member() {
+        let Err(Refusal::NodeRefused(refused)) = check(&[None, Some(0), Some(7), Some(6)]) else { panic!("not final") };
+        assert_eq!(refused.node, 2);
+        let named = ["host-1", "host-2", "host-3", "host-4"].map(|host| refused.why.contains(host));
+        assert_eq!(named, [true, true, false, true], "{}", refused.why);
+    }
+
+    #[test]
+    fn a_silent_member_delays_the_upgrade() {
+        assert!(matches!(check(&[Some(7), None]), Err(Refusal::NotReady(_))));
+    }
+}

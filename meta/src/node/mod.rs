@@ -1,0 +1,476 @@
+//! Startup and graceful shutdown of a meta node.
+
+pub(crate) mod clock;
+pub(crate) mod credentials;
+pub(crate) mod disk;
+pub(crate) mod health;
+pub(crate) mod probe;
+pub(crate) mod status;
+
+use crate::{
+    config::{MetaConfig, ObjectsConfig, RepairConfig},
+    copies::{loader::Loader, moves::Mover, repair::Repairer, replenish::Replenisher},
+    datanodes::{holders::Holders, liveness::NodeLiveness},
+    error::MetaError,
+    groups::{
+        Groups, feed,
+        hosted::Hosted,
+        machine::{Replicated, StateMachine},
+    },
+    members::{
+        change, exclusion,
+        leadership::Leaderships,
+        upgrade::{INITIAL_VERSIONS, Upgrader},
+    },
+    objects::{Origins, Uploader, run_journal_evictor},
+    service::{AdminService, Allocator, ControlService, DurabilityService, Gate, ObjectsService, RegistryService},
+    shard::HostedShard,
+    space::{eviction::Evictor, journals::Journals, lending},
+};
+use futures::future::{BoxFuture, select_all};
+use health::Health;
+use probe::MetaProbe;
+use quarry_meta_state::{Directory, Shard, shard::Settings};
+use quarry_proto::{
+    counters::Counters,
+    protocol::Check,
+    telemetry::Telemetry,
+    v1::{
+        admin_server::AdminServer, control_server::ControlServer, durability_server::DurabilityServer,
+        objects_server::ObjectsServer, registry_server::RegistryServer,
+    },
+};
+use quarry_raft::{Fault, FolderId, GroupId, Host, HostConfig, ProvedPeer, RaftNodeId};
+use quarry_trust::{Caller, Expect};
+use quarry_wire::{
+    certificate,
+    ids::{Generation, NodeId, ShardId},
+    limits::MESSAGE_BYTES_MAX,
+};
+use status::StatusReporter;
+use std::{net::SocketAddr, sync::Arc, time::Duration};
+use tokio::{
+    task::JoinSet,
+    time::{Instant, timeout},
+};
+use tokio_util::sync::CancellationToken;
+use tonic::{Request, Status, service::interceptor::InterceptedService, transport::server::TcpIncoming};
+use tonic_health::server::HealthReporter;
+
+/// How long connections may take to close once all calls have ended.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The initial generation of every cluster and shard. Shards learn later generations from the feed.
+const FIRST_GENERATION: Generation = Generation(1);
+
+/// A running meta node. [`MetaNode::shutdown`] stops it gracefully. Dropping it aborts its tasks and leaves connections
+/// open until the process exits.
+pub struct MetaNode {
+    config: Arc<MetaConfig>,
+    host: Host,
+    groups: Arc<Groups>,
+    leaderships: Arc<Leaderships>,
+    health: Arc<Health>,
+    status: Arc<StatusReporter>,
+    gate: Arc<Gate>,
+    address: SocketAddr,
+    advertised: String,
+    reporter: HealthReporter,
+    /// The tasks that watch the health of this node. They end first at shutdown, so that they cannot undo its drain.
+    monitors: JoinSet<()>,
+    stop: CancellationToken,
+    server: JoinSet<Result<(), tonic::transport::Error>>,
+    tasks: JoinSet<()>,
+}
+
+impl std::fmt::Debug for MetaNode {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("MetaNode").field("node", &self.config.node).field("address", &self.address).finish()
+    }
+}
+
+impl MetaNode {
+    /// Recovers the node's groups and starts serving. A node of a new cluster then waits for the bootstrap.
+    ///
+    /// # Errors
+    /// [`MetaError`].
+    pub async fn start(config: MetaConfig) -> Result<Self, MetaError> {
+        Self::start_with(config, RepairConfig::default()).await
+    }
+
+    /// Like [`MetaNode::start`], with settings for repair.
+    ///
+    /// # Errors
+    /// [`MetaError`].
+    pub fn start_with(config: MetaConfig, repair: RepairConfig) -> BoxFuture<'static, Result<Self, MetaError>> {
+        Self::start_with_objects(config, repair, ObjectsConfig::default())
+    }
+
+    /// Like [`MetaNode::start_with`], with settings for objects.
+    ///
+    /// # Errors
+    /// [`MetaError`].
+    pub fn start_with_objects(
+        config: MetaConfig,
+        repair: RepairConfig,
+        objects: ObjectsConfig,
+    ) -> BoxFuture<'static, Result<Self, MetaError>> {
+        // An unboxed future is compiled in the caller's crate, together with every task that it spawns.
+        Box::pin(Self::recover_and_serve(config, repair, objects))
+    }
+
+    async fn recover_and_serve(
+        mut config: MetaConfig,
+        repair: RepairConfig,
+        objects: ObjectsConfig,
+    ) -> Result<Self, MetaError> {
+        config.check()?;
+        objects.check()?;
+        let (dir, cluster, node) = (config.data_dir.clone(), config.cluster, config.node);
+        let raft_dir = tokio::task::spawn_blocking(move || disk::claim(&dir, cluster, node))
+            .await
+            .map_err(|error| MetaError::Disk { operation: "claim the folder".to_owned(), source: error.into() })??;
+        let listening = |source| MetaError::Listen { address: config.listen.to_string(), source };
+        let listener = quarry_trust::listen(config.listen).map_err(listening)?;
+        let address = listener.local_addr().map_err(listening)?;
+        let advertised = config.advertise.clone().unwrap_or_else(|| address.to_string());
+
+        let trust = config.trust.clone();
+        let host = Host::open(HostConfig {
+            connect: Arc::new(move |peer, endpoint| {
+                let connector = trust.connector(Expect::meta(NodeId(peer.0)));
+                Box::pin(async move { endpoint.connect_with_connector(connector).await })
+            }),
+            timing: config.timing,
+            snapshot_after_entries: config.snapshot_after_entries,
+            entries_kept: config.entries_kept,
+            propose_deadline: config.call_deadline,
+            state_versions: INITIAL_VERSIONS,
+            ..HostConfig::new(RaftNodeId(node.0), raft_dir)
+        })
+        .await?;
+        #[expect(clippy::disallowed_methods, reason = "a seeded id would repeat after the folder is lost")]
+        let new_folder = FolderId(rand::random());
+        host.require_mark(new_folder).await?;
+        let mut tasks = JoinSet::new();
+        let directory = start_group(&host, GroupId(0), Directory::new(), &mut tasks).await?;
+        check_generation(&config.data_dir, &host, &directory)?;
+        let recorded = directory.read(|state| state.cluster().map(|_| state.shards()));
+        if let Some(shards) = recorded.filter(|shards| *shards != config.shards) {
+            let configured = config.shards;
+            tracing::warn!(shards, configured, "configured shard count ignored: it is fixed at bootstrap or restore");
+            config.shards = shards;
+            config.check()?;
+        }
+        let mut shards = Vec::new();
+        for id in (1..=config.shards).map(ShardId) {
+            let state = Shard::new(id, Settings::new(FIRST_GENERATION, config.shards));
+            let hosted = start_group(&host, GroupId(id.0), state, &mut tasks).await?;
+            tasks.spawn(feed::follow(Arc::clone(&directory), Arc::clone(&hosted)));
+            tasks.spawn(crate::datanodes::purge::run(Arc::clone(&directory), Arc::clone(&hosted)));
+            shards.push(HostedShard::new(id, hosted));
+        }
+        let liveness = Arc::new(NodeLiveness::new(config.node_silence, Instant::now()));
+        tasks.spawn(Arc::clone(&liveness).declare_dead_nodes(Arc::clone(&directory)));
+
+        let config = Arc::new(config);
+        let groups = Arc::new(Groups::new(directory, shards.into()));
+        let upgrader = Upgrader::start(Arc::clone(&config), host.clone(), Arc::clone(&groups), &mut tasks);
+        let holders = Arc::new(Holders::new(Arc::clone(&config), Arc::clone(&groups)));
+        spawn_memory_tasks(&config, &groups, &liveness, &holders, &mut tasks);
+        spawn_copy_tasks(&config, repair, &groups, &liveness, &holders, &mut tasks);
+
+        let health = Arc::new(Health::new());
+        let leaderships = Arc::new(Leaderships::new(Arc::clone(&config), host.clone(), Arc::clone(&groups)));
+        tasks.spawn(change::run(Arc::clone(&config), Arc::clone(&groups)));
+        tasks.spawn(Arc::clone(&leaderships).run());
+        let (reporter, health_service) = tonic_health::server::health_reporter();
+        let mut monitors = JoinSet::new();
+        monitors.spawn(health::report(
+            Arc::clone(&config),
+            host.clone(),
+            Arc::clone(&groups),
+            Arc::clone(&health),
+            reporter.clone(),
+        ));
+        monitors.spawn(credentials::drain_while_invalid(Arc::clone(&config), Arc::clone(&leaderships)));
+
+        let counters = Counters::default();
+        let status = Arc::new(StatusReporter::new(
+            Arc::clone(&config),
+            host.clone(),
+            Arc::clone(&groups),
+            Arc::clone(&liveness),
+            Arc::clone(&health),
+            counters.clone(),
+        ));
+        let gate = Arc::new(Gate::new(config.call_deadline));
+        tasks.spawn(exclusion::detect(
+            Arc::clone(&config),
+            Arc::clone(&groups.directory),
+            Arc::clone(&health),
+            Arc::clone(&gate),
+        ));
+        let journals = Arc::new(Journals::new(Arc::clone(&groups), Arc::clone(&liveness), holders));
+        let origins = Arc::new(Origins::new(Arc::clone(&config), Arc::clone(&groups), Arc::clone(&liveness)));
+        spawn_object_tasks(objects, &groups, &origins, &journals, &upgrader, &mut tasks);
+        let allocator = Arc::new(Allocator::new(
+            Arc::clone(&config),
+            Arc::clone(&groups),
+            Arc::clone(&liveness),
+            journals,
+            Arc::clone(&upgrader),
+        ));
+        let durability = DurabilityService::new(
+            Arc::clone(&gate),
+            repair,
+            Arc::clone(&groups),
+            Arc::clone(&liveness),
+            Arc::clone(&allocator),
+            Arc::clone(&upgrader),
+        );
+        let objects = ObjectsService {
+            gate: Arc::clone(&gate),
+            config: Arc::clone(&config),
+            settings: objects,
+            groups: Arc::clone(&groups),
+            allocator: Arc::clone(&allocator),
+            upgrader: Arc::clone(&upgrader),
+            origins,
+        };
+        let control = ControlService::new(
+            Arc::clone(&gate),
+            Arc::clone(&config),
+            Arc::clone(&groups),
+            allocator,
+            Arc::clone(&upgrader),
+        );
+        let registry = RegistryService::new(Arc::clone(&gate), Arc::clone(&config), Arc::clone(&groups), liveness);
+        let admin = AdminService::new(
+            Arc::clone(&gate),
+            Arc::clone(&config),
+            host.clone(),
+            Arc::clone(&groups),
+            Arc::clone(&leaderships),
+            Arc::clone(&status),
+            upgrader,
+        );
+
+        let stop = CancellationToken::new();
+        let policy = config.trust.door(config.limits);
+        let router = policy
+            .server()
+            .layer(Telemetry::new(config.wall.now_ms() << 20))
+            .layer(counters.clone())
+            .layer(policy.guard())
+            .layer(policy.admission())
+            .add_service(health_service)
+            .add_service(InterceptedService::new(host.service(), authenticate_peer(Arc::clone(&groups.directory))))
+            .add_service(InterceptedService::new(
+                ControlServer::new(control).max_decoding_message_size(MESSAGE_BYTES_MAX),
+                Check,
+            ))
+            .add_service(InterceptedService::new(
+                DurabilityServer::new(durability).max_decoding_message_size(MESSAGE_BYTES_MAX),
+                Check,
+            ))
+            .add_service(InterceptedService::new(
+                ObjectsServer::new(objects).max_decoding_message_size(MESSAGE_BYTES_MAX),
+                Check,
+            ))
+            .add_service(InterceptedService::new(
+                RegistryServer::new(registry).max_decoding_message_size(MESSAGE_BYTES_MAX),
+                Check,
+            ))
+            .add_service(InterceptedService::new(
+                AdminServer::new(admin).max_decoding_message_size(MESSAGE_BYTES_MAX),
+                Check,
+            ));
+        let incoming = policy.incoming(TcpIncoming::from(listener).with_nodelay(Some(true)));
+        let mut server = JoinSet::new();
+        server.spawn(router.serve_with_incoming_shutdown(incoming, stop.clone().cancelled_owned()));
+        tracing::info!(node = %config.node, %address, "serving");
+        Ok(Self {
+            config,
+            host,
+            groups,
+            leaderships,
+            health,
+            status,
+            gate,
+            address,
+            advertised,
+            reporter,
+            monitors,
+            stop,
+            server,
+            tasks,
+        })
+    }
+
+    /// The listen address.
+    #[must_use]
+    pub const fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// The `host:port` advertised to other nodes.
+    #[must_use]
+    pub fn advertised(&self) -> &str {
+        &self.advertised
+    }
+
+    /// A handle for querying the node's health and status.
+    #[must_use]
+    pub fn probe(&self) -> MetaProbe {
+        MetaProbe::new(
+            Arc::clone(&self.config),
+            self.host.clone(),
+            Arc::clone(&self.groups),
+            Arc::clone(&self.health),
+            Arc::clone(&self.status),
+        )
+    }
+
+    /// Waits for a fatal failure of the disk or of any group. The process should then exit, because the node can no
+    /// longer acknowledge writes.
+    pub async fn fault(&self) -> Fault {
+        let shards = self.groups.shards.iter().map(|shard| shard.hosted.watch());
+        let failing = std::iter::once(self.groups.directory.watch()).chain(shards).map(|mut watch| {
+            Box::pin(async move {
+                // A closed channel means a clean shutdown, not a fault.
+                if watch.wait_for(|status| status.fault.is_some()).await.is_err() {
+                    std::future::pending::<()>().await;
+                }
+            })
+        });
+        tokio::select! {
+            _ = self.host.failed() => {}
+            _ = select_all(failing) => {}
+        }
+        let shards = self.groups.shards.iter().map(|shard| shard.hosted.group.fault());
+        let first = std::iter::once(self.groups.directory.group.fault()).chain(shards).flatten().next();
+        first.expect("faults are permanent, and every group reports a disk fault")
+    }
+
+    /// Like [`MetaNode::fault`], but returns a message that names the data folder.
+    pub async fn failed(&self) -> String {
+        format!("{} (folder {})", self.fault().await, self.config.data_dir.display())
+    }
+
+    /// Shuts down gracefully: transfers leaderships, rejects new calls, finishes running calls and stops the groups.
+    /// Takes at most slightly longer than [`MetaConfig::drain`].
+    pub async fn shutdown(mut self) {
+        let deadline = Instant::now() + self.config.drain;
+        self.monitors.shutdown().await;
+        health::close(&self.config, &self.health, &self.reporter).await;
+        for failed in self.leaderships.drain(deadline).await {
+            tracing::info!(group = %failed.group, why = failed.why, "leadership not transferred before shutdown");
+        }
+        self.stop.cancel();
+        if !self.gate.close(deadline).await {
+            tracing::warn!("calls still in progress at the drain deadline");
+        }
+        self.host.shutdown().await;
+        self.tasks.shutdown().await;
+        // The Raft links closed with the host, so only idle client connections remain.
+        if timeout(CLOSE_TIMEOUT, self.server.join_next()).await.is_err() {
+            self.server.shutdown().await;
+        }
+        tracing::info!(node = %self.config.node, "stopped");
+    }
+}
+
+/// Starts extent lending, and eviction and compaction for every shard.
+fn spawn_memory_tasks(
+    config: &Arc<MetaConfig>,
+    groups: &Arc<Groups>,
+    liveness: &Arc<NodeLiveness>,
+    holders: &Arc<Holders>,
+    tasks: &mut JoinSet<()>,
+) {
+    tasks.spawn(lending::run_lender(Arc::clone(&groups.directory), Arc::clone(&groups.shards)));
+    let may_evict = config.eviction.low > 0;
+    tasks.spawn(lending::run_reclaimer(Arc::clone(&groups.directory), Arc::clone(&groups.shards), may_evict));
+    let mover = Arc::new(Mover::new(Arc::clone(config), Arc::clone(groups), Arc::clone(liveness), Arc::clone(holders)));
+    let evictor = Arc::new(Evictor::new(config.eviction, Arc::clone(groups), Arc::clone(&mover)));
+    for index in 0..groups.shards.len() {
+        tasks.spawn(Arc::clone(&evictor).run(index));
+        tasks.spawn(Arc::clone(&mover).compact(index));
+    }
+}
+
+/// Starts loading and repair for every shard.
+fn spawn_copy_tasks(
+    config: &Arc<MetaConfig>,
+    repair: RepairConfig,
+    groups: &Arc<Groups>,
+    liveness: &Arc<NodeLiveness>,
+    holders: &Arc<Holders>,
+    tasks: &mut JoinSet<()>,
+) {
+    for index in 0..groups.shards.len() {
+        let loader =
+            Loader::new(Arc::clone(config), Arc::clone(groups), Arc::clone(liveness), Arc::clone(holders), index);
+        tasks.spawn(Arc::new(loader).run());
+        let replenisher =
+            Replenisher::new(Arc::clone(config), Arc::clone(groups), Arc::clone(liveness), Arc::clone(holders));
+        let repairer = Repairer::new(repair, Arc::clone(groups), Arc::clone(liveness), Arc::clone(holders), index);
+        tasks.spawn(repairer.run(replenisher));
+    }
+}
+
+/// Starts the eviction of uploaded objects, and an uploader for every shard.
+fn spawn_object_tasks(
+    config: ObjectsConfig,
+    groups: &Arc<Groups>,
+    origins: &Arc<Origins>,
+    journals: &Arc<Journals>,
+    upgrader: &Arc<Upgrader>,
+    tasks: &mut JoinSet<()>,
+) {
+    tasks.spawn(run_journal_evictor(Arc::clone(groups), Arc::clone(journals)));
+    for index in 0..groups.shards.len() {
+        let (groups, origins, upgrader) = (Arc::clone(groups), Arc::clone(origins), Arc::clone(upgrader));
+        tasks.spawn(Uploader { config, groups, origins, upgrader, index }.run());
+    }
+}
+
+/// Checks that the Raft folder's generation, which links use, equals the directory's. They are raised together.
+fn check_generation(dir: &std::path::Path, host: &Host, directory: &Hosted<Directory>) -> Result<(), MetaError> {
+    let (folder, recorded) = (host.generation(), directory.read(|state| state.cluster().map(|_| state.generation().0)));
+    match recorded {
+        Some(directory) if directory != folder => {
+            Err(MetaError::Generations { dir: dir.to_owned(), folder, directory })
+        }
+        Some(_) | None => Ok(()),
+    }
+}
+
+/// An interceptor that passes the caller's certified node id to the Raft service and rejects removed nodes.
+fn authenticate_peer(
+    directory: Arc<Hosted<Directory>>,
+) -> impl Fn(Request<()>) -> Result<Request<()>, Status> + Clone + Send + Sync + 'static {
+    move |mut request| {
+        if let Some(node) = Caller::of(request.extensions()).node_as(certificate::Role::Meta) {
+            if !directory.read(|directory| change::may_connect(directory, node)) {
+                return Err(change::removed(node).into());
+            }
+            request.extensions_mut().insert(ProvedPeer(RaftNodeId(node.0)));
+        }
+        Ok(request)
+    }
+}
+
+async fn start_group<S: Replicated>(
+    host: &Host,
+    id: GroupId,
+    state: S,
+    tasks: &mut JoinSet<()>,
+) -> Result<Arc<Hosted<S>>, MetaError> {
+    let group = host.start_group(id, StateMachine::new(state)).await?;
+    let (hosted, proposing) = Hosted::new(group);
+    let hosted = Arc::new(hosted);
+    tasks.spawn(proposing);
+    tasks.spawn(Arc::clone(&hosted).run_ticker());
+    Ok(hosted)
+}

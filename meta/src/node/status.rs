@@ -1,0 +1,197 @@
+//! Builds the reply to `Status` from this node's local state. Needs no leader.
+
+use crate::{
+    config::MetaConfig,
+    datanodes::liveness::NodeLiveness,
+    groups::{Groups, hosted::Hosted, machine::Replicated},
+    members::{
+        change::{message, steps},
+        marks,
+    },
+    node::health::Health,
+    service::messages::{data_node, namespace},
+};
+use quarry_meta_state::{
+    Directory, SNAPSHOT_VERSION, Shard,
+    directory::{RegionState, Standing},
+};
+use quarry_proto::{counters::Counters, v1};
+use quarry_raft::{Host, Role as RaftRole};
+use quarry_wire::{ids::NodeId, units::millis};
+use std::sync::Arc;
+use tokio::time::Instant;
+
+/// Reads the components that a status reply describes.
+pub(crate) struct StatusReporter {
+    config: Arc<MetaConfig>,
+    host: Host,
+    groups: Arc<Groups>,
+    liveness: Arc<NodeLiveness>,
+    health: Arc<Health>,
+    counters: Counters,
+}
+
+impl StatusReporter {
+    pub(crate) const fn new(
+        config: Arc<MetaConfig>,
+        host: Host,
+        groups: Arc<Groups>,
+        liveness: Arc<NodeLiveness>,
+        health: Arc<Health>,
+        counters: Counters,
+    ) -> Self {
+        Self { config, host, groups, liveness, health, counters }
+    }
+
+    /// Builds the reply. Scans all slots.
+    pub(crate) fn status(&self) -> v1::StatusReply {
+        let now = Instant::now();
+        let (under_way, done, metas, retired) = self.groups.directory.read(|directory| {
+            let metas: Vec<_> =
+                directory.metas().map(|it| v1::MetaInfo { node: it.id.0, address: it.address.clone() }).collect();
+            let retired: Vec<u64> = directory.retired().map(|node| node.0).collect();
+            (directory.change_under_way().cloned(), directory.change_done().cloned(), metas, retired)
+        });
+        let (bootstrapped, generation, data_nodes, neediest) = self.groups.directory.read(|directory| {
+            let labels = |node| directory.node(NodeId(node)).map(|it| it.labels.clone()).unwrap_or_default();
+            let data_nodes = directory.nodes().filter_map(|node| data_node(directory, node.id)).map(|info| {
+                let regions = directory.regions_of(NodeId(info.node)).map(|region| v1::RegionLife {
+                    region: Some(region.state.region.into()),
+                    incarnation: Some(region.state.incarnation.into()),
+                });
+                v1::DataNodeStatus {
+                    node: info.node,
+                    silent_ms: millis(self.liveness.silent_for(NodeId(info.node), now)),
+                    address: info.address,
+                    alive: info.alive,
+                    revoked: info.revoked,
+                    regions: regions.collect(),
+                    standing: standing(directory.node(NodeId(info.node)).map(|it| it.standing)).into(),
+                    host: labels(info.node).host,
+                    zone: labels(info.node).zone,
+                    journal: self.liveness.journal(NodeId(info.node)),
+                }
+            });
+            let neediest = directory.namespaces().max_by_key(|it| (it.policy.least, it.policy.copies)).map(namespace);
+            (directory.cluster().is_some(), directory.generation().0, data_nodes.collect(), neediest)
+        });
+        let cluster = if bootstrapped { self.config.cluster.0.to_vec() } else { Vec::new() };
+        let shards = self.groups.shards.iter().map(|shard| group_status(&shard.hosted));
+        v1::StatusReply {
+            node: self.config.node.0,
+            cluster: cluster.into(),
+            generation,
+            build: env!("CARGO_PKG_VERSION").to_owned(),
+            groups: std::iter::once(group_status(&self.groups.directory)).chain(shards).collect(),
+            data_nodes,
+            counters: self.counters.read(),
+            space: (self.groups.directory.read(unlent).into_iter())
+                .chain(self.groups.shards.iter().flat_map(|shard| space(&shard.hosted.frozen())))
+                .collect(),
+            admin_address: self.config.admin_address.clone().unwrap_or_default(),
+            credentials: self.config.trust.status(),
+            certificate: self.config.certificate.encode().into(),
+            unmarked_folder: marks::own_unmarked(self.host.mark_status())
+                .map(|id| id.0.to_vec().into())
+                .unwrap_or_default(),
+            removed: self.health.is_removed(),
+            metas,
+            change_under_way: under_way.map(|held| message(&held, &steps(&self.groups, &held.change))),
+            change_done: done.map(|held| message(&held, &[])),
+            retired,
+            neediest,
+            node_silence_ms: millis(self.config.node_silence),
+            draining: self.host.is_draining(),
+            durable: self.groups.shards.iter().filter_map(|shard| shard.hosted.read(durable_status)).collect(),
+            state_version_read: SNAPSHOT_VERSION.into(),
+            upgrade_unfinished: bootstrapped && !crate::members::upgrade::is_finished(&self.groups),
+        }
+    }
+}
+
+fn group_status<S: Replicated>(hosted: &Hosted<S>) -> v1::GroupStatus {
+    let status = hosted.group.status();
+    let role = match status.role {
+        RaftRole::Leader => "leader",
+        RaftRole::Follower => "follower",
+        RaftRole::Candidate => "candidate",
+        RaftRole::Learner => "learner",
+        RaftRole::Stopped => "stopped",
+    };
+    let index = |index: Option<quarry_raft::LogIndex>| index.map_or(0, |index| index.0);
+    v1::GroupStatus {
+        group: status.group.0,
+        role: role.to_owned(),
+        term: status.term.0,
+        leader: status.leader.map_or(0, |(node, _)| node.0),
+        last_log: index(status.last_log),
+        committed: index(status.committed),
+        applied: index(status.applied),
+        snapshot: index(status.snapshot),
+        purged: index(status.purged),
+        log_time_ms: hosted.read(Replicated::log_time).0,
+        members: status.members.keys().map(|node| node.0).collect(),
+        learners: status.members.iter().filter(|(_, it)| !it.voter).map(|(node, _)| node.0).collect(),
+        // Hashing the whole state is expensive, so only `StateHash` does it.
+        hash: Vec::new().into(),
+    }
+}
+
+/// The unlent memory: one row per region, reported as shard 0.
+fn unlent(directory: &Directory) -> Vec<v1::SpaceStatus> {
+    let row = |state: RegionState| v1::SpaceStatus {
+        region: Some(state.region.into()),
+        free_bytes: directory.unlent_bytes(state.region),
+        total_bytes: state.bytes,
+        ..Default::default()
+    };
+    directory.regions().map(|region| row(region.state)).collect()
+}
+
+/// The space of a shard: one row per region. The first row also carries the shard's grant, key and pin counts.
+fn space(state: &Shard) -> Vec<v1::SpaceStatus> {
+    let mut rows: Vec<_> = (state.space().regions.into_iter())
+        .map(|(region, space)| v1::SpaceStatus {
+            shard: state.id().0,
+            region: Some(region.into()),
+            free_bytes: space.free_bytes,
+            granted_bytes: space.granted_bytes,
+            committed_bytes: space.committed_bytes,
+            resting_bytes: space.resting_bytes,
+            pinned_bytes: space.pinned_bytes,
+            ..Default::default()
+        })
+        .collect();
+    if rows.is_empty() {
+        rows.push(v1::SpaceStatus { shard: state.id().0, ..Default::default() });
+    }
+    rows[0].grants = state.live_grants() as u64;
+    rows[0].keys = state.values() as u64;
+    rows[0].short_values = state.short_values() as u64;
+    rows[0].pins = state.pins() as u64;
+    rows
+}
+
+/// The census of a shard at state version 7.
+fn durable_status(state: &Shard) -> Option<v1::DurableStatus> {
+    let census = state.is_durable_enabled().then(|| state.census())?;
+    Some(v1::DurableStatus {
+        shard: state.id().0,
+        values: census.values,
+        under_replicated: census.under_replicated,
+        waiting: census.waiting,
+        lost: census.lost,
+        orphans: census.orphans,
+        orders: census.orders,
+        expired: census.expired,
+        recovering: census.recovering.iter().map(|node| node.0).collect(),
+    })
+}
+
+fn standing(it: Option<Standing>) -> v1::Standing {
+    match it.unwrap_or_default() {
+        Standing::Serving => v1::Standing::Serving,
+        Standing::Draining => v1::Standing::Draining,
+        Standing::Decommissioned => v1::Standing::Decommissioned,
+    }
+}

@@ -1,0 +1,46 @@
+//! `ApplyRevocations`: verifies a list, proposes it if it may follow the directory's, and waits briefly for the shards'
+//! purge.
+
+use crate::{
+    config::MetaConfig,
+    datanodes::purge,
+    groups::Groups,
+    service::{rpc::unexpected_outcome, validate::node_refused},
+};
+use quarry_meta_state::directory::{DirectoryCommand, DirectoryOutcome};
+use quarry_proto::{convert, refusal::Refusal, v1};
+use quarry_wire::{certificate::Revocations, signed::Signed};
+use tokio::time::Instant;
+
+pub(crate) async fn apply(
+    config: &MetaConfig,
+    groups: &Groups,
+    request: v1::ApplyRevocationsRequest,
+    deadline: Instant,
+) -> Result<v1::ApplyRevocationsReply, Refusal> {
+    groups.directory.leads()?;
+    groups.ensure_bootstrapped()?;
+    let list: Signed<Revocations> = convert::signed(&request.list)?;
+    let number = list.statement.number;
+    groups
+        .keyring()?
+        .verify(list.clone())
+        .map_err(|error| Refusal::Untrusted(v1::Untrusted { why: format!("revocation list {number}: {error}") }))?;
+    // The list is planned against the applied state, but an earlier list whose proposal timed out may still be in the
+    // log. The tick waits for those before it, and this call expires before a proposal after the tick can time out.
+    let deadline = deadline.min(Instant::now() + config.call_deadline);
+    groups.directory.propose(DirectoryCommand::Tick, deadline).await?;
+    let feed = match groups.directory.plan(list, deadline).await?.outcome {
+        DirectoryOutcome::Node(Ok(feed)) => feed,
+        DirectoryOutcome::Node(Err(refusal)) => return Err(node_refused(refusal)),
+        other => return Err(unexpected_outcome(&other)),
+    };
+    // The list is in force: a slow purge must not turn the reply into a timeout.
+    let purge_deadline = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
+    for shard in groups.shards.iter() {
+        if !purge::wait(&groups.directory, &shard.hosted, purge_deadline).await {
+            break;
+        }
+    }
+    Ok(v1::ApplyRevocationsReply { number, feed: Some(feed.into()) })
+}

@@ -1,0 +1,435 @@
+//! `Grant`, `GrantWith` and `GrantPages`: allocate a slab, and start lending, eviction or compaction if there is no
+//! room for it.
+
+use crate::{
+    config::MetaConfig,
+    datanodes::liveness::NodeLiveness,
+    groups::Groups,
+    members::upgrade::Upgrader,
+    metrics,
+    objects::evict_for_quota,
+    service::{
+        messages,
+        rpc::{self, unexpected_outcome},
+        validate::{holds_objects, request_id},
+    },
+    shard::HostedShard,
+    space::{
+        grants::{self, GrantError, GrantPlanRequest, sign},
+        journals::{Admission, Candidates, Journals},
+        lending,
+    },
+};
+use quarry_meta_state::{
+    Shard,
+    directory::Policy,
+    shard::{GrantRequest, ShardOutcome, Shortage, durable::Terms, plan::Bounds},
+};
+use quarry_proto::{convert, refusal::Refusal, v1};
+use quarry_wire::{
+    grant::Grant,
+    ids::{ExtentId, NamespaceId, NodeId, ShardId},
+    limits::GRANT_TTL_MAX,
+    units::{SlotCount, SlotSize, millis},
+};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use tokio::time::{Instant, sleep, timeout_at};
+
+/// How long a grant waits for eviction to free part of an exhausted quota.
+const QUOTA_TIMEOUT: Duration = Duration::from_secs(1);
+/// Pause before a stale plan is retried.
+const REPLAN_PAUSE: Duration = Duration::from_millis(5);
+/// How long a durable grant waits for other writers to return their slabs.
+const SLAB_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a `cache` grant waits for eviction. A longer wait means that the victims are not cold.
+const EVICTION_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// What a slab is for.
+#[derive(Clone, Copy)]
+pub(crate) enum Contents {
+    Values,
+    /// The pages of objects, which may fill this share of a journal before they are uploaded.
+    Pages {
+        unuploaded_percent: Option<u8>,
+    },
+}
+
+/// Plans, proposes and signs grants.
+pub(crate) struct Allocator {
+    config: Arc<MetaConfig>,
+    groups: Arc<Groups>,
+    liveness: Arc<NodeLiveness>,
+    journals: Arc<Journals>,
+    upgrader: Arc<Upgrader>,
+}
+
+impl Allocator {
+    pub(crate) const fn new(
+        config: Arc<MetaConfig>,
+        groups: Arc<Groups>,
+        liveness: Arc<NodeLiveness>,
+        journals: Arc<Journals>,
+        upgrader: Arc<Upgrader>,
+    ) -> Self {
+        Self { config, groups, liveness, journals, upgrader }
+    }
+
+    pub(crate) async fn grant(
+        &self,
+        request: v1::GrantRequest,
+        terms: Terms,
+        contents: Contents,
+        deadline: Instant,
+    ) -> Result<v1::GrantReply, Refusal> {
+        let shard = self.groups.shard(ShardId(request.shard))?;
+        shard.hosted.leads()?;
+        shard.catch_up(request.seen, deadline).await?;
+        let ttl = if request.ttl_ms == 0 { GRANT_TTL_MAX } else { Duration::from_millis(request.ttl_ms.into()) };
+        let grant_request = GrantRequest {
+            request: request_id(request.request, 0)?,
+            writer: convert::writer_id(&request.writer)?,
+            namespace: NamespaceId(request.namespace),
+            slot_size: SlotSize(request.slot_size),
+            slots: SlotCount(request.slots),
+            ttl,
+        };
+        let granted = match shard.hosted.read(|state| policy_under(state, grant_request.namespace, terms))? {
+            None => {
+                let slots = self.slots_of_cache_slab(shard, &grant_request, request.needed_slots)?;
+                let grant_request = GrantRequest { slots, ..grant_request.clone() };
+                self.plan_grant(shard, &grant_request, None, &request.avoid, deadline).await
+            }
+            // Boxed, so that the future of a `cache` grant stays small.
+            Some(policy) => {
+                Box::pin(async {
+                    let candidates = self.candidates(shard, &grant_request, policy, contents, deadline).await?;
+                    let unreachable = request.avoid.iter().copied().map(NodeId).collect();
+                    let admit = |count| candidates.best(count, grant_request.slots, &unreachable);
+                    self.grant_durable(shard, &grant_request, terms, policy, admit, deadline).await
+                })
+                .await
+            }
+        };
+        if let Err(GrantError::Memory(_) | GrantError::Quota(_)) = &granted {
+            shard.moves.report_shortage(grant_request.slot_size);
+        }
+        let shortage = Shortage { namespace: grant_request.namespace, slot_size: grant_request.slot_size };
+        match &granted {
+            Err(error) if error.is_reclaimable_quota() => shard.eviction.report_quota_shortage(shortage),
+            // Eviction cannot help.
+            Err(GrantError::Memory(no_space)) if no_space.terminal => {}
+            // With too few nodes, the remaining ones may also be full.
+            Err(GrantError::Memory(_) | GrantError::TooFewNodes(_)) => shard.eviction.report_memory_shortage(shortage),
+            _ => {}
+        }
+        let (grant, applied_ms) = granted.map_err(GrantError::into_refusal)?;
+        shard.eviction.record_grant(&grant);
+        let shared = shard.hosted.read(|state| state.shared_domain(&grant));
+        let signed = sign(&self.config, grant);
+        metrics::granted(shard.id, shared);
+        Ok(v1::GrantReply {
+            grant: signed.into(),
+            applied_ms,
+            changes: messages::changes_since(&self.groups, request.seen),
+        })
+    }
+
+    /// Whether eviction frees memory within milliseconds, as long as some slabs are cold.
+    fn evicts_cold_slabs(&self, shard: &HostedShard) -> bool {
+        self.config.eviction.low > 0 && shard.hosted.read(Shard::is_cold_enabled)
+    }
+
+    /// Limits the slots that a writer requests in advance, because slabs are evicted whole. A writer that does not
+    /// state its need gets what it requests.
+    fn slots_of_cache_slab(
+        &self,
+        shard: &HostedShard,
+        request: &GrantRequest,
+        needed: u32,
+    ) -> Result<SlotCount, Refusal> {
+        if needed == 0 || !self.evicts_cold_slabs(shard) {
+            return Ok(request.slots);
+        }
+        let pace = shard.eviction.pace(shard.hosted.log_now()?);
+        let fitting = shard.hosted.read(|state| state.slab_bytes_at(pace)).div_ceil(request.slot_size.0.max(1).into());
+        Ok(request.slots.min(SlotCount(u32::try_from(fitting).unwrap_or(u32::MAX).max(needed))))
+    }
+
+    /// Prepares the shard for a durable grant and finds the journals with room for it.
+    async fn candidates(
+        &self,
+        shard: &HostedShard,
+        &GrantRequest { namespace, slot_size, .. }: &GrantRequest,
+        policy: Policy,
+        contents: Contents,
+        deadline: Instant,
+    ) -> Result<Candidates, Refusal> {
+        if matches!(contents, Contents::Values) {
+            // The shard learns later than the directory that a namespace holds objects.
+            self.groups.directory.read(|directory| match directory.namespace(namespace) {
+                Some(known) if directory.object_policy(namespace).is_some() => Err(holds_objects(known)),
+                Some(_) => Ok(()),
+                None => Err(rpc::not_ready(format!("the directory replica lacks {namespace}"), rpc::RETRY)),
+            })?;
+        }
+        self.upgrader.ensure_enabled(shard, deadline).await?;
+        let mut candidates = self.journals.candidates(shard, policy, slot_size, deadline).await?;
+        if let Contents::Pages { unuploaded_percent: Some(percent) } = contents {
+            self.journals.limit_unuploaded(&mut candidates, policy, percent)?;
+        }
+        Ok(candidates)
+    }
+
+    /// Grants a slab on the best journals, or on any journal with room if the best ones lack memory.
+    async fn grant_durable(
+        &self,
+        shard: &HostedShard,
+        grant_request: &GrantRequest,
+        terms: Terms,
+        policy: Policy,
+        admit: impl Fn(usize) -> Admission,
+        deadline: Instant,
+    ) -> Result<(Grant, u64), GrantError> {
+        let [best, all] = [policy.copies.into(), usize::MAX].map(admit);
+        let least = usize::from(policy.least.max(1));
+        match self.grant_on(shard, grant_request, terms, &best, least, deadline).await {
+            Err(error) if error.is_placement() && best != all => {
+                self.grant_on(shard, grant_request, terms, &all, least, deadline).await
+            }
+            granted => granted,
+        }
+    }
+
+    /// Grants a durable slab on at least `least` of the admitted nodes.
+    ///
+    /// Bulk slabs are free again as soon as their pages are synced, long before the grant expiry that the planner
+    /// reports. While the shard has writers, the grant therefore waits here for the next free range.
+    async fn grant_on(
+        &self,
+        shard: &HostedShard,
+        grant_request: &GrantRequest,
+        terms: Terms,
+        admission: &Admission,
+        least: usize,
+        deadline: Instant,
+    ) -> Result<(Grant, u64), GrantError> {
+        let request = GrantRequest { slots: admission.slots, ..grant_request.clone() };
+        let excluded: Vec<u64> = self.groups.data_nodes().difference(&admission.nodes).map(|node| node.0).collect();
+        let fits = |state: &Shard| {
+            let (bytes, draining) = (request.slot_size.0.into(), shard.reclaim.draining());
+            admission.nodes.iter().filter(|node| state.has_place_on(**node, bytes, &draining)).count() >= least
+        };
+        let may_fit = |state: &Shard| admission.nodes.len() >= least && (state.is_written() || fits(state));
+        let now = Instant::now();
+        let until = now + SLAB_TIMEOUT.min(deadline.saturating_duration_since(now) / 3);
+        let mut turn = None;
+        loop {
+            let error = match self.plan_grant(shard, &request, Some(terms), &excluded, deadline).await {
+                Err(error) if error.is_placement() && shard.hosted.read(may_fit) => error,
+                granted => return granted,
+            };
+            shard
+                .eviction
+                .report_memory_shortage(Shortage { namespace: request.namespace, slot_size: request.slot_size });
+            if turn.is_some() {
+                // The range that seemed free may belong to a grant that is not applied yet.
+                sleep(REPLAN_PAUSE).await;
+            } else {
+                turn = timeout_at(until, shard.slab_queue.lock()).await.ok();
+            }
+            if until <= Instant::now() || !shard.hosted.wait_for(until, fits).await {
+                return Err(error.retry_after(REPLAN_PAUSE));
+            }
+        }
+    }
+
+    /// Returns the grant and the log time of its entry.
+    async fn plan_grant(
+        &self,
+        shard: &HostedShard,
+        grant_request: &GrantRequest,
+        terms: Option<Terms>,
+        unreachable: &[u64],
+        deadline: Instant,
+    ) -> Result<(Grant, u64), GrantError> {
+        let shortage = Shortage { namespace: grant_request.namespace, slot_size: grant_request.slot_size };
+        let quota_deadline = deadline.min(Instant::now() + QUOTA_TIMEOUT);
+        let mut eviction_deadline = None;
+        loop {
+            if let Some(terms) = terms {
+                Box::pin(free_quota(shard, shortage, terms, deadline)).await?;
+            }
+            let bounds = self.bounds(shard, unreachable);
+            let plan_request = GrantPlanRequest {
+                meta: self.config.node,
+                request: grant_request.clone(),
+                bounds: bounds.clone(),
+                terms,
+            };
+            let done = match shard.hosted.plan(plan_request, deadline).await {
+                Err(refusal) if refusal.is_reclaimable_quota() => {
+                    if wait_for_quota(shard, shortage, quota_deadline).await {
+                        // Back off, because other grants may take the freed quota first.
+                        sleep(REPLAN_PAUSE).await;
+                        continue;
+                    }
+                    return Err(refusal);
+                }
+                Err(mut refusal @ (GrantError::Memory(_) | GrantError::TooFewNodes(_))) => {
+                    if self.borrow_extents(shard, grant_request, &bounds, deadline).await? {
+                        continue;
+                    }
+                    if let GrantError::Memory(no_space @ v1::NoSpace { terminal: false, .. }) = &mut refusal
+                        && terms.is_none()
+                        && self.evicts_cold_slabs(shard)
+                    {
+                        let until =
+                            *eviction_deadline.get_or_insert_with(|| deadline.min(Instant::now() + EVICTION_TIMEOUT));
+                        if wait_for_eviction(shard, shortage, &bounds, until).await {
+                            continue;
+                        }
+                        // A slab may go cold at any time.
+                        no_space.retry_after_ms = no_space.retry_after_ms.min(millis(rpc::RETRY));
+                    }
+                    return Err(match refusal {
+                        GrantError::Memory(shortage) => GrantError::Memory(self.retryable_if_reclaimable(
+                            shard,
+                            grant_request,
+                            &bounds.avoid,
+                            shortage,
+                        )),
+                        other => other,
+                    });
+                }
+                done => done?,
+            };
+            match done.outcome {
+                ShardOutcome::Grant(Ok(grant)) => return Ok((grant, done.at.0)),
+                // Another command took the location after planning.
+                ShardOutcome::Grant(Err(refusal))
+                    if grants::is_stale_plan(&refusal) && Instant::now() + REPLAN_PAUSE < deadline =>
+                {
+                    sleep(REPLAN_PAUSE).await;
+                }
+                ShardOutcome::Grant(Err(refusal)) => {
+                    let refusal = shard.hosted.read(|state| grants::refused(refusal, grant_request, state, done.at));
+                    // Other grants may have exhausted the quota after planning.
+                    if !(refusal.is_reclaimable_quota() && wait_for_quota(shard, shortage, quota_deadline).await) {
+                        return Err(refusal);
+                    }
+                }
+                other => return Err(unexpected_outcome(&other).into()),
+            }
+        }
+    }
+
+    /// Requests an extent on every node without room for the slot. Returns whether room appeared in time to plan again.
+    async fn borrow_extents(
+        &self,
+        shard: &HostedShard,
+        grant_request: &GrantRequest,
+        bounds: &Bounds,
+        deadline: Instant,
+    ) -> Result<bool, Refusal> {
+        let bytes = u64::from(grant_request.slot_size.0);
+        let draining: Vec<ExtentId> =
+            shard.hosted.read(|state| state.with_place(&bounds.draining_extents, bytes).collect());
+        if shard.reclaim.cancel_own_drains(draining) && Instant::now() + REPLAN_PAUSE < deadline {
+            return Ok(true);
+        }
+        let full_nodes = shard.hosted.read(|state| state.lacks_place(bytes, &bounds.avoid));
+        lending::request_extents(shard, &full_nodes, bytes, deadline).await?;
+        let (lendable, mut expected) = (self.groups.lendable(), lending::expected_extents(&self.groups, shard));
+        if shard.hosted.read(Shard::is_evicting) {
+            // Its own cold slabs are free sooner than a donor's extent.
+            expected.clear();
+        }
+        let is_expected = |node: &NodeId| {
+            let given = expected.get(node).and_then(|(incoming, _)| incoming.reclaimable_bytes());
+            lendable.get(node).copied().max(given).is_some_and(|largest| largest >= bytes)
+        };
+        let incoming = full_nodes.into_iter().filter(is_expected).collect();
+        Ok(lending::wait_for_room(shard, &incoming, bytes, deadline).await && Instant::now() + REPLAN_PAUSE < deadline)
+    }
+
+    /// Makes a shortage retryable, with a short delay, if other shards may return memory.
+    fn retryable_if_reclaimable(
+        &self,
+        shard: &HostedShard,
+        grant_request: &GrantRequest,
+        avoid: &BTreeSet<NodeId>,
+        mut shortage: v1::NoSpace,
+    ) -> v1::NoSpace {
+        let full_nodes = shard.hosted.read(|state| state.lacks_place(grant_request.slot_size.0.into(), avoid));
+        let is_expected =
+            || lending::expected_extents(&self.groups, shard).keys().any(|node| full_nodes.contains(node));
+        if shortage.terminal && lending::may_be_freed(&self.groups, shard, &full_nodes, self.config.eviction.low > 0)
+            || !shortage.terminal && is_expected()
+        {
+            (shortage.terminal, shortage.retry_after_ms) = (false, millis(rpc::RETRY));
+            shortage.resource = grants::awaiting_other_shards(shard.id);
+        }
+        shortage
+    }
+
+    /// The planner's constraints: nodes and extents to avoid, and memory that can still be lent.
+    fn bounds(&self, shard: &HostedShard, unreachable: &[u64]) -> Bounds {
+        Bounds {
+            avoid: self.liveness.unusable_nodes(&self.groups.directory, unreachable),
+            draining_extents: shard.reclaim.draining(),
+            lendable: self.groups.lendable(),
+            eviction_disabled: self.config.eviction.low == 0,
+            cap_slab_size: true,
+        }
+    }
+}
+
+/// The policy of a durable namespace as `terms` change it. Returns `None` for another namespace, which takes no terms.
+fn policy_under(state: &Shard, namespace: NamespaceId, terms: Terms) -> Result<Option<Policy>, Refusal> {
+    let policy = grants::durable_policy(state, namespace);
+    if policy.is_some() || terms == Terms::default() {
+        return Ok(policy.map(|policy| terms.applied_to(policy)));
+    }
+    Err(match state.namespace(namespace) {
+        Some(known) => {
+            let expected = format_args!("unset in the cache namespace {:?}", known.name);
+            Refusal::malformed("options", expected, "copies, hold or bulk, which need a durable namespace")
+        }
+        None => Refusal::UnknownNamespace(v1::UnknownNamespace { id: namespace.0, name: String::new() }),
+    })
+}
+
+/// Evicts uploaded objects until the quota has room for one slot.
+async fn free_quota(shard: &HostedShard, slot: Shortage, terms: Terms, deadline: Instant) -> Result<(), Refusal> {
+    let policy =
+        |state: &Shard| grants::durable_policy(state, slot.namespace).filter(|_| state.holds_objects(slot.namespace));
+    let Some(policy) = shard.hosted.read(policy) else { return Ok(()) };
+    let bytes = u64::from(slot.slot_size.0) * u64::from(terms.applied_to(policy).copies);
+    evict_for_quota(shard, slot.namespace, bytes, deadline).await.map_err(rpc::not_proposed)
+}
+
+/// Reports a memory shortage and waits until one more node has room. Returns false on timeout.
+async fn wait_for_eviction(shard: &HostedShard, shortage: Shortage, bounds: &Bounds, deadline: Instant) -> bool {
+    let full_nodes = shard.hosted.read(|state| state.lacks_place(shortage.slot_size.0.into(), &bounds.avoid));
+    shard.eviction.report_memory_shortage(shortage);
+    if full_nodes.is_empty() {
+        // Room has appeared since the plan, or belongs to a draining extent.
+        sleep(REPLAN_PAUSE).await;
+    } else {
+        lending::wait_for_room(shard, &full_nodes, shortage.slot_size.0.into(), deadline).await;
+    }
+    let is_in_time = Instant::now() < deadline;
+    if !is_in_time {
+        shard.eviction.record_wait();
+    }
+    is_in_time
+}
+
+/// Reports a quota shortage and waits for eviction to resolve it. Returns false on timeout.
+async fn wait_for_quota(shard: &HostedShard, shortage: Shortage, deadline: Instant) -> bool {
+    shard.eviction.report_quota_shortage(shortage);
+    let may_fit = |state: &Shard| {
+        state.lacks_quota(shortage).is_none() || state.evictable_objects(shortage.namespace).next().is_some()
+    };
+    shard.hosted.wait_for(deadline, may_fit).await && Instant::now() < deadline
+}

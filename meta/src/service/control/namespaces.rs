@@ -1,0 +1,124 @@
+//! `CreateNamespace` and `CreateObjectNamespace`. The first durable namespace, and the first one of objects, each raise
+//! the cluster's state version.
+
+use crate::{
+    groups::{Groups, proposer::AppliedCommand},
+    members::upgrade::{Feature, Upgrader},
+    service::{
+        messages::namespace,
+        rpc::{self, not_bootstrapped, unexpected_outcome},
+        validate::{parse_u8, request_id},
+    },
+    space::grants::request_refused,
+};
+use quarry_meta_state::{
+    Directory,
+    directory::{DirectoryCommand, DirectoryOutcome, Policy, namespaces::NamespaceRefusal},
+};
+use quarry_proto::{
+    convert::{self, required},
+    refusal::Refusal,
+    v1,
+};
+use quarry_wire::{
+    grant::Class,
+    limits::{COPIES_MAX, NAMESPACE_NAME_BYTES_MAX},
+};
+use tokio::time::Instant;
+
+pub(crate) async fn create(
+    groups: &Groups,
+    upgrader: &Upgrader,
+    request: v1::CreateNamespaceRequest,
+    deadline: Instant,
+) -> Result<v1::CreateNamespaceReply, Refusal> {
+    let (request_id, policy) = (request_id(request.request, 0)?, policy(groups, &request)?);
+    if policy.class == Class::Durable {
+        groups.directory.leads()?;
+        upgrader.check_members(Feature::DurableValues, deadline).await?;
+    }
+    let command = DirectoryCommand::CreateNamespace { request: request_id, name: request.name.clone(), policy };
+    reply(groups, request.name, groups.directory.propose(command, deadline).await?)
+}
+
+pub(crate) async fn create_objects(
+    groups: &Groups,
+    upgrader: &Upgrader,
+    request: v1::CreateObjectNamespaceRequest,
+    deadline: Instant,
+) -> Result<v1::CreateNamespaceReply, Refusal> {
+    let objects = required("policy", request.policy)?.try_into()?;
+    let request = required("namespace", request.namespace)?;
+    let (request_id, policy, name) = (request_id(request.request, 0)?, policy(groups, &request)?, request.name);
+    if policy.class != Class::Durable {
+        return Err(Refusal::malformed("class", "durable, in a namespace of objects", "cache"));
+    }
+    groups.directory.leads()?;
+    let command = DirectoryCommand::CreateObjectNamespace { request: request_id, name: name.clone(), policy, objects };
+    if !groups.directory.read(Directory::is_objects_enabled) {
+        // Even a refused command would end the rollback to an older build, so a copy of the state tries it first.
+        let at = groups.directory.propose(DirectoryCommand::Tick, deadline).await.map_err(rpc::not_proposed)?.at;
+        let mut copy = groups.directory.frozen();
+        let outcome = copy.apply(at.max(copy.log_time()), command.clone());
+        if !matches!(outcome, DirectoryOutcome::Namespace(Ok(_))) {
+            return reply(groups, name, AppliedCommand { at, outcome });
+        }
+        upgrader.enter(Feature::Objects, deadline).await?;
+    }
+    reply(groups, name, groups.directory.propose(command, deadline).await?)
+}
+
+fn policy(groups: &Groups, request: &v1::CreateNamespaceRequest) -> Result<Policy, Refusal> {
+    let class = convert::class(request.class)?;
+    let mut policy = Policy::new(class, parse_u8("copies", request.copies)?);
+    if request.least != 0 {
+        policy.least = parse_u8("least", request.least)?;
+    }
+    policy.quota_bytes = (request.quota_bytes > 0).then_some(request.quota_bytes);
+    let shards = groups.directory.read(Directory::shards);
+    let least = policy.quota_least(shards);
+    // The directory reports an invalid number of copies.
+    let copies_fit = usize::from(policy.copies) <= COPIES_MAX;
+    if let Some(found) = policy.quota_bytes.filter(|quota| copies_fit && *quota < least) {
+        let expected = format_args!("0, or at least {least}: each of {shards} shards allows an even share of it");
+        return Err(Refusal::malformed("quota_bytes", expected, found));
+    }
+    Ok(policy)
+}
+
+fn reply(
+    groups: &Groups,
+    name: String,
+    done: AppliedCommand<DirectoryOutcome>,
+) -> Result<v1::CreateNamespaceReply, Refusal> {
+    let id = match done.outcome {
+        DirectoryOutcome::Namespace(Ok(id)) => id,
+        DirectoryOutcome::Namespace(Err(refusal)) => {
+            return Err(match refusal {
+                NamespaceRefusal::Request(refusal) => request_refused(refusal, done.at),
+                NamespaceRefusal::NotInitialised => not_bootstrapped(),
+                NamespaceRefusal::Exists { id } => Refusal::NamespaceExists(v1::NamespaceExists { id: id.0, name }),
+                NamespaceRefusal::Name { found } => {
+                    let characters = "ASCII letters, digits, '-', '_' and '.'";
+                    let expected = format_args!("1 to {NAMESPACE_NAME_BYTES_MAX} of {characters}");
+                    Refusal::malformed("name", expected, format_args!("{found:?}"))
+                }
+                NamespaceRefusal::Copies { copies, .. } if !(1..=COPIES_MAX).contains(&copies.into()) => {
+                    Refusal::malformed("copies", format_args!("1 to {COPIES_MAX}"), copies)
+                }
+                NamespaceRefusal::Copies { copies, least } => {
+                    Refusal::malformed("least", format_args!("1 to {copies}, the copies of the namespace"), least)
+                }
+                NamespaceRefusal::TooMany { most } => Refusal::TooManyRequests(v1::TooManyRequests {
+                    resource: "namespaces of this generation".to_owned(),
+                    limit: most.into(),
+                    found: u64::from(most) + 1,
+                    retry_after_ms: 0,
+                }),
+            });
+        }
+        other => return Err(unexpected_outcome(&other)),
+    };
+    let created = groups.directory.read(|directory| directory.namespace(id).map(namespace));
+    Ok(v1::CreateNamespaceReply { namespace: created, applied_ms: done.at.0 })
+}

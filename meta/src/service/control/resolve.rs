@@ -1,0 +1,220 @@
+//! `Resolve`: returns descriptors with a lease.
+//!
+//! A call that accepts the leader lease needs no message to a follower. Others share the next read-index round.
+//! Descriptors and the horizon are read at one applied index. A reply contains each batch and each Merkle hash only
+//! once. A leased reply names its slabs to the leader's record of leases.
+//!
+//! A leased call loads durable values that are not in memory. If that fails or is slow, they are found without copies.
+
+use crate::{
+    groups::{
+        Groups,
+        leases::{self, Leased},
+    },
+    service::{
+        control::tree::{Tree, TreeCache},
+        messages::{self, millis_u32},
+        validate::{check_readable, keys_of_shard},
+    },
+    shard::{
+        HostedShard,
+        loads::{Demand, READ_WAIT_MAX},
+    },
+    space::recent::RecentLeases,
+};
+use quarry_meta_state::{
+    Shard,
+    shard::{BatchRef, Resolved, ResolvedCopy},
+};
+use quarry_proto::{confirmation::Confirmation, refusal::Refusal, v1};
+use quarry_wire::{
+    ids::{NamespaceId, ShardId},
+    key::Key,
+    keyring::Keyring,
+    units::LogTime,
+};
+use std::{
+    collections::{HashMap, hash_map::Entry},
+    sync::Arc,
+    time::Duration,
+};
+use tokio::time::Instant;
+
+pub(crate) async fn resolve(
+    groups: &Groups,
+    request: v1::ResolveRequest,
+    confirmation: Confirmation,
+    deadline: Instant,
+) -> Result<v1::ResolveReply, Refusal> {
+    let shard = groups.shard(ShardId(request.shard))?;
+    let namespace = NamespaceId(request.namespace);
+    let keys = keys_of_shard(groups, shard, namespace, &request.keys)?;
+    groups.ensure_bootstrapped()?;
+    let mut reply = if request.stale {
+        shard.hosted.read(|state| resolve_keys(state, &shard.trees, namespace, &keys, None)).0
+    } else {
+        shard.hosted.leads()?;
+        shard.catch_up(request.seen, deadline).await?;
+        let wanted = Duration::from_millis(request.lease_ms.into());
+        let reply = resolve_leased(shard, namespace, &keys, wanted, confirmation, deadline).await?;
+        let is_unloaded = |item: &v1::Resolved| item.found && item.copies.is_empty();
+        if wanted.is_zero() || !reply.items.iter().any(is_unloaded) {
+            reply
+        } else {
+            let unloaded = keys.iter().zip(&reply.items).filter(|(_, item)| is_unloaded(item));
+            let unloaded = unloaded.map(|(key, _)| key.clone()).collect();
+            shard.loads.load(Demand::Read, namespace, unloaded, load_deadline(wanted, deadline)).await;
+            resolve_leased(shard, namespace, &keys, wanted, confirmation, deadline).await?
+        }
+    };
+    if reply.items.iter().all(|item| !item.found) {
+        // Any hit proves that the namespace exists, so only a complete miss needs this check.
+        groups.directory.read(|directory| check_readable(directory, namespace, &keys))?;
+    }
+    add_directory_changes(groups, &mut reply, request.seen);
+    Ok(reply)
+}
+
+async fn resolve_leased(
+    shard: &HostedShard,
+    namespace: NamespaceId,
+    keys: &[Key],
+    wanted: Duration,
+    confirmation: Confirmation,
+    deadline: Instant,
+) -> Result<v1::ResolveReply, Refusal> {
+    let read = |state: &Shard, now: LogTime| {
+        let usage = (!wanted.is_zero()).then_some((&shard.eviction.leased_values, now));
+        resolve_keys(state, &shard.trees, namespace, keys, usage)
+    };
+    let (reply, lease) = leases::read_leased(shard, wanted, confirmation, deadline, read).await?;
+    Ok(v1::ResolveReply { lease_ms: millis_u32(lease), ..reply })
+}
+
+/// When to stop waiting for loads. The caller needs most of its time to read, and its lease runs from its request.
+fn load_deadline(lease: Duration, deadline: Instant) -> Instant {
+    let now = Instant::now();
+    now + READ_WAIT_MAX.min(lease.min(deadline.saturating_duration_since(now)) / 4)
+}
+
+/// Adds the revocation number and the directory's changes after `seen` to a reply.
+pub(crate) fn add_directory_changes(groups: &Groups, reply: &mut v1::ResolveReply, seen: Option<v1::Ordinal>) {
+    // Read the number first, so that the changes include that list if the caller lacks it.
+    reply.revocations = groups.directory.read(|directory| directory.keyring().map_or(0, Keyring::revocation_number));
+    reply.changes = messages::changes_since(groups, seen);
+}
+
+fn resolve_keys(
+    state: &Shard,
+    trees: &TreeCache,
+    namespace: NamespaceId,
+    keys: &[Key],
+    usage: Option<Use<'_>>,
+) -> (v1::ResolveReply, Leased) {
+    build_reply(state, trees, keys.iter().map(|key| state.resolve(namespace, key)), usage)
+}
+
+/// Where to record the use of the returned values, and its log time.
+pub(crate) type Use<'a> = (&'a RecentLeases, LogTime);
+
+/// Builds the reply for these values, and names the memory that it describes. The caller sets the lease.
+pub(crate) fn build_reply(
+    state: &Shard,
+    trees: &TreeCache,
+    values: impl IntoIterator<Item = Option<Resolved>>,
+    usage: Option<Use<'_>>,
+) -> (v1::ResolveReply, Leased) {
+    let values = values.into_iter();
+    let reply = v1::ResolveReply { items: Vec::with_capacity(values.size_hint().0), ..Default::default() };
+    let (batches, bytes) = (HashMap::new(), Vec::new());
+    let mut builder = ReplyBuilder { state, trees, usage, leased: Leased::default(), batches, hashes: 0, bytes, reply };
+    for value in values {
+        let item = value.map_or_else(v1::Resolved::default, |value| builder.item(&value));
+        builder.reply.items.push(item);
+    }
+    let mut reply = builder.reply;
+    reply.hashes = builder.bytes.into();
+    reply.applied_ms = state.log_time().0;
+    (reply, builder.leased)
+}
+
+struct ReplyBuilder<'a> {
+    state: &'a Shard,
+    trees: &'a TreeCache,
+    usage: Option<Use<'a>>,
+    leased: Leased,
+    batches: HashMap<BatchRef, SharedBatch>,
+    /// The number of hashes in `bytes`.
+    hashes: u32,
+    bytes: Vec<u8>,
+    reply: v1::ResolveReply,
+}
+
+/// A batch that is already in the reply.
+struct SharedBatch {
+    /// Its index in the reply's batches.
+    index: u32,
+    tree: Arc<Tree>,
+    /// For each tree node, its index in the reply's hashes if already included.
+    sent: Vec<Option<u32>>,
+}
+
+impl ReplyBuilder<'_> {
+    fn item(&mut self, resolved: &Resolved) -> v1::Resolved {
+        // All copies of a value have the same grant and slot.
+        if let Some(copy) = resolved.copies.first() {
+            if let Some((values, at)) = self.usage {
+                values.touch(copy.grant, copy.slot, at);
+            }
+            if self.leased.slabs.last() != Some(&copy.grant.sequence) {
+                self.leased.slabs.push(copy.grant.sequence);
+            }
+            self.leased.largest = self.leased.largest.max(resolved.payload_bytes);
+        }
+        let copies = resolved.copies.iter().filter_map(|copy| self.copy(copy)).collect();
+        v1::Resolved {
+            found: true,
+            version: Some(resolved.version.into()),
+            kind: v1::FrameKind::from(resolved.kind).into(),
+            payload_bytes: resolved.payload_bytes,
+            payload_crc: resolved.payload_crc,
+            copies,
+        }
+    }
+
+    fn copy(&mut self, copy: &ResolvedCopy) -> Option<v1::Copy> {
+        let shared = match self.batches.entry(copy.batch) {
+            Entry::Occupied(held) => held.into_mut(),
+            Entry::Vacant(place) => {
+                let batch = self.state.batch(copy.batch)?;
+                let index = u32::try_from(self.reply.batches.len()).ok()?;
+                self.reply.batches.push(v1::ResolvedBatch {
+                    signed: batch.signed().encode().into(),
+                    grant: Some(copy.grant.into()),
+                    lend: Some(copy.lend.into()),
+                    region: Some(copy.region.into()),
+                    incarnation: Some(copy.incarnation.into()),
+                    base: copy.base.0,
+                    slot_size: copy.slot_size.0,
+                });
+                let tree = self.trees.of(copy.batch, batch.leaves, &batch.signed().statement.root);
+                let sent = vec![None; tree.len()];
+                place.insert(SharedBatch { index, tree, sent })
+            }
+        };
+        let path = shared.tree.path(copy.leaf as usize).map(|number| {
+            *shared.sent[number].get_or_insert_with(|| {
+                self.bytes.extend_from_slice(shared.tree.node(number));
+                self.hashes += 1;
+                self.hashes - 1
+            })
+        });
+        Some(v1::Copy {
+            batch: shared.index,
+            leaf: copy.leaf,
+            slot: copy.slot.0,
+            path: path.collect(),
+            journaled: false,
+        })
+    }
+}

@@ -1,0 +1,164 @@
+//! `quarry keys`: creates the root key, and issues and revokes certificates.
+//!
+//! A node has two keys. The signing key (`node.key`) is certified once and valid until revoked. The TLS key (`tls.pem`)
+//! authenticates connections; its certificate expires and must be renewed.
+
+use crate::{
+    cli::{KeysCommand, RevokeArgs, ValidityArgs},
+    exit::{Code, Failure, Format},
+    output::plural,
+};
+use quarry::{
+    admin::revocations::List,
+    config::NODE_CREDENTIALS,
+    credentials::{self, Validity},
+    identity::{Identity as Signer, IdentityError, Root, random},
+    stdout::line,
+};
+use quarry_client::{Clock as _, SystemClock};
+use quarry_trust::Identity;
+use quarry_wire::{
+    certificate::Role,
+    ids::{CertificateSerial, NodeId},
+};
+use serde_json::json;
+use std::{fs, io, path::Path, time::Duration};
+
+/// File of a node's signing key, in its folder.
+const NODE_KEY: &str = "node.key";
+const LOCK_ATTEMPTS: u32 = 500;
+const LOCK_PAUSE: Duration = Duration::from_millis(20);
+const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+
+pub(crate) fn run(command: KeysCommand, format: Format) -> Result<(), Failure> {
+    match command {
+        KeysCommand::Revoke(args) => revoke(&args, format),
+        KeysCommand::Root { out } => root(&out, format),
+        KeysCommand::Node { root, role, id, addresses, out, new_key, lasting } => {
+            let root = read(&root)?;
+            ensure_signing_key(&root, role, NodeId(id), &out, new_key)?;
+            node(&root, role, NodeId(id), &addresses, &out, &lasting, format)
+        }
+        KeysCommand::Client { root, roles, name, out, lasting } => {
+            let root = read(&root)?;
+            let identity = Identity::client(root.cluster, &roles, &name).map_err(Failure::usage)?;
+            credentials::write(&out, &root, &identity, &[], validity(&lasting)).map_err(Failure::of)?;
+            made(&identity, &[&out], &lasting, format)
+        }
+    }
+}
+
+fn root(out: &Path, format: Format) -> Result<(), Failure> {
+    let root = Root::generate().map_err(Failure::error)?;
+    root.write(out).map_err(Failure::of)?;
+    let (cluster, public) = (root.cluster.to_string(), root.public().to_string());
+    Ok(line(match format {
+        Format::Json => json!({ "root": out, "cluster": cluster, "public": public }).to_string(),
+        Format::Text => {
+            let out = out.display();
+            format!("{out}: the root key of a new cluster; keep it offline\nuuid = \"{cluster}\"\nroot = \"{public}\"")
+        }
+    })?)
+}
+
+fn node(
+    root: &Root,
+    role: Role,
+    id: NodeId,
+    addresses: &[String],
+    out: &Path,
+    lasting: &ValidityArgs,
+    format: Format,
+) -> Result<(), Failure> {
+    let identity = Identity::node(root.cluster, role, id).map_err(Failure::usage)?;
+    let file = out.join(NODE_CREDENTIALS);
+    credentials::write(&file, root, &identity, addresses, validity(lasting)).map_err(Failure::of)?;
+    made(&identity, &[&out.join(NODE_KEY), &file], lasting, format)
+}
+
+/// Creates the node's signing key if it is missing, or replaces it if `new`. Refuses the key of another node.
+fn ensure_signing_key(root: &Root, role: Role, id: NodeId, out: &Path, new: bool) -> Result<(), Failure> {
+    fs::create_dir_all(out).map_err(|error| Failure::of_file(out, &error))?;
+    let key = out.join(NODE_KEY);
+    let exists = key.exists();
+    if exists {
+        let existing = Signer::read(&key, role, root.cluster, root.public()).map_err(Failure::of)?;
+        if existing.node() != id {
+            let what = format!("{} is the key of {}, not of {id}", key.display(), existing.node());
+            return Err(Failure::new(Code::Conflict, what));
+        }
+        // Keep the existing key by default, so that its signatures stay valid.
+        if !new {
+            return Ok(());
+        }
+    }
+    // The serial is random, so that the operator need not track the serials already issued.
+    let serial = CertificateSerial(u64::from_le_bytes(random().map_err(Failure::error)?).max(1));
+    let made = root.certify(serial, id, role).map_err(Failure::error)?;
+    if exists { made.write_over(&key) } else { made.write(&key) }.map_err(Failure::of)
+}
+
+/// Adds serials to the revocation list file and advances its number.
+fn revoke(args: &RevokeArgs, format: Format) -> Result<(), Failure> {
+    let root = read(&args.root)?;
+    let _lock = lock_folder_of(&args.list)?;
+    let before = List::read(&args.list, root.cluster, root.public()).map_err(Failure::of)?;
+    let floor = args.after.map_or(0, u64::from);
+    let list = List::after_number(before.as_ref(), floor, &root, args.serials.iter().copied().map(CertificateSerial));
+    list.write(&args.list).map_err(Failure::of)?;
+    let statement = &list.signed.statement;
+    let serials: Vec<u64> = statement.serials.iter().map(|serial| serial.0).collect();
+    let (number, count, path) = (statement.number, plural(serials.len(), "serial"), args.list.display());
+    let created = before.is_none();
+    let note =
+        if created { "\nthe file is new: the cluster refuses it if it lacks a serial revoked earlier" } else { "" };
+    Ok(line(match format {
+        Format::Json => {
+            json!({ "list": args.list, "number": number, "serials": serials, "created": created }).to_string()
+        }
+        Format::Text => {
+            format!(
+                "revocation list {number} with {count} is in {path}; publish it with: raft-admin revocation apply {path}"
+            ) + note
+        }
+    })?)
+}
+
+/// Serializes updates of a list, so that concurrent commands lose no serial. The folder is locked because an update
+/// replaces the file.
+#[expect(clippy::disallowed_methods, reason = "a file lock has no timed wait, and no other task runs")]
+fn lock_folder_of(list: &Path) -> Result<fs::File, Failure> {
+    let path = list.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."));
+    let folder = fs::File::open(path).map_err(|error| Failure::of_file(path, &error))?;
+    for _ in 0..LOCK_ATTEMPTS {
+        match folder.try_lock() {
+            Err(fs::TryLockError::WouldBlock) => std::thread::sleep(LOCK_PAUSE),
+            // A file system without locks must not prevent a revocation.
+            Ok(()) | Err(fs::TryLockError::Error(_)) => return Ok(folder),
+        }
+    }
+    Err(Failure::new(Code::Conflict, format!("{} is locked by another process; try again", path.display())))
+}
+
+fn read(root: &Path) -> Result<Root, Failure> {
+    Root::read(root).map_err(|error| match &error {
+        IdentityError::Io { source, .. } if source.kind() == io::ErrorKind::NotFound => {
+            Failure::of(error).hint("quarry keys root makes the root key of a new cluster")
+        }
+        _ => Failure::of(error),
+    })
+}
+
+fn validity(lasting: &ValidityArgs) -> Validity {
+    Validity::lasting(SystemClock.wall_ms(), DAY * lasting.days)
+}
+
+fn made(identity: &Identity, files: &[&Path], lasting: &ValidityArgs, format: Format) -> Result<(), Failure> {
+    Ok(line(match format {
+        Format::Json => json!({ "identity": identity.to_string(), "files": files, "days": lasting.days }).to_string(),
+        Format::Text => {
+            let files: Vec<String> = files.iter().map(|file| file.display().to_string()).collect();
+            format!("{identity}, for {}: {}", plural(lasting.days, "day"), files.join(" "))
+        }
+    })?)
+}

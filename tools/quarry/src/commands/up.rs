@@ -1,0 +1,204 @@
+//! `quarry up`: runs a local cluster until Ctrl-C, SIGTERM or SIGHUP.
+
+use crate::{
+    cli::UpArgs,
+    daemon::serve::ShutdownSignals,
+    exit::{Failure, Format},
+};
+use quarry::{
+    config::RaftSection,
+    local::{LocalCluster, LocalSpec, Member},
+    machine::Memory,
+    stderr,
+    stdout::line,
+};
+use serde_json::json;
+use std::{fs, io, path::Path, time::Duration};
+
+/// Default node counts of a new cluster.
+const METAS: u32 = 3;
+const DATA_NODES: u32 = 2;
+/// Timeout for the cluster to become ready.
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Interval between checks for exited processes.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Rejects options that contradict the existing cluster.
+fn check_options(args: &UpArgs, cluster: &LocalCluster) -> Result<(), Failure> {
+    let dir = args.dir.display();
+    let count = |wanted: fn(&Member) -> bool| cluster.members().iter().filter(|member| wanted(member)).count();
+    let metas = count(|member| matches!(member, Member::Meta(_)));
+    let data_nodes = count(|member| matches!(member, Member::Data(_)));
+    let shards = usize::try_from(cluster.shards()).unwrap_or(usize::MAX);
+    let counts = [
+        ("--metas", args.metas, metas),
+        ("--data-nodes", args.data_nodes, data_nodes),
+        ("--shards", args.shards, shards),
+    ];
+    for (option, requested, found) in counts {
+        if let Some(requested) = requested.filter(|requested| usize::try_from(*requested) != Ok(found)) {
+            let message = format!("{option} {requested} is for a new cluster: {dir} holds one with {found}");
+            return Err(Failure::usage(message).hint("leave the option out, or name another --dir"));
+        }
+    }
+    if args.plaintext && cluster.trust().identity().is_some() {
+        let message = format!("--plaintext is for a new cluster: {dir} holds one with TLS");
+        return Err(Failure::usage(message).hint("leave the option out, or name another --dir"));
+    }
+    Ok(())
+}
+
+pub(crate) async fn up(args: &UpArgs, format: Format) -> Result<(), Failure> {
+    let mut shutdown = ShutdownSignals::new()?;
+    if args.stop_on_eof {
+        std::thread::spawn(terminate_on_eof);
+    }
+    let binary = std::env::current_exe().map_err(Failure::error)?;
+    let default = LocalSpec::new(binary);
+    let shards = args.shards.unwrap_or(default.raft.shards);
+    let spec = LocalSpec {
+        raft: RaftSection { shards, ..default.raft.clone() },
+        metas: args.metas.unwrap_or(METAS),
+        data_nodes: args.data_nodes.unwrap_or(DATA_NODES),
+        region_bytes: vec![args.region],
+        plaintext: args.plaintext,
+        ..default
+    };
+    let settings = args.fabric.settings()?;
+    let mut cluster = if LocalCluster::exists(&args.dir) {
+        let cluster = LocalCluster::open(&args.dir, spec)?;
+        check_options(args, &cluster)?;
+        cluster
+    } else {
+        LocalCluster::create(&args.dir, spec)?
+    };
+    for (key, value) in &settings {
+        cluster.data_nodes().into_iter().try_for_each(|member| cluster.configure(member, key, value))?;
+    }
+    // Regions are backed on first write, so an oversized cluster would start and only fail later.
+    if let Some(warning) = Memory::here().and_then(|memory| memory.shortage_warning(cluster.region_bytes())) {
+        stderr::line(format_args!("warning: {warning} (--region, --data-nodes)"));
+    }
+    let started = tokio::select! {
+        started = start(&mut cluster) => Some(started),
+        () = shutdown.wait() => None,
+    };
+    match started {
+        Some(started) => started?,
+        None => return Ok(cluster.stop().await?),
+    }
+    let file = cluster.cluster_file();
+    let dir = cluster.dir().display();
+    if cluster.trust().identity().is_some() {
+        stderr::line(format_args!(
+            "warning: development credentials: the root key and all credentials of this cluster are in {dir}; any user who can read them has full access"
+        ));
+    } else {
+        stderr::line("warning: TLS is off: any client that reaches the ports of this cluster has full access");
+    }
+    for member in cluster.forgotten() {
+        stderr::line(format_args!(
+            "{member} does not run: the cluster has forgotten it, its log is {}",
+            cluster.log_file(*member).display()
+        ));
+    }
+    match format {
+        Format::Text => print_text(&cluster, &file).await?,
+        Format::Json => print_json(&cluster, &file).await?,
+    }
+    let ready = args.ready_file.as_deref().map(|path| ReadyFile::write(path, &file)).transpose()?;
+    let mut poll = tokio::time::interval(POLL_INTERVAL);
+    loop {
+        tokio::select! {
+            () = shutdown.wait() => break,
+            _ = poll.tick() => {
+                for (member, status) in cluster.ended()? {
+                    stderr::line(format_args!(
+                        "{member} ended ({status}); its log is {}",
+                        cluster.log_file(member).display()
+                    ));
+                }
+            }
+        }
+    }
+    drop(ready);
+    if format == Format::Text {
+        // The terminal may be closed, which must not prevent a graceful shutdown.
+        let _: io::Result<()> = line("stopping");
+    }
+    Ok(cluster.stop().await?)
+}
+
+/// Raises SIGTERM when standard input ends or fails.
+fn terminate_on_eof() -> io::Result<()> {
+    let _: io::Result<u64> = io::copy(&mut io::stdin(), &mut io::sink());
+    Ok(rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::TERM)?)
+}
+
+/// Starts the cluster and waits for its durable values. A slow recovery continues in the background.
+async fn start(cluster: &mut LocalCluster) -> Result<(), Failure> {
+    cluster.start(READY_TIMEOUT).await?;
+    if let Err(error) = cluster.wait_recovered(READY_TIMEOUT).await {
+        stderr::line(format_args!("warning: some durable values may not be readable yet: {error}"));
+    }
+    Ok(())
+}
+
+async fn print_text(cluster: &LocalCluster, file: &Path) -> Result<(), Failure> {
+    for (member, report) in cluster.status().await {
+        let pid = cluster.pid(member).unwrap_or_default();
+        let admin = report.admin_address().unwrap_or_default();
+        line(format_args!(
+            "{member:<10} {:<22} admin {admin:<22} pid {pid:<8} log {}",
+            cluster.address(member),
+            cluster.log_file(member).display()
+        ))?;
+    }
+    line("\nThe cluster is ready. In another terminal:\n")?;
+    line(format_args!("  export QUARRY_CLUSTER={} QUARRY_NAMESPACE=kv", file.display()))?;
+    line(format_args!("  quarry namespace create kv --copies {}", cluster.data_nodes().len().min(2)))?;
+    line("  echo hello | quarry put greeting && quarry get greeting\n")?;
+    line(format_args!("Durable values stay in {} for the next start; cache values do not.", cluster.dir().display()))?;
+    line(format_args!(
+        "Objects are uploaded to {}, unless their namespace names another origin.",
+        cluster.origin_folder().display()
+    ))?;
+    line("Ctrl-C stops it.")?;
+    Ok(())
+}
+
+/// Prints the ready cluster as one JSON document.
+async fn print_json(cluster: &LocalCluster, file: &Path) -> Result<(), Failure> {
+    let mut processes = Vec::new();
+    for (member, report) in cluster.status().await {
+        processes.push(json!({
+            "name": member.to_string(),
+            "address": cluster.address(member),
+            "admin_address": report.admin_address(),
+            "pid": cluster.pid(member),
+            "log": cluster.log_file(member),
+        }));
+    }
+    Ok(line(json!({ "cluster": file, "origin_folder": cluster.origin_folder(), "processes": processes }))?)
+}
+
+/// A file that exists while the cluster is ready.
+struct ReadyFile<'a>(&'a Path);
+
+impl<'a> ReadyFile<'a> {
+    fn write(path: &'a Path, cluster_file: &Path) -> Result<Self, Failure> {
+        // Rename a temporary file, so that a reader never sees partial contents.
+        let temporary = path.with_added_extension("new");
+        let written =
+            fs::write(&temporary, format!("{}\n", cluster_file.display())).and_then(|()| fs::rename(temporary, path));
+        written.map_err(|error| Failure::of_file(path, &error))?;
+        Ok(Self(path))
+    }
+}
+
+impl Drop for ReadyFile<'_> {
+    fn drop(&mut self) {
+        // The reader may already have removed the file.
+        let _ = fs::remove_file(self.0);
+    }
+}

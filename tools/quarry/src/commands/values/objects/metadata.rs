@@ -1,0 +1,197 @@
+//! `stat`, `ls`, `exists`, `rm` and `persist` on objects: the commands that move no bytes through this process.
+
+use super::{
+    super::{
+        DeadlineScope, close, connect_with_timeout,
+        tally::{Tally, missing, of_row},
+    },
+    LIST_PAGE, list_all, parse_key, printable, stat_json, state_name,
+};
+use crate::{
+    cli::{KeyForm, ListArgs, PersistArgs},
+    exit::{Code, Failure, Format},
+};
+use futures::{Stream, StreamExt as _, stream};
+use quarry::stdout;
+use quarry_client::{Client, Deletion, Key, ObjectError, ObjectKey, ObjectStat, Objects, Options, UploadState};
+use serde_json::{Value, json};
+use std::{os::unix::ffi::OsStrExt as _, pin::pin, time::Duration};
+use tokio::time::timeout;
+
+/// The most calls at once.
+const CALLS_MAX: usize = 32;
+const LOOK_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The result for one key, as JSON fields and as text.
+type Row = Result<(Value, String), Failure>;
+
+pub(in crate::commands::values) async fn stat(
+    (client, objects): (Client, Objects),
+    form: &KeyForm,
+    keys: &[Key],
+    format: Format,
+) -> Result<(), Failure> {
+    let row = async |key: &Key| {
+        let stat = objects.stat(key.as_bytes()).await?.ok_or_else(|| missing(&form.text(key)))?;
+        Ok((stat_json(&stat), stat_text(&form.text(key), &stat)))
+    };
+    let result = report(form, keys, stream::iter(keys).map(&row).buffered(CALLS_MAX), format).await;
+    close(client).await;
+    result
+}
+
+fn stat_text(name: &str, stat: &ObjectStat) -> String {
+    let mut state = state_name(stat).to_owned();
+    if stat.state == Some(UploadState::Uploading) {
+        state += &format!(", {} of {} bytes", stat.uploaded_bytes, stat.length);
+    }
+    let fields = [
+        ("version", stat.version.map(|version| version.to_string())),
+        ("bytes", Some(stat.length.to_string())),
+        ("crc32c", stat.checksum.map(|checksum| format!("{checksum:08x}"))),
+        ("state", Some(state)),
+        ("detail", Some(stat.detail.clone()).filter(|detail| !detail.is_empty())),
+        ("type", stat.content_type.clone()),
+        ("etag", stat.etag.clone()),
+        ("hold", stat.hold_left.map(|left| format!("{} left", humantime::format_duration(left)))),
+        ("copies", Some(if stat.cached { format!("{} wanted", stat.copies) } else { "none in journals".to_owned() })),
+    ];
+    let lines = fields.into_iter().filter_map(|(field, text)| Some(format!("\n  {field:<8} {}", printable(&text?))));
+    lines.fold(name.to_owned(), |text, line| text + &line)
+}
+
+pub(in crate::commands::values) async fn rm(
+    (client, objects): (Client, Objects),
+    form: &KeyForm,
+    keys: &[Key],
+    format: Format,
+) -> Result<(), Failure> {
+    let row = async |key: &Key| {
+        let name = form.text(key);
+        let (deletion, text) = match objects.delete(key.as_bytes()).await? {
+            Deletion::Done if is_foreign(&objects, key).await => {
+                let text = format!("{name}: deleted; another program's object of this name stays in the origin");
+                return Ok((json!({ "deletion": "done", "foreign_object_stays": true }), text));
+            }
+            Deletion::Done => ("done", "deleted"),
+            Deletion::Pending => ("pending", "deleted; the cluster is still removing it from the origin"),
+            Deletion::NotFound => return Err(missing(&name)),
+        };
+        Ok((json!({ "deletion": deletion }), format!("{name}: {text}")))
+    };
+    let result = report(form, keys, stream::iter(keys).map(&row).buffered(CALLS_MAX), format).await;
+    close(client).await;
+    result
+}
+
+/// Whether only the origin has `key`. A delete has succeeded even if this look fails, so the look is brief.
+async fn is_foreign(objects: &Objects, key: &Key) -> bool {
+    matches!(timeout(LOOK_TIMEOUT, objects.stat(key.as_bytes())).await, Ok(Ok(Some(stat))) if stat.state.is_none())
+}
+
+pub(crate) async fn persist(args: PersistArgs, format: Format) -> Result<(), Failure> {
+    let (form, connect) = (KeyForm::default(), &args.namespace.connect);
+    let named = form.read_all(&args.keys)?;
+    // The timeout is for the uploads. An unreachable cluster fails as soon as in other commands.
+    let call_timeout = connect.timeout.min(Options::default().timeout);
+    let client = connect_with_timeout(connect, call_timeout, DeadlineScope::Series).await?;
+    let objects = client.objects(&args.namespace.namespace).await?;
+    let keys = match &args.prefix {
+        None => named,
+        Some(prefix) => list_all(&objects, prefix.as_bytes()).await?.into_iter().map(|it| it.key.into()).collect(),
+    };
+    if keys.is_empty() {
+        let prefix = args.prefix.unwrap_or_default();
+        return Err(Failure::new(Code::NotFound, format!("no object's key begins with {prefix:?}")));
+    }
+    let parsed: Vec<_> = keys.iter().map(|key| parse_key(key.as_bytes())).collect();
+    let valid: Vec<ObjectKey> = parsed.iter().flatten().cloned().collect();
+    let mut results = objects.persist(&valid, connect.timeout).await.into_iter();
+    close(client).await;
+    let rows = parsed.into_iter().map(|key| {
+        let key = key?;
+        let stat = results.next().expect("persist has a result for each key")?;
+        Ok((stat_json(&stat), format!("{key}: {}", state_name(&stat))))
+    });
+    report(&form, &keys, stream::iter(rows), format).await
+}
+
+/// Prints one row per key.
+async fn report(form: &KeyForm, keys: &[Key], rows: impl Stream<Item = Row>, format: Format) -> Result<(), Failure> {
+    let (mut rows, mut tally) = (pin!(stream::iter(keys).zip(rows)), Tally::default());
+    while let Some((key, row)) = rows.next().await {
+        let name = form.text(key);
+        stdout::line(match (&row, format) {
+            (Ok((fields, _)), Format::Json) => form.json(key, fields.clone()).to_string(),
+            (Ok((_, text)), Format::Text) => text.clone(),
+            (Err(failure), Format::Json) => {
+                let mut row = of_row(failure);
+                if failure.code == Code::NotFound {
+                    row["state"] = "not_found".into();
+                }
+                form.json(key, row).to_string()
+            }
+            (Err(failure), Format::Text) => format!("{name}: {}", printable(&failure.to_string())),
+        })?;
+        match row {
+            Ok(_) => tally.record_success(),
+            Err(failure) => tally.record_failure(name, failure),
+        }
+    }
+    tally.end()
+}
+
+/// Counts the leading keys that exist.
+pub(in crate::commands::values) async fn exists(objects: &Objects, keys: &[Key]) -> Result<usize, Failure> {
+    let mut stats = stream::iter(keys).map(|key| objects.stat(key.as_bytes())).buffered(CALLS_MAX);
+    let mut run = 0;
+    while let Some(stat) = stats.next().await {
+        match stat {
+            Ok(Some(_)) => run += 1,
+            Ok(None) | Err(ObjectError::InvalidKey(_)) => break,
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(run)
+}
+
+pub(in crate::commands::values) async fn ls(
+    (client, objects): (Client, Objects),
+    args: &ListArgs,
+    prefix: &[u8],
+    after: Option<Key>,
+    format: Format,
+) -> Result<(), Failure> {
+    if prefix.starts_with(b"quarry://") {
+        return Err(Failure::usage("ls takes the start of a key, not a URL: select the namespace with --namespace"));
+    }
+    let after = after.map(|key| parse_key(key.as_bytes())).transpose();
+    let mut after = after.map_err(|failure| failure.about(|why| format!("--after: {why}")))?;
+    let mut left = args.limit.unwrap_or(usize::MAX);
+    while left > 0 {
+        let page = objects.list(prefix, after.as_ref(), left.min(LIST_PAGE)).await?;
+        left -= page.entries.len().min(left);
+        let text: String = page.entries.iter().map(|stat| list_row(args, stat, format) + "\n").collect();
+        after = page.after;
+        // Stop if the reader has closed the pipe.
+        if !stdout::part(text.as_bytes())? || after.is_none() {
+            break;
+        }
+    }
+    close(client).await;
+    Ok(())
+}
+
+fn list_row(args: &ListArgs, stat: &ObjectStat, format: Format) -> String {
+    let key = stat.key.clone().into();
+    match format {
+        Format::Json => args.form.json(&key, stat_json(stat)).to_string(),
+        Format::Text if args.long => {
+            let checksum = stat.checksum.map_or_else(|| "-".to_owned(), |checksum| format!("{checksum:08x}"));
+            let version = stat.version.map_or_else(|| "-".to_owned(), |version| version.to_string());
+            let (state, key) = (state_name(stat), args.form.text(&key));
+            format!("{:>13}  {checksum:<8}  {state:<9}  {version:<48}  {key}", stat.length)
+        }
+        Format::Text => args.form.text(&key),
+    }
+}

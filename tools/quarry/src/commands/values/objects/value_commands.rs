@@ -1,0 +1,119 @@
+//! `put`, `get` and `cat` in a namespace of objects. Their rows are those of values, plus the fields of an object.
+
+use super::{
+    super::{
+        progress::Progress,
+        sources::{self, name, row},
+        tally::{Tally, of_row},
+    },
+    input::{Source, Started},
+    parse_key, stat_json,
+    transfer::{Copied, Job, Target, Transfers},
+};
+use crate::{
+    cli::{GetArgs, PutArgs},
+    exit::{Failure, Format},
+};
+use quarry_client::{Client, Key, Objects};
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+};
+
+/// Writes `sources`. `tally` has the failures so far, and `started` the streams that were read in part.
+pub(in crate::commands::values) async fn put(
+    (client, objects): (Client, Objects),
+    args: &PutArgs,
+    sources: &[sources::Source],
+    mut started: BTreeMap<PathBuf, Started>,
+    tally: Tally,
+    format: Format,
+) -> Result<(), Failure> {
+    if args.replace {
+        let hint = "delete the object with quarry rm, then put it again";
+        return Err(Failure::usage("--replace does not apply to objects, which are never overwritten").hint(hint));
+    }
+    let single = args.key.is_some();
+    let job = |source: &sources::Source| {
+        let input = match started.remove(&source.file) {
+            Some(started) => Source::Started(source.file.clone(), started),
+            None => Source::File(source.file.clone()),
+        };
+        let key = source.key.clone().and_then(|key| parse_key(key.as_bytes()));
+        Job { name: name(args, source), plan: key.map(|key| (input, Target::Object(objects.clone(), key))) }
+    };
+    let jobs = sources.iter().map(job).collect();
+    let row = |index: usize, result: &Result<Copied, Failure>| {
+        let source = &sources[index];
+        let version = |copied: &Copied| copied.stat.version.unwrap_or_default();
+        match (result, format) {
+            (Ok(copied), Format::Json) => {
+                let mut about = stat_json(&copied.stat);
+                if !single {
+                    about["already_there"] = copied.already.into();
+                }
+                Some(row(args, source, about))
+            }
+            (Ok(copied), Format::Text) if single => Some(version(copied).to_string()),
+            (Ok(copied), Format::Text) => Some(format!("{}  {}", version(copied), name(args, source))),
+            (Err(_), _) if single => None,
+            (Err(failure), Format::Json) => Some(row(args, source, of_row(failure))),
+            (Err(failure), Format::Text) => Some(format!("{}: {failure}", name(args, source))),
+        }
+    };
+    let mut transfers = Transfers::with_put_options(args.copies, args.hold, &args.upload);
+    transfers.skip_same = !single;
+    transfers.run(client, jobs, Progress::new(&args.watch, format, sources.len()), tally, row).await
+}
+
+/// Reads `keys` into the file or folder `target`.
+pub(in crate::commands::values) async fn get(
+    (client, objects): (Client, Objects),
+    args: &GetArgs,
+    keys: &[Key],
+    target: &Path,
+    is_folder: bool,
+    format: Format,
+) -> Result<(), Failure> {
+    let job = |key: &Key| {
+        let plan = parse_key(key.as_bytes()).map(|key| {
+            let target = match is_folder {
+                true => Target::InFolder(target.to_owned(), key.as_str().into()),
+                false => Target::File(target.to_owned()),
+            };
+            (Source::Object(objects.clone(), key), target)
+        });
+        Job { name: args.form.text(key), plan }
+    };
+    let row = |index: usize, result: &Result<Copied, Failure>| {
+        let key = &keys[index];
+        match (result, format) {
+            (Ok(Copied { stat, .. }), Format::Json) => {
+                let file = if is_folder { target.join(stat.key.as_str()) } else { target.to_owned() };
+                let mut about = stat_json(stat);
+                about["file"] = file.to_string_lossy().into();
+                Some(args.form.json(key, about).to_string())
+            }
+            (Err(failure), Format::Json) => Some(args.form.json(key, of_row(failure)).to_string()),
+            (Err(failure), Format::Text) if keys.len() > 1 => Some(format!("{}: {failure}", args.form.text(key))),
+            (Ok(_) | Err(_), Format::Text) => None,
+        }
+    };
+    let progress = Progress::new(&args.watch, format, keys.len());
+    Transfers::default().run(client, keys.iter().map(job).collect(), progress, Tally::default(), row).await
+}
+
+/// Concatenates the objects on standard output.
+pub(in crate::commands::values) async fn to_stdout(
+    (client, objects): (Client, Objects),
+    keys: &[Key],
+    names: &[String],
+    progress: Progress,
+) -> Result<(), Failure> {
+    let job = |(key, name): (&Key, &String)| {
+        let plan = parse_key(key.as_bytes()).map(|key| (Source::Object(objects.clone(), key), Target::Stdout));
+        Job { name: name.clone(), plan }
+    };
+    let jobs = keys.iter().zip(names).map(job).collect();
+    Transfers::default().run(client, jobs, progress, Tally::default(), |_, _| None).await
+}
