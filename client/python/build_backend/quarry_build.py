@@ -40,7 +40,7 @@ def _build(hook: Callable[[str, Mapping[str, str]], str], directory: str, settin
     os.environ["PATH"] += f"{os.pathsep}{os.environ.get('CARGO_HOME', Path.home() / '.cargo')}/bin"
     if not shutil.which("cargo"):
         raise SystemExit("building quarry-store needs Rust: run tools/setup in the repository")
-    profile = settings.get("profile", "wheel")
+    profile = settings.get("profile", "release")
     command = _build_command(profile)
     (_DATA / "scripts").mkdir(parents=True, exist_ok=True)
     try:
