@@ -248,10 +248,16 @@ fn has_reason(refusal: &Refusal, reason: Reason) -> bool {
     matches!(refusal, Refusal::NodeRefused(it) if it.reason() == reason)
 }
 
-/// The reply of the directory's leader, or else the first reply.
+/// The reply that knows the most about `group`. A leader's is not enough: during a transfer there is none, and a
+/// deposed one may not know it yet.
+fn newest_view<'a>(replies: &[&'a v1::StatusReply], group: u32) -> Option<(&'a v1::StatusReply, &'a v1::GroupStatus)> {
+    let views = replies.iter().filter_map(|reply| Some((*reply, reply.groups.iter().find(|it| it.group == group)?)));
+    views.max_by_key(|(reply, view)| (reply.generation, view.applied, view.term, view.role == "leader"))
+}
+
+/// The reply that knows the most about the directory, or else the first reply.
 fn directory_view<'a>(replies: &[&'a v1::StatusReply]) -> Option<&'a v1::StatusReply> {
-    let leader = admin::leader_of(replies.iter().copied(), admin::DIRECTORY);
-    replies.iter().find(|it| Some(it.node) == leader.map(|node| node.0)).or_else(|| replies.first()).copied()
+    newest_view(replies, admin::DIRECTORY).map(|(reply, _)| reply).or_else(|| replies.first().copied())
 }
 
 fn progress(change: &v1::MemberChange) -> String {
@@ -280,14 +286,11 @@ fn rows(answers: &[Result<v1::StatusReply, admin::CallError>]) -> Vec<Row> {
         replies.iter().flat_map(|reply| &reply.metas).map(|meta| (meta.node, meta.address.as_str())).collect();
     let retired: BTreeSet<u64> = replies.iter().flat_map(|reply| reply.retired.iter().copied()).collect();
     let groups: BTreeSet<u32> = replies.iter().flat_map(|reply| reply.groups.iter().map(|it| it.group)).collect();
-    // Prefer the view of each group's leader.
     let views: Vec<(&v1::GroupStatus, Option<u64>)> = groups
         .iter()
         .filter_map(|group| {
             let leader = admin::leader_of(replies.iter().copied(), *group).map(|node| node.0);
-            let of = |reply: &&&v1::StatusReply| leader.is_none_or(|leader| reply.node == leader);
-            let view = replies.iter().find(of)?.groups.iter().find(|it| it.group == *group)?;
-            Some((view, leader))
+            Some((newest_view(&replies, *group)?.1, leader))
         })
         .collect();
     let named: BTreeSet<u64> =
@@ -432,6 +435,16 @@ mod tests {
         let roles: Vec<(u64, &str, bool)> = rows.iter().map(|row| (row.node, row.role(2), row.answers)).collect();
         assert_eq!(roles, [(1, "voter", true), (2, "voter", true), (3, "voter", false), (4, "learner", false)]);
         assert_eq!((rows[0].leads, rows[3].address.as_str()), (2, "h:4"));
+    }
+
+    #[test]
+    fn the_list_uses_the_newest_view_while_a_group_has_no_current_leader() {
+        for stale_leader in [0, 1] {
+            let mut newest = reply(2, 0, &[1, 2, 4], &[]);
+            newest.as_mut().unwrap().groups.iter_mut().for_each(|group| group.applied = 8);
+            let answers = [reply(1, stale_leader, &[1, 2, 4], &[4]), newest, reply(4, 0, &[1, 2, 4], &[4])];
+            assert_eq!(rows(&answers).iter().map(|row| row.role(2)).collect::<Vec<_>>(), ["voter"; 3]);
+        }
     }
 
     #[test]
