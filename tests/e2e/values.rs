@@ -1,6 +1,6 @@
 //! Single values: written, replaced, deleted, read back, and the limits of keys and values.
 
-use quarry_client::{CallError, Client, DeleteError, GetError, Namespace, Options, PutError, PutMode, Refusal};
+use quarry_client::{CallError, DeleteError, GetError, Options, PutError, PutMode, Refusal};
 use quarry_tests::{
     Seed, TestCluster,
     calls::CallFailure,
@@ -198,32 +198,11 @@ async fn closed_client_returns_closed() {
 }
 
 #[tokio::test]
-async fn puts_continue_after_an_idle_slab_is_regranted() {
-    // The attempt timeout exceeds the put's, so a put that waits on a closed lane fails.
-    let options = || Options {
-        attempt_timeout: Duration::from_secs(60),
-        timeout: Duration::from_secs(20),
-        idle: Duration::from_secs(2),
-        ..Options::default()
-    };
+async fn regranting_an_idle_slab_keeps_the_lane_of_its_writer() {
     let cluster = TestCluster::start_with(|spec| spec.region_bytes = vec![64 << 20]).await;
-    let client = cluster.client().await;
-    let name = create_namespace(&client, 2, None).await.info().name.clone();
-    for _ in 0..4 {
-        let client = cluster.client_with(options()).await;
-        let blocks = client.namespace(&name).await.unwrap();
-        let lost = close_lane_during_puts(&cluster, &client, &blocks).await;
-        client.close().await.unwrap();
-        if lost {
-            return;
-        }
-    }
-    panic!("no lane was closed under a slab in use");
-}
-
-/// Sets up two slabs on one lane. One goes idle and another writer arms its space, while puts continue on the second.
-/// Returns whether a put hit the closed lane, which does not happen if the client switched lanes in the meantime.
-async fn close_lane_during_puts(cluster: &TestCluster, client: &Client, blocks: &Namespace) -> bool {
+    let client = cluster.client_with(Options { idle: Duration::from_secs(2), ..Options::default() }).await;
+    let blocks = create_namespace(&client, 2, None).await;
+    // Two slabs share a lane. One goes idle and another writer arms its space, while puts continue on the second.
     let raw = cluster.raw().await;
     let namespace = blocks.info().id;
     let key = fresh_name("small");
@@ -268,5 +247,6 @@ async fn close_lane_during_puts(cluster: &TestCluster, client: &Client, blocks: 
         assert!(blocks.get("large").await.unwrap().unwrap().bytes == bytes);
     }
     raw.seal(&overlapping, 0).await.unwrap();
-    client.stats().lost_lane_writes > 0
+    assert_eq!(client.stats().lost_lane_writes, 0);
+    client.close().await.unwrap();
 }
