@@ -105,9 +105,10 @@ def test_a_block_that_does_not_fit_leaves_no_parts(cluster: LocalCluster, client
     assert not list(space.list())
 
 
-def test_a_full_cache_is_no_outage() -> None:
-    with qs.up(data_nodes=1, memory="64MiB") as cluster, cluster.connect(timeout=60) as client:
-        space = client.create_namespace("kv", copies=1)
+@pytest.mark.parametrize(("memory", "quota_bytes"), [("64MiB", None), ("256MiB", 48 * MIB)], ids=["memory", "quota"])
+def test_a_full_cache_is_no_outage(memory: str, quota_bytes: int | None) -> None:
+    with qs.up(data_nodes=1, memory=memory) as cluster, cluster.connect(timeout=60) as client:
+        space = client.create_namespace("kv", copies=1, quota_bytes=quota_bytes)
         with BlockClient(cluster.file, budget=3) as blocks:
             store(blocks, {"first": MIB})
             errors, keys, locked = [], [], []

@@ -220,8 +220,7 @@ impl Allocator {
             admission.nodes.iter().filter(|node| state.has_place_on(**node, bytes, &draining)).count() >= least
         };
         let may_fit = |state: &Shard| admission.nodes.len() >= least && (state.is_written() || fits(state));
-        let now = Instant::now();
-        let until = now + SLAB_TIMEOUT.min(deadline.saturating_duration_since(now) / 3);
+        let until = wait_end(SLAB_TIMEOUT, deadline);
         let mut turn = None;
         loop {
             let error = match self.plan_grant(shard, &request, Some(terms), &excluded, deadline).await {
@@ -253,7 +252,7 @@ impl Allocator {
         deadline: Instant,
     ) -> Result<(Grant, u64), GrantError> {
         let shortage = Shortage { namespace: grant_request.namespace, slot_size: grant_request.slot_size };
-        let quota_deadline = deadline.min(Instant::now() + QUOTA_TIMEOUT);
+        let quota_deadline = wait_end(QUOTA_TIMEOUT, deadline);
         let mut eviction_deadline = None;
         loop {
             if let Some(terms) = terms {
@@ -283,8 +282,7 @@ impl Allocator {
                         && terms.is_none()
                         && self.evicts_cold_slabs(shard)
                     {
-                        let until =
-                            *eviction_deadline.get_or_insert_with(|| deadline.min(Instant::now() + EVICTION_TIMEOUT));
+                        let until = *eviction_deadline.get_or_insert_with(|| wait_end(EVICTION_TIMEOUT, deadline));
                         if wait_for_eviction(shard, shortage, &bounds, until).await {
                             continue;
                         }
@@ -382,6 +380,13 @@ impl Allocator {
             cap_slab_size: true,
         }
     }
+}
+
+/// When a wait for room ends. It takes at most a third of the call's time, so that the writer learns of the shortage
+/// instead of timing out, or still has time to write.
+fn wait_end(limit: Duration, deadline: Instant) -> Instant {
+    let now = Instant::now();
+    now + limit.min(deadline.saturating_duration_since(now) / 3)
 }
 
 /// The policy of a durable namespace as `terms` change it. Returns `None` for another namespace, which takes no terms.
