@@ -1,3 +1,4 @@
+# shellcheck shell=bash
 # Sourced by the rehearsal scripts. Gives podman temporary storage, configuration and a network namespace.
 #
 # Needs root, podman, runc, netavark, aardvark-dns, iptables and iproute2. BINARIES is the folder with the two binaries.

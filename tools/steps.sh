@@ -1,0 +1,43 @@
+# shellcheck shell=bash
+# Runs the steps of a check, possibly side by side, and reports each one when it ends. Sourced by tools/test and .ci/run.
+
+target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
+logs=$target/logs/$(basename "$0")
+rm -rf "$logs"
+mkdir -p "$logs"
+
+minutes() { printf '%d:%02d' $(($1 / 60)) $(($1 % 60)); }
+
+# step NAME COMMAND...: keeps the output in $logs/NAME.log. A failure is recorded, and does not end the script.
+step() {
+    local name=$1 began=$SECONDS result=ok TIMEFORMAT='%0U + %0S' log=$logs/$1.log
+    # Bash makes background jobs ignore SIGINT, which some tests send.
+    if ! { time env --default-signal=INT,QUIT "${@:2}" >"$log" 2>&1 </dev/null; } 2>"$log.time"; then
+        result=FAILED
+        echo "$name" >>"$logs/failed"
+    fi
+    printf '%-6s %-16s took %5s, CPU %5s, ended at %5s%s\n' "$result" "$name" "$(minutes $((SECONDS - began)))" \
+        "$(minutes $(($(tail -n 1 "$log.time"))))" "$(minutes "$SECONDS")" \
+        "$(awk '/^test result: / { n += $4 } /^=+ [0-9]+ passed/ { n += $2 } END { if (n) print ", " n " passed" }' "$log")"
+    rm "$log.time"
+}
+
+# Prints the output of the failed steps, and exits if there are any.
+stop_if_failed() {
+    [ -e "$logs/failed" ] || return 0
+    local name
+    while read -r name; do
+        echo "==> $name"
+        grep -v ' \.\.\. ok$' "$logs/$name.log" || true
+    done <"$logs/failed"
+    echo "$0: failed: $(paste -sd ' ' "$logs/failed"); the output is in $logs" >&2
+    exit 1
+}
+
+# An interrupted script ends its background jobs.
+descendants() {
+    local child
+    for child in $(grep -slx "PPid:.$1" /proc/[0-9]*/status | cut -d / -f 3); do echo "$child"; descendants "$child"; done
+}
+# shellcheck disable=SC2046 # one word per process
+trap 'kill $(descendants $$) 2>/dev/null; exit 130' INT TERM
