@@ -11,8 +11,8 @@ minutes() { printf '%d:%02d' $(($1 / 60)) $(($1 % 60)); }
 # step NAME COMMAND...: keeps the output in $logs/NAME.log. A failure is recorded, and does not end the script.
 step() {
     local name=$1 began=$SECONDS result=ok TIMEFORMAT='%0U + %0S' log=$logs/$1.log
-    # Bash makes background jobs ignore SIGINT, which some tests send.
-    if ! { time env --default-signal=INT,QUIT "${@:2}" >"$log" 2>&1 </dev/null; } 2>"$log.time"; then
+    # `wait` lets the trap below run at once. Bash makes background jobs ignore SIGINT, which some tests send.
+    if ! { time { env --default-signal=INT,QUIT "${@:2}" >"$log" 2>&1 </dev/null & wait $!; }; } 2>"$log.time"; then
         result=FAILED
         echo "$name" >>"$logs/failed"
     fi
