@@ -1,5 +1,5 @@
-# Recording and alert rules. Tests check that every metric is in docs/metrics.md and that every runbook is a heading in
-# docs/operations.md.
+# Recording and alert rules. Tests check that every metric is exported and that every runbook is a heading in
+# docs/operate/alerts.md.
 groups:
   - name: quarry.recording
     rules:
@@ -38,7 +38,7 @@ groups:
         annotations:
           summary: "Group {{ $labels.group }} of {{ $labels.cluster }} has no leader"
           description: "Writes to the group fail, and so do reads that need a new lease."
-          runbook_url: docs/operations.md#quarrygroupwithoutleader
+          runbook_url: docs/operate/alerts.md#quarrygroupwithoutleader
       - alert: QuarryQuorumLost
         expr: "quarry:voters_up < floor(quarry:voters / 2) + 1"
         for: 30s
@@ -46,7 +46,7 @@ groups:
         annotations:
           summary: "{{ $labels.cluster }} has no majority of meta nodes"
           description: "Only {{ $value }} meta nodes are up."
-          runbook_url: docs/operations.md#quarryquorumlost
+          runbook_url: docs/operate/alerts.md#quarryquorumlost
       - alert: QuarryQuorumAtRisk
         expr: "quarry:voters_up == floor(quarry:voters / 2) + 1 < quarry:voters"
         for: 2m
@@ -54,7 +54,7 @@ groups:
         annotations:
           summary: "{{ $labels.cluster }} loses its majority if one more meta node fails"
           description: "{{ $value }} meta nodes are up, which is the smallest majority."
-          runbook_url: docs/operations.md#quarryquorumatrisk
+          runbook_url: docs/operate/alerts.md#quarryquorumatrisk
       - alert: QuarryMetaAbsent
         expr: "absent(up{job=\"quarry-meta\"})"
         for: 2m
@@ -62,7 +62,7 @@ groups:
         annotations:
           summary: "Prometheus has no meta node target"
           description: "The job quarry-meta has no series: all meta nodes are gone, or service discovery is failing."
-          runbook_url: docs/operations.md#quarrymetaabsent
+          runbook_url: docs/operate/alerts.md#quarrymetaabsent
       - alert: QuarryMetaDown
         expr: "up{job=\"quarry-meta\"} == 0"
         for: 2m
@@ -70,7 +70,7 @@ groups:
         annotations:
           summary: "Meta node {{ $labels.instance }} is down"
           description: "Scrapes of its admin port have failed for two minutes."
-          runbook_url: docs/operations.md#quarrymetadown
+          runbook_url: docs/operate/alerts.md#quarrymetadown
       - alert: QuarryNotReady
         expr: "quarry_process_ready == 0"
         for: 2m
@@ -78,7 +78,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is running but not ready"
           description: "Its /readyz endpoint gives the reason."
-          runbook_url: docs/operations.md#quarrynotready
+          runbook_url: docs/operate/alerts.md#quarrynotready
       - alert: QuarryDiskNearlyFull
         expr: "quarry_process_disk_available_bytes / quarry_process_disk_bytes < 0.1"
         for: 5m
@@ -86,7 +86,7 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.instance }} has only {{ $value | humanizePercentage }} free"
           description: "A meta node that cannot write its log shuts down."
-          runbook_url: docs/operations.md#quarrydisknearlyfull
+          runbook_url: docs/operate/alerts.md#quarrydisknearlyfull
       - alert: QuarryDataNodeDown
         expr: "up{job=\"quarry-datanode\"} == 0"
         for: 2m
@@ -94,7 +94,7 @@ groups:
         annotations:
           summary: "Data node {{ $labels.instance }} is down"
           description: "Scrapes of its admin port have failed for two minutes."
-          runbook_url: docs/operations.md#quarrydatanodedown
+          runbook_url: docs/operate/alerts.md#quarrydatanodedown
       - alert: QuarryDataNodeDead
         expr: "max by (cluster) (quarry_meta_data_nodes{state=\"dead\"}) > 0"
         for: 1m
@@ -102,7 +102,7 @@ groups:
         annotations:
           summary: "{{ $value }} data nodes of {{ $labels.cluster }} are declared dead"
           description: "Their copies in memory are dropped; cache values with no other copy are lost."
-          runbook_url: docs/operations.md#quarrydatanodedead
+          runbook_url: docs/operate/alerts.md#quarrydatanodedead
       - alert: QuarryFollowerLags
         expr: "quarry:raft_lag_entries > 5000"
         for: 2m
@@ -110,7 +110,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is {{ $value }} entries behind in group {{ $labels.group }}"
           description: "The follower must catch up before it can take over as leader."
-          runbook_url: docs/operations.md#quarryfollowerlags
+          runbook_url: docs/operate/alerts.md#quarryfollowerlags
       - alert: QuarryFsyncSlow
         expr: "quarry:raft_fsync_seconds:p99_5m > 0.05"
         for: 5m
@@ -118,14 +118,14 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.instance }} takes {{ $value | humanizeDuration }} to sync the log (p99)"
           description: "Every commit waits for a sync. Syncs longer than the election timeout cause leader changes."
-          runbook_url: docs/operations.md#quarryfsyncslow
+          runbook_url: docs/operate/alerts.md#quarryfsyncslow
       - alert: QuarryLeadersChange
         expr: "max by (cluster, group) (increase(quarry_raft_leader_changes_total[15m])) > 5"
         labels: { severity: warning }
         annotations:
           summary: "Group {{ $labels.group }} of {{ $labels.cluster }} had {{ $value | humanize }} leaders in 15 minutes"
           description: "Each change makes the group unavailable for about one election timeout."
-          runbook_url: docs/operations.md#quarryleaderschange
+          runbook_url: docs/operate/alerts.md#quarryleaderschange
       - alert: QuarryProposalsFail
         expr: "sum by (cluster, group) (rate(quarry_raft_proposals_failed_total[5m])) > 0.1"
         for: 5m
@@ -133,7 +133,7 @@ groups:
         annotations:
           summary: "Proposals to group {{ $labels.group }} of {{ $labels.cluster }} fail"
           description: "Callers receive Indeterminate and must check the outcome before retrying."
-          runbook_url: docs/operations.md#quarryproposalsfail
+          runbook_url: docs/operate/alerts.md#quarryproposalsfail
       - alert: QuarryLeadersSkewed
         expr: "max by (cluster) (quarry:groups_led) - min by (cluster) (quarry:groups_led) > 3"
         for: 15m
@@ -141,7 +141,7 @@ groups:
         annotations:
           summary: "Leaders of {{ $labels.cluster }} are unevenly spread over its meta nodes"
           description: "One meta node leads {{ $value }} groups more than another."
-          runbook_url: docs/operations.md#quarryleadersskewed
+          runbook_url: docs/operate/alerts.md#quarryleadersskewed
       - alert: QuarryNoSpace
         expr: "sum by (cluster, resource) (rate(quarry_rpc_refusals_total{kind=\"no_space\"}[5m])) > 0"
         for: 2m
@@ -149,7 +149,7 @@ groups:
         annotations:
           summary: "{{ $labels.cluster }} refuses writes for lack of {{ $labels.resource }}"
           description: "{{ $value | humanize }} refusals per second."
-          runbook_url: docs/operations.md#quarrynospace
+          runbook_url: docs/operate/alerts.md#quarrynospace
       - alert: QuarryTooManyRequests
         expr: "sum by (cluster, instance, resource) (rate(quarry_rpc_refusals_total{kind=\"too_many_requests\"}[5m])) > 1"
         for: 5m
@@ -157,7 +157,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} refuses calls at a limit: {{ $labels.resource }}"
           description: "{{ $value | humanize }} refusals per second; the limits are in [limits] of its configuration."
-          runbook_url: docs/operations.md#quarrytoomanyrequests
+          runbook_url: docs/operate/alerts.md#quarrytoomanyrequests
       - alert: QuarryEvictionsHigh
         expr: "sum by (cluster) (increase(quarry_meta_evicted_bytes_total[1h])) > sum by (cluster) (quarry_meta_space_bytes{state=\"committed\"}) > 0"
         for: 15m
@@ -165,21 +165,21 @@ groups:
         annotations:
           summary: "{{ $labels.cluster }} evicts its entire contents within an hour"
           description: "Values are evicted before most reads arrive: the cluster has too little memory for this load."
-          runbook_url: docs/operations.md#quarryevictionshigh
+          runbook_url: docs/operate/alerts.md#quarryevictionshigh
       - alert: QuarryUntrustedCallers
         expr: "sum by (cluster, instance) (increase(quarry_rpc_refusals_total{kind=\"untrusted\"}[10m])) > 0 or sum by (cluster, instance) (increase(quarry_tls_handshakes_refused_total{reason=~\"certificate|expired|other_root\"}[10m])) > 0"
         labels: { severity: warning }
         annotations:
           summary: "A peer connects to {{ $labels.instance }} with an invalid certificate"
           description: "The certificate is revoked, expired or from another root. Look for a node with an old key or an intruder."
-          runbook_url: docs/operations.md#quarryuntrustedcallers
+          runbook_url: docs/operate/alerts.md#quarryuntrustedcallers
       - alert: QuarryCertificateExpires
         expr: "quarry_tls_certificate_expiry_time_seconds - time() < 14 * 86400"
         labels: { severity: warning }
         annotations:
           summary: "The TLS certificate of {{ $labels.instance }} expires within 14 days, or has expired"
           description: "After the expiry, new connections to and from this node fail."
-          runbook_url: docs/operations.md#quarrycertificateexpires
+          runbook_url: docs/operate/alerts.md#quarrycertificateexpires
       - alert: QuarryCredentialsRejected
         expr: "quarry_tls_credentials_rejected == 1"
         for: 5m
@@ -187,14 +187,14 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot use its credentials file"
           description: "The node keeps its old credentials and would not start again."
-          runbook_url: docs/operations.md#quarrycredentialsrejected
+          runbook_url: docs/operate/alerts.md#quarrycredentialsrejected
       - alert: QuarryDamagedCopies
         expr: "sum by (cluster, shard) (increase(quarry_meta_damaged_copies_total[1h])) > 0"
         labels: { severity: critical }
         annotations:
           summary: "Copies of shard {{ $labels.shard }} of {{ $labels.cluster }} were damaged"
           description: "{{ $value | humanize }} copies failed their check within an hour: memory or a card is failing."
-          runbook_url: docs/operations.md#quarrydamagedcopies
+          runbook_url: docs/operate/alerts.md#quarrydamagedcopies
       - alert: QuarryDurableValuesLost
         expr: "sum by (cluster) (max by (cluster, shard) (quarry_meta_durable_values{state=\"lost\"})) > 0"
         for: 1m
@@ -202,7 +202,7 @@ groups:
         annotations:
           summary: "{{ $value }} durable values of {{ $labels.cluster }} are lost"
           description: "No journal has a copy."
-          runbook_url: docs/operations.md#quarrydurablevalueslost
+          runbook_url: docs/operate/alerts.md#quarrydurablevalueslost
       - alert: QuarryDurableValuesWaiting
         expr: "sum by (cluster) (max by (cluster, shard) (quarry_meta_durable_values{state=\"waiting\"})) > 0"
         for: 5m
@@ -210,7 +210,7 @@ groups:
         annotations:
           summary: "{{ $value }} durable values of {{ $labels.cluster }} cannot be read"
           description: "All holders of some values are down or recovering."
-          runbook_url: docs/operations.md#quarrydurablevalueswaiting
+          runbook_url: docs/operate/alerts.md#quarrydurablevalueswaiting
       - alert: QuarryDurableValuesUnderReplicated
         expr: "max by (cluster, shard) (quarry_meta_durable_values{state=\"under_replicated\"}) > 256 * max by (cluster, shard) (quarry_meta_grants_live)"
         for: 30m
@@ -218,7 +218,7 @@ groups:
         annotations:
           summary: "{{ $value }} durable values in shard {{ $labels.shard }} of {{ $labels.cluster }} have too few copies"
           description: "Repair has not caught up for 30 minutes: it lacks a target, or repair.rate is too low."
-          runbook_url: docs/operations.md#quarrydurablevaluesunderreplicated
+          runbook_url: docs/operate/alerts.md#quarrydurablevaluesunderreplicated
       - alert: QuarryOrphans
         expr: "sum by (cluster) (max by (cluster, shard) (quarry_meta_orphans)) > 0"
         for: 1h
@@ -226,14 +226,14 @@ groups:
         annotations:
           summary: "{{ $labels.cluster }} has {{ $value }} orphans"
           description: "A restore left values that are neither served nor repaired."
-          runbook_url: docs/operations.md#quarryorphans
+          runbook_url: docs/operate/alerts.md#quarryorphans
       - alert: QuarryJournalFailed
         expr: "quarry_datanode_journal_state{state=\"failed\"} == 1"
         labels: { severity: critical }
         annotations:
           summary: "The journal of {{ $labels.instance }} has failed"
           description: "A write or sync failed. The node accepts no durable values until it restarts."
-          runbook_url: docs/operations.md#quarryjournalfailed
+          runbook_url: docs/operate/alerts.md#quarryjournalfailed
       - alert: QuarryJournalSlow
         expr: "quarry_datanode_journal_state{state=\"slow\"} == 1"
         for: 10m
@@ -241,7 +241,7 @@ groups:
         annotations:
           summary: "The journal of {{ $labels.instance }} is slow"
           description: "Syncs have been slow for 10 minutes, so grants avoid the node."
-          runbook_url: docs/operations.md#quarryjournalslow
+          runbook_url: docs/operate/alerts.md#quarryjournalslow
       - alert: QuarryJournalNearlyFull
         expr: "sum by (cluster, instance) (quarry_datanode_journal_bytes{kind=~\"free|reserved\"}) < 0.1 * sum by (cluster, instance) (quarry_datanode_journal_bytes{kind=\"capacity\"}) unless on (cluster, instance) quarry_datanode_journal_state{state=\"failed\"} == 1"
         for: 10m
@@ -249,14 +249,14 @@ groups:
         annotations:
           summary: "The journal of {{ $labels.instance }} is nearly full"
           description: "Less than 10% of the journal is left for new values and repairs."
-          runbook_url: docs/operations.md#quarryjournalnearlyfull
+          runbook_url: docs/operate/alerts.md#quarryjournalnearlyfull
       - alert: QuarryJournalDamaged
         expr: "quarry_datanode_journal_damaged_records_total > 0"
         labels: { severity: warning }
         annotations:
           summary: "The journal of {{ $labels.instance }} has found {{ $value }} damaged records"
           description: "The disk returned wrong data. The alert lasts until the node restarts."
-          runbook_url: docs/operations.md#quarryjournaldamaged
+          runbook_url: docs/operate/alerts.md#quarryjournaldamaged
       - alert: QuarryUploadsBehind
         expr: "max by (cluster) (quarry_objects_oldest_due_seconds) > 3600"
         for: 5m
@@ -264,7 +264,7 @@ groups:
         annotations:
           summary: "An object of {{ $labels.cluster }} has awaited its upload for {{ $value | humanizeDuration }}"
           description: "The origin is unavailable, or writers outpace the uploads."
-          runbook_url: docs/operations.md#quarryuploadsbehind
+          runbook_url: docs/operate/alerts.md#quarryuploadsbehind
       - alert: QuarryUploadsFailed
         expr: "sum by (cluster) (max by (cluster, shard) (quarry_objects_stored{state=\"failed\"})) > 0"
         for: 10m
@@ -272,7 +272,7 @@ groups:
         annotations:
           summary: "{{ $value }} objects of {{ $labels.cluster }} cannot be uploaded"
           description: "The origin refuses them, or a page is lost."
-          runbook_url: docs/operations.md#quarryuploadsfailed
+          runbook_url: docs/operate/alerts.md#quarryuploadsfailed
       - alert: QuarryObjectsInConflict
         expr: "sum by (cluster) (max by (cluster, shard) (quarry_objects_stored{state=\"conflict\"})) > 0"
         for: 1m
@@ -280,7 +280,7 @@ groups:
         annotations:
           summary: "{{ $value }} objects of {{ $labels.cluster }} conflict with their origin"
           description: "The origin has other objects of these names, so these are not uploaded."
-          runbook_url: docs/operations.md#quarryobjectsinconflict
+          runbook_url: docs/operate/alerts.md#quarryobjectsinconflict
       - alert: QuarryObjectsExpired
         expr: "sum by (cluster) (max by (cluster, shard) (quarry_objects_stored{state=\"expired\"})) > 0"
         for: 1m
@@ -288,7 +288,7 @@ groups:
         annotations:
           summary: "{{ $value }} objects of {{ $labels.cluster }} expired before their upload"
           description: "Their holds ended, and their bytes are gone."
-          runbook_url: docs/operations.md#quarryobjectsexpired
+          runbook_url: docs/operate/alerts.md#quarryobjectsexpired
       - alert: QuarryDeletesPending
         expr: "max by (cluster) (quarry_objects_oldest_tombstone_seconds) > 7200"
         for: 5m
@@ -296,14 +296,14 @@ groups:
         annotations:
           summary: "A delete of {{ $labels.cluster }} has been pending for {{ $value | humanizeDuration }}"
           description: "The origin may still hold the object, and its key cannot be used again."
-          runbook_url: docs/operations.md#quarrydeletespending
+          runbook_url: docs/operate/alerts.md#quarrydeletespending
       - alert: QuarryRestarts
         expr: "changes(quarry_process_start_time_seconds[1h]) > 2"
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} restarted {{ $value }} times within an hour"
           description: "Check its log for the cause."
-          runbook_url: docs/operations.md#quarryrestarts
+          runbook_url: docs/operate/alerts.md#quarryrestarts
       - alert: QuarryFabricDeadlines
         expr: "sum by (cluster, instance) (rate(quarry_fabric_endpoints_deadline_closed_total[5m])) > 0.1"
         for: 5m
@@ -311,7 +311,7 @@ groups:
         annotations:
           summary: "Fabric operations of {{ $labels.instance }} do not complete"
           description: "Endpoints are closed because their peers take longer than the deadline."
-          runbook_url: docs/operations.md#quarryfabricdeadlines
+          runbook_url: docs/operate/alerts.md#quarryfabricdeadlines
       - alert: QuarryVersionsMixed
         expr: "count by (cluster) (count by (cluster, version) (quarry_build_info)) > 1"
         for: 2h
@@ -319,4 +319,4 @@ groups:
         annotations:
           summary: "{{ $labels.cluster }} runs {{ $value }} versions"
           description: "A rolling update is incomplete."
-          runbook_url: docs/operations.md#quarryversionsmixed
+          runbook_url: docs/operate/alerts.md#quarryversionsmixed

@@ -22,7 +22,7 @@ tests:
             exp_annotations:
               summary: Group 1 of a has no leader
               description: Writes to the group fail, and so do reads that need a new lease.
-              runbook_url: docs/operations.md#quarrygroupwithoutleader
+              runbook_url: docs/operate/alerts.md#quarrygroupwithoutleader
       - { eval_time: 4m, alertname: QuarryGroupWithoutLeader }
 
   - name: the majority is at risk with two of three meta nodes and lost with one
@@ -47,7 +47,7 @@ tests:
             exp_annotations:
               summary: a loses its majority if one more meta node fails
               description: 2 meta nodes are up, which is the smallest majority.
-              runbook_url: docs/operations.md#quarryquorumatrisk
+              runbook_url: docs/operate/alerts.md#quarryquorumatrisk
       - { eval_time: 6m, alertname: QuarryQuorumLost }
       - eval_time: 10m
         alertname: QuarryQuorumLost
@@ -56,7 +56,7 @@ tests:
             exp_annotations:
               summary: a has no majority of meta nodes
               description: Only 1 meta nodes are up.
-              runbook_url: docs/operations.md#quarryquorumlost
+              runbook_url: docs/operate/alerts.md#quarryquorumlost
 
   - name: the majority counts voters that are not scrape targets
     interval: 15s
@@ -124,7 +124,7 @@ tests:
             exp_annotations:
               summary: Prometheus has no meta node target
               description: "The job quarry-meta has no series: all meta nodes are gone, or service discovery is failing."
-              runbook_url: docs/operations.md#quarrymetaabsent
+              runbook_url: docs/operate/alerts.md#quarrymetaabsent
 
   - name: a slow disk and a lagging follower alert only for the affected node
     interval: 15s
@@ -163,7 +163,7 @@ tests:
             exp_annotations:
               summary: The disk of m1 takes 99.2ms to sync the log (p99)
               description: Every commit waits for a sync. Syncs longer than the election timeout cause leader changes.
-              runbook_url: docs/operations.md#quarryfsyncslow
+              runbook_url: docs/operate/alerts.md#quarryfsyncslow
       - eval_time: 5m
         alertname: QuarryFollowerLags
         exp_alerts:
@@ -171,7 +171,7 @@ tests:
             exp_annotations:
               summary: m2 is 20000 entries behind in group 1
               description: The follower must catch up before it can take over as leader.
-              runbook_url: docs/operations.md#quarryfollowerlags
+              runbook_url: docs/operate/alerts.md#quarryfollowerlags
 
   - name: full memory, damage, a dead data node and an untrusted caller each alert once
     interval: 15s
@@ -198,7 +198,7 @@ tests:
             exp_annotations:
               summary: a refuses writes for lack of memory
               description: 1 refusals per second.
-              runbook_url: docs/operations.md#quarrynospace
+              runbook_url: docs/operate/alerts.md#quarrynospace
       - { eval_time: 1m, alertname: QuarryDamagedCopies }
       - eval_time: 5m
         alertname: QuarryDataNodeDead
@@ -207,7 +207,7 @@ tests:
             exp_annotations:
               summary: 1 data nodes of a are declared dead
               description: Their copies in memory are dropped; cache values with no other copy are lost.
-              runbook_url: docs/operations.md#quarrydatanodedead
+              runbook_url: docs/operate/alerts.md#quarrydatanodedead
       - eval_time: 3m
         alertname: QuarryUntrustedCallers
         exp_alerts:
@@ -215,7 +215,7 @@ tests:
             exp_annotations:
               summary: A peer connects to m2 with an invalid certificate
               description: "The certificate is revoked, expired or from another root. Look for a node with an old key or an intruder."
-              runbook_url: docs/operations.md#quarryuntrustedcallers
+              runbook_url: docs/operate/alerts.md#quarryuntrustedcallers
       - { eval_time: 20m, alertname: QuarryUntrustedCallers }
     promql_expr_test:
       - expr: count(ALERTS{alertname="QuarryDamagedCopies", alertstate="firing"})
@@ -246,7 +246,7 @@ tests:
             exp_annotations:
               summary: m1 is running but not ready
               description: Its /readyz endpoint gives the reason.
-              runbook_url: docs/operations.md#quarrynotready
+              runbook_url: docs/operate/alerts.md#quarrynotready
       - eval_time: 10m
         alertname: QuarryDiskNearlyFull
         exp_alerts:
@@ -254,7 +254,7 @@ tests:
             exp_annotations:
               summary: The disk of m1 has only 5% free
               description: A meta node that cannot write its log shuts down.
-              runbook_url: docs/operations.md#quarrydisknearlyfull
+              runbook_url: docs/operate/alerts.md#quarrydisknearlyfull
 
   - name: heavy eviction, frequent restarts and skewed leaders alert
     interval: 1m
@@ -307,7 +307,7 @@ tests:
             exp_annotations:
               summary: The TLS certificate of m1 expires within 14 days, or has expired
               description: After the expiry, new connections to and from this node fail.
-              runbook_url: docs/operations.md#quarrycertificateexpires
+              runbook_url: docs/operate/alerts.md#quarrycertificateexpires
       - eval_time: 6m
         alertname: QuarryCredentialsRejected
         exp_alerts:
@@ -315,7 +315,7 @@ tests:
             exp_annotations:
               summary: m1 cannot use its credentials file
               description: The node keeps its old credentials and would not start again.
-              runbook_url: docs/operations.md#quarrycredentialsrejected
+              runbook_url: docs/operate/alerts.md#quarrycredentialsrejected
       - { eval_time: 12m, alertname: QuarryCertificateExpires }
       - { eval_time: 12m, alertname: QuarryCredentialsRejected }
 

@@ -1,4 +1,4 @@
-//! The recovery procedures of docs/operations.md: restoring a backup, recovering from one meta node, and comparing
+//! The recovery procedures of docs/operate: restoring a backup, recovering from one meta node, and comparing
 //! state hashes.
 
 use crate::load::Load;

@@ -127,7 +127,8 @@ fn files(dir: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for path in fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
         let name = path.file_name().unwrap().to_string_lossy().into_owned();
-        if name.starts_with('.') || name.starts_with("target") || ["tests", "xtask"].contains(&&*name) {
+        // `commands.md` is generated from the help texts, and its usage lines are no suggestions.
+        if name.starts_with('.') || name.starts_with("target") || ["tests", "xtask", "commands.md"].contains(&&*name) {
             continue;
         }
         if path.is_dir() {

@@ -1,4 +1,4 @@
-//! Checks the table in docs/operations.md of the values that survive a rolling restart of data nodes.
+//! Checks which values survive the rolling restart of data nodes in docs/operate/maintain.md.
 
 use crate::duplicates::ready;
 use quarry_client::PutItem;

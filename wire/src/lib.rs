@@ -1,7 +1,8 @@
 //! Types shared by all Quarry processes: ids, units, frames, signed statements and limits.
 //!
 //! This crate defines layouts and verification. It performs no I/O and uses no clock or randomness. Layouts are
-//! documented in their modules and in `docs/wire.md`. A released layout never changes; a new version is added instead.
+//! documented in their modules and in `docs/internals/wire.md`. A released layout never changes; a new version is added
+//! instead.
 //!
 //! Maintains *Nothing unsigned* (see [`keyring`]) and provides the checks for *No wrong value* (see [`frame`]).
 #![warn(missing_docs)]

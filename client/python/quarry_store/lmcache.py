@@ -1,4 +1,4 @@
-"""Quarry as an L2 adapter of LMCache's multiprocess server. See docs/engines/lmcache.md.
+"""Quarry as an L2 adapter of LMCache's multiprocess server. See docs/use/engines/lmcache.md.
 
 LMCache's controllers reset the event fds, unlock every hit and never retry a task, so the adapter needs no thread.
 """

@@ -1,4 +1,4 @@
-"""A secondary tier for vLLM's `OffloadingConnector`. See docs/engines/vllm.md.
+"""A secondary tier for vLLM's `OffloadingConnector`. See docs/use/engines/vllm.md.
 
 vLLM asks for one chunk at a time, and asks again in each scheduler step while the answer is RETRY. The tier collects a
 step's new keys, looks them up in one background job, and keeps the answers until their request runs or ends.

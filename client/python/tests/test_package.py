@@ -13,12 +13,12 @@ from support import ROOT, code_blocks, run_python
 
 
 def test_the_first_commands_print_a_stored_value() -> None:
-    _, _, script = shlex.split(code_blocks("docs/python.md", "sh")[0].splitlines()[2])
+    _, _, script = shlex.split(code_blocks("docs/use/python.md", "sh")[0].splitlines()[2])
     assert run_python(script) == "<Value b'hello', 5 bytes>\n"
     assert run_python(*code_blocks("README.md", "python")) == "b'hello'\n"
 
 
-@pytest.mark.parametrize("page", ["docs/python.md", "docs/engines/README.md"])
+@pytest.mark.parametrize("page", ["docs/start/tutorial.md", "docs/use/python.md", "docs/use/engines/README.md"])
 def test_the_examples_of_a_page_run_in_order(
     page: str, own_cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -27,7 +27,7 @@ def test_the_examples_of_a_page_run_in_order(
 
 
 def test_the_manual_names_every_error() -> None:
-    manual = (ROOT / "docs/python.md").read_text()
+    manual = (ROOT / "docs/use/python.md").read_text()
     assert [name for name in quarry_store.__all__ if name.endswith("Error") and f"`{name}`" not in manual] == []
 
 

@@ -1,6 +1,7 @@
 //! The page journal: append-only, synced segment files and an index of the pages in them.
 //!
-//! The journal stores and verifies pages. The shards decide which pages it keeps. `docs/storage.md` has the layout.
+//! The journal stores and verifies pages. The shards decide which pages it keeps.
+//! `docs/internals/formats.md` has the layout.
 //!
 //! Invariants:
 //!

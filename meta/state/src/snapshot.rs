@@ -17,7 +17,7 @@ use std::io::{self, BufRead as _, BufReader, BufWriter, Read as _, Write as _};
 
 const MAGIC: [u8; 4] = *b"QRYS";
 /// The newest storage version of snapshots and commands that this build reads. Meta nodes exchange it before they
-/// replicate. `docs/storage.md` describes how to add a version.
+/// replicate. `docs/internals/formats.md` describes how to add a version.
 pub const SNAPSHOT_VERSION: u16 = SNAPSHOT_COLD;
 /// The version of a state that evicts cold slabs without waiting for the lease horizon.
 pub const SNAPSHOT_COLD: u16 = 9;

@@ -1,8 +1,8 @@
 //! The Prometheus exporter, the metric catalogue and process metrics.
 //!
 //! All crates record through the `metrics` facade. Names have the form `quarry_<subsystem>_<what>_<unit>`, counters end
-//! in `_total`, and units are seconds and bytes. Labels have low cardinality and never hold a key. A test checks
-//! `docs/metrics.md` against [`catalogue`].
+//! in `_total`, and units are seconds and bytes. Labels have low cardinality and never hold a key. A test generates
+//! `docs/reference/metrics.md` from [`catalogue`].
 
 use crate::build::{BUILD_ID, VERSION};
 use metrics::{
@@ -301,22 +301,5 @@ mod tests {
         let diagnostics =
             String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
         assert!(output.status.success() && diagnostics.trim().is_empty(), "{diagnostics}");
-    }
-
-    #[test]
-    fn the_list_of_metrics_in_the_documentation_is_the_catalogue() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/metrics.md");
-        let page = fs::read_to_string(path).unwrap();
-        let rows = page.lines().filter(|line| line.starts_with("| `quarry_"));
-        let documented: BTreeMap<String, String> = rows
-            .map(|row| {
-                let cells: Vec<&str> = row.trim_matches('|').split('|').map(str::trim).collect();
-                assert_eq!(cells.len(), 4, "name, kind, labels, meaning: {row}");
-                (cells[0].trim_matches('`').to_owned(), format!("{} {}", cells[1], cells[3]))
-            })
-            .collect();
-        let described: BTreeMap<String, String> =
-            catalogue().into_iter().map(|(name, it)| (name, format!("{} {}", it.kind.name(), it.help))).collect();
-        assert_eq!(documented, described);
     }
 }

@@ -53,7 +53,7 @@ class Server:
     """The storage half of an LMCache server."""
 
     def __init__(self, *, l1_mib: int = 64, serde: dict[str, str] | None = None, **settings: object) -> None:
-        words = shlex.split(code_blocks("docs/engines/lmcache.md", "sh")[0])
+        words = shlex.split(code_blocks("docs/use/engines/lmcache.md", "sh")[0])
         *arguments, text = words[words.index("server") + 1 :]
         adapter = json.loads(text)
         adapter["adapter_params"] |= settings

@@ -50,7 +50,7 @@ MODELS = {
 
 
 def documented_arguments(flags: str, extra: dict[str, Any], settings: dict[str, Any]) -> ServerArgs:
-    words = shlex.split(code_blocks("docs/engines/sglang.md", "sh")[0].replace("\\\n", ""))
+    words = shlex.split(code_blocks("docs/use/engines/sglang.md", "sh")[0].replace("\\\n", ""))
     parser = argparse.ArgumentParser()
     ServerArgs.add_cli_args(parser)
     # SGLang reads no model files for the path `dummy`.

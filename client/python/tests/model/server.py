@@ -76,7 +76,7 @@ class Server:
 
 @contextmanager
 def serve(model: Path, cluster: Path) -> Iterator[Server]:
-    _, _, _, *flags, text = shlex.split(code_blocks("docs/engines/sglang.md", "sh")[0].replace("\\\n", ""))
+    _, _, _, *flags, text = shlex.split(code_blocks("docs/use/engines/sglang.md", "sh")[0].replace("\\\n", ""))
     config = json.loads(text)
     config["quarry"].update(cluster=str(cluster), budget=60)
     command = [sys.executable, str(HERE / "launch_on_cpu.py"), *flags, json.dumps(config), *FLAGS.split()]

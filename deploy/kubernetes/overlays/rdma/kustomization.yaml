@@ -1,5 +1,5 @@
 # The example for InfiniBand or RoCE. Data nodes use the verbs;ofi_rxm provider, the host network, an RDMA card, huge
-# pages and locked memory. This overlay is untested on real hardware; see docs/operations.md, "RDMA cards". Debian 12's
+# pages and locked memory. This overlay is untested on real hardware; see docs/operate/rdma.md. Debian 12's
 # libfabric is too old, so build the image with BASE=docker.io/library/debian:13-slim PACKAGES=ibverbs-providers. The
 # host's address must be the card's. Adapt the resource names of the card and of huge pages to your device plugin and
 # kernel. The container runtime limits locked memory (LimitMEMLOCK of containerd or cri-o), and IPC_LOCK alone does not

@@ -25,7 +25,7 @@ pub(super) struct Record {
 }
 
 const _: () = assert!(SLOTS_PER_SLAB_MAX <= 1 << 16);
-// The per-value memory cost in docs/performance.md depends on this size.
+// The per-value memory cost in docs/operate/sizing.md depends on this size.
 const _: () = assert!(size_of::<Record>() == 56);
 
 /// The serialized form of a record. Its slot is the map key.

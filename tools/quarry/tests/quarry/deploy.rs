@@ -96,7 +96,7 @@ fn every_rule_that_is_used_is_recorded() {
 #[test]
 fn every_alert_links_to_an_existing_runbook() {
     let rules = read("deploy/prometheus/rules.yml");
-    let page = read("docs/operations.md");
+    let page = read("docs/operate/alerts.md");
     let anchors: BTreeSet<String> = page
         .lines()
         .filter(|line| line.starts_with('#'))
@@ -106,8 +106,8 @@ fn every_alert_links_to_an_existing_runbook() {
     let runbooks: Vec<&str> = rules.lines().filter_map(|line| line.trim().strip_prefix("runbook_url: ")).collect();
     assert!(alerts.len() > 15 && alerts.len() == runbooks.len(), "{alerts:?} {runbooks:?}");
     for (alert, runbook) in alerts.iter().zip(runbooks) {
-        let anchor = runbook.strip_prefix("docs/operations.md#").unwrap_or_else(|| panic!("{runbook}"));
-        assert!(anchors.contains(anchor), "{alert}: docs/operations.md has no heading for #{anchor}");
+        let anchor = runbook.strip_prefix("docs/operate/alerts.md#").unwrap_or_else(|| panic!("{runbook}"));
+        assert!(anchors.contains(anchor), "{alert}: docs/operate/alerts.md has no heading for #{anchor}");
     }
 }
 

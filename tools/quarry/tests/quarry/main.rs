@@ -6,6 +6,7 @@ mod browser;
 mod commands;
 mod demo;
 mod deploy;
+mod docs;
 mod doctor;
 mod exits;
 mod files;

@@ -1,0 +1,188 @@
+//! Generates `configuration.md`. The loader's errors supply the keys and their ranges, the daemons the defaults, and
+//! the doc comments of the sections the meanings.
+
+use super::{assert_current, files, read, root, row, table};
+use quarry::config::{
+    ConfigError, ConfigFile, DataNodeFile, JournalSection, MetaFile, ObjectsSection, OriginSection, Overrides,
+    RepairSection, load, load_section,
+};
+use quarry_datanode::{OriginConfig, journal::JournalConfig};
+use quarry_meta::{ObjectsConfig, RepairConfig};
+use std::{collections::BTreeMap, fs, path::Path};
+use toml::{Table, Value};
+
+const INTRODUCTION: &str = "\
+# Configuration
+
+`quarry meta` and `quarry datanode` read the TOML file that `--config` names. It begins with `version = 1`.
+[Deploy](../operate/deploy.md#configure-a-node) has an example, and `--check-config` validates a file.
+
+- The variable `QUARRY_SECTION__KEY` overrides the file, and `--set section.key=VALUE` overrides both. The value is parsed
+  as the setting's type, without surrounding spaces or double quotes.
+- Unknown keys are refused in every source.
+- Relative paths in the file and the environment start at the file's folder, and those in flags at the working directory.
+- In `[journal]`, `[origin]` and `[repair]`, a size is a whole number of bytes, KiB, MiB, GiB or TiB.
+- `memory.region_bytes` is a list, such as `[17179869184]`. `tls.mode` is `mutual` or `off`.
+- The ranges hold while the other settings have their defaults. `raft.election_ms_min` must exceed two heartbeats and be
+  below `raft.election_ms_max`. Use the same value on all meta nodes, because the leader lease depends on it.";
+
+/// The required settings of each daemon.
+const NODE: &str = "version = 1\n[node]\ncluster = 'c'\nkey = 'k'\ndata_dir = 'd'\nlisten = '127.0.0.1:1'\n";
+const MEMORY: &str = "[memory]\nregion_bytes = [1073741824]\n";
+
+/// Values of several types that are outside most ranges.
+const PROBES: [&str; 5] = ["65535", "9223372036854775807", "1000years", "[1]", "0"];
+
+type Load = fn(&Path, &Overrides) -> Result<(), ConfigError>;
+
+fn load_meta(path: &Path, flags: &Overrides) -> Result<(), ConfigError> {
+    load::<MetaFile>(path, flags)?;
+    load_section::<RepairSection>(path, flags)?;
+    load_section::<ObjectsSection>(path, flags).map(drop)
+}
+
+fn load_data_node(path: &Path, flags: &Overrides) -> Result<(), ConfigError> {
+    load::<DataNodeFile>(path, flags)?;
+    load_section::<JournalSection>(path, flags)?;
+    load_section::<OriginSection>(path, flags).map(drop)
+}
+
+/// The defaults of the sections that are loaded separately. The daemons own them.
+fn daemon_defaults() -> BTreeMap<&'static str, String> {
+    let size = |bytes: u64| if bytes < 1 << 30 { format!("{}MiB", bytes >> 20) } else { format!("{}GiB", bytes >> 30) };
+    let span = |span| format!("`\"{}\"`", humantime::format_duration(span));
+    let journal = JournalConfig::default();
+    let origin = OriginConfig::default();
+    let repair = RepairConfig::default();
+    let objects = ObjectsConfig::default();
+    BTreeMap::from([
+        ("journal.size", format!("`\"{}\"`", size(journal.capacity_bytes))),
+        ("journal.scrub_rate", format!("`\"{}/s\"`", size(journal.scrub_bytes_per_second))),
+        ("origin.folder", origin.folder.map_or_else(|| "unset".to_owned(), |folder| folder.display().to_string())),
+        ("origin.cache", format!("`\"{}\"`", size(origin.cache_bytes))),
+        ("repair.holder_grace", span(repair.holder_grace)),
+        ("repair.rate", format!("`\"{}/s\"`", size(repair.bytes_per_second))),
+        ("repair.cache", format!("`{}`", repair.cache)),
+        ("objects.unuploaded_share", format!("`{}`", objects.unuploaded_percent)),
+        ("objects.request_ttl", span(objects.request_ttl)),
+        ("objects.clock_margin", span(objects.clock_margin)),
+    ])
+}
+
+/// The source code that declares the sections.
+struct Sources(String);
+
+impl Sources {
+    fn read() -> Self {
+        let paths = ["tools", "wire/trust"].into_iter().flat_map(|folder| files(&root().join(folder), "rs"));
+        Self(paths.map(|path| read(&path)).filter(|text| text.contains("deny_unknown_fields")).collect())
+    }
+
+    /// The code before the declaration of a struct, and its fields.
+    fn split_at_struct(&self, name: &str) -> (&str, &str) {
+        let parts = self.0.split_once(&format!("pub struct {name} {{"));
+        let (before, after) = parts.unwrap_or_else(|| panic!("found no struct {name}"));
+        (before, after.split_once("\n}").unwrap().0)
+    }
+
+    /// The doc comment and the type of a field.
+    fn field(&self, owner: &str, name: &str) -> Option<(String, &str)> {
+        let (before, after) = self.split_at_struct(owner).1.split_once(&format!("pub {name}: "))?;
+        Some((last_doc_comment(before), after.split_once(',')?.0))
+    }
+}
+
+/// The doc comment that ends `code`, on one line.
+fn last_doc_comment(code: &str) -> String {
+    let lines = code.trim_end().lines().rev().map(str::trim).filter(|line| !line.starts_with("#["));
+    let mut lines: Vec<&str> = lines.map_while(|line| line.strip_prefix("///")).filter(|it| !it.is_empty()).collect();
+    assert!(!lines.is_empty(), "a setting or a section has no doc comment");
+    lines.reverse();
+    lines.concat().trim().to_owned()
+}
+
+/// A daemon's loader, on a file that has only the required settings.
+struct Loader<'a> {
+    load: Load,
+    path: &'a Path,
+}
+
+impl Loader<'_> {
+    fn error(&self, assignment: &str) -> Option<ConfigError> {
+        let mut flags = Overrides::default();
+        flags.set(assignment).unwrap();
+        (self.load)(self.path, &flags).err()
+    }
+
+    /// The keys that the loader accepts after `prefix`.
+    fn keys(&self, prefix: &str) -> Vec<String> {
+        match self.error(&format!("{prefix}unknown.key=1")) {
+            Some(ConfigError::UnknownKey { known, .. }) => known,
+            other => panic!("{prefix}: {other:?}"),
+        }
+    }
+
+    /// The valid values of a setting, or nothing if it has no range.
+    fn range(&self, setting: &str) -> String {
+        let errors = PROBES.iter().filter_map(|probe| self.error(&format!("{setting}={probe}")));
+        let mut ranges = errors.filter_map(|error| match error {
+            // A range error names the file, and a type error the flag.
+            ConfigError::Value { key, expected, origin, .. } if key == setting && self.path == Path::new(&origin) => {
+                Some(expected)
+            }
+            _ => None,
+        });
+        ranges.next().unwrap_or_default()
+    }
+}
+
+/// The paragraphs of each section of the file `T`, whose struct is called `name`.
+fn sections<T: ConfigFile>(name: &str, required: &str, load: Load) -> Vec<Vec<String>> {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("config.toml");
+    fs::write(&path, required).unwrap();
+    let loader = Loader { load, path: &path };
+    let defaults = Value::try_from(toml::from_str::<T>(required).unwrap()).unwrap();
+    let required: Table = required.parse().unwrap();
+    let sources = Sources::read();
+
+    let mut sections = Vec::new();
+    for section in loader.keys("").into_iter().filter(|key| key != "version") {
+        let is_separate = T::SECTIONS.contains(&section.as_str());
+        let owner = match sources.field(name, &section) {
+            Some((_, owner)) => owner.to_owned(),
+            None => format!("{}{}Section", section[..1].to_uppercase(), &section[1..]),
+        };
+        let mut rows = Vec::new();
+        for key in loader.keys(&format!("{section}.")) {
+            let setting = format!("{section}.{key}");
+            let default = if required.get(&section).is_some_and(|it| it.get(&key).is_some()) {
+                "required".to_owned()
+            } else if is_separate {
+                daemon_defaults().remove(&*setting).unwrap_or_else(|| panic!("add {setting} to daemon_defaults"))
+            } else {
+                defaults[&section].get(&key).map_or_else(|| "unset".to_owned(), |value| format!("`{value}`"))
+            };
+            let (meaning, _) = sources.field(&owner, &key).unwrap_or_else(|| panic!("{owner} has no field {key}"));
+            rows.push(row(&[&format!("`{setting}`"), &default, &loader.range(&setting), &meaning]));
+        }
+        let introduction = last_doc_comment(sources.split_at_struct(&owner).0);
+        let table = table(&["setting", "default", "range", "meaning"], &rows);
+        sections.push(vec![format!("### [{section}]"), introduction, table]);
+    }
+    sections
+}
+
+#[test]
+fn the_page_of_settings_is_current() {
+    let meta = sections::<MetaFile>("MetaFile", NODE, load_meta);
+    let data = sections::<DataNodeFile>("DataNodeFile", &format!("{NODE}{MEMORY}"), load_data_node);
+    let (common, meta): (Vec<_>, Vec<_>) = meta.into_iter().partition(|section| data.contains(section));
+    let data: Vec<_> = data.into_iter().filter(|section| !common.contains(section)).collect();
+    let mut page = vec![INTRODUCTION.to_owned()];
+    for (heading, sections) in [("Every node", common), ("Meta nodes", meta), ("Data nodes", data)] {
+        page.push(format!("## {heading}"));
+        page.extend(sections.concat());
+    }
+    assert_current("configuration.md", &page);
+}
