@@ -1,27 +1,37 @@
-"""Compares the Python client with the Rust client on one local cluster, and with Mooncake if it is installed.
+"""Compares the Python client with the Rust client on one local cluster, and with Mooncake and Redis if installed.
 
 The contenders take turns. Each cell is the median of the rounds. Needs numpy, and cargo for the Rust client.
 """
 
 import argparse
+import json
 import subprocess
 import time
 from contextlib import ExitStack
 from importlib.util import find_spec
+from pathlib import Path
+from shutil import which
 from statistics import median
 
 import quarry_store
-from processes import CONTENDERS, HERE, QUARANTINE, TIMEOUT, Process, start_mooncake
+from peer import output_file
+from processes import CONTENDERS, HERE, QUARANTINE, TIMEOUT, Process, start_mooncake, start_redis
 
 OPERATIONS = ["put", "get", "get_into"]
 # Value size, values per call and values per round.
-CASES = [(64 << 10, 1, 100), (64 << 10, 100, 1000), (1 << 20, 1, 100), (1 << 20, 100, 100)]
+CASES = [
+    (4 << 10, 1, 100),
+    (4 << 10, 100, 1000),
+    (64 << 10, 1, 100),
+    (64 << 10, 100, 1000),
+    (1 << 20, 1, 100),
+    (1 << 20, 100, 100),
+]
 WARM_UP_ROUNDS = 2
 
 
-def start_quarry(cleanup: ExitStack, profile: str, memory_gib: int) -> dict[str, Process]:
-    example = ["--locked", "--profile", profile, "--features", "command", "--example", "rust_contender"]
-    subprocess.run(["cargo", "build", *example], cwd=HERE, check=True)
+def start_quarry(cleanup: ExitStack, memory_gib: int) -> Path:
+    """Starts a cluster, and returns its file."""
     cluster = cleanup.enter_context(quarry_store.up(data_nodes=1, memory=memory_gib << 30))
     with cluster.connect() as client:
         space = client.create_namespace("bench", copies=1)
@@ -30,13 +40,12 @@ def start_quarry(cleanup: ExitStack, profile: str, memory_gib: int) -> dict[str,
         space.put_many(dict.fromkeys(keys, bytes(1 << 20)), timeout=TIMEOUT)
         space.delete_many(keys)
         time.sleep(QUARANTINE)
-    return {
-        "Python": Process(cleanup, *CONTENDERS, "quarry", cluster.file),
-        "Rust": Process(cleanup, "cargo", "run", "--quiet", *example, cluster.file),
-    }
+    return cluster.file
 
 
-def compare(contenders: dict[str, Process], rounds: int) -> None:
+def compare(contenders: dict[str, Process], rounds: int) -> list[dict[str, object]]:
+    """Prints a table of rates, and returns the microseconds per call as rows like those of `quarry bench`."""
+    rows: list[dict[str, object]] = []
     print_row("case", *(f"{name} GiB/s" for name in contenders), *(f"÷ {name}" for name in list(contenders)[1:]))
     print_row("---", *["---:"] * (2 * len(contenders) - 1))
     for size, batch, count in CASES:
@@ -45,9 +54,14 @@ def compare(contenders: dict[str, Process], rounds: int) -> None:
             for name, process in contenders.items():
                 seconds[name].append(process.request(size, batch, count))
         for index, operation in enumerate(OPERATIONS):
-            rates = [size * count / 2**30 / median(it[index] for it in own[-rounds:]) for own in seconds.values()]
+            medians = {name: median(it[index] for it in own[-rounds:]) for name, own in seconds.items()}
+            for name, took in medians.items():
+                case = f"{name.lower()}/{operation}/{size >> 10}KiB/batch{batch}"
+                rows.append({"case": f"calls/{case}", "value": took * 1e6 * batch / count, "unit": "us"})
+            rates = [size * count / 2**30 / took for took in medians.values()]
             ratios = (f"{rates[0] / rate:.2f}" for rate in rates[1:])
             print_row(f"{operation} {batch} x {size >> 10} KiB", *(f"{rate:.3g}" for rate in rates), *ratios)
+    return rows
 
 
 def print_row(*cells: str) -> None:
@@ -59,12 +73,24 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=11)
     parser.add_argument("--profile", default="wheel", help="the Cargo profile of the Rust client")
     parser.add_argument("--memory-gib", type=int, default=8, help="deleted values occupy it for some seconds")
+    parser.add_argument("--no-rust", action="store_true", help="leave out the Rust client")
+    parser.add_argument("--out", type=output_file, help="a JSON file to write too")
     arguments = parser.parse_args()
+    example = ["--locked", "--profile", arguments.profile, "--features", "command", "--example", "rust_contender"]
+    if not arguments.no_rust:
+        subprocess.run(["cargo", "build", *example], cwd=HERE, check=True)
     with ExitStack() as cleanup:
-        contenders = start_quarry(cleanup, arguments.profile, arguments.memory_gib)
+        file = start_quarry(cleanup, arguments.memory_gib)
+        contenders = {"Python": Process(cleanup, *CONTENDERS, "quarry", file)}
+        if not arguments.no_rust:
+            contenders["Rust"] = Process(cleanup, "cargo", "run", "--quiet", *example, file)
         if find_spec("mooncake"):
             contenders["Mooncake"] = Process(cleanup, *CONTENDERS, "mooncake", start_mooncake(cleanup))
-        compare(contenders, arguments.rounds)
+        if find_spec("redis") and which("redis-server"):
+            contenders["Redis"] = Process(cleanup, *CONTENDERS, "redis", str(start_redis(cleanup)))
+        rows = compare(contenders, arguments.rounds)
+    if arguments.out:
+        arguments.out.write_text(json.dumps({"rows": rows}, indent=1))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The Python clients in `compare.py`, each in its own process: `quarry CLUSTER_FILE` or `mooncake MASTER`.
+"""The Python clients in `compare.py`, a process each: `quarry CLUSTER_FILE`, `mooncake MASTER` or `redis PORT`.
 
 For each input line `SIZE BATCH COUNT`, a contender puts two sets of new values, gets the first, reads the second into
 registered memory and deletes both. It prints the seconds per set as `[put, get, get_into]`. Reads are cold, and are
@@ -12,6 +12,8 @@ from time import perf_counter
 from typing import Any
 
 import numpy as np
+
+from processes import LOOPBACK, TIMEOUT
 
 POOL_BYTES = 100 << 20
 
@@ -96,6 +98,47 @@ class Mooncake:
         self.store.remove_all(True)
 
 
+class Redis:
+    def __init__(self, port: int) -> None:
+        import redis
+
+        self.server = redis.Redis(LOOPBACK, port, socket_timeout=TIMEOUT)
+
+    def buffers(self, rows: Any) -> list[Any]:
+        return [row.tobytes() for row in rows]
+
+    def targets(self, rows: Any) -> list[Any]:
+        return [row.data for row in rows]
+
+    def put(self, keys: list[str], buffers: list[Any], size: int) -> None:
+        if len(keys) == 1:
+            self.server.set(keys[0], buffers[0])
+        else:
+            assert self.offer(keys, buffers, size) == len(keys)
+
+    def offer(self, keys: list[str], buffers: list[Any], size: int) -> int:
+        pipeline = self.server.pipeline(transaction=False)
+        for key, value in zip(keys, buffers, strict=True):
+            pipeline.set(key, value)
+        return sum(it is True for it in pipeline.execute(raise_on_error=False))
+
+    def get(self, keys: list[str]) -> Sequence[Any]:
+        return [self.server.get(keys[0])] if len(keys) == 1 else list(self.server.mget(keys))
+
+    def get_into(self, keys: list[str], buffers: list[Any], size: int) -> list[bool]:
+        values = self.get(keys)
+        for buffer, value in zip(buffers, values, strict=True):
+            if value is not None:
+                buffer[:] = value
+        return [value is not None for value in values]
+
+    def count(self, keys: list[str]) -> int:
+        return int(self.server.dbsize())
+
+    def delete(self, keys: list[str]) -> None:
+        self.server.delete(*keys)
+
+
 def join_mooncake(master: str, lent_bytes: int, buffer_bytes: int) -> Any:
     from mooncake.store import MooncakeDistributedStore
 
@@ -104,11 +147,11 @@ def join_mooncake(master: str, lent_bytes: int, buffer_bytes: int) -> Any:
     return store
 
 
-def run_round(store: Quarry | Mooncake, prefix: str, source: Any, target: Any, batch: int) -> list[float]:
+def run_round(store: Quarry | Mooncake | Redis, prefix: str, source: Any, target: Any, batch: int) -> list[float]:
     count, size = source.shape
     first, second = ([f"{prefix}/{name}/{at}" for at in range(count)] for name in "ab")
     calls = [slice(at, at + batch) for at in range(0, count, batch)]
-    sources, targets = store.buffers(source), store.buffers(target)
+    sources, targets = store.buffers(source), store.targets(target)
     began = perf_counter()
     for keys in (first, second):
         for call in calls:
@@ -140,7 +183,11 @@ def main(role: str, address: str, lent_bytes: str = "0") -> None:
             print([], file=results)
         return
     pools = np.resize(np.arange(251, dtype="u1"), POOL_BYTES), np.zeros(POOL_BYTES, "u1")
-    store = Quarry(address, *pools) if role == "quarry" else Mooncake(address, *pools)
+    store: Quarry | Mooncake | Redis
+    if role == "redis":
+        store = Redis(int(address))
+    else:
+        store = Quarry(address, *pools) if role == "quarry" else Mooncake(address, *pools)
     for number, line in enumerate(sys.stdin):
         size, batch, count = map(int, line.split())
         source, target = (pool[: size * count].reshape(count, size) for pool in pools)

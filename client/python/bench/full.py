@@ -1,4 +1,4 @@
-"""Measures one store as a cache that is empty and then full, for `cargo xtask peers`.
+"""Measures one store as a cache that is empty and then full, for `cargo xtask figures` and `peers`.
 
 One client puts new values of 1 MiB in batches of 32, without pause. After every fourth batch, it reads 32 values of a
 hot set and stores its misses again. The hot set is an eighth of the memory. A rate counts the new values that the store
@@ -17,8 +17,8 @@ from typing import Any, Protocol
 import numpy as np
 
 import peer
-from contenders import Mooncake, Quarry
-from processes import QUARANTINE, start_mooncake
+from contenders import Mooncake, Quarry, Redis
+from processes import QUARANTINE, start_mooncake, start_redis
 
 MIB = 1 << 20
 BATCH = 32
@@ -95,9 +95,7 @@ class Load:
 def start(cleanup: ExitStack, store: str, memory_bytes: int, source: Any, target: Any) -> Cache:
     """Imports only this store's package, because each store has its own environment."""
     if store == "redis":
-        from bench_redis import start_redis
-
-        return start_redis(cleanup, "--maxmemory", str(memory_bytes), "--maxmemory-policy", "allkeys-lru")
+        return Redis(start_redis(cleanup, "--maxmemory", str(memory_bytes), "--maxmemory-policy", "allkeys-lru"))
     if store == "mooncake":
         mooncake = Mooncake(start_mooncake(cleanup, memory_bytes), source, target)
         cleanup.callback(mooncake.store.close)

@@ -46,6 +46,14 @@ def free_ports(count: int) -> list[int]:
         return [sockets.enter_context(socket.create_server((LOOPBACK, 0))).getsockname()[1] for _ in range(count)]
 
 
+def start_redis(cleanup: ExitStack, *more: str) -> int:
+    """Starts a server without persistence, and returns its port."""
+    [port] = free_ports(1)
+    options = ["--bind", LOOPBACK, "--port", str(port), "--save", "", "--loglevel", "warning", *more]
+    Process(cleanup, "redis-server", *options).wait_for_port(port)
+    return port
+
+
 def start_mooncake(cleanup: ExitStack, memory_bytes: int = 1 << 30) -> str:
     """Starts a master and one store node, and returns the master's address."""
     package = find_spec("mooncake")
