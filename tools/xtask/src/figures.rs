@@ -1,90 +1,169 @@
-//! `cargo xtask figures`: measures with `quarry bench` and writes the tables into docs/performance.md.
+//! `cargo xtask figures`: measures one build, and generates the figures of docs/performance.md and the README.
 //!
-//! A pair of named markers delimits each table. A failed benchmark leaves its table unchanged.
+//! [`parts`] measures, [`results`] is the JSON file, and [`tables`] and [`plots`] are pure functions of that file. The
+//! file is saved after every part, and a part that fails does not stop the others.
 
-use crate::execute::{ExecuteError, execute};
+mod bars;
+mod parts;
+mod plots;
+mod results;
+mod tables;
+
+use crate::{
+    execute::{ExecuteError, output},
+    page::{self, FileError, PERFORMANCE},
+    prepare::{self, PrepareError},
+};
 use clap::Args;
+use parts::{Scale, Testbed};
+use results::Results;
 use std::{
-    fs, io,
     path::{Path, PathBuf},
-    process::{Command, Stdio},
+    process::Command,
 };
 
-const PAGE: &str = "docs/performance.md";
-const BENCHES: [&str; 7] = ["fabric", "small", "meta", "calls", "lifecycle", "durable", "object"];
+const README: &str = "README.md";
+/// The folder of the results and the plots.
+const FOLDER: &str = "docs/performance";
+const RESULTS: &str = "docs/performance/results.json";
 
 #[derive(Args, Debug)]
 pub(crate) struct FiguresArgs {
-    /// Benchmarks to run, one table each.
-    #[arg(value_name = "BENCH", default_values = BENCHES)]
+    /// Instead, run these whole suites of `quarry bench`, and add their tables to the end of the page.
+    #[arg(value_name = "BENCH", conflicts_with_all = ["render", "resume", "out", "note"])]
     benches: Vec<String>,
     /// Seconds to measure each side of a case.
     #[arg(long, default_value = "1")]
     seconds: String,
-    /// Python interpreter with Mooncake installed, for the lifecycle benchmark; `cargo xtask peers` creates one.
+    /// Python interpreter with Mooncake installed, for the suite `lifecycle`; `cargo xtask peers` creates one.
     #[arg(long, value_name = "PYTHON")]
     mooncake: Option<PathBuf>,
+    /// Measure the `quarry` and `libquarry_python.so` in this folder, instead of building them.
+    #[arg(long, value_name = "DIR")]
+    build: Option<PathBuf>,
+    /// Folder for the Python environment of the other stores [default: target/peers].
+    #[arg(long, value_name = "DIR")]
+    environments: Option<PathBuf>,
+    /// A sentence about the machine, for the page.
+    #[arg(long, value_name = "TEXT")]
+    note: Option<String>,
+    /// Keep the results of this build, and measure only the parts that are missing.
+    #[arg(long, conflicts_with = "note")]
+    resume: bool,
+    /// Generate the tables and plots from the results, without measuring.
+    #[arg(long, conflicts_with_all = ["resume", "note", "build", "tiny"])]
+    render: bool,
+    /// Keep the results, pages and plots below this folder instead of the repository.
+    #[arg(long, value_name = "DIR")]
+    out: Option<PathBuf>,
+    /// Use small sizes, to test this task.
+    #[arg(long, requires = "out")]
+    tiny: bool,
 }
 
-/// Why the page was not updated.
+/// Why the task or one of its parts failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FiguresError {
     #[error(transparent)]
     Execute(#[from] ExecuteError),
-    #[error("{}: {source}", path.display())]
-    Io { path: PathBuf, source: io::Error },
-    #[error("quarry bench {bench} cannot be run: {source}")]
-    Missing { bench: String, source: io::Error },
-    #[error("quarry bench {bench} failed: {status}")]
-    Failed { bench: String, status: std::process::ExitStatus },
-    #[error("{PAGE} has no markers for {bench}: expected a line {begin} and, below it, a line {end}")]
-    NoMarkers { bench: String, begin: String, end: String },
+    #[error(transparent)]
+    Prepare(#[from] PrepareError),
+    #[error(transparent)]
+    File(#[from] FileError),
+    #[error("{what} is invalid: {source}")]
+    Json { what: String, source: serde_json::Error },
+    #[error("{page} has no markers for {name}: expected <!-- begin {name} --> and, below it, <!-- end {name} -->")]
+    NoMarkers { page: &'static str, name: &'static str },
+    #[error("the results are from {expected}, but this is {found}: measure again without --resume")]
+    OtherRun { expected: String, found: String },
+    #[error("this is a {profile} build: measure a release build, or pass --out")]
+    NotRelease { profile: String },
+    #[error("these parts failed, and --resume measures them again: {}", .0.join("; "))]
+    Incomplete(Vec<String>),
 }
 
 pub(crate) fn run(repository: &Path, args: &FiguresArgs) -> Result<String, FiguresError> {
-    let page = repository.join(PAGE);
-    // Check the markers first, so that a missing one does not waste a measurement.
-    let text = fs::read_to_string(&page).map_err(|source| FiguresError::Io { path: page, source })?;
-    for bench in &args.benches {
-        replace_table(&text, bench, "")?;
+    if !args.benches.is_empty() {
+        return run_suites(repository, args);
     }
-    let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-    let mut build = Command::new(cargo);
-    build.current_dir(repository).args(["build", "--locked", "--release", "--package", "quarry"]);
-    execute("cargo build --release --package quarry", &mut build)?;
-    let target = std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| repository.join("target"), PathBuf::from);
+    let out = args.out.as_deref().unwrap_or(repository);
+    // Check the markers first, so that a missing one does not waste a measurement.
+    generate(repository, &Results::default())?;
+    let failed = if args.render { Vec::new() } else { measure(repository, &out.join(RESULTS), args)? };
+    for (path, text) in generate(repository, &Results::load(&out.join(RESULTS))?)? {
+        page::write(&out.join(path), &text)?;
+    }
+    if !failed.is_empty() {
+        return Err(FiguresError::Incomplete(failed));
+    }
+    Ok(format!("wrote {PERFORMANCE}, {FOLDER} and {README} in {}", out.display()))
+}
+
+/// Measures the parts that the results lack, and returns those that failed.
+fn measure(repository: &Path, file: &Path, args: &FiguresArgs) -> Result<Vec<String>, FiguresError> {
+    let build = build(repository, args, &["quarry", "quarry-python"])?;
+    let environments = args.environments.clone().unwrap_or_else(|| prepare::target(repository).join("peers"));
+    let testbed = Testbed::prepare(repository, &build, &environments)?;
+    let scale = Scale { seconds: &args.seconds, is_tiny: args.tiny };
+    let mut results = Results { note: args.note.clone(), ..testbed.describe(scale)? };
+    if args.resume {
+        results = Results::load(file)?.resumed_by(&results)?;
+    }
+    let mut failed = Vec::new();
+    for part in parts::all(scale) {
+        let command = part.to_string();
+        if results.has(&command) {
+            continue;
+        }
+        eprintln!("==> {command}");
+        match testbed.measure(&part) {
+            Ok((machine, measured)) => {
+                if let Some(machine) = machine.as_ref().filter(|it| !it.is_release() && args.out.is_none()) {
+                    return Err(FiguresError::NotRelease { profile: machine.profile.clone() });
+                }
+                results.add(machine, measured)?;
+                results.save(file)?;
+            }
+            Err(error) => {
+                eprintln!("xtask: {error}");
+                failed.push(command);
+            }
+        }
+    }
+    // Without one result, the file is still that of an earlier run.
+    if results.parts.is_empty() { Err(FiguresError::Incomplete(failed)) } else { Ok(failed) }
+}
+
+/// The path and text of every file that depends on the results.
+fn generate(repository: &Path, results: &Results) -> Result<Vec<(String, String)>, FiguresError> {
+    let mut files = Vec::new();
+    for (page, blocks) in [(PERFORMANCE, tables::performance(results)), (README, tables::readme(results))] {
+        let mut text = page::read(&repository.join(page))?;
+        for (name, block) in blocks {
+            text = page::replace_block(&text, name, &block).ok_or(FiguresError::NoMarkers { page, name })?;
+        }
+        files.push((page.to_owned(), text));
+    }
+    files.extend(plots::all(results).map(|(name, chart)| (format!("{FOLDER}/{name}.svg"), chart.svg())));
+    Ok(files)
+}
+
+fn run_suites(repository: &Path, args: &FiguresArgs) -> Result<String, FiguresError> {
+    let quarry = build(repository, args, &["quarry"])?.join("quarry");
     for bench in &args.benches {
-        let mut command = Command::new(target.join("release/quarry"));
-        command.args(["bench", bench, "--markdown", "--seconds", &args.seconds]).stderr(Stdio::inherit());
+        let mut command = Command::new(&quarry);
+        command.args(["bench", bench, "--markdown", "--seconds", &args.seconds]);
         if let Some(python) = &args.mooncake {
             command.arg("--mooncake").arg(python);
         }
-        let missing = |source| FiguresError::Missing { bench: bench.clone(), source };
-        let output = command.output().map_err(missing)?;
-        if !output.status.success() {
-            return Err(FiguresError::Failed { bench: bench.clone(), status: output.status });
-        }
-        write_table(repository, bench, &String::from_utf8_lossy(&output.stdout))?;
+        page::write_extra_table(repository, bench, &output(&format!("quarry bench {bench}"), &mut command)?)?;
     }
-    Ok(format!("wrote {} into {PAGE}", args.benches.join(", ")))
+    Ok(format!("wrote {} into {PERFORMANCE}", args.benches.join(", ")))
 }
 
-/// Replaces the page's table of this name.
-pub(crate) fn write_table(repository: &Path, name: &str, table: &str) -> Result<(), FiguresError> {
-    let page = repository.join(PAGE);
-    let failed = |source| FiguresError::Io { path: page.clone(), source };
-    let text = replace_table(&fs::read_to_string(&page).map_err(failed)?, name, table)?;
-    fs::write(&page, text).map_err(failed)
-}
-
-/// Returns `page` with `table` between the markers of `bench`.
-fn replace_table(page: &str, bench: &str, table: &str) -> Result<String, FiguresError> {
-    let (begin, end) = (format!("<!-- begin {bench} -->"), format!("<!-- end {bench} -->"));
-    let parts = page.split_once(&begin).and_then(|(before, rest)| Some((before, rest.split_once(&end)?.1)));
-    let Some((before, after)) = parts else {
-        return Err(FiguresError::NoMarkers { bench: bench.to_owned(), begin, end });
-    };
-    Ok(format!("{before}{begin}\n\n{}\n\n{end}{after}", table.trim()))
+/// Returns the folder of the build to measure.
+fn build(repository: &Path, args: &FiguresArgs, packages: &[&str]) -> Result<PathBuf, ExecuteError> {
+    args.build.clone().map_or_else(|| prepare::release(repository, packages), Ok)
 }
 
 #[cfg(test)]
@@ -92,16 +171,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_table_between_its_markers_is_replaced() {
-        let page =
-            "a\n<!-- begin small -->\nold\n<!-- end small -->\nb\n<!-- begin meta -->\nstays\n<!-- end meta -->\n";
-        let new = replace_table(page, "small", "new\n").unwrap();
-        assert_eq!(
-            new,
-            "a\n<!-- begin small -->\n\nnew\n\n<!-- end small -->\nb\n<!-- begin meta -->\nstays\n<!-- end meta -->\n"
-        );
-        assert_eq!(replace_table(&new, "small", "new\n").unwrap(), new);
-        assert!(matches!(replace_table(page, "fabric", "new"), Err(FiguresError::NoMarkers { .. })));
-        assert!(matches!(replace_table("<!-- begin small -->", "small", "new"), Err(FiguresError::NoMarkers { .. })));
+    fn the_pages_and_plots_agree_with_the_results() {
+        let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+        let results = Results::load(&repository.join(RESULTS)).unwrap();
+        for (path, text) in generate(&repository, &results).unwrap() {
+            let is_current = page::read(&repository.join(&path)).unwrap() == text;
+            assert!(is_current, "{path} differs from {RESULTS}: run `cargo xtask figures --render`");
+        }
+        assert!(results.machine.is_none_or(|machine| machine.is_release()) && !results.command.contains("--tiny"));
     }
 }

@@ -6,7 +6,9 @@ mod deploy;
 mod execute;
 mod figures;
 mod libfabric;
+mod page;
 mod peers;
+mod prepare;
 mod screenshot;
 mod sim;
 mod upgrade;
@@ -31,7 +33,8 @@ enum Command {
     /// Test the manifests, units and compose file in deploy/. Needs python3 with venv, PyPI, kubectl, root, podman with
     /// runc, and mmdebstrap.
     Deploy(deploy::DeployArgs),
-    /// Measure in a release build and write the tables into docs/performance.md.
+    /// Measure a release build, and write the tables and plots of docs/performance.md and the README. Needs python3 with
+    /// venv and pip, PyPI, and redis-server or root to install it.
     Figures(figures::FiguresArgs),
     /// Run the fabric and cluster tests on libfabric 2.5 from a pinned wheel. Needs python3 with pip, and PyPI.
     Libfabric(libfabric::LibfabricArgs),

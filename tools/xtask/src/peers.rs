@@ -7,11 +7,12 @@
 //! `quarry bench meta --peers` starts and measures Debian's etcd. Those results form a second table, and
 //! [`full`] measures a third.
 
-mod full;
+pub(crate) mod full;
 
 use crate::{
     execute::{ExecuteError, execute},
-    figures::{FiguresError, write_table},
+    page::{self, FileError},
+    prepare::{self, MOONCAKE, PrepareError, SCRIPTS},
 };
 use clap::Args;
 use serde::Deserialize;
@@ -39,7 +40,7 @@ const PEERS: [Peer; 3] = [
         name: "mooncake",
         script: "bench_mooncake.py",
         arguments: &[],
-        packages: &[&["mooncake-transfer-engine-non-cuda==0.3.13.post1", "numpy"]],
+        packages: &[&[MOONCAKE, "numpy"]],
         operations: &[
             ("put", false, "put"),
             ("get", false, "get"),
@@ -79,7 +80,7 @@ pub(crate) struct PeersArgs {
     /// Install and build, but do not measure.
     #[arg(long)]
     prepare: bool,
-    /// Also write the tables into docs/performance.md.
+    /// Also add the tables to the end of docs/performance.md.
     #[arg(long)]
     write: bool,
     #[command(flatten)]
@@ -92,7 +93,9 @@ pub(crate) enum PeersError {
     #[error(transparent)]
     Execute(#[from] ExecuteError),
     #[error(transparent)]
-    Page(#[from] FiguresError),
+    Prepare(#[from] PrepareError),
+    #[error(transparent)]
+    Page(#[from] FileError),
     #[error("{}: {source}", path.display())]
     Io { path: PathBuf, source: io::Error },
     #[error("{}: {source}", path.display())]
@@ -119,8 +122,6 @@ type Table = BTreeMap<Case, BTreeMap<&'static str, Figure>>;
 
 /// Not in [`PEERS`] because it has no script: `quarry bench meta --peers` measures it.
 const ETCD: &str = "etcd";
-/// The default folder of the scripts, within the repository.
-const SCRIPTS: &str = "client/python/bench";
 /// (peer, program, Debian package) of the servers that pip does not install.
 const SERVERS: [(&str, &str, &str); 3] = [
     (ETCD, ETCD, "etcd-server"),
@@ -134,25 +135,22 @@ pub(crate) fn run(repository: &Path, args: &PeersArgs) -> Result<String, PeersEr
         return Err(PeersError::Unknown { found: found.clone() });
     }
     let wanted = |name: &str| args.only.is_empty() || args.only.iter().any(|only| only == name);
-    let target = std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| repository.join("target"), PathBuf::from);
+    let target = prepare::target(repository);
     let dir = target.join("peers");
     fs::create_dir_all(&dir).map_err(|source| PeersError::Io { path: dir.clone(), source })?;
     let scripts = args.from.clone().unwrap_or_else(|| repository.join(SCRIPTS));
     for peer in PEERS.iter().filter(|peer| wanted(peer.name)) {
         script(&scripts, peer.script)?;
-        prepare_environment(&dir, peer.name, peer.packages)?;
+        prepare::environment(&dir, peer.name, peer.packages)?;
     }
     for (_, program, package) in SERVERS.into_iter().filter(|(name, ..)| wanted(name)) {
-        prepare_server(program, package)?;
+        prepare::server(program, package)?;
     }
     if wanted(full::NAME) {
         full::prepare(repository, &dir, &scripts, &args.full)?;
     }
     if wanted("quarry") || wanted(ETCD) {
-        let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-        let mut build = Command::new(cargo);
-        build.current_dir(repository).args(["build", "--locked", "--release", "--package", "quarry"]);
-        execute("cargo build --release --package quarry", &mut build)?;
+        prepare::release(repository, &["quarry"])?;
     }
     if args.prepare {
         return Ok(format!("ready in {}", dir.display()));
@@ -197,7 +195,7 @@ pub(crate) fn run(repository: &Path, args: &PeersArgs) -> Result<String, PeersEr
     for (name, text) in tables {
         let Some(text) = text else { continue };
         if args.write {
-            write_table(repository, name, &text)?;
+            page::write_extra_table(repository, name, &text)?;
         }
         parts.push(text);
     }
@@ -208,43 +206,6 @@ pub(crate) fn run(repository: &Path, args: &PeersArgs) -> Result<String, PeersEr
 fn script(dir: &Path, name: &'static str) -> Result<PathBuf, PeersError> {
     let script = dir.join(name);
     if script.is_file() { Ok(script) } else { Err(PeersError::NoScript { script: name, dir: dir.to_owned() }) }
-}
-
-/// Installs a server if it is missing. With an init system Debian also starts an instance, which stays idle and does
-/// not use the benchmark's ports.
-fn prepare_server(program: &str, package: &str) -> Result<(), PeersError> {
-    match Command::new(program).arg("--version").stdout(Stdio::null()).status() {
-        Ok(_) => Ok(()),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            let apt = |words: &[&str]| {
-                let mut command = Command::new("apt-get");
-                command.env("DEBIAN_FRONTEND", "noninteractive").arg("-qq").args(words);
-                command
-            };
-            // The package lists may be missing or stale.
-            execute("apt-get update", &mut apt(&["update"]))?;
-            let mut install = apt(&["install", "-y", "--no-install-recommends", package]);
-            Ok(execute(&format!("apt-get install {package}"), &mut install)?)
-        }
-        Err(source) => Err(ExecuteError::Missing { what: program.to_owned(), source }.into()),
-    }
-}
-
-/// Creates a peer's Python environment unless it is up to date.
-fn prepare_environment(dir: &Path, name: &str, installs: &[&[&str]]) -> Result<(), PeersError> {
-    let venv = dir.join(name);
-    let ready = venv.join("ready");
-    let wanted = format!("{installs:?}\n");
-    if fs::read_to_string(&ready).is_ok_and(|installed| installed == wanted) {
-        return Ok(());
-    }
-    execute("python3 -m venv", Command::new("python3").args(["-m", "venv", "--clear"]).arg(&venv))?;
-    for packages in installs {
-        let mut pip = Command::new(venv.join("bin/python"));
-        pip.args(["-m", "pip", "install", "--quiet"]).args(*packages);
-        execute(&format!("pip install for {name}"), &mut pip)?;
-    }
-    fs::write(&ready, wanted).map_err(|source| PeersError::Io { path: ready, source })
 }
 
 /// The output of a peer's script.

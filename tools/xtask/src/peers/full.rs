@@ -1,7 +1,7 @@
 //! The full-cache table: `full.py` measures Quarry, Mooncake and Redis, each through its Python client.
 
-use super::{PEERS, PeersError, prepare_environment, script};
-use crate::execute::execute;
+use super::{PEERS, PeersError, script};
+use crate::{execute::execute, prepare};
 use clap::Args;
 use serde::Deserialize;
 use std::{
@@ -34,22 +34,22 @@ pub(super) struct FullArgs {
 
 /// The output of the script.
 #[derive(Deserialize)]
-struct Figures {
-    empty_gib_s: f64,
-    full_gib_s: f64,
-    slowest_ms: f64,
-    refused_share: f64,
-    hit_share: f64,
-    held_share: f64,
+pub(crate) struct Figures {
+    pub(crate) empty_gib_s: f64,
+    pub(crate) full_gib_s: f64,
+    pub(crate) slowest_ms: f64,
+    pub(crate) refused_share: f64,
+    pub(crate) hit_share: f64,
+    pub(crate) held_share: f64,
 }
 
 /// Creates the stores' environments in `dir`, and installs a wheel of the repository.
 pub(super) fn prepare(repository: &Path, dir: &Path, scripts: &Path, args: &FullArgs) -> Result<(), PeersError> {
     script(scripts, SCRIPT)?;
     for peer in PEERS.iter().filter(|peer| STORES.contains(&peer.name)) {
-        prepare_environment(dir, peer.name, peer.packages)?;
+        prepare::environment(dir, peer.name, peer.packages)?;
     }
-    prepare_environment(dir, "quarry", &[&["maturin>=1.16,<2", "numpy"]])?;
+    prepare::environment(dir, "quarry", &[&["maturin>=1.16,<2", "numpy"]])?;
     // The build backend runs this environment's maturin.
     let bin = dir.join("quarry/bin");
     let mut path = bin.clone().into_os_string();

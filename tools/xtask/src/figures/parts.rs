@@ -1,0 +1,198 @@
+//! The parts of a run, and the testbed that measures them. Each part is one process with a cluster of its own.
+
+use super::{
+    FiguresError,
+    results::{Machine, Measured, Results, Row, Store, parse},
+};
+use crate::{
+    execute::{execute, output},
+    page::{self, FileError},
+    peers::full::Figures,
+    prepare::{self, MOONCAKE, SCRIPTS},
+};
+use serde::Deserialize;
+use std::{
+    env, fmt, fs,
+    path::{Path, PathBuf},
+    process::Command,
+};
+
+/// The suites of `quarry bench`, each with the filter of its cases.
+const BENCHES: [(&str, &str); 18] = [
+    ("small", "4KiB"),
+    ("full", "full/1MiB"),
+    ("full", "full/quota"),
+    ("full", "full/64KiB"),
+    ("full", "full/2copies"),
+    ("full", "full/8shards"),
+    ("full", "full/zipf"),
+    ("full", "full/chats"),
+    ("full", "full/read-after-write"),
+    ("fabric", "best"),
+    ("durable", "1MiB/copies1/best"),
+    ("durable", "1MiB/copies2"),
+    ("durable", "4KiB/copies2/writers1"),
+    ("durable", "restart"),
+    ("object", "streams1"),
+    ("object", "object/upload"),
+    ("calls", "frozen"),
+    ("meta", "leader-kill"),
+];
+/// Filters that match no case with `--tiny`.
+const NOT_TINY: [&str; 2] = ["4KiB/copies2/writers1", "leader-kill"];
+/// Several times what the longest part takes, per second of `--seconds`.
+const TIMEOUT_SECONDS: f64 = 300.0;
+/// The name of the Python environment.
+const ENVIRONMENT: &str = "figures";
+
+/// The options that set the size of a run.
+#[derive(Clone, Copy)]
+pub(super) struct Scale<'a> {
+    pub(super) seconds: &'a str,
+    pub(super) is_tiny: bool,
+}
+
+pub(super) struct Part {
+    kind: Kind,
+    /// The arguments of `quarry` or of the interpreter.
+    arguments: String,
+    timeout_seconds: f64,
+}
+
+#[derive(Clone, Copy)]
+enum Kind {
+    Bench,
+    PythonCalls,
+    PythonFull(Store),
+}
+
+impl fmt::Display for Part {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {}", if matches!(self.kind, Kind::Bench) { "quarry" } else { "python" }, self.arguments)
+    }
+}
+
+/// The parts in the order of a run. The first identifies the machine and the profile, and the README's figures follow.
+pub(super) fn all(scale: Scale<'_>) -> Vec<Part> {
+    let (bench, full, calls) = if scale.is_tiny {
+        (" --tiny", "--memory-mib 512 --seconds 1 --runs 1", "--memory-gib 2 --rounds 1")
+    } else {
+        ("", "--memory-mib 2048 --seconds 15 --runs 3", "--memory-gib 4 --rounds 7")
+    };
+    let timeout_seconds = TIMEOUT_SECONDS * scale.seconds.parse().unwrap_or(1.0_f64).max(1.0);
+    let part = |kind, arguments| Part { kind, arguments, timeout_seconds };
+    let mut benches =
+        BENCHES.iter().filter(|(_, filter)| !(scale.is_tiny && NOT_TINY.contains(filter))).map(|(suite, filter)| {
+            part(Kind::Bench, format!("bench {suite} --filter {filter} --seconds {}{bench}", scale.seconds))
+        });
+    let mut parts = Vec::from_iter(benches.next());
+    parts.extend(Store::ALL.map(|it| part(Kind::PythonFull(it), format!("{SCRIPTS}/full.py {} {full}", it.id()))));
+    parts.push(part(Kind::PythonCalls, format!("{SCRIPTS}/compare.py --no-rust {calls}")));
+    parts.extend(benches);
+    parts
+}
+
+/// The output of `quarry bench` and of `compare.py`.
+#[derive(Deserialize)]
+struct Report {
+    machine: Option<Machine>,
+    rows: Vec<Row>,
+}
+
+/// A build of Quarry, and a Python environment with the other stores.
+pub(super) struct Testbed {
+    repository: PathBuf,
+    environment: PathBuf,
+    /// Has copies of the command and the Python package, so that a new build cannot change a run.
+    stage: PathBuf,
+}
+
+impl Testbed {
+    pub(super) fn prepare(repository: &Path, build: &Path, environments: &Path) -> Result<Self, FiguresError> {
+        prepare::server("redis-server", "redis-server")?;
+        prepare::environment(environments, ENVIRONMENT, &[&[MOONCAKE, "redis", "hiredis", "numpy"]])?;
+        let environment = environments.join(ENVIRONMENT).canonicalize().map_err(FileError::at(environments))?;
+        let stage = environment.join("stage");
+        if stage.exists() {
+            fs::remove_dir_all(&stage).map_err(FileError::at(&stage))?;
+        }
+        fs::create_dir(&stage).map_err(FileError::at(&stage))?;
+        let copies = [
+            (build.join("quarry"), "quarry"),
+            (repository.join("client/python/quarry_store"), "quarry_store"),
+            (build.join("libquarry_python.so"), "quarry_store/_native.abi3.so"),
+        ];
+        for (from, to) in copies {
+            execute("cp", Command::new("cp").arg("-RL").arg(from).arg(stage.join(to)))?;
+        }
+        // Writeback of the copies would delay the syncs of the first part.
+        execute("sync", Command::new("sync").arg("--file-system").arg(&stage))?;
+        Ok(Self { repository: repository.to_owned(), environment, stage })
+    }
+
+    /// The results of a run without any part.
+    pub(super) fn describe(&self, scale: Scale<'_>) -> Result<Results, FiguresError> {
+        const VERSIONS: &str = "import platform, quarry_store; from importlib.metadata import version
+print('Mooncake', version('mooncake-transfer-engine-non-cuda'))
+print('Python', platform.python_version())
+print('redis-py', version('redis'))
+print('hiredis', version('hiredis'))";
+        let mut python = Command::new(self.environment.join("bin/python"));
+        let versions = output("python", python.env("PYTHONPATH", &self.stage).args(["-c", VERSIONS]))?;
+        let redis = output("redis-server", Command::new("redis-server").arg("--version"))?;
+        let redis = redis.split(' ').find_map(|word| word.strip_prefix("v=")).map(|it| format!("Redis {it}"));
+        let seconds = if scale.seconds == "1" { String::new() } else { format!(" --seconds {}", scale.seconds) };
+        Ok(Results {
+            command: format!("cargo xtask figures{seconds}{}", if scale.is_tiny { " --tiny" } else { "" }),
+            build: output("quarry", Command::new(self.stage.join("quarry")).arg("--version"))?,
+            software: redis.into_iter().chain(versions.lines().map(str::to_owned)).collect(),
+            ..Results::default()
+        })
+    }
+
+    /// Runs a part. Only `quarry bench` describes the machine.
+    pub(super) fn measure(&self, part: &Part) -> Result<(Option<Machine>, Measured), FiguresError> {
+        let (command, started) = (part.to_string(), now()?);
+        let text = self.run(part)?;
+        let Report { machine, rows } = match part.kind {
+            Kind::Bench | Kind::PythonCalls => parse(&command, &text)?,
+            Kind::PythonFull(store) => Report { machine: None, rows: full_rows(store, &parse(&command, &text)?) },
+        };
+        Ok((machine, Measured { command, started, ended: now()?, rows }))
+    }
+
+    /// Returns the JSON output of a part.
+    fn run(&self, part: &Part) -> Result<String, FiguresError> {
+        // On SIGINT, a part stops its servers.
+        let mut command = Command::new("timeout");
+        command.args(["--foreground", "--signal=INT", "--kill-after=30", &part.timeout_seconds.to_string()]);
+        command.current_dir(&self.repository);
+        if matches!(part.kind, Kind::Bench) {
+            command.arg(self.stage.join("quarry")).args(part.arguments.split(' ')).args(["-o", "json"]);
+            return Ok(output(&part.to_string(), &mut command)?);
+        }
+        let (mut path, file) = (self.stage.clone().into_os_string(), self.stage.join("part.json"));
+        path.push(":");
+        path.push(env::var_os("PATH").unwrap_or_default());
+        command.env("PATH", path).env("PYTHONPATH", &self.stage).arg(self.environment.join("bin/python"));
+        execute(&part.to_string(), command.args(part.arguments.split(' ')).arg("--out").arg(&file))?;
+        Ok(page::read(&file)?)
+    }
+}
+
+fn now() -> Result<String, FiguresError> {
+    Ok(output("date", Command::new("date").args(["--utc", "+%FT%TZ"]))?)
+}
+
+/// The output of `full.py`, with the names and units of `quarry bench full`.
+fn full_rows(store: Store, figures: &Figures) -> Vec<Row> {
+    let row = |name, value, unit: &str| Row { case: store.full(name), value, unit: unit.to_owned(), ..Row::default() };
+    let put = row("put", figures.full_gib_s, "GiB/s");
+    vec![
+        Row { reference: Some("empty".to_owned()), reference_value: Some(figures.empty_gib_s), ..put },
+        row("slowest", 1e3 * figures.slowest_ms, "us"),
+        row("refused", 100.0 * figures.refused_share, "%"),
+        row("hits", 100.0 * figures.hit_share, "%"),
+        row("memory", 100.0 * figures.held_share, "%"),
+    ]
+}

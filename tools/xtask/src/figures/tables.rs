@@ -1,0 +1,256 @@
+//! The generated blocks of the pages. A figure that the results lack is a dash.
+
+use super::results::{Call, Results, Store};
+
+/// The name of a block's markers, and its text.
+type Block = (&'static str, String);
+
+const MISSING: &str = "–";
+const NOT_MEASURED: &str = "No run has been recorded.";
+
+pub(super) fn performance(results: &Results) -> Vec<Block> {
+    vec![
+        ("run", run(results)),
+        ("full-stores", full_stores(results)),
+        ("full-shapes", full_shapes(results)),
+        ("full-traces", full_traces(results)),
+        ("python-calls", python_calls(results)),
+        ("rust-fabric", rust_fabric(results)),
+        ("rust-redis", rust_redis(results)),
+        ("durable-puts", rates(results, &DURABLE)),
+        ("object-rates", rates(results, &OBJECTS)),
+        ("failures", failures(results)),
+    ]
+}
+
+pub(super) fn readme(results: &Results) -> Vec<Block> {
+    let full = |store: Store| {
+        format!("{} ({})", rate(results.value(&store.full("put"))), percent(results.value(&store.full("hits"))))
+    };
+    let mut rows = vec![line("puts of 1 MiB into a full cache, GiB/s (hit rate)", Store::ALL.map(full))];
+    for (batch, kib) in [(100, 1024), (100, 4), (1, 4)] {
+        for call in [false, true].map(|is_put| Call { is_put, batch, kib }) {
+            let times = Store::ALL.map(|store| results.call_us(store, call));
+            rows.push(if kib < 1024 {
+                line(&format!("{call}, µs"), times.map(whole))
+            } else {
+                line(&format!("{call}, GiB/s"), times.map(|micros| rate(micros.map(|it| call.gib_per_second(it)))))
+            });
+        }
+    }
+    let machine = results.machine.as_ref().map_or_else(
+        || NOT_MEASURED.to_owned(),
+        |it| format!("All processes share {} cores of {} and use loopback TCP.", it.cores, it.processor),
+    );
+    let small = "put/4KiB/batch100/copies1";
+    let (ours, theirs) = (whole(results.value(small)), whole(results.reference(small)));
+    let text = format!(
+        "{}\n{machine}\nPython hides much of Redis's lead on small values: from Rust, a put of 100 × 4 KiB takes {ours} µs, \
+         and {theirs} µs in Redis.",
+        table("from Python, one copy | Quarry | Mooncake | Redis", rows)
+    );
+    vec![("figures", text)]
+}
+
+fn run(results: &Results) -> String {
+    let (Some(machine), Some(first)) = (&results.machine, results.parts.first()) else {
+        return NOT_MEASURED.to_owned();
+    };
+    let day = first.started.split('T').next().unwrap_or_default();
+    let Results { command, build, note, software, .. } = results;
+    let note = note.as_ref().map_or_else(String::new, |note| format!(" {note}"));
+    format!(
+        "- Run: `{command}` on {day}; {build}, {} profile.\n- Machine: {machine}.{note}\n- Other software: {}.",
+        machine.profile,
+        software.join(", ")
+    )
+}
+
+const FULL_HEADER: &str = "empty, GiB/s | full, GiB/s | hit rate | slowest call, ms | memory with values";
+
+/// The cells of [`FULL_HEADER`]. `case` returns the case of a figure.
+fn full_cells(results: &Results, case: impl Fn(&str) -> String) -> [String; 5] {
+    let value = |figure| results.value(&case(figure));
+    let empty = results.reference(&case("put"));
+    [rate(empty), rate(value("put")), percent(value("hits")), millis(value("slowest")), percent(value("memory"))]
+}
+
+fn full_stores(results: &Results) -> String {
+    let row = |store: Store| {
+        let refused = percent(results.value(&store.full("refused")));
+        line(store.name(), full_cells(results, |figure| store.full(figure)).into_iter().chain([refused]))
+    };
+    table(&format!("from Python | {FULL_HEADER} | refused puts"), Store::ALL.map(row))
+}
+
+fn full_shapes(results: &Results) -> String {
+    let shapes = [
+        ("1MiB", "1 MiB values"),
+        ("quota", "at a quota"),
+        ("64KiB", "64 KiB values"),
+        ("2copies", "two copies"),
+        ("8shards", "eight shards"),
+    ];
+    let row = |(shape, label)| line(label, full_cells(results, |figure| format!("full/{shape}/{figure}")));
+    table(&format!("Quarry from Rust | {FULL_HEADER}"), shapes.map(row))
+}
+
+fn full_traces(results: &Results) -> String {
+    let loads = [
+        ("zipf", "Zipf (0.99) over eight times the memory"),
+        ("chats", "multi-turn chats"),
+        ("read-after-write", "every value read right after its put"),
+    ];
+    let row = |(load, label)| {
+        let value = |figure| results.value(&format!("full/{load}/{figure}"));
+        let ideal = results.reference(&format!("full/{load}/hits")).map_or_else(String::new, |it| percent(Some(it)));
+        let stores = whole(value("put").map(|gib| gib * 1024.0));
+        line(label, [stores, percent(value("hits")), ideal, millis(value("slowest")), percent(value("memory"))])
+    };
+    table("paced load | puts, MiB/s | hit rate | ideal LRU | slowest call, ms | memory with values", loads.map(row))
+}
+
+fn python_calls(results: &Results) -> String {
+    let row = |(batch, kib)| {
+        let calls = [true, false].map(|is_put| Call { is_put, batch, kib });
+        let times = calls.map(|call| Store::ALL.map(|store| whole(results.call_us(store, call))));
+        line(&calls[0].values(), times.concat())
+    };
+    let sizes = [(1, 4), (1, 64), (1, 1024), (100, 4), (100, 64), (100, 1024)];
+    table("µs per call | put: Quarry | Mooncake | Redis | get: Quarry | Mooncake | Redis", sizes.map(row))
+}
+
+fn rust_fabric(results: &Results) -> String {
+    let row = |(size, label)| {
+        let cases = [("put", "copies1/best"), ("put", "copies1/reserved/best"), ("get", "best"), ("get", "into/best")];
+        let cell = |(call, how)| {
+            let case = format!("{call}/{size}/{how}");
+            format!("{} ({} %)", rate(results.value(&case)), whole(results.share(&case)))
+        };
+        line(label, cases.map(cell))
+    };
+    let sizes = [("4KiB", "4 KiB"), ("64KiB", "64 KiB"), ("1MiB", "1 MiB"), ("4MiB", "4 MiB")];
+    table("GiB/s (share of raw) | `put_many` | `reserve_many` | `get_many` | `get_into_many`", sizes.map(row))
+}
+
+fn rust_redis(results: &Results) -> String {
+    let calls = [
+        ("put/4KiB/batch100/copies1", "put"),
+        ("get/4KiB/batch100/cold", "cold get"),
+        ("get/4KiB/batch100/warm", "warm get"),
+        ("get/4KiB/batch100/shuffled100slabs/warm", "warm get of scattered values"),
+    ];
+    let row = |(case, label)| line(label, [results.value(case), results.reference(case)].map(whole));
+    table("100 × 4 KiB from Rust, µs | Quarry | Redis", calls.map(row))
+}
+
+/// The case of a rate, its label and that of its reference.
+type Rate = (&'static str, &'static str, &'static str);
+
+const DURABLE: [Rate; 6] = [
+    ("durable/put/1MiB/copies1/best", "1 MiB, one copy", "disk"),
+    ("durable/redis/1MiB/copies1/best", "1 MiB, one copy", "Redis, `appendfsync always`"),
+    ("durable/put/1MiB/copies2/writers64", "1 MiB, two copies, 64 writers", "disk"),
+    ("durable/put/1MiB/copies2/writers1", "1 MiB, two copies, one writer", "disk"),
+    ("durable/put/4KiB/copies2/writers16", "4 KiB, two copies, 16 writers", "disk"),
+    ("durable/put/4KiB/copies2/writers1", "4 KiB, two copies, one writer", "disk"),
+];
+const OBJECTS: [Rate; 3] = [
+    ("object/put/streams1", "put", "the slower of fabric and disk"),
+    ("object/get/streams1", "get", "the slower of fabric and disk"),
+    ("object/upload", "upload", "a plain client, from memory"),
+];
+
+fn rates(results: &Results, rates: &[Rate]) -> String {
+    let row = |&(case, label, reference): &Rate| {
+        let [ours, theirs] = [results.value(case), results.reference(case)].map(rate);
+        line(label, [ours, theirs, reference.to_owned()])
+    };
+    table("GiB/s | Quarry | reference | the reference is", rates.iter().map(row))
+}
+
+fn failures(results: &Results) -> String {
+    let percentiles = |case, label| {
+        let row = results.row(case);
+        line(label, [row.and_then(|it| it.p50_us), row.and_then(|it| it.p99_us)].map(millis))
+    };
+    let rows = [
+        percentiles("outage/leader-kill", "from SIGKILL of a shard leader to the next put"),
+        percentiles("frozen/64KiB/batch100/p99.9", "a get of 100 × 64 KiB while one of two holders freezes"),
+    ];
+    let [present, verified] =
+        ["present", "verified"].map(|it| rate(results.value(&format!("durable/restart/{it}")).map(|us| us / 1e6)));
+    format!(
+        "{}\nAfter SIGKILL of all nodes, with a cold page cache, 2 GiB of durable values are available after {present} s, \
+         and all\nare read and verified after {verified} s.",
+        table("ms | median | p99", rows)
+    )
+}
+
+/// A Markdown table whose columns after the first are aligned to the right.
+fn table(header: &str, lines: impl IntoIterator<Item = String>) -> String {
+    let rule = " ---: |".repeat(header.matches('|').count());
+    format!("| {header} |\n| --- |{rule}\n{}", String::from_iter(lines))
+}
+
+fn line(label: &str, cells: impl IntoIterator<Item = String>) -> String {
+    format!("| {label} | {} |\n", Vec::from_iter(cells).join(" | "))
+}
+
+fn shown(value: Option<f64>, format: impl FnOnce(f64) -> String) -> String {
+    value.map_or_else(|| MISSING.to_owned(), format)
+}
+
+/// Two decimals, or as many as two significant digits need.
+pub(super) fn rate(value: Option<f64>) -> String {
+    let decimals = |value: f64| 2 + [0.1, 0.01, 0.001].iter().filter(|limit| value < **limit).count();
+    shown(value, |value| format!("{value:.*}", decimals(value)))
+}
+
+pub(super) fn percent(value: Option<f64>) -> String {
+    shown(value, |value| format!("{} %", format!("{value:.1}").trim_end_matches(".0")))
+}
+
+fn millis(micros: Option<f64>) -> String {
+    whole(micros.map(|micros| micros / 1e3))
+}
+
+/// A whole number with its thousands separated.
+fn whole(value: Option<f64>) -> String {
+    shown(value, |value| {
+        let mut digits = format!("{value:.0}");
+        for at in (1..digits.len()).rev().skip(2).step_by(3) {
+            digits.insert(at, ',');
+        }
+        digits
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numbers_keep_the_digits_that_matter() {
+        assert_eq!([12.0, 123.4, 1234.0, 1_234_567.0].map(Some).map(whole), ["12", "123", "1,234", "1,234,567"]);
+        assert_eq!([1.234, 0.123, 0.0123, 0.00123].map(Some).map(rate), ["1.23", "0.12", "0.012", "0.0012"]);
+        assert_eq!([100.0, 68.26, 0.0].map(Some).map(percent), ["100 %", "68.3 %", "0 %"]);
+    }
+
+    #[test]
+    fn a_full_cache_has_its_hit_rate_beside_its_rate_and_a_missing_store_has_dashes() {
+        let results = Results::of(&[
+            ("full/python/quarry/put", 1.5, Some(2.0)),
+            ("full/python/quarry/hits", 99.5, None),
+            ("full/python/quarry/slowest", 31_200.0, None),
+            ("full/python/quarry/memory", 85.0, None),
+            ("full/python/quarry/refused", 0.0, None),
+            ("calls/python/put/1024KiB/batch100", 48_828.125, None),
+        ]);
+        let page = full_stores(&results);
+        assert!(page.contains("| Quarry | 2.00 | 1.50 | 99.5 % | 31 | 85 % | 0 % |\n| Mooncake | – | – |"), "{page}");
+        let (_, readme) = &readme(&results)[0];
+        assert!(readme.contains("GiB/s (hit rate) | 1.50 (99.5 %) | – (–) | – (–) |"), "{readme}");
+        assert!(readme.contains("| put 100 × 1 MiB, GiB/s | 2.00 | – | – |"), "{readme}");
+    }
+}
