@@ -15,8 +15,8 @@ HERE = Path(__file__).absolute().parent
 CONTENDERS = [sys.executable, str(HERE / "contenders.py")]
 TIMEOUT = 300
 LOOPBACK = "127.0.0.1"
-# Seconds until Quarry can grant deleted memory again.
-QUARANTINE = 10
+# Seconds until Quarry can grant deleted memory again. That takes up to 12 s after reads.
+QUARANTINE = 13
 
 
 class Process:
