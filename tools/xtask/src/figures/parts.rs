@@ -31,7 +31,7 @@ const BENCHES: [(&str, &str); 18] = [
     ("fabric", "best"),
     ("durable", "1MiB/copies1/best"),
     ("durable", "1MiB/copies2"),
-    ("durable", "4KiB/copies2/writers1"),
+    ("durable", "put/4KiB/copies2/writers1"),
     ("durable", "restart"),
     ("object", "streams1"),
     ("object", "object/upload"),
@@ -39,7 +39,7 @@ const BENCHES: [(&str, &str); 18] = [
     ("meta", "leader-kill"),
 ];
 /// Filters that match no case with `--tiny`.
-const NOT_TINY: [&str; 2] = ["4KiB/copies2/writers1", "leader-kill"];
+const NOT_TINY: [&str; 2] = ["put/4KiB/copies2/writers1", "leader-kill"];
 /// Several times what the longest part takes, per second of `--seconds`.
 const TIMEOUT_SECONDS: f64 = 300.0;
 /// The name of the Python environment.
