@@ -8,6 +8,7 @@
 #![warn(missing_docs)]
 
 pub mod attestation;
+pub mod backoff;
 mod batch_verify;
 pub mod canonical;
 pub mod certificate;
