@@ -17,6 +17,7 @@ use quarry_fabric::{
     RemoteSpan, SharedDomains, Wait,
 };
 use quarry_wire::{
+    backoff::Backoff,
     ids::{NodeId, RegionEpoch},
     region::RegionRecord,
 };
@@ -29,10 +30,9 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// How long a failed node is avoided if an alternative exists.
-const AVOID_PERIOD: Duration = Duration::from_secs(2);
-/// For reads, which can use other copies, the period doubles with each consecutive failure up to this limit.
-const AVOID_PERIOD_MAX: Duration = Duration::from_secs(16);
+/// How long a failed node is avoided if an alternative exists. The period grows only for reads, which can use other
+/// copies.
+const AVOIDANCE: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(16));
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) enum Direction {
@@ -72,11 +72,11 @@ struct NodeFailures {
 
 impl NodeFailures {
     fn avoided_until(&self, direction: Direction) -> Instant {
-        let doublings = match direction {
+        let earlier = match direction {
             Direction::Write => 0,
-            Direction::Read => self.consecutive.saturating_sub(1).min(8),
+            Direction::Read => self.consecutive.saturating_sub(1),
         };
-        self.last + AVOID_PERIOD.saturating_mul(1 << doublings).min(AVOID_PERIOD_MAX)
+        self.last + AVOIDANCE.delay(earlier)
     }
 }
 

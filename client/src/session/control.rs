@@ -31,7 +31,7 @@ use quarry_proto::{
     },
 };
 use quarry_trust::{Expect, Trust};
-use quarry_wire::{ids::NodeId, keyring::Keyring, limits::MESSAGE_BYTES_MAX};
+use quarry_wire::{backoff::with_jitter, ids::NodeId, keyring::Keyring, limits::MESSAGE_BYTES_MAX};
 use std::{
     cell::OnceCell,
     collections::HashMap,
@@ -498,8 +498,7 @@ impl Control {
             return pause;
         }
         self.counters.retries.add(1);
-        let jitter = u32::try_from(self.entropy.bits() % 256).expect("below 256");
-        pause + pause / 4 * jitter / 256
+        with_jitter(pause, self.entropy.bits())
     }
 
     fn channel(&self, address: &str, expect: Expect) -> Result<Link, Fault> {

@@ -7,15 +7,18 @@
 //! - After `UnknownGrant`, any other result is `Indeterminate`. The value is never rewritten automatically.
 
 use crate::error::{CallError, PutError};
-use quarry_cluster::{AttemptError, BACKOFF_FIRST, Failure};
+use quarry_cluster::{AttemptError, BACKOFF, Failure};
 use quarry_proto::{refusal::Refusal, v1};
 use quarry_wire::version::Version;
 use std::{fmt, time::Duration};
 
-pub(crate) use quarry_cluster::backoff as pause;
-
 /// Rewrites after `StaleVersion` before it is reported.
 const STALE_MAX: u32 = 8;
+
+/// The pause before a retry that follows `earlier` pauses.
+pub(crate) fn pause(earlier: u32) -> Duration {
+    BACKOFF.delay(earlier)
+}
 
 /// Why an RPC attempt failed.
 #[derive(Clone, Debug, PartialEq)]
@@ -42,7 +45,7 @@ impl Fault {
     pub(crate) fn retry_after(&self) -> Option<Duration> {
         match self {
             Self::Refused(refusal) => match &**refusal {
-                Refusal::TooManyRequests(it) => Some(Duration::from_millis(it.retry_after_ms).max(BACKOFF_FIRST)),
+                Refusal::TooManyRequests(it) => Some(Duration::from_millis(it.retry_after_ms).max(BACKOFF.first)),
                 _ => None,
             },
             Self::Untrusted(_) | Self::Transport(_) | Self::TimedOut => None,
@@ -254,7 +257,7 @@ pub(crate) fn after_put(attempt: &AttemptResult, progress: &PutProgress) -> PutS
     };
     let another_grant = |last: String| {
         // The backoff limits the slots that a put wastes. It shrinks towards the deadline, which alone ends the put.
-        let after = pause(progress.slots.saturating_sub(1)).min(progress.left / 2).max(BACKOFF_FIRST);
+        let after = pause(progress.slots.saturating_sub(1)).min(progress.left / 2).max(BACKOFF.first);
         retry(after, RetryAction::NewGrant, last)
     };
     let resolve = |why: String| {
@@ -467,7 +470,7 @@ mod tests {
             progress.left -= after;
             progress.slots += 1;
         }
-        assert!(progress.left <= BACKOFF_FIRST && progress.slots < 170, "{progress:?}");
+        assert!(progress.left <= BACKOFF.first && progress.slots < 170, "{progress:?}");
     }
 
     #[test]

@@ -19,12 +19,12 @@ use crate::{
 };
 use quarry_fabric::{FabricError, OperationError, Wait};
 use quarry_proto::refusal::Refusal;
+use quarry_wire::backoff::Backoff;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
 /// A holder is probed when a write stalls this long beyond its transfer time. The interval doubles up to the maximum.
-const PROBE_INTERVAL_INITIAL: Duration = Duration::from_millis(100);
-const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(1);
+const PROBE_INTERVALS: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(1));
 /// Timeout of the probe after a failed write.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// A write is abandoned after this many consecutive probes find the node unreachable.
@@ -138,7 +138,7 @@ impl HolderWriter<'_> {
 /// Probes the holder whenever it has been quiet for too long. Returns only if the write must be abandoned.
 async fn watch(session: &Session, slab: &Slab, holder: &Armed, transfer: Duration, until: Instant) -> WriteFailure {
     let begun = Instant::now();
-    let (mut interval, mut failed_probes) = (PROBE_INTERVAL_INITIAL, 0);
+    let (mut interval, mut failed_probes) = (PROBE_INTERVALS.first, 0);
     loop {
         let quiet_since = slab.last_contact(holder.node).unwrap_or(begun).max(begun);
         let probe_at = quiet_since + interval + transfer;
@@ -157,7 +157,7 @@ async fn watch(session: &Session, slab: &Slab, holder: &Armed, transfer: Duratio
             }
             ArmStatus::Armed | ArmStatus::Unknown => failed_probes = 0,
         }
-        interval = (interval * 2).min(PROBE_INTERVAL_MAX);
+        interval = PROBE_INTERVALS.after(interval);
     }
 }
 

@@ -6,14 +6,14 @@ use crate::{
     metrics::Meters,
 };
 use quarry_proto::v1::{self, journal_status::State};
+use quarry_wire::backoff::Backoff;
 use std::{num::NonZeroU64, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, sleep_until};
 
 /// How often the journal is checked for a failure and for new damage.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// The pause before the first scrub pass. It doubles after each pass, up to the maximum.
-const SCRUB_PAUSE_MIN: Duration = Duration::from_secs(5);
-const SCRUB_PAUSE_MAX: Duration = Duration::from_secs(6 * 3600);
+/// The pauses before successive scrub passes.
+const SCRUB_PAUSES: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(6 * 3600));
 const SCRUB_STEP_BYTES: u64 = 1 << 20;
 
 /// The journal's status, for heartbeats and `NodeStatus`.
@@ -56,7 +56,7 @@ pub(crate) async fn watch_faults(journal: Journal, reporter: Arc<Reporter>) {
 
 /// Verifies all pages in repeated passes, until cancelled.
 pub(crate) async fn scrub(journal: Journal, bytes_per_second: NonZeroU64, meters: Arc<Meters>) {
-    let mut pause = SCRUB_PAUSE_MIN;
+    let mut pause = SCRUB_PAUSES.first;
     loop {
         sleep(pause).await;
         if journal.status().pages == 0 {
@@ -65,7 +65,7 @@ pub(crate) async fn scrub(journal: Journal, bytes_per_second: NonZeroU64, meters
         if let Err(error) = scrub_pass(&journal, bytes_per_second, &meters).await {
             tracing::warn!(%error, "scrub pass abandoned");
         }
-        pause = (pause * 2).min(SCRUB_PAUSE_MAX);
+        pause = SCRUB_PAUSES.after(pause);
     }
 }
 

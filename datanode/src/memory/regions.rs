@@ -27,6 +27,7 @@ use bytes::Bytes;
 use quarry_cluster::DIRECTORY;
 use quarry_proto::{convert, refusal::Refusal, v1};
 use quarry_wire::{
+    backoff::Backoff,
     ids::{FeedNumber, Generation, Incarnation},
     region::RegionRecord,
     signed::Signed,
@@ -36,9 +37,8 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 /// Timeout of one call to the directory, including the leader search.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Bounds of the backoff between failed calls.
-const BACKOFF_MIN: Duration = Duration::from_millis(50);
-const BACKOFF_MAX: Duration = Duration::from_secs(2);
+/// The pauses between failed calls.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
 
 /// Registers regions with the directory and rotates their read keys. Runs as one task per region.
 pub(crate) struct Registrar {
@@ -64,7 +64,7 @@ impl Registrar {
     /// Keeps the region at `index` registered, until cancelled.
     pub(crate) async fn run(self: Arc<Self>, index: usize) {
         let region = &self.store.regions()[index];
-        let mut backoff = RetryBackoff::new();
+        let mut retries = Retries::new();
         // Pending rotation requests. A new incarnation has a new key, so it satisfies them too.
         let mut waiting = Vec::new();
         loop {
@@ -75,7 +75,7 @@ impl Registrar {
             let mut record = loop {
                 match self.open(region, boot).await {
                     Ok(record) => break record,
-                    Err(error) => backoff.pause(&self.store, region, error).await,
+                    Err(error) => retries.pause(&self.store, region, error).await,
                 }
             };
             let incarnation = record.statement.incarnation;
@@ -83,13 +83,13 @@ impl Registrar {
                 let announced = loop {
                     match self.announce(region, &record).await {
                         Ok(announced) => break announced,
-                        Err(error) => backoff.pause(&self.store, region, error).await,
+                        Err(error) => retries.pause(&self.store, region, error).await,
                     }
                 };
                 if let RecordResult::IncarnationEnded = announced {
                     break;
                 }
-                backoff = RetryBackoff::new();
+                retries = Retries::new();
                 let epoch = record.statement.epoch;
                 tracing::info!(region = %region.id, %incarnation, %epoch, "region registered");
                 self.store.registration().send_modify(|registration| {
@@ -102,7 +102,7 @@ impl Registrar {
                 }
                 let Some(cause) = self.wait_for_rotation(region, incarnation).await else { break };
                 waiting.append(&mut region.rotations.take());
-                let Some(next) = self.rotate(region, incarnation, &mut backoff).await else { break };
+                let Some(next) = self.rotate(region, incarnation, &mut retries).await else { break };
                 self.meters.rotated(cause);
                 record = next;
             }
@@ -137,14 +137,14 @@ impl Registrar {
         &self,
         region: &RegionHandle,
         incarnation: Incarnation,
-        backoff: &mut RetryBackoff,
+        retries: &mut Retries,
     ) -> Option<Signed<RegionRecord>> {
         loop {
             let rotated = self.store.rotate(region, incarnation).await;
             match rotated {
                 Ok(record) => return record.map(|record| self.cluster.view().sign(record)),
                 // The old key is already invalid, so the rotation cannot be abandoned.
-                Err(error) => backoff.pause(&self.store, region, error.to_string()).await,
+                Err(error) => retries.pause(&self.store, region, error.to_string()).await,
             }
         }
     }
@@ -216,15 +216,15 @@ enum RecordResult {
     IncarnationEnded,
 }
 
-/// Exponential backoff that logs an error only if it differs from the previous one.
-struct RetryBackoff {
+/// Pauses between a region's failed calls, and logs an error only if it differs from the previous one.
+struct Retries {
     last: String,
     pause: Duration,
 }
 
-impl RetryBackoff {
+impl Retries {
     fn new() -> Self {
-        Self { last: String::new(), pause: BACKOFF_MIN }
+        Self { last: String::new(), pause: BACKOFF.first }
     }
 
     async fn pause(&mut self, store: &Store, region: &RegionHandle, error: String) {
@@ -234,6 +234,6 @@ impl RetryBackoff {
             self.last = error;
         }
         sleep(self.pause).await;
-        self.pause = (self.pause * 2).min(BACKOFF_MAX);
+        self.pause = BACKOFF.after(self.pause);
     }
 }

@@ -4,7 +4,7 @@
 
 use crate::{
     failure::{AttemptError, Failure},
-    search::{AttemptLimit, BACKOFF_MAX, LeaderSearch, Step},
+    search::{AttemptLimit, BACKOFF, LeaderSearch, Step},
 };
 use parking_lot::Mutex;
 use quarry_proto::{refusal::Refusal, v1};
@@ -20,7 +20,7 @@ use tokio::{
 /// The caller's side of one call, whose attempts fail with `E`.
 pub trait Caller<E> {
     /// Maximum pause between the poller's attempts. One call per group polls for a new leader and wakes the others.
-    const POLL_INTERVAL: Duration = BACKOFF_MAX;
+    const POLL_INTERVAL: Duration = BACKOFF.max;
     /// Whether heartbeat replies keep the cache current. If so, a leader stays cached when it is busy or the call's
     /// deadline cuts an attempt short. If not, every retryable failure evicts it, so that calls with short deadlines
     /// move on from a hanging node.

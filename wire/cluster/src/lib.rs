@@ -20,7 +20,7 @@ pub use channels::{Channels, Link, with_timeout};
 pub use failure::{AttemptError, Failure};
 pub use leaders::{CallFailed, Caller, Leaders};
 pub use members::MetaMembers;
-pub use search::{AttemptLimit, BACKOFF_FIRST, BACKOFF_MAX, LeaderSearch, Step, backoff};
+pub use search::{AttemptLimit, BACKOFF, LeaderSearch, Step};
 pub use view::ClusterView;
 
 /// The directory's Raft group.

@@ -6,12 +6,11 @@
 
 use crate::failure::Failure;
 use quarry_proto::refusal::Refusal;
+use quarry_wire::backoff::Backoff;
 use std::{collections::BTreeSet, time::Duration};
 
-/// The first pause; each further one doubles.
-pub const BACKOFF_FIRST: Duration = Duration::from_millis(5);
-/// The longest pause, unless an overloaded node requests more.
-pub const BACKOFF_MAX: Duration = Duration::from_millis(400);
+/// The pauses between attempts, unless an overloaded node requests more.
+pub const BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(400));
 /// Hints that one call follows without a pause.
 const IMMEDIATE_HINTS: u32 = 3;
 /// Retries after failed handshakes. They get past a server with an expired certificate, and are limited because a bad
@@ -19,11 +18,6 @@ const IMMEDIATE_HINTS: u32 = 3;
 const UNTRUSTED_RETRIES: u32 = 2;
 /// How long a new namespace may take to reach its shard.
 const NAMESPACE_PROPAGATION: Duration = Duration::from_secs(2);
-
-/// The length of the next pause, given the number of `earlier` pauses.
-pub fn backoff(earlier: u32) -> Duration {
-    BACKOFF_FIRST.saturating_mul(1 << earlier.min(10)).min(BACKOFF_MAX)
-}
 
 /// How long one attempt may take.
 #[derive(Clone, Copy, Debug)]
@@ -88,7 +82,7 @@ impl LeaderSearch {
     pub fn timeout(&self, limit: AttemptLimit, address: &str, remaining: Duration) -> Duration {
         match limit {
             AttemptLimit::Fixed(timeout) => timeout,
-            AttemptLimit::Doubling(first) => first.saturating_mul(1 << self.attempts.min(8)),
+            AttemptLimit::Doubling(first) => Backoff::new(first, first.saturating_mul(256)).delay(self.attempts),
             AttemptLimit::HalfOfRemaining(least) if self.unresponsive.contains(address) => least,
             AttemptLimit::HalfOfRemaining(least) => least.max(remaining / 2),
         }
@@ -97,7 +91,7 @@ impl LeaderSearch {
     /// Records a failed attempt at `address`, `elapsed` after the call began.
     pub fn failed(&mut self, elapsed: Duration, address: &str, failure: Failure<'_>, candidates: &[String]) -> Step {
         self.record(address, failure);
-        let pause = backoff(self.pauses);
+        let pause = BACKOFF.delay(self.pauses);
         let mut step = match failure {
             Failure::Refused(refusal) => self.refused(elapsed, refusal, pause),
             Failure::Untrusted if self.failed_handshakes > UNTRUSTED_RETRIES => Step::Stop,
@@ -163,7 +157,7 @@ impl LeaderSearch {
                 Step::Retry(if self.hints <= IMMEDIATE_HINTS { Duration::ZERO } else { pause })
             }
             Refusal::NotLeader(_) | Refusal::Indeterminate(_) => Step::Retry(pause),
-            Refusal::NotReady(it) => Step::Retry(Duration::from_millis(it.retry_after_ms).clamp(pause, BACKOFF_MAX)),
+            Refusal::NotReady(it) => Step::Retry(Duration::from_millis(it.retry_after_ms).clamp(pause, BACKOFF.max)),
             Refusal::TooManyRequests(it) => Step::Throttle(Duration::from_millis(it.retry_after_ms).max(pause)),
             Refusal::UnknownNamespace(_) if elapsed < NAMESPACE_PROPAGATION => Step::Retry(pause),
             _ => Step::Stop,
@@ -227,7 +221,7 @@ mod tests {
     fn a_node_that_starts_to_hang_gets_half_of_the_time_only_once() {
         let mut search = LeaderSearch::default();
         assert_eq!(timeout(&search, "a"), 2 * SECOND);
-        assert_eq!(fail(&mut search, "a", Failure::TimedOut), Step::Retry(BACKOFF_FIRST));
+        assert_eq!(fail(&mut search, "a", Failure::TimedOut), Step::Retry(BACKOFF.first));
         assert_eq!(search.next_node(Some("a".to_owned()), nodes), "b", "a stale cache does not lead back to it");
         for node in ["b", "c", "b", "c"] {
             assert_ne!(redirect(&mut search, node, ""), AT_ONCE);
@@ -269,7 +263,7 @@ mod tests {
         let mut search = LeaderSearch::default();
         for round in 0..3 {
             let steps = ["a", "b", "c"].map(|node| fail(&mut search, node, Failure::Unreachable));
-            assert_eq!(steps, [AT_ONCE, AT_ONCE, Step::Retry(backoff(round))]);
+            assert_eq!(steps, [AT_ONCE, AT_ONCE, Step::Retry(BACKOFF.delay(round))]);
         }
     }
 
@@ -304,7 +298,7 @@ mod tests {
     #[test]
     fn an_unknown_namespace_is_retried_only_while_it_may_be_propagating() {
         let unknown = Refusal::UnknownNamespace(v1::UnknownNamespace::default());
-        assert_eq!(first_step(Duration::ZERO, &unknown), Step::Retry(BACKOFF_FIRST));
+        assert_eq!(first_step(Duration::ZERO, &unknown), Step::Retry(BACKOFF.first));
         assert_eq!(first_step(NAMESPACE_PROPAGATION, &unknown), Step::Stop);
     }
 
@@ -316,7 +310,7 @@ mod tests {
 
     #[test]
     fn pauses_grow_and_stay_bounded() {
-        assert!(backoff(0) < backoff(1));
-        assert_eq!(backoff(u32::MAX), BACKOFF_MAX);
+        assert!(BACKOFF.delay(0) < BACKOFF.delay(1));
+        assert_eq!(BACKOFF.delay(u32::MAX), BACKOFF.max);
     }
 }

@@ -6,7 +6,7 @@
 //! Each read moves the estimate by a small step, however long it took. A mean would not do: one stall delays all
 //! concurrent reads, and would postpone the next hedges by several times its length.
 
-use quarry_wire::ids::NodeId;
+use quarry_wire::{backoff::Backoff, ids::NodeId};
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;
 
@@ -27,8 +27,7 @@ const BUDGET_BYTES_MAX: u64 = 64 << 20;
 /// A smaller read counts as this many bytes, so that the budget also bounds the number of hedges.
 const CHARGE_BYTES_MIN: u64 = 64 << 10;
 /// How long reads prefer other holders after a hedge has won. The time doubles until the node completes a read.
-const AVOID_MIN: Duration = Duration::from_millis(50);
-const AVOID_MAX: Duration = Duration::from_secs(16);
+const AVOIDANCE: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(16));
 
 /// The hedging state of one client.
 #[derive(Debug)]
@@ -69,10 +68,10 @@ impl HedgePolicy {
 
     /// Records that a hedge completed before the read from `node`.
     pub(crate) fn record_win(&mut self, node: NodeId, now: Instant) {
-        let (since, period) = self.slow.entry(node).or_insert((now, AVOID_MIN));
+        let (since, period) = self.slow.entry(node).or_insert((now, AVOIDANCE.first));
         // Concurrent reads are late together and count once.
         if now >= *since + *period {
-            (*since, *period) = (now, AVOID_MAX.min(2 * *period));
+            (*since, *period) = (now, AVOIDANCE.after(*period));
         }
     }
 

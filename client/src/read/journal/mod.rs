@@ -21,6 +21,7 @@ use locate::{Located, locate};
 use page::PageRead;
 use parking_lot::Mutex;
 use quarry_wire::{
+    backoff::Backoff,
     ids::{NamespaceId, NodeId},
     key::Key,
     page::Page,
@@ -180,5 +181,5 @@ fn readable(get: &mut PendingGet, located: Result<Option<Located>, GetError>) ->
 /// The timeout of one attempt. It doubles with each round, so that a slow disk succeeds eventually, but leaves each of
 /// the `untried` holders an equal share of the time that is `left`.
 fn attempt_time(usual: Duration, round: u32, left: Duration, untried: usize) -> Duration {
-    usual.saturating_mul(1 << round.min(2)).min(left / u32::try_from(untried).unwrap_or(u32::MAX))
+    Backoff::new(usual, usual.saturating_mul(4)).delay(round).min(left / u32::try_from(untried).unwrap_or(u32::MAX))
 }

@@ -18,6 +18,7 @@ mod tests;
 
 use crate::memory::claims::NodeTime;
 use quarry_wire::{
+    backoff::Backoff,
     ids::ShardId,
     limits::{PAGE_BYTES, REPORT_BYTES_MAX},
     page::{Content, Page, PageName},
@@ -39,9 +40,8 @@ const INVENTORY_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 /// Pages per read of the journal's index, and reads per report. They bound the work of one step.
 const SCAN_PAGES: usize = 256;
 const SCANS_MAX: usize = 32;
-/// Bounds of the backoff after an unanswered report.
-const BACKOFF_MIN: Duration = Duration::from_millis(20);
-const BACKOFF_MAX: Duration = Duration::from_secs(1);
+/// The pauses after unanswered reports.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
 
 /// The synced, intact pages of a journal, of all shards.
 pub trait PageIndex {
@@ -145,7 +145,7 @@ impl Dialogue {
             dropped: BTreeSet::new(),
             orders: BTreeSet::new(),
             forgotten: BTreeSet::new(),
-            backoff: BACKOFF_MIN,
+            backoff: BACKOFF.first,
             retry_at: NodeTime::default(),
         }
     }
@@ -201,7 +201,7 @@ impl Dialogue {
     pub fn unanswered(&mut self, at: NodeTime) {
         self.prompted = true;
         self.retry_at = at.after(self.backoff);
-        self.backoff = (self.backoff * 2).min(BACKOFF_MAX);
+        self.backoff = BACKOFF.after(self.backoff);
     }
 
     /// Completes a [`Step::Report`] with the shard's reply.
@@ -210,7 +210,7 @@ impl Dialogue {
         if is_begin_void || reply.verdicts.len() != report.offered.len() {
             return self.unanswered(at);
         }
-        self.backoff = BACKOFF_MIN;
+        self.backoff = BACKOFF.first;
         match (report.inventory, &mut self.phase) {
             _ if reply.inventory_due => self.phase = Phase::Due,
             (Inventory::Begin, _) => (self.phase, self.overflowed) = (Phase::Running { cursor: None }, false),

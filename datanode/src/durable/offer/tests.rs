@@ -81,7 +81,7 @@ fn an_inventory_offers_every_page_of_its_shard_although_every_other_report_is_lo
     for second in 0.. {
         let lost = next_report(&mut dialogue, at(second), &held);
         dialogue.unanswered(at(second));
-        assert_eq!(dialogue.step(at(second), &held), Step::Wait(Some(at(second).after(BACKOFF_MIN))));
+        assert_eq!(dialogue.step(at(second), &held), Step::Wait(Some(at(second).after(BACKOFF.first))));
         let report = exchange(&mut dialogue, at(second + 1), &held, Verdict::Keep);
         assert_eq!(report, lost);
         assert_eq!(report.inventory == Inventory::Begin, second == 0);
