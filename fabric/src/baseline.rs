@@ -204,7 +204,7 @@ impl RawClient {
                 let Some((flight, Flight { begun })) = ended.and_then(|at| Some((at, flights[at].take()?))) else {
                     continue;
                 };
-                outcome.map_err(raw::Failure::into_error)?;
+                outcome.map_err(raw::CompletionError::into_error)?;
                 latencies.push(last - begun);
                 idle.push(flight);
             }

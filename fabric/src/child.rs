@@ -11,7 +11,7 @@ const FIRST: u32 = 3;
 /// Makes the child of `command` inherit only standard input, output and error. Use this for every child of a process
 /// that may have an endpoint.
 pub fn without_our_descriptors(command: &mut Command) -> &mut Command {
-    let mark = || {
+    let close_on_exec = || {
         let flags = i32::try_from(libc::CLOSE_RANGE_CLOEXEC).expect("a small flag");
         // SAFETY: the system call touches no memory. It marks descriptors instead of closing them, which preserves the
         // pipe on which the standard library reports exec errors.
@@ -22,5 +22,5 @@ pub fn without_our_descriptors(command: &mut Command) -> &mut Command {
     };
     // SAFETY: the closure runs between fork and exec, where only async-signal-safe calls are allowed. It makes one
     // system call and does not allocate.
-    unsafe { command.pre_exec(mark) }
+    unsafe { command.pre_exec(close_on_exec) }
 }

@@ -13,7 +13,7 @@
 use crate::{
     Access, FabricAddress, FabricError,
     memory::copy_opaque,
-    raw::{BindAddress, Completion, Direction, Failure, Piece, PostRequest, strerror},
+    raw::{BindAddress, Completion, CompletionError, Direction, Piece, PostRequest, strerror},
 };
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use rustix::{
@@ -283,7 +283,7 @@ impl State {
             self.transfers.extract_if(.., |_, transfer| same_connection(transfer)).map(|(_, it)| it).collect();
         for transfer in std::iter::once(first).chain(others) {
             let text = format!("{} (fake: the connection was torn down)", strerror(libc::ECANCELED));
-            let failure = Failure { errno: libc::ECANCELED, provider_errno: libc::ENOTCONN, text };
+            let failure = CompletionError { errno: libc::ECANCELED, provider_errno: libc::ENOTCONN, text };
             self.complete(transfer.from, Completion { context: transfer.context, outcome: Err(failure) });
         }
     }

@@ -7,7 +7,7 @@ use crate::{
     LocalSpan, OperationError, Pieces,
     endpoint::PeerEntry,
     metrics::InFlight,
-    raw::{Completion, Failure},
+    raw::{Completion, CompletionError},
 };
 use libfabric_sys::fi_context2;
 use parking_lot::Mutex;
@@ -171,7 +171,7 @@ impl Pending {
         for Completion { context, outcome } in completions {
             let op = self.operations.lock().remove(&context);
             if let Some(op) = op {
-                op.finish(outcome.map_err(Failure::into_error));
+                op.finish(outcome.map_err(CompletionError::into_error));
                 finished += 1;
             }
         }

@@ -385,7 +385,7 @@ pub(crate) struct PostRequest {
 /// The context and result of a finished operation.
 pub(crate) struct Completion {
     pub(crate) context: usize,
-    pub(crate) outcome: Result<(), Failure>,
+    pub(crate) outcome: Result<(), CompletionError>,
 }
 
 /// The result of one poll: a batch of successful completions, or one failure.
@@ -405,13 +405,13 @@ impl Iterator for Completions {
 
 /// The provider's error for a failed operation.
 #[derive(Debug)]
-pub(crate) struct Failure {
+pub(crate) struct CompletionError {
     pub(crate) errno: i32,
     pub(crate) provider_errno: i32,
     pub(crate) text: String,
 }
 
-impl Failure {
+impl CompletionError {
     pub(crate) fn into_error(self) -> OperationError {
         let Self { errno, provider_errno, text } = self;
         OperationError::Failed { errno, provider_errno, text }
@@ -661,7 +661,7 @@ impl Queue {
             // SAFETY: a NUL-terminated string, static or in `detail`.
             unsafe { CStr::from_ptr(text) }.to_string_lossy().into_owned()
         };
-        let failure = Failure {
+        let failure = CompletionError {
             errno: entry.err,
             provider_errno: entry.prov_errno,
             text: format!("{} ({}; {detail})", strerror(entry.err), errno_name(entry.err)),

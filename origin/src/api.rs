@@ -13,8 +13,8 @@ pub type Reply<'a, T> = BoxFuture<'a, Result<T, OriginError>>;
 
 /// One container of an object store, or a prefix in it.
 pub trait Origin: fmt::Debug + Send + Sync {
-    /// What is stored under `key`. A missing container is an error.
-    fn look<'a>(&'a self, key: &'a ObjectKey) -> Reply<'a, Look>;
+    /// Reads the metadata of the object under `key`. A missing container is an error.
+    fn head<'a>(&'a self, key: &'a ObjectKey) -> Reply<'a, HeadReply>;
 
     /// Reads bytes of the object with this ETag; [`FailureKind::Changed`] if it has another or is gone.
     fn read<'a>(&'a self, key: &'a ObjectKey, etag: &'a str, bytes: Range<u64>) -> Reply<'a, Bytes>;
@@ -42,7 +42,7 @@ pub trait Origin: fmt::Debug + Send + Sync {
     /// Discards the staged parts where the origin can. Idempotent.
     fn abort<'a>(&'a self, upload: &'a Upload) -> Reply<'a, ()>;
 
-    /// Deletes the object that a look found, and no other. Sends the request once, like [`Origin::commit`].
+    /// Deletes the object that [`Origin::head`] found, and no other. Sends the request once, like [`Origin::commit`].
     fn delete<'a>(&'a self, key: &'a ObjectKey, found: Revision<'a>, not_after: OriginTime) -> BoxFuture<'a, Change>;
 }
 
@@ -50,12 +50,12 @@ pub trait Origin: fmt::Debug + Send + Sync {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct OriginTime(pub u64);
 
-/// The reply to a look.
+/// The reply to [`Origin::head`].
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Look {
+pub struct HeadReply {
     /// `None` if no object has this key.
     pub object: Option<Stored>,
-    /// The origin's time, at or before the moment at which it looked.
+    /// The origin's time, at or before the moment at which it read the metadata.
     pub at: OriginTime,
 }
 
@@ -148,7 +148,7 @@ pub struct Part {
 pub enum Change {
     /// It took effect.
     Done,
-    /// A commit found an object, or a delete did not find its object. Only a look tells whose object is there.
+    /// A commit found an object, or a delete did not find its object. [`Origin::head`] shows which one exists.
     ConditionFailed,
     /// It was not sent, or the origin refused it. It cannot take effect later.
     Failed(OriginError),

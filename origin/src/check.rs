@@ -1,7 +1,8 @@
 //! Tries each kind of request against an origin, for `quarry origin check`.
 
 use crate::{
-    Change, FailureKind, ListRequest, Look, Origin, OriginError, OriginTime, Part, Revision, Upload, common::random,
+    Change, FailureKind, HeadReply, ListRequest, Origin, OriginError, OriginTime, Part, Revision, Upload,
+    common::random,
 };
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
@@ -94,12 +95,12 @@ async fn stage(origin: &dyn Origin, upload: &mut Upload) -> Result<String, Origi
 }
 
 async fn commit(origin: &dyn Origin, upload: &Upload, receipt: String) -> Result<Change, OriginError> {
-    let look = origin.look(&upload.key).await?;
-    Ok(origin.commit(upload, &[receipt], not_after(&look)).await)
+    let head = origin.head(&upload.key).await?;
+    Ok(origin.commit(upload, &[receipt], not_after(&head)).await)
 }
 
 async fn read(origin: &dyn Origin, upload: &Upload) -> Result<(), OriginError> {
-    let found = origin.look(&upload.key).await?.object;
+    let found = origin.head(&upload.key).await?.object;
     let ours = found.filter(|found| found.uploaded_as == Some((upload.version, upload.checksum)));
     let ours = ours.ok_or_else(|| refused("the origin did not keep the object or its metadata"))?;
     let bytes = origin.read(&upload.key, &ours.etag, 1..upload.layout.length()).await?;
@@ -107,15 +108,15 @@ async fn read(origin: &dyn Origin, upload: &Upload) -> Result<(), OriginError> {
 }
 
 async fn delete(origin: &dyn Origin, key: &ObjectKey) -> Result<(), OriginError> {
-    let look = origin.look(key).await?;
-    let Some(found) = &look.object else { return Ok(()) };
+    let head = origin.head(key).await?;
+    let Some(found) = &head.object else { return Ok(()) };
     let revision = Revision { etag: &found.etag, version_id: found.version_id.as_deref() };
-    done(origin.delete(key, revision, not_after(&look)).await, "the probe changed")
+    done(origin.delete(key, revision, not_after(&head)).await, "the probe changed")
         .map_err(|error| error.kind.because(format!("{error}; the object {key} may remain")))
 }
 
-const fn not_after(look: &Look) -> OriginTime {
-    OriginTime(look.at.0.saturating_add(REQUEST_TTL_MS))
+const fn not_after(head: &HeadReply) -> OriginTime {
+    OriginTime(head.at.0.saturating_add(REQUEST_TTL_MS))
 }
 
 fn done(change: Change, condition: &str) -> Result<(), OriginError> {

@@ -179,7 +179,7 @@ async fn foreign_and_forged_grants_are_refused() {
     }
     let outcomes = raw.commit(ONE, &grant, BOTH, vec![frame.entry]).await.unwrap();
     assert_eq!(outcomes[0].code(), Code::Committed);
-    raw.id = WriterId::marked([9; 8], raw.id.mark());
+    raw.id = WriterId::owned_by([9; 8], raw.id.owner());
     assert!(matches!(refusal(raw.arm(ONE, &grant).await), Refusal::ArmRefused(_)));
 }
 

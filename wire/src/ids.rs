@@ -192,14 +192,14 @@ impl fmt::Display for Token {
     }
 }
 
-/// Identifies a writer. Generated once per client connection from 8 random bytes and an 8-byte *mark*: a hash of the
+/// Identifies a writer. Generated once per client connection from 8 random bytes and an 8-byte *owner*: a hash of the
 /// client's cluster and name, or zero without TLS.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct WriterId(pub [u8; 16]);
 
 impl WriterId {
     /// The reserved writer of move grants, under which holders copy within their own memory. A client cannot get this
-    /// id: with mTLS it would need a name that hashes to this mark, and without mTLS its mark is zero.
+    /// id: with mTLS it would need a name that hashes to this owner, and without mTLS its owner is zero.
     pub const HOLDERS: Self = Self(*b"quarry\0\0holders\0");
 
     /// A writer without an authenticated identity; `random` must come from the operating system's generator.
@@ -210,20 +210,20 @@ impl WriterId {
         Self(id)
     }
 
-    /// Creates a writer id for the identity with `mark`.
+    /// Creates a writer id for the identity whose hash is `owner`.
     #[must_use]
-    pub fn marked(random: [u8; 8], mark: [u8; 8]) -> Self {
+    pub fn owned_by(random: [u8; 8], owner: [u8; 8]) -> Self {
         let mut id = Self::anonymous(random);
-        id.0[8..].copy_from_slice(&mark);
+        id.0[8..].copy_from_slice(&owner);
         id
     }
 
-    /// The mark of the owning identity.
+    /// The hash of the owning identity.
     #[must_use]
-    pub fn mark(self) -> [u8; 8] {
-        let mut mark = [0; 8];
-        mark.copy_from_slice(&self.0[8..]);
-        mark
+    pub fn owner(self) -> [u8; 8] {
+        let mut owner = [0; 8];
+        owner.copy_from_slice(&self.0[8..]);
+        owner
     }
 }
 impl fmt::Display for WriterId {

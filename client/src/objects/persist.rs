@@ -106,7 +106,7 @@ async fn poll(objects: &Objects, shard: ShardId, start: bool, batch: &mut [&mut 
             return;
         }
     };
-    let mut looks = Vec::new();
+    let mut heads = Vec::new();
     for (wait, Lookup { record, mark }) in batch.iter_mut().zip(lookups) {
         let uploaded = match record {
             None if wait.seen.is_none() && objects.policy().origin.is_some() => None,
@@ -118,14 +118,14 @@ async fn poll(objects: &Objects, shard: ShardId, start: bool, batch: &mut [&mut 
                 continue;
             }
         };
-        looks.push(async move {
+        heads.push(async move {
             match objects.origin().stat_fresh(&wait.key, mark, limit.step().min(cutoff)).await {
                 Ok(found) => wait.confirm(uploaded, found),
                 Err(error) => wait.fail(error, false),
             }
         });
     }
-    join_all(looks).await;
+    join_all(heads).await;
 }
 
 impl Wait {

@@ -20,7 +20,7 @@ use crate::{
 };
 use parking_lot::{Mutex, RwLock};
 use quarry_cluster::{
-    AttemptError, AttemptLimit, Caller, Channels, Failure, LeaderSearch, Leaders, Link, with_timeout,
+    AttemptError, AttemptFailure, AttemptLimit, Caller, Channels, LeaderSearch, Leaders, Link, with_timeout,
 };
 use quarry_proto::{
     refusal::Refusal,
@@ -578,10 +578,10 @@ enum DescribeError {
 }
 
 impl AttemptError for DescribeError {
-    fn failure(&self) -> Failure<'_> {
+    fn failure(&self) -> AttemptFailure<'_> {
         match self {
             Self::Call(fault) => fault.failure(),
-            Self::Rejected(_) => Failure::BadReply,
+            Self::Rejected(_) => AttemptFailure::BadReply,
         }
     }
 }

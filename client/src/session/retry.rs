@@ -7,7 +7,7 @@
 //! - After `UnknownGrant`, any other result is `Indeterminate`. The value is never rewritten automatically.
 
 use crate::error::{CallError, PutError};
-use quarry_cluster::{AttemptError, BACKOFF, Failure};
+use quarry_cluster::{AttemptError, AttemptFailure, BACKOFF};
 use quarry_proto::{refusal::Refusal, v1};
 use quarry_wire::version::Version;
 use std::{fmt, time::Duration};
@@ -59,12 +59,12 @@ impl Fault {
 }
 
 impl AttemptError for Fault {
-    fn failure(&self) -> Failure<'_> {
+    fn failure(&self) -> AttemptFailure<'_> {
         match self {
-            Self::Refused(refusal) => Failure::Refused(refusal),
-            Self::Untrusted(_) => Failure::Untrusted,
-            Self::Transport(_) => Failure::Unreachable,
-            Self::TimedOut => Failure::TimedOut,
+            Self::Refused(refusal) => AttemptFailure::Refused(refusal),
+            Self::Untrusted(_) => AttemptFailure::Untrusted,
+            Self::Transport(_) => AttemptFailure::Unreachable,
+            Self::TimedOut => AttemptFailure::TimedOut,
         }
     }
 }

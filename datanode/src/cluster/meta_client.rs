@@ -4,7 +4,7 @@
 
 use crate::commit::publish_batcher::{self, PublishResult, PublishTransport};
 use futures::future::BoxFuture;
-use quarry_cluster::{AttemptError, AttemptLimit, Caller, Failure, LeaderSearch, Leaders, Link, MetaMembers};
+use quarry_cluster::{AttemptError, AttemptFailure, AttemptLimit, Caller, LeaderSearch, Leaders, Link, MetaMembers};
 use quarry_proto::{
     refusal::Refusal,
     v1::{
@@ -75,11 +75,11 @@ struct FailedAttempt {
 }
 
 impl AttemptError for FailedAttempt {
-    fn failure(&self) -> Failure<'_> {
+    fn failure(&self) -> AttemptFailure<'_> {
         match (&self.refusal, self.status.code()) {
-            (Some(refusal), _) => Failure::Refused(refusal),
-            (None, Code::DeadlineExceeded | Code::Cancelled) => Failure::TimedOut,
-            (None, _) => Failure::Unreachable,
+            (Some(refusal), _) => AttemptFailure::Refused(refusal),
+            (None, Code::DeadlineExceeded | Code::Cancelled) => AttemptFailure::TimedOut,
+            (None, _) => AttemptFailure::Unreachable,
         }
     }
 }

@@ -49,7 +49,7 @@ impl Index {
                     self.insert_damaged(entry);
                 }
             }
-            Record::Mark => {}
+            Record::SyncProof => {}
         }
     }
 

@@ -11,20 +11,20 @@ use tonic::{Response, Status};
 
 /// Why a call has no result.
 #[derive(Clone, Debug)]
-pub(crate) enum Failure {
+pub(crate) enum OriginCallError {
     /// The origin failed. The reply carries the error.
     Origin(OriginError),
     /// This node refuses the call.
     Refused(Refusal),
 }
 
-impl From<OriginError> for Failure {
+impl From<OriginError> for OriginCallError {
     fn from(error: OriginError) -> Self {
         Self::Origin(error)
     }
 }
 
-impl From<Refusal> for Failure {
+impl From<Refusal> for OriginCallError {
     fn from(refusal: Refusal) -> Self {
         Self::Refused(refusal)
     }
@@ -32,13 +32,13 @@ impl From<Refusal> for Failure {
 
 /// Converts the result of a call. `failed` makes the reply that carries an origin's error.
 pub(crate) fn respond<T>(
-    result: Result<T, Failure>,
+    result: Result<T, OriginCallError>,
     failed: impl FnOnce(Option<v1::OriginFailure>) -> T,
 ) -> Result<Response<T>, Status> {
     match result {
         Ok(reply) => Ok(Response::new(reply)),
-        Err(Failure::Origin(error)) => Ok(Response::new(failed(Some(message(error))))),
-        Err(Failure::Refused(refusal)) => Err(refusal.into()),
+        Err(OriginCallError::Origin(error)) => Ok(Response::new(failed(Some(message(error))))),
+        Err(OriginCallError::Refused(refusal)) => Err(refusal.into()),
     }
 }
 

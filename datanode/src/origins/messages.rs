@@ -1,8 +1,8 @@
 //! Conversions between the service's messages and the types of `quarry-origin`.
 
-use super::{failure, read_through::metadata::Mark};
+use super::{failure, read_through::metadata::MissMark};
 use bytes::Bytes;
-use quarry_origin::{Change, Listing, Look, Stored, Upload};
+use quarry_origin::{Change, HeadReply, Listing, Stored, Upload};
 use quarry_proto::{
     convert::required,
     objects,
@@ -54,14 +54,14 @@ pub(crate) fn text<'a>(field: &str, bytes: &'a [u8]) -> Result<&'a str, Refusal>
     str::from_utf8(bytes).map_err(|error| Refusal::malformed(field, "UTF-8 text", error))
 }
 
-pub(crate) fn mark(mark: Option<v1::MissMark>) -> Result<Mark, Refusal> {
+pub(crate) fn mark(mark: Option<v1::MissMark>) -> Result<MissMark, Refusal> {
     let mark = required("mark", mark)?;
-    Ok(Mark { shard: ShardId(mark.shard), deletes: mark.deletes.unwrap_or_default().into() })
+    Ok(MissMark { shard: ShardId(mark.shard), deletes: mark.deletes.unwrap_or_default().into() })
 }
 
-pub(crate) fn look_reply(look: Look) -> v1::LookReply {
-    let mut reply = v1::LookReply { origin_ms: look.at.0, ..Default::default() };
-    if let Some(Stored { etag, version_id, length, content_type, uploaded_as }) = look.object {
+pub(crate) fn head_reply(head: HeadReply) -> v1::LookReply {
+    let mut reply = v1::LookReply { origin_ms: head.at.0, ..Default::default() };
+    if let Some(Stored { etag, version_id, length, content_type, uploaded_as }) = head.object {
         let (version, checksum) = uploaded_as.map_or((None, 0), |(version, sum)| (Some(version.into()), sum.0));
         reply.object = Some(v1::OriginObject { etag, length, content_type, version, checksum });
         reply.version_id = version_id.unwrap_or_default();

@@ -48,7 +48,7 @@ pub(crate) fn register() {
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Operation {
-    Look,
+    Head,
     Read,
     List,
     Check,
@@ -70,7 +70,7 @@ pub(crate) enum Lookup {
 
 pub(crate) fn requested(operation: Operation, error: Option<&OriginError>) {
     let operation = match operation {
-        Operation::Look => "look",
+        Operation::Head => "look",
         Operation::Read => "read",
         Operation::List => "list",
         Operation::Check => "check",

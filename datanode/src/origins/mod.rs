@@ -14,7 +14,7 @@
 //! | `read_through` | sharing and caching reads of the origin |
 //! | `page_cache` | the files of cached pages |
 //! | `flights` | sharing one request among concurrent callers |
-//! | `lru`, `metadata`, `pacer` | decisions without I/O |
+//! | `lru`, `metadata`, `rate_limiter` | decisions without I/O |
 //!
 //! Pages take at most 40 MiB of memory in uploads, 32 MiB in reads of origins and 16 MiB in reads of the cache. No task
 //! waits for one of these budgets while it holds another, and repairs have their own. A part for a folder origin

@@ -4,9 +4,9 @@
 //! new generation starts with none.
 
 use super::{
-    failure::{Failure, timed_out, unavailable},
+    failure::{OriginCallError, timed_out, unavailable},
     read_through::flights::Flights,
-    upload::pacer::Pacer,
+    upload::rate_limiter::RateLimiter,
 };
 use crate::{
     cluster::{meta_client::with_timeout, sync::ClusterSync},
@@ -30,7 +30,7 @@ use tokio::{
 use tonic::Status;
 
 const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Readers' looks and listings at once, per namespace. Each may need a connection.
+/// Concurrent head and list requests of readers, per namespace. Each may need a connection.
 const LOOKUPS_MAX: usize = 64;
 /// One namespace's share of the node's memory for uploads and for reads. The rest serves the other namespaces while its
 /// origin hangs.
@@ -49,7 +49,7 @@ pub(crate) struct Namespace {
     /// For parts. The background threads drive its connections.
     pub(crate) upload_client: LazyOrigin,
     pub(crate) parts: Semaphore,
-    pub(crate) pacer: Arc<Mutex<Pacer>>,
+    pub(crate) limiter: Arc<Mutex<RateLimiter>>,
     pub(crate) upload_share: ByteBudget,
     pub(crate) read_share: ByteBudget,
     lookups: Semaphore,
@@ -62,15 +62,15 @@ impl Namespace {
     /// Returns `None` if the policy has no origin.
     fn new(scope: Scope, policy: ObjectPolicy, folder: Option<&PathBuf>) -> Option<Self> {
         let url = policy.origin?;
-        let pacer = Pacer::new(Instant::now(), policy.upload_bytes_per_second);
-        let parts = usize::try_from(pacer.parts_max().min(policy.upload_parts.into())).expect("at most 1,024 parts");
+        let limiter = RateLimiter::new(Instant::now(), policy.upload_bytes_per_second);
+        let parts = usize::try_from(limiter.parts_max().min(policy.upload_parts.into())).expect("at most 1,024 parts");
         Some(Self {
             scope,
             revalidate_after: policy.revalidate_after,
             client: LazyOrigin::new(url.clone(), folder.cloned()),
             upload_client: LazyOrigin::new(url, folder.cloned()),
             parts: Semaphore::new(parts),
-            pacer: Arc::new(Mutex::new(pacer)),
+            limiter: Arc::new(Mutex::new(limiter)),
             upload_share: ByteBudget::new(UPLOAD_SHARE_BYTES),
             read_share: ByteBudget::new(READ_SHARE_BYTES),
             lookups: Semaphore::new(LOOKUPS_MAX),
@@ -79,7 +79,7 @@ impl Namespace {
         })
     }
 
-    /// Waits until a reader's look or listing may be sent.
+    /// Waits until a reader's head or list request may be sent.
     pub(crate) async fn admit_lookup(&self, deadline: Instant) -> Result<SemaphorePermit<'_>, OriginError> {
         let permit = timeout_at(deadline, self.lookups.acquire()).await.map_err(|_| timed_out())?;
         Ok(permit.expect("the semaphore is never closed"))
@@ -135,7 +135,7 @@ impl Namespaces {
         LazyOrigin::new(url, self.folder.clone())
     }
 
-    pub(crate) async fn get(&self, id: NamespaceId, deadline: Instant) -> Result<Arc<Namespace>, Failure> {
+    pub(crate) async fn get(&self, id: NamespaceId, deadline: Instant) -> Result<Arc<Namespace>, OriginCallError> {
         let scope = (self.cluster.view().generation(), id);
         let found = match self.lookup(scope) {
             Some(found) => found,
@@ -170,7 +170,7 @@ impl Namespaces {
         }
     }
 
-    /// Asks all meta nodes at once, because a replica may lag. Returns `None` as soon as one knows `wanted`.
+    /// Queries all meta nodes at once, because a replica may lag. Returns `None` as soon as one knows `wanted`.
     async fn fetch(&self, wanted: Scope) -> Option<Fetch> {
         let mut fetch = Fetch { started: Instant::now(), error: None };
         let (addresses, deadline) = (self.cluster.metas().heartbeat_targets(), fetch.started + DESCRIBE_TIMEOUT);

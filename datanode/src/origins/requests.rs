@@ -1,7 +1,7 @@
 //! The calls that map to one request to an origin. None retries or caches the origin's reply.
 
 use super::{
-    failure::{self, Failure, send, timed_out, unavailable},
+    failure::{self, OriginCallError, send, timed_out, unavailable},
     messages,
     metrics::{self, Operation},
     namespaces::{Namespace, Namespaces},
@@ -18,21 +18,25 @@ const WRITABLE_FOR: Duration = Duration::from_secs(60);
 const WRITE_CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 const LIST_LIMIT_MAX: u32 = 1000;
 
-pub(crate) async fn look(
+pub(crate) async fn head(
     namespaces: &Namespaces,
     request: v1::LookRequest,
     deadline: Instant,
-) -> Result<v1::LookReply, Failure> {
+) -> Result<v1::LookReply, OriginCallError> {
     let key = objects::key(&request.key)?;
     let namespace = namespaces.get(NamespaceId(request.namespace), deadline).await?;
     let origin = namespace.client.get(deadline).await?;
     if request.writable {
         check_writable(&namespace, origin, deadline).await?;
     }
-    Ok(messages::look_reply(send(Operation::Look, deadline, origin.look(&key)).await?))
+    Ok(messages::head_reply(send(Operation::Head, deadline, origin.head(&key)).await?))
 }
 
-async fn check_writable(shared: &Arc<Namespace>, origin: &Arc<dyn Origin>, deadline: Instant) -> Result<(), Failure> {
+async fn check_writable(
+    shared: &Arc<Namespace>,
+    origin: &Arc<dyn Origin>,
+    deadline: Instant,
+) -> Result<(), OriginCallError> {
     if shared.writable_at.lock().is_some_and(|at| at.elapsed() < WRITABLE_FOR) {
         return Ok(());
     }
@@ -49,7 +53,7 @@ pub(crate) async fn list(
     namespaces: &Namespaces,
     request: v1::ListOriginRequest,
     deadline: Instant,
-) -> Result<v1::ListOriginReply, Failure> {
+) -> Result<v1::ListOriginReply, OriginCallError> {
     if !(1..=LIST_LIMIT_MAX).contains(&request.limit) {
         return Err(Refusal::malformed("limit", "1 to 1000", request.limit).into());
     }
@@ -94,7 +98,7 @@ pub(crate) async fn begin(
     namespaces: &Namespaces,
     request: v1::BeginUploadRequest,
     deadline: Instant,
-) -> Result<v1::BeginUploadReply, Failure> {
+) -> Result<v1::BeginUploadReply, OriginCallError> {
     let (namespace, upload) = messages::new_upload(request.target)?;
     let origin = origin_of(namespaces, namespace, deadline).await?;
     if upload.id.is_empty() {
@@ -111,7 +115,7 @@ pub(crate) async fn abort(
     namespaces: &Namespaces,
     request: v1::AbortUploadRequest,
     deadline: Instant,
-) -> Result<v1::AbortUploadReply, Failure> {
+) -> Result<v1::AbortUploadReply, OriginCallError> {
     let (namespace, upload) = messages::upload(request.target)?;
     let origin = origin_of(namespaces, namespace, deadline).await?;
     send(Operation::Abort, deadline, origin.abort(&upload)).await?;
@@ -150,15 +154,19 @@ pub(crate) async fn delete(
     Ok(change(Operation::Delete, deadline, origin.delete(&key, found, OriginTime(request.not_after_ms))).await)
 }
 
-async fn origin_of(namespaces: &Namespaces, id: NamespaceId, deadline: Instant) -> Result<Arc<dyn Origin>, Failure> {
+async fn origin_of(
+    namespaces: &Namespaces,
+    id: NamespaceId,
+    deadline: Instant,
+) -> Result<Arc<dyn Origin>, OriginCallError> {
     Ok(Arc::clone(namespaces.get(id, deadline).await?.client.get(deadline).await?))
 }
 
 /// The leader takes a refused call for an unanswered request, and would wait until it cannot take effect.
-fn not_sent(failure: Failure) -> Change {
+fn not_sent(failure: OriginCallError) -> Change {
     Change::Failed(match failure {
-        Failure::Origin(error) => error,
-        Failure::Refused(refusal) => unavailable(refusal.to_string()),
+        OriginCallError::Origin(error) => error,
+        OriginCallError::Refused(refusal) => unavailable(refusal.to_string()),
     })
 }
 

@@ -73,7 +73,7 @@ impl Origins for OriginService {
 
     async fn look(&self, request: Request<v1::LookRequest>) -> Reply<v1::LookReply> {
         let deadline = call_deadline(request.metadata());
-        let result = requests::look(&self.namespaces, request.into_inner(), deadline).await;
+        let result = requests::head(&self.namespaces, request.into_inner(), deadline).await;
         respond(result, |failure| v1::LookReply { failure, ..Default::default() })
     }
 

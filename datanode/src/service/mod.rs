@@ -98,7 +98,7 @@ pub(crate) async fn serve(
     let service = DataNodeServer::from_arc(service)
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
-    let policy = trust.door(limits);
+    let policy = trust.listener_policy(limits);
     let server = policy
         .server()
         .layer(Telemetry::new(entropy::key()))

@@ -256,7 +256,7 @@ impl MetaNode {
         );
 
         let stop = CancellationToken::new();
-        let policy = config.trust.door(config.limits);
+        let policy = config.trust.listener_policy(config.limits);
         let router = policy
             .server()
             .layer(Telemetry::new(config.wall.now_ms() << 20))

@@ -3,7 +3,7 @@
 use super::account;
 use crate::{
     FailureKind, OriginError, OriginTime, Settings,
-    cloud::{Element, Lost, Request, Response, Ring, Transport, context, credential_error, malformed},
+    cloud::{Element, NoReply, Request, Response, Ring, Transport, context, credential_error, malformed},
 };
 use bytes::Bytes;
 use http::{Method, request::Parts};
@@ -57,7 +57,7 @@ impl Client {
         body: Bytes,
         (blob, permission): (&str, &str),
         not_after: OriginTime,
-    ) -> Result<Response, Lost> {
+    ) -> Result<Response, NoReply> {
         let end = i64::try_from(not_after.0 / 1_000).ok().and_then(|second| Timestamp::from_second(second).ok());
         let end = end.ok_or_else(|| FailureKind::Refused.because("the request's deadline is not a valid time"))?;
         let fields = match self.signer.credential_for(None).await.map_err(|error| credential_error(&error))? {

@@ -8,9 +8,9 @@ mod client;
 mod list;
 
 use crate::{
-    Change, FailureKind, ListRequest, Listing, Look, Origin, OriginError, OriginTime, Part, Reply, Revision, Settings,
-    Stored, Upload,
-    cloud::{self, Element, Lost, PROBE_NAME, Request, Response, escape_path, quoted},
+    Change, FailureKind, HeadReply, ListRequest, Listing, Origin, OriginError, OriginTime, Part, Reply, Revision,
+    Settings, Stored, Upload,
+    cloud::{self, Element, NoReply, PROBE_NAME, Request, Response, escape_path, quoted},
     common::{CheckedPart, crc_text, random, uploaded_as, version_text},
 };
 use bytes::Bytes;
@@ -51,7 +51,7 @@ impl Azure {
         request: Request,
         ids: impl Iterator<Item = String>,
         not_after: OriginTime,
-    ) -> Result<Response, Lost> {
+    ) -> Result<Response, NoReply> {
         let blocks: String = ids.map(|id| format!("<Latest>{id}</Latest>")).collect();
         let body = format!("<?xml version=\"1.0\" encoding=\"utf-8\"?><BlockList>{blocks}</BlockList>");
         let request = request.query("comp", "blocklist").header("if-none-match", "*");
@@ -84,11 +84,11 @@ impl Azure {
 }
 
 impl Origin for Azure {
-    fn look<'a>(&'a self, key: &'a ObjectKey) -> Reply<'a, Look> {
+    fn head<'a>(&'a self, key: &'a ObjectKey) -> Reply<'a, HeadReply> {
         Box::pin(async move {
             let reply = self.client.send(self.request(Method::HEAD, key.as_str())).await?;
             if reply.is_missing_object() {
-                return Ok(Look { object: None, at: reply.handled_after()? });
+                return Ok(HeadReply { object: None, at: reply.handled_after()? });
             }
             let reply = reply.success(&self.name)?;
             let object = Stored {
@@ -98,7 +98,7 @@ impl Origin for Azure {
                 content_type: reply.content_type(),
                 uploaded_as: uploaded_as(reply.header(VERSION), reply.header(CHECKSUM)),
             };
-            Ok(Look { object: Some(object), at: reply.handled_after()? })
+            Ok(HeadReply { object: Some(object), at: reply.handled_after()? })
         })
     }
 
@@ -192,7 +192,7 @@ impl Origin for Azure {
             match self.client.send_until(request, Bytes::new(), (&blob, "d"), not_after).await {
                 Ok(reply) if reply.is_missing_object() => Change::ConditionFailed,
                 Ok(reply) => reply.change(&self.name, not_after),
-                Err(lost) => lost.into(),
+                Err(no_reply) => no_reply.into(),
             }
         })
     }

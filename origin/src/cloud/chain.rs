@@ -1,4 +1,4 @@
-//! Asks the credential library's providers in order. Unlike the library's own chain, it limits each one's time,
+//! Tries the credential library's providers in order. Unlike the library's own chain, it limits each one's time,
 //! reports why there are no credentials, and does not replace a configured identity that fails with another.
 
 use crate::{FailureKind, OriginError};

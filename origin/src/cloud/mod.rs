@@ -11,7 +11,7 @@ pub(crate) use chain::{Chain, credential_error};
 pub(crate) use context::{Ring, context};
 pub(crate) use reply::Response;
 pub(crate) use request::{Request, endpoint, escape_path, quoted, unquoted};
-pub(crate) use transport::{Lost, Transport};
+pub(crate) use transport::{NoReply, Transport};
 pub(crate) use xml::{Element, escape_xml};
 
 use crate::{Entry, FailureKind, ListRequest, Origin, OriginError};
@@ -29,7 +29,7 @@ pub(crate) fn entry(request: &ListRequest<'_>, key: &str, etag: &str, length: &s
 
 /// Reads an empty range, which HTTP cannot express.
 pub(crate) async fn read_nothing(origin: &dyn Origin, key: &ObjectKey, etag: &str) -> Result<Bytes, OriginError> {
-    let found = origin.look(key).await?.object.filter(|found| found.etag == etag);
+    let found = origin.head(key).await?.object.filter(|found| found.etag == etag);
     found.map(|_| Bytes::new()).ok_or_else(|| FailureKind::Changed.because(format!("{key} has changed or is gone")))
 }
 

@@ -50,8 +50,8 @@ impl Request {
     }
 
     pub(crate) fn head(&self, base: &str) -> Result<Parts, OriginError> {
-        let mark = if self.query.is_empty() { "" } else { "?" };
-        let uri = format!("{base}{}{mark}{}", self.path, self.query.join("&"));
+        let separator = if self.query.is_empty() { "" } else { "?" };
+        let uri = format!("{base}{}{separator}{}", self.path, self.query.join("&"));
         let builder = http::Request::builder().method(&self.method).uri(uri);
         let request = self.headers.iter().fold(builder, |builder, (name, value)| builder.header(*name, value)).body(());
         let invalid = |error| FailureKind::Refused.because(format!("cannot form a request to the origin: {error}"));

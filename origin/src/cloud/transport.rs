@@ -48,26 +48,26 @@ pub(crate) struct Transport {
 }
 
 /// A request without a reply.
-pub(crate) struct Lost {
+pub(crate) struct NoReply {
     error: OriginError,
     pub(crate) maybe_sent: bool,
 }
 
-impl From<OriginError> for Lost {
+impl From<OriginError> for NoReply {
     fn from(error: OriginError) -> Self {
         Self { error, maybe_sent: false }
     }
 }
 
-impl From<Lost> for OriginError {
-    fn from(lost: Lost) -> Self {
-        lost.error
+impl From<NoReply> for OriginError {
+    fn from(no_reply: NoReply) -> Self {
+        no_reply.error
     }
 }
 
-impl From<Lost> for Change {
-    fn from(lost: Lost) -> Self {
-        if lost.maybe_sent { Self::Unanswered(lost.error) } else { Self::Failed(lost.error) }
+impl From<NoReply> for Change {
+    fn from(no_reply: NoReply) -> Self {
+        if no_reply.maybe_sent { Self::Unanswered(no_reply.error) } else { Self::Failed(no_reply.error) }
     }
 }
 
@@ -76,7 +76,7 @@ impl Transport {
         Arc::new(Self { settings: settings.clone(), client: OnceCell::new() })
     }
 
-    pub(crate) async fn send(&self, head: Parts, body: Bytes) -> Result<Response, Lost> {
+    pub(crate) async fn send(&self, head: Parts, body: Bytes) -> Result<Response, NoReply> {
         let start = Instant::now();
         let response = self.exchange_bytes(head, body).await?;
         Ok(Response::new(response, start.elapsed()).await)
@@ -88,7 +88,7 @@ impl Transport {
         head: Parts,
         part: CheckedPart,
         observe: impl FnMut(&[u8]) + Send + 'static,
-    ) -> Result<Response, Lost> {
+    ) -> Result<Response, NoReply> {
         let frames = stream::try_unfold((part, observe), |(mut part, mut observe)| async move {
             let chunk = part.next().await?.inspect(|chunk| observe(chunk));
             Ok(chunk.map(|chunk| (Frame::data(chunk), (part, observe))))
@@ -98,20 +98,24 @@ impl Transport {
         Ok(Response::new(response, start.elapsed()).await)
     }
 
-    pub(super) async fn exchange_bytes(&self, mut head: Parts, body: Bytes) -> Result<http::Response<Incoming>, Lost> {
+    pub(super) async fn exchange_bytes(
+        &self,
+        mut head: Parts,
+        body: Bytes,
+    ) -> Result<http::Response<Incoming>, NoReply> {
         if matches!(head.method.as_str(), "PUT" | "POST") {
             head.headers.insert(CONTENT_LENGTH, body.len().into());
         }
         self.exchange(head, Full::new(body).map_err(|never| match never {}).boxed_unsync()).await
     }
 
-    async fn exchange(&self, mut head: Parts, body: Body) -> Result<http::Response<Incoming>, Lost> {
+    async fn exchange(&self, mut head: Parts, body: Body) -> Result<http::Response<Incoming>, NoReply> {
         head.headers.insert(USER_AGENT, HeaderValue::from_static(concat!("quarry/", env!("CARGO_PKG_VERSION"))));
         let client = self.client.get_or_try_init(|| connect_with(&self.settings)).await?;
         // The rest of the URL may hold a signature.
         let port = head.uri.port().map(|port| format!(":{port}")).unwrap_or_default();
         let host = format!("{}{port}", head.uri.host().unwrap_or_default());
-        client.request(http::Request::from_parts(head, body)).await.map_err(|error| Lost {
+        client.request(http::Request::from_parts(head, body)).await.map_err(|error| NoReply {
             maybe_sent: !error.is_connect(),
             error: FailureKind::Unavailable.because(format!("no reply from {host}: {}", causes(&error))),
         })

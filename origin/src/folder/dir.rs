@@ -132,7 +132,7 @@ impl Dir {
         }
     }
 
-    /// Removes an empty directory, and tells whether it did.
+    /// Removes a directory if it is empty. Returns true if it was removed.
     pub(super) fn remove_if_empty(&self, name: &str) -> bool {
         fs::unlinkat(&self.file, name, AtFlags::REMOVEDIR).is_ok()
     }

@@ -7,7 +7,7 @@ use rustix::fs::FileType;
 use std::{cmp::Reverse, collections::BinaryHeap};
 
 pub(super) fn list(top: &Dir, prefix: &str, after: &str, limit: usize) -> Result<Listing> {
-    // One more entry tells whether keys follow.
+    // Read one extra entry, which shows whether more keys follow.
     let mut walk = Walk { prefix, after, wanted: limit + 1, entries: Vec::new() };
     walk.visit(top, "")?;
     let mut entries = walk.entries;

@@ -1,7 +1,7 @@
 //! The folder origin. This module waits for locks and moves the file operations off the runtime.
 //!
-//! A commit or a delete checks its deadline and acts under one lock, and a look reads the clock before it takes that
-//! lock. A look that is dated after a deadline therefore sees every change made under it.
+//! A commit or a delete checks its deadline and acts under one lock, and `head` reads the clock before it takes that
+//! lock. A `head` reply that is dated after a deadline therefore sees every change made under it.
 
 mod blocks;
 mod dir;
@@ -10,7 +10,7 @@ mod staging;
 mod tree;
 
 use crate::{
-    Change, FailureKind, ListRequest, Listing, Look, Origin, OriginTime, Part, Reply, Revision, Settings, Upload,
+    Change, FailureKind, HeadReply, ListRequest, Listing, Origin, OriginTime, Part, Reply, Revision, Settings, Upload,
     common::{CheckedPart, crc_text},
 };
 use blocks::Block;
@@ -37,7 +37,7 @@ const LOCK_POLL_MAX: Duration = Duration::from_millis(16);
 #[derive(Debug)]
 pub(crate) struct Folder {
     tree: Arc<Tree>,
-    /// Queues this process's requests for the lock file, so that looks cannot starve a commit.
+    /// Queues this process's requests for the lock file, so that `head` requests cannot starve a commit.
     queue: RwLock<()>,
 }
 
@@ -154,7 +154,7 @@ impl Folder {
     async fn commit_parts(&self, upload: &Upload, receipts: &[String], not_after: OriginTime) -> Result<Change> {
         let (id, sealed, receipts) = (self.id(upload), upload.clone(), receipts.to_vec());
         let seal = move |tree: &Tree| {
-            if tree.look(&sealed.key)?.is_some() {
+            if tree.head(&sealed.key)?.is_some() {
                 return Ok(None);
             }
             let staging = tree.staging(&id)?;
@@ -165,8 +165,8 @@ impl Folder {
             Some((metadata, staging)) => {
                 self.locked(Sharing::Alone, move |tree| tree.commit(&key, &staging, &metadata, not_after)).await?
             }
-            // The commit that made the object may still have to sync it, and a look waits for that.
-            None => self.look(&key).await.map(|_| Change::ConditionFailed)?,
+            // The commit that made the object may still have to sync it, and `head` waits for that.
+            None => self.head(&key).await.map(|_| Change::ConditionFailed)?,
         };
         if matches!(change, Change::Done | Change::ConditionFailed) {
             // The outcome stands even if the parts remain.
@@ -177,10 +177,10 @@ impl Folder {
 }
 
 impl Origin for Folder {
-    fn look<'a>(&'a self, key: &'a ObjectKey) -> Reply<'a, Look> {
+    fn head<'a>(&'a self, key: &'a ObjectKey) -> Reply<'a, HeadReply> {
         Box::pin(async move {
             let (at, key) = (OriginTime::local(), key.clone());
-            Ok(Look { object: self.locked(Sharing::Shared, move |tree| tree.look(&key)).await?, at })
+            Ok(HeadReply { object: self.locked(Sharing::Shared, move |tree| tree.head(&key)).await?, at })
         })
     }
 

@@ -150,7 +150,7 @@ impl Staging {
         }
     }
 
-    /// Links the data under `name` unless the name is taken, and tells whether it did.
+    /// Links the data under `name` and returns true, unless the name is taken.
     pub(super) fn link(&self, dir: &Dir, name: &str) -> Result<bool> {
         match fs::linkat(&self.dir.file, DATA, &dir.file, name, AtFlags::empty()) {
             Ok(()) => Ok(true),

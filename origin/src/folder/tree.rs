@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! ROOT/NAME/PREFIX/KEY              an object: a plain file
-//! ROOT/NAME/.quarry/lock            commits and deletes hold it alone, looks share it
+//! ROOT/NAME/.quarry/lock            exclusive for a commit or delete, shared for a head request
 //! ROOT/NAME/.quarry/metadata/XX/ID  four lines: ETag, version, checksum, content type; ID is a hash of PREFIX/KEY
 //! ```
 //! Metadata counts only while its ETag is that of the file, so it never describes another program's file.
@@ -46,7 +46,7 @@ impl Tree {
         format!("{}-{}", self.hash(key), version_text(version))
     }
 
-    /// The lock file for a look. Without one, no commit or delete has begun.
+    /// The lock file for a head request. Without one, no commit or delete has begun.
     pub(super) fn existing_lock(&self) -> Result<Option<File>> {
         let Some(container) = self.container()? else { return Ok(None) };
         container.child(OWN)?.map_or(Ok(None), |own| own.open(LOCK, OFlags::RDONLY))
@@ -64,7 +64,7 @@ impl Tree {
             .map_err(|error| top.failure("write", "", error))
     }
 
-    pub(super) fn look(&self, key: &ObjectKey) -> Result<Option<Stored>> {
+    pub(super) fn head(&self, key: &ObjectKey) -> Result<Option<Stored>> {
         let Some((container, parent)) = self.parent(key)? else { return Ok(None) };
         let Some(stat) = parent.regular(file_name(key))? else { return Ok(None) };
         let (etag, length) = (etag(&stat), stat.st_size.cast_unsigned());
@@ -133,7 +133,7 @@ impl Tree {
         self.container()?.map_or(Ok(()), |container| Staging::discard(&container, id))
     }
 
-    /// Creates the object from a sealed upload. The caller holds the lock alone.
+    /// Creates the object from a sealed upload. The caller holds the exclusive lock.
     pub(super) fn commit(&self, key: &ObjectKey, staging: &Staging, metadata: &str, end: OriginTime) -> Result<Change> {
         if OriginTime::local() >= end {
             return Err(too_late());
@@ -154,7 +154,7 @@ impl Tree {
         })
     }
 
-    /// The caller holds the lock alone.
+    /// The caller holds the exclusive lock.
     pub(super) fn delete(&self, key: &ObjectKey, expected: &str, end: OriginTime) -> Result<Change> {
         if OriginTime::local() >= end {
             return Err(too_late());

@@ -2,7 +2,7 @@
 
 use crate::{
     FailureKind, OriginError, OriginTime, Settings,
-    cloud::{Chain, Lost, Request, Response, Transport, context, credential_error, endpoint},
+    cloud::{Chain, NoReply, Request, Response, Transport, context, credential_error, endpoint},
     common::{CheckedPart, too_late},
 };
 use bytes::Bytes;
@@ -67,14 +67,19 @@ impl Client {
         let (head, region) = self.sign(request, None).await?;
         let sent = self.transport.send_part(head, part, |_| {}).await;
         // S3 may cut off a part for the wrong region before its reply arrives. A short request gets that reply.
-        if sent.as_ref().is_err_and(|lost| lost.maybe_sent) {
+        if sent.as_ref().is_err_and(|no_reply| no_reply.maybe_sent) {
             let _ = self.send(&Request::new(Method::HEAD, "/".to_owned())).await;
         }
         self.follow(&region, sent?)
     }
 
     /// Sends a request once, with a signature that S3 refuses from `end` on.
-    pub(super) async fn send_until(&self, request: &Request, body: Bytes, end: OriginTime) -> Result<Response, Lost> {
+    pub(super) async fn send_until(
+        &self,
+        request: &Request,
+        body: Bytes,
+        end: OriginTime,
+    ) -> Result<Response, NoReply> {
         let (head, region) = self.sign(request, Some(end)).await?;
         Ok(self.follow(&region, self.transport.send(head, body).await?)?)
     }

@@ -5,9 +5,11 @@
 mod client;
 
 use crate::{
-    Change, FailureKind, ListRequest, Listing, Look, Origin, OriginError, OriginTime, Part, Reply, Revision, Settings,
-    Stored, Upload,
-    cloud::{self, Element, Lost, PROBE_NAME, Request, Response, escape_path, escape_xml, malformed, quoted, unquoted},
+    Change, FailureKind, HeadReply, ListRequest, Listing, Origin, OriginError, OriginTime, Part, Reply, Revision,
+    Settings, Stored, Upload,
+    cloud::{
+        self, Element, NoReply, PROBE_NAME, Request, Response, escape_path, escape_xml, malformed, quoted, unquoted,
+    },
     common::{CheckedPart, crc_text, uploaded_as, version_text},
 };
 use bytes::Bytes;
@@ -64,7 +66,7 @@ impl S3 {
         if reply.code == "NoSuchUpload" { Ok(()) } else { reply.success(&self.name).map(drop) }
     }
 
-    async fn complete(&self, upload: &Upload, receipts: &[String], not_after: OriginTime) -> Result<Change, Lost> {
+    async fn complete(&self, upload: &Upload, receipts: &[String], not_after: OriginTime) -> Result<Change, NoReply> {
         upload.check_receipts(receipts)?;
         let request = self.upload_request(Method::POST, upload.key.as_str(), &upload.id)?;
         let request = request.header("if-none-match", "*").header("content-type", "application/xml");
@@ -92,7 +94,7 @@ impl S3 {
 }
 
 impl Origin for S3 {
-    fn look<'a>(&'a self, key: &'a ObjectKey) -> Reply<'a, Look> {
+    fn head<'a>(&'a self, key: &'a ObjectKey) -> Reply<'a, HeadReply> {
         Box::pin(async move {
             // The reply to a HEAD has no body, so it cannot tell a missing key from a missing bucket.
             let first_byte = self.request(Method::GET, key.as_str()).header("range", "bytes=0-0");
@@ -104,7 +106,7 @@ impl Origin for S3 {
                 is_missing = reply.status() == StatusCode::NOT_FOUND;
             }
             if is_missing {
-                return Ok(Look { object: None, at: reply.handled_after()? });
+                return Ok(HeadReply { object: None, at: reply.handled_after()? });
             }
             let mut reply = reply.success(&self.name)?;
             // A bucket with suspended versioning gives every new object the ID "null".
@@ -120,7 +122,7 @@ impl Origin for S3 {
                 // Reading the byte keeps the connection open.
                 reply.bytes().await?;
             }
-            Ok(Look { object: Some(object), at: reply.handled_after()? })
+            Ok(HeadReply { object: Some(object), at: reply.handled_after()? })
         })
     }
 
@@ -228,7 +230,7 @@ impl Origin for S3 {
             match self.client.send_until(&request, Bytes::new(), not_after).await {
                 Ok(reply) if reply.is_missing_object() => Change::ConditionFailed,
                 Ok(reply) => reply.change(&self.name, not_after),
-                Err(lost) => lost.into(),
+                Err(no_reply) => no_reply.into(),
             }
         })
     }

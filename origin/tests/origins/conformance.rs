@@ -1,6 +1,6 @@
 //! What every origin must do. The cases of one store share its server, each under its own prefix.
 
-use crate::fixture::{CONTAINER, Object, Store, delete, key, later, list, look, now, open, passes_check, revision};
+use crate::fixture::{CONTAINER, Object, Store, delete, head, key, later, list, now, open, passes_check, revision};
 use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, stream};
 use quarry_origin::{Change, FailureKind, ListRequest, OriginTime, Part};
@@ -53,7 +53,7 @@ async fn conforms(store: &Store) {
 async fn small_objects_keep_their_bytes_and_metadata(store: &Store) {
     let origin = &*store.open("small");
     for (name, bytes) in [("empty", ""), ("one", "1"), ("deep/er/ten", "0123456789")] {
-        assert_eq!(look(origin, name).await, None);
+        assert_eq!(head(origin, name).await, None);
         let mut object = Object::new(name, bytes);
         let stored = object.put(origin).await;
         assert_eq!((stored.length, stored.uploaded_as), (bytes.len() as u64, object.identity()));
@@ -61,11 +61,11 @@ async fn small_objects_keep_their_bytes_and_metadata(store: &Store) {
         assert_eq!(origin.read(&key(name), &stored.etag, 0..stored.length).await, Ok(object.bytes));
         assert_eq!(store.get(&format!("small/{name}")), Some(bytes.into()));
     }
-    let (ten, etag) = (key("deep/er/ten"), look(origin, "deep/er/ten").await.expect("it exists").etag);
+    let (ten, etag) = (key("deep/er/ten"), head(origin, "deep/er/ten").await.expect("it exists").etag);
     assert_eq!(origin.read(&ten, &etag, 3..7).await, Ok("3456".into()));
     assert_eq!(origin.read(&ten, &etag, 3..11).await.map_err(|error| error.kind), Err(FailureKind::Refused));
-    assert_eq!(look(origin, "deep/er").await, None);
-    assert_eq!(look(origin, "one/below").await, None);
+    assert_eq!(head(origin, "deep/er").await, None);
+    assert_eq!(head(origin, "one/below").await, None);
 }
 
 async fn two_uploaders_share_the_parts_of_one_object(store: &Store) {
@@ -92,16 +92,16 @@ async fn two_uploaders_share_the_parts_of_one_object(store: &Store) {
     let staged = other.staged(upload).await.expect("the parts are listed");
     let [(0, first), (2, last)] = &staged[..] else { panic!("{staged:?}") };
     let middle = other.stage(upload, object.part(1)).await.expect("the part is staged");
-    assert_eq!(look(one, "model").await, None);
+    assert_eq!(head(one, "model").await, None);
     assert!(list(one, "", "", 10).await.is_empty());
     assert_eq!(object.commit(other, &[first.clone(), middle, last.clone()]).await, Change::Done);
 
-    let stored = look(one, "model").await.expect("it exists");
+    let stored = head(one, "model").await.expect("it exists");
     let across = one.read(&upload.key, &stored.etag, part as u64 - 5..part as u64 + 5).await;
     assert_eq!(across, Ok(object.bytes.slice(part - 5..part + 5)));
     // A paused uploader sends its part after the commit. It may fail, but must not change the object.
     let _ = one.stage(upload, object.part(2)).await;
-    assert_eq!(look(one, "model").await, Some(stored));
+    assert_eq!(head(one, "model").await, Some(stored));
     assert!(store.get("parts/model").is_some_and(|found| found == object.bytes));
 }
 
@@ -119,12 +119,12 @@ async fn the_first_commit_wins(store: &Store) {
         (Change::ConditionFailed, Change::Done) => (b, of_b),
         changes => panic!("{changes:?}"),
     };
-    let stored = look(one, "key").await.expect("it exists");
+    let stored = head(one, "key").await.expect("it exists");
     assert_eq!((stored.uploaded_as, store.get("once/key")), (winner.identity(), Some(winner.bytes.to_vec())));
     // S3 repeats its reply to a completed upload.
     let repeated = if store.is(Kind::Moto) { Change::Done } else { Change::ConditionFailed };
     assert_eq!(winner.commit(one, &receipts).await, repeated);
-    assert_eq!(look(one, "key").await, Some(stored));
+    assert_eq!(head(one, "key").await, Some(stored));
 }
 
 async fn a_foreign_object_is_neither_replaced_nor_taken_for_ours(store: &Store) {
@@ -134,11 +134,11 @@ async fn a_foreign_object_is_neither_replaced_nor_taken_for_ours(store: &Store) 
     let receipts = object.stage(origin).await;
     assert_eq!(object.commit(origin, &receipts).await, Change::ConditionFailed);
     assert_eq!(store.get("foreign/theirs"), Some(b"theirs".into()));
-    assert_eq!(look(origin, "theirs").await.map(|found| (found.length, found.uploaded_as)), Some((6, None)));
+    assert_eq!(head(origin, "theirs").await.map(|found| (found.length, found.uploaded_as)), Some((6, None)));
 
     let ours = Object::new("replaced", "ours").put(origin).await;
     store.put("foreign/replaced", b"THEM");
-    assert_eq!(look(origin, "replaced").await.map(|found| found.uploaded_as), Some(None));
+    assert_eq!(head(origin, "replaced").await.map(|found| found.uploaded_as), Some(None));
     for (name, range) in [("replaced", 0..4), ("replaced", 0..0), ("absent", 0..4)] {
         assert_eq!(origin.read(&key(name), &ours.etag, range).await.map_err(|it| it.kind), Err(FailureKind::Changed));
     }
@@ -151,12 +151,12 @@ async fn late_requests_are_refused(store: &Store) {
     let mut object = Object::new("key", "bytes");
     let receipts = object.stage(origin).await;
     let change = origin.commit(&object.upload, &receipts, past).await;
-    assert!(is_late(&change) && look(origin, "key").await.is_none(), "{change:?}");
+    assert!(is_late(&change) && head(origin, "key").await.is_none(), "{change:?}");
 
     assert_eq!(object.commit(origin, &receipts).await, Change::Done);
-    let stored = look(origin, "key").await.expect("it exists");
+    let stored = head(origin, "key").await.expect("it exists");
     let change = origin.delete(&key("key"), revision(&stored), past).await;
-    assert!(is_late(&change) && look(origin, "key").await.is_some(), "{change:?}");
+    assert!(is_late(&change) && head(origin, "key").await.is_some(), "{change:?}");
 
     let mut aborted = Object::new("aborted", "bytes");
     let receipts = aborted.stage(origin).await;
@@ -165,7 +165,7 @@ async fn late_requests_are_refused(store: &Store) {
     if !store.is(Kind::Azurite) {
         assert_eq!(origin.staged(&aborted.upload).await.map_err(|error| error.kind), Err(FailureKind::PartsMissing));
         assert_ne!(aborted.commit(origin, &receipts).await, Change::Done);
-        assert_eq!(look(origin, "aborted").await, None);
+        assert_eq!(head(origin, "aborted").await, None);
     }
 }
 
@@ -238,7 +238,7 @@ async fn listings_are_in_byte_order_at_any_page_size(store: &Store) {
         }
     }
     let page = origin.list(ListRequest { prefix: "a0", after: "", resume: None, limit: 9 }).await.expect("a page");
-    let stored = look(origin, "a0").await.expect("it exists");
+    let stored = head(origin, "a0").await.expect("it exists");
     assert_eq!((&page.entries[0].etag, page.entries[0].length), (&stored.etag, 2));
 }
 
@@ -258,22 +258,22 @@ async fn a_delete_by_version_spares_the_next_life_with_equal_bytes(emulator: &mu
     let second = Object::new("key", "equal").put(origin).await;
     assert!(first.etag == second.etag && first.version_id != second.version_id);
     delete(origin, "key", &first).await;
-    assert_eq!(look(origin, "key").await, Some(second));
+    assert_eq!(head(origin, "key").await, Some(second));
 }
 
 async fn failures_have_their_kinds(emulator: &mut Emulator) {
     let kinds = async |url: &str, environment| {
         let (origin, key) = (open(url, environment), key("key"));
         let list = origin.list(ListRequest { prefix: "", after: "", resume: None, limit: 1 }).await.err();
-        let (look, read) = (origin.look(&key).await.err(), origin.read(&key, "etag", 0..1).await.err());
-        [list, look, read, origin.check_writable().await.err()].map(|error| error.map(|error| error.kind))
+        let (head, read) = (origin.head(&key).await.err(), origin.read(&key, "etag", 0..1).await.err());
+        [list, head, read, origin.check_writable().await.err()].map(|error| error.map(|error| error.kind))
     };
     let url = emulator.url(CONTAINER);
     let origin = &*open(&url, emulator.environment());
     emulator.put_parts(CONTAINER, "plain", &[&vec![1; 5 << 20], b"end"], 2);
-    assert_eq!(look(origin, "plain").await.map(|found| found.length), Some((5 << 20) + 3));
+    assert_eq!(head(origin, "plain").await.map(|found| found.length), Some((5 << 20) + 3));
     emulator.delete(CONTAINER, "plain");
-    assert_eq!(look(origin, "plain").await, None);
+    assert_eq!(head(origin, "plain").await, None);
     let mut object = Object::new("key", "bytes");
     let (receipts, not_after) = (object.stage(origin).await, later(origin).await);
 

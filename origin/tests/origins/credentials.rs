@@ -1,7 +1,7 @@
 //! Where credentials come from, and that they appear in no message.
 
 use crate::{
-    fixture::{CONTAINER, Object, key, look, now, open, passes_check, variables},
+    fixture::{CONTAINER, Object, head, key, now, open, passes_check, variables},
     scripted::{Scripted, failure, reply},
 };
 use parking_lot::Mutex;
@@ -46,7 +46,7 @@ async fn aws_credentials_come_from_a_profile_a_process_a_web_identity_or_the_ins
             ("HTTPS_PROXY", &sts.url),
         ]);
         let origin = &*open("s3://saved", [common, variables(more)].concat());
-        assert_eq!((look(origin, "key").await, look(origin, "key").await), (None, None));
+        assert_eq!((head(origin, "key").await, head(origin, "key").await), (None, None));
         assert!(store.requests().iter().all(|request| request.contains(&format!("Credential={id}/"))), "{id}");
     }
     assert_eq!((sts.requests().len(), instance.requests().len()), (1, 3));
@@ -73,7 +73,7 @@ async fn missing_or_failing_credentials_are_explained_before_any_request() {
             ("AZURE_IMDS_ENDPOINT", &instance.url),
             ("AZURE_TOKEN_CREDENTIALS", "prod"),
         ]);
-        let error = open(url, [common, variables(&more)].concat()).look(&key("key")).await.unwrap_err();
+        let error = open(url, [common, variables(&more)].concat()).head(&key("key")).await.unwrap_err();
         assert!(error.kind == kind && error.why.contains(cause) && !error.why.contains("PRIVATE"), "{error:?}");
     }
     assert_eq!((store.requests().len(), instance.requests().len()), (0, 1));
@@ -92,7 +92,7 @@ async fn https_goes_through_the_proxy_unless_the_host_is_exempt() {
             ("HTTPS_PROXY", &with_password),
             ("NO_PROXY", exempt),
         ]);
-        let error = open("az://account/saved", environment).look(&key("key")).await.unwrap_err();
+        let error = open("az://account/saved", environment).head(&key("key")).await.unwrap_err();
         assert!(error.why.contains(cause) && !error.why.contains("PRIVATE"), "{error}");
     }
     assert!(matches!(&proxy.requests()[..], [only] if only.starts_with(&format!("CONNECT {address} "))));
@@ -145,7 +145,7 @@ async fn a_managed_identity_commits_with_a_user_delegation_key_over_tls() {
     let connection = format!("BlobEndpoint={endpoint};SharedAccessSignature=?{AZURE_SAS}");
     let environment = variables(&[("AZURE_STORAGE_CONNECTION_STRING", &connection), ("SSL_CERT_FILE", &certificate)]);
     let reader = &*open(&azurite.url(CONTAINER), environment);
-    let stored = look(reader, "größe +%").await.unwrap();
+    let stored = head(reader, "größe +%").await.unwrap();
     assert_eq!(reader.read(&object.upload.key, &stored.etag, 0..5).await, Ok(object.bytes));
     let refusal = reader.check_writable().await.unwrap_err();
     assert!(refusal.kind == FailureKind::Denied && refusal.why.contains("fixed SAS token"), "{refusal}");
@@ -193,10 +193,10 @@ async fn no_secret_appears_in_errors_or_trace_logs() {
                 ("AZURE_TOKEN_CREDENTIALS", "EnvironmentCredential"),
             ]);
             let (origin, object) = (open(url, [common, variables(more)].concat()), Object::new("key", "bytes"));
-            let look = origin.look(&key("key")).await.unwrap_err();
+            let head = origin.head(&key("key")).await.unwrap_err();
             let stage = origin.stage(&object.upload, object.part(0)).await;
             let commit = origin.commit(&object.upload, &[String::new()], OriginTime(4_000_000_000_000)).await;
-            text += &format!("{look:?} {stage:?} {commit:?} {origin:?}\n");
+            text += &format!("{head:?} {stage:?} {commit:?} {origin:?}\n");
         }
     }
     text += &String::from_utf8_lossy(&log.0.lock());

@@ -106,8 +106,8 @@ async fn s3_requests_move_to_the_region_that_the_bucket_names() {
     let replies = [reply(301, "x-amz-bucket-region: eu-west-3\r\n", ""), failure(404, "NoSuchKey")];
     let (origin, server) = scripted("s3://saved", &replies).await;
     for _ in 0..2 {
-        let look = origin.look(&key("key")).await.unwrap();
-        assert!(look.object.is_none() && look.at < OriginTime(1_735_689_600_000), "{look:?}");
+        let head = origin.head(&key("key")).await.unwrap();
+        assert!(head.object.is_none() && head.at < OriginTime(1_735_689_600_000), "{head:?}");
     }
     let moved: Vec<_> = server.requests().iter().map(|request| request.contains("/eu-west-3/s3/")).collect();
     assert_eq!(moved, [false, true, true]);

@@ -138,7 +138,7 @@ impl Object {
     pub(crate) async fn put(&mut self, origin: &dyn Origin) -> Stored {
         let receipts = self.stage(origin).await;
         assert_eq!(self.commit(origin, &receipts).await, Change::Done, "{}", self.upload.key);
-        look(origin, self.upload.key.as_str()).await.expect("the object exists")
+        head(origin, self.upload.key.as_str()).await.expect("the object exists")
     }
 
     pub(crate) const fn identity(&self) -> Option<(Version, Checksum)> {
@@ -147,7 +147,7 @@ impl Object {
 }
 
 pub(crate) async fn now(origin: &dyn Origin) -> OriginTime {
-    origin.look(&key("clock")).await.expect("the origin answers").at
+    origin.head(&key("clock")).await.expect("the origin answers").at
 }
 
 /// A deadline that no test reaches.
@@ -155,8 +155,8 @@ pub(crate) async fn later(origin: &dyn Origin) -> OriginTime {
     OriginTime(now(origin).await.0 + 600_000)
 }
 
-pub(crate) async fn look(origin: &dyn Origin, name: &str) -> Option<Stored> {
-    origin.look(&key(name)).await.expect("the origin answers").object
+pub(crate) async fn head(origin: &dyn Origin, name: &str) -> Option<Stored> {
+    origin.head(&key(name)).await.expect("the origin answers").object
 }
 
 pub(crate) fn revision(stored: &Stored) -> Revision<'_> {

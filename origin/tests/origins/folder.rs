@@ -1,6 +1,6 @@
 //! What only a folder can meet: links, collisions, its lock and its own files.
 
-use crate::fixture::{Object, Store, delete, key, later, list, look, now, open_with};
+use crate::fixture::{Object, Store, delete, head, key, later, list, now, open_with};
 use futures::{StreamExt as _, stream};
 use quarry_origin::{Change, FailureKind, OriginTime, Part, Settings};
 use std::{
@@ -26,11 +26,11 @@ fn files(dir: &Path) -> Vec<PathBuf> {
 async fn reads_create_nothing_and_the_root_must_exist() {
     let (store, container) = store();
     assert_eq!(quarry_origin::check(&*store.open(""), true).await[0].result, Ok(()));
-    assert_eq!(look(&*store.open(""), "key").await, None);
+    assert_eq!(head(&*store.open(""), "key").await, None);
     assert!(!container.exists());
 
     let origin = open_with("folder://saved", &Settings::with_environment(Some(container.clone()), [("", "")]));
-    assert_eq!(origin.look(&key("key")).await.unwrap_err().kind, FailureKind::NoContainer);
+    assert_eq!(origin.head(&key("key")).await.unwrap_err().kind, FailureKind::NoContainer);
     assert_eq!(origin.check_writable().await.unwrap_err().kind, FailureKind::NoContainer);
     assert!(!container.exists());
     let unset = quarry_origin::open(&"folder://saved".parse().unwrap(), &Settings::with_environment(None, [("", "")]));
@@ -47,7 +47,7 @@ async fn a_commit_links_the_staged_file_and_a_delete_leaves_only_the_lock() {
     assert_eq!(object.commit(origin, &receipts).await, Change::Done);
     let file = fs::metadata(container.join("a/key")).unwrap();
     assert_eq!((file.ino(), file.nlink()), (staged.ino(), 1));
-    assert_eq!(delete(origin, "a/key", &look(origin, "a/key").await.unwrap()).await, Change::Done);
+    assert_eq!(delete(origin, "a/key", &head(origin, "a/key").await.unwrap()).await, Change::Done);
     assert_eq!(files(&container), [container.join(".quarry/lock")]);
 }
 
@@ -57,7 +57,7 @@ async fn a_file_that_is_overwritten_in_place_is_no_longer_ours() {
     let origin = &*store.open("");
     let ours = Object::new("key", "ours").put(origin).await;
     fs::write(container.join("key"), "THEM").unwrap();
-    assert_eq!(look(origin, "key").await.unwrap().uploaded_as, None);
+    assert_eq!(head(origin, "key").await.unwrap().uploaded_as, None);
     assert_eq!(delete(origin, "key", &ours).await, Change::ConditionFailed);
 }
 
@@ -75,7 +75,7 @@ async fn symbolic_links_are_not_followed() {
     assert!(origin.check_writable().await.unwrap_err().why.contains("symbolic link"));
     fs::remove_file(container.join(".quarry")).unwrap();
     for name in ["link", "dir/file", "dir/new"] {
-        assert!(origin.look(&key(name)).await.unwrap_err().why.contains("symbolic link"));
+        assert!(origin.head(&key(name)).await.unwrap_err().why.contains("symbolic link"));
         assert!(origin.read(&key(name), "etag", 0..1).await.unwrap_err().why.contains("symbolic link"));
         assert!(origin.begin(&Object::new(name, "x").upload).await.unwrap_err().why.contains("symbolic link"));
     }
@@ -117,7 +117,7 @@ async fn a_commit_checks_its_deadline_after_it_gets_the_lock() {
 }
 
 #[tokio::test]
-async fn a_held_lock_ends_looks_and_commits_with_an_error() {
+async fn a_held_lock_ends_heads_and_commits_with_an_error() {
     let (store, container) = store();
     let origin = &*store.open("");
     let mut object = Object::new("key", "bytes");
@@ -126,7 +126,7 @@ async fn a_held_lock_ends_looks_and_commits_with_an_error() {
     let lock = File::open(container.join(".quarry/lock")).unwrap();
     lock.lock().unwrap();
     tokio::time::pause();
-    let error = origin.look(&key("key")).await.unwrap_err();
+    let error = origin.head(&key("key")).await.unwrap_err();
     assert!(error.kind == FailureKind::Unavailable && error.why.contains("locked"), "{error}");
     assert_eq!(origin.commit(&object.upload, &receipts, not_after).await, Change::Failed(error));
 }
@@ -153,5 +153,5 @@ async fn a_stopped_writer_neither_blocks_the_upload_nor_changes_the_object() {
     let stored = object.put(&*origin).await;
     resume.send(()).unwrap();
     assert!(writer.await.unwrap().is_err());
-    assert_eq!((look(&*origin, "key").await, store.get("key")), (Some(stored), Some(b"bytes".into())));
+    assert_eq!((head(&*origin, "key").await, store.get("key")), (Some(stored), Some(b"bytes".into())));
 }

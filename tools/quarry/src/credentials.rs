@@ -171,9 +171,9 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let (_, health) = tonic_health::server::health_reporter();
-        let door = trust.door(Limits::default());
-        let router = door.server().layer(door.guard()).layer(door.admission()).add_service(health);
-        let server = router.serve_with_incoming(door.incoming(TcpIncoming::from(listener)));
+        let policy = trust.listener_policy(Limits::default());
+        let router = policy.server().layer(policy.guard()).layer(policy.admission()).add_service(health);
+        let server = router.serve_with_incoming(policy.incoming(TcpIncoming::from(listener)));
         TestServer(address, tokio::spawn(async move { server.await.unwrap() }))
     }
 

@@ -4,7 +4,7 @@ use quarry_proto::refusal::Refusal;
 
 /// Why an attempt failed, classified for failover.
 #[derive(Clone, Copy, Debug)]
-pub enum Failure<'a> {
+pub enum AttemptFailure<'a> {
     /// The node refused the request.
     Refused(&'a Refusal),
     /// The TLS handshake failed, so the request was not sent.
@@ -19,7 +19,7 @@ pub enum Failure<'a> {
     Fatal,
 }
 
-impl Failure<'_> {
+impl AttemptFailure<'_> {
     /// Whether the node failed to reply.
     pub fn is_unresponsive(self) -> bool {
         matches!(self, Self::Unreachable | Self::TimedOut)
@@ -38,5 +38,5 @@ impl Failure<'_> {
 /// A caller's error for one attempt.
 pub trait AttemptError {
     /// Classifies the error.
-    fn failure(&self) -> Failure<'_>;
+    fn failure(&self) -> AttemptFailure<'_>;
 }

@@ -3,7 +3,7 @@
 //! The loop repeats attempts whose outcome is unknown, so requests must be idempotent.
 
 use crate::{
-    failure::{AttemptError, Failure},
+    failure::{AttemptError, AttemptFailure},
     search::{AttemptLimit, BACKOFF, LeaderSearch, Step},
 };
 use parking_lot::Mutex;
@@ -114,7 +114,7 @@ impl Leaders {
             };
             let failure = match last.failure() {
                 // The transport reports its own timeout as a broken call.
-                Failure::Unreachable if Instant::now() >= until => Failure::TimedOut,
+                AttemptFailure::Unreachable if Instant::now() >= until => AttemptFailure::TimedOut,
                 failure => failure,
             };
             let step = search.failed(began.elapsed(), &address, failure, &caller.candidates());
@@ -186,11 +186,11 @@ enum Eviction {
 }
 
 /// `had_full_timeout` is false if the call's deadline shortened the attempt; a timeout then says little about the node.
-fn eviction(failure: Failure<'_>, had_full_timeout: bool, has_heartbeats: bool) -> Eviction {
+fn eviction(failure: AttemptFailure<'_>, had_full_timeout: bool, has_heartbeats: bool) -> Eviction {
     match failure {
-        Failure::Unreachable | Failure::TimedOut if had_full_timeout => Eviction::AllGroups,
-        Failure::Refused(Refusal::NotLeader(_)) => Eviction::Group,
-        Failure::Refused(_) | Failure::TimedOut if has_heartbeats => Eviction::None,
+        AttemptFailure::Unreachable | AttemptFailure::TimedOut if had_full_timeout => Eviction::AllGroups,
+        AttemptFailure::Refused(Refusal::NotLeader(_)) => Eviction::Group,
+        AttemptFailure::Refused(_) | AttemptFailure::TimedOut if has_heartbeats => Eviction::None,
         _ => Eviction::Group,
     }
 }
@@ -205,8 +205,8 @@ mod tests {
     struct TimedOut;
 
     impl AttemptError for TimedOut {
-        fn failure(&self) -> Failure<'_> {
-            Failure::TimedOut
+        fn failure(&self) -> AttemptFailure<'_> {
+            AttemptFailure::TimedOut
         }
     }
 

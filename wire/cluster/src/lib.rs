@@ -17,7 +17,7 @@ mod search;
 mod view;
 
 pub use channels::{Channels, Link, with_timeout};
-pub use failure::{AttemptError, Failure};
+pub use failure::{AttemptError, AttemptFailure};
 pub use leaders::{CallFailed, Caller, Leaders};
 pub use members::MetaMembers;
 pub use search::{AttemptLimit, BACKOFF, LeaderSearch, Step};

@@ -4,7 +4,7 @@
 //! unless its target hangs or has denied leading in this round. The search backs off at the end of a round,
 //! after a timeout or a stale hint, and when a node cannot serve the request yet.
 
-use crate::failure::Failure;
+use crate::failure::AttemptFailure;
 use quarry_proto::refusal::Refusal;
 use quarry_wire::backoff::Backoff;
 use std::{collections::BTreeSet, time::Duration};
@@ -89,15 +89,21 @@ impl LeaderSearch {
     }
 
     /// Records a failed attempt at `address`, `elapsed` after the call began.
-    pub fn failed(&mut self, elapsed: Duration, address: &str, failure: Failure<'_>, candidates: &[String]) -> Step {
+    pub fn failed(
+        &mut self,
+        elapsed: Duration,
+        address: &str,
+        failure: AttemptFailure<'_>,
+        candidates: &[String],
+    ) -> Step {
         self.record(address, failure);
         let pause = BACKOFF.delay(self.pauses);
         let mut step = match failure {
-            Failure::Refused(refusal) => self.refused(elapsed, refusal, pause),
-            Failure::Untrusted if self.failed_handshakes > UNTRUSTED_RETRIES => Step::Stop,
-            Failure::Untrusted | Failure::Unreachable => Step::Retry(Duration::ZERO),
-            Failure::TimedOut | Failure::BadReply => Step::Retry(pause),
-            Failure::Fatal => Step::Stop,
+            AttemptFailure::Refused(refusal) => self.refused(elapsed, refusal, pause),
+            AttemptFailure::Untrusted if self.failed_handshakes > UNTRUSTED_RETRIES => Step::Stop,
+            AttemptFailure::Untrusted | AttemptFailure::Unreachable => Step::Retry(Duration::ZERO),
+            AttemptFailure::TimedOut | AttemptFailure::BadReply => Step::Retry(pause),
+            AttemptFailure::Fatal => Step::Stop,
         };
         if self.hint.is_none() && candidates.iter().all(|candidate| self.tried.contains(candidate)) {
             self.start_round();
@@ -129,9 +135,9 @@ impl LeaderSearch {
         self.hint = None;
     }
 
-    fn record(&mut self, address: &str, failure: Failure<'_>) {
+    fn record(&mut self, address: &str, failure: AttemptFailure<'_>) {
         self.attempts += 1;
-        self.failed_handshakes += u32::from(matches!(failure, Failure::Untrusted));
+        self.failed_handshakes += u32::from(matches!(failure, AttemptFailure::Untrusted));
         self.is_ambiguous |= failure.is_ambiguous();
         self.tried.insert(address.to_owned());
         if failure.is_unresponsive() {
@@ -139,12 +145,12 @@ impl LeaderSearch {
         } else {
             self.unresponsive.remove(address);
         }
-        if matches!(failure, Failure::TimedOut) {
+        if matches!(failure, AttemptFailure::TimedOut) {
             self.hanging.insert(address.to_owned());
         } else {
             self.hanging.remove(address);
         }
-        if matches!(failure, Failure::TimedOut | Failure::Refused(Refusal::NotLeader(_))) {
+        if matches!(failure, AttemptFailure::TimedOut | AttemptFailure::Refused(Refusal::NotLeader(_))) {
             self.ruled_out.insert(address.to_owned());
         }
     }
@@ -187,18 +193,18 @@ mod tests {
 
     /// Checks that the next attempt goes to `expected`, and fails it.
     #[track_caller]
-    fn fail(search: &mut LeaderSearch, expected: &str, failure: Failure<'_>) -> Step {
+    fn fail(search: &mut LeaderSearch, expected: &str, failure: AttemptFailure<'_>) -> Step {
         assert_eq!(search.next_node(None, nodes), expected);
         search.failed(Duration::ZERO, expected, failure, &nodes())
     }
 
     #[track_caller]
     fn redirect(search: &mut LeaderSearch, expected: &str, leader: &str) -> Step {
-        fail(search, expected, Failure::Refused(&hint(leader)))
+        fail(search, expected, AttemptFailure::Refused(&hint(leader)))
     }
 
     fn first_step(elapsed: Duration, refusal: &Refusal) -> Step {
-        LeaderSearch::default().failed(elapsed, "a", Failure::Refused(refusal), &nodes())
+        LeaderSearch::default().failed(elapsed, "a", AttemptFailure::Refused(refusal), &nodes())
     }
 
     fn timeout(search: &LeaderSearch, address: &str) -> Duration {
@@ -212,7 +218,7 @@ mod tests {
             assert_eq!((timeout(&search, "a"), timeout(&search, "b")), (SECOND, 2 * SECOND));
             assert_ne!(redirect(&mut search, "b", "a"), AT_ONCE);
             assert_ne!(redirect(&mut search, "c", "a"), AT_ONCE);
-            fail(&mut search, "a", Failure::TimedOut);
+            fail(&mut search, "a", AttemptFailure::TimedOut);
         }
         assert!(search.unresponsive().iter().eq(["a"]));
     }
@@ -221,7 +227,7 @@ mod tests {
     fn a_node_that_starts_to_hang_gets_half_of_the_time_only_once() {
         let mut search = LeaderSearch::default();
         assert_eq!(timeout(&search, "a"), 2 * SECOND);
-        assert_eq!(fail(&mut search, "a", Failure::TimedOut), Step::Retry(BACKOFF.first));
+        assert_eq!(fail(&mut search, "a", AttemptFailure::TimedOut), Step::Retry(BACKOFF.first));
         assert_eq!(search.next_node(Some("a".to_owned()), nodes), "b", "a stale cache does not lead back to it");
         for node in ["b", "c", "b", "c"] {
             assert_ne!(redirect(&mut search, node, ""), AT_ONCE);
@@ -253,7 +259,7 @@ mod tests {
     #[test]
     fn a_hint_leads_back_to_a_leader_whose_connection_broke() {
         let mut search = LeaderSearch::default();
-        fail(&mut search, "a", Failure::Unreachable);
+        fail(&mut search, "a", AttemptFailure::Unreachable);
         assert_eq!(redirect(&mut search, "b", "a"), AT_ONCE);
         assert_eq!(search.next_node(None, nodes), "a");
     }
@@ -262,7 +268,7 @@ mod tests {
     fn unreachable_nodes_cost_one_pause_per_round() {
         let mut search = LeaderSearch::default();
         for round in 0..3 {
-            let steps = ["a", "b", "c"].map(|node| fail(&mut search, node, Failure::Unreachable));
+            let steps = ["a", "b", "c"].map(|node| fail(&mut search, node, AttemptFailure::Unreachable));
             assert_eq!(steps, [AT_ONCE, AT_ONCE, Step::Retry(BACKOFF.delay(round))]);
         }
     }
@@ -270,14 +276,14 @@ mod tests {
     #[test]
     fn the_only_node_is_tried_again() {
         let (mut search, only) = (LeaderSearch::default(), vec!["a".to_owned()]);
-        search.failed(SECOND, "a", Failure::TimedOut, &only);
+        search.failed(SECOND, "a", AttemptFailure::TimedOut, &only);
         assert_eq!(search.next_node(None, || only), "a");
     }
 
     #[test]
     fn the_third_failed_handshake_is_final_and_unambiguous() {
         let mut search = LeaderSearch::default();
-        let steps = ["a", "b", "c"].map(|node| fail(&mut search, node, Failure::Untrusted));
+        let steps = ["a", "b", "c"].map(|node| fail(&mut search, node, AttemptFailure::Untrusted));
         assert_eq!(steps, [AT_ONCE, AT_ONCE, Step::Stop]);
         assert!(!search.is_ambiguous());
     }
@@ -285,12 +291,13 @@ mod tests {
     #[test]
     fn ambiguity_outlasts_a_later_final_refusal() {
         let indeterminate = Refusal::Indeterminate(v1::Indeterminate::default());
-        for failure in [Failure::TimedOut, Failure::Unreachable, Failure::Refused(&indeterminate)] {
+        for failure in [AttemptFailure::TimedOut, AttemptFailure::Unreachable, AttemptFailure::Refused(&indeterminate)]
+        {
             let mut search = LeaderSearch::default();
             redirect(&mut search, "a", "");
             assert!(!search.is_ambiguous());
             assert!(matches!(fail(&mut search, "b", failure), Step::Retry(_)));
-            assert_eq!(fail(&mut search, "c", Failure::Refused(&Refusal::malformed("a", "b", "c"))), Step::Stop);
+            assert_eq!(fail(&mut search, "c", AttemptFailure::Refused(&Refusal::malformed("a", "b", "c"))), Step::Stop);
             assert!(search.is_ambiguous());
         }
     }

@@ -207,7 +207,7 @@ mod tests {
         assert!(matches!(node.is_node(Role::DataNode, NodeId(102), "Heartbeat"), Err(Refusal::Forbidden(_))));
         assert!(node.is_node(Role::Meta, NodeId(101), "Link").is_err(), "an id in another role is another node");
         let writer = client(Role::Writer);
-        let own = WriterId::marked([1; 8], writer.mark());
+        let own = WriterId::owned_by([1; 8], writer.owner_hash());
         assert!(known(writer.clone()).is_writer(own, "Arm").is_ok());
         assert!(known(writer).is_writer(WriterId::anonymous([1; 8]), "Arm").is_err());
         assert!(Caller::Unchecked.is_writer(WriterId::anonymous([1; 8]), "Arm").is_ok());

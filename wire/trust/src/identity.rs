@@ -18,8 +18,8 @@ use std::{collections::BTreeSet, fmt, str::FromStr};
 const SCHEME: &str = "quarry://";
 /// Longest name of a client.
 pub const NAME_BYTES_MAX: usize = 64;
-/// Domain separator for the hash that derives a writer mark.
-const MARK_DOMAIN: &[u8] = b"quarry-writer-v1\0";
+/// Domain separator for the hash that derives the owner part of a writer id.
+const OWNER_DOMAIN: &[u8] = b"quarry-writer-v1\0";
 const ROLES: [Role; 5] = [Role::Meta, Role::DataNode, Role::Writer, Role::Reader, Role::Admin];
 
 /// The cluster, roles and name of a process.
@@ -116,18 +116,18 @@ impl Identity {
 
     /// The suffix of this identity's writer ids. Depends only on cluster and name, so it survives role changes.
     #[must_use]
-    pub fn mark(&self) -> [u8; 8] {
+    pub fn owner_hash(&self) -> [u8; 8] {
         let hash =
-            Sha256::new().chain_update(MARK_DOMAIN).chain_update(self.cluster.0).chain_update(&self.name).finalize();
-        let mut mark = [0; 8];
-        mark.copy_from_slice(&hash[..8]);
-        mark
+            Sha256::new().chain_update(OWNER_DOMAIN).chain_update(self.cluster.0).chain_update(&self.name).finalize();
+        let mut owner = [0; 8];
+        owner.copy_from_slice(&hash[..8]);
+        owner
     }
 
-    /// Whether `writer` carries this identity's mark.
+    /// Whether `writer` carries this identity's hash.
     #[must_use]
     pub fn owns(&self, writer: WriterId) -> bool {
-        writer.mark() == self.mark()
+        writer.owner() == self.owner_hash()
     }
 }
 
@@ -220,7 +220,7 @@ mod tests {
     fn writer_ownership_depends_on_name_and_cluster_but_not_roles() {
         let identity = |cluster, roles: &[Role], name: &str| Identity::client(cluster, roles, name).unwrap();
         let alice = identity(CLUSTER, &[Role::Writer], "alice");
-        let writer = WriterId::marked([7; 8], alice.mark());
+        let writer = WriterId::owned_by([7; 8], alice.owner_hash());
         assert!(alice.owns(writer) && identity(CLUSTER, &[Role::Writer, Role::Admin], "alice").owns(writer));
         assert!(!identity(CLUSTER, &[Role::Writer], "bob").owns(writer));
         assert!(!identity(ClusterUuid([1; 16]), &[Role::Writer], "alice").owns(writer));

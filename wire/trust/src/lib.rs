@@ -94,7 +94,7 @@ impl Trust {
     #[must_use]
     pub fn writer(&self, random: [u8; 8]) -> WriterId {
         match self.identity() {
-            Some(identity) => WriterId::marked(random, identity.mark()),
+            Some(identity) => WriterId::owned_by(random, identity.owner_hash()),
             None => WriterId::anonymous(random),
         }
     }
@@ -122,7 +122,7 @@ impl Trust {
 
     /// Creates the policy for one listener of this process.
     #[must_use]
-    pub fn door(&self, limits: Limits) -> ListenerPolicy {
+    pub fn listener_policy(&self, limits: Limits) -> ListenerPolicy {
         ListenerPolicy::new(self.credentials.clone(), limits)
     }
 }

@@ -13,7 +13,7 @@ use std::{io, net::SocketAddr, sync::Arc};
 use tokio::net::{TcpListener, TcpSocket};
 use tonic::transport::Server;
 
-/// The access policy and limits of one listener. Created by [`crate::Trust::door`].
+/// The access policy and limits of one listener. Created by [`crate::Trust::listener_policy`].
 ///
 /// Build a server in this order: [`Self::server`], metrics layers, [`Self::guard`], [`Self::admission`], the services.
 /// Then serve [`Self::incoming`].

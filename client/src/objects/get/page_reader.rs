@@ -61,7 +61,7 @@ impl PageReader {
                 Err(error) if !matches!(error, ObjectError::Call(_) | ObjectError::Get(GetError::Fabric(_))) => error,
                 result => return result,
             };
-            let (now, mark) = match self.look_again(limit).await {
+            let (now, mark) = match self.stat_again(limit).await {
                 Ok(found) => found,
                 // An absent page is lost only if the shard still lists it.
                 Err(ObjectError::Call(_)) if !matches!(error, ObjectError::Lost { .. }) => return Err(error),
@@ -103,7 +103,7 @@ impl PageReader {
             Err(ObjectError::Changed { .. }) => {
                 // A delete through Quarry also removes the origin's object.
                 if self.stat.state.is_some()
-                    && let Err(deleted @ ObjectError::Deleted { .. }) = self.look_again(limit).await
+                    && let Err(deleted @ ObjectError::Deleted { .. }) = self.stat_again(limit).await
                 {
                     return Err(deleted);
                 }
@@ -116,7 +116,7 @@ impl PageReader {
     }
 
     /// The current manifest of this version.
-    async fn look_again(&self, limit: Limit) -> Result<(ObjectStat, Option<v1::MissMark>), ObjectError> {
+    async fn stat_again(&self, limit: Limit) -> Result<(ObjectStat, Option<v1::MissMark>), ObjectError> {
         match self.objects.shards().stat(&self.stat.key, limit.step()).await? {
             Lookup { record: Some(Record::Object(now)), mark } if now.version == self.stat.version => Ok((now, mark)),
             _ => Err(ObjectError::Deleted { key: self.stat.key.clone() }),

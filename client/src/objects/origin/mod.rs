@@ -39,7 +39,7 @@ impl Origin<'_> {
         mark: Option<v1::MissMark>,
         deadline: Instant,
     ) -> Result<Option<ObjectStat>, ObjectError> {
-        self.look(key, mark, false, deadline).await
+        self.head(key, mark, false, deadline).await
     }
 
     /// Like [`stat`](Self::stat), but the data node does not answer from its cache.
@@ -49,7 +49,7 @@ impl Origin<'_> {
         mark: Option<v1::MissMark>,
         deadline: Instant,
     ) -> Result<Option<ObjectStat>, ObjectError> {
-        self.look(key, mark, true, deadline).await
+        self.head(key, mark, true, deadline).await
     }
 
     /// What readers get for an uploaded object without pages: another program may have replaced or removed it.
@@ -71,7 +71,7 @@ impl Origin<'_> {
         })
     }
 
-    async fn look(
+    async fn head(
         self,
         key: &ObjectKey,
         mark: Option<v1::MissMark>,

@@ -4,12 +4,12 @@
 //!  0  u32  CRC-32C of the rest of the header
 //!  4  u16  header length
 //!  6  u8   format
-//!  7  u8   kind: 1 page, 2 forget, 3 damaged, 4 mark
+//!  7  u8   kind: 1 page, 2 forget, 3 damaged, 4 sync proof
 //!  8  u64  marker: the journal's salt, mixed with the segment number
 //! 16  u64  segment, u64 offset: the record's own position
 //! 32  u64  segment, u64 offset: the end of the last group that was synced before this record was written
 //! 48  u64  distance to the next record
-//! 56  name (not in a mark): u32 namespace, u64 clock, [16] writer, u32 page number,
+//! 56  name (not in a sync proof): u32 namespace, u64 clock, [16] writer, u32 page number,
 //!          u32 shard, u32 generation, u64 grant number, u32 slot, u16 key length, key
 //!     page only: u8 frame kind, u64 payload length, u32 payload CRC-32C,
 //!          u64 offset in the object (0), u32 encryption key id (0)
@@ -39,7 +39,7 @@ const CONTENT_BYTES: u64 = 25;
 const PAGE: u8 = 1;
 const FORGET: u8 = 2;
 const DAMAGED: u8 = 3;
-const MARK: u8 = 4;
+const SYNC_PROOF: u8 = 4;
 
 /// Maximum size of a page's record, excluding its payload.
 pub const RECORD_OVERHEAD_BYTES: u64 = FIXED_BYTES + NAME_BYTES + KEY_BYTES_MAX as u64 + CONTENT_BYTES + RECORD_ALIGN;
@@ -122,7 +122,7 @@ pub(crate) enum Record {
     /// Forgets a page's payload and keeps its name, which the node has yet to report.
     Damaged(PageName),
     /// Has no effect. Its header proves that the preceding group was synced.
-    Mark,
+    SyncProof,
 }
 
 impl Record {
@@ -130,7 +130,7 @@ impl Record {
         match self {
             Self::Page(page) => payload_offset(&page.name),
             Self::Forget(name) | Self::Damaged(name) => FIXED_BYTES + name_bytes(name),
-            Self::Mark => FIXED_BYTES,
+            Self::SyncProof => FIXED_BYTES,
         }
     }
 
@@ -166,7 +166,7 @@ impl Header {
             Record::Page(_) => PAGE,
             Record::Forget(_) => FORGET,
             Record::Damaged(_) => DAMAGED,
-            Record::Mark => MARK,
+            Record::SyncProof => SYNC_PROOF,
         });
         out.u64(salt.marker(self.at.segment));
         self.at.write(&mut out);
@@ -175,7 +175,7 @@ impl Header {
         match &self.record {
             Record::Page(page) => write_page(page, &mut out),
             Record::Forget(name) | Record::Damaged(name) => write_name(name, &mut out),
-            Record::Mark => {}
+            Record::SyncProof => {}
         }
         let fields = out.finish();
         into[..4].copy_from_slice(&checksum(&fields).to_le_bytes());
@@ -207,7 +207,7 @@ impl Header {
             PAGE => Record::Page(read_page(&mut from)?),
             FORGET => Record::Forget(read_name(&mut from)?),
             DAMAGED => Record::Damaged(read_name(&mut from)?),
-            MARK => Record::Mark,
+            SYNC_PROOF => Record::SyncProof,
             _ => return Err(from.field("kind", kind.into())),
         };
         if !(record.bytes()..=u32::MAX.into()).contains(&span) {

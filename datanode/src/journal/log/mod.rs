@@ -46,7 +46,7 @@ pub struct Log {
     /// Whether the periodic checkpoint found no space, and waits for the next tick.
     checkpoint_postponed: bool,
     /// Whether the disk lacks a proof that the last group was synced.
-    needs_mark: bool,
+    needs_sync_proof: bool,
     /// Whether a segment may have become worth cleaning. It saves a search of all segments after most appends.
     may_clean: bool,
     shortage: Option<Shortage>,
@@ -87,7 +87,7 @@ impl Log {
             checkpoint: found.checkpoint,
             replay_bytes: found.replayed_bytes,
             checkpoint_postponed: false,
-            needs_mark: found.replayed_bytes > 0,
+            needs_sync_proof: found.replayed_bytes > 0,
             may_clean: true,
             shortage: None,
         };
@@ -175,10 +175,10 @@ impl Log {
         self.checkpoint_postponed = false;
         self.may_clean = true;
         self.guarded(|log| {
-            if log.files.restock()? && log.needs_mark {
+            if log.files.restock()? && log.needs_sync_proof {
                 let mut packer = log.packer();
-                packer.add_record(Record::Mark);
-                log.needs_mark = !had_space(log.write(packer, Reserve::Keep))?;
+                packer.add_record(Record::SyncProof);
+                log.needs_sync_proof = !had_space(log.write(packer, Reserve::Keep))?;
             }
             Ok(())
         })
@@ -283,7 +283,7 @@ impl Log {
         });
         let bytes = self.head.write(&self.contents, &mut fitting.collect::<Vec<_>>())?;
         self.replay_bytes += bytes;
-        self.needs_mark = true;
+        self.needs_sync_proof = true;
         Ok(bytes)
     }
 
@@ -306,7 +306,7 @@ impl Log {
         }
         encoder.add_damage(&self.contents.state.lock().index);
         self.files.write_checkpoint(&encoder.finish(), self.maintenance_bytes())?;
-        (self.checkpoint, self.replay_bytes, self.needs_mark) = (Some(at), 0, false);
+        (self.checkpoint, self.replay_bytes, self.needs_sync_proof) = (Some(at), 0, false);
         self.may_clean = true;
         Ok(())
     }

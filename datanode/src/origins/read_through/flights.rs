@@ -1,7 +1,7 @@
 //! Shares one request among concurrent callers.
 
 use crate::{
-    origins::failure::{Failure, timed_out},
+    origins::failure::{OriginCallError, timed_out},
     service::refusals,
 };
 use futures::{
@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout_at};
 /// Flights outlive their callers, so the limits on calls do not bound them.
 const FLIGHTS_MAX: usize = 1024;
 
-type Flight<T> = Shared<BoxFuture<'static, Result<T, Failure>>>;
+type Flight<T> = Shared<BoxFuture<'static, Result<T, OriginCallError>>>;
 
 /// The running requests. Each is a task that ends by its own deadline, and its result is not kept.
 pub(crate) struct Flights<K, T>(Arc<Mutex<BTreeMap<K, Flight<T>>>>);
@@ -33,9 +33,9 @@ impl<K: Ord + Clone + Send + 'static, T: Clone + Send + Sync + 'static> Flights<
         &self,
         key: K,
         fits: impl FnOnce(&K) -> bool,
-        request: impl Future<Output = Result<T, Failure>> + Send + 'static,
+        request: impl Future<Output = Result<T, OriginCallError>> + Send + 'static,
         deadline: Instant,
-    ) -> (Result<T, Failure>, bool) {
+    ) -> (Result<T, OriginCallError>, bool) {
         let (flight, is_shared) = {
             let mut flights = self.0.lock();
             match flights.range(&key..).next().filter(|(running, _)| fits(running)) {
@@ -53,7 +53,7 @@ impl<K: Ord + Clone + Send + 'static, T: Clone + Send + Sync + 'static> Flights<
         (timeout_at(deadline, flight).await.unwrap_or_else(|_| Err(timed_out().into())), is_shared)
     }
 
-    fn spawn(&self, key: K, request: impl Future<Output = Result<T, Failure>> + Send + 'static) -> Flight<T> {
+    fn spawn(&self, key: K, request: impl Future<Output = Result<T, OriginCallError>> + Send + 'static) -> Flight<T> {
         let flights = Arc::clone(&self.0);
         let task = tokio::spawn(async move {
             let result = AssertUnwindSafe(request).catch_unwind().await;
@@ -74,7 +74,7 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    async fn slowly(result: Result<u8, Failure>) -> Result<u8, Failure> {
+    async fn slowly(result: Result<u8, OriginCallError>) -> Result<u8, OriginCallError> {
         sleep(2 * SECOND).await;
         result
     }

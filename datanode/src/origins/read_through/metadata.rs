@@ -1,7 +1,7 @@
 //! Decides when an origin's earlier reply about a key may serve another caller. No I/O.
 //!
-//! A caller asks the origin after its shard did not know the key. If the shard has removed a tombstone since the reply
-//! was requested, the reply may describe the deleted object. The caller's [`Mark`] is then higher than the reply's.
+//! A caller queries the origin after a miss in its shard. If the shard has removed a tombstone since the reply
+//! was requested, the reply may describe the deleted object. The caller's [`MissMark`] is then higher than the reply's.
 
 use super::lru::Lru;
 use quarry_origin::Stored;
@@ -15,12 +15,12 @@ const ENTRY_BYTES: u64 = 1 << 10;
 
 /// The position of a caller's miss among the deletes of its shard.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) struct Mark {
+pub(crate) struct MissMark {
     pub(crate) shard: ShardId,
     pub(crate) deletes: Ordinal,
 }
 
-impl Mark {
+impl MissMark {
     /// Whether a reply that was requested with this mark may serve a caller with the mark `caller`.
     pub(crate) fn covers(self, caller: Self) -> bool {
         self.shard == caller.shard && self.deletes >= caller.deletes
@@ -31,10 +31,10 @@ impl Mark {
 #[derive(Clone, Copy)]
 pub(crate) struct Requested {
     pub(crate) at: Instant,
-    pub(crate) mark: Mark,
+    pub(crate) mark: MissMark,
 }
 
-/// The objects that looks have found, with the origin time of each look. Misses and errors are not kept.
+/// The objects that head requests have found, with the origin time of each reply. Misses and errors are not kept.
 pub(crate) struct MetadataCache<K>(Lru<K, (Requested, Stored, u64)>);
 
 impl<K> Default for MetadataCache<K> {
@@ -44,14 +44,14 @@ impl<K> Default for MetadataCache<K> {
 }
 
 impl<K: Ord> MetadataCache<K> {
-    /// The object and origin time of a look that was sent less than `age_max` before `caller` and covers it.
+    /// The object and origin time of a request that was sent less than `age_max` before `caller` and covers it.
     pub(crate) fn get(&mut self, key: &K, caller: Requested, age_max: Duration) -> Option<(Stored, u64)> {
         let (requested, object, origin_ms) = self.0.get(key)?;
         let is_fresh = caller.at.saturating_duration_since(requested.at) < age_max;
         (is_fresh && requested.mark.covers(caller.mark)).then(|| (object.clone(), *origin_ms))
     }
 
-    /// Records the reply to a look, unless a later look has overtaken it.
+    /// Records the reply to a head request, unless a later request has overtaken it.
     pub(crate) fn record(&mut self, key: K, requested: Requested, object: Option<&Stored>, origin_ms: u64) {
         if self.0.get(&key).is_some_and(|(known, ..)| known.at > requested.at) {
             return;
@@ -84,7 +84,7 @@ mod tests {
     }
 
     fn requested(at: Instant, shard: u32, number: u64) -> Requested {
-        Requested { at, mark: Mark { shard: ShardId(shard), deletes: Ordinal { number, ..Ordinal::default() } } }
+        Requested { at, mark: MissMark { shard: ShardId(shard), deletes: Ordinal { number, ..Ordinal::default() } } }
     }
 
     #[test]
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn the_latest_look_wins_and_a_miss_or_a_change_removes_the_object() {
+    fn the_latest_request_wins_and_a_miss_or_a_change_removes_the_object() {
         let (mut cache, start) = (MetadataCache::default(), Instant::now());
         let (early, late) = (requested(start, 1, 0), requested(start + AGE_MAX / 2, 1, 0));
         cache.record("key", late, Some(&object("new")), 2);

@@ -8,7 +8,7 @@ pub(crate) mod metadata;
 pub(crate) mod page_cache;
 
 use super::{
-    failure::{Failure, send},
+    failure::{OriginCallError, send},
     messages,
     metrics::{self, Lookup, Operation},
     namespaces::{Namespace, Namespaces, READ_SHARE_BYTES, Scope},
@@ -23,10 +23,10 @@ use futures::{
     StreamExt as _, TryStreamExt as _,
     stream::{self, BoxStream},
 };
-use metadata::{Mark, MetadataCache, Requested};
+use metadata::{MetadataCache, MissMark, Requested};
 use page_cache::{PageCache, PageId};
 use parking_lot::Mutex;
-use quarry_origin::{FailureKind, Look, OriginError, OriginTime};
+use quarry_origin::{FailureKind, HeadReply, OriginError, OriginTime};
 use quarry_proto::{objects, refusal::Refusal, v1};
 use quarry_wire::{ids::NamespaceId, object::ObjectKey};
 use std::{sync::Arc, time::Duration};
@@ -63,7 +63,7 @@ struct LoadedPage {
 pub(crate) struct ReadThrough {
     metadata: Mutex<MetadataCache<(Scope, ObjectKey)>>,
     pages: Arc<PageCache>,
-    looks: Flights<(Scope, ObjectKey, Mark), Look>,
+    heads: Flights<(Scope, ObjectKey, MissMark), HeadReply>,
     loads: Flights<PageId, LoadedPage>,
     origin_budget: ByteBudget,
     cache_budget: ByteBudget,
@@ -74,7 +74,7 @@ impl ReadThrough {
         Self {
             metadata: Mutex::default(),
             pages,
-            looks: Flights::default(),
+            heads: Flights::default(),
             loads: Flights::default(),
             origin_budget: ByteBudget::new(ORIGIN_BUDGET_BYTES),
             cache_budget: ByteBudget::new(CACHE_BUDGET_BYTES),
@@ -86,49 +86,60 @@ impl ReadThrough {
         namespaces: &Namespaces,
         request: v1::StatOriginRequest,
         deadline: Instant,
-    ) -> Result<v1::LookReply, Failure> {
+    ) -> Result<v1::LookReply, OriginCallError> {
         let (key, mark) = (objects::key(&request.key)?, messages::mark(request.mark)?);
         let namespace = namespaces.get(NamespaceId(request.namespace), deadline).await?;
         if request.fresh {
-            return self.fresh_look(&namespace, key, mark).await.map(messages::look_reply);
+            return self.fresh_head(&namespace, key, mark).await.map(messages::head_reply);
         }
-        if let Some(look) = self.cached_look(&namespace, &key, mark) {
-            return Ok(messages::look_reply(look));
+        if let Some(head) = self.cached_head(&namespace, &key, mark) {
+            return Ok(messages::head_reply(head));
         }
         let scope = namespace.scope;
-        let fits = |flight: &(Scope, ObjectKey, Mark)| (flight.0, &flight.1) == (scope, &key) && flight.2.covers(mark);
-        let look = Arc::clone(self).look(namespace, key.clone(), mark);
-        let (look, is_shared) = self.looks.join((scope, key.clone(), mark), fits, look, deadline).await;
+        let fits =
+            |flight: &(Scope, ObjectKey, MissMark)| (flight.0, &flight.1) == (scope, &key) && flight.2.covers(mark);
+        let head = Arc::clone(self).head(namespace, key.clone(), mark);
+        let (head, is_shared) = self.heads.join((scope, key.clone(), mark), fits, head, deadline).await;
         if is_shared {
             metrics::metadata_lookup(Lookup::Shared);
         }
-        look.map(messages::look_reply)
+        head.map(messages::head_reply)
     }
 
-    fn cached_look(&self, namespace: &Namespace, key: &ObjectKey, mark: Mark) -> Option<Look> {
+    fn cached_head(&self, namespace: &Namespace, key: &ObjectKey, mark: MissMark) -> Option<HeadReply> {
         let (key, caller) = ((namespace.scope, key.clone()), Requested { at: Instant::now(), mark });
         let (object, origin_ms) = self.metadata.lock().get(&key, caller, namespace.revalidate_after)?;
         metrics::metadata_lookup(Lookup::Hit);
-        Some(Look { object: Some(object), at: OriginTime(origin_ms) })
+        Some(HeadReply { object: Some(object), at: OriginTime(origin_ms) })
     }
 
-    async fn look(self: Arc<Self>, namespace: Arc<Namespace>, key: ObjectKey, mark: Mark) -> Result<Look, Failure> {
+    async fn head(
+        self: Arc<Self>,
+        namespace: Arc<Namespace>,
+        key: ObjectKey,
+        mark: MissMark,
+    ) -> Result<HeadReply, OriginCallError> {
         // Another flight may have ended since the caller missed the cache.
-        if let Some(look) = self.cached_look(&namespace, &key, mark) {
-            return Ok(look);
+        if let Some(head) = self.cached_head(&namespace, &key, mark) {
+            return Ok(head);
         }
-        self.fresh_look(&namespace, key, mark).await
+        self.fresh_head(&namespace, key, mark).await
     }
 
-    async fn fresh_look(&self, namespace: &Namespace, key: ObjectKey, mark: Mark) -> Result<Look, Failure> {
+    async fn fresh_head(
+        &self,
+        namespace: &Namespace,
+        key: ObjectKey,
+        mark: MissMark,
+    ) -> Result<HeadReply, OriginCallError> {
         metrics::metadata_lookup(Lookup::Miss);
         let queued_until = Instant::now() + QUEUE_TIMEOUT;
         let origin = namespace.client.get(queued_until).await?;
         let _permit = namespace.admit_lookup(queued_until).await?;
         let requested = Requested { at: Instant::now(), mark };
-        let look = send(Operation::Look, requested.at + REQUEST_TIMEOUT, origin.look(&key)).await?;
-        self.metadata.lock().record((namespace.scope, key), requested, look.object.as_ref(), look.at.0);
-        Ok(look)
+        let head = send(Operation::Head, requested.at + REQUEST_TIMEOUT, origin.head(&key)).await?;
+        self.metadata.lock().record((namespace.scope, key), requested, head.object.as_ref(), head.at.0);
+        Ok(head)
     }
 
     pub(crate) async fn read(
@@ -136,7 +147,7 @@ impl ReadThrough {
         namespaces: &Namespaces,
         request: v1::ReadOriginRequest,
         deadline: Instant,
-    ) -> Result<PageStream, Failure> {
+    ) -> Result<PageStream, OriginCallError> {
         let (key, layout) = (objects::key(&request.key)?, objects::layout(request.length)?);
         messages::check_token("etag", &request.etag)?;
         if request.page >= layout.pages() {
@@ -157,7 +168,7 @@ impl ReadThrough {
         Ok(stream::iter([Ok(v1::OriginPagePart { failure: None, crc, chunk })]).chain(rest).boxed())
     }
 
-    async fn load(self: Arc<Self>, namespace: Arc<Namespace>, id: PageId) -> Result<LoadedPage, Failure> {
+    async fn load(self: Arc<Self>, namespace: Arc<Namespace>, id: PageId) -> Result<LoadedPage, OriginCallError> {
         if let Some(page) = self.load_cached(&id).await? {
             metrics::page_lookup(Lookup::Hit);
             return Ok(page);
@@ -187,7 +198,7 @@ impl ReadThrough {
         Ok(timeout(DISK_TIMEOUT, read).await.ok().and_then(Result::ok).flatten())
     }
 
-    async fn fetch(&self, namespace: &Namespace, id: &PageId) -> Result<LoadedPage, Failure> {
+    async fn fetch(&self, namespace: &Namespace, id: &PageId) -> Result<LoadedPage, OriginCallError> {
         let queued_until = Instant::now() + QUEUE_TIMEOUT;
         let origin = namespace.client.get(queued_until).await?;
         let share = namespace.read_share.take(id.bytes, queued_until).await?;

@@ -3,7 +3,7 @@
 //! A part has one verified page in memory at a time. It hands every step that needs a lock of the journal or of the
 //! cluster view to the node's main runtime.
 
-use super::{pacer::Pacer, throttle::Throttle};
+use super::{rate_limiter::RateLimiter, throttle::Throttle};
 use crate::{
     cluster::{meta_client::Channels, sync::ClusterSync},
     durable::{
@@ -76,7 +76,7 @@ impl PartPlan {
 
 /// What limits the rate of a part: its namespace's rate if there is one, and else the node's throttle.
 pub(crate) struct Pace {
-    pub(crate) namespace: Arc<Mutex<Pacer>>,
+    pub(crate) namespace: Arc<Mutex<RateLimiter>>,
     pub(crate) node: Arc<Throttle>,
 }
 
@@ -258,9 +258,9 @@ impl Body {
         }
         let now = Instant::now();
         let (bytes, due) = {
-            let mut pacer = self.pace.namespace.lock();
-            let bytes = pacer.chunk_bytes().min(self.page.len());
-            (bytes, if pacer.has_rate() { pacer.admit(now, bytes) } else { self.pace.node.admit(now, bytes) })
+            let mut limiter = self.pace.namespace.lock();
+            let bytes = limiter.chunk_bytes().min(self.page.len());
+            (bytes, if limiter.has_rate() { limiter.admit(now, bytes) } else { self.pace.node.admit(now, bytes) })
         };
         if due > now {
             sleep_until(due).await;

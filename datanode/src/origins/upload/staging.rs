@@ -12,7 +12,7 @@ use super::{
 use crate::{
     durable::budget::ByteBudget,
     origins::{
-        failure::{self, Failure, unavailable},
+        failure::{self, OriginCallError, unavailable},
         messages,
         metrics::{self, Operation, PartInFlight},
         namespaces::{Namespace, Namespaces, Scope, UPLOAD_SHARE_BYTES},
@@ -80,7 +80,7 @@ impl Stager {
         namespaces: &Namespaces,
         request: v1::StagePartRequest,
         deadline: Instant,
-    ) -> Result<Outcome, Failure> {
+    ) -> Result<Outcome, OriginCallError> {
         let target = messages::upload(request.target)?;
         let namespace = namespaces.get(target.0, deadline).await?;
         let plan = match self.sources.plan(target, request.number, request.pages)? {
@@ -151,7 +151,7 @@ impl Stager {
     async fn supervise(&self, namespace: &Namespace, plan: PartPlan) -> Result<String, PartError> {
         let fault = |why: String| PartError::Origin(unavailable(why));
         let origin = namespace.upload_client.get(Instant::now() + STALL_INTERVAL).await.map_err(PartError::Origin)?;
-        let pace = Pace { namespace: Arc::clone(&namespace.pacer), node: Arc::clone(&self.throttle) };
+        let pace = Pace { namespace: Arc::clone(&namespace.limiter), node: Arc::clone(&self.throttle) };
         let progress = Arc::<Progress>::default();
         let stage = Arc::clone(&self.sources).stage(Arc::clone(origin), plan, pace, Arc::clone(&progress));
         let task = self.background.spawn(stage);

@@ -4,7 +4,7 @@
 //! without spare cores: an upload's system calls and interrupts delay them anyway. The throttle counts the reader
 //! endpoints' wake-ups, so reads that need no CPU do not trigger it.
 
-use super::pacer::Pacer;
+use super::rate_limiter::RateLimiter;
 use crate::{memory::store::Store, origins::metrics};
 use parking_lot::Mutex;
 use std::{
@@ -43,7 +43,7 @@ pub(crate) struct Throttle {
     last: Mutex<Sample>,
     is_on: AtomicBool,
     /// Only the background threads lock this.
-    pacer: Mutex<Pacer>,
+    limiter: Mutex<RateLimiter>,
 }
 
 /// Cumulative counters at one time.
@@ -58,8 +58,8 @@ struct Sample {
 impl Throttle {
     pub(crate) fn new(store: Arc<Store>) -> Self {
         let (last, cores) = (Sample::take(&store), thread::available_parallelism().map_or(1, NonZero::get));
-        let pacer = Mutex::new(Pacer::new(last.at, Some(BYTES_PER_SECOND)));
-        Self { store, cores, last: Mutex::new(last), is_on: AtomicBool::new(false), pacer }
+        let limiter = Mutex::new(RateLimiter::new(last.at, Some(BYTES_PER_SECOND)));
+        Self { store, cores, last: Mutex::new(last), is_on: AtomicBool::new(false), limiter }
     }
 
     /// Keeps the throttle up to date. Each running part polls this on the main runtime, so an idle node samples nothing.
@@ -89,7 +89,7 @@ impl Throttle {
         if !self.is_on.load(Ordering::Relaxed) {
             return now;
         }
-        let due = self.pacer.lock().admit(now, bytes);
+        let due = self.limiter.lock().admit(now, bytes);
         if due < now + PAUSE_MIN { now } else { due }
     }
 }

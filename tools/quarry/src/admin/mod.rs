@@ -25,7 +25,7 @@ pub use plan::{BootstrapPlan, PLAN_VERSION, PlanError, PlannedMeta};
 
 use crate::exit::{Code as Exit, Failure};
 use bytes::Bytes;
-use quarry_cluster::{AttemptError, Failure as AttemptFailure};
+use quarry_cluster::{AttemptError, AttemptFailure};
 use quarry_proto::{protocol::Announce, refusal::Refusal, v1};
 use quarry_trust::{Expect, Trust};
 use quarry_wire::{ids::NodeId, limits::MESSAGE_BYTES_MAX};

@@ -71,15 +71,15 @@ impl<'a> PlainClient<'a> {
             origin.stage(&upload, Part { number, crc, body: stream::iter([Ok(bytes)]).boxed() })
         });
         let receipts: Vec<String> = stream::iter(stages).buffered(self.at_once).try_collect().await?;
-        let now = origin.look(&upload.key).await?.at;
+        let now = origin.head(&upload.key).await?.at;
         done(origin.commit(&upload, &receipts, OriginTime(now.0 + REQUEST_TTL_MS)).await, &upload.key)
     }
 
     async fn delete(&self, key: &ObjectKey) -> Result<(), BenchError> {
-        let look = self.origin.look(key).await?;
-        let stored = look.object.ok_or_else(|| BenchError::Lost { case: ROW.to_owned(), key: key.to_string() })?;
+        let head = self.origin.head(key).await?;
+        let stored = head.object.ok_or_else(|| BenchError::Lost { case: ROW.to_owned(), key: key.to_string() })?;
         let revision = Revision { etag: &stored.etag, version_id: stored.version_id.as_deref() };
-        done(self.origin.delete(key, revision, OriginTime(look.at.0 + REQUEST_TTL_MS)).await, key)
+        done(self.origin.delete(key, revision, OriginTime(head.at.0 + REQUEST_TTL_MS)).await, key)
     }
 }
 

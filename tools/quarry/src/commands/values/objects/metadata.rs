@@ -20,7 +20,7 @@ use tokio::time::timeout;
 
 /// The most calls at once.
 const CALLS_MAX: usize = 32;
-const LOOK_TIMEOUT: Duration = Duration::from_secs(3);
+const STAT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The result for one key, as JSON fields and as text.
 type Row = Result<(Value, String), Failure>;
@@ -84,9 +84,9 @@ pub(in crate::commands::values) async fn rm(
     result
 }
 
-/// Whether only the origin has `key`. A delete has succeeded even if this look fails, so the look is brief.
+/// Whether only the origin has `key`. A delete has succeeded even if this call fails, so its timeout is short.
 async fn is_foreign(objects: &Objects, key: &Key) -> bool {
-    matches!(timeout(LOOK_TIMEOUT, objects.stat(key.as_bytes())).await, Ok(Ok(Some(stat))) if stat.state.is_none())
+    matches!(timeout(STAT_TIMEOUT, objects.stat(key.as_bytes())).await, Ok(Ok(Some(stat))) if stat.state.is_none())
 }
 
 pub(crate) async fn persist(args: PersistArgs, format: Format) -> Result<(), Failure> {

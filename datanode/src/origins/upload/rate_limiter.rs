@@ -1,6 +1,6 @@
 //! Spreads the uploads of one namespace over time. No I/O.
 //!
-//! The pacer delays small chunks and not whole parts. So a part of any size can be sent at any rate, and a connection
+//! The limiter delays small chunks and not whole parts. So a part of any size can be sent at any rate, and a connection
 //! is never idle for long.
 
 use std::time::Duration;
@@ -13,14 +13,14 @@ const CHUNKS_PER_SECOND_MIN: u64 = 8;
 const BURST: Duration = Duration::from_millis(100);
 
 /// A limit of bytes per second.
-pub(crate) struct Pacer {
+pub(crate) struct RateLimiter {
     /// `None` for no limit.
     rate: Option<u64>,
     /// When the chunks admitted so far are paid for.
     paid_at: Instant,
 }
 
-impl Pacer {
+impl RateLimiter {
     pub(crate) const fn new(now: Instant, rate: Option<u64>) -> Self {
         Self { rate, paid_at: now }
     }
@@ -57,12 +57,12 @@ mod tests {
     fn parts_keep_the_rate_together_and_none_is_idle_for_long() {
         for rate in [64 << 10, 1 << 20, 5 << 20, 100 << 20] {
             let created = Instant::now();
-            let mut pacer = Pacer::new(created, Some(rate));
+            let mut limiter = RateLimiter::new(created, Some(rate));
             let start = created + Duration::from_secs(3600);
-            let (end, chunk) = (start + Duration::from_secs(10), pacer.chunk_bytes());
-            let (mut sent, mut parts) = (0, vec![start; usize::try_from(pacer.parts_max()).unwrap()]);
+            let (end, chunk) = (start + Duration::from_secs(10), limiter.chunk_bytes());
+            let (mut sent, mut parts) = (0, vec![start; usize::try_from(limiter.parts_max()).unwrap()]);
             while let Some(part) = parts.iter_mut().min().filter(|at| **at < end) {
-                let next = pacer.admit(*part, chunk).max(*part);
+                let next = limiter.admit(*part, chunk).max(*part);
                 assert!(next - *part <= Duration::from_millis(130), "{rate}");
                 sent += if next <= end { chunk as u64 } else { 0 };
                 *part = next;
