@@ -18,12 +18,12 @@
 //! slabs, commit writes and locate values. The client uses a grant or a location only if its signature chains to the
 //! cluster's root key (*Nothing unsigned*), and returns only verified data (*No wrong value*).
 //!
-//! The crate has three layers, and imports point downwards only:
+//! The folders form three layers:
 //!
 //! | layer | modules | role |
 //! | --- | --- | --- |
-//! | handles | `client`, `namespace`, `objects`, `pins`, `reserve` | the public API; `shared` owns the layers below |
-//! | data paths | `read`, `write`, `remove` | descriptors, leases and checks; slabs, frames and commits; deletes |
+//! | handles | `client`, `namespace`, `objects` | the public API; `client::shared` owns the layers below |
+//! | data paths | `read`, `write` | descriptors, leases and checks; slabs, frames and commits |
 //! | transports | `session`, `endpoints` | requests to the cluster; one-sided operations on the fabric |
 //!
 //! A durable value without a readable copy in memory is streamed from a holder's journal by RPC, with the same checks.

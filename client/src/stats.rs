@@ -62,7 +62,7 @@ pub struct PutTime {
 pub struct HedgeStats {
     /// Late reads that were also sent to another copy.
     pub reads: u64,
-    /// Bytes that they asked of other copies.
+    /// Bytes that hedges requested from other copies.
     pub bytes: u64,
     /// Hedged reads that the other copy completed first.
     pub wins: u64,

@@ -3,20 +3,19 @@
 //! The shards are the authority on which values exist and where. A node forgets an intact page only on their order. The
 //! node is the authority only on which writer can reach which bytes (*Fenced writers*).
 //!
-//! The modules form layers, and no module depends on a later layer:
+//! | folder | responsibility |
+//! | --- | --- |
+//! | `memory` | regions and their endpoints; [`claims`] decides which writer may write which bytes |
+//! | [`journal`] | the pages of durable values on disk |
+//! | `cluster` | registration, heartbeats, keys and calls to the meta nodes |
+//! | `commit` | confirming written frames and publishing them at their shard |
+//! | `copies` | moving, replenishing and checking copies in memory |
+//! | `durable` | writing, reading and repairing pages; [`offer`] decides what the node reports about them |
+//! | `origins` | uploads to object stores, and reads from them |
+//! | `service` | routing gRPC calls to the components |
+//! | `node` | the data folder; building, starting and stopping the components |
 //!
-//! 1. Memory. [`claims`] decides which writer may write which bytes, without I/O. `lanes` and `readers` are the
-//!    endpoints that enforce it. `holdings` combines the three, and `store` shares them behind one lock.
-//! 2. Cluster. `node_view` holds keys and addresses, and `meta_client` calls the meta nodes. `cluster_sync` applies
-//!    their replies and voids memory when the generation changes.
-//! 3. Operations. `confirm`, `commit`, `moves`, `damage` and `re_sign` handle requests; `regions` and `heartbeat` run
-//!    in the background. Each has one main type, whose constructor lists its dependencies.
-//! 4. Process. `service` routes gRPC calls, `probe` reports status, `disk` owns the data folder, and `node` builds,
-//!    starts and stops the components.
-//!
-//! Durable values add three modules. [`journal`] stores their pages, and [`offer`] decides what the node reports about
-//! them, without I/O; both belong to the first layer. `durable` connects them to the operations of the third.
-//! `origins`, in the third layer, uploads the pages of objects to object stores and reads objects from them.
+//! A component has one main type, whose constructor lists its dependencies.
 
 mod cluster;
 mod commit;

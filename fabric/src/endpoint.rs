@@ -457,7 +457,7 @@ impl Core {
             let _ = timeout_at(retry, progressed).await;
             pause = (pause * 2).min(BACKOFF_MAX);
         }
-        // From here on the operation alone holds the buffer.
+        // From here on, only the operation holds the buffer.
         drop(local);
         if spins && let Some(outcome) = self.spin(&op, remote.len) {
             return outcome;

@@ -52,7 +52,7 @@ impl PeerSettings {
         self.connected.lock().remove(&node);
     }
 
-    /// Returns `None` if the settings agree, or if the node does not tell them, as older releases do not.
+    /// Returns `None` if the settings agree, or if the node is of an older release that does not report them.
     async fn difference(&self, node: NodeId, endpoint: &ClientEndpoint) -> Option<FabricError> {
         sleep(STALL).await;
         let send = |link, request| async move { control::fabric(link).describe_fabric(request).await };

@@ -1,11 +1,12 @@
 //! Objects: create-once byte strings of up to 1 TiB, with an optional origin.
 //!
-//! | part | modules |
+//! | module | responsibility |
 //! | --- | --- |
-//! | put | `writer` makes pages of a `source`, `page_writer` stores them, `session` publishes them |
-//! | get | `object` and `stream` request pages, `page_reader` chooses their source, `tally` sums their CRCs |
-//! | other calls | `list`, `persist`, `delete`, `namespaces` |
-//! | transports | `shards` for manifests; `origin` and `failover` for the data nodes' access to the origin |
+//! | `put` | dividing an object into pages, storing them and publishing them |
+//! | `get` | reading pages from the cluster or the origin, and verifying the checksum |
+//! | `list`, `persist`, `delete`, `namespaces` | the other calls |
+//! | `shards` | requests to the shards, which hold the manifests |
+//! | `origin` | requests to the origin, through the data nodes |
 
 mod delete;
 mod error;
@@ -171,7 +172,7 @@ impl Objects {
     ///
     /// # Errors
     /// [`ObjectError::Exists`] if the cluster or the origin has the key; [`ObjectError::DeletePending`] if a delete of
-    /// the key outlasts the timeout; [`ObjectError::Origin`] if the origin cannot be asked or may not be written.
+    /// the key outlasts the timeout; [`ObjectError::Origin`] if the origin cannot be queried or may not be written.
     pub async fn create(&self, key: impl AsRef<[u8]>) -> Result<ObjectWriter, ObjectError> {
         let key = ObjectKey::new(key);
         self.call("create_object", async { ObjectWriter::open(self, key?).await }).await
@@ -180,7 +181,7 @@ impl Objects {
     /// Opens an object for reading; `None` if neither the cluster nor the origin has it.
     ///
     /// # Errors
-    /// [`ObjectError::Origin`] if the origin cannot be asked; [`ObjectError::Expired`] if the object's bytes are gone.
+    /// [`ObjectError::Origin`] if the origin cannot be queried; [`ObjectError::Expired`] if the object's bytes are gone.
     pub async fn open(&self, key: impl AsRef<[u8]>) -> Result<Option<Object>, ObjectError> {
         let key = ObjectKey::new(key);
         self.call("open_object", async { self.open_key(&key?).await }).await
@@ -205,7 +206,7 @@ impl Objects {
     /// Returns an object's metadata; `None` if neither the cluster nor the origin has it.
     ///
     /// # Errors
-    /// [`ObjectError::Origin`] if the cluster does not know the key and the origin cannot be asked.
+    /// [`ObjectError::Origin`] if the cluster does not know the key and the origin cannot be queried.
     pub async fn stat(&self, key: impl AsRef<[u8]>) -> Result<Option<ObjectStat>, ObjectError> {
         let key = ObjectKey::new(key);
         self.call("stat_object", async { Ok(self.find(&key?, self.limit()?).await?.0) }).await
@@ -260,7 +261,7 @@ impl Objects {
         Ok(Some(Object::new(PageReader::open(self, stat, mark, limit).await?)))
     }
 
-    /// Asks the shard, and the origin if the shard has neither a manifest nor a tombstone.
+    /// Queries the shard, and the origin if the shard has neither a manifest nor a tombstone.
     async fn find(
         &self,
         key: &ObjectKey,

@@ -1,4 +1,4 @@
-//! Starts uploads and waits for them. Each round asks about all unfinished keys, in batches by shard.
+//! Starts uploads and waits for them. Each round queries all unfinished keys, in batches by shard.
 
 use super::{
     Objects,
@@ -92,7 +92,7 @@ async fn run(objects: &Objects, waits: &mut [Wait], timeout: Duration, limit: Li
     }
 }
 
-/// Asks `shard` about one batch, and the origin about the keys that are unknown or were uploaded before this call.
+/// Queries `shard` for one batch, and the origin for the keys that are unknown or were uploaded before this call.
 async fn poll(objects: &Objects, shard: ShardId, start: bool, batch: &mut [&mut Wait], limit: Limit, cutoff: Instant) {
     let (shards, deadline) = (objects.shards(), limit.step().min(cutoff));
     let keys: Vec<&ObjectKey> = batch.iter().map(|wait| &wait.key).collect();

@@ -127,7 +127,7 @@ impl PendingGet {
         }
     }
 
-    /// Lets the next plan choose again a copy that this one did not read.
+    /// Removes a planned but unread copy from the tried ones, so that the next plan can choose it.
     pub(crate) const fn postpone(&mut self, copy: usize) {
         if let State::Found { tried, .. } = &mut self.state {
             *tried &= !(1 << copy);

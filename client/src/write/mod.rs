@@ -1,7 +1,7 @@
 //! The write path.
 //!
 //! Values with the same namespace, shard, slot size and options share a slab pool (`slab_pool.rs`, `slab.rs`).
-//! `pipeline.rs` writes and commits each such group, and `retry.rs` interprets the outcomes.
+//! `pipeline.rs` writes and commits each such group, and `session/retry.rs` interprets the outcomes.
 
 mod commit;
 mod commit_queue;

@@ -1,4 +1,7 @@
 //! The node's relation to the meta nodes: registration, heartbeats, keys and its view of the cluster.
+//!
+//! `view` holds keys and addresses, and `meta_client` calls the meta nodes. `sync` applies their replies and voids
+//! memory when the generation changes.
 
 pub(crate) mod heartbeat;
 pub(crate) mod meta_client;

@@ -3,7 +3,7 @@
 //! A part is published as soon as enough holders have synced it, so a slow disk is passed over. The other holders join
 //! by a second Publish, or later through their offers.
 //!
-//! A holder that is still syncing says so, which distinguishes it from a dead one. If the commit needs that holder, the
+//! A holder that is still syncing reports this, which distinguishes it from a dead one. If the commit needs that holder, the
 //! coordinator waits and finally tells the writer to retry, because the shard would record its refusal permanently.
 
 use super::{CONFIRM_MAX, Commit, ConfirmResult, EntryResults, IndexedEntry, not_ready};

@@ -3,6 +3,7 @@
 //! | module | responsibility |
 //! | --- | --- |
 //! | `folder` | opening and closing the journal under the folder lock |
+//! | `offer` | deciding what to report to a shard, without I/O |
 //! | `reporter` | driving the offer dialogues |
 //! | `writes` | journaling the frames of a commit |
 //! | `reads` | streaming pages to readers and to other nodes |

@@ -1,4 +1,8 @@
 //! The node's registered memory, and the endpoints through which peers write and read it.
+//!
+//! [`claims`] decides which writer may write which bytes, without I/O. `lanes` and `readers` are the endpoints that
+//! enforce it. `holdings` combines the three, and `store` shares them behind one lock. `regions` registers each region
+//! with the directory and rotates its read key.
 
 pub mod claims;
 pub(crate) mod clock;

@@ -6,15 +6,9 @@
 //! | --- | --- |
 //! | `service` | routing the gRPC calls |
 //! | `namespaces` | fetching policies, and the clients and limits of each namespace |
-//! | `requests` | the calls that map to one request: looks, listings, and the start and end of an upload |
-//! | `staging` | admitting and supervising the uploads of parts |
-//! | `part` | streaming one part from the journal and from other holders |
-//! | `background` | the low-priority threads that parts run on |
-//! | `throttle` | slowing parts down while reads need the CPU |
+//! | `requests` | the calls that map to one request: head, list, and the start and end of an upload |
+//! | `upload` | sending the parts of objects |
 //! | `read_through` | sharing and caching reads of the origin |
-//! | `page_cache` | the files of cached pages |
-//! | `flights` | sharing one request among concurrent callers |
-//! | `lru`, `metadata`, `rate_limiter` | decisions without I/O |
 //!
 //! Pages take at most 40 MiB of memory in uploads, 32 MiB in reads of origins and 16 MiB in reads of the cache. No task
 //! waits for one of these budgets while it holds another, and repairs have their own. A part for a folder origin

@@ -23,7 +23,8 @@ const QUEUE_BUDGETS: u32 = 10;
 /// Enough keys for a probe to reach the shards of the failed call.
 const PROBE_KEYS_MAX: usize = 256;
 const READ_PROBE_PAUSE: Duration = Duration::from_millis(100);
-/// A probe may be stored on a healthy node. By default, shards stop granting on a silent node after this long.
+/// The default time after which shards stop granting on a silent node. An earlier probe could succeed on a healthy node
+/// and close the breaker while puts still go to the silent one.
 const STORE_PROBE_PAUSE: Duration = Duration::from_secs(3);
 
 /// What a step needs from the cluster.

@@ -68,7 +68,7 @@ impl PutSession {
             let error: ObjectError = match attempt().await {
                 Ok(Ok(())) => return Ok(()),
                 Ok(Err(error)) => error,
-                // The earlier reply says more than a call that the deadline cut short.
+                // At the deadline, report the previous reply: it names the cause, and the timeout does not.
                 Err(error) if is_transient(&error) => return Err(last.unwrap_or_else(|| not_opened(error))),
                 Err(error) => return Err(error.into()),
             };

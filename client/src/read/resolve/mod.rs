@@ -29,7 +29,7 @@ use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;
 use tonic::Request;
 
-/// What a resolve asks for.
+/// The parameters of a resolve.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Terms {
     pub(crate) lease: Duration,

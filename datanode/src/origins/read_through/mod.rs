@@ -1,6 +1,9 @@
 //! Read-through: serves an origin's metadata and pages, with one request for all concurrent callers.
 //!
 //! A page is read and cached under its ETag, so the bytes of two revisions of an object never mix.
+//!
+//! `flights` shares a request among its callers, `metadata` caches the replies to head requests, and `page_cache` keeps
+//! pages in files. Both caches evict by `lru`.
 
 pub(crate) mod flights;
 pub(crate) mod lru;

@@ -40,7 +40,7 @@ const BUDGET_BYTES: u32 = 40 << 20;
 /// How long a part waits for its turn. A short queue keeps the connections busy between two calls.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_AFTER_MS: u64 = 100;
-/// How long a part runs on after its call has asked for a repeat.
+/// How long a part keeps running after its call has replied with a retry delay.
 const REPEAT_WITHIN: Duration = Duration::from_secs(30);
 /// A part fails if it sends nothing and gets no reply for one whole interval.
 const STALL_INTERVAL: Duration = Duration::from_secs(60);

@@ -233,15 +233,20 @@ fn text(rows: &[Value]) -> String {
         "rpc/s",
         "conns",
         "calls",
+        // All refused calls.
         "ref/s",
+        // Granted, committed and pinned.
         "slots g/c/p",
         "pins",
+        // Free, granted, committed, pinned and quarantined.
         "MiB f/g/c/p/q",
         "MiB evicted/s",
         "lanes",
+        // Registered memory.
         "MiB mr",
         "MiB rss",
         "journal",
+        // The calls refused for lack of space or under load, by resource.
         "refused/s",
     ]);
     for row in rows {
