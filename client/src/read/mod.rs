@@ -1,14 +1,9 @@
 //! The read path.
 //!
-//! `cache` and `resolve` locate the copies of a value, `plan` chooses one, `fetch` reads it and `check` verifies it.
-//! After a rejected read, `records` looks for a new read key. All gets use this path and differ only in the destination
-//! of the payload.
+//! `resolve` locates the copies of a value, `fetch` reads one and `check` verifies it. `journal` reads a durable value
+//! that memory cannot supply. `steps` decides which of them runs next, and when a get ends.
 //!
-//! A key is resolved on a cache miss, and once more if all its copies fail. It gets further attempts in two cases: a
-//! region's read key has changed, or its lease expired while the rest of the batch made progress. Pinned values are
-//! never resolved.
-//!
-//! A durable value that memory cannot supply falls back to `journal`, and is retried until the deadline.
+//! All gets use one loop, and differ only in the source and the destination of the payload.
 
 mod check;
 mod damage;
@@ -18,6 +13,7 @@ mod payload_target;
 mod pending;
 pub(crate) mod probe;
 pub(crate) mod resolve;
+mod steps;
 mod value_pools;
 
 use crate::{
@@ -35,7 +31,7 @@ use fetch::records::{FailedRegions, RecordLookups};
 use futures::future::BoxFuture;
 use journal::JournalReader;
 use parking_lot::Mutex;
-use pending::{PendingGet, RESOLVES_MAX, State, VerifiedValue, final_error};
+use pending::{PendingGet, State, VerifiedValue, final_error};
 use quarry_fabric::Pool;
 use quarry_proto::confirmation::Confirmation;
 use quarry_wire::{
@@ -45,6 +41,7 @@ use quarry_wire::{
 use resolve::batcher::ResolveBatcher;
 use resolve::cache::{Cache, Resolved, ValueLocation};
 use std::sync::Arc;
+use steps::{Event, Source, Step, Steps};
 use tokio::time::Instant;
 
 /// A caller's buffer, and the result of the get into it.
@@ -103,8 +100,7 @@ impl Reader {
         Box::pin(async move {
             let mut gets: Vec<PendingGet> = keys.iter().map(|key| PendingGet::new(key.clone(), None)).collect();
             self.get_all(namespace, &mut gets, fresh).await;
-            let value = |it: VerifiedValue| Value { bytes: it.bytes, version: it.version };
-            gets.into_iter().map(|get| get.outcome().map(|found| found.map(value))).collect()
+            gets.into_iter().map(into_value).collect()
         })
     }
 
@@ -119,12 +115,7 @@ impl Reader {
             let mut gets: Vec<PendingGet> =
                 items.into_iter().map(|(key, buffer)| PendingGet::new(key, Some(buffer))).collect();
             self.get_all(namespace, &mut gets, fresh).await;
-            let got = |it: VerifiedValue| Got { len: it.len, version: it.version };
-            let result = |mut get: PendingGet| {
-                let buffer = get.into.take().expect("a get holds its buffer except during an operation");
-                (buffer, get.outcome().map(|found| found.map(got)))
-            };
-            gets.into_iter().map(result).collect()
+            gets.into_iter().map(into_filled).collect()
         })
     }
 
@@ -143,8 +134,7 @@ impl Reader {
             Access::Fresh => {}
             Access::Scan => self.journal.read_cold(namespace, &mut gets[0], deadline).await,
         }
-        let rounds = if is_patient { u32::MAX } else { 1 };
-        self.get_durable(namespace, &mut gets, confirmation(access == Access::Fresh), rounds, deadline).await;
+        self.run(namespace, &mut gets, Source::Durable { is_patient }, access == Access::Fresh, deadline).await;
         let [get] = gets;
         Ok(get.outcome()?.map(|value| value.bytes))
     }
@@ -159,8 +149,7 @@ impl Reader {
             let mut gets: Vec<PendingGet> =
                 items.into_iter().map(|(key, found)| PendingGet::resolved(key, None, found)).collect();
             self.get_all_pinned(namespace, &mut gets).await;
-            let value = |it: VerifiedValue| Value { bytes: it.bytes, version: it.version };
-            gets.into_iter().map(|get| get.outcome().map(|found| found.map(value))).collect()
+            gets.into_iter().map(into_value).collect()
         })
     }
 
@@ -174,55 +163,77 @@ impl Reader {
             let get = |(key, buffer, found)| PendingGet::resolved(key, Some(buffer), found);
             let mut gets: Vec<PendingGet> = items.into_iter().map(get).collect();
             self.get_all_pinned(namespace, &mut gets).await;
-            let got = |it: VerifiedValue| Got { len: it.len, version: it.version };
-            let result = |mut get: PendingGet| {
-                let buffer = get.into.take().expect("a get holds its buffer except during an operation");
-                (buffer, get.outcome().map(|found| found.map(got)))
-            };
-            gets.into_iter().map(result).collect()
+            gets.into_iter().map(into_filled).collect()
         })
     }
 
-    /// Resolves and fetches until every get is done or out of attempts.
     async fn get_all(&self, namespace: NamespaceId, gets: &mut [PendingGet], fresh: bool) {
-        let deadline = match self.session.deadline() {
-            Ok(deadline) => deadline,
-            Err(error) => {
-                for get in gets {
-                    get.state = State::Done(Err(error.clone().into()));
-                }
-                return;
-            }
-        };
+        let Some(deadline) = self.deadline_or_fail(gets) else { return };
         if !fresh {
             self.apply_cache(namespace, gets);
         }
-        if self.is_durable(namespace) {
-            return Box::pin(self.get_durable(namespace, gets, confirmation(fresh), u32::MAX, deadline)).await;
+        let source = if self.is_durable(namespace) { Source::Durable { is_patient: true } } else { Source::Cache };
+        self.run(namespace, gets, source, fresh, deadline).await;
+    }
+
+    async fn get_all_pinned(&self, namespace: NamespaceId, gets: &mut [PendingGet]) {
+        let Some(deadline) = self.deadline_or_fail(gets) else { return };
+        let source = Source::Pinned { has_journals: self.is_durable(namespace) };
+        self.run(namespace, gets, source, false, deadline).await;
+    }
+
+    /// The deadline of a call that begins now. Fails all gets if the session accepts no call.
+    fn deadline_or_fail(&self, gets: &mut [PendingGet]) -> Option<Instant> {
+        let deadline = self.session.deadline();
+        if let Err(error) = &deadline {
+            for get in gets {
+                get.state = State::Done(Err(error.clone().into()));
+            }
         }
+        deadline.ok()
+    }
+
+    /// The read loop: performs steps until every get is done or out of attempts.
+    async fn run(
+        &self,
+        namespace: NamespaceId,
+        gets: &mut [PendingGet],
+        source: Source,
+        fresh: bool,
+        deadline: Instant,
+    ) {
+        let control = &self.session.control;
+        let mut steps = Steps::new(source);
+        let mut failed_regions = FailedRegions::new();
+        let mut event = Event::Began;
         loop {
-            // A get that has used up its resolves stays unresolved.
-            if gets.iter().any(PendingGet::needs_resolve) && Instant::now() < deadline {
-                self.resolve_pending(namespace, gets, confirmation(fresh), deadline).await;
-            }
-            let done = gets.iter().filter(|get| get.is_done()).count();
-            if !gets.iter().any(|get| matches!(get.state, State::Found { .. })) {
-                return;
-            }
-            let refused = self.fetcher.fetch(namespace, gets, deadline).await;
-            if gets.iter().filter(|get| get.is_done()).count() > done {
-                // The batch made progress. Gets whose lease expired while they were queued start over.
-                for get in gets.iter_mut().filter(|get| get.lease_expired) {
-                    get.resolves = 0;
+            event = match steps.next(event, gets, Instant::now() >= deadline) {
+                Step::Resolve => {
+                    self.resolve_pending(namespace, gets, confirmation(fresh), deadline).await;
+                    Event::Resolved
                 }
-            }
-            let needed = self.forget_failed(namespace, gets, &refused);
-            // A read key rotation is not a failure: allow another attempt under a new lease.
-            if self.records.any_is_newer(&self.session.control, &needed, deadline).await {
-                for get in gets.iter_mut() {
-                    get.resolves = get.resolves.min(RESOLVES_MAX - 1);
+                Step::Fetch => {
+                    let done = count_done(gets);
+                    let refused = self.fetcher.fetch(namespace, gets, deadline).await;
+                    failed_regions = if matches!(source, Source::Pinned { .. }) {
+                        failed_regions_of_pins(gets, &refused)
+                    } else {
+                        self.forget_failed(namespace, gets, &refused)
+                    };
+                    Event::Fetched { made_progress: count_done(gets) > done }
                 }
-            }
+                Step::LookUpRecords => {
+                    let is_newer = self.records.any_is_newer(control, &failed_regions, deadline).await;
+                    Event::RecordsLookedUp { is_newer }
+                }
+                Step::RefreshView => Event::ViewRefreshed { succeeded: control.describe(deadline).await.is_ok() },
+                Step::ReadJournals { round } => {
+                    // Boxed to keep this large future out of the gets that memory serves.
+                    let may_repeat = Box::pin(self.journal.round(namespace, gets, round, deadline)).await;
+                    Event::JournalsRead { may_repeat }
+                }
+                Step::Done => return,
+            };
         }
     }
 
@@ -237,31 +248,6 @@ impl Reader {
             }
         }
         self.session.counters.cache_hits.add(hits);
-    }
-
-    /// Alternates between memory and journals until every get is done, or `rounds` or the time run out.
-    async fn get_durable(
-        &self,
-        namespace: NamespaceId,
-        gets: &mut [PendingGet],
-        confirmation: Confirmation,
-        rounds: u32,
-        deadline: Instant,
-    ) {
-        for round in 0..rounds {
-            if gets.iter().any(PendingGet::needs_resolve) {
-                self.resolve_pending(namespace, gets, confirmation, deadline).await;
-            }
-            let refused = self.fetcher.fetch(namespace, gets, deadline).await;
-            // No record lookup is needed: the journal serves this get, and the shard's replies carry new read keys.
-            self.forget_failed(namespace, gets, &refused);
-            if !self.journal.round(namespace, gets, round, deadline).await {
-                return;
-            }
-            for get in gets.iter_mut() {
-                get.resolves = 0;
-            }
-        }
     }
 
     fn is_durable(&self, namespace: NamespaceId) -> bool {
@@ -282,57 +268,6 @@ impl Reader {
         needed
     }
 
-    /// Fetches pinned values. Failed copies are retried once after a view refresh, and again whenever one of their
-    /// regions has a new read key. Durable values then fall back to the journals.
-    async fn get_all_pinned(&self, namespace: NamespaceId, gets: &mut [PendingGet]) {
-        let deadline = match self.session.deadline() {
-            Ok(deadline) => deadline,
-            Err(error) => {
-                for get in gets {
-                    get.state = State::Done(Err(error.clone().into()));
-                }
-                return;
-            }
-        };
-        let mut is_first = true;
-        loop {
-            let refused = self.fetcher.fetch(namespace, gets, deadline).await;
-            let (mut needed, mut failed) = (FailedRegions::new(), Vec::new());
-            for get in gets.iter_mut().filter(|get| !get.lease_expired) {
-                if let State::Unresolved { stale: Some(found) } = &get.state {
-                    needed.extend(failed_regions_of(found, &refused));
-                    failed.push(get);
-                }
-            }
-            if failed.is_empty() {
-                break;
-            }
-            let is_newer = self.records.any_is_newer(&self.session.control, &needed, deadline).await;
-            let again = is_newer || is_first && self.session.control.describe(deadline).await.is_ok();
-            if !again {
-                break;
-            }
-            is_first = false;
-            for get in failed {
-                if let State::Unresolved { stale: Some(found) } = &get.state {
-                    get.state = State::Found { found: Arc::clone(found), tried: 0 };
-                }
-            }
-        }
-        if Instant::now() < deadline {
-            for get in gets.iter_mut().filter(|get| get.lease_expired && matches!(get.state, State::Unresolved { .. }))
-            {
-                get.state = State::Done(Err(GetError::PinOver));
-            }
-        }
-        if self.is_durable(namespace) {
-            let mut round = 0;
-            while Box::pin(self.journal.round(namespace, gets, round, deadline)).await {
-                round += 1;
-            }
-        }
-    }
-
     /// Resolves all unresolved gets in one batch.
     async fn resolve_pending(
         &self,
@@ -348,7 +283,7 @@ impl Reader {
         let mut cache = self.cache.lock();
         let unresolved = |get: &&mut PendingGet| get.needs_resolve();
         for (get, resolved) in gets.iter_mut().filter(unresolved).zip(resolved) {
-            get.resolves += 1;
+            get.resolves_left -= 1;
             get.state = match resolved {
                 // The holders have just dropped all copies as corrupt. Report the corruption, not a missing key.
                 Ok(None) if !is_durable && matches!(get.last, Some(CopyError::Corrupt { .. })) => {
@@ -369,9 +304,28 @@ impl Reader {
     }
 }
 
+fn into_value(get: PendingGet) -> Result<Option<Value>, GetError> {
+    Ok(get.outcome()?.map(|it| Value { bytes: it.bytes, version: it.version }))
+}
+
+fn into_filled(mut get: PendingGet) -> Filled {
+    let buffer = get.into.take().expect("a get holds its buffer except during an operation");
+    let got = |it: VerifiedValue| Got { len: it.len, version: it.version };
+    (buffer, get.outcome().map(|found| found.map(got)))
+}
+
+fn count_done(gets: &[PendingGet]) -> usize {
+    gets.iter().filter(|get| get.is_done()).count()
+}
+
 /// A fresh get depends on no clock. Any other accepts a cached descriptor, and so the leader lease as well.
 const fn confirmation(fresh: bool) -> Confirmation {
     if fresh { Confirmation::Majority } else { Confirmation::LeaderLease }
+}
+
+/// The entries of `refused` that hold a pinned value whose copies have all failed.
+fn failed_regions_of_pins(gets: &[PendingGet], refused: &FailedRegions) -> FailedRegions {
+    gets.iter().filter_map(PendingGet::failed_under_lease).flat_map(|found| failed_regions_of(found, refused)).collect()
 }
 
 /// The entries of `refused` whose regions hold a copy of this value.

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use quarry_wire::{key::Key, version::Version};
 use std::{sync::Arc, time::Duration};
 
-/// Maximum resolves per key and call. The count restarts if a lease expires while other keys make progress.
+/// The resolves that a get starts with. `steps.rs` may allow more.
 pub(crate) const RESOLVES_MAX: u32 = 2;
 
 /// A get in progress.
@@ -24,8 +24,8 @@ pub(crate) struct PendingGet {
     pub(crate) state: State,
     /// The error of the last copy tried.
     pub(crate) last: Option<CopyError>,
-    /// Resolves counted against [`RESOLVES_MAX`].
-    pub(crate) resolves: u32,
+    /// How often the key may still be resolved.
+    pub(crate) resolves_left: u32,
     /// Whether the lease expired before the read completed.
     pub(crate) lease_expired: bool,
     /// The only acceptable version, for a read through a pin.
@@ -62,7 +62,7 @@ impl PendingGet {
             into,
             state: State::Unresolved { stale: None },
             last: None,
-            resolves: 0,
+            resolves_left: RESOLVES_MAX,
             lease_expired: false,
             pinned: None,
         }
@@ -84,7 +84,20 @@ impl PendingGet {
     }
 
     pub(crate) const fn needs_resolve(&self) -> bool {
-        matches!(self.state, State::Unresolved { .. }) && self.resolves < RESOLVES_MAX
+        matches!(self.state, State::Unresolved { .. }) && self.resolves_left > 0
+    }
+
+    /// Allows at least `count` further resolves.
+    pub(crate) fn allow_resolves(&mut self, count: u32) {
+        self.resolves_left = self.resolves_left.max(count);
+    }
+
+    /// The location whose copies have all failed, unless its lease has expired.
+    pub(crate) fn failed_under_lease(&self) -> Option<&Arc<ValueLocation>> {
+        match &self.state {
+            State::Unresolved { stale } if !self.lease_expired => stale.as_ref(),
+            _ => None,
+        }
     }
 
     pub(crate) fn is_lease_expired(&self, now: Duration) -> bool {
