@@ -1,11 +1,11 @@
 //! A malicious meta node: the client accepts only descriptors that a data node signed (*Nothing unsigned*).
 //!
-//! A proxy between the client and the real meta nodes forwards all calls and modifies Resolve replies.
+//! A proxy between the client and the real meta nodes forwards calls and modifies Resolve replies.
 
 use quarry_client::{CallError, Client, Cluster, GetError, Options};
-use quarry_proto::v1::{
-    self,
-    control_server::{Control, ControlServer},
+use quarry_proto::{
+    fakes::{Control, Reply},
+    v1::{self, control_server::ControlServer},
 };
 use quarry_tests::{
     calls::{self, CallFailure, CallResult, Connection, at_leader},
@@ -65,9 +65,8 @@ impl Forger {
 
 macro_rules! forwarded {
     ($($name:ident: $request:ty => $reply:ty;)*) => {
-        #[tonic::async_trait]
         impl Control for Forger {
-            async fn describe(&self, request: Request<v1::DescribeRequest>) -> Result<Response<v1::DescribeReply>, Status> {
+            async fn describe(&self, request: Request<v1::DescribeRequest>) -> Reply<v1::DescribeReply> {
                 let request = request.into_inner();
                 let mut reply = self.forward(|mut control| async move { calls::reply(control.describe(request)).await }).await?;
                 for group in &mut reply.groups {
@@ -79,7 +78,7 @@ macro_rules! forwarded {
                 Ok(Response::new(reply))
             }
 
-            async fn resolve(&self, request: Request<v1::ResolveRequest>) -> Result<Response<v1::ResolveReply>, Status> {
+            async fn resolve(&self, request: Request<v1::ResolveRequest>) -> Reply<v1::ResolveReply> {
                 let request = request.into_inner();
                 let mut reply = self
                     .forward(|mut control| {
@@ -94,7 +93,7 @@ macro_rules! forwarded {
                 Ok(Response::new(reply))
             }
 
-            $(async fn $name(&self, request: Request<$request>) -> Result<Response<$reply>, Status> {
+            $(async fn $name(&self, request: Request<$request>) -> Reply<$reply> {
                 let request = request.into_inner();
                 let reply = self
                     .forward(|mut control| {

@@ -11,16 +11,12 @@ use quarry_fabric::{Access, Endpoint, EndpointConfig, FabricAddress, Memory, Pro
 use quarry_proto::{
     confirmation::Confirmation,
     convert,
+    fakes::{Control, DataNode, Reply},
     protocol::Check,
     refusal::Refusal,
     v1::{
-        self,
-        commit_outcome::Code,
-        control_server::{Control, ControlServer},
-        data_node_server::{DataNode, DataNodeServer},
-        delete_outcome,
-        durability_server::DurabilityServer,
-        journal_server::JournalServer,
+        self, commit_outcome::Code, control_server::ControlServer, data_node_server::DataNodeServer, delete_outcome,
+        durability_server::DurabilityServer, journal_server::JournalServer,
     },
 };
 use quarry_wire::{
@@ -845,9 +841,8 @@ impl MetaServer {
     }
 }
 
-#[tonic::async_trait]
 impl Control for MetaServer {
-    async fn describe(&self, _: Request<v1::DescribeRequest>) -> Result<Response<v1::DescribeReply>, Status> {
+    async fn describe(&self, _: Request<v1::DescribeRequest>) -> Reply<v1::DescribeReply> {
         Ok(Response::new(v1::DescribeReply {
             cluster: CLUSTER.0.to_vec().into(),
             generation: self.cluster.generation().0,
@@ -858,10 +853,7 @@ impl Control for MetaServer {
         }))
     }
 
-    async fn create_namespace(
-        &self,
-        request: Request<v1::CreateNamespaceRequest>,
-    ) -> Result<Response<v1::CreateNamespaceReply>, Status> {
+    async fn create_namespace(&self, request: Request<v1::CreateNamespaceRequest>) -> Reply<v1::CreateNamespaceReply> {
         self.check_leader(0).await?;
         let request = request.into_inner();
         let mut state = self.cluster.state.lock();
@@ -878,16 +870,12 @@ impl Control for MetaServer {
         Ok(Response::new(v1::CreateNamespaceReply { namespace: Some(created), applied_ms: state.now_ms }))
     }
 
-    async fn grant(&self, request: Request<v1::GrantRequest>) -> Result<Response<v1::GrantReply>, Status> {
+    async fn grant(&self, request: Request<v1::GrantRequest>) -> Reply<v1::GrantReply> {
         self.check_leader(request.get_ref().shard).await?;
         Ok(Response::new(self.cluster.grant(request.get_ref())?))
     }
 
-    async fn publish(&self, _: Request<v1::PublishRequest>) -> Result<Response<v1::PublishReply>, Status> {
-        Err(Status::unimplemented("clients do not publish"))
-    }
-
-    async fn seal(&self, request: Request<v1::SealRequest>) -> Result<Response<v1::SealReply>, Status> {
+    async fn seal(&self, request: Request<v1::SealRequest>) -> Reply<v1::SealReply> {
         let request = request.into_inner();
         let grant = convert::grant_id(request.grant)?;
         self.check_leader(grant.shard.0).await?;
@@ -896,23 +884,23 @@ impl Control for MetaServer {
         Ok(Response::new(v1::SealReply { applied_ms: state.now_ms }))
     }
 
-    async fn delete(&self, request: Request<v1::DeleteRequest>) -> Result<Response<v1::DeleteReply>, Status> {
+    async fn delete(&self, request: Request<v1::DeleteRequest>) -> Reply<v1::DeleteReply> {
         self.check_leader(request.get_ref().shard).await?;
         Ok(Response::new(self.cluster.delete(request.get_ref())?))
     }
 
-    async fn resolve(&self, request: Request<v1::ResolveRequest>) -> Result<Response<v1::ResolveReply>, Status> {
+    async fn resolve(&self, request: Request<v1::ResolveRequest>) -> Reply<v1::ResolveReply> {
         self.check_leader(request.get_ref().shard).await?;
         self.cluster.confirmations.lock().push(Confirmation::of(request.metadata()));
         Ok(Response::new(self.cluster.resolve(request.get_ref())?))
     }
 
-    async fn pin(&self, request: Request<v1::PinRequest>) -> Result<Response<v1::PinReply>, Status> {
+    async fn pin(&self, request: Request<v1::PinRequest>) -> Reply<v1::PinReply> {
         self.check_leader(request.get_ref().shard).await?;
         Ok(Response::new(self.cluster.pin(request.get_ref())?))
     }
 
-    async fn renew_pin(&self, request: Request<v1::RenewPinRequest>) -> Result<Response<v1::RenewPinReply>, Status> {
+    async fn renew_pin(&self, request: Request<v1::RenewPinRequest>) -> Reply<v1::RenewPinReply> {
         let request = request.into_inner();
         self.check_leader(request.shard).await?;
         let mut state = self.cluster.state.lock();
@@ -925,10 +913,7 @@ impl Control for MetaServer {
         Ok(Response::new(v1::RenewPinReply { duration_ms, until_ms: 0, applied_ms }))
     }
 
-    async fn release_pin(
-        &self,
-        request: Request<v1::ReleasePinRequest>,
-    ) -> Result<Response<v1::ReleasePinReply>, Status> {
+    async fn release_pin(&self, request: Request<v1::ReleasePinRequest>) -> Reply<v1::ReleasePinReply> {
         let request = request.into_inner();
         self.check_leader(request.shard).await?;
         let mut state = self.cluster.state.lock();
@@ -936,12 +921,12 @@ impl Control for MetaServer {
         Ok(Response::new(v1::ReleasePinReply { held, applied_ms: state.now_ms }))
     }
 
-    async fn exists(&self, request: Request<v1::ExistsRequest>) -> Result<Response<v1::ExistsReply>, Status> {
+    async fn exists(&self, request: Request<v1::ExistsRequest>) -> Reply<v1::ExistsReply> {
         self.check_leader(request.get_ref().shard).await?;
         Ok(Response::new(self.cluster.exists(request.get_ref())?))
     }
 
-    async fn list(&self, request: Request<v1::ListRequest>) -> Result<Response<v1::ListReply>, Status> {
+    async fn list(&self, request: Request<v1::ListRequest>) -> Reply<v1::ListReply> {
         self.check_leader(request.get_ref().shard).await?;
         Ok(Response::new(self.cluster.list(request.get_ref())))
     }
@@ -958,9 +943,8 @@ impl NodeServer {
     }
 }
 
-#[tonic::async_trait]
 impl DataNode for NodeServer {
-    async fn arm(&self, request: Request<v1::ArmRequest>) -> Result<Response<v1::ArmReply>, Status> {
+    async fn arm(&self, request: Request<v1::ArmRequest>) -> Reply<v1::ArmReply> {
         self.cluster.hang_if_silent().await;
         let holder = self.holder();
         if self.cluster.faults.lock().no_arm.contains(&holder.id.0) {
@@ -994,7 +978,7 @@ impl DataNode for NodeServer {
         }))
     }
 
-    async fn commit(&self, request: Request<v1::CommitRequest>) -> Result<Response<v1::CommitReply>, Status> {
+    async fn commit(&self, request: Request<v1::CommitRequest>) -> Reply<v1::CommitReply> {
         self.cluster.hang_if_silent().await;
         let request = request.into_inner();
         let lost = {
@@ -1020,25 +1004,14 @@ impl DataNode for NodeServer {
         Ok(Response::new(reply))
     }
 
-    async fn confirm(&self, _: Request<v1::ConfirmRequest>) -> Result<Response<v1::ConfirmReply>, Status> {
-        Err(Status::unimplemented("clients do not ask for confirmations"))
-    }
-
-    async fn move_copies(&self, _: Request<v1::MoveCopiesRequest>) -> Result<Response<v1::MoveCopiesReply>, Status> {
-        Err(Status::unimplemented("not supported by the fake cluster"))
-    }
-
-    async fn close(&self, request: Request<v1::CloseRequest>) -> Result<Response<v1::CloseReply>, Status> {
+    async fn close(&self, request: Request<v1::CloseRequest>) -> Reply<v1::CloseReply> {
         self.cluster.hang_if_silent().await;
         let grant = convert::grant_id(request.into_inner().grant)?;
         self.holder().armed.lock().remove(&grant.sequence.number);
         Ok(Response::new(v1::CloseReply {}))
     }
 
-    async fn region_record(
-        &self,
-        _: Request<v1::RegionRecordRequest>,
-    ) -> Result<Response<v1::RegionRecordReply>, Status> {
+    async fn region_record(&self, _: Request<v1::RegionRecordRequest>) -> Reply<v1::RegionRecordReply> {
         self.cluster.hang_if_silent().await;
         let rotating = {
             let mut faults = self.cluster.faults.lock();
@@ -1049,28 +1022,10 @@ impl DataNode for NodeServer {
         Ok(Response::new(v1::RegionRecordReply { incarnation: Some(incarnation().into()), record }))
     }
 
-    async fn report_damage(
-        &self,
-        request: Request<v1::ReportDamageRequest>,
-    ) -> Result<Response<v1::ReportDamageReply>, Status> {
+    async fn report_damage(&self, request: Request<v1::ReportDamageRequest>) -> Reply<v1::ReportDamageReply> {
         self.cluster.hang_if_silent().await;
         let mut state = self.cluster.state.lock();
         state.reports.push((self.index, request.into_inner()));
         Ok(Response::new(v1::ReportDamageReply { dropped: true }))
-    }
-
-    async fn rotate_region(
-        &self,
-        _: Request<v1::RotateRegionRequest>,
-    ) -> Result<Response<v1::RotateRegionReply>, Status> {
-        Err(Status::unimplemented("clients do not rotate"))
-    }
-
-    async fn rotate_key(&self, _: Request<v1::RotateKeyRequest>) -> Result<Response<v1::RotateKeyReply>, Status> {
-        Err(Status::unimplemented("clients do not rotate"))
-    }
-
-    async fn node_status(&self, _: Request<v1::NodeStatusRequest>) -> Result<Response<v1::NodeStatusReply>, Status> {
-        Err(Status::unimplemented("clients do not ask for the status"))
     }
 }

@@ -1,14 +1,12 @@
 //! The fake cluster's services for durable values. A holder's memory doubles as its journal.
 
 use super::{CLUSTER, MetaServer, NodeServer, Stored, incarnation, serial};
-use futures::{
-    StreamExt as _,
-    stream::{self, BoxStream},
-};
+use futures::{StreamExt as _, stream};
 use quarry_proto::{
     convert,
+    fakes::{Durability, Journal, Reply, Stream},
     refusal::Refusal,
-    v1::{self, durability_server::Durability, journal_server::Journal, located::State},
+    v1::{self, located::State},
 };
 use quarry_wire::{
     attestation::{Attestation, AttestationBatch},
@@ -18,11 +16,9 @@ use quarry_wire::{
     page::{Content, Page, PageName},
 };
 use std::{collections::BTreeMap, time::Duration};
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response};
 
 const CHUNK_BYTES: usize = 64 << 10;
-
-type Reply<T> = Result<Response<T>, Status>;
 
 /// The behaviour of the journals, and a record of their use. The maps are by node.
 #[derive(Default)]
@@ -85,11 +81,6 @@ fn located(stored: &Stored, journals: &Journals) -> v1::Located {
     }
 }
 
-fn not_for_clients<T>() -> Reply<T> {
-    Err(Status::unimplemented("clients do not make this call"))
-}
-
-#[tonic::async_trait]
 impl Durability for MetaServer {
     async fn grant_with(&self, request: Request<v1::GrantWithRequest>) -> Reply<v1::GrantReply> {
         let v1::GrantWithRequest { grant, copies, hold_ms, bulk } = request.into_inner();
@@ -112,19 +103,6 @@ impl Durability for MetaServer {
             });
         }
         Ok(Response::new(reply))
-    }
-
-    async fn report_pages(&self, _: Request<v1::ReportPagesRequest>) -> Reply<v1::ReportPagesReply> {
-        not_for_clients()
-    }
-    async fn evacuate(&self, _: Request<v1::EvacuateRequest>) -> Reply<v1::EvacuateReply> {
-        not_for_clients()
-    }
-    async fn list_orphans(&self, _: Request<v1::ListOrphansRequest>) -> Reply<v1::ListOrphansReply> {
-        not_for_clients()
-    }
-    async fn decide_orphans(&self, _: Request<v1::DecideOrphansRequest>) -> Reply<v1::DecideOrphansReply> {
-        not_for_clients()
     }
 }
 
@@ -171,12 +149,8 @@ impl NodeServer {
     }
 }
 
-#[tonic::async_trait]
 impl Journal for NodeServer {
-    type ReadPageStream = BoxStream<'static, Result<v1::PagePart, Status>>;
-    type FetchPageStream = Self::ReadPageStream;
-
-    async fn read_page(&self, request: Request<v1::ReadPageRequest>) -> Reply<Self::ReadPageStream> {
+    async fn read_page(&self, request: Request<v1::ReadPageRequest>) -> Reply<Stream<v1::PagePart>> {
         let name = convert::required("name", request.into_inner().name)?.try_into()?;
         let fault = {
             let journals = &mut self.cluster.faults.lock().journals;
@@ -189,15 +163,5 @@ impl Journal for NodeServer {
             Some(PageFault::Stalled) => parts.take(1).chain(stream::pending()).boxed(),
             _ => parts.boxed(),
         }))
-    }
-
-    async fn fetch_page(&self, _: Request<v1::ReadPageRequest>) -> Reply<Self::FetchPageStream> {
-        not_for_clients()
-    }
-    async fn load_pages(&self, _: Request<v1::LoadPagesRequest>) -> Reply<v1::MoveCopiesReply> {
-        not_for_clients()
-    }
-    async fn repair_pages(&self, _: Request<v1::RepairPagesRequest>) -> Reply<v1::RepairPagesReply> {
-        not_for_clients()
     }
 }

@@ -9,16 +9,12 @@ use quarry_fabric::{
 };
 use quarry_proto::{
     convert,
+    fakes::{Control, Registry, Reply},
     protocol::{Announce, Check},
     refusal::Refusal,
     v1::{
-        self,
-        commit_outcome::Code,
-        control_server::{Control, ControlServer},
-        data_node_client::DataNodeClient,
-        durability_server::DurabilityServer,
-        objects_server::ObjectsServer,
-        registry_server::{Registry, RegistryServer},
+        self, commit_outcome::Code, control_server::ControlServer, data_node_client::DataNodeClient,
+        durability_server::DurabilityServer, objects_server::ObjectsServer, registry_server::RegistryServer,
     },
 };
 use quarry_wire::{
@@ -320,9 +316,8 @@ impl FakeMetaState {
     }
 }
 
-#[tonic::async_trait]
 impl Control for FakeMetaService {
-    async fn describe(&self, _: Request<v1::DescribeRequest>) -> Result<Response<v1::DescribeReply>, Status> {
+    async fn describe(&self, _: Request<v1::DescribeRequest>) -> Reply<v1::DescribeReply> {
         let state = self.0.lock();
         Ok(Response::new(v1::DescribeReply {
             cluster: Bytes::copy_from_slice(&CLUSTER.0),
@@ -332,7 +327,7 @@ impl Control for FakeMetaService {
             ..Default::default()
         }))
     }
-    async fn publish(&self, request: Request<v1::PublishRequest>) -> Result<Response<v1::PublishReply>, Status> {
+    async fn publish(&self, request: Request<v1::PublishRequest>) -> Reply<v1::PublishReply> {
         let publish_mode = self.0.lock().publish_mode.clone();
         match publish_mode {
             PublishMode::Apply => Ok(Response::new(self.0.lock().apply_publishes(request.into_inner())?)),
@@ -355,47 +350,10 @@ impl Control for FakeMetaService {
             }
         }
     }
-    async fn create_namespace(
-        &self,
-        _: Request<v1::CreateNamespaceRequest>,
-    ) -> Result<Response<v1::CreateNamespaceReply>, Status> {
-        Err(Status::unimplemented("not supported by the fake"))
-    }
-    async fn grant(&self, _: Request<v1::GrantRequest>) -> Result<Response<v1::GrantReply>, Status> {
-        Err(Status::unimplemented("not supported by the fake"))
-    }
-    async fn seal(&self, _: Request<v1::SealRequest>) -> Result<Response<v1::SealReply>, Status> {
-        Err(Status::unimplemented("not supported by the fake"))
-    }
-    async fn delete(&self, _: Request<v1::DeleteRequest>) -> Result<Response<v1::DeleteReply>, Status> {
-        Err(Status::unimplemented("not supported by the fake"))
-    }
-    async fn resolve(&self, _: Request<v1::ResolveRequest>) -> Result<Response<v1::ResolveReply>, Status> {
-        Err(Status::unimplemented("not supported by the fake"))
-    }
-    async fn pin(&self, _: Request<v1::PinRequest>) -> Result<Response<v1::PinReply>, Status> {
-        Err(Status::unimplemented("not supported by the fake"))
-    }
-    async fn renew_pin(&self, _: Request<v1::RenewPinRequest>) -> Result<Response<v1::RenewPinReply>, Status> {
-        Err(Status::unimplemented("not supported by the fake"))
-    }
-    async fn release_pin(&self, _: Request<v1::ReleasePinRequest>) -> Result<Response<v1::ReleasePinReply>, Status> {
-        Err(Status::unimplemented("not supported by the fake"))
-    }
-    async fn exists(&self, _: Request<v1::ExistsRequest>) -> Result<Response<v1::ExistsReply>, Status> {
-        Err(Status::unimplemented("not supported by the fake"))
-    }
-    async fn list(&self, _: Request<v1::ListRequest>) -> Result<Response<v1::ListReply>, Status> {
-        Err(Status::unimplemented("not supported by the fake"))
-    }
 }
 
-#[tonic::async_trait]
 impl Registry for FakeMetaService {
-    async fn register_region(
-        &self,
-        request: Request<v1::RegisterRegionRequest>,
-    ) -> Result<Response<v1::RegisterRegionReply>, Status> {
+    async fn register_region(&self, request: Request<v1::RegisterRegionRequest>) -> Reply<v1::RegisterRegionReply> {
         let request = request.into_inner();
         let mut state = self.0.lock();
         let region = RegionId::from(request.region.unwrap());
@@ -421,10 +379,7 @@ impl Registry for FakeMetaService {
             generation: state.generation,
         }))
     }
-    async fn record_region(
-        &self,
-        request: Request<v1::RecordRegionRequest>,
-    ) -> Result<Response<v1::RecordRegionReply>, Status> {
+    async fn record_region(&self, request: Request<v1::RecordRegionRequest>) -> Reply<v1::RecordRegionReply> {
         let mut state = self.0.lock();
         if state.rejects_records {
             return Err(Refusal::NotReady(v1::NotReady { why: "no leader".to_owned(), retry_after_ms: 1 }).into());
@@ -452,14 +407,14 @@ impl Registry for FakeMetaService {
     async fn admit_certificate(
         &self,
         request: Request<v1::AdmitCertificateRequest>,
-    ) -> Result<Response<v1::AdmitCertificateReply>, Status> {
+    ) -> Reply<v1::AdmitCertificateReply> {
         let certificate = convert::signed::<Certificate>(&request.into_inner().certificate)?;
         let mut state = self.0.lock();
         state.certificates.push(certificate);
         state.feed += 1;
         Ok(Response::new(v1::AdmitCertificateReply { feed: Some(state.feed().into()) }))
     }
-    async fn batches(&self, request: Request<v1::BatchesRequest>) -> Result<Response<v1::BatchesReply>, Status> {
+    async fn batches(&self, request: Request<v1::BatchesRequest>) -> Reply<v1::BatchesReply> {
         let request = request.into_inner();
         let mut state = self.0.lock();
         let awaiting = state.awaiting;
@@ -483,7 +438,7 @@ impl Registry for FakeMetaService {
         let last = Some(request.last.unwrap_or(newest));
         Ok(Response::new(v1::BatchesReply { batches, last, awaiting }))
     }
-    async fn resign(&self, request: Request<v1::ResignRequest>) -> Result<Response<v1::ResignReply>, Status> {
+    async fn resign(&self, request: Request<v1::ResignRequest>) -> Reply<v1::ResignReply> {
         let request = request.into_inner();
         let mut state = self.0.lock();
         let mut taken = 0;
@@ -496,13 +451,13 @@ impl Registry for FakeMetaService {
         }
         Ok(Response::new(v1::ResignReply { taken }))
     }
-    async fn check_copy(&self, request: Request<v1::CheckCopyRequest>) -> Result<Response<v1::CheckCopyReply>, Status> {
+    async fn check_copy(&self, request: Request<v1::CheckCopyRequest>) -> Reply<v1::CheckCopyReply> {
         let request = request.into_inner();
         let dropped = request.found.is_none();
         self.0.lock().checked.push(request);
         Ok(Response::new(v1::CheckCopyReply { dropped, why: String::new() }))
     }
-    async fn heartbeat(&self, request: Request<v1::HeartbeatRequest>) -> Result<Response<v1::HeartbeatReply>, Status> {
+    async fn heartbeat(&self, request: Request<v1::HeartbeatRequest>) -> Reply<v1::HeartbeatReply> {
         let mut state = self.0.lock();
         let node = request.get_ref().node;
         *state.heartbeats.entry(NodeId(node)).or_default() += 1;

@@ -2,21 +2,18 @@
 
 use crate::{
     cluster::{Cluster, Node, UUID, identity, unique_number, until},
-    fakes::{DataNode, REGION_BYTES, Writer, attestation, entry, proven_copies},
+    fakes::{DataNode, REGION_BYTES, Writer, attestation, entry, proven_copies, serve},
     moves::Holder,
 };
 use futures::future::join_all;
 use parking_lot::Mutex;
 use quarry_proto::{
     convert,
+    fakes::{Journal, Reply},
     refusal::Refusal,
     v1::{
-        self,
-        data_node_server::DataNodeServer,
-        journal_server::{Journal, JournalServer},
-        journal_status::State,
-        report_pages_reply::Verdict,
-        report_pages_request::Inventory,
+        self, data_node_server::DataNodeServer, journal_server::JournalServer, journal_status::State,
+        report_pages_reply::Verdict, report_pages_request::Inventory,
     },
 };
 use quarry_wire::{
@@ -27,12 +24,8 @@ use quarry_wire::{
     page::Page,
 };
 use std::sync::Arc;
-use tokio::{net::TcpListener, task::JoinSet};
-use tonic::{
-    Request, Response, Status,
-    service::Routes,
-    transport::{Server, server::TcpIncoming},
-};
+use tokio::task::JoinSet;
+use tonic::{Request, Response, service::Routes};
 
 /// A `Journal` service that records its calls.
 struct FakeJournal {
@@ -44,17 +37,8 @@ struct FakeJournal {
     repaired: Mutex<Vec<v1::Page>>,
 }
 
-type Parts = tokio_stream::Empty<Result<v1::PagePart, Status>>;
-
-#[tonic::async_trait]
 impl Journal for FakeJournal {
-    type ReadPageStream = Parts;
-    type FetchPageStream = Parts;
-
-    async fn load_pages(
-        &self,
-        request: Request<v1::LoadPagesRequest>,
-    ) -> Result<Response<v1::MoveCopiesReply>, Status> {
+    async fn load_pages(&self, request: Request<v1::LoadPagesRequest>) -> Reply<v1::MoveCopiesReply> {
         let v1::LoadPagesRequest { grant, pages } = request.into_inner();
         self.loaded.lock().extend(pages.clone());
         let _disk = self.disk.lock().await;
@@ -68,10 +52,7 @@ impl Journal for FakeJournal {
         let signed = identity(self.id, Role::DataNode).0.sign(UUID, Generation(1), CertificateSerial(self.id.0), batch);
         Ok(Response::new(v1::MoveCopiesReply { attested: signed.encode().into(), refused: Vec::new() }))
     }
-    async fn repair_pages(
-        &self,
-        request: Request<v1::RepairPagesRequest>,
-    ) -> Result<Response<v1::RepairPagesReply>, Status> {
+    async fn repair_pages(&self, request: Request<v1::RepairPagesRequest>) -> Reply<v1::RepairPagesReply> {
         let v1::RepairPagesRequest { grant, sources, .. } = request.into_inner();
         for (slot, page) in (0..).zip(sources.into_iter().filter_map(|source| source.page)) {
             self.repaired
@@ -79,12 +60,6 @@ impl Journal for FakeJournal {
                 .push(v1::Page { name: page.name.map(|name| v1::PageName { grant, slot, ..name }), ..page });
         }
         Ok(Response::new(v1::RepairPagesReply::default()))
-    }
-    async fn read_page(&self, _: Request<v1::ReadPageRequest>) -> Result<Response<Parts>, Status> {
-        Err(Status::unimplemented("not supported by the fake journal"))
-    }
-    async fn fetch_page(&self, _: Request<v1::ReadPageRequest>) -> Result<Response<Parts>, Status> {
-        Err(Status::unimplemented("not supported by the fake journal"))
     }
 }
 
@@ -107,15 +82,11 @@ impl Journaled {
         let holder = Holder::new(NodeId(id));
         let (disk, loaded, repaired) = Default::default();
         let journal = Arc::new(FakeJournal { id: NodeId(id), disk, loaded, repaired });
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap().to_string();
-        let serving = Server::builder()
-            .add_routes(services)
+        let services = services
             .add_service(DataNodeServer::new(holder.clone()))
-            .add_service(JournalServer::from_arc(Arc::clone(&journal)))
-            .serve_with_incoming(TcpIncoming::from(listener));
+            .add_service(JournalServer::from_arc(Arc::clone(&journal)));
         let mut server = JoinSet::new();
-        server.spawn(async { serving.await.unwrap() });
+        let address = serve(services, &mut server).await;
         let mut joined = Self {
             node: DataNode::join_sized(cluster, id, address, region_bytes).await,
             holder,

@@ -20,7 +20,11 @@ use quarry_wire::{
     version::{HybridClock, Version},
 };
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
-use tokio::{task::JoinSet, time::sleep};
+use tokio::{net::TcpListener, task::JoinSet, time::sleep};
+use tonic::{
+    service::Routes,
+    transport::{Server, server::TcpIncoming},
+};
 
 pub(crate) const REGION_BYTES: u64 = 16 << 20;
 
@@ -161,6 +165,15 @@ impl DataNode {
     pub(crate) fn sign(&self, batch: AttestationBatch) -> Signed<AttestationBatch> {
         self.key.sign(UUID, self.generation(), self.certificate.statement.serial, batch)
     }
+}
+
+/// Serves `services` on a free port and returns the address. Dropping `tasks` stops the server.
+pub(crate) async fn serve(services: Routes, tasks: &mut JoinSet<()>) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let serving = Server::builder().add_routes(services).serve_with_incoming(TcpIncoming::from(listener));
+    tasks.spawn(async { serving.await.unwrap() });
+    address
 }
 
 pub(crate) fn attestation(grant: &Grant, node: NodeId, entry: &v1::CommitEntry) -> Attestation {

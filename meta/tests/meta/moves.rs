@@ -2,31 +2,25 @@
 
 use crate::{
     cluster::{Cluster, Node, UUID, as_updated, identity, until},
-    fakes::{DataNode, Writer, entry, proven_copies},
+    fakes::{DataNode, Writer, attestation, entry, proven_copies, serve},
 };
 use parking_lot::Mutex;
 use quarry_meta::Marks;
 use quarry_proto::{
     convert,
-    v1::{
-        self,
-        commit_outcome::Code,
-        data_node_server::{DataNode as DataNodeService, DataNodeServer},
-    },
+    fakes::{DataNode as DataNodeService, Reply},
+    v1::{self, commit_outcome::Code, data_node_server::DataNodeServer},
 };
 use quarry_wire::{
-    attestation::{Attestation, AttestationBatch, Placement},
+    attestation::{Attestation, AttestationBatch},
     certificate::Role,
     grant::{Grant, Purpose},
-    ids::{CertificateSerial, Generation, NodeId, SlotIndex, WriterId},
+    ids::{CertificateSerial, Generation, NodeId, WriterId},
     merkle::Hash,
 };
 use std::{sync::Arc, time::Duration};
-use tokio::{net::TcpListener, task::JoinSet};
-use tonic::{
-    Request, Response, Status,
-    transport::{Server, server::TcpIncoming},
-};
+use tokio::task::JoinSet;
+use tonic::{Request, Response, service::Routes};
 
 const SLOT: u32 = 512 << 10;
 
@@ -58,23 +52,14 @@ impl Holder {
     /// Joins the cluster as data node `id`. Dropping `server` stops the gRPC server.
     async fn join(cluster: &Cluster, id: u64, server: &mut JoinSet<()>) -> (Self, DataNode) {
         let holder = Self::new(NodeId(id));
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap().to_string();
-        let serving = Server::builder()
-            .add_service(DataNodeServer::new(holder.clone()))
-            .serve_with_incoming(TcpIncoming::from(listener));
-        server.spawn(async { serving.await.unwrap() });
+        let address = serve(Routes::new(DataNodeServer::new(holder.clone())), server).await;
         let node = DataNode::join_at(cluster, id, address).await;
         (holder, node)
     }
 }
 
-#[tonic::async_trait]
 impl DataNodeService for Holder {
-    async fn move_copies(
-        &self,
-        request: Request<v1::MoveCopiesRequest>,
-    ) -> Result<Response<v1::MoveCopiesReply>, Status> {
+    async fn move_copies(&self, request: Request<v1::MoveCopiesRequest>) -> Reply<v1::MoveCopiesReply> {
         let request = request.into_inner();
         let grant: Grant = convert::signed::<Grant>(&request.grant)?.statement;
         assert_eq!((grant.purpose, grant.writer), (Purpose::Move, WriterId::HOLDERS));
@@ -85,21 +70,14 @@ impl DataNodeService for Holder {
             let refused = (0..u32::try_from(request.entries.len()).unwrap()).collect();
             return Ok(Response::new(v1::MoveCopiesReply { attested: bytes::Bytes::new(), refused }));
         }
-        let holder = *grant.holder(self.id).unwrap();
-        let leaf = |entry: &v1::MovedCopy| -> Hash {
+        let leaf = |copy: &v1::MovedCopy| -> Hash {
             Attestation {
-                namespace: grant.namespace,
-                key: convert::key(&entry.key).unwrap(),
-                kind: convert::frame_kind(entry.kind).unwrap(),
-                version: entry.version.clone().unwrap().try_into().unwrap(),
-                payload_bytes: entry.payload_bytes,
-                payload_crc: entry.payload_crc ^ u32::from(behaviour == Behaviour::Lies),
-                grant: grant.id,
-                lend: holder.lend,
-                slot: SlotIndex(entry.slot),
-                region: holder.region,
-                incarnation: holder.incarnation,
-                placement: Placement::Resident(grant.offset(&holder, SlotIndex(entry.slot)).unwrap()),
+                key: convert::key(&copy.key).unwrap(),
+                kind: convert::frame_kind(copy.kind).unwrap(),
+                version: copy.version.clone().unwrap().try_into().unwrap(),
+                payload_bytes: copy.payload_bytes,
+                payload_crc: copy.payload_crc ^ u32::from(behaviour == Behaviour::Lies),
+                ..attestation(&grant, self.id, &entry(copy.slot, "any"))
             }
             .leaf()
         };
@@ -109,40 +87,7 @@ impl DataNodeService for Holder {
         let signed = key.sign(UUID, Generation(1), CertificateSerial(self.id.0), batch);
         Ok(Response::new(v1::MoveCopiesReply { attested: signed.encode().into(), refused: Vec::new() }))
     }
-    async fn arm(&self, _: Request<v1::ArmRequest>) -> Result<Response<v1::ArmReply>, Status> {
-        Err(Status::unimplemented("not supported by the fake holder"))
-    }
-    async fn commit(&self, _: Request<v1::CommitRequest>) -> Result<Response<v1::CommitReply>, Status> {
-        Err(Status::unimplemented("not supported by the fake holder"))
-    }
-    async fn confirm(&self, _: Request<v1::ConfirmRequest>) -> Result<Response<v1::ConfirmReply>, Status> {
-        Err(Status::unimplemented("not supported by the fake holder"))
-    }
-    async fn close(&self, _: Request<v1::CloseRequest>) -> Result<Response<v1::CloseReply>, Status> {
-        Err(Status::unimplemented("not supported by the fake holder"))
-    }
-    async fn region_record(
-        &self,
-        _: Request<v1::RegionRecordRequest>,
-    ) -> Result<Response<v1::RegionRecordReply>, Status> {
-        Err(Status::unimplemented("not supported by the fake holder"))
-    }
-    async fn report_damage(
-        &self,
-        _: Request<v1::ReportDamageRequest>,
-    ) -> Result<Response<v1::ReportDamageReply>, Status> {
-        Err(Status::unimplemented("not supported by the fake holder"))
-    }
-    async fn rotate_region(
-        &self,
-        _: Request<v1::RotateRegionRequest>,
-    ) -> Result<Response<v1::RotateRegionReply>, Status> {
-        Err(Status::unimplemented("not supported by the fake holder"))
-    }
-    async fn rotate_key(&self, _: Request<v1::RotateKeyRequest>) -> Result<Response<v1::RotateKeyReply>, Status> {
-        Err(Status::unimplemented("not supported by the fake holder"))
-    }
-    async fn node_status(&self, _: Request<v1::NodeStatusRequest>) -> Result<Response<v1::NodeStatusReply>, Status> {
+    async fn node_status(&self, _: Request<v1::NodeStatusRequest>) -> Reply<v1::NodeStatusReply> {
         Ok(Response::new(v1::NodeStatusReply { journal: self.journal.lock().clone(), ..Default::default() }))
     }
 }

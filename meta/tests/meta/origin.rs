@@ -1,20 +1,15 @@
 //! A fake of the data nodes' `Origins` service. It stores no bytes, and tests control its clock and its faults.
 
 use parking_lot::Mutex;
-use quarry_proto::v1::{
-    self,
-    change_reply::Outcome,
-    origin_failure::Kind,
-    origins_server::{Origins, OriginsServer},
-    stage_part_reply,
+use quarry_proto::{
+    fakes::{Origins, Reply},
+    v1::{self, change_reply::Outcome, origin_failure::Kind, origins_server::OriginsServer, stage_part_reply},
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
 };
-use tonic::{Request, Response, Status, service::Routes};
-
-type Reply<T> = Result<Response<T>, Status>;
+use tonic::{Request, Response, service::Routes};
 
 /// An origin that all fake data nodes share.
 #[derive(Default)]
@@ -63,10 +58,7 @@ fn change(outcome: Outcome, kind: Option<Kind>) -> Reply<v1::ChangeReply> {
     Ok(Response::new(v1::ChangeReply { outcome: outcome.into(), failure: kind.map(failure) }))
 }
 
-#[tonic::async_trait]
 impl Origins for Gateway {
-    type ReadOriginStream = tokio_stream::Empty<Result<v1::OriginPagePart, Status>>;
-
     async fn look(&self, request: Request<v1::LookRequest>) -> Reply<v1::LookReply> {
         let mut store = self.0.lock();
         store.looks += 1;
@@ -125,18 +117,5 @@ impl Origins for Gateway {
     async fn delete_origin(&self, request: Request<v1::DeleteOriginRequest>) -> Reply<v1::ChangeReply> {
         self.0.lock().objects.remove(&request.get_ref().key[..]);
         change(Outcome::Done, None)
-    }
-
-    async fn stat_origin(&self, _: Request<v1::StatOriginRequest>) -> Reply<v1::LookReply> {
-        Err(Status::unimplemented("only clients call this"))
-    }
-    async fn read_origin(&self, _: Request<v1::ReadOriginRequest>) -> Reply<Self::ReadOriginStream> {
-        Err(Status::unimplemented("only clients call this"))
-    }
-    async fn list_origin(&self, _: Request<v1::ListOriginRequest>) -> Reply<v1::ListOriginReply> {
-        Err(Status::unimplemented("only clients call this"))
-    }
-    async fn check_origin(&self, _: Request<v1::CheckOriginRequest>) -> Reply<v1::CheckOriginReply> {
-        Err(Status::unimplemented("only clients call this"))
     }
 }

@@ -8,6 +8,7 @@ pub mod confirmation;
 pub mod convert;
 pub mod counters;
 pub mod deadline;
+pub mod fakes;
 pub mod objects;
 pub mod protocol;
 pub mod refusal;
