@@ -181,7 +181,9 @@ impl Meters {
 #[expect(clippy::cast_precision_loss, reason = "gauges are floating point; bytes and counts stay far below 2^53")]
 pub(crate) fn record_gauges(store: &Store) {
     let holdings = store.lock();
-    let (lanes, claims, regions) = (holdings.open_lanes(), holdings.open_claims(), holdings.incarnations().len());
+    let lanes = holdings.open_lanes();
+    let claims = holdings.open_claims();
+    let regions = holdings.incarnations().len();
     let (readable, writable) = holdings.registered_bytes();
     drop(holdings);
     gauge!(LANES).set(lanes as f64);

@@ -118,7 +118,8 @@ impl RawEndpoint {
         {
             return Err(shortage);
         }
-        let (info, reads_back) = (Arc::new(provider.discover_at(source)?), provider.reads_back());
+        let info = Arc::new(provider.discover_at(source)?);
+        let reads_back = provider.reads_back();
         let domain = match shared {
             Some(shared) => shared.domain(&info, reads_back)?,
             None => Arc::new(Domain::Library { domain: Arc::new(raw::Domain::open(Arc::clone(&info))?), reads_back }),

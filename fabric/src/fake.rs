@@ -344,7 +344,8 @@ impl State {
 
 /// Copies the next `bytes` bytes of a transfer. `remote` is the start of its target memory.
 fn move_bytes(transfer: &Transfer, remote: *mut u8, bytes: usize) {
-    let (mut at, end) = (transfer.done, transfer.done + bytes);
+    let mut at = transfer.done;
+    let end = transfer.done + bytes;
     let mut piece_start = 0;
     for piece in &transfer.local {
         let piece_end = piece_start + piece.length;
@@ -490,7 +491,8 @@ impl RawEndpoint {
             return -libc::EAGAIN;
         }
         let local: Vec<Local> = pieces.map(|piece| Local { start: piece.start, length: piece.length }).collect();
-        let (lost, roll) = (state.faults.lost_per_mille, state.draw() % 1_000);
+        let lost = state.faults.lost_per_mille;
+        let roll = state.draw() % 1_000;
         let transfer = Transfer {
             from: self.number,
             to,

@@ -66,7 +66,8 @@ impl Poller {
     /// The poller of `stripe`, started at the first call. A forked child inherits no threads, so it starts its own.
     pub(crate) fn shared(stripe: usize) -> Result<&'static Self, FabricError> {
         static SHARED: Mutex<[Option<(u32, &Poller)>; STRIPES_MAX]> = Mutex::new([None; STRIPES_MAX]);
-        let (process, shared) = (std::process::id(), &mut SHARED.lock()[stripe % STRIPES_MAX]);
+        let process = std::process::id();
+        let shared = &mut SHARED.lock()[stripe % STRIPES_MAX];
         match *shared {
             Some((owner, poller)) if owner == process => Ok(poller),
             _ => Ok(shared.insert((process, Self::start()?)).1),

@@ -51,7 +51,8 @@ impl Card {
     fn inspect(name: &str, info: Info) -> Result<Self, FabricError> {
         cards::check_shared_receive(std::env::var(SHARED_RECEIVE).ok().as_deref())?;
         let card = Self { ip: info.source_ip(), buffer_bytes: buffer_bytes() };
-        let (memory, domain) = (Memory::allocate(1)?, Arc::new(raw::Domain::open(info)?));
+        let memory = Memory::allocate(1)?;
+        let domain = Arc::new(raw::Domain::open(info)?);
         let register = || domain.register(memory.start(), memory.len(), Access::RemoteRead.flags(), 0);
         let (first, second) = (register()?, register()?);
         if first.key() == second.key() {

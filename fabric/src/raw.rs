@@ -213,7 +213,10 @@ pub(crate) fn discover(provider: &str, source: Option<&BindAddress>) -> Result<I
     let library = library()?;
     // SAFETY: fi_dupinfo accepts null and returns empty hints.
     let hints = Info::new(library, unsafe { (library.fi_dupinfo)(ptr::null()) }, "fi_dupinfo")?;
-    let (root, domain, endpoint, fabric) = (hints.raw(), hints.domain_attr(), hints.ep_attr(), hints.fabric_attr());
+    let root = hints.raw();
+    let domain = hints.domain_attr();
+    let endpoint = hints.ep_attr();
+    let fabric = hints.fabric_attr();
     // Omit FI_MR_ENDPOINT: with it, closing an endpoint (the fence) would have to wait for its registrations.
     let mr_mode = ffi::mr_mode::LOCAL | ffi::mr_mode::VIRT_ADDR | ffi::mr_mode::ALLOCATED | ffi::mr_mode::PROV_KEY;
     // SAFETY: `name` is NUL-terminated; fi_freeinfo frees the copy.
@@ -575,7 +578,8 @@ impl RawEndpoint {
     pub(crate) fn post(&self, request: &PostRequest, pieces: impl Iterator<Item = Piece>) -> i32 {
         let mut local = [libc::iovec { iov_base: ptr::null_mut(), iov_len: 0 }; PIECES_MAX];
         let mut descriptors = [ptr::null_mut::<c_void>(); PIECES_MAX];
-        let (mut count, mut length) = (0, 0);
+        let mut count = 0;
+        let mut length = 0;
         for (piece, (local, descriptor)) in pieces.zip(local.iter_mut().zip(&mut descriptors)) {
             *local = libc::iovec { iov_base: piece.start.cast(), iov_len: piece.length };
             *descriptor = ptr::with_exposed_provenance_mut(piece.descriptor);

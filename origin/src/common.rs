@@ -71,7 +71,8 @@ impl Upload {
     }
 
     pub(crate) fn check_receipts(&self, receipts: &[String]) -> Result<(), OriginError> {
-        let (found, parts) = (receipts.len(), self.layout.parts());
+        let found = receipts.len();
+        let parts = self.layout.parts();
         if found == parts as usize {
             return Ok(());
         }

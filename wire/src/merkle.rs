@@ -96,13 +96,16 @@ impl Proven {
     #[must_use]
     pub fn of(root: Hash, count: usize) -> Self {
         assert!(count > 0, "a batch has at least one leaf");
-        let (mut levels, mut end, mut width) = (vec![0, count], count, count);
+        let mut levels = vec![0, count];
+        let mut end = count;
+        let mut width = count;
         while width > 1 {
             width = width.div_ceil(2);
             end += width;
             levels.push(end);
         }
-        let (mut nodes, mut known) = (vec![[0; 32]; end], vec![false; end]);
+        let mut nodes = vec![[0; 32]; end];
+        let mut known = vec![false; end];
         nodes[end - 1] = root;
         known[end - 1] = true;
         Self { levels, nodes, known, pending: Vec::new() }
@@ -116,9 +119,11 @@ impl Proven {
             return false;
         }
         pending.clear();
-        let (mut at, mut path) = (*leaf, path.into_iter());
+        let mut at = *leaf;
+        let mut path = path.into_iter();
         for level in levels.windows(2) {
-            let (number, sibling) = (level[0] + index, level[0] + (index ^ 1));
+            let number = level[0] + index;
+            let sibling = level[0] + (index ^ 1);
             if known[number] {
                 let at_root = number + 1 == nodes.len();
                 if nodes[number] != at || at_root && path.next().is_some() {

@@ -132,7 +132,8 @@ impl Call {
 
     /// Stops the operation. It does not access its buffers after this returns.
     fn cancel(&self, py: Python<'_>) -> PyResult<()> {
-        let (state, runtime) = (self.state.get()?, runtime(py)?);
+        let state = self.state.get()?;
+        let runtime = runtime(py)?;
         py.detach(|| {
             // Destructors spawn cleanup tasks.
             let _context = runtime.enter();

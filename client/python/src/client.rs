@@ -40,7 +40,8 @@ impl Client {
     }
 
     fn create_namespace(&self, spec: Spec, exist_ok: bool, timeout: Option<f64>) -> PyResult<Call> {
-        let (connection, spec) = (self.0.get()?.clone(), NamespaceSpec::try_from(spec)?);
+        let connection = self.0.get()?.clone();
+        let spec = NamespaceSpec::try_from(spec)?;
         Call::new(timeout, async move {
             let namespace = match connection.client.create_namespace(spec.clone()).await {
                 Err(NamespaceError::Exists { .. }) if exist_ok => connection.client.namespace(&spec.name).await?,
@@ -61,7 +62,8 @@ impl Client {
     }
 
     fn create_objects(&self, spec: objects::Spec, timeout: Option<f64>) -> PyResult<Call> {
-        let (client, spec) = (self.0.get()?.client.clone(), spec.try_into()?);
+        let client = self.0.get()?.client.clone();
+        let spec = spec.try_into()?;
         Call::new(timeout, async move { Ok(Objects::new(client.create_objects(spec).await?)) }.boxed())
     }
 

@@ -36,7 +36,8 @@ impl Region {
 
 impl Registry {
     pub(crate) fn add(&self, memory: Exported) {
-        let (addresses, mut regions) = (memory.addresses(), self.0.lock());
+        let addresses = memory.addresses();
+        let mut regions = self.0.lock();
         if !regions.iter().any(|region| region.contains(&addresses)) {
             regions.extend(memory.into_pool().map(|pool| Region { addresses, pool, registration: None }));
         }

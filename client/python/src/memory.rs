@@ -139,7 +139,8 @@ pub(crate) unsafe fn export(
     view: *mut ffi::Py_buffer,
     flags: c_int,
 ) -> PyResult<()> {
-    let (length, readonly) = (bytes.len().try_into()?, c_int::from(!is_writable));
+    let length = bytes.len().try_into()?;
+    let readonly = c_int::from(!is_writable);
     // SAFETY: the caller guarantees both pointers.
     match unsafe { ffi::PyBuffer_FillInfo(view, owner.as_ptr(), bytes.cast(), length, readonly, flags) } {
         0 => Ok(()),

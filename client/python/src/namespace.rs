@@ -55,8 +55,9 @@ impl Namespace {
         terms: Terms,
         timeout: Option<f64>,
     ) -> PyResult<Call> {
-        let (namespace, mode, loans) =
-            (self.handle()?.with_put_options(terms.options()?), terms.mode()?, Loans::default());
+        let namespace = self.handle()?.with_put_options(terms.options()?);
+        let mode = terms.mode()?;
+        let loans = Loans::default();
         let item = |(key, value)| {
             Ok(PutItem { key: arguments::key(key)?, bytes: loans.source(Exported::readable(value)?), mode })
         };
@@ -65,7 +66,8 @@ impl Namespace {
     }
 
     fn get(&self, keys: Vec<Bound<'_, PyAny>>, fresh: bool, timeout: Option<f64>) -> PyResult<Call> {
-        let (namespace, keys) = (self.reader(fresh)?, arguments::keys(&keys)?);
+        let namespace = self.reader(fresh)?;
+        let keys = arguments::keys(&keys)?;
         Call::new(timeout, async move { Ok(items(namespace.get_many(&keys).await, |it| it.map(Value::new))) })
     }
 
@@ -82,18 +84,21 @@ impl Namespace {
     }
 
     fn exists(&self, key: &Bound<'_, PyAny>, timeout: Option<f64>) -> PyResult<Call> {
-        let (namespace, key) = (self.handle()?, arguments::key(key)?);
+        let namespace = self.handle()?;
+        let key = arguments::key(key)?;
         Call::new(timeout, async move { Ok(items([namespace.exists(key).await], |exists| exists)) })
     }
 
     fn stat(&self, keys: Vec<Bound<'_, PyAny>>, timeout: Option<f64>) -> PyResult<Call> {
-        let (namespace, keys) = (self.handle()?, arguments::keys(&keys)?);
+        let namespace = self.handle()?;
+        let keys = arguments::keys(&keys)?;
         Call::new(timeout, async move { Ok(items(namespace.status_many(&keys).await, |it| it.map(Stat::from))) })
     }
 
     /// One page of keys, and the `after` of the next page.
     fn list(&self, prefix: &Bound<'_, PyAny>, after: Option<Bound<'_, PyAny>>, timeout: Option<f64>) -> PyResult<Call> {
-        let (namespace, prefix) = (self.handle()?, arguments::with_key_bytes(prefix, <[u8]>::to_vec)?);
+        let namespace = self.handle()?;
+        let prefix = arguments::with_key_bytes(prefix, <[u8]>::to_vec)?;
         let after = after.as_ref().map(arguments::key).transpose()?;
         Call::new(timeout, async move {
             let page = namespace.list(prefix, after.as_ref(), usize::MAX).await?;
@@ -103,13 +108,15 @@ impl Namespace {
     }
 
     fn delete(&self, key: &Bound<'_, PyAny>, if_version: Option<&str>, timeout: Option<f64>) -> PyResult<Call> {
-        let (namespace, key) = (self.handle()?, arguments::key(key)?);
+        let namespace = self.handle()?;
+        let key = arguments::key(key)?;
         let expected = if_version.map(arguments::version).transpose()?;
         Call::new(timeout, async move { Ok(items([namespace.delete_with(key, expected).await], |it| it.is_some())) })
     }
 
     fn delete_many(&self, keys: Vec<Bound<'_, PyAny>>, timeout: Option<f64>) -> PyResult<Call> {
-        let (namespace, keys) = (self.handle()?, arguments::keys(&keys)?);
+        let namespace = self.handle()?;
+        let keys = arguments::keys(&keys)?;
         Call::new(timeout, async move { Ok(items(namespace.delete_many(&keys).await, |it| it.is_some())) })
     }
 

@@ -37,7 +37,8 @@ impl Queue {
 
     #[expect(clippy::host_endian_bytes, reason = "an event fd takes a native integer")]
     fn submit(&self, py: Python<'_>, call: &Call, tag: Py<PyAny>) -> PyResult<()> {
-        let (completions, finished) = (Arc::clone(self.0.get()?), call.finished()?);
+        let completions = Arc::clone(self.0.get()?);
+        let finished = call.finished()?;
         runtime(py)?.spawn(async move {
             finished.await;
             completions.tags.lock().push(tag);

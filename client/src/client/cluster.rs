@@ -192,7 +192,10 @@ impl Cluster {
             .strip_prefix("quarry://")
             .ok_or_else(|| ClusterError::Scheme { found: url.chars().take(40).collect() })?;
         let (hosts, parameters) = rest.split_once('?').unwrap_or((rest, ""));
-        let (mut named_uuid, mut named_root, mut credentials, mut named_tls) = (None, None, None, None);
+        let mut named_uuid = None;
+        let mut named_root = None;
+        let mut credentials = None;
+        let mut named_tls = None;
         for pair in parameters.split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
             let slot = match name {

@@ -37,7 +37,9 @@ impl Shared {
         let session = Arc::new(session);
         let options = &session.options;
         let pool = || Pool::new(options.window_bytes);
-        let (write_window, read_window, values) = (pool()?, pool()?, pool()?);
+        let write_window = pool()?;
+        let read_window = pool()?;
+        let values = pool()?;
         let endpoints = Arc::new(Endpoints::new(
             LazyProvider::new(options.provider.clone()),
             options.fabric_bind,

@@ -169,7 +169,8 @@ impl Endpoints {
 
     /// Prepares to read the region that `record` describes, also through its `further` stripes.
     pub(crate) fn source(&self, record: &RegionRecord, further: Vec<FabricAddress>) -> Result<Source, FabricError> {
-        let (node, first) = (record.region.node, FabricAddress::from_bytes(record.address.as_bytes())?);
+        let node = record.region.node;
+        let first = FabricAddress::from_bytes(record.address.as_bytes())?;
         let open = |(stripe, address)| {
             Ok((self.endpoint(node, &address, &record.provider, Direction::Read, stripe)?, address))
         };

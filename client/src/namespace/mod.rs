@@ -93,7 +93,8 @@ impl Namespace {
 
     /// Writes many values. Returns one result per item, in order. Items fail independently.
     pub async fn put_many(&self, items: Vec<PutItem>) -> Vec<Result<Version, PutError>> {
-        let (session, began) = (&self.shared.session, Instant::now());
+        let session = &self.shared.session;
+        let began = Instant::now();
         let lengths: Vec<usize> = items.iter().map(|item| item.bytes.len()).collect();
         calls::call(session, "put", async {
             let results = match self.put_options.check(self.info.class) {
@@ -141,7 +142,8 @@ impl Namespace {
 
     /// Reads many values. One result per key, in order.
     pub async fn get_many(&self, keys: &[Key]) -> Vec<Result<Option<Value>, GetError>> {
-        let (session, began) = (&self.shared.session, Instant::now());
+        let session = &self.shared.session;
+        let began = Instant::now();
         calls::call(session, "get", async {
             let results = self.shared.reader.get_many(self.info.id, keys, self.fresh).await;
             let length = |value: &Option<Value>| value.as_ref().map(|value| value.bytes.len());
@@ -184,7 +186,8 @@ impl Namespace {
     /// Like [`get_into`](Self::get_into) for many values, read concurrently. Returns one result per item, in order.
     /// Small adjacent values share one read and are copied once.
     pub async fn get_into_many(&self, items: Vec<(Key, Buffer)>) -> Vec<(Buffer, Result<Option<Got>, GetError>)> {
-        let (session, began) = (&self.shared.session, Instant::now());
+        let session = &self.shared.session;
+        let began = Instant::now();
         calls::call(session, "get_into", async {
             let results = self.shared.reader.get_into_many(self.info.id, items, self.fresh).await;
             let length = |got: &Option<Got>| got.map(|got| got.len);

@@ -102,7 +102,8 @@ pub(crate) async fn pin(
     duration: Duration,
 ) -> Result<Pin, PinError> {
     let session = &shared.session;
-    let (ms, deadline) = (duration_ms(duration)?, session.deadline()?);
+    let ms = duration_ms(duration)?;
+    let deadline = session.deadline()?;
     loop {
         let shards = session.control.shards();
         let pinned = pin_once(shared, namespace, keys, ms, deadline).await;
@@ -232,7 +233,8 @@ impl Pin {
 
     /// Reads many pinned values. One result per key, in order.
     pub async fn get_many(&self, keys: &[Key]) -> Vec<Result<Option<Value>, GetError>> {
-        let (session, began) = (self.session(), Instant::now());
+        let session = self.session();
+        let began = Instant::now();
         calls::call(session, "get_pinned", async {
             let found = self.find(keys.iter()).await;
             let items = keys.iter().cloned().zip(found).collect();
@@ -259,7 +261,8 @@ impl Pin {
 
     /// Like [`get_into`](Self::get_into) for many values. Returns one result per item, in order.
     pub async fn get_into_many(&self, items: Vec<(Key, Buffer)>) -> Vec<(Buffer, Result<Option<Got>, GetError>)> {
-        let (session, began) = (self.session(), Instant::now());
+        let session = self.session();
+        let began = Instant::now();
         calls::call(session, "get_pinned", async {
             let found = self.find(items.iter().map(|(key, _)| key)).await;
             let items = items.into_iter().zip(found).map(|((key, buffer), found)| (key, buffer, found)).collect();
@@ -278,7 +281,8 @@ impl Pin {
     /// other [`PinError`] the pin may be partly renewed.
     pub async fn renew(&self, duration: Duration) -> Result<(), PinError> {
         let session = self.session();
-        let (ms, deadline) = (duration_ms(duration)?, session.deadline()?);
+        let ms = duration_ms(duration)?;
+        let deadline = session.deadline()?;
         let work = join_all(self.parts.iter().map(|part| part.renew(session, ms, deadline)));
         calls::call(session, "renew_pin", work).await.into_iter().collect()
     }

@@ -104,7 +104,8 @@ pub(crate) async fn reserve_many(
     terms: Terms,
     wanted: &[(Key, usize)],
 ) -> Result<ReservedMany, PutError> {
-    let (session, window) = (&shared.session, shared.writer.window());
+    let session = &shared.session;
+    let window = shared.writer.window();
     let deadline = session.deadline().map_err(PutError::from)?;
     let shards = session.control.shards();
     let mut by_pool: BTreeMap<SlabPoolKey, Vec<usize>> = BTreeMap::new();

@@ -11,7 +11,9 @@ use quarry_wire::object::ObjectKey;
 use tokio::time::{Instant, sleep};
 
 pub(crate) async fn delete(objects: &Objects, key: ObjectKey) -> Result<Deletion, ObjectError> {
-    let (shards, began, deadline) = (objects.shards(), Instant::now(), objects.limit()?.step());
+    let shards = objects.shards();
+    let began = Instant::now();
+    let deadline = objects.limit()?.step();
     let deleted = match shards.delete(&key, deadline).await {
         Ok(Some(version)) => version,
         Ok(None) => return not_in_cluster(objects, key, deadline).await,

@@ -118,7 +118,8 @@ impl Objects {
     /// # Errors
     /// As for [`create`](Self::create) and [`ObjectWriter::finish`].
     pub async fn put(&self, key: impl AsRef<[u8]>, bytes: impl Into<Bytes>) -> Result<ObjectStat, ObjectError> {
-        let (key, bytes) = (ObjectKey::new(key), bytes.into());
+        let key = ObjectKey::new(key);
+        let bytes = bytes.into();
         self.call("put_object", async {
             put::ledger::check_length(bytes.len() as u64)?;
             let mut writer = ObjectWriter::open(self, key?).await?;

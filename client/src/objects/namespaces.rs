@@ -39,8 +39,10 @@ impl Client {
     }
 
     async fn send_create_objects(&self, spec: ObjectsSpec) -> Result<Objects, ObjectError> {
-        let (shared, policy) = (self.shared(), spec.check()?);
-        let (session, control) = (&shared.session, &shared.session.control);
+        let shared = self.shared();
+        let policy = spec.check()?;
+        let session = &shared.session;
+        let control = &shared.session.control;
         if control.view().read().namespace(&spec.namespace.name).is_some() {
             return Err(NamespaceError::Exists { name: spec.namespace.name }.into());
         }
@@ -92,7 +94,8 @@ impl Client {
     }
 
     async fn policy_of(&self, info: &NamespaceInfo) -> Result<Option<ObjectPolicy>, ObjectError> {
-        let (session, cache) = (&self.shared().session, &self.shared().objects.policies);
+        let session = &self.shared().session;
+        let cache = &self.shared().objects.policies;
         if info.class != Class::Durable {
             return Ok(None);
         }
@@ -108,7 +111,8 @@ impl Client {
     /// # Errors
     /// [`ObjectError::Call`] if the cluster does not answer or has no live data node; [`ObjectError::ClusterTooOld`].
     pub async fn check_origin(&self, origin: &OriginUrl, read_only: bool) -> Result<Vec<OriginCheck>, ObjectError> {
-        let (shared, session) = (self.shared(), &self.shared().session);
+        let shared = self.shared();
+        let session = &self.shared().session;
         let work = async {
             let deadline = session.deadline()?;
             session.control.describe(deadline).await?;

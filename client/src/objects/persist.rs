@@ -58,7 +58,8 @@ pub(crate) async fn await_upload(
 }
 
 async fn run(objects: &Objects, waits: &mut [Wait], timeout: Duration, limit: Limit) {
-    let (session, shards) = (&objects.shared.session, objects.shards());
+    let session = &objects.shared.session;
+    let shards = objects.shards();
     let (began, end) = (Instant::now(), limit.after(timeout));
     loop {
         let round_began = Instant::now();
@@ -94,7 +95,8 @@ async fn run(objects: &Objects, waits: &mut [Wait], timeout: Duration, limit: Li
 
 /// Queries `shard` for one batch, and the origin for the keys that are unknown or were uploaded before this call.
 async fn poll(objects: &Objects, shard: ShardId, start: bool, batch: &mut [&mut Wait], limit: Limit, cutoff: Instant) {
-    let (shards, deadline) = (objects.shards(), limit.step().min(cutoff));
+    let shards = objects.shards();
+    let deadline = limit.step().min(cutoff);
     let keys: Vec<&ObjectKey> = batch.iter().map(|wait| &wait.key).collect();
     let lookups = match shards.look_up(shard, &keys, start, deadline).await {
         Ok(lookups) => lookups,

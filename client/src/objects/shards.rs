@@ -78,7 +78,8 @@ impl Shards {
             let mut objects = control::objects(link);
             if persist { objects.persist_objects(request).await } else { objects.stat_objects(request).await }
         };
-        let (method, request) = (if persist { "PersistObjects" } else { "StatObjects" }, self.keys(shard, keys));
+        let method = if persist { "PersistObjects" } else { "StatObjects" };
+        let request = self.keys(shard, keys);
         let reply = self.control().call_leader_over(shard.0, method, &request, deadline, send).await?;
         self.control().record_reply(shard.0, reply.applied_ms, reply.changes);
         if reply.items.len() != keys.len() {

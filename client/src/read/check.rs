@@ -74,7 +74,8 @@ impl Expected<'_> {
 
 /// Verifies that `payload` has the signed length and checksum.
 pub(crate) fn check_payload(payload: &[u8], signed_bytes: u64, signed_crc: u32) -> Result<(), String> {
-    let (bytes, crc) = (payload.len() as u64, checksum::of(payload));
+    let bytes = payload.len() as u64;
+    let crc = checksum::of(payload);
     if (bytes, crc) != (signed_bytes, signed_crc) {
         return Err(format!(
             "the CRC-32C of {bytes} bytes is {crc:#010x}, but the holder signed {signed_crc:#010x} of \

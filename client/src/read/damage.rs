@@ -52,7 +52,8 @@ impl DamageReporter {
             incarnation: Some(incarnation.into()),
             offset,
         };
-        let (session, in_flight) = (Arc::clone(&self.session), Arc::clone(&self.in_flight));
+        let session = Arc::clone(&self.session);
+        let in_flight = Arc::clone(&self.in_flight);
         self.session.tasks.spawn(async move {
             let until = Instant::now() + session.options.attempt_timeout;
             let send = |mut node: Node, request| async move { node.report_damage(request).await };

@@ -240,7 +240,9 @@ impl Reader {
     /// Locates the gets that have a leased descriptor.
     fn apply_cache(&self, namespace: NamespaceId, gets: &mut [PendingGet]) {
         let revocations = self.session.control.view().read().revocation_epoch();
-        let (cache, now, mut hits) = (self.cache.lock(), self.session.options.clock.boot(), 0);
+        let cache = self.cache.lock();
+        let now = self.session.options.clock.boot();
+        let mut hits = 0;
         for get in gets.iter_mut() {
             if let Some(found) = cache.get(namespace, &get.key, now, revocations) {
                 get.state = State::Found { found, tried: 0 };
@@ -279,7 +281,8 @@ impl Reader {
         let unresolved = |get: &&PendingGet| get.needs_resolve();
         let keys: Vec<Key> = gets.iter().filter(unresolved).map(|get| get.key.clone()).collect();
         let resolved = self.resolves.resolve(&self.session, namespace, &keys, confirmation, deadline).await;
-        let (now, is_durable) = (self.session.options.clock.boot(), self.is_durable(namespace));
+        let now = self.session.options.clock.boot();
+        let is_durable = self.is_durable(namespace);
         let mut cache = self.cache.lock();
         let unresolved = |get: &&mut PendingGet| get.needs_resolve();
         for (get, resolved) in gets.iter_mut().filter(unresolved).zip(resolved) {

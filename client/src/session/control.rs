@@ -112,7 +112,8 @@ impl Control {
         options: &Options,
         counters: Arc<Counters>,
     ) -> Result<Self, CallError> {
-        let (clock, entropy) = (Arc::clone(&options.clock), Arc::clone(&options.entropy));
+        let clock = Arc::clone(&options.clock);
+        let entropy = Arc::clone(&options.entropy);
         let keyring = Keyring::new(cluster.uuid, cluster.root)
             .map_err(|error| CallError::Untrusted { why: error.to_string() })?;
         // Start at a random meta node to spread the load.
@@ -328,7 +329,8 @@ impl Control {
             let reply = self.try_meta(&address, "Describe", request, until, &send).await;
             self.apply_describe(reply.map_err(DescribeError::Call)?).map_err(DescribeError::Rejected)
         };
-        let (mut search, mut call) = (LeaderSearch::default(), MetaCall::new(self, DIRECTORY));
+        let mut search = LeaderSearch::default();
+        let mut call = MetaCall::new(self, DIRECTORY);
         // Boxed to keep this rare path out of the futures of reads and writes.
         let result = Box::pin(leaders.call(DIRECTORY, deadline, &mut search, &mut call, attempt)).await;
         result.map_err(|failed| match failed.last {
@@ -437,10 +439,12 @@ impl Control {
         Q: Clone,
         F: Future<Output = Result<Response<R>, Status>>,
     {
-        let (mut refused, mut restamps) = (0, 0);
+        let mut refused = 0;
+        let mut restamps = 0;
         loop {
             let request = make(self.request_id(group));
-            let (mut search, sent) = (LeaderSearch::default(), self.clock.boot());
+            let mut search = LeaderSearch::default();
+            let sent = self.clock.boot();
             let error = match self.call_with_search(group, method, &request, deadline, &send, &mut search).await {
                 Ok(reply) => return Ok(reply),
                 Err(error) => error,

@@ -159,7 +159,8 @@ impl Heartbeats {
     ///
     /// `report` is `None` without a usable reply, `Some(None)` if accepted, and `Some(Some(reason))` if forgotten.
     fn record_reply(&self, address: &str, report: Option<Option<String>>) {
-        let (heartbeat_targets, members) = (self.cluster.metas().heartbeat_targets(), self.cluster.metas().members());
+        let heartbeat_targets = self.cluster.metas().heartbeat_targets();
+        let members = self.cluster.metas().members();
         self.store.registration().send_if_modified(|registration| {
             let before = registration.forgotten().map(str::to_owned);
             registration.meta_replies.retain(|address, _| heartbeat_targets.contains(address));

@@ -210,8 +210,8 @@ impl MetaClient {
         deadline: Instant,
         call: impl Fn(String, Instant) -> BoxFuture<'static, Result<T, Status>>,
     ) -> Result<T, LeaderCallError> {
-        let (mut search, mut caller) =
-            (LeaderSearch::default(), LeaderCall { metas: self, errors: AttemptErrors::default() });
+        let mut search = LeaderSearch::default();
+        let mut caller = LeaderCall { metas: self, errors: AttemptErrors::default() };
         if Instant::now() >= deadline {
             return Err(LeaderCallError::Deadline { last: caller.errors.to_string() });
         }

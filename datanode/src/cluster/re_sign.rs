@@ -131,7 +131,9 @@ impl KeyRotator {
         let mut resigned = 0;
         loop {
             // Scan all pages. Only the first page's `awaiting` counts, because batches can arrive during the scan.
-            let (mut after, mut awaiting, mut skipped) = (0, None, 0);
+            let mut after = 0;
+            let mut awaiting = None;
+            let mut skipped = 0;
             loop {
                 let request = v1::BatchesRequest { shard, node: self.node.0, serial: serial.0, after, last: *last };
                 let reply = self.call_leader(shard, deadline, move |metas, address, until| {

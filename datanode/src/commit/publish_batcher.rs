@@ -103,7 +103,8 @@ impl MetaQueue {
             PARTIAL_IN_FLIGHT_MAX..IN_FLIGHT_MAX if full => {}
             _ => return None,
         }
-        let (mut batch, mut bytes) = (Vec::new(), 0);
+        let mut batch = Vec::new();
+        let mut bytes = 0;
         while batch.len() < PUBLISHES_TOGETHER_MAX
             && bytes < CALL_BYTES
             && let Some(waiting) = self.waiting.pop_front()
@@ -272,7 +273,8 @@ impl<C: PublishTransport> InFlightCall<C> {
 
     /// Sends `batch` in one call and delivers the results.
     async fn send(mut self, batch: Vec<QueuedPublish>) {
-        let (batcher, address) = (Arc::clone(&self.batcher), self.address.clone());
+        let batcher = Arc::clone(&self.batcher);
+        let address = self.address.clone();
         let batch = match <[QueuedPublish; 1]>::try_from(batch) {
             Ok([one]) => return self.run(batcher.send_queued(&address, one)).await,
             Err(several) => several,
@@ -295,7 +297,8 @@ impl<C: PublishTransport> InFlightCall<C> {
         if matches!(Refusal::from_status(&failed), Some(Refusal::Malformed(_))) {
             batcher.disable_batching(&address);
             for waiting in batch {
-                let (batcher, address) = (Arc::clone(&batcher), address.clone());
+                let batcher = Arc::clone(&batcher);
+                let address = address.clone();
                 tokio::spawn(async move { batcher.send_queued(&address, waiting).await });
             }
             return;

@@ -83,7 +83,8 @@ impl DamageChecker {
             found,
         };
         let call = |address: String, until: Instant| {
-            let (metas, request) = (Arc::clone(&self.metas), with_timeout(request.clone(), until));
+            let metas = Arc::clone(&self.metas);
+            let request = with_timeout(request.clone(), until);
             let call = async move { Ok(metas.registry(&address)?.check_copy(request).await?.into_inner()) };
             Box::pin(call) as BoxFuture<'static, Result<v1::CheckCopyReply, Status>>
         };
@@ -129,7 +130,9 @@ impl DamageChecker {
         if header.payload_bytes > EXTENT_BYTES || header.payload_bytes > available.saturating_sub(begin) {
             return Ok(None);
         }
-        let (mut done, mut crc, mut piece) = (0, 0, vec![0; PIECE_BYTES]);
+        let mut done = 0;
+        let mut crc = 0;
+        let mut piece = vec![0; PIECE_BYTES];
         while done < header.payload_bytes {
             if Instant::now() >= deadline {
                 return Err(refusals::not_ready("the frame was not read before the deadline", 100));

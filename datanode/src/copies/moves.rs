@@ -75,7 +75,8 @@ impl Mover {
         for frame in &frames {
             let copied = self.copy(&slab, frame, &mut buffer).await;
             if let Err(why) = &copied {
-                let (grant, key) = (slab.grant().id, &frame.header.key);
+                let grant = slab.grant().id;
+                let key = &frame.header.key;
                 tracing::warn!(%grant, %key, region = frame.region.0, offset = frame.offset, %why, "copy not moved");
             }
             written.push(copied.ok());

@@ -87,7 +87,8 @@ impl OwnSlab<'_> {
         let claim = holdings.close(self.store.now(), id, writer, true).and_then(|()| holdings.confirmable(id, writer));
         drop(holdings);
         let claim = claim.map_err(|why| refusals::confirm_refusal(&why))?;
-        let (mut attestations, mut refused) = (Vec::with_capacity(frames.len()), Vec::new());
+        let mut attestations = Vec::with_capacity(frames.len());
+        let mut refused = Vec::new();
         for (index, frame) in (0..).zip(frames) {
             match frame.and_then(|frame| Some((claim.slot(frame.slot).ok()?, frame))) {
                 Some((offset, it)) => attestations.push(confirm::attestation(&claim, it.header, it.slot, offset)),

@@ -81,7 +81,8 @@ impl Replenisher {
         }
 
         let finished = writers.into_iter().zip(&frames).map(|(writer, frame)| {
-            let (source, key) = (source.node, &frame.header.key);
+            let source = source.node;
+            let key = &frame.header.key;
             let written = writer.and_then(FrameWriter::finish);
             written.inspect_err(|why| tracing::warn!(%source, %key, %why, "copy not fetched")).ok()
         });
@@ -144,7 +145,9 @@ struct Piece {
 
 /// Splits the frames into pieces, in order, and packs those into reads of at most [`READ_BYTES_MAX`].
 fn reads(frames: &[FrameMove]) -> Vec<Vec<Piece>> {
-    let (mut reads, mut current, mut room) = (Vec::new(), Vec::new(), READ_BYTES_MAX);
+    let mut reads = Vec::new();
+    let mut current = Vec::new();
+    let mut room = READ_BYTES_MAX;
     for (index, frame) in frames.iter().enumerate() {
         for done in (0..frame.bytes()).step_by(PIECE_BYTES) {
             let bytes = u32::try_from((frame.bytes() - done).min(PIECE_BYTES as u64)).expect("a piece is small");

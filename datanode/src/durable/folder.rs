@@ -33,7 +33,8 @@ impl OpenFolder {
 
 impl Drop for OpenFolder {
     fn drop(&mut self) {
-        let (journal, lock) = (self.journal.clone(), self.lock.take());
+        let journal = self.journal.clone();
+        let lock = self.lock.take();
         let (sender, closed) = mpsc::channel();
         // If the disk hangs, this thread keeps the lock for as long as the journal can still write.
         thread::spawn(move || {

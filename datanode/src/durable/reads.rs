@@ -55,7 +55,8 @@ pub(crate) struct PageReader {
 
 impl PageReader {
     pub(crate) fn new(journal: Journal, store: Arc<Store>, attestor: Arc<Attestor>, reporter: Arc<Reporter>) -> Self {
-        let (client_budget, cluster_budget) = (ByteBudget::new(BUDGET_BYTES), ByteBudget::new(BUDGET_BYTES));
+        let client_budget = ByteBudget::new(BUDGET_BYTES);
+        let cluster_budget = ByteBudget::new(BUDGET_BYTES);
         Self { journal, store, attestor, reporter, client_budget, cluster_budget }
     }
 

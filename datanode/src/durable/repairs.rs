@@ -72,7 +72,8 @@ impl Repairer {
         reporter: Arc<Reporter>,
         meters: Arc<Meters>,
     ) -> Self {
-        let (budget, used) = (ByteBudget::new(BUDGET_BYTES), Mutex::default());
+        let budget = ByteBudget::new(BUDGET_BYTES);
+        let used = Mutex::default();
         Self { journal, store, cluster, peers, reporter, meters, budget, used }
     }
 
@@ -127,7 +128,8 @@ impl Repairer {
         let fetch_deadline = deadline - deadline.saturating_duration_since(Instant::now()) / OFFER_SHARE;
         let copies = stream::iter(0..repairs.len()).map(|index| self.copy(&repairs[index], fetch_deadline));
         let results: Vec<_> = copies.buffered(PAGES_IN_FLIGHT_MAX).collect().await;
-        let (mut names, mut failed) = (Vec::new(), Vec::new());
+        let mut names = Vec::new();
+        let mut failed = Vec::new();
         for (Repair { source, original, copy }, result) in repairs.into_iter().zip(results) {
             match result {
                 Ok(()) => names.push(copy.name),

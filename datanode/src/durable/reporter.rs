@@ -234,7 +234,8 @@ impl Reporter {
 
     /// Repeats `check` after each change of the registration or the shard count, until it returns a value.
     async fn wait_for<T>(&self, check: impl Fn() -> Option<T>) -> T {
-        let (mut registration, mut shard_count) = (self.store.registration().subscribe(), self.cluster.shard_count());
+        let mut registration = self.store.registration().subscribe();
+        let mut shard_count = self.cluster.shard_count();
         loop {
             if let Some(value) = check() {
                 return value;

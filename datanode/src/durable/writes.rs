@@ -87,7 +87,8 @@ impl PageWriter {
         let reservation = slab.reservation.clone().map_or_else(|| self.journal.reserve(0, 0), Ok)?;
         let bytes = pages.iter().map(|page| page.content.payload_bytes).sum();
         let batch = timeout(BUFFER_TIMEOUT, self.journal.batch(bytes, pages.len() as u64)).await;
-        let (batch, source) = (batch.map_err(|_| ChunkError::Backlog)?, Arc::clone(slab));
+        let batch = batch.map_err(|_| ChunkError::Backlog)?;
+        let source = Arc::clone(slab);
         let copy = move || copy_pages(&source, pages, batch);
         let (batch, names) = if bytes <= INLINE_BYTES_MAX { copy() } else { spawn_blocking(copy).await? };
 

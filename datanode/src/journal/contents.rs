@@ -230,7 +230,8 @@ impl Contents {
 
     /// Does nothing if the page has moved or was forgotten.
     fn mark_damaged(&self, entry: Entry) {
-        let (name, at) = (entry.page.name.clone(), entry.at);
+        let name = entry.page.name.clone();
+        let at = entry.at;
         let mut state = self.state.lock();
         if state.index.get(&name).is_some_and(|current| current.at == at) {
             state.damaged += 1;

@@ -131,7 +131,8 @@ impl Recovered {
     }
 
     fn apply(&mut self, scan: Scan, next: Option<&Scan>) {
-        let (segment, has_record) = (scan.segment, scan.has_record());
+        let segment = scan.segment;
+        let has_record = scan.has_record();
         let checkpoint = self.checkpoint.unwrap_or_default();
         let stated = [Some(&scan), next].into_iter().filter_map(|scan| scan?.synced.get(&segment).copied());
         let synced = stated.chain((checkpoint.segment == segment).then_some(checkpoint.offset)).max().unwrap_or(0);

@@ -121,7 +121,8 @@ impl Holdings {
         let epoch = RegionEpoch(1);
         let record = record(region, incarnation, epoch, &reader, &self.endpoints)?;
         self.claims.begin(index, incarnation, region.memory.len() as u64);
-        let (reader, previous) = (Some(reader), Previous::default());
+        let reader = Some(reader);
+        let previous = Previous::default();
         region.active = Some(ActiveIncarnation { incarnation, epoch, reader, previous, record: None, recorded: None });
         Ok(record)
     }
@@ -243,7 +244,8 @@ impl Holdings {
                     self.lanes.add(lane);
                 }
                 let holder = grant.holder(self.claims.node()).expect("an armed grant names this node");
-                let (memory, span) = (&self.regions[&holder.region.index].memory, grant.span(holder));
+                let memory = &self.regions[&holder.region.index].memory;
+                let span = grant.span(holder);
                 let offset = |offset| memory_offset(memory, offset).expect("an armed slab lies inside its region");
                 self.lanes.add_write_region(lane, grant.id, memory, offset(span.start)..offset(span.end));
                 lane
@@ -281,7 +283,8 @@ impl Holdings {
         if !is_journaled(grant) || self.claims.is_known(grant.id) {
             return self.arm(at, grant, writer);
         }
-        let (node, needed_bytes) = (self.claims.node(), u64::from(grant.slots.0) * slot_cost(grant.slot_size));
+        let node = self.claims.node();
+        let needed_bytes = u64::from(grant.slots.0) * slot_cost(grant.slot_size);
         let reservation = journal.reserve(needed_bytes, 0);
         let reservation = reservation.map_err(|source| ArmError::Journal { node, needed_bytes, source })?;
         let opening = self.arm(at, grant, writer)?;

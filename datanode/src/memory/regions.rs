@@ -163,7 +163,8 @@ impl Registrar {
         };
         let metas = self.cluster.metas();
         let call = metas.call_leader(DIRECTORY, Instant::now() + CALL_TIMEOUT, move |address, deadline| {
-            let (metas, request) = (Arc::clone(metas), with_timeout(request.clone(), deadline));
+            let metas = Arc::clone(metas);
+            let request = with_timeout(request.clone(), deadline);
             Box::pin(async move { Ok(metas.registry(&address)?.register_region(request).await?.into_inner()) })
         });
         let reply = call.await.map_err(|error| error.to_string())?;
@@ -186,7 +187,8 @@ impl Registrar {
         let request = v1::RecordRegionRequest { record: record.encode().into() };
         let metas = self.cluster.metas();
         let call = metas.call_leader(DIRECTORY, Instant::now() + CALL_TIMEOUT, move |address, deadline| {
-            let (metas, request) = (Arc::clone(metas), with_timeout(request.clone(), deadline));
+            let metas = Arc::clone(metas);
+            let request = with_timeout(request.clone(), deadline);
             Box::pin(async move { Ok(metas.registry(&address)?.record_region(request).await?.into_inner()) })
         });
         let incarnation = record.statement.incarnation;

@@ -142,7 +142,8 @@ impl Store {
         previous: Previous,
         closed: Option<Reader>,
     ) -> Result<Reader, FabricError> {
-        let (endpoints, memory) = (self.endpoints.clone(), Arc::clone(&region.memory));
+        let endpoints = self.endpoints.clone();
+        let memory = Arc::clone(&region.memory);
         self.registering(move || {
             // Both registrations would count against the limit of locked memory.
             drop(closed);

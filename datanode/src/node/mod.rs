@@ -129,7 +129,8 @@ impl DataNode {
         };
         let endpoints =
             EndpointConfig { provider: provider.clone(), bind: config.fabric_bind, port: None, spin: Duration::ZERO };
-        let (meters, counters) = (Arc::new(Meters::new()), Counters::default());
+        let meters = Arc::new(Meters::new());
+        let counters = Counters::default();
 
         let store = Arc::new(Store::new(Claims::new(id, config.lanes_max), endpoints, memories));
         let metas = Arc::new(MetaClient::new(config.metas, trust.clone()));
@@ -162,7 +163,9 @@ impl DataNode {
             Arc::clone(&reporter),
             Arc::clone(&meters),
         );
-        let (stop, drain, tasks) = (CancellationToken::new(), CancellationToken::new(), TaskTracker::new());
+        let stop = CancellationToken::new();
+        let drain = CancellationToken::new();
+        let tasks = TaskTracker::new();
         let sources =
             PageSources::new(id, journal.clone(), Arc::clone(&page_reader), Arc::clone(&cluster), trust.clone());
         let throttle = Throttle::new(Arc::clone(&store));
@@ -329,7 +332,8 @@ impl Prepared {
         if provider.is_card() {
             config.lanes_max = lanes_on_card(&config, &provider)?;
             // Report a wrong address or setting now. The registration of a region would retry forever.
-            let (provider, bind) = (provider.clone(), config.fabric_bind);
+            let provider = provider.clone();
+            let bind = config.fabric_bind;
             Endpoint::open(EndpointConfig { provider, bind, port: None, spin: Duration::ZERO })?.close();
         }
         let allocate = |bytes: &u64| {
@@ -346,7 +350,8 @@ impl Prepared {
 fn lanes_on_card(config: &DataNodeConfig, provider: &Provider) -> Result<usize, FabricError> {
     let Some(limit) = lock_limit() else { return Ok(config.lanes_max) };
     let budget = LockBudget { region_bytes: &config.region_bytes, endpoint_bytes: provider.endpoint_locked_bytes() };
-    let (lanes, peak) = (budget.lanes(config.lanes_max, limit)?, budget.peak(config.lanes_max));
+    let lanes = budget.lanes(config.lanes_max, limit)?;
+    let peak = budget.peak(config.lanes_max);
     if limit < peak {
         tracing::warn!(
             limit_bytes = limit,

@@ -56,7 +56,8 @@ impl DataProbe {
         if let Some(serial) = self.0.view.revoked() {
             return Err(format!("certificate {serial}, which the node signs under, is revoked"));
         }
-        let (recorded, regions) = (registration.recorded.len(), self.0.store.regions().len());
+        let recorded = registration.recorded.len();
+        let regions = self.0.store.regions().len();
         if registration.serves(regions) {
             return Ok(());
         }

@@ -100,7 +100,8 @@ impl LazyOrigin {
 
     pub(crate) async fn get(&self, deadline: Instant) -> Result<&Arc<dyn Origin>, OriginError> {
         let opened = self.opened.get_or_try_init(|| {
-            let (url, folder) = (self.url.clone(), self.folder.clone());
+            let url = self.url.clone();
+            let folder = self.folder.clone();
             // A cloud client reads certificates and profiles from disk.
             let task = spawn_blocking(move || quarry_origin::open(&url, &Settings::new(folder)));
             async { task.await.map_err(|error| unavailable(format!("cannot open the origin: {error}")))? }
@@ -173,7 +174,8 @@ impl Namespaces {
     /// Queries all meta nodes at once, because a replica may lag. Returns `None` as soon as one knows `wanted`.
     async fn fetch(&self, wanted: Scope) -> Option<Fetch> {
         let mut fetch = Fetch { started: Instant::now(), error: None };
-        let (addresses, deadline) = (self.cluster.metas().heartbeat_targets(), fetch.started + DESCRIBE_TIMEOUT);
+        let addresses = self.cluster.metas().heartbeat_targets();
+        let deadline = fetch.started + DESCRIBE_TIMEOUT;
         let mut replies: FuturesUnordered<_> = addresses.iter().map(|it| self.describe(it, deadline)).collect();
         while let Some(reply) = replies.next().await {
             if let Err(error) = reply.and_then(|reply| self.learn(wanted.0, reply)) {

@@ -40,7 +40,8 @@ async fn check_writable(
     if shared.writable_at.lock().is_some_and(|at| at.elapsed() < WRITABLE_FOR) {
         return Ok(());
     }
-    let (namespace, origin) = (Arc::clone(shared), Arc::clone(origin));
+    let namespace = Arc::clone(shared);
+    let origin = Arc::clone(origin);
     let check = async move {
         send(Operation::Check, Instant::now() + WRITE_CHECK_TIMEOUT, origin.check_writable()).await?;
         *namespace.writable_at.lock() = Some(Instant::now());
@@ -74,7 +75,8 @@ pub(crate) async fn check(
     request: v1::CheckOriginRequest,
     deadline: Instant,
 ) -> Result<v1::CheckOriginReply, Refusal> {
-    let (client, started) = (namespaces.client_of(objects::origin(&request.origin)?), Instant::now());
+    let client = namespaces.client_of(objects::origin(&request.origin)?);
+    let started = Instant::now();
     let failed = |name, error| vec![Step { name, result: Err(error), took: started.elapsed() }];
     let steps = match client.get(deadline).await.cloned() {
         Ok(origin) => {

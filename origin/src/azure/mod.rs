@@ -67,7 +67,8 @@ impl Azure {
         let request = self.request(Method::PUT, upload.key.as_str()).query("comp", "block").query("blockid", &id);
         let head = self.client.sign(request.clone().header("content-length", part.length)).await?;
         // Azure's checksum is not known before the bytes are sent, so the one in the reply is compared.
-        let (sent, length) = (Arc::new(Mutex::new(Digest::new(CrcAlgorithm::Crc64Nvme))), part.length);
+        let sent = Arc::new(Mutex::new(Digest::new(CrcAlgorithm::Crc64Nvme)));
+        let length = part.length;
         let digest = Arc::clone(&sent);
         let reply = self.client.transport.send_part(head, part, move |chunk| digest.lock().update(chunk)).await?;
         let reply = reply.success(&self.name)?;
@@ -122,7 +123,8 @@ impl Origin for Azure {
     fn check_writable(&self) -> Reply<'_, ()> {
         Box::pin(async move {
             // Azure looks for a block only after it has authorised the commit.
-            let (request, unknown) = (self.request(Method::PUT, PROBE_NAME), base64_encode(&random::<54>()));
+            let request = self.request(Method::PUT, PROBE_NAME);
+            let unknown = base64_encode(&random::<54>());
             let end = OriginTime(OriginTime::local().0 + PROBE_TTL_MS);
             let reply = self.put_block_list(PROBE_NAME, request, [unknown].into_iter(), end).await?;
             if reply.code == "InvalidBlockList" { Ok(()) } else { Err(reply.error(&self.name)) }

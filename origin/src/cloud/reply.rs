@@ -44,7 +44,8 @@ impl Response {
         };
         let word =
             |header, name| [self.header(header), document.get(name)].into_iter().find(is_word).map(str::to_owned);
-        let (code, region) = (word("x-ms-error-code", "Code"), word("x-amz-bucket-region", "Region"));
+        let code = word("x-ms-error-code", "Code");
+        let region = word("x-amz-bucket-region", "Region");
         (self.code, self.region) = (code.unwrap_or_default(), region.unwrap_or_default());
     }
 

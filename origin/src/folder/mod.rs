@@ -113,7 +113,9 @@ impl Folder {
     }
 
     async fn stage_part(&self, upload: &Upload, part: Part) -> Result<String> {
-        let (id, number, receipt) = (self.id(upload), part.number, crc_text(part.crc));
+        let id = self.id(upload);
+        let number = part.number;
+        let receipt = crc_text(part.crc);
         let mut part = CheckedPart::new(upload, part)?;
         let open = move |tree: &Tree| tree.staging(&id).and_then(|staging| Ok((staging.part_file(number)?, staging)));
         let (file, staging) = self.run(open).await?;
@@ -152,7 +154,9 @@ impl Folder {
     }
 
     async fn commit_parts(&self, upload: &Upload, receipts: &[String], not_after: OriginTime) -> Result<Change> {
-        let (id, sealed, receipts) = (self.id(upload), upload.clone(), receipts.to_vec());
+        let id = self.id(upload);
+        let sealed = upload.clone();
+        let receipts = receipts.to_vec();
         let seal = move |tree: &Tree| {
             if tree.head(&sealed.key)?.is_some() {
                 return Ok(None);
@@ -179,19 +183,22 @@ impl Folder {
 impl Origin for Folder {
     fn head<'a>(&'a self, key: &'a ObjectKey) -> Reply<'a, HeadReply> {
         Box::pin(async move {
-            let (at, key) = (OriginTime::local(), key.clone());
+            let at = OriginTime::local();
+            let key = key.clone();
             Ok(HeadReply { object: self.locked(Sharing::Shared, move |tree| tree.head(&key)).await?, at })
         })
     }
 
     fn read<'a>(&'a self, key: &'a ObjectKey, etag: &'a str, bytes: Range<u64>) -> Reply<'a, Bytes> {
-        let (key, etag) = (key.clone(), etag.to_owned());
+        let key = key.clone();
+        let etag = etag.to_owned();
         Box::pin(self.run(move |tree| tree.read(&key, &etag, bytes)))
     }
 
     fn list<'a>(&'a self, request: ListRequest<'a>) -> Reply<'a, Listing> {
         let after = request.after.max(request.resume.unwrap_or_default()).to_owned();
-        let (prefix, limit) = (request.prefix.to_owned(), request.limit.max(1) as usize);
+        let prefix = request.prefix.to_owned();
+        let limit = request.limit.max(1) as usize;
         Box::pin(self.run(move |tree| tree.list(&prefix, &after, limit)))
     }
 
@@ -200,7 +207,8 @@ impl Origin for Folder {
     }
 
     fn begin<'a>(&'a self, upload: &'a Upload) -> Reply<'a, String> {
-        let (key, version) = (upload.key.clone(), upload.version);
+        let key = upload.key.clone();
+        let version = upload.version;
         Box::pin(self.run(move |tree| tree.begin(&key, version)))
     }
 
@@ -228,7 +236,8 @@ impl Origin for Folder {
     }
 
     fn delete<'a>(&'a self, key: &'a ObjectKey, found: Revision<'a>, not_after: OriginTime) -> BoxFuture<'a, Change> {
-        let (key, etag) = (key.clone(), found.etag.to_owned());
+        let key = key.clone();
+        let etag = found.etag.to_owned();
         let delete = self.locked(Sharing::Alone, move |tree| tree.delete(&key, &etag, not_after));
         Box::pin(async move { delete.await.unwrap_or_else(Change::Failed) })
     }

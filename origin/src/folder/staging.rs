@@ -133,7 +133,8 @@ impl Staging {
         if stat.st_size.cast_unsigned() != upload.layout.length() {
             return Err(FailureKind::Refused.because("the staged file has another length than the object"));
         }
-        let (version, checksum) = (version_text(upload.version), crc_text(upload.checksum.0));
+        let version = version_text(upload.version);
+        let checksum = crc_text(upload.checksum.0);
         let text = format!("{}\n{version}\n{checksum}\n{}\n", etag(&stat), upload.content_type);
         let name = format!("metadata-{}", hex::encode(random::<8>()));
         let file = self.dir.open(&name, OFlags::WRONLY | OFlags::CREATE)?.ok_or_else(gone)?;

@@ -67,7 +67,8 @@ impl Tree {
     pub(super) fn head(&self, key: &ObjectKey) -> Result<Option<Stored>> {
         let Some((container, parent)) = self.parent(key)? else { return Ok(None) };
         let Some(stat) = parent.regular(file_name(key))? else { return Ok(None) };
-        let (etag, length) = (etag(&stat), stat.st_size.cast_unsigned());
+        let etag = etag(&stat);
+        let length = stat.st_size.cast_unsigned();
         let mut stored = Stored { etag, version_id: None, length, content_type: String::new(), uploaded_as: None };
         let (path, name) = self.metadata_place(key);
         let text = container.find(&path)?.map(|dir| dir.read(&name)).transpose()?.unwrap_or_default();

@@ -183,7 +183,8 @@ impl Origin for S3 {
                 let receipt = format!("{} {}", part.get("ChecksumCRC32C"), unquoted(part.get("ETag")));
                 upload.has_part(number, part.get("Size")).then_some((number, receipt))
             };
-            let (mut staged, mut after) = (Vec::new(), 0);
+            let mut staged = Vec::new();
+            let mut after = 0;
             loop {
                 let request = request.clone().query("part-number-marker", after);
                 let page = self.call(&request).await?.document("ListParts").await?;
@@ -198,7 +199,8 @@ impl Origin for S3 {
 
     fn stage<'a>(&'a self, upload: &'a Upload, part: Part) -> Reply<'a, String> {
         Box::pin(async move {
-            let (number, crc) = (part.number, base64_encode(&part.crc.to_be_bytes()));
+            let number = part.number;
+            let crc = base64_encode(&part.crc.to_be_bytes());
             let part = CheckedPart::new(upload, part)?;
             let request = self.upload_request(Method::PUT, upload.key.as_str(), &upload.id)?;
             let request = request.query("partNumber", number + 1).header("content-length", part.length);

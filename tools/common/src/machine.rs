@@ -89,7 +89,8 @@ impl Memory {
         if region_bytes <= available_bytes {
             return None;
         }
-        let (regions, available) = (size(region_bytes), size(available_bytes));
+        let regions = size(region_bytes);
+        let available = size(available_bytes);
         let verb = if region_bytes > total_bytes { "can never" } else { "cannot now" };
         Some(format!(
             "regions of {regions} in all {verb} be in memory: {available} of {} are available here; use smaller regions, or the kernel may kill processes",
@@ -109,7 +110,9 @@ impl CgroupVersion {
     /// Parses a line of `/proc/self/cgroup` into version and path. `None` for controllers other than memory.
     fn of(line: &str) -> Option<(Self, PathBuf)> {
         let mut parts = line.splitn(3, ':');
-        let (number, controllers, path) = (parts.next()?, parts.next()?, parts.next()?);
+        let number = parts.next()?;
+        let controllers = parts.next()?;
+        let path = parts.next()?;
         let path = PathBuf::from(path.trim_start_matches('/'));
         match (number, controllers) {
             ("0", "") => Some((Self::Two, path)),

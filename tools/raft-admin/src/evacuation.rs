@@ -50,7 +50,8 @@ pub(crate) async fn check_orphans(survey: &Survey, node: u64) -> Result<(), Fail
 /// Waits until every durable value on the drained `node` has all its copies elsewhere. Reports progress on stderr.
 pub(crate) async fn empty(survey: &Survey, node: u64, wait: Duration) -> Result<(), Failure> {
     let began = Instant::now();
-    let (mut watch, mut shown) = (Watch::default(), String::new());
+    let mut watch = Watch::default();
+    let mut shown = String::new();
     loop {
         let progress = count(survey, node).await;
         let report = match &progress {

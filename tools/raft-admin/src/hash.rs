@@ -45,7 +45,8 @@ pub(crate) async fn run(args: Hash, format: Format) -> Result<ExitCode, Failure>
     admin::check_permitted(&answers)?;
     let replies: Vec<_> = answers.iter().flatten().collect();
     // A node outside the cluster never reaches the index of the others.
-    let (mut metas, mut outsiders) = (Vec::new(), Vec::new());
+    let mut metas = Vec::new();
+    let mut outsiders = Vec::new();
     for (address, answer) in addresses.into_iter().zip(&answers) {
         match answer.as_ref().ok().and_then(|reply| admin::outsider_advice(reply, &replies)) {
             Some(advice) => outsiders.push(advice),

@@ -140,7 +140,8 @@ async fn transfer(group: u32, to: u64, target: &ClusterArgs, format: Format) -> 
     let mut statuses = query_status_fast(&trust, &metas, target).await?;
     let deadline = Instant::now() + target.timeout;
     let left = || deadline.saturating_duration_since(Instant::now());
-    let (mut before, mut was_refused) = (None, false);
+    let mut before = None;
+    let mut was_refused = false;
     let mut last = Failure::new(Code::Unavailable, format!("group {group} has no leader"));
     loop {
         if !statuses.iter().any(|(_, reply)| reply.groups.iter().any(|it| it.group == group)) {

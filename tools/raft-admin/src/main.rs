@@ -185,10 +185,13 @@ async fn bootstrap(
     format: Format,
 ) -> Result<ExitCode, Failure> {
     admin::bootstrap(plan, trust, timeout).await.map_err(|error| {
-        let (transient, failure) = (error.is_transient(), Failure::from(error));
+        let transient = error.is_transient();
+        let failure = Failure::from(error);
         if transient { failure.hint("start all meta nodes of the plan; --timeout waits longer") } else { failure }
     })?;
-    let (cluster, metas, shards) = (plan.cluster, plan.metas.len(), plan.shards);
+    let cluster = plan.cluster;
+    let metas = plan.metas.len();
+    let shards = plan.shards;
     line(match format {
         Format::Json => json!({ "cluster": cluster.to_string(), "metas": metas, "shards": shards }).to_string(),
         Format::Text => format!("cluster {cluster} has {} and {}", plural(metas, "meta node"), plural(shards, "shard")),

@@ -386,8 +386,8 @@ async fn status(target: &ClusterArgs, format: Format) -> Result<ExitCode, Failur
     let (_, answers) = query_status(target).await?;
     let replies: Vec<&v1::StatusReply> = answers.iter().filter_map(|answer| answer.as_ref().ok()).collect();
     let view = directory_view(&replies);
-    let (in_progress, done) =
-        (view.and_then(|it| it.change_under_way.as_ref()), view.and_then(|it| it.change_done.as_ref()));
+    let in_progress = view.and_then(|it| it.change_under_way.as_ref());
+    let done = view.and_then(|it| it.change_done.as_ref());
     line(match format {
         Format::Json => json!({ "under_way": in_progress.map(as_json), "done": done.map(as_json) }).to_string(),
         Format::Text => match (in_progress, done) {

@@ -113,7 +113,8 @@ async fn set(
 }
 
 fn print_standing(format: Format, node: u64, state: &str, held: v1::SetStandingReply) -> Result<ExitCode, Failure> {
-    let (copies, last) = (held.copies, held.last_copies);
+    let copies = held.copies;
+    let last = held.last_copies;
     line(match format {
         Format::Json => json!({ "node": node, "state": state, "copies": copies, "last_copies": last }).to_string(),
         Format::Text => {
@@ -142,7 +143,8 @@ async fn decommission(args: &DecommissionArgs, format: Format) -> Result<ExitCod
         }
     }
     let Survey { trust, metas, .. } = &survey;
-    let (abandon_durable, force) = (force, force || yes);
+    let abandon_durable = force;
+    let force = force || yes;
     let request = v1::SetStandingRequest {
         node,
         standing: v1::Standing::Decommissioned.into(),

@@ -104,7 +104,9 @@ async fn visit(selection: &Selection, decision: Option<Decision>, format: Format
     let printer = Printer { names: &names, form: &selection.form, format, decision };
     let mut tally = Tally::default();
     for shard in survey.durable_shards().iter().map(|it| it.status.shard) {
-        let (mut cursor, mut undecided, mut is_last) = (None, None, false);
+        let mut cursor = None;
+        let mut undecided = None;
+        let mut is_last = false;
         while !is_last {
             let listed = survey.durability.next_orphans(shard, &mut cursor).await?;
             is_last = listed.is_none();

@@ -190,7 +190,9 @@ impl fmt::Display for Kind {
                 it.version_ms, it.wall_ms, it.limit_ms
             ),
             Self::TooFewNodes(it) => {
-                let (needed, found, silent) = (it.needed, it.found, it.silent);
+                let needed = it.needed;
+                let found = it.found;
+                let silent = it.silent;
                 write!(f, "{needed} data nodes with room are needed, {found} answer and {silent} do not")?;
                 if !it.drained.is_empty() {
                     let drained: Vec<String> =

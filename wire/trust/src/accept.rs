@@ -190,7 +190,8 @@ where
                     None => continue,
                 }
             };
-            let (credentials, last_logged) = (Arc::clone(credentials), Arc::clone(&this.last_logged));
+            let credentials = Arc::clone(credentials);
+            let last_logged = Arc::clone(&this.last_logged);
             let handshake = this
                 .handshakes
                 .spawn(async move { Some((handshake(credentials, socket, last_logged).await?, address)) });

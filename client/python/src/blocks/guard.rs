@@ -102,7 +102,9 @@ impl Guard {
 
     /// Reports the error of a call for `keys` to the breaker of `path`, and returns it.
     pub(super) fn report(&self, path: Path, keys: &[Key], error: impl Into<Failure>) -> Failure {
-        let (failure, client, namespace) = (error.into(), self.client.clone(), self.namespace.clone());
+        let failure = error.into();
+        let client = self.client.clone();
+        let namespace = self.namespace.clone();
         let keys = keys[..keys.len().min(PROBE_KEYS_MAX)].to_vec();
         let breaker = match path {
             Path::Lookup => &self.lookups,

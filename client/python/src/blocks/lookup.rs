@@ -49,7 +49,8 @@ impl Finder {
     pub(super) fn new(namespace: Namespace, guard: Arc<Guard>, budget: Duration, lock_ttl: Duration) -> Self {
         let locks = Arc::default();
         let expiry = AbortOnDropHandle::new(tokio::spawn(expire(Arc::clone(&locks), lock_ttl / 8)));
-        let (running, lookups) = (Semaphore::new(CONCURRENT_MAX), AtomicUsize::new(0));
+        let running = Semaphore::new(CONCURRENT_MAX);
+        let lookups = AtomicUsize::new(0);
         Self { namespace, guard, locks, budget, lock_ttl, running, lookups, _expiry: expiry }
     }
 
@@ -57,7 +58,8 @@ impl Finder {
     pub(super) async fn lookup(&self, heads: Vec<Key>, group: Option<Group>) -> Outcome {
         let mut outcome = Outcome::misses(heads.len());
         let found = self.find(&heads, group, &mut outcome).await;
-        let (mut locks, expires) = (self.locks.lock(), Instant::now() + self.lock_ttl);
+        let mut locks = self.locks.lock();
+        let expires = Instant::now() + self.lock_ttl;
         for ((head, block), ok) in heads.into_iter().zip(found).zip(&mut outcome.ok) {
             if let Some(block) = block {
                 locks.lock(head, block, expires);
@@ -97,7 +99,8 @@ impl Finder {
         outcome: &mut Outcome,
     ) -> Result<(), Failure> {
         let pin = RenewedPin::new(&self.namespace, heads, PIN_TTL).await?;
-        let (mut blocks, mut manifests) = (Vec::new(), Vec::new());
+        let mut blocks = Vec::new();
+        let mut manifests = Vec::new();
         for (index, head) in heads.iter().enumerate() {
             match pin.payload_bytes(head) {
                 None => {}

@@ -38,7 +38,8 @@ const JOBS_MAX: usize = 1024;
 #[pyfunction]
 pub(crate) fn open_blocks(settings: Settings, namespace: String, budget: f64, lock_ttl: f64) -> PyResult<Call> {
     let (cluster, options) = settings.load()?;
-    let (budget, lock_ttl) = (seconds("budget", budget)?, seconds("lock_ttl", lock_ttl)?);
+    let budget = seconds("budget", budget)?;
+    let lock_ttl = seconds("lock_ttl", lock_ttl)?;
     Call::new(None, async move {
         let link = Link::open(Config { cluster, options, namespace, budget, lock_ttl }).await?;
         let room = std::array::from_fn(|_| Semaphore::new(JOBS_MAX));
@@ -73,7 +74,8 @@ impl Blocks {
     where
         F: Future<Output = Outcome> + Send,
     {
-        let (shared, loans) = (Arc::clone(self.0.get()?), Loans::default());
+        let shared = Arc::clone(self.0.get()?);
+        let loans = Loans::default();
         Call::lending(loans.clone(), None, async move {
             let _running = shared.jobs.token();
             let room = shared.room[path as usize].try_acquire();
@@ -114,9 +116,11 @@ impl Blocks {
         buffers: Vec<Vec<Bound<'_, PyAny>>>,
         group: Option<Group>,
     ) -> PyResult<Call> {
-        let (shared, blocks) = (self.0.get()?, blocks(&keys, &buffers, Exported::writable)?);
+        let shared = self.0.get()?;
+        let blocks = blocks(&keys, &buffers, Exported::writable)?;
         check_disjoint(blocks.iter().flat_map(|block| &block.parts))?;
-        let (connected, registry) = (shared.link.get().ok(), Arc::clone(&shared.registry));
+        let connected = shared.link.get().ok();
+        let registry = Arc::clone(&shared.registry);
         let locked = blocks.iter().map(|block| connected.as_ref()?.finder.locks.lock().get(&block.head)).collect();
         self.job(Path::Load, blocks.len(), move |it, loans| async move {
             let lend = |memory| loans.target(&it.client, &registry, memory);

@@ -55,7 +55,8 @@ pub(super) async fn store(
     let keys: Vec<Key> = blocks.iter().map(|block| block.head.clone()).collect();
     let heads = guard.run(Path::Store, 0, Box::pin(inspect(guard, namespace, &keys, group))).await.flatten();
     let Some(heads) = outcome.check(heads) else { return outcome };
-    let (mut plans, mut parts) = (Vec::new(), Vec::new());
+    let mut plans = Vec::new();
+    let mut parts = Vec::new();
     for (index, (block, head)) in blocks.into_iter().zip(heads).enumerate() {
         let Head::Vacant { mode, remains } = head else {
             outcome.ok[index] = true;
@@ -104,7 +105,8 @@ async fn inspect(
     let vacant = |version, remains| Head::Vacant { mode: PutMode::Compare(Some(version)), remains };
     let mut heads = vec![Head::Vacant { mode: PutMode::Create, remains: Vec::new() }; keys.len()];
     // The index, version and manifest of each existing block.
-    let (mut found, mut unread) = (Vec::new(), Vec::new());
+    let mut found = Vec::new();
+    let mut unread = Vec::new();
     for (index, stat) in stats(guard, namespace, keys).await?.into_iter().enumerate() {
         match stat {
             None => {}
@@ -145,7 +147,8 @@ async fn stats(guard: &Guard, namespace: &Namespace, keys: &[Key]) -> Result<Vec
 
 /// Writes `values`. Stops at the first failed slice, so that a job does not lose a budget for each.
 async fn write(guard: &Guard, namespace: &Namespace, values: Vec<PutItem>, outcome: &mut Outcome) -> Vec<Written> {
-    let (count, mut written) = (values.len(), Vec::new());
+    let count = values.len();
+    let mut written = Vec::new();
     for (kib, slice) in slices(values, |item| item.bytes.len()) {
         let put = async { (Instant::now(), namespace.put_many(slice).await) };
         let Some((began, results)) = outcome.check(guard.run(Path::Store, kib, put).await) else { break };

@@ -95,7 +95,8 @@ impl Objects {
 
     /// One page of objects, and the `after` of the next page.
     fn list(&self, prefix: &Bound<'_, PyAny>, after: Option<Bound<'_, PyAny>>) -> PyResult<Call> {
-        let (objects, prefix) = (self.0.get()?.clone(), with_key_bytes(prefix, <[u8]>::to_vec)?);
+        let objects = self.0.get()?.clone();
+        let prefix = with_key_bytes(prefix, <[u8]>::to_vec)?;
         let after = after.as_ref().map(object_key).transpose()?;
         let list = async move {
             let page = objects.list(prefix, after.as_ref(), LIST_LIMIT).await?;
@@ -105,7 +106,8 @@ impl Objects {
     }
 
     fn persist(&self, keys: Vec<Bound<'_, PyAny>>, timeout: f64) -> PyResult<Call> {
-        let (objects, timeout) = (self.0.get()?.clone(), arguments::seconds("timeout", timeout)?);
+        let objects = self.0.get()?.clone();
+        let timeout = arguments::seconds("timeout", timeout)?;
         let keys = keys.iter().map(object_key).collect::<PyResult<Vec<_>>>()?;
         Call::new(None, async move { Ok(items(objects.persist(&keys, timeout).await, Stat::from)) }.boxed())
     }

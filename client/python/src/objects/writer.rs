@@ -27,7 +27,8 @@ impl Writer {
 #[pymethods]
 impl Writer {
     fn write(&self, data: &Bound<'_, PyAny>) -> PyResult<Call> {
-        let (slot, data) = (Arc::clone(self.0.get()?), Exported::readable(data)?);
+        let slot = Arc::clone(self.0.get()?);
+        let data = Exported::readable(data)?;
         let write = async move {
             let mut slot = slot.lock().await;
             let mut writer = slot.take().ok_or_else(ended)?;

@@ -46,7 +46,8 @@ impl Object {
     /// # Errors
     /// As for [`read`](Self::read). The contents of the buffer are then undefined.
     pub async fn read_into(&self, offset: u64, buffer: &mut [u8]) -> Result<usize, ObjectError> {
-        let (range, mut filled) = (self.clamp(offset..offset.saturating_add(buffer.len() as u64)), 0);
+        let range = self.clamp(offset..offset.saturating_add(buffer.len() as u64));
+        let mut filled = 0;
         let copy = |chunk: Bytes| {
             buffer[filled..][..chunk.len()].copy_from_slice(&chunk);
             filled += chunk.len();
@@ -61,14 +62,16 @@ impl Object {
     }
 
     pub(crate) async fn collect(&self, range: Range<u64>, access: Access) -> Result<Bytes, ObjectError> {
-        let (range, layout) = (self.clamp(range), self.reader.layout);
+        let range = self.clamp(range);
+        let layout = self.reader.layout;
         if layout.page(layout.pages_of(range.clone()).start) == range {
             let mut page = Bytes::new();
             self.for_each_chunk(range, access, |chunk| page = chunk).await?;
             return Ok(page);
         }
         // A part of a page is copied as well, because a slice would keep the whole page in memory.
-        let (bytes, mut all) = (range.end - range.start, Vec::new());
+        let bytes = range.end - range.start;
+        let mut all = Vec::new();
         let reserved = usize::try_from(bytes).ok().and_then(|bytes| all.try_reserve_exact(bytes).ok());
         reserved.ok_or(ObjectError::OutOfMemory { bytes })?;
         self.for_each_chunk(range, access, |chunk| all.extend_from_slice(&chunk)).await?;

@@ -55,7 +55,8 @@ impl PageReader {
             return self.read_origin(etag, number, limit).await;
         }
         // The first pass waits for no holder, because the origin may have the object by now.
-        let (deadline, mut is_patient) = (limit.step(), false);
+        let deadline = limit.step();
+        let mut is_patient = false;
         loop {
             let error = match self.read_cluster(number, access, is_patient, deadline).await {
                 Err(error) if !matches!(error, ObjectError::Call(_) | ObjectError::Get(GetError::Fabric(_))) => error,
@@ -86,7 +87,8 @@ impl PageReader {
         is_patient: bool,
         deadline: Instant,
     ) -> Result<Bytes, ObjectError> {
-        let (reader, key) = (&self.objects.shared.reader, &self.stat.key);
+        let reader = &self.objects.shared.reader;
+        let key = &self.stat.key;
         let page = key.page(self.stat.version.expect("an object with pages has a version"), number).to_key();
         match Box::pin(reader.get_page(self.objects.info().id, page, access, is_patient, deadline)).await {
             Ok(Some(bytes)) => self.check_length(number, bytes),
@@ -142,7 +144,8 @@ async fn etag_of(
     mark: Option<v1::MissMark>,
     limit: Limit,
 ) -> Result<String, ObjectError> {
-    let (key, state) = (&stat.key, stat.state.unwrap_or(UploadState::Uploaded));
+    let key = &stat.key;
+    let state = stat.state.unwrap_or(UploadState::Uploaded);
     if let Some(etag) = stat.etag.clone().filter(|_| state == UploadState::Uploaded) {
         return Ok(etag);
     }

@@ -72,7 +72,8 @@ impl ObjectStream {
                 return;
             }
             let number = self.pages.next().expect("a page is left");
-            let (reader, access) = (Arc::clone(&self.reader), self.access);
+            let reader = Arc::clone(&self.reader);
+            let access = self.access;
             let task = shared.runtime.spawn(Scope::current().run(async move {
                 let bytes = reader.read(number, access, limit).await?;
                 let crc = if reader.stat.checksum.is_some() { checksum::of(&bytes) } else { 0 };

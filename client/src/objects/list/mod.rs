@@ -66,7 +66,8 @@ pub(crate) async fn list(
         return Err(ObjectError::invalid("the prefix", "UTF-8 text of at most 512 bytes", found));
     }
     let entries = u32::try_from(entries).unwrap_or(u32::MAX).clamp(1, ENTRIES_MAX);
-    let (prefix, limit) = (Bytes::copy_from_slice(prefix), objects.limit()?);
+    let prefix = Bytes::copy_from_slice(prefix);
+    let limit = objects.limit()?;
     let mut query = Query { objects, prefix, after: after.cloned(), entries, limit };
     let control = &objects.shared.session.control;
     loop {
@@ -101,7 +102,8 @@ impl Query<'_> {
     }
 
     async fn of_shard(&self, shard: ShardId) -> Result<Listing, ObjectError> {
-        let (shards, after) = (self.objects.shards(), self.after.as_ref());
+        let shards = self.objects.shards();
+        let after = self.after.as_ref();
         let (records, more) = shards.list(shard, &self.prefix, after, self.entries, self.limit.step()).await?;
         Ok(Listing::new(records, more, &self.prefix, after)?)
     }
@@ -110,7 +112,8 @@ impl Query<'_> {
         if self.objects.policy().origin.is_none() {
             return Ok(None);
         }
-        let (bookmarks, after) = (&self.objects.namespace.bookmarks, self.after.as_ref());
+        let bookmarks = &self.objects.namespace.bookmarks;
+        let after = self.after.as_ref();
         let mut request = v1::ListOriginRequest {
             namespace: self.objects.info().id.0,
             prefix: self.prefix.clone(),

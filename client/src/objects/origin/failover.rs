@@ -48,7 +48,8 @@ pub(crate) async fn ask<T, F: Future<Output = Result<T, Miss>>>(
     let mut call = Failover { shared, deadline, last: None };
     let mut round = 0;
     loop {
-        let (nodes, pause) = (call.candidates(item), retry::pause(round + 2));
+        let nodes = call.candidates(item);
+        let pause = retry::pause(round + 2);
         let pause = match call.round(nodes, &attempt).await? {
             Round::Done(result) => return Ok(result),
             Round::Overloaded(after) => after.max(pause),
@@ -101,8 +102,10 @@ impl Failover<'_> {
         nodes: Vec<NodeId>,
         attempt: &impl Fn(NodeId) -> F,
     ) -> Result<Round<T>, ObjectError> {
-        let (mut untried, mut running) = (nodes.iter().copied(), FuturesUnordered::new());
-        let (mut unanswered, mut outdated) = (Vec::new(), 0);
+        let mut untried = nodes.iter().copied();
+        let mut running = FuturesUnordered::new();
+        let mut unanswered = Vec::new();
+        let mut outdated = 0;
         loop {
             let left = self.deadline.saturating_duration_since(Instant::now());
             if let Some(node) = untried.next().filter(|_| !left.is_zero() || self.last.is_none()) {

@@ -155,7 +155,8 @@ impl Origin<'_> {
             control::origins(link).read_origin(request).await.map_err(refuse_unimplemented)
         };
         let mut parts = self.shared.session.control.try_node_over(node, "ReadOrigin", request, deadline, send).await?;
-        let (mut page, mut crc) = (Vec::with_capacity(bytes), None);
+        let mut page = Vec::with_capacity(bytes);
+        let mut crc = None;
         while let Some(part) = parts.message().await.map_err(|status| Fault::of(&status))? {
             if let Some(failure) = part.failure {
                 return Err(Miss::Origin(failure));

@@ -43,7 +43,8 @@ impl Ledger {
 
     /// The length and checksum of the object.
     pub(crate) fn total(&self) -> Result<(u64, Checksum), ObjectError> {
-        let (mut length, mut checksum) = (0, Checksum::default());
+        let mut length = 0;
+        let mut checksum = Checksum::default();
         for (expected, (number, entry)) in (0..).zip(&self.0) {
             let Some(crc) = entry.crc.filter(|_| *number == expected) else {
                 return Err(invalid(expected, "was not written: an object has no gaps".to_owned()));

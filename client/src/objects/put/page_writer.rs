@@ -120,7 +120,9 @@ impl PageWriter {
 
     /// Retries until the deadline, which starts anew whenever the put has stored another page.
     async fn store(&self, number: u32, source: &Source, limit: Limit) -> Result<(), ObjectError> {
-        let (mut deadline, mut crc, mut attempts) = (limit.step(), None, 0);
+        let mut deadline = limit.step();
+        let mut crc = None;
+        let mut attempts = 0;
         loop {
             let stored = self.stored_pages.load(Ordering::Relaxed);
             let error = match self.attempt(number, source, &mut crc, deadline).await {

@@ -63,7 +63,8 @@ impl PutSession {
                 open_object_reply::Outcome::OriginFailure(it) => Ok(Err(OriginFailure::from_message(it).into())),
             }
         };
-        let (began, mut last) = (Instant::now(), None);
+        let began = Instant::now();
+        let mut last = None;
         loop {
             let error: ObjectError = match attempt().await {
                 Ok(Ok(())) => return Ok(()),
@@ -159,7 +160,8 @@ impl PutSession {
         deadline: Instant,
     ) -> Result<ObjectStat, ObjectError> {
         use publish_object_reply::Outcome;
-        let (began, key) = (Instant::now(), self.key.clone());
+        let began = Instant::now();
+        let key = self.key.clone();
         loop {
             let outcome = match self.send_publish(length, checksum, deadline).await {
                 Ok(outcome) => outcome,
@@ -229,7 +231,8 @@ impl PutSession {
     }
 
     fn message(&self, shard: ShardId) -> v1::ObjectSession {
-        let (namespace, version) = (self.shards.namespace.0, Some(self.version.into()));
+        let namespace = self.shards.namespace.0;
+        let version = Some(self.version.into());
         v1::ObjectSession { shard: shard.0, namespace, key: key_bytes(&self.key), version }
     }
 }

@@ -35,7 +35,8 @@ impl Source {
                 Ok((frame, crc))
             }
             Self::File { file, offset, .. } => {
-                let (file, offset) = (Arc::clone(file), *offset);
+                let file = Arc::clone(file);
+                let offset = *offset;
                 blocking(deadline, move || {
                     let read = file.read_exact_at(frame.payload_mut(), offset);
                     read.map_err(|error| if error.kind() == ErrorKind::UnexpectedEof { changed() } else { error })?;

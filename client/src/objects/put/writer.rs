@@ -44,7 +44,8 @@ pub struct ObjectWriter {
 
 impl ObjectWriter {
     pub(crate) async fn open(objects: &Objects, key: ObjectKey) -> Result<Self, ObjectError> {
-        let (shared, options) = (&objects.shared, &objects.options);
+        let shared = &objects.shared;
+        let options = &objects.options;
         options.check(objects.policy())?;
         let session = PutSession { shards: objects.shards(), key, version: shared.writer.next_version() };
         session.open(options, objects.limit()?.step()).await?;
@@ -104,7 +105,8 @@ impl ObjectWriter {
     /// # Errors
     /// [`ObjectError::InvalidPage`], after which the put may continue, or the error of any page.
     pub async fn write_page(&self, number: u32, bytes: impl Into<Bytes>) -> Result<(), ObjectError> {
-        let (source, limit) = (Source::Memory(bytes.into()), self.usable()?);
+        let source = Source::Memory(bytes.into());
+        let limit = self.usable()?;
         if self.next > 0 || !self.buffer.is_empty() {
             return Err(mixed(number));
         }

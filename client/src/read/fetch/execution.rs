@@ -149,7 +149,8 @@ impl<'e, 'a> Execution<'e, 'a> {
 
     /// Data without a lease could not be used. And a dead node should cost one timeout, not one per run.
     fn reason_to_skip(&self, run: &Run) -> Option<CopyError> {
-        let (now, gets) = (self.batch.fetcher.session.options.clock.boot(), self.batch.gets.lock());
+        let now = self.batch.fetcher.session.options.clock.boot();
+        let gets = self.batch.gets.lock();
         if self.frames(run).iter().all(|frame| gets[frame.get].is_lease_expired(now)) {
             return Some(CopyError::LeaseExpired);
         }
@@ -169,7 +170,8 @@ impl<'e, 'a> Execution<'e, 'a> {
         let mut gets = self.batch.gets.lock();
         for frame in self.frames(run) {
             let (head, rest) = data[length(frame.offset - run.offset)..].split_at(length(frame.header));
-            let (get, payload) = (&mut gets[frame.get], &rest[..length(frame.payload)]);
+            let get = &mut gets[frame.get];
+            let payload = &rest[..length(frame.payload)];
             if self.verify_frame(get, run, frame.offset, head, payload) {
                 let bytes = match &mut get.into {
                     Some(buffer) => {
@@ -241,7 +243,8 @@ impl<'e, 'a> Execution<'e, 'a> {
 
     /// Reads `run` into `local`, and from other copies as well once it is late.
     async fn race(&self, run: &Run, local: Pieces<LocalBuffer>, worker: Worker) -> Result<Winner, CopyError> {
-        let (began, hedging) = (Instant::now(), &self.batch.fetcher.hedging);
+        let began = Instant::now();
+        let hedging = &self.batch.fetcher.hedging;
         let hedge = async {
             let delay = hedging.lock().delay(run.bytes);
             sleep_until(began + delay).await;
@@ -267,7 +270,8 @@ impl<'e, 'a> Execution<'e, 'a> {
     fn hedge<'s>(&'s self, run: &'s Run) -> BoxFuture<'s, Option<()>> {
         Box::pin(async move {
             let Batch { fetcher, gets, .. } = self.batch;
-            let (avoided, session) = (fetcher.avoided(), &fetcher.session);
+            let avoided = fetcher.avoided();
+            let session = &fetcher.session;
             let plan =
                 plan_hedge(self.frames(run), &gets.lock(), &session.control.view().read(), &avoided, fetcher.salt)?;
             let sizes = || plan.runs.iter().map(|run| run.bytes);

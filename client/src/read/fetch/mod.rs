@@ -51,7 +51,8 @@ impl Fetcher {
     ) -> Self {
         let salt = session.options.entropy.bits();
         let values = ValuePools::new(Arc::clone(&session), Arc::clone(&endpoints), values);
-        let (stripes, hedging) = (Stripes::new(Arc::clone(&session)), Mutex::new(HedgePolicy::new()));
+        let stripes = Stripes::new(Arc::clone(&session));
+        let hedging = Mutex::new(HedgePolicy::new());
         Self { session, endpoints, window, values, stripes, damage, hedging, salt }
     }
 
@@ -82,14 +83,16 @@ impl Fetcher {
             return refused;
         }
         // A round can outlast the avoidance of a slow node, so the call keeps its own list.
-        let (mut is_retry, mut late) = (false, Vec::new());
+        let mut is_retry = false;
+        let mut late = Vec::new();
         loop {
             let plan = {
                 let mut avoided = self.avoided();
                 for node in &late {
                     avoided.entry(*node).or_insert(Trouble::Slow);
                 }
-                let (now, past_deadline) = (self.session.options.clock.boot(), Instant::now() >= deadline);
+                let now = self.session.options.clock.boot();
+                let past_deadline = Instant::now() >= deadline;
                 plan(namespace, gets, &self.session.control.view().read(), &avoided, self.salt, now, past_deadline)
             };
             if is_retry {
@@ -104,7 +107,8 @@ impl Fetcher {
                 return refused;
             }
             let has_journals = self.session.control.view().read().is_durable(namespace);
-            let (gets, failed) = (Mutex::new(&mut *gets), Mutex::new(&mut refused));
+            let gets = Mutex::new(&mut *gets);
+            let failed = Mutex::new(&mut refused);
             let batch = Batch { fetcher: self, namespace, deadline, has_journals, gets, failed };
             let execution = Execution::new(&batch, &plan);
             execution.run().await;

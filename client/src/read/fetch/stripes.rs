@@ -39,7 +39,9 @@ impl Stripes {
 
     /// The known stripes besides the record's. Starts a lookup of `wanted` stripes if one is due.
     pub(crate) fn of(self: &Arc<Self>, record: &RegionRecord, wanted: usize) -> Vec<FabricAddress> {
-        let (region, epoch, mut regions) = (record.region, (record.incarnation, record.epoch), self.regions.lock());
+        let region = record.region;
+        let epoch = (record.incarnation, record.epoch);
+        let mut regions = self.regions.lock();
         if let Some(known) = regions.get(&region).filter(|known| known.epoch == epoch)
             && (!known.addresses.is_empty() || known.since.elapsed() < RETRY_AFTER)
         {

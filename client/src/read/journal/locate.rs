@@ -89,9 +89,12 @@ fn decode(namespace: NamespaceId, key: &Key, item: v1::Located) -> Result<Option
         return Err(Refusal::malformed("payload_bytes", format_args!("at most {EXTENT_BYTES}"), payload_bytes));
     }
     let version = convert::required("version", item.version)?.try_into()?;
-    let (mut journaled, mut pages) = (Vec::new(), Vec::new());
+    let mut journaled = Vec::new();
+    let mut pages = Vec::new();
     for copy in item.journaled {
-        let (node, grant, slot) = (NodeId(copy.node), convert::grant_id(copy.grant)?, SlotIndex(copy.slot));
+        let node = NodeId(copy.node);
+        let grant = convert::grant_id(copy.grant)?;
+        let slot = SlotIndex(copy.slot);
         journaled.push(JournaledCopy { node, available: copy.available });
         if copy.available {
             let name = PageName { namespace, key: key.clone(), version, number: 0, grant, slot };

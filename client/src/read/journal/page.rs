@@ -40,7 +40,8 @@ impl PageRead<'_> {
             return Err(CopyError::Missing { node: self.node });
         }
         self.check_signature(&first).await?;
-        let (mut part, mut filled) = (Some(first), 0);
+        let mut part = Some(first);
+        let mut filled = 0;
         while let Some(v1::PagePart { chunk, .. }) = part {
             let Some(target) = payload.get_mut(filled..filled + chunk.len()) else {
                 return Err(self.corrupt(format!("the page is longer than the signed {} bytes", payload.len())));

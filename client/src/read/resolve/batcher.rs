@@ -102,7 +102,8 @@ impl Queue {
     /// Dequeues as many requests as fit in one call, in FIFO order.
     fn take(&self) -> InFlightBatch<'_> {
         let mut waiting = self.waiting.lock();
-        let (mut requests, mut keys) = (Vec::new(), 0);
+        let mut requests = Vec::new();
+        let mut keys = 0;
         while let Some(next) = waiting.front() {
             keys += next.keys.len();
             if keys > KEYS_PER_CALL_MAX && !requests.is_empty() {

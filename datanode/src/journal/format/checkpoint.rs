@@ -33,7 +33,8 @@ impl Checkpoint {
 
     fn decode(mut from: Reader<'_>) -> Result<Self, DecodeError> {
         record::read_format(&mut from)?;
-        let (salt, at) = (Salt(from.u64()?), Position::read(&mut from)?);
+        let salt = Salt(from.u64()?);
+        let at = Position::read(&mut from)?;
         let mut index = Index::default();
         loop {
             match from.u8()? {

@@ -201,8 +201,11 @@ impl Header {
 
     fn decode(mut from: Reader<'_>) -> Result<Self, DecodeError> {
         read_format(&mut from)?;
-        let (kind, _marker) = (from.u8()?, from.u64()?);
-        let (at, synced, span) = (Position::read(&mut from)?, Position::read(&mut from)?, from.u64()?);
+        let kind = from.u8()?;
+        let _marker = from.u64()?;
+        let at = Position::read(&mut from)?;
+        let synced = Position::read(&mut from)?;
+        let span = from.u64()?;
         let record = match kind {
             PAGE => Record::Page(read_page(&mut from)?),
             FORGET => Record::Forget(read_name(&mut from)?),

@@ -66,7 +66,8 @@ impl Log {
             live_bytes: state.index.live_bytes_in(segment),
             replayed: self.checkpoint.is_none_or(|at| segment >= at.segment),
         });
-        let (space, budget) = (&self.files.space, self.maintenance_bytes());
+        let space = &self.files.space;
+        let budget = self.maintenance_bytes();
         space.victim(candidates.filter(|it| it.live_bytes.min(space.segment_bytes) <= budget && is_eligible(it)))
     }
 

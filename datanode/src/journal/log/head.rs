@@ -59,7 +59,8 @@ impl Head {
     pub(crate) fn write(&mut self, contents: &Contents, group: &mut [Batch]) -> Result<u64> {
         let Contents { disk, pool, salt, state, .. } = contents;
         let (start, mut end) = (self.next, self.next);
-        let (mut headers, mut parts) = (Vec::new(), Vec::new());
+        let mut headers = Vec::new();
+        let mut parts = Vec::new();
         for batch in group {
             let (sealed, blocks) = batch.seal(*salt, end, self.stated, disk.block_bytes());
             end.offset += blocks.len() as u64;

@@ -236,7 +236,9 @@ impl Log {
         admitted: &mut BTreeMap<PageName, Content>,
         packer: &mut Packer,
     ) -> Result<Reservation> {
-        let (mut new, mut wanted, mut bytes) = (BTreeMap::new(), Vec::new(), 0);
+        let mut new = BTreeMap::new();
+        let mut wanted = Vec::new();
+        let mut bytes = 0;
         for page in batch.pages() {
             let pending = admitted.get(&page.name).or_else(|| new.get(&page.name)).copied();
             let held = pending.or_else(|| self.contents.content(&page.name));

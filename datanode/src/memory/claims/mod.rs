@@ -340,7 +340,8 @@ impl Claims {
 
     /// Inserts a claim and removes the older claims that it covers completely.
     fn insert_claim(&mut self, claim: Claim) {
-        let (id, location) = (claim.grant.id, (claim.holder.region.index, claim.holder.extent));
+        let id = claim.grant.id;
+        let location = (claim.holder.region.index, claim.holder.extent);
         let region = self.regions.get_mut(&location.0).expect("an admitted grant's region has an incarnation");
         let extent = region.extents.entry(location.1).or_default();
         extent.lend = extent.lend.max(claim.token.lend);

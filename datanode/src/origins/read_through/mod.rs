@@ -90,7 +90,8 @@ impl ReadThrough {
         request: v1::StatOriginRequest,
         deadline: Instant,
     ) -> Result<v1::LookReply, OriginCallError> {
-        let (key, mark) = (objects::key(&request.key)?, messages::mark(request.mark)?);
+        let key = objects::key(&request.key)?;
+        let mark = messages::mark(request.mark)?;
         let namespace = namespaces.get(NamespaceId(request.namespace), deadline).await?;
         if request.fresh {
             return self.fresh_head(&namespace, key, mark).await.map(messages::head_reply);
@@ -110,7 +111,8 @@ impl ReadThrough {
     }
 
     fn cached_head(&self, namespace: &Namespace, key: &ObjectKey, mark: MissMark) -> Option<HeadReply> {
-        let (key, caller) = ((namespace.scope, key.clone()), Requested { at: Instant::now(), mark });
+        let key = (namespace.scope, key.clone());
+        let caller = Requested { at: Instant::now(), mark };
         let (object, origin_ms) = self.metadata.lock().get(&key, caller, namespace.revalidate_after)?;
         metrics::metadata_lookup(Lookup::Hit);
         Some(HeadReply { object: Some(object), at: OriginTime(origin_ms) })
@@ -151,7 +153,8 @@ impl ReadThrough {
         request: v1::ReadOriginRequest,
         deadline: Instant,
     ) -> Result<PageStream, OriginCallError> {
-        let (key, layout) = (objects::key(&request.key)?, objects::layout(request.length)?);
+        let key = objects::key(&request.key)?;
+        let layout = objects::layout(request.length)?;
         messages::check_token("etag", &request.etag)?;
         if request.page >= layout.pages() {
             return Err(Refusal::malformed("page", format_args!("below {}", layout.pages()), request.page).into());
@@ -178,7 +181,8 @@ impl ReadThrough {
         }
         metrics::page_lookup(Lookup::Miss);
         let page = self.fetch(&namespace, &id).await?;
-        let (cache, stored) = (Arc::clone(&self.pages), page.clone());
+        let cache = Arc::clone(&self.pages);
+        let stored = page.clone();
         let write = spawn_blocking(move || {
             let _permits = stored.permits;
             cache.write(id, &stored.bytes, stored.crc);
@@ -193,7 +197,8 @@ impl ReadThrough {
         let permit = self.cache_budget.take(id.bytes, Instant::now() + QUEUE_TIMEOUT).await?;
         // The allocator keeps freed memory per thread, and there are many more blocking threads than workers.
         let buffer = Vec::with_capacity(usize::try_from(id.bytes).expect("a page fits in memory"));
-        let (cache, id) = (Arc::clone(&self.pages), id.clone());
+        let cache = Arc::clone(&self.pages);
+        let id = id.clone();
         let read = spawn_blocking(move || {
             let bytes = cache.read(&id, page, buffer)?;
             Some(LoadedPage { bytes, crc: page.crc, permits: Arc::new([permit]) })

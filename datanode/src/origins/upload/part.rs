@@ -125,14 +125,16 @@ impl PageSources {
         number: u32,
         sources: Vec<v1::stage_part_request::Source>,
     ) -> Result<Result<PartPlan, PartError>, Refusal> {
-        let (layout, numbers) = (upload.layout, upload.layout.part(number));
+        let layout = upload.layout;
+        let numbers = upload.layout.part(number);
         if number >= layout.parts() {
             return Err(Refusal::malformed("number", format_args!("below {}", layout.parts()), number));
         }
         if sources.len() != numbers.len() {
             return Err(Refusal::malformed("pages", numbers.len(), sources.len()));
         }
-        let (mut crc, mut pages) = (Checksum::default(), Vec::new());
+        let mut crc = Checksum::default();
+        let mut pages = Vec::new();
         for (page_number, source) in numbers.clone().zip(sources) {
             let parse = |held: v1::HeldPage| Ok((NodeId(held.node), required("page", held.page)?.try_into()?));
             let mut holders = source.holders.into_iter().map(parse).collect::<Result<Vec<(_, Page)>, Refusal>>()?;
@@ -140,7 +142,8 @@ impl PageSources {
             let Some((node, first)) = holders.first() else {
                 return Ok(Err(PartError::PageUnavailable(page_number - numbers.start)));
             };
-            let (key, range) = (upload.key.page(upload.version, page_number).to_key(), layout.page(page_number));
+            let key = upload.key.page(upload.version, page_number).to_key();
+            let range = layout.page(page_number);
             let fits = |page: &Page| {
                 (page.name.namespace, &page.name.key, page.content) == (namespace, &key, first.content)
                     && page.content.payload_bytes == range.end - range.start
@@ -203,7 +206,8 @@ impl PageSources {
 
     /// The ordinary read follows a page that cleaning has moved, and reports one that is damaged or missing.
     async fn read(&self, page: &Page, deadline: Instant) -> Result<Bytes, FetchError> {
-        let (reader, page) = (Arc::clone(&self.reader), page.clone());
+        let reader = Arc::clone(&self.reader);
+        let page = page.clone();
         let read = self.main.spawn(async move {
             let payload = reader.read(&page.name, Requester::Cluster, deadline).await?.ok_or(FetchError::Missing)?;
             if payload.content != page.content {
@@ -219,7 +223,8 @@ impl PageSources {
         let cluster = Arc::clone(&self.cluster);
         let address = self.main.spawn(async move { fetch::address(&cluster, node, deadline).await }).await??;
         let incoming = Incoming::request(&self.peers, node, &address, page, deadline).await?;
-        let (cluster, attestation) = (Arc::clone(&self.cluster), incoming.attestation()?);
+        let cluster = Arc::clone(&self.cluster);
+        let attestation = incoming.attestation()?;
         let bytes = page.content.payload_bytes;
         let verify = async move { attestation.verify(&cluster, deadline).await.inspect(|()| metrics::fetched(bytes)) };
         self.main.spawn(verify).await??;

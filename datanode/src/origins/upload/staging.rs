@@ -64,7 +64,8 @@ pub(crate) struct Stager {
 
 impl Stager {
     pub(crate) fn new(sources: PageSources, throttle: Throttle, stop: CancellationToken) -> Self {
-        let (sources, budget) = (Arc::new(sources), ByteBudget::new(BUDGET_BYTES));
+        let sources = Arc::new(sources);
+        let budget = ByteBudget::new(BUDGET_BYTES);
         Self {
             sources,
             throttle: Arc::new(throttle),
@@ -116,7 +117,9 @@ impl Stager {
     }
 
     async fn run(self: Arc<Self>, namespace: Arc<Namespace>, plan: PartPlan) -> Outcome {
-        let (number, bytes, queued_until) = (plan.number, plan.bytes(), Instant::now() + QUEUE_TIMEOUT);
+        let number = plan.number;
+        let bytes = plan.bytes();
+        let queued_until = Instant::now() + QUEUE_TIMEOUT;
         let admit = async {
             let slot = timeout_at(queued_until, namespace.parts.acquire()).await.ok()?.ok()?;
             let share = namespace.upload_share.take(bytes.min(PAGE_PAYLOAD_BYTES), queued_until).await.ok()?;

@@ -57,7 +57,8 @@ struct Sample {
 
 impl Throttle {
     pub(crate) fn new(store: Arc<Store>) -> Self {
-        let (last, cores) = (Sample::take(&store), thread::available_parallelism().map_or(1, NonZero::get));
+        let last = Sample::take(&store);
+        let cores = thread::available_parallelism().map_or(1, NonZero::get);
         let limiter = Mutex::new(RateLimiter::new(last.at, Some(BYTES_PER_SECOND)));
         Self { store, cores, last: Mutex::new(last), is_on: AtomicBool::new(false), limiter }
     }

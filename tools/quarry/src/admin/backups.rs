@@ -177,7 +177,8 @@ impl BackupSession<'_> {
             log_time_ms: head.log_time_ms,
             feed: required("feed", head.feed).map_err(|refusal| transient(refusal.to_string()))?.into(),
         });
-        let (mut part, mut bytes) = (first, 0);
+        let mut part = first;
+        let mut bytes = 0;
         while part.digest.is_empty() {
             if crc32c::crc32c(&part.chunk) != part.crc {
                 return Err(transient(format!("checksum mismatch at offset {bytes}")));

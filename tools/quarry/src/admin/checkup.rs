@@ -97,7 +97,8 @@ impl Checkup {
     }
 
     fn data_nodes(&mut self, now_ms: u64, replies: &[DataReply], neediest: Option<&v1::Namespace>) {
-        let (mut in_use, mut untrusted) = (0, 0);
+        let mut in_use = 0;
+        let mut untrusted = 0;
         for (node, reply) in replies {
             let serves = u32::from(node.alive && node.standing() == v1::Standing::Serving);
             in_use += serves;
@@ -122,7 +123,9 @@ impl Checkup {
             }
         }
         let Some(namespace) = neediest else { return };
-        let (name, needed, usable) = (&namespace.name, namespace.least.max(1), in_use - untrusted);
+        let name = &namespace.name;
+        let needed = namespace.least.max(1);
+        let usable = in_use - untrusted;
         // `Health::judge` already reports the case `in_use < needed`.
         if usable < needed && needed <= in_use {
             let problem = format!(
@@ -159,7 +162,8 @@ impl Checkup {
 async fn call_data_nodes(trust: &Trust, nodes: &[v1::DataNodeStatus], deadline: Duration) -> Vec<DataReply> {
     let mut calls = JoinSet::new();
     for node in nodes.iter().filter(|node| node.standing() != v1::Standing::Decommissioned) {
-        let (trust, node) = (trust.clone(), node.clone());
+        let trust = trust.clone();
+        let node = node.clone();
         calls.spawn(async move {
             let reply = node_status(&trust, &node.address, deadline).await;
             (node, reply)

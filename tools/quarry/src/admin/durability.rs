@@ -77,7 +77,8 @@ impl Durability {
         shard: u32,
         run: impl Fn(Calls, Duration) -> F,
     ) -> Result<T, CallError> {
-        let (search, until) = (LeaderSearch::new(BTreeSet::new()), Instant::now() + self.timeout);
+        let search = LeaderSearch::new(BTreeSet::new());
+        let until = Instant::now() + self.timeout;
         call_leader(&self.trust, &self.metas, &self.leaders, search, shard, until, run).await
     }
 }

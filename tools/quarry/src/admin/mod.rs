@@ -320,7 +320,8 @@ pub async fn status_all(
     let requests: Vec<_> = addresses
         .iter()
         .map(|address| {
-            let (trust, address) = (trust.clone(), address.clone());
+            let trust = trust.clone();
+            let address = address.clone();
             tokio::spawn(async move { status(&trust, &address, deadline).await })
         })
         .collect();
@@ -420,7 +421,8 @@ pub async fn bootstrap(plan: &BootstrapPlan, trust: &Trust, deadline: Duration) 
     let mut hinted = None;
     while !plan.metas.is_empty() {
         let mut order = BootstrapOrder::new(&plan.metas, hinted);
-        let (mut bootstrapped, mut pending) = (false, false);
+        let mut bootstrapped = false;
+        let mut pending = false;
         while let Some(meta) = order.next() {
             let request = request.clone();
             let answer = call(trust, Expect::META, &meta.address, BOOTSTRAP_TIMEOUT.min(left()), |calls| async {

@@ -90,7 +90,8 @@ pub async fn known(trust: &Trust, metas: &[String], deadline: Duration) -> Resul
 /// The last [`CallError`] if none answered.
 pub async fn newest(trust: &Trust, metas: &[String], deadline: Duration) -> Result<v1::Changes, CallError> {
     let describe = |address: &String| {
-        let (trust, address) = (trust.clone(), address.clone());
+        let trust = trust.clone();
+        let address = address.clone();
         tokio::spawn(async move {
             call(&trust, Expect::META, &address, deadline, |calls| async {
                 v1::control_client::ControlClient::new(calls)

@@ -88,7 +88,9 @@ pub async fn hash_all(
     let tasks: Vec<_> = metas
         .iter()
         .map(|address| {
-            let (trust, address, at) = (trust.clone(), address.clone(), at.to_vec());
+            let trust = trust.clone();
+            let address = address.clone();
+            let at = at.to_vec();
             tokio::spawn(async move { state_hash(&trust, &address, at, limit).await })
         })
         .collect();

@@ -117,6 +117,7 @@ fn as_text(report: &Report) -> String {
 fn page_text(report: &PageReport, form: &KeyForm) -> String {
     let PageReport { page: Page { name, content }, file, offset, damaged, .. } = report;
     let state = if *damaged { "damaged" } else { "intact" };
-    let (bytes, key) = (content.payload_bytes, form.text(&name.key));
+    let bytes = content.payload_bytes;
+    let key = form.text(&name.key);
     format!("{state:<7}  {file}:{offset:<10} {bytes:>10}  {}  {}  {key}", name.version, name.namespace)
 }

@@ -51,7 +51,8 @@ pub(crate) fn run(command: KeysCommand, format: Format) -> Result<(), Failure> {
 fn root(out: &Path, format: Format) -> Result<(), Failure> {
     let root = Root::generate().map_err(Failure::error)?;
     root.write(out).map_err(Failure::of)?;
-    let (cluster, public) = (root.cluster.to_string(), root.public().to_string());
+    let cluster = root.cluster.to_string();
+    let public = root.public().to_string();
     Ok(line(match format {
         Format::Json => json!({ "root": out, "cluster": cluster, "public": public }).to_string(),
         Format::Text => {
@@ -108,7 +109,9 @@ fn revoke(args: &RevokeArgs, format: Format) -> Result<(), Failure> {
     list.write(&args.list).map_err(Failure::of)?;
     let statement = &list.signed.statement;
     let serials: Vec<u64> = statement.serials.iter().map(|serial| serial.0).collect();
-    let (number, count, path) = (statement.number, plural(serials.len(), "serial"), args.list.display());
+    let number = statement.number;
+    let count = plural(serials.len(), "serial");
+    let path = args.list.display();
     let created = before.is_none();
     let note =
         if created { "\nthe file is new: the cluster refuses it if it lacks a serial revoked earlier" } else { "" };

@@ -75,7 +75,8 @@ mod tests {
             let typo = META.replace("heartbeat_ms", "hartbeat_ms");
             jail.create_file("typo.toml", &typo)?;
             jail.create_file("meta.toml", META)?;
-            let (typo, path) = (jail.directory().join("typo.toml"), jail.directory().join("meta.toml"));
+            let typo = jail.directory().join("typo.toml");
+            let path = jail.directory().join("meta.toml");
             let unknown = |error: ConfigError| match error {
                 ConfigError::UnknownKey { key, origin, known } => {
                     assert!(!known.is_empty());

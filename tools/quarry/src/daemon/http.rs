@@ -138,7 +138,8 @@ impl AdminState {
     }
     /// Renders the JSON body of `/status`.
     fn page(&self) -> String {
-        let (ready, alive) = (self.ready(), self.alive());
+        let ready = self.ready();
+        let alive = self.alive();
         let mut page = json!({
             "role": self.role,
             "node": self.node.0,

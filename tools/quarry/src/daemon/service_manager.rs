@@ -48,7 +48,8 @@ async fn follow(health: Health, stopping: Arc<AtomicBool>) {
     // Ping twice per watchdog period, as systemd advises, but no faster than the poll interval.
     let mut watchdog = sd_notify::watchdog_enabled().map(|span| interval((span / 2).max(POLL_INTERVAL)));
     let mut polls = interval(POLL_INTERVAL);
-    let (mut ready, mut last) = (false, String::new());
+    let mut ready = false;
+    let mut last = String::new();
     loop {
         tokio::select! {
             _ = polls.tick() => {}

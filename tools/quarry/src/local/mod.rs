@@ -169,7 +169,8 @@ impl LocalCluster {
                 started.push(member);
             }
         }
-        let (plan, trust) = (self.layout.plan()?, self.trust.clone());
+        let plan = self.layout.plan()?;
+        let trust = self.trust.clone();
         let mut bootstrap = std::pin::pin!(admin::bootstrap(&plan, &trust, left(until)));
         loop {
             self.all_alive()?;
@@ -410,7 +411,8 @@ impl LocalCluster {
     pub async fn status(&self) -> BTreeMap<Member, Report> {
         let mut tasks = Vec::new();
         for (member, address) in self.layout.members() {
-            let (trust, address) = (self.trust.clone(), address.to_string());
+            let trust = self.trust.clone();
+            let address = address.to_string();
             tasks.push(tokio::spawn(async move {
                 let report = match member {
                     Member::Meta(_) => {

@@ -57,7 +57,8 @@ pub(crate) async fn run(args: &DoctorArgs, format: Format) -> Result<(), Failure
         cluster::check(named, args.credentials.as_deref(), args.timeout, &mut findings).await;
     }
     let count = |state| findings.iter().filter(|it| it.state == state).count();
-    let (failed, warned) = (count(State::Fail), count(State::Warn));
+    let failed = count(State::Fail);
+    let warned = count(State::Warn);
     match format {
         Format::Json => line(json!({ "findings": findings, "failed": failed, "warnings": warned }))?,
         Format::Text => {

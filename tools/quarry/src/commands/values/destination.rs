@@ -200,7 +200,8 @@ fn prevents_rename(error: &io::Error) -> bool {
 
 /// Overwrites a file. Space is reserved first, so that a full disk leaves the old contents intact.
 fn write_in_place(mut old: &File, bytes: &[u8]) -> io::Result<()> {
-    let (before, length) = (old.metadata()?.len(), bytes.len() as u64);
+    let before = old.metadata()?.len();
+    let length = bytes.len() as u64;
     if length > 0
         && let Err(error @ (Errno::NOSPC | Errno::DQUOT | Errno::FBIG)) =
             fallocate(old, FallocateFlags::KEEP_SIZE, 0, length)

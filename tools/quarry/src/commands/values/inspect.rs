@@ -69,7 +69,8 @@ pub(crate) async fn exists(args: ExistsArgs, format: Format) -> Result<(), Failu
     };
     close(client).await;
     let run = run?;
-    let (of, next) = (keys.len(), keys.get(run));
+    let of = keys.len();
+    let next = keys.get(run);
     stdout::line(match format {
         Format::Json => {
             json!({ "run": run, "of": of, "first_missing": next.map(|key| named(&args.form, key)) }).to_string()

@@ -131,7 +131,8 @@ impl Done {
     fn summary(self, elapsed: Duration) -> String {
         let Self { keys, already, of, bytes } = self;
         let mib = f64::from(1 << 20);
-        let (done, rate) = (bytes as f64 / mib, self.rate(elapsed) / mib);
+        let done = bytes as f64 / mib;
+        let rate = self.rate(elapsed) / mib;
         let before = if already > 0 { format!(" ({already} there already)") } else { String::new() };
         format!(
             "{keys} of {}{before}, {done:.1} MiB in {:.2} s, {rate:.1} MiB/s",
@@ -141,7 +142,8 @@ impl Done {
     }
     fn json(self, elapsed: Duration) -> Value {
         let Self { keys, already, of, bytes } = self;
-        let (seconds, rate) = (elapsed.as_secs_f64(), self.rate(elapsed));
+        let seconds = elapsed.as_secs_f64();
+        let rate = self.rate(elapsed);
         json!({ "keys": keys, "already_there": already, "of": of, "bytes": bytes, "seconds": seconds, "bytes_per_second": rate })
     }
 }

@@ -54,13 +54,16 @@ pub(super) fn sources(args: &PutArgs) -> Result<Vec<Source>, Failure> {
         }
     }
     let mut sources = Vec::new();
-    let (mut keys, mut takes_input) = (BTreeMap::new(), false);
+    let mut keys = BTreeMap::new();
+    let mut takes_input = false;
     for (key, file) in found {
         let key = key.and_then(|key| Key::new([prefix, &key].concat()).map_err(Failure::usage));
         if let Ok(key) = &key
             && let Some(other) = keys.insert(key.as_bytes().to_vec(), file.clone())
         {
-            let (key, other, file) = (args.form.text(key), other.display(), file.display());
+            let key = args.form.text(key);
+            let other = other.display();
+            let file = file.display();
             let hint = "keys are paths within the folder that is named: name the folder above both, or put them one by one, each with its --prefix";
             return Err(Failure::usage(format!("two values for the key {key}: {other} and {file}")).hint(hint));
         }

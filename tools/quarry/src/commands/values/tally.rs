@@ -31,7 +31,8 @@ impl Tally {
             None => Ok(()),
             Some((_, failure)) if self.keys == 1 => Err(failure),
             Some((key, failure)) => {
-                let (failed, keys) = (self.failed, self.keys);
+                let failed = self.failed;
+                let keys = self.keys;
                 Err(failure.about(|message| format!("{failed} of {keys} keys failed, first {key}: {message}")))
             }
         }

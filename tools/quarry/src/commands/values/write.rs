@@ -72,7 +72,8 @@ pub(crate) async fn put(args: PutArgs, format: Format) -> Result<(), Failure> {
     let mut repeated = false;
     let mut rest = &sources[..];
     while !rest.is_empty() {
-        let (mut ahead, unwritten) = (ReadAhead::default(), rest);
+        let mut ahead = ReadAhead::default();
+        let unwritten = rest;
         let (batch, later) = read_batch(rest, mode, &mut ahead);
         let named = &rest[..rest.len() - later.len()];
         rest = later;
@@ -216,7 +217,8 @@ fn read_batch<'a>(
     mode: PutMode,
     ahead: &mut ReadAhead,
 ) -> (Vec<Result<PutItem, Failure>>, &'a [Source]) {
-    let (mut batch, mut length) = (Vec::new(), 0);
+    let mut batch = Vec::new();
+    let mut length = 0;
     for source in sources {
         if batch.len() == BATCH_KEYS || length >= BATCH_BYTES {
             break;
@@ -254,7 +256,8 @@ fn read_value(file: &Path, limit: u64, ahead: &mut ReadAhead) -> Result<Bytes, F
     };
     let mut bytes = Vec::new();
     source.by_ref().take(limit + 1).read_to_end(&mut bytes).map_err(failed)?;
-    let (is_oversized, bytes) = (bytes.len() as u64 > limit, Bytes::from(bytes));
+    let is_oversized = bytes.len() as u64 > limit;
+    let bytes = Bytes::from(bytes);
     if is_stream {
         let rest = if is_oversized { source } else { Box::new(io::empty()) };
         ahead.streams.insert(file.to_owned(), Started { head: bytes.clone(), rest });

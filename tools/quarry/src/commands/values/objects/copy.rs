@@ -44,7 +44,9 @@ pub(crate) async fn cp(args: CopyArgs, format: Format) -> Result<(), Failure> {
             namespaces.insert(namespace.clone(), open(&client, namespace).await?);
         }
     }
-    let (mut jobs, mut names, mut sources_by_target) = (Vec::new(), Vec::new(), BTreeMap::new());
+    let mut jobs = Vec::new();
+    let mut names = Vec::new();
+    let mut sources_by_target = BTreeMap::new();
     for source in sources {
         let above = if into_folder { source.name() } else { b"" };
         for Entry { name, relative, source } in expand(source, args.recursive, &namespaces).await {
@@ -106,7 +108,8 @@ async fn expand(source: &Location, recursive: bool, namespaces: &BTreeMap<String
             (path.display().to_string(), source)
         }
         Location::Remote { namespace, path, .. } => {
-            let (objects, name) = (&namespaces[namespace], url(namespace, path.as_bytes()));
+            let objects = &namespaces[namespace];
+            let name = url(namespace, path.as_bytes());
             let found = if recursive { objects_in(objects, path).await } else { Ok(Vec::new()) };
             let source = match found {
                 Ok(entries) if !entries.is_empty() => return entries,

@@ -60,7 +60,8 @@ impl Input {
             Source::Object(objects, key) => {
                 let object = objects.open(&key).await?.ok_or_else(|| missing(key.as_str()))?;
                 let range = select(range, object.stat().length)?;
-                let (length, stat) = (Some(range.end - range.start), Some(object.stat().clone()));
+                let length = Some(range.end - range.start);
+                let stat = Some(object.stat().clone());
                 Ok(Self { length, window: None, stat, chunks: Chunks::Remote(object.stream(range)), seen: (0, 0) })
             }
         }
@@ -91,7 +92,8 @@ impl Input {
         }
         let range = select(range, about.len())?;
         file.seek(SeekFrom::Start(range.start)).map_err(failed)?;
-        let (file, length) = (Arc::new(file), range.end - range.start);
+        let file = Arc::new(file);
+        let length = range.end - range.start;
         let input = Self::local(path.to_owned(), Bytes::new(), Box::new(Arc::clone(&file).take(length)));
         Ok(Self { length: Some(length), window: Some((file, range)), ..input })
     }

@@ -90,7 +90,8 @@ async fn is_foreign(objects: &Objects, key: &Key) -> bool {
 }
 
 pub(crate) async fn persist(args: PersistArgs, format: Format) -> Result<(), Failure> {
-    let (form, connect) = (KeyForm::default(), &args.namespace.connect);
+    let form = KeyForm::default();
+    let connect = &args.namespace.connect;
     let named = form.read_all(&args.keys)?;
     // The timeout is for the uploads. An unreachable cluster fails as soon as in other commands.
     let call_timeout = connect.timeout.min(Options::default().timeout);
@@ -118,7 +119,8 @@ pub(crate) async fn persist(args: PersistArgs, format: Format) -> Result<(), Fai
 
 /// Prints one row per key.
 async fn report(form: &KeyForm, keys: &[Key], rows: impl Stream<Item = Row>, format: Format) -> Result<(), Failure> {
-    let (mut rows, mut tally) = (pin!(stream::iter(keys).zip(rows)), Tally::default());
+    let mut rows = pin!(stream::iter(keys).zip(rows));
+    let mut tally = Tally::default();
     while let Some((key, row)) = rows.next().await {
         let name = form.text(key);
         stdout::line(match (&row, format) {
@@ -189,7 +191,8 @@ fn list_row(args: &ListArgs, stat: &ObjectStat, format: Format) -> String {
         Format::Text if args.long => {
             let checksum = stat.checksum.map_or_else(|| "-".to_owned(), |checksum| format!("{checksum:08x}"));
             let version = stat.version.map_or_else(|| "-".to_owned(), |version| version.to_string());
-            let (state, key) = (state_name(stat), args.form.text(&key));
+            let state = state_name(stat);
+            let key = args.form.text(&key);
             format!("{:>13}  {checksum:<8}  {state:<9}  {version:<48}  {key}", stat.length)
         }
         Format::Text => args.form.text(&key),

@@ -35,7 +35,8 @@ fn parse_key(bytes: impl AsRef<[u8]>) -> Result<ObjectKey, Failure> {
 
 /// Lists all objects whose keys begin with `prefix`.
 async fn list_all(objects: &Objects, prefix: &[u8]) -> Result<Vec<ObjectStat>, Failure> {
-    let (mut all, mut after) = (Vec::new(), None);
+    let mut all = Vec::new();
+    let mut after = None;
     loop {
         let page = objects.list(prefix, after.as_ref(), LIST_PAGE).await?;
         all.extend(page.entries);

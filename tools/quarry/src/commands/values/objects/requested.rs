@@ -15,7 +15,8 @@ pub(super) struct Requested {
 impl Requested {
     /// How `found` falls short of the request, if it does. `persists` tells that the command starts a manual upload.
     pub(super) fn difference(&self, objects: &Objects, found: &ObjectStat, persists: bool) -> Option<&'static str> {
-        let (policy, copies) = (objects.policy(), self.copies.unwrap_or_else(|| objects.info().copies));
+        let policy = objects.policy();
+        let copies = self.copies.unwrap_or_else(|| objects.info().copies);
         let upload = self.upload.unwrap_or(policy.upload);
         if self.content_type.is_some() && self.content_type != found.content_type {
             return Some("with another content type: delete it first");

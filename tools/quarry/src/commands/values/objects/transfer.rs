@@ -101,7 +101,8 @@ impl Transfers {
         let concatenates = jobs.iter().any(|job| matches!(job.plan, Ok((_, Target::Stdout))));
         let slots = Semaphore::new(SLOTS as usize);
         let start = |(index, Job { name, plan })| {
-            let (transfers, slots) = (&self, &slots);
+            let transfers = &self;
+            let slots = &slots;
             async move { (index, name, Box::pin(transfers.copy(plan, slots)).await) }
         };
         let width = if concatenates { 1 } else { SLOTS as usize };
@@ -214,7 +215,8 @@ impl Transfers {
             return Ok(Copied { bytes: stat.length, stat, already: true });
         }
         // Fetch first, so that an unreadable object does not open a pipe or truncate a device.
-        let (mut next, mut bytes) = (input.next().await?, 0);
+        let mut next = input.next().await?;
+        let mut bytes = 0;
         let output = path.map_or_else(|| Ok(Output::standard()), Output::open)?;
         *is_visible = !output.is_temporary();
         while let Some(chunk) = next {
