@@ -1,6 +1,6 @@
 //! Checked conversions of Python arguments.
 
-use crate::failure::{Failure, Kind};
+use crate::failure::{Exception, Kind};
 use pyo3::{
     exceptions::PyTypeError,
     prelude::*,
@@ -24,38 +24,39 @@ pub(crate) fn with_key_bytes<T>(key: &Bound<'_, PyAny>, read: impl FnOnce(&[u8])
     match text.to_str() {
         Ok(text) => Ok(read(text.as_bytes())),
         Err(_) => {
-            let bytes = text.call_method1("encode", ("utf-8", "surrogateescape")).map_err(Failure::invalid)?;
+            let bytes = text.call_method1("encode", ("utf-8", "surrogateescape")).map_err(Exception::invalid)?;
             Ok(read(bytes.cast::<PyBytes>()?.as_bytes()))
         }
     }
 }
 
 pub(crate) fn key(key: &Bound<'_, PyAny>) -> PyResult<Key> {
-    with_key_bytes(key, |bytes| Key::new(bytes))?.map_err(|error| Failure::invalid(error).about(key))
+    with_key_bytes(key, |bytes| Key::new(bytes))?.map_err(|error| Exception::invalid(error).about(key))
 }
 
 pub(crate) fn keys(keys: &[Bound<'_, PyAny>]) -> PyResult<Vec<Key>> {
     keys.iter().map(key).collect()
 }
 
-pub(crate) fn seconds(name: &str, seconds: f64) -> Result<Duration, Failure> {
+pub(crate) fn seconds(name: &str, seconds: f64) -> Result<Duration, Exception> {
     let duration = Duration::try_from_secs_f64(seconds).ok().filter(|it| !it.is_zero() && *it <= DURATION_MAX);
     let problem = if seconds > 1.0 { "is longer than a year" } else { "must be above 0 s" };
-    duration.ok_or_else(|| Failure::invalid(format!("{name} {problem}: found {seconds}")))
+    duration.ok_or_else(|| Exception::invalid(format!("{name} {problem}: found {seconds}")))
 }
 
 /// Narrows a Python integer. The client checks the exact range.
-pub(crate) fn number<T: TryFrom<i128>>(name: &str, found: i128) -> Result<T, Failure> {
-    T::try_from(found).map_err(|_| Failure::invalid(format!("{name} is out of range: {found}")))
+pub(crate) fn number<T: TryFrom<i128>>(name: &str, found: i128) -> Result<T, Exception> {
+    T::try_from(found).map_err(|_| Exception::invalid(format!("{name} is out of range: {found}")))
 }
 
 /// Parses a version as [`Version`] prints it.
-pub(crate) fn version(text: &str) -> Result<Version, Failure> {
+pub(crate) fn version(text: &str) -> Result<Version, Exception> {
     let parsed = text.split_once('@').and_then(|(clock, writer)| {
         let clock = HybridClock(u64::from_str_radix(clock, 16).ok()?);
         Some(Version { clock, writer: WriterId(hex::FromHex::from_hex(writer).ok()?) })
     });
-    parsed.ok_or_else(|| Failure::invalid(format!("{text:?} is not a version: use one that put, get or stat returned")))
+    parsed
+        .ok_or_else(|| Exception::invalid(format!("{text:?} is not a version: use one that put, get or stat returned")))
 }
 
 /// The attributes of `quarry_store._settings.Settings`.
@@ -71,15 +72,15 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
-    pub(crate) fn load(self) -> Result<(Cluster, Options), Failure> {
+    pub(crate) fn load(self) -> Result<(Cluster, Options), Exception> {
         let url = self.cluster.to_str().filter(|text| text.contains("://"));
         let cluster = url.map_or_else(|| Cluster::from_file(&self.cluster), |url| Cluster::parse(url.trim()));
-        let mut cluster = cluster.map_err(|error| Failure::new(Kind::Configuration, error))?;
+        let mut cluster = cluster.map_err(|error| Exception::new(Kind::Configuration, error))?;
         if let Some(file) = self.credentials {
             cluster = cluster.with_credentials(file);
         }
         let address = |text: String| {
-            text.parse::<IpAddr>().map_err(|_| Failure::invalid(format!("fabric_bind {text:?} is not an IP address")))
+            text.parse::<IpAddr>().map_err(|_| Exception::invalid(format!("fabric_bind {text:?} is not an IP address")))
         };
         let options = Options {
             timeout: seconds("timeout", self.timeout)?,
@@ -91,7 +92,7 @@ impl Settings {
         // Loading libfabric takes a third of a second, once. Here it counts against no timeout, and the GIL keeps a fork
         // from inheriting a half-loaded library.
         let provider = options.provider.as_deref().map_or_else(Provider::detect, Provider::named);
-        provider.map_err(|error| Failure::new(Kind::Configuration, error))?;
+        provider.map_err(|error| Exception::new(Kind::Configuration, error))?;
         Ok((cluster, options))
     }
 }

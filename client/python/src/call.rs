@@ -2,7 +2,7 @@
 
 use crate::{
     arguments,
-    failure::{Failure, Kind},
+    failure::{Exception, Kind},
     loans::Loans,
     process::{ProcessLocal, runtime},
 };
@@ -59,7 +59,7 @@ impl Call {
     /// A call of `work`, with `timeout` in seconds or else the client's own.
     pub(crate) fn new<T>(
         timeout: Option<f64>,
-        work: impl Future<Output = Result<T, Failure>> + Send + 'static,
+        work: impl Future<Output = Result<T, Exception>> + Send + 'static,
     ) -> PyResult<Self>
     where
         T: for<'py> IntoPyObject<'py> + Send + 'static,
@@ -71,7 +71,7 @@ impl Call {
     pub(crate) fn lending<T>(
         loans: Loans,
         timeout: Option<f64>,
-        work: impl Future<Output = Result<T, Failure>> + Send + 'static,
+        work: impl Future<Output = Result<T, Exception>> + Send + 'static,
     ) -> PyResult<Self>
     where
         T: for<'py> IntoPyObject<'py> + Send + 'static,
@@ -79,7 +79,7 @@ impl Call {
         let reply = |outcome| -> Reply {
             Box::new(|py| match outcome {
                 Ok(Ok(value)) => T::into_py_any(value, py),
-                Ok(Err(failure)) => Err(Failure::into(failure)),
+                Ok(Err(failure)) => Err(Exception::into(failure)),
                 Err(_) => Err(PanicException::new_err("the Quarry client panicked")),
             })
         };
@@ -93,7 +93,7 @@ impl Call {
     }
 
     /// Drives the operation until it is done or cancelled.
-    pub(crate) fn finished(&self) -> Result<impl Future<Output = ()> + use<>, Failure> {
+    pub(crate) fn finished(&self) -> Result<impl Future<Output = ()> + use<>, Exception> {
         let state = Arc::clone(self.state.get()?);
         Ok(poll_fn(move |context| state.lock().poll(context)))
     }
@@ -126,7 +126,7 @@ impl Call {
         };
         match taken {
             State::Done(reply) => reply(py),
-            _ => Err(Failure::new(Kind::Closed, "the call was cancelled, or its result was taken").into()),
+            _ => Err(Exception::new(Kind::Closed, "the call was cancelled, or its result was taken").into()),
         }
     }
 

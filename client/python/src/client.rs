@@ -4,7 +4,7 @@ use crate::{
     arguments::{Settings, number},
     call::Call,
     connection::{Connection, close},
-    failure::{Failure, Kind},
+    failure::{Exception, Kind},
     memory::Exported,
     namespace::Namespace,
     objects::{self, Objects},
@@ -33,7 +33,9 @@ impl Client {
         let connection = self.0.get()?.clone();
         Call::new(timeout, async move {
             if connection.client.object_policy(&name).await?.is_some() {
-                return Err(Failure::invalid(format!("the namespace {name:?} holds objects: open it with objects()")));
+                return Err(Exception::invalid(format!(
+                    "the namespace {name:?} holds objects: open it with objects()"
+                )));
             }
             Ok(Namespace::new(connection.client.namespace(&name).await?, connection))
         })
@@ -50,7 +52,7 @@ impl Client {
             // A caller that asks for durable values must not get a cache.
             if namespace.info().class != spec.class {
                 let message = format!("the namespace {:?} exists with the other class", spec.name);
-                return Err(Failure::new(Kind::AlreadyExists, message));
+                return Err(Exception::new(Kind::AlreadyExists, message));
             }
             Ok(Namespace::new(namespace, connection))
         })
@@ -105,9 +107,9 @@ struct Spec {
 }
 
 impl TryFrom<Spec> for NamespaceSpec {
-    type Error = Failure;
+    type Error = Exception;
 
-    fn try_from(spec: Spec) -> Result<Self, Failure> {
+    fn try_from(spec: Spec) -> Result<Self, Exception> {
         Ok(Self {
             name: spec.name,
             class: if spec.durable { Class::Durable } else { Class::Cache },

@@ -2,7 +2,7 @@
 
 use crate::{
     call::Call,
-    failure::{Failure, items},
+    failure::{Exception, items},
     loans::{Loans, Registry, check_disjoint},
     memory::Exported,
 };
@@ -37,7 +37,7 @@ impl Connection {
         let (Self { client, registry }, loans) = (self.clone(), Loans::default());
         Call::lending(loans.clone(), timeout, async move {
             let lend = |(key, target)| Ok((key, loans.target(&client, &registry, target)?));
-            let lent = keys.into_iter().zip(targets).map(lend).collect::<Result<_, Failure>>()?;
+            let lent = keys.into_iter().zip(targets).map(lend).collect::<Result<_, Exception>>()?;
             Ok(items(read(lent).await.into_iter().map(|(_, result)| result), |got| got.map(|got| got.len)))
         })
     }

@@ -30,13 +30,16 @@ pub(crate) enum Kind {
 
 /// An exception that can be created without the GIL.
 #[derive(Clone, Debug)]
-pub(crate) struct Failure {
+pub(crate) struct Exception {
     pub(crate) kind: Kind,
     pub(crate) message: String,
     pub(crate) retryable: bool,
 }
 
-impl Failure {
+/// The name under which `blocks/breaker.rs` imports [`Exception`].
+pub(crate) type Failure = Exception;
+
+impl Exception {
     pub(crate) fn new(kind: Kind, message: impl ToString) -> Self {
         let retryable = matches!(kind, Kind::Deadline | Kind::Indeterminate | Kind::Unavailable);
         Self { kind, message: message.to_string(), retryable }
@@ -57,7 +60,7 @@ impl Failure {
     }
 }
 
-impl<'py> IntoPyObject<'py> for Failure {
+impl<'py> IntoPyObject<'py> for Exception {
     type Target = PyAny;
     type Output = Bound<'py, PyAny>;
     type Error = PyErr;
@@ -70,18 +73,18 @@ impl<'py> IntoPyObject<'py> for Failure {
     }
 }
 
-impl From<Failure> for PyErr {
-    fn from(failure: Failure) -> Self {
+impl From<Exception> for PyErr {
+    fn from(failure: Exception) -> Self {
         Python::attach(|py| failure.into_pyobject(py).map_or_else(|error| error, Self::from_value))
     }
 }
 
 /// One result of a batch. Python receives the value or an exception object.
-pub(crate) struct Item<T>(Result<T, Failure>);
+pub(crate) struct Item<T>(Result<T, Exception>);
 
 /// Converts the results of a batch.
 pub(crate) fn items<T, U>(
-    results: impl IntoIterator<Item = Result<T, impl Into<Failure>>>,
+    results: impl IntoIterator<Item = Result<T, impl Into<Exception>>>,
     convert: impl Fn(T) -> U,
 ) -> Vec<Item<U>> {
     results.into_iter().map(|result| Item(result.map(&convert).map_err(Into::into))).collect()
@@ -97,7 +100,7 @@ impl<'py, T: IntoPyObject<'py>> IntoPyObject<'py> for Item<T> {
     }
 }
 
-impl From<CallError> for Failure {
+impl From<CallError> for Exception {
     fn from(error: CallError) -> Self {
         let kind = match &error {
             CallError::Unreachable { .. } | CallError::Deadline { .. } => Kind::Deadline,
@@ -121,7 +124,7 @@ impl From<CallError> for Failure {
     }
 }
 
-impl From<ConnectError> for Failure {
+impl From<ConnectError> for Exception {
     fn from(error: ConnectError) -> Self {
         match error {
             ConnectError::Call(call) => call.into(),
@@ -131,7 +134,7 @@ impl From<ConnectError> for Failure {
     }
 }
 
-impl From<NamespaceError> for Failure {
+impl From<NamespaceError> for Exception {
     fn from(error: NamespaceError) -> Self {
         match error {
             NamespaceError::Call(call) => call.into(),
@@ -141,7 +144,7 @@ impl From<NamespaceError> for Failure {
     }
 }
 
-impl From<PutError> for Failure {
+impl From<PutError> for Exception {
     fn from(error: PutError) -> Self {
         let kind = match error {
             PutError::Call(call) => return call.into(),
@@ -163,7 +166,7 @@ impl From<PutError> for Failure {
     }
 }
 
-impl From<GetError> for Failure {
+impl From<GetError> for Exception {
     fn from(error: GetError) -> Self {
         let kind = match error {
             GetError::Call(call) => return call.into(),
@@ -180,7 +183,7 @@ impl From<GetError> for Failure {
     }
 }
 
-impl From<PinError> for Failure {
+impl From<PinError> for Exception {
     fn from(error: PinError) -> Self {
         match error {
             PinError::Call(call) => call.into(),
@@ -195,7 +198,7 @@ impl From<PinError> for Failure {
     }
 }
 
-impl From<DeleteError> for Failure {
+impl From<DeleteError> for Exception {
     fn from(error: DeleteError) -> Self {
         match error {
             DeleteError::Call(call) => call.into(),
@@ -206,7 +209,7 @@ impl From<DeleteError> for Failure {
     }
 }
 
-impl From<ObjectError> for Failure {
+impl From<ObjectError> for Exception {
     fn from(error: ObjectError) -> Self {
         let retryable = error.is_retryable();
         let kind = match error {

@@ -1,6 +1,6 @@
 //! Lends Python's memory to the client, and takes it back from a cancelled call.
 
-use crate::{failure::Failure, memory::Exported};
+use crate::{failure::Exception, memory::Exported};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quarry_client::{Buffer, Buffers, Client};
@@ -86,13 +86,13 @@ impl Loans {
     }
 
     /// Lends `memory` to a get.
-    pub(crate) fn target(&self, client: &Client, registry: &Registry, memory: Exported) -> Result<Buffer, Failure> {
+    pub(crate) fn target(&self, client: &Client, registry: &Registry, memory: Exported) -> Result<Buffer, Exception> {
         let length = memory.len();
         let found = registry.find(client, &memory.addresses()).or_else(|| Some((memory.into_pool()?, 0)));
-        let (pool, start) = found.ok_or_else(|| Failure::invalid("the buffer is empty"))?;
+        let (pool, start) = found.ok_or_else(|| Exception::invalid("the buffer is empty"))?;
         let range = start..start + length;
         let span =
-            pool.take_range(range.clone()).ok_or_else(|| Failure::invalid("another read is using the buffer"))?;
+            pool.take_range(range.clone()).ok_or_else(|| Exception::invalid("another read is using the buffer"))?;
         let mut lent = self.0.lock();
         lent.targets.push((Arc::downgrade(&pool), range));
         lent.reader.get_or_insert_with(|| client.clone());
@@ -115,11 +115,11 @@ impl Loans {
 }
 
 /// Refuses overlapping targets: one read would overwrite bytes that another has verified.
-pub(crate) fn check_disjoint<'a>(targets: impl IntoIterator<Item = &'a Exported>) -> Result<(), Failure> {
+pub(crate) fn check_disjoint<'a>(targets: impl IntoIterator<Item = &'a Exported>) -> Result<(), Exception> {
     let mut ranges: Vec<_> = targets.into_iter().map(Exported::addresses).filter(|it| !it.is_empty()).collect();
     ranges.sort_unstable_by_key(|range| range.start);
     if ranges.windows(2).any(|pair| pair[1].start < pair[0].end) {
-        return Err(Failure::invalid("the buffers of one call must not overlap"));
+        return Err(Exception::invalid("the buffers of one call must not overlap"));
     }
     Ok(())
 }

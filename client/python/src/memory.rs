@@ -2,7 +2,7 @@
 //!
 //! As with `socket.recv_into`, the Python caller must not touch a buffer until the call that uses it has ended.
 
-use crate::failure::Failure;
+use crate::failure::Exception;
 use pyo3::{
     buffer::PyUntypedBuffer,
     ffi, intern,
@@ -35,7 +35,7 @@ impl Exported {
         }
         let buffer = PyUntypedBuffer::get(&view)?;
         if !buffer.is_c_contiguous() {
-            return Err(Failure::invalid("the buffer must be C-contiguous").into());
+            return Err(Exception::invalid("the buffer must be C-contiguous").into());
         }
         let start = buffer.buf_ptr().expose_provenance();
         let addresses = start..start + buffer.len_bytes();
@@ -45,7 +45,7 @@ impl Exported {
     pub(crate) fn writable(object: &Bound<'_, PyAny>) -> PyResult<Self> {
         let exported = Self::readable(object)?;
         if !exported.is_writable {
-            return Err(Failure::invalid("the buffer is read-only: use a bytearray, an array or a tensor").into());
+            return Err(Exception::invalid("the buffer is read-only: use a bytearray, an array or a tensor").into());
         }
         Ok(exported)
     }

@@ -4,7 +4,7 @@ use crate::{
     arguments,
     call::Call,
     connection::Connection,
-    failure::{Failure, items},
+    failure::{Exception, items},
     loans::Loans,
     memory::Exported,
     pin::{Pin, RenewedPin},
@@ -22,11 +22,11 @@ impl Namespace {
         Self(ProcessLocal::new((namespace, connection)))
     }
 
-    fn handle(&self) -> Result<quarry_client::Namespace, Failure> {
+    fn handle(&self) -> Result<quarry_client::Namespace, Exception> {
         Ok(self.0.get()?.0.clone())
     }
 
-    fn reader(&self, fresh: bool) -> Result<quarry_client::Namespace, Failure> {
+    fn reader(&self, fresh: bool) -> Result<quarry_client::Namespace, Exception> {
         self.handle().map(|namespace| if fresh { namespace.fresh() } else { namespace })
     }
 }
@@ -139,7 +139,7 @@ struct Terms {
 }
 
 impl Terms {
-    fn mode(&self) -> Result<PutMode, Failure> {
+    fn mode(&self) -> Result<PutMode, Exception> {
         Ok(match &self.if_version {
             Some(version) => PutMode::Compare(Some(arguments::version(version)?)),
             None if self.replace => PutMode::Replace,
@@ -147,7 +147,7 @@ impl Terms {
         })
     }
 
-    fn options(&self) -> Result<PutOptions, Failure> {
+    fn options(&self) -> Result<PutOptions, Exception> {
         let mut options = PutOptions::new().bulk(self.bulk);
         if let Some(copies) = self.copies {
             options = options.copies(arguments::number("copies", copies)?);

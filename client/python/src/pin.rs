@@ -4,7 +4,7 @@ use crate::{
     arguments,
     call::Call,
     connection::Connection,
-    failure::{Failure, Kind, items},
+    failure::{Exception, Kind, items},
     process::ProcessLocal,
     value::Value,
 };
@@ -26,7 +26,7 @@ pub(crate) struct RenewedPin {
 
 impl RenewedPin {
     /// `ttl` is how long the pin outlives a crash of this process.
-    pub(crate) async fn new(namespace: &Namespace, keys: &[Key], ttl: Duration) -> Result<Arc<Self>, Failure> {
+    pub(crate) async fn new(namespace: &Namespace, keys: &[Key], ttl: Duration) -> Result<Arc<Self>, Exception> {
         let pin = Arc::new(namespace.pin(keys, ttl).await?);
         let renewal = AbortOnDropHandle::new(tokio::spawn(renew(Arc::downgrade(&pin), ttl)));
         Ok(Arc::new(Self { pin, _renewal: renewal }))
@@ -62,8 +62,8 @@ impl Pin {
         Self(ProcessLocal::new(Mutex::new(Some((pin, connection)))))
     }
 
-    fn open(&self) -> Result<Open, Failure> {
-        self.0.get()?.lock().clone().ok_or_else(|| Failure::new(Kind::Closed, "the pin was released"))
+    fn open(&self) -> Result<Open, Exception> {
+        self.0.get()?.lock().clone().ok_or_else(|| Exception::new(Kind::Closed, "the pin was released"))
     }
 }
 

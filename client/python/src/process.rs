@@ -1,6 +1,6 @@
 //! State that belongs to one process. A forked child inherits its parent's sockets but none of its threads.
 
-use crate::failure::{Failure, Kind};
+use crate::failure::{Exception, Kind};
 use parking_lot::Mutex;
 use pyo3::prelude::*;
 use std::{mem::ManuallyDrop, process, thread};
@@ -37,9 +37,9 @@ impl<T> ProcessLocal<T> {
         Self { owner: process::id(), value: ManuallyDrop::new(value) }
     }
 
-    pub(crate) fn get(&self) -> Result<&T, Failure> {
+    pub(crate) fn get(&self) -> Result<&T, Exception> {
         if self.owner != process::id() {
-            return Err(Failure::new(
+            return Err(Exception::new(
                 Kind::Closed,
                 "the connection belongs to the parent process: connect after a fork",
             ));

@@ -4,7 +4,7 @@ use super::{
     breaker::{Breaker, is_outage},
     layout::head_key,
 };
-use crate::failure::{Failure, Kind};
+use crate::failure::{Exception, Kind};
 use quarry_client::{Client, GetError, Key, Namespace, PutError, PutMode, Version, with_deadline};
 use std::{slice, time::Duration};
 use tokio::{
@@ -65,7 +65,7 @@ impl Guard {
     }
 
     /// Fails during an outage of `path`. A lookup must not report blocks that cannot be loaded.
-    pub(super) fn check(&self, path: Path) -> Result<(), Failure> {
+    pub(super) fn check(&self, path: Path) -> Result<(), Exception> {
         match path {
             Path::Load => self.loads.check(),
             Path::Lookup => self.lookups.check().and_then(|()| self.check(Path::Load)),
@@ -74,23 +74,23 @@ impl Guard {
     }
 
     /// Runs `step` within the budget, once the window has room for `kib`.
-    pub(super) async fn run<T>(&self, path: Path, kib: u32, step: impl Future<Output = T>) -> Result<T, Failure> {
+    pub(super) async fn run<T>(&self, path: Path, kib: u32, step: impl Future<Output = T>) -> Result<T, Exception> {
         self.check(path)?;
         let window = if matches!(path, Path::Store) { &self.store_window } else { &self.load_window };
         let room = timeout(QUEUE_BUDGETS * self.budget, window.acquire_many(kib)).await;
-        let _room = room.map_err(|_| Failure::new(Kind::Deadline, "too many transfers are waiting"))?;
+        let _room = room.map_err(|_| Exception::new(Kind::Deadline, "too many transfers are waiting"))?;
         self.check(path)?;
         Ok(with_deadline(Instant::now() + self.budget, step).await)
     }
 
     /// Reports a failed read of a manifest. Only an unreachable holder may stop the loads of pinned blocks.
-    pub(super) fn report_manifest(&self, head: &Key, error: GetError) -> Failure {
+    pub(super) fn report_manifest(&self, head: &Key, error: GetError) -> Exception {
         let path = if matches!(error, GetError::Unreachable { .. }) { Path::Load } else { Path::Lookup };
         self.report(path, slice::from_ref(head), error)
     }
 
     /// Reports a failed put that started at `began`.
-    pub(super) fn report_put(&self, began: Instant, error: PutError) -> Failure {
+    pub(super) fn report_put(&self, began: Instant, error: PutError) -> Exception {
         self.report(Path::Store, &[], put_failure(&self.client, began, error))
     }
 
@@ -101,7 +101,7 @@ impl Guard {
     }
 
     /// Reports the error of a call for `keys` to the breaker of `path`, and returns it.
-    pub(super) fn report(&self, path: Path, keys: &[Key], error: impl Into<Failure>) -> Failure {
+    pub(super) fn report(&self, path: Path, keys: &[Key], error: impl Into<Exception>) -> Exception {
         let failure = error.into();
         let client = self.client.clone();
         let namespace = self.namespace.clone();
@@ -117,16 +117,16 @@ impl Guard {
 }
 
 /// A put that waited for memory had only a part of its time for the transfer, so its timeout indicates no outage.
-fn put_failure(client: &Client, began: Instant, error: PutError) -> Failure {
-    let failure = Failure::from(error);
+fn put_failure(client: &Client, began: Instant, error: PutError) -> Exception {
+    let failure = Exception::from(error);
     if is_outage(&failure) && client.has_waited_for_space_since(began) {
-        return Failure::transient(Kind::NoSpace, format!("the cache is full: {}", failure.message));
+        return Exception::transient(Kind::NoSpace, format!("the cache is full: {}", failure.message));
     }
     failure
 }
 
 /// Repeats the kind of call that failed, without the engine's memory.
-async fn probe(path: Path, client: Client, namespace: Namespace, keys: Vec<Key>) -> Result<(), Failure> {
+async fn probe(path: Path, client: Client, namespace: Namespace, keys: Vec<Key>) -> Result<(), Exception> {
     match path {
         Path::Lookup => namespace.pin(&keys, Duration::from_secs(1)).await.map(drop)?,
         Path::Load => namespace.fresh().get_many(&keys).await.into_iter().try_for_each(|it| it.map(drop))?,

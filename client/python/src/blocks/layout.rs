@@ -15,7 +15,7 @@
 //!
 //! The length tells a manifest from a block, so a block of exactly that length also gets a manifest.
 
-use crate::{failure::Failure, memory::Exported};
+use crate::{failure::Exception, memory::Exported};
 use quarry_client::{Entropy as _, Key, SystemEntropy};
 use sha2::{Digest as _, Sha256};
 
@@ -33,11 +33,11 @@ pub(super) struct Block {
 }
 
 impl Block {
-    pub(super) fn new(head: Key, buffers: &[Exported]) -> Result<Self, Failure> {
+    pub(super) fn new(head: Key, buffers: &[Exported]) -> Result<Self, Exception> {
         let parts: Vec<_> = buffers.iter().flat_map(|buffer| buffer.chunks(PART_BYTES)).collect();
         if !(1..=PARTS_MAX as usize).contains(&parts.len()) {
             let found = parts.len();
-            return Err(Failure::invalid(format!(
+            return Err(Exception::invalid(format!(
                 "a block needs 1 to {PARTS_MAX} parts of up to 2 MiB, found {found}"
             )));
         }

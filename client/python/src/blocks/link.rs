@@ -3,7 +3,7 @@
 use super::{guard::Guard, lookup::Finder};
 use crate::{
     connection,
-    failure::{Failure, Kind},
+    failure::{Exception, Kind},
 };
 use parking_lot::Mutex;
 use quarry_client::{Class, Client, Cluster, Namespace, Options};
@@ -31,7 +31,7 @@ pub(super) struct Connected {
 }
 
 /// The connection, or why there is none.
-type State = Result<Arc<Connected>, Failure>;
+type State = Result<Arc<Connected>, Exception>;
 
 pub(super) struct Link {
     state: Arc<Mutex<State>>,
@@ -40,7 +40,7 @@ pub(super) struct Link {
 
 impl Link {
     /// Fails only for errors that waiting cannot cure.
-    pub(super) async fn open(config: Config) -> Result<Self, Failure> {
+    pub(super) async fn open(config: Config) -> Result<Self, Exception> {
         let state = match connect(&config).await {
             Err(failure) if !failure.retryable => return Err(failure),
             state => Arc::new(Mutex::new(state)),
@@ -55,7 +55,7 @@ impl Link {
 
     /// Refuses new jobs. Once `jobs_ended` completes, releases all locks and closes the client.
     pub(super) async fn close(&self, jobs_ended: impl Future) {
-        let closed = Err(Failure::new(Kind::Closed, "the client is closed"));
+        let closed = Err(Exception::new(Kind::Closed, "the client is closed"));
         let Ok(connected) = std::mem::replace(&mut *self.state.lock(), closed) else { return };
         jobs_ended.await;
         drop(std::mem::take(&mut *connected.finder.locks.lock()));
@@ -82,7 +82,7 @@ async fn connect(config: &Config) -> State {
     if namespace.info().class != Class::Cache {
         let message =
             format!("the namespace {:?} is durable and would never evict blocks: use class cache", config.namespace);
-        return Err(Failure::new(Kind::Configuration, message));
+        return Err(Exception::new(Kind::Configuration, message));
     }
     let guard = Arc::new(Guard::new(client.clone(), namespace.clone(), config.budget));
     let finder = Finder::new(namespace.clone(), Arc::clone(&guard), config.budget, config.lock_ttl);

@@ -7,7 +7,7 @@ use super::{
     lookup::Finder,
     outcome::Outcome,
 };
-use crate::{failure::Failure, memory::Exported, pin::RenewedPin};
+use crate::{failure::Exception, memory::Exported, pin::RenewedPin};
 use futures::future::join_all;
 use quarry_client::{Buffer, GetError, Key};
 use std::{slice, sync::Arc};
@@ -21,7 +21,7 @@ struct Part {
 }
 
 /// Lends memory to the client.
-type Lend<'a> = &'a (dyn Fn(Exported) -> Result<Buffer, Failure> + Sync);
+type Lend<'a> = &'a (dyn Fn(Exported) -> Result<Buffer, Exception> + Sync);
 
 /// Loads `blocks`. Those without an entry in `locked` are looked up first.
 pub(super) async fn load(
@@ -64,7 +64,7 @@ pub(super) async fn load(
 }
 
 /// A shorter value would leave stale bytes in the engine's block.
-fn check_shape(block: &Block, pinned: &Pinned) -> Result<(), Failure> {
+fn check_shape(block: &Block, pinned: &Pinned) -> Result<(), Exception> {
     let stored = pinned.parts.iter().filter_map(|part| pinned.pin.payload_bytes(part));
     let wanted = block.parts.iter().map(|part| part.len() as u64);
     if stored.clone().eq(wanted.clone()) {
@@ -72,11 +72,13 @@ fn check_shape(block: &Block, pinned: &Pinned) -> Result<(), Failure> {
     }
     let stored = format!("{} bytes in {} parts", stored.sum::<u64>(), pinned.parts.len());
     let wanted = format!("{} bytes in {} parts", wanted.sum::<u64>(), block.parts.len());
-    Err(Failure::invalid(format!("a block needs buffers of the sizes that it was stored from: {stored}, not {wanted}")))
+    Err(Exception::invalid(format!(
+        "a block needs buffers of the sizes that it was stored from: {stored}, not {wanted}"
+    )))
 }
 
 /// Reads parts of one pin. Returns for each whether it was found.
-async fn read(guard: &Guard, lend: Lend<'_>, parts: &[Part]) -> Vec<Result<bool, Failure>> {
+async fn read(guard: &Guard, lend: Lend<'_>, parts: &[Part]) -> Vec<Result<bool, Exception>> {
     let batch = parts.iter().map(|part| Ok((part.key.clone(), lend(part.target.clone())?))).collect();
     let results = match batch {
         Ok(batch) => parts[0].pin.get_into_many(batch).await,

@@ -8,7 +8,7 @@ use super::{
     outcome::Outcome,
 };
 use crate::{
-    failure::{Failure, Kind},
+    failure::{Exception, Kind},
     pin::RenewedPin,
 };
 use parking_lot::Mutex;
@@ -85,9 +85,9 @@ impl Finder {
     }
 
     /// Waits at most half the budget, so that a backlog in this process does not look like an outage.
-    async fn turn(&self) -> Result<SemaphorePermit<'_>, Failure> {
+    async fn turn(&self) -> Result<SemaphorePermit<'_>, Exception> {
         let turn = timeout(self.budget / 2, self.running.acquire()).await;
-        let turn = turn.map_err(|_| Failure::new(Kind::Deadline, "too many lookups are waiting"))?;
+        let turn = turn.map_err(|_| Exception::new(Kind::Deadline, "too many lookups are waiting"))?;
         Ok(turn.expect("the semaphore is never closed"))
     }
 
@@ -97,7 +97,7 @@ impl Finder {
         group: Option<Group>,
         found: &mut [Option<Pinned>],
         outcome: &mut Outcome,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), Exception> {
         let pin = RenewedPin::new(&self.namespace, heads, PIN_TTL).await?;
         let mut blocks = Vec::new();
         let mut manifests = Vec::new();

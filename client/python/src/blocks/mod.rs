@@ -17,7 +17,7 @@ mod store;
 use crate::{
     arguments::{Settings, seconds, with_key_bytes},
     call::Call,
-    failure::{Failure, Kind},
+    failure::{Exception, Kind},
     loans::{Loans, Registry, check_disjoint},
     memory::Exported,
     process::ProcessLocal,
@@ -79,7 +79,7 @@ impl Blocks {
         Call::lending(loans.clone(), None, async move {
             let _running = shared.jobs.token();
             let room = shared.room[path as usize].try_acquire();
-            let room = room.map_err(|_| Failure::transient(Kind::NoSpace, format!("{JOBS_MAX} jobs are unfinished")));
+            let room = room.map_err(|_| Exception::transient(Kind::NoSpace, format!("{JOBS_MAX} jobs are unfinished")));
             Ok(match (room, shared.link.get()) {
                 (Ok(_room), Ok(connected)) => work(connected, loans).await,
                 (Err(failure), _) | (_, Err(failure)) => Outcome { error: Some(failure), ..Outcome::misses(blocks) },
@@ -154,7 +154,7 @@ impl Blocks {
 
     /// Why some jobs currently fail at once.
     #[getter]
-    fn outage(&self) -> PyResult<Option<Failure>> {
+    fn outage(&self) -> PyResult<Option<Exception>> {
         Ok(self.0.get()?.link.get().and_then(|it| it.guard.check(Path::Store)).err())
     }
 
@@ -190,7 +190,7 @@ fn blocks(
     export: fn(&Bound<'_, PyAny>) -> PyResult<Exported>,
 ) -> PyResult<Vec<Block>> {
     if keys.len() != buffers.len() {
-        return Err(Failure::invalid(format!("{} keys, but {} blocks", keys.len(), buffers.len())).into());
+        return Err(Exception::invalid(format!("{} keys, but {} blocks", keys.len(), buffers.len())).into());
     }
     let pairs = heads(keys)?.into_iter().zip(buffers);
     pairs.map(|(head, it)| Ok(Block::new(head, &it.iter().map(export).collect::<PyResult<Vec<_>>>()?)?)).collect()

@@ -6,7 +6,7 @@ use super::{
     layout::{Block, Group, MANIFEST_BYTES, Manifest},
     outcome::Outcome,
 };
-use crate::{failure::Failure, loans::Loans};
+use crate::{failure::Exception, loans::Loans};
 use quarry_client::{GetError, Key, Namespace, PutError, PutItem, PutMode, Stat};
 use std::slice;
 use tokio::time::Instant;
@@ -101,7 +101,7 @@ async fn inspect(
     namespace: &Namespace,
     keys: &[Key],
     group: Option<Group>,
-) -> Result<Vec<Head>, Failure> {
+) -> Result<Vec<Head>, Exception> {
     let vacant = |version, remains| Head::Vacant { mode: PutMode::Compare(Some(version)), remains };
     let mut heads = vec![Head::Vacant { mode: PutMode::Create, remains: Vec::new() }; keys.len()];
     // The index, version and manifest of each existing block.
@@ -140,7 +140,7 @@ async fn inspect(
     Ok(heads)
 }
 
-async fn stats(guard: &Guard, namespace: &Namespace, keys: &[Key]) -> Result<Vec<Option<Stat>>, Failure> {
+async fn stats(guard: &Guard, namespace: &Namespace, keys: &[Key]) -> Result<Vec<Option<Stat>>, Exception> {
     let stats = keys.iter().zip(namespace.stat_many(keys).await);
     stats.map(|(key, stat)| stat.map_err(|error| guard.report(Path::Lookup, slice::from_ref(key), error))).collect()
 }

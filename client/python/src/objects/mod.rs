@@ -14,7 +14,7 @@ pub(crate) use writer::Writer;
 use crate::{
     arguments::{self, with_key_bytes},
     call::Call,
-    failure::{Failure, items},
+    failure::{Exception, items},
     loans::Loans,
     memory::Exported,
     process::ProcessLocal,
@@ -126,7 +126,7 @@ impl Objects {
 }
 
 fn object_key(key: &Bound<'_, PyAny>) -> PyResult<ObjectKey> {
-    with_key_bytes(key, |bytes| ObjectKey::new(bytes))?.map_err(|error| Failure::invalid(error).about(key))
+    with_key_bytes(key, |bytes| ObjectKey::new(bytes))?.map_err(|error| Exception::invalid(error).about(key))
 }
 
 /// The fields of `quarry_store.ObjectStat`, as a dictionary.

@@ -2,7 +2,7 @@
 
 use crate::{
     arguments::{number, seconds},
-    failure::Failure,
+    failure::Exception,
 };
 use pyo3::prelude::*;
 use quarry_client::{ObjectOptions, ObjectsSpec, UploadMode};
@@ -23,12 +23,12 @@ pub(crate) struct Spec {
 }
 
 impl TryFrom<Spec> for ObjectsSpec {
-    type Error = Failure;
+    type Error = Exception;
 
-    fn try_from(from: Spec) -> Result<Self, Failure> {
+    fn try_from(from: Spec) -> Result<Self, Exception> {
         let mut spec = Self::new(from.name).copies(number("copies", from.copies)?);
         if let Some(origin) = from.origin {
-            spec = spec.origin(origin.parse().map_err(Failure::invalid)?);
+            spec = spec.origin(origin.parse().map_err(Exception::invalid)?);
         }
         if let Some(least) = from.least {
             spec = spec.least(number("least", least)?);
@@ -68,9 +68,9 @@ pub(super) struct Terms {
 }
 
 impl TryFrom<Terms> for ObjectOptions {
-    type Error = Failure;
+    type Error = Exception;
 
-    fn try_from(terms: Terms) -> Result<Self, Failure> {
+    fn try_from(terms: Terms) -> Result<Self, Exception> {
         let mut options = Self::new().content_type(terms.content_type.unwrap_or_default());
         if let Some(copies) = terms.copies {
             options = options.copies(number("copies", copies)?);
@@ -91,11 +91,11 @@ impl TryFrom<Terms> for ObjectOptions {
     }
 }
 
-fn upload_mode(name: &str) -> Result<UploadMode, Failure> {
+fn upload_mode(name: &str) -> Result<UploadMode, Exception> {
     match name {
         "auto" => Ok(UploadMode::Auto),
         "manual" => Ok(UploadMode::Manual),
         "never" => Ok(UploadMode::Never),
-        _ => Err(Failure::invalid(format!("upload must be auto, manual or never, found {name:?}"))),
+        _ => Err(Exception::invalid(format!("upload must be auto, manual or never, found {name:?}"))),
     }
 }

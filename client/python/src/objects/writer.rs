@@ -3,7 +3,7 @@
 use super::Stat;
 use crate::{
     call::Call,
-    failure::{Failure, Kind},
+    failure::{Exception, Kind},
     memory::Exported,
     process::{ProcessLocal, runtime},
 };
@@ -57,6 +57,6 @@ impl Writer {
     }
 }
 
-fn ended() -> Failure {
-    Failure::new(Kind::Closed, "the put has ended")
+fn ended() -> Exception {
+    Exception::new(Kind::Closed, "the put has ended")
 }
