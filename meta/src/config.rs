@@ -1,7 +1,7 @@
 //! Configuration of a meta node.
 
 use crate::{error::MetaError, node::clock::WallClock};
-pub use quarry_meta_state::shard::Marks;
+pub use quarry_meta_state::shard::Watermarks;
 pub use quarry_raft::Timing;
 use quarry_trust::{Limits, Trust};
 use quarry_wire::{
@@ -51,7 +51,7 @@ pub struct MetaConfig {
     /// A data node that sends no heartbeat for this long is declared dead.
     pub node_silence: Duration,
     /// Eviction watermarks, in thousandths of a shard's memory on a data node. `low: 0` disables eviction.
-    pub eviction: Marks,
+    pub eviction: Watermarks,
     /// Whether a bootstrap enters the newest state version. Tests of updated clusters turn this off.
     pub bootstraps_newest_version: bool,
     /// Interval between compaction rounds of a shard. A round moves at most 16 MiB of slots.
@@ -95,7 +95,7 @@ impl MetaConfig {
             entries_kept: 1_000,
             balance_every: Some(Duration::from_secs(1)),
             node_silence: Duration::from_secs(10),
-            eviction: Marks::default(),
+            eviction: Watermarks::default(),
             bootstraps_newest_version: true,
             compact_every: Duration::from_secs(1),
             call_deadline: Duration::from_secs(10),
@@ -121,7 +121,7 @@ impl MetaConfig {
                 self.timing.heartbeat, self.node_silence
             )));
         }
-        let (Marks { low, high }, most) = (self.eviction, Marks::most(self.shards));
+        let (Watermarks { low, high }, most) = (self.eviction, Watermarks::most(self.shards));
         if low > most.low {
             return Err(settings(format!(
                 "eviction.low must be at most {} with {} shards, found {low}",

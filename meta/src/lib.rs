@@ -4,23 +4,19 @@
 //! `quarry-meta-state` implements the commands and `quarry-raft` replicates them. Value payloads never pass through a
 //! meta node.
 //!
-//! | module | responsibility | invariant |
+//! | module | responsibility | invariants |
 //! | --- | --- | --- |
-//! | `timekeeper` | log time and the tick schedule | *Log time is monotonic* |
-//! | `proposer` | batching commands into entries | *Linearizable* (which errors are definite) |
-//! | `grants` | planning grants | – (the state machine validates) |
-//! | `leader_balance` | planning leadership transfers | – |
-//! | `leadership` | executing transfers, draining | *Log time is monotonic* (a last stamp precedes a transfer) |
-//! | `leases` | the lease horizon and lease durations | *Leases hold* |
-//! | `feed`, `lending` | updating shards, lending extents | *Nothing leaks* |
-//! | `member_change` | the steps of a membership change | *Epochs are monotonic* |
-//! | `upgrade` | entering state versions 7 and 8 once all members read them | – |
-//! | `liveness` | failure detection for data nodes | – |
-//! | `journals` | journal space for durable grants | – (the data node reserves) |
-//! | `loader`, `repair` | copying pages into memory and to other journals | *Durable means durable* |
+//! | `node` | startup, shutdown, the data folder, health and status | |
+//! | `service` | the gRPC services | *Nothing unsigned*, *No partial copies* |
+//! | `groups` | the Raft groups: proposals, log time, leases and the feed | *Linearizable*, *Leases hold* |
+//! | `shard` | the unreplicated state of a shard's leader | |
+//! | `members` | membership, leadership and state versions of the meta nodes | *Epochs are monotonic* |
+//! | `datanodes` | failure detection, calls to data nodes, their signatures | *Nothing unsigned* |
+//! | `space` | grants, extent lending, eviction and journal space | *Nothing leaks* |
+//! | `copies` | moves, loads, repair and replenishing | *Durable means durable* |
 //! | `objects` | uploads, deletes in the origin, eviction of uploaded pages | *Deleted stays deleted* |
-//! | `service/publish` | verifying attestations | *Nothing unsigned* |
-//! | `service/resolve` | descriptors and their proofs | *No partial copies* |
+//! | [`recovery`] | backups, restores and recovery from a lost quorum | *Whole or absent* |
+//! | `config`, `error`, `metrics` | settings, fatal errors and metrics | |
 //!
 //! `node` builds the components and passes each one its dependencies:
 //!
@@ -32,7 +28,8 @@
 //! | `Origins` | the calls that data nodes relay to origins |
 //! | `Health` | the result of the latest health check |
 //! | `Leaderships` | leadership transfers: balancing and draining |
-//! | `Allocator`, `Evictor`, `Mover` | allocation, eviction and compaction of slabs |
+//! | `Allocator`, `Evictor` | allocation and eviction of slabs |
+//! | `MovePlanner`, `LoadPlanner`, `RepairPlanner`, `ReplenishPlanner` | the copy jobs that data nodes execute |
 //! | `Gate` | the calls in progress in the gRPC services |
 //!
 //! Every wait has a deadline: the caller's (`grpc-timeout`), or the configured one.
@@ -53,7 +50,7 @@ mod shard;
 pub mod sim;
 mod space;
 
-pub use config::{Marks, MetaConfig, ObjectsConfig, RepairConfig, SHARDS_MAX, Timing};
+pub use config::{MetaConfig, ObjectsConfig, RepairConfig, SHARDS_MAX, Timing, Watermarks};
 pub use datanodes::revocations::ListConflict;
 pub use error::MetaError;
 pub use members::exclusion::old_generation_advice;
@@ -65,3 +62,6 @@ pub use node::probe::MetaProbe;
 pub use quarry_meta_state::map::RegionMap;
 pub use quarry_raft::{Fault, FaultCause};
 pub use recovery::backup;
+
+/// The former name of [`Watermarks`].
+pub type Marks = Watermarks;

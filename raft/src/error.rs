@@ -1,6 +1,6 @@
 //! Error types.
 //!
-//! Invariant *An error proves little*: only a refusal before the append proves that a command was not applied.
+//! Invariant *Most errors are indeterminate*: only a refusal before the append proves that a command was not applied.
 
 use std::collections::BTreeSet;
 use std::io;

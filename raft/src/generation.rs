@@ -69,7 +69,7 @@ mod tests {
         assert!(!generation.accepts(2, || false));
         assert!(generation.accepts(2, || true));
         assert!(!generation.accepts(FIRST, || true), "the generation is monotonic");
-        let mark = read_format(dir.path()).unwrap().unwrap();
-        assert_eq!((mark.node, mark.generation), (RaftNodeId(3), 2));
+        let format = read_format(dir.path()).unwrap().unwrap();
+        assert_eq!((format.node, format.generation), (RaftNodeId(3), 2));
     }
 }

@@ -6,7 +6,7 @@
 //! Invariants:
 //! - *Acknowledged is on disk*: a vote or entry counts only after the journal's `fdatasync` (`store/committer`).
 //! - *A failed sync is final*: the host acknowledges nothing after it and does not retry.
-//! - *An error proves little*: only a refusal before the append proves that a command was not applied
+//! - *Most errors are indeterminate*: only a refusal before the append proves that a command was not applied
 //!   ([`ProposeError`]).
 //! - *Whole or absent*: a snapshot file gets its final name only when complete and synced (`store/snapshot`).
 //! - *State and index together*: a reader sees a machine and the index that it has applied ([`Group::with`]).

@@ -196,7 +196,7 @@ async fn steps_out_of_order_are_refused_and_the_right_order_still_works() {
     assert_eq!(codes[..2], [Outcome::Committed, Outcome::Committed], "{codes:?}");
     assert!(matches!(codes[2], Outcome::SlotTaken | Outcome::Malformed), "{codes:?}");
     assert!(codes[3..].iter().all(|code| *code == Outcome::Malformed), "{codes:?}");
-    // Seal again with other fill marks, close twice, then arm and commit again.
+    // Seal again with other fill levels, close twice, then arm and commit again.
     raw.seal(&granted, 2).await.unwrap();
     for fill in [2, 0, 8, u32::MAX] {
         if let Err(calls::CallFailure::Fault(status)) = raw.seal(&granted, fill).await {

@@ -1,7 +1,16 @@
-//! Background jobs that copy values: moves, loads from journals, and repair.
+//! Background jobs that copy values. The shard's leader plans them, and data nodes execute them.
+//!
+//! | module | responsibility |
+//! | --- | --- |
+//! | `moves` | moving values to other slabs, for compaction and ahead of eviction |
+//! | `loads` | loading durable values from journals into memory |
+//! | `repair` | restoring the copies of durable values |
+//! | `replenish` | restoring the copies of `cache` values |
+//! | `pacer` | the byte rate of repair and replenishing |
+//! | `backoff` | pauses for data nodes whose jobs fail |
 
 pub(crate) mod backoff;
-pub(crate) mod loader;
+pub(crate) mod loads;
 pub(crate) mod moves;
 pub(crate) mod pacer;
 pub(crate) mod repair;

@@ -5,9 +5,9 @@
 //! place. Each shard runs one job at a time, and each data node enforces the same limit. Readers only see a new
 //! location at their next resolve.
 //!
-//! Moves are started by [`crate::space::eviction`] and by [`Mover::compact`]. Compaction runs when another shard needs an
-//! extent, or when a node has two extents' worth of free memory but no extent that is free or about to be. It empties
-//! the extent with the fewest live bytes, at most [`ROUND_BYTES`] per round.
+//! Moves are started by [`crate::space::eviction`] and by [`MovePlanner::compact`]. Compaction runs when another shard
+//! needs an extent, or when a node has two extents' worth of free memory but no extent that is free or about to be. It
+//! empties the extent with the fewest live bytes, at most [`ROUND_BYTES`] per round.
 
 use crate::{
     config::MetaConfig,
@@ -59,14 +59,14 @@ pub(crate) struct Moved {
 }
 
 /// Moves values between slabs, for compaction and ahead of eviction.
-pub(crate) struct Mover {
+pub(crate) struct MovePlanner {
     config: Arc<MetaConfig>,
     groups: Arc<Groups>,
     liveness: Arc<NodeLiveness>,
     holders: Arc<Holders>,
 }
 
-impl Mover {
+impl MovePlanner {
     pub(crate) const fn new(
         config: Arc<MetaConfig>,
         groups: Arc<Groups>,

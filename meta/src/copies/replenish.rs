@@ -52,7 +52,7 @@ const RETRY_PAUSE_MAX: Duration = Duration::from_secs(300);
 const PAUSE_FACTOR: u32 = 50;
 
 /// Restores the cache copies of one shard.
-pub(crate) struct Replenisher {
+pub(crate) struct ReplenishPlanner {
     config: Arc<MetaConfig>,
     groups: Arc<Groups>,
     liveness: Arc<NodeLiveness>,
@@ -62,7 +62,7 @@ pub(crate) struct Replenisher {
     next_plan: Instant,
 }
 
-impl Replenisher {
+impl ReplenishPlanner {
     pub(crate) fn new(
         config: Arc<MetaConfig>,
         groups: Arc<Groups>,
@@ -82,7 +82,7 @@ impl Replenisher {
             Ok(false) => self.scan_if_due(shard).await,
             Err(refusal) => {
                 tracing::debug!(shard = shard.id.0, %refusal, "cache copies not restored");
-                self.backlog.mark_skipped();
+                self.backlog.record_skipped();
                 false
             }
         }
@@ -138,7 +138,7 @@ impl Replenisher {
         let lendable = self.groups.lendable();
         let borrowable = lendable.iter().filter(|(node, bytes)| self.can_spare_extent(**node, **bytes));
         let mut limits = Limits::default();
-        limits.marks = self.config.eviction;
+        limits.watermarks = self.config.eviction;
         limits.job_bytes = pacer.job_bytes();
         limits.avoid = self.liveness.unusable_nodes(&self.groups.directory, &[]);
         // The builds that report a journal also serve `Replenish`.
@@ -182,7 +182,7 @@ impl Replenisher {
         });
         let restored = self.holders.publish(shard, &grant, job.plan.entries.clone(), &replies, deadline).await?;
         if restored < job.plan.entries.len() {
-            self.backlog.mark_skipped();
+            self.backlog.record_skipped();
         }
         if restored > 0 {
             self.scans.reset_backoff();

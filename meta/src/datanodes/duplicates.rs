@@ -107,7 +107,7 @@ impl Incumbent {
     }
 }
 
-/// What the leader finds at the incumbent's address.
+/// The result of probing the incumbent's address.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Probe {
     /// The applicant itself replies: it restarted there.

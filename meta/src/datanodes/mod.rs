@@ -1,4 +1,13 @@
-//! What a meta node knows about the data nodes, and how it calls them and checks their signatures.
+//! The meta node's side of the data nodes: their liveness, calls to them and their signatures.
+//!
+//! | module | responsibility |
+//! | --- | --- |
+//! | `liveness` | failure detection |
+//! | `duplicates` | refusing a second process under one node number |
+//! | `holders` | calls from a shard's leader |
+//! | `attestations` | verifying attestations (*Nothing unsigned*) |
+//! | `revocations` | validating revocation lists |
+//! | `purge` | removing the copies that revoked keys signed |
 
 pub(crate) mod attestations;
 pub(crate) mod duplicates;

@@ -1,6 +1,16 @@
 //! The Raft groups of this node: the directory and the shards.
 //!
 //! Views derived from the directory replica are cached until its feed position changes.
+//!
+//! | module | responsibility |
+//! | --- | --- |
+//! | `hosted` | the local replica of one group |
+//! | `machine` | the adapter from a state machine to Raft |
+//! | `proposer` | batching commands into entries; which errors are definite (*Linearizable*) |
+//! | `timekeeper` | log time and the tick schedule (*Log time is monotonic*) |
+//! | `leases` | the lease horizon and lease durations (*Leases hold*) |
+//! | `suspend` | detecting a suspended host |
+//! | `feed` | propagating the directory's changes to the shards (*Nothing leaks*) |
 
 pub(crate) mod feed;
 pub(crate) mod hosted;

@@ -49,12 +49,12 @@ pub(crate) async fn detect(
                 }
             }
             if reports_removal(&reply, own) {
-                return health.mark_removed();
+                return health.record_removal();
             }
         }
         sleep(POLL_PERIOD).await;
     }
-    health.mark_removed();
+    health.record_removal();
 }
 
 /// All peers while this node does not serve or is retired. Otherwise only the directory's leader polls, and only the

@@ -1,4 +1,14 @@
-//! The meta nodes as a group: membership changes, leadership transfers, exclusion and state versions.
+//! The meta nodes as a group: membership, leadership and state versions.
+//!
+//! | module | responsibility |
+//! | --- | --- |
+//! | `change` | the steps of a membership change (*Epochs are monotonic*) |
+//! | `exclusion` | detecting that this node was removed or is of an old generation |
+//! | `marks` | the mark of a data folder in status reports |
+//! | `peers` | querying the status of other meta nodes |
+//! | `leader_balance` | planning leadership transfers |
+//! | `leadership` | executing transfers, each after a last stamp (*Log time is monotonic*); draining |
+//! | `upgrade` | entering a state version once all members read it |
 
 pub(crate) mod change;
 pub(crate) mod exclusion;

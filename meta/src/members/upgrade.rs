@@ -48,7 +48,7 @@ pub(crate) const INITIAL_VERSIONS: StateVersions = StateVersions {
 /// Retry delay while a member does not reply. Each attempt makes all other members collect their status.
 const SILENT_RETRY: Duration = Duration::from_secs(1);
 
-/// What a state version adds, oldest first.
+/// The features that state versions add, oldest first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Feature {
     DurableValues,

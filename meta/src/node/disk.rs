@@ -36,12 +36,12 @@ pub(crate) fn claim(dir: &Path, cluster: ClusterUuid, node: NodeId) -> Result<Pa
     if dir.join(STAGED).exists() {
         return Err(MetaError::InterruptedRecovery { dir: dir.to_owned() });
     }
-    mark(dir, cluster, node)?;
+    ensure_owner(dir, cluster, node)?;
     Ok(dir.join(RAFT))
 }
 
 /// Writes the node file if it is missing, and verifies it otherwise.
-pub(crate) fn mark(dir: &Path, cluster: ClusterUuid, node: NodeId) -> Result<(), MetaError> {
+pub(crate) fn ensure_owner(dir: &Path, cluster: ClusterUuid, node: NodeId) -> Result<(), MetaError> {
     let disk =
         |operation: &str, source| MetaError::Disk { operation: format!("{operation} {}", dir.display()), source };
     let file = dir.join("node");
@@ -50,11 +50,11 @@ pub(crate) fn mark(dir: &Path, cluster: ClusterUuid, node: NodeId) -> Result<(),
     match fs::read(&file) {
         // A truncated file is safe to rewrite: the Raft folder also records its owner.
         Ok(bytes) if bytes.len() < BYTES && is_start(&bytes) => {
-            write_node_file(dir, &file, &encoded).map_err(|source| disk("mark", source))
+            write_node_file(dir, &file, &encoded).map_err(|source| disk("write the node file of", source))
         }
         Ok(bytes) => check(dir, &file, &bytes, cluster, node),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            write_node_file(dir, &file, &encoded).map_err(|source| disk("mark", source))
+            write_node_file(dir, &file, &encoded).map_err(|source| disk("write the node file of", source))
         }
         Err(source) => Err(disk("read", source)),
     }

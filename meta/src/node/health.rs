@@ -68,7 +68,7 @@ impl Health {
         self.removed.load(Ordering::SeqCst)
     }
 
-    pub(crate) fn mark_removed(&self) {
+    pub(crate) fn record_removal(&self) {
         self.removed.store(true, Ordering::SeqCst);
         self.exclude(REMOVED.to_owned());
     }

@@ -1,4 +1,13 @@
 //! Startup and graceful shutdown of a meta node.
+//!
+//! | module | responsibility |
+//! | --- | --- |
+//! | `disk` | the layout and the owner of the data folder |
+//! | `clock` | the wall clock |
+//! | `credentials` | draining while the TLS certificate is invalid |
+//! | `health` | the periodic health check |
+//! | `status` | the reply to `Status` |
+//! | `probe` | readiness, status and metrics for the enclosing process |
 
 pub(crate) mod clock;
 pub(crate) mod credentials;
@@ -9,7 +18,7 @@ pub(crate) mod status;
 
 use crate::{
     config::{MetaConfig, ObjectsConfig, RepairConfig},
-    copies::{loader::Loader, moves::Mover, repair::Repairer, replenish::Replenisher},
+    copies::{loads::LoadPlanner, moves::MovePlanner, repair::RepairPlanner, replenish::ReplenishPlanner},
     datanodes::{holders::Holders, liveness::NodeLiveness},
     error::MetaError,
     groups::{
@@ -391,11 +400,12 @@ fn spawn_memory_tasks(
     tasks.spawn(lending::run_lender(Arc::clone(&groups.directory), Arc::clone(&groups.shards)));
     let may_evict = config.eviction.low > 0;
     tasks.spawn(lending::run_reclaimer(Arc::clone(&groups.directory), Arc::clone(&groups.shards), may_evict));
-    let mover = Arc::new(Mover::new(Arc::clone(config), Arc::clone(groups), Arc::clone(liveness), Arc::clone(holders)));
-    let evictor = Arc::new(Evictor::new(config.eviction, Arc::clone(groups), Arc::clone(&mover)));
+    let move_planner =
+        Arc::new(MovePlanner::new(Arc::clone(config), Arc::clone(groups), Arc::clone(liveness), Arc::clone(holders)));
+    let evictor = Arc::new(Evictor::new(config.eviction, Arc::clone(groups), Arc::clone(&move_planner)));
     for index in 0..groups.shards.len() {
         tasks.spawn(Arc::clone(&evictor).run(index));
-        tasks.spawn(Arc::clone(&mover).compact(index));
+        tasks.spawn(Arc::clone(&move_planner).compact(index));
     }
 }
 
@@ -409,13 +419,14 @@ fn spawn_copy_tasks(
     tasks: &mut JoinSet<()>,
 ) {
     for index in 0..groups.shards.len() {
-        let loader =
-            Loader::new(Arc::clone(config), Arc::clone(groups), Arc::clone(liveness), Arc::clone(holders), index);
-        tasks.spawn(Arc::new(loader).run());
-        let replenisher =
-            Replenisher::new(Arc::clone(config), Arc::clone(groups), Arc::clone(liveness), Arc::clone(holders));
-        let repairer = Repairer::new(repair, Arc::clone(groups), Arc::clone(liveness), Arc::clone(holders), index);
-        tasks.spawn(repairer.run(replenisher));
+        let load_planner =
+            LoadPlanner::new(Arc::clone(config), Arc::clone(groups), Arc::clone(liveness), Arc::clone(holders), index);
+        tasks.spawn(Arc::new(load_planner).run());
+        let replenish_planner =
+            ReplenishPlanner::new(Arc::clone(config), Arc::clone(groups), Arc::clone(liveness), Arc::clone(holders));
+        let repair_planner =
+            RepairPlanner::new(repair, Arc::clone(groups), Arc::clone(liveness), Arc::clone(holders), index);
+        tasks.spawn(repair_planner.run(replenish_planner));
     }
 }
 

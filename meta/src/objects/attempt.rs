@@ -1,11 +1,11 @@
 //! One attempt to bring the origin in line with a manifest or a tombstone.
 //!
-//! Looks and changes alternate, and [`ObjectRecord::judge`] decides after each look. A commit or a delete is sent once,
+//! HEADs and changes alternate, and [`ObjectRecord::judge`] decides after each HEAD. A commit or a delete is sent once,
 //! after its request lease is replicated. A delete of the object does not interrupt it, so that an answered request
 //! always returns its lease.
 
 use super::{
-    failure::{Cause, Failure, backoff},
+    error::{Cause, OriginError, backoff},
     origins::{CALL_TIMEOUT, Origins},
     queue::{Outcome, Start},
     staging::{Receipts, Staging, receipt},
@@ -45,30 +45,30 @@ pub(super) struct Attempt<'a> {
 enum Stop {
     /// The record has changed, or a proposal failed.
     Outdated,
-    Failed(Failure),
+    Failed(OriginError),
 }
 
-impl From<Failure> for Stop {
-    fn from(failure: Failure) -> Self {
+impl From<OriginError> for Stop {
+    fn from(failure: OriginError) -> Self {
         Self::Failed(failure)
     }
 }
 
-/// What precedes the next look.
+/// The step before the next HEAD.
 enum Phase {
     Started,
     Staged {
         target: v1::UploadTarget,
         receipts: Vec<String>,
     },
-    /// The upload has ended. It failed in this way unless the look finds the object.
-    Tried(Failure),
-    /// A delete was sent. It failed in this way if the look still finds the object.
-    Deleted(Failure),
+    /// The upload has ended. It failed in this way unless the HEAD finds the object.
+    Tried(OriginError),
+    /// A delete was sent. It failed in this way if the HEAD still finds the object.
+    Deleted(OriginError),
 }
 
-struct Look {
-    /// The record as it was before the look.
+struct Head {
+    /// The record as it was before the HEAD.
     record: Arc<ObjectRecord>,
     node: NodeId,
     seen: Seen,
@@ -88,45 +88,45 @@ impl Attempt<'_> {
         let progress = self.shard.objects.progress(self.id);
         let (mut phase, mut may_restart) = (Phase::Started, true);
         loop {
-            let look = self.look().await?;
-            phase = match (look.record.judge(&look.seen, &self.rules), phase) {
+            let head = self.head().await?;
+            phase = match (head.record.judge(&head.seen, &self.rules), phase) {
                 (NextStep::Propose(command), _) => return self.conclude(command).await,
-                (NextStep::Upload, Phase::Started) => self.stage(&look, true, &progress).await?,
-                (NextStep::Upload, Phase::Staged { target, receipts }) => self.commit(&look, target, receipts).await?,
+                (NextStep::Upload, Phase::Started) => self.stage(&head, true, &progress).await?,
+                (NextStep::Upload, Phase::Staged { target, receipts }) => self.commit(&head, target, receipts).await?,
                 (NextStep::Upload, Phase::Tried(failure)) if may_restart && lacks_parts(&failure) => {
                     may_restart = false;
-                    self.stage(&look, false, &progress).await?
+                    self.stage(&head, false, &progress).await?
                 }
                 (NextStep::Upload, Phase::Tried(failure)) | (_, Phase::Deleted(failure)) => return Err(failure.into()),
-                (NextStep::Delete(request), _) => self.delete(look, request).await?,
+                (NextStep::Delete(request), _) => self.delete(head, request).await?,
             };
         }
     }
 
-    async fn look(&self) -> Result<Look, Stop> {
+    async fn head(&self) -> Result<Head, Stop> {
         let record = self.record()?;
         if record.needs_abort() {
             self.origins.abort(target(&record)).await?;
         }
         let sent_at = self.shard.hosted.log_now().map_err(|_| Stop::Outdated)?;
-        let (node, reply) = self.origins.look(self.id, false, Instant::now() + CALL_TIMEOUT).await?;
+        let (node, reply) = self.origins.head(self.id, false, Instant::now() + CALL_TIMEOUT).await?;
         let object = reply.object.map(|object| SeenObject {
             etag: object.etag,
             version_id: reply.version_id,
             length: object.length,
             uploaded_as: object.version.and_then(|version| Some((version.try_into().ok()?, object.checksum))),
         });
-        Ok(Look { record, node, seen: Seen { sent_at, origin_ms: reply.origin_ms, object } })
+        Ok(Head { record, node, seen: Seen { sent_at, origin_ms: reply.origin_ms, object } })
     }
 
     /// Stages all parts, under the record's upload ID if `resume` is set and the origin still knows it.
-    async fn stage(&self, look: &Look, resume: bool, progress: &Progress<'_>) -> Result<Phase, Stop> {
-        let (&Self { shard, origins, id, upload_parts, .. }, record) = (self, &look.record);
+    async fn stage(&self, head: &Head, resume: bool, progress: &Progress<'_>) -> Result<Phase, Stop> {
+        let (&Self { shard, origins, id, upload_parts, .. }, record) = (self, &head.record);
         let layout = record.manifest.as_ref().ok_or(Stop::Outdated)?.layout();
         let staging = Staging { shard, origins, id, layout, upload_parts };
         let mut target = target(record);
         let resumed = match resume && !target.upload_id.is_empty() {
-            true => origins.begin(look.node, target.clone()).await.map(|reply| Some(reply.staged)),
+            true => origins.begin(head.node, target.clone()).await.map(|reply| Some(reply.staged)),
             false => Ok(None),
         };
         let resumed = resumed.or_else(|failure| if lacks_parts(&failure) { Ok(None) } else { Err(failure) })?;
@@ -140,7 +140,7 @@ impl Attempt<'_> {
                 origins.abort(target.clone()).await?;
                 target.upload_id.clear();
             }
-            target.upload_id = origins.begin(look.node, target.clone()).await?.upload_id;
+            target.upload_id = origins.begin(head.node, target.clone()).await?.upload_id;
         }
         if is_new || record.state() != Some(UploadState::Uploading) {
             self.record_begin(&target, is_new).await?;
@@ -148,7 +148,7 @@ impl Attempt<'_> {
         match staging.run(&target, receipts, progress).await {
             Ok(Some(receipts)) => Ok(Phase::Staged { target, receipts }),
             Ok(None) => Err(Stop::Outdated),
-            // S3 also reports this after a late commit has landed, so a look comes first.
+            // S3 also reports this after a late commit has landed, so a HEAD comes first.
             Err(failure) if lacks_parts(&failure) => Ok(Phase::Tried(failure)),
             Err(failure) => Err(failure.into()),
         }
@@ -158,28 +158,28 @@ impl Attempt<'_> {
         let command = ObjectCommand::BeginUpload { object: self.id.clone(), upload_id: target.upload_id.clone() };
         let result = self.shard.propose_object(command, Instant::now() + PROPOSAL_TIMEOUT).await;
         let Err(refusal) = result.map_err(|_| Stop::Outdated)?.outcome else { return Ok(()) };
-        if is_new && let Err(Failure { why, .. }) = self.origins.abort(target.clone()).await {
+        if is_new && let Err(OriginError { why, .. }) = self.origins.abort(target.clone()).await {
             tracing::debug!(shard = self.shard.id.0, why, "unused upload not aborted");
         }
         Err(refused(&refusal))
     }
 
-    async fn commit(&self, look: &Look, target: v1::UploadTarget, receipts: Vec<String>) -> Result<Phase, Stop> {
+    async fn commit(&self, head: &Head, target: v1::UploadTarget, receipts: Vec<String>) -> Result<Phase, Stop> {
         let request = OriginRequest::Commit { upload_id: target.upload_id.clone() };
-        let not_after_ms = self.rules.not_after_ms(look.seen.origin_ms);
+        let not_after_ms = self.rules.not_after_ms(head.seen.origin_ms);
         let message = v1::CommitUploadRequest { target: Some(target), receipts, not_after_ms };
         let send =
             |deadline| {
                 self.origins
-                    .call(look.node, message, deadline, |mut client, it| async move { client.commit_upload(it).await })
+                    .call(head.node, message, deadline, |mut client, it| async move { client.commit_upload(it).await })
             };
-        let failure = self.under_lease(look.node, request, not_after_ms, send).await?;
+        let failure = self.under_lease(head.node, request, not_after_ms, send).await?;
         Ok(Phase::Tried(failure.unwrap_or_else(|| without_effect("the origin does not have the committed object"))))
     }
 
-    async fn delete(&self, look: Look, request: OriginRequest) -> Result<Phase, Stop> {
-        let SeenObject { etag, version_id, .. } = look.seen.object.ok_or(Stop::Outdated)?;
-        let (node, not_after_ms) = (look.node, self.rules.not_after_ms(look.seen.origin_ms));
+    async fn delete(&self, head: Head, request: OriginRequest) -> Result<Phase, Stop> {
+        let SeenObject { etag, version_id, .. } = head.seen.object.ok_or(Stop::Outdated)?;
+        let (node, not_after_ms) = (head.node, self.rules.not_after_ms(head.seen.origin_ms));
         let (namespace, key) = (self.id.namespace.0, self.id.key.to_string().into());
         let message = v1::DeleteOriginRequest { namespace, key, etag, version_id, not_after_ms };
         let send = |deadline| {
@@ -196,7 +196,7 @@ impl Attempt<'_> {
         request: OriginRequest,
         not_after_ms: u64,
         send: impl FnOnce(Instant) -> F,
-    ) -> Result<Option<Failure>, Stop> {
+    ) -> Result<Option<OriginError>, Stop> {
         let take = ObjectCommand::TakeLease { object: self.id.clone(), request, not_after_ms };
         let ObjectOutcome::Leased(lease) = self.propose(take).await? else { return Err(Stop::Outdated) };
         // An origin can take long to assemble many parts, and an unanswered commit delays a later delete.
@@ -204,7 +204,8 @@ impl Attempt<'_> {
         if is_answered(&result) {
             self.propose(ObjectCommand::ReturnLease { object: self.id.clone(), lease }).await?;
         }
-        Ok(result.map_or_else(|error| Some(Failure::unreachable(node, &error)), |reply| reply.failure.map(Into::into)))
+        Ok(result
+            .map_or_else(|error| Some(OriginError::unreachable(node, &error)), |reply| reply.failure.map(Into::into)))
     }
 
     async fn conclude(&self, command: ObjectCommand) -> Result<(), Stop> {
@@ -221,7 +222,7 @@ impl Attempt<'_> {
     }
 
     /// Delays the next attempt. A failure that the record already shows gets no log entry.
-    async fn postpone(&self, failure: Failure, start: &Start) -> Result<Outcome, Stop> {
+    async fn postpone(&self, failure: OriginError, start: &Start) -> Result<Outcome, Stop> {
         let (record, cause, detail) = (self.record()?, failure.cause, Detail::new(&failure.why));
         tracing::debug!(shard = self.shard.id.0, version = %self.id.version, why = failure.why, "attempt failed");
         let (object, after) = (self.id.clone(), cause.delay(record.failures.saturating_add(start.retries)));
@@ -256,16 +257,16 @@ impl Attempt<'_> {
 fn refused(refusal: &ObjectRefusal) -> Stop {
     match refusal {
         ObjectRefusal::Outdated { .. } | ObjectRefusal::Ended => Stop::Outdated,
-        _ => Failure::new(Cause::Origin(Kind::Refused), refusal.to_string()).into(),
+        _ => OriginError::new(Cause::Origin(Kind::Refused), refusal.to_string()).into(),
     }
 }
 
-fn lacks_parts(failure: &Failure) -> bool {
+fn lacks_parts(failure: &OriginError) -> bool {
     failure.cause == Cause::Origin(Kind::PartsMissing)
 }
 
-fn without_effect(why: &str) -> Failure {
-    Failure::new(Cause::Origin(Kind::Changed), why)
+fn without_effect(why: &str) -> OriginError {
+    OriginError::new(Cause::Origin(Kind::Changed), why)
 }
 
 /// Whether a commit or a delete has taken effect or never will.

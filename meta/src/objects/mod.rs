@@ -9,20 +9,20 @@
 //! | `attempt` | the steps for one object |
 //! | `staging` | distributing its parts over the holders |
 //! | `origins` | calls to the data nodes |
-//! | `failure` | causes and delays |
+//! | `error` | causes and delays |
 //! | `eviction` | freeing the pages of uploaded objects |
 //! | `alarms` | warnings |
 
 mod alarms;
 mod attempt;
+mod error;
 mod eviction;
-mod failure;
 mod origins;
 mod queue;
 mod staging;
 
+pub(crate) use error::{Cause, OriginError};
 pub(crate) use eviction::{evict_for_quota, run_journal_evictor};
-pub(crate) use failure::{Cause, Failure};
 pub(crate) use origins::Origins;
 
 use crate::{
@@ -74,7 +74,7 @@ pub(crate) struct Uploader {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Work {
     Uploads,
-    Looks,
+    Checks,
 }
 
 type QueueId = (NamespaceId, Work);
@@ -198,7 +198,7 @@ impl Attempts {
         let has_work = |&(namespace, work): &QueueId| work.listed(state, namespace).next().is_some();
         self.queues.retain(|id, queue| !queue.is_idle() || has_work(id));
         let all =
-            state.object_namespaces().flat_map(|namespace| [(namespace, Work::Uploads), (namespace, Work::Looks)]);
+            state.object_namespaces().flat_map(|namespace| [(namespace, Work::Uploads), (namespace, Work::Checks)]);
         for id in all.filter(has_work) {
             self.queues.entry(id).or_default();
         }
@@ -213,7 +213,7 @@ impl Attempts {
         };
         self.running.remove(&start.id);
         let queue = self.queues.get_mut(&id).expect("a queue with a running attempt is kept");
-        if let Some(Failure { why, .. }) = queue.finish(Instant::now(), start, outcome) {
+        if let Some(OriginError { why, .. }) = queue.finish(Instant::now(), start, outcome) {
             tracing::warn!(shard = shard.id.0, %namespace, ?work, why, "origin request failed: retrying with backoff");
         }
     }
@@ -221,12 +221,12 @@ impl Attempts {
 
 impl Work {
     fn of(record: &ObjectRecord) -> Option<Self> {
-        record.due_at.map(|_| if record.wants_upload() { Self::Uploads } else { Self::Looks })
+        record.due_at.map(|_| if record.wants_upload() { Self::Uploads } else { Self::Checks })
     }
 
     fn listed(self, state: &Shard, namespace: NamespaceId) -> impl Iterator<Item = &Arc<ObjectRecord>> {
         let uploads = (self == Self::Uploads).then(|| state.due_uploads(namespace));
-        let looks = (self == Self::Looks).then(|| state.due_looks(namespace));
-        uploads.into_iter().flatten().chain(looks.into_iter().flatten())
+        let checks = (self == Self::Checks).then(|| state.due_checks(namespace));
+        uploads.into_iter().flatten().chain(checks.into_iter().flatten())
     }
 }

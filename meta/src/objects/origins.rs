@@ -1,6 +1,6 @@
 //! Calls to the data nodes' `Origins` service. A meta node has no credentials and never contacts an origin itself.
 
-use super::failure::{Cause, Failure};
+use super::error::{Cause, OriginError};
 use crate::{
     config::MetaConfig,
     datanodes::{
@@ -57,41 +57,45 @@ impl Origins {
         Self { groups, liveness, holders, turn: AtomicUsize::new(0), part_slots: Mutex::default() }
     }
 
-    /// What the origin stores under the object's key, and the node that looked.
-    pub(crate) async fn look(
+    /// Sends a HEAD for the object's key. Returns the node that sent it, and the reply.
+    pub(crate) async fn head(
         &self,
         id: &ObjectId,
         writable: bool,
         deadline: Instant,
-    ) -> Result<(NodeId, v1::LookReply), Failure> {
+    ) -> Result<(NodeId, v1::LookReply), OriginError> {
         let message = &v1::LookRequest { namespace: id.namespace.0, key: id.key.to_string().into(), writable };
-        let look = |node| async move {
+        let head = |node| async move {
             let call = self
                 .call(node, message.clone(), deadline, |mut client, request| async move { client.look(request).await });
-            let mut reply = call.await.map_err(|error| Failure::unreachable(node, &error))?;
-            Failure::check(reply.failure.take()).map(|()| reply)
+            let mut reply = call.await.map_err(|error| OriginError::unreachable(node, &error))?;
+            OriginError::check(reply.failure.take()).map(|()| reply)
         };
-        self.on_any_node(deadline, look).await
+        self.on_any_node(deadline, head).await
     }
 
-    pub(super) async fn abort(&self, target: v1::UploadTarget) -> Result<(), Failure> {
+    pub(super) async fn abort(&self, target: v1::UploadTarget) -> Result<(), OriginError> {
         let (message, deadline) = (&v1::AbortUploadRequest { target: Some(target) }, Instant::now() + CALL_TIMEOUT);
         let abort = |node| async move {
             let call = self.call(node, message.clone(), deadline, |mut client, request| async move {
                 client.abort_upload(request).await
             });
-            Failure::check(call.await.map_err(|error| Failure::unreachable(node, &error))?.failure)
+            OriginError::check(call.await.map_err(|error| OriginError::unreachable(node, &error))?.failure)
         };
         self.on_any_node(deadline, abort).await.map(drop)
     }
 
     /// Starts an upload, or lists its staged parts if `target` has an upload ID.
-    pub(super) async fn begin(&self, node: NodeId, target: v1::UploadTarget) -> Result<v1::BeginUploadReply, Failure> {
+    pub(super) async fn begin(
+        &self,
+        node: NodeId,
+        target: v1::UploadTarget,
+    ) -> Result<v1::BeginUploadReply, OriginError> {
         let (message, deadline) = (v1::BeginUploadRequest { target: Some(target) }, Instant::now() + CALL_TIMEOUT);
         let call =
             self.call(node, message, deadline, |mut client, request| async move { client.begin_upload(request).await });
-        let mut reply = call.await.map_err(|error| Failure::unreachable(node, &error))?;
-        Failure::check(reply.failure.take()).map(|()| reply)
+        let mut reply = call.await.map_err(|error| OriginError::unreachable(node, &error))?;
+        OriginError::check(reply.failure.take()).map(|()| reply)
     }
 
     /// Sends `message` to `node`, once.
@@ -107,17 +111,17 @@ impl Origins {
     }
 
     /// Makes an idempotent call on one live node after another, until one succeeds or the origin is to blame.
-    async fn on_any_node<R, F: Future<Output = Result<R, Failure>>>(
+    async fn on_any_node<R, F: Future<Output = Result<R, OriginError>>>(
         &self,
         deadline: Instant,
         call: impl Fn(NodeId) -> F,
-    ) -> Result<(NodeId, R), Failure> {
+    ) -> Result<(NodeId, R), OriginError> {
         let mut nodes = self.live_nodes();
         let first = self.turn.fetch_add(1, Ordering::Relaxed) % nodes.len().max(1);
         nodes.rotate_left(first);
         let (mut nodes, mut calls) = (nodes.into_iter(), FuturesUnordered::new());
         let hedge_after = (deadline.saturating_duration_since(Instant::now()) / 3).clamp(HEDGE_MIN, HEDGE_MAX);
-        let mut failure = Failure::new(Cause::Unreachable, "no data node is available to contact the origin");
+        let mut failure = OriginError::new(Cause::Unreachable, "no data node is available to contact the origin");
         loop {
             if calls.len() < 2
                 && Instant::now() < deadline

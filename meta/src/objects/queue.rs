@@ -3,7 +3,7 @@
 //! During an outage one object at a time probes the origin, with backoff. Besides that, an object gets one attempt per
 //! request of a caller, so that its state shows the cause.
 
-use super::failure::{Failure, backoff};
+use super::error::{OriginError, backoff};
 use crate::shard::objects::REQUESTED_MAX;
 use quarry_meta_state::shard::objects::ObjectId;
 use std::{
@@ -37,12 +37,12 @@ pub(super) enum Outcome {
         hold: Duration,
     },
     Failed {
-        failure: Failure,
+        failure: OriginError,
         hold: Option<Duration>,
     },
 }
 
-/// The unreplicated state of one namespace's uploads, or of its looks.
+/// The unreplicated state of one namespace's uploads, or of its checks of the origin.
 #[derive(Default)]
 pub(super) struct Queue {
     running: usize,
@@ -110,7 +110,7 @@ impl Queue {
     }
 
     /// Records the end of an attempt. Returns its failure if that begins an outage.
-    pub(super) fn finish(&mut self, now: Instant, start: Start, outcome: Outcome) -> Option<Failure> {
+    pub(super) fn finish(&mut self, now: Instant, start: Start, outcome: Outcome) -> Option<OriginError> {
         self.running -= 1;
         let (hold, failure) = match outcome {
             Outcome::Done => {
@@ -141,7 +141,7 @@ impl Queue {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::objects::failure::Cause;
+    use crate::objects::error::Cause;
     use quarry_wire::{ids::NamespaceId, object::ObjectKey, version::Version};
 
     fn objects(count: usize) -> Vec<ObjectId> {
@@ -150,7 +150,7 @@ mod tests {
     }
 
     fn failed(cause: Cause, start: &Start) -> Outcome {
-        Outcome::Failed { failure: Failure::new(cause, ""), hold: Some(cause.delay(start.retries)) }
+        Outcome::Failed { failure: OriginError::new(cause, ""), hold: Some(cause.delay(start.retries)) }
     }
 
     #[test]

@@ -3,7 +3,7 @@
 //! Staging has no time limit. Each call has one, and a holder fails a part that makes no progress.
 
 use super::{
-    failure::{Cause, Failure, RETRY_MIN, backoff},
+    error::{Cause, OriginError, RETRY_MIN, backoff},
     origins::{CALL_TIMEOUT, Origins},
 };
 use crate::{
@@ -63,7 +63,7 @@ pub(super) struct Staging<'a> {
 
 impl Staging<'_> {
     /// Checks that every part without a receipt can be read.
-    pub(super) async fn check_pages(&self, receipts: &Receipts) -> Result<(), Failure> {
+    pub(super) async fn check_pages(&self, receipts: &Receipts) -> Result<(), OriginError> {
         let (silent, mut result) = (self.origins.silent_nodes(), Ok(()));
         for number in (0..self.layout.parts()).filter(|number| !receipts.contains_key(number)) {
             match self.sources(number, &silent) {
@@ -82,7 +82,7 @@ impl Staging<'_> {
         target: &v1::UploadTarget,
         mut receipts: Receipts,
         progress: &Progress<'_>,
-    ) -> Result<Option<Vec<String>>, Failure> {
+    ) -> Result<Option<Vec<String>>, OriginError> {
         let bytes_of = |number: u32| {
             let bytes = self.layout.bytes_of(self.layout.part(number));
             bytes.end - bytes.start
@@ -117,7 +117,7 @@ impl Staging<'_> {
     }
 
     /// Stages one part on the best holder, or else on the others. Returns its receipt.
-    async fn stage(&self, target: &v1::UploadTarget, number: u32) -> Result<String, Failure> {
+    async fn stage(&self, target: &v1::UploadTarget, number: u32) -> Result<String, OriginError> {
         let (mut tried, mut tries) = (BTreeSet::new(), 0);
         loop {
             let pages = self.sources(number, &self.origins.silent_nodes())?;
@@ -127,7 +127,7 @@ impl Staging<'_> {
             }
             let candidates = best_holders(&held, &tried);
             let Some((node, slots)) = self.origins.least_busy(self.id.namespace, candidates, self.upload_parts) else {
-                return Err(Failure::new(Cause::Unreachable, "no data node is available to contact the origin"));
+                return Err(OriginError::new(Cause::Unreachable, "no data node is available to contact the origin"));
             };
             let message = v1::StagePartRequest { target: Some(target.clone()), number, pages };
             let send = async {
@@ -139,7 +139,7 @@ impl Staging<'_> {
                     Ok(receipt) => return Ok(receipt),
                     Err(failure) => failure,
                 },
-                () = self.until_away(node) => Failure::new(Cause::PageWaiting, format!("{node} stopped answering")),
+                () = self.until_away(node) => OriginError::new(Cause::PageWaiting, format!("{node} stopped answering")),
             };
             tried.insert(node);
             tries += 1;
@@ -155,10 +155,10 @@ impl Staging<'_> {
     }
 
     /// Repeats the call for as long as the node asks for that.
-    async fn send(&self, node: NodeId, message: v1::StagePartRequest) -> Result<String, Failure> {
+    async fn send(&self, node: NodeId, message: v1::StagePartRequest) -> Result<String, OriginError> {
         let number = message.number;
         let waiting =
-            |why: &str| Failure::new(Cause::PageWaiting, format!("{node} did not upload part {number}: {why}"));
+            |why: &str| OriginError::new(Cause::PageWaiting, format!("{node} did not upload part {number}: {why}"));
         loop {
             let deadline = Instant::now() + CALL_TIMEOUT;
             let call = self.origins.call(node, message.clone(), deadline, |mut client, request| async move {
@@ -187,7 +187,7 @@ impl Staging<'_> {
     }
 
     /// The available copies of each page of a part.
-    fn sources(&self, part: u32, silent: &BTreeSet<NodeId>) -> Result<Vec<Source>, Failure> {
+    fn sources(&self, part: u32, silent: &BTreeSet<NodeId>) -> Result<Vec<Source>, OriginError> {
         let pages = self.layout.part(part);
         let located: Vec<_> =
             self.shard.hosted.read(|state| state.locate_pages(self.id, pages.clone(), silent).collect());
@@ -196,24 +196,27 @@ impl Staging<'_> {
 }
 
 /// Validates a receipt.
-pub(super) fn receipt(part: v1::StagedPart) -> Result<String, Failure> {
+pub(super) fn receipt(part: v1::StagedPart) -> Result<String, OriginError> {
     if part.receipt.len() <= RECEIPT_BYTES_MAX {
         return Ok(part.receipt);
     }
     let why = format!("the origin's receipt for part {} is longer than {RECEIPT_BYTES_MAX} bytes", part.number);
-    Err(Failure::new(Cause::Origin(Kind::Refused), why))
+    Err(OriginError::new(Cause::Origin(Kind::Refused), why))
 }
 
-fn source(number: u32, page: Option<Located>) -> Result<Source, Failure> {
+fn source(number: u32, page: Option<Located>) -> Result<Source, OriginError> {
     let Some(Located { content, journaled, .. }) = page.filter(|page| page.availability != Availability::Lost) else {
-        return Err(Failure::new(Cause::PageLost, format!("page {number} is lost: no journal holds it")));
+        return Err(OriginError::new(Cause::PageLost, format!("page {number} is lost: no journal holds it")));
     };
     let available = journaled.into_iter().filter(|copy| copy.available);
     let holders: Vec<_> = available
         .map(|copy| v1::HeldPage { node: copy.node.0, page: Some((&Page { name: copy.name, content }).into()) })
         .collect();
     if holders.is_empty() {
-        return Err(Failure::new(Cause::PageWaiting, format!("the holders of page {number} are down or recovering")));
+        return Err(OriginError::new(
+            Cause::PageWaiting,
+            format!("the holders of page {number} are down or recovering"),
+        ));
     }
     Ok(Source { holders })
 }

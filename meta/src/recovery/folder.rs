@@ -68,7 +68,7 @@ pub(super) fn install(
     let (directory, seeds) = state.seeds();
     quarry_raft::create_folder(&disk::staged(dir), RaftNodeId(node.0), generation.0, &members, seeds)?;
     // The staged folder prevents a node from starting here until it is moved into place.
-    disk::mark(dir, cluster, node)?;
+    disk::ensure_owner(dir, cluster, node)?;
     disk::install_staged(dir, kept.as_deref()).map_err(|source| RecoveryError::Disk {
         operation: format!("put the new folder into {}", dir.display()),
         source,

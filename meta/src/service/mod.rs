@@ -1,5 +1,14 @@
-//! The gRPC services of a meta node: `admin`, `control`, `durability`, `objects` and `registry`. The other modules hold
-//! the larger handlers and shared helpers.
+//! The gRPC services of a meta node.
+//!
+//! | module | responsibility |
+//! | --- | --- |
+//! | `admin` | bootstrap, status, backups, membership and leadership |
+//! | `control` | namespaces, grants, publishes (*Nothing unsigned*), resolves (*No partial copies*), pins, deletes |
+//! | `durability` | locating pages, reports of data nodes, orphans, evacuation |
+//! | `objects` | sessions, manifests and tombstones |
+//! | `registry` | regions, heartbeats, damage reports and key rotation |
+//! | `gate` | admission and deadlines of calls |
+//! | `messages`, `rpc`, `validate` | conversions, refusals and checks that the handlers share |
 
 mod admin;
 pub(crate) mod control;

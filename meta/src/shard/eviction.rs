@@ -16,7 +16,7 @@ pub(crate) struct Eviction {
     pub(crate) leased_values: RecentLeases,
     shortages: Mutex<Shortages>,
     granted: Mutex<Rate>,
-    /// When a writer last waited in vain for eviction.
+    /// When a writer last timed out waiting for eviction.
     writer_waited: Mutex<Option<Instant>>,
     wake: Notify,
 }

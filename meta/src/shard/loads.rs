@@ -1,4 +1,5 @@
-//! Input to a shard's loader: the durable values that callers want in memory. All callers of a key share one load.
+//! Input to a shard's load planner: the durable values that callers want in memory. All callers of a key share one
+//! load.
 
 use parking_lot::Mutex;
 use quarry_wire::{ids::NamespaceId, key::Key};
@@ -35,7 +36,7 @@ pub(crate) struct LoadQueue {
 #[derive(Default)]
 struct State {
     pending: BTreeMap<(NamespaceId, Key), Pending>,
-    /// The pending keys that the loader has not taken yet.
+    /// The pending keys that the load planner has not taken yet.
     queued: Batches,
 }
 

@@ -1,4 +1,4 @@
-//! What the `Objects` service and a shard's uploader tell each other.
+//! The state that the `Objects` service shares with a shard's uploader.
 
 use parking_lot::Mutex;
 use quarry_meta_state::shard::objects::ObjectId;

@@ -40,7 +40,7 @@ pub(crate) struct Blocked;
 struct Ledger {
     /// The last term in which this node led.
     term: Option<Term>,
-    /// What counts for every slab: the start of the term, and the horizon at that time.
+    /// The bounds that apply to every slab: the start of the term, and the horizon at that time.
     inherited: SlabUse,
     slabs: HashMap<Ordinal, SlabUse>,
     /// The number of pending evictions of each victim.

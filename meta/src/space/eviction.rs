@@ -14,12 +14,12 @@
 //! A slab counts as used when `Resolve` or `Pin` leases a descriptor of it. `Exists`, `List` and stale reads do not
 //! count.
 //!
-//! Before a slab that is not cold is evicted, its recently leased values move to another slab, provided that they are at
-//! most half of its values and no writer is waiting for memory.
+//! Before a slab that is not cold is evicted, its recently leased values move to another slab, provided that they are
+//! at most half of its values and no writer is waiting for memory.
 
 use crate::{
-    config::Marks,
-    copies::moves::Mover,
+    config::Watermarks,
+    copies::moves::MovePlanner,
     groups::Groups,
     service::rpc,
     shard::{HostedShard, VICTIMS_MAX, eviction::Shortages},
@@ -123,14 +123,14 @@ impl RecentShortages {
 
 /// Evicts slabs in the shards that this node leads.
 pub(crate) struct Evictor {
-    marks: Marks,
+    watermarks: Watermarks,
     groups: Arc<Groups>,
-    mover: Arc<Mover>,
+    move_planner: Arc<MovePlanner>,
 }
 
 impl Evictor {
-    pub(crate) const fn new(marks: Marks, groups: Arc<Groups>, mover: Arc<Mover>) -> Self {
-        Self { marks, groups, mover }
+    pub(crate) const fn new(watermarks: Watermarks, groups: Arc<Groups>, move_planner: Arc<MovePlanner>) -> Self {
+        Self { watermarks, groups, move_planner }
     }
 
     /// Runs eviction for one shard while this node leads it. Returns when the group stops.
@@ -175,14 +175,14 @@ impl Evictor {
         recent: &RecentShortages,
         waits: &mut ReclaimWaits,
     ) -> Duration {
-        let (marks, lendable) = (self.marks, self.groups.lendable());
+        let (watermarks, lendable) = (self.watermarks, self.groups.lendable());
         let began = Instant::now();
         // Selection may visit every slot, so it uses a copy and does not block applies.
         let state: Shard = shard.hosted.frozen();
         let wanted = recent.wanted.map(|(size, _)| size);
         let at_quota = recent.at_quota.keys().copied().collect();
         let select_victims = |incoming: &BTreeMap<NodeId, u64>| {
-            victims(shard, &state, Need { marks, shortages, wanted, at_quota: &at_quota, incoming })
+            victims(shard, &state, Need { watermarks, shortages, wanted, at_quota: &at_quota, incoming })
         };
         let mut victims = select_victims(&lendable);
         if victims.is_empty() {
@@ -193,7 +193,8 @@ impl Evictor {
         if state.is_evicting() {
             expected.clear();
         } else if shortages.is_empty() && wanted.is_none() && !state.is_cold_enabled() {
-            // From version 9 on, a shard can be below its mark before it counts as short, and still waits for donors.
+            // From version 9 on, a shard can be below its watermark before it counts as short, and still waits for
+            // donors.
             let own = state.memory();
             expected.retain(|node, _| own.needs(*node));
         }
@@ -226,7 +227,7 @@ impl Evictor {
             return;
         }
         let until = Instant::now() + MOVE_TIMEOUT;
-        match self.mover.move_values(shard, values, &BTreeSet::new(), MOVE_BYTES_MAX, until).await {
+        match self.move_planner.move_values(shard, values, &BTreeSet::new(), MOVE_BYTES_MAX, until).await {
             Ok(moved) => {
                 tracing::debug!(shard = shard.id.0, values = moved.values, "leased values moved before eviction")
             }
@@ -251,7 +252,7 @@ fn recently_leased(state: &Shard, values: &RecentLeases, victims: &[Victim], now
 
 /// The slabs to evict, in order.
 fn victims(shard: &HostedShard, state: &Shard, need: Need<'_>) -> Vec<Victim> {
-    let Some(now) = shard.hosted.log_now().ok().filter(|_| need.marks.low > 0) else { return Vec::new() };
+    let Some(now) = shard.hosted.log_now().ok().filter(|_| need.watermarks.low > 0) else { return Vec::new() };
     if state.is_cold_enabled() {
         state.cold_victims(need, shard.eviction.pace(now), &shard.reclaim.draining(), |slab| shard.leases.of(slab))
     } else {

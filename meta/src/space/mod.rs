@@ -1,4 +1,12 @@
-//! Memory and journal space: grants, extent lending and eviction.
+//! Memory and journal space.
+//!
+//! | module | responsibility |
+//! | --- | --- |
+//! | `grants` | planning and signing grants; the state machine validates them |
+//! | `lending` | lending and returning extents (*Nothing leaks*) |
+//! | `eviction` | keeping memory free |
+//! | `recent` | the recently leased values, which eviction preserves |
+//! | `journals` | journal space for durable grants; the data node reserves it |
 
 pub(crate) mod eviction;
 pub(crate) mod grants;

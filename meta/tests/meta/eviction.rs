@@ -5,7 +5,7 @@ use crate::{
     fakes::{DataNode, Writer, entry},
 };
 use bytes::Bytes;
-use quarry_meta::Marks;
+use quarry_meta::Watermarks;
 use quarry_proto::{refusal::Refusal, v1};
 use quarry_wire::ids::NodeId;
 use std::fs;
@@ -54,8 +54,8 @@ async fn request_slot(cluster: &Cluster, writer: &Writer, slot_size: u32) -> Res
 async fn eviction_is_lru_by_lease_and_ignores_probes_and_stale_reads() {
     let before_version_9 = Cluster::with(1, as_updated).await;
     assert_lru_by_lease(&before_version_9).await;
-    let with_fixed_marks = Cluster::with(1, |config| config.eviction = Marks { low: 125, high: 189 }).await;
-    assert_lru_by_lease(&with_fixed_marks).await;
+    let with_fixed_watermarks = Cluster::with(1, |config| config.eviction = Watermarks { low: 125, high: 189 }).await;
+    assert_lru_by_lease(&with_fixed_watermarks).await;
 }
 
 async fn assert_lru_by_lease(cluster: &Cluster) {
@@ -89,7 +89,7 @@ async fn assert_lru_by_lease(cluster: &Cluster) {
 async fn a_failed_allocation_evicts_to_free_a_contiguous_range() {
     let cluster = Cluster::with(1, |config| {
         as_updated(config);
-        config.eviction = Marks { low: 1, high: 2 };
+        config.eviction = Watermarks { low: 1, high: 2 };
     })
     .await;
     let node = DataNode::join(&cluster, 11).await;
@@ -191,7 +191,7 @@ async fn unread_slabs_are_reused_without_quarantine_while_another_is_leased() {
 #[tokio::test(flavor = "multi_thread")]
 async fn leases_are_short_only_while_a_writer_waits_for_leased_memory() {
     // Nothing is evicted until an allocation fails.
-    let cluster = Cluster::with(1, |config| config.eviction = Marks { low: 1, high: 2 }).await;
+    let cluster = Cluster::with(1, |config| config.eviction = Watermarks { low: 1, high: 2 }).await;
     let node = DataNode::join(&cluster, 11).await;
     let writer = Writer::new(&cluster.create_namespace("kv", 1).await);
     let mut keys = Vec::new();

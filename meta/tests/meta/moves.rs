@@ -5,7 +5,7 @@ use crate::{
     fakes::{DataNode, Writer, attestation, entry, proven_copies, serve},
 };
 use parking_lot::Mutex;
-use quarry_meta::Marks;
+use quarry_meta::Watermarks;
 use quarry_proto::{
     convert,
     fakes::{DataNode as DataNodeService, Reply},
@@ -177,7 +177,7 @@ async fn recently_leased_values_are_moved_before_eviction() {
     let cluster = Cluster::with(1, |config| {
         // From state version 9 on, the newer slabs would go first.
         as_updated(config);
-        config.eviction = Marks { low: 500, high: 520 };
+        config.eviction = Watermarks { low: 500, high: 520 };
         // Lease times are not replicated, so the leader must not change.
         config.balance_every = None;
     })

@@ -220,7 +220,7 @@ async fn only_the_first_durable_namespace_of_an_updated_cluster_needs_every_meta
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_puts_and_calls_about_values_are_refused() {
     let fixture = Fixture::start(1, 0).await;
-    // The looks must also succeed when it is this node's turn.
+    // The HEADs must also succeed when it is this node's turn.
     let _unreachable = DataNode::join_at(&fixture.cluster, 102, String::from("no address")).await;
     fixture.put("taken", 0, UploadMode::Manual).await;
     let open = async |key| fixture.open(&fixture.open_request(key, UploadMode::Auto).await).await;
@@ -302,7 +302,7 @@ async fn a_tombstone_outlives_an_unanswered_commit_and_deletes_its_object() {
     fixture.delete("a").await;
     fixture.wait_for("a", |info| info.deleted && info.detail.contains("may still reach")).await;
 
-    // A repeated delete causes a look at once.
+    // A repeated delete causes a HEAD at once.
     let not_after_ms = commit.not_after_ms;
     fixture.store.lock().commit(commit);
     fixture.delete("a").await;
@@ -323,12 +323,12 @@ async fn retries_during_an_outage_get_no_log_entry_and_a_persist_retries_a_faile
     fixture.wait_for("a", |info| info.state() == UploadState::Pending && info.detail.contains("UNAVAILABLE")).await;
     let applied = async || {
         let status = fixture.cluster.nodes[0].objects().objects_status(v1::ObjectsStatusRequest {}).await;
-        (status.unwrap().into_inner().shards[0].applied, fixture.store.lock().looks)
+        (status.unwrap().into_inner().shards[0].applied, fixture.store.lock().heads)
     };
     let before = applied().await;
     let after = until("100 retries", async || {
         fixture.persist("a").await;
-        Some(applied().await).filter(|(_, looks)| *looks >= before.1 + 100)
+        Some(applied().await).filter(|(_, heads)| *heads >= before.1 + 100)
     });
     // Ticks are entries too.
     assert!(after.await.0 < before.0 + 100);

@@ -21,8 +21,8 @@ pub(crate) struct Store {
     pub(crate) begun: u32,
     /// The numbers of all parts that were staged, in order.
     pub(crate) staged: Vec<u32>,
-    pub(crate) looks: u32,
-    /// Fails every look.
+    pub(crate) heads: u32,
+    /// Fails every HEAD.
     pub(crate) failure: Option<Kind>,
     /// Parts from this number on get backpressure.
     pub(crate) parts_allowed: Option<u32>,
@@ -61,7 +61,7 @@ fn change(outcome: Outcome, kind: Option<Kind>) -> Reply<v1::ChangeReply> {
 impl Origins for Gateway {
     async fn look(&self, request: Request<v1::LookRequest>) -> Reply<v1::LookReply> {
         let mut store = self.0.lock();
-        store.looks += 1;
+        store.heads += 1;
         let (failure, object) = (store.failure.map(failure), store.objects.get(&request.get_ref().key[..]).cloned());
         Ok(Response::new(v1::LookReply { failure, object, origin_ms: store.now_ms, version_id: String::new() }))
     }

@@ -127,14 +127,14 @@ impl DiskHandle {
     }
 
     /// The current write position.
-    fn mark(&self) -> io::Result<u64> {
+    fn position(&self) -> io::Result<u64> {
         self.with(|state| state.synced_batches + state.unsynced.len() as u64)
     }
 
-    /// Makes all writes before `mark` durable.
-    fn sync(&self, mark: u64) -> io::Result<()> {
+    /// Makes all writes before `position` durable.
+    fn sync(&self, position: u64) -> io::Result<()> {
         self.with(|state| {
-            while state.synced_batches < mark
+            while state.synced_batches < position
                 && let Some((tree, batch)) = state.unsynced.pop_front()
             {
                 write(&mut state.synced, tree, batch);
@@ -226,12 +226,12 @@ async fn run(
                 waiter.notify(Ok(()));
             }
             // Sync later, in the background.
-            if let Ok(mark) = handle.mark() {
+            if let Ok(position) = handle.position() {
                 let handle = handle.clone();
                 tokio::spawn(async move {
                     sleep(between(disk_profile.least, disk_profile.most)).await;
                     // If the node crashed meanwhile, the writes are silently lost.
-                    drop(handle.sync(mark));
+                    drop(handle.sync(position));
                 });
             }
             unsynced = false;
@@ -240,10 +240,10 @@ async fn run(
             }
             continue;
         }
-        let synced = match handle.mark() {
-            Ok(mark) => {
+        let synced = match handle.position() {
+            Ok(position) => {
                 sleep(between(disk_profile.least, disk_profile.most)).await;
-                handle.sync(mark)
+                handle.sync(position)
             }
             Err(error) => Err(error),
         };

@@ -7,7 +7,8 @@
 //! Invariants:
 //! - *One seed, one history*: all randomness comes from the seed and all time from the paused runtime. No code iterates
 //!   over hash maps or uses another thread.
-//! - *Crashes forget*: a crashed host cannot read, write or send. At most a prefix of its unsynced writes survives.
+//! - *A crash loses unsynced writes*: a crashed host cannot read, write or send. At most a prefix of its unsynced
+//!   writes survives.
 //!
 //! For tests only, behind the feature `sim`.
 

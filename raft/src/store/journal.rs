@@ -16,10 +16,11 @@
 //! The two files alternate. Opening the journal replays the frames of both into the database, in order.
 //!
 //! Invariants:
-//! - *Settled before overwritten*: a file is reused only after the database has flushed all its frames.
-//! - *A prefix and more*: the database recovers a prefix of its writes that reaches at least the start of the older
-//!   file, so the replay restores every acknowledged write. Beyond those it can hold only trailing log entries and
-//!   unacknowledged records; `log.rs` waits for the journal before any other kind of write.
+//! - *Flush before reuse*: a file is reused only after the database has flushed all its frames.
+//! - *Replay is complete*: after a crash the database holds at least all writes that precede the older file, so the
+//!   replay restores every acknowledged write.
+//! - *Extra writes are harmless*: the database can also hold writes that the journal lacks, but only trailing log
+//!   entries and unacknowledged records. `log.rs` waits for the journal before any other kind of write.
 
 use std::fs::{File, OpenOptions};
 use std::io;

@@ -34,7 +34,7 @@ struct Grant {
     slab: Set,
     /// The slots that the shard has not freed.
     held: Set,
-    /// The slots below the fill mark that are not settled.
+    /// The slots below the fill level that are not settled.
     awaited: Set,
     claim: Claim,
     in_flight: Set,
@@ -65,7 +65,7 @@ enum Action {
     Post(usize),
     Land(usize),
     Commit(usize),
-    /// The slot is settled without an attestation: its commit is refused, or the seal leaves it above the fill mark.
+    /// The slot is settled without an attestation: its commit is refused, or the seal leaves it above the fill level.
     Skip(usize),
     Expire,
 }

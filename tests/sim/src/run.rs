@@ -79,7 +79,7 @@ pub enum Mutant {
     TrustAny409,
     /// Block IDs lack the object's version, so the lives of a key share their staged blocks.
     UnversionedBlocks,
-    /// An uploader frees the pages when it sends the commit, without a look that confirms the object.
+    /// An uploader frees the pages when it sends the commit, without a HEAD that confirms the object.
     UnpinAtCommit,
     /// A delete ends as soon as the origin lacks the object, although a commit may still arrive.
     NoTombstone,

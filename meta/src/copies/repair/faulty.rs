@@ -1,4 +1,4 @@
-//! Tells a shard which running holders it cannot rely on, so that their copies stop counting and are replaced.
+//! Reports faulty but running holders to the shard, so that their copies stop counting and are replaced.
 
 use crate::{
     datanodes::liveness::NodeLiveness,

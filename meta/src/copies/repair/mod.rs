@@ -12,7 +12,7 @@ mod schedule;
 
 use crate::{
     config::RepairConfig,
-    copies::{pacer::Pacer, replenish::Replenisher},
+    copies::{pacer::Pacer, replenish::ReplenishPlanner},
     datanodes::{holders::Holders, liveness::NodeLiveness},
     groups::Groups,
     shard::HostedShard,
@@ -45,7 +45,7 @@ const PLAN_PARTS: u64 = 8;
 const PLAN_PAGES_MIN: usize = 16_384;
 
 /// Repairs one shard.
-pub(crate) struct Repairer {
+pub(crate) struct RepairPlanner {
     config: RepairConfig,
     groups: Arc<Groups>,
     liveness: Arc<NodeLiveness>,
@@ -65,7 +65,7 @@ struct Progress {
     scan_at: Instant,
 }
 
-impl Repairer {
+impl RepairPlanner {
     pub(crate) const fn new(
         config: RepairConfig,
         groups: Arc<Groups>,
@@ -81,20 +81,26 @@ impl Repairer {
     }
 
     /// Runs until dropped.
-    pub(crate) async fn run(self, mut replenisher: Replenisher) {
+    pub(crate) async fn run(self, mut replenish_planner: ReplenishPlanner) {
         let pacer = NonZeroU64::new(self.config.bytes_per_second).map(Pacer::new);
         loop {
             let now = Instant::now();
             let alarms = Alarms::new(now, self.shard().id, &self.shard().hosted.read(Shard::census));
             sleep(FOLLOWER_POLL).await;
             if let Ok(term) = self.shard().hosted.leads() {
-                self.lead(term, alarms, pacer.as_ref(), &mut replenisher).await;
+                self.lead(term, alarms, pacer.as_ref(), &mut replenish_planner).await;
             }
         }
     }
 
     /// Runs until `term` ends. Without a pacer, repair is off and only the alarms remain.
-    async fn lead(&self, term: Term, mut alarms: Alarms, pacer: Option<&Pacer>, replenisher: &mut Replenisher) {
+    async fn lead(
+        &self,
+        term: Term,
+        mut alarms: Alarms,
+        pacer: Option<&Pacer>,
+        replenish_planner: &mut ReplenishPlanner,
+    ) {
         let shard = self.shard();
         let mut progress = Progress::new(Instant::now(), self.config.holder_grace);
         while shard.hosted.leads().is_ok_and(|current| current == term) {
@@ -110,7 +116,7 @@ impl Repairer {
             }
             if progress.is_idle() {
                 let may_replenish = self.config.cache && pacer.ready_at() < Instant::now() + POLL;
-                if !(may_replenish && replenisher.round(shard, pacer).await) {
+                if !(may_replenish && replenish_planner.round(shard, pacer).await) {
                     sleep(POLL).await;
                 }
             }

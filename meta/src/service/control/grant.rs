@@ -44,7 +44,7 @@ const SLAB_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a `cache` grant waits for eviction. A longer wait means that the victims are not cold.
 const EVICTION_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// What a slab is for.
+/// The purpose of a slab.
 #[derive(Clone, Copy)]
 pub(crate) enum Contents {
     Values,

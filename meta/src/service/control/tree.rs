@@ -106,8 +106,8 @@ mod tests {
 
     #[test]
     fn the_cache_checks_the_root_and_is_bounded() {
-        let leaves = |mark: usize, count: usize| -> Vec<Hash> {
-            (0..count).map(|n| merkle::leaf(&[mark.to_le_bytes(), n.to_le_bytes()].concat())).collect()
+        let leaves = |tag: usize, count: usize| -> Vec<Hash> {
+            (0..count).map(|n| merkle::leaf(&[tag.to_le_bytes(), n.to_le_bytes()].concat())).collect()
         };
         let trees = TreeCache::default();
         let (one, other) = (leaves(1, 5), leaves(2, 5));

@@ -129,7 +129,7 @@ impl ObjectsService {
         let Keys { shard, namespace, ref keys, seen } = *keys;
         let read = |state: &Shard, now| {
             let item = |key| Item { info: state.object(namespace, key).map(|record| info(shard, record, now)) };
-            let mark = v1::MissMark { shard: shard.id.0, deletes: Some(state.miss_mark().into()) };
+            let mark = v1::MissMark { shard: shard.id.0, deletes: Some(state.removals().into()) };
             (keys.iter().map(item).collect(), mark, state.log_time().0)
         };
         let (items, mark, applied_ms) = shard.hosted.read_linearized(deadline, read).await?;

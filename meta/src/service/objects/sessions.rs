@@ -4,7 +4,7 @@ use super::{ObjectsService, records::info, refused};
 use crate::{
     datanodes::holders::reply_deadline,
     groups::proposer::AppliedCommand,
-    objects::{Cause, Failure},
+    objects::{Cause, OriginError},
     service::{
         rpc::{self, unexpected_outcome},
         validate::{check_version, copies, request_id},
@@ -76,12 +76,12 @@ impl ObjectsService {
             (None, true) => return Ok(None),
             (None, false) => {}
         }
-        match self.origins.look(object, true, reply_deadline(deadline)).await {
+        match self.origins.head(object, true, reply_deadline(deadline)).await {
             Ok((_, reply)) => Ok(reply.object.map(Opened::InOrigin)),
-            Err(Failure { cause: Cause::Origin(kind), why }) => {
+            Err(OriginError { cause: Cause::Origin(kind), why }) => {
                 Ok(Some(Opened::OriginFailure(v1::OriginFailure { kind: kind.into(), why })))
             }
-            Err(Failure { why, .. }) => {
+            Err(OriginError { why, .. }) => {
                 Err(rpc::not_ready(format!("the origin was not checked: {why:.500}"), rpc::RETRY))
             }
         }

@@ -29,7 +29,7 @@ impl Shortfalls {
     }
 }
 
-/// What grants and the evictor tell each other.
+/// The state that grants share with the evictor.
 #[derive(Default)]
 pub(crate) struct Pressure {
     pub(crate) wake: Notify,

@@ -2,9 +2,9 @@
 //!
 //! Before state version 9, every victim waits for the lease horizon, and the order is least recently used first.
 //!
-//! From then on, slabs whose memory would be free sooner go first. Clients cache descriptors for a lease, so by its last
-//! resolve a hot slab would look older than an unread one. The newest slabs of a namespace go last: they have no lease
-//! only because their readers have not come yet.
+//! From then on, slabs whose memory would be free sooner go first. Clients cache descriptors for a lease, so by its
+//! last resolve a hot slab would look older than an unread one. The newest slabs of a namespace go last: they have no
+//! lease only because their readers have not come yet.
 
 use super::{
     Shard,
@@ -23,7 +23,7 @@ const NEW_DIVISOR: u64 = 8;
 /// A slab is new at most for as long as a read right after its writing would have protected it.
 const NEW_FOR: Duration = LEASE_MAX.saturating_add(QUARANTINE);
 
-/// What the leader knows about the readers of a slab.
+/// The leader's record of the reads of a slab.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct SlabUse {
     /// The last lease or pin.

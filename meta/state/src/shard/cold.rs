@@ -32,11 +32,11 @@ pub enum ColdCommand {
         /// The slabs, each evicted or refused on its own.
         victims: Vec<ColdVictim>,
     },
-    /// Like [`super::ShardCommand::Seal`], and gives up slots below the fill mark, so that the grant can close.
+    /// Like [`super::ShardCommand::Seal`], and gives up slots below the fill level, so that the grant can close.
     Seal {
         /// The grant.
         grant: GrantId,
-        /// The fill mark.
+        /// The fill level.
         fill: SlotCount,
         /// The slots that the writer will never commit. Ignored for a durable grant.
         abandoned: Vec<SlotIndex>,
@@ -97,7 +97,7 @@ impl Shard {
         victims.iter().map(evict).collect()
     }
 
-    /// When the memory of `slab` is free after an eviction. The time may have passed.
+    /// The time from which the memory of `slab` is free if it is evicted. It may be in the past.
     pub(super) fn free_at(&self, slab: Ordinal, leased_until: Option<LogTime>) -> LogTime {
         // The horizon bounds every lease, so a wrong claim cannot block memory for longer.
         let lease = leased_until.map(|until| until.min(self.horizon));

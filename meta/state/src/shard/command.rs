@@ -46,7 +46,7 @@ pub enum ShardCommand {
     Seal {
         /// The grant.
         grant: GrantId,
-        /// The fill mark.
+        /// The fill level.
         fill: SlotCount,
     },
     /// Removes keys.
@@ -136,7 +136,7 @@ pub enum ShardOutcome {
     Grant(Result<Grant, GrantRefusal>),
     /// Result of `Publish`: one outcome per entry, in order.
     Publish(Vec<CommitOutcome>),
-    /// Result of `Seal`: the effective fill mark. The first seal wins.
+    /// Result of `Seal`: the effective fill level. The first seal wins.
     Seal(Result<SlotCount, SealRefusal>),
     /// Result of `Delete`: one outcome per key, in order.
     Delete(Result<Vec<Result<Deleted, DeleteRefusal>>, RequestRefusal>),

@@ -6,7 +6,7 @@
 //! ```text
 //! Open            ── seal ──────────────────────────────────> Sealed
 //! Open, Sealed    ── TTL elapses ───────────────────────────> Expired (granted slots are quarantined)
-//! Open, Sealed    ── no granted slot below the fill mark ───> Closed (the tail is freed)
+//! Open, Sealed    ── no granted slot below the fill level ───> Closed (the tail is freed)
 //! Expired, Closed ── outcome retention ends ────────────────> Forgotten
 //! Forgotten       ── last copy released ────────────────────> the slab is removed
 //! ```
@@ -76,7 +76,7 @@ pub(super) struct Slab {
     pub(super) grant: Grant,
     pub(super) expires_at: LogTime,
     pub(super) phase: Phase,
-    /// Slots at or above this mark accept no frame. Equals the slot count until the grant is sealed.
+    /// Slots at or above this level accept no frame. Equals the slot count until the grant is sealed.
     pub(super) fill: SlotCount,
     /// One row per holder, in the grant's order.
     pub(super) slots: Vec<Row>,
@@ -126,7 +126,7 @@ pub struct GrantView<'a> {
     pub grant: &'a Grant,
     /// The end of the TTL, even if the grant closed earlier.
     pub expires_at: LogTime,
-    /// Slots at or above this mark accept no frame.
+    /// Slots at or above this level accept no frame.
     pub fill: SlotCount,
     /// The lifecycle phase.
     pub phase: GrantPhase,
@@ -137,9 +137,9 @@ pub struct GrantView<'a> {
 pub enum GrantPhase {
     /// The writer may use any slot.
     Open,
-    /// The writer may use only slots below the fill mark.
+    /// The writer may use only slots below the fill level.
     Sealed,
-    /// Every slot below the fill mark is committed or released.
+    /// Every slot below the fill level is committed or released.
     Closed,
     /// The TTL has elapsed.
     Expired,
@@ -354,7 +354,7 @@ impl Shard {
         Ok(self.slabs[&id].fill)
     }
 
-    /// Closes the grant once no slot below its fill mark is granted. The unwritten tail is freed immediately.
+    /// Closes the grant once no slot below its fill level is granted. The unwritten tail is freed immediately.
     pub(super) fn close_if_done(&mut self, id: Ordinal) {
         self.free_settled_slabs(id);
         let Some(slab) = self.slabs.get(&id).filter(|slab| slab.phase.is_live()) else { return };

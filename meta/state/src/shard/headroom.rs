@@ -1,11 +1,11 @@
 //! Victim selection from state version 9 on: how much memory stays free, given the rate of grants.
 //!
 //! Only memory that is free within the evictor's reaction counts as headroom. Cold slabs supply it at once, so a few
-//! percent suffice and the marks follow the rate. Slabs under a lease are evicted only if the cold ones would run out
-//! before those leases and their quarantine end. `victims.rs` handles quotas and fragmentation.
+//! percent suffice and the watermarks follow the rate. Slabs under a lease are evicted only if the cold ones would run
+//! out before those leases and their quarantine end. `victims.rs` handles quotas and fragmentation.
 
 use super::{
-    Marks, Need, Shard, Victim,
+    Need, Shard, Victim, Watermarks,
     candidates::{Candidate, SlabUse},
     victims::{HEADROOM_SLOTS, part, victims_among},
 };
@@ -21,15 +21,16 @@ use std::{
 
 /// Memory that is free within this time counts as headroom, and its slabs count as cold.
 pub const REACTION: Duration = Duration::from_millis(50);
-/// The low mark covers the grants of this time: a round of the evictor on a busy host, and the slabs that writers
+/// The low watermark covers the grants of this time: a round of the evictor on a busy host, and the slabs that writers
 /// request in advance.
 const LEAD: Duration = Duration::from_millis(150);
-/// The marks fall to 1/N of their defaults when writes are slow.
+/// The watermarks fall to 1/N of their defaults when writes are slow.
 const FALL_DIVISOR: u16 = 8;
 /// A slab takes the cluster's grants of this time. Slabs are evicted whole, so smaller ones keep more hot values, and
 /// this bounds what their grants cost.
 const SLAB_TIME: Duration = Duration::from_millis(30);
-/// A slab may always take this many bytes, or 1/N of the shard's memory. In a larger cache, slabs have longer to go cold.
+/// A slab may always take this many bytes, or 1/N of the shard's memory. In a larger cache, slabs have longer to go
+/// cold.
 const SLAB_BYTES_MIN: u64 = 4 << 20;
 const SLAB_DIVISOR: u64 = 512;
 
@@ -96,15 +97,15 @@ impl Plan {
 }
 
 impl Shard {
-    /// The marks in effect. From state version 9 on, the default marks are upper bounds and follow the rate of grants.
-    /// Other marks are an operator's choice and stay as they are.
+    /// The watermarks in effect. From state version 9 on, the default watermarks are upper bounds and follow the rate
+    /// of grants. Other watermarks are an operator's choice and stay as they are.
     #[must_use]
-    pub fn marks_at(&self, configured: Marks, pace: Pace) -> Marks {
-        if !self.is_cold_enabled() || configured != Marks::default() {
+    pub fn watermarks_at(&self, configured: Watermarks, pace: Pace) -> Watermarks {
+        if !self.is_cold_enabled() || configured != Watermarks::default() {
             return configured;
         }
         let low = pace.share_in(LEAD, self.lent_bytes()).clamp(configured.low / FALL_DIVISOR, configured.low);
-        Marks { low, high: low * configured.high / configured.low }
+        Watermarks { low, high: low * configured.high / configured.low }
     }
 
     /// The size beyond which a `cache` slab gets only the slots that its writer needs now. It is a power of
@@ -120,7 +121,7 @@ impl Shard {
     }
 
     /// The slabs to evict by [`super::ColdCommand::Evict`], in order. Memory in `draining` extents is of no use to
-    /// writers. Scans all slabs unless every node is above the configured low mark.
+    /// writers. Scans all slabs unless every node is above the configured low watermark.
     #[must_use]
     pub fn cold_victims(
         &self,
@@ -129,7 +130,7 @@ impl Shard {
         draining: &BTreeSet<ExtentId>,
         uses: impl Fn(Ordinal) -> SlabUse,
     ) -> Vec<Victim> {
-        let most = self.marks_now(&need);
+        let most = self.watermarks_now(&need);
         let newest = self.slabs.before(&self.next_grant().sequence).map(|(_, slab)| slab.grant.slot_size);
         let slot = newest.max(need.wanted).map_or(1, |size| u64::from(size.0));
         let mut nodes = self.supplies(pace.now.after(REACTION), slot, draining);
@@ -145,9 +146,9 @@ impl Shard {
                 plan.credit(candidate);
             }
         }
-        let marks = self.marks_at(most, pace);
+        let watermarks = self.watermarks_at(most, pace);
         // Large slots need more than a few percent.
-        let mark = |supply: &Supply, paced: u16, most: u16| {
+        let watermark = |supply: &Supply, paced: u16, most: u16| {
             part(supply.lent, paced).max(part(supply.lent, most).min(slot * HEADROOM_SLOTS))
         };
         // Fragments and deleted values do not justify emptying the cache.
@@ -155,13 +156,15 @@ impl Shard {
             supply.soon < part(supply.lent, most.high)
                 && supply.soon + supply.later < part(supply.lent, most.high.max(500))
         };
-        let is_short = |(_, supply): &(&NodeId, &Supply)| supply.usable < mark(supply, marks.low, most.low);
+        let is_short = |(_, supply): &(&NodeId, &Supply)| supply.usable < watermark(supply, watermarks.low, most.low);
         let short: BTreeSet<NodeId> = plan.nodes.iter().filter(is_short).map(|(node, _)| *node).collect();
         let (cold, leased): (Vec<_>, Vec<_>) =
             candidates.iter().filter(|it| !it.is_new).partition(|it| it.wait <= REACTION);
         for candidate in cold {
             plan.choose_if(candidate, |node, supply| {
-                short.contains(&node) && supply.usable < mark(supply, marks.high, most.high) && may_evict(supply)
+                short.contains(&node)
+                    && supply.usable < watermark(supply, watermarks.high, most.high)
+                    && may_evict(supply)
             });
             if !plan.chosen.contains(&candidate.id) {
                 for (node, bytes) in candidate.on_nodes() {
@@ -171,9 +174,9 @@ impl Shard {
         }
         let lent = self.lent_bytes();
         for candidate in leased {
-            let needed = marks.low.saturating_add(pace.share_in(candidate.wait, lent)).min(most.high);
+            let needed = watermarks.low.saturating_add(pace.share_in(candidate.wait, lent)).min(most.high);
             plan.choose_if(candidate, |_, supply| {
-                let needed = part(supply.lent, needed).max(mark(supply, marks.low, most.low));
+                let needed = part(supply.lent, needed).max(watermark(supply, watermarks.low, most.low));
                 supply.usable + supply.later + supply.cold < needed && may_evict(supply)
             });
         }

@@ -22,7 +22,7 @@ impl Shard {
         self.horizon
     }
 
-    /// When memory freed from `slab` now can be reused: one quarantine period after the last possible lease.
+    /// The end of the quarantine for memory that `slab` frees now: one quarantine period after the last possible lease.
     ///
     /// The quarantine also outlasts an open grant. Otherwise a new grant overlapping the armed slab would make the data
     /// node close a healthy writer's claim and lane.

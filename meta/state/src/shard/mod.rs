@@ -107,7 +107,7 @@ use std::{
     time::Duration,
 };
 use unused::Unused;
-pub use victims::{Marks, Need, Room, Shortage, Victim};
+pub use victims::{Need, Room, Shortage, Victim, Watermarks};
 use warm::Warm;
 
 /// A shard's creation parameters. They are part of the replicated state.

@@ -177,7 +177,7 @@ pub enum CommitRefusal {
     /// The grant was sealed below this slot.
     #[error("the grant was sealed at {fill:?}: write again under a new grant")]
     Sealed {
-        /// The fill mark.
+        /// The fill level.
         fill: SlotCount,
     },
     /// Too few holders have a valid attestation for the frame.
@@ -389,12 +389,12 @@ pub enum SealRefusal {
         /// The requested grant.
         grant: GrantId,
     },
-    /// The fill mark lies beyond the slab.
-    #[error("the fill mark {found:?} is beyond the slab's {slots:?}")]
+    /// The fill level lies beyond the slab.
+    #[error("the fill level {found:?} is beyond the slab's {slots:?}")]
     BeyondSlab {
         /// Slots of the slab.
         slots: SlotCount,
-        /// The requested fill mark.
+        /// The requested fill level.
         found: SlotCount,
     },
 }

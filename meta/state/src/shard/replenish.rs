@@ -2,12 +2,12 @@
 //! apply.
 //!
 //! A value gains a copy by an ordinary move (`moves.rs`) to a slab on its present holders and one more node. A plan
-//! uses only spare room: it stays above the marks at which eviction starts, in memory and in the quota.
+//! uses only spare room: it stays above the watermarks at which eviction starts, in memory and in the quota.
 //!
 //! One scan builds a [`Backlog`], which the plans then consume. [`Shard::copy_losses`] shows when a new scan is due.
 
 use super::{
-    Marks, MoveRequest, PlannedMove, Room, Shard, ShardCommand, SlotRef,
+    MoveRequest, PlannedMove, Room, Shard, ShardCommand, SlotRef, Watermarks,
     grants::{Slab, Slot},
     moves::{most_slots, move_entry},
     plan::score,
@@ -77,7 +77,7 @@ impl Backlog {
     }
 
     /// Records that some planned values gained no copy.
-    pub const fn mark_skipped(&mut self) {
+    pub const fn record_skipped(&mut self) {
         self.skipped = true;
     }
 
@@ -98,7 +98,7 @@ impl Backlog {
 #[non_exhaustive]
 pub struct Limits {
     /// The eviction watermarks.
-    pub marks: Marks,
+    pub watermarks: Watermarks,
     /// Maximum size of a slab in bytes. One slot is always allowed.
     pub job_bytes: u64,
     /// Unresponsive nodes. Their values wait, because every present holder takes part in a move.
@@ -116,7 +116,7 @@ pub struct Limits {
 impl Limits {
     /// The share of memory and quota that stays with writers, in thousandths. They need it even if eviction is off.
     fn reserve(&self) -> u16 {
-        if self.marks.low == 0 { Marks::default().low } else { self.marks.low }
+        if self.watermarks.low == 0 { Watermarks::default().low } else { self.watermarks.low }
     }
 }
 
@@ -304,14 +304,14 @@ impl Planner<'_> {
             return room.free / one;
         }
         let reserve = room.part(self.limits.reserve());
-        let above_mark = room.free.saturating_sub(reserve);
+        let above_watermark = room.free.saturating_sub(reserve);
         if !group.holders.contains(&node) {
-            return above_mark / one;
+            return above_watermark / one;
         }
         // A present holder regains the memory after the quarantine, and eviction counts it as headroom throughout. The
         // move may therefore use half of the reserve, without which a full cache could never be copied.
         let uncounted = slab_bytes_max(room.free, self.shard.unused.of_node(node));
-        above_mark.max(room.free.saturating_sub(reserve / 2).min(uncounted)) / one
+        above_watermark.max(room.free.saturating_sub(reserve / 2).min(uncounted)) / one
     }
 
     fn can_borrow(&self, node: NodeId, slot_size: SlotSize) -> bool {

@@ -3,7 +3,7 @@
 //!
 //! `candidates.rs` orders the slabs.
 //!
-//! - A node below its low-water mark evicts up to its high-water mark. From state version 9 on, `headroom.rs` does that.
+//! - A node below its low watermark evicts up to its high watermark. From state version 9 on, `headroom.rs` does that.
 //! - A namespace at its quota evicts its own slabs.
 //! - An allocation that failed from fragmentation clears the contiguous range with the least recently used slabs.
 //!
@@ -24,11 +24,11 @@ use std::{
 /// Maximum quota headroom in bytes, so that a large namespace does not give up an eighth of its values.
 const QUOTA_HEADROOM_MAX: u64 = 1 << 30;
 
-/// Contiguous headroom to keep, in slots of the size that failed, capped by the marks. It is small because contiguous
-/// space costs more evictions.
+/// Contiguous headroom to keep, in slots of the size that failed, capped by the watermarks. It is small because
+/// contiguous space costs more evictions.
 pub(super) const HEADROOM_SLOTS: u64 = 16;
 
-/// Upper limits of the marks in a cluster with several shards, in thousandths.
+/// Upper limits of the watermarks in a cluster with several shards, in thousandths.
 const LOW_MAX: u16 = 125;
 const HIGH_MAX: u16 = 200;
 // An evicting shard must count as short, so that other shards donate their empty extents first.
@@ -38,24 +38,24 @@ const _: () = assert!(HIGH_MAX as u64 * DONOR_DIVISOR <= 1000);
 
 /// Eviction watermarks, in thousandths of the shard's memory on a node or of a namespace's quota share.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Marks {
-    /// Eviction starts when free plus quarantined memory falls below this mark.
+pub struct Watermarks {
+    /// Eviction starts when free plus quarantined memory falls below this watermark.
     pub low: u16,
-    /// Eviction stops at this mark, which is above `low`.
+    /// Eviction stops at this watermark, which is above `low`.
     pub high: u16,
 }
 
-impl Marks {
-    /// The highest marks allowed with `shards` shards. With several, an evicting shard must count as short and must not
-    /// become a donor.
+impl Watermarks {
+    /// The highest watermarks allowed with `shards` shards. With several, an evicting shard must count as short and
+    /// must not become a donor.
     #[must_use]
     pub const fn most(shards: u32) -> Self {
         if shards == 1 { Self { low: 999, high: 1000 } } else { Self { low: LOW_MAX, high: HIGH_MAX } }
     }
 }
 
-impl Default for Marks {
-    /// The low mark is an eighth, and the high mark three sixteenths.
+impl Default for Watermarks {
+    /// The low watermark is an eighth, and the high watermark three sixteenths.
     fn default() -> Self {
         Self { low: 125, high: 188 }
     }
@@ -74,11 +74,11 @@ pub struct Shortage {
 #[derive(Clone, Copy, Debug)]
 pub struct Need<'a> {
     /// The eviction watermarks.
-    pub marks: Marks,
+    pub watermarks: Watermarks,
     /// Current allocation failures.
     pub shortages: &'a BTreeSet<Shortage>,
     /// The largest slot size that recently failed to allocate. Eviction keeps contiguous headroom for it; otherwise
-    /// small fragments could keep a node above its mark although no such slot fits.
+    /// small fragments could keep a node above its watermark although no such slot fits.
     pub wanted: Option<SlotSize>,
     /// Namespaces that recently hit their quota. Only these evict in advance to keep quota headroom.
     pub at_quota: &'a BTreeSet<NamespaceId>,
@@ -157,7 +157,7 @@ impl Shard {
     /// leader. Scans all slabs unless there is enough space.
     #[must_use]
     pub fn victims(&self, need: Need<'_>, leased: impl Fn(Ordinal) -> LogTime) -> Vec<Victim> {
-        let marks = self.marks_now(&need);
+        let watermarks = self.watermarks_now(&need);
         let Need { shortages, wanted, .. } = need;
         let mut rooms = self.room();
         if let Some(wanted) = wanted {
@@ -165,12 +165,13 @@ impl Shard {
         }
         let enough = wanted.map_or(0, |size| u64::from(size.0).saturating_mul(HEADROOM_SLOTS));
         let unused: BTreeMap<NodeId, u64> = rooms.keys().map(|node| (*node, self.unused.of_node(*node))).collect();
-        let is_short = |node: &NodeId, room: &Room, mark: u16| {
-            headroom(room.free, unused[node]) + room.quarantined < room.part(mark)
-                || room.contiguous < room.part(mark).min(enough)
+        let is_short = |node: &NodeId, room: &Room, watermark: u16| {
+            headroom(room.free, unused[node]) + room.quarantined < room.part(watermark)
+                || room.contiguous < room.part(watermark).min(enough)
         };
-        let low =
-            rooms.iter().filter(|(node, room)| is_short(node, room, marks.low) && self.needs_headroom(**node, &need));
+        let low = rooms
+            .iter()
+            .filter(|(node, room)| is_short(node, room, watermarks.low) && self.needs_headroom(**node, &need));
         let mut short: BTreeSet<NodeId> = low.map(|(node, _)| *node).collect();
         let near_quota = self.near_quota(&need);
         if short.is_empty() && shortages.is_empty() && near_quota.is_empty() {
@@ -190,7 +191,7 @@ impl Shard {
             credit(&mut rooms, candidate);
         }
         for candidate in &candidates {
-            short.retain(|node| is_short(node, &rooms[node], marks.high));
+            short.retain(|node| is_short(node, &rooms[node], watermarks.high));
             if short.is_empty() {
                 break;
             }
@@ -206,11 +207,11 @@ impl Shard {
         !need.incoming.contains_key(&node) && !self.drained.contains(&node)
     }
 
-    /// The namespaces of [`Need::at_quota`] whose remaining quota is below the low mark.
+    /// The namespaces of [`Need::at_quota`] whose remaining quota is below the low watermark.
     pub(super) fn near_quota(&self, need: &Need<'_>) -> Vec<NamespaceId> {
-        let mark = self.marks_now(need).low;
+        let watermark = self.watermarks_now(need).low;
         let is_near = |namespace: &NamespaceId| {
-            self.quota_left(*namespace, mark)
+            self.quota_left(*namespace, watermark)
                 .is_some_and(|(left, low)| headroom(left, self.unused.of_namespace(*namespace)) < low)
         };
         need.at_quota.iter().copied().filter(is_near).collect()
@@ -223,13 +224,13 @@ impl Shard {
         near_quota: &[NamespaceId],
         candidates: &[Candidate<'_>],
     ) -> BTreeSet<Ordinal> {
-        let (marks, mut chosen) = (self.marks_now(need), BTreeSet::new());
+        let (watermarks, mut chosen) = (self.watermarks_now(need), BTreeSet::new());
         for namespace in near_quota {
-            self.victims_for_quota(*namespace, marks, 0, candidates, &mut chosen);
+            self.victims_for_quota(*namespace, watermarks, 0, candidates, &mut chosen);
         }
         for shortage in need.shortages {
             if let Some(one) = self.lacks_quota(*shortage) {
-                self.victims_for_quota(shortage.namespace, marks, one, candidates, &mut chosen);
+                self.victims_for_quota(shortage.namespace, watermarks, one, candidates, &mut chosen);
             }
             self.victims_for_contiguous(*shortage, candidates, need.incoming, &mut chosen);
         }
@@ -238,9 +239,9 @@ impl Shard {
 
     /// A shard without writers or recent allocation failures keeps no headroom, so other shards can use the memory. A
     /// cluster's only shard always keeps it.
-    pub(super) fn marks_now(&self, need: &Need<'_>) -> Marks {
+    pub(super) fn watermarks_now(&self, need: &Need<'_>) -> Watermarks {
         let keeps_room = self.is_written() || need.wanted.is_some() || self.settings.shards == 1;
-        if keeps_room { need.marks } else { Marks { low: 0, high: 0 } }
+        if keeps_room { need.watermarks } else { Watermarks { low: 0, high: 0 } }
     }
 
     /// The least recently used extent of `node` that eviction can empty for another shard, and its slabs. `None` if
@@ -303,25 +304,26 @@ impl Shard {
         (one <= limit && self.admit_quota(shortage.namespace, one, 0).is_err()).then_some(one)
     }
 
-    /// The namespace's remaining quota in this shard and the headroom that `mark` requires; `None` without a quota.
-    pub(super) fn quota_left(&self, namespace: NamespaceId, mark: u16) -> Option<(u64, u64)> {
+    /// The namespace's remaining quota in this shard and the headroom that `watermark` requires; `None` without a
+    /// quota.
+    pub(super) fn quota_left(&self, namespace: NamespaceId, watermark: u16) -> Option<(u64, u64)> {
         // Eviction frees no quota of a durable namespace.
         let (limit, _) = self.quota_of(namespace).filter(|_| !self.is_durable(namespace))?;
         let used = self.used.get(&namespace).copied().unwrap_or(0);
-        let marked = u128::from(limit) * u128::from(mark) / 1000;
-        Some((limit.saturating_sub(used), u64::try_from(marked).unwrap_or(u64::MAX).min(QUOTA_HEADROOM_MAX)))
+        let share = u128::from(limit) * u128::from(watermark) / 1000;
+        Some((limit.saturating_sub(used), u64::try_from(share).unwrap_or(u64::MAX).min(QUOTA_HEADROOM_MAX)))
     }
 
-    /// Chooses slabs of `namespace` until its remaining quota reaches both `one` and the high-water mark.
+    /// Chooses slabs of `namespace` until its remaining quota reaches both `one` and the high watermark.
     fn victims_for_quota(
         &self,
         namespace: NamespaceId,
-        marks: Marks,
+        watermarks: Watermarks,
         one: u64,
         candidates: &[Candidate<'_>],
         chosen: &mut BTreeSet<Ordinal>,
     ) {
-        let Some((left, high)) = self.quota_left(namespace, marks.high) else { return };
+        let Some((left, high)) = self.quota_left(namespace, watermarks.high) else { return };
         // When evicting in advance, skip a slab larger than the target: it may be all that the namespace has.
         let is_evictable = |candidate: &&Candidate<'_>| one > 0 || candidate.total() <= high;
         let own =

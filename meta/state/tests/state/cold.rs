@@ -5,8 +5,8 @@ use quarry_meta_state::{
     Directory, SNAPSHOT_COLD, Shard,
     directory::DirectoryCommand,
     shard::{
-        ColdCommand, ColdVictim, Committed, EvictRefusal, Evicted, GrantPhase, Marks, Mode, Need, Pace, Settings,
-        ShardCommand, ShardOutcome, SlabUse, durable::DurableCommand,
+        ColdCommand, ColdVictim, Committed, EvictRefusal, Evicted, GrantPhase, Mode, Need, Pace, Settings,
+        ShardCommand, ShardOutcome, SlabUse, Watermarks, durable::DurableCommand,
     },
 };
 use quarry_wire::{
@@ -55,9 +55,14 @@ fn assert_free_in(bench: &mut Bench, ms: u64) {
 }
 
 /// The victims at a rate in slots per second, if the leases of slabs end at these times.
-fn victims(bench: &Bench, marks: Marks, slots_per_second: u64, leases: &BTreeMap<GrantId, u64>) -> Vec<GrantId> {
+fn victims(
+    bench: &Bench,
+    watermarks: Watermarks,
+    slots_per_second: u64,
+    leases: &BTreeMap<GrantId, u64>,
+) -> Vec<GrantId> {
     let (shortages, at_quota, incoming) = (&BTreeSet::new(), &BTreeSet::new(), &BTreeMap::new());
-    let need = Need { marks, shortages, wanted: None, at_quota, incoming };
+    let need = Need { watermarks, shortages, wanted: None, at_quota, incoming };
     let pace = Pace { now: LogTime(bench.at), bytes_per_second: slots_per_second * u64::from(SLOT) };
     let uses = |slab| {
         let end = leases.iter().find(|(grant, _)| grant.sequence == slab).map(|(_, end)| LogTime(*end));
@@ -150,22 +155,22 @@ fn cold_slabs_go_before_older_leased_ones() {
     let slabs = full(&mut bench);
     bench.tick(Some(bench.at + 10_000));
     let leases = slabs[..8].iter().map(|slab| (*slab, bench.at + 5_000)).collect();
-    assert_eq!(victims(&bench, Marks::default(), 0, &leases), slabs[8..16], "16 slots are the least headroom");
+    assert_eq!(victims(&bench, Watermarks::default(), 0, &leases), slabs[8..16], "16 slots are the least headroom");
 }
 
 #[test]
-fn the_default_marks_follow_the_rate_and_others_stay() {
+fn the_default_watermarks_follow_the_rate_and_others_stay() {
     let mut bench = cold_bench();
     let slabs = full(&mut bench);
-    let marks = |bench: &Bench, configured, slots: u64| {
-        bench.shard.marks_at(configured, Pace { now: LogTime(0), bytes_per_second: slots * u64::from(SLOT) })
+    let watermarks = |bench: &Bench, configured, slots: u64| {
+        bench.shard.watermarks_at(configured, Pace { now: LogTime(0), bytes_per_second: slots * u64::from(SLOT) })
     };
-    assert_eq!(marks(&bench, Marks::default(), 0), Marks { low: 15, high: 22 });
-    assert_eq!(marks(&bench, Marks::default(), SLOTS / 2), Marks { low: 75, high: 112 });
-    assert_eq!(marks(&bench, Marks::default(), 100 * SLOTS), Marks::default());
-    assert_eq!(marks(&Bench::new(1), Marks::default(), 0), Marks::default(), "before version 9");
-    assert_eq!(victims(&bench, Marks::default(), 100 * SLOTS, &BTreeMap::new()), slabs[..25]);
-    assert_eq!(victims(&bench, Marks { low: 500, high: 750 }, 0, &BTreeMap::new()), slabs[..96]);
+    assert_eq!(watermarks(&bench, Watermarks::default(), 0), Watermarks { low: 15, high: 22 });
+    assert_eq!(watermarks(&bench, Watermarks::default(), SLOTS / 2), Watermarks { low: 75, high: 112 });
+    assert_eq!(watermarks(&bench, Watermarks::default(), 100 * SLOTS), Watermarks::default());
+    assert_eq!(watermarks(&Bench::new(1), Watermarks::default(), 0), Watermarks::default(), "before version 9");
+    assert_eq!(victims(&bench, Watermarks::default(), 100 * SLOTS, &BTreeMap::new()), slabs[..25]);
+    assert_eq!(victims(&bench, Watermarks { low: 500, high: 750 }, 0, &BTreeMap::new()), slabs[..96]);
 }
 
 #[test]
@@ -186,11 +191,15 @@ fn leased_slabs_go_in_the_order_of_their_ends_and_before_values_that_await_their
     let (read, new) = slabs.split_at(slabs.len() - 16);
     let leases = (0..).zip(read).map(|(number, slab)| (*slab, bench.at + 5_000 - number)).collect();
     let last_leased_first: Vec<GrantId> = read.iter().rev().copied().collect();
-    assert_eq!(victims(&bench, Marks::default(), 0, &leases), last_leased_first[..8]);
-    assert_eq!(victims(&bench, Marks::default(), SLOTS, &leases), last_leased_first[..25], "up to the high mark");
+    assert_eq!(victims(&bench, Watermarks::default(), 0, &leases), last_leased_first[..8]);
+    assert_eq!(
+        victims(&bench, Watermarks::default(), SLOTS, &leases),
+        last_leased_first[..25],
+        "up to the high watermark"
+    );
     bench.wait(7_000);
     let leases = read.iter().map(|slab| (*slab, bench.at + 1_000)).collect();
-    assert_eq!(victims(&bench, Marks::default(), 0, &leases), new[..8], "their readers have not come");
+    assert_eq!(victims(&bench, Watermarks::default(), 0, &leases), new[..8], "their readers have not come");
 }
 
 #[test]
@@ -204,9 +213,9 @@ fn memory_in_a_long_quarantine_is_no_headroom_until_it_is_half_of_all() {
         }
     };
     delete(&mut bench, 0..32);
-    assert_eq!(victims(&bench, Marks::default(), 0, &BTreeMap::new()), slabs[32..40]);
+    assert_eq!(victims(&bench, Watermarks::default(), 0, &BTreeMap::new()), slabs[32..40]);
     delete(&mut bench, 32..64);
-    assert_eq!(victims(&bench, Marks::default(), 0, &BTreeMap::new()), []);
+    assert_eq!(victims(&bench, Watermarks::default(), 0, &BTreeMap::new()), []);
 }
 
 #[test]

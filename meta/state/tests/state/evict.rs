@@ -5,8 +5,8 @@ use quarry_meta_state::{
     Shard,
     directory::{FeedChange, Labels, Policy, Standing},
     shard::{
-        CommitRefusal, Committed, EvictRefusal, Evicted, GrantRefusal, GrantRequest, Marks, Mode, Need, ShardCommand,
-        ShardOutcome, Shortage, Victim, plan::Bounds,
+        CommitRefusal, Committed, EvictRefusal, Evicted, GrantRefusal, GrantRequest, Mode, Need, ShardCommand,
+        ShardOutcome, Shortage, Victim, Watermarks, plan::Bounds,
     },
 };
 use quarry_wire::{
@@ -21,7 +21,7 @@ use std::{
 };
 
 const EXTENT: u64 = REGION_BYTES / EXTENTS as u64;
-const MARKS: Marks = Marks { low: 125, high: 188 };
+const WATERMARKS: Watermarks = Watermarks { low: 125, high: 188 };
 const NO_SHORTAGE: BTreeSet<Shortage> = BTreeSet::new();
 
 fn evict(bench: &mut Bench, victims: &[GrantId]) -> Vec<Result<Evicted, EvictRefusal>> {
@@ -47,7 +47,13 @@ fn fill(bench: &mut Bench, grant: &Grant, name: &str) {
 
 fn victims(bench: &Bench, shortages: &BTreeSet<Shortage>, leased: &BTreeMap<Ordinal, u64>) -> Vec<Victim> {
     let last = |slab| LogTime(leased.get(&slab).copied().unwrap_or(0));
-    let need = Need { marks: MARKS, shortages, wanted: None, at_quota: &BTreeSet::new(), incoming: &BTreeMap::new() };
+    let need = Need {
+        watermarks: WATERMARKS,
+        shortages,
+        wanted: None,
+        at_quota: &BTreeSet::new(),
+        incoming: &BTreeMap::new(),
+    };
     bench.shard.victims(need, last)
 }
 
@@ -138,16 +144,16 @@ fn a_shard_of_version_6_evicts_no_durable_slab() {
 fn lru_slabs_are_evicted_up_to_the_high_water_mark() {
     let mut bench = Bench::new(1);
     let slots = u32::try_from(EXTENT / u64::from(SLOT)).unwrap();
-    // All but two of sixteen extents are full: exactly the low-water mark.
+    // All but two of sixteen extents are full: exactly the low watermark.
     let mut slabs: Vec<Grant> = Vec::new();
     for number in 0..14 {
         bench.wait(1);
         slabs.push(filled(&mut bench, &format!("{number}-"), slots));
     }
     let ids = |victims: Vec<Victim>| victims.into_iter().map(|victim| victim.grant).collect::<Vec<_>>();
-    assert_eq!(victims(&bench, &NO_SHORTAGE, &BTreeMap::new()), [], "at the mark");
+    assert_eq!(victims(&bench, &NO_SHORTAGE, &BTreeMap::new()), [], "at the watermark");
     filled(&mut bench, "last", 1);
-    // The high-water mark is 18.8% of sixteen extents, which takes two more slabs.
+    // The high watermark is 18.8% of sixteen extents, which takes two more slabs.
     assert_eq!(ids(victims(&bench, &NO_SHORTAGE, &BTreeMap::new())), [slabs[0].id, slabs[1].id], "the oldest");
     let leased = BTreeMap::from([(slabs[0].id.sequence, bench.at + 7), (slabs[2].id.sequence, bench.at + 1)]);
     let chosen = victims(&bench, &NO_SHORTAGE, &leased);
@@ -164,14 +170,14 @@ fn lru_slabs_are_evicted_up_to_the_high_water_mark() {
 }
 
 #[test]
-fn unused_grants_count_towards_the_low_water_mark() {
+fn unused_grants_count_towards_the_low_watermark() {
     let mut bench = Bench::new(1);
     let whole = u32::try_from(EXTENT / u64::from(SLOT)).unwrap();
     for number in 0..EXTENTS - 3 {
         filled(&mut bench, &format!("{number}-"), whole);
     }
     filled(&mut bench, "more", whole * 3 / 4);
-    // Free memory alone is below the low-water mark; the unused grant lifts it above.
+    // Free memory alone is below the low watermark; the unused grant lifts it above.
     let unused = bench.grant(whole * 3 / 4);
     assert!(bench.shard.space().total.free_bytes < REGION_BYTES / 8);
     assert_eq!(victims(&bench, &NO_SHORTAGE, &BTreeMap::new()), []);
@@ -281,7 +287,7 @@ fn fragmentation_evicts_the_lru_contiguous_range() {
         Err(GrantRefusal::NoSpace { needed: 1, found: 0, retry_after }),
         "the refusal is retryable"
     );
-    assert_eq!(victims(&bench, &NO_SHORTAGE, &BTreeMap::new()), [], "free memory is above the mark");
+    assert_eq!(victims(&bench, &NO_SHORTAGE, &BTreeMap::new()), [], "free memory is above the watermark");
     let shortages = BTreeSet::from([Shortage { namespace: SPACE, slot_size: large }]);
     // The slab next to the hole in the seventh extent is the least recently used.
     let leased: BTreeMap<Ordinal, u64> =
@@ -312,7 +318,7 @@ fn a_cache_namespace_at_its_quota_evicts_its_own_oldest_slabs() {
     let shortages = BTreeSet::from([Shortage { namespace: SPACE, slot_size: SlotSize(SLOT) }]);
     let leased = BTreeMap::from([(slabs[0].id.sequence, bench.at + 1)]);
     let ids = |victims: Vec<Victim>| victims.into_iter().map(|victim| victim.grant).collect::<Vec<_>>();
-    // Twelve slots are three sixteenths, the high mark.
+    // Twelve slots are three sixteenths, the high watermark.
     assert_eq!(ids(victims(&bench, &shortages, &leased)), [slabs[1].id, slabs[2].id]);
     evict(&mut bench, &[slabs[1].id, slabs[2].id]).into_iter().for_each(|outcome| assert!(outcome.is_ok()));
     assert_eq!(victims(&bench, &shortages, &leased), []);
@@ -327,17 +333,22 @@ fn only_a_namespace_recently_at_its_quota_keeps_headroom() {
     let slabs: Vec<Grant> = (0..7).map(|number| filled(&mut bench, &format!("{number}-"), 8)).collect();
     let ahead = |bench: &Bench, at_quota: &[NamespaceId]| {
         let (at_quota, incoming) = (at_quota.iter().copied().collect(), BTreeMap::new());
-        let need =
-            Need { marks: MARKS, shortages: &NO_SHORTAGE, wanted: None, at_quota: &at_quota, incoming: &incoming };
+        let need = Need {
+            watermarks: WATERMARKS,
+            shortages: &NO_SHORTAGE,
+            wanted: None,
+            at_quota: &at_quota,
+            incoming: &incoming,
+        };
         bench.shard.victims(need, |_| LogTime(0)).into_iter().map(|victim| victim.grant).collect::<Vec<_>>()
     };
-    assert_eq!(ahead(&bench, &[SPACE]), [], "an eighth is left: the low mark");
+    assert_eq!(ahead(&bench, &[SPACE]), [], "an eighth is left: the low watermark");
     filled(&mut bench, "more", 1);
     assert_eq!(ahead(&bench, &[]), [], "no headroom is kept before the quota is hit");
     assert_eq!(
         ahead(&bench, &[SPACE, NamespaceId(99)]),
         [slabs[0].id],
-        "seven slots are left, below the mark of eight"
+        "seven slots are left, below the watermark of eight"
     );
     bench.drain();
 }
@@ -355,7 +366,13 @@ fn a_value_filling_its_quota_is_evicted_only_for_one_that_fits() {
     fill(&mut bench, &grant, "large");
     bench.seal(&grant, 1);
     let (at_quota, incoming) = (BTreeSet::from([SPACE]), BTreeMap::new());
-    let need = Need { marks: MARKS, shortages: &NO_SHORTAGE, wanted: None, at_quota: &at_quota, incoming: &incoming };
+    let need = Need {
+        watermarks: WATERMARKS,
+        shortages: &NO_SHORTAGE,
+        wanted: None,
+        at_quota: &at_quota,
+        incoming: &incoming,
+    };
     assert_eq!(bench.shard.victims(need, |_| LogTime(0)), [], "the slab is too large to evict for headroom");
     let never = BTreeSet::from([Shortage { namespace: SPACE, slot_size: SlotSize(17 * SLOT) }]);
     assert_eq!(bench.shard.victims(Need { shortages: &never, ..need }, |_| LogTime(0)), []);
@@ -536,8 +553,13 @@ fn fragments_smaller_than_the_wanted_slot_are_not_headroom() {
         grants += 1;
     }
     let none = BTreeMap::new();
-    let need =
-        Need { marks: MARKS, shortages: &NO_SHORTAGE, wanted: None, at_quota: &BTreeSet::new(), incoming: &none };
+    let need = Need {
+        watermarks: WATERMARKS,
+        shortages: &NO_SHORTAGE,
+        wanted: None,
+        at_quota: &BTreeSet::new(),
+        incoming: &none,
+    };
     let all = |wanted| bench.shard.victims(Need { wanted, ..need }, |_| LogTime(0));
     assert_eq!(all(None), [], "a quarter of the memory is free");
     assert_eq!(all(Some(SlotSize(64))), [], "small slots fit in the fragments");
@@ -547,6 +569,6 @@ fn fragments_smaller_than_the_wanted_slot_are_not_headroom() {
     assert_eq!(evicted, [], "an incoming extent makes eviction unnecessary");
     let freed: u64 = victims.iter().map(|victim| victim.bytes).sum();
     let lent = REGION_BYTES;
-    let high = lent / 1000 * u64::from(MARKS.high);
+    let high = lent / 1000 * u64::from(WATERMARKS.high);
     assert!(freed >= high.min(16 * u64::from(size.0)) && freed < lent / 2, "{freed} of {lent}");
 }

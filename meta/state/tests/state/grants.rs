@@ -111,18 +111,18 @@ fn a_grant_closes_unsealed_with_the_commit_of_its_last_slot() {
 }
 
 #[test]
-fn the_tail_of_a_sealed_grant_is_free_once_all_below_the_mark_is_committed() {
+fn the_tail_of_a_sealed_grant_is_free_once_all_below_the_fill_level_is_committed() {
     let mut bench = Bench::new(1);
     let all = bench.free_bytes();
     let grant = bench.grant(4);
     bench.seal(&grant, 2);
-    assert_eq!(bench.shard.space().total.granted_slots, 4, "the writer may still write below the mark");
+    assert_eq!(bench.shard.space().total.granted_slots, 4, "the writer may still write below the fill level");
     assert_eq!(bench.commit(&grant, entry(0, "a", 5, Mode::Create)), Ok(Committed::Applied));
     assert_eq!(bench.commit(&grant, entry(1, "b", 5, Mode::Create)), Ok(Committed::Applied));
     assert_eq!(bench.free_bytes(), all - 2 * u64::from(SLOT));
     assert_eq!(bench.shard.grant(grant.id).unwrap().phase, GrantPhase::Closed);
     assert_eq!(bench.shard.grants_of(writer(1)).count(), 0);
-    // A second seal returns the first fill mark.
+    // A second seal returns the first fill level.
     let again = bench.apply(ShardCommand::Seal { grant: grant.id, fill: SlotCount(4) });
     assert_eq!(again, ShardOutcome::Seal(Ok(SlotCount(2))));
     bench.drain();

@@ -12,8 +12,8 @@ use quarry_meta_state::{
         prelent_extents,
     },
     shard::{
-        CommitEntry, CompactionRequest, DeleteKey, GrantRefusal, GrantRequest, Marks, Mode, Need, PlannedMove, Publish,
-        Settings, ShardCommand, ShardOutcome, Shortage, Victim, plan::Bounds,
+        CommitEntry, CompactionRequest, DeleteKey, GrantRefusal, GrantRequest, Mode, Need, PlannedMove, Publish,
+        Settings, ShardCommand, ShardOutcome, Shortage, Victim, Watermarks, plan::Bounds,
     },
 };
 use quarry_wire::{
@@ -247,8 +247,13 @@ impl World {
                 expected.insert(node, bytes);
             }
         }
-        let need =
-            Need { marks: Marks::default(), shortages, wanted: None, at_quota: &BTreeSet::new(), incoming: &expected };
+        let need = Need {
+            watermarks: Watermarks::default(),
+            shortages,
+            wanted: None,
+            at_quota: &BTreeSet::new(),
+            incoming: &expected,
+        };
         shard.victims(need, |_| LogTime(0))
     }
     fn fill(&mut self, index: usize, grant: &Grant) {
@@ -718,17 +723,17 @@ fn has_room(extents: u32, room: u64) -> ShardMemory {
     shards(&[held(extents, room, 1, None)], true).remove(0)
 }
 
-/// Describes how `marks` break lending between two shards, if they do.
-fn problem_with(marks: Marks) -> Option<String> {
+/// Describes how `watermarks` break lending between two shards, if they do.
+fn problem_with(watermarks: Watermarks) -> Option<String> {
     let node = NodeId(1);
-    let part = |extents: u32, mark: u16| u64::from(extents) * 100 * u64::from(mark) / 1000;
+    let part = |extents: u32, watermark: u16| u64::from(extents) * 100 * u64::from(watermark) / 1000;
     for extents in 1..=512 {
-        let evicts = has_room(extents, part(extents, marks.low).saturating_sub(1));
+        let evicts = has_room(extents, part(extents, watermarks.low).saturating_sub(1));
         if !evicts.needs(node) {
             return Some(format!("with {extents} extents an evicting shard does not count as short"));
         }
         // Compare equal shards, because a donor with a surplus always donates.
-        if has_room(extents, part(extents, marks.high)).can_donate(node, &has_room(extents, 0)) {
+        if has_room(extents, part(extents, watermarks.high)).can_donate(node, &has_room(extents, 0)) {
             return Some(format!("with {extents} extents a shard donates the memory that eviction just freed"));
         }
     }
@@ -736,14 +741,14 @@ fn problem_with(marks: Marks) -> Option<String> {
 }
 
 #[test]
-fn allowed_eviction_marks_are_compatible_with_lending() {
-    assert_eq!(problem_with(Marks::most(8)), None);
-    assert_eq!(problem_with(Marks::default()), None);
-    let Marks { low, high } = Marks::most(8);
-    // Slightly higher marks break lending.
-    assert!(problem_with(Marks { low: low + 5, high }).unwrap().contains("does not count as short"));
-    assert!(problem_with(Marks { low, high: high + 5 }).unwrap().contains("donates"));
-    assert_eq!(Marks::most(1), Marks { low: 999, high: 1000 }, "a single shard never donates");
+fn allowed_eviction_watermarks_are_compatible_with_lending() {
+    assert_eq!(problem_with(Watermarks::most(8)), None);
+    assert_eq!(problem_with(Watermarks::default()), None);
+    let Watermarks { low, high } = Watermarks::most(8);
+    // Slightly higher watermarks break lending.
+    assert!(problem_with(Watermarks { low: low + 5, high }).unwrap().contains("does not count as short"));
+    assert!(problem_with(Watermarks { low, high: high + 5 }).unwrap().contains("donates"));
+    assert_eq!(Watermarks::most(1), Watermarks { low: 999, high: 1000 }, "a single shard never donates");
 }
 
 #[test]

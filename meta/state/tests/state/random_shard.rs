@@ -9,9 +9,9 @@ use quarry_meta_state::{
     Entry, RequestId, Shard,
     directory::{FeedChange, Policy},
     shard::{
-        Attested, BatchRef, CheckedCopy, CommitEntry, CompactionRequest, Covers, DeleteKey, GrantRequest, Marks, Mode,
+        Attested, BatchRef, CheckedCopy, CommitEntry, CompactionRequest, Covers, DeleteKey, GrantRequest, Mode,
         MoveRequest, Need, PinRequest, Proposed, Publish, ReSignedBatch, ShardCommand, ShardOutcome, Shortage, SlotRef,
-        Sparse,
+        Sparse, Watermarks,
     },
 };
 use quarry_wire::{
@@ -439,7 +439,7 @@ impl History {
                 if chosen {
                     let shortages = BTreeSet::from([Shortage { namespace: SPACE, slot_size: SlotSize(4 * SLOT) }]);
                     let need = Need {
-                        marks: Marks { low: 900, high: 950 },
+                        watermarks: Watermarks { low: 900, high: 950 },
                         shortages: &shortages,
                         wanted: Some(SlotSize(4 * SLOT)),
                         at_quota: &BTreeSet::from([SPACE]),

@@ -6,7 +6,7 @@ use crate::bench::{
 use quarry_meta_state::{
     directory::{FeedChange, Labels, Policy, Standing},
     shard::{
-        Marks, Mode, Need, ShardCommand,
+        Mode, Need, ShardCommand, Watermarks,
         replenish::{Backlog, Job, Limits, Step},
     },
 };
@@ -54,7 +54,7 @@ fn next_job(bench: &Bench, backlog: &mut Backlog, limits: &Limits) -> Option<Job
 
 fn assert_no_eviction(bench: &Bench) {
     let (shortages, at_quota, incoming) = (&BTreeSet::new(), &BTreeSet::from([SPACE]), &BTreeMap::new());
-    let need = Need { marks: Marks::default(), shortages, wanted: None, at_quota, incoming };
+    let need = Need { watermarks: Watermarks::default(), shortages, wanted: None, at_quota, incoming };
     assert_eq!(bench.shard.victims(need, |_| LogTime(0)), []);
 }
 

@@ -43,9 +43,11 @@ fn read_through(rules: &Scenario, state: &State) -> impl Iterator<Item = Blob> {
     let shard = state.shard;
     let is_blind = shard.record == Record::Expired && rules.has(Mutant::ExpiredReadSkipsOrigin);
     let asks_origin = !shard.has_pages && shard.record != Record::Tombstone && !is_blind;
-    let usable = |fill: Option<Fill>, mutant| fill.filter(|fill| fill.mark >= shard.mark || rules.has(mutant));
-    let fills =
-        [usable(state.fetched, Mutant::SharedRequestIgnoresMark), usable(state.cached, Mutant::CacheIgnoresMark)];
+    let usable = |fill: Option<Fill>, mutant| fill.filter(|fill| fill.removals >= shard.removals || rules.has(mutant));
+    let fills = [
+        usable(state.fetched, Mutant::SharedRequestIgnoresRemovals),
+        usable(state.cached, Mutant::CacheIgnoresRemovals),
+    ];
     fills.into_iter().flatten().map(|fill| fill.blob).chain(state.store.blob).filter(move |_| asks_origin)
 }
 
@@ -54,9 +56,9 @@ fn settles(rules: &Scenario, mut state: State) -> bool {
     use Step::*;
     let steps: &[Step] = match state.shard.record {
         Record::Absent | Record::Manual | Record::Uploaded => return true,
-        Record::Pending | Record::Uploading => &[Begin, Start, Stage, Look, TakeLease, Send, GiveBack, Look, Report],
-        Record::Expired | Record::Conflict => &[Recheck, Look, Report],
-        Record::Tombstone => &[Abort, Look, TakeLease, Send, GiveBack, Abort, Look, EndTombstone],
+        Record::Pending | Record::Uploading => &[Begin, Start, Stage, Head, TakeLease, Send, GiveBack, Head, Report],
+        Record::Expired | Record::Conflict => &[Recheck, Head, Report],
+        Record::Tombstone => &[Abort, Head, TakeLease, Send, GiveBack, Abort, Head, EndTombstone],
     };
     let calm = [Action::Link, Action::Leader(0, Stop), Action::LeasesEnd];
     for action in calm.into_iter().chain(steps.iter().map(|step| Action::Leader(0, *step))) {

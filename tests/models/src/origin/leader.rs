@@ -47,12 +47,12 @@ pub(super) enum Step {
     BeginAgain,
     Start,
     Stage,
-    Look,
+    Head,
     TakeLease,
     Send,
     GiveBack,
     Report,
-    /// A persist asks for another look at an object that is expired or in conflict.
+    /// A persist asks for another HEAD for an object that is expired or in conflict.
     Recheck,
     Abort,
     EndTombstone,
@@ -78,7 +78,7 @@ impl Leader<'_> {
             (Step::Stage, Task::Started { life, upload }) => {
                 self.store.stage(rules, life, upload).map(|()| Task::Staged { life, upload })
             }
-            (Step::Look, _) => self.look(task),
+            (Step::Head, _) => self.head(task),
             (Step::TakeLease, Task::NeedsLease(request)) => {
                 self.shard.take_lease(rules, self.index, request).map(|()| Task::Leased(request))
             }
@@ -120,9 +120,9 @@ impl Leader<'_> {
         Some(Task::Begun { life, upload: self.store.begin(rules, life), replaces })
     }
 
-    fn look(&self, task: Task) -> Option<Task> {
+    fn head(&self, task: Task) -> Option<Task> {
         let rules = self.rules;
-        if !rules.has(Mutant::LookIgnoresFolderLock) {
+        if !rules.has(Mutant::HeadIgnoresFolderLock) {
             self.store.lock()?;
         }
         match (task, self.store.blob) {
@@ -133,9 +133,9 @@ impl Leader<'_> {
             (Task::Aborted(life), Some(blob)) if blob.is_to_delete(rules, life) => {
                 Some(Task::NeedsLease(Request::Delete { life }))
             }
-            // The leader reads the leases before the look. A commit may land, and give its lease back, just after it.
+            // The leader reads the leases before the HEAD. A commit may land, and give its lease back, just after it.
             (Task::Aborted(life), _) => {
-                let is_last_word = !self.shard.must_wait(rules) || rules.has(Mutant::LookMayPrecedeEndOfLeases);
+                let is_last_word = !self.shard.must_wait(rules) || rules.has(Mutant::HeadMayPrecedeEndOfLeases);
                 is_last_word.then_some(Task::FoundNothing(life))
             }
             _ => None,

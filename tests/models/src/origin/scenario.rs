@@ -35,7 +35,7 @@ pub(super) enum Backend {
     Azure,
     /// An abort fences commits. An ETag derives from the bytes, and in the worst case all lives have the same bytes.
     S3,
-    /// Like S3, but a delete names the version ID that the look found.
+    /// Like S3, but a delete names the version ID that the HEAD found.
     VersionedS3,
     /// The deadline check and the link of a commit are separate steps, under a lock.
     Folder,
@@ -53,21 +53,21 @@ pub(super) enum Mutant {
     RetryForgetsThatUploadBegan,
     TombstoneIgnoresCommits,
     TombstoneIgnoresDeletes,
-    LookMayPrecedeEndOfLeases,
+    HeadMayPrecedeEndOfLeases,
     TombstoneIgnoresLaterLeases,
     TombstoneSkipsAbort,
     BeginsAgainWithoutAbort,
     ReplacesAnyUploadId,
     DeleteIsUnconditional,
     DeletesEqualBytes,
-    LookIgnoresFolderLock,
+    HeadIgnoresFolderLock,
     ExpiredAndConflictAreFinal,
     ExpiredReadSkipsOrigin,
     HoldCutsUpload,
     CommitUnpinsPages,
-    CacheIgnoresMark,
-    SharedRequestIgnoresMark,
-    FillTakesNewestMark,
+    CacheIgnoresRemovals,
+    SharedRequestIgnoresRemovals,
+    FillTakesNewestRemovals,
     RestoreForgetsThatUploadBegan,
     RestoreForgetsLeases,
 }

@@ -41,7 +41,7 @@ pub(super) struct Shard {
     leased: [Leases; LEADERS],
     unanswered: Leases,
     /// Rises when a record is removed.
-    pub(super) mark: u8,
+    pub(super) removals: u8,
 }
 
 impl Shard {
@@ -98,7 +98,7 @@ impl Shard {
         Some(())
     }
 
-    /// Records what a look has found.
+    /// Records what a HEAD has found.
     pub(super) fn report(&mut self, rules: &Scenario, life: Life, is_ours: bool) -> Option<()> {
         let is_revisable = matches!(self.record, Record::Expired | Record::Conflict)
             && is_ours
@@ -171,7 +171,7 @@ impl Shard {
     }
 
     fn remove(&mut self) {
-        *self = Self { life: self.life, mark: self.mark + 1, ..Self::default() };
+        *self = Self { life: self.life, removals: self.removals + 1, ..Self::default() };
     }
 
     /// Returns to a backup from just after the publish. Anything may have happened since, and the shard assumes so.

@@ -9,10 +9,10 @@ use super::{
 };
 use crate::{Model, require};
 
-/// A reply of the origin, with the shard's mark from the miss that asked for it.
+/// A reply of the origin, with the shard's count of removals from the miss that asked for it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Fill {
-    pub(super) mark: u8,
+    pub(super) removals: u8,
     pub(super) blob: Blob,
 }
 
@@ -21,7 +21,7 @@ pub(super) struct State {
     pub(super) shard: Shard,
     pub(super) store: Store,
     pub(super) tasks: [Task; LEADERS],
-    /// The mark of a reader that the shard has sent to the origin.
+    /// The count of removals in the miss of a reader that the shard has sent to the origin.
     missed: Option<u8>,
     /// A reply on its way to the data node, which later readers may share.
     pub(super) fetched: Option<Fill>,
@@ -109,13 +109,13 @@ impl State {
             Action::StrangerDeletes => self.is_robbed |= store.blob.take()?.has_version(shard.life),
             Action::Miss => {
                 require(!shard.has_pages && shard.record != Record::Tombstone)?;
-                self.missed = Some(shard.mark);
+                self.missed = Some(shard.removals);
             }
-            Action::Fetch => self.fetched = Some(Fill { mark: self.missed.take()?, blob: store.blob? }),
+            Action::Fetch => self.fetched = Some(Fill { removals: self.missed.take()?, blob: store.blob? }),
             Action::Fill => {
                 let fill = self.fetched.take()?;
-                let mark = if rules.has(Mutant::FillTakesNewestMark) { shard.mark } else { fill.mark };
-                self.cached = Some(Fill { mark, ..fill });
+                let removals = if rules.has(Mutant::FillTakesNewestRemovals) { shard.removals } else { fill.removals };
+                self.cached = Some(Fill { removals, ..fill });
             }
         }
         self.is_robbed &= self.shard.is_live();
@@ -134,7 +134,7 @@ impl Model for Scenario {
     fn actions(&self) -> Vec<Action> {
         use Step::*;
         let mut actions = vec![Action::Put, Action::Delete, Action::Postpone, Action::Link, Action::LeasesEnd];
-        let upload = [Begin, BeginAgain, Start, Stage, Look, TakeLease, Send, GiveBack, Report, Recheck];
+        let upload = [Begin, BeginAgain, Start, Stage, Head, TakeLease, Send, GiveBack, Report, Recheck];
         for step in upload.into_iter().chain([Abort, EndTombstone, Stop]) {
             actions.extend((0..LEADERS).map(|index| Action::Leader(index, step)));
         }

@@ -44,7 +44,7 @@ fn on_azure_a_tombstone_outlasts_every_unanswered_commit() {
         (UploadedForgetsLeases, RESURRECTED),
         (RetryForgetsThatUploadBegan, RESURRECTED),
         (TombstoneIgnoresCommits, RESURRECTED),
-        (LookMayPrecedeEndOfLeases, RESURRECTED),
+        (HeadMayPrecedeEndOfLeases, RESURRECTED),
         (BlockIdsLackVersion, MIXED),
         (CommitUnpinsPages, UNPINNED),
     ];
@@ -64,8 +64,8 @@ fn on_s3_an_abort_fences_commits_and_a_tombstone_outlasts_every_unanswered_delet
 }
 
 #[test]
-fn in_a_folder_a_look_waits_for_a_commit_that_has_checked_its_deadline() {
-    verify(FOLDER, &[(LookIgnoresFolderLock, RESURRECTED), (TombstoneIgnoresCommits, RESURRECTED)]);
+fn in_a_folder_a_head_waits_for_a_commit_that_has_checked_its_deadline() {
+    verify(FOLDER, &[(HeadIgnoresFolderLock, RESURRECTED), (TombstoneIgnoresCommits, RESURRECTED)]);
 }
 
 #[test]
@@ -95,7 +95,8 @@ fn a_hold_waits_for_a_running_upload_and_a_late_commit_is_noticed() {
 
 #[test]
 fn a_fill_never_serves_a_deleted_object() {
-    let mutants = [CacheIgnoresMark, SharedRequestIgnoresMark, FillTakesNewestMark].map(|it| (it, STALE_READ));
+    let mutants =
+        [CacheIgnoresRemovals, SharedRequestIgnoresRemovals, FillTakesNewestRemovals].map(|it| (it, STALE_READ));
     verify(Scenario { lives: 1, has_reads: true, ..AZURE }, &mutants);
 }
 
@@ -109,8 +110,8 @@ fn a_restored_shard_assumes_an_upload_with_an_unanswered_commit() {
 
 #[test]
 fn a_delete_does_not_wait_for_the_clock_if_every_request_was_answered() {
-    let upload = [Begin, Start, Stage, Look, TakeLease, Send, GiveBack, Look, Report];
-    let removal = [Abort, Look, TakeLease, Send, GiveBack, Abort, Look, EndTombstone];
+    let upload = [Begin, Start, Stage, Head, TakeLease, Send, GiveBack, Head, Report];
+    let removal = [Abort, Head, TakeLease, Send, GiveBack, Abort, Head, EndTombstone];
     let (upload, removal) = (upload.map(|it| Action::Leader(0, it)), removal.map(|it| Action::Leader(0, it)));
     let path = [&[Action::Put], &upload[..], &[Action::Delete], &removal, &[Action::Put]].concat();
     for scenario in [AZURE, S3, VERSIONED_S3, FOLDER] {

@@ -44,7 +44,7 @@ const REVALIDATE_AFTER: Duration = Duration::from_secs(5);
 /// A reply of the origin that a data node has cached.
 pub(super) struct Fill {
     blob: Blob,
-    mark: Ordinal,
+    removals: Ordinal,
     expires_at: Duration,
 }
 
@@ -138,7 +138,7 @@ impl ObjectClient {
     }
 
     async fn stat(&mut self, key: &ObjectKey) -> Option<(Option<Arc<ObjectRecord>>, Ordinal)> {
-        let (shard, read) = (shard_of(key), |state: &Shard| (state.object(OBJECTS, key).cloned(), state.miss_mark()));
+        let (shard, read) = (shard_of(key), |state: &Shard| (state.object(OBJECTS, key).cloned(), state.removals()));
         let stat = self.client.call_with_retry(shard, |meta, deadline| async move {
             meta.resolve(shard, Duration::from_millis(100), Confirmation::Majority, deadline, read).await
         });
@@ -154,10 +154,10 @@ impl ObjectClient {
                 self.world.checks.expect(verdict);
                 self.world.checks.count("read of pages");
             }
-            (_, mark) => {
+            (_, removals) => {
                 let (world, link, cache) = (Rc::clone(&self.world), self.link.clone(), Rc::clone(&self.cache));
                 spawn_local(async move {
-                    let blob = read_through(&world, &link, &cache, key, mark).await?;
+                    let blob = read_through(&world, &link, &cache, key, removals).await?;
                     let verdict = world.checks.objects().read(blob.uploaded_as?.0, began);
                     world.checks.expect(verdict);
                     world.checks.count("read of the origin");
@@ -169,15 +169,15 @@ impl ObjectClient {
     }
 }
 
-/// The origin's object, for a reader whose miss had `mark`.
-async fn read_through(world: &World, link: &Link, cache: &Cache, key: ObjectKey, mark: Ordinal) -> Option<Blob> {
-    let ignores_mark = world.mutant() == Some(Mutant::StaleFill);
-    let is_valid = |fill: &&Fill| sim::now() < fill.expires_at && (fill.mark >= mark || ignores_mark);
+/// The origin's object, for a reader whose miss reported `removals`.
+async fn read_through(world: &World, link: &Link, cache: &Cache, key: ObjectKey, removals: Ordinal) -> Option<Blob> {
+    let ignores_removals = world.mutant() == Some(Mutant::StaleFill);
+    let is_valid = |fill: &&Fill| sim::now() < fill.expires_at && (fill.removals >= removals || ignores_removals);
     if let Some(fill) = cache.borrow().get(&key).filter(is_valid) {
         world.checks.count("cache hit");
         return Some(fill.blob.clone());
     }
-    let blob = link.read(|origin| origin.look(&key)).await.ok()?.1?;
-    cache.borrow_mut().insert(key, Fill { blob: blob.clone(), mark, expires_at: sim::now() + REVALIDATE_AFTER });
+    let blob = link.read(|origin| origin.head(&key)).await.ok()?.1?;
+    cache.borrow_mut().insert(key, Fill { blob: blob.clone(), removals, expires_at: sim::now() + REVALIDATE_AFTER });
     Some(blob)
 }

@@ -15,7 +15,7 @@ const LATE_MS_MAX: u64 = 5_000;
 
 /// Why a request has no result.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Failure {
+pub(super) enum RequestError {
     /// The origin refused it.
     Denied,
     /// It may have taken effect, or may still do so.
@@ -53,12 +53,12 @@ impl Link {
     }
 
     /// Sends a request that only reads.
-    pub(super) async fn read<R>(&self, request: impl FnOnce(&mut Origin) -> R) -> Result<R, Failure> {
+    pub(super) async fn read<R>(&self, request: impl FnOnce(&mut Origin) -> R) -> Result<R, RequestError> {
         self.deliver(request, 30).await
     }
 
     /// Sends a request that changes the origin, once.
-    pub(super) async fn write<R>(&self, request: impl FnOnce(&mut Origin) -> R + 'static) -> Result<R, Failure> {
+    pub(super) async fn write<R>(&self, request: impl FnOnce(&mut Origin) -> R + 'static) -> Result<R, RequestError> {
         if !self.injects("late request", 150) {
             return self.deliver(request, 80).await;
         }
@@ -68,20 +68,20 @@ impl Link {
             request(&mut link.origin());
         });
         pause(50, 150).await;
-        Err(Failure::Unanswered)
+        Err(RequestError::Unanswered)
     }
 
-    async fn deliver<R>(&self, request: impl FnOnce(&mut Origin) -> R, lost_per_mille: u64) -> Result<R, Failure> {
+    async fn deliver<R>(&self, request: impl FnOnce(&mut Origin) -> R, lost_per_mille: u64) -> Result<R, RequestError> {
         self.travel().await;
         if self.injects("denied", 15) {
-            return Err(Failure::Denied);
+            return Err(RequestError::Denied);
         }
         if self.injects("server error", 40) {
-            return Err(Failure::Unanswered);
+            return Err(RequestError::Unanswered);
         }
         let reply = request(&mut self.origin());
         self.travel().await;
-        if self.injects("lost reply", lost_per_mille) { Err(Failure::Unanswered) } else { Ok(reply) }
+        if self.injects("lost reply", lost_per_mille) { Err(RequestError::Unanswered) } else { Ok(reply) }
     }
 
     async fn travel(&self) {

@@ -149,7 +149,7 @@ async fn stranger(link: Link, log: Rc<ClientLog>) {
 /// Whether the leader has nothing left to do, and every object that the origin holds is known to be uploaded.
 fn is_idle(shard: &Shard, link: &Link) -> bool {
     let mut others = shard.list_objects(OBJECTS, b"", None).filter(|it| it.state() != Some(UploadState::Uploaded));
-    shard.due_uploads(OBJECTS).chain(shard.due_looks(OBJECTS)).next().is_none()
+    shard.due_uploads(OBJECTS).chain(shard.due_checks(OBJECTS)).next().is_none()
         && others.all(|record| !link.origin().holds(&record.id))
 }
 

@@ -116,7 +116,7 @@ impl Origin {
     }
 
     /// The origin's time and what it stores under `key`.
-    pub(super) fn look(&self, key: &ObjectKey) -> (u64, Option<Blob>) {
+    pub(super) fn head(&self, key: &ObjectKey) -> (u64, Option<Blob>) {
         (self.clock_ms(), self.blobs.get(key).cloned())
     }
 

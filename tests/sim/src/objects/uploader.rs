@@ -5,7 +5,7 @@
 
 use super::{
     OBJECTS,
-    link::{Failure, Link},
+    link::{Link, RequestError},
     origin::{Commit, Upload},
     pause, propose,
 };
@@ -44,7 +44,8 @@ pub(super) async fn lead(world: Rc<World>, link: Link, shard: ShardId) {
         }
         let Some(state) = world.leading(shard).map(|meta| meta.read_shard(shard, Shard::clone)) else { continue };
         let is_due = |record: &&Arc<ObjectRecord>| record.due_at <= Some(LogTime(millis(sim::now())));
-        for record in state.due_uploads(OBJECTS).take_while(is_due).chain(state.due_looks(OBJECTS).take_while(is_due)) {
+        for record in state.due_uploads(OBJECTS).take_while(is_due).chain(state.due_checks(OBJECTS).take_while(is_due))
+        {
             running.entry(record.id.clone()).or_insert_with(|| {
                 let rules = link.origin().rules;
                 let (client, record, read_at) = (Client::internal(&world), Arc::clone(record), state.log_time());
@@ -61,13 +62,13 @@ pub(super) async fn lead(world: Rc<World>, link: Link, shard: ShardId) {
 
 /// Why an attempt ends early.
 enum Stop {
-    Origin(Failure),
+    Origin(RequestError),
     /// The shard refused a statement or did not answer.
     Shard,
 }
 
-impl From<Failure> for Stop {
-    fn from(failure: Failure) -> Self {
+impl From<RequestError> for Stop {
+    fn from(failure: RequestError) -> Self {
         Self::Origin(failure)
     }
 }
@@ -89,10 +90,10 @@ impl Attempt {
         let (object, detail) = (self.record.id.clone(), Detail::new(format!("{failure:?}")));
         let command = match failure {
             _ if self.record.is_abandoned() => ObjectCommand::Defer { object, revision: None, after: RETRY, detail },
-            Failure::Unanswered => {
+            RequestError::Unanswered => {
                 ObjectCommand::EndUpload { object, end: UploadEnd::Pending { after: RETRY, detail } }
             }
-            Failure::Denied => {
+            RequestError::Denied => {
                 ObjectCommand::EndUpload { object, end: UploadEnd::Failed { after: RETRY_AFTER_REFUSAL, detail } }
             }
         };
@@ -104,19 +105,19 @@ impl Attempt {
             let upload = self.upload(self.record.upload_id.clone());
             self.link.write(move |origin| origin.abort(&upload)).await?;
         }
-        if self.look().await?.is_none() {
+        if self.head().await?.is_none() {
             return Ok(());
         }
         let upload = self.stage().await?;
-        let Some(seen) = self.look().await? else { return Ok(()) };
+        let Some(seen) = self.head().await? else { return Ok(()) };
         self.commit(upload, &seen).await?;
         // If the name is still free, the commit has not landed.
-        self.look().await?.map_or(Ok(()), |_| Err(Failure::Unanswered.into()))
+        self.head().await?.map_or(Ok(()), |_| Err(RequestError::Unanswered.into()))
     }
 
-    /// Looks at the origin and acts on the result. Returns the look if the upload should go on.
-    async fn look(&mut self) -> Result<Option<Seen>, Stop> {
-        let (origin_ms, blob) = self.link.read(|origin| origin.look(&self.record.id.key)).await?;
+    /// Sends a HEAD to the origin and acts on the result. Returns the HEAD if the upload should go on.
+    async fn head(&mut self) -> Result<Option<Seen>, Stop> {
+        let (origin_ms, blob) = self.link.read(|origin| origin.head(&self.record.id.key)).await?;
         let seen = Seen { sent_at: self.read_at, origin_ms, object: blob.map(|blob| blob.seen()) };
         match self.record.judge(&seen, &self.rules) {
             NextStep::Upload => return Ok(Some(seen)),
@@ -153,16 +154,16 @@ impl Attempt {
         }
         let page = |state: &Shard| state.locate_pages(&upload.object, 0..1, &BTreeSet::new()).next().flatten();
         let page = self.world.leading(self.shard).and_then(|meta| meta.read_shard(self.shard, page));
-        let bytes = page.ok_or(Failure::Unanswered)?.content.payload_crc;
+        let bytes = page.ok_or(RequestError::Unanswered)?.content.payload_crc;
         if self.link.injects("cut short", 50) {
-            return Err(Failure::Unanswered.into());
+            return Err(RequestError::Unanswered.into());
         }
         let staged = upload.clone();
         self.link.write(move |origin| origin.stage(&staged, bytes)).await?;
         Ok(upload)
     }
 
-    async fn list(&self, upload: &Upload) -> Result<Option<bool>, Failure> {
+    async fn list(&self, upload: &Upload) -> Result<Option<bool>, RequestError> {
         let stale = self.link.injects("stale list", 100);
         self.link.read(|origin| origin.is_staged(upload, stale)).await
     }
@@ -181,10 +182,10 @@ impl Attempt {
         Ok(())
     }
 
-    /// The record stays due, so the next attempt looks again.
+    /// The record stays due, so the next attempt sends another HEAD.
     async fn delete(&mut self, request: OriginRequest, seen: Seen) -> Result<(), Stop> {
         let (key, not_after_ms) = (self.record.id.key.clone(), self.rules.not_after_ms(seen.origin_ms));
-        let found = seen.object.expect("a delete follows a look that found the object");
+        let found = seen.object.expect("a delete follows a HEAD that found the object");
         let lease = self.take_lease(request, not_after_ms).await?;
         let reply = self.link.write(move |origin| origin.delete(&key, &found, not_after_ms)).await;
         self.return_if_answered(lease, reply).await
@@ -197,14 +198,14 @@ impl Attempt {
         }
     }
 
-    async fn return_if_answered<R>(&mut self, lease: LeaseId, reply: Result<R, Failure>) -> Result<R, Stop> {
-        if !matches!(reply, Err(Failure::Unanswered)) {
+    async fn return_if_answered<R>(&mut self, lease: LeaseId, reply: Result<R, RequestError>) -> Result<R, Stop> {
+        if !matches!(reply, Err(RequestError::Unanswered)) {
             self.propose(ObjectCommand::ReturnLease { object: self.record.id.clone(), lease }).await?;
         }
         Ok(reply?)
     }
 
-    /// States an upload that no look has confirmed. Only mutants do this.
+    /// States an upload that no HEAD has confirmed. Only mutants do this.
     async fn claim_uploaded(&mut self) -> Result<ObjectOutcome, Stop> {
         let end = UploadEnd::Uploaded { etag: String::new() };
         self.propose(ObjectCommand::EndUpload { object: self.record.id.clone(), end }).await

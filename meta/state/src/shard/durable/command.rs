@@ -53,7 +53,7 @@ pub enum DurableCommand {
     },
     /// Adopts or discards orphans.
     DecideOrphans {
-        /// What to do with them.
+        /// The decision for all of them.
         decision: OrphanDecision,
         /// The orphans, each decided or refused on its own.
         versions: Vec<VersionId>,

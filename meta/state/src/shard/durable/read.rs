@@ -78,7 +78,7 @@ pub struct Census {
     pub down: BTreeSet<NodeId>,
 }
 
-/// What the loss of one node would cost.
+/// The effect of losing one node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub struct HeldPages {

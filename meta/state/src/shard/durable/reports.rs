@@ -7,7 +7,7 @@ use super::{InventoryStep, Report, StaleReport, Verdict, holders::Inventory};
 use crate::shard::Shard;
 use quarry_wire::{ids::NodeId, page::Page};
 
-/// What an offer does to the state.
+/// The effect of an offer on the state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Ruling {
     Unchanged(Verdict),

@@ -153,7 +153,7 @@ impl Shard {
         }
     }
 
-    /// Frees a bulk slab at each holder that has settled every slot below the fill mark.
+    /// Frees a bulk slab at each holder that has settled every slot below the fill level.
     pub(in crate::shard) fn free_settled_slabs(&mut self, id: Ordinal) {
         let Some(write) = self.durable.writes.get(&id).filter(|write| write.terms.bulk) else { return };
         let fill = self.slabs[&id].fill.0;

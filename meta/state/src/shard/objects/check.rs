@@ -27,7 +27,7 @@ impl Shard {
         let invalid = || format!("invalid {record:?}");
         let needs_leader = record.wants_upload() || record.is_abandoned() && record.exposed;
         let is_scheduled = if needs_leader { record.due_at.is_some() } else { record.due_at.is_none() };
-        // A persist can ask for one more look.
+        // A persist can ask for one more HEAD.
         let is_valid = (is_scheduled || record.is_abandoned() && !record.exposed)
             && self.admit_object(record.id.namespace, &record.id.key).is_ok()
             && (record.exposed || record.manifest.is_some() && record.leases.is_empty() && record.upload_id.is_empty());
@@ -58,12 +58,12 @@ impl Shard {
 
     /// A manifest keeps its contents, stays uploaded, and keeps its pages until its upload or the end of its hold.
     pub(in crate::shard) fn check_objects_step(&self, before: &Self) -> Result<(), Violation> {
-        Violation::unless(self.miss_mark() >= before.miss_mark(), Invariant::EpochsMonotonic, || {
-            "the miss mark decreased".to_owned()
+        Violation::unless(self.removals() >= before.removals(), Invariant::EpochsMonotonic, || {
+            "the count of removals decreased".to_owned()
         })?;
         for record in before.objects.table.records().values() {
             let holds = match (&record.manifest, self.object_version(&record.id).map(|new| &new.manifest)) {
-                (_, None) | (None, Some(Some(_))) => self.miss_mark() > before.miss_mark(),
+                (_, None) | (None, Some(Some(_))) => self.removals() > before.removals(),
                 (_, Some(None)) => true,
                 (Some(old), Some(Some(new))) => {
                     let is_uploaded = new.state == UploadState::Uploaded;

@@ -104,7 +104,7 @@ pub enum ObjectCommand {
         /// The lease.
         lease: LeaseId,
     },
-    /// Postpones the next look for a tombstone, or for an object that is in conflict or expired.
+    /// Postpones the next HEAD for a tombstone, or for an object that is in conflict or expired.
     Defer {
         /// The object.
         object: ObjectId,
@@ -115,12 +115,12 @@ pub enum ObjectCommand {
         /// The reason. Only a tombstone keeps it.
         detail: Detail,
     },
-    /// States that the origin does not hold the object and cannot receive it any more. Ends a tombstone, or the looks
+    /// States that the origin does not hold the object and cannot receive it any more. Ends a tombstone, or the HEADs
     /// for an object that is in conflict or expired.
     Settle {
         /// The object.
         object: ObjectId,
-        /// The revision that the record had before the look.
+        /// The revision that the record had before the HEAD.
         revision: u64,
     },
     /// Frees the pages of uploaded objects. Other objects are skipped.
@@ -150,12 +150,12 @@ pub struct ObjectTerms {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum UploadEnd {
-    /// A look found the object. This also applies to one that is in conflict or expired.
+    /// A HEAD found the object. This also applies to one that is in conflict or expired.
     Uploaded {
         /// Its ETag.
         etag: String,
     },
-    /// A look found another object.
+    /// A HEAD found another object.
     Conflict(Detail),
     /// The origin or a holder is unavailable.
     Pending {

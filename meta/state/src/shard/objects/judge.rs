@@ -1,24 +1,24 @@
-//! What a look at the origin means for an object. The meta nodes and the simulator share these decisions.
+//! Decides the next step for an object from the origin's reply to a HEAD request.
 //!
-//! For each due record, the leader reads the record, aborts its upload if [`ObjectRecord::needs_abort`], looks at the
-//! origin, and calls [`ObjectRecord::judge`], in this order. No reply to a commit or a delete decides anything: only a
-//! look does.
+//! For each due record, the leader reads the record, aborts its upload if [`ObjectRecord::needs_abort`], sends a HEAD
+//! to the origin, and calls [`ObjectRecord::judge`], in this order. No reply to a commit or a delete decides anything:
+//! only a HEAD does.
 
 use super::{Detail, ObjectCommand, ObjectRecord, OriginRequest, OriginRules, UploadEnd};
 use quarry_wire::{units::LogTime, version::Version};
 use std::time::Duration;
 
-/// The longest pause between looks while a request may still land. It bounds how long a late commit goes unnoticed.
-const LOOK_INTERVAL_MAX: Duration = Duration::from_secs(60);
+/// The longest pause between HEADs while a request may still land. It bounds how long a late commit goes unnoticed.
+const HEAD_INTERVAL_MAX: Duration = Duration::from_secs(60);
 
-/// A successful look at one key.
+/// A successful HEAD request for one key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Seen {
-    /// The leader's log clock before it sent the look.
+    /// The leader's log clock before it sent the HEAD.
     pub sent_at: LogTime,
-    /// The origin's time at or before the look.
+    /// The origin's time at or before the HEAD.
     pub origin_ms: u64,
-    /// What the origin stores under the key.
+    /// The object under the key, if any.
     pub object: Option<SeenObject>,
 }
 
@@ -35,19 +35,19 @@ pub struct SeenObject {
     pub uploaded_as: Option<(Version, u32)>,
 }
 
-/// What the leader does after a look.
+/// The leader's next step after a HEAD.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum NextStep {
     /// The name is free: go on with the upload.
     Upload,
-    /// Delete the object that the look found, under a lease for this request. Then start again.
+    /// Delete the object that the HEAD found, under a lease for this request. Then start again.
     Delete(OriginRequest),
     /// Propose this command, which ends the attempt.
     Propose(ObjectCommand),
 }
 
 impl ObjectRecord {
-    /// Decides the next step for a due record. `self` must have been read before the abort and the look.
+    /// Decides the next step for a due record. `self` must have been read before the abort and the HEAD.
     #[must_use]
     pub fn judge(&self, seen: &Seen, rules: &OriginRules) -> NextStep {
         let end = |end| NextStep::Propose(ObjectCommand::EndUpload { object: self.id.clone(), end });
@@ -68,7 +68,7 @@ impl ObjectRecord {
         }
     }
 
-    /// The command that follows a look which did not find the object.
+    /// The command that follows a HEAD which did not find the object.
     fn settle_or_defer(&self, seen: &Seen, rules: &OriginRules) -> ObjectCommand {
         let (object, revision) = (self.id.clone(), self.revision);
         let wait = self.leases.wait(rules, seen.origin_ms, seen.sent_at);
@@ -77,7 +77,7 @@ impl ObjectRecord {
         }
         let seconds = wait.as_millis().div_ceil(1000);
         let detail = Detail::new(format!("a request without a reply may still reach the origin for {seconds} s"));
-        ObjectCommand::Defer { object, revision: Some(revision), after: wait.min(LOOK_INTERVAL_MAX), detail }
+        ObjectCommand::Defer { object, revision: Some(revision), after: wait.min(HEAD_INTERVAL_MAX), detail }
     }
 }
 

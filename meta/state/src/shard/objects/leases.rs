@@ -22,13 +22,13 @@ pub struct OriginRules {
 }
 
 impl OriginRules {
-    /// The end of a request that follows a look dated `origin_ms`.
+    /// The end of a request that follows a HEAD dated `origin_ms`.
     #[must_use]
     pub fn not_after_ms(&self, origin_ms: u64) -> u64 {
         origin_ms.saturating_add(millis(self.request_ttl))
     }
 
-    /// A folder checks the deadline and acts under one lock, by the clock that also dates its looks.
+    /// A folder checks the deadline and acts under one lock, by the clock that also dates its HEADs.
     fn margin(&self) -> Duration {
         if self.kind == OriginKind::Folder { Duration::ZERO } else { self.clock_margin }
     }
@@ -53,7 +53,7 @@ pub enum OriginRequest {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct LeaseId(pub(super) u64);
 
-/// What, besides its deadline, can stop a request.
+/// The condition that stops a request before its deadline.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 enum Fence {
     /// A commit of the current upload, which S3 refuses after the abort.
@@ -123,8 +123,8 @@ impl Leases {
         }
     }
 
-    /// How long a request may still take effect after a look that was sent at `sent_at` and is dated `origin_ms`. The
-    /// current upload was aborted before that look.
+    /// How long a request may still take effect after a HEAD that was sent at `sent_at` and is dated `origin_ms`. The
+    /// current upload was aborted before that HEAD.
     pub(super) fn wait(&self, rules: &OriginRules, origin_ms: u64, sent_at: LogTime) -> Duration {
         let unfenced = self.unanswered.iter().filter(|lease| !lease.fence.holds(rules.kind));
         let end = unfenced.map(|lease| lease.not_after_ms.saturating_add(millis(rules.margin()))).max();

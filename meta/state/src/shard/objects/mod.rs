@@ -9,7 +9,7 @@
 //! | `uploads` | the states of an upload, holds and eviction |
 //! | `tombstones` | deletes |
 //! | `leases` | requests that may still reach the origin |
-//! | `judge` | the leader's decisions after a look at the origin |
+//! | `judge` | the leader's decisions after a HEAD request to the origin |
 //! | `restore` | new generations and resharding |
 //! | `read` | queries |
 //!

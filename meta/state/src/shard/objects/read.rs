@@ -105,9 +105,9 @@ impl Shard {
         self.objects.table.queued(&self.objects.table.uploads, namespace)
     }
 
-    /// The tombstones, and the objects in conflict or expired that need a look, ordered like [`Shard::due_uploads`].
-    pub fn due_looks(&self, namespace: NamespaceId) -> impl Iterator<Item = &Arc<ObjectRecord>> {
-        self.objects.table.queued(&self.objects.table.looks, namespace)
+    /// The tombstones, and the objects in conflict or expired that need a HEAD, ordered like [`Shard::due_uploads`].
+    pub fn due_checks(&self, namespace: NamespaceId) -> impl Iterator<Item = &Arc<ObjectRecord>> {
+        self.objects.table.queued(&self.objects.table.checks, namespace)
     }
 
     /// The uploaded objects that have pages, ordered by the end of their upload ([`ObjectRecord::since`]).
@@ -146,10 +146,10 @@ impl Shard {
         self.quota_of(namespace).map(|(limit, _)| (self.quota_used(namespace), limit))
     }
 
-    /// Rises whenever a manifest or tombstone is removed. A reply of the origin that was requested under a lower mark
+    /// Counts the removed manifests and tombstones. A reply of the origin that was requested under a lower count
     /// may describe a deleted object.
     #[must_use]
-    pub const fn miss_mark(&self) -> Ordinal {
+    pub const fn removals(&self) -> Ordinal {
         Ordinal { generation: self.generation, number: self.objects.counters.removals }
     }
 

@@ -1,4 +1,4 @@
-//! What a shard stores about a published object, until its tombstone ends.
+//! A shard's record of a published object, kept until its tombstone ends.
 
 use super::{Detail, Leases, ObjectId};
 use quarry_wire::{
@@ -83,7 +83,7 @@ impl ObjectRecord {
         matches!(self.state(), None | Some(UploadState::Conflict | UploadState::Expired))
     }
 
-    /// Whether the leader must abort the upload `upload_id` before it looks at the origin.
+    /// Whether the leader must abort the upload `upload_id` before it sends a HEAD to the origin.
     #[must_use]
     pub fn needs_abort(&self) -> bool {
         self.is_abandoned() && !self.upload_id.is_empty()

@@ -32,7 +32,7 @@ pub(super) struct Table {
     /// The ends of holds, except those that wait for an upload.
     holds: Set<(LogTime, RecordKey)>,
     pub(super) uploads: Queue,
-    pub(super) looks: Queue,
+    pub(super) checks: Queue,
     pub(super) evictable: Queue,
     /// The objects that want an upload, by age.
     pub(super) backlog: Set<(LogTime, RecordKey)>,
@@ -97,7 +97,7 @@ impl Table {
         let queued = |at| (namespace, at, key.clone());
         let timed = |at| (at, (namespace, key.clone()));
         if let Some(due_at) = record.due_at {
-            toggle(if record.wants_upload() { &mut self.uploads } else { &mut self.looks }, queued(due_at), add);
+            toggle(if record.wants_upload() { &mut self.uploads } else { &mut self.checks }, queued(due_at), add);
         }
         if record.wants_upload() {
             toggle(&mut self.backlog, timed(record.since), add);

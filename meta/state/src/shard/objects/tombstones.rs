@@ -9,7 +9,7 @@ use crate::{
 use quarry_wire::{ids::NamespaceId, object::ObjectKey, version::Version};
 use std::time::Duration;
 
-/// What a tombstone counts against its namespace's quota, in bytes.
+/// The bytes that a tombstone counts against its namespace's quota.
 pub const TOMBSTONE_QUOTA_BYTES: u64 = 1024;
 
 impl Shard {

@@ -4,7 +4,7 @@
 //! manual, failed, conflict with pages ── persist ─────────> pending
 //! pending, failed ────────────────────── begin ───────────> uploading
 //! pending, uploading, failed ─────────── end ─────────────> pending, failed, conflict or uploaded
-//! conflict, expired ──────────────────── a look finds it ─> uploaded
+//! conflict, expired ──────────────────── a HEAD finds it ─> uploaded
 //! manual, pending, failed ────────────── the hold ends ───> expired
 //! ```
 //! The end of a hold also frees the pages of an object that is uploaded or in conflict, and removes one that is never
@@ -135,7 +135,7 @@ impl ObjectRecord {
         self.restart(now);
     }
 
-    /// Gives up the upload. If one has begun, the leader must still abort it and look for a late commit.
+    /// Gives up the upload. If one has begun, the leader must still abort it and check for a late commit.
     fn abandon(&mut self, state: UploadState, detail: Detail, now: LogTime) {
         self.enter(state, now);
         (self.due_at, self.detail) = (self.exposed.then_some(now), detail);

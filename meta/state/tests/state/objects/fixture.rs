@@ -314,7 +314,7 @@ impl Store {
         }
     }
 
-    /// The leader's decision after a look that is dated `origin_ms`.
+    /// The leader's decision after a HEAD that is dated `origin_ms`.
     pub(super) fn judge(
         &self,
         id: &ObjectId,
@@ -325,13 +325,13 @@ impl Store {
         self.record(id).judge(&Seen { sent_at: LogTime(self.at), origin_ms, object }, &rules(kind))
     }
 
-    /// Applies the decision after a look, which must be a command.
-    pub(super) fn look(&mut self, id: &ObjectId, kind: OriginKind, origin_ms: u64, object: Option<SeenObject>) {
+    /// Applies the decision after a HEAD, which must be a command.
+    pub(super) fn head(&mut self, id: &ObjectId, kind: OriginKind, origin_ms: u64, object: Option<SeenObject>) {
         let NextStep::Propose(command) = self.judge(id, kind, origin_ms, object) else { panic!("not a command") };
         self.run(command).unwrap();
     }
 
-    /// Whether an empty look that is dated `origin_ms` would end the leader's work for the object.
+    /// Whether an empty HEAD that is dated `origin_ms` would end the leader's work for the object.
     pub(super) fn settles(&self, id: &ObjectId, kind: OriginKind, origin_ms: u64) -> bool {
         matches!(self.judge(id, kind, origin_ms, None), NextStep::Propose(ObjectCommand::Settle { .. }))
     }

@@ -90,7 +90,7 @@ impl History {
                     self.delayed.push(ObjectCommand::ReturnLease { object: id, lease });
                 }
             }
-            19..=22 => self.look(&id),
+            19..=22 => self.head(&id),
             23 if !self.delayed.is_empty() => {
                 let command = self.pick(&self.delayed.clone());
                 let _ = self.store.run(command);
@@ -105,7 +105,7 @@ impl History {
         }
     }
 
-    fn look(&mut self, id: &ObjectId) {
+    fn head(&mut self, id: &ObjectId) {
         let (kind, seen) =
             (self.pick(&[OriginKind::Folder, OriginKind::S3]), (self.roll(4) == 0).then(|| uploaded(id)));
         if self.store.exists(id)
@@ -140,7 +140,7 @@ impl History {
         let is_cached = |it: &ObjectRecord| it.state() == Some(UploadState::Uploaded) && it.has_pages();
         assert_eq!(ids(shard.due_uploads(SPACE)), scan(&ObjectRecord::wants_upload));
         assert!(shard.due_uploads(SPACE).is_sorted_by_key(|it| it.due_at));
-        assert_eq!(ids(shard.due_looks(SPACE)), scan(&|it| it.is_abandoned() && it.due_at.is_some()));
+        assert_eq!(ids(shard.due_checks(SPACE)), scan(&|it| it.is_abandoned() && it.due_at.is_some()));
         assert_eq!(ids(shard.evictable_objects(SPACE)), scan(&is_cached));
         assert_eq!(ids(shard.objects_with_lost_pages(SPACE)), scan(&|it| holders(&it.id).iter().any(Vec::is_empty)));
         let totals = shard.object_totals();
@@ -165,7 +165,7 @@ impl History {
         for key in KEYS.map(|name| id(name, 0)) {
             self.store.remove(&key);
             if let Some(record) = self.store.shard.object(SPACE, &key.key).cloned() {
-                self.store.look(&record.id, OriginKind::Azure, self.store.at, None);
+                self.store.head(&record.id, OriginKind::Azure, self.store.at, None);
             }
         }
         self.store.wait(3_600_000);

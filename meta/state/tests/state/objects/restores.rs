@@ -28,11 +28,11 @@ fn a_restore_ends_sessions_and_keeps_manifests_with_their_pages() {
     let pages = store.journal(1);
     store.open(&open, terms(Auto, None)).unwrap();
     store.write(&open, 0, LENGTH).unwrap();
-    let mark = store.shard.miss_mark();
+    let removals = store.shard.removals();
     store.restore(store.shard.clone());
     assert_eq!(store.publish(&open, LENGTH), Err(ObjectRefusal::Ended));
     assert_eq!((store.pages(), store.inventory(1, pages)), (1, vec![Verdict::Keep]));
-    assert!(store.record(&kept).has_pages() && store.shard.miss_mark() > mark);
+    assert!(store.record(&kept).has_pages() && store.shard.removals() > removals);
     assert_eq!(names(store.shard.due_uploads(SPACE)), ["kept"]);
 }
 
@@ -60,8 +60,8 @@ fn an_object_that_was_uploaded_after_the_backup_does_not_stay_expired() {
     let id = store.put("model", 1, Manual, Some(5_000));
     store.restore(store.shard.clone());
     store.wait(5_000);
-    assert_eq!((store.state(&id), names(store.shard.due_looks(SPACE))), (UploadState::Expired, vec!["model"]));
-    store.look(&id, S3, 0, Some(uploaded(&id)));
+    assert_eq!((store.state(&id), names(store.shard.due_checks(SPACE))), (UploadState::Expired, vec!["model"]));
+    store.head(&id, S3, 0, Some(uploaded(&id)));
     assert_eq!(store.state(&id), UploadState::Uploaded);
 }
 

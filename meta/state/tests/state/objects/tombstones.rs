@@ -24,9 +24,9 @@ const PAST_MARGIN: u64 = T + 1_800_000;
 #[test]
 fn an_object_whose_upload_never_began_leaves_no_tombstone() {
     let mut store = Store::new();
-    let (id, mark) = (store.put("model", 1, Auto, None), store.shard.miss_mark());
+    let (id, removals) = (store.put("model", 1, Auto, None), store.shard.removals());
     assert_eq!(store.remove(&id), Some(id.version));
-    assert!(!store.exists(&id) && store.shard.miss_mark() > mark);
+    assert!(!store.exists(&id) && store.shard.removals() > removals);
     assert_eq!((store.pages(), store.remove(&id)), (0, None));
     assert_eq!(store.begin(&id, "u1"), Err(ObjectRefusal::Ended));
 }
@@ -39,21 +39,21 @@ fn a_delete_whose_requests_are_all_answered_does_not_wait() {
         let commit = store.lease_commit(&old, T).unwrap();
         store.give_back(&old, commit);
         store.end(&old, found()).unwrap();
-        let mark = store.shard.miss_mark();
+        let removals = store.shard.removals();
         assert_eq!((store.remove(&old), store.remove(&old), store.pages()), (Some(old.version), Some(old.version), 0));
         assert_eq!(store.open(&id("model", 2), terms(Auto, None)), Err(ObjectRefusal::Exists(store.record(&old))));
-        assert_eq!(names(store.shard.due_looks(SPACE)), ["model"]);
+        assert_eq!(names(store.shard.due_checks(SPACE)), ["model"]);
         assert!(!store.record(&old).needs_abort());
         assert_eq!(store.judge(&old, kind, 0, Some(uploaded(&old))), NextStep::Delete(OriginRequest::Delete));
         let delete = store.lease(&old, OriginRequest::Delete, T).unwrap();
         store.give_back(&old, delete);
-        store.look(&old, kind, 0, None);
-        assert!(store.shard.miss_mark() > mark);
+        store.head(&old, kind, 0, None);
+        assert!(store.shard.removals() > removals);
         store.put("model", 2, Auto, None);
     }
 }
 
-/// Asserts the origin time of the first empty look that ends the tombstone of "model".
+/// Asserts the origin time of the first empty HEAD that ends the tombstone of "model".
 #[track_caller]
 fn assert_ends_at(store: &Store, kind: OriginKind, origin_ms: u64) {
     assert!(store.settles(&id("model", 1), kind, origin_ms), "{kind:?} waits too long");
@@ -71,7 +71,7 @@ fn an_unanswered_commit_is_outwaited_unless_the_abort_stops_it() {
     for (kind, origin_ms) in [(Azure, PAST_MARGIN), (Folder, T), (S3, 0)] {
         assert_ends_at(&store, kind, origin_ms);
     }
-    store.look(&id, Folder, T - 1_500, None);
+    store.head(&id, Folder, T - 1_500, None);
     let record = store.record(&id);
     assert_eq!(record.due_at, Some(LogTime(store.at + 1_500)));
     assert!(record.detail.as_str().ends_with("for 2 s"), "{record:?}");
@@ -134,7 +134,7 @@ fn a_delete_during_a_commit_waits_only_until_the_commit_is_answered() {
     store.remove(&id);
     assert_eq!(store.lease_commit(&id, T), Err(ObjectRefusal::Outdated { state: None }));
     assert_eq!(store.end(&id, found()), Err(ObjectRefusal::Outdated { state: None }));
-    store.look(&id, Azure, 0, None);
+    store.head(&id, Azure, 0, None);
     let NextStep::Propose(late_wait) = store.judge(&id, Azure, 0, None) else { panic!("not deferred") };
     store.give_back(&id, lease);
     assert_eq!(store.run(late_wait), Err(ObjectRefusal::Outdated { state: None }));
@@ -143,7 +143,7 @@ fn a_delete_during_a_commit_waits_only_until_the_commit_is_answered() {
 }
 
 #[test]
-fn a_look_from_before_a_lease_cannot_end_the_tombstone() {
+fn a_head_from_before_a_lease_cannot_end_the_tombstone() {
     let mut store = Store::new();
     let id = store.put_uploading("model", 1);
     assert!(store.lease(&id, OriginRequest::Delete, T).is_err(), "only a tombstone deletes");
@@ -160,7 +160,7 @@ fn a_tombstone_leaves_a_foreign_object_with_the_same_bytes_alone() {
         let mut store = Store::new();
         let id = store.put_uploading("model", 1);
         store.remove(&id);
-        store.look(&id, S3, 0, Some(SeenObject { uploaded_as, ..own.clone() }));
+        store.head(&id, S3, 0, Some(SeenObject { uploaded_as, ..own.clone() }));
         assert!(!store.exists(&id));
     }
 }
@@ -231,7 +231,7 @@ fn tombstones_count_against_the_quota_but_never_refuse_a_delete() {
     }
     assert_eq!(store.shard.quota_usage(SPACE), Some((3 * TOMBSTONE_QUOTA_BYTES, 2 * TOMBSTONE_QUOTA_BYTES)));
     for id in &ids {
-        store.look(id, Azure, 0, None);
+        store.head(id, Azure, 0, None);
     }
     assert_eq!(store.shard.quota_usage(SPACE), Some((0, 2 * TOMBSTONE_QUOTA_BYTES)));
 }

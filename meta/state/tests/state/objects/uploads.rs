@@ -33,7 +33,7 @@ fn pages_are_pinned_until_the_upload_and_then_serve_as_a_cache() {
     store.evict(&id);
     assert_eq!((store.pages(), store.unuploaded()), (1, [PAGE_SLOT, PAGE_SLOT, 0]));
 
-    store.look(&id, Azure, 0, Some(uploaded(&id)));
+    store.head(&id, Azure, 0, Some(uploaded(&id)));
     assert_eq!((store.state(&id), store.pages(), store.unuploaded()), (UploadState::Uploaded, 1, [0; 3]));
     assert_eq!((store.shard.due_uploads(SPACE).count(), store.shard.object_totals().uploads), (0, 1));
     store.evict(&id);
@@ -53,7 +53,7 @@ fn an_object_in_the_origin_is_ours_only_if_version_checksum_and_length_agree() {
     ] {
         let mut store = Store::new();
         let id = store.put_uploading("model", 1);
-        store.look(&id, Azure, 0, Some(other));
+        store.head(&id, Azure, 0, Some(other));
         assert_eq!((store.state(&id), store.pages()), (UploadState::Conflict, 1));
         assert!(store.record(&id).detail.as_str().contains("another object"));
         assert_eq!(store.shard.object_totals().conflicts, 1);
@@ -104,7 +104,7 @@ fn a_persist_retries_a_conflict_that_still_has_its_pages() {
     store.end(&id, conflict()).unwrap();
     store.wait(1_000);
     store.persist(&id);
-    assert_eq!((store.state(&id), names(store.shard.due_looks(SPACE))), (UploadState::Conflict, vec!["model"]));
+    assert_eq!((store.state(&id), names(store.shard.due_checks(SPACE))), (UploadState::Conflict, vec!["model"]));
 }
 
 #[test]
@@ -119,7 +119,7 @@ fn late_statements_change_neither_an_uploaded_object_nor_the_next_life() {
     assert_eq!(store.begin(&old, "u2"), outdated);
     assert_eq!(store.lease_commit(&old, 1).map(drop), outdated);
     store.remove(&old);
-    store.look(&old, Azure, 0, None);
+    store.head(&old, Azure, 0, None);
 
     let new = store.put("model", 2, Auto, None);
     let before = store.record(&new);
@@ -139,13 +139,13 @@ fn the_end_of_a_hold_is_explicit_in_every_state() {
     store.end(&refused, failed(60_000)).unwrap();
     store.end(&clashing, conflict()).unwrap();
     store.end(&done, found()).unwrap();
-    let mark = store.shard.miss_mark();
+    let removals = store.shard.removals();
     store.wait(4_999);
     assert_eq!((store.pages(), store.shard.next_deadline()), (6, Some(LogTime(store.at + 1))));
     store.wait(1);
     assert_eq!([&waiting, &refused, &manual].map(|id| store.state(id)), [UploadState::Expired; 3]);
     assert_eq!((store.state(&clashing), store.state(&done)), (UploadState::Conflict, UploadState::Uploaded));
-    assert!(!store.exists(&never) && store.shard.miss_mark() > mark);
+    assert!(!store.exists(&never) && store.shard.removals() > removals);
     assert!(store.record(&refused).detail.as_str().ends_with("403"));
     let totals = store.shard.object_totals();
     let expired = totals.states[&UploadState::Expired];
@@ -175,11 +175,11 @@ fn an_expired_object_is_watched_until_its_commit_has_landed_or_cannot_land() {
         store.end(&id, pending(10_000)).unwrap();
         store.wait(5_000);
         assert!(store.record(&id).needs_abort());
-        store.look(&id, Azure, 5_000, None);
+        store.head(&id, Azure, 5_000, None);
         assert_eq!(store.record(&id).due_at, Some(LogTime(store.at + 60_000)));
-        store.look(&id, Azure, 1_860_000, lands.then(|| uploaded(&id)));
+        store.head(&id, Azure, 1_860_000, lands.then(|| uploaded(&id)));
         assert_eq!(store.state(&id), if lands { UploadState::Uploaded } else { UploadState::Expired });
-        assert_eq!(store.shard.due_looks(SPACE).count(), 0);
+        assert_eq!(store.shard.due_checks(SPACE).count(), 0);
         store.remove(&id);
         assert_eq!(store.exists(&id), lands, "only an object that the origin may hold leaves a tombstone");
     }

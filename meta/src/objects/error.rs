@@ -1,4 +1,4 @@
-//! Why an attempt failed, and what follows from it.
+//! The errors of origin requests, and the delay after each.
 
 use crate::datanodes::holders::CallError;
 use quarry_proto::v1::{self, origin_failure::Kind};
@@ -10,9 +10,9 @@ const RETRY_MAX: Duration = Duration::from_secs(16);
 /// The delay after a failure that needs an operator.
 const RETRY_SLOW: Duration = Duration::from_secs(60);
 
-/// A failed step of an upload, a delete or a look.
+/// A failed step of an upload, a delete or a HEAD.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Failure {
+pub(crate) struct OriginError {
     pub(crate) cause: Cause,
     /// Free of secrets.
     pub(crate) why: String,
@@ -30,7 +30,7 @@ pub(crate) enum Cause {
     PageLost,
 }
 
-impl Failure {
+impl OriginError {
     pub(super) fn new(cause: Cause, why: impl Into<String>) -> Self {
         Self { cause, why: why.into() }
     }
@@ -45,7 +45,7 @@ impl Failure {
     }
 }
 
-impl From<v1::OriginFailure> for Failure {
+impl From<v1::OriginFailure> for OriginError {
     fn from(failure: v1::OriginFailure) -> Self {
         Self::new(Cause::Origin(failure.kind()), failure.why)
     }

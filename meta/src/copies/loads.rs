@@ -5,7 +5,7 @@
 //! never retried: a reader that gets no copy streams the value from a journal.
 
 use crate::{
-    config::{Marks, MetaConfig},
+    config::{MetaConfig, Watermarks},
     copies::backoff::Backoff,
     datanodes::{
         holders::{self, Holders},
@@ -64,7 +64,7 @@ const CANDIDATES_MAX: usize = 512;
 const _: () = assert!(JOB_TIMEOUT.as_secs() < GRANT_TTL_MAX.as_secs());
 
 /// Serves the load queue of one shard.
-pub(crate) struct Loader {
+pub(crate) struct LoadPlanner {
     config: Arc<MetaConfig>,
     groups: Arc<Groups>,
     liveness: Arc<NodeLiveness>,
@@ -75,7 +75,7 @@ pub(crate) struct Loader {
     backoff: Mutex<Backoff>,
 }
 
-impl Loader {
+impl LoadPlanner {
     pub(crate) fn new(
         config: Arc<MetaConfig>,
         groups: Arc<Groups>,
@@ -177,8 +177,9 @@ impl Loader {
         };
         Ok(match demand {
             Demand::Read => {
-                let marks = shard.hosted.read(|state| state.marks_at(self.config.eviction, shard.eviction.pace(at)));
-                plan(self.avoided_nodes(), writers_reserve(marks))
+                let watermarks =
+                    shard.hosted.read(|state| state.watermarks_at(self.config.eviction, shard.eviction.pace(at)));
+                plan(self.avoided_nodes(), writers_reserve(watermarks))
             }
             Demand::Pin => plan(self.avoided_nodes(), 0).or_else(|| plan(self.failing_nodes(), 0)),
         })
@@ -223,10 +224,10 @@ impl Loader {
     }
 }
 
-/// The memory that loads for readers leave free, in thousandths. It lies below the low mark, so that loads trigger
+/// The memory that loads for readers leave free, in thousandths. It lies below the low watermark, so that loads trigger
 /// eviction before they stop. Without eviction, loaded values stay in memory, so they get only half of it.
-const fn writers_reserve(marks: Marks) -> u16 {
-    if marks.low == 0 { 500 } else { marks.low / 2 }
+const fn writers_reserve(watermarks: Watermarks) -> u16 {
+    if watermarks.low == 0 { 500 } else { watermarks.low / 2 }
 }
 
 /// The slot size of a value that is not in memory, and the holders that could load it if they had room.
