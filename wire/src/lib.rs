@@ -20,6 +20,7 @@ pub mod keyring;
 pub mod limits;
 pub mod merkle;
 pub mod object;
+pub mod owner;
 pub mod page;
 pub mod region;
 pub mod signed;

@@ -1,14 +1,17 @@
 //! The data folder's owner record and its process lock. The journal's subfolder has a copy of the record, `owner`.
 //!
 //! ```text
-//! node  = magic "QRYD" (4) ‖ storage version (4) ‖ cluster UUID (16) ‖ node (8) ‖ CRC-32C of all before (4)
+//! node  = the owner record (`quarry_wire::owner`)
 //! lock  = empty; held by an exclusive flock while a process uses the folder
 //! ```
 //! A file is written under a temporary name, fsynced and renamed, and then its folder is fsynced. A crash leaves either
 //! the old or the new file intact.
 
 use crate::{DataNodeError, journal};
-use quarry_wire::ids::{ClusterUuid, NodeId};
+use quarry_wire::{
+    ids::{ClusterUuid, NodeId},
+    owner::{DATA_MAGIC, META_MAGIC, Owner, OwnerError},
+};
 use rustix::fs::{FlockOperation, flock};
 use std::{
     fs::{self, File, OpenOptions},
@@ -19,10 +22,6 @@ use std::{
 
 /// Version of the on-disk format. Folders with an unknown version are refused.
 const STORAGE_VERSION: u32 = 1;
-const MAGIC: [u8; 4] = *b"QRYD";
-const NODE_BYTES: usize = 36;
-/// Magic of the `node` file in a meta node's folder.
-const META_MAGIC: &[u8] = b"QUARRYMN";
 
 /// A data folder, locked until this value is dropped.
 #[derive(Debug)]
@@ -64,21 +63,14 @@ fn make_private_folder(folder: &Path) -> Result<(), DataNodeError> {
 }
 
 fn encode(cluster: ClusterUuid, node: NodeId) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(NODE_BYTES);
-    bytes.extend(MAGIC);
-    bytes.extend(STORAGE_VERSION.to_le_bytes());
-    bytes.extend(cluster.0);
-    bytes.extend(node.0.to_le_bytes());
-    let crc = crc32c::crc32c(&bytes);
-    bytes.extend(crc.to_le_bytes());
-    bytes
+    Owner { storage_version: STORAGE_VERSION, cluster, node }.encode(DATA_MAGIC)
 }
 
 fn decode(path: &Path, bytes: &[u8]) -> Result<(ClusterUuid, NodeId), DataNodeError> {
     let damaged = |expected: String, found: String| DataNodeError::Damaged { path: path.to_owned(), expected, found };
     // Check the magic first: the `Damaged` error suggests removing the file, which could destroy unrelated data.
-    let prefix = &bytes[..MAGIC.len().min(bytes.len())];
-    if !MAGIC.starts_with(prefix) {
+    let prefix = &bytes[..DATA_MAGIC.len().min(bytes.len())];
+    if !DATA_MAGIC.starts_with(prefix) {
         let found = if bytes.starts_with(META_MAGIC) {
             "a meta node's folder".to_owned()
         } else {
@@ -86,19 +78,15 @@ fn decode(path: &Path, bytes: &[u8]) -> Result<(ClusterUuid, NodeId), DataNodeEr
         };
         return Err(DataNodeError::NotADataFolder { path: path.to_owned(), found });
     }
-    let whole: &[u8; NODE_BYTES] =
-        bytes.try_into().map_err(|_| damaged(format!("{NODE_BYTES} bytes"), format!("{} bytes", bytes.len())))?;
-    let (body, crc) = whole.split_at(NODE_BYTES - 4);
-    if crc != crc32c::crc32c(body).to_le_bytes() {
-        return Err(damaged("a matching CRC-32C".to_owned(), "another".to_owned()));
+    let owner = Owner::decode(DATA_MAGIC, bytes).map_err(|error| match error {
+        OwnerError::Length { expected } => damaged(format!("{expected} bytes"), format!("{} bytes", bytes.len())),
+        OwnerError::Magic | OwnerError::Checksum => damaged("a matching CRC-32C".to_owned(), "another".to_owned()),
+    })?;
+    if owner.storage_version != STORAGE_VERSION {
+        let found = format!("version {}", owner.storage_version);
+        return Err(damaged(format!("storage version {STORAGE_VERSION}"), found));
     }
-    let version = u32::from_le_bytes(body[4..8].try_into().expect("four bytes"));
-    if version != STORAGE_VERSION {
-        return Err(damaged(format!("storage version {STORAGE_VERSION}"), format!("version {version}")));
-    }
-    let cluster = ClusterUuid(body[8..24].try_into().expect("sixteen bytes"));
-    let node = NodeId(u64::from_le_bytes(body[24..32].try_into().expect("eight bytes")));
-    Ok((cluster, node))
+    Ok((owner.cluster, owner.node))
 }
 
 #[expect(clippy::disallowed_methods, reason = "this module owns the disk")]
@@ -186,8 +174,8 @@ mod tests {
             bad[bit / 8] ^= 1 << (bit % 8);
             let refused = decode(&path, &bad).unwrap_err();
             match refused {
-                DataNodeError::NotADataFolder { .. } if bit / 8 < MAGIC.len() => {}
-                DataNodeError::Damaged { .. } if bit / 8 >= MAGIC.len() => {}
+                DataNodeError::NotADataFolder { .. } if bit / 8 < DATA_MAGIC.len() => {}
+                DataNodeError::Damaged { .. } if bit / 8 >= DATA_MAGIC.len() => {}
                 other => panic!("bit {bit}: {other}"),
             }
         }

@@ -6,28 +6,24 @@
 
 use crate::{
     config::{MetaConfig, Watermarks},
-    copies::backoff::Backoff,
-    datanodes::{
-        holders::{self, Holders},
-        liveness::NodeLiveness,
+    copies::{
+        backoff::Backoff,
+        job::{CopyJob, JOB_TIMEOUT, NoSlab},
     },
+    datanodes::{holders::Holders, liveness::NodeLiveness},
     groups::{Groups, hosted::PROPOSAL_TIMEOUT},
     metrics,
-    service::rpc::unexpected_outcome,
     shard::{
         HostedShard,
         loads::{Demand, READ_WAIT_MAX},
     },
-    space::{
-        grants::{REPLANS_MAX, is_stale_plan, sign},
-        lending,
-    },
+    space::{grants::REPLANS_MAX, lending},
 };
 use parking_lot::Mutex;
 use quarry_meta_state::{
     Shard,
     shard::{
-        ShardOutcome, Shortage,
+        Shortage,
         durable::{LoadLimits, PlannedLoad},
     },
 };
@@ -38,16 +34,14 @@ use quarry_proto::{
 };
 use quarry_wire::{
     frame,
-    grant::Grant,
     ids::{GrantId, NamespaceId, NodeId, RegionId, RegionIndex},
     key::Key,
-    limits::{GRANT_TTL_MAX, extent_bytes},
+    limits::extent_bytes,
     units::SlotSize,
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
-    time::Duration,
 };
 use tokio::{
     task::JoinSet,
@@ -56,12 +50,8 @@ use tokio::{
 
 /// Maximum jobs in flight, excluding overdue ones.
 const JOBS_MAX: usize = 8;
-const JOB_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum keys per plan. Looking them up blocks applies.
 const CANDIDATES_MAX: usize = 512;
-
-// Copies made after the grant expires cannot be published.
-const _: () = assert!(JOB_TIMEOUT.as_secs() < GRANT_TTL_MAX.as_secs());
 
 /// Serves the load queue of one shard.
 pub(crate) struct LoadPlanner {
@@ -127,21 +117,17 @@ impl LoadPlanner {
                 drop(timeout_at(until, jobs.join_next()).await);
                 continue;
             }
-            match shard.hosted.propose(plan.command.clone(), Instant::now() + PROPOSAL_TIMEOUT).await?.outcome {
-                ShardOutcome::Grant(Ok(grant)) => {
+            match CopyJob::propose("load", shard, plan.command.clone(), Instant::now() + PROPOSAL_TIMEOUT).await? {
+                Ok(job) => {
                     let taken: BTreeSet<Key> = plan.entries.iter().map(|entry| entry.key.clone()).collect();
                     keys.retain(|key| !taken.contains(key));
-                    let node = grant.holders[0].region.node;
-                    self.running.lock().insert(grant.id, (node, Instant::now() + READ_WAIT_MAX));
-                    jobs.spawn(Arc::clone(self).run_job(node, grant, plan));
+                    let node = job.grant.holders[0].region.node;
+                    self.running.lock().insert(job.grant.id, (node, Instant::now() + READ_WAIT_MAX));
+                    jobs.spawn(Arc::clone(self).run_job(node, job, plan));
                     replans = 0;
                 }
-                ShardOutcome::Grant(Err(refusal)) if is_stale_plan(&refusal) && replans < REPLANS_MAX => replans += 1,
-                ShardOutcome::Grant(Err(refusal)) => {
-                    tracing::debug!(shard = shard.id.0, %refusal, "no slab for a load");
-                    break;
-                }
-                other => return Err(unexpected_outcome(&other)),
+                Err(NoSlab::StalePlan) if replans < REPLANS_MAX => replans += 1,
+                Err(_) => break,
             }
         }
         Ok(())
@@ -185,24 +171,27 @@ impl LoadPlanner {
         })
     }
 
-    async fn run_job(self: Arc<Self>, node: NodeId, grant: Grant, PlannedLoad { entries, pages, .. }: PlannedLoad) {
+    async fn run_job(self: Arc<Self>, node: NodeId, job: CopyJob, PlannedLoad { entries, pages, .. }: PlannedLoad) {
         let (shard, deadline) = (self.shard(), Instant::now() + JOB_TIMEOUT);
-        shard.eviction.record_grant(&grant);
-        let signed = sign(&self.config, grant.clone());
-        let message = v1::LoadPagesRequest { grant: signed.into(), pages: pages.iter().map(Into::into).collect() };
-        let call = self.holders.call(node, message, holders::reply_deadline(deadline), |channel, request| async move {
-            JournalClient::with_interceptor(channel, Announce).load_pages(request).await
-        });
-        let reply =
-            call.await.inspect_err(|why| tracing::warn!(%node, grant = %grant.id, %why, "load failed at holder")).ok();
-        let published = self.holders.publish(shard, &grant, entries, reply.as_slice(), deadline).await;
-        let loaded = published
+        let grant = &job.grant;
+        shard.eviction.record_grant(grant);
+        let call_holder = |signed, reply_deadline| {
+            let message = v1::LoadPagesRequest { grant: signed, pages: pages.iter().map(Into::into).collect() };
+            let call = self.holders.call(node, message, reply_deadline, |channel, request| async move {
+                JournalClient::with_interceptor(channel, Announce).load_pages(request).await
+            });
+            async move { vec![call.await.map_err(|why| (node, why))] }
+        };
+        let finished = job.run(&self.config, &self.holders, shard, entries, deadline, call_holder).await;
+        let loaded = finished
+            .published
             .inspect_err(|refusal| tracing::debug!(grant = %grant.id, %refusal, "load not published"))
             .unwrap_or(0);
         // A reply may refuse every page without any fault of the holder, because the values were deleted meanwhile.
-        match reply {
-            Some(_) => self.backoff.lock().record_success(node),
-            None => self.backoff.lock().record_failure(node, Instant::now()),
+        if finished.has_failed_holder {
+            self.backoff.lock().record_failure(node, Instant::now());
+        } else {
+            self.backoff.lock().record_success(node);
         }
         metrics::durable::loaded(shard.id, loaded, pages.len() - loaded, grant.slot_size);
         self.running.lock().remove(&grant.id);

@@ -6,10 +6,12 @@
 //! | `loads` | loading durable values from journals into memory |
 //! | `repair` | restoring the copies of durable values |
 //! | `replenish` | restoring the copies of `cache` values |
+//! | `job` | the grant, the calls and the publish of a move, a load or replenishing |
 //! | `pacer` | the byte rate of repair and replenishing |
 //! | `backoff` | pauses for data nodes whose jobs fail |
 
 pub(crate) mod backoff;
+mod job;
 pub(crate) mod loads;
 pub(crate) mod moves;
 pub(crate) mod pacer;

@@ -1,8 +1,6 @@
 //! Moves values to other slabs on the same data nodes, to free large contiguous ranges.
 //!
-//! A job uses one move grant. The leader plans, commits and signs the grant, sends each holder the frames to copy, and
-//! publishes the holders' attestations. It keeps no job state: after a failure the grant expires and the values stay in
-//! place. Each shard runs one job at a time, and each data node enforces the same limit. Readers only see a new
+//! Each shard runs one [`CopyJob`] at a time, and each data node enforces the same limit. Readers only see a new
 //! location at their next resolve.
 //!
 //! Moves are started by [`crate::space::eviction`] and by [`MovePlanner::compact`]. Compaction runs when another shard
@@ -11,20 +9,19 @@
 
 use crate::{
     config::MetaConfig,
-    datanodes::{
-        holders::{self, CallError, Holders},
-        liveness::NodeLiveness,
-    },
+    copies::job::{CopyJob, HolderResult, JOB_TIMEOUT, NoSlab},
+    datanodes::{holders::Holders, liveness::NodeLiveness},
     groups::{Groups, hosted::PROPOSAL_TIMEOUT},
     metrics,
-    service::rpc::{self, unexpected_outcome},
+    service::rpc,
     shard::HostedShard,
-    space::grants::{REPLANS_MAX, is_stale_plan, sign},
+    space::grants::REPLANS_MAX,
 };
+use bytes::Bytes;
 use futures::future::join_all;
 use quarry_meta_state::{
     Shard,
-    shard::{CommitEntry, CompactionRequest, Mode, PlannedMove, ResolvedCopy, ShardOutcome, SlotRef, Sparse},
+    shard::{CommitEntry, CompactionRequest, Mode, PlannedMove, ResolvedCopy, SlotRef, Sparse},
 };
 use quarry_proto::{
     protocol::Announce,
@@ -32,7 +29,6 @@ use quarry_proto::{
     v1::{self, data_node_client::DataNodeClient},
 };
 use quarry_wire::{
-    grant::Grant,
     ids::{ExtentId, NodeId},
     limits::MESSAGE_BYTES_MAX,
 };
@@ -41,14 +37,10 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 /// Maximum slot bytes moved per round, counting every copy.
 const ROUND_BYTES: u64 = 16 << 20;
-pub(crate) const JOB_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long compaction skips an extent that it failed to empty.
 const STUCK_BACKOFF: Duration = Duration::from_secs(60);
 /// Maximum candidate values per plan. Looking them up blocks applies.
 const CANDIDATES_MAX: usize = 1024;
-
-// Copies made after the grant expires cannot be published.
-const _: () = assert!(JOB_TIMEOUT.as_secs() < quarry_wire::limits::GRANT_TTL_MAX.as_secs());
 
 /// The totals of a move.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -105,23 +97,18 @@ impl MovePlanner {
                 continue;
             };
             let until = deadline.min(Instant::now() + JOB_TIMEOUT);
-            let done = shard.hosted.propose(plan.command.clone(), until).await?;
-            let grant = match done.outcome {
-                ShardOutcome::Grant(Ok(grant)) => grant,
-                ShardOutcome::Grant(Err(refusal)) if is_stale_plan(&refusal) && replans < REPLANS_MAX => {
+            let job = match CopyJob::propose("move", shard, plan.command.clone(), until).await? {
+                Ok(job) => job,
+                Err(NoSlab::StalePlan) if replans < REPLANS_MAX => {
                     replans += 1;
                     continue;
                 }
-                ShardOutcome::Grant(Err(refusal)) => {
-                    tracing::debug!(shard = shard.id.0, %refusal, "no slab for a move");
-                    break;
-                }
-                other => return Err(unexpected_outcome(&other)),
+                Err(_) => break,
             };
             let taken: BTreeSet<SlotRef> = plan.entries.iter().filter_map(origin).collect();
             values.retain(|value| !taken.contains(value));
-            let bytes_per_value = u64::from(grant.slot_size.0) * grant.holders.len() as u64;
-            let count = self.run_job(shard, &grant, plan, until).await?;
+            let bytes_per_value = u64::from(job.grant.slot_size.0) * job.grant.holders.len() as u64;
+            let count = self.run_job(shard, &job, plan, until).await?;
             moved.values += count;
             moved.bytes += count as u64 * bytes_per_value;
         }
@@ -135,22 +122,19 @@ impl MovePlanner {
     async fn run_job(
         &self,
         shard: &HostedShard,
-        grant: &Grant,
+        job: &CopyJob,
         plan: PlannedMove,
         deadline: Instant,
     ) -> Result<usize, Refusal> {
         let PlannedMove { entries, from, .. } = plan;
-        let signed = sign(&self.config, grant.clone());
-        let reply_deadline = holders::reply_deadline(deadline);
-        let calls = grant.holders.iter().map(async |holder| {
-            let node = holder.region.node;
-            let message =
-                v1::MoveCopiesRequest { grant: signed.clone().into(), entries: copies_to_move(node, &entries, &from) };
-            let reply = move_at(&self.holders, node, message, reply_deadline).await;
-            reply.inspect_err(|why| tracing::warn!(%node, grant = %grant.id, %why, "copy move failed at holder")).ok()
-        });
-        let replies: Vec<v1::MoveCopiesReply> = join_all(calls).await.into_iter().flatten().collect();
-        self.holders.publish(shard, grant, entries, &replies, deadline).await
+        let call_holders = |signed: Bytes, reply_deadline| {
+            join_all(job.grant.holders.iter().map(|holder| {
+                let node = holder.region.node;
+                let entries = copies_to_move(node, &entries, &from);
+                move_at(&self.holders, node, v1::MoveCopiesRequest { grant: signed.clone(), entries }, reply_deadline)
+            }))
+        };
+        job.run(&self.config, &self.holders, shard, entries.clone(), deadline, call_holders).await.published
     }
 
     /// Compacts sparse extents of one shard while this node leads it. Runs until dropped.
@@ -205,17 +189,17 @@ impl MovePlanner {
 }
 
 /// Calls `MoveCopies` at one holder.
-pub(crate) async fn move_at(
+pub(super) async fn move_at(
     holders: &Holders,
     node: NodeId,
     message: v1::MoveCopiesRequest,
     deadline: Instant,
-) -> Result<v1::MoveCopiesReply, CallError> {
+) -> HolderResult {
     let call = holders.call(node, message, deadline, |channel, request| async move {
         let client = DataNodeClient::with_interceptor(channel, Announce);
         client.max_encoding_message_size(MESSAGE_BYTES_MAX).move_copies(request).await
     });
-    call.await
+    call.await.map_err(|why| (node, why))
 }
 
 fn origin(entry: &CommitEntry) -> Option<SlotRef> {
@@ -233,7 +217,7 @@ pub(crate) fn copies_to_move(node: NodeId, entries: &[CommitEntry], from: &[Vec<
             slot: entry.slot.0,
             region: copy.region.index.0,
             offset: copy.offset.0,
-            key: bytes::Bytes::copy_from_slice(entry.key.as_bytes()),
+            key: Bytes::copy_from_slice(entry.key.as_bytes()),
             version: Some(entry.version.into()),
             kind: v1::FrameKind::from(entry.kind).into(),
             payload_bytes: entry.payload_bytes,

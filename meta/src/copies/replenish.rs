@@ -9,28 +9,25 @@
 use crate::{
     config::MetaConfig,
     copies::{
-        moves::{self, JOB_TIMEOUT, copies_to_move},
+        job::{CopyJob, JOB_TIMEOUT, NoSlab},
+        moves::{self, copies_to_move},
         pacer::Pacer,
     },
     datanodes::{
-        holders::{self, CallError, Holders},
+        holders::{CallError, Holders},
         liveness::NodeLiveness,
     },
     groups::Groups,
     metrics,
-    service::rpc::unexpected_outcome,
     shard::HostedShard,
-    space::{
-        grants::{is_stale_plan, sign},
-        lending,
-    },
+    space::lending,
 };
 use bytes::Bytes;
-use futures::future::try_join_all;
+use futures::{FutureExt as _, future::try_join_all};
 use quarry_meta_state::{
     Directory, Shard,
     shard::{
-        PlannedMove, ShardOutcome,
+        PlannedMove,
         replenish::{Backlog, Job, Limits, Step},
     },
 };
@@ -162,25 +159,29 @@ impl ReplenishPlanner {
 
     /// Grants, copies and publishes. Returns the size of the granted slab in bytes.
     async fn run_job(&mut self, shard: &HostedShard, job: &Job, deadline: Instant) -> Result<u64, Refusal> {
-        let grant = match shard.hosted.propose(job.plan.command.clone(), deadline).await?.outcome {
-            ShardOutcome::Grant(Ok(grant)) => grant,
-            ShardOutcome::Grant(Err(refusal)) => {
-                tracing::debug!(shard = shard.id.0, %refusal, "no slab for new cache copies");
-                if is_stale_plan(&refusal) {
-                    self.backlog.put_back(job);
-                } else {
-                    self.backlog.skip_similar(job);
-                }
+        let granted = match CopyJob::propose("replenish", shard, job.plan.command.clone(), deadline).await? {
+            Ok(granted) => granted,
+            Err(NoSlab::StalePlan) => {
+                self.backlog.put_back(job);
                 return Ok(0);
             }
-            other => return Err(unexpected_outcome(&other)),
+            Err(NoSlab::Refused) => {
+                self.backlog.skip_similar(job);
+                return Ok(0);
+            }
         };
-        let replies = self.copy(&grant, job, holders::reply_deadline(deadline)).await.unwrap_or_else(|(node, why)| {
-            tracing::warn!(%node, grant = %grant.id, %why, "restoring cache copies failed at holder");
+        let call_holders = |signed, reply_deadline| {
+            self.copy(&granted.grant, signed, job, reply_deadline).map(|result| match result {
+                Ok(replies) => replies.into_iter().map(Ok).collect(),
+                Err(failed) => vec![Err(failed)],
+            })
+        };
+        let entries = job.plan.entries.clone();
+        let finished = granted.run(&self.config, &self.holders, shard, entries, deadline, call_holders).await;
+        if finished.has_failed_holder {
             self.backlog.skip_similar(job);
-            Vec::new()
-        });
-        let restored = self.holders.publish(shard, &grant, job.plan.entries.clone(), &replies, deadline).await?;
+        }
+        let restored = finished.published?;
         if restored < job.plan.entries.len() {
             self.backlog.record_skipped();
         }
@@ -188,18 +189,18 @@ impl ReplenishPlanner {
             self.scans.reset_backoff();
             metrics::replenished(shard.id, restored);
         }
-        Ok(grant.slab_bytes())
+        Ok(granted.grant.slab_bytes())
     }
 
     /// Fills the slab at every holder. Fails if any holder does, because the values would gain no copy.
     async fn copy(
         &self,
         grant: &Grant,
+        signed: Bytes,
         job: &Job,
         deadline: Instant,
     ) -> Result<Vec<v1::MoveCopiesReply>, (NodeId, CallError)> {
         let PlannedMove { entries, from, .. } = &job.plan;
-        let signed = Bytes::from(sign(&self.config, grant.clone()));
         let copies_at =
             |node| v1::MoveCopiesRequest { grant: signed.clone(), entries: copies_to_move(node, entries, from) };
 
@@ -219,7 +220,7 @@ impl ReplenishPlanner {
             let (mut message, omitted) = (copies_at(node), &omitted);
             message.entries.retain(|copy| !omitted.contains(&copy.slot));
             calls.push(async move {
-                let reply = moves::move_at(&self.holders, node, message, deadline).await.map_err(|why| (node, why))?;
+                let reply = moves::move_at(&self.holders, node, message, deadline).await?;
                 let refused = refused_of_all(grant.slots.0, omitted, &reply.refused);
                 Ok(v1::MoveCopiesReply { refused, ..reply })
             });

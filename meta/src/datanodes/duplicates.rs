@@ -7,7 +7,7 @@
 //!
 //! The check protects cached values, not safety: incarnations fence the replaced process in any case.
 
-use crate::{datanodes::liveness::NodeLiveness, groups::hosted::Hosted, service::rpc};
+use crate::{datanodes::liveness::NodeLiveness, groups::hosted::Hosted, node::dial::Dialer, service::rpc};
 use parking_lot::Mutex;
 use quarry_meta_state::Directory;
 use quarry_proto::{
@@ -28,7 +28,6 @@ use tokio::{
     sync::OwnedMutexGuard,
     time::{Instant, sleep, timeout, timeout_at},
 };
-use tonic::transport::Endpoint;
 
 /// Timeouts of a probe's two steps. Together they fit into one registration attempt of a data node (3 s).
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -160,9 +159,10 @@ async fn ensure_gone(
 }
 
 async fn probe(address: &str, applicant: &Applicant<'_>, trust: &Trust) -> Probe {
-    let Ok(endpoint) = Endpoint::from_shared(format!("http://{address}")) else { return Probe::InvalidAddress };
-    let channel = endpoint.connect_with_connector_lazy(trust.connector(Expect::data_node(applicant.node)));
-    let mut client = DataNodeClient::with_interceptor(channel, Announce);
+    let Ok(dialer) = Dialer::new(trust, Expect::data_node(applicant.node), address) else {
+        return Probe::InvalidAddress;
+    };
+    let mut client = DataNodeClient::with_interceptor(dialer.connect_lazy(), Announce);
     let Ok(reply) = timeout(STATUS_TIMEOUT, client.node_status(v1::NodeStatusRequest {})).await else {
         let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
         return if matches!(connected, Ok(Ok(_))) { Probe::Unresponsive } else { Probe::Unreachable };

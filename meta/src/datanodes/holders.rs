@@ -1,7 +1,8 @@
 //! Calls from a shard's leader to data nodes, and the publication of the copies that they attest.
 
 use crate::{
-    config::MetaConfig, datanodes::attestations, groups::Groups, service::rpc::unexpected_outcome, shard::HostedShard,
+    config::MetaConfig, datanodes::attestations, groups::Groups, node::dial::Dialer, service::rpc::unexpected_outcome,
+    shard::HostedShard,
 };
 use parking_lot::Mutex;
 use quarry_meta_state::shard::{Attested, CommitEntry, Covers, Publish, ShardCommand, ShardOutcome};
@@ -14,10 +15,7 @@ use std::{
     time::Duration,
 };
 use tokio::time::{Instant, timeout_at};
-use tonic::{
-    Request, Response, Status,
-    transport::{Channel, Endpoint},
-};
+use tonic::{Request, Response, Status, transport::Channel};
 
 /// A connection that was unused for this long is not reused, because the network may have dropped it silently.
 const IDLE_MAX: Duration = Duration::from_secs(30);
@@ -97,15 +95,13 @@ impl Holders {
             connection.used_at = now;
             return Ok(connection.channel.clone());
         }
-        let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|_| CallError::NoAddress)?;
-        let channel = endpoint.connect_with_connector_lazy(self.config.trust.connector(Expect::data_node(node)));
+        let dialer = Dialer::new(&self.config.trust, Expect::data_node(node), address);
+        let channel = dialer.map_err(|_| CallError::NoAddress)?.connect_lazy();
         connections.insert(node, Connection { address: address.to_owned(), channel: channel.clone(), used_at: now });
         Ok(channel)
     }
 
     /// Publishes `entries` with the valid attestations among `replies`. Returns the number of accepted entries.
-    ///
-    /// Callers publish even without replies: every slot then has an outcome, which ends the grant.
     pub(crate) async fn publish(
         &self,
         shard: &HostedShard,
@@ -124,7 +120,7 @@ impl Holders {
     }
 
     /// Combines `entries` with the valid attestations among `replies`.
-    pub(crate) async fn verified(
+    async fn verified(
         &self,
         grant: &Grant,
         entries: Vec<CommitEntry>,

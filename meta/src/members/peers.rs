@@ -3,6 +3,7 @@
 use crate::{
     groups::Groups,
     members::{change::PEER_TIMEOUT, marks},
+    node::dial::Dialer,
     service::rpc,
 };
 use futures::stream::{FuturesUnordered, StreamExt as _};
@@ -14,7 +15,6 @@ use quarry_proto::{
 use quarry_trust::{Expect, Trust};
 use quarry_wire::{ids::NodeId, limits::MESSAGE_BYTES_MAX};
 use tokio::time::{Instant, timeout_at};
-use tonic::transport::Endpoint;
 
 /// The deadline for a call to a peer, early enough to report a timeout to the caller.
 pub(crate) fn peer_deadline(deadline: Instant) -> Instant {
@@ -30,12 +30,10 @@ pub(crate) async fn fetch_status(
     deadline: Instant,
 ) -> Result<v1::StatusReply, Refusal> {
     let unreachable = |why: String| rpc::not_ready(format!("{node} at {address} does not answer: {why}"), rpc::RETRY);
-    let endpoint = Endpoint::from_shared(format!("http://{address}"))
+    let dialer = Dialer::new(trust, Expect::meta(node), address)
         .map_err(|error| Refusal::malformed("metas.address", "host:port", error))?;
     let call = async {
-        let connector = trust.connector(Expect::meta(node));
-        let channel = endpoint.connect_with_connector(connector).await;
-        let channel = channel.map_err(|error| {
+        let channel = dialer.connect().await.map_err(|error| {
             let mut deepest: &dyn std::error::Error = &error;
             while let Some(source) = deepest.source() {
                 deepest = source;

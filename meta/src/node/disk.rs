@@ -1,19 +1,18 @@
 //! Records which node and cluster own a data folder. Raft has a subfolder with its own version file and lock.
 //!
-//! ```text
-//! file `node` = magic "QUARRYMN" (8) ‖ storage version (4) ‖ cluster UUID (16) ‖ node (8) ‖ CRC-32C of all before (4)
-//! ```
-//! The file is replaced atomically: write a temporary file, sync, rename, sync the folder.
+//! The file `node` holds an [`Owner`] record and is replaced atomically.
 
 use crate::error::MetaError;
-use quarry_wire::ids::{ClusterUuid, NodeId};
+use quarry_wire::{
+    ids::{ClusterUuid, NodeId},
+    owner::{META_MAGIC, Owner, OwnerError},
+};
 use std::{
     fs, io,
     ops::RangeInclusive,
     path::{Path, PathBuf},
 };
 
-const MAGIC: &[u8; 8] = b"QUARRYMN";
 /// Format version of all files outside the Raft folder.
 const STORAGE_VERSION: u32 = 1;
 /// The same format, in a folder that may hold state version 7. Older builds refuse it before they replay the log.
@@ -26,7 +25,6 @@ const STORAGE_VERSIONS: RangeInclusive<u32> = STORAGE_VERSION..=STORAGE_VERSION_
 const RAFT: &str = "raft";
 /// The staging folder of a restore or a recovery.
 const STAGED: &str = "raft.next";
-const BYTES: usize = 8 + 4 + 16 + 8 + 4;
 
 /// Claims the data folder for this node, or verifies an earlier claim. Returns the Raft folder.
 pub(crate) fn claim(dir: &Path, cluster: ClusterUuid, node: NodeId) -> Result<PathBuf, MetaError> {
@@ -49,7 +47,7 @@ pub(crate) fn ensure_owner(dir: &Path, cluster: ClusterUuid, node: NodeId) -> Re
     let is_start = |bytes: &[u8]| STORAGE_VERSIONS.into_iter().any(|it| encode(it, cluster, node).starts_with(bytes));
     match fs::read(&file) {
         // A truncated file is safe to rewrite: the Raft folder also records its owner.
-        Ok(bytes) if bytes.len() < BYTES && is_start(&bytes) => {
+        Ok(bytes) if bytes.len() < encoded.len() && is_start(&bytes) => {
             write_node_file(dir, &file, &encoded).map_err(|source| disk("write the node file of", source))
         }
         Ok(bytes) => check(dir, &file, &bytes, cluster, node),
@@ -99,14 +97,8 @@ pub(crate) fn install_staged(dir: &Path, kept: Option<&Path>) -> io::Result<()> 
     quarry_crashsafe::rename(&staged(dir), &raft(dir))
 }
 
-fn encode(version: u32, cluster: ClusterUuid, node: NodeId) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(BYTES);
-    bytes.extend(MAGIC);
-    bytes.extend(version.to_le_bytes());
-    bytes.extend(cluster.0);
-    bytes.extend(node.0.to_le_bytes());
-    bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
-    bytes
+fn encode(storage_version: u32, cluster: ClusterUuid, node: NodeId) -> Vec<u8> {
+    Owner { storage_version, cluster, node }.encode(META_MAGIC)
 }
 
 fn check(dir: &Path, file: &Path, bytes: &[u8], cluster: ClusterUuid, node: NodeId) -> Result<(), MetaError> {
@@ -123,24 +115,18 @@ fn check(dir: &Path, file: &Path, bytes: &[u8], cluster: ClusterUuid, node: Node
 
 fn read(file: &Path, bytes: &[u8]) -> Result<(ClusterUuid, NodeId), MetaError> {
     let invalid = |expected: String, found: String| MetaError::WrongFile { file: file.to_owned(), expected, found };
-    let Ok(bytes) = <&[u8; BYTES]>::try_from(bytes) else {
-        return Err(invalid(format!("{BYTES} bytes"), format!("{} bytes", bytes.len())));
-    };
-    let (body, crc) = bytes.split_at(BYTES - 4);
-    if body[..8] != MAGIC[..] {
-        return Err(invalid("the magic bytes of a meta node".to_owned(), format!("{:02x?}", &body[..8])));
-    }
-    if crc32c::crc32c(body).to_le_bytes() != crc {
-        return Err(invalid("a valid checksum".to_owned(), "damaged bytes".to_owned()));
-    }
-    let version = u32::from_le_bytes(body[8..12].try_into().expect("the range has 4 bytes"));
-    if !STORAGE_VERSIONS.contains(&version) {
+    let owner = Owner::decode(META_MAGIC, bytes).map_err(|error| match error {
+        OwnerError::Length { expected } => invalid(format!("{expected} bytes"), format!("{} bytes", bytes.len())),
+        OwnerError::Magic => {
+            invalid("the magic bytes of a meta node".to_owned(), format!("{:02x?}", &bytes[..META_MAGIC.len()]))
+        }
+        OwnerError::Checksum => invalid("a valid checksum".to_owned(), "damaged bytes".to_owned()),
+    })?;
+    if !STORAGE_VERSIONS.contains(&owner.storage_version) {
         let expected = format!("storage version {STORAGE_VERSION} to {}", STORAGE_VERSIONS.end());
-        return Err(invalid(expected, format!("storage version {version}")));
+        return Err(invalid(expected, format!("storage version {}", owner.storage_version)));
     }
-    let owner = ClusterUuid(body[12..28].try_into().expect("the range has 16 bytes"));
-    let owner_node = NodeId(u64::from_le_bytes(body[28..36].try_into().expect("the range has 8 bytes")));
-    Ok((owner, owner_node))
+    Ok((owner.cluster, owner.node))
 }
 
 fn write_node_file(dir: &Path, file: &Path, bytes: &[u8]) -> io::Result<()> {

@@ -7,6 +7,7 @@ use crate::{
     config::MetaConfig,
     groups::{Groups, hosted::Hosted, machine::Replicated},
     members::marks,
+    node::dial::Dialer,
     service::rpc,
 };
 use futures::future::join_all;
@@ -26,10 +27,7 @@ use std::{
     time::Duration,
 };
 use tokio::time::{Instant, sleep, timeout};
-use tonic::{
-    service::interceptor::InterceptedService,
-    transport::{Channel, Endpoint},
-};
+use tonic::{service::interceptor::InterceptedService, transport::Channel};
 use tonic_health::{ServingStatus, server::HealthReporter};
 
 /// Interval between health checks.
@@ -155,10 +153,9 @@ async fn check_groups(config: &MetaConfig, groups: &Groups, links: &mut BTreeMap
     links.retain(|address, _| addresses.contains(address));
     for address in &addresses {
         if !links.contains_key(*address)
-            && let Ok(endpoint) = Endpoint::from_shared(format!("http://{address}"))
+            && let Ok(dialer) = Dialer::new(&config.trust, Expect::META, address)
         {
-            let connector = config.trust.connector(Expect::META);
-            let channel = endpoint.connect_timeout(PEER_TIMEOUT).connect_with_connector_lazy(connector);
+            let channel = dialer.connect_timeout(PEER_TIMEOUT).connect_lazy();
             links.insert((*address).clone(), ControlClient::with_interceptor(channel, Announce));
         }
     }

@@ -5,12 +5,14 @@
 //! | `disk` | the layout and the owner of the data folder |
 //! | `clock` | the wall clock |
 //! | `credentials` | draining while the TLS certificate is invalid |
+//! | `dial` | channels to other nodes |
 //! | `health` | the periodic health check |
 //! | `status` | the reply to `Status` |
 //! | `probe` | readiness, status and metrics for the enclosing process |
 
 pub(crate) mod clock;
 pub(crate) mod credentials;
+pub(crate) mod dial;
 pub(crate) mod disk;
 pub(crate) mod health;
 pub(crate) mod probe;
