@@ -7,8 +7,8 @@
 use crate::{
     config::{MetaConfig, Watermarks},
     copies::{
-        backoff::Backoff,
         job::{CopyJob, JOB_TIMEOUT, NoSlab},
+        pauses::NodePauses,
     },
     datanodes::{holders::Holders, liveness::NodeLiveness},
     groups::{Groups, hosted::PROPOSAL_TIMEOUT},
@@ -62,7 +62,7 @@ pub(crate) struct LoadPlanner {
     index: usize,
     /// The holder of each job in flight, and when the job becomes overdue. Readers do not wait for such a holder again.
     running: Mutex<BTreeMap<GrantId, (NodeId, Instant)>>,
-    backoff: Mutex<Backoff>,
+    pauses: Mutex<NodePauses>,
 }
 
 impl LoadPlanner {
@@ -73,7 +73,7 @@ impl LoadPlanner {
         holders: Arc<Holders>,
         index: usize,
     ) -> Self {
-        Self { config, groups, liveness, holders, index, running: Mutex::default(), backoff: Mutex::default() }
+        Self { config, groups, liveness, holders, index, running: Mutex::default(), pauses: Mutex::default() }
     }
 
     fn shard(&self) -> &HostedShard {
@@ -143,7 +143,7 @@ impl LoadPlanner {
     /// The nodes that are silent or have just failed a load.
     fn failing_nodes(&self) -> BTreeSet<NodeId> {
         let mut nodes = self.liveness.unusable_nodes(&self.groups.directory, &[]);
-        nodes.extend(self.backoff.lock().paused(Instant::now()));
+        nodes.extend(self.pauses.lock().paused(Instant::now()));
         nodes
     }
 
@@ -189,9 +189,9 @@ impl LoadPlanner {
             .unwrap_or(0);
         // A reply may refuse every page without any fault of the holder, because the values were deleted meanwhile.
         if finished.has_failed_holder {
-            self.backoff.lock().record_failure(node, Instant::now());
+            self.pauses.lock().record_failure(node, Instant::now());
         } else {
-            self.backoff.lock().record_success(node);
+            self.pauses.lock().record_success(node);
         }
         metrics::durable::loaded(shard.id, loaded, pages.len() - loaded, grant.slot_size);
         self.running.lock().remove(&grant.id);

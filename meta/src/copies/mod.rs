@@ -8,12 +8,12 @@
 //! | `replenish` | restoring the copies of `cache` values |
 //! | `job` | the grant, the calls and the publish of a move, a load or replenishing |
 //! | `pacer` | the byte rate of repair and replenishing |
-//! | `backoff` | pauses for data nodes whose jobs fail |
+//! | `pauses` | backoff for data nodes whose jobs fail |
 
-pub(crate) mod backoff;
 mod job;
 pub(crate) mod loads;
 pub(crate) mod moves;
 pub(crate) mod pacer;
+pub(crate) mod pauses;
 pub(crate) mod repair;
 pub(crate) mod replenish;

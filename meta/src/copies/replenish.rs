@@ -37,14 +37,14 @@ use quarry_proto::{
     v1::{self, replenish_client::ReplenishClient},
 };
 use quarry_raft::Term;
-use quarry_wire::{grant::Grant, ids::NodeId};
+use quarry_wire::{backoff::Backoff, grant::Grant, ids::NodeId};
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout_at};
 
-/// Minimum pause between two scans, and the first delay before values are retried.
+/// Minimum pause between two scans.
 const SCAN_PAUSE: Duration = Duration::from_secs(1);
-/// Longest delay before values are retried.
-const RETRY_PAUSE_MAX: Duration = Duration::from_secs(300);
+/// The delays before values are retried.
+const RETRY: Backoff = Backoff::new(SCAN_PAUSE, Duration::from_secs(300));
 /// The pause after a scan or a fruitless plan is at least this multiple of its duration.
 const PAUSE_FACTOR: u32 = 50;
 
@@ -254,7 +254,7 @@ struct ScanSchedule {
 
 impl ScanSchedule {
     const fn new(now: Instant) -> Self {
-        Self { cause: None, scanned_at: now, pause: Duration::ZERO, backoff: SCAN_PAUSE }
+        Self { cause: None, scanned_at: now, pause: Duration::ZERO, backoff: RETRY.first }
     }
 
     fn is_due(&self, now: Instant, cause: ScanCause, has_skipped: bool) -> bool {
@@ -263,12 +263,12 @@ impl ScanSchedule {
     }
 
     fn record(&mut self, now: Instant, cause: ScanCause, took: Duration) {
-        let backoff = if self.cause == Some(cause) { (self.backoff * 2).min(RETRY_PAUSE_MAX) } else { SCAN_PAUSE };
+        let backoff = if self.cause == Some(cause) { RETRY.after(self.backoff) } else { RETRY.first };
         *self = Self { cause: Some(cause), scanned_at: now, pause: SCAN_PAUSE.max(took * PAUSE_FACTOR), backoff };
     }
 
     const fn reset_backoff(&mut self) {
-        self.backoff = SCAN_PAUSE;
+        self.backoff = RETRY.first;
     }
 }
 
@@ -282,7 +282,7 @@ mod tests {
         let mut scans = ScanSchedule::new(start);
         assert!(scans.is_due(start, cause, false));
         scans.record(start, cause, Duration::ZERO);
-        assert!(!scans.is_due(start + 100 * RETRY_PAUSE_MAX, cause, false));
+        assert!(!scans.is_due(start + 100 * RETRY.max, cause, false));
         for changed in [(Term(1), 1), (Term(2), 0)] {
             assert!(!scans.is_due(start, changed, false) && scans.is_due(start + SCAN_PAUSE, changed, false));
         }

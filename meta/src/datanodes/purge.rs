@@ -7,15 +7,16 @@ use crate::groups::hosted::{Hosted, PROPOSAL_TIMEOUT};
 use futures::future::join_all;
 use quarry_meta_state::{Directory, Shard, shard::RevokedValue};
 use quarry_proto::refusal::Refusal;
+use quarry_wire::backoff::Backoff;
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 /// Interval of the check for a new leadership, and the first pause between two scans.
 const POLL: Duration = Duration::from_millis(200);
-/// Longest pause between two scans while revoked copies remain.
-const RETRY_PAUSE_MAX: Duration = Duration::from_secs(2);
-/// Longest pause between two scans that find none.
-const SCAN_PAUSE_MAX: Duration = Duration::from_secs(600);
+/// The pauses between scans while revoked copies remain.
+const RETRY: Backoff = Backoff::new(POLL, Duration::from_secs(2));
+/// The pauses between scans that find none.
+const RESCAN: Backoff = Backoff::new(POLL, Duration::from_secs(600));
 /// Pause between two scans of [`wait`].
 const WAIT_PAUSE: Duration = Duration::from_millis(25);
 /// Values that are removed at once. The proposer's queue keeps room for clients.
@@ -27,24 +28,23 @@ const VALUES_IN_FLIGHT: usize = 256;
 /// revocation can be applied after it.
 pub(crate) async fn run(directory: Arc<Hosted<Directory>>, shard: Arc<Hosted<Shard>>) {
     let mut changes = directory.watch();
-    let (mut scanned, mut pause, mut due) = (None, POLL, Instant::now());
+    let (mut scanned, mut pause, mut due) = (None, Duration::ZERO, Instant::now());
     loop {
         changes.mark_unchanged();
         let number = directory.read(|state| state.revocations().map(|list| list.statement.number));
         let current = number.and_then(|number| Some((number, shard.leads().ok()?)));
         if current != scanned {
-            (scanned, pause, due) = (current, POLL, Instant::now());
+            (scanned, pause, due) = (current, Duration::ZERO, Instant::now());
         }
         if current.is_some() && due <= Instant::now() {
             let values = scan(&directory, &shard).await;
             if let Err(refusal) = remove(&shard, &values).await {
                 tracing::debug!(group = %shard.id(), %refusal, "failed to remove revoked copies");
             }
-            pause = pause.min(if values.is_empty() { SCAN_PAUSE_MAX } else { RETRY_PAUSE_MAX });
+            pause = if values.is_empty() { RESCAN.after(pause) } else { RETRY.after(pause) };
             due = Instant::now() + pause;
-            pause *= 2;
         }
-        let idle = if number.is_some() { POLL } else { SCAN_PAUSE_MAX };
+        let idle = if number.is_some() { POLL } else { RESCAN.max };
         if let Ok(Err(_)) = timeout(idle, changes.changed()).await {
             return;
         }

@@ -5,7 +5,7 @@
 //! always returns its lease.
 
 use super::{
-    error::{Cause, OriginError, backoff},
+    error::{Cause, OriginError, RETRY},
     origins::{CALL_TIMEOUT, Origins},
     queue::{Outcome, Start},
     staging::{Receipts, Staging, receipt},
@@ -81,7 +81,7 @@ impl Attempt<'_> {
             Err(Stop::Failed(failure)) => self.postpone(failure, start).await,
             Err(stop) => Err(stop),
         };
-        outcome.unwrap_or_else(|_| Outcome::Dropped { hold: backoff(start.retries) })
+        outcome.unwrap_or_else(|_| Outcome::Dropped { hold: RETRY.delay(start.retries) })
     }
 
     async fn reconcile(&self) -> Result<(), Stop> {

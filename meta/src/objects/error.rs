@@ -2,11 +2,10 @@
 
 use crate::datanodes::holders::CallError;
 use quarry_proto::v1::{self, origin_failure::Kind};
-use quarry_wire::ids::NodeId;
+use quarry_wire::{backoff::Backoff, ids::NodeId};
 use std::time::Duration;
 
-pub(super) const RETRY_MIN: Duration = Duration::from_millis(250);
-const RETRY_MAX: Duration = Duration::from_secs(16);
+pub(super) const RETRY: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(16));
 /// The delay after a failure that needs an operator.
 const RETRY_SLOW: Duration = Duration::from_secs(60);
 
@@ -64,10 +63,6 @@ impl Cause {
 
     /// The delay until the next attempt, after `failures` earlier ones.
     pub(super) fn delay(self, failures: u32) -> Duration {
-        if self.is_lasting() { RETRY_SLOW } else { backoff(failures) }
+        if self.is_lasting() { RETRY_SLOW } else { RETRY.delay(failures) }
     }
-}
-
-pub(super) fn backoff(failures: u32) -> Duration {
-    RETRY_MIN.saturating_mul(2_u32.saturating_pow(failures)).min(RETRY_MAX)
 }

@@ -3,7 +3,7 @@
 //! During an outage one object at a time probes the origin, with backoff. Besides that, an object gets one attempt per
 //! request of a caller, so that its state shows the cause.
 
-use super::error::{OriginError, backoff};
+use super::error::{OriginError, RETRY};
 use crate::shard::objects::REQUESTED_MAX;
 use quarry_meta_state::shard::objects::ObjectId;
 use std::{
@@ -90,7 +90,7 @@ impl Queue {
                 let probe = due.take(PROBED_MAX).min_by_key(|id| held_until(id));
                 if probe.is_some() {
                     outage.probes = outage.probes.saturating_add(1);
-                    outage.probe_at = now + backoff(outage.probes);
+                    outage.probe_at = now + RETRY.delay(outage.probes);
                 }
                 probe.into_iter().cloned().collect()
             }
@@ -128,7 +128,7 @@ impl Queue {
             None => self.held.remove(&start.id),
         };
         let failure = failure.filter(|failure| failure.cause.is_outage() && self.outage.is_none())?;
-        self.outage = Some(Outage { probe_at: now + backoff(0), probes: 0 });
+        self.outage = Some(Outage { probe_at: now + RETRY.delay(0), probes: 0 });
         Some(failure)
     }
 

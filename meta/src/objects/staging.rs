@@ -3,7 +3,7 @@
 //! Staging has no time limit. Each call has one, and a holder fails a part that makes no progress.
 
 use super::{
-    error::{Cause, OriginError, RETRY_MIN, backoff},
+    error::{Cause, OriginError, RETRY},
     origins::{CALL_TIMEOUT, Origins},
 };
 use crate::{
@@ -149,7 +149,7 @@ impl Staging<'_> {
                 return Err(failure);
             }
             if !has_other {
-                sleep(backoff(tries - 1)).await;
+                sleep(RETRY.delay(tries - 1)).await;
             }
         }
     }
@@ -168,7 +168,7 @@ impl Staging<'_> {
                 Ok(Some(Outcome::Staged(part))) => return receipt(part),
                 Ok(Some(Outcome::Failure(failure))) => return Err(failure.into()),
                 Ok(Some(Outcome::RetryAfterMs(millis))) => Duration::from_millis(millis),
-                Err(CallError::Refused(Refusal::TooManyRequests(_))) => RETRY_MIN,
+                Err(CallError::Refused(Refusal::TooManyRequests(_))) => RETRY.first,
                 Ok(Some(Outcome::Unavailable(_))) => return Err(waiting("no holder supplied one of its pages")),
                 Ok(None) => return Err(waiting("the reply has no outcome")),
                 Err(error) => return Err(waiting(&error.summary())),

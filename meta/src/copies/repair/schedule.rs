@@ -1,6 +1,6 @@
 //! Divides a repair plan into jobs and decides which of them starts next.
 
-use crate::copies::backoff::Backoff;
+use crate::copies::pauses::NodePauses;
 use quarry_meta_state::shard::durable::{PlannedRepair, RepairLimits, VersionId};
 use quarry_wire::{frame, ids::NodeId, page::Page};
 use std::{
@@ -55,7 +55,7 @@ pub(super) struct Schedule {
     running: Vec<Route>,
     /// The versions whose new copy the shard may not list yet. They get no second job.
     attempts: BTreeMap<VersionId, Attempt>,
-    backoff: Backoff,
+    pauses: NodePauses,
 }
 
 struct Attempt {
@@ -81,7 +81,7 @@ impl Schedule {
 
     /// Adjusts the limits of a plan, so that neither failing nodes nor open attempts crowd out other repairs.
     pub(super) fn adjust(&self, now: Instant, limits: &mut RepairLimits) {
-        limits.avoid.extend(self.backoff.paused(now));
+        limits.avoid.extend(self.pauses.paused(now));
         limits.pages_max += self.attempts.len();
     }
 
@@ -133,12 +133,12 @@ impl Schedule {
         self.record_attempts(job, Some(now));
         match outcome {
             Outcome::Copied => {
-                self.backoff.record_success(job.route.source);
-                self.backoff.record_success(job.route.target);
+                self.pauses.record_success(job.route.source);
+                self.pauses.record_success(job.route.target);
                 return;
             }
-            Outcome::SourceFailed => self.backoff.record_failure(job.route.source, now),
-            Outcome::TargetFailed => self.backoff.record_failure(job.route.target, now),
+            Outcome::SourceFailed => self.pauses.record_failure(job.route.source, now),
+            Outcome::TargetFailed => self.pauses.record_failure(job.route.target, now),
             Outcome::NotStarted => {}
         }
         self.waiting.retain(|waiting| waiting.route != job.route);

@@ -1,22 +1,21 @@
-//! Exponential backoff for data nodes whose jobs fail.
+//! Pauses data nodes whose jobs fail, with exponential backoff.
 
-use quarry_wire::ids::NodeId;
+use quarry_wire::{backoff::Backoff, ids::NodeId};
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;
 
-const PAUSE_MIN: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_secs(16);
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(16));
 
 /// The end and the length of each failing node's latest pause.
 #[derive(Default)]
-pub(crate) struct Backoff(BTreeMap<NodeId, (Instant, Duration)>);
+pub(crate) struct NodePauses(BTreeMap<NodeId, (Instant, Duration)>);
 
-impl Backoff {
+impl NodePauses {
     /// Pauses `node`. Failures during a pause come from jobs that started earlier, so they do not lengthen it.
     pub(crate) fn record_failure(&mut self, node: NodeId, now: Instant) {
         let (until, pause) = self.0.entry(node).or_insert((now, Duration::ZERO));
         if *until <= now {
-            *pause = (*pause * 2).clamp(PAUSE_MIN, PAUSE_MAX);
+            *pause = BACKOFF.after(*pause);
             *until = now + *pause;
         }
     }
@@ -37,16 +36,16 @@ mod tests {
 
     #[test]
     fn the_pause_doubles_once_per_round_of_failures_until_a_success() {
-        let (mut backoff, node, mut now) = (Backoff::default(), NodeId(1), Instant::now());
+        let (mut pauses, node, mut now) = (NodePauses::default(), NodeId(1), Instant::now());
         for seconds in [1, 2, 4, 8, 16, 16] {
-            backoff.record_failure(node, now);
-            backoff.record_failure(node, now);
+            pauses.record_failure(node, now);
+            pauses.record_failure(node, now);
             now += Duration::from_secs(seconds);
-            assert_eq!(backoff.paused(now - Duration::from_millis(1)).count(), 1);
-            assert_eq!(backoff.paused(now).count(), 0);
+            assert_eq!(pauses.paused(now - Duration::from_millis(1)).count(), 1);
+            assert_eq!(pauses.paused(now).count(), 0);
         }
-        backoff.record_success(node);
-        backoff.record_failure(node, now);
-        assert_eq!(backoff.paused(now + PAUSE_MIN).count(), 0);
+        pauses.record_success(node);
+        pauses.record_failure(node, now);
+        assert_eq!(pauses.paused(now + BACKOFF.first).count(), 0);
     }
 }
