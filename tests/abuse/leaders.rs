@@ -1,7 +1,8 @@
 //! Repeated leader kills under load.
 
-use crate::history::{History, Outcome};
+use crate::history::History;
 use quarry_client::{Namespace, PutError, PutMode};
+use quarry_models::history::{Reply, Request};
 use quarry_tests::{
     Seed, Signal, TestCluster,
     cluster::{DIRECTORY, SHARD},
@@ -10,7 +11,6 @@ use quarry_tests::{
     soon,
     wait::TIMEOUT,
 };
-use quarry_wire::version::Version;
 use std::sync::{
     Arc,
     atomic::{AtomicBool, AtomicU64, Ordering},
@@ -107,30 +107,38 @@ impl Recorder {
     async fn write(&self, key: &str, mode: PutMode) {
         let attempt = self.attempts.fetch_add(1, Ordering::Relaxed);
         let began = self.history.tick();
-        let existed = |version: Version| Outcome::Existed { attempt, version };
-        let what = match self.blocks.put_with(key, payload(attempt), mode).await {
+        let (version, reply) = match self.blocks.put_with(key, payload(attempt), mode).await {
             Ok(version) => {
                 self.acknowledged.fetch_add(1, Ordering::Relaxed);
-                Outcome::Written { attempt, version }
+                (version, Reply::Committed)
             }
-            // An unknown outcome does not constrain the history.
-            Err(PutError::Indeterminate { .. }) => return,
-            Err(PutError::Exists { current }) if mode == PutMode::Create => existed(current),
-            Err(PutError::StaleVersion { current }) if mode == PutMode::Replace => existed(current),
+            Err(PutError::Indeterminate { version, .. }) => (version, Reply::Unknown),
+            // A refused put does not return its own version. It has only observed the current one, like a get.
+            Err(PutError::Exists { current }) if mode == PutMode::Create => {
+                return self.history.record(key, began, Request::Get, Reply::Found(Some(current)));
+            }
+            Err(PutError::StaleVersion { current }) if mode == PutMode::Replace => {
+                return self.history.record(key, began, Request::Get, Reply::Found(Some(current)));
+            }
+            // The put definitely failed. It is not recorded as written, so no get may return its payload.
             Err(PutError::Deadline { .. } | PutError::Call(_) | PutError::TooFewHolders { .. }) => {
-                Outcome::Refused { attempt }
+                return self.history.record_key(key);
             }
             Err(other) => panic!("{key}: {other}"),
         };
-        self.history.ended(key, began, what);
+        let request = if mode == PutMode::Create { Request::Create(version) } else { Request::Replace(version) };
+        self.history.record(key, began, request, reply);
+        self.history.record_written(key, attempt, version);
     }
 
     async fn read(&self, key: &str) {
         let began = self.history.tick();
         // A failed read does not constrain the history.
         if let Ok(found) = self.blocks.fresh().get(key).await {
-            let seen = found.map(|value| (attempt_of(&value.bytes), value.version));
-            self.history.ended(key, began, Outcome::Seen(seen));
+            self.history.record(key, began, Request::Get, Reply::Found(found.as_ref().map(|value| value.version)));
+            if let Some(value) = found {
+                self.history.record_read(key, attempt_of(&value.bytes), value.version);
+            }
         }
     }
 }
@@ -172,8 +180,7 @@ async fn history_stays_linearizable_across_twenty_leader_kills() {
         recorder.read(key).await;
     }
     assert_eq!(work.history.count(), before + keys.len(), "every key can be read again");
-    let violations = work.history.violations(|key| key.starts_with("once-"));
-    assert!(violations.is_empty(), "of {before} operations: {violations:#?}");
+    work.history.assert_consistent();
     eprintln!("{before} operations on {} keys", keys.len());
     client.close().await.unwrap();
     cluster.assert_converged().await;

@@ -8,18 +8,19 @@ use crate::{
     wait::soon,
 };
 use bytes::Bytes;
+use quarry_bench::raw::Messages;
+pub use quarry_bench::raw::{Armed, Framed, GrantParams, Granted};
 use quarry_fabric::{
     ClientEndpoint, EndpointConfig, FabricAddress, LocalBuffer, Memory, OperationError, Provider, RemoteSpan,
 };
 use quarry_proto::{convert, refusal::Refusal, v1};
 use quarry_wire::{
-    frame::{self, FrameHeader, FrameKind},
+    frame,
     grant::Grant,
     ids::{GrantId, Incarnation, NamespaceId, NodeId, RegionId, SlotIndex, WriterId},
-    key::Key,
     region::RegionRecord,
     signed::Signed,
-    version::{HybridClock, Version},
+    version::HybridClock,
 };
 use std::{
     collections::BTreeMap,
@@ -42,52 +43,6 @@ pub struct RawWriter {
     writes: ClientEndpoint,
     reads: ClientEndpoint,
     clock: HybridClock,
-}
-
-/// Parameters of a grant request.
-#[derive(Clone, Debug)]
-pub struct GrantParams {
-    /// The namespace of the slab.
-    pub namespace: NamespaceId,
-    /// Slot size in bytes, including the frame header.
-    pub slot_size: u32,
-    /// Number of slots.
-    pub slots: u32,
-    /// Lifetime of the grant. Zero requests the maximum.
-    pub ttl: Duration,
-    /// Nodes that must not become holders.
-    pub avoid: Vec<NodeId>,
-}
-
-/// A grant in decoded and signed form.
-#[derive(Clone, Debug)]
-pub struct Granted {
-    /// The decoded grant. Its signature is not verified.
-    pub grant: Grant,
-    /// The signed bytes to pass to Arm.
-    pub bytes: Bytes,
-}
-
-/// The write target that a holder returns from Arm.
-#[derive(Clone, Debug)]
-pub struct Armed {
-    /// Address of the writer's lane.
-    pub lane: FabricAddress,
-    /// Write key of the slab.
-    pub key: u64,
-    /// Remote address of slot 0.
-    pub base: u64,
-}
-
-/// A frame, ready to be written, and the entry that commits it.
-#[derive(Clone, Debug)]
-pub struct Framed {
-    /// Header and payload.
-    pub bytes: Vec<u8>,
-    /// The entry to pass to Commit.
-    pub entry: v1::CommitEntry,
-    /// Version of the value.
-    pub version: Version,
 }
 
 /// Creates a fabric endpoint on loopback.
@@ -129,6 +84,10 @@ impl RawWriter {
         calls::register_trust(known.iter().map(|it| it.address.clone()), &trust);
         raw.nodes = known.into_iter().map(|it| (NodeId(it.node), it.address)).collect();
         raw
+    }
+
+    const fn messages(&self) -> Messages {
+        Messages { writer: self.id, shard: SHARD }
     }
 
     /// Transfers through endpoints of `config` instead of TCP on loopback.
@@ -190,9 +149,8 @@ impl RawWriter {
 
     /// Returns a new request id and the directory feed position that the shard must have reached.
     async fn request_and_seen(&self) -> (v1::RequestId, Option<v1::Ordinal>) {
-        let reply = self.describe().await;
-        let applied_ms = reply.groups.iter().find(|it| it.group == SHARD).map_or(0, |it| it.applied_ms);
-        (v1::RequestId { applied_ms, random: seed::random() }, reply.changes.and_then(|changes| changes.at))
+        let (seen, applied_ms) = self.messages().position(&self.describe().await);
+        (v1::RequestId { applied_ms, random: seed::random() }, seen)
     }
 
     /// Requests a grant.
@@ -201,18 +159,7 @@ impl RawWriter {
     /// If the shard's leader refuses the request.
     pub async fn grant(&self, params: &GrantParams) -> CallResult<Granted> {
         let (request, seen) = self.request_and_seen().await;
-        let request = v1::GrantRequest {
-            shard: SHARD,
-            request: Some(request),
-            writer: id_bytes(self.id.0),
-            namespace: params.namespace.0,
-            slot_size: params.slot_size,
-            slots: params.slots,
-            ttl_ms: u32::try_from(params.ttl.as_millis()).expect("a TTL is short"),
-            avoid: params.avoid.iter().map(|node| node.0).collect(),
-            seen,
-            needed_slots: 0,
-        };
+        let request = self.messages().grant(params, request, seen);
         let reply = at_leader(&self.metas, |mut control| {
             let request = request.clone();
             async move { calls::reply(control.grant(request)).await }
@@ -243,10 +190,9 @@ impl RawWriter {
     /// # Errors
     /// If the holder refuses the request.
     pub async fn arm(&self, node: NodeId, granted: &Granted) -> CallResult<Armed> {
-        let request = v1::ArmRequest { grant: granted.bytes.clone(), writer: id_bytes(self.id.0) };
+        let request = self.messages().arm(granted);
         let reply = calls::reply(calls::data_node(self.address(node)).await?.arm(request)).await?;
-        let lane = FabricAddress::from_bytes(&reply.lane_address).expect("a lane has an address");
-        Ok(Armed { lane, key: reply.write_key, base: reply.base })
+        Ok(reply.try_into().expect("a lane has an address"))
     }
 
     /// Arms a grant at all its holders.
@@ -327,28 +273,7 @@ impl RawWriter {
     /// If the key is invalid.
     #[must_use]
     pub fn frame_at(&self, clock: HybridClock, granted: &Granted, slot: u32, key: &str, payload: &[u8]) -> Framed {
-        let version = Version { clock, writer: self.id };
-        let header = FrameHeader {
-            namespace: granted.grant.namespace,
-            key: Key::new(key).expect("the key is valid"),
-            version,
-            kind: FrameKind::Value,
-            payload_bytes: payload.len() as u64,
-            payload_crc: crc32c::crc32c(payload),
-        };
-        let mut bytes = vec![0; header.bytes()];
-        header.write_to(&mut bytes);
-        bytes.extend_from_slice(payload);
-        let entry = v1::CommitEntry {
-            slot,
-            key: Bytes::copy_from_slice(key.as_bytes()),
-            clock: version.clock.0,
-            kind: v1::FrameKind::Value.into(),
-            payload_bytes: header.payload_bytes,
-            payload_crc: header.payload_crc,
-            mode: None,
-        };
-        Framed { bytes, entry, version }
+        self.messages().frame(clock, &granted.grant, slot, key, payload)
     }
 
     /// Writes a frame to all holders.
@@ -373,12 +298,7 @@ impl RawWriter {
         written: impl IntoIterator<Item = NodeId>,
         entries: Vec<v1::CommitEntry>,
     ) -> CallResult<Vec<v1::CommitOutcome>> {
-        let request = v1::CommitRequest {
-            grant: Some(granted.grant.id.into()),
-            writer: id_bytes(self.id.0),
-            written: written.into_iter().map(|node| node.0).collect(),
-            entries,
-        };
+        let request = self.messages().commit(&granted.grant, written, entries);
         let reply = calls::reply(calls::data_node(self.address(via)).await?.commit(request)).await?;
         Ok(reply.outcomes)
     }
@@ -432,14 +352,7 @@ impl RawWriter {
     /// # Errors
     /// If the shard's leader refuses the request.
     pub async fn delete(&self, namespace: NamespaceId, keys: &[&str]) -> CallResult<v1::DeleteReply> {
-        let items =
-            keys.iter().map(|key| v1::DeleteItem { key: Bytes::copy_from_slice(key.as_bytes()), expected: None });
-        let request = v1::DeleteRequest {
-            shard: SHARD,
-            request: Some(self.request().await),
-            namespace: namespace.0,
-            items: items.collect(),
-        };
+        let request = self.messages().delete(namespace, &key_bytes(keys), self.request().await);
         at_leader(&self.metas, |mut control| {
             let request = request.clone();
             async move { calls::reply(control.delete(request)).await }
@@ -452,14 +365,8 @@ impl RawWriter {
     /// # Errors
     /// If the shard's leader refuses the request.
     pub async fn resolve(&self, namespace: NamespaceId, keys: &[&str]) -> CallResult<v1::ResolveReply> {
-        let request = v1::ResolveRequest {
-            shard: SHARD,
-            namespace: namespace.0,
-            keys: keys.iter().map(|key| Bytes::copy_from_slice(key.as_bytes())).collect(),
-            lease_ms: 1_000,
-            stale: false,
-            seen: self.request_and_seen().await.1,
-        };
+        let (_, seen) = self.request_and_seen().await;
+        let request = self.messages().resolve(namespace, key_bytes(keys), Duration::from_secs(1), seen);
         at_leader(&self.metas, |mut control| {
             let request = request.clone();
             async move { calls::reply(control.resolve(request)).await }
@@ -516,6 +423,10 @@ pub struct CopyLocation {
 #[must_use]
 pub fn reader(record: &RegionRecord) -> FabricAddress {
     FabricAddress::from_bytes(record.address.as_bytes()).expect("a record names an address")
+}
+
+fn key_bytes(keys: &[&str]) -> Vec<Bytes> {
+    keys.iter().map(|key| Bytes::copy_from_slice(key.as_bytes())).collect()
 }
 
 fn local(bytes: &[u8]) -> Result<LocalBuffer, OperationError> {

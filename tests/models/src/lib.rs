@@ -2,6 +2,8 @@
 //!
 //! Try a protocol change here first. Each model has mutants that each omit one guard, and tests that the checker
 //! detects them.
+//!
+//! [`history`] checks recorded operations against the model of one key.
 
 #[cfg(test)]
 mod bulk;
@@ -11,6 +13,7 @@ mod cold;
 mod drain;
 #[cfg(test)]
 mod durable;
+pub mod history;
 #[cfg(test)]
 mod lease;
 #[cfg(test)]

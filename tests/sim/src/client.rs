@@ -1,7 +1,6 @@
 //! Simulated clients: they issue random operations with retries and record the results.
 
 use crate::{
-    history::{Operation, Reply, Request},
     meta::Meta,
     run::Mutant,
     world::{Failed, SHARDS, World},
@@ -14,6 +13,7 @@ use quarry_meta_state::{
         Publish, ShardCommand, ShardOutcome, durable::Terms,
     },
 };
+use quarry_models::history::{Operation, Reply, Request};
 use quarry_proto::{confirmation::Confirmation, refusal::Refusal};
 use quarry_raft::{RaftNodeId, sim};
 use quarry_wire::{
@@ -66,7 +66,7 @@ pub(crate) fn attested(grant: GrantId, node: NodeId) -> Attested {
 #[derive(Default)]
 pub(crate) struct ClientLog {
     order: Cell<u64>,
-    pub(crate) operations: RefCell<BTreeMap<u64, Vec<Operation>>>,
+    pub(crate) operations: RefCell<BTreeMap<u64, Vec<Operation<Version>>>>,
     /// Commits with their acknowledged outcomes.
     pub(crate) commits: RefCell<Vec<(ShardId, Publish, CommitOutcome)>>,
     pub(crate) grants: RefCell<Vec<Grant>>,
@@ -79,7 +79,7 @@ impl ClientLog {
         self.order.get()
     }
 
-    fn record(&self, key: u64, operation: Operation) {
+    fn record(&self, key: u64, operation: Operation<Version>) {
         sim::note(format_args!("key {key}: {:?} {:?}", operation.request, operation.reply));
         self.operations.borrow_mut().entry(key).or_default().push(operation);
     }
@@ -304,7 +304,7 @@ impl Client {
     }
 
     /// Draws the version and the precondition of a put.
-    pub(crate) fn draw_put(&mut self, number: u64) -> (Version, Mode, Request) {
+    pub(crate) fn draw_put(&mut self, number: u64) -> (Version, Mode, Request<Version>) {
         let version = self.version();
         let (mode, request) = match sim::roll(5) {
             0 | 1 => (Mode::Create, Request::Create(version)),
@@ -321,7 +321,7 @@ impl Client {
     pub(crate) fn record_put(
         &mut self,
         number: u64,
-        request: Request,
+        request: Request<Version>,
         began: u64,
         publish: &Publish,
         answer: Option<CommitOutcome>,

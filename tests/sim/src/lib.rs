@@ -13,7 +13,6 @@
 //! | `chaos` | fault injection |
 //! | `client` | clients and their recorded results |
 //! | `checks` | invariants checked after every step |
-//! | `history` | linearizability of one key |
 //! | `run` | the phases of one run |
 //! | `durable` | the scenario with journals on data nodes |
 //! | `objects` | the scenarios with objects and their origin |
@@ -23,7 +22,6 @@ mod checks;
 mod client;
 mod durable;
 mod eviction;
-mod history;
 mod meta;
 mod objects;
 mod run;

@@ -4,9 +4,7 @@ use crate::{
     chaos::{self, FaultProfile},
     checks::Checks,
     client::{Client, ClientLog, KEYS, NAMESPACE},
-    durable, eviction,
-    history::{self, Verdict},
-    objects,
+    durable, eviction, objects,
     world::{NODES, SHARDS, World},
 };
 use quarry_meta_state::{
@@ -15,6 +13,7 @@ use quarry_meta_state::{
     lending::ledger,
     shard::{DeleteKey, ShardCommand},
 };
+use quarry_models::history::{self, Verdict};
 use quarry_raft::{Role, sim};
 use quarry_wire::{
     certificate::{Certificate, Role as Certified},

@@ -83,6 +83,7 @@ const ALL: &[&str] = &[
     "quarry-bench",
     "quarry",
     "quarry-tests",
+    "quarry-models",
 ];
 
 /// Folders whose crates may hold unsafe code.

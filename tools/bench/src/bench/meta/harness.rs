@@ -7,11 +7,13 @@ use crate::bench::{
     bench_cluster::{BenchCluster, ClusterEnv},
     error::BenchError,
 };
-use crate::cluster::FIRST_SHARD;
+use crate::{
+    cluster::FIRST_SHARD,
+    raw::{Armed, GrantParams, Granted, Messages, milliseconds},
+};
 use bytes::Bytes;
 use quarry_fabric::{
-    ClientEndpoint, EndpointConfig, FabricAddress, FabricError, LocalBuffer, Memory, OperationError, Provider,
-    RemoteSpan,
+    ClientEndpoint, EndpointConfig, FabricError, LocalBuffer, Memory, OperationError, Provider, RemoteSpan,
 };
 use quarry_proto::{
     protocol::Announce,
@@ -21,13 +23,13 @@ use quarry_proto::{
 use quarry_tools_common::member::Member;
 use quarry_trust::{Expect, Trust};
 use quarry_wire::{
-    frame::{self, FrameHeader, FrameKind},
+    frame,
     grant::Grant,
-    ids::{NamespaceId, NodeId, ShardId, WriterId},
+    ids::{NamespaceId, NodeId, ShardId},
     key::Key,
     limits::MESSAGE_BYTES_MAX,
     signed::Signed,
-    version::{HybridClock, Version},
+    version::HybridClock,
 };
 use std::{
     collections::BTreeMap,
@@ -160,14 +162,14 @@ impl Harness {
             nodes.insert(*node, client);
         }
         let description = control.describe(v1::DescribeRequest { seen: None }).await;
-        let (seen, applied_ms) = position(description.map_err(HarnessError::call("Describe"))?.get_ref(), shard);
-        let id = trust.writer(random().to_le_bytes());
-        let namespace = self.namespaces.get(&copies).copied();
+        let messages = Messages { writer: trust.writer(random().to_le_bytes()), shard };
+        let (seen, applied_ms) = messages.position(description.map_err(HarnessError::call("Describe"))?.get_ref());
+        let namespace = self.namespaces.get(&copies).copied().map(NamespaceId);
         let namespace = namespace
             .ok_or_else(|| HarnessError::unexpected("namespace", format!("one of {copies} copies"), "none"))?;
         let provider = self.provider.clone();
-        let tag = tag_of(NamespaceId(namespace), shard, self.shards);
-        Ok(Writer { control, nodes, provider, id, shard, tag, key_bytes, namespace, seen, applied_ms, count: 0 })
+        let tag = tag_of(namespace, shard, self.shards);
+        Ok(Writer { control, nodes, provider, messages, tag, key_bytes, namespace, seen, applied_ms, count: 0 })
     }
 
     /// The role and pid of every process. With several shards every meta node leads some, so all share one role.
@@ -206,12 +208,6 @@ fn tag_of(namespace: NamespaceId, shard: u32, shards: u32) -> String {
     tags.into_iter().find(belongs).expect("65,536 tags cover every shard")
 }
 
-fn position(description: &v1::DescribeReply, shard: u32) -> (Option<v1::Ordinal>, u64) {
-    let seen = description.changes.as_ref().and_then(|changes| changes.at);
-    let shard = description.groups.iter().find(|group| group.group == shard);
-    (seen, shard.map_or(0, |group| group.applied_ms))
-}
-
 fn random() -> u64 {
     let mut bits = [0; 8];
     let mut filled = 0;
@@ -232,12 +228,11 @@ pub(in crate::bench) struct Writer {
     pub(in crate::bench) control: ControlClient<Link>,
     nodes: BTreeMap<NodeId, DataNodeClient<Link>>,
     provider: Provider,
-    id: WriterId,
-    shard: u32,
-    /// The key prefix that routes to `shard`.
+    messages: Messages,
+    /// The key prefix that routes to the shard.
     tag: String,
     key_bytes: usize,
-    namespace: u32,
+    namespace: NamespaceId,
     seen: Option<v1::Ordinal>,
     applied_ms: u64,
     /// The number of keys generated so far.
@@ -246,11 +241,11 @@ pub(in crate::bench) struct Writer {
 
 impl Writer {
     pub(in crate::bench) fn id(&self) -> [u8; 16] {
-        self.id.0
+        self.messages.writer.0
     }
 
-    fn request_id(&self) -> Option<v1::RequestId> {
-        Some(v1::RequestId { applied_ms: self.applied_ms, random: random() })
+    fn request_id(&self) -> v1::RequestId {
+        v1::RequestId { applied_ms: self.applied_ms, random: random() }
     }
 
     /// If `status` refuses a request as stale, moves `applied_ms` past the shard's floor and returns true. An idle
@@ -261,23 +256,12 @@ impl Writer {
         true
     }
 
-    /// Requests a grant. Returns it both decoded and encoded.
-    pub(in crate::bench) async fn grant(&mut self, slots: u32, ttl: Duration) -> Result<(Grant, Bytes), HarnessError> {
+    /// Requests a grant.
+    pub(in crate::bench) async fn grant(&mut self, slots: u32, ttl: Duration) -> Result<Granted, HarnessError> {
         let slot_size = frame::slot_size(self.key_bytes, PAYLOAD_BYTES as u64).expect("a small frame fits in a slot");
-        let request = v1::GrantRequest {
-            shard: self.shard,
-            request: None,
-            writer: Bytes::copy_from_slice(&self.id.0),
-            namespace: self.namespace,
-            slot_size: slot_size.0,
-            slots,
-            ttl_ms: milliseconds(ttl),
-            avoid: Vec::new(),
-            seen: self.seen,
-            needed_slots: 0,
-        };
+        let params = GrantParams { namespace: self.namespace, slot_size: slot_size.0, slots, ttl, avoid: Vec::new() };
         let reply = loop {
-            let request = v1::GrantRequest { request: self.request_id(), ..request.clone() };
+            let request = self.messages.grant(&params, self.request_id(), self.seen);
             match self.control.grant(with_deadline(request)).await {
                 Err(status) if self.restamp(&status) => {}
                 reply => break reply.map_err(HarnessError::call("Grant"))?.into_inner(),
@@ -286,26 +270,27 @@ impl Writer {
         self.applied_ms = reply.applied_ms;
         let decoded = Signed::<Grant>::decode(&reply.grant);
         let grant = decoded.map_err(|why| HarnessError::unexpected("grant", "a signed grant", why))?.statement;
-        Ok((grant, reply.grant))
+        Ok(Granted { grant, bytes: reply.grant })
     }
 
     /// Obtains a slab of `slots` slots and fills it with new keys on every holder.
     pub(in crate::bench) async fn write(&mut self, slots: u32, ttl: Duration) -> Result<Written, HarnessError> {
-        let (grant, signed) = self.grant(slots, ttl).await?;
+        let granted = self.grant(slots, ttl).await?;
+        let grant = &granted.grant;
         if grant.slots.0 < slots {
             return Err(HarnessError::unexpected("slots of a slab", slots, grant.slots.0));
         }
-        let (bytes, entries) = self.frames(&grant);
+        let (bytes, entries) = self.frames(grant);
         let memory = Memory::allocate(bytes.len())?;
         memory.copy_in(0, &bytes)?;
         for holder in &grant.holders {
             let node = holder.region.node;
-            let request = v1::ArmRequest { grant: signed.clone(), writer: Bytes::copy_from_slice(&self.id.0) };
+            let request = self.messages.arm(&granted);
             let armed =
                 self.node(node)?.arm(with_deadline(request)).await.map_err(HarnessError::call("Arm"))?.into_inner();
-            let lane = FabricAddress::from_bytes(&armed.lane_address)?;
+            let Armed { lane, key, base } = armed.try_into()?;
             let local = LocalBuffer::new(&memory, 0..bytes.len());
-            let remote = RemoteSpan { address: armed.base, key: armed.write_key, len: bytes.len() as u64 };
+            let remote = RemoteSpan { address: base, key, len: bytes.len() as u64 };
             // Use a temporary endpoint so that none is open while commits are measured.
             let bind = IpAddr::V4(Ipv4Addr::LOCALHOST);
             let config = EndpointConfig { provider: self.provider.clone(), bind, port: None, spin: Duration::ZERO };
@@ -314,7 +299,7 @@ impl Writer {
             endpoint.close();
             written?;
         }
-        Ok(Written { grant, entries })
+        Ok(Written { grant: granted.grant, entries })
     }
 
     /// Builds the frames of a whole slab and their commit entries.
@@ -322,31 +307,13 @@ impl Writer {
         let slot = grant.slot_size.0 as usize;
         let mut bytes = vec![0; slot * grant.slots.0 as usize];
         let mut entries = Vec::with_capacity(grant.slots.0 as usize);
-        let payload = [7; PAYLOAD_BYTES];
-        let payload_crc = crc32c::crc32c(&payload);
         for (number, frame) in (0..grant.slots.0).zip(bytes.chunks_exact_mut(slot)) {
             self.count += 1;
             let width = self.key_bytes - KEY_PREFIX_BYTES;
-            let name = format!("{}{}{:0width$x}", self.tag, hex::encode(&self.id.0[..4]), self.count);
-            let header = FrameHeader {
-                namespace: grant.namespace,
-                key: Key::new(&name).expect("the key is short"),
-                version: Version { clock: HybridClock(self.count), writer: self.id },
-                kind: FrameKind::Value,
-                payload_bytes: PAYLOAD_BYTES as u64,
-                payload_crc,
-            };
-            header.write_to(&mut frame[..header.bytes()]);
-            frame[header.bytes()..header.bytes() + PAYLOAD_BYTES].copy_from_slice(&payload);
-            entries.push(v1::CommitEntry {
-                slot: number,
-                key: name.into(),
-                clock: header.version.clock.0,
-                kind: v1::FrameKind::Value.into(),
-                payload_bytes: header.payload_bytes,
-                payload_crc,
-                mode: None,
-            });
+            let name = format!("{}{}{:0width$x}", self.tag, hex::encode(&self.messages.writer.0[..4]), self.count);
+            let framed = self.messages.frame(HybridClock(self.count), grant, number, &name, &[7; PAYLOAD_BYTES]);
+            frame[..framed.bytes.len()].copy_from_slice(&framed.bytes);
+            entries.push(framed.entry);
         }
         (bytes, entries)
     }
@@ -368,12 +335,9 @@ impl Writer {
 
     /// Splits a written slab into commit requests of `batch` slots.
     pub(in crate::bench) fn commits(&self, written: &Written, batch: usize) -> Vec<v1::CommitRequest> {
-        let request = |entries: &[v1::CommitEntry]| v1::CommitRequest {
-            grant: Some(written.grant.id.into()),
-            writer: Bytes::copy_from_slice(&self.id.0),
-            written: written.grant.holders.iter().map(|holder| holder.region.node.0).collect(),
-            entries: entries.to_vec(),
-        };
+        let holders = written.grant.holders.iter().map(|holder| holder.region.node);
+        let request =
+            |entries: &[v1::CommitEntry]| self.messages.commit(&written.grant, holders.clone(), entries.to_vec());
         written.entries.chunks(batch).map(request).collect()
     }
 
@@ -384,14 +348,7 @@ impl Writer {
         lease: Duration,
     ) -> Result<v1::ResolveReply, HarnessError> {
         let count = keys.len();
-        let request = v1::ResolveRequest {
-            shard: self.shard,
-            namespace: self.namespace,
-            keys,
-            lease_ms: milliseconds(lease),
-            stale: false,
-            seen: self.seen,
-        };
+        let request = self.messages.resolve(self.namespace, keys, lease, self.seen);
         let reply =
             self.control.resolve(with_deadline(request)).await.map_err(HarnessError::call("Resolve"))?.into_inner();
         let found = reply.items.iter().filter(|item| item.found).count();
@@ -406,7 +363,8 @@ impl Writer {
     /// Checks that all `keys` exist.
     pub(in crate::bench) async fn exists(&mut self, keys: Vec<Bytes>) -> Result<(), HarnessError> {
         let count = keys.len();
-        let request = v1::ExistsRequest { shard: self.shard, namespace: self.namespace, keys, seen: self.seen };
+        let request =
+            v1::ExistsRequest { shard: self.messages.shard, namespace: self.namespace.0, keys, seen: self.seen };
         let reply =
             self.control.exists(with_deadline(request)).await.map_err(HarnessError::call("Exists"))?.into_inner();
         let found: usize = reply.present.iter().map(|byte| byte.count_ones() as usize).sum();
@@ -415,25 +373,25 @@ impl Writer {
 
     /// Pins `keys` and releases the pin.
     pub(in crate::bench) async fn pin(&mut self, keys: Vec<Bytes>, duration: Duration) -> Result<(), HarnessError> {
-        let owner = Bytes::copy_from_slice(&self.id.0);
+        let owner = self.messages.writer_bytes();
         let request = v1::PinRequest {
-            shard: self.shard,
+            shard: self.messages.shard,
             request: None,
             owner: owner.clone(),
-            namespace: self.namespace,
+            namespace: self.namespace.0,
             keys,
             duration_ms: milliseconds(duration),
             seen: self.seen,
         };
         let reply = loop {
-            let request = v1::PinRequest { request: self.request_id(), ..request.clone() };
+            let request = v1::PinRequest { request: Some(self.request_id()), ..request.clone() };
             match self.control.pin(with_deadline(request)).await {
                 Err(status) if self.restamp(&status) => {}
                 reply => break reply.map_err(HarnessError::call("Pin"))?.into_inner(),
             }
         };
         let pin = Some(reply.pin.ok_or_else(|| HarnessError::unexpected("a pin", "its number", "none"))?);
-        let release = v1::ReleasePinRequest { shard: self.shard, owner, pin };
+        let release = v1::ReleasePinRequest { shard: self.messages.shard, owner, pin };
         let reply = self.control.release_pin(with_deadline(release)).await.map_err(HarnessError::call("ReleasePin"))?;
         let reply = reply.into_inner();
         self.applied_ms = self.applied_ms.max(reply.applied_ms);
@@ -443,15 +401,8 @@ impl Writer {
     /// Deletes `keys` to free their space for the next round.
     pub(in crate::bench) async fn delete(&mut self, keys: &[Bytes]) -> Result<(), HarnessError> {
         for keys in keys.chunks(quarry_wire::limits::KEYS_PER_CALL_MAX) {
-            let item = |key: &Bytes| v1::DeleteItem { key: key.clone(), expected: None };
-            let request = v1::DeleteRequest {
-                shard: self.shard,
-                request: None,
-                namespace: self.namespace,
-                items: keys.iter().map(item).collect(),
-            };
             let reply = loop {
-                let request = v1::DeleteRequest { request: self.request_id(), ..request.clone() };
+                let request = self.messages.delete(self.namespace, keys, self.request_id());
                 match self.control.delete(with_deadline(request)).await {
                     Err(status) if self.restamp(&status) => {}
                     reply => break reply.map_err(HarnessError::call("Delete"))?.into_inner(),
@@ -472,10 +423,6 @@ impl Writer {
     fn node(&mut self, node: NodeId) -> Result<&mut DataNodeClient<Link>, HarnessError> {
         self.nodes.get_mut(&node).ok_or(HarnessError::UnknownNode { node })
     }
-}
-
-fn milliseconds(span: Duration) -> u32 {
-    u32::try_from(span.as_millis()).unwrap_or(u32::MAX)
 }
 
 /// Sets a request timeout, as the real client does.
