@@ -1,7 +1,13 @@
 //! A meta node for simulation tests. It runs the production groups, proposers, clocks, lease horizon and feed, without
-//! gRPC, signatures or data nodes.
+//! gRPC, signatures or data nodes. [`run_attempt`] runs the production steps of an upload or a delete.
 //!
 //! Requires the `sim` feature.
+
+pub use crate::objects::{
+    error::OriginError,
+    io::{AttemptIo, ChangeResult},
+    run_attempt,
+};
 
 use crate::{
     groups::{

@@ -6,38 +6,30 @@
 
 use super::{
     error::{Cause, OriginError, RETRY},
-    origins::{CALL_TIMEOUT, Origins},
+    io::{AttemptIo, ChangeResult},
     queue::{Outcome, Start},
-    staging::{Receipts, Staging, receipt},
+    staging::{Receipts, receipt},
 };
-use crate::{
-    datanodes::holders::CallError,
-    groups::hosted::PROPOSAL_TIMEOUT,
-    metrics,
-    shard::{HostedShard, objects::Progress},
-};
+use crate::metrics;
 use quarry_meta_state::shard::objects::{
     Detail, NextStep, ObjectCommand, ObjectId, ObjectOutcome, ObjectRecord, ObjectRefusal, OriginRequest, OriginRules,
     Seen, SeenObject, UploadEnd,
 };
-use quarry_proto::{
-    refusal::Refusal,
-    v1::{self, change_reply, origin_failure::Kind},
+use quarry_proto::v1::{self, origin_failure::Kind};
+use quarry_wire::{
+    ids::{NodeId, ShardId},
+    object::UploadState,
 };
-use quarry_wire::{ids::NodeId, object::UploadState};
 use std::sync::Arc;
-use tokio::time::Instant;
 
 /// A changed error text is logged after this many retries. Texts with a request ID change every time.
 const RETRIES_PER_DETAIL: u32 = 4;
 
 /// An attempt for one object.
-pub(super) struct Attempt<'a> {
-    pub(super) shard: &'a HostedShard,
-    pub(super) origins: &'a Origins,
+pub(super) struct Attempt<'a, I> {
+    pub(super) io: &'a I,
+    pub(super) shard: ShardId,
     pub(super) rules: OriginRules,
-    /// The namespace's limit per node.
-    pub(super) upload_parts: u32,
     pub(super) id: &'a ObjectId,
 }
 
@@ -74,9 +66,11 @@ struct Head {
     seen: Seen,
 }
 
-impl Attempt<'_> {
+impl<I: AttemptIo> Attempt<'_, I> {
     pub(super) async fn run(&self, start: &Start) -> Outcome {
-        let outcome = match self.reconcile().await {
+        let result = self.reconcile().await;
+        self.io.clear_progress();
+        let outcome = match result {
             Ok(()) => Ok(Outcome::Done),
             Err(Stop::Failed(failure)) => self.postpone(failure, start).await,
             Err(stop) => Err(stop),
@@ -85,17 +79,16 @@ impl Attempt<'_> {
     }
 
     async fn reconcile(&self) -> Result<(), Stop> {
-        let progress = self.shard.objects.progress(self.id);
         let (mut phase, mut may_restart) = (Phase::Started, true);
         loop {
             let head = self.head().await?;
             phase = match (head.record.judge(&head.seen, &self.rules), phase) {
                 (NextStep::Propose(command), _) => return self.conclude(command).await,
-                (NextStep::Upload, Phase::Started) => self.stage(&head, true, &progress).await?,
+                (NextStep::Upload, Phase::Started) => self.stage(&head, true).await?,
                 (NextStep::Upload, Phase::Staged { target, receipts }) => self.commit(&head, target, receipts).await?,
                 (NextStep::Upload, Phase::Tried(failure)) if may_restart && lacks_parts(&failure) => {
                     may_restart = false;
-                    self.stage(&head, false, &progress).await?
+                    self.stage(&head, false).await?
                 }
                 (NextStep::Upload, Phase::Tried(failure)) | (_, Phase::Deleted(failure)) => return Err(failure.into()),
                 (NextStep::Delete(request), _) => self.delete(head, request).await?,
@@ -106,10 +99,10 @@ impl Attempt<'_> {
     async fn head(&self) -> Result<Head, Stop> {
         let record = self.record()?;
         if record.needs_abort() {
-            self.origins.abort(target(&record)).await?;
+            self.io.abort(target(&record)).await?;
         }
-        let sent_at = self.shard.hosted.log_now().map_err(|_| Stop::Outdated)?;
-        let (node, reply) = self.origins.head(self.id, false, Instant::now() + CALL_TIMEOUT).await?;
+        let sent_at = self.io.log_now().ok_or(Stop::Outdated)?;
+        let (node, reply) = self.io.head().await?;
         let object = reply.object.map(|object| SeenObject {
             etag: object.etag,
             version_id: reply.version_id,
@@ -120,32 +113,31 @@ impl Attempt<'_> {
     }
 
     /// Stages all parts, under the record's upload ID if `resume` is set and the origin still knows it.
-    async fn stage(&self, head: &Head, resume: bool, progress: &Progress<'_>) -> Result<Phase, Stop> {
-        let (&Self { shard, origins, id, upload_parts, .. }, record) = (self, &head.record);
+    async fn stage(&self, head: &Head, resume: bool) -> Result<Phase, Stop> {
+        let record = &head.record;
         let layout = record.manifest.as_ref().ok_or(Stop::Outdated)?.layout();
-        let staging = Staging { shard, origins, id, layout, upload_parts };
         let mut target = target(record);
         let resumed = match resume && !target.upload_id.is_empty() {
-            true => origins.begin(head.node, target.clone()).await.map(|reply| Some(reply.staged)),
+            true => self.io.begin(head.node, target.clone()).await.map(|reply| Some(reply.staged)),
             false => Ok(None),
         };
         let resumed = resumed.or_else(|failure| if lacks_parts(&failure) { Ok(None) } else { Err(failure) })?;
         let is_new = resumed.is_none();
         let staged = resumed.into_iter().flatten().filter(|part| part.number < layout.parts());
         let receipts: Receipts = staged.filter_map(|part| Some((part.number, receipt(part).ok()?))).collect();
-        staging.check_pages(&receipts).await?;
+        self.io.check_pages(layout, &receipts).await?;
         if is_new {
             // The shard keeps one upload ID, so no later delete could abort the replaced one.
             if !target.upload_id.is_empty() {
-                origins.abort(target.clone()).await?;
+                self.io.abort(target.clone()).await?;
                 target.upload_id.clear();
             }
-            target.upload_id = origins.begin(head.node, target.clone()).await?.upload_id;
+            target.upload_id = self.io.begin(head.node, target.clone()).await?.upload_id;
         }
         if is_new || record.state() != Some(UploadState::Uploading) {
             self.record_begin(&target, is_new).await?;
         }
-        match staging.run(&target, receipts, progress).await {
+        match self.io.stage(layout, &target, receipts).await {
             Ok(Some(receipts)) => Ok(Phase::Staged { target, receipts }),
             Ok(None) => Err(Stop::Outdated),
             // S3 also reports this after a late commit has landed, so a HEAD comes first.
@@ -156,10 +148,9 @@ impl Attempt<'_> {
 
     async fn record_begin(&self, target: &v1::UploadTarget, is_new: bool) -> Result<(), Stop> {
         let command = ObjectCommand::BeginUpload { object: self.id.clone(), upload_id: target.upload_id.clone() };
-        let result = self.shard.propose_object(command, Instant::now() + PROPOSAL_TIMEOUT).await;
-        let Err(refusal) = result.map_err(|_| Stop::Outdated)?.outcome else { return Ok(()) };
-        if is_new && let Err(OriginError { why, .. }) = self.origins.abort(target.clone()).await {
-            tracing::debug!(shard = self.shard.id.0, why, "unused upload not aborted");
+        let Err(refusal) = self.io.propose(command).await.ok_or(Stop::Outdated)? else { return Ok(()) };
+        if is_new && let Err(OriginError { why, .. }) = self.io.abort(target.clone()).await {
+            tracing::debug!(shard = self.shard.0, why, "unused upload not aborted");
         }
         Err(refused(&refusal))
     }
@@ -168,44 +159,33 @@ impl Attempt<'_> {
         let request = OriginRequest::Commit { upload_id: target.upload_id.clone() };
         let not_after_ms = self.rules.not_after_ms(head.seen.origin_ms);
         let message = v1::CommitUploadRequest { target: Some(target), receipts, not_after_ms };
-        let send =
-            |deadline| {
-                self.origins
-                    .call(head.node, message, deadline, |mut client, it| async move { client.commit_upload(it).await })
-            };
-        let failure = self.under_lease(head.node, request, not_after_ms, send).await?;
+        let failure = self.under_lease(request, not_after_ms, || self.io.commit(head.node, message)).await?;
         Ok(Phase::Tried(failure.unwrap_or_else(|| without_effect("the origin does not have the committed object"))))
     }
 
     async fn delete(&self, head: Head, request: OriginRequest) -> Result<Phase, Stop> {
         let SeenObject { etag, version_id, .. } = head.seen.object.ok_or(Stop::Outdated)?;
-        let (node, not_after_ms) = (head.node, self.rules.not_after_ms(head.seen.origin_ms));
+        let not_after_ms = self.rules.not_after_ms(head.seen.origin_ms);
         let (namespace, key) = (self.id.namespace.0, self.id.key.to_string().into());
         let message = v1::DeleteOriginRequest { namespace, key, etag, version_id, not_after_ms };
-        let send = |deadline| {
-            self.origins.call(node, message, deadline, |mut client, it| async move { client.delete_origin(it).await })
-        };
-        let failure = self.under_lease(node, request, not_after_ms, send).await?;
+        let failure = self.under_lease(request, not_after_ms, || self.io.delete(head.node, message)).await?;
         Ok(Phase::Deleted(failure.unwrap_or_else(|| without_effect("the origin still has the deleted object"))))
     }
 
     /// Sends one commit or delete under a lease, and returns the lease if the request cannot take effect later.
-    async fn under_lease<F: Future<Output = Result<v1::ChangeReply, CallError>>>(
+    async fn under_lease<F: Future<Output = ChangeResult>>(
         &self,
-        node: NodeId,
         request: OriginRequest,
         not_after_ms: u64,
-        send: impl FnOnce(Instant) -> F,
+        send: impl FnOnce() -> F,
     ) -> Result<Option<OriginError>, Stop> {
         let take = ObjectCommand::TakeLease { object: self.id.clone(), request, not_after_ms };
         let ObjectOutcome::Leased(lease) = self.propose(take).await? else { return Err(Stop::Outdated) };
-        // An origin can take long to assemble many parts, and an unanswered commit delays a later delete.
-        let result = send(Instant::now() + 2 * CALL_TIMEOUT).await;
-        if is_answered(&result) {
+        let result = send().await;
+        if result.is_answered {
             self.propose(ObjectCommand::ReturnLease { object: self.id.clone(), lease }).await?;
         }
-        Ok(result
-            .map_or_else(|error| Some(OriginError::unreachable(node, &error)), |reply| reply.failure.map(Into::into)))
+        Ok(result.failure)
     }
 
     async fn conclude(&self, command: ObjectCommand) -> Result<(), Stop> {
@@ -216,7 +196,7 @@ impl Attempt<'_> {
         };
         self.propose(command).await?;
         if let Some(outcome) = outcome {
-            metrics::objects::attempted(self.shard.id, outcome, 1);
+            metrics::objects::attempted(self.shard, outcome, 1);
         }
         Ok(())
     }
@@ -224,16 +204,16 @@ impl Attempt<'_> {
     /// Delays the next attempt. A failure that the record already shows gets no log entry.
     async fn postpone(&self, failure: OriginError, start: &Start) -> Result<Outcome, Stop> {
         let (record, cause, detail) = (self.record()?, failure.cause, Detail::new(&failure.why));
-        tracing::debug!(shard = self.shard.id.0, version = %self.id.version, why = failure.why, "attempt failed");
+        tracing::debug!(shard = self.shard.0, version = %self.id.version, why = failure.why, "attempt failed");
         let (object, after) = (self.id.clone(), cause.delay(record.failures.saturating_add(start.retries)));
         let has_old_detail = record.detail != detail && start.retries >= RETRIES_PER_DETAIL;
         let (state, command) = if record.is_abandoned() {
             (record.state(), ObjectCommand::Defer { object, revision: None, after, detail })
         } else if cause.is_lasting() {
-            metrics::objects::attempted(self.shard.id, "failed", 1);
+            metrics::objects::attempted(self.shard, "failed", 1);
             (Some(UploadState::Failed), ObjectCommand::EndUpload { object, end: UploadEnd::Failed { after, detail } })
         } else {
-            metrics::objects::attempted(self.shard.id, "retried", 1);
+            metrics::objects::attempted(self.shard, "retried", 1);
             (Some(UploadState::Pending), ObjectCommand::EndUpload { object, end: UploadEnd::Pending { after, detail } })
         };
         if start.may_hold && record.failures > 0 && record.state() == state && !has_old_detail {
@@ -244,13 +224,11 @@ impl Attempt<'_> {
     }
 
     fn record(&self) -> Result<Arc<ObjectRecord>, Stop> {
-        let record = self.shard.hosted.read(|state| state.object_version(self.id).cloned());
-        record.filter(|record| record.due_at.is_some()).ok_or(Stop::Outdated)
+        self.io.record().filter(|record| record.due_at.is_some()).ok_or(Stop::Outdated)
     }
 
     async fn propose(&self, command: ObjectCommand) -> Result<ObjectOutcome, Stop> {
-        let result = self.shard.propose_object(command, Instant::now() + PROPOSAL_TIMEOUT).await;
-        result.map_err(|_| Stop::Outdated)?.outcome.map_err(|refusal| refused(&refusal))
+        self.io.propose(command).await.ok_or(Stop::Outdated)?.map_err(|refusal| refused(&refusal))
     }
 }
 
@@ -267,18 +245,6 @@ fn lacks_parts(failure: &OriginError) -> bool {
 
 fn without_effect(why: &str) -> OriginError {
     OriginError::new(Cause::Origin(Kind::Changed), why)
-}
-
-/// Whether a commit or a delete has taken effect or never will.
-fn is_answered(result: &Result<v1::ChangeReply, CallError>) -> bool {
-    match result {
-        Ok(reply) => reply.outcome() != change_reply::Outcome::Unanswered,
-        Err(CallError::NoAddress) => true,
-        Err(CallError::Refused(refusal)) => {
-            matches!(refusal, Refusal::NotReady(_) | Refusal::TooManyRequests(_) | Refusal::Forbidden(_))
-        }
-        Err(CallError::Failed(_) | CallError::TimedOut) => false,
-    }
 }
 
 /// Describes an upload. For a tombstone, only the fields that an abort needs are set.

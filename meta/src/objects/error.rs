@@ -11,7 +11,7 @@ const RETRY_SLOW: Duration = Duration::from_secs(60);
 
 /// A failed step of an upload, a delete or a HEAD.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct OriginError {
+pub struct OriginError {
     pub(crate) cause: Cause,
     /// Free of secrets.
     pub(crate) why: String,

@@ -7,6 +7,7 @@
 //! | --- | --- |
 //! | `queue` | which due objects get an attempt |
 //! | `attempt` | the steps for one object |
+//! | `io` | the effects of those steps |
 //! | `staging` | distributing its parts over the holders |
 //! | `origins` | calls to the data nodes |
 //! | `error` | causes and delays |
@@ -15,8 +16,11 @@
 
 mod alarms;
 mod attempt;
-mod error;
+#[cfg_attr(not(feature = "sim"), expect(unreachable_pub, reason = "only `sim` exports it"))]
+pub(crate) mod error;
 mod eviction;
+#[cfg_attr(not(feature = "sim"), expect(unreachable_pub, reason = "only `sim` exports it"))]
+pub(crate) mod io;
 mod origins;
 mod queue;
 mod staging;
@@ -34,6 +38,7 @@ use crate::{
 use alarms::Alarms;
 use attempt::Attempt;
 use eviction::LostPages;
+use io::LeaderIo;
 use quarry_meta_state::{
     Directory, Shard,
     shard::objects::{ObjectId, ObjectRecord, OriginRules},
@@ -174,8 +179,9 @@ impl Uploader {
                 let (groups, origins, index) = (Arc::clone(&self.groups), Arc::clone(&self.origins), self.index);
                 tasks.spawn(async move {
                     let shard = &groups.shards[index];
-                    let attempt = Attempt { shard, origins: &origins, rules, upload_parts, id: &start.id };
-                    let outcome = attempt.run(&start).await;
+                    let io = LeaderIo::new(shard, &origins, &start.id, upload_parts);
+                    let outcome = Attempt { io: &io, shard: shard.id, rules, id: &start.id }.run(&start).await;
+                    drop(io);
                     (queue_id, start, outcome)
                 });
             }
@@ -190,6 +196,13 @@ impl Uploader {
             Some((OriginRules { kind: policy.origin.as_ref()?.kind(), request_ttl, clock_margin }, policy.upload_parts))
         })
     }
+}
+
+/// Runs one attempt outside any queue, so the log records every failure.
+#[cfg(feature = "sim")]
+pub async fn run_attempt(io: &impl io::AttemptIo, shard: quarry_wire::ids::ShardId, id: ObjectId, rules: OriginRules) {
+    let start = Start { id, retries: 0, may_hold: false };
+    Attempt { io, shard, rules, id: &start.id }.run(&start).await;
 }
 
 impl Attempts {

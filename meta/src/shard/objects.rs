@@ -55,10 +55,14 @@ impl Progress<'_> {
     pub(crate) fn set(&self, staged_bytes: u64) {
         self.work.staged.lock().insert(self.id.clone(), staged_bytes);
     }
+
+    pub(crate) fn clear(&self) {
+        self.work.staged.lock().remove(self.id);
+    }
 }
 
 impl Drop for Progress<'_> {
     fn drop(&mut self) {
-        self.work.staged.lock().remove(self.id);
+        self.clear();
     }
 }

@@ -1,4 +1,4 @@
-//! The scenarios with objects: the production state machine and decisions against a faulty origin and a stranger.
+//! The scenarios with objects: the production state machine and attempts against a faulty origin and a stranger.
 //!
 //! Every object has one page and so one part, which is the worst case: one late part is enough for a late commit. The
 //! durable scenario covers the journals, so the data nodes here never fail.
@@ -7,10 +7,12 @@
 //! | --- | --- |
 //! | `origin` | the object store |
 //! | `link` | the unreliable way to it |
-//! | `uploader` | the shard leader's uploads and deletes |
+//! | `uploader` | starts the production attempts of uploads and deletes |
+//! | `attempt_io` | connects an attempt to the shard and the origin |
 //! | `client` | puts, persists, deletes and reads |
 //! | `oracle` | the true history of every object, and checks against it |
 
+mod attempt_io;
 mod client;
 mod link;
 pub(crate) mod oracle;

@@ -1,7 +1,7 @@
 //! A model of the three kinds of origin. It keeps exactly the promises that Quarry relies on.
 
 use crate::checks::Checks;
-use quarry_meta_state::shard::objects::{ObjectId, OriginRules, SeenObject};
+use quarry_meta_state::shard::objects::{ObjectId, OriginRules};
 use quarry_raft::sim;
 use quarry_wire::{
     object::{ObjectKey, OriginKind},
@@ -26,16 +26,10 @@ pub(super) type Bytes = u32;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Blob {
     pub(super) etag: String,
-    version_id: String,
+    pub(super) version_id: String,
     pub(super) bytes: Bytes,
     /// The version and checksum in its metadata; `None` for the stranger's.
     pub(super) uploaded_as: Option<(Version, u32)>,
-}
-
-impl Blob {
-    pub(super) fn seen(self) -> SeenObject {
-        SeenObject { etag: self.etag, version_id: self.version_id, length: LENGTH, uploaded_as: self.uploaded_as }
-    }
 }
 
 /// One upload of an object.
@@ -175,9 +169,9 @@ impl Origin {
         }
     }
 
-    /// Deletes the object if it has the version ID of `seen`, or without versioning its ETag.
-    pub(super) fn delete(&mut self, key: &ObjectKey, seen: &SeenObject, not_after_ms: u64) {
-        let matches = |blob: &Blob| blob.etag == seen.etag && blob.version_id == seen.version_id;
+    /// Deletes the object if it has this ETag and this version ID, which is empty without versioning.
+    pub(super) fn delete(&mut self, key: &ObjectKey, etag: &str, version_id: &str, not_after_ms: u64) {
+        let matches = |blob: &Blob| blob.etag == etag && blob.version_id == version_id;
         if self.clock_ms() >= not_after_ms {
             self.checks.count("request refused as late");
         } else if self.blobs.get(key).is_some_and(matches) {

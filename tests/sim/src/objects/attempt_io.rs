@@ -1,0 +1,232 @@
+//! Connects the production attempt to the simulated shard and origin, in place of the data nodes. The uploader's
+//! mutants add or change proposals here.
+
+use super::{
+    link::{Link, RequestError},
+    origin::{Commit, LENGTH, Upload},
+    pause, propose,
+};
+use crate::{client::Client, run::Mutant, world::World};
+use quarry_meta::sim::{AttemptIo, ChangeResult, OriginError};
+use quarry_meta_state::{
+    Shard,
+    shard::objects::{ObjectCommand, ObjectId, ObjectRecord, ObjectResult, UploadEnd},
+};
+use quarry_proto::v1::{self, change_reply::Outcome, origin_failure::Kind};
+use quarry_wire::{
+    ids::{NodeId, ShardId},
+    object::Layout,
+    units::LogTime,
+};
+use std::{
+    cell::{Cell, RefCell},
+    collections::{BTreeMap, BTreeSet},
+    rc::Rc,
+    sync::Arc,
+    time::Duration,
+};
+
+/// These replace the production delays after a failure, which would outlast the faults of a run.
+const RETRY: Duration = Duration::from_millis(200);
+const RETRY_AFTER_REFUSAL: Duration = Duration::from_secs(2);
+/// Requests do not depend on the node that sends them.
+const NODE: NodeId = NodeId(11);
+
+/// The environment of one attempt.
+pub(super) struct SimIo {
+    world: Rc<World>,
+    link: Link,
+    shard: ShardId,
+    id: ObjectId,
+    /// The record and the log time at the last read.
+    last_read: RefCell<Option<(Arc<ObjectRecord>, LogTime)>>,
+    is_deposed: Cell<bool>,
+}
+
+impl SimIo {
+    pub(super) fn new(world: &Rc<World>, link: &Link, shard: ShardId, id: ObjectId) -> Self {
+        Self {
+            world: Rc::clone(world),
+            link: link.clone(),
+            shard,
+            id,
+            last_read: None.into(),
+            is_deposed: false.into(),
+        }
+    }
+
+    /// Freezes the attempt's view of the shard, as on a replica that is cut off.
+    pub(super) fn depose(&self) {
+        self.is_deposed.set(true);
+    }
+
+    fn read<R>(&self, read: impl FnOnce(&Shard) -> Option<R>) -> Option<R> {
+        self.world.leading(self.shard)?.read_shard(self.shard, read)
+    }
+
+    /// The contents of the only page.
+    fn page(&self) -> Result<u32, OriginError> {
+        let page = self.read(|state| state.locate_pages(&self.id, 0..1, &BTreeSet::new()).next().flatten());
+        Ok(page.ok_or(RequestError::Unanswered)?.content.payload_crc)
+    }
+
+    fn upload(&self, target: &v1::UploadTarget) -> Upload {
+        Upload { object: self.id.clone(), checksum: target.checksum, id: target.upload_id.clone() }
+    }
+
+    /// States an upload that no HEAD has confirmed. Only mutants do this.
+    async fn claim_uploaded(&self) {
+        let end = UploadEnd::Uploaded { etag: String::new() };
+        self.propose(ObjectCommand::EndUpload { object: self.id.clone(), end }).await;
+    }
+
+    async fn stall(&self) {
+        if self.link.injects("paused uploader", 25) {
+            pause(200, 3_500).await;
+        }
+    }
+
+    fn is(&self, mutant: Mutant) -> bool {
+        self.world.mutant() == Some(mutant)
+    }
+}
+
+impl AttemptIo for SimIo {
+    fn record(&self) -> Option<Arc<ObjectRecord>> {
+        if !self.is_deposed.get() {
+            self.last_read
+                .replace(self.read(|state| Some((state.object_version(&self.id)?.clone(), state.log_time()))));
+        }
+        self.last_read.borrow().as_ref().map(|(record, _)| Arc::clone(record))
+    }
+
+    fn log_now(&self) -> Option<LogTime> {
+        self.last_read.borrow().as_ref().map(|(_, at)| *at)
+    }
+
+    /// The process may be paused before and after a proposal.
+    async fn propose(&self, mut command: ObjectCommand) -> Option<ObjectResult> {
+        let is_tombstone = self.last_read.borrow().as_ref().is_some_and(|(record, _)| record.manifest.is_none());
+        match &mut command {
+            ObjectCommand::Defer { revision: Some(revision), .. } if is_tombstone && self.is(Mutant::NoTombstone) => {
+                command = ObjectCommand::Settle { object: self.id.clone(), revision: *revision };
+            }
+            ObjectCommand::Defer { revision: Some(_), .. } => self.world.checks.count("waited for a lease"),
+            ObjectCommand::Defer { after, .. }
+            | ObjectCommand::EndUpload { end: UploadEnd::Pending { after, .. }, .. } => *after = RETRY,
+            ObjectCommand::EndUpload { end: UploadEnd::Failed { after, .. }, .. } => *after = RETRY_AFTER_REFUSAL,
+            _ => {}
+        }
+        self.stall().await;
+        let outcome = propose(&mut Client::internal(&self.world), self.shard, command).await;
+        self.stall().await;
+        outcome
+    }
+
+    async fn head(&self) -> Result<(NodeId, v1::LookReply), OriginError> {
+        let (origin_ms, blob) = self.link.read(|origin| origin.head(&self.id.key)).await?;
+        let version_id = blob.as_ref().map(|blob| blob.version_id.clone()).unwrap_or_default();
+        let object = blob.map(|blob| v1::OriginObject {
+            etag: blob.etag,
+            length: LENGTH,
+            content_type: String::new(),
+            version: blob.uploaded_as.map(|(version, _)| version.into()),
+            checksum: blob.uploaded_as.map_or(0, |(_, checksum)| checksum),
+        });
+        Ok((NODE, v1::LookReply { failure: None, object, origin_ms, version_id }))
+    }
+
+    async fn abort(&self, target: v1::UploadTarget) -> Result<(), OriginError> {
+        let upload = self.upload(&target);
+        Ok(self.link.write(move |origin| origin.abort(&upload)).await?)
+    }
+
+    async fn begin(&self, _: NodeId, target: v1::UploadTarget) -> Result<v1::BeginUploadReply, OriginError> {
+        let upload = self.upload(&target);
+        if upload.id.is_empty() {
+            let upload_id = self.link.write(move |origin| origin.begin(&upload.object)).await?;
+            return Ok(v1::BeginUploadReply { failure: None, upload_id, staged: Vec::new() });
+        }
+        let is_stale = self.link.injects("stale list", 100);
+        let is_staged = self.link.read(|origin| origin.is_staged(&upload, is_stale)).await?;
+        let is_staged = is_staged.ok_or_else(|| failure(Kind::PartsMissing))?;
+        let staged = is_staged.then(v1::StagedPart::default).into_iter().collect();
+        Ok(v1::BeginUploadReply { failure: None, upload_id: upload.id, staged })
+    }
+
+    async fn check_pages(&self, _: Layout, receipts: &BTreeMap<u32, String>) -> Result<(), OriginError> {
+        if receipts.is_empty() { self.page().map(drop) } else { Ok(()) }
+    }
+
+    async fn stage(
+        &self,
+        _: Layout,
+        target: &v1::UploadTarget,
+        receipts: BTreeMap<u32, String>,
+    ) -> Result<Option<Vec<String>>, OriginError> {
+        if receipts.is_empty() {
+            let upload = self.upload(target);
+            let bytes = self.page()?;
+            if self.link.injects("cut short", 50) {
+                return Err(RequestError::Unanswered.into());
+            }
+            self.link.write(move |origin| origin.stage(&upload, bytes)).await?;
+        }
+        Ok(Some(vec![String::new()]))
+    }
+
+    fn clear_progress(&self) {}
+
+    async fn commit(&self, _: NodeId, message: v1::CommitUploadRequest) -> ChangeResult {
+        let upload = self.upload(&message.target.expect("a commit names its upload"));
+        if self.is(Mutant::UnpinAtCommit) {
+            self.claim_uploaded().await;
+            self.propose(ObjectCommand::Evict(vec![self.id.clone()])).await;
+        }
+        match self.link.write(move |origin| origin.commit(&upload, message.not_after_ms)).await {
+            Ok(Commit::Created) => reply(Outcome::Done, None),
+            Ok(Commit::Exists) => {
+                if self.is(Mutant::TrustAny409) {
+                    self.claim_uploaded().await;
+                }
+                reply(Outcome::ConditionFailed, None)
+            }
+            Ok(Commit::PartsMissing) => reply(Outcome::Failed, Some(Kind::PartsMissing)),
+            Ok(Commit::TooLate) => reply(Outcome::Failed, Some(Kind::Unavailable)),
+            Err(error) => error.into(),
+        }
+    }
+
+    async fn delete(&self, _: NodeId, message: v1::DeleteOriginRequest) -> ChangeResult {
+        let key = self.id.key.clone();
+        let v1::DeleteOriginRequest { etag, version_id, not_after_ms, .. } = message;
+        let result = self.link.write(move |origin| origin.delete(&key, &etag, &version_id, not_after_ms)).await;
+        result.map_or_else(Into::into, |()| reply(Outcome::Done, None))
+    }
+}
+
+impl From<RequestError> for OriginError {
+    fn from(error: RequestError) -> Self {
+        match error {
+            RequestError::Denied => failure(Kind::Denied).into(),
+            RequestError::Unanswered => failure(Kind::Unavailable).into(),
+        }
+    }
+}
+
+impl From<RequestError> for ChangeResult {
+    fn from(error: RequestError) -> Self {
+        match error {
+            RequestError::Denied => reply(Outcome::Failed, Some(Kind::Denied)),
+            RequestError::Unanswered => reply(Outcome::Unanswered, Some(Kind::Unavailable)),
+        }
+    }
+}
+
+fn failure(kind: Kind) -> v1::OriginFailure {
+    v1::OriginFailure { kind: kind.into(), why: format!("{kind:?}") }
+}
+
+fn reply(outcome: Outcome, kind: Option<Kind>) -> ChangeResult {
+    v1::ChangeReply { outcome: outcome.into(), failure: kind.map(failure) }.into()
+}
