@@ -121,7 +121,8 @@ impl MetaConfig {
                 self.timing.heartbeat, self.node_silence
             )));
         }
-        let (Watermarks { low, high }, most) = (self.eviction, Watermarks::most(self.shards));
+        let Watermarks { low, high } = self.eviction;
+        let most = Watermarks::most(self.shards);
         if low > most.low {
             return Err(settings(format!(
                 "eviction.low must be at most {} with {} shards, found {low}",

@@ -121,7 +121,8 @@ impl SimMeta {
         let directory = host_group(host.start_group(GroupId(0), machine).await?, &mut work);
         let mut shards = Vec::new();
         for id in (1..=settings.shards).map(ShardId) {
-            let (group, seen) = (GroupId(id.0), Arc::clone(&observer));
+            let group = GroupId(id.0);
+            let seen = Arc::clone(&observer);
             let hook: ApplyHook<Shard> = Arc::new(move |index, entry, before, after, outcomes| {
                 seen.shard(Step { node, group, index, entry, before, after, outcomes });
             });

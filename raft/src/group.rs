@@ -162,7 +162,8 @@ impl<M: Machine> Group<M> {
         let core = raft.clone();
         tokio::spawn(async move {
             let mut recorded = watched.faults().watch();
-            let (mut role_state, mut progress) = (RoleState::of(&metrics.borrow_watched()), None);
+            let mut role_state = RoleState::of(&metrics.borrow_watched());
+            let mut progress = None;
             let mut running = true;
             while running && !publish.is_closed() {
                 tokio::select! {
@@ -200,7 +201,8 @@ impl<M: Machine> Group<M> {
                 });
             }
         });
-        let (rounds, changes) = (Rounds::default(), tokio::sync::Mutex::new(()));
+        let rounds = Rounds::default();
+        let changes = tokio::sync::Mutex::new(());
         Self {
             inner: Arc::new(Inner {
                 id,
@@ -630,7 +632,8 @@ impl<M: Machine> Group<M> {
     }
 
     fn fatal(&self, fatal: &Fatal<Types>) -> RaftError {
-        let (disk, recorded) = (self.inner.store.committer().failed(), self.inner.cell.faults().first());
+        let disk = self.inner.store.committer().failed();
+        let recorded = self.inner.cell.faults().first();
         match Fault::of(disk.as_deref(), recorded, &Err(fatal.clone())) {
             Some(Fault { why, .. }) => RaftError::Failed { why },
             None => RaftError::ShuttingDown,

@@ -74,7 +74,8 @@ impl Host {
             .map_err(std::io::Error::other)
             .context(|| "open the log".to_owned())??;
         let registry = GroupRegistry::new(config.node, store.generation(), config.state_versions);
-        let (connect, mark) = (Arc::clone(&config.connect), Arc::clone(&registry.mark));
+        let connect = Arc::clone(&config.connect);
+        let mark = Arc::clone(&registry.mark);
         let links = Links::new(config.node, connect, store.generation(), mark, registry.state.clone());
         Ok(Self::of(config, Arc::new(store), links, registry))
     }
@@ -156,7 +157,8 @@ impl Host {
     /// # Errors
     /// [`RaftError::NotAMember`] if the roster does not name this folder; [`RaftError::Storage`].
     pub async fn mark(&self, founders: Roster) -> Result<(), RaftError> {
-        let (mark, members) = (Arc::clone(&self.inner.registry.mark), founders.keys().copied().collect());
+        let mark = Arc::clone(&self.inner.registry.mark);
+        let members = founders.keys().copied().collect();
         let marked = blocking(move || mark.offer(&founders)).await.context(|| "write the mark".to_owned())?;
         if marked { Ok(()) } else { Err(RaftError::NotAMember { node: self.node(), members }) }
     }
@@ -206,7 +208,8 @@ impl Host {
             .map_err(|fatal| RaftError::Failed { why: fatal.to_string() })?;
         // The core replies only after it has loaded the recovered state and published its first status.
         raft.is_initialized().await.map_err(|fatal| RaftError::Failed { why: fatal.to_string() })?;
-        let (leader_contact, may_campaign) = (LeaderContact::new(), Arc::new(AtomicBool::new(true)));
+        let leader_contact = LeaderContact::new();
+        let may_campaign = Arc::new(AtomicBool::new(true));
         let had_leader = raft.metrics().borrow_watched().vote.is_committed();
         let handler = GroupHandler {
             raft: raft.clone(),

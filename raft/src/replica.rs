@@ -179,7 +179,9 @@ impl<M: Machine> RaftStateMachine<Types> for Replica<M> {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotFile) -> Result<(), io::Error> {
-        let (cell, snapshots, meta) = (Arc::clone(&self.cell), Arc::clone(&self.snapshots), meta.clone());
+        let cell = Arc::clone(&self.cell);
+        let snapshots = Arc::clone(&self.snapshots);
+        let meta = meta.clone();
         blocking(move || {
             // Persist the snapshot first: once the machine is restored, the log may be purged.
             let snapshot = snapshots.adopt(snapshot)?;
@@ -234,7 +236,9 @@ impl RaftSnapshotBuilder<Types> for Builder {
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
         let frozen = self.frozen.get_mut().take().ok_or_else(|| io::Error::other("this state was written already"))?;
-        let (snapshots, last, members) = (Arc::clone(&self.snapshots), self.last, self.members.clone());
+        let snapshots = Arc::clone(&self.snapshots);
+        let last = self.last;
+        let members = self.members.clone();
         let faults = Arc::clone(&self.faults);
         let write = move || {
             let operation = || "write a snapshot".to_owned();

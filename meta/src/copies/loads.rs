@@ -82,7 +82,8 @@ impl LoadPlanner {
 
     /// Runs until dropped.
     pub(crate) async fn run(self: Arc<Self>) {
-        let (shard, mut jobs) = (self.shard(), JoinSet::new());
+        let shard = self.shard();
+        let mut jobs = JoinSet::new();
         loop {
             for ((demand, namespace), keys) in shard.loads.take().await {
                 for keys in keys.chunks(CANDIDATES_MAX) {
@@ -107,7 +108,8 @@ impl LoadPlanner {
         keys: &mut Vec<Key>,
         jobs: &mut JoinSet<()>,
     ) -> Result<(), Refusal> {
-        let (shard, mut replans) = (self.shard(), 0);
+        let shard = self.shard();
+        let mut replans = 0;
         while !keys.is_empty() {
             while jobs.try_join_next().is_some() {}
             shard.loads.finish_unwanted(namespace, keys, Instant::now());
@@ -149,7 +151,8 @@ impl LoadPlanner {
 
     /// The failing nodes and those with an overdue job.
     fn avoided_nodes(&self) -> BTreeSet<NodeId> {
-        let (mut nodes, now) = (self.failing_nodes(), Instant::now());
+        let mut nodes = self.failing_nodes();
+        let now = Instant::now();
         nodes.extend(self.running.lock().values().filter(|(_, overdue_at)| *overdue_at <= now).map(|(node, _)| *node));
         nodes
     }
@@ -172,7 +175,8 @@ impl LoadPlanner {
     }
 
     async fn run_job(self: Arc<Self>, node: NodeId, job: CopyJob, PlannedLoad { entries, pages, .. }: PlannedLoad) {
-        let (shard, deadline) = (self.shard(), Instant::now() + JOB_TIMEOUT);
+        let shard = self.shard();
+        let deadline = Instant::now() + JOB_TIMEOUT;
         let grant = &job.grant;
         shard.eviction.record_grant(grant);
         let call_holder = |signed, reply_deadline| {
@@ -200,7 +204,8 @@ impl LoadPlanner {
 
     /// Starts lending and eviction for the values that found no room, so that a later read can load them.
     async fn request_room(&self, namespace: NamespaceId, keys: &[Key]) {
-        let (shard, avoid) = (self.shard(), self.avoided_nodes());
+        let shard = self.shard();
+        let avoid = self.avoided_nodes();
         let needs: Vec<_> = shard
             .hosted
             .read(|state| keys.iter().filter_map(|key| needed_slot(state, namespace, key, &avoid)).collect());

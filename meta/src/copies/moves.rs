@@ -87,7 +87,8 @@ impl MovePlanner {
         let mut moved = Moved::default();
         let mut replans = 0;
         while !values.is_empty() && moved.bytes < bytes_max && Instant::now() < deadline {
-            let (at, avoid) = (shard.hosted.log_now()?, self.liveness.unusable_nodes(&self.groups.directory, &[]));
+            let at = shard.hosted.log_now()?;
+            let avoid = self.liveness.unusable_nodes(&self.groups.directory, &[]);
             let next = values.len().min(CANDIDATES_MAX);
             let excluded = excluded | &shard.reclaim.draining();
             let plan =
@@ -154,11 +155,9 @@ impl MovePlanner {
             // If eviction is enabled, it frees a contiguous range sooner than compaction.
             let wanted = Some(shard.moves.take_shortage());
             let wanted = wanted.filter(|bytes| *bytes > 0 && self.config.eviction.low == 0);
-            let (reclaim_nodes, avoid, draining_extents) = (
-                shard.reclaim.compacting(),
-                self.liveness.unusable_nodes(&self.groups.directory, &[]),
-                shard.reclaim.draining(),
-            );
+            let reclaim_nodes = shard.reclaim.compacting();
+            let avoid = self.liveness.unusable_nodes(&self.groups.directory, &[]);
+            let draining_extents = shard.reclaim.draining();
             let request = CompactionRequest { wanted, reclaim_nodes, avoid, stuck: stuck.clone(), draining_extents };
             let state: Shard = shard.hosted.frozen();
             let Some(Sparse { extent, live_bytes, values }) = state.sparse_extent(&request) else { continue };

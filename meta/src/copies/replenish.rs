@@ -67,7 +67,8 @@ impl ReplenishPlanner {
         holders: Arc<Holders>,
     ) -> Self {
         let now = Instant::now();
-        let (backlog, scans) = (Backlog::default(), ScanSchedule::new(now));
+        let backlog = Backlog::default();
+        let scans = ScanSchedule::new(now);
         Self { config, groups, liveness, holders, backlog, scans, next_plan: now }
     }
 
@@ -87,7 +88,8 @@ impl ReplenishPlanner {
 
     async fn scan_if_due(&mut self, shard: &HostedShard) -> bool {
         let Ok(term) = shard.hosted.leads() else { return false };
-        let (began, cause) = (Instant::now(), (term, shard.hosted.read(Shard::copy_losses)));
+        let began = Instant::now();
+        let cause = (term, shard.hosted.read(Shard::copy_losses));
         if !self.scans.is_due(began, cause, self.backlog.has_skipped()) {
             return false;
         }
@@ -107,7 +109,9 @@ impl ReplenishPlanner {
             return Ok(false);
         };
         let began = Instant::now();
-        let (at, limits, deadline) = (shard.hosted.log_now()?, self.limits(shard, pacer), began + JOB_TIMEOUT);
+        let at = shard.hosted.log_now()?;
+        let limits = self.limits(shard, pacer);
+        let deadline = began + JOB_TIMEOUT;
         // A plan may discard many outdated values, so it uses a copy and does not block applies.
         let step = shard.hosted.frozen().plan_replenish(self.config.node, at, &mut self.backlog, &limits);
         match step {
@@ -217,7 +221,8 @@ impl ReplenishPlanner {
         let omitted: BTreeSet<u32> = fetched.refused.iter().copied().collect();
         let mut calls = Vec::new();
         for node in grant.holders.iter().map(|holder| holder.region.node).filter(|node| *node != job.target) {
-            let (mut message, omitted) = (copies_at(node), &omitted);
+            let mut message = copies_at(node);
+            let omitted = &omitted;
             message.entries.retain(|copy| !omitted.contains(&copy.slot));
             calls.push(async move {
                 let reply = moves::move_at(&self.holders, node, message, deadline).await?;

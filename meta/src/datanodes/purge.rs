@@ -28,7 +28,9 @@ const VALUES_IN_FLIGHT: usize = 256;
 /// revocation can be applied after it.
 pub(crate) async fn run(directory: Arc<Hosted<Directory>>, shard: Arc<Hosted<Shard>>) {
     let mut changes = directory.watch();
-    let (mut scanned, mut pause, mut due) = (None, Duration::ZERO, Instant::now());
+    let mut scanned = None;
+    let mut pause = Duration::ZERO;
+    let mut due = Instant::now();
     loop {
         changes.mark_unchanged();
         let number = directory.read(|state| state.revocations().map(|list| list.statement.number));
@@ -63,14 +65,16 @@ pub(crate) async fn wait(directory: &Hosted<Directory>, shard: &Hosted<Shard>, d
 
 async fn scan(directory: &Hosted<Directory>, shard: &Hosted<Shard>) -> Vec<RevokedValue> {
     let serials = directory.read(|state| state.revocations().map(|list| list.statement.serials.clone()));
-    let (serials, state) = (serials.unwrap_or_default(), shard.frozen());
+    let serials = serials.unwrap_or_default();
+    let state = shard.frozen();
     // The task is cancelled only when the runtime shuts down.
     tokio::task::spawn_blocking(move || state.revoked_values(&serials)).await.unwrap_or_default()
 }
 
 async fn remove(shard: &Hosted<Shard>, values: &[RevokedValue]) -> Result<(), Refusal> {
     for chunk in values.chunks(VALUES_IN_FLIGHT) {
-        let (at, deadline) = (shard.log_now()?, Instant::now() + PROPOSAL_TIMEOUT);
+        let at = shard.log_now()?;
+        let deadline = Instant::now() + PROPOSAL_TIMEOUT;
         let commands: Vec<_> = chunk.iter().flat_map(|value| value.removal(at)).collect();
         // The shard refuses a command if the value changed since the scan. The next scan finds any copy that remains.
         for result in join_all(commands.into_iter().map(|command| shard.propose(command, deadline))).await {

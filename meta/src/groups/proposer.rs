@@ -230,7 +230,8 @@ impl<S: Replicated> Driver<S> {
         {
             self.accept(submission);
         }
-        let (keeper, now) = (Arc::clone(&self.keeper), Instant::now());
+        let keeper = Arc::clone(&self.keeper);
+        let now = Instant::now();
         let plan_requests: Vec<Submission<S>> = if self.planning {
             Vec::new()
         } else {
@@ -263,7 +264,8 @@ impl<S: Replicated> Driver<S> {
         keeper: &Timekeeper,
         submissions: Vec<Submission<S>>,
     ) -> (LogTime, Vec<EncodedCommand<S>>) {
-        let (mut plan_requests, mut replies) = (Vec::new(), Vec::new());
+        let mut plan_requests = Vec::new();
+        let mut replies = Vec::new();
         for submission in submissions {
             match submission.kind {
                 SubmissionKind::PlanRequest(_) if submission.deadline <= now => {

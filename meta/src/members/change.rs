@@ -261,7 +261,8 @@ async fn execute<S: Replicated>(hosted: &Hosted<S>, step: &Step) {
     if hosted.leads().is_err() {
         return;
     }
-    let (group, deadline) = (&hosted.group, Instant::now() + PROPOSAL_TIMEOUT);
+    let group = &hosted.group;
+    let deadline = Instant::now() + PROPOSAL_TIMEOUT;
     let taken = match step {
         Step::Done | Step::Wait(_) => return,
         Step::AddLearner { node, address } => group.add_learner(*node, address.clone(), deadline).await,

@@ -53,7 +53,8 @@ impl<S: Replicated> Leadership for Hosted<S> {
         if status.role != Role::Leader {
             return BTreeMap::new();
         }
-        let (answering, last) = (self.group.answering(timing.election_min), status.last_log.map_or(0, |index| index.0));
+        let answering = self.group.answering(timing.election_min);
+        let last = status.last_log.map_or(0, |index| index.0);
         let eligible = |(node, matched): (&RaftNodeId, &Option<quarry_raft::LogIndex>)| {
             let matched = matched.as_ref()?.0;
             let voter = status.members.get(node).is_some_and(|member| member.voter);
@@ -137,7 +138,9 @@ impl Leaderships {
 
     /// Builds the balancer's input. With `stability`, only stable transfer targets are included.
     fn view(&self, mut stability: Option<(&mut Stability, Duration)>) -> View {
-        let (timing, now, mut draining) = (self.config.timing, Instant::now(), self.host.draining_peers());
+        let timing = self.config.timing;
+        let now = Instant::now();
+        let mut draining = self.host.draining_peers();
         // A leaving member must not get its leaderships back.
         let leaves = |directory: &Directory| directory.change_under_way()?.change.leaving_node();
         draining.extend(self.groups.directory.read(leaves).map(|node| RaftNodeId(node.0)));
@@ -312,7 +315,8 @@ fn all(groups: &Groups) -> impl Iterator<Item = &dyn Leadership> + Send {
 }
 
 fn record_transfer(result: &Result<(), RaftError>, transfer: LeaderTransfer, reason: Reason) {
-    let (LeaderTransfer { group, to }, reason_name) = (transfer, reason.name());
+    let LeaderTransfer { group, to } = transfer;
+    let reason_name = reason.name();
     match result {
         Ok(()) => {
             metrics::leader_moved(reason);

@@ -231,7 +231,8 @@ impl Upgrader {
     /// enabled or a group stops.
     async fn follow(self: Arc<Self>, index: usize) {
         let shard = &self.groups.shards[index];
-        let (mut directory_status, mut shard_status) = (self.groups.directory.watch(), shard.hosted.watch());
+        let mut directory_status = self.groups.directory.watch();
+        let mut shard_status = shard.hosted.watch();
         while !is_enabled(shard) {
             if self.groups.directory.read(has_durable_namespace) {
                 self.exclude_older_builds(Feature::DurableValues).await;
@@ -275,7 +276,8 @@ impl Upgrader {
 /// Refuses a joining node that cannot read the cluster's states.
 pub(crate) fn check_joining(groups: &Groups, address: &str, status: &v1::StatusReply) -> Result<(), Refusal> {
     let Some(feature) = in_use(groups) else { return Ok(()) };
-    let (node, reads) = (NodeId(status.node), Some(status.state_version_read));
+    let node = NodeId(status.node);
+    let reads = Some(status.state_version_read);
     check_builds(feature, &[Member { node, address: address.to_owned(), reads }])
 }
 

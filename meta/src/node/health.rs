@@ -162,7 +162,8 @@ async fn check_groups(config: &MetaConfig, groups: &Groups, links: &mut BTreeMap
     // Sending the local feed position keeps the reply small.
     let seen = groups.directory.read(|directory| directory.feed_position());
     let calls = links.iter().map(|(address, link)| {
-        let (address, mut link) = (address.clone(), link.clone());
+        let address = address.clone();
+        let mut link = link.clone();
         let request = v1::DescribeRequest { seen: Some(seen.into()) };
         async move {
             let reply = timeout(PEER_TIMEOUT, link.describe(request)).await.ok()?.ok()?;

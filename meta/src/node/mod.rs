@@ -136,7 +136,9 @@ impl MetaNode {
     ) -> Result<Self, MetaError> {
         config.check()?;
         objects.check()?;
-        let (dir, cluster, node) = (config.data_dir.clone(), config.cluster, config.node);
+        let dir = config.data_dir.clone();
+        let cluster = config.cluster;
+        let node = config.node;
         let raft_dir = tokio::task::spawn_blocking(move || disk::claim(&dir, cluster, node))
             .await
             .map_err(|error| MetaError::Disk { operation: "claim the folder".to_owned(), source: error.into() })??;
@@ -443,14 +445,17 @@ fn spawn_object_tasks(
 ) {
     tasks.spawn(run_journal_evictor(Arc::clone(groups), Arc::clone(journals)));
     for index in 0..groups.shards.len() {
-        let (groups, origins, upgrader) = (Arc::clone(groups), Arc::clone(origins), Arc::clone(upgrader));
+        let groups = Arc::clone(groups);
+        let origins = Arc::clone(origins);
+        let upgrader = Arc::clone(upgrader);
         tasks.spawn(Uploader { config, groups, origins, upgrader, index }.run());
     }
 }
 
 /// Checks that the Raft folder's generation, which links use, equals the directory's. They are raised together.
 fn check_generation(dir: &std::path::Path, host: &Host, directory: &Hosted<Directory>) -> Result<(), MetaError> {
-    let (folder, recorded) = (host.generation(), directory.read(|state| state.cluster().map(|_| state.generation().0)));
+    let folder = host.generation();
+    let recorded = directory.read(|state| state.cluster().map(|_| state.generation().0));
     match recorded {
         Some(directory) if directory != folder => {
             Err(MetaError::Generations { dir: dir.to_owned(), folder, directory })

@@ -61,7 +61,8 @@ impl Alarms {
         }
         let age = totals.oldest_tombstone.map(|since| log_now.since(since)).unwrap_or_default();
         if age > self.tombstone_age_max && self.log_tombstones_at <= now {
-            let (tombstones, oldest_seconds) = (totals.tombstones, age.as_secs());
+            let tombstones = totals.tombstones;
+            let oldest_seconds = age.as_secs();
             tracing::warn!(shard, tombstones, oldest_seconds, "deletes overdue: the origin may still hold the objects");
             self.log_tombstones_at = now + TOMBSTONE_OVERDUE;
         }

@@ -79,7 +79,8 @@ impl<I: AttemptIo> Attempt<'_, I> {
     }
 
     async fn reconcile(&self) -> Result<(), Stop> {
-        let (mut phase, mut may_restart) = (Phase::Started, true);
+        let mut phase = Phase::Started;
+        let mut may_restart = true;
         loop {
             let head = self.head().await?;
             phase = match (head.record.judge(&head.seen, &self.rules), phase) {
@@ -166,7 +167,8 @@ impl<I: AttemptIo> Attempt<'_, I> {
     async fn delete(&self, head: Head, request: OriginRequest) -> Result<Phase, Stop> {
         let SeenObject { etag, version_id, .. } = head.seen.object.ok_or(Stop::Outdated)?;
         let not_after_ms = self.rules.not_after_ms(head.seen.origin_ms);
-        let (namespace, key) = (self.id.namespace.0, self.id.key.to_string().into());
+        let namespace = self.id.namespace.0;
+        let key = self.id.key.to_string().into();
         let message = v1::DeleteOriginRequest { namespace, key, etag, version_id, not_after_ms };
         let failure = self.under_lease(request, not_after_ms, || self.io.delete(head.node, message)).await?;
         Ok(Phase::Deleted(failure.unwrap_or_else(|| without_effect("the origin still has the deleted object"))))
@@ -203,9 +205,12 @@ impl<I: AttemptIo> Attempt<'_, I> {
 
     /// Delays the next attempt. A failure that the record already shows gets no log entry.
     async fn postpone(&self, failure: OriginError, start: &Start) -> Result<Outcome, Stop> {
-        let (record, cause, detail) = (self.record()?, failure.cause, Detail::new(&failure.why));
+        let record = self.record()?;
+        let cause = failure.cause;
+        let detail = Detail::new(&failure.why);
         tracing::debug!(shard = self.shard.0, version = %self.id.version, why = failure.why, "attempt failed");
-        let (object, after) = (self.id.clone(), cause.delay(record.failures.saturating_add(start.retries)));
+        let object = self.id.clone();
+        let after = cause.delay(record.failures.saturating_add(start.retries));
         let has_old_detail = record.detail != detail && start.retries >= RETRIES_PER_DETAIL;
         let (state, command) = if record.is_abandoned() {
             (record.state(), ObjectCommand::Defer { object, revision: None, after, detail })

@@ -53,7 +53,8 @@ pub(crate) async fn run_journal_evictor(groups: Arc<Groups>, journals: Arc<Journ
             continue;
         }
         let is_woken = timeout(POLL, journals.pressure.wake.notified()).await.is_ok();
-        let (now, mut nodes) = (Instant::now(), journals.shortfalls().nodes());
+        let now = Instant::now();
+        let mut nodes = journals.shortfalls().nodes();
         let forgetting = journals.with_orders(&nodes);
         forgetting_since.retain(|node, since| forgetting.contains(node) && now < *since + 2 * FORGET_TIMEOUT);
         nodes.retain(|node| {
@@ -196,7 +197,8 @@ pub(super) struct LostPages {
 
 impl LostPages {
     pub(super) async fn evict(&mut self, shard: &HostedShard) {
-        let (now, counts) = (Instant::now(), shard.hosted.read(|it| (it.census().lost, it.object_totals().uploads)));
+        let now = Instant::now();
+        let counts = shard.hosted.read(|it| (it.census().lost, it.object_totals().uploads));
         if counts.0 == 0 || self.scanned.is_some_and(|(scanned, at)| scanned == counts && now < at + LOST_INTERVAL) {
             return;
         }

@@ -118,7 +118,9 @@ impl Uploader {
     /// Runs until `term` ends.
     async fn lead(&self, term: Term, mut alarms: Alarms) {
         let shard = self.shard();
-        let (mut attempts, mut lost, mut poll_at) = (Attempts::default(), LostPages::default(), Instant::now());
+        let mut attempts = Attempts::default();
+        let mut lost = LostPages::default();
+        let mut poll_at = Instant::now();
         while let Ok(log_now) = shard.hosted.log_now()
             && shard.hosted.leads().is_ok_and(|current| current == term)
         {
@@ -166,7 +168,8 @@ impl Uploader {
             }
         }
         let share = ATTEMPTS / self.groups.shards.len() / queues.len().max(1);
-        let (now, limit) = (Instant::now(), share.clamp(ATTEMPTS_PER_QUEUE_MIN, ATTEMPTS_PER_QUEUE_MAX));
+        let now = Instant::now();
+        let limit = share.clamp(ATTEMPTS_PER_QUEUE_MIN, ATTEMPTS_PER_QUEUE_MAX);
         for (&queue_id @ (namespace, work), queue) in queues {
             // The local directory replica may lag behind the shard.
             let Some((rules, upload_parts)) = self.settings(namespace) else { continue };
@@ -176,7 +179,9 @@ impl Uploader {
             });
             for start in starts {
                 running.insert(start.id.clone());
-                let (groups, origins, index) = (Arc::clone(&self.groups), Arc::clone(&self.origins), self.index);
+                let groups = Arc::clone(&self.groups);
+                let origins = Arc::clone(&self.origins);
+                let index = self.index;
                 tasks.spawn(async move {
                     let shard = &groups.shards[index];
                     let io = LeaderIo::new(shard, &origins, &start.id, upload_parts);

@@ -75,7 +75,8 @@ impl Origins {
     }
 
     pub(super) async fn abort(&self, target: v1::UploadTarget) -> Result<(), OriginError> {
-        let (message, deadline) = (&v1::AbortUploadRequest { target: Some(target) }, Instant::now() + CALL_TIMEOUT);
+        let message = &v1::AbortUploadRequest { target: Some(target) };
+        let deadline = Instant::now() + CALL_TIMEOUT;
         let abort = |node| async move {
             let call = self.call(node, message.clone(), deadline, |mut client, request| async move {
                 client.abort_upload(request).await
@@ -91,7 +92,8 @@ impl Origins {
         node: NodeId,
         target: v1::UploadTarget,
     ) -> Result<v1::BeginUploadReply, OriginError> {
-        let (message, deadline) = (v1::BeginUploadRequest { target: Some(target) }, Instant::now() + CALL_TIMEOUT);
+        let message = v1::BeginUploadRequest { target: Some(target) };
+        let deadline = Instant::now() + CALL_TIMEOUT;
         let call =
             self.call(node, message, deadline, |mut client, request| async move { client.begin_upload(request).await });
         let mut reply = call.await.map_err(|error| OriginError::unreachable(node, &error))?;
@@ -119,7 +121,8 @@ impl Origins {
         let mut nodes = self.live_nodes();
         let first = self.turn.fetch_add(1, Ordering::Relaxed) % nodes.len().max(1);
         nodes.rotate_left(first);
-        let (mut nodes, mut calls) = (nodes.into_iter(), FuturesUnordered::new());
+        let mut nodes = nodes.into_iter();
+        let mut calls = FuturesUnordered::new();
         let hedge_after = (deadline.saturating_duration_since(Instant::now()) / 3).clamp(HEDGE_MIN, HEDGE_MAX);
         let mut failure = OriginError::new(Cause::Unreachable, "no data node is available to contact the origin");
         loop {

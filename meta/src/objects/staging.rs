@@ -64,7 +64,8 @@ pub(super) struct Staging<'a> {
 impl Staging<'_> {
     /// Checks that every part without a receipt can be read.
     pub(super) async fn check_pages(&self, receipts: &Receipts) -> Result<(), OriginError> {
-        let (silent, mut result) = (self.origins.silent_nodes(), Ok(()));
+        let silent = self.origins.silent_nodes();
+        let mut result = Ok(());
         for number in (0..self.layout.parts()).filter(|number| !receipts.contains_key(number)) {
             match self.sources(number, &silent) {
                 Err(failure) if failure.cause == Cause::PageLost => return Err(failure),
@@ -118,7 +119,8 @@ impl Staging<'_> {
 
     /// Stages one part on the best holder, or else on the others. Returns its receipt.
     async fn stage(&self, target: &v1::UploadTarget, number: u32) -> Result<String, OriginError> {
-        let (mut tried, mut tries) = (BTreeSet::new(), 0);
+        let mut tried = BTreeSet::new();
+        let mut tries = 0;
         loop {
             let pages = self.sources(number, &self.origins.silent_nodes())?;
             let mut held = pages_by_node(&pages);

@@ -391,7 +391,8 @@ impl Backup {
         let mut trailer = [0; TRAILER_LEN];
         file.read_exact_at(&mut trailer, length - TRAILER_BYTES).map_err(&io)?;
         let number = |at: usize| u32::from_le_bytes(trailer[at..at + 4].try_into().expect("the range has 4 bytes"));
-        let (bytes, crc) = (u64::from(number(0)), number(4));
+        let bytes = u64::from(number(0));
+        let crc = number(4);
         let at =
             (length - TRAILER_BYTES).checked_sub(bytes).filter(|at| *at >= HEAD_BYTES && bytes <= MANIFEST_BYTES_MAX);
         let at = at.ok_or_else(|| damaged("the end", format!("a manifest of {bytes} bytes does not fit")))?;

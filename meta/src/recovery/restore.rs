@@ -90,7 +90,8 @@ fn create_folder(
 
 /// Checks that node ids and addresses are unique.
 fn check_unique(metas: &[NewMeta]) -> Result<(), RecoveryError> {
-    let (mut nodes, mut addresses) = (BTreeSet::new(), BTreeSet::new());
+    let mut nodes = BTreeSet::new();
+    let mut addresses = BTreeSet::new();
     for meta in metas {
         if !nodes.insert(meta.node) {
             return Err(RecoveryError::PlannedTwice { found: meta.node.to_string() });

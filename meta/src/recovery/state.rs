@@ -54,7 +54,8 @@ impl ClusterState {
     /// Replays each log of a stopped node to its end, which includes every acknowledged entry that reached the node.
     pub(super) fn from_folder(offline: &Offline) -> Result<Self, RecoveryError> {
         let directory = replay(offline, GroupId(0), Directory::new())?;
-        let (generation, count) = (directory.0.generation(), directory.0.shards());
+        let generation = directory.0.generation();
+        let count = directory.0.shards();
         if directory.0.cluster().is_none() {
             return Err(RecoveryError::NoCluster);
         }

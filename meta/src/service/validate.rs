@@ -93,7 +93,8 @@ pub(crate) fn check_version(clock: HybridClock, wall_ms: u64, current: Option<Hy
     if !clock.too_far_ahead(wall_ms, current) {
         return Ok(());
     }
-    let (version_ms, limit_ms) = (clock.wall_ms(), millis(VERSION_AHEAD_MAX));
+    let version_ms = clock.wall_ms();
+    let limit_ms = millis(VERSION_AHEAD_MAX);
     Err(Refusal::VersionAhead(v1::VersionAhead { version_ms, wall_ms, limit_ms }))
 }
 

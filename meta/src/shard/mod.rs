@@ -141,7 +141,8 @@ impl HostedShard {
             return;
         }
         // Entries keep the order of their proposals, so this one is applied after the failed ones, if they ever are.
-        let (barrier, deadline) = (ShardCommand::Tick { horizon: None }, Instant::now() + PROPOSAL_TIMEOUT);
+        let barrier = ShardCommand::Tick { horizon: None };
+        let deadline = Instant::now() + PROPOSAL_TIMEOUT;
         if let Err(refusal) = self.propose_and_unblock(term, barrier, victims, deadline).await {
             tracing::debug!(shard = self.id.0, %refusal, "failed eviction not settled");
         }

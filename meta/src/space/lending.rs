@@ -181,7 +181,8 @@ async fn reclaim_round(
     let mut spares: BTreeMap<NodeId, u32> = BTreeMap::new();
     let mut next: Option<Instant> = None;
     let mut wake_at = |at: Instant| next = Some(next.map_or(at, |next| next.min(at)));
-    let (mut still_empty, mut still_requested) = (BTreeSet::new(), BTreeSet::new());
+    let mut still_empty = BTreeSet::new();
+    let mut still_requested = BTreeSet::new();
     let mut work = Vec::new();
     for (shard, own) in shards.iter().zip(&all) {
         if shard.hosted.leads().is_err() {
@@ -203,7 +204,8 @@ async fn reclaim_round(
             let since = *empty.entry((shard.id, lent)).or_insert(now);
             by_node.entry(lent.0.region.node).or_default().push((since, lent));
         }
-        let (mut to_evict, mut compacting) = (Vec::new(), BTreeSet::new());
+        let mut to_evict = Vec::new();
+        let mut compacting = BTreeSet::new();
         for (node, held) in own.nodes.iter() {
             let mut idle = by_node.remove(node).unwrap_or_default();
             // Draining extents first, then the longest empty.
@@ -403,7 +405,8 @@ pub(crate) async fn request_extents_for_loads(
     mut nodes: Vec<NodeId>,
     bytes: u64,
 ) -> Result<(), Refusal> {
-    let (lendable, expected) = (groups.lendable(), expected_extents(groups, shard));
+    let lendable = groups.lendable();
+    let expected = expected_extents(groups, shard);
     let own = shard.reclaim.memory(&shard.hosted);
     nodes.retain(|node| {
         let held = own.nodes.get(node).copied().unwrap_or_default();

@@ -76,7 +76,8 @@ impl ShardMemory {
     /// extent if it wants one itself or needs the headroom for its writers.
     #[must_use]
     pub fn can_donate(&self, node: NodeId, requester: &Self) -> bool {
-        let (local, requester) = (self.on(node), requester.on(node));
+        let local = self.on(node);
+        let requester = requester.on(node);
         // An allocation failure takes priority over the donor's headroom, unless the requester has more extents.
         let has_priority = requester.wanted.is_none() || local.extents < requester.extents;
         let needs_headroom = self.is_written && !local.keeps_headroom(requester.donor_divisor()) && has_priority;
@@ -87,7 +88,8 @@ impl ShardMemory {
     /// Whether this shard can empty an extent on `node` for `requester` by compaction and keep enough headroom.
     #[must_use]
     pub fn can_compact(&self, node: NodeId, requester: &Self) -> bool {
-        let (local, least) = (self.on(node), requester.on(node).least());
+        let local = self.on(node);
+        let least = requester.on(node).least();
         !local.has_reclaimable(least)
             && local.largest >= least
             && local.extents > 1

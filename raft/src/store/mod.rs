@@ -107,7 +107,9 @@ impl Store {
             disk::sync_dir(&dir)?;
             let (log, meta) = (Tree::Sled(log), Tree::Sled(meta));
             // Sync through a second handle: sled's `flush` only starts write-out, which a power loss can undo.
-            let (file, flushed, sync) = (File::open(path.join("db"))?, db.clone(), Arc::clone(&config.disk));
+            let file = File::open(path.join("db"))?;
+            let flushed = db.clone();
+            let sync = Arc::clone(&config.disk);
             let flush = move || {
                 flushed.flush()?;
                 sync.sync_data(&file)

@@ -35,7 +35,8 @@ where
     S: Stream<Item = Request> + Unpin,
     F: Future<Output = Reply>,
 {
-    let (requests, replies) = (requests.fuse(), FuturesOrdered::new());
+    let requests = requests.fuse();
+    let replies = FuturesOrdered::new();
     let appends = Appends { requests, send, replies, in_flight: VecDeque::new(), notice: None, withheld: None };
     stream::unfold(Some(appends), |appends| async move {
         let mut appends = appends?;

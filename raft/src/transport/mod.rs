@@ -176,7 +176,8 @@ impl From<&pb::Hello> for Caller {
     fn from(hello: &pb::Hello) -> Self {
         let pb::Hello { protocol: newest, from, to, protocol_since, state: reads, state_proposed, generation, .. } =
             *hello;
-        let (protocol, state) = (protocol(protocol_since, newest), state(reads, state_proposed));
+        let protocol = protocol(protocol_since, newest);
+        let state = state(reads, state_proposed);
         Self { protocol, state, from, to, generation }
     }
 }

@@ -44,7 +44,8 @@ pub(crate) struct GroupRegistry {
 
 impl GroupRegistry {
     pub(crate) fn new(node: RaftNodeId, generation: Arc<Generation>, state: StateVersions) -> Arc<Self> {
-        let (groups, closed) = (RwLock::new(BTreeMap::new()), watch::Sender::new(false));
+        let groups = RwLock::new(BTreeMap::new());
+        let closed = watch::Sender::new(false);
         Arc::new(Self {
             node,
             mark: Arc::default(),
@@ -226,7 +227,8 @@ impl Peer for PeerService {
     }
 
     async fn ask_snapshot(&self, request: Request<pb::SnapshotStart>) -> Result<Response<pb::SnapshotHave>, Status> {
-        let (proved, start) = (request.extensions().get().copied(), request.into_inner());
+        let proved = request.extensions().get().copied();
+        let start = request.into_inner();
         let refused = |refusal| pb::SnapshotHave { refusal: Some(refusal), ..Default::default() };
         let have = match self.handler(&start, proved) {
             Err(refusal) => refused(refusal),

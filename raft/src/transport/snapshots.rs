@@ -161,7 +161,8 @@ fn identity(start: &pb::SnapshotStart) -> Result<SnapshotId, pb::Reason> {
 
 /// The number of bytes of this snapshot already received.
 pub(super) async fn received_bytes(handler: &dyn PeerHandler, start: &pb::SnapshotStart) -> Result<u64, pb::Reason> {
-    let (snapshot_id, snapshots) = (identity(start)?, handler.snapshots());
+    let snapshot_id = identity(start)?;
+    let snapshots = handler.snapshots();
     blocking(move || snapshots.incoming().received_bytes(snapshot_id)).await.map_err(|error| {
         tracing::error!(%error, group = start.group, "cannot inspect the partial snapshot");
         pb::Reason::Stopped
@@ -175,7 +176,9 @@ pub(super) async fn receive(
     mut parts: Streaming<pb::SnapshotPart>,
 ) -> Result<Bytes, pb::Reason> {
     let vote: Vote = decode(&start.vote).map_err(|_| pb::Reason::Malformed)?;
-    let (group, snapshot_id, snapshots) = (GroupId(start.group), identity(&start)?, handler.snapshots());
+    let group = GroupId(start.group);
+    let snapshot_id = identity(&start)?;
+    let snapshots = handler.snapshots();
     let stopped = |error: io::Error| {
         tracing::error!(%error, %group, "a snapshot could not be stored");
         pb::Reason::Stopped

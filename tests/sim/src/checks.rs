@@ -121,7 +121,10 @@ impl Checks {
         checked: Result<(), Violation>,
         log_time: LogTime,
     ) {
-        let (node, group, index, at) = (step.node, step.group, step.index.0, step.entry.at);
+        let node = step.node;
+        let group = step.group;
+        let index = step.index.0;
+        let at = step.entry.at;
         sim::note(format_args!("{node} applies {index} of group {group} at {at}: {}", hex::encode(&hash[..8])));
         if let Err(violation) = checked {
             self.violation(format!("{node}, group {group}, entry {index}: {violation}"));

@@ -413,7 +413,9 @@ impl Client {
         let checks = Arc::clone(&self.world.checks);
         let found = self
             .call_with_retry(shard, |meta, deadline| {
-                let (key, checks, sent) = (key.clone(), Arc::clone(&checks), sim::now());
+                let key = key.clone();
+                let checks = Arc::clone(&checks);
+                let sent = sim::now();
                 async move {
                     let read = |state: &quarry_meta_state::Shard| state.resolve(NAMESPACE, &key);
                     let (found, lease) = match (&meta, mutant) {

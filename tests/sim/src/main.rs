@@ -34,8 +34,12 @@ struct Cli {
 #[expect(clippy::print_stdout, reason = "command-line output")]
 fn main() -> ExitCode {
     let cli = Cli::parse();
-    let (mut failed, mut completed, mut simulated) = (0_u64, 0_u64, Duration::ZERO);
-    let (mut entries, mut operations, mut inconclusive) = (0, 0, 0);
+    let mut failed = 0_u64;
+    let mut completed = 0_u64;
+    let mut simulated = Duration::ZERO;
+    let mut entries = 0;
+    let mut operations = 0;
+    let mut inconclusive = 0;
     let mut coverage = BTreeMap::<String, u64>::new();
     let scenario = cli.scenario.unwrap_or_else(|| cli.mutant.map_or(Scenario::Cache, Mutant::scenario));
     for seed in cli.from..cli.from.saturating_add(cli.seeds) {

@@ -324,7 +324,8 @@ pub(crate) async fn bootstrap_with(world: &World, data_nodes: &[u64], policy: Po
     if world.has_raft() {
         form_groups(world).await?;
     }
-    let (root, uuid) = (SecretKey::from_seed(&[1; 32]), ClusterUuid([3; 16]));
+    let root = SecretKey::from_seed(&[1; 32]);
+    let uuid = ClusterUuid([3; 16]);
     let cluster = Cluster { uuid, generation: Generation(1), shards: SHARDS, root: root.public() };
     propose_to_directory(world, DirectoryCommand::InitCluster(cluster)).await?;
     for (number, &node) in (20..).zip(data_nodes) {
@@ -466,7 +467,8 @@ async fn check_acknowledged(world: &Rc<World>, log: &Rc<ClientLog>) {
 
 /// Checks *Linearizable* for each key. Returns the numbers of operations and of inconclusive keys.
 fn check_linearizable(world: &World, log: &ClientLog) -> (usize, usize) {
-    let (mut count, mut inconclusive) = (0, 0);
+    let mut count = 0;
+    let mut inconclusive = 0;
     for (key, operations) in log.operations.borrow().iter() {
         count += operations.len();
         match history::check_linearizable(operations) {

@@ -66,7 +66,8 @@ impl Unreplicated {
 
     pub(crate) fn apply(&mut self, shard: ShardId, command: ShardCommand) -> Done<ShardOutcome> {
         let state = self.shards.get_mut(&shard).expect("a simulated client knows the shards");
-        let (before, outcome) = (state.clone(), state.apply(now(), command.clone()));
+        let before = state.clone();
+        let outcome = state.apply(now(), command.clone());
         self.entries += 1;
         let step = Step {
             node: NODE,

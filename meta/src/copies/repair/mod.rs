@@ -126,8 +126,10 @@ impl RepairPlanner {
     /// Updates the grace timers, and plans again if the waiting jobs are used up or obsolete.
     async fn plan(&self, progress: &mut Progress, job_bytes: u64) {
         // The timers and the plan use the same state. Otherwise a node that has just restarted would get no grace.
-        let (state, now) = (self.shard().hosted.frozen(), Instant::now());
-        let (census, mut limits) = (state.census(), limits(&self.groups, &self.liveness));
+        let state = self.shard().hosted.frozen();
+        let now = Instant::now();
+        let census = state.census();
+        let mut limits = limits(&self.groups, &self.liveness);
         let journal_bytes = |node| self.liveness.journal(node).map_or(0, |status| status.live_bytes);
         progress.grace.observe(now, &census, journal_bytes, &mut limits);
         let absent = [limits.avoid.clone(), census.down.clone(), census.recovering.clone()];
@@ -178,7 +180,9 @@ impl RepairPlanner {
         let [silent, down, _] = &progress.absent;
         let Some(job) = progress.schedule.start(&(silent | down), is_current) else { return false };
         pacer.charge(job.pages.iter().map(schedule::cost).sum());
-        let (groups, holders, index) = (Arc::clone(&self.groups), Arc::clone(&self.holders), self.index);
+        let groups = Arc::clone(&self.groups);
+        let holders = Arc::clone(&self.holders);
+        let index = self.index;
         progress.jobs.spawn(async move {
             let outcome = job::run(&groups.shards[index], &holders, &job).await;
             (job, outcome)

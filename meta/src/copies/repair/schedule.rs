@@ -94,7 +94,8 @@ impl Schedule {
             if self.attempts.contains_key(&(&page.name).into()) {
                 continue;
             }
-            let (route, cost) = (Route { source, target }, cost(&page));
+            let route = Route { source, target };
+            let cost = cost(&page);
             match last.get_mut(&route) {
                 Some((job, bytes)) if *bytes + cost <= job_bytes && self.waiting[*job].pages.len() < JOB_PAGES_MAX => {
                     *bytes += cost;

@@ -200,7 +200,8 @@ pub(crate) async fn hashes(
 
 async fn hash<S: Replicated>(hosted: &Hosted<S>, index: u64, deadline: Instant) -> Result<v1::GroupHash, Refusal> {
     let frozen = hosted.group.frozen_at(LogIndex(index), deadline).await;
-    let (group, applied) = (hosted.id().0, frozen.last.0);
+    let group = hosted.id().0;
+    let applied = frozen.last.0;
     let hashed = tokio::task::spawn_blocking(move || hash_of(frozen.state)).await.map_err(io::Error::other);
     let hash = hashed.flatten().map_err(|error| rpc::indeterminate(format!("the state was not hashed: {error}")))?;
     Ok(v1::GroupHash { group, applied, hash: hash.to_vec().into() })

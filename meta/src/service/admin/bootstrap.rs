@@ -65,7 +65,8 @@ impl Plan {
         let mut metas = BTreeMap::new();
         for member in request.metas {
             let certificate: Signed<Certificate> = convert::signed(&member.certificate)?;
-            let (node, statement) = (NodeId(member.node), &certificate.statement);
+            let node = NodeId(member.node);
+            let statement = &certificate.statement;
             keyring.admit(&certificate).map_err(|error| {
                 Refusal::Untrusted(v1::Untrusted {
                     why: format!("certificate {} of {node}: {error}", statement.serial),

@@ -32,7 +32,8 @@ pub(crate) async fn create(
     request: v1::CreateNamespaceRequest,
     deadline: Instant,
 ) -> Result<v1::CreateNamespaceReply, Refusal> {
-    let (request_id, policy) = (request_id(request.request, 0)?, policy(groups, &request)?);
+    let request_id = request_id(request.request, 0)?;
+    let policy = policy(groups, &request)?;
     if policy.class == Class::Durable {
         groups.directory.leads()?;
         upgrader.check_members(Feature::DurableValues, deadline).await?;
@@ -49,7 +50,9 @@ pub(crate) async fn create_objects(
 ) -> Result<v1::CreateNamespaceReply, Refusal> {
     let objects = required("policy", request.policy)?.try_into()?;
     let request = required("namespace", request.namespace)?;
-    let (request_id, policy, name) = (request_id(request.request, 0)?, policy(groups, &request)?, request.name);
+    let request_id = request_id(request.request, 0)?;
+    let policy = policy(groups, &request)?;
+    let name = request.name;
     if policy.class != Class::Durable {
         return Err(Refusal::malformed("class", "durable, in a namespace of objects", "cache"));
     }

@@ -47,7 +47,8 @@ const LOAD_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) async fn pin(groups: &Groups, request: v1::PinRequest, deadline: Instant) -> Result<v1::PinReply, Refusal> {
     let shard = groups.shard(ShardId(request.shard))?;
     shard.hosted.leads()?;
-    let (owner, namespace) = (convert::writer_id(&request.owner)?, NamespaceId(request.namespace));
+    let owner = convert::writer_id(&request.owner)?;
+    let namespace = NamespaceId(request.namespace);
     if request.keys.len() > KEYS_PER_PIN_MAX {
         return Err(rpc::too_large("keys", KEYS_PER_PIN_MAX, request.keys.len()));
     }
@@ -93,7 +94,8 @@ pub(crate) async fn pin(groups: &Groups, request: v1::PinRequest, deadline: Inst
     values.lease_ms = millis_u32(pinned.term.duration);
     values.applied_ms = done.at.0;
     add_directory_changes(groups, &mut values, request.seen);
-    let (pin, until_ms) = (pinned.pin.map(Into::into), pinned.term.until.0);
+    let pin = pinned.pin.map(Into::into);
+    let until_ms = pinned.term.until.0;
     Ok(v1::PinReply { pin, values: Some(values), until_ms })
 }
 
@@ -178,7 +180,8 @@ pub(crate) async fn release(
 ) -> Result<v1::ReleasePinReply, Refusal> {
     let shard = groups.shard(ShardId(request.shard))?;
     shard.hosted.leads()?;
-    let (owner, pin) = (convert::writer_id(&request.owner)?, required("pin", request.pin)?.into());
+    let owner = convert::writer_id(&request.owner)?;
+    let pin = required("pin", request.pin)?.into();
     let done = shard.hosted.propose(ShardCommand::Release { owner, pin }, deadline).await?;
     match done.outcome {
         ShardOutcome::Release { held } => Ok(v1::ReleasePinReply { held, applied_ms: done.at.0 }),

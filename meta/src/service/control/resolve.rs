@@ -126,7 +126,8 @@ pub(crate) fn build_reply(
 ) -> (v1::ResolveReply, Leased) {
     let values = values.into_iter();
     let reply = v1::ResolveReply { items: Vec::with_capacity(values.size_hint().0), ..Default::default() };
-    let (batches, bytes) = (HashMap::new(), Vec::new());
+    let batches = HashMap::new();
+    let bytes = Vec::new();
     let mut builder = ReplyBuilder { state, trees, usage, leased: Leased::default(), batches, hashes: 0, bytes, reply };
     for value in values {
         let item = value.map_or_else(v1::Resolved::default, |value| builder.item(&value));

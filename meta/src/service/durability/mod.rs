@@ -61,7 +61,8 @@ impl DurabilityService {
 
     async fn locate_keys(&self, request: v1::LocateRequest, deadline: Instant) -> Result<v1::LocateReply, Refusal> {
         let groups = &self.groups;
-        let (shard, namespace) = (groups.shard(ShardId(request.shard))?, NamespaceId(request.namespace));
+        let shard = groups.shard(ShardId(request.shard))?;
+        let namespace = NamespaceId(request.namespace);
         let keys = keys_of_shard(groups, shard, namespace, &request.keys)?;
         let silent = self.liveness.unusable_nodes(&groups.directory, &[]);
         let read = |state: &Shard| {
@@ -87,7 +88,8 @@ impl DurabilityService {
         request: v1::EvacuateRequest,
         deadline: Instant,
     ) -> Result<v1::EvacuateReply, Refusal> {
-        let (shard, node) = (self.groups.shard(ShardId(request.shard))?, NodeId(request.node));
+        let shard = self.groups.shard(ShardId(request.shard))?;
+        let node = NodeId(request.node);
         // The caller has just drained the node, which the shard learns from the feed.
         let seen = Some(self.groups.directory.read(Directory::feed_position).into());
         let must_start =
@@ -97,7 +99,8 @@ impl DurabilityService {
         }
         let state = shard.hosted.frozen();
         // An open grant can still commit pages to the node, so it counts as one that is needed.
-        let (held, open) = (state.pages_on(node), state.open_writes_on(node));
+        let held = state.pages_on(node);
+        let open = state.open_writes_on(node);
         let is_away = !state.is_recovered(node);
         let blocked = if held.needed == 0 {
             String::new()

@@ -34,7 +34,8 @@ pub(crate) async fn report_pages(
     caller: &Caller,
     deadline: Instant,
 ) -> Result<v1::ReportPagesReply, Refusal> {
-    let (node, seen) = (NodeId(request.node), request.seen);
+    let node = NodeId(request.node);
+    let seen = request.seen;
     caller.is_node(Role::DataNode, node, "ReportPages")?;
     let shard = groups.shard(ShardId(request.shard))?;
     shard.hosted.leads()?;

@@ -109,7 +109,8 @@ impl ObjectsService {
         if request.hold_ms != 0 {
             return Err(Refusal::malformed("hold_ms", "0: the hold belongs to the object", request.hold_ms));
         }
-        let (terms, grant) = (terms(&request)?, required("grant", request.grant)?);
+        let terms = terms(&request)?;
+        let grant = required("grant", request.grant)?;
         caller.is_writer(convert::writer_id(&grant.writer)?, "GrantPages")?;
         let (_, policy) = self.enter(grant.shard, NamespaceId(grant.namespace), grant.seen, deadline).await?;
         let unuploaded_percent = policy.origin.map(|_| self.settings.unuploaded_percent);
@@ -151,12 +152,14 @@ impl Objects for ObjectsService {
         &self,
         request: Request<v1::OpenObjectRequest>,
     ) -> Result<Response<v1::OpenObjectReply>, Status> {
-        let (deadline, caller) = (self.gate.deadline(&request), Caller::of(request.extensions()));
+        let deadline = self.gate.deadline(&request);
+        let caller = Caller::of(request.extensions());
         self.gate.call(self.open(request.into_inner(), caller, deadline)).await
     }
 
     async fn grant_pages(&self, request: Request<v1::GrantWithRequest>) -> Result<Response<v1::GrantReply>, Status> {
-        let (deadline, caller) = (self.gate.deadline(&request), Caller::of(request.extensions()));
+        let deadline = self.gate.deadline(&request);
+        let caller = Caller::of(request.extensions());
         self.gate.call(self.grant(request.into_inner(), caller, deadline)).await
     }
 
@@ -164,7 +167,8 @@ impl Objects for ObjectsService {
         &self,
         request: Request<v1::ObjectSession>,
     ) -> Result<Response<v1::RenewObjectReply>, Status> {
-        let (deadline, caller) = (self.gate.deadline(&request), Caller::of(request.extensions()));
+        let deadline = self.gate.deadline(&request);
+        let caller = Caller::of(request.extensions());
         self.gate.call(self.renew(request.into_inner(), caller, deadline)).await
     }
 
@@ -172,7 +176,8 @@ impl Objects for ObjectsService {
         &self,
         request: Request<v1::ObjectSession>,
     ) -> Result<Response<v1::AbortObjectReply>, Status> {
-        let (deadline, caller) = (self.gate.deadline(&request), Caller::of(request.extensions()));
+        let deadline = self.gate.deadline(&request);
+        let caller = Caller::of(request.extensions());
         self.gate.call(self.abort(request.into_inner(), caller, deadline)).await
     }
 
@@ -180,7 +185,8 @@ impl Objects for ObjectsService {
         &self,
         request: Request<v1::PublishObjectRequest>,
     ) -> Result<Response<v1::PublishObjectReply>, Status> {
-        let (deadline, caller) = (self.gate.deadline(&request), Caller::of(request.extensions()));
+        let deadline = self.gate.deadline(&request);
+        let caller = Caller::of(request.extensions());
         self.gate.call(self.publish(request.into_inner(), caller, deadline)).await
     }
 

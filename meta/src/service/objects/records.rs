@@ -96,11 +96,13 @@ impl ObjectsService {
         request: v1::ListRequest,
         deadline: Instant,
     ) -> Result<v1::ListObjectsReply, Refusal> {
-        let (namespace, (after, limit)) = (NamespaceId(request.namespace), list_bounds(&request)?);
+        let namespace = NamespaceId(request.namespace);
+        let (after, limit) = list_bounds(&request)?;
         let (shard, _) = self.enter(request.shard, namespace, request.seen, deadline).await?;
         let read = |state: &Shard, now| {
             let mut found = state.list_objects(namespace, &request.prefix, after.as_ref());
-            let (mut entries, mut bytes) = (Vec::new(), 0);
+            let mut entries = Vec::new();
+            let mut bytes = 0;
             while entries.len() < limit
                 && bytes < LIST_BYTES
                 && let Some(record) = found.next()

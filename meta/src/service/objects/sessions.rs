@@ -125,7 +125,8 @@ impl ObjectsService {
         use published::Outcome;
         let (shard, object) = self.session(required("session", session)?, &caller, "PublishObject")?;
         objects::layout(length)?;
-        let (namespace, command) = (object.namespace, ObjectCommand::Publish { object, length, checksum });
+        let namespace = object.namespace;
+        let command = ObjectCommand::Publish { object, length, checksum };
         let done = propose_for_session(shard, namespace, command, deadline).await?;
         let outcome = match done.outcome {
             Ok(ObjectOutcome::Published(record)) => {
@@ -152,7 +153,8 @@ impl ObjectsService {
     ) -> Result<(&HostedShard, ObjectId), Refusal> {
         let version = Version::try_from(required("version", session.version)?)?;
         caller.is_writer(version.writer, method)?;
-        let (shard, namespace) = (self.groups.shard(ShardId(session.shard))?, NamespaceId(session.namespace));
+        let shard = self.groups.shard(ShardId(session.shard))?;
+        let namespace = NamespaceId(session.namespace);
         let key = self.key(shard, namespace, &session.key)?;
         shard.hosted.leads()?;
         Ok((shard, ObjectId { namespace, key, version }))

@@ -83,7 +83,9 @@ impl RegistryService {
         };
         self.groups.keyring()?.as_ref().clone().admit(&certificate).map_err(untrusted)?;
         let boot_id = u128::from_le_bytes(convert::array("boot", &request.boot)?);
-        let (node, index, bytes) = (region.node, region.index, request.length);
+        let node = region.node;
+        let index = region.index;
+        let bytes = request.length;
         let applicant = Applicant { node, address: &request.address, instance: NonZeroU64::new(request.instance) };
         let _exclusive = self
             .registrations
@@ -188,7 +190,8 @@ async fn record(
     deadline: Instant,
 ) -> Result<v1::RecordRegionReply, Refusal> {
     let record: Signed<quarry_wire::region::RegionRecord> = convert::signed(&request.record)?;
-    let (region, named) = (record.statement.region, record.statement.incarnation);
+    let region = record.statement.region;
+    let named = record.statement.incarnation;
     caller.is_node(Role::DataNode, region.node, "RecordRegion")?;
     groups.directory.leads()?;
     // The state machine also verifies the signature, but a refusal here saves a log entry.

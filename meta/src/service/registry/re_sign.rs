@@ -63,7 +63,8 @@ pub(crate) async fn batches(
     caller: &Caller,
     deadline: Instant,
 ) -> Result<v1::BatchesReply, Refusal> {
-    let (node, serial) = (NodeId(request.node), CertificateSerial(request.serial));
+    let node = NodeId(request.node);
+    let serial = CertificateSerial(request.serial);
     caller.is_node(Role::DataNode, node, "Batches")?;
     let shard = groups.shard(ShardId(request.shard))?;
     shard.hosted.leads()?;

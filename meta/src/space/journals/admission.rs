@@ -83,7 +83,8 @@ impl Candidates {
         let mut reasons = Vec::new();
         for (node, report) in &mut self.reports {
             let JournalReport::Status(status) = report else { continue };
-            let (share, used) = (status.capacity_bytes / 100 * u64::from(percent), unuploaded[node]);
+            let share = status.capacity_bytes / 100 * u64::from(percent);
+            let used = unuploaded[node];
             let room = share.saturating_sub(used);
             // Open grants may hold values or stay unused, so they shrink a slab but do not refuse it.
             let unreserved = room.saturating_sub(status.reserved_bytes).max(room.min(self.cost));
@@ -114,7 +115,8 @@ impl Candidates {
 
     /// The refusal for a shortage. The `uncertain` nodes may soon have more room than they reported.
     pub(super) fn refusal(&self, policy: Policy, uncertain: &BTreeSet<NodeId>) -> Refusal {
-        let (least, accepting) = (usize::from(policy.least.max(1)), self.accepting().count());
+        let least = usize::from(policy.least.max(1));
+        let accepting = self.accepting().count();
         let pending = self.refusing().filter(|(_, report)| **report == JournalReport::Pending).count();
         if accepting + pending >= least {
             return rpc::not_ready("the data nodes have not reported their journals yet", rpc::RETRY);

@@ -99,7 +99,8 @@ impl Journals {
         percent: u8,
     ) -> Result<(), Refusal> {
         let mut unuploaded: BTreeMap<NodeId, u64> = candidates.reports.keys().map(|node| (*node, 0)).collect();
-        let (mut is_uploading, mut sessions) = (false, 0);
+        let mut is_uploading = false;
+        let mut sessions = 0;
         for shard in self.groups.shards.iter() {
             let totals = shard.hosted.read(|state| {
                 unuploaded.iter_mut().for_each(|(node, bytes)| *bytes += state.unuploaded_bytes(*node));
@@ -114,7 +115,9 @@ impl Journals {
 
     /// The bytes that the eviction of uploaded objects should free, on the live nodes where it may find any.
     pub(crate) fn shortfalls(&self) -> Shortfalls {
-        let (now, uploads, mut shortfalls) = (Instant::now(), self.uploads(), Shortfalls::default());
+        let now = Instant::now();
+        let uploads = self.uploads();
+        let mut shortfalls = Shortfalls::default();
         for node in &self.groups.data_nodes() - &self.liveness.unusable_nodes(&self.groups.directory, &[]) {
             let is_up = self.groups.directory.read(|directory| directory.regions_of(node).any(|it| it.state.up));
             if let Some(status) = self.liveness.journal_report(node).writable()
@@ -134,7 +137,9 @@ impl Journals {
 
     /// The members of `nodes` that may have pages of objects which are uploaded or due for an upload.
     fn with_reclaimable_objects(&self, nodes: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
-        let (now, uploads, mut found) = (Instant::now(), self.uploads(), BTreeSet::new());
+        let now = Instant::now();
+        let uploads = self.uploads();
+        let mut found = BTreeSet::new();
         for shard in self.groups.shards.iter() {
             shard.hosted.read(|state| {
                 let may_evict = state.object_namespaces().any(|it| state.evictable_objects(it).next().is_some());

@@ -176,7 +176,8 @@ impl Shard {
         let outcome = self.validate_commit(id, entry, valid_copies.len());
         let slab = self.slabs.get_mut(&id).expect("the entry was looked up above");
         slab.records.insert(Record::of(entry, outcome));
-        let (value, holders) = ((slab.grant.namespace, entry.key.clone()), slab.slots.len());
+        let value = (slab.grant.namespace, entry.key.clone());
+        let holders = slab.slots.len();
         if outcome == Ok(Committed::Applied) {
             self.commit_pages(id, entry, valid_copies.iter().map(|copy| copy.0));
             if !self.is_bulk(id) {

@@ -214,7 +214,8 @@ impl Shard {
 
     /// Recomputes the pin counts per value and per owner.
     pub(super) fn pinned_of_state(&self) -> (Map<ValueRef, u32>, BTreeMap<WriterId, u32>) {
-        let (mut pinned, mut owners) = (Map::new(), BTreeMap::new());
+        let mut pinned = Map::new();
+        let mut owners = BTreeMap::new();
         for pin in self.pins.values() {
             *owners.entry(pin.owner).or_default() += 1;
             for value in &pin.values {

@@ -203,7 +203,8 @@ impl Planner<'_> {
     /// Whether this shard uses more than half of its memory on `node`. While the node has unlent extents, the shard's
     /// memory is its even share of the node.
     fn is_half_full(&self, node: NodeId) -> bool {
-        let (shard, room) = (self.shard, &self.nodes[&node]);
+        let shard = self.shard;
+        let room = &self.nodes[&node];
         let lent: u64 = room.extents.iter().map(|extent| shard.extents[extent].bytes).sum();
         let total: u64 = shard.regions.values().filter(|it| it.region.node == node).map(|it| it.bytes).sum();
         let memory = if self.lendable.contains_key(&node) { total / u64::from(shard.settings.shards) } else { lent };

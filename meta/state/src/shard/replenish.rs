@@ -233,7 +233,8 @@ struct Planner<'a> {
 
 impl Planner<'_> {
     fn step(&self, group: &Group, values: &mut Vec<SlotRef>, skipped: &mut bool) -> Option<Step> {
-        let (shard, &Group { namespace, slot_size, .. }) = (self.shard, group);
+        let shard = self.shard;
+        let &Group { namespace, slot_size, .. } = group;
         let by_quota = self.quota_slots(group);
         if by_quota == 0 || !group.holders.is_disjoint(&self.limits.avoid) {
             return None;
@@ -296,7 +297,8 @@ impl Planner<'_> {
 
     /// How many slots a move may take on `node`.
     fn spare_slots(&self, node: NodeId, group: &Group) -> u64 {
-        let (room, one) = (self.room(node), u64::from(group.slot_size.0));
+        let room = self.room(node);
+        let one = u64::from(group.slot_size.0);
         if self.shard.move_places(self.at, group.slot_size, 1, &[node], &self.limits.draining_extents).is_none() {
             return 0;
         }

@@ -67,7 +67,8 @@ impl DurableClient {
         if self.cluster.world.checks.has_violation() {
             return;
         }
-        let (read, checks) = (self.get(number).await, &self.cluster.world.checks);
+        let read = self.get(number).await;
+        let checks = &self.cluster.world.checks;
         let is_destroyed = |value: &Located| checks.ledger().is_destroyed(value.version);
         match read {
             Ok(()) => {}
@@ -147,8 +148,11 @@ impl DurableClient {
         let page = Page { name, content: values::content(&payload) };
         let (sender, mut attesting) = mpsc::unbounded_channel();
         for (rank, holder) in grant.holders.iter().enumerate() {
-            let (node, incarnation) = (Rc::clone(self.cluster.node(holder.region.node)), holder.incarnation);
-            let (page, payload, sender) = (page.clone(), payload.clone(), sender.clone());
+            let node = Rc::clone(self.cluster.node(holder.region.node));
+            let incarnation = holder.incarnation;
+            let page = page.clone();
+            let payload = payload.clone();
+            let sender = sender.clone();
             let attests_early = rank == 1 && self.cluster.world.mutant() == Some(Mutant::OneFsync);
             spawn_local(async move {
                 node.transmit().await?;
@@ -174,7 +178,8 @@ impl DurableClient {
 
     /// Reads a value from a journal and verifies it. The error has the value if the shard replied but no holder did.
     async fn get(&mut self, number: u64) -> Result<(), Option<Located>> {
-        let (shard, began) = (shard_of(number), self.log.next());
+        let shard = shard_of(number);
+        let began = self.log.next();
         let locate = move |state: &Shard| state.locate(NAMESPACE, &key(number), &BTreeSet::new());
         let call = self.client.call_with_retry(shard, |meta, deadline| async move {
             meta.resolve(shard, Duration::ZERO, Confirmation::Majority, deadline, locate).await
@@ -223,7 +228,8 @@ async fn publish_late(mut client: Client, mut publish: Publish, mut attesting: m
 }
 
 async fn load(cluster: Rc<Cluster>, number: u64) -> Option<()> {
-    let (shard, mut client) = (shard_of(number), Client::internal(&cluster.world));
+    let shard = shard_of(number);
+    let mut client = Client::internal(&cluster.world);
     let limits = LoadLimits { avoid: cluster.unusable(0), ..LoadLimits::default() };
     let plan = cluster.read_leader(shard, |state| {
         state.plan_load(NodeId(1), state.log_time(), NAMESPACE, &[key(number)], &limits)

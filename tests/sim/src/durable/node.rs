@@ -109,7 +109,8 @@ impl DataNode {
 
     /// Reads a page for a load or a repair, and reports it if it is missing.
     pub(super) fn fetch(&self, name: &PageName) -> Option<Vec<u8>> {
-        let (session, payload) = (self.session()?, self.read(name));
+        let session = self.session()?;
+        let payload = self.read(name);
         if payload.is_none() {
             self.report_dropped(&session, name.clone());
         }
@@ -183,7 +184,8 @@ impl DataNode {
 
     /// Learns from any replica, however stale, whether the incarnation has ended or the shard awaits a report.
     async fn send_heartbeats(self: Rc<Self>, session: Rc<Session>, shard: ShardId) {
-        let (node, own) = (self.id, session.incarnation);
+        let node = self.id;
+        let own = session.incarnation;
         let read = move |state: &Shard| {
             let region = state.region(RegionId { node, index: RegionIndex(0) });
             let has_ended = region.is_some_and(|it| it.incarnation > own || (it.incarnation == own && !it.up));

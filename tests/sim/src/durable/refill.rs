@@ -34,7 +34,8 @@ fn refill(log: &mut Log, step: usize, slots: &mut RangeFrom<u32>) -> Result<(usi
     let pages = log.contents().pages(None, usize::MAX);
     log.forget(pages.iter().step_by(step).map(|page| page.name.clone()))?;
     log.tick()?;
-    let (payload, mut admitted) = ([7; 600], 0);
+    let payload = [7; 600];
+    let mut admitted = 0;
     let version = Version { clock: HybridClock::default(), writer: WriterId([0; 16]) };
     let grant = GrantId { shard: ShardId(1), sequence: Ordinal::default() };
     for slot in slots.map(SlotIndex) {

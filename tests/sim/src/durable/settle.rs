@@ -25,7 +25,8 @@ pub(super) async fn check_copies(cluster: &Cluster) {
 }
 
 fn check_shard(cluster: &Cluster, state: &Shard) -> Result<(), String> {
-    let (shard, census) = (state.id(), state.census());
+    let shard = state.id();
+    let census = state.census();
     let mut listed = BTreeSet::new();
     for value in state.list(NAMESPACE, &[], None).filter_map(|it| state.locate(NAMESPACE, it.key, &BTreeSet::new())) {
         let copies = value.journaled.iter().filter(|copy| copy.available).count();

@@ -217,7 +217,8 @@ impl Store {
     fn change(&mut self, what: &str, operation: impl FnOnce(&mut Log) -> Result<(), JournalError>) -> bool {
         let Some(log) = &mut self.log else { return false };
         let contents = Arc::clone(log.contents());
-        let (before, result) = (contents.status(), operation(log));
+        let before = contents.status();
+        let result = operation(log);
         if contents.status().cleaned_bytes > before.cleaned_bytes {
             self.event("cleaning moved pages");
         }
@@ -238,7 +239,8 @@ impl Store {
     /// Checks that a restart kept every synced page and every synced forget.
     fn check_recovered(&mut self, contents: &Contents) {
         self.check_damage(contents);
-        let (node, known) = (self.node, self.checks.ledger().of(self.node).clone());
+        let node = self.node;
+        let known = self.checks.ledger().of(self.node).clone();
         let is_exact =
             |name: &PageName| matches!(contents.read(name), Ok(Some((_, bytes))) if bytes == payload(name.version));
         // Reading the destroyed pages here would detect their damage before the node does.
@@ -255,7 +257,8 @@ impl Store {
 
     /// Checks that the journal reports damage if it drops a page, and only if it has any.
     fn check_damage(&mut self, contents: &Contents) {
-        let (node, is_reported) = (self.node, contents.status().damaged > 0);
+        let node = self.node;
+        let is_reported = contents.status().damaged > 0;
         if is_reported && !self.has_flipped_bits {
             self.checks.violation(format!("Synced records survive: {node} finds damage on a sound disk"));
         }

@@ -101,7 +101,8 @@ impl ObjectClient {
     }
 
     async fn write_and_publish(&mut self, object: &ObjectId) -> Option<()> {
-        let (shard, terms) = (shard_of(&object.key), Terms { bulk: true, ..Terms::default() });
+        let shard = shard_of(&object.key);
+        let terms = Terms { bulk: true, ..Terms::default() };
         let (grant, _) = self.client.grant(shard, SLOT_SIZE, SlotCount(1), Some(terms), &BTreeSet::new()).await?;
         // Lives often have equal bytes, which S3 gives the same ETag.
         let checksum = if sim::chance(500) { 1 } else { 2 };
@@ -125,7 +126,8 @@ impl ObjectClient {
 
     pub(super) async fn delete(&mut self, key: &ObjectKey) -> Option<()> {
         let shard = shard_of(key);
-        let (request, keys) = (self.client.request(shard), vec![key.clone()]);
+        let request = self.client.request(shard);
+        let keys = vec![key.clone()];
         propose(&mut self.client, shard, ObjectCommand::Delete { request, namespace: OBJECTS, keys })
             .await?
             .ok()
@@ -138,7 +140,8 @@ impl ObjectClient {
     }
 
     async fn stat(&mut self, key: &ObjectKey) -> Option<(Option<Arc<ObjectRecord>>, Ordinal)> {
-        let (shard, read) = (shard_of(key), |state: &Shard| (state.object(OBJECTS, key).cloned(), state.removals()));
+        let shard = shard_of(key);
+        let read = |state: &Shard| (state.object(OBJECTS, key).cloned(), state.removals());
         let stat = self.client.call_with_retry(shard, |meta, deadline| async move {
             meta.resolve(shard, Duration::from_millis(100), Confirmation::Majority, deadline, read).await
         });
@@ -155,7 +158,9 @@ impl ObjectClient {
                 self.world.checks.count("read of pages");
             }
             (_, removals) => {
-                let (world, link, cache) = (Rc::clone(&self.world), self.link.clone(), Rc::clone(&self.cache));
+                let world = Rc::clone(&self.world);
+                let link = self.link.clone();
+                let cache = Rc::clone(&self.cache);
                 spawn_local(async move {
                     let blob = read_through(&world, &link, &cache, key, removals).await?;
                     let verdict = world.checks.objects().read(blob.uploaded_as?.0, began);

@@ -124,7 +124,8 @@ async fn bootstrap(world: &Rc<World>) -> Result<(), String> {
         DirectoryOutcome::Namespace(Ok(OBJECTS)) => {}
         other => return Err(format!("the namespace of objects: {other:?}")),
     }
-    let (mut client, until) = (Client::internal(world), Instant::now() + SETTLE);
+    let mut client = Client::internal(world);
+    let until = Instant::now() + SETTLE;
     for shard in World::shards() {
         // The shard refuses until the feed has brought the namespace.
         while !matches!(propose(&mut client, shard, ObjectCommand::Enable { namespace: OBJECTS }).await, Some(Ok(_))) {

@@ -237,7 +237,8 @@ impl Resolves {
 
 impl Workload for Resolves {
     async fn round(&mut self, time: Duration) -> Result<Round, BenchError> {
-        let (key_batches, lease) = (Arc::clone(&self.key_batches), self.lease);
+        let key_batches = Arc::clone(&self.key_batches);
+        let lease = self.lease;
         let resolve = move |mut writer: Writer, number: usize| {
             let keys = key_batches[number % key_batches.len()].clone();
             async move { writer.resolve(keys, lease).await.map(|_| writer) }

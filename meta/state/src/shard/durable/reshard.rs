@@ -27,7 +27,8 @@ impl Shard {
         let home = |namespace: NamespaceId, key: &Key| key.shard(namespace, count).0 as usize - 1;
         for from in old {
             for (key, value) in from.durable.catalog.values() {
-                let (to, mut value) = (&mut new[home(key.0, &key.1)], value.clone());
+                let to = &mut new[home(key.0, &key.1)];
+                let mut value = value.clone();
                 value.hold_end = value.hold_end.map(|end| now.after(end.since(from.now)));
                 for copy in &mut value.copies {
                     copy.round = to.holder_mut(copy.node).round;

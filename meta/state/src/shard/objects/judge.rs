@@ -70,7 +70,8 @@ impl ObjectRecord {
 
     /// The command that follows a HEAD which did not find the object.
     fn settle_or_defer(&self, seen: &Seen, rules: &OriginRules) -> ObjectCommand {
-        let (object, revision) = (self.id.clone(), self.revision);
+        let object = self.id.clone();
+        let revision = self.revision;
         let wait = self.leases.wait(rules, seen.origin_ms, seen.sent_at);
         if wait.is_zero() {
             return ObjectCommand::Settle { object, revision };

@@ -130,7 +130,8 @@ impl Shard {
 
     pub(super) fn next_object_deadline(&self) -> Option<LogTime> {
         let Objects { sessions, table, requests, .. } = &self.objects;
-        let (session, hold) = (sessions.next_end().map(|it| it.end), table.next_hold_end().map(|(end, _)| end));
+        let session = sessions.next_end().map(|it| it.end);
+        let hold = table.next_hold_end().map(|(end, _)| end);
         [session, hold, requests.next_deadline(self.settings.outcome_kept)].into_iter().flatten().min()
     }
 

@@ -156,7 +156,8 @@ impl Shard {
     /// Counts the objects without scanning them.
     #[must_use]
     pub fn object_totals(&self) -> ObjectTotals {
-        let (table, counters) = (&self.objects.table, &self.objects.counters);
+        let table = &self.objects.table;
+        let counters = &self.objects.counters;
         ObjectTotals {
             states: table.states.clone(),
             sessions: self.objects.sessions.by_put().len() as u64,

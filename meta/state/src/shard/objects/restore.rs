@@ -25,7 +25,8 @@ impl Shard {
 
     /// Moves this shard's objects to the `new` shards, which already have their pages. Keeps the rest of each delay.
     pub(in crate::shard) fn reshard_objects(&self, new: &mut [Self]) {
-        let (now, count) = (new[0].now, new[0].settings.shards);
+        let now = new[0].now;
+        let count = new[0].settings.shards;
         let shift = |at: LogTime| at.after(now.since(self.now));
         let home = |ObjectId { namespace, key, .. }: &ObjectId| key.shard(*namespace, count).0 as usize - 1;
         for to in &mut *new {

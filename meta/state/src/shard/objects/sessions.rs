@@ -58,7 +58,8 @@ impl Sessions {
     }
 
     pub(super) fn insert(&mut self, session: Session) {
-        let (put, end) = (session.id.put(), session.end);
+        let put = session.id.put();
+        let end = session.end;
         if let Some(old) = self.by_put.insert(put, session) {
             self.ends.remove(&(old.end, put));
         }
@@ -66,7 +67,8 @@ impl Sessions {
     }
 
     fn remove(&mut self, id: &ObjectId) -> Option<Session> {
-        let (put, end) = (id.put(), self.get(id)?.end);
+        let put = id.put();
+        let end = self.get(id)?.end;
         self.ends.remove(&(end, put));
         self.by_put.remove(&put)
     }
@@ -218,7 +220,9 @@ impl Shard {
     /// Checks that the catalog has exactly the pages of this length and checksum. Returns their quota bytes.
     pub(super) fn verify_pages(&self, id: &ObjectId, length: u64, checksum: u32) -> Result<u64, ObjectRefusal> {
         let layout = Layout::new(length).ok_or(ObjectRefusal::TooLarge(length))?;
-        let (mut next, mut sum, mut quota_bytes) = (0, Checksum::default(), 0);
+        let mut next = 0;
+        let mut sum = Checksum::default();
+        let mut quota_bytes = 0;
         for ((_, key), page) in self.durable.catalog.pages_of(id.put()) {
             let number = PageKey::parse(key).map_or(next, |page| page.number);
             let bytes = layout.page(next);

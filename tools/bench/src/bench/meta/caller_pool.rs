@@ -66,7 +66,8 @@ impl<C: Send + 'static> CallerPool<C> {
         let start = Arc::new(Barrier::new(self.callers.len()));
         let mut tasks = JoinSet::new();
         for (caller, input) in self.callers.drain(..).zip(inputs) {
-            let (start, work) = (Arc::clone(&start), work.clone());
+            let start = Arc::clone(&start);
+            let work = work.clone();
             tasks.spawn(async move {
                 start.wait().await;
                 let started = Instant::now();
@@ -74,7 +75,8 @@ impl<C: Send + 'static> CallerPool<C> {
                 Ok::<_, HarnessError>((caller, output, started, Instant::now()))
             });
         }
-        let (mut outputs, mut span) = (Vec::new(), None::<(Instant, Instant)>);
+        let mut outputs = Vec::new();
+        let mut span = None::<(Instant, Instant)>;
         while let Some(done) = tasks.join_next().await {
             let (caller, output, started, ended) = done.expect("a caller does not panic")?;
             self.callers.push(caller);
@@ -94,7 +96,8 @@ impl<C: Send + 'static> CallerPool<C> {
         let each = move |mut caller: C, ()| {
             let call = call.clone();
             async move {
-                let (until, mut latencies) = (Instant::now() + time, Vec::new());
+                let until = Instant::now() + time;
+                let mut latencies = Vec::new();
                 while latencies.is_empty() || Instant::now() < until {
                     let started = Instant::now();
                     caller = call(caller, latencies.len()).await?;

@@ -39,7 +39,8 @@ impl Commits {
 
 impl Workload for Commits {
     async fn round(&mut self, time: Duration) -> Result<Round, BenchError> {
-        let (callers, batch) = (self.pool.callers.len(), self.batch);
+        let callers = self.pool.callers.len();
+        let batch = self.batch;
         #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a small positive number")]
         let batches = (self.per_second * time.as_secs_f64() / callers as f64).round() as usize;
         let batches = batches.clamp(2, BATCHES_MAX);
@@ -93,7 +94,8 @@ impl Commits {
 
     /// CPU time and disk bytes per commit for each role, excluding the warm-up round.
     pub(super) fn parts(&self, case: &str) -> Vec<Row> {
-        let (mut all, mut commits) = (BTreeMap::<&'static str, Usage>::new(), 0);
+        let mut all = BTreeMap::<&'static str, Usage>::new();
+        let mut commits = 0;
         for (round_usage, count) in self.round_usage.iter().skip(1) {
             commits += count;
             for (role, usage) in round_usage {

@@ -21,7 +21,8 @@ pub(in crate::bench) fn appends(dir: &Path, time: Duration) -> Result<Round, Ben
     let path = dir.join("appends");
     let io_error = |source| BenchError::Folder { path: path.clone(), source };
     let block = vec![0x5a; APPEND_BYTES];
-    let (until, mut round) = (Instant::now() + time, Round::default());
+    let until = Instant::now() + time;
+    let mut round = Round::default();
     while round.latencies.is_empty() || Instant::now() < until {
         let mut file = File::create(&path).map_err(io_error)?;
         for _ in 0..APPENDS_PER_FILE {
@@ -54,7 +55,8 @@ impl Usage {
             let path = format!("/proc/{pid}/{name}");
             fs::read_to_string(&path).map_err(BenchError::io(path))
         };
-        let (stat, bytes) = (read("stat")?, read("io")?);
+        let stat = read("stat")?;
+        let bytes = read("io")?;
         // Skip the command name, which may contain spaces. utime and stime are fields 14 and 15 of the whole line.
         let fields: Vec<&str> = stat.rsplit_once(')').map_or("", |(_, rest)| rest).split_whitespace().collect();
         let ticks = |at: usize| fields.get(at).and_then(|field| field.parse::<u32>().ok());

@@ -32,9 +32,10 @@ pub(super) async fn run(session: &mut Session) -> Result<(), BenchError> {
         (&SHARDS[..], SETTLE_TIME, IDLE_TIME)
     };
     for shards in all {
-        let (idle_case, commits) =
-            (format!("shards{shards}/idle"), format!("shards{shards}/commit/{BATCH}/callers{CALLERS}"));
-        let (wants_idle, wants_commits) = (session.wants(&idle_case), session.wants(&commits));
+        let idle_case = format!("shards{shards}/idle");
+        let commits = format!("shards{shards}/commit/{BATCH}/callers{CALLERS}");
+        let wants_idle = session.wants(&idle_case);
+        let wants_commits = session.wants(&commits);
         if !wants_idle && !wants_commits {
             continue;
         }
