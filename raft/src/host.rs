@@ -13,13 +13,13 @@ use tokio::time::sleep;
 
 use crate::config::HostConfig;
 use crate::error::{IoContext, RaftError};
+use crate::folder::mark::{FolderId, MarkStatus, Roster};
 use crate::group::Group;
-use crate::group_handler::{GroupHandler, LeaderContact};
+use crate::group::handler::{GroupHandler, LeaderContact};
+use crate::group::lease;
+use crate::group::replica::{Cell, Replica, blocking};
 use crate::ids::{GroupId, RaftNodeId};
-use crate::lease;
 use crate::machine::{MAX_COMMAND_BYTES, Machine};
-use crate::mark::{FolderId, MarkStatus, Roster};
-use crate::replica::{Cell, Replica, blocking};
 use crate::store::Store;
 use crate::store::log::GroupLog;
 use crate::store::snapshot::Snapshots;

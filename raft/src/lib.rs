@@ -16,24 +16,15 @@
 //! The application provides command semantics, time, authorization and TLS (through [`Connect`] and its server).
 
 mod config;
-mod election_order;
 mod error;
-mod fault;
-mod generation;
+mod folder;
 mod group;
-mod group_handler;
 mod host;
 mod ids;
-mod lease;
 mod machine;
-mod mark;
 mod metrics;
-mod offline;
-mod reads;
-mod replica;
 #[cfg(feature = "sim")]
 pub mod sim;
-mod status;
 mod store;
 mod transport;
 mod types;
@@ -41,14 +32,14 @@ mod versions;
 
 pub use config::{Connect, DiskSync, Fdatasync, HostConfig, Timing};
 pub use error::{LeaderHint, ProposeError, RaftError, ReadError};
-pub use fault::{Fault, FaultCause};
+pub use folder::mark::{FolderId, MarkStatus, Roster};
+pub use folder::offline::{FoundEntry, FoundGroup, FoundKind, FoundVote, LogPosition, Offline, Seed, create_folder};
+pub use group::fault::{Fault, FaultCause};
+pub use group::status::{GroupStatus, Member, Role};
 pub use group::{Applied, Frozen, Group};
 pub use host::Host;
 pub use ids::{GroupId, LogIndex, RaftNodeId, Term};
 pub use machine::{MAX_COMMAND_BYTES, Machine, SnapshotWriter};
-pub use mark::{FolderId, MarkStatus, Roster};
 pub use metrics::describe_metrics;
-pub use offline::{FoundEntry, FoundGroup, FoundKind, FoundVote, LogPosition, Offline, Seed, create_folder};
-pub use status::{GroupStatus, Member, Role};
 pub use transport::service::{ProvedPeer, RaftService};
 pub use versions::{Span, StateVersions};

@@ -8,8 +8,8 @@ use metrics::{
     Counter, Histogram, Unit, counter, describe_counter, describe_gauge, describe_histogram, gauge, histogram,
 };
 
+use crate::group::status::GroupStatus;
 use crate::ids::{GroupId, LogIndex};
-use crate::status::GroupStatus;
 
 const IS_LEADER: &str = "quarry_raft_is_leader";
 const TERM: &str = "quarry_raft_term";

@@ -155,7 +155,7 @@ async fn two_small_nodes() -> TestCluster {
     TestCluster::start_small(2, 128 << 20).await
 }
 
-/// Grants expire by TTL (`meta/state/src/shard/grants.rs`), a granted slot blocks no key, and a commit is atomic.
+/// Grants expire by TTL (`meta/state/src/shard/writes/grants.rs`), a granted slot blocks no key, and a commit is atomic.
 #[tokio::test]
 async fn writer_killed_at_any_step_blocks_and_leaks_nothing() {
     let mut cluster = two_small_nodes().await;
@@ -173,7 +173,7 @@ async fn writer_killed_at_any_step_blocks_and_leaks_nothing() {
     assert_no_leak(&cluster, client, &blocks, &left, before).await;
 }
 
-/// One log entry records both a slot's outcome and its value (`meta/state/src/shard/commits.rs`).
+/// One log entry records both a slot's outcome and its value (`meta/state/src/shard/writes/commits.rs`).
 #[tokio::test]
 async fn commit_of_a_killed_writer_is_atomic() {
     let cluster = two_small_nodes().await;

@@ -112,7 +112,7 @@ async fn race(
     }
 }
 
-/// The shard applies a create only if the key is absent (`meta/state/src/shard/commits.rs`).
+/// The shard applies a create only if the key is absent (`meta/state/src/shard/writes/commits.rs`).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn racing_creates_have_one_winner_and_reads_are_monotonic() {
     let cluster = TestCluster::start_small(2, 256 << 20).await;

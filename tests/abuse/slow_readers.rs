@@ -176,7 +176,7 @@ async fn overwrite(raw: &RawWriter, granted: &Granted, taken: &mut [(CopyLocatio
 
 /// The client checks the lease after copying (`client/src/read/check.rs`), or it would count reused memory as damage.
 /// It also verifies header and CRC. Freed memory waits for the lease horizon and the quarantine
-/// (`meta/state/src/shard/quarantine.rs`), or a reader with a valid lease would see reused memory.
+/// (`meta/state/src/shard/memory/quarantine.rs`), or a reader with a valid lease would see reused memory.
 #[tokio::test]
 async fn reader_stopped_past_its_lease_never_sees_reused_memory() {
     let mut cluster = TestCluster::start_small(1, 256 << 20).await;

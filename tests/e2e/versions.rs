@@ -26,7 +26,7 @@ fn ms(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap()
 }
 
-/// Covers the version checks in `meta/state/src/shard/commits.rs` and `meta/src/service/control/publish.rs`. A client advances
+/// Covers the version checks in `meta/state/src/shard/writes/commits.rs` and `meta/src/service/control/publish.rs`. A client advances
 /// its clock past the version in a refusal.
 #[tokio::test]
 async fn stale_and_far_future_versions_are_refused_and_small_skew_is_tolerated() {

@@ -16,9 +16,9 @@ use super::Store;
 use super::log::GroupLog;
 use super::snapshot::Snapshots;
 use crate::config::HostConfig;
+use crate::group::replica::{Cell, Replica};
 use crate::ids::{GroupId, LogIndex, RaftNodeId};
 use crate::machine::{Machine, SnapshotWriter};
-use crate::replica::{Cell, Replica};
 use crate::types::{Entry, LogId, Types, Vote};
 
 const GROUP: GroupId = GroupId(3);

@@ -3,7 +3,7 @@
 //! ```text
 //! <dir>/FORMAT                    "quarry-raft 2\nnode 3\n", and "generation 2\n" if it is not the first
 //! <dir>/LOCK                      locked while a process uses the folder
-//! <dir>/MARK                      the folder's id, and whether it is a member's (mark.rs)
+//! <dir>/MARK                      the folder's id, and whether it is a member's (folder/mark.rs)
 //! <dir>/log/                      sled database (keys.rs); crash leftovers are removed first (unfinished.rs)
 //! <dir>/journal-{0,1}             its latest writes, synced before they are acknowledged (journal.rs)
 //! <dir>/snapshots/group-<g>/      snapshot files (snapshot.rs) and a partial transfer (incoming.rs)
@@ -41,7 +41,7 @@ use parking_lot::{Mutex, RwLock};
 
 use crate::config::HostConfig;
 use crate::error::{IoContext, RaftError};
-use crate::generation::{self, Generation};
+use crate::folder::generation::{self, Generation};
 use crate::ids::{GroupId, RaftNodeId};
 use committer::{Committer, Durable};
 use database::{Backend, Batch, Tree};

@@ -34,7 +34,7 @@ pub(crate) fn clear(dir: &Path) -> io::Result<()> {
     if has_started && fs::metadata(&db).map_or(0, |found| found.len()) == 0 {
         return Err(lost(&db, "is absent or empty"));
     }
-    let mark = dir.join(crate::mark::FILE);
+    let mark = dir.join(crate::folder::mark::FILE);
     if !has_started && mark.exists() {
         // The log that the mark vouches for is gone.
         fs::remove_file(mark)?;

@@ -18,10 +18,10 @@ use super::pb::peer_client::PeerClient;
 use super::{BATCH, MESSAGE_BYTES_MAX, MESSAGE_BYTES_TARGET, PROTOCOL, gather, pb};
 use crate::config::Connect;
 #[cfg(feature = "sim")]
-use crate::generation::FIRST;
-use crate::generation::Generation;
+use crate::folder::generation::FIRST;
+use crate::folder::generation::Generation;
+use crate::folder::mark::{FolderId, Mark, Roster};
 use crate::ids::{GroupId, RaftNodeId};
-use crate::mark::{FolderId, Mark, Roster};
 use crate::versions::{SharedVersions, Span};
 
 /// The timeout for connecting and the handshake.

@@ -16,8 +16,8 @@ use futures::FutureExt;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::folder::mark::{FolderId, Roster};
 use crate::ids::RaftNodeId;
-use crate::mark::{FolderId, Roster};
 use crate::store::snapshot::{SnapshotFile, Snapshots};
 use crate::types::Vote;
 use crate::versions::{Span, StateVersions};

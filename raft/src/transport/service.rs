@@ -20,9 +20,9 @@ use super::pb::peer_server::{Peer, PeerServer};
 use super::{
     BATCH, Caller, MESSAGE_BYTES_MAX, MESSAGE_BYTES_TARGET, PROTOCOL, PeerHandler, gather, pb, poll_once, snapshots,
 };
-use crate::generation::Generation;
+use crate::folder::generation::Generation;
+use crate::folder::mark::{Mark, Roster};
 use crate::ids::{GroupId, RaftNodeId};
-use crate::mark::{Mark, Roster};
 use crate::versions::{SharedVersions, Span, StateVersions};
 
 /// The timeout for a caller's first message.

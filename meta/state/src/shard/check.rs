@@ -2,8 +2,10 @@
 
 use super::{
     CommitEntry, Committed, Mode, RegionState, Resolved, Shard, ValueRef,
-    commits::attestation,
-    grants::{Phase, Slab, Slot},
+    writes::{
+        commits::attestation,
+        grants::{Phase, Slab, Slot},
+    },
 };
 use crate::invariant::{Invariant, Violation};
 use quarry_wire::{

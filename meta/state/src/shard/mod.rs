@@ -6,54 +6,32 @@
 //!
 //! | module | responsibility | invariants |
 //! | --- | --- | --- |
-//! | `space` | free and quarantined ranges of an extent | *Fresh space* |
-//! | `extents` | applying the feed; requesting and returning extents | *Nothing leaks*, *Epochs are monotonic* |
-//! | `grants` | write permission for slots | *Fresh space* |
-//! | `commits` | each key's current slot | *No partial copies*, *Idempotent commits* |
-//! | `records` | storage of commit outcomes | |
-//! | `moves` | moving values between slabs | *No wrong value*, *Leases hold* |
-//! | [`replenish`] | planning new copies of `cache` values | |
-//! | `evict` | eviction of whole slabs | *Fresh space*, *Leases hold* |
-//! | `cold` | a quarantine that counts from the slab's own last lease | *Leases hold* |
-//! | `victims`, `headroom`, `candidates` | choosing the slabs to evict | |
-//! | `deletes` | removal of keys | *Linearizable* |
-//! | `damage` | removal of damaged copies | *No partial copies* |
-//! | `re_sign` | replacing signatures after key rotation | *Nothing unsigned* |
-//! | `revoked` | removal of copies signed by a revoked key | *Nothing unsigned* |
+//! | `command`, `refusal` | the commands, their outcomes and their errors | |
+//! | `memory` | extents, free ranges, quarantine and all other deadlines | *Fresh space*, *Nothing leaks* |
+//! | [`plan`] | placing slabs | |
+//! | `writes` | grants, commits and deletes | *Fresh space*, *No partial copies*, *Idempotent commits* |
+//! | `read` | queries | |
 //! | `leases` | the lease horizon | *Leases hold* |
 //! | `pins` | keeping values in place for long reads | *Leases hold*, *Nothing leaks* |
-//! | `quarantine` | quarantine and all other deadlines | *Leases hold*, *Nothing leaks* |
+//! | `eviction` | choosing and evicting whole slabs | *Fresh space*, *Leases hold* |
+//! | `copies` | moving, adding, re-signing and removing copies | *No wrong value*, *Nothing unsigned* |
+//! | `check` | the checks of all invariants | |
 //! | [`durable`] | values in journals | *Durable means durable*, *Nothing leaks* |
 //! | [`objects`] | sessions, manifests and tombstones of objects | *Durable means durable*, *Nothing leaks* |
 
-mod candidates;
 mod check;
-mod cold;
 mod command;
-mod commits;
-mod damage;
-mod deletes;
+mod copies;
 pub mod durable;
-mod evict;
-mod extents;
-mod grants;
-mod headroom;
+mod eviction;
 mod leases;
-mod moves;
+mod memory;
 pub mod objects;
 mod pins;
 pub mod plan;
-mod quarantine;
-mod re_sign;
 mod read;
-mod records;
 mod refusal;
-pub mod replenish;
-mod revoked;
-mod space;
-mod unused;
-mod victims;
-mod warm;
+mod writes;
 
 use crate::{
     cow_arc::CowArc,
@@ -62,24 +40,29 @@ use crate::{
     requests::Requests,
     snapshot::{self, Machine, SnapshotError, StateHash},
 };
-pub use candidates::SlabUse;
-use cold::Cold;
-pub use cold::{ColdCommand, ColdVictim};
 pub use command::{
     Attested, CheckedCopy, CommitEntry, CommitOutcome, Committed, Covers, DeleteKey, Deleted, DroppedCopy, Evicted,
     GrantRequest, Mode, MoveRequest, PinRequest, PinTerm, Pinned, Proposed, Publish, ShardCommand, ShardOutcome,
     SlotRef,
 };
-use commits::Batch;
-pub use commits::{BatchRef, leaves};
+pub use copies::moves::{CompactionRequest, PlannedMove, Sparse};
+pub use copies::re_sign::ReSignedBatch;
+pub use copies::replenish;
+use copies::replenish::Losses;
+pub use copies::revoked::RevokedValue;
 use durable::{Durable, Terms};
-pub use grants::{GrantPhase, GrantView};
-use grants::{Phase, Slab};
-pub use headroom::{Pace, REACTION};
-pub use moves::{CompactionRequest, PlannedMove, Sparse};
+pub use eviction::candidates::SlabUse;
+use eviction::cold::Cold;
+pub use eviction::cold::{ColdCommand, ColdVictim};
+pub use eviction::headroom::{Pace, REACTION};
+pub use eviction::victims::{Need, Room, Shortage, Victim, Watermarks};
+use memory::quarantine::Deadline;
+use memory::space::Extent;
+pub use memory::space::{Space, SpaceOf};
+use memory::unused::Unused;
+use memory::warm::Warm;
 use objects::Objects;
 use pins::Pin;
-use quarantine::Deadline;
 use quarry_wire::{
     grant::{Grant, Purpose},
     ids::{
@@ -90,25 +73,21 @@ use quarry_wire::{
     limits::{HORIZON_AHEAD, OUTCOME_KEPT, QUARANTINE},
     units::LogTime,
 };
-pub use re_sign::ReSignedBatch;
 pub use read::{Listed, Resolved, ResolvedCopy, SignedBatch};
 pub use refusal::{
     CommitRefusal, CopyRefusal, DeleteRefusal, DropRefusal, EvictRefusal, FeedRefusal, GrantRefusal, PinMiss,
     PinRefusal, RenewRefusal, SealRefusal,
 };
-use replenish::Losses;
-pub use revoked::RevokedValue;
 use serde::{Deserialize, Serialize};
-use space::Extent;
-pub use space::{Space, SpaceOf};
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
     time::Duration,
 };
-use unused::Unused;
-pub use victims::{Need, Room, Shortage, Victim, Watermarks};
-use warm::Warm;
+use writes::commits::Batch;
+pub use writes::commits::{BatchRef, leaves};
+pub use writes::grants::{GrantPhase, GrantView};
+use writes::grants::{Phase, Slab};
 
 /// A shard's creation parameters. They are part of the replicated state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -10,8 +10,8 @@
 
 use super::{
     PinMiss, PinRefusal, PinRequest, PinTerm, Pinned, RenewRefusal, RequestOutcome, Resolved, Shard, ValueRef,
-    grants::{Slot, SlotRelease},
-    quarantine::Deadline,
+    memory::quarantine::Deadline,
+    writes::grants::{Slot, SlotRelease},
 };
 use crate::{
     cow_arc::CowArc,

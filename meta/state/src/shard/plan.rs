@@ -7,9 +7,8 @@
 use super::{
     GrantRefusal, GrantRequest, Proposed, RequestOutcome, Shard, ShardCommand,
     durable::{DurableCommand, Terms},
-    grants::{SLOT_BYTES_MIN, Slab, slab_bytes},
-    space::Ranges,
-    unused::slab_bytes_max,
+    memory::{space::Ranges, unused::slab_bytes_max},
+    writes::grants::{SLOT_BYTES_MIN, Slab, slab_bytes},
 };
 use crate::{
     cow_arc::CowArc,

@@ -2,7 +2,7 @@
 
 use super::{
     BatchRef, Shard, SpaceOf, ValueRef,
-    grants::{Row, Slab, Slot},
+    writes::grants::{Row, Slab, Slot},
 };
 use crate::{
     directory::{Namespace, RegionState},

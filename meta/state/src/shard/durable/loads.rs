@@ -6,7 +6,7 @@
 use super::DurableCommand;
 use crate::shard::{
     CommitEntry, CommitOutcome, CommitRefusal, Committed, GrantRefusal, Mode, MoveRequest, Proposed, Shard,
-    ShardCommand, moves::most_slots,
+    ShardCommand, copies::moves::most_slots,
 };
 use quarry_wire::{
     grant::{Grant, Purpose},

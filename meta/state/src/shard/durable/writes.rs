@@ -8,7 +8,7 @@ use crate::{
     cow_arc::CowArc,
     shard::{
         CommitEntry, Shard,
-        grants::{Slot, SlotRelease},
+        writes::grants::{Slot, SlotRelease},
     },
 };
 use quarry_wire::{

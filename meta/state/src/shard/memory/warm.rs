@@ -3,12 +3,14 @@
 //!
 //! This is only a planning hint: apply never reads it, snapshots omit it and state equality ignores it.
 
-use super::{
-    Shard,
-    grants::{Phase, Slab},
-    space::Ranges,
+use super::space::Ranges;
+use crate::{
+    ordered::Map,
+    shard::{
+        Shard,
+        writes::grants::{Phase, Slab},
+    },
 };
-use crate::ordered::Map;
 use quarry_wire::{ids::ExtentId, limits::LANE_LIFE_MAX, units::LogTime};
 use std::{collections::BTreeMap, time::Duration};
 
@@ -18,7 +20,7 @@ const STEP_MS: u64 = STEP.as_secs() * 1000;
 
 /// The warm ranges of all extents.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Warm(BTreeMap<ExtentId, Places>);
+pub(in crate::shard) struct Warm(BTreeMap<ExtentId, Places>);
 
 impl PartialEq for Warm {
     fn eq(&self, _: &Self) -> bool {
@@ -40,7 +42,7 @@ struct Place {
 
 impl Warm {
     /// Marks the ranges of `slab` as warm after its grant ended at `at`.
-    pub(super) fn ended(&mut self, slab: &Slab, at: LogTime) {
+    pub(in crate::shard) fn ended(&mut self, slab: &Slab, at: LogTime) {
         let cold_at = LogTime(at.after(LANE_LIFE_MAX).0.next_multiple_of(STEP_MS));
         for holder in &slab.grant.holders {
             let span = slab.grant.span(holder);
@@ -49,7 +51,13 @@ impl Warm {
     }
 
     /// The offset of the first free range of `bytes` that is cold at `at`.
-    pub(super) fn first_cold_fit(&self, extent: ExtentId, free: &Ranges, bytes: u64, at: LogTime) -> Option<u64> {
+    pub(in crate::shard) fn first_cold_fit(
+        &self,
+        extent: ExtentId,
+        free: &Ranges,
+        bytes: u64,
+        at: LogTime,
+    ) -> Option<u64> {
         match self.0.get(&extent) {
             None => free.first_fit(bytes),
             Some(_) if free.total() < bytes => None,
@@ -58,7 +66,7 @@ impl Warm {
     }
 
     /// Drops the warm ranges of `extent`.
-    pub(super) fn forget(&mut self, extent: ExtentId) {
+    pub(in crate::shard) fn forget(&mut self, extent: ExtentId) {
         self.0.remove(&extent);
     }
 }
@@ -122,7 +130,7 @@ impl Places {
 
 impl Shard {
     /// Recomputes the warm ranges from the slabs.
-    pub(super) fn warm_of_state(&self) -> Warm {
+    pub(in crate::shard) fn warm_of_state(&self) -> Warm {
         let mut ended: Vec<(LogTime, &Slab)> = Vec::new();
         for slab in self.slabs.values() {
             if let Phase::Closed { at } | Phase::Expired { at } = slab.phase {

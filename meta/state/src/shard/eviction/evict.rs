@@ -6,9 +6,9 @@
 //! Adjacent slots form one span, so the freed ranges are large (*Fresh space*). Outcomes are retained
 //! as for replaced values, so a retried commit gets its original outcome (*Idempotent commits*).
 
-use super::{
+use crate::shard::{
     EvictRefusal, Evicted, Shard, ValueRef,
-    grants::{Slab, Slot, SlotRelease},
+    writes::grants::{Slab, Slot, SlotRelease},
 };
 use quarry_wire::{
     grant::Class,
@@ -16,12 +16,16 @@ use quarry_wire::{
 };
 
 impl Shard {
-    pub(super) fn evict(&mut self, victims: &[GrantId]) -> Vec<Result<Evicted, EvictRefusal>> {
+    pub(in crate::shard) fn evict(&mut self, victims: &[GrantId]) -> Vec<Result<Evicted, EvictRefusal>> {
         let release = SlotRelease::Quarantine(self.now.max(self.horizon).after(self.settings.quarantine));
         victims.iter().map(|victim| self.evict_slab(*victim, release)).collect()
     }
 
-    pub(super) fn evict_slab(&mut self, grant: GrantId, release: SlotRelease) -> Result<Evicted, EvictRefusal> {
+    pub(in crate::shard) fn evict_slab(
+        &mut self,
+        grant: GrantId,
+        release: SlotRelease,
+    ) -> Result<Evicted, EvictRefusal> {
         let known = self.slabs.get(&grant.sequence).filter(|slab| slab.grant.id == grant);
         let slab = known.ok_or(EvictRefusal::UnknownSlab { grant })?;
         if !self.has_evictable_class(slab) {
@@ -55,12 +59,12 @@ impl Shard {
     }
 
     /// Whether the slab's values are expendable or also in journals.
-    pub(super) fn has_evictable_class(&self, slab: &Slab) -> bool {
+    pub(in crate::shard) fn has_evictable_class(&self, slab: &Slab) -> bool {
         slab.grant.class == Class::Cache || self.durable.enabled
     }
 
     /// Whether any value in this slab is pinned.
-    pub(super) fn has_pinned_values(&self, id: Ordinal) -> bool {
+    pub(in crate::shard) fn has_pinned_values(&self, id: Ordinal) -> bool {
         let of = |slot| ValueRef::new(id, SlotIndex(slot));
         self.pinned.range(of(0)..=of(u32::MAX)).next().is_some()
     }
@@ -68,7 +72,7 @@ impl Shard {
 
 impl Slab {
     /// The current values in this slab, in slot order.
-    pub(super) fn values(&self) -> impl Iterator<Item = (SlotIndex, &super::records::Record)> {
+    pub(in crate::shard) fn values(&self) -> impl Iterator<Item = (SlotIndex, &crate::shard::writes::records::Record)> {
         let committed = |slot: SlotIndex| {
             self.slots.iter().any(|slots| matches!(slots.get(slot.0 as usize), Some(Slot::Committed { .. })))
         };
@@ -76,7 +80,7 @@ impl Slab {
     }
 
     /// The runs of adjacent slots that hold copies at `holder`.
-    pub(super) fn runs_of_copies(&self, holder: usize) -> Vec<Vec<u32>> {
+    pub(in crate::shard) fn runs_of_copies(&self, holder: usize) -> Vec<Vec<u32>> {
         let copies: Vec<u32> =
             (0..).zip(&self.slots[holder]).filter(|(_, slot)| slot.is_copy()).map(|(slot, _)| slot).collect();
         copies.chunk_by(|one, next| one + 1 == *next).map(<[u32]>::to_vec).collect()

@@ -2,12 +2,14 @@
 //!
 //! The pages of objects are exempt: only their session or manifest frees them.
 
-use super::{DeleteKey, DeleteRefusal, Deleted, RequestOutcome, Shard};
-use crate::requests::{RequestId, RequestRefusal};
+use crate::{
+    requests::{RequestId, RequestRefusal},
+    shard::{DeleteKey, DeleteRefusal, Deleted, RequestOutcome, Shard},
+};
 use quarry_wire::ids::NamespaceId;
 
 impl Shard {
-    pub(super) fn delete(
+    pub(in crate::shard) fn delete(
         &mut self,
         request: RequestId,
         namespace: NamespaceId,

@@ -13,24 +13,24 @@ use std::collections::BTreeMap;
 
 /// Disjoint, non-adjacent ranges of region offsets, with their total length.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Ranges {
+pub(in crate::shard) struct Ranges {
     /// Maps each range's start to its end.
     ends: Map<u64, u64>,
     total: u64,
 }
 
 impl Ranges {
-    pub(super) fn of(start: u64, bytes: u64) -> Self {
+    pub(in crate::shard) fn of(start: u64, bytes: u64) -> Self {
         Self { ends: [(start, start + bytes)].into_iter().collect(), total: bytes }
     }
-    pub(super) const fn total(&self) -> u64 {
+    pub(in crate::shard) const fn total(&self) -> u64 {
         self.total
     }
-    pub(super) fn iter(&self) -> impl Iterator<Item = (u64, u64)> {
+    pub(in crate::shard) fn iter(&self) -> impl Iterator<Item = (u64, u64)> {
         self.ends.iter().map(|(start, end)| (*start, end - start))
     }
     /// The lowest offset at which `bytes` fit.
-    pub(super) fn first_fit(&self, bytes: u64) -> Option<u64> {
+    pub(in crate::shard) fn first_fit(&self, bytes: u64) -> Option<u64> {
         if self.total < bytes {
             return None;
         }
@@ -42,19 +42,19 @@ impl Ranges {
         (end <= *to).then_some((*from, *to))
     }
     /// The start and length of the range that contains `at`.
-    pub(super) fn run(&self, at: u64) -> Option<(u64, u64)> {
+    pub(in crate::shard) fn run(&self, at: u64) -> Option<(u64, u64)> {
         let (from, to) = self.around(at, 1)?;
         Some((from, to - from))
     }
     /// Bytes of the largest range.
-    pub(super) fn largest(&self) -> u64 {
+    pub(in crate::shard) fn largest(&self) -> u64 {
         self.iter().map(|(_, bytes)| bytes).max().unwrap_or(0)
     }
-    pub(super) fn contains(&self, start: u64, bytes: u64) -> bool {
+    pub(in crate::shard) fn contains(&self, start: u64, bytes: u64) -> bool {
         self.around(start, bytes).is_some()
     }
     /// Removes a range. Returns false and changes nothing unless the set contains all of it.
-    pub(super) fn take(&mut self, start: u64, bytes: u64) -> bool {
+    pub(in crate::shard) fn take(&mut self, start: u64, bytes: u64) -> bool {
         let Some((from, to)) = self.around(start, bytes) else { return false };
         self.ends.remove(&from);
         if from < start {
@@ -70,7 +70,7 @@ impl Ranges {
     ///
     /// # Panics
     /// If it overlaps an existing range. Such a double free violates *Fresh space*.
-    pub(super) fn put(&mut self, start: u64, bytes: u64) {
+    pub(in crate::shard) fn put(&mut self, start: u64, bytes: u64) {
         let mut from = start;
         let mut to = start + bytes;
         if let Some((before, end)) = self.ends.at_or_before(&start).map(|(before, end)| (*before, *end)) {
@@ -93,56 +93,56 @@ impl Ranges {
 
 /// Freed memory that cannot be reused yet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) struct QuarantinedRange {
-    pub(super) bytes: u64,
+pub(in crate::shard) struct QuarantinedRange {
+    pub(in crate::shard) bytes: u64,
     /// Free again at this log time.
-    pub(super) until: LogTime,
+    pub(in crate::shard) until: LogTime,
 }
 
 /// An extent that this shard holds.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) struct Extent {
-    pub(super) lend: LendNumber,
+pub(in crate::shard) struct Extent {
+    pub(in crate::shard) lend: LendNumber,
     /// Offset within the region.
-    pub(super) start: u64,
-    pub(super) bytes: u64,
-    pub(super) free: Ranges,
+    pub(in crate::shard) start: u64,
+    pub(in crate::shard) bytes: u64,
+    pub(in crate::shard) free: Ranges,
     /// Keyed by start offset.
-    pub(super) quarantined: Map<u64, QuarantinedRange>,
+    pub(in crate::shard) quarantined: Map<u64, QuarantinedRange>,
 }
 
 impl Extent {
     /// A wholly free extent; `None` if a region of `region_bytes` has no such extent.
-    pub(super) fn new(lend: LendNumber, index: ExtentIndex, region_bytes: u64) -> Option<Self> {
+    pub(in crate::shard) fn new(lend: LendNumber, index: ExtentIndex, region_bytes: u64) -> Option<Self> {
         let bytes = extent_bytes(region_bytes);
         let start = u64::from(index.0).checked_mul(bytes)?;
         let fits = bytes > 0 && start.checked_add(bytes)? <= region_bytes;
         fits.then(|| Self { lend, start, bytes, free: Ranges::of(start, bytes), quarantined: Map::new() })
     }
-    pub(super) fn is_inside(&self, start: u64, bytes: u64) -> bool {
+    pub(in crate::shard) fn is_inside(&self, start: u64, bytes: u64) -> bool {
         start >= self.start && start.checked_add(bytes).is_some_and(|end| end <= self.start + self.bytes)
     }
     /// Bytes that are granted or hold copies.
-    pub(super) fn live_bytes(&self) -> u64 {
+    pub(in crate::shard) fn live_bytes(&self) -> u64 {
         self.bytes - self.free.total() - self.quarantined.values().map(|range| range.bytes).sum::<u64>()
     }
     /// The union of the free and quarantined ranges.
-    pub(super) fn free_after_quarantine(&self) -> Ranges {
+    pub(in crate::shard) fn free_after_quarantine(&self) -> Ranges {
         self.free_by(LogTime(u64::MAX))
     }
     /// The ranges that are free at `time`.
-    pub(super) fn free_by(&self, time: LogTime) -> Ranges {
+    pub(in crate::shard) fn free_by(&self, time: LogTime) -> Ranges {
         let mut free = self.free.clone();
         for (start, range) in self.quarantined.iter().filter(|(_, range)| range.until <= time) {
             free.put(*start, range.bytes);
         }
         free
     }
-    pub(super) fn is_all_free(&self) -> bool {
+    pub(in crate::shard) fn is_all_free(&self) -> bool {
         self.free.total() == self.bytes
     }
     /// Frees everything without quarantine: the region's contents are lost, so no reader can access them.
-    pub(super) fn void(&mut self) {
+    pub(in crate::shard) fn void(&mut self) {
         self.free = Ranges::of(self.start, self.bytes);
         self.quarantined.clear();
     }

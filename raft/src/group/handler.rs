@@ -13,8 +13,8 @@ use serde::Serialize;
 use tokio::time::{Instant, sleep_until};
 
 use crate::config::Timing;
-use crate::election_order::{campaign_delay, election_rank};
 use crate::group::Node;
+use crate::group::election_order::{campaign_delay, election_rank};
 use crate::ids::GroupId;
 use crate::machine::Machine;
 use crate::store::snapshot::{SnapshotFile, Snapshots};
@@ -180,8 +180,8 @@ mod tests {
 
     use super::*;
     use crate::config::{DiskSync, HostConfig};
-    use crate::fault::FaultCause;
     use crate::group::Group;
+    use crate::group::fault::FaultCause;
     use crate::host::Host;
     use crate::ids::{LogIndex, RaftNodeId};
     use crate::machine::SnapshotWriter;
@@ -301,7 +301,7 @@ mod tests {
             let reported = tokio::time::timeout(TIMEOUT, watch.wait_for(|status| status.fault.is_some())).await;
             let status = reported.expect("a fault is reported").unwrap().clone();
             assert!(status.fault.as_ref().is_some_and(|reported| reported.contains(why)), "{:?}", status.fault);
-            assert_eq!((status.role, self.group.leads()), (crate::status::Role::Stopped, None));
+            assert_eq!((status.role, self.group.leads()), (crate::group::status::Role::Stopped, None));
             self.group.fault().unwrap().cause
         }
     }

@@ -6,12 +6,12 @@
 //!
 //! One scan builds a [`Backlog`], which the plans then consume. [`Shard::copy_losses`] shows when a new scan is due.
 
-use super::{
+use super::moves::{most_slots, move_entry};
+use crate::shard::{
     MoveRequest, PlannedMove, Room, Shard, ShardCommand, SlotRef, Watermarks,
-    grants::{Slab, Slot},
-    moves::{most_slots, move_entry},
+    memory::unused::slab_bytes_max,
     plan::score,
-    unused::slab_bytes_max,
+    writes::grants::{Slab, Slot},
 };
 use quarry_wire::{
     grant::Class,
@@ -31,10 +31,10 @@ const QUARANTINED_DIVISOR: u64 = 4;
 
 /// See [`Shard::copy_losses`]. This is only a planning hint: snapshots omit it and state equality ignores it.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Losses(u64);
+pub(in crate::shard) struct Losses(u64);
 
 impl Losses {
-    pub(super) const fn record(&mut self) {
+    pub(in crate::shard) const fn record(&mut self) {
         self.0 += 1;
     }
 }
@@ -156,7 +156,7 @@ impl Shard {
     }
 
     /// Records a loss if the slab has a value that is short of copies.
-    pub(super) fn note_short_values(&mut self, id: Ordinal) {
+    pub(in crate::shard) fn note_short_values(&mut self, id: Ordinal) {
         if self.slabs.get(&id).is_some_and(|slab| self.short_slots(slab).next().is_some()) {
             self.losses.record();
         }

@@ -10,11 +10,13 @@
 //! A commit under a durable write grant also lists the holders' pages (`durable/writes.rs`).
 
 use super::{
-    Attested, CommitEntry, CommitOutcome, CommitRefusal, Committed, Covers, Mode, Publish, Shard, ValueRef,
     grants::{Phase, Slab, Slot},
     records::Record,
 };
-use crate::cow_arc::CowArc;
+use crate::{
+    cow_arc::CowArc,
+    shard::{Attested, CommitEntry, CommitOutcome, CommitRefusal, Committed, Covers, Mode, Publish, Shard, ValueRef},
+};
 use quarry_wire::{
     attestation::{Attestation, AttestationBatch, Placement},
     frame::header_bytes,
@@ -33,19 +35,19 @@ pub struct BatchRef(pub u64);
 
 /// A holder's signature and the Merkle tree that it covers.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) struct Batch {
-    pub(super) node: NodeId,
-    pub(super) generation: Generation,
-    pub(super) serial: CertificateSerial,
-    pub(super) signature: Signature,
-    pub(super) root: Hash,
-    pub(super) leaves: Arc<[Hash]>,
+pub(in crate::shard) struct Batch {
+    pub(in crate::shard) node: NodeId,
+    pub(in crate::shard) generation: Generation,
+    pub(in crate::shard) serial: CertificateSerial,
+    pub(in crate::shard) signature: Signature,
+    pub(in crate::shard) root: Hash,
+    pub(in crate::shard) leaves: Arc<[Hash]>,
     /// Reference count of copies. The batch is removed at zero.
-    pub(super) live: u32,
+    pub(in crate::shard) live: u32,
 }
 
 /// The attestation of `holder` for `entry`; `None` if the slot is out of range.
-pub(super) fn attestation(grant: &Grant, holder: &GrantHolder, entry: &CommitEntry) -> Option<Attestation> {
+pub(in crate::shard) fn attestation(grant: &Grant, holder: &GrantHolder, entry: &CommitEntry) -> Option<Attestation> {
     Some(Attestation {
         namespace: grant.namespace,
         key: entry.key.clone(),
@@ -107,7 +109,7 @@ impl Shard {
         Some(AttestationBatch::of(attested.node, &hashes))
     }
 
-    pub(super) fn publish(&mut self, publish: &Publish) -> Vec<CommitOutcome> {
+    pub(in crate::shard) fn publish(&mut self, publish: &Publish) -> Vec<CommitOutcome> {
         let id = publish.grant.sequence;
         let known = |slab: &&CowArc<Slab>| slab.grant.id == publish.grant && slab.phase != Phase::Forgotten;
         if self.slabs.get(&id).filter(known).is_none() {
@@ -155,7 +157,7 @@ impl Shard {
 
     /// Whether the holder's region is up and in the granted incarnation. This guard against late attestations is
     /// deliberately redundant: a new incarnation also releases the slots.
-    pub(super) fn is_present(&self, holder: &GrantHolder) -> bool {
+    pub(in crate::shard) fn is_present(&self, holder: &GrantHolder) -> bool {
         self.regions.get(&holder.region).is_some_and(|region| region.up && region.incarnation == holder.incarnation)
     }
 
@@ -281,19 +283,19 @@ impl Shard {
     }
 
     /// Releases the slot of a value that is no longer current.
-    pub(super) fn retire(&mut self, old: ValueRef) {
+    pub(in crate::shard) fn retire(&mut self, old: ValueRef) {
         self.quarantine_slot(old.grant(), old.slot);
         self.settle(old.grant());
     }
 
     /// Closes the grant or removes the slab if releasing slots has made that possible.
-    pub(super) fn settle(&mut self, id: Ordinal) {
+    pub(in crate::shard) fn settle(&mut self, id: Ordinal) {
         self.close_if_done(id);
         self.drop_if_empty(id);
     }
 
     /// Drops one reference to `batch`, and removes the batch with the last one.
-    pub(super) fn release_leaf(&mut self, batch: BatchRef) {
+    pub(in crate::shard) fn release_leaf(&mut self, batch: BatchRef) {
         let held = self.batches.get_mut(&batch).expect("a committed slot or a Publish keeps its batch");
         held.live -= 1;
         if held.live == 0 {

@@ -9,12 +9,14 @@
 //!
 //! The leader plans moves outside apply, with [`Shard::plan_move`] and [`Shard::sparse_extent`].
 
-use super::{
-    CommitEntry, CommitOutcome, CommitRefusal, Committed, GrantRefusal, Mode, MoveRequest, Proposed, Resolved,
-    ResolvedCopy, Shard, ShardCommand, SlotRef, ValueRef,
-    grants::{Phase, Slab, Slot},
+use crate::{
+    cow_arc::CowArc,
+    shard::{
+        CommitEntry, CommitOutcome, CommitRefusal, Committed, GrantRefusal, Mode, MoveRequest, Proposed, Resolved,
+        ResolvedCopy, Shard, ShardCommand, SlotRef, ValueRef,
+        writes::grants::{Phase, Slab, Slot},
+    },
 };
-use crate::cow_arc::CowArc;
 use quarry_wire::{
     grant::{Grant, Purpose},
     ids::{ExtentId, GrantId, NamespaceId, NodeId, SlotIndex, WriterId},
@@ -73,7 +75,7 @@ pub struct Sparse {
 
 impl Shard {
     /// Grants a slab that its holders write themselves.
-    pub(super) fn grant_to_holders(
+    pub(in crate::shard) fn grant_to_holders(
         &mut self,
         meta: NodeId,
         purpose: Purpose,
@@ -105,7 +107,7 @@ impl Shard {
         }))
     }
 
-    pub(super) fn validate_move(
+    pub(in crate::shard) fn validate_move(
         &self,
         namespace: NamespaceId,
         entry: &CommitEntry,
@@ -151,7 +153,7 @@ impl Shard {
     }
 
     /// The value at `place`, if it is current and not pinned.
-    pub(super) fn movable(&self, place: SlotRef) -> Option<Resolved> {
+    pub(in crate::shard) fn movable(&self, place: SlotRef) -> Option<Resolved> {
         let value = ValueRef::new(place.grant.sequence, place.slot);
         let found = self.resolved(value)?;
         let (_, value) = self.current_at(found.namespace, &found.key, place)?;
@@ -193,7 +195,7 @@ impl Shard {
     }
 
     /// Finds space for up to `most` slots on every node, halving the count until it fits.
-    pub(super) fn move_places(
+    pub(in crate::shard) fn move_places(
         &self,
         at: LogTime,
         slot_size: SlotSize,
@@ -297,7 +299,7 @@ impl Shard {
 }
 
 /// How many values with these keys fit in one move or load grant.
-pub(super) fn most_slots<'a>(slot_size: SlotSize, keys: impl Iterator<Item = &'a Key>) -> usize {
+pub(in crate::shard) fn most_slots<'a>(slot_size: SlotSize, keys: impl Iterator<Item = &'a Key>) -> usize {
     let by_bytes = (MOVE_BYTES_MAX / u64::from(slot_size.0)).clamp(1, u64::from(SLOTS_PER_SLAB_MAX));
     let mut room = MOVE_ENTRIES_BYTES;
     let fits = |key: &&Key| {
@@ -309,7 +311,7 @@ pub(super) fn most_slots<'a>(slot_size: SlotSize, keys: impl Iterator<Item = &'a
     keys.take(usize::try_from(by_bytes).unwrap_or(usize::MAX)).take_while(fits).count()
 }
 
-pub(super) fn move_entry(slot: SlotIndex, (from, found): Movable) -> (CommitEntry, Vec<ResolvedCopy>) {
+pub(in crate::shard) fn move_entry(slot: SlotIndex, (from, found): Movable) -> (CommitEntry, Vec<ResolvedCopy>) {
     let Resolved { key, version, kind, payload_bytes, payload_crc, copies, .. } = found;
     (CommitEntry { slot, key, version, kind, payload_bytes, payload_crc, mode: Mode::Move { from } }, copies)
 }

@@ -4,10 +4,10 @@
 //! Only the leader knows the leases, and its command names their end. Pins are replicated, so this module remembers
 //! when they ended and apply enforces their quarantine itself (*Leases hold*).
 
-use super::{EvictRefusal, Evicted, SealRefusal, Shard, ShardOutcome, grants::SlotRelease};
 use crate::{
     invariant::{Invariant, Violation},
     ordered::Map,
+    shard::{EvictRefusal, Evicted, SealRefusal, Shard, ShardOutcome, writes::grants::SlotRelease},
 };
 use quarry_wire::{
     grant::Class,
@@ -25,14 +25,14 @@ const EVICTING_FOR: Duration = Duration::from_secs(10);
 pub enum ColdCommand {
     /// Only raises the version.
     Enable,
-    /// Like [`super::ShardCommand::Evict`], with a quarantine per slab.
+    /// Like [`crate::shard::ShardCommand::Evict`], with a quarantine per slab.
     ///
     /// The leader must propose it in the term in which it read the lease ends, and lease no victim meanwhile.
     Evict {
         /// The slabs, each evicted or refused on its own.
         victims: Vec<ColdVictim>,
     },
-    /// Like [`super::ShardCommand::Seal`], and gives up slots below the fill level, so that the grant can close.
+    /// Like [`crate::shard::ShardCommand::Seal`], and gives up slots below the fill level, so that the grant can close.
     Seal {
         /// The grant.
         grant: GrantId,
@@ -56,16 +56,16 @@ pub struct ColdVictim {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Cold {
     /// When the shard entered version 9. Earlier pins have no record in `unpinned`.
-    pub(super) since: Option<LogTime>,
+    pub(in crate::shard) since: Option<LogTime>,
     /// When the last pin on each slab ended. Invariant: every key is a slab.
-    pub(super) unpinned: Map<Ordinal, LogTime>,
+    pub(in crate::shard) unpinned: Map<Ordinal, LogTime>,
     /// The number of [`ColdCommand::Evict`] commands.
-    pub(super) evictions: u64,
+    pub(in crate::shard) evictions: u64,
     evicted_at: Option<LogTime>,
 }
 
 impl Shard {
-    pub(super) fn apply_cold(&mut self, command: ColdCommand) -> ShardOutcome {
+    pub(in crate::shard) fn apply_cold(&mut self, command: ColdCommand) -> ShardOutcome {
         self.cold.since.get_or_insert(self.now);
         match command {
             ColdCommand::Enable => ShardOutcome::Enabled,
@@ -98,7 +98,7 @@ impl Shard {
     }
 
     /// The time from which the memory of `slab` is free if it is evicted. It may be in the past.
-    pub(super) fn free_at(&self, slab: Ordinal, leased_until: Option<LogTime>) -> LogTime {
+    pub(in crate::shard) fn free_at(&self, slab: Ordinal, leased_until: Option<LogTime>) -> LogTime {
         // The horizon bounds every lease, so a wrong claim cannot block memory for longer.
         let lease = leased_until.map(|until| until.min(self.horizon));
         let unrecorded_pin = self.cold.since.filter(|_| self.pin_last > 0);
@@ -107,7 +107,7 @@ impl Shard {
     }
 
     /// Records that a pin on `slab` ends now.
-    pub(super) fn record_unpinned(&mut self, slab: Ordinal) {
+    pub(in crate::shard) fn record_unpinned(&mut self, slab: Ordinal) {
         if self.is_cold_enabled() && self.slabs.contains_key(&slab) {
             self.cold.unpinned.insert(slab, self.now);
         }
@@ -133,7 +133,7 @@ impl Shard {
     }
 
     /// *Nothing leaks*: the ends of pins go with their slabs.
-    pub(super) fn check_cold(&self) -> Result<(), Violation> {
+    pub(in crate::shard) fn check_cold(&self) -> Result<(), Violation> {
         let stray = self.cold.unpinned.keys().find(|slab| !self.slabs.contains_key(slab));
         Violation::unless(stray.is_none(), Invariant::NothingLeaks, || format!("{stray:?} has a pin's end and no slab"))
     }

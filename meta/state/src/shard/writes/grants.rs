@@ -12,11 +12,16 @@
 //! ```
 //! Move and load grants, whose writers are the holders themselves, have the same lifecycle.
 
-use super::{
-    BatchRef, GrantRefusal, GrantRequest, MoveRequest, Proposed, RequestOutcome, SealRefusal, Shard, ValueRef,
-    durable::Terms, quarantine::Deadline, records::Records,
+use super::records::Records;
+use crate::{
+    cow_arc::CowArc,
+    directory::Policy,
+    requests::RequestRefusal,
+    shard::{
+        BatchRef, GrantRefusal, GrantRequest, MoveRequest, Proposed, RequestOutcome, SealRefusal, Shard, ValueRef,
+        durable::Terms, memory::quarantine::Deadline,
+    },
 };
-use crate::{cow_arc::CowArc, directory::Policy, requests::RequestRefusal};
 use quarry_wire::{
     frame::header_bytes,
     grant::{Class, Grant, GrantHolder, Purpose},
@@ -32,7 +37,7 @@ use std::{
 
 /// One slot at one holder.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) enum Slot {
+pub(in crate::shard) enum Slot {
     /// Reserved for the writer until the grant ends.
     Granted,
     /// A copy of a key's current version; leaf of a signed batch.
@@ -45,17 +50,17 @@ pub(super) enum Slot {
 
 impl Slot {
     /// Whether the slot holds a readable frame, current or pinned.
-    pub(super) const fn is_copy(self) -> bool {
+    pub(in crate::shard) const fn is_copy(self) -> bool {
         matches!(self, Self::Committed { .. } | Self::Pinned { .. })
     }
 }
 
 /// The slots of one holder, in order.
-pub(super) type Row = CowArc<Vec<Slot>>;
+pub(in crate::shard) type Row = CowArc<Vec<Slot>>;
 
 /// A grant's lifecycle phase.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) enum Phase {
+pub(in crate::shard) enum Phase {
     Open,
     Sealed,
     Closed { at: LogTime },
@@ -65,45 +70,45 @@ pub(super) enum Phase {
 
 impl Phase {
     /// Whether the grant can still have granted slots.
-    pub(super) const fn is_live(self) -> bool {
+    pub(in crate::shard) const fn is_live(self) -> bool {
         matches!(self, Self::Open | Self::Sealed)
     }
 }
 
 /// A grant with its slot states and commit outcomes.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) struct Slab {
-    pub(super) grant: Grant,
-    pub(super) expires_at: LogTime,
-    pub(super) phase: Phase,
+pub(in crate::shard) struct Slab {
+    pub(in crate::shard) grant: Grant,
+    pub(in crate::shard) expires_at: LogTime,
+    pub(in crate::shard) phase: Phase,
     /// Slots at or above this level accept no frame. Equals the slot count until the grant is sealed.
-    pub(super) fill: SlotCount,
+    pub(in crate::shard) fill: SlotCount,
     /// One row per holder, in the grant's order.
-    pub(super) slots: Vec<Row>,
+    pub(in crate::shard) slots: Vec<Row>,
     /// Commit outcomes. A forgotten grant keeps only those of slots that hold copies.
-    pub(super) records: CowArc<Records>,
+    pub(in crate::shard) records: CowArc<Records>,
 }
 
 impl Slab {
-    pub(super) fn slot(&self, holder: usize, slot: SlotIndex) -> Option<Slot> {
+    pub(in crate::shard) fn slot(&self, holder: usize, slot: SlotIndex) -> Option<Slot> {
         self.slots.get(holder)?.get(slot.0 as usize).copied()
     }
-    pub(super) fn extent(holder: &GrantHolder) -> ExtentId {
+    pub(in crate::shard) fn extent(holder: &GrantHolder) -> ExtentId {
         ExtentId { region: holder.region, index: holder.extent }
     }
     fn has(&self, wanted: impl Fn(Slot) -> bool, below: SlotCount) -> bool {
         self.slots.iter().any(|slots| slots.iter().take(below.0 as usize).any(|slot| wanted(*slot)))
     }
     /// The number of holders at which this slot holds a current copy.
-    pub(super) fn copies(&self, slot: SlotIndex) -> usize {
+    pub(in crate::shard) fn copies(&self, slot: SlotIndex) -> usize {
         let committed = |holder: &usize| matches!(self.slot(*holder, slot), Some(Slot::Committed { .. }));
         (0..self.slots.len()).filter(committed).count()
     }
     /// Whether any slot holds a current or pinned copy.
-    pub(super) fn has_copies(&self) -> bool {
+    pub(in crate::shard) fn has_copies(&self) -> bool {
         self.has(Slot::is_copy, self.grant.slots)
     }
-    pub(super) const fn view(&self) -> GrantView<'_> {
+    pub(in crate::shard) const fn view(&self) -> GrantView<'_> {
         GrantView {
             grant: &self.grant,
             expires_at: self.expires_at,
@@ -149,7 +154,7 @@ pub enum GrantPhase {
 
 /// How a slot's memory is released.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum SlotRelease {
+pub(in crate::shard) enum SlotRelease {
     /// Quarantine it until this time, because it may still be accessed.
     Quarantine(LogTime),
     /// Free it immediately, because no reader can access it.
@@ -159,11 +164,11 @@ pub(super) enum SlotRelease {
 }
 
 /// Smallest slot: a header with the shortest key.
-pub(super) const SLOT_BYTES_MIN: u32 = 128;
+pub(in crate::shard) const SLOT_BYTES_MIN: u32 = 128;
 const _: () = assert!(header_bytes(1) == SLOT_BYTES_MIN as usize);
 
 impl Shard {
-    pub(super) fn grant_slab(
+    pub(in crate::shard) fn grant_slab(
         &mut self,
         meta: NodeId,
         requested: &GrantRequest,
@@ -201,7 +206,11 @@ impl Shard {
     }
 
     /// Validates that each proposed location is usable and has `bytes` free, and returns the holders.
-    pub(super) fn admit_places(&self, bytes: u64, holders: &[Proposed]) -> Result<Vec<GrantHolder>, GrantRefusal> {
+    pub(in crate::shard) fn admit_places(
+        &self,
+        bytes: u64,
+        holders: &[Proposed],
+    ) -> Result<Vec<GrantHolder>, GrantRefusal> {
         let mut nodes = BTreeSet::new();
         let mut chosen = Vec::with_capacity(holders.len());
         for Proposed { extent, base } in holders.iter().copied() {
@@ -224,13 +233,13 @@ impl Shard {
     }
 
     /// The ID of the next grant.
-    pub(super) const fn next_grant(&self) -> GrantId {
+    pub(in crate::shard) const fn next_grant(&self) -> GrantId {
         let number = self.sequence_last + 1;
         GrantId { shard: self.id, sequence: Ordinal { generation: self.generation, number } }
     }
 
     /// Allocates the grant's ranges, which must be free, and registers the grant.
-    pub(super) fn allocate_grant(&mut self, grant: Grant) -> Grant {
+    pub(in crate::shard) fn allocate_grant(&mut self, grant: Grant) -> Grant {
         self.sequence_last = grant.id.sequence.number;
         for holder in &grant.holders {
             let extent = self.extents.get_mut(&Slab::extent(holder)).expect("the grant's locations were validated");
@@ -262,7 +271,7 @@ impl Shard {
     }
 
     /// Validates the slab parameters and returns the namespace's policy.
-    pub(super) fn admit_slab(&self, requested: MoveRequest) -> Result<Policy, GrantRefusal> {
+    pub(in crate::shard) fn admit_slab(&self, requested: MoveRequest) -> Result<Policy, GrantRefusal> {
         let Some(namespace) = self.namespaces.get(&requested.namespace) else {
             return Err(GrantRefusal::UnknownNamespace { namespace: requested.namespace, position: self.feed });
         };
@@ -287,7 +296,7 @@ impl Shard {
     }
 
     /// Runs the checks that do not depend on slab locations. The planner calls this too.
-    pub(super) fn admit_request(
+    pub(in crate::shard) fn admit_request(
         &self,
         requested: &GrantRequest,
         terms: Terms,
@@ -304,7 +313,12 @@ impl Shard {
     }
 
     /// Checks that `requested` more bytes fit in the namespace's quota share, counting `planned` as used.
-    pub(super) fn admit_quota(&self, namespace: NamespaceId, requested: u64, planned: u64) -> Result<(), GrantRefusal> {
+    pub(in crate::shard) fn admit_quota(
+        &self,
+        namespace: NamespaceId,
+        requested: u64,
+        planned: u64,
+    ) -> Result<(), GrantRefusal> {
         let Some((limit, _)) = self.quota_of(namespace) else { return Ok(()) };
         let used = self.quota_used(namespace).saturating_add(planned);
         if used.saturating_add(requested) > limit {
@@ -323,7 +337,7 @@ impl Shard {
     }
 
     /// Bytes counted against the quota: memory for a cache; journal space, open grants and tombstones otherwise.
-    pub(super) fn quota_used(&self, namespace: NamespaceId) -> u64 {
+    pub(in crate::shard) fn quota_used(&self, namespace: NamespaceId) -> u64 {
         if self.is_durable(namespace) {
             self.durable.catalog.stored_bytes(namespace)
                 + self.unused.of_namespace(namespace)
@@ -334,12 +348,12 @@ impl Shard {
     }
 
     /// The namespace's quota share in this shard and its copy count; `None` if it has no quota.
-    pub(super) fn quota_of(&self, namespace: NamespaceId) -> Option<(u64, u8)> {
+    pub(in crate::shard) fn quota_of(&self, namespace: NamespaceId) -> Option<(u64, u8)> {
         let policy = self.namespaces.get(&namespace)?.policy;
         Some((policy.quota_bytes?.div_ceil(u64::from(self.settings.shards)), policy.copies))
     }
 
-    pub(super) fn seal(&mut self, grant: GrantId, fill: SlotCount) -> Result<SlotCount, SealRefusal> {
+    pub(in crate::shard) fn seal(&mut self, grant: GrantId, fill: SlotCount) -> Result<SlotCount, SealRefusal> {
         let id = grant.sequence;
         let known = self.slabs.get_mut(&id).filter(|slab| slab.grant.id == grant && slab.phase != Phase::Forgotten);
         let slab = known.ok_or(SealRefusal::UnknownGrant { grant })?;
@@ -355,7 +369,7 @@ impl Shard {
     }
 
     /// Closes the grant once no slot below its fill level is granted. The unwritten tail is freed immediately.
-    pub(super) fn close_if_done(&mut self, id: Ordinal) {
+    pub(in crate::shard) fn close_if_done(&mut self, id: Ordinal) {
         self.free_settled_slabs(id);
         let Some(slab) = self.slabs.get(&id).filter(|slab| slab.phase.is_live()) else { return };
         if slab.has(|slot| slot == Slot::Granted, slab.fill) {
@@ -365,7 +379,7 @@ impl Shard {
     }
 
     /// Expires the grant. Uncommitted slots are quarantined, because they were writable until now.
-    pub(super) fn expire(&mut self, id: Ordinal) {
+    pub(in crate::shard) fn expire(&mut self, id: Ordinal) {
         self.end(
             id,
             Phase::Expired { at: self.now },
@@ -390,7 +404,7 @@ impl Shard {
     }
 
     /// Releases the slots that are still granted at one holder.
-    pub(super) fn release_granted(&mut self, id: Ordinal, holder: usize, to: SlotRelease) {
+    pub(in crate::shard) fn release_granted(&mut self, id: Ordinal, holder: usize, to: SlotRelease) {
         let granted_at = |slot: &u32| self.slabs[&id].slot(holder, SlotIndex(*slot)) == Some(Slot::Granted);
         let slots: Vec<u32> = (0..self.slabs[&id].grant.slots.0).filter(granted_at).collect();
         // Release adjacent slots together, so that an unused slab becomes one span.
@@ -400,7 +414,7 @@ impl Shard {
     }
 
     /// Releases a run of adjacent live slots at one holder. The caller updates keys, records and the grant's phase.
-    pub(super) fn release_run(&mut self, id: Ordinal, holder: usize, run: &[u32], to: SlotRelease) {
+    pub(in crate::shard) fn release_run(&mut self, id: Ordinal, holder: usize, run: &[u32], to: SlotRelease) {
         let slab = self.slabs.get_mut(&id).expect("the released slots' slab exists");
         let mut unused = 0;
         let leaves = run.iter().filter_map(|slot| {
@@ -440,7 +454,7 @@ impl Shard {
     }
 
     /// Drops the grant's outcomes. The slab remains while it holds a copy.
-    pub(super) fn forget(&mut self, id: Ordinal) {
+    pub(in crate::shard) fn forget(&mut self, id: Ordinal) {
         let slab = self.slabs.get_mut(&id).expect("a Forget deadline refers to an existing slab");
         slab.phase = Phase::Forgotten;
         let slots = slab.slots.clone();
@@ -451,7 +465,7 @@ impl Shard {
     }
 
     /// Removes a forgotten slab without a copy.
-    pub(super) fn drop_if_empty(&mut self, id: Ordinal) {
+    pub(in crate::shard) fn drop_if_empty(&mut self, id: Ordinal) {
         if self.slabs.get(&id).is_some_and(|slab| slab.phase == Phase::Forgotten && !slab.has_copies()) {
             self.slabs.remove(&id);
             self.cold.unpinned.remove(&id);
@@ -459,7 +473,7 @@ impl Shard {
     }
 
     /// Releases one slot at one holder. The caller updates keys, records and the grant's phase.
-    pub(super) fn release_slot(&mut self, id: Ordinal, holder: usize, slot: SlotIndex, to: SlotRelease) {
+    pub(in crate::shard) fn release_slot(&mut self, id: Ordinal, holder: usize, slot: SlotIndex, to: SlotRelease) {
         let slab = self.slabs.get_mut(&id).expect("the released slot's slab exists");
         let place = &mut slab.slots[holder][slot.0 as usize];
         let was = std::mem::replace(place, Slot::Gone);
@@ -486,7 +500,7 @@ impl Shard {
 
     /// Quarantines this slot at every holder, because readers may still access it. A pinned copy stays until its last
     /// pin ends.
-    pub(super) fn quarantine_slot(&mut self, id: Ordinal, slot: SlotIndex) {
+    pub(in crate::shard) fn quarantine_slot(&mut self, id: Ordinal, slot: SlotIndex) {
         let Some(slab) = self.slabs.get(&id) else { return };
         let until = self.quarantine_until(slab);
         let is_pinned = self.is_pinned(ValueRef::new(id, slot));
@@ -515,7 +529,7 @@ impl Shard {
     }
 
     /// Recomputes the granted, committed and pinned bytes per namespace.
-    pub(super) fn used_of_state(&self) -> BTreeMap<NamespaceId, u64> {
+    pub(in crate::shard) fn used_of_state(&self) -> BTreeMap<NamespaceId, u64> {
         let mut used = BTreeMap::new();
         for slab in self.slabs.values() {
             let live = slab.slots.iter().flatten().filter(|slot| **slot != Slot::Gone).count() as u64;
@@ -527,7 +541,7 @@ impl Shard {
     }
 }
 
-pub(super) fn slab_bytes(requested: &GrantRequest) -> u64 {
+pub(in crate::shard) fn slab_bytes(requested: &GrantRequest) -> u64 {
     u64::from(requested.slots.0) * u64::from(requested.slot_size.0)
 }
 

@@ -7,9 +7,9 @@
 //! A pinned value keeps its copies, because readers still hold their addresses (*Leases hold*). A later reader reports
 //! the damage again.
 
-use super::{
+use crate::shard::{
     CheckedCopy, CopyRefusal, DroppedCopy, Shard,
-    grants::{Slot, SlotRelease},
+    writes::grants::{Slot, SlotRelease},
 };
 use quarry_wire::frame::FrameHeader;
 
@@ -22,7 +22,7 @@ impl Shard {
         self.damaged(report).map(drop)
     }
 
-    fn damaged(&self, report: &CheckedCopy) -> Result<(super::ValueRef, usize), CopyRefusal> {
+    fn damaged(&self, report: &CheckedCopy) -> Result<(crate::shard::ValueRef, usize), CopyRefusal> {
         let value = self.values.get(&(report.namespace, report.key.clone())).ok_or(CopyRefusal::NotCurrent)?;
         let slab = &self.slabs[&value.grant()];
         let record = &slab.records[&value.slot];
@@ -52,7 +52,7 @@ impl Shard {
         }
     }
 
-    pub(super) fn drop_copy(&mut self, report: &CheckedCopy) -> Result<DroppedCopy, CopyRefusal> {
+    pub(in crate::shard) fn drop_copy(&mut self, report: &CheckedCopy) -> Result<DroppedCopy, CopyRefusal> {
         let (value, place) = self.damaged(report)?;
         let until = self.quarantine_until(&self.slabs[&value.grant()]);
         self.release_slot(value.grant(), place, value.slot, SlotRelease::Quarantine(until));

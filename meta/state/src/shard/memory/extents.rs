@@ -5,15 +5,14 @@
 //! - *Nothing leaks*: only an entirely free extent is returned, and it stays in [`Shard::returned`] until the feed
 //!   confirms the return.
 
-use super::{
-    DropRefusal, FeedRefusal, Shard,
-    grants::{Row, Slab, Slot, SlotRelease},
-    quarantine::Deadline,
-    space::Extent,
-};
+use super::{quarantine::Deadline, space::Extent};
 use crate::{
     directory::{FeedChange, FeedSlice, Labels, RegionState, Standing},
     lending::{NodeMemory, ShardMemory},
+    shard::{
+        DropRefusal, FeedRefusal, Shard,
+        writes::grants::{Row, Slab, Slot, SlotRelease},
+    },
 };
 use quarry_wire::{
     grant::Grant,
@@ -26,7 +25,7 @@ use std::{
 };
 
 impl Shard {
-    pub(super) fn apply_feed(&mut self, slice: FeedSlice) -> Result<FeedNumber, FeedRefusal> {
+    pub(in crate::shard) fn apply_feed(&mut self, slice: FeedSlice) -> Result<FeedNumber, FeedRefusal> {
         if slice.from > self.feed {
             return Err(FeedRefusal::Gap { position: self.feed, found: slice.from });
         }
@@ -187,7 +186,7 @@ impl Shard {
         }
     }
 
-    pub(super) fn drop_value_without_copy(&mut self, id: Ordinal, slot: SlotIndex) {
+    pub(in crate::shard) fn drop_value_without_copy(&mut self, id: Ordinal, slot: SlotIndex) {
         let slab = &self.slabs[&id];
         let committed = |at: &Row| matches!(at.get(slot.0 as usize), Some(Slot::Committed { .. }));
         if slab.slots.iter().any(committed) {
@@ -200,7 +199,7 @@ impl Shard {
         }
     }
 
-    pub(super) fn drop_extent(&mut self, extent: ExtentId, lend: LendNumber) -> Result<(), DropRefusal> {
+    pub(in crate::shard) fn drop_extent(&mut self, extent: ExtentId, lend: LendNumber) -> Result<(), DropRefusal> {
         let held = self.extents.get(&extent).filter(|held| held.lend == lend);
         let Some(held) = held else {
             if self.returned.get(&extent) == Some(&lend) {
@@ -259,11 +258,11 @@ impl Shard {
     }
 
     /// Whether new slabs may be allocated in `region`.
-    pub(super) fn is_open(&self, region: RegionId) -> bool {
+    pub(in crate::shard) fn is_open(&self, region: RegionId) -> bool {
         !self.drained.contains(&region.node) && self.regions.get(&region).is_some_and(|region| region.up)
     }
 
-    pub(super) fn want(&mut self, nodes: &[NodeId], bytes: u64) {
+    pub(in crate::shard) fn want(&mut self, nodes: &[NodeId], bytes: u64) {
         let known: BTreeSet<NodeId> = self.regions.keys().map(|region| region.node).collect();
         for node in nodes.iter().filter(|node| known.contains(node)) {
             let wanted = self.wants.entry(*node).or_insert(bytes);
@@ -272,7 +271,7 @@ impl Shard {
     }
 
     /// Clears the allocation failures on the holders' nodes, up to the slot size of this successful grant.
-    pub(super) fn clear_wants(&mut self, grant: &Grant) {
+    pub(in crate::shard) fn clear_wants(&mut self, grant: &Grant) {
         let bytes = u64::from(grant.slot_size.0);
         for holder in &grant.holders {
             let node = holder.region.node;

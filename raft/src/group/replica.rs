@@ -11,7 +11,7 @@ use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{oneshot, watch};
 
-use crate::fault::{Fault, FaultCause, Faults};
+use crate::group::fault::{Fault, FaultCause, Faults};
 use crate::ids::LogIndex;
 use crate::machine::{Machine, SnapshotWriter};
 use crate::store::snapshot::{SnapshotFile, Snapshots};

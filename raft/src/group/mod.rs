@@ -1,6 +1,14 @@
 //! The handle to one Raft group on this node: proposals, reads, status and membership changes.
 //! It translates between openraft's API and this crate's, and does not interpret the state.
 
+pub(crate) mod election_order;
+pub(crate) mod fault;
+pub(crate) mod handler;
+pub(crate) mod lease;
+pub(crate) mod reads;
+pub(crate) mod replica;
+pub(crate) mod status;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,16 +29,16 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::config::HostConfig;
 use crate::error::{LeaderHint, ProposeError, RaftError, ReadError};
-use crate::fault::Fault;
-use crate::group_handler::LeaderContact;
 use crate::ids::{GroupId, LogIndex, RaftNodeId, Term};
 use crate::machine::{MAX_COMMAND_BYTES, Machine, SnapshotWriter};
 use crate::metrics::{self, GroupMeters};
-use crate::reads::Rounds;
-use crate::replica::{Cell, Replica};
-use crate::status::{GroupStatus, Role};
 use crate::store::Store;
 use crate::types::{Command, Metrics, Reply, Types, term_of};
+use fault::Fault;
+use handler::LeaderContact;
+use reads::Rounds;
+use replica::{Cell, Replica};
+use status::{GroupStatus, Role};
 
 pub(crate) type Node<M> = Raft<Types, Replica<M>>;
 

@@ -3,8 +3,13 @@
 //! Roots, leaves and committed slots are unchanged. The leader verifies each signature, as for a Publish. Keeps
 //! *Nothing unsigned*: a replacement signature must have the same root, node and generation.
 
-use super::{BatchRef, Shard, commits::Batch, grants::Slot};
-use crate::cow_arc::CowArc;
+use crate::{
+    cow_arc::CowArc,
+    shard::{
+        BatchRef, Shard,
+        writes::{commits::Batch, grants::Slot},
+    },
+};
 use quarry_wire::{
     ids::{CertificateSerial, Generation, NodeId, Ordinal},
     merkle::Hash,
@@ -49,7 +54,7 @@ impl Shard {
     /// Counts the grants up to `last` under which an earlier attestation of `node` can still be committed.
     #[must_use]
     pub fn awaiting(&self, node: NodeId, last: Ordinal) -> usize {
-        let awaits = |slab: &super::Slab| {
+        let awaits = |slab: &crate::shard::Slab| {
             let holders = slab.grant.holders.iter().zip(&slab.slots);
             holders.filter(|(holder, _)| holder.region.node == node).any(|(_, slots)| slots.contains(&Slot::Granted))
         };
@@ -57,7 +62,7 @@ impl Shard {
     }
 
     /// Returns the number of signatures replaced.
-    pub(super) fn re_sign(&mut self, node: NodeId, re_signed: &[ReSignedBatch]) -> u32 {
+    pub(in crate::shard) fn re_sign(&mut self, node: NodeId, re_signed: &[ReSignedBatch]) -> u32 {
         let mut taken = 0;
         for new in re_signed {
             let same = |held: &&mut CowArc<Batch>| {

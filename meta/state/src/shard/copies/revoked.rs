@@ -2,8 +2,10 @@
 //!
 //! This module only plans. The shard has no revocation list: its leader passes one in and proposes ordinary commands.
 
-use super::{BatchRef, CheckedCopy, DeleteKey, Resolved, ResolvedCopy, Shard, ShardCommand, ValueRef};
-use crate::requests::RequestId;
+use crate::{
+    requests::RequestId,
+    shard::{BatchRef, CheckedCopy, DeleteKey, Resolved, ResolvedCopy, Shard, ShardCommand, ValueRef},
+};
 use quarry_wire::{ids::CertificateSerial, units::LogTime};
 use std::collections::BTreeSet;
 

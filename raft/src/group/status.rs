@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use openraft::ServerState;
 
 use crate::error::LeaderHint;
-use crate::fault::Fault;
+use crate::group::fault::Fault;
+use crate::group::replica::Cell;
 use crate::ids::{GroupId, LogIndex, RaftNodeId, Term};
 use crate::machine::Machine;
-use crate::replica::Cell;
 use crate::types::{LogId, Metrics};
 
 /// A node's role in a group.

@@ -3,27 +3,27 @@
 //! Writers soon fill or release these bytes. The planner therefore shrinks new slabs while many are outstanding
 //! ([`slab_bytes_max`]), and eviction counts them as headroom ([`headroom`]).
 
-use super::{
+use crate::shard::{
     Shard,
-    grants::{Slab, Slot},
+    writes::grants::{Slab, Slot},
 };
 use quarry_wire::ids::{NamespaceId, NodeId, RegionId};
 use std::collections::BTreeMap;
 
 /// The largest slab after which the unused bytes do not exceed the free bytes.
-pub(super) const fn slab_bytes_max(free: u64, unused: u64) -> u64 {
+pub(in crate::shard) const fn slab_bytes_max(free: u64, unused: u64) -> u64 {
     free.saturating_sub(unused) / 2
 }
 
 /// Free plus unused bytes, with the unused part capped at the planner's limit. Any excess may stay unused until its
 /// grants expire, and allocations would fail meanwhile.
-pub(super) const fn headroom(free: u64, unused: u64) -> u64 {
+pub(in crate::shard) const fn headroom(free: u64, unused: u64) -> u64 {
     free.saturating_add(if unused < free { unused } else { free })
 }
 
 /// Bytes that are granted and hold no value.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(super) struct Unused {
+pub(in crate::shard) struct Unused {
     regions: BTreeMap<RegionId, u64>,
     namespaces: BTreeMap<NamespaceId, u64>,
 }
@@ -37,31 +37,31 @@ fn subtract<K: Ord>(counted: &mut BTreeMap<K, u64>, key: &K, bytes: u64) {
 }
 
 impl Unused {
-    pub(super) fn add(&mut self, region: RegionId, namespace: NamespaceId, bytes: u64) {
+    pub(in crate::shard) fn add(&mut self, region: RegionId, namespace: NamespaceId, bytes: u64) {
         *self.regions.entry(region).or_default() += bytes;
         *self.namespaces.entry(namespace).or_default() += bytes;
     }
 
     /// Subtracts slots that were committed or released.
-    pub(super) fn remove(&mut self, region: RegionId, namespace: NamespaceId, bytes: u64) {
+    pub(in crate::shard) fn remove(&mut self, region: RegionId, namespace: NamespaceId, bytes: u64) {
         if bytes > 0 {
             subtract(&mut self.regions, &region, bytes);
             subtract(&mut self.namespaces, &namespace, bytes);
         }
     }
 
-    pub(super) fn of_node(&self, node: NodeId) -> u64 {
+    pub(in crate::shard) fn of_node(&self, node: NodeId) -> u64 {
         self.regions.iter().filter(|(region, _)| region.node == node).map(|(_, bytes)| bytes).sum()
     }
 
-    pub(super) fn of_namespace(&self, namespace: NamespaceId) -> u64 {
+    pub(in crate::shard) fn of_namespace(&self, namespace: NamespaceId) -> u64 {
         self.namespaces.get(&namespace).copied().unwrap_or(0)
     }
 }
 
 impl Shard {
     /// Recomputes the counters from the slabs.
-    pub(super) fn unused_of_state(&self) -> Unused {
+    pub(in crate::shard) fn unused_of_state(&self) -> Unused {
         let mut unused = Unused::default();
         for slab in self.slabs.values().filter(|slab| slab.phase.is_live()) {
             let Slab { grant, slots, .. } = &**slab;

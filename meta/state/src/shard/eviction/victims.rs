@@ -10,8 +10,15 @@
 //! Quarantined memory counts as free, so one shortage never causes two evictions. Granted but unused memory also
 //! counts, up to the planner's limit (`unused.rs`).
 
-use super::{Shard, candidates::Candidate, grants::Slab, space::Ranges, unused::headroom};
-use crate::lending::{DONOR_DIVISOR, SHORT_DIVISOR};
+use super::candidates::Candidate;
+use crate::{
+    lending::{DONOR_DIVISOR, SHORT_DIVISOR},
+    shard::{
+        Shard,
+        memory::{space::Ranges, unused::headroom},
+        writes::grants::Slab,
+    },
+};
 use quarry_wire::{
     ids::{ExtentId, GrantId, NamespaceId, NodeId, Ordinal},
     units::{LogTime, SlotSize},
@@ -26,7 +33,7 @@ const QUOTA_HEADROOM_MAX: u64 = 1 << 30;
 
 /// Contiguous headroom to keep, in slots of the size that failed, capped by the watermarks. It is small because
 /// contiguous space costs more evictions.
-pub(super) const HEADROOM_SLOTS: u64 = 16;
+pub(in crate::shard) const HEADROOM_SLOTS: u64 = 16;
 
 /// Upper limits of the watermarks in a cluster with several shards, in thousandths.
 const LOW_MAX: u16 = 125;
@@ -101,12 +108,12 @@ pub struct Room {
 }
 
 impl Room {
-    pub(super) fn part(self, thousandths: u16) -> u64 {
+    pub(in crate::shard) fn part(self, thousandths: u16) -> u64 {
         part(self.lent, thousandths)
     }
 }
 
-pub(super) fn part(bytes: u64, thousandths: u16) -> u64 {
+pub(in crate::shard) fn part(bytes: u64, thousandths: u16) -> u64 {
     bytes / 1000 * u64::from(thousandths)
 }
 
@@ -149,7 +156,7 @@ impl Shard {
         }
     }
 
-    pub(super) fn is_up(&self, extent: ExtentId) -> bool {
+    pub(in crate::shard) fn is_up(&self, extent: ExtentId) -> bool {
         self.regions.get(&extent.region).is_some_and(|region| region.up)
     }
 
@@ -203,12 +210,12 @@ impl Shard {
     }
 
     /// Evicting on a drained node gains nothing, because the freed memory returns to the directory.
-    pub(super) fn needs_headroom(&self, node: NodeId, need: &Need<'_>) -> bool {
+    pub(in crate::shard) fn needs_headroom(&self, node: NodeId, need: &Need<'_>) -> bool {
         !need.incoming.contains_key(&node) && !self.drained.contains(&node)
     }
 
     /// The namespaces of [`Need::at_quota`] whose remaining quota is below the low watermark.
-    pub(super) fn near_quota(&self, need: &Need<'_>) -> Vec<NamespaceId> {
+    pub(in crate::shard) fn near_quota(&self, need: &Need<'_>) -> Vec<NamespaceId> {
         let watermark = self.watermarks_now(need).low;
         let is_near = |namespace: &NamespaceId| {
             self.quota_left(*namespace, watermark)
@@ -218,7 +225,7 @@ impl Shard {
     }
 
     /// Chooses the slabs that quotas and failed allocations require.
-    pub(super) fn victims_for_shortages(
+    pub(in crate::shard) fn victims_for_shortages(
         &self,
         need: &Need<'_>,
         near_quota: &[NamespaceId],
@@ -239,7 +246,7 @@ impl Shard {
 
     /// A shard without writers or recent allocation failures keeps no headroom, so other shards can use the memory. A
     /// cluster's only shard always keeps it.
-    pub(super) fn watermarks_now(&self, need: &Need<'_>) -> Watermarks {
+    pub(in crate::shard) fn watermarks_now(&self, need: &Need<'_>) -> Watermarks {
         let keeps_room = self.is_written() || need.wanted.is_some() || self.settings.shards == 1;
         if keeps_room { need.watermarks } else { Watermarks { low: 0, high: 0 } }
     }
@@ -285,7 +292,7 @@ impl Shard {
 
     /// Whether a usable extent of at least `bytes` holds a slab that is evictable now or after its grant and
     /// pins end.
-    pub(super) fn has_evictable_slab(&self, bytes: u64, is_usable: impl Fn(ExtentId) -> bool) -> bool {
+    pub(in crate::shard) fn has_evictable_slab(&self, bytes: u64, is_usable: impl Fn(ExtentId) -> bool) -> bool {
         let is_there =
             |extent: ExtentId| is_usable(extent) && self.extents.get(&extent).is_some_and(|held| held.bytes >= bytes);
         self.slabs.values().any(|slab| {
@@ -306,7 +313,7 @@ impl Shard {
 
     /// The namespace's remaining quota in this shard and the headroom that `watermark` requires; `None` without a
     /// quota.
-    pub(super) fn quota_left(&self, namespace: NamespaceId, watermark: u16) -> Option<(u64, u64)> {
+    pub(in crate::shard) fn quota_left(&self, namespace: NamespaceId, watermark: u16) -> Option<(u64, u64)> {
         // Eviction frees no quota of a durable namespace.
         let (limit, _) = self.quota_of(namespace).filter(|_| !self.is_durable(namespace))?;
         let used = self.used.get(&namespace).copied().unwrap_or(0);
@@ -407,7 +414,7 @@ fn cheapest_victims(
 }
 
 /// The `chosen` candidates, in order.
-pub(super) fn victims_among(candidates: &[Candidate<'_>], chosen: &BTreeSet<Ordinal>) -> Vec<Victim> {
+pub(in crate::shard) fn victims_among(candidates: &[Candidate<'_>], chosen: &BTreeSet<Ordinal>) -> Vec<Victim> {
     let slots = |slab: &Slab| slab.slots.iter().map(|slots| u32::try_from(slots.len()).unwrap_or(u32::MAX)).sum();
     let victim = |candidate: &Candidate<'_>| Victim {
         grant: candidate.slab.grant.id,

@@ -5,10 +5,10 @@
 //! out before those leases and their quarantine end. `victims.rs` handles quotas and fragmentation.
 
 use super::{
-    Need, Shard, Victim, Watermarks,
     candidates::{Candidate, SlabUse},
     victims::{HEADROOM_SLOTS, part, victims_among},
 };
+use crate::shard::{Need, Shard, Victim, Watermarks};
 use quarry_wire::{
     ids::{ExtentId, NodeId, Ordinal},
     limits::EXTENT_BYTES,
@@ -120,7 +120,7 @@ impl Shard {
         self.extents.values().map(|held| held.bytes).sum()
     }
 
-    /// The slabs to evict by [`super::ColdCommand::Evict`], in order. Memory in `draining` extents is of no use to
+    /// The slabs to evict by [`crate::shard::ColdCommand::Evict`], in order. Memory in `draining` extents is of no use to
     /// writers. Scans all slabs unless every node is above the configured low watermark.
     #[must_use]
     pub fn cold_victims(

@@ -18,9 +18,9 @@ use openraft::{BasicNode, EntryPayload, Membership};
 
 use crate::config::HostConfig;
 use crate::error::{IoContext, RaftError};
+use crate::group::status::Member;
 use crate::ids::{GroupId, LogIndex, RaftNodeId, Term};
 use crate::machine::SnapshotWriter;
-use crate::status::Member;
 use crate::store::committer::Job;
 use crate::store::journal::{Body, Kind};
 use crate::store::keys::{self, MetaKind, PositionRecord, VoteRecord};

@@ -2,7 +2,7 @@
 //!
 //! Slots usually commit in order, so most inserts append.
 
-use super::{CommitEntry, CommitOutcome, Committed, Mode};
+use crate::shard::{CommitEntry, CommitOutcome, Committed, Mode};
 use quarry_wire::{frame::FrameKind, ids::SlotIndex, key::Key, limits::SLOTS_PER_SLAB_MAX, version::Version};
 use serde::{
     Deserialize, Deserializer, Serialize, Serializer,
@@ -13,15 +13,15 @@ use std::{fmt, ops::Index};
 
 /// The frame and commit outcome of one slot. Kept small, because there is one per value.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Record {
-    pub(super) key: Key,
-    pub(super) version: Version,
-    pub(super) payload_bytes: u64,
+pub(in crate::shard) struct Record {
+    pub(in crate::shard) key: Key,
+    pub(in crate::shard) version: Version,
+    pub(in crate::shard) payload_bytes: u64,
     /// `None` for the common outcome, [`Committed::Applied`].
     other: Option<Box<CommitOutcome>>,
-    pub(super) payload_crc: u32,
+    pub(in crate::shard) payload_crc: u32,
     slot: u16,
-    pub(super) kind: FrameKind,
+    pub(in crate::shard) kind: FrameKind,
 }
 
 const _: () = assert!(SLOTS_PER_SLAB_MAX <= 1 << 16);
@@ -41,7 +41,7 @@ struct StoredRecord<K> {
 
 impl Record {
     /// Creates the record for `entry`, whose slot must be in range.
-    pub(super) fn of(entry: &CommitEntry, outcome: CommitOutcome) -> Self {
+    pub(in crate::shard) fn of(entry: &CommitEntry, outcome: CommitOutcome) -> Self {
         let CommitEntry { slot, key, version, kind, payload_bytes, payload_crc, .. } = entry;
         Self {
             key: key.clone(),
@@ -53,13 +53,13 @@ impl Record {
             kind: *kind,
         }
     }
-    pub(super) fn outcome(&self) -> CommitOutcome {
+    pub(in crate::shard) fn outcome(&self) -> CommitOutcome {
         self.other.as_deref().copied().unwrap_or(Ok(Committed::Applied))
     }
     const fn slot(&self) -> SlotIndex {
         SlotIndex(self.slot as u32)
     }
-    pub(super) fn is_same_frame(&self, entry: &CommitEntry) -> bool {
+    pub(in crate::shard) fn is_same_frame(&self, entry: &CommitEntry) -> bool {
         self.key == entry.key
             && self.version == entry.version
             && self.kind == entry.kind
@@ -70,7 +70,7 @@ impl Record {
 
 /// The records of a slab. Serialized as a map from slot to record.
 #[derive(Clone, PartialEq, Eq, Default)]
-pub(super) struct Records(Vec<Record>);
+pub(in crate::shard) struct Records(Vec<Record>);
 
 impl Records {
     fn find(&self, slot: SlotIndex) -> Result<usize, usize> {
@@ -80,24 +80,24 @@ impl Records {
             _ => self.0.binary_search_by_key(&slot, Record::slot),
         }
     }
-    pub(super) fn get(&self, slot: &SlotIndex) -> Option<&Record> {
+    pub(in crate::shard) fn get(&self, slot: &SlotIndex) -> Option<&Record> {
         self.find(*slot).ok().map(|at| &self.0[at])
     }
-    pub(super) fn insert(&mut self, record: Record) {
+    pub(in crate::shard) fn insert(&mut self, record: Record) {
         match self.find(record.slot()) {
             Ok(at) => self.0[at] = record,
             Err(at) => self.0.insert(at, record),
         }
     }
-    pub(super) fn iter(&self) -> impl Iterator<Item = (SlotIndex, &Record)> {
+    pub(in crate::shard) fn iter(&self) -> impl Iterator<Item = (SlotIndex, &Record)> {
         self.0.iter().map(|record| (record.slot(), record))
     }
-    pub(super) fn retain(&mut self, wanted: impl Fn(SlotIndex) -> bool) {
+    pub(in crate::shard) fn retain(&mut self, wanted: impl Fn(SlotIndex) -> bool) {
         self.0.retain(|record| wanted(record.slot()));
         self.0.shrink_to_fit();
     }
     /// Frees spare capacity once few or no further records are expected.
-    pub(super) fn shrink(&mut self) {
+    pub(in crate::shard) fn shrink(&mut self) {
         self.0.shrink_to_fit();
     }
 }

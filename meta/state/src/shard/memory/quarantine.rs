@@ -5,8 +5,11 @@
 //! - *Leases hold*: only this module frees quarantined memory, unless its contents are lost.
 //! - *Nothing leaks*: all memory in use has a deadline, holds a current value, or is held by an expiring pin.
 
-use super::{GrantPhase, Phase, Shard, space::QuarantinedRange};
-use crate::ordered::Set;
+use super::space::QuarantinedRange;
+use crate::{
+    ordered::Set,
+    shard::{GrantPhase, Phase, Shard},
+};
 use quarry_wire::{
     ids::{ExtentId, Generation, Ordinal, PinId, WriterId},
     units::LogTime,
@@ -14,7 +17,7 @@ use quarry_wire::{
 
 /// The action at a deadline. Variant order breaks ties: grants and pins expire before space is freed.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) enum Deadline {
+pub(in crate::shard) enum Deadline {
     /// A grant expires.
     Expire(Ordinal),
     /// A pin ends.
@@ -42,7 +45,7 @@ impl Shard {
     }
 
     /// Advances log time to `at` and processes the due deadlines.
-    pub(super) fn advance(&mut self, at: LogTime) {
+    pub(in crate::shard) fn advance(&mut self, at: LogTime) {
         self.now = self.now.max(at);
         while let Some((due, deadline)) = self.deadlines.first().copied() {
             if due > self.now {
@@ -62,7 +65,7 @@ impl Shard {
     }
 
     /// Quarantines a range, merging it with adjacent ranges that have the same deadline.
-    pub(super) fn quarantine_range(&mut self, extent: ExtentId, start: u64, bytes: u64, until: LogTime) {
+    pub(in crate::shard) fn quarantine_range(&mut self, extent: ExtentId, start: u64, bytes: u64, until: LogTime) {
         let held = self.extents.get_mut(&extent).expect("the shard holds the extent of a live slot");
         let mut from = start;
         let mut total = bytes;
@@ -90,7 +93,7 @@ impl Shard {
     }
 
     /// Recomputes the deadline index.
-    pub(super) fn deadlines_of_state(&self) -> Set<(LogTime, Deadline)> {
+    pub(in crate::shard) fn deadlines_of_state(&self) -> Set<(LogTime, Deadline)> {
         let mut deadlines = Set::default();
         for (id, slab) in &self.slabs {
             match slab.phase {
@@ -110,7 +113,7 @@ impl Shard {
     }
 
     /// Recomputes the index of open and sealed grants by writer.
-    pub(super) fn writers_of_state(&self) -> Set<(WriterId, Ordinal)> {
+    pub(in crate::shard) fn writers_of_state(&self) -> Set<(WriterId, Ordinal)> {
         let mut writers = Set::default();
         for (id, slab) in self.slabs.iter().filter(|(_, slab)| slab.phase.is_live()) {
             writers.insert((slab.grant.writer, *id));
@@ -119,7 +122,7 @@ impl Shard {
     }
 
     /// The grants of `writer` that are open or sealed.
-    pub fn grants_of(&self, writer: WriterId) -> impl Iterator<Item = super::GrantView<'_>> {
+    pub fn grants_of(&self, writer: WriterId) -> impl Iterator<Item = crate::shard::GrantView<'_>> {
         let (first, last) = (Ordinal::default(), Ordinal { generation: Generation(u32::MAX), number: u64::MAX });
         let ids = self.writers.range((writer, first)..=(writer, last));
         ids.filter_map(|(_, id)| self.slabs.get(id))

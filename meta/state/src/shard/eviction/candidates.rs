@@ -6,11 +6,13 @@
 //! last resolve a hot slab would look older than an unread one. The newest slabs of a namespace go last: they have no
 //! lease only because their readers have not come yet.
 
-use super::{
-    Shard,
-    grants::{Phase, Row, Slab},
+use crate::{
+    cow_arc::CowArc,
+    shard::{
+        Shard,
+        writes::grants::{Phase, Row, Slab},
+    },
 };
-use crate::cow_arc::CowArc;
 use quarry_wire::{
     ids::{ExtentId, NamespaceId, NodeId, Ordinal, SlotIndex},
     limits::{LEASE_MAX, QUARANTINE},
@@ -33,26 +35,26 @@ pub struct SlabUse {
 }
 
 /// An evictable slab.
-pub(super) struct Candidate<'a> {
-    pub(super) id: Ordinal,
+pub(in crate::shard) struct Candidate<'a> {
+    pub(in crate::shard) id: Ordinal,
     /// The later of its last lease and its grant.
-    pub(super) last_used: LogTime,
+    pub(in crate::shard) last_used: LogTime,
     /// How long its memory would stay in quarantine. Zero before state version 9, where it ranks nothing.
-    pub(super) wait: Duration,
+    pub(in crate::shard) wait: Duration,
     /// Whether it is among the newest of its namespace.
-    pub(super) is_new: bool,
-    pub(super) slab: &'a Slab,
+    pub(in crate::shard) is_new: bool,
+    pub(in crate::shard) slab: &'a Slab,
     /// Bytes of copies per holder.
     bytes: Vec<u64>,
 }
 
 impl Candidate<'_> {
-    pub(super) fn total(&self) -> u64 {
+    pub(in crate::shard) fn total(&self) -> u64 {
         self.bytes.iter().sum()
     }
 
     /// The bytes that it occupies on each node that has a copy.
-    pub(super) fn on_nodes(&self) -> impl Iterator<Item = (NodeId, u64)> {
+    pub(in crate::shard) fn on_nodes(&self) -> impl Iterator<Item = (NodeId, u64)> {
         let nodes = self.slab.grant.holders.iter().map(|holder| holder.region.node);
         nodes.zip(self.bytes.iter().copied()).filter(|(_, bytes)| *bytes > 0)
     }
@@ -60,7 +62,7 @@ impl Candidate<'_> {
 
 impl Shard {
     /// All evictable slabs, least recently used first.
-    pub(super) fn candidates_by_use(&self, leased: impl Fn(Ordinal) -> LogTime) -> Vec<Candidate<'_>> {
+    pub(in crate::shard) fn candidates_by_use(&self, leased: impl Fn(Ordinal) -> LogTime) -> Vec<Candidate<'_>> {
         let mut candidates = self.evictable_slabs();
         for candidate in &mut candidates {
             candidate.last_used = candidate.last_used.max(leased(candidate.id));
@@ -70,7 +72,7 @@ impl Shard {
     }
 
     /// All evictable slabs, in the order of state version 9. Those that are free within `soon` rank by age alone.
-    pub(super) fn candidates_by_wait(
+    pub(in crate::shard) fn candidates_by_wait(
         &self,
         now: LogTime,
         soon: Duration,
@@ -114,7 +116,7 @@ impl Shard {
 
 impl Slab {
     /// The `(extent, start, bytes)` spans of the slab's copies, with adjacent slots merged.
-    pub(super) fn spans_of_copies(&self) -> Vec<(ExtentId, u64, u64)> {
+    pub(in crate::shard) fn spans_of_copies(&self) -> Vec<(ExtentId, u64, u64)> {
         let mut spans = Vec::new();
         for (index, holder) in self.grant.holders.iter().enumerate() {
             for run in self.runs_of_copies(index) {

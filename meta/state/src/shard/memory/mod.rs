@@ -1,0 +1,15 @@
+//! The shard's memory: its extents, and their free, quarantined and granted ranges.
+//!
+//! | module | responsibility | invariants |
+//! | --- | --- | --- |
+//! | `space` | free and quarantined ranges of an extent | *Fresh space* |
+//! | `extents` | applying the feed; requesting and returning extents | *Nothing leaks*, *Epochs are monotonic* |
+//! | `quarantine` | quarantine and all other deadlines | *Leases hold*, *Nothing leaks* |
+//! | `unused` | granted bytes that hold no value yet | |
+//! | `warm` | ranges of ended grants whose lanes may still be open | |
+
+pub(super) mod extents;
+pub(super) mod quarantine;
+pub(super) mod space;
+pub(super) mod unused;
+pub(super) mod warm;
