@@ -1,6 +1,6 @@
 //! Fencing: the scope of fabric keys, and the rejection of lower tokens.
 
-use crate::{NODE, one_node};
+use crate::NODE;
 use quarry_fabric::{FabricAddress, OperationError};
 use quarry_proto::{
     refusal::Refusal,
@@ -150,6 +150,11 @@ async fn write_key_works_only_on_its_own_lane() {
     other.works().await;
 }
 
+/// A cluster whose memory [`overlapping`] exhausts well within [`TTL`]. Without eviction, no refusal waits for it.
+async fn small_cluster() -> TestCluster {
+    TestCluster::start_small(1, 64 << 20).await
+}
+
 /// Returns a grant that overlaps `earlier` at [`NODE`]. `earlier` must be sealed. The planner reuses the space of
 /// recently ended grants last, so this takes all other space first.
 async fn overlapping(raw: &RawWriter, earlier: &Granted) -> Granted {
@@ -157,7 +162,7 @@ async fn overlapping(raw: &RawWriter, earlier: &Granted) -> Granted {
     let namespace = earlier.grant.namespace;
     let mut others = Vec::new();
     let next = soon("the space is granted again", async || {
-        let next = raw.take(namespace, 16 << 20, TTL).await.unwrap();
+        let next = raw.take(namespace, 4 << 20, TTL).await.unwrap();
         let found = next.grant.span(next.grant.holder(NODE).unwrap());
         if found.start < span.end && span.start < found.end {
             return Some(next);
@@ -182,7 +187,7 @@ fn arm_refused(found: Refusal) -> Reason {
 
 #[tokio::test]
 async fn lower_and_equal_tokens_are_refused() {
-    let cluster = one_node().await;
+    let cluster = small_cluster().await;
     let client = cluster.client().await;
     let blocks = create_namespace(&client, 1, None).await;
     let mut raw = cluster.raw().await;
@@ -214,7 +219,7 @@ async fn lower_and_equal_tokens_are_refused() {
 
 #[tokio::test]
 async fn later_grant_fences_the_earlier_writer() {
-    let cluster = one_node().await;
+    let cluster = small_cluster().await;
     let client = cluster.client().await;
     let blocks = create_namespace(&client, 1, None).await;
     let mut raw = cluster.raw().await;

@@ -14,14 +14,5 @@ mod nodes;
 mod rolling;
 mod writers;
 
-/// Starts a cluster with one data node and full-size extents, so that later grants reuse the space of earlier ones.
-async fn one_node() -> quarry_tests::TestCluster {
-    quarry_tests::TestCluster::start_with(|spec| {
-        spec.data_nodes = 1;
-        spec.region_bytes = vec![1 << 30];
-    })
-    .await
-}
-
-/// The only data node of [`one_node`].
+/// The first data node of a cluster.
 const NODE: quarry_wire::ids::NodeId = quarry_wire::ids::NodeId(101);

@@ -1,13 +1,13 @@
 //! Rotation of a node's signing key (*Nothing unsigned*).
 
 use crate::support::{
-    FakeMeta, Keys, Peer, TIMEOUT, arm, batch, commit, frame, grant, node, node_key, node_with, revoke, rotate_key,
-    sign, until,
+    FakeMeta, Keys, Peer, TIMEOUT, UNMET_TIMEOUT, arm, batch, commit, frame, grant, node, node_key, node_with, revoke,
+    rotate_key, sign, until,
 };
 use parking_lot::Mutex;
 use quarry_proto::{refusal::Refusal, v1::commit_outcome::Code};
 use quarry_wire::ids::{CertificateSerial, NodeId};
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 const SERIAL: u64 = 99;
 
@@ -67,7 +67,7 @@ async fn key_rotation_waits_for_batches_that_may_still_be_published() {
     let keys = Arc::new(Keys(Mutex::new(Ok(Keys::another(NodeId(10), SERIAL)))));
     let a = node_with(&meta, 10, |config| config.key_source = Some(keys)).await.unwrap();
     meta.state.lock().awaiting = u64::MAX;
-    let answer = rotate_key(&a, Duration::from_millis(500)).await;
+    let answer = rotate_key(&a, UNMET_TIMEOUT).await;
     assert!(matches!(answer, Err(Refusal::Indeterminate(_))), "{answer:?}");
     let polls = {
         let mut state = meta.state.lock();
@@ -92,7 +92,7 @@ async fn key_rotations_run_one_at_a_time() {
     let second = async {
         until("the first rotation polls the shard", async || !meta.state.lock().requested_up_to.is_empty()).await;
         *keys.0.lock() = Ok(Keys::another(a.id, 98));
-        let answer = rotate_key(&a, Duration::from_millis(300)).await;
+        let answer = rotate_key(&a, UNMET_TIMEOUT).await;
         assert!(matches!(answer, Err(Refusal::Indeterminate(_))), "{answer:?}");
         assert!(meta.keyring().certificates().all(|it| it.statement.serial != CertificateSerial(98)));
         meta.state.lock().awaiting = 0;

@@ -1,8 +1,8 @@
 //! Read key rotation within an incarnation (*Epochs are monotonic*).
 
 use crate::support::{
-    FakeMeta, Peer, TIMEOUT, TestNode, arm, commit, frame, grant, node, node_with, refusal, rotate, sign,
-    test_deadline, until,
+    FakeMeta, Peer, TIMEOUT, TestNode, UNMET_TIMEOUT, arm, commit, frame, grant, node, node_with, refusal, rotate,
+    sign, test_deadline, until,
 };
 use quarry_datanode::DataNode;
 use quarry_fabric::Provider;
@@ -88,7 +88,7 @@ async fn a_rotation_without_the_directory_invalidates_the_key_and_retries() {
     let a = node(&meta, 10).await;
     let old = meta.record(a.id);
     meta.state.lock().rejects_records = true;
-    let answer = rotate(&a, Duration::from_millis(300)).await;
+    let answer = rotate(&a, UNMET_TIMEOUT).await;
     assert!(matches!(answer, Err(Refusal::Indeterminate(_))), "{answer:?}");
     assert_eq!(meta.record(a.id), old, "nothing newer was acknowledged");
     assert_key_invalid(&old, &old).await;

@@ -57,6 +57,8 @@ pub(crate) const META: NodeId = NodeId(1);
 const LOCALHOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 /// Timeout of one test step, generous enough for a busy machine.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
+/// The timeout of a call that cannot finish. The node replies after 95% of it, which must leave time for the reply.
+pub(crate) const UNMET_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Timeout of one read or write. Operations to a closed endpoint retry until then.
 const RMA_TIMEOUT: Duration = Duration::from_secs(2);

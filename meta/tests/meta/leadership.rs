@@ -23,11 +23,12 @@ use tonic::transport::Endpoint;
 
 const SHARDS: u32 = 8;
 
+/// A cluster of 27 replicas shares the cores with other tests. Shorter timeouts cause elections, which undo the balance.
 fn fast_timing(config: &mut MetaConfig) {
     config.timing = Timing {
-        heartbeat: Duration::from_millis(60),
-        election_min: Duration::from_millis(300),
-        election_max: Duration::from_millis(600),
+        heartbeat: Duration::from_millis(120),
+        election_min: Duration::from_millis(600),
+        election_max: Duration::from_millis(1200),
     };
     config.balance_every = Some(Duration::from_millis(50));
 }
