@@ -2,13 +2,19 @@
 
 use crate::{code, quarry, text};
 use serde_json::Value;
-use std::path::Path;
+use std::{path::Path, sync::Mutex};
+
+/// A benchmark takes every core, so that several at once would miss each other's deadlines.
+static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
 
 /// Runs a tiny benchmark in `dir`, validates its report and returns the rows.
 fn rows(dir: &Path, arguments: &[&str]) -> Vec<Value> {
     let mut command = quarry();
     command.arg("bench").args(arguments).args(["--tiny", "--seconds", "0.02", "-o", "json", "--dir"]).arg(dir);
-    let output = command.output().unwrap();
+    let output = {
+        let _turn = ONE_AT_A_TIME.lock();
+        command.output().unwrap()
+    };
     assert_eq!(code(&output), 0, "{arguments:?}: {}", text(&output.stderr));
     let mut report: Value = serde_json::from_slice(&output.stdout).unwrap();
     assert!(report["machine"]["cores"].as_u64().unwrap() > 0, "{report}");
