@@ -14,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 os.environ.update(HF_HUB_OFFLINE="1", HF_HUB_DISABLE_TELEMETRY="1", DO_NOT_TRACK="1", VLLM_NO_USAGE_STATS="1")
 
@@ -128,10 +128,12 @@ class Engine:
         unused = ["model_config", "custom_weight_loaders", "update_model_fields", "recapture_cuda_graph"]
         place = {"tp_rank": 0, "device": "cpu", "gpu_id": 0, **dict.fromkeys(unused)}
         updater = WeightUpdater(get_model=torch.nn.Module, get_model_runner=lambda: runner, **place)
-        updater.begin_weight_update()
-        if version:
-            get_context().override("scheduler.weight_version", weight_version=version)
-        updater.end_weight_update(run_post_load=False)
+        # The search for quantised layers imports all of SGLang's layers, and their packages.
+        with patch("sglang.srt.model_loader.loader._modules_with_quant_method", return_value=[]):
+            updater.begin_weight_update()
+            if version:
+                get_context().override("scheduler.weight_version", weight_version=version)
+            updater.end_weight_update(run_post_load=False)
 
     def read(self, indices: torch.Tensor) -> list[bytes]:
         """Copies pages by indexing, independently of the addresses that the backend uses."""
