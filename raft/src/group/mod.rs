@@ -21,8 +21,8 @@ use openraft::errors::{
     ClientWriteError, Fatal, ForwardReason, ForwardToLeader, InitializeError, LinearizableReadError,
 };
 use openraft::impls::ProgressResponder;
-use openraft::raft::ReadPolicy;
 use openraft::raft::linearizable_read::LinearizerOption;
+use openraft::raft::{ClientWriteResponse, ReadPolicy};
 use openraft::{BasicNode, Raft};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -41,6 +41,8 @@ use replica::{Cell, Replica};
 use status::{GroupStatus, Role};
 
 pub(crate) type Node<M> = Raft<Types, Replica<M>>;
+type ClientWriteOutcome =
+    Result<ClientWriteResponse<Types>, openraft::errors::RaftError<Types, ClientWriteError<Types>>>;
 
 /// A command that was applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -539,11 +541,8 @@ impl<M: Machine> Group<M> {
     /// # Errors
     /// [`RaftError::NotLeader`], [`RaftError::Membership`], [`RaftError::DeadlinePassed`].
     pub async fn add_learner(&self, node: RaftNodeId, addr: String, deadline: Instant) -> Result<(), RaftError> {
-        let change = async {
-            let _guard = self.inner.changes.lock().await;
-            self.inner.raft.add_learner(node.0, BasicNode { addr }, false).await.map(drop)
-        };
-        self.membership_result(timeout_at(deadline, change).await, || format!("addition of learner {node}"))
+        let change = self.inner.raft.add_learner(node.0, BasicNode { addr }, false);
+        self.commit_membership(change, deadline, || format!("addition of learner {node}")).await
     }
 
     /// Makes exactly these nodes voters; each must be a member already. Voters that are left out leave the group: shut
@@ -553,11 +552,8 @@ impl<M: Machine> Group<M> {
     /// [`RaftError::NotLeader`], [`RaftError::Membership`], [`RaftError::DeadlinePassed`].
     pub async fn change_members(&self, voters: BTreeSet<RaftNodeId>, deadline: Instant) -> Result<(), RaftError> {
         let voters: BTreeSet<u64> = voters.into_iter().map(|node| node.0).collect();
-        let change = async {
-            let _guard = self.inner.changes.lock().await;
-            self.inner.raft.change_membership(voters, false).await.map(drop)
-        };
-        self.membership_result(timeout_at(deadline, change).await, || "change of voters".to_owned())
+        let change = self.inner.raft.change_membership(voters, false);
+        self.commit_membership(change, deadline, || "change of voters".to_owned()).await
     }
 
     /// Removes a learner from the group.
@@ -565,24 +561,29 @@ impl<M: Machine> Group<M> {
     /// # Errors
     /// [`RaftError::NotLeader`], [`RaftError::DeadlinePassed`], or [`RaftError::Membership`] if it is not a learner.
     pub async fn remove_learner(&self, node: RaftNodeId, deadline: Instant) -> Result<(), RaftError> {
-        let change = async {
-            let _guard = self.inner.changes.lock().await;
-            let gone = openraft::ChangeMembers::RemoveNodes(BTreeSet::from([node.0]));
-            self.inner.raft.change_membership(gone, false).await.map(drop)
-        };
-        self.membership_result(timeout_at(deadline, change).await, || format!("removal of learner {node}"))
+        let gone = openraft::ChangeMembers::RemoveNodes(BTreeSet::from([node.0]));
+        let change = self.inner.raft.change_membership(gone, false);
+        self.commit_membership(change, deadline, || format!("removal of learner {node}")).await
     }
 
-    fn membership_result<T>(
+    /// Runs one membership change at a time, and returns once [`Group::status`] shows it as committed.
+    async fn commit_membership(
         &self,
-        result: Result<
-            Result<T, openraft::errors::RaftError<Types, ClientWriteError<Types>>>,
-            tokio::time::error::Elapsed,
-        >,
+        change: impl Future<Output = ClientWriteOutcome>,
+        deadline: Instant,
         operation: impl FnOnce() -> String,
-    ) -> Result<T, RaftError> {
-        match result {
-            Ok(Ok(done)) => Ok(done),
+    ) -> Result<(), RaftError> {
+        let commit = async {
+            let _guard = self.inner.changes.lock().await;
+            let index = change.await?.log_id.index();
+            // openraft replies from the apply task, possibly before its core has published the commit.
+            let mut metrics = self.inner.raft.metrics();
+            let is_shown = |metrics: &Metrics| metrics.local_committed.as_ref().is_some_and(|id| id.index() >= index);
+            while !is_shown(&metrics.borrow_watched()) && metrics.changed().await.is_ok() {}
+            Ok(())
+        };
+        match timeout_at(deadline, commit).await {
+            Ok(Ok(())) => Ok(()),
             Ok(Err(openraft::errors::RaftError::APIError(error))) => Err(match error {
                 ClientWriteError::ForwardToLeader(forward) => RaftError::NotLeader { leader: hint(forward) },
                 other => RaftError::Membership { why: other.to_string() },
