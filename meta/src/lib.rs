@@ -62,6 +62,3 @@ pub use node::probe::MetaProbe;
 pub use quarry_meta_state::map::RegionMap;
 pub use quarry_raft::{Fault, FaultCause};
 pub use recovery::backup;
-
-/// The former name of [`Watermarks`].
-pub type Marks = Watermarks;

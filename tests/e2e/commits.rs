@@ -1,4 +1,4 @@
-//! Commits at the protocol level: repeated, sent through another holder, beyond the fill mark, expired and forged.
+//! Commits at the protocol level: repeated, sent through another holder, beyond the fill level, expired and forged.
 
 use bytes::Bytes;
 use quarry_client::Namespace;

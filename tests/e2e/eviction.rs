@@ -17,7 +17,7 @@ fn key(name: &str, number: u64) -> Key {
     Key::new(format!("{name}-{number}")).unwrap()
 }
 
-/// Marks other than the defaults keep their share of the memory free.
+/// Watermarks other than the defaults keep their share of the memory free.
 #[tokio::test]
 async fn full_cache_accepts_puts_and_keeps_recently_read_values() {
     let cluster = TestCluster::start_with(|spec| {

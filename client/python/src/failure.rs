@@ -36,9 +36,6 @@ pub(crate) struct Exception {
     pub(crate) retryable: bool,
 }
 
-/// The name under which `blocks/breaker.rs` imports [`Exception`].
-pub(crate) type Failure = Exception;
-
 impl Exception {
     pub(crate) fn new(kind: Kind, message: impl ToString) -> Self {
         let retryable = matches!(kind, Kind::Deadline | Kind::Indeterminate | Kind::Unavailable);

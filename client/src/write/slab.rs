@@ -1,7 +1,7 @@
 //! An open slab: a grant that is armed on its holders, filled slot by slot and finally sealed.
 //!
 //! A slab is finished when it is full, its pool is idle, too few holders remain, its grant is about to expire, or the
-//! client closes. Its keeper task then waits for outstanding reservations, closes the claims and reports the fill mark
+//! client closes. Its keeper task then waits for outstanding reservations, closes the claims and reports the fill level
 //! to the shard. Each slot is allocated only once (*Fresh space*).
 //!
 //! A claim whose writes have all completed is closed as drained, so that the reuse of its memory does not close the lane
@@ -86,7 +86,7 @@ struct State {
 #[derive(Debug, Default)]
 pub(crate) struct SlabUsage {
     fill: u32,
-    /// The slots below the fill mark that no commit names.
+    /// The slots below the fill level that no commit names.
     abandoned: Vec<u32>,
     /// The holders at which a write may still land.
     undrained: BTreeSet<NodeId>,

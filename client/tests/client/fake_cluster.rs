@@ -302,7 +302,7 @@ impl FakeCluster {
         (0..self.cluster.holders.len()).for_each(|holder| self.close_lane(holder));
     }
 
-    /// The fill marks of sealed grants, and the number of open grants. A fully committed grant counts as closed.
+    /// The fill levels of sealed grants, and the number of open grants. A fully committed grant counts as closed.
     pub(crate) fn seals(&self) -> (Vec<u32>, usize) {
         let state = self.cluster.state.lock();
         let marks: Vec<u32> = state.grants.values().filter_map(|issued| issued.sealed).collect();

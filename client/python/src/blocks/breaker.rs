@@ -1,6 +1,6 @@
 //! A circuit breaker. After an outage has cost one job its budget, later jobs fail at once until a probe succeeds.
 
-use crate::failure::{Failure, Kind};
+use crate::failure::{Exception, Kind};
 use parking_lot::Mutex;
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
@@ -11,7 +11,7 @@ pub(super) struct Breaker {
     /// The wait before each probe.
     pause: Duration,
     /// Why the breaker is open, if it is.
-    cause: Arc<Mutex<Option<Failure>>>,
+    cause: Arc<Mutex<Option<Exception>>>,
     prober: Mutex<Option<AbortOnDropHandle<()>>>,
 }
 
@@ -21,15 +21,15 @@ impl Breaker {
     }
 
     /// Fails while the breaker is open.
-    pub(super) fn check(&self) -> Result<(), Failure> {
-        let Some(Failure { message, .. }) = &*self.cause.lock() else { return Ok(()) };
-        Err(Failure::new(Kind::Unavailable, format!("skipped until the cluster responds: {message}")))
+    pub(super) fn check(&self) -> Result<(), Exception> {
+        let Some(Exception { message, .. }) = &*self.cause.lock() else { return Ok(()) };
+        Err(Exception::new(Kind::Unavailable, format!("skipped until the cluster responds: {message}")))
     }
 
     /// Opens the breaker if `failure` indicates an outage. It closes when `probe` gets an answer within the budget.
-    pub(super) fn report<F>(&self, failure: &Failure, probe: impl Fn() -> F + Send + 'static)
+    pub(super) fn report<F>(&self, failure: &Exception, probe: impl Fn() -> F + Send + 'static)
     where
-        F: Future<Output = Result<(), Failure>> + Send,
+        F: Future<Output = Result<(), Exception>> + Send,
     {
         let mut open = self.cause.lock();
         if !is_outage(failure) || open.is_some() {
@@ -51,6 +51,6 @@ impl Breaker {
     }
 }
 
-pub(super) fn is_outage(failure: &Failure) -> bool {
+pub(super) fn is_outage(failure: &Exception) -> bool {
     matches!(failure.kind, Kind::Deadline | Kind::Indeterminate | Kind::Unavailable)
 }

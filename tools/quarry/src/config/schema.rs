@@ -1,6 +1,6 @@
 //! The sections and keys of the configuration files, with their defaults.
 
-use quarry_meta::Marks;
+use quarry_meta::Watermarks;
 use quarry_trust::Limits;
 use quarry_wire::limits::LANES_MAX;
 use serde::{Deserialize, Serialize};
@@ -188,7 +188,7 @@ pub struct EvictionSection {
 
 impl Default for EvictionSection {
     fn default() -> Self {
-        let Marks { low, high } = Marks::default();
+        let Watermarks { low, high } = Watermarks::default();
         Self { low_water_permille: low, high_water_permille: high }
     }
 }

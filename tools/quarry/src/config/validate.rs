@@ -6,7 +6,7 @@ use super::{
     schema::{DataNodeFile, EvictionSection, MetaFile, NodeSection, TlsSection},
 };
 use crate::output::plural;
-use quarry_meta::{Marks, SHARDS_MAX};
+use quarry_meta::{SHARDS_MAX, Watermarks};
 use quarry_wire::limits::{
     EXTENT_BYTES, LABEL_BYTES_MAX, LANES_MAX, REGION_BYTES_FULL, REGION_BYTES_MAX, REGION_BYTES_MIN,
 };
@@ -95,7 +95,7 @@ impl ConfigFile for MetaFile {
             return Some(("raft.snapshot_after_entries", more_than(0), "0".to_owned()));
         }
         let EvictionSection { low_water_permille: low, high_water_permille: high } = self.eviction;
-        let most = Marks::most(raft.shards);
+        let most = Watermarks::most(raft.shards);
         if low > most.low {
             let expected = format!("at most {} with {}", most.low, plural(raft.shards, "shard"));
             return Some(("eviction.low_water_permille", expected, low.to_string()));

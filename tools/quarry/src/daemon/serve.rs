@@ -23,7 +23,7 @@ use quarry::{
 use quarry_client::Cluster;
 use quarry_datanode::{DataNode, DataNodeConfig, KeySource, Labels};
 use quarry_fabric::Provider;
-use quarry_meta::{Fault, FaultCause, Marks, MetaConfig, MetaNode, Timing};
+use quarry_meta::{Fault, FaultCause, MetaConfig, MetaNode, Timing, Watermarks};
 use quarry_trust::{CredentialsError, Trust};
 use quarry_wire::{
     certificate::{Certificate, Role},
@@ -73,7 +73,7 @@ pub(crate) async fn meta(args: &DaemonArgs, log_format: Option<LogFormat>) -> Re
         config.balance_every = None;
     }
     config.node_silence = ms(file.membership.node_silence_ms);
-    config.eviction = Marks { low: file.eviction.low_water_permille, high: file.eviction.high_water_permille };
+    config.eviction = Watermarks { low: file.eviction.low_water_permille, high: file.eviction.high_water_permille };
     if args.check_config {
         return Ok(());
     }
