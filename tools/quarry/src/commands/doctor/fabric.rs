@@ -15,6 +15,8 @@ const BLOCKS: usize = 16;
 /// Providers that need no hardware.
 const SOFTWARE: [&str; 3] = ["net", "tcp", "sockets"];
 
+const WITHOUT_CARD: &str = "load the card's driver, or leave out --provider to use TCP";
+
 /// Runs the checks. Returns whether the provider is a software provider, which has lower requirements.
 pub(super) async fn check(
     named: Option<&str>,
@@ -38,8 +40,11 @@ pub(super) async fn check(
     let provider = match provider {
         Ok(provider) => provider,
         Err(error) => {
-            let remedy = "look at what fi_info lists, unset FI_PROVIDER, or choose another with --provider";
-            findings.push(Finding::fail("provider", error, remedy));
+            findings.push(Finding::fail("provider", &error, remedy(&error)));
+            // The library's version is checked before the card, and a newer library would not be enough.
+            if matches!(error, FabricError::ProviderTooOld { .. }) && !has_card() {
+                findings.push(Finding::fail("card", "this host has no RDMA card", WITHOUT_CARD));
+            }
             return true;
         }
     };
@@ -64,6 +69,24 @@ pub(super) async fn check(
         ),
     });
     software
+}
+
+fn remedy(error: &FabricError) -> &'static str {
+    match error {
+        FabricError::ProviderTooOld { .. } => {
+            "install a newer libfabric (Debian 13 and conda-forge have one), and name its folder in LD_LIBRARY_PATH"
+        }
+        FabricError::NoCard { .. } => WITHOUT_CARD,
+        FabricError::RegistrationCache { .. } | FabricError::UnsafeSetting { .. } => {
+            "unset the variable; Quarry then sets it"
+        }
+        _ => "look at what fi_info lists, unset FI_PROVIDER, or choose another with --provider",
+    }
+}
+
+/// Whether the kernel lists an RDMA card.
+fn has_card() -> bool {
+    std::fs::read_dir("/sys/class/infiniband").is_ok_and(|mut cards| cards.next().is_some())
 }
 
 /// Writes blocks to another endpoint and reads them back. Returns both rates in GiB/s.
