@@ -29,6 +29,7 @@ const READ_AHEAD_PAGES: usize = 12;
 pub(crate) struct Resources {
     /// One permit per byte of a page in flight.
     put_bytes: Arc<Semaphore>,
+    /// Counts stored pages, so that a put that waits for permits can tell progress from a stall.
     stored_pages: AtomicU64,
     read_ahead: Arc<Semaphore>,
     /// The policy of each durable namespace, which never changes. `None` for a namespace of values.
@@ -66,7 +67,7 @@ impl Resources {
         self.stored_pages.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Permission to read one more page ahead. It is never awaited, because an idle stream keeps its pages.
+    /// A permit to read one more page ahead, if one is free. Waiting could last forever: an idle stream keeps its own.
     pub(crate) fn try_read_ahead(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.read_ahead).try_acquire_owned().ok()
     }

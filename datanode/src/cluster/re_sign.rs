@@ -130,7 +130,8 @@ impl KeyRotator {
     ) -> Result<u64, Refusal> {
         let mut resigned = 0;
         loop {
-            // Scan all pages. Only the first page's `awaiting` counts, because batches can arrive during the scan.
+            // `awaiting` counts the grants that may still publish an old signature. Only the first reply's count is
+            // used: a grant that ends during the scan may have published a batch that the scan missed.
             let mut after = 0;
             let mut awaiting = None;
             let mut skipped = 0;

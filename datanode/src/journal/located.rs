@@ -23,7 +23,8 @@ impl Located {
     /// damaged or unreadable, which only an ordinary read tells apart.
     pub(crate) async fn read(self) -> Option<Bytes> {
         let Self { contents, entry } = self;
-        // Allocate here: the allocator keeps freed memory per thread, and there are many more blocking threads.
+        // Put the read's buffer into a private pool now, so that this thread allocates it. The allocator keeps freed
+        // memory per thread, and there are many more blocking threads than workers.
         let pool = Pool::default();
         drop(pool.take(size(entry.bytes()) + ALIGN_BYTES));
         let read = move || {

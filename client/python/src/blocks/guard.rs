@@ -1,4 +1,7 @@
-//! Bounds what a cluster in trouble costs an engine: budgets, transfer windows and circuit breakers.
+//! Limits how long a slow or failed cluster can delay an engine.
+//!
+//! The *budget* is the time allowed for one lookup, or one slice of a transfer. A *window* limits the bytes in flight.
+//! A circuit breaker for each [`Path`] fails calls at once during an outage.
 
 use super::{
     breaker::{Breaker, is_outage},
@@ -57,7 +60,7 @@ impl Guard {
             budget,
             lookups: Breaker::new(budget, READ_PROBE_PAUSE),
             loads: Breaker::new(budget, READ_PROBE_PAUSE),
-            // In a full cache, a healthy put may wait seconds for eviction.
+            // A store probe may take any time: in a full cache, a healthy put may wait seconds for eviction.
             stores: Breaker::new(Duration::MAX, STORE_PROBE_PAUSE),
             load_window: Semaphore::new(WINDOW_KIB),
             store_window: Semaphore::new(WINDOW_KIB),
@@ -83,7 +86,8 @@ impl Guard {
         Ok(with_deadline(Instant::now() + self.budget, step).await)
     }
 
-    /// Reports a failed read of a manifest. Only an unreachable holder may stop the loads of pinned blocks.
+    /// Reports a failed read of a manifest. An unreachable holder counts against loads. Any other error counts against
+    /// lookups, so that pinned blocks can still be loaded.
     pub(super) fn report_manifest(&self, head: &Key, error: GetError) -> Exception {
         let path = if matches!(error, GetError::Unreachable { .. }) { Path::Load } else { Path::Lookup };
         self.report(path, slice::from_ref(head), error)

@@ -61,7 +61,7 @@ impl Locks {
             .collect()
     }
 
-    /// Moves to `pin` the blocks of which it keeps the same versions.
+    /// Moves a block to `pin` if `pin` holds all its parts, in the same versions as the block's current pin.
     pub(super) fn move_to(&mut self, pin: &Arc<RenewedPin>) {
         for Lock { block, .. } in self.0.values_mut() {
             if block.parts.iter().all(|part| pin.version(part).is_some_and(|it| block.pin.version(part) == Some(it))) {

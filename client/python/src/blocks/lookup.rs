@@ -31,7 +31,7 @@ const PIN_TTL: Duration = Duration::from_secs(30);
 /// A shard grants a client 128 pins, and each lookup takes its own. These limits keep many small lookups below that.
 const CONCURRENT_MAX: usize = 16;
 const SPARSE_PINS_MAX: usize = 16;
-/// A pin is sparse if fewer of its parts are locked. This is half of what fits into one.
+/// A pin with fewer locked parts than this is *sparse*. About twice as many part keys fit into one pin of a shard.
 const DENSE_PARTS: usize = 210;
 
 pub(super) struct Finder {
@@ -84,7 +84,8 @@ impl Finder {
         found
     }
 
-    /// Waits at most half the budget, so that a backlog in this process does not look like an outage.
+    /// Waits for a permit to run a lookup. Gives up after half the budget: a lookup that started later could time out
+    /// on a healthy cluster and open the breaker.
     async fn turn(&self) -> Result<SemaphorePermit<'_>, Exception> {
         let turn = timeout(self.budget / 2, self.running.acquire()).await;
         let turn = turn.map_err(|_| Exception::new(Kind::Deadline, "too many lookups are waiting"))?;
@@ -132,7 +133,8 @@ impl Finder {
         Ok(())
     }
 
-    /// Replaces many sparse pins by one. After a failure the blocks keep their old pins.
+    /// Replaces the sparse pins by one if there are [`SPARSE_PINS_MAX`] or more. Checks only once in that many lookups.
+    /// After a failure the blocks keep their old pins.
     async fn merge_pins(&self) {
         if !self.lookups.fetch_add(1, Ordering::Relaxed).is_multiple_of(SPARSE_PINS_MAX) {
             return;

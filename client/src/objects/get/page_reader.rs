@@ -30,6 +30,7 @@ pub(crate) struct PageReader {
     pub(crate) layout: Layout,
     /// The pages that ranged reads have returned.
     pub(crate) tally: Mutex<Tally>,
+    /// The shard's count of deletes at the open. Data nodes use no origin metadata that they cached under a lower one.
     mark: Option<v1::MissMark>,
     /// Set once the cluster has no pages.
     origin_etag: OnceLock<String>,
@@ -64,7 +65,8 @@ impl PageReader {
             };
             let (now, mark) = match self.stat_again(limit).await {
                 Ok(found) => found,
-                // An absent page is lost only if the shard still lists it.
+                // The stat failed, so return the read's error, unless that is `Lost`: only the shard can tell a lost
+                // page from a deleted or evicted one.
                 Err(ObjectError::Call(_)) if !matches!(error, ObjectError::Lost { .. }) => return Err(error),
                 Err(other) => return Err(other),
             };
@@ -109,7 +111,7 @@ impl PageReader {
                 {
                     return Err(deleted);
                 }
-                // Another node caches the metadata, and would name the old ETag to the next open.
+                // Refresh the metadata that a data node caches, or the next open would get the old ETag again.
                 drop(self.objects.origin().stat_fresh(&self.stat.key, self.mark, limit.step()).await);
             }
             Err(_) => {}
@@ -149,7 +151,7 @@ async fn etag_of(
     if let Some(etag) = stat.etag.clone().filter(|_| state == UploadState::Uploaded) {
         return Ok(etag);
     }
-    // A commit whose reply was lost may have stored it after all.
+    // The origin may have the object although the shard does not know it, if the reply to a commit was lost.
     let found = objects.stat_origin(key, mark, limit.step()).await?;
     let ours = found.filter(|it| it.is_same_object(stat));
     ours.and_then(|it| it.etag).ok_or_else(|| ObjectError::Expired { key: key.clone(), state })

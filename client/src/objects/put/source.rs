@@ -54,6 +54,7 @@ impl Source {
 pub(crate) struct FileWindow {
     file: Arc<File>,
     range: Range<u64>,
+    /// The file's length and modification time.
     stamp: (u64, SystemTime),
 }
 
@@ -62,7 +63,7 @@ impl FileWindow {
         if range.start > range.end {
             return Err(ObjectError::invalid("the range", "in ascending order", format_args!("{range:?}")));
         }
-        // Reads in progress outlive a cancelled put, so they need a descriptor of their own.
+        // Reads in progress outlive a cancelled put, so they need their own file descriptor.
         let file = Arc::new(file.try_clone()?);
         let stamp = stamp(&file, deadline).await?;
         if stamp.0 < range.end {
@@ -81,7 +82,7 @@ impl FileWindow {
         })
     }
 
-    /// Fails if the file's length or modification time has changed. Stores through a mapping may change neither.
+    /// Fails if the file's length or modification time has changed. Writes through `mmap` may change neither.
     pub(crate) async fn check_unchanged(&self, deadline: Instant) -> io::Result<()> {
         if stamp(&self.file, deadline).await? == self.stamp { Ok(()) } else { Err(changed()) }
     }

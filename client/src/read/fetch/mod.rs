@@ -82,8 +82,8 @@ impl Fetcher {
             }
             return refused;
         }
-        // A round can outlast the avoidance of a slow node, so the call keeps its own list.
         let mut is_retry = false;
+        // The nodes that were late in this call. The hedge policy may stop avoiding them before the next round.
         let mut late = Vec::new();
         loop {
             let plan = {

@@ -65,7 +65,7 @@ impl RecordLookups {
         Self { endpoints, regions: Mutex::default() }
     }
 
-    /// Looks up all regions concurrently. Returns true as soon as one has a newer record.
+    /// Looks up all regions concurrently. Returns true as soon as [`Self::is_newer`] does for one.
     pub(crate) async fn any_is_newer(&self, control: &Control, refused: &FailedRegions, deadline: Instant) -> bool {
         let lookups = refused
             .iter()

@@ -60,7 +60,8 @@ impl Batch {
         self.bytes.next_multiple_of(block_bytes)
     }
 
-    /// Writes the headers and the padding for position `at`. Returns the headers and the blocks to write.
+    /// Writes the headers and the padding for position `at`. Each header states that the journal is synced up to
+    /// `synced`. Returns the headers and the blocks to write.
     pub(crate) fn seal(
         &mut self,
         salt: Salt,

@@ -54,7 +54,7 @@ impl Kind {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct Spare {
     pub(crate) bytes: u64,
-    /// The prefix whose blocks are known to have been written before.
+    /// The prefix whose blocks are known to have been written before. Overwriting them makes a sync cheaper.
     pub(crate) written_bytes: u64,
     number: u64,
 }
@@ -90,7 +90,7 @@ impl Listing {
     }
 }
 
-/// Whether a write may use up the reserve.
+/// Whether a write may use up the reserve: the spares that are kept for cleaning, forget records and a checkpoint.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Reserve {
     Keep,
@@ -112,7 +112,7 @@ impl Files {
         Ok(files)
     }
 
-    /// Updates the room from the file system. The previous value stays if that fails.
+    /// Updates how much of its capacity the journal can get from the file system. Keeps the old value on an error.
     pub(crate) fn measure(&mut self) {
         if let Ok(found) = self.disk.space() {
             self.space.measure(self.own_bytes(), found);
@@ -201,6 +201,7 @@ impl Files {
     /// Retires a segment that has no live page and that replay does not read.
     pub(crate) fn recycle(&mut self, segment: u64, is_damaged: bool) -> Result<()> {
         let file = Kind::Segment.file(segment);
+        // A damaged segment is kept as evidence only if the reserve can be filled without it.
         let is_evidence = is_damaged && self.restock()?;
         let Some(bytes) = self.listing.segments.remove(&segment) else { return Ok(()) };
         let spare = Spare { bytes, written_bytes: bytes, ..self.new_spare() };
@@ -244,7 +245,8 @@ impl Files {
     /// Allocates spares until they hold `bytes`. Short spares are completed first.
     fn grow_spares_to(&mut self, bytes: u64) -> Result<()> {
         let full = self.space.segment_bytes;
-        // A spare from a larger capacity would take the whole reserve with it when it becomes a segment.
+        // Spares that were allocated under a larger capacity are too long: as a segment, one could take the whole
+        // reserve.
         while let Some(spare) = self.listing.spares.last().copied().filter(|spare| spare.bytes > full) {
             self.resize_spare(spare, full)?;
         }
@@ -255,7 +257,7 @@ impl Files {
         Ok(())
     }
 
-    /// Removes the spares that exceed the limit entirely.
+    /// Removes whole spares, worst first, as long as the rest still reach the limit on spare bytes.
     fn shed_spares(&mut self) -> Result<()> {
         let limit = self.space.spare_bytes_max(self.used_bytes());
         while let Some(worst) = self.listing.spares.first().copied()

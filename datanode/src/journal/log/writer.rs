@@ -75,7 +75,7 @@ fn report(last: &mut Option<JournalError>, error: JournalError) {
 fn serve(log: &mut Log, requests: impl Iterator<Item = Request>) -> Vec<Reply> {
     let mut group = Group::default();
     let mut close = Vec::new();
-    // Requests that arrive during a sync wait for the next turn, so that background work is not starved.
+    // Collect first: requests that arrive during a sync then wait for the next turn and cannot starve background work.
     for (operation, reply) in requests.collect::<Vec<_>>() {
         match operation {
             Operation::Append(batch, reservation) => {
@@ -106,7 +106,7 @@ impl Group {
     fn flush_appends(&mut self, log: &mut Log) {
         if !self.appends.is_empty() {
             let (mut batches, replies): (Vec<_>, Vec<_>) = mem::take(&mut self.appends).into_iter().unzip();
-            // Hold the permits until the sync: the log drops the batches that it copies before then.
+            // The log copies small batches and drops them early, but their bytes are in flight until the sync.
             let _permits: Vec<_> = batches.iter_mut().map(|(batch, _)| batch.permit.take()).collect();
             iter::zip(replies, log.append(batches)).for_each(|(reply, outcome)| drop(reply.send(outcome)));
         }

@@ -55,7 +55,7 @@ pub(crate) enum PartError {
 pub(crate) struct Copies {
     /// This node comes first.
     holders: Vec<(NodeId, Page)>,
-    /// The position of this node's copy.
+    /// Where this node's journal has its copy, if it has one.
     located: Option<Located>,
 }
 
@@ -113,12 +113,13 @@ impl PageSources {
         cluster: Arc<ClusterSync>,
         trust: Trust,
     ) -> Self {
-        // A thread of low priority would miss the short timeouts of connections between nodes.
+        // Client channels send no keepalive pings, whose short timeout a thread of low priority would miss.
         let peers = Channels::for_client(trust, HOLDER_TIMEOUT);
         Self { node, journal, reader, cluster, peers, main: Handle::current() }
     }
 
-    /// Checks that `sources` are the pages of this part, and finds this node's copies.
+    /// Checks that `sources` are the pages of this part, and finds this node's copies. The outer error means
+    /// a malformed request, the inner one a page without a holder.
     pub(crate) fn plan(
         &self,
         (namespace, upload): (NamespaceId, Upload),
@@ -196,6 +197,7 @@ impl PageSources {
             match timeout_at(deadline, copy).await.unwrap_or(Err(FetchError::DeadlineExceeded)) {
                 Ok(bytes) => return Some(bytes),
                 Err(error) => {
+                    // Logging may take a lock that foreground calls need.
                     let log = async move { tracing::debug!(%node, page = %page.name, %error, "page not supplied") };
                     self.main.spawn(log);
                 }
@@ -204,7 +206,8 @@ impl PageSources {
         None
     }
 
-    /// The ordinary read follows a page that cleaning has moved, and reports one that is damaged or missing.
+    /// Reads this node's copy on the main runtime. Unlike [`Located::read`], it finds a page that cleaning has moved,
+    /// and reports one that is damaged or missing.
     async fn read(&self, page: &Page, deadline: Instant) -> Result<Bytes, FetchError> {
         let reader = Arc::clone(&self.reader);
         let page = page.clone();
@@ -213,7 +216,7 @@ impl PageSources {
             if payload.content != page.content {
                 return Err(FetchError::OtherPage);
             }
-            // The journal's buffer takes a lock when it is dropped.
+            // Copy here: dropping the journal's buffer takes a lock, which a background thread must not do.
             Ok(Bytes::copy_from_slice(&payload.bytes))
         });
         read.await?
@@ -252,7 +255,7 @@ struct Body {
 impl Body {
     async fn next(&mut self) -> io::Result<Option<Bytes>> {
         if self.page.is_empty() {
-            // An empty slice may still hold its page.
+            // Free the previous page before loading the next: an empty `Bytes` may still own its allocation.
             self.page = Bytes::new();
             let Some((index, copies)) = self.pages.next() else { return Ok(None) };
             let Some(page) = self.sources.load(copies).await else {

@@ -22,7 +22,8 @@ pub(crate) struct CpuCost {
     pub(crate) followers: f64,
 }
 
-/// Adds up the CPU time of calls. The client's counts per call, so that it leaves out the checks between calls.
+/// Adds up the CPU time of calls. Servers are measured from `begin` to `end`. The client is measured around each call,
+/// which leaves out the benchmark's own checks.
 #[derive(Debug)]
 pub(super) struct CpuMeter {
     /// The processes of the data nodes, the leader and the followers.

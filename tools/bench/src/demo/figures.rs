@@ -142,7 +142,7 @@ impl Figures {
             ("read", self.grpc_bytes_per_payload_byte_read),
         ];
         let enforced = self.block_bytes >= ENFORCED_BLOCK_BYTES && self.bytes >= ENFORCED_ROUND_BYTES;
-        // NaN also fails.
+        // `partial_cmp` makes a NaN share, from a phase without payload, fail too.
         for (what, share) in shares
             .into_iter()
             .filter(|_| enforced)

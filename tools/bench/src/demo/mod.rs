@@ -315,7 +315,7 @@ impl Folder {
         let name = unique_name("quarry-demo").map_err(Failure::error)?;
         Ok(Self { dir: std::env::temp_dir().join(name), temporary: true })
     }
-    /// Removes the folder unless it was given with `--dir`. Not called after an error, to preserve the logs.
+    /// Removes the folder unless it was given with `--dir`. A run that aborts with an error keeps it for its logs.
     fn remove(&self) -> Result<(), Failure> {
         let remove = |dir: &Path| std::fs::remove_dir_all(dir);
         if self.temporary { remove(&self.dir).map_err(Failure::error) } else { Ok(()) }

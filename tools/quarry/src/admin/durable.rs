@@ -26,6 +26,7 @@ impl<'a> DurableShard<'a> {
         let mut rows: Vec<Self> = rows.collect();
         let generation = rows.iter().map(|it| it.reply.generation).max();
         rows.retain(|it| Some(it.reply.generation) == generation);
+        // Sort by applied index, so that the map keeps each shard's most advanced replica.
         rows.sort_by_key(|it| it.reply.groups.iter().find(|of| of.group == it.status.shard).map(|of| of.applied));
         let newest: BTreeMap<u32, Self> = rows.into_iter().map(|it| (it.status.shard, it)).collect();
         newest.into_values().collect()

@@ -1,4 +1,4 @@
-//! Uploads from the journals, in turn with a plain client that sends the same parts from memory.
+//! Compares uploads from the journals with a plain client that sends the same parts from memory. The two alternate.
 
 use super::{Bench, COPIES, UPLOAD_TIMEOUT, key, rate, rate_row};
 use crate::bench::{Session, error::BenchError, measure::Measured, report::Aim};

@@ -122,7 +122,8 @@ fn exists(path: &Path) -> bool {
 }
 
 /// Collects the files under `folder` in name order, keyed by relative path. Symlinks to folders are not followed.
-/// `other` gets each entry that is no file, with what it is, and may return a failure to list for it.
+/// `above` prefixes the keys. For each entry that is neither a file nor a folder, `other` gets the path and a
+/// description, and returns a failure to add to `found`, or `None` to skip the entry.
 pub(super) fn walk(
     folder: &Path,
     above: &[u8],

@@ -40,7 +40,7 @@ impl Location {
                 }
                 Self::remote(&argument.as_bytes()[SCHEME.len()..])
             }
-            // The rest of the URL may hold a secret.
+            // Quote only the scheme: the rest of the URL may hold a secret.
             Some((scheme, _)) => Err(Failure::usage(format!(
                 "expected a file or quarry://NAMESPACE/KEY, found a URL with the scheme {scheme}"
             ))
@@ -60,7 +60,8 @@ impl Location {
         Ok(Self::Remote { namespace, path: key.map(|key| key.to_string()).unwrap_or_default(), end })
     }
 
-    /// Whether it can only be a folder. Existing objects never make it one, so a rerun writes the same keys.
+    /// Whether it names a folder. For a remote location only the spelling decides, not the objects that exist, so a
+    /// repeated `cp` writes the same keys.
     pub(super) fn is_folder(&self) -> bool {
         match self {
             Self::Standard => false,

@@ -20,7 +20,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Writes `sources`. `tally` has the failures so far, and `started` the streams that were read in part.
+/// Writes `sources`. `tally` has the failures so far. `started` has the pipes and devices that the command began to
+/// read before it knew that the namespace holds objects.
 pub(in crate::commands::values) async fn put(
     (client, objects): (Client, Objects),
     args: &PutArgs,
