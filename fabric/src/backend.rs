@@ -113,7 +113,7 @@ impl RawEndpoint {
             let domain = network.open_domain();
             return Ok((Self::Fake(domain.open_endpoint(source)?), Arc::new(Domain::Fake(domain))));
         }
-        // An endpoint that fails to lock its buffers cannot be closed.
+        // Check the limit first: an endpoint that fails to lock its buffers cannot be closed, and would leak.
         if let Some(shortage) = provider.is_card().then(|| locked::shortage(provider.endpoint_locked_bytes())).flatten()
         {
             return Err(shortage);

@@ -132,7 +132,7 @@ pub(crate) struct Core {
     next_local_key: AtomicU64,
     /// Receives the last byte of each write, on providers that need a read-back.
     echo: Option<Arc<Registration>>,
-    /// The bytes that a card must still lock for the first operation. Zero once one has started.
+    /// The buffer bytes that a card has yet to lock for this endpoint's first operation. Zero once one has started.
     unlocked_bytes: AtomicU64,
     meters: Meters,
 }
@@ -306,6 +306,7 @@ impl Endpoint {
     ) -> Result<(), OperationError> {
         let wait = wait.into();
         self.core().run(Direction::Write, peer, local.into(), remote, wait).await?;
+        // On a card, a completed write may not be in memory yet. Reading its last byte back flushes it.
         let Some(echo) = &self.core().echo else { return Ok(()) };
         let last = RemoteSpan { address: remote.address + remote.len - 1, key: remote.key, len: 1 };
         self.core().run(Direction::Read, peer, LocalSpan::new(echo, 0..1)?.into(), last, wait).await
@@ -434,7 +435,8 @@ impl Core {
             if self.post(&op, &request(&op), &local, permits)? == Posted::Started {
                 break;
             }
-            // Measure between two refused posts. Another task that locks the buffers meanwhile lets the second succeed.
+            // Check the locked-memory limit now, but report a shortage only if the next post is refused too. Another
+            // task may be locking the buffers: that looks like a shortage, but lets the next post succeed.
             let shortage = self.lock_shortage();
             let permits = self.acquire_permits(&peer.entry, deadline).await?;
             let progressed = self.progressed.notified();
@@ -475,7 +477,8 @@ impl Core {
         op.take().unwrap_or(Err(OperationError::Deadline))
     }
 
-    /// rxm reports buffers that it cannot lock as a full queue, forever.
+    /// The error if the locked-memory limit leaves no room for the first operation's buffers. rxm reports that case
+    /// only as a full queue, on every post.
     fn lock_shortage(&self) -> Option<FabricError> {
         let bytes = self.unlocked_bytes.load(Ordering::Relaxed);
         if bytes == 0 { None } else { locked::shortage(bytes) }

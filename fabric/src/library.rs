@@ -32,20 +32,21 @@ const SETTINGS: [(&str, &str); 4] = [
     ("HFI_NO_BACKTRACE", "1"),
     // Disables the registration cache, so that a hardware registration has the requested access and ends on close.
     (CACHE_MONITOR, "disabled"),
-    // Shrinks the 1,024 message buffers that `tcp` allocates per domain, and so per lane, from 16 KiB each. Remote
-    // reads and writes do not need them.
+    // `tcp` allocates 1,024 message buffers per domain, and so per lane. Remote reads and writes do not need them, so
+    // this shrinks each from 16 KiB to 128 bytes.
     ("FI_TCP_MAX_RX_SIZE", "128"),
 ];
 
 /// Settings of `verbs;ofi_rxm`. Loading adds them on a host that has an RDMA card. Peers need not agree on any of them.
 const CARD_SETTINGS: [(&str, &str); 5] = [
     (CACHE_MONITOR, "disabled"),
-    // A shared receive queue turns off rxm's flow control, whose messages crash an endpoint that closes (up to 2.6.0).
+    // A shared receive queue turns off rxm's flow control. In libfabric up to 2.6.0, its messages crash an endpoint
+    // that is closing.
     (SHARED_RECEIVE, "1"),
     // Remote reads and writes consume no receive buffers.
     ("FI_OFI_RXM_MSG_RX_SIZE", "16"),
-    // An endpoint's completion queue gets 128 entries times this, and the default exceeds what some cards allow. It does
-    // not limit the number of peers: only an endpoint's own operations complete there, and those are at most 192.
+    // The expected number of peers. An endpoint's completion queue gets 128 entries for each, which by default exceeds
+    // what some cards allow. More peers still work: only the endpoint's own operations, at most 192, complete there.
     ("FI_UNIVERSE_SIZE", "64"),
     // In microseconds. By default a new connection waits up to 10 ms while its poller spins, and every lane is new.
     ("FI_OFI_RXM_CM_PROGRESS_INTERVAL", "100"),

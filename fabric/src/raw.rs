@@ -499,8 +499,8 @@ impl RawEndpoint {
         // SAFETY: the endpoint is open and bound.
         let rc = unsafe { ffi::fi_enable(raw_endpoint.endpoint.raw()) };
         if let Err(error) = check("fi_enable", rc) {
-            // rxm frees its receive context when it cannot post buffers or listen, and again when it closes. Queues that
-            // are too long (EINVAL) fail before that.
+            // Leak the endpoint to avoid a double free: rxm frees its receive context when it cannot post buffers or
+            // listen, and again on close. EINVAL (queues too long) occurs before the first free, so closing is safe.
             if raw_endpoint.resources.domain.is_card && rc != -libc::EINVAL {
                 std::mem::forget(raw_endpoint);
             }

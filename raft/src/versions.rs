@@ -4,8 +4,8 @@
 //! version.
 //!
 //! States and entries cannot be negotiated, because all replicas store the same bytes. A build proposes one version,
-//! and two builds connect only if each reads the version that the other proposes. A build that adds a version starts
-//! by proposing the previous one. The application raises it once all members read the new one.
+//! and two builds connect only if each reads the version that the other proposes. A build that adds a version starts by
+//! proposing the previous one. The application raises the proposed version once all members read the new one.
 
 use std::fmt;
 

@@ -20,7 +20,7 @@ impl Backoff {
         Self { first, max }
     }
 
-    /// The delay that follows `earlier` delays.
+    /// The next delay, where `earlier` is the number of delays so far. Zero gives the first delay.
     pub fn delay(self, earlier: u32) -> Duration {
         self.first.saturating_mul(2_u32.saturating_pow(earlier)).min(self.max)
     }

@@ -1,11 +1,12 @@
-//! The steps from state version 6 to 7, which adds durable values, to 8, which adds objects, and to 9, which
-//! evicts cold slabs at once.
+//! Upgrades of the state version from 6: version 7 adds durable values, 8 adds objects, and 9 frees evicted cold slabs
+//! at once.
 //!
 //! A cluster keeps its version, and can be rolled back, until it needs a [`Feature`]. It *uses* the feature once the
 //! directory has a namespace for it or a shard has applied one of its commands. Either is proposed only after every
 //! member has reported that it reads the feature's version, so the cluster never queries its members for it again.
 //!
-//! Version 9 has no first use. A bootstrap enters it, and an updated cluster does on an administrator's command.
+//! No namespace triggers version 9. A new cluster enters it at bootstrap, and an existing one on an administrator's
+//! command.
 //!
 //! A node that learns of an upgrade excludes older builds: its links refuse them, and they cannot open its folder.
 
@@ -344,7 +345,7 @@ fn check_builds(feature: Feature, members: &[Member]) -> Result<(), Refusal> {
     }
     let why = format!("{} need state version {version} on every meta node: {}", feature.name(), advice.join("; "));
     Err(match members.iter().find(|member| member.reads.is_some_and(|reads| reads < version)) {
-        // No released reason fits. `Behind` would make the admin tool wait for the node to catch up.
+        // No `Reason` that released builds know fits. `Behind` would make the admin tool wait for the node to catch up.
         Some(older) => Refusal::node_refused(Reason::Unspecified, older.node.0, why),
         None => rpc::not_ready(why, SILENT_RETRY),
     })

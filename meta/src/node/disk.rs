@@ -15,7 +15,8 @@ use std::{
 
 /// Format version of all files outside the Raft folder.
 const STORAGE_VERSION: u32 = 1;
-/// The same format, in a folder that may hold state version 7. Older builds refuse it before they replay the log.
+/// Marks a folder that may hold state version 7. The file format is unchanged: the higher number only makes older
+/// builds refuse the folder before they replay the log.
 pub(crate) const STORAGE_VERSION_DURABLE: u32 = 2;
 /// The same for state version 8.
 pub(crate) const STORAGE_VERSION_OBJECTS: u32 = 3;

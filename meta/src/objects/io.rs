@@ -1,6 +1,6 @@
-//! The effects of an attempt: reads of its shard, proposals and requests to the origin.
+//! The I/O of an attempt to upload or delete an object (`attempt.rs`): shard reads, proposals and origin requests.
 //!
-//! [`LeaderIo`] performs them on a meta node. The simulator implements [`AttemptIo`] with a faulty origin.
+//! [`LeaderIo`] performs it on a meta node. The simulator implements [`AttemptIo`] with a faulty origin.
 
 use super::{
     error::OriginError,
@@ -21,7 +21,8 @@ use quarry_wire::{ids::NodeId, object::Layout, units::LogTime};
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 
-/// An origin can take long to assemble many parts, and an unanswered commit delays a later delete.
+/// Timeout of a commit or a delete. It is long because an origin can be slow to assemble many parts, and a commit that
+/// times out keeps its request lease, which delays a later delete.
 const CHANGE_TIMEOUT: Duration = CALL_TIMEOUT.saturating_mul(2);
 
 /// The shard and the origin of one object. A `node` is the data node that sends the request.
@@ -92,7 +93,7 @@ pub(super) struct LeaderIo<'a> {
     shard: &'a HostedShard,
     origins: &'a Origins,
     id: &'a ObjectId,
-    /// The namespace's limit per node.
+    /// The namespace's limit of parts that one node uploads at once.
     upload_parts: u32,
     progress: Progress<'a>,
 }

@@ -31,12 +31,12 @@ use tokio::{
 };
 use tonic::{Request, Response, Status, service::interceptor::InterceptedService, transport::Channel};
 
-/// Timeout of the leader's own calls. A part may take longer: its holder then asks for the call to be repeated.
+/// Timeout of one call to a data node. If staging a part takes longer, the node asks the leader to repeat the call.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// A node may have stopped, so a second one gets the same call after a third of its time, within these bounds.
+/// Bounds of the hedge delay. A node may hang, so after a third of the call's timeout a second node gets the same call.
 const HEDGE_MIN: Duration = Duration::from_millis(100);
 const HEDGE_MAX: Duration = Duration::from_secs(2);
-/// A data node runs no more parts of one namespace at once.
+/// The most parts of one namespace that this node sends to one data node at once, even if `upload_parts` is higher.
 const PARTS_PER_NODE_MAX: u32 = 32;
 
 type Client = OriginsClient<InterceptedService<Channel, Announce>>;
@@ -159,8 +159,9 @@ impl Origins {
         self.liveness.unusable_nodes(&self.groups.directory, &[])
     }
 
-    /// The first of `nodes` with the fewest running and waiting parts of `namespace`, and the slots for those parts. A
-    /// part counts for as long as it keeps the result.
+    /// The first of `nodes` with the fewest running and waiting parts of `namespace`, and the semaphore that limits
+    /// those parts. Parts are counted by the references to the semaphore, so the caller must hold it until its part
+    /// ends.
     pub(super) fn least_busy(
         &self,
         namespace: NamespaceId,

@@ -35,9 +35,9 @@ use std::{
 };
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// Maximum extents lent or taken back in one round.
+/// Maximum extents lent in one round, and also the maximum taken back.
 const LENDINGS_AT_ONCE: usize = 64;
-/// Minimum pause between two rounds of the lender.
+/// Minimum pause of the lender after a round that proposed nothing.
 const LEND_PAUSE: Duration = Duration::from_millis(5);
 /// Minimum pause between two rounds of the reclaimer.
 const RECLAIM_PAUSE: Duration = Duration::from_millis(50);
@@ -47,7 +47,7 @@ const PAUSE_FACTOR: u32 = 20;
 const EMPTY_GRACE: Duration = Duration::from_secs(2);
 /// An extent that stays empty this long is returned even if no shard requests it.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Delay per eviction rank, so that donors evict for a requester one after another.
+/// Delay per [`eviction_rank`], so that shards do not all evict at once for the same starved shard.
 const RANK_DELAY: Duration = Duration::from_secs(3);
 /// If compaction frees no extent for a starved shard within this time, the donor evicts instead.
 const COMPACTING_MAX: Duration = Duration::from_secs(10);
@@ -394,8 +394,9 @@ pub(crate) async fn request_extents(
     want(shard, nodes, bytes, deadline).await
 }
 
-/// Requests an extent on each of `nodes` where loads have reached the writers' reserve. A request lasts until an extent
-/// arrives, so it is made only if one is available or the shard has none on that node.
+/// Requests an extent on each of `nodes`, where loads of durable values found no room outside the memory reserved for
+/// writers. A request lasts until an extent arrives, so it is made only if one is available or the shard has none on
+/// that node.
 ///
 /// # Errors
 /// [`Refusal`] if this node no longer leads or the proposal fails.

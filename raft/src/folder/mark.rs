@@ -37,8 +37,8 @@ pub enum MarkStatus {
     Marked,
     /// The folder is new, and no peer has called yet.
     Unmarked(FolderId),
-    /// The folder is new, and a peer called the node as a member without naming this folder: the node's earlier log is
-    /// missing.
+    /// The folder is new, and a peer sent a roster that does not name it. The peer treats this node as a member, so the
+    /// node's earlier log is missing.
     Lost(FolderId),
 }
 
@@ -113,7 +113,8 @@ impl Mark {
         Ok(true)
     }
 
-    /// Whether a peer that sent `roster` may reach the groups of this node.
+    /// Whether a peer that sent `roster` may reach the groups of this node. May mark the folder, as [`Mark::offer`]
+    /// does.
     pub(crate) fn admits(&self, roster: &Roster) -> bool {
         self.offer(roster).inspect_err(|error| tracing::error!(%error, "cannot write the mark")).unwrap_or(false)
     }

@@ -91,7 +91,8 @@ impl From<StreamingError<Types>> for AttemptError {
     }
 }
 
-/// Sends over one connection. `before` holds the start offset and error of the previous attempt.
+/// Sends over one connection. `before` holds the start offset and error of the previous attempt. If the receiver has
+/// not advanced beyond that offset, this attempt returns that error and sends no chunks.
 async fn send_once(
     to: &PeerNetwork,
     snapshot: &SnapshotFile,

@@ -338,8 +338,8 @@ where
     }
 }
 
-/// Reply bytes that keep the call's permit alive. HTTP/2 consumes the whole body and buffers whatever exceeds the
-/// client's flow-control window.
+/// Reply bytes that hold the call's permit until they are sent. They can outlive the [`ReplyBody`], because HTTP/2
+/// consumes the whole body and buffers whatever exceeds the client's flow-control window.
 struct UnsentBytes {
     bytes: Bytes,
     _call: Arc<CallPermit>,

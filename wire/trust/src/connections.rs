@@ -183,6 +183,7 @@ impl ConnectionLimiter {
         if is(Role::DataNode) {
             return self.data_nodes.take(1).map(|held| [Some(held), None]).map_err(|over| (TOTAL_CONNECTIONS, over));
         }
+        // Once the reserved connections are taken, an administrator counts as a client.
         if is(Role::Admin)
             && let Ok(held) = self.admins.take(1)
         {

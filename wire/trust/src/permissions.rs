@@ -117,7 +117,8 @@ pub(crate) enum CallKind {
     Client,
 }
 
-/// Classifies a method by the roles that may call it.
+/// Classifies a method by the roles that may call it, not by the actual caller. A method that a client may call is thus
+/// a client call even if a node makes it, except for health checks.
 pub(crate) fn kind(path: &str) -> CallKind {
     match callers(path) {
         Some([Meta]) if path.starts_with("/quarry.raft.") => CallKind::Raft,

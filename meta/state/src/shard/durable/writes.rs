@@ -1,6 +1,7 @@
 //! Commits of durable values. Under a durable write grant, an attestation also states that the page is synced.
 //!
-//! The slots of a bulk grant never become copies. They stay granted until a holder's whole slab is settled, and are
+//! A bulk grant's values are only journaled, so its slots never become copies in memory. A slot is *settled* at a
+//! holder once it awaits no attestation from it. The slots stay granted until a holder's whole slab is settled, and are
 //! then freed without quarantine. Freeing them one by one would let the next grant fence a writer that is still busy.
 
 use super::{Terms, catalog::Value};
@@ -90,7 +91,8 @@ impl Shard {
         let key = (name.namespace, entry.key.clone());
         self.remove_value(&key);
         // A put that is retried across a restore has left its first pages as orphans. If the restore repeated a
-        // generation, they can have the name of the new pages, which must not be forgotten.
+        // generation, an orphan can have the same name as a new page. Unlist it first, or discarding the orphans would
+        // order the holder to forget the new page.
         for holder in holders.clone() {
             self.unlist_orphan(self.node_of(id, holder), &name);
         }
@@ -166,8 +168,9 @@ impl Shard {
         }
     }
 
-    /// Whether the holder must forget the entry's page, so that its attestation does not count. An awaited page has an
-    /// order only if its name was offered before the grant existed, for example after a repeated restore.
+    /// Whether the holder has an order to forget the entry's page, in which case its attestation does not count. An
+    /// awaited page has such an order only if its name was offered before the grant existed, for example after a
+    /// repeated restore.
     pub(in crate::shard) fn is_entry_ordered(&self, id: Ordinal, holder: usize, entry: &CommitEntry) -> bool {
         self.durable.writes.contains_key(&id)
             && self.is_ordered(self.node_of(id, holder), &entry.page_name(&self.slabs[&id].grant))

@@ -99,8 +99,9 @@ impl Shard {
 
     /// The time from which the memory of `slab` is free if it is evicted. It may be in the past.
     pub(in crate::shard) fn free_at(&self, slab: Ordinal, leased_until: Option<LogTime>) -> LogTime {
-        // The horizon bounds every lease, so a wrong claim cannot block memory for longer.
+        // The horizon bounds every lease, so a wrong `leased_until` cannot block memory for longer.
         let lease = leased_until.map(|until| until.min(self.horizon));
+        // If the shard has ever had a pin, one may have ended unrecorded, at the latest when it entered version 9.
         let unrecorded_pin = self.cold.since.filter(|_| self.pin_last > 0);
         let pin = self.cold.unpinned.get(&slab).copied().or(unrecorded_pin);
         lease.max(pin).map_or(LogTime(0), |end| end.after(self.settings.quarantine))
@@ -132,7 +133,7 @@ impl Shard {
         Ok(fill)
     }
 
-    /// *Nothing leaks*: the ends of pins go with their slabs.
+    /// *Nothing leaks*: `unpinned` has no entry for a slab that no longer exists.
     pub(in crate::shard) fn check_cold(&self) -> Result<(), Violation> {
         let stray = self.cold.unpinned.keys().find(|slab| !self.slabs.contains_key(slab));
         Violation::unless(stray.is_none(), Invariant::NothingLeaks, || format!("{stray:?} has a pin's end and no slab"))

@@ -10,13 +10,14 @@ use crate::shard::{
 use quarry_wire::ids::{NamespaceId, NodeId, RegionId};
 use std::collections::BTreeMap;
 
-/// The largest slab after which the unused bytes do not exceed the free bytes.
+/// The largest slab that can be granted without the unused bytes exceeding the free bytes. A grant moves its bytes from
+/// free to unused, hence the half.
 pub(in crate::shard) const fn slab_bytes_max(free: u64, unused: u64) -> u64 {
     free.saturating_sub(unused) / 2
 }
 
-/// Free plus unused bytes, with the unused part capped at the planner's limit. Any excess may stay unused until its
-/// grants expire, and allocations would fail meanwhile.
+/// Free plus unused bytes, counting at most `free` unused bytes (the bound that [`slab_bytes_max`] aims for). Any
+/// excess may stay unused until its grants expire, and allocations would fail meanwhile.
 pub(in crate::shard) const fn headroom(free: u64, unused: u64) -> u64 {
     free.saturating_add(if unused < free { unused } else { free })
 }

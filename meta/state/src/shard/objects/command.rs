@@ -32,7 +32,8 @@ pub struct ObjectId {
 
 /// A command about objects. The leader proposes one only if every member reads state version 8.
 ///
-/// The leader's own statements name a version, so a late one cannot affect a later life of the key.
+/// The commands that the leader issues on its own name the object's version, so a late one cannot affect a later life
+/// of the key.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum ObjectCommand {
@@ -63,7 +64,8 @@ pub enum ObjectCommand {
         /// The CRC-32C of the whole object.
         checksum: u32,
     },
-    /// Makes objects due at once. Those that are manual, failed, or in conflict with their pages become pending.
+    /// Schedules the next attempt for these objects now. Those that are manual, failed, or in conflict and still have
+    /// their pages become pending.
     Persist(Vec<ObjectId>),
     /// Removes objects and frees their pages. A tombstone remains if the origin may hold the object.
     Delete {
@@ -108,7 +110,8 @@ pub enum ObjectCommand {
     Defer {
         /// The object.
         object: ObjectId,
-        /// If set, the record must still have this revision. `None` counts as a failure.
+        /// After a successful HEAD, the revision that the record must still have. `None` after a failed attempt, which
+        /// adds one to the record's failures.
         revision: Option<u64>,
         /// The delay.
         after: Duration,

@@ -28,7 +28,8 @@ impl OriginRules {
         origin_ms.saturating_add(millis(self.request_ttl))
     }
 
-    /// A folder checks the deadline and acts under one lock, by the clock that also dates its HEADs.
+    /// The allowance for clock skew in the origin. A folder needs none: it checks the deadline and acts under one lock,
+    /// by the clock that also dates its HEADs.
     fn margin(&self) -> Duration {
         if self.kind == OriginKind::Folder { Duration::ZERO } else { self.clock_margin }
     }
@@ -80,12 +81,12 @@ struct Lease {
     not_after_ms: u64,
 }
 
-/// The unanswered requests of one object. Only the newest can be returned, and of the others only the last to end is
-/// kept for each fence, so the list has at most five entries.
+/// The leases of one object's unanswered requests. Only the newest lease can be returned. Older ones are merged into
+/// one per [`Fence`], with the latest end, so the list has at most five entries.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Leases {
     unanswered: Vec<Lease>,
-    /// The start of the last generation, before which leases may have been taken that the restored shard lacks.
+    /// When the shard was last restored. The restored state may lack leases that were taken before then.
     pub(super) restored_at: Option<LogTime>,
 }
 
@@ -109,7 +110,7 @@ impl Leases {
         self.unanswered.push(Lease { id: Some(id), fence, not_after_ms });
     }
 
-    /// Returns whether the lease could still be returned.
+    /// Removes the lease `id` if it is the newest, and returns whether it did.
     pub(super) fn give_back(&mut self, id: LeaseId) -> bool {
         let returned = self.unanswered.pop_if(|newest| newest.id == Some(id));
         self.unanswered.shrink_to_fit();
