@@ -56,7 +56,7 @@ pub use error::{FabricError, OperationError};
 #[cfg(feature = "fake")]
 pub use fake::{FakeNetwork, Faults};
 pub use heap::keep_freed_memory;
-pub use library::prepare_environment;
+pub use library::{has_card, prepare_environment};
 pub use locked::lock_limit;
 pub use memory::{Memory, inherit_memory_on_fork};
 pub use metrics::describe_metrics;

@@ -74,7 +74,8 @@ pub(crate) fn library() -> Result<&'static Library, FabricError> {
 
 /// Whether this host has an RDMA card other than EFA. This crate cannot use EFA, and its settings would slow down the
 /// libraries that do.
-fn has_card() -> bool {
+#[must_use]
+pub fn has_card() -> bool {
     let is_efa =
         |card: &fs::DirEntry| fs::read_link(card.path().join("device/driver")).is_ok_and(|it| it.ends_with("efa"));
     fs::read_dir("/sys/class/infiniband").is_ok_and(|cards| cards.flatten().any(|card| !is_efa(&card)))

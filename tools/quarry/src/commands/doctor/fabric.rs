@@ -3,7 +3,7 @@
 use super::finding::Finding;
 use quarry_fabric::{
     Access, ClientEndpoint, Endpoint, EndpointConfig, FabricError, LocalBuffer, Memory, Provider, RemoteSpan,
-    library_version,
+    has_card, library_version,
 };
 use std::{net::IpAddr, time::Duration};
 use tokio::time::Instant;
@@ -82,11 +82,6 @@ fn remedy(error: &FabricError) -> &'static str {
         }
         _ => "look at what fi_info lists, unset FI_PROVIDER, or choose another with --provider",
     }
-}
-
-/// Whether the kernel lists an RDMA card.
-fn has_card() -> bool {
-    std::fs::read_dir("/sys/class/infiniband").is_ok_and(|mut cards| cards.next().is_some())
 }
 
 /// Writes blocks to another endpoint and reads them back. Returns both rates in GiB/s.
