@@ -260,12 +260,13 @@ impl Endpoint {
     /// [`FabricError::Closed`], [`FabricError::Library`].
     pub fn register_pool(&self, pool: &Arc<Pool>) -> Result<PoolRegistration, FabricError> {
         let core = self.core();
-        let gate = core.gate.read();
-        if gate.is_none() {
+        let key = core.next_local_key.fetch_add(1, Ordering::Relaxed);
+        // As in `register`, the gate is checked afterwards.
+        let registration = PoolRegistration::new(&core.domain, pool, key);
+        if core.gate.read().is_none() {
             return Err(FabricError::Closed { what: "endpoint" });
         }
-        let key = core.next_local_key.fetch_add(1, Ordering::Relaxed);
-        PoolRegistration::new(&core.domain, pool, key)
+        registration
     }
 
     /// The provider's limit of local pieces per operation, at most [`PIECES_MAX`](crate::PIECES_MAX).
@@ -309,7 +310,15 @@ impl Endpoint {
         // On a card, a completed write may not be in memory yet. Reading its last byte back flushes it.
         let Some(echo) = &self.core().echo else { return Ok(()) };
         let last = RemoteSpan { address: remote.address + remote.len - 1, key: remote.key, len: 1 };
-        self.core().run(Direction::Read, peer, LocalSpan::new(echo, 0..1)?.into(), last, wait).await
+        match self.core().run(Direction::Read, peer, LocalSpan::new(echo, 0..1)?.into(), last, wait).await {
+            // `NotStarted` promises that no bytes moved, but the write has gone out.
+            Err(OperationError::NotStarted) => Err(OperationError::Failed {
+                errno: libc::ETIMEDOUT,
+                provider_errno: 0,
+                text: "the read that confirms the write did not start by its deadline".to_owned(),
+            }),
+            result => result,
+        }
     }
 
     /// Reads a peer's bytes into one or more local pieces. The caller must validate the contents.
