@@ -26,9 +26,9 @@ const QUEUE_BUDGETS: u32 = 10;
 /// Enough keys for a probe to reach the shards of the failed call.
 const PROBE_KEYS_MAX: usize = 256;
 const READ_PROBE_PAUSE: Duration = Duration::from_millis(100);
-/// The default time after which shards stop granting on a silent node. An earlier probe could succeed on a healthy node
-/// and close the breaker while puts still go to the silent one.
-const STORE_PROBE_PAUSE: Duration = Duration::from_secs(3);
+/// By default, shards stop granting on a node that is silent for 5 s, and the failed store has waited 1 s. An earlier
+/// probe could succeed on a healthy node and close the breaker while puts still go to the silent one.
+const STORE_PROBE_PAUSE: Duration = Duration::from_secs(4);
 
 /// What a step needs from the cluster.
 #[derive(Clone, Copy)]
