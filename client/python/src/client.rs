@@ -46,7 +46,13 @@ impl Client {
         let spec = NamespaceSpec::try_from(spec)?;
         Call::new(timeout, async move {
             let namespace = match connection.client.create_namespace(spec.clone()).await {
-                Err(NamespaceError::Exists { .. }) if exist_ok => connection.client.namespace(&spec.name).await?,
+                Err(NamespaceError::Exists { .. }) if exist_ok => {
+                    if connection.client.object_policy(&spec.name).await?.is_some() {
+                        let message = format!("the namespace {:?} exists and holds objects", spec.name);
+                        return Err(Exception::new(Kind::AlreadyExists, message));
+                    }
+                    connection.client.namespace(&spec.name).await?
+                }
                 created => created?,
             };
             // A caller that asks for durable values must not get a cache.

@@ -243,6 +243,8 @@ def test_namespaces_and_arguments_are_checked(client: Client, namespace: Namespa
     assert client.create_objects(objects.name, origin=None, exist_ok=True).origin == objects.origin
     with pytest.raises(qs.AlreadyExistsError):
         client.create_objects(objects.name)
+    with pytest.raises(qs.AlreadyExistsError, match="holds objects"):
+        client.create_namespace(objects.name, durable=True, exist_ok=True)
     with pytest.raises(qs.NamespaceNotFoundError):
         client.objects("missing")
     local = client.create_objects(uuid.uuid4().hex, origin=None, copies=1, revalidate_after=0)
