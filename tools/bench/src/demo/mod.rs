@@ -104,16 +104,18 @@ async fn execute(
         Format::Json => line(serde_json::to_string(&figures).map_err(Failure::error)?)?,
         Format::Text => line(figures.to_text())?,
     }
+    let mut problems = figures.problems();
     if args.keep {
         keep(cluster, folder).await?;
     } else {
         cluster.stop().await?;
-        folder.remove()?;
+        if problems.is_empty() {
+            folder.remove()?;
+        } else {
+            problems.push(format!("the nodes' logs are in {}", folder.dir.display()));
+        }
     }
-    match figures.problems() {
-        problems if problems.is_empty() => Ok(()),
-        problems => Err(Failure::error(problems.join("; "))),
-    }
+    if problems.is_empty() { Ok(()) } else { Err(Failure::error(problems.join("; "))) }
 }
 
 /// Starts the cluster and runs all phases.
@@ -267,7 +269,9 @@ async fn read_back(args: &DemoArgs, cluster: &dyn ClusterHandle, rounds: &[u32])
 
 /// Memory per data node: both rounds, plus slack for unused slab space and slots abandoned during the failover.
 fn region_bytes(args: &DemoArgs) -> Result<u64, Failure> {
-    let block = args.size + args.size / 4 + 4096;
+    // Any larger size is refused as well, and the cap keeps the products from overflowing.
+    let size = args.size.min(EXTENT_BYTES);
+    let block = size + size / 4 + 4096;
     let wanted = (block * u64::from(args.blocks) * 3).max(block * EXTENTS_PER_SMALL_REGION).max(REGION_BYTES_MIN);
     let wanted = wanted.next_multiple_of(EXTENT_BYTES);
     if args.size == 0 || block > EXTENT_BYTES || wanted > REGION_BYTES_MAX {
