@@ -133,7 +133,7 @@ pub(crate) struct Core {
     /// Receives the last byte of each write, on providers that need a read-back.
     echo: Option<Arc<Registration>>,
     /// The buffer bytes that a card has yet to lock for this endpoint's first operation. Zero once one has started.
-    unlocked_bytes: AtomicU64,
+    bytes_to_lock: AtomicU64,
     meters: Meters,
 }
 
@@ -189,7 +189,7 @@ impl Endpoint {
         let echo = provider.reads_back().then(echo).transpose()?;
         let core = Arc::new(Core {
             echo,
-            unlocked_bytes: AtomicU64::new(provider.endpoint_locked_bytes()),
+            bytes_to_lock: AtomicU64::new(provider.endpoint_locked_bytes()),
             closed: AtomicBool::new(false),
             address: raw_endpoint.address()?,
             number: poller.number(),
@@ -455,7 +455,7 @@ impl Core {
             if self.post(&op, &request(&op), &local, permits)? == Posted::Started {
                 break;
             }
-            if let Some(shortage) = shortage.filter(|_| self.unlocked_bytes.load(Ordering::Relaxed) > 0) {
+            if let Some(shortage) = shortage.filter(|_| self.bytes_to_lock.load(Ordering::Relaxed) > 0) {
                 return Err(shortage.into());
             }
             self.ensure_watched();
@@ -489,7 +489,7 @@ impl Core {
     /// The error if the locked-memory limit leaves no room for the first operation's buffers. rxm reports that case
     /// only as a full queue, on every post.
     fn lock_shortage(&self) -> Option<FabricError> {
-        let bytes = self.unlocked_bytes.load(Ordering::Relaxed);
+        let bytes = self.bytes_to_lock.load(Ordering::Relaxed);
         if bytes == 0 { None } else { locked::shortage(bytes) }
     }
 
@@ -622,7 +622,7 @@ impl Core {
         drop(gate);
         if rc == 0 {
             op.set_posted();
-            self.unlocked_bytes.store(0, Ordering::Relaxed);
+            self.bytes_to_lock.store(0, Ordering::Relaxed);
             return Ok(Posted::Started);
         }
         self.pending.forget(op);

@@ -105,7 +105,7 @@ impl Upgrader {
         }
         let upgrader = Arc::new(Self { config, host, groups, folder: Mutex::default() });
         for index in 0..upgrader.groups.shards.len() {
-            tasks.spawn(Arc::clone(&upgrader).follow(index));
+            tasks.spawn(Arc::clone(&upgrader).follow_durable(index));
             tasks.spawn(Arc::clone(&upgrader).follow_cold(index));
         }
         tasks.spawn(Arc::clone(&upgrader).follow_objects());
@@ -182,16 +182,16 @@ impl Upgrader {
     }
 
     /// Raises `shard` to version 7, unless it has that version. Raising it requires its leadership.
-    pub(crate) async fn ensure_enabled(&self, shard: &HostedShard, deadline: Instant) -> Result<(), Refusal> {
-        if is_enabled(shard) {
+    pub(crate) async fn ensure_durable(&self, shard: &HostedShard, deadline: Instant) -> Result<(), Refusal> {
+        if is_durable_enabled(shard) {
             return Ok(());
         }
         shard.hosted.leads()?;
         // Boxed, because this rare step would otherwise enlarge the future of every caller.
-        Box::pin(self.enable(shard, deadline)).await
+        Box::pin(self.enable_durable(shard, deadline)).await
     }
 
-    async fn enable(&self, shard: &HostedShard, deadline: Instant) -> Result<(), Refusal> {
+    async fn enable_durable(&self, shard: &HostedShard, deadline: Instant) -> Result<(), Refusal> {
         self.enter(Feature::DurableValues, deadline).await?;
         let command = ShardCommand::Durable(DurableCommand::Enable);
         shard.hosted.propose(command, deadline).await.map(drop).map_err(rpc::not_proposed)
@@ -230,14 +230,14 @@ impl Upgrader {
 
     /// Waits for a durable namespace and then enables one shard, if this node leads it. Returns when the shard is
     /// enabled or a group stops.
-    async fn follow(self: Arc<Self>, index: usize) {
+    async fn follow_durable(self: Arc<Self>, index: usize) {
         let shard = &self.groups.shards[index];
         let mut directory_status = self.groups.directory.watch();
         let mut shard_status = shard.hosted.watch();
-        while !is_enabled(shard) {
+        while !is_durable_enabled(shard) {
             if self.groups.directory.read(has_durable_namespace) {
                 self.exclude_older_builds(Feature::DurableValues).await;
-                if let Err(refusal) = self.ensure_enabled(shard, Instant::now() + PROPOSAL_TIMEOUT).await {
+                if let Err(refusal) = self.ensure_durable(shard, Instant::now() + PROPOSAL_TIMEOUT).await {
                     tracing::debug!(shard = shard.id.0, %refusal, "durable values not enabled");
                     sleep(rpc::RETRY).await;
                 }
@@ -292,7 +292,7 @@ fn in_use(groups: &Groups) -> Option<Feature> {
     if groups.directory.read(Directory::is_objects_enabled) || groups.shards.iter().any(has_objects) {
         return Some(Feature::Objects);
     }
-    let has_durable = groups.shards.iter().any(is_enabled) || groups.directory.read(has_durable_namespace);
+    let has_durable = groups.shards.iter().any(is_durable_enabled) || groups.directory.read(has_durable_namespace);
     has_durable.then_some(Feature::DurableValues)
 }
 
@@ -302,7 +302,7 @@ pub(crate) fn is_finished(groups: &Groups) -> bool {
         && groups.shards.iter().all(|shard| shard.hosted.read(Shard::is_cold_enabled))
 }
 
-fn is_enabled(shard: &HostedShard) -> bool {
+fn is_durable_enabled(shard: &HostedShard) -> bool {
     shard.hosted.read(Shard::is_durable_enabled)
 }
 

@@ -308,9 +308,9 @@ impl Dialer {
                 _ => Err(LinkError::Unreachable("the peer did not answer the hello".to_owned())),
             }
         };
-        timeout(HELLO_DEADLINE, opened)
-            .await
-            .unwrap_or_else(|_| Err(LinkError::Unreachable(format!("no hello within {HELLO_DEADLINE:?}"))))
+        timeout(HELLO_DEADLINE, opened).await.unwrap_or_else(|_| {
+            Err(LinkError::Unreachable(format!("no answer to the hello within {HELLO_DEADLINE:?}")))
+        })
     }
 }
 

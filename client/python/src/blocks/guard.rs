@@ -1,7 +1,7 @@
 //! Limits how long a slow or failed cluster can delay an engine.
 //!
 //! The *budget* is the time allowed for one lookup, or one slice of a transfer. A *window* limits the bytes in flight.
-//! A circuit breaker for each [`Path`] fails calls at once during an outage.
+//! A circuit breaker for each [`Route`] fails calls at once during an outage.
 
 use super::{
     breaker::{Breaker, is_outage},
@@ -32,7 +32,7 @@ const STORE_PROBE_PAUSE: Duration = Duration::from_secs(4);
 
 /// What a step needs from the cluster.
 #[derive(Clone, Copy)]
-pub(super) enum Path {
+pub(super) enum Route {
     /// The meta nodes.
     Lookup,
     /// The holders of pinned values, but no meta node.
@@ -67,35 +67,35 @@ impl Guard {
         }
     }
 
-    /// Fails during an outage of `path`. A lookup must not report blocks that cannot be loaded.
-    pub(super) fn check(&self, path: Path) -> Result<(), Exception> {
-        match path {
-            Path::Load => self.loads.check(),
-            Path::Lookup => self.lookups.check().and_then(|()| self.check(Path::Load)),
-            Path::Store => self.stores.check().and_then(|()| self.check(Path::Lookup)),
+    /// Fails during an outage of `route`. A lookup must not report blocks that cannot be loaded.
+    pub(super) fn check(&self, route: Route) -> Result<(), Exception> {
+        match route {
+            Route::Load => self.loads.check(),
+            Route::Lookup => self.lookups.check().and_then(|()| self.check(Route::Load)),
+            Route::Store => self.stores.check().and_then(|()| self.check(Route::Lookup)),
         }
     }
 
     /// Runs `step` within the budget, once the window has room for `kib`.
-    pub(super) async fn run<T>(&self, path: Path, kib: u32, step: impl Future<Output = T>) -> Result<T, Exception> {
-        self.check(path)?;
-        let window = if matches!(path, Path::Store) { &self.store_window } else { &self.load_window };
+    pub(super) async fn run<T>(&self, route: Route, kib: u32, step: impl Future<Output = T>) -> Result<T, Exception> {
+        self.check(route)?;
+        let window = if matches!(route, Route::Store) { &self.store_window } else { &self.load_window };
         let room = timeout(QUEUE_BUDGETS * self.budget, window.acquire_many(kib)).await;
         let _room = room.map_err(|_| Exception::new(Kind::Deadline, "too many transfers are waiting"))?;
-        self.check(path)?;
+        self.check(route)?;
         Ok(with_deadline(Instant::now() + self.budget, step).await)
     }
 
     /// Reports a failed read of a manifest. An unreachable holder counts against loads. Any other error counts against
     /// lookups, so that pinned blocks can still be loaded.
     pub(super) fn report_manifest(&self, head: &Key, error: GetError) -> Exception {
-        let path = if matches!(error, GetError::Unreachable { .. }) { Path::Load } else { Path::Lookup };
-        self.report(path, slice::from_ref(head), error)
+        let route = if matches!(error, GetError::Unreachable { .. }) { Route::Load } else { Route::Lookup };
+        self.report(route, slice::from_ref(head), error)
     }
 
     /// Reports a failed put that started at `began`.
     pub(super) fn report_put(&self, began: Instant, error: PutError) -> Exception {
-        self.report(Path::Store, &[], put_failure(&self.client, began, error))
+        self.report(Route::Store, &[], put_failure(&self.client, began, error))
     }
 
     /// Deletes a damaged value in the background, so that it can be stored again. The shard would keep it while pinned.
@@ -104,18 +104,18 @@ impl Guard {
         tokio::spawn(async move { namespace.delete_with(key, version).await });
     }
 
-    /// Reports the error of a call for `keys` to the breaker of `path`, and returns it.
-    pub(super) fn report(&self, path: Path, keys: &[Key], error: impl Into<Exception>) -> Exception {
+    /// Reports the error of a call for `keys` to the breaker of `route`, and returns it.
+    pub(super) fn report(&self, route: Route, keys: &[Key], error: impl Into<Exception>) -> Exception {
         let failure = error.into();
         let client = self.client.clone();
         let namespace = self.namespace.clone();
         let keys = keys[..keys.len().min(PROBE_KEYS_MAX)].to_vec();
-        let breaker = match path {
-            Path::Lookup => &self.lookups,
-            Path::Load => &self.loads,
-            Path::Store => &self.stores,
+        let breaker = match route {
+            Route::Lookup => &self.lookups,
+            Route::Load => &self.loads,
+            Route::Store => &self.stores,
         };
-        breaker.report(&failure, move || probe(path, client.clone(), namespace.clone(), keys.clone()));
+        breaker.report(&failure, move || probe(route, client.clone(), namespace.clone(), keys.clone()));
         failure
     }
 }
@@ -130,11 +130,11 @@ fn put_failure(client: &Client, began: Instant, error: PutError) -> Exception {
 }
 
 /// Repeats the kind of call that failed, without the engine's memory.
-async fn probe(path: Path, client: Client, namespace: Namespace, keys: Vec<Key>) -> Result<(), Exception> {
-    match path {
-        Path::Lookup => namespace.pin(&keys, Duration::from_secs(1)).await.map(drop)?,
-        Path::Load => namespace.fresh().get_many(&keys).await.into_iter().try_for_each(|it| it.map(drop))?,
-        Path::Store => {
+async fn probe(route: Route, client: Client, namespace: Namespace, keys: Vec<Key>) -> Result<(), Exception> {
+    match route {
+        Route::Lookup => namespace.pin(&keys, Duration::from_secs(1)).await.map(drop)?,
+        Route::Load => namespace.fresh().get_many(&keys).await.into_iter().try_for_each(|it| it.map(drop))?,
+        Route::Store => {
             let began = Instant::now();
             let put = namespace.put_with(head_key(b"\0probe"), "probe", PutMode::Replace).await;
             put.map_err(|error| put_failure(&client, began, error))?;

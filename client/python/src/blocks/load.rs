@@ -1,7 +1,7 @@
 //! Reads pinned blocks into an engine's memory.
 
 use super::{
-    guard::{Guard, Path, slices},
+    guard::{Guard, Route, slices},
     layout::{Block, Group},
     locks::Pinned,
     lookup::Finder,
@@ -51,7 +51,7 @@ pub(super) async fn load(
         if !is_refused {
             let by_pin = slice.chunk_by(|a, b| Arc::ptr_eq(&a.pin, &b.pin));
             let reads: Vec<_> = by_pin.map(|parts| read(guard, lend, parts)).collect();
-            let read = guard.run(Path::Load, kib, join_all(reads)).await;
+            let read = guard.run(Route::Load, kib, join_all(reads)).await;
             is_refused = read.is_err();
             results = outcome.check(read).unwrap_or_default().concat().into_iter();
         }
@@ -88,7 +88,7 @@ async fn read(guard: &Guard, lend: Lend<'_>, parts: &[Part]) -> Vec<Result<bool,
         if matches!(error, GetError::Corrupt { .. }) {
             guard.discard(key.clone(), pin.version(key));
         }
-        guard.report(Path::Load, slice::from_ref(key), error)
+        guard.report(Route::Load, slice::from_ref(key), error)
     };
     parts.iter().zip(results).map(|(part, (_, got))| Ok(got.map_err(|error| report(part, error))?.is_some())).collect()
 }

@@ -2,7 +2,7 @@
 
 use super::{
     clear::accepts,
-    guard::{Guard, Path},
+    guard::{Guard, Route},
     layout::{Group, MANIFEST_BYTES, Manifest},
     locks::{Locks, Pinned},
     outcome::Outcome,
@@ -76,9 +76,9 @@ impl Finder {
             let step = async {
                 let _turn = self.turn().await?;
                 let (pinned, ()) = tokio::join!(self.pin_blocks(heads, group, &mut found, outcome), self.merge_pins());
-                pinned.map_err(|failure| self.guard.report(Path::Lookup, heads, failure))
+                pinned.map_err(|failure| self.guard.report(Route::Lookup, heads, failure))
             };
-            let result = self.guard.run(Path::Lookup, 0, Box::pin(step)).await.flatten();
+            let result = self.guard.run(Route::Lookup, 0, Box::pin(step)).await.flatten();
             outcome.check(result);
         }
         found

@@ -22,7 +22,7 @@ use crate::{
     memory::Exported,
     process::ProcessLocal,
 };
-use guard::Path;
+use guard::Route;
 use layout::{Block, Group, head_key};
 use link::{Config, Connected, Link};
 use outcome::Outcome;
@@ -58,7 +58,7 @@ pub(crate) struct Blocks(ProcessLocal<Arc<Shared>>);
 struct Shared {
     link: Link,
     registry: Arc<Registry>,
-    /// Indexed by [`Path`].
+    /// Indexed by [`Route`].
     room: [Semaphore; 3],
     jobs: TaskTracker,
 }
@@ -67,7 +67,7 @@ impl Blocks {
     /// A call that runs `work` if the client is connected and has room, and otherwise misses all `blocks`.
     fn job<F>(
         &self,
-        path: Path,
+        route: Route,
         blocks: usize,
         work: impl FnOnce(Arc<Connected>, Loans) -> F + Send + 'static,
     ) -> PyResult<Call>
@@ -78,7 +78,7 @@ impl Blocks {
         let loans = Loans::default();
         Call::lending(loans.clone(), None, async move {
             let _running = shared.jobs.token();
-            let room = shared.room[path as usize].try_acquire();
+            let room = shared.room[route as usize].try_acquire();
             let room = room.map_err(|_| Exception::transient(Kind::NoSpace, format!("{JOBS_MAX} jobs are unfinished")));
             Ok(match (room, shared.link.get()) {
                 (Ok(_room), Ok(connected)) => work(connected, loans).await,
@@ -97,7 +97,7 @@ impl Blocks {
 
     fn lookup(&self, keys: Vec<Bound<'_, PyAny>>, group: Option<Group>) -> PyResult<Call> {
         let heads = heads(&keys)?;
-        self.job(Path::Lookup, heads.len(), move |it, _| async move { it.finder.lookup(heads, group).await })
+        self.job(Route::Lookup, heads.len(), move |it, _| async move { it.finder.lookup(heads, group).await })
     }
 
     fn unlock(&self, keys: Vec<Bound<'_, PyAny>>) -> PyResult<()> {
@@ -122,7 +122,7 @@ impl Blocks {
         let connected = shared.link.get().ok();
         let registry = Arc::clone(&shared.registry);
         let locked = blocks.iter().map(|block| connected.as_ref()?.finder.locks.lock().get(&block.head)).collect();
-        self.job(Path::Load, blocks.len(), move |it, loans| async move {
+        self.job(Route::Load, blocks.len(), move |it, loans| async move {
             let lend = |memory| loans.target(&it.client, &registry, memory);
             load::load(&it.guard, &it.finder, &lend, blocks, locked, group).await
         })
@@ -135,7 +135,7 @@ impl Blocks {
         group: Option<Group>,
     ) -> PyResult<Call> {
         let blocks = blocks(&keys, &buffers, Exported::readable)?;
-        self.job(Path::Store, blocks.len(), move |it, loans| async move {
+        self.job(Route::Store, blocks.len(), move |it, loans| async move {
             store::store(&it.guard, &it.namespace, &loans, blocks, group).await
         })
     }
@@ -155,7 +155,7 @@ impl Blocks {
     /// Why some jobs currently fail at once.
     #[getter]
     fn outage(&self) -> PyResult<Option<Exception>> {
-        Ok(self.0.get()?.link.get().and_then(|it| it.guard.check(Path::Store)).err())
+        Ok(self.0.get()?.link.get().and_then(|it| it.guard.check(Route::Store)).err())
     }
 
     /// Waits for running jobs, so that none accesses the engine's memory afterwards. Does nothing in a forked child.

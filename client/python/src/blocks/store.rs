@@ -2,7 +2,7 @@
 
 use super::{
     clear::accepts,
-    guard::{Guard, Path, slices},
+    guard::{Guard, Route, slices},
     layout::{Block, Group, MANIFEST_BYTES, Manifest},
     outcome::Outcome,
 };
@@ -53,7 +53,7 @@ pub(super) async fn store(
 ) -> Outcome {
     let mut outcome = Outcome::misses(blocks.len());
     let keys: Vec<Key> = blocks.iter().map(|block| block.head.clone()).collect();
-    let heads = guard.run(Path::Store, 0, Box::pin(inspect(guard, namespace, &keys, group))).await.flatten();
+    let heads = guard.run(Route::Store, 0, Box::pin(inspect(guard, namespace, &keys, group))).await.flatten();
     let Some(heads) = outcome.check(heads) else { return outcome };
     let mut plans = Vec::new();
     let mut parts = Vec::new();
@@ -90,7 +90,7 @@ pub(super) async fn store(
     }
     if !unused.is_empty() {
         // Eviction removes the parts that this fails to delete.
-        drop(guard.run(Path::Store, 0, Box::pin(namespace.delete_many(&unused))).await);
+        drop(guard.run(Route::Store, 0, Box::pin(namespace.delete_many(&unused))).await);
     }
     outcome
 }
@@ -130,7 +130,7 @@ async fn inspect(
         }
     }
     let manifests: Vec<_> = found.iter().map(|(.., manifest)| *manifest).collect();
-    let accepted = accepts(namespace, group, &manifests).await.map_err(|it| guard.report(Path::Lookup, keys, it))?;
+    let accepted = accepts(namespace, group, &manifests).await.map_err(|it| guard.report(Route::Lookup, keys, it))?;
     let parts: Vec<Vec<Key>> = manifests.iter().map(|it| it.map_or_else(Vec::new, Manifest::part_keys)).collect();
     let mut stats = stats(guard, namespace, &parts.concat()).await?.into_iter();
     for (((index, version, _), parts), is_accepted) in found.into_iter().zip(parts).zip(accepted) {
@@ -142,7 +142,7 @@ async fn inspect(
 
 async fn stats(guard: &Guard, namespace: &Namespace, keys: &[Key]) -> Result<Vec<Option<Stat>>, Exception> {
     let stats = keys.iter().zip(namespace.stat_many(keys).await);
-    stats.map(|(key, stat)| stat.map_err(|error| guard.report(Path::Lookup, slice::from_ref(key), error))).collect()
+    stats.map(|(key, stat)| stat.map_err(|error| guard.report(Route::Lookup, slice::from_ref(key), error))).collect()
 }
 
 /// Writes `values`. Stops at the first failed slice, so that a job does not lose a budget for each.
@@ -151,7 +151,7 @@ async fn write(guard: &Guard, namespace: &Namespace, values: Vec<PutItem>, outco
     let mut written = Vec::new();
     for (kib, slice) in slices(values, |item| item.bytes.len()) {
         let put = async { (Instant::now(), namespace.put_many(slice).await) };
-        let Some((began, results)) = outcome.check(guard.run(Path::Store, kib, put).await) else { break };
+        let Some((began, results)) = outcome.check(guard.run(Route::Store, kib, put).await) else { break };
         let first = written.len();
         for result in results {
             written.push(match result {

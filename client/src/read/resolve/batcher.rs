@@ -6,7 +6,7 @@
 
 use crate::{
     error::{CallError, GetError},
-    read::resolve::{self, Terms, cache::Resolved},
+    read::resolve::{self, ResolveOptions, cache::Resolved},
     session::Session,
 };
 use parking_lot::Mutex;
@@ -89,8 +89,8 @@ impl ResolveBatcher {
             }
             let batch = queue.take();
             let (keys, indexes) = batch.keys();
-            let terms = Terms { lease: session.options.lease, confirmation: batch.confirmation() };
-            match resolve::call(session, namespace, shard, &keys, terms, deadline).await {
+            let options = ResolveOptions { lease: session.options.lease, confirmation: batch.confirmation() };
+            match resolve::call(session, namespace, shard, &keys, options, deadline).await {
                 Ok(resolved) => batch.answer(&resolved, &indexes),
                 Err(error) => batch.fail(&error, &request),
             }

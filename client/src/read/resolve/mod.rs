@@ -31,12 +31,12 @@ use tonic::Request;
 
 /// The parameters of a resolve.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Terms {
+pub(crate) struct ResolveOptions {
     pub(crate) lease: Duration,
     pub(crate) confirmation: Confirmation,
 }
 
-impl Terms {
+impl ResolveOptions {
     const PROBE: Self = Self { lease: Duration::ZERO, confirmation: Confirmation::Majority };
 }
 
@@ -54,7 +54,7 @@ pub(crate) fn by_shard(control: &Control, namespace: NamespaceId, keys: &[Key]) 
 pub(crate) async fn probe(session: &Session, namespace: NamespaceId, keys: &[Key], deadline: Instant) -> Vec<Resolved> {
     let query = |shard, keys: Vec<Key>| async move {
         let key_refs: Vec<&Key> = keys.iter().collect();
-        match call(session, namespace, shard, &key_refs, Terms::PROBE, deadline).await {
+        match call(session, namespace, shard, &key_refs, ResolveOptions::PROBE, deadline).await {
             Ok(resolved) => resolved,
             Err(error) => keys.iter().map(|_| Err(error.clone().into())).collect(),
         }
@@ -109,7 +109,7 @@ pub(crate) async fn current_version(
     key: &Key,
     deadline: Instant,
 ) -> Result<Option<Version>, CallError> {
-    let reply = send_resolve(control, namespace, shard, &[key], Terms::PROBE, deadline).await?;
+    let reply = send_resolve(control, namespace, shard, &[key], ResolveOptions::PROBE, deadline).await?;
     match reply.items.into_iter().next() {
         Some(item) if item.found => {
             let version = item.version.ok_or_else(|| untrusted("a key without a version"))?;
@@ -125,19 +125,19 @@ async fn send_resolve(
     namespace: NamespaceId,
     shard: ShardId,
     keys: &[&Key],
-    terms: Terms,
+    options: ResolveOptions,
     deadline: Instant,
 ) -> Result<v1::ResolveReply, CallError> {
     let request = v1::ResolveRequest {
         shard: shard.0,
         namespace: namespace.0,
         keys: keys.iter().map(|key| Bytes::copy_from_slice(key.as_bytes())).collect(),
-        lease_ms: u32::try_from(millis(terms.lease)).unwrap_or(0),
+        lease_ms: u32::try_from(millis(options.lease)).unwrap_or(0),
         stale: false,
         seen: control.view().read().seen(),
     };
     let send = |mut meta: Meta, mut request: Request<_>| async move {
-        terms.confirmation.attach(request.metadata_mut());
+        options.confirmation.attach(request.metadata_mut());
         meta.resolve(request).await
     };
     let mut reply = control.call_leader(shard.0, "Resolve", &request, deadline, send).await?;
@@ -151,12 +151,12 @@ pub(crate) async fn call(
     namespace: NamespaceId,
     shard: ShardId,
     keys: &[&Key],
-    terms: Terms,
+    options: ResolveOptions,
     deadline: Instant,
 ) -> Result<Vec<Resolved>, CallError> {
     let sent = session.options.clock.boot();
-    let reply = send_resolve(&session.control, namespace, shard, keys, terms, deadline).await?;
-    let lease = Duration::from_millis(u64::from(reply.lease_ms)).min(terms.lease);
+    let reply = send_resolve(&session.control, namespace, shard, keys, options, deadline).await?;
+    let lease = Duration::from_millis(u64::from(reply.lease_ms)).min(options.lease);
     verify_reply(&session.control, namespace, keys, &reply, (sent, sent + lease - lease / 100), deadline).await
 }
 

@@ -172,7 +172,7 @@ impl Allocator {
                 None => Err(rpc::not_ready(format!("the directory replica lacks {namespace}"), rpc::RETRY)),
             })?;
         }
-        self.upgrader.ensure_enabled(shard, deadline).await?;
+        self.upgrader.ensure_durable(shard, deadline).await?;
         let mut candidates = self.journals.candidates(shard, policy, slot_size, deadline).await?;
         if let Contents::Pages { unuploaded_percent: Some(percent) } = contents {
             self.journals.limit_unuploaded(&mut candidates, policy, percent)?;

@@ -41,7 +41,7 @@ pub(crate) async fn report_pages(
     shard.hosted.leads()?;
     let report = parse(request)?;
     shard.catch_up(seen, deadline).await?;
-    upgrader.ensure_enabled(shard, deadline).await?;
+    upgrader.ensure_durable(shard, deadline).await?;
     let Ok(verdicts) = answer(shard, report, deadline).await? else {
         return Ok(v1::ReportPagesReply { stale: true, ..Default::default() });
     };

@@ -348,6 +348,7 @@ mod tests {
 
     #[test]
     fn regions_hold_both_rounds_and_oversized_runs_are_refused() {
+        assert!(region_bytes(&args(u32::MAX, u64::MAX)).is_err());
         for (blocks, size) in [(1, 1), (1000, 64 << 10), (10, 48 << 20), (20_000, 64 << 10)] {
             let bytes = region_bytes(&args(blocks, size)).unwrap();
             assert!(bytes >= 2 * u64::from(blocks) * size && bytes.is_multiple_of(EXTENT_BYTES), "{blocks} {size}");

@@ -50,7 +50,7 @@ pub(crate) struct PolicyArgs {
     /// Objects: the most that one data node uploads, such as 100MiB/s; at least 64KiB/s.
     #[arg(long, value_name = "RATE", value_parser = rate)]
     pub(crate) upload_rate: Option<u64>,
-    /// Objects: the parts that one data node uploads at once [default: 16]
+    /// Objects: the parts that one data node uploads at once, up to 32 for each meta node [default: 16]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(UPLOAD_PARTS_MAX)))]
     pub(crate) upload_parts: Option<u32>,
     /// Objects: how long data nodes rely on what they have read from the origin [default: 5s]

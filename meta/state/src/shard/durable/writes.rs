@@ -171,7 +171,7 @@ impl Shard {
     /// Whether the holder has an order to forget the entry's page, in which case its attestation does not count. An
     /// awaited page has such an order only if its name was offered before the grant existed, for example after a
     /// repeated restore.
-    pub(in crate::shard) fn is_entry_ordered(&self, id: Ordinal, holder: usize, entry: &CommitEntry) -> bool {
+    pub(in crate::shard) fn has_forget_order(&self, id: Ordinal, holder: usize, entry: &CommitEntry) -> bool {
         self.durable.writes.contains_key(&id)
             && self.is_ordered(self.node_of(id, holder), &entry.page_name(&self.slabs[&id].grant))
     }

@@ -206,7 +206,7 @@ impl Shard {
         accepted: &[AttestedBatch],
     ) -> Vec<(usize, BatchRef, u32)> {
         let granted = |signed: &&AttestedBatch| {
-            self.awaits_attestation(id, signed.holder, entry.slot) && !self.is_entry_ordered(id, signed.holder, entry)
+            self.awaits_attestation(id, signed.holder, entry.slot) && !self.has_forget_order(id, signed.holder, entry)
         };
         let leaf = |signed: &AttestedBatch| signed.leaf_of[index].map(|leaf| (signed.holder, signed.batch, leaf));
         accepted.iter().filter(granted).filter_map(leaf).collect()

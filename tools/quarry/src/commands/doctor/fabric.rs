@@ -2,8 +2,8 @@
 
 use super::finding::Finding;
 use quarry_fabric::{
-    Access, ClientEndpoint, Endpoint, EndpointConfig, FabricError, LocalBuffer, Memory, Provider, RemoteSpan,
-    has_card, library_version,
+    Access, ClientEndpoint, Endpoint, EndpointConfig, FabricError, LocalBuffer, Memory, Provider, RemoteSpan, has_card,
+    library_version,
 };
 use std::{net::IpAddr, time::Duration};
 use tokio::time::Instant;

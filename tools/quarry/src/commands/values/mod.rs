@@ -27,7 +27,7 @@ use quarry::{named::cluster, stderr, stdout::line};
 use quarry_client::{Class, Client, Namespace, Objects, Options};
 use serde_json::json;
 use std::time::Duration;
-use tally::{Tally, missing, of_row};
+use tally::{Tally, error_field, missing};
 use tokio::time::Instant;
 
 /// Whether `--timeout` applies to the whole command or to each operation of a series.
@@ -103,7 +103,7 @@ pub(crate) async fn rm(args: RmArgs, format: Format) -> Result<(), Failure> {
         line(match (&removed, format) {
             (Ok(version), Format::Json) => args.form.json(key, json!({ "deleted": version.to_string() })).to_string(),
             (Ok(version), Format::Text) => format!("{name}: deleted {version}"),
-            (Err(failure), Format::Json) => args.form.json(key, of_row(failure)).to_string(),
+            (Err(failure), Format::Json) => args.form.json(key, error_field(failure)).to_string(),
             (Err(failure), Format::Text) => format!("{name}: {failure}"),
         })?;
         match removed {

@@ -7,7 +7,7 @@ use super::{
     interrupt::on_interrupt,
     objects,
     progress::Progress,
-    tally::{Tally, missing, of_row},
+    tally::{Tally, error_field, missing},
 };
 use crate::{
     cli::{CatArgs, GetArgs},
@@ -87,7 +87,7 @@ async fn into_files(args: &GetArgs, keys: &[Key], target: &Path, format: Format)
                 let fields = json!({ "version": version.to_string(), "bytes": bytes, "file": path.to_string_lossy() });
                 Some(args.form.json(key, fields).to_string())
             }
-            (Err(failure), Format::Json) => Some(args.form.json(key, of_row(failure)).to_string()),
+            (Err(failure), Format::Json) => Some(args.form.json(key, error_field(failure)).to_string()),
             (Err(failure), Format::Text) if keys.len() > 1 => Some(format!("{name}: {failure}")),
             (Ok(_) | Err(_), Format::Text) => None,
         };

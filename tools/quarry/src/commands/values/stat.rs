@@ -2,7 +2,7 @@
 
 use super::{
     DeadlineScope, Opened, close, in_namespace, objects,
-    tally::{Tally, missing, of_row},
+    tally::{Tally, error_field, missing},
 };
 use crate::{
     cli::StatArgs,
@@ -32,7 +32,7 @@ pub(crate) async fn stat(args: StatArgs, format: Format) -> Result<(), Failure> 
                 (Ok(found), Format::Json) => args.form.json(key, found.json()).to_string(),
                 (Ok(found), Format::Text) => found.text(&name),
                 (Err(failure), Format::Json) => {
-                    let mut row = of_row(failure);
+                    let mut row = error_field(failure);
                     if failure.code == Code::NotFound {
                         row["state"] = "not_found".into();
                     }

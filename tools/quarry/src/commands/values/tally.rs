@@ -40,7 +40,7 @@ impl Tally {
 }
 
 /// The failure as a field of the key's row.
-pub(super) fn of_row(failure: &Failure) -> Value {
+pub(super) fn error_field(failure: &Failure) -> Value {
     let mut error = failure.json();
     json!({ "error": error["error"].take() })
 }

@@ -6,7 +6,7 @@ use super::{
     objects::{self, Started},
     progress::Progress,
     sources::{Source, is_input, name, row, sources},
-    tally::{Tally, of_row},
+    tally::{Tally, error_field},
 };
 use crate::{
     cli::{PutArgs, UploadArgs},
@@ -120,7 +120,7 @@ pub(crate) async fn put(args: PutArgs, format: Format) -> Result<(), Failure> {
                 (Ok(written), Format::Text) => Some(format!("{}  {name}", written.version)),
                 // The failure of a single put is reported only on exit.
                 (Err(_), _) if single => None,
-                (Err(failure), Format::Json) => Some(row(&args, source, of_row(failure))),
+                (Err(failure), Format::Json) => Some(row(&args, source, error_field(failure))),
                 (Err(failure), Format::Text) => Some(format!("{name}: {failure}")),
             };
             match put {

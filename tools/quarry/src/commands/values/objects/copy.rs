@@ -5,7 +5,7 @@ use super::{
         DeadlineScope, connect,
         progress::Progress,
         sources::walk,
-        tally::{Tally, of_row},
+        tally::{Tally, error_field},
     },
     input::Source,
     list_all,
@@ -176,7 +176,7 @@ fn row(names: &(String, String), result: &Result<Copied, Failure>, format: Forma
     let mut row = match (result, format) {
         (Err(failure), Format::Text) if jobs > 1 => return Some(printable(&format!("{}: {failure}", names.0))),
         (_, Format::Text) => return None,
-        (Err(failure), Format::Json) => of_row(failure),
+        (Err(failure), Format::Json) => error_field(failure),
         (Ok(Copied { stat, bytes, already }), Format::Json) => {
             let mut row = stat_json(stat);
             (row["bytes"], row["already_there"]) = ((*bytes).into(), (*already).into());

@@ -3,7 +3,7 @@
 use super::{
     super::{
         DeadlineScope, close, connect_with_timeout,
-        tally::{Tally, missing, of_row},
+        tally::{Tally, error_field, missing},
     },
     LIST_PAGE, list_all, parse_key, printable, stat_json, state_name,
 };
@@ -127,7 +127,7 @@ async fn report(form: &KeyForm, keys: &[Key], rows: impl Stream<Item = Row>, for
             (Ok((fields, _)), Format::Json) => form.json(key, fields.clone()).to_string(),
             (Ok((_, text)), Format::Text) => text.clone(),
             (Err(failure), Format::Json) => {
-                let mut row = of_row(failure);
+                let mut row = error_field(failure);
                 if failure.code == Code::NotFound {
                     row["state"] = "not_found".into();
                 }

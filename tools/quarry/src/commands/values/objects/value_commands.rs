@@ -4,7 +4,7 @@ use super::{
     super::{
         progress::Progress,
         sources::{self, name, row},
-        tally::{Tally, of_row},
+        tally::{Tally, error_field},
     },
     input::{Source, Started},
     parse_key, stat_json,
@@ -58,7 +58,7 @@ pub(in crate::commands::values) async fn put(
             (Ok(copied), Format::Text) if single => Some(version(copied).to_string()),
             (Ok(copied), Format::Text) => Some(format!("{}  {}", version(copied), name(args, source))),
             (Err(_), _) if single => None,
-            (Err(failure), Format::Json) => Some(row(args, source, of_row(failure))),
+            (Err(failure), Format::Json) => Some(row(args, source, error_field(failure))),
             (Err(failure), Format::Text) => Some(format!("{}: {failure}", name(args, source))),
         }
     };
@@ -95,7 +95,7 @@ pub(in crate::commands::values) async fn get(
                 about["file"] = file.to_string_lossy().into();
                 Some(args.form.json(key, about).to_string())
             }
-            (Err(failure), Format::Json) => Some(args.form.json(key, of_row(failure)).to_string()),
+            (Err(failure), Format::Json) => Some(args.form.json(key, error_field(failure)).to_string()),
             (Err(failure), Format::Text) if keys.len() > 1 => Some(format!("{}: {failure}", args.form.text(key))),
             (Ok(_) | Err(_), Format::Text) => None,
         }
