@@ -122,6 +122,8 @@ pub(crate) struct Core {
     found_by_sweep: AtomicU64,
     /// Set once memory is registered for peers. The poller must then watch the endpoint permanently.
     serves: AtomicBool,
+    /// Whether it spins or has had a peer. The poller cannot watch it [permanently](Watch::Always) then.
+    initiates: AtomicBool,
     poller: &'static Poller,
     pending: Pending,
     /// Memory that peers may access until the endpoint is closed, by start address.
@@ -199,6 +201,7 @@ impl Endpoint {
             polls: AtomicU64::new(0),
             found_by_sweep: AtomicU64::new(0),
             serves: AtomicBool::new(false),
+            initiates: AtomicBool::new(!spin.is_zero()),
             poller,
             pending: Pending::default(),
             exposed: Mutex::default(),
@@ -287,6 +290,9 @@ impl Endpoint {
         let raw_endpoint = gate.as_ref().ok_or(FabricError::Closed { what: "endpoint" })?;
         let number = raw_endpoint.insert(peer)?;
         drop(gate);
+        if !core.initiates.swap(true, Ordering::SeqCst) {
+            core.ensure_watched();
+        }
         let depth = Arc::new(Semaphore::new(PEER_DEPTH_MAX));
         let entry = PeerEntry { core: Arc::clone(core), number, address: peer.clone(), depth };
         Ok(Peer { entry: Arc::new(entry) })
@@ -519,7 +525,7 @@ impl Core {
     }
 
     fn watch(&self) -> Watch {
-        if self.spin.is_zero() { Watch::Always } else { Watch::OnRequest }
+        if self.initiates.load(Ordering::SeqCst) { Watch::OnRequest } else { Watch::Always }
     }
 
     /// Makes the poller watch this endpoint. A task must call this before it sleeps.

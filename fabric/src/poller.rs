@@ -37,7 +37,7 @@ const EVENTS: usize = 64;
 /// When an endpoint's descriptor is watched.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Watch {
-    /// From `add` to `remove`, level-triggered.
+    /// Level-triggered, for an endpoint that only serves peers.
     Always,
     /// From [`Poller::arm`] to [`Poller::disarm`], edge-triggered: `net` in libfabric 1.17 leaves the descriptor
     /// readable forever after a local operation completes. Another thread may leave work behind without a new edge, so

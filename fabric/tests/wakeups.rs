@@ -95,6 +95,25 @@ fn the_poller_stays_idle_while_a_task_spins() {
     fixture.end();
 }
 
+/// libfabric 1.17 leaves an endpoint's descriptor readable after its first operation.
+#[test]
+fn the_poller_sleeps_after_an_operation_of_an_endpoint_that_never_spins() {
+    let _guard = SERIAL.lock();
+    let fixture = Fixture::new(4096, Duration::ZERO);
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(async {
+        let span = LocalSpan::new(&fixture.local, 0..4096).unwrap();
+        let deadline = Instant::now() + Duration::from_secs(60);
+        fixture.client.read(&fixture.target, span, fixture.remote, deadline).await.unwrap();
+        let (before, began) = (fixture.client.times_polled(), Instant::now());
+        tokio::time::sleep(Duration::from_millis(300)).await;
+        let polls = fixture.client.times_polled() - before;
+        // Ten sweeps a second remain.
+        assert!(u128::from(polls) < 10 + began.elapsed().as_millis() / 50, "{polls} polls of an idle endpoint");
+    });
+    fixture.end();
+}
+
 /// Stalls the waking thread once, so that the sender gets far ahead.
 struct StallingWaker {
     waker: Waker,
