@@ -41,16 +41,11 @@ pub struct TestCluster {
 
 /// The base specification for tests: default node counts and short timeouts.
 ///
-/// `QUARRY_TEST_DAEMON` names another `quarry` of the same sources. The one beside the tests has the simulator's
-/// features, so `tools/test` names the wheel's.
-///
 /// # Panics
 /// If the `quarry` binary is missing or comes from another build.
 #[must_use]
 pub fn spec() -> LocalSpec {
-    let built = || built_binary().unwrap_or_else(|error| panic!("{error}"));
-    let binary = std::env::var_os("QUARRY_TEST_DAEMON").map_or_else(built, Into::into);
-    let mut spec = LocalSpec::new(binary);
+    let mut spec = LocalSpec::new(built_binary().unwrap_or_else(|error| panic!("{error}")));
     spec.region_bytes = vec![1 << 30];
     // Most tests inspect the shard that holds their keys. `e2e/shards.rs` covers multiple shards.
     spec.raft.shards = 1;
