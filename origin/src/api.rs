@@ -43,6 +43,7 @@ pub trait Origin: fmt::Debug + Send + Sync {
     fn abort<'a>(&'a self, upload: &'a Upload) -> Reply<'a, ()>;
 
     /// Deletes the object that [`Origin::head`] found, and no other. Sends the request once, like [`Origin::commit`].
+    /// An origin with versioning keeps the object as an earlier version.
     fn delete<'a>(&'a self, key: &'a ObjectKey, found: Revision<'a>, not_after: OriginTime) -> BoxFuture<'a, Change>;
 }
 
@@ -64,7 +65,7 @@ pub struct HeadReply {
 pub struct Stored {
     /// Changes when the object's bytes do.
     pub etag: String,
-    /// Set in an S3 bucket with versioning.
+    /// Always `None`. With an ID, the shard leader would assume that a late delete cannot affect another object.
     pub version_id: Option<String>,
     /// Its length in bytes.
     pub length: u64,
@@ -79,7 +80,7 @@ pub struct Stored {
 pub struct Revision<'a> {
     /// The object's ETag.
     pub etag: &'a str,
-    /// The object's version ID.
+    /// As in [`Stored::version_id`].
     pub version_id: Option<&'a str>,
 }
 

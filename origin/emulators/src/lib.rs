@@ -172,6 +172,14 @@ impl Emulator {
         self.send("PUT", bucket, "versioning", body).expect(&[200]);
     }
 
+    /// The numbers of object versions and of delete markers in a bucket.
+    #[must_use]
+    pub fn versions(&self, bucket: &str) -> (usize, usize) {
+        let reply = self.send("GET", bucket, "versions", b"").expect(&[200]);
+        let count = |element| String::from_utf8_lossy(&reply.body).matches(element).count();
+        (count("<Version>"), count("<DeleteMarker>"))
+    }
+
     /// Uploads an object as a plain client would: stages `parts` on `at_once` connections, then commits them.
     pub fn put_parts(&self, container: &str, name: &str, parts: &[&[u8]], at_once: usize) {
         let path = path(container, name);

@@ -109,11 +109,9 @@ impl Origin for S3 {
                 return Ok(HeadReply { object: None, at: reply.handled_after()? });
             }
             let mut reply = reply.success(&self.name)?;
-            // A bucket with suspended versioning gives every new object the ID "null".
-            let version_id = Some(reply.header("x-amz-version-id")).filter(|id| !matches!(*id, "" | "null"));
             let object = Stored {
                 etag: reply.etag()?,
-                version_id: version_id.map(str::to_owned),
+                version_id: None,
                 length: reply.object_length()?,
                 content_type: reply.content_type(),
                 uploaded_as: uploaded_as(reply.header(VERSION), reply.header(CHECKSUM)),
@@ -224,11 +222,12 @@ impl Origin for S3 {
 
     fn delete<'a>(&'a self, key: &'a ObjectKey, found: Revision<'a>, not_after: OriginTime) -> BoxFuture<'a, Change> {
         Box::pin(async move {
-            let request = self.request(Method::DELETE, key.as_str());
-            let request = match found.version_id.filter(|id| !id.is_empty()) {
-                Some(id) => request.query("versionId", id),
-                None => request.header("if-match", quoted(found.etag)),
-            };
+            // An older release sent the HEAD. The leader would not wait for this request, although ETags can repeat.
+            if found.version_id.is_some() {
+                return Change::ConditionFailed;
+            }
+            // Without a version ID, a bucket with versioning keeps the object behind a delete marker.
+            let request = self.request(Method::DELETE, key.as_str()).header("if-match", quoted(found.etag));
             match self.client.send_until(&request, Bytes::new(), not_after).await {
                 Ok(reply) if reply.is_missing_object() => Change::ConditionFailed,
                 Ok(reply) => reply.change(&self.name, not_after),

@@ -26,7 +26,7 @@ async fn moto_conforms() {
     let mut store = Store::cloud(Kind::Moto);
     conforms(&store).await;
     let Store::Cloud(emulator) = &mut store else { unreachable!() };
-    a_delete_by_version_spares_the_next_life_with_equal_bytes(emulator).await;
+    a_delete_in_a_versioned_bucket_leaves_a_marker_over_our_version_only(emulator).await;
     failures_have_their_kinds(emulator).await;
 }
 
@@ -250,15 +250,19 @@ async fn the_check_passes_and_leaves_no_object(store: &Store) {
     assert_eq!(quarry_origin::check(origin, true).await.len(), 1);
 }
 
-async fn a_delete_by_version_spares_the_next_life_with_equal_bytes(emulator: &mut Emulator) {
+async fn a_delete_in_a_versioned_bucket_leaves_a_marker_over_our_version_only(emulator: &mut Emulator) {
     let origin = &*open(&emulator.create_container("versioned"), emulator.environment());
     emulator.enable_versioning("versioned");
-    let first = Object::new("key", "equal").put(origin).await;
+    let first = Object::new("key", "ours").put(origin).await;
+    assert_eq!(first.version_id, None);
     assert_eq!(delete(origin, "key", &first).await, Change::Done);
-    let second = Object::new("key", "equal").put(origin).await;
-    assert!(first.etag == second.etag && first.version_id != second.version_id);
-    delete(origin, "key", &first).await;
-    assert_eq!(head(origin, "key").await, Some(second));
+    assert_eq!((head(origin, "key").await, emulator.versions("versioned")), (None, (1, 1)));
+    assert!(list(origin, "", "", 10).await.is_empty());
+
+    let second = Object::new("key", "ours").put(origin).await;
+    emulator.put("versioned", "key", b"theirs");
+    assert_eq!(delete(origin, "key", &second).await, Change::ConditionFailed);
+    assert_eq!((emulator.get("versioned", "key"), emulator.versions("versioned")), (Some(b"theirs".into()), (3, 1)));
 }
 
 async fn failures_have_their_kinds(emulator: &mut Emulator) {

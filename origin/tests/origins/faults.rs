@@ -164,3 +164,10 @@ async fn an_azure_block_that_arrives_with_another_checksum_is_overwritten() {
     assert!(origin.stage(&object.upload, object.part(0)).await.unwrap_err().why.contains("checksum"));
     assert!(server.requests()[2].ends_with("\r\n\r\n\0"));
 }
+
+#[tokio::test]
+async fn an_s3_delete_that_names_a_version_is_not_sent() {
+    let (origin, server) = scripted("s3://saved", &[reply(204, "", "")]).await;
+    let change = origin.delete(&key("key"), Revision { etag: "e", version_id: Some("v1") }, in_a_minute()).await;
+    assert_eq!((change, server.requests().len()), (Change::ConditionFailed, 0));
+}
