@@ -3,7 +3,7 @@
 use super::account;
 use crate::{
     FailureKind, OriginError, OriginTime, Settings,
-    cloud::{Element, NoReply, Request, Response, Ring, Transport, context, credential_error, malformed},
+    cloud::{Delivery, Element, Request, Response, Ring, Transport, context, credential_error, malformed},
 };
 use bytes::Bytes;
 use http::{Method, request::Parts};
@@ -43,21 +43,20 @@ impl Client {
     }
 
     pub(super) async fn send(&self, request: Request) -> Result<Response, OriginError> {
-        Ok(self.transport.send(self.sign(request).await?, Bytes::new()).await?)
+        Ok(self.transport.send(self.sign(request).await?, Bytes::new(), Delivery::Repeatable).await?)
     }
 
     pub(super) async fn sign(&self, request: Request) -> Result<Parts, OriginError> {
         self.authorize(self.head(request)?).await
     }
 
-    /// Sends a request once, under a SAS with one `permission` on `blob` that Azure refuses from `not_after` on.
-    pub(super) async fn send_until(
+    /// Signs a request with a SAS that has one `permission` on `blob` that Azure refuses from `not_after` on.
+    pub(super) async fn sign_until(
         &self,
         request: Request,
-        body: Bytes,
         (blob, permission): (&str, &str),
         not_after: OriginTime,
-    ) -> Result<Response, NoReply> {
+    ) -> Result<Parts, OriginError> {
         let end = i64::try_from(not_after.0 / 1_000).ok().and_then(|second| Timestamp::from_second(second).ok());
         let end = end.ok_or_else(|| FailureKind::Refused.because("the request's deadline is not a valid time"))?;
         let fields = match self.signer.credential_for(None).await.map_err(|error| credential_error(&error))? {
@@ -72,12 +71,12 @@ impl Client {
             Credential::SasToken { .. } => {
                 let why = "a fixed SAS token only allows reads: each commit needs a SAS that ends at its deadline, so \
                            give the data node the account key or an identity";
-                return Err(FailureKind::Denied.because(why).into());
+                return Err(FailureKind::Denied.because(why));
             }
         };
         let fields = fields.map_err(|error| credential_error(&error))?;
         let request = fields.iter().fold(request, |request, (name, value)| request.query(name, value));
-        self.transport.send(self.head(request)?, body).await
+        self.head(request)
     }
 
     fn head(&self, request: Request) -> Result<Parts, OriginError> {
@@ -106,7 +105,7 @@ impl Client {
         let request = Request::new(Method::POST, "/".to_owned()).query("restype", "service");
         let request = request.query("comp", "userdelegationkey").header("content-type", "application/xml");
         let head = self.authorize(request.header("x-ms-version", API_VERSION).head(&self.account_url)?).await?;
-        let reply = self.transport.send(head, body.into()).await?;
+        let reply = self.transport.send(head, body.into(), Delivery::Repeatable).await?;
         let asked = format!("the account {}, asked for a user delegation key,", self.account);
         let key = Arc::new(reply.success(&asked)?.document("UserDelegationKey").await?);
         if key.get("Value").is_empty() {

@@ -10,7 +10,7 @@ mod list;
 use crate::{
     Change, FailureKind, HeadReply, ListRequest, Listing, Origin, OriginError, OriginTime, Part, Reply, Revision,
     Settings, Stored, Upload,
-    cloud::{self, Element, NoReply, PROBE_NAME, Request, Response, escape_path, quoted},
+    cloud::{self, Delivery, Element, NoReply, PROBE_NAME, Request, Response, escape_path, quoted},
     common::{CheckedPart, crc_text, random, uploaded_as, version_text},
 };
 use bytes::Bytes;
@@ -51,11 +51,19 @@ impl Azure {
         request: Request,
         ids: impl Iterator<Item = String>,
         not_after: OriginTime,
+        delivery: Delivery,
     ) -> Result<Response, NoReply> {
         let blocks: String = ids.map(|id| format!("<Latest>{id}</Latest>")).collect();
         let body = format!("<?xml version=\"1.0\" encoding=\"utf-8\"?><BlockList>{blocks}</BlockList>");
         let request = request.query("comp", "blocklist").header("if-none-match", "*");
-        self.client.send_until(request, body.into(), (&format!("{}{key}", self.prefix), "w"), not_after).await
+        let head = self.client.sign_until(request, (&format!("{}{key}", self.prefix), "w"), not_after).await?;
+        self.client.transport.send(head, body.into(), delivery).await
+    }
+
+    async fn delete_blob(&self, key: &ObjectKey, etag: &str, not_after: OriginTime) -> Result<Response, NoReply> {
+        let request = self.request(Method::DELETE, key.as_str()).header("if-match", quoted(etag));
+        let head = self.client.sign_until(request, (&format!("{}{key}", self.prefix), "d"), not_after).await?;
+        self.client.transport.send(head, Bytes::new(), Delivery::Once).await
     }
 
     async fn put_block(&self, upload: &Upload, part: Part) -> Result<String, OriginError> {
@@ -79,7 +87,7 @@ impl Azure {
         // A block cannot be removed, but one of another length does not count as staged.
         let filler = Bytes::from(vec![0; if length == 1 { 2 } else { 1 }]);
         let head = self.client.sign(request.header("content-length", filler.len())).await?;
-        self.client.transport.send(head, filler).await?.success(&self.name)?;
+        self.client.transport.send(head, filler, Delivery::Repeatable).await?.success(&self.name)?;
         Err(FailureKind::Unavailable.because(format!("{} received a part with another checksum", self.name)))
     }
 }
@@ -126,7 +134,8 @@ impl Origin for Azure {
             let request = self.request(Method::PUT, PROBE_NAME);
             let unknown = base64_encode(&random::<54>());
             let end = OriginTime(OriginTime::local().0 + PROBE_TTL_MS);
-            let reply = self.put_block_list(PROBE_NAME, request, [unknown].into_iter(), end).await?;
+            let reply =
+                self.put_block_list(PROBE_NAME, request, [unknown].into_iter(), end, Delivery::Repeatable).await?;
             if reply.code == "InvalidBlockList" { Ok(()) } else { Err(reply.error(&self.name)) }
         })
     }
@@ -177,7 +186,7 @@ impl Origin for Azure {
             let request = request.header(CHECKSUM, crc_text(upload.checksum.0));
             let blocks = if upload.layout.length() == 0 { 0 } else { upload.layout.parts() };
             let ids = (0..blocks).map(|number| block_id(upload, number));
-            let reply = self.put_block_list(key, request, ids, not_after).await;
+            let reply = self.put_block_list(key, request, ids, not_after, Delivery::Once).await;
             reply.map_or_else(Change::from, |reply| reply.change(&self.name, not_after))
         })
     }
@@ -189,9 +198,7 @@ impl Origin for Azure {
 
     fn delete<'a>(&'a self, key: &'a ObjectKey, found: Revision<'a>, not_after: OriginTime) -> BoxFuture<'a, Change> {
         Box::pin(async move {
-            let request = self.request(Method::DELETE, key.as_str()).header("if-match", quoted(found.etag));
-            let blob = format!("{}{key}", self.prefix);
-            match self.client.send_until(request, Bytes::new(), (&blob, "d"), not_after).await {
+            match self.delete_blob(key, found.etag, not_after).await {
                 Ok(reply) if reply.is_missing_object() => Change::ConditionFailed,
                 Ok(reply) => reply.change(&self.name, not_after),
                 Err(no_reply) => no_reply.into(),

@@ -1,6 +1,6 @@
 //! Gives the credential library its environment, files, commands, HTTP and cryptography.
 
-use super::{Response, Transport};
+use super::{Delivery, Response, Transport};
 use crate::{OriginError, Settings};
 use bytes::Bytes;
 use reqsign_core::{
@@ -62,7 +62,9 @@ impl HttpSend for Host {
         let transient = |error: OriginError| Error::unexpected(error.why).set_retryable(true);
         let (head, body) = request.into_parts();
         let host = head.uri.host().unwrap_or_default().to_owned();
-        let reply = self.transport.exchange_bytes(head, body).await.map_err(|no_reply| transient(no_reply.into()))?;
+        let delivery = if head.method.is_idempotent() { Delivery::Repeatable } else { Delivery::Once };
+        let reply = self.transport.exchange_bytes(head, body, delivery).await;
+        let reply = reply.map_err(|no_reply| transient(no_reply.into()))?;
         // The library would quote the body of a failure, so it gets only the status and the error code.
         let mut reply = Response::new(reply, Duration::ZERO).await;
         if !reply.status().is_success() {

@@ -11,7 +11,7 @@ pub(crate) use chain::{Chain, credential_error};
 pub(crate) use context::{Ring, context};
 pub(crate) use reply::Response;
 pub(crate) use request::{Request, endpoint, escape_path, quoted, unquoted};
-pub(crate) use transport::{NoReply, Transport};
+pub(crate) use transport::{Delivery, NoReply, Transport};
 pub(crate) use xml::{Element, escape_xml};
 
 use crate::{Entry, FailureKind, ListRequest, Origin, OriginError};

@@ -1,11 +1,11 @@
-//! The HTTP client. It follows no redirect and repeats no request of which a byte was sent.
+//! The HTTP client. It follows no redirect, and never repeats a commit, a delete or a part.
 
 use super::Response;
 use crate::{Change, FailureKind, OriginError, Settings, common::CheckedPart};
 use bytes::Bytes;
 use futures::{TryFutureExt as _, future::BoxFuture, stream};
 use http::{
-    HeaderValue, Uri,
+    HeaderValue, StatusCode, Uri,
     header::{CONTENT_LENGTH, USER_AGENT},
     request::Parts,
 };
@@ -17,7 +17,7 @@ use hyper_util::{
     client::{
         legacy::{
             Client,
-            connect::{HttpConnector, proxy::Tunnel},
+            connect::{HttpConnector, capture_connection, proxy::Tunnel},
         },
         proxy::matcher::Matcher,
     },
@@ -39,12 +39,29 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 
 type Body = UnsyncBoxBody<Bytes, OriginError>;
+type HttpClient = Client<HttpsConnector<Connector>, Body>;
 type BoxError = Box<dyn Error + Send + Sync>;
 
 #[derive(Debug)]
 pub(crate) struct Transport {
     settings: Settings,
-    client: OnceCell<Client<HttpsConnector<Connector>, Body>>,
+    clients: OnceCell<Clients>,
+}
+
+#[derive(Debug)]
+struct Clients {
+    pooled: HttpClient,
+    /// Opens a connection for each request.
+    fresh: HttpClient,
+}
+
+/// How often a request may reach the server.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Delivery {
+    Once,
+    /// If the connection ends without a reply, the request is repeated once on a new one. A server can close a pooled
+    /// connection at any time.
+    Repeatable,
 }
 
 /// A request without a reply.
@@ -73,12 +90,12 @@ impl From<NoReply> for Change {
 
 impl Transport {
     pub(crate) fn new(settings: &Settings) -> Arc<Self> {
-        Arc::new(Self { settings: settings.clone(), client: OnceCell::new() })
+        Arc::new(Self { settings: settings.clone(), clients: OnceCell::new() })
     }
 
-    pub(crate) async fn send(&self, head: Parts, body: Bytes) -> Result<Response, NoReply> {
+    pub(crate) async fn send(&self, head: Parts, body: Bytes, delivery: Delivery) -> Result<Response, NoReply> {
         let start = Instant::now();
-        let response = self.exchange_bytes(head, body).await?;
+        let response = self.exchange_bytes(head, body, delivery).await?;
         Ok(Response::new(response, start.elapsed()).await)
     }
 
@@ -94,7 +111,7 @@ impl Transport {
             Ok(chunk.map(|chunk| (Frame::data(chunk), (part, observe))))
         });
         let start = Instant::now();
-        let response = self.exchange(head, StreamBody::new(frames).boxed_unsync()).await?;
+        let response = exchange(&self.clients().await?.pooled, head, StreamBody::new(frames).boxed_unsync()).await?;
         Ok(Response::new(response, start.elapsed()).await)
     }
 
@@ -102,24 +119,44 @@ impl Transport {
         &self,
         mut head: Parts,
         body: Bytes,
+        delivery: Delivery,
     ) -> Result<http::Response<Incoming>, NoReply> {
         if matches!(head.method.as_str(), "PUT" | "POST") {
             head.headers.insert(CONTENT_LENGTH, body.len().into());
         }
-        self.exchange(head, Full::new(body).map_err(|never| match never {}).boxed_unsync()).await
+        let body = || Full::new(body.clone()).map_err(|never| match never {}).boxed_unsync();
+        let clients = self.clients().await?;
+        match exchange(&clients.pooled, head.clone(), body()).await {
+            Err(no_reply) if no_reply.maybe_sent && delivery == Delivery::Repeatable => {
+                exchange(&clients.fresh, head, body()).await.map_err(|again| NoReply { maybe_sent: true, ..again })
+            }
+            result => result,
+        }
     }
 
-    async fn exchange(&self, mut head: Parts, body: Body) -> Result<http::Response<Incoming>, NoReply> {
-        head.headers.insert(USER_AGENT, HeaderValue::from_static(concat!("quarry/", env!("CARGO_PKG_VERSION"))));
-        let client = self.client.get_or_try_init(|| connect_with(&self.settings)).await?;
-        // The rest of the URL may hold a signature.
-        let port = head.uri.port().map(|port| format!(":{port}")).unwrap_or_default();
-        let host = format!("{}{port}", head.uri.host().unwrap_or_default());
-        client.request(http::Request::from_parts(head, body)).await.map_err(|error| NoReply {
-            maybe_sent: !error.is_connect(),
-            error: FailureKind::Unavailable.because(format!("no reply from {host}: {}", causes(&error))),
-        })
+    async fn clients(&self) -> Result<&Clients, OriginError> {
+        self.clients.get_or_try_init(|| connect_with(&self.settings)).await
     }
+}
+
+async fn exchange(client: &HttpClient, mut head: Parts, body: Body) -> Result<http::Response<Incoming>, NoReply> {
+    head.headers.insert(USER_AGENT, HeaderValue::from_static(concat!("quarry/", env!("CARGO_PKG_VERSION"))));
+    // The rest of the URL may hold a signature.
+    let port = head.uri.port().map(|port| format!(":{port}")).unwrap_or_default();
+    let host = format!("{}{port}", head.uri.host().unwrap_or_default());
+    let mut request = http::Request::from_parts(head, body);
+    let connection = capture_connection(&mut request);
+    let response = client.request(request).await.map_err(|error| NoReply {
+        maybe_sent: !error.is_connect(),
+        error: FailureKind::Unavailable.because(format!("no reply from {host}: {}", causes(&error))),
+    })?;
+    // MinIO closes the connection after this status without notice, and the next request may not be repeatable.
+    if response.status() == StatusCode::PRECONDITION_FAILED
+        && let Some(connection) = &*connection.connection_metadata()
+    {
+        connection.poison();
+    }
+    Ok(response)
 }
 
 pub(super) fn causes(error: &(dyn Error + 'static)) -> String {
@@ -127,7 +164,7 @@ pub(super) fn causes(error: &(dyn Error + 'static)) -> String {
     chain.map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }
 
-async fn connect_with(settings: &Settings) -> Result<Client<HttpsConnector<Connector>, Body>, OriginError> {
+async fn connect_with(settings: &Settings) -> Result<Clients, OriginError> {
     let file = settings.variable(&["SSL_CERT_FILE"]).map(PathBuf::from);
     let extra = settings.variable(&["AWS_CA_BUNDLE"]).map(PathBuf::from);
     let roots = spawn_blocking(move || roots(file.as_deref(), extra.as_deref())).await;
@@ -147,7 +184,8 @@ async fn connect_with(settings: &Settings) -> Result<Client<HttpsConnector<Conne
     let tls = tls.with_root_certificates(roots).with_no_client_auth();
     let connector = HttpsConnector::from((Connector { tcp, proxies }, tls));
     let mut builder = Client::builder(TokioExecutor::new());
-    Ok(builder.pool_timer(TokioTimer::new()).pool_idle_timeout(IDLE_TIMEOUT).build(connector))
+    let pooled = builder.pool_timer(TokioTimer::new()).pool_idle_timeout(IDLE_TIMEOUT).build(connector.clone());
+    Ok(Clients { pooled, fresh: builder.pool_max_idle_per_host(0).build(connector) })
 }
 
 /// The system's root certificates or those in `file`, and those in `extra`.

@@ -2,7 +2,7 @@
 
 use crate::{
     FailureKind, OriginError, OriginTime, Settings,
-    cloud::{Chain, NoReply, Request, Response, Transport, context, credential_error, endpoint},
+    cloud::{Chain, Delivery, NoReply, Request, Response, Transport, context, credential_error, endpoint},
     common::{CheckedPart, too_late},
 };
 use bytes::Bytes;
@@ -50,11 +50,11 @@ impl Client {
         Self { bucket: bucket.to_owned(), context, transport, signer, place: Mutex::new(None) }
     }
 
-    /// Sends a request without a body. If S3 names another region, it sends the request there.
+    /// Sends a request that has no body and is safe to repeat. If S3 names another region, it sends the request there.
     pub(super) async fn send(&self, request: &Request) -> Result<Response, OriginError> {
         let attempt = async || {
             let (head, region) = self.sign(request, None).await?;
-            let reply = self.transport.send(head, Bytes::new()).await?;
+            let reply = self.transport.send(head, Bytes::new(), Delivery::Repeatable).await?;
             Ok::<_, OriginError>(self.follow(&region, reply))
         };
         match attempt().await? {
@@ -81,7 +81,7 @@ impl Client {
         end: OriginTime,
     ) -> Result<Response, NoReply> {
         let (head, region) = self.sign(request, Some(end)).await?;
-        Ok(self.follow(&region, self.transport.send(head, body).await?)?)
+        Ok(self.follow(&region, self.transport.send(head, body, Delivery::Once).await?)?)
     }
 
     async fn sign(&self, request: &Request, not_after: Option<OriginTime>) -> Result<(Parts, String), OriginError> {

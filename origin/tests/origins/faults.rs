@@ -2,7 +2,7 @@
 
 use crate::{
     fixture::{Object, key, open, variables},
-    scripted::{Scripted, failure, reply},
+    scripted::{Scripted, failure, reply, with_dying_connection},
 };
 use quarry_origin::{Change, FailureKind, Origin, OriginTime, Revision};
 use reqsign_core::{hash::base64_encode, time::Timestamp};
@@ -170,4 +170,27 @@ async fn an_s3_delete_that_names_a_version_is_not_sent() {
     let (origin, server) = scripted("s3://saved", &[reply(204, "", "")]).await;
     let change = origin.delete(&key("key"), Revision { etag: "e", version_id: Some("v1") }, in_a_minute()).await;
     assert_eq!((change, server.requests().len()), (Change::ConditionFailed, 0));
+}
+
+#[tokio::test]
+async fn a_lookup_on_a_dead_connection_is_repeated_once() {
+    for url in ["s3://saved", "az://account/saved"] {
+        let missing = with_dying_connection(&reply(404, "x-ms-error-code: BlobNotFound\r\n", ""));
+        let (origin, _server) = scripted(url, &[missing]).await;
+        for _ in 0..4 {
+            assert_eq!(origin.head(&key("key")).await.map(|head| head.object), Ok(None), "{url}");
+        }
+        let (origin, server) = scripted(url, &[String::new()]).await;
+        assert_eq!(origin.head(&key("key")).await.unwrap_err().kind, FailureKind::Unavailable);
+        assert_eq!(server.requests().len(), 2);
+    }
+}
+
+#[tokio::test]
+async fn no_request_follows_a_failed_condition_on_its_connection() {
+    let (origin, _server) = scripted("s3://saved", &[with_dying_connection(&failure(412, "PreconditionFailed"))]).await;
+    for _ in 0..4 {
+        let change = origin.delete(&key("key"), Revision { etag: "e", version_id: None }, in_a_minute()).await;
+        assert_eq!(change, Change::ConditionFailed);
+    }
 }

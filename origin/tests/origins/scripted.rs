@@ -8,6 +8,8 @@ use tokio::{
     task::JoinHandle,
 };
 
+const KEEP_ALIVE: &str = "connection: keep-alive";
+
 pub(crate) struct Scripted {
     pub(crate) url: String,
     requests: Arc<Mutex<Vec<String>>>,
@@ -15,7 +17,8 @@ pub(crate) struct Scripted {
 }
 
 impl Scripted {
-    /// Gives one reply per connection, and repeats the last one.
+    /// Gives one reply per connection, and repeats the last one. After a reply that does not announce the end of its
+    /// connection, it reads one more request there and closes the connection without a reply.
     pub(crate) async fn start(replies: &[String]) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let url = format!("http://{}", listener.local_addr().expect("it is bound"));
@@ -27,6 +30,9 @@ impl Scripted {
                 let index = seen.lock().len().min(replies.len() - 1);
                 seen.lock().push(request);
                 let _ = stream.write_all(replies[index].as_bytes()).await;
+                if replies[index].contains(KEEP_ALIVE) {
+                    tokio::spawn(async move { read_request(&mut stream).await });
+                }
             }
         });
         Self { url, requests, task }
@@ -60,4 +66,9 @@ pub(crate) fn reply(status: u16, headers: &str, body: &str) -> String {
 
 pub(crate) fn failure(status: u16, code: &str) -> String {
     reply(status, "", &format!("<Error><Code>{code}</Code><Message>the request had a PRIVATE</Message></Error>"))
+}
+
+/// Makes a reply leave a connection in the client's pool that fails the next request.
+pub(crate) fn with_dying_connection(reply: &str) -> String {
+    reply.replace("connection: close", KEEP_ALIVE)
 }
