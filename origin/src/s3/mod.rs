@@ -1,6 +1,9 @@
 //! The S3 origin. An upload is a multipart upload with a CRC-32C for each part, completed under `If-None-Match`.
 //!
 //! A receipt is the part's CRC in Base64, a space and its ETag.
+//!
+//! Some stores refuse an empty part, so the commit of an empty object is a plain PUT under the same condition. No abort
+//! stops it: only its deadline does.
 
 mod client;
 
@@ -23,6 +26,10 @@ use std::ops::Range;
 
 const VERSION: &str = "x-amz-meta-quarry-version";
 const CHECKSUM: &str = "x-amz-meta-quarry-crc32c";
+/// The upload ID and the receipt of an empty object.
+const EMPTY: &str = "empty";
+/// A bucket with a retention period requires a checksum in each PUT.
+const EMPTY_MD5: &str = "1B2M2Y8AsgTpgAmY7PhCfg==";
 
 #[derive(Debug)]
 pub(crate) struct S3 {
@@ -39,6 +46,12 @@ impl S3 {
 
     fn request(&self, method: Method, key: &str) -> Request {
         Request::new(method, escape_path(&self.prefix, key))
+    }
+
+    /// A request that sets the metadata of a new object.
+    fn object_request(&self, method: Method, upload: &Upload) -> Request {
+        let request = self.request(method, upload.key.as_str()).content_type("content-type", &upload.content_type);
+        request.header(VERSION, version_text(upload.version)).header(CHECKSUM, crc_text(upload.checksum.0))
     }
 
     fn upload_request(&self, method: Method, key: &str, id: &str) -> Result<Request, OriginError> {
@@ -61,13 +74,21 @@ impl S3 {
     }
 
     async fn abort_upload(&self, key: &str, id: &str) -> Result<(), OriginError> {
-        let Ok(request) = self.upload_request(Method::DELETE, key, id) else { return Ok(()) };
+        if matches!(id, "" | EMPTY) {
+            return Ok(());
+        }
+        let request = self.upload_request(Method::DELETE, key, id)?;
         let reply = self.client.send(&request).await?;
         if reply.code == "NoSuchUpload" { Ok(()) } else { reply.success(&self.name).map(drop) }
     }
 
     async fn complete(&self, upload: &Upload, receipts: &[String], not_after: OriginTime) -> Result<Change, NoReply> {
         upload.check_receipts(receipts)?;
+        if is_empty(upload)? {
+            let request = self.object_request(Method::PUT, upload).header("if-none-match", "*");
+            let request = request.header("content-md5", EMPTY_MD5);
+            return Ok(self.client.send_until(&request, Bytes::new(), not_after).await?.change(&self.name, not_after));
+        }
         let request = self.upload_request(Method::POST, upload.key.as_str(), &upload.id)?;
         let request = request.header("if-none-match", "*").header("content-type", "application/xml");
         let mut reply = self.client.send_until(&request, part_list(receipts).into(), not_after).await?;
@@ -167,14 +188,19 @@ impl Origin for S3 {
     }
 
     fn begin<'a>(&'a self, upload: &'a Upload) -> Reply<'a, String> {
-        let request =
-            self.request(Method::POST, upload.key.as_str()).content_type("content-type", &upload.content_type);
-        let request = request.header(VERSION, version_text(upload.version));
-        Box::pin(self.create_upload(request.header(CHECKSUM, crc_text(upload.checksum.0))))
+        Box::pin(async move {
+            if upload.layout.length() == 0 {
+                return Ok(EMPTY.to_owned());
+            }
+            self.create_upload(self.object_request(Method::POST, upload)).await
+        })
     }
 
     fn staged<'a>(&'a self, upload: &'a Upload) -> Reply<'a, Vec<(u32, String)>> {
         Box::pin(async move {
+            if is_empty(upload)? {
+                return Ok(Vec::new());
+            }
             let request = self.upload_request(Method::GET, upload.key.as_str(), &upload.id)?;
             let whole = |part: &Element| {
                 let number = part.get("PartNumber").parse::<u32>().ok()?.checked_sub(1)?;
@@ -200,6 +226,9 @@ impl Origin for S3 {
             let number = part.number;
             let crc = base64_encode(&part.crc.to_be_bytes());
             let part = CheckedPart::new(upload, part)?;
+            if is_empty(upload)? {
+                return Ok(EMPTY.to_owned());
+            }
             let request = self.upload_request(Method::PUT, upload.key.as_str(), &upload.id)?;
             let request = request.query("partNumber", number + 1).header("content-length", part.length);
             let reply = self.client.send_part(&request.header("x-amz-checksum-crc32c", &crc), part).await?;
@@ -235,6 +264,15 @@ impl Origin for S3 {
             }
         })
     }
+}
+
+/// Whether a PUT commits this upload. A multipart upload that an older release began for an empty object must restart.
+fn is_empty(upload: &Upload) -> Result<bool, OriginError> {
+    let is_empty = upload.layout.length() == 0;
+    if is_empty != (upload.id == EMPTY) {
+        return Err(FailureKind::PartsMissing.because("the upload's ID does not suit the object's length"));
+    }
+    Ok(is_empty)
 }
 
 fn part_list(receipts: &[String]) -> String {

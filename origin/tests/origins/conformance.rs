@@ -136,6 +136,11 @@ async fn a_foreign_object_is_neither_replaced_nor_taken_for_ours(store: &Store) 
     assert_eq!(store.get("foreign/theirs"), Some(b"theirs".into()));
     assert_eq!(head(origin, "theirs").await.map(|found| (found.length, found.uploaded_as)), Some((6, None)));
 
+    let mut empty = Object::new("theirs", "");
+    let receipts = empty.stage(origin).await;
+    assert_eq!(empty.commit(origin, &receipts).await, Change::ConditionFailed);
+    assert_eq!(store.get("foreign/theirs"), Some(b"theirs".into()));
+
     let ours = Object::new("replaced", "ours").put(origin).await;
     store.put("foreign/replaced", b"THEM");
     assert_eq!(head(origin, "replaced").await.map(|found| found.uploaded_as), Some(None));

@@ -194,3 +194,17 @@ async fn no_request_follows_a_failed_condition_on_its_connection() {
         assert_eq!(change, Change::ConditionFailed);
     }
 }
+
+#[tokio::test]
+async fn an_empty_s3_object_is_one_conditional_put_that_expires() {
+    let (origin, server) = scripted("s3://saved", &[reply(200, "", "")]).await;
+    let mut object = Object::new("key", "");
+    assert_eq!(origin.staged(&object.upload).await.unwrap_err().kind, FailureKind::PartsMissing);
+    let receipts = object.stage(&*origin).await;
+    assert_eq!(origin.staged(&object.upload).await, Ok(vec![]));
+    assert_eq!(origin.commit(&object.upload, &receipts, in_a_minute()).await, Change::Done);
+    assert_eq!(origin.abort(&object.upload).await, Ok(()));
+    let [put] = &server.requests()[..] else { panic!("one request") };
+    assert!(put.starts_with("PUT /saved/key?X-Amz-") && put.contains("X-Amz-Expires="), "{put}");
+    assert!(put.contains("if-none-match: *") && !put.contains("uploadId"), "{put}");
+}
