@@ -112,6 +112,7 @@ impl Emulator {
                 ("AWS_ACCESS_KEY_ID", "quarry-test".into()),
                 ("AWS_SECRET_ACCESS_KEY", AWS_SECRET.into()),
                 ("AWS_SESSION_TOKEN", String::new()),
+                ("AWS_PROFILE", String::new()),
                 ("AWS_EC2_METADATA_DISABLED", "true".into()),
             ],
         };

@@ -60,6 +60,10 @@ impl<C: Send + Sync + Unpin + 'static> Chain<C> {
                     self.history.lock().source = Some(name);
                     return Ok(credential);
                 }
+                // A file that is being rewritten must not make the node take another identity.
+                Ok(None) if has_worked => {
+                    return Err(FailureKind::Denied.because(format!("{name} no longer gives credentials")));
+                }
                 Ok(None) => {}
                 Err(error) if is_guess => message += &format!("; {name}: {}", describe(&error).1),
                 Err(error) => {

@@ -136,6 +136,10 @@ impl Response {
         matches!(self.code.as_str(), "NoSuchKey" | "NoSuchVersion" | "BlobNotFound")
     }
 
+    pub(crate) fn is_denied(&self) -> bool {
+        classify(self.status().as_u16(), &self.code).0 == FailureKind::Denied
+    }
+
     pub(crate) fn success(self, origin: &str) -> Result<Self, OriginError> {
         if self.status().is_success() { Ok(self) } else { Err(self.error(origin)) }
     }

@@ -14,16 +14,20 @@ use reqsign_aws_v4::{
 };
 use reqsign_core::{Context, ProvideCredential, Signer, time::Timestamp};
 use std::{sync::Arc, time::Duration};
+use tokio::time::Instant;
 
 /// Temporary credentials are renewed two minutes before they expire, and must outlast a signature.
 const SIGNATURE_TTL_MAX: Duration = Duration::from_secs(100);
+/// Limits how often refusals make the client look for new keys.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(super) struct Client {
     bucket: String,
     context: Context,
     transport: Arc<Transport>,
-    signer: Signer<Credential>,
+    /// The signer, which caches the credentials, and when a refusal last emptied that cache.
+    signer: Mutex<(Signer<Credential>, Option<Instant>)>,
     /// Set by the first request, and again when S3 names another region.
     place: Mutex<Option<Place>>,
 }
@@ -32,6 +36,12 @@ pub(super) struct Client {
 struct Place {
     endpoint: Option<String>,
     region: String,
+}
+
+/// What a request was signed with.
+struct Signed {
+    region: String,
+    credential: Credential,
 }
 
 impl Client {
@@ -46,16 +56,16 @@ impl Client {
         chain.push("the container's role", ECSCredentialProvider::default());
         chain.push_guess("the instance's role", IMDSv2CredentialProvider::default());
         // Each request replaces the region.
-        let signer = Signer::new(context.clone(), chain, RequestSigner::new("s3", ""));
+        let signer = Mutex::new((Signer::new(context.clone(), chain, RequestSigner::new("s3", "")), None));
         Self { bucket: bucket.to_owned(), context, transport, signer, place: Mutex::new(None) }
     }
 
-    /// Sends a request that has no body and is safe to repeat. If S3 names another region, it sends the request there.
+    /// Sends a request that has no body and is safe to repeat. It is sent again if the region or the keys change.
     pub(super) async fn send(&self, request: &Request) -> Result<Response, OriginError> {
         let attempt = async || {
-            let (head, region) = self.sign(request, None).await?;
+            let (head, signed) = self.sign(request, None).await?;
             let reply = self.transport.send(head, Bytes::new(), Delivery::Repeatable).await?;
-            Ok::<_, OriginError>(self.follow(&region, reply))
+            Ok::<_, OriginError>(self.follow(&signed, reply).await)
         };
         match attempt().await? {
             Ok(reply) => Ok(reply),
@@ -64,13 +74,13 @@ impl Client {
     }
 
     pub(super) async fn send_part(&self, request: &Request, part: CheckedPart) -> Result<Response, OriginError> {
-        let (head, region) = self.sign(request, None).await?;
+        let (head, signed) = self.sign(request, None).await?;
         let sent = self.transport.send_part(head, part, |_| {}).await;
-        // S3 may cut off a part for the wrong region before its reply arrives. A short request gets that reply.
+        // S3 may cut off a part with the wrong region or keys before its reply arrives. A short request gets that reply.
         if sent.as_ref().is_err_and(|no_reply| no_reply.maybe_sent) {
             let _ = self.send(&Request::new(Method::HEAD, "/".to_owned())).await;
         }
-        self.follow(&region, sent?)
+        self.follow(&signed, sent?).await
     }
 
     /// Sends a request once, with a signature that S3 refuses from `end` on.
@@ -80,14 +90,14 @@ impl Client {
         body: Bytes,
         end: OriginTime,
     ) -> Result<Response, NoReply> {
-        let (head, region) = self.sign(request, Some(end)).await?;
-        Ok(self.follow(&region, self.transport.send(head, body, Delivery::Once).await?)?)
+        let (head, signed) = self.sign(request, Some(end)).await?;
+        Ok(self.follow(&signed, self.transport.send(head, body, Delivery::Once).await?).await?)
     }
 
-    async fn sign(&self, request: &Request, not_after: Option<OriginTime>) -> Result<(Parts, String), OriginError> {
+    async fn sign(&self, request: &Request, not_after: Option<OriginTime>) -> Result<(Parts, Signed), OriginError> {
         let place = self.place().await?;
         let mut head = request.head(&place.bucket_url(&self.bucket))?;
-        let signer = self.signer.clone().with_request_signer(RequestSigner::new("s3", &place.region));
+        let signer = self.signer.lock().0.clone().with_request_signer(RequestSigner::new("s3", &place.region));
         let credential = signer.credential_for(None).await.map_err(|error| credential_error(&error))?;
         // The spare second covers the time until the library reads the clock.
         let left = |end: OriginTime| match end.0.saturating_sub(OriginTime::local().0) / 1_000 {
@@ -100,11 +110,15 @@ impl Client {
         if not_after.is_some_and(|end| signature_end(&head).is_none_or(|signed| signed > end)) {
             return Err(too_late());
         }
-        Ok((head, place.region))
+        Ok((head, Signed { region: place.region, credential }))
     }
 
-    /// Fails if the reply names another region than `used`, which later requests then use.
-    fn follow(&self, used: &str, reply: Response) -> Result<Response, OriginError> {
+    /// Fails if S3 refused the request and later requests will use other keys or another region.
+    async fn follow(&self, signed: &Signed, reply: Response) -> Result<Response, OriginError> {
+        if reply.is_denied() && self.has_replaced(&signed.credential).await {
+            return Err(FailureKind::Unavailable.because("the origin refused keys that have since been replaced"));
+        }
+        let used = signed.region.as_str();
         if !matches!(reply.status().as_u16(), 301 | 307 | 400) || reply.region.is_empty() || reply.region == used {
             return Ok(reply);
         }
@@ -114,10 +128,27 @@ impl Client {
         Err(FailureKind::Unavailable.because(format!("the bucket is in the region {}, not {used}", reply.region)))
     }
 
+    /// Reads the source of refused keys again. The library renews only credentials that state their expiry.
+    async fn has_replaced(&self, refused: &Credential) -> bool {
+        if refused.expires_in.is_some() {
+            return false;
+        }
+        let signer = {
+            let mut cached = self.signer.lock();
+            if cached.1.is_none_or(|at| at.elapsed() >= RELOAD_INTERVAL) {
+                *cached = (cached.0.clone().with_context(self.context.clone()), Some(Instant::now()));
+            }
+            cached.0.clone()
+        };
+        let keys = |it: &Credential| (it.access_key_id.clone(), it.secret_access_key.clone(), it.session_token.clone());
+        signer.credential_for(None).await.is_ok_and(|now| keys(&now) != keys(refused))
+    }
+
     async fn place(&self) -> Result<Place, OriginError> {
         if let Some(place) = self.place.lock().clone() {
             return Ok(place);
         }
+        check_profile(&self.context).await?;
         let profile = SharedConfig::new().load(&self.context).await.map_err(|error| credential_error(&error))?;
         let custom = self.context.env_var("AWS_ENDPOINT_URL_S3").or_else(|| profile.endpoint_url().map(str::to_owned));
         let endpoint = custom.map(|text| endpoint(&text, "AWS_ENDPOINT_URL_S3 or AWS_ENDPOINT_URL")).transpose()?;
@@ -141,6 +172,24 @@ impl Place {
             None => format!("https://s3.{region}.{domain}/{bucket}"),
         }
     }
+}
+
+/// The library takes a missing profile for an empty one, and would go on to another identity and endpoint.
+async fn check_profile(context: &Context) -> Result<(), OriginError> {
+    let Some(name) = context.env_var("AWS_PROFILE").filter(|name| name != "default") else { return Ok(()) };
+    let config = context.env_var("AWS_CONFIG_FILE").unwrap_or_else(|| "~/.aws/config".to_owned());
+    let keys = context.env_var("AWS_SHARED_CREDENTIALS_FILE").unwrap_or_else(|| "~/.aws/credentials".to_owned());
+    for (path, section) in [(&config, format!("profile {name}")), (&keys, name.clone())] {
+        let Some(path) = context.expand_home_dir(path) else { continue };
+        let bytes = context.file_read(&path).await.unwrap_or_default();
+        let text = String::from_utf8_lossy(&bytes);
+        let mut sections = text.lines().filter_map(|line| line.trim_start().strip_prefix('[')?.split_once(']'));
+        if sections.any(|(found, _)| found.trim() == section) {
+            return Ok(());
+        }
+    }
+    let why = format!("AWS_PROFILE is {name}, but the data node finds no such profile in {config} or {keys}");
+    Err(FailureKind::Denied.because(why))
 }
 
 /// The time at which a presigned request expires.

@@ -53,6 +53,55 @@ async fn aws_credentials_come_from_a_profile_a_process_a_web_identity_or_the_ins
 }
 
 #[tokio::test]
+async fn refused_aws_keys_are_read_again_and_never_give_way_to_the_instance_role() {
+    let (missing, refusal) = (failure(404, "NoSuchKey"), failure(403, "InvalidAccessKeyId"));
+    let keys = |id| format!("[default]\naws_access_key_id = {id}\naws_secret_access_key = s\n");
+    let denied = Err(FailureKind::Denied);
+    for (rewritten, results, used) in [
+        (keys("NEW"), [Ok(()), Ok(())], &["OLD", "OLD", "NEW", "NEW"][..]),
+        (keys("OLD"), [denied, Ok(())], &["OLD", "OLD", "OLD"]),
+        (String::new(), [denied, denied], &["OLD", "OLD"]),
+    ] {
+        let store = Scripted::start(&[missing.clone(), refusal.clone(), missing.clone()]).await;
+        let (instance, home) = (Scripted::start(&[reply(400, "", "")]).await, TempDir::new().unwrap());
+        let file = home.path().join("credentials").display().to_string();
+        let environment = variables(&[
+            ("AWS_SHARED_CREDENTIALS_FILE", &file),
+            ("AWS_ENDPOINT_URL", &store.url),
+            ("AWS_EC2_METADATA_SERVICE_ENDPOINT", &instance.url),
+        ]);
+        fs::write(&file, keys("OLD")).unwrap();
+        let origin = &*open("s3://saved", environment);
+        assert_eq!(head(origin, "key").await, None);
+        fs::write(&file, rewritten).unwrap();
+        for result in results {
+            assert_eq!(origin.head(&key("key")).await.map(drop).map_err(|error| error.kind), result);
+        }
+        let id = |request: &String| request.split_once("Credential=").unwrap().1[..3].to_owned();
+        assert_eq!(store.requests().iter().map(id).collect::<Vec<_>>(), used);
+        assert_eq!(instance.requests().len(), 0);
+    }
+}
+
+#[tokio::test]
+async fn only_an_aws_profile_that_exists_can_use_the_instance_role() {
+    let (server, home) = (Scripted::start(&[reply(400, "", "")]).await, TempDir::new().unwrap());
+    let file = home.path().join("config").display().to_string();
+    fs::write(&file, "[profile prod]\nregion = eu-west-1\n# [profile prud]\n").unwrap();
+    for (profile, cause, requests) in [("prud", "AWS_PROFILE is prud", 0), ("prod", "the instance's role", 1)] {
+        let environment = variables(&[
+            ("AWS_PROFILE", profile),
+            ("AWS_CONFIG_FILE", &file),
+            ("AWS_ENDPOINT_URL", &server.url),
+            ("AWS_EC2_METADATA_SERVICE_ENDPOINT", &server.url),
+        ]);
+        let error = open("s3://saved", environment).head(&key("key")).await.unwrap_err();
+        assert!(error.kind == FailureKind::Denied && error.why.contains(cause), "{error}");
+        assert_eq!(server.requests().len(), requests);
+    }
+}
+
+#[tokio::test]
 async fn missing_or_failing_credentials_are_explained_before_any_request() {
     let (store, instance) = (Scripted::start(&[String::new()]).await, Scripted::start(&[reply(400, "", "")]).await);
     let (refusing, busy) = (Scripted::start(&[failure(401, "")]).await, Scripted::start(&[failure(503, "")]).await);
