@@ -3,7 +3,7 @@
 use super::account;
 use crate::{
     FailureKind, OriginError, OriginTime, Settings,
-    cloud::{Delivery, Element, Request, Response, Ring, Transport, context, credential_error, malformed},
+    cloud::{Delivery, Element, Request, Response, Ring, SKEW_MAX, Transport, context, credential_error, malformed},
 };
 use bytes::Bytes;
 use http::{Method, request::Parts};
@@ -57,16 +57,18 @@ impl Client {
         (blob, permission): (&str, &str),
         not_after: OriginTime,
     ) -> Result<Parts, OriginError> {
-        let end = i64::try_from(not_after.0 / 1_000).ok().and_then(|second| Timestamp::from_second(second).ok());
-        let end = end.ok_or_else(|| FailureKind::Refused.because("the request's deadline is not a valid time"))?;
+        let (now, end) = (timestamp(self.transport.skew().origin_time())?, timestamp(not_after)?);
+        // An account with an expiry policy refuses a SAS without a start.
+        let start = now.min(end) - SKEW_MAX;
         let fields = match self.signer.credential_for(None).await.map_err(|error| credential_error(&error))? {
             Credential::SharedKey { account_name, account_key } => {
                 let blob = ServiceSasResource::Blob { container: self.container.clone(), blob: blob.to_owned() };
-                ServiceSharedAccessSignature::new(account_name, account_key, blob, permission.into(), end).token(&Ring)
+                let sas = ServiceSharedAccessSignature::new(account_name, account_key, blob, permission.into(), end);
+                sas.with_start(start).token(&Ring)
             }
             Credential::BearerToken { .. } => {
                 let resource = format!("/blob/{}/{}/{blob}", self.account, self.container);
-                delegated_sas(&*self.delegation_key(end).await?, &resource, permission, end)
+                delegated_sas(&*self.delegation_key(now, end).await?, &resource, permission, [start, end])
             }
             Credential::SasToken { .. } => {
                 let why = "a fixed SAS token only allows reads: each commit needs a SAS that ends at its deadline, so \
@@ -93,12 +95,11 @@ impl Client {
     }
 
     /// A key that is valid until `end`.
-    async fn delegation_key(&self, end: Timestamp) -> Result<Arc<Element>, OriginError> {
+    async fn delegation_key(&self, now: Timestamp, end: Timestamp) -> Result<Arc<Element>, OriginError> {
         let mut cached = self.delegation.lock().await;
         if let Some((key, _)) = cached.as_ref().filter(|(_, key_end)| *key_end > end) {
             return Ok(Arc::clone(key));
         }
-        let now = Timestamp::now();
         let key_end = end.max(now).saturating_add(KEY_SPAN);
         let (start, expiry) = ((now - KEY_SPAN).format_rfc3339_zulu(), key_end.format_rfc3339_zulu());
         let body = format!("<KeyInfo><Start>{start}</Start><Expiry>{expiry}</Expiry></KeyInfo>");
@@ -122,20 +123,26 @@ impl fmt::Debug for Client {
     }
 }
 
+/// Rounds down to a second.
+fn timestamp(time: OriginTime) -> Result<Timestamp, OriginError> {
+    let second = i64::try_from(time.0 / 1_000).ok().and_then(|second| Timestamp::from_second(second).ok());
+    second.ok_or_else(|| FailureKind::Refused.because("the request's deadline is not a valid time"))
+}
+
 /// The fields of a user delegation SAS. The library's signer cannot be used: it counts the end from this host's clock.
 fn delegated_sas(
     key: &Element,
     resource: &str,
     permission: &str,
-    end: Timestamp,
+    span: [Timestamp; 2],
 ) -> reqsign_core::Result<Vec<(String, String)>> {
-    let end = end.format_rfc3339_zulu();
+    let [start, end] = span.map(Timestamp::format_rfc3339_zulu);
     let of_key = ["SignedOid", "SignedTid", "SignedStart", "SignedExpiry", "SignedService", "SignedVersion"];
     let of_key = of_key.map(|name| key.get(name));
-    // Empty: the start; three IDs, the address and the protocol; the snapshot, the scope and five headers.
-    let signed = [&[permission, "", &end, resource][..], &of_key, &[""; 5], &[SAS_VERSION, "b"], &[""; 7]].concat();
+    // Empty: three IDs, the address and the protocol; the snapshot, the scope and five headers.
+    let signed = [&[permission, &start, &end, resource][..], &of_key, &[""; 5], &[SAS_VERSION, "b"], &[""; 7]].concat();
     let signature = base64_hmac_sha256(&Ring, &base64_decode(key.get("Value"))?, signed.join("\n").as_bytes())?;
-    let own = [("sv", SAS_VERSION), ("sr", "b"), ("sp", permission), ("se", &end), ("sig", &signature)];
+    let own = [("sv", SAS_VERSION), ("sr", "b"), ("sp", permission), ("st", &start), ("se", &end), ("sig", &signature)];
     let fields = ["skoid", "sktid", "skt", "ske", "sks", "skv"].into_iter().zip(of_key).chain(own);
     Ok(fields.map(|(name, value)| (name.to_owned(), value.to_owned())).collect())
 }

@@ -4,6 +4,7 @@ mod chain;
 mod context;
 mod reply;
 mod request;
+mod skew;
 mod transport;
 mod xml;
 
@@ -11,6 +12,7 @@ pub(crate) use chain::{Chain, credential_error};
 pub(crate) use context::{Ring, context};
 pub(crate) use reply::Response;
 pub(crate) use request::{Request, endpoint, escape_path, quoted, unquoted};
+pub(crate) use skew::{SKEW_MAX, Skew};
 pub(crate) use transport::{Delivery, NoReply, Transport};
 pub(crate) use xml::{Element, escape_xml};
 

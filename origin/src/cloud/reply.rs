@@ -1,7 +1,7 @@
 //! Reads replies and classifies failures. A message names the status and the error code but never quotes the body,
 //! which can repeat a signature or a token.
 
-use super::{Element, malformed, transport::causes, unquoted};
+use super::{Element, SKEW_MAX, Skew, malformed, transport::causes, unquoted};
 use crate::{Change, FailureKind, OriginError, OriginTime};
 use bytes::{Bytes, BytesMut};
 use http::{StatusCode, response::Parts};
@@ -20,6 +20,8 @@ pub(crate) struct Response {
     head: Parts,
     body: Incoming,
     round_trip: Duration,
+    /// Zero if the reply has no date.
+    pub(super) skew: Skew,
     /// The origin's error code; empty unless the request failed.
     pub(crate) code: String,
     /// The region that S3 names for the bucket; often empty.
@@ -30,7 +32,9 @@ impl Response {
     /// Reads the body only if it describes a failure.
     pub(super) async fn new(response: http::Response<Incoming>, round_trip: Duration) -> Self {
         let (head, body) = response.into_parts();
-        let mut response = Self { head, body, round_trip, code: String::new(), region: String::new() };
+        let (code, region) = (String::new(), String::new());
+        let mut response = Self { head, body, round_trip, skew: Skew::default(), code, region };
+        response.skew = response.date().map(Skew::of).unwrap_or_default();
         if !response.status().is_success() {
             let document = response.bytes().await.ok().and_then(|bytes| Element::parse(&bytes));
             response.note_error(&document.unwrap_or_default());
@@ -147,7 +151,16 @@ impl Response {
     pub(crate) fn error(&self, origin: &str) -> OriginError {
         let (kind, advice) = classify(self.status().as_u16(), &self.code);
         let reply = format!("{} {}", self.status().as_u16(), self.code);
-        kind.because(format!("{origin} answered {}{advice}", reply.trim_end()))
+        let (answer, skew) = (format!("{origin} answered {}", reply.trim_end()), self.skew);
+        match self.code.as_str() {
+            // Azure has one code for a wrong date and a wrong key.
+            "RequestTimeTooSkewed" | "AuthenticationFailed" if skew.size() >= SKEW_MAX => {
+                FailureKind::Unavailable.because(format!("{answer}: {skew}"))
+            }
+            // A wrong clock also makes the node use temporary credentials after their expiry.
+            _ if self.is_denied() && skew.is_measurable() => kind.because(format!("{answer}{advice}; also, {skew}")),
+            _ => kind.because(format!("{answer}{advice}")),
+        }
     }
 
     /// The outcome of a commit or a delete that was valid until `not_after`.

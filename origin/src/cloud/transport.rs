@@ -1,6 +1,6 @@
 //! The HTTP client. It follows no redirect, and never repeats a commit, a delete or a part.
 
-use super::Response;
+use super::{Response, Skew};
 use crate::{Change, FailureKind, OriginError, Settings, common::CheckedPart};
 use bytes::Bytes;
 use futures::{TryFutureExt as _, future::BoxFuture, stream};
@@ -23,6 +23,7 @@ use hyper_util::{
     },
     rt::{TokioExecutor, TokioIo, TokioTimer},
 };
+use parking_lot::Mutex;
 use rustls::{ClientConfig, RootCertStore};
 use std::{
     error::Error,
@@ -46,6 +47,7 @@ type BoxError = Box<dyn Error + Send + Sync>;
 pub(crate) struct Transport {
     settings: Settings,
     clients: OnceCell<Clients>,
+    skew: Mutex<Skew>,
 }
 
 #[derive(Debug)]
@@ -90,13 +92,18 @@ impl From<NoReply> for Change {
 
 impl Transport {
     pub(crate) fn new(settings: &Settings) -> Arc<Self> {
-        Arc::new(Self { settings: settings.clone(), clients: OnceCell::new() })
+        Arc::new(Self { settings: settings.clone(), clients: OnceCell::new(), skew: Mutex::default() })
+    }
+
+    /// The skew that the origin's last reply showed.
+    pub(crate) fn skew(&self) -> Skew {
+        *self.skew.lock()
     }
 
     pub(crate) async fn send(&self, head: Parts, body: Bytes, delivery: Delivery) -> Result<Response, NoReply> {
         let start = Instant::now();
         let response = self.exchange_bytes(head, body, delivery).await?;
-        Ok(Response::new(response, start.elapsed()).await)
+        Ok(self.receive(response, start).await)
     }
 
     /// Streams a part, and shows each chunk to `observe`. The head must have the length.
@@ -112,7 +119,7 @@ impl Transport {
         });
         let start = Instant::now();
         let response = exchange(&self.clients().await?.pooled, head, StreamBody::new(frames).boxed_unsync()).await?;
-        Ok(Response::new(response, start.elapsed()).await)
+        Ok(self.receive(response, start).await)
     }
 
     pub(super) async fn exchange_bytes(
@@ -132,6 +139,12 @@ impl Transport {
             }
             result => result,
         }
+    }
+
+    async fn receive(&self, response: http::Response<Incoming>, start: Instant) -> Response {
+        let response = Response::new(response, start.elapsed()).await;
+        *self.skew.lock() = response.skew;
+        response
     }
 
     async fn clients(&self) -> Result<&Clients, OriginError> {

@@ -16,8 +16,10 @@ use reqsign_core::{Context, ProvideCredential, Signer, time::Timestamp};
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 
-/// Temporary credentials are renewed two minutes before they expire, and must outlast a signature.
-const SIGNATURE_TTL_MAX: Duration = Duration::from_secs(100);
+/// The longest that S3 accepts.
+const SIGNATURE_TTL_MAX: Duration = Duration::from_secs(7 * 24 * 3_600);
+/// The library requires temporary credentials to outlast a signature. It renews them two minutes before they expire.
+const CREDENTIAL_MARGIN_MS: u64 = 20_000;
 /// Limits how often refusals make the client look for new keys.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -99,9 +101,12 @@ impl Client {
         let mut head = request.head(&place.bucket_url(&self.bucket))?;
         let signer = self.signer.lock().0.clone().with_request_signer(RequestSigner::new("s3", &place.region));
         let credential = signer.credential_for(None).await.map_err(|error| credential_error(&error))?;
+        // A signature runs from this host's time to `end` by S3's clock, so a slow clock here only makes it longer.
+        let expiry = credential.expires_in.map(|at| OriginTime::of(at.as_system_time()).0);
+        let usable_until = expiry.map_or(u64::MAX, |ms| ms.saturating_sub(CREDENTIAL_MARGIN_MS));
         // The spare second covers the time until the library reads the clock.
-        let left = |end: OriginTime| match end.0.saturating_sub(OriginTime::local().0) / 1_000 {
-            0 | 1 => Err(too_late()),
+        let left = |end: OriginTime| match end.0.min(usable_until).saturating_sub(OriginTime::local().0) / 1_000 {
+            0 | 1 => Err(self.too_late()),
             seconds => Ok(SIGNATURE_TTL_MAX.min(Duration::from_secs(seconds - 1))),
         };
         let signing = signer.sign_with_credential(&mut head, &credential, not_after.map(left).transpose()?);
@@ -111,6 +116,12 @@ impl Client {
             return Err(too_late());
         }
         Ok((head, Signed { region: place.region, credential }))
+    }
+
+    fn too_late(&self) -> OriginError {
+        let skew = self.transport.skew();
+        let why = format!("cannot sign a request before its deadline; {skew}");
+        if skew.is_measurable() { FailureKind::Unavailable.because(why) } else { too_late() }
     }
 
     /// Fails if S3 refused the request and later requests will use other keys or another region.

@@ -6,7 +6,7 @@ use crate::{
 };
 use quarry_origin::{Change, FailureKind, Origin, OriginTime, Revision};
 use reqsign_core::{hash::base64_encode, time::Timestamp};
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 const COMPLETED: &str = "<CompleteMultipartUploadResult/>";
 
@@ -207,4 +207,52 @@ async fn an_empty_s3_object_is_one_conditional_put_that_expires() {
     let [put] = &server.requests()[..] else { panic!("one request") };
     assert!(put.starts_with("PUT /saved/key?X-Amz-") && put.contains("X-Amz-Expires="), "{put}");
     assert!(put.contains("if-none-match: *") && !put.contains("uploadId"), "{put}");
+}
+
+/// Dates a reply by a clock that is `ahead` of this host's by so many seconds.
+fn dated(reply: &str, ahead: i64) -> String {
+    let date = Timestamp::from_second(Timestamp::now().as_second() + ahead).unwrap();
+    reply.replace("Wed, 01 Jan 2025 00:00:00 GMT", &date.format_http_date())
+}
+
+fn query<'a>(request: &'a str, name: &str) -> &'a str {
+    request.split(['?', '&', ' ']).find_map(|pair| pair.strip_prefix(name)?.strip_prefix('=')).unwrap()
+}
+
+#[tokio::test]
+async fn a_slow_clock_does_not_shorten_an_s3_signature() {
+    let (origin, server) = scripted("s3://saved", &[reply(200, "", COMPLETED)]).await;
+    // S3's clock is ten minutes ahead.
+    let not_after = OriginTime(in_a_minute().0 + 600_000);
+    assert_eq!(commit(&*origin, not_after).await, Change::Done);
+    let request = &server.requests()[0];
+    let signed = query(request, "X-Amz-Date").parse::<Timestamp>().unwrap().as_second().cast_unsigned();
+    let end = (signed + query(request, "X-Amz-Expires").parse::<u64>().unwrap()) * 1_000;
+    assert!((not_after.0 - 30_000..=not_after.0).contains(&end), "{request}");
+}
+
+#[tokio::test]
+async fn a_clock_that_fails_a_request_is_named() {
+    let (origin, _server) = scripted("s3://saved", &[dated(&failure(404, "NoSuchKey"), -300)]).await;
+    let at = origin.head(&key("key")).await.unwrap().at;
+    let change = commit(&*origin, OriginTime(at.0 + 60_000)).await;
+    assert!(matches!(&change, Change::Failed(error) if error.why.contains("s ahead of the origin's")), "{change:?}");
+
+    for (url, code) in [("s3://saved", "RequestTimeTooSkewed"), ("az://account/saved", "AuthenticationFailed")] {
+        let (origin, _server) = scripted(url, &[dated(&failure(403, code), 3_600)]).await;
+        let error = origin.read(&key("key"), "e", 0..1).await.unwrap_err();
+        assert!(error.why.contains("s behind the origin's") && !error.why.contains("credentials"), "{error}");
+        assert_eq!(error.kind, FailureKind::Unavailable);
+    }
+}
+
+#[tokio::test]
+async fn an_azure_sas_starts_shortly_before_the_time_of_the_origin() {
+    let replies = [dated(&reply(404, "x-ms-error-code: BlobNotFound\r\n", ""), -7_200), reply(201, "", "")];
+    let (origin, server) = scripted("az://account/saved", &replies).await;
+    let at = origin.head(&key("key")).await.unwrap().at;
+    assert_eq!(commit(&*origin, OriginTime(at.0 + 600_000)).await, Change::Done);
+    let time = |name| query(&server.requests()[1], name).replace("%3A", ":").parse::<Timestamp>().unwrap();
+    let minutes = |count: u64| Duration::from_secs(60 * count);
+    assert!((time("se") - minutes(26)..time("se") - minutes(10)).contains(&time("st")));
 }
