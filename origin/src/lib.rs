@@ -27,7 +27,7 @@ use std::sync::Arc;
 pub fn open(url: &OriginUrl, settings: &Settings) -> Result<Arc<dyn Origin>, OriginError> {
     Ok(match url.kind() {
         OriginKind::Folder => Arc::new(folder::Folder::new(url, settings)?),
-        OriginKind::S3 => Arc::new(s3::S3::new(url, settings)),
+        OriginKind::S3 => Arc::new(s3::S3::new(url, settings)?),
         OriginKind::Azure => Arc::new(azure::Azure::new(url, settings)?),
         _ => return Err(FailureKind::Refused.because(format!("this release does not support the origin {url}"))),
     })

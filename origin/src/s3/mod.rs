@@ -6,6 +6,7 @@
 //! stops it: only its deadline does.
 
 mod client;
+mod encryption;
 
 use crate::{
     Change, FailureKind, HeadReply, ListRequest, Listing, Origin, OriginError, OriginTime, Part, Reply, Revision,
@@ -17,6 +18,7 @@ use crate::{
 };
 use bytes::Bytes;
 use client::Client;
+use encryption::Encryption;
 use futures::future::BoxFuture;
 use http::{Method, StatusCode};
 use percent_encoding::percent_decode_str;
@@ -37,11 +39,13 @@ pub(crate) struct S3 {
     name: String,
     prefix: String,
     client: Client,
+    encryption: Encryption,
 }
 
 impl S3 {
-    pub(crate) fn new(url: &OriginUrl, settings: &Settings) -> Self {
-        Self { name: url.to_string(), prefix: url.prefix().to_owned(), client: Client::new(url.container(), settings) }
+    pub(crate) fn new(url: &OriginUrl, settings: &Settings) -> Result<Self, OriginError> {
+        let (client, encryption) = (Client::new(url.container(), settings), Encryption::new(settings)?);
+        Ok(Self { name: url.to_string(), prefix: url.prefix().to_owned(), client, encryption })
     }
 
     fn request(&self, method: Method, key: &str) -> Request {
@@ -67,7 +71,7 @@ impl S3 {
     }
 
     async fn create_upload(&self, request: Request) -> Result<String, OriginError> {
-        let request = request.query("uploads", "").header("x-amz-checksum-algorithm", "CRC32C");
+        let request = self.encryption.apply(request).query("uploads", "").header("x-amz-checksum-algorithm", "CRC32C");
         let created = self.call(&request).await?.document("InitiateMultipartUpload").await?;
         let id = created.get("UploadId");
         (1..=ORIGIN_TOKEN_BYTES_MAX).contains(&id.len()).then(|| id.to_owned()).ok_or_else(|| malformed("upload ID"))
@@ -86,7 +90,7 @@ impl S3 {
         upload.check_receipts(receipts)?;
         if is_empty(upload)? {
             let request = self.object_request(Method::PUT, upload).header("if-none-match", "*");
-            let request = request.header("content-md5", EMPTY_MD5);
+            let request = self.encryption.apply(request).header("content-md5", EMPTY_MD5);
             return Ok(self.client.send_until(&request, Bytes::new(), not_after).await?.change(&self.name, not_after));
         }
         let request = self.upload_request(Method::POST, upload.key.as_str(), &upload.id)?;

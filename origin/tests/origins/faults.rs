@@ -11,6 +11,10 @@ use std::{sync::Arc, time::Duration};
 const COMPLETED: &str = "<CompleteMultipartUploadResult/>";
 
 async fn scripted(url: &str, replies: &[String]) -> (Arc<dyn Origin>, Scripted) {
+    scripted_with(url, replies, &[]).await
+}
+
+async fn scripted_with(url: &str, replies: &[String], more: &[(&str, &str)]) -> (Arc<dyn Origin>, Scripted) {
     let server = Scripted::start(replies).await;
     let environment = variables(&[
         ("AWS_ENDPOINT_URL", &server.url),
@@ -20,7 +24,7 @@ async fn scripted(url: &str, replies: &[String]) -> (Arc<dyn Origin>, Scripted) 
         ("AZURE_STORAGE_SERVICE_ENDPOINT", &server.url),
         ("AZURE_STORAGE_KEY", "c2VjcmV0"),
     ]);
-    (open(url, environment), server)
+    (open(url, [environment, variables(more)].concat()), server)
 }
 
 fn in_a_minute() -> OriginTime {
@@ -255,4 +259,20 @@ async fn an_azure_sas_starts_shortly_before_the_time_of_the_origin() {
     let time = |name| query(&server.requests()[1], name).replace("%3A", ":").parse::<Timestamp>().unwrap();
     let minutes = |count: u64| Duration::from_secs(60 * count);
     assert!((time("se") - minutes(26)..time("se") - minutes(10)).contains(&time("st")));
+}
+
+#[tokio::test]
+async fn only_the_s3_requests_that_start_an_object_ask_for_encryption() {
+    let begun = "<InitiateMultipartUploadResult><UploadId>u</UploadId></InitiateMultipartUploadResult>";
+    let settings = [("AWS_SERVER_SIDE_ENCRYPTION", "aws:kms"), ("AWS_SSE_KMS_KEY_ID", "alias/saved")];
+    let (origin, server) = scripted_with("s3://saved", &[reply(200, "etag: e\r\n", begun)], &settings).await;
+    origin.check_writable().await.unwrap();
+    for mut object in [Object::new("key", "bytes"), Object::new("empty", "")] {
+        let receipts = object.stage(&*origin).await;
+        origin.commit(&object.upload, &receipts, in_a_minute()).await;
+    }
+    let headers = ["x-amz-server-side-encryption: aws:kms", "x-amz-server-side-encryption-aws-kms-key-id: alias/saved"];
+    let found: Vec<_> = server.requests().iter().map(|request| headers.map(|it| request.contains(it))).collect();
+    // The probe and its abort; a begin, a part and a commit; the empty object.
+    assert_eq!(found, [true, false, true, false, false, true].map(|has| [has; 2]));
 }
