@@ -19,7 +19,7 @@ use crate::ids::GroupId;
 use crate::machine::Machine;
 use crate::store::snapshot::{SnapshotFile, Snapshots};
 use crate::transport::{Boxed, PeerHandler, decode, encode, pb, poll_once};
-use crate::types::{Metrics, Snapshot, Types, Vote};
+use crate::types::{Metrics, Snapshot, Types, Vote, term_of};
 
 /// Tracks when a leader last contacted this node.
 #[derive(Clone)]
@@ -85,6 +85,16 @@ impl<M: Machine> GroupHandler<M> {
     }
 }
 
+/// Removes a commit position that is from a later term than the request's vote.
+///
+/// openraft 0.10.0-alpha.37 checks a replication stream's vote before it reads the commit position, so a deposed and
+/// re-elected leader can send its old vote with its new position. The follower would then commit all its entries of the
+/// old term, including those that the later term has replaced.
+fn without_foreign_commit(mut request: AppendEntriesRequest<Types>) -> AppendEntriesRequest<Types> {
+    request.leader_commit.take_if(|commit| term_of(commit) > request.vote.leader_id.term);
+    request
+}
+
 impl<M: Machine> PeerHandler for GroupHandler<M> {
     fn call(&self, kind: pb::Kind, body: Bytes) -> Boxed<Result<Bytes, pb::Reason>> {
         fn answer<T: Serialize, E>(answer: Result<T, E>) -> Result<Bytes, pb::Reason> {
@@ -103,7 +113,7 @@ impl<M: Machine> PeerHandler for GroupHandler<M> {
             match kind {
                 pb::Kind::Append => {
                     let request: AppendEntriesRequest<Types> = decode(&body).map_err(malformed)?;
-                    answer(raft.append_entries(request).await)
+                    answer(raft.append_entries(without_foreign_commit(request)).await)
                 }
                 pb::Kind::Vote => {
                     let request: VoteRequest<Types> = decode(&body).map_err(malformed)?;
@@ -304,6 +314,25 @@ mod tests {
             assert_eq!((status.role, self.group.leads()), (crate::group::status::Role::Stopped, None));
             self.group.fault().unwrap().cause
         }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_old_vote_with_a_later_terms_commit_commits_nothing() {
+        let follower = Follower::start().await;
+        follower.append(0, 4, 2, b"replaced in term 3").await.unwrap();
+        let append = async |term, prev_log_id, entries, commit| {
+            let vote = Vote::new_committed(term, 2);
+            let request = AppendEntriesRequest::<Types> { vote, prev_log_id, entries, leader_commit: Some(commit) };
+            follower.handler.call(pb::Kind::Append, encode(&request).unwrap()).await.unwrap();
+        };
+        append(1, Some(log_id(1, 3)), Vec::new(), log_id(3, 4)).await;
+        let blanks = (2..=4).map(|index| Entry { log_id: log_id(3, index), payload: EntryPayload::Blank });
+        append(3, Some(log_id(1, 1)), blanks.collect(), log_id(3, 4)).await;
+        let mut watch = follower.group.watch();
+        let applied = watch.wait_for(|status| status.applied == Some(LogIndex(4)) || status.fault.is_some());
+        assert_eq!(tokio::time::timeout(TIMEOUT, applied).await.unwrap().unwrap().fault, None);
+        assert_eq!(follower.group.with(|counter, _| counter.0), 1, "only entry 1 is a committed command");
+        follower.host.shutdown().await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
