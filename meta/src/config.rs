@@ -175,6 +175,20 @@ impl Default for RepairConfig {
     }
 }
 
+/// Settings for reads.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct ReadsConfig {
+    /// Whether a leader answers alone during its leader lease. Otherwise a majority confirms every resolve.
+    pub leader_lease: bool,
+}
+
+impl Default for ReadsConfig {
+    fn default() -> Self {
+        Self { leader_lease: true }
+    }
+}
+
 /// Settings for objects and their uploads.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]

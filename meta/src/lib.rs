@@ -50,7 +50,7 @@ mod shard;
 pub mod sim;
 mod space;
 
-pub use config::{MetaConfig, ObjectsConfig, RepairConfig, SHARDS_MAX, Timing, Watermarks};
+pub use config::{MetaConfig, ObjectsConfig, ReadsConfig, RepairConfig, SHARDS_MAX, Timing, Watermarks};
 pub use datanodes::revocations::ListConflict;
 pub use error::MetaError;
 pub use members::exclusion::old_generation_advice;

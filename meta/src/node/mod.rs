@@ -19,7 +19,7 @@ pub(crate) mod probe;
 pub(crate) mod status;
 
 use crate::{
-    config::{MetaConfig, ObjectsConfig, RepairConfig},
+    config::{MetaConfig, ObjectsConfig, ReadsConfig, RepairConfig},
     copies::{loads::LoadPlanner, moves::MovePlanner, repair::RepairPlanner, replenish::ReplenishPlanner},
     datanodes::{holders::Holders, liveness::NodeLiveness},
     error::MetaError,
@@ -125,14 +125,28 @@ impl MetaNode {
         repair: RepairConfig,
         objects: ObjectsConfig,
     ) -> BoxFuture<'static, Result<Self, MetaError>> {
+        Self::start_with_reads(config, repair, objects, ReadsConfig::default())
+    }
+
+    /// Like [`MetaNode::start_with_objects`], with settings for reads.
+    ///
+    /// # Errors
+    /// [`MetaError`].
+    pub fn start_with_reads(
+        config: MetaConfig,
+        repair: RepairConfig,
+        objects: ObjectsConfig,
+        reads: ReadsConfig,
+    ) -> BoxFuture<'static, Result<Self, MetaError>> {
         // An unboxed future is compiled in the caller's crate, together with every task that it spawns.
-        Box::pin(Self::recover_and_serve(config, repair, objects))
+        Box::pin(Self::recover_and_serve(config, repair, objects, reads))
     }
 
     async fn recover_and_serve(
         mut config: MetaConfig,
         repair: RepairConfig,
         objects: ObjectsConfig,
+        reads: ReadsConfig,
     ) -> Result<Self, MetaError> {
         config.check()?;
         objects.check()?;
@@ -253,6 +267,7 @@ impl MetaNode {
         let control = ControlService::new(
             Arc::clone(&gate),
             Arc::clone(&config),
+            reads,
             Arc::clone(&groups),
             allocator,
             Arc::clone(&upgrader),

@@ -398,7 +398,8 @@ impl<M: Machine> Group<M> {
     /// Like [`Group::read_index`], but sends no message during the [leader lease](crate::Timing::leader_lease).
     ///
     /// The read is linearizable if this node's monotonic clock runs at least half as fast as every other member's. That
-    /// clock stops while the host is suspended, so callers must use `read_index` for one lease after a resume.
+    /// clock stops while the host is suspended, so callers must use `read_index` for one lease after a resume. A paused
+    /// virtual machine may stop all its clocks; callers that allow for this must always use `read_index`.
     ///
     /// # Errors
     /// See [`ReadError`].

@@ -13,7 +13,7 @@ use super::{
     validate::{check_values, key_of_shard, request_id},
 };
 use crate::{
-    config::MetaConfig,
+    config::{MetaConfig, ReadsConfig},
     groups::{Groups, suspend::SuspendWatch},
     members::upgrade::Upgrader,
     service::{
@@ -64,11 +64,12 @@ impl ControlService {
     pub(crate) fn new(
         gate: Arc<Gate>,
         config: Arc<MetaConfig>,
+        reads: ReadsConfig,
         groups: Arc<Groups>,
         allocator: Arc<Allocator>,
         upgrader: Arc<Upgrader>,
     ) -> Self {
-        let suspend = SuspendWatch::new(config.timing.leader_lease());
+        let suspend = SuspendWatch::new(reads.leader_lease.then(|| config.timing.leader_lease()));
         Self { gate, config, groups, allocator, upgrader, suspend }
     }
 }
@@ -121,8 +122,7 @@ impl Control for ControlService {
 
     async fn resolve(&self, request: Request<v1::ResolveRequest>) -> Result<Response<v1::ResolveReply>, Status> {
         let deadline = self.gate.deadline(&request);
-        let confirmation =
-            if self.suspend.has_just_resumed() { Confirmation::Majority } else { Confirmation::of(request.metadata()) };
+        let confirmation = self.suspend.confirmation(Confirmation::of(request.metadata()));
         self.gate.call(resolve::resolve(&self.groups, request.into_inner(), confirmation, deadline)).await
     }
 

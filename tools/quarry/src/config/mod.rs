@@ -12,6 +12,7 @@
 mod durable;
 mod layers;
 mod objects;
+mod reads;
 mod schema;
 mod units;
 mod validate;
@@ -19,6 +20,7 @@ mod validate;
 pub use durable::{JournalSection, RepairSection};
 pub use layers::{ConfigError, Overrides, load, load_section};
 pub use objects::{ObjectsSection, OriginSection};
+pub use reads::ReadsSection;
 pub use schema::{
     AdminSection, CONFIG_VERSION, DataMembershipSection, DataNodeFile, EvictionSection, FabricSection, LabelsSection,
     MemorySection, MetaFile, MetaMembershipSection, NODE_CREDENTIALS, NodeSection, RaftSection, TlsMode, TlsSection,
@@ -235,6 +237,19 @@ mod tests {
                         .and_then(|_| load_section::<RepairSection>(&path, &flags));
                     assert!(loaded.as_ref().is_err_and(|it| it.to_string().contains(key)), "{key}={value}: {loaded:?}");
                 }
+            }
+            Ok(())
+        });
+    }
+
+    #[test]
+    fn lease_reads_are_on_unless_a_setting_turns_them_off() {
+        in_jail(|jail| {
+            for (text, expected) in [("", true), ("[reads]\nleader_lease = false", false)] {
+                jail.create_file("any.toml", text)?;
+                let path = jail.directory().join("any.toml");
+                let section = load_section::<ReadsSection>(&path, &Overrides::default()).unwrap();
+                assert_eq!(quarry_meta::ReadsConfig::from(section).leader_lease, expected);
             }
             Ok(())
         });

@@ -3,6 +3,7 @@
 use super::{
     durable::{JournalSection, RepairSection},
     objects::{ObjectsSection, OriginSection},
+    reads::ReadsSection,
     schema::{DataNodeFile, EvictionSection, MetaFile, NodeSection, TlsSection},
 };
 use crate::output::plural;
@@ -51,7 +52,7 @@ pub trait Section: DeserializeOwned + Default {
 }
 
 impl ConfigFile for MetaFile {
-    const SECTIONS: &'static [&'static str] = &[RepairSection::NAME, ObjectsSection::NAME];
+    const SECTIONS: &'static [&'static str] = &[RepairSection::NAME, ObjectsSection::NAME, ReadsSection::NAME];
 
     fn version(&self) -> u32 {
         self.version

@@ -13,8 +13,8 @@ use crate::{
 };
 use quarry::{
     config::{
-        DataNodeFile, JournalSection, MetaFile, NodeSection, ObjectsSection, OriginSection, Overrides, RepairSection,
-        TlsMode, TlsSection, load, load_section, ms,
+        DataNodeFile, JournalSection, MetaFile, NodeSection, ObjectsSection, OriginSection, Overrides, ReadsSection,
+        RepairSection, TlsMode, TlsSection, load, load_section, ms,
     },
     identity::Identity,
     local::{LocalCluster, die_with_parent},
@@ -46,6 +46,7 @@ pub(crate) async fn meta(args: &DaemonArgs, log_format: Option<LogFormat>) -> Re
     let file: MetaFile = load(&args.config, &flags).map_err(Failure::of)?;
     let repair: RepairSection = load_section(&args.config, &flags).map_err(Failure::of)?;
     let objects: ObjectsSection = load_section(&args.config, &flags).map_err(Failure::of)?;
+    let reads: ReadsSection = load_section(&args.config, &flags).map_err(Failure::of)?;
     let (cluster, identity) = load_identity(&file.node, Role::Meta)?;
     let node = identity.node();
     let trust = trust(&file.tls, node, Role::Meta, &cluster)?;
@@ -84,7 +85,9 @@ pub(crate) async fn meta(args: &DaemonArgs, log_format: Option<LogFormat>) -> Re
     let admin = AdminPort::open(META, node, file.admin.listen, &config.data_dir).await?;
     config.admin_address = Some(admin.advertised(config.advertise.as_deref()));
     let data_dir = config.data_dir.clone();
-    let meta = MetaNode::start_with_objects(config, repair.into(), objects.into()).await.map_err(Failure::error)?;
+    let meta = MetaNode::start_with_reads(config, repair.into(), objects.into(), reads.into())
+        .await
+        .map_err(Failure::error)?;
     admin.running(Probe::Meta(meta.probe(), trust));
     service_manager.follow(admin.health());
     info!(cluster = %cluster.uuid, address = %meta.address(), admin = %admin.address(), "the meta node serves");

@@ -4,10 +4,10 @@
 use super::{assert_current, files, read, root, row, table};
 use quarry::config::{
     ConfigError, ConfigFile, DataNodeFile, JournalSection, MetaFile, ObjectsSection, OriginSection, Overrides,
-    RepairSection, load, load_section,
+    ReadsSection, RepairSection, load, load_section,
 };
 use quarry_datanode::{OriginConfig, journal::JournalConfig};
-use quarry_meta::{ObjectsConfig, RepairConfig};
+use quarry_meta::{ObjectsConfig, ReadsConfig, RepairConfig};
 use std::{collections::BTreeMap, fs, path::Path};
 use toml::{Table, Value};
 
@@ -38,6 +38,7 @@ type Load = fn(&Path, &Overrides) -> Result<(), ConfigError>;
 fn load_meta(path: &Path, flags: &Overrides) -> Result<(), ConfigError> {
     load::<MetaFile>(path, flags)?;
     load_section::<RepairSection>(path, flags)?;
+    load_section::<ReadsSection>(path, flags)?;
     load_section::<ObjectsSection>(path, flags).map(drop)
 }
 
@@ -66,6 +67,7 @@ fn daemon_defaults() -> BTreeMap<&'static str, String> {
         ("objects.unuploaded_share", format!("`{}`", objects.unuploaded_percent)),
         ("objects.request_ttl", span(objects.request_ttl)),
         ("objects.clock_margin", span(objects.clock_margin)),
+        ("reads.leader_lease", format!("`{}`", ReadsConfig::default().leader_lease)),
     ])
 }
 
