@@ -13,7 +13,7 @@ pub type Reply<'a, T> = BoxFuture<'a, Result<T, OriginError>>;
 
 /// One container of an object store, or a prefix in it.
 pub trait Origin: fmt::Debug + Send + Sync {
-    /// Reads the metadata of the object under `key`. A missing container is an error.
+    /// Reads the metadata of the object under `key`. A directory is no object, and a missing container is an error.
     fn head<'a>(&'a self, key: &'a ObjectKey) -> Reply<'a, HeadReply>;
 
     /// Reads bytes of the object with this ETag; [`FailureKind::Changed`] if it has another or is gone.
@@ -97,7 +97,8 @@ pub struct ListRequest<'a> {
     pub limit: u32,
 }
 
-/// One page of a listing. Names that are not valid keys are left out, so it may be empty although keys follow.
+/// One page of a listing. Directories and names that are not valid keys are left out. It may be short or empty
+/// although keys follow.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Listing {
     /// The objects in byte order of their keys.

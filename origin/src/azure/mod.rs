@@ -10,7 +10,7 @@ mod list;
 use crate::{
     Change, FailureKind, HeadReply, ListRequest, Listing, Origin, OriginError, OriginTime, Part, Reply, Revision,
     Settings, Stored, Upload,
-    cloud::{self, Delivery, Element, NoReply, PROBE_NAME, Request, Response, escape_path, quoted},
+    cloud::{self, Delivery, Element, Lookup, NoReply, PROBE_NAME, Request, Response, escape_path, quoted},
     common::{CheckedPart, crc_text, random, uploaded_as, version_text},
 };
 use bytes::Bytes;
@@ -25,8 +25,8 @@ use std::{ops::Range, sync::Arc};
 
 const VERSION: &str = "x-ms-meta-quarryversion";
 const CHECKSUM: &str = "x-ms-meta-quarrycrc32c";
-/// The probe's SAS must be valid whatever the skew of the clocks.
-const PROBE_TTL_MS: u64 = 30 * 60_000;
+/// The probe may be the first request, so its SAS must be valid at any skew that Azure accepts.
+const PROBE_TTL_MS: u64 = 20 * 60_000;
 
 #[derive(Debug)]
 pub(crate) struct Azure {
@@ -43,6 +43,27 @@ impl Azure {
 
     fn request(&self, method: Method, key: &str) -> Request {
         Request::new(method, escape_path(&self.prefix, key))
+    }
+
+    async fn look_up(&self, key: &ObjectKey) -> Result<Lookup, OriginError> {
+        let reply = self.client.send(self.request(Method::HEAD, key.as_str())).await?;
+        if reply.is_missing_object() {
+            return Ok(Lookup { head: HeadReply { object: None, at: reply.handled_after()? }, is_directory: false });
+        }
+        let reply = reply.success(&self.name)?;
+        let object = Stored {
+            etag: reply.etag()?,
+            version_id: None,
+            length: reply.object_length()?,
+            content_type: reply.content_type(),
+            uploaded_as: uploaded_as(reply.header(VERSION), reply.header(CHECKSUM)),
+        };
+        let is_stub = object.length == 0 && reply.header("x-ms-meta-hdi_isfolder") == "true";
+        let is_directory = is_stub || reply.header("x-ms-resource-type") == "directory";
+        Ok(Lookup {
+            head: HeadReply { object: (!is_directory).then_some(object), at: reply.handled_after()? },
+            is_directory,
+        })
     }
 
     async fn put_block_list(
@@ -94,21 +115,7 @@ impl Azure {
 
 impl Origin for Azure {
     fn head<'a>(&'a self, key: &'a ObjectKey) -> Reply<'a, HeadReply> {
-        Box::pin(async move {
-            let reply = self.client.send(self.request(Method::HEAD, key.as_str())).await?;
-            if reply.is_missing_object() {
-                return Ok(HeadReply { object: None, at: reply.handled_after()? });
-            }
-            let reply = reply.success(&self.name)?;
-            let object = Stored {
-                etag: reply.etag()?,
-                version_id: None,
-                length: reply.object_length()?,
-                content_type: reply.content_type(),
-                uploaded_as: uploaded_as(reply.header(VERSION), reply.header(CHECKSUM)),
-            };
-            Ok(HeadReply { object: Some(object), at: reply.handled_after()? })
-        })
+        Box::pin(async move { Ok(self.look_up(key).await?.head) })
     }
 
     fn read<'a>(&'a self, key: &'a ObjectKey, etag: &'a str, bytes: Range<u64>) -> Reply<'a, Bytes> {
@@ -122,10 +129,7 @@ impl Origin for Azure {
     }
 
     fn list<'a>(&'a self, request: ListRequest<'a>) -> Reply<'a, Listing> {
-        Box::pin(async move {
-            let reply = self.client.send(list::request(&self.prefix, &request)).await?.success(&self.name)?;
-            Ok(list::listing(&self.prefix, &request, &reply.document("EnumerationResults").await?))
-        })
+        Box::pin(cloud::list(self, &self.prefix, request))
     }
 
     fn check_writable(&self) -> Reply<'_, ()> {
@@ -133,7 +137,7 @@ impl Origin for Azure {
             // Azure looks for a block only after it has authorised the commit.
             let request = self.request(Method::PUT, PROBE_NAME);
             let unknown = base64_encode(&random::<54>());
-            let end = OriginTime(OriginTime::local().0 + PROBE_TTL_MS);
+            let end = OriginTime(self.client.transport.skew().origin_time().0 + PROBE_TTL_MS);
             let reply =
                 self.put_block_list(PROBE_NAME, request, [unknown].into_iter(), end, Delivery::Repeatable).await?;
             if reply.code == "InvalidBlockList" { Ok(()) } else { Err(reply.error(&self.name)) }
@@ -187,7 +191,10 @@ impl Origin for Azure {
             let blocks = if upload.layout.length() == 0 { 0 } else { upload.layout.parts() };
             let ids = (0..blocks).map(|number| block_id(upload, number));
             let reply = self.put_block_list(key, request, ids, not_after, Delivery::Once).await;
-            reply.map_or_else(Change::from, |reply| reply.change(&self.name, not_after))
+            match reply.map_or_else(Change::from, |reply| reply.change(&self.name, not_after)) {
+                Change::ConditionFailed => cloud::name_taken(&upload.key, self.look_up(&upload.key).await),
+                change => change,
+            }
         })
     }
 

@@ -2,6 +2,7 @@
 
 mod chain;
 mod context;
+mod listing;
 mod reply;
 mod request;
 mod skew;
@@ -10,23 +11,33 @@ mod xml;
 
 pub(crate) use chain::{Chain, credential_error};
 pub(crate) use context::{Ring, context};
+pub(crate) use listing::{Page, PageRequest, Pager, list};
 pub(crate) use reply::Response;
 pub(crate) use request::{Request, endpoint, escape_path, quoted, unquoted};
 pub(crate) use skew::{SKEW_MAX, Skew};
 pub(crate) use transport::{Delivery, NoReply, Transport};
 pub(crate) use xml::{Element, escape_xml};
 
-use crate::{Entry, FailureKind, ListRequest, Origin, OriginError};
+use crate::{Change, FailureKind, HeadReply, Origin, OriginError};
 use bytes::Bytes;
 use quarry_wire::object::ObjectKey;
 
 /// The name, below an origin's prefix, of requests that test the right to write. No object gets it.
 pub(crate) const PROBE_NAME: &str = ".quarry/probe";
 
-/// Converts a listed name; `None` if the request does not select it or it is not a valid key.
-pub(crate) fn entry(request: &ListRequest<'_>, key: &str, etag: &str, length: &str) -> Option<Entry> {
-    let key = ObjectKey::new(key).ok().filter(|_| key.starts_with(request.prefix) && key > request.after)?;
-    Some(Entry { key, etag: unquoted(etag).to_owned(), length: length.parse().ok()? })
+/// What a store has under a key.
+pub(crate) struct Lookup {
+    pub(crate) head: HeadReply,
+    /// A directory, or an empty object that stands for one, has the name. It is no object, but it fails a commit.
+    pub(crate) is_directory: bool,
+}
+
+/// Explains a commit whose condition failed, because no HEAD will show a directory.
+pub(crate) fn name_taken(key: &ObjectKey, lookup: Result<Lookup, OriginError>) -> Change {
+    if !lookup.is_ok_and(|lookup| lookup.is_directory) {
+        return Change::ConditionFailed;
+    }
+    Change::Failed(FailureKind::Refused.because(format!("the origin has a directory named {key}; use another key")))
 }
 
 /// Reads an empty range, which HTTP cannot express.

@@ -13,8 +13,8 @@ use quarry_wire::{
 };
 use std::{ops::Range, time::Duration};
 
-/// The longest reply is a page of 5,000 blobs, each with an escaped name.
-const DOCUMENT_BYTES_MAX: u64 = 32 << 20;
+/// The longest reply is a page of 5,000 blobs, each with an escaped name and 8 KiB of metadata.
+const DOCUMENT_BYTES_MAX: u64 = 80 << 20;
 
 pub(crate) struct Response {
     head: Parts,

@@ -78,7 +78,7 @@ impl Client {
     pub(super) async fn send_part(&self, request: &Request, part: CheckedPart) -> Result<Response, OriginError> {
         let (head, signed) = self.sign(request, None).await?;
         let sent = self.transport.send_part(head, part, |_| {}).await;
-        // S3 may cut off a part with the wrong region or keys before its reply arrives. A short request gets that reply.
+        // S3 may cut off a part with the wrong region or keys before it replies. A short request gets that reply.
         if sent.as_ref().is_err_and(|no_reply| no_reply.maybe_sent) {
             let _ = self.send(&Request::new(Method::HEAD, "/".to_owned())).await;
         }
@@ -116,6 +116,11 @@ impl Client {
             return Err(too_late());
         }
         Ok((head, Signed { region: place.region, credential }))
+    }
+
+    /// Whether requests go to Amazon S3 itself; false before the first one.
+    pub(super) fn is_amazon(&self) -> bool {
+        self.place.lock().as_ref().is_some_and(|place| place.endpoint.is_none())
     }
 
     fn too_late(&self) -> OriginError {

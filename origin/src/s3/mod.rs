@@ -7,12 +7,14 @@
 
 mod client;
 mod encryption;
+mod list;
 
 use crate::{
     Change, FailureKind, HeadReply, ListRequest, Listing, Origin, OriginError, OriginTime, Part, Reply, Revision,
     Settings, Stored, Upload,
     cloud::{
-        self, Element, NoReply, PROBE_NAME, Request, Response, escape_path, escape_xml, malformed, quoted, unquoted,
+        self, Element, Lookup, NoReply, PROBE_NAME, Request, Response, escape_path, escape_xml, malformed, quoted,
+        unquoted,
     },
     common::{CheckedPart, crc_text, uploaded_as, version_text},
 };
@@ -21,13 +23,15 @@ use client::Client;
 use encryption::Encryption;
 use futures::future::BoxFuture;
 use http::{Method, StatusCode};
-use percent_encoding::percent_decode_str;
 use quarry_wire::object::{ORIGIN_TOKEN_BYTES_MAX, ObjectKey, OriginUrl};
 use reqsign_core::hash::base64_encode;
 use std::ops::Range;
 
 const VERSION: &str = "x-amz-meta-quarry-version";
 const CHECKSUM: &str = "x-amz-meta-quarry-crc32c";
+/// Hadoop names the stub of a folder with this suffix. Other programs give it one of these content types.
+const FOLDER_SUFFIX: &str = "_$folder$";
+const FOLDER_TYPES: [&str; 2] = ["application/x-directory", "httpd/unix-directory"];
 /// The upload ID and the receipt of an empty object.
 const EMPTY: &str = "empty";
 /// A bucket with a retention period requires a checksum in each PUT.
@@ -68,6 +72,40 @@ impl S3 {
 
     async fn call(&self, request: &Request) -> Result<Response, OriginError> {
         self.client.send(request).await?.success(&self.name)
+    }
+
+    async fn look_up(&self, key: &ObjectKey) -> Result<Lookup, OriginError> {
+        // The reply to a HEAD has no body, so it cannot tell a missing key from a missing bucket.
+        let first_byte = self.request(Method::GET, key.as_str()).header("range", "bytes=0-0");
+        let mut reply = self.client.send(&first_byte).await?;
+        let mut is_missing = reply.is_missing_object();
+        // An empty or archived object has no byte to read.
+        if reply.status() == StatusCode::RANGE_NOT_SATISFIABLE || reply.code == "InvalidObjectState" {
+            reply = self.client.send(&self.request(Method::HEAD, key.as_str())).await?;
+            is_missing = reply.status() == StatusCode::NOT_FOUND;
+        }
+        if is_missing {
+            return Ok(Lookup { head: HeadReply { object: None, at: reply.handled_after()? }, is_directory: false });
+        }
+        let mut reply = reply.success(&self.name)?;
+        let object = Stored {
+            etag: reply.etag()?,
+            version_id: None,
+            length: reply.object_length()?,
+            content_type: reply.content_type(),
+            uploaded_as: uploaded_as(reply.header(VERSION), reply.header(CHECKSUM)),
+        };
+        if reply.status() == StatusCode::PARTIAL_CONTENT {
+            // Reading the byte keeps the connection open.
+            reply.bytes().await?;
+        }
+        let is_marked =
+            key.as_str().ends_with(FOLDER_SUFFIX) || FOLDER_TYPES.iter().any(|it| object.content_type.starts_with(it));
+        let is_directory = is_marked && object.length == 0 && object.uploaded_as.is_none();
+        Ok(Lookup {
+            head: HeadReply { object: (!is_directory).then_some(object), at: reply.handled_after()? },
+            is_directory,
+        })
     }
 
     async fn create_upload(&self, request: Request) -> Result<String, OriginError> {
@@ -120,33 +158,7 @@ impl S3 {
 
 impl Origin for S3 {
     fn head<'a>(&'a self, key: &'a ObjectKey) -> Reply<'a, HeadReply> {
-        Box::pin(async move {
-            // The reply to a HEAD has no body, so it cannot tell a missing key from a missing bucket.
-            let first_byte = self.request(Method::GET, key.as_str()).header("range", "bytes=0-0");
-            let mut reply = self.client.send(&first_byte).await?;
-            let mut is_missing = reply.is_missing_object();
-            // An empty or archived object has no byte to read.
-            if reply.status() == StatusCode::RANGE_NOT_SATISFIABLE || reply.code == "InvalidObjectState" {
-                reply = self.client.send(&self.request(Method::HEAD, key.as_str())).await?;
-                is_missing = reply.status() == StatusCode::NOT_FOUND;
-            }
-            if is_missing {
-                return Ok(HeadReply { object: None, at: reply.handled_after()? });
-            }
-            let mut reply = reply.success(&self.name)?;
-            let object = Stored {
-                etag: reply.etag()?,
-                version_id: None,
-                length: reply.object_length()?,
-                content_type: reply.content_type(),
-                uploaded_as: uploaded_as(reply.header(VERSION), reply.header(CHECKSUM)),
-            };
-            if reply.status() == StatusCode::PARTIAL_CONTENT {
-                // Reading the byte keeps the connection open.
-                reply.bytes().await?;
-            }
-            Ok(HeadReply { object: Some(object), at: reply.handled_after()? })
-        })
+        Box::pin(async move { Ok(self.look_up(key).await?.head) })
     }
 
     fn read<'a>(&'a self, key: &'a ObjectKey, etag: &'a str, bytes: Range<u64>) -> Reply<'a, Bytes> {
@@ -159,29 +171,8 @@ impl Origin for S3 {
         })
     }
 
-    fn list<'a>(&'a self, list: ListRequest<'a>) -> Reply<'a, Listing> {
-        Box::pin(async move {
-            let mut request = Request::new(Method::GET, "/".to_owned()).query("list-type", 2);
-            request = request.query("encoding-type", "url").query("max-keys", list.limit.max(1));
-            request = request.optional_query("prefix", &format!("{}{}", self.prefix, list.prefix));
-            request = match list.resume {
-                Some(token) => request.query("continuation-token", token),
-                None if list.after.is_empty() => request,
-                None => request.query("start-after", format!("{}{}", self.prefix, list.after)),
-            };
-            let page = self.call(&request).await?.document("ListBucket").await?;
-            let is_escaped = page.get("EncodingType") == "url";
-            let entry = |object: &Element| {
-                let name = if is_escaped { unescape(object.get("Key"))? } else { object.get("Key").to_owned() };
-                cloud::entry(&list, name.strip_prefix(&self.prefix)?, object.get("ETag"), object.get("Size"))
-            };
-            let resume = match (page.get("IsTruncated"), page.get("NextContinuationToken")) {
-                ("true", "") => return Err(malformed("continuation token")),
-                ("true", token) => Some(token.to_owned()),
-                _ => None,
-            };
-            Ok(Listing { entries: page.all("Contents").filter_map(entry).collect(), resume })
-        })
+    fn list<'a>(&'a self, request: ListRequest<'a>) -> Reply<'a, Listing> {
+        Box::pin(cloud::list(self, &self.prefix, request))
     }
 
     fn check_writable(&self) -> Reply<'_, ()> {
@@ -219,9 +210,12 @@ impl Origin for S3 {
                 staged.extend(page.all("Part").filter_map(whole));
                 match page.get("NextPartNumberMarker").parse::<u16>() {
                     Ok(next) if page.get("IsTruncated") == "true" && next > after => after = next,
-                    _ => return Ok(staged),
+                    _ => break,
                 }
             }
+            // SeaweedFS lists a part as often as it was staged.
+            staged.dedup_by_key(|(number, _)| *number);
+            Ok(staged)
         })
     }
 
@@ -246,7 +240,12 @@ impl Origin for S3 {
         receipts: &'a [String],
         not_after: OriginTime,
     ) -> BoxFuture<'a, Change> {
-        Box::pin(async move { self.complete(upload, receipts, not_after).await.unwrap_or_else(Change::from) })
+        Box::pin(async move {
+            match self.complete(upload, receipts, not_after).await.unwrap_or_else(Change::from) {
+                Change::ConditionFailed => cloud::name_taken(&upload.key, self.look_up(&upload.key).await),
+                change => change,
+            }
+        })
     }
 
     fn abort<'a>(&'a self, upload: &'a Upload) -> Reply<'a, ()> {
@@ -258,6 +257,14 @@ impl Origin for S3 {
             // An older release sent the HEAD. The leader would not wait for this request, although ETags can repeat.
             if found.version_id.is_some() {
                 return Change::ConditionFailed;
+            }
+            // MinIO ignores the condition. A lookup cannot replace it, but leaves only a moment for another writer.
+            if !self.client.is_amazon() {
+                match self.head(key).await {
+                    Ok(head) if head.object.as_ref().is_some_and(|now| now.etag == found.etag) => {}
+                    Ok(_) => return Change::ConditionFailed,
+                    Err(error) => return Change::Failed(error),
+                }
             }
             // Without a version ID, a bucket with versioning keeps the object behind a delete marker.
             let request = self.request(Method::DELETE, key.as_str()).header("if-match", quoted(found.etag));
@@ -290,8 +297,4 @@ fn part_list(receipts: &[String]) -> String {
     let parts: String = (1..).zip(receipts).map(part).collect();
     let namespace = "http://s3.amazonaws.com/doc/2006-03-01/";
     format!("<CompleteMultipartUpload xmlns=\"{namespace}\">{parts}</CompleteMultipartUpload>")
-}
-
-fn unescape(name: &str) -> Option<String> {
-    percent_decode_str(&name.replace('+', " ")).decode_utf8().ok().map(Into::into)
 }

@@ -1,7 +1,7 @@
 //! Replies that the real services give and the emulators do not.
 
 use crate::{
-    fixture::{Object, key, open, variables},
+    fixture::{Object, head, key, list, open, variables},
     scripted::{Scripted, failure, reply, with_dying_connection},
 };
 use quarry_origin::{Change, FailureKind, Origin, OriginTime, Revision};
@@ -25,6 +25,11 @@ async fn scripted_with(url: &str, replies: &[String], more: &[(&str, &str)]) -> 
         ("AZURE_STORAGE_KEY", "c2VjcmV0"),
     ]);
     (open(url, [environment, variables(more)].concat()), server)
+}
+
+/// The reply to the lookup before an S3 delete.
+fn found() -> String {
+    reply(200, "etag: e\r\n", "")
 }
 
 fn in_a_minute() -> OriginTime {
@@ -58,11 +63,13 @@ async fn a_commit_or_delete_is_sent_once_and_is_unanswered_unless_it_was_refused
             (reply(307, "location: /other\r\n", ""), "Failed Refused"),
             (reply(404, "", "<html>"), "Failed Refused"),
         ] {
-            let (origin, server) = scripted(url, std::slice::from_ref(&answer)).await;
+            let lookup = url.starts_with("s3").then(found);
+            let (origin, server) = scripted(url, &[lookup.as_slice(), std::slice::from_ref(&answer)].concat()).await;
             let deleted = origin.delete(&key("key"), Revision { etag: "e", version_id: None }, in_a_minute()).await;
             let committed = commit(&*origin, in_a_minute()).await;
             assert_eq!([outcome(&deleted), outcome(&committed)], [expected; 2], "{url}: {answer}");
-            assert_eq!(server.requests().len(), 2);
+            let is_change = |request: &&String| !request.starts_with("GET ") && !request.starts_with("HEAD ");
+            assert_eq!(server.requests().iter().filter(is_change).count(), 2);
         }
     }
 }
@@ -170,10 +177,15 @@ async fn an_azure_block_that_arrives_with_another_checksum_is_overwritten() {
 }
 
 #[tokio::test]
-async fn an_s3_delete_that_names_a_version_is_not_sent() {
-    let (origin, server) = scripted("s3://saved", &[reply(204, "", "")]).await;
-    let change = origin.delete(&key("key"), Revision { etag: "e", version_id: Some("v1") }, in_a_minute()).await;
-    assert_eq!((change, server.requests().len()), (Change::ConditionFailed, 0));
+async fn an_s3_delete_names_only_the_etag_that_the_object_still_has() {
+    let (origin, server) = scripted("s3://saved", &[found(), found(), reply(204, "", "")]).await;
+    for (etag, version_id, expected) in
+        [("e", Some("v1"), Change::ConditionFailed), ("old", None, Change::ConditionFailed), ("e", None, Change::Done)]
+    {
+        assert_eq!(origin.delete(&key("key"), Revision { etag, version_id }, in_a_minute()).await, expected);
+    }
+    let [_, _, delete] = &server.requests()[..] else { panic!("two lookups and one delete") };
+    assert!(delete.starts_with("DELETE ") && delete.contains("if-match: \"e\"") && !delete.contains("versionId"));
 }
 
 #[tokio::test]
@@ -192,7 +204,8 @@ async fn a_lookup_on_a_dead_connection_is_repeated_once() {
 
 #[tokio::test]
 async fn no_request_follows_a_failed_condition_on_its_connection() {
-    let (origin, _server) = scripted("s3://saved", &[with_dying_connection(&failure(412, "PreconditionFailed"))]).await;
+    let refusal = with_dying_connection(&failure(412, "ConditionNotMet"));
+    let (origin, _server) = scripted("az://account/saved", &[refusal]).await;
     for _ in 0..4 {
         let change = origin.delete(&key("key"), Revision { etag: "e", version_id: None }, in_a_minute()).await;
         assert_eq!(change, Change::ConditionFailed);
@@ -215,12 +228,15 @@ async fn an_empty_s3_object_is_one_conditional_put_that_expires() {
 
 /// Dates a reply by a clock that is `ahead` of this host's by so many seconds.
 fn dated(reply: &str, ahead: i64) -> String {
-    let date = Timestamp::from_second(Timestamp::now().as_second() + ahead).unwrap();
+    let date = Timestamp::from_second(Timestamp::now().as_second() + ahead).expect("a valid time");
     reply.replace("Wed, 01 Jan 2025 00:00:00 GMT", &date.format_http_date())
 }
 
 fn query<'a>(request: &'a str, name: &str) -> &'a str {
-    request.split(['?', '&', ' ']).find_map(|pair| pair.strip_prefix(name)?.strip_prefix('=')).unwrap()
+    request
+        .split(['?', '&', ' '])
+        .find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))
+        .expect("the query has the field")
 }
 
 #[tokio::test]
@@ -275,4 +291,42 @@ async fn only_the_s3_requests_that_start_an_object_ask_for_encryption() {
     let found: Vec<_> = server.requests().iter().map(|request| headers.map(|it| request.contains(it))).collect();
     // The probe and its abort; a begin, a part and a commit; the empty object.
     assert_eq!(found, [true, false, true, false, false, true].map(|has| [has; 2]));
+}
+
+#[tokio::test]
+async fn a_directory_is_no_object_and_a_commit_on_its_name_says_so() {
+    for (url, name, header) in [
+        ("az://account/saved", "run", "x-ms-resource-type: directory\r\n"),
+        ("az://account/saved", "run", "x-ms-meta-hdi_isfolder: true\r\n"),
+        ("s3://saved", "run", "content-type: application/x-directory; charset=UTF-8\r\n"),
+        ("s3://saved", "run_$folder$", ""),
+    ] {
+        let directory = reply(200, &format!("etag: e\r\n{header}"), "");
+        let (origin, _server) = scripted(url, &[directory.clone(), failure(412, "ConditionNotMet"), directory]).await;
+        assert_eq!(head(&*origin, name).await, None, "{header}");
+        let change = origin.commit(&Object::new(name, "bytes").upload, &["crc= e".to_owned()], in_a_minute()).await;
+        assert!(matches!(&change, Change::Failed(error) if error.why.contains("a directory named")), "{change:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_page_in_tree_order_is_sorted_and_has_no_directories() {
+    let blob = |name, property, metadata| {
+        let properties = format!("<Properties><Etag>e</Etag><Content-Length>0</Content-Length>{property}</Properties>");
+        format!("<Blob><Name>{name}</Name>{properties}<Metadata>{metadata}</Metadata></Blob>")
+    };
+    let blobs = [
+        blob("model", "<ResourceType>directory</ResourceType>", ""),
+        blob("model/w", "<ResourceType>file</ResourceType>", ""),
+        blob("model.json", "", ""),
+        blob("stub", "", "<hdi_isfolder>true</hdi_isfolder>"),
+    ];
+    let azure = format!("<EnumerationResults><Blobs>{}</Blobs></EnumerationResults>", blobs.concat());
+    let object = |name| format!("<Contents><Key>{name}</Key><ETag>e</ETag><Size>0</Size></Contents>");
+    let objects = ["model/", "model/w", "model.json", "model_$folder$"].map(object);
+    let s3 = format!("<ListBucketResult>{}</ListBucketResult>", objects.concat());
+    for (url, page) in [("az://account/saved", azure), ("s3://saved", s3)] {
+        let (origin, _server) = scripted(url, &[reply(200, "", &page)]).await;
+        assert_eq!(list(&*origin, "", "", 10).await, ["model.json", "model/w"]);
+    }
 }
