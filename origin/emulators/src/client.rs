@@ -1,6 +1,9 @@
 //! A plain HTTP client that shares no code with the origins, so that it can check them.
 
+use crate::{AWS_KEY_ID, AWS_SECRET};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use reqsign_core::time::Timestamp;
+use ring::{digest, hmac};
 use std::{
     io::{self, Read as _, Write as _},
     net::{SocketAddr, TcpStream},
@@ -36,8 +39,28 @@ impl Reply {
 }
 
 pub(crate) fn encode(path: &str) -> String {
-    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'.').remove(b'_');
+    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'.').remove(b'_').remove(b'~');
     utf8_percent_encode(path, ESCAPED).to_string()
+}
+
+/// The headers of an AWS signature. The path must be encoded, and the parameters of the query sorted.
+pub(crate) fn sign(address: SocketAddr, method: &str, path: &str, query: &str) -> String {
+    let now = Timestamp::now();
+    let (time, scope) = (now.format_iso8601(), format!("{}/us-east-1/s3/aws4_request", now.format_date()));
+    let query = if query.is_empty() || query.contains('=') { query.to_owned() } else { format!("{query}=") };
+    let (names, payload) = ("host;x-amz-content-sha256;x-amz-date", "UNSIGNED-PAYLOAD");
+    let values = format!("host:{address}\nx-amz-content-sha256:{payload}\nx-amz-date:{time}\n");
+    let request = format!("{method}\n/{path}\n{query}\n{values}\n{names}\n{payload}");
+    let hash = hex::encode(digest::digest(&digest::SHA256, request.as_bytes()));
+    let mac = |key: Vec<u8>, text: &str| {
+        hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), text.as_bytes()).as_ref().to_vec()
+    };
+    let key = scope.split('/').fold(format!("AWS4{AWS_SECRET}").into_bytes(), mac);
+    let signature = hex::encode(mac(key, &format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{hash}")));
+    format!(
+        "x-amz-content-sha256: {payload}\r\nx-amz-date: {time}\r\nAuthorization: AWS4-HMAC-SHA256 \
+         Credential={AWS_KEY_ID}/{scope}, SignedHeaders={names}, Signature={signature}\r\n"
+    )
 }
 
 /// Sends one request as HTTP/1.0, so that the reply is not chunked and ends with the connection.

@@ -1,4 +1,4 @@
-//! Runs Azurite and moto on loopback for tests.
+//! Runs Azurite, moto, MinIO and SeaweedFS on loopback for tests.
 //!
 //! `tools/emulators` installs and starts the servers. Every function blocks, and panics if the server misbehaves.
 #![warn(missing_docs)]
@@ -18,7 +18,8 @@ pub const AZURE_KEY: &str = "Eby8vdM02xNOcqFlqUwJPLlmEtlCDXJ1OUzFT50uSRZ6IFsuFq2
 /// A SAS token with all rights in [`AZURE_ACCOUNT`].
 pub const AZURE_SAS: &str = "sv=2020-12-06&ss=b&srt=sco&sp=rwdlac&se=2099-01-01T00%3A00%3A00Z\
     &sig=N5uz2Xeys0I28PmqjyjbsCHaHaD7oWInzBEyCFTa6O8%3D";
-/// The secret access key in the environment for moto.
+const AWS_KEY_ID: &str = "quarry-test";
+/// The secret access key in the environment for S3.
 pub const AWS_SECRET: &str = "quarry-test-secret-access-key";
 
 /// Environment variables.
@@ -31,6 +32,10 @@ pub enum Kind {
     Azurite,
     /// S3.
     Moto,
+    /// An S3 store that verifies signatures.
+    Minio,
+    /// An S3 store that verifies signatures and lists `/` before other characters.
+    SeaweedFs,
 }
 
 /// A server with its own port and folder. It ends when dropped, or with this process.
@@ -41,6 +46,8 @@ pub struct Emulator {
     options: Vec<String>,
     containers: Vec<String>,
     port: Port,
+    /// The ports of the further servers in the process of SeaweedFS.
+    inner_ports: Vec<Port>,
     folder: TempDir,
 }
 
@@ -56,7 +63,9 @@ impl Emulator {
     pub fn start_with(kind: Kind, options: &[&str]) -> Self {
         let options = options.iter().map(|&option| option.to_owned()).collect();
         let folder = TempDir::with_prefix("quarry-emulator-").expect("a temporary folder");
-        let mut emulator = Self { kind, server: None, options, containers: Vec::new(), port: Port::reserve(), folder };
+        let port = Port::reserve();
+        let inner_ports = (0..if kind == Kind::SeaweedFs { 7 } else { 0 }).map(|_| Port::reserve()).collect();
+        let mut emulator = Self { kind, server: None, options, containers: Vec::new(), port, inner_ports, folder };
         emulator.restart();
         emulator
     }
@@ -85,7 +94,7 @@ impl Emulator {
     pub fn url(&self, container: &str) -> String {
         match self.kind {
             Kind::Azurite => format!("az://{AZURE_ACCOUNT}/{container}"),
-            Kind::Moto => format!("s3://{container}"),
+            Kind::Moto | Kind::Minio | Kind::SeaweedFs => format!("s3://{container}"),
         }
     }
 
@@ -106,10 +115,10 @@ impl Emulator {
                 ("AZURE_STORAGE_CONNECTION_STRING", String::new()),
                 ("AZURE_TOKEN_CREDENTIALS", "EnvironmentCredential".into()),
             ],
-            Kind::Moto => vec![
+            Kind::Moto | Kind::Minio | Kind::SeaweedFs => vec![
                 ("AWS_ENDPOINT_URL_S3", format!("http://{address}")),
                 ("AWS_REGION", "us-east-1".into()),
-                ("AWS_ACCESS_KEY_ID", "quarry-test".into()),
+                ("AWS_ACCESS_KEY_ID", AWS_KEY_ID.into()),
                 ("AWS_SECRET_ACCESS_KEY", AWS_SECRET.into()),
                 ("AWS_SESSION_TOKEN", String::new()),
                 ("AWS_PROFILE", String::new()),
@@ -126,7 +135,8 @@ impl Emulator {
             let plain = "Content-Type: text/plain\r\n";
             client::send(self.address(), "POST", "/moto-api/reset-auth", plain, b"0").expect(&[200]);
         }
-        let spoil = |(name, value): (String, String)| (name, value.replace("Eby8", "AAAA"));
+        let wrong = format!("{AWS_SECRET}-wrong");
+        let spoil = |(name, value): (String, String)| (name, value.replace("Eby8", "AAAA").replace(AWS_SECRET, &wrong));
         self.environment().into_iter().map(spoil).collect()
     }
 
@@ -141,8 +151,9 @@ impl Emulator {
         self.kill();
         let data = self.folder.path().join("data");
         fs::create_dir_all(&data).expect("the server's folder");
-        let name = if self.kind == Kind::Azurite { "azurite" } else { "moto" };
-        let mut arguments = vec![name.to_owned(), self.address().port().to_string(), data.display().to_string()];
+        let name = format!("{:?}", self.kind).to_lowercase();
+        let mut arguments = vec![name, self.address().port().to_string(), data.display().to_string()];
+        arguments.extend(self.inner_ports.iter().map(|port| port.address.port().to_string()));
         arguments.extend_from_slice(&self.options);
         self.server = Some(Server::start(arguments, self.address(), &self.folder.path().join("log")));
         for name in &self.containers {
@@ -167,7 +178,7 @@ impl Emulator {
         self.send("DELETE", &path(container, name), "", b"").expect(&[202, 204, 404]);
     }
 
-    /// Turns on versioning for a bucket of moto.
+    /// Turns on versioning for a bucket.
     pub fn enable_versioning(&self, bucket: &str) {
         let body = b"<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
         self.send("PUT", bucket, "versioning", body).expect(&[200]);
@@ -184,7 +195,7 @@ impl Emulator {
     /// Uploads an object as a plain client would: stages `parts` on `at_once` connections, then commits them.
     pub fn put_parts(&self, container: &str, name: &str, parts: &[&[u8]], at_once: usize) {
         let path = path(container, name);
-        let id = (self.kind == Kind::Moto).then(|| self.send("POST", &path, "uploads", b"").element("UploadId"));
+        let id = (self.kind != Kind::Azurite).then(|| self.send("POST", &path, "uploads", b"").element("UploadId"));
         let stage = |index: usize| {
             let Some(id) = &id else {
                 // Eight digits are valid Base64.
@@ -217,16 +228,13 @@ impl Emulator {
         let (target, headers) = match self.kind {
             Kind::Azurite => {
                 let headers = if method == "PUT" && query.is_empty() { "x-ms-blob-type: BlockBlob\r\n" } else { "" };
-                (format!("/{AZURE_ACCOUNT}/{path}?{AZURE_SAS}&{query}"), headers)
+                (format!("/{AZURE_ACCOUNT}/{path}?{AZURE_SAS}&{query}"), headers.to_owned())
             }
-            // moto treats a request without this header as anonymous, but does not verify it.
-            Kind::Moto => (
-                format!("/{path}?{query}"),
-                "Authorization: AWS4-HMAC-SHA256 Credential=stranger/20250101/us-east-1/s3/aws4_request, \
-                 SignedHeaders=host, Signature=0\r\n",
-            ),
+            Kind::Moto | Kind::Minio | Kind::SeaweedFs => {
+                (format!("/{path}?{query}"), client::sign(self.address(), method, path, query))
+            }
         };
-        client::send(self.address(), method, target.trim_end_matches(['?', '&']), headers, body)
+        client::send(self.address(), method, target.trim_end_matches(['?', '&']), &headers, body)
     }
 }
 

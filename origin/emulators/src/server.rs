@@ -1,5 +1,6 @@
 //! The process and the port of a server.
 
+use crate::{AWS_KEY_ID, AWS_SECRET};
 use std::{
     env,
     fs::{self, File},
@@ -12,6 +13,8 @@ use std::{
 };
 
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tools/emulators");
+/// What Azurite, moto, MinIO and SeaweedFS log when they listen.
+const READY: [&str; 4] = ["successfully listens on", "Running on", "API: http", "Start Seaweed S3 API Server"];
 const POLL: Duration = Duration::from_millis(25);
 /// Ten minutes, because the first start may install the server.
 const POLLS_MAX: u32 = 24_000;
@@ -28,6 +31,7 @@ impl Server {
         let output = File::create(log).expect("the server's log");
         let mut command = Command::new("setpriv");
         command.args(["--pdeathsig", "KILL", SCRIPT]).args(arguments).stdin(Stdio::null());
+        command.env("STORE_KEY_ID", AWS_KEY_ID).env("STORE_SECRET", AWS_SECRET);
         command.stderr(output.try_clone().expect("a file descriptor")).stdout(output);
         let (stop, stopped) = mpsc::channel();
         let (alive, ended) = mpsc::channel::<()>();
@@ -43,7 +47,7 @@ impl Server {
         for _ in 0..POLLS_MAX {
             // A connection proves nothing: another thread's new child may still hold the probe of `Port::reserve`.
             let text = fs::read_to_string(log).unwrap_or_default();
-            if text.contains("successfully listens on") || text.contains("Running on") {
+            if READY.iter().any(|line| text.contains(line)) {
                 return server;
             }
             if ended.recv_timeout(POLL) != Err(RecvTimeoutError::Timeout) {

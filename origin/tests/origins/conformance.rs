@@ -30,6 +30,49 @@ async fn moto_conforms() {
     failures_have_their_kinds(emulator).await;
 }
 
+#[tokio::test]
+#[ignore = "needs MinIO; see tools/emulators"]
+async fn minio_conforms() {
+    s3_store_conforms(Kind::Minio).await;
+}
+
+#[tokio::test]
+#[ignore = "needs SeaweedFS; see tools/emulators"]
+async fn seaweedfs_conforms() {
+    s3_store_conforms(Kind::SeaweedFs).await;
+}
+
+async fn s3_store_conforms(kind: Kind) {
+    let mut store = Store::cloud(kind);
+    conforms(&store).await;
+    for _ in 0..20 {
+        passes_check(&*store.open("check")).await;
+    }
+    let Store::Cloud(emulator) = &mut store else { unreachable!() };
+    a_delete_in_a_versioned_bucket_leaves_a_marker_over_our_version_only(emulator).await;
+    let refused = open(&emulator.url(CONTAINER), emulator.refuse_credentials()).check_writable().await;
+    assert_eq!(refused.map_err(|error| error.kind), Err(FailureKind::Denied));
+    a_directory_longer_than_a_page_hides_no_sibling(&store).await;
+}
+
+async fn a_directory_longer_than_a_page_hides_no_sibling(store: &Store) {
+    let origin = &*store.open("edge");
+    let mut names = ["run/model-b/w", "run/model.json", "run/model2", "run/z"].map(str::to_owned).to_vec();
+    names.extend((0..1_010).map(|number| format!("run/model/{number}")));
+    names.sort_unstable();
+    for name in &names {
+        store.put(&format!("edge/{name}"), b"");
+    }
+    for (prefix, after) in [("", ""), ("run/model", ""), ("run/", "run/model.json"), ("run/model", "run/model/5")] {
+        let expected: Vec<_> =
+            names.iter().filter(|it| it.starts_with(prefix) && it.as_str() > after).cloned().collect();
+        for limit in [101, 1_000] {
+            let found = list(origin, prefix, after, limit).await;
+            assert!(found == expected, "{} of {}: {prefix:?} after {after:?} by {limit}", found.len(), expected.len());
+        }
+    }
+}
+
 async fn conforms(store: &Store) {
     let cases = [
         small_objects_keep_their_bytes_and_metadata(store).boxed_local(),
@@ -168,7 +211,8 @@ async fn late_requests_are_refused(store: &Store) {
     assert_eq!((origin.abort(&aborted.upload).await, origin.abort(&aborted.upload).await), (Ok(()), Ok(())));
     // Only the deadline fences a commit on Azure.
     if !store.is(Kind::Azurite) {
-        assert_eq!(origin.staged(&aborted.upload).await.map_err(|error| error.kind), Err(FailureKind::PartsMissing));
+        let gone = if store.is(Kind::SeaweedFs) { Ok(vec![]) } else { Err(FailureKind::PartsMissing) };
+        assert_eq!(origin.staged(&aborted.upload).await.map_err(|error| error.kind), gone);
         assert_ne!(aborted.commit(origin, &receipts).await, Change::Done);
         assert_eq!(head(origin, "aborted").await, None);
     }
@@ -185,7 +229,10 @@ async fn a_delete_removes_only_the_object_that_was_seen(store: &Store) {
     assert_eq!(delete(origin, "a/b/key", &first).await, Change::ConditionFailed);
     assert_eq!(store.get("delete/a/b/key"), Some(b"again".into()));
     assert_eq!(delete(origin, "a/b/key", &second).await, Change::Done);
-    assert_eq!(Object::new("a", "no longer a folder").put(origin).await.length, 18);
+    // SeaweedFS removes empty directories in the background.
+    if !store.is(Kind::SeaweedFs) {
+        assert_eq!(Object::new("a", "no longer a folder").put(origin).await.length, 18);
+    }
 }
 
 async fn a_part_with_wrong_bytes_is_not_staged(store: &Store) {
@@ -237,7 +284,9 @@ async fn listings_are_in_byte_order_at_any_page_size(store: &Store) {
     }
     store.put("list0", b"outside the prefix");
     for limit in [1, 4, 1_000] {
-        for (prefix, after) in [("", ""), ("a", ""), ("a/", ""), ("a/b", "a"), ("", "a/b"), ("a", "a/c"), ("c", "")] {
+        for (prefix, after) in
+            [("", ""), ("a", ""), ("a/", ""), ("a/b", "a"), ("", "a/b"), ("a", "a/c"), ("c", ""), ("", "a-b")]
+        {
             let expected: Vec<_> = names.into_iter().filter(|it| it.starts_with(prefix) && *it > after).collect();
             assert_eq!(list(origin, prefix, after, limit).await, expected, "{prefix:?} after {after:?} by {limit}");
         }

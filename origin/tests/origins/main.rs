@@ -1,4 +1,5 @@
-//! Tests of the origins against a real folder, Azurite, moto and a scripted server, all on loopback.
+//! Tests of the origins against a real folder, Azurite, moto and a scripted server, all on loopback. The
+//! ignored tests add MinIO and SeaweedFS.
 //!
 //! Every origin gets an explicit environment, so no test can reach a metadata service or a public host.
 
