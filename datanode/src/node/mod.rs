@@ -32,7 +32,7 @@ use probe::DataProbe;
 use quarry_fabric::{Endpoint, EndpointConfig, FabricError, Memory, Provider, lock_limit};
 use quarry_proto::counters::Counters;
 use quarry_wire::{ids::NodeId, keyring::Keyring};
-use std::{net::SocketAddr, num::NonZeroU64, path::PathBuf, sync::Arc, time::Duration};
+use std::{net::SocketAddr, num::NonZeroU64, sync::Arc, time::Duration};
 use tokio::{
     net::TcpListener,
     task::JoinHandle,
@@ -117,7 +117,7 @@ impl DataNode {
 
     /// Connects the components, then spawns the background tasks and the gRPC server.
     fn spawn(prepared: Prepared, view: Arc<NodeView>, listener: TcpListener, address: SocketAddr) -> Self {
-        let Prepared { config, folder, scrub_rate, origin_folder, page_cache, provider, memories } = prepared;
+        let Prepared { config, folder, scrub_rate, origins, page_cache, provider, memories } = prepared;
         let journal = folder.journal().clone();
         let DataNodeConfig { node: id, heartbeat, trust, .. } = config;
         let identity = Identity {
@@ -169,14 +169,8 @@ impl DataNode {
         let sources =
             PageSources::new(id, journal.clone(), Arc::clone(&page_reader), Arc::clone(&cluster), trust.clone());
         let throttle = Throttle::new(Arc::clone(&store));
-        let origins = OriginService::new(
-            Arc::clone(&cluster),
-            origin_folder,
-            sources,
-            throttle,
-            Arc::clone(&page_cache),
-            stop.clone(),
-        );
+        let origins =
+            OriginService::new(Arc::clone(&cluster), origins, sources, throttle, Arc::clone(&page_cache), stop.clone());
         let coordinator = Coordinator::new(Arc::clone(&attestor), Arc::clone(&cluster), peers, Arc::clone(&meters));
         let service = Service {
             provider: provider.clone(),
@@ -315,7 +309,7 @@ struct Prepared {
     folder: OpenFolder,
     /// Bytes per second; `None` if the scrub is off.
     scrub_rate: Option<NonZeroU64>,
-    origin_folder: Option<PathBuf>,
+    origins: OriginConfig,
     page_cache: Arc<PageCache>,
     provider: Provider,
     memories: Vec<Arc<Memory>>,
@@ -342,7 +336,7 @@ impl Prepared {
         };
         let memories = config.region_bytes.iter().map(allocate).collect::<Result<_, _>>()?;
         let scrub_rate = NonZeroU64::new(journal.scrub_bytes_per_second);
-        Ok(Self { config, folder, scrub_rate, origin_folder: origins.folder, page_cache, provider, memories })
+        Ok(Self { config, folder, scrub_rate, origins, page_cache, provider, memories })
     }
 }
 

@@ -10,9 +10,9 @@
 //! | `upload` | sending the parts of objects |
 //! | `read_through` | sharing and caching reads of the origin |
 //!
-//! Pages take at most 40 MiB of memory in uploads, 32 MiB in reads of origins and 16 MiB in reads of the cache. No task
-//! waits for one of these budgets while it holds another, and repairs have their own. A part for a folder origin
-//! also has a buffer of up to 1 MiB.
+//! By default, pages take at most 40 MiB of memory in uploads, 32 MiB in reads of origins and 16 MiB in reads of the
+//! cache. No task waits for one of these budgets while it holds another, and repairs have their own. A part for a
+//! folder origin also has a buffer of up to 1 MiB.
 
 mod config;
 mod failure;

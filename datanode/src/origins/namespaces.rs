@@ -4,6 +4,7 @@
 //! new generation starts with none.
 
 use super::{
+    config::{OriginConfig, TransferMemory},
     failure::{OriginCallError, timed_out, unavailable},
     read_through::flights::Flights,
     upload::rate_limiter::RateLimiter,
@@ -32,10 +33,6 @@ use tonic::Status;
 const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Concurrent head and list requests of readers, per namespace. Each may need a connection.
 const LOOKUPS_MAX: usize = 64;
-/// One namespace's share of the node's memory for uploads and for reads. The rest serves the other namespaces while its
-/// origin hangs.
-pub(crate) const UPLOAD_SHARE_BYTES: u32 = 32 << 20;
-pub(crate) const READ_SHARE_BYTES: u32 = 24 << 20;
 
 /// Identifies a namespace for the life of the process.
 pub(crate) type Scope = (Generation, NamespaceId);
@@ -60,19 +57,19 @@ pub(crate) struct Namespace {
 
 impl Namespace {
     /// Returns `None` if the policy has no origin.
-    fn new(scope: Scope, policy: ObjectPolicy, folder: Option<&PathBuf>) -> Option<Self> {
+    fn new(scope: Scope, policy: ObjectPolicy, config: &OriginConfig) -> Option<Self> {
         let url = policy.origin?;
         let limiter = RateLimiter::new(Instant::now(), policy.upload_bytes_per_second);
         let parts = usize::try_from(limiter.parts_max().min(policy.upload_parts.into())).expect("at most 1,024 parts");
         Some(Self {
             scope,
             revalidate_after: policy.revalidate_after,
-            client: LazyOrigin::new(url.clone(), folder.cloned()),
-            upload_client: LazyOrigin::new(url, folder.cloned()),
+            client: LazyOrigin::new(url.clone(), config.folder.clone()),
+            upload_client: LazyOrigin::new(url, config.folder.clone()),
             parts: Semaphore::new(parts),
             limiter: Arc::new(Mutex::new(limiter)),
-            upload_share: ByteBudget::new(UPLOAD_SHARE_BYTES),
-            read_share: ByteBudget::new(READ_SHARE_BYTES),
+            upload_share: ByteBudget::new(TransferMemory::of(config.uploads).namespace_bytes),
+            read_share: ByteBudget::new(TransferMemory::of(config.reads).namespace_bytes),
             lookups: Semaphore::new(LOOKUPS_MAX),
             writable_at: Mutex::default(),
             write_check: Flights::default(),
@@ -113,7 +110,7 @@ impl LazyOrigin {
 /// Looks up namespaces, and fetches their policies from the meta nodes.
 pub(crate) struct Namespaces {
     cluster: Arc<ClusterSync>,
-    folder: Option<PathBuf>,
+    config: OriginConfig,
     /// `None` for a namespace without an origin.
     known: Mutex<BTreeMap<Scope, Option<Arc<Namespace>>>>,
     /// The last fetch that waited for all meta nodes. Locked during a fetch, so that concurrent callers share it.
@@ -127,13 +124,16 @@ struct Fetch {
 }
 
 impl Namespaces {
-    pub(crate) fn new(cluster: Arc<ClusterSync>, folder: Option<PathBuf>) -> Self {
-        Self { cluster, folder, known: Mutex::default(), fetched: tokio::sync::Mutex::default() }
+    pub(crate) fn new(cluster: Arc<ClusterSync>, config: OriginConfig) -> Self {
+        Self { cluster, config, known: Mutex::default(), fetched: tokio::sync::Mutex::default() }
     }
 
-    /// A client of an origin that no namespace needs to have.
-    pub(crate) fn client_of(&self, url: OriginUrl) -> LazyOrigin {
-        LazyOrigin::new(url, self.folder.clone())
+    /// The client that a namespace with this origin uses, or else a new one.
+    pub(crate) async fn client_of(&self, url: OriginUrl, deadline: Instant) -> Result<Arc<dyn Origin>, OriginError> {
+        let namespace = self.known.lock().values().flatten().find(|it| it.client.url == url).cloned();
+        let unused = LazyOrigin::new(url, self.config.folder.clone());
+        let client = namespace.as_ref().map_or(&unused, |namespace| &namespace.client);
+        client.get(deadline).await.cloned()
     }
 
     pub(crate) async fn get(&self, id: NamespaceId, deadline: Instant) -> Result<Arc<Namespace>, OriginCallError> {
@@ -209,7 +209,7 @@ impl Namespaces {
             let scope = (generation, NamespaceId(id));
             match ObjectPolicy::try_from(policy) {
                 Ok(policy) => {
-                    let open = || Namespace::new(scope, policy, self.folder.as_ref()).map(Arc::new);
+                    let open = || Namespace::new(scope, policy, &self.config).map(Arc::new);
                     known.entry(scope).or_insert_with(open);
                 }
                 // A newer meta node may know more kinds of origin.

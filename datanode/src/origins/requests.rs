@@ -75,10 +75,10 @@ pub(crate) async fn check(
     request: v1::CheckOriginRequest,
     deadline: Instant,
 ) -> Result<v1::CheckOriginReply, Refusal> {
-    let client = namespaces.client_of(objects::origin(&request.origin)?);
+    let url = objects::origin(&request.origin)?;
     let started = Instant::now();
     let failed = |name, error| vec![Step { name, result: Err(error), took: started.elapsed() }];
-    let steps = match client.get(deadline).await.cloned() {
+    let steps = match namespaces.client_of(url, deadline).await {
         Ok(origin) => {
             // The task survives the call, so that it removes the object that it writes.
             let task = tokio::spawn(async move { quarry_origin::check(&*origin, request.read_only).await });

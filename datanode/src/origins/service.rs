@@ -1,6 +1,7 @@
 //! Routes the calls of the `Origins` service, and puts an origin's errors into their replies.
 
 use super::{
+    config::{OriginConfig, TransferMemory},
     failure::respond,
     messages::change_reply,
     metrics,
@@ -12,7 +13,7 @@ use super::{
 use crate::{cluster::sync::ClusterSync, service::deadlines::call_deadline};
 use futures::{StreamExt as _, stream};
 use quarry_proto::v1::{self, origins_server::Origins, stage_part_reply::Outcome};
-use std::{path::PathBuf, sync::Arc};
+use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
@@ -26,20 +27,21 @@ pub(crate) struct OriginService {
 }
 
 impl OriginService {
-    /// `folder` is the root of folder origins, and `stop` cancels the running parts.
+    /// `stop` cancels the running parts.
     pub(crate) fn new(
         cluster: Arc<ClusterSync>,
-        folder: Option<PathBuf>,
+        config: OriginConfig,
         sources: PageSources,
         throttle: Throttle,
         cache: Arc<PageCache>,
         stop: CancellationToken,
     ) -> Self {
         metrics::register();
+        let (reads, uploads) = (TransferMemory::of(config.reads), TransferMemory::of(config.uploads));
         Self {
-            namespaces: Namespaces::new(cluster, folder),
-            stager: Arc::new(Stager::new(sources, throttle, stop)),
-            read_through: Arc::new(ReadThrough::new(cache)),
+            namespaces: Namespaces::new(cluster, config),
+            stager: Arc::new(Stager::new(sources, throttle, uploads.node_bytes, stop)),
+            read_through: Arc::new(ReadThrough::new(cache, reads.node_bytes)),
         }
     }
 }

@@ -14,7 +14,7 @@ use super::{
     failure::{OriginCallError, send},
     messages,
     metrics::{self, Lookup, Operation},
-    namespaces::{Namespace, Namespaces, READ_SHARE_BYTES, Scope},
+    namespaces::{Namespace, Namespaces, Scope},
 };
 use crate::{
     durable::{budget::ByteBudget, chunks},
@@ -40,17 +40,13 @@ use tokio::{
 };
 use tonic::Status;
 
-/// Bytes of pages in memory that come from origins, and from the cache. A slow origin does not delay cached pages.
-const ORIGIN_BUDGET_BYTES: u32 = 32 << 20;
+/// Bytes of pages in memory that come from the cache. They have their own budget, so a slow origin does not delay them.
 const CACHE_BUDGET_BYTES: u32 = 16 << 20;
 /// How long a flight waits for its turn, and then for the origin. Its callers have their own deadlines.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(20);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a flight waits for the cache's disk before it goes on without it.
 const DISK_TIMEOUT: Duration = Duration::from_secs(5);
-
-// A namespace whose origin hangs must leave room for a page of another.
-const _: () = assert!(READ_SHARE_BYTES + (4 << 20) <= ORIGIN_BUDGET_BYTES);
 
 pub(crate) type PageStream = BoxStream<'static, Result<v1::OriginPagePart, Status>>;
 
@@ -73,13 +69,14 @@ pub(crate) struct ReadThrough {
 }
 
 impl ReadThrough {
-    pub(crate) fn new(pages: Arc<PageCache>) -> Self {
+    /// `origin_budget_bytes` limits the pages in memory that come from origins.
+    pub(crate) fn new(pages: Arc<PageCache>, origin_budget_bytes: u32) -> Self {
         Self {
             metadata: Mutex::default(),
             pages,
             heads: Flights::default(),
             loads: Flights::default(),
-            origin_budget: ByteBudget::new(ORIGIN_BUDGET_BYTES),
+            origin_budget: ByteBudget::new(origin_budget_bytes),
             cache_budget: ByteBudget::new(CACHE_BUDGET_BYTES),
         }
     }

@@ -15,7 +15,7 @@ use crate::{
         failure::{self, OriginCallError, unavailable},
         messages,
         metrics::{self, Operation, PartInFlight},
-        namespaces::{Namespace, Namespaces, Scope, UPLOAD_SHARE_BYTES},
+        namespaces::{Namespace, Namespaces, Scope},
     },
 };
 use futures::{
@@ -35,8 +35,6 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
-/// Bytes of pages in memory.
-const BUDGET_BYTES: u32 = 40 << 20;
 /// How long a part waits for its turn. A short queue keeps the connections busy between two calls.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_AFTER_MS: u64 = 100;
@@ -44,9 +42,6 @@ const RETRY_AFTER_MS: u64 = 100;
 const REPEAT_WITHIN: Duration = Duration::from_secs(30);
 /// A part fails if it sends nothing and gets no reply for one whole interval.
 const STALL_INTERVAL: Duration = Duration::from_secs(60);
-
-// A namespace whose origin hangs must leave room for a page of another.
-const _: () = assert!(UPLOAD_SHARE_BYTES + (4 << 20) <= BUDGET_BYTES);
 
 /// The object, upload ID and number of a part.
 type PartId = (Scope, ObjectKey, Version, String, u32);
@@ -63,9 +58,10 @@ pub(crate) struct Stager {
 }
 
 impl Stager {
-    pub(crate) fn new(sources: PageSources, throttle: Throttle, stop: CancellationToken) -> Self {
+    /// `budget_bytes` limits the pages in memory.
+    pub(crate) fn new(sources: PageSources, throttle: Throttle, budget_bytes: u32, stop: CancellationToken) -> Self {
         let sources = Arc::new(sources);
-        let budget = ByteBudget::new(BUDGET_BYTES);
+        let budget = ByteBudget::new(budget_bytes);
         Self {
             sources,
             throttle: Arc::new(throttle),

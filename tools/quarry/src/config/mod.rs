@@ -258,8 +258,8 @@ mod tests {
     #[test]
     fn origin_and_objects_settings_are_loaded_and_invalid_ones_are_refused_by_key() {
         in_jail(|jail| {
-            let text =
-                "[origin]\nfolder = 'saved'\ncache = '2GiB'\n[objects]\nunuploaded_share = 50\nrequest_ttl = '5s'";
+            let text = "[origin]\nfolder = 'saved'\ncache = '2GiB'\nreads = 24\nuploads = 2\n\
+                 [objects]\nunuploaded_share = 50\nrequest_ttl = '5s'";
             jail.create_file("any.toml", text)?;
             let path = jail.directory().join("any.toml");
             let load = |flags: &Overrides| {
@@ -269,10 +269,13 @@ mod tests {
             };
             let (origin, objects) = load(&Overrides::default()).unwrap();
             assert_eq!((origin.folder, origin.cache_bytes), (Some(jail.directory().join("saved")), 2 << 30));
+            assert_eq!((origin.reads, origin.uploads), (24, 2));
             assert_eq!((objects.unuploaded_percent, objects.request_ttl.as_secs()), (50, 5));
             for (key, values) in [
                 ("origin.folder", &["", "s3://bucket"][..]),
                 ("origin.cache", &["64", "1GB"]),
+                ("origin.reads", &["0", "513"]),
+                ("origin.uploads", &["0", "513"]),
                 ("objects.unuploaded_share", &["0", "101", "0.8", "80%"]),
                 ("objects.request_ttl", &["60", "4s", "2h"]),
                 ("objects.clock_margin", &["25h"]),

@@ -15,6 +15,7 @@ use std::{
 };
 
 const CACHE_BYTES: RangeInclusive<u64> = (4 << 20)..=(1 << 50);
+const TRANSFERS: RangeInclusive<u64> = 1..=512;
 const REQUEST_TTL: RangeInclusive<Duration> = Duration::from_secs(5)..=Duration::from_secs(3600);
 const CLOCK_MARGIN_MAX: Duration = Duration::from_secs(24 * 3600);
 
@@ -31,6 +32,10 @@ pub struct OriginSection {
     /// The disk space for pages that were read from origins, in bytes; 0 disables the cache.
     #[serde(deserialize_with = "units::size")]
     pub cache: Option<u64>,
+    /// How many full pages of one namespace the node reads from its origin at once. Each takes 4 MiB.
+    pub reads: Option<u64>,
+    /// How many full parts of one namespace the node uploads at once, up to `upload_parts`. Each takes 4 MiB.
+    pub uploads: Option<u64>,
 }
 
 impl Section for OriginSection {
@@ -43,6 +48,11 @@ impl Section for OriginSection {
             // A URL may hold a secret.
             let found = if folder.is_empty() { "nothing" } else { "a URL" };
             return Some(("origin.folder", "the path of a folder".to_owned(), found.to_owned()));
+        }
+        for (key, count) in [("origin.reads", self.reads), ("origin.uploads", self.uploads)] {
+            if let Some(count) = count.filter(|count| !TRANSFERS.contains(count)) {
+                return Some((key, "1 to 512".to_owned(), count.to_string()));
+            }
         }
         let cache = self.cache.filter(|cache| *cache != 0 && !CACHE_BYTES.contains(cache))?;
         Some(("origin.cache", "0, or 4MiB to 1024TiB".to_owned(), format!("{cache} bytes")))
@@ -58,6 +68,8 @@ impl From<OriginSection> for OriginConfig {
         let mut config = Self::default();
         config.folder = section.folder;
         config.cache_bytes = section.cache.unwrap_or(config.cache_bytes);
+        config.reads = section.reads.and_then(|count| u32::try_from(count).ok()).unwrap_or(config.reads);
+        config.uploads = section.uploads.and_then(|count| u32::try_from(count).ok()).unwrap_or(config.uploads);
         config
     }
 }

@@ -61,6 +61,8 @@ fn daemon_defaults() -> BTreeMap<&'static str, String> {
         ("journal.scrub_rate", format!("`\"{}/s\"`", size(journal.scrub_bytes_per_second))),
         ("origin.folder", origin.folder.map_or_else(|| "unset".to_owned(), |folder| folder.display().to_string())),
         ("origin.cache", format!("`\"{}\"`", size(origin.cache_bytes))),
+        ("origin.reads", format!("`{}`", origin.reads)),
+        ("origin.uploads", format!("`{}`", origin.uploads)),
         ("repair.holder_grace", span(repair.holder_grace)),
         ("repair.rate", format!("`\"{}/s\"`", size(repair.bytes_per_second))),
         ("repair.cache", format!("`{}`", repair.cache)),
