@@ -194,7 +194,10 @@ impl Host {
         let snapshots =
             blocking(move || Snapshots::open(dir, id)).await.context(|| format!("open the snapshots of group {id}"))?;
         let log = GroupLog::open(&inner.store, id).context(|| format!("open the log of group {id}"))?;
-        snapshots.check_covers(log.summary().1.as_ref()).context(|| format!("find the snapshot of group {id}"))?;
+        let (_, purged, last) = log.summary();
+        snapshots
+            .check_covers(purged.as_ref(), last.as_ref())
+            .context(|| format!("find the snapshot of group {id}"))?;
         let cell = Cell::new(machine);
         let network = Network {
             group: id,

@@ -11,6 +11,7 @@
 //! - *Whole or absent*: a snapshot file gets its final name only when complete and synced (`store/snapshot`).
 //! - *State and index together*: a reader sees a machine and the index that it has applied ([`Group::with`]).
 //! - *No vote without its log*: a node that lost its folder refuses all peers ([`Host::require_mark`]).
+//! - *No silent loss*: a folder that lacks a synced vote or entry does not open (`store/journal`, `store/checkpoint`).
 //! - A restarted leader does not lead again without an election; a group serves only after it was recovered.
 //!
 //! The application provides command semantics, time, authorization and TLS (through [`Connect`] and its server).

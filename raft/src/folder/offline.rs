@@ -1,7 +1,8 @@
 //! Offline access: inspects the folder of a stopped node, and creates a folder from given states.
 //!
 //! This module sets the log, vote and membership of a restored group; the states are opaque to it. Inspection opens a
-//! folder like a restart does: it replays the journal and removes the leftovers of interrupted writes.
+//! folder like a restart does: it replays the journal and removes the leftovers of interrupted writes. If a node
+//! would refuse the folder as damaged, inspection shows its intact part (`store/salvage.rs`).
 //!
 //! Invariants:
 //! - *Whole or absent*: a new folder is complete and synced when [`create_folder`] returns. The caller then renames it
@@ -26,7 +27,7 @@ use crate::store::journal::{Body, Kind};
 use crate::store::keys::{self, MetaKind, PositionRecord, VoteRecord};
 use crate::store::log::GroupLog;
 use crate::store::snapshot::{SnapshotFile, Snapshots};
-use crate::store::{Store, disk, read_format, write_format};
+use crate::store::{Store, disk, read_format, snapshot_dirs, unfinished, write_format};
 use crate::types::{Entry, LogId, StoredMembership, Vote, log_id, term_of};
 
 /// The approximate size of one log read.
@@ -101,6 +102,7 @@ pub struct FoundEntry {
 pub struct Offline {
     store: Arc<Store>,
     node: RaftNodeId,
+    damage: Vec<String>,
 }
 
 impl std::fmt::Debug for Offline {
@@ -116,7 +118,7 @@ impl Drop for Offline {
 }
 
 impl Offline {
-    /// Opens the folder of a node that is stopped. Blocks.
+    /// Opens the folder of a node that is stopped, also if it is [damaged](Self::damage). Blocks.
     ///
     /// # Errors
     /// [`RaftError::Locked`] if it is in use; [`RaftError::WrongVersion`], also if it is empty; [`RaftError::Storage`].
@@ -126,8 +128,30 @@ impl Offline {
             expected: "the folder of a node".to_owned(),
             found: "no FORMAT file".to_owned(),
         })?;
-        let store = Arc::new(Store::open(&HostConfig::new(record.node, dir))?);
-        Ok(Self { store, node: record.node })
+        let config = HostConfig::new(record.node, dir);
+        let intact = Store::open(&config).and_then(|store| {
+            let offline = Self { store: Arc::new(store), node: record.node, damage: Vec::new() };
+            offline.check_snapshots(dir).context(|| "check the snapshots".to_owned())?;
+            Ok(offline)
+        });
+        let Err(RaftError::Storage { source, .. }) = &intact else { return intact };
+        let Some(finding) = unfinished::finding(source) else { return intact };
+        let (store, mut damage) = Store::salvage(&config)?;
+        damage.insert(0, finding.to_owned());
+        Ok(Self { store: Arc::new(store), node: record.node, damage })
+    }
+
+    fn check_snapshots(&self, dir: &Path) -> io::Result<()> {
+        snapshot_dirs(dir)?.into_iter().try_for_each(|(group, dir)| {
+            let (_, purged, last) = GroupLog::open(&self.store, group)?.summary();
+            Snapshots::open(dir, group)?.check_covers(purged.as_ref(), last.as_ref())
+        })
+    }
+
+    /// Empty for an intact folder. Otherwise sentences for the operator: the damaged file, then the losses. The other
+    /// methods then show each group up to its first lost entry, and the node still refuses to start.
+    pub fn damage(&self) -> &[String] {
+        &self.damage
     }
 
     /// The node that owns the folder.

@@ -1,9 +1,10 @@
-//! The log database: two ordered byte trees, backed by sled or by a simulated disk.
+//! The log database: two ordered byte trees, backed by sled, a salvaged copy in memory, or a simulated disk.
 //! `keys.rs` defines the layout and `log.rs` the write order.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
-use std::ops::RangeInclusive;
+use std::ops::{Bound, RangeInclusive};
 
 use parking_lot::Mutex;
 use sled::IVec;
@@ -32,6 +33,7 @@ impl Batch {
 /// One ordered tree.
 pub(crate) enum Tree {
     Sled(sled::Tree),
+    Salvaged(Mutex<BTreeMap<IVec, IVec>>),
     #[cfg(feature = "sim")]
     Memory(crate::sim::disk::MemoryTree),
 }
@@ -40,6 +42,7 @@ impl Tree {
     pub(crate) fn get(&self, key: impl AsRef<[u8]>) -> io::Result<Option<IVec>> {
         match self {
             Self::Sled(tree) => Ok(tree.get(key)?),
+            Self::Salvaged(tree) => Ok(tree.lock().get(key.as_ref()).cloned()),
             #[cfg(feature = "sim")]
             Self::Memory(tree) => tree.get(key.as_ref()),
         }
@@ -70,6 +73,16 @@ impl Tree {
                 }
                 Ok(tree.apply_batch(writes)?)
             }
+            Self::Salvaged(tree) => {
+                let mut tree = tree.lock();
+                for (key, value) in batch.0 {
+                    match value {
+                        Some(value) => tree.insert(key, value),
+                        None => tree.remove(&key),
+                    };
+                }
+                Ok(())
+            }
             #[cfg(feature = "sim")]
             Self::Memory(tree) => tree.apply(batch),
         }
@@ -79,8 +92,27 @@ impl Tree {
     pub(crate) fn range<const N: usize>(&self, keys: RangeInclusive<[u8; N]>) -> Range {
         match self {
             Self::Sled(tree) => Range::Sled(tree.range(keys)),
+            Self::Salvaged(tree) => {
+                let (tree, keys) =
+                    (tree.lock(), (Bound::Included(&keys.start()[..]), Bound::Included(&keys.end()[..])));
+                let items = tree.range::<[u8], _>(keys).map(|(key, value)| Ok((key.clone(), value.clone())));
+                Range::Memory(items.collect::<Vec<_>>().into_iter())
+            }
             #[cfg(feature = "sim")]
             Self::Memory(tree) => Range::Memory(tree.range(keys.start(), keys.end())),
+        }
+    }
+
+    /// All keys and values, in order.
+    pub(crate) fn all(&self) -> Range {
+        match self {
+            Self::Sled(tree) => Range::Sled(tree.iter()),
+            Self::Salvaged(tree) => {
+                let items: Vec<_> = tree.lock().iter().map(|(key, value)| Ok((key.clone(), value.clone()))).collect();
+                Range::Memory(items.into_iter())
+            }
+            #[cfg(feature = "sim")]
+            Self::Memory(tree) => Range::Memory(tree.range(&[], &[u8::MAX; 13])),
         }
     }
 
@@ -96,10 +128,9 @@ impl Tree {
 type Item = io::Result<(IVec, IVec)>;
 
 /// An iterator over a part of a tree.
-#[cfg_attr(feature = "sim", expect(clippy::large_enum_variant, reason = "production uses only the large variant"))]
+#[expect(clippy::large_enum_variant, reason = "a running node uses only the large variant")]
 pub(crate) enum Range {
     Sled(sled::Iter),
-    #[cfg(feature = "sim")]
     Memory(std::vec::IntoIter<Item>),
 }
 
@@ -109,7 +140,6 @@ impl Iterator for Range {
     fn next(&mut self) -> Option<Item> {
         match self {
             Self::Sled(items) => items.next().map(|item| Ok(item?)),
-            #[cfg(feature = "sim")]
             Self::Memory(items) => items.next(),
         }
     }
@@ -119,7 +149,6 @@ impl DoubleEndedIterator for Range {
     fn next_back(&mut self) -> Option<Item> {
         match self {
             Self::Sled(items) => items.next_back().map(|item| Ok(item?)),
-            #[cfg(feature = "sim")]
             Self::Memory(items) => items.next_back(),
         }
     }
@@ -133,6 +162,8 @@ pub(crate) enum Backend {
         db: sled::Db,
         _lock: File,
     },
+    /// A copy of a damaged folder, whose writes stay in memory.
+    Salvaged { _lock: File },
     #[cfg(feature = "sim")]
     Memory,
 }
@@ -146,6 +177,7 @@ impl Backend {
                     tracing::warn!(%error, "the log database could not be flushed on close");
                 }
             }
+            Self::Salvaged { .. } => {}
             #[cfg(feature = "sim")]
             Self::Memory => {}
         }

@@ -3,7 +3,8 @@
 //!
 //! ```text
 //! <dir>/journal-0, <dir>/journal-1     SPAN bytes each, zero-filled at creation so that syncs write no metadata
-//!   0    magic "QRYRAFTJ" | version u32 = 1 | zeros to 512
+//!   0    magic "QRYRAFTJ" | version u32 = 1 | zeros to 16
+//!   16   watermark: frame number u64 | CRC-32C of it u32 | zeros to 512
 //!   512  frames, one after the other
 //! frame  number u64 | bytes u32 | crc u32 | body    crc: CRC-32C of the other fields; numbers are consecutive
 //! body   writes, one after the other:
@@ -15,12 +16,18 @@
 //!
 //! The two files alternate. Opening the journal replays the frames of both into the database, in order.
 //!
+//! A power cut can persist the sectors of the last write in any order, so intact frames behind a bad one do not prove
+//! damage. The watermark does: it names the file's last synced frame. It is written after the sync and before the
+//! acknowledgement, and becomes durable with the next sync. Builds without watermarks neither read nor move it.
+//!
 //! Invariants:
 //! - *Flush before reuse*: a file is reused only after the database has flushed all its frames.
 //! - *Replay is complete*: after a crash the database holds at least all writes that precede the older file, so the
 //!   replay restores every acknowledged write.
 //! - *Extra writes are harmless*: the database can also hold writes that the journal lacks, but only trailing log
 //!   entries and unacknowledged records. `log.rs` waits for the journal before any other kind of write.
+//! - *Synced frames are required*: the journal does not open unless its frames lead from the checkpoint to the
+//!   watermark without a gap.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -30,12 +37,15 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
 
-use super::{disk, unfinished};
+use super::checkpoint::{Checkpoint, Outline};
+use super::disk;
+use super::unfinished::lost;
 use crate::config::DiskSync;
 use crate::machine::MAX_COMMAND_BYTES;
 
 const MAGIC: &[u8; 8] = b"QRYRAFTJ";
 const VERSION: u32 = 1;
+const WATERMARK_AT: usize = 16;
 const FRAMES_AT: usize = 512;
 /// The size of one file. It bounds the replay (two files) and sets the database's flush interval (one file).
 const SPAN: usize = 512 << 10;
@@ -138,52 +148,178 @@ fn frames(file: &[u8]) -> Vec<Frame<'_>> {
     found
 }
 
-/// Makes all writes so far durable in the database.
-pub(crate) type FlushFn = Box<dyn FnMut() -> io::Result<()> + Send>;
-
-/// An opened journal that has not been replayed yet.
-pub(crate) struct Opened {
-    files: [File; 2],
-    content: [Vec<u8>; 2],
+/// The watermark of a file; 0 if it is absent or damaged.
+fn watermark(file: &[u8]) -> u64 {
+    let Some(stored) = file.get(WATERMARK_AT..) else { return 0 };
+    let number = stored.first_chunk().map(|number| u64::from_le_bytes(*number));
+    number.filter(|number| stored.starts_with(&encode_watermark(*number))).unwrap_or(0)
 }
 
-impl Opened {
-    /// Opens or creates the two files.
-    pub(crate) fn open(dir: &Path) -> io::Result<Self> {
-        let [(first, of_first), (second, of_second)] = [open_file(&path(dir, 0))?, open_file(&path(dir, 1))?];
-        Ok(Self { files: [first, second], content: [of_first, of_second] })
+fn encode_watermark(number: u64) -> [u8; 12] {
+    let mut bytes = [0; 12];
+    bytes[..8].copy_from_slice(&number.to_le_bytes());
+    bytes[8..].copy_from_slice(&crc32c::crc32c(&number.to_le_bytes()).to_le_bytes());
+    bytes
+}
+
+/// The two files and the checkpoint, as read from a folder.
+pub(super) struct Contents {
+    dir: PathBuf,
+    /// An absent file is empty.
+    files: [Vec<u8>; 2],
+    checkpoint: Option<Checkpoint>,
+}
+
+/// The result of a replay.
+pub(super) struct Replayed {
+    /// What the database must hold now.
+    pub(super) expected: Outline,
+    /// The file to write next.
+    older: usize,
+    /// The number of the last frame.
+    last: u64,
+}
+
+impl Contents {
+    pub(super) fn read(dir: &Path) -> io::Result<Self> {
+        let read = |number| match std::fs::read(path(dir, number)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+            read => read,
+        };
+        Ok(Self { dir: dir.to_owned(), files: [read(0)?, read(1)?], checkpoint: Checkpoint::read(dir)? })
     }
 
-    /// Passes every write to `each`, in order. Returns the file to write next and the next frame number.
+    /// Creates absent files, then reads the folder.
+    pub(super) fn open(dir: &Path) -> io::Result<Self> {
+        for path in [path(dir, 0), path(dir, 1)] {
+            if !path.try_exists()? {
+                let mut empty = vec![0; SPAN];
+                empty[..8].copy_from_slice(MAGIC);
+                empty[8..12].copy_from_slice(&VERSION.to_le_bytes());
+                disk::write_small(&path, &empty)?;
+            }
+        }
+        Self::read(dir)
+    }
+
+    /// Passes every write to `each`, in order.
     ///
     /// # Errors
-    /// If frames are missing between the files, or if `each` fails.
-    fn replay(&self, mut each: impl FnMut(Kind, &[u8], &[u8]) -> io::Result<()>) -> io::Result<(usize, u64)> {
-        let mut found =
-            self.content.each_ref().map(|content| frames(content)).into_iter().enumerate().collect::<Vec<_>>();
-        found.sort_by_key(|(_, frames)| frames.first().map_or(0, |first| first.number));
-        let mut last = 0;
-        for frame in found.iter().flat_map(|(_, frames)| frames) {
-            if last != 0 && frame.number != last + 1 {
-                return Err(damaged(&format!("after frame {last} comes {}", frame.number)));
-            }
-            last = frame.number;
-            writes(frame.body, &mut each)?;
-        }
-        // The older file is reusable once the database is flushed.
-        Ok((found[0].0, last + 1))
+    /// [`lost`], before the first write, if synced frames are missing; or the error of `each`.
+    pub(super) fn replay(&self, each: impl FnMut(Kind, &[u8], &[u8]) -> io::Result<()>) -> io::Result<Replayed> {
+        let (older, frames) = self.complete_frames()?;
+        let last = frames.last().map_or(0, |last| last.number);
+        Ok(Replayed { expected: self.visit(&frames, each)?, older, last })
     }
 
-    /// Replays the journal through `each`, flushes the database, and returns the writable journal.
-    pub(crate) fn begin(
-        self,
+    /// Like [`Self::replay`], but a damaged journal yields its frames from the checkpoint to the damage. Also returns
+    /// whether the journal is complete.
+    pub(super) fn salvage(
+        &self,
         each: impl FnMut(Kind, &[u8], &[u8]) -> io::Result<()>,
-        mut flush: FlushFn,
+    ) -> io::Result<(Outline, bool)> {
+        if let Ok((_, frames)) = self.complete_frames() {
+            return Ok((self.visit(&frames, each)?, true));
+        }
+        let (_, [older, newer]) = self.frames_by_age();
+        let mut frames: Vec<_> = older.into_iter().chain(newer).collect();
+        let first = match &self.checkpoint {
+            Some(checkpoint) => checkpoint.frame + 1,
+            None => frames.first().map_or(0, |first| first.number),
+        };
+        frames.retain(|frame| frame.number >= first);
+        frames.truncate(frames.iter().zip(first..).take_while(|(frame, number)| frame.number == *number).count());
+        Ok((self.visit(&frames, each)?, false))
+    }
+
+    /// The index of the older file, and the frames of the older and the newer one.
+    fn frames_by_age(&self) -> (usize, [Vec<Frame<'_>>; 2]) {
+        let [zero, one] = self.files.each_ref().map(|file| frames(file));
+        let start = |frames: &[Frame<'_>]| frames.first().map(|first| first.number);
+        if start(&zero) <= start(&one) { (0, [zero, one]) } else { (1, [one, zero]) }
+    }
+
+    /// The index of the older file, and the consecutive frames to replay.
+    fn complete_frames(&self) -> io::Result<(usize, Vec<Frame<'_>>)> {
+        for (number, file) in self.files.iter().enumerate() {
+            check_header(&path(&self.dir, number), file)?;
+        }
+        let (older, [mut frames, newest]) = self.frames_by_age();
+        let newer = 1 - older;
+        let lacks = |file, frame: u64| {
+            lost(&path(&self.dir, file), &format!("is damaged at frame {frame}, which this node had synced"))
+        };
+        let flushed = self.checkpoint.as_ref().map(|checkpoint| checkpoint.frame);
+        let watermarks = self.files.each_ref().map(|file| watermark(file));
+        let last = newest.last().map_or(0, |last| last.number);
+        // A file whose first frame is damaged counts as the older one.
+        for (file, synced) in [(older, watermarks[older]), (newer, watermarks[newer].max(flushed.unwrap_or(0)))] {
+            if last < synced {
+                return Err(lacks(file, last + 1));
+            }
+        }
+        let Some(first) = newest.first().map(|first| first.number) else { return Ok((older, newest)) };
+        if let Some(end) = frames.last().map(|end| end.number).filter(|end| end + 1 != first) {
+            if flushed.is_none_or(|flushed| flushed + 1 < first) {
+                return Err(lacks(older, end + 1));
+            }
+            // A torn write that reuses a file can leave its first old frames. The database has flushed them all.
+            frames.clear();
+        }
+        frames.extend(newest);
+        // Without a watermark, the newer file comes from a build that does not update the checkpoint either.
+        if let Some(flushed) = flushed.filter(|flushed| flushed + 1 < frames[0].number && watermarks[newer] >= first) {
+            return Err(lacks(older, flushed + 1));
+        }
+        Ok((older, frames))
+    }
+
+    /// Passes the writes of consecutive frames to `each`, and returns the outline after them.
+    fn visit(
+        &self,
+        frames: &[Frame<'_>],
+        mut each: impl FnMut(Kind, &[u8], &[u8]) -> io::Result<()>,
+    ) -> io::Result<Outline> {
+        let is_current = |it: &&Checkpoint| frames.first().is_none_or(|first| first.number <= it.frame + 1);
+        let checkpoint = self.checkpoint.as_ref().filter(is_current);
+        let (flushed, mut outline) = checkpoint.map(|it| (it.frame, it.outline.clone())).unwrap_or_default();
+        for frame in frames {
+            writes(frame.body, |kind, key, value| {
+                if frame.number > flushed {
+                    outline.record(kind, key, value);
+                }
+                each(kind, key, value)
+            })?;
+        }
+        Ok(outline)
+    }
+
+    /// Flushes the database, whose contents after the replay are `outline`, and returns the writable journal.
+    pub(super) fn begin(
+        self,
+        Replayed { older, last, .. }: Replayed,
+        outline: Outline,
+        mut flush: impl FnMut() -> io::Result<()> + Send + 'static,
         disk: Arc<dyn DiskSync>,
     ) -> io::Result<Journal> {
-        let (current, next) = self.replay(each)?;
+        let open = |number| OpenOptions::new().write(true).open(path(&self.dir, number));
+        let files = [open(0)?, open(1)?];
+        // A killed process can leave unsynced frames, and the checkpoint must not name those.
+        files[1 - older].sync_data()?;
         flush()?;
-        Ok(Journal { files: self.files, current, at: FRAMES_AT, next, flusher: Flusher::start(flush)?, disk })
+        let checkpoint = Checkpoint { frame: last, outline };
+        if self.checkpoint.as_ref() != Some(&checkpoint) {
+            checkpoint.write(&self.dir)?;
+        }
+        // Intact frames of a torn write have the numbers that come next, so a later replay could accept them.
+        let zeros = vec![0; SPAN - FRAMES_AT];
+        if self.files[older][FRAMES_AT..] != zeros {
+            files[older].write_all_at(&zeros, FRAMES_AT as u64)?;
+            files[older].sync_data()?;
+        }
+        let dir = self.dir;
+        let flusher = Flusher::start(move |checkpoint| flush().and_then(|()| checkpoint.write(&dir)))?;
+        Ok(Journal { files, current: older, at: FRAMES_AT, next: last + 1, outline: checkpoint.outline, flusher, disk })
     }
 }
 
@@ -191,26 +327,19 @@ fn path(dir: &Path, number: usize) -> PathBuf {
     dir.join(format!("journal-{number}"))
 }
 
-fn open_file(path: &Path) -> io::Result<(File, Vec<u8>)> {
-    if !path.try_exists()? {
-        let mut empty = vec![0; SPAN];
-        empty[..8].copy_from_slice(MAGIC);
-        empty[8..12].copy_from_slice(&VERSION.to_le_bytes());
-        disk::write_small(path, &empty)?;
-    }
-    let content = std::fs::read(path)?;
-    let (magic, rest) = content.split_at_checked(8).unwrap_or_default();
-    let version = rest.first_chunk::<4>().map(|bytes| u32::from_le_bytes(*bytes));
+fn check_header(path: &Path, content: &[u8]) -> io::Result<()> {
     if content.len() < SPAN {
-        return Err(unfinished::lost(path, &format!("is cut short: it has {} of {SPAN} bytes", content.len())));
+        return Err(lost(path, &format!("is cut short: it has {} of {SPAN} bytes", content.len())));
     }
+    let (magic, rest) = content.split_at(MAGIC.len());
+    let version = rest.first_chunk::<4>().map(|bytes| u32::from_le_bytes(*bytes));
     if magic != MAGIC || version != Some(VERSION) || content.len() != SPAN {
+        // A newer journal comes with a newer FORMAT file, which is checked first.
         let found = format!("{} bytes, magic {magic:?}, version {version:?}", content.len());
-        let why =
-            format!("{}: expected {SPAN} bytes, magic {MAGIC:?}, version {VERSION}, found {found}", path.display());
-        return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+        let why = format!("is damaged (expected {SPAN} bytes, magic {MAGIC:?}, version {VERSION}, found {found})");
+        return Err(lost(path, &why));
     }
-    Ok((OpenOptions::new().write(true).open(path)?, content))
+    Ok(())
 }
 
 /// The open journal.
@@ -222,6 +351,8 @@ pub(crate) struct Journal {
     at: usize,
     /// The number of the next frame.
     next: u64,
+    /// The database's contents after frame `next - 1`.
+    outline: Outline,
     flusher: Flusher,
     disk: Arc<dyn DiskSync>,
 }
@@ -247,6 +378,10 @@ impl Journal {
             out.extend_from_slice(&crc(self.next, body).to_le_bytes());
             out.extend_from_slice(body);
             self.next += 1;
+            writes(body, |kind, key, value| {
+                self.outline.record(kind, key, value);
+                Ok(())
+            })?;
         }
         self.put(&out)
     }
@@ -255,45 +390,49 @@ impl Journal {
         let file = &self.files[self.current];
         file.write_all_at(out, self.at as u64)?;
         self.at += out.len();
-        self.disk.sync_data(file)
+        self.disk.sync_data(file)?;
+        if out.is_empty() {
+            return Ok(());
+        }
+        file.write_all_at(&encode_watermark(self.next - 1), WATERMARK_AT as u64)
     }
 
     /// Switches to the other file once its frames are flushed, and starts a flush for the full file.
     fn switch_file(&mut self) -> io::Result<()> {
         self.flusher.finish()?;
-        self.flusher.begin();
+        self.flusher.begin(Checkpoint { frame: self.next - 1, outline: self.outline.clone() });
         self.current = 1 - self.current;
         self.at = FRAMES_AT;
         Ok(())
     }
 }
 
-/// A thread that flushes the database in the background.
+/// A thread that flushes the database and then writes the checkpoint, in the background.
 struct Flusher {
     /// Dropped to stop the thread.
-    requests: Option<Sender<()>>,
+    requests: Option<Sender<Checkpoint>>,
     results: Receiver<io::Result<()>>,
     in_progress: bool,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Flusher {
-    fn start(mut flush: FlushFn) -> io::Result<Self> {
+    fn start(mut flush: impl FnMut(Checkpoint) -> io::Result<()> + Send + 'static) -> io::Result<Self> {
         let (requests, request_receiver) = channel();
         let (result_sender, results) = channel();
         let thread = std::thread::Builder::new().name("raft-flusher".to_owned()).spawn(move || {
-            while let Ok(()) = request_receiver.recv() {
+            while let Ok(checkpoint) = request_receiver.recv() {
                 // The journal may have been dropped.
-                drop(result_sender.send(flush()));
+                drop(result_sender.send(flush(checkpoint)));
             }
         })?;
         Ok(Self { requests: Some(requests), results, in_progress: false, thread: Some(thread) })
     }
 
-    fn begin(&mut self) {
+    fn begin(&mut self, checkpoint: Checkpoint) {
         if let Some(requests) = &self.requests {
             // `finish` detects a dead thread.
-            requests.send(()).ok();
+            requests.send(checkpoint).ok();
         }
         self.in_progress = true;
     }
@@ -333,8 +472,21 @@ mod tests {
             seen.push((kind, key.to_vec(), value.to_vec()));
             Ok(())
         };
-        let journal = Opened::open(dir).unwrap().begin(each, Box::new(flush), Arc::new(Fdatasync)).unwrap();
-        (journal, seen)
+        let contents = Contents::open(dir).unwrap();
+        let replayed = contents.replay(each).unwrap();
+        (contents.begin(replayed, Outline::default(), flush, Arc::new(Fdatasync)).unwrap(), seen)
+    }
+
+    /// The number of the last frame, or the reason for the refusal.
+    fn last_frame(contents: &Contents) -> Result<u64, String> {
+        contents.replay(|_, _, _| Ok(())).map(|replayed| replayed.last).map_err(|error| error.to_string())
+    }
+
+    /// Writes large frames until the next one would not fit into the file `file`.
+    fn fill(journal: &mut Journal, file: usize) {
+        while journal.current != file || journal.at + 31_000 < SPAN {
+            journal.write(&[put(0, 30_000)]).unwrap();
+        }
     }
 
     fn put(number: u32, bytes: usize) -> Body {
@@ -420,20 +572,83 @@ mod tests {
     }
 
     #[test]
-    fn a_gap_between_frames_is_reported_as_damage() {
+    fn every_flipped_bit_of_a_synced_frame_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         let (mut journal, _) = begin(dir.path(), || Ok(()));
-        let mut number = 0;
-        while journal.current == 0 {
-            number += 1;
-            journal.write(&[put(number, 30_000)]).unwrap();
+        journal.write(&[put(1, 10), put(2, 20)]).unwrap();
+        journal.write(&[put(3, 30)]).unwrap();
+        let mut contents = Contents::read(dir.path()).unwrap();
+        for (at, bit) in (0..journal.at + 100).flat_map(|at| (0..8).map(move |bit| (at, 1 << bit))) {
+            contents.files[0][at] ^= bit;
+            if at < 12 || (FRAMES_AT..journal.at).contains(&at) {
+                let refused = last_frame(&contents).unwrap_err();
+                assert!(refused.contains("journal-0 is damaged") && refused.contains("replace this node"), "{refused}");
+            } else {
+                assert_eq!(last_frame(&contents), Ok(3), "byte {at}");
+            }
+            contents.files[0][at] ^= bit;
         }
+    }
+
+    #[test]
+    fn any_subset_of_the_last_writes_sectors_opens() {
+        const SECTOR: usize = 512;
+        for reuses_a_file in [false, true] {
+            let dir = tempfile::tempdir().unwrap();
+            let (mut journal, _) = begin(dir.path(), || Ok(()));
+            // Small frames, so that a torn write over them leaves some intact.
+            journal.write(&vec![put(0, 200); 20]).unwrap();
+            if reuses_a_file {
+                fill(&mut journal, 1);
+                journal.write(&[put(0, SPAN - journal.at - 100)]).unwrap();
+                journal.flusher.finish().unwrap();
+            }
+            let (mut contents, acknowledged) = (Contents::read(dir.path()).unwrap(), journal.next - 1);
+            let before = contents.files[0].clone();
+            journal.write(&vec![put(1, 400); 8]).unwrap();
+            let after = std::fs::read(path(dir.path(), 0)).unwrap();
+            // The watermark in sector 0 moves only after the sync.
+            let sectors = (SECTOR..SPAN).step_by(SECTOR).map(|at| at..at + SECTOR);
+            let written: Vec<_> = sectors.filter(|it| before[it.clone()] != after[it.clone()]).collect();
+            assert!(written.len() >= 7, "{written:?}");
+            for subset in 0..1 << written.len() {
+                for (bit, sector) in written.iter().enumerate() {
+                    let source = if subset >> bit & 1 == 1 { &after } else { &before };
+                    contents.files[0][sector.clone()].copy_from_slice(&source[sector.clone()]);
+                }
+                let last = last_frame(&contents);
+                assert!(last.as_ref().is_ok_and(|last| *last >= acknowledged), "sectors {subset:b}: {last:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn intact_frames_of_a_torn_write_never_return() {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut journal, _) = begin(dir.path(), || Ok(()));
+        journal.write(&[put(1, 1_000), put(2, 10)]).unwrap();
+        journal.files[0].write_all_at(&[0; 1024 - WATERMARK_AT], WATERMARK_AT as u64).unwrap();
         drop(journal);
-        let older = OpenOptions::new().write(true).open(path(dir.path(), 0)).unwrap();
-        older.write_all_at(&[0; 64], (SPAN - 100_000) as u64).unwrap();
-        let damage = Opened::open(dir.path()).unwrap().replay(|_, _, _| Ok(())).unwrap_err();
-        assert_eq!(damage.kind(), io::ErrorKind::InvalidData);
-        assert!(damage.to_string().contains("comes"), "{damage}");
+        begin(dir.path(), || Ok(())).0.write(&[put(3, 1_000)]).unwrap();
+        assert_eq!(numbers(&begin(dir.path(), || Ok(())).1), [3]);
+    }
+
+    #[test]
+    fn damage_in_the_older_file_is_refused_until_the_database_has_flushed_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut journal, _) = begin(dir.path(), || Ok(()));
+        let unflushed = Checkpoint::read(dir.path()).unwrap();
+        fill(&mut journal, 1);
+        let last = journal.next - 1;
+        drop(journal);
+        for at in [FRAMES_AT, SPAN / 2] {
+            let mut contents = Contents::read(dir.path()).unwrap();
+            contents.files[0][at] ^= 1;
+            assert_eq!(last_frame(&contents), Ok(last));
+            contents.checkpoint.clone_from(&unflushed);
+            let refused = last_frame(&contents).unwrap_err();
+            assert!(refused.contains("journal-0 is damaged"), "{refused}");
+        }
     }
 
     #[test]
@@ -452,13 +667,13 @@ mod tests {
     #[test]
     fn unknown_versions_and_truncated_files_are_refused() {
         let dir = tempfile::tempdir().unwrap();
-        drop(Opened::open(dir.path()).unwrap());
+        drop(Contents::open(dir.path()).unwrap());
         let file = OpenOptions::new().write(true).open(path(dir.path(), 1)).unwrap();
         file.write_all_at(&2_u32.to_le_bytes(), 8).unwrap();
-        let newer = Opened::open(dir.path()).map(drop).unwrap_err();
-        assert!(newer.to_string().contains("version Some(2)"), "{newer}");
+        let newer = last_frame(&Contents::open(dir.path()).unwrap()).unwrap_err();
+        assert!(newer.contains("version Some(2)"), "{newer}");
         file.write_all_at(&1_u32.to_le_bytes(), 8).unwrap();
         file.set_len(1000).unwrap();
-        assert!(Opened::open(dir.path()).is_err());
+        assert!(last_frame(&Contents::open(dir.path()).unwrap()).is_err());
     }
 }

@@ -226,6 +226,20 @@ pub(crate) fn encode_entry(entry: &Entry) -> io::Result<Vec<Vec<u8>>> {
     Ok(parts)
 }
 
+/// The start of an entry's first part.
+#[derive(Clone, Copy)]
+pub(crate) struct EntryHead {
+    pub(crate) parts: u8,
+    pub(crate) term: u64,
+}
+
+/// Decodes the head of an entry; `None` unless this key and value are a first part.
+pub(crate) fn entry_head(key: &[u8], value: &[u8]) -> Option<EntryHead> {
+    let ([.., 0], [VALUE_VERSION, parts, record @ ..]) = (key, value) else { return None };
+    // The term is the first field of a `LogRecord`.
+    postcard::take_from_bytes(record).ok().map(|(term, _)| EntryHead { parts: *parts, term })
+}
+
 /// Reassembles an entry from its parts.
 pub(crate) struct EntryReader {
     index: u64,

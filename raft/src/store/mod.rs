@@ -6,15 +6,19 @@
 //! <dir>/MARK                      the folder's id, and whether it is a member's (folder/mark.rs)
 //! <dir>/log/                      sled database (keys.rs); crash leftovers are removed first (unfinished.rs)
 //! <dir>/journal-{0,1}             its latest writes, synced before they are acknowledged (journal.rs)
+//! <dir>/CHECKPOINT                what the database held at its last flush (checkpoint.rs)
 //! <dir>/snapshots/group-<g>/      snapshot files (snapshot.rs) and a partial transfer (incoming.rs)
 //! ```
 //!
 //! The database holds only logs and votes; the journal covers its unflushed writes. State machines live in memory,
 //! because storing them in sled makes it grow without bound.
 
+mod checkpoint;
 pub(crate) mod committer;
 #[cfg(test)]
 mod conformance;
+#[cfg(test)]
+mod damage;
 pub(crate) mod database;
 pub(crate) mod disk;
 pub(crate) mod incoming;
@@ -25,8 +29,9 @@ pub(crate) mod log;
 mod power;
 #[cfg(test)]
 mod recovery;
+mod salvage;
 pub(crate) mod snapshot;
-mod unfinished;
+pub(crate) mod unfinished;
 #[cfg(test)]
 mod workload;
 
@@ -43,9 +48,10 @@ use crate::config::HostConfig;
 use crate::error::{IoContext, RaftError};
 use crate::folder::generation::{self, Generation};
 use crate::ids::{GroupId, RaftNodeId};
+use checkpoint::Outline;
 use committer::{Committer, Durable};
 use database::{Backend, Batch, Tree};
-use journal::{Body, Kind, Opened};
+use journal::{Body, Contents, Kind};
 
 const FORMAT: &str = "quarry-raft 2";
 /// The older format, which has no journal.
@@ -96,9 +102,12 @@ impl Store {
                 );
             }
             let db = open_database(&path, config.log_cache_bytes)?;
-            let (log, meta) = (db.open_tree("log")?, db.open_tree("meta")?);
+            let (log, meta) = reading(&path, || Ok((db.open_tree("log")?, db.open_tree("meta")?)))?;
             let absent = unfinished::journals(&dir).into_iter().find(|journal| !journal.exists());
-            if let Some(journal) = absent.filter(|_| found == FORMAT && !(log.is_empty() && meta.is_empty())) {
+            if let Some(journal) = absent
+                && found == FORMAT
+                && !reading(&path, || Ok(log.is_empty() && meta.is_empty()))?
+            {
                 return Err(unfinished::lost(&journal, "is absent"));
             }
             db.flush()?;
@@ -114,8 +123,11 @@ impl Store {
                 flushed.flush()?;
                 sync.sync_data(&file)
             };
-            let replay = |kind, key: &[u8], value: &[u8]| replay_write(&log, &meta, kind, key, value);
-            let journal = Opened::open(&dir)?.begin(replay, Box::new(flush), Arc::clone(&config.disk))?;
+            let journal = Contents::open(&dir)?;
+            let replayed =
+                journal.replay(|kind, key, value| reading(&path, || replay_write(&log, &meta, kind, key, value)))?;
+            let outline = reading(&path, || verify(&path, &log, &meta, &replayed.expected))?;
+            let journal = journal.begin(replayed, outline, flush, Arc::clone(&config.disk))?;
             let backend = Backend::Folder { journal: Mutex::new(journal), db, _lock: lock };
             Ok(Open { log, meta, backend })
         };
@@ -124,10 +136,24 @@ impl Store {
             // Builds without a journal must no longer open this folder.
             write_format(&dir, config.node, generation)?;
         }
+        Self::start(config, generation, open)
+    }
+
+    /// Opens the intact part of a damaged folder for reading. Also returns a sentence for each loss.
+    pub(crate) fn salvage(config: &HostConfig) -> Result<(Self, Vec<String>), RaftError> {
+        let lock = lock(&config.dir)?;
+        let (_, generation) = check_format(&config.dir, config.node)?;
+        let salvage::Salvaged { log, meta, losses } =
+            salvage::read(config).context(|| format!("read the damaged folder {}", config.dir.display()))?;
+        let open = Open { log, meta, backend: Backend::Salvaged { _lock: lock } };
+        Ok((Self::start(config, generation, open)?, losses))
+    }
+
+    fn start(config: &HostConfig, generation: u32, open: Open) -> Result<Self, RaftError> {
         let files = Arc::new(Files { open: RwLock::new(Some(open)) });
         let committer = Committer::start(Arc::clone(&files)).context(|| "start the committer thread".to_owned())?;
-        let generation = Generation::persistent(&dir, config.node, generation);
-        Ok(Self { dir, generation, files, committer })
+        let generation = Generation::persistent(&config.dir, config.node, generation);
+        Ok(Self { dir: config.dir.clone(), generation, files, committer })
     }
 
     /// Creates a store on a simulated disk.
@@ -182,6 +208,7 @@ impl Durable for Arc<Files> {
     fn make_durable(&self, bodies: &[Body]) -> io::Result<()> {
         self.with(|open| match &open.backend {
             Backend::Folder { journal, .. } => journal.lock().write(bodies),
+            Backend::Salvaged { .. } => Ok(()),
             #[cfg(feature = "sim")]
             Backend::Memory => Ok(()),
         })
@@ -192,6 +219,52 @@ impl Durable for Arc<Files> {
             let range = keys::log_key(group, 0, 0)..=keys::log_key(group, upto, u8::MAX);
             remove_batch(&open.log, open.log.keys(range), REMOVE_BATCH)
         })
+    }
+}
+
+/// The snapshot folders of a node, each with its group.
+pub(crate) fn snapshot_dirs(dir: &Path) -> io::Result<Vec<(GroupId, PathBuf)>> {
+    let items = match std::fs::read_dir(dir.join("snapshots")) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        items => items?,
+    };
+    let mut found = Vec::new();
+    for item in items {
+        let path = item?.path();
+        let group = path.file_name().and_then(|name| name.to_str()?.strip_prefix("group-")?.parse().ok());
+        found.extend(group.map(|group| (GroupId(group), path)));
+    }
+    Ok(found)
+}
+
+/// Checks that the database at `path` holds all that is `expected`, and returns its outline. Reads every page, so that
+/// a damaged one stops the node before it votes.
+fn verify(path: &Path, log: &Tree, meta: &Tree, expected: &Outline) -> io::Result<Outline> {
+    let damaged = |why: String| Err(unfinished::lost(&path.join("db"), &format!("is damaged ({why})")));
+    let (found, flaws) = Outline::scan(log, meta)?;
+    if let Some(loss) = expected.losses(&found).first() {
+        return damaged(format!("it lacks {loss}"));
+    }
+    if let Some(flaw) = flaws.iter().find(|flaw| !flaw.is_torn) {
+        return damaged(format!("the log of group {} breaks at entry {}", flaw.group, flaw.index));
+    }
+    // Remove incomplete entries before the flush: a replay could otherwise mix their parts with a successor's.
+    flaws.iter().try_for_each(|torn| cut(log, torn.group, torn.index))?;
+    Ok(found)
+}
+
+/// Runs `work` on the database at `path` during startup. sled reports a damaged page by an error or by a panic.
+fn reading<R>(path: &Path, work: impl FnOnce() -> io::Result<R>) -> io::Result<R> {
+    let is_damage = |error: &io::Error| {
+        matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof)
+            && unfinished::finding(error).is_none()
+    };
+    match catch_unwind(AssertUnwindSafe(work)) {
+        Ok(Err(error)) if is_damage(&error) => {
+            Err(unfinished::lost(&path.join("db"), &format!("is damaged ({error})")))
+        }
+        Ok(outcome) => outcome,
+        Err(_) => Err(unfinished::lost(&path.join("db"), "is damaged")),
     }
 }
 
@@ -238,10 +311,10 @@ fn open_database(path: &Path, cache_bytes: u64) -> io::Result<sled::Db> {
                 tries += 1;
                 std::thread::park_timeout(CLOSING_PAUSE);
             }
-            Ok(Err(sled::Error::Corruption { .. })) | Err(_) => {
+            Ok(Err(sled::Error::Corruption { .. } | sled::Error::ReportableBug(_))) | Err(_) => {
                 return Err(unfinished::lost(&path.join("db"), "is damaged"));
             }
-            Ok(outcome) => return Ok(outcome?),
+            Ok(outcome) => return reading(path, || Ok(outcome?)),
         }
     }
 }
@@ -294,6 +367,7 @@ pub(crate) fn read_format(dir: &Path) -> Result<Option<FormatRecord>, RaftError>
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             return if dir.join("log").exists() { Err(lost("is absent")) } else { Ok(None) };
         }
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => return Err(lost("is damaged")),
         Err(error) => return Err(error).context(|| format!("read {}", path.display())),
     };
     let mut lines = found.lines();
@@ -308,9 +382,12 @@ pub(crate) fn read_format(dir: &Path) -> Result<Option<FormatRecord>, RaftError>
         (Some(format), Some(node), Some(generation)) => {
             Ok(Some(FormatRecord { format, node: RaftNodeId(node), generation }))
         }
-        (Some(_), ..) => Err(lost("is cut short")),
+        (Some(_), ..) => Err(lost("is cut short or damaged")),
         (None, ..) if FORMAT.starts_with(first) => Err(lost("is empty or cut short")),
-        _ => Err(wrong_version(first)),
+        _ if first.strip_prefix("quarry-raft ").is_some_and(|version| version.parse::<u32>().is_ok()) => {
+            Err(wrong_version(first))
+        }
+        _ => Err(lost("is damaged")),
     }
 }
 

@@ -1,7 +1,6 @@
 //! Crash recovery tests: a copy of an open store must contain every acknowledged write and no truncated entry.
 
 use std::fs;
-use std::path::Path;
 
 use bytes::Bytes;
 use openraft::storage::RaftLogStorage;
@@ -9,7 +8,7 @@ use openraft::{EntryPayload, RaftLogReader};
 use std::sync::Arc;
 
 use super::log::GroupLog;
-use super::workload::{Model, Sizes, Step, TestRng, perform};
+use super::workload::{Model, Sizes, Step, TestRng, copy, perform};
 use super::{Store, keys};
 use crate::config::HostConfig;
 use crate::ids::{GroupId, RaftNodeId};
@@ -34,18 +33,6 @@ async fn append(log: &mut GroupLog, model: &mut Model, count: u64, bytes: usize)
     let step = Step::Append((next..next + count).map(entry).collect());
     model.apply(&step);
     perform(log, step).await;
-}
-
-fn copy(from: &Path, to: &Path) {
-    fs::create_dir(to).unwrap();
-    for item in fs::read_dir(from).unwrap().map(Result::unwrap) {
-        let target = to.join(item.file_name());
-        if item.file_type().unwrap().is_dir() {
-            copy(&item.path(), &target);
-        } else {
-            fs::copy(item.path(), target).unwrap();
-        }
-    }
 }
 
 async fn assert_matches_models(config: &HostConfig, models: &[Model]) {

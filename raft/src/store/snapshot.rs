@@ -211,15 +211,28 @@ impl Snapshots {
         current.map(|path| SnapshotFile::open(&path, self.group)).transpose()
     }
 
-    /// Checks that a valid snapshot covers all purged entries.
+    /// The last index of the newest file, valid or not.
+    pub(crate) fn newest_index(&self) -> io::Result<Option<u64>> {
+        let newest = list_files(&self.dir, "snap")?.pop();
+        Ok(newest.and_then(|path| path.file_name()?.to_str()?.split_once('-')?.0.parse().ok()))
+    }
+
+    /// Checks that a valid snapshot covers all purged entries, and that no damaged one is ahead of the log's `last`
+    /// entry: an installed snapshot is acknowledged before the log is purged.
     ///
     /// # Errors
     /// [`io::ErrorKind::InvalidData`], naming the damaged file or its folder.
-    pub(crate) fn check_covers(&self, purged: Option<&LogId>) -> io::Result<()> {
+    pub(crate) fn check_covers(&self, purged: Option<&LogId>, last: Option<&LogId>) -> io::Result<()> {
+        let current = self.current.lock().clone();
+        if let Some(damaged) = list_files(&self.dir, "snap")?.pop().filter(|newest| Some(newest) != current.as_ref())
+            && last.is_none_or(|last| damaged > self.dir.join(file_name(Some(last))))
+        {
+            return Err(lost(&damaged, "is damaged"));
+        }
         let Some(purged) = purged else { return Ok(()) };
-        let least = format!("{:020}-{:020}.snap", purged.index(), term_of(purged));
+        let least = file_name(Some(purged));
         let name = |path: &PathBuf| path.file_name().is_some_and(|name| *name >= *least);
-        if self.current.lock().as_ref().is_some_and(name) {
+        if current.as_ref().is_some_and(name) {
             return Ok(());
         }
         match list_files(&self.dir, "snap")?.into_iter().rfind(name) {
@@ -266,8 +279,7 @@ impl Snapshots {
 
     /// Durably renames a complete snapshot into place and makes it current.
     pub(crate) fn adopt(&self, mut snapshot: SnapshotFile) -> io::Result<SnapshotFile> {
-        let (term, index) = snapshot.meta.last_log_id.as_ref().map_or((0, 0), |last| (term_of(last), last.index()));
-        let target = self.dir.join(format!("{index:020}-{term:020}.snap"));
+        let target = self.dir.join(file_name(snapshot.meta.last_log_id.as_ref()));
         let mut current = self.current.lock();
         if snapshot.path != target {
             disk::rename(&snapshot.path, &target)?;
@@ -300,6 +312,12 @@ impl<W: Write> Write for Counted<W> {
     fn flush(&mut self) -> io::Result<()> {
         self.out.flush()
     }
+}
+
+/// The name of the snapshot that ends at `last`.
+fn file_name(last: Option<&LogId>) -> String {
+    let (term, index) = last.map_or((0, 0), |last| (term_of(last), last.index()));
+    format!("{index:020}-{term:020}.snap")
 }
 
 /// Lists the files with an extension. Names sort by index, then term.
@@ -361,13 +379,15 @@ mod tests {
         let open = || Snapshots::open(dir.path().to_owned(), GroupId(7)).unwrap();
         let newest = write(&open(), 11, b"state").path;
         let purged = |index| Some(log_id(1, index));
-        open().check_covers(purged(11).as_ref()).unwrap();
-        let cut = open().check_covers(purged(12).as_ref()).unwrap_err().to_string();
+        open().check_covers(purged(11).as_ref(), None).unwrap();
+        let cut = open().check_covers(purged(12).as_ref(), None).unwrap_err().to_string();
         assert!(cut.contains("entry 12 or later"), "{cut}");
         fs::write(&newest, "half").unwrap();
-        let damaged = open().check_covers(purged(6).as_ref()).unwrap_err().to_string();
+        let damaged = open().check_covers(purged(6).as_ref(), purged(11).as_ref()).unwrap_err().to_string();
         assert!(damaged.starts_with(&newest.display().to_string()), "{damaged}");
-        open().check_covers(None).unwrap();
+        open().check_covers(None, purged(11).as_ref()).unwrap();
+        let ahead = open().check_covers(None, purged(10).as_ref()).unwrap_err().to_string();
+        assert!(ahead.starts_with(&newest.display().to_string()), "{ahead}");
     }
 
     #[test]

@@ -34,11 +34,12 @@ pub(crate) fn clear(dir: &Path) -> io::Result<()> {
     if has_started && fs::metadata(&db).map_or(0, |found| found.len()) == 0 {
         return Err(lost(&db, "is absent or empty"));
     }
-    let mark = dir.join(crate::folder::mark::FILE);
-    if !has_started && mark.exists() {
-        // The log that the mark vouches for is gone.
-        fs::remove_file(mark)?;
-        disk::sync_dir(dir)?;
+    for name in [crate::folder::mark::FILE, super::checkpoint::FILE] {
+        if !has_started && dir.join(name).exists() {
+            // The log that this file vouches for is gone.
+            fs::remove_file(dir.join(name))?;
+            disk::sync_dir(dir)?;
+        }
     }
     if !log.is_dir() {
         return Ok(());
@@ -65,13 +66,23 @@ pub(crate) fn journals(dir: &Path) -> [PathBuf; 2] {
     [0, 1].map(|number| dir.join(format!("journal-{number}")))
 }
 
+/// A required file is missing or damaged.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "{finding}: replace this node by one with a new id and an empty folder (raft-admin member replace); do not put back an older copy"
+)]
+struct Lost {
+    finding: String,
+}
+
 /// The error for a required file that is missing or damaged.
 pub(crate) fn lost(file: &Path, found: &str) -> io::Error {
-    let why = format!(
-        "{} {found}: replace this node by one with a new id and an empty folder (raft-admin member replace); do not put back an older copy",
-        file.display()
-    );
-    io::Error::new(io::ErrorKind::InvalidData, why)
+    io::Error::new(io::ErrorKind::InvalidData, Lost { finding: format!("{} {found}", file.display()) })
+}
+
+/// The file and its damage, if `error` comes from [`lost`].
+pub(crate) fn finding(error: &io::Error) -> Option<&str> {
+    error.get_ref()?.downcast_ref::<Lost>().map(|lost| lost.finding.as_str())
 }
 
 /// Whether a file has content, followed by `tail` bytes that end with the CRC-32 of the content.
@@ -94,7 +105,7 @@ mod tests {
     use crate::ids::{GroupId, RaftNodeId};
     use crate::store::Store;
     use crate::store::log::GroupLog;
-    use crate::store::workload::{Model, Sizes, TestRng, perform};
+    use crate::store::workload::{Model, Sizes, TestRng, copy, files, perform};
 
     const GROUP: GroupId = GroupId(3);
 
@@ -129,24 +140,6 @@ mod tests {
         Ok(())
     }
 
-    fn copy(from: &Path, to: &Path) {
-        fs::create_dir_all(to).unwrap();
-        for item in fs::read_dir(from).unwrap().map(Result::unwrap) {
-            let place = to.join(item.file_name());
-            if item.file_type().unwrap().is_dir() {
-                copy(&item.path(), &place);
-            } else {
-                fs::copy(item.path(), place).unwrap();
-            }
-        }
-    }
-
-    fn files(dir: &Path, found: &mut Vec<PathBuf>) {
-        for path in fs::read_dir(dir).unwrap().map(|item| item.unwrap().path()) {
-            if path.is_dir() { files(&path, found) } else { found.push(path) }
-        }
-    }
-
     #[tokio::test]
     async fn startup_tolerates_incomplete_files_and_names_lost_ones() {
         let dir = tempfile::tempdir().unwrap();
@@ -158,8 +151,7 @@ mod tests {
         {
             fs::write(whole.join(beside), "unfinished").unwrap();
         }
-        let mut all = Vec::new();
-        files(&whole, &mut all);
+        let all = files(&whole);
         assert!(all.len() >= 11, "{all:?}");
         let (mut started, mut refused) = (0, 0);
         for file in all {

@@ -1,6 +1,8 @@
 //! Test support: seeded random log operations, and a model of the expected log.
 
 use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use openraft::EntryPayload;
@@ -100,6 +102,29 @@ impl Model {
             Step::Append(entries) => {
                 self.entries.extend(entries.iter().map(|entry| (entry.log_id.index(), entry.clone())));
             }
+        }
+    }
+}
+
+/// All files below a folder, in order.
+pub(super) fn files(dir: &Path) -> Vec<PathBuf> {
+    let paths = fs::read_dir(dir).unwrap().map(|item| item.unwrap().path());
+    let mut found: Vec<_> = paths.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect();
+    found.sort();
+    found
+}
+
+/// Copies a folder. The copy of an open store is what killing its process would leave.
+pub(super) fn copy(from: &Path, to: &Path) {
+    fs::create_dir_all(to).unwrap();
+    let mut items: Vec<_> = fs::read_dir(from).unwrap().map(|item| item.unwrap().file_name()).collect();
+    // A flush may be running. The checkpoint comes first, so that it is not newer than the database.
+    items.sort();
+    for name in items.into_iter().filter(|name| name != "CHECKPOINT.tmp") {
+        if from.join(&name).is_dir() {
+            copy(&from.join(&name), &to.join(&name));
+        } else {
+            fs::copy(from.join(&name), to.join(&name)).unwrap();
         }
     }
 }
