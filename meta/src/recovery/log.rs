@@ -84,6 +84,15 @@ pub fn groups(dir: &Path) -> Result<Vec<u32>, RecoveryError> {
     Ok(Offline::open(&logs_of(dir))?.groups()?.into_iter().map(|group| group.0).collect())
 }
 
+/// Empty for an intact folder. Otherwise sentences that name the damaged file and what [`dump`] omits. Blocks.
+///
+/// # Errors
+/// [`RecoveryError::Raft`]; [`RecoveryError::Disk`] if there is no such folder.
+pub fn damage(dir: &Path) -> Result<Vec<String>, RecoveryError> {
+    check_exists(dir)?;
+    Ok(Offline::open(&logs_of(dir))?.damage().to_vec())
+}
+
 /// The Raft folder within `dir`, or `dir` itself if it is a Raft folder, such as one that a recovery kept.
 fn logs_of(dir: &Path) -> PathBuf {
     if dir.join("FORMAT").exists() { dir.to_owned() } else { disk::raft(dir) }

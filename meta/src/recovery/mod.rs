@@ -18,7 +18,7 @@ mod survivor;
 
 pub use error::RecoveryError;
 pub use folder::{RecoveryReport, is_vacant};
-pub use log::{LogLine, dump, groups};
+pub use log::{LogLine, damage, dump, groups};
 pub use quarry_raft::{FoundGroup, FoundVote, LogPosition, Member};
 pub use restore::{RestorePlan, restore, restore_resharded};
 pub use state::NewMeta;

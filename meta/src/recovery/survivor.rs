@@ -58,6 +58,12 @@ impl Survivor {
         self.offline.as_ref().map(|offline| Generation(offline.generation()))
     }
 
+    /// Empty for an intact folder. Otherwise sentences that name the damaged file and what a recovery loses.
+    #[must_use]
+    pub fn damage(&self) -> &[String] {
+        self.offline.as_ref().map(Offline::damage).unwrap_or_default()
+    }
+
     /// A summary of each group; empty if an interrupted recovery only needs finishing.
     ///
     /// # Errors

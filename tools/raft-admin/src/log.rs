@@ -32,6 +32,7 @@ pub(crate) enum LogCommand {
 pub(crate) fn run(command: LogCommand, format: Format) -> Result<ExitCode, Failure> {
     let LogCommand::Dump { dir, group, from, to } = command;
     let stored = recovery::groups(&dir).map_err(crate::snapshot::recovery_failure)?;
+    crate::recover::warn_of_damage(&recovery::damage(&dir).map_err(crate::snapshot::recovery_failure)?);
     let groups = match group {
         None => stored,
         Some(group) if stored.contains(&group) => vec![group],

@@ -37,6 +37,7 @@ pub(crate) struct Recover {
 
 pub(crate) fn run(args: &Recover, format: Format) -> Result<ExitCode, Failure> {
     let survivor = Survivor::open(&args.dir, NodeId(args.keep_node)).map_err(recovery_failure)?;
+    warn_of_damage(survivor.damage());
     let groups = survivor.groups().map_err(recovery_failure)?;
     let cluster = survivor.cluster().to_string();
     let found = survivor.generation();
@@ -47,6 +48,7 @@ pub(crate) fn run(args: &Recover, format: Format) -> Result<ExitCode, Failure> {
                 "node": args.keep_node,
                 "generation": found.map(|it| it.0),
                 "groups": groups.iter().map(of_group).collect::<Value>(),
+                "damage": survivor.damage(),
             })
             .to_string(),
             Format::Text => match found {
@@ -68,6 +70,13 @@ pub(crate) fn run(args: &Recover, format: Format) -> Result<ExitCode, Failure> {
     require_confirmation(args, &cluster)?;
     let report = survivor.recover(args.generation.map(Generation)).map_err(recovery_failure)?;
     print_report(&report, args.keep_node, &args.dir, format)
+}
+
+/// Prints the damage of a folder and the resulting losses.
+pub(crate) fn warn_of_damage(damage: &[String]) {
+    for sentence in damage {
+        stderr::line(format_args!("warning: {sentence}"));
+    }
 }
 
 /// Requires the cluster's UUID, because recovery discards all data that only the other nodes had.
