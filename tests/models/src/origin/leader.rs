@@ -73,7 +73,7 @@ impl Leader<'_> {
         match (step, task) {
             (Step::Begin | Step::BeginAgain, Task::Idle) => self.begin(step == Step::BeginAgain),
             (Step::Start, Task::Begun { life, upload, replaces }) => {
-                self.shard.start_upload(rules, life, upload, replaces).map(|()| Task::Started { life, upload })
+                self.shard.start_upload(life, upload, replaces).map(|()| Task::Started { life, upload })
             }
             (Step::Stage, Task::Started { life, upload }) => {
                 self.store.stage(rules, life, upload).map(|()| Task::Staged { life, upload })
@@ -94,7 +94,7 @@ impl Leader<'_> {
                 Some(Task::Verifying(self.shard.life))
             }
             (Step::Abort, Task::Idle) if record == Record::Tombstone => {
-                if let Some(upload) = self.shard.upload.filter(|_| !rules.has(Mutant::TombstoneSkipsAbort)) {
+                if let Some(upload) = self.shard.upload {
                     self.store.abort(rules, upload);
                 }
                 Some(Task::Aborted(self.shard.life))
@@ -114,8 +114,8 @@ impl Leader<'_> {
             Some(upload) if !is_again && self.store.is_open(rules, upload) => {
                 return Some(Task::Begun { life, upload, replaces });
             }
-            Some(upload) if !rules.has(Mutant::BeginsAgainWithoutAbort) => self.store.abort(rules, upload),
-            _ => {}
+            Some(upload) => self.store.abort(rules, upload),
+            None => {}
         }
         Some(Task::Begun { life, upload: self.store.begin(rules, life), replaces })
     }

@@ -25,7 +25,7 @@ impl Scenario {
     }
 
     pub(super) fn is_s3(&self) -> bool {
-        matches!(self.backend, Backend::S3 | Backend::VersionedS3)
+        self.backend == Backend::S3
     }
 }
 
@@ -33,10 +33,9 @@ impl Scenario {
 pub(super) enum Backend {
     /// Nothing but its clock fences a commit. ETags are unique.
     Azure,
-    /// An abort fences commits. An ETag derives from the bytes, and in the worst case all lives have the same bytes.
+    /// An abort refuses later parts, but stops no commit. An ETag derives from the bytes, and in the worst case all
+    /// lives have the same bytes.
     S3,
-    /// Like S3, but a delete names the version ID that the HEAD found.
-    VersionedS3,
     /// The deadline check and the link of a commit are separate steps, under a lock.
     Folder,
 }
@@ -55,9 +54,6 @@ pub(super) enum Mutant {
     TombstoneIgnoresDeletes,
     HeadMayPrecedeEndOfLeases,
     TombstoneIgnoresLaterLeases,
-    TombstoneSkipsAbort,
-    BeginsAgainWithoutAbort,
-    ReplacesAnyUploadId,
     DeleteIsUnconditional,
     DeletesEqualBytes,
     HeadIgnoresFolderLock,

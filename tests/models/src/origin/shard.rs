@@ -76,15 +76,9 @@ impl Shard {
     }
 
     /// Records the upload ID, if the leader knew the one that it replaces.
-    pub(super) fn start_upload(
-        &mut self,
-        rules: &Scenario,
-        life: Life,
-        upload: UploadId,
-        replaces: Option<UploadId>,
-    ) -> Option<()> {
+    pub(super) fn start_upload(&mut self, life: Life, upload: UploadId, replaces: Option<UploadId>) -> Option<()> {
         require(life == self.life && self.is_due())?;
-        require(self.upload == replaces || rules.has(Mutant::ReplacesAnyUploadId))?;
+        require(self.upload == replaces)?;
         *self = Self { record: Record::Uploading, has_begun: true, upload: Some(upload), ..*self };
         Some(())
     }
@@ -147,7 +141,7 @@ impl Shard {
 
     /// Whether a request that the origin does not fence otherwise may still take effect.
     pub(super) fn must_wait(&self, rules: &Scenario) -> bool {
-        let for_commits = !rules.is_s3() && !rules.has(Mutant::TombstoneIgnoresCommits);
+        let for_commits = !rules.has(Mutant::TombstoneIgnoresCommits);
         let for_deletes =
             matches!(rules.backend, Backend::S3 | Backend::Folder) && !rules.has(Mutant::TombstoneIgnoresDeletes);
         let mut leases = self.leased.iter().chain([&self.unanswered]);

@@ -75,14 +75,12 @@ impl Store {
         Some(())
     }
 
-    /// Azure cannot discard staged blocks.
+    /// Azure cannot discard staged blocks, and a commit that S3 has begun keeps its parts.
     pub(super) fn abort(&mut self, rules: &Scenario, upload: UploadId) {
-        if rules.backend != Backend::Azure {
+        if rules.backend == Backend::Folder {
             self.staged[area(rules, upload)] = None;
         }
-        if self.open.take(upload.into()).is_some() {
-            self.late_commits[usize::from(upload)] = None;
-        }
+        let _ = self.open.take(upload.into());
     }
 
     /// Disables an action while a commit holds the folder's lock.

@@ -20,7 +20,6 @@ const AZURE: Scenario = Scenario {
     mutant: None,
 };
 const S3: Scenario = Scenario { backend: Backend::S3, ..AZURE };
-const VERSIONED_S3: Scenario = Scenario { backend: Backend::VersionedS3, ..AZURE };
 const FOLDER: Scenario = Scenario { backend: Backend::Folder, ..AZURE };
 const STRANGERS: &[Blob] = &[Blob::Foreign, Blob::Twin];
 
@@ -52,11 +51,9 @@ fn on_azure_a_tombstone_outlasts_every_unanswered_commit() {
 }
 
 #[test]
-fn on_s3_an_abort_fences_commits_and_a_tombstone_outlasts_every_unanswered_delete() {
+fn on_s3_a_tombstone_outlasts_every_unanswered_commit_and_delete() {
     let mutants = [
-        (TombstoneSkipsAbort, RESURRECTED),
-        (BeginsAgainWithoutAbort, RESURRECTED),
-        (ReplacesAnyUploadId, RESURRECTED),
+        (TombstoneIgnoresCommits, RESURRECTED),
         (TombstoneIgnoresDeletes, NOT_UPLOADED),
         (TombstoneIgnoresLaterLeases, NOT_UPLOADED),
     ];
@@ -75,14 +72,13 @@ fn a_strangers_blob_is_neither_deleted_nor_taken_for_ours() {
         (DeleteIsUnconditional, FOREIGN_DELETED),
         (DeletesEqualBytes, FOREIGN_DELETED),
     ];
-    for scenario in [AZURE, VERSIONED_S3] {
-        verify(Scenario { strangers: STRANGERS, ..scenario }, &mutants);
-    }
+    verify(Scenario { strangers: STRANGERS, ..AZURE }, &mutants);
 }
 
-/// A known limit: the condition of the delete is an ETag, which equal bytes share.
+/// A known limit: the condition of the delete is an ETag, which equal bytes share. With versioning, the stranger's
+/// object stays behind the delete marker.
 #[test]
-fn on_s3_without_versions_a_stranger_who_puts_equal_bytes_during_a_delete_loses_them() {
+fn on_s3_a_stranger_who_puts_equal_bytes_during_a_delete_loses_them() {
     assert_eq!(check(&Scenario { strangers: STRANGERS, ..S3 }).unwrap_err().violation, FOREIGN_DELETED);
 }
 
@@ -114,7 +110,7 @@ fn a_delete_does_not_wait_for_the_clock_if_every_request_was_answered() {
     let removal = [Abort, Head, TakeLease, Send, GiveBack, Abort, Head, EndTombstone];
     let (upload, removal) = (upload.map(|it| Action::Leader(0, it)), removal.map(|it| Action::Leader(0, it)));
     let path = [&[Action::Put], &upload[..], &[Action::Delete], &removal, &[Action::Put]].concat();
-    for scenario in [AZURE, S3, VERSIONED_S3, FOLDER] {
+    for scenario in [AZURE, S3, FOLDER] {
         let step = |state, action: &Action| scenario.step(&state, *action).unwrap_or_else(|| panic!("{action:?}"));
         let end = path.iter().fold(scenario.initial(), step);
         assert_eq!((end.shard.life, end.store.blob), (2, None));
@@ -126,7 +122,7 @@ fn the_protocol_holds_within_wider_bounds() {
     if !is_long_form() {
         return;
     }
-    for scenario in [AZURE, S3, VERSIONED_S3, FOLDER] {
+    for scenario in [AZURE, S3, FOLDER] {
         let strangers = if scenario.backend == Backend::S3 { &[Blob::Foreign] } else { STRANGERS };
         verify(Scenario { lives: 3, uploads: 3, strangers, has_holds: true, has_restores: true, ..scenario }, &[]);
     }

@@ -51,7 +51,7 @@ pub(super) enum Commit {
 
 pub(super) struct Origin {
     pub(super) rules: OriginRules,
-    /// Whether it is an S3 bucket with versioning.
+    /// Whether it is an S3 bucket with versioning behind data nodes of older releases, which delete by version ID.
     versioned: bool,
     unversioned_blocks: bool,
     blobs: BTreeMap<ObjectKey, Blob>,
@@ -161,12 +161,12 @@ impl Origin {
         Commit::Created
     }
 
-    /// Azure cannot discard staged blocks, and only S3 refuses later parts.
+    /// Azure cannot discard staged blocks. S3 refuses later parts, but a commit that it has begun may still succeed.
     pub(super) fn abort(&mut self, upload: &Upload) {
-        if self.rules.kind != OriginKind::Azure {
+        if self.rules.kind == OriginKind::Folder {
             self.staged.remove(&self.block(upload));
-            self.open.remove(&upload.id);
         }
+        self.open.remove(&upload.id);
     }
 
     /// Deletes the object if it has this ETag and this version ID, which is empty without versioning.

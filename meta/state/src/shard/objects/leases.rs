@@ -46,7 +46,7 @@ pub enum OriginRequest {
     },
     /// A delete on condition of an ETag.
     Delete,
-    /// A delete that names an S3 version ID.
+    /// A delete that names an S3 version ID. Only data nodes of older releases report one.
     DeleteVersion,
 }
 
@@ -57,7 +57,7 @@ pub struct LeaseId(pub(super) u64);
 /// The condition that stops a request before its deadline.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 enum Fence {
-    /// A commit of the current upload, which S3 refuses after the abort.
+    /// A commit of the current upload. S3 does not promise that the abort stops it.
     Abort,
     /// A commit of a replaced upload. Its ID is forgotten, so it cannot be aborted.
     None,
@@ -69,7 +69,7 @@ enum Fence {
 
 impl Fence {
     const fn holds(self, kind: OriginKind) -> bool {
-        matches!((self, kind), (Self::Abort, OriginKind::S3) | (Self::Etag, OriginKind::Azure) | (Self::VersionId, _))
+        matches!((self, kind), (Self::Etag, OriginKind::Azure) | (Self::VersionId, _))
     }
 }
 
@@ -124,8 +124,7 @@ impl Leases {
         }
     }
 
-    /// How long a request may still take effect after a HEAD that was sent at `sent_at` and is dated `origin_ms`. The
-    /// current upload was aborted before that HEAD.
+    /// How long a request may still take effect after a HEAD that was sent at `sent_at` and is dated `origin_ms`.
     pub(super) fn wait(&self, rules: &OriginRules, origin_ms: u64, sent_at: LogTime) -> Duration {
         let unfenced = self.unanswered.iter().filter(|lease| !lease.fence.holds(rules.kind));
         let end = unfenced.map(|lease| lease.not_after_ms.saturating_add(millis(rules.margin()))).max();

@@ -61,14 +61,14 @@ fn assert_ends_at(store: &Store, kind: OriginKind, origin_ms: u64) {
 }
 
 #[test]
-fn an_unanswered_commit_is_outwaited_unless_the_abort_stops_it() {
+fn an_unanswered_commit_is_outwaited_despite_the_abort() {
     let mut store = Store::new();
     let id = store.put_uploading("model", 1);
     store.lease_commit(&id, T).unwrap();
     store.end(&id, found()).unwrap();
     store.remove(&id);
     assert!(store.record(&id).needs_abort());
-    for (kind, origin_ms) in [(Azure, PAST_MARGIN), (Folder, T), (S3, 0)] {
+    for (kind, origin_ms) in [(Azure, PAST_MARGIN), (Folder, T), (S3, PAST_MARGIN)] {
         assert_ends_at(&store, kind, origin_ms);
     }
     store.head(&id, Folder, T - 1_500, None);
