@@ -108,6 +108,7 @@ impl MovePlanner {
             };
             let taken: BTreeSet<SlotRef> = plan.entries.iter().filter_map(origin).collect();
             values.retain(|value| !taken.contains(value));
+            shard.leases.inherit(job.grant.id.sequence, taken.iter().map(|value| value.grant.sequence));
             let bytes_per_value = u64::from(job.grant.slot_size.0) * job.grant.holders.len() as u64;
             let count = self.run_job(shard, &job, plan, until).await?;
             moved.values += count;

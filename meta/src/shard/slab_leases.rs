@@ -94,6 +94,16 @@ impl SlabLeases {
         self.ledger.lock().record(slabs, at, None);
     }
 
+    /// Gives `slab` the use of `sources`, whose values move into it. Their readers keep their cached descriptors, so it
+    /// would otherwise look unread for a whole lease.
+    pub(crate) fn inherit(&self, slab: Ordinal, sources: impl IntoIterator<Item = Ordinal>) {
+        let mut ledger = self.ledger.lock();
+        for source in sources {
+            let SlabUse { last_used, leased_until } = ledger.of(source);
+            ledger.record(&[slab], last_used, leased_until);
+        }
+    }
+
     pub(crate) fn of(&self, slab: Ordinal) -> SlabUse {
         self.ledger.lock().of(slab)
     }
@@ -211,5 +221,14 @@ mod tests {
         leases.block(Term(3), &state, &victim);
         leases.unblock(Term(1), &victim);
         assert!(!is_leased());
+    }
+
+    #[test]
+    fn moved_values_stay_hot_until_their_leases_end() {
+        let (leases, state) = (SlabLeases::default(), Shard::new(ShardId(1), Settings::new(Generation(1), 1)));
+        let [hot, unread, target] = [1, 2, 3].map(|number| grant(number).sequence);
+        assert!(leases.lease(&state, &[hot], LogTime(500), SECOND).is_ok());
+        leases.inherit(target, [hot, unread]);
+        assert_eq!(leases.of(target), SlabUse { last_used: LogTime(500), leased_until: Some(LogTime(1_500)) });
     }
 }
