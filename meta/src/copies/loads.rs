@@ -160,17 +160,17 @@ impl LoadPlanner {
     fn plan(&self, demand: Demand, namespace: NamespaceId, keys: &[Key]) -> Result<Option<PlannedLoad>, Refusal> {
         let shard = self.shard();
         let at = shard.hosted.log_now()?;
-        let plan = |avoid, reserve| {
-            let limits = LoadLimits { avoid, draining_extents: shard.reclaim.draining(), reserve };
+        let plan = |avoid, reserve, reserve_max| {
+            let limits = LoadLimits { avoid, draining_extents: shard.reclaim.draining(), reserve, reserve_max };
             shard.hosted.read(|state| state.plan_load(self.config.node, at, namespace, keys, &limits))
         };
         Ok(match demand {
             Demand::Read => {
                 let watermarks =
                     shard.hosted.read(|state| state.watermarks_at(self.config.eviction, shard.eviction.pace(at)));
-                plan(self.avoided_nodes(), writers_reserve(watermarks))
+                plan(self.avoided_nodes(), writers_reserve(watermarks), writers_reserve(self.config.eviction))
             }
-            Demand::Pin => plan(self.avoided_nodes(), 0).or_else(|| plan(self.failing_nodes(), 0)),
+            Demand::Pin => plan(self.avoided_nodes(), 0, 0).or_else(|| plan(self.failing_nodes(), 0, 0)),
         })
     }
 

@@ -6,7 +6,7 @@
 use super::DurableCommand;
 use crate::shard::{
     CommitEntry, CommitOutcome, CommitRefusal, Committed, GrantRefusal, Mode, MoveRequest, Proposed, Shard,
-    ShardCommand, copies::moves::most_slots,
+    ShardCommand, copies::moves::most_slots, eviction::victims::HEADROOM_SLOTS,
 };
 use quarry_wire::{
     grant::{Grant, Purpose},
@@ -27,6 +27,8 @@ pub struct LoadLimits {
     pub draining_extents: BTreeSet<ExtentId>,
     /// The part of the shard's memory on a node that stays free for writers, in thousandths.
     pub reserve: u16,
+    /// The reserve grows up to this part if it would hold only a few slots.
+    pub reserve_max: u16,
 }
 
 /// A load grant to propose, and the entries to publish under it.
@@ -97,7 +99,8 @@ impl Shard {
             pages.push(value.page(&key, copy));
         }
         groups.into_iter().find_map(|((node, _), (slot_size, mut pages))| {
-            let reserved = room(node).part(limits.reserve).div_ceil(slot_size.0.into());
+            let slots_in = |thousandths| room(node).part(thousandths).div_ceil(slot_size.0.into());
+            let reserved = slots_in(limits.reserve).max(slots_in(limits.reserve_max).min(HEADROOM_SLOTS / 2));
             let fitting =
                 usize::try_from(self.free_slots(node, slot_size).saturating_sub(reserved)).unwrap_or(usize::MAX);
             let most = most_slots(slot_size, pages.iter().map(|page| &page.name.key)).min(fitting);

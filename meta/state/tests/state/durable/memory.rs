@@ -1,6 +1,6 @@
 //! Memory as a cache of the journals: eviction, loads, moves, pins and damage.
 
-use super::fixture::{BULK, Cluster, PLAIN, node_set};
+use super::fixture::{BULK, Cluster, PLAIN, SLOT_BYTES, node_set};
 use crate::bench::{META, SPACE, entry, key, version};
 use quarry_meta_state::shard::{
     CommitRefusal, Committed, Mode, PinMiss, ShardCommand,
@@ -55,6 +55,23 @@ fn a_load_needs_a_confirmed_responsive_holder_with_spare_memory() {
     assert_eq!(plan(LoadLimits::default()).unwrap().pages, pages);
     assert_eq!(plan(LoadLimits { avoid: node_set(&[2]), ..LoadLimits::default() }), None);
     assert_eq!(plan(LoadLimits { reserve: 1_000, ..LoadLimits::default() }), None);
+}
+
+#[test]
+fn loads_leave_writers_eight_slots_unless_that_exceeds_the_largest_reserve() {
+    let mut cluster = Cluster::new(1, 1);
+    cluster.put_with("a", 1, &[1], BULK);
+    let can_load = |cluster: &Cluster, reserve_max| {
+        let limits = LoadLimits { reserve_max, ..LoadLimits::default() };
+        cluster.shard.plan_load(META, LogTime(cluster.at), SPACE, &[key("a")], &limits).is_some()
+    };
+    // A slot of the fixture holds three copies of the value.
+    while cluster.free_bytes() > 3 * SLOT_BYTES {
+        cluster.grant_on(&[1], 1, BULK).unwrap();
+    }
+    assert!(can_load(&cluster, 500));
+    cluster.grant_on(&[1], 1, BULK).unwrap();
+    assert!(!can_load(&cluster, 500) && can_load(&cluster, 1));
 }
 
 #[test]
