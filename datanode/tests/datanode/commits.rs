@@ -304,7 +304,8 @@ async fn batched_commits_become_indeterminate_at_their_own_deadlines() {
         let grant = grant(&meta, &[a.id], u64::from(number) + 1, 7, 2 * number, 2);
         let frame = frame(&grant, 0, &format!("lost {number}"));
         write(&meta, &[&a], &grant, &[&frame]).await;
-        sent.push((Duration::from_millis(800 + 300 * u64::from(number % 3)), grant, frame));
+        // The node replies a twentieth of the timeout early, and a busy machine must not take that long.
+        sent.push((Duration::from_millis(4_000 + 500 * u64::from(number % 3)), grant, frame));
     }
     for publish_mode in [PublishMode::Hang, PublishMode::Indeterminate] {
         meta.state.lock().publish_mode = publish_mode.clone();

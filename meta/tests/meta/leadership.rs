@@ -24,11 +24,11 @@ use tonic::transport::Endpoint;
 const SHARDS: u32 = 8;
 
 /// A cluster of 27 replicas shares the cores with other tests. Shorter timeouts cause elections, which undo the balance.
-fn fast_timing(config: &mut MetaConfig) {
+fn fast_balancing(config: &mut MetaConfig) {
     config.timing = Timing {
-        heartbeat: Duration::from_millis(120),
-        election_min: Duration::from_millis(600),
-        election_max: Duration::from_millis(1200),
+        heartbeat: Duration::from_millis(300),
+        election_min: Duration::from_millis(1_500),
+        election_max: Duration::from_millis(2_000),
     };
     config.balance_every = Some(Duration::from_millis(50));
 }
@@ -49,6 +49,8 @@ async fn loads(cluster: &Cluster) -> Option<BTreeMap<u64, usize>> {
 
 async fn wait_for_balance(cluster: &Cluster, nodes: &[u64], groups: usize) {
     until("balanced leaderships", async || {
+        // A status is costly, and polling for it must not cause elections.
+        sleep(Duration::from_millis(200)).await;
         let loads = loads(cluster).await?;
         let among: Vec<usize> = nodes.iter().map(|node| loads[node]).collect();
         let even = among.iter().max()? - among.iter().min()? <= 1 && among.iter().sum::<usize>() == groups;
@@ -63,7 +65,7 @@ async fn drain(node: &Node, undo: bool) -> Vec<v1::LedGroup> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn leaderships_are_balanced_after_bootstrap_failure_and_restart() {
-    let mut cluster = Cluster::with(SHARDS, fast_timing).await;
+    let mut cluster = Cluster::with(SHARDS, fast_balancing).await;
     wait_for_balance(&cluster, &[1, 2, 3], 9).await;
     cluster.node(NodeId(2)).kill();
     wait_for_balance(&cluster, &[1, 3], 9).await;
@@ -73,7 +75,7 @@ async fn leaderships_are_balanced_after_bootstrap_failure_and_restart() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_draining_node_leads_no_group_until_the_drain_is_undone() {
-    let mut cluster = Cluster::with(SHARDS, fast_timing).await;
+    let mut cluster = Cluster::with(SHARDS, fast_balancing).await;
     let drained = cluster.leader(3).await;
     let other = NodeId(drained.0 % 3 + 1);
     let node = cluster.nodes.iter().find(|node| node.id == drained).unwrap();
@@ -108,7 +110,7 @@ async fn a_draining_node_leads_no_group_until_the_drain_is_undone() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn draining_nodes_lead_if_no_other_voter_is_left() {
-    let mut cluster = Cluster::with(1, fast_timing).await;
+    let mut cluster = Cluster::with(1, fast_balancing).await;
     for node in &cluster.nodes[..2] {
         drain(node, false).await;
     }
@@ -154,7 +156,7 @@ async fn create(addresses: &[SocketAddr], name: &str) -> Result<(), String> {
 /// The nodes restart gracefully one by one while a writer runs.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rolling_restart_neither_fails_nor_loses_writes() {
-    let mut cluster = Cluster::with(SHARDS, fast_timing).await;
+    let mut cluster = Cluster::with(SHARDS, fast_balancing).await;
     let addresses: Vec<_> = cluster.nodes.iter().map(|node| node.address).collect();
     let (created, stop) = (Arc::new(AtomicU64::new(0)), CancellationToken::new());
     let (counted, stopped) = (Arc::clone(&created), stop.clone());

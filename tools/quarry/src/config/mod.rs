@@ -212,7 +212,7 @@ mod tests {
             let journal: JournalSection = load_section(&path, &flags).unwrap();
             assert_eq!((journal.size, journal.scrub_rate), (Some(2 << 40), Some(4096)));
             let error = load::<MetaFile>(&path, &flags).unwrap_err().to_string();
-            assert!(error.starts_with("unknown key journal") && error.ends_with(", repair, objects"), "{error}");
+            assert!(error.starts_with("unknown key journal") && error.ends_with(", repair, objects, reads"), "{error}");
             Ok(())
         });
     }
