@@ -22,12 +22,6 @@ step() {
     rm "$log.time"
 }
 
-# in_lane COUNT COMMAND...: starts the command in the background once this shell has fewer than COUNT jobs.
-in_lane() {
-    while [ "$(jobs -pr | wc -l)" -ge "$1" ]; do wait -n; done
-    "${@:2}" &
-}
-
 # Prints the output of the failed steps, and exits if there are any.
 stop_if_failed() {
     [ -e "$logs/failed" ] || return 0
