@@ -118,20 +118,15 @@ impl Harness {
     pub(in crate::bench) async fn start_with(env: &ClusterEnv, shards: u32) -> Result<Self, BenchError> {
         let cluster = BenchCluster::start_with(env, 2, REGION_BYTES, Some(shards)).await?;
         let handle = cluster.handle();
-        let leader = handle.address(handle.leader(FIRST_SHARD, READY_TIMEOUT).await?);
         let nodes: BTreeMap<NodeId, String> =
             handle.data_nodes().into_iter().map(|member| (member.node(), handle.address(member))).collect();
         let client = cluster.client().await?;
+        let mut namespaces = BTreeMap::new();
         for copies in [1, 2] {
-            cluster.namespace(&client, &format!("meta-{copies}"), copies).await?;
+            let namespace = cluster.namespace(&client, &format!("meta-{copies}"), copies).await?;
+            namespaces.insert(copies, namespace.info().id.0);
         }
         client.close().await?;
-        let mut control =
-            ControlClient::with_interceptor(channel(cluster.handle().trust(), Expect::META, &leader).await?, Announce);
-        let description =
-            control.describe(v1::DescribeRequest { seen: None }).await.map_err(HarnessError::call("Describe"))?;
-        let namespaces = description.into_inner().changes.unwrap_or_default().namespaces.into_iter();
-        let namespaces = namespaces.filter_map(|it| Some((u8::try_from(it.copies).ok()?, it.id))).collect();
         let provider = Provider::detect().map_err(HarnessError::from)?;
         Ok(Self { cluster, shards, nodes, namespaces, provider })
     }
