@@ -2,7 +2,7 @@
 
 use crate::{
     proxy::Step,
-    rig::Rig,
+    rig::{Rig, Setup},
     site::{PAGE, SMALL, assert_fails, content, wait_for_error},
     store::Backend,
 };
@@ -40,7 +40,8 @@ async fn ranges_across_pages_are_exact_from_the_journals_and_from_the_origin() {
 #[tokio::test]
 async fn many_readers_of_an_unknown_key_cause_one_look_and_one_fetch_per_page() {
     const LENGTH: usize = PAGE + SMALL;
-    let rig = Rig::shared().await;
+    // In a shared cluster, another test's delete in the same shard would rightly cause a second look.
+    let rig = Setup { change: |spec| spec.node_silence_ms = 120_000, ..Setup::with_clouds().await }.start().await;
     for backend in Backend::CLOUDS {
         let site = rig.site_with(backend, |spec| spec.revalidate_after(HOUR)).await;
         site.store.put("theirs", content("theirs", LENGTH)).await;
