@@ -109,7 +109,8 @@ async fn a_put_is_whole_or_absent_when_a_holder_is_killed_at_any_system_call() {
             (has_died || put.is_finished()).then_some(())
         })
         .await;
-        strace.detach().await;
+        // strace can hang if it detaches while the holder dies. This trace is not needed, so strace is killed.
+        drop(strace);
         cluster.restart(FIRST).unwrap();
         match put.await.unwrap() {
             Ok(_) => stored.push(number),

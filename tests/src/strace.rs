@@ -39,7 +39,7 @@ impl Strace {
         Self(strace)
     }
 
-    /// Detaches and waits until the trace is complete.
+    /// Detaches from a process that stays alive, and waits until the trace is complete.
     ///
     /// # Panics
     /// If strace does not exit in time.

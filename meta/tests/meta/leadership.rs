@@ -133,15 +133,17 @@ async fn create(addresses: &[SocketAddr], name: &str) -> Result<(), String> {
         let endpoint = Endpoint::from_shared(format!("http://{}", addresses[attempt % addresses.len()])).unwrap();
         let channel = endpoint.timeout(Duration::from_secs(5)).connect_lazy();
         let mut control = ControlClient::with_interceptor(channel, Announce);
-        if request.is_none() {
-            let described = control.describe(v1::DescribeRequest { seen: None }).await;
-            let applied_ms = described.ok().map(|it| it.into_inner().groups[0].applied_ms);
-            request = applied_ms.map(|applied_ms| v1::RequestId { applied_ms, random: unique_number() });
-        }
-        let class = v1::Class::Cache.into();
-        let message =
-            v1::CreateNamespaceRequest { request, name: name.to_owned(), class, copies: 1, ..Default::default() };
-        let Err(status) = control.create_namespace(message).await else { return Ok(()) };
+        // A node that is starting may fail one call and serve the next, so a failed `Describe` ends the attempt.
+        let attempted = async {
+            if request.is_none() {
+                let described = control.describe(v1::DescribeRequest { seen: None }).await?.into_inner();
+                request = Some(v1::RequestId { applied_ms: described.groups[0].applied_ms, random: unique_number() });
+            }
+            let (name, class) = (name.to_owned(), v1::Class::Cache.into());
+            let message = v1::CreateNamespaceRequest { request, name, class, copies: 1, ..Default::default() };
+            control.create_namespace(message).await
+        };
+        let Err(status) = attempted.await else { return Ok(()) };
         match Refusal::from_status(&status) {
             None | Some(Refusal::NotLeader(_) | Refusal::NotReady(_) | Refusal::Indeterminate(_)) => {}
             Some(refusal) => return Err(format!("{name}: {refusal}")),
@@ -164,13 +166,13 @@ async fn a_rolling_restart_neither_fails_nor_loses_writes() {
         let mut names = BTreeSet::new();
         while !stopped.is_cancelled() {
             let name = format!("ns-{}", names.len());
-            create(&addresses, &name).await?;
+            create(&addresses, &name).await.unwrap();
             names.insert(name);
             counted.fetch_add(1, Ordering::Relaxed);
             // At full speed the writer can delay heartbeats on a busy machine, which pauses balancing.
             sleep(Duration::from_millis(20)).await;
         }
-        Ok::<_, String>(names)
+        names
     });
     for id in [1, 2, 3] {
         let before = created.load(Ordering::Relaxed);
@@ -182,7 +184,7 @@ async fn a_rolling_restart_neither_fails_nor_loses_writes() {
         wait_for_balance(&cluster, &[1, 2, 3], 9).await;
     }
     stop.cancel();
-    let created = writing.await.unwrap().unwrap();
+    let created = writing.await.unwrap();
     // The replying node may not have applied the last write yet.
     until("exactly the acknowledged namespaces", async || {
         let namespaces = cluster.describe().await.changes?.namespaces;
