@@ -91,7 +91,7 @@ pub struct ListRequest<'a> {
     pub prefix: &'a str,
     /// Exclusive lower bound; empty to list from the start.
     pub after: &'a str,
-    /// The previous [`Listing::resume`]. It saves time in an origin that cannot seek to `after`.
+    /// The previous [`Listing::resume`], if `after` is not below that page's last key. An origin may ignore it.
     pub resume: Option<&'a str>,
     /// Maximum entries, from 1 to 1,000.
     pub limit: u32,

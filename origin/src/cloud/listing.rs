@@ -161,6 +161,16 @@ async fn low_siblings<P: Pager>(pager: &P, name: &str, from: usize, after: &str)
     Ok(scopes)
 }
 
+/// The token of a listing that has one cursor, for all of `prefix`, at `marker`.
+pub(crate) fn token_at(prefix: &str, marker: &str) -> String {
+    encode("", &Cursors::from([(prefix.to_owned(), Cursor { marker: marker.to_owned(), is_behind: false })]))
+}
+
+/// The marker of the token's cursor for all of `prefix`, if that cursor has moved and has not ended.
+pub(crate) fn marker_of(token: &str, prefix: &str) -> Option<String> {
+    Some(decode(token, prefix)?.1.remove(prefix)?.marker).filter(|marker| !marker.is_empty())
+}
+
 /// A token has the tag, the last returned key, and three fields per cursor, with spaces between them.
 fn encode(returned: &str, cursors: &Cursors) -> String {
     let cursors =

@@ -11,7 +11,7 @@ mod xml;
 
 pub(crate) use chain::{Chain, credential_error};
 pub(crate) use context::{Ring, context};
-pub(crate) use listing::{Page, PageRequest, Pager, list};
+pub(crate) use listing::{Page, PageRequest, Pager, list, marker_of, token_at};
 pub(crate) use reply::Response;
 pub(crate) use request::{Request, endpoint, escape_path, quoted, unquoted};
 pub(crate) use skew::{SKEW_MAX, Skew};

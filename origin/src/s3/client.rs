@@ -118,9 +118,9 @@ impl Client {
         Ok((head, Signed { region: place.region, credential }))
     }
 
-    /// Whether requests go to Amazon S3 itself; false before the first one.
-    pub(super) fn is_amazon(&self) -> bool {
-        self.place.lock().as_ref().is_some_and(|place| place.endpoint.is_none())
+    /// Whether requests go to Amazon S3 itself; false if the configuration is invalid.
+    pub(super) async fn is_amazon(&self) -> bool {
+        self.place().await.is_ok_and(|place| place.endpoint.is_none())
     }
 
     fn too_late(&self) -> OriginError {

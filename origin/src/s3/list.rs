@@ -1,9 +1,12 @@
 //! Pages of S3's listing.
+//!
+//! A client may take a resume token to a data node of an older release, which passes it to the store unchecked. Every
+//! token that leaves this module is therefore the store's own, for a position at or before the last returned key.
 
 use super::{FOLDER_SUFFIX, S3};
 use crate::{
-    Reply,
-    cloud::{Element, Page, PageRequest, Pager, Request, malformed, unquoted},
+    ListRequest, Listing, OriginError, Reply,
+    cloud::{self, Element, Page, PageRequest, Pager, Request, malformed, unquoted},
 };
 use http::Method;
 use percent_encoding::percent_decode_str;
@@ -11,17 +14,49 @@ use percent_encoding::percent_decode_str;
 /// Precedes a continuation token that belongs to a shortened prefix.
 const WIDE: char = '\0';
 
+impl S3 {
+    pub(super) async fn list_keys(&self, request: ListRequest<'_>) -> Result<Listing, OriginError> {
+        let prefix = format!("{}{}", self.prefix, request.prefix);
+        // A store's token is a whole position only in byte order. Elsewhere each call seeks to `after`, so it must not
+        // return before it has found a key.
+        let is_in_byte_order = self.client.is_amazon().await;
+        let mut cursors = request.resume.filter(|_| is_in_byte_order).map(|marker| cloud::token_at(&prefix, marker));
+        loop {
+            let request = ListRequest { resume: cursors.as_deref(), ..request };
+            let Listing { entries, resume } = cloud::list(self, &self.prefix, request).await?;
+            let resume = match resume {
+                Some(next) if entries.is_empty() && !is_in_byte_order => {
+                    cursors = Some(next);
+                    continue;
+                }
+                Some(next) => self.store_token(&next, &prefix).await?,
+                None => None,
+            };
+            return Ok(Listing { entries, resume });
+        }
+    }
+
+    /// The store's token for the position of `cursors`, or else for the one after its first name.
+    async fn store_token(&self, cursors: &str, prefix: &str) -> Result<Option<String>, OriginError> {
+        match cloud::marker_of(cursors, prefix).filter(|marker| !marker.starts_with(WIDE)) {
+            Some(marker) => Ok(Some(marker)),
+            None => Ok(self.page(PageRequest { prefix, size: 1, ..Default::default() }).await?.next),
+        }
+    }
+}
+
 impl Pager for S3 {
     const CAN_SEEK: bool = true;
     const PAGE_MAX: u32 = 1_000;
 
     fn page<'a>(&'a self, page: PageRequest<'a>) -> Reply<'a, Page> {
         Box::pin(async move {
+            let is_amazon = self.client.is_amazon().await;
             let token = page.marker.trim_start_matches(WIDE);
             // From a position in the directory that the prefix names, SeaweedFS 4.18 lists only that directory. Its
             // tokens are names. A prefix without its last character avoids that.
             let is_inside = |name: &str| name.strip_prefix(page.prefix).is_some_and(|rest| rest.starts_with('/'));
-            let is_wide = token != page.marker || is_inside(token) || is_inside(page.start_after);
+            let is_wide = !is_amazon && (token != page.marker || is_inside(token) || is_inside(page.start_after));
             let last = page.prefix.char_indices().next_back().filter(|_| is_wide);
             let prefix = last.map_or(page.prefix, |(at, _)| &page.prefix[..at]);
             let request = Request::new(Method::GET, "/".to_owned()).query("list-type", 2).query("encoding-type", "url");
@@ -46,7 +81,7 @@ impl Pager for S3 {
                 ("true", token) => Some(token.to_owned()),
                 _ => None,
             };
-            Ok(Page { names, next, is_in_byte_order: self.client.is_amazon() })
+            Ok(Page { names, next, is_in_byte_order: is_amazon })
         })
     }
 }

@@ -172,7 +172,7 @@ impl Origin for S3 {
     }
 
     fn list<'a>(&'a self, request: ListRequest<'a>) -> Reply<'a, Listing> {
-        Box::pin(cloud::list(self, &self.prefix, request))
+        Box::pin(self.list_keys(request))
     }
 
     fn check_writable(&self) -> Reply<'_, ()> {
@@ -259,7 +259,7 @@ impl Origin for S3 {
                 return Change::ConditionFailed;
             }
             // MinIO ignores the condition. A lookup cannot replace it, but leaves only a moment for another writer.
-            if !self.client.is_amazon() {
+            if !self.client.is_amazon().await {
                 match self.head(key).await {
                     Ok(head) if head.object.as_ref().is_some_and(|now| now.etag == found.etag) => {}
                     Ok(_) => return Change::ConditionFailed,

@@ -4,7 +4,7 @@ use crate::{
     fixture::{Object, head, key, list, open, variables},
     scripted::{Scripted, failure, reply, with_dying_connection},
 };
-use quarry_origin::{Change, FailureKind, Origin, OriginTime, Revision};
+use quarry_origin::{Change, FailureKind, ListRequest, Origin, OriginTime, Revision};
 use reqsign_core::{hash::base64_encode, time::Timestamp};
 use std::{sync::Arc, time::Duration};
 
@@ -328,5 +328,30 @@ async fn a_page_in_tree_order_is_sorted_and_has_no_directories() {
     for (url, page) in [("az://account/saved", azure), ("s3://saved", s3)] {
         let (origin, _server) = scripted(url, &[reply(200, "", &page)]).await;
         assert_eq!(list(&*origin, "", "", 10).await, ["model.json", "model/w"]);
+    }
+}
+
+/// An older data node passes any token to the store.
+#[tokio::test]
+async fn an_s3_listing_returns_only_tokens_of_the_store_and_needs_none() {
+    let page = |names: &[&str], next: &str| {
+        let object = |name| format!("<Contents><Key>{name}</Key><ETag>e</ETag><Size>1</Size></Contents>");
+        let objects: String = names.iter().map(object).collect();
+        let more = !next.is_empty();
+        let end = format!("<IsTruncated>{more}</IsTruncated><NextContinuationToken>{next}</NextContinuationToken>");
+        reply(200, "", &format!("<ListBucketResult>{objects}{end}</ListBucketResult>"))
+    };
+    for (replies, token) in [
+        (vec![page(&["b"], "after-b")], "after-b"),
+        // The first page has no valid key, and the second has more than the limit.
+        (vec![page(&["a."], "after-a."), page(&["b", "c"], "")], "after-a."),
+        // The only cursor has not moved.
+        (vec![page(&["b", "c"], ""), page(&["a"], "after-a")], "after-a"),
+    ] {
+        let (origin, server) = scripted("s3://saved", &replies).await;
+        let request = ListRequest { prefix: "", after: "", resume: Some("foreign"), limit: 1 };
+        let listing = origin.list(request).await.unwrap();
+        assert_eq!((&listing.entries[0].key, listing.resume.as_deref()), (&key("b"), Some(token)));
+        assert!(server.requests().iter().all(|request| !request.contains("foreign")));
     }
 }

@@ -169,8 +169,9 @@ pub(crate) async fn delete(origin: &dyn Origin, name: &str, stored: &Stored) -> 
 
 /// Follows the resume tokens to the end.
 pub(crate) async fn list(origin: &dyn Origin, prefix: &str, after: &str, limit: u32) -> Vec<String> {
-    let (mut keys, mut resume) = (Vec::new(), None);
+    let (mut keys, mut resume) = (Vec::<String>::new(), None);
     loop {
+        let after = keys.last().map_or(after, String::as_str);
         let page = origin.list(ListRequest { prefix, after, resume: resume.as_deref(), limit }).await.expect("a page");
         assert!(page.entries.len() <= limit as usize && keys.len() < 10_000);
         keys.extend(page.entries.iter().map(|entry| entry.key.to_string()));
